@@ -21,6 +21,8 @@ const TOLD = new Set([
   'leg-fast-again',
   'leg-rot',
   'device-failed',
+  'device-held',
+  'device-released',
   'scrub-mismatch',
   'log-failed',
 ]);
@@ -71,7 +73,8 @@ export async function* alertsOf(
 function alertOf(event: EventStatus, devices: readonly DeviceStatus[]): Alert {
   const { kind, device, leg, message } = event;
   const status = devices.find(({ name }) => name === device);
-  const way = kind === 'leg-failed' && status !== undefined ? `. ${safetyOf(status)}` : '';
+  const isTrouble = kind === 'leg-failed' || kind === 'device-held';
+  const way = isTrouble && status !== undefined ? `. ${safetyOf(status)}` : '';
   return { kind, device, leg, message: `${device}: ${message}${way}` };
 }
 

@@ -6,6 +6,7 @@ import { parseSize, SIZE_FORMAT } from '../core/base/units.ts';
 import { ControlError } from '../core/control/error.ts';
 import { isLegUri, legNameError } from '../core/control/leg-name.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../core/control/messages.ts';
+import { WHEN_ALONE } from '../core/control/when-alone.ts';
 import { call, Connection } from './client.ts';
 
 export const DEFAULT_CONTROL = '/run/dmiod/control.sock';
@@ -83,6 +84,17 @@ export function checksumsOption(): Option {
   const help =
     'keep checksums on the legs: a scrub says which leg is right (default: on, with a new native log)';
   return new Option('--checksums <WORD>', help).choices(['on', 'off']);
+}
+
+export function whenAloneOption(): Option {
+  const help =
+    'without a leg that another host could start from: go on (default); or hold clients until it is back, with ask also until dmio alone';
+  return new Option('--when-alone <WORD>', help).choices(WHEN_ALONE);
+}
+
+/** A number is never a path here: a file called 1 is ./1. */
+export function knownLeg(given: string): string {
+  return /^\d+$/.test(given) ? given : absoluteLeg(given);
 }
 
 export const VERIFY_READS_HELP =

@@ -2,6 +2,7 @@
 import { isSafe, wholeLegs } from '../core/control/safety.ts';
 import { shellWord } from '../core/control/shell-word.ts';
 import type { DeviceStatus, LegStatus } from '../core/control/status.ts';
+import { heldWords } from '../core/control/when-alone.ts';
 import { differenceText } from './format-upkeep.ts';
 import { plural } from './text.ts';
 
@@ -21,6 +22,7 @@ export function safetyLines(devices: readonly DeviceStatus[]): string[] {
 export function safetyOf(device: DeviceStatus): string {
   const { name, state, legs, reason, scrub } = device;
   if (state === 'failed') return `${name} is not served: ${reason ?? 'no leg takes writes'}.`;
+  if (device.waitsFor.length > 0) return heldWords(device);
   if (state === 'suspended') {
     return `${name} is suspended: clients wait. To go on: dmio resume ${shellWord(name)}`;
   }

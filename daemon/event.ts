@@ -22,6 +22,8 @@ export const EVENT_IDS = {
   'leg-slow': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a0f',
   'leg-fast-again': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a10',
   'leg-rot': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a11',
+  'device-held': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a20',
+  'device-released': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a21',
 } as const satisfies Readonly<Record<EventKind, string>>;
 
 export const EVENT_KINDS = Object.keys(EVENT_IDS) as [EventKind, ...EventKind[]];

@@ -92,6 +92,7 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
     targets: ['commands/cli', 'tells versions and targets'],
     doctor: ['commands/cli', 'the doctor examines the machine without a daemon'],
     completion: ['commands/cli', 'completion is of the shell'],
+    alone: ['commands/alone', 'holds clients until the other host is said to be fenced'],
     checksums: ['commands/checksums', 'keeps them of a mirror that runs'],
     verify: ['commands/checksums', 'proves a backup good'],
     complete: ['commands/cli', 'completion is of the shell'],
@@ -203,6 +204,10 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
     'two hosts do not go on writing the same legs': [
       'unit/mirror/other-host',
       'the host that finds the other one in a superblock writes no more',
+    ],
+    'with --when-alone ask or wait clients are held without the other host': [
+      'commands/alone',
+      'goes on as soon as the leg is back',
     ],
     'copies of a bad leg do not outvote the good one': [
       'unit/mirror/scrub-votes',

@@ -1,11 +1,13 @@
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
-import { absoluteLeg, Context, legsOption, withExample } from '../context.ts';
+import { heldWords, type WhenAlone } from '../../core/control/when-alone.ts';
+import { absoluteLeg, Context, legsOption, whenAloneOption, withExample } from '../context.ts';
 
 interface AssembleOptions {
   name?: string;
   force?: boolean;
   metadata?: string;
+  whenAlone?: WhenAlone;
 }
 
 export function addAssemble(program: Command): void {
@@ -15,7 +17,8 @@ export function addAssemble(program: Command): void {
     .argument('<LEG...>', 'its legs, or those that are there', legsOption)
     .option('--name <N>', 'device and export name (default: as the mirror is called)')
     .option('--force', 'leave out legs that are none of the mirror, or damaged')
-    .option('--metadata <PLACE>', 'where its metadata is: internal (default) or external:DIR');
+    .option('--metadata <PLACE>', 'where its metadata is: internal (default) or external:DIR')
+    .addOption(whenAloneOption());
   withExample(
     command,
     'dmio assemble /srv/a.img /srv/b.img',
@@ -37,6 +40,7 @@ export function addAssemble(program: Command): void {
         ({ leg, state, reason }) => `${leg} is ${state}${reason === null ? '' : `: ${reason}`}`,
       ),
       ...report.leftOut.map((leg) => `${leg} was left out: it is no leg of this mirror`),
+      ...(report.waitsFor.length > 0 ? [heldWords(report)] : []),
     ]);
   });
 }

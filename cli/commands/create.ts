@@ -5,6 +5,7 @@ import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { legCountError } from '../../core/control/leg-name.ts';
 import type { CreateReport } from '../../core/control/status.ts';
+import type { WhenAlone } from '../../core/control/when-alone.ts';
 import {
   absoluteLeg,
   Context,
@@ -17,6 +18,7 @@ import {
   VERIFY_READS_HELP,
   legsOption,
   sizeOption,
+  whenAloneOption,
   withExample,
   wordsOption,
 } from '../context.ts';
@@ -34,6 +36,7 @@ interface CreateOptions {
   slowLeg?: string;
   checksums?: 'on' | 'off';
   verifyReads?: boolean;
+  whenAlone?: WhenAlone;
   writeMostly?: string[];
   assumeClean?: boolean;
   readOnly?: boolean;
@@ -71,6 +74,7 @@ export function addCreate(program: Command): void {
     )
     .addOption(checksumsOption())
     .option('--verify-reads', VERIFY_READS_HELP)
+    .addOption(whenAloneOption())
     .option('--write-mostly <LEG...>', 'legs that are read only where no other is good', legsOption)
     .option('--assume-clean', 'the legs are equal already: no first resync')
     .option('--read-only', 'refuse writes, and write nothing to the legs')

@@ -1,7 +1,7 @@
 import type { Command } from 'commander';
 import type { LegAddReport, LegReport } from '../../core/control/status.ts';
 import { formatBytes } from '../../core/base/units.ts';
-import { absoluteLeg, Context, withExample } from '../context.ts';
+import { absoluteLeg, Context, knownLeg, withExample } from '../context.ts';
 import { safetyOf } from '../safety.ts';
 
 interface NewLegOptions {
@@ -150,11 +150,6 @@ function addedLines(report: LegAddReport): string[] {
   return [...made, `${legText(report)} is ${report.state}${toCopy(report)}${old}`].concat(
     report.warnings,
   );
-}
-
-/** A number is never a path here: a file called 1 is ./1. */
-function knownLeg(given: string): string {
-  return /^\d+$/.test(given) ? given : absoluteLeg(given);
 }
 
 function legText({ name, index, leg }: LegReport): string {

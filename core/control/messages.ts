@@ -12,6 +12,7 @@ import * as z from 'zod';
 import { ControlError } from './error.ts';
 import { parseJson } from './reply.ts';
 import type {
+  AloneReport,
   AssembleReport,
   AttachedReport,
   AttachReport,
@@ -40,6 +41,7 @@ import type {
   VersionReport,
   WaitReport,
 } from './status.ts';
+import { WHEN_ALONE } from './when-alone.ts';
 
 /** Longest request line: 64 legs of PATH_MAX bytes fit. */
 export const MAX_REQUEST_BYTES = 512 * 1024;
@@ -80,6 +82,7 @@ const COMMAND_ARGS = {
     checksums: z.enum(['on', 'off']).optional(),
     /** Checks clients' reads by them. */
     verifyReads: z.boolean().optional(),
+    whenAlone: z.enum(WHEN_ALONE).optional(),
     /** Those of `mirror` that are read only where no other leg is good. */
     writeMostly: z.array(z.string()).optional(),
     assumeClean: z.boolean().optional(),
@@ -94,6 +97,7 @@ const COMMAND_ARGS = {
     force: z.boolean().optional(),
     /** As of `create`. */
     metadata: z.string().optional(),
+    whenAlone: z.enum(WHEN_ALONE).optional(),
     cwd: z.string().optional(),
   }),
   remove: z.strictObject({ name: z.string(), force: z.boolean().optional() }),
@@ -177,6 +181,12 @@ const COMMAND_ARGS = {
     /** Waits so long for one, if there is none. */
     waitMs: z.int().nonnegative().max(3_600_000).optional(),
   }),
+  /** Without `legs`: all that are waited for. */
+  alone: z.strictObject({
+    name: z.string(),
+    legs: z.array(z.string()).optional(),
+    force: z.boolean().optional(),
+  }),
   'leg-fail': z.strictObject({ name: z.string(), leg: z.string() }),
   'leg-remove': z.strictObject({ name: z.string(), leg: z.string() }),
   'leg-re-add': z.strictObject({
@@ -218,6 +228,7 @@ export interface CommandResults {
   resize: ResizeReport;
   checksums: ChecksumsReport;
   message: MessageReport;
+  alone: AloneReport;
   'leg-add': LegAddReport;
   'leg-fail': LegReport;
   'leg-remove': LegRemoveReport;

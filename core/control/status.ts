@@ -1,5 +1,6 @@
 /** What `status` and its sisters answer. Key names are CONTRACT section 4's; unknown is null. */
 import { oneLine } from './error.ts';
+import type { WhenAlone } from './when-alone.ts';
 
 /** `degraded`: serving with fewer good legs. */
 export type DeviceState = 'in-sync' | 'degraded' | 'resyncing' | 'suspended' | 'failed';
@@ -111,6 +112,9 @@ export interface DeviceStatus {
   /** The target's name; several are joined by `+`. Null: nobody can read the table. */
   readonly target: string | null;
   readonly state: DeviceState;
+  readonly whenAlone: WhenAlone;
+  /** Clients are held, and it is `suspended`, until these legs are back or given up. */
+  readonly waitsFor: readonly string[];
   readonly uri: string | null;
   readonly connections: number;
   /** /dev/nbdN that this device is attached to on this machine. */
@@ -217,9 +221,18 @@ export interface AssembleReport {
   readonly sizeBytes: number;
   readonly uri: string | null;
   readonly state: DeviceState;
+  readonly whenAlone: WhenAlone;
+  readonly waitsFor: readonly string[];
   readonly legs: readonly LegStatus[];
   /** Legs that were named and are none of the set. */
   readonly leftOut: readonly string[];
+}
+
+export interface AloneReport {
+  readonly name: string;
+  /** Legs that were waited for until now, and those that still are. */
+  readonly givenUp: readonly string[];
+  readonly waitsFor: readonly string[];
 }
 
 export interface RemoveReport {

@@ -97,6 +97,14 @@ export class MappedDevice implements BlockDevice, BioCounter {
     else this.idle = idle;
   }
 
+  /** Takes back a `hold` that still waits for bios under way; its `idle` is never called. False: none does. */
+  cancelHold(): boolean {
+    if (this.idle === null) return false;
+    this.idle = null;
+    this.release();
+    return true;
+  }
+
   /** Another table; bios kept back will meet it. */
   swap(table: Table): void {
     assert(this.holding && this.bioCount === 0, 'a table was swapped under bios');

@@ -135,6 +135,11 @@ export class Leg {
   readonly writeMostly: boolean;
   /** An operator has taken it out: only an operator takes it in again. */
   failedByHand = false;
+  /**
+   * It may call itself in sync, and another host could start from it: the set does not go on without it (hold.ts).
+   * Until it has taken a superblock that says otherwise, or an operator has given it up.
+   */
+  mayStartAlone = false;
   /** Slot of the leg that leaves when this one is in sync; -1: none. */
   replaces = -1;
   /** A request that takes longer is not waited for; 0: each is. */

@@ -1,4 +1,5 @@
 import { assert } from '../base/assert.ts';
+import type { Hold } from './hold.ts';
 import type { LegReach } from './leg-reach.ts';
 import type { LegWatch } from './leg-watch.ts';
 import type { MirrorRecord } from './durable/record.ts';
@@ -15,6 +16,7 @@ interface WholeSet extends Mirror {
   readonly resync: Resync;
   readonly scrub: Scrub;
   readonly reach: LegReach;
+  readonly hold: Hold;
   noteClean(): void;
   record(): MirrorRecord;
 }
@@ -50,6 +52,7 @@ export class Lifecycle {
   stop(done: (errno: number) => void): void {
     const { set } = this;
     this.stopping = true;
+    set.hold.end();
     set.scrub.quit(() => {
       set.resync.pause(() => {
         assert(set.lock.length === 0, 'a mirror was stopped with requests under way');
@@ -68,6 +71,7 @@ export class Lifecycle {
   /** Suspended: nothing is copied any more until `resume`. */
   quiesce(done: () => void): void {
     const { scrub, resync: recovery, dirtyLog: regionLog, reach } = this.set;
+    this.set.hold.noteSuspended(true);
     scrub.pause(() => {
       recovery.pause(() => {
         regionLog.pause(() => reach.pause(done));
@@ -83,6 +87,7 @@ export class Lifecycle {
   resume(): void {
     // The end has waited for a change only so long: its legs may be closed.
     if (this.stopping) return;
+    this.set.hold.noteSuspended(false);
     this.set.dirtyLog.resume();
     this.set.resync.resume();
     this.set.scrub.resume();

@@ -129,8 +129,12 @@ export function failLegByHand(set: Mirror, leg: Leg, forGood = false): boolean {
   if (isLastCopyOfSome(set, leg)) return false;
   // Before the record of it begins: a crash must not make it one that comes back by itself.
   leg.failedByHand = true;
+  // Nor is it waited for: the operator knows.
+  const { mayStartAlone } = leg;
+  leg.mayStartAlone = false;
   if (set.expel(leg, forGood ? 'being removed' : 'failed by hand', !forGood)) return true;
   leg.failedByHand = false;
+  leg.mayStartAlone = mayStartAlone;
   return false;
 }
 
@@ -219,6 +223,11 @@ export function readdLeg(
   set.legsChanged();
   set.emit('leg-re-added', leg, `leg ${leg.name} added again`);
   set.resync.kick();
+  // Another leg is waited for still: there is no record before all are back, one after the other.
+  if (set.commits.isHeld) {
+    set.loop.defer({ complete: () => done(0) });
+    return;
+  }
   whenDurable(set, (errno) => {
     if (errno !== 0 && leg.state === 'resyncing') {
       set.expel(leg, `its re-add could not be recorded: ${errnoName(errno)}`);
@@ -308,10 +317,10 @@ export function endReplacements(set: Mirror, record: MirrorRecord): void {
   }
 }
 
-/** `done` from the loop, when all that has changed so far is durable, or with the errno. */
+/** `done` from the loop, when all that has changed so far is durable, or with the errno; also of a hold. */
 export function whenDurable(set: Mirror, done: LegChangeDone): void {
   if (set.commits.isBehind) {
-    set.commits.wait({ needVersion: 0, recorded: done });
+    set.commits.wait({ needVersion: 0, isCommand: true, recorded: done });
     return;
   }
   const complete = (): void => {

@@ -26,6 +26,8 @@ export interface MirrorLegOptions {
   readonly slot?: number;
   readonly writeMostly?: boolean;
   readonly failedByHand?: boolean;
+  /** The ruling superblock calls it in sync or resyncing, whatever it is now. */
+  readonly wasIn?: boolean;
   /** Of a member (`Leg.hasVote`); left out: it has one. */
   readonly hasVote?: boolean;
   /** Slot of the leg that leaves when this one is in sync. */
@@ -73,6 +75,10 @@ export interface MirrorOptions {
   readonly avoidsSlowLegs?: boolean;
   /** Which slow leg is put out; left out: none. */
   readonly slowLeg?: SlowLegRule | undefined;
+  /** Left out: `go-on`. */
+  readonly whenAlone?: WhenAlone | undefined;
+  /** By a leg's name: another host could start from it. Left out: from none. */
+  readonly isShared?: (leg: string) => boolean;
   /** On legs that carry the log and have room for them. Left out: if some leg has them. */
   readonly keepsChecksums?: boolean | undefined;
   /** Clients' reads are checked by them. */
@@ -92,6 +98,9 @@ export interface MirrorOptions {
   readonly eventNr?: number;
   readonly onEvent?: (event: MirrorEvent) => void;
 }
+
+/** Without a leg that another host could start from; `ask` and `wait` hold clients (hold.ts). */
+export type WhenAlone = 'go-on' | 'ask' | 'wait';
 
 /** A leg so many times slower than the fastest, for so long. */
 export interface SlowLegRule {

@@ -14,6 +14,7 @@ import { awayOf } from './resync/copy-source.ts';
 import { FailedSyncs } from './failed-syncs.ts';
 import { FlushQueue } from './flush.ts';
 import { Gaps } from './gaps.ts';
+import { Hold } from './hold.ts';
 import { Commits } from './durable/commit.ts';
 import { endAdmissions, endRefusals, endReplacements, recordAdmissions } from './membership.ts';
 import { LegErrors } from './leg-errors.ts';
@@ -67,6 +68,7 @@ export class MirrorSet implements Mirror {
   readonly lock = new RangeLock();
   readonly pending: PendingWrites;
   readonly commits: Commits;
+  readonly hold: Hold;
   readonly throttle: ResyncThrottle;
   readonly resync: Resync;
   /** Dirty regions that outlive a crash; of a `core` set none. */
@@ -143,6 +145,7 @@ export class MirrorSet implements Mirror {
     this.covered = new RegionBits(this.regions);
     this.cursor = new ReadCursor();
     this.commits = new Commits(
+      options.loop,
       options.recorder,
       () => {
         const record = this.record();
@@ -159,6 +162,7 @@ export class MirrorSet implements Mirror {
       },
     );
     this.dirtyLog = new DirtyLog(this, options.dirtyLog ?? null);
+    this.hold = new Hold(this, options);
     this.checksums = this.makeChecksums();
     this.readChecks = options.verifyReads === true ? this.checksums : null;
     this.flushes = new FlushQueue(this, true);
@@ -190,6 +194,7 @@ export class MirrorSet implements Mirror {
   /** Records who is in sync as of now, and begins to heal who is not. */
   start(): void {
     this.generation += 1;
+    this.hold.update();
     this.lostWrites.record(this);
     // A leg that is out may have been in by what it says itself: after a crash it must not be believed.
     const isOut = this.legs.some((leg) => leg.state === 'missing');
@@ -221,6 +226,7 @@ export class MirrorSet implements Mirror {
       `another host has started this mirror and writes to leg ${leg.name}; nothing is written from here any more. ` +
       `Use it on one host only: dmio remove ${this.name}`;
     this.client.writeErrno = ERRNO.EIO;
+    this.hold.end();
     this.log.error({ device: this.name, leg: leg.name }, this.otherHost);
     this.emit('device-failed', leg, this.otherHost);
   }
@@ -401,6 +407,7 @@ export class MirrorSet implements Mirror {
 
   /** The end is near: also the last good leg is given up after its device's time-out. */
   waitNoLonger(): void {
+    this.hold.end();
     for (const { device } of [...this.legs, ...this.leaving, ...this.departing]) {
       if (device?.distant !== undefined) device.distant.isWaitedFor = false;
     }
@@ -420,6 +427,7 @@ export class MirrorSet implements Mirror {
     const { logicalBlockSize } = this.currentLimits;
     this.currentLimits = { ...mirrorLimits(this.legs), logicalBlockSize };
     this.generation += 1;
+    this.hold.update();
     this.commits.changed();
     this.dirtyLog.arm();
     this.reach.watch();
@@ -444,6 +452,7 @@ export class MirrorSet implements Mirror {
     assert(leg.state === 'resyncing', 'only a joining leg becomes a member');
     assert(leg.outOfSync.count === 0, 'a leg that lacks regions is no member');
     leg.state = 'in-sync';
+    this.hold.noteMember(leg);
     // It can be read everywhere: so they can be repaired now, and it may be the one that has something (I10).
     this.gapped.clearAll();
     for (const { outOfSync, flawed } of this.legs) {
@@ -524,6 +533,7 @@ export class MirrorSet implements Mirror {
     leg.lost.clearAll();
     this.generation += 1;
     this.forgetLoneDoubt();
+    this.hold.update();
     if (wasMember) this.commits.memberLeft();
     else this.commits.changed();
     this.dirtyLog.arm();

@@ -266,6 +266,8 @@ export class SlowLegs {
 
   private mayPutOut(leg: Leg, tooSlowMs: number): boolean {
     if (this.rule === undefined || tooSlowMs < this.rule.ms) return false;
+    // Clients would wait for it all the more.
+    if (leg.mayStartAlone) return false;
     const areOthersWhole = this.set.legs.every(
       (other) => other === leg || (other.shownState === 'in-sync' && !other.isAway),
     );

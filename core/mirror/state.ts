@@ -273,6 +273,8 @@ export interface WriteFault {
 
 export type MirrorEventKind =
   | 'device-failed'
+  | 'device-held'
+  | 'device-released'
   | 'leg-failed'
   | 'leg-in-sync'
   | 'leg-rot'

@@ -112,9 +112,10 @@ const COMMANDS: Commands = {
     });
   },
   reload: ({ name, table, cwd, force }, context, signal) =>
-    changeTable(name, context, signal, (device, build) =>
-      load(device, absoluteTable(table, cwd ?? '/'), force === true, build),
-    ),
+    changeTable(name, context, signal, async (device, build) => {
+      await device.runner.call('check-not-held', null);
+      await load(device, absoluteTable(table, cwd ?? '/'), force === true, build);
+    }),
   clear: ({ name }, context, signal) => changeTable(name, context, signal, clear),
   resize: resizeDevice,
   checksums: async ({ name, keep }, { manager, warningsOf }, signal) => {
@@ -127,6 +128,8 @@ const COMMANDS: Commands = {
     name,
     answer: await manager.message(name, sector ?? 0, words),
   }),
+  alone: ({ name, legs = [], force }, { manager }) =>
+    manager.legsOf(name).giveUp(legs, force === true),
   'leg-add': ({ name, leg, ...options }, context, signal) =>
     addLeg(name, { leg, replaces: null }, options, context, signal),
   'leg-replace': ({ name, old, leg, ...options }, context, signal) =>
@@ -194,6 +197,7 @@ async function resizeDevice(
 ): Promise<CommandResults['resize']> {
   let beforeBytes = 0;
   const change = async (found: Device, build: BuildContext): Promise<void> => {
+    await found.runner.call('check-not-held', null);
     beforeBytes = found.exported.sizeBytes;
     await resize(found, sizeBytes ?? null, build);
   };
@@ -215,20 +219,30 @@ async function create(
 }
 
 async function assemble(
-  { legs: paths, name: asked, force, metadata, cwd }: CommandArgs<'assemble'>,
+  { legs: paths, name: asked, force, metadata, whenAlone, cwd }: CommandArgs<'assemble'>,
   { manager, uriOf }: CommandContext,
 ): Promise<CommandResults['assemble']> {
   if (paths.length === 0) throw new ControlError('bad-argument', 'no leg is given');
   for (const leg of paths) refuseRelative(leg);
   const { device, leftOut } = await manager.assemble(paths, asked ?? null, {
     force: force === true,
+    whenAlone,
     folder: externalFolderOf(mapMetadataPath(metadata, (path) => resolve(cwd ?? '/', path))),
   });
   const { name } = device;
   const [status] = await manager.status(name);
   if (status === undefined) throw new ControlError('no-device', `no device ${name}`);
   const { sizeBytes } = device.exported;
-  return { name, sizeBytes, uri: uriOf(name), state: status.state, legs: status.legs, leftOut };
+  return {
+    name,
+    sizeBytes,
+    uri: uriOf(name),
+    state: status.state,
+    whenAlone: status.whenAlone,
+    waitsFor: status.waitsFor,
+    legs: status.legs,
+    leftOut,
+  };
 }
 
 async function addLeg(

@@ -1,5 +1,6 @@
 /** `dmio assemble`: a device made of what its legs say. */
 import { ControlError } from '../../core/control/error.ts';
+import { ONLY_ON_LEGS, type WhenAlone } from '../../core/control/when-alone.ts';
 import { rulesOf, type DeviceIdentity, type DeviceRecord } from '../state/device-record.ts';
 import type { Device } from './device.ts';
 import { OpenLegs } from '../legs/open-legs.ts';
@@ -24,20 +25,25 @@ export interface FoundSet {
   readonly plan: SetPlan;
   /** Where its set file is; null: the metadata is on the legs. */
   readonly folder: string | null;
+  readonly whenAlone: WhenAlone | undefined;
 }
 
 export interface FindOptions {
   /** Legs that are none of the set, or damaged, are left out. */
   readonly force: boolean;
   readonly folder: string | null;
+  /** Left out: as the device's record has it. */
+  readonly whenAlone?: WhenAlone | undefined;
 }
 
 /** @throws ControlError bad-leg, would-lose-data, and what opening refuses; nothing is open then */
 export async function findSet(
   paths: readonly string[],
-  { force, folder }: FindOptions,
+  { force, folder, whenAlone }: FindOptions,
   { environment, stack }: BuildContext,
 ): Promise<FoundSet> {
+  if (folder !== null && (whenAlone ?? 'go-on') !== 'go-on')
+    throw new ControlError('bad-argument', ONLY_ON_LEGS);
   await refuseTwins(paths);
   await stack.gather(paths, null);
   const legs = await OpenLegs.open(paths, {
@@ -55,7 +61,7 @@ export async function findSet(
   try {
     if (folder !== null) {
       const word = await knownThere(paths, folder, legs, force);
-      return { legs, plan: await planInFolder(word, folder, legs), folder };
+      return { legs, plan: await planInFolder(word, folder, legs), folder, whenAlone };
     }
     const known = { setUuid: null, record: null };
     const blocks = legs.blocksAt(paths);
@@ -68,7 +74,7 @@ export async function findSet(
       const { path, reason } = stranger;
       throw new ControlError('would-lose-data', `leg ${path}: ${reason}; --force leaves it out`);
     }
-    return { legs, plan, folder };
+    return { legs, plan, folder, whenAlone };
   } catch (error) {
     await legs.close();
     throw error;
@@ -117,7 +123,7 @@ export function leftOutOf({ legs, plan }: FoundSet): readonly string[] {
  */
 export async function buildFound(
   name: string,
-  { legs, plan: asFound, folder }: FoundSet,
+  { legs, plan: asFound, folder, whenAlone }: FoundSet,
   record: DeviceRecord | null,
   context: BuildContext,
 ): Promise<Device> {
@@ -136,17 +142,18 @@ export async function buildFound(
     const table = [tableOfPlan(plan, folder)];
     // The record says where its legs are: when that has changed, the next start must hear of it.
     const isWhereItWas = table[0] === record?.table[0];
+    const isAsItWas = isWhereItWas && (whenAlone === undefined || whenAlone === record?.whenAlone);
     const identity: DeviceIdentity = {
       name,
       source: record?.source ?? 'create',
       table,
       readOnly: record?.readOnly ?? false,
-      ...rulesOf(record ?? {}),
+      ...rulesOf({ ...record, whenAlone: whenAlone ?? record?.whenAlone }),
       cache: record?.cache ?? {},
       blockBytes: record?.blockBytes,
       setUuid: plan.assembly.ruler.setUuid,
     };
-    const recording = record === null ? 'new' : isWhereItWas ? 'known' : 'needed';
+    const recording = record === null ? 'new' : isAsItWas ? 'known' : 'needed';
     return await start(identity, legs, context, { plan, log: null, thread: null, recording });
   } catch (error) {
     await legs.close();

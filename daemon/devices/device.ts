@@ -106,8 +106,9 @@ export class Device {
   }
 
   async status(uri: string | null, cells: number): Promise<DeviceStatus> {
+    const snapshot = await this.runner.call('snapshot', { cells });
     const { sizeBytes, targets, state, reason, eventNr, regions, resync, scrub, regionMap, legs } =
-      await this.runner.call('snapshot', { cells });
+      snapshot;
     const lost = this.isNative ? LOST_LEGS : 'writes fail on every leg';
     const trouble = reason === null ? lost : this.withObstacle(reason);
     const note = regions === null ? null : reason;
@@ -117,6 +118,8 @@ export class Device {
       sizeBytes,
       target: [...new Set(targets)].join('+'),
       state,
+      whenAlone: snapshot.whenAlone,
+      waitsFor: snapshot.waitsFor,
       uri,
       connections: this.connections,
       attached: [],

@@ -75,6 +75,8 @@ export class FailedDevice {
       sizeBytes: this.sizeBytes(),
       target: this.targetNames(),
       state: 'failed',
+      whenAlone: this.record?.whenAlone ?? 'go-on',
+      waitsFor: [],
       uri: null,
       connections: 0,
       attached: [],

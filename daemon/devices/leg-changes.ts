@@ -3,7 +3,7 @@ import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ControlError } from '../../core/control/error.ts';
 import { lowerNameOf } from '../../core/control/leg-name.ts';
-import type { LegStatus } from '../../core/control/status.ts';
+import type { AloneReport, LegStatus } from '../../core/control/status.ts';
 import { isIn } from '../../core/mirror/leg.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { Superblock } from '../../core/mirror/metadata/superblock.ts';
@@ -159,6 +159,12 @@ export class LegChanges {
     return Promise.race([calledIn(names, wanted), sleep(CALLED_MS, wanted, { ref: false })]);
   }
 
+  /** Not one after the other: a change under way may be waiting for this. @throws ControlError no-leg; busy; io */
+  async giveUp(wanted: readonly string[], force: boolean): Promise<AloneReport> {
+    const legs = await Promise.all(wanted.map((leg) => this.called(leg)));
+    return this.work.runner.call('alone', { legs, force });
+  }
+
   /** When the device started. */
   wasOut({ leg, state }: LegStatus): void {
     if (state !== 'missing') this.returns.left.left(leg);
@@ -214,6 +220,7 @@ export class LegChanges {
   private async addAlone(path: string, options: AddOptions): Promise<Added> {
     const { name, runner, list, legs } = this.work;
     const { writeMostly, force, create } = options;
+    await runner.call('check-not-held', null);
     if (this.refused.has(path)) {
       await this.released(path, () => runner.call('record-legs', null));
     }

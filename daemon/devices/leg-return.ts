@@ -12,6 +12,7 @@ import { isNowhere, wayFromNowhere } from './start-plan.ts';
 import type { Runner } from '../plane/runner.ts';
 import { wayToUnnamed } from '../state/leg-keys.ts';
 import { ReturnTrials, TRIES } from './return-trials.ts';
+import { UnrecordedLeg } from './unrecorded-leg.ts';
 
 export interface ReturnPolicy {
   /** False: only an operator takes a leg in again. */
@@ -69,7 +70,8 @@ export class LegReturn {
     const failed = tries === 0 ? [] : [`${tries} ${tries === 1 ? 'attempt' : 'attempts'} failed`];
     const told = [...failed, ...(refusal === null ? [] : [refusal])].join(': ');
     const why = told === '' ? '' : ` (${told})`;
-    if (tries >= TRIES) return `gave up${why}; to try again: dmio leg re-add ${this.name} ${leg}`;
+    if (tries >= TRIES && !trial.isWaitedFor)
+      return `gave up${why}; to try again: dmio leg re-add ${this.name} ${leg}`;
     const seconds = Math.max(0, Math.ceil((trial.nextMs - performance.now()) / 1000));
     return `retrying in ${seconds} s${why}`;
   }
@@ -80,9 +82,10 @@ export class LegReturn {
 
   private async look(): Promise<void> {
     try {
-      const { legs } = await this.runner.call('snapshot', null);
+      const { legs, waitsFor } = await this.runner.call('snapshot', null);
       this.trials.keepOnly(legs);
-      for (const leg of legs) if (!this.stopped) await this.consider(leg);
+      for (const leg of legs)
+        if (!this.stopped) await this.consider(leg, waitsFor.includes(leg.leg));
       this.timer = null;
       const isWaiting = legs.some(
         (leg) => !isIn(leg.state) || this.trials.get(leg.leg) !== undefined,
@@ -95,12 +98,12 @@ export class LegReturn {
     }
   }
 
-  private async consider(status: LegStatus): Promise<void> {
+  private async consider(status: LegStatus, isWaitedFor: boolean): Promise<void> {
     const { leg, state, failedByHand, slow } = status;
     const isOperators = !isIn(state) && (failedByHand || this.changes.isUnnamed(leg));
     if (isOperators) this.trials.forget(leg);
-    if (isOperators || !this.trials.isDue(status, performance.now())) return;
-    const obstacle = slow ? 'it is slow still' : await this.changes.obstacleAt(leg);
+    if (isOperators || !this.trials.isDue(status, performance.now(), isWaitedFor)) return;
+    const obstacle = slow && !isWaitedFor ? 'it is slow still' : await this.changes.obstacleAt(leg);
     if (obstacle !== null) {
       // Until an operator decides: no try would tell anything of the leg.
       this.trials.putOff(leg, performance.now(), obstacle);
@@ -126,7 +129,9 @@ export class LegReturn {
       if (isNews) this.log.warn({ device, leg, why }, 'leg does not come back');
       // Its server is there, but not yet its export.
       const isAway = error instanceof ControlError && error.code === 'no-leg' && isLegUri(leg);
-      this.trials.tried(leg, performance.now(), why, !isAway);
+      // Each time the set takes it in and loses it again there are events, and somebody is told.
+      const isBroken = error instanceof UnrecordedLeg;
+      this.trials.tried(leg, performance.now(), why, !isAway, isBroken);
     }
   }
 

@@ -4,6 +4,7 @@
  * | its superblock                             | then                                              |
  * |--------------------------------------------|---------------------------------------------------|
  * | the last it was given, or a later try of it| copied where it lacks (LegSuperblocks.strangeness)|
+ * | one that only it has taken, of any run     | the same: a host was cut off in mid-record        |
  * | an earlier one of the set                  | rolled back: copied whole                         |
  * | the set's, of a run nobody here knows, or  | written apart: refused, `--force` copies it whole |
  * |   beyond where the set has left that run,  |                                                   |
@@ -12,7 +13,7 @@
  * | none, or damaged                           | its content decides, as without metadata          |
  */
 import { ControlError } from '../../core/control/error.ts';
-import type { LegHistory } from '../../core/mirror/durable/leg-history.ts';
+import { neverWentOnAlone, type LegHistory } from '../../core/mirror/durable/leg-history.ts';
 import { isoTime } from '../../core/mirror/metadata/bytes.ts';
 import { entryOf, type Superblock } from '../../core/mirror/metadata/superblock.ts';
 
@@ -31,6 +32,7 @@ function strangenessOf(superblock: Superblock, history: LegHistory): string | nu
   }
   if (legUuid !== history.legUuid) return `is another leg of this mirror, ${legUuid}`;
   if (history.runs.includes(run) && !isBeyond(superblock, history)) return null;
+  if (neverWentOnAlone(superblock, history)) return null;
   return `was started apart from the others (generation ${generation}, ${isoTime(writtenAtMs)}) and may have been written since`;
 }
 
@@ -41,5 +43,5 @@ function strangenessOf(superblock: Superblock, history: LegHistory): string | nu
 function isBeyond(superblock: Superblock, { ends, members }: LegHistory): boolean {
   const end = ends.find(({ run }) => run === superblock.run);
   if (end === undefined || superblock.sequence <= end.sequence) return false;
-  return !members.some((uuid) => entryOf(superblock, uuid)?.state === 'in-sync');
+  return !members.some(({ uuid }) => entryOf(superblock, uuid)?.state === 'in-sync');
 }

@@ -5,6 +5,7 @@ import { cacheModes, type CacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { legCountError } from '../../core/control/leg-name.ts';
 import { legTimeoutError } from '../../core/control/leg-timeout.ts';
+import { ONLY_ON_LEGS } from '../../core/control/when-alone.ts';
 import { parseSlowLeg, SLOW_LEG_FORMAT } from '../../core/control/slow-leg.ts';
 import { nameError } from '../../core/control/name.ts';
 import type { DeviceSource } from '../../core/control/status.ts';
@@ -100,6 +101,7 @@ export function checkRequest(request: DeviceRequest): void {
   }
   checkSlowLeg(request);
   checkChecksums(request);
+  if ((request.whenAlone ?? 'go-on') !== 'go-on' && !isOnLegs(request)) throw bad(ONLY_ON_LEGS);
   // Of a table they are checked when its legs are known.
   if (mirror !== undefined) checkLegTimeouts(request, mirror);
 }
@@ -111,12 +113,16 @@ function checkSlowLeg({ slowLeg, mirror }: DeviceRequest): void {
   throw bad(`slow leg ${JSON.stringify(slowLeg)}: expected ${SLOW_LEG_FORMAT}`);
 }
 
+function isOnLegs(request: DeviceRequest): boolean {
+  const isNative = request.mirror !== undefined && logTypeOf(request) === 'native';
+  return isNative && folderOf(request) === null;
+}
+
 function checkChecksums(request: DeviceRequest): void {
   const { checksums, verifyReads } = request;
   if (checksums === 'off' && verifyReads === true) throw bad('reads are checked by checksums');
   if (checksums !== 'on' && verifyReads !== true) return;
-  const isOnLegs = request.mirror !== undefined && logTypeOf(request) === 'native';
-  if (isOnLegs && folderOf(request) === null) return;
+  if (isOnLegs(request)) return;
   throw bad(
     'checksums are kept on the legs of a mirror, with the native log and its metadata there',
   );

@@ -14,6 +14,8 @@ interface Trial {
   goodSinceMs: number | null;
   /** Why the last try was refused. */
   refusal: string | null;
+  /** Clients are held until it is back: it is tried at every look, and never given up. */
+  isWaitedFor: boolean;
 }
 
 /** All times are of one clock, in milliseconds. */
@@ -31,7 +33,11 @@ export class ReturnTrials {
   }
 
   /** Looks at a leg as it is now. True: it is out, and its turn has come. */
-  isDue({ leg, state }: Pick<LegStatus, 'leg' | 'state'>, nowMs: number): boolean {
+  isDue(
+    { leg, state }: Pick<LegStatus, 'leg' | 'state'>,
+    nowMs: number,
+    isWaitedFor = false,
+  ): boolean {
     const trial = this.trials.get(leg);
     if (isIn(state)) {
       if (trial === undefined) return false;
@@ -42,11 +48,13 @@ export class ReturnTrials {
     }
     if (trial === undefined) {
       const nextMs = nowMs + this.delayMs;
-      this.trials.set(leg, { tries: 0, nextMs, goodSinceMs: null, refusal: null });
-      return false;
+      this.trials.set(leg, { tries: 0, nextMs, goodSinceMs: null, refusal: null, isWaitedFor });
+      return isWaitedFor;
     }
+    if (isWaitedFor && !trial.isWaitedFor) trial.nextMs = nowMs;
+    trial.isWaitedFor = isWaitedFor;
     trial.goodSinceMs = null;
-    return trial.tries < TRIES && nowMs >= trial.nextMs;
+    return (isWaitedFor || trial.tries < TRIES) && nowMs >= trial.nextMs;
   }
 
   /** It is not tried now, which costs no try. `why`: what somebody has to see to first. */
@@ -54,15 +62,25 @@ export class ReturnTrials {
     const trial = this.trials.get(leg);
     if (trial === undefined) return;
     trial.refusal = why ?? trial.refusal;
-    trial.nextMs = nowMs + this.delayMs;
+    trial.nextMs = nowMs + (trial.isWaitedFor ? 0 : this.delayMs);
   }
 
-  /** It was tried; `refusal` null: it is in. */
-  tried(leg: string, nowMs: number, refusal: string | null, costsTry = true): void {
+  /** It was tried; `refusal` null: it is in. `isBroken`: it answers, but cannot be written. */
+  tried(
+    leg: string,
+    nowMs: number,
+    refusal: string | null,
+    costsTry = true,
+    isBroken = false,
+  ): void {
     const trial = this.trials.get(leg);
     if (trial === undefined) return;
-    if (costsTry) trial.tries += 1;
     trial.refusal = refusal;
+    if (trial.isWaitedFor) {
+      trial.nextMs = nowMs + (isBroken ? this.delayMs : 0);
+      return;
+    }
+    if (costsTry) trial.tries += 1;
     trial.nextMs = nowMs + this.delayMs * 2 ** trial.tries;
   }
 

@@ -17,6 +17,7 @@ import { MirrorSet } from '../../core/mirror/set.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { IoStats } from '../../core/stats/io-stats.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
 import { legTimeoutMs } from '../../core/control/leg-timeout.ts';
 import { parseSlowLeg } from '../../core/control/slow-leg.ts';
 import { assert } from '../../core/base/assert.ts';
@@ -209,7 +210,7 @@ function makeSet(
   clients: IoStats,
 ): MirrorSet {
   const { rules, onEvent, eventNr } = mirror;
-  const { readPolicy, legTimeout = [], slowLeg, checksums, verifyReads } = rules;
+  const { readPolicy, legTimeout = [], slowLeg, checksums, verifyReads, whenAlone } = rules;
   return new MirrorSet({
     ...environment,
     ...start,
@@ -221,6 +222,8 @@ function makeSet(
     slowLeg: slowLeg === undefined ? undefined : parseSlowLeg(slowLeg),
     keepsChecksums: checksums === undefined ? undefined : checksums === 'on',
     verifyReads,
+    whenAlone,
+    isShared: isLegUri,
     clients,
     eventNr,
     onEvent,

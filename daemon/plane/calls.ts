@@ -11,6 +11,7 @@ import { TableError } from '../../core/dm/target.ts';
 import type { MirrorRecord } from '../../core/mirror/durable/record.ts';
 import type { Assembled } from './assemble.ts';
 import { orderBlock, type BlockAnswer, type BlockOrder } from '../legs/lower-device.ts';
+import { heldError, refuseWhileHeld } from './held.ts';
 import { LEG_HANDLERS, type LegCalls, type Answer } from './leg-calls.ts';
 import { orderResync, orderScrub, statsOf } from './mirror-orders.ts';
 import type { DeviceStats, ResyncOrder, ScrubOrder, UpkeepAnswer } from './mirror-orders.ts';
@@ -37,6 +38,8 @@ interface DeviceCalls extends LegCalls {
   scrub: { readonly args: ScrubOrder; readonly value: UpkeepAnswer };
   resync: { readonly args: ResyncOrder; readonly value: UpkeepAnswer };
   stats: { readonly args: { readonly withLatencies: boolean }; readonly value: DeviceStats };
+  /** Refuses while the mirror holds its clients: for who has something to do before he needs a record. */
+  'check-not-held': { readonly args: null; readonly value: null };
   /** Answered when nothing is under way; with `flush`, when all is durable. */
   suspend: { readonly args: { readonly flush: boolean }; readonly value: null };
   resume: { readonly args: null; readonly value: null };
@@ -88,10 +91,22 @@ const HANDLERS: Handlers = {
   snapshot: (parts, args, answer) => {
     answer.done(snapshotOf(parts, args?.cells ?? 0));
   },
+  'check-not-held': ({ mirror }, _, answer) => {
+    refuseWhileHeld(mirror);
+    answer.done(null);
+  },
   suspend: ({ mapped, mirror, exported }, { flush }, answer) => {
+    refuseWhileHeld(mirror);
+    // Requests under way would not end, and the leg that they wait for cannot come back before this has.
+    if (mirror !== null) {
+      mirror.hold.onBegin = () => {
+        const error = heldError(mirror);
+        if (error !== null && mapped.cancelHold()) answer.refuse(error);
+      };
+    }
     suspend(mapped, flush && !isFlushedAbove({ mirror, exported }), (errno) => {
       if (errno === 0) answer.done(null);
-      else answer.refuse(notDurable(mapped.name, 'is not suspended', errno));
+      else answer.refuse(heldError(mirror) ?? notDurable(mapped.name, 'is not suspended', errno));
     });
   },
   resume: ({ mapped }, _, answer) => {
@@ -109,7 +124,7 @@ const HANDLERS: Handlers = {
       if (mirror === null && (errno === 0 || mayLose)) {
         answer.done({ record: null, eventNr: 0, errno });
       } else if (mirror === null || errno !== 0) {
-        answer.refuse(notDurable(mapped.name, 'keeps its table', errno));
+        answer.refuse(heldError(mirror) ?? notDurable(mapped.name, 'keeps its table', errno));
       } else if (leaving !== undefined) {
         const why = `leg ${leaving.name} of ${mapped.name} is being removed`;
         answer.refuse(new ControlError('busy', why));

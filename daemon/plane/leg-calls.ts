@@ -3,7 +3,7 @@ import type { LegMetadata } from '../../core/mirror/metadata/superblock.ts';
 import { errnoName } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
-import type { LegReport } from '../../core/control/status.ts';
+import type { AloneReport, LegReport } from '../../core/control/status.ts';
 import { askOthers } from '../../core/mirror/ask-others.ts';
 import {
   addLeg,
@@ -26,6 +26,7 @@ import { RemoteDevice } from '../../core/remote/device.ts';
 import type { Remembered } from '../../core/remote/known-content.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { Assembled } from './assemble.ts';
+import { heldError, refuseWhileHeld, waitsForOf } from './held.ts';
 import { orderBlock, type BlockAnswer, type BlockOrder } from '../legs/lower-device.ts';
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
@@ -52,6 +53,11 @@ export interface Detached {
 export interface LegCalls {
   /** `leg`: as the user named it or its number, here and below. */
   'leg-facts': { readonly args: { readonly leg: string }; readonly value: LegFacts };
+  /** Legs that are waited for are given up: these, or all if none is named. */
+  alone: {
+    readonly args: { readonly legs: readonly string[]; readonly force: boolean };
+    readonly value: AloneReport;
+  };
   /** For who reads and writes the metadata of a set that is frozen. */
   'leg-block': {
     readonly args: { readonly leg: string; readonly order: BlockOrder };
@@ -138,6 +144,23 @@ export const LEG_HANDLERS: LegHandlers = {
     answer.done(factsOf(set, findLeg(set, leg)));
   },
 
+  alone: (parts, { legs, force }, answer) => {
+    const set = setOf(parts);
+    const named = legs.map((leg) => findLeg(set, leg));
+    const given = set.hold.waitsFor.filter((leg) => named.length === 0 || named.includes(leg));
+    const givenUp = given.map(({ name }) => name);
+    if (given.length > 0 && set.hold.rule === 'wait' && !force) {
+      const why = `${set.name} is to wait for ${givenUp.join(' and ')} (--when-alone wait)`;
+      throw new ControlError('busy', `${why}; if the other host is fenced, --force goes on`);
+    }
+    set.hold.giveUp(given);
+    whenDurable(set, (errno) => {
+      const waitsFor = waitsForOf(set);
+      if (errno !== 0 && waitsFor.length === 0) answer.refuse(notRecorded(set, errno));
+      else answer.done({ name: set.name, givenUp, waitsFor });
+    });
+  },
+
   'leg-block': (parts, { leg, order }, answer) => {
     const { device } = findLeg(setOf(parts), leg);
     if (device === null) throw new ControlError('no-leg', `leg ${leg} has no device`);
@@ -170,10 +193,11 @@ export const LEG_HANDLERS: LegHandlers = {
 
   'record-anew': (parts, _, answer) => {
     const set = setOf(parts);
+    refuseWhileHeld(set);
     set.commits.changed();
     whenDurable(set, (errno) => {
       if (errno === 0) answer.done(null);
-      else answer.refuse(new ControlError('io', `${set.name}: ${LOST_LEGS}`));
+      else answer.refuse(heldError(set) ?? new ControlError('io', `${set.name}: ${LOST_LEGS}`));
     });
   },
 
@@ -251,7 +275,8 @@ export const LEG_HANDLERS: LegHandlers = {
     // Until it is on record that the leg is out, a restart would believe what it holds.
     whenDurable(set, (errno) => {
       orRefuse(answer, () => {
-        if (errno !== 0) throw notRecorded(set, errno);
+        // During a hold a restart is meant to believe it.
+        if (errno !== 0 && !set.commits.isHeld) throw notRecorded(set, errno);
         refuseBusy(leg);
         const detached = leg.device === null ? null : detachedOf(leg.device);
         detachDevice(leg);
@@ -294,6 +319,7 @@ function whenSpare(set: MirrorSet, leg: Leg, answer: Refusal, act: () => void): 
     orRefuse(answer, () => {
       // One that another has replaced may have left meanwhile.
       findLeg(set, leg.name);
+      refuseWhileHeld(set);
       if (silent.length > 0) throw lastCopy(set, leg, silent);
       act();
     });
@@ -358,6 +384,7 @@ function refuseUnfit(
 
 /** Returns the leg that is to leave when the new one is in sync. */
 function refuseMore(set: MirrorSet, path: string, replaces: string | null): Leg | null {
+  refuseWhileHeld(set);
   const old = replaces === null ? null : findLeg(set, replaces);
   const twin = set.legs.find(({ name }) => name === path);
   if (twin !== undefined) throw new ControlError('exists', `${set.name} has that leg already`);
@@ -405,7 +432,8 @@ function answerRecorded(set: MirrorSet, answer: Answer<null>): void {
 }
 
 function notRecorded(set: MirrorSet, errno: number): ControlError {
-  return new ControlError('io', `the record of ${set.name} cannot be written: ${errnoName(errno)}`);
+  const why = heldError(set)?.message ?? errnoName(errno);
+  return new ControlError('io', `the record of ${set.name} cannot be written: ${why}`);
 }
 
 function failedUnrecorded(set: MirrorSet, { name }: Leg, errno: number): ControlError {

@@ -8,6 +8,7 @@ import type { MirrorSet } from '../../core/mirror/set.ts';
 import { mirrorStatus } from '../../core/mirror/status.ts';
 import { reportOf, type IoReport } from '../../core/stats/report.ts';
 import type { Assembled } from './assemble.ts';
+import { refuseWhileHeld } from './held.ts';
 import { findLeg, setOf } from './leg-calls.ts';
 
 export interface ScrubOrder {
@@ -45,6 +46,7 @@ export function orderScrub(parts: Assembled, order: ScrubOrder): UpkeepAnswer {
   if (order.action === 'stop') {
     if (!set.scrub.stop()) throw new ControlError('io', `no scrub of ${name} is running`);
   } else if (order.action === 'start') {
+    refuseWhileHeld(set);
     // It would wait for that, and whoever waits for its findings with it.
     if (isHeld) throw new ControlError('busy', `${name} is suspended; resume it first`);
     let refusal = set.scrub.begin(repairOf(set, order), order.anew);

@@ -6,10 +6,12 @@ import type {
   ResyncStatus,
   ScrubStatus,
 } from '../../core/control/status.ts';
+import type { WhenAlone } from '../../core/control/when-alone.ts';
 import { formatTable } from '../../core/dm/parse.ts';
 import { heatStrip } from '../../core/mirror/heat.ts';
 import { mirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
 import { remotesOf, type Assembled } from './assemble.ts';
+import { waitsForOf } from './held.ts';
 
 /** Everything people and programs may ask of a device, as of one moment. Plain data. */
 export interface DeviceSnapshot {
@@ -19,6 +21,8 @@ export interface DeviceSnapshot {
   readonly state: DeviceState;
   /** Why it has failed, where that is no matter of a mirror's legs. */
   readonly reason: string | null;
+  readonly whenAlone: WhenAlone;
+  readonly waitsFor: readonly string[];
   readonly eventNr: number;
   readonly regions: MirrorStatus['regions'] | null;
   readonly resync: ResyncStatus | null;
@@ -35,6 +39,8 @@ export function snapshotOf(parts: Assembled, cells: number): DeviceSnapshot {
   const { mapped, mirror, exported } = parts;
   const { entries } = mapped.table;
   const common = {
+    whenAlone: mirror?.hold.rule ?? 'go-on',
+    waitsFor: waitsForOf(mirror),
     sizeBytes: bytesOfSectors(mapped.sectors),
     targets: entries.map(({ target }) => target.type.name),
     tableLines: formatTable(mapped.table).trimEnd().split('\n'),
@@ -42,7 +48,7 @@ export function snapshotOf(parts: Assembled, cells: number): DeviceSnapshot {
       `${startSector} ${endSector - startSector} ${target.type.name} ${target.status()}`.trimEnd(),
     ),
   };
-  const held = mapped.isHeld ? 'suspended' : null;
+  const held = mapped.isHeld || common.waitsFor.length > 0 ? 'suspended' : null;
   if (mirror === null) {
     // Where nobody relies on what may be lost the next client is served.
     exported.lookForWriters();

@@ -8,6 +8,7 @@ import { CACHE_MODES, type CacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { problemOf } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
+import { WHEN_ALONE, type WhenAlone } from '../../core/control/when-alone.ts';
 import type { DeviceSource } from '../../core/control/status.ts';
 import { splitWords } from '../../core/dm/args.ts';
 import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
@@ -46,6 +47,7 @@ const deviceRecord = z.strictObject({
   slowLeg: z.string().optional(),
   checksums: z.enum(['on', 'off']).optional(),
   verifyReads: z.boolean().optional(),
+  whenAlone: z.enum(WHEN_ALONE).optional(),
   blockBytes: count.optional(),
   setUuid: z.string().nullable(),
   legs: z.array(listedLeg),
@@ -66,12 +68,21 @@ export interface MirrorRules {
   readonly checksums?: 'on' | 'off' | undefined;
   /** Clients' reads are checked by them. */
   readonly verifyReads?: boolean | undefined;
+  /** Without a leg that another host could start from; left out: it goes on. */
+  readonly whenAlone?: WhenAlone | undefined;
 }
 
 export function rulesOf(said: MirrorRules): MirrorRules & Pick<DeviceIdentity, 'readPolicy'> {
   const { readPolicy = DEFAULT_READ_POLICY, legTimeout, slowLeg, checksums, verifyReads } = said;
   const wanted = checksums ?? (verifyReads === true ? 'on' : undefined);
-  return { readPolicy, legTimeout, slowLeg, checksums: wanted, verifyReads };
+  return {
+    readPolicy,
+    legTimeout,
+    slowLeg,
+    checksums: wanted,
+    verifyReads,
+    whenAlone: said.whenAlone,
+  };
 }
 
 /** What changes only with another table, by `DeviceRecorder.replace`, and with the legs of a mirror. */

@@ -50,6 +50,8 @@ describe('a mirror', () => {
       sizeBytes: SIZE,
       target: 'mirror',
       state: 'in-sync',
+      whenAlone: 'go-on',
+      waitsFor: [],
       uri: uriOf('data'),
       connections: 0,
       attached: [],

@@ -32,6 +32,8 @@ export function device(more: Partial<DeviceStatus> = {}): DeviceStatus {
     sizeBytes: 2 ** 30,
     target: 'mirror',
     state: 'in-sync',
+    whenAlone: 'go-on',
+    waitsFor: [],
     uri: null,
     connections: 0,
     attached: [],

@@ -1,5 +1,7 @@
 import { assert } from '../../base/assert.ts';
+import { ERRNO } from '../../base/errno.ts';
 import { Ring } from '../../base/ring.ts';
+import type { Completion, Loop } from '../../block/loop.ts';
 import { OUTDATED, type MirrorRecord } from './record.ts';
 
 /** Where it is kept (recorder.ts). */
@@ -11,6 +13,8 @@ interface RecordPlace {
 export interface RecordWaiter {
   /** The version that must be durable; set by `wait`. */
   needVersion: number;
+  /** A command, not a client: it gets an errno rather than wait for the end of a hold. */
+  readonly isCommand?: boolean;
   /** 0: it is durable. Else the errno of the attempt: it may not be. */
   recorded(errno: number): void;
 }
@@ -20,7 +24,8 @@ export interface RecordWaiter {
  * back whoever depends on it. Law D2 in one place: an acknowledgement that depends on a change of
  * the set waits here until the change is durable.
  */
-export class Commits {
+export class Commits implements Completion {
+  private readonly loop: Loop;
   private readonly recorder: RecordPlace;
   private readonly snapshot: () => MirrorRecord;
   private readonly onDurable: (record: MirrorRecord) => void;
@@ -36,12 +41,20 @@ export class Commits {
   private recording = false;
   private frozen = false;
   private whenFrozen: (() => void) | null = null;
+  /** A leg is waited for (hold.ts): no attempt begins. */
+  private held = false;
+  /** So it was at some time of the attempt under way: that leg may lack it, so it counts for nothing. */
+  private wasHeld = false;
+  private failsHeld = false;
+  private isDeferred = false;
 
   constructor(
+    loop: Loop,
     recorder: RecordPlace,
     snapshot: () => MirrorRecord,
     onDurable: (record: MirrorRecord) => void,
   ) {
+    this.loop = loop;
     this.recorder = recorder;
     this.snapshot = snapshot;
     this.onDurable = onDurable;
@@ -117,13 +130,49 @@ export class Commits {
     if (this.isBehind) this.start();
   }
 
+  get isHeld(): boolean {
+    return this.held;
+  }
+
+  hold(): void {
+    this.held = true;
+    this.wasHeld = true;
+  }
+
+  /** The next change is recorded again. */
+  release(): void {
+    this.held = false;
+  }
+
+  /** True: while it is held everybody gets an errno, as commands always do. */
+  failHeld(fails: boolean): void {
+    this.failsHeld = fails;
+    if (this.held) this.start();
+  }
+
+  /** From the loop: answers those who do not wait for the end of a hold. */
+  complete(): void {
+    this.isDeferred = false;
+    for (let left = this.waiters.length; left > 0; left -= 1) {
+      const waiter = this.waiters.shift();
+      assert(waiter !== undefined, 'a record waiter vanished');
+      if (this.held && (this.failsHeld || waiter.isCommand === true)) waiter.recorded(ERRNO.EIO);
+      else this.waiters.push(waiter);
+    }
+  }
+
   private start(): void {
-    if (this.recording || this.frozen) return;
+    if (this.held && !this.isDeferred) {
+      this.isDeferred = true;
+      this.loop.defer(this);
+    }
+    if (this.recording || this.frozen || this.held) return;
+    this.wasHeld = false;
     this.recording = true;
     const version = this.version;
     const record = this.snapshot();
     this.recorder.record(record, (errno) => {
-      this.recorded(version, record, errno);
+      this.recorded(version, record, this.wasHeld ? OUTDATED : errno);
     });
   }
 

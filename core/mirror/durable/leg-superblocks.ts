@@ -21,7 +21,7 @@ import {
   writeSuperblocks,
 } from '../metadata/format-legs.ts';
 import { LacksFirst } from './lacks-first.ts';
-import { historyOf, type LegHistory } from './leg-history.ts';
+import { historyOf, neverWentOnAlone, type LegHistory } from './leg-history.ts';
 import { notTaken } from './not-taken.ts';
 import {
   entryOfRecord,
@@ -74,6 +74,16 @@ interface LegLife {
 
 function lifeOf(leg: Leg): LegLife {
   return { leg, life: leg.joins };
+}
+
+/**
+ * A leg that has left since will be said to be out by the next record. One that has come back as well is
+ * another to this one, which would say that it lacks what it lacked then.
+ */
+function thoseThere(sent: readonly LegLife[]): Leg[] {
+  return sent.flatMap(({ leg, life }) =>
+    leg.isActive && leg.device !== null && leg.joins === life ? [leg] : [],
+  );
 }
 
 /**
@@ -136,7 +146,8 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
   pastOf(legUuid: string): LegHistory | null {
     const memory = this.memories.get(legUuid);
     if (memory === undefined) return null;
-    return historyOf(legUuid, memory.last, this.identity, this.owner.legs);
+    const sinceOf = (uuid: string): number => this.memories.get(uuid)?.changedGeneration ?? -1;
+    return historyOf(legUuid, memory.last, this.identity, this.owner.legs, sinceOf);
   }
 
   record(state: MirrorRecord, done: (errno: number) => void): void {
@@ -155,10 +166,12 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     const entries = legs.map(({ leg, record }) => this.entryOf(leg, record, state.generation));
     const lacking = this.lacks.dueOf(set.legs);
     const sent = legs.flatMap(({ leg, record }) => (isIn(record?.state) ? [lifeOf(leg)] : []));
+    const returning = sent.filter(({ leg }) => leg.mayStartAlone && leg.state === 'resyncing');
     const { clearedGeneration } = set;
     const send = (): void => {
       const more = { sequence: this.sequence + 1, clearedGeneration, legs: entries };
-      this.send(sent, commonSuperblockOf(this.identity, set, state, more));
+      const common = commonSuperblockOf(this.identity, set, state, more);
+      this.tellFirst(returning, common, () => this.send(sent, common));
     };
     const strangers = sent.flatMap(({ leg }) => (leg.isStranger ? [leg] : []));
     const begin = (): void => {
@@ -325,7 +338,9 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     const mayBeNewer =
       run === this.identity.run || (run === before?.run && sequence <= before.sequence);
     const isOfLast = run === last.run && sequence >= last.sequence;
-    if (!isOfLast || (sequence > last.sequence && !mayBeNewer)) {
+    const isExpected = isOfLast && (sequence === last.sequence || mayBeNewer);
+    const history = this.pastOf(legUuid);
+    if (!isExpected && (history === null || !neverWentOnAlone(found.superblock, history))) {
       return `its metadata (generation ${generation}) is not what it was given last: it was put back, or started apart`;
     }
     // Put back to before it was filled it would carry the same.
@@ -333,6 +348,8 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
       return 'it was written, but has taken no metadata that would tell if it was put back';
     }
     if (generation < memory.clearedWhenLeft) return 'too much has been cleared since it left';
+    // Beside our next superblock this one would be taken for the newer: it is wiped first.
+    if (!isExpected && sequence > this.sequence) leg.isStranger = true;
     memory.copy = found.copy;
     leg.deviceSectors = found.superblock.deviceSectors;
     return null;
@@ -379,11 +396,42 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     return memory;
   }
 
+  /**
+   * Legs that were waited for (hold.ts) hear that they are no members before the members do. Else another host might
+   * start from one, and find on ours a superblock that cannot be told from one of a life apart.
+   */
+  private tellFirst(
+    returning: readonly LegLife[],
+    common: CommonSuperblock,
+    goOn: () => void,
+  ): void {
+    if (returning.length === 0) {
+      goOn();
+      return;
+    }
+    const legs = thoseThere(returning);
+    const writes = legs.flatMap(({ device, uuid, slot, deviceSectors, hasSums }) => {
+      if (device === null || uuid === null) return [];
+      const copy = this.memories.get(uuid)?.copy === 'a' ? ('b' as const) : ('a' as const);
+      const ofLeg = { legUuid: uuid, slot, deviceSectors, leftOver: null, hasSums };
+      return [{ device, copy, superblock: { ...common, ...ofLeg } }];
+    });
+    for (const leg of legs) leg.enter();
+    writeSuperblocks(this.owner.client, writes, (errnos) => {
+      for (const [i, leg] of legs.entries()) {
+        leg.leave();
+        if (errnos[i] !== ERRNO.OK) this.failLeg(leg, errnos[i] ?? ERRNO.EIO);
+      }
+      if (thoseThere(returning).length === returning.length) goOn();
+      else this.done(OUTDATED);
+    });
+  }
+
   private send(sent: readonly LegLife[], common: CommonSuperblock): void {
     const { request } = this;
     this.common = common;
     this.sent = sent;
-    this.targets = this.thoseThere();
+    this.targets = thoseThere(this.sent);
     const length = this.targets.length * SUPERBLOCK_BYTES;
     if (this.bytes.length < length || request.isLate) this.bytes = new Uint8Array(length);
     request.isLate = false;
@@ -398,16 +446,6 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
       leg.enter();
     }
     this.owner.client.submit(request);
-  }
-
-  /**
-   * A leg that has left since will be said to be out by the next record. One that has come back as well is
-   * another to this one, which would say that it lacks what it lacked then.
-   */
-  private thoseThere(): Leg[] {
-    return this.sent.flatMap(({ leg, life }) =>
-      leg.isActive && leg.device !== null && leg.joins === life ? [leg] : [],
-    );
   }
 
   /** The i-th superblock of the memory goes to the leg's copy that is not the newest. */
@@ -446,6 +484,8 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
         continue;
       }
       memory.last = last;
+      const isNoMember = leg.state === 'resyncing' && memory.state === 'resyncing';
+      if (isNoMember) leg.mayStartAlone = false;
       memory.copy = memory.copy === 'a' ? 'b' : 'a';
     }
     // Both copies of one leg say that all had the first: else the next record follows at once.
@@ -480,7 +520,7 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
   private sendSecond(): void {
     this.isSecond = true;
     this.request.clearRegions();
-    const there = this.thoseThere();
+    const there = thoseThere(this.sent);
     const targets: Leg[] = [];
     for (const [i, leg] of this.targets.entries()) {
       if (!there.includes(leg)) continue;

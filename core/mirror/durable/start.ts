@@ -13,6 +13,7 @@ import { LegSuperblocks, type LegPast } from './leg-superblocks.ts';
 import type { SetIdentity } from './record.ts';
 import { NoRecorder } from './recorder.ts';
 import { AreaMap } from './area-map.ts';
+import { isIn } from '../leg.ts';
 import type { MirrorLegOptions, MirrorOptions } from '../options.ts';
 import { RegionBits } from '../regions/region-bits.ts';
 import { REGION_STATE, type RegionMap } from '../metadata/region-map.ts';
@@ -153,6 +154,7 @@ export function nativeParts(options: NativeStartOptions): NativeParts {
       ...lacksOf(plan, map, ruler),
       deltaPossible,
       deviceSectors,
+      wasIn: isIn(plan.entry.state),
       hasSums: plan.state === 'in-sync' && plan.own?.superblock.hasSums === true,
     };
   });

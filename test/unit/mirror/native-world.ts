@@ -17,6 +17,7 @@ import {
 import { metadataOf, readLegs } from '../../../core/mirror/metadata/read.ts';
 import type { LegSuperblocks } from '../../../core/mirror/durable/leg-superblocks.ts';
 import { assembleByMaps, nativeParts, readSet } from '../../../core/mirror/durable/start.ts';
+import type { MirrorOptions } from '../../../core/mirror/options.ts';
 import { MirrorSet } from '../../../core/mirror/set.ts';
 import { ManualClock } from '../../support/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
@@ -109,6 +110,10 @@ export class NativeWorld {
   takesAll = false;
   /** The next life keeps checksums. */
   keepsSums: boolean;
+  /** Of the next life. */
+  rules: Partial<MirrorOptions> = {};
+  /** The errnos of all reads and writes that have ended. */
+  readonly ended: number[] = [];
   private runs = 1;
 
   constructor(regions: number, { legs = 2, zeroed = false, sums = false } = {}) {
@@ -191,6 +196,7 @@ export class NativeWorld {
           log: SILENT_LOG,
           readPolicy: { kind: 'round-robin' },
           keepsChecksums: this.keepsSums,
+          ...this.rules,
           ...parts,
           legs,
         }),
@@ -227,6 +233,7 @@ export class NativeWorld {
     bio.owner = {
       endIo: ({ error }) => {
         errno = error;
+        this.ended.push(error);
       },
     };
     this.set.map(bio);

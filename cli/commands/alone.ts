@@ -1,0 +1,27 @@
+import type { Command } from 'commander';
+import { Context, knownLeg, withExample } from '../context.ts';
+
+export function addAlone(program: Command): void {
+  const command = program
+    .command('alone')
+    .description('the other host is fenced: serve the clients that are held, without its leg')
+    .argument('<NAME>', 'a mirror with --when-alone ask or wait')
+    .argument('[LEG...]', 'give up only these (default: all that are waited for)')
+    .option('--force', 'also with --when-alone wait');
+  command.addHelpText(
+    'after',
+    `
+Make sure first that the other host is off, or cannot start the mirror: else both may go on, apart.`,
+  );
+  withExample(command, 'dmio alone data');
+  command.action(async (name: string, legs: string[], { force }: { force?: boolean }) => {
+    const context = new Context(command);
+    const report = await context.call('alone', { name, legs: legs.map(knownLeg), force });
+    const { givenUp, waitsFor } = report;
+    const lines = [
+      ...(givenUp.length > 0 ? [`${name} does not wait for ${givenUp.join(', ')} any more`] : []),
+      ...(waitsFor.length > 0 ? [`${name} still waits for ${waitsFor.join(', ')}`] : []),
+    ];
+    context.print(report, lines.length > 0 ? lines : [`${name} waits for no leg: nothing to do`]);
+  });
+}

@@ -1,0 +1,21 @@
+/** What a mirror does when it loses a leg that another host could start from (core/mirror/hold.ts). */
+import { shellWord } from './shell-word.ts';
+
+export const WHEN_ALONE = ['go-on', 'ask', 'wait'] as const;
+export type WhenAlone = (typeof WHEN_ALONE)[number];
+
+export const ONLY_ON_LEGS =
+  'only a mirror with the native log, and its metadata on its legs, can wait for another host';
+
+interface Held {
+  readonly name: string;
+  readonly whenAlone: WhenAlone;
+  readonly waitsFor: readonly string[];
+}
+
+/** What is the matter with a device that holds its clients, and what to do. */
+export function heldWords({ name, whenAlone, waitsFor }: Held): string {
+  const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} back`;
+  const command = `dmio alone ${shellWord(name)}${whenAlone === 'wait' ? ' --force' : ''}`;
+  return `${name} holds its clients until ${legs}. To go on now, fence the other host, then: ${command}`;
+}

@@ -1,0 +1,92 @@
+// --when-alone and dmio alone: what an operator and a client see of a mirror that waits for the other host's leg.
+import { nbdkit, type SocketServer } from '../support/remote-servers.ts';
+import {
+  MIB,
+  blank,
+  expectByte,
+  inSync,
+  ioErrors,
+  ok,
+  path,
+  refused,
+  restart,
+  start,
+  status,
+  stop,
+  until,
+  write,
+} from '../support/in-process.ts';
+
+let server: SocketServer;
+const far = (): string => `nbd+unix:///?socket=${path('far.sock')}&timeout=1`;
+const untilHeld = (): Promise<void> => until(async () => (await status()).waitsFor.length > 0);
+
+/** A mirror whose other host has just gone, unnoticed. */
+async function cutOff(rule: string): Promise<void> {
+  blank('far.img', 9 * MIB);
+  server = await nbdkit(path('.'), 'far', 'file', path('far.img')).start();
+  await start('engine = "auto"\nre-add-delay = 600\n');
+  await ok(`create data --size 8M --when-alone ${rule} --mirror a.img`, far());
+  await inSync();
+  await server.kill();
+}
+
+afterEach(() => server.kill());
+
+it('holds clients until the other host is said to be fenced, and refuses changes meanwhile', async () => {
+  await cutOff('ask');
+  const written = write(1, 0, 1);
+  await untilHeld();
+  expect(await status()).toMatchObject({ state: 'suspended', whenAlone: 'ask', waitsFor: [far()] });
+  const way = 'is back. To go on now, fence the other host, then: dmio alone data';
+  expect(await ok('status')).toContain(`data holds its clients until ${far()} ${way}\n`);
+  for (const line of [
+    'leg add data c.img --create',
+    'leg fail data 1',
+    'leg remove data 1',
+    'suspend data',
+    'resize data',
+    'scrub data',
+    'checksums data off',
+  ]) {
+    await refused(5, way, line);
+  }
+  expect(await ok('alone data')).toBe(`data does not wait for ${far()} any more\n`);
+  await written;
+  expect(await ok('events')).toMatch(/clients are held[^]*clients are served again/);
+  expect(await ok('alone data')).toBe('data waits for no leg: nothing to do\n');
+  await restart();
+  expect(await status()).toMatchObject({ state: 'degraded', whenAlone: 'ask', waitsFor: [] });
+});
+
+it('goes on as soon as the leg is back, also under a suspend that has met the hold', async () => {
+  await cutOff('wait');
+  const written = write(2, 0, 1);
+  await until(async () => (await status()).connections > 0);
+  await refused(5, 'dmio alone data --force', 'suspend data');
+  await refused(5, 'if the other host is fenced, --force goes on', 'alone data');
+  await server.start();
+  await written;
+  await inSync();
+  await expectByte(2, 0, 1);
+});
+
+it('is stopped, started, removed and assembled while it holds', async () => {
+  await cutOff('wait');
+  await stop();
+  await start();
+  expect((await status()).waitsFor).toEqual([far()]);
+  const errors = ioErrors('data', 'write -P 1 0 4k');
+  await until(async () => (await status()).connections > 0);
+  await ok('remove data --force');
+  expect(await errors).toHaveLength(1);
+  expect(await ok('assemble a.img --when-alone wait')).toContain('data holds its clients until');
+  await ok('alone data 1 --force');
+  await write(3, 0, 1);
+  await refused(2, 'go-on, ask, wait', 'assemble a.img --when-alone never');
+  await refused(
+    2,
+    'only a mirror with the native log',
+    'create x --mirror a b --log core --when-alone ask',
+  );
+});
