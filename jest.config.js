@@ -47,6 +47,7 @@ export const ON_BOTH_ENGINES = [
   'integration/engine',
   'integration/few-descriptors',
   'integration/stuck-leg',
+  'integration/takeover',
   'interop/conformance',
   'interop/table',
   'interop/tls',

@@ -16,6 +16,7 @@ import { addEvents } from './commands/events.ts';
 import { addLeg } from './commands/leg.ts';
 import { addMessage } from './commands/message.ts';
 import { addMonitor } from './commands/monitor.ts';
+import { addPair } from './commands/pair.ts';
 import {
   addAttached,
   addClear,
@@ -58,6 +59,7 @@ const GROUPS = {
   'Looking closer:': [
     addLs,
     addAttached,
+    addPair,
     addEvents,
     addWait,
     addStats,

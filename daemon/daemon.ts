@@ -112,6 +112,7 @@ export class Daemon {
       policy: policyOf(network),
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
+      ownerStore: store?.owners,
     });
     this.hooks = new Hooks(settings.hooks, log);
     this.manager = new DeviceManager({
@@ -323,7 +324,12 @@ export class Daemon {
   }
 
   private async startDevices(starting: (device: string) => void): Promise<void> {
-    const found = (this.store?.load() ?? []).filter(({ name }) => !isOfRemoved(name));
+    const all = (this.store?.load() ?? []).filter(({ name }) => !isOfRemoved(name));
+    const found = all.filter(({ record }) => record?.restart !== false);
+    for (const { name } of all.filter((one) => !found.includes(one))) {
+      this.log.info({ device: name }, 'assembled with --no-restart: forgotten');
+      await this.store?.forget(name);
+    }
     const foundOf = new Map(found.map((one) => [one.name, one]));
     const names = [...new Set([...foundOf.keys(), ...Object.keys(this.devices)])];
     const legsOf = (name: string): readonly string[] => {

@@ -47,6 +47,10 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
       'integration/engine',
       'where a thread could not lock its memory, auto takes Node',
     ],
+    'a leg that dmiod serves has one mirror host at a time': [
+      'unit/net/owners',
+      'hangs up on the older writer',
+    ],
     'hooks are run for events': ['commands/upkeep', 'are run once for each event'],
     'a Prometheus page': ['unit/daemon/metrics-server', 'is read by its own names only'],
     'alerts and a dashboard that go with it': [
@@ -80,6 +84,7 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
     wait: ['commands/cli', 'waits for events, and gives up when told'],
     monitor: ['commands/monitor', 'tells what is wrong when it starts'],
     leg: ['commands/legs', 'come and go without a word to the client'],
+    pair: ['integration/takeover', 'a host that is away is waited for'],
     examine: ['commands/remote-legs', 'is known by what it is'],
     scrub: ['commands/upkeep', 'names exact positions and sides, and the majority wins'],
     resync: ['commands/upkeep', 'waits when it is told to, keeps its limits, and ends'],

@@ -7,6 +7,7 @@ interface AssembleOptions {
   name?: string;
   force?: boolean;
   metadata?: string;
+  restart: boolean;
   whenAlone?: WhenAlone;
 }
 
@@ -17,6 +18,7 @@ export function addAssemble(program: Command): void {
     .argument('<LEG...>', 'its legs, or those that are there', legsOption)
     .option('--name <N>', 'device and export name (default: as the mirror is called)')
     .option('--force', 'leave out legs that are none of the mirror, or damaged')
+    .option('--no-restart', 'the next daemon forgets it: for a mirror that a cluster starts')
     .option('--metadata <PLACE>', 'where its metadata is: internal (default) or external:DIR')
     .addOption(whenAloneOption());
   withExample(

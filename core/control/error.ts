@@ -41,6 +41,8 @@ export const ERROR_EXIT = {
   'no-leg': EXIT.NOT_FOUND,
   exists: EXIT.REFUSED,
   busy: EXIT.REFUSED,
+  /** The server of a leg has given it to a mirror on another host. */
+  'taken-over': EXIT.REFUSED,
   'would-lose-data': EXIT.REFUSED,
   'legs-differ': EXIT.DIFFER,
 } as const satisfies Readonly<Record<string, ExitCode>>;

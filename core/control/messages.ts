@@ -10,6 +10,7 @@
  */
 import * as z from 'zod';
 import { ControlError } from './error.ts';
+import type { PairReport } from './pair.ts';
 import { parseJson } from './reply.ts';
 import type {
   AloneReport,
@@ -95,6 +96,8 @@ const COMMAND_ARGS = {
     name: z.string().optional(),
     /** Legs that are none of the set are left out. */
     force: z.boolean().optional(),
+    /** False: the next daemon does not start it. */
+    restart: z.boolean().optional(),
     /** As of `create`. */
     metadata: z.string().optional(),
     whenAlone: z.enum(WHEN_ALONE).optional(),
@@ -109,6 +112,7 @@ const COMMAND_ARGS = {
   }),
   /** `status --dm`. */
   'status-dm': maybeName,
+  pair: maybeName,
   table: maybeName,
   info: maybeName,
   targets: nothing,
@@ -215,6 +219,7 @@ export interface CommandResults {
   ls: ListReport;
   status: StatusReport;
   'status-dm': LinesReport;
+  pair: PairReport;
   table: LinesReport;
   info: InfoReport;
   targets: TargetsReport;

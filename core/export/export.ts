@@ -63,6 +63,8 @@ export class Export implements ServedExport {
   readonly suspension: Suspension;
   /** Sessions in transmission, also those whose client is gone while its requests still run. */
   connections = 0;
+  /** The sessions of mirrors, until nothing is left of their requests: the id of each one's writer. */
+  readonly writers = new Map<object, string>();
   /** Requests handed to the device and not yet ended. */
   requestsInFlight = 0;
   /** Another device stands on this one: clients may only read. */
@@ -135,6 +137,15 @@ export class Export implements ServedExport {
     this.onShutDown?.();
     if (this.requestsInFlight === 0) idle();
     else this.whenIdle = idle;
+  }
+
+  hasOtherWriter(id: string): Promise<boolean> {
+    return Promise.resolve(this.isWrittenBeside(id));
+  }
+
+  /** The same for who cannot wait for promises. */
+  isWrittenBeside(id: string): boolean {
+    return [...this.writers.values()].some((other) => other !== id);
   }
 
   /** A session begins. */

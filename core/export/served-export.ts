@@ -17,4 +17,6 @@ export interface ServedExport extends NegotiableExport {
    * no request is with the device any more; replies may still be on their way to clients.
    */
   beginShutdown(): Promise<void>;
+  /** Some mirror but this one (core/nbd/writer.ts) is connected, or has left requests that are not at their end. */
+  hasOtherWriter(id: string): Promise<boolean>;
 }

@@ -93,6 +93,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
     this.status = new BlockStatus(agreed, arena);
     this.wait.owner = this;
     target.clientCame();
+    if (agreed.writerId !== undefined) target.writers.set(this, agreed.writerId);
   }
 
   /** Requests taken and not yet answered into the kernel. */
@@ -557,7 +558,9 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
   }
 
   private endIfDone(): void {
-    if (this.inputClosed && this.records.inUse === 0) this.end('');
+    if (!this.inputClosed || this.records.inUse > 0) return;
+    this.target.writers.delete(this);
+    this.end('');
   }
 
   private end(failure: string): void {

@@ -220,11 +220,11 @@ export class MirrorSet implements Mirror {
   }
 
   /** The legs are its from now on: clients get EIO, and nothing that is still under way here is written. */
-  stopForOtherHost(leg: Leg): void {
+  stopForOtherHost(leg: Leg, how = ''): void {
     if (this.otherHost !== null) return;
     this.otherHost =
-      `another host has started this mirror and writes to leg ${leg.name}; nothing is written from here any more. ` +
-      `Use it on one host only: dmio remove ${this.name}`;
+      `another host has started this mirror and writes to leg ${leg.name}${how === '' ? '' : ` (${how})`}; ` +
+      `nothing is written from here any more. Use it on one host only: dmio remove ${this.name}`;
     this.client.writeErrno = ERRNO.EIO;
     this.hold.end();
     this.log.error({ device: this.name, leg: leg.name }, this.otherHost);

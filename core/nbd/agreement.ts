@@ -9,6 +9,8 @@ export interface Agreement {
   readonly readOnly: boolean;
   /** Payload memory it may hold with more than one request; absent: what its share allows. */
   readonly maxHeldBytes?: number;
+  /** The id that a mirror has said (writer.ts); absent: it is any client. */
+  readonly writerId?: string;
 }
 
 /** A client that has negotiated nothing but its export. */

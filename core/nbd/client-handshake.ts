@@ -23,6 +23,7 @@ import {
   readU64,
   writeOption,
 } from './wire.ts';
+import { decodeWriter, encodeWriter, type Owner, type Writer } from './writer.ts';
 
 /** What server and client have settled. Plain data, for other threads too. */
 export interface ServerFacts {
@@ -38,6 +39,8 @@ export interface ServerFacts {
   readonly isStructured: boolean;
   /** The connection's id of base:allocation; none: the server does not say what is a hole. */
   readonly allocationId?: number | null;
+  /** The mirror that has the export; null: none ever had. Absent: the server does not know writers apart. */
+  readonly owner?: Owner | null;
 }
 
 /**
@@ -47,7 +50,7 @@ export interface ServerFacts {
 const CLIENT_HANDSHAKE_STATES = {
   GREETING: {
     comment: '18 bytes of the server are due',
-    next: { fixed: 'STRUCTURED', secret: 'STARTTLS', refused: 'CLOSED' },
+    next: { mirror: 'WRITER', fixed: 'STRUCTURED', secret: 'STARTTLS', refused: 'CLOSED' },
   },
   STARTTLS: {
     comment: 'TLS is asked for; without it there is nothing',
@@ -55,7 +58,11 @@ const CLIENT_HANDSHAKE_STATES = {
   },
   TLS: {
     comment: 'the caller has the TLS handshake to do; until `secured` no byte is ours',
-    next: { secured: 'STRUCTURED', refused: 'CLOSED' },
+    next: { mirror: 'WRITER', secured: 'STRUCTURED', refused: 'CLOSED' },
+  },
+  WRITER: {
+    comment: 'a mirror says who it is; only our own servers understand it',
+    next: { answered: 'STRUCTURED', refused: 'CLOSED' },
   },
   STRUCTURED: {
     comment: 'STRUCTURED_REPLY is asked for; a refusal is no harm',
@@ -82,6 +89,7 @@ export type ClientHandshakeState = keyof typeof CLIENT_HANDSHAKE_STATES;
 const AT_REST: ReadonlySet<ClientHandshakeState> = new Set(['TRANSMISSION', 'TLS', 'CLOSED']);
 const ASKED: Readonly<Partial<Record<ClientHandshakeState, number>>> = {
   STARTTLS: OPTION.STARTTLS,
+  WRITER: OPTION.WRITER,
   STRUCTURED: OPTION.STRUCTURED_REPLY,
   CONTEXT: OPTION.SET_META_CONTEXT,
   GO: OPTION.GO,
@@ -98,13 +106,15 @@ export class ClientHandshake {
   facts: ServerFacts | undefined;
   /** In CLOSED: one clause that says why. */
   failure = '';
-  /** In CLOSED: the server has no such export; it may have one later. */
-  isUnknownExport = false;
+  /** In CLOSED: the error with which the server has answered GO; 0: it did not come to that. */
+  refusal = 0;
 
   private current: ClientHandshakeState = 'GREETING';
   private readonly exportName: string;
   private readonly sink: ByteSink;
   private readonly wantsTls: boolean;
+  private readonly writer: Writer | undefined;
+  private owner: Owner | null | undefined;
   private readonly buffer = new Uint8Array(MAX_ANSWER_BYTES);
   private readonly view = new DataView(this.buffer.buffer);
   private have = 0;
@@ -121,12 +131,13 @@ export class ClientHandshake {
   private transmissionFlags = 0;
   private block = DEFAULTS;
 
-  /** `wantsTls`: nothing is said in the clear but that. */
-  constructor(exportName: string, sink: ByteSink, wantsTls = false) {
+  /** `wantsTls`: nothing is said in the clear but that. `writer`: who we are, if the server wants to know. */
+  constructor(exportName: string, sink: ByteSink, wantsTls = false, writer?: Writer) {
     this.exportName = exportName;
     this.canonicalName = exportName;
     this.sink = sink;
     this.wantsTls = wantsTls;
+    this.writer = writer;
   }
 
   get state(): ClientHandshakeState {
@@ -154,7 +165,7 @@ export class ClientHandshake {
   /** In TLS: from now on the sink's bytes are secret, and what comes was too. */
   secured(): void {
     assert(this.current === 'TLS', 'client handshake: TLS out of turn');
-    this.askStructured();
+    this.askFirst();
   }
 
   private get isOpen(): boolean {
@@ -199,11 +210,27 @@ export class ClientHandshake {
     new DataView(agreed.buffer).setUint32(0, CLIENT_FLAG.FIXED_NEWSTYLE | zeroes);
     this.sink.write(agreed);
     if (!this.wantsTls) {
-      this.askStructured();
+      this.askFirst();
       return;
     }
     this.ask(OPTION.STARTTLS, new Uint8Array(0));
     this.go('STARTTLS', SIZE.OPTION_REPLY);
+  }
+
+  private askFirst(): void {
+    if (this.writer === undefined) {
+      this.askStructured();
+      return;
+    }
+    this.ask(OPTION.WRITER, encodeWriter(this.writer));
+    this.go('WRITER', SIZE.OPTION_REPLY);
+  }
+
+  /** What else is wrong, a server says again to the next option. */
+  private onWriter(): void {
+    if (this.answerType === REPLY.ACK) this.owner = null;
+    if (this.answerType === REPLY.ACK || isError(this.answerType)) this.askStructured();
+    else this.refuse(`${nameIn(REPLY, this.answerType)} in answer to WRITER`);
   }
 
   private askStructured(): void {
@@ -235,6 +262,7 @@ export class ClientHandshake {
     this.answerBytes = -1;
     this.due = SIZE.OPTION_REPLY;
     if (this.current === 'STARTTLS') this.onStartTls(lengthBytes);
+    else if (this.current === 'WRITER') this.onWriter();
     else if (this.current === 'STRUCTURED') this.onStructured(lengthBytes);
     else if (this.current === 'CONTEXT') this.onContext(lengthBytes);
     else this.onGo(lengthBytes);
@@ -306,7 +334,11 @@ export class ClientHandshake {
   private refuseGo(lengthBytes: number): void {
     const text = decodeUtf8(this.buffer, 0, lengthBytes) ?? '';
     const words = text.replace(/[\0-\x1f\x7f]+/g, ' ').slice(0, 200);
-    this.isUnknownExport = this.answerType === REPLY.ERR_UNKNOWN;
+    this.refusal = this.answerType;
+    if (this.refusal === REPLY.ERR_TAKEN_OVER || this.refusal === REPLY.ERR_NOT_YET) {
+      this.refuse(words);
+      return;
+    }
     const name = nameIn(REPLY, this.answerType);
     const said = words === '' ? name : `${name}: ${words}`;
     this.refuse(`the server refuses export "${this.exportName}" (${said})`);
@@ -331,8 +363,17 @@ export class ClientHandshake {
         else this.canonicalName = name;
         return;
       }
+      case INFO.OWNER:
+        if (this.owner !== undefined) this.onOwner(lengthBytes);
+        return;
       default:
     }
+  }
+
+  private onOwner(lengthBytes: number): void {
+    const writer = decodeWriter(this.buffer.subarray(3, lengthBytes));
+    if (writer === undefined) this.refuse('an INFO_OWNER without a writer');
+    else this.owner = { ...writer, isConnected: this.buffer[2] === 1 };
   }
 
   /** u64 size, u16 flags. */
@@ -376,6 +417,7 @@ export class ClientHandshake {
       maximumPayloadBytes: maximum,
       isStructured: this.isStructured,
       allocationId: this.allocationId,
+      ...(this.owner !== undefined && { owner: this.owner }),
     };
     this.go('TRANSMISSION', 0);
   }

@@ -1,3 +1,5 @@
+import type { Owner, Writer } from './writer.ts';
+
 /** An export as the handshake needs to know it: what INFO, GO, LIST and EXPORT_NAME tell a client. */
 export interface NegotiableExport {
   readonly name: string;
@@ -38,7 +40,14 @@ export interface ClientRules {
   readonly turnedAway?: string;
   /** It has asked for an export that it may not have; `why` for the log. Absent: nobody wants to know. */
   denied?(why: string): void;
+  /** Asked when a mirror chooses an export. Absent: the server does not know writers apart. */
+  admit?(one: NegotiableExport, writer: Writer, mayWrite: boolean): Admission;
 }
+
+/** `owner` null: no mirror has ever had the export. */
+export type Admission =
+  | { readonly kind: 'admitted'; readonly owner: Owner | null }
+  | { readonly kind: 'not-yet' | 'taken-over' | 'failed'; readonly why: string };
 
 /** Everybody may everything, in the clear. */
 export const OPEN_TO_ALL: ClientRules = { tls: TLS_MODE.OFF, accessTo: () => ACCESS.WRITE };

@@ -10,6 +10,7 @@ import { parseInfoRequest, type InfoRequest } from './info-request.ts';
 import { listContexts, parseContextRequest, selectContexts } from './meta-context.ts';
 import { decodeUtf8 } from '../base/utf8.ts';
 import { isOption, readOptionLength, readOptionType } from './wire.ts';
+import { decodeWriter, type Writer } from './writer.ts';
 
 /** Where the handshake's bytes go: a socket, a test's array. */
 export interface ByteSink {
@@ -49,6 +50,12 @@ export const HANDSHAKE_STATES = {
 } as const satisfies Record<string, { comment: string; next: Readonly<Record<string, string>> }>;
 export type HandshakeState = keyof typeof HANDSHAKE_STATES;
 
+const REFUSALS = {
+  'not-yet': REPLY.ERR_NOT_YET,
+  'taken-over': REPLY.ERR_TAKEN_OVER,
+  failed: REPLY.ERR_PLATFORM,
+} as const;
+
 /** Negotiates with one client until it has chosen an export or is refused. */
 export class Handshake<E extends NegotiableExport> {
   /** Valid in TRANSMISSION. */
@@ -60,6 +67,7 @@ export class Handshake<E extends NegotiableExport> {
   private rules: ClientRules;
   /** For which name contexts were selected; they count only for an export chosen by it. */
   private contextsFor: string | undefined;
+  private writer: Writer | undefined;
   private current: HandshakeState = 'CLIENT_FLAGS';
   private readonly exports: ExportDirectory<E>;
   private readonly sink: ByteSink;
@@ -102,6 +110,7 @@ export class Handshake<E extends NegotiableExport> {
     this.rules = rules;
     this.agreed = PLAIN;
     this.contextsFor = undefined;
+    this.writer = undefined;
     this.nextOption();
   }
 
@@ -209,7 +218,7 @@ export class Handshake<E extends NegotiableExport> {
       this.refuse(`option ${name} from a client without fixed newstyle`);
     } else if (this.mustSecureFirst()) {
       this.demandTls(lengthBytes, name);
-    } else if (!isUnderstood(this.option)) {
+    } else if (!this.isUnderstood()) {
       this.skip(lengthBytes, REPLY.ERR_UNSUP, `option ${name} is not supported`);
     } else if (lengthBytes <= LIMIT.OPTION_BYTES) {
       this.go('DATA', lengthBytes);
@@ -221,6 +230,10 @@ export class Handshake<E extends NegotiableExport> {
     } else {
       this.skip(lengthBytes, REPLY.ERR_TOO_BIG, `${lengthBytes} bytes of data are too many`);
     }
+  }
+
+  private isUnderstood(): boolean {
+    return this.option === OPTION.WRITER ? this.rules.admit !== undefined : isStandard(this.option);
   }
 
   /** "FORCEDTLS": nothing but STARTTLS and ABORT, unknown options included. */
@@ -280,6 +293,10 @@ export class Handshake<E extends NegotiableExport> {
       case OPTION.LIST_META_CONTEXT:
       case OPTION.SET_META_CONTEXT:
         this.onContexts(lengthBytes);
+        return;
+      case OPTION.WRITER:
+        this.writer = decodeWriter(this.buffer.subarray(0, lengthBytes));
+        this.answerAndGoOn(this.writer === undefined ? REPLY.ERR_INVALID : REPLY.ACK);
         return;
       default:
         assert(
@@ -399,6 +416,8 @@ export class Handshake<E extends NegotiableExport> {
       this.refuse(noSuchExport(name));
     } else if (this.agreed.style === REPLY_STYLE.EXTENDED) {
       this.refuse('EXPORT_NAME after EXTENDED_HEADERS');
+    } else if (this.writer !== undefined) {
+      this.refuse('EXPORT_NAME after WRITER');
     } else if (this.exports.isShuttingDown || found.isShuttingDown) {
       this.refuse(`export "${found.name}" is shutting down`);
     } else if (this.rules.accessTo(found) < ACCESS.READ) {
@@ -433,10 +452,26 @@ export class Handshake<E extends NegotiableExport> {
       return;
     }
     const found = this.findFor(asked.exportName);
-    if (found === undefined) return;
+    if (found === undefined || (this.option === OPTION.GO && !this.admits(found))) return;
     this.inform(found, asked);
     if (this.option === OPTION.GO) this.choose(found, asked.exportName);
     else this.nextOption();
+  }
+
+  /** False: it is a mirror that may not have the export now, and has got its answer. */
+  private admits(found: E): boolean {
+    const { writer } = this;
+    if (writer === undefined || this.rules.admit === undefined) return true;
+    const mayWrite = (this.flagsFor(found, found.name) & TRANSMISSION_FLAG.READ_ONLY) === 0;
+    const admission = this.rules.admit(found, writer, mayWrite);
+    if (admission.kind !== 'admitted') {
+      this.answerAndGoOn(REFUSALS[admission.kind], admission.why);
+      return false;
+    }
+    if (admission.owner !== null) this.sink.write(reply.infoOwner(this.option, admission.owner));
+    // Who cannot write is in nobody's way.
+    if (mayWrite) this.agreed = { ...this.agreed, writerId: writer.id };
+    return true;
   }
 
   private inform(found: E, asked: InfoRequest): void {
@@ -460,7 +495,7 @@ export class Handshake<E extends NegotiableExport> {
   }
 }
 
-function isUnderstood(option: number): boolean {
+function isStandard(option: number): boolean {
   switch (option) {
     case OPTION.EXPORT_NAME:
     case OPTION.ABORT:

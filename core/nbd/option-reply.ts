@@ -8,6 +8,7 @@ import {
   writeInfoExport,
   writeOptionReply,
 } from './wire.ts';
+import { encodeWriter, type Owner } from './writer.ts';
 
 /** The messages a server sends in the handshake, one function each. Every call makes new bytes. */
 
@@ -88,6 +89,13 @@ export function infoBlockSize(option: number, one: NegotiableExport): Uint8Array
   const data = new Uint8Array(SIZE.INFO_BLOCK_SIZE);
   const view = new DataView(data.buffer);
   writeInfoBlockSize(view, 0, MINIMUM_BLOCK_BYTES, one.preferredBlockBytes, LIMIT.PAYLOAD_BYTES);
+  return optionReply(option, REPLY.INFO, data);
+}
+
+/** Ours: u8 1 if it is connected, then the writer. */
+export function infoOwner(option: number, owner: Owner): Uint8Array {
+  const data = Uint8Array.of(0, 0, Number(owner.isConnected), ...encodeWriter(owner));
+  new DataView(data.buffer).setUint16(0, INFO.OWNER);
   return optionReply(option, REPLY.INFO, data);
 }
 

@@ -53,6 +53,8 @@ export const OPTION = {
   LIST_META_CONTEXT: 9,
   SET_META_CONTEXT: 10,
   EXTENDED_HEADERS: 11,
+  /** Ours, "DMIO": writer.ts. */
+  WRITER: 0x444d494f,
 } as const;
 
 const REPLY_ERROR = 0x80000000;
@@ -73,11 +75,15 @@ export const REPLY = {
   ERR_BLOCK_SIZE_REQD: REPLY_ERROR + 8,
   ERR_TOO_BIG: REPLY_ERROR + 9,
   ERR_EXT_HEADER_REQD: REPLY_ERROR + 10,
+  /** Ours, only for who has said WRITER: a later one has the export. */
+  ERR_TAKEN_OVER: REPLY_ERROR + 0x444d01,
+  /** The same: the export is being taken from an earlier one; ask again. */
+  ERR_NOT_YET: REPLY_ERROR + 0x444d02,
 } as const;
 export type ReplyType = (typeof REPLY)[keyof typeof REPLY];
 
-/** "NBD_REP_INFO" information types (u16). */
-export const INFO = { EXPORT: 0, NAME: 1, DESCRIPTION: 2, BLOCK_SIZE: 3 } as const;
+/** "NBD_REP_INFO" information types (u16). OWNER is ours, only for who has said WRITER. */
+export const INFO = { EXPORT: 0, NAME: 1, DESCRIPTION: 2, BLOCK_SIZE: 3, OWNER: 0x444d } as const;
 export type InfoType = (typeof INFO)[keyof typeof INFO];
 
 /** "Request types" (u16). */

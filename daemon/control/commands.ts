@@ -84,6 +84,7 @@ const COMMANDS: Commands = {
   detach: ({ target }, { attachments }) => attachments.detach(target),
   attached: (_, { attachments }) => attachments.report(),
   'status-dm': async ({ name }, { manager }) => ({ devices: await manager.statusLines(name) }),
+  pair: async ({ name }, { manager }) => ({ pairs: await manager.pairs(name) }),
   table: async ({ name }, { manager }) => ({ devices: await manager.tables(name) }),
   info: async ({ name }, { manager }) => ({ devices: await manager.info(name) }),
   targets: () => ({
@@ -219,13 +220,14 @@ async function create(
 }
 
 async function assemble(
-  { legs: paths, name: asked, force, metadata, whenAlone, cwd }: CommandArgs<'assemble'>,
+  { legs: paths, name: asked, force, metadata, whenAlone, cwd, restart }: CommandArgs<'assemble'>,
   { manager, uriOf }: CommandContext,
 ): Promise<CommandResults['assemble']> {
   if (paths.length === 0) throw new ControlError('bad-argument', 'no leg is given');
   for (const leg of paths) refuseRelative(leg);
   const { device, leftOut } = await manager.assemble(paths, asked ?? null, {
     force: force === true,
+    restart: restart === false ? false : undefined,
     whenAlone,
     folder: externalFolderOf(mapMetadataPath(metadata, (path) => resolve(cwd ?? '/', path))),
   });

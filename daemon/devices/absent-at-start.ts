@@ -17,6 +17,7 @@ const LONGEST_PAUSE_MS = 10_000;
 interface Devices {
   has(name: string): boolean;
   isFailed(name: string): boolean;
+  awaitsLegs(name: string): boolean;
   status(name: string): Promise<readonly Pick<DeviceStatus, 'legs'>[]>;
   legsOf(name: string): { readd(leg: string, by: 'itself'): Promise<unknown> };
 }
@@ -65,12 +66,12 @@ export class AbsentAtStart {
 
   private async startLate(name: string, late: readonly string[]): Promise<void> {
     const { manager } = this.options;
-    for (let pauseMs = FIRST_PAUSE_MS; manager.isFailed(name); pauseMs = nextPause(pauseMs)) {
+    for (let pauseMs = FIRST_PAUSE_MS; manager.awaitsLegs(name); pauseMs = nextPause(pauseMs)) {
       await sleep(pauseMs, undefined, { ref: false });
       const isAnyThere = (await Promise.all(late.map((leg) => this.isThere(leg)))).includes(true);
       if (this.isOver) return;
       // What fails is in the log, and in the device's status.
-      if (isAnyThere && manager.isFailed(name)) {
+      if (isAnyThere && manager.awaitsLegs(name)) {
         await this.options.startAgain(name).catch(() => undefined);
       }
     }

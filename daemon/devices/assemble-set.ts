@@ -1,16 +1,21 @@
-/** `dmio assemble`: a device made of what its legs say. */
+/**
+ * `dmio assemble`: a device made of what its legs say. It is a takeover, too: first the legs are only looked at, so that
+ * a refusal disturbs nobody; then they are taken from the host that has them, and read again.
+ */
 import { ControlError } from '../../core/control/error.ts';
+import { isExport, isLegUri } from '../../core/control/leg-name.ts';
 import { ONLY_ON_LEGS, type WhenAlone } from '../../core/control/when-alone.ts';
 import { rulesOf, type DeviceIdentity, type DeviceRecord } from '../state/device-record.ts';
 import type { Device } from './device.ts';
-import { OpenLegs } from '../legs/open-legs.ts';
+import { OpenLegs, type OpenLegsOptions } from '../legs/open-legs.ts';
+import { RemoteLeg } from '../remote/leg.ts';
 import { excludedOf, planNative, tableOfPlan } from './start-plan.ts';
 import { writtenByOthers } from './written-by-others.ts';
 import { refuseTwins } from '../legs/names.ts';
 import type { SetPlan } from '../plane/set-plan.ts';
 import type { BuildContext } from './context.ts';
 import { legsIn, planInFolder, setInFolder } from './set-in-folder.ts';
-import type { Superblock } from '../../core/mirror/metadata/superblock.ts';
+import { isNameOf, type Superblock } from '../../core/mirror/metadata/superblock.ts';
 import { fitPlan, start } from './start.ts';
 
 export interface Assembly {
@@ -23,15 +28,18 @@ export interface Assembly {
 export interface FoundSet {
   readonly legs: OpenLegs;
   readonly plan: SetPlan;
-  /** Where its set file is; null: the metadata is on the legs. */
-  readonly folder: string | null;
-  readonly whenAlone: WhenAlone | undefined;
+  /** As they were named. */
+  readonly paths: readonly string[];
+  readonly options: FindOptions;
 }
 
 export interface FindOptions {
   /** Legs that are none of the set, or damaged, are left out. */
   readonly force: boolean;
+  /** Where its set file is; null: the metadata is on the legs. */
   readonly folder: string | null;
+  /** See `DeviceIdentity`. */
+  readonly restart?: false | undefined;
   /** Left out: as the device's record has it. */
   readonly whenAlone?: WhenAlone | undefined;
 }
@@ -39,46 +47,99 @@ export interface FindOptions {
 /** @throws ControlError bad-leg, would-lose-data, and what opening refuses; nothing is open then */
 export async function findSet(
   paths: readonly string[],
-  { force, folder, whenAlone }: FindOptions,
-  { environment, stack }: BuildContext,
+  options: FindOptions,
+  context: BuildContext,
 ): Promise<FoundSet> {
-  if (folder !== null && (whenAlone ?? 'go-on') !== 'go-on')
+  if (options.folder !== null && holdsClients(options)) {
     throw new ControlError('bad-argument', ONLY_ON_LEGS);
+  }
   await refuseTwins(paths);
-  await stack.gather(paths, null);
-  const legs = await OpenLegs.open(paths, {
+  await context.stack.gather(paths, null);
+  const legs = await OpenLegs.open(paths, { ...openingOf(options, context), cache: {} });
+  try {
+    return { legs, plan: await planFound(paths, options, legs), paths, options };
+  } catch (error) {
+    await legs.close();
+    throw error;
+  }
+}
+
+function holdsClients({ whenAlone = 'go-on' }: FindOptions): boolean {
+  return whenAlone !== 'go-on';
+}
+
+function openingOf(options: FindOptions, { environment, stack }: BuildContext): OpenLegsOptions {
+  return {
     ...environment,
     // Its metadata has the name: `heldFor` tells it.
     upper: '',
     stack,
     readOnly: false,
-    cache: {},
     createBytes: null,
     createHint: '',
     mayBeMissing: false,
-    leavesDamaged: force,
-  });
-  try {
-    if (folder !== null) {
-      const word = await knownThere(paths, folder, legs, force);
-      return { legs, plan: await planInFolder(word, folder, legs), folder, whenAlone };
-    }
-    const known = { setUuid: null, record: null };
-    const blocks = legs.blocksAt(paths);
-    if (blocks.size === 0) {
-      throw new ControlError('no-leg', `no leg is left: ${[...legs.missing.values()].join('; ')}`);
-    }
-    const plan = await planNative(blocks, known);
-    const [stranger] = excludedOf(plan);
-    if (stranger !== undefined && !force) {
-      const { path, reason } = stranger;
-      throw new ControlError('would-lose-data', `leg ${path}: ${reason}; --force leaves it out`);
-    }
-    return { legs, plan, folder, whenAlone };
-  } catch (error) {
-    await legs.close();
-    throw error;
+    leavesDamaged: options.force,
+    // Nothing is written without it. Otherwise an address that does not answer may be a slip.
+    mayBeAway: holdsClients(options),
+  };
+}
+
+/** @throws ControlError no-leg, bad-leg, would-lose-data */
+async function planFound(
+  paths: readonly string[],
+  { force, folder }: FindOptions,
+  legs: OpenLegs,
+): Promise<SetPlan> {
+  if (folder !== null) {
+    return planInFolder(await knownThere(paths, folder, legs, force), folder, legs);
   }
+  const blocks = legs.blocksAt(paths);
+  if (blocks.size === 0) {
+    throw new ControlError('no-leg', `no leg is left: ${[...legs.missing.values()].join('; ')}`);
+  }
+  const plan = await planNative(blocks, { setUuid: null, record: null });
+  const [stranger] = excludedOf(plan);
+  if (stranger !== undefined && !force) {
+    const { path, reason } = stranger;
+    throw new ControlError('would-lose-data', `leg ${path}: ${reason}; --force leaves it out`);
+  }
+  return plan;
+}
+
+/**
+ * The legs of the set are this host's from now on. The one before may have written until just now: so what a server of
+ * ours serves is opened anew, and all is read again.
+ * @throws ControlError taken-over: another host has been faster; as `findSet`
+ */
+async function takeOver(found: FoundSet, context: BuildContext): Promise<SetPlan> {
+  const { legs, plan, paths, options } = found;
+  if (!paths.some(isLegUri)) return plan;
+  for (const { path, reason } of excludedOf(plan)) {
+    await legs.closeOne(path);
+    legs.missing.set(path, reason);
+  }
+  await legs.takeOver();
+  const taken = [...legs.devices].filter(
+    ([, device]) => device instanceof RemoteLeg && device.owner !== undefined,
+  );
+  for (const [path] of taken) {
+    await legs.closeOne(path);
+    await legs.openMore(path, { ...openingOf(options, context), claims: true });
+  }
+  return planFound(paths, options, legs);
+}
+
+/**
+ * Exports that were named and cannot be reached are the legs that the set misses: by their names, or as only one is
+ * left of each. Hosts may have different names for one export; when it is back, its metadata must prove it.
+ */
+function withAway(plan: SetPlan, away: readonly string[]): SetPlan {
+  const missing = plan.legs.filter(({ state }) => state === 'missing');
+  const places = new Map(missing.map((leg) => [leg, away.find((uri) => isNameOf(leg.path, uri))]));
+  const [leg, ...moreLegs] = missing.filter((one) => places.get(one) === undefined);
+  const [uri, ...moreUris] = away.filter((one) => ![...places.values()].includes(one));
+  if (leg !== undefined && moreLegs.length + moreUris.length === 0) places.set(leg, uri);
+  return { ...plan, legs: plan.legs.map((one) => ({ ...one, path: places.get(one) ?? one.path })) };
 }
 
 /** The set that the folder knows of these legs; those it does not have are let go, by `force`. @throws ControlError */
@@ -108,7 +169,7 @@ async function knownThere(
 }
 
 /** Legs that were named and are none of the set, or cannot be told to be. */
-export function leftOutOf({ legs, plan }: FoundSet): readonly string[] {
+function leftOutOf(legs: OpenLegs, plan: SetPlan): readonly string[] {
   const strangers = excludedOf(plan).map(({ path }) => path);
   const damaged = [...legs.missing.keys()].filter(
     (path) => !plan.legs.some((leg) => leg.path === path),
@@ -123,11 +184,15 @@ export function leftOutOf({ legs, plan }: FoundSet): readonly string[] {
  */
 export async function buildFound(
   name: string,
-  { legs, plan: asFound, folder, whenAlone }: FoundSet,
+  found: FoundSet,
   record: DeviceRecord | null,
   context: BuildContext,
-): Promise<Device> {
+): Promise<Assembly> {
+  const { legs, paths, options } = found;
+  const { folder, restart, whenAlone } = options;
   try {
+    const away = paths.filter((path) => isExport(path) && legs.missing.has(path));
+    const asFound = await takeOver(found, context);
     if (record !== null) legs.written = await writtenByOthers(legs, record);
     const known =
       record === null
@@ -136,13 +201,16 @@ export async function buildFound(
     const blocks = legs.blocksAt(asFound.paths);
     // Its set file is what this host remembers of it, too.
     const isAsFound = known === null || folder !== null;
-    const plan = isAsFound ? asFound : await planNative(blocks, known);
+    const plan = withAway(isAsFound ? asFound : await planNative(blocks, known), away);
+    const leftOut = leftOutOf(legs, plan);
     legs.heldFor(name);
     await fitPlan(legs, plan, record);
+    // An operator has named them: they come back by themselves.
+    for (const path of away) legs.keys.delete(path);
     const table = [tableOfPlan(plan, folder)];
-    // The record says where its legs are: when that has changed, the next start must hear of it.
-    const isWhereItWas = table[0] === record?.table[0];
-    const isAsItWas = isWhereItWas && (whenAlone === undefined || whenAlone === record?.whenAlone);
+    // The next start must hear of it when legs have moved, or their servers know this host by another number.
+    const isWhereItWas = table[0] === record?.table[0] && !paths.some(isLegUri);
+    const isAsItWas = isWhereItWas && (whenAlone ?? record?.whenAlone) === record?.whenAlone;
     const identity: DeviceIdentity = {
       name,
       source: record?.source ?? 'create',
@@ -151,10 +219,12 @@ export async function buildFound(
       ...rulesOf({ ...record, whenAlone: whenAlone ?? record?.whenAlone }),
       cache: record?.cache ?? {},
       blockBytes: record?.blockBytes,
+      restart,
       setUuid: plan.assembly.ruler.setUuid,
     };
     const recording = record === null ? 'new' : isAsItWas ? 'known' : 'needed';
-    return await start(identity, legs, context, { plan, log: null, thread: null, recording });
+    const how = { plan, log: null, thread: null, recording } as const;
+    return { device: await start(identity, legs, context, how), leftOut };
   } catch (error) {
     await legs.close();
     throw error;

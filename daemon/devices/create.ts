@@ -89,6 +89,7 @@ export async function buildNew(asked: DeviceRequest, context: BuildContext): Pro
   const legs = await openNew(asked, context);
   try {
     const inFolder = folder === null ? null : await startInFolder(asked, folder, legs);
+    if (inFolder !== null) await legs.takeOver();
     if (lost !== undefined && folder !== null && inFolder === null) throw lost;
     const marked = await markedOf(legs, pathsOfRequest(asked), laidOnRecord(context.store));
     const request = withChecksums(withLogOfLegs(asked, marked), marked);
@@ -112,14 +113,14 @@ export async function buildNew(asked: DeviceRequest, context: BuildContext): Pro
       const plan = there ?? planUnmarked(request, table, areEqual, found.record);
       const identity = identityOf(request, table, plan);
       // What a daemon without a state directory has remembered says more than what legs look like.
-      if (there === null && found.record === null && plan !== null) {
-        await refuseContent(request, legs, legPathsOf(table), marked);
-        // Taken by force: from now on they are no legs of another set.
-        if (marked.length > 0) {
-          tryTable(identity, legs, plan, context.environment);
-          await kept.keepSuperblocks(marked);
-          await eraseLegs(marked);
-        }
+      const isUnknown = there === null && found.record === null && plan !== null;
+      if (isUnknown) await refuseContent(request, legs, legPathsOf(table), marked);
+      if (there === null && plan !== null) await legs.takeOver();
+      // Taken by force: from now on they are no legs of another set.
+      if (isUnknown && marked.length > 0) {
+        tryTable(identity, legs, plan, context.environment);
+        await kept.keepSuperblocks(marked);
+        await eraseLegs(marked);
       }
       if (log !== undefined) {
         if (context.store === null) refuseWithoutRoom(log, legs);
@@ -227,7 +228,10 @@ async function nativeOf(
   if (!isNativeRequest(request)) return null;
   const paths = pathsOfRequest(request);
   const blocks = legs.blocksAt(paths);
-  if (isAdopting(request, marked)) return adoptSet(request, legs, blocks, marked);
+  if (isAdopting(request, marked)) {
+    await legs.takeOver();
+    return adoptSet(request, legs, blocks, marked);
+  }
   if (request.metadata === 'start') {
     throw new ControlError(
       'bad-leg',
@@ -235,6 +239,7 @@ async function nativeOf(
     );
   }
   await refuseContent(request, legs, paths, marked);
+  await legs.takeOver();
   return formatOnLegs(request, legs, blocks, marked, fresh);
 }
 

@@ -44,6 +44,8 @@ export class FailedDevice {
   readonly record: DeviceRecord | null;
   /** It served, and its legs are not free before this process ends. */
   readonly hasDied: boolean;
+  /** Another host has its legs: only an operator takes them back. */
+  readonly isTakenOver: boolean;
   /** For who may do something about it. */
   readonly reasonAndWay: string;
   private readonly absent: Absent;
@@ -65,7 +67,8 @@ export class FailedDevice {
     this.isOnRecord = isOnRecord;
     this.hasDied = hasDied;
     const again = hasDied ? 'a restart of dmiod brings it back' : `dmio resume ${name} tries again`;
-    this.reasonAndWay = `${this.reason}; ${again}`;
+    this.isTakenOver = error instanceof ControlError && error.code === 'taken-over';
+    this.reasonAndWay = this.isTakenOver ? this.reason : `${this.reason}; ${again}`;
     this.spec = record === null ? null : specOf(record);
   }
 

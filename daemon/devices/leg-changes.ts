@@ -258,7 +258,7 @@ export class LegChanges {
       await makeRoomAs(snapshot, legs, path);
       await this.returns.left.added(path, device);
       const replaces = old?.leg ?? null;
-      await takeLeg(this.work, marked, { leg: null, path, replaces });
+      await takeLeg(this.work, marked, { leg: null, path, replaces, force: true });
       const leg = { device: legs.openLegOf(path), writeMostly, replaces, uuid: randomUUID() };
       const { sectors: deviceSectors } = device;
       await list?.add({ uuid: leg.uuid, path, startSector: 0, deviceSectors });

@@ -6,6 +6,7 @@
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { legInUse } from '../plane/leg-in-use.ts';
 import { eraseLegs, metadataAt } from '../legs/metadata.ts';
+import { RemoteLeg } from '../remote/leg.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LaidLengths } from './grown-legs.ts';
 import type { LegWork } from './leg-work.ts';
@@ -92,6 +93,8 @@ interface Coming {
   /** As the set calls the one that comes back; null: it is a new one. */
   readonly leg: string | null;
   readonly replaces: string | null;
+  /** It is taken from a host that has taken it over, too. */
+  readonly force: boolean;
 }
 
 /**
@@ -120,14 +123,28 @@ export async function strangeAt(
 export async function takeLeg(
   { runner, legs, noteTaken }: LegWork,
   marked: readonly Marked[],
-  { path, ...as }: Coming,
+  { path, force, ...as }: Coming,
 ): Promise<void> {
   const device = legs.blockAt(path);
   if (device === undefined) return;
   const { name, sectors, limits } = device;
   await runner.call('check-leg', { ...as, device: { name, sectors, limits } });
+  await claimLeg(legs, path, force);
   await eraseLegs(marked);
   await noteTaken(new Map([[path, legs.keys.get(path) ?? '']]));
+}
+
+/** @throws ControlError taken-over, busy */
+export async function claimLeg(legs: OpenLegs, path: string, force: boolean): Promise<void> {
+  const device = legs.devices.get(path);
+  const owner = device instanceof RemoteLeg ? device.owner : null;
+  await legs.claim(path, force);
+  if (force || owner?.isConnected !== true || owner.id === legs.writer.id) return;
+  // It may have written there since we looked.
+  throw new ControlError(
+    'busy',
+    `leg ${path} was taken from host ${owner.host} just now; try again`,
+  );
 }
 
 /** Null: it cannot be read. */

@@ -21,7 +21,14 @@ import { identityOf, type LegIdentity } from '../legs/identity.ts';
 import { refuseStranger } from '../legs/content.ts';
 import { legInUse } from '../plane/leg-in-use.ts';
 import { attached, UnrecordedLeg, orUnrecorded } from './unrecorded-leg.ts';
-import { refuseAway, refuseMarked, strangeAt, takeLeg, type Marked } from './leg-marks.ts';
+import {
+  claimLeg,
+  refuseAway,
+  refuseMarked,
+  strangeAt,
+  takeLeg,
+  type Marked,
+} from './leg-marks.ts';
 import type { LegWork } from './leg-work.ts';
 import { metadataAt } from '../legs/metadata.ts';
 import { makeRoomAs } from './metadata-room.ts';
@@ -128,7 +135,7 @@ export class LegReadds {
       if (found?.kind === 'none') {
         await makeRoomAs(await mirrorOf(this.work), legs, path);
       }
-      await takeLeg(this.work, marked, { path, leg: path, replaces: null });
+      await takeLeg(this.work, marked, { path, leg: path, replaces: null, force });
       return await this.readdAs(path, device, found, isSame);
     } catch (error) {
       if (!(error instanceof UnrecordedLeg)) await legs.undoOne(path);
@@ -192,7 +199,12 @@ export class LegReadds {
       );
     }
     const { found, marked } = looked;
-    await takeLeg(this.work, marked, { path, leg: path, replaces: null });
+    await takeLeg(this.work, marked, {
+      path,
+      leg: path,
+      replaces: null,
+      force: how.by === 'force',
+    });
     const isSame = found !== null && !how.isWritten;
     const call = { leg: path, device: asLeg, isSame, found };
     return orUnrecorded(this.work.runner.call('re-add-leg', call));
@@ -260,6 +272,7 @@ export class LegReadds {
         );
       }
       if (!force) refuseApart(path, found.superblock, history);
+      await claimLeg(this.work.legs, path, force);
       const { legUuid: uuid, deviceSectors } = found.superblock;
       await list?.add({ uuid, path, startSector: 0, deviceSectors });
       await this.detach(facts.leg);

@@ -1,6 +1,7 @@
 /** All devices of a daemon, by name: those that serve and those that could not be assembled. */
 import { ControlError } from '../../core/control/error.ts';
 import { lowerNameOf } from '../../core/control/leg-name.ts';
+import type { Pair } from '../../core/control/pair.ts';
 import type {
   DeviceInfo,
   DeviceSource,
@@ -27,11 +28,12 @@ import { Device } from './device.ts';
 import { DeviceList } from './device-list.ts';
 import { FailedDevice, stillFailed } from './failed-device.ts';
 import { ClosingDevices, refuseInUse, inTime, wake } from './close.ts';
-import { buildFound, findSet, type Assembly, type FindOptions, leftOutOf } from './assemble-set.ts';
+import { buildFound, findSet, type Assembly, type FindOptions } from './assemble-set.ts';
 import { refuseGrown } from './grown-legs.ts';
 import type { LegChanges } from './leg-changes.ts';
 import type { DeviceRequest } from './request.ts';
 import { forget, refuseForgetting } from './leg-owners.ts';
+import { pairsOf } from './pairs.ts';
 import { ReservedNames } from './reserved-names.ts';
 import { refuseHeld, refuseRestart, type DataThread } from '../legs/stack.ts';
 import { waitFor, type Wanted } from './wait.ts';
@@ -82,6 +84,7 @@ export class DeviceManager {
         gather: (legs, into) => this.gather(legs, into),
         attachedAs: (name) => options.attachedAs(name),
         refuseOtherOf: (setUuid, name) => this.devices.refuseOtherOf(setUuid, name),
+        owners: options.server.owners,
       },
       onEvent: (name, event) => this.heard(name, event),
       onLegOut: (name, leg) => this.startedWithout(name, leg),
@@ -125,8 +128,7 @@ export class DeviceManager {
       const { name, record } = this.devices.placeOfSet(setUuid, setName, asked);
       refuseForgetting(this.options.store, name, options.force);
       return await this.reserving(name, async () => {
-        const leftOut = leftOutOf(found);
-        const device = await buildFound(name, found, record, this.context);
+        const { device, leftOut } = await buildFound(name, found, record, this.context);
         this.devices.set(name, device);
         this.options.log.info({ device: name, setUuid, legs: paths.join(' ') }, 'device assembled');
         this.note(name, 'device-created', `device ${name} was assembled from its legs`);
@@ -184,6 +186,11 @@ export class DeviceManager {
 
   isFailed(name: string): boolean {
     return this.devices.failed(name) !== undefined;
+  }
+
+  /** It is failed, and may start when its legs are there. */
+  awaitsLegs(name: string): boolean {
+    return this.devices.failed(name)?.isTakenOver === false;
   }
 
   /**
@@ -389,6 +396,11 @@ export class DeviceManager {
 
   info(name?: string): Promise<readonly DeviceInfo[]> {
     return this.devices.ask(name, (entry) => entry.info(this.options.uriOf(entry.name)));
+  }
+
+  /** `name`: of a mirror that runs here or on another host. @throws ControlError no-device */
+  pairs(name?: string): Promise<readonly Pair[]> {
+    return pairsOf(this.devices.running(), this.options.server.owners, name);
   }
 
   tables(name?: string): Promise<LinesReport['devices']> {

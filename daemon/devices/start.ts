@@ -34,6 +34,7 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import { reasonOf } from '../system-error.ts';
 import type { SetPlan } from '../plane/set-plan.ts';
 import type { MirrorRecord } from '../../core/mirror/durable/record.ts';
+import { writerOf } from '../legs/writer.ts';
 import type { BuildContext } from './context.ts';
 
 /**
@@ -111,6 +112,7 @@ export async function buildRecorded(
     createBytes: null,
     createHint: '',
     mayBeMissing: isMirror(spec) && record.mirror !== null,
+    claims: isMirror(spec) && !wasReadOnlyMirror(record),
     out: record.mirror?.legs.flatMap(({ path, state }) => (isIn(state) ? [] : [path])) ?? [],
     dirtyLog: logOptions(logPathOf(table), null, wayWithoutLog(table)),
   };
@@ -118,6 +120,7 @@ export async function buildRecorded(
     ...options,
     cache: record.cache,
     blockBytes: record.blockBytes,
+    writer: writerOf(record.writer),
   });
   try {
     const { mirror } = record;
@@ -174,7 +177,9 @@ export async function start(
   const { exports, store } = context;
   const { log } = context.environment;
   const dirtyLog = logPathOf(asked.table.join('\n'));
-  const identity = { ...asked, blockBytes: asked.blockBytes ?? legs.longestBlockBytes(dirtyLog) };
+  const blockBytes = asked.blockBytes ?? legs.longestBlockBytes(dirtyLog);
+  const { id, number } = legs.writer;
+  const identity = { ...asked, blockBytes, writer: { id, number } };
   legs.blockBytes = identity.blockBytes;
   const { name, setUuid } = identity;
   if (setUuid !== null) context.stack.refuseOtherOf(setUuid, name);
@@ -214,6 +219,7 @@ export async function start(
   const atStart = running.runner.call('snapshot', null).then(({ legs: all }) => all, none);
   running.go();
   const { exported, runner } = running;
+  legs.onTakenOver = (leg, why) => void runner.call('leg-is-taken', { leg, why }).catch(none);
   const changes = new LegChanges({
     name,
     runner,

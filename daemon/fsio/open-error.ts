@@ -12,6 +12,8 @@ export type OpenErrorCode =
   | 'busy'
   /** An export to which writes of earlier connections may be under way. */
   | 'unfenced'
+  /** An export that its server has given to a later writer. */
+  | 'taken-over'
   /** Two paths, one file. */
   | 'same-file'
   | 'empty'
@@ -37,6 +39,12 @@ export class OpenError extends Error {
     super(message);
     this.code = code;
   }
+}
+
+/** `why`: as its server says it. */
+export function takenOver(leg: string, why: string): OpenError {
+  const way = 'dmio assemble takes the mirror back, dmio leg re-add --force a leg of one that runs';
+  return new OpenError('taken-over', `${leg} is another host's (${why}); ${way}`);
 }
 
 const SENTENCES: Readonly<Record<string, readonly [OpenErrorCode, string]>> = {

@@ -12,6 +12,7 @@ const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
   'read-only': 'bad-leg',
   busy: 'busy',
   unfenced: 'busy',
+  'taken-over': 'taken-over',
   'same-file': 'bad-leg',
   empty: 'bad-leg',
   size: 'bad-leg',
@@ -49,6 +50,11 @@ const ABSENT: readonly OpenErrorCode[] = [
 export function isAbsence(error: unknown): error is OpenError {
   if (!(error instanceof OpenError)) return false;
   return ABSENT.includes(error.code);
+}
+
+/** Of an export: its server does not answer, or is not done with earlier connections. */
+export function isOutOfReach(error: unknown): error is OpenError {
+  return error instanceof OpenError && (error.code === 'missing' || error.code === 'unfenced');
 }
 
 export function isDamage(error: unknown): error is OpenError {

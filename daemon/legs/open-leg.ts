@@ -6,6 +6,7 @@ import { isExport } from '../../core/control/leg-name.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { Remembered } from '../../core/remote/known-content.ts';
 import { parseNbdUri } from '../../core/nbd/uri.ts';
+import type { Writer } from '../../core/nbd/writer.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { openRemoteLeg, type RemoteLeg, type RemotePlan } from '../remote/leg.ts';
@@ -45,6 +46,7 @@ export interface OpenLegOptions {
   /** Of a remote leg: what it must hold, as far as that is known. */
   readonly remembered?: readonly Remembered[];
   readonly isOther?: boolean;
+  readonly writer?: Writer | undefined;
 }
 
 /** What is wrong with the words of a leg, whatever is there; undefined: nothing. */

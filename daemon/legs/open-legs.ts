@@ -11,17 +11,19 @@ import type { CacheMode } from '../../core/control/cache.ts';
 import type { DeviceReference } from '../../core/dm/target.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isExport, isLegUri, lowerNameOf } from '../../core/control/leg-name.ts';
+import { above, type Writer } from '../../core/nbd/writer.ts';
 import type { LegRest } from '../state/device-record.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
 import { newFileProblem } from '../fsio/new-file.ts';
-import { OpenError } from '../fsio/open-error.ts';
+import { OpenError, takenOver } from '../fsio/open-error.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { AbsentDevice } from './absent-device.ts';
-import { controlErrorOf, isAbsence, isDamage } from './errors.ts';
+import { controlErrorOf, isAbsence, isDamage, isOutOfReach } from './errors.ts';
 import { lastingKeyOf } from './identity.ts';
 import { LowerDevice, type BlockAnswer, type BlockOrder } from './lower-device.ts';
 import { isTaken, StackedLeg, type Stack, type LowerLeg } from './stack.ts';
 import { isAnythingAt, openLeg, type LegDevice, type OpenLeg } from './open-leg.ts';
+import { writerOf } from './writer.ts';
 
 /** How legs are cached, by path; a leg that is not there has its kind's default. */
 type CacheByPath = Readonly<Record<string, CacheMode>>;
@@ -59,6 +61,10 @@ export interface OpenLegsOptions {
   readonly out?: readonly string[];
   /** The same of one that is there and cannot be a leg, by `--force`; false: the error says so. Left out: neither. */
   readonly leavesDamaged?: boolean;
+  /** An export whose server cannot be reached is left out, too. */
+  readonly mayBeAway?: boolean;
+  /** Exports are claimed as they are opened. Else they are only looked at, until `claim`. */
+  readonly claims?: boolean;
 }
 
 /** The open legs of one device, by the path that named them. */
@@ -88,6 +94,12 @@ export class OpenLegs {
   readonly loop: Loop;
   /** Nothing is written to any of them. */
   readonly isReadOnly: boolean;
+  /** Who the device is to the servers of its legs. */
+  writer = writerOf();
+  /** The server of a leg has given it to another host. */
+  onTakenOver: (path: string, why: string) => void = () => undefined;
+  /** Of the devices of this daemon. */
+  private owners: Stack['owners'] | undefined;
   private readonly cache: CacheByPath;
   /** Remote legs that are being opened ahead of their turn. */
   private readonly ahead = new Map<string, Promise<LegDevice>>();
@@ -112,10 +124,14 @@ export class OpenLegs {
     options: OpenLegsOptions & {
       readonly cache: CacheByPath;
       readonly blockBytes?: number | undefined;
+      /** Left out: a new one. */
+      readonly writer?: Writer;
     },
   ): Promise<OpenLegs> {
     const legs = new OpenLegs(options.loop, options.cache, options.blockBytes, options.readOnly);
-    if (options.mayBeMissing) legs.openAhead(paths, options);
+    legs.writer = options.writer ?? legs.writer;
+    legs.owners = options.stack?.owners;
+    if (options.mayBeMissing || options.mayBeAway === true) legs.openAhead(paths, options);
     try {
       for (const path of new Set(paths)) await legs.openOne(path, options);
       return legs;
@@ -132,10 +148,60 @@ export class OpenLegs {
   private openAhead(paths: readonly string[], options: OpenLegsOptions): void {
     for (const path of new Set(paths.filter(isExport))) {
       if (path === options.dirtyLog?.path) continue;
-      const opening = openLeg(path, { ...options, cache: this.cache[path] });
+      const opening = this.openLeg(path, options);
       opening.catch(() => undefined);
       this.ahead.set(path, opening);
     }
+  }
+
+  private openLeg(path: string, options: OpenLegsOptions): Promise<LegDevice> {
+    const writer = options.claims === true ? this.writer : { ...this.writer, number: 0 };
+    const how = { cache: this.cache[path], maxBlockBytes: this.blockBytes, writer };
+    return openLeg(path, { ...options, ...how });
+  }
+
+  /**
+   * Of a new mirror: all legs are its own from now on, by one number that is higher than any their servers know.
+   * @throws ControlError taken-over: another host has been faster
+   */
+  async takeOver(): Promise<void> {
+    const paths = [...this.devices.keys(), ...this.stacked.keys()];
+    this.writer = above(
+      this.writer,
+      paths.map((path) => this.ownerOf(path)),
+    );
+    for (const path of paths) await this.claim(path, false);
+  }
+
+  /**
+   * Before a mirror writes to a leg, or relies on what it has read there: its server hangs up on earlier writers.
+   * `force`: on a later one, too.
+   * @throws ControlError taken-over: a later writer has it
+   */
+  async claim(path: string, force: boolean): Promise<void> {
+    const writer = force ? above(this.writer, [this.ownerOf(path)]) : this.writer;
+    const device = this.devices.get(path);
+    const lower = this.stacked.get(path)?.lower.name;
+    try {
+      if (device instanceof RemoteLeg) await device.claim(writer);
+      else if (lower !== undefined) await this.claimLower(path, lower, writer);
+    } catch (error) {
+      throw controlErrorOf(error);
+    }
+  }
+
+  /** Its lock keeps out the others of this host; those of other hosts come by its export. */
+  private async claimLower(path: string, lower: string, writer: Writer): Promise<void> {
+    const admission = await this.owners?.claim(lower, writer);
+    if (admission === undefined || admission.kind === 'admitted') return;
+    if (admission.kind === 'taken-over') throw takenOver(path, admission.why);
+    throw new OpenError('failed', `${path} cannot be used: ${admission.why}`);
+  }
+
+  private ownerOf(path: string): Writer | null | undefined {
+    const device = this.devices.get(path);
+    if (device instanceof RemoteLeg) return device.owner;
+    return this.stacked.has(path) ? this.owners?.of(lowerNameOf(path) ?? '') : undefined;
   }
 
   /** The device of a path; an absent one where none is there. */
@@ -229,7 +295,7 @@ export class OpenLegs {
 
   /** Takes the legs of `added` over. */
   adopt(added: OpenLegs): void {
-    for (const [path, device] of added.devices) this.devices.set(path, device);
+    for (const [path, device] of added.devices) this.keep(path, device);
     for (const [path, lower] of added.stacked) this.stacked.set(path, lower);
     added.devices.clear();
     added.stacked.clear();
@@ -354,7 +420,9 @@ export class OpenLegs {
     assert(stack !== null, 'a device was to be a leg where none can be');
     try {
       this.stacked.set(path, await StackedLeg.borrow(path, upper, stack));
+      if (options.claims === true) await this.claim(path, false);
     } catch (error) {
+      await this.closeOne(path);
       if (!options.mayBeMissing || !(error instanceof ControlError)) throw error;
       const isOut = options.out?.includes(path) === true;
       if (!isOut && error.code !== 'no-leg' && !isTaken(path, stack)) throw error;
@@ -377,22 +445,26 @@ export class OpenLegs {
     try {
       const opening = this.ahead.get(path);
       this.ahead.delete(path);
-      const how = { cache: this.cache[path], maxBlockBytes: this.blockBytes };
-      const opened = opening ?? openLeg(path, { ...options, ...how });
-      await this.take(path, await opened);
+      await this.take(path, await (opening ?? this.openLeg(path, options)));
       // Nothing in it: whoever may have been faster than we left no content.
       if (!wasThere && lstatSync(path).blocks === 0) this.created.push(path);
     } catch (error) {
       const { mayBeMissing, leavesDamaged = false } = options;
       const mayBeOut = mayBeMissing || (leavesDamaged && isDamage(error));
       const isOut = options.out?.includes(path) === true && error instanceof OpenError;
-      if (isOut || (mayBeOut && isAbsence(error))) this.missing.set(path, error.message);
+      const isAway = options.mayBeAway === true && isExport(path) && isOutOfReach(error);
+      if (isOut || isAway || (mayBeOut && isAbsence(error))) this.missing.set(path, error.message);
       else throw isLegUri(path) ? error : await withHint(path, error, options);
     }
   }
 
-  private async take(path: string, device: LegDevice): Promise<void> {
+  private keep(path: string, device: LegDevice): void {
     this.devices.set(path, device);
+    if (device instanceof RemoteLeg) device.whenTakenOver((why) => this.onTakenOver(path, why));
+  }
+
+  private async take(path: string, device: LegDevice): Promise<void> {
+    this.keep(path, device);
     // A dead file system below it says nothing.
     this.keys.set(path, await lastingKeyOf(device).catch(() => ''));
   }

@@ -15,6 +15,8 @@ import { isIn } from '../../core/mirror/leg.ts';
 import { shellWord } from '../../core/control/shell-word.ts';
 import type { LegStatus } from '../../core/control/status.ts';
 import type { MirrorRecord } from '../../core/mirror/durable/record.ts';
+import type { Admission } from '../../core/nbd/directory.ts';
+import type { Writer } from '../../core/nbd/writer.ts';
 import type { DeviceRecorder } from '../state/device-record.ts';
 import type { BlockAnswer, BlockOrder } from './lower-device.ts';
 
@@ -91,6 +93,11 @@ export interface Stack {
   attachedAs(name: string): string | undefined;
   /** @throws ControlError exists: the set with the native log is another device than `name` */
   refuseOtherOf(setUuid: string, name: string): void;
+  /** Which mirror has which device: those of other hosts reach it as an export. */
+  readonly owners: {
+    of(name: string): Writer | null;
+    claim(name: string, writer: Writer): Promise<Admission>;
+  };
 }
 
 /** A lower device, held for an upper one. */

@@ -70,6 +70,8 @@ export class NodeConnection implements SessionStream, ByteSink {
   private input: Readable;
   private output: Writable;
   identity: ClientIdentity;
+  /** Of a mirror that has chosen its export (core/nbd/writer.ts). */
+  writerId: string | undefined;
   /** Told when the client is gone, also long after the handshake. */
   private securing: TlsAttempt | undefined;
   private readonly context: ConnectionContext;
@@ -253,7 +255,12 @@ export class NodeConnection implements SessionStream, ByteSink {
 
   /** A session whose device does not answer waits for ever. */
   dropIfOver(): void {
-    if (this.isClientGone) (this.taken ?? this).drop('it has given up waiting');
+    if (this.isClientGone) this.cutOff('it has given up waiting');
+  }
+
+  /** As `drop`, also in another thread: nothing that it has asked for is begun or answered any more. */
+  cutOff(why: string): void {
+    (this.taken ?? this).drop(why);
   }
 
   /** ByteSink: the handshake's replies. A client that does not read them is not read from. */
@@ -332,6 +339,7 @@ export class NodeConnection implements SessionStream, ByteSink {
       clearTimeout(this.handshakeTimer);
       this.handshake = undefined;
       const { chosen } = handshake;
+      this.writerId = handshake.agreement.writerId;
       this.context.log.info({ peer: this.peer, export: chosen.name }, 'client connected');
       if (takesSockets(chosen)) {
         this.handOver(chosen, this.agreed(handshake), chunk.subarray(at + taken));

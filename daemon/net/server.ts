@@ -21,6 +21,7 @@ import type { ClientIdentity } from './client.ts';
 import { DEFAULT_LIMITS, type ServerLimits } from './limits.ts';
 import { listen, type Listener } from './listener.ts';
 import { NodeConnection, type ConnectionContext } from './node-connection.ts';
+import { Owners, type OwnerStore } from './owners.ts';
 import { TurnedAway } from './turned-away.ts';
 
 export interface NbdServerOptions {
@@ -34,6 +35,8 @@ export interface NbdServerOptions {
   readonly policy?: AccessPolicy;
   /** Needed by a policy with TLS. Closed with the server. */
   readonly tls?: TlsTerminator;
+  /** Where it is remembered which mirror has which export. Default: in memory. */
+  readonly ownerStore?: OwnerStore | undefined;
 }
 
 const DEFAULTS = {
@@ -55,6 +58,7 @@ type ServerOptions = NbdServerOptions & Required<Pick<NbdServerOptions, Defaulte
 
 /** Serves the exports of a table on any number of listeners. */
 export class NbdServer {
+  readonly owners: Owners;
   private readonly options: ServerOptions;
   private policy: AccessPolicy;
   /** Connections by client; those that the daemon itself invited are in neither number. */
@@ -89,6 +93,7 @@ export class NbdServer {
     const arena = new Arena(bytes, loop, arenaBytes, maxConnections);
     const arenaBuffer = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
     this.turnedAway = new TurnedAway(exports);
+    this.owners = new Owners(exports, this.connections, log, options.ownerStore);
     this.context = {
       exports,
       arena,
@@ -126,6 +131,7 @@ export class NbdServer {
       },
       accessTo: (one) => rules().accessTo(one),
       denied,
+      admit: ({ name }, writer, mayWrite) => this.owners.admit(name, writer, mayWrite),
     };
   }
 

@@ -56,6 +56,7 @@ interface DeviceCalls extends LegCalls {
   block: { readonly args: BlockOrder; readonly value: BlockAnswer };
   /** Lent to a device that stands on it, or not any more; what its clients are told from now on. */
   lend: { readonly args: { readonly isLent: boolean }; readonly value: ExportFacts };
+  'has-other-writer': { readonly args: { readonly id: string }; readonly value: boolean };
   message: {
     readonly args: { readonly sector: number; readonly words: readonly string[] };
     readonly value: string;
@@ -155,6 +156,9 @@ const HANDLERS: Handlers = {
   lend: (parts, { isLent }, answer) => {
     parts.exported.isLent = isLent;
     answer.done(offerFacts(parts));
+  },
+  'has-other-writer': ({ exported }, { id }, answer) => {
+    answer.done(exported.isWrittenBeside(id));
   },
   message: ({ mapped }, { sector, words }, answer) => {
     answer.done(message(mapped, sector, words));

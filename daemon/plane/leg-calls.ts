@@ -79,6 +79,11 @@ export interface LegCalls {
   };
   /** Its file ends before the leg does. Of a device that is no mirror nothing can be done. */
   'leg-is-cut': { readonly args: { readonly leg: string }; readonly value: null };
+  /** Its server has given it to another host's mirror. */
+  'leg-is-taken': {
+    readonly args: { readonly leg: string; readonly why: string };
+    readonly value: null;
+  };
   /** Its file has no name any more. False: it stays, for want of another, and is to be asked about again. */
   'leg-is-deleted': { readonly args: { readonly leg: string }; readonly value: boolean };
   /** Refuses that another table believes only these legs, where a part of the data is on none of them. */
@@ -142,6 +147,14 @@ export const LEG_HANDLERS: LegHandlers = {
   'leg-facts': (parts, { leg }, answer) => {
     const set = setOf(parts);
     answer.done(factsOf(set, findLeg(set, leg)));
+  },
+
+  'leg-is-taken': ({ mirror }, args, answer) => {
+    const leg = mirror?.legs.find(({ name }) => name === args.leg);
+    // What an operator has taken out is his to give away; so is what was out from the start.
+    const isOurs = leg !== undefined && !leg.failedByHand && leg.state !== 'stale';
+    if (isOurs) mirror?.stopForOtherHost(leg, args.why);
+    answer.done(null);
   },
 
   alone: (parts, { legs, force }, answer) => {

@@ -1,6 +1,10 @@
 /** From a URI to a server that has agreed to serve: connect and handshake, within a time. */
+import { setTimeout as sleep } from 'node:timers/promises';
+
 import { ClientHandshake, type ServerFacts } from '../../core/nbd/client-handshake.ts';
+import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
+import type { Writer } from '../../core/nbd/writer.ts';
 import { fdOf } from '../net/socket-taker.ts';
 import { loadServerTrust, type ServerTrust } from '../tls/server-trust.ts';
 import { startTunnel, type TunnelAttempt } from '../tls/tunnel.ts';
@@ -16,9 +20,12 @@ export class ConnectError extends Error {
   override readonly name = 'ConnectError';
   /** Nobody is there, or not yet; else somebody is who cannot be used. */
   readonly isAbsence: boolean;
+  /** The error with which the server has refused the export; 0: it did not come to that. */
+  readonly refusal: number;
 
-  constructor(message: string, isAbsence: boolean) {
+  constructor(message: string, isAbsence: boolean, refusal = 0) {
     super(message);
+    this.refusal = refusal;
     this.isAbsence = isAbsence;
   }
 }
@@ -29,7 +36,7 @@ export interface Attempt {
 }
 
 /** `connected` is rejected with a ConnectError; nothing is left open then. */
-export function connect(uri: NbdUri, timeoutMs: number): Attempt {
+export function connect(uri: NbdUri, timeoutMs: number, writer?: Writer): Attempt {
   let cancel = (): void => undefined;
   const connected = new Promise<Connected>((resolve, reject) => {
     let trust: ServerTrust | null;
@@ -39,10 +46,34 @@ export function connect(uri: NbdUri, timeoutMs: number): Attempt {
       reject(new ConnectError((error as Error).message, false));
       return;
     }
-    const connecting = new Connecting(uri, trust, timeoutMs, resolve, reject);
+    const connecting = new Connecting({ uri, trust, timeoutMs, writer }, resolve, reject);
     cancel = () => connecting.fail('given up', true);
   });
   return { connected, cancel: () => cancel() };
+}
+
+/** How often a server is asked whether the requests of the writer before us have ended. */
+const ASK_AGAIN_MS = 25;
+
+/** As `connect`; where the export has to be taken from another writer first, that may take as long as a request. */
+export async function connectAs(
+  uri: NbdUri,
+  timeoutMs: number,
+  writer: Writer | undefined,
+): Promise<Connected> {
+  const endMs = performance.now() + uri.timeoutMs;
+  for (let pauseMs = ASK_AGAIN_MS; ; pauseMs += ASK_AGAIN_MS) {
+    try {
+      return await connect(uri, timeoutMs, writer).connected;
+    } catch (error) {
+      if (refusalOf(error) !== REPLY.ERR_NOT_YET || performance.now() > endMs) throw error;
+      await sleep(pauseMs);
+    }
+  }
+}
+
+export function refusalOf(error: unknown): number {
+  return error instanceof ConnectError ? error.refusal : 0;
 }
 
 /**
@@ -62,6 +93,13 @@ export function isServerThere(uri: NbdUri, timeoutMs: number): Promise<boolean> 
   });
 }
 
+interface Wanted {
+  readonly uri: NbdUri;
+  readonly trust: ServerTrust | null;
+  readonly timeoutMs: number;
+  readonly writer: Writer | undefined;
+}
+
 class Connecting {
   /** Behind TLS it takes the place of the one that was connected. */
   private socket: RemoteSocket;
@@ -75,9 +113,7 @@ class Connecting {
   private isGivenUp = false;
 
   constructor(
-    uri: NbdUri,
-    trust: ServerTrust | null,
-    timeoutMs: number,
+    { uri, trust, timeoutMs, writer }: Wanted,
     resolve: (connected: Connected) => void,
     reject: (error: ConnectError) => void,
   ) {
@@ -93,7 +129,7 @@ class Connecting {
       this.isOpen = true;
     });
     const sink = { write: (bytes: Uint8Array) => this.socket.socket.write(bytes) };
-    this.handshake = new ClientHandshake(uri.exportName, sink, trust !== null);
+    this.handshake = new ClientHandshake(uri.exportName, sink, trust !== null, writer);
     this.listen();
   }
 
@@ -123,14 +159,14 @@ class Connecting {
     this.isGivenUp = true;
     this.tunnel?.abandon();
     this.socket.destroy();
-    this.reject(new ConnectError(why, isAbsence));
+    this.reject(new ConnectError(why, isAbsence, this.handshake.refusal));
   }
 
   private received(bytes: Uint8Array, count: number): void {
     const { handshake } = this;
     const taken = handshake.consume(bytes, 0, count);
     if (handshake.state === 'CLOSED') {
-      this.fail(handshake.failure, handshake.isUnknownExport);
+      this.fail(handshake.failure, handshake.refusal === REPLY.ERR_UNKNOWN);
     } else if (taken < count) {
       this.fail('the server speaks before it is asked', false);
     } else if (handshake.state === 'TLS') void this.secure();

@@ -1,10 +1,12 @@
 /** Keeps the connections of one leg: connects with a back-off, sees lost ones to their end. */
 import type { Log } from '../../core/base/ports.ts';
 import type { ServerFacts } from '../../core/nbd/client-handshake.ts';
+import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
+import type { Writer } from '../../core/nbd/writer.ts';
 import { difference, unfitness } from '../../core/remote/facts.ts';
 import type { Fate } from '../tls/tunnel.ts';
-import { connect, type Attempt, type Connected } from './connect.ts';
+import { connect, refusalOf, type Attempt, type Connected } from './connect.ts';
 import { fence, type Remains } from './fence.ts';
 import { enter } from './ledger.ts';
 import type { RemoteSocket } from './socket.ts';
@@ -40,6 +42,10 @@ export interface DialerOptions {
 
 export class Dialer {
   user: LinkUser;
+  /** Who new connections say that they are. */
+  writer: Writer | undefined;
+  /** The server has given the export to a later writer: it is never asked again. */
+  onTakenOver: (why: string) => void = () => undefined;
   private readonly options: DialerOptions;
   private readonly attempts = new Map<number, Attempt>();
   private readonly timers = new Map<number, NodeJS.Timeout>();
@@ -77,7 +83,7 @@ export class Dialer {
   /** One more, told what its server says now; null: there is none to be had. */
   another(): Promise<Connected | null> {
     const { uri } = this.options;
-    return connect(uri, connectTimeoutMs(uri)).connected.catch(() => null);
+    return connect(uri, connectTimeoutMs(uri), this.writer).connected.catch(() => null);
   }
 
   /** The one before it is over. */
@@ -122,7 +128,7 @@ export class Dialer {
 
   private async attempt(slot: number, pauseMs: number): Promise<void> {
     const { uri, links, readOnly, name, log } = this.options;
-    const attempt = connect(uri, connectTimeoutMs(uri));
+    const attempt = connect(uri, connectTimeoutMs(uri), this.writer);
     this.attempts.set(slot, attempt);
     try {
       const made = await attempt.connected;
@@ -145,7 +151,10 @@ export class Dialer {
       const why = error instanceof Error ? error.message : String(error);
       if (this.obstacle !== why) log.warn({ leg: name, why }, 'the remote leg cannot be reached');
       this.obstacle = why;
-      this.after(slot, pauseMs, Math.min(2 * pauseMs, LONGEST_PAUSE_MS));
+      if (refusalOf(error) === REPLY.ERR_TAKEN_OVER) {
+        this.onTakenOver(why);
+        this.user.refused(why, false);
+      } else this.after(slot, pauseMs, Math.min(2 * pauseMs, LONGEST_PAUSE_MS));
     } finally {
       this.attempts.delete(slot);
     }

@@ -11,19 +11,20 @@ import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { ZeroQuery } from '../../core/block/run.ts';
 import type { ServerFacts } from '../../core/nbd/client-handshake.ts';
-import { COMMAND, SIZE, TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
+import { COMMAND, REPLY, SIZE, TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
 import { exportKey, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { RequestHeader, writeRequest } from '../../core/nbd/wire.ts';
+import type { Owner, Writer } from '../../core/nbd/writer.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { has, unfitness } from '../../core/remote/facts.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
 import { renewLinks } from '../../core/remote/renew.ts';
 import { RemoteReport } from '../../core/remote/report.ts';
 import type { Remembered } from '../../core/remote/known-content.ts';
-import { OpenError } from '../fsio/open-error.ts';
+import { OpenError, takenOver } from '../fsio/open-error.ts';
 import { nextOpening } from '../fsio/opening-number.ts';
 import type { Fate } from '../tls/tunnel.ts';
-import { connect, ConnectError, isServerThere, type Connected } from './connect.ts';
+import { connectAs, ConnectError, isServerThere, type Connected } from './connect.ts';
 import { connectTimeoutMs, Dialer, type LinkUser } from './dialer.ts';
 import { askGrown, type Grown } from './grown.ts';
 import { drained, unfencedOf, type Remains, type SeenEnd } from './fence.ts';
@@ -40,6 +41,8 @@ export interface OpenRemoteOptions {
   readonly remembered?: readonly Remembered[];
   /** It has been shown not to hold that. */
   readonly isOther?: boolean;
+  /** Who we are to a server of ours. With a number the export is taken from an earlier writer at once. */
+  readonly writer?: Writer | undefined;
 }
 
 /** A closed connection has this long to be acknowledged; what takes longer is seen to in the background. */
@@ -60,7 +63,7 @@ export async function openRemoteLeg(text: string, options: OpenRemoteOptions): P
   const key = keyOf(uri);
   await fencedInTime([key]);
   refuseInUse(text, [key]);
-  const made = await connectTo(text, uri);
+  const made = await connectTo(text, uri, options.writer);
   try {
     const why = unfitness(made.facts, options.readOnly);
     if (why !== undefined) {
@@ -160,11 +163,15 @@ function refuseInUse(text: string, keys: readonly string[]): void {
   );
 }
 
-async function connectTo(text: string, uri: NbdUri): Promise<Connected> {
+async function connectTo(text: string, uri: NbdUri, writer?: Writer): Promise<Connected> {
   try {
-    return await connect(uri, connectTimeoutMs(uri)).connected;
+    return await connectAs(uri, connectTimeoutMs(uri), writer);
   } catch (error) {
     if (!(error instanceof ConnectError)) throw error;
+    if (error.refusal === REPLY.ERR_TAKEN_OVER) throw takenOver(text, error.message);
+    if (error.refusal === REPLY.ERR_NOT_YET) {
+      throw new OpenError('unfenced', `${text} is in use: ${error.message}`);
+    }
     const code = error.isAbsence ? 'missing' : 'not-a-device';
     throw new OpenError(code, `${text} cannot be used: ${error.message}`);
   }
@@ -210,6 +217,7 @@ export class RemoteLeg implements BlockDevice {
   readonly loop: Loop;
   private readonly clock: Clock;
   plan: RemotePlan;
+  private readonly uri: NbdUri;
   private readonly keys: readonly string[];
   private readonly dialer: Dialer;
   private readonly device: RemoteDevice;
@@ -230,8 +238,11 @@ export class RemoteLeg implements BlockDevice {
     const { facts } = made;
     const { loop, clock, log, readOnly } = options;
     const isMany = has(facts, TRANSMISSION_FLAG.CAN_MULTI_CONN);
-    const links = isMany ? uri.connections : 1;
+    // While another mirror writes, a second connection would not find there what the first has seen.
+    const isInUse = options.writer?.number === 0 && facts.owner?.isConnected === true;
+    const links = isMany && !isInUse ? uri.connections : 1;
     this.name = name;
+    this.uri = uri;
     this.keys = keys;
     this.loop = loop;
     this.clock = clock;
@@ -239,6 +250,7 @@ export class RemoteLeg implements BlockDevice {
     this.isOther = isOther;
     this.plan = { id: nextOpening(), facts, timeoutMs: uri.timeoutMs, links, readOnly, remembered };
     this.dialer = new Dialer({ uri, name, keys, facts, links, readOnly, log }, this.localUser());
+    this.dialer.writer = options.writer;
     this.device = new RemoteDevice({
       ...this.plan,
       name,
@@ -253,6 +265,27 @@ export class RemoteLeg implements BlockDevice {
     this.dialer.begins(0, made.socket);
     this.connectedHere(0, made.socket, facts);
     for (let slot = 1; slot < links; slot += 1) this.dialer.connect(slot);
+  }
+
+  /** Who had the export when it was opened; null: no mirror. Undefined: its server does not know writers apart. */
+  get owner(): Owner | null | undefined {
+    return this.plan.facts.owner;
+  }
+
+  /**
+   * The export is this writer's from now on, who has opened it to look. Nothing of an earlier one is under way then.
+   * @throws OpenError taken-over: a later writer has it
+   */
+  async claim(writer: Writer): Promise<void> {
+    if (this.owner !== undefined && this.dialer.writer?.number === 0) {
+      (await connectTo(this.name, this.uri, writer)).socket.destroy();
+    }
+    this.dialer.writer = writer;
+  }
+
+  /** `tell` is called if the server gives the export to a later writer. */
+  whenTakenOver(tell: (why: string) => void): void {
+    this.dialer.onTakenOver = tell;
   }
 
   /** Where its export is, as `exportOf` has it. */

@@ -17,6 +17,7 @@ import type { SetFiles } from './set-files.ts';
 import { codeOf, errnoOf, reasonOf } from '../system-error.ts';
 import type { LegRecord, MirrorRecord } from '../../core/mirror/durable/record.ts';
 import type { Superblock } from '../../core/mirror/metadata/superblock.ts';
+import type { Writer } from '../../core/nbd/writer.ts';
 
 const count = z.int().nonnegative();
 
@@ -49,6 +50,8 @@ const deviceRecord = z.strictObject({
   verifyReads: z.boolean().optional(),
   whenAlone: z.enum(WHEN_ALONE).optional(),
   blockBytes: count.optional(),
+  writer: z.strictObject({ id: z.string(), number: count }).optional(),
+  restart: z.literal(false).optional(),
   setUuid: z.string().nullable(),
   legs: z.array(listedLeg),
   keys: z.record(z.string(), z.string()).default({}),
@@ -97,6 +100,10 @@ export interface DeviceIdentity extends MirrorRules {
   readonly cache: Readonly<Record<string, CacheMode>>;
   /** The block that its clients were told: file systems were made for it. Left out: none has been. */
   readonly blockBytes?: number | undefined;
+  /** Who it is to the servers of its legs (core/nbd/writer.ts). Left out: nobody yet. */
+  readonly writer?: Pick<Writer, 'id' | 'number'> | undefined;
+  /** False: somebody else decides where it runs, so the next daemon forgets it. */
+  readonly restart?: false | undefined;
   /** Of a mirror: the set that its legs are of, wherever they are found. */
   readonly setUuid: string | null;
 }

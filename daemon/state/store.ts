@@ -5,6 +5,7 @@
  *   STATE/devices/NAME.json     a device: its table, and where its legs are
  *   STATE/devices/-N NAME.json  one that was removed: removed-devices.ts
  *   STATE/sets/UUID             who of a mirror's legs is in sync: set-files.ts
+ *   STATE/owners/NAME.json      the mirror that has this export as a leg: owner-files.ts
  *   STATE/spare/NAME.json       room for a device's next record: replaced-file.ts
  *   STATE/events                what has happened lately: daemon/events.ts
  */
@@ -20,6 +21,7 @@ import {
   recordOf,
   removeDeviceFile,
 } from './device-record.ts';
+import { OwnerFiles } from './owner-files.ts';
 import { TEMPORARY_SUFFIX } from './replaced-file.ts';
 import { SetFiles } from './set-files.ts';
 import type { DeviceFile, DeviceIdentity, DeviceRecord, LegRest } from './device-record.ts';
@@ -39,6 +41,7 @@ export interface FoundRecord {
 
 export class StateStore {
   readonly sets: SetFiles;
+  readonly owners: OwnerFiles;
   readonly eventsPath: string;
   private readonly folder: string;
   private readonly lockFd: number;
@@ -48,6 +51,7 @@ export class StateStore {
   private constructor(folder: string, sets: SetFiles, lockFd: number) {
     this.sets = sets;
     this.folder = folder;
+    this.owners = new OwnerFiles(join(dirname(folder), 'owners'));
     this.eventsPath = join(dirname(folder), 'events');
     this.lockFd = lockFd;
   }

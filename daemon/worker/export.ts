@@ -82,6 +82,10 @@ export class WorkerExport implements SocketTaker {
     return this.shutdown;
   }
 
+  hasOtherWriter(id: string): Promise<boolean> {
+    return this.host.call('has-other-writer', { id });
+  }
+
   take(
     fds: ClientFds,
     early: Uint8Array,

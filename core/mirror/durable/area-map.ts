@@ -31,6 +31,8 @@ const STATES_PER_UNIT = UNIT_SECTORS * STATES_PER_SECTOR;
 
 /** The map of format.md, written in units of 4 KiB: on the legs themselves, or in the set file. */
 export class AreaMap implements DirtyMap, DmIoOwner {
+  /** Asked before each write: an errno, and there is none. `goOn` may be called from inside with 0 only. */
+  lookFirst: (goOn: (errno: number) => void) => void = (goOn) => goOn(ERRNO.OK);
   readonly keepsLacks = true;
   readonly isOnLegs: boolean;
   readonly blocks: number;
@@ -139,7 +141,7 @@ export class AreaMap implements DirtyMap, DmIoOwner {
     this.done = done;
     this.sequence += 1;
     this.left = blocks;
-    this.send();
+    this.lookFirst((errno) => (errno === ERRNO.OK ? this.send() : done(errno)));
   }
 
   /** As many runs of neighbours as one request may have regions; the rest goes in the next. */

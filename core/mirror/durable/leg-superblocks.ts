@@ -187,7 +187,8 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
       });
     };
     return () => {
-      this.lookForOthers(sent, begin);
+      const legs = sent.flatMap(({ leg }) => (this.hasOurs(leg) ? [leg] : []));
+      this.lookForOthers(legs, (errno) => (errno === ERRNO.OK ? begin() : this.done(errno)));
     };
   }
 
@@ -237,22 +238,33 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
   }
 
   /**
+   * Before the map is written, and so before the first write after a pause: has another host started the set? A leg
+   * of this machine is locked, and not asked. With none to ask `goOn` is called from inside.
+   */
+  lookAtDistant(goOn: (errno: number) => void): void {
+    const legs = this.owner.legs.filter(
+      (leg) => leg.device?.distant !== undefined && this.hasOurs(leg),
+    );
+    if (legs.length === 0) goOn(ERRNO.OK);
+    else this.lookForOthers(legs, goOn);
+  }
+
+  /** Before it has taken one of ours a leg may show what a run before was about to write when it ended. */
+  private hasOurs({ isActive, isStranger, device, uuid }: Leg): boolean {
+    const isOfThisRun = this.memories.get(uuid ?? '')?.last.run === this.identity.run;
+    return isActive && device !== null && !isStranger && isOfThisRun;
+  }
+
+  /**
    * The legs may be on a server that another host has, too, and their locks hold on one host only. So each leg is
    * read before its superblock is written over: who finds that another daemon has started the set writes no more.
    */
-  private lookForOthers(sent: readonly LegLife[], goOn: () => void): void {
+  private lookForOthers(legs: readonly Leg[], goOn: (errno: number) => void): void {
     const set = this.owner;
-    // Before it has taken one of ours a leg may show what a run before was about to write when it ended.
-    const hasOurs = (leg: Leg): boolean =>
-      !leg.isStranger && this.memories.get(leg.uuid ?? '')?.last.run === this.identity.run;
-    const legs = sent.filter(({ leg }) => leg.isActive && leg.device !== null && hasOurs(leg));
     let left = legs.length;
-    const looked = (): void => {
-      if (set.otherHost === null) goOn();
-      else this.done(ERRNO.EIO);
-    };
+    const looked = (): void => goOn(set.otherHost === null ? ERRNO.OK : ERRNO.EIO);
     if (left === 0) set.loop.defer({ complete: looked });
-    for (const { leg } of legs) {
+    for (const leg of legs) {
       const { device, deviceSectors } = leg;
       if (device === null) continue;
       leg.enter();

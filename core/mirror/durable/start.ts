@@ -146,7 +146,9 @@ export function readSet(
 export function nativeParts(options: NativeStartOptions): NativeParts {
   const { assembly, map } = options;
   const { ruler } = assembly;
+  const recorder = new LegSuperblocks(identityOf(options), assembly.legs.map(pastOf));
   const store = new AreaMap(regionsOf(ruler), ruler.setUuid);
+  store.lookFirst = (goOn) => recorder.lookAtDistant(goOn);
   const legs = assembly.legs.map((plan) => {
     const { deltaPossible, deviceSectors } = plan;
     return {
@@ -160,7 +162,7 @@ export function nativeParts(options: NativeStartOptions): NativeParts {
   });
   return {
     ...partsOf(options, legs),
-    recorder: new LegSuperblocks(identityOf(options), assembly.legs.map(pastOf)),
+    recorder,
     generation: Math.max(ruler.generation, ...assembly.legs.map(generationOf)),
     dirtyLog: { store, states: map.states, zeroed: ruler.zeroed },
   };

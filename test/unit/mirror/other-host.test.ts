@@ -35,6 +35,16 @@ it('the host that finds the other one in a superblock writes no more, and says s
   expect([world.write(5), world.stop()]).toEqual([0, 0]);
 });
 
+it('on legs of other machines it finds that before its first write after a pause', () => {
+  const { world, first } = startTwice();
+  for (const leg of world.legs) Object.assign(leg, { distant: { giveUp: () => undefined } });
+  world.set = first;
+  world.sent = [];
+  expect(world.write(3)).toBe(ERRNO.EIO);
+  expect(world.sent.filter(({ op }) => op === REQ_OP.WRITE)).toEqual([]);
+  expect(mirrorStatus(first).reason).toMatch(/^another host has started this mirror/);
+});
+
 it('is found out also where the other host has left out a leg, which this one calls in sync', () => {
   const { world, first } = startTwice();
   world.start([0]);

@@ -48,6 +48,7 @@ function remember(early: Buffer[], hasRoom = true): SocketTaker {
     ...{ readOnly: false, preferredBlockBytes: 4096, logicalBlockBytes: 512 },
     ...{ connections: 0, requestsInFlight: 0, isShuttingDown: false },
     beginShutdown: () => Promise.resolve(),
+    hasOtherWriter: () => Promise.resolve(false),
     take: (_fds, bytes, _agreed, ended) => {
       early.push(Buffer.from(bytes));
       if (!hasRoom) return undefined;

@@ -1,0 +1,159 @@
+// Two hosts, each with a disk that its dmiod serves: a leg belongs to one mirror host at a time.
+// The rule itself is unit/net/owners'; test/cluster has Pacemaker decide.
+import { mkdirSync, truncateSync, writeFileSync } from 'node:fs';
+import { hostname } from 'node:os';
+import { join } from 'node:path';
+import { setTimeout as turn } from 'node:timers/promises';
+
+import { Prng } from '../../core/base/prng.ts';
+import type { DeviceStatus, StatusReport } from '../../core/control/status.ts';
+import { dataOf } from '../support/place.ts';
+import { startDaemon } from '../support/programs.ts';
+import { runBeside, type Ran } from '../support/run.ts';
+import { DMIO, type Running } from '../support/running.ts';
+import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
+import { tempDirectory } from '../support/temp.ts';
+
+const MIB = 2 ** 20;
+
+class Host {
+  private readonly folder: string;
+  /** Its disk, as a leg. */
+  readonly leg: string;
+  private daemon: Running | undefined;
+
+  constructor(folder: string) {
+    this.folder = folder;
+    this.leg = `nbd+unix:///disk?socket=${folder}/nbd.sock`;
+    mkdirSync(folder);
+    writeFileSync(join(folder, 'disk.img'), '');
+    truncateSync(join(folder, 'disk.img'), 9 * MIB);
+    const config = 're-add-delay = 1\n[device.disk]\ntable = "0 18432 linear disk.img 0"\n';
+    writeFileSync(join(folder, 'dmiod.toml'), config);
+  }
+
+  async start(): Promise<this> {
+    this.daemon = await startDaemon(this.folder, '--config', 'dmiod.toml');
+    return this;
+  }
+
+  async kill(): Promise<void> {
+    await this.daemon?.stop('SIGKILL');
+  }
+
+  dmio(line: string): Promise<Ran> {
+    const words = ['--control', 'control.sock', ...line.split(' ')];
+    return runBeside(this.folder, process.execPath, DMIO, ...words);
+  }
+
+  async ok(line: string): Promise<string> {
+    const { code, stdout, stderr } = await this.dmio(line);
+    expect([stderr, code]).toEqual(['', 0]);
+    return stdout;
+  }
+
+  async status(): Promise<DeviceStatus> {
+    const { devices } = JSON.parse(await this.ok('status data --json')) as StatusReport;
+    return devices[0] as DeviceStatus;
+  }
+
+  /** A client that has been answered, and goes on. */
+  async client(book: TagBook): Promise<TaggedWriter> {
+    const socket = join(this.folder, 'nbd.sock');
+    const client = await TaggedWriter.start(socket, 'data', book, new Prng(book.nextTag()));
+    while (client.acknowledged < 100) await turn(1);
+    return client;
+  }
+
+  async write(book: TagBook): Promise<void> {
+    const client = await this.client(book);
+    await client.stop();
+    expect(client.errors).toEqual(new Map());
+  }
+
+  get data(): Buffer {
+    return dataOf(join(this.folder, 'disk.img'), MIB);
+  }
+}
+
+async function twoHosts(): Promise<readonly [Host, Host]> {
+  const folder = tempDirectory();
+  return Promise.all([new Host(join(folder, 'a')).start(), new Host(join(folder, 'b')).start()]);
+}
+
+async function create(host: Host, ...legs: readonly string[]): Promise<void> {
+  await host.ok(`create data --size 8M --region-size 64K --mirror ${legs.join(' ')}`);
+  await host.ok('wait data --in-sync');
+}
+
+it('who assembles takes over under traffic; the host before stops, and stays out after a restart', async () => {
+  const [a, b] = await twoHosts();
+  await create(a, a.leg, b.leg);
+  const book = new TagBook(MIB);
+  const old = await a.client(book);
+  // What is refused disturbs nobody.
+  expect((await b.dmio(`assemble ${a.leg} ${b.leg} --name disk`)).code).toBe(5);
+  expect((await b.dmio(`create other --mirror ${a.leg} ${b.leg}`)).code).toBe(5);
+  expect((await a.status()).state).toBe('in-sync');
+  expect(old.errors).toEqual(new Map());
+  expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  there  in-sync  may`);
+
+  await b.ok(`assemble ${b.leg} ${a.leg}`);
+  while ((await a.status()).reason?.includes('has taken it over') !== true) await turn(1);
+  await old.stop();
+  expect((await a.status()).state).toBe('failed');
+  await b.write(book);
+  await b.ok('wait data --in-sync');
+  expect([book.wrongIn(a.data), book.wrongIn(b.data)]).toEqual([[], []]);
+  expect(await a.ok('pair data')).toContain('data is served by ');
+
+  await b.ok('remove data');
+  await a.kill();
+  await a.start();
+  while ((await a.status()).reason?.includes("is another host's") !== true) await turn(1);
+  await a.ok(`assemble ${a.leg} ${b.leg}`);
+  await a.write(book);
+  expect(await a.ok('scrub data')).toContain('no mismatches');
+});
+
+it('a leg that is a device of the taker itself is taken over, too', async () => {
+  const [a, b] = await twoHosts();
+  await create(a, 'dm:disk', b.leg);
+  const book = new TagBook(MIB);
+  await a.write(book);
+  await a.kill();
+  await b.ok('assemble dm:disk');
+  await b.write(book);
+  await a.start();
+  expect((await a.status()).reason).toContain(`${b.leg} is another host's`);
+  await b.ok(`leg re-add data ${a.leg}`);
+  await b.ok('wait data --in-sync');
+  expect(book.wrongIn(a.data)).toEqual([]);
+});
+
+it('a host that is away is waited for, then left behind, and comes back by itself', async () => {
+  const [a, b] = await twoHosts();
+  await create(a, a.leg, b.leg);
+  await a.ok('remove data');
+  const assemble = `assemble ${a.leg} ${b.leg} --when-alone ask --no-restart`;
+  await a.ok(assemble);
+  // One region: writes to several mark their neighbours, too.
+  const book = new TagBook(MIB / 16);
+  const old = await a.client(book);
+  await a.kill();
+  await old.stop();
+  expect(await b.ok('pair')).toContain(`It waits for ${a.leg}, which may have newer data.`);
+  // Without a rule that holds clients an address that does not answer may be a slip.
+  expect((await b.dmio(`assemble ${a.leg} ${b.leg}`)).code).toBe(4);
+  await b.ok(assemble);
+  expect(await b.ok('pair')).toContain(`its clients wait for ${a.leg}. When that host is fenced`);
+  await b.ok('alone data');
+  await b.write(book);
+  expect(await b.ok('pair')).toMatch(/there +missing +may not take over/);
+  expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(8 * MIB);
+
+  await a.start();
+  expect((await a.dmio('status data')).code).toBe(4);
+  await b.ok('wait data --in-sync');
+  expect([book.wrongIn(a.data), book.wrongIn(b.data)]).toEqual([[], []]);
+});

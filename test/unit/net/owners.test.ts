@@ -1,0 +1,101 @@
+// An export belongs to one mirror at a time: our client against our server, on a disk that the test can stop.
+import { join } from 'node:path';
+import { setTimeout as turn } from 'node:timers/promises';
+
+import { Export } from '../../../core/export/export.ts';
+import { ExportTable } from '../../../core/export/export-table.ts';
+import { COMMAND, REPLY } from '../../../core/nbd/proto.ts';
+import { parseNbdUri, type NbdUri } from '../../../core/nbd/uri.ts';
+import { above, decodeWriter, encodeWriter, type Writer } from '../../../core/nbd/writer.ts';
+import type { OwnerStore } from '../../../daemon/net/owners.ts';
+import { NbdServer } from '../../../daemon/net/server.ts';
+import { createNodeLoop } from '../../../daemon/node-loop.ts';
+import { connect, connectAs, type Connected } from '../../../daemon/remote/connect.ts';
+import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
+import { MemoryDevice } from '../../support/memory-device.ts';
+import { request } from '../../support/nbd-messages.ts';
+import { tempDirectory } from '../../support/temp.ts';
+
+const NEVER_MS = 200_000;
+const writer = (host: string, number: number): Writer => ({ id: host.repeat(16), number, host });
+const [A, B] = [writer('a', 1), writer('b', 2)];
+const TAKEN_BY_B = { refusal: REPLY.ERR_TAKEN_OVER, message: 'host b has taken it over' };
+
+const servers: NbdServer[] = [];
+afterEach(() => Promise.all(servers.splice(0).map((server) => server.close(0))));
+
+async function serve(ownerStore?: OwnerStore, readOnly = false) {
+  const path = join(tempDirectory(), 'nbd.sock');
+  const loop = createNodeLoop();
+  const disk = new MemoryDevice({ loop, sectors: 64 });
+  const exports = new ExportTable();
+  exports.add(new Export({ name: 'disk', device: disk, readOnly }));
+  const server = new NbdServer({ exports, loop, ownerStore });
+  servers.push(server);
+  await server.listen({ kind: 'unix', path });
+  const uri = parseNbdUri(`nbd+unix:///disk?socket=${path}&timeout=200`) as NbdUri;
+  const as = (who?: Writer): Promise<Connected> => connectAs(uri, NEVER_MS, who);
+  return { disk, server, uri, as };
+}
+
+function hungUp({ socket }: Connected): Promise<unknown> {
+  return new Promise((closed) => socket.socket.on('end', closed).resume());
+}
+
+it('hangs up on the older writer, and lets the new one in when its last write has landed', async () => {
+  const { disk, uri, as } = await serve();
+  const old = await as(A);
+  disk.hold();
+  old.socket.socket.write(request({ type: COMMAND.WRITE, length: 512 }, Buffer.alloc(512, 7)));
+  while (disk.heldCount === 0) await turn(1);
+  const taking = as(B).then(() => disk.bytes[0]);
+  await hungUp(old);
+  await expect(as(A)).rejects.toMatchObject(TAKEN_BY_B);
+  const early = connect(uri, NEVER_MS, B).connected;
+  await expect(early).rejects.toMatchObject({ refusal: REPLY.ERR_NOT_YET });
+  disk.release();
+  expect(await taking).toBe(7);
+});
+
+it('remembers it over a restart, and refuses an equal number, too', async () => {
+  const folder = join(tempDirectory(), 'owners');
+  await (await serve(new OwnerFiles(folder))).as(B);
+  const { as } = await serve(new OwnerFiles(folder));
+  await expect(as(A)).rejects.toMatchObject(TAKEN_BY_B);
+  await expect(as({ ...A, number: B.number })).rejects.toMatchObject(TAKEN_BY_B);
+  expect((await as(B)).facts.owner).toEqual({ ...B, isConnected: false });
+  expect((await as(above(A, [B]))).facts.owner).toMatchObject({ host: 'a', number: 3 });
+});
+
+it('lets nobody in whom it cannot remember, until it can', async () => {
+  let isFull = true;
+  const write = (): Promise<void> =>
+    isFull ? Promise.reject(new Error('no room')) : Promise.resolve();
+  const { as } = await serve({ read: () => null, write });
+  await expect(as(A)).rejects.toThrow('who has it cannot be remembered: no room');
+  isFull = false;
+  // The try that was begun with the refusal has failed, too.
+  await as(A).catch(() => as(A));
+  expect((await as({ ...B, number: 0 })).facts.owner?.host).toBe('a');
+});
+
+it('takes nothing from anybody for who only looks, may only read, or is no mirror', async () => {
+  const { server, as } = await serve();
+  await as(A);
+  expect((await as({ ...B, number: 0 })).facts.owner).toEqual({ ...A, isConnected: true });
+  expect((await as()).facts.owner).toBeUndefined();
+  expect(server.owners.of('disk')).toEqual({ ...A, isConnected: true });
+  const readOnly = await serve(undefined, true);
+  expect((await readOnly.as(B)).facts.owner).toBeNull();
+  expect(readOnly.server.owners.of('disk')).toBeNull();
+});
+
+it.each([
+  ['no id', encodeWriter(A).subarray(0, 20)],
+  ['an id that is no hex', encodeWriter(writer('x', 1))],
+  ['a number that leaves none above it', encodeWriter(writer('a', 2 ** 52 + 1))],
+  ['a name that drives a terminal', encodeWriter({ ...A, host: '\u001b[2J' })],
+  ['a name without end', encodeWriter({ ...A, host: 'a'.repeat(256) })],
+])('%s is no writer', (_, bytes) => {
+  expect(decodeWriter(bytes)).toBeUndefined();
+});
