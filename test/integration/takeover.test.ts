@@ -27,8 +27,8 @@ class Host {
     this.leg = `nbd+unix:///disk?socket=${folder}/nbd.sock`;
     mkdirSync(folder);
     writeFileSync(join(folder, 'disk.img'), '');
-    truncateSync(join(folder, 'disk.img'), 9 * MIB);
-    const config = 're-add-delay = 1\n[device.disk]\ntable = "0 18432 linear disk.img 0"\n';
+    truncateSync(join(folder, 'disk.img'), 65 * MIB);
+    const config = 're-add-delay = 1\n[device.disk]\ntable = "0 133120 linear disk.img 0"\n';
     writeFileSync(join(folder, 'dmiod.toml'), config);
   }
 
@@ -82,7 +82,7 @@ async function twoHosts(): Promise<readonly [Host, Host]> {
 }
 
 async function create(host: Host, ...legs: readonly string[]): Promise<void> {
-  await host.ok(`create data --size 8M --region-size 64K --mirror ${legs.join(' ')}`);
+  await host.ok(`create data --size 64M --region-size 64K --mirror ${legs.join(' ')}`);
   await host.ok('wait data --in-sync');
 }
 
@@ -137,8 +137,7 @@ it('a host that is away is waited for, then left behind, and comes back by itsel
   await a.ok('remove data');
   const assemble = `assemble ${a.leg} ${b.leg} --when-alone ask --no-restart`;
   await a.ok(assemble);
-  // One region: writes to several mark their neighbours, too.
-  const book = new TagBook(MIB / 16);
+  const book = new TagBook(MIB);
   const old = await a.client(book);
   await a.kill();
   await old.stop();
@@ -150,7 +149,7 @@ it('a host that is away is waited for, then left behind, and comes back by itsel
   await b.ok('alone data');
   await b.write(book);
   expect(await b.ok('pair')).toMatch(/there +missing +may not take over/);
-  expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(8 * MIB);
+  expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(32 * MIB);
 
   await a.start();
   expect((await a.dmio('status data')).code).toBe(4);

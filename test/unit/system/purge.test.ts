@@ -34,6 +34,7 @@ async function machineWithRecords(name: string): Promise<ScratchPackage> {
   const rest = { readOnly: false, readPolicy: 'least-pending', setUuid: null, cache: {} } as const;
   const identity = { name: '.data', source: 'create', table: ['0 8 zero'], ...rest } as const;
   await store.recorder(identity, []).saved();
+  await store.owners.write('.data', { id: '0'.repeat(16), number: 1, host: 'a' });
   store.close();
   const times = { timeoutSeconds: 10, deadSeconds: 300 };
   const attached = { index: 0, name: '.data', connections: 1, ...times, sizeBytes: 4096, pid: 1 };
