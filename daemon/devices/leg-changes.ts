@@ -1,25 +1,23 @@
 /** Legs of a running mirror come and go: opened, checked and closed here, changed where the set lives. */
-import { randomUUID } from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ControlError } from '../../core/control/error.ts';
-import { lowerNameOf } from '../../core/control/leg-name.ts';
+import { isExport, lowerNameOf } from '../../core/control/leg-name.ts';
 import type { AloneReport, LegStatus } from '../../core/control/status.ts';
 import { isIn } from '../../core/mirror/leg.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
-import type { Superblock } from '../../core/mirror/metadata/superblock.ts';
 import { newFileProblem } from '../fsio/new-file.ts';
 import type { LegFacts } from '../plane/leg-calls.ts';
 import { calledIn, refuseTwins } from '../legs/names.ts';
 import { isAnythingAt } from '../legs/open-leg.ts';
-import { DRAIN_MS, LegReadds, mirrorOf, OVERWRITTEN, type TakenBy } from './leg-readd.ts';
-import { attached, UnrecordedLeg } from './unrecorded-leg.ts';
-import { refuseForeignContent } from '../legs/content.ts';
-import { markedOf, refuseMarked, takeLeg, type Marked } from './leg-marks.ts';
-import type { LegWork } from './leg-work.ts';
-import { makeRoomAs } from './metadata-room.ts';
+import { Admissions, UnrecordedLeg } from './admit.ts';
+import { DRAIN_MS } from './former-legs.ts';
+import type { TakenBy } from './judge.ts';
+import { mirrorOf, type LegWork } from './leg-work.ts';
+import { isNowhere, wayFromNowhere } from './start-plan.ts';
+import { LeftLegs } from './written-by-others.ts';
 import { findFree, obstacleBelow, refuseHeld } from '../legs/stack.ts';
 import { shellWord } from '../../core/control/shell-word.ts';
-import { isUnnamed } from '../state/leg-keys.ts';
+import { isUnnamed, wayToUnnamed } from '../state/leg-keys.ts';
 import { isNativeTable, mirrorLineOf } from '../plane/table.ts';
 import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
 import { assert } from '../../core/base/assert.ts';
@@ -52,13 +50,13 @@ export interface Removed {
  * One change at a time; `signal`: one whose turn comes when nobody waits for it any more is not begun. A refused
  * one leaves everything as it was: what it has opened is closed, what it has made is removed.
  *
- *   add      open, lock -> check size and content -> the set takes it, durably
- *   re-add   idle, and on record that it is out -> close -> open again -> still the same? -> the set
- *   remove   out of the set, durably -> idle (the event `leg-removed`) -> close
+ *   add, re-add   admit.ts
+ *   remove        out of the set, durably -> idle (the event `leg-removed`) -> close
  */
 export class LegChanges {
   private readonly work: LegWork;
-  private readonly returns: LegReadds;
+  private readonly left: LeftLegs;
+  private readonly admissions: Admissions;
   private last: Promise<unknown> = Promise.resolve();
   private stopped = false;
   /** A leg that has lost its file must not count when another is to go. */
@@ -72,7 +70,8 @@ export class LegChanges {
 
   constructor(work: LegWork) {
     this.work = work;
-    this.returns = new LegReadds(work, (path) => this.refuseObstacle(path));
+    this.left = new LeftLegs(work);
+    this.admissions = new Admissions(work, this.left, (path) => this.obstacleAt(path));
   }
 
   /** Only metadata names it: nobody looks there before an operator has named it, too. */
@@ -107,18 +106,13 @@ export class LegChanges {
     );
   }
 
-  private async refuseObstacle(path: string): Promise<void> {
-    const obstacle = await this.obstacleAt(path);
-    if (obstacle !== null) throw new ControlError('busy', obstacle);
-  }
-
   /** @throws ControlError no-leg; would-lose-data; io */
   async fail(wanted: string, signal?: AbortSignal): Promise<LegFacts> {
     const leg = await this.called(wanted);
     return this.alone(async () => {
       const facts = await this.work.runner.call('fail-leg', { leg });
       // Whoever hears of it may use the leg at once.
-      await this.returns.left.atRest(facts.leg);
+      await this.left.atRest(facts.leg);
       return facts;
     }, signal);
   }
@@ -146,7 +140,7 @@ export class LegChanges {
     signal?: AbortSignal,
   ): Promise<LegFacts> {
     const leg = await this.called(wanted);
-    return this.alone(() => this.returns.readd(leg, by, create), signal);
+    return this.alone(() => this.readdAlone(leg, by, create), signal);
   }
 
   /**
@@ -167,20 +161,20 @@ export class LegChanges {
 
   /** When the device started. */
   wasOut({ leg, state }: LegStatus): void {
-    if (state !== 'missing') this.returns.left.left(leg);
+    if (state !== 'missing') this.left.left(leg);
   }
 
   /** From the set. */
   heard({ kind, leg }: MirrorEvent): void {
     if (leg === null) return;
-    if (kind === 'leg-failed') this.returns.left.leaves(leg);
-    else if (kind === 'leg-re-added') this.returns.left.back(leg);
+    if (kind === 'leg-failed') this.left.leaves(leg);
+    else if (kind === 'leg-re-added') this.left.back(leg);
     else if (kind === 'leg-removed') this.removed(leg);
   }
 
   /** Durably, and nothing is under way there. */
   private removed(leg: string): void {
-    this.returns.left.removed(leg);
+    this.left.removed(leg);
     const closed = this.refused.delete(leg)
       ? this.work.legs.undoOne(leg)
       : this.work.legs.closeOne(leg);
@@ -218,79 +212,81 @@ export class LegChanges {
   }
 
   private async addAlone(path: string, options: AddOptions): Promise<Added> {
-    const { name, runner, list, legs } = this.work;
+    const { name, runner, legs } = this.work;
     const { writeMostly, force, create } = options;
     await runner.call('check-not-held', null);
     if (this.refused.has(path)) {
       await this.released(path, () => runner.call('record-legs', null));
     }
-    const snapshot = await mirrorOf(this.work);
-    const { sizeBytes, legs: members, tableLines } = snapshot;
+    const { legs: members, tableLines } = await mirrorOf(this.work);
     const old =
       options.replaces === null ? null : await runner.call('leg-facts', { leg: options.replaces });
+    const replaces = old?.leg ?? null;
     await refuseKnown(name, path, members);
-    await this.refuseObstacle(path);
     await refuseHeld(this.work);
     if (lowerNameOf(path) !== undefined) {
       findFree(path, name, this.work.stack);
-      const way = wayToStack(name, path, tableLines.join('\n'), old?.leg ?? null);
+      const way = wayToStack(name, path, tableLines.join('\n'), replaces);
       throw new ControlError('unsupported', `leg ${path}: ${way}`);
     }
-    // What is out may hang; the lock keeps it from being taken twice.
-    await refuseTwins([...members.filter(({ state }) => isIn(state)).map(({ leg }) => leg), path]);
-    const device = await legs.openMore(path, {
-      ...this.work.environment,
-      upper: name,
-      stack: null,
-      readOnly: false,
-      createBytes: create ? sizeBytes : null,
-      createHint: '--create makes it',
-      mayBeMissing: false,
-    });
-    const isCreated = legs.created.includes(path);
+    await this.refuseTwin(path);
     try {
-      const marked = await markedOf(legs, [path]);
-      await this.refuseSecondName(path, marked);
-      if (!force) {
-        refuseMarked(marked, [], OVERWRITTEN);
-        await refuseForeignContent(legs, [path], OVERWRITTEN);
-      }
-      await makeRoomAs(snapshot, legs, path);
-      await this.returns.left.added(path, device);
-      const replaces = old?.leg ?? null;
-      await takeLeg(this.work, marked, { leg: null, path, replaces, force: true });
-      const leg = { device: legs.openLegOf(path), writeMostly, replaces, uuid: randomUUID() };
-      const { sectors: deviceSectors } = device;
-      await list?.add({ uuid: leg.uuid, path, startSector: 0, deviceSectors });
-      const facts = await attached(legs, device, runner.call('add-leg', leg));
-      return { ...facts, isCreated, replaces };
+      const by = force ? 'force' : 'operator';
+      const facts = await this.admissions.admit({
+        path,
+        by,
+        create,
+        as: { writeMostly, replaces },
+      });
+      return { ...facts, isCreated: legs.created.includes(path), replaces };
     } catch (error) {
       if (error instanceof UnrecordedLeg) this.refused.add(path);
-      else {
-        await legs.undoOne(path);
-        await list?.renew();
-      }
       throw error;
     }
   }
 
-  /**
-   * Servers may have two names for one export. Its metadata names a leg that is in; so does that of a copy, but it
-   * stays as it is when the leg gets a new one.
-   * @throws ControlError exists
-   */
-  private async refuseSecondName(path: string, marked: readonly Marked[]): Promise<void> {
-    const { name, runner, legs } = this.work;
-    const said = superblockIn(marked);
-    if (said === null) return;
-    const { setUuid, legUuid, sequence } = said;
-    const own = await runner.call('leg-of-uuid', { setUuid, legUuid });
-    if (own === null || !isIn(own.facts.state)) return;
-    await runner.call('record-anew', null);
-    const now = superblockIn(await markedOf(legs, [path]));
-    if (now?.sequence === sequence) return;
-    const why = `leg ${path} is leg ${own.facts.leg} of ${name} under another name`;
-    throw new ControlError('exists', why);
+  private async readdAlone(wanted: string, by: TakenBy, create: boolean): Promise<LegFacts> {
+    const { name, runner } = this.work;
+    const facts = await runner.call('leg-facts', { leg: wanted }).catch((error: unknown) => {
+      if (isNoLeg(error)) return null;
+      throw error;
+    });
+    if (facts === null) return this.readdMoved(wanted, by);
+    if (isIn(facts.state)) return facts;
+    const path = facts.leg;
+    if (by === 'itself') await this.refuseOperators(path);
+    if (isNowhere(path)) throw new ControlError('no-leg', `leg ${path}: ${wayFromNowhere(name)}`);
+    return this.admissions.admit({ path, by, create, as: 'back' });
+  }
+
+  /** No leg is called so; but what is there may be one that is out and has another name now. */
+  private async readdMoved(path: string, by: TakenBy): Promise<LegFacts> {
+    const stranger = new ControlError('no-leg', `device ${this.work.name} has no leg ${path}`);
+    await mirrorOf(this.work);
+    // What the command line hands on is absolute, or an address. A device is a leg by its name in the table alone.
+    if (!path.startsWith('/') && !isExport(path)) throw stranger;
+    await this.refuseTwin(path);
+    return this.admissions
+      .admit({ path, by, create: false, as: 'moved' })
+      .catch((error: unknown) => {
+        throw isNoLeg(error) ? stranger : error;
+      });
+  }
+
+  /** An operator may have been faster, or is asked. */
+  private async refuseOperators(path: string): Promise<void> {
+    if (this.isUnnamed(path)) {
+      throw new ControlError('busy', `leg ${path}: ${wayToUnnamed(this.work.name, path)}`);
+    }
+    const { legs } = await mirrorOf(this.work);
+    if (legs.find(({ leg }) => leg === path)?.failedByHand !== true) return;
+    throw new ControlError('busy', `leg ${path} was failed by hand`);
+  }
+
+  /** What is out may hang; the lock keeps it from being taken twice. */
+  private async refuseTwin(path: string): Promise<void> {
+    const { legs } = await mirrorOf(this.work);
+    await refuseTwins([...legs.filter(({ state }) => isIn(state)).map(({ leg }) => leg), path]);
   }
 
   private async removeAlone(wanted: string): Promise<Removed> {
@@ -320,8 +316,8 @@ export class LegChanges {
   }
 }
 
-function superblockIn([first]: readonly Marked[]): Superblock | null {
-  return first?.metadata.kind === 'superblock' ? first.metadata.superblock : null;
+function isNoLeg(error: unknown): boolean {
+  return error instanceof ControlError && error.code === 'no-leg';
 }
 
 async function refuseKnown(name: string, path: string, legs: readonly LegStatus[]): Promise<void> {

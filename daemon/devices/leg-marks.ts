@@ -5,8 +5,7 @@
  */
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { legInUse } from '../plane/leg-in-use.ts';
-import { eraseLegs, metadataAt } from '../legs/metadata.ts';
-import { RemoteLeg } from '../remote/leg.ts';
+import { metadataAt } from '../legs/metadata.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LaidLengths } from './grown-legs.ts';
 import type { LegWork } from './leg-work.ts';
@@ -87,16 +86,6 @@ export function isHalfMade(marked: readonly Marked[], paths: readonly string[]):
   return isOneSet && marked.length < paths.length;
 }
 
-/** A leg that the mirror is to get. */
-interface Coming {
-  readonly path: string;
-  /** As the set calls the one that comes back; null: it is a new one. */
-  readonly leg: string | null;
-  readonly replaces: string | null;
-  /** It is taken from a host that has taken it over, too. */
-  readonly force: boolean;
-}
-
 /**
  * Of a leg that comes back, and carries no metadata of this mirror itself. What `member`, a leg in sync, has
  * in the same place is the device's content: a mirror that stands on it has put it there.
@@ -114,37 +103,6 @@ export async function strangeAt(
   const device = legInUse(runner, member, first.device);
   const [ours] = await metadataAt([{ device }]);
   return marked.filter(({ metadata }) => legUuidOf(metadata) !== legUuidOf(ours));
-}
-
-/**
- * The leg is this mirror's from now on, by its metadata and by all records.
- * @throws ControlError what the set would refuse of the leg: then nothing has changed; io
- */
-export async function takeLeg(
-  { runner, legs, noteTaken }: LegWork,
-  marked: readonly Marked[],
-  { path, force, ...as }: Coming,
-): Promise<void> {
-  const device = legs.blockAt(path);
-  if (device === undefined) return;
-  const { name, sectors, limits } = device;
-  await runner.call('check-leg', { ...as, device: { name, sectors, limits } });
-  await claimLeg(legs, path, force);
-  await eraseLegs(marked);
-  await noteTaken(new Map([[path, legs.keys.get(path) ?? '']]));
-}
-
-/** @throws ControlError taken-over, busy */
-export async function claimLeg(legs: OpenLegs, path: string, force: boolean): Promise<void> {
-  const device = legs.devices.get(path);
-  const owner = device instanceof RemoteLeg ? device.owner : null;
-  await legs.claim(path, force);
-  if (force || owner?.isConnected !== true || owner.id === legs.writer.id) return;
-  // It may have written there since we looked.
-  throw new ControlError(
-    'busy',
-    `leg ${path} was taken from host ${owner.host} just now; try again`,
-  );
 }
 
 /** Null: it cannot be read. */

@@ -12,7 +12,7 @@ import { isNowhere, wayFromNowhere } from './start-plan.ts';
 import type { Runner } from '../plane/runner.ts';
 import { wayToUnnamed } from '../state/leg-keys.ts';
 import { ReturnTrials, TRIES } from './return-trials.ts';
-import { UnrecordedLeg } from './unrecorded-leg.ts';
+import { UnrecordedLeg } from './admit.ts';
 
 export interface ReturnPolicy {
   /** False: only an operator takes a leg in again. */

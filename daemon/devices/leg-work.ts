@@ -1,7 +1,9 @@
+import { ControlError } from '../../core/control/error.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import type { Stack } from '../legs/stack.ts';
 import type { Runner } from '../plane/runner.ts';
+import type { DeviceSnapshot } from '../plane/snapshot.ts';
 import type { LegList } from './leg-list.ts';
 
 /** What changes of a mirror's legs work with. */
@@ -18,4 +20,11 @@ export interface LegWork {
   readonly record: () => Promise<void>;
   /** Tells who had these legs before, by what tells them from others: see leg-owners.ts. */
   readonly noteTaken: (taken: ReadonlyMap<string, string>) => Promise<void>;
+}
+
+/** @throws ControlError unsupported: it is no mirror */
+export async function mirrorOf({ name, runner }: LegWork): Promise<DeviceSnapshot> {
+  const snapshot = await runner.call('snapshot', null);
+  if (snapshot.regions !== null) return snapshot;
+  throw new ControlError('unsupported', `device ${name} is no mirror, it has no legs`);
 }

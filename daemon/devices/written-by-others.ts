@@ -26,7 +26,6 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { identityOf, type LegIdentity } from '../legs/identity.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import type { LegDevice } from '../legs/open-leg.ts';
 import type { LegWork } from './leg-work.ts';
 
 const fsync = promisify(fsyncOf);
@@ -56,8 +55,9 @@ export class LeftLegs {
     this.written = new Map(work.legs.left);
   }
 
-  async added(path: string, device: LegDevice): Promise<void> {
-    this.known.set(path, await identityOf(device));
+  async added(path: string): Promise<void> {
+    const device = this.legs.devices.get(path);
+    if (device !== undefined) this.known.set(path, await identityOf(device));
   }
 
   removed(path: string): void {

@@ -113,7 +113,7 @@ export interface LegCalls {
   /** The leg that says this of itself, wherever it is; null: the set has no such leg. */
   'leg-of-uuid': {
     readonly args: { readonly setUuid: string; readonly legUuid: string };
-    readonly value: { readonly facts: LegFacts; readonly history: LegHistory } | null;
+    readonly value: LegFacts | null;
   };
   /**
    * Answered when all that a leg was given has ended, also the notice that it is out: from now on others write there.
@@ -224,7 +224,7 @@ export const LEG_HANDLERS: LegHandlers = {
     const leg = set.legs.find(({ uuid }) => uuid === legUuid);
     const history = leg === undefined ? null : (parts.native?.pastOf(legUuid) ?? null);
     const isOurs = leg !== undefined && history?.setUuid === setUuid;
-    answer.done(isOurs ? { facts: factsOf(set, leg), history } : null);
+    answer.done(isOurs ? factsOf(set, leg) : null);
   },
 
   'check-leg': (parts, { leg: name, device, replaces }, answer) => {

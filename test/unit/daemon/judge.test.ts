@@ -1,9 +1,9 @@
 // A leg that comes back to a running set: what its own metadata says of who is behind whom.
 import { DmIoClient } from '../../../core/dm-io/client.ts';
-import type { LegMetadata, Superblock } from '../../../core/mirror/metadata/superblock.ts';
+import type { LegMetadata } from '../../../core/mirror/metadata/superblock.ts';
 import { atEnd } from '../../../core/mirror/metadata/layout.ts';
 import { metadataOf, readLegs } from '../../../core/mirror/metadata/read.ts';
-import { refuseApart } from '../../../daemon/devices/native-return.ts';
+import { judge, type Sighting } from '../../../daemon/devices/judge.ts';
 import { at } from '../../sim/at.ts';
 import { uuidOf } from '../mirror/native-fixture.ts';
 import { NativeWorld } from '../mirror/native-world.ts';
@@ -18,11 +18,40 @@ function found(world: NativeWorld, leg: number): Extract<LegMetadata, { kind: 's
   return metadata;
 }
 
-function takeBack(world: NativeWorld, leg: number, superblock: Superblock): void {
-  const history = world.recorder?.pastOf(uuidOf(leg));
-  if (history === undefined || history === null) throw new Error('nobody knows the leg');
-  refuseApart(at(world.legs, leg).name, superblock, history);
+/** Of a file that is the same, on which nothing says so. */
+const UNPROVEN: Sighting = {
+  history: null,
+  told: null,
+  found: null,
+  isWritten: false,
+  isProven: false,
+  keys: { was: 'one', is: 'one' },
+};
+
+function sighting(world: NativeWorld, leg: number): Sighting {
+  const told = found(world, leg);
+  return { ...UNPROVEN, history: world.recorder?.pastOf(uuidOf(leg)) ?? null, told, found: told };
 }
+
+it.each([
+  ['same', { isProven: true }],
+  ['changed', {}],
+  ['changed', { keys: { was: '', is: '' } }],
+  ['other', { keys: { was: 'one', is: 'two' } }],
+  ['unknown', { keys: { was: 'one', is: '' } }],
+])('without metadata: %s for %j', (verdict, seen) => {
+  expect(judge('leg', { ...UNPROVEN, ...seen }, false)).toBe(verdict);
+});
+
+it('with metadata that tells who it is, and not whether somebody has written there', () => {
+  const world = new NativeWorld(10);
+  const own = { ...sighting(world, 0), keys: { was: '', is: '' } };
+  expect(judge('leg', own, false)).toBe('same');
+  expect(judge('leg', { ...own, isWritten: true }, false)).toBe('changed');
+  expect(judge('leg', { ...own, found: { kind: 'none' } }, false)).toBe('unknown');
+  const another = { ...own, told: found(world, 1) };
+  expect(() => judge('leg', another, false)).toThrow('is another leg of this mirror');
+});
 
 it('one that was only the first to take a record comes back', () => {
   const world = new NativeWorld(10);
@@ -33,8 +62,7 @@ it('one that was only the first to take a record comes back', () => {
   world.settle();
   at(world.legs, 1).holds = null;
   world.start([1]);
-  const { superblock } = found(world, 0);
-  expect(() => takeBack(world, 0, superblock)).not.toThrow();
+  expect(judge('leg', sighting(world, 0), false)).toBe('same');
 });
 
 it('one that has missed that the set has grown is copied whole, at its new end', () => {

@@ -1,0 +1,112 @@
+/** Who is at a path that has just been opened for a mirror that runs. It is only read; judge.ts decides. */
+import { assert } from '../../core/base/assert.ts';
+import type { BlockDevice } from '../../core/block/device.ts';
+import { ControlError } from '../../core/control/error.ts';
+import { isLegUri } from '../../core/control/leg-name.ts';
+import { isIn } from '../../core/mirror/leg.ts';
+import type { LegMetadata, Superblock } from '../../core/mirror/metadata/superblock.ts';
+import { identityOf } from '../legs/identity.ts';
+import { FLUSH, orderBlock } from '../legs/lower-device.ts';
+import { metadataAt } from '../legs/metadata.ts';
+import { isWiped } from '../legs/wiped.ts';
+import { RemoteLeg } from '../remote/leg.ts';
+import type { Former } from './former-legs.ts';
+import type { Sighting } from './judge.ts';
+import { markedOf, refuseAway, type Marked } from './leg-marks.ts';
+import { mirrorOf, type LegWork } from './leg-work.ts';
+
+const NO_METADATA: LegMetadata = { kind: 'none' };
+
+/** What is at `path` now, beside what the leg was. @throws ControlError no-leg: it does not answer */
+export async function sightingOf(work: LegWork, path: string, former: Former): Promise<Sighting> {
+  const { name, legs, environment } = work;
+  const { history, before, detached } = former;
+  const device = legs.devices.get(path);
+  const block = blockAt(work, path);
+  // What a device below may have lost the set has on record; until a FLUSH has failed for it, it does not answer.
+  if (device === undefined) await new Promise((ended) => orderBlock(block, FLUSH, ended));
+  const told = history === null ? null : await metadataOf(block, history.deviceSectors);
+  if (told !== null && device === undefined) refuseAway(path, told);
+  const now = device === undefined ? null : await identityOf(device);
+  const isWritten = now === null ? legs.left.has(path) : before?.wasWritten(now) === true;
+  if (isWritten) {
+    const what = `somebody ${now === null ? 'may have' : 'has'} written to the leg while it was out`;
+    environment.log.warn({ device: name, leg: path }, `${what}: it is copied whole`);
+  }
+  const isExport = device instanceof RemoteLeg;
+  // An export that has lost what it had flushed still says whose it is, but not what it holds.
+  const found = told !== null && isExport && !device.isAsItWas ? NO_METADATA : told;
+  let isProven = history === null && now !== null && before?.isSameAs(now) === true;
+  if (isProven && isExport)
+    isProven = detached.remembered.length > 0 && (await holds(work, device));
+  const keys = { was: former.key, is: legs.keys.get(path) ?? '' };
+  return { history, told, found, isWritten, isProven, keys };
+}
+
+/** Address and size are no proof: it has shown something that it must hold, and has not come back empty. */
+async function holds(work: LegWork, device: RemoteLeg): Promise<boolean> {
+  if (!device.isAsItWas) return false;
+  const { legs } = await mirrorOf(work);
+  const member = legs.find(({ leg, state }) => state === 'in-sync' && !isLegUri(leg));
+  return member !== undefined && !(await isWiped(device, member.leg));
+}
+
+/**
+ * No leg is called so; its metadata says which one it is, of those that are out.
+ * @throws ControlError no-leg; would-lose-data: a copy of one that is in
+ */
+export async function legAt(work: LegWork, path: string): Promise<string> {
+  const { name, runner } = work;
+  const found = await metadataOf(blockAt(work, path));
+  const stranger = new ControlError('no-leg', `device ${name} has no leg ${path}`);
+  if (found.kind !== 'superblock') throw stranger;
+  const { setUuid, legUuid } = found.superblock;
+  let facts = await runner.call('leg-of-uuid', { setUuid, legUuid });
+  if (facts !== null && isIn(facts.state)) {
+    // It may have gone from where it was unnoticed: a write finds out.
+    await runner.call('record-anew', null);
+    facts = await runner.call('leg-of-uuid', { setUuid, legUuid });
+  }
+  if (facts === null) throw stranger;
+  if (!isIn(facts.state)) return facts.leg;
+  throw new ControlError(
+    'would-lose-data',
+    `leg ${path} is a copy of leg ${facts.leg}, which is ${facts.state} in ${name}; leg add --force overwrites it`,
+  );
+}
+
+/**
+ * Servers may have two names for one export. Its metadata names a leg that is in; so does that of a copy, but it
+ * stays as it is when the leg gets a new one.
+ * @throws ControlError exists
+ */
+export async function refuseSecondName(
+  { name, runner, legs }: LegWork,
+  path: string,
+  marked: readonly Marked[],
+): Promise<void> {
+  const said = superblockIn(marked);
+  if (said === null) return;
+  const { setUuid, legUuid, sequence } = said;
+  const own = await runner.call('leg-of-uuid', { setUuid, legUuid });
+  if (own === null || !isIn(own.state)) return;
+  await runner.call('record-anew', null);
+  if (superblockIn(await markedOf(legs, [path]))?.sequence === sequence) return;
+  throw new ControlError('exists', `leg ${path} is leg ${own.leg} of ${name} under another name`);
+}
+
+function superblockIn([first]: readonly Marked[]): Superblock | null {
+  return first?.metadata.kind === 'superblock' ? first.metadata.superblock : null;
+}
+
+function blockAt({ legs }: LegWork, path: string): BlockDevice {
+  const block = legs.blockAt(path);
+  assert(block !== undefined, 'a look at a leg that is not open');
+  return block;
+}
+
+/** `knownSectors`: how long it was; it may have grown while it was out. */
+async function metadataOf(device: BlockDevice, knownSectors?: number): Promise<LegMetadata> {
+  const [found = NO_METADATA] = await metadataAt([{ device, knownSectors }]);
+  return found;
+}
