@@ -43,12 +43,12 @@ export function safetyOf(device: DeviceStatus): string {
 }
 
 /** `out`: the first leg that would be no help now. */
-function remedy({ name }: DeviceStatus, out: LegStatus | undefined): string {
+function remedy({ name, reason: obstacle }: DeviceStatus, out: LegStatus | undefined): string {
   const device = shellWord(name);
   if (out === undefined) return `Add a second leg: dmio leg add ${device} LEG`;
   const { leg, state, failedByHand, note, reason } = out;
   if (state === 'in-sync') return `${leg} may be lost: ${note ?? 'it does not answer'}.`;
-  if (state === 'resyncing') return `${leg} is being filled: nothing to do.`;
+  if (state === 'resyncing') return `${leg} is being filled: ${obstacle ?? 'nothing to do.'}`;
   const typed = shellWord(leg);
   const replace = `dmio leg replace ${device} ${typed} NEW`;
   if (failedByHand)

@@ -118,8 +118,10 @@ export class Leg {
   laidBefore = 0;
   /** Its checksums count (sums/README.md): its superblock says so, and it gets each that changes. */
   hasSums = false;
-  /** Blocks that were not what their checksums say: they are written anew from another leg. */
+  /** Blocks that were not what their checksums say, and were written anew. */
   healedBlocks = 0;
+  /** First sectors of those that are not written anew yet, however often they were read. */
+  readonly wrongBlocks = new Set<number>();
   /** Of a member: regions that it shows and may not keep, as a flush has failed on all (lost-writes.ts). */
   readonly lost: RegionBits;
   /** Regions of which it has shown other bytes than were written, until it is given them again. */

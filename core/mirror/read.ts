@@ -171,7 +171,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
       this.error = fault;
       this.tried[leg.slot] = 1;
       if (checks !== null && wrong > 0) {
-        leg.healedBlocks += wrong;
+        checks.blame(leg);
         this.set.legErrors.noteReadError(leg, checks.firstWrong, BLOCK_SECTORS, fault);
       } else this.set.legErrors.noteReadError(leg, sector, this.length, fault);
     } else if (isTrusted) {

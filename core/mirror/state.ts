@@ -221,6 +221,10 @@ interface Sums {
   wrongIn(vecs: readonly BioVec[], from: number, sector: number, sectors: number): number;
   /** Of these the sector of the first. */
   readonly firstWrong: number;
+  /** This leg has shown them. */
+  blame(leg: Leg): void;
+  /** The leg was given the region anew. */
+  healed(leg: Leg, region: number): void;
   load(sector: number, sectors: number, waiter: SumsWaiter): void;
   /** Nobody knows any more what should be there. */
   forget(sector: number, sectors: number): void;

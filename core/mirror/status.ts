@@ -54,7 +54,7 @@ const FULL = 'writes found no room: the disks below its legs are full';
 export function mirrorStatus(set: MirrorSet): MirrorStatus {
   return {
     state: mirrorState(set),
-    reason: set.otherHost ?? set.memoryProblem ?? (set.isFull ? FULL : null),
+    reason: set.otherHost ?? set.memoryProblem ?? (set.isFull ? FULL : lostWords(set)),
     eventNr: set.eventNr,
     regions: {
       sizeBytes: bytesOfSectors(set.regionSectors),
@@ -79,6 +79,13 @@ export function mirrorStatus(set: MirrorSet): MirrorStatus {
       replaces: set.replacedBy(leg)?.name ?? null,
     })),
   };
+}
+
+/** A resync has left out what no leg has right: it was lost, or written past the mirror, as by fsck. */
+function lostWords({ gapped, legs, name }: MirrorSet): string | null {
+  const isLost = gapped.count > 0 && legs.some((leg) => leg.isActive && leg.wrongBlocks.size > 0);
+  if (!isLost) return null;
+  return `some blocks are wrong by their checksums on all legs. Write them anew, or take them as they are: dmio checksums ${name} off`;
 }
 
 function sumWords(set: MirrorSet, leg: Leg): string | null {

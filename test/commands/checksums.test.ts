@@ -9,6 +9,7 @@ import {
   dmio,
   expectByte,
   inSync,
+  ioErrors,
   kill,
   MIB,
   ok,
@@ -29,6 +30,9 @@ function rot(leg: string, block: number): void {
 }
 
 const relative = (text: string): string => text.replaceAll(path('/'), '');
+
+const healed = async (): Promise<number[]> =>
+  (await status('data')).legs.map(({ healedBlocks }) => healedBlocks);
 
 /** All that was written is clean, and has its sums on the legs. */
 async function saved(): Promise<void> {
@@ -58,8 +62,7 @@ it('keeps them of a mirror that runs: a scrub names the leg that is right, and r
   expect(relative(found.stdout)).toMatch(/sector 24 .*a\.img differs from b\.img; a\.img is right/);
   expect((await dmio('--json scrub data --repair')).code).toBe(0);
   expect(dataOf('a.img').equals(dataOf('b.img'))).toBe(true);
-  const [a, b] = (await status('data')).legs;
-  expect([a?.healedBlocks, b?.healedBlocks]).toEqual([0, 1]);
+  expect(await healed()).toEqual([0, 1]);
   expect(await ok('status data')).toMatch(/b\.img +1 block healed/);
 
   await ok('checksums data off');
@@ -79,6 +82,27 @@ it('lets no wrong byte out to clients, and mends it', async () => {
       .every((byte) => byte === 7),
   ).toBe(true);
   expect(await ok('events data')).toMatch(/does not hold what was written at sector 24/);
+  await inSync();
+  expect(await healed()).toEqual([1, 1]);
+});
+
+it('gives an error for a block that is wrong on both legs, and calls nothing healed', async () => {
+  await startSummed('--verify-reads');
+  for (const leg of ['a.img', 'b.img']) rot(leg, 3);
+  const reads = ['read -P 7 0 1M', 'read -P 7 12288 4096', 'read -P 7 12288 512'];
+  expect(await ioErrors('data', ...reads)).toEqual(reads.map((read) => `${read}: 5`));
+  await until(async () => (await ok('status data')).includes('dmio checksums data off'));
+  expect(await ok('status data')).not.toContain('nothing to do');
+  expect(await healed()).toEqual([0, 0]);
+  await ok('checksums data off');
+  await inSync();
+});
+
+it('says that a leg goes on rotting', async () => {
+  await startSummed('--checksums on');
+  for (let block = 0; block < 10; block += 1) rot('b.img', 2 * block);
+  await ok('scrub data --repair');
+  expect(await ok('status data')).toMatch(/b\.img +10 blocks healed, .*replace it/);
 });
 
 it('proves a backup good, or says what it has lost', async () => {

@@ -370,7 +370,7 @@ export class RegionCopy
       sums?.load(sector, sectors, this);
       return;
     }
-    if (this.source !== null) this.source.healedBlocks += wrong;
+    if (wrong > 0 && this.source !== null) sums?.blame(this.source);
     this.pieceRead(wrong > 0 ? ERRNO.EILSEQ : ERRNO.OK);
   }
 
@@ -501,6 +501,7 @@ export class RegionCopy
       leg.outOfSync.clear(this.region);
       leg.lost.clear(this.region);
       leg.rotten.clear(this.region);
+      this.set.checksums?.healed(leg, this.region);
     }
     if (this.isDoubtful) this.set.doubt.clear(this.region);
     for (const { outOfSync } of this.unkept) outOfSync.setRange(this.region, this.region);

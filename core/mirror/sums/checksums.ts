@@ -14,14 +14,17 @@ import { SumTable } from './sum-table.ts';
 import { areaOf } from './sum-transfer.ts';
 import { SumWriter } from './sum-writer.ts';
 
+/** Of a leg, until they are healed: more are not counted. */
+const MOST_WRONG_BLOCKS = 4096;
+
 /** What a mirror knows of its data beside the data: README.md has the rules. */
 export class Checksums {
   private readonly set: Mirror;
   private readonly table: SumTable;
   private readonly known: KnownSums;
   private readonly payload = new PayloadSums();
-  /** Where the first block begins that `wrongIn` has counted. */
-  firstWrong = 0;
+  /** Where the blocks begin that `wrongIn` has counted last. */
+  private readonly wrong: number[] = [];
   private readonly writer: SumWriter;
   /** Of regions that are clean there are sums that are in memory only. */
   private hasLearned = false;
@@ -75,10 +78,28 @@ export class Checksums {
       const at = from + bytesOfSectors(block * BLOCK_SECTORS - sector);
       const sum = this.payload.sumAt(at, block);
       if (this.known.has(block, sum)) continue;
-      if (wrong === 0) this.firstWrong = block * BLOCK_SECTORS;
-      wrong += 1;
+      if (wrong === 0) this.wrong.length = 0;
+      wrong = this.wrong.push(block * BLOCK_SECTORS);
     }
     return wrong;
+  }
+
+  get firstWrong(): number {
+    return this.wrong[0] ?? 0;
+  }
+
+  blame({ wrongBlocks }: Leg): void {
+    for (const sector of this.wrong) {
+      if (wrongBlocks.size < MOST_WRONG_BLOCKS) wrongBlocks.add(sector);
+    }
+  }
+
+  healed(leg: Leg, region: number): void {
+    for (const sector of leg.wrongBlocks) {
+      if (this.set.regionOf(sector) !== region) continue;
+      leg.wrongBlocks.delete(sector);
+      leg.healedBlocks += 1;
+    }
   }
 
   load(sector: number, sectors: number, waiter: SumsWaiter): void {
