@@ -161,9 +161,13 @@ it('outlive a kill, growth, and legs that come and go', async () => {
 it('finds what was written to a leg that was out, where its file does not tell', async () => {
   await startSummed('--checksums on');
   await ok('leg fail data b.img');
+  await stop();
+  await start();
+  expect(await ok('verify b.img')).toMatch(/1 MiB of 16 MiB have a checksum, and all/);
   execFileSync('touch', ['-r', 'b.img', 'then']);
   rot('b.img', 5);
   execFileSync('touch', ['-r', 'then', 'b.img']);
+  expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg re-add data b.img');
   await ok('wait data --in-sync');
   const { code, stdout } = await dmio('scrub data --repair');

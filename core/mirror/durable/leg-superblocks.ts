@@ -64,6 +64,7 @@ interface LegMemory {
   clearedWhenLeft: number;
   last: RunMark;
   copy: 'a' | 'b';
+  hasSums: boolean;
 }
 
 /** A leg in one of its lives. */
@@ -111,9 +112,10 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     this.request.op = REQ_OP.WRITE;
     this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META;
     this.found = past.flatMap(({ found }) => found ?? []);
-    for (const { entry, last, copy } of past) {
+    for (const { entry, last, copy, found } of past) {
       const { state, changedGeneration, clearedWhenLeft } = entry;
-      this.memories.set(entry.uuid, { state, changedGeneration, clearedWhenLeft, last, copy });
+      const place = { last, copy, hasSums: found?.superblock.hasSums === true };
+      this.memories.set(entry.uuid, { state, changedGeneration, clearedWhenLeft, ...place });
     }
   }
 
@@ -373,6 +375,7 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
         clearedWhenLeft: this.owner.clearedGeneration,
         last: NO_MARK,
         copy: 'b',
+        hasSums: false,
       };
       this.memories.set(uuid, memory);
     }
@@ -392,6 +395,8 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     for (const [i, leg] of this.targets.entries()) {
       const { device, uuid, slot, deviceSectors, hasSums } = leg;
       if (device === null || uuid === null) continue;
+      const memory = this.memories.get(uuid);
+      if (memory !== undefined) memory.hasSums = hasSums;
       const ofLeg = { legUuid: uuid, slot, deviceSectors, leftOver: null, hasSums };
       encodeSuperblock({ ...common, ...ofLeg }, this.bytes, i * SUPERBLOCK_BYTES);
       this.addTarget(leg, i);

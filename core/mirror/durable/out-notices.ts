@@ -15,6 +15,8 @@ import {
 export interface SuperblockPlace {
   last: RunMark;
   copy: 'a' | 'b';
+  /** What it says of the leg's checksums. They stay those of what the leg holds: `dmio verify` reads them. */
+  hasSums: boolean;
 }
 
 interface Waiter {
@@ -170,7 +172,7 @@ export class OutNotices implements Completion {
     assert(device !== null && uuid !== null, 'a notice to nobody');
     const place = this.placeOf(leg);
     const copy = place.copy === 'a' ? 'b' : 'a';
-    const ofLeg = { legUuid: uuid, slot, deviceSectors, leftOver: null, hasSums: false };
+    const ofLeg = { legUuid: uuid, slot, deviceSectors, leftOver: null, hasSums: place.hasSums };
     const superblock = { ...common, ...ofLeg };
     writeSuperblocks(this.owner.client, [{ device, copy, superblock }], ([errno = ERRNO.EIO]) => {
       if (errno === ERRNO.OK) {

@@ -153,7 +153,7 @@ export function nativeParts(options: NativeStartOptions): NativeParts {
       ...lacksOf(plan, map, ruler),
       deltaPossible,
       deviceSectors,
-      hasSums: plan.state === 'in-sync' && plan.own?.superblock.hasSums === true,
+      hasSums: hasSums(plan),
     };
   });
   return {
@@ -218,6 +218,11 @@ function partsOf(
 /** A leg that comes from a life apart is in sync here later than it was there: `isInSince` tells it by that. */
 function generationOf({ own, state }: NativeLegPlan): number {
   return state === 'resyncing' ? (own?.superblock.generation ?? 0) : 0;
+}
+
+/** Those of a leg that was told that it is out are for `dmio verify` only. */
+function hasSums({ state, own }: NativeLegPlan): boolean {
+  return state === 'in-sync' && own?.superblock.hasSums === true && isMemberBySelf(own.superblock);
 }
 
 function pastOf({ entry, last, own }: NativeLegPlan): LegPast {
