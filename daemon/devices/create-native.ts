@@ -210,6 +210,7 @@ async function formatNew(
       dataSectors: sectors,
       regionSectors: region,
       zeroed: fresh.areAll,
+      keepsSums: request.checksums === 'on',
       nowMs: Date.now(),
       legs: [...legs].map(([name, device], i) => {
         const writeMostly = request.writeMostly?.includes(name) === true;

@@ -17,6 +17,17 @@ interface Checked {
   readonly wrong: readonly number[];
 }
 
+/** The sums of 4 MiB of data, from block `first` on, and the blocks whose sums count. */
+interface Unit {
+  readonly first: number;
+  readonly known: readonly number[];
+  readonly sums: Buffer;
+}
+
+/** 1 MiB: the sums of 1 GiB. */
+const UNITS_AT_ONCE = 256;
+const NONE_KNOWN = Buffer.alloc(SUMS_OF_UNIT * 4);
+
 type BlockTest = (block: number) => boolean;
 
 export class LegSums {
@@ -50,10 +61,7 @@ export class LegSums {
   /** How many blocks have one that counts. @throws ControlError io */
   async count(): Promise<number> {
     let count = 0;
-    for (let first = 0; first < this.blocks; first += SUMS_OF_UNIT) {
-      const { known } = await this.unitAt(first);
-      count += known.length;
-    }
+    for await (const { known } of this.units(() => undefined)) count += known.length;
     return count;
   }
 
@@ -61,14 +69,12 @@ export class LegSums {
   async check(progress: (block: number) => void): Promise<Checked> {
     let checked = 0;
     const wrong: number[] = [];
-    for (let first = 0; first < this.blocks; first += SUMS_OF_UNIT) {
+    for await (const { first, known, sums } of this.units(progress)) {
       progress(first);
-      const { known, sumOfBlock } = await this.unitAt(first);
-      if (known.length === 0) continue;
       const end = Math.min(this.blocks, first + SUMS_OF_UNIT);
       const data = await readRange(this.device, first * BLOCK_SECTORS, end * BLOCK_SECTORS);
       checked += known.length;
-      wrong.push(...known.filter((block) => sumIn(data, first, block) !== sumOfBlock(block)));
+      wrong.push(...known.filter((block) => sumIn(data, first, block) !== sumAt(sums, block)));
     }
     return { checked, wrong: wrong.length === 0 ? wrong : await this.wrongStill(wrong) };
   }
@@ -79,28 +85,39 @@ export class LegSums {
     for (const block of blocks) {
       const sector = block * BLOCK_SECTORS;
       const data = await readRange(this.device, sector, sector + BLOCK_SECTORS);
-      const { sumOfBlock } = await this.unitAt(block);
-      if (sumIn(data, block, block) !== sumOfBlock(block)) wrong.push(block);
+      const sums = await this.read(Math.floor(block / SUMS_OF_UNIT), 1);
+      if (sumIn(data, block, block) !== sumAt(sums, block)) wrong.push(block);
     }
     return wrong.filter(cleanIn(await legAt(this.device)));
   }
 
-  /** The sums of the 4 MiB that have the block, and which of them count. */
-  private async unitAt(block: number): Promise<{
-    readonly known: readonly number[];
-    readonly sumOfBlock: (block: number) => number;
-  }> {
-    const unit = Math.floor(block / SUMS_OF_UNIT);
-    const sector = this.area.firstSector + unit * SECTORS_OF_UNIT;
-    const bytes = await readRange(this.device, sector, sector + SECTORS_OF_UNIT);
-    const sumOfBlock = (one: number): number => bytes.readUInt32LE((one % SUMS_OF_UNIT) * 4);
-    const first = unit * SUMS_OF_UNIT;
-    const known: number[] = [];
-    for (let one = first; one < Math.min(this.blocks, first + SUMS_OF_UNIT); one += 1) {
-      if (sumOfBlock(one) !== SUM.UNKNOWN && this.isClean(one)) known.push(one);
+  /** Those in which some sum counts. */
+  private async *units(progress: (block: number) => void): AsyncGenerator<Unit> {
+    const units = Math.ceil(this.blocks / SUMS_OF_UNIT);
+    for (let from = 0; from < units; from += UNITS_AT_ONCE) {
+      progress(from * SUMS_OF_UNIT);
+      const bytes = await this.read(from, Math.min(UNITS_AT_ONCE, units - from));
+      for (let at = 0; at < bytes.length; at += NONE_KNOWN.length) {
+        const sums = bytes.subarray(at, at + NONE_KNOWN.length);
+        if (sums.equals(NONE_KNOWN)) continue;
+        const first = from * SUMS_OF_UNIT + at / 4;
+        const known: number[] = [];
+        for (let one = first; one < Math.min(this.blocks, first + SUMS_OF_UNIT); one += 1) {
+          if (sumAt(sums, one) !== SUM.UNKNOWN && this.isClean(one)) known.push(one);
+        }
+        if (known.length > 0) yield { first, known, sums };
+      }
     }
-    return { known, sumOfBlock };
   }
+
+  private read(unit: number, units: number): Promise<Buffer> {
+    const sector = this.area.firstSector + unit * SECTORS_OF_UNIT;
+    return readRange(this.device, sector, sector + units * SECTORS_OF_UNIT);
+  }
+}
+
+function sumAt(unit: Buffer, block: number): number {
+  return unit.readUInt32LE((block % SUMS_OF_UNIT) * 4);
 }
 
 function cleanIn({ superblock, map }: ReadLeg): BlockTest {

@@ -175,6 +175,15 @@ it('finds what was written to a leg that was out, where its file does not tell',
   expect(code).toBe(0);
 });
 
+it('has them from the first write on, however long new files are', async () => {
+  await start();
+  await ok('create data --mirror a.img b.img --size 1T');
+  await write(7, 2 ** 20 - 1, 1);
+  await stop();
+  expect(await ok('examine a.img')).toMatch(/^Checksums: +for 1 MiB of 1 TiB$/m);
+  expect(await ok('verify b.img')).toMatch(/1 MiB of 1 TiB have a checksum, and all/);
+});
+
 it('says where there can be none', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 16M --log core');

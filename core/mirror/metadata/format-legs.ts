@@ -12,6 +12,7 @@ import {
   nativeDataSectors,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
+  sumsOf,
   superblockSectors,
   type LaidLeg,
   type MapShape,
@@ -50,6 +51,8 @@ export interface NewSet {
   readonly regionSectors: number;
   /** Every leg reads zeros everywhere now: what is never written need never be copied. */
   readonly zeroed: boolean;
+  /** Checksums are to be kept. Zeros are good ones, which say that nothing is known. */
+  readonly keepsSums?: boolean;
   readonly nowMs: number;
   /** Leg i gets slot i. */
   readonly legs: readonly NewLeg[];
@@ -92,7 +95,7 @@ function firstSuperblock(set: NewSet, slot: number, leg: NewLeg): Superblock {
     regionSectors: set.regionSectors,
     scrub: null,
     leftOver: null,
-    hasSums: false,
+    hasSums: set.keepsSums === true && set.zeroed && sumsOf(leg.device.sectors, set) !== null,
     legs,
   };
 }
