@@ -113,7 +113,9 @@ function checkSlowLeg({ slowLeg, mirror }: DeviceRequest): void {
 
 function checkChecksums(request: DeviceRequest): void {
   const { checksums, verifyReads } = request;
-  if (checksums === 'off' && verifyReads === true) throw bad('reads are checked by checksums');
+  if (checksums === 'off' && verifyReads === true) {
+    throw bad('verify-reads needs checksums, which are off: leave out one of the two');
+  }
   if (checksums !== 'on' && verifyReads !== true) return;
   const isOnLegs = request.mirror !== undefined && logTypeOf(request) === 'native';
   if (isOnLegs && folderOf(request) === null) return;

@@ -188,5 +188,7 @@ it('says where there can be none', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 16M --log core');
   await refused(5, 'only a mirror with the native log', 'checksums data on');
+  const both = 'create x --mirror c.img d.img --size 16M --checksums off --verify-reads';
+  await refused(2, 'verify-reads needs checksums', both);
   await refused(1, 'no metadata of a dmiod mirror', 'verify a.img');
 });
