@@ -99,7 +99,9 @@ export class Screen {
   /** `frame` is asked again when the terminal gets another size. */
   draw(frame: (size: Size) => readonly string[]): void {
     this.frame = frame;
-    const size = sizeOf(this.stream);
+    const { rows, columns } = sizeOf(this.stream);
+    // The cursor stays on a letter in the last column, and CLEAR_LINE would erase it.
+    const size = { rows, columns: columns - 1 };
     // Names come from outside: none may drive the terminal.
     const lines = coloured(cutTo(size, frame(size).map(oneLine)));
     this.stream.write(`${HOME}${lines.join(`${CLEAR_LINE}\r\n`)}${CLEAR_LINE}${CLEAR_BELOW}`);

@@ -46,7 +46,9 @@ it('top is drawn in place, follows keys and the size, and gives the terminal bac
   const said = onTerminal(
     'top --interval 0.1',
     `
-until('?1049h'); until('>1 data'); until('last ')
+until('?1049h'); until('>1 data')
+head = until('last ').split(chr(10))[-1] + 'last ' + until(chr(27) + '[K')
+assert len(head) == 79, head
 press('s'); until('s sort: throughput')
 press('1'); until('Esc back')
 press(chr(27)); until('1-9: one device')
