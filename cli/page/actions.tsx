@@ -40,7 +40,7 @@ export function actionsOfDevice({ name, attached }: DeviceStatus): readonly Acti
     {
       title: 'Grow',
       explains:
-        'The device takes the room that its legs have. A file system on it grows by itself.',
+        'The device takes the room that its legs have. A file system on it does not: run resize2fs or xfs_growfs afterwards.',
       words: ['resize', name],
       fields: [{ label: 'Size, or nothing for all there is', example: '+10G' }],
     },
