@@ -188,8 +188,9 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
   for (const each of pages) await each.waitForSelector('.uplot');
   for (const questions of asked) questions.length = 0;
   const openMs = performance.now();
-  while (asked.flat().length < 16) await sleep(100);
+  while (asked.flat().length < 10) await sleep(100);
   const perSecond = (asked.flat().length * 1000) / (performance.now() - openMs);
   expect(asked.filter((questions) => questions.length > 0).length).toBeLessThan(3);
-  expect(perSecond).toBeLessThan(6);
+  // Every 15 s the map, the history and the events are asked for anyway: three of the ten.
+  expect(perSecond).toBeLessThan(1.7);
 });
