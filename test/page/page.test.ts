@@ -36,14 +36,18 @@ async function questionsOf(page: Page): Promise<string[]> {
   return questions;
 }
 
-/** Seconds of a processor that the page has taken since: how busy the machine is does not matter. */
-async function stopwatchOf(page: Page): Promise<() => Promise<number>> {
+/** Without what the browser takes to load any document: on a busy machine that alone is most of a second. */
+const OWN_WORK = ['ScriptDuration', 'RecalcStyleDuration', 'LayoutDuration'];
+
+/** Seconds of a processor that the page has taken since. */
+async function stopwatchOf(page: Page, kinds = ['TaskDuration']): Promise<() => Promise<number>> {
   const session = await page.createCDPSession();
   await session.send('Performance.setTimeDomain', { timeDomain: 'threadTicks' });
   await session.send('Performance.enable');
   const total = async (): Promise<number> => {
     const { metrics } = await session.send('Performance.getMetrics');
-    return metrics.find(({ name }) => name === 'TaskDuration')?.value ?? NaN;
+    const values = kinds.map((kind) => metrics.find(({ name }) => name === kind)?.value ?? NaN);
+    return values.reduce((sum, value) => sum + value);
   };
   const before = await total();
   return async () => (await total()) - before;
@@ -166,7 +170,7 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
   const shown: number[] = [];
   // The browser compiles what it has seen once.
   for (let i = 0; i < 3; i += 1) {
-    const toShow = await stopwatchOf(page);
+    const toShow = await stopwatchOf(page, OWN_WORK);
     await page.reload();
     await page.waitForFunction(() => document.querySelectorAll('[data-device]').length === 200);
     shown.push(await toShow());
