@@ -120,7 +120,9 @@ function isOnLegs(request: DeviceRequest): boolean {
 
 function checkChecksums(request: DeviceRequest): void {
   const { checksums, verifyReads } = request;
-  if (checksums === 'off' && verifyReads === true) throw bad('reads are checked by checksums');
+  if (checksums === 'off' && verifyReads === true) {
+    throw bad('verify-reads needs checksums, which are off: leave out one of the two');
+  }
   if (checksums !== 'on' && verifyReads !== true) return;
   if (isOnLegs(request)) return;
   throw bad(

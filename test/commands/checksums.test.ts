@@ -9,6 +9,7 @@ import {
   dmio,
   expectByte,
   inSync,
+  ioErrors,
   kill,
   MIB,
   ok,
@@ -29,6 +30,9 @@ function rot(leg: string, block: number): void {
 }
 
 const relative = (text: string): string => text.replaceAll(path('/'), '');
+
+const healed = async (): Promise<number[]> =>
+  (await status('data')).legs.map(({ healedBlocks }) => healedBlocks);
 
 /** All that was written is clean, and has its sums on the legs. */
 async function saved(): Promise<void> {
@@ -58,8 +62,7 @@ it('keeps them of a mirror that runs: a scrub names the leg that is right, and r
   expect(relative(found.stdout)).toMatch(/sector 24 .*a\.img differs from b\.img; a\.img is right/);
   expect((await dmio('--json scrub data --repair')).code).toBe(0);
   expect(dataOf('a.img').equals(dataOf('b.img'))).toBe(true);
-  const [a, b] = (await status('data')).legs;
-  expect([a?.healedBlocks, b?.healedBlocks]).toEqual([0, 1]);
+  expect(await healed()).toEqual([0, 1]);
   expect(await ok('status data')).toMatch(/b\.img +1 block healed/);
 
   await ok('checksums data off');
@@ -79,6 +82,27 @@ it('lets no wrong byte out to clients, and mends it', async () => {
       .every((byte) => byte === 7),
   ).toBe(true);
   expect(await ok('events data')).toMatch(/does not hold what was written at sector 24/);
+  await inSync();
+  expect(await healed()).toEqual([1, 1]);
+});
+
+it('gives an error for a block that is wrong on both legs, and calls nothing healed', async () => {
+  await startSummed('--verify-reads');
+  for (const leg of ['a.img', 'b.img']) rot(leg, 3);
+  const reads = ['read -P 7 0 1M', 'read -P 7 12288 4096', 'read -P 7 12288 512'];
+  expect(await ioErrors('data', ...reads)).toEqual(reads.map((read) => `${read}: 5`));
+  await until(async () => (await ok('status data')).includes('dmio checksums data off'));
+  expect(await ok('status data')).not.toContain('nothing to do');
+  expect(await healed()).toEqual([0, 0]);
+  await ok('checksums data off');
+  await inSync();
+});
+
+it('says that a leg goes on rotting', async () => {
+  await startSummed('--checksums on');
+  for (let block = 0; block < 10; block += 1) rot('b.img', 2 * block);
+  await ok('scrub data --repair');
+  expect(await ok('status data')).toMatch(/b\.img +10 blocks healed, .*replace it/);
 });
 
 it('proves a backup good, or says what it has lost', async () => {
@@ -137,9 +161,13 @@ it('outlive a kill, growth, and legs that come and go', async () => {
 it('finds what was written to a leg that was out, where its file does not tell', async () => {
   await startSummed('--checksums on');
   await ok('leg fail data b.img');
+  await stop();
+  await start();
+  expect(await ok('verify b.img')).toMatch(/1 MiB of 16 MiB have a checksum, and all/);
   execFileSync('touch', ['-r', 'b.img', 'then']);
   rot('b.img', 5);
   execFileSync('touch', ['-r', 'then', 'b.img']);
+  expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg re-add data b.img');
   await ok('wait data --in-sync');
   const { code, stdout } = await dmio('scrub data --repair');
@@ -147,9 +175,20 @@ it('finds what was written to a leg that was out, where its file does not tell',
   expect(code).toBe(0);
 });
 
+it('has them from the first write on, however long new files are', async () => {
+  await start();
+  await ok('create data --mirror a.img b.img --size 1T');
+  await write(7, 2 ** 20 - 1, 1);
+  await stop();
+  expect(await ok('examine a.img')).toMatch(/^Checksums: +for 1 MiB of 1 TiB$/m);
+  expect(await ok('verify b.img')).toMatch(/1 MiB of 1 TiB have a checksum, and all/);
+});
+
 it('says where there can be none', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 16M --log core');
   await refused(5, 'only a mirror with the native log', 'checksums data on');
+  const both = 'create x --mirror c.img d.img --size 16M --checksums off --verify-reads';
+  await refused(2, 'verify-reads needs checksums', both);
   await refused(1, 'no metadata of a dmiod mirror', 'verify a.img');
 });
