@@ -35,7 +35,9 @@ export class Calls {
 
   /** Text has come, in any pieces. Why it is none of a daemon's; null: it is. */
   take(part: string): string | null {
-    const lines = (this.text + part).split('\n');
+    // Only what is new is searched: the status of 200 mirrors comes in many parts.
+    const lines = part.split('\n');
+    lines[0] = this.text + (lines[0] ?? '');
     this.text = lines.pop() ?? '';
     for (const line of lines) {
       const reply = parseReply(line);

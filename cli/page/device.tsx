@@ -18,15 +18,7 @@ interface DeviceProps {
   readonly isSaid: boolean;
 }
 
-/** Of 200 devices one changes: the others are not drawn again. */
-export const Device = memo(DrawnDevice, (before, now) => {
-  const isAsBefore = before.isOpen === now.isOpen && before.isSaid === now.isSaid;
-  return isAsBefore && same(before.device, now.device);
-});
-
-function same(a: DeviceStatus, b: DeviceStatus): boolean {
-  return a === b || JSON.stringify(a) === JSON.stringify(b);
-}
+export const Device = memo(DrawnDevice);
 
 function DrawnDevice({ device, daemon, isOpen, isSaid }: DeviceProps) {
   const { name, state, sizeBytes, legs, resync } = device;

@@ -37,7 +37,8 @@ function Page() {
   const [open, setOpen] = useState(openName);
   useEffect(() => {
     return share('dmiod', look, (news: News) => {
-      setNews((before) => (isSame(before, news) ? before : { ...before, ...known(news) }));
+      const kept = news.devices?.map(asBefore) ?? null;
+      setNews((before) => ({ devices: kept ?? before.devices, away: news.away }));
     });
   }, []);
   useEffect(() => {
@@ -70,13 +71,15 @@ function Page() {
   );
 }
 
-function known({ devices, away }: News): Partial<News> {
-  return devices === null ? { away } : { devices, away };
-}
+const seen = new Map<string, { readonly text: string; readonly device: Devices[number] }>();
 
-/** Most looks find nothing new, and then nothing is drawn. */
-function isSame(before: News, news: News): boolean {
-  return JSON.stringify(before) === JSON.stringify(news);
+/** A device of which nothing has changed stays the same object: of 200 only one is drawn again. */
+function asBefore(device: Devices[number]): Devices[number] {
+  const text = JSON.stringify(device);
+  const before = seen.get(device.name);
+  if (before?.text === text) return before.device;
+  seen.set(device.name, { text, device });
+  return device;
 }
 
 followStyle();

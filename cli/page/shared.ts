@@ -4,14 +4,20 @@
  */
 export function share<T>(name: string, ask: () => Promise<T>, show: (news: T) => void): () => void {
   const others = new BroadcastChannel(name);
-  others.addEventListener('message', ({ data }: MessageEvent<T>) => show(data));
+  // As text: most looks find nothing new, and then nothing is read or drawn.
+  let shown = '';
+  const hear = (text: string): void => {
+    if (text !== shown) show(JSON.parse(text) as T);
+    shown = text;
+  };
+  others.addEventListener('message', ({ data }: MessageEvent<string>) => hear(data));
   let isOver = false;
   const askWhileSeen = async (): Promise<void> => {
     while (!isOver && !document.hidden) {
-      const news = await ask();
+      const text = JSON.stringify(await ask());
       if (isOver) return;
-      show(news);
-      others.postMessage(news);
+      hear(text);
+      others.postMessage(text);
       await sleep(EVERY_MS);
     }
   };

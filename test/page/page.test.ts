@@ -162,10 +162,15 @@ it('can be read and used by all: narrow or wide, light or dark, by keys alone', 
 });
 
 it('200 devices are shown quickly and cost little; ten pages ask no more than one', async () => {
-  const devices = Array.from({ length: 200 }, (_, i) => `[device.d${i}]\ntable = "0 2048 zero"\n`);
+  const devices = Array.from({ length: 200 }, (_, i) => {
+    const legs = [place.path(`a${i}.img`), place.path(`b${i}.img`)];
+    for (const leg of legs) writeFileSync(leg, Buffer.alloc(2 ** 16));
+    return `[device.d${i}]\nmirror = ${JSON.stringify(legs)}\nsize = "64K"\n`;
+  });
   const config = place.path('dmiod.toml');
   writeFileSync(config, devices.join(''));
   await startDaemon(place.folder, '--config', config);
+  while (!place.ok('status').startsWith('All is well: 200 mirrors')) await sleep(100);
   const page = await open();
   const shown: number[] = [];
   // The browser compiles what it has seen once.
