@@ -23,7 +23,7 @@ import { legInUse } from '../plane/leg-in-use.ts';
 import { unmarkedMirrorOf } from '../plane/printed-table.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { DRAIN_MS, FormerLegs, type Former } from './former-legs.ts';
-import { legAt, refuseSecondName, sightingOf } from './identify.ts';
+import { whichLeg, refuseSecondName, sightingOf } from './identify.ts';
 import { judge, OVERWRITTEN, type TakenBy } from './judge.ts';
 import { markedOf, refuseMarked, strangeAt, type Marked } from './leg-marks.ts';
 import { mirrorOf, type LegWork } from './leg-work.ts';
@@ -128,7 +128,7 @@ export class Admissions {
       if (!force) await refuseForeignContent(work.legs, [path], OVERWRITTEN);
       return { leg: null, isSame: false, found: null, marked };
     }
-    const former = known ?? (await this.formers.letGo(await legAt(work, path)));
+    const former = known ?? (await this.formers.letGo(await whichLeg(work, path)));
     const sighting = await sightingOf(work, path, former);
     const { leg, key } = former;
     const { found } = sighting;

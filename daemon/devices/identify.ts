@@ -6,8 +6,9 @@ import { isLegUri } from '../../core/control/leg-name.ts';
 import { isIn } from '../../core/mirror/leg.ts';
 import type { LegMetadata, Superblock } from '../../core/mirror/metadata/superblock.ts';
 import { identityOf } from '../legs/identity.ts';
+import { LegSums } from '../legs/leg-sums.ts';
 import { FLUSH, orderBlock } from '../legs/lower-device.ts';
-import { metadataAt } from '../legs/metadata.ts';
+import { legAt, metadataAt } from '../legs/metadata.ts';
 import { isWiped } from '../legs/wiped.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { Former } from './former-legs.ts';
@@ -28,7 +29,8 @@ export async function sightingOf(work: LegWork, path: string, former: Former): P
   const told = history === null ? null : await metadataOf(block, history.deviceSectors);
   if (told !== null && device === undefined) refuseAway(path, told);
   const now = device === undefined ? null : await identityOf(device);
-  const isWritten = now === null ? legs.left.has(path) : before?.wasWritten(now) === true;
+  const isTouched = now === null ? legs.left.has(path) : before?.wasWritten(now) === true;
+  const isWritten = isTouched || (told?.kind === 'superblock' && (await hasOtherHead(block, told)));
   if (isWritten) {
     const what = `somebody ${now === null ? 'may have' : 'has'} written to the leg while it was out`;
     environment.log.warn({ device: name, leg: path }, `${what}: it is copied whole`);
@@ -43,6 +45,17 @@ export async function sightingOf(work: LegWork, path: string, former: Former): P
   return { history, told, found, isWritten, isProven, keys };
 }
 
+/** Where the time of a file tells nothing, or there is none, the leg's own checksums may. */
+async function hasOtherHead(
+  block: BlockDevice,
+  { superblock }: { readonly superblock: Superblock },
+): Promise<boolean> {
+  if (!superblock.hasSums) return false;
+  const sums = LegSums.of(block, await legAt(block));
+  // What cannot be read says nothing of a writer.
+  return (await sums?.hasOtherHead().catch(() => false)) === true;
+}
+
 /** Address and size are no proof: it has shown something that it must hold, and has not come back empty. */
 async function holds(work: LegWork, device: RemoteLeg): Promise<boolean> {
   if (!device.isAsItWas) return false;
@@ -55,7 +68,7 @@ async function holds(work: LegWork, device: RemoteLeg): Promise<boolean> {
  * No leg is called so; its metadata says which one it is, of those that are out.
  * @throws ControlError no-leg; would-lose-data: a copy of one that is in
  */
-export async function legAt(work: LegWork, path: string): Promise<string> {
+export async function whichLeg(work: LegWork, path: string): Promise<string> {
   const { name, runner } = work;
   const found = await metadataOf(blockAt(work, path));
   const stranger = new ControlError('no-leg', `device ${name} has no leg ${path}`);

@@ -28,6 +28,9 @@ interface Unit {
 const UNITS_AT_ONCE = 256;
 const NONE_KNOWN = Buffer.alloc(SUMS_OF_UNIT * 4);
 
+/** 2 MiB: a partition table, and the superblock of a file system on the whole device or in the first partition. */
+const HEAD_BLOCKS = 512;
+
 type BlockTest = (block: number) => boolean;
 
 export class LegSums {
@@ -79,6 +82,23 @@ export class LegSums {
     return { checked, wrong: wrong.length === 0 ? wrong : await this.wrongStill(wrong) };
   }
 
+  /**
+   * Its beginning is not what the mirror wrote. Who mounts a file system, or checks it, leaves a mark there.
+   * @throws ControlError io
+   */
+  async hasOtherHead(): Promise<boolean> {
+    const sums = await this.read(0, 1);
+    const head = Array.from({ length: Math.min(this.blocks, HEAD_BLOCKS) }, (_, block) => block);
+    const known = head.filter((block) => this.counts(sums, block));
+    const end = (known.at(-1) ?? -1) + 1;
+    const data = await readRange(this.device, 0, end * BLOCK_SECTORS);
+    return known.some((block) => sumIn(data, 0, block) !== sumAt(sums, block));
+  }
+
+  private counts(sums: Buffer, block: number): boolean {
+    return sumAt(sums, block) !== SUM.UNKNOWN && this.isClean(block);
+  }
+
   /** A mirror that runs may have written meanwhile: then the region is dirty now. */
   private async wrongStill(blocks: readonly number[]): Promise<readonly number[]> {
     const wrong: number[] = [];
@@ -103,7 +123,7 @@ export class LegSums {
         const first = from * SUMS_OF_UNIT + at / 4;
         const known: number[] = [];
         for (let one = first; one < Math.min(this.blocks, first + SUMS_OF_UNIT); one += 1) {
-          if (sumAt(sums, one) !== SUM.UNKNOWN && this.isClean(one)) known.push(one);
+          if (this.counts(sums, one)) known.push(one);
         }
         if (known.length > 0) yield { first, known, sums };
       }

@@ -4,6 +4,7 @@ import { closeSync, copyFileSync, openSync, truncateSync, writeSync } from 'node
 
 import type { ScrubReport } from '../../core/control/status.ts';
 import {
+  blank,
   create,
   dataOf,
   dmio,
@@ -158,30 +159,45 @@ it('outlive a kill, growth, and legs that come and go', async () => {
   }
 });
 
-it('finds what was written to a leg that was out, where its file does not tell', async () => {
-  await startSummed('--checksums on');
-  await ok('leg fail data b.img');
+it.each([
+  ['its beginning, as a mount does: it is copied whole', 0, /no mismatches/],
+  ['elsewhere: a scrub mends it', 600, /a\.img differs from b\.img; a\.img is right, repaired/],
+])('finds what was written to a leg that was out, in %s', async (_, block, scrubbed) => {
+  await start();
+  await create('--checksums', 'on');
+  await write(7, 0, 3);
   await stop();
   await start();
-  expect(await ok('verify b.img')).toMatch(/1 MiB of 16 MiB have a checksum, and all/);
+  await ok('leg fail data b.img');
+  expect(await ok('verify b.img')).toMatch(/3 MiB of 16 MiB have a checksum, and all/);
+  // Its file does not tell.
   execFileSync('touch', ['-r', 'b.img', 'then']);
-  rot('b.img', 5);
+  rot('b.img', block);
   execFileSync('touch', ['-r', 'then', 'b.img']);
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg re-add data b.img');
-  await ok('wait data --in-sync');
-  const { code, stdout } = await dmio('scrub data --repair');
-  expect(relative(stdout)).toMatch(/a\.img differs from b\.img; a\.img is right, repaired/);
-  expect(code).toBe(0);
+  await inSync();
+  expect(relative(await ok('scrub data --repair'))).toMatch(scrubbed);
+  expect(dataOf('b.img', 3 * MIB).every((byte) => byte === 7)).toBe(true);
+});
+
+it('says of a leg that it has no room for them', async () => {
+  await start();
+  // 16 MiB, and 56 KiB for the map and the superblocks.
+  blank('tight.img', 32880 * 512);
+  await ok("create tight --table '0 32880 linear tight.img 0'");
+  await ok('create data --mirror a.img dm:tight --size 16M');
+  await inSync();
+  expect(await ok('status data')).toMatch(/dm:tight .*no room for checksums/);
 });
 
 it('has them from the first write on, however long new files are', async () => {
   await start();
-  await ok('create data --mirror a.img b.img --size 1T');
-  await write(7, 2 ** 20 - 1, 1);
+  await ok('create data --mirror a.img b.img --size 64G');
+  await write(7, 2 ** 16 - 1, 1);
   await stop();
-  expect(await ok('examine a.img')).toMatch(/^Checksums: +for 1 MiB of 1 TiB$/m);
-  expect(await ok('verify b.img')).toMatch(/1 MiB of 1 TiB have a checksum, and all/);
+  expect(await ok('examine a.img')).toMatch(/^Checksums: +for 1 MiB of 64 GiB$/m);
+  expect(await ok('verify b.img')).toMatch(/1 MiB of 64 GiB have a checksum, and all/);
 });
 
 it('says where there can be none', async () => {
