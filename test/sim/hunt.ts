@@ -10,6 +10,7 @@ import { FAULT_MUTANTS } from './mutants-faults.ts';
 import { RECOVERY_MUTANTS } from './mutants-recovery.ts';
 import { REMOTE_MUTANTS } from './mutants-remote.ts';
 import { SUM_MUTANTS } from './mutants-sums.ts';
+import { TWO_HOST_MUTANTS } from './mutants-two-hosts.ts';
 import {
   drawOptions,
   drawSumOptions,
@@ -25,7 +26,7 @@ import type { SimResult } from './story.ts';
 const MUTANT_SEEDS = 2500;
 
 /** Bugs of a log, and with it of what all logs share; and of what serves clients. */
-export type HuntName = SimLog | 'clients' | 'sums';
+export type HuntName = SimLog | 'clients' | 'sums' | 'two-hosts';
 
 /** Which bugs are planted. */
 export const HUNTS: Readonly<Record<HuntName, readonly Mutant[]>> = {
@@ -35,6 +36,7 @@ export const HUNTS: Readonly<Record<HuntName, readonly Mutant[]>> = {
   folder: FOLDER_MUTANTS,
   native: NATIVE_MUTANTS,
   sums: SUM_MUTANTS,
+  'two-hosts': TWO_HOST_MUTANTS,
 };
 
 /** Returns how many survived. */
@@ -72,6 +74,6 @@ function trySeed(mutant: Mutant, log: HuntName, seed: number): string | null {
 function drawForHunt(seed: number, log: HuntName): SimOptions {
   if (log === 'clients') return drawClientOptions(seed);
   if (log === 'sums') return drawSumOptions(seed);
-  const options = drawOptions(seed, log);
+  const options = drawOptions(seed, log === 'two-hosts' ? 'native' : log);
   return log === 'native' && seed % 2 === 0 ? withMetaFaults(options) : options;
 }

@@ -23,6 +23,7 @@ import { runRot } from './rot.ts';
 import { runScrubStory } from './scrub-story.ts';
 import { runSlowCopy } from './slow-copies.ts';
 import type { SimResult } from './story.ts';
+import { runTwoHosts } from './two-hosts.ts';
 import type { Trace } from './world.ts';
 
 /** What a seed is drawn as. Those of the swarm have options, so that they can be shrunk. */
@@ -68,6 +69,7 @@ export const KINDS = {
   'only-leg': swarm(0, drawOnlyLegOptions),
   rot: story(3, runRot),
   scrub: story(2, runScrubStory),
+  'two-hosts': story(1, runTwoHosts),
   apart: story(0, runApart),
   growth: story(0, runGrowth),
   departures: story(0, runDepartures),
@@ -85,6 +87,6 @@ const MIX: readonly KindName[] = KIND_NAMES.flatMap((name) =>
 /** Of a mixed run each seed has a kind by its number alone. */
 export function kindOf(kind: KindName | 'mix', seed: number): KindName {
   if (kind !== 'mix') return kind;
-  // 7 and the number of shares, 43, have no divisor in common: neighbours are of different kinds.
+  // 7 and the number of shares, 44, have no divisor in common: neighbours are of different kinds.
   return MIX[(seed * 7) % MIX.length] ?? 'core';
 }

@@ -21,6 +21,7 @@ describe('the mirror, simulated', () => {
     ['departures', DEPARTURES],
     ['growth', GROWTHS],
     ['apart', 600],
+    ['two-hosts', 300],
   ])(
     'holds with %s in %i seeds',
     (kind, count) => {

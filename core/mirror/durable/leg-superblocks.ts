@@ -72,6 +72,10 @@ interface LegLife {
   readonly life: number;
 }
 
+function otherCopy(copy: 'a' | 'b'): 'a' | 'b' {
+  return copy === 'a' ? 'b' : 'a';
+}
+
 function lifeOf(leg: Leg): LegLife {
   return { leg, life: leg.joins };
 }
@@ -338,7 +342,8 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     const mayBeNewer =
       run === this.identity.run || (run === before?.run && sequence <= before.sequence);
     const isOfLast = run === last.run && sequence >= last.sequence;
-    const isExpected = isOfLast && (sequence === last.sequence || mayBeNewer);
+    const isFirstOfOurs = run === this.identity.run && last.run !== run;
+    const isExpected = isFirstOfOurs || (isOfLast && (sequence === last.sequence || mayBeNewer));
     const history = this.pastOf(legUuid);
     if (!isExpected && (history === null || !neverWentOnAlone(found.superblock, history))) {
       return `its metadata (generation ${generation}) is not what it was given last: it was put back, or started apart`;
@@ -348,9 +353,11 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
       return 'it was written, but has taken no metadata that would tell if it was put back';
     }
     if (generation < memory.clearedWhenLeft) return 'too much has been cleared since it left';
-    // Beside our next superblock this one would be taken for the newer: it is wiped first.
-    if (!isExpected && sequence > this.sequence) leg.isStranger = true;
-    memory.copy = found.copy;
+    // Beside our next superblock one that is ahead would be taken for the newer: it is the one to be written over.
+    // Of one that is further ahead the other copy may be so, too: both are wiped.
+    const ahead = isExpected ? 0 : sequence - this.sequence;
+    memory.copy = ahead > 0 ? otherCopy(found.copy) : found.copy;
+    if (ahead > 1) leg.isStranger = true;
     leg.deviceSectors = found.superblock.deviceSectors;
     return null;
   }
@@ -412,7 +419,7 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     const legs = thoseThere(returning);
     const writes = legs.flatMap(({ device, uuid, slot, deviceSectors, hasSums }) => {
       if (device === null || uuid === null) return [];
-      const copy = this.memories.get(uuid)?.copy === 'a' ? ('b' as const) : ('a' as const);
+      const copy = otherCopy(this.memories.get(uuid)?.copy ?? 'b');
       const ofLeg = { legUuid: uuid, slot, deviceSectors, leftOver: null, hasSums };
       return [{ device, copy, superblock: { ...common, ...ofLeg } }];
     });
@@ -486,7 +493,7 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
       memory.last = last;
       const isNoMember = leg.state === 'resyncing' && memory.state === 'resyncing';
       if (isNoMember) leg.mayStartAlone = false;
-      memory.copy = memory.copy === 'a' ? 'b' : 'a';
+      memory.copy = otherCopy(memory.copy);
     }
     // Both copies of one leg say that all had the first: else the next record follows at once.
     if (request.errorBits.isEmpty && this.targets.length === this.sent.length) this.sendSecond();

@@ -72,6 +72,15 @@ it('begins held without a leg that was in; a stop then ends all with errors, and
   expect(superblocksTo(world, 0)).toBe(0);
 });
 
+it('does not count a superblock that the leg has missed', () => {
+  const world = pair();
+  const told: number[] = [];
+  cut(world, 1);
+  world.set.commits.changedQuietly({ needVersion: 0, recorded: (errno) => told.push(errno) });
+  world.settle();
+  expect([waitsFor(world), told]).toEqual(['leg1', []]);
+});
+
 it('ends with errors when another host has taken over', () => {
   const world = pair();
   cut(world, 1);
