@@ -51,15 +51,20 @@ export function judge(
   force: boolean,
 ): 'same' | 'changed' | 'other' | 'unknown' {
   if (history !== null && told?.kind === 'superblock' && !force) {
-    const what = strangenessOf(told.superblock, history);
-    if (what !== null)
-      throw new ControlError('would-lose-data', `leg ${path} ${what}; ${OVERWRITTEN}`);
+    refuseApart(path, told.superblock, history);
   }
   if (found?.kind === 'superblock') return isWritten ? 'changed' : 'same';
   if (isProven) return 'same';
   // Where legs carry nothing, one without a key has only its name.
   if (was === is && (is !== '' || history === null)) return 'changed';
   return was === '' || is === '' ? 'unknown' : 'other';
+}
+
+/** @throws ControlError would-lose-data */
+export function refuseApart(path: string, superblock: Superblock, history: LegHistory): void {
+  const what = strangenessOf(superblock, history);
+  if (what !== null)
+    throw new ControlError('would-lose-data', `leg ${path} ${what}; ${OVERWRITTEN}`);
 }
 
 function strangenessOf(superblock: Superblock, history: LegHistory): string | null {

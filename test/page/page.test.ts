@@ -23,17 +23,21 @@ async function open(device = ''): Promise<Page> {
   return cockpit.open(device);
 }
 
-/** What the page asks the daemon, from now on. */
-async function questionsOf(page: Page): Promise<string[]> {
-  const questions: string[] = [];
+/** When the page asks the daemon something, from now on: seconds by the browser's clock. */
+async function questionsOf(page: Page): Promise<number[]> {
+  const questions: number[] = [];
   const session = await page.createCDPSession();
   await session.send('Network.enable');
-  session.on('Network.webSocketFrameSent', ({ response: { payloadData } }) => {
+  session.on('Network.webSocketFrameSent', ({ timestamp, response: { payloadData } }) => {
     // Cockpit has commands of its own, without arguments.
-    const command = /"command":"([\w-]+)","args"/.exec(payloadData)?.[1];
-    if (command !== undefined) questions.push(command);
+    if (/"command":"[\w-]+","args"/.test(payloadData)) questions.push(timestamp);
   });
   return questions;
+}
+
+/** How many more that are than a client asks in that time who polls once a second. */
+function beyondOneClient(questions: readonly number[]): number {
+  return questions.length - Math.round(Math.max(...questions) - Math.min(...questions)) - 1;
 }
 
 /** Without what the browser takes to load any document: on a busy machine that alone is most of a second. */
@@ -189,17 +193,15 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
   while (asked.flat().length < 4) await sleep(100);
   const seconds = (performance.now() - beganMs) / 1000;
   expect(asked.filter((questions) => questions.length > 0)).toHaveLength(1);
-  expect(asked.flat().length / seconds).toBeLessThan(1.5);
+  expect(beyondOneClient(asked.flat())).toBeLessThanOrEqual(0);
   expect(await toKeep()).toBeLessThan(0.05 * seconds);
 
   // The same with a device open on each of them: one asks for the devices, one for what the open one shows besides.
   for (const each of pages) await each.evaluate(() => (location.hash = '#/d0'));
   for (const each of pages) await each.waitForSelector('.uplot');
   for (const questions of asked) questions.length = 0;
-  const openMs = performance.now();
   while (asked.flat().length < 10) await sleep(100);
-  const perSecond = (asked.flat().length * 1000) / (performance.now() - openMs);
   expect(asked.filter((questions) => questions.length > 0).length).toBeLessThan(3);
-  // Every 15 s the map, the history and the events are asked for anyway: three of the ten.
-  expect(perSecond).toBeLessThan(1.7);
+  // Every 15 s the map, the history and the events are asked for anyway.
+  expect(beyondOneClient(asked.flat())).toBeLessThanOrEqual(3);
 });

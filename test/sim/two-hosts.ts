@@ -19,7 +19,7 @@ import type { LegMetadata } from '../../core/mirror/metadata/superblock.ts';
 import { MirrorSet } from '../../core/mirror/set.ts';
 import { mirrorStatus } from '../../core/mirror/status.ts';
 import { above, type Writer } from '../../core/nbd/writer.ts';
-import { refuseApart } from '../../daemon/devices/native-return.ts';
+import { refuseApart } from '../../daemon/devices/judge.ts';
 import { at } from './at.ts';
 import { SimClock } from './clock.ts';
 import { SimFailure } from './failure.ts';
