@@ -12,7 +12,7 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
   planted('go on alone without asking', 1, () =>
     change(Commits.prototype, 'hold', () => undefined),
   ),
-  planted('let waiters go at the end of an attempt during a hold', 1, () =>
+  planted('let waiters go at the end of an attempt during a hold', 13, () =>
     change<{ version: number }, [number, unknown, number]>(
       Commits.prototype,
       'recorded',

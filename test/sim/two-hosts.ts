@@ -1,6 +1,6 @@
-// Two hosts on one set of legs, each leg behind a server. Links are cut, packets come late, hosts are killed, and either
-// may take over at any moment. The cluster is as Pacemaker's: it fences the other host before `dmio alone`, and never
-// says that for legs that were given up before.
+// Two hosts on one set of legs, each leg behind a server. Links are cut, packets come late, hosts are killed, and
+// either may take over at any moment. The cluster is as Pacemaker's: it fences the other host before `dmio alone`, and
+// never says that for legs that were given up before.
 import { SILENT_LOG, type Clock } from '../../core/base/ports.ts';
 import { Prng } from '../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
@@ -418,6 +418,7 @@ class Life {
       );
       if (set.legs.length === 2 || hasWitness !== true)
         throw new SimFailure('split brain', String(error));
+      joining.add(leg.name);
     }
     const strange = set.strangenessOf(leg, found);
     // One that was lost again while it joined may have been put back, for all the set knows.
