@@ -44,7 +44,7 @@ async function live(
   const runner = {
     call: () => {
       looks += 1;
-      return Promise.resolve({ legs: [leg] });
+      return Promise.resolve({ legs: [leg], waitsFor: [] });
     },
     settle: () => Promise.resolve(0),
   } as unknown as Runner;
