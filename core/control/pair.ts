@@ -7,7 +7,7 @@ export interface PairSide {
   readonly state: LegState;
   /** It is a disk of this host. */
   readonly isHere: boolean;
-  /** It has all that clients were told of. Null: it had when it was last written to, and nobody knows what came then. */
+  /** It has all that clients were told of. Null: it had when it was last written to; nobody knows since. */
   readonly mayTakeOver: boolean | null;
 }
 

@@ -1,6 +1,6 @@
 /**
- * `dmio assemble`: a device made of what its legs say. It is a takeover, too: first the legs are only looked at, so that
- * a refusal disturbs nobody; then they are taken from the host that has them, and read again.
+ * `dmio assemble`: a device made of what its legs say. It is a takeover, too: first the legs are only looked at, so
+ * that a refusal disturbs nobody; then they are taken from the host that has them, and read again.
  */
 import { ControlError } from '../../core/control/error.ts';
 import { isExport, isLegUri } from '../../core/control/leg-name.ts';

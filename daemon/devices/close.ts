@@ -128,7 +128,7 @@ const CHANGE_MS = 10_000;
  * resume that was asked for.
  */
 export async function wake(device: Device, log: Log): Promise<void> {
-  const awake = device.changes.alone(async () => {
+  const awake = device.changes.inTurn(async () => {
     await clear(device);
     await resume(device);
   });

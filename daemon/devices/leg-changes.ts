@@ -109,7 +109,7 @@ export class LegChanges {
   /** @throws ControlError no-leg; would-lose-data; io */
   async fail(wanted: string, signal?: AbortSignal): Promise<LegFacts> {
     const leg = await this.called(wanted);
-    return this.alone(async () => {
+    return this.inTurn(async () => {
       const facts = await this.work.runner.call('fail-leg', { leg });
       // Whoever hears of it may use the leg at once.
       await this.left.atRest(facts.leg);
@@ -120,13 +120,13 @@ export class LegChanges {
   /** @throws ControlError exists; what opening refuses; would-lose-data: content; bad-leg; io */
   async add(path: string, options: AddOptions, signal?: AbortSignal): Promise<Added> {
     const replaces = options.replaces === null ? null : await this.called(options.replaces);
-    return this.alone(() => this.addAlone(path, { ...options, replaces }), signal);
+    return this.inTurn(() => this.addNow(path, { ...options, replaces }), signal);
   }
 
   /** @throws ControlError no-leg; would-lose-data: the last good one; io */
   async remove(wanted: string, signal?: AbortSignal): Promise<Removed> {
     const leg = await this.called(wanted);
-    return this.alone(() => this.removeAlone(leg), signal);
+    return this.inTurn(() => this.removeNow(leg), signal);
   }
 
   /**
@@ -140,7 +140,7 @@ export class LegChanges {
     signal?: AbortSignal,
   ): Promise<LegFacts> {
     const leg = await this.called(wanted);
-    return this.alone(() => this.readdAlone(leg, by, create), signal);
+    return this.inTurn(() => this.readdNow(leg, by, create), signal);
   }
 
   /**
@@ -195,7 +195,7 @@ export class LegChanges {
   }
 
   /** One after the other: also a change of the whole table. */
-  alone<T>(change: () => Promise<T>, signal?: AbortSignal): Promise<T> {
+  inTurn<T>(change: () => Promise<T>, signal?: AbortSignal): Promise<T> {
     const turn = this.last.then(async () => {
       if (this.stopped) throw new ControlError('busy', `device ${this.work.name} is being stopped`);
       if (signal?.aborted === true) {
@@ -211,7 +211,7 @@ export class LegChanges {
     return turn;
   }
 
-  private async addAlone(path: string, options: AddOptions): Promise<Added> {
+  private async addNow(path: string, options: AddOptions): Promise<Added> {
     const { name, runner, legs } = this.work;
     const { writeMostly, force, create } = options;
     await runner.call('check-not-held', null);
@@ -245,7 +245,7 @@ export class LegChanges {
     }
   }
 
-  private async readdAlone(wanted: string, by: TakenBy, create: boolean): Promise<LegFacts> {
+  private async readdNow(wanted: string, by: TakenBy, create: boolean): Promise<LegFacts> {
     const { name, runner } = this.work;
     const facts = await runner.call('leg-facts', { leg: wanted }).catch((error: unknown) => {
       if (isNoLeg(error)) return null;
@@ -289,7 +289,7 @@ export class LegChanges {
     await refuseTwins([...legs.filter(({ state }) => isIn(state)).map(({ leg }) => leg), path]);
   }
 
-  private async removeAlone(wanted: string): Promise<Removed> {
+  private async removeNow(wanted: string): Promise<Removed> {
     const { runner } = this.work;
     const { leg } = await runner.call('leg-facts', { leg: wanted });
     await refuseHeld(this.work);

@@ -426,7 +426,7 @@ export class DeviceManager {
   ): Promise<Device> {
     const device = this.devices.serving(name);
     await this.reserving(name, () =>
-      device.changes.alone(() => work(device, this.context), signal),
+      device.changes.inTurn(() => work(device, this.context), signal),
     );
     this.changes.happened();
     return device;

@@ -26,7 +26,7 @@ import { RemoteDevice } from '../../core/remote/device.ts';
 import type { Remembered } from '../../core/remote/known-content.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { Assembled } from './assemble.ts';
-import { heldError, refuseWhileHeld, waitsForOf } from './held.ts';
+import { heldError, refuseWhileHeld, waitsForOf } from './when-alone.ts';
 import { orderBlock, type BlockAnswer, type BlockOrder } from '../legs/lower-device.ts';
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';

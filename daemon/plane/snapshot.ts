@@ -11,7 +11,7 @@ import { formatTable } from '../../core/dm/parse.ts';
 import { heatStrip } from '../../core/mirror/heat.ts';
 import { mirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
 import { remotesOf, type Assembled } from './assemble.ts';
-import { waitsForOf } from './held.ts';
+import { waitsForOf } from './when-alone.ts';
 
 /** Everything people and programs may ask of a device, as of one moment. Plain data. */
 export interface DeviceSnapshot {

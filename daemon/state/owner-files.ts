@@ -1,4 +1,4 @@
-/** STATE/owners/NAME.json: the mirror that has the export NAME as a leg. Older ones are refused after a restart, too. */
+/** STATE/owners/NAME.json: the mirror that has the export NAME as a leg. Older ones stay out after a restart. */
 import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import * as z from 'zod';

@@ -79,7 +79,7 @@ it('a change is not begun when who wanted it has gone before its turn', async ()
   const isLong = new Promise<void>((ended) => {
     end = ended;
   });
-  const first = manager.legsOf('d').alone(() => isLong);
+  const first = manager.legsOf('d').inTurn(() => isLong);
   const client = new AbortController();
   const changes = [
     manager.legsOf('d').fail('1', client.signal),
