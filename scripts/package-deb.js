@@ -49,7 +49,7 @@ Maintainer: dmiod maintainers <root@localhost>
 Installed-Size: ${Math.ceil(sizeOf(tree) / 1024)}
 Depends: libc6, libstdc++6, init-system-helpers (>= 1.51)
 Recommends: nbd-client, kmod, systemd
-Suggests: default-mta | mail-transport-agent, cockpit
+Suggests: default-mta | mail-transport-agent, cockpit, pacemaker, pacemaker-cli-utils, fence-agents
 Section: admin
 Priority: optional
 Description: ${description.split(':')[0]}

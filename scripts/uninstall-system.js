@@ -35,6 +35,8 @@ const files = [
   at.lib,
   at.doc,
   at.share,
+  // A package has its agent in the same place.
+  ...(hasPackage ? [] : [at.agents]),
 ];
 for (const file of files) {
   rmSync(join(root, file), { recursive: true, force: true });

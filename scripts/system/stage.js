@@ -16,6 +16,14 @@ export const UNITS = [
 ];
 /** For Prometheus and Grafana: docs/monitoring.md. */
 const MONITORING = ['prometheus-alerts.yml', 'grafana-dashboard.json'];
+/** For two nodes with Pacemaker: docs/pair.md. */
+const PAIR = [
+  'cluster.xml',
+  'corosync.conf',
+  'dmiod.toml',
+  'file-system.xml',
+  'virtual-machine.xml',
+];
 const CONFIG_FILE = 'etc/dmiod/dmiod.toml';
 
 /** Where things go: below /usr for a package, below /usr/local for who builds it on the machine. */
@@ -30,6 +38,8 @@ export function layout(prefix) {
     doc: `${share}/doc/dmiod`,
     share: `${share}/dmiod`,
     cockpit: `${share}/cockpit/dmiod`,
+    // Pacemaker looks nowhere else, whatever the prefix.
+    agents: 'usr/lib/ocf/resource.d/dmiod',
     completions: {
       bash: `${share}/bash-completion/completions/dmio`,
       zsh: `${share}/zsh/${prefix === '/usr' ? 'vendor-completions' : 'site-functions'}/_dmio`,
@@ -77,6 +87,10 @@ export function stage(root, prefix) {
   }
   for (const file of MONITORING) {
     put(`${at.share}/${file}`, readFileSync(join(ROOT, 'systemd', file)));
+  }
+  put(`${at.agents}/device`, readFileSync(join(ROOT, 'systemd/pair/device')), 0o755);
+  for (const file of PAIR) {
+    put(`${at.share}/pair/${file}`, readFileSync(join(ROOT, 'systemd/pair', file)));
   }
   // Where README.md has its links to.
   const pages = readdirSync(join(ROOT, 'docs')).map((page) => `docs/${page}`);

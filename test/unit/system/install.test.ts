@@ -22,6 +22,9 @@ it('install:system with umask 077', () => {
   expect(installed).toContain('usr/local/share/cockpit/dmiod/index.html');
   expect(installed).toContain('usr/local/share/dmiod/grafana-dashboard.json');
   expect(installed).toContain('usr/local/share/dmiod/prometheus-alerts.yml');
+  // docs/pair.md does.
+  expect(installed).toContain('usr/local/share/dmiod/pair/cluster.xml');
+  expect(statSync(join(root, 'usr/lib/ocf/resource.d/dmiod/device')).mode & 0o777).toBe(0o755);
   const isClosed = (path: string): boolean => {
     const facts = statSync(join(root, path));
     return (facts.mode & (facts.isDirectory() ? 0o5 : 0o4)) === 0;

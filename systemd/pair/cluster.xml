@@ -1,0 +1,52 @@
+<!-- Fencing and the device. Change the names of the nodes, and how their power is switched.
+     cibadmin -M -c -o configuration -x cluster.xml -->
+<configuration>
+  <crm_config>
+    <cluster_property_set id="cib-bootstrap-options">
+      <nvpair id="cib-bootstrap-options-stonith-enabled" name="stonith-enabled" value="true"/>
+      <!-- When the link is cut, the node that serves shoots first. Longer than a fencing takes. -->
+      <nvpair id="cib-bootstrap-options-priority-fencing-delay" name="priority-fencing-delay" value="5s"/>
+      <!-- How long nodes that have both restarted look for a leader before they elect one. -->
+      <nvpair id="cib-bootstrap-options-dc-deadtime" name="dc-deadtime" value="5s"/>
+    </cluster_property_set>
+  </crm_config>
+  <resources>
+    <!-- Any fence agent will do (stonith_admin -I), if it does not need the link between the nodes. -->
+    <primitive id="fence-a" class="stonith" type="fence_ipmilan">
+      <instance_attributes id="fence-a-parameters">
+        <nvpair id="fence-a-node" name="pcmk_host_list" value="node-a"/>
+        <nvpair id="fence-a-ip" name="ip" value="198.51.100.1"/>
+        <nvpair id="fence-a-username" name="username" value="CHANGE-ME"/>
+        <nvpair id="fence-a-password" name="password" value="CHANGE-ME"/>
+        <nvpair id="fence-a-lanplus" name="lanplus" value="1"/>
+      </instance_attributes>
+    </primitive>
+    <primitive id="fence-b" class="stonith" type="fence_ipmilan">
+      <instance_attributes id="fence-b-parameters">
+        <nvpair id="fence-b-node" name="pcmk_host_list" value="node-b"/>
+        <nvpair id="fence-b-ip" name="ip" value="198.51.100.2"/>
+        <nvpair id="fence-b-username" name="username" value="CHANGE-ME"/>
+        <nvpair id="fence-b-password" name="password" value="CHANGE-ME"/>
+        <nvpair id="fence-b-lanplus" name="lanplus" value="1"/>
+      </instance_attributes>
+    </primitive>
+    <primitive id="data" class="ocf" provider="dmiod" type="device">
+      <instance_attributes id="data-parameters">
+        <nvpair id="data-name" name="name" value="data"/>
+        <nvpair id="data-legs" name="legs" value="nbds://pair@node-a/disk?tls-psk-file=/etc/dmiod/keys&amp;timeout=5 nbds://pair@node-b/disk?tls-psk-file=/etc/dmiod/keys&amp;timeout=5"/>
+      </instance_attributes>
+      <meta_attributes id="data-meta">
+        <nvpair id="data-priority" name="priority" value="1"/>
+        <nvpair id="data-stickiness" name="resource-stickiness" value="100"/>
+        <!-- A start that was refused is tried again. -->
+        <nvpair id="data-failure-timeout" name="failure-timeout" value="10s"/>
+      </meta_attributes>
+      <operations>
+        <op id="data-start" name="start" interval="0" timeout="60s"/>
+        <op id="data-stop" name="stop" interval="0" timeout="60s"/>
+        <!-- When a leg is lost, clients wait for the next monitor. -->
+        <op id="data-monitor" name="monitor" interval="2s" timeout="60s"/>
+      </operations>
+    </primitive>
+  </resources>
+</configuration>
