@@ -61,6 +61,7 @@ export interface SystemCalls {
 
 /** Who was at the other end of a unix socket when it was connected. */
 export interface PeerCredentials {
+  /** 0: it is outside our pid namespace. */
   readonly pid: number;
   readonly uid: number;
   readonly gid: number;
@@ -143,7 +144,7 @@ function peerCredentials(getsockopt: NativeFunction, fd: number): PeerCredential
   if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, value, length) !== 0) return undefined;
   const [pid = 0, uid = -1, gid = -1] = value;
   // A TCP socket answers too, with nobody.
-  if (pid === 0) return undefined;
+  if (uid === -1) return undefined;
   return { pid, uid: uid >>> 0, gid: gid >>> 0, groups: peerGroups(getsockopt, fd) };
 }
 

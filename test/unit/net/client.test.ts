@@ -1,5 +1,7 @@
 // Who a client is, by the kernel's word.
 import { systemCalls } from '../../../daemon/sys/syscalls.ts';
+import { describeAsRoot, runProgram } from '../../support/root-only.ts';
+import { ROOT } from '../../support/root.ts';
 
 const isRoot = process.getuid?.() === 0;
 const own = process.getgroups?.() ?? [];
@@ -27,3 +29,13 @@ it.each(isRoot ? [[], [7], Array.from({ length: 100 }, (_, i) => 1000 + i), [2 *
     expect(all).toEqual(new Set([...groups, process.getgid?.()]));
   },
 );
+
+describeAsRoot('a daemon in a pid namespace', () => {
+  it('knows the user of a client outside of it', () => {
+    // Its stdin is a unix socket that this process has made.
+    const script = `import('${ROOT}/dist/daemon/sys/syscalls.js').then(({ systemCalls }) =>
+      console.log(JSON.stringify(systemCalls().peerCredentials(0) ?? null)))`;
+    const said = runProgram('unshare', '--pid', '--fork', process.execPath, '-e', script);
+    expect(JSON.parse(said)).toMatchObject({ pid: 0, uid: 0 });
+  });
+});

@@ -1,0 +1,28 @@
+#!/bin/sh
+# Process 1 of a host (host.ts): boot.sh FOLDER NAME. When it ends, the kernel kills all the others.
+set -eu
+cd "$1"
+hostname "$2"
+mount -t overlay -o "lowerdir=$PWD/usr:/usr" usr /usr
+mount -t overlay -o "lowerdir=$PWD/etc:/etc" etc /etc
+mount --bind lib /var/lib
+mount --bind log /var/log
+mount -t tmpfs shm /dev/shm
+mount -t tmpfs -o mode=755 run /run
+mkdir /run/dmiod /run/disk /run/resource-agents
+ip link set lo up
+
+# The disk: a file that logs what it is asked, and fails while the file `broken` is there.
+nbdkit -U /run/disk.sock --threads 2 --filter=log --filter=error file disk.img \
+	logfile="$PWD/log/disk.log" logappend=true error=EIO error-rate=1 error-file="$PWD/broken"
+nbdfuse -C 1 -P /run/disk.pid /run/disk/nbd --unix /run/disk.sock &
+until [ -s /run/disk.pid ]; do sleep 0.05; done
+
+read -r pid _ </proc/self/stat
+echo "$pid"
+mount -t proc proc /proc
+echo booted
+# The test names the programs to start. So the host ends with the test, even if that is killed.
+while read -r command; do
+	sh -c "$command" </dev/null &
+done

@@ -1,0 +1,91 @@
+// A short round of `npm run cluster`, and the agent by itself. Times are not judged: the machine may have other work.
+import { describeAsRoot } from '../support/root-only.ts';
+import { tempDirectory } from '../support/temp.ts';
+import { Cluster } from './cluster.ts';
+import type { Host } from './host.ts';
+import { AGENT, LEGS, loadCommand, Pair } from './pair.ts';
+import { TROUBLES } from './troubles.ts';
+
+const SEED = Date.now() % 2 ** 31;
+const TOKEN_MS = 5000;
+
+const [NOT_RUNNING, FAILED, NOT_CONFIGURED] = [7, 1, 6];
+
+describeAsRoot('two hosts', () => {
+  let pair: Pair;
+  let host: Host;
+  // Before the folder goes.
+  afterAll(() => pair.close());
+  const folder = tempDirectory();
+
+  beforeAll(async () => {
+    pair = await Pair.make(folder);
+    [host] = pair.hosts;
+    await pair.setUp(TOKEN_MS);
+  });
+
+  describe('the agent, before Pacemaker runs', () => {
+    const agent = (action: string, more = ''): ReturnType<Host['run']> =>
+      host.run(`OCF_RESKEY_name=data OCF_RESKEY_legs='${LEGS}' ${more} ${AGENT} ${action}`);
+
+    it('passes ocf-tester', async () => {
+      const said = await host.sh(`ocf-tester -n data -o name=data -o 'legs=${LEGS}' ${AGENT}`);
+      expect(said).toContain('passed all tests');
+    });
+
+    it('says what is wrong with its parameters', async () => {
+      expect(await agent('validate-all', 'OCF_RESKEY_legs=nbd://node-a/disk')).toMatchObject({
+        code: NOT_CONFIGURED,
+        stderr: 'ocf-exit-reason:legs must be two exports, one on each node\n',
+      });
+      const byAddress = "OCF_RESKEY_legs='nbd://192.0.2.1:10809/disk nbd://192.0.2.2/disk'";
+      expect((await agent('validate-all', byAddress)).stderr).toContain('set the parameter nodes');
+      const named = `${byAddress} OCF_RESKEY_nodes='node-a node-b'`;
+      expect(await agent('validate-all', named)).toMatchObject({ code: 0, stderr: '' });
+    });
+
+    it('does not adopt a mirror that was assembled by hand, and stops it', async () => {
+      await host.sh(`dmio assemble ${LEGS.replaceAll(/\S+/g, "'$&'")}`);
+      expect(await agent('monitor')).toMatchObject({
+        code: FAILED,
+        stderr: 'ocf-exit-reason:data was not started by the cluster\n',
+      });
+      expect(await agent('stop')).toMatchObject({ code: 0 });
+      expect(await agent('monitor')).toMatchObject({ code: NOT_RUNNING });
+    });
+
+    it.each([
+      ['file-system.xml', 'files'],
+      ['virtual-machine.xml', 'machine'],
+    ])('%s is valid, and starts %s after the device', async (file, resource) => {
+      const steps = [
+        'export CIB_file=/run/trial.xml',
+        'cibadmin --empty >$CIB_file',
+        loadCommand('cluster.xml'),
+        loadCommand(file),
+        `cibadmin -C -o nodes -X '<node id="1" uname="node-a"/>'`,
+        'crm_verify --xml-file $CIB_file',
+        'crm_resource -r data --get-parameter attach',
+        'crm_simulate --xml-file $CIB_file --node-up node-a --simulate',
+      ];
+      const order = `^/dev/nbd0\n[^]*data +start on node-a[^]*${resource} +start on node-a`;
+      expect(await host.sh(steps.join(' && '))).toMatch(new RegExp(order));
+    });
+  });
+
+  describe(`under Pacemaker (seed ${SEED})`, () => {
+    let cluster: Cluster;
+    afterAll(() => cluster.client.close());
+    beforeAll(async () => {
+      cluster = new Cluster(pair, SEED);
+      await cluster.start();
+    });
+
+    it.each(['disk failing', 'the old one comes back alone'] as const)(
+      '%s: one host serves, nothing acknowledged is lost, a delta heals',
+      async (name) => {
+        expect((await cluster.round(TROUBLES[name])).complaints).toEqual([]);
+      },
+    );
+  });
+});

@@ -1,0 +1,167 @@
+// A host made of namespaces: its own processes, network, name, /run, /var/lib and disk. No namespace has a name, and
+// each ends with the process that made it.
+import { spawn, type ChildProcessWithoutNullStreams } from 'node:child_process';
+import { once } from 'node:events';
+import { chmodSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { writeFile } from 'node:fs/promises';
+import { dirname, join } from 'node:path';
+import { createInterface } from 'node:readline';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { ROOT } from '../support/root.ts';
+import { ENVIRONMENT, runBeside, runWell, type Ran } from '../support/run.ts';
+
+/** Against what never comes, not a measure of speed. */
+const LIMIT_MS = 120_000;
+
+export async function until(
+  what: string,
+  isSo: () => boolean | Promise<boolean>,
+  everyMs = 100,
+): Promise<void> {
+  const end = Date.now() + LIMIT_MS;
+  while (!(await isSo())) {
+    if (Date.now() > end) throw new Error(`waited ${LIMIT_MS / 1000} s in vain until ${what}`);
+    await sleep(everyMs);
+  }
+}
+
+/** `unshare ARGS...`, and what it has printed before the line `booted`. */
+async function unshare(...args: string[]): Promise<[ChildProcessWithoutNullStreams, string]> {
+  const child = spawn('unshare', args, { env: ENVIRONMENT });
+  child.stdin.on('error', () => undefined); // It has been switched off.
+  let [stdout, stderr] = ['', ''];
+  child.stderr.on('data', (part: Buffer) => (stderr += part.toString()));
+  for await (const line of createInterface(child.stdout)) {
+    if (line === 'booted') return [child, stdout];
+    stdout += line;
+  }
+  throw new Error(`hosts need root and a kernel with namespaces, overlayfs and FUSE: ${stderr}`);
+}
+
+/** A bridge in a network namespace of its own. Nothing of the machine's network is touched. */
+export class Switch {
+  private readonly holder: ChildProcessWithoutNullStreams;
+
+  private constructor(holder: ChildProcessWithoutNullStreams) {
+    this.holder = holder;
+  }
+
+  static async start(): Promise<Switch> {
+    const script = 'ip link add name switch up type bridge && echo booted && exec cat';
+    const [holder] = await unshare('--net', 'sh', '-c', script);
+    return new Switch(holder);
+  }
+
+  async ip(command: string): Promise<void> {
+    await runWell('nsenter', ['-t', String(this.holder.pid), '-n', 'ip', ...command.split(' ')]);
+  }
+
+  close(): void {
+    this.holder.stdin.end();
+  }
+}
+
+export class Host {
+  readonly name: string;
+  readonly address: string;
+  readonly folder: string;
+  private readonly network: Switch;
+  private init: { readonly child: ChildProcessWithoutNullStreams; readonly pid: number } | null;
+  private boots = 0;
+  private poweringOff = Promise.resolve();
+
+  constructor(folder: string, name: string, address: string, network: Switch) {
+    this.name = name;
+    this.address = address;
+    this.folder = join(folder, name);
+    this.network = network;
+    this.init = null;
+  }
+
+  get isOn(): boolean {
+    return this.init !== null;
+  }
+
+  /** Its NBD socket, seen from outside. */
+  get socket(): string {
+    return `/proc/${this.init?.pid ?? 0}/root/run/dmiod/nbd.sock`;
+  }
+
+  /** A file of its folder. usr/ and etc/ lie over the machine's; lib/ and log/ are its /var/lib and /var/log. */
+  put(path: string, content: string | Uint8Array, mode = 0o644): void {
+    const whole = join(this.folder, path);
+    mkdirSync(dirname(whole), { recursive: true });
+    writeFileSync(whole, content);
+    chmodSync(whole, mode);
+  }
+
+  read(path: string): Buffer {
+    return readFileSync(join(this.folder, path));
+  }
+
+  async powerOn(): Promise<void> {
+    await this.poweringOff;
+    const namespaces = ['--net', '--mount', '--uts', '--ipc', '--pid', '--kill-child'];
+    const boot = join(ROOT, 'test/cluster/boot.sh');
+    const [child, pid] = await unshare(...namespaces, 'sh', boot, this.folder, this.name);
+    this.init = { child, pid: Number(pid) };
+    this.boots += 1;
+    await this.network.ip(`link add ${this.port} type veth peer name eth0 netns ${pid}`);
+    await this.network.ip(`link set ${this.port} master switch up`);
+    await this.sh(`ip addr add ${this.address}/24 dev eth0 && ip link set eth0 up`);
+  }
+
+  /** As when the plug is pulled: no connection is closed in a way that the other host could hear. */
+  powerOff(): Promise<void> {
+    const { init } = this;
+    if (init === null) return this.poweringOff;
+    this.init = null;
+    this.poweringOff = (async () => {
+      await this.pullCable();
+      const ended = once(init.child, 'exit');
+      process.kill(init.pid, 'SIGKILL');
+      await ended;
+    })();
+    return this.poweringOff;
+  }
+
+  /** Both hosts keep their carrier: packets are just lost. */
+  pullCable(): Promise<void> {
+    return this.network.ip(`link set ${this.port} nomaster`);
+  }
+
+  plugIn(): Promise<void> {
+    return this.network.ip(`link set ${this.port} master switch`);
+  }
+
+  breakDisk(): Promise<void> {
+    return writeFile(join(this.folder, 'broken'), '');
+  }
+
+  mendDisk(): void {
+    rmSync(join(this.folder, 'broken'), { force: true });
+  }
+
+  /** Starts a program that goes on running. */
+  start(command: string): void {
+    this.init?.child.stdin.write(`${command}\n`);
+  }
+
+  run(command: string): Promise<Ran> {
+    const enter = ['-t', String(this.init?.pid ?? 0), '-n', '-m', '-u', '-i', '-p'];
+    return runBeside('/', 'nsenter', ...enter, 'sh', '-c', command);
+  }
+
+  /** What a command prints that must succeed. */
+  async sh(command: string): Promise<string> {
+    const { code, stdout, stderr } = await this.run(command);
+    if (code === 0) return stdout;
+    throw new Error(`${this.name}: ${command}: exit ${String(code)}\n${stdout}${stderr}`);
+  }
+
+  /** The kernel takes its time to remove that of the boot before. */
+  private get port(): string {
+    return `${this.name}-${this.boots}`;
+  }
+}
