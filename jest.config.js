@@ -14,6 +14,7 @@ const noneOf = (names) => filesOf(names).map((files) => `!${files}`);
  */
 export const REST = [
   'check',
+  'cluster/*',
   'commands/late-below',
   'commands/lost-files',
   'commands/lost-first',

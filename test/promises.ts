@@ -343,6 +343,18 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
     ],
   },
 
+  'two machines': {
+    '`ocf:dmiod:device` is an OCF agent': ['cluster/cluster', 'passes ocf-tester'],
+    'the ready configuration has a file system or a machine on top': [
+      'cluster/cluster',
+      'is valid, and starts %s after the device',
+    ],
+    'the other node takes over, unless its data is old': [
+      'cluster/cluster',
+      'one host serves, nothing acknowledged is lost, a delta heals',
+    ],
+  },
+
   // Rules D1-D9, invariants I1-I18 and the sentences of clients C1-C6 are checkers, judged in each seed.
   simulator: {
     'every law, in every kind of story': ['sim/swarm', 'holds with %s in %i seeds'],

@@ -3,6 +3,8 @@
 set -eu
 cd "$1"
 hostname "$2"
+# Every start of Node would read them.
+unset NODE_EXTRA_CA_CERTS
 mount -t overlay -o "lowerdir=$PWD/usr:/usr" usr /usr
 mount -t overlay -o "lowerdir=$PWD/etc:/etc" etc /etc
 mount --bind lib /var/lib
@@ -21,6 +23,9 @@ until [ -s /run/disk.pid ]; do sleep 0.05; done
 read -r pid _ </proc/self/stat
 echo "$pid"
 mount -t proc proc /proc
+# By this dmiod knows that the machine has restarted.
+cat /proc/sys/kernel/random/uuid >/run/boot_id
+mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 echo booted
 # The test names the programs to start. So the host ends with the test, even if that is killed.
 while read -r command; do

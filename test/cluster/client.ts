@@ -8,7 +8,7 @@ import { RawClient } from '../support/raw-client.ts';
 
 const BLOCK_BYTES = 4096;
 /** The client uses so much at the start of the device. */
-export const USED_BYTES = 2 * 2 ** 20;
+const USED_BYTES = 2 * 2 ** 20;
 const BLOCKS = USED_BYTES / BLOCK_BYTES;
 
 const PAUSE_MS = 25;
@@ -35,6 +35,7 @@ export class Client {
   private readonly tags = Array.from({ length: BLOCKS }, () => [0]);
   /** Blocks with a request under way, on either host. */
   private readonly busy = new Set<number>();
+  private readonly servers: readonly Server[];
   private readonly prng: Prng;
   private lastTag = 0;
   private connections = 0;
@@ -43,7 +44,11 @@ export class Client {
 
   constructor(servers: readonly Server[], prng: Prng) {
     this.prng = prng;
-    for (const server of servers) void this.visit(server);
+    this.servers = servers;
+  }
+
+  start(): void {
+    for (const server of this.servers) void this.visit(server);
   }
 
   close(): void {

@@ -2,12 +2,12 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
-import { Client, USED_BYTES, type Acknowledged } from './client.ts';
+import { Client, type Acknowledged } from './client.ts';
 import { until, type Host } from './host.ts';
-import { SIZE_BYTES, type Pair } from './pair.ts';
+import { SIZE_BYTES, UNTOUCHED_FROM, type Pair } from './pair.ts';
 
 /** A whole copy reads all of it on one disk, and writes or reads it on the other. */
-const DELTA_LIMIT_BYTES = (SIZE_BYTES - USED_BYTES) / 4;
+const DELTA_LIMIT_BYTES = (SIZE_BYTES - UNTOUCHED_FROM) / 4;
 
 /** From a trouble to the first write that was acknowledged again. */
 export interface Outage {
@@ -46,6 +46,7 @@ export class Cluster {
     if (this.pair.copiedBytes() <= DELTA_LIMIT_BYTES)
       throw new Error('the first copy did not show');
     await this.pair.startCluster();
+    this.client.start();
     await this.served(Date.now());
     await this.settle();
     this.pair.copiedBytes();

@@ -7,10 +7,12 @@ import { join } from 'node:path';
 import type { DeviceStatus, StatusReport } from '../../core/control/status.ts';
 import { ROOT } from '../support/root.ts';
 import { DMIO, DMIOD } from '../support/running.ts';
-import { USED_BYTES } from './client.ts';
 import { Host, Switch, until } from './host.ts';
 
-export const SIZE_BYTES = 32 * 2 ** 20;
+export const SIZE_BYTES = 24 * 2 ** 20;
+/** From here on only a whole copy touches the disks. The client stays far below, and so do the regions that are
+ * marked ahead of its writes, and compared after a crash. */
+export const UNTOUCHED_FROM = 16 * 2 ** 20;
 /** Behind the data: for the mirror's metadata. */
 const SPARE_BYTES = 4 * 2 ** 20;
 
@@ -26,6 +28,7 @@ export const LEGS =
 
 /** Logs who calls it: Pacemaker gives each action of an agent a process group of its own. */
 const DMIO_SCRIPT = `#!/bin/sh
+unset NODE_EXTRA_CA_CERTS
 read -r _ _ _ _ group _ </proc/self/stat
 echo "$(date +%s%3N) $group $*" >>/var/log/dmio.log
 exec ${process.execPath} ${DMIO} "$@"
@@ -72,7 +75,7 @@ export class Pair {
       host.put('etc/dmiod/dmiod.toml', config);
       const disk = Buffer.alloc(SIZE_BYTES + SPARE_BYTES);
       // Holes are not copied: only with data does a whole copy show.
-      if (host === first) randomBytes(SIZE_BYTES - USED_BYTES).copy(disk, USED_BYTES);
+      if (host === first) randomBytes(SIZE_BYTES - UNTOUCHED_FROM).copy(disk, UNTOUCHED_FROM);
       host.put('disk.img', disk);
     }
     await Promise.all(this.hosts.map((host) => this.startDaemon(host)));
@@ -101,7 +104,7 @@ export class Pair {
     host.start(
       'corosync -f >>/var/log/corosync.log 2>&1 & ' +
         'until corosync-cmapctl totem.version >/dev/null 2>&1; do sleep 0.2; done; ' +
-        'pacemakerd >/dev/null 2>&1',
+        'pacemakerd >/dev/null 2>&1; wait',
     );
   }
 
@@ -115,14 +118,14 @@ export class Pair {
     return code === 0 ? ((JSON.parse(stdout) as StatusReport).devices[0] ?? null) : null;
   }
 
-  /** Bytes that were read or written on both disks where the client never is. Only a copy goes there. */
+  /** Bytes that were read or written on both disks from `UNTOUCHED_FROM` on, since the last call. */
   copiedBytes(): number {
     const requests = /(?:Read|Write|Zero) id=\d+ offset=(0x\w+) count=(0x\w+)/g;
     let bytes = 0;
     for (const host of this.hosts) {
       for (const [, offset, count] of host.read('log/disk.log').toString().matchAll(requests)) {
         const end = Math.min(Number(offset) + Number(count), SIZE_BYTES);
-        bytes += Math.max(0, end - Math.max(Number(offset), USED_BYTES));
+        bytes += Math.max(0, end - Math.max(Number(offset), UNTOUCHED_FROM));
       }
       host.put('log/disk.log', '');
     }
@@ -149,10 +152,11 @@ export class Pair {
   }
 
   private async startDaemon(host: Host): Promise<void> {
+    const readyLines = (): number => host.read('log/dmiod.log').toString().split('"ready"').length;
+    const before = readyLines();
     await host.powerOn();
     host.start(`exec ${process.execPath} ${DMIOD} 2>>/var/log/dmiod.log`);
-    const isReady = async (): Promise<boolean> => (await host.run('dmio status disk')).code === 0;
-    await until(`dmiod runs on ${host.name}`, isReady, 500);
+    await until(`dmiod runs on ${host.name}`, () => readyLines() > before);
   }
 
   private install(host: Host): void {
@@ -169,6 +173,7 @@ export class Pair {
     for (const folder of [...folders, 'lib/corosync', 'log/pacemaker']) {
       mkdirSync(join(host.folder, folder), { recursive: true });
     }
+    host.put('log/dmiod.log', '');
     chmodSync(host.folder, 0o755);
   }
 

@@ -47,10 +47,12 @@ export const TROUBLES = {
   'node killed': (cluster) => kill(cluster, drawHost(cluster)),
 
   'link cut': async (cluster) => {
-    await cluster.outage(() => drawHost(cluster).pullCable());
+    const host = drawHost(cluster);
+    await cluster.outage(() => host.pullCable());
     const alive = cluster.pair.hosts.filter(({ isOn }) => isOn);
     cluster.complainUnless(alive.length === 1, `${alive.length} hosts live after the cut`);
     await cluster.write(40);
+    if (host.isOn) await host.plugIn();
   },
 
   'disk failing': (cluster) =>
@@ -107,5 +109,6 @@ export const TROUBLES = {
     await pair.boot(idle);
     await cluster.shown(serving, /Online: \[ node-a node-b \]/);
     await serving.sh('crm_attribute --name stonith-enabled --update true');
+    await serving.sh('crm_resource -r data --refresh');
   },
 } satisfies Record<string, Trouble>;

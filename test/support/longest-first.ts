@@ -9,6 +9,7 @@ const LONG: readonly string[] = [
   'sim/planted',
   'sim/swarm',
   'sim/small-all',
+  'cluster/cluster',
   // npm run test:vm, each of them a machine
   'vm/attach',
   'vm/restart',

@@ -43,8 +43,18 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'fusermount3', debian: 'fuse3', why: 'nbdfuse mounts through it' },
 ];
 
+/** test/cluster */
+export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
+  { command: 'corosync', debian: 'corosync', why: 'tells two hosts whether the other one lives' },
+  { command: 'pacemakerd', debian: 'pacemaker', why: 'fences one, and calls our agent' },
+  { command: 'crm_mon', debian: 'pacemaker-cli-utils', why: 'shows what Pacemaker thinks' },
+  { command: 'ocf-tester', debian: 'resource-agents', why: 'checks our agent' },
+  { command: 'xmllint', debian: 'libxml2-utils', why: 'and its meta-data' },
+];
+
 /** What only `npm run test:rest` runs. */
 const MORE_REQUIREMENTS: readonly Requirement[] = [
+  ...CLUSTER_REQUIREMENTS,
   { command: 'cockpit-ws', debian: 'cockpit-ws', why: 'serves our page to a browser' },
   { command: 'cockpit-bridge', debian: 'cockpit-bridge', why: 'and runs its commands' },
   { command: 'chromium', debian: 'chromium', why: 'the browser' },
