@@ -63,10 +63,10 @@ describeAsRoot('two hosts', () => {
         'cibadmin --empty >$CIB_file',
         loadCommand('cluster.xml'),
         loadCommand(file),
+        'crm_verify --verbose --xml-file $CIB_file',
         `cibadmin -C -o nodes -X '<node id="1" uname="node-a"/>'`,
-        'crm_verify --xml-file $CIB_file',
         'crm_resource -r data --get-parameter attach',
-        'crm_simulate --xml-file $CIB_file --node-up node-a --simulate',
+        'crm_simulate --xml-file $CIB_file --node-up node-a --quorum true --simulate',
       ];
       const order = `^/dev/nbd0\n[^]*data +start on node-a[^]*${resource} +start on node-a`;
       expect(await host.sh(steps.join(' && '))).toMatch(new RegExp(order));
