@@ -18,7 +18,7 @@ const SPARE_BYTES = 4 * 2 ** 20;
 
 export const AGENT = '/usr/lib/ocf/resource.d/dmiod/device';
 
-export function shipped(file: string): string {
+function shipped(file: string): string {
   return readFileSync(join(ROOT, 'systemd/pair', file), 'utf8');
 }
 
