@@ -35,6 +35,7 @@ const files = [
   at.lib,
   at.doc,
   at.share,
+  at.cockpit,
   // A package has its agent in the same place.
   ...(hasPackage ? [] : [at.agents]),
 ];
