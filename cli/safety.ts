@@ -58,6 +58,9 @@ function remedy({ name, reason: obstacle }: DeviceStatus, out: LegStatus | undef
   // Whoever answers so is broken: it is no cable, and no server that is away.
   if (reason?.endsWith('EIO') === true)
     return `${leg} answers with I/O errors. Replace it: ${replace}`;
+  if (note?.includes('--force') === true) {
+    return `${leg} holds something else. To overwrite it: dmio leg re-add ${device} ${typed} --force`;
+  }
   if (note?.startsWith('gave up') === true) return `Replace ${leg}: ${replace}`;
   return `${leg} is tried again by itself; if it is broken, replace it: ${replace}`;
 }

@@ -25,8 +25,13 @@ export function addPair(program: Command): void {
 
 const NONE = 'No pair: no mirror here has a leg on another host, and none there has one here.';
 
-function sentenceOf({ name, host, served, waitsFor }: Pair): string {
-  const wanted = waitsFor.join(' and ');
+function sentenceOf({ name, host, served, waitsFor, sides }: Pair): string {
+  const nameOf = ({ leg, host: at, isHere }: PairSide): string =>
+    isHere || at === null || (served === 'here' && at === host) ? leg : at;
+  const wanted = sides
+    .filter(({ leg }) => waitsFor.includes(leg))
+    .map(nameOf)
+    .join(' and ');
   if (served === 'there') return `${name} is served by ${host}.`;
   if (served === 'nowhere') {
     const waits = wanted === '' ? '' : ` It waits for ${wanted}, which may have newer data.`;
@@ -37,8 +42,8 @@ function sentenceOf({ name, host, served, waitsFor }: Pair): string {
   return `${name} is on this host, ${host}, and its clients wait for ${wanted}. ${way}`;
 }
 
-function rowOf({ leg, state, isHere, mayTakeOver }: PairSide): readonly string[] {
+function rowOf({ leg, host, state, isHere, mayTakeOver }: PairSide): readonly string[] {
   const unknown = 'may take over if no other went on alone';
   const may = mayTakeOver === true ? 'may take over' : 'may not take over';
-  return [isHere ? 'here' : 'there', state, mayTakeOver === null ? unknown : may, leg];
+  return [isHere ? 'here' : 'there', host ?? '-', state, mayTakeOver === null ? unknown : may, leg];
 }

@@ -4,6 +4,8 @@ import type { LegState } from './status.ts';
 export interface PairSide {
   /** As the host that serves, or served last, calls it. */
   readonly leg: string;
+  /** Where it is; null: its name does not tell. */
+  readonly host: string | null;
   readonly state: LegState;
   /** It is a disk of this host. */
   readonly isHere: boolean;

@@ -1,8 +1,11 @@
 /** `dmio pair`. No other host is asked: a mirror that runs here knows its legs, and a leg here has its superblock. */
+import { hostname } from 'node:os';
+
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri, lowerNameOf } from '../../core/control/leg-name.ts';
 import type { Pair } from '../../core/control/pair.ts';
 import type { Superblock } from '../../core/mirror/metadata/superblock.ts';
+import { parseNbdUri } from '../../core/nbd/uri.ts';
 import type { Owner } from '../../core/nbd/writer.ts';
 import { LowerDevice } from '../legs/lower-device.ts';
 import { metadataAt } from '../legs/metadata.ts';
@@ -62,6 +65,7 @@ async function runningPair(device: Device, served: readonly ServedLeg[]): Promis
   const slotsHere = served.map(({ superblock }) => superblock.slot);
   const sides = legs.map(({ index, leg, state: legState }) => ({
     leg,
+    host: hostOf(leg, writer.host),
     state: legState,
     isHere: slotsHere.includes(index) || !isLegUri(leg) || lowerNameOf(leg) !== undefined,
     // Nothing is acknowledged without a leg that is waited for.
@@ -71,6 +75,12 @@ async function runningPair(device: Device, served: readonly ServedLeg[]): Promis
   return { name, host: writer.host, served: where, waitsFor, sides };
 }
 
+/** `namer`: the host that calls the leg so. */
+function hostOf(leg: string, namer: string | null): string | null {
+  const uri = parseNbdUri(leg);
+  return typeof uri !== 'string' && uri.address.kind === 'tcp' ? uri.address.host : namer;
+}
+
 function standbyPair({ owner, superblock }: ServedLeg): Pair {
   const { setName, legUuid, legs } = superblock;
   const members = legs.filter(({ state }) => state === 'in-sync');
@@ -78,6 +88,8 @@ function standbyPair({ owner, superblock }: ServedLeg): Pair {
   const isKnown = owner.isConnected || members.length === 1;
   const sides = legs.map(({ uuid, name, state }) => ({
     leg: name,
+    host:
+      uuid === legUuid ? hostname() : hostOf(name, owner.host === hostname() ? null : owner.host),
     state,
     isHere: uuid === legUuid,
     mayTakeOver: state !== 'in-sync' ? false : isKnown ? true : null,

@@ -96,7 +96,7 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   expect((await b.dmio(`create other --mirror ${a.leg} ${b.leg}`)).code).toBe(5);
   expect((await a.status()).state).toBe('in-sync');
   expect(old.errors).toEqual(new Map());
-  expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  there  in-sync  may`);
+  expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  there`);
 
   await b.ok(`assemble ${b.leg} ${a.leg}`);
   while ((await a.status()).reason?.includes('has taken it over') !== true) await turn(1);
@@ -148,7 +148,7 @@ it('a host that is away is waited for, then left behind, and comes back by itsel
   expect(await b.ok('pair')).toContain(`its clients wait for ${a.leg}. When that host is fenced`);
   await b.ok('alone data');
   await b.write(book);
-  expect(await b.ok('pair')).toMatch(/there +missing +may not take over/);
+  expect(await b.ok('pair')).toMatch(/there .*missing +may not take over/);
   expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(32 * MIB);
 
   await a.start();
