@@ -8,7 +8,6 @@ import { ONLY_ON_LEGS, type WhenAlone } from '../../core/control/when-alone.ts';
 import { rulesOf, type DeviceIdentity, type DeviceRecord } from '../state/device-record.ts';
 import type { Device } from './device.ts';
 import { OpenLegs, type OpenLegsOptions } from '../legs/open-legs.ts';
-import { RemoteLeg } from '../remote/leg.ts';
 import { excludedOf, planNative, tableOfPlan } from './start-plan.ts';
 import { writtenByOthers } from './written-by-others.ts';
 import { refuseTwins } from '../legs/names.ts';
@@ -107,25 +106,16 @@ async function planFound(
 }
 
 /**
- * The legs of the set are this host's from now on. The one before may have written until just now: so what a server of
- * ours serves is opened anew, and all is read again.
+ * The legs of the set are this host's from now on; what they say then.
  * @throws ControlError taken-over: another host has been faster; as `findSet`
  */
-async function takeOver(found: FoundSet, context: BuildContext): Promise<SetPlan> {
-  const { legs, plan, paths, options } = found;
+async function takeOver({ legs, plan, paths, options }: FoundSet): Promise<SetPlan> {
   if (!paths.some(isLegUri)) return plan;
   for (const { path, reason } of excludedOf(plan)) {
     await legs.closeOne(path);
     legs.missing.set(path, reason);
   }
-  await legs.takeOver();
-  const taken = [...legs.devices].filter(
-    ([, device]) => device instanceof RemoteLeg && device.owner !== undefined,
-  );
-  for (const [path] of taken) {
-    await legs.closeOne(path);
-    await legs.openMore(path, { ...openingOf(options, context), claims: true });
-  }
+  await legs.takeOverAnew();
   return planFound(paths, options, legs);
 }
 
@@ -192,7 +182,7 @@ export async function buildFound(
   const { folder, restart, whenAlone } = options;
   try {
     const away = paths.filter((path) => isExport(path) && legs.missing.has(path));
-    const asFound = await takeOver(found, context);
+    const asFound = await takeOver(found);
     if (record !== null) legs.written = await writtenByOthers(legs, record);
     const known =
       record === null

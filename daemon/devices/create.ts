@@ -89,7 +89,6 @@ export async function buildNew(asked: DeviceRequest, context: BuildContext): Pro
   const legs = await openNew(asked, context);
   try {
     const inFolder = folder === null ? null : await startInFolder(asked, folder, legs);
-    if (inFolder !== null) await legs.takeOver();
     if (lost !== undefined && folder !== null && inFolder === null) throw lost;
     const marked = await markedOf(legs, pathsOfRequest(asked), laidOnRecord(context.store));
     const request = withChecksums(withLogOfLegs(asked, marked), marked);
@@ -115,7 +114,7 @@ export async function buildNew(asked: DeviceRequest, context: BuildContext): Pro
       // What a daemon without a state directory has remembered says more than what legs look like.
       const isUnknown = there === null && found.record === null && plan !== null;
       if (isUnknown) await refuseContent(request, legs, legPathsOf(table), marked);
-      if (there === null && plan !== null) await legs.takeOver();
+      if (made === null && plan !== null) await legs.takeOver();
       // Taken by force: from now on they are no legs of another set.
       if (isUnknown && marked.length > 0) {
         tryTable(identity, legs, plan, context.environment);
@@ -229,8 +228,11 @@ async function nativeOf(
   const paths = pathsOfRequest(request);
   const blocks = legs.blocksAt(paths);
   if (isAdopting(request, marked)) {
-    await legs.takeOver();
-    return adoptSet(request, legs, blocks, marked);
+    // What is refused takes nothing from the host that has the legs.
+    const adopted = await adoptSet(request, legs, blocks, marked);
+    if (!paths.some(isLegUri)) return adopted;
+    await legs.takeOverAnew();
+    return adoptSet(request, legs, legs.blocksAt(paths), marked);
   }
   if (request.metadata === 'start') {
     throw new ControlError(

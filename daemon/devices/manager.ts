@@ -1,6 +1,7 @@
 /** All devices of a daemon, by name: those that serve and those that could not be assembled. */
 import { ControlError } from '../../core/control/error.ts';
 import { lowerNameOf } from '../../core/control/leg-name.ts';
+import { shellWord } from '../../core/control/shell-word.ts';
 import type { Pair } from '../../core/control/pair.ts';
 import type {
   DeviceInfo,
@@ -121,6 +122,7 @@ export class DeviceManager {
     asked: string | null,
     options: FindOptions,
   ): Promise<Assembly> {
+    for (const path of paths) this.refuseServed(path);
     const found = await findSet(paths, options, this.context);
     const { setName, setUuid } = found.plan.assembly.ruler;
     try {
@@ -138,6 +140,16 @@ export class DeviceManager {
       await found.legs.close();
       throw error;
     }
+  }
+
+  /** A device that is a leg here cannot be looked at without disturbing who writes there; its export can. */
+  private refuseServed(leg: string): void {
+    const name = lowerNameOf(leg);
+    const owner = name === undefined ? null : this.options.server.owners.of(name);
+    if (name === undefined || owner?.isConnected !== true) return;
+    const address = shellWord(this.options.uriOf(name) ?? `nbd://HOST/${name}`);
+    const way = `to take it over, name it by its address: ${address}`;
+    throw new ControlError('busy', `leg ${leg}: a mirror on host ${owner.host} has it; ${way}`);
   }
 
   /** A mirror that can write to none of its legs makes room for who starts it from where they are now. */

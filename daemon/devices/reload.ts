@@ -196,8 +196,9 @@ async function replace(device: Device, inactive: InactiveTable): Promise<void> {
     const log = await nextLog(device, next.table.join('\n'), legs);
     // The record that names them says which files and disks they are.
     for (const [path, key] of added.keys) device.legs.keys.set(path, key);
-    for (const path of plan === null ? [] : newKeys(device, before.spec, inactive).keys()) {
-      await (added.isOpen(path) ? added : device.legs).claim(path, true);
+    for (const path of plan === null ? [] : pathsOf(inactive.spec)) {
+      if (added.isOpen(path)) await added.claim(path, true);
+      else if (!isMirror(before.spec)) await device.legs.claim(path, true);
     }
     // Before the record names them: a crash in between must not leave them legs of two sets.
     await eraseLegs(marked);

@@ -43,7 +43,8 @@ export class OpenError extends Error {
 
 /** `why`: as its server says it. */
 export function takenOver(leg: string, why: string): OpenError {
-  const way = 'dmio assemble takes the mirror back, dmio leg re-add --force a leg of one that runs';
+  const way =
+    'to take it back: dmio leg re-add --force in a mirror that runs, else dmio assemble, or without metadata dmio remove and dmio create --force';
   return new OpenError('taken-over', `${leg} is another host's (${why}); ${way}`);
 }
 

@@ -98,8 +98,8 @@ export class OpenLegs {
   writer = writerOf();
   /** The server of a leg has given it to another host. */
   onTakenOver: (path: string, why: string) => void = () => undefined;
-  /** Of the devices of this daemon. */
-  private owners: Stack['owners'] | undefined;
+  /** How the first ones were opened. */
+  private opening: OpenLegsOptions | undefined;
   private readonly cache: CacheByPath;
   /** Remote legs that are being opened ahead of their turn. */
   private readonly ahead = new Map<string, Promise<LegDevice>>();
@@ -130,7 +130,7 @@ export class OpenLegs {
   ): Promise<OpenLegs> {
     const legs = new OpenLegs(options.loop, options.cache, options.blockBytes, options.readOnly);
     legs.writer = options.writer ?? legs.writer;
-    legs.owners = options.stack?.owners;
+    legs.opening = options;
     if (options.mayBeMissing || options.mayBeAway === true) legs.openAhead(paths, options);
     try {
       for (const path of new Set(paths)) await legs.openOne(path, options);
@@ -174,6 +174,20 @@ export class OpenLegs {
   }
 
   /**
+   * The same, of a mirror that was there before. Its last host may have written until just now: so what a server of
+   * ours serves is opened anew, and all that was read from the legs has to be read again.
+   */
+  async takeOverAnew(): Promise<void> {
+    assert(this.opening !== undefined, 'legs are taken over that nobody has opened');
+    await this.takeOver();
+    for (const [path, device] of [...this.devices]) {
+      if (!(device instanceof RemoteLeg) || device.owner === undefined) continue;
+      await this.closeOne(path);
+      await this.openMore(path, { ...this.opening, claims: true });
+    }
+  }
+
+  /**
    * Before a mirror writes to a leg, or relies on what it has read there: its server hangs up on earlier writers.
    * `force`: on a later one, too.
    * @throws ControlError taken-over: a later writer has it
@@ -192,7 +206,7 @@ export class OpenLegs {
 
   /** Its lock keeps out the others of this host; those of other hosts come by its export. */
   private async claimLower(path: string, lower: string, writer: Writer): Promise<void> {
-    const admission = await this.owners?.claim(lower, writer);
+    const admission = await this.opening?.stack?.owners.claim(lower, writer);
     if (admission === undefined || admission.kind === 'admitted') return;
     if (admission.kind === 'taken-over') throw takenOver(path, admission.why);
     throw new OpenError('failed', `${path} cannot be used: ${admission.why}`);
@@ -201,7 +215,8 @@ export class OpenLegs {
   private ownerOf(path: string): Writer | null | undefined {
     const device = this.devices.get(path);
     if (device instanceof RemoteLeg) return device.owner;
-    return this.stacked.has(path) ? this.owners?.of(lowerNameOf(path) ?? '') : undefined;
+    const lower = this.stacked.get(path)?.lower.name;
+    return lower === undefined ? undefined : this.opening?.stack?.owners.of(lower);
   }
 
   /** The device of a path; an absent one where none is there. */

@@ -59,17 +59,16 @@ export class Owners {
     if (verdict === 'refused') {
       return { kind: 'taken-over', why: `host ${before?.writer.host ?? ''} has taken it over` };
     }
-    if (comer.number > 0 && mayWrite) {
-      if (verdict === 'takes-over') this.takeOver(name, comer);
-      const { state, writer } = this.ownershipOf(name) ?? { state: 'settled' };
-      if (state === 'taking') {
-        return { kind: 'not-yet', why: 'requests of the mirror that had it have not ended' };
-      }
-      if (state !== 'settled') {
-        // For who asks again: there may be room by then.
-        this.takeOver(name, writer);
-        return { kind: 'failed', why: `who has it cannot be remembered: ${state.failure}` };
-      }
+    if (verdict === 'takes-over' && mayWrite) this.takeOver(name, comer);
+    const state = this.ownershipOf(name)?.state ?? 'settled';
+    // Also who only looks: he could write, so the takeover would wait for him for ever.
+    if (state === 'taking' && mayWrite) {
+      return { kind: 'not-yet', why: 'requests of the mirror that had it have not ended' };
+    }
+    if (typeof state === 'object' && mayWrite && comer.number > 0) {
+      // For who asks again: there may be room by then.
+      this.takeOver(name, before?.writer ?? comer);
+      return { kind: 'failed', why: `who has it cannot be remembered: ${state.failure}` };
     }
     return { kind: 'admitted', owner: this.of(name) };
   }

@@ -182,3 +182,18 @@ describe('a device on others', () => {
     expect(readFileSync('z').equals(readFileSync('b'))).toBe(true);
   });
 });
+
+it('one that a younger mirror has had belongs to the mirror whose table names it now', async () => {
+  await start();
+  for (const leg of ['a', 'b', 'x', 'y']) writeFileSync(leg, Buffer.alloc(4 * MIB));
+  for (const name of ['x', 'y']) await ok('create', name, '--table', lineOn(path(name)));
+  await ok('create old --mirror a b --log core --assume-clean');
+  await ok('create young --mirror dm:x dm:y --log core --assume-clean');
+  await ok('remove young');
+  await ok('reload old --table', `0 ${SECTORS} mirror core 1 1024 3 a 0 b 0 dm:x 0`);
+  await ok('resume old');
+  await inSync('old');
+  await stop();
+  await start();
+  expect((await status('old')).state).toBe('in-sync');
+});

@@ -94,6 +94,9 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   // What is refused disturbs nobody.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg} --name disk`)).code).toBe(5);
   expect((await b.dmio(`create other --mirror ${a.leg} ${b.leg}`)).code).toBe(5);
+  const serve = `serve --mirror ${a.leg} ${b.leg} --size 1G --socket private.sock --control own.sock`;
+  expect((await b.dmio(serve)).stderr).toContain('the mirror on these legs has');
+  expect((await b.dmio('assemble dm:disk')).stderr).toContain(`by its address: '${b.leg}'`);
   expect((await a.status()).state).toBe('in-sync');
   expect(old.errors).toEqual(new Map());
   expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  there`);

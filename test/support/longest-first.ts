@@ -22,6 +22,7 @@ const LONG: readonly string[] = [
   'vm/boot',
   'vm/power-cut-core',
   'vm/readme',
+  'vm/pair',
 ];
 
 interface TestFile {

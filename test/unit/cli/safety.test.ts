@@ -32,6 +32,11 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
+    'data is safe on /srv/a.img only. /srv/b.img holds something else. To overwrite it: dmio leg re-add data /srv/b.img --force',
+    device({ legs: [leg(0), leg(1, { state: 'missing', note: 'gave up (--force does it)' })] }),
+    false,
+  ],
+  [
     'data is safe on /srv/a.img only. Add a second leg: dmio leg add data LEG',
     device({ state: 'degraded', legs: [leg(0)] }),
     false,

@@ -51,8 +51,10 @@ it('hangs up on the older writer, and lets the new one in when its last write ha
   const taking = as(B).then(() => disk.bytes[0]);
   await hungUp(old);
   await expect(as(A)).rejects.toMatchObject(TAKEN_BY_B);
-  const early = connect(uri, NEVER_MS, B).connected;
-  await expect(early).rejects.toMatchObject({ refusal: REPLY.ERR_NOT_YET });
+  for (const comer of [B, writer('c', 0)]) {
+    const early = connect(uri, NEVER_MS, comer).connected;
+    await expect(early).rejects.toMatchObject({ refusal: REPLY.ERR_NOT_YET });
+  }
   disk.release();
   expect(await taking).toBe(7);
 });

@@ -1,0 +1,50 @@
+// The resource agent with a file system on top, which test/cluster cannot have. No Pacemaker: the test is the cluster.
+import { Guest } from './support/guest.ts';
+
+let guest: Guest;
+afterEach(() => guest.remove());
+
+/** What the agent uses of Debian's resource-agents, which would bring Python and Perl into the guest. */
+const SHELL_FUNCTIONS = `
+OCF_SUCCESS=0 OCF_ERR_GENERIC=1 OCF_ERR_INSTALLED=5 OCF_ERR_CONFIGURED=6 OCF_NOT_RUNNING=7 HA_RSCTMP=/run
+have_binary() { command -v "$1" >/dev/null; }
+ocf_exit_reason() { echo "$2" >&2; }
+ocf_is_probe() { true; }`;
+
+it('attaches the device; a file system outlasts a hold that is longer than the kernel waits', async () => {
+  guest = new Guest('pair');
+  const { code, console } = await guest.boot(`
+    cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}
+END
+    far='nbd://127.0.0.1:10900/disk?timeout=60'
+    near='nbd+unix:///disk?socket=/run/dmiod/nbd.sock'
+    agent() {
+      OCF_FUNCTIONS_DIR=/run OCF_RESKEY_name=data OCF_RESKEY_attach=/dev/nbd0 OCF_RESKEY_nodes='guest other' \\
+        OCF_RESKEY_legs="nbd://guest/disk $far" /usr/lib/ocf/resource.d/dmiod/device $1
+    }
+    systemctl start dmiod
+    dmio create disk --table "0 $(blockdev --getsz /dev/ubdb) linear /dev/ubdb 0"
+    nbdkit -P /run/nbdkit.pid -i 127.0.0.1 -p 10900 file /dev/ubdc
+    dmio create data --mirror "$near" "$far" --size 64M --assume-clean && dmio remove data
+    agent start
+    agent monitor
+    mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
+    kill -9 $(cat /run/nbdkit.pid)
+    { cp -r /usr/lib/udev /mnt; sync; } &
+    until dmesg > /run/dmesg; grep -q 'nbd0.*timed out' /run/dmesg; do sleep 1; done
+    dmio status data
+    kill -0 $!
+    dmio alone data
+    wait $!
+    umount /mnt; mount /dev/nbd0 /mnt
+    diff -r /usr/lib/udev /mnt/udev
+    refused 1 agent stop
+    umount /mnt
+    e2fsck -fn /dev/nbd0
+    dmesg > /run/dmesg; fails grep 'nbd0.*I/O error' /run/dmesg
+    agent stop
+    [ ! -e /sys/block/nbd0/pid ]
+    refused 7 agent monitor`);
+  expect(console).toContain('data holds its clients until nbd://127.0.0.1:10900/disk');
+  expect(code).toBe(0);
+});
