@@ -176,10 +176,7 @@ export async function start(
   const { plan, recording } = how;
   const { exports, store } = context;
   const { log } = context.environment;
-  const dirtyLog = logPathOf(asked.table.join('\n'));
-  const blockBytes = asked.blockBytes ?? legs.longestBlockBytes(dirtyLog);
-  const { id, number } = legs.writer;
-  const identity = { ...asked, blockBytes, writer: { id, number } };
+  const identity = identityOn(legs, asked);
   legs.blockBytes = identity.blockBytes;
   const { name, setUuid } = identity;
   if (setUuid !== null) context.stack.refuseOtherOf(setUuid, name);
@@ -242,6 +239,13 @@ export async function start(
     }
   });
   return new Device({ identity, exported, runner, legs, changes, legReturn, recorder, log });
+}
+
+/** With what its open legs have settled: the block that clients are told, and who it is to their servers. */
+function identityOn(legs: OpenLegs, asked: DeviceIdentity): DeviceIdentity {
+  const blockBytes = asked.blockBytes ?? legs.longestBlockBytes(logPathOf(asked.table.join('\n')));
+  const { id, number } = legs.writer;
+  return { ...asked, blockBytes, writer: { id, number } };
 }
 
 /** Where the set file of a table is; undefined: nowhere, of a private daemon. */

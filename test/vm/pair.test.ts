@@ -16,7 +16,7 @@ it('attaches the device; a file system outlasts a hold that is longer than the k
   const { code, console } = await guest.boot(`
     cat > /run/ocf-shellfuncs <<'END'${SHELL_FUNCTIONS}
 END
-    far='nbd://127.0.0.1:10900/disk?timeout=60'
+    far='nbd://127.0.0.1:10900/disk'
     near='nbd+unix:///disk?socket=/run/dmiod/nbd.sock'
     agent() {
       OCF_FUNCTIONS_DIR=/run OCF_RESKEY_name=data OCF_RESKEY_attach=/dev/nbd0 OCF_RESKEY_nodes='guest other' \\
@@ -31,8 +31,10 @@ END
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
     kill -9 $(cat /run/nbdkit.pid)
     { cp -r /usr/lib/udev /mnt; sync; } &
-    until dmesg > /run/dmesg; grep -q 'nbd0.*timed out' /run/dmesg; do sleep 1; done
-    dmio status data
+    until dmio status data > /run/status; grep 'holds its clients' /run/status; do sleep 1; done
+    timeouts() { dmesg | grep -c 'nbd0.*timed out' || true; }
+    before=$(timeouts)
+    while [ $(timeouts) = $before ]; do sleep 1; done
     kill -0 $!
     dmio alone data
     wait $!
