@@ -156,7 +156,10 @@ export class LegChanges {
   /** Not one after the other: a change under way may be waiting for this. @throws ControlError no-leg; busy; io */
   async giveUp(wanted: readonly string[], force: boolean): Promise<AloneReport> {
     const legs = await Promise.all(wanted.map((leg) => this.called(leg)));
-    return this.work.runner.call('alone', { legs, force });
+    const { runner } = this.work;
+    // An operator may know before the mirror does that the other host is gone: a write to all legs finds it out.
+    await runner.call('record-anew', null).catch(() => undefined);
+    return runner.call('alone', { legs, force });
   }
 
   /** When the device started. */

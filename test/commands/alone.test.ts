@@ -59,6 +59,12 @@ it('holds clients until the other host is said to be fenced, and refuses changes
   expect(await status()).toMatchObject({ state: 'degraded', whenAlone: 'ask', waitsFor: [] });
 });
 
+it('may be told so before it has missed the other host', async () => {
+  await cutOff('ask');
+  expect(await ok('alone data')).toBe(`data does not wait for ${far()} any more\n`);
+  await write(1, 0, 1);
+});
+
 it('goes on as soon as the leg is back, also under a suspend that has met the hold', async () => {
   await cutOff('wait');
   const written = write(2, 0, 1);
