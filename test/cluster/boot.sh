@@ -5,6 +5,9 @@ cd "$1"
 hostname "$2"
 # Every start of Node would read them.
 unset NODE_EXTRA_CA_CERTS
+# What other tests have mounted would stay mounted here when they are done with it.
+awk -v tests="${TMPDIR:-/tmp}/dmio" 'index($5, tests) == 1 { print $5 }' /proc/self/mountinfo |
+	sort -r | xargs -r -n 1 umount --lazy --no-canonicalize || true
 mount -t overlay -o "lowerdir=$PWD/usr:/usr" usr /usr
 mount -t overlay -o "lowerdir=$PWD/etc:/etc" etc /etc
 mount --bind lib /var/lib

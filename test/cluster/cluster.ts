@@ -128,9 +128,16 @@ export class Cluster {
       return Promise.resolve();
     });
     const copied = pair.copiedBytes();
+    const reasons = pair.hosts.flatMap(
+      (host) =>
+        host
+          .read('log/dmiod.log')
+          .toString()
+          .match(/.*copied whole.*/g) ?? [],
+    );
     this.complainUnless(
       copied <= DELTA_LIMIT_BYTES,
-      `no delta: ${copied} bytes were moved in vain`,
+      `no delta: ${copied} bytes were moved in vain ${reasons.join(' ')}`,
     );
   }
 }

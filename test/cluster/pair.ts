@@ -10,9 +10,10 @@ import { DMIO, DMIOD } from '../support/running.ts';
 import { Host, Switch, until } from './host.ts';
 
 export const SIZE_BYTES = 24 * 2 ** 20;
-/** From here on only a whole copy touches the disks. The client stays far below, and so do the regions that are
- * marked ahead of its writes, and compared after a crash. */
+/** From here on only a whole copy touches the disks. */
 export const UNTOUCHED_FROM = 16 * 2 ** 20;
+/** A burst of writes marks up to 496 regions around it, which are copied after a crash: these end below that. */
+const REGION_BYTES = 32 * 2 ** 10;
 /** Behind the data: for the mirror's metadata. */
 const SPARE_BYTES = 4 * 2 ** 20;
 
@@ -80,7 +81,8 @@ export class Pair {
     }
     await Promise.all(this.hosts.map((host) => this.startDaemon(host)));
     const legs = LEGS.replaceAll(/\S+/g, "'$&'");
-    await first.sh(`dmio create data --mirror ${legs} --size ${SIZE_BYTES}`);
+    const shape = `--size ${SIZE_BYTES} --region-size ${REGION_BYTES}`;
+    await first.sh(`dmio create data --mirror ${legs} ${shape}`);
     await first.sh('dmio wait data --in-sync && dmio remove data');
   }
 
