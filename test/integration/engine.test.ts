@@ -2,6 +2,7 @@ import { mkdtempSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { DAEMON_ARGS, dmio, engineInUse, isReady, startDaemon } from '../support/programs.ts';
+import { run } from '../support/run.ts';
 import { Running } from '../support/running.ts';
 import { tempDirectory } from '../support/temp.ts';
 
@@ -14,12 +15,25 @@ it(`the daemons of this run are on engine ${engineInUse()}`, async () => {
   expect(daemon.stderr).toContain(`"engine":"${engineInUse()}"`);
 });
 
-/** A daemon that may lock so much memory; root's own limit does not count while it has the capability. */
+/** Root's own limit does not count while it has the capability. */
+function limitedTo(kib: number): readonly string[] {
+  const plain = process.getuid?.() === 0 ? ['setpriv', '--bounding-set=-all'] : [];
+  return [...plain, 'sh', '-c', `ulimit -l ${kib}; exec "$@"`, 'sh'];
+}
+
+/** Not every kernel counts a ring as locked memory. It is asked without our code: 425 is io_uring_setup. */
+function areRingsLocked(): boolean {
+  const setUp =
+    'import ctypes as c; print(c.CDLL(None).syscall(425, 4096, c.create_string_buffer(120)))';
+  const { stdout } = run(folder, 'env', ...limitedTo(64), 'python3', '-c', setUp);
+  expect(stdout).toMatch(/^-?\d+\n$/);
+  return Number(stdout) < 0;
+}
+
+/** A daemon that may lock so much memory. */
 async function withLockedKib(kib: number, test: (daemon: Running, folder: string) => void) {
   const place = mkdtempSync(join(folder, 'locked-'));
-  const plain = process.getuid?.() === 0 ? ['setpriv', '--bounding-set=-all'] : [];
-  const limited = ['sh', '-c', `ulimit -l ${kib}; exec "$@"`, 'sh'];
-  const daemon = new Running(place, DAEMON_ARGS, [...plain, ...limited]);
+  const daemon = new Running(place, DAEMON_ARGS, limitedTo(kib));
   try {
     await daemon.until(() => isReady(daemon) && daemon.stderr.includes('"engine":'));
     test(daemon, place);
@@ -35,7 +49,8 @@ const HELP =
 it('where a thread could not lock its memory, auto takes Node', async () => {
   if (engineInUse() !== 'uring') return;
   await withLockedKib(64, (daemon, place) => {
-    expect(daemon.stderr).toContain(`"engine":"node","why":"${HELP}"`);
+    const engine = areRingsLocked() ? `"node","why":"${HELP}"` : '"uring"';
+    expect(daemon.stderr).toContain(`"engine":${engine}`);
     expect(dmio(place, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');
   });
 });
@@ -44,10 +59,9 @@ it('a device whose thread finds no more memory to lock is refused in one line', 
   if (engineInUse() !== 'uring') return;
   await withLockedKib(384, (_, place) => {
     expect(dmio(place, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');
-    expect(dmio(place, 'create', 'y', '--table', '0 8 zero')).toEqual({
-      code: 1,
-      stdout: '',
-      stderr: `dmio: its data plane cannot start: ${HELP}\n`,
-    });
+    const refusal = { code: 1, stdout: '', stderr: `dmio: its data plane cannot start: ${HELP}\n` };
+    expect(dmio(place, 'create', 'y', '--table', '0 8 zero')).toMatchObject(
+      areRingsLocked() ? refusal : { code: 0, stderr: '' },
+    );
   });
 });
