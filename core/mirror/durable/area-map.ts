@@ -29,14 +29,20 @@ import type { Mirror } from '../state.ts';
 const UNIT_BYTES = bytesOfSectors(UNIT_SECTORS);
 const STATES_PER_UNIT = UNIT_SECTORS * STATES_PER_SECTOR;
 
+/** Where a map is kept: on the legs, unless `file` is given. */
+interface MapPlace {
+  readonly file?: FileSuperblock;
+  /** Asked before each write: an errno, and there is none. `goOn` may be called from inside with 0 only. */
+  readonly lookFirst?: (goOn: (errno: number) => void) => void;
+}
+
 /** The map of format.md, written in units of 4 KiB: on the legs themselves, or in the set file. */
 export class AreaMap implements DirtyMap, DmIoOwner {
-  /** Asked before each write: an errno, and there is none. `goOn` may be called from inside with 0 only. */
-  lookFirst: (goOn: (errno: number) => void) => void = (goOn) => goOn(ERRNO.OK);
   readonly keepsLacks = true;
   readonly isOnLegs: boolean;
   readonly blocks: number;
   private readonly file: FileSuperblock | null;
+  private readonly lookFirst: Required<MapPlace>['lookFirst'];
   private client: DmIoClient | null = null;
   private readonly shape: MapShape;
   private readonly tag: number;
@@ -58,10 +64,10 @@ export class AreaMap implements DirtyMap, DmIoOwner {
   private sequence = 0;
   private done: (errno: number) => void = () => undefined;
 
-  /** `file`: the set file that has it; null: the legs have. */
-  constructor(regions: number, setUuid: string, file: FileSuperblock | null = null) {
-    this.file = file;
-    this.isOnLegs = file === null;
+  constructor(regions: number, setUuid: string, { file, lookFirst }: MapPlace) {
+    this.file = file ?? null;
+    this.lookFirst = lookFirst ?? ((goOn) => goOn(ERRNO.OK));
+    this.isOnLegs = file === undefined;
     this.shape = mapShape(regions);
     this.blocks = this.shape.mapSectors / UNIT_SECTORS;
     this.tag = setTagOf(setUuid);

@@ -101,8 +101,10 @@ export class DirtyLog {
 
   /** Only there can a write have been under way when the last run ended: the set has just begun. */
   addMarked(bits: RegionBits): void {
-    for (const [region, mark] of this.marks.marks.entries()) {
-      if (mark === MARK.MARKED) bits.setRange(region, region);
+    // By indexOf: an iterator takes 70 ms for the million regions of 1 TiB.
+    const next = (from: number): number => this.marks.marks.indexOf(MARK.MARKED, from);
+    for (let region = next(0); region >= 0; region = next(region + 1)) {
+      bits.setRange(region, region);
     }
   }
 

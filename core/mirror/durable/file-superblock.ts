@@ -16,6 +16,8 @@ import {
   NO_LEG,
   type CommonSuperblock,
   type Superblock,
+  otherCopy,
+  type SuperblockCopy,
 } from '../metadata/superblock.ts';
 import type { Mirror } from '../state.ts';
 
@@ -44,7 +46,7 @@ export class FileSuperblock implements DmIoOwner {
   private readonly request = new DmIoRequest();
   private readonly bytes = new Uint8Array(SUPERBLOCK_BYTES);
   /** The copy that is not the newest; null: nobody has looked yet. */
-  private older: 'a' | 'b' | null = null;
+  private older: SuperblockCopy | null = null;
   private isBusy = false;
   private ended: (errno: number) => void = () => undefined;
   private waiting: (() => void) | null = null;
@@ -152,7 +154,7 @@ export class FileSuperblock implements DmIoOwner {
 
   dmIoDone({ errorBits, regions }: DmIoRequest): void {
     const errno = errorBits.isEmpty ? ERRNO.OK : (regions[0]?.error ?? ERRNO.EIO);
-    if (errno === ERRNO.OK) this.older = this.older === 'a' ? 'b' : 'a';
+    if (errno === ERRNO.OK) this.older = otherCopy(this.older ?? 'b');
     this.ended(errno);
   }
 

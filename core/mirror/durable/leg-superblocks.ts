@@ -10,7 +10,6 @@ import {
   superblockSectors,
   trailerOf,
 } from '../metadata/layout.ts';
-import type { LegMetadata } from '../metadata/superblock.ts';
 import { metadataOf, readSuperblocks } from '../metadata/read.ts';
 import { OutNotices } from './out-notices.ts';
 import {
@@ -27,6 +26,7 @@ import {
   entryOfRecord,
   OUTDATED,
   commonSuperblockOf,
+  superblockOfLeg,
   type LegRecord,
   type MirrorRecord,
   type SetIdentity,
@@ -36,16 +36,19 @@ import type { Mirror } from '../state.ts';
 import {
   encodeSuperblock,
   entryOf,
+  otherCopy,
   type CommonSuperblock,
   type LegEntry,
+  type LegMetadata,
   type RunMark,
   type Superblock,
+  type SuperblockCopy,
 } from '../metadata/superblock.ts';
 
 /** A superblock that a start has found, and which copy it is. */
 interface FoundSuperblock {
   readonly superblock: Superblock;
-  readonly copy: 'a' | 'b';
+  readonly copy: SuperblockCopy;
 }
 
 /** What the recorder knows of a leg beside what the set knows. */
@@ -53,7 +56,7 @@ export interface LegPast {
   readonly entry: LegEntry;
   /** The last superblock that is on it for certain, and the copy it is in. */
   readonly last: RunMark;
-  readonly copy: 'a' | 'b';
+  readonly copy: SuperblockCopy;
   /** Its own, as it was found; null: it was not there, or carried none. */
   readonly found: FoundSuperblock | null;
 }
@@ -63,7 +66,7 @@ interface LegMemory {
   changedGeneration: number;
   clearedWhenLeft: number;
   last: RunMark;
-  copy: 'a' | 'b';
+  copy: SuperblockCopy;
   hasSums: boolean;
 }
 
@@ -71,10 +74,6 @@ interface LegMemory {
 interface LegLife {
   readonly leg: Leg;
   readonly life: number;
-}
-
-function otherCopy(copy: 'a' | 'b'): 'a' | 'b' {
-  return copy === 'a' ? 'b' : 'a';
 }
 
 function lifeOf(leg: Leg): LegLife {
@@ -432,11 +431,11 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
       return;
     }
     const legs = thoseThere(returning);
-    const writes = legs.flatMap(({ device, uuid, slot, deviceSectors, hasSums }) => {
+    const writes = legs.flatMap((leg) => {
+      const { device, uuid } = leg;
       if (device === null || uuid === null) return [];
       const copy = otherCopy(this.memories.get(uuid)?.copy ?? 'b');
-      const ofLeg = { legUuid: uuid, slot, deviceSectors, leftOver: null, hasSums };
-      return [{ device, copy, superblock: { ...common, ...ofLeg } }];
+      return [{ device, copy, superblock: superblockOfLeg(common, leg) }];
     });
     for (const leg of legs) leg.enter();
     writeSuperblocks(this.owner.client, writes, (errnos) => {
@@ -460,12 +459,11 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     request.clearRegions();
     request.memory.setBytes(this.bytes, 0);
     for (const [i, leg] of this.targets.entries()) {
-      const { device, uuid, slot, deviceSectors, hasSums } = leg;
+      const { device, uuid, hasSums } = leg;
       if (device === null || uuid === null) continue;
       const memory = this.memories.get(uuid);
       if (memory !== undefined) memory.hasSums = hasSums;
-      const ofLeg = { legUuid: uuid, slot, deviceSectors, leftOver: null, hasSums };
-      encodeSuperblock({ ...common, ...ofLeg }, this.bytes, i * SUPERBLOCK_BYTES);
+      encodeSuperblock(superblockOfLeg(common, leg), this.bytes, i * SUPERBLOCK_BYTES);
       this.addTarget(leg, i);
       leg.enter();
     }

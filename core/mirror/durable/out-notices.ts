@@ -9,12 +9,15 @@ import {
   type CommonSuperblock,
   type LegEntry,
   type RunMark,
+  type SuperblockCopy,
+  otherCopy,
 } from '../metadata/superblock.ts';
+import { superblockOfLeg } from './record.ts';
 
 /** Where the leg's newest superblock is, and which it is: kept by the recorder, and kept true here. */
 export interface SuperblockPlace {
   last: RunMark;
-  copy: 'a' | 'b';
+  copy: SuperblockCopy;
   /** What it says of the leg's checksums. They stay those of what the leg holds: `dmio verify` reads them. */
   hasSums: boolean;
 }
@@ -168,12 +171,11 @@ export class OutNotices implements Completion {
 
   /** Over its older copy first, then over the other. */
   private tell(leg: Leg, common: CommonSuperblock, isSecond: boolean): void {
-    const { device, uuid, slot, deviceSectors } = leg;
-    assert(device !== null && uuid !== null, 'a notice to nobody');
+    const { device } = leg;
+    assert(device !== null, 'a notice to nobody');
     const place = this.placeOf(leg);
-    const copy = place.copy === 'a' ? 'b' : 'a';
-    const ofLeg = { legUuid: uuid, slot, deviceSectors, leftOver: null, hasSums: place.hasSums };
-    const superblock = { ...common, ...ofLeg };
+    const copy = otherCopy(place.copy);
+    const superblock = { ...superblockOfLeg(common, leg), hasSums: place.hasSums };
     writeSuperblocks(this.owner.client, [{ device, copy, superblock }], ([errno = ERRNO.EIO]) => {
       if (errno === ERRNO.OK) {
         place.copy = copy;

@@ -1,6 +1,7 @@
-import type { ErrorCounts, LegState } from '../leg.ts';
+import { assert } from '../../base/assert.ts';
+import type { ErrorCounts, Leg, LegState } from '../leg.ts';
 import type { ScrubPlace } from '../resync/scrub-report.ts';
-import type { CommonSuperblock, LegEntry, RunMark } from '../metadata/superblock.ts';
+import type { CommonSuperblock, LegEntry, RunMark, Superblock } from '../metadata/superblock.ts';
 
 /**
  * What must survive the daemon so that no stale leg is ever believed: who is in sync, as of which
@@ -114,4 +115,11 @@ export function entryOfRecord(
     errors,
     name: path,
   };
+}
+
+/** What all legs say, and what this one says of itself. */
+export function superblockOfLeg(common: CommonSuperblock, leg: Leg): Superblock {
+  const { uuid: legUuid, slot, deviceSectors, hasSums } = leg;
+  assert(legUuid !== null, 'a superblock for a leg without a uuid');
+  return { ...common, legUuid, slot, deviceSectors, leftOver: null, hasSums };
 }

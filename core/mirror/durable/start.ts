@@ -147,8 +147,9 @@ export function nativeParts(options: NativeStartOptions): NativeParts {
   const { assembly, map } = options;
   const { ruler } = assembly;
   const recorder = new LegSuperblocks(identityOf(options), assembly.legs.map(pastOf));
-  const store = new AreaMap(regionsOf(ruler), ruler.setUuid);
-  store.lookFirst = (goOn) => recorder.lookAtDistant(goOn);
+  const store = new AreaMap(regionsOf(ruler), ruler.setUuid, {
+    lookFirst: (goOn) => recorder.lookAtDistant(goOn),
+  });
   const legs = assembly.legs.map((plan) => {
     const { deltaPossible, deviceSectors } = plan;
     return {
@@ -197,7 +198,7 @@ export function filedParts(
   const word = new FileSuperblock(file, 'writes that depend on it fail');
   const recorder = new FileRecorder(identityOf(options), word);
   if (map === null) return { ...parts, recorder };
-  const store = new AreaMap(regionsOf(ruler), ruler.setUuid, word);
+  const store = new AreaMap(regionsOf(ruler), ruler.setUuid, { file: word });
   return { ...parts, recorder, dirtyLog: { store, states: map.states } };
 }
 
@@ -264,8 +265,8 @@ function lacksOf(
   const lacks = new RegionBits(map.states.length);
   if (deltaPossible) lacks.addAll(map.lackOf(entry.slot));
   const least = deltaPossible ? REGION_STATE.DIRTY : REGION_STATE.CLEAN;
-  for (const [region, found] of map.states.entries()) {
+  map.states.forEach((found, region) => {
     if (found >= least) lacks.setRange(region, region);
-  }
+  });
   return { lacks };
 }

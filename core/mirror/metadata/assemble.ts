@@ -11,6 +11,7 @@ import {
   type LegEntry,
   type RunMark,
   type Superblock,
+  type SuperblockCopy,
 } from './superblock.ts';
 import { noMemberReason, refuseMixed, splitBrainReason, whyNot, type Found } from './refusals.ts';
 import { isInSince, isUnwritten, wasPutBack, type NativeLegInput } from './unwritten.ts';
@@ -36,7 +37,7 @@ export interface NativeLegPlan {
   /** What the ruling superblock says of it. */
   readonly entry: LegEntry;
   /** Its own superblock, and which copy that is; null: it is not there. */
-  readonly own: { readonly superblock: Superblock; readonly copy: 'a' | 'b' } | null;
+  readonly own: { readonly superblock: Superblock; readonly copy: SuperblockCopy } | null;
 }
 
 export type NativeAssembly =

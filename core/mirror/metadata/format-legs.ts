@@ -26,6 +26,7 @@ import {
   markRemoved,
   type LegEntry,
   type Superblock,
+  type SuperblockCopy,
 } from './superblock.ts';
 
 /** Sectors of fresh map written at once. */
@@ -222,7 +223,7 @@ export function writeMaps(
 /** A superblock, and the copy of it on the device that is written over. */
 export interface SuperblockWrite {
   readonly device: BlockDevice;
-  readonly copy: 'a' | 'b';
+  readonly copy: SuperblockCopy;
   readonly superblock: Superblock;
 }
 

@@ -1,14 +1,18 @@
 // Why legs with native metadata make no set, in words (assemble.ts decides).
 import type { NativeLegInput } from './unwritten.ts';
-import type { LegMetadata } from './superblock.ts';
 import { isoTime } from './bytes.ts';
-import { goesBackTo, type Superblock } from './superblock.ts';
+import {
+  goesBackTo,
+  type LegMetadata,
+  type Superblock,
+  type SuperblockCopy,
+} from './superblock.ts';
 
 /** A superblock that was found, and where. */
 export interface Found {
   readonly input: number;
   readonly superblock: Superblock;
-  readonly copy: 'a' | 'b';
+  readonly copy: SuperblockCopy;
   readonly isWhole: boolean;
 }
 

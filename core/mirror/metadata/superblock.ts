@@ -99,6 +99,13 @@ export type CommonSuperblock = Omit<
   'legUuid' | 'slot' | 'deviceSectors' | 'leftOver' | 'hasSums'
 >;
 
+/** A leg carries its superblock twice: the one is written while the other holds. */
+export type SuperblockCopy = 'a' | 'b';
+
+export function otherCopy(copy: SuperblockCopy): SuperblockCopy {
+  return copy === 'a' ? 'b' : 'a';
+}
+
 /** What the superblock says of the leg. */
 export function entryOf(
   { legs }: Pick<Superblock, 'legs'>,
@@ -567,7 +574,7 @@ export type LegMetadata =
       readonly kind: 'superblock';
       readonly superblock: Superblock;
       /** Which copy it is: the next one is written over the other. */
-      readonly copy: 'a' | 'b';
+      readonly copy: SuperblockCopy;
       /** Both copies are the same: it came to all whom it calls in the set before it was written again. */
       readonly isWhole?: boolean;
     }
