@@ -5,6 +5,16 @@
 // No test talks to a server that they vouch for.
 delete process.env.NODE_EXTRA_CA_CERTS;
 
+// For Jest's workers, which inherit them. Each daemon in a test maps 64 MiB, and for each V8 would walk its whole heap.
+if (Number.parseInt(process.versions.node) >= 24) {
+  process.execArgv.push(
+    '--external-memory-accounted-in-global-limit',
+    '--initial-old-space-size=1024',
+    '--min-semi-space-size=32',
+    '--single-threaded-gc',
+  );
+}
+
 const filesOf = (names) => names.map((name) => `${import.meta.dirname}/dist/test/${name}.test.js`);
 const noneOf = (names) => filesOf(names).map((files) => `!${files}`);
 
@@ -70,8 +80,7 @@ export const project = {
 export const run = {
   // On two processors: tests of daemons wait for time-outs and disks for a third of their time.
   maxWorkers: 3,
-  // Node.js 20 keeps what the sandbox of a file has loaded. Each daemon that a test starts makes V8 look through all of
-  // it, and starting a program (fork) costs by what its parent holds: with 300 MB `npm test` took a quarter longer.
+  // Starting a program (fork) costs by what its parent holds: with 300 MB `npm test` took a quarter longer.
   workerIdleMemoryLimit: '100MB',
   testSequencer: '<rootDir>/dist/test/support/longest-first.js',
   // Against what never ends; not a measure of speed, machines may have other work. (Jest asks the run, not its projects.)

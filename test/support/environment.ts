@@ -1,4 +1,5 @@
 import { rmSync } from 'node:fs';
+import { runInContext } from 'node:vm';
 
 import { TestEnvironment } from 'jest-environment-node';
 
@@ -21,6 +22,15 @@ const IMPORTED: PropertyDescriptorMap = {
 };
 
 /**
+ * In Jest's sandbox each look at a global goes through a proxy, and nothing of `Math` is inlined. As constants of the
+ * sandbox's own scope they cost what they cost in the daemon.
+ */
+const FAST_GLOBALS = `const {
+  Array, ArrayBuffer, BigInt, Buffer, DataView, Float64Array, Int32Array, JSON, Map, Math, Number, Object, Promise,
+  Set, String, Symbol, Uint8Array, Uint16Array, Uint32Array,
+} = globalThis;`;
+
+/**
  * Every test file's: Node's own, and it removes the folders of tempDirectory. No hook could: Jest calls them in
  * the order they are written, and a daemon that a later one stops would write into what is being removed.
  */
@@ -29,7 +39,8 @@ export default class Environment extends TestEnvironment {
 
   constructor(...args: ConstructorParameters<typeof TestEnvironment>) {
     super(...args);
-    // The product's, too, which runs outside of Jest's sandbox (runner.ts). What a test puts in it goes with the file.
+    if (this.context !== null) runInContext(FAST_GLOBALS, this.context);
+    // What a test puts in it goes with the file.
     this.global.process = Object.create(PROCESS, IMPORTED) as NodeJS.Process;
     globalThis.process = this.global.process;
   }

@@ -3,7 +3,8 @@ import { setFlagsFromString } from 'node:v8';
 import { runInNewContext } from 'node:vm';
 
 setFlagsFromString('--expose-gc');
-export const collectGarbage = runInNewContext('gc') as () => void;
+/** `minor`: the young generation only, which is where garbage is counted, and takes no time. */
+export const collectGarbage = runInNewContext('gc') as (what?: { type: 'minor' }) => void;
 
 const ROUNDS = 7;
 const WARM_UP_STEPS = 2000;
@@ -42,7 +43,7 @@ export function garbagePerStep(step: () => void, enough = CLEAN_BYTES): number {
 function medianGarbage(step: () => void, steps: number): number {
   const bytes: number[] = [];
   for (let round = 0; round < ROUNDS; round += 1) {
-    collectGarbage();
+    collectGarbage({ type: 'minor' });
     const before = process.memoryUsage().heapUsed;
     for (let i = 0; i < steps; i += 1) step();
     bytes.push(process.memoryUsage().heapUsed - before);
