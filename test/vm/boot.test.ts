@@ -16,7 +16,7 @@ const USE = `
 #!/bin/bash
 n=0
 cd /srv/data
-while cp /usr/bin/perl new; do sync -f new; n=$((n + 1)); mv new copy-$((n % 40)); done
+while cp /usr/bin/perl new; do sync -f new; n=$((n + 1)); mv new copy-$((n % 10)); done
 W
     chmod +x /root/writer
     systemd-run --unit=writer /root/writer

@@ -2,13 +2,13 @@
 // agree.
 import { readFileSync } from 'node:fs';
 
-import { Guest, type RunningBoot } from './support/guest.ts';
+import { Guest, LEG_BYTES, type RunningBoot } from './support/guest.ts';
 import { acknowledged, found, INSTALL_WRITER } from './support/records.ts';
 
 let guest: Guest;
 afterEach(() => guest.remove());
 
-const REGIONS = 768;
+const REGIONS = LEG_BYTES / 2 ** 19;
 /** Where the bits of the log begin, and how long they are. */
 const BITS_AT = 1024;
 
@@ -103,26 +103,26 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
     echo THE DAEMON LOSES A LEG
     until [ -z "$(unclean)" ]; do sleep 0.5; done
     leg error
-    fill /dev/nbd0 400 402
+    fill /dev/nbd0 100 102
     refused 10 dmio status data --check
     dmio status data --dm
     written=$(sum /dev/nbd0)
     dmio detach data
     systemctl stop dmiod.socket dmiod
-    lack 400 402
+    lack 100 102
     kernel "$line"
     # It finds the same two, and cannot copy them yet.
     until_shows ${REGIONS - 2}/${REGIONS} AS
     [ "$(sum /dev/mapper/set)" = "$written" ]
     dmsetup remove set
-    lack 400 402
+    lack 100 102
     leg linear /dev/ubdc 0
-    plant 401; plant 402; plant 500
+    plant 101; plant 102; plant 125
     kernel "$line"
     until_shows ${WHOLE} AA
     dmsetup remove set
     lack
-    differs 401 500
+    differs 101 125
 
     echo THE KERNEL LOSES A LEG
     systemctl start dmiod
@@ -139,15 +139,15 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
     kernel "$kept"
     shows ${WHOLE} AA
     leg error
-    fill /dev/mapper/set 600 602
+    fill /dev/mapper/set 150 152
     shows ${REGIONS - 2}/${REGIONS} AD
-    written=$(sum_but /dev/mapper/set 601 700)
+    written=$(sum_but /dev/mapper/set 151 175)
     kept=$(dmsetup table set)
     grep ' 98:16 0 ' <<< "$kept"
     dmsetup remove set
-    lack 600 602
+    lack 150 152
     leg linear /dev/ubdc 0
-    plant 601; plant 602; plant 700
+    plant 151; plant 152; plant 175
     # Slow, so that the daemon is seen before it has copied anything.
     leg delay /dev/ubdc 0 0 /dev/ubdc 0 600000
     # What was planted is for \`differs\`, not for readers.
@@ -158,11 +158,11 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
     leg linear /dev/ubdc 0
     dmio wait data --in-sync --timeout 600
     attach
-    [ "$(sum_but /dev/nbd0 601 700)" = "$written" ]
+    [ "$(sum_but /dev/nbd0 151 175)" = "$written" ]
     dmio detach data
     dmio remove data
     lack
-    differs 601 700
+    differs 151 175
   `);
   expect(console).not.toContain('FAILED');
   expect(code).toBe(0);
@@ -224,7 +224,7 @@ it('the plug pulled under either: the other settles what the log says, nothing f
     echo "CUT UNDER THE KERNEL: not clean are $(unclean)"
     count=$(unclean | wc -w)
     [ $count -gt 0 ]
-    for region in $(unclean) 700; do plant $region; done
+    for region in $(unclean) 175; do plant $region; done
     # Writes of that leg take their time: the daemon is seen before it has settled anything.
     leg delay /dev/ubdc 0 0 /dev/ubdc 0 600000
     systemctl start dmiod
@@ -232,7 +232,7 @@ it('the plug pulled under either: the other settles what the log says, nothing f
     grep " $((${REGIONS} - count))/${REGIONS} 1 AA " /run/status
     leg linear /dev/ubdc 0
     dmio wait data --in-sync --timeout 600
-    differs 700
+    differs 175
     attach
     mount /dev/nbd0 /srv
     perl /root/writer.pl check
@@ -241,7 +241,7 @@ it('the plug pulled under either: the other settles what the log says, nothing f
     dmio detach data
     systemctl stop dmiod.socket dmiod
     lack
-    direct if=/dev/ubdb of=/dev/ubdc oflag=direct count=1 skip=$((700 * 128)) seek=$((700 * 128)) conv=notrunc
+    direct if=/dev/ubdb of=/dev/ubdc oflag=direct count=1 skip=$((175 * 128)) seek=$((175 * 128)) conv=notrunc
     drop; legs_equal`);
   expect(third.console).not.toContain('FAILED');
   expect(third.code).toBe(0);

@@ -28,7 +28,7 @@ let guest: Guest;
 afterEach(() => guest.remove());
 
 it('README.md shows what happens; mail when a leg fails; the monthly scrub; a leg on another machine; TLS for one client', async () => {
-  guest = new Guest('readme');
+  guest = new Guest('readme', { legBytes: 384 * 2 ** 20 });
   const { code } = await guest.boot(`
     systemctl start dmiod
     { ${scriptOf(commands)} } > /host/printed 2>&1

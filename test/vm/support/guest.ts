@@ -26,8 +26,8 @@ import type { Kernel } from './kernel.ts';
 /** A machine that runs the tests may have other work: a guest stands still when its console was silent for so long. */
 const SILENCE_LIMIT_MS = 1_200_000;
 
-/** Of each leg. */
-const LEG_BYTES = 384 * 2 ** 20;
+/** Of each leg. No more than is needed: to read and sum its legs is much of what a guest does. */
+export const LEG_BYTES = 96 * 2 ** 20;
 /** Of the disk of a dirty log. */
 const LOG_BYTES = 2 ** 20;
 
