@@ -142,7 +142,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       cleaner.clean(...args),
     ),
   ),
-  plantedForMetaLegs('call a leg resyncing before its lack bits are written', 30, () =>
+  plantedForMetaLegs('call a leg resyncing before its lack bits are written', 377, () =>
     change(LacksFirst.prototype, 'dueOf', () => []),
   ),
   planted('no doubt about dirty regions after a crash', 3, () =>

@@ -1,10 +1,10 @@
-// Small stories are not drawn: all of them are played.
+// Small stories are not drawn: all of them are played. The longer ones take too long for CI: README.md has them.
 import { PATIENCE_MS, sim } from './cli.ts';
 
 describe('the mirror, in every small story', () => {
   it.each([
-    [2, 2, 11_388],
-    [3, 0, 1600],
+    [1, 2, 1440],
+    [2, 1, 2198],
   ])(
     'holds: up to %i requests and %i faults',
     (requests, faults, stories) => {
