@@ -2,25 +2,25 @@
 import type { ComponentChildren } from 'preact';
 import { memo } from 'preact/compat';
 import { formatBytes } from '../../core/base/units.ts';
-import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
+import type { DeviceDetails, DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { timeText } from '../format-stats.ts';
 import { safetyOf } from '../safety.ts';
 import { byNumber, progressText } from '../text.ts';
 import { Actions, actionsOfLeg } from './actions.tsx';
-import type { Daemon } from './cockpit.ts';
 import { Details } from './details.tsx';
 
 interface DeviceProps {
   readonly device: DeviceStatus;
-  readonly daemon: Daemon;
   readonly isOpen: boolean;
+  /** Null: it is not open, or they have not come yet. */
+  readonly details: DeviceDetails | null;
   /** What there is to say of it stands at the top of the page already. */
   readonly isSaid: boolean;
 }
 
 export const Device = memo(DrawnDevice);
 
-function DrawnDevice({ device, daemon, isOpen, isSaid }: DeviceProps) {
+function DrawnDevice({ device, isOpen, details, isSaid }: DeviceProps) {
   const { name, state, sizeBytes, legs, resync } = device;
   const address = `#/${encodeURIComponent(name)}`;
   return (
@@ -43,7 +43,7 @@ function DrawnDevice({ device, daemon, isOpen, isSaid }: DeviceProps) {
           </Leg>
         ))}
       </ul>
-      {isOpen && <Details device={device} daemon={daemon} />}
+      {isOpen && <Details device={device} details={details} />}
     </section>
   );
 }

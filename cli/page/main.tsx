@@ -1,52 +1,60 @@
 /** The page in Cockpit: all devices at a glance, and each with everything about it. */
 import { render } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
-import type { StatusReport } from '../../core/control/status.ts';
+import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
 import { safetyLines, safetyOf } from '../safety.ts';
 import { Daemon } from './cockpit.ts';
 import { Device } from './device.tsx';
-import { share } from './shared.ts';
+import { SharedPoll } from './shared-poll.ts';
 import { followStyle } from './style.ts';
 
-type Devices = StatusReport['devices'];
-
-/** The last devices seen stay, with why there are no news of them. */
 interface News {
-  readonly devices: Devices | null;
+  readonly devices: readonly DeviceStatus[] | null;
+  readonly details: readonly DeviceDetails[];
+  /** Why the daemon has not answered. */
   readonly away: string | null;
 }
 
 const daemon = new Daemon();
+const poll = new SharedPoll('dmiod', look);
 
-async function look(): Promise<News> {
+async function look(open: string[]): Promise<News> {
   try {
-    const { devices } = await daemon.call('status', {});
-    return { devices, away: null };
+    return { ...(await daemon.call('overview', { open })), away: null };
   } catch (error) {
-    return { devices: null, away: error instanceof Error ? error.message : String(error) };
+    const away = error instanceof Error ? error.message : String(error);
+    return { devices: null, details: [], away };
   }
 }
 
 /** The address has the name of the device that is open: it can be sent to a colleague. */
-function openName(): string {
-  return decodeURIComponent(location.hash.replace(/^#\/?/, ''));
+function nameInAddress(): string | null {
+  const name = decodeURIComponent(location.hash.replace(/^#\/?/, ''));
+  return name === '' ? null : name;
+}
+
+/** What was seen last stays while there are no news of it. */
+function withNews(before: News, { devices, details, away }: News): News {
+  const untold = before.details.filter(({ name }) => !details.some((told) => told.name === name));
+  return {
+    devices: devices?.map(asBefore) ?? before.devices,
+    details: [...details, ...untold.filter(({ name }) => name === poll.wish)],
+    away,
+  };
 }
 
 function Page() {
-  const [{ devices, away }, setNews] = useState<News>({ devices: null, away: null });
-  const [open, setOpen] = useState(openName);
+  const [news, setNews] = useState<News>({ devices: null, details: [], away: null });
+  const [named, setNamed] = useState(nameInAddress);
+  const { devices, details, away } = news;
+  const open = devices?.length === 1 ? (devices[0]?.name ?? null) : named;
+  useEffect(() => poll.wishFor(open), [open]);
   useEffect(() => {
-    return share('dmiod', look, (news: News) => {
-      const kept = news.devices?.map(asBefore) ?? null;
-      setNews((before) => ({ devices: kept ?? before.devices, away: news.away }));
-    });
-  }, []);
-  useEffect(() => {
-    const turned = (): void => setOpen(openName());
-    addEventListener('hashchange', turned);
-    return () => removeEventListener('hashchange', turned);
+    poll.start((fresh) => setNews((before) => withNews(before, fresh)));
+    addEventListener('hashchange', () => setNamed(nameInAddress()));
   }, []);
   const sentences = devices === null ? [] : safetyLines(devices);
+  const ofOpen = details.find(({ name }) => name === open) ?? null;
   return (
     <>
       <h1>Mirrors</h1>
@@ -62,8 +70,8 @@ function Page() {
         <Device
           key={device.name}
           device={device}
-          daemon={daemon}
-          isOpen={device.name === open || devices.length === 1}
+          isOpen={device.name === open}
+          details={device.name === open ? ofOpen : null}
           isSaid={sentences.includes(safetyOf(device))}
         />
       ))}
@@ -71,10 +79,10 @@ function Page() {
   );
 }
 
-const seen = new Map<string, { readonly text: string; readonly device: Devices[number] }>();
+const seen = new Map<string, { readonly text: string; readonly device: DeviceStatus }>();
 
 /** A device of which nothing has changed stays the same object: of 200 only one is drawn again. */
-function asBefore(device: Devices[number]): Devices[number] {
+function asBefore(device: DeviceStatus): DeviceStatus {
   const text = JSON.stringify(device);
   const before = seen.get(device.name);
   if (before?.text === text) return before.device;

@@ -21,7 +21,7 @@ import type {
   CreateReport,
   DepsReport,
   EventsReport,
-  HistoryReport,
+  OverviewReport,
   DetachReport,
   InfoReport,
   LegAddReport,
@@ -177,7 +177,8 @@ const COMMAND_ARGS = {
   /** `latencies`: also how many requests took how long. */
   stats: z.strictObject({ name: z.string().optional(), latencies: z.boolean().optional() }),
   /** The last hour. */
-  history: oneName,
+  /** All that the pages in Cockpit show, in one request: every device, and more of those that are `open`. */
+  overview: z.strictObject({ open: z.array(z.string()).max(1024) }),
   events: z.strictObject({
     name: z.string().optional(),
     /** Only events behind this one; without it, all that are remembered. */
@@ -245,7 +246,7 @@ export interface CommandResults {
   scrub: ScrubReport;
   resync: ResyncReport;
   stats: StatsReport;
-  history: HistoryReport;
+  overview: OverviewReport;
   events: EventsReport;
 }
 

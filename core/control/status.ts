@@ -414,6 +414,22 @@ export interface HistoryReport {
   }[];
 }
 
+export interface OverviewReport {
+  readonly devices: readonly DeviceStatus[];
+  /** Of the devices that were asked for and are there. */
+  readonly details: readonly DeviceDetails[];
+}
+
+export interface DeviceDetails {
+  readonly name: string;
+  /** As `regionMap` of a status. */
+  readonly map: string | null;
+  /** Null: the device does not run. */
+  readonly history: HistoryReport | null;
+  /** The last ones, oldest first. */
+  readonly events: readonly EventStatus[];
+}
+
 export interface EventStatus {
   /** The daemon's own count, over all devices. */
   readonly seq: number;

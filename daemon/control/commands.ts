@@ -15,7 +15,7 @@ import { clear, load, resume, suspend } from '../devices/reload.ts';
 import { resize } from '../devices/resize.ts';
 import { changeRules } from '../devices/start-anew.ts';
 import { isSafe } from '../../core/control/safety.ts';
-import type { TableChangeReport } from '../../core/control/status.ts';
+import type { DeviceDetails, TableChangeReport } from '../../core/control/status.ts';
 import type { DeviceManager } from '../devices/manager.ts';
 import type { DeviceRequest } from '../devices/request.ts';
 import type { History } from '../history.ts';
@@ -163,7 +163,7 @@ const COMMANDS: Commands = {
       maxBytesPerSecond: maxBytesPerSecond ?? null,
     }),
   stats: ({ name, latencies }, { manager }) => manager.stats(name, latencies),
-  history: ({ name }, { history }) => history.of(name),
+  overview,
   events: ({ name, after, waitMs }, { manager }, signal) =>
     manager.eventsSince(after ?? 0, name, waitMs ?? 0, signal),
 };
@@ -174,6 +174,32 @@ export function makeHandler(context: CommandContext): Handler {
     const run = COMMANDS[command] as (...all: unknown[]) => unknown;
     return run(parseArgs(command, args), context, signal);
   };
+}
+
+const MAP_CELLS = 512;
+const LAST_EVENTS = 20;
+
+async function overview(
+  { open }: CommandArgs<'overview'>,
+  { manager, history }: CommandContext,
+  signal: AbortSignal,
+): Promise<CommandResults['overview']> {
+  const detailsOf = async (name: string): Promise<DeviceDetails> => {
+    const [[status], { events }, lastHour] = await Promise.all([
+      manager.status(name, MAP_CELLS),
+      manager.eventsSince(0, name, 0, signal),
+      history.of(name).catch(() => null),
+    ]);
+    const map = status?.regionMap ?? null;
+    return { name, map, history: lastHour, events: events.slice(-LAST_EVENTS) };
+  };
+  // A page may have a device open that has been removed: that takes nothing from the other pages.
+  const [devices, asked] = await Promise.all([
+    manager.status(),
+    Promise.allSettled(open.map(detailsOf)),
+  ]);
+  const details = asked.flatMap((one) => (one.status === 'fulfilled' ? [one.value] : []));
+  return { devices, details };
 }
 
 async function changeTable(

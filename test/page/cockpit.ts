@@ -50,15 +50,18 @@ export class Cockpit {
     while (!(await answers())) await sleep(20);
     const browser = await puppeteer.launch({
       executablePath: '/usr/bin/chromium',
+      timeout: 0,
       // Root has no sandbox of its own.
       args: ['--no-sandbox', '--disable-dev-shm-usage'],
     });
     return new Cockpit(browser, server, `${origin}/cockpit/@localhost/dmiod/index.html`);
   }
 
-  /** A page of 1280 by 800, with that device open. */
+  /** A window of 1280 by 800, with that device open. */
   async open(device = ''): Promise<Page> {
-    const page = await this.browser.newPage();
+    const page = await this.browser.newPage({ type: 'window' });
+    // The test's own time-out is enough: the machine may have other work.
+    page.setDefaultTimeout(0);
     await page.setViewport({ width: 1280, height: 800 });
     await page.goto(`${this.address}#/${device}`);
     return page;

@@ -23,21 +23,48 @@ async function open(device = ''): Promise<Page> {
   return cockpit.open(device);
 }
 
-/** When the page asks the daemon something, from now on: seconds by the browser's clock. */
-async function questionsOf(page: Page): Promise<number[]> {
-  const questions: number[] = [];
-  const session = await page.createCDPSession();
-  await session.send('Network.enable');
-  session.on('Network.webSocketFrameSent', ({ timestamp, response: { payloadData } }) => {
-    // Cockpit has commands of its own, without arguments.
-    if (/"command":"[\w-]+","args"/.test(payloadData)) questions.push(timestamp);
-  });
-  return questions;
+/** What the tests keep in a page. */
+interface Kept {
+  /** When it has asked the daemon something: seconds by the browser's clock. */
+  readonly questions: number[];
+  readonly maps: string[];
 }
 
-/** How many more that are than a client asks in that time who polls once a second. */
-function beyondOneClient(questions: readonly number[]): number {
-  return questions.length - Math.round(Math.max(...questions) - Math.min(...questions)) - 1;
+/** From now on, and anew. */
+async function noteQuestions(page: Page): Promise<void> {
+  await page.evaluate(() => {
+    const isNoting = 'questions' in globalThis;
+    Object.assign(globalThis, { questions: [] });
+    if (isNoting) return;
+    const { send } = WebSocket.prototype;
+    WebSocket.prototype.send = function (data) {
+      // Cockpit has commands of its own, without arguments.
+      const isOurs = typeof data === 'string' && /"command":"[\w-]+","args"/.test(data);
+      if (isOurs) (globalThis as unknown as Kept).questions.push(Date.now() / 1000);
+      send.call(this, data);
+    };
+  });
+}
+
+function questionsOf(page: Page): Promise<number[]> {
+  return page.evaluate(() => (globalThis as unknown as Kept).questions);
+}
+
+/** Watches for four questions: one page asks them all, and no more than a client who polls once a second. Which one? */
+async function theOneThatAsks(pages: readonly Page[]): Promise<Page | undefined> {
+  await Promise.all(pages.map(noteQuestions));
+  let asked: number[][] = [];
+  while (asked.flat().length < 4) {
+    await sleep(1000);
+    asked = await Promise.all(pages.map(questionsOf));
+  }
+  expect(asked.filter((questions) => questions.length > 0)).toHaveLength(1);
+  expect(leastGapOf(asked.flat())).toBeGreaterThan(0.99);
+  return pages[asked.findIndex((questions) => questions.length > 0)];
+}
+
+function leastGapOf(times: readonly number[]): number {
+  return Math.min(...times.slice(1).map((time, i) => time - (times[i] ?? NaN)));
 }
 
 /** Without what the browser takes to load any document: on a busy machine that alone is most of a second. */
@@ -69,11 +96,21 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
   const clients = traffic(place.folder, place.uriOf('data'), '--size=64M', '--iodepth=4');
   await daemon.until(() => place.statusOf('data').connections > 0);
 
+  // Within 2 seconds, also on a machine too busy to keep time: by the answer to its next question, a second later.
+  await noteQuestions(page);
+  const shown = await page.evaluateHandle((selector) => {
+    const after = new Promise<number>((tell) => {
+      new MutationObserver(() => {
+        const { questions } = globalThis as unknown as Kept;
+        if (document.querySelector(selector) !== null) tell(questions.length);
+      }).observe(document, { subtree: true, attributes: true });
+    });
+    return { after };
+  }, `[data-leg='${leg.path}'][data-state=failed]`);
   leg.break();
   await daemon.until(() => place.statusOf('data').state === 'degraded');
-  const seenMs = performance.now();
-  await page.waitForSelector(`[data-leg='${leg.path}'][data-state=failed]`);
-  expect(performance.now() - seenMs).toBeLessThan(2000);
+  const before = (await questionsOf(page)).length;
+  expect(await shown.evaluate(({ after }) => after)).toBeLessThanOrEqual(before + 1);
   const says = await page.$eval('[role=status]', ({ textContent }) => textContent);
   expect(says).toMatch(
     /data is safe on \S+good\.img only\. \S+ answers with I\/O errors\. Replace it/,
@@ -90,7 +127,7 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
     look();
   });
   // So that there is something to be seen.
-  place.ok('resync', 'data', '--max-rate', '10M');
+  place.ok('resync', 'data', '--min-rate', '1M', '--max-rate', '2M');
   await page.click(`button[aria-label='Replace: ${leg.path}']`);
   await page.type('dialog input:not([type])', place.path('new.img'));
   await page.click('dialog button[type=submit]');
@@ -101,17 +138,18 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
   await page.click('dialog input[type=checkbox]');
   await page.click('dialog button[type=submit]');
   await page.waitForSelector(`[data-leg$='new.img'][data-state=resyncing]`);
-  await page.waitForSelector(`[data-device=data][data-state=in-sync]`, { timeout: 60_000 });
+  await page.waitForFunction(() => {
+    const { maps } = globalThis as unknown as Kept;
+    return new Set(maps.map((map) => map.split('x').length)).size > 3;
+  });
+  place.ok('resync', 'data', '--max-rate', '1G');
+  await page.waitForSelector(`[data-device=data][data-state=in-sync]`);
   expect(await page.$$(`[data-leg='${leg.path}']`)).toEqual([]);
   expect(new Set(await clients.end())).toEqual(new Set([0]));
   await page.waitForFunction(
     () => !/x/.test(document.querySelector('[data-map]')?.getAttribute('data-map') ?? 'x'),
   );
-  const lacking = await page.evaluate(() => {
-    const { maps } = globalThis as unknown as { maps: readonly string[] };
-    return [...new Set(maps.map((map) => map.split('x').length - 1))];
-  });
-  expect(lacking.length).toBeGreaterThan(3);
+  expect(leastGapOf(await questionsOf(page))).toBeLessThan(1.5);
 });
 
 it('can be read and used by all: narrow or wide, light or dark, by keys alone', async () => {
@@ -185,23 +223,27 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
     shown.push(await toShow());
   }
   expect(Math.min(...shown)).toBeLessThan(1);
-
-  const pages = [page, ...(await Promise.all(Array.from({ length: 9 }, () => open())))];
-  const asked = await Promise.all(pages.map(questionsOf));
   const toKeep = await stopwatchOf(page);
   const beganMs = performance.now();
-  while (asked.flat().length < 4) await sleep(100);
-  const seconds = (performance.now() - beganMs) / 1000;
-  expect(asked.filter((questions) => questions.length > 0)).toHaveLength(1);
-  expect(beyondOneClient(asked.flat())).toBeLessThanOrEqual(0);
-  expect(await toKeep()).toBeLessThan(0.05 * seconds);
+  await theOneThatAsks([page]);
+  expect(await toKeep()).toBeLessThan((0.05 * (performance.now() - beganMs)) / 1000);
 
-  // The same with a device open on each of them: one asks for the devices, one for what the open one shows besides.
-  for (const each of pages) await each.evaluate(() => (location.hash = '#/d0'));
-  for (const each of pages) await each.waitForSelector('.uplot');
-  for (const questions of asked) questions.length = 0;
-  while (asked.flat().length < 10) await sleep(100);
-  expect(asked.filter((questions) => questions.length > 0).length).toBeLessThan(3);
-  // Every 15 s the map, the history and the events are asked for anyway.
-  expect(beyondOneClient(asked.flat())).toBeLessThanOrEqual(3);
+  const pages = [page, ...(await Promise.all(Array.from({ length: 9 }, () => open())))];
+  // A hidden page would not ask anyway.
+  for (const each of pages) expect(await each.evaluate(() => document.hidden)).toBe(false);
+  expect(await theOneThatAsks(pages)).toBe(page);
+
+  // The same with another device open on each of them.
+  for (const [i, each] of pages.entries()) {
+    await each.evaluate((name) => (location.hash = `#/${name}`), `d${i}`);
+  }
+  for (const [i, each] of pages.entries()) await each.waitForSelector(`[data-device=d${i}] .uplot`);
+  expect(await theOneThatAsks(pages)).toBe(page);
+
+  // When it is closed another one goes on, for all.
+  await page.close();
+  place.ok('leg', 'fail', 'd5', 'b5.img');
+  for (const each of pages.slice(1)) {
+    await each.waitForSelector('[data-device=d5][data-state=degraded]');
+  }
 });

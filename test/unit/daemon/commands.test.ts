@@ -1,6 +1,7 @@
 // What commands do beside the device itself.
 import { EXIT } from '../../../core/control/error.ts';
 import type { CommandName, Request } from '../../../core/control/messages.ts';
+import type { OverviewReport } from '../../../core/control/status.ts';
 import type { Attachments } from '../../../daemon/attach/attachments.ts';
 import { History } from '../../../daemon/history.ts';
 import { makeHandler } from '../../../daemon/control/commands.ts';
@@ -49,6 +50,18 @@ it('attach of a failed device says why it is failed, and what to do', async () =
   await expect(ask('attach', { name: 'none', connections: 1 })).rejects.toMatchObject({
     exit: EXIT.NOT_FOUND,
   });
+});
+
+it('overview has every device, and more of the open ones that are there', async () => {
+  await ask('create', { name: 'open', table: '0 8 zero' });
+  manager.addFailed('open-failed', 'create', 'no leg is there', null, false);
+  const asked = await ask('overview', { open: ['open', 'removed', 'open-failed'] });
+  const { devices, details } = asked as OverviewReport;
+  expect(devices.map(({ name }) => name)).toEqual(expect.arrayContaining(['open', 'open-failed']));
+  expect(details).toMatchObject([
+    { name: 'open', history: { everyMs: 15_000 } },
+    { name: 'open-failed', history: null },
+  ]);
 });
 
 it('remove: an attached device needs force, also while the kernel has no connection to it', async () => {
