@@ -12,6 +12,7 @@ if (Number.parseInt(process.versions.node) >= 24) {
     '--initial-old-space-size=1024',
     '--min-semi-space-size=32',
     '--single-threaded-gc',
+    '--no-allocation-site-pretenuring',
   );
 }
 
@@ -38,7 +39,7 @@ export const REST = [
   'page/*',
   'perf/*',
   'sim/planted',
-  'sim/small-all',
+  'sim/small',
   'sim/swarm',
   'unit/mirror/guard-changes',
 ];

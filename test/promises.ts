@@ -227,7 +227,7 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
       'unit/daemon/fsio/open',
       'which was to be a server',
     ],
-    'clients do not wait for a copy to a slow disk': ['sim/sim', 'holds in seeds of kind %s'],
+    'clients do not wait for a copy to a slow disk': ['sim/swarm', 'holds with %s in %i seeds'],
     'a leg that gets on is not late': [
       'unit/mirror/leg-deadline',
       'is waited for while its disk is at work',
@@ -245,8 +245,8 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
       'keeps all that was copied, but for the last seconds',
     ],
     'a copy goes on where it was when the daemon was killed': [
-      'sim/sim',
-      'holds in seeds of kind %s',
+      'sim/swarm',
+      'holds with %s in %i seeds',
     ],
     'while all servers are silent clients wait': [
       'unit/mirror/silent-legs',
@@ -358,10 +358,10 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
   // Rules D1-D9, invariants I1-I18 and the sentences of clients C1-C6 are checkers, judged in each seed.
   simulator: {
     'every law, in every kind of story': ['sim/swarm', 'holds with %s in %i seeds'],
-    'every small story': ['sim/small-all', 'holds: up to %i requests and %i faults'],
+    'every small story': ['sim/small', 'holds: up to %i requests and %i faults'],
     'every bug that was found once': ['sim/sim', 'which has found'],
     'planted bugs are found': ['sim/planted', 'finds every bug planted for %s'],
-    'clients over connections': ['sim/sim', 'holds in seeds of kind %s'],
+    'clients over connections': ['sim/swarm', 'holds with %s in %i seeds'],
     'damaged and random bytes, of clients and of servers': ['fuzz/fuzz', 'survives any bytes'],
   },
 

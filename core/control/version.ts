@@ -1,4 +1,4 @@
-/** The package's version; test/unit/control/version.test.ts holds it to package.json. */
+/** The package's version; test/unit/control/messages.test.ts holds it to package.json. */
 export const VERSION = '0.1.0';
 
 /** Raised when an old client and a new daemon would misunderstand each other. */

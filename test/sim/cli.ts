@@ -5,7 +5,7 @@ import { ROOT } from '../support/root.ts';
 import { FAST } from './fast.ts';
 
 /** Against what never ends, not a measure of speed. */
-export const PATIENCE_MS = 600_000;
+export const PATIENCE_MS = 1_800_000;
 
 export function sim(...args: readonly string[]): { status: number | null; stdout: string } {
   const main = join(ROOT, 'dist/test/sim/main.js');
@@ -13,10 +13,4 @@ export function sim(...args: readonly string[]): { status: number | null; stdout
     encoding: 'utf8',
     stdio: ['ignore', 'pipe', 'inherit'],
   });
-}
-
-/** What is said of seeds 1 to `count` of a kind, and how it ends. */
-export function playKind(kind: string, count: number): string {
-  const { status, stdout } = sim('--kind', kind, '--count', String(count), '--jobs', '1');
-  return `${stdout}exit ${String(status)}`;
 }

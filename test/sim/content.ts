@@ -1,6 +1,8 @@
 import type { Prng } from '../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
+import { SUPERBLOCK_SECTORS } from '../../core/mirror/metadata/layout.ts';
+import { decodeSuperblock, type SuperblockRead } from '../../core/mirror/metadata/superblock.ts';
 import { at, wordAt } from './at.ts';
 
 /**
@@ -22,6 +24,7 @@ const WORDS = SECTOR_SIZE / 4;
 const FIRST_RAW: Value = 2 ** 30;
 /** Contents of metadata that are kept together. */
 const PIECE = 64;
+const SUPERBLOCK_WORDS = new Uint32Array(SUPERBLOCK_SECTORS * WORDS);
 
 export function encodeSector(words: Uint32Array, from: number, value: Value, sector: number): void {
   if (value === ZEROS || value === GARBAGE) {
@@ -84,6 +87,7 @@ export class RawSectors {
   /** Many to a piece: memory for each alone costs more than to fill it. */
   private readonly pieces: Uint32Array[] = [];
   private count = 0;
+  private readonly decoded = new Map<string, SuperblockRead>();
 
   /** The number of what is in words[from ..): 0 for zeros. */
   number(words: Uint32Array, from: number): Value {
@@ -140,6 +144,23 @@ export class RawSectors {
     // What clients have written makes no sense as metadata.
     if (value < FIRST_RAW || value === GARBAGE) words.fill(value, from, from + WORDS);
     else words.set(this.contentOf(value), from);
+  }
+
+  /** The superblock at `first`, on a disk of so many sectors. Decoded once: a content has its number for ever. */
+  superblock(values: Uint32Array, first: number, sectors: number): SuperblockRead {
+    let key = String(sectors);
+    for (let i = 0; i < SUPERBLOCK_SECTORS; i += 1) {
+      const value = wordAt(values, first + i);
+      if (value !== ZEROS) key += ` ${i}:${value}`;
+    }
+    const known = this.decoded.get(key);
+    if (known !== undefined) return known;
+    for (let i = 0; i < SUPERBLOCK_SECTORS; i += 1) {
+      this.put(SUPERBLOCK_WORDS, i * WORDS, wordAt(values, first + i));
+    }
+    const read = decodeSuperblock(new Uint8Array(SUPERBLOCK_WORDS.buffer), 0, sectors);
+    this.decoded.set(key, read);
+    return read;
   }
 
   /** The bytes of many sectors, one after the other. */

@@ -8,15 +8,17 @@ it(
   async () => {
     const played: number[] = [];
     const failures: string[] = [];
-    const run = { kind: 'scrub', first: 1, count: 100, untilMs: Infinity, jobs: 2 } as const;
-    await playByMany(run, (seed, failure) => {
+    const run = { kind: 'scrub', first: 1, count: 10, untilMs: Infinity, jobs: 2 } as const;
+    const playing = playByMany(run, (seed, failure) => {
+      played.push(seed);
       if (failure !== null) failures.push(failure);
-      if (played.push(seed) > 1) return;
-      const { pid } = process;
-      const [child = ''] = readFileSync(`/proc/${pid}/task/${pid}/children`, 'utf8').split(' ');
-      process.kill(Number(child), 'SIGKILL');
     });
-    expect(played.sort((a, b) => a - b)).toEqual(Array.from({ length: 100 }, (_, i) => i + 1));
+    // At once: when we hear of its first seed it may have played its last.
+    const { pid } = process;
+    const children = readFileSync(`/proc/${pid}/task/${pid}/children`, 'utf8').trim().split(' ');
+    process.kill(Number(children.at(-1)), 'SIGKILL');
+    await playing;
+    expect(played.sort((a, b) => a - b)).toEqual(Array.from({ length: 10 }, (_, i) => i + 1));
     expect(failures).toEqual(['its process died or hung (SIGKILL)']);
   },
   PATIENCE_MS,

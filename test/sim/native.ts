@@ -26,13 +26,12 @@ import {
   type NativeParts,
 } from '../../core/mirror/durable/start.ts';
 import {
-  decodeSuperblock,
   hasForgotten,
   isMemberBySelf,
   type SuperblockRead,
 } from '../../core/mirror/metadata/superblock.ts';
 import { EVIDENCE, slotsOut } from '../../core/mirror/metadata/unwritten.ts';
-import { at, wordAt } from './at.ts';
+import { at } from './at.ts';
 import { simLoop, type SimClock } from './clock.ts';
 import { ZEROS, type Value } from './content.ts';
 import type { SimDisk } from './disk.ts';
@@ -71,7 +70,6 @@ export class NativeLegs {
   private readonly images = new Map<number, Uint32Array>();
   /** Disks that were put back to an earlier day, once or more. */
   private readonly putBack = new Set<number>();
-  private readonly decoded = new Map<string, SuperblockRead>();
   private readonly all: readonly number[];
   /** What was made of the superblocks as they are: forgotten when one has changed. */
   private readonly known: Known[];
@@ -262,27 +260,8 @@ export class NativeLegs {
   /** The superblocks of a leg that was so long when they were written. */
   private copiesAt(disk: number, values: Uint32Array, sectors: number): SuperblockCopies {
     const { a, b } = superblockSectors(sectors);
-    return { a: this.decode(disk, values, a, sectors), b: this.decode(disk, values, b, sectors) };
-  }
-
-  private decode(
-    disk: number,
-    values: Uint32Array,
-    sector: number,
-    sectors: number,
-  ): SuperblockRead {
     const { raw } = at(this.disks, disk);
-    // A content has its number for ever, and most sectors of a superblock are zeros.
-    let key = `${disk} ${sectors}`;
-    for (let i = 0; i < SUPERBLOCK_SECTORS; i += 1) {
-      const value = wordAt(values, sector + i);
-      if (value !== ZEROS) key += ` ${i}:${value}`;
-    }
-    const known = this.decoded.get(key);
-    if (known !== undefined) return known;
-    const read = decodeSuperblock(raw.bytesOf(values, sector, SUPERBLOCK_SECTORS), 0, sectors);
-    this.decoded.set(key, read);
-    return read;
+    return { a: raw.superblock(values, a, sectors), b: raw.superblock(values, b, sectors) };
   }
 
   /** Starts on the disks that are present, in any order, through the core's own reader. */

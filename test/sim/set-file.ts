@@ -20,10 +20,10 @@ import {
 } from '../../core/mirror/metadata/layout.ts';
 import { RegionMap } from '../../core/mirror/metadata/region-map.ts';
 import {
-  decodeSuperblock,
   encodeSuperblock,
   newerCopy,
   type Superblock,
+  type SuperblockRead,
 } from '../../core/mirror/metadata/superblock.ts';
 import { at } from './at.ts';
 import type { SimClock } from './clock.ts';
@@ -231,17 +231,13 @@ export class SimSetFile {
 
   private read(): Superblock {
     const { raw, medium } = this.disk;
-    const bytes = raw.bytesOf(medium.visible, this.mapSectors, 2 * SUPERBLOCK_SECTORS);
-    const [b, a] = [0, SUPERBLOCK_BYTES].map((from) =>
-      decodeSuperblock(bytes, from, 2 * SUPERBLOCK_SECTORS),
-    );
-    const found = newerCopy(a ?? NONE, b ?? NONE);
+    const copyAt = (sector: number): SuperblockRead =>
+      raw.superblock(medium.visible, this.mapSectors + sector, 2 * SUPERBLOCK_SECTORS);
+    const found = newerCopy(copyAt(SUPERBLOCK_SECTORS), copyAt(0));
     if (found.kind !== 'valid') throw new SimFailure('I16', 'no copy of the set file is whole');
     return found.superblock;
   }
 }
-
-const NONE = { kind: 'none' } as const;
 
 function runOf(n: number): string {
   return n.toString(16).padStart(16, '0');

@@ -1,8 +1,7 @@
-// What `npm test` plays of the simulator: every seed that once found a bug, and some of each kind. CI plays many more
+// What `npm test` plays of the simulator: every seed that once found a bug, and a few of each kind. CI plays many more
 // (swarm.test.ts), all small stories and the planted bugs; see README.md.
-import { PATIENCE_MS, playKind } from './cli.ts';
 import { drawClientOptions } from './clients/options.ts';
-import { KINDS, type KindName } from './kinds.ts';
+import { failuresOf, KIND_NAMES, KINDS, type KindName } from './kinds.ts';
 import { REGRESSIONS } from './regressions.ts';
 import { runSeed } from './run.ts';
 
@@ -15,19 +14,10 @@ describe('the mirror, simulated', () => {
     expect(KINDS[kind].play(seed).failure).toBeNull();
   });
 
-  it.each([
-    ['mix', 400],
-    ['clients', 300],
-    ['live-copies', 300],
-    ['slow-copies', 4],
-    ['flapping', 1],
-  ])(
-    'holds in seeds of kind %s: %i',
-    (kind, count) => {
-      expect(playKind(kind, count)).toMatch(/exit 0$/);
-    },
-    PATIENCE_MS,
-  );
+  it.each(KIND_NAMES)('holds in the first seeds of %s', (kind) => {
+    const { play, seedsInCi } = KINDS[kind];
+    expect(failuresOf(play, Math.ceil(seedsInCi / 50))).toEqual([]);
+  });
 
   it('plays a seed the same way twice', () => {
     const lines = (): string[] => {

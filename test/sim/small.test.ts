@@ -1,21 +1,34 @@
-// What small-all.test.ts leaves out because it is a story that is played: it is that story.
+// Small stories are not drawn: all of them are played. The longer ones take too long for CI: README.md has them.
+import { PATIENCE_MS } from './cli.ts';
 import { BasePlayer, smallBases, type Plays } from './exhaustive.ts';
 
-/** Of the stories of one request one in so many. */
-const STEP = 10;
+/** Of the stories of up to so many requests one in `step`. `isDoubted`: also the cases that are left out as the same. */
+function play(requests: number, faults: number, step = 1, isDoubted = false): Plays {
+  const plays: Plays = { stories: 0, cases: 0, played: 0, failed: 0 };
+  const failures: string[] = [];
+  for (const base of smallBases(requests)) {
+    if (base.seed % step !== 0) continue;
+    new BasePlayer(base, 'core', plays, (line) => failures.push(line), isDoubted).play(faults);
+  }
+  expect(failures).toEqual([]);
+  return plays;
+}
 
 describe('the mirror, in every small story', () => {
+  it.each([
+    [1, 2, 1440],
+    [2, 1, 2198],
+  ])(
+    'holds: up to %i requests and %i faults',
+    (requests, faults, stories) => {
+      expect(play(requests, faults)).toMatchObject({ stories, failed: 0 });
+    },
+    PATIENCE_MS,
+  );
+
   it('leaves out only what is the same', () => {
-    const plays: Plays = { stories: 0, cases: 0, played: 0, failed: 0 };
-    const lines: string[] = [];
-    for (const base of smallBases(1)) {
-      if (base.seed % STEP !== 0) continue;
-      new BasePlayer(base, 'core', plays, (line) => lines.push(line), true).play(2);
-    }
-    expect(lines).toEqual([]);
-    expect(plays.failed).toBe(0);
-    // All were played, left out or not.
-    expect(plays.played).toBe(plays.cases);
-    expect(plays.stories).toBeGreaterThan(100);
+    const { stories, cases, played } = play(1, 2, 10, true);
+    expect(played).toBe(cases);
+    expect(stories).toBeGreaterThan(100);
   });
 });

@@ -1,32 +1,32 @@
-// Thousands of seeds: the swarm under every log, with legs that come and go, behind a network, damaged under a scrub.
-import { PATIENCE_MS, playKind } from './cli.ts';
-import { DEPARTURES } from './departures.ts';
-import { GROWTHS } from './growth-story.ts';
+// Thousands of seeds, of every kind. In one process: V8 takes seconds to compile the simulator well.
+import { PATIENCE_MS } from './cli.ts';
+import type { TellsZeroes } from './disk.ts';
+import { failuresOf, KIND_NAMES, KINDS, type Kind } from './kinds.ts';
+import { drawLegOptions, drawOptions } from './options.ts';
+import { runSeed } from './run.ts';
 
 describe('the mirror, simulated', () => {
-  it.each([
-    ['core', 1500],
-    ['legs', 300],
-    ['disk', 300],
-    ['disk-legs', 100],
-    ['native', 300],
-    ['native-legs', 200],
-    ['native-meta', 40],
-    ['native-grow', 60],
-    ['remote', 300],
-    ['remote-swaps', 200],
-    ['remote-renewals', 200],
-    ['cut', 200],
-    ['scrub', 1000],
-    ['departures', DEPARTURES],
-    ['growth', GROWTHS],
-    ['apart', 600],
-    ['two-hosts', 300],
-  ])(
+  it.each(KIND_NAMES.map((kind) => [kind, KINDS[kind].seedsInCi] as const))(
     'holds with %s in %i seeds',
     (kind, count) => {
-      expect(playKind(kind, count)).toMatch(/exit 0$/);
+      expect(failuresOf(KINDS[kind].play, count)).toEqual([]);
     },
     PATIENCE_MS,
   );
+});
+
+// Copies do not read what legs say is zero: files say so at once, servers when they are asked.
+describe('the mirror, simulated on legs that say what is zero', () => {
+  const telling =
+    (tellsZeroes: TellsZeroes): Kind['play'] =>
+    (seed) =>
+      runSeed({ ...(seed % 2 === 0 ? drawOptions(seed) : drawLegOptions(seed)), tellsZeroes });
+
+  it.each(['at once', 'when asked'] as const)('holds: %s', (tells) => {
+    expect(failuresOf(telling(tells), 120)).toEqual([]);
+  });
+
+  it('would not hold if they lied', () => {
+    expect(failuresOf(telling('falsely'), 20)).not.toEqual([]);
+  });
 });

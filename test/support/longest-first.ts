@@ -8,7 +8,7 @@ const LONG: readonly string[] = [
   // npm run test:rest
   'sim/planted',
   'sim/swarm',
-  'sim/small-all',
+  'sim/small',
   'cluster/cluster',
   // npm run test:vm, each of them a machine
   'vm/attach',

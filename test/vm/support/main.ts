@@ -77,11 +77,7 @@ copyFileSync(buildPackage(), PACKAGE);
 await prepare();
 
 const jest = join(ROOT, 'node_modules/jest/bin/jest.js');
-const flags = [
-  '--experimental-vm-modules',
-  '--enable-source-maps',
-  '--disable-warning=ExperimentalWarning',
-];
+const flags = ['--experimental-vm-modules', '--disable-warning=ExperimentalWarning'];
 tests = spawn(
   process.execPath,
   [...flags, jest, '--config', 'jest.vm.config.js', ...process.argv.slice(2)],
