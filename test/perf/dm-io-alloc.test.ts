@@ -8,11 +8,10 @@ import type { IoRegionSpec } from '../../core/dm-io/region.ts';
 import { DmIoRequest, type DmIoOwner } from '../../core/dm-io/request.ts';
 import { DmIoServices, WRITE } from '../../core/dm-io/services.ts';
 import { pages, pattern } from '../support/dm-io-fixture.ts';
-import { garbagePerStep } from '../support/garbage.ts';
+import { CLEAN_BYTES, garbagePerStep } from '../support/garbage.ts';
 import { createManualLoop } from '../support/manual-loop.ts';
 import { NullDevice } from '../support/null-device.ts';
 
-const ALLOWED_BYTES = 2;
 const NEAR = 8;
 const DATA = pattern(8);
 /** Past 2^31 sectors, 1 TiB, a number no longer fits a machine word of V8's. */
@@ -96,11 +95,11 @@ describe('garbage per request', () => {
     ['64 regions behind 1 TiB', 64, FAR, 0],
   ])('%s, client.submit', (_, count, sector, flags) => {
     const device = new NullDevice(createManualLoop());
-    expect(clientGarbage(device, count, sector, flags)).toBeLessThan(ALLOWED_BYTES);
+    expect(clientGarbage(device, count, sector, flags)).toBeLessThan(CLEAN_BYTES);
   });
 
   it.each(SERVICES)('64 regions, %s', (_, submit) => {
-    expect(serviceGarbage(submit)).toBeLessThan(ALLOWED_BYTES);
+    expect(serviceGarbage(submit)).toBeLessThan(CLEAN_BYTES);
   });
 
   it('is seen when it is there', () => {

@@ -4,7 +4,7 @@ import { BioVec } from '../../core/block/bio.ts';
 import { BLOCK_BYTES } from '../../core/mirror/sums/block-sum.ts';
 import { PayloadSums } from '../../core/mirror/sums/payload-sums.ts';
 import { SumTable } from '../../core/mirror/sums/sum-table.ts';
-import { garbagePerStep } from '../support/garbage.ts';
+import { CLEAN_BYTES, garbagePerStep } from '../support/garbage.ts';
 
 it('the sum of a block costs no garbage', () => {
   const arena = summableMemory(256 * BLOCK_BYTES);
@@ -20,5 +20,5 @@ it('the sum of a block costs no garbage', () => {
     sums.begin(vecs);
     table.put(n * 32, sums.sumAt(0, n));
   });
-  expect(bytes).toBeLessThan(2);
+  expect(bytes).toBeLessThan(CLEAN_BYTES);
 });

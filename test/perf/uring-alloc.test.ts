@@ -22,7 +22,7 @@ const DEPTH = 4;
  * depends on when the engine optimises what: so there is room for one box a request, not for two.
  */
 const MOST_GARBAGE = 24;
-const FILE_BYTES = 2 ** 24;
+const FILE_BYTES = 2 ** 20;
 
 interface Kind {
   readonly type: number;
@@ -42,7 +42,7 @@ interface Place {
 const ON_DISK: Place = { folder: tempDirectory(), direct: false };
 const IN_MEMORY: Place = { folder: '/dev/shm', direct: false };
 
-function bytesPerRequest(kind: Kind, legs: number, place = ON_DISK): number {
+function bytesPerRequest(kind: Kind, legs: number, place: Place): number {
   const plane = makePlane();
   const files = Array.from({ length: legs }, (_, i) => {
     return join(place.folder, `dmiod-alloc-${process.pid}-${i}`);
@@ -85,33 +85,19 @@ const READ = { type: COMMAND.READ, length: 4096, reply: 4096 };
 const WRITE = { type: COMMAND.WRITE, length: 4096, payload: 4096 };
 const WRITE_FUA = { ...WRITE, flags: COMMAND_FLAG.FUA };
 const FLUSH = { type: COMMAND.FLUSH, length: 0 };
-const SLOW = 120_000;
 
 describe('a request through the ring', () => {
   it.each([
-    ['READ', READ, 1],
-    ['READ of a client that waits for each', { ...READ, depth: 1 }, 1],
-    ['WRITE', WRITE, 1],
-    ['READ of a mirror', READ, 2],
-    ['WRITE of a mirror', WRITE, 2],
-  ] as const)(
-    '%s allocates no object',
-    (_, kind, legs) => {
-      expect(bytesPerRequest(kind, legs)).toBeLessThan(MOST_GARBAGE * legs);
-    },
-    SLOW,
-  );
-
-  it.each([
+    ['READ', READ, 1, ON_DISK],
+    ['READ of a client that waits for each', { ...READ, depth: 1 }, 1, ON_DISK],
+    ['WRITE', WRITE, 1, ON_DISK],
+    ['READ of a mirror', READ, 2, ON_DISK],
+    ['WRITE of a mirror', WRITE, 2, ON_DISK],
     ['FUA on the page cache', WRITE_FUA, 1, IN_MEMORY],
     ['FUA without it', WRITE_FUA, 1, { ...IN_MEMORY, direct: true }],
     ['FUA of a mirror', WRITE_FUA, 2, IN_MEMORY],
     ['FLUSH', FLUSH, 1, IN_MEMORY],
-  ] as const)(
-    '%s allocates no object',
-    (_, kind, legs, place) => {
-      expect(bytesPerRequest(kind, legs, place)).toBeLessThan(MOST_GARBAGE * legs);
-    },
-    SLOW,
-  );
+  ] as const)('%s allocates no object', (_, kind, legs, place) => {
+    expect(bytesPerRequest(kind, legs, place)).toBeLessThan(MOST_GARBAGE * legs);
+  });
 });

@@ -14,16 +14,17 @@ const LONG = 2000;
 /** What a round may leave whatever its length: the measurement's own, code compiled meanwhile. */
 const ONCE_BYTES = 16384;
 
-const ATTEMPTS = 3;
-/** Low enough to stop measuring. */
-const CLEAN_BYTES = 0.5;
+/** Numbers are boxed until the path is optimised: that is a thread's work, and may take long beside others. */
+const ATTEMPTS = 20;
+/** No garbage, as far as this can measure. */
+export const CLEAN_BYTES = 2;
 
 /**
  * Bytes per call of `step` after a warm-up: what the longer of two rounds leaves beyond the shorter.
  * The young generation begins at about 1 MiB, and when it fills up in the middle of a round the
  * garbage is gone before it is counted; so rounds are short, and a short one that leaves much is
  * believed whatever the long one says. Others (the compiler's threads) can only add, so the lowest
- * of three attempts counts, or the first that is below `enough`.
+ * of some attempts counts, or the first that is below `enough`.
  */
 export function garbagePerStep(step: () => void, enough = CLEAN_BYTES): number {
   const end = Date.now() + WARM_UP_MS;

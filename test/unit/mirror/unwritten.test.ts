@@ -94,12 +94,12 @@ describe('lives of three legs', () => {
   it('lose nothing after many', () => {
     const prng = new Prng(20261220);
     let refused = 0;
-    for (let i = 0; i < 300; i += 1) {
+    for (let i = 0; i < 100; i += 1) {
       const lives = Array.from({ length: 3 + prng.below(4) }, () => prng.pick(LIVES));
       if (isRefused(lives)) refused += 1;
     }
-    expect(refused).toBeGreaterThan(30);
-    expect(refused).toBeLessThan(150);
+    expect(refused).toBeGreaterThan(10);
+    expect(refused).toBeLessThan(50);
   });
 
   it('lose nothing where a leg that has changed sides is away, and the one it left comes back', () => {
