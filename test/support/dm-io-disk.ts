@@ -45,17 +45,11 @@ export class DiskWorld {
   readonly prng: Prng | null;
   readonly log: LogEntry[] = [];
   clock = 0;
-  wakes = 0;
   private readonly pending: Pending[] = [];
 
   constructor(prng: Prng | null = null) {
     this.prng = prng;
-    this.loop = new Loop({
-      wake: () => {
-        this.wakes += 1;
-      },
-      block: () => this.endOne(),
-    });
+    this.loop = new Loop({ wake: () => undefined, block: () => this.endOne() });
   }
 
   get underWay(): number {

@@ -71,6 +71,11 @@ export class Wire implements LinkTransport, PieceSink {
     return found;
   }
 
+  /** The commands of those. */
+  types(): readonly number[] {
+    return this.requests().map(({ type }) => type);
+  }
+
   /** The only one. */
   oldest(): RequestHeader {
     const [one] = this.requests();
@@ -202,9 +207,9 @@ export class RemoteWorld {
     sectors = 0,
     flags = 0,
     byte = 0xee,
-  ): { errno: number | undefined; bio: Bio } {
+  ): { errno: number | undefined } {
     const bio = new Bio();
-    const state: { errno: number | undefined; bio: Bio } = { errno: undefined, bio };
+    const state: { errno: number | undefined } = { errno: undefined };
     bio.op = op;
     bio.flags = flags;
     bio.sector = sector;

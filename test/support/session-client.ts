@@ -38,11 +38,6 @@ export class SessionClient implements SessionStream {
     this.replies = this.reader.replies;
   }
 
-  /** Bytes given to `send` and not taken by the session yet. */
-  get unsentBytes(): number {
-    return this.backlog.reduce((sum, { length }) => sum + length, 0);
-  }
-
   send(bytes: Uint8Array): void {
     if (bytes.length > 0) this.backlog.push(bytes);
     this.feed();

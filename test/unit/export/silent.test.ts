@@ -14,7 +14,8 @@ const SILENT = 24;
 const CHUNKS: Agreement = { ...PLAIN, style: REPLY_STYLE.STRUCTURED };
 
 /** All memory is theirs, and as many spare slots as they can get. */
-function silentClients(world: SessionWorld, type: number, spares: number): SessionClient[] {
+function withSilent(type: number, spares = SILENT + 1) {
+  const world = new SessionWorld({ arenaBytes: ARENA_BYTES, spares });
   const silent = Array.from({ length: SILENT }, () => world.client());
   for (const client of silent) {
     client.reading = false;
@@ -24,11 +25,8 @@ function silentClients(world: SessionWorld, type: number, spares: number): Sessi
   expect(world.arena.usedBytes).toBe(ARENA_BYTES);
   expect(world.arena.waiters).toBe(Math.max(0, SILENT - 2 - spares));
   world.arena.spared = 0;
-  return silent;
+  return { world, silent };
 }
-
-const newWorld = (spares = SILENT + 1): SessionWorld =>
-  new SessionWorld({ arenaBytes: ARENA_BYTES, spares });
 
 function leave(world: SessionWorld, clients: readonly SessionClient[]): void {
   for (const one of clients) one.session.abandon();
@@ -50,8 +48,7 @@ describe.each([
   ['do not read their replies', READ],
 ])('clients that %s hold nobody up', (_, type) => {
   it('who asks for little', () => {
-    const world = newWorld();
-    const silent = silentClients(world, type, SILENT);
+    const { world, silent } = withSilent(type);
     const client = world.client();
     client.send(request({ type: WRITE, cookie: 1, offset: 5 }, filled(3000, 7)));
     for (let i = 2; i < 10; i += 1)
@@ -67,8 +64,7 @@ describe.each([
     ['simple replies', PLAIN],
     ['chunks', CHUNKS],
   ])('who asks for much, and gets it in parts: %s', (_name, agreed) => {
-    const world = newWorld();
-    const silent = silentClients(world, type, SILENT);
+    const { world, silent } = withSilent(type);
     const client = world.client(agreed);
     const data = pattern(700_001);
     for (const offset of [0, 4096, 77]) {
@@ -99,8 +95,7 @@ describe('a request in parts', () => {
   }
 
   it('that fails half-way is answered with the error, and the next one well', () => {
-    const world = newWorld();
-    const silent = silentClients(world, READ, SILENT);
+    const { world, silent } = withSilent(READ);
     const client = world.client(CHUNKS);
     for (const [cookie, type] of [READ, WRITE].entries()) {
       failThird(world);
@@ -115,8 +110,7 @@ describe('a request in parts', () => {
   });
 
   it('whose simple reply has begun can only end with its connection', () => {
-    const world = newWorld();
-    const silent = silentClients(world, READ, SILENT);
+    const { world, silent } = withSilent(READ);
     const client = world.client();
     failThird(world);
     client.send(request({ type: READ, cookie: 1, length: LENGTH }));
@@ -132,8 +126,7 @@ describe('a request in parts', () => {
     ['endInput', WRITE],
   ] as const)('leaves nothing behind after %s at any of its parts', (end, type) => {
     for (let bios = 0; bios < 6; bios += 1) {
-      const world = newWorld();
-      const silent = silentClients(world, READ, SILENT);
+      const { world, silent } = withSilent(READ);
       const client = world.client();
       const payload = type === WRITE ? filled(LENGTH, 9) : undefined;
       world.device.hold();
@@ -151,8 +144,7 @@ describe('a request in parts', () => {
   });
 
   it('gets all the memory it lacks as soon as there is some', () => {
-    const world = newWorld();
-    const silent = silentClients(world, READ, SILENT);
+    const { world, silent } = withSilent(READ);
     const client = world.client();
     world.device.hold();
     client.send(request({ type: READ, cookie: 1, length: LENGTH }));
@@ -168,8 +160,7 @@ describe('a request in parts', () => {
   });
 
   it('goes on after a suspension, with the blocks of the next table', () => {
-    const world = newWorld();
-    const silent = silentClients(world, READ, SILENT);
+    const { world, silent } = withSilent(READ);
     const client = world.client();
     const held = world.device as { isHeld?: boolean };
     world.device.hold();
@@ -188,7 +179,7 @@ describe('a request in parts', () => {
 });
 
 it('who waits in the line while he holds memory leaves it when he has given that back', () => {
-  const world = newWorld(1);
+  const world = new SessionWorld({ arenaBytes: ARENA_BYTES, spares: 1 });
   const client = world.client();
   client.reading = false;
   client.send(request({ type: READ, cookie: 1, length: 4096 }));
@@ -208,8 +199,7 @@ it('who waits in the line while he holds memory leaves it when he has given that
 });
 
 it('spare slots that are all out are waited for in the line', () => {
-  const world = newWorld(1);
-  const silent = silentClients(world, READ, 1);
+  const { world, silent } = withSilent(READ, 1);
   const client = world.client();
   client.send(request({ type: READ, cookie: 1, length: 512 }));
   world.run();

@@ -5,18 +5,10 @@ import { askOthers } from '../../../core/mirror/ask-others.ts';
 import { failLegByHand } from '../../../core/mirror/membership.ts';
 import { at } from '../../sim/at.ts';
 import { runUntilIdle } from '../../support/manual-loop.ts';
-import { makeBadWorld, REGION, spoil } from './bad-world.ts';
-
-type World = ReturnType<typeof makeBadWorld>;
-
-function world(legs = 2): World {
-  const made = makeBadWorld({ legs });
-  made.start();
-  return made;
-}
+import { REGION, spoil, startBadWorld, type BadWorld } from './bad-world.ts';
 
 /** Who is silent, as it is told; nothing yet: it is waited for. */
-function ask({ set }: World, leg: number): string[][] {
+function ask({ set }: BadWorld, leg: number): string[][] {
   const told: string[][] = [];
   askOthers(set, at(set.legs, leg), (silent) => told.push(silent.map(({ name }) => name)));
   expect(told).toEqual([]);
@@ -25,11 +17,11 @@ function ask({ set }: World, leg: number): string[][] {
 }
 
 it('nobody is silent where all answer', () => {
-  expect(ask(world(), 0)).toEqual([[]]);
+  expect(ask(startBadWorld(), 0)).toEqual([[]]);
 });
 
 it('one that does not answer in time is, and is out', () => {
-  const made = world();
+  const made = startBadWorld();
   made.b.hold();
   const told = ask(made, 0);
   made.pass(29);
@@ -39,13 +31,13 @@ it('one that does not answer in time is, and is out', () => {
 });
 
 it('one whose server is gone is, and is out: the leg that is asked for has answered', () => {
-  const made = world();
+  const made = startBadWorld();
   made.b.fault = () => ERRNO.ENOTCONN;
   expect([ask(made, 0), made.states()]).toEqual([[['leg1']], 'in-sync failed']);
 });
 
 it('it is not waited for where another one has all, nor where it is the one to go', () => {
-  const made = world(3);
+  const made = startBadWorld({ legs: 3 });
   made.b.hold();
   expect([ask(made, 0), ask(made, 1), made.states()]).toEqual([
     [[]],
@@ -55,7 +47,7 @@ it('it is not waited for where another one has all, nor where it is the one to g
 });
 
 it('one that has only a part does not stand for one that is silent', () => {
-  const made = world(3);
+  const made = startBadWorld({ legs: 3 });
   made.set.resync.hold();
   spoil(made.a, 5 * REGION);
   expect([made.read(5 * REGION), made.read(5 * REGION), made.read(5 * REGION)]).toEqual([7, 7, 7]);
@@ -67,7 +59,7 @@ it('one that has only a part does not stand for one that is silent', () => {
 });
 
 it('one that answers with an error is marked: then the leg is the last copy', () => {
-  const made = world();
+  const made = startBadWorld();
   made.set.resync.hold();
   made.b.fault = ({ op }) => (op === REQ_OP.READ ? ERRNO.EIO : ERRNO.OK);
   expect(ask(made, 0)).toEqual([[]]);
@@ -75,7 +67,7 @@ it('one that answers with an error is marked: then the leg is the last copy', ()
 });
 
 it('of a leg that is out, or the last one, nobody is asked', () => {
-  const made = world();
+  const made = startBadWorld();
   expect(failLegByHand(made.set, at(made.set.legs, 1))).toBe(true);
   runUntilIdle(made.set.loop);
   [made.a.seen, made.b.seen] = [[], []];

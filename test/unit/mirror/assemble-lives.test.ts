@@ -5,13 +5,12 @@ import {
   decide,
   firstState,
   goesBack,
-  live,
   lifeOf,
+  playLives,
   stepsOf,
   type Life,
   type State,
 } from './lives.ts';
-import { runOf } from './native-fixture.ts';
 
 const THREE = [0, 1, 2] as const;
 const FOUR = [0, 1, 2, 3] as const;
@@ -62,22 +61,10 @@ function judge(state: State, counts: Counts): void {
   }
 }
 
-function playAll(begin: State, depth: number, counts: Counts): void {
-  const steps = stepsOf([...begin.legs.keys()]);
-  const play = (state: State, left: number, story: string): void => {
-    for (const [i, step] of steps.entries()) {
-      const next = live(state, step, runOf(1000 * left + i));
-      if (next === null) continue;
-      const told = `${story} ${JSON.stringify(step)}`;
-      try {
-        judge(next, counts);
-      } catch (error) {
-        throw new Error(`${String(error)} after${told}`, { cause: error });
-      }
-      if (left > 1) play(next, left - 1, told);
-    }
-  };
-  play(begin, depth, '');
+function playTwo(begin: State): Counts {
+  const counts: Counts = { assembled: 0, apart: 0, noMember: 0 };
+  playLives(begin, stepsOf([...begin.legs.keys()]), 2, (state) => judge(state, counts));
+  return counts;
 }
 
 describe('lives of some legs, in every order and with every end', () => {
@@ -88,8 +75,7 @@ describe('lives of some legs, in every order and with every end', () => {
   ])(
     'never merges two that may both have acknowledged, nor parts two that did not: %s',
     (_, begin) => {
-      const counts: Counts = { assembled: 0, apart: 0, noMember: 0 };
-      playAll(begin, 2, counts);
+      const counts = playTwo(begin);
       expect(counts.assembled).toBeGreaterThan(100);
       expect(counts.apart).toBeGreaterThan(50);
     },
@@ -99,13 +85,9 @@ describe('lives of some legs, in every order and with every end', () => {
     const { isBehind } = RULES;
     try {
       RULES.isBehind = () => true;
-      expect(() => playAll(firstState(THREE), 2, { assembled: 0, apart: 0, noMember: 0 })).toThrow(
-        /is lost under/,
-      );
+      expect(() => playTwo(firstState(THREE))).toThrow(/is lost under/);
       RULES.isBehind = (other, one) => other.run === one.run;
-      expect(() => playAll(firstState(THREE), 2, { assembled: 0, apart: 0, noMember: 0 })).toThrow(
-        /false split brain/,
-      );
+      expect(() => playTwo(firstState(THREE))).toThrow(/false split brain/);
     } finally {
       RULES.isBehind = isBehind;
     }

@@ -104,3 +104,12 @@ export function makeBadWorld({ isClean = true, legs = 2, prepare }: BadWorldOpti
   const states = (): string => set.legs.map(({ state }) => state).join(' ');
   return { a, b, set, submit, read, write, flush, heal, pass, start, states, events, makeLeg };
 }
+
+export type BadWorld = ReturnType<typeof makeBadWorld>;
+
+/** The same, started and at rest. */
+export function startBadWorld(options: BadWorldOptions = {}): BadWorld {
+  const world = makeBadWorld(options);
+  world.start();
+  return world;
+}

@@ -32,6 +32,14 @@ function flagsOn(leg: NativeLeg): boolean[] {
   });
 }
 
+/** Block 5 holds threes, and its region is clean again. */
+function written(): NativeWorld {
+  const world = new NativeWorld(REGIONS, { sums: true });
+  world.write(5, 3);
+  world.pass(CLEANED_MS);
+  return world;
+}
+
 describe('a mirror that keeps checksums', () => {
   it('has them on both legs when a region is clean', () => {
     const world = new NativeWorld(REGIONS, { sums: true });
@@ -46,9 +54,7 @@ describe('a mirror that keeps checksums', () => {
   });
 
   it('reads and writes none at a start', () => {
-    const world = new NativeWorld(REGIONS, { sums: true });
-    world.write(5, 3);
-    world.pass(CLEANED_MS);
+    const world = written();
     expect(world.stop()).toBe(0);
     world.sent = [];
     world.start();
@@ -83,9 +89,7 @@ describe('a mirror that keeps checksums', () => {
   });
 
   it('does not know those of regions that were dirty when only one leg is left', () => {
-    const world = new NativeWorld(REGIONS, { sums: true });
-    world.write(5, 3);
-    world.pass(CLEANED_MS);
+    const world = written();
     world.write(5, 4);
     world.start([0]);
     world.pass(CLEANED_MS);
@@ -105,9 +109,7 @@ describe('a mirror that keeps checksums', () => {
   });
 
   it('says that they count no more when it is started without them', () => {
-    const world = new NativeWorld(REGIONS, { sums: true });
-    world.write(5, 3);
-    world.pass(CLEANED_MS);
+    const world = written();
     world.stop();
     world.keepsSums = false;
     world.start();
@@ -123,9 +125,7 @@ describe('a mirror that keeps checksums', () => {
   });
 
   it('gives a leg that comes back what changed while it was out', () => {
-    const world = new NativeWorld(REGIONS, { sums: true });
-    world.write(5, 3);
-    world.pass(CLEANED_MS);
+    const world = written();
     world.start([0]);
     world.write(5, 4);
     world.pass(CLEANED_MS);

@@ -4,11 +4,10 @@ import { failLeg, readdLeg } from '../../../core/mirror/membership.ts';
 import { at } from '../../sim/at.ts';
 import { runUntilIdle } from '../../support/manual-loop.ts';
 import { MemoryDevice } from '../../support/memory-device.ts';
-import { makeBadWorld, REGION, trap } from './bad-world.ts';
+import { REGION, startBadWorld, trap } from './bad-world.ts';
 
 it('is done by doing nothing where a leg that does not zero has come while it waited', () => {
-  const { a, set, submit, start } = makeBadWorld();
-  start();
+  const { a, set, submit } = startBadWorld();
   const leg = at(set.legs, 1);
   expect(failLeg(set, leg, () => undefined)).toBe(true);
   runUntilIdle(set.loop);

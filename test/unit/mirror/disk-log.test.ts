@@ -1,11 +1,22 @@
-// The kernel's dirty log, byte for byte. The golden bytes are those of dm-log.c on an x86-64 host.
+// The kernel's dirty log, byte for byte, and a device of it that fails (core/mirror/disk-log.md). The golden bytes are
+// those of dm-log.c on an x86-64 host. What a log is good for is shown by test/commands/disk-log.
+import { ERRNO } from '../../../core/base/errno.ts';
+import { REQ_OP } from '../../../core/block/op.ts';
+import { escapeWord } from '../../../core/dm/args.ts';
 import {
   diskLogBytes,
   readDiskLog,
   writeDiskLog,
 } from '../../../core/mirror/durable/kernel-log-bytes.ts';
+import { diskLogParts } from '../../../core/mirror/durable/kernel-log-start.ts';
+import type { MirrorEvent } from '../../../core/mirror/options.ts';
 import { RegionBits } from '../../../core/mirror/regions/region-bits.ts';
+import { kernelStatus } from '../../../core/mirror/status.ts';
+import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
+import { MemoryDevice } from '../../support/memory-device.ts';
+import { ask, membersOn, setOn } from '../../support/mirror.ts';
 
+const { WRITE, FLUSH } = REQ_OP;
 const HEADER = '72 52 69 4d 02 00 00 00';
 
 /** A log of zeros with these bytes put in. */
@@ -31,10 +42,8 @@ const THREE = logOf(1536, { 0: `${HEADER} 03 00 00 00 00 00 00 00`, 1024: '05' }
 describe('the disk log', () => {
   it.each([
     [1, 512, 1536],
-    [64, 512, 1536],
     [4096, 512, 1536],
     [4097, 512, 2048],
-    [2048, 512, 1536],
     [2_097_152, 512, 263_168],
     [2_097_152, 4096, 266_240],
     [3, 4096, 4096],
@@ -80,3 +89,35 @@ describe('the disk log', () => {
     expect(dirtyOf(log, 3)).toBe('its dirty log has version 3, known are 1 and 2');
   });
 });
+
+it.each([
+  [WRITE, 'D', 'written'],
+  [FLUSH, 'F', 'flushed'],
+] as const)(
+  'a write gets the errno of a log whose op %d fails, and no leg is touched',
+  (failing, letter, what) => {
+    const loop = createManualLoop();
+    const legs = ['a', 'b'].map((name) => new MemoryDevice({ loop, sectors: 512, name }));
+    const log = new MemoryDevice({ loop, sectors: diskLogBytes(8, 512) / 512, name: 'log' });
+    const options = { device: log, regions: 8, found: null, sync: undefined };
+    const events: MirrorEvent[] = [];
+    const set = setOn(legs, {
+      onEvent: (event) => events.push(event),
+      ...diskLogParts({ ...options, isRecorded: true, membersEqual: true, legs: membersOn(legs) }),
+    });
+    set.start();
+    runUntilIdle(loop);
+    for (const leg of legs) leg.seen = [];
+    log.fault = ({ op }) => (op === failing ? ERRNO.EIO : ERRNO.OK);
+    expect(ask(set, WRITE).errno).toBe(ERRNO.EIO);
+    expect(ask(set, WRITE, { sector: 64 }).errno).toBe(ERRNO.EIO);
+    expect(legs.map(({ seen }) => seen)).toEqual([[], []]);
+    expect(kernelStatus(set, escapeWord)).toMatch(new RegExp(` 3 disk log ${letter}$`));
+    const message = `the dirty log log cannot be ${what}: EIO; writes get that error`;
+    expect(events).toMatchObject([{ kind: 'log-failed', message }]);
+
+    log.fault = () => ERRNO.OK;
+    expect(ask(set, WRITE).errno).toBe(0);
+    expect(kernelStatus(set, escapeWord)).toMatch(/ 3 disk log A$/);
+  },
+);

@@ -2,7 +2,7 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/memory-device.ts';
-import { makeBadWorld } from './bad-world.ts';
+import { startBadWorld } from './bad-world.ts';
 
 /** From now on; `errno`: how they end, and writes with FUA, too. */
 function countFlushes(device: MemoryDevice, errno: number = ERRNO.OK): () => number {
@@ -14,15 +14,9 @@ function countFlushes(device: MemoryDevice, errno: number = ERRNO.OK): () => num
   return () => count;
 }
 
-function startWorld() {
-  const world = makeBadWorld();
-  world.start();
-  return world;
-}
-
 describe('a mirror without a log of regions', () => {
   it('finds out within 5 s that a leg has lost what nobody had flushed', () => {
-    const { b, write, pass, states, set } = startWorld();
+    const { b, write, pass, states, set } = startBadWorld();
     countFlushes(b, ERRNO.ENOTCONN);
     write(0, 1);
     expect(states()).toBe('in-sync in-sync');
@@ -32,7 +26,7 @@ describe('a mirror without a log of regions', () => {
   });
 
   it('flushes once, when the writes have stopped, and only what no client has flushed', () => {
-    const { a, write, flush, pass, set } = startWorld();
+    const { a, write, flush, pass, set } = startBadWorld();
     const flushes = countFlushes(a);
     for (let i = 0; i < 20; i += 1) {
       write(i, 1);
@@ -51,7 +45,7 @@ describe('a mirror without a log of regions', () => {
   });
 
   it('has patience with legs that cannot flush, and takes no more for lost than what was written', () => {
-    const { a, b, write, pass, set } = startWorld();
+    const { a, b, write, pass, set } = startBadWorld();
     const flushes = countFlushes(a, ERRNO.EIO);
     countFlushes(b, ERRNO.EIO);
     write(0, 1);
@@ -62,7 +56,7 @@ describe('a mirror without a log of regions', () => {
   });
 
   it('leaves a suspended set alone, and one that has stopped', () => {
-    const { a, write, pass, set } = startWorld();
+    const { a, write, pass, set } = startBadWorld();
     const flushes = countFlushes(a);
     write(0, 1);
     set.lifecycle.quiesce(() => undefined);

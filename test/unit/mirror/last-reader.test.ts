@@ -11,16 +11,23 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { at } from '../../sim/at.ts';
 import { runUntilIdle } from '../../support/manual-loop.ts';
 import type { MemoryDevice } from '../../support/memory-device.ts';
-import { makeBadWorld, REGION, refuseWrites, spoil, trap } from './bad-world.ts';
+import {
+  makeBadWorld,
+  refuseWrites,
+  REGION,
+  spoil,
+  startBadWorld,
+  trap,
+  type BadWorld,
+} from './bad-world.ts';
 
 describe('a leg that alone can read some region (I10)', () => {
   const BAD = 5 * REGION + 40;
   const OTHER = 2 * REGION;
 
   /** `a` cannot read a sector, and nothing is repaired yet. */
-  function held(): ReturnType<typeof makeBadWorld> {
-    const world = makeBadWorld();
-    world.start();
+  function held(): BadWorld {
+    const world = startBadWorld();
     world.set.resync.hold();
     spoil(world.a, BAD);
     expect([world.read(BAD), world.read(BAD)]).toEqual([7, 7]);
@@ -116,9 +123,8 @@ function kill(device: MemoryDevice, sector: number): void {
 }
 
 it('two ageing legs, each with a sector that the other can read, fill a third one; no FLUSH fails', () => {
-  const { a, b, set, read, flush, pass, states, makeLeg, start } = makeBadWorld();
+  const { a, b, set, read, flush, pass, states, makeLeg } = startBadWorld();
   const [ofA, ofB] = [5 * REGION, 9 * REGION];
-  start();
   kill(a, ofA);
   kill(b, ofB);
   // Who is found out first, with the other one whole as far as anybody knows, would be out.
@@ -143,9 +149,8 @@ it('two ageing legs, each with a sector that the other can read, fill a third on
 });
 
 it('one that stays and can never flush is filled again every half minute, and no sooner', () => {
-  const { a, b, set, read, write, flush, pass, states, start } = makeBadWorld();
+  const { a, b, set, read, write, flush, pass, states } = startBadWorld();
   const [bad, other] = [5 * REGION, 9 * REGION];
-  start();
   kill(a, bad);
   set.resync.hold();
   expect([read(bad), read(bad), write(other, 9)]).toEqual([7, 7, 0]);
@@ -164,9 +169,8 @@ it('one that stays and can never flush is filled again every half minute, and no
 });
 
 it('what the only leg could not read is repaired from one that comes back', () => {
-  const { a, b, set, read, states, start } = makeBadWorld();
+  const { a, b, set, read, states } = startBadWorld();
   const bad = 5 * REGION;
-  start();
   const leg = at(set.legs, 1);
   expect(failLegByHand(set, leg)).toBe(true);
   runUntilIdle(set.loop);
@@ -204,9 +208,8 @@ it.each([
 describe('a sector that no leg can read', () => {
   const bad = 5 * REGION + 40;
 
-  function world(): ReturnType<typeof makeBadWorld> {
-    const made = makeBadWorld();
-    made.start();
+  function world(): BadWorld {
+    const made = startBadWorld();
     spoil(made.a, bad);
     spoil(made.b, bad);
     expect([made.read(bad), made.read(bad), made.read(bad)]).toEqual(Array(3).fill(-ERRNO.EIO));
@@ -240,8 +243,7 @@ describe('a sector that no leg can read', () => {
   });
 
   it('may be on a leg that comes back: that is the last copy then', () => {
-    const { a, b, set, read, start } = makeBadWorld({ legs: 3 });
-    start();
+    const { a, b, set, read } = startBadWorld({ legs: 3 });
     const c = at(set.legs, 2);
     const { device } = c;
     if (device === null) throw new Error('a leg without a device');

@@ -1,8 +1,9 @@
 // What a leg has answered is used only where the leg is still as good as when it was asked.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { REQ_OP } from '../../../core/block/op.ts';
+import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../../sim/at.ts';
-import { makeBadWorld, REGION, spoil, trap } from './bad-world.ts';
+import { runUntilIdle } from '../../support/manual-loop.ts';
+import { REGION, spoil, startBadWorld, trap } from './bad-world.ts';
 
 const [HELD, MARKED] = [5 * REGION + 40, 2 * REGION + 40];
 /** Of the same region as MARKED. */
@@ -11,9 +12,8 @@ const NOTHING = new Uint8Array(0);
 
 /** Only leg b can read HELD, so it stays when it fails to flush. WRITTEN holds nines that nobody has flushed. */
 function makeWorld() {
-  const world = makeBadWorld();
-  const { a, b, set, read, write, flush, start } = world;
-  start();
+  const world = startBadWorld();
+  const { a, b, set, read, write, flush } = world;
   set.resync.hold();
   spoil(a, HELD, MARKED);
   expect([read(HELD), read(HELD), flush(), write(WRITTEN, 9)]).toEqual([7, 7, 0, 0]);
@@ -71,8 +71,7 @@ it('a client is not told what a leg shows that has lost its cache since it was a
 });
 
 it('a client is not told what one of two legs shows that have both failed to flush since it was asked', () => {
-  const { a, b, submit, read, write, start } = makeBadWorld();
-  start();
+  const { a, b, submit, read, write } = startBadWorld();
   expect(write(WRITTEN, 9)).toBe(0);
   const endRead = trap(b, REQ_OP.READ);
   const buffers = [new Uint8Array(512), new Uint8Array(512)];
@@ -90,4 +89,20 @@ it('a client is not told what one of two legs shows that have both failed to flu
     1,
   );
   expect([read(WRITTEN), read(WRITTEN)]).toEqual([told, told]);
+});
+
+// That such a leg is not read is played by the simulator: remote seed 580.
+it('a write with FUA has failed on a leg that answers it well, but has failed a FLUSH that others are still at', () => {
+  const { a, b, set, submit, write, states } = startBadWorld();
+  expect(write(0, 9)).toBe(0);
+  a.fault = ({ op }) => (op === REQ_OP.FLUSH ? ERRNO.ENOTCONN : ERRNO.OK);
+  b.hold();
+  const flush = submit(REQ_OP.FLUSH);
+  a.fault = () => ERRNO.OK;
+  const durable = submit(REQ_OP.WRITE, 0, new Uint8Array(512), REQ_FLAG.FUA);
+  expect([flush.errno, durable.errno, b.heldCount]).toEqual([-1, -1, 2]);
+  b.release();
+  runUntilIdle(set.loop);
+  expect([durable.errno, set.legs[0]?.errors.write]).toEqual([0, 1]);
+  expect(states()).toBe('failed in-sync');
 });

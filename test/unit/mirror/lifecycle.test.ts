@@ -1,12 +1,11 @@
 // A suspension and the end of a set that meet.
-import { makeBadWorld } from './bad-world.ts';
+import { startBadWorld } from './bad-world.ts';
 
 it('a resume that comes after the end begins nothing: the legs may be closed', () => {
   const distant = { isWaitedFor: true, giveUp: () => undefined };
   const prepare = (device: object): unknown => Object.assign(device, { distant });
-  const { a, b, set, start, pass } = makeBadWorld({ prepare });
+  const { a, b, set, pass } = startBadWorld({ prepare });
   const { lifecycle, legs } = set;
-  start();
   lifecycle.quiesce(() => undefined);
   pass(1);
   legs[1]?.outOfSync.setRange(3, 5);
@@ -19,9 +18,8 @@ it('a resume that comes after the end begins nothing: the legs may be closed', (
 });
 
 it('both wait for the copies under way, and copy no more', () => {
-  const { a, b, set, start, pass } = makeBadWorld();
+  const { a, b, set, pass } = startBadWorld();
   const told: string[] = [];
-  start();
   a.hold();
   set.legs[1]?.outOfSync.setAll();
   set.resync.kick();

@@ -255,6 +255,29 @@ export function change(state: State, what: Change, isSeen: boolean): State | nul
   };
 }
 
+/** All stories of up to `depth` of these steps; `judge` sees the end of each, and throws what is wrong with it. */
+export function playLives(
+  begin: State,
+  steps: readonly Step[],
+  depth: number,
+  judge: (state: State) => void,
+): void {
+  const play = (state: State, left: number, story: readonly Step[]): void => {
+    for (const [i, step] of steps.entries()) {
+      const next = live(state, step, runOf(1000 * left + i));
+      if (next === null) continue;
+      const told = [...story, step];
+      try {
+        judge(next);
+      } catch (error) {
+        throw new Error(`${String(error)} after ${JSON.stringify(told)}`, { cause: error });
+      }
+      if (left > 1) play(next, left - 1, told);
+    }
+  };
+  play(begin, depth, []);
+}
+
 export function goesBack(life: Life | undefined, run: string): boolean {
   for (let each = life ?? null; each !== null; each = each.parent)
     if (each.run === run) return true;

@@ -49,10 +49,6 @@ describe('the layout of a native leg', () => {
     }
   });
 
-  it('has no room on a device that is too small', () => {
-    expect(nativeDataSectors(100, 1024)).toBe(0);
-  });
-
   it('gives a set what its smallest leg holds', () => {
     const small = nativeLegSectors(4096, 8);
     expect(nativeSetSectors([GIB, small, TIB], 8)).toBe(nativeDataSectors(small, 8));

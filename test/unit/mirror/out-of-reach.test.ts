@@ -6,7 +6,7 @@ import type { MirrorSet } from '../../../core/mirror/set.ts';
 import { at } from '../../sim/at.ts';
 import { runUntilIdle } from '../../support/manual-loop.ts';
 import type { MemoryDevice } from '../../support/memory-device.ts';
-import { makeBadWorld, REGION } from './bad-world.ts';
+import { REGION, startBadWorld } from './bad-world.ts';
 
 /** Its server is gone; how often it was asked since. */
 function lose(device: MemoryDevice): { asked: number } {
@@ -26,8 +26,7 @@ describe('a leg out of reach', () => {
   it.each([0, 1])(
     'stays while the others are, too, and serves when leg %i is back alone',
     (back) => {
-      const { a, b, read, write, start, states } = makeBadWorld();
-      start();
+      const { a, b, read, write, states } = startBadWorld();
       expect(write(0, 8)).toBe(0);
       lose(a);
       lose(b);
@@ -40,8 +39,7 @@ describe('a leg out of reach', () => {
   );
 
   it('has not failed for good when all were: a FLUSH that one does ends it', () => {
-    const { a, b, set, write, flush, start } = makeBadWorld();
-    start();
+    const { a, b, set, write, flush } = startBadWorld();
     lose(a);
     lose(b);
     expect(write(0, 8)).toBe(ERRNO.ENOTCONN);
@@ -53,8 +51,7 @@ describe('a leg out of reach', () => {
   });
 
   it('lets FLUSH fail no longer than it is: with its first answer the lost writes are made good', () => {
-    const { a, b, read, write, flush, start, pass } = makeBadWorld();
-    start();
+    const { a, b, read, write, flush, pass } = startBadWorld();
     expect(write(0, 8)).toBe(0);
     lose(a);
     lose(b);
@@ -71,8 +68,7 @@ describe('a leg out of reach', () => {
   });
 
   it('is not scrubbed to pieces when no other one answers', () => {
-    const { a, b, set, start, pass, states } = makeBadWorld();
-    start();
+    const { a, b, set, pass, states } = startBadWorld();
     const [asked] = [lose(a), lose(b)];
     set.scrub.begin('none', true);
     pass(10);
@@ -90,8 +86,7 @@ function failSecond(set: MirrorSet): Leg {
 }
 
 it('a resync whose only source is out of reach ends at once, until the next try', () => {
-  const { a, b, set, start, pass, events } = makeBadWorld();
-  start();
+  const { a, b, set, pass, events } = startBadWorld();
   const leg = failSecond(set);
   const server = lose(a);
   events.length = 0;
@@ -115,8 +110,7 @@ it('a resync whose only source is out of reach ends at once, until the next try'
 });
 
 it('a leg that is added again while the only source is away is filled with its first answer', () => {
-  const { a, b, set, read, write, start } = makeBadWorld();
-  start();
+  const { a, b, set, read, write } = startBadWorld();
   const leg = failSecond(set);
   expect(write(0, 8)).toBe(0);
   lose(a);
@@ -128,8 +122,7 @@ it('a leg that is added again while the only source is away is filled with its f
 });
 
 it('a client that goes on trying causes no events while nobody answers', () => {
-  const { a, b, write, read, start, pass, events } = makeBadWorld();
-  start();
+  const { a, b, write, read, pass, events } = startBadWorld();
   pass(1);
   lose(a);
   lose(b);

@@ -2,7 +2,7 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/memory-device.ts';
-import { makeBadWorld, REGION, spoil } from './bad-world.ts';
+import { makeBadWorld, REGION, spoil, startBadWorld } from './bad-world.ts';
 
 /** A file that somebody cuts: no read reaches behind its end, and a write there makes it longer again. */
 function cut(device: MemoryDevice, sectors: number): void {
@@ -22,8 +22,7 @@ describe('a leg that has become shorter', () => {
     ['the sector', [BAD]],
     ['the sector, and one elsewhere', [BAD, 3 * REGION]],
   ])('is out, and given nothing, where the other cannot read %s', (_, sectors) => {
-    const { a, b, read, start, states } = makeBadWorld();
-    start();
+    const { a, b, read, states } = startBadWorld();
     spoil(a, ...sectors);
     cut(b, REGION);
     for (const sector of sectors) expect(read(sector)).toBeLessThan(0);
@@ -42,9 +41,8 @@ describe('a leg that has become shorter', () => {
 });
 
 it('a sector that no leg can read costs no leg, nor what one of them holds beside it', () => {
-  const { a, b, read, start, states } = makeBadWorld();
+  const { a, b, read, states } = startBadWorld();
   const [lost, held] = [5 * REGION + 40, 5 * REGION + 140];
-  start();
   spoil(a, lost);
   spoil(b, lost, held);
   expect([read(lost), read(lost)]).toEqual([-ERRNO.EIO, -ERRNO.EIO]);
@@ -53,9 +51,8 @@ it('a sector that no leg can read costs no leg, nor what one of them holds besid
 });
 
 it('says which sectors no leg can read; the rest of the region is copied, and a write heals it', () => {
-  const { a, b, set, read, write, events, heal, start } = makeBadWorld();
+  const { a, b, set, read, write, events, heal } = startBadWorld();
   const [lost, held] = [5 * REGION + 40, 5 * REGION + 140];
-  start();
   spoil(a, lost, lost + 1, held);
   spoil(b, lost, lost + 1);
   expect([read(held), read(held)]).toEqual([7, 7]);

@@ -1,11 +1,10 @@
 // Legs that leave before a scrub, or in the midst of one.
 import { addLeg, removeLeg } from '../../../core/mirror/membership.ts';
 import { at } from '../../sim/at.ts';
-import { makeBadWorld, REGION } from './bad-world.ts';
+import { REGION, startBadWorld } from './bad-world.ts';
 
 it('an event names the legs that differ, also when one before them has left', () => {
-  const { b, set, start, events, pass } = makeBadWorld({ legs: 3 });
-  start();
+  const { b, set, events, pass } = startBadWorld({ legs: 3 });
   expect(removeLeg(set, at(set.legs, 0), () => undefined)).toBe(true);
   pass(1);
   b.bytes.fill(9, 0, 512);
@@ -15,8 +14,7 @@ it('an event names the legs that differ, also when one before them has left', ()
 });
 
 it('a leg leaves during a scrub, which compares the others to the end', () => {
-  const { a, b, set, start, pass } = makeBadWorld({ legs: 3 });
-  start();
+  const { a, b, set, pass } = startBadWorld({ legs: 3 });
   // Of the last region, long after the leg has left.
   b.bytes.fill(9, -512);
   a.hold();
@@ -37,8 +35,7 @@ it('a leg leaves during a scrub, which compares the others to the end', () => {
 });
 
 it('a leg with the number of the one to repair from is not believed in its place', () => {
-  const { set, start, pass, makeLeg } = makeBadWorld({ legs: 3 });
-  start();
+  const { set, pass, makeLeg } = startBadWorld({ legs: 3 });
   set.throttle.setLimits({ min: REGION * 512, max: REGION * 512 });
   expect(set.scrub.begin({ fromLeg: 0 }, true)).toBeNull();
   pass(1);

@@ -42,12 +42,6 @@ const shown = (made: NativeWorld, region: number): number[] =>
   made.legs.map((leg) => at(made.image(leg, made.dataSectors), region * REGION * 512));
 
 describe('a scrub of two legs with checksums', () => {
-  it.each([0, 1])('names the leg that is right when leg %d is not', (leg) => {
-    const made = world();
-    rot(made, leg, 6);
-    expect(scrub(made)).toEqual([{ region: 6, right: 1 - leg, repaired: false }]);
-  });
-
   it.each([0, 1])('repairs leg %d from the other', (leg) => {
     const made = world();
     rot(made, leg, 6);

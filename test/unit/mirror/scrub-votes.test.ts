@@ -1,6 +1,6 @@
-// Who counts in a repair by the majority: a copy of another leg is no second witness.
+// Repairs by a scrub. Who counts in one by the majority: a copy of another leg is no second witness.
 import { REQ_OP } from '../../../core/block/op.ts';
-import { failLegByHand, readdLeg } from '../../../core/mirror/membership.ts';
+import { detachDevice, failLegByHand, readdLeg } from '../../../core/mirror/membership.ts';
 import type { ScrubRepair } from '../../../core/mirror/resync/scrub-report.ts';
 import { at } from '../../sim/at.ts';
 import { NativeWorld, REGION } from './native-world.ts';
@@ -123,4 +123,29 @@ it.each([
   stop(world);
   world.start();
   expect(world.set.scrub.status()).toMatchObject({ mismatchedBytes: 0 });
+});
+
+// A repair is a write: legs that are out lack it.
+it.each([
+  ['the daemon goes on', false],
+  ['the daemon is killed', true],
+])('a leg that was out gets what a repair has written when %s', (_, isKilled) => {
+  // The marks are taken back: nothing but the repair says that the region was written.
+  const world = written(3);
+  expect(failLegByHand(world.set, at(world.set.legs, 2))).toBe(true);
+  world.settle();
+  const wrong = new Uint8Array(REGION * 512).fill(9);
+  for (const leg of world.legs.slice(1)) leg.overwriteAt(3 * REGION, wrong);
+  world.settle();
+  expect(scrub(world, { fromLeg: 0 })).toMatchObject({ repairedSectors: REGION });
+  if (isKilled) world.start();
+
+  const out = at(world.set.legs, 2);
+  if (out.device !== null) detachDevice(out);
+  world.sent = [];
+  readdLeg(world.set, out, at(world.legs, 2), true, () => undefined);
+  world.pass(2000);
+  expect(world.states()).toBe('in-sync in-sync in-sync');
+  expect(world.moved(2, REQ_OP.WRITE)).toBe(REGION);
+  expect(new Set(contents(world)).size).toBe(1);
 });

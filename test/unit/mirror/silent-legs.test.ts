@@ -3,7 +3,7 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import type { DistantDevice } from '../../../core/block/device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/memory-device.ts';
-import { makeBadWorld } from './bad-world.ts';
+import { startBadWorld } from './bad-world.ts';
 
 const { ENOTCONN, ETIMEDOUT } = ERRNO;
 const BUFFER = new Uint8Array(512);
@@ -28,8 +28,7 @@ class Server implements DistantDevice {
 
 function makeWorld() {
   const servers: Server[] = [];
-  const world = makeBadWorld({ prepare: (device) => servers.push(new Server(device)) });
-  world.start();
+  const world = startBadWorld({ prepare: (device) => servers.push(new Server(device)) });
   world.pass(1);
   world.events.length = 0;
   const states = (): readonly string[] => world.set.legs.map(({ shownState: state }) => state);
@@ -95,8 +94,7 @@ it('of an idle mirror both are told of when both are gone', () => {
 });
 
 it('a mirror of files asks nobody', () => {
-  const { a, start, pass } = makeBadWorld();
-  start();
+  const { a, pass } = startBadWorld();
   pass(1);
   a.seen = [];
   pass(600);

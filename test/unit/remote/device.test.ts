@@ -7,12 +7,6 @@ import type { RequestHeader } from '../../../core/nbd/wire.ts';
 import { chunk } from '../../fuzz/server-bytes.ts';
 import { RemoteWorld } from '../../support/remote-world.ts';
 
-const types = (world: RemoteWorld, slot = 0): readonly number[] =>
-  world
-    .wire(slot)
-    .requests()
-    .map(({ type }) => type);
-
 describe('a remote device', () => {
   it('lets who comes after the writer has gone read, and fails the next FLUSH still, once', () => {
     const world = new RemoteWorld();
@@ -28,7 +22,7 @@ describe('a remote device', () => {
     world.wire().answer(world.wire().oldest(), 0, new Uint8Array(512));
     const flush = world.submit(REQ_OP.FLUSH);
     world.run();
-    expect([read.errno, flush.errno, types(world)]).toEqual([0, ERRNO.ENOTCONN, []]);
+    expect([read.errno, flush.errno, world.wire().types()]).toEqual([0, ERRNO.ENOTCONN, []]);
     const next = world.submit(REQ_OP.FLUSH);
     world.wire().answer(world.wire().oldest());
     world.run();
@@ -51,7 +45,7 @@ describe('a remote device', () => {
   it('asks at once that what was there before it is kept, and until then a lost connection is a loss', () => {
     const world = new RemoteWorld({}, 1, false);
     const read = world.submit(REQ_OP.READ, 3, 1);
-    expect(types(world)).toEqual([COMMAND.FLUSH, COMMAND.READ]);
+    expect(world.wire().types()).toEqual([COMMAND.FLUSH, COMMAND.READ]);
     world.wire().link.closed('gone');
     world.run();
     expect([read.errno, world.device.isDead]).toEqual([ERRNO.ENOTCONN, true]);
@@ -59,7 +53,7 @@ describe('a remote device', () => {
 
   it('asks nothing of a server without FLUSH', () => {
     const world = new RemoteWorld({ transmissionFlags: 0x1 }, 1, false);
-    expect(types(world)).toEqual([]);
+    expect(world.wire().types()).toEqual([]);
     world.wire().link.closed('gone');
     expect(world.device.isDead).toBe(false);
   });
@@ -79,9 +73,9 @@ describe('a remote device', () => {
   it('is dead when a FLUSH has no answer on a lost connection, and others are at work', () => {
     const world = new RemoteWorld({}, 2);
     world.submit(REQ_OP.FLUSH);
-    const slot = types(world, 0).length === 1 ? 0 : 1;
+    const slot = world.wire(0).types().length === 1 ? 0 : 1;
     world.submit(REQ_OP.WRITE, 0, 1);
-    expect(types(world, 1 - slot)).toEqual([COMMAND.WRITE]);
+    expect(world.wire(1 - slot).types()).toEqual([COMMAND.WRITE]);
     world.wire(slot).link.closed('gone');
     expect(world.device.isDead).toBe(true);
   });
@@ -89,7 +83,7 @@ describe('a remote device', () => {
   it('does without a connection that is lost while a FLUSH goes on, where nothing else does', () => {
     const world = new RemoteWorld({}, 2);
     const flush = world.submit(REQ_OP.FLUSH);
-    const slot = types(world, 0).length === 1 ? 0 : 1;
+    const slot = world.wire(0).types().length === 1 ? 0 : 1;
     world.wire(slot).link.closed('gone');
     world.fenced(slot);
     world.wire(1 - slot).answer(world.wire(1 - slot).oldest());
@@ -100,10 +94,10 @@ describe('a remote device', () => {
   it('sends all FLUSHes and FUAs that are under way together on one connection', () => {
     const world = new RemoteWorld({}, 2);
     world.submit(REQ_OP.FLUSH);
-    const slot = types(world, 0).length === 1 ? 0 : 1;
+    const slot = world.wire(0).types().length === 1 ? 0 : 1;
     world.submit(REQ_OP.WRITE, 0, 1, REQ_FLAG.FUA);
     world.submit(REQ_OP.FLUSH);
-    expect(types(world, slot)).toEqual([COMMAND.WRITE, COMMAND.FLUSH]);
+    expect(world.wire(slot).types()).toEqual([COMMAND.WRITE, COMMAND.FLUSH]);
   });
 
   it('reads on while a connection is lost with a FUA unanswered; whose failure could take what is written waits', () => {
@@ -131,7 +125,7 @@ describe('a remote device', () => {
     const slot = world.wire(0).sent.length > 0 ? 0 : 1;
     world.wire(slot).link.closed('gone');
     world.submit(REQ_OP.READ, 200, 1);
-    expect(types(world, 1 - slot)).toEqual([COMMAND.READ]);
+    expect(world.wire(1 - slot).types()).toEqual([COMMAND.READ]);
   });
 
   it('looks at a new link once an elder has flushed, and not for a FLUSH that was sent before it came', () => {

@@ -6,12 +6,6 @@ import { RemoteWorld } from '../../support/remote-world.ts';
 
 const HALF_SECTORS = 2 ** 16;
 
-const types = (world: RemoteWorld): readonly number[] =>
-  world
-    .wire()
-    .requests()
-    .map(({ type }) => type);
-
 function zero(world: RemoteWorld, sector: number): number | undefined {
   const zeroes = world.submit(REQ_OP.WRITE_ZEROES, sector, HALF_SECTORS);
   world.wire().answer(world.wire().oldest());
@@ -26,9 +20,9 @@ describe('what a server has not flushed', () => {
     const flush = world.wire().oldest();
     expect([flush.type, zero(world, HALF_SECTORS)]).toEqual([COMMAND.FLUSH, 0]);
     const held = world.submit(REQ_OP.WRITE, 0, 1);
-    expect(types(world)).toEqual([]);
+    expect(world.wire().types()).toEqual([]);
     world.submit(REQ_OP.READ, 0, 1);
-    expect(types(world)).toEqual([COMMAND.READ]);
+    expect(world.wire().types()).toEqual([COMMAND.READ]);
     world.wire().answer(flush);
     world.run();
     world.wire().answer(world.wire().oldest());
@@ -43,7 +37,10 @@ describe('what a server has not flushed', () => {
     zero(world, HALF_SECTORS);
     world.submit(REQ_OP.WRITE, 0, 1, REQ_FLAG.FUA);
     world.submit(REQ_OP.FLUSH);
-    expect([flush?.type, types(world)]).toEqual([COMMAND.FLUSH, [COMMAND.WRITE, COMMAND.FLUSH]]);
+    expect([flush?.type, world.wire().types()]).toEqual([
+      COMMAND.FLUSH,
+      [COMMAND.WRITE, COMMAND.FLUSH],
+    ]);
   });
 
   it('ends with the rest what waits for a FLUSH that is not answered', () => {

@@ -1,4 +1,5 @@
-// A scrub goes on after a restart where it was. (The filling of a leg: test/sim/slow-copies.)
+// How far a scrub is, and that it goes on there after a restart. (The filling of a leg: test/sim/slow-copies.)
+import { scrubText } from '../../../cli/format-upkeep.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { ScrubRepair } from '../../../core/mirror/resync/scrub-report.ts';
 import { at } from '../../sim/at.ts';
@@ -77,4 +78,21 @@ describe('a scrub', () => {
     // Another kind of scrub begins anew.
     expect(regionsRead(world)).toBe(REGIONS);
   });
+});
+
+it('regions that only one leg has are done, and not compared', () => {
+  const world = new NativeWorld(10);
+  const { set } = world;
+  at(set.legs, 0).outOfSync.setRange(3, 5);
+  expect(set.scrub.begin('none', true)).toBeNull();
+  world.settle();
+  const status = set.scrub.status();
+  expect(status).toMatchObject({
+    state: 'done',
+    doneBytes: 10 * REGION * 512,
+    outOfSyncSectors: 3 * REGION,
+  });
+  expect(status === null ? '' : scrubText(status)).toBe(
+    'done, no mismatches: 28 KiB compared, 12 KiB not: out of sync',
+  );
 });
