@@ -1,146 +1,116 @@
 // A leg that was another device's is what its new owner says: whoever had it before neither takes it back nor
 // believes it, whatever way it went.
-import { renameSync, truncateSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
+import { renameSync } from 'node:fs';
 
-import { planOf } from '../../../daemon/config/devices.ts';
-import type { DeviceManager } from '../../../daemon/devices/manager.ts';
 import { load, resume } from '../../../daemon/devices/reload.ts';
-import { StateStore } from '../../../daemon/state/store.ts';
-import { managerOn } from '../../support/device-manager.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { TestHost } from '../../support/device-manager.ts';
 
-const root = tempDirectory();
 const SECTORS = 2048;
 const NEW = { writeMostly: false, force: false, create: false, replaces: null };
 
-let count = 0;
-let store: StateStore;
-let manager: DeviceManager;
-const at = (name: string): string => join(root, String(count), name);
+const host = new TestHost();
+const at = (name: string): string => host.path(name);
 
 beforeEach(() => {
-  count += 1;
-  store = StateStore.open(at('state'));
-  manager = managerOn(store);
-  for (const leg of ['a', 'b', 'c', 'd']) {
-    writeFileSync(at(leg), '');
-    truncateSync(at(leg), SECTORS * 512);
-  }
+  for (const leg of ['a', 'b', 'c', 'd']) host.blank(leg, SECTORS * 512);
 });
 
-afterEach(async () => {
-  await manager.stopAll(0);
-  store.close();
-});
-
-/** As `dmio create`, or as a device of the config file. */
-async function create(name: string, legs: readonly string[], source = 'create'): Promise<void> {
-  const request = planOf(name, { mirror: legs.map(at), log: 'core' }, undefined);
-  await manager.create({ ...request, source } as never);
-  const wanted = { eventNr: undefined, timeoutMs: undefined };
-  await manager.wait(name, wanted, new AbortController().signal);
-}
-
-/** Only these devices start. */
-async function restart(...names: readonly string[]): Promise<void> {
-  await manager.stopAll(0);
-  manager = managerOn(store);
-  for (const name of names) await manager.restore(store.find(name)?.record as never);
+/** As `dmio create`. */
+async function create(name: string, legs: readonly string[]): Promise<void> {
+  await host.create(name, { mirror: legs.map(at), log: 'core' }, { source: 'create' });
+  await host.untilInSync(name);
 }
 
 async function statesOf(name: string): Promise<readonly string[]> {
-  const [status] = await manager.status(name);
-  return (status?.legs ?? []).map(({ leg, state, failedByHand }) => {
+  const status = await host.statusOf(name);
+  return status.legs.map(({ leg, state, failedByHand }) => {
     return `${leg.slice(-1)} ${state}${failedByHand ? ' by hand' : ''}`;
   });
 }
 
 /** As if it had failed: of a device that does not run. */
 async function putOut(name: string, leg: string): Promise<void> {
-  const { setUuid, mirror } = store.find(name)?.record ?? {};
-  const word = store.sets.read(setUuid ?? '');
+  const { setUuid, mirror } = host.store.find(name)?.record ?? {};
+  const word = host.store.sets.read(setUuid ?? '');
   if (word === null) throw new Error(`${name} has no set file`);
   const known = mirror?.legs.find(({ path }) => path === at(leg));
   const legs = word.legs.map((one) => {
     return one.uuid === known?.uuid ? { ...one, state: 'failed' as const } : one;
   });
-  await store.sets.make({ ...word, legs });
+  await host.store.sets.make({ ...word, legs });
 }
 
-const linear = (leg: string): string => `0 ${SECTORS} linear ${at(leg)} 0`;
+const createLinear = (name: string, leg: string): Promise<unknown> =>
+  host.create(name, { table: `0 ${SECTORS} linear ${at(leg)} 0` }, { source: 'create' });
 
 /** Ways of the device y to the leg b. */
 const WAYS: Readonly<Record<string, () => Promise<void>>> = {
   create: () => create('y', ['c', 'b']),
   'leg add': async () => {
     await create('y', ['c', 'd']);
-    await manager.legsOf('y').add(at('b'), NEW);
+    await host.manager.legsOf('y').add(at('b'), NEW);
   },
   'leg re-add': async () => {
     await create('y', ['c', 'd']);
-    await manager.legsOf('y').add(at('b'), NEW);
-    await manager.legsOf('y').fail(at('b'));
-    await restart('x');
-    await manager.legsOf('x').readd(at('b'), 'force');
-    await restart('y');
-    await manager.legsOf('y').readd(at('b'), 'force');
+    await host.manager.legsOf('y').add(at('b'), NEW);
+    await host.manager.legsOf('y').fail(at('b'));
+    await host.restart('x');
+    await host.manager.legsOf('x').readd(at('b'), 'force');
+    await host.restart('y');
+    await host.manager.legsOf('y').readd(at('b'), 'force');
   },
   reload: async () => {
-    const request = planOf('y', { table: linear('c') }, undefined);
-    await manager.create({ ...request, source: 'create' } as never);
+    await createLinear('y', 'c');
     const next = `0 ${SECTORS} mirror core 1 64 2 ${at('c')} 0 ${at('b')} 0`;
-    await manager.change('y', (device, context) => load(device, next, false, context));
-    await manager.change('y', resume);
+    await host.manager.change('y', (device, context) => load(device, next, false, context));
+    await host.manager.change('y', resume);
   },
 };
 
 describe.each(Object.keys(WAYS))('a leg that another device has got by %s', (way) => {
   it.each(['in sync', 'out'])('is let go by the one where it was %s', async (how) => {
     await create('x', ['a', 'b']);
-    await restart();
+    await host.restart();
     // Not by hand: it would come back by itself.
     if (how === 'out') await putOut('x', 'b');
     await WAYS[way]?.();
     for (const _ of ['once', 'again']) {
-      await restart('x', 'y');
+      await host.restart('x', 'y');
       expect(await statesOf('x')).toEqual(['a in-sync', 'b missing by hand']);
-      expect((await manager.status('y'))[0]?.state).not.toBe('failed');
+      expect((await host.statusOf('y')).state).not.toBe('failed');
     }
   });
 });
 
 it('is still the one it was, when somebody has looked at it through a linear device', async () => {
   await create('x', ['a', 'b']);
-  await restart();
+  await host.restart();
   await putOut('x', 'b');
   for (const leg of ['a', 'b']) {
-    const request = planOf('look', { table: linear(leg) }, undefined);
-    await manager.create({ ...request, source: 'create' } as never);
-    await manager.remove('look', false, () => Promise.resolve());
+    await createLinear('look', leg);
+    await host.remove('look');
   }
-  await restart('x');
+  await host.restart('x');
   expect((await statesOf('x'))[0]).toBe('a in-sync');
   expect((await statesOf('x'))[1]).not.toMatch(/in-sync|by hand/);
 });
 
 it('is a leg of the mirror that a linear device becomes, which had looked at it', async () => {
   await create('x', ['a', 'b']);
-  await restart();
-  const request = planOf('y', { table: linear('b') }, undefined);
-  await manager.create({ ...request, source: 'create' } as never);
+  await host.restart();
+  await createLinear('y', 'b');
   const next = `0 ${SECTORS} mirror core 1 64 2 ${at('b')} 0 ${at('c')} 0`;
   const loaded = (force: boolean) =>
-    manager.change('y', (device, context) => load(device, next, force, context));
+    host.manager.change('y', (device, context) => load(device, next, force, context));
   await putOut('x', 'b');
   await expect(loaded(false)).rejects.toMatchObject({
     code: 'would-lose-data',
     message: expect.stringMatching(/b was failed in device x, and lacks what .*a has/) as string,
   });
   await loaded(true);
-  await manager.change('y', resume);
+  await host.manager.change('y', resume);
   for (const _ of ['once', 'again']) {
-    await restart('x', 'y');
+    await host.restart('x', 'y');
     expect(await statesOf('x')).toEqual(['a in-sync', 'b missing by hand']);
     expect((await statesOf('y'))[0]).toBe('b in-sync');
   }
@@ -149,17 +119,17 @@ it('is a leg of the mirror that a linear device becomes, which had looked at it'
 it('is let go by a device that runs without it', async () => {
   await create('x', ['a', 'b']);
   renameSync(at('b'), at('away'));
-  await restart('x');
+  await host.restart('x');
   renameSync(at('away'), at('b'));
   await create('y', ['c', 'b']);
-  await restart('x', 'y');
+  await host.restart('x', 'y');
   expect(await statesOf('x')).toEqual(['a in-sync', 'b missing by hand']);
   expect(await statesOf('y')).toEqual(['c in-sync', 'b in-sync']);
 });
 
 it('is not started from when all others have gone, nor is a mirror made of what is left', async () => {
   await create('x', ['a', 'b']);
-  await restart();
+  await host.restart();
   await putOut('x', 'b');
   await create('y', ['a', 'c']);
   const refusal = {
@@ -167,9 +137,9 @@ it('is not started from when all others have gone, nor is a mirror made of what 
     message: expect.stringMatching(/b was failed in device x/) as string,
   };
   await expect(create('z', ['b', 'd'])).rejects.toMatchObject(refusal);
-  await restart('x');
-  const [status] = await manager.status('x');
-  expect(status?.reason).toMatch(
+  await host.restart('x');
+  const status = await host.statusOf('x');
+  expect(status.reason).toMatch(
     /no leg in sync is there: .*a has become a leg of another mirror, .*b was failed/,
   );
 });
