@@ -118,8 +118,7 @@ describe('the control socket', () => {
     expect(reply).toBe(
       '{"id":32,"error":{"code":"busy","exit":5,"message":"over 32 requests at once"}}',
     );
-    await talk(['{"id":1,"command":"ls"}\n'], 1);
-    expect(aborted).toBe(32);
+    while (aborted < 32) await delay(1);
   });
 
   it('answers who asks no more, whole line or not, and lets go of him when he has left', async () => {

@@ -1,6 +1,8 @@
 import type { IoCounts, OpCounts, StatsReport } from '../../../core/control/status.ts';
 import { History } from '../../../daemon/history.ts';
 
+const NOW_MS = Date.now();
+
 const counts = (requests: number, bytes: number, totalUs: number): OpCounts => {
   const none = { meanUs: null, p50Us: null, p99Us: null, p999Us: null, maxUs: null };
   return { requests, errors: 0, bytes, totalUs, ...none };
@@ -12,7 +14,7 @@ const io = (read: OpCounts, write = nothing): IoCounts => {
 
 function report(seconds: number, ofDevice: IoCounts, ofLeg: IoCounts): StatsReport {
   const legs = [{ index: 0, leg: '/a.img', io: ofLeg }];
-  return { timeMs: Date.now() + seconds * 1000, devices: [{ name: 'data', io: ofDevice, legs }] };
+  return { timeMs: NOW_MS + seconds * 1000, devices: [{ name: 'data', io: ofDevice, legs }] };
 }
 
 it('has for each device and leg what was done in each quarter of a minute, the latest last', async () => {

@@ -82,7 +82,7 @@ it('a program on storage that hangs keeps nobody waiting', async () => {
     const log = { warn: ({ why }) => console.log(why) };
     new Hooks({ run: ['${leg.path}'], timeout: 1 }, log).fire({ kind: 'leg-failed', device: 'data' });
     console.log('goes on');`;
-  const words = ['10', process.execPath, '--input-type=module', '--eval', program];
+  const words = ['120', process.execPath, '--input-type=module', '--eval', program];
   const ran = await runBeside(folder, 'timeout', '--signal=KILL', ...words);
   expect(ran).toEqual({ code: 0, stdout: 'goes on\nSIGKILL\n', stderr: '' });
 });

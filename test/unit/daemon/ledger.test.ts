@@ -26,8 +26,7 @@ afterAll(() => {
 const sightOf = (trace: Trace): string => sightsOf([trace])[0] ?? 'none';
 
 async function until(trace: Trace, sight: string): Promise<void> {
-  for (let i = 0; i < 1000 && sightOf(trace) !== sight; i += 1) await sleep(5);
-  expect(sightOf(trace)).toBe(sight);
+  while (sightOf(trace) !== sight) await sleep(5);
 }
 
 /** Two ends of a connection. */
@@ -98,22 +97,33 @@ describe('the record', () => {
     expect(existsSync(path)).toBe(false);
   });
 
+  /** A daemon starts after one that had a connection to the export `key`. */
+  function startAfter(key: string, boot: string, one: Trace, timeoutMs: number): void {
+    const connections = [{ keys: [key], timeoutMs, trace: one }];
+    writeFileSync(path, JSON.stringify({ format: 1, bootId: boot, network, connections }));
+    openLedger(dir, SILENT_LOG);
+  }
+
+  it('counts what is out of sight as not fenced for its time-out, and then strikes it out', async () => {
+    const keys = ['brief'];
+    const startMs = performance.now();
+    startAfter('brief', bootId, trace, 300);
+    while (unfencedOf(keys) > 0) await sleep(5);
+    expect(performance.now() - startMs).toBeGreaterThanOrEqual(300);
+    expect(waitedSinceMs(keys)).toBeUndefined();
+    expect([existsSync(path), wasInUse(keys)]).toEqual([false, true]);
+  });
+
   it.each([
-    ['of this boot, out of sight: for its time-out', bootId, trace, 300, 1],
+    ['of this boot, out of sight', bootId, trace, 1e12, 1],
     ['of another boot, which was longer ago: not at all', 'other', trace, 300, 0],
     ['of another boot, which was a moment ago', 'other', trace, 1e12, 1],
     ['of a unix socket, whose server has gone with its boot', 'other', unix, 1e12, 0],
   ])('counts as not fenced %s', async (name, boot, one, timeoutMs, count) => {
-    const connections = [{ keys: [name], timeoutMs, trace: one }];
-    writeFileSync(path, JSON.stringify({ format: 1, bootId: boot, network, connections }));
-    openLedger(dir, SILENT_LOG);
+    startAfter(name, boot, one, timeoutMs);
     await sleep(1);
     expect(unfencedOf([name])).toBe(count);
     expect(waitedSinceMs([name]) === undefined).toBe(count === 0);
-    if (timeoutMs !== 300) return;
-    expect(wasInUse([name])).toBe(true);
-    while (unfencedOf([name]) > 0) await sleep(5);
-    expect(waitedSinceMs([name])).toBeUndefined();
-    expect([existsSync(path), wasInUse([name])]).toEqual([false, true]);
+    if (count > 0) expect(wasInUse([name])).toBe(true);
   });
 });

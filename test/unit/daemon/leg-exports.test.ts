@@ -61,7 +61,9 @@ it('an export whose connection the server has not closed is not opened by anothe
   near?.write('this is no reply of a server');
   await givenUp;
   await leg.close();
-  for (const other of [`127.0.0.1:${port}/x`, `127.0.0.1:${port}/`, `localhost:${port}/x`]) {
-    await expect(open(`nbd://${other}`)).rejects.toThrow('has not closed 1 earlier connection');
-  }
+  // Together: each waits for the old connection for some seconds.
+  const names = [`127.0.0.1:${port}/x`, `127.0.0.1:${port}/`, `localhost:${port}/x`];
+  const refused = (name: string): Promise<void> =>
+    expect(open(`nbd://${name}`)).rejects.toThrow('has not closed 1 earlier connection');
+  await Promise.all(names.map(refused));
 });

@@ -25,10 +25,10 @@ ${text}`;
   return stdout;
 }
 
-const TALK = `
+const talk = (lines: number): string => `
 import { openLog } from 'DAEMON/log.js';
 const log = openLog('info');
-for (let line = 0; line < 20000; line += 1) log.info({ line }, 'a line');
+for (let line = 0; line < ${lines}; line += 1) log.info({ line }, 'a line');
 process.stdout.write('goes on');`;
 
 it.each([
@@ -37,12 +37,14 @@ it.each([
 ])('%s: writing goes on, the lines are read later, and lost ones are counted', (_, open) => {
   const said = python(`
 ${open}
-child = node('''${TALK}
-setTimeout(() => log.info({}, 'last'), 1000);''', stderr=writer)
+child = node('''${talk(20_000)}
+process.stdin.resume().on('end', () => log.info({}, 'last'));''', stdin=subprocess.PIPE, stderr=writer)
 os.close(writer)
 print(child.stdout.read(7).decode())
 text = b''
-while part := os.read(reader, 65536): text += part
+while part := os.read(reader, 65536):
+    text += part
+    if b'no room for them' in text: child.stdin.close()
 lines = text.decode().splitlines()
 print('"line":0,' in lines[0], [line[-30:] for line in lines if 'a line' not in line])
 os._exit(0)`);
@@ -84,7 +86,7 @@ it('a terminal that is stopped: writing goes on', () => {
   const said = python(`
 reader, writer = pty.openpty()
 termios.tcflow(writer, termios.TCOOFF)
-child = node('''${TALK} process.exit();''', stderr=writer)
+child = node('''${talk(2000)} process.exit();''', stderr=writer)
 print(child.stdout.read(7).decode(), child.wait())`);
   expect(said).toBe('goes on 0\n');
 });

@@ -28,11 +28,9 @@ async function heard(count: number, speak: (path: string) => void): Promise<stri
   let text = '';
   child.stdout.on('data', (data: Buffer) => (text += data.toString()));
   const ended = new Promise((tell) => child.on('close', tell));
-  const end = Date.now() + 20_000;
-  while (!existsSync(path) && Date.now() < end) await sleep(20);
+  while (!existsSync(path)) await sleep(20);
   speak(path);
-  await Promise.race([ended, sleep(10_000, undefined, { ref: false })]);
-  child.kill();
+  await ended;
   return text.trim().split('\n');
 }
 

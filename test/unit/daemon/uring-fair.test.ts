@@ -1,5 +1,5 @@
 // Many clients on one thread of the data plane: all of them move, and none waits for long, however much others ask.
-import { closeSync, openSync, truncateSync, writeFileSync } from 'node:fs';
+import { closeSync, openSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { Export } from '../../../core/export/export.ts';
@@ -53,8 +53,8 @@ function connectClients(
   depths: readonly number[],
   bytes: number,
 ): { readonly plane: DataPlane; readonly clients: readonly Client[]; close(): void } {
-  writeFileSync(path, '');
-  truncateSync(path, FILE_BYTES);
+  // In the page cache: no read waits for a thread of the kernel, which may stand still while others go on.
+  writeFileSync(path, new Uint8Array(FILE_BYTES));
   const plane = makePlane(depths.length);
   const fds: number[] = [];
   const clients = depths.map((depth, i) => {

@@ -108,6 +108,9 @@ it.each([
     expect(error).toMatchObject({ code: 'EPIPE' });
   }
   rig.send(other.output, MIB / 2, 'B');
+  // On a busy machine a thread of the kernel writes it, some turns later.
+  const answer = new Message(rig.plane, SIZE.SIMPLE_REPLY);
+  while (answer.receive(other.input) !== SIZE.SIMPLE_REPLY) rig.plane.poll();
   expect(readFileSync(join(folder, 'other')).equals(Buffer.alloc(MIB, 'B'))).toBe(true);
   rig.end();
 });

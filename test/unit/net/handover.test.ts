@@ -33,7 +33,7 @@ afterEach(async () => {
 });
 
 async function listen(options: NbdServerOptions): Promise<readonly [NbdServer, ListenAddress]> {
-  const server = new NbdServer(options);
+  const server = new NbdServer({ ...options, limits: { handshakeTimeoutMs: 200_000 } });
   servers.push(server);
   const path = join(dir, `${String(performance.now())}.sock`);
   return [server, await server.listen({ kind: 'unix', path })];

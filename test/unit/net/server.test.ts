@@ -27,6 +27,9 @@ import { tempDirectory } from '../../support/temp.ts';
 const { READ, WRITE, FLUSH, DISC } = COMMAND;
 const LOOPBACK: ListenAddress = { kind: 'tcp', host: '127.0.0.1', port: 0 };
 
+/** A time-out that is not under test: no machine is too busy for it. */
+const NEVER_MS = 200_000;
+
 const dir = tempDirectory();
 const servers: NbdServer[] = [];
 let sockets = 0;
@@ -53,7 +56,8 @@ function serve(options: Partial<NbdServerOptions> = {}): Served {
   const device = new MemoryDevice({ loop, sectors: 2 ** 17 });
   const target = new Export({ name: 'disk', device });
   table.add(target);
-  const server = new NbdServer({ exports: table, loop, ...options });
+  const limits = { handshakeTimeoutMs: NEVER_MS, ...options.limits };
+  const server = new NbdServer({ exports: table, loop, ...options, limits });
   servers.push(server);
   return { server, table, device, target };
 }
@@ -61,6 +65,18 @@ function serve(options: Partial<NbdServerOptions> = {}): Served {
 /** Waits for what will be so in the end, on however busy a machine; the test's own limit ends it. */
 async function until(isSo: () => boolean): Promise<void> {
   while (!isSo()) await delay(2);
+}
+
+/** What a client is told who is turned away. He has a second to ask: if the machine stood still, he comes again. */
+async function refusalAt(address: ListenAddress): Promise<readonly [reply: number, text: string]> {
+  const client = await RawClient.connect(address);
+  client.send(Buffer.concat([clientFlags(3), option(OPTION.GO, infoData('disk'))]));
+  const answer = await client.read(18 + 20).catch(() => null);
+  if (answer === null) return refusalAt(address);
+  const text = await client.read(answer.readUInt32BE(18 + 16));
+  client.send(option(OPTION.ABORT));
+  await client.closed;
+  return [answer.readUInt32BE(18 + 12), text.toString()];
 }
 
 describe('a listener', () => {
@@ -132,15 +148,8 @@ describe('a client', () => {
     const { server } = serve({ limits: { maxConnections: 2 } });
     const address = await server.listen(unixAddress());
     const [first] = [await RawClient.open(address, ''), await RawClient.open(address, '')];
-    const third = await RawClient.connect(address);
-    await third.read(18);
-    third.send(Buffer.concat([clientFlags(3), option(7, infoData('disk'))]));
-    const answer = await third.read(20);
-    expect(answer.readUInt32BE(12)).toBe(REPLY.ERR_POLICY);
-    const text = await third.read(answer.readUInt32BE(16));
-    expect(text.toString()).toBe('there is no place for one more: 2 clients');
-    third.send(option(OPTION.ABORT));
-    await third.closed;
+    const text = 'there is no place for one more: 2 clients';
+    expect(await refusalAt(address)).toEqual([REPLY.ERR_POLICY, text]);
     first.send(request({ type: DISC }));
     await first.closed;
     await RawClient.open(address, '');
@@ -272,22 +281,28 @@ describe('a client that never reads', () => {
     };
     const address = await server.listen(unixAddress());
     const reader = await RawClient.connect(address);
-    server.setLimits({ ...DEFAULT_LIMITS, handshakeTimeoutMs: 1000 });
-    const slow = await RawClient.connect(address);
-    await slow.read(18);
-    slow.socket.pause();
-    slow.send(Buffer.concat([clientFlags(3), ...Array<Uint8Array>(1000).fill(option(3))]));
+    await reader.read(18);
+    server.setLimits({ ...DEFAULT_LIMITS, handshakeTimeoutMs: 200 });
     const { connections } = server as unknown as { connections: ReadonlySet<NodeConnection> };
-    await until(() => connections.size === 1);
+    const slow: RawClient[] = [];
+    // If the machine stood still, his time was over before he was heard.
+    while (lists === 0) {
+      const client = await RawClient.connect(address);
+      slow.push(client);
+      await client.read(18);
+      client.socket.pause();
+      client.send(Buffer.concat([clientFlags(3), ...Array<Uint8Array>(1000).fill(option(3))]));
+      await until(() => connections.size === 1);
+    }
     expect(lists).toBe(1);
     // Who reads gets all he has asked for, and what comes behind it is not lost.
     const next = [option(7, infoData('disk')), request({ type: READ, cookie: 9, length: 512 })];
     reader.send(Buffer.concat([clientFlags(3), option(3), option(3), option(3), ...next]));
     const lengths = list().map((one) => 24 + one.name.length + one.description.length);
     const listBytes = lengths.reduce((sum, length) => sum + length, 20);
-    await reader.read(18 + 3 * listBytes + 52);
+    await reader.read(3 * listBytes + 52);
     expect((await reader.readReply()).cookieLow).toBe(9);
-    slow.socket.destroy();
+    for (const { socket } of slow) socket.destroy();
   });
 
   it('is dropped when others lack the memory it holds', async () => {
@@ -381,7 +396,7 @@ describe('the end', () => {
     device.hold();
     client.send(request({ type: WRITE, cookie: 1 }, new Uint8Array(512).fill(9)));
     await until(() => device.heldCount === 1);
-    const closed = server.close();
+    const closed = server.close(NEVER_MS);
     await expect(RawClient.connect(address)).rejects.toThrow();
     client.send(request({ type: READ, cookie: 2, length: 512 }));
     expect(await client.readReply()).toMatchObject({ cookieLow: 2, error: NBD_ERROR.ESHUTDOWN });

@@ -12,8 +12,6 @@ import { tempDirectory } from '../../support/temp.ts';
 import { openTlsDoor } from '../../support/tls-door.ts';
 
 const KEY = '00112233445566778899aabbccddeeff';
-/** For the handshake, with the start of the TLS thread; and again for who does not read what is left for him. */
-const PATIENCE_MS = 5000;
 const pskFile = join(tempDirectory(), 'psk');
 writeFileSync(pskFile, `carol:${KEY}\n`);
 const terminator = new TlsTerminator(
@@ -31,9 +29,12 @@ interface Secured {
   readonly attempt: TlsAttempt;
 }
 
-/** The client keeps his socket open whatever is done to him. */
-async function secure(): Promise<Secured> {
-  const { socket, attempt } = await enter(terminator, PATIENCE_MS);
+/**
+ * The client keeps his socket open whatever is done to him. `patienceMs`: for the handshake, and again for who does
+ * not read what is left for him.
+ */
+async function secure(patienceMs: number): Promise<Secured> {
+  const { socket, attempt } = await enter(terminator, patienceMs);
   const client = connectTls({
     socket,
     ciphers: 'TLS_AES_128_GCM_SHA256',
@@ -42,8 +43,14 @@ async function secure(): Promise<Secured> {
   }).on('error', () => undefined);
   client.allowHalfOpen = true;
   clients.push(client);
-  const { plain } = await attempt.done;
-  return { plain, client, attempt };
+  try {
+    return { plain: (await attempt.done).plain, client, attempt };
+  } catch (error) {
+    if (!String(error).includes('in time')) throw error;
+    // The machine stood still.
+    client.destroy();
+    return secure(patienceMs);
+  }
 }
 
 function descriptors(): number {
@@ -58,7 +65,7 @@ async function descriptorsLeft(wanted: number): Promise<number> {
 }
 
 it('lets go of a client that does not close, when what was said to him is with him', async () => {
-  const { client, plain } = await secure();
+  const { client, plain } = await secure(200_000);
   const before = descriptors();
   const heard = once(client, 'data');
   plain.end('farewell', () => plain.destroy());
@@ -69,7 +76,7 @@ it('lets go of a client that does not close, when what was said to him is with h
 });
 
 it('lets go of a client that does not read', async () => {
-  const { plain, attempt } = await secure();
+  const { plain, attempt } = await secure(500);
   const before = descriptors();
   plain.on('error', () => undefined);
   // As much as the kernel and the thread take.

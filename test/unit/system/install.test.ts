@@ -1,5 +1,5 @@
-// What is installed is for everybody, whatever umask root has.
-import { readdirSync, statSync } from 'node:fs';
+// What is installed is for everybody, whatever umask root has; and what it tells them.
+import { readdirSync, readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
@@ -31,3 +31,23 @@ it('install:system with umask 077', () => {
   };
   expect(installed.filter(isClosed)).toEqual([]);
 });
+
+it.each([
+  'scripts/package-deb.js',
+  'systemd/dmiod.service',
+  'systemd/README.md',
+  'systemd/man/dmiod.8',
+])('%s says that the group of the control socket is as powerful as root', (path) => {
+  expect(readFileSync(join(ROOT, path), 'utf8')).toMatch(/group\b.{0,80} is as powerful as root/);
+});
+
+// A label and a UUID are those of every leg, too: what mounts by them may mount, and write, one leg alone.
+it.each(['systemd/README.md', 'systemd/fstab.example'])(
+  '%s mounts the device that the attach unit is told to take',
+  (page) => {
+    const text = readFileSync(join(ROOT, page), 'utf8');
+    const [, device = ''] = /\bDEVICE=(\/dev\/nbd\d+)\b/.exec(text) ?? [];
+    const mounted = [...text.matchAll(/^(?:echo ')?(\S+) +\/srv\/data +ext4 /gm)];
+    expect(mounted.map(([, what]) => what)).toEqual([device]);
+  },
+);

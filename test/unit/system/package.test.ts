@@ -1,8 +1,7 @@
 // What dpkg does with the daemon: installs, upgrades, removals and their order decide whether it runs.
-import { existsSync, readFileSync } from 'node:fs';
+import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { ROOT } from '../../support/root.ts';
 import { ScratchPackage } from '../../support/scratch-package.ts';
 import { tempDirectory } from '../../support/temp.ts';
 
@@ -13,15 +12,6 @@ let machine: ScratchPackage;
 beforeEach(() => {
   machine = new ScratchPackage(join(folder, String((count += 1))));
   machine.install('1');
-});
-
-it.each([
-  'scripts/package-deb.js',
-  'systemd/dmiod.service',
-  'systemd/README.md',
-  'systemd/man/dmiod.8',
-])('%s says that the group of the control socket is as powerful as root', (path) => {
-  expect(readFileSync(join(ROOT, path), 'utf8')).toMatch(/group\b.{0,80} is as powerful as root/);
 });
 
 it('runs when it is installed, and again when it was removed or purged in between', () => {

@@ -98,7 +98,7 @@ describe('transfers', () => {
     it(`${check.name}, when the kernel moves less than asked for (seed ${SEED})`, async () => {
       moveInParts(new Prng(SEED));
       await runCheck(check, file, supports);
-    }, 60_000);
+    });
   }
 
   it('ends a READ behind the end of a file that was cut with ENXIO', async () => {

@@ -1,7 +1,21 @@
-// What the kernel reads into is not shared with processes that the daemon starts.
+// The memory that the kernel reads into.
 import { readFileSync } from 'node:fs';
 
+import { alignedMemory } from '../../../daemon/sys/aligned-memory.ts';
+import { systemCalls } from '../../../daemon/sys/syscalls.ts';
 import { mapAnonymous, unmap } from '../../../daemon/uring/syscall.ts';
+
+const calls = systemCalls();
+
+it.each([512, 4096, 65_536, 2 ** 19, 2 ** 26])(
+  '%i bytes begin at a page, and are zero',
+  (length) => {
+    const bytes = alignedMemory(length);
+    expect(bytes).toHaveLength(length);
+    expect(calls.offsetInPage(bytes)).toBe(0);
+    expect(Buffer.compare(bytes, new Uint8Array(length))).toBe(0);
+  },
+);
 
 /** The flags of the mapping that `address` is in, in the kernel's two letters. */
 function flagsAt(address: number): readonly string[] {
