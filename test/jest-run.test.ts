@@ -1,10 +1,10 @@
 import { spawnSync } from 'node:child_process';
-import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
-import { tmpdir } from 'node:os';
+import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
 import { closingOf } from './support/closing-line-reporter.ts';
 import { ROOT } from './support/root.ts';
+import { tempDirectory } from './support/temp.ts';
 
 const none = {
   numPassedTests: 0,
@@ -35,11 +35,8 @@ describe('the closing line', () => {
 describe('a run of Jest', () => {
   let folder = '';
   beforeEach(() => {
-    folder = mkdtempSync(join(tmpdir(), 'dmiod-jest-'));
+    folder = tempDirectory();
     writeFileSync(join(folder, 'package.json'), '{"type":"module"}');
-  });
-  afterEach(() => {
-    rmSync(folder, { recursive: true });
   });
 
   function run(files: Record<string, string>): {
@@ -72,32 +69,27 @@ describe('a run of Jest', () => {
       'broken.test.js': 'import "./absent.js"; it("never",()=>{});',
     };
     expect(run(files)).toEqual({ lastLine: '1 passed, 2 failed, 1 skipped', status: 1 });
-  }, 30_000);
+  });
 
-  it('exits 0 when all passed, and nothing Jest says late comes after the line', () => {
-    // The timer keeps the process alive, so Jest complains "did not exit" after onRunComplete.
-    const files = {
-      'some.test.js': 'it("a",()=>{ setTimeout(()=>{}, 2500); });',
-    };
-    expect(run(files)).toEqual({ lastLine: '1 passed, 0 failed, 0 skipped', status: 0 });
-  }, 30_000);
-
-  it('keeps a folder for every hook, as for a daemon that the last one stops, and then removes it', () => {
+  it('exits 0 when all passed, with the line last; it keeps a folder for every hook, and then removes it', () => {
+    // The last hook may stop a daemon there. The timer keeps the process alive, so Jest complains "did not exit"
+    // after onRunComplete.
     const files = {
       'some.test.js': `
         import { writeFileSync } from 'node:fs';
         import { tempDirectory } from ${JSON.stringify(join(ROOT, 'dist/test/support/temp.js'))};
         const path = tempDirectory();
         afterAll(() => writeFileSync(path + '/late', ''));
-        it('a', () => writeFileSync(path + '/../path', path));`,
+        it('a', () => writeFileSync(path + '/../path', path));
+        it('b', () => void setTimeout(() => {}, 2500));`,
     };
-    expect(run(files)).toEqual({ lastLine: '1 passed, 0 failed, 0 skipped', status: 0 });
+    expect(run(files)).toEqual({ lastLine: '2 passed, 0 failed, 0 skipped', status: 0 });
     const path = readFileSync(join(folder, 'path'), 'utf8');
     expect(dirname(path)).toBe(folder);
     expect(existsSync(path)).toBe(false);
-  }, 30_000);
+  });
 
   it('fails when no test was found', () => {
     expect(run({})).toEqual({ lastLine: '0 passed, 0 failed, 0 skipped', status: 1 });
-  }, 30_000);
+  });
 });

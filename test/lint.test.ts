@@ -1,5 +1,5 @@
 // eslint.config.js bans by selector, and a selector with a slip matches nothing and stays green. So each
-// ban is shown one line it must refuse, and the exemptions are shown lines it must let pass.
+// ban is shown one line it must refuse, and what it must let pass is the repository itself.
 import { join } from 'node:path';
 import { pathToFileURL } from 'node:url';
 
@@ -51,16 +51,6 @@ describe('a hot file', () => {
     expect(complaints(code, rules)).toBeGreaterThan(0);
   });
 
-  it.each([
-    'const TABLE = { a: [1, 2] } as const; const m = new Map([...TABLE.a]);',
-    'class A { list = [1]; constructor() { this.b = new B({ c: [1] }); this.done = () => this.end(); } }',
-    'class A { constructor() { this.pool = new Pool(4, () => new B(this)); } }',
-    'function f(a: { b: number }): [number, number] { throw new E({ a, list: [1] }); }',
-    'class A { m(bio: Bio): void { const { op } = bio; for (let i = 0; i < 2; i++) this.g(op, i, 2 ** 32); } }',
-  ])('allows %s', (code) => {
-    expect(complaints(code, rules)).toBe(0);
-  });
-
   it('may call target.map(bio) in a table, and nothing else of the list', () => {
     const table: Linter.RulesRecord = {
       'no-restricted-syntax': ['error', ...ours.hotSyntax('subarray|slice|filter|bind')],
@@ -96,11 +86,4 @@ describe('core/', () => {
   ])('refuses %s', (code) => {
     expect(complaints(code, ours.coreRules)).toBeGreaterThan(0);
   });
-
-  it.each(["import { assert } from './assert.ts';", 'const a = Math.trunc(1.5);'])(
-    'allows %s',
-    (code) => {
-      expect(complaints(code, ours.coreRules)).toBe(0);
-    },
-  );
 });

@@ -1,23 +1,16 @@
-import { chmodSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
-import { tmpdir } from 'node:os';
+import { chmodSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { missingOf, pathOf, planFor, REQUIREMENTS, searchPath } from './support/requirements.ts';
+import { tempDirectory } from './support/temp.ts';
 
 const fio = { command: 'fio', debian: 'fio', why: 'load' };
 const mke2fs = { command: 'mke2fs', debian: 'e2fsprogs', why: 'make' };
 const e2fsck = { command: 'e2fsck', debian: 'e2fsprogs', why: 'check' };
 
 describe('requirements', () => {
-  let folder = '';
-  beforeEach(() => {
-    folder = mkdtempSync(join(tmpdir(), 'dmiod-requirements-'));
-  });
-  afterEach(() => {
-    rmSync(folder, { recursive: true });
-  });
-
   it('finds an executable file only: not a plain file, not a folder, not an absent name', () => {
+    const folder = tempDirectory();
     writeFileSync(join(folder, 'fio'), '#!/bin/sh\n');
     chmodSync(join(folder, 'fio'), 0o755);
     expect(pathOf('fio', ['/nonexistent', folder])).toBe(join(folder, 'fio'));

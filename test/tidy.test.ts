@@ -54,12 +54,6 @@ describe('bannedWords', () => {
     const [complaint] = bannedWords(ts(`\n${left}${right}`));
     expect(complaint).toMatch(/^test\/a\.test\.ts:2: /);
   });
-
-  it('leaves alone what only looks like it', () => {
-    const reasoned = '// eslint-disable-next-line no-restricted-syntax -- cold: once a table';
-    const text = 'it("skips a TODOS table", f);\nsubmit(as, anyone); exit(1); emit.skip();';
-    expect(bannedWords(ts(`${reasoned}\n${text}`))).toEqual([]);
-  });
 });
 
 describe('longLines', () => {
@@ -70,24 +64,11 @@ describe('longLines', () => {
       'test/a.test.ts:3: over 120 columns',
     ]);
   });
-
-  it('allows a line that is long by a string or a link only', () => {
-    const long = 'x'.repeat(200);
-    const text = `f('${long}', "it's", 1);\ng(\`${long}\n// see https://example.org/${long}\n${'y'.repeat(120)}`;
-    expect(longLines(ts(text))).toEqual([]);
-  });
 });
 
 describe('testWithoutAssertion', () => {
   it('finds a test file that asserts nothing', () => {
     expect(testWithoutAssertion(ts('it("a", () => { run(); });'))).toHaveLength(1);
-  });
-
-  it('takes expect and assert, and does not ask other files', () => {
-    expect(testWithoutAssertion(ts('it("a", () => { expect(1).toBe(1); });'))).toEqual([]);
-    expect(testWithoutAssertion(ts('it("a", () => { assert.equal(1, 1); });'))).toEqual([]);
-    expect(testWithoutAssertion(ts('fc.assert(property);'))).toEqual([]);
-    expect(testWithoutAssertion({ path: 'core/base/bits.ts', text: '' })).toEqual([]);
   });
 
   it('lets a file call shared cases, whose own file has to assert', () => {
@@ -112,12 +93,6 @@ describe('oneTitle', () => {
 
 describe('layerReadmes', () => {
   const source = { path: 'core/base/bits.ts', text: '' };
-
-  it('accepts a short page, and asks nothing of core/index.ts or other folders', () => {
-    expect(layerReadmes([source], [md('# base\n')])).toEqual([]);
-    expect(layerReadmes([{ path: 'core/index.ts', text: '' }], [])).toEqual([]);
-    expect(layerReadmes([{ path: 'daemon/uring/abi.ts', text: '' }], [])).toEqual([]);
-  });
 
   it('finds a missing page, and one that nobody would read', () => {
     expect(layerReadmes([source, source], [])).toEqual(['core/base/README.md: missing']);

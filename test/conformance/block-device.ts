@@ -58,7 +58,7 @@ async function closed(made: DeviceUnderTest, isQuiet: boolean): Promise<void> {
 export function suite(name: string, factory: DeviceFactory, supports: Supports): void {
   describe(`${name} is a block device (seed ${SEED})`, () => {
     for (const check of checksFor(supports)) {
-      it(check.name, () => runCheck(check, factory, supports), 60_000);
+      it(check.name, () => runCheck(check, factory, supports));
     }
   });
 }

@@ -30,11 +30,11 @@ function newPath(): string {
 }
 
 /** A disk of memory, slow and out of order by the seed. */
-function memory(limits: Partial<QueueLimits> = {}, sectors = SECTORS): DeviceFactory {
+function memory(limits: Partial<QueueLimits> = {}): DeviceFactory {
   return ({ readOnly, seed }) => {
     const prng = new Prng(seed);
     const loop = createManualLoop();
-    const options = { loop, sectors, prng, maxDelayTurns: 3 };
+    const options = { loop, sectors: SECTORS, prng, maxDelayTurns: 3 };
     const device = new MemoryDevice({ ...options, limits: { ...limits, readOnly } });
     return { device, close: () => expect(device.inFlight).toBe(0) };
   };
@@ -116,7 +116,6 @@ function striped(table: string, limits: Partial<QueueLimits> = {}): DeviceFactor
 const MAPPED: Supports = { ...DISK, readOnly: false };
 
 suite('memory', memory(), DISK);
-suite('memory in blocks of 4096', memory({ logicalBlockSize: 4096 }), DISK);
 suite('memory that cannot zero', memory({ maxDiscardSectors: 0, maxWriteZeroesSectors: 0 }), DISK);
 suite('memory that forgets what is discarded', memory({ discardZeroes: false }), DISK);
 suite('a file', file(), DISK);

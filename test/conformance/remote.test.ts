@@ -37,7 +37,7 @@ for (const [name, start] of Object.entries(FILE_SERVERS)) {
     beforeAll(async () => {
       blank(file, bytesOfSectors(SECTORS));
       server = await start(directory, file);
-    }, 60_000);
+    });
     afterAll(() => server?.stop());
     if (name === 'nbdkit') suite(`an export of ${name}, on Node's sockets`, onNode, REMOTE);
     suite(
