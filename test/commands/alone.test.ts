@@ -18,7 +18,8 @@ import {
 } from '../support/in-process.ts';
 
 let server: SocketServer;
-const far = (): string => `nbd+unix:///?socket=${path('far.sock')}&timeout=1`;
+/** Its time-out is waited for, and must not pass while the machine stalls. */
+const far = (): string => `nbd+unix:///?socket=${path('far.sock')}&timeout=3`;
 const untilHeld = (): Promise<void> => until(async () => (await status()).waitsFor.length > 0);
 
 /** A mirror whose other host has just gone, unnoticed. */

@@ -1,5 +1,15 @@
 // Bad input gets one clear line and the right exit code; nothing is created, nothing is damaged.
-import { copyFileSync, mkdirSync, readFileSync, readdirSync, statSync, symlinkSync } from 'node:fs';
+import {
+  copyFileSync,
+  existsSync,
+  mkdirSync,
+  readFileSync,
+  readdirSync,
+  rmSync,
+  statSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs';
 import { createHash } from 'node:crypto';
 import { once } from 'node:events';
 import { createServer } from 'node:net';
@@ -162,6 +172,16 @@ it('what is in use is refused: a name, a leg', async () => {
 });
 
 describe('dmio serve', () => {
+  it.each(['--allow uid:0', '--tls required', '--tls-certificates keys', '--tls-verify-clients'])(
+    'refuses to protect what is served on stdin and stdout: %s',
+    async (guard) => {
+      const why = 'whoever is at the other end is served, in the clear; use --socket or --port';
+      const line = `dmio: ${guard.replace(/ .*/, '')} does not go with --stdio: ${why}\n`;
+      await refused(2, line, `serve --linear new.img --size 1M --create --stdio ${guard}`);
+      expect(existsSync('new.img')).toBe(false);
+    },
+  );
+
   it('refuses a port in use, and takes back the legs it made', async () => {
     const server = createServer().listen(0, '127.0.0.1');
     await once(server, 'listening');
@@ -199,4 +219,43 @@ it('dmio examine says in one line what it cannot reach, in time', async () => {
   const uri = `nbd+unix:///x?socket=${path('mute.sock')}&timeout=1`;
   await refused(4, 'the server does not greet within 1000 ms', 'examine', uri);
   mute.close();
+});
+
+// What is wrong with them is said in one line, and no file is made of them. Each fault of an address: unit/nbd/uri.
+describe('words that name an export as a leg', () => {
+  it.each([
+    ['nbds://127.0.0.1:1/x?tls-certificates=/nowhere', 1, '/nowhere/ca-cert.pem: there is no'],
+    ['nbd://host/x?depth=3', 2, 'unknown parameter "depth"'],
+    ['nbd+unix:///x?socket=/nowhere/at/all', 4, 'there is no such socket'],
+    ['nbd://127.0.0.1:1/x', 4, 'nobody listens there'],
+    ['nbd:localhost:10809', 2, 'an NBD server is written nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
+    ['backup:10809', 2, 'an NBD server is written nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
+  ])('%s is refused in one line', async (leg, code, why) => {
+    await start();
+    await refused(code, why, `create data --mirror new.img ${leg} --size 1M`);
+    expect(await ok('ls')).toBe('no devices\n');
+  });
+
+  it('are never taken for a file, whoever says them, unless the path says that it is one', async () => {
+    const leg = 'nbd:localhost:10809';
+    const line = `0 2048 linear ${leg} 0`;
+    writeFileSync(leg, '');
+    await start();
+    await ok(`create data --mirror new.img ./${leg} --size 1M`);
+    rmSync(leg);
+    for (const words of [
+      ['create x --size 1M --table', line],
+      [`serve --linear ${leg} --create --size 1M --socket s.sock`],
+      ['serve --create --size 1M --socket s.sock --table', line],
+      [`leg add data ${leg} --create`],
+      ['reload data --force --table', line],
+    ]) {
+      const { code, stderr } = await dmio(...words);
+      expect(code).not.toBe(0);
+      expect(stderr).toMatch(
+        /^dmio: leg nbd:localhost:10809: .* a file of this name \.\/nbd:.*\n$/,
+      );
+    }
+    expect(existsSync(leg)).toBe(false);
+  });
 });

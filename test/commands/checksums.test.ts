@@ -1,6 +1,6 @@
 // Checksums as a user has them: which leg is right, what clients read, and whether a backup is good.
 import { execFileSync } from 'node:child_process';
-import { closeSync, copyFileSync, openSync, truncateSync, writeSync } from 'node:fs';
+import { copyFileSync, truncateSync } from 'node:fs';
 
 import type { ScrubReport } from '../../core/control/status.ts';
 import {
@@ -14,8 +14,10 @@ import {
   kill,
   MIB,
   ok,
+  overwrite,
   path,
   refused,
+  restart,
   start,
   status,
   stop,
@@ -25,9 +27,7 @@ import {
 
 /** A block of a leg is other than it was, and its file tells nobody. */
 function rot(leg: string, block: number): void {
-  const fd = openSync(leg, 'r+');
-  writeSync(fd, 'rot', block * 4096 + 100);
-  closeSync(fd);
+  overwrite(leg, block * 4096 + 100, 'rot');
 }
 
 const relative = (text: string): string => text.replaceAll(path('/'), '');
@@ -35,18 +35,18 @@ const relative = (text: string): string => text.replaceAll(path('/'), '');
 const healed = async (): Promise<number[]> =>
   (await status('data')).legs.map(({ healedBlocks }) => healedBlocks);
 
-/** All that was written is clean, and has its sums on the legs. */
+/** All that was written is clean, and has its sums on the legs: after some seconds without writes. */
 async function saved(): Promise<void> {
   await ok('scrub data');
   await until(async () => (await ok('examine a.img')).includes('for 1 MiB of 16 MiB'));
 }
 
-/** A mirror whose first MiB was written, and has its sums on the legs. */
-async function startSummed(option: string): Promise<void> {
+/** A mirror whose first MiB was written, and has its sums on the legs: a stop puts them there at once. */
+async function startSummed(option: string, save: () => Promise<void> = restart): Promise<void> {
   await start();
   await ok(`create data --mirror a.img b.img --size 16M ${option}`);
   await write(7, 0, 1);
-  await saved();
+  await save();
 }
 
 it('keeps them of a mirror that runs: a scrub names the leg that is right, and repairs the other', async () => {
@@ -75,13 +75,9 @@ it('keeps them of a mirror that runs: a scrub names the leg that is right, and r
 it('lets no wrong byte out to clients, and mends it', async () => {
   await startSummed('--verify-reads');
   for (const leg of ['a.img', 'b.img']) rot(leg, leg === 'a.img' ? 3 : 9);
-  for (let i = 0; i < 4; i += 1) await expectByte(7, 0, 1);
-  await until(() => Promise.resolve(dataOf('a.img').equals(dataOf('b.img'))));
-  expect(
-    dataOf('a.img')
-      .subarray(0, 2 ** 20)
-      .every((byte) => byte === 7),
-  ).toBe(true);
+  // Until each leg has been read: one that has stalled is left alone for a while.
+  while (!dataOf('a.img', MIB).equals(dataOf('b.img', MIB))) await expectByte(7, 0, 1);
+  expect(dataOf('a.img', MIB).every((byte) => byte === 7)).toBe(true);
   expect(await ok('events data')).toMatch(/does not hold what was written at sector 24/);
   await inSync();
   expect(await healed()).toEqual([1, 1]);
@@ -141,7 +137,7 @@ it('proves a leg good that was removed, as a backup is made', async () => {
 });
 
 it('outlive a kill, growth, and legs that come and go', async () => {
-  await startSummed('--checksums on');
+  await startSummed('--checksums on', saved);
   const known = (leg: string): Promise<void> =>
     until(async () => (await dmio(`verify ${leg}`)).stdout.includes(': 1 MiB of'));
   await kill();
@@ -166,8 +162,7 @@ it.each([
   await start();
   await create('--checksums', 'on');
   await write(7, 0, 3);
-  await stop();
-  await start();
+  await restart();
   await ok('leg fail data b.img');
   expect(await ok('verify b.img')).toMatch(/3 MiB of 16 MiB have a checksum, and all/);
   // Its file does not tell.

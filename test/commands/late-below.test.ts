@@ -122,7 +122,9 @@ describe('a leg whose device stands still', () => {
       await start(`${THREADS}re-add-delay = 0.1\n`);
       fill('a', 'b', 'c');
       await ok('create x --table', lineOn(path('a')));
-      await ok('create u --mirror dm:x b --log core --assume-clean --leg-timeout 0.1');
+      // The others may stall for as long as they like.
+      const timeouts = '--leg-timeout 0 --leg-timeout dm:x=0.1';
+      await ok(`create u --mirror dm:x b --log core --assume-clean ${timeouts}`);
       if (refusal === isSlow) {
         await ok('reload x --table', `0 ${SECTORS} delay ${path('a')} 0 0 ${path('a')} 0 30000`);
         await ok('resume x');

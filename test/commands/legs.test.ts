@@ -1,6 +1,5 @@
 // Legs of a mirror that serves: added, failed, removed, added again, replaced, by hand and by themselves.
 import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from 'node:fs';
-import { open } from 'node:fs/promises';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { LegAddReport } from '../../core/control/status.ts';
@@ -21,6 +20,7 @@ import {
   kill,
   log,
   ok,
+  overwrite,
   path,
   readd,
   refused,
@@ -37,11 +37,7 @@ import {
 const REGION = 64 * 1024;
 
 /** As who mounts a leg, or checks its file system. */
-async function scribble(): Promise<void> {
-  const file = await open('b.img', 'r+');
-  await file.write('MINE', 5 * MIB);
-  await file.close();
-}
+const scribble = (): void => overwrite('b.img', 5 * MIB, 'MINE');
 
 function fileSystem(name: string, mib: number): void {
   blank(name, mib * MIB);
@@ -88,10 +84,7 @@ describe('a leg that was away', () => {
     await ok('leg fail data b.img');
     // Behind the daemon's back, and by the file's times nobody has written there.
     run(path('.'), 'touch', '-r', 'b.img', 'times');
-    const file = await open('b.img', 'r+');
-    await file.write('MARK', 8 * MIB);
-    await file.write('MARK', 12 * MIB);
-    await file.close();
+    for (const mib of [8, 12]) overwrite('b.img', mib * MIB, 'MARK');
     run(path('.'), 'touch', '-r', 'times', 'b.img');
     await io('data', 'write -P 2 8M 4k', 'write -P 2 3M 4k');
     expect((await readd('b.img')).outOfSyncBytes).toBe(2 * REGION);
@@ -107,7 +100,7 @@ describe('a leg that was away', () => {
       await startMirror('--log', kind);
       await write(1, 0, 1);
       await ok('leg fail data b.img');
-      await scribble();
+      scribble();
       expect((await readd('b.img')).outOfSyncBytes).toBe(SIZE);
       expect(log.lines).toContain('somebody has written to the leg');
       await inSync();
@@ -120,7 +113,7 @@ describe('a leg that was away', () => {
     },
   );
 
-  it.each([
+  it.each<[string, (() => unknown)[], number]>([
     ['before the daemon was away', [scribble, restart, restart], SIZE],
     ['while the daemon was away', [stop, scribble, start], SIZE],
     ['never', [restart, restart], REGION],

@@ -287,8 +287,8 @@ describe('reload', () => {
     await ok('resync d --pause');
     await ok('message bad addbadblock 9');
     await ok('message bad enable');
-    // Each leg in turn, maybe.
-    await io('d', 'read -P 1 0 64k', 'read -P 1 0 64k', 'read -P 1 0 64k');
+    // Until it is the turn of that leg.
+    while ((await status('d')).legs[0]?.errors.read === 0) await io('d', 'read -P 1 0 64k');
     await refused(5, /./, 'leg remove d b');
 
     const table = `0 ${SECTORS} linear dm:bad 0`;

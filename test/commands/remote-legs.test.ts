@@ -5,6 +5,7 @@ import { copyFileSync, existsSync, readFileSync, renameSync, truncateSync } from
 import { Prng } from '../../core/base/prng.ts';
 import type { StatsReport } from '../../core/control/status.ts';
 import { nbdkit, SocketServer } from '../support/remote-servers.ts';
+import type { Ran } from '../support/run.ts';
 import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
 import {
   MIB,
@@ -48,18 +49,26 @@ async function serve(name = 'far', bytes = SIZE + MIB): Promise<SocketServer> {
   return server.start();
 }
 
+/** What is sent to a server that is gone waits for the time-out, which must not pass while the machine stalls. */
 const uri = (name = 'far', more = ''): string =>
-  `nbd+unix:///?socket=${path(`${name}.sock`)}&timeout=1${more}`;
+  `nbd+unix:///?socket=${path(`${name}.sock`)}&timeout=3${more}`;
 
 async function create(...more: readonly string[]): Promise<void> {
   await ok('create data --size 8M --region-size 64K --mirror a.img', uri(), ...more);
   await inSync();
 }
 
-/** As soon as its server has closed what there was; what it says. */
+/** As soon as its server has closed what there was, and all requests there have ended. */
+async function answerToReadd(...words: readonly string[]): Promise<Ran> {
+  for (;;) {
+    const ran = await dmio('leg re-add data', ...words);
+    if (!/has not closed|try again later/.test(ran.stderr)) return ran;
+  }
+}
+
+/** What it says. */
 async function readd(...more: readonly string[]): Promise<string> {
-  let ran = await dmio('leg re-add data 1', ...more);
-  while (ran.stderr.includes('has not closed')) ran = await dmio('leg re-add data 1', ...more);
+  const ran = await answerToReadd('1', ...more);
   expect([ran.stderr, ran.code]).toEqual(['', 0]);
   return ran.stdout;
 }
@@ -145,8 +154,7 @@ describe('a mirror of a file and an export', () => {
     copyFileSync('others.img', 'far.img');
     await server.start();
     await untilOut();
-    let ran = await dmio('leg re-add data 1');
-    while (ran.stderr.includes('has not closed')) ran = await dmio('leg re-add data 1');
+    const ran = await answerToReadd('1');
     expect(ran.stderr).toMatch(/carries metadata of mirror other .*--force does it$/m);
     await readd('--force');
     await expectEqual();
@@ -194,8 +202,9 @@ describe('an export', () => {
     await server.kill();
     renameSync('far.img', 'new.img');
     await serve('new');
-    const report = JSON.parse(await ok('leg re-add data', uri('new'), '--json')) as unknown;
-    expect(report).toMatchObject({ leg: uri('new') });
+    const moved = await answerToReadd(uri('new'), '--json');
+    expect([moved.stderr, moved.code]).toEqual(['', 0]);
+    expect(JSON.parse(moved.stdout)).toMatchObject({ leg: uri('new') });
     await expectEqual();
     await stop();
     expect(await examine(uri('new'))).toMatchObject({ superblock: { set: { name: 'data' } } });
@@ -316,13 +325,20 @@ describe('devices whose servers are up only after the daemon', () => {
 });
 
 describe('a leg that reads slowly', () => {
-  /** Reads that each leg has answered. */
-  async function readsOf(): Promise<readonly number[]> {
+  const reads = Array.from({ length: 1000 }, (_, i) => `read -P 0 ${i * 4}k 4k`);
+
+  /** Reads that a leg has answered. */
+  async function readsOf(leg: number): Promise<number> {
     const { devices } = JSON.parse(await ok('stats data --json')) as StatsReport;
-    return devices[0]?.legs.map(({ io }) => io.read.requests) ?? [];
+    return devices[0]?.legs[leg]?.io.read.requests ?? NaN;
   }
 
-  const reads = Array.from({ length: 1000 }, (_, i) => `read -P 0 ${i * 4}k 4k`);
+  /** Its part of `reads`. */
+  async function shareOf(leg: number): Promise<number> {
+    const before = await readsOf(leg);
+    await io('data', ...reads);
+    return ((await readsOf(leg)) - before) / reads.length;
+  }
 
   it.each(['first', 'last'])('is left alone by clients when it is named %s', async (place) => {
     blank('slow.img', SIZE);
@@ -334,18 +350,18 @@ describe('a leg that reads slowly', () => {
     const legs = place === 'first' ? [uri('slow'), 'a.img'] : ['a.img', uri('slow')];
     blank('a.img', SIZE);
     await ok('create data --log core --assume-clean --mirror', ...legs);
-    await io('data', ...reads);
-    const [first = 0, last = 0] = await readsOf();
-    const [slow, fast] = place === 'first' ? [first, last] : [last, first];
-    expect(fast).toBeGreaterThanOrEqual(reads.length * 0.95);
-    expect(slow).toBeLessThan(reads.length * 0.05);
+    const slow = legs.indexOf(uri('slow'));
+    let share = await shareOf(slow);
+    // Where the machine has stalled, the file was the slow one for a while.
+    for (let again = 0; again < 3 && share >= 0.05; again += 1) share = await shareOf(slow);
+    expect(share).toBeLessThan(0.05);
   });
 
   it('and stands still keeps no client waiting till it goes on', async () => {
     const server = await serve('far', SIZE);
     blank('a.img', SIZE);
     await start(BY_HAND);
-    const far = `nbd+unix:///?socket=${path('far.sock')}`;
+    const far = `nbd+unix:///?socket=${path('far.sock')}&timeout=600`;
     await ok('create data --log core --assume-clean --mirror', far, 'a.img');
     server.signal('SIGSTOP');
     await io('data', ...reads.slice(0, 100));

@@ -34,7 +34,8 @@ it('a mirror that is removed with a write under way lets go of its legs when tha
 it('a leg that was given up on keeps no mirror from being removed, and the daemon at work', async () => {
   const leg = await breakableLeg(path('.'), 'stuck', 'pwrite', 4);
   await start();
-  const timeouts = ['--leg-timeout', '0', '--leg-timeout', `${leg.path}=0.1`];
+  // It must not pass while the leg still answers, and the machine stalls.
+  const timeouts = ['--leg-timeout', '0', '--leg-timeout', `${leg.path}=3`];
   await ok('create data --size 4M --assume-clean --mirror good.img', leg.path, ...timeouts);
   leg.stop();
   await io('data', 'write -P 7 0 4k');

@@ -5,6 +5,7 @@ import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 
 import type { StatusReport } from '../../core/control/status.ts';
+import { nbdkit } from '../support/remote-servers.ts';
 import {
   MIB,
   SIZE,
@@ -26,6 +27,7 @@ import {
   blank,
   expectEqualData,
   startMirror,
+  io,
 } from '../support/in-process.ts';
 
 const names = async (): Promise<readonly string[]> =>
@@ -222,15 +224,24 @@ describe('devices of the config file', () => {
 
   it('leave at a later reload when they are being changed; all else of the file counts at once', async () => {
     for (const leg of ['a', 'b']) blank(leg, MIB);
-    const low = `[device.low]\ntable = "0 2048 delay ${path('a')} 0 0 ${path('a')} 0 0 ${path('a')} 0 300"\n`;
-    await start(`${low}[device.old]\nlinear = "dm:low"\n`);
-    const suspended = ok('suspend old');
-    while (!(await dmio('suspend old')).stderr.includes('is being changed'));
-    await reload(`${low}[device.new]\nlinear = "b"\n`);
-    expect(log.lines).toContain('no longer in the config file, but device old is being');
-    expect(await names()).toEqual(['low', 'new', 'old']);
-    await suspended;
-    await reload(`${low}[device.new]\nlinear = "b"\n`);
-    expect(await names()).toEqual(['low', 'new']);
+    const server = await nbdkit(path('.'), 'far', 'file', path('a')).start();
+    const next = '[device.new]\nlinear = "b"\n';
+    try {
+      await start(`[device.old]\nlinear = "nbd+unix:///?socket=${path('far.sock')}&timeout=600"\n`);
+      await io('old', 'write -P 1 0 512');
+      // The suspend waits for its flush until the server goes on.
+      server.signal('SIGSTOP');
+      const suspended = ok('suspend old');
+      while (!(await dmio('suspend old')).stderr.includes('is being changed'));
+      await reload(next);
+      expect(log.lines).toContain('no longer in the config file, but device old is being');
+      server.signal('SIGCONT');
+      await suspended;
+      expect(await names()).toEqual(['new', 'old']);
+      await reload(next);
+      expect(await names()).toEqual(['new']);
+    } finally {
+      await server.kill();
+    }
   });
 });

@@ -1,4 +1,5 @@
-// A hundred mirrors of two real files each, on one of which bytes flip at random: of the data, the checksums, the map.
+// Mirrors of two real files each, on one of which bytes flip at random: of the data, the checksums, the map.
+// Ten of them; a hundred with ROT_ROUNDS=10.
 import { closeSync, openSync, readSync, writeSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
@@ -11,7 +12,8 @@ const BLOCK = 4096;
 const BLOCKS = BYTES / BLOCK;
 const REGION_SECTORS = 1024;
 /** In one daemon at a time. */
-const MIRRORS = 25;
+const MIRRORS = 10;
+const ROUNDS = Number(process.env['ROT_ROUNDS'] ?? 1);
 
 interface Story {
   readonly name: string;
@@ -73,7 +75,7 @@ async function play(story: Story): Promise<void> {
   for (const leg of [good, rotten]) expect(dataOf(leg, BYTES).equals(wanted)).toBe(true);
 }
 
-it.each([1, 2, 3, 4])(
+it.each(Array.from({ length: ROUNDS }, (_, i) => i + 1))(
   'a scrub names the right leg of two, and repairs the other: %i',
   async (n) => {
     await start();

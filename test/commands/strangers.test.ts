@@ -1,5 +1,5 @@
 // Another file or disk under the name of a leg: for an operator to take, never for the daemon by itself.
-import { closeSync, openSync, renameSync, truncateSync, writeFileSync, writeSync } from 'node:fs';
+import { renameSync, truncateSync, writeFileSync } from 'node:fs';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { request } from '../support/nbd-messages.ts';
 import { RawClient } from '../support/raw-client.ts';
@@ -14,6 +14,7 @@ import {
   status,
   until,
   dataOf,
+  overwrite,
 } from '../support/in-process.ts';
 
 it.each(['core', 'native'])(
@@ -55,9 +56,7 @@ describe('a leg with a file system that has no identity, which has changed since
 
   /** A minix file system, as far as anybody looks; `mounts` is what changes in use. */
   function mount(file: string, mounts: number): void {
-    const fd = openSync(file, 'r+');
-    writeSync(fd, Buffer.from(`${MARK}${String(mounts)}`, 'latin1'), 0, 3, SUPERBLOCK + 24);
-    closeSync(fd);
+    overwrite(file, SUPERBLOCK + 24, `${MARK}${String(mounts)}`);
   }
 
   async function mountDevice(mounts: number): Promise<void> {

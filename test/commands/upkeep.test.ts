@@ -1,5 +1,5 @@
 // Scrub, resync, counters and events as a user has them: bytes changed behind the daemon's back.
-import { closeSync, existsSync, openSync, readFileSync, writeFileSync, writeSync } from 'node:fs';
+import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { randomBytes } from 'node:crypto';
 
 import type {
@@ -21,14 +21,8 @@ import {
   write,
   blank,
   dataOf,
+  overwrite,
 } from '../support/in-process.ts';
-
-/** Writes over a leg as no daemon would. */
-function spoil(leg: string, byte: number, text: string): void {
-  const fd = openSync(leg, 'r+');
-  writeSync(fd, text, byte);
-  closeSync(fd);
-}
 
 /** Its exit code says whether legs differ, and so does that of `status --check`. */
 async function scrub(...args: readonly string[]): Promise<NonNullable<ScrubReport['scrub']>> {
@@ -63,9 +57,9 @@ describe('scrub', () => {
     await startMirror('a b c');
     expect(await scrub()).toMatchObject({ state: 'done', mismatchedSectors: 0, mismatches: [] });
 
-    spoil('b', 5000, 'x');
-    spoil('c', 10 * 512, 'y'.repeat(3 * 512));
-    spoil('a', 2 ** 24 - 1, 'z');
+    overwrite('b', 5000, 'x');
+    overwrite('c', 10 * 512, 'y'.repeat(3 * 512));
+    overwrite('a', 2 ** 24 - 1, 'z');
     const found = await scrub();
     expect(found).toMatchObject({ state: 'done', repair: 'none', mismatchedSectors: 5 });
     expect(found.mismatches).toEqual([
@@ -87,7 +81,7 @@ describe('scrub', () => {
   it('never tosses a coin between two legs', async () => {
     await startMirror('a b');
     expect(await ok('scrub data --repair')).toMatch(/^data: scrub done, no mismatches/);
-    spoil('b', 4096, 'x');
+    overwrite('b', 4096, 'x');
     const before = ['a', 'b'].map((leg) => dataOf(leg));
     const differ = await dmio('scrub data --repair');
     expect(differ.code).toBe(13);
@@ -123,8 +117,9 @@ describe('scrub', () => {
 
   it('stops, remembers the place, and goes on from there', async () => {
     await startMirror('a b');
-    await ok('resync data --min-rate 1MiB --max-rate 1MiB');
-    spoil('b', 0, 'x');
+    // It would take two minutes.
+    await ok('resync data --min-rate 64K --max-rate 64K');
+    overwrite('b', 0, 'x');
     await ok('scrub data --background');
     await refused(5, 'a scrub of data is running; --stop ends it', 'scrub data');
     await ok('scrub data --stop');

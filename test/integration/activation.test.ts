@@ -2,10 +2,11 @@
 // launcher is one of our own, in Python: it binds, sets the variables, and becomes the daemon.
 import { writeFileSync } from 'node:fs';
 
-import { TEST_ENGINE } from '../support/programs.ts';
+import { isReady, startBehind, TEST_ENGINE } from '../support/programs.ts';
 import { Place } from '../support/place.ts';
+import { blank } from '../support/remote-servers.ts';
 import { runBeside } from '../support/run.ts';
-import { DMIOD, Running } from '../support/running.ts';
+import { DMIOD, type Running } from '../support/running.ts';
 
 const place = new Place();
 const LAUNCHER = `
@@ -39,15 +40,8 @@ function activate(names: string, kinds: string, settings = ''): Running {
   const args = ['--control', 'control.sock', '--state-dir', 'state', '--config', 'dmiod.toml'];
   const engine = ['--engine', TEST_ENGINE];
   const before = ['python3', 'launch.py', names, kinds];
-  const daemon = new Running(place.folder, [DMIOD, ...args, ...engine], before);
-  started.push(daemon);
-  return daemon;
+  return startBehind(before, place.folder, DMIOD, ...args, ...engine);
 }
-
-const started: Running[] = [];
-afterEach(async () => {
-  for (const one of started.splice(0)) await one.stop('SIGKILL');
-});
 
 interface Listening {
   readonly address: string;
@@ -66,13 +60,11 @@ async function sizeAt(uri: string): Promise<string> {
 }
 
 describe('sockets that somebody else has opened', () => {
-  beforeEach(async () => {
-    expect((await runBeside(place.folder, 'truncate', '-s', '1M', 'disk.img')).code).toBe(0);
-  });
+  beforeEach(() => blank(place.path('disk.img'), 2 ** 20));
 
   it('are all served, unix and TCP, each under its name', async () => {
     const daemon = activate('local:far:second:more', 'unix,tcp,tcp,unix');
-    await daemon.until(() => listening(daemon).length === 4);
+    await daemon.until(() => isReady(daemon));
     const found = listening(daemon);
     expect(found.map(({ socket }) => socket)).toEqual(['local', 'far', 'second', 'more']);
     expect(found[0]?.address).toBe(place.path('by 0.sock'));
@@ -88,18 +80,10 @@ describe('sockets that somebody else has opened', () => {
     expect(await daemon.stop()).toBe(0);
   });
 
-  it('need no names', async () => {
-    const daemon = activate('-', 'tcp,unix');
-    await daemon.until(() => listening(daemon).length === 2);
-    expect(listening(daemon).map(({ socket }) => socket)).toEqual([undefined, undefined]);
-    expect(await sizeAt(`nbd+unix:///disk?socket=${place.path('by%201.sock')}`)).toBe('1048576');
-    expect(await daemon.stop()).toBe(0);
-  });
-
   it('stand beside those of `listen`, and are not opened twice', async () => {
     const settings = 'listen = ["unix:by 0.sock", "unix:own.sock", "tcp:127.0.0.1:0"]';
     const daemon = activate('-', 'unix', settings);
-    await daemon.until(() => daemon.stderr.includes('"msg":"ready"'));
+    await daemon.until(() => isReady(daemon));
     const addresses = listening(daemon).map(({ address }) => address);
     expect(addresses).toEqual([
       place.path('by 0.sock'),

@@ -10,7 +10,6 @@ import { RawClient } from '../support/raw-client.ts';
 import { runBeside } from '../support/run.ts';
 import { Place } from '../support/place.ts';
 
-const SLOW = 600_000;
 /** The good client's half of the device; the bad ones write to the other. */
 const HALF_MIB = 16;
 const place = new Place();
@@ -81,31 +80,27 @@ const BAD: Readonly<Record<string, () => Promise<RawClient | undefined>>> = {
   },
 };
 
-it(
-  'clients that vanish, stall, send garbage, or take no reply disturb no other',
-  async () => {
-    const daemon = await startDaemon(place.folder);
-    const legs = ['create', 'data', '--mirror', 'a.img', 'b.img', '--size', `${2 * HALF_MIB}M`];
-    place.ok(...legs);
-    let done = false;
-    const good = fio().finally(() => (done = true));
-    const kinds = Object.values(BAD).map(async (misbehave) => {
-      const left: RawClient[] = [];
-      for (let i = 0; i < 200 && !done; i += 1) {
-        const client = await misbehave();
-        if (client !== undefined && left.push(client) === 8) break;
-      }
-      return left;
-    });
-    expect(await good).toEqual([0, '']);
-    for (const client of (await Promise.all(kinds)).flat()) client.socket.destroy();
-    // A connection that its client has left is closed; nothing of it stays.
-    while (status().connections > 0) await sleep(50);
-    expect(status()).toMatchObject({ state: 'in-sync' });
-    expect(await daemon.stop()).toBe(0);
-  },
-  SLOW,
-);
+it('clients that vanish, stall, send garbage, or take no reply disturb no other', async () => {
+  const daemon = await startDaemon(place.folder);
+  const legs = ['create', 'data', '--mirror', 'a.img', 'b.img', '--size', `${2 * HALF_MIB}M`];
+  place.ok(...legs);
+  let done = false;
+  const good = fio().finally(() => (done = true));
+  const kinds = Object.values(BAD).map(async (misbehave) => {
+    const left: RawClient[] = [];
+    for (let i = 0; i < 200 && !done; i += 1) {
+      const client = await misbehave();
+      if (client !== undefined && left.push(client) === 8) break;
+    }
+    return left;
+  });
+  expect(await good).toEqual([0, '']);
+  for (const client of (await Promise.all(kinds)).flat()) client.socket.destroy();
+  // A connection that its client has left is closed; nothing of it stays.
+  while (status().connections > 0) await sleep(50);
+  expect(status()).toMatchObject({ state: 'in-sync' });
+  expect(await daemon.stop()).toBe(0);
+});
 
 it('requests that would go on for minutes, of a client that stays, keep nobody from a clean stop', async () => {
   const daemon = await startDaemon(place.folder);

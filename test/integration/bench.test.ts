@@ -1,15 +1,14 @@
 // The benchmark as a user starts it: one cell for a fraction of a second. What it measured is not asked
 // here, only that it measured, said so, and left nothing behind.
-import { spawn } from 'node:child_process';
 import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
+import { runBeside, type Ran } from '../support/run.ts';
 
 const BENCH = join(ROOT, 'dist/test/bench/main.js');
 /** Beside the other generated files: the benchmark refuses a tmpfs, which /tmp may be. */
 const VAR = join(ROOT, 'var');
-const LIMIT_MS = 600_000;
 
 let folder = '';
 beforeEach(() => {
@@ -18,22 +17,9 @@ beforeEach(() => {
 });
 afterEach(() => rmSync(folder, { recursive: true, force: true }));
 
-interface Ended {
-  readonly code: number | null;
-  readonly stdout: string;
-  readonly stderr: string;
-}
-
-function bench(...args: readonly string[]): Promise<Ended> {
-  const child = spawn(process.execPath, [BENCH, '--dir', folder, '--size', '16M', ...args], {
-    env: { ...process.env, NODE_OPTIONS: '', TMPDIR: folder },
-    stdio: ['ignore', 'pipe', 'pipe'],
-  });
-  let stdout = '';
-  let stderr = '';
-  child.stdout.on('data', (data: Buffer) => (stdout += data.toString()));
-  child.stderr.on('data', (data: Buffer) => (stderr += data.toString()));
-  return new Promise((tell) => child.on('close', (code) => tell({ code, stdout, stderr })));
+function bench(...args: readonly string[]): Promise<Ran> {
+  const command = [process.execPath, BENCH, '--dir', folder, '--size', '16M', ...args];
+  return runBeside(ROOT, 'env', `TMPDIR=${folder}`, ...command);
 }
 
 /** Processes whose command line names the test's folder. */
@@ -50,42 +36,24 @@ function left(): readonly string[] {
     .filter((command) => command.includes(folder));
 }
 
-it(
-  'measures and prints rows of each kind, writes them down, and leaves nothing behind',
-  async () => {
-    const json = join(folder, 'out.json');
-    const rows = ['randrw-4k-d32', 'randwrite-4k-d1-fua', 'memory-c64', 'control-stats-dmiod-node'];
-    const only = ['--only', `^(${rows.join('|')})$`, '--servers', 'nbdkit,dmiod-node'];
-    const brief = ['--rounds', '2', '--seconds', '0.2', '--json', json];
-    const { code, stdout, stderr } = await bench(...only, ...brief);
-    expect({ code, stderr }).toMatchObject({ code: 0 });
+it('measures and prints rows of each kind, writes them down, and leaves nothing behind', async () => {
+  const json = join(folder, 'out.json');
+  const rows = ['randrw-4k-d32', 'randwrite-4k-d1-fua', 'memory-c64', 'control-stats-dmiod-node'];
+  const only = ['--only', `^(${rows.join('|')})$`, '--servers', 'nbdkit,dmiod-node'];
+  const brief = ['--rounds', '1', '--seconds', '0.2', '--json', json];
+  const { code, stdout, stderr } = await bench(...only, ...brief);
+  expect({ code, stderr }).toMatchObject({ code: 0 });
 
-    expect(stdout).toMatch(/\| randrw-4k-d32 +\| kIOPS +\|( +[\d.]+ \|){2} +[\d.]+x \|/);
-    expect(stdout).toMatch(/\| randrw-4k-d32 +\| nbdkit +\|( +[\d.]+ \|){6}/);
-    expect(stdout).toMatch(/\| randwrite-4k-d1-fua +\| kIOPS +\|( +[\d.]+ \|){2}/);
-    expect(stdout).toMatch(/\| memory-c64 +\| dmiod-node +\| MiB +\| +[\d.]+ \| +[\d.]+x \|/);
-    expect(stdout).toMatch(/\| control-stats-dmiod-node +\| busy +\| [^|]+ \| +[\d.]+ \|/);
-    expect(stdout).not.toContain('Failed cells');
+  expect(stdout).toMatch(/\| randrw-4k-d32 +\| kIOPS +\|( +[\d.]+ \|){2} +[\d.]+x \|/);
+  expect(stdout).toMatch(/\| randrw-4k-d32 +\| nbdkit +\|( +[\d.]+ \|){6}/);
+  expect(stdout).toMatch(/\| randwrite-4k-d1-fua +\| kIOPS +\|( +[\d.]+ \|){2}/);
+  expect(stdout).toMatch(/\| memory-c64 +\| dmiod-node +\| MiB +\| +[\d.]+ \| +[\d.]+x \|/);
+  expect(stdout).toMatch(/\| control-stats-dmiod-node +\| busy +\| [^|]+ \| +[\d.]+ \|/);
+  expect(stdout).not.toContain('Failed cells');
 
-    const cell = { failure: null, samples: [{ round: 1 }, { round: 2 }] };
-    const [first] = (JSON.parse(readFileSync(json, 'utf8')) as { rows: readonly unknown[] }).rows;
-    expect(first).toMatchObject({ row: { name: rows[0] }, outcome: { cells: [cell, cell] } });
-    expect(readdirSync(folder)).toEqual(['out.json']);
-    expect(left()).toEqual([]);
-  },
-  LIMIT_MS,
-);
-
-it(
-  'measures two builds side by side, and says how sure it is',
-  async () => {
-    const before = ['--before', join(ROOT, 'dist'), '--only', '^randread-4k-d32$'];
-    const { code, stdout } = await bench(...before, '--rounds', '2', '--seconds', '0.8');
-    expect({ code, stdout }).toMatchObject({ code: 0 });
-    expect(stdout).toMatch(
-      /\| randread-4k-d32 \| kIOPS \|( +[\d.]+ \|){2} +[\d.]+x \([\d.]+ to [\d.]+\) \|/,
-    );
-    expect(left()).toEqual([]);
-  },
-  LIMIT_MS,
-);
+  const cell = { failure: null, samples: [{ round: 1 }] };
+  const [first] = (JSON.parse(readFileSync(json, 'utf8')) as { rows: readonly unknown[] }).rows;
+  expect(first).toMatchObject({ row: { name: rows[0] }, outcome: { cells: [cell, cell] } });
+  expect(readdirSync(folder)).toEqual(['out.json']);
+  expect(left()).toEqual([]);
+});

@@ -1,10 +1,10 @@
 // A disk as a leg, which was out: loop devices. What blocks of 4096 bytes mean to clients is
 // test/commands/cache's.
-import { truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import type { LegReport } from '../../core/control/status.ts';
 import { dmio, startDaemon } from '../support/programs.ts';
+import { blank } from '../support/remote-servers.ts';
 import { run } from '../support/run.ts';
 import { describeAsRoot, runProgram } from '../support/root-only.ts';
 import { tempDirectory } from '../support/temp.ts';
@@ -14,8 +14,7 @@ const loops: string[] = [];
 
 function loopDevice(name: string): string {
   const path = join(folder, name);
-  writeFileSync(path, '');
-  truncateSync(path, 16 * 2 ** 20);
+  blank(path, 16 * 2 ** 20);
   const device = runProgram('losetup', '-f', '--show', '--sector-size', '4096', path);
   loops.push(device);
   return device;

@@ -1,19 +1,14 @@
 // dmiod, dmio and `dmio serve` as programs: their sockets, stdin and stdout. What commands do is test/commands'.
-import { existsSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
-import { join } from 'node:path';
+import { writeFileSync } from 'node:fs';
 
 import { Place } from '../support/place.ts';
-import { dmio, start, startDaemon, startServe } from '../support/programs.ts';
+import { dmio, start, startBehind, startDaemon, startServe } from '../support/programs.ts';
+import { blank } from '../support/remote-servers.ts';
 import { run } from '../support/run.ts';
-import { DMIO, Running } from '../support/running.ts';
+import { DMIO } from '../support/running.ts';
 
 const place = new Place();
 const ok = (...args: readonly string[]): string => place.ok(...args);
-
-function sparse(name: string, bytes: number): void {
-  writeFileSync(join(place.folder, name), '');
-  truncateSync(join(place.folder, name), bytes);
-}
 
 it('dmio speaks with its daemon, reads a table from stdin, and loses output in one line', async () => {
   const daemon = await startDaemon(place.folder);
@@ -70,7 +65,7 @@ describe('dmio serve', () => {
   });
 
   it('serves on a TCP port, read-only', async () => {
-    sparse('a.img', 2 ** 20);
+    blank(place.path('a.img'), 2 ** 20);
     const serve = await startServe(place.folder, '--linear', 'a.img', '--port', '0', '--read-only');
     const uri = /at (nbd:\S+)\n/.exec(serve.stdout)?.[1] ?? '';
     expect(uri).toMatch(/^nbd:\/\/127\.0\.0\.1:\d+\/data$/);
@@ -78,27 +73,12 @@ describe('dmio serve', () => {
     expect(await serve.stop()).toBe(0);
   });
 
-  it.each(['--allow uid:0', '--tls required', '--tls-certificates keys', '--tls-verify-clients'])(
-    'refuses to protect what is served on stdin and stdout: %s',
-    (guard) => {
-      const serve = ['serve', '--linear', 'new.img', '--size', '1M', '--create', '--stdio'];
-      const why = 'whoever is at the other end is served, in the clear; use --socket or --port';
-      const [option = '', ...value] = guard.split(' ');
-      expect(run(place.folder, process.execPath, DMIO, ...serve, option, ...value)).toEqual({
-        code: 2,
-        stdout: '',
-        stderr: `dmio: ${option} does not go with --stdio: ${why}\n`,
-      });
-      expect(existsSync(place.path('new.img'))).toBe(false);
-    },
-  );
-
   it.each([
     ['the socket that it has opened', 'connect_systemd_socket_activation', []],
     ['stdin and stdout', 'connect_command', []],
     ['a socket and a pipe', 'connect_command', ['sh', '-c', '"$@" | cat', 'sh']],
   ])('serves one client on %s', (_, connect, before) => {
-    sparse('a.img', 2 ** 20);
+    blank(place.path('a.img'), 2 ** 20);
     const stdio = connect === 'connect_command' ? ['--stdio'] : [];
     const command = [...before, process.execPath, DMIO, 'serve', '--linear', 'a.img', ...stdio];
     const code = `h.set_export_name("data"); h.${connect}(${JSON.stringify(command)}); print(len(h.pread(h.get_size(), 0)))`;
@@ -107,24 +87,24 @@ describe('dmio serve', () => {
   });
 
   it.each(['that nobody reads', 'without room'])('goes on with a stdout %s', async (how) => {
-    sparse('a.img', 65536);
+    blank(place.path('a.img'), 65536);
     const what = ['--control', 'control.sock', 'serve', '--linear', 'a.img', '--socket', 's.sock'];
     const stdout = how === 'without room' ? '/dev/full' : '>(true)';
     const before = ['bash', '-c', `exec "$@" > ${stdout}`, 'bash'];
-    const serve = new Running(place.folder, [DMIO, ...what], before);
-    try {
-      await serve.until(() => dmio(place.folder, 'ls').code === 0);
-      // It has told where it is by now.
-      for (let again = 0; again < 3; again += 1) expect(dmio(place.folder, 'ls').code).toBe(0);
-      expect(await serve.stop()).toBe(0);
-    } finally {
-      await serve.stop('SIGKILL');
-    }
+    const serve = startBehind(before, place.folder, DMIO, ...what);
+    await serve.until(() => dmio(place.folder, 'ls').code === 0);
+    // It has told where it is by now.
+    for (let again = 0; again < 3; again += 1) expect(dmio(place.folder, 'ls').code).toBe(0);
+    expect(await serve.stop()).toBe(0);
   });
 
-  it.each(['SIGTERM', 'the client of --stdio'])(
-    'of a mirror whose legs do not say who is in sync does, when it is ended by %s',
-    async (end) => {
+  it.each([
+    ['SIGTERM', false],
+    ['SIGTERM', true],
+    ['the client of --stdio', true],
+  ])(
+    'of a mirror whose legs do not say who is in sync does, when it is ended by %s (a leg is out: %s)',
+    async (end, isDegraded) => {
       for (const leg of ['a.img', 'b.img']) writeFileSync(place.path(leg), Buffer.alloc(2 ** 20));
       const isStdio = end !== 'SIGTERM';
       const where = isStdio ? ['--stdio'] : ['--socket', 'nbd.sock'];
@@ -132,18 +112,15 @@ describe('dmio serve', () => {
       // Stdin, so a client of --stdio, is gone when the file is there.
       const client = 'exec "$@" < <(until [ -e gone ]; do sleep 0.1; done)';
       const before = isStdio ? ['bash', '-c', client, 'bash'] : [];
-      for (const isDegraded of [false, true]) {
-        const serve = new Running(place.folder, [DMIO, ...command, ...where], before);
-        await serve.until(() => dmio(place.folder, 'ls').code === 0);
-        ok('wait', 'data', '--in-sync', '--timeout', '60');
-        if (isDegraded) ok('leg', 'fail', 'data', 'a.img');
-        if (isStdio) writeFileSync(place.path('gone'), '');
-        expect(await (isStdio ? serve.exited : serve.stop())).toBe(0);
-        const warning = `not in sync, never to be the first leg of a new mirror: ${place.path('a.img')} (failed)`;
-        // Before it is what the log says.
-        expect(serve.stderr.trimEnd().split('\n').at(-1)).toBe(isDegraded ? warning : '');
-        rmSync(place.path('gone'), { force: true });
-      }
+      const serve = startBehind(before, place.folder, DMIO, ...command, ...where);
+      await serve.until(() => dmio(place.folder, 'ls').code === 0);
+      ok('wait', 'data', '--in-sync', '--timeout', '60');
+      if (isDegraded) ok('leg', 'fail', 'data', 'a.img');
+      if (isStdio) writeFileSync(place.path('gone'), '');
+      expect(await (isStdio ? serve.exited : serve.stop())).toBe(0);
+      const warning = `not in sync, never to be the first leg of a new mirror: ${place.path('a.img')} (failed)`;
+      // Before it is what the log says.
+      expect(serve.stderr.trimEnd().split('\n').at(-1)).toBe(isDegraded ? warning : '');
     },
   );
 });

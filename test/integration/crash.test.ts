@@ -14,8 +14,6 @@ import { run } from '../support/run.ts';
 import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
 import { Place } from '../support/place.ts';
 
-/** Daemons are started one after the other, on machines that may have other work. */
-const SLOW = 600_000;
 const MEGABYTES = 16;
 const prng = new Prng(Date.now() % 2 ** 32);
 const place = new Place();
@@ -62,29 +60,25 @@ function expectEqualLegs(...legs: readonly string[]): void {
 }
 
 describe('SIGTERM in the middle of traffic', () => {
-  it(
-    'ends well, with everything acknowledged on each leg',
-    async () => {
-      const daemon = await startDaemon(place.folder);
-      create(['a.img', 'b.img']);
-      ok('wait', 'data', '--in-sync');
-      const writers = await Promise.all([startWriter(), startWriter(), startWriter()]);
-      await Promise.all(writers.map(atWork));
-      const told = ok('events', 'data');
-      expect(await daemon.stop('SIGTERM')).toBe(0);
-      for (const writer of writers) {
-        await writer.stop();
-        expect([...writer.errors.keys()].filter((e) => e !== NBD_ERROR.ESHUTDOWN)).toEqual([]);
-      }
-      expectEqualLegs(path('a.img'), path('b.img'));
-      await startDaemon(place.folder);
-      expect(status()).toMatchObject({ state: 'in-sync', resync: null });
-      // It was stopped cleanly: nothing is compared.
-      expect(ok('events', 'data')).toBe(told);
-      expectAcknowledged();
-    },
-    SLOW,
-  );
+  it('ends well, with everything acknowledged on each leg', async () => {
+    const daemon = await startDaemon(place.folder);
+    create(['a.img', 'b.img']);
+    ok('wait', 'data', '--in-sync');
+    const writers = await Promise.all([startWriter(), startWriter(), startWriter()]);
+    await Promise.all(writers.map(atWork));
+    const told = ok('events', 'data');
+    expect(await daemon.stop('SIGTERM')).toBe(0);
+    for (const writer of writers) {
+      await writer.stop();
+      expect([...writer.errors.keys()].filter((e) => e !== NBD_ERROR.ESHUTDOWN)).toEqual([]);
+    }
+    expectEqualLegs(path('a.img'), path('b.img'));
+    await startDaemon(place.folder);
+    expect(status()).toMatchObject({ state: 'in-sync', resync: null });
+    // It was stopped cleanly: nothing is compared.
+    expect(ok('events', 'data')).toBe(told);
+    expectAcknowledged();
+  });
 });
 
 describeAsRoot('a state directory on a full disk', () => {
@@ -94,59 +88,51 @@ describeAsRoot('a state directory on a full disk', () => {
     expect(() => writeFileSync(join(small, 'filler'), Buffer.alloc(2 ** 21))).toThrow('ENOSPC');
   }
 
-  it(
-    'has room for the record that a leg is out: it is not believed alone after a kill',
-    async () => {
-      const small = smallFileSystem(place.folder, 1);
-      const state = ['--state-dir', join(small, 'state')];
-      const leg = await breakableLeg(place.folder, 'bad', 'pwrite', MEGABYTES);
-      const daemon = await startDaemon(place.folder, ...state);
-      create([leg.path, 'good.img'], '--assume-clean', '--log', 'core');
-      fill(small, true);
-      leg.break();
-      const during = await startWriter();
-      await atWork(during);
-      await daemon.stop('SIGKILL');
-      await during.stop();
-      expect([...during.errors.keys()].filter((e) => e !== NBD_ERROR.ESHUTDOWN)).toEqual([]);
-      leg.heal();
-      renameSync(path('good.img'), path('good.away'));
-      await startDaemon(place.folder, ...state);
-      expect(status().state).toBe('failed');
-    },
-    SLOW,
-  );
+  it('has room for the record that a leg is out: it is not believed alone after a kill', async () => {
+    const small = smallFileSystem(place.folder, 1);
+    const state = ['--state-dir', join(small, 'state')];
+    const leg = await breakableLeg(place.folder, 'bad', 'pwrite', MEGABYTES);
+    const daemon = await startDaemon(place.folder, ...state);
+    create([leg.path, 'good.img'], '--assume-clean', '--log', 'core');
+    fill(small, true);
+    leg.break();
+    const during = await startWriter();
+    await atWork(during);
+    await daemon.stop('SIGKILL');
+    await during.stop();
+    expect([...during.errors.keys()].filter((e) => e !== NBD_ERROR.ESHUTDOWN)).toEqual([]);
+    leg.heal();
+    renameSync(path('good.img'), path('good.away'));
+    await startDaemon(place.folder, ...state);
+    expect(status().state).toBe('failed');
+  });
 
-  it(
-    'acknowledges nothing that a leg has missed and no record says so',
-    async () => {
-      const small = smallFileSystem(place.folder, 1);
-      const state = ['--state-dir', join(small, 'state')];
-      const leg = await breakableLeg(place.folder, 'bad', 'pwrite', MEGABYTES);
-      const legs = [leg.path, path('good.img')];
-      let daemon = await startDaemon(place.folder, ...state);
-      create(legs, '--assume-clean');
-      const before = await startWriter();
-      await atWork(before);
-      await before.stop();
-      expect(before.errors).toEqual(new Map());
+  it('acknowledges nothing that a leg has missed and no record says so', async () => {
+    const small = smallFileSystem(place.folder, 1);
+    const state = ['--state-dir', join(small, 'state')];
+    const leg = await breakableLeg(place.folder, 'bad', 'pwrite', MEGABYTES);
+    const legs = [leg.path, path('good.img')];
+    let daemon = await startDaemon(place.folder, ...state);
+    create(legs, '--assume-clean');
+    const before = await startWriter();
+    await atWork(before);
+    await before.stop();
+    expect(before.errors).toEqual(new Map());
 
-      fill(small);
-      leg.break();
-      const during = await startWriter();
-      await daemon.until(() => daemon.stderr.includes('cannot be written'));
-      await daemon.stop('SIGKILL');
-      await during.stop();
-      leg.heal();
-      rmSync(join(small, 'filler'));
+    fill(small);
+    leg.break();
+    const during = await startWriter();
+    await daemon.until(() => daemon.stderr.includes('cannot be written'));
+    await daemon.stop('SIGKILL');
+    await during.stop();
+    leg.heal();
+    rmSync(join(small, 'filler'));
 
-      daemon = await startDaemon(place.folder, ...state);
-      expectAcknowledged();
-      ok('wait', 'data', '--in-sync', '--timeout', '60');
-      expectAcknowledged();
-      expect(await daemon.stop()).toBe(0);
-      expectEqualLegs(...legs);
-    },
-    SLOW,
-  );
+    daemon = await startDaemon(place.folder, ...state);
+    expectAcknowledged();
+    ok('wait', 'data', '--in-sync', '--timeout', '60');
+    expectAcknowledged();
+    expect(await daemon.stop()).toBe(0);
+    expectEqualLegs(...legs);
+  });
 });

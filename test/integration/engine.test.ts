@@ -1,9 +1,16 @@
 import { mkdtempSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { DAEMON_ARGS, dmio, engineInUse, isReady, startDaemon } from '../support/programs.ts';
+import {
+  DAEMON_ARGS,
+  dmio,
+  engineInUse,
+  isReady,
+  startBehind,
+  startDaemon,
+} from '../support/programs.ts';
 import { run } from '../support/run.ts';
-import { Running } from '../support/running.ts';
+import type { Running } from '../support/running.ts';
 import { tempDirectory } from '../support/temp.ts';
 
 const folder = tempDirectory();
@@ -33,13 +40,9 @@ function areRingsLocked(): boolean {
 /** A daemon that may lock so much memory. */
 async function withLockedKib(kib: number, test: (daemon: Running, folder: string) => void) {
   const place = mkdtempSync(join(folder, 'locked-'));
-  const daemon = new Running(place, DAEMON_ARGS, limitedTo(kib));
-  try {
-    await daemon.until(() => isReady(daemon) && daemon.stderr.includes('"engine":'));
-    test(daemon, place);
-  } finally {
-    await daemon.stop('SIGKILL');
-  }
+  const daemon = startBehind(limitedTo(kib), place, ...DAEMON_ARGS);
+  await daemon.until(() => isReady(daemon) && daemon.stderr.includes('"engine":'));
+  test(daemon, place);
 }
 
 const HELP =

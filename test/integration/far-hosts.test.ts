@@ -1,12 +1,13 @@
 // A leg on another host, whose cable is pulled or whose power is cut: no end of a connection reaches us.
 import { spawn } from 'node:child_process';
-import { truncateSync, writeFileSync } from 'node:fs';
+import { writeFileSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { StatsReport } from '../../core/control/status.ts';
 import { farHost, type FarHost } from '../support/far-hosts.ts';
 import { Place } from '../support/place.ts';
 import { DAEMON_ARGS, isReady } from '../support/programs.ts';
+import { blank } from '../support/remote-servers.ts';
 import { describeAsRoot } from '../support/root-only.ts';
 import { ENVIRONMENT, run } from '../support/run.ts';
 import { Running } from '../support/running.ts';
@@ -56,10 +57,10 @@ describeAsRoot('a mirror across hosts', () => {
     ['whose power is cut', true],
   ])('goes on without one %s, and gives it what it has missed', async (_, isPower) => {
     const image = place.path('far.img');
-    writeFileSync(image, '');
-    truncateSync(image, (SIZE_MIB + 1) * MIB);
+    blank(image, (SIZE_MIB + 1) * MIB);
     await serve(image);
-    const leg = `nbd://${host.address}:${PORT}/?timeout=1`;
+    // The time-out must not pass while the machine stalls.
+    const leg = `nbd://${host.address}:${PORT}/?timeout=3`;
     place.ok('create', 'data', '--mirror', 'here.img', leg, '--size', `${SIZE_MIB}M`);
     const fill = ['-f', 'raw', '-c', `write -P 1 1M ${SIZE_MIB - 1}M`, place.uriOf('data')];
     expect(run(place.folder, 'qemu-io', ...fill).code).toBe(0);

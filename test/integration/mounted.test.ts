@@ -3,14 +3,13 @@ import { mkdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { startDaemon } from '../support/programs.ts';
 import { Place } from '../support/place.ts';
 import { describeAsRoot, runProgram } from '../support/root-only.ts';
 import { run } from '../support/run.ts';
+import type { Running } from '../support/running.ts';
 
-const SLOW = 600_000;
 const place = new Place();
 
 const FILE_SYSTEMS = [
@@ -50,7 +49,7 @@ function must(
 }
 
 /** The export as a file of this machine: nbdfuse, which opens several connections. */
-async function asFile(uri: string): Promise<string> {
+async function asFile(daemon: Running, uri: string): Promise<string> {
   const folder = place.path('fuse');
   mkdirSync(folder);
   fuse = spawn('nbdfuse', [join(folder, 'nbd'), uri], { stdio: 'ignore' });
@@ -58,11 +57,7 @@ async function asFile(uri: string): Promise<string> {
     run(place.folder, 'umount', '-l', folder);
     fuse?.kill();
   });
-  const end = Date.now() + 20_000;
-  while (run(place.folder, 'mountpoint', '-q', folder).code !== 0) {
-    if (Date.now() > end) throw new Error('nbdfuse mounts nothing');
-    await sleep(50);
-  }
+  await daemon.until(() => run(place.folder, 'mountpoint', '-q', folder).code === 0);
   return join(folder, 'nbd');
 }
 
@@ -72,7 +67,7 @@ describeAsRoot('a file system of the kernel, mounted', () => {
     async ({ make, check }) => {
       const daemon = await startDaemon(place.folder);
       place.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '400M');
-      const file = await asFile(place.uriOf('data'));
+      const file = await asFile(daemon, place.uriOf('data'));
       const loop = runProgram('losetup', '-f', '--show', '--direct-io=on', file);
       // Once only: a moment later the number may be another test's.
       let isAttached = true;
@@ -102,6 +97,5 @@ describeAsRoot('a file system of the kernel, mounted', () => {
       must(['cmp', '-n', String(400 * 2 ** 20), 'a.img', 'b.img']);
       must([check[0] ?? '', ...check.slice(1), 'b.img']);
     },
-    SLOW,
   );
 });

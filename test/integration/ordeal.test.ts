@@ -1,4 +1,4 @@
-// Each trouble of test/ordeal once, one after the other, on one mirror under verified traffic.
+// The troubles of test/ordeal, each once, one after the other, on one mirror under verified traffic.
 import { TEST_ENGINE } from '../support/programs.ts';
 import { describeAsRoot } from '../support/root-only.ts';
 import { tempDirectory } from '../support/temp.ts';
@@ -6,6 +6,13 @@ import { Ordeal } from '../ordeal/ordeal.ts';
 import { TROUBLES } from '../ordeal/troubles.ts';
 
 const SEED = Date.now() % 2 ** 32;
+/** `npm run ordeal` has these; so have commands/legs and commands/reload, under traffic too. */
+const LEFT_OUT = [
+  'nothing',
+  'a leg failed by hand',
+  'a leg removed and added',
+  'suspend and resume',
+];
 
 describeAsRoot('a mirror in trouble', () => {
   let ordeal: Ordeal;
@@ -25,7 +32,7 @@ describeAsRoot('a mirror in trouble', () => {
     await ordeal.open();
   });
 
-  it.each(Object.keys(TROUBLES))(
+  it.each(Object.keys(TROUBLES).filter((name) => !LEFT_OUT.includes(name)))(
     `%s: no client error, no wrong byte, equal legs (seed ${SEED})`,
     async (name) => {
       expect(await ordeal.round(name)).toEqual([]);

@@ -85,6 +85,7 @@ async function silentOf(url: string, queries: readonly string[]): Promise<readon
 
 it('has an answer to every query of the dashboard, and for every alert', async () => {
   const daemon = await startDaemon(place.folder, '--metrics', '127.0.0.1:0');
+  await daemon.until(() => daemon.stderr.includes('"metrics":"http'));
   const page = /"metrics":"http:\/\/([^/"]+)/.exec(daemon.stderr)?.[1] ?? '';
   // Prometheus looks for the first time after five seconds.
   const url = await startPrometheus(page);

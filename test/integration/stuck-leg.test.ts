@@ -33,12 +33,14 @@ const VERIFY = ['--rw=randrw', '--bs=4k', '--iodepth=8', '--verify=crc32c', '--v
 
 it('is given up on in time, is not believed meanwhile, and comes back when it has ended', async () => {
   const leg = await create();
+  // Where the machine has stalled, it was out once before.
+  const before = place.statusOf('data').legs[1]?.errors.timeout ?? 0;
   leg.stop();
   await expectServed(...VERIFY, '--fsync=32');
   const { state, legs } = place.statusOf('data');
   expect([state, legs[0]?.state]).toEqual(['degraded', 'in-sync']);
   expect(legs[1]).toMatchObject({ state: 'failed', reason: 'no answer within 1 s' });
-  expect(legs[1]?.errors.timeout).toBe(1);
+  expect(legs[1]?.errors.timeout).toBe(before + 1);
   leg.goOn();
   // The daemon brings it back by itself, with what it missed.
   place.ok('wait', 'data', '--in-sync', '--timeout', '100');

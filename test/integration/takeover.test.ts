@@ -1,14 +1,16 @@
 // Two hosts, each with a disk that its dmiod serves: a leg belongs to one mirror host at a time.
 // The rule itself is unit/net/owners'; test/cluster has Pacemaker decide.
-import { mkdirSync, truncateSync, writeFileSync } from 'node:fs';
+import { mkdirSync, writeFileSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as turn } from 'node:timers/promises';
 
+import { call } from '../../cli/client.ts';
 import { Prng } from '../../core/base/prng.ts';
-import type { DeviceStatus, StatusReport } from '../../core/control/status.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
 import { dataOf } from '../support/place.ts';
 import { startDaemon } from '../support/programs.ts';
+import { blank } from '../support/remote-servers.ts';
 import { runBeside, type Ran } from '../support/run.ts';
 import { DMIO, type Running } from '../support/running.ts';
 import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
@@ -26,8 +28,7 @@ class Host {
     this.folder = folder;
     this.leg = `nbd+unix:///disk?socket=${folder}/nbd.sock`;
     mkdirSync(folder);
-    writeFileSync(join(folder, 'disk.img'), '');
-    truncateSync(join(folder, 'disk.img'), 65 * MIB);
+    blank(join(folder, 'disk.img'), 65 * MIB);
     const config = 're-add-delay = 1\n[device.disk]\ntable = "0 133120 linear disk.img 0"\n';
     writeFileSync(join(folder, 'dmiod.toml'), config);
   }
@@ -53,7 +54,7 @@ class Host {
   }
 
   async status(): Promise<DeviceStatus> {
-    const { devices } = JSON.parse(await this.ok('status data --json')) as StatusReport;
+    const { devices } = await call(join(this.folder, 'control.sock'), 'status', { name: 'data' });
     return devices[0] as DeviceStatus;
   }
 
@@ -102,7 +103,7 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  there`);
 
   await b.ok(`assemble ${b.leg} ${a.leg}`);
-  while ((await a.status()).reason?.includes('has taken it over') !== true) await turn(1);
+  while ((await a.status()).reason?.includes('has taken it over') !== true) await turn(20);
   await old.stop();
   expect((await a.status()).state).toBe('failed');
   await b.write(book);
@@ -113,7 +114,7 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   await b.ok('remove data');
   await a.kill();
   await a.start();
-  while ((await a.status()).reason?.includes("is another host's") !== true) await turn(1);
+  while ((await a.status()).reason?.includes("is another host's") !== true) await turn(20);
   await a.ok(`assemble ${a.leg} ${b.leg}`);
   await a.write(book);
   expect(await a.ok('scrub data')).toContain('no mismatches');

@@ -10,7 +10,6 @@ import { LIES } from '../nbd-conformance/lies.ts';
 import { CHECKS, judge } from '../nbd-conformance/run.ts';
 import { tempDirectory } from '../support/temp.ts';
 
-const SLOW = 300_000;
 const dir = tempDirectory();
 const [honestPath, liarPath] = [join(dir, 'honest'), join(dir, 'liar')];
 const place = parseUri(`nbd+unix:///disk?socket=${liarPath}`);
@@ -30,16 +29,12 @@ afterAll(async () => {
 
 const names = CHECKS.map((check) => ({ name: `${check.section}: ${check.text}`, check }));
 
-it.each(names)(
-  '$name: finds a lie',
-  async ({ check }) => {
-    const found: string[] = [];
-    for (const [name, lie] of Object.entries(LIES)) {
-      liar.tell(lie);
-      if ((await judge(check, place)).result === 'no') found.push(name);
-      if (found.length > 0) break;
-    }
-    expect(found).toHaveLength(1);
-  },
-  SLOW,
-);
+it.each(names)('$name: finds a lie', async ({ check }) => {
+  const found: string[] = [];
+  for (const [name, lie] of Object.entries(LIES)) {
+    liar.tell(lie);
+    if ((await judge(check, place)).result === 'no') found.push(name);
+    if (found.length > 0) break;
+  }
+  expect(found).toHaveLength(1);
+});

@@ -7,7 +7,6 @@ import { Place } from '../support/place.ts';
 import { startDaemon } from '../support/programs.ts';
 import { runBeside } from '../support/run.ts';
 
-const SLOW = 600_000;
 const place = new Place();
 const path = (name: string): string => place.path(name);
 
@@ -65,5 +64,4 @@ it.each(['openssl', 'certtool'] as const)(
     expect(await ask()).toEqual(['refused', 'in']);
     expect(await daemon.stop()).toBe(0);
   },
-  SLOW,
 );

@@ -12,7 +12,6 @@ import { NBD_CLIENT } from './table/nbd-client.ts';
 import { QEMU } from './table/qemu.ts';
 import { TableServer } from './table/server.ts';
 
-const SLOW = 240_000;
 const COLUMNS: Readonly<Record<Tool, Column>> = {
   libnbd: LIBNBD,
   qemu: QEMU,
@@ -23,8 +22,8 @@ const root = tempDirectory();
 let server: TableServer;
 beforeAll(async () => {
   server = await TableServer.start(root);
-}, SLOW);
-afterAll(() => server.stop(), SLOW);
+});
+afterAll(() => server.stop());
 
 const cells = TOOLS.flatMap((tool) =>
   FEATURES.flatMap((feature) => {
@@ -34,7 +33,7 @@ const cells = TOOLS.flatMap((tool) =>
 );
 
 describe(`engine ${engineInUse()}`, () => {
-  it.each(cells)('$tool: $feature', ({ cell }) => cell(server), SLOW);
+  it.each(cells)('$tool: $feature', ({ cell }) => cell(server));
 });
 
 it('README.md has this very table', () => {

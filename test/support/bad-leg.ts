@@ -1,10 +1,11 @@
 // Legs that go bad while they are in use: nbdkit's error filter behind nbdfuse, and a full file system.
 import { spawnSync } from 'node:child_process';
-import { existsSync, mkdirSync, readFileSync, readdirSync, rmSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { run } from './run.ts';
+import { stopProcess } from './running.ts';
 
 /** A file whose writes (or reads, or flushes) fail once `break` was called. */
 export interface BreakableLeg {
@@ -80,10 +81,10 @@ export async function breakableLeg(
     path: fuse,
     break: () => writeFileSync(trigger, ''),
     heal: () => rmSync(trigger, { force: true }),
-    stop: () => signal(pid, 'STOP'),
-    goOn: () => signal(pid, 'CONT'),
-    freeze: () => signal(fusePid, 'STOP'),
-    thaw: () => signal(fusePid, 'CONT'),
+    stop: () => stopProcess(pidIn(pid)),
+    goOn: () => process.kill(pidIn(pid), 'SIGCONT'),
+    freeze: () => stopProcess(pidIn(fusePid)),
+    thaw: () => process.kill(pidIn(fusePid), 'SIGCONT'),
   };
 }
 
@@ -91,25 +92,7 @@ function isWritten(path: string): boolean {
   return existsSync(path) && readFileSync(path).length > 0;
 }
 
-function signal(pidFile: string, name: 'STOP' | 'CONT'): void {
-  const pid = Number(readFileSync(pidFile, 'utf8'));
-  process.kill(pid, `SIG${name}`);
-  // A thread on another CPU may still answer one request, and a "not supported" would hold for all later ones.
-  while (name === 'STOP' && !isStopped(pid));
-}
-
-function isStopped(pid: number): boolean {
-  const states = readdirSync(`/proc/${pid}/task`).map((thread) => {
-    try {
-      const stat = readFileSync(`/proc/${pid}/task/${thread}/stat`, 'latin1');
-      // The name before the state may have brackets and blanks itself.
-      return stat.charAt(stat.lastIndexOf(')') + 2);
-    } catch {
-      return 'T'; // It has ended meanwhile.
-    }
-  });
-  return states.every((state) => state === 'T');
-}
+const pidIn = (file: string): number => Number(readFileSync(file, 'utf8'));
 
 /** A folder on a file system of its own with room for `megabytes` MiB; needs root. */
 export function smallFileSystem(folder: string, megabytes: number): string {

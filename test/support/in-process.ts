@@ -3,13 +3,15 @@
 // Each test stands in a folder of its own, so that `a.img` is a file there for `dmio` and for the test.
 import { AsyncLocalStorage } from 'node:async_hooks';
 import {
+  closeSync,
   existsSync,
   mkdirSync,
+  openSync,
   readdirSync,
   readFileSync,
   statSync,
-  truncateSync,
   writeFileSync,
+  writeSync,
 } from 'node:fs';
 import { EventEmitter } from 'node:events';
 import { join } from 'node:path';
@@ -29,6 +31,8 @@ import { dataOf as startOf } from './place.ts';
 import { RawClient } from './raw-client.ts';
 import type { Ran } from './run.ts';
 import { tempDirectory } from './temp.ts';
+
+export { blank } from './remote-servers.ts';
 
 export const MIB = 2 ** 20;
 /** Of the device `data`, as `create` makes it. */
@@ -305,10 +309,11 @@ export function expectByte(byte: number, atMib: number, mib: number): Promise<vo
   return io('data', `read -P ${byte} ${atMib}M ${mib}M`);
 }
 
-/** A file of zeros. */
-export function blank(name: string, bytes: number): void {
-  writeFileSync(name, '');
-  truncateSync(name, bytes);
+/** Writes into a file as no daemon would. */
+export function overwrite(file: string, atByte: number, text: string): void {
+  const fd = openSync(file, 'r+');
+  writeSync(fd, text, atByte);
+  closeSync(fd);
 }
 
 export const dataOf = (leg: string, bytes = SIZE): Buffer => startOf(leg, bytes);

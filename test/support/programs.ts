@@ -42,7 +42,16 @@ afterEach(async () => {
 
 /** A Node program of ours, killed after the test if it still runs. */
 export function start(folder: string, ...args: readonly string[]): Running {
-  const one = new Running(folder, args);
+  return startBehind([], folder, ...args);
+}
+
+/** The same; `before` is a program that becomes ours, as `sh -c 'exec "$@"' sh` does. */
+export function startBehind(
+  before: readonly string[],
+  folder: string,
+  ...args: readonly string[]
+): Running {
+  const one = new Running(folder, args, before);
   started.add(one);
   return one;
 }

@@ -7,9 +7,9 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { TestAuthority } from './certificates.ts';
 import { ENVIRONMENT, run, runWell } from './run.ts';
-import { DMIO } from './running.ts';
+import { DMIO, stopProcess } from './running.ts';
 
-const START_LIMIT_MS = 20_000;
+const START_LIMIT_MS = 60_000;
 
 /** A program behind a unix socket, or a port of this machine, started and stopped as often as a test wants. */
 export class SocketServer {
@@ -59,7 +59,8 @@ export class SocketServer {
   }
 
   signal(signal: NodeJS.Signals): void {
-    this.child?.kill(signal);
+    if (signal === 'SIGSTOP') stopProcess(Number(this.pid));
+    else this.child?.kill(signal);
   }
 
   async kill(): Promise<void> {

@@ -1,5 +1,6 @@
 // A program that runs until it is stopped, and where ours are.
 import { spawn, type ChildProcess } from 'node:child_process';
+import { readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -75,4 +76,24 @@ function spawnNode(
     env: ENVIRONMENT,
     stdio: ['ignore', 'pipe', 'pipe'],
   });
+}
+
+/** SIGSTOP, and back when all its threads stand still. */
+export function stopProcess(pid: number): void {
+  process.kill(pid, 'SIGSTOP');
+  // A thread on another CPU may still answer one request, and a "not supported" would hold for all later ones.
+  while (!isStopped(pid));
+}
+
+function isStopped(pid: number): boolean {
+  const states = readdirSync(`/proc/${pid}/task`).map((thread) => {
+    try {
+      const stat = readFileSync(`/proc/${pid}/task/${thread}/stat`, 'latin1');
+      // The name before the state may have brackets and blanks itself.
+      return stat.charAt(stat.lastIndexOf(')') + 2);
+    } catch {
+      return 'T'; // It has ended meanwhile.
+    }
+  });
+  return states.every((state) => state === 'T');
 }

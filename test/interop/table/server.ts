@@ -1,9 +1,10 @@
 // The daemon that the table's tools talk to: one for all cells, with an export for each kind of question.
-import { mkdirSync, truncateSync, writeFileSync } from 'node:fs';
+import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { TestAuthority } from '../../support/certificates.ts';
 import { DAEMON_ARGS, dmio, isReady } from '../../support/programs.ts';
+import { blank } from '../../support/remote-servers.ts';
 import { run, runBeside } from '../../support/run.ts';
 import { Running } from '../../support/running.ts';
 
@@ -69,8 +70,7 @@ export class TableServer {
 
   blank(name: string, bytes: number): string {
     const path = this.path(name);
-    writeFileSync(path, '');
-    truncateSync(path, bytes);
+    blank(path, bytes);
     return path;
   }
 
