@@ -18,7 +18,8 @@ mkdir /run/dmiod /run/disk /run/resource-agents
 ip link set lo up
 
 # The disk: a file that logs what it is asked, and fails while the file `broken` is there.
-nbdkit -U /run/disk.sock --threads 2 --filter=log --filter=error file disk.img \
+# It does not flush: while other tests write, the machine's disk may take longer for that than a leg is waited for.
+nbdkit -U /run/disk.sock --threads 2 --filter=log --filter=error --filter=fua file disk.img fuamode=discard \
 	logfile="$PWD/log/disk.log" logappend=true error=EIO error-rate=1 error-file="$PWD/broken"
 nbdfuse -C 1 -P /run/disk.pid /run/disk/nbd --unix /run/disk.sock &
 until [ -s /run/disk.pid ]; do sleep 0.05; done

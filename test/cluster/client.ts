@@ -2,9 +2,10 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Prng } from '../../core/base/prng.ts';
-import { COMMAND, COMMAND_FLAG, OPTION, REPLY } from '../../core/nbd/proto.ts';
-import { clientFlags, infoData, option, request } from '../support/nbd-messages.ts';
+import { COMMAND, COMMAND_FLAG } from '../../core/nbd/proto.ts';
+import { request } from '../support/nbd-messages.ts';
 import { RawClient } from '../support/raw-client.ts';
+import { until } from './host.ts';
 
 const BLOCK_BYTES = 4096;
 /** The client uses so much at the start of the device. */
@@ -59,10 +60,7 @@ export class Client {
   async paused(look: () => Promise<void>): Promise<void> {
     this.isPaused = true;
     try {
-      for (let tries = 0; this.busy.size > 0; tries += 1) {
-        if (tries > 6000) throw new Error('a request of the client is never answered');
-        await sleep(10);
-      }
+      await until('each request of the client is answered', () => this.busy.size === 0, 10);
       await look();
     } finally {
       this.isPaused = false;
@@ -156,20 +154,8 @@ export class Client {
 }
 
 /** @throws if the host is off, or does not have the device */
-async function open(server: Server): Promise<RawClient> {
-  const link = await RawClient.connect({ kind: 'unix', path: server.socket });
-  await link.read(18);
-  link.send(clientFlags(3));
-  link.send(option(OPTION.GO, infoData('data')));
-  for (;;) {
-    const header = await link.read(20);
-    const type = header.readUInt32BE(12);
-    await link.read(header.readUInt32BE(16));
-    if (type === REPLY.ACK) return link;
-    if (type === REPLY.INFO) continue;
-    link.socket.destroy();
-    throw new Error(`${server.name} does not serve`);
-  }
+function open({ socket }: Server): Promise<RawClient> {
+  return RawClient.open({ kind: 'unix', path: socket }, 'data');
 }
 
 function placeOf(block: number): { cookie: number; offset: number; length: number } {

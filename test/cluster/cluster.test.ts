@@ -3,11 +3,13 @@ import { describeAsRoot } from '../support/root-only.ts';
 import { tempDirectory } from '../support/temp.ts';
 import { Cluster } from './cluster.ts';
 import type { Host } from './host.ts';
-import { AGENT, LEGS, loadCommand, Pair } from './pair.ts';
+import { AGENT, LEGS, loadCommand, Pair, QUOTED_LEGS } from './pair.ts';
 import { TROUBLES } from './troubles.ts';
 
 const SEED = Date.now() % 2 ** 31;
 const TOKEN_MS = 5000;
+/** A round is many waits, and each has a limit of its own that says what did not come (host.ts). */
+const ROUND_LIMIT_MS = 900_000;
 
 const [NOT_RUNNING, FAILED, NOT_CONFIGURED] = [7, 1, 6];
 
@@ -45,7 +47,7 @@ describeAsRoot('two hosts', () => {
     });
 
     it('does not adopt a mirror that was assembled by hand, and stops it', async () => {
-      await host.sh(`dmio assemble ${LEGS.replaceAll(/\S+/g, "'$&'")}`);
+      await host.sh(`dmio assemble ${QUOTED_LEGS}`);
       expect(await agent('monitor')).toMatchObject({
         code: FAILED,
         stderr: 'ocf-exit-reason:data was not started by the cluster\n',
@@ -79,13 +81,14 @@ describeAsRoot('two hosts', () => {
     beforeAll(async () => {
       cluster = new Cluster(pair, SEED);
       await cluster.start();
-    });
+    }, ROUND_LIMIT_MS);
 
     it.each(['disk failing', 'the old one comes back alone'] as const)(
       '%s: one host serves, nothing acknowledged is lost, a delta heals',
       async (name) => {
         expect((await cluster.round(TROUBLES[name])).complaints).toEqual([]);
       },
+      ROUND_LIMIT_MS,
     );
   });
 });

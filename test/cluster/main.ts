@@ -5,6 +5,7 @@ import { join } from 'node:path';
 import { parseArgs } from 'node:util';
 
 import { Prng } from '../../core/base/prng.ts';
+import { median } from '../bench/stats.ts';
 import { CLUSTER_REQUIREMENTS, ensure, REQUIREMENTS } from '../support/requirements.ts';
 import { Cluster, type Outage } from './cluster.ts';
 import { Pair } from './pair.ts';
@@ -40,10 +41,6 @@ function draw(rounds: number, prng: Prng): typeof deck {
 
 function seconds(ms: number): string {
   return `${(ms / 1000).toFixed(1)} s`;
-}
-
-function median(numbers: readonly number[]): number {
-  return numbers.toSorted((a, b) => a - b)[Math.floor(numbers.length / 2)] ?? NaN;
 }
 
 function summary(outages: readonly Outage[]): string {

@@ -26,6 +26,7 @@ function shipped(file: string): string {
 /** As cluster.xml has them. */
 export const LEGS =
   /name="legs" value="(.*)"/.exec(shipped('cluster.xml'))?.[1]?.replaceAll('&amp;', '&') ?? '';
+export const QUOTED_LEGS = LEGS.replaceAll(/\S+/g, "'$&'");
 
 /** Logs who calls it: Pacemaker gives each action of an agent a process group of its own. */
 const DMIO_SCRIPT = `#!/bin/sh
@@ -80,9 +81,8 @@ export class Pair {
       host.put('disk.img', disk);
     }
     await Promise.all(this.hosts.map((host) => this.startDaemon(host)));
-    const legs = LEGS.replaceAll(/\S+/g, "'$&'");
     const shape = `--size ${SIZE_BYTES} --region-size ${REGION_BYTES}`;
-    await first.sh(`dmio create data --mirror ${legs} ${shape}`);
+    await first.sh(`dmio create data --mirror ${QUOTED_LEGS} ${shape}`);
     await first.sh('dmio wait data --in-sync && dmio remove data');
   }
 

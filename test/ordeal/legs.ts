@@ -1,11 +1,13 @@
 // A leg that can be made bad and good again while it is in use: a file behind nbdkit (error and rate
 // filters) behind nbdfuse, so that the daemon sees a file.
 import { spawn, spawnSync, type ChildProcess } from 'node:child_process';
+import { once } from 'node:events';
 import { existsSync, mkdirSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { ENVIRONMENT, run } from '../support/run.ts';
+import { blank, nbdkit, type SocketServer } from '../support/remote-servers.ts';
+import { ENVIRONMENT } from '../support/run.ts';
 
 /** Against what never comes: a machine with much other work takes minutes to start a program. */
 export const LIMIT_SECONDS = 600;
@@ -19,7 +21,7 @@ export class OrdealLeg {
   /** What is really there, for comparing. */
   readonly store: string;
   private readonly folder: string;
-  private server: ChildProcess | null = null;
+  private readonly server: SocketServer;
   private fuse: ChildProcess | null = null;
 
   constructor(folder: string, name: string, megabytes: number) {
@@ -27,35 +29,31 @@ export class OrdealLeg {
     mkdirSync(join(this.folder, 'd'), { recursive: true });
     this.path = join(this.folder, 'd', 'nbd');
     this.store = join(this.folder, 'store.img');
-    const made = run(folder, 'truncate', '-s', `${megabytes}M`, this.store);
-    if (made.code !== 0) throw new Error(made.stderr);
+    blank(this.store, megabytes * 2 ** 20);
+    this.server = nbdkit(
+      this.folder,
+      'leg',
+      ...['--filter=error', '--filter=rate', 'file', this.store, `rate-file=${this.at('rate')}`],
+      ...['error-pread=EIO', 'error-pread-rate=1', `error-pread-file=${this.at('gone')}`],
+      ...['error-pwrite=ENOSPC', 'error-pwrite-rate=1', `error-pwrite-file=${this.at('full')}`],
+      ...['error-zero=ENOSPC', 'error-zero-rate=1', `error-zero-file=${this.at('full')}`],
+    );
   }
 
   /** The leg's machine comes up. */
   async start(): Promise<void> {
-    const socket = join(this.folder, 'sock');
-    rmSync(socket, { force: true });
     this.setRate(QUICK);
-    this.server = this.launch('nbdkit', [
-      ...['-f', '-U', socket, '--filter=error', '--filter=rate', 'file', this.store],
-      ...['error-pread=EIO', 'error-pread-rate=1', `error-pread-file=${this.at('gone')}`],
-      ...['error-pwrite=ENOSPC', 'error-pwrite-rate=1', `error-pwrite-file=${this.at('full')}`],
-      ...['error-zero=ENOSPC', 'error-zero-rate=1', `error-zero-file=${this.at('full')}`],
-      ...[`rate-file=${this.at('rate')}`],
-    ]);
-    await until(() => existsSync(socket), 'nbdkit');
-    this.fuse = this.launch('nbdfuse', [this.path, '--unix', socket]);
+    await this.server.start();
+    const args = [this.path, '--unix', this.at('leg.sock')];
+    this.fuse = spawn('nbdfuse', args, { env: ENVIRONMENT, stdio: 'ignore' });
     await until(() => existsSync(this.path), 'nbdfuse');
   }
 
   /** Its machine vanishes: the open file gives errors for ever, and the path is gone. */
   async kill(): Promise<void> {
-    this.server?.kill('SIGKILL');
-    await ended(this.server);
-    spawnSync('fusermount3', ['-uz', join(this.folder, 'd')]);
-    this.fuse?.kill('SIGKILL');
-    await ended(this.fuse);
-    this.server = null;
+    await this.server.kill();
+    spawnSync('fusermount3', ['-uz', this.at('d')]);
+    if (this.fuse?.kill('SIGKILL') === true) await once(this.fuse, 'exit');
     this.fuse = null;
   }
 
@@ -78,7 +76,7 @@ export class OrdealLeg {
     rmSync(this.at('gone'), { force: true });
     rmSync(this.at('full'), { force: true });
     this.setRate(QUICK);
-    if (this.server === null) await this.start();
+    if (this.fuse === null) await this.start();
   }
 
   private at(name: string): string {
@@ -89,10 +87,6 @@ export class OrdealLeg {
   private setRate(rate: string): void {
     writeFileSync(this.at('rate.new'), rate);
     renameSync(this.at('rate.new'), this.at('rate'));
-  }
-
-  private launch(command: string, args: readonly string[]): ChildProcess {
-    return spawn(command, args, { cwd: this.folder, env: ENVIRONMENT, stdio: 'ignore' });
   }
 }
 
@@ -105,11 +99,4 @@ export async function until(
     if (Date.now() > end) throw new Error(`${what} is not ready after ${LIMIT_SECONDS} s`);
     await sleep(20);
   }
-}
-
-function ended(child: ChildProcess | null): Promise<void> {
-  if (child === null || child.exitCode !== null || child.signalCode !== null) {
-    return Promise.resolve();
-  }
-  return new Promise((resolve) => child.once('exit', () => resolve()));
 }

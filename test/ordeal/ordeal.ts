@@ -1,15 +1,15 @@
 // Rounds of trouble: a daemon and its mirror of three legs under verified traffic, one trouble after
 // the other, and after each round a mirror in sync whose legs are proven identical.
-import { closeSync, mkdirSync, openSync, readFileSync, readSync, rmSync } from 'node:fs';
+import { mkdirSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { call } from '../../cli/client.ts';
-import { runBeside } from '../support/run.ts';
+import { runBeside, runWell } from '../support/run.ts';
 import { DMIO, DMIOD, Running } from '../support/running.ts';
-import { Clients, DEVICE_MIB, TAGGED_MIB } from './clients.ts';
+import { Clients, DEVICE_MIB } from './clients.ts';
 import { LIMIT_SECONDS, OrdealLeg, until } from './legs.ts';
 import { TROUBLES } from './troubles.ts';
 
@@ -35,7 +35,7 @@ export class Ordeal {
   /** The legs of the mirror, in its order, and one that is none. */
   readonly legs: OrdealLeg[];
   spare: OrdealLeg;
-  readonly drawn: readonly string[];
+  private readonly drawn: readonly string[];
   private readonly options: OrdealOptions;
   private readonly clients: Clients;
   private daemon: Running | null = null;
@@ -46,7 +46,7 @@ export class Ordeal {
     const { folder } = options;
     this.legs = NAMES.map((name) => new OrdealLeg(folder, name, LEG_MIB));
     this.spare = new OrdealLeg(folder, 'spare', LEG_MIB);
-    this.clients = new Clients(folder, 'data', this.prng);
+    this.clients = new Clients(folder, this.prng);
     this.drawn = options.only.length > 0 ? options.only : Object.keys(TROUBLES);
     const unknown = this.drawn.find((name) => TROUBLES[name] === undefined);
     if (unknown !== undefined) throw new Error(`no trouble is called ${unknown}`);
@@ -67,7 +67,7 @@ export class Ordeal {
     const legs = this.legs.map(({ path }) => path);
     const sizes = ['--size', `${DEVICE_MIB}M`, '--region-size', '64K', ...this.logWords()];
     await this.dmio('create', 'data', '--mirror', ...legs, ...sizes, '--assume-clean');
-    await this.clients.open();
+    await this.clients.front.start();
   }
 
   private logWords(): readonly string[] {
@@ -80,7 +80,7 @@ export class Ordeal {
 
   /** Takes everything down. */
   async close(): Promise<void> {
-    this.clients.close();
+    await this.clients.front.kill();
     await this.daemon?.stop('SIGKILL');
     for (const leg of [...this.legs, this.spare]) await leg.kill();
   }
@@ -104,21 +104,25 @@ export class Ordeal {
     } catch (error) {
       complaints.push(error instanceof Error ? error.message : String(error));
     }
-    complaints.push(...(await traffic));
-    complaints.push(...(await this.judge()));
+    await traffic;
+    complaints.push(...this.clients.complaints.splice(0), ...(await this.judge()));
     return complaints.map((complaint) => `${name}: ${complaint}`);
   }
 
   draw(): string {
-    return this.drawn[this.prng.below(this.drawn.length)] ?? '';
+    return this.prng.pick(this.drawn);
   }
 
-  /** `dmio ARGS...`: what it printed. @throws when it ends with anything but 0 */
+  /** `dmio ARGS...`: what it printed. Who is told to try again later does so. @throws when it fails */
   async dmio(...args: readonly string[]): Promise<string> {
     const all = [DMIO, '--control', 'control.sock', ...args];
-    const ran = await runBeside(this.options.folder, process.execPath, ...all);
-    if (ran.code === 0) return ran.stdout;
-    throw new Error(`dmio ${args.join(' ')}: exit ${String(ran.code)}: ${ran.stderr.trim()}`);
+    const endMs = performance.now() + LIMIT_SECONDS * 1000;
+    for (;;) {
+      const ran = await runBeside(this.options.folder, process.execPath, ...all);
+      if (ran.code === 0) return ran.stdout;
+      if (ran.stderr.endsWith('try again later\n') && performance.now() < endMs) continue;
+      throw new Error(`dmio ${args.join(' ')}: exit ${String(ran.code)}: ${ran.stderr.trim()}`);
+    }
   }
 
   async status(): Promise<DeviceStatus> {
@@ -128,6 +132,18 @@ export class Ordeal {
     const device = devices[0];
     if (device === undefined) throw new Error('no device in the status');
     return device;
+  }
+
+  async isIn({ path }: OrdealLeg): Promise<boolean> {
+    const found = (await this.status()).legs.find(({ leg }) => leg === path);
+    if (found === undefined) throw new Error(`${path} is no leg any more`);
+    return found.state === 'in-sync' || found.state === 'resyncing';
+  }
+
+  /** Only a write shows that a leg is bad, and on a busy machine the round's traffic may be over by now. */
+  writeUntilOut(leg: OrdealLeg): Promise<void> {
+    const isOut = async (): Promise<boolean> => !(await this.isIn(leg));
+    return this.clients.writeDuring(until(isOut, `the mirror without ${leg.path}`));
   }
 
   async killDaemon(signal: 'SIGKILL' | 'SIGTERM'): Promise<void> {
@@ -158,52 +174,37 @@ export class Ordeal {
   private async judge(): Promise<readonly string[]> {
     try {
       await this.dmio('wait', 'data', '--in-sync', '--timeout', String(LIMIT_SECONDS));
-      const wrong = await this.wrongSlots();
-      const differing = await this.differingLegs();
-      return [...wrong, ...differing];
+      const image = await this.readAll();
+      return [...this.wrongSlots(image), ...(await this.differingLegs(image))];
     } catch (error) {
       const status = await this.dmio('status', 'data').catch(() => 'no status');
       return [`${error instanceof Error ? error.message : String(error)}\n${status}`];
     }
   }
 
-  private async wrongSlots(): Promise<readonly string[]> {
-    const image = join(this.options.folder, 'image');
+  private async readAll(): Promise<Buffer> {
+    const { folder } = this.options;
+    const image = join(folder, 'image');
     rmSync(image, { force: true });
-    const uri = `nbd+unix:///data?socket=${this.options.folder}/nbd.sock`;
-    const ran = await runBeside(this.options.folder, 'nbdcopy', uri, image);
-    if (ran.code !== 0) return [`nbdcopy ended with ${String(ran.code)}: ${ran.stderr}`];
-    const bytes = readFileSync(image).subarray(0, TAGGED_MIB * 2 ** 20);
-    const wrong = this.clients.book.wrongIn(bytes);
-    this.clients.book.seenIn(bytes);
+    await runWell('nbdcopy', [`nbd+unix:///data?socket=${folder}/nbd.sock`, image]);
+    return readFileSync(image);
+  }
+
+  private wrongSlots(image: Buffer): readonly string[] {
+    const wrong = this.clients.book.wrongIn(image);
+    this.clients.book.seenIn(image);
     return wrong.slice(0, 5);
   }
 
-  private async differingLegs(): Promise<readonly string[]> {
+  private async differingLegs(image: Buffer): Promise<readonly string[]> {
     const { legs } = await this.status();
     if (legs.length !== this.legs.length)
       return [`${legs.length} legs, ${this.legs.length} wanted`];
-    return differences(
-      join(this.options.folder, 'image'),
-      this.legs.map(({ store }) => store),
-    );
-  }
-}
-
-/** Each of `paths` begins with the bytes of `model`. */
-function differences(model: string, paths: readonly string[]): readonly string[] {
-  const CHUNK = 2 ** 20;
-  const files = [model, ...paths].map((path) => openSync(path, 'r'));
-  const chunks = files.map(() => Buffer.alloc(CHUNK));
-  const found: string[] = [];
-  for (let at = 0; at < DEVICE_MIB * 2 ** 20 && found.length < 5; at += CHUNK) {
-    files.forEach((file, i) => readSync(file, chunks[i] ?? Buffer.alloc(0), 0, CHUNK, at));
-    const [wanted, ...others] = chunks;
-    others.forEach((chunk, i) => {
-      if (wanted !== undefined && chunk.equals(wanted)) return;
-      found.push(`${paths[i] ?? ''} differs from what clients read, in MiB ${at / CHUNK}`);
+    return this.legs.flatMap(({ store }) => {
+      const data = readFileSync(store).subarray(0, DEVICE_MIB * 2 ** 20);
+      if (data.equals(image)) return [];
+      const at = data.findIndex((byte, i) => byte !== image[i]);
+      return [`${store} differs from what clients read, first in byte ${at}`];
     });
   }
-  files.forEach(closeSync);
-  return found;
 }

@@ -32,27 +32,9 @@ export const TROUBLES: Readonly<Record<string, Trouble>> = {
     await leg.heal();
     await bringBack(ordeal, leg);
   },
-  'a leg gone and back': async (ordeal) => {
-    const leg = anyLeg(ordeal);
-    await leg.kill();
-    await sleep(500 + ordeal.prng.below(1000));
-    await leg.heal();
-    await bringBack(ordeal, leg);
-  },
-  'a leg with errors': async (ordeal) => {
-    const leg = anyLeg(ordeal);
-    leg.fail();
-    await sleep(500 + ordeal.prng.below(1000));
-    await leg.heal();
-    await bringBack(ordeal, leg);
-  },
-  'a leg full': async (ordeal) => {
-    const leg = anyLeg(ordeal);
-    leg.fill();
-    await sleep(300 + ordeal.prng.below(700));
-    await leg.heal();
-    await bringBack(ordeal, leg);
-  },
+  'a leg gone and back': outAndBack((leg) => leg.kill()),
+  'a leg with errors': outAndBack((leg) => leg.fail()),
+  'a leg full': outAndBack((leg) => leg.fill()),
   'a leg slow': async (ordeal) => {
     const leg = anyLeg(ordeal);
     leg.slow();
@@ -72,11 +54,9 @@ export const TROUBLES: Readonly<Record<string, Trouble>> = {
     await ordeal.dmio('leg', 'add', NAME, leg.path, '--force');
   },
   replace: async (ordeal) => {
-    const at = ordeal.prng.below(ordeal.legs.length);
-    const old = ordeal.legs[at];
-    if (old === undefined) throw new Error('no such leg');
+    const old = anyLeg(ordeal);
     await ordeal.dmio('leg', 'replace', NAME, old.path, ordeal.spare.path, '--force');
-    ordeal.legs[at] = ordeal.spare;
+    ordeal.legs[ordeal.legs.indexOf(old)] = ordeal.spare;
     ordeal.spare = old;
     // It leaves when the new one is in sync.
     const isGone = async (): Promise<boolean> =>
@@ -100,16 +80,23 @@ export const TROUBLES: Readonly<Record<string, Trouble>> = {
   },
 };
 
-function anyLeg(ordeal: Ordeal): OrdealLeg {
-  const leg = ordeal.legs[ordeal.prng.below(ordeal.legs.length)];
-  if (leg === undefined) throw new Error('no legs');
-  return leg;
+function anyLeg({ prng, legs }: Ordeal): OrdealLeg {
+  return prng.pick(legs);
+}
+
+/** A leg is bad until the mirror has put it out, and a while longer. */
+function outAndBack(harm: (leg: OrdealLeg) => Promise<void> | void): Trouble {
+  return async (ordeal) => {
+    const leg = anyLeg(ordeal);
+    await harm(leg);
+    await ordeal.writeUntilOut(leg);
+    await sleep(ordeal.prng.below(1000));
+    await leg.heal();
+    await bringBack(ordeal, leg);
+  };
 }
 
 /** By the daemon itself, or else by hand; one that is in is left alone. */
 async function bringBack(ordeal: Ordeal, leg: OrdealLeg): Promise<void> {
-  const found = (await ordeal.status()).legs.find((each) => each.leg === leg.path);
-  if (found === undefined) throw new Error(`${leg.path} is no leg any more`);
-  if (found.state === 'in-sync' || found.state === 'resyncing') return;
-  await ordeal.dmio('leg', 're-add', NAME, leg.path);
+  if (!(await ordeal.isIn(leg))) await ordeal.dmio('leg', 're-add', NAME, leg.path);
 }

@@ -1,6 +1,7 @@
 import { once } from 'node:events';
 import { connect, type Socket } from 'node:net';
 
+import { OPTION, REPLY, SIZE } from '../../core/nbd/proto.ts';
 import type { ListenAddress } from '../../daemon/net/address.ts';
 import { clientFlags, infoData, option } from './nbd-messages.ts';
 import { readSimpleReply, SimpleReplyHeader } from './simple-reply.ts';
@@ -37,14 +38,21 @@ export class RawClient {
     return new RawClient(socket);
   }
 
-  /** Connected, greeted, and in transmission on the export; nothing of the handshake unread. */
+  /** In transmission on the export; nothing of the handshake unread. @throws when it is refused */
   static async open(address: ListenAddress, exportName: string): Promise<RawClient> {
     const client = await RawClient.connect(address);
-    await client.read(18);
+    await client.read(SIZE.GREETING);
     client.send(clientFlags(3));
-    client.send(option(7, infoData(exportName)));
-    await client.read(32 + 20);
-    return client;
+    client.send(option(OPTION.GO, infoData(exportName)));
+    for (;;) {
+      const header = await client.read(SIZE.OPTION_REPLY);
+      const type = header.readUInt32BE(12);
+      const data = await client.read(header.readUInt32BE(16));
+      if (type === REPLY.ACK) return client;
+      if (type === REPLY.INFO) continue;
+      client.socket.destroy();
+      throw new Error(`${exportName} is refused: ${data.toString()}`);
+    }
   }
 
   send(bytes: Uint8Array): void {
