@@ -48,7 +48,7 @@ export function costRows(present: readonly Server[]): readonly CostRow[] {
   // What the limit costs to start is a compiler's time, and it has no memory to speak of.
   const servers = present.filter(({ isLimit = false }) => !isLimit);
   const ours = servers.filter(({ isOurs }) => isOurs);
-  const rows = [
+  return [
     ...ours.flatMap((server) => MIRROR_LOADS.map((load) => mirrorCost(server, load))),
     ...ours.flatMap((server) => LOG_LOADS.map((load) => logCost(server, load))),
     ...([1, 2] as const).map((legs) => startUp(servers, legs)),
@@ -61,7 +61,6 @@ export function costRows(present: readonly Server[]): readonly CostRow[] {
     fairDevices(servers),
     ...ours.flatMap((server) => CONTROL_CALLS.map((calls) => control(server, calls))),
   ];
-  return rows;
 }
 
 function served(bench: Bench, label: string, server: Server, row: Row): Contestant {

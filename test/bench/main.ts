@@ -29,7 +29,6 @@ import type { Contestant, Row } from './types.ts';
 const CLIENT_NEEDS: readonly Requirement[] = [
   NEEDS.fio,
   { command: 'taskset', debian: 'util-linux', why: 'puts server and client on a CPU' },
-  NEEDS.nbdcopy,
   NEEDS.dd,
 ];
 /** Starting, warming, stopping and writing back, per turn: for the estimate only. */

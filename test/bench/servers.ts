@@ -246,8 +246,7 @@ export function quorumArgv(legs: readonly string[], listen: string): string[] {
 /** A server of many devices for each that can be one, by the same names as for one device. */
 export function ofManyDevices(server: Server): Server | null {
   if (server.isOurs) return service(engineOf(server), 'data#');
-  if (server.id !== 'qemu-quorum') return null;
-  return { ...QEMU_DEVICES, requirement: server.requirement };
+  return server === QEMU_QUORUM ? QEMU_DEVICES : null;
 }
 
 const QEMU_DEVICES: Server = {

@@ -1,7 +1,6 @@
 // One turn: start a server, warm it up, load it, read what it cost, stop it. A fresh start each time:
 // memory is this load's own, and no other server is running beside it.
 import { join } from 'node:path';
-import * as z from 'zod';
 
 import { ROOT } from '../support/root.ts';
 import type { Child, Children } from './children.ts';
@@ -14,7 +13,7 @@ import { pinTo, startServer } from './running-server.ts';
 import type { RunningServer } from './running-server.ts';
 import { uriOf } from './servers.ts';
 import type { Server } from './servers.ts';
-import type { LoadResult, Metrics, Pin, Row } from './types.ts';
+import type { Load, LoadResult, Metrics, Pin, Row } from './types.ts';
 
 const CLIENT = join(ROOT, 'dist/test/bench/client/main.js');
 /** Over the load's own time: starting a client, connecting, closing. */
@@ -58,23 +57,26 @@ export async function serveAndLoad(bench: Bench, server: Server, row: Row): Prom
   }
 }
 
+interface StartedClient {
+  readonly child: Child;
+  readonly result: Promise<LoadResult>;
+}
+
+interface Parts {
+  readonly bench: Bench;
+  readonly server: Server;
+  readonly row: Row;
+  readonly running: RunningServer;
+  readonly files: LegFiles;
+  readonly legs: readonly string[];
+}
+
 /** A server that is up and warm, and its client. */
 export class Turn {
-  private readonly running: RunningServer;
-  private readonly client: Client;
-  private readonly legs: LegFiles;
-  private readonly written: readonly string[];
+  private readonly parts: Parts;
 
-  private constructor(
-    running: RunningServer,
-    client: Client,
-    legs: LegFiles,
-    written: readonly string[],
-  ) {
-    this.running = running;
-    this.client = client;
-    this.legs = legs;
-    this.written = written;
+  private constructor(parts: Parts) {
+    this.parts = parts;
   }
 
   /** `place`: servers that are up at once have files of their own. */
@@ -84,16 +86,14 @@ export class Turn {
     const count = row.devices ?? row.legs;
     const legs = (await files.of(server.files, (place + 1) * count)).slice(place * count);
     if (server.files === 'cached') await files.refresh(legs, children);
-    const cpu = cpusFor(row.pin, bench.cpus);
     const { sizeBytes } = files;
     const target = { children, server, legs, sizeBytes, transport: row.transport, folder };
-    const running = await startServer({ ...target, cpu: cpu.server });
-    const client = new Client({ ...bench, legs: files }, server, running, row, cpu.client);
-    const turn = new Turn(running, client, files, isReadOnly(row.load.pattern) ? [] : legs);
+    const running = await startServer({ ...target, cpu: cpusFor(row.pin, bench.cpus).server });
+    const turn = new Turn({ bench, server, row, running, files, legs });
     try {
       const prepare = server.prepare?.(running.address, row) ?? null;
       if (prepare !== null) await children.run(prepare, folder, PREPARE_MS);
-      if (row.load.pattern !== 'idle') await client.run(bench.warmSeconds);
+      if (row.load.pattern !== 'idle') await turn.start(bench.warmSeconds).result;
       return turn;
     } catch (error) {
       await turn.end();
@@ -102,38 +102,60 @@ export class Turn {
   }
 
   get pid(): number {
-    return this.running.pid;
+    return this.parts.running.pid;
   }
 
-  load(seconds: number): Promise<Metrics> {
-    return measure(this.client, this.running, seconds);
+  async load(seconds: number): Promise<Metrics> {
+    const { pid, startMs } = this.parts.running;
+    let memoryMib = 0;
+    const look = (): void => {
+      memoryMib = Math.max(memoryMib, memoryMibOf(pid));
+    };
+    const timer = setInterval(look, MEMORY_EVERY_MS);
+    try {
+      const cpuBefore = cpuSecondsOf(pid);
+      const result = await this.start(seconds).result;
+      const cpuSeconds = cpuSecondsOf(pid) - cpuBefore;
+      look();
+      return metricsOf(result, { cpuSeconds, memoryMib, startMs });
+    } finally {
+      clearInterval(timer);
+    }
   }
 
   start(seconds: number): StartedClient {
-    return this.client.start(seconds);
+    const { bench, row } = this.parts;
+    const { children, folder, cpus } = bench;
+    const argv = [...pinTo(cpusFor(row.pin, cpus).client), ...this.clientArgv(seconds)];
+    const child = children.start(argv, folder);
+    const ended = children.endOf(child, seconds * 1000 + CLIENT_EXTRA_MS);
+    return { child, result: ended.then((stdout) => resultOf(row.load, stdout)) };
   }
 
   async end(): Promise<void> {
-    await this.running.stop();
-    this.legs.touch(this.written);
+    const { running, files, legs, row } = this.parts;
+    await running.stop();
+    if (!isReadOnly(row.load.pattern)) files.touch(legs);
+  }
+
+  private clientArgv(seconds: number): readonly string[] {
+    const { load } = this.parts.row;
+    const { address } = this.parts.running;
+    const { exportName } = this.parts.server;
+    const { sizeBytes } = this.parts.files;
+    if (load.client === 'fio') {
+      return fioArguments(load, uriOf(address, exportName), sizeBytes, seconds);
+    }
+    const job: Job = { load, address, exportName, sizeBytes, seconds };
+    return [process.execPath, CLIENT, JSON.stringify(job)];
   }
 }
 
-async function measure(client: Client, running: RunningServer, seconds: number): Promise<Metrics> {
-  let memoryMib = 0;
-  const look = (): void => {
-    memoryMib = Math.max(memoryMib, memoryMibOf(running.pid));
-  };
-  const timer = setInterval(look, MEMORY_EVERY_MS);
-  try {
-    const cpuBefore = cpuSecondsOf(running.pid);
-    const result = await client.run(seconds);
-    const cpuSeconds = cpuSecondsOf(running.pid) - cpuBefore;
-    look();
-    return metricsOf(result, { cpuSeconds, memoryMib, startMs: running.startMs });
-  } finally {
-    clearInterval(timer);
-  }
+function resultOf({ client, pattern }: Load, stdout: string): LoadResult {
+  // Our own client wrote it from the same types.
+  const result = client === 'fio' ? parseFio(stdout) : (JSON.parse(stdout) as LoadResult);
+  if (pattern !== 'idle' && result.requests === 0) throw new Error('not one request was answered');
+  return result;
 }
 
 interface ServerCost {
@@ -175,75 +197,5 @@ function cpusFor(pin: Pin, cpus: readonly number[]): Cpus {
     case 'apart':
       if (second === undefined) throw new Error('this machine has one CPU: nothing can be apart');
       return { server: first, client: second };
-  }
-}
-
-const loadResult = z.object({
-  requests: z.number(),
-  bytes: z.number(),
-  seconds: z.number().positive(),
-  p50Us: z.number().nullable(),
-  p99Us: z.number().nullable(),
-  p999Us: z.number().nullable(),
-  unevenness: z.number().nullable(),
-});
-
-interface StartedClient {
-  readonly child: Child;
-  readonly result: Promise<LoadResult>;
-}
-
-class Client {
-  private readonly bench: Bench;
-  private readonly server: Server;
-  private readonly running: RunningServer;
-  private readonly row: Row;
-  private readonly cpu: number | null;
-
-  constructor(bench: Bench, server: Server, running: RunningServer, row: Row, cpu: number | null) {
-    this.bench = bench;
-    this.server = server;
-    this.running = running;
-    this.row = row;
-    this.cpu = cpu;
-  }
-
-  run(seconds: number): Promise<LoadResult> {
-    return this.start(seconds).result;
-  }
-
-  start(seconds: number): StartedClient {
-    const { children, folder } = this.bench;
-    const command = this.isFio ? this.fio(seconds) : this.own(seconds);
-    const child = children.start([...pinTo(this.cpu), ...command], folder);
-    const ended = children.endOf(child, seconds * 1000 + CLIENT_EXTRA_MS);
-    return { child, result: ended.then((stdout) => this.read(stdout)) };
-  }
-
-  private get isFio(): boolean {
-    return this.row.load.client === 'fio';
-  }
-
-  private read(stdout: string): LoadResult {
-    const result = this.isFio ? parseFio(stdout) : loadResult.parse(JSON.parse(stdout));
-    const isIdle = this.row.load.pattern === 'idle';
-    if (!isIdle && result.requests === 0) throw new Error('not one request was answered');
-    return result;
-  }
-
-  private fio(seconds: number): readonly string[] {
-    const uri = uriOf(this.running.address, this.server.exportName);
-    return fioArguments(this.row.load, uri, this.bench.legs.sizeBytes, seconds);
-  }
-
-  private own(seconds: number): readonly string[] {
-    const job: Job = {
-      load: this.row.load,
-      address: this.running.address,
-      exportName: this.server.exportName,
-      sizeBytes: this.bench.legs.sizeBytes,
-      seconds,
-    };
-    return [process.execPath, CLIENT, JSON.stringify(job)];
   }
 }

@@ -11,8 +11,9 @@ import { RemoteDevice } from '../../core/remote/device.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
 import { RemoteReport } from '../../core/remote/report.ts';
 import { ManualClock } from '../support/manual-clock.ts';
+import type { Received } from '../support/request-reader.ts';
 import { damaged } from './damage.ts';
-import { FarWire, type Received } from './far-wire.ts';
+import { FarWire } from './far-wire.ts';
 import { expectThat, type Tally } from './finding.ts';
 import { errorReply, honestReply, LIES } from './server-replies.ts';
 

@@ -1,16 +1,9 @@
 // A connection of a remote device without a network: what the kernel holds, and what has arrived.
 import type { Prng } from '../../core/base/prng.ts';
-import { COMMAND, SIZE } from '../../core/nbd/proto.ts';
-import { readRequest, RequestHeader } from '../../core/nbd/wire.ts';
 import type { LinkTransport, PieceSink, RemoteLink } from '../../core/remote/link.ts';
 import { concat } from '../support/hex.ts';
+import { RequestReader, type Received } from '../support/request-reader.ts';
 import { expectThat, type Tally } from './finding.ts';
-
-/** A request with its payload, as the server has got it. */
-export interface Received {
-  readonly header: RequestHeader;
-  readonly payload: Uint8Array;
-}
 
 export class FarWire implements LinkTransport, PieceSink {
   readonly link: RemoteLink;
@@ -25,7 +18,7 @@ export class FarWire implements LinkTransport, PieceSink {
   /** What the kernel still reads of: it was gathered, and `sent` was not said. */
   private held: { readonly page: Uint8Array; readonly bytes: Uint8Array }[] = [];
   private accepted = 0;
-  private rest: Uint8Array = new Uint8Array(0);
+  private readonly reader = new RequestReader();
 
   /** `isEnded`: memory of a bio that has ended, which nobody may touch. */
   constructor(link: RemoteLink, prng: Prng, isEnded: (page: Uint8Array) => boolean) {
@@ -49,11 +42,8 @@ export class FarWire implements LinkTransport, PieceSink {
       'gather counts wrong',
     );
     this.accepted = prng.ratio(1, 2) ? total : prng.between(1, total);
-    const all = concat(
-      this.rest,
-      concat(...this.held.map(({ bytes }) => bytes)).subarray(0, this.accepted),
-    );
-    this.rest = this.parse(all);
+    const all = concat(...this.held.map(({ bytes }) => bytes));
+    this.arrived.push(...this.reader.give(all.subarray(0, this.accepted)));
   }
 
   piece(page: Uint8Array, offset: number, length: number): boolean {
@@ -106,19 +96,5 @@ export class FarWire implements LinkTransport, PieceSink {
         at = end;
       }
     }
-  }
-
-  private parse(bytes: Uint8Array): Uint8Array {
-    const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
-    let at = 0;
-    while (bytes.length - at >= SIZE.REQUEST) {
-      const header = new RequestHeader();
-      expectThat(readRequest(view, at, header), 'a request without its magic was sent');
-      const end = at + SIZE.REQUEST + (header.type === COMMAND.WRITE ? header.lengthBytes : 0);
-      if (end > bytes.length) break;
-      this.arrived.push({ header, payload: bytes.slice(at + SIZE.REQUEST, end) });
-      at = end;
-    }
-    return bytes.slice(at);
   }
 }

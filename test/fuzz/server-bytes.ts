@@ -19,6 +19,7 @@ import {
   writeU64,
 } from '../../core/nbd/wire.ts';
 import { concat } from '../support/hex.ts';
+import { words } from '../support/nbd-messages.ts';
 import { randomBytes } from './damage.ts';
 
 const NONE = new Uint8Array(0);
@@ -167,15 +168,9 @@ export function chunk(
   isDone: boolean,
   payload: Uint8Array = NONE,
 ): Uint8Array {
-  const head = new Uint8Array(SIZE.STRUCTURED_CHUNK);
-  const view = new DataView(head.buffer);
-  view.setUint32(0, STRUCTURED_REPLY_MAGIC);
-  view.setUint16(4, isDone ? CHUNK_FLAG.DONE : 0);
-  view.setUint16(6, type);
-  view.setUint32(8, to.cookieHigh);
-  view.setUint32(12, to.cookieLow);
-  view.setUint32(16, payload.length);
-  return concat(head, payload);
+  const flagsAndType = ((isDone ? CHUNK_FLAG.DONE : 0) << 16) | type;
+  const head = words(STRUCTURED_REPLY_MAGIC, flagsAndType, to.cookieHigh, to.cookieLow);
+  return concat(head, words(payload.length), payload);
 }
 
 export function dataPayload(offset: number, data: Uint8Array): Uint8Array {
@@ -185,11 +180,7 @@ export function dataPayload(offset: number, data: Uint8Array): Uint8Array {
 }
 
 export function holePayload(offset: number, lengthBytes: number): Uint8Array {
-  const bytes = new Uint8Array(12);
-  const view = new DataView(bytes.buffer);
-  writeU64(view, 0, offset);
-  view.setUint32(8, lengthBytes);
-  return bytes;
+  return dataPayload(offset, words(lengthBytes));
 }
 
 export function errorPayload(error: number, text = '', offset = -1): Uint8Array {

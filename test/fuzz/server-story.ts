@@ -47,7 +47,6 @@ class Witness {
   private readonly model = new Map<number, number>();
   private readonly expected = new Map<number, number>();
   private cookie = 0;
-  private answered = 0;
 
   constructor({ witness, arena }: ServerWorld, prng: Prng) {
     this.client = new SessionClient(witness, arena);
@@ -78,13 +77,12 @@ class Witness {
     const { replies, ended } = this.client;
     expectThat(ended === undefined, `the witness was dropped: ${ended ?? ''}`);
     expectThat(replies.length === this.cookie, 'the witness waits for an answer');
-    for (const { cookie, error, data } of replies.slice(this.answered)) {
+    for (const { cookie, error, data } of replies) {
       expectThat(error === 0, `the witness got error ${error}`);
       const byte = this.expected.get(cookie);
       const isRight = byte === undefined || data.every((each) => each === byte);
       expectThat(isRight, 'the witness read other bytes than it had written');
     }
-    this.answered = replies.length;
   }
 
   leave(): void {

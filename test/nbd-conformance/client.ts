@@ -111,7 +111,10 @@ export class Conversation {
   }
 
   /** Greeted, flags sent: options may come. */
-  static async greeted(place: Place, flags = 3): Promise<Conversation> {
+  static async greeted(
+    place: Place,
+    flags: number = CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES,
+  ): Promise<Conversation> {
     const talk = await Conversation.open(place);
     await talk.read(SIZE.GREETING);
     talk.send(clientFlags(flags));
@@ -287,10 +290,7 @@ export async function inTransmission(
   prepare: (talk: Conversation) => Promise<unknown> = () => Promise.resolve(),
   infos: readonly number[] = [INFO.BLOCK_SIZE],
 ): Promise<Conversation> {
-  const talk = await Conversation.greeted(
-    place,
-    CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES,
-  );
+  const talk = await Conversation.greeted(place);
   await prepare(talk);
   await talk.go(infos);
   return talk;

@@ -1,5 +1,6 @@
 // Extended headers, which the clients of Debian 12 do not speak yet: so they are spoken here.
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../core/nbd/proto.ts';
+import { words } from '../support/nbd-messages.ts';
 import { must, should, type Check } from './check.ts';
 import {
   answers,
@@ -33,10 +34,7 @@ async function openWithContexts(
 
 /** The payload of BLOCK_STATUS: how much is asked about, and which contexts. */
 function question(effectBytes: number, ids: readonly number[]): Uint8Array {
-  const bytes = Buffer.alloc(8 + 4 * ids.length);
-  bytes.writeBigUInt64BE(BigInt(effectBytes), 0);
-  ids.forEach((id, i) => bytes.writeUInt32BE(id, 8 + 4 * i));
-  return new Uint8Array(bytes);
+  return words(0, effectBytes, ...ids);
 }
 
 export const EXTENDED_CHECKS: readonly Check[] = [

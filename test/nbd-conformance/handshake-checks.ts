@@ -24,11 +24,9 @@ import {
   stillTalks,
 } from './client.ts';
 
-const { FIXED_NEWSTYLE, NO_ZEROES } = CLIENT_FLAG;
+const { FIXED_NEWSTYLE } = CLIENT_FLAG;
 
-async function greeted(place: Place): Promise<Conversation> {
-  return Conversation.greeted(place, FIXED_NEWSTYLE | NO_ZEROES);
-}
+const greeted = (place: Place): Promise<Conversation> => Conversation.greeted(place);
 
 /** INFO_EXPORT of INFO or GO, as hex; undefined: there was none. */
 function exportInfo(replies: readonly { readonly data: Buffer }[]): string | undefined {

@@ -11,6 +11,7 @@ import {
   SIMPLE_REPLY_MAGIC,
   SIZE,
 } from '../../core/nbd/proto.ts';
+import { optionReply } from '../fuzz/server-bytes.ts';
 
 export interface SaidOption {
   readonly option: number;
@@ -210,7 +211,8 @@ class Talk {
     if (isDone && said.option === OPTION.EXTENDED_HEADERS) this.isExtended = true;
     if (isDone && said.option === OPTION.GO) this.phase = 'transmission';
     const instead = this.lie.option === undefined ? [said] : this.lie.option(said);
-    this.write(instead === null ? null : Buffer.concat(instead.map(bytesOf)));
+    const replies = instead?.map(({ option, type, data }) => optionReply(option, type, data));
+    this.write(replies === undefined ? null : Buffer.concat(replies));
     const { behindGo } = this.lie;
     if (this.phase === 'transmission' && behindGo !== undefined) this.write(behindGo);
     return true;
@@ -239,13 +241,4 @@ class Talk {
     );
     return true;
   }
-}
-
-function bytesOf({ option, type, data }: SaidOption): Buffer {
-  const head = Buffer.alloc(SIZE.OPTION_REPLY);
-  head.writeBigUInt64BE(0x3e889045565a9n, 0);
-  head.writeUInt32BE(option, 8);
-  head.writeUInt32BE(type, 12);
-  head.writeUInt32BE(data.length, 16);
-  return Buffer.concat([head, data]);
 }

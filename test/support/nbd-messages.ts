@@ -10,9 +10,7 @@ import { concat } from './hex.ts';
 /** What a client sends, built from parts; data and payload follow the header. */
 
 export function clientFlags(flags: number): Uint8Array {
-  const bytes = new Uint8Array(SIZE.CLIENT_FLAGS);
-  new DataView(bytes.buffer).setUint32(0, flags);
-  return bytes;
+  return words(flags);
 }
 
 export function option(type: number, data: Uint8Array | string = ''): Uint8Array {
@@ -65,15 +63,16 @@ export function extendedRequest(
 export function contextData(name: string, queries: readonly string[] = []): Uint8Array {
   const text = (value: string): Uint8Array => {
     const bytes = new TextEncoder().encode(value);
-    return concat(u32(bytes.length), bytes);
+    return concat(words(bytes.length), bytes);
   };
-  return concat(text(name), u32(queries.length), ...queries.map(text));
+  return concat(text(name), words(queries.length), ...queries.map(text));
 }
 
-function u32(value: number): Uint8Array {
-  const bytes = new Uint8Array(4);
-  new DataView(bytes.buffer).setUint32(0, value);
-  return bytes;
+/** Of 32 bits each, in the order of the network. */
+export function words(...values: readonly number[]): Uint8Array {
+  const view = new DataView(new ArrayBuffer(4 * values.length));
+  for (const [i, value] of values.entries()) view.setUint32(4 * i, value);
+  return new Uint8Array(view.buffer);
 }
 
 function headerOf(fields: RequestFields, payload: Uint8Array): RequestHeader {

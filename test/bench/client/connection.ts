@@ -2,8 +2,8 @@
 // costs more CPU; it serves only where fio cannot: FUA, and very many connections.
 import { randomFillSync } from 'node:crypto';
 
-import { CLIENT_FLAG, COMMAND, COMMAND_FLAG, OPTION, SIZE } from '../../../core/nbd/proto.ts';
-import { clientFlags, option, request } from '../../support/nbd-messages.ts';
+import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
+import { request } from '../../support/nbd-messages.ts';
 import { RawClient } from '../../support/raw-client.ts';
 import type { Address } from '../servers.ts';
 import type { Load } from '../types.ts';
@@ -43,12 +43,8 @@ export class Connection {
   /** In transmission. Rejects when the connection ends first. */
   async ready(): Promise<void> {
     const { address, exportName } = this.job;
-    const client = await RawClient.connect({ kind: 'unix', path: address.path });
-    await client.read(SIZE.GREETING);
-    client.send(clientFlags(CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES));
-    client.send(option(OPTION.EXPORT_NAME, exportName.replace('#', String(this.index))));
-    await client.read(SIZE.EXPORT_NAME_REPLY);
-    this.client = client;
+    const name = exportName.replace('#', String(this.index));
+    this.client = await RawClient.open({ kind: 'unix', path: address.path }, name);
   }
 
   start(): void {

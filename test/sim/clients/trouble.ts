@@ -2,7 +2,7 @@ import type { Prng } from '../../../core/base/prng.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { COMMAND, COMMAND_FLAG, CONTEXT, NBD_ERROR } from '../../../core/nbd/proto.ts';
 import { concat } from '../../support/hex.ts';
-import { extendedRequest, request } from '../../support/nbd-messages.ts';
+import { extendedRequest, request, words } from '../../support/nbd-messages.ts';
 import { badAnswer } from '../checkers/c1-answered-once.ts';
 import { checkAllocation } from '../checkers/c5-allocation.ts';
 import type { Front } from './front.ts';
@@ -163,17 +163,17 @@ class Probe {
   /** A WRITE that is refused has a payload all the same: here it looks like requests. */
   private pastTheEnd(): string {
     const { prng, front } = this;
-    const words = 'past the end';
+    const what = 'past the end';
     if (prng.ratio(1, 2)) {
       this.send(COMMAND.READ, 0, [front.sizeBytes - 512, 1024], [EINVAL]);
-      return words;
+      return what;
     }
     const flags = this.isExtended ? COMMAND_FLAG.PAYLOAD_LEN : 0;
     const write = this.isExtended ? extendedRequest : request;
     const one = write({ type: COMMAND.WRITE, flags }, payload(512));
     const body = concat(...Array.from({ length: prng.between(1, 6) }, () => one));
     this.send(COMMAND.WRITE, flags, [front.sizeBytes - 512, body.length], [ENOSPC], body);
-    return words;
+    return what;
   }
 
   /** base:allocation and x-dmiod:mirror, of all contexts or, by payload, of one. */
@@ -191,7 +191,7 @@ class Probe {
     const isOne = prng.ratio(1, 3);
     const some = isExtended && prng.ratio(1, 2) ? [prng.pick(ids)] : ids;
     const isPart = isExtended && some.length < ids.length;
-    const body = isPart ? wordsOf(0, bytes, ...some) : undefined;
+    const body = isPart ? words(0, bytes, ...some) : undefined;
     const flags = (isOne ? COMMAND_FLAG.REQ_ONE : 0) | (isPart ? COMMAND_FLAG.PAYLOAD_LEN : 0);
     const from = world.step;
     link.sendHead(
@@ -213,11 +213,4 @@ class Probe {
     );
     return 'status';
   }
-}
-
-/** In the order of the network. */
-function wordsOf(...words: readonly number[]): Uint8Array {
-  const view = new DataView(new ArrayBuffer(4 * words.length));
-  for (const [i, word] of words.entries()) view.setUint32(4 * i, word);
-  return new Uint8Array(view.buffer);
 }

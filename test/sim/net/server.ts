@@ -4,10 +4,10 @@ import type { Prng } from '../../../core/base/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { ServerFacts } from '../../../core/nbd/client-handshake.ts';
-import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR, SIZE } from '../../../core/nbd/proto.ts';
-import { readRequest, RequestHeader } from '../../../core/nbd/wire.ts';
+import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../../core/nbd/proto.ts';
+import type { RequestHeader } from '../../../core/nbd/wire.ts';
 import { chunk, dataPayload, errorPayload, simpleReply } from '../../fuzz/server-bytes.ts';
-import { concat } from '../../support/hex.ts';
+import { RequestReader } from '../../support/request-reader.ts';
 import { simLoop, type SimClock } from '../clock.ts';
 import type { SimDisk } from '../disk.ts';
 import { Connection, type ConnectionEnd, type Endpoint } from './connection.ts';
@@ -87,7 +87,7 @@ export class Service implements Endpoint {
   readonly connection: Connection;
   private readonly server: SimServer;
   private readonly prng: Prng;
-  private held = new Uint8Array(0);
+  private readonly reader = new RequestReader();
   private underWay = 0;
   private isClosing = false;
   private isGone = false;
@@ -101,14 +101,11 @@ export class Service implements Endpoint {
 
   received(bytes: Uint8Array): void {
     if (this.isClosing) return;
-    const all = concat(this.held, bytes);
-    let from = 0;
-    while (!this.isClosing) {
-      const taken = this.take(all, from);
-      if (taken === 0) break;
-      from += taken;
+    for (const { header, payload } of this.reader.give(bytes)) {
+      if (header.type === COMMAND.DISC) this.part('waits for its requests');
+      else this.serve(header, payload);
+      if (this.isClosing) return;
     }
-    this.held = all.slice(from);
   }
 
   /** The client has closed, or is out of sight: what was received whole is still done. */
@@ -140,20 +137,6 @@ export class Service implements Endpoint {
     this.isGone = true;
     this.server.parting.delete(this);
     this.connection.serverGone();
-  }
-
-  /** Bytes of the whole message at `from`; 0: it is not whole yet. */
-  private take(all: Uint8Array, from: number): number {
-    const start = from + SIZE.REQUEST;
-    if (all.length < start) return 0;
-    const wanted = new RequestHeader();
-    if (!readRequest(new DataView(all.buffer), from, wanted))
-      throw new Error('a server was sent no request');
-    const end = start + (wanted.type === COMMAND.WRITE ? wanted.lengthBytes : 0);
-    if (all.length < end) return 0;
-    if (wanted.type === COMMAND.DISC) this.part('waits for its requests');
-    else this.serve(wanted, all.slice(start, end));
-    return end - from;
   }
 
   private serve(wanted: RequestHeader, payload: Uint8Array): void {
