@@ -57,3 +57,13 @@ it('measures and prints rows of each kind, writes them down, and leaves nothing 
   expect(readdirSync(folder)).toEqual(['out.json']);
   expect(left()).toEqual([]);
 });
+
+it('measures two builds side by side, and says how sure it is', async () => {
+  const before = ['--before', join(ROOT, 'dist'), '--only', '^randread-4k-d32$'];
+  const { code, stdout } = await bench(...before, '--rounds', '2', '--seconds', '0.8');
+  expect({ code, stdout }).toMatchObject({ code: 0 });
+  expect(stdout).toMatch(
+    /\| randread-4k-d32 \| kIOPS \|( +[\d.]+ \|){2} +[\d.]+x \([\d.]+ to [\d.]+\) \|/,
+  );
+  expect(left()).toEqual([]);
+});

@@ -1,5 +1,5 @@
 import { rmSync } from 'node:fs';
-import { runInContext } from 'node:vm';
+import vm from 'node:vm';
 
 import { TestEnvironment } from 'jest-environment-node';
 
@@ -21,14 +21,10 @@ const IMPORTED: PropertyDescriptorMap = {
   stdout: { get: () => PROCESS.stdout, enumerable: true, configurable: true },
 };
 
-/**
- * In Jest's sandbox each look at a global goes through a proxy, and nothing of `Math` is inlined. As constants of the
- * sandbox's own scope they cost what they cost in the daemon.
- */
-const FAST_GLOBALS = `const {
-  Array, ArrayBuffer, BigInt, Buffer, DataView, Float64Array, Int32Array, JSON, Map, Math, Number, Object, Promise,
-  Set, String, Symbol, Uint8Array, Uint16Array, Uint32Array,
-} = globalThis;`;
+// Jest would put its globals behind a proxy: each look at `Math` or `Infinity` would leave compiled code, and the
+// simulator take twice as long. It has no setting for the plain kind of context, so it is given no other.
+const { createContext } = vm;
+vm.createContext = () => createContext(vm.constants.DONT_CONTEXTIFY);
 
 /**
  * Every test file's: Node's own, and it removes the folders of tempDirectory. No hook could: Jest calls them in
@@ -39,7 +35,6 @@ export default class Environment extends TestEnvironment {
 
   constructor(...args: ConstructorParameters<typeof TestEnvironment>) {
     super(...args);
-    if (this.context !== null) runInContext(FAST_GLOBALS, this.context);
     // What a test puts in it goes with the file.
     this.global.process = Object.create(PROCESS, IMPORTED) as NodeJS.Process;
     globalThis.process = this.global.process;
