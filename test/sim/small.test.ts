@@ -2,7 +2,7 @@
 import { PATIENCE_MS } from './cli.ts';
 import { BasePlayer, smallBases, type Plays } from './exhaustive.ts';
 
-/** Of the stories of up to so many requests one in `step`. `isDoubted`: also the cases that are left out as the same. */
+/** One in `step` of the stories of so many requests. `isDoubted`: also the cases that are left out as the same. */
 function play(requests: number, faults: number, step = 1, isDoubted = false): Plays {
   const plays: Plays = { stories: 0, cases: 0, played: 0, failed: 0 };
   const failures: string[] = [];
