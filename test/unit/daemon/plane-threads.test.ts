@@ -179,14 +179,13 @@ it('a thread that breaks a promise hangs up on its clients, also on one that was
     id: 99,
     call: { name: 'swap', next: { legs: [], lower: [{ path: 'dm:x', number: 99 }] } as never },
   });
-  const late = rig.connect();
-  for (const { socket, ended } of [there, late]) {
+  const isHungUp = async ({ socket, ended }: Connected): Promise<void> => {
     await once(socket.resume(), 'close');
     expect(await ended).toBe('its data plane has failed');
-  }
-  const last = rig.connect();
-  await once(last.socket.resume(), 'close');
-  expect(await last.ended).toBe('its data plane has failed');
+  };
+  // Together: either may be closed first.
+  await Promise.all([there, rig.connect()].map(isHungUp));
+  await isHungUp(rig.connect());
   expect(rig.deaths).toEqual([
     expect.stringContaining('a device below that is not in this thread'),
   ]);
