@@ -71,6 +71,11 @@ export class Arena {
   /** Spare slots handed out since somebody set this to 0: as many would have waited. */
   spared = 0;
   private waitersAhead = 0;
+  /**
+   * All is free, but the slot at 0 is not joined yet. One client with one request at a time would else have the whole
+   * arena cut down to its slot, and joined again, for each of them.
+   */
+  private isFirstKept = false;
 
   private readonly aside = new SetAside();
   private readonly loop: Loop;
@@ -113,7 +118,8 @@ export class Arena {
   slotBytes(slot: number): number {
     if (this.isSpare(slot)) return SPARE_BYTES;
     const order = this.orders[slot / PAGE_SIZE]!;
-    assert((order & FREE) === 0 && order >= MIN_ORDER, 'arena: not a slot in use');
+    const isInUse = (order & FREE) === 0 && order >= MIN_ORDER && !this.isFirstKept;
+    assert(isInUse, 'arena: not a slot in use');
     return 1 << order;
   }
 
@@ -195,7 +201,8 @@ export class Arena {
     assert(this.usedBytes >= bytes, 'arena: more released than handed out');
     this.usedBytes -= bytes;
     if (this.aside.bytes > 0) this.aside.delete(slot);
-    this.join(slot / PAGE_SIZE);
+    if (slot === 0 && this.usedBytes === 0) this.isFirstKept = true;
+    else this.join(slot / PAGE_SIZE);
     if (this.firstWait !== null) this.grant();
   }
 
@@ -244,6 +251,14 @@ export class Arena {
 
   private take(lengthBytes: number): number {
     const order = orderOf(lengthBytes);
+    if (this.isFirstKept) {
+      this.isFirstKept = false;
+      if (this.orders[0] === order) {
+        this.usedBytes = 1 << order;
+        return 0;
+      }
+      this.join(0);
+    }
     let found = order;
     while (found <= this.maxOrder && this.firstFree[found] === NONE) found += 1;
     if (found > this.maxOrder) return NO_SLOT;

@@ -33,6 +33,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
   private trust = 0;
   /** One flag a slot: that leg failed this piece already. */
   private readonly tried: Uint8Array;
+  private hasTried = false;
   private done = 0;
   /** Sectors of the piece under way. */
   private length = 0;
@@ -70,7 +71,13 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
     this.longest = bio.sectors;
     this.error = 0;
     this.isInParts = false;
-    this.tried.fill(0);
+    this.forgetTried();
+  }
+
+  /** `fill` leaves compiled code, and nearly no read has anything to forget. */
+  private forgetTried(): void {
+    if (this.hasTried) this.tried.fill(0);
+    this.hasTried = false;
   }
 
   rangeGranted(): void {
@@ -126,7 +133,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
         (first === last ? set.lastResort(this.tried) : null);
       if (leg !== null) return leg;
       if (this.length <= set.blockSectors) return null;
-      this.tried.fill(0);
+      this.forgetTried();
       if (first !== last) this.longest = set.sectorsToRegionEnd(sector);
       else this.longest = set.halfOf(this.length);
     }
@@ -170,6 +177,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
     if (fault !== ERRNO.OK) {
       this.error = fault;
       this.tried[leg.slot] = 1;
+      this.hasTried = true;
       if (checks !== null && wrong > 0) {
         checks.blame(leg);
         this.set.legErrors.noteReadError(leg, checks.firstWrong, BLOCK_SECTORS, fault);
@@ -181,7 +189,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
       this.done += this.length;
       this.error = 0;
       this.longest = bio.sectors;
-      this.tried.fill(0);
+      this.forgetTried();
     }
     if (this.done < bio.sectors && this.issue()) return;
     this.checkParts(bio);

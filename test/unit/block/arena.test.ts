@@ -37,6 +37,16 @@ describe('slots', () => {
     expect(arena.allocate(MIB)).toBe(0);
   });
 
+  it('of an empty arena begin at its start, whatever was there before', () => {
+    const arena = arenaOf(MIB);
+    for (const length of [4 * KIB, 4 * KIB, MIB, 8 * KIB, 8 * KIB]) {
+      expect(arena.allocate(length)).toBe(0);
+      expect([arena.slotBytes(0), arena.usedBytes]).toEqual([length, length]);
+      arena.release(0);
+    }
+    expect([1, 1, 8 * KIB].map((length) => arena.allocate(length))).toEqual([0, 4 * KIB, 8 * KIB]);
+  });
+
   it('are given back once, and only by their start', () => {
     const arena = arenaOf(MIB);
     const slot = arena.allocate(8 * KIB);
