@@ -9,7 +9,7 @@ delete process.env.NODE_EXTRA_CA_CERTS;
 if (Number.parseInt(process.versions.node) >= 24) {
   process.execArgv.push(
     '--external-memory-accounted-in-global-limit',
-    '--initial-old-space-size=1024',
+    '--initial-old-space-size=256',
     '--min-semi-space-size=32',
     '--single-threaded-gc',
     '--no-allocation-site-pretenuring',
