@@ -13,9 +13,23 @@ const ENTRIES = {
   dmiod: 'daemon/main.js',
   dmio: 'cli/main.js',
   demo: 'daemon/demo.js',
-  'plane-main': 'daemon/worker/plane-main.js',
   'terminator-main': 'daemon/tls/terminator-main.js',
   'tunnel-main': 'daemon/tls/tunnel-main.js',
+};
+
+const FOR_NODE = {
+  absWorkingDir: dist,
+  bundle: true,
+  format: 'esm',
+  platform: 'node',
+  target: 'node20.19',
+  // Loaded by `require` where they are needed: machine code, and what only a terminal is shown.
+  external: ['koffi', 'pino-pretty'],
+  // For packages that are CommonJS.
+  banner: {
+    js: "import{createRequire as requireFrom}from'node:module';const require=requireFrom(import.meta.url);",
+  },
+  logLevel: 'warning',
 };
 
 const changed = Math.max(
@@ -25,23 +39,9 @@ const changed = Math.max(
 
 if (changed > newestOf(['bin'])) {
   rmSync(bin, { recursive: true, force: true });
-  await build({
-    absWorkingDir: dist,
-    entryPoints: ENTRIES,
-    outdir: bin,
-    bundle: true,
-    splitting: true,
-    format: 'esm',
-    platform: 'node',
-    target: 'node20.19',
-    // Loaded by `require` where they are needed: machine code, and what only a terminal is shown.
-    external: ['koffi', 'pino-pretty'],
-    // For packages that are CommonJS.
-    banner: {
-      js: "import{createRequire as requireFrom}from'node:module';const require=requireFrom(import.meta.url);",
-    },
-    logLevel: 'warning',
-  });
+  await build({ ...FOR_NODE, entryPoints: ENTRIES, outdir: bin, splitting: true });
+  // By itself: of a chunk that it shares it would load all, zod too, and each device's thread would wait for that.
+  await build({ ...FOR_NODE, entryPoints: ['daemon/worker/plane-main.js'], outdir: bin });
   await bundlePage();
   for (const program of ['dmiod', 'dmio']) {
     chmodSync(join(bin, `${program}.js`), 0o755);

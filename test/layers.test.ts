@@ -1,9 +1,11 @@
 // The import rule: base <- block <- {dm-io, stats} <- mirror <- dm;  base <- nbd;  {block, dm, nbd, stats} <- export;
 // core/control <- base (and zod);  core/* <- daemon;  core/{base,control} <- cli;  all <- test.
 // A layer that is not in a row's list may not be imported there, not even for a type.
+import { readFileSync } from 'node:fs';
 import { posix } from 'node:path';
 import ts from 'typescript';
 
+import { ROOT } from './support/root.ts';
 import { sourcesEndingIn } from './support/sources.ts';
 import type { SourceFile } from './support/sources.ts';
 
@@ -220,4 +222,11 @@ describe('the import rule', () => {
   ])('refuses %s: %s', (path, text) => {
     expect(violationsOf({ path, text })).toHaveLength(1);
   });
+});
+
+it('a thread of the data plane is one file, with no package in it: each would add to its start', () => {
+  const bundled = readFileSync(posix.join(ROOT, 'dist/bin/plane-main.js'), 'utf8');
+  // esbuild names each file that it takes in.
+  expect(bundled).toContain('// daemon/uring/plane.js');
+  expect(bundled.match(/^\/\/ .*node_modules\/.*|from "\.\/.*/gm)).toBeNull();
 });

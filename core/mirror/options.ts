@@ -15,6 +15,7 @@ export type ReadPolicy =
   | { readonly kind: 'least-pending' }
   | { readonly kind: 'round-robin' }
   | { readonly kind: 'prefer'; readonly leg: number };
+export const DEFAULT_READ_POLICY = 'least-pending';
 
 export interface MirrorLegOptions {
   readonly name: string;

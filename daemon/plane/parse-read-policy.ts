@@ -1,7 +1,6 @@
-import type { ReadPolicy } from '../../core/mirror/options.ts';
+import { DEFAULT_READ_POLICY, type ReadPolicy } from '../../core/mirror/options.ts';
 import { MAX_REGIONS } from '../../core/base/error-bits.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { DEFAULT_READ_POLICY } from '../state/device-record.ts';
 
 /** What `parseReadPolicy` accepts, for error messages. */
 export const READ_POLICY_FORMAT = 'least-pending, round-robin or prefer=N (leg number N)';

@@ -16,23 +16,25 @@ import { sightsOf, type Sight } from './trace.ts';
 
 const LOOK_MS = 100;
 
-const connection = z.strictObject({
-  /** What the export is known by. */
-  keys: z.array(z.string()).readonly(),
-  /** A request that takes longer there puts its leg out. */
-  timeoutMs: z.number().positive(),
-  trace: z.strictObject({ table: z.enum(['unix', 'tcp', 'tcp6']), name: z.string() }),
-});
+/** Made when it is needed: threads of the data plane have this file too, and start sooner without zod. */
+function recordSchema() {
+  const connection = z.strictObject({
+    /** What the export is known by. */
+    keys: z.array(z.string()).readonly(),
+    /** A request that takes longer there puts its leg out. */
+    timeoutMs: z.number().positive(),
+    trace: z.strictObject({ table: z.enum(['unix', 'tcp', 'tcp6']), name: z.string() }),
+  });
+  return z.strictObject({
+    format: z.literal(1),
+    bootId: z.string(),
+    /** Whose tables show them. */
+    network: z.string(),
+    connections: z.array(connection),
+  });
+}
 
-const record = z.strictObject({
-  format: z.literal(1),
-  bootId: z.string(),
-  /** Whose tables show them. */
-  network: z.string(),
-  connections: z.array(connection),
-});
-
-export type Connection = z.infer<typeof connection>;
+export type Connection = z.infer<ReturnType<typeof recordSchema>>['connections'][number];
 
 let ledger: Ledger | null = null;
 
@@ -78,7 +80,7 @@ class Ledger {
   }
 
   recall(): void {
-    const found = readSmallFile(this.path, record);
+    const found = readSmallFile(this.path, recordSchema());
     if (found === null) return;
     const isThisBoot = found.bootId === this.bootId;
     const isInSight = isThisBoot && found.network === this.network;

@@ -12,6 +12,7 @@ import { WHEN_ALONE, type WhenAlone } from '../../core/control/when-alone.ts';
 import type { DeviceSource } from '../../core/control/status.ts';
 import { splitWords } from '../../core/dm/args.ts';
 import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
+import { DEFAULT_READ_POLICY } from '../../core/mirror/options.ts';
 import { removeReplaced, ReplacedFile } from './replaced-file.ts';
 import type { SetFiles } from './set-files.ts';
 import { codeOf, errnoOf, reasonOf } from '../system-error.ts';
@@ -57,8 +58,6 @@ const deviceRecord = z.strictObject({
   keys: z.record(z.string(), z.string()).default({}),
   left: z.record(z.string(), legRest).optional(),
 });
-
-export const DEFAULT_READ_POLICY = 'least-pending';
 
 /** How the mirror of a device behaves, in the words of who made it. */
 export interface MirrorRules {
