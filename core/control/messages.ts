@@ -176,7 +176,6 @@ const COMMAND_ARGS = {
   }),
   /** `latencies`: also how many requests took how long. */
   stats: z.strictObject({ name: z.string().optional(), latencies: z.boolean().optional() }),
-  /** The last hour. */
   /** All that the pages in Cockpit show, in one request: every device, and more of those that are `open`. */
   overview: z.strictObject({ open: z.array(z.string()).max(1024) }),
   events: z.strictObject({
