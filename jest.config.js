@@ -38,6 +38,7 @@ export const REST = [
   'interop/*',
   'page/*',
   'perf/*',
+  'sim/main',
   'sim/planted',
   'sim/small',
   'sim/swarm',
