@@ -48,13 +48,11 @@ export class RequestFramer {
   feed(bytes: Uint8Array, start: number, end: number): number {
     assert(this.state === FRAME.HEADER, 'framer: header bytes out of turn');
     assert(start < end && end <= bytes.length, 'framer: an empty or impossible range');
-    let at = start;
+    const { bytes: collected, have } = this;
+    const count = Math.min(this.headerBytes - have, end - start);
     // Copied byte by byte: 28 of them cost less than a view of the chunk would.
-    while (this.have < this.headerBytes && at < end) {
-      this.bytes[this.have] = bytes[at]!;
-      this.have += 1;
-      at += 1;
-    }
+    for (let i = 0; i < count; i += 1) collected[have + i] = bytes[start + i]!;
+    this.have += count;
     if (this.have === this.headerBytes) {
       this.have = 0;
       const isRequest = this.isExtended
@@ -62,7 +60,7 @@ export class RequestFramer {
         : readRequest(this.view, 0, this.header);
       this.state = isRequest ? FRAME.REQUEST : FRAME.DEAD;
     }
-    return at;
+    return start + count;
   }
 
   /** In state REQUEST: its header has been acted upon, what follows may come. */
