@@ -1,8 +1,7 @@
 /** Which engine moves the data: chosen once, with the reason and the remedy for the log. */
-import { readFileSync } from 'node:fs';
-import { ERRNO, errnoName } from '../core/base/errno.ts';
 import type { LogFields } from '../core/base/ports.ts';
 import { ControlError } from '../core/control/error.ts';
+import { ringProblem } from './uring/ring-problem.ts';
 
 export const ENGINES = ['auto', 'uring', 'node'] as const;
 
@@ -53,31 +52,5 @@ export async function probeUring(): Promise<Found> {
   } catch (error) {
     const why = error instanceof Error ? error.message : String(error);
     return { problem: `koffi cannot be loaded: ${why}` };
-  }
-}
-
-/** Why the kernel gives no ring, and what helps. */
-export function ringProblem(errno: number): string {
-  return `io_uring_setup: ${errnoName(errno)}; ${remedy(errno)}`;
-}
-
-function remedy(errno: number): string {
-  if (errno === ERRNO.ENOMEM) {
-    return 'too little locked memory is allowed: LimitMEMLOCK=infinity, or ulimit -l unlimited, or --engine node';
-  }
-  const disabled = setting('/proc/sys/kernel/io_uring_disabled');
-  if (disabled !== undefined && disabled !== '0') {
-    return `sysctl kernel.io_uring_disabled is ${disabled}; 0 allows it`;
-  }
-  return disabled === undefined && setting('/proc/sys/kernel/osrelease')?.startsWith('4.') === true
-    ? 'the kernel is older than io_uring'
-    : 'a seccomp filter or a container forbids it, or the kernel was built without';
-}
-
-function setting(path: string): string | undefined {
-  try {
-    return readFileSync(path, 'utf8').trim();
-  } catch {
-    return undefined;
   }
 }

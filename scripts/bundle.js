@@ -40,8 +40,7 @@ const changed = Math.max(
 if (changed > newestOf(['bin'])) {
   rmSync(bin, { recursive: true, force: true });
   await build({ ...FOR_NODE, entryPoints: ENTRIES, outdir: bin, splitting: true });
-  // By itself: of a chunk that it shares it would load all, zod too, and each device's thread would wait for that.
-  await build({ ...FOR_NODE, entryPoints: ['daemon/worker/plane-main.js'], outdir: bin });
+  await bundlePlane();
   await bundlePage();
   for (const program of ['dmiod', 'dmio']) {
     chmodSync(join(bin, `${program}.js`), 0o755);
@@ -50,6 +49,19 @@ if (changed > newestOf(['bin'])) {
     rmSync(link, { force: true });
     symlinkSync(`dist/bin/${program}.js`, link);
   }
+}
+
+/** A thread of the data plane, by itself: of a chunk that it shared it would load all, zod too, before it starts. */
+async function bundlePlane() {
+  await build({
+    ...FOR_NODE,
+    entryPoints: ['daemon/worker/plane-main.js'],
+    outdir: bin,
+    // esbuild makes a `var` of each `const`. Only inside a function does V8 see that it never changes, and fold it.
+    format: 'iife',
+    define: { 'import.meta.url': 'importMetaUrl' },
+    banner: { js: `${FOR_NODE.banner.js}const importMetaUrl=import.meta.url;` },
+  });
 }
 
 /** The page in Cockpit, in a folder as Cockpit wants it. */

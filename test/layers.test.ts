@@ -224,9 +224,20 @@ describe('the import rule', () => {
   });
 });
 
-it('a thread of the data plane is one file, with no package in it: each would add to its start', () => {
+describe('a thread of the data plane', () => {
   const bundled = readFileSync(posix.join(ROOT, 'dist/bin/plane-main.js'), 'utf8');
-  // esbuild names each file that it takes in.
-  expect(bundled).toContain('// daemon/uring/plane.js');
-  expect(bundled.match(/^\/\/ .*node_modules\/.*|from "\.\/.*/gm)).toBeNull();
+
+  it('is one file, with no package in it: each would add to its start', () => {
+    // esbuild names each file that it takes in.
+    expect(bundled).toContain('// daemon/uring/plane.js');
+    expect(bundled.match(/^ *\/\/ .*node_modules\/.*|require\("\.\/.*/gm)).toBeNull();
+  });
+
+  it('has constants that V8 can fold: each request would pay for reading them', () => {
+    expect(bundled.match(/^(var|function) .*/m)).toBeNull();
+    // What an `import()` reaches is declared first, and assigned later.
+    expect(bundled.match(/.*__esm\(.*/)).toBeNull();
+    // So would the fields be (core/tsconfig.json).
+    expect(/Session = class \{\s+(\w+)/.exec(bundled)?.[1]).toBe('constructor');
+  });
 });
