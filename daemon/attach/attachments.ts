@@ -359,10 +359,8 @@ export class Attachments {
     if (settle !== undefined) await runToEnd(settle, ['settle', '--timeout=5'], SETTLE_LIMIT_MS);
     let file;
     try {
-      file = await open(path, constants.O_RDWR | constants.O_EXCL).catch((error: unknown) => {
-        if (codeOf(error) !== 'EROFS' && codeOf(error) !== 'EACCES') throw error;
-        return open(path, constants.O_RDONLY | constants.O_EXCL);
-      });
+      // Not for writing: when a writer closes a disk udev reads it again, and this one is gone by then.
+      file = await open(path, constants.O_RDONLY | constants.O_EXCL);
     } catch (error) {
       if (codeOf(error) !== 'EBUSY') throw new ControlError('io', `${path}: ${reasonOf(error)}`);
       throw new ControlError('busy', `${path} is in use: mounted somewhere, or held by a device`);

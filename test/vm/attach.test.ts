@@ -49,6 +49,15 @@ it('the kernel of Debian 12: attach, mkfs, mount, use, detach', async () => {
 it('attach, mkfs, mount, use, detach; without daemon, module, client, rights: the words, the codes, the device', async () => {
   guest = new Guest('attach');
   const { code, console } = await guest.boot(`${USE}
+    echo NOBODY IS SENT TO READ WHAT IS DETACHED
+    dmio attach data
+    udevadm settle
+    # While it is open the kernel keeps its size, so whoever came would fail.
+    exec 8< /dev/nbd0
+    dmio detach data
+    udevadm settle
+    exec 8<&-
+    dmesg > /run/dmesg; fails grep 'I/O error' /run/dmesg
     dmio attach data /dev/nbd3 --connections 2
     mount /dev/nbd3 /mnt && umount /mnt
     nbd-client -d /dev/nbd3
