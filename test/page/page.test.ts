@@ -207,7 +207,8 @@ it('can be read and used by all: narrow or wide, light or dark, by keys alone', 
   }
   await page.keyboard.press('Enter');
   await page.waitForSelector('[data-device=data][data-state=in-sync]');
-  expect(await page.$('dialog')).toBeNull();
+  // With the answer to its command, which a poll may overtake.
+  await page.waitForFunction(() => document.querySelector('dialog') === null);
 });
 
 it('200 devices are shown quickly and cost little; ten pages ask no more than one', async () => {
