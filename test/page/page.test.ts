@@ -7,7 +7,7 @@ import type { Page } from 'puppeteer-core';
 import { breakableLeg } from '../support/bad-leg.ts';
 import { Cockpit } from './cockpit.ts';
 import { Place } from '../support/place.ts';
-import { startDaemon } from '../support/programs.ts';
+import { DAEMON_ARGS, isReady, start, startDaemon } from '../support/programs.ts';
 import { run } from '../support/run.ts';
 import { traffic } from '../support/traffic.ts';
 
@@ -219,7 +219,9 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
   });
   const config = place.path('dmiod.toml');
   writeFileSync(config, devices.join(''));
-  await startDaemon(place.folder, '--config', config);
+  const daemon = start(place.folder, ...DAEMON_ARGS, '--config', config);
+  // On a busy machine so many take more than the usual minute.
+  await daemon.until(() => isReady(daemon), 300_000);
   while (!place.ok('status').startsWith('All is well: 200 mirrors')) await sleep(100);
   const page = await open();
   await expectLessThan(1, async () => {

@@ -11,7 +11,7 @@ export const DMIO = join(ROOT, 'dist/bin/dmio.js');
 export const DMIOD = join(ROOT, 'dist/bin/dmiod.js');
 
 /** Against what never comes, not a measure of speed: machines may have other work. */
-const SILENCE_LIMIT_MS = 60_000;
+const START_LIMIT_MS = 60_000;
 const STOP_LIMIT_MS = 60_000;
 
 /** A Node program of ours, started with `args` in `folder`. */
@@ -20,7 +20,6 @@ export class Running {
   stderr = '';
   readonly exited: Promise<number | string>;
   private readonly child: ChildProcess;
-  private heardAt = 0;
 
   /** `before`: a program that becomes ours, as `ip netns exec NAME` does. `child`: it has been started. */
   constructor(
@@ -32,9 +31,6 @@ export class Running {
     this.child = child;
     this.child.stdout?.on('data', (data: Buffer) => (this.stdout += data.toString()));
     this.child.stderr?.on('data', (data: Buffer) => (this.stderr += data.toString()));
-    for (const stream of [child.stdout, child.stderr]) {
-      stream?.on('data', () => (this.heardAt = Date.now()));
-    }
     this.exited = new Promise((tell) => {
       this.child.on('close', (code, signal) => tell(code ?? signal ?? 'unknown'));
     });
@@ -55,15 +51,14 @@ export class Running {
     this.child.kill(signal);
   }
 
-  /** Waits until `isReady`, for as long as the program gets on: its end, or `limitMs` without a word, is a failure. */
-  async until(isReady: () => boolean, limitMs = SILENCE_LIMIT_MS): Promise<this> {
-    const begunAt = Date.now();
+  /** Waits until `isReady`; an early end or too long a wait is the caller's failure. */
+  async until(isReady: () => boolean, limitMs = START_LIMIT_MS): Promise<this> {
+    const end = Date.now() + limitMs;
     let code: number | string | undefined;
     void this.exited.then((value) => (code = value));
     while (!isReady()) {
       if (code !== undefined) throw new Error(`ended with ${code}: ${this.stderr}`);
-      const silentMs = Date.now() - Math.max(begunAt, this.heardAt);
-      if (silentMs > limitMs) throw new Error(`not ready: ${this.stdout}${this.stderr}`);
+      if (Date.now() > end) throw new Error(`not ready: ${this.stdout}${this.stderr}`);
       await sleep(10);
     }
     return this;
