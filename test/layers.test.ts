@@ -230,7 +230,7 @@ describe('a thread of the data plane', () => {
   it('is one file, with no package in it: each would add to its start', () => {
     // esbuild names each file that it takes in.
     expect(bundled).toContain('// daemon/uring/plane.js');
-    expect(bundled.match(/^ *\/\/ .*node_modules\/.*|require\("\.\/.*/gm)).toBeNull();
+    expect(bundled.match(/^ *\/\/ .*node_modules\/.*|from "\.\/.*|require\("\.\/.*/gm)).toBeNull();
   });
 
   it('has constants that V8 can fold: each request would pay for reading them', () => {
