@@ -64,11 +64,13 @@ function Leg({ leg, children }: LegProps) {
   ];
   return (
     <li data-leg={leg.leg} data-state={state}>
-      <span class={`state ${state}`}>{state}</span> <span class="path">{leg.leg}</span>{' '}
-      <span class="facts">
-        {`leg ${index}`}
-        {facts.filter((fact) => fact !== null).map((fact) => `, ${fact}`)}
-      </span>{' '}
+      <div>
+        <span class={`state ${state}`}>{state}</span> <span class="path">{leg.leg}</span>{' '}
+        <span class="facts">
+          {`leg ${index}`}
+          {facts.filter((fact) => fact !== null).map((fact) => `, ${fact}`)}
+        </span>
+      </div>
       {children}
     </li>
   );

@@ -135,7 +135,9 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
   });
   // So that there is something to be seen.
   place.ok('resync', 'data', '--min-rate', '1M', '--max-rate', '2M');
-  await page.click(`button[aria-label='Replace: ${leg.path}']`);
+  // Not by its place: news may move it between the look and the click. In a dialog nothing moves by itself.
+  await page.$eval(`button[aria-label='Replace: ${leg.path}']`, (button) => button.click());
+  await page.waitForSelector('dialog[open]');
   await page.type('dialog input:not([type])', place.path('new.img'));
   await page.click('dialog button[type=submit]');
   // As the command line refuses it, in its words.
@@ -190,6 +192,14 @@ it('can be read and used by all: narrow or wide, light or dark, by keys alone', 
       expect([width, value, found]).toEqual([width, value, []]);
     }
   }
+  // The figures of a leg change every second: its buttons must not run away from the mouse.
+  const [before, after] = await page.$eval('.legs li', (leg) =>
+    ['', ', lacks 1.5 MiB'].map((news) => {
+      leg.querySelector('.facts')?.append(news);
+      return leg.querySelector('button')?.getBoundingClientRect().x;
+    }),
+  );
+  expect(after).toBe(before ?? NaN);
   // Tab by tab to the button, and through the dialog.
   const focused = (): Promise<string | null> =>
     page.evaluate(() => document.activeElement?.getAttribute('aria-label') ?? null);
