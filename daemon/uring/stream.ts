@@ -9,6 +9,7 @@ import { ReplyDelay } from './reply-delay.ts';
 import type { Room } from './memory.ts';
 import { Outbox } from './outbox.ts';
 import type { RingOp } from './ring.ts';
+import { stopwatchUs } from './stopwatch.ts';
 import type { StreamFds, StreamHost } from './stream-host.ts';
 import {
   GULP_BYTES,
@@ -56,7 +57,7 @@ export class UringStream implements SessionStream, OpOwner {
   private readonly cancelRecv = new CancelOp(this);
   private readonly cancelSend = new CancelOp(this);
   private readonly outbox: Outbox;
-  private readonly replyDelay = new ReplyDelay();
+  private readonly replyDelay = new ReplyDelay(stopwatchUs);
   private start = 0;
   private end = 0;
   private recvIsPayload = false;
@@ -375,7 +376,7 @@ export class UringStream implements SessionStream, OpOwner {
 
   /** The replies that are ready had better leave with those of the next turn. */
   get awaitsMoreReplies(): boolean {
-    return this.replyDelay.isWorthIt(this.session!.replies);
+    return this.replyDelay.isWorthIt(this.session!.replies, this.host.looksBeforeSleeping);
   }
 
   /** Sends all replies that are ready, a message at a time. */

@@ -1,8 +1,12 @@
 // Replies that leave together cost less; a client that waits for its one reply has it at once.
 import type { ReplyQueue } from '../../../core/export/reply-queue.ts';
-import { ReplyDelay } from '../../../daemon/uring/reply-delay.ts';
+import { PATIENCE_US, ReplyDelay } from '../../../daemon/uring/reply-delay.ts';
 
 const LONG = 131072;
+
+function replies(length: number, payloadBytes = 4096): ReplyQueue {
+  return { length, payloadBytes: () => payloadBytes } as unknown as ReplyQueue;
+}
 
 it.each([
   // Replies that are there, and how many left the last time.
@@ -12,11 +16,45 @@ it.each([
   [false, 'as many as are enough', 8, 1, 4096],
   [false, 'long ones', 2, 1, LONG],
 ])('waits a turn for more: %s, with %s', (isWorthIt, _, length, last, payloadBytes) => {
-  const replies = { length, payloadBytes: () => payloadBytes } as unknown as ReplyQueue;
-  const delay = new ReplyDelay();
+  const delay = new ReplyDelay(() => 0);
   delay.repliesLeft(last);
   delay.requestsCame();
-  expect(delay.isWorthIt(replies)).toBe(isWorthIt);
+  expect(delay.isWorthIt(replies(length, payloadBytes), true)).toBe(isWorthIt);
   // Never a second one for nothing.
-  expect(delay.isWorthIt(replies)).toBe(false);
+  expect(delay.isWorthIt(replies(length, payloadBytes), true)).toBe(false);
+});
+
+describe('a client that has shown a queue of 12', () => {
+  /** It sends `count` requests and falls silent, `times` times. The microseconds that their replies waited. */
+  function waits(count: number, maySpin: boolean, times = 1): number[] {
+    let nowUs = 0;
+    const delay = new ReplyDelay(() => nowUs);
+    delay.isWorthIt(replies(12), maySpin);
+    delay.repliesLeft(12);
+    return Array.from({ length: times }, () => {
+      const began = nowUs;
+      delay.requestsCame();
+      while (delay.isWorthIt(replies(count), maySpin) && nowUs - began < 1000) nowUs += 1;
+      delay.repliesLeft(count);
+      return nowUs - began;
+    });
+  }
+  const TURN = 1;
+  const MOMENT = PATIENCE_US + 1;
+
+  it.each([
+    ['a moment while it has most of them', 2, true, MOMENT],
+    ['a turn when half of them are here', 6, true, TURN],
+    ['a turn when it needs our CPU', 2, false, TURN],
+  ])('is waited for %s', (_, count, maySpin, us) => {
+    expect(waits(count, maySpin)).toEqual([us]);
+  });
+
+  it('is no longer waited for when its queue has become short', () => {
+    expect(waits(5, true, 4)).toEqual([MOMENT, MOMENT, TURN, TURN]);
+  });
+
+  it('has its reply at once from its second single request on', () => {
+    expect(waits(1, true, 3)).toEqual([MOMENT, 0, 0]);
+  });
 });
