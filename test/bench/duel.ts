@@ -1,5 +1,5 @@
 // Two builds, told apart by a per cent on a machine whose speed wanders: both serve at once, each with a client of its
-// own, and the clients take turns of a tenth of a second: the other one is stopped meanwhile.
+// own, and the clients take short turns: the other one is stopped meanwhile.
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Child } from './children.ts';
@@ -9,9 +9,10 @@ import { NOTHING, Turn } from './turn.ts';
 import type { Bench } from './turn.ts';
 import type { Contestant, LoadResult, Metrics, Row } from './types.ts';
 
-const TURN_MS = 100;
-/** Both clients have connected by then; until then, and at the end, both work. */
-const CONNECTED_MS = 500;
+/** The machine's speed changes by a quarter from turn to turn, however long they are: many turns make up for that. */
+const TURN_MS = 20;
+/** A sync that is under way goes on in the other one's turn. */
+const SYNC_TURN_MS = 100;
 
 type Pair<T> = readonly [T, T];
 
@@ -43,46 +44,46 @@ async function fight(
     }
     const [a, b] = turns;
     if (a === undefined || b === undefined) throw new Error('a duel needs two');
-    return await load(a, b, bench.seconds);
+    // Together: the page cache and the compiler of neither have had longer to rest.
+    await Promise.all([a.warm(), b.warm()]);
+    return await load(a, b, bench.seconds, row.load.sync === 'none' ? TURN_MS : SYNC_TURN_MS);
   } finally {
     await Promise.all(turns.map(async (turn) => turn?.end()));
   }
 }
 
-async function load(a: Turn, b: Turn, seconds: number): Promise<Pair<Metrics>> {
+async function load(a: Turn, b: Turn, seconds: number, turnMs: number): Promise<Pair<Metrics>> {
   const cpuBefore = [cpuSecondsOf(a.pid), cpuSecondsOf(b.pid)] as const;
-  // Each works half of the time.
+  // Each works half of the time, whenever it has connected.
   const clients = [a.start(2 * seconds), b.start(2 * seconds)] as const;
   const [ofA, ofB] = await Promise.all([
     clients[0].result,
     clients[1].result,
-    takeTurns([clients[0].child, clients[1].child], 2 * seconds * 1000 - CONNECTED_MS),
+    takeTurns([clients[0].child, clients[1].child], turnMs),
   ]);
   return [
-    metricsOf(ofA, cpuSecondsOf(a.pid) - cpuBefore[0]),
-    metricsOf(ofB, cpuSecondsOf(b.pid) - cpuBefore[1]),
+    metricsOf(ofA, seconds, cpuSecondsOf(a.pid) - cpuBefore[0]),
+    metricsOf(ofB, seconds, cpuSecondsOf(b.pid) - cpuBefore[1]),
   ];
 }
 
-async function takeTurns([a, b]: Pair<Child>, ms: number): Promise<void> {
-  const end = performance.now() + ms;
-  await sleep(CONNECTED_MS);
-  for (let i = 0; performance.now() < end; i += 1) {
+/** Until both have ended. By the clock, so that a turn that began late does not make the next one late. */
+async function takeTurns([a, b]: Pair<Child>, turnMs: number): Promise<void> {
+  const began = performance.now();
+  for (let i = 0; a.ended === null || b.ended === null; i += 1) {
     const [works, rests] = i % 2 === 0 ? [a, b] : [b, a];
     rests.kill('SIGSTOP');
     works.kill('SIGCONT');
-    await sleep(TURN_MS);
+    await sleep(Math.max(1, began + (i + 1) * turnMs - performance.now()));
   }
-  for (const child of [a, b]) child.kill('SIGCONT');
 }
 
-/** No latencies: they have the pauses in them. */
-function metricsOf({ requests, bytes, seconds }: LoadResult, cpuSeconds: number): Metrics {
-  const worked = seconds / 2;
+/** No latencies, and not the client's own seconds: they have the pauses in them. */
+function metricsOf({ requests, bytes }: LoadResult, seconds: number, cpuSeconds: number): Metrics {
   return {
     ...NOTHING,
-    requestsPerSecond: requests / worked,
-    mibPerSecond: bytes / 2 ** 20 / worked,
+    requestsPerSecond: requests / seconds,
+    mibPerSecond: bytes / 2 ** 20 / seconds,
     cpuUsPerRequest: (cpuSeconds * 1e6) / requests,
   };
 }

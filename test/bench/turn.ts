@@ -51,6 +51,7 @@ export const NOTHING: Metrics = {
 export async function serveAndLoad(bench: Bench, server: Server, row: Row): Promise<Metrics> {
   const turn = await Turn.begin(bench, server, row);
   try {
+    await turn.warm();
     return await turn.load(bench.seconds);
   } finally {
     await turn.end();
@@ -71,7 +72,7 @@ interface Parts {
   readonly legs: readonly string[];
 }
 
-/** A server that is up and warm, and its client. */
+/** A server that is up, and its client. */
 export class Turn {
   private readonly parts: Parts;
 
@@ -93,7 +94,6 @@ export class Turn {
     try {
       const prepare = server.prepare?.(running.address, row) ?? null;
       if (prepare !== null) await children.run(prepare, folder, PREPARE_MS);
-      if (row.load.pattern !== 'idle') await turn.start(bench.warmSeconds).result;
       return turn;
     } catch (error) {
       await turn.end();
@@ -103,6 +103,11 @@ export class Turn {
 
   get pid(): number {
     return this.parts.running.pid;
+  }
+
+  async warm(): Promise<void> {
+    const { bench, row } = this.parts;
+    if (row.load.pattern !== 'idle') await this.start(bench.warmSeconds).result;
   }
 
   async load(seconds: number): Promise<Metrics> {
