@@ -37,9 +37,14 @@ function isBetter(leg: Leg, best: Leg, policy: ReadPolicy): boolean {
   if (leg.unsettled > 0 !== best.unsettled > 0) return best.unsettled > 0;
   if (leg.writeMostly !== best.writeMostly) return best.writeMostly;
   if (leg.isSlow !== best.isSlow) return best.isSlow;
-  // The first in turn.
-  if (policy.kind === 'round-robin') return false;
-  if (policy.kind === 'prefer' && (leg.slot === policy.leg || best.slot === policy.leg))
-    return leg.slot === policy.leg;
-  return leg.pendingReads < best.pendingReads;
+  switch (policy.kind) {
+    case 'least-pending':
+      return leg.pendingReads < best.pendingReads;
+    case 'round-robin':
+      // The first in turn.
+      return false;
+    case 'prefer':
+      if (leg.slot === policy.leg || best.slot === policy.leg) return leg.slot === policy.leg;
+      return leg.pendingReads < best.pendingReads;
+  }
 }
