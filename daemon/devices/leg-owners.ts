@@ -71,8 +71,8 @@ interface NewMirror {
 
 /**
  * Of a device that was removed; `recorder` null: it was failed. If the config file names it that brings it back as it
- * was; else what it knows of a leg that misses writes outlives it (state/removed-devices.ts). `force`: the file makes
- * it anew.
+ * was. Else it outlives the device (state/removed-devices.ts) if a leg misses writes, or the file wants one for another
+ * mirror, which nobody watches being made. `force`: the file makes it anew.
  * @throws ControlError io
  */
 export async function forget(
@@ -103,7 +103,10 @@ export async function forget(
     await writer.replace(identity, record.mirror?.legs ?? []);
     return;
   }
-  if (!legs.every(isInSync)) await keepRemoved(store, record);
+  const wanted = force ? [] : configured().flatMap((one) => mirrorIn(one).legs);
+  const isWanted = ({ path }: LegRecord): boolean =>
+    wanted.some((leg) => isSame(record, path, leg, new Map()));
+  if (!legs.every(isInSync) || legs.some(isWanted)) await keepRemoved(store, record);
   await writer.remove();
 }
 

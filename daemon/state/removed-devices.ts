@@ -1,6 +1,6 @@
 /**
- * Records of devices that `remove` has taken away, and that alone know which of their legs miss writes. They have names
- * that no device can have, so that those of the devices are free: `-7 data` is what is left of a device `data`.
+ * Records of devices that `remove` has taken away, and that alone know which of their legs has the data.
+ * They have names that no device can have: `-7 data` is what is left of a device `data`.
  */
 import { randomUUID } from 'node:crypto';
 import { splitWords } from '../../core/dm/args.ts';

@@ -10,6 +10,7 @@ import {
   ok,
   refused,
   inSync,
+  io,
   status,
   states,
   write,
@@ -159,6 +160,20 @@ describe('a device of the config file that has given up the first leg there', ()
     await refused(5, why, make);
     expectGood('b');
     await ok(make, '--force');
+  });
+
+  it('is not copied from that leg over the only one of a device that was removed', async () => {
+    await begin();
+    await reload('');
+    await ok('create vol --log core --mirror b a');
+    await inSync('vol');
+    await ok('leg remove vol a');
+    await io('vol', `write -P ${0x22} 0 4M`, 'flush');
+    await reload(device('web', '["a", "b"]'));
+    await ok('remove vol');
+    await restart();
+    expect((await status('web')).reason).toMatch(/\/a is no leg of device vol, .*\/b first/);
+    expectGood('b');
   });
 
   it('does not serve what its first legs had when all have been replaced', async () => {
