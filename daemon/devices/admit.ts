@@ -28,7 +28,7 @@ import { judge, OVERWRITTEN, type TakenBy } from './judge.ts';
 import { markedOf, refuseMarked, strangeAt, type Marked } from './leg-marks.ts';
 import { mirrorOf, type LegWork } from './leg-work.ts';
 import { makeRoomAs } from './metadata-room.ts';
-import type { LeftLegs } from './written-by-others.ts';
+import type { OutsideWrites } from './written-by-others.ts';
 
 export interface Wish {
   readonly path: string;
@@ -62,15 +62,15 @@ export class UnrecordedLeg extends ControlError {}
 
 export class Admissions {
   private readonly work: LegWork;
-  private readonly left: LeftLegs;
+  private readonly outsideWrites: OutsideWrites;
   private readonly formers: FormerLegs;
   private readonly obstacleAt: (path: string) => Promise<string | null>;
 
   /** `obstacleAt`: what an operator has to do first; null: nothing. */
-  constructor(work: LegWork, left: LeftLegs, obstacleAt: Admissions['obstacleAt']) {
+  constructor(work: LegWork, outsideWrites: OutsideWrites, obstacleAt: Admissions['obstacleAt']) {
     this.work = work;
-    this.left = left;
-    this.formers = new FormerLegs(work, left);
+    this.outsideWrites = outsideWrites;
+    this.formers = new FormerLegs(work, outsideWrites);
     this.obstacleAt = obstacleAt;
   }
 
@@ -209,7 +209,7 @@ export class Admissions {
     const { runner, legs, list } = this.work;
     if (typeof as === 'object') {
       const uuid = randomUUID();
-      await this.left.added(path);
+      await this.outsideWrites.added(path);
       await list?.add({ uuid, path, startSector: 0, deviceSectors: sectors });
       return this.told(path, runner.call('add-leg', { ...as, uuid, device: legs.openLegOf(path) }));
     }
@@ -220,7 +220,7 @@ export class Admissions {
     }
     const device = legs.stacked.get(path)?.asLeg ?? legs.openLegOf(path);
     const facts = await this.told(path, runner.call('re-add-leg', { leg, device, isSame, found }));
-    if (as === 'moved') this.left.removed(leg);
+    if (as === 'moved') this.outsideWrites.removed(leg);
     return facts;
   }
 

@@ -24,15 +24,15 @@ export interface Assembly {
 }
 
 /** A set as its legs tell it: open, and what is to become of it. */
-export interface FoundSet {
+export interface OpenedSet {
   readonly legs: OpenLegs;
   readonly plan: SetPlan;
   /** As they were named. */
   readonly paths: readonly string[];
-  readonly options: FindOptions;
+  readonly options: AssembleOptions;
 }
 
-export interface FindOptions {
+export interface AssembleOptions {
   /** Legs that are none of the set, or damaged, are left out. */
   readonly force: boolean;
   /** Where its set file is; null: the metadata is on the legs. */
@@ -44,11 +44,11 @@ export interface FindOptions {
 }
 
 /** @throws ControlError bad-leg, would-lose-data, and what opening refuses; nothing is open then */
-export async function findSet(
+export async function openSet(
   paths: readonly string[],
-  options: FindOptions,
+  options: AssembleOptions,
   context: BuildContext,
-): Promise<FoundSet> {
+): Promise<OpenedSet> {
   if (options.folder !== null && holdsClients(options)) {
     throw new ControlError('bad-argument', ONLY_ON_LEGS);
   }
@@ -63,11 +63,14 @@ export async function findSet(
   }
 }
 
-function holdsClients({ whenAlone = 'go-on' }: FindOptions): boolean {
+function holdsClients({ whenAlone = 'go-on' }: AssembleOptions): boolean {
   return whenAlone !== 'go-on';
 }
 
-function openingOf(options: FindOptions, { environment, stack }: BuildContext): OpenLegsOptions {
+function openingOf(
+  options: AssembleOptions,
+  { environment, stack }: BuildContext,
+): OpenLegsOptions {
   return {
     ...environment,
     // Its metadata has the name: `heldFor` tells it.
@@ -86,7 +89,7 @@ function openingOf(options: FindOptions, { environment, stack }: BuildContext): 
 /** @throws ControlError no-leg, bad-leg, would-lose-data */
 async function planFound(
   paths: readonly string[],
-  { force, folder }: FindOptions,
+  { force, folder }: AssembleOptions,
   legs: OpenLegs,
 ): Promise<SetPlan> {
   if (folder !== null) {
@@ -107,9 +110,9 @@ async function planFound(
 
 /**
  * The legs of the set are this host's from now on; what they say then.
- * @throws ControlError taken-over: another host has been faster; as `findSet`
+ * @throws ControlError taken-over: another host has been faster; as `openSet`
  */
-async function takeOver({ legs, plan, paths, options }: FoundSet): Promise<SetPlan> {
+async function takeOver({ legs, plan, paths, options }: OpenedSet): Promise<SetPlan> {
   if (!paths.some(isLegUri)) return plan;
   for (const { path, reason } of excludedOf(plan)) {
     await legs.closeOne(path);
@@ -172,9 +175,9 @@ function leftOutOf(legs: OpenLegs, plan: SetPlan): readonly string[] {
  * remembers holds, also against legs that are older than that.
  * @throws ControlError nothing has changed, and nothing is open then
  */
-export async function buildFound(
+export async function buildOpened(
   name: string,
-  found: FoundSet,
+  found: OpenedSet,
   record: DeviceRecord | null,
   context: BuildContext,
 ): Promise<Assembly> {

@@ -6,7 +6,7 @@ import { lowerNameOf } from '../../core/control/leg-name.ts';
 import type { LegHistory } from '../../core/mirror/durable/leg-history.ts';
 import { NOTHING, type Detached } from '../plane/leg-calls.ts';
 import type { LegWork } from './leg-work.ts';
-import type { Before, LeftLegs } from './written-by-others.ts';
+import type { Before, OutsideWrites } from './written-by-others.ts';
 
 /** Requests of a leg's earlier life get this long to end; an answer does not wait longer for them. */
 export const DRAIN_MS = 5000;
@@ -26,13 +26,13 @@ export interface Former {
 
 export class FormerLegs {
   private readonly work: LegWork;
-  private readonly left: LeftLegs;
+  private readonly outsideWrites: OutsideWrites;
   /** What was known of a leg when the set last let go of its device. */
   private readonly detached = new Map<string, Detached>();
 
-  constructor(work: LegWork, left: LeftLegs) {
+  constructor(work: LegWork, outsideWrites: OutsideWrites) {
     this.work = work;
-    this.left = left;
+    this.outsideWrites = outsideWrites;
   }
 
   /** @throws ControlError busy: requests of its earlier life are under way */
@@ -41,7 +41,11 @@ export class FormerLegs {
     const history = await runner.call('leg-history', { leg });
     const known = { leg, key: legs.keys.get(leg) ?? '', history };
     if (lowerNameOf(leg) !== undefined) return { ...known, detached: NOTHING, before: null };
-    return { ...known, detached: await this.detach(leg), before: await this.left.close(leg) };
+    return {
+      ...known,
+      detached: await this.detach(leg),
+      before: await this.outsideWrites.close(leg),
+    };
   }
 
   private async detach(leg: string): Promise<Detached> {

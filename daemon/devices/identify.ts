@@ -29,7 +29,7 @@ export async function sightingOf(work: LegWork, path: string, former: Former): P
   const told = history === null ? null : await metadataOf(block, history.deviceSectors);
   if (told !== null && device === undefined) refuseAway(path, told);
   const now = device === undefined ? null : await identityOf(device);
-  const isTouched = now === null ? legs.left.has(path) : before?.wasWritten(now) === true;
+  const isTouched = now === null ? legs.rests.has(path) : before?.wasWritten(now) === true;
   const isWritten = isTouched || (told?.kind === 'superblock' && (await hasOtherHead(block, told)));
   if (isWritten) {
     const what = `somebody ${now === null ? 'may have' : 'has'} written to the leg while it was out`;

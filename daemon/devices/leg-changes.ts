@@ -14,7 +14,7 @@ import { DRAIN_MS } from './former-legs.ts';
 import type { TakenBy } from './judge.ts';
 import { mirrorOf, type LegWork } from './leg-work.ts';
 import { isNowhere, wayFromNowhere } from './start-plan.ts';
-import { LeftLegs } from './written-by-others.ts';
+import { OutsideWrites } from './written-by-others.ts';
 import { findFree, obstacleBelow, refuseHeld } from '../legs/stack.ts';
 import { shellWord } from '../../core/control/shell-word.ts';
 import { isUnnamed, wayToUnnamed } from '../state/leg-keys.ts';
@@ -55,7 +55,7 @@ export interface Removed {
  */
 export class LegChanges {
   private readonly work: LegWork;
-  private readonly left: LeftLegs;
+  private readonly outsideWrites: OutsideWrites;
   private readonly admissions: Admissions;
   private last: Promise<unknown> = Promise.resolve();
   private stopped = false;
@@ -70,8 +70,8 @@ export class LegChanges {
 
   constructor(work: LegWork) {
     this.work = work;
-    this.left = new LeftLegs(work);
-    this.admissions = new Admissions(work, this.left, (path) => this.obstacleAt(path));
+    this.outsideWrites = new OutsideWrites(work);
+    this.admissions = new Admissions(work, this.outsideWrites, (path) => this.obstacleAt(path));
   }
 
   /** Only metadata names it: nobody looks there before an operator has named it, too. */
@@ -112,7 +112,7 @@ export class LegChanges {
     return this.inTurn(async () => {
       const facts = await this.work.runner.call('fail-leg', { leg });
       // Whoever hears of it may use the leg at once.
-      await this.left.atRest(facts.leg);
+      await this.outsideWrites.atRest(facts.leg);
       return facts;
     }, signal);
   }
@@ -164,20 +164,20 @@ export class LegChanges {
 
   /** When the device started. */
   wasOut({ leg, state }: LegStatus): void {
-    if (state !== 'missing') this.left.left(leg);
+    if (state !== 'missing') this.outsideWrites.noteRest(leg);
   }
 
   /** From the set. */
   heard({ kind, leg }: MirrorEvent): void {
     if (leg === null) return;
-    if (kind === 'leg-failed') this.left.leaves(leg);
-    else if (kind === 'leg-re-added') this.left.back(leg);
+    if (kind === 'leg-failed') this.outsideWrites.leaves(leg);
+    else if (kind === 'leg-re-added') this.outsideWrites.back(leg);
     else if (kind === 'leg-removed') this.removed(leg);
   }
 
   /** Durably, and nothing is under way there. */
   private removed(leg: string): void {
-    this.left.removed(leg);
+    this.outsideWrites.removed(leg);
     const closed = this.refused.delete(leg)
       ? this.work.legs.undoOne(leg)
       : this.work.legs.closeOne(leg);

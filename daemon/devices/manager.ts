@@ -29,7 +29,7 @@ import { Device } from './device.ts';
 import { DeviceList } from './device-list.ts';
 import { FailedDevice, stillFailed } from './failed-device.ts';
 import { ClosingDevices, refuseInUse, inTime, wake } from './close.ts';
-import { buildFound, findSet, type Assembly, type FindOptions } from './assemble-set.ts';
+import { buildOpened, openSet, type Assembly, type AssembleOptions } from './assemble-set.ts';
 import { refuseGrown } from './grown-legs.ts';
 import type { LegChanges } from './leg-changes.ts';
 import type { DeviceRequest } from './request.ts';
@@ -120,17 +120,17 @@ export class DeviceManager {
   async assemble(
     paths: readonly string[],
     asked: string | null,
-    options: FindOptions,
+    options: AssembleOptions,
   ): Promise<Assembly> {
     for (const path of paths) this.refuseServed(path);
-    const found = await findSet(paths, options, this.context);
+    const found = await openSet(paths, options, this.context);
     const { setName, setUuid } = found.plan.assembly.ruler;
     try {
       await this.stopLost(setUuid);
       const { name, record } = this.devices.placeOfSet(setUuid, setName, asked);
       refuseForgetting(this.options.store, name, options.force);
       return await this.reserving(name, async () => {
-        const { device, leftOut } = await buildFound(name, found, record, this.context);
+        const { device, leftOut } = await buildOpened(name, found, record, this.context);
         this.devices.set(name, device);
         this.options.log.info({ device: name, setUuid, legs: paths.join(' ') }, 'device assembled');
         this.note(name, 'device-created', `device ${name} was assembled from its legs`);

@@ -180,7 +180,7 @@ export async function start(
   legs.blockBytes = identity.blockBytes;
   const { name, setUuid } = identity;
   if (setUuid !== null) context.stack.refuseOtherOf(setUuid, name);
-  const recorder = store?.recorder(identity, plan?.legs ?? [], legs.keys, legs.left) ?? null;
+  const recorder = store?.recorder(identity, plan?.legs ?? [], legs.keys, legs.rests) ?? null;
   if (plan !== null && recording !== 'new') {
     keepOfOut(legs, plan.legs, store?.find(name)?.record?.left);
     tellWritten(name, plan.legs, log);

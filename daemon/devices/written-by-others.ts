@@ -38,7 +38,8 @@ export const MAYBE_WRITTEN = 'somebody else may have written to it';
 /** Of a device below that others could have. */
 const ANYBODYS: LegRest = { key: 'device', written: '' };
 
-export class LeftLegs {
+/** Of one running mirror: how each leg was when it came to rest, to tell later whether somebody has written to it. */
+export class OutsideWrites {
   /** What was at a path when its leg was added or, later, last closed; not what was refused there since. */
   private readonly known = new Map<string, LegIdentity>();
   /** Of legs that are out, and were given nothing since. */
@@ -52,7 +53,7 @@ export class LeftLegs {
   constructor(work: LegWork) {
     this.work = work;
     this.legs = work.legs;
-    this.written = new Map(work.legs.left);
+    this.written = new Map(work.legs.rests);
   }
 
   async added(path: string): Promise<void> {
@@ -69,18 +70,18 @@ export class LeftLegs {
   back(path: string): void {
     this.rested.delete(path);
     this.looks.delete(path);
-    this.legs.left.delete(path);
+    this.legs.rests.delete(path);
     this.written.delete(path);
   }
 
   /** It was in until now. */
   leaves(path: string): void {
     this.back(path);
-    this.left(path);
+    this.noteRest(path);
   }
 
   /** It is out: looked at as soon as all that it was given has ended. */
-  left(path: string): void {
+  noteRest(path: string): void {
     const device = this.legs.devices.get(path);
     this.rested.delete(path);
     // An export shows what it holds when it is opened again.
@@ -99,7 +100,7 @@ export class LeftLegs {
     const before = this.written.get(path);
     this.rested.set(path, identityOfRest(before ?? now));
     if (before !== undefined) return;
-    this.legs.left.set(path, now);
+    this.legs.rests.set(path, now);
     await this.work.record();
   }
 
@@ -111,7 +112,7 @@ export class LeftLegs {
   /** Closes a leg that is open; what is known of it from the time when it was. */
   async close(path: string): Promise<Before> {
     const device = this.legs.devices.get(path);
-    const left = this.legs.left.get(path);
+    const left = this.legs.rests.get(path);
     const recorded = left === undefined ? undefined : identityOfRest(left);
     if (device === undefined) return new Before(this.known.get(path) ?? recorded, true);
     // The file system below may be dead: then nobody can tell what comes back in its place.
@@ -155,11 +156,11 @@ export function keepOfOut(
     const rest = left[path];
     const isGone = !legs.isOpen(path);
     if (rest !== undefined && !isIn(state) && (isGone || legs.written.has(path))) {
-      legs.left.set(path, rest);
+      legs.rests.set(path, rest);
     }
   }
   for (const path of legs.missing.keys()) {
-    if (lowerNameOf(path) !== undefined) legs.left.set(path, ANYBODYS);
+    if (lowerNameOf(path) !== undefined) legs.rests.set(path, ANYBODYS);
   }
 }
 
@@ -177,7 +178,7 @@ export async function noteRest(legs: OpenLegs, recorder: DeviceRecorder): Promis
     const device = legs.devices.get(path);
     if (!isIn(state) || device === undefined || device instanceof RemoteLeg) continue;
     const rest = await restOf(device).catch(() => null);
-    if (rest !== null) legs.left.set(path, rest);
+    if (rest !== null) legs.rests.set(path, rest);
   }
   await recorder.saved().catch(() => undefined);
 }

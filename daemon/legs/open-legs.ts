@@ -81,7 +81,7 @@ export class OpenLegs {
   /** What tells each file or disk from others after a reboot, by its path; it stays when that is closed. */
   readonly keys = new Map<string, string>();
   /** How the mirror has left the legs that it writes to no more: see written-by-others.ts. */
-  readonly left = new Map<string, LegRest>();
+  readonly rests = new Map<string, LegRest>();
   /** Legs that somebody else has written to since. */
   written: ReadonlySet<string> = new Set();
   /** Legs made just now: they hold zeros. */
