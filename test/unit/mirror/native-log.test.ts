@@ -1,7 +1,7 @@
 // What the native log costs, counted: how many writes touch it, and what a leg gets that comes back.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { addLeg } from '../../../core/mirror/membership.ts';
+import { addLeg, failLegByHand } from '../../../core/mirror/membership.ts';
 import { at } from '../../sim/at.ts';
 import { uuidOf } from './native-fixture.ts';
 import { NativeLeg, NativeWorld, REGION } from './native-world.ts';
@@ -84,4 +84,21 @@ describe('regions that were never written', () => {
   it('are read in any other set', () => {
     expect(read(withStranger(false))).toBe(100 * REGION);
   });
+});
+
+// What moments will be made of (format.md, "Room for moments").
+it('a slot whose leg is never there has the regions written since, also after a kill', () => {
+  const world = new NativeWorld(4000, { legs: 3 });
+  for (const region of [1, 2000]) world.write(region);
+  world.pass(20_000);
+  failLegByHand(world.set, at(world.set.legs, 2));
+  world.settle();
+  for (const region of [7, 900, 3999]) world.write(region);
+  world.pass(20_000);
+  // Still dirty at the kill.
+  world.write(2500);
+
+  const { outOfSync } = at(world.start([0, 1]).legs, 2);
+  const lacked = [1, 7, 900, 2000, 2500, 3999].filter((region) => outOfSync.test(region));
+  expect(lacked).toEqual([7, 900, 2500, 3999]);
 });
