@@ -172,6 +172,10 @@ export class DataPlane implements StreamHost<UringStream> {
     return this.spin.pays;
   }
 
+  get maySpinForClient(): boolean {
+    return this.spin.pays && this.streams.size === 1;
+  }
+
   receivesLate(stream: UringStream): void {
     this.late.push(stream);
   }

@@ -41,7 +41,7 @@ export class ReplyDelay {
     this.last = replies;
   }
 
-  /** Asked once a turn. True: another look at the socket first. `maySpin`: clients run on other CPUs meanwhile. */
+  /** Asked once a turn. True: another look at the socket first. `maySpin`: nobody needs our CPU meanwhile. */
   isWorthIt(replies: ReplyQueue, maySpin: boolean): boolean {
     const hasCome = this.hasCome;
     this.hasCome = false;

@@ -376,7 +376,7 @@ export class UringStream implements SessionStream, OpOwner {
 
   /** The replies that are ready had better leave with those of the next turn. */
   get awaitsMoreReplies(): boolean {
-    return this.replyDelay.isWorthIt(this.session!.replies, this.host.looksBeforeSleeping);
+    return this.replyDelay.isWorthIt(this.session!.replies, this.host.maySpinForClient);
   }
 
   /** Sends all replies that are ready, a message at a time. */
