@@ -168,7 +168,7 @@ describe('a device of the config file that has given up the first leg there', ()
     await ok('create vol --log core --mirror b a');
     await inSync('vol');
     await ok('leg remove vol a');
-    await io('vol', `write -P ${0x22} 0 4M`, 'flush');
+    await io('vol', 'write -P 34 0 4M', 'flush');
     await reload(device('web', '["a", "b"]'));
     await ok('remove vol');
     await restart();
