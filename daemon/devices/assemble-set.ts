@@ -56,7 +56,7 @@ export async function openSet(
   await context.stack.gather(paths, null);
   const legs = await OpenLegs.open(paths, { ...openingOf(options, context), cache: {} });
   try {
-    return { legs, plan: await planFound(paths, options, legs), paths, options };
+    return { legs, plan: await planFromMetadata(paths, options, legs), paths, options };
   } catch (error) {
     await legs.close();
     throw error;
@@ -87,7 +87,7 @@ function openingOf(
 }
 
 /** @throws ControlError no-leg, bad-leg, would-lose-data */
-async function planFound(
+async function planFromMetadata(
   paths: readonly string[],
   { force, folder }: AssembleOptions,
   legs: OpenLegs,
@@ -119,7 +119,7 @@ async function takeOver({ legs, plan, paths, options }: OpenedSet): Promise<SetP
     legs.missing.set(path, reason);
   }
   await legs.takeOverAnew();
-  return planFound(paths, options, legs);
+  return planFromMetadata(paths, options, legs);
 }
 
 /**

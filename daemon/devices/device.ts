@@ -18,7 +18,7 @@ import type { LegReturn } from './leg-return.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { printedTable } from '../plane/printed-table.ts';
 import { settleProblem, type Runner } from '../plane/runner.ts';
-import { noteRest } from './written-by-others.ts';
+import { recordRests } from './written-by-others.ts';
 import { isNativeTable, pathsOf, readTable } from '../plane/table.ts';
 import type { BuildContext } from './context.ts';
 import type { Next } from './reload-in-sync.ts';
@@ -240,7 +240,7 @@ export class Device {
   /** Settled: closes the legs, as soon as they have ended all they were given. */
   async letGo(): Promise<void> {
     await this.runner.leave();
-    if (this.recorder !== null) await noteRest(this.legs, this.recorder);
+    if (this.recorder !== null) await recordRests(this.legs, this.recorder);
     await this.inactive?.added.close();
     await this.legs.close();
   }

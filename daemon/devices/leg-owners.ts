@@ -97,13 +97,13 @@ export async function forget(
   }
   const record = writer.current;
   const legs = legsOf(record);
-  const comesBack = !force && legs.length > 0 && configured().some((one) => one.name === name);
-  if (comesBack) {
+  const inConfig = force ? [] : configured();
+  if (legs.length > 0 && inConfig.some((one) => one.name === name)) {
     const identity = { ...identityOf(record), source: 'config' } as const;
     await writer.replace(identity, record.mirror?.legs ?? []);
     return;
   }
-  const wanted = force ? [] : configured().flatMap((one) => mirrorIn(one).legs);
+  const wanted = inConfig.flatMap((one) => mirrorIn(one).legs);
   const isWanted = ({ path }: LegRecord): boolean =>
     wanted.some((leg) => isSame(record, path, leg, new Map()));
   if (!legs.every(isInSync) || legs.some(isWanted)) await keepRemoved(store, record);

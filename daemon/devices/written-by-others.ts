@@ -173,7 +173,7 @@ export function tellWritten(name: string, legs: readonly LegRecord[], log: Log):
 }
 
 /** At a stop, when all that the legs were given has ended. Best effort: without it the next start believes them. */
-export async function noteRest(legs: OpenLegs, recorder: DeviceRecorder): Promise<void> {
+export async function recordRests(legs: OpenLegs, recorder: DeviceRecorder): Promise<void> {
   for (const { path, state } of recorder.current.mirror?.legs ?? []) {
     const device = legs.devices.get(path);
     if (!isIn(state) || device === undefined || device instanceof RemoteLeg) continue;
