@@ -183,12 +183,7 @@ export class UringDevice implements BlockDevice {
     else if (this.sync.failed && needsSync(bio)) this.end(bio, ERRNO.EIO);
     else if (!this.isDistant && isBehindCut(this.fd, bio)) this.end(bio, ERRNO.ENXIO);
     else if (bio.op === REQ_OP.FLUSH) this.sync.cover(bio);
-    else if (!this.isForNow(bio)) this.engine.take().start(this, bio, 0);
-    else if (this.engine.inPlaceBytes > 0) this.moveNow(bio);
-    else {
-      this.putOff.push(bio);
-      if (this.putOff.length === 1) this.engine.waits(this);
-    }
+    else this.move(bio);
   }
 
   /** With O_DIRECT there is no cache, and a file system that is far away does not say what its server has. */
@@ -246,6 +241,18 @@ export class UringDevice implements BlockDevice {
     this.loop.defer(bio);
   }
 
+  private move(bio: Bio): void {
+    // Also for a write that goes to the ring: it would leave the folio dirty, and too large for good.
+    const isSmallWrite = bio.op === REQ_OP.WRITE && bio.sectors * SECTOR_SIZE <= SMALL_WRITE_BYTES;
+    if (isSmallWrite) this.folios?.beforeWrite(bio.sector * SECTOR_SIZE);
+    if (!this.isForNow(bio)) this.engine.take().start(this, bio, 0);
+    else if (this.engine.inPlaceBytes > 0) this.moveNow(bio);
+    else {
+      this.putOff.push(bio);
+      if (this.putOff.length === 1) this.engine.waits(this);
+    }
+  }
+
   /** Small enough, in one piece, and on the page cache. */
   private isForNow(bio: Bio): boolean {
     if (this.direct || bio.vecCount !== 1 || bio.sectors * SECTOR_SIZE > IN_PLACE_BYTES) {
@@ -263,7 +270,6 @@ export class UringDevice implements BlockDevice {
     const { iovec, memory } = this.engine;
     memory.point(iovec, vec.page, vec.offset, bytes);
     const isRead = bio.op === REQ_OP.READ;
-    if (!isRead && bytes <= SMALL_WRITE_BYTES) this.folios?.beforeWrite(offset);
     const result = isRead ? this.readNow(offset) : pwriteOne(this.fd, iovec, offset);
     if (result === bytes) this.moved(bio, ERRNO.OK);
     // What is left, or what went wrong, is for the ring.

@@ -34,7 +34,7 @@ export class FolioSplitter {
     this.left = this.round;
   }
 
-  /** Before a small write in place. */
+  /** Before a small write. */
   beforeWrite(offset: number): void {
     this.left -= 1;
     if (this.left === 0) this.beginRound();

@@ -173,7 +173,7 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 
   get maySpinForClient(): boolean {
-    return this.spin.pays && this.streams.size === 1;
+    return this.spin.pays && this.streams.size === 1 && this.isQuiet;
   }
 
   receivesLate(stream: UringStream): void {
@@ -240,12 +240,14 @@ export class DataPlane implements StreamHost<UringStream> {
     this.clock.tick();
     this.loop.run();
     this.engine.throttle.judge();
+    const hasReplies = this.flushes.length > 0;
     this.sendReplies();
     this.receiveLate();
     // Behind the next requests, in the same system call.
     if (this.ring.unsent > 0) this.takeReplies();
     if (this.hasWork || this.hasMore || !maySleep) this.ring.enter(0);
-    else if (this.spin.isWorthIt && this.isQuiet) this.spinOrSleep();
+    // A disk takes longer than a spin. A client that has just been answered does not.
+    else if (this.spin.isWorthIt && (this.isQuiet || hasReplies)) this.spinOrSleep();
     else this.sleep();
     this.clock.tick();
     this.reap();

@@ -3,6 +3,8 @@ import { elapsedUs } from './stopwatch.ts';
 
 /** As many replies leave without waiting for more. */
 const ENOUGH = 8;
+/** ... and as many where more are sure to come: requests of the client wait for their turn. */
+const ENOUGH_OF_BACKLOG = 32;
 /** A reply this long pays for a message of its own, and is sent while it is in the CPU's cache. */
 const LONG_BYTES = 32 * 1024;
 /** How long a client that is busy with earlier replies may take for its next request. */
@@ -41,14 +43,18 @@ export class ReplyDelay {
     this.last = replies;
   }
 
-  /** Asked once a turn. True: another look at the socket first. `maySpin`: nobody needs our CPU meanwhile. */
-  isWorthIt(replies: ReplyQueue, maySpin: boolean): boolean {
+  /**
+   * Asked once a turn. True: another turn first. `maySpin`: nobody needs our CPU meanwhile.
+   * `hasBacklog`: requests have come that wait for their turn.
+   */
+  isWorthIt(replies: ReplyQueue, maySpin: boolean, hasBacklog: boolean): boolean {
     const hasCome = this.hasCome;
     this.hasCome = false;
     const count = replies.length;
     if (count > this.depth) this.depth = count;
-    if (count === 0 || count >= ENOUGH || (count === 1 && this.last <= 1)) return false;
-    if (replies.payloadBytes(count - 1) >= LONG_BYTES) return false;
+    if (count === 0 || replies.payloadBytes(count - 1) >= LONG_BYTES) return false;
+    if (hasBacklog) return count < ENOUGH_OF_BACKLOG;
+    if (count >= ENOUGH || (count === 1 && this.last <= 1)) return false;
     if (hasCome) {
       this.cameUs = this.nowUs();
       return true;

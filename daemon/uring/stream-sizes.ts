@@ -10,7 +10,7 @@ export const DIRECT_BYTES = 16 * 1024;
 export const PART_BYTES = 1024 * 1024;
 /** Bytes one stream takes in one turn before others have theirs. */
 export const TURN_BYTES = 512 * 1024;
-/** Requests one stream begins in one turn while others wait for theirs: their replies still leave in one message. */
+/** Requests one stream begins in one turn while others wait for theirs. */
 export const TURN_REQUESTS = 8;
 /** Who sends no more than two requests at a time is served at once, however many others wait for their turn. */
 export const FEW_BYTES = 2 * SIZE.REQUEST;

@@ -376,7 +376,10 @@ export class UringStream implements SessionStream, OpOwner {
 
   /** The replies that are ready had better leave with those of the next turn. */
   get awaitsMoreReplies(): boolean {
-    return this.replyDelay.isWorthIt(this.session!.replies, this.host.maySpinForClient);
+    const { isFull, maySpinForClient } = this.host;
+    // After a full turn all leave, while their data is in the CPU's cache.
+    const hasBacklog = this.isWaiting && this.start < this.end && !isFull;
+    return this.replyDelay.isWorthIt(this.session!.replies, maySpinForClient, hasBacklog);
   }
 
   /** Sends all replies that are ready, a message at a time. */

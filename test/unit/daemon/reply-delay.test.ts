@@ -19,9 +19,17 @@ it.each([
   const delay = new ReplyDelay(() => 0);
   delay.repliesLeft(last);
   delay.requestsCame();
-  expect(delay.isWorthIt(replies(length, payloadBytes), true)).toBe(isWorthIt);
+  expect(delay.isWorthIt(replies(length, payloadBytes), true, false)).toBe(isWorthIt);
   // Never a second one for nothing.
-  expect(delay.isWorthIt(replies(length, payloadBytes), true)).toBe(false);
+  expect(delay.isWorthIt(replies(length, payloadBytes), true, false)).toBe(false);
+});
+
+it.each([
+  [true, 31, 4096],
+  [false, 32, 4096],
+  [false, 8, LONG],
+])('waits for the turn of further requests: %s, with %d of %d bytes', (isWorthIt, count, bytes) => {
+  expect(new ReplyDelay(() => 0).isWorthIt(replies(count, bytes), false, true)).toBe(isWorthIt);
 });
 
 describe('a client that has shown a queue of 12', () => {
@@ -29,12 +37,12 @@ describe('a client that has shown a queue of 12', () => {
   function waits(count: number, maySpin: boolean, times = 1): number[] {
     let nowUs = 0;
     const delay = new ReplyDelay(() => nowUs);
-    delay.isWorthIt(replies(12), maySpin);
+    delay.isWorthIt(replies(12), maySpin, false);
     delay.repliesLeft(12);
     return Array.from({ length: times }, () => {
       const began = nowUs;
       delay.requestsCame();
-      while (delay.isWorthIt(replies(count), maySpin) && nowUs - began < 1000) nowUs += 1;
+      while (delay.isWorthIt(replies(count), maySpin, false) && nowUs - began < 1000) nowUs += 1;
       delay.repliesLeft(count);
       return nowUs - began;
     });
