@@ -1,6 +1,13 @@
-import { mkdtempSync } from 'node:fs';
+import { mkdtempSync, statfsSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
+
+const TMPFS_MAGIC = 0x01021994;
+
+/** Legs belong on a disk: tmpfs, which is /tmp from Debian 13 on, cannot say that a read would wait. */
+function parent(): string {
+  return statfsSync(tmpdir()).type === TMPFS_MAGIC ? '/var/tmp' : tmpdir();
+}
 
 /**
  * A directory of this test file's own, gone after its last hook (environment.ts). Its path is short, as a socket's
@@ -9,7 +16,7 @@ import { join } from 'node:path';
 export function tempDirectory(): string {
   const folders: unknown = Reflect.get(globalThis, 'TEST_FOLDERS');
   if (!Array.isArray(folders)) throw new Error('jest.config.js names no environment of ours');
-  const path = mkdtempSync(join(tmpdir(), 'dmio-test-'));
+  const path = mkdtempSync(join(parent(), 'dmio-test-'));
   folders.push(path);
   return path;
 }
