@@ -15,7 +15,7 @@ export interface StreamHost<Stream> {
   wantsTurn(stream: Stream): void;
   /** It looks for news before it sleeps, because that has paid. */
   readonly looksBeforeSleeping: boolean;
-  /** It may spin for one client's next request: that has paid, and neither another client nor a disk's helper needs the CPU. */
+  /** It may spin for one client's next request: that has paid, and no other client or helper needs the CPU. */
   readonly maySpinForClient: boolean;
   /** `stream.receiveAtLast()` will be called when the replies of this turn have left. */
   receivesLate(stream: Stream): void;
