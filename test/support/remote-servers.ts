@@ -163,6 +163,8 @@ async function nbdServer(
   writeFileSync(config, [...generic, ...device, ''].join('\n'));
   run(folder, 'nbd-server', '-C', config, '-p', pid);
   await until(() => existsSync(pid) && readFileSync(pid, 'utf8').trim() !== '', 'nbd-server');
+  // It writes that file before it listens.
+  await until(() => isListening(port), 'the port of nbd-server');
   const id = Number(readFileSync(pid, 'utf8'));
   return {
     uri: `nbd://127.0.0.1:${port}/data`,
@@ -201,9 +203,9 @@ export function freePort(): Promise<number> {
   });
 }
 
-async function until(isReady: () => boolean, what: string): Promise<void> {
+async function until(isReady: () => boolean | Promise<boolean>, what: string): Promise<void> {
   const end = Date.now() + START_LIMIT_MS;
-  while (!isReady()) {
+  while (!(await isReady())) {
     if (Date.now() > end) throw new Error(`${what}: not ready`);
     await sleep(10);
   }
