@@ -92,9 +92,10 @@ export function stage(root, prefix) {
   for (const file of PAIR) {
     put(`${at.share}/pair/${file}`, readFileSync(join(ROOT, 'systemd/pair', file)));
   }
-  // Where README.md has its links to.
+  // The pages keep their relative paths, so that the links between them work.
   const pages = readdirSync(join(ROOT, 'docs')).map((page) => `docs/${page}`);
-  pages.push('README.md', 'CHANGELOG.md', 'systemd/README.md', 'systemd/fstab.example');
+  pages.push('README.md', 'ARCHITECTURE.md', 'CHANGELOG.md', 'CONTRIBUTING.md', 'SECURITY.md');
+  pages.push('systemd/README.md', 'systemd/fstab.example');
   for (const page of pages) put(`${at.doc}/${page}`, readFileSync(join(ROOT, page)));
   if (!existsSync(join(root, CONFIG_FILE))) {
     put(CONFIG_FILE, readFileSync(join(ROOT, 'systemd/dmiod.toml')));

@@ -25,7 +25,8 @@ export function shownCommands(path: string, page: string): readonly ShownCommand
 
 /** The blocks of a section that show no output, as a script: commands are run, TOML goes into the configuration. */
 export function scriptOfSection(page: string, title: string): string {
-  const section = page.split('\n## ').find((one) => one.startsWith(`${title}\n`)) ?? '';
+  const section = page.split('\n## ').find((one) => one.startsWith(`${title}\n`));
+  if (section === undefined) throw new Error(`the page has no section "${title}"`);
   const blocks = [...section.matchAll(/^```(\w*)\n([^]*?)^```$/gm)];
   return blocks
     .map(([, kind, text = '']) => {

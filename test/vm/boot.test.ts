@@ -37,7 +37,7 @@ const CHECK = `
 /** What systemd/README.md says of a file system at boot, word for word, but for the legs. */
 function fromReadme(): string {
   const text = readFileSync(join(ROOT, 'systemd/README.md'), 'utf8');
-  const [, block = ''] = /## A file system at boot\n\n```\n([^`]*)```/.exec(text) ?? [];
+  const [, block = ''] = /## Mounting a filesystem at boot\n[^]*?```\n([^`]*)```/.exec(text) ?? [];
   const words = block
     .replace('/dev/disk/by-id/one', '/dev/ubdb')
     .replace('/dev/disk/by-id/two', '/dev/ubdc');

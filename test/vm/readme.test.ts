@@ -15,14 +15,14 @@ import { Guest } from './support/guest.ts';
 const pageOf = (path: string): string => readFileSync(join(ROOT, path), 'utf8');
 const README = pageOf('README.md');
 const commands = shownCommands('README.md', README);
-const told = scriptOfSection(README, 'Five minutes');
+const told = scriptOfSection(README, 'Five-minute walkthrough');
 const RECIPES = pageOf('docs/recipes.md');
 /** Both machines are this one. */
-const far = scriptOfSection(RECIPES, 'A leg on another machine')
+const far = scriptOfSection(RECIPES, 'Add a leg on another machine')
   .replace('192.0.2.10', '127.0.0.1')
   .replace('//backup/', '//127.0.0.1/')
   .replaceAll('/dev/sdb', '/dev/ubdb');
-const tls = scriptOfSection(RECIPES, 'TLS for one client').replace('HOST', '127.0.0.1');
+const tls = scriptOfSection(RECIPES, 'Set up TLS for one client').replace('HOST', '127.0.0.1');
 
 let guest: Guest;
 afterEach(() => guest.remove());

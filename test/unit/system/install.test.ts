@@ -18,6 +18,8 @@ it('install:system with umask 077', () => {
   expect(ran.stdout).toContain('systemctl restart dmiod');
   const installed = readdirSync(root, { recursive: true, encoding: 'utf8' });
   expect(installed).toContain('usr/local/bin/dmio');
+  const pages = ['SECURITY.md', 'CONTRIBUTING.md', 'docs/README.md', 'docs/troubleshooting.md'];
+  for (const page of pages) expect(installed).toContain(`usr/local/share/doc/dmiod/${page}`);
   // docs/monitoring.md names them.
   expect(installed).toContain('usr/local/share/cockpit/dmiod/index.html');
   expect(installed).toContain('usr/local/share/dmiod/grafana-dashboard.json');

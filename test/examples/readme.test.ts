@@ -1,0 +1,15 @@
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { ROOT } from '../support/root.ts';
+import { run } from '../support/run.ts';
+
+it('the dm-io example in README.md prints the documented output', () => {
+  const readme = readFileSync(join(ROOT, 'README.md'), 'utf8');
+  const [, program = '', output] =
+    /^```js\n([^]*?)^```$[^]*?^```text\n([^]*?)^```$/m.exec(readme) ?? [];
+  expect(program).toContain("from 'dmiod/core'");
+  // The program runs in the repository root, where Node resolves 'dmiod/core' through package.json.
+  const result = run(ROOT, process.execPath, '--input-type=module', '--eval', program);
+  expect(result).toEqual({ code: 0, stdout: output, stderr: '' });
+});
