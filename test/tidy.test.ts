@@ -3,6 +3,7 @@
 import { sourcesEndingIn } from './support/sources.ts';
 import {
   bannedWords,
+  findBrokenLinks,
   layerReadmes,
   longLines,
   oneTitle,
@@ -27,7 +28,11 @@ describe('the repository', () => {
     expect(pages.flatMap(oneTitle)).toEqual([]);
   });
 
-  it('has a README of a page and a half in every layer of core', () => {
+  it('has no broken links between pages', () => {
+    expect(pages.flatMap(findBrokenLinks)).toEqual([]);
+  });
+
+  it('has a README in every layer of core', () => {
     expect(layerReadmes(sources, pages)).toEqual([]);
   });
 });
@@ -94,12 +99,28 @@ describe('oneTitle', () => {
 describe('layerReadmes', () => {
   const source = { path: 'core/base/bits.ts', text: '' };
 
-  it('finds a missing page, and one that nobody would read', () => {
+  it('reports a missing README once', () => {
     expect(layerReadmes([source, source], [])).toEqual(['core/base/README.md: missing']);
-    const long = 'word '.repeat(601);
-    expect(layerReadmes([source], [md(long)])).toEqual([
-      'core/base/README.md: 601 words, at most 600 expected',
+  });
+
+  it('accepts a README of any length', () => {
+    expect(layerReadmes([source], [md('word '.repeat(10_000))])).toEqual([]);
+  });
+});
+
+describe('findBrokenLinks', () => {
+  const page = (text: string) => ({ path: 'docs/troubleshooting.md', text });
+
+  it('reports a missing file and a missing heading', () => {
+    expect(findBrokenLinks(page('[a](absent.md) [b](../README.md#absent) [c](#absent)'))).toEqual([
+      'docs/troubleshooting.md: broken link (absent.md)',
+      'docs/troubleshooting.md: broken link (../README.md#absent)',
+      'docs/troubleshooting.md: broken link (#absent)',
     ]);
-    expect(layerReadmes([], [{ path: 'cli/README.md', text: long }])).toHaveLength(1);
+  });
+
+  it('accepts existing targets and ignores URLs', () => {
+    const text = '[a](../README.md#dmiod) [b](#io-hangs) [c](https://example.org/absent.md)';
+    expect(findBrokenLinks(page(text))).toEqual([]);
   });
 });

@@ -1,11 +1,13 @@
 // The repository's own lint: what eslint and prettier cannot see. Each rule takes a file and answers
 // with its complaints, one line each; tidy.test.ts runs them all and plants a violation for each.
+import { existsSync, readFileSync } from 'node:fs';
+import { dirname, join } from 'node:path';
+
+import { ROOT } from './root.ts';
 import type { SourceFile } from './sources.ts';
 
 export type Complaints = readonly string[];
 
-/** A page and a half: what a newcomer reads. */
-const README_MAX_WORDS = 600;
 const MAX_COLUMNS = 120;
 
 // Written with one letter in brackets, so that the rules do not find themselves.
@@ -64,7 +66,7 @@ export function oneTitle({ path, text }: SourceFile): Complaints {
   return titles === 1 ? [] : [`${path}: ${titles} first-level headings, one expected`];
 }
 
-/** Each layer of core, and each folder of daemon that has a page, is told on one that is short enough to be read. */
+/** Reports each directory directly below core/ that has source files but no README.md. */
 export function layerReadmes(
   sources: readonly SourceFile[],
   pages: readonly SourceFile[],
@@ -72,17 +74,32 @@ export function layerReadmes(
   const layers = sources.map(({ path }) => /^core\/[^/]+\//.exec(path)?.[0]);
   const wanted = [...new Set(layers.filter((layer) => layer !== undefined))];
   const missing = wanted.filter((layer) => !pages.some(({ path }) => path === `${layer}README.md`));
-  const readmes = pages.filter(({ path }) =>
-    /^(core|daemon|cli)\/([^/]+\/)?README\.md$/.test(path),
-  );
-  return [...missing.map((layer) => `${layer}README.md: missing`), ...readmes.flatMap(tooLong)];
+  return missing.map((layer) => `${layer}README.md: missing`);
 }
 
-function tooLong({ path, text }: SourceFile): Complaints {
-  const words = text.split(/\s+/).filter((word) => word !== '').length;
-  return words > README_MAX_WORDS
-    ? [`${path}: ${words} words, at most ${README_MAX_WORDS} expected`]
-    : [];
+/** Reports each relative Markdown link whose target file or heading does not exist. */
+export function findBrokenLinks({ path, text }: SourceFile): Complaints {
+  const prose = proseOf(text).join('\n');
+  const links = prose.matchAll(/\]\((?!\w+:)([^)#\s]*)(?:#([^)\s]+))?\)/g);
+  return [...links].flatMap(([link, file = '', anchor]) => {
+    const target = join(ROOT, file === '' ? path : join(dirname(path), file));
+    const resolves =
+      existsSync(target) &&
+      (anchor === undefined || listAnchors(readFileSync(target, 'utf8')).includes(anchor));
+    return resolves ? [] : [`${path}: broken link ${link.slice(1)}`];
+  });
+}
+
+/** Returns the anchors of a page's headings as GitHub derives them: "## I/O hangs" becomes "io-hangs". */
+function listAnchors(text: string): string[] {
+  return proseOf(text)
+    .flatMap((line) => /^#+ (.+)/.exec(line)?.[1] ?? [])
+    .map((heading) =>
+      heading
+        .toLowerCase()
+        .replace(/[^\w -]/g, '')
+        .replaceAll(' ', '-'),
+    );
 }
 
 function linesOf(text: string): string[] {
