@@ -26,6 +26,8 @@ const PROBE_EVERY = 24;
 const MIN_STEP = 4 * 2 ** 20;
 /** What may be used at once after a pause: this many milliseconds' worth. */
 const BURST_MS = 20;
+/** A long pause is taken in steps of this length, so that a higher limit takes effect promptly. */
+const MAX_PAUSE_MS = 1000;
 /** Regions under way at once, while clients are there and while not. */
 const DEPTH_BUSY = 2;
 export const DEPTH_IDLE = 8;
@@ -110,7 +112,7 @@ export class ResyncThrottle {
     const earned = ((now - this.creditMs) * rate) / 1000;
     this.credit = Math.min(this.credit + earned, (rate * BURST_MS) / 1000);
     this.creditMs = now;
-    if (this.credit < 0) return Math.max(1, (-this.credit * 1000) / rate);
+    if (this.credit < 0) return Math.min(MAX_PAUSE_MS, Math.max(1, (-this.credit * 1000) / rate));
     this.credit -= bytes;
     return 0;
   }
