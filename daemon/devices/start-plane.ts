@@ -3,7 +3,8 @@ import type { Table } from '../../core/dm/table.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import { rulesOf, type DeviceIdentity } from '../state/device-record.ts';
-import { assemble, assembleTable, swapTable, type AssemblyRequest } from '../plane/assemble.ts';
+import { assemble, assembleTable, swapTable } from '../plane/assemble.ts';
+import type { AssemblyRequest, TableDefinition } from '../plane/assemble.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { FromWorkerLeg } from '../worker/messages.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
@@ -49,14 +50,15 @@ export function tryTable(
   ).table;
 }
 
-function requestOf(
-  { identity, legs, plan, log, eventNr }: SwapPlan,
-  onEvent: (event: MirrorEvent) => void,
-): AssemblyRequest {
+/** Returns the definition from which either engine builds a table. */
+function defineTable({ identity, plan, log, eventNr }: SwapPlan): TableDefinition {
   const { name, readOnly, table } = identity;
-  const { setFile } = legs;
-  const mirror = { rules: rulesOf(identity), plan, setFile, log, onEvent, eventNr };
-  return { name, table: table.join('\n'), legs, readOnly, mirror };
+  return { name, table: table.join('\n'), readOnly, rules: rulesOf(identity), plan, log, eventNr };
+}
+
+function requestOf(next: SwapPlan, onEvent: (event: MirrorEvent) => void): AssemblyRequest {
+  const { legs } = next;
+  return { ...defineTable(next), legs, setFile: legs.setFile, onEvent };
 }
 
 /** @throws ControlError */
@@ -80,7 +82,7 @@ export async function runInWorker(made: Made, context: BuildContext): Promise<Ru
   const lower = [...legs.stacked.values()].map(({ below }) => below.place?.thread);
   const host = await WorkerHost.start({
     thread: made.thread ?? lower[0] ?? null,
-    start: { name, rules: rulesOf(identity), ...tableOf({ ...made, eventNr: 0 }) },
+    start: tableOf({ ...made, eventNr: 0 }),
     tableOf,
     log: context.environment.log,
     onEvent: (event) => context.onEvent(name, event),
@@ -99,17 +101,13 @@ export async function runInWorker(made: Made, context: BuildContext): Promise<Ru
 
 /** A table and its open legs, for the other thread. */
 function tableOf(next: SwapPlan): WorkerTable {
-  const { identity, legs, plan, log, eventNr } = next;
+  const { legs } = next;
   return {
-    table: identity.table.join('\n'),
-    readOnly: identity.readOnly,
+    definition: defineTable(next),
     legs: [...legs.devices.keys()].map((path) => legs.openLegOf(path)),
     lower: [...legs.stacked.values()].map(({ asLeg }) => asLeg),
     setFile: legs.openSetFile,
     missing: [...legs.missing],
-    plan,
-    log,
-    eventNr,
   };
 }
 

@@ -30,17 +30,23 @@ import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
 import type { MirrorRules } from '../state/device-record.ts';
 
-/** How the one mirror of a table comes to life. */
-interface MirrorSettings {
+/**
+ * Everything that defines a table, apart from its open legs, as plain data.
+ *
+ * Both engines receive a complete definition when a device starts and again with every table swap, and neither keeps
+ * settings from an earlier one. A setting that is added here therefore reaches a worker thread exactly as it reaches
+ * the node engine.
+ */
+export interface TableDefinition {
+  readonly name: string;
+  readonly table: string;
+  readonly readOnly: boolean;
   readonly rules: MirrorRules;
-  /** Null: the table has none. */
+  /** How the mirror starts, or null if the table has no mirror. */
   readonly plan: SetPlan | null;
-  /** See `OpenLegs.setFile`. */
-  readonly setFile: BlockDevice | null;
-  /** What its `disk` log says; null: it has none, or it is begun anew. */
+  /** The contents of the mirror's `disk` log, or null if there is no such log or the log is to be initialized. */
   readonly log: Uint8Array | null;
-  readonly onEvent: (event: MirrorEvent) => void;
-  /** The last event's number of the mirror that this one replaces. */
+  /** The last event number of the mirror that this one replaces. */
   readonly eventNr: number;
 }
 
@@ -53,12 +59,12 @@ interface LegSource {
   attach(leg: OpenLeg | LowerLeg): BlockDevice;
 }
 
-export interface AssemblyRequest {
-  readonly name: string;
-  readonly table: string;
+/** A table definition, together with the objects that exist only in the thread that runs the device. */
+export interface AssemblyRequest extends TableDefinition {
   readonly legs: LegSource;
-  readonly readOnly: boolean;
-  readonly mirror: MirrorSettings;
+  /** See `OpenLegs.setFile`. */
+  readonly setFile: BlockDevice | null;
+  readonly onEvent: (event: MirrorEvent) => void;
 }
 
 export interface Assembled {
@@ -136,7 +142,7 @@ export function assembleTable(
   const build: BuildMirror = (parts, devices) => {
     const { args } = parts;
     refuseSmallRegions(args.regionSectors, devices.slice(0, args.legs.length));
-    const { plan, setFile, log: found } = request.mirror;
+    const { plan, setFile, log: found } = request;
     assert(plan !== null, 'a mirror that starts from nothing');
     const device = args.logDevice === null ? undefined : devices[args.legs.length];
     const log = device === undefined ? null : { device, found };
@@ -203,13 +209,12 @@ function placesOf(
 }
 
 function makeSet(
-  { name, mirror }: AssemblyRequest,
+  { name, rules, onEvent, eventNr }: AssemblyRequest,
   { native: _, ...start }: SetStart,
   { sectors, args }: MirrorParts,
   environment: TargetEnvironment,
   clients: IoStats,
 ): MirrorSet {
-  const { rules, onEvent, eventNr } = mirror;
   const { readPolicy, legTimeout = [], slowLeg, checksums, verifyReads, whenAlone } = rules;
   return new MirrorSet({
     ...environment,

@@ -21,7 +21,7 @@ import { closeClient } from '../uring/client-fds.ts';
 import { STAND_DOWN } from '../net/socket-taker.ts';
 import { WorkerRemoteLeg } from './remote-leg.ts';
 import type { FromWorker, LogLevel, ToWorker, WorkerCall } from './messages.ts';
-import type { WorkerStart, WorkerTable } from './messages.ts';
+import type { WorkerTable } from './messages.ts';
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
 
@@ -43,7 +43,6 @@ export interface DeviceThread {
 }
 
 export class WorkerDevice {
-  private readonly start: WorkerStart;
   private readonly thread: DeviceThread;
   private readonly plane: DataPlane;
   private readonly environment: TargetEnvironment;
@@ -54,8 +53,7 @@ export class WorkerDevice {
   private readonly remoteLegs = new Map<number, WorkerRemoteLeg>();
 
   /** @throws ControlError it cannot be made of this */
-  constructor(start: WorkerStart, thread: DeviceThread) {
-    this.start = start;
+  constructor(start: WorkerTable, thread: DeviceThread) {
     this.thread = thread;
     this.plane = thread.plane;
     const { loop, clock } = this.plane;
@@ -99,15 +97,12 @@ export class WorkerDevice {
     for (const leg of table.lower) devices.set(leg.path, this.below(leg));
     const onEvent = (event: MirrorEvent): void => this.happened(event);
     const setFile = table.setFile === null ? null : this.deviceOf(table.setFile);
-    const { name, rules } = this.start;
-    const { plan, log, eventNr } = table;
-    const mirror = { rules, plan, setFile, log, onEvent, eventNr };
     const legs = {
       missing: new Map(table.missing),
       deviceOf: (path: string) => devices.get(path) ?? new AbsentDevice(path, loop),
       attach: (leg: OpenLeg | LowerLeg) => ('number' in leg ? this.below(leg) : this.attach(leg)),
     };
-    return { name, table: table.table, legs, readOnly: table.readOnly, mirror };
+    return { ...table.definition, legs, setFile, onEvent };
   }
 
   private happened(event: MirrorEvent): void {

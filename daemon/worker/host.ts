@@ -10,14 +10,14 @@ import type { CallArgs, CallName, CallValue, ExportFacts } from '../plane/calls.
 import type { Runner, SwapPlan } from '../plane/runner.ts';
 import type { ClientFds } from '../net/socket-taker.ts';
 import type { FromWorker, ToWorker, WorkerAnswer, WorkerCall } from './messages.ts';
-import type { FromWorkerLeg, ToWorkerLeg, WorkerStart, WorkerTable } from './messages.ts';
+import type { FromWorkerLeg, ToWorkerLeg, WorkerTable } from './messages.ts';
 import type { Below, DataThread } from '../legs/stack.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { threadForDevice, type PlaneThread, planeThread } from './threads.ts';
 import { readTable } from '../plane/table.ts';
 
 export interface WorkerHostOptions {
-  readonly start: WorkerStart;
+  readonly start: WorkerTable;
   /** Where it has to live, because of what it stands on; null: anywhere. */
   readonly thread: DataThread | null;
   tableOf(plan: SwapPlan): WorkerTable;
@@ -131,7 +131,7 @@ export class WorkerHost implements Runner {
   async swap(plan: SwapPlan): Promise<void> {
     const next = this.options.tableOf(plan);
     const { sizeBytes, logicalBlockBytes } = this.facts;
-    const nextBytes = bytesOfSectors(readTable(next.table).sectors);
+    const nextBytes = bytesOfSectors(readTable(next.definition.table).sectors);
     // Who comes from now on reaches the thread behind the swap, which cannot see that he knows the old size.
     const toldBytes = Math.min(sizeBytes, nextBytes - (nextBytes % logicalBlockBytes));
     this.facts = { ...this.facts, sizeBytes: toldBytes };

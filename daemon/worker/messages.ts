@@ -8,25 +8,17 @@ import type { CallArgs, CallName, CallValue, ExportFacts } from '../plane/calls.
 import type { RingUse } from '../uring/setup.ts';
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
-import type { SetPlan } from '../plane/set-plan.ts';
-import type { MirrorRules } from '../state/device-record.ts';
+import type { TableDefinition } from '../plane/assemble.ts';
 
 /** A table, and what it is made of. */
 export interface WorkerTable {
-  readonly table: string;
-  readonly readOnly: boolean;
+  readonly definition: TableDefinition;
   readonly legs: readonly OpenLeg[];
   readonly lower: readonly LowerLeg[];
   /** See `OpenLegs.setFile`. */
   readonly setFile: OpenLeg | null;
   /** Legs that are not there: path and why. */
   readonly missing: readonly (readonly [path: string, reason: string])[];
-  /** How its mirror starts; null: it has none. */
-  readonly plan: SetPlan | null;
-  /** The bytes of its `disk` log; null: none, or it is begun anew. */
-  readonly log: Uint8Array | null;
-  /** The number of the last event there was. */
-  readonly eventNr: number;
 }
 
 /** `workerData` of a data-plane thread. */
@@ -41,7 +33,7 @@ export interface ThreadStart {
 
 /** To a thread. `device`: the number of a device there. */
 export type ToThread =
-  | { readonly kind: 'add'; readonly device: number; readonly start: WorkerStart }
+  | { readonly kind: 'add'; readonly device: number; readonly start: WorkerTable }
   | { readonly kind: 'device'; readonly device: number; readonly message: ToWorker }
   | { readonly kind: 'stall-timeout'; readonly stallTimeoutMs: number }
   /** No device is left. */
@@ -51,12 +43,6 @@ export type FromThread =
   | { readonly device: number; readonly message: FromWorker }
   /** Its last word: it has broken a promise of ours, and ends. */
   | { readonly defect: string };
-
-/** Everything a device is made of. */
-export interface WorkerStart extends WorkerTable {
-  readonly name: string;
-  readonly rules: MirrorRules;
-}
 
 export type ToWorker =
   | {

@@ -9,7 +9,7 @@ import { ringProblem } from '../uring/ring-problem.ts';
 import { RingSetupError } from '../uring/setup.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { WorkerDevice } from './device.ts';
-import type { FromThread, FromWorker, ThreadStart, ToThread, WorkerStart } from './messages.ts';
+import type { FromThread, FromWorker, ThreadStart, ToThread, WorkerTable } from './messages.ts';
 
 class Thread {
   private readonly port: MessagePort;
@@ -67,7 +67,7 @@ class Thread {
     }
   }
 
-  private add(number: number, start: WorkerStart): void {
+  private add(number: number, start: WorkerTable): void {
     const say = (message: FromWorker): void => {
       this.port.postMessage({ device: number, message } satisfies FromThread);
     };

@@ -9,7 +9,7 @@ import { codeOf } from '../system-error.ts';
 import type { RingUse } from '../uring/setup.ts';
 import { close, eventfd, exitAtOnce } from '../uring/syscall.ts';
 import type { FromThread, FromWorker, ThreadStart, ToThread, ToWorker } from './messages.ts';
-import type { WorkerStart } from './messages.ts';
+import type { WorkerTable } from './messages.ts';
 import type { DataThread } from '../legs/stack.ts';
 
 /** More threads than CPUs only wait for each other; below, each device has its own. */
@@ -79,7 +79,7 @@ export class PlaneThread {
   }
 
   /** One more device; the number by which it is spoken to. */
-  add(start: WorkerStart, ears: DeviceListener): number {
+  add(start: WorkerTable, ears: DeviceListener): number {
     this.lastDevice += 1;
     this.worker.ref();
     this.ears.set(this.lastDevice, ears);

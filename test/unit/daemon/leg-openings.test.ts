@@ -16,14 +16,17 @@ import { submit } from '../../support/submit.ts';
 
 const SECTORS = 8192;
 const ZERO: WorkerTable = {
-  ...{ table: '0 8 zero', legs: [], lower: [], missing: [], setFile: null },
-  ...{ readOnly: false, plan: null, log: null, eventNr: 0 },
+  ...{ legs: [], lower: [], missing: [], setFile: null },
+  definition: {
+    ...{ name: 'd', table: '0 8 zero', readOnly: false, rules: {} },
+    ...{ plan: null, log: null, eventNr: 0 },
+  },
 };
 
 function deviceOf(plane: DataPlane, table: WorkerTable, heard: FromWorker[] = []): WorkerDevice {
   const say = (message: FromWorker): void => void heard.push(message);
   const thread = { plane, say, deviceAt: () => undefined, deviceEnded: () => undefined };
-  return new WorkerDevice({ ...table, name: 'd', rules: {} }, thread);
+  return new WorkerDevice(table, thread);
 }
 
 it('a leg that is back is synced by its own descriptors, whoever has its old ones', async () => {
@@ -36,7 +39,8 @@ it('a leg that is back is synced by its own descriptors, whoever has its old one
   const tableOf = (opening: number, syncFds: readonly number[]): WorkerTable => {
     const facts = { direct: false, sectors: SECTORS, limits: DEFAULT_LIMITS, remote: null };
     const legs = [{ path, opening, fd, syncFds, ...facts }];
-    return { ...ZERO, table: `0 ${SECTORS} linear ${path} 0`, legs };
+    const definition = { ...ZERO.definition, table: `0 ${SECTORS} linear ${path} 0` };
+    return { ...ZERO, definition, legs };
   };
   const { plane, stop } = pollingPlane();
   const heard: FromWorker[] = [];

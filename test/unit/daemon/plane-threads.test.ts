@@ -60,17 +60,20 @@ class Rig {
     const fd = openSync(path, 'r+');
     const sectors = LEG_BYTES / 512;
     const leg = { path, fd, syncFds: [], direct: false, sectors, limits: DEFAULT_LIMITS };
-    const table = {
-      ...{ table: `0 ${sectors} linear ${path} 0`, readOnly: false, lower: [], missing: [] },
-      ...{ legs: [{ ...leg, opening: nextOpening(), remote: null }], setFile: null },
-      ...{ plan: null, log: null, eventNr: 0 },
-    };
+    const legs = [{ ...leg, opening: nextOpening(), remote: null }];
+    const linearTable = (lengthSectors: number) => ({
+      ...{ legs, lower: [], missing: [], setFile: null },
+      definition: {
+        ...{ name: 'x', table: `0 ${lengthSectors} linear ${path} 0`, readOnly: false },
+        ...{ rules: { readPolicy: 'round-robin' }, plan: null, log: null, eventNr: 0 },
+      },
+    });
     const deaths: string[] = [];
     const silent = (): void => undefined;
     const host = await WorkerHost.start({
-      start: { ...table, name: 'x', rules: { readPolicy: 'round-robin' } },
+      start: linearTable(sectors),
       thread: null,
-      tableOf: () => ({ ...table, table: `0 ${sectors / 2} linear ${path} 0` }),
+      tableOf: () => linearTable(sectors / 2),
       log: { info: silent, warn: silent, error: silent },
       onEvent: silent,
       onLeg: silent,

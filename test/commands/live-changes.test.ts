@@ -1,0 +1,284 @@
+// Every command that changes a running device, on both engines. On io_uring the device runs in a worker thread, so a
+// command can succeed in the control thread without reaching the device. Each scenario therefore checks an effect that
+// clients or the leg files show, and ignores the command's reply.
+import { truncateSync } from 'node:fs';
+
+import type { CommandName } from '../../core/control/messages.ts';
+import {
+  blank,
+  create,
+  dataOf,
+  dmio,
+  expectByte,
+  expectEqualData,
+  inSync,
+  io,
+  ioErrors,
+  MIB,
+  ok,
+  overwrite,
+  path,
+  start,
+  status,
+  stop,
+  until,
+  write,
+} from '../support/in-process.ts';
+import { engineInUse } from '../support/programs.ts';
+import { nbdkit } from '../support/remote-servers.ts';
+
+const readFirstByte = (file: string): number | undefined => dataOf(file, 1)[0];
+
+async function createLinear(): Promise<void> {
+  for (const file of ['a.img', 'b.img']) blank(file, MIB);
+  await ok("create data --table '0 2048 linear a.img 0'");
+}
+
+/** Starts a write, and checks that it reaches a.img only after `release`. */
+async function expectWriteBlockedUntil(release: () => Promise<unknown>): Promise<void> {
+  let isAcknowledged = false;
+  const written = write(7, 0, 1).then(() => (isAcknowledged = true));
+  await until(async () => (await status()).connections > 0);
+  await until(async () => (await status()).state === 'suspended');
+  expect(isAcknowledged).toBe(false);
+  await release();
+  await written;
+  expect(readFirstByte('a.img')).toBe(7);
+}
+
+type Scenarios = Readonly<Record<string, () => Promise<void>>>;
+
+/** The type makes a new control command a compile error until it is classified here. */
+const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 'see test/vm'> = {
+  checksums: {
+    'on stores checksums for old and new data': async () => {
+      await create('--checksums', 'off');
+      await write(7, 0, 1);
+      await ok('checksums data on');
+      await ok('scrub data');
+      await write(8, 1, 1);
+      await stop();
+      expect(await ok('verify a.img')).toContain('2 MiB of 16 MiB');
+    },
+    'off stops verifying reads': async () => {
+      await create('--verify-reads');
+      await write(7, 0, 1);
+      await stop();
+      await start();
+      for (const leg of ['a.img', 'b.img']) overwrite(leg, 4096, 'corrupt');
+      const read = 'read -P 7 4096 4096';
+      expect(await ioErrors('data', read)).toEqual([`${read}: 5`]);
+      await ok('checksums data off');
+      expect(await ioErrors('data', read)).toEqual([`${read}: other bytes`]);
+    },
+  },
+  suspend: {
+    'blocks writes': async () => {
+      await create();
+      await ok('suspend data');
+      await expectWriteBlockedUntil(async () => {
+        expect(readFirstByte('a.img')).toBe(0);
+        await ok('resume data');
+      });
+    },
+  },
+  resume: {
+    'activates the loaded table': async () => {
+      await createLinear();
+      await ok("reload data --table '0 2048 linear b.img 0'");
+      await write(7, 0, 1);
+      await ok('resume data');
+      await write(8, 0, 1);
+      expect(['a.img', 'b.img'].map(readFirstByte)).toEqual([7, 8]);
+    },
+  },
+  reload: {
+    'turns a linear device into a mirror': async () => {
+      await createLinear();
+      await write(7, 0, 1);
+      await ok("reload data --table '0 2048 mirror core 1 128 2 a.img 0 b.img 0'");
+      await ok('resume data');
+      await inSync();
+      expect(readFirstByte('b.img')).toBe(7);
+    },
+  },
+  clear: {
+    'discards the loaded table': async () => {
+      await createLinear();
+      await ok("reload data --table '0 2048 linear b.img 0'");
+      await ok('clear data');
+      await ok('suspend data');
+      await ok('resume data');
+      await write(7, 0, 1);
+      expect(['a.img', 'b.img'].map(readFirstByte)).toEqual([7, 0]);
+    },
+  },
+  resize: {
+    'makes the new space writable on all legs': async () => {
+      await create();
+      for (const leg of ['a.img', 'b.img']) truncateSync(leg, 24 * MIB);
+      await ok('resize data 20M');
+      await inSync();
+      await write(7, 19, 1);
+      for (const leg of ['a.img', 'b.img']) expect(dataOf(leg, 20 * MIB).at(-1)).toBe(7);
+    },
+    'keeps an earlier change of the checksum setting': async () => {
+      await create('--checksums', 'off');
+      await ok('checksums data on');
+      for (const leg of ['a.img', 'b.img']) truncateSync(leg, 24 * MIB);
+      await ok('resize data 20M');
+      await inSync();
+      await write(7, 0, 1);
+      await stop();
+      expect((await dmio('verify a.img')).code).toBe(0);
+    },
+  },
+  message: {
+    'reaches the target': async () => {
+      blank('a.img', MIB);
+      await ok("create data --table '0 2048 dust a.img 0 512'");
+      await ok('message data addbadblock 0');
+      await expectByte(0, 0, 1);
+      await ok('message data enable');
+      expect(await ioErrors('data', 'read -P 0 0 512')).toEqual(['read -P 0 0 512: 5']);
+    },
+  },
+  alone: {
+    'releases writes that wait for a lost peer': async () => {
+      blank('peer.img', 9 * MIB);
+      const peer = await nbdkit(path('.'), 'peer', 'file', path('peer.img')).start();
+      try {
+        const uri = `nbd+unix:///?socket=${path('peer.sock')}&timeout=3`;
+        await ok('create data --size 8M --when-alone ask --mirror a.img', uri);
+        await inSync();
+      } finally {
+        await peer.kill();
+      }
+      await expectWriteBlockedUntil(() => ok('alone data'));
+    },
+  },
+  'leg-add': {
+    'copies old data and mirrors new writes': async () => {
+      await create();
+      await write(7, 0, 1);
+      await ok('leg add data c.img --create');
+      await inSync();
+      await write(8, 1, 1);
+      expectEqualData('a.img', 'c.img');
+    },
+  },
+  'leg-fail': {
+    'stops writes to the leg': async () => {
+      await create();
+      await ok('leg fail data b.img');
+      await write(7, 0, 1);
+      expect(['a.img', 'b.img'].map(readFirstByte)).toEqual([7, 0]);
+    },
+  },
+  'leg-re-add': {
+    'copies the writes that the leg missed': async () => {
+      await create();
+      await ok('leg fail data b.img');
+      await write(7, 0, 1);
+      await ok('leg re-add data b.img');
+      await inSync();
+      expect(readFirstByte('b.img')).toBe(7);
+    },
+  },
+  'leg-remove': {
+    'stops writes to the leg': async () => {
+      await create();
+      await ok('leg remove data b.img');
+      await write(7, 0, 1);
+      expect(['a.img', 'b.img'].map(readFirstByte)).toEqual([7, 0]);
+    },
+  },
+  'leg-replace': {
+    'moves writes from the old leg to the new one': async () => {
+      await create();
+      await write(7, 0, 1);
+      await ok('leg replace data b.img c.img --create');
+      await inSync();
+      await until(async () => (await status()).legs.length === 2);
+      expect(readFirstByte('c.img')).toBe(7);
+      await write(8, 0, 1);
+      expect(['a.img', 'b.img', 'c.img'].map(readFirstByte)).toEqual([8, 7, 8]);
+    },
+  },
+  scrub: {
+    'repairs a corrupt leg': async () => {
+      await create('--checksums', 'off');
+      await write(7, 0, 1);
+      overwrite('b.img', 0, 'corrupt');
+      await ok('scrub data --repair --from a.img');
+      expect(readFirstByte('b.img')).toBe(7);
+    },
+  },
+  resync: {
+    'pauses and continues the copy': async () => {
+      await create();
+      await write(7, 0, 1);
+      await ok('resync data --pause');
+      await ok('leg add data c.img --create');
+      await io('data', 'read -P 7 0 1M', 'flush');
+      expect(readFirstByte('c.img')).toBe(0);
+      await ok('resync data');
+      await inSync();
+      expect(readFirstByte('c.img')).toBe(7);
+    },
+    'limits the rate of the copy': async () => {
+      await create();
+      await write(7, 0, 2);
+      await ok('resync data --min-rate 1 --max-rate 1');
+      await ok('leg add data c.img --create');
+      // At one byte per second, the pause after the first region outlasts the test unless the new limit ends it.
+      expect((await dmio('wait data --in-sync --timeout 0.3')).code).toBe(1);
+      expect(dataOf('c.img', 2 * MIB).includes(0)).toBe(true);
+      await ok('resync data --max-rate 0');
+      await inSync();
+      expectEqualData('a.img', 'c.img');
+    },
+  },
+  remove: {
+    'ends the export and releases the legs': async () => {
+      await create();
+      await write(7, 0, 1);
+      await ok('remove data');
+      await expect(expectByte(7, 0, 1)).rejects.toThrow();
+      await ok('assemble a.img b.img');
+      await expectByte(7, 0, 1);
+    },
+  },
+  // These need the kernel's nbd driver.
+  attach: 'see test/vm',
+  detach: 'see test/vm',
+  assemble: 'changes no running device',
+  attached: 'changes no running device',
+  create: 'changes no running device',
+  deps: 'changes no running device',
+  events: 'changes no running device',
+  info: 'changes no running device',
+  ls: 'changes no running device',
+  overview: 'changes no running device',
+  pair: 'changes no running device',
+  stats: 'changes no running device',
+  status: 'changes no running device',
+  'status-dm': 'changes no running device',
+  table: 'changes no running device',
+  targets: 'changes no running device',
+  version: 'changes no running device',
+  wait: 'changes no running device',
+};
+
+// The default engine is io_uring, unless this machine forbids it. The test names show which engine ran.
+describe.each([...new Set([engineInUse(), 'node'])])('on the %s engine', (engine) => {
+  beforeEach(async () => {
+    await start(`engine = "${engine}"\n`);
+    expect(await ok('version --json')).toContain(`"engine":"${engine}"`);
+  });
+
+  for (const [command, scenarios] of Object.entries(COMMANDS)) {
+    if (typeof scenarios === 'string') continue;
+    it.each(Object.entries(scenarios))(`${command} %s`, (_, scenario) => scenario());
+  }
+});
