@@ -100,13 +100,14 @@ const MAX_ANSWERS = 64;
 const MAX_ANSWER_BYTES = 2 * LIMIT.STRING_BYTES;
 const DEFAULTS = { minimum: 1, preferred: 4096, maximum: LIMIT.PAYLOAD_BYTES };
 const MAX_MINIMUM_BLOCK = 65536;
+const TLS_REQUIRED = 'the server wants TLS: write nbds://';
 
 export class ClientHandshake {
   /** Valid in TRANSMISSION. */
   facts: ServerFacts | undefined;
   /** In CLOSED: one clause that says why. */
   failure = '';
-  /** In CLOSED: the error with which the server has answered GO; 0: it did not come to that. */
+  /** In CLOSED: the error with which the server has answered WRITER or GO; 0: it did not come to that. */
   refusal = 0;
 
   private current: ClientHandshakeState = 'GREETING';
@@ -226,11 +227,17 @@ export class ClientHandshake {
     this.go('WRITER', SIZE.OPTION_REPLY);
   }
 
-  /** What else is wrong, a server says again to the next option. */
-  private onWriter(): void {
-    if (this.answerType === REPLY.ACK) this.owner = null;
-    if (this.answerType === REPLY.ACK || isError(this.answerType)) this.askStructured();
-    else this.refuse(`${nameIn(REPLY, this.answerType)} in answer to WRITER`);
+  /**
+   * Only ERR_UNSUP means that the server has no writer fencing. Any other error ends the handshake, because continuing
+   * as a plain client would bypass the fencing of a server that does have it.
+   */
+  private onWriter(lengthBytes: number): void {
+    const type = this.answerType;
+    if (type === REPLY.ACK) this.owner = null;
+    if (type === REPLY.ACK || type === REPLY.ERR_UNSUP) this.askStructured();
+    else if (type === REPLY.ERR_TLS_REQD) this.refuse(TLS_REQUIRED);
+    else if (isError(type)) this.refuseExport(lengthBytes);
+    else this.refuse(`${nameIn(REPLY, type)} in answer to WRITER`);
   }
 
   private askStructured(): void {
@@ -262,7 +269,7 @@ export class ClientHandshake {
     this.answerBytes = -1;
     this.due = SIZE.OPTION_REPLY;
     if (this.current === 'STARTTLS') this.onStartTls(lengthBytes);
-    else if (this.current === 'WRITER') this.onWriter();
+    else if (this.current === 'WRITER') this.onWriter(lengthBytes);
     else if (this.current === 'STRUCTURED') this.onStructured(lengthBytes);
     else if (this.current === 'CONTEXT') this.onContext(lengthBytes);
     else this.onGo(lengthBytes);
@@ -286,7 +293,7 @@ export class ClientHandshake {
       this.refuse(`${nameIn(REPLY, this.answerType)} in answer to STRUCTURED_REPLY`);
       return;
     } else if (this.answerType === REPLY.ERR_TLS_REQD) {
-      this.refuse('the server wants TLS: write nbds://');
+      this.refuse(TLS_REQUIRED);
       return;
     }
     if (!this.isStructured) {
@@ -327,11 +334,11 @@ export class ClientHandshake {
       this.ask(OPTION.EXPORT_NAME, name);
       const zeroes = this.noZeroes ? 0 : SIZE.EXPORT_NAME_ZEROES;
       this.go('EXPORT_NAME', SIZE.EXPORT_NAME_REPLY + zeroes);
-    } else if (isError(this.answerType)) this.refuseGo(lengthBytes);
+    } else if (isError(this.answerType)) this.refuseExport(lengthBytes);
     else this.refuse(`${nameIn(REPLY, this.answerType)} in answer to GO`);
   }
 
-  private refuseGo(lengthBytes: number): void {
+  private refuseExport(lengthBytes: number): void {
     const text = decodeUtf8(this.buffer, 0, lengthBytes) ?? '';
     const words = text.replace(/[\0-\x1f\x7f]+/g, ' ').slice(0, 200);
     this.refusal = this.answerType;

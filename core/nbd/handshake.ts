@@ -296,7 +296,8 @@ export class Handshake<E extends NegotiableExport> {
         return;
       case OPTION.WRITER:
         this.writer = decodeWriter(this.buffer.subarray(0, lengthBytes));
-        this.answerAndGoOn(this.writer === undefined ? REPLY.ERR_INVALID : REPLY.ACK);
+        if (this.writer !== undefined) this.answerAndGoOn(REPLY.ACK);
+        else this.answerAndGoOn(REPLY.ERR_INVALID, 'WRITER: invalid number, id or host name');
         return;
       default:
         assert(

@@ -3,13 +3,13 @@
  * chooses an export. A server of ours lets only the one with the highest number have it; others answer ERR_UNSUP.
  */
 import { decodeUtf8, encodeUtf8 } from '../base/utf8.ts';
-import { readU64, writeU64 } from './wire.ts';
+import { BEYOND, readU64, writeU64 } from './wire.ts';
 
 /** A mirror on one host, from its `create` or `assemble` to its `remove`. */
 export interface Writer {
   /** 16 hex digits, drawn at random. */
   readonly id: string;
-  /** Up to 2^52. Whoever takes over says a higher one. 0: it only looks, and takes nothing from anybody. */
+  /** A takeover needs a higher number, up to `computeWriterLimit`. A client with 0 only inspects the export. */
   readonly number: number;
   /** For people. */
   readonly host: string;
@@ -35,13 +35,32 @@ export function judgeWriter(
 /** The same writer with a number that takes the export from each of `owners`. */
 export function above(writer: Writer, owners: readonly (Writer | null | undefined)[]): Writer {
   const others = owners.map((owner) => (owner?.id === writer.id ? 0 : (owner?.number ?? 0)));
-  return { ...writer, number: Math.max(writer.number, Math.max(0, ...others) + 1) };
+  // A faulty server can report any owner. The result must still be encodable, so that the takeover is merely refused.
+  const next = Math.min(Math.max(0, ...others) + 1, Number.MAX_SAFE_INTEGER);
+  return { ...writer, number: Math.max(writer.number, next) };
+}
+
+/** Every server accepts numbers up to this one, whatever its clock says. */
+const BASE_WRITER_LIMIT = 2 ** 52;
+/** The limit grows faster than a server can process takeovers. */
+const WRITER_LIMIT_GROWTH_PER_MS = 100;
+/** No server accepts a number this high: the limit reaches it in the year 2683, and Linux's clock ends in 2262. */
+export const UNREACHABLE_WRITER_NUMBER = BASE_WRITER_LIMIT + 2 ** 51;
+
+/**
+ * Returns the highest number with which a client may take over an export at the wall-clock time `nowMs`.
+ *
+ * A fixed limit would let one client claim the last number and leave none for later takeovers. Therefore the owner's
+ * successor is always allowed. That is not enough, because a mirror presents one number to all of its legs: if leg 0
+ * has an owner at the limit, leg 1 must accept the successor too, although its own owner is far lower. So the limit
+ * also grows with time, and the server of leg 1 accepts that successor as soon as its clock has caught up.
+ */
+export function computeWriterLimit(owner: Writer | null, nowMs: number): number {
+  return Math.max(BASE_WRITER_LIMIT + nowMs * WRITER_LIMIT_GROWTH_PER_MS, (owner?.number ?? 0) + 1);
 }
 
 const AT = { NUMBER: 0, ID: 8, HOST: 24 } as const;
 const HOST_BYTES = 255;
-/** Nobody comes so far by counting; one who began there would leave no number to take over with. */
-const MOST_NUMBER = 2 ** 52;
 
 export function encodeWriter({ id, number, host }: Writer): Uint8Array {
   const text = encodeUtf8(id + host) ?? new Uint8Array(0);
@@ -57,7 +76,7 @@ export function decodeWriter(bytes: Uint8Array): Writer | undefined {
   const number = readU64(new DataView(bytes.buffer, bytes.byteOffset), AT.NUMBER);
   const id = decodeUtf8(bytes, AT.ID, AT.HOST) ?? '';
   const host = decodeUtf8(bytes, AT.HOST, bytes.length);
-  if (number > MOST_NUMBER || !/^[0-9a-f]{16}$/.test(id)) return undefined;
+  if (number === BEYOND || !/^[0-9a-f]{16}$/.test(id)) return undefined;
   // It goes into logs, and onto terminals.
   return host === undefined || /\p{Cc}/u.test(host) ? undefined : { id, number, host };
 }

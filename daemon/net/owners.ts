@@ -4,7 +4,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Log } from '../../core/base/ports.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { Admission } from '../../core/nbd/directory.ts';
-import { judgeWriter, type Owner, type Writer } from '../../core/nbd/writer.ts';
+import { computeWriterLimit, judgeWriter, type Owner, type Writer } from '../../core/nbd/writer.ts';
 import { reasonOf } from '../system-error.ts';
 import type { NodeConnection } from './node-connection.ts';
 
@@ -59,7 +59,14 @@ export class Owners {
     if (verdict === 'refused') {
       return { kind: 'taken-over', why: `host ${before?.writer.host ?? ''} has taken it over` };
     }
-    if (verdict === 'takes-over' && mayWrite) this.takeOver(name, comer);
+    if (verdict === 'takes-over' && mayWrite) {
+      const limit = computeWriterLimit(before?.writer ?? null, Date.now());
+      if (comer.number > limit) {
+        const remedy = "the limit grows with time: check the servers' clocks and try again";
+        return { kind: 'failed', why: `writer number ${comer.number} exceeds ${limit}; ${remedy}` };
+      }
+      this.takeOver(name, comer);
+    }
     const state = this.ownershipOf(name)?.state ?? 'settled';
     // Also who only looks: he could write, so the takeover would wait for him for ever.
     if (state === 'taking' && mayWrite) {

@@ -3,12 +3,17 @@ import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import * as z from 'zod';
 
-import type { Writer } from '../../core/nbd/writer.ts';
+import { UNREACHABLE_WRITER_NUMBER, type Writer } from '../../core/nbd/writer.ts';
 import type { OwnerStore } from '../net/owners.ts';
 import { readSmallFile } from '../small-file.ts';
 import { replaceOnce, syncFolder } from './replaced-file.ts';
 
-const owner = z.strictObject({ id: z.string(), number: z.int().positive(), host: z.string() });
+const owner = z.strictObject({
+  id: z.string(),
+  // A file with a number that no server accepts is damaged, and must not block all future takeovers.
+  number: z.int().positive().lt(UNREACHABLE_WRITER_NUMBER),
+  host: z.string(),
+});
 
 export class OwnerFiles implements OwnerStore {
   private readonly folder: string;

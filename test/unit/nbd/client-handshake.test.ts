@@ -155,3 +155,33 @@ describe('ClientHandshake', () => {
     expect(client.failure).toContain(why);
   });
 });
+
+describe('an error reply to WRITER', () => {
+  function answerWriterWith(type: number): ClientHandshake {
+    const writer = { id: 'a'.repeat(16), number: 1, host: 'a' };
+    const client = new ClientHandshake('data', { write: () => undefined }, false, writer);
+    for (const part of [greeting(), reply(OPTION.WRITER, type), ...GOOD.slice(1)]) {
+      client.consume(part, 0, part.length);
+    }
+    return client;
+  }
+
+  it('means that the server has no fencing if it is ERR_UNSUP', () => {
+    const client = answerWriterWith(REPLY.ERR_UNSUP);
+    expect(client.state).toBe('TRANSMISSION');
+    expect(client.facts?.owner).toBeUndefined();
+  });
+
+  it.each([
+    ['ERR_INVALID', REPLY.ERR_INVALID],
+    ['ERR_POLICY', REPLY.ERR_POLICY],
+    ['ERR_TOO_BIG', REPLY.ERR_TOO_BIG],
+    ['ERR_SHUTDOWN', REPLY.ERR_SHUTDOWN],
+    ['the server wants TLS', REPLY.ERR_TLS_REQD],
+    ['the server refuses', 2 ** 31 + 999],
+  ])('otherwise ends the handshake: %s', (failure, type) => {
+    const client = answerWriterWith(type);
+    expect(client.state).toBe('CLOSED');
+    expect(client.failure).toContain(failure);
+  });
+});

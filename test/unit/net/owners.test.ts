@@ -6,7 +6,13 @@ import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
 import { COMMAND, REPLY } from '../../../core/nbd/proto.ts';
 import { parseNbdUri, type NbdUri } from '../../../core/nbd/uri.ts';
-import { above, decodeWriter, encodeWriter, type Writer } from '../../../core/nbd/writer.ts';
+import {
+  above,
+  computeWriterLimit,
+  decodeWriter,
+  encodeWriter,
+  type Writer,
+} from '../../../core/nbd/writer.ts';
 import type { OwnerStore } from '../../../daemon/net/owners.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/node-loop.ts';
@@ -92,10 +98,53 @@ it('takes nothing from anybody for who only looks, may only read, or is no mirro
   expect(readOnly.server.owners.of('disk')).toBeNull();
 });
 
+describe('the writer number space', () => {
+  async function serveWithOwnerFile(number: number) {
+    const files = new OwnerFiles(join(tempDirectory(), 'owners'));
+    await files.write('disk', writer('c', number));
+    return serve(files);
+  }
+
+  it.each([
+    ['2^52', 2 ** 52],
+    ['above the limit, because the clock was set back', computeWriterLimit(null, 2 * Date.now())],
+    ['the highest that can be encoded', Number.MAX_SAFE_INTEGER],
+  ])('still fences takeovers when the number in the owner file is %s', async (_, number) => {
+    const { server, as } = await serveWithOwnerFile(number);
+    const first = await as(above(A, [server.owners.of('disk')]));
+    const disconnected = hungUp(first);
+    const second = await as(above(B, [first.facts.owner]));
+    await disconnected;
+    expect(second.facts.owner?.host).toBe('b');
+    await expect(as(first.facts.owner ?? A)).rejects.toMatchObject(TAKEN_BY_B);
+  });
+
+  it('refuses a number above the limit, and keeps the owner connected', async () => {
+    const { server, as } = await serve();
+    await as(A);
+    const greedy = writer('c', Number.MAX_SAFE_INTEGER);
+    await expect(as(greedy)).rejects.toThrow(`writer number ${greedy.number} exceeds`);
+    expect(server.owners.of('disk')).toEqual({ ...A, isConnected: true });
+  });
+
+  it('lets a mirror take over all legs after a client has used the limit on one', async () => {
+    const [first, second] = [await serve(), await serve()];
+    const greedy = writer('c', computeWriterLimit(null, Date.now() - 1));
+    await first.as(greedy);
+    const next = above(B, [greedy]);
+    for (const { as } of [first, second]) expect((await as(next)).facts.owner).toMatchObject(next);
+  });
+
+  it('stays encodable whatever owner a server reports', () => {
+    const next = above(B, [writer('c', Number.MAX_SAFE_INTEGER)]);
+    expect(decodeWriter(encodeWriter(next))).toEqual(next);
+  });
+});
+
 it.each([
   ['no id', encodeWriter(A).subarray(0, 20)],
   ['an id that is no hex', encodeWriter(writer('x', 1))],
-  ['a number that leaves none above it', encodeWriter(writer('a', 2 ** 52 + 1))],
+  ['a number beyond 2^53 - 1', encodeWriter(A).fill(0xff, 0, 8)],
   ['a name that drives a terminal', encodeWriter({ ...A, host: '\u001b[2J' })],
   ['a name without end', encodeWriter({ ...A, host: 'a'.repeat(256) })],
 ])('%s is no writer', (_, bytes) => {
