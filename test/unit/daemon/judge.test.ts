@@ -1,5 +1,6 @@
 // A leg that comes back to a running set: what its own metadata says of who is behind whom.
 import { DmIoClient } from '../../../core/dm-io/client.ts';
+import { failLeg } from '../../../core/mirror/membership.ts';
 import type { LegMetadata } from '../../../core/mirror/metadata/superblock.ts';
 import { atEnd } from '../../../core/mirror/metadata/layout.ts';
 import { metadataOf, readLegs } from '../../../core/mirror/metadata/read.ts';
@@ -63,6 +64,24 @@ it('one that was only the first to take a record comes back', () => {
   at(world.legs, 1).holds = null;
   world.start([1]);
   expect(judge('leg', sighting(world, 0), false)).toBe('same');
+});
+
+it('refuses a leg that continued alone after the state from which the mirror was restarted', () => {
+  const world = new NativeWorld(10);
+  const rolledBack = at(world.legs, 0);
+  expect(world.write(1, 1)).toBe(0);
+  const earlierImage = world.image(rolledBack);
+  // In the same incarnation, leg 1 then receives the only copy of an acknowledged write.
+  failLeg(world.set, at(world.set.legs, 0), () => undefined);
+  expect(world.write(1, 2)).toBe(0);
+  world.stop();
+  world.putBack(rolledBack, earlierImage);
+  world.start([0]);
+
+  const returning = sighting(world, 1);
+  expect(() => judge('leg', returning, false)).toThrow(
+    expect.objectContaining({ code: 'would-lose-data' }),
+  );
 });
 
 it('one that has missed that the set has grown is copied whole, at its new end', () => {

@@ -47,6 +47,25 @@ it('answers no client and writes no superblock until the leg is given up', () =>
   expect(world.write(1)).toBe(0);
 });
 
+it('keeps I/O suspended for the second lost leg when only the first is confirmed as fenced', () => {
+  const world = pair(3);
+  for (const leg of [1, 2]) cut(world, leg);
+  expect(world.write(1)).toBe(-1);
+  expect(waitsFor(world)).toBe('leg1,leg2');
+  world.sent = [];
+
+  world.set.hold.giveUp([at(world.set.legs, 1)]);
+  world.settle();
+  expect(waitsFor(world)).toBe('leg2');
+  // Only the write that `pair` made has completed.
+  expect(world.ended).toEqual([0]);
+  expect(superblocksTo(world, 0)).toBe(0);
+
+  world.set.hold.giveUp([at(world.set.legs, 2)]);
+  world.settle();
+  expect(world.ended).toEqual([0, 0]);
+});
+
 it('goes on when all legs are back, one after the other; not for one that fails again', () => {
   const world = pair(3);
   for (const leg of [1, 2]) cut(world, leg);
