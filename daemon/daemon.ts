@@ -313,7 +313,7 @@ export class Daemon {
   private async takeDown(drainMs: number): Promise<void> {
     this.absentAtStart.stop();
     this.history.stop();
-    const answered = this.control?.close() ?? Promise.resolve();
+    const answered = this.control?.drain() ?? Promise.resolve();
     this.metrics?.close();
     // Who has changed or attached something is told so.
     await Promise.all([this.manager.wakeAll(), inTime(answered)]);
@@ -321,6 +321,7 @@ export class Daemon {
     await this.server.close(drainMs);
     await this.manager.stopAll(0);
     this.store?.close();
+    this.control?.close();
   }
 
   private async startDevices(starting: (device: string) => void): Promise<void> {

@@ -33,6 +33,7 @@ export async function examineMachine(): Promise<readonly Check[]> {
     kernelCheck(release()),
     nbdModule(),
     nbdClient(),
+    checkJq(),
     privileges(),
     ...(native.verdict === 'ok' ? [ioFlusher()] : []),
     await ioUring(),
@@ -101,6 +102,13 @@ function nbdClient(): Check {
     'not installed, so there is no attach',
     'apt-get install nbd-client',
   );
+}
+
+function checkJq(): Check {
+  const path = findProgram('jq');
+  if (path !== undefined) return check('jq', 'ok', path, null);
+  const finding = 'not installed, so the Pacemaker agent cannot run';
+  return check('jq', 'warn', finding, 'apt-get install jq');
 }
 
 function privileges(): Check {

@@ -38,6 +38,7 @@ export class ControlServer {
   /** The clients, and how each is let go. */
   private readonly clients = new Map<Socket, () => void>();
   private underWay = 0;
+  private isDraining = false;
   private answered: () => void = () => undefined;
 
   private constructor(path: string, log: Log, handle: Handler) {
@@ -48,8 +49,13 @@ export class ControlServer {
       // A client that went away is no news.
       socket.on('error', () => undefined);
       socket.setEncoding('utf8');
-      if (this.clients.size < MAX_CONNECTIONS) this.serve(socket);
-      else this.turnAway(socket);
+      if (this.isDraining) {
+        const why = `the daemon on ${path} is shutting down`;
+        this.turnAway(socket, new ControlError('unreachable', why));
+      } else if (this.clients.size >= MAX_CONNECTIONS) {
+        const why = `the daemon is busy: ${MAX_CONNECTIONS} clients are connected to ${path}`;
+        this.turnAway(socket, new ControlError('busy', why));
+      } else this.serve(socket);
     });
     this.server.maxConnections = 2 * MAX_CONNECTIONS;
   }
@@ -72,11 +78,19 @@ export class ControlServer {
   }
 
   /**
-   * No new clients and requests; removes the socket. Those connected are let go when their last reply is out;
-   * fulfilled when all replies are.
+   * Closes and removes the listening socket. Call this only after all devices have stopped, because the Pacemaker agent
+   * takes the absence of a listener as proof that this daemon serves nothing.
    */
-  async close(): Promise<void> {
+  close(): void {
     this.server.close();
+  }
+
+  /**
+   * Refuses new clients and requests, and disconnects each client after its last reply. Resolves when all replies have
+   * been sent.
+   */
+  async drain(): Promise<void> {
+    this.isDraining = true;
     for (const letGo of this.clients.values()) letGo();
     if (this.underWay === 0) return;
     await new Promise<void>((answered) => {
@@ -136,9 +150,8 @@ export class ControlServer {
   }
 
   /** In reply to what it asks: who writes to a socket that is closed already does not read why. */
-  private turnAway(socket: Socket): void {
-    const why = `the daemon is busy: ${MAX_CONNECTIONS} clients are connected to ${this.path}`;
-    const error = replyErrorOf(new ControlError('busy', why));
+  private turnAway(socket: Socket, reason: ControlError): void {
+    const error = replyErrorOf(reason);
     const lines = new LineReader(MAX_REQUEST_BYTES, (line) => {
       if (socket.writable) socket.end(encodeLine({ id: idOfLine(line), error }));
       socket.destroySoon();

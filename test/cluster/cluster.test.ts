@@ -38,7 +38,7 @@ describeAsRoot('two hosts', () => {
     it('says what is wrong with its parameters', async () => {
       expect(await agent('validate-all', 'OCF_RESKEY_legs=nbd://node-a/disk')).toMatchObject({
         code: NOT_CONFIGURED,
-        stderr: 'ocf-exit-reason:legs must be two exports, one on each node\n',
+        stderr: 'ocf-exit-reason:parameter legs must list two NBD URIs, one for each node\n',
       });
       const byAddress = "OCF_RESKEY_legs='nbd://192.0.2.1:10809/disk nbd://192.0.2.2/disk'";
       expect((await agent('validate-all', byAddress)).stderr).toContain('set the parameter nodes');

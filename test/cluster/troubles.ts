@@ -40,7 +40,10 @@ async function oldOneAlone(cluster: Cluster): Promise<void> {
     cluster.complainUnless(said.includes(`It waits for ${survivor.name},`), `dmio pair: ${said}`);
     // Somebody loses patience. Now only the agent is in the way.
     await old.sh('corosync-cmapctl -s quorum.cancel_wait_for_all u8 1');
-    await cluster.shown(old, new RegExp(`data waits for ${survivor.name}, which may have newer`));
+    await cluster.shown(
+      old,
+      new RegExp(`data is waiting for ${survivor.name}, which may have newer`),
+    );
   });
   await cluster.outage(() => cluster.pair.boot(survivor));
 }
@@ -101,8 +104,14 @@ export const TROUBLES = {
     await until(`${idle.name} knows that fencing is off`, isKnown);
     await idle.pullCable();
     await staysDown(cluster, async () => {
-      await cluster.shown(serving, new RegExp(`waits for ${idle.name}: fencing is not configured`));
-      await cluster.shown(idle, new RegExp(`waits for ${serving.name}: fencing is not configured`));
+      await cluster.shown(
+        serving,
+        new RegExp(`waiting for ${idle.name}: fencing is not configured`),
+      );
+      await cluster.shown(
+        idle,
+        new RegExp(`waiting for ${serving.name}: fencing is not configured`),
+      );
     });
     // The way out that the refusal names.
     await idle.powerOff();

@@ -50,6 +50,7 @@ export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   { command: 'crm_mon', debian: 'pacemaker-cli-utils', why: 'shows what Pacemaker thinks' },
   { command: 'ocf-tester', debian: 'resource-agents', why: 'checks our agent' },
   { command: 'xmllint', debian: 'libxml2-utils', why: 'and its meta-data' },
+  { command: 'jq', debian: 'jq', why: 'our agent parses the device status with it' },
 ];
 
 /** What only `npm run test:rest` runs. */

@@ -50,7 +50,10 @@ beforeEach(async () => {
   path = join(folder, `c${count}`);
   server = await ControlServer.listen(path, SILENT_LOG, handler);
 });
-afterEach(() => server.close());
+afterEach(() => {
+  server.close();
+  return server.drain();
+});
 
 /** Sends the text, in pieces if there are several, and collects what comes until `replies` lines did or the end. */
 function talk(pieces: readonly string[], replies: number): Promise<string[]> {
@@ -167,7 +170,7 @@ describe('the control socket', () => {
     const waiter = talk(['{"id":1,"command":"wait","args":{"name":"x"}}\n'], 1);
     const creating = talk(['{"id":2,"command":"create","args":{"name":"x"}}\n'], 1);
     while (endCreate === null || waiting === before) await delay(1);
-    const closed = server.close();
+    const closed = server.drain();
     expect(await idle).toEqual([]);
     expect(await waiter).toEqual(['{"id":1,"result":{}}']);
     endCreate();

@@ -8,7 +8,7 @@ guest=$(realpath -m "$1")
 work=$guest.new
 rm -rf "$work" && mkdir -p "$work" && cd "$work"
 root=$work/rootfs
-packages=systemd-sysv,udev,dbus,kmod,e2fsprogs,xfsprogs,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,libstdc++6,libgcc-s1,psmisc,fdisk,nbdkit,libnbd-bin,openssl
+packages=systemd-sysv,udev,dbus,kmod,e2fsprogs,xfsprogs,nbd-client,fio,util-linux,mount,procps,dmsetup,init-system-helpers,libstdc++6,libgcc-s1,psmisc,fdisk,nbdkit,libnbd-bin,openssl,jq
 
 known=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE) $(COMPONENT)' 'Created-By: Packages' | sed -n 's/ bookworm main$//p' | sed q)
 mirror=${known:-http://deb.debian.org/debian}

@@ -1,0 +1,96 @@
+// The Pacemaker agent against a real daemon, without a cluster. Pacemaker starts the mirror on the peer as soon as the
+// agent reports it as stopped, so that report must never be a guess. test/cluster covers the agent in a real cluster.
+import { existsSync, mkdirSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { Place } from '../support/place.ts';
+import { dmio, startDaemon } from '../support/programs.ts';
+import { blank, nbdkit } from '../support/remote-servers.ts';
+import { ROOT } from '../support/root.ts';
+import { run, type Ran } from '../support/run.ts';
+import { DMIO, type Running } from '../support/running.ts';
+
+const OCF = { SUCCESS: 0, ERR_GENERIC: 1, NOT_RUNNING: 7 } as const;
+
+const place = new Place();
+let daemon: Running;
+
+beforeEach(async () => {
+  mkdirSync(place.path('bin'));
+  const wrapper = `#!/bin/sh\nexec '${process.execPath}' '${DMIO}' "$@"\n`;
+  writeFileSync(place.path('bin/dmio'), wrapper, { mode: 0o755 });
+  daemon = await startDaemon(place.folder);
+  place.ok(...'create data --mirror a.img b.img --size 4M'.split(' '));
+});
+
+function runAgent(action: string, controlPath = place.path('control.sock')): Ran {
+  const environment = [
+    `PATH=${place.path('bin')}:/usr/sbin:/usr/bin:/sbin:/bin`,
+    `HA_RSCTMP=${place.folder}`,
+    'OCF_ROOT=/usr/lib/ocf',
+    'OCF_RESKEY_name=data',
+    `OCF_RESKEY_control=${controlPath}`,
+    'OCF_RESKEY_legs=nbd://here/disk nbd://there/disk',
+    'OCF_RESKEY_CRM_meta_on_node=here',
+    // With no time for retries, the agent decides after its first query.
+    'OCF_RESKEY_CRM_meta_timeout=1',
+  ];
+  return run(place.folder, 'env', ...environment, 'sh', join(ROOT, 'systemd/pair/device'), action);
+}
+
+function expectUnknownState(controlPath?: string): void {
+  for (const action of ['monitor', 'stop']) {
+    const { code, stderr } = runAgent(action, controlPath);
+    expect(code).toBe(OCF.ERR_GENERIC);
+    expect(stderr).toContain('data may still be served');
+  }
+}
+
+function expectStopped(): void {
+  expect(runAgent('monitor').code).toBe(OCF.NOT_RUNNING);
+  expect(runAgent('stop').code).toBe(OCF.SUCCESS);
+}
+
+it('removes a running device, and then reports it as stopped', () => {
+  expect(runAgent('monitor').stderr).toContain('data was not started by the cluster');
+  expect(runAgent('stop').code).toBe(OCF.SUCCESS);
+  expect(dmio(place.folder, 'status', 'data').code).toBe(4);
+  expectStopped();
+});
+
+it('fails while the control socket of a running daemon is deleted, under any spelling of its path', async () => {
+  rmSync(place.path('control.sock'));
+  expectUnknownState();
+  symlinkSync('.', place.path('alias'));
+  expectUnknownState(place.path('alias/control.sock'));
+  await daemon.stop();
+  expectStopped();
+});
+
+it('fails while the daemon is running and dmio is not usable', () => {
+  rmSync(place.path('bin/dmio'));
+  expectUnknownState();
+});
+
+it('reports the device as stopped after the daemon was killed', async () => {
+  await daemon.stop('SIGKILL');
+  expect(existsSync(place.path('control.sock'))).toBe(true);
+  expectStopped();
+});
+
+it('fails while a daemon that is shutting down is still flushing its legs', async () => {
+  blank(place.path('remote.img'), 5 * 2 ** 20);
+  const server = await nbdkit(place.folder, 'remote', 'file', place.path('remote.img')).start();
+  try {
+    place.ok('leg', 'add', 'data', `nbd+unix:///?socket=${place.path('remote.sock')}&timeout=200`);
+    place.ok('wait', 'data', '--in-sync');
+    server.signal('SIGSTOP');
+    daemon.signal('SIGTERM');
+    await daemon.until(() => daemon.stderr.includes('"msg":"stopping"'));
+    const { code, stderr } = runAgent('stop');
+    expect(code).toBe(OCF.ERR_GENERIC);
+    expect(stderr).toContain('is shutting down');
+  } finally {
+    await server.kill();
+  }
+});
