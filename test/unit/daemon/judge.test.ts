@@ -79,9 +79,7 @@ it('refuses a leg that continued alone after the state from which the mirror was
   world.start([0]);
 
   const returning = sighting(world, 1);
-  expect(() => judge('leg', returning, false)).toThrow(
-    expect.objectContaining({ code: 'would-lose-data' }),
-  );
+  expect(() => judge('leg', returning, false)).toThrow('may have been written since');
 });
 
 it('one that has missed that the set has grown is copied whole, at its new end', () => {
