@@ -17,6 +17,7 @@ interface Loser {
   readonly commits: Commits;
   readonly lostWrites: LostWrites;
   readonly resync: { kick(): void; spoilAll(): void; retryLater(): void };
+  readonly checksums: { handleFailedSync(): void } | null;
   hasLost(): boolean;
 }
 
@@ -104,6 +105,7 @@ export class LostWrites {
 /** Every member has failed to make durable what it was given. */
 export function lose(set: Loser, errno: number): void {
   markLost(set, errno);
+  set.checksums?.handleFailedSync();
   set.lostWrites.record(set);
   set.resync.spoilAll();
   set.resync.kick();

@@ -244,6 +244,8 @@ interface Sums {
   /** The sums of idle regions go to the legs; then comes a flush, then `flushed`. */
   save(isIdle: (region: number) => boolean, done: () => void): void;
   flushed(): void;
+  /** A sync has failed on all in-sync legs, which may have dropped checksums as well as data. */
+  handleFailedSync(): void;
 }
 
 /** A write that waits until its regions are marked. */

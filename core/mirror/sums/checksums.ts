@@ -158,7 +158,7 @@ export class Checksums {
 
   /** The cleaner has something to do for sums alone. */
   get isDue(): boolean {
-    return this.hasLearned || this.writer.hasToFill;
+    return this.hasLearned || this.writer.hasToFill || this.writer.hasToRewrite;
   }
 
   /** Before the cleaner flushes: the sums of regions that are idle go to the legs. */
@@ -182,6 +182,11 @@ export class Checksums {
   flushed(): void {
     if (this.writer.flushed())
       this.set.commits.changedQuietly({ needVersion: 0, recorded: () => undefined });
+  }
+
+  handleFailedSync(): void {
+    this.writer.handleFailedSync();
+    this.set.dirtyLog.arm();
   }
 
   private firstOf(region: number): number {

@@ -3,6 +3,7 @@ import { bytesOfSectors } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
 import type { Leg } from '../leg.ts';
 import type { SectorRange } from '../metadata/layout.ts';
+import { RegionBits } from '../regions/region-bits.ts';
 import { isZero } from '../resync/bytes.ts';
 import type { Mirror } from '../state.ts';
 import { SECTORS_OF_UNIT, SUMS_OF_UNIT, type SumTable } from './sum-table.ts';
@@ -34,6 +35,10 @@ export class SumWriter {
   private filling: Filling | null = null;
   /** Legs that have failed to take them, and in which life. */
   private readonly refused = new Map<Leg, number>();
+  /** Checksum sectors that were written to the legs since the cleaner's last successful flush. */
+  private readonly unflushed: RegionBits;
+  /** A failed sync may have dropped some of the `unflushed` sectors. */
+  private mayHaveDropped = false;
 
   /** `sectors`: of sums, for all the data. */
   constructor(set: Mirror, table: SumTable, known: KnownSums, sectors: number) {
@@ -41,6 +46,28 @@ export class SumWriter {
     this.table = table;
     this.known = known;
     this.sectors = Math.ceil(sectors / SECTORS_OF_UNIT) * SECTORS_OF_UNIT;
+    this.unflushed = new RegionBits(sectors);
+  }
+
+  /** Returns true if the cleaner has to replace checksums that a failed sync may have dropped. */
+  get hasToRewrite(): boolean {
+    return this.mayHaveDropped;
+  }
+
+  /**
+   * Marks all unflushed checksums as unknown, so that their regions stay dirty until the sectors are written again.
+   * Otherwise the next flush would succeed, the regions would become clean, and the old checksums on the legs would
+   * reject good data.
+   */
+  handleFailedSync(): void {
+    const { unflushed } = this;
+    for (let sector = unflushed.next(0); sector >= 0; sector = unflushed.next(sector + 1)) {
+      this.table.forget(sector, sector);
+      this.mayHaveDropped = true;
+    }
+    this.filling = null;
+    // The outage affected all legs, so a checksum write that failed during it says nothing about one leg.
+    this.refused.clear();
   }
 
   /** Some member is to be given sums. */
@@ -68,6 +95,10 @@ export class SumWriter {
   private saveUnit(unit: number, done: () => void): boolean {
     const first = unit * SECTORS_OF_UNIT;
     const legs = this.set.legs.filter((leg) => this.keeps(leg, first));
+    const end = Math.min(first + SECTORS_OF_UNIT, this.unflushed.total);
+    for (let sector = first; sector < end; sector += 1) {
+      if (this.table.isPending(sector, sector)) this.unflushed.setRange(sector, sector);
+    }
     this.table.beginSend(unit);
     let left = legs.length;
     const ended = (): void => {
@@ -181,6 +212,8 @@ export class SumWriter {
 
   /** All legs have been flushed since the last `fill`. True: sums of one more count, which is to be recorded. */
   flushed(): boolean {
+    this.unflushed.clearAll();
+    this.mayHaveDropped = false;
     const { filling } = this;
     if (filling === null || filling.next < this.sectors) return false;
     this.filling = null;
