@@ -59,6 +59,7 @@ export const ON_BOTH_ENGINES = [
   'integration/block-device',
   'integration/engine',
   'integration/few-descriptors',
+  'integration/full-store',
   'integration/stuck-leg',
   'integration/takeover',
   'interop/conformance',

@@ -33,6 +33,11 @@ export const REQ_FLAG = {
    * itself, and not with all that it has.
    */
   META: 32,
+  /**
+   * The sender recovers from a failed sync by itself: if this bio fails, the sender treats all its unflushed writes
+   * as lost. The device may therefore accept syncs again afterward (sync-error-latch.ts).
+   */
+  CLEAR_ERROR: 64,
 } as const;
 
 const OP_NAMES: ReadonlyMap<number, string> = new Map(

@@ -6,7 +6,7 @@ import { bytesOfSectors, SECTOR_SIZE } from '../base/units.ts';
 import { Bio, type BioVec } from '../block/bio.ts';
 import { Loan } from '../block/loan.ts';
 import type { Loop } from '../block/loop.ts';
-import { hasData, REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
+import { hasData, isWriteOp, REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { IoRegion } from './region.ts';
 import type { DmIoRequest } from './request.ts';
@@ -51,6 +51,8 @@ export class DmIoClient {
   watch: BioWatch | null = null;
   /** Not 0: nothing is written any more, and every region of a write fails with this errno. */
   writeErrno = 0;
+  /** Flags that are added to every FLUSH and to every write with FUA. */
+  syncFlags: number = REQ_FLAG.NONE;
   private readonly bios: Pool<DmIoBio>;
   /** All that exist, but for those that were given up on. */
   private readonly made: DmIoBio[] = [];
@@ -216,7 +218,7 @@ export class DmIoClient {
     const bio = this.bios.get();
     if (bio === undefined) return false;
     bio.op = REQ_OP.FLUSH;
-    bio.flags = request.flags & REQ_FLAG.SYNC;
+    bio.flags = (request.flags & (REQ_FLAG.SYNC | REQ_FLAG.CLEAR_ERROR)) | this.syncFlags;
     bio.sector = 0;
     bio.sectors = 0;
     bio.vecCount = 0;
@@ -250,6 +252,7 @@ export class DmIoClient {
       const left = region.count - request.dispatchDone;
       bio.op = request.op;
       bio.flags = request.flags & ~REQ_FLAG.PREFLUSH;
+      if (isWriteOp(bio.op) && (bio.flags & REQ_FLAG.FUA) !== 0) bio.flags |= this.syncFlags;
       bio.sector = region.sector + request.dispatchDone;
       bio.sectors = left < max ? left : max;
       bio.vecCount = 0;

@@ -6,7 +6,7 @@ import type { Bio } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
-import { REQ_OP } from '../block/op.ts';
+import { REQ_FLAG, REQ_OP } from '../block/op.ts';
 import { RangeLock } from '../block/range-lock.ts';
 import { DmIoClient } from '../dm-io/client.ts';
 import { chooseLeg, ReadCursor } from './read-policy.ts';
@@ -136,6 +136,7 @@ export class MirrorSet implements Mirror {
     this.blockSectors = this.limits.logicalBlockSize / SECTOR_SIZE;
     this.doubt = new RegionBits(this.regions);
     this.client = new DmIoClient(options.loop, 64, MOST_AT_ONCE);
+    this.client.syncFlags = REQ_FLAG.CLEAR_ERROR;
     this.failedSyncs = new FailedSyncs(options.loop);
     const watch = new LegWatch(this);
     this.client.watch = watch;
@@ -310,6 +311,11 @@ export class MirrorSet implements Mirror {
     if (isFull) this.fullAtMs = this.clock.nowMs();
     if (!this.broken) this.log.error({ device: this.name }, 'no leg takes writes any more');
     this.broken = true;
+    this.dirtyLog.scheduleProbe();
+  }
+
+  get needsProbe(): boolean {
+    return this.broken && this.otherHost === null;
   }
 
   /** It may well take the next write, if that has its room already; so people are told for a while. */

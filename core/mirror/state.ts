@@ -113,6 +113,8 @@ interface Works {
   isDirtyDurably(): boolean;
   noteSuccess(): void;
   noteBroken(isFull?: boolean): void;
+  /** The latest write or flush failed on all legs, so the legs are tested periodically (durable/upkeep.ts). */
+  readonly needsProbe: boolean;
   /** Members may differ here, and nobody has been told what they hold. */
   putInDoubt(first: number, last: number): void;
   /** One member cannot differ; but what it shows must be what it keeps. */

@@ -12,7 +12,7 @@ import type { ServedExport } from '../../core/export/served-export.ts';
 import type { DeviceIdentity, DeviceRecorder } from '../state/device-record.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { CutLegs } from './cut-legs.ts';
-import { LOST_LEGS } from '../plane/leg-calls.ts';
+import { ALL_LEGS_FAILING, LOST_LEGS } from '../plane/leg-calls.ts';
 import type { LegChanges } from './leg-changes.ts';
 import type { LegReturn } from './leg-return.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
@@ -109,7 +109,7 @@ export class Device {
     const snapshot = await this.runner.call('snapshot', { cells });
     const { sizeBytes, targets, state, reason, eventNr, regions, resync, scrub, regionMap, legs } =
       snapshot;
-    const lost = this.isNative ? LOST_LEGS : 'writes fail on every leg';
+    const lost = this.isNative ? LOST_LEGS : ALL_LEGS_FAILING;
     const trouble = reason === null ? lost : this.withObstacle(reason);
     const note = regions === null ? null : reason;
     const why = state === 'failed' ? trouble : note;

@@ -10,8 +10,9 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import { DEFAULT_LIMITS, errnoOfSync } from '../../core/block/limits.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
-import { hasData, isWriteOp, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
+import { hasData, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import { RUN, type Run } from '../../core/block/run.ts';
+import { needsSync, SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
 import { errnoOf } from '../system-error.ts';
 import { openErrorOf } from './open-error.ts';
 import { nextOpening } from './opening-number.ts';
@@ -75,9 +76,7 @@ export interface OpenedFile {
  * Buffered I/O.
  *
  * A sync covers every write that ended before it began, so FLUSH and FUA bios that come while one
- * runs share the next. After a failed sync none is believed any more: the kernel drops the pages it
- * could not write and calls the next sync well. Then FLUSH and FUA answer EIO until the file is
- * opened again.
+ * runs share the next. A failed sync sets a `SyncErrorLatch`, which decides the result of the following ones.
  *
  * Metadata (REQ_FLAG.META) does not wait for that, as it may take minutes: it has a description of its own, and one
  * write there at a time, for Linux tells an error once.
@@ -100,7 +99,7 @@ export class FileDevice implements BlockDevice {
   private closed = false;
 
   private syncRunning = false;
-  private syncFailed = false;
+  private readonly syncError: SyncErrorLatch = new SyncErrorLatch(this);
   private readonly diskWrites: DiskWrites;
   /** Bios whose end the running sync decides, and those that came after it had begun. */
   private readonly syncCovers = new Ring<Bio>(64);
@@ -222,7 +221,8 @@ export class FileDevice implements BlockDevice {
     this.bios += 1;
     this.map.heard(bio.op);
     const error = bioError(this, bio);
-    if (error !== 0 || (bio.sectors === 0 && bio.op !== REQ_OP.FLUSH)) this.end(bio, error);
+    const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
+    if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.end(bio, error);
     else if (bio.op === REQ_OP.FLUSH) this.queueSync(bio);
     else if (!this.isDistant && isBehindCut(this.file.fd, bio)) this.end(bio, ERRNO.ENXIO);
     else if (this.isMetaBusy && this.isCachedMeta(bio)) this.metaWaiting.push(bio);
@@ -271,20 +271,21 @@ export class FileDevice implements BlockDevice {
     const next = this.waiting.shift();
     if (next !== undefined) this.startOp(next);
     if (errno === ERRNO.EOPNOTSUPP) this.currentLimits = limitsOf(this.file);
-    const durable = (bio.flags & REQ_FLAG.FUA) !== 0 && isWriteOp(bio.op);
     if (this.isCachedMeta(bio)) this.metaEnded(bio, errno);
-    else if (errno === 0 && durable) this.queueSync(bio);
+    else if (errno === 0 && needsSync(bio)) this.queueSync(bio);
     else this.end(bio, errno);
   }
 
-  private isCachedMeta({ op, flags }: Bio): boolean {
-    return op === REQ_OP.WRITE && (flags & REQ_FLAG.META) !== 0 && !this.file.direct;
+  /** Requires FUA, because the sender of a plain write would not treat its error as a failed sync. */
+  private isCachedMeta(bio: Bio): boolean {
+    const isMeta = bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.META) !== 0;
+    return isMeta && needsSync(bio) && !this.file.direct;
   }
 
   /** Durable, or not. An error may be that of other data, which is not there to be synced any more. */
   private metaEnded(bio: Bio, errno: number): void {
-    if (errno === ERRNO.EIO) this.syncFailed = true;
-    this.end(bio, this.syncFailed ? ERRNO.EIO : errno);
+    if (errno === ERRNO.EIO) this.syncError.set();
+    this.end(bio, errno);
     this.isMetaBusy = false;
     const next = this.metaWaiting.shift();
     if (next !== undefined) this.transfer(next);
@@ -303,6 +304,14 @@ export class FileDevice implements BlockDevice {
   }
 
   private end(bio: Bio, errno: number): void {
+    this.syncError.end(bio, errno);
+  }
+
+  consumeKernelErrors(done: () => void): void {
+    fs.fdatasync(this.file.fd, () => fs.fdatasync(this.file.metaFd, () => done()));
+  }
+
+  completeBio(bio: Bio, errno: number): void {
     assert(this.bios > 0, 'a bio ended twice');
     this.bios -= 1;
     this.map.heard(bio.op);
@@ -311,7 +320,7 @@ export class FileDevice implements BlockDevice {
   }
 
   private queueSync(bio: Bio): void {
-    if (this.syncFailed) {
+    if (this.syncError.isSet) {
       this.end(bio, ERRNO.EIO);
       return;
     }
@@ -330,13 +339,12 @@ export class FileDevice implements BlockDevice {
 
   private syncEnded(errno: number): void {
     this.syncRunning = false;
-    if (errno !== 0) this.syncFailed = true;
-    const verdict = this.syncFailed ? errno || ERRNO.EIO : ERRNO.OK;
+    if (errno !== 0) this.syncError.set();
     for (let bio = this.syncCovers.shift(); bio !== undefined; bio = this.syncCovers.shift()) {
-      this.end(bio, verdict);
+      this.end(bio, errno);
     }
     if (this.syncNext.length === 0) return;
-    if (!this.syncFailed) {
+    if (!this.syncError.isSet) {
       this.startSync();
       return;
     }

@@ -31,9 +31,13 @@ import { orderBlock, type BlockAnswer, type BlockOrder } from '../legs/lower-dev
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
 
-/** What is wrong with a mirror whose legs have all gone, and the way out. */
-export const LOST_LEGS =
-  'writes fail on every leg; if its legs have other names now: dmio assemble LEG...';
+/** The status of a mirror that cannot write to any leg, and what to do about it. */
+export const ALL_LEGS_FAILING =
+  'writes fail on every leg. Check that the storage below the legs is reachable and has free space; ' +
+  'the mirror recovers by itself once the legs work again';
+
+/** The same for legs that carry metadata, which can also be assembled from new paths. */
+export const LOST_LEGS = `${ALL_LEGS_FAILING} (only if their paths have changed, run: dmio assemble LEG...)`;
 
 export interface Answer<V> {
   done(value: V): void;

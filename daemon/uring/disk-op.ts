@@ -29,7 +29,7 @@ interface Device {
   readonly direct: boolean;
   readonly isDistant: boolean;
   readonly limits: QueueLimits;
-  readonly sync: { markFailed(): void };
+  readonly syncError: { set(): void };
   syncsWith(bio: Bio): boolean;
   moved(bio: Bio, errno: number): void;
 }
@@ -178,7 +178,7 @@ export class DiskOp extends RingOp {
       if (this.isBounced && bio.op === REQ_OP.READ) copyAligned(bio, this.bounce!.bytes);
     }
     if (this.retried) {
-      this.device!.sync.markFailed();
+      this.device!.syncError.set();
       this.finish(ERRNO.EIO);
       return;
     }

@@ -9,6 +9,7 @@ import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import { RUN, type Run } from '../../core/block/run.ts';
+import { needsSync, SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
 import { FileMap } from '../sys/file-map.ts';
 import { fileSystemOf, isDistant } from '../sys/file-system.ts';
 import { systemCalls } from '../sys/syscalls.ts';
@@ -126,7 +127,8 @@ export class UringDevice implements BlockDevice {
   readonly loop: Loop;
   readonly fd: number;
   readonly engine: UringEngine;
-  readonly sync: SharedSync;
+  readonly syncError: SyncErrorLatch = new SyncErrorLatch(this);
+  private readonly sync: SharedSync;
   readonly direct: boolean;
   private folios: FolioSplitter | null;
   private readonly putOff = new Queue<Bio>(64);
@@ -179,8 +181,7 @@ export class UringDevice implements BlockDevice {
     this.pending += 1;
     this.map.heard(bio.op);
     const error = bioError(this, bio);
-    if (error !== 0) this.end(bio, error);
-    else if (this.sync.failed && needsSync(bio)) this.end(bio, ERRNO.EIO);
+    if (!this.syncError.admit(bio) || error !== 0) this.end(bio, error);
     else if (!this.isDistant && isBehindCut(this.fd, bio)) this.end(bio, ERRNO.ENXIO);
     else if (bio.op === REQ_OP.FLUSH) this.sync.cover(bio);
     else this.move(bio);
@@ -235,6 +236,14 @@ export class UringDevice implements BlockDevice {
   }
 
   end(bio: Bio, errno: number): void {
+    this.syncError.end(bio, errno);
+  }
+
+  consumeKernelErrors(done: () => void): void {
+    this.sync.consumeKernelErrors(done);
+  }
+
+  completeBio(bio: Bio, errno: number): void {
     this.pending -= 1;
     this.map.heard(bio.op);
     bio.error = errno;
@@ -286,7 +295,3 @@ export class UringDevice implements BlockDevice {
 
 /** tmpfs, ramfs. */
 const IN_MEMORY = new Set([0x01021994, 0x858458f6]);
-
-function needsSync(bio: Bio): boolean {
-  return bio.op === REQ_OP.FLUSH || (bio.op !== REQ_OP.READ && (bio.flags & REQ_FLAG.FUA) !== 0);
-}

@@ -5,6 +5,7 @@ import type { Bio } from '../../core/block/bio.ts';
 import { errnoOfSync } from '../../core/block/limits.ts';
 import type { Completion, Loop } from '../../core/block/loop.ts';
 import { REQ_FLAG } from '../../core/block/op.ts';
+import type { SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { FSYNC_DATASYNC, OP } from './abi.ts';
 import { RingOp, type Ring } from './ring.ts';
@@ -16,14 +17,15 @@ const MOST_RANGE_BYTES = 2 ** 30;
 interface Device {
   readonly loop: Loop;
   readonly engine: { readonly ring: Ring };
+  readonly syncError: SyncErrorLatch;
   end(bio: Bio, errno: number): void;
 }
 
 /**
  * The syncs of one device. All FLUSHes and FUA writes that wait when a sync begins share it.
  *
- * Linux tells a write-back error once to each open file description. So each sync that runs has one of its own, and
- * after a sync that failed nothing of the file can be called durable any more: the next one would go well.
+ * Linux reports a writeback error once to each open file description, so each running sync has its own description.
+ * A failed sync sets the device's `SyncErrorLatch`, which decides the result of the following ones.
  */
 export class SharedSync implements Completion {
   private readonly device: Device;
@@ -33,7 +35,7 @@ export class SharedSync implements Completion {
   private readonly metaSync: OneSync | null;
   private readonly metaWaiting = new Queue<Bio>(16);
   private isScheduled = false;
-  private hasFailed = false;
+  private onErrorsConsumed: (() => void) | null = null;
 
   /** `fds`: descriptions of the device's file, each opened by itself; of three or more the last is for metadata. */
   constructor(device: Device, fds: readonly number[]) {
@@ -46,13 +48,20 @@ export class SharedSync implements Completion {
     this.syncs = syncs;
   }
 
-  /** A sync has failed: FLUSH and FUA answer EIO until the file is opened again. */
-  get failed(): boolean {
-    return this.hasFailed;
+  /** Syncs each description once, so that none of them reports an old writeback error later. */
+  consumeKernelErrors(done: () => void): void {
+    this.onErrorsConsumed = done;
+    for (let i = 0; i < this.syncs.length; i += 1) this.syncs[i]!.consumeKernelError();
+    this.metaSync?.consumeKernelError();
   }
 
-  markFailed(): void {
-    this.hasFailed = true;
+  /** One description has consumed its error. Calls `done` of `consumeKernelErrors` after the last one. */
+  errorConsumed(): void {
+    if (this.metaSync?.inFlight === true) return;
+    for (let i = 0; i < this.syncs.length; i += 1) if (this.syncs[i]!.inFlight) return;
+    const done = this.onErrorsConsumed;
+    this.onErrorsConsumed = null;
+    done?.();
   }
 
   /** The bio ends when a sync that begins after now has ended. */
@@ -103,6 +112,8 @@ class OneSync extends RingOp {
   private readonly covers = new Queue<Bio>(64);
   private start = 0;
   private end = 0;
+  /** The sync runs only to consume an error, and covers no bio. */
+  private isConsumingError = false;
 
   constructor(owner: SharedSync, device: Device, fd: number, isOfRange: boolean) {
     super();
@@ -120,8 +131,16 @@ class OneSync extends RingOp {
       this.end = Math.max(this.end, (bio.sector + bio.sectors) * SECTOR_SIZE);
       this.covers.push(bio);
     }
-    if (this.owner.failed) this.settle(ERRNO.EIO);
+    if (this.device.syncError.isSet) this.settle(ERRNO.EIO);
     else this.issue();
+  }
+
+  /** Syncs a single sector, because the kernel reports the error of the whole file for any range. */
+  consumeKernelError(): void {
+    this.isConsumingError = true;
+    this.start = 0;
+    this.end = SECTOR_SIZE;
+    this.issue();
   }
 
   ended(result: number): void {
@@ -130,16 +149,21 @@ class OneSync extends RingOp {
       return;
     }
     this.device.engine.ring.unregister(this);
-    if (result < 0) this.owner.markFailed();
-    if (result < 0) this.settle(errnoOfSync(-result));
-    else this.settle(this.owner.failed ? ERRNO.EIO : ERRNO.OK);
+    if (this.isConsumingError) {
+      this.isConsumingError = false;
+      this.owner.errorConsumed();
+      return;
+    }
+    if (result < 0) this.device.syncError.set();
+    this.settle(result < 0 ? errnoOfSync(-result) : ERRNO.OK);
     this.owner.schedule();
   }
 
   private issue(): void {
     const { ring } = this.device.engine;
     if (this.index === -1) ring.register(this);
-    const bytes = this.isOfRange ? this.end - this.start : 0;
+    const isOfRange = this.isOfRange || this.isConsumingError;
+    const bytes = isOfRange ? this.end - this.start : 0;
     // Of no length: all of the file. More than an entry has room for is that, too.
     if (bytes === 0 || bytes > MOST_RANGE_BYTES) {
       ring.prepare(this, OP.FSYNC, this.fd, 0, 0, 0, FSYNC_DATASYNC);

@@ -7,6 +7,7 @@ import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { isWriteOp, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import { RUN, type Run, type ZeroQuery } from '../../core/block/run.ts';
+import { needsSync, SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
 import type { SimClock } from './clock.ts';
 import { wordAt } from './at.ts';
 import {
@@ -81,6 +82,8 @@ export class SimDisk implements BlockDevice {
   readonly allocationAt?: (sector: number, sectors: number, run: Run) => void;
   readonly askZeroes?: (query: ZeroQuery) => void;
   readonly raw = new RawSectors();
+  /** Set by `latchSyncErrors`. */
+  private syncError: SyncErrorLatch | null = null;
   private openLoop: Loop | null = null;
   private readonly clock: SimClock;
   private readonly prng: Prng;
@@ -159,6 +162,20 @@ export class SimDisk implements BlockDevice {
     this.openLoop = loop;
   }
 
+  /**
+   * Makes the disk latch a failed sync as both engines do. Only for scenarios without a restart, because the latch
+   * belongs to one daemon.
+   */
+  latchSyncErrors(): void {
+    this.syncError = new SyncErrorLatch({
+      consumeKernelErrors: (done) => this.clock.in(this.drawLatency(), done),
+      completeBio: (bio, errno) => {
+        bio.error = errno;
+        this.loop.defer(bio);
+      },
+    });
+  }
+
   /** The daemon lets go of it: nothing may be under way, nothing may come. */
   close(): void {
     if (this.transfers.size + this.queries.size > 0)
@@ -169,6 +186,10 @@ export class SimDisk implements BlockDevice {
   submit(bio: Bio): void {
     if (this.openLoop === null) throw new SimFailure('I12', `${this.name} is not ours any more`);
     this.onSubmit?.(bio);
+    if (this.syncError?.admit(bio) === false) {
+      this.syncError.end(bio, ERRNO.EIO);
+      return;
+    }
     const transfer: Transfer = { bio, sentAt: this.medium.now, landed: 0 };
     this.transfers.add(transfer);
     if (isWriteOp(bio.op)) this.touches += 1;
@@ -316,7 +337,9 @@ export class SimDisk implements BlockDevice {
     bio.error = wrong === 0 ? this.serve(transfer) : wrong;
     this.transfers.delete(transfer);
     if (isWriteOp(bio.op)) this.touches += 1;
-    this.loop.defer(bio);
+    if (bio.error === ERRNO.EIO && needsSync(bio)) this.syncError?.set();
+    if (this.syncError === null) this.loop.defer(bio);
+    else this.syncError.end(bio, bio.error);
   }
 
   private serve(transfer: Transfer): number {

@@ -23,6 +23,7 @@ import { runRot } from './rot.ts';
 import { runScrubStory } from './scrub-story.ts';
 import { runSlowCopy } from './slow-copies.ts';
 import type { SimResult } from './story.ts';
+import { runSyncOutage } from './sync-outage.ts';
 import { runTwoHosts } from './two-hosts.ts';
 import type { Trace } from './world.ts';
 
@@ -78,6 +79,7 @@ export const KINDS = {
   flapping: story(0, 1, runFlapping),
   'live-copies': story(0, 300, runLiveCopy),
   'slow-copies': story(0, 4, runSlowCopy),
+  'sync-outage': story(0, 100, runSyncOutage),
 } as const satisfies Readonly<Record<string, Kind>>;
 export type KindName = keyof typeof KINDS;
 export const KIND_NAMES = Object.keys(KINDS) as readonly KindName[];

@@ -1,5 +1,7 @@
 import type { Issuer } from '../../core/block/loan.ts';
-import { REQ_OP } from '../../core/block/op.ts';
+import type { Bio } from '../../core/block/bio.ts';
+import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
+import { SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
 import { DmIoClient } from '../../core/dm-io/client.ts';
 import type { DmIoRequest } from '../../core/dm-io/request.ts';
 import { LegTimeout } from '../../core/mirror/leg-timeout.ts';
@@ -13,6 +15,7 @@ import { drawCutOptions, drawOptions, type SimLog, type SimOptions } from './opt
 import { change, planted, plantedFor, type Mutant } from './plant.ts';
 import { runSeed } from './run.ts';
 import type { SimResult } from './story.ts';
+import { runSyncOutage } from './sync-outage.ts';
 import { World } from './world.ts';
 
 /** Nobody is without faults, and clients want much to be durable. */
@@ -48,6 +51,15 @@ export function forgottenLoss(foundBy: number, log?: SimLog): Mutant {
 
 /** Bugs of what is done when nobody is left to take over, and when a leg does not answer. */
 export const FAULT_MUTANTS: readonly Mutant[] = [
+  plantedFor(runSyncOutage)('a failed sync stays latched until the leg is reopened', 1, () =>
+    change<SyncErrorLatch, [Bio, number]>(SyncErrorLatch.prototype, 'end', (_, call, [bio]) => {
+      bio.flags &= ~REQ_FLAG.CLEAR_ERROR;
+      return call();
+    }),
+  ),
+  plantedFor(runSyncOutage)('an idle mirror stays failed after its legs work again', 9, () =>
+    change(MirrorSet.prototype, 'needsProbe', () => false),
+  ),
   plantedForLoss('a flush that failed on every member is nobody’s business', 5, () =>
     change(LostWrites.prototype, 'note', () => undefined),
   ),

@@ -10,6 +10,7 @@ import { drawOnlyLegOptions, drawSumOptions } from './options.ts';
 import { change, planted, plantedFor, type Mutant } from './plant.ts';
 import { runRot } from './rot.ts';
 import { runSeed } from './run.ts';
+import { runSyncOutage } from './sync-outage.ts';
 
 /** Blocks are written again and again, and the legs' sums fail often. */
 const plantedForFaults = plantedFor((seed) =>
@@ -30,6 +31,9 @@ const plantedForOneLeg = plantedFor((seed) =>
 const SUMS_OF_ONE = { log: 'native', origin: 0, keepsSums: true, regionSectors: 8 } as const;
 
 export const SUM_MUTANTS: readonly Mutant[] = [
+  plantedFor(runSyncOutage)('checksums that a failed sync dropped are not written again', 21, () =>
+    change(SumWriter.prototype, 'handleFailedSync', () => undefined),
+  ),
   // A sum that counts before its data is there.
   nativeBug('clean before the flush', 16),
   plantedFor(runRot)('a sum is taken from the leg that is checked', 1, () =>
@@ -52,10 +56,10 @@ export const SUM_MUTANTS: readonly Mutant[] = [
   planted('sums are kept over a crash', 12, () =>
     change(Checksums.prototype, 'forgetRegion', () => undefined),
   ),
-  plantedForOneLeg('the sum of a write that failed is kept', 45, () =>
+  plantedForOneLeg('the sum of a write that failed is kept', 59, () =>
     change(Checksums.prototype, 'forget', () => undefined),
   ),
-  planted('a block written in part keeps its sum', 3, () =>
+  planted('a block written in part keeps its sum', 1, () =>
     change<Checksums, [{ sector: number; sectors: number }]>(
       Checksums.prototype,
       'written',
@@ -69,7 +73,7 @@ export const SUM_MUTANTS: readonly Mutant[] = [
       leg.hasSums = hasSums;
     }),
   ),
-  plantedForFaults('a leg that took no sums says that it has them', 1, () =>
+  plantedForFaults('a leg that took no sums says that it has them', 3, () =>
     change<SumWriter, [Leg]>(SumWriter.prototype, 'refuse', () => undefined),
   ),
 ];

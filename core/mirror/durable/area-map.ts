@@ -73,7 +73,7 @@ export class AreaMap implements DirtyMap, DmIoOwner {
     this.tag = setTagOf(setUuid);
     this.request.owner = this;
     this.request.op = REQ_OP.WRITE;
-    this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META;
+    this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
   }
 
   attach(set: Mirror): void {

@@ -155,6 +155,11 @@ export class DirtyLog {
     if (this.store !== null) this.upkeep.arm();
   }
 
+  /** Starts the periodic test of legs that have all failed, with or without a bitmap. */
+  scheduleProbe(): void {
+    this.upkeep.arm();
+  }
+
   /** `waiter.marked` is called when its regions are, never from inside this call. */
   mark(waiter: MarkWaiter): void {
     this.markRange(waiter.firstRegion, waiter.lastRegion, false);

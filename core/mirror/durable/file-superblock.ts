@@ -58,7 +58,7 @@ export class FileSuperblock implements DmIoOwner {
     this.comes = comes;
     this.request.owner = this;
     this.request.op = REQ_OP.WRITE;
-    this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META;
+    this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
   }
 
   /** For who reads the log. */

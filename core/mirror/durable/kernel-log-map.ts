@@ -2,7 +2,7 @@ import { assert } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { bytesOfSectors, sectorsFloor } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
-import { REQ_OP } from '../../block/op.ts';
+import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoClient } from '../../dm-io/client.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import { byteOfRegion, DISK_LOG_BITS_AT, diskLogBytes, writeDiskLog } from './kernel-log-bytes.ts';
@@ -62,6 +62,9 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
     this.held = new RegionBits(this.regions);
     this.unknown = new RegionBits(this.blocks);
     this.request.owner = this;
+    // The write carries the flag as well as the flush, because the superblock may be on the same device. Otherwise a
+    // superblock update could clear an error that has dropped a log write whose flush is not submitted yet.
+    this.request.flags = REQ_FLAG.CLEAR_ERROR;
   }
 
   /** The log's part of the kernel's status line. */

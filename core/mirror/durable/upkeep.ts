@@ -83,23 +83,39 @@ export class Upkeep {
   }
 
   private turn(): void {
+    const isPassDue = this.chore.turn();
     // One more flush that fails would spoil what is being written once more, and that without end.
-    if (this.chore.turn() && !this.set.hasLost()) {
-      this.isBusy = true;
-      this.chore.pass(false, (errno) => {
-        this.isBusy = false;
-        this.failures = errno === ERRNO.OK ? 0 : this.failures + 1;
-        const { whenDone } = this;
-        this.whenDone = null;
-        whenDone?.();
-        this.armIfDue();
-      });
-    } else {
+    if (!(isPassDue || this.set.needsProbe) || this.set.hasLost()) {
       this.armIfDue();
+      return;
     }
+    this.isBusy = true;
+    const done = (errno: number): void => {
+      this.isBusy = false;
+      this.failures = errno === ERRNO.OK ? 0 : this.failures + 1;
+      const { whenDone } = this;
+      this.whenDone = null;
+      whenDone?.();
+      this.armIfDue();
+    };
+    if (isPassDue) this.chore.pass(false, done);
+    else this.probe(done);
+  }
+
+  /**
+   * Tests whether the legs work again, so that an idle mirror leaves the failed state without a client request. A
+   * successful flush ends that state. The superblock goes first, because a flush alone may succeed on legs that
+   * reject every write.
+   */
+  private probe(done: (errno: number) => void): void {
+    const recorded = (errno: number): void => {
+      if (errno === ERRNO.OK) this.set.flush(done);
+      else done(errno);
+    };
+    this.set.commits.changedQuietly({ needVersion: 0, recorded });
   }
 
   private armIfDue(): void {
-    if (this.chore.isDue) this.arm();
+    if (this.chore.isDue || this.set.needsProbe) this.arm();
   }
 }

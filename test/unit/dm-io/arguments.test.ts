@@ -175,7 +175,7 @@ describe('R23, before any I/O', () => {
     const make = (change: object) => Object.assign(f.request(REQ_OP.WRITE, 0, data), change);
     refused('request.client', () => dmIo(make({ client: null }), [region]));
     refused('request.op', () => dmIo(make({ op: 7 }), [region]));
-    refused('request.flags', () => dmIo(make({ flags: 64 }), [region]));
+    refused('request.flags', () => dmIo(make({ flags: 128 }), [region]));
     refused('request.flags', () => dmIo(make({ flags: -1 }), [region]));
     refused('request.flags', () => dmIo(make({ flags: 2 ** 33 }), [region]));
     refused('request.memory', () => dmIo(f.request(REQ_OP.READ, 0), [region]));

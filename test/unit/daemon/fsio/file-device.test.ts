@@ -224,6 +224,26 @@ describe('syncs', () => {
     await device.close();
   });
 
+  it('work again after a bio with CLEAR_ERROR has received the failure', async () => {
+    const device = await openNew();
+    const bench = new Bench(device);
+    const syncs = catchSyncs();
+    bench.submit(bench.bio({ op: REQ_OP.FLUSH }));
+    syncs[0]?.(Object.assign(new Error('EIO'), { errno: -ERRNO.EIO }));
+    await bench.settle();
+    const synced = new Set<unknown>();
+    calls.fdatasync = (fd, done) => {
+      synced.add(fd);
+      setImmediate(done as SyncDone, null);
+    };
+    const flush = { op: REQ_OP.FLUSH, flags: REQ_FLAG.CLEAR_ERROR };
+    await bench.expect(ERRNO.EIO, 'the first FLUSH with CLEAR_ERROR', flush);
+    // Both descriptions that this engine syncs have consumed the kernel's error.
+    expect(synced.size).toBe(2);
+    await bench.expect(ERRNO.OK, 'the next FLUSH', flush);
+    await device.close();
+  });
+
   it('refuse to be interrupted by close', async () => {
     const device = await openNew();
     const bench = new Bench(device);

@@ -1,0 +1,62 @@
+import { ERRNO } from '../../../../core/base/errno.ts';
+import { Bio } from '../../../../core/block/bio.ts';
+import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../../core/block/op.ts';
+import { SyncErrorLatch } from '../../../../core/block/sync-error-latch.ts';
+
+let latch: SyncErrorLatch;
+let results: Map<Bio, number>;
+let consuming: (() => void)[];
+
+beforeEach(() => {
+  results = new Map();
+  consuming = [];
+  latch = new SyncErrorLatch({
+    consumeKernelErrors: (done) => consuming.push(done),
+    completeBio: (bio, errno) => results.set(bio, errno),
+  });
+});
+
+function submit(op: ReqOp, flags: number): Bio {
+  const bio = Object.assign(new Bio(), { op, flags });
+  if (!latch.admit(bio)) latch.end(bio, ERRNO.OK);
+  return bio;
+}
+
+it('fails a FUA write that was in flight during the failure, even if its own sync succeeds', () => {
+  const write = submit(REQ_OP.WRITE, REQ_FLAG.FUA | REQ_FLAG.CLEAR_ERROR);
+  const flush = submit(REQ_OP.FLUSH, REQ_FLAG.CLEAR_ERROR);
+  latch.set();
+  latch.end(flush, ERRNO.EIO);
+  expect(consuming).toHaveLength(0);
+  latch.end(write, ERRNO.OK);
+  expect(results.size).toBe(0);
+  consuming[0]?.();
+  expect([results.get(flush), results.get(write)]).toEqual([ERRNO.EIO, ERRNO.EIO]);
+  expect(latch.isSet).toBe(false);
+});
+
+it('reports EIO instead of ENOSPC, which would hide the loss of earlier writes', () => {
+  const write = submit(REQ_OP.WRITE, REQ_FLAG.FUA | REQ_FLAG.CLEAR_ERROR);
+  latch.set();
+  latch.end(write, ERRNO.ENOSPC);
+  consuming[0]?.();
+  expect(results.get(write)).toBe(ERRNO.EIO);
+});
+
+it('fails a FLUSH that arrives while the kernel errors are being consumed', () => {
+  latch.set();
+  submit(REQ_OP.FLUSH, REQ_FLAG.CLEAR_ERROR);
+  const late = submit(REQ_OP.FLUSH, REQ_FLAG.CLEAR_ERROR);
+  expect(consuming).toHaveLength(1);
+  consuming[0]?.();
+  expect(results.get(late)).toBe(ERRNO.EIO);
+});
+
+it('stays set for a sender without CLEAR_ERROR, and lets plain writes pass', () => {
+  latch.set();
+  const flush = submit(REQ_OP.FLUSH, REQ_FLAG.NONE);
+  const write = submit(REQ_OP.WRITE, REQ_FLAG.NONE);
+  latch.end(write, ERRNO.OK);
+  expect([results.get(flush), results.get(write)]).toEqual([ERRNO.EIO, ERRNO.OK]);
+  expect(latch.isSet).toBe(true);
+});
