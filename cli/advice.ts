@@ -49,8 +49,7 @@ export async function adviceOn(error: unknown, program: Command): Promise<string
     return `. Did you mean: dmio ${meant}`;
   }
   // Of a file system on the first leg, which --force would keep, and so its whole length.
-  const [, used] =
-    /^leg (.+) carries an? .+(?:; it is the first|, and the device)/.exec(error.message) ?? [];
+  const [, used] = /^leg (.+) carries an? .+; it is the first/.exec(error.message) ?? [];
   if (used !== undefined) return `; to begin without it: wipefs -a ${shellWord(used)}`;
   if (!isUsage) return asThingsStand(error, program);
   return WANT_EXAMPLE.has(error.code) ? `. Example: ${exampleOf(commandIn(program))}` : '';

@@ -34,6 +34,7 @@ export async function examineMachine(): Promise<readonly Check[]> {
     nbdModule(),
     nbdClient(),
     checkJq(),
+    checkBlkid(),
     privileges(),
     ...(native.verdict === 'ok' ? [ioFlusher()] : []),
     await ioUring(),
@@ -109,6 +110,13 @@ function checkJq(): Check {
   if (path !== undefined) return check('jq', 'ok', path, null);
   const finding = 'not installed, so the Pacemaker agent cannot run';
   return check('jq', 'warn', finding, 'apt-get install jq');
+}
+
+function checkBlkid(): Check {
+  const path = findProgram('blkid');
+  if (path !== undefined) return check('blkid', 'ok', path, null);
+  const finding = 'not installed, so legs cannot be checked for existing data';
+  return check('blkid', 'bad', finding, 'apt-get install util-linux');
 }
 
 function privileges(): Check {

@@ -117,7 +117,8 @@ function requestOf(options: ServeOptions): DeviceRequest {
 
 const REFUSE_DIFFERENT = {
   kind: 'refuse-different',
-  remedy: 'the first leg would be copied over it; --create does that',
+  remedy:
+    'the first leg would be copied over it; --create does that to an older copy of the first leg, and wipefs -a erases anything else',
 } as const;
 
 function settingsOf(options: ServeOptions): Omit<Settings, 'first'> {

@@ -47,7 +47,7 @@ Version: ${version}
 Architecture: ${architecture}
 Maintainer: dmiod maintainers <root@localhost>
 Installed-Size: ${Math.ceil(sizeOf(tree) / 1024)}
-Depends: libc6, libstdc++6, init-system-helpers (>= 1.51), jq
+Depends: libc6, libstdc++6, init-system-helpers (>= 1.51), jq, util-linux (>= 2.33)
 Recommends: nbd-client, kmod, systemd
 Suggests: default-mta | mail-transport-agent, cockpit, pacemaker, pacemaker-cli-utils, fence-agents
 Section: admin

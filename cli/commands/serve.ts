@@ -25,7 +25,7 @@ export function addServe(program: Command): void {
     .option('--size <S>', 'size (default: the smallest leg)', sizeOption)
     .option(
       '--create',
-      'make leg files of --size that are missing, and write new metadata; legs may carry other data',
+      'make leg files of --size that are missing, and write new metadata; the data of the first leg is kept',
     )
     .option('--log <LOG>', LOG_HELP)
     .option('--metadata <PLACE>', METADATA_HELP)

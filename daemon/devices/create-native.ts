@@ -8,8 +8,9 @@ import { geometryOf, refuseManyRegions } from '../plane/geometry.ts';
 import { OverwrittenSectors } from '../legs/overwritten-sectors.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { eraseLegs, formatLegs } from '../legs/metadata.ts';
+import { refuseTruncation } from './kept-data.ts';
 import type { NewLegs } from './lost-first-leg.ts';
-import { makeRoom, refuseCut, wholeFiles, withoutRoom, tooSmall } from './metadata-room.ts';
+import { makeRoom, wholeFiles, withoutRoom, tooSmall } from './metadata-room.ts';
 import { drawRun, excludedOf, planNative } from './start-plan.ts';
 import { folderOf, logTypeOf, mirrorTable, saidAs, type DeviceRequest } from './request.ts';
 import { isNativeTable, pathsOf, readTable } from '../plane/table.ts';
@@ -171,8 +172,8 @@ export async function formatOnLegs(
   const table = nativeTable(request, blocks, whole);
   const geometry = geometryOf(table);
   refuseManyRegions(table);
+  await refuseTruncation(request, legs, table, marked);
   if (request.mirror !== undefined) {
-    await refuseCut(request, legs, blocks, marked, geometry);
     for (const path of blocks.keys()) await makeRoom(legs, path, geometry, whole.has(path));
   }
   return formatNew(request, table, blocks, marked, fresh);

@@ -35,8 +35,9 @@ import {
 import { refuseManyRegions } from '../plane/geometry.ts';
 import { laidOnRecord } from './grown-legs.ts';
 import { OverwrittenSectors } from '../legs/overwritten-sectors.ts';
-import { refuseDifferentContent, refuseForeignContent } from '../legs/content.ts';
+import { probeOrFail, refuseDifferentContent, refuseForeignContent } from '../legs/content.ts';
 import { OpenLegs, type LogLength } from '../legs/open-legs.ts';
+import { refuseTruncation } from './kept-data.ts';
 import { lostTruth, type NewLegs } from './lost-first-leg.ts';
 import { forReading, isReadOnlyMirror, readablePlan } from './read-only-mirror.ts';
 import { refuseKnown } from './leg-owners.ts';
@@ -114,6 +115,9 @@ export async function buildNew(asked: DeviceRequest, context: BuildContext): Pro
       // What a daemon without a state directory has remembered says more than what legs look like.
       const isUnknown = there === null && found.record === null && plan !== null;
       if (isUnknown) await refuseContent(request, legs, legPathsOf(table), marked);
+      if (found.record !== null) await refuseContentOfAddedLegs(request, legs, found.record);
+      const isShrinking = log !== undefined && log.sectors < (found.recordedSectors ?? 0);
+      if (isUnknown || isShrinking) await refuseTruncation(request, legs, table, marked);
       if (made === null && plan !== null) await legs.takeOver();
       // Taken by force: from now on they are no legs of another set.
       if (isUnknown && marked.length > 0) {
@@ -323,7 +327,10 @@ async function refuseContent(
   marked: readonly Marked[],
 ): Promise<void> {
   const { content } = request;
-  if (content.kind === 'take') return;
+  if (content.kind === 'take') {
+    if (request.source === 'serve') await refuseUnrelatedContent(request, legs, paths);
+    return;
+  }
   const [first = '', ...others] = paths;
   const { remedy, remedyOfFirst = remedy } = { remedyOfFirst: undefined, ...content };
   refuseMarked(marked, paths, marked[0]?.path === first ? remedyOfFirst : remedy);
@@ -334,8 +341,41 @@ async function refuseContent(
       await refuseForeignContent(legs, [first], remedyOfFirst);
       return;
     case 'refuse-different':
-      await refuseDifferentContent(legs, paths, content.remedy);
+      await refuseDifferentContent(legs, paths, { allowsStale: false, remedy });
   }
+}
+
+const WIPE_REMEDY = 'the mirror would overwrite it; if it is not needed, erase it with wipefs -a';
+
+/** A leg that the record in a disk log does not list gets a full resync, so that leg must not hold unrelated data. */
+async function refuseContentOfAddedLegs(
+  { content, source }: DeviceRequest,
+  legs: OpenLegs,
+  record: MirrorRecord,
+): Promise<void> {
+  if (content.kind === 'take' && source === 'create') return;
+  const inSync = record.legs.filter(({ state }) => state === 'in-sync').slice(0, 1);
+  const added = record.legs.filter(({ uuid }) => uuid === '');
+  const paths = [...inSync, ...added].map(({ path }) => path);
+  await refuseDifferentContent(legs, paths, { allowsStale: true, remedy: WIPE_REMEDY });
+}
+
+/**
+ * `serve --create` keeps the data of the first leg and overwrites older copies of that data. It is not `--force`, so it
+ * does not overwrite unrelated data on another leg or on the log device.
+ */
+async function refuseUnrelatedContent(
+  request: DeviceRequest,
+  legs: OpenLegs,
+  paths: readonly string[],
+): Promise<void> {
+  const remedy = WIPE_REMEDY;
+  await refuseDifferentContent(legs, paths, { allowsStale: true, remedy });
+  const log = logDeviceOf(request.log) ?? logPathOf(request.table ?? '') ?? '';
+  const device = legs.devices.get(log);
+  const found = device && (await probeOrFail(device, `log ${log}`));
+  if (found === undefined) return;
+  throw new ControlError('would-lose-data', `log ${log} carries ${found.description}; ${remedy}`);
 }
 
 /** The lines of the device, whose size is now known. */

@@ -7,16 +7,14 @@
  * | block device, export, `dm:NAME` | its end, if nothing is there: else refused | its end; too short: refused    |
  * | of another set, by force        | its end, as before                        | as above                       |
  *
- * A size is the word of the user that what lies behind it is free.
+ * kept-data.ts checks beforehand that the metadata does not overwrite data that the mirror keeps.
  */
 import { bytesOfSectors, sectorsFloor } from '../../core/base/units.ts';
-import type { BlockDevice } from '../../core/block/device.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LegMetadata } from '../../core/mirror/metadata/superblock.ts';
-import { mapSectorOf, nativeLegSectors, UNIT_SECTORS } from '../../core/mirror/metadata/layout.ts';
+import { mapSectorOf, nativeLegSectors } from '../../core/mirror/metadata/layout.ts';
 import { FileDevice } from '../fsio/file-device.ts';
 import { OpenError } from '../fsio/open-error.ts';
-import { contentAt } from '../legs/content.ts';
 import { controlErrorOf } from '../legs/errors.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import { saidAs, type DeviceRequest } from './request.ts';
@@ -82,51 +80,10 @@ export async function makeRoomAs(
   await makeRoom(legs, path, geometry, false);
 }
 
-/**
- * Of legs whose content becomes the device's none is cut without a word.
- * @throws ControlError would-lose-data
- */
-export async function refuseCut(
-  request: DeviceRequest,
-  legs: OpenLegs,
-  blocks: ReadonlyMap<string, BlockDevice>,
-  marked: Marks,
-  { sectors, regions }: Geometry,
-): Promise<void> {
-  if (request.sizeBytes !== undefined) return;
-  const shortest = Math.min(...[...blocks.values()].map((device) => device.sectors));
-  const sources = request.assumeClean ? [...blocks] : [...blocks].slice(0, 1);
-  for (const [path, device] of sources) {
-    const to = heldOf(
-      device,
-      marked.find((leg) => leg.path === path),
-    );
-    // Only its end, as far as the metadata goes, and the unit that its arithmetic may leave before
-    // it: a leg that is much longer than the others is cut by them, with any log.
-    const end = Math.min(to, mapSectorOf(device.sectors, regions)) - UNIT_SECTORS;
-    const from = Math.max(sectors, end);
-    if (from >= to) continue;
-    const content = await contentAt(legs, path, device, { from, to });
-    if (content === undefined) continue;
-    const way = device.sectors === shortest ? `${withoutRoom(request)}, ` : '';
-    throw new ControlError(
-      'would-lose-data',
-      `leg ${path} carries ${content}, and the device would be ${bytesOfSectors(to - sectors)} bytes shorter than the leg; ` +
-        `${way}${saidAs(request, 'size', bytesOfSectors(sectors))} gives them up`,
-    );
-  }
-}
-
 /** What to say for a mirror that takes nothing of its legs. */
 export function withoutRoom(request: DeviceRequest): string {
   const log = saidAs(request, 'log', 'core');
   return `${log} or ${saidAs(request, 'metadata', 'external:DIR')} takes no room on legs`;
-}
-
-/** How much of a leg is data: of a leg of another set what that had. */
-function heldOf({ sectors }: BlockDevice, mark: Marks[number] | undefined): number {
-  if (mark === undefined) return sectors;
-  return mark.metadata.kind === 'superblock' ? mark.metadata.superblock.dataSectors : 0;
 }
 
 function fileAt(legs: OpenLegs, path: string): FileDevice | undefined {

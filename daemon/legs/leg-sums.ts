@@ -7,7 +7,7 @@ import { REGION_STATE } from '../../core/mirror/metadata/region-map.ts';
 import type { Superblock } from '../../core/mirror/metadata/superblock.ts';
 import { BLOCK_BYTES, BLOCK_SECTORS, SUM } from '../../core/mirror/sums/block-sum.ts';
 import { SECTORS_OF_UNIT, SUMS_OF_UNIT } from '../../core/mirror/sums/sum-table.ts';
-import { readRange } from './content.ts';
+import { readRange } from './sector-io.ts';
 import { legAt } from './metadata.ts';
 
 /** Blocks of 4 KiB, by their numbers. */

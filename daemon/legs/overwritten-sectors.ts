@@ -5,7 +5,7 @@ import { bytesOfSectors, sectorsCeil } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { superblockSectors, SUPERBLOCK_SECTORS } from '../../core/mirror/metadata/layout.ts';
 import type { LaidLeg } from '../../core/mirror/metadata/layout.ts';
-import { submitAlone } from './content.ts';
+import { submitAlone } from './sector-io.ts';
 
 interface Piece {
   readonly device: BlockDevice;

@@ -1,7 +1,7 @@
 /** Whether a remote leg that came back has lost everything. */
 import { open } from 'node:fs/promises';
 import { bytesOfSectors } from '../../core/base/units.ts';
-import { readSectors } from './content.ts';
+import { readSectors } from './sector-io.ts';
 import { isZero } from '../../core/mirror/resync/bytes.ts';
 import type { RemoteLeg } from '../remote/leg.ts';
 

@@ -12,10 +12,10 @@ import { REQ_OP, type ReqOp } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { seenMirror, type DeviceRecord } from '../state/device-record.ts';
 import { eraseLegs, metadataAt } from '../legs/metadata.ts';
-import { readHead, readRange, submitAlone } from '../legs/content.ts';
+import { probeOrFail } from '../legs/content.ts';
 import type { OverwrittenSectors } from '../legs/overwritten-sectors.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import { signatureOf } from '../legs/signature.ts';
+import { readRange, submitAlone } from '../legs/sector-io.ts';
 import { withoutNew } from '../legs/emptiness.ts';
 import { mirrorLineOf, type MirrorLine } from './table.ts';
 import {
@@ -46,6 +46,8 @@ export interface LogFound {
   readonly bytes: Uint8Array | null;
   /** Who is in sync, by a daemon without a state directory. */
   readonly record: MirrorRecord | null;
+  /** The size of the mirror that `record` describes. */
+  readonly recordedSectors?: number;
 }
 
 export const NO_LOG: LogFound = { bytes: null, record: null };
@@ -93,8 +95,9 @@ export async function lookAtLog(
     // On record: an empty log says of no region that it is clean.
     return rule === 'recorded' ? { bytes: new Uint8Array(length), record: null } : NO_LOG;
   }
-  const record = rule === 'recorded' ? null : await servedRecord(device, mirror, bytes);
-  if (record !== null || rule === 'recorded') return { bytes, record };
+  if (rule === 'recorded') return { bytes, record: null };
+  const served = await servedRecord(device, mirror, bytes);
+  if (served !== null) return served;
   if (force && rule === 'new') return NO_LOG;
   if (rule === 'new') {
     throw new ControlError(
@@ -174,7 +177,7 @@ async function servedRecord(
   device: BlockDevice,
   { args, sectors }: LoggedMirror,
   bytes: Uint8Array,
-): Promise<MirrorRecord | null> {
+): Promise<LogFound | null> {
   const [found] = await metadataAt([{ device }]);
   if (found?.kind !== 'superblock' || found.superblock.legUuid !== NO_LEG) return null;
   const word = found.superblock;
@@ -186,7 +189,8 @@ async function servedRecord(
   // Of regions of another size, or of a longer mirror, nobody can tell: the log knows of none.
   const isSame = word.dataSectors === sectors && word.regionSectors === args.regionSectors;
   if (!isSame) bytes.fill(0, DISK_LOG_COUNT_AT, DISK_LOG_HEADER_BYTES);
-  return withoutNew(seenMirror(listed, word), device.name);
+  const record = await withoutNew(seenMirror(listed, word), device.name);
+  return { bytes, record, recordedSectors: word.dataSectors };
 }
 
 /**
@@ -225,7 +229,7 @@ async function refuseOtherData(
   force: boolean,
 ): Promise<void> {
   if (force && rule !== 'recorded') return;
-  const found = signatureOf(await readHead(device));
+  const found = (await probeOrFail(device, `log ${path}`))?.description;
   const magic = new DataView(bytes.buffer, bytes.byteOffset).getUint32(0, true);
   if (found === undefined && magic === 0) return;
   const what = found ?? `no dirty log: it begins with 0x${magic.toString(16).padStart(8, '0')}`;

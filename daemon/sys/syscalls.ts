@@ -48,6 +48,8 @@ export interface SystemCalls {
   shutdown(fd: number, how: number): void;
   /** The other end has closed both ways, whatever of its bytes is still unread. */
   isHungUp(fd: number): boolean;
+  /** memfd_create(2), close-on-exec: the descriptor. */
+  memfdCreate(name: string): number;
   /** dup(2), close-on-exec: the descriptor. */
   dup(fd: number): number;
   close(fd: number): void;
@@ -117,6 +119,7 @@ const F_SETFD = 2;
 const F_GETFL = 3;
 const F_SETFL = 4;
 const F_DUPFD_CLOEXEC = 1030;
+const MFD_CLOEXEC = 1;
 const SOL_SOCKET = 1;
 const SO_PEERCRED = 17;
 const SO_PEERGROUPS = 59;
@@ -195,6 +198,7 @@ const PROTOTYPES = {
   shutdown: 'int shutdown(int fd, int how)',
   poll: 'int poll(int32_t *fds, ulong count, int timeout)',
   fcntl: 'int fcntl(int fd, int command, int argument)',
+  memfdCreate: 'int memfd_create(const char *name, uint32_t flags)',
   close: 'int close(int fd)',
   execv: 'int execv(const char *path, const char **argv)',
   prctl: 'int prctl(int option, ulong a, ulong b, ulong c, ulong d)',
@@ -246,6 +250,7 @@ function bind(koffi: Koffi): SystemCalls {
     receive: (fd, message) => result(c.recv(fd, message, message.length, MSG_DONTWAIT)),
     shutdown: (fd, how) => void c.shutdown(fd, how),
     isHungUp: (fd) => isHungUp(c.poll, fd),
+    memfdCreate: (name) => result(c.memfdCreate(name, MFD_CLOEXEC)),
     dup: (fd) => result(c.fcntl(fd, F_DUPFD_CLOEXEC, 0)),
     close: (fd) => void c.close(fd),
     keepOverExec: (fd) => void c.fcntl(fd, F_SETFD, 0),

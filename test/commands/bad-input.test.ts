@@ -45,7 +45,7 @@ function snapshot(): readonly string[] {
   });
 }
 
-const EXT4 = 'leg F/fs.img carries an ext2/3/4 file system';
+const EXT4 = 'leg F/fs.img carries a filesystem (ext2)';
 const FIRST = `${EXT4}; it is the first leg: its data stays, and would be copied over the others`;
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 
@@ -197,7 +197,7 @@ describe('dmio serve', () => {
     makeBadLegs();
     copyFileSync('fs.img', 'copy.img');
     blank('zero.img', 4 * MIB);
-    const why = `${EXT4.replace('F/', path('/'))}; the first leg would be copied over it; --create does that`;
+    const why = `${EXT4.replace('F/', path('/'))}; the first leg would be copied over it; --create does that to an older copy of the first leg, and wipefs -a erases anything else`;
     await refused(5, why, 'serve --socket nbd.sock --mirror zero.img fs.img');
     await serve('--mirror fs.img copy.img');
   });

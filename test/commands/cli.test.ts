@@ -179,7 +179,7 @@ describe('where the kernel has no nbd', () => {
       checks: { name: string; verdict: string; finding: string; remedy: string | null }[];
     };
     const names =
-      'node,native calls,kernel,nbd module,nbd-client,jq,privileges,memory flushing,io_uring,open files,locked memory,systemd,daemon';
+      'node,native calls,kernel,nbd module,nbd-client,jq,blkid,privileges,memory flushing,io_uring,open files,locked memory,systemd,daemon';
     expect(checks.map(({ name }) => name).join()).toBe(names);
     for (const { verdict, finding, remedy } of checks) {
       expect(['ok', 'warn', 'bad']).toContain(verdict);

@@ -184,7 +184,7 @@ describe('a mirror with a disk log', () => {
 describe('a log file that is not there, or empty', () => {
   it('is made for legs that are, as long as they need it; nothing of it stays of a mirror that is refused', async () => {
     for (const leg of ['a.img', 'b.img']) writeFileSync(leg, Buffer.alloc(16 * MIB));
-    writeFileSync('b.img', 'XFSB', { flag: 'r+' });
+    writeFileSync('b.img', 'QFI\xfb', { encoding: 'latin1', flag: 'r+' });
     writeFileSync('empty', '');
     await start();
     const small = 'create data --mirror a.img b.img --region-size 1K --log';

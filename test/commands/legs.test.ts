@@ -191,8 +191,8 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
       [1, /same file/, 'add data link.img'],
       [1, /is a directory/, 'add data folder'],
       [1, /too small/, 'add data small.img'],
-      [5, /carries an ext2\/3\/4 file system; .*--force/, 'add data fs.img'],
-      [5, /carries an ext2\/3\/4/, 'replace data 0 fs.img'],
+      [5, /carries a filesystem \(ext\d\); .*--force/, 'add data fs.img'],
+      [5, /carries a filesystem \(ext\d\)/, 'replace data 0 fs.img'],
       [2, /missing required argument/, 'add data'],
     ];
     for (const [code, words, line] of refusals) await refused(code, words, `leg ${line}`);

@@ -266,7 +266,7 @@ describe('a leg that cannot be made longer, and is data to its end', () => {
     await ok('create full --table', `0 8192 linear ${path('full')} 0`);
     const make = 'create data --mirror dm:full b.img';
     const words =
-      /dm:full carries data, .* be (\d+) bytes shorter than the leg; --log core or .*, --size (\d+) gives them up/;
+      /dm:full carries unidentified data, .* 4194304 bytes .* only (\d+) bytes; .*external metadata/;
     for (const more of [[], ['--force'], ['--force', '--assume-clean']]) {
       await refused(5, words, make, ...more);
     }
@@ -276,8 +276,8 @@ describe('a leg that cannot be made longer, and is data to its end', () => {
     expect((await status()).sizeBytes).toBe(4 * MIB);
     await ok('remove data');
     expect(dataOf('b.img', 4 * MIB).equals(Buffer.alloc(4 * MIB, 'full'))).toBe(true);
-    const [, lost, size = ''] = words.exec((await dmio(make)).stderr) ?? [];
-    expect(Number(lost) + Number(size)).toBe(4 * MIB);
+    const [, size = ''] = words.exec((await dmio(make)).stderr) ?? [];
+    expect(Number(size)).toBeLessThan(4 * MIB);
     await ok(make, '--size', size);
     expect((await status()).sizeBytes).toBe(Number(size));
   });

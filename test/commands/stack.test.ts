@@ -120,7 +120,7 @@ describe('a device on others', () => {
   });
 
   it.each([
-    ['core', /carries an ext2\/3\/4 file system of its own/],
+    ['core', /carries a filesystem \(ext\d\) of its own/],
     ['native', /may be another file or disk/],
   ])(
     'comes back to a mirror by itself with its own table, not with that of a stranger: %s log',

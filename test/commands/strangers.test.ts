@@ -3,6 +3,7 @@ import { renameSync, truncateSync, writeFileSync } from 'node:fs';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { request } from '../support/nbd-messages.ts';
 import { RawClient } from '../support/raw-client.ts';
+import { run } from '../support/run.ts';
 import {
   MIB,
   path,
@@ -14,7 +15,6 @@ import {
   status,
   until,
   dataOf,
-  overwrite,
 } from '../support/in-process.ts';
 
 it.each(['core', 'native'])(
@@ -52,16 +52,23 @@ it.each(['core', 'native'])(
 
 describe('a leg with a file system that has no identity, which has changed since', () => {
   const SUPERBLOCK = 1024;
-  const MARK = '\x5a\x4d';
 
-  /** A minix file system, as far as anybody looks; `mounts` is what changes in use. */
+  /** Returns the superblock of a real minix filesystem, with an unused byte that stands for what changes in use. */
+  function makeSuperblock(mounts: number): Buffer {
+    writeFileSync('minix.img', Buffer.alloc(MIB));
+    expect(run(path('.'), 'mkfs.minix', '-3', 'minix.img')).toMatchObject({ code: 0 });
+    const sector = dataOf('minix.img', SUPERBLOCK + 512).subarray(SUPERBLOCK);
+    sector[100] = mounts;
+    return sector;
+  }
+
   function mount(file: string, mounts: number): void {
-    overwrite(file, SUPERBLOCK + 24, `${MARK}${String(mounts)}`);
+    const head = Buffer.concat([dataOf(file, SUPERBLOCK), makeSuperblock(mounts)]);
+    writeFileSync(file, head, { flag: 'r+' });
   }
 
   async function mountDevice(mounts: number): Promise<void> {
-    const sector = Buffer.alloc(512);
-    sector.write(`${MARK}${String(mounts)}`, 24, 'latin1');
+    const sector = makeSuperblock(mounts);
     const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'data');
     client.send(request({ type: COMMAND.WRITE, offset: SUPERBLOCK }, sector));
     expect((await client.readReply()).error).toBe(0);
@@ -93,7 +100,7 @@ describe('a leg with a file system that has no identity, which has changed since
       renameSync('new.img', 'b.img');
       // Nor does the first refusal make it the leg.
       for (let i = 0; i < 2; i += 1) {
-        await refused(5, 'carries a minix file system of its own', 'leg re-add data b.img');
+        await refused(5, 'carries a filesystem (minix) of its own', 'leg re-add data b.img');
       }
       await stop();
     },

@@ -35,6 +35,8 @@ export const REQUIREMENTS: readonly Requirement[] = [
   { command: 'mke2fs', debian: 'e2fsprogs', why: 'a real file system on a mirror' },
   { command: 'e2fsck', debian: 'e2fsprogs', why: 'and the proof that it survived' },
   { command: 'mkfs.xfs', debian: 'xfsprogs', why: 'another real file system' },
+  { command: 'blkid', debian: 'util-linux', why: 'recognizes existing data on a leg' },
+  { command: 'sfdisk', debian: 'fdisk', why: 'real partition tables on a leg' },
   { command: 'losetup', debian: 'mount', why: 'mounts it as a block device' },
   { command: 'ip', debian: 'iproute2', why: 'hosts of their own, in network namespaces' },
   { command: 'tc', debian: 'iproute2', why: 'packets that are lost on the way to them' },

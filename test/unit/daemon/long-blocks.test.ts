@@ -4,7 +4,7 @@ import { join } from 'node:path';
 
 import { REQ_OP } from '../../../core/block/op.ts';
 import { Export } from '../../../core/export/export.ts';
-import { submitAlone } from '../../../daemon/legs/content.ts';
+import { submitAlone } from '../../../daemon/legs/sector-io.ts';
 import { TestHost } from '../../support/device-manager.ts';
 import { describeAsRoot, runProgram } from '../../support/root-only.ts';
 import { tempDirectory } from '../../support/temp.ts';

@@ -4,7 +4,7 @@ import { copyFileSync } from 'node:fs';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
-import { readSectors, submitAlone } from '../../../daemon/legs/content.ts';
+import { readSectors, submitAlone } from '../../../daemon/legs/sector-io.ts';
 import { blocksOf, TestHost } from '../../support/device-manager.ts';
 
 const DATA = Buffer.alloc(4096, 7);

@@ -2,7 +2,7 @@
 import { readFileSync, renameSync } from 'node:fs';
 
 import { REQ_OP } from '../../../core/block/op.ts';
-import { readSectors, submitAlone } from '../../../daemon/legs/content.ts';
+import { readSectors, submitAlone } from '../../../daemon/legs/sector-io.ts';
 import type { DeviceManager } from '../../../daemon/devices/manager.ts';
 import { blocksOf, managerOn, requestOf, TestHost } from '../../support/device-manager.ts';
 

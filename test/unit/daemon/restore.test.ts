@@ -13,7 +13,7 @@ import { setImmediate as turn } from 'node:timers/promises';
 import type { LogFields } from '../../../core/base/ports.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
-import { submitAlone } from '../../../daemon/legs/content.ts';
+import { submitAlone } from '../../../daemon/legs/sector-io.ts';
 import { openFileDevice } from '../../../daemon/fsio/open-file.ts';
 import { createNodeLoop } from '../../../daemon/node-loop.ts';
 import { at } from '../../sim/at.ts';

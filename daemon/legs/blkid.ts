@@ -1,0 +1,50 @@
+/** Runs `blkid -p` of util-linux, which identifies filesystems, partition tables, RAID members and volumes. */
+import { spawn, type ChildProcess } from 'node:child_process';
+import { findProgram } from '../attach/nbd-client.ts';
+
+/** The tags that blkid prints, such as TYPE, USAGE, UUID and PTTYPE. */
+export type BlkidTags = ReadonlyMap<string, string>;
+
+/** Exit codes of blkid(8). */
+const EXIT = { FOUND: 0, NOT_FOUND: 2, AMBIVALENT: 8 } as const;
+const TIMEOUT_MS = 60_000;
+
+/**
+ * Probes an open file or block device.
+ *
+ * blkid opens the descriptor again through /proc. It therefore sees the same file even if the path has been replaced,
+ * and it reads without O_DIRECT. It takes no lock and does not use O_EXCL, so the daemon keeps both meanwhile. It is a
+ * child process and not a library call, so that a parser bug triggered by a leg's content cannot crash the daemon.
+ *
+ * @throws Error if blkid is not installed, fails or times out
+ */
+export async function runBlkid(fd: number): Promise<BlkidTags | 'nothing' | 'ambivalent'> {
+  const program = findProgram('blkid');
+  if (program === undefined) throw new Error('blkid is not installed (apt-get install util-linux)');
+  const child: ChildProcess = spawn(program, ['-p', '-o', 'export', '/proc/self/fd/3'], {
+    stdio: ['ignore', 'pipe', 'pipe', fd],
+    // LIBBLKID_DEBUG and similar variables would change the output.
+    env: {},
+    timeout: TIMEOUT_MS,
+    killSignal: 'SIGKILL',
+  });
+  let stdout = '';
+  let stderr = '';
+  const code = await new Promise<number | null>((resolve, reject) => {
+    child.on('error', reject);
+    child.on('close', resolve);
+    child.stdout?.on('data', (data: Buffer) => (stdout += data.toString()));
+    child.stderr?.on('data', (data: Buffer) => (stderr += data.toString()));
+  });
+  if (code === EXIT.FOUND) return parseTags(stdout);
+  if (code === EXIT.AMBIVALENT) return 'ambivalent';
+  // blkid also exits with 2 if it cannot open the device. Only the message distinguishes that from an empty device.
+  if (code === EXIT.NOT_FOUND && stderr === '') return 'nothing';
+  const ending = code === null ? 'crashed or timed out' : `exited with ${code}`;
+  throw new Error(`blkid ${ending} (${stderr.trim().split('\n').at(-1) || 'no message'})`);
+}
+
+function parseTags(output: string): BlkidTags {
+  const lines = [...output.matchAll(/^(\w+)=(.*)$/gm)];
+  return new Map(lines.map(([, name = '', value = '']) => [name, value]));
+}

@@ -1,0 +1,82 @@
+/**
+ * Reads how far a filesystem or partition table extends, from a header that blkid has identified. blkid itself reports
+ * sizes only since util-linux 2.39, and never the position of the backup GPT.
+ */
+import { crc32 } from 'node:zlib';
+import { SECTOR_SIZE } from '../../core/base/units.ts';
+
+export interface Extent {
+  /** The offset of the first byte after the content. */
+  readonly endBytes: number;
+  /** The program that can shrink the content, if there is one. */
+  readonly shrinkWith?: 'resize2fs' | 'btrfs filesystem resize' | 'fdisk';
+}
+
+/** All fields that are read here lie within this many bytes of the start. */
+const HEADER_BYTES = 68 * 1024;
+
+/**
+ * Returns the extent of the content, or undefined if it cannot be determined.
+ * @param format blkid's TYPE or PTTYPE
+ * @param head the first bytes of the device
+ */
+export function readExtent(
+  format: string,
+  head: Buffer,
+  logicalBlockBytes: number,
+): Extent | undefined {
+  const extent = parseExtent(format, Buffer.concat([head], HEADER_BYTES), logicalBlockBytes);
+  const isPlausible = extent && Number.isSafeInteger(extent.endBytes) && extent.endBytes > 0;
+  return isPlausible === true ? extent : undefined;
+}
+
+function parseExtent(format: string, head: Buffer, logicalBlockBytes: number): Extent | undefined {
+  switch (format) {
+    case 'ext2':
+    case 'ext3':
+    case 'ext4':
+      return { endBytes: readExtBytes(head.subarray(1024)), shrinkWith: 'resize2fs' };
+    case 'xfs':
+      // sb_dblocks times sb_blocksize. XFS cannot be shrunk.
+      return { endBytes: Number(head.readBigUInt64BE(8)) * head.readUInt32BE(4) };
+    case 'btrfs':
+      // dev_item.total_bytes, the part of the filesystem that is on this device.
+      return {
+        endBytes: Number(head.readBigUInt64LE(0x1_00d1)),
+        shrinkWith: 'btrfs filesystem resize',
+      };
+    case 'dos':
+      return { endBytes: readMbrSectors(head) * logicalBlockBytes, shrinkWith: 'fdisk' };
+    case 'gpt':
+      return readGptExtent(head.subarray(SECTOR_SIZE, 2 * SECTOR_SIZE));
+    default:
+      return undefined;
+  }
+}
+
+function readExtBytes(superblock: Buffer): number {
+  const INCOMPAT_64BIT = 0x80;
+  const is64Bit = (superblock.readUInt32LE(0x60) & INCOMPAT_64BIT) !== 0;
+  const blocksHigh = is64Bit ? superblock.readUInt32LE(0x150) : 0;
+  const blocks = blocksHigh * 2 ** 32 + superblock.readUInt32LE(0x4);
+  const blockBytes = 1024 * 2 ** superblock.readUInt32LE(0x18);
+  return blocks * blockBytes;
+}
+
+/** Returns the end of the last primary partition. Logical partitions lie inside an extended primary partition. */
+function readMbrSectors(mbr: Buffer): number {
+  const entries = [446, 462, 478, 494];
+  return Math.max(1, ...entries.map((at) => mbr.readUInt32LE(at + 8) + mbr.readUInt32LE(at + 12)));
+}
+
+/** A GPT ends with its backup header, which follows all partitions. */
+function readGptExtent(sector: Buffer): Extent | undefined {
+  // blkid also accepts a GPT of which only the backup is valid, so the primary header has to be verified here.
+  const header = Buffer.from(sector.subarray(0, sector.readUInt32LE(12)));
+  if (header.length < 92) return undefined;
+  const checksum = header.readUInt32LE(16);
+  if (crc32(header.fill(0, 16, 20)) !== checksum) return undefined;
+  const backupLba = Number(header.readBigUInt64LE(32));
+  const lastUsableLba = Number(header.readBigUInt64LE(48));
+  return backupLba > lastUsableLba ? { endBytes: (backupLba + 1) * SECTOR_SIZE } : undefined;
+}

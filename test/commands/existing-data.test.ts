@@ -1,0 +1,370 @@
+// A mirror neither overwrites nor truncates data that is already on a leg. The images come from the real mkfs and
+// sfdisk programs.
+import { execFileSync } from 'node:child_process';
+import { createHash } from 'node:crypto';
+import { copyFileSync, mkdirSync, readFileSync, truncateSync, writeFileSync } from 'node:fs';
+
+import {
+  MIB,
+  blank,
+  dmio,
+  inSync,
+  ok,
+  overwrite,
+  path,
+  refused,
+  serve,
+  start,
+  status,
+  stop,
+} from '../support/in-process.ts';
+import { nbdkit, type SocketServer } from '../support/remote-servers.ts';
+import { describeAsRoot } from '../support/root-only.ts';
+import { ENVIRONMENT } from '../support/run.ts';
+
+const LEG_BYTES = 16 * MIB;
+const SERVE = 'serve --socket nbd.sock --engine node';
+
+function shell(line: string): string {
+  const options = { cwd: path('.'), env: ENVIRONMENT, encoding: 'utf8', stdio: 'pipe' } as const;
+  return execFileSync('/bin/sh', ['-ec', line], options).trim();
+}
+
+/** Creates an image and runs `command`, in which `@` stands for the image. */
+function makeImage(name: string, command: string, bytes = LEG_BYTES): void {
+  blank(name, bytes);
+  shell(command.replaceAll('@', name));
+}
+
+/** Writes an md 0.90 superblock 64 KiB before the end. mdadm cannot do this without the md driver. */
+function addMdSuperblock(name: string): void {
+  const words = [0xa92b4efc, 0, 90, 0, 0, 1, 1, 5, LEG_BYTES / 1024 - 64, 3, 3, 0, 0, 2, 3, 4];
+  const image = readFileSync(name);
+  words.forEach((word, i) => image.writeUInt32LE(word, LEG_BYTES - 65_536 + 4 * i));
+  writeFileSync(name, image);
+}
+
+function hashFile(name: string): string {
+  return createHash('sha1').update(readFileSync(name)).digest('hex');
+}
+
+const servers: SocketServer[] = [];
+afterEach(async () => {
+  await stop();
+  for (const server of servers.splice(0)) await server.kill();
+});
+
+/** Serves a file with nbdkit and returns the URI. Unlike a file, an export cannot grow to hold metadata. */
+async function exportFile(name: string, ...more: readonly string[]): Promise<string> {
+  servers.push(await nbdkit(path('.'), name, 'file', path(name), ...more).start());
+  return `nbd+unix:///?socket=${path(name)}.sock`;
+}
+
+/** Runs `body` with a shell script in place of blkid. */
+async function withFakeBlkid(script: string, body: () => Promise<void>): Promise<void> {
+  mkdirSync('bin');
+  writeFileSync('bin/blkid', `#!/bin/sh\n${script}\n`, { mode: 0o755 });
+  await withSearchPath(path('bin'), body);
+}
+
+async function withSearchPath(directory: string, body: () => Promise<void>): Promise<void> {
+  const before = process.env['PATH'];
+  process.env['PATH'] = directory;
+  try {
+    await body();
+  } finally {
+    process.env['PATH'] = before;
+  }
+}
+
+describe('an md member whose superblock is at its end', () => {
+  const MEMBER = /md\.img\S* carries a member of an array .*\(linux_raid_member\)/;
+  let before = '';
+  beforeEach(() => {
+    for (const name of ['a.img', 'b.img', 'md.img']) blank(name, LEG_BYTES);
+    addMdSuperblock('md.img');
+    before = hashFile('md.img');
+  });
+
+  it.each([
+    'create m --mirror a.img md.img',
+    'create m --mirror a.img md.img --log core',
+    'create m --mirror a.img md.img --metadata external:.',
+    'create m --mirror a.img b.img --log disk=md.img',
+    "create m --table '0 8192 mirror core 1 128 2 a.img 0 md.img 0'",
+  ])('is not overwritten by %s', async (command) => {
+    await start();
+    await refused(5, MEMBER, command);
+    expect(hashFile('md.img')).toBe(before);
+    await ok(command, '--force');
+  });
+
+  it.each([
+    '--mirror a.img md.img',
+    '--mirror a.img md.img --create',
+    '--mirror a.img md.img --create --log core',
+    '--mirror a.img b.img --create --log disk=md.img',
+  ])('is not overwritten by serve %s', async (options) => {
+    await refused(5, MEMBER, `${SERVE} ${options}`);
+    expect(hashFile('md.img')).toBe(before);
+  });
+
+  it('is not overwritten by serve as a new leg of a mirror with a disk log', async () => {
+    shell('mkfs.ext4 -q a.img');
+    await serve('--mirror a.img b.img --log disk=log --create --size 16M');
+    await stop();
+    await refused(5, MEMBER, `${SERVE} --mirror a.img md.img --log disk=log`);
+    expect(hashFile('md.img')).toBe(before);
+  });
+
+  it('is not overwritten by leg add, leg replace, leg re-add or reload', async () => {
+    await start();
+    await ok('create m --mirror a.img b.img --log core --assume-clean');
+    await refused(5, MEMBER, 'leg add m md.img');
+    await refused(5, MEMBER, 'leg replace m b.img md.img');
+    await refused(5, MEMBER, "reload m --table '0 32768 mirror core 1 1024 2 a.img 0 md.img 0'");
+    expect(hashFile('md.img')).toBe(before);
+    await ok('leg fail m b.img');
+    copyFileSync('md.img', 'b.img');
+    await refused(5, /b\.img carries .*linux_raid_member/, 'leg re-add m b.img');
+    expect(hashFile('b.img')).toBe(before);
+  });
+
+  it('is not overwritten by a device of the config file', async () => {
+    await start('[device.m]\nmirror = ["a.img", "md.img"]\n');
+    expect(await ok('status m')).toMatch(MEMBER);
+    expect(hashFile('md.img')).toBe(before);
+  });
+
+  it('is not overwritten as a remote leg', async () => {
+    await start();
+    await refused(5, MEMBER, 'create m --mirror a.img', await exportFile('md.img'));
+    expect(hashFile('md.img')).toBe(before);
+  });
+
+  it('is recognized when sbin is not in PATH', async () => {
+    await start();
+    await withSearchPath('/nowhere', () => refused(5, MEMBER, 'create m --mirror a.img md.img'));
+  });
+});
+
+describe('probing a leg', () => {
+  beforeEach(async () => {
+    blank('a.img', LEG_BYTES);
+    await start();
+  });
+
+  it.each([
+    ['a filesystem (ext4)', 'mkfs.ext4 -q @'],
+    ['a filesystem (minix)', 'mkfs.minix -3 @'],
+    ['a volume (swap)', 'mkswap @'],
+    ['a partition table (gpt)', 'echo , | sfdisk --no-tell-kernel -X gpt @'],
+    ['a partition table (dos)', 'echo , | sfdisk --no-tell-kernel -X dos @'],
+    ['a disk image (qcow2)', 'qemu-img create -f qcow2 @ 1G; truncate -s 16M @'],
+    ['a filesystem (ntfs)', "printf '...NTFS    ' | dd of=@ conv=notrunc"],
+  ])('finds %s on a local and on a remote leg', async (description, command) => {
+    makeImage('b.img', command);
+    for (const leg of ['b.img', await exportFile('b.img')]) {
+      await refused(5, `carries ${description};`, 'create m --mirror a.img', leg);
+    }
+  });
+
+  it('treats conflicting signatures as data', async () => {
+    makeImage('b.img', 'mkfs.ext4 -q @');
+    makeImage('bfs.img', 'mkfs.bfs @; dd if=@ of=b.img bs=512 count=1 conv=notrunc');
+    await refused(5, /b\.img carries a mix of conflicting/, 'create m --mirror a.img b.img');
+  });
+
+  it('accepts a leg with data that has no signature', async () => {
+    writeFileSync('b.img', Buffer.alloc(LEG_BYTES, 'noise'));
+    await ok('create m --mirror a.img b.img');
+    expect((await status('m')).sizeBytes).toBe(LEG_BYTES);
+  });
+
+  it.each([
+    ['cannot open the leg', 'echo "Permission denied" >&2; exit 2'],
+    ['fails', 'exit 4'],
+    ['crashes', 'kill -KILL $$'],
+  ])('does not treat the leg as empty if blkid %s', async (_, script) => {
+    makeImage('b.img', 'mkfs.ext4 -q @');
+    await withFakeBlkid(script, () =>
+      refused(1, /b\.img cannot be checked .*: blkid/, 'create m --mirror a.img b.img'),
+    );
+  });
+
+  it('does not treat the leg as empty if a part with signatures is unreadable', async () => {
+    blank('b.img', LEG_BYTES);
+    await ok("create low --table '0 30720 linear b.img 0\n30720 8 error\n30728 2040 zero'");
+    await refused(1, /dm:low cannot be checked .*EIO/, 'create m --mirror a.img dm:low --log core');
+  });
+
+  it('does not start blkid for legs of zeros', async () => {
+    blank('b.img', LEG_BYTES);
+    await withFakeBlkid('exit 4', async () => {
+      expect((await dmio('create m --mirror a.img b.img')).code).toBe(0);
+    });
+  });
+});
+
+it('lets serve --create overwrite an older copy of the first leg', async () => {
+  makeImage('a.img', 'mkfs.ext4 -q @; cp @ b.img; e2label @ newer');
+  await refused(5, /b\.img carries a filesystem/, `${SERVE} --mirror a.img b.img`);
+  await serve('--mirror a.img b.img --create --name data');
+  await inSync();
+  expect(shell('e2label b.img')).toBe('newer');
+});
+
+describe('the size of a mirror that keeps the data of a leg', () => {
+  const TOO_SMALL =
+    /carries a filesystem \(ext4\) of 16777216 bytes, but the device would have only/;
+  const MODES = ['--log native', '--log core', '--log disk=log', '--metadata external:.'];
+
+  it.each(MODES)('is not reduced by --size or by a smaller leg with %s', async (mode) => {
+    makeImage('a.img', 'mkfs.ext4 -q @');
+    blank('b.img', LEG_BYTES);
+    blank('small.img', 12 * MIB);
+    const before = hashFile('a.img');
+    await refused(5, TOO_SMALL, `${SERVE} --create ${mode} --mirror a.img b.img --size 12M`);
+    await start();
+    await refused(5, TOO_SMALL, `create m --force ${mode} --mirror a.img b.img --size 12M`);
+    await refused(5, /enlarge \S+small\.img/, `create m --force ${mode} --mirror a.img small.img`);
+    expect(hashFile('a.img')).toBe(before);
+  });
+
+  it('is not reduced by a table or by the config file', async () => {
+    makeImage('a.img', 'mkfs.ext4 -q @; cp @ b.img');
+    await start('[device.c]\nmirror = ["a.img", "b.img"]\nsize = "12MiB"\nassume-clean = true\n');
+    expect(await ok('status c')).toMatch(TOO_SMALL);
+    await stop();
+    await start('');
+    for (const type of ['core', 'native']) {
+      const table = `0 24576 mirror ${type} 1 128 2 a.img 0 b.img 0`;
+      await refused(5, TOO_SMALL, 'create m --force --table', table);
+    }
+  });
+
+  it('is not reduced when serve restarts a mirror with a disk log', async () => {
+    makeImage('a.img', 'mkfs.ext4 -q @');
+    await serve('--mirror a.img b.img --log disk=log --create --size 16M');
+    await stop();
+    await refused(5, TOO_SMALL, `${SERVE} --mirror a.img b.img --log disk=log --size 12M`);
+  });
+
+  it('depends on the second leg only if the legs are declared to be in sync', async () => {
+    blank('a.img', 12 * MIB);
+    makeImage('b.img', 'mkfs.ext4 -q @');
+    await start();
+    await refused(5, TOO_SMALL, 'create m --mirror a.img b.img --force --assume-clean');
+    await ok('create m --mirror a.img b.img --force');
+  });
+
+  it('does not rely on the metadata of an earlier mirror that a later filesystem covers', async () => {
+    await start();
+    await ok('create m --mirror a.img b.img --size 16M');
+    await ok('remove m');
+    makeImage(
+      'fs.img',
+      'mkfs.ext4 -q -b 4096 @; dd if=@ of=a.img conv=notrunc',
+      LEG_BYTES + 16_384,
+    );
+    await refused(5, /\(ext4\) of 16793600 bytes/, 'create m --mirror a.img b.img --force');
+  });
+
+  it.each([
+    ['ext2', 'mkfs.ext2 -q -b 4096 @', 8 * MIB],
+    ['ext4', 'mkfs.ext4 -q -O 64bit @', 8 * MIB],
+    ['xfs', 'mkfs.xfs -q @', 300 * MIB],
+    ['dos', 'echo , | sfdisk --no-tell-kernel -X dos @', 8 * MIB],
+    // The partition ends at 2 MiB, so only the backup GPT is at stake.
+    ['gpt', 'echo ,1M | sfdisk --no-tell-kernel -X gpt @', 8 * MIB],
+  ])('may equal the extent of %s, but not be one sector less', async (format, command, bytes) => {
+    makeImage('a.img', command, bytes);
+    truncateSync('a.img', bytes + 8 * MIB);
+    await start();
+    const create = 'create m --mirror a.img b.img --log core --force --size';
+    await refused(5, `(${format}) of ${bytes} bytes`, create, String(bytes - 512));
+    await ok(create, String(bytes));
+  });
+
+  it.each([
+    ['a format without a known size', () => shell('mkfs.minix a.img 4096')],
+    [
+      'an ext4 filesystem inside an md member',
+      () => {
+        shell('mkfs.ext4 -q a.img 4M');
+        addMdSuperblock('a.img');
+      },
+    ],
+    [
+      'a GPT with a damaged primary header',
+      () => {
+        shell('echo ,1M | sfdisk --no-tell-kernel -X gpt a.img');
+        overwrite('a.img', 512 + 33, '\x01');
+      },
+    ],
+  ])('covers the whole leg for %s', async (_, prepare) => {
+    blank('a.img', LEG_BYTES);
+    prepare();
+    await start();
+    const create = 'create m --mirror a.img b.img --force --size';
+    await refused(5, /all its 16777216 bytes count as data(?!.*shrink)/, create, '12M');
+    await ok(create, '16M');
+  });
+
+  it('covers the whole leg if blkid fails', async () => {
+    makeImage('a.img', 'mkfs.ext4 -q @ 4M; truncate -s 16M @');
+    await start();
+    const create = 'create m --mirror a.img b.img --force --size 12M';
+    await withFakeBlkid('exit 4', () => refused(5, /cannot be checked .*all its 16777216/, create));
+  });
+
+  it('does not exclude unidentified data without an explicit size', async () => {
+    writeFileSync('a.img', Buffer.alloc(LEG_BYTES, 'noise'));
+    blank('b.img', 12 * MIB);
+    await start();
+    const create = 'create m --mirror a.img b.img --log core --force';
+    await refused(5, /a\.img carries unidentified data/, create);
+    await ok(create, '--size', '12M');
+  });
+
+  it('keeps a filesystem that fills an export if the metadata is external', async () => {
+    makeImage('a.img', 'mkfs.ext4 -q @');
+    blank('b.img', LEG_BYTES);
+    const before = hashFile('a.img');
+    await start();
+    const create = `create data --mirror ${await exportFile('a.img')} b.img --force`;
+    await refused(5, /use external metadata \(--metadata external:DIR\).*shrink/, create);
+    await ok(create, '--metadata', 'external:.');
+    await inSync();
+    expect([hashFile('a.img'), hashFile('b.img')]).toEqual([before, before]);
+  });
+});
+
+describeAsRoot('a disk that an ext4 filesystem fills', () => {
+  it('becomes a leg after the shrink command that the error suggests', async () => {
+    shell('mkdir files; head -c 8M /dev/urandom > files/data');
+    makeImage('disk.img', 'mkfs.ext4 -q -d files @');
+    blank('b.img', LEG_BYTES);
+    const disk = shell('losetup --find --show disk.img');
+    try {
+      await start();
+      const create = `create data --mirror ${disk} b.img --force`;
+      const { code, stderr } = await dmio(create);
+      expect(code).toBe(5);
+      expect(stderr).not.toContain('--size');
+      const [, shrink = 'false'] = /\((e2fsck -f .*K)\)/.exec(stderr) ?? [];
+      // Without a terminal, e2fsck needs -p.
+      shell(shrink.replace('e2fsck -f', 'e2fsck -fp'));
+      await ok(create);
+      await inSync();
+      await ok('remove data');
+      for (const leg of [disk, 'b.img']) {
+        shell(`e2fsck -fn ${leg}; debugfs -R 'dump data copy' ${leg}`);
+        expect(hashFile('copy')).toBe(hashFile('files/data'));
+      }
+    } finally {
+      await stop();
+      shell(`losetup --detach ${disk}`);
+    }
+  });
+});
