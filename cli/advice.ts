@@ -48,9 +48,11 @@ export async function adviceOn(error: unknown, program: Command): Promise<string
   if (meant !== typed && (exit === EXIT.USAGE || exit === EXIT.NOT_FOUND)) {
     return `. Did you mean: dmio ${meant}`;
   }
-  // Of a file system on the first leg, which --force would keep, and so its whole length.
-  const [, used] = /^leg (.+) carries an? .+; it is the first/.exec(error.message) ?? [];
-  if (used !== undefined) return `; to begin without it: wipefs -a ${shellWord(used)}`;
+  const refusal = isUsage ? undefined : error.refusal;
+  // Forcing would keep the data on the source leg, so the way to start empty is to erase its signature.
+  if (refusal?.code === 'leg-has-data' && refusal.isSource) {
+    return `; to begin without it: wipefs -a ${shellWord(refusal.leg)}`;
+  }
   if (!isUsage) return asThingsStand(error, program);
   return WANT_EXAMPLE.has(error.code) ? `. Example: ${exampleOf(commandIn(program))}` : '';
 }
@@ -63,7 +65,7 @@ function commandIn(program: Command): Command {
 }
 
 /** Which devices and legs there are, and what is to be done first. */
-async function asThingsStand({ code, message }: ControlError, program: Command): Promise<string> {
+async function asThingsStand({ code, refusal }: ControlError, program: Command): Promise<string> {
   const { args } = program;
   if (!['no-device', 'no-leg', 'busy', 'would-lose-data'].includes(code)) return '';
   const devices = await new Context(program).call('status', {}).then(
@@ -81,7 +83,7 @@ async function asThingsStand({ code, message }: ControlError, program: Command):
       ? '; there are no devices'
       : `; devices: ${listOf(devices, 'name')}`;
   }
-  if (/has no leg/.test(message)) return `: its legs are ${listOf(device.legs, 'leg')}`;
+  if (refusal?.code === 'unknown-leg') return `: its legs are ${listOf(device.legs, 'leg')}`;
   const isLoss = code === 'would-lose-data' && /^leg (fail|remove)/.test(args.join(' '));
   return isLoss ? `. ${safetyOf(device)}` : '';
 }

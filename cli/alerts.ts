@@ -1,8 +1,9 @@
 /** What somebody is to be told at once: of events, and of what `status` says between them. */
 import { setTimeout as sleep } from 'node:timers/promises';
+import { isDeepStrictEqual } from 'node:util';
 import { ControlError } from '../core/control/error.ts';
 import { isSafe } from '../core/control/safety.ts';
-import type { DeviceStatus, EventStatus } from '../core/control/status.ts';
+import type { DeviceReason, DeviceStatus, EventStatus } from '../core/control/status.ts';
 import type { Context } from './context.ts';
 import { safetyOf } from './safety.ts';
 
@@ -12,17 +13,19 @@ export interface Alert {
   readonly device: string;
   readonly leg: string | null;
   readonly message: string;
+  /** A shorter form of `message`, for the subject of a mail. */
+  readonly subject?: string;
 }
 
 const TOLD = new Set([
   'leg-failed',
   'leg-in-sync',
   'leg-slow',
-  'leg-fast-again',
-  'leg-rot',
+  'leg-latency-recovered',
+  'leg-corruption',
   'device-failed',
-  'device-held',
-  'device-released',
+  'device-io-suspended',
+  'device-io-resumed',
   'scrub-mismatch',
   'log-failed',
 ]);
@@ -32,6 +35,17 @@ const RETRY_MS = 1000;
 /** So long a restart may take. */
 const PATIENCE_MS = 60_000;
 const GONE = 'dmiod does not run, and clients wait or fail. Why: systemctl status dmiod';
+
+/** Alerts of these kinds end with the health of their device, which says what to do. */
+const WITH_HEALTH = new Set(['leg-failed', 'device-io-suspended']);
+
+/** The condition of a whole device. Every change raises an alert. */
+interface Condition {
+  readonly kind: 'safe' | 'degraded' | 'failed';
+  readonly cause: DeviceReason | null;
+}
+
+const NO_TROUBLE: Condition = { kind: 'safe', cause: null };
 
 type Daemon = Pick<Context, 'call'>;
 
@@ -43,7 +57,7 @@ export async function* alertsOf(
   daemon: Daemon,
   patienceMs = PATIENCE_MS,
 ): AsyncGenerator<readonly Alert[], never> {
-  const known = new Map<string, string>();
+  const known = new Map<string, Condition>();
   let { lastSeq: after } = yield* patiently(() => daemon.call('events', {}), patienceMs);
   let news: readonly EventStatus[] = [];
   for (;;) {
@@ -52,12 +66,18 @@ export async function* alertsOf(
       .filter(({ kind }) => TOLD.has(kind))
       .map((event) => alertOf(event, devices));
     for (const device of devices) {
-      const before = known.get(device.name) ?? 'safe';
-      const now = troubleOf(device) ?? before;
+      const before = known.get(device.name) ?? NO_TROUBLE;
+      const now = conditionOf(device) ?? before;
       known.set(device.name, now);
-      const [kind = ''] = now.split(':');
-      if (now !== before) {
-        alerts.push({ kind, device: device.name, leg: null, message: said(device) });
+      if (!isDeepStrictEqual(now, before)) {
+        const subject = `${device.name} is ${device.state}`;
+        alerts.push({
+          kind: now.kind,
+          device: device.name,
+          leg: null,
+          message: said(device),
+          subject,
+        });
       }
     }
     if (alerts.length > 0) yield alerts;
@@ -73,18 +93,18 @@ export async function* alertsOf(
 function alertOf(event: EventStatus, devices: readonly DeviceStatus[]): Alert {
   const { kind, device, leg, message } = event;
   const status = devices.find(({ name }) => name === device);
-  const isTrouble = kind === 'leg-failed' || kind === 'device-held';
-  const way = isTrouble && status !== undefined ? `. ${safetyOf(status)}` : '';
-  return { kind, device, leg, message: `${device}: ${message}${way}` };
+  const subject = `${device}: ${message}`;
+  const health = WITH_HEALTH.has(kind) && status !== undefined ? `. ${said(status)}` : '';
+  return { kind, device, leg, message: subject + health, subject };
 }
 
-/** Undefined: as before, for it is being mended. */
-function troubleOf(device: DeviceStatus): string | undefined {
-  const { state, reason, legs } = device;
+/** Returns undefined during a resync, because the previous condition lasts until the resync finishes. */
+function conditionOf(device: DeviceStatus): Condition | undefined {
+  const { state, cause, legs } = device;
   if (state === 'resyncing') return undefined;
-  if (state === 'failed') return `failed: ${reason ?? ''}`;
+  if (state === 'failed') return { kind: 'failed', cause };
   const isWell = state === 'in-sync' && (legs.length === 0 || isSafe(device));
-  return isWell && reason === null ? 'safe' : `degraded: ${reason ?? ''}`;
+  return isWell && cause === null ? NO_TROUBLE : { kind: 'degraded', cause };
 }
 
 function said(device: DeviceStatus): string {
@@ -92,11 +112,17 @@ function said(device: DeviceStatus): string {
   return reason === null || state === 'failed' ? safetyOf(device) : `${safetyOf(device)} ${reason}`;
 }
 
-/** What another alert says, too, is not said twice. */
+/** Returns one mail for all alerts. The health of a device is left out if another alert already includes it. */
 export function mailOf(alerts: readonly Alert[], address: string, from: string): string {
-  const said = alerts.map(({ message }) => message);
-  const lines = said.filter((line, i) => !said.slice(0, i).some((before) => before.includes(line)));
-  const [subject = ''] = (lines[0] ?? '').split('. ');
+  const covered = new Set(
+    alerts.filter(({ kind }) => WITH_HEALTH.has(kind)).map(({ device }) => device),
+  );
+  const isRepeated = ({ kind, device }: Alert): boolean =>
+    ['safe', 'degraded', 'failed'].includes(kind) && covered.has(device);
+  const lines = [
+    ...new Set(alerts.filter((alert) => !isRepeated(alert)).map(({ message }) => message)),
+  ];
+  const subject = alerts[0]?.subject ?? alerts[0]?.message ?? '';
   return `To: ${address}\nSubject: ${from}${subject}\n\n${from}${lines.join('\n')}\n`;
 }
 
@@ -117,7 +143,7 @@ async function* patiently<T>(
       if (!(error instanceof ControlError) || error.code !== 'unreachable') throw error;
       if (!isTold && performance.now() - since >= patienceMs) {
         isTold = true;
-        yield [{ ...of, kind: 'daemon-gone', message: GONE }];
+        yield [{ ...of, kind: 'daemon-gone', message: GONE, subject: 'dmiod is not running' }];
       }
       await sleep(RETRY_MS);
     }

@@ -1,18 +1,15 @@
-/** The colours of a traffic light, on terminals that have them; NO_COLOR is respected. */
+/**
+ * Colors states on terminals that support it, and respects NO_COLOR. The code that formats a line marks the state in
+ * it, so colors do not depend on wording, and a path that contains "failed" is not colored.
+ */
 import { styleText } from 'node:util';
+import type { Line } from './text.ts';
 
-const WORDS = {
-  green: /\bin-sync\b|\bis safe: it can lose any one leg|^All is well\b/g,
-  yellow: /\b(?:degraded|resyncing|suspended|missing|stale|slow)\b|\bis safe on \S+ only/g,
-  red: /\bfailed\b|\bis at risk\b|\bis not served\b/g,
-} as const;
-
-export function coloured(lines: readonly string[]): readonly string[] {
-  return lines.map((line) =>
-    (['green', 'yellow', 'red'] as const).reduce(
-      (text, colour) =>
-        text.replace(WORDS[colour], (word) => styleText(colour, word, { stream: process.stdout })),
-      line,
-    ),
-  );
+export function coloured(lines: readonly Line[]): readonly string[] {
+  return lines.map((line) => {
+    if (typeof line === 'string') return line;
+    const { text, start, end, color } = line;
+    const word = styleText(color, text.slice(start, end), { stream: process.stdout });
+    return text.slice(0, start) + word + text.slice(end);
+  });
 }

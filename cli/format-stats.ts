@@ -8,7 +8,7 @@ import type {
   OpCounts,
   StatsReport,
 } from '../core/control/status.ts';
-import { byNumber, columns } from './text.ts';
+import { byNumber, columns, type ShownState } from './text.ts';
 
 const HEAD = ['', 'op', 'requests', 'errors', 'bytes', 'mean', 'p50', 'p99', 'p99.9', 'max'];
 
@@ -82,7 +82,7 @@ export function topLines(
 }
 
 /** One that is slow stands out, though it has everything. */
-export function legWord({ state, slow }: LegStatus): string {
+export function legWord({ state, slow }: LegStatus): ShownState {
   return state === 'in-sync' && slow ? 'slow' : state;
 }
 

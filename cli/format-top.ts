@@ -12,7 +12,17 @@ import { legWord, quantileUs, timeText } from './format-stats.ts';
 import { safetyLines } from './safety.ts';
 import type { Size } from './screen.ts';
 import { cutTo, wrapped } from './screen.ts';
-import { byNumber, columns, durationText, plural, progressText, sparkline } from './text.ts';
+import {
+  byNumber,
+  columns,
+  durationText,
+  plural,
+  progressText,
+  sparkline,
+  markState,
+  type Line,
+  type ShownState,
+} from './text.ts';
 
 export interface Seen {
   readonly devices: readonly DeviceStatus[];
@@ -105,7 +115,7 @@ interface Terminal extends Size {
   readonly ramp: string;
 }
 
-export function topFrame(seen: Seen, view: View, terminal: Terminal): readonly string[] {
+export function topFrame(seen: Seen, view: View, terminal: Terminal): readonly Line[] {
   const devices = sorted(seen, view);
   const at = Math.max(
     0,
@@ -132,12 +142,12 @@ export function topFrame(seen: Seen, view: View, terminal: Terminal): readonly s
 }
 
 /** As many lines as there are rows, the last one for the keys. */
-function filled(rows: number, columns: number, body: readonly string[], keys: string): string[] {
+function filled(rows: number, columns: number, body: readonly Line[], keys: string): Line[] {
   const shown = cutTo({ rows: Math.max(1, rows - 1), columns }, body);
   return [...shown, ...Array<string>(Math.max(0, rows - 1 - shown.length)).fill(''), keys];
 }
 
-function sentences(devices: readonly DeviceStatus[], columns: number): readonly string[] {
+function sentences(devices: readonly DeviceStatus[], columns: number): readonly Line[] {
   const [first = '', ...more] = safetyLines(devices);
   const others = more.length === 0 ? [] : [`${more.length} more to look at: s sorts by state`];
   return [...wrapped(columns, first), ...others];
@@ -190,15 +200,15 @@ function deviceLines(
   isChosen: boolean,
   { counts, seconds, history }: Seen,
   layout: Layout,
-): readonly string[] {
+): readonly Line[] {
   const { name, state, legs, resync, scrub, reason } = device;
   const { label, hasPaths, terminal } = layout;
   const found = counts.find((each) => each.name === name);
   const highest = highestOf(device, history, layout.history);
-  const row = (mark: string, what: string, word: string, rest: string): string => {
-    return [shortened(mark + what, label).padEnd(label), word.padEnd(HEAD[0]?.length ?? 0), rest]
-      .join(GAP)
-      .trimEnd();
+  const row = (mark: string, what: string, word: ShownState, rest: string): Line => {
+    const head = shortened(mark + what, label).padEnd(label) + GAP;
+    const text = head + word.padEnd(HEAD[0]?.length ?? 0) + GAP + rest;
+    return markState(text.trimEnd(), head.length, word);
   };
   const numbers = (io: IoCounts | undefined, key: string): string => {
     const line = sparkline(history.get(key) ?? [], {
@@ -232,7 +242,7 @@ function shortened(text: string, width: number): string {
 const PROGRESS_INDENT = '   resync  ';
 
 function whyOut({ leg, reason, note }: LegStatus, hasPath: boolean): string {
-  const why = (reason ?? note ?? '').replace(`${leg} `, '');
+  const why = reason ?? note ?? '';
   return hasPath ? why : `${leg}  ${why}`.trimEnd();
 }
 
@@ -254,7 +264,7 @@ function rateCells(io: IoCounts, seconds: number): string[] {
 }
 
 /** Everything of one device: `status`, its past, and each operation. */
-function oneDevice(device: DeviceStatus, seen: Seen, terminal: Terminal): readonly string[] {
+function oneDevice(device: DeviceStatus, seen: Seen, terminal: Terminal): readonly Line[] {
   const { name, legs } = device;
   const { counts, seconds, history } = seen;
   const state = statusLines([device], false).flatMap((line) => wrapped(terminal.columns, line));

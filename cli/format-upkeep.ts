@@ -76,7 +76,7 @@ function foundText(scrub: ScrubStatus): string {
   const { mismatchedSectors, mismatchedRanges, repairedSectors, unreadableSectors } = scrub;
   const parts: string[] = [];
   if (mismatchedSectors > 0) {
-    const ranges = plural(mismatchedRanges, 'mismatch').replace(/mismatchs$/, 'mismatches');
+    const ranges = `${mismatchedRanges} ${mismatchedRanges === 1 ? 'mismatch' : 'mismatches'}`;
     parts.push(`${ranges} in ${plural(mismatchedSectors, 'sector')}`);
   } else parts.push('no mismatches');
   if (scrub.repair !== 'none' && mismatchedSectors > 0) {

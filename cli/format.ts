@@ -16,14 +16,23 @@ import type {
 } from '../core/control/status.ts';
 import { differenceText, scrubText } from './format-upkeep.ts';
 import { safetyLines } from './safety.ts';
-import { byNumber, columns, plural, progressParts } from './text.ts';
+import {
+  byNumber,
+  columns,
+  columnStart,
+  markState,
+  plural,
+  progressParts,
+  type Line,
+} from './text.ts';
 
 /** What programs are told is null. */
 const UNKNOWN = 'unknown';
+const INDENT = '  ';
 
-export function listLines(report: ListReport): string[] {
+export function listLines(report: ListReport): Line[] {
   if (report.devices.length === 0) return ['no devices'];
-  return columns([
+  const rows = [
     ['NAME', 'SIZE', 'TARGET', 'STATE', 'URI'],
     ...report.devices.map(({ name, sizeBytes, target, state, uri }) => [
       name,
@@ -32,11 +41,16 @@ export function listLines(report: ListReport): string[] {
       state,
       uri ?? '-',
     ]),
-  ]);
+  ];
+  const stateStart = columnStart(rows, 3);
+  return columns(rows).map((text, i) => {
+    const device = report.devices[i - 1];
+    return device === undefined ? text : markState(text, stateStart, device.state);
+  });
 }
 
 /** `isVerbose`: also regions, their map, and the event number. */
-export function statusLines(devices: readonly DeviceStatus[], isVerbose: boolean): string[] {
+export function statusLines(devices: readonly DeviceStatus[], isVerbose: boolean): Line[] {
   if (devices.length === 0) return ['no devices'];
   return [
     ...safetyLines(devices),
@@ -59,13 +73,14 @@ export function statusLines(devices: readonly DeviceStatus[], isVerbose: boolean
  *              . clean, d being written, x out of sync on some leg; a letter is 27 regions
  *     event    12
  */
-function deviceLines(device: DeviceStatus, isVerbose: boolean): string[] {
+function deviceLines(device: DeviceStatus, isVerbose: boolean): Line[] {
   const { name, target, sizeBytes, state, regions, resync, scrub, reason } = device;
   const legs = byNumber(device.legs);
   const what = target ?? UNKNOWN;
   const picture = legs.length === 0 ? what : `${what} ${legPicture(legs)}`;
   const facts: string[][] = [];
   if (reason !== null) facts.push(['because', reason]);
+  const firstLegRow = facts.length;
   for (const [i, text] of columns(legs.map((leg) => legRow(leg, legs))).entries()) {
     facts.push([`leg ${legs[i]?.index ?? i}`, text]);
   }
@@ -78,7 +93,13 @@ function deviceLines(device: DeviceStatus, isVerbose: boolean): string[] {
     if (device.regionMap !== null) facts.push(...mapRows(device.regionMap, regions?.total ?? 0));
     facts.push(['event', String(device.eventNr)]);
   }
-  return [`${name}  ${picture}  ${sizeOf(sizeBytes)}  ${state}`, ...columns(facts, '  ')];
+  const head = `${name}  ${picture}  ${sizeOf(sizeBytes)}  `;
+  const valueStart = INDENT.length + columnStart(facts, 1);
+  const rows = columns(facts, INDENT).map((text, i) => {
+    const leg = legs[i - firstLegRow];
+    return leg === undefined ? text : markState(text, valueStart, leg.state);
+  });
+  return [markState(head + state, head.length, state), ...rows];
 }
 
 function regionsText({ total, sizeBytes, dirty, outOfSync }: RegionsStatus): string {
@@ -135,8 +156,7 @@ function legTrouble({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): stri
   if (outOfSyncBytes !== null && outOfSyncBytes > 0) {
     parts.unshift(`${formatBytes(outOfSyncBytes)} behind`);
   }
-  // The leg is named in front already.
-  if (reason !== null) parts.push(reason.replace(`${leg.leg} `, ''));
+  if (reason !== null) parts.push(reason);
   if (leg.note !== null) parts.push(leg.note);
   return parts.join(', ');
 }

@@ -41,6 +41,7 @@ import { addVerify } from './commands/verify.ts';
 import { addVersion } from './commands/version.ts';
 import { addWait } from './commands/wait.ts';
 import { DEFAULT_CONTROL, socketOption, withExample } from './context.ts';
+import { encodeLine, replyErrorOf, type ReplyError } from '../core/control/reply.ts';
 
 /** In the order of the help: first the ten that everybody needs. */
 const GROUPS = {
@@ -123,8 +124,19 @@ export async function runLine(words: readonly string[]): Promise<void> {
     const [reason = '', guess = ''] = reasonOf(error).split('\n');
     const advice = await adviceOn(error, program);
     const line = advice === '' ? `${reason} ${guess}`.trim() : reason.replace(/\.$/, '') + advice;
-    process.stderr.write(`dmio: ${oneLine(line)}\n`);
+    const isJson = program.opts<{ json?: boolean }>().json === true;
+    const text = oneLine(line);
+    process.stderr.write(
+      isJson ? encodeLine({ error: toJsonError(error, text) }) : `dmio: ${text}\n`,
+    );
   }
+}
+
+/** With `--json`, a failure is one JSON line on stderr, so that stdout carries only results. */
+function toJsonError(error: unknown, message: string): ReplyError {
+  if (error instanceof ControlError) return { ...replyErrorOf(error), message };
+  const code = error instanceof CommanderError ? 'bad-argument' : 'internal';
+  return { code, exit: exitOf(error), message };
 }
 
 /** Commander guesses in a second line. */

@@ -8,15 +8,18 @@ import { plural } from './text.ts';
 
 /** Of one device its sentence; of many only those somebody has to look at. */
 export function safetyLines(devices: readonly DeviceStatus[]): string[] {
-  const [only] = devices;
-  if (only === undefined) return [];
-  if (devices.length === 1) return [safetyOf(only)];
+  const summarized = summarizedDevices(devices);
+  if (summarized.length > 0 || devices.length === 0) return summarized.map(safetyOf);
   const mirrors = devices.filter(({ legs }) => legs.length > 0);
-  const troubled = devices.filter((device) =>
-    mirrors.includes(device) ? !isSafe(device) : device.state !== 'in-sync',
-  );
-  if (troubled.length > 0) return troubled.map(safetyOf);
   return [`All is well: ${plural(mirrors.length, 'mirror')} can lose any one leg.`];
+}
+
+/** Returns the devices that get a summary line of their own: the only device, or those that need attention. */
+export function summarizedDevices(devices: readonly DeviceStatus[]): readonly DeviceStatus[] {
+  if (devices.length === 1) return devices;
+  return devices.filter((device) =>
+    device.legs.length > 0 ? !isSafe(device) : device.state !== 'in-sync',
+  );
 }
 
 export function safetyOf(device: DeviceStatus): string {
@@ -48,7 +51,7 @@ export function safetyOf(device: DeviceStatus): string {
 function remedy({ name, reason: obstacle }: DeviceStatus, out: LegStatus | undefined): string {
   const device = shellWord(name);
   if (out === undefined) return `Add a second leg: dmio leg add ${device} LEG`;
-  const { leg, state, failedByHand, note, reason } = out;
+  const { leg, state, failedByHand, note, cause, recovery } = out;
   if (state === 'in-sync') return `${leg} may be lost: ${note ?? 'it does not answer'}.`;
   if (state === 'resyncing') return `${leg} is being filled: ${obstacle ?? 'nothing to do.'}`;
   const typed = shellWord(leg);
@@ -56,11 +59,15 @@ function remedy({ name, reason: obstacle }: DeviceStatus, out: LegStatus | undef
   if (failedByHand)
     return `Bring ${leg} back: dmio leg re-add ${device} ${typed}, or replace it: ${replace}`;
   // Whoever answers so is broken: it is no cable, and no server that is away.
-  if (reason?.endsWith('EIO') === true)
+  if (cause?.code === 'io-error' && cause.errno === 'EIO')
     return `${leg} answers with I/O errors. Replace it: ${replace}`;
-  if (note?.includes('--force') === true) {
+  if (
+    recovery !== null &&
+    'lastError' in recovery &&
+    recovery.lastError?.code === 'would-lose-data'
+  ) {
     return `${leg} holds something else. To overwrite it: dmio leg re-add ${device} ${typed} --force`;
   }
-  if (note?.startsWith('gave up') === true) return `Replace ${leg}: ${replace}`;
+  if (recovery?.code === 'gave-up') return `Replace ${leg}: ${replace}`;
   return `${leg} is tried again by itself; if it is broken, replace it: ${replace}`;
 }

@@ -5,6 +5,7 @@
 import type { WriteStream } from 'node:tty';
 import { ControlError, oneLine } from '../core/control/error.ts';
 import { coloured } from './colour.ts';
+import { plainText, withText, type Line } from './text.ts';
 
 const ESC = '\u001b[';
 /** The other screen, without a cursor, and a line that is too long is cut (wide letters count as one here). */
@@ -38,25 +39,28 @@ export function sizeOf({ rows, columns }: Size): Size {
 }
 
 /** What fits. A line that was cut ends with `>`, as in less; the last one says how many are hidden. */
-export function cutTo({ rows, columns }: Size, lines: readonly string[]): readonly string[] {
+export function cutTo({ rows, columns }: Size, lines: readonly Line[]): readonly Line[] {
   const hidden = lines.length - rows + 1;
   const shown =
     hidden > 1 ? [...lines.slice(0, rows - 1), `  (${hidden} more lines do not fit)`] : lines;
-  return shown.map((line) => (line.length > columns ? `${line.slice(0, columns - 1)}>` : line));
+  return shown.map((line) => {
+    const text = plainText(line);
+    return text.length > columns ? withText(line, `${text.slice(0, columns - 1)}>`) : line;
+  });
 }
 
 /** Sentences go on in the next line, further in: they say what to type, so nothing is cut. */
-export function wrapped(columns: number, line: string): readonly string[] {
-  const indent = ' '.repeat(Math.min(4 + line.search(/\S|$/), columns >> 1));
+export function wrapped(columns: number, line: Line): readonly Line[] {
+  let rest = plainText(line);
+  const indent = ' '.repeat(Math.min(4 + rest.search(/\S|$/), columns >> 1));
   const lines: string[] = [];
-  let rest = line;
   while (rest.length > columns) {
     const blank = rest.lastIndexOf(' ', columns);
     const end = blank > indent.length ? blank : columns;
     lines.push(rest.slice(0, end).trimEnd());
     rest = indent + rest.slice(end).trimStart();
   }
-  return [...lines, rest];
+  return [...lines, rest].map((text, i) => (i === 0 ? withText(line, text) : text));
 }
 
 const KEYS: Readonly<Record<string, string>> = {
@@ -83,7 +87,7 @@ export class Screen {
   private readonly stream: WriteStream = process.stdout;
   private readonly press: (key: string) => void;
   private readonly giveBack: () => void;
-  private frame: (size: Size) => readonly string[] = () => [];
+  private frame: (size: Size) => readonly Line[] = () => [];
 
   constructor(press: (key: string) => void = () => undefined) {
     this.press = press;
@@ -97,13 +101,14 @@ export class Screen {
   readonly redraw = (): void => this.draw(this.frame);
 
   /** `frame` is asked again when the terminal gets another size. */
-  draw(frame: (size: Size) => readonly string[]): void {
+  draw(frame: (size: Size) => readonly Line[]): void {
     this.frame = frame;
     const { rows, columns } = sizeOf(this.stream);
     // The cursor stays on a letter in the last column, and CLEAR_LINE would erase it.
     const size = { rows, columns: columns - 1 };
     // Names come from outside: none may drive the terminal.
-    const lines = coloured(cutTo(size, frame(size).map(oneLine)));
+    const escaped = frame(size).map((line) => withText(line, oneLine(plainText(line))));
+    const lines = coloured(cutTo(size, escaped));
     this.stream.write(`${HOME}${lines.join(`${CLEAR_LINE}\r\n`)}${CLEAR_LINE}${CLEAR_BELOW}`);
   }
 
@@ -163,7 +168,7 @@ export class ProgressLine {
     // In the last column some terminals begin a new line.
     const columns = sizeOf(this.stream).columns - 1;
     const [line = ''] = cutTo({ rows: 1, columns }, [oneLine(text(columns))]);
-    this.stream.write(`\r${line}${CLEAR_LINE}`);
+    this.stream.write(`\r${plainText(line)}${CLEAR_LINE}`);
   }
 
   close(): void {

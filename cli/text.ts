@@ -1,5 +1,48 @@
 /** Pieces of lines for people. Pure. */
 import { formatBytes } from '../core/base/units.ts';
+import type { DeviceState, LegState } from '../core/control/status.ts';
+
+export type Color = 'green' | 'yellow' | 'red';
+
+/** A line of output. In the object form, the characters from `start` to `end` are colored on a terminal. */
+export type Line =
+  | string
+  | { readonly text: string; readonly start: number; readonly end: number; readonly color: Color };
+
+const STATE_COLORS: Readonly<Record<DeviceState | LegState | 'slow', Color>> = {
+  'in-sync': 'green',
+  degraded: 'yellow',
+  resyncing: 'yellow',
+  suspended: 'yellow',
+  missing: 'yellow',
+  stale: 'yellow',
+  slow: 'yellow',
+  failed: 'red',
+};
+
+export type ShownState = keyof typeof STATE_COLORS;
+
+/** Marks the name of `state`, which begins at index `start` of `text`, for coloring. */
+export function markState(text: string, start: number, state: ShownState): Line {
+  return { text, start, end: start + state.length, color: STATE_COLORS[state] };
+}
+
+export function plainText(line: Line): string {
+  return typeof line === 'string' ? line : line.text;
+}
+
+/** Replaces the text of a line and keeps its mark. */
+export function withText(line: Line, text: string): Line {
+  return typeof line === 'string' ? text : { ...line, text };
+}
+
+/** Returns the index at which `columns` places the column with this number, not counting the indent. */
+export function columnStart(rows: readonly (readonly string[])[], column: number): number {
+  const widths = Array.from({ length: column }, (_, i) =>
+    Math.max(...rows.map((row) => row[i]?.length ?? 0)),
+  );
+  return widths.reduce((sum, width) => sum + width + 2, 0);
+}
 
 /** Columns as wide as their widest cell, two blanks between; the last is not padded. */
 export function columns(rows: readonly (readonly string[])[], indent = ''): string[] {

@@ -98,6 +98,16 @@ export class EventLog {
   }
 }
 
+/** Event kinds in files written by older versions, and their current names. */
+const RENAMED_KINDS: ReadonlyMap<string, string> = new Map([
+  ['leg-rot', 'leg-corruption'],
+  ['leg-fast-again', 'leg-latency-recovered'],
+  ['device-held', 'device-io-suspended'],
+  ['device-released', 'device-io-resumed'],
+  ['resync-ended', 'resync-finished'],
+  ['scrub-ended', 'scrub-finished'],
+]);
+
 /** Without lines that a crash has cut off. */
 function eventsIn(file: string): EventStatus[] {
   let text = '';
@@ -108,7 +118,8 @@ function eventsIn(file: string): EventStatus[] {
   }
   const events = text.split('\n').flatMap((line) => {
     try {
-      return [JSON.parse(line) as EventStatus];
+      const event = JSON.parse(line) as Omit<EventStatus, 'details'>;
+      return [{ details: {}, ...event, kind: RENAMED_KINDS.get(event.kind) ?? event.kind }];
     } catch {
       return [];
     }

@@ -100,10 +100,10 @@ function run(
     });
     let timer = setTimeout(() => killGroup(child.pid), limitMs);
     let words = '';
-    const done = (why: string): void => {
+    const done = (why: string, exitCode: number | null = null): void => {
       clearTimeout(timer);
       child.stderr?.destroy();
-      ended(withCause(why, words));
+      ended(withCause(why, words, exitCode));
     };
     child.on('error', (error) => done(error.message));
     child.on('exit', (code, signal) => {
@@ -113,8 +113,8 @@ function run(
       }
       const why = signal ?? `exit code ${String(code)}`;
       clearTimeout(timer);
-      timer = setTimeout(() => done(why), LAST_WORDS_MS);
-      child.on('close', () => done(why));
+      timer = setTimeout(() => done(why, code), LAST_WORDS_MS);
+      child.on('close', () => done(why, code));
     });
     child.stderr?.on('data', (text: Buffer) => {
       words = (words + text.toString()).slice(-WORDS_LENGTH);
@@ -126,8 +126,8 @@ function run(
 }
 
 /** The shell's complaint, `dmiod: 1: exec: /no/such/hook: not found`, is why. */
-function withCause(why: string, words: string): Ended {
-  const isShell = /^exit code 12[67]$/.test(why) && words.startsWith(`${SHELL}: `);
+function withCause(why: string, words: string, exitCode: number | null): Ended {
+  const isShell = (exitCode === 126 || exitCode === 127) && words.startsWith(`${SHELL}: `);
   if (!isShell) return { why, words };
   const reason = words.slice(words.lastIndexOf(': ') + 2).trim();
   return { why: `cannot be started: ${reason}`, words: '' };

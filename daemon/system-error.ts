@@ -1,6 +1,7 @@
 /** What Node throws when a system call fails, in the words of errno(3) instead of its own. */
 import { ERRNO } from '../core/base/errno.ts';
 import { ControlError } from '../core/control/error.ts';
+import type { ErrorInfo } from '../core/control/status.ts';
 
 const WORDS: Readonly<Record<string, string>> = {
   EACCES: 'permission denied',
@@ -52,4 +53,11 @@ export function reasonOf(error: unknown): string {
   if (code !== undefined) return WORDS[code] ?? code;
   const message = fieldOf(error, 'message');
   return typeof message === 'string' ? message : String(error);
+}
+
+/** Converts any thrown value to the form that status reports carry. Errors without a code count as `io`. */
+export function toErrorInfo(error: unknown): ErrorInfo {
+  if (!(error instanceof ControlError)) return { code: 'io', message: reasonOf(error) };
+  const { code, message, refusal } = error;
+  return { code, message, ...(refusal && { refusal }) };
 }

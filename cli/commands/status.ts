@@ -4,6 +4,7 @@ import { coloured } from '../colour.ts';
 import { Context, intervalOption, withExample } from '../context.ts';
 import { checkExit, checkLines, dmLines, statusLines } from '../format.ts';
 import { isTerminal, Screen, wrapped } from '../screen.ts';
+import { plainText } from '../text.ts';
 
 interface StatusOptions {
   dm?: boolean;
@@ -85,12 +86,12 @@ async function watch(
       });
       if (report === undefined) continue;
       const lines = statusLines(report.devices, isVerbose);
-      const text = lines.join('\n');
+      const text = lines.map(plainText).join('\n');
       if (isDrawn) {
         screen ??= new Screen();
         screen.draw(({ columns }) => lines.flatMap((line) => wrapped(columns, line)));
       } else if (context.isJson || text !== before) {
-        context.print(report, before === '' ? lines : ['', ...lines]);
+        context.print(report, before === '' ? [text] : ['', text]);
       }
       before = text;
     } while (await sleep(seconds * 1000, true));

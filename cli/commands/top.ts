@@ -9,6 +9,7 @@ import type { Seen } from '../format-top.ts';
 import { FIRST_VIEW, pressed, remembered, topFrame } from '../format-top.ts';
 import type { Size } from '../screen.ts';
 import { isTerminal, rampOf, Screen, sizeOf } from '../screen.ts';
+import type { Line } from '../text.ts';
 
 interface TopOptions {
   interval: number;
@@ -83,7 +84,7 @@ async function drawScreen(daemon: Connection, interval: number, count: number): 
   let seen: Seen = { devices: first.devices, counts: [], seconds: 0, history: new Map() };
   let view = FIRST_VIEW;
   const ramp = rampOf(process.env);
-  const frame = (size: Size): readonly string[] => topFrame(seen, view, { ...size, ramp });
+  const frame = (size: Size): readonly Line[] => topFrame(seen, view, { ...size, ramp });
   const screen = new Screen((key) => {
     view = pressed(view, key, seen);
     screen.redraw();

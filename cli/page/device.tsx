@@ -2,10 +2,15 @@
 import type { ComponentChildren } from 'preact';
 import { memo } from 'preact/compat';
 import { formatBytes } from '../../core/base/units.ts';
-import type { DeviceDetails, DeviceStatus, LegStatus } from '../../core/control/status.ts';
+import type {
+  DeviceDetails,
+  DeviceStatus,
+  LegStatus,
+  ResyncStatus,
+} from '../../core/control/status.ts';
 import { timeText } from '../format-stats.ts';
 import { safetyOf } from '../safety.ts';
-import { byNumber, progressText } from '../text.ts';
+import { byNumber, progressParts } from '../text.ts';
 import { Actions, actionsOfLeg } from './actions.tsx';
 import { Details } from './details.tsx';
 
@@ -33,7 +38,7 @@ function DrawnDevice({ device, isOpen, details, isSaid }: DeviceProps) {
         </h2>
         <span class={`state ${state}`}>{state}</span>
         {sizeBytes !== null && <span>{formatBytes(sizeBytes)}</span>}
-        {resync !== null && <Progress text={progressText(resync, Infinity)} of={resync} />}
+        {resync !== null && <Progress of={resync} />}
       </header>
       {isOpen && !isSaid && <p>{safetyOf(device)}</p>}
       <ul class="legs">
@@ -77,13 +82,13 @@ function Leg({ leg, children }: LegProps) {
 }
 
 interface ProgressProps {
-  readonly text: string;
-  readonly of: { readonly doneBytes: number; readonly totalBytes: number };
+  readonly of: ResyncStatus;
 }
 
-function Progress({ text, of }: ProgressProps) {
+function Progress({ of }: ProgressProps) {
   // The bar of the text is for terminals.
-  const words = text.replace(/^\[.*?\]\s*/, '');
+  const [, ...parts] = progressParts(of);
+  const words = [...parts, ...(of.paused ? ['paused'] : [])].join('  ');
   return (
     <span class="progress">
       <progress max={of.totalBytes} value={of.doneBytes} aria-label="resync" /> {words}

@@ -2,7 +2,7 @@
 import { render } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
-import { safetyLines, safetyOf } from '../safety.ts';
+import { safetyLines, summarizedDevices } from '../safety.ts';
 import { Daemon } from './cockpit.ts';
 import { Device } from './device.tsx';
 import { SharedPoll } from './shared-poll.ts';
@@ -54,6 +54,7 @@ function Page() {
     addEventListener('hashchange', () => setNamed(nameInAddress()));
   }, []);
   const sentences = devices === null ? [] : safetyLines(devices);
+  const summarized = new Set(summarizedDevices(devices ?? []));
   const ofOpen = details.find(({ name }) => name === open) ?? null;
   return (
     <>
@@ -72,7 +73,7 @@ function Page() {
           device={device}
           isOpen={device.name === open}
           details={device.name === open ? ofOpen : null}
-          isSaid={sentences.includes(safetyOf(device))}
+          isSaid={summarized.has(device)}
         />
       ))}
     </>

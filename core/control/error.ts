@@ -1,3 +1,5 @@
+import type { Refusal } from './refusal.ts';
+
 /** Exit codes of `dmio` (and `dmiod`), CONTRACT section 4. */
 export const EXIT = {
   DONE: 0,
@@ -57,11 +59,14 @@ export function isErrorCode(code: string): code is ErrorCode {
 export class ControlError extends Error {
   override readonly name = 'ControlError';
   readonly code: ErrorCode;
+  /** Which of the errors with this code it is, where a program has to tell them apart. */
+  readonly refusal: Refusal | undefined;
 
   /** `message`: one line; what, where, what is allowed. */
-  constructor(code: ErrorCode, message: string) {
+  constructor(code: ErrorCode, message: string, refusal?: Refusal) {
     super(oneLine(message));
     this.code = code;
+    this.refusal = refusal;
   }
 
   get exit(): ExitCode {

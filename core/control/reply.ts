@@ -1,4 +1,5 @@
 import { ControlError, ERROR_EXIT, isErrorCode } from './error.ts';
+import type { Refusal } from './refusal.ts';
 
 /**
  * The daemon's side of the conversation, JSON lines as well. Written without zod: the command line
@@ -13,6 +14,7 @@ export interface ReplyError {
   readonly code: string;
   readonly exit: number;
   readonly message: string;
+  readonly refusal?: Refusal;
 }
 
 /** A line from the daemon, read; undefined when it is no reply. */
@@ -28,17 +30,19 @@ export function parseReply(line: string): Reply | undefined {
   if (typeof code !== 'string' || typeof exit !== 'number' || typeof message !== 'string') {
     return undefined;
   }
-  return { id, error: { code, exit, message } };
+  // Like a result, a refusal is trusted to have its shape, because both sides come from one package.
+  const refusal = isRecord(error['refusal']) ? (error['refusal'] as Refusal) : undefined;
+  return { id, error: { code, exit, message, ...(refusal && { refusal }) } };
 }
 
 /** The error of a reply, thrown again on this side. A newer daemon's unknown code becomes `internal`. */
 export function errorOfReply(error: ReplyError): ControlError {
   const code = isErrorCode(error.code) ? error.code : 'internal';
-  return new ControlError(code, error.message);
+  return new ControlError(code, error.message, error.refusal);
 }
 
-export function replyErrorOf(error: ControlError): ReplyError {
-  return { code: error.code, exit: ERROR_EXIT[error.code], message: error.message };
+export function replyErrorOf({ code, message, refusal }: ControlError): ReplyError {
+  return { code, exit: ERROR_EXIT[code], message, ...(refusal && { refusal }) };
 }
 
 export function encodeLine(message: unknown): string {

@@ -3,7 +3,7 @@ import type { DeviceStatus, LegStatus } from './status.ts';
 
 /** Legs that hold all data and, as far as is known, answer. */
 export function wholeLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly LegStatus[] {
-  return legs.filter(({ state, note }) => state === 'in-sync' && note === null);
+  return legs.filter(({ state, recovery }) => state === 'in-sync' && recovery === null);
 }
 
 /** True: any one leg may fail now, and clients notice nothing. */

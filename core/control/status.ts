@@ -1,5 +1,7 @@
 /** What `status` and its sisters answer. Key names are CONTRACT section 4's; unknown is null. */
-import { oneLine } from './error.ts';
+import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
+import { oneLine, type ErrorCode } from './error.ts';
+import type { Refusal } from './refusal.ts';
 import type { WhenAlone } from './when-alone.ts';
 
 /** `degraded`: serving with fewer good legs. */
@@ -19,6 +21,48 @@ export interface LegErrors {
 
 export const NO_LEG_ERRORS: LegErrors = { read: 0, write: 0, flush: 0, resync: 0 };
 
+/** An error that is part of a status report. */
+export interface ErrorInfo {
+  readonly code: ErrorCode;
+  readonly message: string;
+  readonly refusal?: Refusal;
+}
+
+/** The automatic attempts to re-add a leg that have failed so far. */
+export interface ReAddAttempts {
+  readonly attempts: number;
+  readonly lastError: ErrorInfo | null;
+}
+
+/** How a leg can return to the mirror. */
+export type LegRecovery =
+  /** The leg was failed manually, so only an operator re-adds it. */
+  | { readonly code: 'needs-re-add' }
+  /** The leg's path is unknown. */
+  | { readonly code: 'needs-path' }
+  /** No operator has given this path for this mirror, so the daemon does not open it. */
+  | { readonly code: 'needs-confirmation' }
+  | ({ readonly code: 'retrying'; readonly inSeconds: number } & ReAddAttempts)
+  | ({ readonly code: 'gave-up' } & ReAddAttempts)
+  /** The connection to a remote leg is down. The mirror may not have failed the leg yet. */
+  | { readonly code: 'reconnecting'; readonly detail: string | null };
+
+/** Why a device has failed or needs attention. See core/base/reasons.ts for the conventions. */
+export type DeviceReason =
+  | MirrorReason
+  | { readonly code: 'record-unwritable'; readonly path: string; readonly detail: string }
+  /** `canAssemble` is true if the legs carry superblocks, so that they can be assembled under new paths. */
+  | { readonly code: 'all-legs-failed'; readonly canAssemble: boolean }
+  /** A device without redundancy has lost a remote leg. */
+  | {
+      readonly code: 'remote-leg-unavailable';
+      readonly leg: string;
+      readonly detail: string;
+      readonly connectError: string | null;
+    }
+  | { readonly code: 'start-failed'; readonly error: ErrorInfo }
+  | { readonly code: 'data-plane-died' };
+
 export interface LegStatus {
   readonly index: number;
   /** As the user named it. */
@@ -37,8 +81,12 @@ export interface LegStatus {
    * Null when there is nothing to say.
    */
   readonly note: string | null;
+  /** The typed form of `note`. */
+  readonly recovery: LegRecovery | null;
   /** Why it is not in sync, or slow, in words; null when there is nothing to say. */
   readonly reason: string | null;
+  /** The typed form of `reason`. */
+  readonly cause: LegReason | null;
   /** What a read takes lately, in microseconds; null: nobody knows. */
   readonly readLatencyUs: number | null;
   /** Others take much less time: reads go to them, and writes wait for this one. */
@@ -67,6 +115,8 @@ export interface ResyncStatus {
 export interface ScrubStatus {
   readonly state: 'running' | 'stopped' | 'done' | 'failed';
   readonly reason: string | null;
+  /** The typed form of `reason`. */
+  readonly cause: { readonly code: ScrubFailure } | null;
   readonly repair: 'none' | 'majority' | 'from-leg';
   readonly fromLeg: number | null;
   readonly doneBytes: number;
@@ -133,6 +183,8 @@ export interface DeviceStatus {
   readonly legs: readonly LegStatus[];
   /** Why it is `failed` or `degraded`, in words; null when there is nothing to say. */
   readonly reason: string | null;
+  /** The typed form of `reason`. */
+  readonly cause: DeviceReason | null;
 }
 
 interface MountPoint {
@@ -441,6 +493,8 @@ export interface EventStatus {
   readonly kind: string;
   readonly leg: string | null;
   readonly message: string;
+  /** The fields that `EventData` defines for this kind. Empty for an event stored by an older version. */
+  readonly details: Readonly<Record<string, unknown>>;
 }
 
 export interface EventsReport {

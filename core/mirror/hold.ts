@@ -72,10 +72,10 @@ export class Hold {
     this.told = waitsFor;
     if (this.isEnding) return;
     for (const leg of waitsFor.filter((one) => !told.includes(one))) {
-      set.emit('device-held', leg, `clients are held: another host could go on from ${leg.name}`);
+      set.emit({ kind: 'device-io-suspended', leg: leg.name });
     }
     if (waitsFor.length > 0) this.onBegin?.();
-    else if (told.length > 0) set.emit('device-released', null, 'clients are served again');
+    else if (told.length > 0) set.emit({ kind: 'device-io-resumed', leg: null });
   }
 }
 

@@ -1,9 +1,10 @@
 import { ERRNO, errnoName } from '../base/errno.ts';
 import { isNoRoom } from '../block/limits.ts';
-import { errorWords, isOfAnEmptied, type Leg, type LegErrorKind } from './leg.ts';
+import { ioErrorReason, isOfAnEmptied, type Leg, type LegErrorKind } from './leg.ts';
 import { isLastCopyOfSome } from './last-copy.ts';
 import { lose } from './lost-writes.ts';
 import type { Mirror, WriteFault } from './state.ts';
+import type { LegReason } from '../base/reasons.ts';
 
 /** As md: more read errors than this within an hour fail the leg. */
 const READ_ERRORS_PER_HOUR = 20;
@@ -24,7 +25,7 @@ export class LegErrors {
    */
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
     leg.noteError(kind, errno);
-    if (this.set.expel(leg, errorWords(kind, errno))) return true;
+    if (this.set.expel(leg, ioErrorReason(kind, errno))) return true;
     if (!isNoRoom(leg.device?.limits, errno)) lose(this.set, errno);
     return false;
   }
@@ -63,8 +64,8 @@ export class LegErrors {
   }
 
   /** It does not answer. False: it is the last member, which is waited for. */
-  timeOut(leg: Leg, why: string): boolean {
-    if (!this.set.expel(leg, why)) return false;
+  timeOut(leg: Leg, reason: LegReason): boolean {
+    if (!this.set.expel(leg, reason)) return false;
     leg.noteError('timeout', ERRNO.ETIMEDOUT);
     return true;
   }
@@ -92,17 +93,12 @@ export class LegErrors {
         other ? 'read error: another leg is asked' : 'read error on the only good leg',
       );
       if (errno === ERRNO.EILSEQ) {
-        const what = other ? 'it is written anew from another leg' : 'no other leg has it';
-        set.emit(
-          'leg-rot',
-          leg,
-          `leg ${leg.name} does not hold what was written at sector ${sector}: ${what}`,
-        );
+        set.emit({ kind: 'leg-corruption', leg: leg.name, sector, isRepairable: other });
       }
     }
     if (isOfAnEmptied(errno)) {
       // Never rewritten where it stands: a file would grow, and show holes for all else that it has lost.
-      if (this.isSpare(leg)) set.expel(leg, `read error: ${errnoName(errno)}`);
+      if (this.isSpare(leg)) set.expel(leg, ioErrorReason('read', errno));
       return;
     }
     if (!other) {
@@ -111,7 +107,7 @@ export class LegErrors {
     }
     if (errno === ERRNO.EILSEQ) leg.rotten.setRange(first, last);
     const tooMany = isNew && this.readErrorsWithinTheHour(leg) > READ_ERRORS_PER_HOUR;
-    if (tooMany && this.hasOtherWholeMember(leg)) set.expel(leg, 'too many read errors');
+    if (tooMany && this.hasOtherWholeMember(leg)) set.expel(leg, { code: 'too-many-read-errors' });
     else this.markUnread(leg, first, last);
   }
 
@@ -130,7 +126,7 @@ export class LegErrors {
     const last = set.regionOf(sector + sectors - 1);
     for (const leg of set.legs) {
       if (!leg.isAway || !leg.isActive) continue;
-      if (this.hasOtherWholeMember(leg)) set.expel(leg, `read error: ${errnoName(ERRNO.ENOTCONN)}`);
+      if (this.hasOtherWholeMember(leg)) set.expel(leg, ioErrorReason('read', ERRNO.ENOTCONN));
       else if (leg.canRead(first, last)) this.markUnread(leg, first, last);
     }
   }

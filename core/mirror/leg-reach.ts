@@ -4,6 +4,7 @@ import { awayOf } from './resync/copy-source.ts';
 import type { Leg } from './leg.ts';
 import { readOnce } from './metadata/read.ts';
 import type { Mirror } from './state.ts';
+import type { LegReason } from '../base/reasons.ts';
 
 /** How often a leg on another machine is asked for a block if nothing else is under way there. */
 const ASK_MS = 5000;
@@ -57,23 +58,22 @@ export class LegReach {
   }
 
   /** It does not answer, and nobody knows whether another leg does. */
-  late(leg: Leg, why: string): void {
-    this.lost(leg, why);
+  late(leg: Leg, reason: LegReason): void {
+    this.lost(leg, reason);
     this.ask();
   }
 
   /** It is late, or its server is out of reach, and it is in the set still. */
-  lost(leg: Leg, why: string): void {
+  lost(leg: Leg, reason: LegReason): void {
     if (leg.isAway) return;
     leg.isAway = true;
     const { log, name } = this.set;
-    log.warn({ device: name, leg: leg.name, why }, 'leg does not answer');
+    log.warn({ device: name, leg: leg.name, reason: reason.code }, 'leg does not answer');
     for (const one of awayOf(this.set)) {
       if (this.told.has(one)) continue;
       this.told.add(one);
-      one.reason ??= why;
-      const message = `leg ${one.name} is failing: ${why}; it stays, as no other leg answers`;
-      this.set.emit('leg-failed', one, message);
+      one.reason ??= reason;
+      this.set.emit({ kind: 'leg-failed', leg: one.name, cause: reason, isKept: true });
     }
     this.watch();
     this.set.loop.defer({ complete: () => this.ask() });

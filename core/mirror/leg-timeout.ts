@@ -116,15 +116,15 @@ export class LegTimeout {
     if (overdue.length === 0) return;
     const open = this.openRegions();
     for (const leg of new Set(overdue.map((late) => late.leg))) {
-      const why = `no answer within ${leg.timeoutMs / 1000} s`;
+      const reason = { code: 'timeout', timeoutMs: leg.timeoutMs } as const;
       if (
         leg.isActive &&
-        !(this.mayGo(leg, overdue, open) && this.set.legErrors.timeOut(leg, why))
+        !(this.mayGo(leg, overdue, open) && this.set.legErrors.timeOut(leg, reason))
       ) {
-        this.set.reach.late(leg, why);
+        this.set.reach.late(leg, reason);
         continue;
       }
-      giveUpBios(this.set, leg, why);
+      giveUpBios(this.set, leg, `no answer within ${leg.timeoutMs / 1000} s`);
     }
   }
 

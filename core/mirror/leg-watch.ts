@@ -57,7 +57,7 @@ export class LegWatch implements BioWatch, Completion {
   }
 
   private noteGone(leg: Leg): void {
-    if (leg.isActive) this.set.reach.lost(leg, 'its server cannot be reached');
+    if (leg.isActive) this.set.reach.lost(leg, { code: 'unreachable' });
   }
 
   private noteBack(leg: Leg): void {

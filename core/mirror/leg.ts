@@ -5,6 +5,7 @@ import type { BlockDevice } from '../block/device.ts';
 import { REQ_OP, type ReqOp } from '../block/op.ts';
 import { IoStats } from '../stats/io-stats.ts';
 import { RegionBits } from './regions/region-bits.ts';
+import type { LegReason } from '../base/reasons.ts';
 
 /** How far a leg's word goes on some regions. */
 const TRUST = {
@@ -99,8 +100,8 @@ export class Leg {
   readonly startSector: number;
   device: BlockDevice | null;
   state: LegState;
-  /** Why the leg is out of the set, for people; null while it is in. */
-  reason: string | null = null;
+  /** Why the leg is not in sync; null while it is. */
+  reason: LegReason | null = null;
   /** Of every bio the leg was sent, also by resync and scrub. */
   readonly stats = new IoStats();
   readonly errors = { read: 0, write: 0, flush: 0, resync: 0, timeout: 0 };
@@ -341,12 +342,10 @@ export class Leg {
     const { worstError } = this;
     if (worstError === null || GRAVITY[kind] > GRAVITY[worstError]) this.worstError = kind;
     this.lastErrno = errno;
-    this.reason ??= errorWords(kind, errno);
+    this.reason ??= ioErrorReason(kind, errno);
   }
 }
 
-/** People look for what they have asked for: a copy is a write to them. */
-export function errorWords(kind: LegErrorKind, errno: number): string {
-  const what = errno === ERRNO.EILSEQ ? 'wrong checksum' : errnoName(errno);
-  return `${kind === 'resync' ? 'write' : kind} error: ${what}`;
+export function ioErrorReason(operation: LegErrorKind, errno: number): LegReason {
+  return { code: 'io-error', operation, errno: errnoName(errno) };
 }

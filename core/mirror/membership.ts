@@ -62,7 +62,7 @@ export function addLeg(set: Mirror, options: NewLeg, done: LegChangeDone): Leg {
   leg.lacksAll();
   set.legs.push(leg);
   set.legsChanged();
-  set.emit('leg-added', leg, `leg ${name} added`);
+  set.emit({ kind: 'leg-added', leg: name });
   set.resync.kick();
   whenDurable(set, (errno) => {
     if (errno !== 0 && !leg.isLeaving) takeBack(set, leg);
@@ -103,7 +103,7 @@ export function endAdmissions(set: Mirror, { generation }: MirrorRecord): void {
   for (const leg of admitted) leg.admittedIn = 0;
   for (const leg of admitted) {
     // Else something has been repaired there since, and the end of that says so.
-    if (leg.shownState === 'in-sync') set.emit('leg-in-sync', leg, `leg ${leg.name} is in sync`);
+    if (leg.shownState === 'in-sync') set.emit({ kind: 'leg-in-sync', leg: leg.name });
   }
   set.resync.kick();
 }
@@ -132,14 +132,12 @@ export function failLegByHand(set: Mirror, leg: Leg, forGood = false): boolean {
   // Nor is it waited for: the operator knows.
   const { mayStartAlone } = leg;
   leg.mayStartAlone = false;
-  if (set.expel(leg, forGood ? 'being removed' : 'failed by hand', !forGood)) return true;
+  if (set.expel(leg, { code: forGood ? 'being-removed' : 'failed-manually' }, !forGood))
+    return true;
   leg.failedByHand = false;
   leg.mayStartAlone = mayStartAlone;
   return false;
 }
-
-const DELETED = 'its file was deleted, or another has its name';
-const LAST_DELETED = `${DELETED}; it stays, as the last that has some of the data, which is lost when the daemon stops`;
 
 /**
  * The file of a leg has lost its name, and is gone when the daemon stops; what has the name now was never given
@@ -153,12 +151,12 @@ export function leaveDeleted(set: Mirror, leg: Leg): boolean {
   if (!isLastCopyOfSome(set, leg)) {
     // Before the record of it begins, as by hand.
     leg.isEmptied = true;
-    if (set.expel(leg, DELETED)) return true;
+    if (set.expel(leg, { code: 'file-deleted' })) return true;
     leg.isEmptied = false;
   }
-  if (leg.reason === LAST_DELETED) return false;
-  leg.reason = LAST_DELETED;
-  set.emit('leg-failed', leg, `leg ${leg.name} is failing: ${LAST_DELETED}`);
+  if (leg.reason?.code === 'last-copy-deleted') return false;
+  leg.reason = { code: 'last-copy-deleted' };
+  set.emit({ kind: 'leg-failed', leg: leg.name, cause: leg.reason, isKept: true });
   return false;
 }
 
@@ -174,7 +172,7 @@ export function failLeg(set: Mirror, leg: Leg, done: LegChangeDone): boolean {
     return true;
   }
   const { reason } = leg;
-  const byHand = `${reason ?? leg.state}; kept out by hand`;
+  const byHand = { code: 'kept-out-manually', previous: reason } as const;
   leg.failedByHand = true;
   leg.reason = byHand;
   set.legsChanged();
@@ -221,7 +219,7 @@ export function readdLeg(
   // A copy that began before must not vouch for what the leg got then.
   set.resync.spoilAll();
   set.legsChanged();
-  set.emit('leg-re-added', leg, `leg ${leg.name} added again`);
+  set.emit({ kind: 'leg-re-added', leg: leg.name });
   set.resync.kick();
   // Another leg is waited for still: there is no record before all are back, one after the other.
   if (set.commits.isHeld) {
@@ -230,7 +228,7 @@ export function readdLeg(
   }
   whenDurable(set, (errno) => {
     if (errno !== 0 && leg.state === 'resyncing') {
-      set.expel(leg, `its re-add could not be recorded: ${errnoName(errno)}`);
+      set.expel(leg, { code: 're-add-not-recorded', errno: errnoName(errno) });
     }
     done(errno);
   });
@@ -246,7 +244,7 @@ function letGo(set: Mirror, leg: Leg): void {
       leg.whenIdle(() => {
         set.departing.splice(set.departing.indexOf(leg), 1);
         detachDevice(leg);
-        set.emit('leg-removed', leg, `leg ${leg.name} removed`);
+        set.emit({ kind: 'leg-removed', leg: leg.name });
       });
     });
   });

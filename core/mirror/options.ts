@@ -8,7 +8,8 @@ import type { RegionBits } from './regions/region-bits.ts';
 import type { RegionLogStart } from './durable/dirty-map.ts';
 import type { PaceLimits } from './resync/throttle.ts';
 import type { ScrubPlace } from './resync/scrub-report.ts';
-import type { MirrorEventKind } from './state.ts';
+import type { LegReason } from '../base/reasons.ts';
+import type { MirrorEventData } from '../base/events.ts';
 
 /** Which leg answers a read that several could. */
 export type ReadPolicy =
@@ -33,7 +34,7 @@ export interface MirrorLegOptions {
   readonly hasVote?: boolean;
   /** Slot of the leg that leaves when this one is in sync. */
   readonly replaces?: number | null;
-  readonly reason?: string;
+  readonly reason?: LegReason;
   readonly errors?: ErrorCounts;
   readonly uuid?: string;
   /** How long its device was when its metadata was laid; left out: as long as it is. */
@@ -110,10 +111,4 @@ export interface SlowLegRule {
 }
 
 /** Something an operator wants to know; numbered by `eventNr`. */
-export interface MirrorEvent {
-  readonly eventNr: number;
-  readonly kind: MirrorEventKind;
-  /** The leg's name; null when the event is about the whole set. */
-  readonly leg: string | null;
-  readonly message: string;
-}
+export type MirrorEvent = MirrorEventData & { readonly eventNr: number };

@@ -35,12 +35,14 @@ import { ResyncThrottle } from './resync/throttle.ts';
 import { Scrub } from './resync/scrub.ts';
 import { SlowLegs } from './slow-legs.ts';
 import { makeLeg, markLacking, mirrorLimits, recordOf } from './set-parts.ts';
-import type { Mirror, MirrorEventKind } from './state.ts';
+import type { Mirror } from './state.ts';
 import { BLOCK_SECTORS } from './sums/block-sum.ts';
 import { Checksums } from './sums/checksums.ts';
 import { isOfWholeBlocks, WholeBlocks } from './sums/whole-blocks.ts';
 import type { LegMetadata } from './metadata/superblock.ts';
 import { MirrorWrite } from './write.ts';
+import type { LegReason, StateFileUnwritable, TakenOver } from '../base/reasons.ts';
+import type { MirrorEventData } from '../base/events.ts';
 
 /** Bios on the legs, and reads and writes that take part; more wait. Who overlaps others is compared with each. */
 const MOST_AT_ONCE = 4096;
@@ -110,7 +112,7 @@ export class MirrorSet implements Mirror {
   /** The last member failed the latest write or flush. */
   private broken = false;
   private fullAtMs = -Infinity;
-  otherHost: string | null = null;
+  otherHost: TakenOver | null = null;
 
   constructor(options: MirrorOptions) {
     assert(options.legs.length >= 1 && options.legs.length <= MAX_LEGS, 'a mirror has 1..64 legs');
@@ -221,15 +223,12 @@ export class MirrorSet implements Mirror {
   }
 
   /** The legs are its from now on: clients get EIO, and nothing that is still under way here is written. */
-  stopForOtherHost(leg: Leg, how = ''): void {
+  stopForOtherHost(leg: Leg, detail: string | null = null): void {
     if (this.otherHost !== null) return;
-    this.otherHost =
-      `another host has started this mirror and writes to leg ${leg.name}${how === '' ? '' : ` (${how})`}; ` +
-      `nothing is written from here any more. Use it on one host only: dmio remove ${this.name}`;
+    this.otherHost = { code: 'taken-over', leg: leg.name, detail };
     this.client.writeErrno = ERRNO.EIO;
     this.hold.end();
-    this.log.error({ device: this.name, leg: leg.name }, this.otherHost);
-    this.emit('device-failed', leg, this.otherHost);
+    this.emit({ kind: 'device-failed', leg: leg.name, cause: this.otherHost });
   }
 
   map(bio: Bio): void {
@@ -440,7 +439,7 @@ export class MirrorSet implements Mirror {
   }
 
   /** What it remembers cannot be written, and what comes of it; null: it can. */
-  get memoryProblem(): string | null {
+  get memoryProblem(): StateFileUnwritable | null {
     return this.options.recorder.problem ?? null;
   }
 
@@ -477,7 +476,7 @@ export class MirrorSet implements Mirror {
     leg.reason = null;
     leg.worstError = null;
     leg.lastErrno = 0;
-    if (leg.admittedIn === 0) this.emit('leg-in-sync', leg, `leg ${leg.name} is in sync`);
+    if (leg.admittedIn === 0) this.emit({ kind: 'leg-in-sync', leg: leg.name });
     this.endReplacements();
   }
 
@@ -485,17 +484,16 @@ export class MirrorSet implements Mirror {
     if (this.durable !== null && !this.lifecycle.isStopping) endReplacements(this, this.durable);
   }
 
-  emit(kind: MirrorEventKind, leg: Leg | null, message: string): void {
+  emit(event: MirrorEventData): void {
     this.events += 1;
-    this.log.info({ device: this.name, event: kind, eventNr: this.events }, message);
-    this.options.onEvent?.({ eventNr: this.events, kind, leg: leg?.name ?? null, message });
+    this.options.onEvent?.({ eventNr: this.events, ...event });
   }
 
   replacedBy(leg: Leg): Leg | null {
     return this.legs.find(({ slot }) => slot === leg.replaces) ?? null;
   }
 
-  expel(leg: Leg, reason: string, isFailure = true): boolean {
+  expel(leg: Leg, reason: LegReason, isFailure = true): boolean {
     assert(leg.isActive, 'a leg that is out of the set was failed');
     const others = this.legs.some(
       (each) => each !== leg && each.state === 'in-sync' && each.device !== null,
@@ -508,10 +506,7 @@ export class MirrorSet implements Mirror {
     leg.outOfSync.addAll(this.covered);
     if (leg.isEmptied) leg.lacksAll();
     this.unseat(leg, 'failed');
-    if (isFailure) {
-      this.log.warn({ device: this.name, leg: leg.name, reason }, 'leg failed');
-      this.emit('leg-failed', leg, `leg ${leg.name} failed: ${reason}`);
-    }
+    if (isFailure) this.emit({ kind: 'leg-failed', leg: leg.name, cause: reason, isKept: false });
     this.resync.kick();
     return true;
   }
@@ -521,7 +516,7 @@ export class MirrorSet implements Mirror {
    * come, and a restart must not believe it.
    */
   demote(leg: Leg): void {
-    const facts = { device: this.name, leg: leg.name, reason: leg.reason };
+    const facts = { device: this.name, leg: leg.name, reason: leg.reason?.code ?? '' };
     this.log.warn(facts, 'leg stays, as the only one that can read some region');
     this.unseat(leg, 'resyncing');
     this.resync.kick();

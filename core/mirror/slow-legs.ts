@@ -253,15 +253,18 @@ export class SlowLegs {
     // Time in which nothing was asked of it says nothing.
     const passedMs = Math.min(this.passedMs, TRY_MS);
     known.tooSlowMs = times >= (this.rule?.times ?? Infinity) ? known.tooSlowMs + passedMs : 0;
-    const why = `${times} times slower than ${than.name}`;
-    if (this.mayPutOut(leg, known.tooSlowMs) && this.set.expel(leg, why)) {
+    const slowdown = { factor: times, fasterLeg: than.name };
+    if (
+      this.mayPutOut(leg, known.tooSlowMs) &&
+      this.set.expel(leg, { code: 'ejected-as-slow', ...slowdown })
+    ) {
       this.slow.set(leg, { ...known, goodTries: 0, isTold: false, isOut: true });
-      if (leg.waitingMs >= TRY_MS) giveUpBios(this.set, leg, why);
+      if (leg.waitingMs >= TRY_MS) giveUpBios(this.set, leg, 'the leg is too slow');
       return;
     }
     if (known.isTold || this.nowMs - known.sinceMs < TOLD_MS) return;
     known.isTold = true;
-    this.set.emit('leg-slow', leg, `leg ${leg.name} is ${why}`);
+    this.set.emit({ kind: 'leg-slow', leg: leg.name, ...slowdown });
   }
 
   private mayPutOut(leg: Leg, tooSlowMs: number): boolean {
@@ -279,8 +282,7 @@ export class SlowLegs {
     this.slow.delete(leg);
     leg.isSlow = false;
     // Else it is out, which was told.
-    if (isTold && leg.isActive)
-      this.set.emit('leg-fast-again', leg, `leg ${leg.name} is as fast as others again`);
+    if (isTold && leg.isActive) this.set.emit({ kind: 'leg-latency-recovered', leg: leg.name });
   }
 
   /** Of a leg that nobody reads nothing would be known: by a read of our own no client waits. */

@@ -15,6 +15,8 @@ import type { RegionBits } from './regions/region-bits.ts';
 import type { RegionMarks } from './regions/marks.ts';
 import type { RequestRecord } from './requests.ts';
 import type { ResyncThrottle } from './resync/throttle.ts';
+import type { LegReason, TakenOver } from '../base/reasons.ts';
+import type { MirrorEventData } from '../base/events.ts';
 
 /**
  * What there is of a mirror: passive. Whatever works on a mirror takes it from here, and imports nothing that works
@@ -63,8 +65,8 @@ interface State {
   readonly failedSyncs: FailedSyncs;
   /** No bit of the region log was cleared since this generation (D1). */
   readonly clearedGeneration: number;
-  /** Another host has started the set, in words: nothing is read or written here any more. Null: none has. */
-  readonly otherHost: string | null;
+  /** Another host has started the set: nothing is read or written here any more. Null: none has. */
+  readonly otherHost: TakenOver | null;
 
   regionOf(sector: number): number;
   sectorsToRegionEnd(sector: number): number;
@@ -95,8 +97,8 @@ interface Works {
   readonly readChecks: Sums | null;
   readonly legErrors: Faults;
   readonly reach: {
-    late(leg: Leg, why: string): void;
-    lost(leg: Leg, why: string): void;
+    late(leg: Leg, reason: LegReason): void;
+    lost(leg: Leg, reason: LegReason): void;
     pause(): void;
     tryRead(leg: Leg, sector: number, done: (errno: number) => void): boolean;
   };
@@ -127,7 +129,7 @@ interface Works {
   forgetUnflushed(region: number): void;
 
   /** False: it is the last member, and stays. `isFailure`: said to whoever listens. */
-  expel(leg: Leg, reason: string, isFailure?: boolean): boolean;
+  expel(leg: Leg, reason: LegReason, isFailure?: boolean): boolean;
   /** A member lacks something from now on, but alone can read some region (I10): it is filled like a new one. */
   demote(leg: Leg): void;
   /** A joining leg that lacks nothing gets the log too, and all of it is made durable. */
@@ -139,7 +141,7 @@ interface Works {
   /** Bits of the log are about to be cleared: every leg gets a new generation first. */
   raiseGeneration(done: (errno: number) => void): void;
   stopForOtherHost(leg: Leg): void;
-  emit(kind: MirrorEventKind, leg: Leg | null, message: string): void;
+  emit(event: MirrorEventData): void;
 }
 
 /** A mirror, for whoever works on it. */
@@ -262,7 +264,7 @@ export interface MarkWaiter {
 interface Faults {
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean;
   failWriter(leg: Leg, fault: WriteFault): boolean;
-  timeOut(leg: Leg, why: string): boolean;
+  timeOut(leg: Leg, reason: LegReason): boolean;
   distrust(leg: Leg): void;
   noteReadError(leg: Leg, sector: number, sectors: number, errno: number): void;
   noteAnswered(sector: number, sectors: number): void;
@@ -278,22 +280,3 @@ export interface WriteFault {
   /** These regions may hold anything now; left out: it was a flush. */
   readonly regions?: { readonly first: number; readonly last: number };
 }
-
-export type MirrorEventKind =
-  | 'device-failed'
-  | 'device-held'
-  | 'device-released'
-  | 'leg-failed'
-  | 'leg-in-sync'
-  | 'leg-rot'
-  | 'leg-added'
-  | 'leg-re-added'
-  | 'leg-removed'
-  | 'leg-slow'
-  | 'leg-fast-again'
-  | 'log-failed'
-  | 'resync-started'
-  | 'resync-ended'
-  | 'scrub-started'
-  | 'scrub-mismatch'
-  | 'scrub-ended';

@@ -5,6 +5,7 @@ import { RegionBits } from './regions/region-bits.ts';
 import type { ScrubStatus } from './resync/scrub-report.ts';
 import { errorsOf } from './set-parts.ts';
 import type { MirrorSet } from './set.ts';
+import type { LegReason, MirrorReason } from '../base/reasons.ts';
 
 /** `failed`: no member is left, or the last one failed the latest write. */
 type MirrorState = 'in-sync' | 'degraded' | 'resyncing' | 'failed';
@@ -13,7 +14,7 @@ type MirrorState = 'in-sync' | 'degraded' | 'resyncing' | 'failed';
 export interface MirrorStatus {
   readonly state: MirrorState;
   /** What is wrong with it, where that is no matter of its legs. */
-  readonly reason: string | null;
+  readonly reason: MirrorReason | null;
   readonly eventNr: number;
   readonly regions: {
     readonly sizeBytes: number;
@@ -33,7 +34,7 @@ interface LegStatus {
   readonly index: number;
   readonly leg: string;
   readonly state: LegState;
-  readonly reason: string | null;
+  readonly reason: LegReason | null;
   readonly errors: ErrorCounts;
   readonly outOfSyncBytes: number;
   /** Read only where no other leg is good. */
@@ -49,12 +50,14 @@ interface LegStatus {
 
 /** A disk loses a block now and then, and a dying one many. */
 const MANY_HEALED = 10;
-const FULL = 'writes found no room: the disks below its legs are full';
 
 export function mirrorStatus(set: MirrorSet): MirrorStatus {
   return {
     state: mirrorState(set),
-    reason: set.otherHost ?? set.memoryProblem ?? (set.isFull ? FULL : lostWords(set)),
+    reason:
+      set.otherHost ??
+      set.memoryProblem ??
+      (set.isFull ? { code: 'no-space' } : corruptionReason(set)),
     eventNr: set.eventNr,
     regions: {
       sizeBytes: bytesOfSectors(set.regionSectors),
@@ -70,7 +73,7 @@ export function mirrorStatus(set: MirrorSet): MirrorStatus {
       index: leg.slot,
       leg: leg.name,
       state: leg.shownState,
-      reason: leg.reason ?? slowWords(set, leg) ?? sumWords(set, leg),
+      reason: leg.reason ?? slowReason(set, leg) ?? checksumReason(set, leg),
       errors: shownErrors(leg),
       healedBlocks: leg.healedBlocks,
       outOfSyncBytes: outOfSyncBytes(set, leg),
@@ -82,26 +85,27 @@ export function mirrorStatus(set: MirrorSet): MirrorStatus {
 }
 
 /** A resync has left out what no leg has right: it was lost, or written past the mirror, as by fsck. */
-function lostWords({ gapped, legs, name }: MirrorSet): string | null {
+function corruptionReason({ gapped, legs }: MirrorSet): MirrorReason | null {
   const isLost = gapped.count > 0 && legs.some((leg) => leg.isActive && leg.wrongBlocks.size > 0);
-  if (!isLost) return null;
-  return `some blocks are wrong by their checksums on all legs. Write them anew, or take them as they are: dmio checksums ${name} off`;
+  return isLost ? { code: 'unrecoverable-corruption' } : null;
 }
 
-function sumWords(set: MirrorSet, leg: Leg): string | null {
-  if (leg.healedBlocks >= MANY_HEALED) return 'it goes on losing what was written: replace it';
+function checksumReason(set: MirrorSet, leg: Leg): LegReason | null {
+  if (leg.healedBlocks >= MANY_HEALED) return { code: 'recurring-corruption' };
   const hasRoom = set.checksums?.hasRoom(leg) ?? true;
-  return hasRoom ? null : 'no room for checksums: a leg that is made anew has it';
+  return hasRoom ? null : { code: 'no-space-for-checksums' };
 }
 
-function slowWords(set: MirrorSet, leg: Leg): string | null {
+function slowReason(set: MirrorSet, leg: Leg): LegReason | null {
   const told = set.slowLegs.toldOf(leg);
   if (told === null) return null;
-  const { times, than, sinceMs } = told;
-  const seconds = Math.round((set.clock.nowMs() - sinceMs) / 1000);
-  const long = seconds < 120 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
-  const reads = leg.isSlow ? ': reads go to others' : '';
-  return `${times} times slower than ${than.name} for ${long}${reads}`;
+  return {
+    code: 'slow',
+    factor: told.times,
+    fasterLeg: told.than.name,
+    durationMs: Math.round(set.clock.nowMs() - told.sinceMs),
+    readsAvoided: leg.isSlow,
+  };
 }
 
 /** Time-outs are said when there were some: scripts know the other four. */

@@ -50,35 +50,42 @@ export function parseConfig(
     document = parseTomlText(text);
   } catch (error) {
     if (!(error instanceof TomlError)) throw error;
-    const place = `${file}:${error.line}: `;
-    const value = error.quoted === undefined ? '' : problemOf(file, error.quoted, allowPlainTcp);
-    throw new ControlError('bad-config', value.startsWith(place) ? value : place + error.message);
+    const valueError =
+      error.quoted === undefined ? null : findError(file, error.quoted, allowPlainTcp);
+    if (valueError?.refusal?.code === 'config-line' && valueError.refusal.line === error.line)
+      throw valueError;
+    throw errorAt(file, error.line, error.message);
   }
   const parsed = configSchema.safeParse(document.value);
-  if (!parsed.success)
-    throw new ControlError('bad-config', firstProblem(file, document, parsed.error));
+  if (!parsed.success) throw firstProblem(file, document, parsed.error);
   for (const [i, address] of (parsed.data.listen ?? []).entries()) {
     const problem = allowPlainTcp ? undefined : plainTcpProblem(parsed.data, address);
     if (problem === undefined) continue;
     const line = document.lineOf(['listen', i]);
-    throw new ControlError('bad-config', `${file}:${line}: key "listen.${i}": ${problem}`);
+    throw errorAt(file, line, `key "listen.${i}": ${problem}`);
   }
   const config = seenFrom(dirname(resolve(file)), parsed.data);
   const bad = tlsFileProblem(config.tls, tlsFiles);
   if (bad !== undefined) {
-    const place = `${file}:${document.lineOf(['tls', bad.key])}: key "tls.${bad.key}"`;
-    throw new ControlError('bad-config', `${place}: ${bad.message}`);
+    throw errorAt(file, document.lineOf(['tls', bad.key]), `key "tls.${bad.key}": ${bad.message}`);
   }
   return config;
 }
 
+function errorAt(file: string, line: number, message: string): ControlError {
+  return new ControlError('bad-config', `${file}:${line}: ${message}`, {
+    code: 'config-line',
+    line,
+  });
+}
+
 /** With quotes it may be a wrong value all the same: then what is allowed is said. */
-function problemOf(file: string, text: string, allowPlainTcp: boolean): string {
+function findError(file: string, text: string, allowPlainTcp: boolean): ControlError | null {
   try {
     parseConfig(file, text, allowPlainTcp);
-    return '';
+    return null;
   } catch (error) {
-    return reasonOf(error);
+    return error instanceof ControlError ? error : null;
   }
 }
 
@@ -96,14 +103,14 @@ interface Problem {
  * The problem that stands first in the file. Unknown keys come before all others: a misspelt key is also
  * missed where it belongs, and that is no help to who wrote it.
  */
-function firstProblem(file: string, document: TomlDocument, error: z.ZodError): string {
+function firstProblem(file: string, document: TomlDocument, error: z.ZodError): ControlError {
   const problems = error.issues.flatMap(problemsOf);
   const located = problems.map((problem) => ({ ...problem, line: document.lineOf(problem.path) }));
   const rankOf = ({ isUnknownKey = false }: Problem): number => (isUnknownKey ? 0 : 1);
   located.sort((a, b) => rankOf(a) - rankOf(b) || a.line - b.line);
   const [first] = located;
-  if (first === undefined) return `${file}: invalid`;
-  return `${file}:${first.line}: key "${first.path.map(String).join('.')}": ${first.message}`;
+  if (first === undefined) return new ControlError('bad-config', `${file}: invalid`);
+  return errorAt(file, first.line, `key "${first.path.map(String).join('.')}": ${first.message}`);
 }
 
 function problemsOf(issue: z.core.$ZodIssue): readonly Problem[] {

@@ -29,6 +29,7 @@ import { markedOf, refuseMarked, strangeAt, type Marked } from './leg-marks.ts';
 import { mirrorOf, type LegWork } from './leg-work.ts';
 import { makeRoomAs } from './metadata-room.ts';
 import type { OutsideWrites } from './written-by-others.ts';
+import type { LegKey } from '../state/leg-keys.ts';
 
 export interface Wish {
   readonly path: string;
@@ -148,7 +149,7 @@ export class Admissions {
   }
 
   /** `was`: the leg's key before it was opened again. @throws ControlError would-lose-data */
-  private async refuseContent(path: string, was: string): Promise<void> {
+  private async refuseContent(path: string, was: LegKey): Promise<void> {
     const { name, runner, legs } = this.work;
     const member = await this.member();
     if (member === undefined) throw new ControlError('busy', `${name} has no leg in sync now`);

@@ -338,7 +338,7 @@ async function refuseContent(
     case 'refuse':
       // What would be lost is told before what stays.
       await refuseForeignContent(legs, others, remedy);
-      await refuseForeignContent(legs, [first], remedyOfFirst);
+      await refuseForeignContent(legs, [first], remedyOfFirst, true);
       return;
     case 'refuse-different':
       await refuseDifferentContent(legs, paths, { allowsStale: false, remedy });

@@ -3,8 +3,10 @@ import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type {
   DeviceInfo,
+  DeviceReason,
   DeviceSource,
   DeviceStatus,
+  LegRecovery,
   LegStatus,
 } from '../../core/control/status.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
@@ -12,7 +14,6 @@ import type { ServedExport } from '../../core/export/served-export.ts';
 import type { DeviceIdentity, DeviceRecorder } from '../state/device-record.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { CutLegs } from './cut-legs.ts';
-import { ALL_LEGS_FAILING, LOST_LEGS } from '../plane/leg-calls.ts';
 import type { LegChanges } from './leg-changes.ts';
 import type { LegReturn } from './leg-return.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
@@ -23,6 +24,8 @@ import { isNativeTable, pathsOf, readTable } from '../plane/table.ts';
 import type { BuildContext } from './context.ts';
 import type { Next } from './reload-in-sync.ts';
 import type { Marked } from './leg-marks.ts';
+import { describeDeviceReason, deviceReasonFields } from '../../core/control/device-text.ts';
+import { describeLegRecovery, legReasonFields } from '../../core/control/leg-text.ts';
 
 /** A table that waits for `resume`. */
 export interface InactiveTable extends Next {
@@ -87,7 +90,8 @@ export class Device {
     this.recorder = parts.recorder;
     if (this.recorder !== null) {
       this.recorder.onHealth = (problem) => {
-        if (problem !== null) parts.log.error({ device: this.name }, problem);
+        if (problem !== null)
+          parts.log.error({ device: this.name }, describeDeviceReason(problem, this.name));
         else parts.log.info({ device: this.name }, 'its record can be written again');
       };
     }
@@ -109,10 +113,10 @@ export class Device {
     const snapshot = await this.runner.call('snapshot', { cells });
     const { sizeBytes, targets, state, reason, eventNr, regions, resync, scrub, regionMap, legs } =
       snapshot;
-    const lost = this.isNative ? LOST_LEGS : ALL_LEGS_FAILING;
-    const trouble = reason === null ? lost : this.withObstacle(reason);
-    const note = regions === null ? null : reason;
-    const why = state === 'failed' ? trouble : note;
+    const lost = { code: 'all-legs-failed', canAssemble: this.isNative } as const;
+    const failure = reason === null ? lost : this.withConnectError(reason);
+    const warning = regions === null ? null : reason;
+    const cause = this.recorder?.problem ?? (state === 'failed' ? failure : warning);
     return {
       name: this.name,
       sizeBytes,
@@ -129,8 +133,8 @@ export class Device {
       resync,
       scrub,
       regionMap,
-      legs: legs.map((leg) => ({ ...leg, reason: this.reasonOf(leg), note: this.noteOf(leg) })),
-      reason: this.recorder?.problem ?? why,
+      legs: legs.map((leg) => this.completeLegStatus(leg)),
+      ...deviceReasonFields(cause, this.name),
     };
   }
 
@@ -146,25 +150,33 @@ export class Device {
     }
   }
 
-  /** The set does not know that a device below serves which was not to be had when this one was started. */
-  private reasonOf({ leg, reason }: LegStatus): string | null {
+  /** Adds what only the control plane knows about a leg. */
+  private completeLegStatus(status: LegStatus): LegStatus {
+    const { leg } = status;
     const isLate = this.legs.missing.has(leg) && this.changes.isServing(leg);
-    return isLate ? `it was not to be had when ${this.name} was started` : reason;
+    const recovery = this.findRecovery(status);
+    return {
+      ...status,
+      ...legReasonFields(isLate ? { code: 'started-late' } : status.cause),
+      note: recovery === null ? null : describeLegRecovery(recovery, this.name, leg),
+      recovery,
+    };
   }
 
-  /** The set does not know yet that a server has gone while nobody asks it for anything. */
-  private noteOf(leg: LegStatus): string | null {
+  /** An idle mirror does not notice a lost connection at once, so the connection is checked here. */
+  private findRecovery(leg: LegStatus): LegRecovery | null {
     const device = this.legs.devices.get(leg.leg);
-    const note = this.legReturn.noteOf(leg);
-    if (note !== null || !(device instanceof RemoteLeg) || device.isConnected) return note;
-    return withReason('not connected to its server', device.obstacle);
+    const recovery = this.legReturn.recoveryOf(leg);
+    if (recovery !== null || !(device instanceof RemoteLeg) || device.isConnected) return recovery;
+    return { code: 'reconnecting', detail: device.obstacle };
   }
 
-  /** Of a device without a mirror. Who moves its data does not know why its server cannot be connected. */
-  private withObstacle(reason: string): string {
-    const legs = [...this.legs.devices.values()].filter((leg) => leg instanceof RemoteLeg);
-    const away = legs.find(({ name }) => reason.startsWith(`${name}: `));
-    return withReason(reason, away?.obstacle ?? null);
+  /** Adds why a remote leg cannot be connected, which the data plane does not know. */
+  private withConnectError(reason: DeviceReason): DeviceReason {
+    if (reason.code !== 'remote-leg-unavailable') return reason;
+    const remotes = [...this.legs.devices.values()].filter((leg) => leg instanceof RemoteLeg);
+    const remote = remotes.find(({ name }) => name === reason.leg);
+    return { ...reason, connectError: remote?.obstacle ?? null };
   }
 
   async info(uri: string | null): Promise<DeviceInfo> {
@@ -252,8 +264,4 @@ export class Device {
     await this.legs.undo();
     await this.recorder?.remove();
   }
-}
-
-function withReason(what: string, why: string | null): string {
-  return why === null ? what : `${what}: ${why}`;
 }

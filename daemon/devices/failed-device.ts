@@ -2,6 +2,7 @@
 import { bytesOfSectors } from '../../core/base/units.ts';
 import type {
   DeviceInfo,
+  DeviceReason,
   DeviceSource,
   DeviceStatus,
   LegStatus,
@@ -10,9 +11,11 @@ import { ControlError, EXIT } from '../../core/control/error.ts';
 import type { TableSpec } from '../../core/dm/parse.ts';
 import type { LegRecord } from '../../core/mirror/durable/record.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
-import { reasonOf } from '../system-error.ts';
+import { reasonOf, toErrorInfo } from '../system-error.ts';
 import { printedTable } from '../plane/printed-table.ts';
 import { pathsOf, readTable } from '../plane/table.ts';
+import { describeDeviceReason } from '../../core/control/device-text.ts';
+import { legReasonFields } from '../../core/control/leg-text.ts';
 
 /** Legs that are not there, by path, with the reason. */
 type Absent = ReadonlyMap<string, string>;
@@ -22,7 +25,8 @@ export class StartError extends ControlError {
   readonly absent: Absent;
 
   constructor(error: unknown, absent: Absent) {
-    super(error instanceof ControlError ? error.code : 'io', reasonOf(error));
+    const { code, message, refusal } = toErrorInfo(error);
+    super(code, message, refusal);
     this.absent = absent;
   }
 }
@@ -31,7 +35,11 @@ export class StartError extends ControlError {
 export function stillFailed(name: string, error: unknown): ControlError {
   const isRefusal = error instanceof ControlError && error.exit === EXIT.REFUSED;
   const code = isRefusal ? error.code : 'io';
-  return new ControlError(code, `device ${name} is failed: ${reasonOf(error)}`);
+  return new ControlError(
+    code,
+    `device ${name} is failed: ${reasonOf(error)}`,
+    toErrorInfo(error).refusal,
+  );
 }
 
 export class FailedDevice {
@@ -48,6 +56,7 @@ export class FailedDevice {
   readonly isTakenOver: boolean;
   /** For who may do something about it. */
   readonly reasonAndWay: string;
+  private readonly cause: DeviceReason;
   private readonly absent: Absent;
   private readonly spec: TableSpec | null;
 
@@ -66,9 +75,11 @@ export class FailedDevice {
     this.record = record;
     this.isOnRecord = isOnRecord;
     this.hasDied = hasDied;
-    const again = hasDied ? 'a restart of dmiod brings it back' : `dmio resume ${name} tries again`;
     this.isTakenOver = error instanceof ControlError && error.code === 'taken-over';
-    this.reasonAndWay = this.isTakenOver ? this.reason : `${this.reason}; ${again}`;
+    this.cause = hasDied
+      ? { code: 'data-plane-died' }
+      : { code: 'start-failed', error: toErrorInfo(error) };
+    this.reasonAndWay = describeDeviceReason(this.cause, name);
     this.spec = record === null ? null : specOf(record);
   }
 
@@ -91,6 +102,7 @@ export class FailedDevice {
       regionMap: null,
       legs: this.record?.mirror?.legs.map((leg, i) => legStatus(leg, i, this.absent)) ?? [],
       reason: this.reasonAndWay,
+      cause: this.cause,
     };
   }
 
@@ -149,8 +161,17 @@ function legStatus(leg: LegRecord, index: number, absent: Absent): LegStatus {
   const { path, errors, writeMostly, failedByHand } = leg;
   const absence = absent.get(path);
   const state = absence === undefined ? leg.state : 'missing';
-  const unknown = { replaces: null, note: null, readLatencyUs: null, slow: false, healedBlocks: 0 };
+  const unknown = {
+    replaces: null,
+    note: null,
+    recovery: null,
+    readLatencyUs: null,
+    slow: false,
+    healedBlocks: 0,
+  };
   const flags = { writeMostly, failedByHand, ...unknown };
-  const reason = absence ?? leg.reason;
-  return { index, leg: path, state, errors, outOfSyncBytes: null, reason, ...flags };
+  const reason = legReasonFields(
+    absence === undefined ? leg.reason : { code: 'unavailable', detail: absence },
+  );
+  return { index, leg: path, state, errors, outOfSyncBytes: null, ...reason, ...flags };
 }

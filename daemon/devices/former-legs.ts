@@ -7,6 +7,7 @@ import type { LegHistory } from '../../core/mirror/durable/leg-history.ts';
 import { NOTHING, type Detached } from '../plane/leg-calls.ts';
 import type { LegWork } from './leg-work.ts';
 import type { Before, OutsideWrites } from './written-by-others.ts';
+import type { LegKey } from '../state/leg-keys.ts';
 
 /** Requests of a leg's earlier life get this long to end; an answer does not wait longer for them. */
 export const DRAIN_MS = 5000;
@@ -16,7 +17,7 @@ export interface Former {
   /** As the set calls it. */
   readonly leg: string;
   /** What told its file or disk from others; empty: nothing. */
-  readonly key: string;
+  readonly key: LegKey;
   /** Null: legs of this mirror carry no metadata. */
   readonly history: LegHistory | null;
   readonly detached: Detached;

@@ -71,7 +71,10 @@ async function holds(work: LegWork, device: RemoteLeg): Promise<boolean> {
 export async function whichLeg(work: LegWork, path: string): Promise<string> {
   const { name, runner } = work;
   const found = await metadataOf(blockAt(work, path));
-  const stranger = new ControlError('no-leg', `device ${name} has no leg ${path}`);
+  const stranger = new ControlError('no-leg', `device ${name} has no leg ${path}`, {
+    code: 'unknown-leg',
+    leg: path,
+  });
   if (found.kind !== 'superblock') throw stranger;
   const { setUuid, legUuid } = found.superblock;
   let facts = await runner.call('leg-of-uuid', { setUuid, legUuid });

@@ -21,6 +21,7 @@ import {
   type LegMetadata,
   type Superblock,
 } from '../../core/mirror/metadata/superblock.ts';
+import type { LegKey } from '../state/leg-keys.ts';
 
 /** What becomes of the content of a leg that is refused, and the way to it. */
 export const OVERWRITTEN = 'it would be overwritten; --force does it';
@@ -41,7 +42,7 @@ export interface Sighting {
   /** Without metadata: it is the file, disk or export that left, and as it was then. */
   readonly isProven: boolean;
   /** What tells a file or a disk from others; empty: nothing. */
-  readonly keys: { readonly was: string; readonly is: string };
+  readonly keys: { readonly was: LegKey; readonly is: LegKey };
 }
 
 /** @throws ControlError would-lose-data */

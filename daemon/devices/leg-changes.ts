@@ -13,14 +13,15 @@ import { Admissions, UnrecordedLeg } from './admit.ts';
 import { DRAIN_MS } from './former-legs.ts';
 import type { TakenBy } from './judge.ts';
 import { mirrorOf, type LegWork } from './leg-work.ts';
-import { isNowhere, wayFromNowhere } from './start-plan.ts';
+import { isNowhere } from './start-plan.ts';
 import { OutsideWrites } from './written-by-others.ts';
 import { findFree, obstacleBelow, refuseHeld } from '../legs/stack.ts';
 import { shellWord } from '../../core/control/shell-word.ts';
-import { isUnnamed, wayToUnnamed } from '../state/leg-keys.ts';
+import { isUnnamed } from '../state/leg-keys.ts';
 import { isNativeTable, mirrorLineOf } from '../plane/table.ts';
 import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
 import { assert } from '../../core/base/assert.ts';
+import { describeLegRecovery } from '../../core/control/leg-text.ts';
 
 /** For looking where the names of legs lead. */
 const CALLED_MS = 2000;
@@ -258,13 +259,20 @@ export class LegChanges {
     if (isIn(facts.state)) return facts;
     const path = facts.leg;
     if (by === 'itself') await this.refuseOperators(path);
-    if (isNowhere(path)) throw new ControlError('no-leg', `leg ${path}: ${wayFromNowhere(name)}`);
+    if (isNowhere(path))
+      throw new ControlError(
+        'no-leg',
+        `leg ${path}: ${describeLegRecovery({ code: 'needs-path' }, name, path)}`,
+      );
     return this.admissions.admit({ path, by, create, as: 'back' });
   }
 
   /** No leg is called so; but what is there may be one that is out and has another name now. */
   private async readdMoved(path: string, by: TakenBy): Promise<LegFacts> {
-    const stranger = new ControlError('no-leg', `device ${this.work.name} has no leg ${path}`);
+    const stranger = new ControlError('no-leg', `device ${this.work.name} has no leg ${path}`, {
+      code: 'unknown-leg',
+      leg: path,
+    });
     await mirrorOf(this.work);
     // What the command line hands on is absolute, or an address. A device is a leg by its name in the table alone.
     if (!path.startsWith('/') && !isExport(path)) throw stranger;
@@ -279,7 +287,10 @@ export class LegChanges {
   /** An operator may have been faster, or is asked. */
   private async refuseOperators(path: string): Promise<void> {
     if (this.isUnnamed(path)) {
-      throw new ControlError('busy', `leg ${path}: ${wayToUnnamed(this.work.name, path)}`);
+      throw new ControlError(
+        'busy',
+        `leg ${path}: ${describeLegRecovery({ code: 'needs-confirmation' }, this.work.name, path)}`,
+      );
     }
     const { legs } = await mirrorOf(this.work);
     if (legs.find(({ leg }) => leg === path)?.failedByHand !== true) return;

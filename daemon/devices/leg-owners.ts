@@ -24,13 +24,13 @@ import type { OpenLegs } from '../legs/open-legs.ts';
 import { mirrorIn } from './lost-first-leg.ts';
 import { keepRemoved, nameInWords } from '../state/removed-devices.ts';
 import type { DeviceRequest } from './request.ts';
-import { isUnnamed, UNNAMED } from '../state/leg-keys.ts';
+import { isUnnamed, UNNAMED, type LegKey } from '../state/leg-keys.ts';
 import { isNativeTable } from '../plane/table.ts';
 import type { SetPlan } from '../plane/set-plan.ts';
 import type { BuildContext } from './context.ts';
 
 /** What tells the files and disks of a device, by path: see `OpenLegs.keys`. */
-type Keys = ReadonlyMap<string, string>;
+type Keys = ReadonlyMap<string, LegKey>;
 
 /**
  * Legs that a mirror has to start without: what may stand at their paths is somebody else's, and its key is not

@@ -3,14 +3,13 @@ import { lstat } from 'node:fs/promises';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri, lowerNameOf } from '../../core/control/leg-name.ts';
-import type { LegStatus } from '../../core/control/status.ts';
+import type { LegRecovery, LegStatus } from '../../core/control/status.ts';
 import { isIn } from '../../core/mirror/leg.ts';
 import { mayBeThere } from '../remote/leg.ts';
-import { reasonOf } from '../system-error.ts';
+import { reasonOf, toErrorInfo } from '../system-error.ts';
 import type { LegChanges } from './leg-changes.ts';
-import { isNowhere, wayFromNowhere } from './start-plan.ts';
+import { isNowhere } from './start-plan.ts';
 import type { Runner } from '../plane/runner.ts';
-import { wayToUnnamed } from '../state/leg-keys.ts';
 import { ReturnTrials, TRIES } from './return-trials.ts';
 import { UnrecordedLeg } from './admit.ts';
 
@@ -58,22 +57,18 @@ export class LegReturn {
     if (this.timer !== null) clearTimeout(this.timer);
   }
 
-  /** What people should know of a leg that is out: when it is tried again, or why not. */
-  noteOf({ leg, state, failedByHand }: LegStatus): string | null {
+  /** Returns how a leg that left the mirror can return, or null if the leg is active or no retry is scheduled. */
+  recoveryOf({ leg, state, failedByHand }: LegStatus): LegRecovery | null {
     if (isIn(state)) return null;
-    if (failedByHand) return `stays out until dmio leg re-add ${this.name} ${leg}`;
-    if (isNowhere(leg)) return wayFromNowhere(this.name);
-    if (this.changes.isUnnamed(leg)) return wayToUnnamed(this.name, leg);
+    if (failedByHand) return { code: 'needs-re-add' };
+    if (isNowhere(leg)) return { code: 'needs-path' };
+    if (this.changes.isUnnamed(leg)) return { code: 'needs-confirmation' };
     const trial = this.trials.get(leg);
     if (trial === undefined) return null;
-    const { tries, refusal } = trial;
-    const failed = tries === 0 ? [] : [`${tries} ${tries === 1 ? 'attempt' : 'attempts'} failed`];
-    const told = [...failed, ...(refusal === null ? [] : [refusal])].join(': ');
-    const why = told === '' ? '' : ` (${told})`;
-    if (tries >= TRIES && !trial.isWaitedFor)
-      return `gave up${why}; to try again: dmio leg re-add ${this.name} ${leg}`;
-    const seconds = Math.max(0, Math.ceil((trial.nextMs - performance.now()) / 1000));
-    return `retrying in ${seconds} s${why}`;
+    const failures = { attempts: trial.tries, lastError: trial.refusal };
+    if (trial.tries >= TRIES && !trial.isWaitedFor) return { code: 'gave-up', ...failures };
+    const inSeconds = Math.max(0, Math.ceil((trial.nextMs - performance.now()) / 1000));
+    return { code: 'retrying', inSeconds, ...failures };
   }
 
   private pauseMs(): number {
@@ -106,7 +101,7 @@ export class LegReturn {
     const obstacle = slow && !isWaitedFor ? 'it is slow still' : await this.changes.obstacleAt(leg);
     if (obstacle !== null) {
       // Until an operator decides: no try would tell anything of the leg.
-      this.trials.putOff(leg, performance.now(), obstacle);
+      this.trials.putOff(leg, performance.now(), { code: 'busy', message: obstacle });
       return;
     }
     // What has gone is tried once, too: till it is closed a dead file system is busy, and a deleted file takes room.
@@ -125,13 +120,13 @@ export class LegReturn {
       );
     } catch (error) {
       const why = reasonOf(error);
-      const isNews = this.trials.get(leg)?.refusal !== why;
+      const isNews = this.trials.get(leg)?.refusal?.message !== why;
       if (isNews) this.log.warn({ device, leg, why }, 'leg does not come back');
       // Its server is there, but not yet its export.
       const isAway = error instanceof ControlError && error.code === 'no-leg' && isLegUri(leg);
       // Each time the set takes it in and loses it again there are events, and somebody is told.
       const isBroken = error instanceof UnrecordedLeg;
-      this.trials.tried(leg, performance.now(), why, !isAway, isBroken);
+      this.trials.tried(leg, performance.now(), toErrorInfo(error), !isAway, isBroken);
     }
   }
 

@@ -5,6 +5,7 @@ import type { Stack } from '../legs/stack.ts';
 import type { Runner } from '../plane/runner.ts';
 import type { DeviceSnapshot } from '../plane/snapshot.ts';
 import type { LegList } from './leg-list.ts';
+import type { LegKey } from '../state/leg-keys.ts';
 
 /** What changes of a mirror's legs work with. */
 export interface LegWork {
@@ -19,7 +20,7 @@ export interface LegWork {
   /** Makes what `legs` says durable. @throws ControlError io */
   readonly record: () => Promise<void>;
   /** Tells who had these legs before, by what tells them from others: see leg-owners.ts. */
-  readonly noteTaken: (taken: ReadonlyMap<string, string>) => Promise<void>;
+  readonly noteTaken: (taken: ReadonlyMap<string, LegKey>) => Promise<void>;
 }
 
 /** @throws ControlError unsupported: it is no mirror */

@@ -19,7 +19,7 @@ import type {
 import type { Log } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
-import type { EventKind } from '../event.ts';
+import { EVENT_LOG_LEVELS } from '../event.ts';
 import type { NbdServer } from '../net/server.ts';
 import { EventLog } from '../events.ts';
 import { buildNew, type Built } from './create.ts';
@@ -40,6 +40,9 @@ import { refuseHeld, refuseRestart, type DataThread } from '../legs/stack.ts';
 import { waitFor, type Wanted } from './wait.ts';
 import type { BuildContext } from './context.ts';
 import { buildRecorded } from './start.ts';
+import { describeEvent, type EventData } from '../../core/control/event-text.ts';
+import { describeDeviceReason } from '../../core/control/device-text.ts';
+import { toErrorInfo } from '../system-error.ts';
 
 /** Clients of a removed device get this long for what they have under way. */
 const REMOVE_DRAIN_MS = 5000;
@@ -95,7 +98,7 @@ export class DeviceManager {
 
   /** @throws ControlError exists, and all that `buildNew` throws; nothing has changed then */
   async create(request: DeviceRequest): Promise<Built> {
-    const { name, source } = request;
+    const { name } = request;
     if (this.devices.has(name)) {
       throw new ControlError(
         'exists',
@@ -106,8 +109,7 @@ export class DeviceManager {
     return this.reserving(name, async () => {
       const built = await buildNew(request, this.context);
       this.devices.set(name, built.device);
-      this.options.log.info({ device: name, event: 'device-created', source }, 'device created');
-      this.note(name, 'device-created', `device ${name} was created`);
+      this.publish(name, { kind: 'device-created', leg: null, how: 'created' });
       return built;
     });
   }
@@ -133,7 +135,7 @@ export class DeviceManager {
         const { device, leftOut } = await buildOpened(name, found, record, this.context);
         this.devices.set(name, device);
         this.options.log.info({ device: name, setUuid, legs: paths.join(' ') }, 'device assembled');
-        this.note(name, 'device-created', `device ${name} was assembled from its legs`);
+        this.publish(name, { kind: 'device-created', leg: null, how: 'assembled' });
         return { device, leftOut };
       });
     } catch (error) {
@@ -224,7 +226,7 @@ export class DeviceManager {
             ? await buildRecorded(plan, this.context)
             : (await buildNew(plan, this.context)).device;
         this.devices.set(name, device);
-        this.note(name, 'device-created', `device ${name} was started again`);
+        this.publish(name, { kind: 'device-created', leg: null, how: 'restarted' });
       } catch (error) {
         this.addFailed(name, failed.source, error, record, failed.isOnRecord);
         throw stillFailed(name, error);
@@ -244,11 +246,8 @@ export class DeviceManager {
     const isNews = this.devices.failed(name)?.reason !== reason;
     this.devices.set(name, failed);
     if (!isNews) return;
-    this.options.log.error(
-      { device: name, event: 'device-failed', reason },
-      'device failed to start',
-    );
-    this.note(name, 'device-failed', `device ${name} failed to start: ${reason}`);
+    const cause = { code: 'start-failed', error: toErrorInfo(error) } as const;
+    this.publish(name, { kind: 'device-failed', leg: null, cause });
   }
 
   /**
@@ -264,7 +263,7 @@ export class DeviceManager {
         await drop();
         if (entry.isOnRecord) await forget(this.options, name, null, force);
         this.devices.delete(name);
-        this.note(name, 'device-removed', `device ${name} was removed`);
+        this.publish(name, { kind: 'device-removed', leg: null });
       });
       return entry.record?.mirror ?? null;
     }
@@ -282,8 +281,7 @@ export class DeviceManager {
         this.devices.set(name, new FailedDevice(name, entry.source, error, record, true));
         throw error;
       }
-      this.options.log.info({ device: name, event: 'device-removed' }, 'device removed');
-      this.note(name, 'device-removed', `device ${name} was removed`);
+      this.publish(name, { kind: 'device-removed', leg: null });
     });
     return last ?? this.closing.last.get(name) ?? null;
   }
@@ -374,16 +372,14 @@ export class DeviceManager {
   /** A broken promise of ours in the device's own thread: it is down, the others serve. */
   private deviceDied(name: string, why: string): void {
     const entry = this.devices.get(name);
-    this.options.log.error(
-      { device: name, event: 'device-failed', why },
-      'the device has died; a restart brings it back',
-    );
-    if (!(entry instanceof Device)) return;
-    this.options.exports.remove(name);
-    const reason = 'its data plane has died; the log says why';
-    const isOnRecord = entry.recorder !== null;
-    this.devices.set(name, new FailedDevice(name, entry.source, reason, null, isOnRecord, true));
-    this.note(name, 'device-failed', `device ${name} has died: ${why}`);
+    if (entry instanceof Device) {
+      this.options.exports.remove(name);
+      const reason = describeDeviceReason({ code: 'data-plane-died' }, name);
+      const isOnRecord = entry.recorder !== null;
+      this.devices.set(name, new FailedDevice(name, entry.source, reason, null, isOnRecord, true));
+    }
+    const cause = { code: 'data-plane-died', detail: why } as const;
+    this.publish(name, { kind: 'device-failed', leg: null, cause });
   }
 
   has(name: string): boolean {
@@ -524,21 +520,15 @@ export class DeviceManager {
   }
 
   /** Told as if it had happened now: nobody may have heard of it then. */
-  private startedWithout(device: string, { leg, state, reason }: LegStatus): void {
-    const message = `leg ${leg} is ${state}${reason === null ? '' : `: ${reason}`}`;
-    this.options.log.warn(
-      { device, event: 'leg-failed', leg, state, reason },
-      'started without a leg',
-    );
-    this.events.add({ device, eventNr: 0, kind: 'leg-failed', leg, message });
-    this.changes.happened();
+  private startedWithout(device: string, { leg, state, cause }: LegStatus): void {
+    this.publish(device, { kind: 'leg-failed', leg, cause, stateAtStart: state });
   }
 
   private heard(name: string, event: MirrorEvent): void {
     const entry = this.devices.get(name);
     if (entry instanceof Device) entry.heard(event);
-    this.events.add({ device: name, ...event });
-    this.changes.happened();
+    const { eventNr, ...data } = event;
+    this.publish(name, data, eventNr);
   }
 
   private reserving<T>(name: string, work: () => Promise<T>): Promise<T> {
@@ -561,9 +551,13 @@ export class DeviceManager {
     await this.closing.close(device);
   }
 
-  /** An event of the daemon's own. */
-  private note(device: string, kind: EventKind, message: string): void {
-    this.events.add({ device, eventNr: 0, kind, leg: null, message });
+  /** Logs and stores an event, and wakes its listeners. `eventNr` is 0 for events that no mirror has numbered. */
+  private publish(device: string, event: EventData, eventNr = 0): void {
+    const { kind, leg, ...details } = event;
+    const message = describeEvent(event, device);
+    const fields = { device, event: kind, eventNr, ...(leg !== null && { leg }) };
+    this.options.log[EVENT_LOG_LEVELS[kind] ?? 'info'](fields, message);
+    this.events.add({ device, eventNr, kind, leg, message, details });
     this.changes.happened();
   }
 }

@@ -64,4 +64,4 @@ export function forReading(plan: SetPlan): SetPlan {
   return { ...plan, assembly: { ...assembly, legs: each, membersEqual: true }, legs };
 }
 
-const MAY_DIFFER = 'it may differ from the others, and nothing is copied read-only';
+const MAY_DIFFER = { code: 'unsynced-read-only' } as const;

@@ -46,6 +46,7 @@ import { isMirror, linesOf, logPathOf, pathsOf, readTable } from '../plane/table
 import { refuseTwins } from '../legs/names.ts';
 import type { BuildContext } from './context.ts';
 import { markedOf, refuseMarked } from './leg-marks.ts';
+import type { LegKey } from '../state/leg-keys.ts';
 
 /**
  * `reload`: checks everything and opens what is new. The live table goes on. A table loaded before
@@ -250,7 +251,7 @@ function newKeys(
   { legs }: Device,
   live: TableSpec,
   { spec, added }: Pick<InactiveTable, 'spec' | 'added'>,
-): ReadonlyMap<string, string> {
+): ReadonlyMap<string, LegKey> {
   if (isMirror(live)) return added.keys;
   const paths = pathsOf(spec);
   return new Map([...legs.keys, ...added.keys].filter(([path]) => paths.includes(path)));

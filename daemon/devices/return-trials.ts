@@ -1,5 +1,5 @@
 /** When a leg that is out is tried again: each try makes the next pause twice as long, and after some it stays out. */
-import type { LegStatus } from '../../core/control/status.ts';
+import type { ErrorInfo, LegStatus } from '../../core/control/status.ts';
 import { isIn } from '../../core/mirror/leg.ts';
 
 /** Tries before a leg stays out: with the default delay some 40 minutes. */
@@ -13,7 +13,7 @@ interface Trial {
   /** Since when it is in sync; null: it is not. */
   goodSinceMs: number | null;
   /** Why the last try was refused. */
-  refusal: string | null;
+  refusal: ErrorInfo | null;
   /** Clients are held until it is back: it is tried at every look, and never given up. */
   isWaitedFor: boolean;
 }
@@ -58,7 +58,7 @@ export class ReturnTrials {
   }
 
   /** It is not tried now, which costs no try. `why`: what somebody has to see to first. */
-  putOff(leg: string, nowMs: number, why?: string): void {
+  putOff(leg: string, nowMs: number, why?: ErrorInfo): void {
     const trial = this.trials.get(leg);
     if (trial === undefined) return;
     trial.refusal = why ?? trial.refusal;
@@ -69,7 +69,7 @@ export class ReturnTrials {
   tried(
     leg: string,
     nowMs: number,
-    refusal: string | null,
+    refusal: ErrorInfo | null,
     costsTry = true,
     isBroken = false,
   ): void {

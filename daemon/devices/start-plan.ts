@@ -14,7 +14,6 @@ import { ControlError } from '../../core/control/error.ts';
 import { formatMirrorArgs, metadataFolderOf, withMirrorLegs } from '../../core/dm/target-mirror.ts';
 import { isIn, type LegState } from '../../core/mirror/leg.ts';
 import { assemblyAt, metadataAt, setAt } from '../legs/metadata.ts';
-import { MAYBE_WRITTEN, WRITTEN } from './written-by-others.ts';
 import { shellWord } from '../../core/control/shell-word.ts';
 import { assert } from '../../core/base/assert.ts';
 import { NO_LEG_ERRORS } from '../../core/control/status.ts';
@@ -32,6 +31,7 @@ import { regionsOf } from '../../core/mirror/metadata/describe.ts';
 import { filedSuperblock } from '../../core/mirror/durable/file-recorder.ts';
 import { CUT, hasMissed, type CommonSuperblock } from '../../core/mirror/metadata/superblock.ts';
 import type { NativeLegInput } from '../../core/mirror/metadata/unwritten.ts';
+import type { LegReason } from '../../core/base/reasons.ts';
 
 /** Open, by the paths that named them. */
 type Devices = ReadonlyMap<string, BlockDevice>;
@@ -71,6 +71,7 @@ export async function planRecorded(devices: Devices, known: NativeKnown): Promis
     'would-lose-data',
     `its legs say that ${unknown.join(' ')} is in sync, which is not on record; if that is yours: ` +
       `dmio assemble ${[...ours, ...unknown].join(' ')}`,
+    { code: 'unrecorded-legs', legs: unknown },
   );
 }
 
@@ -120,10 +121,6 @@ const NOWHERE = '/missing/';
 /** The path of a leg of which nobody knows where it was: nothing is to be looked for there, or made. */
 export function isNowhere(path: string): boolean {
   return path.startsWith(NOWHERE) && isUuid(path.slice(NOWHERE.length));
-}
-
-export function wayFromNowhere(device: string): string {
-  return `nobody knows where it is; dmio leg re-add ${device} PATH takes it in from there`;
 }
 
 /** Names of disks move: one that a leg had may be that of another set's by now, which says nothing of ours. */
@@ -176,7 +173,8 @@ async function planOf(
   if (found.kind === 'refused') {
     if (found.wouldLoseData !== true) throw new ControlError('bad-leg', found.reason);
     const way = found.isApart === true ? '' : WAY_WITHOUT_MEMBERS;
-    throw new ControlError('would-lose-data', found.reason + way);
+    const code = found.isApart === true ? 'split-brain' : 'only-stale-legs';
+    throw new ControlError('would-lose-data', found.reason + way, { code, legs: paths });
   }
   refuseOtherSet(found, known, paths);
   refuseOutdated(found, known, paths);
@@ -222,7 +220,10 @@ export function planFiled(
     const each = record.legs.map(({ path, state }) => {
       return `${path} was ${state}${isThere(path) ? '' : ' and is not there'}`;
     });
-    throw new ControlError('no-leg', `no leg in sync is there: ${each.join(', ')}`);
+    throw new ControlError('no-leg', `no leg in sync is there: ${each.join(', ')}`, {
+      code: 'only-stale-legs',
+      legs: paths,
+    });
   }
   const { believed } = withoutWritten(found, written, paths);
   const legs = legRecords(believed, { setUuid: null, record, written }, paths).map((leg) => {
@@ -356,6 +357,7 @@ function refuseOutdated(
     'would-lose-data',
     `leg ${paths[rulerInput] ?? ''} has missed writes that this daemon has seen: ` +
       `wanted is ${wanted.join(' or ')}; dmio remove and dmio assemble start what is there all the same`,
+    { code: 'rollback', leg: paths[rulerInput] ?? '', inSyncLegs: wanted },
   );
 }
 
@@ -385,21 +387,21 @@ function legRecords(
       failedByHand: entry.failedByHand,
       replaces: entry.replaces,
       state,
-      reason: isPutBack ? WAS_PUT_BACK : reasonFor(state, entry.failedByHand, written.has(path)),
+      reason: isPutBack
+        ? { code: 'rolled-back' }
+        : reasonFor(state, entry.failedByHand, written.has(path)),
       errors: entry.errors,
       deviceSectors: input === null ? before?.deviceSectors : deviceSectors,
     };
   });
 }
 
-const WAS_PUT_BACK = 'an older copy was put in its place, so all of it is copied';
-
-function reasonFor(state: LegState, isByHand: boolean, isWritten: boolean): string | null {
-  if (isWritten && state === 'in-sync') return MAYBE_WRITTEN;
-  if (isWritten && state === 'resyncing') return WRITTEN;
-  if (state === 'missing') return 'not found among the legs';
+function reasonFor(state: LegState, isByHand: boolean, isWritten: boolean): LegReason | null {
+  if (isWritten && state === 'in-sync') return { code: 'possibly-modified-externally' };
+  if (isWritten && state === 'resyncing') return { code: 'modified-externally' };
+  if (state === 'missing') return { code: 'not-found' };
   if (state !== 'stale') return null;
-  return isByHand ? 'failed by hand' : 'it was out when others were written';
+  return { code: isByHand ? 'failed-manually' : 'missed-writes' };
 }
 
 function pathOf(paths: readonly string[], input: number | null): string | undefined {

@@ -19,7 +19,7 @@ import { keepKeysOfMissing, noteTaken } from './leg-owners.ts';
 import { StartError } from './failed-device.ts';
 import { threadAbove, type DataThread } from '../legs/stack.ts';
 import { runHere, runInWorker, type Made } from './start-plane.ts';
-import { keepOfOut, MAYBE_WRITTEN, tellWritten, writtenByOthers } from './written-by-others.ts';
+import { keepOfOut, tellWritten, writtenByOthers } from './written-by-others.ts';
 import { isUnnamed } from '../state/leg-keys.ts';
 import { isMirror, isNativeTable, logPathOf, pathsOf, readTable } from '../plane/table.ts';
 import { metadataFolderOf } from '../../core/dm/target-mirror.ts';
@@ -132,7 +132,9 @@ export async function buildRecorded(
       return await start(identity, legs, context, how);
     }
     await fitPlan(legs, known, record);
-    const isAllInDoubt = known.legs.some(({ reason }) => reason === MAYBE_WRITTEN);
+    const isAllInDoubt = known.legs.some(
+      ({ reason }) => reason?.code === 'possibly-modified-externally',
+    );
     const log = await openRecordedLog(record, legs, isAllInDoubt);
     const hasMap = metadataFolderOf(record.table) !== null;
     if (hasMap) legs.setFile = await openSetFile(record.table, known, false, context);

@@ -27,14 +27,12 @@ import { RemoteLeg } from '../remote/leg.ts';
 import { identityOf, type LegIdentity } from '../legs/identity.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
 import type { LegWork } from './leg-work.ts';
+import { describeLegReason } from '../../core/control/leg-text.ts';
 
 const fsync = promisify(fsyncOf);
 
 /** An operator who has failed a leg does not wait longer for its last requests. */
 const REST_MS = 2000;
-/** Why a leg that was in sync is copied whole, or compared with the others. */
-export const WRITTEN = 'somebody else has written to it';
-export const MAYBE_WRITTEN = 'somebody else may have written to it';
 /** Of a device below that others could have. */
 const ANYBODYS: LegRest = { key: 'device', written: '' };
 
@@ -167,8 +165,9 @@ export function keepOfOut(
 /** For the log of a start: the status says it till the legs are equal. */
 export function tellWritten(name: string, legs: readonly LegRecord[], log: Log): void {
   for (const { path: leg, reason } of legs) {
-    if (reason === WRITTEN) log.warn({ device: name, leg }, `${reason}: it is copied whole`);
-    if (reason === MAYBE_WRITTEN) log.warn({ device: name, leg }, `${reason}: all is compared`);
+    if (reason?.code === 'modified-externally' || reason?.code === 'possibly-modified-externally') {
+      log.warn({ device: name, leg }, describeLegReason(reason));
+    }
   }
 }
 

@@ -19,6 +19,7 @@ export async function refuseForeignContent(
   legs: OpenLegs,
   paths: Iterable<string>,
   remedy: string,
+  isSource = false,
 ): Promise<void> {
   for (const path of paths) {
     const found = await probeLeg(legs, path);
@@ -26,6 +27,7 @@ export async function refuseForeignContent(
     throw new ControlError(
       'would-lose-data',
       `leg ${path} carries ${found.description}; ${remedy}`,
+      { code: 'leg-has-data', leg: path, isSource },
     );
   }
 }
@@ -53,6 +55,7 @@ export async function refuseDifferentContent(
     throw new ControlError(
       'would-lose-data',
       `leg ${path} carries ${found.description}; ${remedy}`,
+      { code: 'leg-has-data', leg: path, isSource: false },
     );
   }
 }

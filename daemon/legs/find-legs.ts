@@ -9,7 +9,7 @@ import type { TableSpec } from '../../core/dm/parse.ts';
 import type { LegRecord, MirrorRecord } from '../../core/mirror/durable/record.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import type { OpenLegs } from './open-legs.ts';
-import { isUnnamed } from '../state/leg-keys.ts';
+import { isUnnamed, type LegKey } from '../state/leg-keys.ts';
 
 /** Which leg of a record is at a place now. */
 interface Located {
@@ -109,7 +109,9 @@ const TAKEN = 'has become a leg of another mirror';
 const OTHER = 'is another file or disk than the leg that was there';
 
 /** The table has where on its disk a leg begins: one that begins elsewhere is no leg of that place. */
-function keyAt({ startSector }: LegRecord, key = ''): string {
+function keyAt({ startSector }: LegRecord, key: LegKey = ''): string {
+  // Every real key begins with a number here, so no file matches an unconfirmed leg.
+  if (isUnnamed(key)) return '-';
   return key === '' ? '' : `${startSector} ${key}`;
 }
 
@@ -121,5 +123,9 @@ function refuseWithoutGood(name: string, found: readonly LegRecord[], legs: Open
     'no-leg',
     `no leg in sync is there: ${each.join(', ')}; dmio remove ${name} and dmio create --force, ` +
       'the best leg first, start what is there all the same',
+    {
+      code: 'only-stale-legs',
+      legs: found.map(({ path }) => path).filter((path) => legs.isOpen(path)),
+    },
   );
 }

@@ -24,6 +24,7 @@ import { LowerDevice, type BlockAnswer, type BlockOrder } from './lower-device.t
 import { isTaken, StackedLeg, type Stack, type LowerLeg } from './stack.ts';
 import { isAnythingAt, openLeg, type LegDevice, type OpenLeg } from './open-leg.ts';
 import { writerOf } from './writer.ts';
+import type { LegKey } from '../state/leg-keys.ts';
 
 /** How legs are cached, by path; a leg that is not there has its kind's default. */
 type CacheByPath = Readonly<Record<string, CacheMode>>;
@@ -79,7 +80,7 @@ export class OpenLegs {
   /** Legs that are not there, and why. */
   readonly missing = new Map<string, string>();
   /** What tells each file or disk from others after a reboot, by its path; it stays when that is closed. */
-  readonly keys = new Map<string, string>();
+  readonly keys = new Map<string, LegKey>();
   /** How the mirror has left the legs that it writes to no more: see written-by-others.ts. */
   readonly rests = new Map<string, LegRest>();
   /** Legs that somebody else has written to since. */

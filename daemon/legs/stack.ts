@@ -19,6 +19,7 @@ import type { Admission } from '../../core/nbd/directory.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import type { DeviceRecorder } from '../state/device-record.ts';
 import type { BlockAnswer, BlockOrder } from './lower-device.ts';
+import type { LegKey } from '../state/leg-keys.ts';
 
 /** A thread that devices live in. Who it is only worker/ need know. */
 export interface DataThread {
@@ -78,7 +79,7 @@ export interface OtherDevice {
 interface OtherLegs {
   readonly stacked: ReadonlyMap<string, StackedLeg>;
   readonly missing: ReadonlyMap<string, string>;
-  readonly keys: Map<string, string>;
+  readonly keys: Map<string, LegKey>;
   isOpen(path: string): boolean;
 }
 

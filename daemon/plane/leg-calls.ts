@@ -30,14 +30,7 @@ import { heldError, refuseWhileHeld, waitsForOf } from './when-alone.ts';
 import { orderBlock, type BlockAnswer, type BlockOrder } from '../legs/lower-device.ts';
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
-
-/** The status of a mirror that cannot write to any leg, and what to do about it. */
-export const ALL_LEGS_FAILING =
-  'writes fail on every leg. Check that the storage below the legs is reachable and has free space; ' +
-  'the mirror recovers by itself once the legs work again';
-
-/** The same for legs that carry metadata, which can also be assembled from new paths. */
-export const LOST_LEGS = `${ALL_LEGS_FAILING} (only if their paths have changed, run: dmio assemble LEG...)`;
+import { describeDeviceReason } from '../../core/control/device-text.ts';
 
 export interface Answer<V> {
   done(value: V): void;
@@ -214,7 +207,14 @@ export const LEG_HANDLERS: LegHandlers = {
     set.commits.changed();
     whenDurable(set, (errno) => {
       if (errno === 0) answer.done(null);
-      else answer.refuse(heldError(set) ?? new ControlError('io', `${set.name}: ${LOST_LEGS}`));
+      else
+        answer.refuse(
+          heldError(set) ??
+            new ControlError(
+              'io',
+              `${set.name}: ${describeDeviceReason({ code: 'all-legs-failed', canAssemble: true }, set.name)}`,
+            ),
+        );
     });
   },
 
@@ -366,7 +366,10 @@ export function findLeg(set: MirrorSet, wanted: string): Leg {
     set.legs.find(({ name }) => name === wanted) ??
     set.legs.find(({ slot }) => String(slot) === wanted);
   if (leg !== undefined) return leg;
-  throw new ControlError('no-leg', `device ${set.name} has no leg ${wanted}`);
+  throw new ControlError('no-leg', `device ${set.name} has no leg ${wanted}`, {
+    code: 'unknown-leg',
+    leg: wanted,
+  });
 }
 
 /** @throws ControlError bad-leg: the device does not fit */

@@ -10,6 +10,7 @@ import { reportOf, type IoReport } from '../../core/stats/report.ts';
 import type { Assembled } from './assemble.ts';
 import { refuseWhileHeld } from './when-alone.ts';
 import { findLeg, setOf } from './leg-calls.ts';
+import { scrubStatusOf } from './snapshot.ts';
 
 export interface ScrubOrder {
   readonly action: 'start' | 'stop' | 'show';
@@ -88,10 +89,10 @@ export function statsOf({ clients, mirror }: Assembled, withLatencies: boolean):
 }
 
 function answerOf(set: MirrorSet): UpkeepAnswer {
-  const { state, resync, scrub } = mirrorStatus(set);
+  const { state, resync } = mirrorStatus(set);
   const { min, max } = set.throttle.limits;
   const maxBytesPerSecond = max === Infinity ? null : max;
-  return { state, resync, scrub, minBytesPerSecond: min, maxBytesPerSecond };
+  return { state, resync, scrub: scrubStatusOf(set), minBytesPerSecond: min, maxBytesPerSecond };
 }
 
 function repairOf(set: MirrorSet, { repair, from }: ScrubOrder): ScrubRepair {

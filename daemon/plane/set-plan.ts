@@ -93,7 +93,9 @@ function namedLegs(
     if (known === undefined) return leg;
     const { path, reason, failedByHand, deviceSectors = 0 } = known;
     const { startSector = 0, absence = null } = places.get(path) ?? {};
-    const why = reason === null ? {} : { reason: absence ?? reason };
+    const unavailable =
+      absence === null ? null : ({ code: 'unavailable', detail: absence } as const);
+    const why = reason === null ? {} : { reason: unavailable ?? reason };
     const laid = deviceSectors === 0 ? {} : { deviceSectors };
     return { ...leg, ...why, ...laid, name: path, startSector, failedByHand };
   });

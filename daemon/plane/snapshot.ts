@@ -1,6 +1,7 @@
 /** What people and programs may ask of a device, as of one moment. */
 import { bytesOfSectors } from '../../core/base/units.ts';
 import type {
+  DeviceReason,
   DeviceState,
   LegStatus,
   ResyncStatus,
@@ -12,6 +13,9 @@ import { heatStrip } from '../../core/mirror/heat.ts';
 import { mirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
 import { remotesOf, type Assembled } from './assemble.ts';
 import { waitsForOf } from './when-alone.ts';
+import { legReasonFields } from '../../core/control/leg-text.ts';
+import { describeScrubFailure } from '../../core/control/device-text.ts';
+import type { MirrorSet } from '../../core/mirror/set.ts';
 
 /** Everything people and programs may ask of a device, as of one moment. Plain data. */
 export interface DeviceSnapshot {
@@ -20,7 +24,7 @@ export interface DeviceSnapshot {
   readonly targets: readonly string[];
   readonly state: DeviceState;
   /** Why it has failed, where that is no matter of a mirror's legs. */
-  readonly reason: string | null;
+  readonly reason: DeviceReason | null;
   readonly whenAlone: WhenAlone;
   readonly waitsFor: readonly string[];
   readonly eventNr: number;
@@ -65,15 +69,35 @@ export function snapshotOf(parts: Assembled, cells: number): DeviceSnapshot {
       legs: [],
     };
   }
-  const { state, reason, eventNr, regions, resync, scrub, legs } = mirrorStatus(mirror);
+  const { state, reason, eventNr, regions, resync, legs } = mirrorStatus(mirror);
+  const scrub = scrubStatusOf(mirror);
   const regionMap = cells > 0 ? heatStrip(mirror, cells) : null;
-  const described = legs.map((leg) => ({ ...leg, note: null }));
+  const described = legs.map((leg) => ({
+    ...leg,
+    ...legReasonFields(leg.reason),
+    note: null,
+    recovery: null,
+  }));
   const all = { ...common, eventNr, regions, resync, scrub, regionMap, legs: described };
   return { ...all, state: held ?? state, reason };
 }
 
+/** Returns the running or last scrub as clients of the control socket see it. */
+export function scrubStatusOf(mirror: MirrorSet): ScrubStatus | null {
+  const scrub = mirror.scrub.status();
+  if (scrub === null) return null;
+  if (scrub.reason === null) return { ...scrub, cause: null };
+  return { ...scrub, reason: describeScrubFailure(scrub.reason), cause: { code: scrub.reason } };
+}
+
 /** Of the first that has any: without a mirror all of them are needed. */
-function troubleOf(parts: Assembled): string | null {
+function troubleOf(parts: Assembled): DeviceReason | null {
   const far = remotesOf(parts).find(({ trouble }) => trouble !== null);
-  return far === undefined ? null : `${far.name}: ${far.trouble ?? ''}`;
+  if (far === undefined) return null;
+  return {
+    code: 'remote-leg-unavailable',
+    leg: far.name,
+    detail: far.trouble ?? '',
+    connectError: null,
+  };
 }

@@ -9,7 +9,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { problemOf } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
 import { WHEN_ALONE, type WhenAlone } from '../../core/control/when-alone.ts';
-import type { DeviceSource } from '../../core/control/status.ts';
+import type { DeviceReason, DeviceSource } from '../../core/control/status.ts';
 import { splitWords } from '../../core/dm/args.ts';
 import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
 import { DEFAULT_READ_POLICY } from '../../core/mirror/options.ts';
@@ -19,6 +19,7 @@ import { codeOf, errnoOf, reasonOf } from '../system-error.ts';
 import type { LegRecord, MirrorRecord } from '../../core/mirror/durable/record.ts';
 import type { Superblock } from '../../core/mirror/metadata/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
+import { legKeySchema, type LegKey } from './leg-keys.ts';
 
 const count = z.int().nonnegative();
 
@@ -55,7 +56,7 @@ const deviceRecord = z.strictObject({
   restart: z.literal(false).optional(),
   setUuid: z.string().nullable(),
   legs: z.array(listedLeg),
-  keys: z.record(z.string(), z.string()).default({}),
+  keys: z.record(z.string(), legKeySchema).default({}),
   left: z.record(z.string(), legRest).optional(),
 });
 
@@ -115,7 +116,7 @@ export interface DeviceFile extends DeviceIdentity {
    * What tells the files and disks of a mirror, its log too, from others at the same path; left out are
    * those that nothing tells. A leg of the native log proves itself by its metadata; the key counts where it has none.
    */
-  readonly keys: Readonly<Record<string, string>>;
+  readonly keys: Readonly<Record<string, LegKey>>;
   /** Files that are out: whether somebody else has written there is asked when they come back. */
   readonly left?: Readonly<Record<string, LegRest>> | undefined;
 }
@@ -194,22 +195,24 @@ export async function removeDeviceFile(path: string): Promise<void> {
   }
 }
 
+type RecordProblem = Extract<DeviceReason, { code: 'record-unwritable' }>;
+
 /**
  * The only writer of a device's record, which changes with its table and with the legs there are. Writes are one at a
  * time; what changes while one is under way is joined, and the newest is written for all of it.
  */
 export class DeviceRecorder {
   /** Told why it cannot be written, and, with null, that it can again. */
-  onHealth: (problem: string | null) => void = () => undefined;
-  /** Why it could not be written the last time, as a sentence; null: it could. */
-  problem: string | null = null;
+  onHealth: (problem: RecordProblem | null) => void = () => undefined;
+  /** Why it could not be written the last time; null: it could. */
+  problem: RecordProblem | null = null;
   private readonly path: string;
   private readonly sets: SetFiles;
   private readonly told: (file: DeviceFile | null) => void;
   private readonly file: ReplacedFile;
   private identity: DeviceIdentity;
   private legs: readonly ListedLeg[];
-  private readonly keys: ReadonlyMap<string, string>;
+  private readonly keys: ReadonlyMap<string, LegKey>;
   private readonly left: ReadonlyMap<string, LegRest>;
   private waiting: ((errno: number) => void)[] = [];
   private writing = false;
@@ -227,7 +230,7 @@ export class DeviceRecorder {
     told: (file: DeviceFile | null) => void,
     identity: DeviceIdentity,
     legs: readonly KnownLeg[],
-    keys: ReadonlyMap<string, string>,
+    keys: ReadonlyMap<string, LegKey>,
     left: ReadonlyMap<string, LegRest>,
   ) {
     this.path = path;
@@ -324,14 +327,13 @@ export class DeviceRecorder {
       this.setHealth(null);
       return ERRNO.OK;
     } catch (error) {
-      const why = reasonOf(error);
-      this.setHealth(`its record ${this.path} cannot be written (${why}): no leg can be added`);
+      this.setHealth({ code: 'record-unwritable', path: this.path, detail: reasonOf(error) });
       return errnoOf(error);
     }
   }
 
-  private setHealth(problem: string | null): void {
-    if (problem === this.problem) return;
+  private setHealth(problem: RecordProblem | null): void {
+    if (problem?.detail === this.problem?.detail) return;
     this.problem = problem;
     this.onHealth(problem);
   }

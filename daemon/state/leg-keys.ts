@@ -1,19 +1,24 @@
-/**
- * What a device's record has in the place of a leg's key where that would tell nothing: whose the leg is, or who has
- * named it.
- */
-import { shellWord } from '../../core/control/shell-word.ts';
+/** The identities of leg files and disks, as a device record stores them. */
+import * as z from 'zod';
 
 /**
- * In the place of a leg's key: it is another mirror's since, or only the metadata of other legs names it, which a
- * stranger may have written. It is neither dialled, opened nor written to, till an operator names it.
+ * Replaces the key of a leg whose path no operator has confirmed for this mirror. Either the path is known only from
+ * the superblock of another leg, which may be untrusted, or the file has since become a leg of another mirror. The
+ * daemon does not connect to, open or write such a leg until an operator re-adds it.
  */
-export const UNNAMED = 'named by metadata alone';
+export const UNNAMED = Object.freeze({ unconfirmed: true } as const);
 
-export function isUnnamed(key: string | undefined): boolean {
-  return key === UNNAMED;
-}
+/** What distinguishes a file or disk from others at the same path. The empty string means that nothing does. */
+export type LegKey = string | typeof UNNAMED;
 
-export function wayToUnnamed(device: string, leg: string): string {
-  return `only the metadata of other legs names it; if it is yours: dmio leg re-add ${shellWord(device)} ${shellWord(leg)}`;
+/** How device records up to commit a24cd482 stored the marker. This is file format, so it must never be reworded. */
+const LEGACY_UNNAMED = 'named by metadata alone';
+
+/** Parses a stored key. Both forms of the marker become the one `UNNAMED` object, so keys compare with `===`. */
+export const legKeySchema = z
+  .union([z.string(), z.strictObject({ unconfirmed: z.literal(true) })])
+  .transform((key): LegKey => (typeof key !== 'string' || key === LEGACY_UNNAMED ? UNNAMED : key));
+
+export function isUnnamed(key: LegKey | undefined): key is typeof UNNAMED {
+  return typeof key === 'object';
 }

@@ -28,6 +28,7 @@ import type { DeviceFile, DeviceIdentity, DeviceRecord, LegRest } from './device
 import { makeFolder } from '../make-folder.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../sys/syscalls.ts';
 import { reasonOf } from '../system-error.ts';
+import type { LegKey } from './leg-keys.ts';
 
 const SUFFIX = '.json';
 
@@ -104,7 +105,7 @@ export class StateStore {
   recorder(
     identity: DeviceIdentity,
     legs: readonly LegRecord[],
-    keys: ReadonlyMap<string, string> = new Map(),
+    keys: ReadonlyMap<string, LegKey> = new Map(),
     left: ReadonlyMap<string, LegRest> = new Map(),
   ): DeviceRecorder {
     const { name } = identity;

@@ -195,7 +195,8 @@ export class WorkerDevice {
       case 'device':
         callDevice(this.parts, call.call, call.args, {
           done: (value) => this.say({ kind: 'answer', id, value }),
-          refuse: ({ code, message }) => this.say({ kind: 'refused', id, code, why: message }),
+          refuse: ({ code, message, refusal }) =>
+            this.say({ kind: 'refused', id, code, why: message, refusal }),
         });
         return;
       case 'swap':
@@ -226,7 +227,13 @@ export class WorkerDevice {
       this.say({ kind: 'answer', id, value: this.swap(next) });
     } catch (error) {
       if (!(error instanceof ControlError)) throw error;
-      this.say({ kind: 'refused', id, code: error.code, why: error.message });
+      this.say({
+        kind: 'refused',
+        id,
+        code: error.code,
+        why: error.message,
+        refusal: error.refusal,
+      });
     }
   }
 

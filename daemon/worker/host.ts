@@ -74,7 +74,7 @@ export class WorkerHost implements Runner {
             host.heard(message);
           } else if (message.kind === 'unfit') {
             thread.release(device);
-            reject(new ControlError(message.code as ErrorCode, message.why));
+            reject(new ControlError(message.code as ErrorCode, message.why, message.refusal));
           } else if (message.kind === 'log') {
             options.log[message.level](message.fields, message.message);
           } else {
@@ -195,7 +195,9 @@ export class WorkerHost implements Runner {
         this.take(message.id)?.resolve(message.value);
         return;
       case 'refused':
-        this.take(message.id)?.reject(new ControlError(message.code as ErrorCode, message.why));
+        this.take(message.id)?.reject(
+          new ControlError(message.code as ErrorCode, message.why, message.refusal),
+        );
         return;
       case 'closed':
         this.options.onClosed(message.id, message.why);

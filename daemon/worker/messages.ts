@@ -9,6 +9,7 @@ import type { RingUse } from '../uring/setup.ts';
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
 import type { TableDefinition } from '../plane/assemble.ts';
+import type { Refusal } from '../../core/control/refusal.ts';
 
 /** A table, and what it is made of. */
 export interface WorkerTable {
@@ -109,7 +110,12 @@ export type LogLevel = 'info' | 'warn' | 'error';
 export type FromWorker =
   | { readonly kind: 'ready'; readonly offer: ExportFacts }
   /** Instead of `ready`: the device cannot be made of this. */
-  | { readonly kind: 'unfit'; readonly code: string; readonly why: string }
+  | {
+      readonly kind: 'unfit';
+      readonly code: string;
+      readonly why: string;
+      readonly refusal?: Refusal | undefined;
+    }
   | { readonly kind: 'closed'; readonly id: number; readonly why: string }
   | FromWorkerLeg
   | { readonly kind: 'event'; readonly event: MirrorEvent }
@@ -120,6 +126,12 @@ export type FromWorker =
       readonly message: string;
     }
   | { readonly kind: 'answer'; readonly id: number; readonly value: WorkerAnswer }
-  | { readonly kind: 'refused'; readonly id: number; readonly code: string; readonly why: string };
+  | {
+      readonly kind: 'refused';
+      readonly id: number;
+      readonly code: string;
+      readonly why: string;
+      readonly refusal?: Refusal | undefined;
+    };
 
 export type WorkerAnswer = CallValue<CallName> | ExportFacts | number;

@@ -79,7 +79,7 @@ class Thread {
     } catch (error) {
       // An error's class does not survive the way to the other thread.
       if (!(error instanceof ControlError)) throw error;
-      say({ kind: 'unfit', code: error.code, why: error.message });
+      say({ kind: 'unfit', code: error.code, why: error.message, refusal: error.refusal });
     }
   }
 }

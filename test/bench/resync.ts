@@ -35,7 +35,7 @@ function seconds(program: string, ...args: readonly string[]): number {
   return (performance.now() - began) / 1000;
 }
 
-/** By the daemon's log: from the last `resync-started` to its `resync-ended`. */
+/** By the daemon's log: from the last `resync-started` to its `resync-finished`. */
 async function resyncSeconds(daemon: Running, resyncs: number): Promise<number> {
   const linesOf = (): string[] =>
     daemon.stderr.split('\n').filter((line) => line.includes('"event":"resync-'));

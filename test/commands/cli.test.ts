@@ -36,10 +36,12 @@ describe('a mirror', () => {
       errors: { read: 0, write: 0, flush: 0, resync: 0 },
       outOfSyncBytes: 0,
       reason: null,
+      cause: null,
       writeMostly: false,
       failedByHand: false,
       replaces: null,
       note: null,
+      recovery: null,
       slow: false,
       healedBlocks: 0,
       readLatencyUs: null,
@@ -66,6 +68,7 @@ describe('a mirror', () => {
         { index: 1, leg: b, ...whole },
       ],
       reason: null,
+      cause: null,
     });
     const table = `0 32768 mirror native 1 1024 2 ${a} 0 ${b} 0 1 handle_errors`;
     expect(await ok('table data')).toBe(`${table}\n`);

@@ -91,7 +91,8 @@ describe('scrub', () => {
       /^dmio: data: its legs differ in 512 B, .*scrub data --repair --from \/\S+\/a or --from \/\S+\/b\n$/,
     );
     const forPrograms = await dmio('scrub data --repair --json');
-    expect([forPrograms.code, forPrograms.stderr]).toEqual([13, differ.stderr]);
+    expect(forPrograms.code).toBe(13);
+    expect(JSON.parse(forPrograms.stderr)).toMatchObject({ error: { code: 'legs-differ' } });
     expect(JSON.parse(forPrograms.stdout)).toMatchObject({ scrub: { mismatchedSectors: 1 } });
     // Not by toEqual, which looks at 32 million numbers one by one.
     expect(['a', 'b'].map((name, i) => before[i]?.equals(dataOf(name)))).toEqual([true, true]);
@@ -199,14 +200,16 @@ describe('counters and events', () => {
 it('hooks are run once for each event of the kinds that are wanted, with the event as JSON', async () => {
   const run = `run = ["/bin/sh", "-c", "cat >> ${path('$0')}; echo $0 >> ${path('kinds')}"]`;
   const program = run.replaceAll('$0', '$DMIOD_EVENT');
-  await start(`[hooks]\n${program}\nevents = ["leg-failed", "resync-started", "resync-ended"]\n`);
+  await start(
+    `[hooks]\n${program}\nevents = ["leg-failed", "resync-started", "resync-finished"]\n`,
+  );
   await ok('create data --mirror a b --size 8M --assume-clean');
   await ok('leg fail data b');
   await write(7, 0, 1);
   await ok('leg re-add data b');
   const kinds = (): string => (existsSync('kinds') ? readFileSync('kinds', 'utf8') : '');
-  await until(() => kinds().includes('resync-ended\n'));
-  expect(kinds()).toBe('leg-failed\nresync-started\nresync-ended\n');
+  await until(() => kinds().includes('resync-finished\n'));
+  expect(kinds()).toBe('leg-failed\nresync-started\nresync-finished\n');
   expect(JSON.parse(readFileSync('leg-failed', 'utf8'))).toMatchObject({
     kind: 'leg-failed',
     device: 'data',

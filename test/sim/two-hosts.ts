@@ -27,6 +27,7 @@ import { uuidOf } from './native.ts';
 import { LegLink, LegServer } from './net/leg-server.ts';
 import { asFailure, type SimResult } from './story.ts';
 import type { Trace } from './world.ts';
+import { describeEvent } from '../../core/control/event-text.ts';
 
 const REGIONS = 8;
 const REGION_SECTORS = 8;
@@ -336,7 +337,7 @@ class Life {
             ...(parts.dirtyLog && { dirtyLog: { ...parts.dirtyLog, cleanAfterMs: 150 } }),
             whenAlone: pair.rule,
             isShared: () => true,
-            onEvent: ({ message }) => this.say(message),
+            onEvent: (event) => this.say(describeEvent(event, 'pair')),
           });
           this.set.start();
           this.work(this.set);

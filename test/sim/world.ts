@@ -468,8 +468,9 @@ export class World {
     };
     return new Daemon(options, open, clock, prng, (event) => {
       this.touches += 1;
-      if (event.kind === 'device-failed') throw new SimFailure('exception', event.message);
-      if (event.message.includes('too many read errors')) this.hasGivenUpReader = true;
+      if (event.kind === 'device-failed') throw new SimFailure('exception', event.cause.code);
+      if (event.kind === 'leg-failed' && event.cause.code === 'too-many-read-errors')
+        this.hasGivenUpReader = true;
       this.onEvent?.(event);
     });
   }

@@ -17,7 +17,9 @@ export function leg(index: number, more: Partial<LegStatus> = {}): LegStatus {
     failedByHand: false,
     replaces: null,
     note: null,
+    recovery: null,
     reason: null,
+    cause: null,
     readLatencyUs: null,
     slow: false,
     healedBlocks: 0,
@@ -45,6 +47,7 @@ export function device(more: Partial<DeviceStatus> = {}): DeviceStatus {
     regionMap: null,
     legs: [leg(0), leg(1)],
     reason: null,
+    cause: null,
     ...more,
   };
 }
@@ -53,6 +56,7 @@ export function device(more: Partial<DeviceStatus> = {}): DeviceStatus {
 export const FOUND: ScrubStatus = {
   state: 'done',
   reason: null,
+  cause: null,
   repair: 'none',
   fromLeg: null,
   doneBytes: 2 ** 30,

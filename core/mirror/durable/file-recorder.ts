@@ -11,6 +11,7 @@ import {
   type SetSize,
 } from './record.ts';
 import type { MirrorRecorder } from './recorder.ts';
+import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /** What a set file says of a set whose legs carry nothing. */
 export function filedSuperblock(
@@ -44,7 +45,7 @@ export class FileRecorder implements MirrorRecorder {
     this.sequence = identity.sequence;
   }
 
-  get problem(): string | null {
+  get problem(): StateFileUnwritable | null {
     return this.file.problem;
   }
 

@@ -20,6 +20,7 @@ import {
   type SuperblockCopy,
 } from '../metadata/superblock.ts';
 import type { Mirror } from '../state.ts';
+import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /** It speaks for the whole set, and is on none of its legs. */
 export function superblockOfSet(common: CommonSuperblock): Superblock {
@@ -38,9 +39,9 @@ export function superblockOfSet(common: CommonSuperblock): Superblock {
  */
 export class FileSuperblock implements DmIoOwner {
   /** Why it could not be written the last time, and what comes of that; null: it could. */
-  problem: string | null = null;
+  problem: StateFileUnwritable | null = null;
   readonly device: BlockDevice;
-  private readonly comes: string;
+  private readonly effect: StateFileUnwritable['effect'];
   private set: Pick<Mirror, 'name' | 'log'> | null = null;
   private client: DmIoClient | null = null;
   private readonly request = new DmIoRequest();
@@ -52,10 +53,10 @@ export class FileSuperblock implements DmIoOwner {
   private waiting: (() => void) | null = null;
   private whenSettled: (() => void) | null = null;
 
-  /** `comes`: of not being written, for people. */
-  constructor(device: BlockDevice, comes: string) {
+  /** `effect` is the consequence for the mirror while the file cannot be written. */
+  constructor(device: BlockDevice, effect: StateFileUnwritable['effect']) {
     this.device = device;
-    this.comes = comes;
+    this.effect = effect;
     this.request.owner = this;
     this.request.op = REQ_OP.WRITE;
     this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
@@ -90,16 +91,17 @@ export class FileSuperblock implements DmIoOwner {
 
   /** For people; also of what else is written to the file. */
   noteWritten(errno: number): void {
-    const { name } = this.device;
-    const problem =
-      errno === ERRNO.OK
-        ? null
-        : `its set file ${name} cannot be written (${errnoName(errno)}): ${this.comes}`;
-    if (problem === this.problem) return;
-    this.problem = problem;
-    const facts = { device: this.set?.name ?? '' };
-    if (problem === null) this.set?.log.info(facts, 'its set file can be written again');
-    else this.set?.log.error(facts, problem);
+    const path = this.device.name;
+    const name = errno === ERRNO.OK ? undefined : errnoName(errno);
+    if (name === this.problem?.errno) return;
+    const fields = { device: this.set?.name ?? '', path };
+    if (name === undefined) {
+      this.problem = null;
+      this.set?.log.info(fields, 'the mirror state file is writable again');
+      return;
+    }
+    this.problem = { code: 'state-file-unwritable', path, errno: name, effect: this.effect };
+    this.set?.log.error({ ...fields, errno: name }, 'cannot write the mirror state file');
   }
 
   /** `done` when nothing is under way any more. */

@@ -6,6 +6,7 @@ import type { FileSuperblock } from './file-superblock.ts';
 import type { LegSuperblocks } from './leg-superblocks.ts';
 import type { MirrorRecord } from './record.ts';
 import type { MirrorRecorder } from './recorder.ts';
+import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 type GuardedWord = Pick<LegSuperblocks, 'attach' | 'record' | 'said' | 'settle' | 'strangeness'>;
 
@@ -34,7 +35,7 @@ export class GuardedLegs implements MirrorRecorder {
     this.last = last;
   }
 
-  get problem(): string | null {
+  get problem(): StateFileUnwritable | null {
     return this.file.problem;
   }
 

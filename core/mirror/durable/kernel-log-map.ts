@@ -168,12 +168,13 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
       );
       return;
     }
-    const what = health === 'F' ? 'flushed' : 'written';
-    owner.emit(
-      'log-failed',
-      null,
-      `the dirty log ${device.name} cannot be ${what}: ${errnoName(errno)}; writes get that error`,
-    );
+    owner.emit({
+      kind: 'log-failed',
+      leg: null,
+      logDevice: device.name,
+      operation: health === 'F' ? 'flush' : 'write',
+      errno: errnoName(errno),
+    });
   }
 
   /** The regions of the block, and which of them are 0 only because a leg lacks them. */

@@ -2,6 +2,7 @@ import { assert } from '../../base/assert.ts';
 import type { ErrorCounts, Leg, LegState } from '../leg.ts';
 import type { ScrubPlace } from '../resync/scrub-report.ts';
 import type { CommonSuperblock, LegEntry, RunMark, Superblock } from '../metadata/superblock.ts';
+import type { LegReason } from '../../base/reasons.ts';
 
 /**
  * What must survive the daemon so that no stale leg is ever believed: who is in sync, as of which
@@ -41,7 +42,7 @@ export interface LegRecord {
   readonly replaces: number | null;
   /** `in-sync` of a member, even while a region of it is being repaired. */
   readonly state: LegState;
-  readonly reason: string | null;
+  readonly reason: LegReason | null;
   readonly errors: ErrorCounts;
   /** Of a leg that carries metadata: how long it was when that was laid at its end; 0: nobody knows. */
   readonly deviceSectors?: number | undefined;

@@ -3,6 +3,7 @@ import type { Leg } from '../leg.ts';
 import type { MirrorRecord } from './record.ts';
 import type { Mirror } from '../state.ts';
 import type { LegMetadata } from '../metadata/superblock.ts';
+import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /**
  * Where the record is kept: the daemon's state directory, or the legs themselves. `done` is called
@@ -14,8 +15,8 @@ export interface MirrorRecorder {
   settle?(done: () => void): void;
   /** Where the record is on the legs: why a leg that comes back may hold anything; null: it is as it left. */
   strangeness?(leg: Leg, found: LegMetadata): string | null;
-  /** What cannot be written now, and what comes of it, for people; null, or left out: nothing. */
-  readonly problem?: string | null;
+  /** What cannot be written now, and what comes of it; null, or left out: nothing. */
+  readonly problem?: StateFileUnwritable | null;
   /** Told once which set it keeps the record of, if it wants to know. */
   attach?(set: Mirror): void;
 }

@@ -175,8 +175,7 @@ export function guarded(
   file: BlockDevice,
   last: CommonSuperblock,
 ): GuardedLegs {
-  const comes = 'after a crash a leg that has missed writes is believed where it alone is there';
-  return new GuardedLegs(recorder, new FileSuperblock(file, comes), last);
+  return new GuardedLegs(recorder, new FileSuperblock(file, 'no-rollback-check'), last);
 }
 
 /**
@@ -195,7 +194,7 @@ export function filedParts(
   }));
   const parts = partsOf(options, legs);
   if (file === null) return { ...parts, recorder: new NoRecorder() };
-  const word = new FileSuperblock(file, 'writes that depend on it fail');
+  const word = new FileSuperblock(file, 'writes-fail');
   const recorder = new FileRecorder(identityOf(options), word);
   if (map === null) return { ...parts, recorder };
   const store = new AreaMap(regionsOf(ruler), ruler.setUuid, { file: word });

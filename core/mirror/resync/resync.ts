@@ -271,15 +271,15 @@ export class Resync {
   private tellBegin(): void {
     if (!this.isUntold) return;
     this.isUntold = false;
-    this.set.emit('resync-started', null, 'resync started');
+    this.set.emit({ kind: 'resync-started', leg: null });
   }
 
   private tellEnd(left: number): void {
     const { unreadable, set } = this;
-    if (unreadable.named !== this.toldUnreadable) this.tellBegin();
+    if (unreadable.fingerprint !== this.toldUnreadable) this.tellBegin();
     if (this.isUntold) return;
-    this.toldUnreadable = unreadable.named;
-    set.emit('resync-ended', null, `resync ended${unreadable.leftOut(left, awayOf(set))}`);
+    this.toldUnreadable = unreadable.fingerprint;
+    set.emit({ kind: 'resync-finished', leg: null, ...unreadable.outcome(left, awayOf(set)) });
   }
 
   private fill(): void {

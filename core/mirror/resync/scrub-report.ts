@@ -1,4 +1,4 @@
-import { bytesOfSectors } from '../../base/units.ts';
+import type { ScrubFailure } from '../../base/reasons.ts';
 
 /** How a mismatch is settled: not at all, by the majority of the legs that have a vote, or by one leg's word. */
 export type ScrubRepair = 'none' | 'majority' | { readonly fromLeg: number };
@@ -124,7 +124,7 @@ export type ScrubState = 'running' | 'stopped' | 'done' | 'failed';
 export interface ScrubStatus {
   readonly state: ScrubState;
   /** Why it `failed`. */
-  readonly reason: string | null;
+  readonly reason: ScrubFailure | null;
   readonly repair: 'none' | 'majority' | 'from-leg';
   readonly fromLeg: number | null;
   readonly doneBytes: number;
@@ -158,15 +158,4 @@ export function majorityOf({ groups }: Mismatch, voters: readonly number[]): num
   const votes = groups.map((legs) => legs.filter((leg) => voters.includes(leg)));
   const most = votes.find(({ length }) => length > 1 && length * 2 > votes.flat().length);
   return most?.[0] ?? null;
-}
-
-export function describeMismatch(
-  { sector, sectors, groups, right }: Mismatch,
-  nameOf: (leg: number) => string,
-): string {
-  const last = sector + sectors - 1;
-  const where = sectors === 1 ? `sector ${sector}` : `sectors ${sector}..${last}`;
-  const sides = groups.map((legs) => legs.map(nameOf).join(' = ')).join(' differs from ');
-  const verdict = right === undefined ? '' : `; ${nameOf(right)} is right, by its checksums`;
-  return `${where} (byte ${bytesOfSectors(sector)}): ${sides}${verdict}`;
 }

@@ -4,10 +4,11 @@ import { bytesOfSectors } from '../../base/units.ts';
 import type { Leg } from '../leg.ts';
 import { DEPTH_IDLE, type ResyncThrottle } from './throttle.ts';
 import { RecentSpeed } from './speed.ts';
-import { describeMismatch, ScrubFindings } from './scrub-report.ts';
+import { ScrubFindings } from './scrub-report.ts';
 import type { Mismatch, ScrubPlace, ScrubRepair, ScrubState, ScrubStatus } from './scrub-report.ts';
 import { ScrubRegion, type CheckOutcome, type RepairBy } from './scrub-region.ts';
 import type { Mirror } from '../state.ts';
+import type { ScrubFailure } from '../../base/reasons.ts';
 
 /** Mismatches of one scrub that become events of their own; the rest is in the last one's count. */
 const EVENTS_EACH = 16;
@@ -37,7 +38,7 @@ export class Scrub {
   private readonly regions: ScrubRegion[] = [];
   private readonly speed = new RecentSpeed();
   private state: ScrubState | null = null;
-  private reason: string | null = null;
+  private reason: ScrubFailure | null = null;
   /** The next region; all before it are checked or under way. */
   private cursor = 0;
   private active = 0;
@@ -158,9 +159,12 @@ export class Scrub {
     this.rememberedMs = this.set.clock.nowMs();
     if (!this.set.resync.isRunning) this.pace.begin();
     this.speed.begin(this.set.clock.nowMs(), bytesOfSectors(this.findings.checkedSectors));
-    const what = repair === 'none' ? 'scrub' : 'scrub with repair';
-    const where = this.cursor === 0 ? '' : `, from region ${String(this.cursor)} on`;
-    this.set.emit('scrub-started', null, `${what} started${where}`);
+    this.set.emit({
+      kind: 'scrub-started',
+      leg: null,
+      repairs: repair !== 'none',
+      firstRegion: this.cursor,
+    });
     this.fill();
     return null;
   }
@@ -200,9 +204,17 @@ export class Scrub {
     findings.addMismatch(found);
     if (findings !== this.findings || this.eventsLeft === 0) return;
     this.eventsLeft -= 1;
-    const words = describeMismatch(found, (slot) => this.legAt(slot)?.name ?? `leg ${slot}`);
-    const end = found.repaired ? ' (repaired)' : '';
-    this.set.emit('scrub-mismatch', null, `${words}${end}`);
+    const nameAt = (slot: number): string => this.legAt(slot)?.name ?? `leg ${slot}`;
+    const { sector, sectors, groups, right, repaired } = found;
+    this.set.emit({
+      kind: 'scrub-mismatch',
+      leg: null,
+      sector,
+      sectors,
+      groups: groups.map((slots) => slots.map(nameAt)),
+      correctLeg: right === undefined ? null : nameAt(right),
+      repaired,
+    });
   }
 
   regionChecked(region: ScrubRegion, outcome: CheckOutcome): void {
@@ -299,12 +311,12 @@ export class Scrub {
   }
 
   /** What has changed such that going on makes no sense; null: nothing. */
-  private problem(): string | null {
+  private problem(): ScrubFailure | null {
     const { repair } = this;
     const members = this.members();
-    if (members.length < 2) return 'fewer than two legs are in sync';
+    if (members.length < 2) return 'too-few-legs';
     const isThere = typeof repair === 'string' || members.includes(repair);
-    return isThere ? null : 'the leg to repair from is not in sync any more';
+    return isThere ? null : 'source-not-in-sync';
   }
 
   private freeRegion(): ScrubRegion {
@@ -329,31 +341,25 @@ export class Scrub {
     if (differingSectors > 0) this.remember();
   }
 
-  private finish(state: 'stopped' | 'done' | 'failed', reason: string | null): void {
+  private finish(state: 'stopped' | 'done' | 'failed', reason: ScrubFailure | null): void {
     this.state = state;
     this.reason = reason;
     this.later?.cancel();
     this.later = null;
-    this.set.emit('scrub-ended', null, `scrub ${this.endWords(state)}: ${this.summary()}`);
+    const { findings } = this;
+    this.set.emit({
+      kind: 'scrub-finished',
+      leg: null,
+      outcome: state,
+      failure: reason,
+      repairs: this.repair !== 'none',
+      mismatchedRanges: findings.ranges,
+      mismatchedSectors: findings.mismatchedSectors,
+      repairedSectors: findings.repairedSectors,
+      unreadableSectors: findings.unreadableSectors,
+      outOfSyncSectors: findings.outOfSyncSectors,
+    });
     this.dropIfIdle();
-  }
-
-  private endWords(state: 'stopped' | 'done' | 'failed'): string {
-    if (state === 'failed') return `failed (${this.reason ?? ''})`;
-    return state === 'done' ? 'ended' : 'stopped';
-  }
-
-  private summary(): string {
-    const { ranges, mismatchedSectors, repairedSectors, unreadableSectors } = this.findings;
-    const { outOfSyncSectors } = this.findings;
-    const isFine = mismatchedSectors === 0 && unreadableSectors === 0;
-    const parts = [
-      isFine ? 'no mismatches' : `${ranges} mismatches in ${mismatchedSectors} sectors`,
-    ];
-    if (!isFine && this.repair !== 'none') parts.push(`${repairedSectors} sectors repaired`);
-    if (unreadableSectors > 0) parts.push(`${unreadableSectors} sectors unreadable on some leg`);
-    if (outOfSyncSectors > 0) parts.push(`${outOfSyncSectors} sectors out of sync, not compared`);
-    return parts.join(', ');
   }
 
   /** Nobody could settle it: recovery goes on trying, there is nothing to compare. */

@@ -1,5 +1,6 @@
 import type { Leg } from '../leg.ts';
 import type { SectorRange } from '../metadata/layout.ts';
+import type { ResyncOutcome } from '../../base/events.ts';
 
 /** So many ranges are named. */
 const MOST_NAMED = 4;
@@ -19,22 +20,20 @@ export class UnreadableBlocks {
     this.ranges = [];
   }
 
-  /** What the end of the run says of regions that were given up. `away`: members, where none could be reached. */
-  leftOut(count: number, away: readonly Leg[]): string {
-    if (count === 0) return '';
-    const what = this.named;
-    const names = away.map(({ name }) => name).join(', ');
-    let why = what === '' ? '' : `: ${what}; whoever writes them anew has them healed`;
-    if (names !== '') why = `: nobody can be copied from while ${names} cannot be reached`;
-    return `, ${count} region${count === 1 ? '' : 's'} left out${why}`;
+  /** Returns the fields of the `resync-finished` event. `away` lists the in-sync legs if none can be reached. */
+  outcome(skippedRegions: number, away: readonly Leg[]): ResyncOutcome {
+    return {
+      skippedRegions,
+      unreadable: this.ranges.slice(0, MOST_NAMED),
+      hasMoreUnreadable: this.ranges.length > MOST_NAMED,
+      unreachableLegs: away.map(({ name }) => name),
+    };
   }
 
-  /** Empty: there are none. */
-  get named(): string {
-    const named = this.ranges
-      .slice(0, MOST_NAMED)
-      .map(({ firstSector, sectors }) => `${firstSector}..${firstSector + sectors - 1}`);
-    const more = this.ranges.length > MOST_NAMED ? ' and others' : '';
-    return named.length === 0 ? '' : `no leg can read sectors ${named.join(', ')}${more}`;
+  /** A value that changes whenever the reported ranges do. It is empty if there are none. */
+  get fingerprint(): string {
+    return this.ranges
+      .map(({ firstSector, sectors }, i) => (i < MOST_NAMED ? `${firstSector}+${sectors}` : ''))
+      .join();
   }
 }

@@ -6,11 +6,14 @@ import {
   listLines,
   statusLines,
 } from '../../../cli/format.ts';
-import { durationText, progressBar } from '../../../cli/text.ts';
+import { durationText, plainText, progressBar } from '../../../cli/text.ts';
 import { isSafe } from '../../../core/control/safety.ts';
 import type { DeviceState, DeviceStatus } from '../../../core/control/status.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
 import { device, FOUND, leg } from '../../support/device-status.ts';
+
+const statusText = (devices: readonly DeviceStatus[], isVerbose: boolean): string[] =>
+  statusLines(devices, isVerbose).map(plainText);
 
 const HEALTHY = device({
   uri: 'nbd+unix:///data?socket=/run/dmiod/nbd.sock',
@@ -21,7 +24,7 @@ const HEALTHY = device({
 
 describe('status for people', () => {
   it('of a healthy mirror', () => {
-    expect(statusLines([HEALTHY], false)).toEqual([
+    expect(statusText([HEALTHY], false)).toEqual([
       'data is safe: it can lose any one leg.',
       '',
       'data  mirror [UU]  1 GiB  in-sync',
@@ -29,7 +32,7 @@ describe('status for people', () => {
       '  leg 1   in-sync  /srv/b.img',
       '  export  nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection',
     ]);
-    expect(statusLines([HEALTHY], true).slice(-2)).toEqual([
+    expect(statusText([HEALTHY], true).slice(-2)).toEqual([
       '  regions  2048 x 512 KiB: 1 dirty, 0 out of sync',
       '  event    3',
     ]);
@@ -43,11 +46,11 @@ describe('status for people', () => {
       etaSeconds: null,
       paused: false,
     };
-    const alike = statusLines([{ ...HEALTHY, state: 'resyncing', resync }], false);
+    const alike = statusText([{ ...HEALTHY, state: 'resyncing', resync }], false);
     expect(alike.join('\n')).toMatch(/^ {2}resync .* makes all legs alike; none is out$/m);
     const old = leg(0, { state: 'failed', note: 'retrying in 8 s' });
     const legs = [old, leg(2, { state: 'resyncing', replaces: '/srv/a.img' }), leg(1)];
-    const replaced = statusLines([{ ...HEALTHY, state: 'resyncing', legs }], false).join('\n');
+    const replaced = statusText([{ ...HEALTHY, state: 'resyncing', legs }], false).join('\n');
     expect(replaced).toMatch(/\/srv\/a\.img .*leaves when \/srv\/c\.img is in sync$/m);
     expect(replaced).not.toContain('retrying');
     // By number, in whatever order they have come.
@@ -82,7 +85,7 @@ describe('status for people', () => {
         leg(1, { state: 'failed', errors, outOfSyncBytes: null, reason: 'write error: ENOSPC' }),
       ],
     };
-    expect(statusLines([resyncing, degraded], true)).toEqual([
+    expect(statusText([resyncing, degraded], true)).toEqual([
       'data is safe on /srv/a.img only. /srv/b.img is being filled: nothing to do.',
       'other is safe on /srv/a.img only. /srv/b.img is tried again by itself; if it is broken, replace it: dmio leg replace other /srv/b.img NEW',
       '',
@@ -114,7 +117,7 @@ describe('status for people', () => {
       legs: [],
       reason: 'its record is no JSON',
     };
-    expect(statusLines([failed], false)).toEqual([
+    expect(statusText([failed], false)).toEqual([
       'data is not served: its record is no JSON.',
       '',
       'data  unknown  unknown size  failed',
@@ -122,10 +125,10 @@ describe('status for people', () => {
     ]);
     const reason = '/srv/b.img does not exist';
     const legs = [leg(1, { state: 'missing', reason })];
-    expect(statusLines([{ ...failed, legs }], false).at(-1)).toBe(
-      '  leg 1    missing  /srv/b.img  does not exist',
+    expect(statusText([{ ...failed, legs }], false).at(-1)).toBe(
+      '  leg 1    missing  /srv/b.img  /srv/b.img does not exist',
     );
-    expect(statusLines([], false)).toEqual(['no devices']);
+    expect(statusText([], false)).toEqual(['no devices']);
   });
 });
 
@@ -150,7 +153,7 @@ describe('small things', () => {
 
   it('lists, and table lines as dmsetup prints them', () => {
     expect(listLines({ devices: [] })).toEqual(['no devices']);
-    expect(listLines({ devices: [HEALTHY] })).toEqual([
+    expect(listLines({ devices: [HEALTHY] }).map(plainText)).toEqual([
       'NAME  SIZE   TARGET  STATE    URI',
       'data  1 GiB  mirror  in-sync  nbd+unix:///data?socket=/run/dmiod/nbd.sock',
     ]);
@@ -239,7 +242,7 @@ describe('legs that differ', () => {
   ] as const)('%d of them, %j have a vote, repair %s: %s', (count, voters, repair, advice) => {
     const legs = Array.from({ length: count }, (_, index) => leg(index, { leg: `/srv/${index}` }));
     const status = { ...HEALTHY, legs, scrub: { ...FOUND, voters, repair } };
-    const [sentence] = statusLines([status], false);
+    const [sentence] = statusText([status], false);
     expect(sentence).toMatch(/^data: its legs differ in 1 MiB/);
     expect(sentence).toContain(advice);
     expect(isSafe(status)).toBe(false);

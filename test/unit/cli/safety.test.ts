@@ -4,7 +4,10 @@ import { isSafe } from '../../../core/control/safety.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { device, leg } from '../../support/device-status.ts';
 
-const failed = { state: 'failed', reason: 'write error: EIO' } as const;
+const failed = {
+  state: 'failed',
+  cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
+} as const;
 
 it.each<[string, DeviceStatus, boolean]>([
   ['data is safe: it can lose any one leg.', device(), true],
@@ -28,12 +31,32 @@ it.each<[string, DeviceStatus, boolean]>([
   ],
   [
     'data is safe on /srv/a.img only. /srv/b.img may be lost: not connected to its server.',
-    device({ legs: [leg(0), leg(1, { note: 'not connected to its server' })] }),
+    device({
+      legs: [
+        leg(0),
+        leg(1, {
+          note: 'not connected to its server',
+          recovery: { code: 'reconnecting', detail: null },
+        }),
+      ],
+    }),
     false,
   ],
   [
     'data is safe on /srv/a.img only. /srv/b.img holds something else. To overwrite it: dmio leg re-add data /srv/b.img --force',
-    device({ legs: [leg(0), leg(1, { state: 'missing', note: 'gave up (--force does it)' })] }),
+    device({
+      legs: [
+        leg(0),
+        leg(1, {
+          state: 'missing',
+          recovery: {
+            code: 'gave-up',
+            attempts: 8,
+            lastError: { code: 'would-lose-data', message: '' },
+          },
+        }),
+      ],
+    }),
     false,
   ],
   [

@@ -1,6 +1,6 @@
 // What is done to lines before a terminal gets them, and what it says back.
 import { cutTo, keysOf, rampOf, sizeOf, wrapped } from '../../../cli/screen.ts';
-import { progressText, sparkline } from '../../../cli/text.ts';
+import { plainText, progressText, sparkline } from '../../../cli/text.ts';
 
 it('what does not fit is cut, and that is said', () => {
   const lines = ['one', 'two', 'three', 'four'];
@@ -17,7 +17,9 @@ it('sentences are wrapped, not cut', () => {
     '    leg re-add data',
     '    b.img',
   ]);
-  expect(wrapped(10, 'x'.repeat(25)).join('').replaceAll(' ', '')).toBe('x'.repeat(25));
+  expect(wrapped(10, 'x'.repeat(25)).map(plainText).join('').replaceAll(' ', '')).toBe(
+    'x'.repeat(25),
+  );
   for (const columns of [1, 2, 3, 7])
     expect(wrapped(columns, 'a word or two').length).toBeLessThan(20);
 });

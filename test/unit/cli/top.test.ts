@@ -6,6 +6,7 @@ import type { DeviceCounts, StatsReport } from '../../../core/control/status.ts'
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import { reportOf } from '../../../core/stats/report.ts';
 import { device, leg } from '../../support/device-status.ts';
+import { plainText } from '../../../cli/text.ts';
 
 const WRITE = 1;
 const MIB_SECTORS = 2048;
@@ -50,7 +51,7 @@ const SEEN: Seen = {
 };
 const RAMP = ' .:-=+*#@';
 const frame = (seen: Seen, view: View = FIRST_VIEW, rows = 12, columns = 80): readonly string[] =>
-  topFrame(seen, view, { rows, columns, ramp: RAMP });
+  topFrame(seen, view, { rows, columns, ramp: RAMP }).map(plainText);
 
 it('latencies are those of the interval, not since the start', () => {
   const write = COUNTS[0]?.io.write;

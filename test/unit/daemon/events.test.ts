@@ -13,7 +13,7 @@ it('are told of a failed device, too, when it is removed', async () => {
 it('of a device that has much to say hide none of another', () => {
   const log = new EventLog();
   const add = (device: string): void => {
-    log.add({ device, eventNr: 0, kind: 'leg-failed', leg: null, message: '' });
+    log.add({ device, eventNr: 0, kind: 'leg-failed', leg: null, message: '', details: {} });
   };
   add('quiet');
   for (let i = 0; i < 5000; i += 1) add('loud');

@@ -63,7 +63,7 @@ it('a device that has much to say delays no other', async () => {
     { info: fail, error: fail, warn: fail },
   );
   for (let i = 0; i < 20; i += 1)
-    hooks.fire({ kind: 'resync-ended', device: 'loud' } as EventStatus);
+    hooks.fire({ kind: 'resync-finished', device: 'loud' } as EventStatus);
   hooks.fire(event);
   const lines = (): readonly string[] =>
     existsSync(told) ? readFileSync(told, 'utf8').trimEnd().split('\n') : [];

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import type { LegStatus } from '../../../core/control/status.ts';
+import type { LegRecovery, LegStatus } from '../../../core/control/status.ts';
 import type { LegChanges } from '../../../daemon/devices/leg-changes.ts';
 import { LegReturn } from '../../../daemon/devices/leg-return.ts';
 import type { Runner } from '../../../daemon/plane/runner.ts';
@@ -22,12 +22,14 @@ const OUT: LegStatus = {
   slow: false,
   healedBlocks: 0,
   note: null,
-  reason: 'write error: EIO',
+  recovery: null,
+  reason: null,
+  cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
 };
 
 interface Life {
   readonly tries: number;
-  readonly note: string | null;
+  readonly recovery: LegRecovery | null;
 }
 
 /** After so many more looks a leg that is to be tried again would have been. */
@@ -62,7 +64,7 @@ async function live(
   } as unknown as LegChanges;
   const policy = { isAutomatic, delayMs: 2 };
   const legReturn = new LegReturn('data', runner, changes, policy, SILENT_LOG);
-  const life = (): Life => ({ tries, note: legReturn.noteOf(leg) });
+  const life = (): Life => ({ tries, recovery: legReturn.recoveryOf(leg) });
   legReturn.wake();
   while (!isEnough(life())) await sleep(5);
   const enough = life();
@@ -70,27 +72,30 @@ async function live(
   const isLooking = (): boolean => (legReturn as unknown as { timer: unknown }).timer !== null;
   for (const end = looks + MORE_LOOKS; looks < end && isLooking();) await sleep(5);
   legReturn.stop();
-  return { ...life(), note: enough.note };
+  return { ...life(), recovery: enough.recovery };
 }
 
 const atOnce = (): boolean => true;
 const isTried = ({ tries }: Life): boolean => tries > 0;
-const isRefused = ({ note }: Life): boolean => note?.includes('(') === true;
-const isGivenUp = ({ note }: Life): boolean => note?.startsWith('gave up') === true;
+const isRefused = ({ recovery }: Life): boolean =>
+  recovery?.code === 'retrying' && recovery.lastError !== null;
+const isGivenUp = ({ recovery }: Life): boolean => recovery?.code === 'gave-up';
 
 describe('a leg that is out', () => {
   it('is tried again, later each time, and then stays out with the reason', async () => {
-    const { tries, note } = await live(OUT, isGivenUp);
+    const { tries, recovery } = await live(OUT, isGivenUp);
     expect(tries).toBe(8);
-    expect(note).toMatch(
-      /^gave up \(8 attempts failed: it does not fit\); to try again: dmio leg re-add data /,
-    );
+    expect(recovery).toEqual({
+      code: 'gave-up',
+      attempts: 8,
+      lastError: { code: 'bad-leg', message: 'it does not fit' },
+    });
   });
 
   it('is tried at first after the delay, and the note says when next', async () => {
-    const { tries, note } = await live(OUT, isRefused);
+    const { tries, recovery } = await live(OUT, isRefused);
     expect(tries).toBeGreaterThan(0);
-    expect(note).toMatch(/^retrying in \d+ s \(\d attempts? failed: it does not fit\)$/);
+    expect(recovery).toMatchObject({ code: 'retrying', lastError: { code: 'bad-leg' } });
   });
 
   it('is tried once when it has gone, and is let go by that', async () => {
@@ -102,9 +107,9 @@ describe('a leg that is out', () => {
     ['a loaded table has it', OUT, 'a table has it'],
     ['it is slow', { ...OUT, slow: true }, null],
   ])('costs no try while %s, and the note says so', async (_, leg, loaded) => {
-    const { tries, note } = await live(leg, isRefused, { loaded });
+    const { tries, recovery } = await live(leg, isRefused, { loaded });
     expect(tries).toBe(0);
-    expect(note).toMatch(/^retrying in \d+ s \((a table has it|it is slow still)\)$/);
+    expect(recovery).toMatchObject({ code: 'retrying', attempts: 0, lastError: { code: 'busy' } });
   });
 
   it.each<[string, LegStatus, boolean]>([

@@ -7,6 +7,7 @@ import { ManualClock } from '../../support/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
 import { MemoryDevice } from '../../support/memory-device.ts';
 import { ask, setOn, type Asked } from '../../support/mirror.ts';
+import type { MirrorEvent } from '../../../core/mirror/options.ts';
 
 export const REGION = 1024;
 const REGIONS = 32;
@@ -72,8 +73,8 @@ export function makeBadWorld({ isClean = true, legs = 2, prepare }: BadWorldOpti
   const devices = Array.from({ length: legs }, (_, i) => makeLeg(`leg${i}`));
   const [a, b] = [at(devices, 0), at(devices, 1)];
   const clock = new ManualClock();
-  const events: string[] = [];
-  const onEvent = ({ message }: { message: string }): unknown => events.push(message);
+  const events: MirrorEvent[] = [];
+  const onEvent = (event: MirrorEvent): unknown => events.push(event);
   const set = setOn(devices, { clock, onEvent, regionSectors: REGION, membersEqual: isClean });
   const submit = (op: ReqOp, sector = 0, bytes?: Uint8Array, flags = 0): Asked =>
     ask(set, op, { sector, flags, ...(bytes !== undefined && { bytes }) });

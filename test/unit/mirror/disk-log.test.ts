@@ -91,11 +91,11 @@ describe('the disk log', () => {
 });
 
 it.each([
-  [WRITE, 'D', 'written'],
-  [FLUSH, 'F', 'flushed'],
+  [WRITE, 'D', 'write'],
+  [FLUSH, 'F', 'flush'],
 ] as const)(
   'a write gets the errno of a log whose op %d fails, and no leg is touched',
-  (failing, letter, what) => {
+  (failing, letter, operation) => {
     const loop = createManualLoop();
     const legs = ['a', 'b'].map((name) => new MemoryDevice({ loop, sectors: 512, name }));
     const log = new MemoryDevice({ loop, sectors: diskLogBytes(8, 512) / 512, name: 'log' });
@@ -113,8 +113,9 @@ it.each([
     expect(ask(set, WRITE, { sector: 64 }).errno).toBe(ERRNO.EIO);
     expect(legs.map(({ seen }) => seen)).toEqual([[], []]);
     expect(kernelStatus(set, escapeWord)).toMatch(new RegExp(` 3 disk log ${letter}$`));
-    const message = `the dirty log log cannot be ${what}: EIO; writes get that error`;
-    expect(events).toMatchObject([{ kind: 'log-failed', message }]);
+    expect(events).toMatchObject([
+      { kind: 'log-failed', logDevice: 'log', operation, errno: 'EIO' },
+    ]);
 
     log.fault = () => ERRNO.OK;
     expect(ask(set, WRITE).errno).toBe(0);

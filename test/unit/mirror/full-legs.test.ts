@@ -85,7 +85,7 @@ it('people are told for ten minutes that there was no room', () => {
   // The next write needs none.
   expect(submit(REQ_OP.WRITE, 0, 2)).toBe(ERRNO.OK);
   const { state, reason } = mirrorStatus(set);
-  const why = 'writes found no room: the disks below its legs are full';
+  const why = { code: 'no-space' };
   expect([state, reason]).toEqual(['in-sync', why]);
   time.nowMs += 600_000;
   expect(mirrorStatus(set).reason).toBeNull();

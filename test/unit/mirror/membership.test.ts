@@ -73,7 +73,7 @@ it('a new member is told of when there is room for the record again, though nobo
   }
   kept.errno = 0;
   later();
-  expect(kept.events).toEqual(['leg-in-sync', 'resync-ended']);
+  expect(kept.events).toEqual(['leg-in-sync', 'resync-finished']);
   expect(mirrorStatus(set).state).toBe('in-sync');
   expect(kept.records.at(-1)?.legs.map(({ state }) => state)).toEqual(Array(3).fill('in-sync'));
 });
@@ -109,7 +109,7 @@ it('a leg that may not be failed is not marked', () => {
 it('a leg that was out before is as it was when nobody could record that it is to stay out', () => {
   const { set, loop, kept } = recordedSet();
   const leg = at(set.legs, 1);
-  set.expel(leg, 'no answer');
+  set.expel(leg, { code: 'unreachable' });
   runUntilIdle(loop);
   kept.errno = ERRNO.ENOSPC;
   const ends: number[] = [];
@@ -118,10 +118,13 @@ it('a leg that was out before is as it was when nobody could record that it is t
     runUntilIdle(loop);
   };
   fail();
-  expect([leg.failedByHand, leg.reason]).toEqual([false, 'no answer']);
+  expect([leg.failedByHand, leg.reason]).toEqual([false, { code: 'unreachable' }]);
   kept.errno = 0;
   fail();
-  expect([leg.failedByHand, leg.reason]).toEqual([true, 'no answer; kept out by hand']);
+  expect([leg.failedByHand, leg.reason]).toEqual([
+    true,
+    { code: 'kept-out-manually', previous: { code: 'unreachable' } },
+  ]);
   expect(ends).toEqual([ERRNO.ENOSPC, 0]);
 });
 
@@ -134,7 +137,7 @@ it.each([false, true])('a leg whose file was deleted; out by hand before: %s', (
   expect([first.shownState, first.outOfSync.count, first.isStranger]).toEqual(['failed', 16, true]);
   for (let i = 0; i < 2; i += 1) expect(leaveDeleted(set, last)).toBe(false);
   expect([last.shownState, last.outOfSync.count, last.isEmptied]).toEqual(['in-sync', 0, false]);
-  expect(last.reason).toContain('lost when the daemon stops');
+  expect(last.reason).toEqual({ code: 'last-copy-deleted' });
   runUntilIdle(loop);
   expect(kept.events).toEqual(['leg-failed', 'leg-failed']);
 });

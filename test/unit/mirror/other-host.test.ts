@@ -25,7 +25,7 @@ it('the host that finds the other one in a superblock writes no more, and says s
   expect(world.write(3)).toBe(0);
   world.pass(RENEWED_MS);
   expect(mirrorStatus(first).state).toBe('failed');
-  expect(mirrorStatus(first).reason).toMatch(/^another host has started this mirror and writes to/);
+  expect(mirrorStatus(first).reason).toMatchObject({ code: 'taken-over' });
   world.sent = [];
   expect([world.write(4), world.read(1)]).toEqual([ERRNO.EIO, ERRNO.EIO]);
   expect(world.stop()).not.toBe(0);
@@ -42,7 +42,7 @@ it('on legs of other machines it finds that before its first write after a pause
   world.sent = [];
   expect(world.write(3)).toBe(ERRNO.EIO);
   expect(world.sent.filter(({ op }) => op === REQ_OP.WRITE)).toEqual([]);
-  expect(mirrorStatus(first).reason).toMatch(/^another host has started this mirror/);
+  expect(mirrorStatus(first).reason).toMatchObject({ code: 'taken-over' });
 });
 
 it('is found out also where the other host has left out a leg, which this one calls in sync', () => {

@@ -93,19 +93,19 @@ it('a resync whose only source is out of reach ends at once, until the next try'
   readdLeg(set, leg, b, false, () => undefined);
   pass(5);
   expect(server.asked).toBeLessThan(10);
-  expect(events.slice(1)).toEqual([
-    'resync started',
-    'leg leg0 is failing: its server cannot be reached; it stays, as no other leg answers',
-    'resync ended, 32 regions left out: nobody can be copied from while leg0 cannot be reached',
+  expect(events.slice(1)).toMatchObject([
+    { kind: 'resync-started' },
+    { kind: 'leg-failed', leg: 'leg0', cause: { code: 'unreachable' }, isKept: true },
+    { kind: 'resync-finished', skippedRegions: 32, unreachableLegs: ['leg0'] },
   ]);
   find(a);
   b.bytes.fill(0);
   pass(30);
   expect(set.legs.map(({ shownState: state }) => state)).toEqual(['in-sync', 'in-sync']);
   expect(b.bytes.every((byte) => byte === 7)).toBe(true);
-  expect(events.filter((event) => event.endsWith('is in sync'))).toEqual([
-    'leg leg1 is in sync',
-    'leg leg0 is in sync',
+  expect(events.filter(({ kind }) => kind === 'leg-in-sync')).toMatchObject([
+    { leg: 'leg1' },
+    { leg: 'leg0' },
   ]);
 });
 
@@ -129,14 +129,18 @@ it('a client that goes on trying causes no events while nobody answers', () => {
   events.length = 0;
   for (let i = 0; i < 20; i += 1) expect([write(i * REGION, 8), read(i * REGION)]).not.toContain(0);
   pass(120);
-  const resyncs = (): readonly string[] => events.filter((event) => event.startsWith('resync'));
-  expect(resyncs()).toEqual([
-    'resync started',
-    'resync ended, 1 region left out: nobody can be copied from while leg0, leg1 cannot be reached',
+  const resyncs = () =>
+    events.filter(({ kind }) => kind === 'resync-started' || kind === 'resync-finished');
+  expect(resyncs()).toMatchObject([
+    { kind: 'resync-started' },
+    { kind: 'resync-finished', skippedRegions: 1, unreachableLegs: ['leg0', 'leg1'] },
   ]);
   expect(events).toHaveLength(4);
   find(a);
   find(b);
   pass(60);
-  expect(resyncs().slice(2)).toEqual(['resync started', 'resync ended']);
+  expect(resyncs().slice(2)).toMatchObject([
+    { kind: 'resync-started' },
+    { kind: 'resync-finished', skippedRegions: 0 },
+  ]);
 });

@@ -56,8 +56,12 @@ it('says which sectors no leg can read; the rest of the region is copied, and a 
   spoil(a, lost, lost + 1, held);
   spoil(b, lost, lost + 1);
   expect([read(held), read(held)]).toEqual([7, 7]);
-  expect(events).toContain(
-    `resync ended, 1 region left out: no leg can read sectors ${lost}..${lost + 1}; whoever writes them anew has them healed`,
+  expect(events).toContainEqual(
+    expect.objectContaining({
+      kind: 'resync-finished',
+      skippedRegions: 1,
+      unreadable: [{ firstSector: lost, sectors: 2 }],
+    }),
   );
   // What only `b` could read is on `a`, too.
   b.fault = ({ op }) => (op === REQ_OP.READ ? ERRNO.EIO : ERRNO.OK);

@@ -10,7 +10,16 @@ it('an event names the legs that differ, also when one before them has left', ()
   b.bytes.fill(9, 0, 512);
   expect(set.scrub.begin('none', true)).toBeNull();
   pass(1);
-  expect(events).toContain('sector 0 (byte 0): leg1 differs from leg2');
+  expect(events).toContainEqual(
+    expect.objectContaining({
+      kind: 'scrub-mismatch',
+      sector: 0,
+      sectors: 1,
+      groups: [['leg1'], ['leg2']],
+      correctLeg: null,
+      repaired: false,
+    }),
+  );
 });
 
 it('a leg leaves during a scrub, which compares the others to the end', () => {

@@ -92,7 +92,7 @@ it('regions that only one leg has are done, and not compared', () => {
     doneBytes: 10 * REGION * 512,
     outOfSyncSectors: 3 * REGION,
   });
-  expect(status === null ? '' : scrubText(status)).toBe(
+  expect(status === null ? '' : scrubText({ ...status, cause: null })).toBe(
     'done, no mismatches: 28 KiB compared, 12 KiB not: out of sync',
   );
 });

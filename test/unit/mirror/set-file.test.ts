@@ -35,7 +35,7 @@ function begin() {
 describe('a set file', () => {
   it('has what was written in both copies, the first before anybody is told', () => {
     const { loop, device, copies, write } = begin();
-    const file = new FileSuperblock(device, 'no more');
+    const file = new FileSuperblock(device, 'writes-fail');
     const told: number[][] = [];
     file.write(superblock(0, { sequence: 7 }), () => told.push(copies()));
     runUntilIdle(loop);
@@ -49,10 +49,10 @@ describe('a set file', () => {
 
   it('keeps the last whole copy while the other is written, also of a life before', () => {
     const { loop, device, copies, write } = begin();
-    write(new FileSuperblock(device, 'no more'), 7);
+    write(new FileSuperblock(device, 'writes-fail'), 7);
     runUntilIdle(loop);
     for (const errno of [ERRNO.EIO, ERRNO.OK]) {
-      const file = new FileSuperblock(device, 'no more');
+      const file = new FileSuperblock(device, 'writes-fail');
       device.fault = ({ op }) => (op === 0 ? 0 : errno);
       const end = write(file, 8);
       runUntilIdle(loop);
@@ -79,7 +79,11 @@ describe('the guard of a set whose legs say who is in sync', () => {
         done(legs.errno);
       },
     };
-    const guard = new GuardedLegs(legs, new FileSuperblock(world.device, 'no more'), superblock(0));
+    const guard = new GuardedLegs(
+      legs,
+      new FileSuperblock(world.device, 'writes-fail'),
+      superblock(0),
+    );
     const record = (state = RECORD): number => {
       let told = -1;
       guard.record(state, (errno) => (told = errno));
@@ -100,7 +104,8 @@ describe('the guard of a set whose legs say who is in sync', () => {
   it('keeps nobody waiting when it cannot be written, and says so until it can', () => {
     const { device, guard, record } = guarded();
     device.fault = () => ERRNO.EIO;
-    expect([record(), guard.problem]).toEqual([0, expect.stringMatching(/set file file .*EIO/)]);
+    expect(record()).toBe(0);
+    expect(guard.problem).toMatchObject({ code: 'state-file-unwritable', errno: 'EIO' });
     device.fault = () => ERRNO.OK;
     expect([record(), guard.problem]).toEqual([0, null]);
   });

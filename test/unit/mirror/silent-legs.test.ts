@@ -47,14 +47,24 @@ it('when both are silent clients wait, and go on as if nothing had been', () => 
   pass(600);
   expect(ends.map(({ errno }) => errno)).toEqual([-1, -1, -1, -1]);
   expect([set.isBroken, states()]).toEqual([true, ['in-sync', 'in-sync']]);
-  const why = 'no answer within 30 s; it stays, as no other leg answers';
-  expect(events).toEqual([`leg leg0 is failing: ${why}`, `leg leg1 is failing: ${why}`]);
+  const failing = {
+    kind: 'leg-failed',
+    cause: { code: 'timeout', timeoutMs: 30_000 },
+    isKept: true,
+  };
+  expect(events).toMatchObject([
+    { ...failing, leg: 'leg0' },
+    { ...failing, leg: 'leg1' },
+  ]);
   b.release();
   a.release();
   pass(10);
   expect(ends.map(({ errno }) => errno)).toEqual([0, 0, 0, 0]);
   expect([set.isBroken, states()]).toEqual([false, ['in-sync', 'in-sync']]);
-  expect(events.slice(2)).toEqual(['leg leg0 is in sync', 'leg leg1 is in sync']);
+  expect(events.slice(2)).toMatchObject([
+    { kind: 'leg-in-sync', leg: 'leg0' },
+    { kind: 'leg-in-sync', leg: 'leg1' },
+  ]);
 });
 
 it('a silent one is waited for when the other is out of reach', () => {
@@ -79,8 +89,10 @@ it('of an idle mirror one that is silent, or gone, is out in some seconds, and t
     else b.fault = () => ENOTCONN;
     pass(isSilent ? 45 : 10);
     expect(states()).toEqual(['in-sync', 'failed']);
-    const why = isSilent ? 'no answer within 30 s' : 'read error: ENOTCONN';
-    expect(events).toEqual([`leg leg1 failed: ${why}`]);
+    const cause = isSilent
+      ? { code: 'timeout', timeoutMs: 30_000 }
+      : { code: 'io-error', operation: 'read', errno: 'ENOTCONN' };
+    expect(events).toMatchObject([{ kind: 'leg-failed', leg: 'leg1', cause, isKept: false }]);
     expect(set.legs[1]?.outOfSync.count).toBe(0);
   }
 });

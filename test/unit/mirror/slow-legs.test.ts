@@ -11,13 +11,14 @@ import { ManualClock } from '../../support/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
 import { MemoryDevice } from '../../support/memory-device.ts';
 import { ask, setOn, type Asked } from '../../support/mirror.ts';
+import type { MirrorEvent } from '../../../core/mirror/options.ts';
 
 function makeWorld(options: Partial<MirrorOptions> = {}, names = ['a', 'b']) {
   const loop = createManualLoop();
   const clock = new ManualClock();
   const devices = names.map((name) => new MemoryDevice({ loop, sectors: 4096, name }));
-  const events: string[] = [];
-  const onEvent = ({ message }: { message: string }): unknown => events.push(message);
+  const events: MirrorEvent[] = [];
+  const onEvent = (event: MirrorEvent): unknown => events.push(event);
   const set = setOn(devices, { clock, onEvent, readPolicy: { kind: 'least-pending' }, ...options });
   set.start();
   runUntilIdle(loop);
@@ -112,13 +113,13 @@ it('one that is slow for ten seconds is told of, and when it is so no more', () 
   readFor(5000);
   expect([events, mirrorStatus(set).legs[0]?.reason]).toEqual([[], null]);
   readFor(6000);
-  expect(events).toEqual([expect.stringMatching(/^leg a is \d+ times slower than b$/)]);
+  expect(events).toMatchObject([{ kind: 'leg-slow', leg: 'a', fasterLeg: 'b' }]);
   const [slow] = mirrorStatus(set).legs;
   expect([slow?.state, slow?.slow]).toEqual(['in-sync', true]);
-  expect(slow?.reason).toMatch(/times slower than b for \d+ s: reads go to others$/);
+  expect(slow?.reason).toMatchObject({ code: 'slow', fasterLeg: 'b', readsAvoided: true });
   a.release();
   readFor(3000);
-  expect(events.slice(1)).toEqual(['leg a is as fast as others again']);
+  expect(events.slice(1)).toMatchObject([{ kind: 'leg-latency-recovered', leg: 'a' }]);
   expect(mirrorStatus(set).legs.map((leg) => leg.slow)).toEqual([false, false]);
 });
 
@@ -136,7 +137,7 @@ describe('with a rule for slow legs', () => {
     expect(waiting.errno).toBe(0);
     const [out] = mirrorStatus(set).legs;
     expect(out).toMatchObject({ state: 'failed', slow: true, outOfSyncBytes: 32_768 });
-    expect(out?.reason).toMatch(/^\d+ times slower than b$/);
+    expect(out?.reason).toMatchObject({ code: 'ejected-as-slow', fasterLeg: 'b' });
     a.release();
     pass(5000);
     expect(mirrorStatus(set).legs[0]).toMatchObject({ state: 'failed', slow: false });

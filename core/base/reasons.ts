@@ -1,0 +1,83 @@
+/**
+ * Typed reasons for the state of a leg or a device.
+ *
+ * Code decides by `code` and the other fields, and `dmio --json` shows them as `cause`. The text for people is produced
+ * from them in core/control (leg-text.ts and device-text.ts), so rewording a message never changes behavior. A `detail`
+ * field holds text from a lower layer: it is for display only. An `errno` field holds a name such as `EIO`.
+ */
+
+/** Why a leg is not in sync, or why an in-sync leg needs attention. */
+export type LegReason =
+  | {
+      readonly code: 'io-error';
+      readonly operation: 'read' | 'write' | 'flush' | 'resync' | 'timeout';
+      readonly errno: string;
+    }
+  | { readonly code: 'too-many-read-errors' }
+  | { readonly code: 'timeout'; readonly timeoutMs: number }
+  /** The server of a remote leg cannot be reached. */
+  | { readonly code: 'unreachable' }
+  /** The leg is still in the mirror, but takes `factor` times as long as `fasterLeg`. */
+  | ({
+      readonly code: 'slow';
+      readonly durationMs: number;
+      readonly readsAvoided: boolean;
+    } & Slowdown)
+  /** The `--slow-leg` policy failed the leg. */
+  | ({ readonly code: 'ejected-as-slow' } & Slowdown)
+  | { readonly code: 'failed-manually' }
+  /** An operator failed a leg that had already left the mirror, for the reason `previous`. */
+  | { readonly code: 'kept-out-manually'; readonly previous: LegReason | null }
+  | { readonly code: 'being-removed' }
+  | { readonly code: 'file-deleted' }
+  /** The leg's file was deleted, but the leg stays in the mirror because it is the last copy of some data. */
+  | { readonly code: 'last-copy-deleted' }
+  | { readonly code: 're-add-not-recorded'; readonly errno: string }
+  | { readonly code: 'recurring-corruption' }
+  | { readonly code: 'no-space-for-checksums' }
+  /** The leg was replaced with an older copy of itself. */
+  | { readonly code: 'rolled-back' }
+  /** Another program wrote to the leg while the mirror was stopped, so the leg needs a full resync. */
+  | { readonly code: 'modified-externally' }
+  /** Every in-sync leg appears to be modified externally, so none is preferred and all regions are compared. */
+  | { readonly code: 'possibly-modified-externally' }
+  | { readonly code: 'missed-writes' }
+  /** The leg may differ from the others, and a read-only mirror cannot resync. */
+  | { readonly code: 'unsynced-read-only' }
+  /** The mirror's metadata lists the leg, but the leg was not among those given. */
+  | { readonly code: 'not-found' }
+  /** The leg could not be opened or was rejected when the device started. */
+  | { readonly code: 'unavailable'; readonly detail: string }
+  /** The leg is another device of this daemon, which started only after the mirror. */
+  | { readonly code: 'started-late' };
+
+export interface Slowdown {
+  readonly factor: number;
+  readonly fasterLeg: string;
+}
+
+/** Why a running mirror has failed or needs attention, apart from the states of its legs. */
+export type MirrorReason =
+  | TakenOver
+  | StateFileUnwritable
+  | { readonly code: 'no-space' }
+  /** Some blocks fail checksum verification on every leg. */
+  | { readonly code: 'unrecoverable-corruption' };
+
+/** Another host has started the mirror and writes to `leg`. */
+export interface TakenOver {
+  readonly code: 'taken-over';
+  readonly leg: string;
+  readonly detail: string | null;
+}
+
+export interface StateFileUnwritable {
+  readonly code: 'state-file-unwritable';
+  readonly path: string;
+  readonly errno: string;
+  /** Writes fail if the file is the only record of the leg states. Otherwise only the rollback check is lost. */
+  readonly effect: 'writes-fail' | 'no-rollback-check';
+}
+
+/** Why a scrub could not continue. */
+export type ScrubFailure = 'too-few-legs' | 'source-not-in-sync';

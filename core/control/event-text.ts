@@ -1,0 +1,139 @@
+/** The catalog of event messages. */
+import type {
+  MirrorEventData,
+  MismatchFound,
+  ResyncOutcome,
+  ScrubOutcome,
+} from '../base/events.ts';
+import { bytesOfSectors } from '../base/units.ts';
+import { describeDeviceReason, describeScrubFailure } from './device-text.ts';
+import { describeLegReason } from './leg-text.ts';
+import type { LegReason } from '../base/reasons.ts';
+import type { ErrorInfo, LegState } from './status.ts';
+
+/** An event that the daemon itself raises. */
+type DaemonEventData =
+  | {
+      readonly kind: 'device-created';
+      readonly leg: null;
+      readonly how: 'created' | 'assembled' | 'restarted';
+    }
+  | { readonly kind: 'device-removed'; readonly leg: null }
+  | {
+      readonly kind: 'device-failed';
+      readonly leg: null;
+      readonly cause:
+        | { readonly code: 'start-failed'; readonly error: ErrorInfo }
+        | { readonly code: 'data-plane-died'; readonly detail: string };
+    }
+  /** The device started without this leg. */
+  | {
+      readonly kind: 'leg-failed';
+      readonly leg: string;
+      readonly cause: LegReason | null;
+      readonly stateAtStart: LegState;
+    };
+
+export type EventData = MirrorEventData | DaemonEventData;
+
+/** Returns the message for an event of `device`. */
+export function describeEvent(event: EventData, device: string): string {
+  switch (event.kind) {
+    case 'device-created':
+      return `device ${device} was ${{ created: 'created', assembled: 'assembled from its legs', restarted: 'started again' }[event.how]}`;
+    case 'device-removed':
+      return `device ${device} was removed`;
+    case 'device-failed':
+      if (event.cause.code === 'start-failed') {
+        return `device ${device} failed to start: ${event.cause.error.message}`;
+      }
+      if (event.cause.code === 'data-plane-died')
+        return `device ${device} has died: ${event.cause.detail}`;
+      return describeDeviceReason(event.cause, device);
+    case 'device-io-suspended':
+      return `clients are held: another host could go on from ${event.leg}`;
+    case 'device-io-resumed':
+      return 'clients are served again';
+    case 'leg-failed': {
+      const reason = event.cause === null ? '' : `: ${describeLegReason(event.cause)}`;
+      if ('stateAtStart' in event) return `leg ${event.leg} is ${event.stateAtStart}${reason}`;
+      if (!event.isKept) return `leg ${event.leg} failed${reason}`;
+      if (event.cause.code === 'last-copy-deleted') return `leg ${event.leg} is failing${reason}`;
+      return `leg ${event.leg} is failing${reason}; it stays, as no other leg answers`;
+    }
+    case 'leg-in-sync':
+      return `leg ${event.leg} is in sync`;
+    case 'leg-added':
+      return `leg ${event.leg} added`;
+    case 'leg-re-added':
+      return `leg ${event.leg} added again`;
+    case 'leg-removed':
+      return `leg ${event.leg} removed`;
+    case 'leg-slow':
+      return `leg ${event.leg} is ${event.factor} times slower than ${event.fasterLeg}`;
+    case 'leg-latency-recovered':
+      return `leg ${event.leg} is as fast as others again`;
+    case 'leg-corruption': {
+      const repair = event.isRepairable
+        ? 'it is written anew from another leg'
+        : 'no other leg has it';
+      return `leg ${event.leg} does not hold what was written at sector ${event.sector}: ${repair}`;
+    }
+    case 'log-failed':
+      return `the dirty log ${event.logDevice} cannot be ${event.operation === 'flush' ? 'flushed' : 'written'}: ${event.errno}; writes get that error`;
+    case 'resync-started':
+      return 'resync started';
+    case 'resync-finished':
+      return describeResyncOutcome(event);
+    case 'scrub-started': {
+      const from = event.firstRegion === 0 ? '' : `, from region ${event.firstRegion} on`;
+      return `${event.repairs ? 'scrub with repair' : 'scrub'} started${from}`;
+    }
+    case 'scrub-mismatch':
+      return describeMismatch(event);
+    case 'scrub-finished':
+      return describeScrubOutcome(event);
+  }
+}
+
+function describeResyncOutcome(outcome: ResyncOutcome): string {
+  const { skippedRegions, unreadable, hasMoreUnreadable, unreachableLegs } = outcome;
+  if (skippedRegions === 0) return 'resync ended';
+  const summary = `resync ended, ${skippedRegions} region${skippedRegions === 1 ? '' : 's'} left out`;
+  if (unreachableLegs.length > 0) {
+    return `${summary}: nobody can be copied from while ${unreachableLegs.join(', ')} cannot be reached`;
+  }
+  if (unreadable.length === 0) return summary;
+  const ranges = unreadable.map(
+    ({ firstSector, sectors }) => `${firstSector}..${firstSector + sectors - 1}`,
+  );
+  return `${summary}: no leg can read sectors ${ranges.join(', ')}${hasMoreUnreadable ? ' and others' : ''}; whoever writes them anew has them healed`;
+}
+
+function describeMismatch({
+  sector,
+  sectors,
+  groups,
+  correctLeg,
+  repaired,
+}: MismatchFound): string {
+  const where = sectors === 1 ? `sector ${sector}` : `sectors ${sector}..${sector + sectors - 1}`;
+  const sides = groups.map((legs) => legs.join(' = ')).join(' differs from ');
+  const correct = correctLeg === null ? '' : `; ${correctLeg} is right, by its checksums`;
+  return `${where} (byte ${bytesOfSectors(sector)}): ${sides}${correct}${repaired ? ' (repaired)' : ''}`;
+}
+
+function describeScrubOutcome(scrub: ScrubOutcome): string {
+  const { outcome, failure, mismatchedSectors, unreadableSectors, outOfSyncSectors } = scrub;
+  const isClean = mismatchedSectors === 0 && unreadableSectors === 0;
+  const parts = [
+    isClean
+      ? 'no mismatches'
+      : `${scrub.mismatchedRanges} mismatches in ${mismatchedSectors} sectors`,
+  ];
+  if (!isClean && scrub.repairs) parts.push(`${scrub.repairedSectors} sectors repaired`);
+  if (unreadableSectors > 0) parts.push(`${unreadableSectors} sectors unreadable on some leg`);
+  if (outOfSyncSectors > 0) parts.push(`${outOfSyncSectors} sectors out of sync, not compared`);
+  const why = failure === null ? '' : ` (${describeScrubFailure(failure)})`;
+  return `scrub ${outcome === 'done' ? 'ended' : outcome}${why}: ${parts.join(', ')}`;
+}

@@ -1,0 +1,19 @@
+/**
+ * Tells apart errors that share an error code, where a program has to react differently. For example, split brain and
+ * a subset of only stale legs are both `would-lose-data`. `dmio --json` shows this as `error.refusal`.
+ */
+export type Refusal =
+  /** The legs were started separately, and each side may hold writes that the other lacks. */
+  | { readonly code: 'split-brain'; readonly legs: readonly string[] }
+  /** None of the available legs is in sync. */
+  | { readonly code: 'only-stale-legs'; readonly legs: readonly string[] }
+  /** The freshest available leg is older than writes that this host has acknowledged on `inSyncLegs`. */
+  | { readonly code: 'rollback'; readonly leg: string; readonly inSyncLegs: readonly string[] }
+  /** The superblocks list in-sync legs that the device record does not. */
+  | { readonly code: 'unrecorded-legs'; readonly legs: readonly string[] }
+  /** The leg has a known signature, such as a filesystem. `isSource` is true if forcing would keep that data. */
+  | { readonly code: 'leg-has-data'; readonly leg: string; readonly isSource: boolean }
+  /** The device exists, but has no such leg. */
+  | { readonly code: 'unknown-leg'; readonly leg: string }
+  /** The configuration file has an error at this line. */
+  | { readonly code: 'config-line'; readonly line: number };

@@ -1,0 +1,89 @@
+// Scripts tell failures and states apart by the codes in `--json`, never by the wording.
+import { copyFileSync, renameSync } from 'node:fs';
+
+import type { EventStatus } from '../../core/control/status.ts';
+import {
+  dmio,
+  inSync,
+  io,
+  ok,
+  path,
+  start,
+  startMirror,
+  status,
+  stop,
+} from '../support/in-process.ts';
+
+/** Runs a command that must fail, and returns the error that it prints. */
+async function failure(line: string): Promise<unknown> {
+  const { code, stdout, stderr } = await dmio(`--json ${line}`);
+  const { error } = JSON.parse(stderr) as { error: unknown };
+  expect(stdout).toBe('');
+  expect(error).toMatchObject({ exit: code, message: expect.any(String) as string });
+  return error;
+}
+
+it('prints the code of an error', async () => {
+  expect(await failure('status')).toMatchObject({ code: 'unreachable', exit: 3 });
+  await start();
+  expect(await failure('status data')).toMatchObject({ code: 'no-device', exit: 4 });
+  expect(await failure('status --no-such-option')).toMatchObject({ code: 'bad-argument', exit: 2 });
+});
+
+it('reports an unknown leg from a data-plane thread', async () => {
+  await start('engine = "auto"');
+  await ok('create data --mirror a.img b.img --size 1M');
+  expect(await failure('leg fail data c.img')).toMatchObject({
+    code: 'no-leg',
+    refusal: { code: 'unknown-leg', leg: path('c.img') },
+  });
+});
+
+it('tells only stale legs from split brain', async () => {
+  await startMirror();
+  await ok('leg fail data b.img');
+  await ok('remove data');
+  expect(await failure('assemble b.img')).toMatchObject({
+    code: 'would-lose-data',
+    refusal: { code: 'only-stale-legs', legs: [path('b.img')] },
+  });
+  await ok('create apart --mirror c.img d.img --size 1M');
+  await inSync('apart');
+  for (const leg of ['c.img', 'd.img']) {
+    await ok('remove apart');
+    await ok('assemble', leg);
+    await io('apart', 'write -P 1 0 4k', 'flush');
+  }
+  await ok('remove apart');
+  expect(await failure('assemble c.img d.img')).toMatchObject({
+    code: 'would-lose-data',
+    refusal: { code: 'split-brain', legs: [path('c.img'), path('d.img')] },
+  });
+});
+
+it('reports a rollback as the cause of a failed device', async () => {
+  await startMirror();
+  await stop();
+  copyFileSync('b.img', 'b.old');
+  await start();
+  await inSync();
+  await ok('leg fail data b.img');
+  await stop();
+  renameSync('b.old', 'b.img');
+  renameSync('a.img', 'a.away');
+  await start();
+  const refusal = { code: 'rollback', leg: path('b.img'), inSyncLegs: [path('a.img')] };
+  const error = { code: 'would-lose-data', refusal };
+  expect((await status()).cause).toMatchObject({ code: 'start-failed', error });
+  expect(await failure('resume data')).toMatchObject(error);
+});
+
+it('gives a failed leg the same cause in its status and in its event', async () => {
+  await startMirror();
+  await ok('leg fail data b.img');
+  const cause = { code: 'failed-manually' };
+  expect((await status()).legs[1]).toMatchObject({ cause, recovery: { code: 'needs-re-add' } });
+  const lines = (await ok('--json events')).trim().split('\n');
+  const event = JSON.parse(lines.at(-1) ?? '') as EventStatus;
+  expect(event).toMatchObject({ kind: 'leg-failed', leg: path('b.img'), details: { cause } });
+});

@@ -1,0 +1,103 @@
+// Legs and a state directory written by commit a24cd482 must start with their safety markers intact.
+// test/fixtures/make-a24cd482.sh generates the fixture and describes its mirrors.
+import { mkdtempSync, readdirSync, readFileSync, readlinkSync, writeFileSync } from 'node:fs';
+import { join } from 'node:path';
+
+import type { DeviceStatus, EventStatus, StatusReport } from '../../core/control/status.ts';
+import { dmio, startDaemon } from '../support/programs.ts';
+import { ROOT } from '../support/root.ts';
+import { run } from '../support/run.ts';
+import type { Running } from '../support/running.ts';
+import { tempDirectory } from '../support/temp.ts';
+
+const FIXTURE_ROOT = '/var/tmp/dmiod-fixture';
+const MIRRORS = ['core', 'external', 'healthy', 'manual', 'taken', 'unnamed'];
+const parent = tempDirectory();
+let folder = '';
+
+/**
+ * Unpacks the fixture and adapts the device records to the copies of the legs, which have new paths, inodes and
+ * modification times. The markers, the superblocks and the mirror state files stay as they were written.
+ */
+beforeEach(() => {
+  folder = mkdtempSync(join(parent, 'upgrade-'));
+  const archive = join(ROOT, 'test/fixtures/a24cd482.tar.gz');
+  expect(run(folder, 'tar', '--no-same-owner', '-xzf', archive).code).toBe(0);
+  for (const name of MIRRORS) {
+    const text = readFileSync(recordPath(name), 'utf8').replaceAll(FIXTURE_ROOT, folder);
+    const record = JSON.parse(text) as { keys: Record<string, string> };
+    const markers = Object.entries(record.keys).filter(([, key]) => !key.startsWith('file '));
+    const adapted = { ...record, keys: Object.fromEntries(markers), left: undefined };
+    writeFileSync(recordPath(name), JSON.stringify(adapted));
+  }
+});
+
+const recordPath = (name: string): string => join(folder, 'state/devices', `${name}.json`);
+const secondLeg = (name: string): string => join(folder, `${name}-b.img`);
+
+function status(name: string): DeviceStatus | undefined {
+  return (JSON.parse(dmio(folder, '--json', 'status', name).stdout) as StatusReport).devices[0];
+}
+
+function qemuIo(name: string, command: string): number | null {
+  const uri = `nbd+unix:///${name}?socket=nbd.sock`;
+  return run(folder, 'qemu-io', '-f', 'raw', '-c', command, uri).code;
+}
+
+function openFiles({ pid }: Running): string[] {
+  return readdirSync(`/proc/${pid}/fd`).flatMap((fd) => {
+    try {
+      return [readlinkSync(`/proc/${pid}/fd/${fd}`)];
+    } catch {
+      // The daemon closed this descriptor after the directory was listed.
+      return [];
+    }
+  });
+}
+
+it('serves every mirror with its data, leg states, peer-loss policy and events', async () => {
+  await startDaemon(folder);
+  for (const name of MIRRORS) expect([name, qemuIo(name, 'read -P 0x61 0 4k')]).toEqual([name, 0]);
+  expect(status('healthy')).toMatchObject({ state: 'in-sync', whenAlone: 'ask' });
+  const failedManually = {
+    state: 'stale',
+    cause: { code: 'failed-manually' },
+    recovery: { code: 'needs-re-add' },
+  };
+  for (const name of ['manual', 'external', 'core']) {
+    expect(status(name)).toMatchObject({ name, legs: [{ state: 'in-sync' }, failedManually] });
+  }
+  const events = dmio(folder, '--json', 'events', 'healthy').stdout.trim().split('\n');
+  expect(events.map((line) => (JSON.parse(line) as EventStatus).kind)).toContain('scrub-finished');
+});
+
+it.each(['unnamed', 'taken'])(
+  'neither opens nor writes the marked leg of the mirror "%s", also after rewriting the record',
+  async (name) => {
+    const leg = secondLeg(name);
+    const content = readFileSync(leg);
+    const storedKey = (): unknown =>
+      (JSON.parse(readFileSync(recordPath(name), 'utf8')) as { keys: Record<string, unknown> })
+        .keys[leg];
+    expect(storedKey()).toBe('named by metadata alone');
+    for (let start = 0; start < 2; start += 1) {
+      const daemon = await startDaemon(folder);
+      expect(qemuIo(name, 'write -P 0x62 0 4k')).toBe(0);
+      expect(status(name)?.legs[1]).toMatchObject({ leg, state: 'missing' });
+      expect(status(name)?.legs[1]?.recovery?.code).toBe(
+        name === 'taken' ? 'needs-re-add' : 'needs-confirmation',
+      );
+      expect(openFiles(daemon)).toContain(join(folder, `${name}-a.img`));
+      expect(openFiles(daemon)).not.toContain(leg);
+      expect(await daemon.stop()).toBe(0);
+      expect(readFileSync(leg).equals(content)).toBe(true);
+      expect(storedKey()).toEqual({ unconfirmed: true });
+    }
+  },
+);
+
+it('resyncs a marked leg once an operator re-adds it', async () => {
+  await startDaemon(folder);
+  expect(dmio(folder, 'leg', 're-add', 'unnamed', secondLeg('unnamed')).code).toBe(0);
+  expect(dmio(folder, 'wait', 'unnamed', '--in-sync').code).toBe(0);
+});
