@@ -51,7 +51,7 @@ export async function adviceOn(error: unknown, program: Command): Promise<string
   const refusal = isUsage ? undefined : error.refusal;
   // Forcing would keep the data on the source leg, so the way to start empty is to erase its signature.
   if (refusal?.code === 'leg-has-data' && refusal.isSource) {
-    return `; to begin without it: wipefs -a ${shellWord(refusal.leg)}`;
+    return `. To erase the existing data instead, run: wipefs -a ${shellWord(refusal.leg)}`;
   }
   if (!isUsage) return asThingsStand(error, program);
   return WANT_EXAMPLE.has(error.code) ? `. Example: ${exampleOf(commandIn(program))}` : '';
@@ -77,13 +77,13 @@ async function asThingsStand({ code, refusal }: ControlError, program: Command):
   const device = devices.find(({ name }) => args.includes(name));
   const owner = devices.find(isMeant);
   if (device === undefined) {
-    if (owner !== undefined) return `: it is a leg of the device ${owner.name}`;
+    if (owner !== undefined) return `. That path is a leg of device ${owner.name}`;
     if (code !== 'no-device') return '';
     return devices.length === 0
-      ? '; there are no devices'
-      : `; devices: ${listOf(devices, 'name')}`;
+      ? '. There are no devices'
+      : `. Existing devices: ${listOf(devices, 'name')}`;
   }
-  if (refusal?.code === 'unknown-leg') return `: its legs are ${listOf(device.legs, 'leg')}`;
+  if (refusal?.code === 'unknown-leg') return `. Its legs are: ${listOf(device.legs, 'leg')}`;
   const isLoss = code === 'would-lose-data' && /^leg (fail|remove)/.test(args.join(' '));
   return isLoss ? `. ${safetyOf(device)}` : '';
 }

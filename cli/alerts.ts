@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { ControlError } from '../core/control/error.ts';
-import { isSafe } from '../core/control/safety.ts';
+import { classifyHealth, isSafe } from '../core/control/safety.ts';
 import type { DeviceReason, DeviceStatus, EventStatus } from '../core/control/status.ts';
 import type { Context } from './context.ts';
 import { safetyOf } from './safety.ts';
@@ -34,7 +34,8 @@ const WAIT_MS = 60_000;
 const RETRY_MS = 1000;
 /** So long a restart may take. */
 const PATIENCE_MS = 60_000;
-const GONE = 'dmiod does not run, and clients wait or fail. Why: systemctl status dmiod';
+const GONE =
+  'dmiod is not running, so client I/O hangs or fails. For details, run: systemctl status dmiod';
 
 /** Alerts of these kinds end with the health of their device, which says what to do. */
 const WITH_HEALTH = new Set(['leg-failed', 'device-io-suspended']);
@@ -70,12 +71,12 @@ export async function* alertsOf(
       const now = conditionOf(device) ?? before;
       known.set(device.name, now);
       if (!isDeepStrictEqual(now, before)) {
-        const subject = `${device.name} is ${device.state}`;
+        const subject = `${device.name} is ${classifyHealth(device)}`;
         alerts.push({
           kind: now.kind,
           device: device.name,
           leg: null,
-          message: said(device),
+          message: safetyOf(device),
           subject,
         });
       }
@@ -94,7 +95,7 @@ function alertOf(event: EventStatus, devices: readonly DeviceStatus[]): Alert {
   const { kind, device, leg, message } = event;
   const status = devices.find(({ name }) => name === device);
   const subject = `${device}: ${message}`;
-  const health = WITH_HEALTH.has(kind) && status !== undefined ? `. ${said(status)}` : '';
+  const health = WITH_HEALTH.has(kind) && status !== undefined ? `. ${safetyOf(status)}` : '';
   return { kind, device, leg, message: subject + health, subject };
 }
 
@@ -105,11 +106,6 @@ function conditionOf(device: DeviceStatus): Condition | undefined {
   if (state === 'failed') return { kind: 'failed', cause };
   const isWell = state === 'in-sync' && (legs.length === 0 || isSafe(device));
   return isWell && cause === null ? NO_TROUBLE : { kind: 'degraded', cause };
-}
-
-function said(device: DeviceStatus): string {
-  const { state, reason } = device;
-  return reason === null || state === 'failed' ? safetyOf(device) : `${safetyOf(device)} ${reason}`;
 }
 
 /** Returns one mail for all alerts. The health of a device is left out if another alert already includes it. */
@@ -137,7 +133,7 @@ async function* patiently<T>(
   for (;;) {
     try {
       const answer = await ask();
-      if (isTold) yield [{ ...of, kind: 'daemon-back', message: 'dmiod is back.' }];
+      if (isTold) yield [{ ...of, kind: 'daemon-back', message: 'dmiod is running again.' }];
       return answer;
     } catch (error) {
       if (!(error instanceof ControlError) || error.code !== 'unreachable') throw error;

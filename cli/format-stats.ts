@@ -56,7 +56,7 @@ export function timeText(us: number | null): string {
 }
 
 const TOP_HEAD = [
-  ...['', 'reads/s', 'read', 'writes/s', 'written', 'flushes/s', 'read', 'write'],
+  ...['', 'reads/s', 'read', 'writes/s', 'written', 'flushes/s', 'read mean', 'write mean'],
   ...['read p50', 'p99', 'write p50', 'p99', 'state'],
 ];
 

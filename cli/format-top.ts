@@ -126,7 +126,7 @@ export function topFrame(seen: Seen, view: View, terminal: Terminal): readonly L
   const { rows, columns } = terminal;
   if (view.isAlone && chosen.name === view.chosen) {
     const lines = oneDevice(chosen, seen, terminal);
-    return filled(rows, columns, lines, 'q quit   Esc back   up, down: another device');
+    return filled(rows, columns, lines, 'q quit   Esc back   up, down: select device');
   }
   const layout = layoutOf(devices, terminal);
   const head = [...sentences(seen.devices, columns), '', tableHead(layout, seen.seconds)];
@@ -136,7 +136,7 @@ export function topFrame(seen: Seen, view: View, terminal: Terminal): readonly L
   let above = 0;
   while (above < at && blocks.slice(above, at + 1).flat().length > room) above += 1;
   const body = blocks.slice(above).flat();
-  const keys = `q quit   s sort: ${view.sort}   up, down, Enter or 1-9: one device`;
+  const keys = `q quit   s sort: ${view.sort}   up, down, Enter or 1-9: details`;
   if (above > 0) head.push(`   (${plural(above, 'device')} above)`);
   return [...head, ...filled(rows - head.length, columns, body, keys)];
 }
@@ -149,7 +149,12 @@ function filled(rows: number, columns: number, body: readonly Line[], keys: stri
 
 function sentences(devices: readonly DeviceStatus[], columns: number): readonly Line[] {
   const [first = '', ...more] = safetyLines(devices);
-  const others = more.length === 0 ? [] : [`${more.length} more to look at: s sorts by state`];
+  const others =
+    more.length === 0
+      ? []
+      : [
+          `${more.length} more ${more.length === 1 ? 'device needs' : 'devices need'} attention. Press s to sort by state.`,
+        ];
   return [...wrapped(columns, first), ...others];
 }
 
@@ -282,7 +287,7 @@ function oneDevice(device: DeviceStatus, seen: Seen, terminal: Terminal): readon
   return [
     ...state,
     '',
-    `throughput, last ${durationText(Math.round(width * seconds))}, up to ${shortBytes(highest)}/s`,
+    `throughput, last ${durationText(Math.round(width * seconds))}, peak ${shortBytes(highest)}/s`,
     past('clients', keyOf(name)),
     ...byNumber(legs).map(({ index, leg }) => past(`leg ${index}`, keyOf(name, leg))),
     '',
@@ -291,7 +296,7 @@ function oneDevice(device: DeviceStatus, seen: Seen, terminal: Terminal): readon
 }
 
 const WHO_WIDTH = 11;
-const OP_HEAD = ['', 'op', 'per second', 'bytes/s', 'errors', 'p50', 'p99', 'slowest'];
+const OP_HEAD = ['', 'op', 'per second', 'bytes/s', 'errors', 'p50', 'p99', 'max'];
 
 function opRows(who: string, io: IoCounts, seconds: number): string[][] {
   const used = Object.entries(io).filter(([, { requests }]) => requests > 0);

@@ -40,8 +40,8 @@ function comparedText({ doneBytes, outOfSyncSectors, holeSectors }: ScrubStatus)
   const leftBytes = bytesOfSectors(outOfSyncSectors);
   const holeBytes = bytesOfSectors(holeSectors);
   const parts = [`${formatBytes(doneBytes - leftBytes - holeBytes)} compared`];
-  if (leftBytes > 0) parts.push(`${formatBytes(leftBytes)} not: out of sync`);
-  if (holeBytes > 0) parts.push(`${formatBytes(holeBytes)} are holes on all legs`);
+  if (leftBytes > 0) parts.push(`${formatBytes(leftBytes)} skipped (out of sync)`);
+  if (holeBytes > 0) parts.push(`${formatBytes(holeBytes)} skipped (unallocated on all legs)`);
   return parts.join(', ');
 }
 
@@ -52,24 +52,24 @@ export function differenceText(
   legs: readonly LegStatus[],
 ): string | null {
   if (scrub === null || scrub.mismatchedBytes === 0) return null;
-  const what = `its legs differ in ${formatBytes(scrub.mismatchedBytes)}`;
+  const what = `the legs differ in ${formatBytes(scrub.mismatchedBytes)}`;
   const command = `dmio scrub ${shellWord(name)} --repair`;
   const isProved = scrub.mismatches.some(({ right }) => right !== undefined);
   if (isProved && scrub.repair === 'none') {
-    return `${what}, and checksums say which of them is right. To write that over the others: ${command}`;
+    return `${what}, and the checksums identify the correct copy. To repair the mirror, run: ${command}`;
   }
   const good = legs.filter(({ state }) => state === 'in-sync');
   const mayOutvote = good.length > 2 && scrub.voters.length > 1;
   if (mayOutvote && scrub.repair !== 'majority') {
-    return `${what}. To write what most of them hold over the others: ${command}`;
+    return `${what}. To repair the mirror by majority vote, run: ${command}`;
   }
   const mute = good.filter(({ index }) => !scrub.voters.includes(index)).map(({ leg }) => leg);
   const why =
     good.length > 2 && mute.length > 0
-      ? ` (${mute.join(', ')}: no vote until a scrub finds all legs equal)`
+      ? ` (${mute.join(', ')} cannot vote until a scrub finds all legs identical)`
       : '';
   const ways = good.map(({ leg }) => `--from ${shellWord(leg)}`).join(' or ');
-  return `${what}, and nobody can say which is right${why}. To copy from the one that is, over the others: ${command} ${ways}`;
+  return `${what}, and dmiod cannot tell which copy is correct${why}. To overwrite the other legs from the one you trust, run: ${command} ${ways}`;
 }
 
 function foundText(scrub: ScrubStatus): string {
@@ -94,7 +94,7 @@ export function scrubLines(
   scrub: ScrubStatus | null,
   legs: readonly LegStatus[],
 ): string[] {
-  if (scrub === null) return [`${name}: has not been scrubbed since it was started`];
+  if (scrub === null) return [`${name}: no scrub has run since the device was started`];
   const nameOf = (index: number): string =>
     legs.find((leg) => leg.index === index)?.leg ?? `leg ${index}`;
   const lines = [`${name}: scrub ${scrubText(scrub)}`];
@@ -106,7 +106,7 @@ export function scrubLines(
   }
   const hidden =
     Math.max(0, scrub.mismatchedRanges - SHOWN) + Math.max(0, scrub.unreadable.length - SHOWN);
-  if (hidden > 0) lines.push(`  and ${hidden} more (--json lists up to a thousand)`);
+  if (hidden > 0) lines.push(`  and ${hidden} more (--json lists up to 1000)`);
   return lines;
 }
 
@@ -114,8 +114,8 @@ function mismatchText(found: ScrubMismatch, nameOf: (leg: number) => string): st
   const sides = found.groups.map((legs) => legs.map(nameOf).join(' = '));
   const [most, others] = found.groups;
   const isTied = most?.length === others?.length;
-  const guess = isTied && !found.repaired ? '; undecided' : '';
-  const verdict = found.right === undefined ? guess : `; ${nameOf(found.right)} is right`;
+  const guess = isTied && !found.repaired ? '; correct copy unknown' : '';
+  const verdict = found.right === undefined ? guess : `; ${nameOf(found.right)} is correct`;
   const end = found.repaired ? ', repaired' : '';
   return `${sectorsText(found.sector, found.sectors)}: ${sides.join(' differs from ')}${verdict}${end}`;
 }
@@ -129,7 +129,7 @@ export function resyncLines(report: ResyncReport): string[] {
   const { name, state, resync, minBytesPerSecond, maxBytesPerSecond } = report;
   const highest = maxBytesPerSecond === null ? 'no limit' : `${formatBytes(maxBytesPerSecond)}/s`;
   const limits = `at least ${formatBytes(minBytesPerSecond)}/s, at most ${highest}`;
-  if (resync === null) return [`${name}: ${state}, nothing to copy (${limits})`];
+  if (resync === null) return [`${name}: ${state}, no resync is running (${limits})`];
   const pause = resync.paused ? '  paused' : '';
   return [`${name}: ${progressParts(resync).join('  ')}${pause} (${limits})`];
 }

@@ -64,13 +64,13 @@ export function statusLines(devices: readonly DeviceStatus[], isVerbose: boolean
  *   data  mirror [UU_]  1 GiB  resyncing
  *     leg 0    in-sync    /srv/a.img
  *     leg 1    in-sync    /srv/b.img
- *     leg 2    resyncing  /srv/c.img  320 MiB behind, 1 write error
+ *     leg 2    resyncing  /srv/c.img  320 MiB out of sync, 1 write error
  *     resync   [=============>......]  68.8 %  704 MiB of 1 GiB  120 MiB/s  about 3 s left
  *     scrub    done, no mismatches: 1 GiB compared
  *     export   nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection
  *     regions  2048 x 512 KiB: 1 dirty, 640 out of sync
  *     map      ......................d..............................xxxxxxxxxxxxxxxxxxxxxxxxx
- *              . clean, d being written, x out of sync on some leg; a letter is 27 regions
+ *              . clean, d being written, x out of sync on at least one leg; a letter is 27 regions
  *     event    12
  */
 function deviceLines(device: DeviceStatus, isVerbose: boolean): Line[] {
@@ -79,7 +79,7 @@ function deviceLines(device: DeviceStatus, isVerbose: boolean): Line[] {
   const what = target ?? UNKNOWN;
   const picture = legs.length === 0 ? what : `${what} ${legPicture(legs)}`;
   const facts: string[][] = [];
-  if (reason !== null) facts.push(['because', reason]);
+  if (reason !== null) facts.push(['reason', reason]);
   const firstLegRow = facts.length;
   for (const [i, text] of columns(legs.map((leg) => legRow(leg, legs))).entries()) {
     facts.push([`leg ${legs[i]?.index ?? i}`, text]);
@@ -87,7 +87,7 @@ function deviceLines(device: DeviceStatus, isVerbose: boolean): Line[] {
   if (resync !== null) facts.push(['resync', resyncText(resync, legs)]);
   if (scrub !== null) facts.push(['scrub', scrubText(scrub)]);
   if (device.uri !== null) facts.push(['export', exportText(device, device.uri)]);
-  else if (device.attached.length > 0) facts.push(['export', exportText(device, 'no address')]);
+  else if (device.attached.length > 0) facts.push(['export', exportText(device, 'no URI')]);
   if (isVerbose) {
     if (regions !== null) facts.push(['regions', regionsText(regions)]);
     if (device.regionMap !== null) facts.push(...mapRows(device.regionMap, regions?.total ?? 0));
@@ -129,12 +129,12 @@ function exportText({ connections, attached, mounts }: DeviceStatus, uri: string
 }
 
 export function attachedLines({ attached }: AttachedReport): string[] {
-  if (attached.length === 0) return ['nothing is attached'];
+  if (attached.length === 0) return ['no devices are attached'];
   return columns([
     ['DEVICE', 'NAME', 'SIZE', 'CONNECTIONS', 'MOUNTED ON'],
     ...attached.map(({ device, name, sizeBytes, connections, mounts, byHand }) => [
       device,
-      byHand ? `${name} (by hand)` : name,
+      byHand ? `${name} (attached manually)` : name,
       formatBytes(sizeBytes),
       String(connections),
       mounts.length === 0 ? '-' : mounts.join(', '),
@@ -144,21 +144,20 @@ export function attachedLines({ attached }: AttachedReport): string[] {
 
 function legRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
   const next = legs.find(({ replaces }) => replaces === leg.leg);
-  const note = next === undefined ? leg.note : `leaves when ${next.leg} is in sync`;
+  const note = next === undefined ? leg.note : `will be removed when ${next.leg} is in sync`;
   return [leg.state, leg.leg, legTrouble({ ...leg, note })];
 }
 
 function legTrouble({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): string {
   const parts = errorParts(errors);
-  if (leg.healedBlocks > 0) parts.push(`${plural(leg.healedBlocks, 'block')} healed`);
+  if (leg.healedBlocks > 0) parts.push(`${plural(leg.healedBlocks, 'block')} repaired`);
   if (leg.replaces !== null) parts.unshift(`replaces ${leg.replaces}`);
   if (leg.writeMostly) parts.unshift('write-mostly');
   if (outOfSyncBytes !== null && outOfSyncBytes > 0) {
-    parts.unshift(`${formatBytes(outOfSyncBytes)} behind`);
+    parts.unshift(`${formatBytes(outOfSyncBytes)} out of sync`);
   }
-  if (reason !== null) parts.push(reason);
-  if (leg.note !== null) parts.push(leg.note);
-  return parts.join(', ');
+  const counts = parts.length === 0 ? null : parts.join(', ');
+  return [counts, reason, leg.note].filter((part) => part !== null).join('; ');
 }
 
 function errorParts({ read, write, flush, resync, timeout = 0 }: LegErrors): string[] {
@@ -167,17 +166,17 @@ function errorParts({ read, write, flush, resync, timeout = 0 }: LegErrors): str
     [write, 'write error'],
     [flush, 'flush error'],
     [resync, 'resync error'],
-    [timeout, 'time-out'],
+    [timeout, 'timeout'],
   ];
   return kinds.filter(([count]) => count > 0).map(([count, what]) => plural(count, what));
 }
 
 const MAP_LEGEND: Readonly<Record<string, string>> = {
   '.': 'clean',
-  _: 'not written through this mirror',
+  _: 'never written',
   d: 'being written',
-  '?': 'in doubt',
-  x: 'out of sync on some leg',
+  '?': 'needs resync',
+  x: 'out of sync on at least one leg',
 };
 
 function mapRows(map: string, regions: number): string[][] {
@@ -186,16 +185,16 @@ function mapRows(map: string, regions: number): string[][] {
   const each = Math.ceil(regions / Math.max(1, map.length));
   return [
     ['map', map],
-    ['', `${legend}; a letter is ${plural(each, 'region')}`],
+    ['', `${legend}; each character is ${plural(each, 'region')}`],
   ];
 }
 
 function resyncText({ paused, ...progress }: ResyncStatus, legs: readonly LegStatus[]): string {
   const parts = progressParts(progress);
   if (legs.every(({ state }) => state === 'in-sync')) {
-    parts.push('makes all legs alike; none is out');
+    parts.push('(all legs are active)');
   }
-  if (paused) parts.push('paused: `dmio resync` goes on');
+  if (paused) parts.push('paused');
   return parts.join('  ');
 }
 
@@ -218,7 +217,7 @@ export function infoLines(devices: readonly DeviceInfo[]): string[] {
       ['Number of targets:', String(device.targets)],
       ['Size:', sizeWithSectors(device.sizeBytes)],
       ['URI:', device.uri ?? '-'],
-      ['Made by:', device.source],
+      ['Source:', device.source],
     ];
     return (i === 0 ? [] : ['']).concat(columns(rows));
   });

@@ -1,73 +1,124 @@
-/** The sentences that `status` begins with: is the data safe, and what is to be done? Pure. */
-import { isSafe, wholeLegs } from '../core/control/safety.ts';
+/** The summary that `dmio status` begins with: the health of each device, and the next command to run. */
+import {
+  classifyHealth,
+  describeHealthyDevices,
+  needsAttention,
+  wholeLegs,
+  type Health,
+} from '../core/control/safety.ts';
 import { shellWord } from '../core/control/shell-word.ts';
 import type { DeviceStatus, LegStatus } from '../core/control/status.ts';
 import { heldWords } from '../core/control/when-alone.ts';
 import { differenceText } from './format-upkeep.ts';
-import { plural } from './text.ts';
+import type { Color, Line } from './text.ts';
 
-/** Of one device its sentence; of many only those somebody has to look at. */
-export function safetyLines(devices: readonly DeviceStatus[]): string[] {
+const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
+  HEALTHY: 'green',
+  ONLINE: 'green',
+  RESYNCING: 'yellow',
+  DEGRADED: 'yellow',
+  SUSPENDED: 'yellow',
+  INCONSISTENT: 'red',
+  FAILED: 'red',
+};
+
+/** Returns one line for each summarized device, or a single line if several devices are all healthy. */
+export function safetyLines(devices: readonly DeviceStatus[]): Line[] {
   const summarized = summarizedDevices(devices);
-  if (summarized.length > 0 || devices.length === 0) return summarized.map(safetyOf);
-  const mirrors = devices.filter(({ legs }) => legs.length > 0);
-  return [`All is well: ${plural(mirrors.length, 'mirror')} can lose any one leg.`];
+  if (summarized.length === 0 && devices.length > 0) {
+    const text = `All devices are HEALTHY: ${describeHealthyDevices(devices)}.`;
+    return [markHealth(text, 'All devices are '.length, 'HEALTHY')];
+  }
+  return summarized.map((device) =>
+    markHealth(safetyOf(device), `${device.name} is `.length, classifyHealth(device)),
+  );
 }
 
 /** Returns the devices that get a summary line of their own: the only device, or those that need attention. */
 export function summarizedDevices(devices: readonly DeviceStatus[]): readonly DeviceStatus[] {
-  if (devices.length === 1) return devices;
-  return devices.filter((device) =>
-    device.legs.length > 0 ? !isSafe(device) : device.state !== 'in-sync',
-  );
+  return devices.length === 1 ? devices : devices.filter(needsAttention);
 }
 
+function markHealth(text: string, start: number, health: Health): Line {
+  return { text, start, end: start + health.length, color: HEALTH_COLORS[health] };
+}
+
+/** Returns "NAME is HEALTH: explanation. Next step". A command at the end has no period, so that it can be pasted. */
 export function safetyOf(device: DeviceStatus): string {
-  const { name, state, legs, reason, scrub } = device;
-  if (state === 'failed') return `${name} is not served: ${reason ?? 'no leg takes writes'}.`;
-  if (device.waitsFor.length > 0) return heldWords(device);
-  if (state === 'suspended') {
-    return `${name} is suspended: clients wait. To go on: dmio resume ${shellWord(name)}`;
+  const { name, legs, reason, scrub } = device;
+  const health = classifyHealth(device);
+  if (health === 'SUSPENDED' && device.waitsFor.length > 0) return heldWords(device);
+  const head = `${name} is ${health}:`;
+  const warning = reason === null ? '' : ` Warning: ${reason}`;
+  switch (health) {
+    case 'FAILED':
+      return `${head} ${reason ?? 'writes fail on every leg'}`;
+    case 'SUSPENDED':
+      return `${head} client I/O is on hold. To resume it, run: dmio resume ${shellWord(name)}`;
+    case 'ONLINE':
+      return `${head} it is not a mirror, so it has no redundancy.${warning}`;
+    case 'HEALTHY':
+      return `${head} ${describeRedundancy(device)}.${warning}`;
+    case 'INCONSISTENT':
+      return `${head} ${differenceText(name, scrub, legs) ?? ''}${warning && `.${warning}`}`;
+    case 'RESYNCING':
+    case 'DEGRADED':
+      return `${head} ${describeRedundancy(device)}.${warning && `${warning}.`} ${describeNextStep(device)}`;
   }
-  if (legs.length === 0)
-    return `${name} is served. It is no mirror: there is one copy of its data.`;
-  const whole = wholeLegs(device);
-  const difference = differenceText(name, scrub, legs);
-  if (whole.length > 1 && difference !== null) return `${name}: ${difference}`;
-  // One that is being replaced needs nobody's help.
-  const leaving = legs.map(({ replaces }) => replaces);
-  const out = legs.find((leg) => !whole.includes(leg) && !leaving.includes(leg.leg));
-  if (whole.length === 0) {
-    return `${name} is at risk: no leg has all data, and any that fails may lose some. ${remedy(device, out)}`;
-  }
-  if (whole.length === 1) {
-    return `${name} is safe on ${whole[0]?.leg ?? ''} only. ${remedy(device, out)}`;
-  }
-  const safe = `${name} is safe: it can lose any one leg.`;
-  return out === undefined ? safe : `${safe} ${remedy(device, out)}`;
 }
 
-/** `out`: the first leg that would be no help now. */
-function remedy({ name, reason: obstacle }: DeviceStatus, out: LegStatus | undefined): string {
-  const device = shellWord(name);
-  if (out === undefined) return `Add a second leg: dmio leg add ${device} LEG`;
-  const { leg, state, failedByHand, note, cause, recovery } = out;
-  if (state === 'in-sync') return `${leg} may be lost: ${note ?? 'it does not answer'}.`;
-  if (state === 'resyncing') return `${leg} is being filled: ${obstacle ?? 'nothing to do.'}`;
-  const typed = shellWord(leg);
-  const replace = `dmio leg replace ${device} ${typed} NEW`;
-  if (failedByHand)
-    return `Bring ${leg} back: dmio leg re-add ${device} ${typed}, or replace it: ${replace}`;
-  // Whoever answers so is broken: it is no cable, and no server that is away.
-  if (cause?.code === 'io-error' && cause.errno === 'EIO')
-    return `${leg} answers with I/O errors. Replace it: ${replace}`;
-  if (
-    recovery !== null &&
-    'lastError' in recovery &&
-    recovery.lastError?.code === 'would-lose-data'
-  ) {
-    return `${leg} holds something else. To overwrite it: dmio leg re-add ${device} ${typed} --force`;
+function describeRedundancy(device: DeviceStatus): string {
+  const { legs, state } = device;
+  const inSync = wholeLegs(device);
+  const [first] = inSync;
+  if (first === undefined)
+    return 'no leg is both fully in sync and reachable, so a leg failure could lose data';
+  if (inSync.length === 1) return `${first.leg} is the only in-sync leg`;
+  if (inSync.length < legs.length) return `${inSync.length} of ${legs.length} legs are in sync`;
+  if (state === 'resyncing') return 'regions that may differ between the legs are being copied';
+  return `all ${legs.length} legs are in sync`;
+}
+
+/** Advises on one leg: the first that needs an operator, or else the first that is resyncing. */
+function describeNextStep(device: DeviceStatus): string {
+  const { legs, resync, state } = device;
+  const name = shellWord(device.name);
+  const inSync = wholeLegs(device);
+  // A leg that is being replaced needs no action.
+  const replaced = legs.map(({ replaces }) => replaces);
+  const troubled = legs.filter((leg) => !inSync.includes(leg) && !replaced.includes(leg.leg));
+  const lost = troubled.find((leg) => leg.state !== 'resyncing');
+  if (lost !== undefined) return describeRemedy(name, lost);
+  if (resync?.paused === true)
+    return `The resync is paused. To resume it, run: dmio resync ${name}`;
+  const [target] = troubled;
+  if (target === undefined && state !== 'resyncing')
+    return `To add a leg, run: dmio leg add ${name} LEG`;
+  const wait = `To wait for the resync to finish, run: dmio wait ${name} --in-sync`;
+  return target === undefined ? wait : `${target.leg} is being resynced. ${wait}`;
+}
+
+/** `name` is the device name, quoted for the shell. */
+function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus): string {
+  if (state === 'in-sync') return `${leg} is unreachable. Check its server and the network.`;
+  const reAdd = `dmio leg re-add ${name} ${shellWord(leg)}`;
+  const replace = `dmio leg replace ${name} ${shellWord(leg)} NEW`;
+  const orReplace = `To replace it, run: ${replace}`;
+  if (recovery?.code === 'needs-path') {
+    return `The path of one leg is unknown. To re-add it, run: dmio leg re-add ${name} PATH. ${orReplace}`;
   }
-  if (recovery?.code === 'gave-up') return `Replace ${leg}: ${replace}`;
-  return `${leg} is tried again by itself; if it is broken, replace it: ${replace}`;
+  if (recovery?.code === 'needs-confirmation') {
+    return `If ${leg} belongs to this mirror, run: ${reAdd}. ${orReplace}`;
+  }
+  // EIO indicates broken media rather than a lost connection, so re-adding the leg would not help.
+  if (cause?.code === 'io-error' && cause.errno === 'EIO')
+    return `${leg} has I/O errors. ${orReplace}`;
+  if (recovery?.code !== 'retrying' && recovery?.code !== 'gave-up') {
+    return `To re-add ${leg}, run: ${reAdd}. ${orReplace}`;
+  }
+  if (recovery.lastError?.code === 'would-lose-data') {
+    return `${leg} contains other data. To overwrite it, run: ${reAdd} --force`;
+  }
+  if (recovery.code === 'gave-up') return `${leg} could not be re-added. ${orReplace}`;
+  return `dmiod will try to re-add ${leg} automatically. ${orReplace}`;
 }

@@ -19,6 +19,7 @@ import type { ListenAddress } from './net/address.ts';
 import { openNotifier } from './notify.ts';
 import { runUntilStopped, Signals, stopOnDefect } from './run.ts';
 import { ENGINES, type Engine } from './engine.ts';
+import { reportHealth } from './service-status.ts';
 
 const DEFAULTS = {
   control: '/run/dmiod/control.sock',
@@ -156,7 +157,10 @@ async function run(options: Options): Promise<number> {
   linkRecord(process.env['RUNTIME_DIRECTORY'], settings.stateDir, log);
   const daemon = await Daemon.start(settings, log, (device) => notifier.starting(device));
   log.info({ isFlusher }, isFlusher ? FLUSHER : NO_FLUSHER);
-  notifier.ready('serving');
+  const running = new AbortController();
+  if (notifier.isConnected)
+    void reportHealth(daemon.manager, (text) => notifier.status(text), log, running.signal);
+  notifier.ready();
   const reload = async (): Promise<void> => {
     notifier.reloading();
     try {
@@ -168,9 +172,13 @@ async function run(options: Options): Promise<number> {
       const reason = error instanceof Error ? error.message : String(error);
       log.error({ reason }, 'the config file was not reloaded');
     }
-    notifier.ready('serving');
+    notifier.ready();
   };
-  return runUntilStopped(daemon, { log, signals, reload, stopping: () => notifier.stopping() });
+  const stopping = (): void => {
+    running.abort();
+    notifier.stopping();
+  };
+  return runUntilStopped(daemon, { log, signals, reload, stopping });
 }
 
 function exitOf(error: unknown): number {

@@ -7,6 +7,7 @@ import { fstatSync } from 'node:fs';
 import type { LogFields } from '../core/base/ports.ts';
 import { EVENT_IDS } from './event.ts';
 import { AF, SOCK, systemCalls, unixAddress } from './sys/syscalls.ts';
+import { oneLine } from '../core/control/error.ts';
 
 const SOCKET = '/run/systemd/journal/socket';
 /** syslog(3): pino's level -> priority. */
@@ -22,10 +23,21 @@ export function isJournal(environment: NodeJS.ProcessEnv, fd = 2): boolean {
   }
 }
 
-/** `<6>{"level":30,...}`: the priority of a line on stderr (sd-daemon(3)). */
-export function withPriority(line: string): string {
-  const level = /^\{"level":(\d+)/.exec(line)?.[1] ?? '30';
-  return `<${PRIORITIES[level] ?? 6}>${line}`;
+/** Converts a JSON line from pino to a readable line, with the priority prefix of sd-daemon(3). */
+export function toJournalLine(jsonLine: string): string {
+  const { level, msg, ...fields } = JSON.parse(jsonLine) as {
+    level: number;
+    msg: string;
+  } & LogFields;
+  // The journal adds the time, process and host itself.
+  const { time: _time, pid: _pid, hostname: _hostname, device, ...details } = fields;
+  const pairs = Object.entries(details).map(([key, value]) => `${key}: ${String(value)}`);
+  const suffix = pairs.length === 0 ? '' : ` (${pairs.join(', ')})`;
+  return `<${PRIORITIES[level] ?? 6}>${oneLine(withDevice(device, msg) + suffix)}\n`;
+}
+
+function withDevice(device: LogFields[string] | undefined, message: string): string {
+  return device === undefined ? message : `${String(device)}: ${message}`;
 }
 
 /** The entry of a line that has a message id; undefined: it has none. */
@@ -40,7 +52,7 @@ export function journalEntry(
     ([key, value]) => [`DMIOD_${key.replace(/([A-Z])/g, '_$1').toUpperCase()}`, value] as const,
   );
   const entry = [
-    ['MESSAGE', message],
+    ['MESSAGE', withDevice(fields['device'], message)],
     ['MESSAGE_ID', EVENT_IDS[event]],
     ['PRIORITY', priority],
     ['SYSLOG_IDENTIFIER', 'dmiod'],

@@ -5,7 +5,7 @@ import pino from 'pino';
 import type pinoPretty from 'pino-pretty';
 import type { Log, LogFields } from '../core/base/ports.ts';
 import type { LogLevel } from './config/schema.ts';
-import { isJournal, journalEntry, openJournal, withPriority } from './journal.ts';
+import { isJournal, journalEntry, openJournal, toJournalLine } from './journal.ts';
 import { LogSink, unblockedStderr } from './log-sink.ts';
 
 /** The core's Log, whose level may change while it runs. */
@@ -14,8 +14,8 @@ export interface DaemonLog extends Log {
 }
 
 /**
- * JSON lines on stderr; pretty when stderr is a terminal. Both write in this thread and, while somebody reads, at
- * once: a transport in a worker would lose the last lines, which are the ones that say why it ended.
+ * JSON lines on stderr, or readable lines if stderr is a terminal or the journal. Lines are written in this thread,
+ * without delay: a transport in a worker would lose the last lines, which are the ones that say why it ended.
  */
 export function openLog(level: LogLevel): DaemonLog {
   const stderr = new LogSink(unblockedStderr(), (lines) => {
@@ -26,7 +26,7 @@ export function openLog(level: LogLevel): DaemonLog {
   const stream = process.stderr.isTTY
     ? prettyStream(stderr)
     : toJournal
-      ? { write: (line: string) => stderr.write(withPriority(line)) }
+      ? { write: (line: string) => stderr.write(toJournalLine(line)) }
       : stderr;
   const logger = pino({ level }, stream);
   const journal = toJournal ? openJournal() : () => false;

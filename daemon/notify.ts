@@ -7,16 +7,22 @@ const DEVICE_START_US = 90_000_000;
 const STOP_US = 30_000_000;
 
 export interface Notifier {
+  /** False if no service manager listens. */
+  readonly isConnected: boolean;
   /** This device is waited for: the start may take so much longer. */
   starting(device: string): void;
   /** The devices serve. */
-  ready(status: string): void;
+  ready(): void;
+  /** Sets the line that `systemctl status` shows. */
+  status(text: string): void;
   reloading(): void;
   /** Said again while it gets on: systemd waits so much longer each time. */
   stopping(): void;
 }
 
 const SILENT_NOTIFIER: Notifier = {
+  isConnected: false,
+  status: () => undefined,
   starting: () => undefined,
   ready: () => undefined,
   reloading: () => undefined,
@@ -44,12 +50,18 @@ export function openNotifier(environment: NodeJS.ProcessEnv, pid: number): Notif
   };
   if (watchdogUs > 0) setInterval(() => send('WATCHDOG=1'), watchdogUs / 2000).unref();
   return {
+    isConnected: true,
     starting: (device) =>
-      send(`EXTEND_TIMEOUT_USEC=${DEVICE_START_US}`, `STATUS=starting device ${device}`),
-    ready: (status) => send('READY=1', `STATUS=${status}`),
+      send(`EXTEND_TIMEOUT_USEC=${DEVICE_START_US}`, `STATUS=Starting device ${device}`),
+    ready: () => send('READY=1'),
+    status: (text) => send(`STATUS=${text}`),
     // MONOTONIC_USEC is asked for since 253.
     reloading: () => send('RELOADING=1', `MONOTONIC_USEC=${process.hrtime.bigint() / 1000n}`),
     stopping: () =>
-      send('STOPPING=1', `EXTEND_TIMEOUT_USEC=${STOP_US}`, 'STATUS=finishing what is under way'),
+      send(
+        'STOPPING=1',
+        `EXTEND_TIMEOUT_USEC=${STOP_US}`,
+        'STATUS=Stopping: completing and flushing in-flight I/O',
+      ),
   };
 }

@@ -7,6 +7,7 @@ import { Daemon } from './cockpit.ts';
 import { Device } from './device.tsx';
 import { SharedPoll } from './shared-poll.ts';
 import { followStyle } from './style.ts';
+import { plainText } from '../text.ts';
 
 interface News {
   readonly devices: readonly DeviceStatus[] | null;
@@ -53,7 +54,7 @@ function Page() {
     poll.start((fresh) => setNews((before) => withNews(before, fresh)));
     addEventListener('hashchange', () => setNamed(nameInAddress()));
   }, []);
-  const sentences = devices === null ? [] : safetyLines(devices);
+  const sentences = devices === null ? [] : safetyLines(devices).map(plainText);
   const summarized = new Set(summarizedDevices(devices ?? []));
   const ofOpen = details.find(({ name }) => name === open) ?? null;
   return (

@@ -17,22 +17,22 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
   switch (reason.code) {
     case 'taken-over':
       return (
-        `another host has started this mirror and writes to leg ${reason.leg}${reason.detail === null ? '' : ` (${reason.detail})`}; ` +
-        `nothing is written from here any more. Use it on one host only: dmio remove ${device}`
+        `another host has taken over this mirror and is writing to leg ${reason.leg}${reason.detail === null ? '' : ` (${reason.detail})`}, ` +
+        `so this host no longer serves it. To remove it from this host, run: dmio remove ${device}`
       );
     case 'state-file-unwritable': {
       const effect =
         reason.effect === 'writes-fail'
-          ? 'writes that depend on it fail'
-          : 'after a crash a leg that has missed writes is believed where it alone is there';
-      return `its set file ${reason.path} cannot be written (${reason.errno}): ${effect}`;
+          ? 'writes that require an update of this file fail'
+          : 'after a crash, a stale leg could be started alone without being detected';
+      return `cannot write the mirror state file ${reason.path} (${reason.errno}), so ${effect}`;
     }
     case 'record-unwritable':
-      return `its record ${reason.path} cannot be written (${reason.detail}): no leg can be added`;
+      return `cannot write the device record ${reason.path} (${reason.detail}), so legs cannot be added`;
     case 'no-space':
-      return 'writes found no room: the disks below its legs are full';
+      return 'recent writes failed because the storage under the legs is full';
     case 'unrecoverable-corruption':
-      return `some blocks are wrong by their checksums on all legs. Write them anew, or take them as they are: dmio checksums ${device} off`;
+      return `some blocks fail checksum verification on every leg. Overwrite these blocks, or to accept their current contents, run: dmio checksums ${device} off`;
     case 'all-legs-failed':
       return (
         'writes fail on every leg. Check that the storage below the legs is reachable and has free space; ' +
@@ -44,14 +44,14 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'start-failed':
       // Retrying after a takeover would take the legs back from the other host.
       if (reason.error.code === 'taken-over') return reason.error.message;
-      return `${reason.error.message}; dmio resume ${device} tries again`;
+      return `${reason.error.message}. To retry, run: dmio resume ${device}`;
     case 'data-plane-died':
-      return 'its data plane has died; the log says why; a restart of dmiod brings it back';
+      return 'the I/O thread of the device crashed. See the log of dmiod for the cause, and restart dmiod to recover';
   }
 }
 
 export function describeScrubFailure(failure: ScrubFailure): string {
   return failure === 'too-few-legs'
     ? 'fewer than two legs are in sync'
-    : 'the leg to repair from is not in sync any more';
+    : 'the source leg of the repair is no longer in sync';
 }

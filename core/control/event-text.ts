@@ -40,7 +40,7 @@ export type EventData = MirrorEventData | DaemonEventData;
 export function describeEvent(event: EventData, device: string): string {
   switch (event.kind) {
     case 'device-created':
-      return `device ${device} was ${{ created: 'created', assembled: 'assembled from its legs', restarted: 'started again' }[event.how]}`;
+      return `device ${device} was ${{ created: 'created', assembled: 'assembled from its legs', restarted: 'restarted' }[event.how]}`;
     case 'device-removed':
       return `device ${device} was removed`;
     case 'device-failed':
@@ -48,45 +48,47 @@ export function describeEvent(event: EventData, device: string): string {
         return `device ${device} failed to start: ${event.cause.error.message}`;
       }
       if (event.cause.code === 'data-plane-died')
-        return `device ${device} has died: ${event.cause.detail}`;
+        return `device ${device} failed because its I/O thread crashed: ${event.cause.detail}. Restart dmiod to recover`;
       return describeDeviceReason(event.cause, device);
     case 'device-io-suspended':
-      return `clients are held: another host could go on from ${event.leg}`;
+      return `I/O is suspended to prevent split brain: leg ${event.leg} was lost, and another host could take over from that leg`;
     case 'device-io-resumed':
-      return 'clients are served again';
+      return 'I/O has resumed';
     case 'leg-failed': {
       const reason = event.cause === null ? '' : `: ${describeLegReason(event.cause)}`;
-      if ('stateAtStart' in event) return `leg ${event.leg} is ${event.stateAtStart}${reason}`;
+      if ('stateAtStart' in event)
+        return `started without leg ${event.leg}, which is ${event.stateAtStart}${reason}`;
+      if (event.cause.code === 'failed-manually') return `leg ${event.leg} was failed manually`;
       if (!event.isKept) return `leg ${event.leg} failed${reason}`;
       if (event.cause.code === 'last-copy-deleted') return `leg ${event.leg} is failing${reason}`;
-      return `leg ${event.leg} is failing${reason}; it stays, as no other leg answers`;
+      return `leg ${event.leg} is failing${reason}. It stays in the mirror because no other leg responds`;
     }
     case 'leg-in-sync':
       return `leg ${event.leg} is in sync`;
     case 'leg-added':
-      return `leg ${event.leg} added`;
+      return `leg ${event.leg} was added`;
     case 'leg-re-added':
-      return `leg ${event.leg} added again`;
+      return `leg ${event.leg} was re-added`;
     case 'leg-removed':
-      return `leg ${event.leg} removed`;
+      return `leg ${event.leg} was removed`;
     case 'leg-slow':
       return `leg ${event.leg} is ${event.factor} times slower than ${event.fasterLeg}`;
     case 'leg-latency-recovered':
-      return `leg ${event.leg} is as fast as others again`;
+      return `leg ${event.leg} is no longer slow`;
     case 'leg-corruption': {
       const repair = event.isRepairable
-        ? 'it is written anew from another leg'
-        : 'no other leg has it';
-      return `leg ${event.leg} does not hold what was written at sector ${event.sector}: ${repair}`;
+        ? 'repairing from another leg'
+        : 'no other leg has a good copy';
+      return `leg ${event.leg} has a checksum mismatch at sector ${event.sector}; ${repair}`;
     }
     case 'log-failed':
-      return `the dirty log ${event.logDevice} cannot be ${event.operation === 'flush' ? 'flushed' : 'written'}: ${event.errno}; writes get that error`;
+      return `cannot ${event.operation} the dirty log ${event.logDevice}: ${event.errno}. Client writes fail with this error`;
     case 'resync-started':
       return 'resync started';
     case 'resync-finished':
       return describeResyncOutcome(event);
     case 'scrub-started': {
-      const from = event.firstRegion === 0 ? '' : `, from region ${event.firstRegion} on`;
+      const from = event.firstRegion === 0 ? '' : ` at region ${event.firstRegion}`;
       return `${event.repairs ? 'scrub with repair' : 'scrub'} started${from}`;
     }
     case 'scrub-mismatch':
@@ -98,16 +100,16 @@ export function describeEvent(event: EventData, device: string): string {
 
 function describeResyncOutcome(outcome: ResyncOutcome): string {
   const { skippedRegions, unreadable, hasMoreUnreadable, unreachableLegs } = outcome;
-  if (skippedRegions === 0) return 'resync ended';
-  const summary = `resync ended, ${skippedRegions} region${skippedRegions === 1 ? '' : 's'} left out`;
+  if (skippedRegions === 0) return 'resync finished';
+  const summary = `resync finished, ${skippedRegions} region${skippedRegions === 1 ? '' : 's'} skipped`;
   if (unreachableLegs.length > 0) {
-    return `${summary}: nobody can be copied from while ${unreachableLegs.join(', ')} cannot be reached`;
+    return `${summary}: no source leg is reachable (${unreachableLegs.join(', ')})`;
   }
   if (unreadable.length === 0) return summary;
   const ranges = unreadable.map(
     ({ firstSector, sectors }) => `${firstSector}..${firstSector + sectors - 1}`,
   );
-  return `${summary}: no leg can read sectors ${ranges.join(', ')}${hasMoreUnreadable ? ' and others' : ''}; whoever writes them anew has them healed`;
+  return `${summary}: no leg can read sectors ${ranges.join(', ')}${hasMoreUnreadable ? ' and others' : ''}. Overwriting these sectors repairs them`;
 }
 
 function describeMismatch({
@@ -119,8 +121,9 @@ function describeMismatch({
 }: MismatchFound): string {
   const where = sectors === 1 ? `sector ${sector}` : `sectors ${sector}..${sector + sectors - 1}`;
   const sides = groups.map((legs) => legs.join(' = ')).join(' differs from ');
-  const correct = correctLeg === null ? '' : `; ${correctLeg} is right, by its checksums`;
-  return `${where} (byte ${bytesOfSectors(sector)}): ${sides}${correct}${repaired ? ' (repaired)' : ''}`;
+  const correct =
+    correctLeg === null ? '' : `; ${correctLeg} is correct according to its checksums`;
+  return `mismatch at ${where} (byte ${bytesOfSectors(sector)}): ${sides}${correct}${repaired ? ' (repaired)' : ''}`;
 }
 
 function describeScrubOutcome(scrub: ScrubOutcome): string {
@@ -132,8 +135,10 @@ function describeScrubOutcome(scrub: ScrubOutcome): string {
       : `${scrub.mismatchedRanges} mismatches in ${mismatchedSectors} sectors`,
   ];
   if (!isClean && scrub.repairs) parts.push(`${scrub.repairedSectors} sectors repaired`);
-  if (unreadableSectors > 0) parts.push(`${unreadableSectors} sectors unreadable on some leg`);
-  if (outOfSyncSectors > 0) parts.push(`${outOfSyncSectors} sectors out of sync, not compared`);
+  if (unreadableSectors > 0)
+    parts.push(`${unreadableSectors} sectors unreadable on at least one leg`);
+  if (outOfSyncSectors > 0)
+    parts.push(`${outOfSyncSectors} sectors not compared because they are out of sync`);
   const why = failure === null ? '' : ` (${describeScrubFailure(failure)})`;
-  return `scrub ${outcome === 'done' ? 'ended' : outcome}${why}: ${parts.join(', ')}`;
+  return `scrub ${outcome === 'done' ? 'finished' : outcome}${why}: ${parts.join(', ')}`;
 }

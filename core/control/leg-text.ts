@@ -13,56 +13,56 @@ export function describeLegReason(reason: LegReason): string {
   switch (reason.code) {
     case 'io-error': {
       const operation = reason.operation === 'resync' ? 'write' : reason.operation;
-      return `${operation} error: ${reason.errno === 'EILSEQ' ? 'wrong checksum' : reason.errno}`;
+      return `${operation} error: ${reason.errno === 'EILSEQ' ? 'checksum mismatch' : reason.errno}`;
     }
     case 'too-many-read-errors':
       return 'too many read errors';
     case 'timeout':
-      return `no answer within ${reason.timeoutMs / 1000} s`;
+      return `no response within ${reason.timeoutMs / 1000} s`;
     case 'unreachable':
-      return 'its server cannot be reached';
+      return 'the remote server is unreachable';
     case 'slow': {
       const seconds = Math.round(reason.durationMs / 1000);
       const duration = seconds < 120 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
-      const reads = reason.readsAvoided ? ': reads go to others' : '';
+      const reads = reason.readsAvoided ? '; reads are sent to other legs' : '';
       return `${reason.factor} times slower than ${reason.fasterLeg} for ${duration}${reads}`;
     }
     case 'ejected-as-slow':
-      return `${reason.factor} times slower than ${reason.fasterLeg}`;
+      return `ejected for being ${reason.factor} times slower than ${reason.fasterLeg}`;
     case 'failed-manually':
-      return 'failed by hand';
+      return 'failed manually';
     case 'kept-out-manually':
       return reason.previous === null
-        ? 'kept out by hand'
-        : `${describeLegReason(reason.previous)}; kept out by hand`;
+        ? 'failed manually'
+        : `${describeLegReason(reason.previous)}, then failed manually`;
     case 'being-removed':
       return 'being removed';
     case 'file-deleted':
-      return 'its file was deleted, or another has its name';
+      return 'the leg file was deleted or replaced';
     case 'last-copy-deleted':
-      return 'its file was deleted, or another has its name; it stays, as the last that has some of the data, which is lost when the daemon stops';
+      return 'the leg file was deleted or replaced, but holds the only copy of some data, which will be lost when dmiod stops';
     case 're-add-not-recorded':
-      return `its re-add could not be recorded: ${reason.errno}`;
+      return `cannot write the re-add to the mirror metadata: ${reason.errno}`;
     case 'recurring-corruption':
-      return 'it goes on losing what was written: replace it';
+      return 'repeated data corruption; replace this leg';
     case 'no-space-for-checksums':
-      return 'no room for checksums: a leg that is made anew has it';
+      return 'no space for checksums; replace this leg with a new one to enable them';
     case 'rolled-back':
-      return 'an older copy was put in its place, so all of it is copied';
+      return 'rolled back to an older copy, so a full resync is needed';
     case 'modified-externally':
-      return 'somebody else has written to it';
+      return 'modified outside dmiod, so a full resync is needed';
     case 'possibly-modified-externally':
-      return 'somebody else may have written to it';
+      return 'possibly modified outside dmiod, so all regions are resynced';
     case 'missed-writes':
-      return 'it was out when others were written';
+      return 'missed writes while out of the mirror';
     case 'unsynced-read-only':
-      return 'it may differ from the others, and nothing is copied read-only';
+      return 'may differ from the other legs, and a read-only mirror cannot resync';
     case 'not-found':
-      return 'not found among the legs';
+      return 'not found when the mirror was assembled';
     case 'unavailable':
       return reason.detail;
     case 'started-late':
-      return 'it was not to be had when the mirror was started';
+      return 'was not available when the mirror started';
   }
 }
 
@@ -71,17 +71,17 @@ export function describeLegRecovery(recovery: LegRecovery, device: string, leg: 
   const reAdd = `dmio leg re-add ${shellWord(device)} ${shellWord(leg)}`;
   switch (recovery.code) {
     case 'needs-re-add':
-      return `stays out until ${reAdd}`;
+      return `not re-added automatically. To re-add it, run: ${reAdd}`;
     case 'needs-path':
-      return `nobody knows where it is; dmio leg re-add ${shellWord(device)} PATH takes it in from there`;
+      return `the path of this leg is unknown. To re-add it, run: dmio leg re-add ${shellWord(device)} PATH`;
     case 'needs-confirmation':
-      return `only the metadata of other legs names it; if it is yours: ${reAdd}`;
+      return `not opened, because this path has not been confirmed for this mirror. If it is the correct leg, run: ${reAdd}`;
     case 'retrying':
-      return `retrying in ${recovery.inSeconds} s${describeAttempts(recovery)}`;
+      return `retrying the re-add in ${recovery.inSeconds} s${describeAttempts(recovery)}`;
     case 'gave-up':
-      return `gave up${describeAttempts(recovery)}; to try again: ${reAdd}`;
+      return `automatic re-add gave up${describeAttempts(recovery)}. To retry, run: ${reAdd}`;
     case 'reconnecting':
-      return `not connected to its server${recovery.detail === null ? '' : `: ${recovery.detail}`}`;
+      return `not connected to the remote server${recovery.detail === null ? '' : `: ${recovery.detail}`}`;
   }
 }
 

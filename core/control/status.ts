@@ -298,7 +298,9 @@ export interface RemoveReport {
 /** For who may make a mirror of them again: with most logs nobody else tells him. */
 export function warningOf(notInSync: RemoveReport['notInSync']): string {
   const legs = notInSync.map(({ leg, state }) => `${leg} (${state})`);
-  return oneLine(`not in sync, never to be the first leg of a new mirror: ${legs.join(', ')}`);
+  return oneLine(
+    `these legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${legs.join(', ')}`,
+  );
 }
 
 export interface WaitReport {

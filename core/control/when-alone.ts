@@ -15,7 +15,7 @@ interface Held {
 
 /** What is the matter with a device that holds its clients, and what to do. */
 export function heldWords({ name, whenAlone, waitsFor }: Held): string {
-  const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} back`;
+  const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} available again`;
   const command = `dmio alone ${shellWord(name)}${whenAlone === 'wait' ? ' --force' : ''}`;
-  return `${name} holds its clients until ${legs}. To go on now, fence the other host, then: ${command}`;
+  return `${name} is SUSPENDED: to prevent split brain, I/O is suspended until ${legs}. To continue now, fence the other host, then run: ${command}`;
 }

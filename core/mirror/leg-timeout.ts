@@ -124,7 +124,7 @@ export class LegTimeout {
         this.set.reach.late(leg, reason);
         continue;
       }
-      giveUpBios(this.set, leg, `no answer within ${leg.timeoutMs / 1000} s`);
+      giveUpBios(this.set, leg, `no response within ${leg.timeoutMs / 1000} s`);
     }
   }
 

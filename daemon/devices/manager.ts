@@ -511,6 +511,11 @@ export class DeviceManager {
     return waitFor(() => this.devices.known(name), wanted, this.changes, signal);
   }
 
+  /** Calls `check` now and after every change to a device, until `durationMs` has passed or `signal` is aborted. */
+  async watch(check: () => Promise<void>, durationMs: number, signal: AbortSignal): Promise<void> {
+    await this.changes.until(() => check().then(() => null), durationMs, signal);
+  }
+
   private call<C extends CallName>(
     name: string,
     call: C,

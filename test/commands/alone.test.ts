@@ -39,8 +39,9 @@ it('holds clients until the other host is said to be fenced, and refuses changes
   const written = write(1, 0, 1);
   await untilHeld();
   expect(await status()).toMatchObject({ state: 'suspended', whenAlone: 'ask', waitsFor: [far()] });
-  const way = 'is back. To go on now, fence the other host, then: dmio alone data';
-  expect(await ok('status')).toContain(`data holds its clients until ${far()} ${way}\n`);
+  const way =
+    'is available again. To continue now, fence the other host, then run: dmio alone data';
+  expect(await ok('status')).toContain(`I/O is suspended until ${far()} ${way}\n`);
   for (const line of [
     'leg add data c.img --create',
     'leg fail data 1',
@@ -54,7 +55,7 @@ it('holds clients until the other host is said to be fenced, and refuses changes
   }
   expect(await ok('alone data')).toBe(`data does not wait for ${far()} any more\n`);
   await written;
-  expect(await ok('events')).toMatch(/clients are held[^]*clients are served again/);
+  expect(await ok('--json events')).toMatch(/"device-io-suspended"[^]*"device-io-resumed"/);
   expect(await ok('alone data')).toBe('data waits for no leg: nothing to do\n');
   await restart();
   expect(await status()).toMatchObject({ state: 'degraded', whenAlone: 'ask', waitsFor: [] });
@@ -87,7 +88,7 @@ it('is stopped, started, removed and assembled while it holds', async () => {
   await until(async () => (await status()).connections > 0);
   await ok('remove data --force');
   expect(await errors).toHaveLength(1);
-  expect(await ok('assemble a.img --when-alone wait')).toContain('data holds its clients until');
+  expect(await ok('assemble a.img --when-alone wait')).toContain('I/O is suspended until');
   await ok('alone data 1 --force');
   await write(3, 0, 1);
   await refused(2, 'go-on, ask, wait', 'assemble a.img --when-alone never');

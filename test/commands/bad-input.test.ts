@@ -75,7 +75,7 @@ $ create x --mirror a.img empty.img
 $ create x --mirror a.img fs.img
 5 ${EXT4}; the first leg would be copied over it; --force takes it all the same
 $ create x --mirror fs.img a.img
-5 ${FIRST}; --force takes it all the same; to begin without it: wipefs -a F/fs.img
+5 ${FIRST}; --force takes it all the same. To erase the existing data instead, run: wipefs -a F/fs.img
 $ create x --mirror --size 1M a.img
 2 option '--mirror <LEG...>' argument '--size' is invalid. A leg that begins with - is written ./--size.
 $ create x --mirror a.img ''

@@ -60,11 +60,13 @@ it('keeps them of a mirror that runs: a scrub names the leg that is right, and r
 
   const found = await dmio('scrub data');
   expect(found.code).toBe(13);
-  expect(relative(found.stdout)).toMatch(/sector 24 .*a\.img differs from b\.img; a\.img is right/);
+  expect(relative(found.stdout)).toMatch(
+    /sector 24 .*a\.img differs from b\.img; a\.img is correct/,
+  );
   expect((await dmio('--json scrub data --repair')).code).toBe(0);
   expect(dataOf('a.img').equals(dataOf('b.img'))).toBe(true);
   expect(await healed()).toEqual([0, 1]);
-  expect(await ok('status data')).toMatch(/b\.img +1 block healed/);
+  expect(await ok('status data')).toMatch(/b\.img +1 block repaired/);
 
   await ok('checksums data off');
   rot('b.img', 3);
@@ -78,7 +80,7 @@ it('lets no wrong byte out to clients, and mends it', async () => {
   // Until each leg has been read: one that has stalled is left alone for a while.
   while (!dataOf('a.img', MIB).equals(dataOf('b.img', MIB))) await expectByte(7, 0, 1);
   expect(dataOf('a.img', MIB).every((byte) => byte === 7)).toBe(true);
-  expect(await ok('events data')).toMatch(/does not hold what was written at sector 24/);
+  expect(await ok('--json events data')).toMatch(/"kind":"leg-corruption".*"sector":24,/);
   await inSync();
   expect(await healed()).toEqual([1, 1]);
 });
@@ -99,7 +101,7 @@ it('says that a leg goes on rotting', async () => {
   await startSummed('--checksums on');
   for (let block = 0; block < 10; block += 1) rot('b.img', 2 * block);
   await ok('scrub data --repair');
-  expect(await ok('status data')).toMatch(/b\.img +10 blocks healed, .*replace it/);
+  expect(await ok('status data')).toMatch(/b\.img +10 blocks repaired; .*replace this leg/);
 });
 
 it('proves a backup good, or says what it has lost', async () => {
@@ -157,7 +159,7 @@ it('outlive a kill, growth, and legs that come and go', async () => {
 
 it.each([
   ['its beginning, as a mount does: it is copied whole', 0, /no mismatches/],
-  ['elsewhere: a scrub mends it', 600, /a\.img differs from b\.img; a\.img is right, repaired/],
+  ['elsewhere: a scrub mends it', 600, /a\.img differs from b\.img; a\.img is correct, repaired/],
 ])('finds what was written to a leg that was out, in %s', async (_, block, scrubbed) => {
   await start();
   await create('--checksums', 'on');
@@ -183,7 +185,7 @@ it('says of a leg that it has no room for them', async () => {
   await ok("create tight --table '0 32880 linear tight.img 0'");
   await ok('create data --mirror a.img dm:tight --size 16M');
   await inSync();
-  expect(await ok('status data')).toMatch(/dm:tight .*no room for checksums/);
+  expect(await ok('status data')).toMatch(/dm:tight .*no space for checksums/);
 });
 
 it('has them from the first write on, however long new files are', async () => {

@@ -81,7 +81,7 @@ describe('a mirror', () => {
     expect(await ok('status --check')).toBe('data: in-sync\n');
 
     await io('data', 'write -P 7 0 1M', 'flush');
-    const left = `data is safe on ${a} only. Bring ${b} back: dmio leg re-add data ${b}, or replace it: dmio leg replace data ${b} NEW\n`;
+    const left = `data is DEGRADED: ${a} is the only in-sync leg. To re-add ${b}, run: dmio leg re-add data ${b}. To replace it, run: dmio leg replace data ${b} NEW\n`;
     expect(await ok('leg fail data b.img')).toBe(`data: leg 1 (${b}) is failed\n${left}`);
     const degraded = { code: 10, stderr: '' };
     const dm = await ok('status data --dm');
@@ -93,10 +93,10 @@ describe('a mirror', () => {
     expect([readFileSync(a)[0], readFileSync(b)[0]]).toEqual([9, 7]);
 
     expect(await ok('remove data')).toBe(
-      `removed data\nnot in sync, never to be the first leg of a new mirror: ${b} (failed)\nto bring it back: dmio assemble ${a}\n`,
+      `removed data\nthese legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${b} (failed)\nto bring it back: dmio assemble ${a}\n`,
     );
     expect(await ok('ls')).toBe('no devices\n');
-    await refused(4, 'dmio: no device data; there are no devices\n', 'status data');
+    await refused(4, 'dmio: no device data. There are no devices\n', 'status data');
     // The data, room for checksums, 36 KiB of map and two superblocks (core/mirror/format.md).
     expect(statSync(a).size).toBe(SIZE + (20 + 36 + 16) * 1024);
   });
@@ -159,7 +159,7 @@ it.each(['', ...COMMANDS.split(',')])('%s --help has an example', async (command
 });
 
 describe('where the kernel has no nbd', () => {
-  it('attach and detach refuse in words and by code; nothing is attached', async () => {
+  it('attach and detach refuse in words and by code; no devices are attached', async () => {
     await start();
     await ok('create data --table', '0 2048 zero');
     await refused(4, /./, 'attach nothing');
@@ -169,7 +169,7 @@ describe('where the kernel has no nbd', () => {
     await refused(4, 'device data is not attached', 'detach data');
     await refused(4, 'no running device nothing', 'detach nothing');
     await refused(4, /./, 'detach /dev/nbd0');
-    expect(await ok('attached')).toBe('nothing is attached\n');
+    expect(await ok('attached')).toBe('no devices are attached\n');
     expect(JSON.parse(await ok('attached --json'))).toEqual({ attached: [] });
     expect(await status('data')).toMatchObject({ attached: [], mounts: [] });
     if (existsSync('/sys/module/nbd') || existsSync('/sys/block/nbd0')) return;

@@ -250,7 +250,7 @@ describe('a log that is not one', () => {
     await start();
     expect(await status('data')).toMatchObject({
       state: 'failed',
-      reason: `log ${path('log')} does not exist; if it is lost, truncate -s 20480 ${path('log')} makes an empty one, which is taken; dmio resume data tries again`,
+      reason: `log ${path('log')} does not exist; if it is lost, truncate -s 20480 ${path('log')} makes an empty one, which is taken. To retry, run: dmio resume data`,
     });
     blank('log', 4096);
     renameSync('b.img', 'away');

@@ -64,7 +64,7 @@ describe('a device below that comes later than the mirror above', () => {
       await refused(4, failed, 'leg re-add top dm:low');
       expect(await reason()).toMatch(failed);
       await lowIsBack();
-      expect(await reason()).toBe('it was not to be had when top was started');
+      expect((await status('top')).legs[1]?.cause).toEqual({ code: 'started-late' });
       const told = '(dm:low) is resyncing, 2 MiB to copy';
       expect(await ok('leg re-add top dm:low')).toContain(told);
       await expectCopied();

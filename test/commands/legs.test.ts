@@ -160,7 +160,7 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
       await refused(1, words, 'leg replace data b.img d.img --create');
       expect(await states()).toEqual(before);
       await write(5, 0, 1);
-      const unwritten = 'data.json cannot be written (is a directory)';
+      const unwritten = 'data.json (is a directory), so legs cannot be added';
       expect(await ok('status data')).toContain(unwritten);
       expect(log.lines).toContain(unwritten);
       rmdirSync(inTheWay);
@@ -216,13 +216,15 @@ it('the numbers of legs stay, and who takes one out is told what is left', async
   await ok('leg add data c.img --create');
   await inSync();
   expect(await ok('leg remove data 0')).toMatch(
-    /removed\ndata is safe: it can lose any one leg\.\n$/,
+    /removed\ndata is HEALTHY: all \d legs are in sync\.\n$/,
   );
   expect(await states()).toEqual(['b.img in-sync', 'c.img in-sync']);
-  expect(await ok('leg fail data 2')).toContain(`data is safe on ${path('b.img')} only. Bring `);
+  expect(await ok('leg fail data 2')).toContain(
+    `data is DEGRADED: ${path('b.img')} is the only in-sync leg. To re-add `,
+  );
   expect(await states()).toEqual(['b.img in-sync', 'c.img failed']);
   expect((await dmio('leg remove data 1')).code).toBe(5);
   await ok('leg re-add data 2');
   await inSync();
-  expect(await ok('leg remove data 1')).toContain('Add a second leg: dmio leg add data LEG\n');
+  expect(await ok('leg remove data 1')).toContain('To add a leg, run: dmio leg add data LEG\n');
 });

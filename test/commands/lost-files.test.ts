@@ -43,12 +43,12 @@ describe('a leg file that is deleted while its mirror runs', () => {
       rmSync('b.img');
       // Sooner than anybody looks by himself.
       await refused(5, 'last good one', 'leg remove data a.img');
-      const reason = 'its file was deleted, or another has its name';
+      const cause = { code: 'file-deleted' };
       expect(await status()).toMatchObject({
         state: 'degraded',
         legs: [
           { state: 'in-sync', reason: null },
-          { state: 'failed', reason },
+          { state: 'failed', cause },
         ],
       });
       await write(2, 1, 1);
@@ -65,9 +65,9 @@ describe('a leg file that is deleted while its mirror runs', () => {
     await startMirror();
     await write(1, 0, 3);
     for (const leg of ['a.img', 'b.img']) rmSync(leg);
-    await log.until('it stays, as the last');
+    await log.until('holds the only copy of some data');
     expect(await states()).toEqual(['a.img failed', 'b.img in-sync']);
-    expect((await status()).legs[1]?.reason).toContain('which is lost when the daemon stops');
+    expect((await status()).legs[1]?.cause).toEqual({ code: 'last-copy-deleted' });
     await ok('leg re-add data 0 --create');
     // The file without a name goes as soon as there is another with all the data.
     await until(async () => (await states()).join() === 'a.img in-sync,b.img failed');

@@ -32,7 +32,7 @@ it('tells what is wrong when it starts, what goes wrong, and when all is well ag
   await ok('leg fail data b.img');
   const alerts = listen();
   expect(await hear(alerts, 'degraded')).toMatch(
-    /^data is safe on a\.img only\. Bring b\.img back: /,
+    /^data is DEGRADED: a\.img is the only in-sync leg\. To re-add b\.img, /,
   );
   // The daemon restarts, and something happens before anybody asks it again.
   await restart();
@@ -40,7 +40,7 @@ it('tells what is wrong when it starts, what goes wrong, and when all is well ag
   await inSync();
   const heard = await hear(alerts, 'safe');
   expect(heard).toMatch(/^data: leg b\.img is in sync$/m);
-  expect(heard).toMatch(/^data is safe: it can lose any one leg\.$/m);
+  expect(heard).toMatch(/^data is HEALTHY: all 2 legs are in sync\.$/m);
 });
 
 it('writes one mail of a leg that fails, and says in it once what to do', async () => {
@@ -59,15 +59,15 @@ it('writes one mail of a leg that fails, and says in it once what to do', async 
   const told = (await next).value;
   expect(told.map(({ kind }) => kind)).toEqual(['leg-failed', 'degraded']);
   const [subject = '', , text = ''] = mailOf(told, 'root', 'dmiod: ').split('\n').slice(1);
-  expect(subject).toMatch(/^Subject: dmiod: data: leg .*b\.img failed/);
-  expect(text.match(/data is safe on/g)).toHaveLength(1);
+  expect(subject).toMatch(/^Subject: dmiod: data: leg .*b\.img was failed manually$/);
+  expect(text.match(/data is DEGRADED/g)).toHaveLength(1);
 });
 
 it('tells that the daemon is gone, and back', async () => {
   const alerts = listen(0);
-  expect(await hear(alerts, 'daemon-gone')).toMatch(/^dmiod does not run/);
+  expect(await hear(alerts, 'daemon-gone')).toMatch(/^dmiod is not running/);
   await start();
-  expect(await hear(alerts, 'daemon-back')).toBe('dmiod is back.\n');
+  expect(await hear(alerts, 'daemon-back')).toBe('dmiod is running again.\n');
 });
 
 it('runs a program, and posts JSON; what does not go is said', async () => {

@@ -79,7 +79,7 @@ describe('dmio assemble', () => {
     renameSync('b.img', 'elsewhere.img');
     renameSync('a.img', 'b.img');
     await ok('assemble b.img');
-    const way = /nobody knows where it is; dmio leg re-add data PATH takes it in from there/;
+    const way = /the path of this leg is unknown\. To re-add it, run: dmio leg re-add data PATH/;
     expect(await ok('status data')).toMatch(way);
     await refused(4, way, 'leg re-add data 1 --create');
     await ok('leg re-add data elsewhere.img');

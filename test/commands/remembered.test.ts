@@ -103,7 +103,7 @@ describe('a device of the config file whose first leg is stale', () => {
       await ok(`create ${name} --log core --mirror b a`);
       await inSync(name);
       await ok('leg fail', name, 'b');
-      expect(await ok('remove', name)).toMatch(/never to be the first leg of a new mirror: .*\/b/);
+      expect(await ok('remove', name)).toMatch(/source \(first\) leg of a new mirror: .*\/b/);
       await reload(device('vol', '["b", "a"]'));
       const { state, reason, legs } = await status('vol');
       if (name === 'vol') {

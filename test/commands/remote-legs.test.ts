@@ -387,7 +387,7 @@ describe('a leg that reads slowly', () => {
     const [, out] = (await status()).legs;
     expect(out).toMatchObject({
       state: 'failed',
-      reason: expect.stringMatching(/^\d+ times slower than \//) as string,
+      cause: { code: 'ejected-as-slow' },
     });
     server.signal('SIGCONT');
     await expectEqual();

@@ -55,7 +55,7 @@ describe('after a clean stop', () => {
     await restart();
     expect(await status()).toMatchObject({
       state: 'degraded',
-      legs: [{ state: 'stale', reason: 'failed by hand' }, { state: 'in-sync' }],
+      legs: [{ state: 'stale', cause: { code: 'failed-manually' } }, { state: 'in-sync' }],
     });
     await expectByte(2, 0, 1);
     await stop();
@@ -63,7 +63,7 @@ describe('after a clean stop', () => {
     await start();
     expect(await status()).toMatchObject({
       state: 'failed',
-      reason: `no leg in sync is there: ${path('a.img')} was stale, ${path('b.img')} was in-sync and is not there; dmio resume data tries again`,
+      reason: `no leg in sync is there: ${path('a.img')} was stale, ${path('b.img')} was in-sync and is not there. To retry, run: dmio resume data`,
       uri: null,
       sizeBytes: SIZE,
       legs: [{ state: 'stale' }, { state: 'missing', reason: expect.any(String) as string }],
@@ -122,8 +122,8 @@ describe('when files have other names after a stop', () => {
     restore('b.img');
     await start();
     const reason = `${path('b.img')} is another file or disk than the leg that was there`;
-    const note = `stays out until dmio leg re-add data ${path('b.img')}`;
-    expect((await status()).legs[1]).toMatchObject({ state: 'missing', reason, note });
+    const recovery = { code: 'needs-re-add' };
+    expect((await status()).legs[1]).toMatchObject({ state: 'missing', reason, recovery });
     await readd('b.img');
     await inSync();
     await stop();
@@ -152,7 +152,7 @@ describe('a device that cannot come back', () => {
     await start();
     expect(await status('one')).toMatchObject({
       state: 'failed',
-      reason: `its record ${path('state/devices/one.json')} is no JSON; dmio resume one tries again`,
+      reason: `its record ${path('state/devices/one.json')} is no JSON. To retry, run: dmio resume one`,
       sizeBytes: null,
       target: null,
     });
@@ -187,7 +187,7 @@ describe('a device that cannot come back', () => {
     const other = spawn('flock', ['a.img', 'sh', '-c', 'echo locked; exec cat']);
     await once(other.stdout, 'data');
     await start();
-    const reason = `leg ${path('a.img')} is in use: another process holds its lock; dmio resume data tries again`;
+    const reason = `leg ${path('a.img')} is in use: another process holds its lock. To retry, run: dmio resume data`;
     expect(await status()).toMatchObject({ state: 'failed', reason });
     other.stdin.end();
     await once(other, 'close');
@@ -204,7 +204,7 @@ describe('devices of the config file', () => {
     await inSync('m');
     expect(await status('gone')).toMatchObject({
       state: 'failed',
-      reason: `leg ${path('a')} is in use by this daemon already; dmio resume gone tries again`,
+      reason: `leg ${path('a')} is in use by this daemon already. To retry, run: dmio resume gone`,
     });
     await ok('leg fail m 1');
     await restart();

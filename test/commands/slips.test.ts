@@ -39,7 +39,7 @@ const SLIPS: Slip[] = [
   ['--detail data', 'dmio status data'],
   ['data status', 'dmio status data'],
   ['status dta', 'data'],
-  ['status a.img', 'a leg of the device data'],
+  ['status a.img', 'a leg of device data'],
   ['statsu', 'status'],
   ['ls data', 'dmio status data'],
   ['examine data', 'dmio status data'],

@@ -50,10 +50,10 @@ describe('a device that is failed because its legs are away', () => {
       await start();
       expect(await status()).toMatchObject({ state: 'failed' });
       expect((await status()).reason).toMatch(
-        /a\.img does not exist; .* names now: dmio assemble LEG\.\.\.; dmio resume data tries again$/,
+        /a\.img does not exist; .* names now: dmio assemble LEG\.\.\.. To retry, run: dmio resume data$/,
       );
       await refused(1, /device data is failed: .*a\.img does not exist/, 'resume data');
-      const failed = /device data is failed: .*; dmio resume data tries again/;
+      const failed = /device data is failed: .*. To retry, run: dmio resume data/;
       await refused(1, failed, 'reload data --table', '0 8 zero');
       for (const line of ['suspend', 'stats', 'scrub', 'leg fail', 'leg re-add']) {
         await refused(1, failed, `${line} data${line.startsWith('leg') ? ' 0' : ''}`);

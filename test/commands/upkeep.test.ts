@@ -86,9 +86,11 @@ describe('scrub', () => {
     const differ = await dmio('scrub data --repair');
     expect(differ.code).toBe(13);
     expect(await dmio('scrub data')).toEqual(differ);
-    expect(differ.stdout).toMatch(/done, 1 mismatch in 1 sector: .*\n {2}sector 8 .* undecided\n/);
+    expect(differ.stdout).toMatch(
+      /done, 1 mismatch in 1 sector: .*\n {2}sector 8 .* correct copy unknown\n/,
+    );
     expect(differ.stderr).toMatch(
-      /^dmio: data: its legs differ in 512 B, .*scrub data --repair --from \/\S+\/a or --from \/\S+\/b\n$/,
+      /^dmio: data: the legs differ in 512 B, .*scrub data --repair --from \/\S+\/a or --from \/\S+\/b\n$/,
     );
     const forPrograms = await dmio('scrub data --repair --json');
     expect(forPrograms.code).toBe(13);
@@ -133,10 +135,9 @@ describe('scrub', () => {
     const ended = await scrub();
     expect(ended).toMatchObject({ state: 'done', doneBytes: 2 ** 24, mismatchedSectors: 1 });
     const kinds = (await ok('events data --json')).trim().split('\n');
-    const messages = kinds.map((line) => (JSON.parse(line) as EventStatus).message);
-    expect(
-      messages.filter((message) => /^scrub started, from region \d+ on$/.test(message)),
-    ).toHaveLength(1);
+    const events = kinds.map((line) => JSON.parse(line) as EventStatus);
+    const resumed = events.filter(({ kind, details }) => kind === 'scrub-started' && details['firstRegion'] !== 0);
+    expect(resumed).toHaveLength(1);
   });
 });
 
@@ -153,7 +154,7 @@ describe('resync', () => {
     expect(report).toMatchObject({ name: 'data', maxBytesPerSecond: 64 * 2 ** 20 });
     await inSync();
     expect(dataOf('a').equals(dataOf('b'))).toBe(true);
-    expect(await ok('resync data')).toMatch(/^data: in-sync, nothing to copy /);
+    expect(await ok('resync data')).toMatch(/^data: in-sync, no resync is running /);
     await refused(2, /./, 'resync data --min-rate 0');
     await ok('resync data --max-rate 1M --min-rate 1K');
     await ok('leg remove data b');
@@ -184,7 +185,7 @@ describe('counters and events', () => {
     expect(events.map(({ kind }) => kind)).toEqual(['device-created', 'leg-failed']);
     expect(events[1]).toMatchObject({ device: 'data', leg: path('b') });
     expect(await ok('events --after 1')).toMatch(
-      /^\S+Z {2}data {2}\d+ {2}leg .* failed by hand\n$/,
+      /^\S+Z {2}data {2}\d+ {2}leg .* failed manually\n$/,
     );
     expect(await ok('top --count 1 --interval 0.2')).toMatch(/reads\/s/);
     await refused(4, /./, 'stats none');
@@ -192,7 +193,7 @@ describe('counters and events', () => {
 
     const followed = ok('events --follow data');
     await ok('remove data');
-    expect(await followed).toMatch(/failed by hand\n(.*\n)*.*device data was removed\n$/);
+    expect(await followed).toMatch(/failed manually\n(.*\n)*.*device data was removed\n$/);
     expect(await ok('events data')).toBe(await followed);
   });
 });

@@ -26,7 +26,7 @@ it('a leg whose writes fail in mid-traffic is dropped without a word to the clie
   const { state, legs } = status();
   expect(state).toBe('degraded');
   expect(legs[0]).toMatchObject({ state: 'in-sync', errors: NO_LEG_ERRORS });
-  expect(legs[1]).toMatchObject({ state: 'failed', reason: 'write error: EIO' });
+  expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'io-error', errno: 'EIO' } });
   expect(legs[1]?.outOfSyncBytes).toBeGreaterThan(0);
   expect(dmio(place.folder, 'status', '--check').code).toBe(10);
   expect(ok('status', 'data')).toContain('write error: EIO');
@@ -53,7 +53,10 @@ describeAsRoot('a leg on a full file system', () => {
     expect(made).toMatch(/^there is room for .* only, and \S+\/b\.img may take 32 MiB$/m);
     const write = ['-f', 'raw', '-c', 'write -P 7 0 32M', '-c', 'read -P 7 0 32M'];
     expect(run(place.folder, 'qemu-io', ...write, place.uriOf('data')).code).toBe(0);
-    expect(status().legs[1]).toMatchObject({ state: 'failed', reason: 'write error: ENOSPC' });
+    expect(status().legs[1]).toMatchObject({
+      state: 'failed',
+      cause: { code: 'io-error', errno: 'ENOSPC' },
+    });
     expect(status().legs[0]?.state).toBe('in-sync');
   });
 });

@@ -38,7 +38,7 @@ it('a terminal has colours, unless NO_COLOR is set', async () => {
         .stdout,
   );
   expect(shown).toContain('\u001b[3');
-  expect(plain).toMatch(/^data is safe[^\u001b]*$/);
+  expect(plain).toMatch(/^data is HEALTHY[^\u001b]*$/);
 });
 
 it('status --watch shows what happens meanwhile', async () => {
@@ -48,7 +48,9 @@ it('status --watch shows what happens meanwhile', async () => {
   await watch.until(() => watch.stdout.includes('[UU]'));
   ok('leg', 'fail', 'data', 'b.img');
   await watch.until(() => watch.stdout.includes('[UF]'));
-  expect(watch.stdout).toMatch(/^data is safe: [^]*\ndata is safe on .*a\.img only\. /);
+  expect(watch.stdout).toMatch(
+    /^data is HEALTHY: [^]*\ndata is DEGRADED: .*a\.img is the only in-sync leg\. /,
+  );
 });
 
 describe('dmio serve', () => {
@@ -118,7 +120,7 @@ describe('dmio serve', () => {
       if (isDegraded) ok('leg', 'fail', 'data', 'a.img');
       if (isStdio) writeFileSync(place.path('gone'), '');
       expect(await (isStdio ? serve.exited : serve.stop())).toBe(0);
-      const warning = `not in sync, never to be the first leg of a new mirror: ${place.path('a.img')} (failed)`;
+      const warning = `these legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${place.path('a.img')} (failed)`;
       // Before it is what the log says.
       expect(serve.stderr.trimEnd().split('\n').at(-1)).toBe(isDegraded ? warning : '');
     },

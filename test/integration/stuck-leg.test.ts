@@ -39,7 +39,7 @@ it('is given up on in time, is not believed meanwhile, and comes back when it ha
   await expectServed(...VERIFY, '--fsync=32');
   const { state, legs } = place.statusOf('data');
   expect([state, legs[0]?.state]).toEqual(['degraded', 'in-sync']);
-  expect(legs[1]).toMatchObject({ state: 'failed', reason: 'no answer within 1 s' });
+  expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'timeout', timeoutMs: 1000 } });
   expect(legs[1]?.errors.timeout).toBe(before + 1);
   leg.goOn();
   // The daemon brings it back by itself, with what it missed.

@@ -51,7 +51,7 @@ head = until('last ').split(chr(10))[-1] + 'last ' + until(chr(27) + '[K')
 assert len(head) == 79, head
 press('s'); until('s sort: throughput')
 press('1'); until('Esc back')
-press(chr(27)); until('1-9: one device')
+press(chr(27)); until('1-9: details')
 size(24, 130); until('leg 0 ${place.path('a.img')}')
 press('q'); until('?25h'); until('${CLOSED}')`,
   );

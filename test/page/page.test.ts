@@ -120,7 +120,7 @@ it('a leg that breaks under traffic is seen at once, replaced by clicking, and t
   expect(await shown.evaluate(({ after }) => after)).toBeLessThanOrEqual(before + 1);
   const says = await page.$eval('[role=status]', ({ textContent }) => textContent);
   expect(says).toMatch(
-    /data is safe on \S+good\.img only\. \S+ answers with I\/O errors\. Replace it/,
+    /data is DEGRADED: \S+good\.img is the only in-sync leg\. \S+ has I\/O errors\. To replace it/,
   );
 
   // Each map that is shown.
@@ -232,7 +232,7 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
   const daemon = start(place.folder, ...DAEMON_ARGS, '--config', config);
   // On a busy machine so many take more than the usual minute.
   await daemon.until(() => isReady(daemon), 300_000);
-  while (!place.ok('status').startsWith('All is well: 200 mirrors')) await sleep(100);
+  while (!place.ok('status').startsWith('All devices are HEALTHY: 200 mirrors')) await sleep(100);
   const page = await open();
   await expectLessThan(1, async () => {
     const toShow = await stopwatchOf(page, OWN_WORK);

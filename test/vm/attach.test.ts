@@ -121,11 +121,11 @@ it('attach, mkfs, mount, use, detach; without daemon, module, client, rights: th
   expect(console).toMatch(/WITHOUT THE CLIENT[^]*nbd-client is not installed: apt-get install/);
   expect(console).toMatch(/WITHOUT RIGHTS[^]*this needs CAP_SYS_ADMIN: run dmiod as root/);
   expect(console).toContain('dmio: /dev/nbd0 is mounted on /mnt');
-  expect(console).toMatch(/\/dev\/nbd2 +data \(by hand\)/);
+  expect(console).toMatch(/\/dev\/nbd2 +data \(attached manually\)/);
   expect(console).toContain('by hand: nbd-client -d /dev/nbd2 detaches it');
   expect(console).toContain('dmio: /dev/nbd0 is swap on /dev/nbd0');
   expect(console).toMatch(/attached as \/dev\/nbd0 on \/mnt/);
-  expect(console).toContain('nothing is attached');
+  expect(console).toContain('no devices are attached');
   expect(console).toMatch(/ok +memory flushing/);
   expect(code).toBe(0);
 });

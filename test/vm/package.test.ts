@@ -47,6 +47,7 @@ it('is not removed under a mounted file system; installed again, it serves; purg
     until [ -s /run/told ]; do sleep 0.2; done
     grep '"kind":"leg-failed"' /run/told
     journalctl MESSAGE_ID=6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01 DMIOD_DEVICE=again -o cat --no-pager | grep failed
+    until systemctl show -P StatusText dmiod | grep 'again is DEGRADED'; do sleep 0.2; done
     dmio detach again
   `);
   expect(console).not.toContain('FAILED');

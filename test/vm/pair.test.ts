@@ -31,7 +31,7 @@ END
     mkfs.ext4 -q /dev/nbd0; mount /dev/nbd0 /mnt
     kill -9 $(cat /run/nbdkit.pid)
     { cp -r /usr/lib/udev /mnt; sync; } &
-    until dmio status data > /run/status; grep 'holds its clients' /run/status; do sleep 1; done
+    until dmio status data > /run/status; grep 'I/O is suspended until' /run/status; do sleep 1; done
     timeouts() { dmesg | grep -c 'nbd0.*timed out' || true; }
     before=$(timeouts)
     while [ $(timeouts) = $before ]; do sleep 1; done
@@ -47,6 +47,6 @@ END
     agent stop
     [ ! -e /sys/block/nbd0/pid ]
     refused 7 agent monitor`);
-  expect(console).toContain('data holds its clients until nbd://127.0.0.1:10900/disk');
+  expect(console).toContain('I/O is suspended until nbd://127.0.0.1:10900/disk');
   expect(code).toBe(0);
 });

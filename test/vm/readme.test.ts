@@ -35,7 +35,7 @@ it('README.md shows what happens; mail when a leg fails; the monthly scrub; a le
     printf '#!/bin/sh\\ncat >> /run/mail\\n' > /usr/sbin/sendmail; chmod +x /usr/sbin/sendmail
     ${told}
     dmio leg fail data /srv/a.img
-    until grep ': .*data is safe on /srv/c.img only' /run/mail; do sleep 0.2; done
+    until grep ': .*data is DEGRADED: /srv/c.img is the only in-sync leg' /run/mail; do sleep 0.2; done
     dmio leg re-add data /srv/a.img
     dmio wait data --in-sync
     systemctl is-active dmiod-scrub.timer

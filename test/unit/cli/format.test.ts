@@ -25,7 +25,7 @@ const HEALTHY = device({
 describe('status for people', () => {
   it('of a healthy mirror', () => {
     expect(statusText([HEALTHY], false)).toEqual([
-      'data is safe: it can lose any one leg.',
+      'data is HEALTHY: all 2 legs are in sync.',
       '',
       'data  mirror [UU]  1 GiB  in-sync',
       '  leg 0   in-sync  /srv/a.img',
@@ -47,11 +47,11 @@ describe('status for people', () => {
       paused: false,
     };
     const alike = statusText([{ ...HEALTHY, state: 'resyncing', resync }], false);
-    expect(alike.join('\n')).toMatch(/^ {2}resync .* makes all legs alike; none is out$/m);
+    expect(alike.join('\n')).toMatch(/^ {2}resync .* \(all legs are active\)$/m);
     const old = leg(0, { state: 'failed', note: 'retrying in 8 s' });
     const legs = [old, leg(2, { state: 'resyncing', replaces: '/srv/a.img' }), leg(1)];
     const replaced = statusText([{ ...HEALTHY, state: 'resyncing', legs }], false).join('\n');
-    expect(replaced).toMatch(/\/srv\/a\.img .*leaves when \/srv\/c\.img is in sync$/m);
+    expect(replaced).toMatch(/\/srv\/a\.img .*will be removed when \/srv\/c\.img is in sync$/m);
     expect(replaced).not.toContain('retrying');
     // By number, in whatever order they have come.
     expect(replaced).toMatch(/\[FUr\][^]* leg 0 [^]* leg 1 [^]* leg 2 /);
@@ -86,22 +86,22 @@ describe('status for people', () => {
       ],
     };
     expect(statusText([resyncing, degraded], true)).toEqual([
-      'data is safe on /srv/a.img only. /srv/b.img is being filled: nothing to do.',
-      'other is safe on /srv/a.img only. /srv/b.img is tried again by itself; if it is broken, replace it: dmio leg replace other /srv/b.img NEW',
+      'data is RESYNCING: /srv/a.img is the only in-sync leg. /srv/b.img is being resynced. To wait for the resync to finish, run: dmio wait data --in-sync',
+      'other is DEGRADED: /srv/a.img is the only in-sync leg. To re-add /srv/b.img, run: dmio leg re-add other /srv/b.img. To replace it, run: dmio leg replace other /srv/b.img NEW',
       '',
       'data  mirror [Ur]  1 GiB  resyncing',
       '  leg 0    in-sync    /srv/a.img',
-      '  leg 1    resyncing  /srv/b.img  512 MiB behind',
+      '  leg 1    resyncing  /srv/b.img  512 MiB out of sync',
       '  resync   [==========>.........]  50.0 %  512 MiB of 1 GiB  128 MiB/s  about 4 s left',
       '  export   nbd+unix:///data?socket=/run/dmiod/nbd.sock',
       '  regions  10 x 512 KiB: 0 dirty, 4 out of sync',
       '  map      _..xx',
-      '           . clean, _ not written through this mirror, x out of sync on some leg; a letter is 2 regions',
+      '           . clean, _ never written, x out of sync on at least one leg; each character is 2 regions',
       '  event    3',
       '',
       'other  mirror [UF]  1 GiB  degraded',
       '  leg 0  in-sync  /srv/a.img',
-      '  leg 1  failed   /srv/b.img  2 read errors, 1 write error, write error: ENOSPC',
+      '  leg 1  failed   /srv/b.img  2 read errors, 1 write error; write error: ENOSPC',
       '  event  3',
     ]);
   });
@@ -115,18 +115,18 @@ describe('status for people', () => {
       uri: null,
       regions: null,
       legs: [],
-      reason: 'its record is no JSON',
+      reason: 'the record is not valid JSON',
     };
     expect(statusText([failed], false)).toEqual([
-      'data is not served: its record is no JSON.',
+      'data is FAILED: the record is not valid JSON',
       '',
       'data  unknown  unknown size  failed',
-      '  because  its record is no JSON',
+      '  reason  the record is not valid JSON',
     ]);
     const reason = '/srv/b.img does not exist';
     const legs = [leg(1, { state: 'missing', reason })];
     expect(statusText([{ ...failed, legs }], false).at(-1)).toBe(
-      '  leg 1    missing  /srv/b.img  /srv/b.img does not exist',
+      '  leg 1   missing  /srv/b.img  /srv/b.img does not exist',
     );
     expect(statusText([], false)).toEqual(['no devices']);
   });
@@ -187,7 +187,7 @@ describe('small things', () => {
       'Number of targets:  1',
       'Size:               4 KiB (8 sectors)',
       'URI:                -',
-      'Made by:            create',
+      'Source:             create',
     ]);
   });
 });
@@ -213,7 +213,7 @@ describe('status --check', () => {
     expect(checkExit([{ ...differing, scrub: { ...FOUND, mismatchedBytes: 0 } }])).toBe(0);
     expect(checkLines([HEALTHY, differing])).toEqual([
       'data: in-sync',
-      expect.stringMatching(/^data: in-sync; its legs differ in 1 MiB, and nobody can say/),
+      expect.stringMatching(/^data: in-sync; the legs differ in 1 MiB, and dmiod cannot tell/),
     ]);
   });
 });
@@ -224,26 +224,21 @@ describe('legs that differ', () => {
       2,
       [0, 1],
       'none',
-      'and nobody can say which is right. To copy from the one that is, over the others: dmio scrub data --repair --from /srv/0 or --from /srv/1',
+      'and dmiod cannot tell which copy is correct. To overwrite the other legs from the one you trust, run: dmio scrub data --repair --from /srv/0 or --from /srv/1',
     ],
-    [
-      3,
-      [0, 1, 2],
-      'none',
-      'To write what most of them hold over the others: dmio scrub data --repair',
-    ],
-    [3, [0, 1, 2], 'majority', 'and nobody can say which is right. To copy'],
+    [3, [0, 1, 2], 'none', 'To repair the mirror by majority vote, run: dmio scrub data --repair'],
+    [3, [0, 1, 2], 'majority', 'and dmiod cannot tell which copy is correct. To overwrite'],
     [
       3,
       [0],
       'none',
-      'and nobody can say which is right (/srv/1, /srv/2: no vote until a scrub finds all legs equal). To copy',
+      'and dmiod cannot tell which copy is correct (/srv/1, /srv/2 cannot vote until a scrub finds all legs identical). To overwrite',
     ],
   ] as const)('%d of them, %j have a vote, repair %s: %s', (count, voters, repair, advice) => {
     const legs = Array.from({ length: count }, (_, index) => leg(index, { leg: `/srv/${index}` }));
     const status = { ...HEALTHY, legs, scrub: { ...FOUND, voters, repair } };
     const [sentence] = statusText([status], false);
-    expect(sentence).toMatch(/^data: its legs differ in 1 MiB/);
+    expect(sentence).toMatch(/^data is INCONSISTENT: the legs differ in 1 MiB/);
     expect(sentence).toContain(advice);
     expect(isSafe(status)).toBe(false);
   });

@@ -1,28 +1,88 @@
-// What `status` begins with: each state of a device has one sentence that says what to do.
+// The wording of the first line of `dmio status`: the health, and the next command.
 import { safetyLines, safetyOf } from '../../../cli/safety.ts';
+import { plainText } from '../../../cli/text.ts';
+import { deviceReasonFields } from '../../../core/control/device-text.ts';
 import { isSafe } from '../../../core/control/safety.ts';
-import type { DeviceStatus } from '../../../core/control/status.ts';
+import type { DeviceStatus, LegStatus } from '../../../core/control/status.ts';
+import { describeHealth } from '../../../daemon/service-status.ts';
 import { device, leg } from '../../support/device-status.ts';
 
 const failed = {
   state: 'failed',
   cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
 } as const;
+const degraded = (second: Partial<LegStatus>): DeviceStatus =>
+  device({ state: 'degraded', legs: [leg(0), leg(1, { state: 'missing', ...second })] });
+const DEGRADED = 'data is DEGRADED: /srv/a.img is the only in-sync leg.';
+const RE_ADD = 'dmio leg re-add data /srv/b.img';
+const REPLACE = 'To replace it, run: dmio leg replace data /srv/b.img NEW';
+const WAIT = 'To wait for the resync to finish, run: dmio wait data --in-sync';
+const PAUSED = {
+  doneBytes: 0,
+  totalBytes: 1,
+  bytesPerSecond: null,
+  etaSeconds: null,
+  paused: true,
+};
 
 it.each<[string, DeviceStatus, boolean]>([
-  ['data is safe: it can lose any one leg.', device(), true],
+  ['data is HEALTHY: all 2 legs are in sync.', device(), true],
   [
-    'data is safe on /srv/a.img only. /srv/b.img answers with I/O errors. Replace it: dmio leg replace data /srv/b.img NEW',
-    device({ state: 'degraded', legs: [leg(0), leg(1, failed)] }),
+    'data is HEALTHY: all 2 legs are in sync. Warning: recent writes failed because the storage under the legs is full',
+    device(deviceReasonFields({ code: 'no-space' }, 'data')),
+    true,
+  ],
+  [`${DEGRADED} /srv/b.img has I/O errors. ${REPLACE}`, degraded(failed), false],
+  [
+    `${DEGRADED} To re-add /srv/b.img, run: ${RE_ADD}. ${REPLACE}`,
+    degraded({ recovery: { code: 'needs-re-add' } }),
     false,
   ],
   [
-    'data is safe on /srv/b.img only. Bring /srv/a.img back: dmio leg re-add data /srv/a.img, or replace it: dmio leg replace data /srv/a.img NEW',
-    device({ state: 'degraded', legs: [leg(0, { ...failed, failedByHand: true }), leg(1)] }),
+    `${DEGRADED} If /srv/b.img belongs to this mirror, run: ${RE_ADD}. ${REPLACE}`,
+    degraded({ recovery: { code: 'needs-confirmation' } }),
     false,
   ],
   [
-    'data is safe on /srv/a.img only. /srv/c.img is being filled: nothing to do.',
+    `${DEGRADED} dmiod will try to re-add /srv/b.img automatically. ${REPLACE}`,
+    degraded({ recovery: { code: 'retrying', inSeconds: 8, attempts: 0, lastError: null } }),
+    false,
+  ],
+  [
+    `${DEGRADED} /srv/b.img could not be re-added. ${REPLACE}`,
+    degraded({
+      recovery: { code: 'gave-up', attempts: 8, lastError: { code: 'io', message: '--force' } },
+    }),
+    false,
+  ],
+  [
+    `${DEGRADED} /srv/b.img contains other data. To overwrite it, run: ${RE_ADD} --force`,
+    degraded({
+      recovery: {
+        code: 'gave-up',
+        attempts: 8,
+        lastError: { code: 'would-lose-data', message: '' },
+      },
+    }),
+    false,
+  ],
+  [
+    `${DEGRADED} /srv/b.img is unreachable. Check its server and the network.`,
+    device({ legs: [leg(0), leg(1, { recovery: { code: 'reconnecting', detail: null } })] }),
+    false,
+  ],
+  [
+    `${DEGRADED} To add a leg, run: dmio leg add data LEG`,
+    device({ state: 'degraded', legs: [leg(0)] }),
+    false,
+  ],
+  [
+    `data is DEGRADED: 2 of 3 legs are in sync. /srv/b.img has I/O errors. ${REPLACE}`,
+    device({ state: 'degraded', legs: [leg(0), leg(1, failed), leg(2)] }),
+    true,
+  ],
+  [
+    `data is RESYNCING: /srv/a.img is the only in-sync leg. /srv/c.img is being resynced. ${WAIT}`,
     device({
       state: 'resyncing',
       legs: [leg(0), leg(1, failed), leg(2, { state: 'resyncing', replaces: '/srv/b.img' })],
@@ -30,62 +90,36 @@ it.each<[string, DeviceStatus, boolean]>([
     false,
   ],
   [
-    'data is safe on /srv/a.img only. /srv/b.img may be lost: not connected to its server.',
+    `data is RESYNCING: no leg is both fully in sync and reachable, so a leg failure could lose data. /srv/a.img is being resynced. ${WAIT}`,
     device({
-      legs: [
-        leg(0),
-        leg(1, {
-          note: 'not connected to its server',
-          recovery: { code: 'reconnecting', detail: null },
-        }),
-      ],
+      state: 'resyncing',
+      legs: [leg(0, { state: 'resyncing' }), leg(1, { state: 'resyncing' })],
     }),
     false,
   ],
   [
-    'data is safe on /srv/a.img only. /srv/b.img holds something else. To overwrite it: dmio leg re-add data /srv/b.img --force',
-    device({
-      legs: [
-        leg(0),
-        leg(1, {
-          state: 'missing',
-          recovery: {
-            code: 'gave-up',
-            attempts: 8,
-            lastError: { code: 'would-lose-data', message: '' },
-          },
-        }),
-      ],
-    }),
-    false,
-  ],
-  [
-    'data is safe on /srv/a.img only. Add a second leg: dmio leg add data LEG',
-    device({ state: 'degraded', legs: [leg(0)] }),
-    false,
-  ],
-  [
-    'data is safe: it can lose any one leg. /srv/c.img answers with I/O errors. Replace it: dmio leg replace data /srv/c.img NEW',
-    device({ state: 'degraded', legs: [leg(0), leg(1), leg(2, failed)] }),
+    'data is RESYNCING: regions that may differ between the legs are being copied. The resync is paused. To resume it, run: dmio resync data',
+    device({ state: 'resyncing', resync: PAUSED }),
     true,
   ],
   [
-    'data is at risk: no leg has all data, and any that fails may lose some. /srv/a.img is being filled: nothing to do.',
-    device({ legs: [leg(0, { state: 'resyncing' }), leg(1, { state: 'resyncing' })] }),
+    'data is FAILED: /srv/a.img does not exist. To retry, run: dmio resume data',
+    device({
+      state: 'failed',
+      ...deviceReasonFields(
+        { code: 'start-failed', error: { code: 'no-leg', message: '/srv/a.img does not exist' } },
+        'data',
+      ),
+    }),
     false,
   ],
   [
-    'data is not served: /srv/a.img does not exist.',
-    device({ state: 'failed', reason: '/srv/a.img does not exist' }),
-    false,
-  ],
-  [
-    'data is suspended: clients wait. To go on: dmio resume data',
+    'data is SUSPENDED: client I/O is on hold. To resume it, run: dmio resume data',
     device({ state: 'suspended' }),
     false,
   ],
   [
-    'data is served. It is no mirror: there is one copy of its data.',
+    'data is ONLINE: it is not a mirror, so it has no redundancy.',
     device({ target: 'linear', legs: [] }),
     false,
   ],
@@ -94,10 +128,32 @@ it.each<[string, DeviceStatus, boolean]>([
   expect(isSafe(status)).toBe(safe);
 });
 
-it('of many devices names those that want somebody, or says that all is well', () => {
+describe('with several devices', () => {
   const linear = device({ name: 'low', target: 'linear', legs: [] });
-  const alone = device({ name: 'alone', state: 'degraded', legs: [leg(0)] });
-  expect(safetyLines([device(), linear])).toEqual(['All is well: 1 mirror can lose any one leg.']);
-  expect(safetyLines([device(), alone, linear])).toEqual([safetyOf(alone)]);
-  expect(safetyLines([])).toEqual([]);
+  const threeWay = device({
+    name: 'big',
+    state: 'degraded',
+    legs: [leg(0), leg(1), leg(2, failed)],
+  });
+
+  it('prints one line if all are healthy', () => {
+    expect(safetyLines([device(), linear]).map(plainText)).toEqual([
+      'All devices are HEALTHY: 1 mirror in sync, 1 device without redundancy.',
+    ]);
+    expect(safetyLines([])).toEqual([]);
+  });
+
+  it('names and colors a degraded mirror even if it can still lose a leg', () => {
+    const [start, end] = ['big is '.length, 'big is DEGRADED'.length];
+    expect(safetyLines([device(), threeWay, linear])).toEqual([
+      { text: safetyOf(threeWay), start, end, color: 'yellow' },
+    ]);
+  });
+
+  it('names at most five devices in the service status', () => {
+    const devices = Array.from('abcdefg', (name) => device({ name, state: 'failed' }));
+    expect(describeHealth(devices)).toMatch(
+      /^a is FAILED; .*; e is FAILED; and 2 more\. For details/,
+    );
+  });
 });

@@ -63,14 +63,14 @@ it('latencies are those of the interval, not since the start', () => {
 
 it('a healthy mirror in 80 columns', () => {
   expect(frame(SEEN)).toEqual([
-    'data is safe: it can lose any one leg.',
+    'data is HEALTHY: all 2 legs are in sync.',
     '',
     '          state      read/s  write/s  ops/s     p50     p99            last 38 s',
     '>1 data   in-sync        0B      50M     50   103us   103us                   =@',
     '   leg 0  in-sync        0B      50M     50   103us   103us                   =@',
     '   leg 1  in-sync        0B      50M     50   103us   103us                   =@',
     ...['', '', '', '', ''],
-    'q quit   s sort: name   up, down, Enter or 1-9: one device',
+    'q quit   s sort: name   up, down, Enter or 1-9: details',
   ]);
 });
 
@@ -134,7 +134,7 @@ it('keys choose, sort, show one device and go back', () => {
 it('one device has its status, its past, and each operation', () => {
   const lines = frame(SEEN, { ...FIRST_VIEW, chosen: 'data', isAlone: true }, 24);
   expect(lines).toContain('  leg 1  in-sync  /srv/b.img');
-  expect(lines).toContain('throughput, last 2 min 18 s, up to 50M/s');
+  expect(lines).toContain('throughput, last 2 min 18 s, peak 50M/s');
   expect(lines.find((line) => line.startsWith('  clients  write'))).toMatch(/ 50 +50M +0 +103 us/);
   expect(lines.at(-1)).toContain('Esc back');
 });

@@ -45,7 +45,7 @@ it('attach of a failed device says why it is failed, and what to do', async () =
   manager.addFailed('broken', 'create', 'no leg is there', null, false);
   await expect(ask('attach', { name: 'broken', connections: 1 })).rejects.toMatchObject({
     exit: EXIT.FAILED,
-    message: 'device broken is failed: no leg is there; dmio resume broken tries again',
+    message: 'device broken is failed: no leg is there. To retry, run: dmio resume broken',
   });
   await expect(ask('attach', { name: 'none', connections: 1 })).rejects.toMatchObject({
     exit: EXIT.NOT_FOUND,

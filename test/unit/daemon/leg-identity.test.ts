@@ -57,9 +57,9 @@ it('what only the metadata of an image names', async () => {
     expect(status.legs[1]).toMatchObject({
       leg: legs[1],
       state: 'missing',
-      note: `only the metadata of other legs names it; if it is yours: dmio leg re-add data ${legs[1]}`,
+      recovery: { code: 'needs-confirmation' },
     });
-    await expect(takeInByItself()).rejects.toThrow(/only the metadata/);
+    await expect(takeInByItself()).rejects.toThrow(/has not been confirmed/);
     expect(host.manager.legsOf('data').isOpen(legs[1])).toBe(false);
     await host.restart('data');
   }

@@ -48,7 +48,7 @@ it('all of them: every message names the one command that starts the mirror from
     await expect(legs.add(leg, ADD)).rejects.toMatchObject(way);
   }
   expect(await submitAlone(blocksOf(device), REQ_OP.WRITE, 0, DATA)).toBe(ERRNO.EIO);
-  const lost = { state: 'failed', reason: way.message };
+  const lost = { state: 'failed', cause: { code: 'all-legs-failed', canAssemble: true } };
   expect(await host.manager.status('m')).toMatchObject([lost]);
   const how = { force: false, folder: null, moved: false };
   const again = await host.manager.assemble([newB, newA], null, how);

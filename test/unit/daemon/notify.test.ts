@@ -4,7 +4,7 @@ import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { journalEntry, withPriority } from '../../../daemon/journal.ts';
+import { journalEntry, toJournalLine } from '../../../daemon/journal.ts';
 import { EVENT_IDS } from '../../../daemon/event.ts';
 import { openNotifier } from '../../../daemon/notify.ts';
 import { tempDirectory } from '../../support/temp.ts';
@@ -40,12 +40,12 @@ it('says whose turn it is, ready, reloading, stopping, and proves that the loop 
     const notifier = openNotifier(environment, 7);
     expect(environment).toEqual({});
     notifier.starting('data');
-    notifier.ready('serving');
+    notifier.ready();
     notifier.reloading();
     notifier.stopping();
   });
-  expect(lines[0]).toBe("'EXTEND_TIMEOUT_USEC=90000000\\nSTATUS=starting device data'");
-  expect(lines[1]).toBe("'READY=1\\nSTATUS=serving'");
+  expect(lines[0]).toBe("'EXTEND_TIMEOUT_USEC=90000000\\nSTATUS=Starting device data'");
+  expect(lines[1]).toBe("'READY=1'");
   expect(lines[2]).toMatch(/^'RELOADING=1\\nMONOTONIC_USEC=\d+'$/);
   expect(lines[3]).toMatch(/^'STOPPING=1\\n/);
   expect(lines[4]).toBe("'WATCHDOG=1'");
@@ -53,19 +53,23 @@ it('says whose turn it is, ready, reloading, stopping, and proves that the loop 
 
 it('keeps silent without a socket, and leaves a watchdog meant for another process', () => {
   const environment: NodeJS.ProcessEnv = { WATCHDOG_USEC: '1000', WATCHDOG_PID: '8' };
-  openNotifier(environment, 7).ready('serving');
+  openNotifier(environment, 7).ready();
   expect(environment).toEqual({});
 });
 
-it('puts the priority in front of a line', () => {
-  expect(withPriority('{"level":50,"msg":"x"}\n')).toBe('<3>{"level":50,"msg":"x"}\n');
-  expect(withPriority('{"level":30,"msg":"x"}\n')).toBe('<6>{"level":30,"msg":"x"}\n');
+it('turns a JSON log line into one readable line with its priority', () => {
+  const line = (fields: object): string =>
+    toJournalLine(JSON.stringify({ time: 1, pid: 2, hostname: 'h', ...fields }));
+  expect(line({ level: 30, msg: 'stopped' })).toBe('<6>stopped\n');
+  expect(
+    line({ level: 50, device: 'data', leg: '/a\n<2>b', tries: 2, msg: 'cannot re-add the leg' }),
+  ).toBe('<3>data: cannot re-add the leg (leg: /a\\u000a<2>b, tries: 2)\n');
 });
 
 it('makes an entry of an event only, a field a line, whatever a name holds', () => {
   const fields = { event: 'leg-failed', device: 'data', eventNr: 3, leg: '/a\nMESSAGE=forged' };
   expect(journalEntry(4, fields, 'leg failed')).toBe(
-    `MESSAGE=leg failed\nMESSAGE_ID=${EVENT_IDS['leg-failed']}\nPRIORITY=4\nSYSLOG_IDENTIFIER=dmiod\n` +
+    `MESSAGE=data: leg failed\nMESSAGE_ID=${EVENT_IDS['leg-failed']}\nPRIORITY=4\nSYSLOG_IDENTIFIER=dmiod\n` +
       'DMIOD_EVENT=leg-failed\nDMIOD_DEVICE=data\nDMIOD_EVENT_NR=3\nDMIOD_LEG=/a MESSAGE=forged\n',
   );
   expect(journalEntry(4, { device: 'data' }, 'x')).toBeUndefined();

@@ -93,6 +93,6 @@ it('regions that only one leg has are done, and not compared', () => {
     outOfSyncSectors: 3 * REGION,
   });
   expect(status === null ? '' : scrubText({ ...status, cause: null })).toBe(
-    'done, no mismatches: 28 KiB compared, 12 KiB not: out of sync',
+    'done, no mismatches: 28 KiB compared, 12 KiB skipped (out of sync)',
   );
 });

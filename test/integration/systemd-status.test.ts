@@ -1,0 +1,54 @@
+// A real daemon in the environment that systemd provides: NOTIFY_SOCKET, and the journal as stderr.
+import { spawn } from 'node:child_process';
+import { join } from 'node:path';
+
+import { DAEMON_ARGS, dmio, startBehind } from '../support/programs.ts';
+import { Running } from '../support/running.ts';
+import { tempDirectory } from '../support/temp.ts';
+
+const folder = tempDirectory();
+
+/** Prints each notification. It is written in Python because Node has no Unix datagram sockets. */
+const LISTENER = `
+import socket
+s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+s.bind('notify')
+print('listening', flush=True)
+while True: print(s.recv(4096).decode(), flush=True)`;
+
+const UNDER_SYSTEMD = `export NOTIFY_SOCKET="$PWD/notify" JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2); exec "$@"`;
+
+const systemd = new Running(folder, [], [], spawn('python3', ['-c', LISTENER], { cwd: folder }));
+afterAll(() => systemd.stop());
+
+function lastStatus(): string | undefined {
+  return [...systemd.stdout.matchAll(/^STATUS=(.*)\n/gm)].at(-1)?.[1];
+}
+
+async function expectStatusAfter(command: string, status: string): Promise<void> {
+  expect(dmio(folder, ...command.split(' ')).code).toBe(0);
+  await systemd.until(() => lastStatus() === status);
+}
+
+it('updates the service status when the health changes, and logs readable lines', async () => {
+  await systemd.until(() => systemd.stdout !== '');
+  const daemon = startBehind(['sh', '-c', UNDER_SYSTEMD, 'sh'], folder, ...DAEMON_ARGS);
+  await systemd.until(() => systemd.stdout.includes('READY=1') && lastStatus() === 'No devices');
+  const healthy = 'HEALTHY: 1 mirror in sync';
+  const details = 'For details, run: dmio status';
+  await expectStatusAfter('create data --mirror a.img b.img --size 1M', healthy);
+  await expectStatusAfter(
+    'leg fail data b.img',
+    `data is DEGRADED (1 of 2 legs in sync). ${details}`,
+  );
+  await expectStatusAfter('leg re-add data b.img', healthy);
+  await expectStatusAfter('suspend data', `data is SUSPENDED. ${details}`);
+  await expectStatusAfter('resume data', healthy);
+  expect(await daemon.stop()).toBe(0);
+  await systemd.until(() => systemd.stdout.includes('STOPPING=1'));
+  expect(lastStatus()).toMatch(/^Stopping/);
+
+  const lines = daemon.stderr.trimEnd().split('\n');
+  expect(lines).toContain(`<6>ready (control: ${join(folder, 'control.sock')})`);
+  expect(lines.filter((line) => !/^<[2-7]>[^{]/.test(line))).toEqual([]);
+});
