@@ -10,6 +10,8 @@ import { LegTimeout } from './leg-timeout.ts';
 import { isOfAnEmptied, type Leg } from './leg.ts';
 import type { Mirror } from './state.ts';
 
+const UNREACHABLE = { code: 'unreachable' } as const;
+
 /** Counts each leg's bios, and has an eye on how long they take. */
 export class LegWatch implements BioWatch, Completion {
   private readonly clock: Clock;
@@ -57,7 +59,7 @@ export class LegWatch implements BioWatch, Completion {
   }
 
   private noteGone(leg: Leg): void {
-    if (leg.isActive) this.set.reach.lost(leg, { code: 'unreachable' });
+    if (leg.isActive) this.set.reach.lost(leg, UNREACHABLE);
   }
 
   private noteBack(leg: Leg): void {

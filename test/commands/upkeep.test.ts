@@ -136,7 +136,9 @@ describe('scrub', () => {
     expect(ended).toMatchObject({ state: 'done', doneBytes: 2 ** 24, mismatchedSectors: 1 });
     const kinds = (await ok('events data --json')).trim().split('\n');
     const events = kinds.map((line) => JSON.parse(line) as EventStatus);
-    const resumed = events.filter(({ kind, details }) => kind === 'scrub-started' && details['firstRegion'] !== 0);
+    const resumed = events.filter(
+      ({ kind, details }) => kind === 'scrub-started' && details['firstRegion'] !== 0,
+    );
     expect(resumed).toHaveLength(1);
   });
 });
