@@ -50,10 +50,10 @@ describe('a device that is failed because its legs are away', () => {
       await start();
       expect(await status()).toMatchObject({ state: 'failed' });
       expect((await status()).reason).toMatch(
-        /a\.img does not exist; .* names now: dmio assemble LEG\.\.\.. To retry, run: dmio resume data$/,
+        /a\.img does not exist; .* names now: dmio assemble LEG\.\.\.\. To retry, run: dmio resume data$/,
       );
       await refused(1, /device data is failed: .*a\.img does not exist/, 'resume data');
-      const failed = /device data is failed: .*. To retry, run: dmio resume data/;
+      const failed = /device data is failed: .*\. To retry, run: dmio resume data/;
       await refused(1, failed, 'reload data --table', '0 8 zero');
       for (const line of ['suspend', 'stats', 'scrub', 'leg fail', 'leg re-add']) {
         await refused(1, failed, `${line} data${line.startsWith('leg') ? ' 0' : ''}`);
@@ -191,7 +191,7 @@ describe.each(['core', 'disk=log'])('with the log %s', (kind) => {
     await ok('leg fail data b.img');
     await io('data', 'read -P 7 0 512k', 'read -P 8 512k 512k', 'read -P 9 1M 1M');
     expect(await ok('remove data')).toMatch(
-      /^removed data\nnot in sync, .*: \S*b\.img \(failed\)\nto bring it back: dmio create /,
+      /^removed data\nthese legs are not in sync, .*: \S*b\.img \(failed\)\nto bring it back: dmio create /,
     );
   });
 });
