@@ -122,7 +122,7 @@ describeAsRoot('a state directory on a full disk', () => {
     fill(small);
     leg.break();
     const during = await startWriter();
-    await daemon.until(() => daemon.stderr.includes('cannot write the mirror state file'));
+    await daemon.until(() => daemon.stderr.includes('cannot write the device record'));
     await daemon.stop('SIGKILL');
     await during.stop();
     leg.heal();
