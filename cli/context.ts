@@ -6,7 +6,7 @@ import { parseSize, SIZE_FORMAT } from '../core/base/units.ts';
 import { ControlError } from '../core/control/error.ts';
 import { isLegUri, legNameError } from '../core/control/leg-name.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../core/control/messages.ts';
-import { WHEN_ALONE } from '../core/control/when-alone.ts';
+import { ON_PEER_LOSS } from '../core/control/on-peer-loss.ts';
 import { call, Connection } from './client.ts';
 
 export const DEFAULT_CONTROL = '/run/dmiod/control.sock';
@@ -86,10 +86,10 @@ export function checksumsOption(): Option {
   return new Option('--checksums <WORD>', help).choices(['on', 'off']);
 }
 
-export function whenAloneOption(): Option {
+export function onPeerLossOption(): Option {
   const help =
-    'without a leg that another host could start from: go on (default); or hold clients until it is back, with ask also until dmio alone';
-  return new Option('--when-alone <WORD>', help).choices(WHEN_ALONE);
+    'without a leg that another host could start from: go on (default); or hold clients until it is back, with ask also until dmio confirm-fenced';
+  return new Option('--on-peer-loss <WORD>', help).choices(ON_PEER_LOSS);
 }
 
 /** A number is never a path here: a file called 1 is ./1. */

@@ -3,7 +3,7 @@ import { Command, CommanderError } from 'commander';
 import { ControlError, EXIT, oneLine } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
 import { adviceOn } from './advice.ts';
-import { addAlone } from './commands/alone.ts';
+import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
 import { addAttach } from './commands/attach.ts';
 import { addChecksums } from './commands/checksums.ts';
@@ -70,7 +70,15 @@ const GROUPS = {
     addChecksums,
     addDoctor,
   ],
-  'More:': [addServe, addResync, addAlone, addCompletion, addComplete, addManual, addVersion],
+  'More:': [
+    addServe,
+    addResync,
+    addConfirmFenced,
+    addCompletion,
+    addComplete,
+    addManual,
+    addVersion,
+  ],
   'As dmsetup does:': [
     addTable,
     addInfo,

@@ -8,7 +8,7 @@ import {
 } from '../core/control/safety.ts';
 import { shellWord } from '../core/control/shell-word.ts';
 import type { DeviceStatus, LegStatus } from '../core/control/status.ts';
-import { heldWords } from '../core/control/when-alone.ts';
+import { heldWords } from '../core/control/on-peer-loss.ts';
 import { differenceText } from './format-upkeep.ts';
 import type { Color, Line } from './text.ts';
 

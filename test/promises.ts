@@ -97,7 +97,10 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
     targets: ['commands/cli', 'tells versions and targets'],
     doctor: ['commands/cli', 'the doctor examines the machine without a daemon'],
     completion: ['commands/cli', 'completion is of the shell'],
-    alone: ['commands/alone', 'holds clients until the other host is said to be fenced'],
+    'confirm-fenced': [
+      'commands/on-peer-loss',
+      'holds clients until the other host is said to be fenced',
+    ],
     checksums: ['commands/checksums', 'keeps them of a mirror that runs'],
     verify: ['commands/checksums', 'proves a backup good'],
     complete: ['commands/cli', 'completion is of the shell'],
@@ -210,8 +213,8 @@ export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>>
       'unit/mirror/other-host',
       'the host that finds the other one in a superblock writes no more',
     ],
-    'with --when-alone ask or wait clients are held without the other host': [
-      'commands/alone',
+    'with --on-peer-loss wait-for-fence or wait clients are held without the other host': [
+      'commands/on-peer-loss',
       'goes on as soon as the leg is back',
     ],
     'copies of a bad leg do not outvote the good one': [

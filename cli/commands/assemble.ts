@@ -1,14 +1,14 @@
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
-import { heldWords, type WhenAlone } from '../../core/control/when-alone.ts';
-import { absoluteLeg, Context, legsOption, whenAloneOption, withExample } from '../context.ts';
+import { heldWords, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import { absoluteLeg, Context, legsOption, onPeerLossOption, withExample } from '../context.ts';
 
 interface AssembleOptions {
   name?: string;
   force?: boolean;
   metadata?: string;
   restart: boolean;
-  whenAlone?: WhenAlone;
+  onPeerLoss?: OnPeerLoss;
 }
 
 export function addAssemble(program: Command): void {
@@ -20,7 +20,7 @@ export function addAssemble(program: Command): void {
     .option('--force', 'leave out legs that are none of the mirror, or damaged')
     .option('--no-restart', 'the next daemon forgets it: for a mirror that a cluster starts')
     .option('--metadata <PLACE>', 'where its metadata is: internal (default) or external:DIR')
-    .addOption(whenAloneOption());
+    .addOption(onPeerLossOption());
   withExample(
     command,
     'dmio assemble /srv/a.img /srv/b.img',

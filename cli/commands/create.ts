@@ -5,7 +5,7 @@ import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { legCountError } from '../../core/control/leg-name.ts';
 import type { CreateReport } from '../../core/control/status.ts';
-import type { WhenAlone } from '../../core/control/when-alone.ts';
+import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import {
   absoluteLeg,
   Context,
@@ -18,7 +18,7 @@ import {
   VERIFY_READS_HELP,
   legsOption,
   sizeOption,
-  whenAloneOption,
+  onPeerLossOption,
   withExample,
   wordsOption,
 } from '../context.ts';
@@ -36,7 +36,7 @@ interface CreateOptions {
   slowLeg?: string;
   checksums?: 'on' | 'off';
   verifyReads?: boolean;
-  whenAlone?: WhenAlone;
+  onPeerLoss?: OnPeerLoss;
   writeMostly?: string[];
   assumeClean?: boolean;
   readOnly?: boolean;
@@ -74,7 +74,7 @@ export function addCreate(program: Command): void {
     )
     .addOption(checksumsOption())
     .option('--verify-reads', VERIFY_READS_HELP)
-    .addOption(whenAloneOption())
+    .addOption(onPeerLossOption())
     .option('--write-mostly <LEG...>', 'legs that are read only where no other is good', legsOption)
     .option('--assume-clean', 'the legs are equal already: no first resync')
     .option('--read-only', 'refuse writes, and write nothing to the legs')

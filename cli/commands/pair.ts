@@ -38,7 +38,7 @@ function sentenceOf({ name, host, served, waitsFor, sides }: Pair): string {
     return `${name} is not served, as far as this host can see; ${host} served it last.${waits}`;
   }
   if (wanted === '') return `${name} is served by this host, ${host}.`;
-  const way = `When that host is fenced: dmio alone ${shellWord(name)}`;
+  const way = `When that host is fenced: dmio confirm-fenced ${shellWord(name)}`;
   return `${name} is on this host, ${host}, and its clients wait for ${wanted}. ${way}`;
 }
 

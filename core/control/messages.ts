@@ -13,7 +13,7 @@ import { ControlError } from './error.ts';
 import type { PairReport } from './pair.ts';
 import { parseJson } from './reply.ts';
 import type {
-  AloneReport,
+  ConfirmFencedReport,
   AssembleReport,
   AttachedReport,
   AttachReport,
@@ -42,7 +42,7 @@ import type {
   VersionReport,
   WaitReport,
 } from './status.ts';
-import { WHEN_ALONE } from './when-alone.ts';
+import { ON_PEER_LOSS } from './on-peer-loss.ts';
 
 /** Longest request line: 64 legs of PATH_MAX bytes fit. */
 export const MAX_REQUEST_BYTES = 512 * 1024;
@@ -83,7 +83,7 @@ const COMMAND_ARGS = {
     checksums: z.enum(['on', 'off']).optional(),
     /** Checks clients' reads by them. */
     verifyReads: z.boolean().optional(),
-    whenAlone: z.enum(WHEN_ALONE).optional(),
+    onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
     /** Those of `mirror` that are read only where no other leg is good. */
     writeMostly: z.array(z.string()).optional(),
     assumeClean: z.boolean().optional(),
@@ -100,7 +100,7 @@ const COMMAND_ARGS = {
     restart: z.boolean().optional(),
     /** As of `create`. */
     metadata: z.string().optional(),
-    whenAlone: z.enum(WHEN_ALONE).optional(),
+    onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
     cwd: z.string().optional(),
   }),
   remove: z.strictObject({ name: z.string(), force: z.boolean().optional() }),
@@ -186,7 +186,7 @@ const COMMAND_ARGS = {
     waitMs: z.int().nonnegative().max(3_600_000).optional(),
   }),
   /** Without `legs`: all that are waited for. */
-  alone: z.strictObject({
+  'confirm-fenced': z.strictObject({
     name: z.string(),
     legs: z.array(z.string()).optional(),
     force: z.boolean().optional(),
@@ -233,7 +233,7 @@ export interface CommandResults {
   resize: ResizeReport;
   checksums: ChecksumsReport;
   message: MessageReport;
-  alone: AloneReport;
+  'confirm-fenced': ConfirmFencedReport;
   'leg-add': LegAddReport;
   'leg-fail': LegReport;
   'leg-remove': LegRemoveReport;

@@ -2,7 +2,7 @@
 import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
 import { oneLine, type ErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
-import type { WhenAlone } from './when-alone.ts';
+import type { OnPeerLoss } from './on-peer-loss.ts';
 
 /** `degraded`: serving with fewer good legs. */
 export type DeviceState = 'in-sync' | 'degraded' | 'resyncing' | 'suspended' | 'failed';
@@ -162,7 +162,7 @@ export interface DeviceStatus {
   /** The target's name; several are joined by `+`. Null: nobody can read the table. */
   readonly target: string | null;
   readonly state: DeviceState;
-  readonly whenAlone: WhenAlone;
+  readonly onPeerLoss: OnPeerLoss;
   /** Clients are held, and it is `suspended`, until these legs are back or given up. */
   readonly waitsFor: readonly string[];
   readonly uri: string | null;
@@ -273,14 +273,14 @@ export interface AssembleReport {
   readonly sizeBytes: number;
   readonly uri: string | null;
   readonly state: DeviceState;
-  readonly whenAlone: WhenAlone;
+  readonly onPeerLoss: OnPeerLoss;
   readonly waitsFor: readonly string[];
   readonly legs: readonly LegStatus[];
   /** Legs that were named and are none of the set. */
   readonly leftOut: readonly string[];
 }
 
-export interface AloneReport {
+export interface ConfirmFencedReport {
   readonly name: string;
   /** Legs that were waited for until now, and those that still are. */
   readonly givenUp: readonly string[];

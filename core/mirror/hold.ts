@@ -1,14 +1,15 @@
 import type { Leg } from './leg.ts';
-import type { MirrorOptions, WhenAlone } from './options.ts';
+import type { MirrorOptions, OnPeerLoss } from './options.ts';
 import type { Mirror } from './state.ts';
 
 /**
- * `--when-alone ask|wait`: a leg that another host could start from is not left behind while it may call itself in
+ * Implements `--on-peer-loss wait-for-fence|wait`.
+ * A leg that another host could start from is not left behind while it may call itself in
  * sync (`Leg.mayStartAlone`). While such a leg is out nothing is recorded, so nothing is acknowledged or read: the
  * other host finds it as a crash would have left it. The hold ends when the leg is back, or an operator gives it up.
  */
 export class Hold {
-  readonly rule: WhenAlone;
+  readonly rule: OnPeerLoss;
   /** Called from the loop when a hold has begun. */
   onBegin: (() => void) | null = null;
   private readonly set: Mirror;
@@ -17,11 +18,11 @@ export class Hold {
   private told: readonly Leg[] = [];
   private isEnding = false;
 
-  constructor(set: Mirror, { whenAlone = 'go-on', isShared, legs }: MirrorOptions) {
+  constructor(set: Mirror, { onPeerLoss = 'continue', isShared, legs }: MirrorOptions) {
     this.set = set;
-    this.rule = whenAlone;
+    this.rule = onPeerLoss;
     // Only legs that carry the metadata can be started elsewhere.
-    const applies = whenAlone !== 'go-on' && set.dirtyLog.isOnLegs;
+    const applies = onPeerLoss !== 'continue' && set.dirtyLog.isOnLegs;
     this.isShared = (leg) => applies && isShared?.(leg) === true;
     for (const [i, leg] of set.legs.entries()) {
       if (leg.state === 'in-sync' || legs[i]?.wasIn === true) this.noteMember(leg);

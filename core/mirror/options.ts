@@ -77,8 +77,8 @@ export interface MirrorOptions {
   readonly avoidsSlowLegs?: boolean;
   /** Which slow leg is put out; left out: none. */
   readonly slowLeg?: SlowLegRule | undefined;
-  /** Left out: `go-on`. */
-  readonly whenAlone?: WhenAlone | undefined;
+  /** Left out: `continue`. */
+  readonly onPeerLoss?: OnPeerLoss | undefined;
   /** By a leg's name: another host could start from it. Left out: from none. */
   readonly isShared?: (leg: string) => boolean;
   /** On legs that carry the log and have room for them. Left out: if some leg has them. */
@@ -101,8 +101,8 @@ export interface MirrorOptions {
   readonly onEvent?: (event: MirrorEvent) => void;
 }
 
-/** Without a leg that another host could start from; `ask` and `wait` hold clients (hold.ts). */
-export type WhenAlone = 'go-on' | 'ask' | 'wait';
+/** Without a leg that another host could start from; `wait-for-fence` and `wait` hold clients (hold.ts). */
+export type OnPeerLoss = 'continue' | 'wait-for-fence' | 'wait';
 
 /** A leg so many times slower than the fastest, for so long. */
 export interface SlowLegRule {

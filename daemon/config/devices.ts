@@ -77,7 +77,7 @@ function rulesIn(config: DeviceConfig): MirrorRules {
     slowLeg: config['slow-leg'],
     checksums: config.checksums,
     verifyReads: config['verify-reads'],
-    whenAlone: config['when-alone'],
+    onPeerLoss: config['on-peer-loss'],
   };
 }
 

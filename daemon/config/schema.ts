@@ -8,7 +8,7 @@ import { legNameError } from '../../core/control/leg-name.ts';
 import { LEG_TIMEOUT, legTimeoutError } from '../../core/control/leg-timeout.ts';
 import { parseLegWord, type LegSetting } from '../../core/control/leg-words.ts';
 import { parseSlowLeg, SLOW_LEG_FORMAT } from '../../core/control/slow-leg.ts';
-import { WHEN_ALONE } from '../../core/control/when-alone.ts';
+import { ON_PEER_LOSS } from '../../core/control/on-peer-loss.ts';
 import { parseReadPolicy, READ_POLICY_FORMAT } from '../plane/parse-read-policy.ts';
 import { regionCountError } from '../plane/geometry.ts';
 import { isRegionSize, legsError } from '../devices/request.ts';
@@ -139,7 +139,9 @@ const device = z
       'slow-leg': slowLeg.optional(),
       checksums: z.enum(['on', 'off'], { error: 'expected "on" or "off"' }).optional(),
       'verify-reads': boolean.optional(),
-      'when-alone': z.enum(WHEN_ALONE, { error: 'expected "go-on", "ask" or "wait"' }).optional(),
+      'on-peer-loss': z
+        .enum(ON_PEER_LOSS, { error: 'expected "continue", "wait-for-fence" or "wait"' })
+        .optional(),
       'write-mostly': z.array(path, { error: 'expected an array of legs' }).optional(),
       'read-only': boolean.optional(),
       'assume-clean': boolean.optional(),
@@ -209,7 +211,7 @@ const MIRROR_KEYS = [
   'slow-leg',
   'checksums',
   'verify-reads',
-  'when-alone',
+  'on-peer-loss',
   'write-mostly',
   'assume-clean',
 ] as const;

@@ -129,7 +129,7 @@ const COMMANDS: Commands = {
     name,
     answer: await manager.message(name, sector ?? 0, words),
   }),
-  alone: ({ name, legs = [], force }, { manager }) =>
+  'confirm-fenced': ({ name, legs = [], force }, { manager }) =>
     manager.legsOf(name).giveUp(legs, force === true),
   'leg-add': ({ name, leg, ...options }, context, signal) =>
     addLeg(name, { leg, replaces: null }, options, context, signal),
@@ -246,7 +246,7 @@ async function create(
 }
 
 async function assemble(
-  { legs: paths, name: asked, force, metadata, whenAlone, cwd, restart }: CommandArgs<'assemble'>,
+  { legs: paths, name: asked, force, metadata, onPeerLoss, cwd, restart }: CommandArgs<'assemble'>,
   { manager, uriOf }: CommandContext,
 ): Promise<CommandResults['assemble']> {
   if (paths.length === 0) throw new ControlError('bad-argument', 'no leg is given');
@@ -254,7 +254,7 @@ async function assemble(
   const { device, leftOut } = await manager.assemble(paths, asked ?? null, {
     force: force === true,
     restart: restart === false ? false : undefined,
-    whenAlone,
+    onPeerLoss,
     folder: externalFolderOf(mapMetadataPath(metadata, (path) => resolve(cwd ?? '/', path))),
   });
   const { name } = device;
@@ -266,7 +266,7 @@ async function assemble(
     sizeBytes,
     uri: uriOf(name),
     state: status.state,
-    whenAlone: status.whenAlone,
+    onPeerLoss: status.onPeerLoss,
     waitsFor: status.waitsFor,
     legs: status.legs,
     leftOut,

@@ -4,7 +4,7 @@
  */
 import { ControlError } from '../../core/control/error.ts';
 import { isExport, isLegUri } from '../../core/control/leg-name.ts';
-import { ONLY_ON_LEGS, type WhenAlone } from '../../core/control/when-alone.ts';
+import { ONLY_ON_LEGS, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import { rulesOf, type DeviceIdentity, type DeviceRecord } from '../state/device-record.ts';
 import type { Device } from './device.ts';
 import { OpenLegs, type OpenLegsOptions } from '../legs/open-legs.ts';
@@ -40,7 +40,7 @@ export interface AssembleOptions {
   /** See `DeviceIdentity`. */
   readonly restart?: false | undefined;
   /** Left out: as the device's record has it. */
-  readonly whenAlone?: WhenAlone | undefined;
+  readonly onPeerLoss?: OnPeerLoss | undefined;
 }
 
 /** @throws ControlError bad-leg, would-lose-data, and what opening refuses; nothing is open then */
@@ -63,8 +63,8 @@ export async function openSet(
   }
 }
 
-function holdsClients({ whenAlone = 'go-on' }: AssembleOptions): boolean {
-  return whenAlone !== 'go-on';
+function holdsClients({ onPeerLoss = 'continue' }: AssembleOptions): boolean {
+  return onPeerLoss !== 'continue';
 }
 
 function openingOf(
@@ -182,7 +182,7 @@ export async function buildOpened(
   context: BuildContext,
 ): Promise<Assembly> {
   const { legs, paths, options } = found;
-  const { folder, restart, whenAlone } = options;
+  const { folder, restart, onPeerLoss } = options;
   try {
     const away = paths.filter((path) => isExport(path) && legs.missing.has(path));
     const asFound = await takeOver(found);
@@ -203,13 +203,13 @@ export async function buildOpened(
     const table = [tableOfPlan(plan, folder)];
     // The next start must hear of it when legs have moved, or their servers know this host by another number.
     const isWhereItWas = table[0] === record?.table[0] && !paths.some(isLegUri);
-    const isAsItWas = isWhereItWas && (whenAlone ?? record?.whenAlone) === record?.whenAlone;
+    const isAsItWas = isWhereItWas && (onPeerLoss ?? record?.onPeerLoss) === record?.onPeerLoss;
     const identity: DeviceIdentity = {
       name,
       source: record?.source ?? 'create',
       table,
       readOnly: record?.readOnly ?? false,
-      ...rulesOf({ ...record, whenAlone: whenAlone ?? record?.whenAlone }),
+      ...rulesOf({ ...record, onPeerLoss: onPeerLoss ?? record?.onPeerLoss }),
       cache: record?.cache ?? {},
       blockBytes: record?.blockBytes,
       restart,

@@ -122,7 +122,7 @@ export class Device {
       sizeBytes,
       target: [...new Set(targets)].join('+'),
       state,
-      whenAlone: snapshot.whenAlone,
+      onPeerLoss: snapshot.onPeerLoss,
       waitsFor: snapshot.waitsFor,
       uri,
       connections: this.connections,

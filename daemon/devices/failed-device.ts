@@ -89,7 +89,7 @@ export class FailedDevice {
       sizeBytes: this.sizeBytes(),
       target: this.targetNames(),
       state: 'failed',
-      whenAlone: this.record?.whenAlone ?? 'go-on',
+      onPeerLoss: this.record?.onPeerLoss ?? 'continue',
       waitsFor: [],
       uri: null,
       connections: 0,

@@ -2,7 +2,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ControlError } from '../../core/control/error.ts';
 import { isExport, lowerNameOf } from '../../core/control/leg-name.ts';
-import type { AloneReport, LegStatus } from '../../core/control/status.ts';
+import type { ConfirmFencedReport, LegStatus } from '../../core/control/status.ts';
 import { isIn } from '../../core/mirror/leg.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import { newFileProblem } from '../fsio/new-file.ts';
@@ -155,12 +155,12 @@ export class LegChanges {
   }
 
   /** Not one after the other: a change under way may be waiting for this. @throws ControlError no-leg; busy; io */
-  async giveUp(wanted: readonly string[], force: boolean): Promise<AloneReport> {
+  async giveUp(wanted: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
     const legs = await Promise.all(wanted.map((leg) => this.called(leg)));
     const { runner } = this.work;
     // An operator may know before the mirror does that the other host is gone: a write to all legs finds it out.
     await runner.call('record-anew', null).catch(() => undefined);
-    return runner.call('alone', { legs, force });
+    return runner.call('confirm-fenced', { legs, force });
   }
 
   /** When the device started. */

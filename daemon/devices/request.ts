@@ -5,7 +5,7 @@ import { cacheModes, type CacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { legCountError } from '../../core/control/leg-name.ts';
 import { legTimeoutError } from '../../core/control/leg-timeout.ts';
-import { ONLY_ON_LEGS } from '../../core/control/when-alone.ts';
+import { ONLY_ON_LEGS } from '../../core/control/on-peer-loss.ts';
 import { parseSlowLeg, SLOW_LEG_FORMAT } from '../../core/control/slow-leg.ts';
 import { nameError } from '../../core/control/name.ts';
 import type { DeviceSource } from '../../core/control/status.ts';
@@ -101,7 +101,8 @@ export function checkRequest(request: DeviceRequest): void {
   }
   checkSlowLeg(request);
   checkChecksums(request);
-  if ((request.whenAlone ?? 'go-on') !== 'go-on' && !isOnLegs(request)) throw bad(ONLY_ON_LEGS);
+  if ((request.onPeerLoss ?? 'continue') !== 'continue' && !isOnLegs(request))
+    throw bad(ONLY_ON_LEGS);
   // Of a table they are checked when its legs are known.
   if (mirror !== undefined) checkLegTimeouts(request, mirror);
 }

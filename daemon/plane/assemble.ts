@@ -215,7 +215,7 @@ function makeSet(
   environment: TargetEnvironment,
   clients: IoStats,
 ): MirrorSet {
-  const { readPolicy, legTimeout = [], slowLeg, checksums, verifyReads, whenAlone } = rules;
+  const { readPolicy, legTimeout = [], slowLeg, checksums, verifyReads, onPeerLoss } = rules;
   return new MirrorSet({
     ...environment,
     ...start,
@@ -227,7 +227,7 @@ function makeSet(
     slowLeg: slowLeg === undefined ? undefined : parseSlowLeg(slowLeg),
     keepsChecksums: checksums === undefined ? undefined : checksums === 'on',
     verifyReads,
-    whenAlone,
+    onPeerLoss,
     isShared: isLegUri,
     clients,
     eventNr,

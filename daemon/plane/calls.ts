@@ -11,7 +11,7 @@ import { TableError } from '../../core/dm/target.ts';
 import type { MirrorRecord } from '../../core/mirror/durable/record.ts';
 import type { Assembled } from './assemble.ts';
 import { orderBlock, type BlockAnswer, type BlockOrder } from '../legs/lower-device.ts';
-import { heldError, refuseWhileHeld } from './when-alone.ts';
+import { heldError, refuseWhileHeld } from './on-peer-loss.ts';
 import { LEG_HANDLERS, type LegCalls, type Answer } from './leg-calls.ts';
 import { orderResync, orderScrub, statsOf } from './mirror-orders.ts';
 import type { DeviceStats, ResyncOrder, ScrubOrder, UpkeepAnswer } from './mirror-orders.ts';

@@ -3,7 +3,7 @@ import type { LegMetadata } from '../../core/mirror/metadata/superblock.ts';
 import { errnoName } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
-import type { AloneReport, LegReport } from '../../core/control/status.ts';
+import type { ConfirmFencedReport, LegReport } from '../../core/control/status.ts';
 import { askOthers } from '../../core/mirror/ask-others.ts';
 import {
   addLeg,
@@ -26,7 +26,7 @@ import { RemoteDevice } from '../../core/remote/device.ts';
 import type { Remembered } from '../../core/remote/known-content.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { Assembled } from './assemble.ts';
-import { heldError, refuseWhileHeld, waitsForOf } from './when-alone.ts';
+import { heldError, refuseWhileHeld, waitsForOf } from './on-peer-loss.ts';
 import { orderBlock, type BlockAnswer, type BlockOrder } from '../legs/lower-device.ts';
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
@@ -51,9 +51,9 @@ export interface LegCalls {
   /** `leg`: as the user named it or its number, here and below. */
   'leg-facts': { readonly args: { readonly leg: string }; readonly value: LegFacts };
   /** Legs that are waited for are given up: these, or all if none is named. */
-  alone: {
+  'confirm-fenced': {
     readonly args: { readonly legs: readonly string[]; readonly force: boolean };
-    readonly value: AloneReport;
+    readonly value: ConfirmFencedReport;
   };
   /** For who reads and writes the metadata of a set that is frozen. */
   'leg-block': {
@@ -154,13 +154,13 @@ export const LEG_HANDLERS: LegHandlers = {
     answer.done(null);
   },
 
-  alone: (parts, { legs, force }, answer) => {
+  'confirm-fenced': (parts, { legs, force }, answer) => {
     const set = setOf(parts);
     const named = legs.map((leg) => findLeg(set, leg));
     const given = set.hold.waitsFor.filter((leg) => named.length === 0 || named.includes(leg));
     const givenUp = given.map(({ name }) => name);
     if (given.length > 0 && set.hold.rule === 'wait' && !force) {
-      const why = `${set.name} is to wait for ${givenUp.join(' and ')} (--when-alone wait)`;
+      const why = `${set.name} is to wait for ${givenUp.join(' and ')} (--on-peer-loss wait)`;
       throw new ControlError('busy', `${why}; if the other host is fenced, --force goes on`);
     }
     set.hold.giveUp(given);

@@ -8,7 +8,7 @@ import type { MirrorSet } from '../../core/mirror/set.ts';
 import { mirrorStatus } from '../../core/mirror/status.ts';
 import { reportOf, type IoReport } from '../../core/stats/report.ts';
 import type { Assembled } from './assemble.ts';
-import { refuseWhileHeld } from './when-alone.ts';
+import { refuseWhileHeld } from './on-peer-loss.ts';
 import { findLeg, setOf } from './leg-calls.ts';
 import { scrubStatusOf } from './snapshot.ts';
 

@@ -7,12 +7,12 @@ import type {
   ResyncStatus,
   ScrubStatus,
 } from '../../core/control/status.ts';
-import type { WhenAlone } from '../../core/control/when-alone.ts';
+import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import { formatTable } from '../../core/dm/parse.ts';
 import { heatStrip } from '../../core/mirror/heat.ts';
 import { mirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
 import { remotesOf, type Assembled } from './assemble.ts';
-import { waitsForOf } from './when-alone.ts';
+import { waitsForOf } from './on-peer-loss.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { describeScrubFailure } from '../../core/control/device-text.ts';
 import type { MirrorSet } from '../../core/mirror/set.ts';
@@ -25,7 +25,7 @@ export interface DeviceSnapshot {
   readonly state: DeviceState;
   /** Why it has failed, where that is no matter of a mirror's legs. */
   readonly reason: DeviceReason | null;
-  readonly whenAlone: WhenAlone;
+  readonly onPeerLoss: OnPeerLoss;
   readonly waitsFor: readonly string[];
   readonly eventNr: number;
   readonly regions: MirrorStatus['regions'] | null;
@@ -43,7 +43,7 @@ export function snapshotOf(parts: Assembled, cells: number): DeviceSnapshot {
   const { mapped, mirror, exported } = parts;
   const { entries } = mapped.table;
   const common = {
-    whenAlone: mirror?.hold.rule ?? 'go-on',
+    onPeerLoss: mirror?.hold.rule ?? 'continue',
     waitsFor: waitsForOf(mirror),
     sizeBytes: bytesOfSectors(mapped.sectors),
     targets: entries.map(({ target }) => target.type.name),

@@ -8,7 +8,7 @@ import { CACHE_MODES, type CacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { problemOf } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
-import { WHEN_ALONE, type WhenAlone } from '../../core/control/when-alone.ts';
+import { ON_PEER_LOSS, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import type { DeviceReason, DeviceSource } from '../../core/control/status.ts';
 import { splitWords } from '../../core/dm/args.ts';
 import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
@@ -50,7 +50,7 @@ const deviceRecord = z.strictObject({
   slowLeg: z.string().optional(),
   checksums: z.enum(['on', 'off']).optional(),
   verifyReads: z.boolean().optional(),
-  whenAlone: z.enum(WHEN_ALONE).optional(),
+  onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
   blockBytes: count.optional(),
   writer: z.strictObject({ id: z.string(), number: count }).optional(),
   restart: z.literal(false).optional(),
@@ -72,7 +72,7 @@ export interface MirrorRules {
   /** Clients' reads are checked by them. */
   readonly verifyReads?: boolean | undefined;
   /** Without a leg that another host could start from; left out: it goes on. */
-  readonly whenAlone?: WhenAlone | undefined;
+  readonly onPeerLoss?: OnPeerLoss | undefined;
 }
 
 export function rulesOf(said: MirrorRules): MirrorRules & Pick<DeviceIdentity, 'readPolicy'> {
@@ -84,7 +84,7 @@ export function rulesOf(said: MirrorRules): MirrorRules & Pick<DeviceIdentity, '
     slowLeg,
     checksums: wanted,
     verifyReads,
-    whenAlone: said.whenAlone,
+    onPeerLoss: said.onPeerLoss,
   };
 }
 
@@ -134,6 +134,24 @@ export function identityOf(record: DeviceRecord): DeviceIdentity {
   return identity;
 }
 
+/** The values of the former `whenAlone` key, and the `onPeerLoss` value that each one means. */
+const LEGACY_PEER_LOSS_POLICIES = new Map<unknown, OnPeerLoss>([
+  ['go-on', 'continue'],
+  ['ask', 'wait-for-fence'],
+  ['wait', 'wait'],
+]);
+
+/**
+ * Converts the `whenAlone` key of an older device record to `onPeerLoss`. An unknown value is left in place, so that
+ * validation rejects the record: falling back to the default policy could cause a split brain.
+ */
+function upgradePeerLossPolicy(record: unknown): unknown {
+  if (typeof record !== 'object' || record === null || !('whenAlone' in record)) return record;
+  const { whenAlone, ...rest } = record;
+  const onPeerLoss = LEGACY_PEER_LOSS_POLICIES.get(whenAlone);
+  return onPeerLoss === undefined ? record : { onPeerLoss, ...rest };
+}
+
 /** Reads a device file's text: what it says, or in words what is wrong with it. */
 export function parseDeviceFile(text: string, name: string): DeviceFile | string {
   let value: unknown;
@@ -142,7 +160,7 @@ export function parseDeviceFile(text: string, name: string): DeviceFile | string
   } catch {
     return 'is no JSON';
   }
-  const parsed = deviceRecord.safeParse(value);
+  const parsed = deviceRecord.safeParse(upgradePeerLossPolicy(value));
   if (!parsed.success) return `is no device record: ${problemOf(parsed.error)}`;
   if (parsed.data.name !== name) return `is the record of another device, "${parsed.data.name}"`;
   return parsed.data;

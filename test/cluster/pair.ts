@@ -142,7 +142,9 @@ export class Pair {
       .split('\n')
       .map((line) => line.split(' '))
       .filter(([atMs]) => Number(atMs) <= toMs);
-    const last = calls.findLast((words) => words.includes('assemble') || words.includes('alone'));
+    const last = calls.findLast(
+      (words) => words.includes('assemble') || words.includes('confirm-fenced'),
+    );
     const first = calls.find(([atMs, group]) => Number(atMs) >= fromMs && group === last?.[1]);
     return Number(first?.[0] ?? 0);
   }

@@ -115,7 +115,7 @@ export const TROUBLES = {
     });
     // The way out that the refusal names.
     await idle.powerOff();
-    await serving.sh('dmio alone data');
+    await serving.sh('dmio confirm-fenced data');
     await cluster.write(40);
     await pair.boot(idle);
     await cluster.shown(serving, /Online: \[ node-a node-b \]/);

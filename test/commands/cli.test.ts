@@ -52,7 +52,7 @@ describe('a mirror', () => {
       sizeBytes: SIZE,
       target: 'mirror',
       state: 'in-sync',
-      whenAlone: 'go-on',
+      onPeerLoss: 'continue',
       waitsFor: [],
       uri: uriOf('data'),
       connections: 0,

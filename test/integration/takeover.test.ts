@@ -139,7 +139,7 @@ it('a host that is away is waited for, then left behind, and comes back by itsel
   const [a, b] = await twoHosts();
   await create(a, a.leg, b.leg);
   await a.ok('remove data');
-  const assemble = `assemble ${a.leg} ${b.leg} --when-alone ask --no-restart`;
+  const assemble = `assemble ${a.leg} ${b.leg} --on-peer-loss wait-for-fence --no-restart`;
   await a.ok(assemble);
   const book = new TagBook(MIB);
   const old = await a.client(book);
@@ -150,7 +150,7 @@ it('a host that is away is waited for, then left behind, and comes back by itsel
   expect((await b.dmio(`assemble ${a.leg} ${b.leg}`)).code).toBe(4);
   await b.ok(assemble);
   expect(await b.ok('pair')).toContain(`its clients wait for ${a.leg}. When that host is fenced`);
-  await b.ok('alone data');
+  await b.ok('confirm-fenced data');
   await b.write(book);
   expect(await b.ok('pair')).toMatch(/there .*missing +may not take over/);
   expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(32 * MIB);

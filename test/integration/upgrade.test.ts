@@ -58,7 +58,7 @@ function openFiles({ pid }: Running): string[] {
 it('serves every mirror with its data, leg states, peer-loss policy and events', async () => {
   await startDaemon(folder);
   for (const name of MIRRORS) expect([name, qemuIo(name, 'read -P 0x61 0 4k')]).toEqual([name, 0]);
-  expect(status('healthy')).toMatchObject({ state: 'in-sync', whenAlone: 'ask' });
+  expect(status('healthy')).toMatchObject({ state: 'in-sync', onPeerLoss: 'wait-for-fence' });
   const failedManually = {
     state: 'stale',
     cause: { code: 'failed-manually' },

@@ -1,6 +1,6 @@
 // Two hosts on one set of legs, each leg behind a server. Links are cut, packets come late, hosts are killed, and
-// either may take over at any moment. The cluster is as Pacemaker's: it fences the other host before `dmio alone`, and
-// never says that for legs that were given up before.
+// either may take over at any moment. The cluster is as Pacemaker's: it fences the other host before
+// `dmio confirm-fenced`, and never says that for legs that were given up before.
 import { SILENT_LOG, type Clock } from '../../core/base/ports.ts';
 import { Prng } from '../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
@@ -52,8 +52,8 @@ class Pair {
   readonly clock = new SimClock();
   readonly prng: Prng;
   readonly servers: readonly LegServer[];
-  /** With `go-on` nobody starts without all legs: nothing would keep two hosts apart. */
-  readonly rule: 'go-on' | 'ask';
+  /** With `continue` nobody starts without all legs: nothing would keep two hosts apart. */
+  readonly rule: 'continue' | 'wait-for-fence';
   /** What the cluster remembers: legs that were given up, until they are in sync again. */
   readonly givenUp = new Set<string>();
   /** Legs that a start or a re-add has taken in, until they are in sync on record. */
@@ -68,7 +68,7 @@ class Pair {
   constructor(seed: number, trace: Trace) {
     this.prng = new Prng(seed);
     this.trace = trace;
-    this.rule = this.prng.ratio(1, 6) ? 'go-on' : 'ask';
+    this.rule = this.prng.ratio(1, 6) ? 'continue' : 'wait-for-fence';
     const sectors = nativeLegSectors(SECTORS, REGION_SECTORS);
     const names = ['leg0', 'leg1', ...(this.prng.ratio(1, 3) ? ['leg2'] : [])];
     this.servers = names.map((name) => new LegServer(name, sectors, this.clock, this.prng));
@@ -104,17 +104,17 @@ class Pair {
       'heal',
       'kill',
       'take over',
-      'alone',
-      'alone',
+      'confirm-fenced',
+      'confirm-fenced',
     ]);
     const isNeeded = ![...this.lives.values()].some(({ isServing }) => isServing);
     if (!own.isUp) {
       this.say(`${host} is up`);
       own.isUp = true;
-    } else if (what === 'alone' && life?.mayGoOnAlone === true) {
+    } else if (what === 'confirm-fenced' && life?.mayGoOnAlone === true) {
       this.kill(at(HOSTS, 1 - HOSTS.indexOf(host)));
       life.goOnAlone();
-    } else if (what === 'take over' || (what === 'alone' && isNeeded)) {
+    } else if (what === 'take over' || (what === 'confirm-fenced' && isNeeded)) {
       this.lifeOn(host).assemble();
     } else if (what === 'kill') {
       this.kill(host);
@@ -279,7 +279,7 @@ class Life {
   assemble(): void {
     this.say('takes over');
     this.claim((links) => {
-      const wanted = this.pair.rule === 'go-on' ? this.links.length : 1;
+      const wanted = this.pair.rule === 'continue' ? this.links.length : 1;
       if (links.length >= wanted) this.start(links);
       else this.end('too few legs');
     });
@@ -335,7 +335,7 @@ class Life {
             ...parts,
             ...{ name: 'pair', loop, clock, log: SILENT_LOG, readPolicy: { kind: 'round-robin' } },
             ...(parts.dirtyLog && { dirtyLog: { ...parts.dirtyLog, cleanAfterMs: 150 } }),
-            whenAlone: pair.rule,
+            onPeerLoss: pair.rule,
             isShared: () => true,
             onEvent: (event) => this.say(describeEvent(event, 'pair')),
           });

@@ -34,7 +34,7 @@ export function device(more: Partial<DeviceStatus> = {}): DeviceStatus {
     sizeBytes: 2 ** 30,
     target: 'mirror',
     state: 'in-sync',
-    whenAlone: 'go-on',
+    onPeerLoss: 'continue',
     waitsFor: [],
     uri: null,
     connections: 0,

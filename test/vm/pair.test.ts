@@ -36,7 +36,7 @@ END
     before=$(timeouts)
     while [ $(timeouts) = $before ]; do sleep 1; done
     kill -0 $!
-    dmio alone data
+    dmio confirm-fenced data
     wait $!
     umount /mnt; mount /dev/nbd0 /mnt
     diff -r /usr/lib/udev /mnt/udev

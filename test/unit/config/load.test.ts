@@ -86,7 +86,7 @@ const LISTEN = 'unix:PATH or tcp:HOST:PORT';
 const KEYS =
   'control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, [hooks], allow-plain-tcp, allow, allow-read, [tls], [limits], [device.NAME]';
 const DEVICE_KEYS =
-  'mirror, linear, table, size, log, region-size, metadata, read-policy, cache, leg-timeout, slow-leg, checksums, verify-reads, when-alone, write-mostly, read-only, assume-clean, tls, allow, allow-read';
+  'mirror, linear, table, size, log, region-size, metadata, read-policy, cache, leg-timeout, slow-leg, checksums, verify-reads, on-peer-loss, write-mostly, read-only, assume-clean, tls, allow, allow-read';
 const SIZES = 'a size such as 4096, 64KiB, 64K, 1GiB, 1G or 8s (sectors)';
 
 const NO_FILE =

@@ -1,4 +1,4 @@
-// --when-alone ask: clients are held while a leg is out that another host could start from.
+// --on-peer-loss wait-for-fence: clients are held while a leg is out that another host could start from.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { failLeg, readdLeg, whenDurable } from '../../../core/mirror/membership.ts';
@@ -8,7 +8,7 @@ import { NativeWorld } from './native-world.ts';
 /** Leg 0 is this host's own. */
 function pair(legs = 2): NativeWorld {
   const world = new NativeWorld(8, { legs });
-  world.rules = { whenAlone: 'ask', isShared: (leg) => leg !== 'leg0' };
+  world.rules = { onPeerLoss: 'wait-for-fence', isShared: (leg) => leg !== 'leg0' };
   world.start();
   expect(world.write(1)).toBe(0);
   return world;

@@ -1,4 +1,4 @@
-// --when-alone and dmio alone: what an operator and a client see of a mirror that waits for the other host's leg.
+// --on-peer-loss and dmio confirm-fenced: what an operator and a client see of a mirror that waits for the other host's leg.
 import { nbdkit, type SocketServer } from '../support/remote-servers.ts';
 import {
   MIB,
@@ -27,7 +27,7 @@ async function cutOff(rule: string): Promise<void> {
   blank('far.img', 9 * MIB);
   server = await nbdkit(path('.'), 'far', 'file', path('far.img')).start();
   await start('engine = "auto"\nre-add-delay = 600\n');
-  await ok(`create data --size 8M --when-alone ${rule} --mirror a.img`, far());
+  await ok(`create data --size 8M --on-peer-loss ${rule} --mirror a.img`, far());
   await inSync();
   await server.kill();
 }
@@ -35,12 +35,12 @@ async function cutOff(rule: string): Promise<void> {
 afterEach(() => server.kill());
 
 it('holds clients until the other host is said to be fenced, and refuses changes meanwhile', async () => {
-  await cutOff('ask');
+  await cutOff('wait-for-fence');
   const written = write(1, 0, 1);
   await untilHeld();
-  expect(await status()).toMatchObject({ state: 'suspended', whenAlone: 'ask', waitsFor: [far()] });
+  expect(await status()).toMatchObject({ state: 'suspended', onPeerLoss: 'wait-for-fence', waitsFor: [far()] });
   const way =
-    'is available again. To continue now, fence the other host, then run: dmio alone data';
+    'is available again. To continue now, fence the other host, then run: dmio confirm-fenced data';
   expect(await ok('status')).toContain(`I/O is suspended until ${far()} ${way}\n`);
   for (const line of [
     'leg add data c.img --create',
@@ -53,17 +53,21 @@ it('holds clients until the other host is said to be fenced, and refuses changes
   ]) {
     await refused(5, way, line);
   }
-  expect(await ok('alone data')).toBe(`data does not wait for ${far()} any more\n`);
+  expect(await ok('confirm-fenced data')).toBe(`data does not wait for ${far()} any more\n`);
   await written;
   expect(await ok('--json events')).toMatch(/"device-io-suspended"[^]*"device-io-resumed"/);
-  expect(await ok('alone data')).toBe('data waits for no leg: nothing to do\n');
+  expect(await ok('confirm-fenced data')).toBe('data waits for no leg: nothing to do\n');
   await restart();
-  expect(await status()).toMatchObject({ state: 'degraded', whenAlone: 'ask', waitsFor: [] });
+  expect(await status()).toMatchObject({
+    state: 'degraded',
+    onPeerLoss: 'wait-for-fence',
+    waitsFor: [],
+  });
 });
 
 it('may be told so before it has missed the other host', async () => {
-  await cutOff('ask');
-  expect(await ok('alone data')).toBe(`data does not wait for ${far()} any more\n`);
+  await cutOff('wait-for-fence');
+  expect(await ok('confirm-fenced data')).toBe(`data does not wait for ${far()} any more\n`);
   await write(1, 0, 1);
 });
 
@@ -71,8 +75,8 @@ it('goes on as soon as the leg is back, also under a suspend that has met the ho
   await cutOff('wait');
   const written = write(2, 0, 1);
   await until(async () => (await status()).connections > 0);
-  await refused(5, 'dmio alone data --force', 'suspend data');
-  await refused(5, 'if the other host is fenced, --force goes on', 'alone data');
+  await refused(5, 'dmio confirm-fenced data --force', 'suspend data');
+  await refused(5, 'if the other host is fenced, --force goes on', 'confirm-fenced data');
   await server.start();
   await written;
   await inSync();
@@ -88,13 +92,13 @@ it('is stopped, started, removed and assembled while it holds', async () => {
   await until(async () => (await status()).connections > 0);
   await ok('remove data --force');
   expect(await errors).toHaveLength(1);
-  expect(await ok('assemble a.img --when-alone wait')).toContain('I/O is suspended until');
-  await ok('alone data 1 --force');
+  expect(await ok('assemble a.img --on-peer-loss wait')).toContain('I/O is suspended until');
+  await ok('confirm-fenced data 1 --force');
   await write(3, 0, 1);
-  await refused(2, 'go-on, ask, wait', 'assemble a.img --when-alone never');
+  await refused(2, 'continue, wait-for-fence, wait', 'assemble a.img --on-peer-loss never');
   await refused(
     2,
     'only a mirror with the native log',
-    'create x --mirror a b --log core --when-alone ask',
+    'create x --mirror a b --log core --on-peer-loss wait-for-fence',
   );
 });

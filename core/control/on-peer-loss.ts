@@ -1,21 +1,21 @@
 /** What a mirror does when it loses a leg that another host could start from (core/mirror/hold.ts). */
 import { shellWord } from './shell-word.ts';
 
-export const WHEN_ALONE = ['go-on', 'ask', 'wait'] as const;
-export type WhenAlone = (typeof WHEN_ALONE)[number];
+export const ON_PEER_LOSS = ['continue', 'wait-for-fence', 'wait'] as const;
+export type OnPeerLoss = (typeof ON_PEER_LOSS)[number];
 
 export const ONLY_ON_LEGS =
   'only a mirror with the native log, and its metadata on its legs, can wait for another host';
 
 interface Held {
   readonly name: string;
-  readonly whenAlone: WhenAlone;
+  readonly onPeerLoss: OnPeerLoss;
   readonly waitsFor: readonly string[];
 }
 
 /** What is the matter with a device that holds its clients, and what to do. */
-export function heldWords({ name, whenAlone, waitsFor }: Held): string {
+export function heldWords({ name, onPeerLoss, waitsFor }: Held): string {
   const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} available again`;
-  const command = `dmio alone ${shellWord(name)}${whenAlone === 'wait' ? ' --force' : ''}`;
+  const command = `dmio confirm-fenced ${shellWord(name)}${onPeerLoss === 'wait' ? ' --force' : ''}`;
   return `${name} is SUSPENDED: to prevent split brain, I/O is suspended until ${legs}. To continue now, fence the other host, then run: ${command}`;
 }

@@ -1,6 +1,6 @@
-/** A mirror that holds its clients (`--when-alone`): what is refused meanwhile. */
+/** A mirror that holds its clients (`--on-peer-loss`): what is refused meanwhile. */
 import { ControlError } from '../../core/control/error.ts';
-import { heldWords } from '../../core/control/when-alone.ts';
+import { heldWords } from '../../core/control/on-peer-loss.ts';
 import type { MirrorSet } from '../../core/mirror/set.ts';
 
 export function waitsForOf(set: MirrorSet | null): readonly string[] {
@@ -13,7 +13,7 @@ export function heldError(set: MirrorSet | null): ControlError | null {
   if (set === null || waitsFor.length === 0) return null;
   return new ControlError(
     'busy',
-    heldWords({ name: set.name, whenAlone: set.hold.rule, waitsFor }),
+    heldWords({ name: set.name, onPeerLoss: set.hold.rule, waitsFor }),
   );
 }
 

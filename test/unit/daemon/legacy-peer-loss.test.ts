@@ -1,0 +1,31 @@
+// Device records written before `--when-alone` was renamed to `--on-peer-loss` keep their policy.
+import { parseDeviceFile } from '../../../daemon/state/device-record.ts';
+
+function parseWith(whenAlone: string): ReturnType<typeof parseDeviceFile> {
+  const record = {
+    format: 2,
+    name: 'data',
+    source: 'create',
+    table: ['0 2048 mirror native 1 1024 2 /srv/a.img 0 /srv/b.img 0'],
+    readOnly: false,
+    readPolicy: 'least-pending',
+    whenAlone,
+    setUuid: null,
+    legs: [],
+  };
+  return parseDeviceFile(JSON.stringify(record), 'data');
+}
+
+it.each([
+  ['go-on', 'continue'],
+  ['ask', 'wait-for-fence'],
+  ['wait', 'wait'],
+])('loads whenAlone "%s" as onPeerLoss "%s"', (whenAlone, onPeerLoss) => {
+  const record = parseWith(whenAlone);
+  expect(record).toMatchObject({ name: 'data', onPeerLoss });
+  expect(record).not.toHaveProperty('whenAlone');
+});
+
+it('rejects an unknown whenAlone value instead of using the default policy', () => {
+  expect(parseWith('never')).toEqual(expect.stringContaining('whenAlone'));
+});
