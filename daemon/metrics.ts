@@ -97,7 +97,11 @@ export function metricsPage(
   counts: readonly DeviceCounts[],
 ): string {
   const page = new Page();
-  const info = page.metric('dmiod_info', 'gauge', 'Version of the daemon.');
+  const info = page.metric(
+    'dmiod_info',
+    'gauge',
+    'Always 1; the version label is the version of dmiod.',
+  );
   info.add(labelsOf({ version: VERSION }), 1);
   for (const device of devices) addStatus(page, device);
   const ofDevices = new RequestMetrics(page, 'device');
@@ -114,31 +118,69 @@ function addStatus(page: Page, device: DeviceStatus): void {
   const ofDevice = labelsOf({ device: name });
   const gauge = (metric: string, help: string, value: number, labels = ofDevice): void =>
     page.metric(`dmiod_${metric}`, 'gauge', help).add(labels, value);
-  gauge('device_state', 'The state a device is in: 1.', 1, labelsOf({ device: name, state }));
+  gauge(
+    'device_state',
+    'Always 1; the state label is the current state of the device.',
+    1,
+    labelsOf({ device: name, state }),
+  );
   // What is no mirror has one copy by design.
   if (legs.length > 0) {
-    gauge('device_safe', '1 while a mirror can lose any one leg.', isSafe(device) ? 1 : 0);
+    gauge(
+      'device_safe',
+      '1 if the mirror can lose any one leg without losing data, otherwise 0.',
+      isSafe(device) ? 1 : 0,
+    );
   }
-  if (sizeBytes !== null) gauge('device_size_bytes', 'Size of a device.', sizeBytes);
-  gauge('device_connections', 'NBD connections.', connections);
-  gauge('device_event_number', 'Events since the device was started.', eventNr);
+  if (sizeBytes !== null) gauge('device_size_bytes', 'Size of the device in bytes.', sizeBytes);
+  gauge('device_connections', 'Number of open NBD connections to the device.', connections);
+  gauge('device_event_number', 'Number of events since the device was started.', eventNr);
   if (regions !== null) {
-    gauge('regions_dirty', 'Regions being written.', regions.dirty);
-    gauge('regions_out_of_sync', 'Regions some leg lacks.', regions.outOfSync);
+    gauge(
+      'regions_dirty',
+      'Number of regions marked dirty because of recent or in-flight writes.',
+      regions.dirty,
+    );
+    gauge(
+      'regions_out_of_sync',
+      'Number of regions that are out of sync on at least one leg.',
+      regions.outOfSync,
+    );
   }
-  gauge('resync_running', '1 while a resync runs.', resync === null ? 0 : 1);
+  gauge('resync_running', '1 if a resync is in progress, otherwise 0.', resync === null ? 0 : 1);
   if (resync !== null) {
     const { doneBytes, totalBytes, etaSeconds } = resync;
-    gauge('resync_done_bytes', 'Copied by the resync.', doneBytes);
-    gauge('resync_total_bytes', 'To be copied by the resync.', totalBytes);
-    if (etaSeconds !== null) gauge('resync_left_seconds', 'Until it is done.', etaSeconds);
+    gauge('resync_done_bytes', 'Bytes copied so far by the current resync.', doneBytes);
+    gauge('resync_total_bytes', 'Total bytes that the current resync has to copy.', totalBytes);
+    if (etaSeconds !== null)
+      gauge(
+        'resync_left_seconds',
+        'Estimated seconds until the current resync finishes.',
+        etaSeconds,
+      );
   }
   if (scrub !== null) {
-    gauge('scrub_running', '1 while a scrub runs.', scrub.state === 'running' ? 1 : 0);
-    gauge('scrub_mismatched_sectors', 'Found by the last scrub.', scrub.mismatchedSectors);
-    gauge('scrub_repaired_sectors', 'Repaired by the last scrub.', scrub.repairedSectors);
-    gauge('scrub_unreadable_sectors', 'Found by the last scrub.', scrub.unreadableSectors);
-    gauge('legs_differ_bytes', 'Found by a scrub and not repaired.', scrub.mismatchedBytes);
+    gauge(
+      'scrub_running',
+      '1 if a scrub is running, otherwise 0.',
+      scrub.state === 'running' ? 1 : 0,
+    );
+    gauge(
+      'scrub_mismatched_sectors',
+      'Mismatched sectors found by the latest scrub.',
+      scrub.mismatchedSectors,
+    );
+    gauge('scrub_repaired_sectors', 'Sectors repaired by the latest scrub.', scrub.repairedSectors);
+    gauge(
+      'scrub_unreadable_sectors',
+      'Unreadable sectors found by the latest scrub.',
+      scrub.unreadableSectors,
+    );
+    gauge(
+      'legs_differ_bytes',
+      'Mismatched bytes that a scrub found and that have not been repaired.',
+      scrub.mismatchedBytes,
+    );
   }
   for (const each of legs) addLeg(page, name, each);
 }
@@ -148,16 +190,34 @@ function addLeg(page: Page, device: string, status: LegStatus): void {
   const ofLeg = labelsOf({ device, leg });
   const gauge = (metric: string, help: string, value: number, labels = ofLeg): void =>
     page.metric(`dmiod_leg_${metric}`, 'gauge', help).add(labels, value);
-  gauge('state', 'The state a leg is in: 1.', 1, labelsOf({ device, leg, state }));
-  gauge('slow', '1 while others take much less time.', slow ? 1 : 0);
+  gauge(
+    'state',
+    'Always 1; the state label is the current state of the leg.',
+    1,
+    labelsOf({ device, leg, state }),
+  );
+  gauge('slow', '1 if the leg is much slower than the other legs, otherwise 0.', slow ? 1 : 0);
   if (readLatencyUs !== null) {
-    gauge('read_latency_seconds', 'What a read takes there lately.', readLatencyUs / 1e6);
+    gauge(
+      'read_latency_seconds',
+      'Recent read latency of the leg in seconds.',
+      readLatencyUs / 1e6,
+    );
   }
-  if (outOfSyncBytes !== null) gauge('out_of_sync_bytes', 'What a leg lacks.', outOfSyncBytes);
+  if (outOfSyncBytes !== null)
+    gauge('out_of_sync_bytes', 'Bytes that are out of sync on the leg.', outOfSyncBytes);
   page
-    .metric('dmiod_leg_healed_blocks_total', 'counter', 'Blocks a leg had lost, of 4 KiB.')
+    .metric(
+      'dmiod_leg_healed_blocks_total',
+      'counter',
+      'Corrupt 4 KiB blocks on the leg that were detected by checksums and repaired.',
+    )
     .add(ofLeg, healedBlocks);
-  const failed = page.metric('dmiod_leg_errors_total', 'counter', 'Errors of a leg.');
+  const failed = page.metric(
+    'dmiod_leg_errors_total',
+    'counter',
+    'I/O errors on the leg, by kind of operation.',
+  );
   for (const [kind, count] of Object.entries(errors)) {
     failed.add(labelsOf({ device, leg, kind }), Number(count));
   }
@@ -181,11 +241,23 @@ class RequestMetrics {
   constructor(page: Page, what: 'device' | 'leg') {
     const metric = (name: string, type: string, help: string): Metric =>
       page.metric(`dmiod_${what}_${name}`, type, help);
-    this.requests = metric('requests_total', 'counter', 'Requests that have ended.');
-    this.errors = metric('request_errors_total', 'counter', 'Requests that have failed.');
-    this.bytes = metric('request_bytes_total', 'counter', 'Bytes of requests that ended well.');
-    this.quantiles = metric('request_seconds', 'summary', 'What requests took.');
-    this.latency = metric('latency_seconds', 'histogram', 'How many requests took how long.');
+    this.requests = metric('requests_total', 'counter', 'Completed requests, by operation.');
+    this.errors = metric('request_errors_total', 'counter', 'Failed requests, by operation.');
+    this.bytes = metric(
+      'request_bytes_total',
+      'counter',
+      'Bytes in successful requests, by operation.',
+    );
+    this.quantiles = metric(
+      'request_seconds',
+      'summary',
+      'Quantiles of request latency in seconds, by operation.',
+    );
+    this.latency = metric(
+      'latency_seconds',
+      'histogram',
+      'Histogram of request latency in seconds, by operation.',
+    );
   }
 
   add(of: Readonly<Record<string, string>>, io: IoCounts): void {

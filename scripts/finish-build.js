@@ -13,6 +13,6 @@ for (const entry of existsSync(dist) ? readdirSync(dist, { recursive: true }) : 
   if (emitted !== null && !isThere) {
     const path = join(dist, entry);
     rmSync(path);
-    console.log(`removed ${relative(root, path)}: its source is gone`);
+    console.log(`removed ${relative(root, path)}: its source file no longer exists`);
   }
 }

@@ -15,7 +15,8 @@ import { ROOT, stage } from './system/stage.js';
 
 const { version, description } = JSON.parse(readFileSync(join(ROOT, 'package.json'), 'utf8'));
 const architecture = { x64: 'amd64', arm64: 'arm64' }[process.arch];
-if (architecture === undefined) throw new Error(`no Debian name for ${process.arch}`);
+if (architecture === undefined)
+  throw new Error(`cannot build the package: unsupported architecture ${process.arch}`);
 
 const tree = mkdtempSync(join(tmpdir(), 'dmiod-deb-'));
 try {
@@ -53,11 +54,12 @@ Suggests: default-mta | mail-transport-agent, cockpit, pacemaker, pacemaker-cli-
 Section: admin
 Priority: optional
 Description: ${description.split(':')[0]}
- dmiod keeps every write on two or more legs (files or disks) and serves the
- result over NBD; dmio attaches it as /dev/nbdN and manages it.
+ dmiod mirrors data across two or more files, block devices or remote NBD
+ exports, and serves each mirror as a block device over NBD. The dmio command
+ manages the mirrors and attaches them as /dev/nbdN.
  .
- The group of its control socket is as powerful as root: whoever may write to
- /run/dmiod/control.sock can have any file or disk read and overwritten.
+ Membership in the group of /run/dmiod/control.sock is equivalent to root
+ access, because a client can make the daemon overwrite any file or disk.
 `;
 }
 

@@ -7,7 +7,9 @@ import { layout, UNITS } from './system/stage.js';
 
 const root = process.env.DESTDIR ?? '/';
 if (root === '/' && process.getuid?.() !== 0) {
-  console.error('uninstall:system needs root, or DESTDIR');
+  console.error(
+    'uninstall:system: cannot modify /usr/local and /etc. Run as root, or set DESTDIR.',
+  );
   process.exit(1);
 }
 const at = layout('/usr/local');
@@ -51,20 +53,20 @@ if (isLive) {
   if (isInstalled && hasPackage) {
     const enable = ['enable', '--now', ...services, ...attachments];
     execFileSync('systemctl', enable, { stdio: 'inherit' });
-    console.log("the package's dmiod runs");
+    console.log('started the dmiod of the Debian package');
   }
 }
 
 /** Configuration and records, and of /var/lib/dmiod no more than that. */
 function forget() {
   if (hasPackage) {
-    console.log("configuration and records stay: they are the package's now");
+    console.log('kept the configuration and device records, because the Debian package uses them');
     return;
   }
   const env = { ...process.env, DPKG_ROOT: root === '/' ? '' : root };
   const script = join(import.meta.dirname, 'system/postrm');
   execFileSync('sh', [script, 'forget'], { env, stdio: 'inherit' });
-  console.log('removed configuration and records');
+  console.log('removed the configuration and device records');
 }
 
 /** What is in use is not taken away from its users: nothing is uninstalled then. */
@@ -78,11 +80,14 @@ function detachAll() {
   }
   const script = join(import.meta.dirname, 'system/left-attached');
   const [left] = execFileSync('sh', [script], { encoding: 'utf8' }).split('\n');
-  if (left !== '') refuse(`${left} (start dmiod and detach it)`);
+  if (left !== '') refuse(`${left}`);
 }
 
 function refuse(device) {
-  console.error(`uninstall:system: still attached: ${device}; nothing has been removed`);
+  console.error(
+    `uninstall:system: cannot uninstall: ${device} is still attached. Nothing was removed. ` +
+      `Unmount the device, make sure that dmiod is running, and run: dmio detach ${device}`,
+  );
   process.exit(1);
 }
 

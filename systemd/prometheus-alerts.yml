@@ -1,5 +1,5 @@
-# Alerts of dmiod for Prometheus: name this file under `rule_files` in prometheus.yml (docs/monitoring.md).
-# `job="dmiod"` is the job_name that page gives.
+# Prometheus alerting rules for dmiod. List this file under `rule_files` in prometheus.yml. The rules assume that
+# the scrape job is named "dmiod", as in docs/monitoring.md.
 groups:
   - name: dmiod
     rules:
@@ -9,10 +9,10 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: dmiod does not answer{{ with $labels.instance }} on {{ . }}{{ end }}
+          summary: dmiod is not responding{{ with $labels.instance }} on {{ . }}{{ end }}
           description: >-
-            Clients of its devices wait or fail. Why: systemctl status dmiod.
-            Start it again: systemctl restart dmiod
+            Client I/O may be blocked or failing. To find the cause, run: systemctl status dmiod.
+            To restart the daemon, run: systemctl restart dmiod
 
       - alert: DmiodDeviceFailed
         expr: dmiod_device_state{state="failed"} == 1
@@ -20,9 +20,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.device }} on {{ $labels.instance }} is not served'
+          summary: '{{ $labels.device }} on {{ $labels.instance }} has failed'
           description: >-
-            Its clients get errors. Why, and what to do: dmio status {{ $labels.device }}
+            Clients receive I/O errors. For the cause and the next step, run: dmio status {{ $labels.device }}
 
       - alert: DmiodDeviceDegraded
         expr: dmiod_device_state{state="degraded"} == 1
@@ -30,10 +30,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.device }} on {{ $labels.instance }} has lost a leg'
+          summary: '{{ $labels.device }} on {{ $labels.instance }} is degraded'
           description: >-
-            Reads and writes go on with the legs that are left. Which leg is out, and the command that brings it back:
-            dmio status {{ $labels.device }}
+            I/O continues on the remaining legs, with reduced or no redundancy. To see which leg is affected and how to
+            restore it, run: dmio status {{ $labels.device }}
 
       - alert: DmiodLegSlow
         expr: dmiod_leg_slow == 1
@@ -43,28 +43,29 @@ groups:
         annotations:
           summary: '{{ $labels.leg }} of {{ $labels.device }} on {{ $labels.instance }} is slow'
           description: >-
-            Other legs take much less time, and writes wait for this one. Compare them: dmio stats {{ $labels.device }}.
-            If it stays slow, replace it: dmio leg replace {{ $labels.device }} {{ $labels.leg }} NEW
+            This leg is much slower than the others and delays writes.
+            To compare the legs, run: dmio stats {{ $labels.device }}.
+            To replace the leg, run: dmio leg replace {{ $labels.device }} {{ $labels.leg }} NEW
 
       - alert: DmiodLegsDiffer
         expr: dmiod_legs_differ_bytes > 0
         labels:
           severity: critical
         annotations:
-          summary: 'The legs of {{ $labels.device }} on {{ $labels.instance }} differ'
+          summary: '{{ $labels.device }} on {{ $labels.instance }} has unrepaired mismatches'
           description: >-
-            A scrub has found {{ $value | humanize1024 }}B that are not the same on all legs. What to do:
+            A scrub found {{ $value | humanize1024 }}B of mismatched data. For repair instructions, run:
             dmio status {{ $labels.device }}
 
       - alert: DmiodResyncStuck
-        # The range still has samples when the resync is over.
+        # The range still contains samples after a resync has finished, so also check that one is running.
         expr: changes(dmiod_resync_done_bytes[5m]) == 0 and dmiod_resync_running == 1
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: The resync of {{ $labels.device }} on {{ $labels.instance }} does not get on
+          summary: The resync of {{ $labels.device }} on {{ $labels.instance }} is not making progress
           description: >-
-            Nothing has been copied for a quarter of an hour, and until it is done a leg lacks data. If it was paused,
-            or a leg could not be read, this goes on with it: dmio resync {{ $labels.device }}.
-            How it goes: dmio status {{ $labels.device }}
+            No data has been copied for 15 minutes, and a leg stays out of sync until the resync finishes.
+            To resume a paused resync or retry unreadable regions, run: dmio resync {{ $labels.device }}.
+            To check its progress, run: dmio status {{ $labels.device }}

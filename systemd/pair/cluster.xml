@@ -1,17 +1,20 @@
-<!-- Fencing and the device. Change the names of the nodes, and how their power is switched.
+<!-- Pacemaker configuration for fencing and for the dmiod device. Change the node names and the fence devices
+     to match your hosts, then load this file with:
      cibadmin -M -c -o configuration -x cluster.xml -->
 <configuration>
   <crm_config>
     <cluster_property_set id="cib-bootstrap-options">
       <nvpair id="cib-bootstrap-options-stonith-enabled" name="stonith-enabled" value="true"/>
-      <!-- When the link is cut, the node that serves shoots first. Longer than a fencing takes. -->
+      <!-- If the link fails, the node that serves the device fences the other node first. This delay must be
+           longer than a fencing operation takes. -->
       <nvpair id="cib-bootstrap-options-priority-fencing-delay" name="priority-fencing-delay" value="5s"/>
-      <!-- How long nodes that have both restarted look for a leader before they elect one. -->
+      <!-- How long a starting node looks for an existing designated controller (DC) before it calls an election. -->
       <nvpair id="cib-bootstrap-options-dc-deadtime" name="dc-deadtime" value="5s"/>
     </cluster_property_set>
   </crm_config>
   <resources>
-    <!-- Any fence agent will do (stonith_admin -I), if it does not need the link between the nodes. -->
+    <!-- Any fence agent works (stonith_admin -I lists them), provided that it does not depend on the link
+         between the nodes. -->
     <primitive id="fence-a" class="stonith" type="fence_ipmilan">
       <instance_attributes id="fence-a-parameters">
         <nvpair id="fence-a-node" name="pcmk_host_list" value="node-a"/>
@@ -38,13 +41,13 @@
       <meta_attributes id="data-meta">
         <nvpair id="data-priority" name="priority" value="1"/>
         <nvpair id="data-stickiness" name="resource-stickiness" value="100"/>
-        <!-- A start that was refused is tried again. -->
+        <!-- Let failures expire, so that Pacemaker retries a start that was refused. -->
         <nvpair id="data-failure-timeout" name="failure-timeout" value="10s"/>
       </meta_attributes>
       <operations>
         <op id="data-start" name="start" interval="0" timeout="60s"/>
         <op id="data-stop" name="stop" interval="0" timeout="60s"/>
-        <!-- When a leg is lost, clients wait for the next monitor. -->
+        <!-- Keep this interval short: after a leg is lost, I/O is suspended until at least the next monitor call. -->
         <op id="data-monitor" name="monitor" interval="2s" timeout="60s"/>
       </operations>
     </primitive>

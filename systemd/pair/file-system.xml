@@ -1,4 +1,5 @@
-<!-- After cluster.xml: the device as /dev/nbd0, and its ext4 on /srv/data.
+<!-- Attaches the device as /dev/nbd0 and mounts its ext4 filesystem on /srv/data. Load cluster.xml first,
+     then load this file with:
      cibadmin -M -c -o configuration -x file-system.xml -->
 <configuration>
   <resources>

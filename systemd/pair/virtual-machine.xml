@@ -1,5 +1,6 @@
-<!-- After cluster.xml: the device as /dev/nbd0, and a libvirt machine that has it as its disk.
-     /etc/dmiod/machine.xml (virsh dumpxml) is on both nodes. A move restarts the machine.
+<!-- Attaches the device as /dev/nbd0 and runs a libvirt virtual machine that uses it as its disk. The domain
+     definition (from virsh dumpxml) must be in /etc/dmiod/machine.xml on both nodes. Moving the resource to the
+     other node restarts the virtual machine. Load cluster.xml first, then load this file with:
      cibadmin -M -c -o configuration -x virtual-machine.xml -->
 <configuration>
   <resources>

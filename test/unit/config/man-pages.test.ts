@@ -39,7 +39,7 @@ describe('dmiod.toml(5)', () => {
     const settings = [...shown.matchAll(/^#([a-z-]+) = \[?"?([^\]"\n]+)/gm)];
     const others = settings.filter(([, key = '', value = '']) => {
       const roff = new RegExp(`^\\.B (?:\\[device\\.NAME\\] )?${key}\\n([^]*?)^\\.`, 'm');
-      return roff.exec(page)?.[1]?.includes(`(${value}`) !== true;
+      return roff.exec(page)?.[1]?.includes(`Default: ${value}`) !== true;
     });
     // What has no default, and is said to be an example.
     expect(others.map(([, key]) => key)).toEqual(['mirror', 'run', 'events']);

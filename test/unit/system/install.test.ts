@@ -40,7 +40,9 @@ it.each([
   'systemd/README.md',
   'systemd/man/dmiod.8',
 ])('%s says that the group of the control socket is as powerful as root', (path) => {
-  expect(readFileSync(join(ROOT, path), 'utf8')).toMatch(/group\b.{0,80} is as powerful as root/);
+  expect(readFileSync(join(ROOT, path), 'utf8')).toMatch(
+    /group\b.{0,80} is (as powerful as|equivalent to) root/s,
+  );
 });
 
 // A label and a UUID are those of every leg, too: what mounts by them may mount, and write, one leg alone.

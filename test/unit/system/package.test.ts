@@ -47,7 +47,7 @@ it('says that an older dmiod in /usr/local goes before it, and leaves that alone
   machine.write('var/lib/dmiod/devices/data.json', '{}');
   const before = machine.told;
   const words =
-    /^dmiod: the dmiod in \/usr\/local goes before this one, .*'npm run uninstall:system' .*\n$/;
+    /^dmiod: the installation in \/usr\/local overrides this package .*: npm run uninstall:system\n$/;
   expect(machine.install('2').stderr).toMatch(words);
   machine.dpkg('--remove', 'dmiod');
   expect(machine.install('2').stderr).toMatch(words);

@@ -21,10 +21,10 @@ tests:
           - exp_labels:
               { severity: warning, job: dmiod, instance: store, device: data, state: degraded }
             exp_annotations:
-              summary: data on store has lost a leg
+              summary: data on store is degraded
               description: >-
-                Reads and writes go on with the legs that are left. Which leg is out, and the command that brings it
-                back: dmio status data
+                I/O continues on the remaining legs, with reduced or no redundancy. To see which leg is affected and
+                how to restore it, run: dmio status data
       - { eval_time: 10m, alertname: DmiodDown, exp_alerts: [] }
 
   - name: a device is not served
@@ -38,8 +38,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: store, device: data, state: failed }
             exp_annotations:
-              summary: data on store is not served
-              description: 'Its clients get errors. Why, and what to do: dmio status data'
+              summary: data on store has failed
+              description: 'Clients receive I/O errors. For the cause and the next step, run: dmio status data'
 
   - name: a slow leg
     interval: 1m
@@ -57,8 +57,8 @@ tests:
             exp_annotations:
               summary: /srv/a.img of data on store is slow
               description: >-
-                Other legs take much less time, and writes wait for this one. Compare them: dmio stats data. If it
-                stays slow, replace it: dmio leg replace data /srv/a.img NEW
+                This leg is much slower than the others and delays writes. To compare the legs, run: dmio stats data.
+                To replace the leg, run: dmio leg replace data /srv/a.img NEW
 
   - name: a scrub has found a difference, and it is repaired
     interval: 1m
@@ -72,9 +72,9 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, instance: store, device: data }
             exp_annotations:
-              summary: The legs of data on store differ
+              summary: data on store has unrepaired mismatches
               description: >-
-                A scrub has found 1MiB that are not the same on all legs. What to do: dmio status data
+                A scrub found 1MiB of mismatched data. For repair instructions, run: dmio status data
       - { eval_time: 3m, alertname: DmiodLegsDiffer, exp_alerts: [] }
 
   - name: a resync that stands still, one that goes on, and one that is over
@@ -99,13 +99,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: store, device: stuck }
             exp_annotations:
-              summary: The resync of stuck on store does not get on
+              summary: The resync of stuck on store is not making progress
               description: >-
-                Nothing has been copied for a quarter of an hour, and until it is done a leg lacks data. If it was
-                paused, or a leg could not be read, this goes on with it: dmio resync stuck. How it goes: dmio status
+                No data has been copied for 15 minutes, and a leg stays out of sync until the resync finishes.
+                To resume a paused resync or retry unreadable regions, run: dmio resync stuck.
+                To check its progress, run: dmio status
                 stuck
 
-  - name: a daemon that does not answer
+  - name: a daemon that is not responding
     interval: 1m
     input_series:
       - series: 'up{job="dmiod", instance="store"}'
@@ -117,9 +118,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: dmiod, instance: store }
             exp_annotations:
-              summary: dmiod does not answer on store
+              summary: dmiod is not responding on store
               description: &down >-
-                Clients of its devices wait or fail. Why: systemctl status dmiod. Start it again: systemctl restart
+                Client I/O may be blocked or failing. To find the cause, run: systemctl status dmiod.
+                To restart the daemon, run: systemctl restart
                 dmiod
 
   - name: Prometheus knows no daemon
@@ -130,5 +132,5 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: dmiod }
             exp_annotations:
-              summary: dmiod does not answer
+              summary: dmiod is not responding
               description: *down
