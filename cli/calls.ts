@@ -41,10 +41,10 @@ export class Calls {
     this.text = lines.pop() ?? '';
     for (const line of lines) {
       const reply = parseReply(line);
-      if (reply === undefined) return 'what answers there is no dmiod';
+      if (reply === undefined) return 'the reply is not in the dmiod control protocol';
       this.answer(reply);
     }
-    return this.text.length > MAX_REPLY_LENGTH ? 'the reply does not end' : null;
+    return this.text.length > MAX_REPLY_LENGTH ? 'the reply exceeds the size limit' : null;
   }
 
   private answer(reply: Reply): void {

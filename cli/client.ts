@@ -44,7 +44,7 @@ export class Connection {
   private fail(why: string): void {
     this.socket?.destroy();
     this.socket = null;
-    this.calls.fail(`no daemon on ${this.control}: ${why}`);
+    this.calls.fail(`cannot reach dmiod at ${this.control}: ${why}`);
   }
 }
 
@@ -63,9 +63,9 @@ export async function call<C extends CommandName>(
 }
 
 const WORDS: Readonly<Record<string, string>> = {
-  ENOENT: 'there is no such socket. Start it: systemctl start dmiod',
-  ECONNREFUSED: 'nobody listens there. Start it: systemctl start dmiod',
-  EACCES: 'permission denied. The socket is for root and its group: put sudo in front',
+  ENOENT: 'the socket does not exist. To start the daemon, run: systemctl start dmiod',
+  ECONNREFUSED: 'connection refused. To start the daemon, run: systemctl start dmiod',
+  EACCES: "permission denied. Run dmio with sudo, or as a member of the socket's group",
 };
 
 function wordsOf(error: NodeJS.ErrnoException): string {

@@ -50,7 +50,7 @@ export function wordsAfter(program: Command, typed: readonly string[]): Found {
   const [first] = command.registeredArguments;
   return {
     words: [
-      ...subcommands.map((one) => [one.name(), one.description()] as const),
+      ...subcommands.map((one) => [one.name(), help.subcommandDescription(one)] as const),
       ...options.map(({ long, short, description }) => [long ?? short ?? '', description] as const),
     ],
     takesDevice: first?.name().split('|').includes('NAME') === true && command.name() !== 'create',

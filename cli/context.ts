@@ -7,6 +7,7 @@ import { ControlError } from '../core/control/error.ts';
 import { isLegUri, legNameError } from '../core/control/leg-name.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../core/control/messages.ts';
 import { ON_PEER_LOSS } from '../core/control/on-peer-loss.ts';
+import { reflow } from '../core/control/reflow.ts';
 import { call, Connection } from './client.ts';
 
 export const DEFAULT_CONTROL = '/run/dmiod/control.sock';
@@ -68,28 +69,48 @@ export function wordsOption(text: string, before: readonly string[] | undefined)
   return [...(before ?? []), text];
 }
 
-export const CACHE_HELP =
-  'none (O_DIRECT; default of block devices), writeback (page cache; of files), or LEG=MODE for one leg; may be repeated';
+export const TABLE_HELP =
+  'device-mapper table in dmsetup format, one target per line; "-" reads the table from standard input';
 
-export const LOG_HELP =
-  "where the mirror remembers who is in sync and what was being written: native (on the legs; default of create), disk=PATH (the kernel's dirty log) or core (memory; default of serve, for legs of no mirror)";
+export const CACHE_HELP = reflow(`
+  how legs are accessed: "none" (O_DIRECT) or "writeback" (through the page cache). Use LEG=MODE for a
+  single leg. May be repeated (default: none for block devices, writeback for files)
+`);
 
-export const METADATA_HELP =
-  'of the native log: internal (at the end of each leg; default) or external:DIR, a file there, for legs that have no room to spare. Internal it makes leg files a little longer than --size, and the device a little shorter than legs that cannot grow';
+export const LOG_HELP = reflow(`
+  where the mirror stores its leg states and write-intent bitmap: "native" (in dmiod's metadata,
+  normally on the legs), "disk=PATH" (a separate log device in the format of the kernel's dm-mirror) or
+  "core" (bitmap in memory only)
+`);
 
-export const REGION_SIZE_HELP =
-  'a power of two (default: 512KiB; more above 32TiB, with the native log above 512GiB)';
+export const METADATA_HELP = reflow(`
+  where the native log is stored: "internal" (at the end of each leg) or "external:DIR" (a file in DIR,
+  for legs without spare space). With internal metadata, leg files are slightly larger than --size, and
+  the device is slightly smaller than a leg of fixed size (default: internal)
+`);
+
+export const REGION_SIZE_HELP = reflow(`
+  amount of data covered by one bit of the write-intent bitmap; a power of two from 1KiB to 1TiB
+  (default: 512KiB; larger for devices above 512GiB with the native log, or above 32TiB with other logs)
+`);
 
 export function checksumsOption(): Option {
-  const help =
-    'keep checksums on the legs: a scrub says which leg is right (default: on, with a new native log)';
-  return new Option('--checksums <WORD>', help).choices(['on', 'off']);
+  const help = reflow(`
+    store data checksums on the legs, so that a scrub can identify which leg is corrupt (default: on for
+    a new mirror with the native log and internal metadata)
+  `);
+  return new Option('--checksums <MODE>', help).choices(['on', 'off']);
 }
 
 export function onPeerLossOption(): Option {
-  const help =
-    'without a leg that another host could start from: go on (default); or hold clients until it is back, with ask also until dmio confirm-fenced';
-  return new Option('--on-peer-loss <WORD>', help).choices(ON_PEER_LOSS);
+  const help = reflow(`
+    what to do when a remote leg (an NBD export or dm:NAME) is lost, since another host could start the
+    mirror from that leg. "continue" keeps serving I/O from the remaining legs. "wait-for-fence"
+    prevents split brain by suspending I/O until the leg returns or "dmio confirm-fenced" is run. "wait"
+    does the same, but confirm-fenced then requires --force. Both require the native log with internal
+    metadata. The default is "continue"
+  `);
+  return new Option('--on-peer-loss <POLICY>', help).choices(ON_PEER_LOSS);
 }
 
 /** A number is never a path here: a file called 1 is ./1. */
@@ -97,11 +118,15 @@ export function knownLeg(given: string): string {
   return /^\d+$/.test(given) ? given : absoluteLeg(given);
 }
 
-export const VERIFY_READS_HELP =
-  'check what clients read by checksums: no wrong byte gets out, and what is wrong is mended';
+export const VERIFY_READS_HELP = reflow(`
+  verify every client read against its checksum; corrupt data is repaired from another leg and is not
+  returned to the client (default: off)
+`);
 
-export const LEG_TIMEOUT_HELP =
-  'after how many seconds without an answer a leg is taken out (default: 30, of an export 10; 0: never), or LEG=SECONDS; may be repeated';
+export const LEG_TIMEOUT_HELP = reflow(`
+  fail a leg that does not respond within SECONDS; 0 disables the timeout. Use LEG=SECONDS for a single
+  leg. May be repeated (default: 30; 10 for NBD legs; 90 for dm:NAME legs)
+`);
 
 /** An option's parser: the path of a socket. */
 export function socketOption(text: string): string {
@@ -112,7 +137,9 @@ export function socketOption(text: string): string {
 /** An option's parser: a leg, refused where an option was meant (`--mirror --size 1G a.img`). */
 export function legOption(text: string): string {
   if (!text.startsWith('-')) return text;
-  throw new InvalidArgumentError(`A leg that begins with - is written ./${text}.`);
+  throw new InvalidArgumentError(
+    `Expected a leg. For a file whose name starts with "-", write ./${text}`,
+  );
 }
 
 /** As `legOption`, for an option that takes several. */
@@ -130,7 +157,8 @@ export function countOption(text: string): number {
 /** An option's parser: seconds between two looks. */
 export function intervalOption(text: string): number {
   const value = /^\d+(?:\.\d+)?$/.test(text) ? Number(text) : NaN;
-  if (!(value >= 0.1 && value <= 3600)) throw new InvalidArgumentError('Expected 0.1 to 3600.');
+  if (!(value >= 0.1 && value <= 3600))
+    throw new InvalidArgumentError('Expected a number of seconds from 0.1 to 3600.');
   return value;
 }
 

@@ -8,7 +8,7 @@ process.stderr.on('error', () => undefined);
 process.stdout.on('error', (error: NodeJS.ErrnoException) => {
   // `dmio ls | head -1`: whoever closed the pipe has read enough.
   if (error.code === 'EPIPE') process.exit();
-  process.stderr.write(`dmio: what was to be printed is lost: ${oneLine(error.message)}\n`);
+  process.stderr.write(`dmio: cannot write to standard output: ${oneLine(error.message)}\n`);
   process.exit(EXIT.FAILED);
 });
 

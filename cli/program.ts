@@ -2,6 +2,7 @@
 import { Command, CommanderError } from 'commander';
 import { ControlError, EXIT, oneLine } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
+import { reflow } from '../core/control/reflow.ts';
 import { adviceOn } from './advice.ts';
 import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
@@ -45,7 +46,7 @@ import { encodeLine, replyErrorOf, type ReplyError } from '../core/control/reply
 
 /** In the order of the help: first the ten that everybody needs. */
 const GROUPS = {
-  'Start here:': [
+  'Common commands:': [
     addCreate,
     addStatus,
     addAttach,
@@ -57,7 +58,7 @@ const GROUPS = {
     addAssemble,
     addMonitor,
   ],
-  'Looking closer:': [
+  'Inspection and integrity:': [
     addLs,
     addAttached,
     addPair,
@@ -70,7 +71,7 @@ const GROUPS = {
     addChecksums,
     addDoctor,
   ],
-  'More:': [
+  'Other commands:': [
     addServe,
     addResync,
     addConfirmFenced,
@@ -79,7 +80,7 @@ const GROUPS = {
     addManual,
     addVersion,
   ],
-  'As dmsetup does:': [
+  'dmsetup-style commands:': [
     addTable,
     addInfo,
     addDeps,
@@ -94,14 +95,21 @@ const GROUPS = {
 
 export function makeProgram(): Command {
   const program = new Command('dmio')
-    .description('mirrored block devices over NBD: the command line of dmiod')
+    .summary('manage dmiod, software RAID 1 served over NBD')
+    .description(
+      reflow(`
+        Manage dmiod, a daemon that provides software RAID 1 in user space and serves it over NBD. A
+        mirror keeps the same data on two or more legs, which are files, block devices or remote NBD
+        exports. Run "dmio COMMAND --help" for details about a command.
+      `),
+    )
     .version(VERSION)
     .option(
       '--control <PATH>',
-      `the daemon's socket (env DMIO_CONTROL, else ${DEFAULT_CONTROL})`,
+      `control socket of the daemon (default: $DMIO_CONTROL if set, otherwise ${DEFAULT_CONTROL})`,
       socketOption,
     )
-    .option('--json', 'print JSON for programs')
+    .option('--json', 'print machine-readable JSON')
     .exitOverride()
     .configureHelp({ showGlobalOptions: true, subcommandTerm: (command) => command.name() })
     // `runLine` says it.
@@ -116,7 +124,7 @@ export function makeProgram(): Command {
     program.commandsGroup(title);
     for (const add of group) add(program);
   }
-  program.commandsGroup('More:').helpCommand('help [command]', 'the same as --help');
+  program.commandsGroup('Other commands:').helpCommand('help [command]', 'show help for a command');
   return program;
 }
 

@@ -119,7 +119,7 @@ export class Screen {
   sayAway(error: unknown): void {
     if (!(error instanceof ControlError) || error.code !== 'unreachable') throw error;
     const { message } = error;
-    this.draw(({ columns }) => [...wrapped(columns, message), '', 'Trying again. q quit']);
+    this.draw(({ columns }) => [...wrapped(columns, message), '', 'Retrying. Press q to quit.']);
   }
 
   close(): void {

@@ -54,17 +54,17 @@ async function demo(): Promise<number> {
 function greeting(uri: string): string {
   const control = relative(process.cwd(), CONTROL);
   return `
-A mirror of two files, var/a.img and var/b.img, is served at
+Serving a RAID 1 mirror of var/a.img and var/b.img at
 
   ${uri}
 
-Try, in another terminal:
+Try these commands in another terminal:
 
   nbdinfo '${uri}'
   qemu-img bench -f raw -c 20000 -d 16 '${uri}'
   ./dmio --control ${control} status
 
-Ctrl-C ends it; the next \`npm start\` finds the data as you left it.
+Press Ctrl-C to stop. The data is kept for the next \`npm start\`.
 `;
 }
 

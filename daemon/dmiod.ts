@@ -3,6 +3,7 @@ import { resolve } from 'node:path';
 import { Command, CommanderError, InvalidArgumentError, Option } from 'commander';
 import { ControlError, EXIT, oneLine } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
+import { reflow } from '../core/control/reflow.ts';
 import { DEFAULT_CONFIG_FILE, loadConfig } from './config/load.ts';
 import { remoteMetricsProblem } from './config/network.ts';
 import { LOG_LEVELS } from './config/schema.ts';
@@ -46,25 +47,53 @@ interface Options {
 
 export function makeProgram(): Command {
   return new Command('dmiod')
-    .description('mirrored block devices over NBD')
+    .description(
+      reflow(`
+        Provide software RAID 1 in user space and serve the mirrors as block devices over NBD. The
+        daemon runs in the foreground and is managed with dmio. Command-line options override the
+        configuration file; see dmiod(8) and dmiod.toml(5).
+      `),
+    )
     .version(VERSION)
-    .option('--config <FILE>', `config file (default: ${DEFAULT_CONFIG_FILE}, if it is there)`)
+    .option('--config <FILE>', `configuration file (default: ${DEFAULT_CONFIG_FILE}, if it exists)`)
     .option(
       '--control <PATH>',
-      `control socket; its group is as powerful as root (default: ${DEFAULTS.control})`,
+      `control socket for dmio; access to it is equivalent to root access (default: ${DEFAULTS.control})`,
     )
-    .option('--state-dir <DIR>', `what must outlive the daemon (default: ${DEFAULTS.stateDir})`)
+    .option(
+      '--state-dir <DIR>',
+      `directory for device records and other persistent state (default: ${DEFAULTS.stateDir})`,
+    )
     .option(
       '--listen <ADDRESS>',
-      `${LISTEN_FORMAT}; may be repeated (default: unix:${DEFAULTS.listen.path})`,
+      `address for NBD clients: ${LISTEN_FORMAT}; may be repeated (default: unix:${DEFAULTS.listen.path})`,
       addListen,
     )
-    .option('--metrics <HOST:PORT>', 'a Prometheus page at http://HOST:PORT/metrics', metricsOption)
-    .option('--allow-remote-metrics', 'let other machines read that page')
-    .option('--engine <E>', `how files are read and written: ${ENGINES.join(', ')}`, engineOption)
-    .addOption(new Option('--log-level <L>', 'how much is logged').choices(LOG_LEVELS))
-    .option('--allow-plain-tcp', 'listen beyond this machine without TLS')
-    .option('--check-config', 'read the config file, say OK or what is wrong, and exit')
+    .option(
+      '--metrics <HOST:PORT>',
+      'serve Prometheus metrics at http://HOST:PORT/metrics (default: off)',
+      metricsOption,
+    )
+    .option(
+      '--allow-remote-metrics',
+      'allow a non-loopback --metrics address; the endpoint has no authentication',
+    )
+    .option(
+      '--engine <ENGINE>',
+      reflow(`
+        I/O engine: "uring" (io_uring), "node" (thread pool) or "auto" (io_uring if available) (default:
+        auto)
+      `),
+      engineOption,
+    )
+    .addOption(
+      new Option(
+        '--log-level <LEVEL>',
+        `minimum severity of log messages; the default is "${DEFAULTS.logLevel}"`,
+      ).choices(LOG_LEVELS),
+    )
+    .option('--allow-plain-tcp', 'allow listening on a non-loopback address without requiring TLS')
+    .option('--check-config', 'validate the configuration file, print OK or the error, and exit')
     .allowExcessArguments(false)
     .addHelpText('after', '\nExample:\n  dmiod --state-dir ./state --listen unix:./nbd.sock')
     .exitOverride()

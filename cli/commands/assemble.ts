@@ -1,6 +1,7 @@
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { heldWords, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, legsOption, onPeerLossOption, withExample } from '../context.ts';
 
 interface AssembleOptions {
@@ -14,12 +15,35 @@ interface AssembleOptions {
 export function addAssemble(program: Command): void {
   const command = program
     .command('assemble')
-    .description('start a mirror from its legs: in any order, any safe subset')
-    .argument('<LEG...>', 'its legs, or those that are there', legsOption)
-    .option('--name <N>', 'device and export name (default: as the mirror is called)')
-    .option('--force', 'leave out legs that are none of the mirror, or damaged')
-    .option('--no-restart', 'the next daemon forgets it: for a mirror that a cluster starts')
-    .option('--metadata <PLACE>', 'where its metadata is: internal (default) or external:DIR')
+    .summary('start an existing mirror from its legs')
+    .description(
+      reflow(`
+        Start an existing mirror from the metadata on its legs, like mdadm --assemble. Use this command
+        after "dmio remove", after moving the legs to another host, or when the paths of the legs have
+        changed. The mirror must use the native log.
+
+        The legs may be given in any order. If some are missing, the mirror starts degraded. The command
+        refuses to start the mirror if all of the given legs are known to be stale, or if they have
+        diverged (split brain).
+      `),
+    )
+    .argument('<LEG...>', 'the available legs of the mirror', legsOption)
+    .option(
+      '--name <NAME>',
+      'device and NBD export name (default: the name stored in the metadata)',
+    )
+    .option(
+      '--force',
+      'skip legs that are damaged or do not belong to the mirror, instead of failing',
+    )
+    .option(
+      '--no-restart',
+      'do not start the mirror again when the daemon restarts; for mirrors that a cluster manager controls',
+    )
+    .option(
+      '--metadata <LOCATION>',
+      'where the metadata is stored: "internal" or "external:DIR" (default: internal)',
+    )
     .addOption(onPeerLossOption());
   withExample(
     command,
@@ -41,7 +65,7 @@ export function addAssemble(program: Command): void {
       ...out.map(
         ({ leg, state, reason }) => `${leg} is ${state}${reason === null ? '' : `: ${reason}`}`,
       ),
-      ...report.leftOut.map((leg) => `${leg} was left out: it is no leg of this mirror`),
+      ...report.leftOut.map((leg) => `${leg} was skipped: it is not a usable leg of this mirror`),
       ...(report.waitsFor.length > 0 ? [heldWords(report)] : []),
     ]);
   });

@@ -1,5 +1,6 @@
 import { availableParallelism } from 'node:os';
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, countOption, withExample } from '../context.ts';
 
 /** More than one processor can keep busy is of no use; more than four never was in measurements. */
@@ -14,22 +15,32 @@ interface AttachOptions {
 export function addAttach(program: Command): void {
   const command = program
     .command('attach')
-    .description('make a device a block device of this machine, /dev/nbdN')
-    .argument('<NAME>', 'the device')
-    .argument('[DEVICE]', '/dev/nbdN; without it, the first that is free')
+    .summary('attach a device as a local block device (/dev/nbdN)')
+    .description(
+      reflow(`
+        Connect a device to the kernel's NBD driver and print the resulting /dev/nbdN, which you can
+        format and mount like any disk. This requires the nbd kernel module and nbd-client; "dmio
+        doctor" checks both.
+
+        The device stays attached when the daemon restarts, and I/O waits in the meantime. To attach a
+        device at every boot, enable dmiod-attach@NAME.service.
+      `),
+    )
+    .argument('<NAME>', 'name of the device')
+    .argument('[DEVICE]', 'the /dev/nbdN to use (default: the first free one)')
     .option(
-      '--connections <C>',
-      'sockets between kernel and daemon (default: 1 a CPU, 4 at most)',
+      '--connections <COUNT>',
+      'number of connections between the kernel and the daemon, 1 to 16 (default: one per CPU, at most 4)',
       countOption,
     )
     .option(
-      '--timeout <S>',
-      'a request without a reply for so long is sent again (default: 10)',
+      '--timeout <SECONDS>',
+      'time after which the kernel resends a request that has had no reply (default: 10)',
       countOption,
     )
     .option(
-      '--dead-timeout <S>',
-      'so long I/O waits for a daemon that is away, then it fails (default: 300)',
+      '--dead-timeout <SECONDS>',
+      'how long I/O waits for a stopped daemon to return before it fails (default: 300)',
       countOption,
     );
   withExample(command, 'dmio attach data', 'dmio attach data /dev/nbd3 --connections 2');

@@ -1,24 +1,30 @@
 import { Argument, type Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, withExample } from '../context.ts';
 
 export function addChecksums(program: Command): void {
   const command = program
     .command('checksums')
-    .description('keep checksums of what is written, or no longer: a scrub says which leg is right')
-    .argument('<NAME>', 'a mirror with the native log')
-    .addArgument(new Argument('<WORD>', 'on or off').choices(['on', 'off']));
-  command.addHelpText(
-    'after',
-    `
-What was written before has a checksum after the next scrub. Clients wait a moment, and see no error.`,
-  );
+    .summary('turn data checksums on or off')
+    .description(
+      reflow(`
+        Turn data checksums on or off for a running mirror. With checksums, a scrub can identify which
+        leg is corrupt and repair it, even in a mirror with two legs. Client I/O pauses briefly during
+        the change, but does not fail.
+
+        After you turn checksums on, run "dmio scrub" to compute them for existing data. Turning
+        checksums off also turns off --verify-reads.
+      `),
+    )
+    .argument('<NAME>', 'name of a mirror that uses the native log')
+    .addArgument(new Argument('<MODE>', 'whether to store checksums').choices(['on', 'off']));
   withExample(command, 'dmio checksums data on && dmio scrub data');
   command.action(async (name: string, word: 'on' | 'off') => {
     const context = new Context(command);
     const report = await context.call('checksums', { name, keep: word === 'on' });
     context.print(report, [
       `${name}: checksums are ${report.checksums}`,
-      ...(word === 'on' ? [`for what was written before: dmio scrub ${name}`] : []),
+      ...(word === 'on' ? [`To compute checksums for existing data, run: dmio scrub ${name}`] : []),
       ...report.warnings,
     ]);
   });

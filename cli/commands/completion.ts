@@ -1,5 +1,6 @@
 import { Argument } from 'commander';
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { SCRIPTS, SHELLS, wordsAfter } from '../completion.ts';
 import type { Shell } from '../completion.ts';
 import { Context, withExample } from '../context.ts';
@@ -8,8 +9,14 @@ import { manualOf } from '../manual.ts';
 export function addCompletion(program: Command): void {
   const command = program
     .command('completion')
-    .description('print a completion script for a shell')
-    .addArgument(new Argument('<SHELL>', 'which shell').choices(SHELLS));
+    .summary('print a shell completion script')
+    .description(
+      reflow(`
+        Print a script that completes the commands, options and device names of dmio in the given shell.
+        The Debian package and the system installation already include these scripts.
+      `),
+    )
+    .addArgument(new Argument('<SHELL>', 'the shell to print the script for').choices(SHELLS));
   withExample(command, 'dmio completion bash > /etc/bash_completion.d/dmio');
   command.action((shell: Shell) => {
     const script = SCRIPTS[shell];
@@ -21,8 +28,8 @@ export function addCompletion(program: Command): void {
 export function addComplete(program: Command): void {
   const command = program
     .command('complete', { hidden: true })
-    .description('print what may come next')
-    .argument('[WORDS...]', 'what has been typed, behind --')
+    .description('print completion candidates')
+    .argument('[WORDS...]', 'the words typed so far, after --')
     // Options among the words are not for this command.
     .allowUnknownOption()
     .helpOption(false);
@@ -31,7 +38,7 @@ export function addComplete(program: Command): void {
     const context = new Context(command);
     const none = { devices: [] };
     const { devices } = takesDevice ? await context.call('ls', {}).catch(() => none) : none;
-    const lines = [...words, ...devices.map(({ name }) => [name, 'a device'] as const)];
+    const lines = [...words, ...devices.map(({ name }) => [name, 'device'] as const)];
     context.print(
       lines,
       lines.map((line) => line.join('\t')),

@@ -1,27 +1,40 @@
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, knownLeg, withExample } from '../context.ts';
 
 export function addConfirmFenced(program: Command): void {
   const command = program
     .command('confirm-fenced')
-    .description('the other host is fenced: serve the clients that are held, without its leg')
-    .argument('<NAME>', 'a mirror with --on-peer-loss wait-for-fence or wait')
-    .argument('[LEG...]', 'give up only these (default: all that are waited for)')
-    .option('--force', 'also with --on-peer-loss wait');
-  command.addHelpText(
-    'after',
-    `
-Make sure first that the other host is off, or cannot start the mirror: else both may go on, apart.`,
-  );
-  withExample(command, 'dmio confirm-fenced data');
+    .summary('confirm that the peer host is fenced and resume I/O')
+    .description(
+      reflow(`
+        Confirm that the peer host has been fenced, and resume I/O without the peer's leg. Use this
+        command when a mirror with --on-peer-loss wait-for-fence or wait has suspended I/O because a
+        remote leg is unreachable. The mirror then runs degraded until the leg returns.
+
+        This command does not fence anything. First make sure that the peer is powered off or otherwise
+        unable to start the mirror. If both hosts write to their own legs, the result is a split brain,
+        and the writes of one host must be discarded.
+      `),
+    )
+    .argument('<NAME>', 'name of the mirror')
+    .argument(
+      '[LEG...]',
+      'legs to stop waiting for, by path, URI or index (default: all awaited legs)',
+    )
+    .option('--force', 'required if the mirror uses --on-peer-loss wait');
+  withExample(command, 'dmio confirm-fenced data', 'dmio confirm-fenced data 1 --force');
   command.action(async (name: string, legs: string[], { force }: { force?: boolean }) => {
     const context = new Context(command);
     const report = await context.call('confirm-fenced', { name, legs: legs.map(knownLeg), force });
     const { givenUp, waitsFor } = report;
     const lines = [
-      ...(givenUp.length > 0 ? [`${name} does not wait for ${givenUp.join(', ')} any more`] : []),
-      ...(waitsFor.length > 0 ? [`${name} still waits for ${waitsFor.join(', ')}`] : []),
+      ...(givenUp.length > 0 ? [`${name} is no longer waiting for ${givenUp.join(', ')}`] : []),
+      ...(waitsFor.length > 0 ? [`${name} is still waiting for ${waitsFor.join(', ')}`] : []),
     ];
-    context.print(report, lines.length > 0 ? lines : [`${name} waits for no leg: nothing to do`]);
+    context.print(
+      report,
+      lines.length > 0 ? lines : [`${name} is not waiting for any leg; nothing to do`],
+    );
   });
 }

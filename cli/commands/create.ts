@@ -6,6 +6,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { legCountError } from '../../core/control/leg-name.ts';
 import type { CreateReport } from '../../core/control/status.ts';
 import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import {
   absoluteLeg,
   Context,
@@ -15,6 +16,7 @@ import {
   LOG_HELP,
   METADATA_HELP,
   REGION_SIZE_HELP,
+  TABLE_HELP,
   VERIFY_READS_HELP,
   legsOption,
   sizeOption,
@@ -46,39 +48,75 @@ interface CreateOptions {
 export function addCreate(program: Command): void {
   const command = program
     .command('create')
-    .description('make a device and export it; it comes back at the next start')
-    .argument('<NAME>', 'device and export name')
+    .summary('create a mirror or another device and export it over NBD')
+    .description(
+      reflow(`
+        Create a device and export it over NBD. Use --mirror for a RAID 1 mirror, or --table for any
+        other device-mapper table. The daemon records the device in its state directory and starts it
+        again after a restart.
+
+        A new mirror is usable immediately. An initial resync copies the first leg to the other legs in
+        the background, overwriting their contents. To start a mirror that already exists, use "dmio
+        assemble" instead.
+
+        A LEG is a file, a block device, an NBD export (nbd://HOST[:PORT]/NAME or
+        nbd+unix:///NAME?socket=PATH) or another device of this daemon (dm:NAME). A SIZE is in bytes
+        unless it has a suffix: K, M, G and T (or KiB, MiB, GiB and TiB) are powers of 1024, and s means
+        512-byte sectors.
+      `),
+    )
+    .argument('<NAME>', 'name of the new device, also used as its NBD export name')
     .option(
       '--mirror <LEG...>',
-      'a mirror of 2 to 64 legs; the data of the first stays, and is copied over the others',
+      'create a mirror of 2 to 64 legs; the first leg is the source of the initial resync',
       legsOption,
     )
-    .option('--table <TABLE>', "table lines, the kernel's, one a target; - reads stdin")
+    .option('--table <TABLE>', TABLE_HELP)
     .option(
-      '--size <S>',
-      'size; missing leg files are created (default: the smallest leg)',
+      '--size <SIZE>',
+      reflow(`
+        size of the mirror; leg files that do not exist are created (default: as large as the smallest
+        leg allows)
+      `),
       sizeOption,
     )
-    .option('--log <LOG>', LOG_HELP)
-    .option('--metadata <PLACE>', METADATA_HELP)
-    .option('--region-size <S>', REGION_SIZE_HELP, sizeOption)
+    .option('--log <LOG>', `${LOG_HELP} (default: native)`)
+    .option('--metadata <LOCATION>', METADATA_HELP)
+    .option('--region-size <SIZE>', REGION_SIZE_HELP, sizeOption)
     .option(
-      '--read-policy <P>',
-      'which leg answers reads: least-pending (default), round-robin, prefer=N',
+      '--read-policy <POLICY>',
+      reflow(`
+        how to choose the leg for a read: "least-pending" (fewest requests in flight), "round-robin" or
+        "prefer=N" (leg N, counted from 0) (default: least-pending)
+      `),
     )
     .option('--cache <MODE>', CACHE_HELP, wordsOption)
     .option('--leg-timeout <SECONDS>', LEG_TIMEOUT_HELP, wordsOption)
     .option(
       '--slow-leg <RULE>',
-      'eject=FACTOR/SECONDS: put out a leg so many times slower than the others for so long; it comes back when it is fast again (default: it stays)',
+      reflow(`
+        with "eject=FACTOR/SECONDS", fail a leg that is FACTOR (4 to 10000) times slower than the
+        fastest leg for SECONDS, and re-add it when its latency recovers (default: slow legs are
+        reported but stay in the mirror)
+      `),
     )
     .addOption(checksumsOption())
     .option('--verify-reads', VERIFY_READS_HELP)
     .addOption(onPeerLossOption())
-    .option('--write-mostly <LEG...>', 'legs that are read only where no other is good', legsOption)
-    .option('--assume-clean', 'the legs are equal already: no first resync')
-    .option('--read-only', 'refuse writes, and write nothing to the legs')
-    .option('--force', 'take legs that carry a file system or other data');
+    .option(
+      '--write-mostly <LEG...>',
+      'read from these legs only if no other leg can serve the read',
+      legsOption,
+    )
+    .option(
+      '--assume-clean',
+      'skip the initial resync; use this only if the legs are already identical',
+    )
+    .option('--read-only', 'export the device read-only and never write to the legs')
+    .option(
+      '--force',
+      'use legs that contain a filesystem or other data; all legs but the first are overwritten',
+    );
   withExample(
     command,
     'dmio create data --mirror /srv/a.img /srv/b.img --size 1GiB',
@@ -87,7 +125,7 @@ export function addCreate(program: Command): void {
   );
   command.action(async (name: string, options: CreateOptions) => {
     if ((options.mirror === undefined) === (options.table === undefined)) {
-      command.error('error: say what to make: either --mirror LEG LEG... or --table TABLE');
+      command.error('error: specify either --mirror LEG LEG... or --table TABLE');
     }
     const context = new Context(command);
     const { size, regionSize, table, mirror: given, writeMostly, ...rest } = options;
@@ -128,7 +166,7 @@ function roomLines({ createdLegs, sizeBytes }: CreateReport): string[] {
   return [...disks.values()].flatMap(({ roomBytes, legs }) => {
     const takesBytes = legs.length * sizeBytes;
     if (takesBytes <= roomBytes) return [];
-    const takes = `${legs.join(' and ')} may take ${formatBytes(takesBytes)}`;
-    return [`there is room for ${formatBytes(roomBytes)} only, and ${takes}`];
+    const takes = `${legs.join(' and ')} can grow to ${formatBytes(takesBytes)}`;
+    return [`warning: ${takes}, but the filesystem has only ${formatBytes(roomBytes)} free`];
   });
 }

@@ -3,6 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import type { DetachReport } from '../../core/control/status.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, countOption, withExample } from '../context.ts';
 
 /** At a shutdown, who uses a file system is being stopped at the same time. */
@@ -18,18 +19,32 @@ interface DetachOptions {
 export function addDetach(program: Command): void {
   const command = program
     .command('detach')
-    .description('take /dev/nbdN away again, unless it is mounted or in use')
-    .argument('[NAME|/dev/nbdN]', 'the device, for all it is attached as, or one of them')
-    .option('--all', 'all that dmio has attached')
-    .option('--unmount', 'unmount its file systems first; wait for those who use them')
-    .option('--timeout <S>', 'with --unmount: give up after S seconds (default: 60)', countOption);
+    .summary('detach a device from /dev/nbdN')
+    .description(
+      reflow(`
+        Disconnect a /dev/nbdN that was set up by "dmio attach". The device keeps running and stays
+        available to other NBD clients. The command fails if the /dev/nbdN is mounted or otherwise in
+        use.
+      `),
+    )
+    .argument(
+      '[NAME|/dev/nbdN]',
+      'a device name, to detach all of its attachments, or a single /dev/nbdN',
+    )
+    .option('--all', 'detach everything that was attached with "dmio attach"')
+    .option('--unmount', 'unmount filesystems first, and retry while they are busy')
+    .option(
+      '--timeout <SECONDS>',
+      'with --unmount, how long to keep retrying (default: 60)',
+      countOption,
+    );
   withExample(command, 'dmio detach data', 'dmio detach /dev/nbd3 --unmount');
   command.action(async (target: string | undefined, options: DetachOptions) => {
     if ((target === undefined) !== (options.all === true)) {
-      command.error('error: name one device, or say --all');
+      command.error('error: specify either one device or --all');
     }
     if (options.timeout !== undefined && options.unmount !== true) {
-      command.error('error: --timeout goes with --unmount');
+      command.error('error: --timeout requires --unmount');
     }
     const context = new Context(command);
     const targets = target === undefined ? await attachedBy(context) : [target];

@@ -1,12 +1,20 @@
 import type { Command } from 'commander';
 import { Context, withExample } from '../context.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { columns } from '../text.ts';
 
 export function addDoctor(program: Command): void {
   const command = program
     .command('doctor')
-    .description('say what on this machine helps or hinders, and what to do about it');
+    .summary('check this host for problems that affect dmiod')
+    .description(
+      reflow(`
+        Check the requirements of dmiod on this host, including the nbd kernel module, nbd-client,
+        io_uring, privileges and resource limits, and whether the daemon is reachable. Each problem is
+        printed with a suggested fix. This command also works when the daemon is not running.
+      `),
+    );
   withExample(command, 'dmio doctor', 'dmio doctor --json');
   command.action(async () => {
     const context = new Context(command);
@@ -32,7 +40,7 @@ async function daemonCheck(context: Context) {
     return { name, verdict: 'ok', finding, remedy: null } as const;
   } catch (error) {
     if (!(error instanceof ControlError)) throw error;
-    const remedy = 'systemctl start dmiod, or name its socket with --control';
+    const remedy = 'if the daemon uses a different control socket, specify it with --control';
     return { name, verdict: 'warn', finding: error.message, remedy } as const;
   }
 }

@@ -1,4 +1,5 @@
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, countOption, withExample } from '../context.ts';
 import { eventLine } from '../format-upkeep.ts';
 
@@ -13,13 +14,24 @@ const WAIT_MS = 60_000;
 export function addEvents(program: Command): void {
   const command = program
     .command('events')
-    .description('what has happened to devices: legs that failed, resyncs, scrubs')
-    .argument('[NAME]', 'one device; without it, all')
+    .summary('show the event log')
+    .description(
+      reflow(`
+        Show recent events, such as leg failures and the start and end of resyncs and scrubs, oldest
+        first. The daemon keeps the last 2000 events, including those from before a restart. With
+        --json, each event is printed as one line of JSON.
+      `),
+    )
+    .argument('[NAME]', 'show only the events of this device (default: all devices)')
     .option(
       '-f, --follow',
-      'go on with what happens from now on, until interrupted or NAME is removed',
+      'keep printing new events until interrupted, or until device NAME is removed',
     )
-    .option('--after <SEQ>', 'only events behind this one (seq of the JSON lines)', countOption);
+    .option(
+      '--after <SEQ>',
+      'show only events with a sequence number ("seq" in the JSON output) greater than SEQ',
+      countOption,
+    );
   withExample(command, 'dmio events', 'dmio --json events --follow');
   command.action(async (name: string | undefined, options: EventsOptions) => {
     const context = new Context(command);
@@ -27,7 +39,9 @@ export function addEvents(program: Command): void {
     let report = await context.call('events', { name, after });
     for (;;) {
       if (report.lost > 0 && after > 0) {
-        process.stderr.write(`dmio: ${report.lost} events are too long ago\n`);
+        process.stderr.write(
+          `dmio: warning: ${report.lost} older events are no longer available\n`,
+        );
       }
       for (const event of report.events) context.print(event, [eventLine(event)]);
       if (options.follow !== true || report.isGone) return;

@@ -1,14 +1,22 @@
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { lowerNameOf } from '../../core/control/leg-name.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, withExample } from '../context.ts';
 import { columns } from '../text.ts';
 
 export function addExamine(program: Command): void {
   const command = program
     .command('examine')
+    .summary('print the superblock of a leg')
     .description(
-      'print the native metadata of a leg; needs no daemon but for dm:NAME, and changes nothing',
+      reflow(`
+        Print the superblock of a leg, like mdadm --examine: which mirror the leg belongs to, and the
+        state of each leg when the superblock was last written. Only legs of a mirror with the native
+        log have a superblock.
+
+        This command does not modify the leg. It works without the daemon, except for dm:NAME legs.
+      `),
     )
     .argument(
       '<LEG>',
@@ -26,10 +34,10 @@ export function addExamine(program: Command): void {
     const place = await placeOf(context, leg);
     const { examineLeg } = await import('../../daemon/examine.ts');
     const { description, facts, legs, problem } = await examineLeg(leg, place);
-    const heading = ['', 'Legs as this one saw them last:'];
+    const heading = ['', 'Leg states recorded in this superblock:'];
     const lines = [...columns(facts), ...heading, ...columns(legs, '  ')];
     context.print({ leg, ...description }, problem === null ? lines : []);
-    if (problem !== null) throw new ControlError('bad-leg', `leg ${leg}: ${problem}`);
+    if (problem !== null) throw new ControlError('bad-leg', `cannot examine ${leg}: ${problem}`);
   });
 }
 
@@ -40,5 +48,5 @@ export async function placeOf(context: Context, leg: string): Promise<string> {
   const { devices } = await context.call('status', { name });
   const { uri = null, reason = null } = devices[0] ?? {};
   if (uri !== null) return uri;
-  throw new ControlError('io', `leg ${leg}: ${reason ?? 'no address of its export is known'}`);
+  throw new ControlError('io', `cannot read ${leg}: ${reason ?? 'the device has no NBD URI'}`);
 }

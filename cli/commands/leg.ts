@@ -1,6 +1,7 @@
 import type { Command } from 'commander';
 import type { LegAddReport, LegReport } from '../../core/control/status.ts';
 import { formatBytes } from '../../core/base/units.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, knownLeg, withExample } from '../context.ts';
 import { safetyOf } from '../safety.ts';
 
@@ -12,14 +13,23 @@ interface NewLegOptions {
 
 type ReAddOptions = Pick<NewLegOptions, 'create' | 'force'>;
 
-const NAME = ['<NAME>', 'the device'] as const;
-const KNOWN_LEG = 'the leg, as `status` names it, or its number';
-const NEW_LEG = 'a file or a block device, at least as long as the device';
+const NAME = ['<NAME>', 'name of the mirror'] as const;
+const KNOWN_LEG = 'path, URI or index of the leg, as shown by "dmio status"';
+const NEW_LEG = reflow(`
+  the new leg: a file, block device, NBD URI or dm:NAME, large enough for the data and any internal
+  metadata
+`);
 
 export function addLeg(program: Command): void {
   const leg = program
     .command('leg')
-    .description('add, fail, remove, re-add or replace a leg, under traffic; also to back up');
+    .summary('add, fail, remove, re-add or replace a leg')
+    .description(
+      reflow(`
+        Manage the legs of a running mirror, like the manage mode of mdadm. A leg is one copy of the
+        mirror's data. The mirror stays online during all of these operations.
+      `),
+    );
   withExample(
     leg,
     'dmio leg add data /srv/c.img',
@@ -36,7 +46,14 @@ export function addLeg(program: Command): void {
 function addLegAdd(leg: Command): void {
   const command = leg
     .command('add')
-    .description('one more copy: the leg is overwritten with what the others hold')
+    .summary('add a new leg to a mirror')
+    .description(
+      reflow(`
+        Add a leg to a mirror, to increase redundancy or to make a backup copy. A full resync overwrites
+        the new leg in the background, and the leg provides redundancy once it is in sync. To wait for
+        that, run "dmio wait NAME --in-sync".
+      `),
+    )
     .argument(...NAME)
     .argument('<LEG>', NEW_LEG);
   withNewLegOptions(command);
@@ -56,14 +73,22 @@ function addLegAdd(leg: Command): void {
 function addLegFail(leg: Command): void {
   const command = leg
     .command('fail')
-    .description('take a leg out of a mirror, as if it had given a write error')
+    .summary('mark a leg as failed')
+    .description(
+      reflow(`
+        Mark a leg as failed, like mdadm --fail. The mirror stops using the leg and tracks the regions
+        that are written from then on, so that a later re-add copies only those regions. A leg that was
+        failed manually is not re-added automatically; use "dmio leg re-add". The last in-sync leg
+        cannot be failed.
+      `),
+    )
     .argument(...NAME)
     .argument('<LEG>', KNOWN_LEG);
   withExample(command, 'dmio leg fail data /srv/b.img', 'dmio leg fail data 1');
   command.action(async (name: string, given: string) => {
     const context = new Context(command);
     const report = await context.call('leg-fail', { name, leg: knownLeg(given) });
-    const note = report.state === 'failed' ? '' : ', and does not come back by itself';
+    const note = report.state === 'failed' ? '' : ' and will not be re-added automatically';
     context.print(report, [
       `${legText(report)} is ${report.state}${note}`,
       ...(await whatIsLeft(name, context)),
@@ -74,15 +99,23 @@ function addLegFail(leg: Command): void {
 function addLegRemove(leg: Command): void {
   const command = leg
     .command('remove')
-    .description('take a leg out for good and let go of its file; the last good one stays')
+    .summary('remove a leg from a mirror permanently')
+    .description(
+      reflow(`
+        Remove a leg from a mirror permanently and close its file or device. The data on the leg is not
+        erased. The last in-sync leg cannot be removed. To take a leg offline temporarily, use "dmio leg
+        fail" instead.
+      `),
+    )
     .argument(...NAME)
     .argument('<LEG>', KNOWN_LEG);
   withExample(command, 'dmio leg remove data /srv/b.img', 'dmio leg remove data 1');
   command.action(async (name: string, given: string) => {
     const context = new Context(command);
     const report = await context.call('leg-remove', { name, leg: knownLeg(given) });
-    const lines = [`${report.name}: ${report.leg} is removed`];
-    if (!report.isReleased) lines.push('its file is let go when the requests there have ended');
+    const lines = [`${report.name}: ${report.leg} was removed`];
+    if (!report.isReleased)
+      lines.push('The leg will be closed when its outstanding I/O completes.');
     context.print(report, [...lines, ...report.warnings, ...(await whatIsLeft(name, context))]);
   });
 }
@@ -96,11 +129,23 @@ async function whatIsLeft(name: string, context: Context): Promise<readonly stri
 function addLegReAdd(leg: Command): void {
   const command = leg
     .command('re-add')
-    .description('take a leg in again; copies only what it lacks, where that is known')
+    .summary('return a failed, missing or stale leg to a mirror')
+    .description(
+      reflow(`
+        Return a failed, missing or stale leg to a mirror, like mdadm --re-add. If possible, a bitmap
+        resync copies only the regions that were written while the leg was out of the mirror. Otherwise
+        the leg gets a full resync.
+
+        By default the daemon re-adds legs automatically, except for legs that were failed manually.
+      `),
+    )
     .argument(...NAME)
     .argument('<LEG>', KNOWN_LEG)
-    .option('--create', 'make the leg file if it is gone; it is copied whole')
-    .option('--force', 'overwrite it even if it carries something of its own now');
+    .option(
+      '--create',
+      'create the leg file if it no longer exists; the leg then gets a full resync',
+    )
+    .option('--force', 'overwrite the leg even if it now contains other data');
   withExample(command, 'dmio leg re-add data /srv/b.img', 'dmio leg re-add data 1');
   command.action(async (name: string, given: string, options: ReAddOptions) => {
     const context = new Context(command);
@@ -115,7 +160,14 @@ function addLegReAdd(leg: Command): void {
 function addLegReplace(leg: Command): void {
   const command = leg
     .command('replace')
-    .description('a new leg for an old one, which serves until the new one is in sync')
+    .summary('replace a leg with a new one')
+    .description(
+      reflow(`
+        Add the leg NEW, resync it in the background, and remove the leg OLD when NEW is in sync. If OLD
+        is still working, it stays in use until then, so redundancy is not reduced during the
+        replacement.
+      `),
+    )
     .argument(...NAME)
     .argument('<OLD>', KNOWN_LEG)
     .argument('<NEW>', NEW_LEG);
@@ -139,14 +191,20 @@ function addLegReplace(leg: Command): void {
 
 function withNewLegOptions(command: Command): void {
   command
-    .option('--write-mostly', 'read it only where no other leg is good')
-    .option('--create', 'make the leg file, as long as the device')
-    .option('--force', 'take a leg that carries a file system or other data');
+    .option('--write-mostly', 'read from the new leg only if no other leg can serve the read')
+    .option('--create', 'create the leg file with the required size if it does not exist')
+    .option(
+      '--force',
+      'use the leg even if it contains a filesystem or other data, which is overwritten',
+    );
 }
 
 function addedLines(report: LegAddReport): string[] {
   const made = report.isCreated ? [`created ${report.leg}`] : [];
-  const old = report.replaces === null ? '' : `; ${report.replaces} leaves when it is in sync`;
+  const old =
+    report.replaces === null
+      ? ''
+      : `; ${report.replaces} will be removed when the new leg is in sync`;
   return [...made, `${legText(report)} is ${report.state}${toCopy(report)}${old}`].concat(
     report.warnings,
   );

@@ -1,12 +1,23 @@
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, withExample } from '../context.ts';
 
 export function addMessage(program: Command): void {
   const command = program
     .command('message')
-    .description('say something to a target of a device, as dmsetup does')
-    .argument('<NAME>', 'the device')
-    .argument('<ARGS...>', 'the words; a number first is the sector that picks the target (0)');
+    .summary('send a message to a target')
+    .description(
+      reflow(`
+        Send a message to one of the targets in a device's table, like dmsetup message, and print the
+        reply. The available messages depend on the target type. For example, the dust target accepts
+        addbadblock and enable.
+      `),
+    )
+    .argument('<NAME>', 'name of the device')
+    .argument(
+      '<ARGS...>',
+      'the message, optionally preceded by a sector number that selects the target (default sector: 0)',
+    );
   withExample(command, 'dmio message disk addbadblock 60', 'dmio message disk 0 enable');
   command.action(async (name: string, args: readonly string[]) => {
     const [first = '', ...rest] = args;
@@ -14,7 +25,7 @@ export function addMessage(program: Command): void {
     const sector = hasSector ? Number(first) : 0;
     if (!Number.isSafeInteger(sector)) command.error(`error: sector ${first} is too large`);
     const words = hasSector ? rest : [...args];
-    if (words.length === 0) command.error('error: a message has at least one word');
+    if (words.length === 0) command.error('error: missing message after the sector number');
     const context = new Context(command);
     const report = await context.call('message', { name, sector, words });
     context.print(report, report.answer === '' ? [] : report.answer.split('\n'));

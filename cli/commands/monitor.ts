@@ -3,6 +3,7 @@ import { hostname } from 'node:os';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { alertsOf, mailOf } from '../alerts.ts';
 import type { Alert } from '../alerts.ts';
 import { Context, withExample } from '../context.ts';
@@ -23,27 +24,42 @@ const SEND_MS = 30_000;
 const TRIES = 20;
 const RETRY_MS = 30_000;
 
+const NO_DESTINATION =
+  'No test alert was sent: without --mail, --webhook or --run, alerts go only to standard output.';
+
 const TEST: Alert = {
   kind: 'test',
   device: '',
   leg: null,
-  message: 'this is a test. When something is wrong, you are told here.',
+  message: 'This is a test alert. Alerts about your mirrors will be delivered the same way.',
 };
 
 export function addMonitor(program: Command): void {
   const command = program
     .command('monitor')
-    .description('tell you when a device is degraded, failed or safe again')
-    .option('--mail <ADDRESS>', 'by mail, through sendmail')
-    .option('--webhook <URL>', 'by a POST of JSON; its `text` is the message')
-    .option('--run <PROGRAM>', 'run PROGRAM KIND DEVICE LEG, with that JSON on its stdin')
-    .option('--test', 'send one message, and end');
-  command.addHelpText(
-    'after',
-    `
-It runs until it is stopped. As a service: OPTIONS="--mail you@example.org" in /etc/dmiod/monitor, then
-systemctl enable --now dmiod-monitor`,
-  );
+    .summary('send alerts when a mirror degrades, fails or recovers')
+    .description(
+      reflow(`
+        Watch all devices and send an alert when a leg fails or becomes slow, corruption is found, a
+        mirror degrades, fails or recovers, or the daemon stops. This is the equivalent of mdadm
+        --monitor. Alerts are also printed to standard output. A failed delivery is retried every 30
+        seconds for about 10 minutes.
+
+        The command runs in the foreground until it is stopped. To run it as a service, put a line such
+        as OPTIONS="--mail you@example.org" in /etc/dmiod/monitor and run "systemctl enable --now
+        dmiod-monitor".
+      `),
+    )
+    .option('--mail <ADDRESS>', `send alerts to this email address, using ${SENDMAIL}`)
+    .option(
+      '--webhook <URL>',
+      'POST each alert to this URL as JSON; the "text" field contains the message',
+    )
+    .option(
+      '--run <PROGRAM>',
+      'run "PROGRAM KIND DEVICE [LEG]" for each alert, with the alert as JSON on standard input',
+    )
+    .option('--test', 'send a test alert and exit');
   withExample(
     command,
     'dmio monitor --mail root --test',
@@ -52,14 +68,16 @@ systemctl enable --now dmiod-monitor`,
   command.action(async (options: MonitorOptions) => {
     const context = new Context(command);
     if (options.test === true) {
-      const failed = await send(messagesOf(TEST, [TEST], options));
-      if (failed.length > 0) throw new ControlError('io', 'the test message has not gone');
-      context.print(TEST, ['the test message has gone: look whether it arrives']);
+      const messages = messagesOf(TEST, [TEST], options);
+      const failed = await send(messages);
+      if (failed.length > 0)
+        throw new ControlError('io', 'cannot send the test alert; see the errors above');
+      context.print(TEST, [messages.length > 0 ? 'Test alert sent.' : NO_DESTINATION]);
       return;
     }
     await context.call('events', {}).catch((error: unknown) => {
       if (!(error instanceof ControlError)) throw error;
-      process.stderr.write(`${error.message}; waiting for it\n`);
+      process.stderr.write(`${error.message}\nWaiting for the daemon to start.\n`);
     });
     for await (const alerts of alertsOf(context)) {
       // One after the other, as they have happened; but one mail, with the first.
@@ -78,7 +96,8 @@ systemctl enable --now dmiod-monitor`,
 /** Those that have not gone. */
 async function send(messages: readonly Message[]): Promise<readonly Message[]> {
   const problems = await Promise.all(messages.map((message) => message()));
-  for (const problem of problems) if (problem !== null) process.stderr.write(`${problem}\n`);
+  for (const problem of problems)
+    if (problem !== null) process.stderr.write(`cannot deliver the alert to ${problem}\n`);
   return messages.filter((_, i) => problems[i] !== null);
 }
 
@@ -117,7 +136,7 @@ function runProgram(
   if (ran.status === 0) return Promise.resolve(null);
   const isMissing = (ran.error as NodeJS.ErrnoException | undefined)?.code === 'ENOENT';
   const why = isMissing
-    ? `there is no such program${program === SENDMAIL ? '; apt-get install postfix brings one' : ''}`
+    ? `program not found${program === SENDMAIL ? '. To install a mail server, run: apt-get install postfix' : ''}`
     : (ran.error?.message ?? ran.signal ?? `exit code ${String(ran.status)}`);
   return Promise.resolve(`${program}: ${why}`);
 }

@@ -2,14 +2,23 @@ import type { Command } from 'commander';
 import { oneLine } from '../../core/control/error.ts';
 import type { Pair, PairSide } from '../../core/control/pair.ts';
 import { shellWord } from '../../core/control/shell-word.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, withExample } from '../context.ts';
 import { columns } from '../text.ts';
 
 export function addPair(program: Command): void {
   const command = program
     .command('pair')
-    .description('a mirror on two hosts: both sides, who serves, who may take over')
-    .argument('[NAME]', 'the mirror, here or on the other host (default: all)');
+    .summary('show the state of mirrors that span two hosts')
+    .description(
+      reflow(`
+        For each mirror that has legs on this host and on another host, show which host is serving the
+        mirror, the state of each leg, and whether the mirror can be taken over from that leg without
+        losing acknowledged writes. Run this command before a manual takeover. It does not change
+        anything.
+      `),
+    )
+    .argument('[NAME]', 'name of a mirror on this host or on the peer (default: all mirrors)');
   withExample(command, 'dmio pair');
   command.action(async (name: string | undefined) => {
     const context = new Context(command);
@@ -23,7 +32,7 @@ export function addPair(program: Command): void {
   });
 }
 
-const NONE = 'No pair: no mirror here has a leg on another host, and none there has one here.';
+const NONE = 'No mirrors that span this host and another host were found.';
 
 function sentenceOf({ name, host, served, waitsFor, sides }: Pair): string {
   const nameOf = ({ leg, host: at, isHere }: PairSide): string =>
@@ -34,16 +43,22 @@ function sentenceOf({ name, host, served, waitsFor, sides }: Pair): string {
     .join(' and ');
   if (served === 'there') return `${name} is served by ${host}.`;
   if (served === 'nowhere') {
-    const waits = wanted === '' ? '' : ` It waits for ${wanted}, which may have newer data.`;
-    return `${name} is not served, as far as this host can see; ${host} served it last.${waits}`;
+    const waits = wanted === '' ? '' : ` Waiting for ${wanted}, which may have newer data.`;
+    return `${name} does not appear to be running on any host. It was last served by ${host}.${waits}`;
   }
   if (wanted === '') return `${name} is served by this host, ${host}.`;
-  const way = `When that host is fenced: dmio confirm-fenced ${shellWord(name)}`;
-  return `${name} is on this host, ${host}, and its clients wait for ${wanted}. ${way}`;
+  const way = `After fencing the peer, run: dmio confirm-fenced ${shellWord(name)}`;
+  return `${name} is on this host, ${host}, but I/O is suspended while waiting for ${wanted}. ${way}`;
 }
 
 function rowOf({ leg, host, state, isHere, mayTakeOver }: PairSide): readonly string[] {
-  const unknown = 'may take over if no other went on alone';
-  const may = mayTakeOver === true ? 'may take over' : 'may not take over';
-  return [isHere ? 'here' : 'there', host ?? '-', state, mayTakeOver === null ? unknown : may, leg];
+  const unknown = 'can take over unless the peer continued without this leg';
+  const may = mayTakeOver === true ? 'can take over' : 'cannot take over';
+  return [
+    isHere ? 'local' : 'remote',
+    host ?? '-',
+    state,
+    mayTakeOver === null ? unknown : may,
+    leg,
+  ];
 }

@@ -1,15 +1,23 @@
 import { readFileSync } from 'node:fs';
 import type { Command } from 'commander';
-import { Context, withExample } from '../context.ts';
+import { reflow } from '../../core/control/reflow.ts';
+import { Context, TABLE_HELP, withExample } from '../context.ts';
 
 export function addReload(program: Command): void {
   const command = program
     .command('reload')
     .alias('load')
-    .description('check a table and keep it ready: `resume` makes it the live one')
-    .argument('<NAME>', 'the device')
-    .requiredOption('--table <TABLE>', "table lines, the kernel's, one a target; - reads stdin")
-    .option('--force', 'take legs that carry other data, or are known not to be in sync');
+    .summary('load a new table for a device')
+    .description(
+      reflow(`
+        Validate a table and load it as the inactive table of a device, like dmsetup reload. The device
+        keeps using its active table until you run "dmio resume". To discard the loaded table, run "dmio
+        clear".
+      `),
+    )
+    .argument('<NAME>', 'name of the device')
+    .requiredOption('--table <TABLE>', TABLE_HELP)
+    .option('--force', 'use legs even if they contain other data or are known to be out of sync');
   withExample(
     command,
     "dmio reload data --table '0 2048 linear /srv/a.img 0' && dmio resume data",

@@ -1,16 +1,28 @@
 import type { Command } from 'commander';
 import { shellWord } from '../../core/control/shell-word.ts';
 import { warningOf } from '../../core/control/status.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, withExample } from '../context.ts';
 
 export function addRemove(program: Command): void {
   const command = program
     .command('remove')
-    .description('stop a device and forget it; the data on its legs stays')
-    .argument('<NAME>', 'the device')
+    .summary('stop a device and remove it from the daemon')
+    .description(
+      reflow(`
+        Stop a device and delete its record from the state directory, like mdadm --stop. The data on the
+        legs is not erased, and dmio prints the command that starts the device again. A device that is
+        defined in the configuration file returns at the next restart or reload unless you also remove
+        it from that file.
+      `),
+    )
+    .argument('<NAME>', 'name of the device')
     .option(
       '--force',
-      'even while clients are connected, or when legs have grown that nobody finds then',
+      reflow(`
+        remove the device even if it is attached, has connected clients, or has a leg that was enlarged
+        without "dmio resize" (the metadata of such a leg can no longer be found afterward)
+      `),
     );
   withExample(command, 'dmio remove data');
   command.action(async (name: string, options: { force?: boolean }) => {
@@ -18,7 +30,7 @@ export function addRemove(program: Command): void {
     const wayBack = await wayBackOf(name, context);
     const report = await context.call('remove', { name, force: options.force });
     const later =
-      '; the config file brings it back at the next start or reload: take it out there too';
+      '; remove it from the configuration file too, or it will return at the next restart or reload';
     context.print(report, [
       `removed ${report.name}${report.inConfig ? later : ''}`,
       ...(report.notInSync.length === 0 ? [] : [warningOf(report.notInSync)]),
@@ -44,5 +56,5 @@ async function wayBackOf(name: string, context: Context): Promise<readonly strin
   const line = isNative
     ? `assemble ${legs.map(({ leg }) => shellWord(leg)).join(' ')}${metadata === undefined ? '' : ` --metadata ${shellWord(metadata)}`}`
     : `create ${name} --table ${shellWord(table)}${force}`;
-  return [`to bring it back: dmio ${line}`];
+  return [`To start it again, run: dmio ${line}`];
 }

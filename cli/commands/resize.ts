@@ -4,6 +4,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
 import { shellWord } from '../../core/control/shell-word.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, sizeOption, withExample } from '../context.ts';
 import { showUntilCopied } from '../progress.ts';
 
@@ -19,23 +20,27 @@ interface Wanted {
 export function addResize(program: Command): void {
   const command = program
     .command('resize')
-    .description('make a device longer')
-    .argument('<NAME>', 'the device')
+    .summary('grow a device online')
+    .description(
+      reflow(`
+        Grow a device while it is in use. If the legs have no unused space, enlarge them first. All legs
+        of a mirror must be present and in sync. A device cannot be shrunk.
+
+        An attached /dev/nbdN grows immediately; grow its filesystem afterward with resize2fs or
+        xfs_growfs. Other NBD clients see the new size when they reconnect, because NBD cannot change
+        the size of an open connection.
+
+        The new space is usable while it is being resynced. On a terminal, the command shows the
+        progress of that resync. Ctrl-C stops the progress display but not the resync.
+      `),
+    )
+    .argument('<NAME>', 'name of the device')
     .argument(
       '[SIZE]',
-      'so long, or +1G: so much more (default: all there is room for)',
+      'the new size, such as 2G, or an increment, such as +1G (default: as large as the legs allow)',
       wantedSize,
     )
-    .option('--size <S>', 'the same', wantedSize);
-  command.addHelpText(
-    'after',
-    `
-Legs that have room left need nothing. Else make them longer first. All of it goes while the device serves,
-and its clients see no error. A mirror must have all its legs, in sync. Clients that are connected go on with
-the old size, which NBD cannot change; new ones see the new one, and an attached /dev/nbdN at once. It can be
-used while the legs are made alike in the new room: on a terminal a bar shows how far that is, and Ctrl-C ends
-the bar only.`,
-  );
+    .option('--size <SIZE>', 'same as the SIZE argument', wantedSize);
   withExample(command, 'truncate -s 2G /srv/a.img /srv/b.img && dmio resize data');
   command.action(async (name: string, size: Wanted | undefined, options: { size?: Wanted }) => {
     const context = new Context(command);
@@ -47,11 +52,11 @@ the bar only.`,
     const hasGrown = report.sizeBytes > report.beforeBytes;
     context.print(report, [
       hasGrown
-        ? `${name}: ${formatBytes(report.sizeBytes)}, was ${formatBytes(report.beforeBytes)}`
-        : `${name} has ${formatBytes(report.sizeBytes)}, and its legs have room for no more`,
+        ? `${name}: resized from ${formatBytes(report.beforeBytes)} to ${formatBytes(report.sizeBytes)}`
+        : `${name}: size unchanged at ${formatBytes(report.sizeBytes)}. To grow the device, enlarge its legs first.`,
       ...attached.map(
         (device) =>
-          `${device} has grown, too. Now what is on it: resize2fs ${device}, or xfs_growfs`,
+          `${device} has the new size. To grow its filesystem, use xfs_growfs (XFS) or run: resize2fs ${device}`,
       ),
       ...warnings,
     ]);
@@ -81,10 +86,11 @@ async function resizeTo(
     const disk = legs.find((leg) => leg.startsWith('/dev/'));
     const files = legs.filter((leg) => !leg.startsWith('/dev/')).map(shellWord);
     const moreMib = Math.ceil(((sizeBytes - nowBytes) * (1 + METADATA_SHARE)) / 2 ** 20);
-    const file = `make its files longer: truncate -s +${moreMib}M ${files.join(' ')}`;
-    const other = `put a longer disk in the place of each: dmio leg replace ${shellWord(name)} ${shellWord(disk ?? '')} NEW`;
+    const file = `To enlarge the leg files, run: truncate -s +${moreMib}M ${files.join(' ')}`;
+    const replace = `dmio leg replace ${shellWord(name)} ${shellWord(disk ?? '')} NEW`;
+    const other = `To replace each disk with a larger one, run: ${replace}`;
     const ways = [...(files.length > 0 ? [file] : []), ...(disk === undefined ? [] : [other])];
-    const why = `the legs of ${name} have no room for ${formatBytes(sizeBytes)}`;
-    throw new ControlError('bad-leg', `${why}. First ${ways.join('; ') || 'make them longer'}`);
+    const why = `cannot resize ${name} to ${formatBytes(sizeBytes)}: its legs are too small`;
+    throw new ControlError('bad-leg', `${why}. ${ways.join('; ') || 'Enlarge the legs first'}`);
   }
 }

@@ -1,4 +1,5 @@
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, sizeOption, withExample } from '../context.ts';
 import { resyncLines } from '../format-upkeep.ts';
 
@@ -11,15 +12,32 @@ interface ResyncOptions {
 export function addResync(program: Command): void {
   const command = program
     .command('resync')
-    .description('copy what legs lack, now: ends a pause, tries again what could not be read')
-    .argument('<NAME>', 'the device')
-    .option('--pause', 'copy nothing but what clients need at once, until the next `resync`')
-    .option('--min-rate <S>', 'bytes a second in any case, however busy clients are', sizeOption)
-    .option('--max-rate <S>', 'never more bytes a second than this; 0: no limit', sizeOption);
+    .summary('pause, resume or throttle the resync of a mirror')
+    .description(
+      reflow(`
+        Control the resync of a mirror. A resync starts automatically whenever a leg is out of sync, so
+        this command is normally not needed. Without --pause, it resumes a paused resync and immediately
+        retries regions that could not be read.
+
+        A resync slows down when clients are busy, within the limits set by --min-rate and --max-rate. A
+        RATE is in bytes per second and accepts size suffixes, such as 50M.
+      `),
+    )
+    .argument('<NAME>', 'name of the mirror')
+    .option(
+      '--pause',
+      'pause the resync until the next "dmio resync"; regions that client I/O depends on are still copied',
+    )
+    .option(
+      '--min-rate <RATE>',
+      'rate to maintain even when clients are busy (initially 4MiB)',
+      sizeOption,
+    )
+    .option('--max-rate <RATE>', 'rate limit; 0 means unlimited (initially 0)', sizeOption);
   withExample(command, 'dmio resync data', 'dmio resync data --max-rate 50MiB');
   command.action(async (name: string, { pause, minRate, maxRate }: ResyncOptions) => {
     if (minRate === 0)
-      command.error('error: --min-rate 0: a resync that may stand still never ends');
+      command.error('error: --min-rate must be greater than 0, or the resync might never finish');
     const context = new Context(command);
     const report = await context.call('resync', {
       name,

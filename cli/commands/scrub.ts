@@ -3,6 +3,7 @@ import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { wholeLegs } from '../../core/control/safety.ts';
 import type { ScrubReport } from '../../core/control/status.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, withExample } from '../context.ts';
 import { differenceText, scrubLines, scrubProgress } from '../format-upkeep.ts';
 import { isShown } from '../progress.ts';
@@ -21,34 +22,46 @@ const LOOK_EVERY_MS = 250;
 export function addScrub(program: Command): void {
   const command = program
     .command('scrub')
-    .description('compare all legs that are in sync, and wait for the result')
-    .argument('[NAME]', 'the device; without it, each that has two legs in sync')
-    .option(
-      '--repair',
-      'where legs differ, write over the others what its checksum calls right; without one what most legs with a vote hold, and of two legs --from says it',
+    .summary('check that the legs of a mirror match, and optionally repair them')
+    .description(
+      reflow(`
+        Read all in-sync legs of a mirror, compare them with each other and with their checksums, and
+        report mismatches. This corresponds to the check and repair actions of md, or to zpool scrub.
+        The mirror stays online. The command waits for the result; if you interrupt it, the scrub
+        continues in the background.
+
+        With --repair, the copy that matches the checksum overwrites the other copies. Data without a
+        checksum is repaired by majority vote. A leg that was resynced from another leg is not an
+        independent copy, so it does not count in the vote until a scrub has found all legs identical.
+        If there is no majority, as in a mirror with two legs, choose the correct leg with --from.
+
+        Exit status: 0 if the legs match or were repaired, 13 if mismatches or corruption remain, 1 if
+        the scrub failed.
+      `),
     )
-    .option('--from <LEG>', 'with --repair: where legs differ, this one is right')
-    .option('--stop', 'stop the scrub that runs; the next one goes on from there')
-    .option('--restart', 'from the beginning, even if one was stopped half-way')
-    .option('--background', 'do not wait: `status` and `events` show how it goes');
+    .argument('[NAME]', 'name of the mirror (default: every mirror with at least two in-sync legs)')
+    .option('--repair', 'repair the mismatches that are found')
+    .option(
+      '--from <LEG>',
+      'with --repair, copy from this leg wherever the legs differ, regardless of checksums',
+    )
+    .option('--stop', 'stop the running scrub; the next scrub continues from the same position')
+    .option('--restart', 'start from the beginning instead of continuing a stopped scrub')
+    .option(
+      '--background',
+      'return immediately; follow the scrub with "dmio status" or "dmio events"',
+    );
   withExample(
     command,
     'dmio scrub data',
     'dmio scrub data --repair --from /srv/a.img',
     'dmio --json scrub data',
   );
-  command.addHelpText(
-    'after',
-    `
-Exit code: 0 all legs are equal, also after a repair; 13 they differ.
-A leg that was copied from another one has no vote until a scrub finds all legs equal.
-Interrupting this command leaves the scrub running; --stop ends it.`,
-  );
   command.action(async (name: string | undefined, options: ScrubOptions) => {
     const { repair, from, stop, restart } = options;
-    if (from !== undefined && repair !== true) command.error('error: --from goes with --repair');
+    if (from !== undefined && repair !== true) command.error('error: --from requires --repair');
     if (stop === true && (repair === true || restart === true)) {
-      command.error('error: --stop goes alone');
+      command.error('error: --stop cannot be combined with --repair or --restart');
     }
     const context = new Context(command);
     const differing: string[] = [];

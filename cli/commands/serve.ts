@@ -1,4 +1,5 @@
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import {
   CACHE_HELP,
   checksumsOption,
@@ -6,6 +7,7 @@ import {
   LOG_HELP,
   METADATA_HELP,
   REGION_SIZE_HELP,
+  TABLE_HELP,
   VERIFY_READS_HELP,
   countOption,
   legOption,
@@ -18,43 +20,97 @@ import {
 export function addServe(program: Command): void {
   const command = program
     .command('serve')
-    .description('serve one device in the foreground, without a daemon or a state directory')
-    .option('--mirror <LEG...>', 'a mirror of 2 to 64 legs', legsOption)
-    .option('--linear <LEG>', 'one leg as it is', legOption)
-    .option('--table <TABLE>', "table lines, the kernel's, one a target; - reads stdin")
-    .option('--size <S>', 'size (default: the smallest leg)', sizeOption)
+    .summary('serve one device in the foreground, without dmiod')
+    .description(
+      reflow(`
+        Export a single device over NBD in the foreground until interrupted, like nbdkit or qemu-nbd. No
+        running daemon or state directory is needed. Use this command for tests and one-off tasks, and
+        "dmio create" for permanent devices.
+
+        Specify the device with --mirror, --linear or --table, and where to listen with --socket, --port
+        or --stdio. See "dmio create --help" for the syntax of LEG and SIZE.
+      `),
+    )
+    .option('--mirror <LEG...>', 'serve a mirror of 2 to 64 legs', legsOption)
+    .option(
+      '--linear <LEG>',
+      'serve a single file, block device or NBD export without mirroring',
+      legOption,
+    )
+    .option('--table <TABLE>', TABLE_HELP)
+    .option(
+      '--size <SIZE>',
+      'size of the device (default: as large as the smallest leg allows)',
+      sizeOption,
+    )
     .option(
       '--create',
-      'make leg files of --size that are missing, and write new metadata; the data of the first leg is kept',
+      reflow(`
+        create missing leg files of --size, and write new metadata if the log needs it and the legs have
+        none; the data on the first leg is kept and copied to the other legs
+      `),
     )
-    .option('--log <LOG>', LOG_HELP)
-    .option('--metadata <PLACE>', METADATA_HELP)
-    .option('--region-size <S>', REGION_SIZE_HELP, sizeOption)
+    .option(
+      '--log <LOG>',
+      `${LOG_HELP} (default: native if the legs have a superblock, otherwise core)`,
+    )
+    .option('--metadata <LOCATION>', METADATA_HELP)
+    .option('--region-size <SIZE>', REGION_SIZE_HELP, sizeOption)
     .option('--cache <MODE>', CACHE_HELP, wordsOption)
     .option('--leg-timeout <SECONDS>', LEG_TIMEOUT_HELP, wordsOption)
     .addOption(checksumsOption())
     .option('--verify-reads', VERIFY_READS_HELP)
-    .option('--assume-clean', 'the legs are equal already: no first resync')
-    .option('--name <N>', 'export name', 'data')
-    .option('--socket <PATH>', 'listen on a unix socket')
-    .option('--port <P>', 'listen on a TCP port; 0 takes a free one', countOption)
-    .option('--bind <ADDR>', 'address of the TCP port (default: 127.0.0.1)')
-    .option('--stdio', 'speak NBD on stdin and stdout, to one client, whoever it is')
-    .option('--read-only', 'refuse writes, and write nothing to the legs')
-    .option('--engine <E>', 'what moves the data: auto, uring or node')
-    .option('--tls <MODE>', 'off, selective or required (default: required with keys, else off)')
-    .option('--tls-certificates <DIR>', 'server-cert.pem, server-key.pem, ca-cert.pem, ca-crl.pem')
-    .option('--tls-psk <FILE>', 'pre-shared keys, lines of IDENTITY:HEX')
+    .option(
+      '--assume-clean',
+      'skip the initial resync; use this only if the legs are already identical',
+    )
+    .option('--name <NAME>', 'NBD export name', 'data')
+    .option('--socket <PATH>', 'listen on this Unix socket')
+    .option('--port <PORT>', 'listen on this TCP port; 0 selects a free port', countOption)
+    .option('--bind <ADDR>', 'with --port, the address to listen on (default: 127.0.0.1)')
+    .option(
+      '--stdio',
+      'serve one client on standard input and output, without TLS or access control',
+    )
+    .option('--read-only', 'export the device read-only and never write to the legs')
+    .option(
+      '--engine <ENGINE>',
+      reflow(`
+        I/O engine: "uring" (io_uring), "node" (thread pool) or "auto" (io_uring if available) (default:
+        auto)
+      `),
+    )
+    .option(
+      '--tls <MODE>',
+      reflow(`
+        TLS mode: "off", "selective" (the client chooses) or "required" (default: required if
+        certificates or keys are given, otherwise off)
+      `),
+    )
+    .option(
+      '--tls-certificates <DIR>',
+      reflow(`
+        directory with server-cert.pem and server-key.pem, and with ca-cert.pem and ca-crl.pem for
+        verifying clients
+      `),
+    )
+    .option('--tls-psk <FILE>', 'file of pre-shared keys, one IDENTITY:HEX per line')
     .option(
       '--tls-verify-clients',
-      'clients need a certificate that ca-cert.pem vouches for, or a key',
+      'require a client certificate signed by ca-cert.pem, or a pre-shared key',
     )
     .option(
       '--allow <RULE...>',
-      'who may use it: uid:N, gid:N, address:IP/BITS, subject:CN=X, psk:ID',
+      reflow(`
+        grant read-write access to clients that match uid:N, gid:N, address:IP/BITS, subject:CN=NAME or
+        psk:IDENTITY (default: all clients, unless --allow-read is given)
+      `),
     )
-    .option('--allow-read <RULE...>', 'who may only read it')
-    .option('--allow-plain-tcp', 'listen beyond this machine without TLS');
+    .option(
+      '--allow-read <RULE...>',
+      'grant read-only access to matching clients; same syntax as --allow',
+    )
+    .option('--allow-plain-tcp', 'allow listening on a non-loopback address without requiring TLS');
   withExample(
     command,
     'dmio serve --mirror a.img b.img --size 1G --create --socket /tmp/nbd.sock',

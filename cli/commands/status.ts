@@ -1,5 +1,6 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { coloured } from '../colour.ts';
 import { Context, intervalOption, withExample } from '../context.ts';
 import { checkExit, checkLines, dmLines, statusLines } from '../format.ts';
@@ -17,24 +18,44 @@ interface StatusOptions {
 export function addStatus(program: Command): void {
   const command = program
     .command('status')
-    .description('show devices, their legs and how far they are in sync')
-    .argument('[NAME]', 'one device; without it, all')
-    .option('-v, --verbose', 'also the regions, a map of them, and the event number')
+    .summary('show the health of devices and their legs')
+    .description(
+      reflow(`
+        Show the health of each device, the state of its legs, and the progress of any resync or scrub.
+        If a device needs attention, the output includes the command to run next.
+
+        A leg is in-sync (has all data), resyncing (is being brought up to date), failed (had an I/O
+        error or was failed manually), missing (cannot be opened or identified) or stale (is present but
+        out of date).
+
+        With --check, the exit status reports the worst state of all selected devices: 0 in sync, 10
+        degraded or suspended, 11 resyncing, 12 failed, 13 in sync but with unrepaired mismatches from a
+        scrub.
+      `),
+    )
+    .argument('[NAME]', 'name of a device (default: all devices)')
+    .option(
+      '-v, --verbose',
+      'also show region counts, a map of dirty and out-of-sync regions, and the event number',
+    )
     .option(
       '--watch [SECONDS]',
-      'show it again every second, or every so many, until interrupted; in a pipe, when it has changed',
+      reflow(`
+        refresh every SECONDS until interrupted; if the output is not a terminal, print only when the
+        status changes (default: 1)
+      `),
       (word) => (/^[\d.]+$/.test(word) ? intervalOption(word) : word),
     )
-    .option('--dm', "print the kernel's status lines, as dmsetup does")
+    .option('--dm', 'print status lines in the format of dmsetup status')
     .option(
       '--check',
-      'exit 0 in sync, 10 degraded or suspended, 11 resyncing, 12 failed (the worst decides); 13 in sync, but a scrub has found legs to differ',
+      'print a short summary and report the health in the exit status, for scripts',
     );
   withExample(
     command,
     'dmio status data',
     'dmio --json status',
-    'dmio status --check || mail root',
+    'dmio status --check || echo "a mirror needs attention"',
   );
   command.action(async (name: string | undefined, options: StatusOptions) => {
     const context = new Context(command);
@@ -55,7 +76,7 @@ export function addStatus(program: Command): void {
     const isVerbose = options.verbose === true;
     const { watch: every } = options;
     if (typeof every === 'string' && name !== undefined) {
-      command.error(`error: --watch ${every}: expected seconds`);
+      command.error(`error: invalid --watch interval '${every}': expected a number of seconds`);
     }
     if (every !== undefined) {
       const one = typeof every === 'string' ? every : name;

@@ -1,12 +1,19 @@
 import type { Command } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, withExample } from '../context.ts';
 
 export function addSuspend(program: Command): void {
   const command = program
     .command('suspend')
-    .description('hold back new requests, finish those under way, make all durable')
-    .argument('<NAME>', 'the device')
-    .option('--noflush', 'do not make durable what is done');
+    .summary('suspend I/O on a device')
+    .description(
+      reflow(`
+        Suspend I/O on a device, like dmsetup suspend. Requests in flight complete and the legs are
+        flushed. New requests wait until you run "dmio resume".
+      `),
+    )
+    .argument('<NAME>', 'name of the device')
+    .option('--noflush', 'do not flush the legs');
   withExample(command, 'dmio suspend data');
   command.action(async (name: string, { noflush }: { noflush?: boolean }) => {
     const context = new Context(command);

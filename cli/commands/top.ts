@@ -1,6 +1,7 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import type { StatsReport } from '../../core/control/status.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import type { Connection } from '../client.ts';
 import { coloured } from '../colour.ts';
 import { Context, countOption, intervalOption, withExample } from '../context.ts';
@@ -19,19 +20,25 @@ interface TopOptions {
 export function addTop(program: Command): void {
   const command = program
     .command('top')
-    .description('watch what devices and legs do; without a terminal, a block after the other')
-    .option('--interval <S>', 'seconds between two looks', intervalOption, 1)
-    .option('--count <N>', 'end after N of them', countOption);
+    .summary('show live throughput and latency')
+    .description(
+      reflow(`
+        Show the throughput, request rate, and median (p50) and 99th percentile (p99) latency of each
+        device and leg during the last interval, with a graph of recent throughput. If the output is not
+        a terminal, print one report per interval, like iostat.
+      `),
+    )
+    .option('--interval <SECONDS>', 'time between updates', intervalOption, 1)
+    .option('--count <N>', 'exit after N updates (default: run until interrupted)', countOption);
   command.addHelpText(
     'after',
     `
-Each line has what was read and written lately, in how many requests, how long half of them and 99 of 100 took
-at most, and the throughput since top was started. Keys:
+Keys:
   q              quit
   s              sort by name, throughput, latency or state
-  up, down       choose a device
-  Enter or 1-9   one device, with each operation of each leg
-  Esc            back to all`,
+  up, down       select a device
+  Enter or 1-9   show per-leg, per-operation details of one device
+  Esc            return to the list of devices`,
   );
   withExample(command, 'dmio top', 'dmio top --count 1 --interval 5');
   command.action(async ({ interval, count = Infinity }: TopOptions) => {

@@ -1,6 +1,7 @@
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, withExample } from '../context.ts';
 import { isShown } from '../progress.ts';
 import { ProgressLine } from '../screen.ts';
@@ -13,13 +14,19 @@ const MOST_SHOWN = 20;
 export function addVerify(program: Command): void {
   const command = program
     .command('verify')
-    .description('check a leg against its checksums; needs no daemon, and changes nothing')
-    .argument('<LEG>', 'as for `examine`: a backup that was a leg once will do');
-  command.addHelpText(
-    'after',
-    `
-Exit code: 0 all blocks that have a checksum hold what was written, 13 some do not.`,
-  );
+    .summary('verify a single leg against its checksums')
+    .description(
+      reflow(`
+        Read a leg and verify its data against the checksums stored on it. Use this command to check a
+        backup copy or a leg that is not part of a running mirror. For a running mirror, use "dmio
+        scrub".
+
+        This command does not modify the leg. It works without the daemon, except for dm:NAME legs.
+
+        Exit status: 0 if all blocks that have a checksum match it, 13 if any block does not.
+      `),
+    )
+    .argument('<LEG>', 'a file, a block device, an NBD URI or dm:NAME');
   withExample(command, 'dmio verify /srv/a.img', 'dmio --json verify /dev/sdb1');
   command.action(async (given: string) => {
     const context = new Context(command);
@@ -39,14 +46,17 @@ Exit code: 0 all blocks that have a checksum hold what was written, 13 some do n
       .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}`);
     const rest = wrong.length - shown.length;
     context.print(report, [
-      `${leg}: ${formatBytes(checkedBytes)} of ${formatBytes(dataBytes)} have a checksum, ${
-        wrong.length === 0 ? 'and all of it is right' : `${formatBytes(wrongBytes)} are wrong`
+      `${leg}: ${formatBytes(checkedBytes)} of ${formatBytes(dataBytes)} covered by checksums, ${
+        wrong.length === 0 ? 'no corruption found' : `${formatBytes(wrongBytes)} corrupt`
       }`,
       ...shown,
       ...(rest > 0 ? [`  and ${rest} more`] : []),
     ]);
     if (wrong.length === 0) return;
-    const remedy = 'If it is a leg of a mirror that runs: dmio scrub NAME --repair';
-    throw new ControlError('legs-differ', `${leg} does not hold what was written. ${remedy}`);
+    const remedy = 'To repair a leg of a running mirror, run: dmio scrub NAME --repair';
+    throw new ControlError(
+      'legs-differ',
+      `${leg} contains data that does not match its checksums. ${remedy}`,
+    );
   });
 }

@@ -1,10 +1,19 @@
 import type { Command } from 'commander';
 import { VERSION } from '../../core/control/version.ts';
 import { ControlError } from '../../core/control/error.ts';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, withExample } from '../context.ts';
 
 export function addVersion(program: Command): void {
-  const command = program.command('version').description('print the versions of dmio and dmiod');
+  const command = program
+    .command('version')
+    .summary('print the versions of dmio and dmiod')
+    .description(
+      reflow(`
+        Print the version of dmio, and the version, I/O engine and process ID of the running daemon. If
+        the daemon is unreachable, only the version of dmio is printed and the exit status is 3.
+      `),
+    );
   withExample(command, 'dmio version');
   command.action(async () => {
     const context = new Context(command);

@@ -1,5 +1,6 @@
 import type { Command } from 'commander';
 import { InvalidArgumentError } from 'commander';
+import { reflow } from '../../core/control/reflow.ts';
 import { Context, countOption, withExample } from '../context.ts';
 import { callShown } from '../progress.ts';
 
@@ -13,20 +14,35 @@ interface WaitOptions {
 export function addWait(program: Command): void {
   const command = program
     .command('wait')
-    .description('block until a device serves, is in sync, or something has happened to it')
-    .argument('<NAME>', 'the device')
+    .summary('wait until a device starts, is in sync or has an event')
+    .description(
+      reflow(`
+        Wait until a device meets a condition, for use in scripts. Specify exactly one of --started,
+        --in-sync and --event. The command fails if the device has failed, except that --started keeps
+        waiting for legs that may still become available.
+      `),
+    )
+    .argument('<NAME>', 'name of the device')
     .option(
       '--started',
-      'until it serves, as one does whose legs are on machines that are not up yet',
+      'wait until the device is running, for example at boot while its remote legs are still unreachable',
     )
-    .option('--in-sync', 'until every leg is in sync')
-    .option('--event <N>', 'until the event number has passed N', countOption)
-    .option('--timeout <S>', 'give up after S seconds, with exit code 1', secondsOption);
+    .option('--in-sync', 'wait until all legs are in sync')
+    .option(
+      '--event <N>',
+      "wait until the device's event number is greater than N, like dmsetup wait",
+      countOption,
+    )
+    .option(
+      '--timeout <SECONDS>',
+      'exit with status 1 after this time (default: no timeout)',
+      secondsOption,
+    );
   withExample(command, 'dmio wait data --in-sync --timeout 600', 'dmio wait data --event 3');
   command.action(async (name: string, options: WaitOptions) => {
     const asked = [options.started, options.inSync, options.event];
     if (asked.filter((one) => one !== undefined).length !== 1) {
-      command.error('error: say what to wait for: one of --started, --in-sync, --event N');
+      command.error('error: specify exactly one of --started, --in-sync and --event N');
     }
     const context = new Context(command);
     const timeoutMs = options.timeout === undefined ? undefined : Math.ceil(options.timeout * 1000);
@@ -42,6 +58,6 @@ export function addWait(program: Command): void {
 
 function secondsOption(text: string): number {
   const value = /^\d+(?:\.\d+)?$/.test(text) ? Number(text) : NaN;
-  if (!(value <= 1e9)) throw new InvalidArgumentError('Expected seconds.');
+  if (!(value <= 1e9)) throw new InvalidArgumentError('Expected a number of seconds.');
   return value;
 }

@@ -19,40 +19,42 @@ interface Action {
   readonly fields?: readonly Field[];
 }
 
-const CREATE = { label: 'Make the file if it is not there', option: '--create' };
-const FORCE = { label: 'Overwrite what is there', option: '--force' };
-const NEW_LEG = { label: 'File, disk or server', example: '/dev/sdc' };
+const CREATE = { label: 'Create the file if it does not exist', option: '--create' };
+const FORCE = { label: 'Overwrite existing data on the leg', option: '--force' };
+const NEW_LEG = { label: 'File, block device or NBD URI', example: '/dev/sdc' };
 
 export function actionsOfDevice({ name, attached }: DeviceStatus): readonly Action[] {
   return [
     {
       title: 'Add a leg',
-      explains: 'It gets all data, and counts when it has it. Clients go on meanwhile.',
+      explains: 'A full resync copies the data to the new leg. The mirror stays online.',
       words: ['leg', 'add', name],
       fields: [NEW_LEG, CREATE, FORCE],
     },
     {
       title: 'Scrub',
-      explains: 'All legs are read and compared. Clients go first, so it may take hours.',
+      explains:
+        'Reads and compares all in-sync legs. Client I/O has priority, so a scrub can take hours.',
       words: ['scrub', name, '--background'],
-      fields: [{ label: 'Repair what differs', option: '--repair' }],
+      fields: [{ label: 'Repair mismatches', option: '--repair' }],
     },
     {
       title: 'Grow',
       explains:
-        'The device takes the room that its legs have. A file system on it does not: run resize2fs or xfs_growfs afterwards.',
+        'Grows the device into unused space on its legs. Then grow the filesystem with resize2fs or xfs_growfs.',
       words: ['resize', name],
-      fields: [{ label: 'Size, or nothing for all there is', example: '+10G' }],
+      fields: [{ label: 'New size (leave empty for the maximum)', example: '+10G' }],
     },
     attached.length === 0
       ? {
           title: 'Attach',
-          explains: 'It becomes a block device of this machine, /dev/nbdN, also after a restart.',
+          explains:
+            'Makes the device available on this host as /dev/nbdN. It stays attached when dmiod restarts.',
           words: ['attach', name],
         }
       : {
           title: 'Detach',
-          explains: `${attached.join(', ')} goes away. What is mounted has to be unmounted first.`,
+          explains: `Disconnects ${attached.join(', ')}. Unmount any filesystems first.`,
           words: ['detach', name],
         },
   ];
@@ -63,19 +65,19 @@ export function actionsOfLeg(device: string, { leg, state }: LegStatus): readonl
   return [
     {
       title: 'Replace',
-      explains: `The new leg gets all data. When it has it, ${leg} leaves.`,
+      explains: `Resyncs the new leg and then removes ${leg} from the mirror.`,
       words: ['leg', 'replace', device, leg],
       fields: [NEW_LEG, CREATE, FORCE],
     },
     isIn
       ? {
-          title: 'Take out',
-          explains: `${leg} gets no more writes, and stays as it is, until you bring it back.`,
+          title: 'Mark as failed',
+          explains: `The mirror stops reading from and writing to ${leg} until you re-add the leg.`,
           words: ['leg', 'fail', device, leg],
         }
       : {
-          title: 'Bring back',
-          explains: `${leg} gets what it has missed, and counts when it has it.`,
+          title: 'Re-add',
+          explains: `Returns ${leg} to the mirror and resyncs the regions that are out of sync.`,
           words: ['leg', 're-add', device, leg],
           fields: [CREATE, FORCE],
         },

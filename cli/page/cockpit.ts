@@ -23,9 +23,10 @@ declare const cockpit: {
 const DEFAULT_CONTROL = '/run/dmiod/control.sock';
 
 const WORDS: Readonly<Record<string, string>> = {
-  'access-denied': 'Only administrators may see mirrors. Turn on administrative access, above.',
-  'not-found': 'dmiod does not run. Start it: systemctl start dmiod',
-  disconnected: 'The connection to this machine is lost.',
+  'access-denied':
+    'Viewing mirrors requires administrative access. Turn it on at the top of the page.',
+  'not-found': 'dmiod is not running. To start it, run: systemctl start dmiod',
+  disconnected: 'The connection to this host was lost.',
 };
 
 /** After a failure the next call connects anew. */

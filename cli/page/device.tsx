@@ -62,8 +62,10 @@ function Leg({ leg, children }: LegProps) {
   const { index, state, readLatencyUs, outOfSyncBytes, reason, note, replaces } = leg;
   const facts = [
     replaces === null ? null : `replaces ${replaces}`,
-    readLatencyUs === null ? null : timeText(readLatencyUs),
-    outOfSyncBytes === null || outOfSyncBytes === 0 ? null : `lacks ${formatBytes(outOfSyncBytes)}`,
+    readLatencyUs === null ? null : `read latency ${timeText(readLatencyUs)}`,
+    outOfSyncBytes === null || outOfSyncBytes === 0
+      ? null
+      : `${formatBytes(outOfSyncBytes)} out of sync`,
     reason,
     note,
   ];

@@ -65,8 +65,10 @@ function Page() {
         {sentences.map((sentence) => (
           <p key={sentence}>{sentence}</p>
         ))}
-        {devices?.length === 0 && <p>There are no devices. Make one: dmio create --help</p>}
-        {devices === null && away === null && <p>Asking the daemon...</p>}
+        {devices?.length === 0 && (
+          <p>There are no devices. To learn how to create one, run: dmio create --help</p>
+        )}
+        {devices === null && away === null && <p>Connecting to dmiod...</p>}
       </div>
       {devices?.map((device) => (
         <Device

@@ -2,10 +2,10 @@
 const ROWS = 8;
 
 const KINDS: readonly (readonly [letter: string, kind: string, words: string])[] = [
-  ['.', 'clean', 'the same on all legs'],
-  ['d', 'dirty', 'being written'],
-  ['?', 'doubt', 'to be compared'],
-  ['x', 'lacking', 'some leg lacks it'],
+  ['.', 'clean', 'in sync'],
+  ['d', 'dirty', 'dirty (being written)'],
+  ['?', 'doubt', 'possibly inconsistent'],
+  ['x', 'lacking', 'out of sync'],
   ['_', 'never', 'never written'],
 ];
 

@@ -37,7 +37,7 @@ async function oldOneAlone(cluster: Cluster): Promise<void> {
     await cluster.pair.boot(old);
     await cluster.shown(old, new RegExp(`WITHOUT quorum[^]*${survivor.name}: UNCLEAN`));
     const said = await old.sh('dmio pair');
-    cluster.complainUnless(said.includes(`It waits for ${survivor.name},`), `dmio pair: ${said}`);
+    cluster.complainUnless(said.includes(`Waiting for ${survivor.name},`), `dmio pair: ${said}`);
     // Somebody loses patience. Now only the agent is in the way.
     await old.sh('corosync-cmapctl -s quorum.cancel_wait_for_all u8 1');
     await cluster.shown(

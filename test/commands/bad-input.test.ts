@@ -77,7 +77,7 @@ $ create x --mirror a.img fs.img
 $ create x --mirror fs.img a.img
 5 ${FIRST}; --force takes it all the same. To erase the existing data instead, run: wipefs -a F/fs.img
 $ create x --mirror --size 1M a.img
-2 option '--mirror <LEG...>' argument '--size' is invalid. A leg that begins with - is written ./--size.
+2 option '--mirror <LEG...>' argument '--size' is invalid. Expected a leg. For a file whose name starts with "-", write ./--size
 $ create x --mirror a.img ''
 2 leg "": a path that is not empty, without NUL and line breaks
 $ create x --mirror a.img b.img --size 1000
@@ -93,7 +93,7 @@ $ create x --mirror a.img b.img --read-policy prefer=2
 $ create x/y --mirror a.img b.img
 2 device name "x/y": a name must not contain "/"
 $ create x
-2 say what to make: either --mirror LEG LEG... or --table TABLE
+2 specify either --mirror LEG LEG... or --table TABLE
 $ create x --table '0 8 raid5 a.img'
 1 table line 1: unknown target "raid5", known are ${TARGETS}
 $ create x --table '0 4096 linear a.img 0'
@@ -127,7 +127,7 @@ $ ls --nosuch
 $ remove
 2 missing required argument 'NAME'. Example: dmio remove data
 $ wait x
-2 say what to wait for: one of --started, --in-sync, --event N
+2 specify exactly one of --started, --in-sync and --event N
 $ leg fail x
 2 missing required argument 'LEG'. Example: dmio leg fail data /srv/b.img
 `,
@@ -204,14 +204,14 @@ describe('dmio serve', () => {
 });
 
 it('without a daemon the exit code is 3', async () => {
-  const why = `no daemon on ${path('control.sock')}: there is no such socket. Start it: systemctl start dmiod`;
+  const why = `cannot reach dmiod at ${path('control.sock')}: the socket does not exist. To start the daemon, run: systemctl start dmiod`;
   await refused(3, why, 'ls');
 });
 
 it('dmio examine says in one line what it cannot reach, in time', async () => {
   const gone = `nbd+unix:///x?socket=${path('gone.sock')}`;
   await refused(4, 'gone.sock cannot be used: there is no such socket', 'examine', gone);
-  await refused(3, 'no daemon on', 'examine dm:low');
+  await refused(3, 'cannot reach dmiod at', 'examine dm:low');
   await start();
   await refused(4, 'no device low', 'examine dm:low');
   const mute = createServer();

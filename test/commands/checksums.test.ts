@@ -109,16 +109,18 @@ it('proves a backup good, or says what it has lost', async () => {
   await stop();
   copyFileSync('b.img', 'backup.img');
   expect(relative(await ok('verify backup.img'))).toBe(
-    'backup.img: 1 MiB of 16 MiB have a checksum, and all of it is right\n',
+    'backup.img: 1 MiB of 16 MiB covered by checksums, no corruption found\n',
   );
   rot('backup.img', 5);
   rot('backup.img', 6);
   const { code, stdout, stderr } = await dmio('verify backup.img');
   expect([code, relative(stdout)]).toEqual([
     13,
-    'backup.img: 1 MiB of 16 MiB have a checksum, 8 KiB are wrong\n  byte 20480: 8 KiB\n',
+    'backup.img: 1 MiB of 16 MiB covered by checksums, 8 KiB corrupt\n  byte 20480: 8 KiB\n',
   ]);
-  expect(relative(stderr)).toMatch(/^dmio: backup\.img does not hold what was written\./);
+  expect(relative(stderr)).toMatch(
+    /^dmio: backup\.img contains data that does not match its checksums\./,
+  );
   const report: unknown = JSON.parse((await dmio('--json verify backup.img')).stdout);
   expect(report).toMatchObject({ wrong: [{ byte: 20480, bytes: 8192 }] });
 });
@@ -127,7 +129,7 @@ it('proves a leg good that was removed, as a backup is made', async () => {
   await startSummed('--checksums on');
   await ok('leg remove data b.img');
   expect(await ok('examine b.img')).toMatch(/^State: +removed from its mirror$/m);
-  expect(await ok('verify b.img')).toMatch(/all of it is right/);
+  expect(await ok('verify b.img')).toMatch(/no corruption found/);
   await refused(1, 'no metadata', 'assemble b.img');
   rot('b.img', 5);
   expect((await dmio('verify b.img')).code).toBe(13);
@@ -135,7 +137,7 @@ it('proves a leg good that was removed, as a backup is made', async () => {
   await ok('wait data --in-sync');
   // It gets those of the other leg.
   await until(async () => (await dmio('verify b.img')).stdout.includes('1 MiB of 16 MiB'));
-  expect(await ok('verify b.img')).toMatch(/all of it is right/);
+  expect(await ok('verify b.img')).toMatch(/no corruption found/);
 });
 
 it('outlive a kill, growth, and legs that come and go', async () => {
@@ -153,7 +155,9 @@ it('outlive a kill, growth, and legs that come and go', async () => {
   await ok('resize data 32M');
   for (const leg of ['a.img', 'c.img']) {
     await known(leg);
-    expect(await ok(`verify ${leg}`)).toMatch(/1 MiB of 32 MiB have a checksum, and all/);
+    expect(await ok(`verify ${leg}`)).toMatch(
+      /1 MiB of 32 MiB covered by checksums, no corruption/,
+    );
   }
 });
 
@@ -166,7 +170,7 @@ it.each([
   await write(7, 0, 3);
   await restart();
   await ok('leg fail data b.img');
-  expect(await ok('verify b.img')).toMatch(/3 MiB of 16 MiB have a checksum, and all/);
+  expect(await ok('verify b.img')).toMatch(/3 MiB of 16 MiB covered by checksums, no corruption/);
   // Its file does not tell.
   execFileSync('touch', ['-r', 'b.img', 'then']);
   rot('b.img', block);
@@ -194,7 +198,7 @@ it('has them from the first write on, however long new files are', async () => {
   await write(7, 2 ** 16 - 1, 1);
   await stop();
   expect(await ok('examine a.img')).toMatch(/^Checksums: +for 1 MiB of 64 GiB$/m);
-  expect(await ok('verify b.img')).toMatch(/1 MiB of 64 GiB have a checksum, and all/);
+  expect(await ok('verify b.img')).toMatch(/1 MiB of 64 GiB covered by checksums, no corruption/);
 });
 
 it('says where there can be none', async () => {

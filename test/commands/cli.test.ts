@@ -1,6 +1,7 @@
 // The life of devices as a user has it, and what `dmio` says beside them.
 import { chmodSync, existsSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
 
+import { makeProgram } from '../../cli/program.ts';
 import { VERSION } from '../../core/control/version.ts';
 import { RawClient } from '../support/raw-client.ts';
 import { run } from '../support/run.ts';
@@ -93,7 +94,7 @@ describe('a mirror', () => {
     expect([readFileSync(a)[0], readFileSync(b)[0]]).toEqual([9, 7]);
 
     expect(await ok('remove data')).toBe(
-      `removed data\nthese legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${b} (failed)\nto bring it back: dmio assemble ${a}\n`,
+      `removed data\nthese legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${b} (failed)\nTo start it again, run: dmio assemble ${a}\n`,
     );
     expect(await ok('ls')).toBe('no devices\n');
     await refused(4, 'dmio: no device data. There are no devices\n', 'status data');
@@ -107,7 +108,9 @@ describe('a mirror', () => {
     const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'x');
     const why = 'device x has 1 client connection; --force removes it all the same';
     await refused(5, why, 'remove x');
-    expect(await ok('remove x --force')).toMatch(/^removed x\nto bring it back: dmio assemble /);
+    expect(await ok('remove x --force')).toMatch(
+      /^removed x\nTo start it again, run: dmio assemble /,
+    );
     await client.closed;
   });
 });
@@ -156,6 +159,13 @@ it('waits for events, and gives up when told', async () => {
 const COMMANDS = 'serve,create,remove,ls,status,table,info,deps,wait,leg,targets,version,leg fail';
 it.each(['', ...COMMANDS.split(',')])('%s --help has an example', async (command) => {
   expect(await ok(`${command} --help`.trim())).toMatch(/\nExamples?:\n  dmio /);
+});
+
+it('gives every command a summary and a separate description', () => {
+  const commands = makeProgram().commands.flatMap((command) => [command, ...command.commands]);
+  const incomplete = commands.filter((one) => one.summary() === '' || one.description() === '');
+  // These two are hidden from the help.
+  expect(incomplete.map((command) => command.name())).toEqual(['complete', 'manual']);
 });
 
 describe('where the kernel has no nbd', () => {

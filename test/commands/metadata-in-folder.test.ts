@@ -85,7 +85,7 @@ describe('a host that does not have it on record', () => {
     writeFileSync('x.img', Buffer.alloc(SIZE, 1));
     await refused(1, /has no mirror of .*x\.img/, 'assemble x.img', ...META);
     await refused(5, /x\.img is no leg of mirror data; --force/, 'assemble a.img x.img', ...META);
-    expect(await ok('assemble a.img x.img --force', ...META)).toContain('x.img was left out');
+    expect(await ok('assemble a.img x.img --force', ...META)).toContain('x.img was skipped');
     await ok('remove data');
     renameSync('a.img', 'away');
     writeFileSync('a.img', Buffer.alloc(SIZE));

@@ -84,7 +84,7 @@ it('runs a program, and posts JSON; what does not go is said', async () => {
   expect(readFileSync('told.args', 'utf8')).toBe('test \n');
   const message = {
     kind: 'test',
-    text: expect.stringMatching(/^dmiod on .*: this is a test/) as string,
+    text: expect.stringMatching(/^dmiod on .*: This is a test/) as string,
   };
   expect(JSON.parse(readFileSync('told.json', 'utf8'))).toMatchObject(message);
   expect(JSON.parse(posted)).toMatchObject(message);
@@ -92,6 +92,12 @@ it('runs a program, and posts JSON; what does not go is said', async () => {
   const { code, stderr } = await dmio(`monitor --test --webhook http://127.0.0.1:${port}/`);
   expect([code, stderr]).toEqual([
     1,
-    expect.stringMatching(/ECONNREFUSED.*\ndmio: the test message has not gone\n$/),
+    expect.stringMatching(
+      /ECONNREFUSED.*\ndmio: cannot send the test alert; see the errors above\n$/,
+    ),
   ]);
+});
+
+it('does not claim to have sent a test alert when no destination is given', async () => {
+  expect(await ok('monitor --test')).toMatch(/^No test alert was sent: /);
 });

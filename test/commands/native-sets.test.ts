@@ -141,7 +141,7 @@ describe('dmio assemble', () => {
     await refused(1, /no leg carries metadata .*blank\.img: no metadata/, 'assemble blank.img');
     await refused(5, /blank\.img: no metadata; --force leaves it out/, 'assemble a.img blank.img');
     await refused(4, /no\.img does not exist/, 'assemble no.img');
-    expect(await ok('assemble a.img blank.img --force')).toContain('blank.img was left out');
+    expect(await ok('assemble a.img blank.img --force')).toContain('blank.img was skipped');
   });
 });
 
@@ -168,7 +168,7 @@ it('assemble --force leaves out a leg that is damaged, but none that is not ther
   writeFileSync('c.img', '');
   const told = await ok(...legs, 'c.img', '--force');
   expect(told).toMatch(/b\.img is missing: .*has 1000001 bytes/);
-  expect(told).toContain('c.img was left out');
+  expect(told).toContain('c.img was skipped');
   await expectByte(1, 0, 1);
 });
 

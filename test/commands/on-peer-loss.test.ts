@@ -1,4 +1,4 @@
-// --on-peer-loss and dmio confirm-fenced: what an operator and a client see of a mirror that waits for the other host's leg.
+// --on-peer-loss and dmio confirm-fenced, as seen by the operator and by clients.
 import { nbdkit, type SocketServer } from '../support/remote-servers.ts';
 import {
   MIB,
@@ -53,10 +53,10 @@ it('holds clients until the other host is said to be fenced, and refuses changes
   ]) {
     await refused(5, way, line);
   }
-  expect(await ok('confirm-fenced data')).toBe(`data does not wait for ${far()} any more\n`);
+  expect(await ok('confirm-fenced data')).toBe(`data is no longer waiting for ${far()}\n`);
   await written;
   expect(await ok('--json events')).toMatch(/"device-io-suspended"[^]*"device-io-resumed"/);
-  expect(await ok('confirm-fenced data')).toBe('data waits for no leg: nothing to do\n');
+  expect(await ok('confirm-fenced data')).toBe('data is not waiting for any leg; nothing to do\n');
   await restart();
   expect(await status()).toMatchObject({
     state: 'degraded',
@@ -67,7 +67,7 @@ it('holds clients until the other host is said to be fenced, and refuses changes
 
 it('may be told so before it has missed the other host', async () => {
   await cutOff('wait-for-fence');
-  expect(await ok('confirm-fenced data')).toBe(`data does not wait for ${far()} any more\n`);
+  expect(await ok('confirm-fenced data')).toBe(`data is no longer waiting for ${far()}\n`);
   await write(1, 0, 1);
 });
 

@@ -71,7 +71,7 @@ describe('a device of the config file whose first leg is stale', () => {
 
   it('is as it was when the file brings it back after `remove`', async () => {
     await beginWithStale();
-    expect(await ok('remove data')).toContain('brings it back at the next start or reload');
+    expect(await ok('remove data')).toContain('will return at the next restart or reload');
     expect(await ok('status --json')).toContain('"devices":[]');
     await restart();
     expect(await states()).toEqual(['a stale', 'b in-sync']);

@@ -102,7 +102,7 @@ it('what is new of a leg and is no hole is copied from the first', async () => {
   await refused(5, /a device does not shrink/, 'resize d --size 8M');
   await refused(
     1,
-    /the legs of d have no room for 17 MiB\. First make its files longer: truncate /,
+    /cannot resize d to 17 MiB: its legs are too small\. To enlarge the leg files, run: truncate /,
     'resize d --size 17M',
   );
   await refused(2, /./, 'resize d --size 12.5');

@@ -213,7 +213,7 @@ describe('devices of the config file', () => {
     await reload('[device.l]\nlinear = "c"\n');
     expect(await names()).toEqual(['l']);
     expect(await ok('remove l')).toBe(
-      'removed l; the config file brings it back at the next start or reload: take it out there too\n',
+      'removed l; remove it from the configuration file too, or it will return at the next restart or reload\n',
     );
 
     await restart(`${m}mirror = ["b", "c"]\n`);

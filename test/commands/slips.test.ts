@@ -78,7 +78,7 @@ const SLIPS: Slip[] = [
   ['remove data b.img', 'dmio leg remove data b.img'],
   // The daemon.
   ['status', 'systemctl start dmiod', 'no daemon'],
-  ['status', 'put sudo in front', 'no sudo'],
+  ['status', 'Run dmio with sudo', 'no sudo'],
 ];
 
 beforeEach(async () => {

@@ -191,7 +191,7 @@ describe.each(['core', 'disk=log'])('with the log %s', (kind) => {
     await ok('leg fail data b.img');
     await io('data', 'read -P 7 0 512k', 'read -P 8 512k 512k', 'read -P 9 1M 1M');
     expect(await ok('remove data')).toMatch(
-      /^removed data\nthese legs are not in sync, .*: \S*b\.img \(failed\)\nto bring it back: dmio create /,
+      /^removed data\nthese legs are not in sync, .*: \S*b\.img \(failed\)\nTo start it again, run: dmio create /,
     );
   });
 });

@@ -85,7 +85,7 @@ it.each([
   ],
   [
     ['--engine', 'warp'],
-    "option '--engine <E>' argument 'warp' is invalid. Expected one of auto, uring, node.",
+    "option '--engine <ENGINE>' argument 'warp' is invalid. Expected one of auto, uring, node.",
   ],
 ])('%j', (args, message) => {
   expectLine(dmiod(place.folder, ...args), 2, message);

@@ -50,7 +50,9 @@ describeAsRoot('a leg on a full file system', () => {
     await startDaemon(place.folder);
     const legs = ['good.img', join(small, 'b.img')];
     const made = ok('create', 'data', '--mirror', ...legs, '--size', '32M');
-    expect(made).toMatch(/^there is room for .* only, and \S+\/b\.img may take 32 MiB$/m);
+    expect(made).toMatch(
+      /^warning: \S+\/b\.img can grow to 32 MiB, but the filesystem has only .* free$/m,
+    );
     const write = ['-f', 'raw', '-c', 'write -P 7 0 32M', '-c', 'read -P 7 0 32M'];
     expect(run(place.folder, 'qemu-io', ...write, place.uriOf('data')).code).toBe(0);
     expect(status().legs[1]).toMatchObject({

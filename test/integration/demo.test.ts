@@ -12,7 +12,7 @@ const uri = `nbd+unix:///demo?socket=${folder}/var/nbd.sock`;
 
 async function startDemo(): Promise<Running> {
   const demo = start(folder, join(ROOT, 'dist/bin/demo.js'));
-  return demo.until(() => demo.stdout.includes('Ctrl-C ends it'));
+  return demo.until(() => demo.stdout.includes('Ctrl-C to stop'));
 }
 
 function well(command: string, ...args: readonly string[]): string {

@@ -62,7 +62,7 @@ it.each(PAGES)('$path', async ({ commands }) => {
 });
 
 it('ntfy and chats get JSON that they understand', () => {
-  const message = { text: expect.stringMatching(/: this is a test/) as string };
+  const message = { text: expect.stringMatching(/: This is a test/) as string };
   expect(posted.map(({ url }) => url)).toEqual([
     // ntfy puts the text of the message in the place of {{.text}}.
     '/TOPIC?tpl=1&m={{.text}}',

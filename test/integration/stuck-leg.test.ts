@@ -70,7 +70,7 @@ it('is removed, and its path is taken until it has ended', async () => {
   const write = ['-f', 'raw', '-c', 'write -P 7 0 1M', place.uriOf('data')];
   expect(run(place.folder, 'qemu-io', ...write).code).toBe(0);
   const told = place.ok('leg', 'remove', 'data', leg.path);
-  expect(told).toContain('when the requests there have ended');
+  expect(told).toContain('when its outstanding I/O completes');
   run(place.folder, 'umount', '-l', dirname(leg.path));
   const add = ['leg', 'add', 'data', leg.path, '--create'];
   expect(dmio(place.folder, ...add)).toMatchObject({

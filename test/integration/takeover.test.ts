@@ -100,7 +100,7 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   expect((await b.dmio('assemble dm:disk')).stderr).toContain(`by its address: '${b.leg}'`);
   expect((await a.status()).state).toBe('in-sync');
   expect(old.errors).toEqual(new Map());
-  expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  there`);
+  expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  remote`);
 
   await b.ok(`assemble ${b.leg} ${a.leg}`);
   while ((await a.status()).reason?.includes('has taken it over') !== true) await turn(20);
@@ -145,14 +145,14 @@ it('a host that is away is waited for, then left behind, and comes back by itsel
   const old = await a.client(book);
   await a.kill();
   await old.stop();
-  expect(await b.ok('pair')).toContain(`It waits for ${a.leg}, which may have newer data.`);
+  expect(await b.ok('pair')).toContain(`Waiting for ${a.leg}, which may have newer data.`);
   // Without a rule that holds clients an address that does not answer may be a slip.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg}`)).code).toBe(4);
   await b.ok(assemble);
-  expect(await b.ok('pair')).toContain(`its clients wait for ${a.leg}. When that host is fenced`);
+  expect(await b.ok('pair')).toContain(`while waiting for ${a.leg}. After fencing the peer`);
   await b.ok('confirm-fenced data');
   await b.write(book);
-  expect(await b.ok('pair')).toMatch(/there .*missing +may not take over/);
+  expect(await b.ok('pair')).toMatch(/remote .*missing +cannot take over/);
   expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(32 * MIB);
 
   await a.start();

@@ -194,7 +194,7 @@ it('can be read and used by all: narrow or wide, light or dark, by keys alone', 
   }
   // The figures of a leg change every second: its buttons must not run away from the mouse.
   const [before, after] = await page.$eval('.legs li', (leg) =>
-    ['', ', lacks 1.5 MiB'].map((news) => {
+    ['', ', 1.5 MiB out of sync'].map((news) => {
       leg.querySelector('.facts')?.append(news);
       return leg.querySelector('button')?.getBoundingClientRect().x;
     }),
@@ -203,8 +203,7 @@ it('can be read and used by all: narrow or wide, light or dark, by keys alone', 
   // Tab by tab to the button, and through the dialog.
   const focused = (): Promise<string | null> =>
     page.evaluate(() => document.activeElement?.getAttribute('aria-label') ?? null);
-  while ((await focused()) !== `Bring back: ${place.path('b.img')}`)
-    await page.keyboard.press('Tab');
+  while ((await focused()) !== `Re-add: ${place.path('b.img')}`) await page.keyboard.press('Tab');
   await page.keyboard.press('Enter');
   await page.waitForSelector('dialog[open]');
   while (

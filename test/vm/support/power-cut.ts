@@ -77,7 +77,8 @@ export function itSurvivesPowerCuts({ cuts, log, on, a, b }: Legs): void {
       ${log === 'native' ? `dmio verify ${a} && dmio verify ${b} || echo FAILED` : ''}`);
     expect(last.console).not.toContain('FAILED');
     expect(last.code).toBe(0);
-    if (log === 'native') expect(last.console).toMatch(/: [1-9]\S* .* have a checksum, and all/);
+    if (log === 'native')
+      expect(last.console).toMatch(/: [1-9]\S* .* covered by checksums, no corruption/);
     expect(found(last.console)).toBeGreaterThanOrEqual(acked);
     expect(acked).toBeGreaterThan(times);
   });
