@@ -143,18 +143,18 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       expect(await ioErrors('data', 'read -P 0 0 512')).toEqual(['read -P 0 0 512: 5']);
     },
   },
-  alone: {
+  'confirm-fenced': {
     'releases writes that wait for a lost peer': async () => {
       blank('peer.img', 9 * MIB);
       const peer = await nbdkit(path('.'), 'peer', 'file', path('peer.img')).start();
       try {
         const uri = `nbd+unix:///?socket=${path('peer.sock')}&timeout=3`;
-        await ok('create data --size 8M --when-alone ask --mirror a.img', uri);
+        await ok('create data --size 8M --on-peer-loss wait-for-fence --mirror a.img', uri);
         await inSync();
       } finally {
         await peer.kill();
       }
-      await expectWriteBlockedUntil(() => ok('alone data'));
+      await expectWriteBlockedUntil(() => ok('confirm-fenced data'));
     },
   },
   'leg-add': {
