@@ -79,7 +79,44 @@ export function addCreate(program: Command): void {
         leg allows)
       `),
       sizeOption,
-    )
+    );
+  addTuningOptions(command);
+  withExample(
+    command,
+    'dmio create data --mirror /srv/a.img /srv/b.img --size 1GiB',
+    'dmio create fast --mirror /srv/a.img /dev/vdb --cache none',
+    "dmio create part --table '0 2048 linear /srv/a.img 0'",
+  );
+  command.action(async (name: string, options: CreateOptions) => {
+    if ((options.mirror === undefined) === (options.table === undefined)) {
+      command.error('error: specify either --mirror LEG LEG... or --table TABLE');
+    }
+    const context = new Context(command);
+    const { size, regionSize, table, mirror: given, writeMostly, ...rest } = options;
+    // A single leg is none: `a.img,b.img` are two.
+    const mirror = given?.length === 1 ? given[0]?.split(',') : given;
+    // Known without a daemon, and wrong with any.
+    const miscount = mirror === undefined ? undefined : legCountError(mirror.length);
+    if (miscount !== undefined) throw new ControlError('bad-argument', miscount);
+    const report = await context.call('create', {
+      name,
+      ...rest,
+      mirror: mirror?.map(absoluteLeg),
+      writeMostly: writeMostly?.map(absoluteLeg),
+      table: table === '-' ? readFileSync(0, 'utf8') : table,
+      cwd: process.cwd(),
+      sizeBytes: size,
+      regionSizeBytes: regionSize,
+    });
+    const made = report.createdLegs.map((leg) => `created ${leg}`);
+    const facts = `${report.name}  ${formatBytes(report.sizeBytes)}  ${report.uri ?? 'no URI'}`;
+    context.print(report, [...made, facts, ...roomLines(report)]);
+  });
+}
+
+/** Adds the options that control how the device stores and accesses its data. */
+function addTuningOptions(command: Command): void {
+  command
     .option('--log <LOG>', `${LOG_HELP} (default: native)`)
     .option('--metadata <LOCATION>', METADATA_HELP)
     .option('--region-size <SIZE>', REGION_SIZE_HELP, sizeOption)
@@ -117,37 +154,6 @@ export function addCreate(program: Command): void {
       '--force',
       'use legs that contain a filesystem or other data; all legs but the first are overwritten',
     );
-  withExample(
-    command,
-    'dmio create data --mirror /srv/a.img /srv/b.img --size 1GiB',
-    'dmio create fast --mirror /srv/a.img /dev/vdb --cache none',
-    "dmio create part --table '0 2048 linear /srv/a.img 0'",
-  );
-  command.action(async (name: string, options: CreateOptions) => {
-    if ((options.mirror === undefined) === (options.table === undefined)) {
-      command.error('error: specify either --mirror LEG LEG... or --table TABLE');
-    }
-    const context = new Context(command);
-    const { size, regionSize, table, mirror: given, writeMostly, ...rest } = options;
-    // A single leg is none: `a.img,b.img` are two.
-    const mirror = given?.length === 1 ? given[0]?.split(',') : given;
-    // Known without a daemon, and wrong with any.
-    const miscount = mirror === undefined ? undefined : legCountError(mirror.length);
-    if (miscount !== undefined) throw new ControlError('bad-argument', miscount);
-    const report = await context.call('create', {
-      name,
-      ...rest,
-      mirror: mirror?.map(absoluteLeg),
-      writeMostly: writeMostly?.map(absoluteLeg),
-      table: table === '-' ? readFileSync(0, 'utf8') : table,
-      cwd: process.cwd(),
-      sizeBytes: size,
-      regionSizeBytes: regionSize,
-    });
-    const made = report.createdLegs.map((leg) => `created ${leg}`);
-    const facts = `${report.name}  ${formatBytes(report.sizeBytes)}  ${report.uri ?? 'no URI'}`;
-    context.print(report, [...made, facts, ...roomLines(report)]);
-  });
 }
 
 /** New files take no room before they are written: who has made larger ones than the disk is told now. */

@@ -63,7 +63,27 @@ export function addServe(program: Command): void {
     .option(
       '--assume-clean',
       'skip the initial resync; use this only if the legs are already identical',
-    )
+    );
+  addServerOptions(command);
+  withExample(
+    command,
+    'dmio serve --mirror a.img b.img --size 1G --create --socket /tmp/nbd.sock',
+    'dmio serve --linear disk.img --read-only --port 10809',
+  );
+  command.action(async (options: object) => {
+    const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
+    // The one door from cli to daemon, opened when it is needed: a daemon weighs 100 ms.
+    const { serve } = await import('../../daemon/serve.ts');
+    // Clients stay, whether anybody reads where the device is or not.
+    process.stdout.removeAllListeners('error').on('error', () => undefined);
+    // Threads of a daemon that was hurried may still be at work.
+    process.exit(await serve({ ...options, control, json }));
+  });
+}
+
+/** Adds the options that control how the device is exported. */
+function addServerOptions(command: Command): void {
+  command
     .option('--name <NAME>', 'NBD export name', 'data')
     .option('--socket <PATH>', 'listen on this Unix socket')
     .option('--port <PORT>', 'listen on this TCP port; 0 selects a free port', countOption)
@@ -111,18 +131,4 @@ export function addServe(program: Command): void {
       'grant read-only access to matching clients; same syntax as --allow',
     )
     .option('--allow-plain-tcp', 'allow listening on a non-loopback address without requiring TLS');
-  withExample(
-    command,
-    'dmio serve --mirror a.img b.img --size 1G --create --socket /tmp/nbd.sock',
-    'dmio serve --linear disk.img --read-only --port 10809',
-  );
-  command.action(async (options: object) => {
-    const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
-    // The one door from cli to daemon, opened when it is needed: a daemon weighs 100 ms.
-    const { serve } = await import('../../daemon/serve.ts');
-    // Clients stay, whether anybody reads where the device is or not.
-    process.stdout.removeAllListeners('error').on('error', () => undefined);
-    // Threads of a daemon that was hurried may still be at work.
-    process.exit(await serve({ ...options, control, json }));
-  });
 }
