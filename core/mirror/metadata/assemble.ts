@@ -1,4 +1,3 @@
-import { assert } from '../../base/assert.ts';
 import { isIn, type LegState } from '../leg.ts';
 import { holdsSet } from './layout.ts';
 import {
@@ -13,7 +12,14 @@ import {
   type Superblock,
   type SuperblockCopy,
 } from './superblock.ts';
-import { noMemberReason, refuseMixed, splitBrainReason, whyNot, type Found } from './refusals.ts';
+import {
+  geometryMismatchReason,
+  noMemberReason,
+  refuseMixed,
+  splitBrainReason,
+  whyNot,
+  type Found,
+} from './refusals.ts';
 import { isInSince, isUnwritten, wasPutBack, type NativeLegInput } from './unwritten.ts';
 
 /** What becomes of a leg of the set. */
@@ -89,6 +95,8 @@ type Relation =
  * | resyncing      | resyncing delta | resyncing delta | resyncing delta | resyncing         | resyncing       |
  * | failed, missing, stale | stale delta | stale delta | stale delta     | stale             | resyncing delta |
  * | (not there)    | missing delta, whatever the ruler says                                                      |
+ *
+ * A leg that was failed manually stays stale in every column.
  *
  * delta: it lacks what its lack section says and what is dirty, and nothing else, if its generation is
  * not below the one since which no bit was cleared: for a leg in the set the ruler's cleared generation,
@@ -166,12 +174,24 @@ export function assembleNative(inputs: readonly NativeLegInput[]): NativeAssembl
     const ruler = findRuler(candidates, there, inputs);
     if (ruler === null) return refused(splitBrainReason(inputs, candidates), true, true);
     const assembly = underRuler(inputs, found, incomplete, ruler);
-    if (assembly.legs.some(({ state }) => state === 'in-sync')) return assembly;
+    const inSync = found.filter(({ input }) =>
+      assembly.legs.some((leg) => leg.input === input && leg.state === 'in-sync'),
+    );
+    const mismatched = inSync.find(
+      ({ superblock }) => !hasSameGeometry(superblock, ruler.superblock),
+    );
+    if (mismatched !== undefined)
+      return refused(geometryMismatchReason(inputs, ruler, mismatched), false);
+    if (inSync.length > 0) return assembly;
     const same = candidates.filter((each) => isSameAttempt(each.superblock, ruler.superblock));
     if (!isIncomplete(ruler, candidates, there))
       return refused(noMemberReason(inputs, ruler), true);
     incomplete.push(...same);
   }
+}
+
+function hasSameGeometry(a: Superblock, b: Superblock): boolean {
+  return a.dataSectors === b.dataSectors && a.regionSectors === b.regionSectors;
 }
 
 /** The candidate to which all others stand in a relation; of several the latest, then a member, then the first. */
@@ -349,7 +369,11 @@ function relationOf(
     return one.generation === ruler.generation ? 'same' : 'older';
   }
   if (isUnwritten(one, ruler, inputs)) return 'unwritten';
-  return isAncient(one, ruler, []) ? 'ancient' : 'ahead';
+  // A superblock that predates the history may be an old image, whichever rule superseded it, so the
+  // leg needs a full resync. The exception is a leg that was in sync and is now inactive, because
+  // `planLeg` detects a rollback of that leg from the last update recorded in the leg table.
+  const leftWhileInSync = !isIn(entry.state) && isMemberBySelf(one);
+  return hasForgotten(ruler, one) && !leftWhileInSync ? 'ancient' : 'ahead';
 }
 
 function underRuler(
@@ -413,14 +437,13 @@ function planLeg(
   relation: Relation,
 ): Omit<NativeLegPlan, 'deviceSectors'> {
   const ruler = found.superblock;
-  const state = STATE_NOW[entry.state][relation];
   const isOut = !isIn(entry.state);
+  // Only the operator re-adds a leg that was failed manually.
+  const state = isOut && entry.failedByHand ? 'stale' : STATE_NOW[entry.state][relation];
   const cleared = isOut ? entry.clearedWhenLeft : ruler.clearedGeneration;
   // Of a set that has grown since it lacks what is new, which is dirty until something is cleared.
   const fits =
     superblock.dataSectors <= ruler.dataSectors && superblock.regionSectors === ruler.regionSectors;
-  const isAsLong = fits && superblock.dataSectors === ruler.dataSectors;
-  assert(isAsLong || state !== 'in-sync', 'members of different sizes');
   // One that is out and was put back from a copy lacks what it had when it left, too (D1).
   const { run, sequence } = entry.last;
   const isApart = relation === 'unwritten';

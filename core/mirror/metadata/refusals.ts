@@ -1,4 +1,5 @@
 // Why legs with native metadata make no set, in words (assemble.ts decides).
+import { bytesOfSectors } from '../../base/units.ts';
 import type { NativeLegInput } from './unwritten.ts';
 import { isoTime } from './bytes.ts';
 import {
@@ -75,6 +76,22 @@ export function splitBrainReason(
   return (
     `split brain: ${told.join(' and ')} were started apart from each other and may both have been ` +
     'written since; assemble with the legs of one side only, then add the other ones again with a full copy'
+  );
+}
+
+/** Explains a refusal because two in-sync legs record different mirror or region sizes. */
+export function geometryMismatchReason(
+  inputs: readonly NativeLegInput[],
+  a: Found,
+  b: Found,
+): string {
+  const describe = ({ input, superblock }: Found): string =>
+    `${nameOf(inputs, input)} records ${bytesOfSectors(superblock.dataSectors)} bytes ` +
+    `with ${bytesOfSectors(superblock.regionSectors)}-byte regions`;
+  return (
+    'the superblocks of two in-sync legs disagree about the mirror: ' +
+    `${describe(a)}, but ${describe(b)}; ` +
+    'assemble without the leg that is wrong, then add that leg again with a full resync'
   );
 }
 

@@ -325,3 +325,48 @@ describe('stories', () => {
     expect(result).toMatchObject({ excluded: [{ input: 1, reason: 'was removed from the set' }] });
   });
 });
+
+describe('a leg whose superblock predates the history of the authoritative superblock', () => {
+  const history = Array.from({ length: MAX_HISTORY }, (_, i) => mark(90 - i, 60 - i));
+  /** No bitmap bit has been cleared since generation 3, so generations alone allow a bitmap resync. */
+  const authoritative = (...legs: LegEntry[]): Superblock =>
+    superblock(0, { run: runOf(91), sequence: 70, generation: 30, history, legs });
+
+  it.each(['resyncing', 'in-sync'] as const)(
+    'gets a full resync if it was rolled back to a time when it was %s',
+    (ownState) => {
+      // Only leg 2, which has been inactive since, links the image of leg 1 to leg 0.
+      const legs = [entry(0, 'missing'), entry(1, ownState), entry(2, 'in-sync')];
+      const image = superblock(1, { legs });
+      const link = superblock(2, { run: runOf(2), sequence: 12, history: [mark(1, 10)], legs });
+      const current = authoritative(
+        entry(0, 'in-sync'),
+        entry(1, 'resyncing', { last: mark(91, 69) }),
+        entry(2, 'stale', { last: mark(2, 12) }),
+      );
+      expect(told(decide(current, image, link))).toBe('0:in-sync+ 1:resyncing 2:stale+');
+    },
+  );
+
+  it('gets a bitmap resync if it has been missing since it stored that superblock', () => {
+    const current = authoritative(entry(0, 'in-sync'), entry(1, 'missing', { last: mark(1, 9) }));
+    expect(told(decide(current, superblock(1)))).toBe('0:in-sync+ 1:stale+');
+  });
+});
+
+describe('in-sync legs that disagree about the geometry', () => {
+  it.each([
+    [{ dataSectors: 992 }, '507904 bytes with 4096-byte regions'],
+    [{ dataSectors: 1008 }, '516096 bytes with 4096-byte regions'],
+    [{ regionSectors: 16 }, '512000 bytes with 8192-byte regions'],
+  ])('are refused: %j', (geometry, description) => {
+    expect(decide(superblock(0), superblock(1, geometry))).toEqual({
+      kind: 'refused',
+      reason:
+        'the superblocks of two in-sync legs disagree about the mirror: ' +
+        `/dev/0 records 512000 bytes with 4096-byte regions, but /dev/1 records ${description}; ` +
+        'assemble without the leg that is wrong, then add that leg again with a full resync',
+      wouldLoseData: false,
+    });
+  });
+});

@@ -1,6 +1,7 @@
 // Legs that are started apart from each other, by the code that does it for real: each life on some of them, written or
 // not, stopped or killed. What comes together again has all that was written, on every leg, or does not start.
 import { Prng } from '../../../core/base/prng.ts';
+import { failLeg } from '../../../core/mirror/membership.ts';
 import { at } from '../../sim/at.ts';
 import { NativeWorld, REGION } from './native-world.ts';
 
@@ -117,4 +118,28 @@ describe('lives of three legs', () => {
     });
     expect(isRefused(lives)).toBe(false);
   });
+});
+
+it('keeps a manually failed leg inactive when a branch without writes is merged', () => {
+  const world = new NativeWorld(REGIONS, { legs: 3 });
+  expect(world.stop()).toBe(0);
+  const failLastLeg = (): void => {
+    expect(failLeg(world.set, at(world.set.legs, 2), () => undefined)).toBe(true);
+    world.settle();
+  };
+  // Both branches fail leg 2, and only the branch of leg 0 is written.
+  world.start([1, 2]);
+  failLastLeg();
+  expect(world.stop()).toBe(0);
+  world.start([0]);
+  failLastLeg();
+  expect(world.write(1)).toBe(0);
+  expect(world.stop()).toBe(0);
+
+  world.start();
+  expect(world.states()).toBe('in-sync in-sync stale');
+  // The next assembly must accept leg 2 although the resync has overwritten the bitmaps of leg 1.
+  expect(world.stop()).toBe(0);
+  world.start();
+  expect(world.states()).toBe('in-sync in-sync stale');
 });
