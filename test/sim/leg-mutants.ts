@@ -41,7 +41,7 @@ export const LEG_MUTANTS: readonly Mutant[] = [
       if (old !== null && !old.isLeaving) removeLeg(set, old, () => undefined);
     }),
   ),
-  planted('the leg that was replaced never leaves', 2, () =>
+  planted('the leg that was replaced never leaves', 18, () =>
     change(MirrorSet.prototype, 'endReplacements', () => undefined),
   ),
   planted('a change of legs is answered before it is durable', 1, () =>

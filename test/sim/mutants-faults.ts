@@ -111,7 +111,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       for (const request of requests) request.errorBits.clear();
     });
   }),
-  planted('start without waiting for the lock of a leg', 31, () =>
+  planted('start without waiting for the lock of a leg', 125, () =>
     change<World>(World.prototype, 'fence', (world) => {
       const before = world.acknowledgedWrites;
       for (const disk of world.disks) {

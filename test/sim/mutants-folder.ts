@@ -21,7 +21,7 @@ export const FOLDER_MUTANTS: readonly Mutant[] = [
       (_, __, [, , done]) => done(0),
     ),
   ),
-  plantedForMarks('an error of the map in the set file is overlooked', 468, () =>
+  plantedForMarks('an error of the map in the set file is overlooked', 725, () =>
     change(AreaMap.prototype, 'errnoOf', () => 0),
   ),
 ];

@@ -8,6 +8,7 @@ import { LegSuperblocks } from '../../core/mirror/durable/leg-superblocks.ts';
 import { AreaMap } from '../../core/mirror/durable/area-map.ts';
 import { RegionBits } from '../../core/mirror/regions/region-bits.ts';
 import { Cleaner } from '../../core/mirror/durable/cleaner.ts';
+import { Commits } from '../../core/mirror/durable/commit.ts';
 import { DirtyLog } from '../../core/mirror/durable/dirty-log.ts';
 import { MAP_SUM, REGION_STATE, RegionMap } from '../../core/mirror/metadata/region-map.ts';
 import { MARK, RegionMarks } from '../../core/mirror/regions/marks.ts';
@@ -35,6 +36,9 @@ interface CleanerInsides {
 const plantedForMetaLegs = plantedFor((seed) =>
   runSeed(withMetaFaults(drawLegOptions(seed, 'native'))),
 );
+const plantedForMetaFaults = plantedFor((seed) =>
+  runSeed(withMetaFaults(drawOptions(seed, 'native'))),
+);
 const plantedForParts = plantedFor(runApart);
 const plantedForGrowth = plantedFor((seed) => runSeed(drawGrowOptions(seed)));
 /** Told by a leg that was put back to the minutes before. */
@@ -50,12 +54,17 @@ const plantedForRollbacks = plantedFor((seed) =>
   }),
 );
 
+/** Lets an update commit although a leg failed while the update was in flight. */
+function commitOutdatedUpdates(): void {
+  change<Commits>(Commits.prototype, 'isOutdated', ({ isHeld }) => isHeld);
+}
+
 export const NATIVE_MUTANTS: readonly Mutant[] = [
   forgottenLoss(79, 'native'),
   plantedForParts('believe a torn or rotten superblock', 73, () =>
     change(SUPERBLOCK_SUM, 'isRight', () => true),
   ),
-  planted('believe a rotten sector of the map', 297, () => change(MAP_SUM, 'isRight', () => true)),
+  planted('believe a rotten sector of the map', 1501, () => change(MAP_SUM, 'isRight', () => true)),
   plantedForParts('merge what was started apart', 370, () => change(RULES, 'isBehind', () => true)),
   plantedForParts('a life apart has written nothing, whatever its map says', 370, () =>
     change(EVIDENCE, 'isUnwritten', () => true),
@@ -87,13 +96,18 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  planted('data out on a mark that a leg which is leaving has not', 70, () =>
+  plantedFor(runDepartures)('data out on a mark that a leg which is leaving has not', 230, () =>
     change(DirtyLog.prototype, 'mustHold', () => false),
   ),
   plantedFor(runDepartures)(
     'a mark made after a second departure counts when the first is on record',
     230,
-    () => change(DirtyLog.prototype, 'hasAnotherLeft', () => false),
+    commitOutdatedUpdates,
+  ),
+  plantedForMetaFaults(
+    'acknowledge a write after a superblock update that failed on a second leg',
+    511,
+    commitOutdatedUpdates,
   ),
   planted('a map write that failed on a leg is taken for good', 18, () =>
     change(AreaMap.prototype, 'settleErrors', () => 0),
@@ -142,7 +156,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       cleaner.clean(...args),
     ),
   ),
-  plantedForMetaLegs('call a leg resyncing before its lack bits are written', 377, () =>
+  plantedForMetaLegs('call a leg resyncing before its lack bits are written', 940, () =>
     change(LacksFirst.prototype, 'dueOf', () => []),
   ),
   planted('no doubt about dirty regions after a crash', 3, () =>
@@ -156,7 +170,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
         call(legs.filter(({ isActive }) => isActive).slice(0, 1), common),
     ),
   ),
-  planted('the newest copy of the superblock is written over', 16, () =>
+  planted('the newest copy of the superblock is written over', 71, () =>
     change<{ memories: Map<string, { copy: string }> }, [Leg]>(
       LegSuperblocks.prototype,
       'addTarget',

@@ -52,7 +52,7 @@ export const RECOVERY_MUTANTS: readonly Mutant[] = [
   planted('settle by comparing, but write nothing', 11, () =>
     change(Repair.prototype, 'addDifferences', () => undefined),
   ),
-  planted('settle by comparing, and mend without FUA', 31, () =>
+  planted('settle by comparing, and mend without FUA', 285, () =>
     change<{ request: DmIoRequest }>(Repair.prototype, 'send', ({ request }, call) => {
       request.flags = REQ_FLAG.NONE;
       return call();

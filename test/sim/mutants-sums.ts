@@ -35,7 +35,7 @@ export const SUM_MUTANTS: readonly Mutant[] = [
     change(SumWriter.prototype, 'handleFailedSync', () => undefined),
   ),
   // A sum that counts before its data is there.
-  nativeBug('clean before the flush', 16),
+  nativeBug('clean before the flush', 12),
   plantedFor(runRot)('a sum is taken from the leg that is checked', 1, () =>
     change(KnownSums.prototype, 'has', () => true),
   ),

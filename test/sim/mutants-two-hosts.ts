@@ -9,7 +9,7 @@ import { runTwoHosts } from './two-hosts.ts';
 const planted = plantedFor(runTwoHosts);
 
 export const TWO_HOST_MUTANTS: readonly Mutant[] = [
-  planted('go on alone without asking', 1, () =>
+  planted('go on alone without asking', 2, () =>
     change(Commits.prototype, 'hold', () => undefined),
   ),
   planted('let waiters go at the end of an attempt during a hold', 13, () =>

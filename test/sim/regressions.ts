@@ -49,6 +49,7 @@ export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, strin
   'native-meta': {
     '5': 'I10: the second attempt at a superblock reached no member, the first did: refused',
     '305': 'liveness: the cleaner flushes at each turn while a map write is stuck',
+    '511': 'D2: a request is acknowledged after a superblock update that failed on a second leg',
     '540': 'D3: data goes out on a mark that a leg which is leaving, and may be believed, has not',
     '7123317': 'I10: as 80007038, where the leg that knew it has been away for as long by now',
     '8406094':

@@ -43,8 +43,6 @@ export class Commits implements Completion {
   private whenFrozen: (() => void) | null = null;
   /** A leg is waited for (hold.ts): no attempt begins. */
   private held = false;
-  /** So it was at some time of the attempt under way: that leg may lack it, so it counts for nothing. */
-  private wasHeld = false;
   private failsHeld = false;
   private isDeferred = false;
 
@@ -136,7 +134,6 @@ export class Commits implements Completion {
 
   hold(): void {
     this.held = true;
-    this.wasHeld = true;
   }
 
   /** The next change is recorded again. */
@@ -167,13 +164,30 @@ export class Commits implements Completion {
       this.loop.defer(this);
     }
     if (this.recording || this.frozen || this.held) return;
-    this.wasHeld = false;
     this.recording = true;
     const version = this.version;
     const record = this.snapshot();
     this.recorder.record(record, (errno) => {
-      this.recorded(version, record, this.wasHeld ? OUTDATED : errno);
+      this.recorded(version, record, this.isOutdated(version) ? OUTDATED : errno);
     });
+  }
+
+  /**
+   * Returns true if the mirror changed, in a way that acknowledgments depend on, while the update
+   * with this version was in flight. Such an update does not commit, whatever its result, and its
+   * waiters wait for the next update (invariant D2).
+   *
+   * The reason is that the update may have missed a leg that it lists as active. Suppose that a
+   * write fails on leg C, and the update that records this reaches A but fails on B. Both B and C
+   * still list all three legs as in-sync, so they can be activated without A. Assembly later finds
+   * that the update on A never reached B, concludes that nothing was acknowledged under that update,
+   * and resyncs A. The write is safe only once A has also recorded the failure of B.
+   *
+   * The rule also covers a hold, because a hold always begins with such a change. Periodic
+   * refreshes (`changedQuietly`) do not outdate an update, so they cannot starve the waiters.
+   */
+  private isOutdated(version: number): boolean {
+    return version < this.ackVersion;
   }
 
   private recorded(version: number, record: MirrorRecord, errno: number): void {

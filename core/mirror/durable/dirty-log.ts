@@ -339,10 +339,6 @@ export class DirtyLog {
     this.isHolding = true;
     const recorded = (errno: number): void => {
       this.isHolding = false;
-      if (errno === ERRNO.OK && this.hasAnotherLeft()) {
-        this.awaitDeparture();
-        return;
-      }
       const mark = errno === ERRNO.OK ? MARK.DIRTY : MARK.MARKED;
       for (let region = this.held.next(0); region >= 0; region = this.held.next(region + 1)) {
         this.marks.marks[region] = mark;
@@ -351,11 +347,6 @@ export class DirtyLog {
       this.answerWaiters(errno);
     };
     this.set.commits.wait({ needVersion: 0, recorded });
-  }
-
-  /** Marks that came while a departure was recorded are only on the legs that stayed. */
-  private hasAnotherLeft(): boolean {
-    return this.mustHold();
   }
 
   private answerBarriers(blocks: readonly number[], errno: number): void {

@@ -6,6 +6,7 @@ import { allocation } from './c5-allocation.ts';
 import { slots } from './c6-slots.ts';
 import type { Checker } from './checker.ts';
 import { mapCovers } from './d03-map.ts';
+import { failureCommitted } from './d2-failure-committed.ts';
 import { outNotice } from './out-notice.ts';
 import { lossTold } from './d8-loss-told.ts';
 import { READ_LAWS } from './i01-i02-i03-i06-i15-reads.ts';
@@ -32,6 +33,7 @@ export const CHECKERS: readonly Checker[] = [
   lossTold,
   flushAll,
   anyLegAlone,
+  failureCommitted,
   staleNeverServed,
   bitsSuperset,
   mapCovers,

@@ -1,0 +1,69 @@
+/*
+ * Checks invariant D2 for native metadata.
+ *
+ * The I4 and I5 checkers examine the legs that are in sync when all disks are assembled together.
+ * That assembly follows the newest superblock, even if the superblock reached only one leg, so
+ * those checkers cannot tell whether an update has committed. This checker examines the legs that
+ * an assembly without the newest superblock would also trust.
+ *
+ * Example: the superblock of A lists A and B as in-sync and C as failed, but B still holds the
+ * previous superblock, which lists all three as in-sync. B and C can be assembled without A, and A
+ * is later resynced from them. C must therefore hold everything that has been acknowledged.
+ */
+import { ERRNO } from '../../../core/base/errno.ts';
+import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
+import { entryOf } from '../../../core/mirror/metadata/superblock.ts';
+import { at } from '../at.ts';
+import type { World } from '../world.ts';
+import { fail, hasLost, isDisplaced, isQuiet, shownBy, type Checker } from './checker.ts';
+
+export const failureCommitted: Checker = {
+  name: 'D2',
+  sentence: 'a request that missed a leg is acknowledged only after all in-sync legs record that',
+  opEnded(world, op) {
+    if (op.error !== ERRNO.OK) return;
+    const isFlush = op.op === REQ_OP.FLUSH;
+    const mustBeDurable = isFlush || (op.flags & REQ_FLAG.FUA) !== 0;
+    const first = isFlush ? 0 : op.sector;
+    const end = isFlush ? world.options.sectors : op.sector + op.sectors;
+    for (const { disk, listedBy } of findTrustedDisks(world)) {
+      if (!at(world.present, disk) || hasLost(world, disk) || isDisplaced(world, disk)) continue;
+      for (let sector = first; sector < end; sector += 1) {
+        if (holdsSector(world, disk, sector, mustBeDurable)) continue;
+        fail(
+          failureCommitted,
+          `leg ${disk} is missing acknowledged data in sector ${sector}, ` +
+            `but the superblock of leg ${listedBy} still lists the leg as in-sync`,
+        );
+      }
+    }
+  },
+};
+
+/** Returns the disks that an in-sync leg lists as in-sync while it lags behind the newest update. */
+function findTrustedDisks({ native, disks }: World): { disk: number; listedBy: number }[] {
+  if (native === null) return [];
+  const assembly = native.decide(disks.map((_, disk) => disk));
+  if (assembly.kind === 'refused') return [];
+  return assembly.legs.flatMap(({ entry, own, state, input: listedBy }) => {
+    const isLagging = entry.state === 'in-sync' && state !== 'in-sync';
+    if (!isLagging || own === null || listedBy === null) return [];
+    return assembly.legs.flatMap(({ entry: { uuid }, input: disk }) =>
+      disk !== null && entryOf(own.superblock, uuid)?.state === 'in-sync'
+        ? [{ disk, listedBy }]
+        : [],
+    );
+  });
+}
+
+/** Returns true if the disk holds a value that the model allows, if required after a power cut. */
+function holdsSector(world: World, disk: number, sector: number, mustBeDurable: boolean): boolean {
+  const { model, disks, options } = world;
+  if (isQuiet(world, sector) && !model.allows(sector, shownBy(world, disk, sector))) return false;
+  if (!mustBeDurable) return true;
+  let isDurable = true;
+  at(disks, disk).medium.eachPossible(options.origin + sector, (value) => {
+    isDurable &&= model.allowsAfterCut(sector, value);
+  });
+  return isDurable;
+}
