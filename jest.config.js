@@ -1,11 +1,12 @@
-// The tests are compiled by tsc and run from dist/ as they are: no transformer, so what runs is what ships.
-// Run through `npm test` or `npm run jest -- PATTERN`: ES modules need the flags that script sets.
+// tsc compiles the tests, and Jest runs them from dist/ without a transformer, so the tested code is the shipped code.
+// Start Jest with `npm test` or `npm run jest -- PATTERN`, because these scripts set the flags that ES modules need.
 
-// Every start of Node reads and checks these certificates, which is most of what a short `dmio` costs (100 ms, 50 without).
-// No test talks to a server that they vouch for.
+// Node parses these certificates at every start, which doubles the run time of a short `dmio` command (from 50 to
+// 100 ms). No test needs them.
 delete process.env.NODE_EXTRA_CA_CERTS;
 
-// For Jest's workers, which inherit them. Each daemon in a test maps 64 MiB, and for each V8 would walk its whole heap.
+// Jest's workers inherit these flags. Each in-process daemon maps 64 MiB, which would otherwise trigger a full garbage
+// collection every time.
 if (Number.parseInt(process.versions.node) >= 24) {
   process.execArgv.push(
     '--external-memory-accounted-in-global-limit',
@@ -16,14 +17,15 @@ if (Number.parseInt(process.versions.node) >= 24) {
   );
 }
 
-const filesOf = (names) => names.map((name) => `${import.meta.dirname}/dist/test/${name}.test.js`);
-const noneOf = (names) => filesOf(names).map((files) => `!${files}`);
+const toPatterns = (names) =>
+  names.map((name) => `${import.meta.dirname}/dist/test/${name}.test.js`);
+const toExclusions = (names) => toPatterns(names).map((files) => `!${files}`);
 
 /**
- * What `npm test` leaves to `npm run test:rest`: the linter, what needs daemons and clients as processes, and what takes minutes.
- * Every other file is played by `npm test`, a new one too.
+ * The files that `npm run test:integration` runs instead of `npm test`: static checks, tests that start daemons and
+ * clients as processes, and tests that take minutes. `npm test` runs every other file, including new ones.
  */
-export const REST = [
+const SLOW = [
   'check',
   'cluster/*',
   'commands/late-below',
@@ -45,14 +47,14 @@ export const REST = [
   'unit/mirror/guard-changes',
 ];
 
-/** Of those, what `npm test` plays nevertheless: the daemon as people meet it. */
-export const FIRST_LOOK = ['integration/demo', 'integration/cli'];
+/** The files among those that `npm test` runs anyway, so that it covers a real daemon process. */
+const SMOKE_TESTS = ['integration/demo', 'integration/cli'];
 
 /**
- * A test is played on Node's engine, too, if its promise is kept by code that each engine has of its own: files,
- * sockets of clients, connections to remote legs. All others are played once, on the engine that `auto` finds.
+ * The files that also run on the node engine, because they test code that each engine implements separately: file I/O,
+ * client sockets and connections to remote legs. All other files run once, on the engine that `auto` selects.
  */
-export const ON_BOTH_ENGINES = [
+const ON_BOTH_ENGINES = [
   'integration/activation',
   'integration/bad-client',
   'integration/bad-leg',
@@ -68,28 +70,28 @@ export const ON_BOTH_ENGINES = [
   'interop/tls-legs',
 ];
 
-/** What every project of ours has. */
-export const project = {
+/** Settings that all Jest projects share. */
+const project = {
   roots: ['<rootDir>/dist/test'],
-  testMatch: filesOf(['**/*']),
-  // npm run test:vm (jest.vm.config.js) runs those.
+  testMatch: toPatterns(['**/*']),
+  // The guest tests run only in the `vm` tier.
   testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/vm/'],
   testEnvironment: '<rootDir>/dist/test/support/environment.js',
   transform: {},
-  // test/support/programs.ts
+  // The engine that test daemons use; see test/support/programs.ts.
   globals: { TEST_ENGINE: 'auto' },
 };
 
-export const run = {
-  // On two processors: tests of daemons wait for time-outs and disks for a third of their time.
+/** Settings of a whole run. */
+const run = {
+  // Three workers suit two cores, because tests with daemons or guests spend a third of their time waiting.
   maxWorkers: 3,
-  // Starting a program (fork) costs by what its parent holds: with 300 MB `npm test` took a quarter longer.
+  // The cost of fork() grows with the parent's memory: with 300 MB per worker, `npm test` took a quarter longer.
   workerIdleMemoryLimit: '100MB',
   testSequencer: '<rootDir>/dist/test/support/longest-first.js',
-  // Against what never ends; not a measure of speed, machines may have other work. (Jest asks the run, not its projects.)
+  // This only catches hangs. It is generous because the machine may be busy.
   testTimeout: 240_000,
-  // Not leniency: with "no test found" Jest would stop before any reporter is made. The closing-line
-  // reporter says `0 passed, 0 failed, 0 skipped` and fails such a run.
+  // Without this, Jest exits before it creates the reporters. The closing-line reporter fails a run without tests.
   passWithNoTests: true,
   reporters: ['default', '<rootDir>/dist/test/support/closing-line-reporter.js'],
 };
@@ -97,23 +99,51 @@ export const run = {
 const nodeEngine = {
   ...project,
   displayName: 'node engine',
-  testMatch: filesOf(ON_BOTH_ENGINES),
+  testMatch: toPatterns(ON_BOTH_ENGINES),
   globals: { TEST_ENGINE: 'node' },
 };
 
-const tier = (displayName, testMatch) => ({ ...project, displayName, testMatch });
+/** Defines a project. If several patterns of `testMatch` match a file, the last one decides. */
+const defineProject = (displayName, testMatch) => ({ ...project, displayName, testMatch });
 
-/** `npm test` (jest.quick.config.js). The last pattern that matches decides. */
-export const quick = {
-  ...run,
-  projects: [tier('quick', [...filesOf(['**/*']), ...noneOf(REST), ...filesOf(FIRST_LOOK)])],
+/** The test tiers. The environment variable DMIOD_TEST_TIER selects one, and defaults to `all`. */
+const TIERS = {
+  // npm run jest -- PATTERN
+  all: { ...run, projects: [defineProject('all', project.testMatch), nodeEngine] },
+  // npm test
+  quick: {
+    ...run,
+    projects: [
+      defineProject('quick', [
+        ...toPatterns(['**/*']),
+        ...toExclusions(SLOW),
+        ...toPatterns(SMOKE_TESTS),
+      ]),
+    ],
+  },
+  // npm run test:integration
+  integration: {
+    ...run,
+    projects: [
+      defineProject('integration', [...toPatterns(SLOW), ...toExclusions(SMOKE_TESTS)]),
+      nodeEngine,
+    ],
+  },
+  // npm run test:vm
+  vm: {
+    ...run,
+    ...project,
+    roots: ['<rootDir>/dist/test/vm'],
+    testMatch: toPatterns(['vm/**/*']),
+    testPathIgnorePatterns: ['/node_modules/'],
+    // This only catches a guest that prints forever. The harness stops a silent guest much sooner.
+    testTimeout: 2_700_000,
+  },
 };
 
-/** `npm run test:rest` (jest.rest.config.js) */
-export const rest = {
-  ...run,
-  projects: [tier('rest', [...filesOf(REST), ...noneOf(FIRST_LOOK)]), nodeEngine],
-};
+const tier = process.env.DMIOD_TEST_TIER ?? 'all';
+if (!Object.hasOwn(TIERS, tier)) {
+  throw new Error(`DMIOD_TEST_TIER is "${tier}"; expected one of ${Object.keys(TIERS).join(', ')}`);
+}
 
-/** Every file, for `npm run jest -- NAME`. */
-export default { ...run, projects: [tier('all', project.testMatch), nodeEngine] };
+export default TIERS[tier];

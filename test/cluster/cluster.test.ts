@@ -1,4 +1,4 @@
-// A short round of `npm run cluster`, and the agent by itself. Times are not judged: the machine may have other work.
+// A short round of `npm run test:cluster`, and the agent by itself. Times are not judged: the machine may have other work.
 import { describeAsRoot } from '../support/root-only.ts';
 import { tempDirectory } from '../support/temp.ts';
 import { Cluster } from './cluster.ts';

@@ -1,4 +1,4 @@
-// `npm run cluster -- --rounds 50`: see README.md.
+// `npm run test:cluster -- --rounds 50`: see README.md.
 import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';

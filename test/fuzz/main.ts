@@ -1,4 +1,4 @@
-/** `npm run fuzz -- [--end server|client|both] [--seed N] [--bytes B] [--mutants]`: README.md says what is judged. */
+/** `npm run test:fuzz -- [--end server|client|both] [--seed N] [--bytes B] [--mutants]`: README.md says what is judged. */
 import { parseArgs } from 'node:util';
 
 import { parseSize } from '../../core/base/units.ts';
@@ -6,9 +6,9 @@ import { ENDS, playSeed, type End } from './ends.ts';
 import { Tally } from './finding.ts';
 import { huntMutants } from './mutants.ts';
 
-const USAGE = `usage: npm run fuzz -- [--end server|client|both] [--seed N] [--bytes B]   seeds from N on, until an end was given B bytes
-       npm run fuzz -- --mutants                                              planted bugs, and the seed that finds each
-example: npm run fuzz -- --seed 1 --bytes 24M`;
+const USAGE = `usage: npm run test:fuzz -- [--end server|client|both] [--seed N] [--bytes B]   seeds from N on, until an end was given B bytes
+       npm run test:fuzz -- --mutants                                              planted bugs, and the seed that finds each
+example: npm run test:fuzz -- --seed 1 --bytes 24M`;
 
 /** How many stories have found something. */
 function play(end: End, first: number, bytes: number): number {

@@ -6,7 +6,7 @@ import { Ordeal } from '../ordeal/ordeal.ts';
 import { TROUBLES } from '../ordeal/troubles.ts';
 
 const SEED = Date.now() % 2 ** 32;
-/** `npm run ordeal` has these; so have commands/legs and commands/reload, under traffic too. */
+/** `npm run test:stress` has these; so have commands/legs and commands/reload, under traffic too. */
 const LEFT_OUT = [
   'nothing',
   'a leg failed by hand',

@@ -1,9 +1,9 @@
-/** `npm run conformance -- [LABEL=]URI...`: what each server does of what proto.md asks. */
+/** `npm run test:conformance -- [LABEL=]URI...`: what each server does of what proto.md asks. */
 import { runChecks, tableOf, type Verdict } from './run.ts';
 
-const USAGE = `usage: npm run conformance -- [LABEL=]URI...
+const USAGE = `usage: npm run test:conformance -- [LABEL=]URI...
 Checks NBD servers against proto.md. Their exports, of 64 MiB or more, are written to.
-example: npm run conformance -- nbdkit=nbd://localhost:10809/ dmiod="nbd+unix:///data?socket=/run/dmiod/nbd.sock"
+example: npm run test:conformance -- nbdkit=nbd://localhost:10809/ dmiod="nbd+unix:///data?socket=/run/dmiod/nbd.sock"
 `;
 
 const columns = new Map<string, readonly Verdict[]>();

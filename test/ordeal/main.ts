@@ -1,4 +1,4 @@
-// `npm run ordeal -- --rounds 200`: see README.md.
+// `npm run test:stress -- --rounds 200`: see README.md.
 import { mkdtempSync, rmSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';

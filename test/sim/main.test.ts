@@ -5,7 +5,7 @@ it.each([
   ['--kind scrub --count 2 --jobs 1', /^2 seeds, 0 failed/],
   ['--small 1 --faults 0', /^[1-9]\d* small stories, .*, 0 failed/],
 ])(
-  'npm run sim -- %s',
+  'npm run test:sim -- %s',
   (words, said) => {
     const { status, stdout } = sim(...words.split(' '));
     expect(stdout.trim().split('\n').at(-1)).toMatch(said);

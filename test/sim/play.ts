@@ -14,7 +14,7 @@ const toConsole: Trace = (line) => {
 
 /** The command that plays this seed again. */
 function again(kind: KindName, seed: number): string {
-  return `npm run sim -- --kind ${kind} --seed ${seed}`;
+  return `npm run test:sim -- --kind ${kind} --seed ${seed}`;
 }
 
 /** One seed, with all that it drew, and on demand all that happened. */

@@ -5,7 +5,7 @@ const LONG: readonly string[] = [
   // npm test
   'test/check',
   'sim/sim',
-  // npm run test:rest
+  // npm run test:integration
   'sim/planted',
   'sim/swarm',
   'sim/small',

@@ -55,7 +55,7 @@ export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
   { command: 'jq', debian: 'jq', why: 'our agent parses the device status with it' },
 ];
 
-/** What only `npm run test:rest` runs. */
+/** What only `npm run test:integration` runs. */
 const MORE_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
   { command: 'cockpit-ws', debian: 'cockpit-ws', why: 'serves our page to a browser' },
@@ -173,7 +173,7 @@ function isReady(requirements: readonly Requirement[], folders: readonly string[
 }
 
 // `node dist/test/support/requirements.js`: the step of `npm test` before everything that runs a test; with `all`, of
-// `npm run test:rest`.
+// `npm run test:integration`.
 if (process.argv[1] === import.meta.filename) {
   const more = process.argv[2] === 'all' ? MORE_REQUIREMENTS : [];
   if (!ensure([...REQUIREMENTS, ...more])) process.exitCode = 1;

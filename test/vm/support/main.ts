@@ -78,11 +78,11 @@ await prepare();
 
 const jest = join(ROOT, 'node_modules/jest/bin/jest.js');
 const flags = ['--experimental-vm-modules', '--disable-warning=ExperimentalWarning'];
-tests = spawn(
-  process.execPath,
-  [...flags, jest, '--config', 'jest.vm.config.js', ...process.argv.slice(2)],
-  { cwd: ROOT, stdio: 'inherit' },
-);
+tests = spawn(process.execPath, [...flags, jest, ...process.argv.slice(2)], {
+  cwd: ROOT,
+  stdio: 'inherit',
+  env: { ...process.env, DMIOD_TEST_TIER: 'vm' },
+});
 tests.on('close', (code) => {
   process.exitCode = code ?? 1;
 });

@@ -1,2 +1,0 @@
-// npm test: the tests for people, in minutes.
-export { quick as default } from './jest.config.js';

@@ -1,2 +1,0 @@
-// npm run test:rest: what CI plays besides.
-export { rest as default } from './jest.config.js';
