@@ -2,6 +2,10 @@
 // The last two are laws of the layout (core never touches Node; a hot function allocates nothing),
 // so their rules are exported as data and test/lint.test.ts proves each of them on planted code.
 import { builtinModules } from 'node:module';
+import eslintComments from '@eslint-community/eslint-plugin-eslint-comments';
+import stylistic from '@stylistic/eslint-plugin';
+import jest from 'eslint-plugin-jest';
+import jsdoc from 'eslint-plugin-jsdoc';
 import { defineConfig, globalIgnores } from 'eslint/config';
 import tseslint from 'typescript-eslint';
 
@@ -147,7 +151,16 @@ export default defineConfig(
     languageOptions: {
       parserOptions: { projectService: true, tsconfigRootDir: import.meta.dirname },
     },
+    plugins: { 'eslint-comments': eslintComments, '@stylistic': stylistic },
     rules: {
+      // Prettier wraps code but not comments.
+      '@stylistic/max-len': [
+        'error',
+        { code: 120, ignoreUrls: true, ignoreStrings: true, ignoreTemplateLiterals: true },
+      ],
+      // Unfinished work belongs in an issue.
+      'no-warning-comments': ['error', { location: 'anywhere' }],
+      'eslint-comments/require-description': 'error',
       '@typescript-eslint/switch-exhaustiveness-check': [
         'error',
         // A switch over plain numbers (a wire code) needs its default; over a union it needs every case,
@@ -190,6 +203,43 @@ export default defineConfig(
       'max-lines-per-function': 'off',
       // expect(device.submit) names a method, it does not call it.
       '@typescript-eslint/unbound-method': 'off',
+    },
+  },
+  {
+    files: ['test/**/*.ts'],
+    plugins: { jest },
+    rules: {
+      'jest/no-disabled-tests': 'error',
+      'jest/no-focused-tests': 'error',
+      'jest/expect-expect': [
+        'error',
+        { assertFunctionNames: ['expect*', '**.expect*', 'assert*', '**.assert*'] },
+      ],
+      'no-restricted-properties': [
+        'error',
+        { object: 'it', property: 'todo' },
+        { object: 'test', property: 'todo' },
+      ],
+    },
+  },
+  {
+    files: ['{core,daemon,cli}/**/*.{ts,tsx}'],
+    plugins: { jsdoc },
+    rules: {
+      // A short function is exempt, because its name and types often say everything.
+      'jsdoc/require-jsdoc': [
+        'error',
+        {
+          publicOnly: true,
+          enableFixer: false,
+          require: { FunctionDeclaration: false },
+          contexts: ['ClassDeclaration', { context: 'FunctionDeclaration', minLineCount: 6 }],
+        },
+      ],
+      // Rejects a docstring that only repeats the name.
+      'jsdoc/informative-docs': 'error',
+      'jsdoc/no-blank-blocks': 'error',
+      'jsdoc/check-tag-names': ['error', { typed: true }],
     },
   },
   { files: ['core/**/*.ts'], rules: coreRules },

@@ -1,14 +1,7 @@
 // Repository lint, after TigerBeetle's: the rules of support/tidy-rules.ts over every file, and each
 // rule on a planted violation, since a rule that finds nothing looks like a rule that holds.
 import { sourcesEndingIn } from './support/sources.ts';
-import {
-  bannedWords,
-  findBrokenLinks,
-  layerReadmes,
-  longLines,
-  oneTitle,
-  testWithoutAssertion,
-} from './support/tidy-rules.ts';
+import { findBrokenLinks, layerReadmes, oneTitle } from './support/tidy-rules.ts';
 
 const sources = [...sourcesEndingIn('.ts'), ...sourcesEndingIn('.tsx')];
 const pages = sourcesEndingIn('.md');
@@ -18,10 +11,6 @@ describe('the repository', () => {
     expect(sources.map(({ path }) => path)).toContain('test/tidy.test.ts');
     expect(pages.map(({ path }) => path)).toContain('README.md');
     expect(sources.filter(({ path }) => /node_modules|dist/.test(path))).toEqual([]);
-  });
-
-  it.each([bannedWords, longLines, testWithoutAssertion])('holds to $name', (rule) => {
-    expect(sources.flatMap(rule)).toEqual([]);
   });
 
   it('has one title in every page', () => {
@@ -37,56 +26,7 @@ describe('the repository', () => {
   });
 });
 
-const ts = (text: string) => ({ path: 'test/a.test.ts', text });
 const md = (text: string) => ({ path: 'core/base/README.md', text });
-
-describe('bannedWords', () => {
-  // Joined from two halves: written out, they would be violations of this file.
-  it.each([
-    ['// TO', 'DO later'],
-    ['/* FIX', 'ME */'],
-    ['// XX', 'X'],
-    ['it.sk', 'ip("a", f);'],
-    ['test.sk', 'ip.each([1])("a", f);'],
-    ['describe.to', 'do("a");'],
-    ['it.on', 'ly("a", f);'],
-    ['xi', 't("a", f);'],
-    ['const a = b as a', 'ny;'],
-    ['// @ts-ig', 'nore'],
-    ['// eslint-dis', 'able-next-line no-restricted-syntax'],
-    ['// eslint-dis', 'able-next-line no-restricted-syntax -- '],
-  ])('finds %s%s', (left, right) => {
-    const [complaint] = bannedWords(ts(`\n${left}${right}`));
-    expect(complaint).toMatch(/^test\/a\.test\.ts:2: /);
-  });
-});
-
-describe('longLines', () => {
-  it('finds long code and long comments', () => {
-    const long = 'x'.repeat(121);
-    expect(longLines(ts(`a\n${long};\n// it's ${long}'s`))).toEqual([
-      'test/a.test.ts:2: over 120 columns',
-      'test/a.test.ts:3: over 120 columns',
-    ]);
-  });
-});
-
-describe('testWithoutAssertion', () => {
-  it('finds a test file that asserts nothing', () => {
-    expect(testWithoutAssertion(ts('it("a", () => { run(); });'))).toHaveLength(1);
-  });
-
-  it('lets a file call shared cases, whose own file has to assert', () => {
-    const shared = (body: string) => ({
-      path: 'test/vm/support/power-cut.ts',
-      text: `export function itSurvivesPowerCuts() { it('a', () => { ${body} }); }`,
-    });
-    expect(testWithoutAssertion(ts("itSurvivesPowerCuts({ log: 'core' });"))).toEqual([]);
-    expect(testWithoutAssertion(ts('holdsInEverySecondPart(1);'))).toEqual([]);
-    expect(testWithoutAssertion(shared('run();'))).toHaveLength(1);
-    expect(testWithoutAssertion(shared('expect(run()).toBe(0);'))).toEqual([]);
-  });
-});
 
 describe('oneTitle', () => {
   it('finds none and two, and does not count fenced code', () => {
