@@ -50,7 +50,7 @@ export class BurstLog implements Log {
     this.last = (count) => {
       this.log[level](
         { ...fields, count },
-        `${message}; ${count} lines like this, the last is shown`,
+        `${message}; ${count} similar messages, showing the last`,
       );
     };
   }

@@ -214,7 +214,7 @@ export class Daemon {
     });
     const others =
       'control, state-dir, listen, socket-mode, metrics, engine, auto-re-add and re-add-delay';
-    log.info({}, `config file reloaded; ${others} need a restart`);
+    log.info({}, `config file reloaded; changes to ${others} require a restart`);
   }
 
   private tellChange(name: string, device: Config['device'][string], hasChanged: boolean): void {
@@ -225,26 +225,34 @@ export class Daemon {
       if (difference !== undefined) tell(difference);
       if (!hasChanged) return;
       if (this.manager.isFailed(name)) {
-        tell(`changed in the config file: dmio resume ${name} tries it again`);
+        tell(
+          `the configuration of this failed device has changed. To start it again, run: dmio resume ${name}`,
+        );
       } else if (found === undefined || needsRestart(device, found)) {
-        tell('changed in the config file: needs a restart');
+        tell('the configuration of this device has changed; the change requires a restart');
       }
     } catch (error) {
       // Its record cannot be read, perhaps; the rest of the file counts all the same.
-      this.log.warn({ device: name }, `held against the config file in vain: ${reasonOf(error)}`);
+      this.log.warn(
+        { device: name },
+        `cannot compare the device with the config file: ${reasonOf(error)}`,
+      );
     }
   }
 
   /** It has left the config file. Where it cannot go yet the next reload tries again. */
   private async retire(name: string): Promise<void> {
-    let why = 'clients use it';
+    let why = 'clients are connected';
     try {
       const isAttached = this.attachments.of(name).length > 0;
       if (!isAttached && (await this.manager.retire(name))) return;
     } catch (error) {
       why = reasonOf(error);
     }
-    this.log.warn({ device: name }, `no longer in the config file, but ${why}`);
+    this.log.warn(
+      { device: name },
+      `the device is no longer in the config file, but cannot be stopped: ${why}`,
+    );
   }
 
   /**
@@ -261,13 +269,19 @@ export class Daemon {
       devices: this.rulesInUse(),
     };
     if (runs !== wanted) {
-      const rest = 'access rules and limits of the config file count from now on';
-      this.log.warn({ wanted }, `[tls] stays ${runs} until a restart; ${rest}`);
+      const rest = 'the new access rules and limits apply now';
+      this.log.warn(
+        { wanted },
+        `changes to [tls] require a restart, so TLS remains ${runs}; ${rest}`,
+      );
     }
     try {
       this.tls?.reload(loadCredentials(tlsFilesOf(after)));
     } catch (error) {
-      this.log.error({ reason: reasonOf(error) }, 'certificates not reloaded, the old ones stay');
+      this.log.error(
+        { reason: reasonOf(error) },
+        'cannot reload the certificates; keeping the previous ones',
+      );
     }
     this.network = after;
     this.server.setPolicy(policyOf(after));
@@ -290,7 +304,10 @@ export class Daemon {
   private reloadLimits(limits: ServerLimits): void {
     const places = setThreadLimits(limits);
     if (places < limits.maxConnections) {
-      this.log.warn({ places }, 'more connections in [limits] than places: needs a restart');
+      this.log.warn(
+        { places },
+        'raising the connection limit in [limits] this far requires a restart',
+      );
     }
     // The places behind these are for /dev/nbdN.
     this.server.setLimits({ ...limits, maxConnections: places });
@@ -328,7 +345,10 @@ export class Daemon {
     const all = (this.store?.load() ?? []).filter(({ name }) => !isOfRemoved(name));
     const found = all.filter(({ record }) => record?.restart !== false);
     for (const { name } of all.filter((one) => !found.includes(one))) {
-      this.log.info({ device: name }, 'assembled with --no-restart: forgotten');
+      this.log.info(
+        { device: name },
+        'deleting the device record, because the device was assembled with --no-restart',
+      );
       await this.store?.forget(name);
     }
     const foundOf = new Map(found.map((one) => [one.name, one]));
@@ -359,10 +379,17 @@ export class Daemon {
       this.manager.addFailed(name, 'create', damage ?? 'unknown', null, true);
     } else if (record.source === 'config') {
       if (config !== undefined) await this.startConfigured(name, config, found);
-      else this.log.info({ device: name }, 'on record, but no longer in the config file');
+      else
+        this.log.info(
+          { device: name },
+          'not starting the device, because it is no longer in the config file',
+        );
     } else {
       if (config !== undefined) {
-        this.log.error({ device: name }, 'made by dmio, so the config file is ignored for it');
+        this.log.error(
+          { device: name },
+          'ignoring the config file entry, because a device with this name was created with dmio',
+        );
       }
       await this.manager.restore(record);
     }

@@ -26,7 +26,7 @@ const DEMO: DeviceRequest = {
   createHint: '',
   // The legs are enough: the data is found without the state directory, too.
   metadata: 'start-or-new',
-  content: { kind: 'refuse', remedy: 'move the file away, or use it with `dmio create`' },
+  content: { kind: 'refuse', remedy: 'move the file away, or use it with dmio create' },
 };
 
 async function demo(): Promise<number> {

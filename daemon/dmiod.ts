@@ -29,8 +29,11 @@ const DEFAULTS = {
   logLevel: 'info',
 } as const;
 
-const FLUSHER = 'safe on a machine that writes through this daemon: every thread is an I/O flusher';
-const NO_FLUSHER = 'no I/O flusher: attach devices on this machine only as root (CAP_SYS_RESOURCE)';
+const FLUSHER =
+  'PR_SET_IO_FLUSHER is set, so attaching devices on this host is safe under memory pressure';
+const NO_FLUSHER =
+  'cannot set PR_SET_IO_FLUSHER (requires CAP_SYS_RESOURCE); a device ' +
+  'attached on this host may deadlock under memory pressure';
 
 interface Options {
   config?: string;
@@ -199,7 +202,7 @@ async function run(options: Options): Promise<number> {
       await daemon.reload(changed);
     } catch (error) {
       const reason = error instanceof Error ? error.message : String(error);
-      log.error({ reason }, 'the config file was not reloaded');
+      log.error({ reason }, 'cannot reload the config file');
     }
     notifier.ready();
   };

@@ -38,12 +38,17 @@ export async function examineMachine(): Promise<readonly Check[]> {
     privileges(),
     ...(native.verdict === 'ok' ? [ioFlusher()] : []),
     await ioUring(),
-    limit('open files', 'Max open files', MIN_OPEN_FILES, 'LimitNOFILE=65536, or ulimit -n 65536'),
+    limit(
+      'open files',
+      'Max open files',
+      MIN_OPEN_FILES,
+      'set LimitNOFILE=65536 in the unit, or run: ulimit -n 65536',
+    ),
     limit(
       'locked memory',
       'Max locked memory',
       MIN_LOCKED_BYTES,
-      'LimitMEMLOCK=infinity, or ulimit -l unlimited',
+      'set LimitMEMLOCK=infinity in the unit, or run: ulimit -l unlimited',
     ),
     systemd(),
   ];
@@ -53,7 +58,7 @@ function node(): Check {
   const [major = 0, minor = 0] = process.versions.node.split('.').map(Number);
   const isFit = major > 20 || (major === 20 && minor >= 19);
   const finding = `Node ${process.version}`;
-  return check('node', isFit ? 'ok' : 'bad', finding, 'Node 20.19 or later is needed');
+  return check('node', isFit ? 'ok' : 'bad', finding, 'install Node 20.19 or later');
 }
 
 function nativeCalls(): Check {
@@ -62,7 +67,7 @@ function nativeCalls(): Check {
     systemCalls();
     return check(name, 'ok', 'koffi is loaded', null);
   } catch (error) {
-    const remedy = 'npm ci on this machine: koffi brings a binary for it';
+    const remedy = 'to install the koffi binary for this host, run: npm ci';
     return check(name, 'bad', reasonOf(error), remedy);
   }
 }
@@ -75,7 +80,8 @@ export function kernelCheck(words: string): Check {
     'kernel',
     isFit ? 'ok' : 'warn',
     `Linux ${words}`,
-    'Linux 5.7 or later; before, attach with --connections 2: with one, I/O under way fails when the daemon is killed',
+    'upgrade to Linux 5.7 or later, or attach with --connections 2: with one ' +
+      'connection, older kernels fail in-flight I/O when the daemon is killed',
   );
 }
 
@@ -88,10 +94,20 @@ function nbdModule(): Check {
   const folder = `/lib/modules/${release()}`;
   const modules = ['modules.dep', 'modules.builtin'].map((file) => textOf(`${folder}/${file}`));
   if (modules.some((text) => text?.includes('/nbd.ko') === true)) {
-    return check(name, 'warn', 'not loaded', 'modprobe nbd; dmiod.service does it by itself');
+    return check(
+      name,
+      'warn',
+      'not loaded',
+      'dmiod.service loads it automatically; otherwise, run: modprobe nbd',
+    );
   }
-  const finding = `this kernel (${release()}) has none, so there is no attach`;
-  return check(name, 'bad', finding, 'a kernel with CONFIG_BLK_DEV_NBD; NBD clients work without');
+  const finding = `not available in this kernel (${release()}), so dmio attach will not work`;
+  return check(
+    name,
+    'bad',
+    finding,
+    'use a kernel with CONFIG_BLK_DEV_NBD; user-space NBD clients do not need it',
+  );
 }
 
 function nbdClient(): Check {
@@ -100,7 +116,7 @@ function nbdClient(): Check {
   return check(
     'nbd-client',
     'bad',
-    'not installed, so there is no attach',
+    'not installed, so dmio attach will not work',
     'apt-get install nbd-client',
   );
 }
@@ -122,27 +138,34 @@ function checkBlkid(): Check {
 function privileges(): Check {
   const uid = process.getuid?.() ?? -1;
   if (mayAdminister()) return check('privileges', 'ok', `uid ${uid}, CAP_SYS_ADMIN`, null);
-  const finding = `uid ${uid} without CAP_SYS_ADMIN: a daemon like this can serve, not attach`;
+  const finding = `uid ${uid} without CAP_SYS_ADMIN: dmiod can serve devices as this user, but cannot attach them`;
   return check('privileges', 'warn', finding, 'run dmiod as root: systemctl enable --now dmiod');
 }
 
 function ioFlusher(): Check {
-  const name = 'memory flushing';
+  const name = 'I/O flusher';
   const result = systemCalls().prctl(PR_GET_IO_FLUSHER, 0);
   if (result >= 0) return check(name, 'ok', 'PR_SET_IO_FLUSHER is allowed', null);
-  const finding = `PR_SET_IO_FLUSHER: ${errnoName(-result)}; a device attached on this machine may stop it when memory runs out`;
+  const finding =
+    `PR_SET_IO_FLUSHER failed with ${errnoName(-result)}; a device attached ` +
+    'on this host may deadlock under memory pressure';
   return check(
     name,
     'warn',
     finding,
-    'CAP_SYS_RESOURCE (dmiod.service has it), Linux 5.6 or later',
+    'run dmiod with CAP_SYS_RESOURCE (as dmiod.service does) on Linux 5.6 or later',
   );
 }
 
 async function ioUring(): Promise<Check> {
   const found = await probeUring();
   if (found.problem === undefined) return check('io_uring', 'ok', `allowed (${found.ring})`, null);
-  return check('io_uring', 'warn', found.problem, 'not needed: --engine node does without');
+  return check(
+    'io_uring',
+    'warn',
+    found.problem,
+    'optional: the slower --engine node works without io_uring',
+  );
 }
 
 function limit(name: string, row: string, least: number, remedy: string): Check {
@@ -160,7 +183,7 @@ function systemd(): Check {
     'systemd',
     'warn',
     'not running',
-    'start dmiod by what does run here, and restart it when it dies',
+    'run dmiod under another service manager that restarts it when it exits',
   );
 }
 

@@ -23,17 +23,18 @@ export interface ChosenEngine {
  */
 export async function chooseEngine(wanted: Engine): Promise<ChosenEngine> {
   if (wanted === 'node') {
-    const message = "Node's fs moves the data, as asked; engine auto may be faster";
+    const message = 'using the node I/O engine as requested; engine auto may be faster';
     return { name: 'node', fields: { engine: 'node' }, message };
   }
   const found = await probeUring();
   if (found.problem === undefined) {
     const fields = { engine: 'uring', ring: found.ring };
-    return { name: 'uring', fields, message: 'io_uring moves the data' };
+    return { name: 'uring', fields, message: 'using the io_uring I/O engine' };
   }
   const { problem } = found;
-  if (wanted === 'uring') throw new ControlError('unsupported', `engine uring: ${problem}`);
-  const message = "Node's fs moves the data: io_uring would be faster";
+  if (wanted === 'uring')
+    throw new ControlError('unsupported', `cannot use engine uring: ${problem}`);
+  const message = 'using the slower node I/O engine, because io_uring is unavailable';
   return { name: 'node', fields: { engine: 'node', why: problem }, message };
 }
 
@@ -46,7 +47,9 @@ export async function probeUring(): Promise<Found> {
     const found = probeRing();
     if (found.errno !== 0) return { problem: ringProblem(found.errno) };
     if (found.missing !== '') {
-      return { problem: `this kernel's io_uring lacks ${found.missing}; Linux 5.11 has it` };
+      return {
+        problem: `this kernel's io_uring lacks ${found.missing}; Linux 5.11 or later is required`,
+      };
     }
     return { ring: found.flags };
   } catch (error) {

@@ -71,7 +71,7 @@ function problemOf({ superblock, superblockA, superblockB }: LegDescription): st
   const reasons = [superblockA, superblockB].flatMap(({ sector, reason }) =>
     reason === null ? [] : [`the superblock at sector ${sector}: ${reason}`],
   );
-  return reasons.length === 0 ? 'no metadata of a dmiod mirror' : reasons.join('; ');
+  return reasons.length === 0 ? 'no dmiod superblock found' : reasons.join('; ');
 }
 
 function stateOf({ superblock, removed }: LegDescription): string {
@@ -85,10 +85,10 @@ function factsOf(path: string, description: LegDescription): Rows {
   const { set, leg, generation, clearedGeneration, regionBytes, regions } = superblock;
   const facts = [
     ['Leg:', path],
-    ['Set UUID:', set.uuid],
-    ['Set name:', set.name],
+    ['Mirror UUID:', set.uuid],
+    ['Mirror name:', set.name],
     ['Leg UUID:', `${leg.uuid} (slot ${leg.slot})`],
-    ['Generation:', `${generation}, bits cleared up to ${clearedGeneration}`],
+    ['Generation:', `${generation} (bitmap last cleared at generation ${clearedGeneration})`],
     ['State:', stateOf(description)],
     ['Written:', superblock.writtenAt],
     ['Data:', `${formatBytes(superblock.dataBytes)} of ${formatBytes(superblock.deviceBytes)}`],
@@ -98,9 +98,9 @@ function factsOf(path: string, description: LegDescription): Rows {
   ];
   if (map === null) return facts;
   const { neverWritten, clean, dirty, badSectors } = map;
-  const damage = badSectors === 0 ? '' : `, ${badSectors} of its sectors cannot be believed`;
-  const counts = `${neverWritten} not written through the mirror, ${clean} clean, ${dirty} dirty`;
-  return [...facts, ['Map:', `${counts}${damage}`]];
+  const damage = badSectors === 0 ? '' : `, ${badSectors} invalid bitmap sectors`;
+  const counts = `${neverWritten} regions never written, ${clean} clean, ${dirty} dirty`;
+  return [...facts, ['Bitmap:', `${counts}${damage}`]];
 }
 
 /** `count`: of blocks that have one; undefined: none are kept. */
@@ -115,7 +115,7 @@ function legsOf({ superblock, map }: LegDescription): Rows {
   const lacks = new Map(map?.lacks.map(({ slot, regions }) => [slot, regions]));
   return (superblock?.legs ?? []).map(({ slot, uuid, state, name }) => {
     const lacking = lacks.get(slot) ?? 0;
-    return [String(slot), uuid, state, lacking === 0 ? '' : `lacks ${lacking} regions`, name];
+    return [String(slot), uuid, state, lacking === 0 ? '' : `${lacking} regions out of sync`, name];
   });
 }
 

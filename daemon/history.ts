@@ -90,7 +90,7 @@ export class History {
   private async begin(name: string): Promise<Device> {
     const { devices } = await this.ask(name);
     const [counts] = devices;
-    assert(counts !== undefined, 'stats of a device without any');
+    assert(counts !== undefined, 'the device has no statistics');
     const device = added(undefined, counts, 1);
     this.devices.set(name, device);
     return device;

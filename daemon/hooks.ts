@@ -41,7 +41,10 @@ export class Hooks {
     if (kinds !== undefined && !kinds.includes(event.kind)) return;
     const ofDevice = this.waiting.get(event.device) ?? [];
     if (ofDevice.length >= MAX_WAITING) {
-      this.log.error({ event: event.kind, device: event.device }, 'hook dropped: too many wait');
+      this.log.error(
+        { event: event.kind, device: event.device },
+        'skipping the hook for this event: too many hooks are queued',
+      );
       return;
     }
     this.waiting.set(event.device, [...ofDevice, event]);

@@ -28,7 +28,7 @@ export function socketPathError(path: string): string | undefined {
   if (path.includes('\0')) return 'the path of a socket must not contain NUL';
   const bytes = Buffer.byteLength(path);
   if (bytes <= MAX_SOCKET_PATH_BYTES) return undefined;
-  return `socket path of ${bytes} bytes: at most ${MAX_SOCKET_PATH_BYTES} are allowed`;
+  return `the socket path is too long: ${bytes} bytes (maximum ${MAX_SOCKET_PATH_BYTES})`;
 }
 
 /** What a client on this machine is given to reach the export. Null: only systemd knows where. */

@@ -19,7 +19,10 @@ export interface DaemonLog extends Log {
  */
 export function openLog(level: LogLevel): DaemonLog {
   const stderr = new LogSink(unblockedStderr(), (lines) => {
-    logger.warn({ lines }, 'lines of the log are missing here: there was no room for them');
+    logger.warn(
+      { lines },
+      'log messages were dropped, because the log could not be written fast enough',
+    );
   });
   process.on('exit', () => stderr.finish());
   const toJournal = isJournal(process.env);

@@ -44,16 +44,23 @@ export class MetricsServer {
         // Node sends no body to a HEAD.
         const isRead = method === 'GET' || method === 'HEAD';
         if (!isOurName(headers.host, host)) {
-          strangers.warn({ host: headers.host ?? '' }, 'metrics refused: not a name of this page');
-          say(response, 403, 'ask for this page by an IP address, or by the name it listens on\n');
+          strangers.warn(
+            { host: headers.host ?? '' },
+            'metrics request refused: unexpected Host header',
+          );
+          say(
+            response,
+            403,
+            'request this page by IP address, or by the host name that dmiod listens on\n',
+          );
         } else if (!isRead || url?.split('?')[0] !== '/metrics') {
-          say(response, 404, 'the page is /metrics\n');
+          say(response, 404, 'not found: metrics are served at /metrics\n');
         } else {
           pageOf().then(
             (page) => say(response, 200, page),
             (error: unknown) => {
-              log.error({ reason: reasonOf(error) }, 'the metrics page failed');
-              say(response, 500, 'failed; the log says why\n');
+              log.error({ reason: reasonOf(error) }, 'cannot generate the metrics page');
+              say(response, 500, 'cannot generate metrics; see the daemon log\n');
             },
           );
         }
@@ -65,7 +72,7 @@ export class MetricsServer {
         if (connections.size <= MOST_CONNECTIONS || oldest === undefined) return;
         strangers.warn(
           { most: MOST_CONNECTIONS },
-          'metrics: too many connections, the oldest is closed',
+          'too many metrics connections; closing the oldest',
         );
         connections.delete(oldest);
         oldest.destroy();
@@ -76,12 +83,15 @@ export class MetricsServer {
       for (const server of servers) server.on('error', () => undefined);
       log.info(
         { metrics: `http://${hostText(host)}:${portOf(servers[0])}/metrics` },
-        'metrics page',
+        'serving metrics',
       );
       return new MetricsServer(servers);
     } catch (error) {
       const code = codeOf(error) === 'EADDRINUSE' ? 'address-in-use' : 'io';
-      throw new ControlError(code, `metrics on ${hostText(host)}:${port}: ${reasonOf(error)}`);
+      throw new ControlError(
+        code,
+        `cannot serve metrics on ${hostText(host)}:${port}: ${reasonOf(error)}`,
+      );
     }
   }
 

@@ -14,7 +14,7 @@ export interface MetricsAddress {
   readonly port: number;
 }
 
-export const METRICS_FORMAT = 'HOST:PORT, [IPV6]:PORT or :PORT (this machine only)';
+export const METRICS_FORMAT = 'HOST:PORT, [IPV6]:PORT or :PORT (localhost only)';
 
 /** Undefined when the text is no address. */
 export function parseMetrics(text: string): MetricsAddress | undefined {

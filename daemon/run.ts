@@ -44,7 +44,7 @@ export class Signals {
 /** Said at once, from before the daemon starts: who ends a process without waiting has no time for last words. */
 export function stopOnDefect(log: DaemonLog): void {
   process.once('uncaughtException', (error) => {
-    log.error({ stack: error.stack ?? error.message }, 'a defect: stopped at once');
+    log.error({ stack: error.stack ?? error.message }, 'internal error; exiting immediately');
     process.exit(EXIT.FAILED);
   });
 }
@@ -91,7 +91,7 @@ export async function runUntilStopped(
   const { log, signals, reload, ready, ended, stopLimitMs = STOP_LIMIT_MS } = options;
   signals.hangUp(reload ?? null);
   ready?.();
-  const gone = ended?.then(() => 'the client has gone');
+  const gone = ended?.then(() => 'the client disconnected');
   const reason = await (gone === undefined ? signals.stop : Promise.race([signals.stop, gone]));
   log.info({ reason }, 'stopping');
   options.stopping?.();
@@ -101,7 +101,10 @@ export async function runUntilStopped(
       end(code);
     };
     const hurry = (signal: string): void => {
-      log.error({ signal }, 'hurried: stopped without flushing; the next start will check');
+      log.error(
+        { signal },
+        'second signal received; exiting without flushing. Dirty regions will be resynced at the next start',
+      );
       exit(EXIT.FAILED);
     };
     for (const signal of ['SIGTERM', 'SIGINT']) process.once(signal, hurry);
@@ -114,7 +117,10 @@ export async function runUntilStopped(
         sinceMs = performance.now();
         options.stopping?.();
       } else if (performance.now() - sinceMs >= stopLimitMs) {
-        log.error({}, 'a leg does not answer: stopped without flushing; the next start will check');
+        log.error(
+          {},
+          'a leg is not responding; exiting without flushing. Dirty regions will be resynced at the next start',
+        );
         exit(EXIT.FAILED);
       }
     }, stopLimitMs / STOP_LOOKS).unref();
@@ -124,7 +130,7 @@ export async function runUntilStopped(
         exit(EXIT.DONE);
       },
       (error: unknown) => {
-        log.error({ error: String(error) }, 'stopped badly');
+        log.error({ error: String(error) }, 'shutdown failed');
         exit(EXIT.FAILED);
       },
     );

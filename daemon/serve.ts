@@ -108,7 +108,7 @@ function requestOf(options: ServeOptions): DeviceRequest {
     assumeClean: options.assumeClean === true,
     readOnly: options.readOnly === true,
     mayCreate: create === true,
-    createHint: '--create --size S makes it',
+    createHint: 'to create it, use --create --size SIZE',
     // The same legs are served again and again: what they hold is then on all of them.
     content: create === true ? { kind: 'take' } : REFUSE_DIFFERENT,
     metadata: create === true ? 'start-or-new' : 'start',
@@ -118,7 +118,8 @@ function requestOf(options: ServeOptions): DeviceRequest {
 const REFUSE_DIFFERENT = {
   kind: 'refuse-different',
   remedy:
-    'the first leg would be copied over it; --create does that to an older copy of the first leg, and wipefs -a erases anything else',
+    'the first leg would be copied over it. ' +
+    'If it is an older copy of the first leg, use --create. Otherwise, erase it with wipefs -a',
 } as const;
 
 function settingsOf(options: ServeOptions): Omit<Settings, 'first'> {
@@ -128,11 +129,14 @@ function settingsOf(options: ServeOptions): Omit<Settings, 'first'> {
   // As nbdkit: `nbdinfo [ dmio serve --linear a.img ]` opens the socket itself.
   const given = takeListenFds(process.env, process.pid);
   if (told > 1 || (told === 0 && given.length === 0)) {
-    throw new ControlError('bad-argument', 'say where: one of --socket PATH, --port P, --stdio');
+    throw new ControlError(
+      'bad-argument',
+      'specify exactly one of --socket PATH, --port PORT and --stdio',
+    );
   }
   if (stdio === true) checkStdio(options);
   if (bind !== undefined && port === undefined) {
-    throw new ControlError('bad-argument', '--bind goes with --port');
+    throw new ControlError('bad-argument', '--bind requires --port');
   }
   return {
     control: control === undefined ? null : resolve(control),
@@ -168,7 +172,7 @@ function networkOf(options: ServeOptions): NetworkSettings {
     if (problem !== undefined) throw new ControlError('bad-argument', `rule ${rule}: ${problem}`);
     const missing = missingFor(rule, tls)?.option;
     if (missing !== undefined) {
-      throw new ControlError('bad-argument', `rule ${rule} needs TLS, and ${missing}`);
+      throw new ControlError('bad-argument', `rule ${rule} requires TLS and ${missing}`);
     }
   }
   return {
@@ -196,13 +200,14 @@ const GUARDS = [
 function checkStdio(options: ServeOptions): void {
   const guard = GUARDS.find(([key]) => options[key] !== undefined);
   if (guard !== undefined) {
-    const why = 'whoever is at the other end is served, in the clear; use --socket or --port';
-    throw new ControlError('bad-argument', `${guard[1]} does not go with --stdio: ${why}`);
+    const why =
+      'standard input and output have no authentication or encryption. Use --socket or --port';
+    throw new ControlError('bad-argument', `${guard[1]} cannot be used with --stdio: ${why}`);
   }
   for (const [fd, name] of ['stdin', 'stdout'].entries()) {
     const stats = fstatSync(fd);
     if (stats.isSocket() || stats.isFIFO()) continue;
-    const message = `--stdio: ${name} is no socket and no pipe; who starts it must give it one`;
+    const message = `--stdio requires ${name} to be a socket or a pipe`;
     throw new ControlError('bad-argument', message);
   }
 }
@@ -218,7 +223,8 @@ function listenOf(
     return [{ kind: 'unix', path: resolve(socket) }];
   }
   if (port === undefined) return [];
-  if (port > 65535) throw new ControlError('bad-argument', `port ${port}: at most 65535`);
+  if (port > 65535)
+    throw new ControlError('bad-argument', `the port must be at most 65535, got ${port}`);
   return [{ kind: 'tcp', host: bind ?? '127.0.0.1', port }];
 }
 

@@ -22,10 +22,13 @@ export async function clearStaleSocket(path: string, what: string): Promise<void
   const found = lstatSync(path, { throwIfNoEntry: false });
   if (found === undefined) return;
   if (!found.isSocket()) {
-    throw new ControlError('io', `${what} ${path}: a file that is no socket is in the way`);
+    throw new ControlError('io', `${what} ${path}: the path exists and is not a socket`);
   }
   if (await answers(path)) {
-    throw new ControlError('address-in-use', `${what} ${path}: a live daemon is listening there`);
+    throw new ControlError(
+      'address-in-use',
+      `${what} ${path}: another process is already listening on it`,
+    );
   }
   try {
     unlinkSync(path);

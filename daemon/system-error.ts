@@ -6,10 +6,10 @@ import type { ErrorInfo } from '../core/control/status.ts';
 const WORDS: Readonly<Record<string, string>> = {
   EACCES: 'permission denied',
   EADDRINUSE: 'address already in use',
-  EADDRNOTAVAIL: 'no such address on this machine',
+  EADDRNOTAVAIL: 'no such address on this host',
   EAGAIN: 'temporarily unavailable',
   EBUSY: 'device or resource busy',
-  EEXIST: 'it exists already',
+  EEXIST: 'file exists',
   EFBIG: 'file too large',
   EINVAL: 'invalid argument',
   EIO: 'input/output error',

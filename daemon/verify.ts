@@ -31,9 +31,9 @@ export async function verifyLeg(
   });
   try {
     const found = await legAt(device);
-    if (found.superblock === null) throw bad(leg, 'no metadata of a dmiod mirror');
+    if (found.superblock === null) throw bad(leg, 'no dmiod superblock found');
     const sums = LegSums.of(device, found);
-    if (sums === null) throw bad(leg, 'no checksums are kept on it');
+    if (sums === null) throw bad(leg, 'cannot verify it, because it has no checksums');
     const dataBytes = bytesOfSectors(found.superblock.dataSectors);
     const { checked, wrong } = await sums.check((block) => {
       progress(block * BLOCK_BYTES, dataBytes);

@@ -41,12 +41,12 @@ export class Pool<T> {
 
   /** A record in use will never come back: another may be made in its place. */
   forget(): void {
-    assert(this.free.length < this.made, 'pool: a record was forgotten that was not handed out');
+    assert(this.free.length < this.made, 'pool: forgot an object that was not allocated');
     this.made -= 1;
   }
 
   put(item: T): void {
-    assert(this.free.length < this.made, 'pool: more records returned than handed out');
+    assert(this.free.length < this.made, 'pool: more objects released than allocated');
     this.free.push(item);
   }
 }

@@ -60,7 +60,7 @@ export class Prng {
 
   /** One of the items; the list must not be empty. */
   pick<T>(items: readonly T[]): T {
-    assert(items.length > 0, 'prng pick from nothing');
+    assert(items.length > 0, 'prng: cannot pick from an empty list');
     return items[this.below(items.length)] as T;
   }
 

@@ -14,7 +14,7 @@ export const NO_SLOT = -1;
 
 const NO_OWNER: SlotOwner = {
   slotGranted(): void {
-    throw new Error('a slot was granted to nobody');
+    throw new Error('a slot was granted to a waiter without an owner');
   },
 };
 
@@ -99,7 +99,7 @@ export class Arena {
     assert(isPowerOfTwo(length), 'arena: its length is not a power of two');
     assert(length >= PAGE_SIZE && length <= bytes.length, 'arena: smaller than a page');
     assert(length <= 2 ** 30, 'arena: lengths must be small integers');
-    assert(length + spares * SPARE_BYTES <= bytes.length, 'arena: no room for its spare slots');
+    assert(length + spares * SPARE_BYTES <= bytes.length, 'arena: no space for the spare slots');
     const pages = length / PAGE_SIZE;
     this.bytes = bytes;
     this.maxSlotBytes = length;
@@ -125,7 +125,7 @@ export class Arena {
 
   /** A slot of at least `lengthBytes`, or NO_SLOT: none is free, or others wait already. */
   allocate(lengthBytes: number): number {
-    assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: an impossible length');
+    assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
     return this.hasLine() ? NO_SLOT : this.take(lengthBytes);
   }
 
@@ -165,7 +165,7 @@ export class Arena {
   /** Gets in line behind those who wait. `owner.slotGranted` will be called, from the loop. */
   wait(wait: SlotWait, lengthBytes: number): void {
     assert(!wait.queued && wait.slot === NO_SLOT, 'arena: this wait is in use');
-    assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: an impossible length');
+    assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
     wait.lengthBytes = lengthBytes;
     wait.queued = true;
     wait.next = null;
@@ -198,7 +198,7 @@ export class Arena {
       return;
     }
     const bytes = this.slotBytes(slot);
-    assert(this.usedBytes >= bytes, 'arena: more released than handed out');
+    assert(this.usedBytes >= bytes, 'arena: more bytes released than allocated');
     this.usedBytes -= bytes;
     if (this.aside.bytes > 0) this.aside.delete(slot);
     if (slot === 0 && this.usedBytes === 0) this.isFirstKept = true;

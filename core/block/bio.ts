@@ -30,7 +30,7 @@ const NO_BYTES = new Uint8Array(0);
 
 const NO_OWNER: BioOwner = {
   endIo(): void {
-    throw new Error('a bio without an owner has ended');
+    throw new Error('a bio without an owner completed');
   },
 };
 

@@ -67,7 +67,7 @@ export class Loop {
    * ended. Returns false when no progress is possible. Not to be called from a completion.
    */
   poll(): boolean {
-    assert(!this.running, 'a completion must not wait for another');
+    assert(!this.running, 'cannot wait for I/O inside a completion callback');
     if (this.ended.length === 0 && !this.driver.block()) return false;
     this.run();
     return true;

@@ -8,7 +8,7 @@ export interface RangeOwner {
 
 const NO_OWNER: RangeOwner = {
   rangeGranted(): void {
-    throw new Error('a range claim without an owner was granted');
+    throw new Error('a range lock without an owner was granted');
   },
 };
 
@@ -59,8 +59,8 @@ export class RangeLock {
 
   /** True: granted. False: `claim.owner.rangeGranted` will be called. */
   acquire(claim: RangeClaim): boolean {
-    assert(!claim.held, 'a range claim is in use');
-    assert(claim.start < claim.end, 'a range claim is empty');
+    assert(!claim.held, 'the range lock is already held');
+    assert(claim.start < claim.end, 'the range to lock is empty');
     claim.held = true;
     claim.blocked = 0;
     claim.blockers = this.mayConflict(claim) ? this.countBlockers(claim) : 0;
@@ -76,7 +76,7 @@ export class RangeLock {
 
   /** Ends a granted claim, and grants those that waited for it alone. */
   release(claim: RangeClaim): void {
-    assert(claim.held && claim.blockers === 0, 'release of a range claim that was not granted');
+    assert(claim.held && claim.blockers === 0, 'released a range lock that was not granted');
     const after = claim.next;
     if (claim.previous === null) this.first = claim.next;
     else claim.previous.next = claim.next;

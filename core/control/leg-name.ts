@@ -20,7 +20,7 @@ export function legNameError(legs: readonly string[]): string | undefined {
   const leg = legs.find((one) => ADDRESS.test(one) && !isLegUri(one) && !NUMBER.test(one));
   if (leg === undefined) return undefined;
   const uris = 'nbd://HOST:PORT/NAME or nbd+unix:///NAME?socket=PATH';
-  return `leg ${leg}: an NBD server is written ${uris}, a file of this name ./${leg}`;
+  return `invalid leg ${leg}: for an NBD server, use ${uris}. For a file with this name, use ./${leg}`;
 }
 
 const LOWER = 'dm:';
@@ -43,5 +43,5 @@ export function legOfDevice(name: string): string {
 /** What is wrong with the number of legs of a new mirror, or undefined. */
 export function legCountError(count: number): string | undefined {
   if (count >= MIN_LEGS && count <= MAX_REGIONS) return undefined;
-  return `a mirror has ${MIN_LEGS} to ${MAX_REGIONS} legs; ${count} given`;
+  return `a mirror needs ${MIN_LEGS} to ${MAX_REGIONS} legs, got ${count}`;
 }

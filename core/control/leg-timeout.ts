@@ -16,8 +16,8 @@ const EXPORT_MS = 10_000;
 
 /** In milliseconds. */
 export const LEG_TIMEOUT: LegSetting<number> = {
-  what: 'leg time-out',
-  format: 'SECONDS or LEG=SECONDS, 0.1 to 86400, or 0 for never',
+  what: 'leg timeout',
+  format: 'SECONDS or LEG=SECONDS (0.1 to 86400, or 0 for no timeout)',
   parse: (digits) => {
     const seconds = /^\d{1,5}(?:\.\d{1,3})?$/.test(digits) ? Number(digits) : NaN;
     const isOne = seconds === 0 || (seconds >= 0.1 && seconds <= MAX_SECONDS);

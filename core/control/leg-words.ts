@@ -46,7 +46,7 @@ export function valuesOfLegs<T>(
       return `${what} ${word}: the device has no leg ${leg}`;
     }
     if (values.has(leg)) {
-      return `${what} ${word}: said twice, of ${leg === undefined ? 'all legs' : 'one leg'}`;
+      return `${what} ${word}: specified twice for ${leg === undefined ? 'all legs' : 'the same leg'}`;
     }
     values.set(leg, value);
   }

@@ -269,7 +269,7 @@ export interface Request {
 export function parseRequest(line: string): Request {
   const parsed = envelope.safeParse(parseJson(line));
   if (!parsed.success) {
-    throw new ControlError('bad-request', `not a request: ${problemOf(parsed.error)}`);
+    throw new ControlError('bad-request', `invalid request: ${problemOf(parsed.error)}`);
   }
   const { id, command, args } = parsed.data;
   if (!isCommand(command)) {

@@ -12,14 +12,14 @@ export function nameError(name: string): string | undefined {
   const shown = JSON.stringify(name);
   if (name.includes('/')) return `device name ${shown}: a name must not contain "/"`;
   if (name.startsWith('-')) return `device name ${shown}: a name must not begin with "-"`;
-  if (name === '.' || name === '..') return `device name ${shown}: not a name`;
+  if (name === '.' || name === '..') return `device name ${shown}: a name must not be "." or ".."`;
   if (/[\u0000-\u001f\u007f-\u009f\u2028\u2029]/.test(name)) {
     return `device name ${shown}: a name must not contain control characters`;
   }
   const bytes = encodeUtf8(name)?.length;
   if (bytes === undefined) return 'a device name must be well-formed Unicode';
   if (bytes > MAX_NAME_BYTES) {
-    return `device name of ${bytes} bytes: at most ${MAX_NAME_BYTES} are allowed`;
+    return `device name is too long: ${bytes} bytes (maximum ${MAX_NAME_BYTES})`;
   }
   return undefined;
 }

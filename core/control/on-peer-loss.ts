@@ -5,7 +5,7 @@ export const ON_PEER_LOSS = ['continue', 'wait-for-fence', 'wait'] as const;
 export type OnPeerLoss = (typeof ON_PEER_LOSS)[number];
 
 export const ONLY_ON_LEGS =
-  'only a mirror with the native log, and its metadata on its legs, can wait for another host';
+  'waiting for a lost peer requires a mirror with the native log and internal metadata';
 
 interface Held {
   readonly name: string;

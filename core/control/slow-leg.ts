@@ -11,8 +11,7 @@ const MOST_TIMES = 10_000;
 const MAX_SECONDS = 86_400;
 
 /** For error messages. */
-export const SLOW_LEG_FORMAT =
-  'eject=FACTOR/SECONDS, a factor of 4 to 10000 and 1 to 86400 seconds';
+export const SLOW_LEG_FORMAT = 'eject=FACTOR/SECONDS (FACTOR 4 to 10000, SECONDS 1 to 86400)';
 
 /** Undefined when it is none. */
 export function parseSlowLeg(word: string): SlowLegRule | undefined {

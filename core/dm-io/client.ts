@@ -119,7 +119,7 @@ export class DmIoClient {
   private giveUpAt(index: number, errno: number): void {
     const bio = this.made[index]!;
     const { request, tag } = bio;
-    assert(request !== null, 'a bio was given up on that is not under way');
+    assert(request !== null, 'abandoned a bio that is not in flight');
     bio.becomeLate(request.regions[tag]!.device);
     this.made.splice(index, 1);
     this.bios.forget();
@@ -138,7 +138,10 @@ export class DmIoClient {
   /** Starts the request. It ends by `request.owner.dmIoDone`, never from inside this call. */
   submit(request: DmIoRequest): void {
     assert(!request.inFlight, 'a dm-io request in flight was submitted again');
-    assert(request.op !== REQ_OP.READ || request.regionCount <= 1, 'a read of several regions');
+    assert(
+      request.op !== REQ_OP.READ || request.regionCount <= 1,
+      'a read must have at most one region',
+    );
     request.inFlight = true;
     // The owner has given it other memory since: those who are late have nothing to do with that.
     // eslint-disable-next-line no-restricted-syntax -- once for each request whose device did not answer
@@ -152,7 +155,7 @@ export class DmIoClient {
   /** A bio of ours has ended; called in completion context. */
   bioEnded(bio: DmIoBio): void {
     const request = bio.request;
-    assert(request !== null, 'a dm-io bio ended twice');
+    assert(request !== null, 'a dm-io bio completed twice');
     if (this.watch !== null) {
       const region = request.regions[bio.tag]!;
       region.endedMs = this.watch.nowMs();

@@ -29,7 +29,7 @@ export function dmIo(request: DmIoCall, regions: readonly IoRegionSpec[]): DmIoR
   const client = request.client;
   if (!(client instanceof DmIoClient))
     throw new DmIoArgumentError('request.client', 'not a client');
-  if (request.inFlight) throw new DmIoArgumentError('request', 'still under way');
+  if (request.inFlight) throw new DmIoArgumentError('request', 'the request is still in flight');
   checkOp(request.op, request.flags);
   const needed = checkRegions(regions, client.loop);
   checkMemory(request.memory, needed, request.op);

@@ -129,7 +129,7 @@ export class DmIoMemory {
     while (wanted > 0 && count < maxSegments) {
       const vec = bio.ownVec(count);
       this.currentPiece(vec);
-      assert(vec.length > 0, 'an empty piece of memory');
+      assert(vec.length > 0, 'empty memory segment');
       if (vec.length > wanted) vec.length = wanted;
       wanted -= vec.length;
       taken += vec.length;

@@ -26,7 +26,7 @@ export interface RequestEnd {
 /** A request that still has this owner is a synchronous one to `dmIo`, as `notify.fn == NULL` is. */
 export const NO_OWNER: DmIoOwner = {
   dmIoDone(): void {
-    throw new Error('a dm-io request without an owner has ended');
+    throw new Error('a dm-io request without an owner completed');
   },
 };
 
@@ -94,7 +94,7 @@ export class DmIoRequest implements Completion {
 
   /** The end, from the loop or from a completion: only now is the request its owner's again. */
   complete(): void {
-    assert(this.inFlight, 'a dm-io request ended twice');
+    assert(this.inFlight, 'a dm-io request completed twice');
     this.inFlight = false;
     if (this.onEnd !== null) {
       const told = this.onEnd;

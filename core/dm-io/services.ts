@@ -77,7 +77,11 @@ export class DmIoServices {
    * @throws DmIoArgumentError pages (1 .. what is left of MAX_PAGES), loop
    */
   get(pages: number, loop?: Loop): void {
-    checkPages(pages, MAX_PAGES - this.requests / REQUESTS_PER_PAGE, ', the most there is left');
+    checkPages(
+      pages,
+      MAX_PAGES - this.requests / REQUESTS_PER_PAGE,
+      ' (the number of pages still available)',
+    );
     if (loop !== undefined) {
       checkLoop(loop);
       this.bind(loop);
@@ -94,7 +98,7 @@ export class DmIoServices {
    * @throws DmIoArgumentError pages: more than is held; nothing changes
    */
   put(pages: number): void {
-    checkPages(pages, this.requests / REQUESTS_PER_PAGE, ', the pages held');
+    checkPages(pages, this.requests / REQUESTS_PER_PAGE, ' (the number of pages reserved)');
     this.requests -= pages * REQUESTS_PER_PAGE;
     while (this.spare.length > 0 && this.spare.length + this.started > this.requests) {
       this.spare.shift();
@@ -203,11 +207,15 @@ export class DmIoServices {
   }
 
   private checkCall(regions: readonly IoRegionSpec[], rw: Rw): number {
-    if (this.requests === 0) throw new DmIoArgumentError('reserve', 'none is held: dmIoGet first');
+    if (this.requests === 0)
+      throw new DmIoArgumentError('reserve', 'no pages are reserved; call dmIoGet first');
     checkRw(rw);
     const needed = checkRegions(regions, this.client?.loop ?? null);
     if (regions.length === 0 && this.client === null) {
-      throw new DmIoArgumentError('regions', 'none, and no loop to end on: give dmIoGet one');
+      throw new DmIoArgumentError(
+        'regions',
+        'an empty region list needs a loop to complete on; pass one to dmIoGet',
+      );
     }
     return needed;
   }
@@ -219,7 +227,7 @@ export class DmIoServices {
   private bind(loop: Loop): DmIoClient {
     this.client ??= this.makeClient(loop);
     if (this.client.loop !== loop) {
-      throw new DmIoArgumentError('loop', 'another than the loop of the other users');
+      throw new DmIoArgumentError('loop', 'differs from the loop that other callers use');
     }
     return this.client;
   }

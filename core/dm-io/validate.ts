@@ -31,7 +31,10 @@ function isCount(value: unknown): value is number {
 export function checkRegions(regions: readonly IoRegionSpec[], loop: Loop | null): number {
   if (!Array.isArray(regions)) throw new DmIoArgumentError('regions', 'not an array');
   if (regions.length > MAX_REGIONS) {
-    throw new DmIoArgumentError('regions', `${regions.length} of them, at most ${MAX_REGIONS}`);
+    throw new DmIoArgumentError(
+      'regions',
+      `${regions.length} regions exceed the maximum of ${MAX_REGIONS}`,
+    );
   }
   let common = loop;
   let needed = 0;
@@ -59,12 +62,12 @@ function checkDevice(
   }
   const limits = device.limits as BlockDevice['limits'] | null | undefined;
   if (typeof limits !== 'object' || limits === null || !(device.loop instanceof Loop)) {
-    throw new DmIoArgumentError(`regions[${index}].device`, 'a device without limits or loop');
+    throw new DmIoArgumentError(`regions[${index}].device`, 'the device has no limits or no loop');
   }
   if (loop !== null && device.loop !== loop) {
     throw new DmIoArgumentError(
       `regions[${index}].device`,
-      `${device.name} is on another loop than the rest`,
+      `${device.name} uses a different loop than the other devices`,
     );
   }
 }
@@ -85,14 +88,14 @@ function checkRange(region: IoRegionSpec, index: number): void {
 function badSectors(index: number, field: string, value: unknown): never {
   throw new DmIoArgumentError(
     `regions[${index}].${field}`,
-    `${String(value)} is no whole number of sectors within 0..${MAX_SECTORS}`,
+    `expected a whole number of sectors from 0 to ${MAX_SECTORS}, got ${String(value)}`,
   );
 }
 
 function misaligned(index: number, field: string, value: number, blockSize: number): never {
   throw new DmIoArgumentError(
     `regions[${index}].${field}`,
-    `${value} sectors are not whole logical blocks of ${blockSize} bytes`,
+    `${value} sectors is not a multiple of the logical block size (${blockSize} bytes)`,
   );
 }
 
@@ -103,16 +106,19 @@ export function checkRw(rw: unknown): void {
 }
 
 export function checkRoutine(fn: unknown): void {
-  if (typeof fn !== 'function') throw new DmIoArgumentError('fn', 'not a completion routine');
+  if (typeof fn !== 'function') throw new DmIoArgumentError('fn', 'not a completion callback');
 }
 
 /** What `dmIo` adds to the seed's calls: operation and flags. */
 export function checkOp(op: ReqOp, flags: number): void {
   if (!hasData(op) && !isOtherOp(op)) {
-    throw new DmIoArgumentError('request.op', `${String(op)} is no operation`);
+    throw new DmIoArgumentError('request.op', `${String(op)} is not a valid operation`);
   }
   if (!isCount(flags) || (flags & ~ALL_FLAGS) !== 0 || flags > ALL_FLAGS) {
-    throw new DmIoArgumentError('request.flags', `${String(flags)} are no flags`);
+    throw new DmIoArgumentError(
+      'request.flags',
+      `${String(flags)} is not a valid combination of flags`,
+    );
   }
 }
 
@@ -140,7 +146,7 @@ export function checkPageList(
   if (!isCount(offset) || offset % SECTOR_SIZE !== 0 || offset >= first.page.length) {
     throw new DmIoArgumentError(
       'offset',
-      `${String(offset)} is no multiple of 512 within the first page of ${first.page.length} bytes`,
+      `expected a multiple of 512 within the first page (${first.page.length} bytes), got ${String(offset)}`,
     );
   }
   const needed = neededSectors * SECTOR_SIZE;
@@ -152,7 +158,7 @@ export function checkPageList(
     if (bytes >= needed && op !== REQ_OP.READ) return;
     if (node === mark) {
       if (op !== REQ_OP.READ) return;
-      throw new DmIoArgumentError('pageList', 'runs in a circle, which is for writing only');
+      throw new DmIoArgumentError('pageList', 'a circular page list is only allowed for writes');
     }
     checkPage(node);
     bytes += node.page.length;
@@ -172,7 +178,10 @@ function checkPage(node: PageList): void {
     throw new DmIoArgumentError('pageList', 'a page is not a Uint8Array');
   }
   if (page.length === 0 || page.length % SECTOR_SIZE !== 0) {
-    throw new DmIoArgumentError('pageList', `a page of ${page.length} bytes is not whole sectors`);
+    throw new DmIoArgumentError(
+      'pageList',
+      `the page length (${page.length} bytes) is not a positive multiple of 512`,
+    );
   }
   // `undefined` would end a walk as null does; only null is the end of a list.
   if (node.next === undefined)
@@ -205,13 +214,13 @@ function checkVec({ page, offset, length }: BioVec, index: number): void {
   if (!isCount(length) || length === 0 || length % SECTOR_SIZE !== 0) {
     throw new DmIoArgumentError(
       `vecs[${index}].length`,
-      `${String(length)} is no multiple of 512 above 0`,
+      `expected a positive multiple of 512, got ${String(length)}`,
     );
   }
   if (!isCount(offset) || offset + length > page.length) {
     throw new DmIoArgumentError(
       `vecs[${index}].offset`,
-      `${String(offset)} + ${length} bytes leave the page of ${page.length}`,
+      `offset ${String(offset)} and length ${length} do not fit in the page (${page.length} bytes)`,
     );
   }
 }
@@ -226,7 +235,7 @@ export function checkBytes(data: Uint8Array, neededSectors: number): void {
 function short(argument: string, bytes: number, neededSectors: number): never {
   throw new DmIoArgumentError(
     argument,
-    `${bytes} bytes, the regions need ${neededSectors * SECTOR_SIZE}`,
+    `too small: has ${bytes} bytes, but the regions need ${neededSectors * SECTOR_SIZE}`,
   );
 }
 
@@ -242,7 +251,10 @@ export function checkMemory(memory: DmIoMemory, neededSectors: number, op: ReqOp
       return;
     case MEMORY_KIND.BVEC:
       if (checkVecs(memory.vecs, neededSectors) <= memory.vecCount) return;
-      throw new DmIoArgumentError('vecs', 'the first vecCount of them are too short');
+      throw new DmIoArgumentError(
+        'vecs',
+        'the first vecCount vectors are too short for the regions',
+      );
     case MEMORY_KIND.VM:
       if (!isCount(memory.bytesOffset) || memory.bytesOffset > memory.bytes.length) {
         throw new DmIoArgumentError('offset', 'outside the buffer');
@@ -262,6 +274,6 @@ export function checkPages(pages: number, most: number, excuse: string): void {
   if (Number.isInteger(pages) && pages >= 1 && pages <= most) return;
   throw new DmIoArgumentError(
     'pages',
-    `${String(pages)} is no whole number within 1..${most}${excuse}`,
+    `expected a whole number from 1 to ${most}${excuse}, got ${String(pages)}`,
   );
 }

@@ -26,7 +26,8 @@ const MAX_THROWN = 1000;
 
 /** @throws DmIoWaitError in a completion, where the endings waited for cannot come */
 export function mayBlock(loop: Loop): void {
-  if (loop.isRunning) throw new DmIoWaitError('a completion must not wait for another', false);
+  if (loop.isRunning)
+    throw new DmIoWaitError('cannot wait for I/O inside a completion callback', false);
 }
 
 /**
@@ -46,7 +47,7 @@ export function blockUntilEnded(loop: Loop, wait: Wait): void {
   for (const completion of thrown) loop.defer(completion);
   if (wait.ended) return;
   wait.error = new DmIoWaitError(
-    'nothing can end while this thread is blocked: use the asynchronous service here',
+    'no I/O can complete while this thread is blocked; use the asynchronous interface',
     true,
   );
   throw wait.error;

@@ -14,7 +14,7 @@ export function splitWords(line: string): string[] {
     if (character === '\\') {
       i += 1;
       if (i === line.length)
-        throw new TableError('a backslash at the end of a line escapes nothing');
+        throw new TableError('the line ends with a backslash that escapes nothing');
       word = (word ?? '') + line.charAt(i);
     } else if (/\s/.test(character)) {
       if (word !== undefined) words.push(word);
@@ -34,7 +34,9 @@ export function splitWords(line: string): string[] {
 export function escapeWord(word: string): string {
   if (word === '') throw new TableError('a device path is empty');
   if (/[\n\r]/.test(word)) {
-    throw new TableError(`the path ${JSON.stringify(word)} has a line break, a table line cannot`);
+    throw new TableError(
+      `the path ${JSON.stringify(word)} contains a line break, which a table line cannot represent`,
+    );
   }
   return word.replace(/[\\\s]/g, '\\$&');
 }
@@ -45,11 +47,11 @@ export function escapeWord(word: string): string {
  */
 export function parseSectors(word: string, what: string): number {
   if (!/^\d+$/.test(word)) {
-    throw new TableError(`${what} is ${JSON.stringify(word)}, a whole number of sectors is wanted`);
+    throw new TableError(`${what} must be a whole number of sectors, got ${JSON.stringify(word)}`);
   }
   const sectors = Number(word);
   if (sectors > MAX_SECTORS) {
-    throw new TableError(`${what} ${word} is past the last sector there can be, ${MAX_SECTORS}`);
+    throw new TableError(`${what} must be at most ${MAX_SECTORS}, got ${word}`);
   }
   return sectors;
 }
@@ -57,7 +59,7 @@ export function parseSectors(word: string, what: string): number {
 /** A small count, such as the number of legs: the same strictness, other words. */
 export function parseCount(word: string, what: string): number {
   if (!/^\d{1,9}$/.test(word)) {
-    throw new TableError(`${what} is ${JSON.stringify(word)}, a whole number is wanted`);
+    throw new TableError(`${what} must be a whole number, got ${JSON.stringify(word)}`);
   }
   return Number(word);
 }

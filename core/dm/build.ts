@@ -19,7 +19,7 @@ export function buildTable(
   devices: readonly (readonly BlockDevice[])[],
   environment: TargetEnvironment,
 ): Table {
-  assert(devices.length === spec.lines.length, 'a list of devices for every table line');
+  assert(devices.length === spec.lines.length, 'expected one device list per table line');
   spec.lines.forEach((line, i) => checkDevices(line, devices[i] ?? []));
   const entries: TableEntry[] = spec.lines.map((line, i) => ({
     startSector: line.startSector,
@@ -46,10 +46,10 @@ function buildLine(
 
 function checkDevices(line: TableLine, devices: readonly BlockDevice[]): void {
   const references = line.spec.devices;
-  assert(devices.length === references.length, 'a device for every reference of a table line');
+  assert(devices.length === references.length, 'expected one device per device reference');
   references.forEach((reference, i) => {
     const device = devices[i];
-    assert(device !== undefined, 'a device for every reference of a table line');
+    assert(device !== undefined, 'expected one device per device reference');
     const wrong = areaError(reference, device);
     if (wrong !== undefined) throw new TableError(`table line ${line.lineNumber}: ${wrong}`);
   });
@@ -61,13 +61,13 @@ function areaError(reference: DeviceReference, device: BlockDevice): string | un
   if (writable && device.limits.readOnly) return `${path} is read-only`;
   if (startSector + sectors > device.sectors) {
     return (
-      `${path} has ${device.sectors} sectors, ` +
-      `too small for ${sectors} sectors from ${startSector} on`
+      `${path} is too small: it has ${device.sectors} sectors, but the target ` +
+      `needs ${sectors} sectors starting at sector ${startSector}`
     );
   }
   const block = device.limits.logicalBlockSize;
   if ((startSector * SECTOR_SIZE) % block !== 0) {
-    return `${path} has blocks of ${block} bytes, start sector ${startSector} is inside one`;
+    return `start sector ${startSector} is not aligned to the ${block}-byte logical block size of ${path}`;
   }
   return undefined;
 }
@@ -80,7 +80,7 @@ function checkBlockSizes(spec: TableSpec, entries: readonly TableEntry[]): void 
       continue;
     throw new TableError(
       `table line ${lineNumber}: start and length must be multiples of ${block / SECTOR_SIZE} sectors, ` +
-        `the largest logical block (${block} bytes) of the devices below`,
+        `the largest logical block size (${block} bytes) of the underlying devices`,
     );
   }
 }

@@ -40,19 +40,21 @@ export function parseFlakey(words: readonly string[]): FlakeyArgs {
   const [path, offset, up, down, countWord, ...features] = words;
   if (path === undefined || offset === undefined || up === undefined || down === undefined) {
     throw new TableError(
-      `flakey takes DEV OFFSET UP DOWN [#FEATURE_ARGS FEATURE_ARG...], there are ${words.length}`,
+      'flakey takes at least 4 arguments (DEV OFFSET UP DOWN ' +
+        `[#FEATURE_ARGS FEATURE_ARG...]), got ${words.length}`,
     );
   }
   const startSector = parseSectors(offset, `the offset on ${path}`);
   const upSeconds = parseCount(up, 'the up interval in seconds');
   const downSeconds = parseCount(down, 'the down interval in seconds');
   if (upSeconds + downSeconds === 0) {
-    throw new TableError('the up and down intervals are both 0, their sum must not be');
+    throw new TableError('the up and down intervals must not both be 0');
   }
-  const count = countWord === undefined ? 0 : parseCount(countWord, 'the number of feature words');
+  const count =
+    countWord === undefined ? 0 : parseCount(countWord, 'the number of feature arguments');
   if (count !== features.length) {
     throw new TableError(
-      `the number of feature words is ${count}, but ${features.length} words follow`,
+      `the number of feature arguments is ${count}, but ${features.length} arguments follow`,
     );
   }
   return withDefault({ path, startSector, upSeconds, downSeconds, ...parseFeatures(features) });
@@ -121,7 +123,7 @@ function parseFeatures(words: readonly string[]): Features {
         random[name] = parseProbability(name, rest.shift());
         break;
       default:
-        throw new TableError(`unknown flakey feature ${JSON.stringify(name)}, known: ${FEATURES}`);
+        throw new TableError(`unknown flakey feature ${JSON.stringify(name)} (known: ${FEATURES})`);
     }
   }
   refuseContradictions(seen, corruptByte);
@@ -137,30 +139,33 @@ function parseFeatures(words: readonly string[]): Features {
 
 function refuseContradictions(seen: ReadonlySet<string>, corruptByte: CorruptByte | null): void {
   const lost = ['drop_writes', 'error_writes'].filter((name) => seen.has(name));
-  if (lost.length > 1) throw new TableError('drop_writes and error_writes exclude each other');
+  if (lost.length > 1) throw new TableError('drop_writes and error_writes are mutually exclusive');
   if (lost[0] === undefined) return;
   if (corruptByte?.direction === 'w') {
-    throw new TableError(`${lost[0]} and corrupt_bio_byte of writes exclude each other`);
+    throw new TableError(`${lost[0]} and corrupt_bio_byte for writes are mutually exclusive`);
   }
   if (seen.has('random_write_corrupt')) {
-    throw new TableError(`${lost[0]} and random_write_corrupt exclude each other`);
+    throw new TableError(`${lost[0]} and random_write_corrupt are mutually exclusive`);
   }
 }
 
 function parseCorruptByte(words: readonly string[]): CorruptByte {
   const [nthWord, direction, valueWord, flagsWord] = words;
   if (flagsWord === undefined || nthWord === undefined || valueWord === undefined) {
-    throw new TableError(`corrupt_bio_byte takes 4 words, N r|w VALUE FLAGS, not ${words.length}`);
+    throw new TableError(
+      `corrupt_bio_byte takes 4 arguments (N r|w VALUE FLAGS), got ${words.length}`,
+    );
   }
-  const nth = parseCount(nthWord, 'the byte of corrupt_bio_byte');
-  if (nth === 0) throw new TableError('the byte of corrupt_bio_byte is 0, they count from 1');
+  const nth = parseCount(nthWord, 'the byte number of corrupt_bio_byte');
+  if (nth === 0) throw new TableError('the byte number of corrupt_bio_byte must be at least 1');
   if (direction !== 'r' && direction !== 'w') {
     throw new TableError(
-      `the direction of corrupt_bio_byte is ${JSON.stringify(direction)}, r or w is wanted`,
+      `the direction of corrupt_bio_byte must be r or w, got ${JSON.stringify(direction)}`,
     );
   }
   const value = parseCount(valueWord, 'the value of corrupt_bio_byte');
-  if (value > 255) throw new TableError(`the value of corrupt_bio_byte is ${value}, at most 255`);
+  if (value > 255)
+    throw new TableError(`the value of corrupt_bio_byte must be at most 255, got ${value}`);
   const flags = parseSectors(flagsWord, 'the flags of corrupt_bio_byte');
   return { nth, direction, value, flags };
 }
@@ -169,7 +174,9 @@ function parseProbability(name: string, word: string | undefined): number {
   if (word === undefined) throw new TableError(`${name} takes a probability`);
   const billionths = /^\d{1,10}$/.test(word) ? Number(word) : NaN;
   if (!(billionths <= PROBABILITY_BASE)) {
-    throw new TableError(`${name} is ${JSON.stringify(word)}, 0 to ${PROBABILITY_BASE} is wanted`);
+    throw new TableError(
+      `${name} must be from 0 to ${PROBABILITY_BASE}, got ${JSON.stringify(word)}`,
+    );
   }
   return billionths;
 }

@@ -91,7 +91,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
 
   /** From now on bios are kept back; `idle` completes when none is under way any more. */
   hold(idle: Completion): void {
-    assert(!this.holding, 'a mapped device was held twice');
+    assert(!this.holding, 'a mapped device was suspended twice');
     this.holding = true;
     if (this.bioCount === 0) this.loop.defer(idle);
     else this.idle = idle;
@@ -107,12 +107,12 @@ export class MappedDevice implements BlockDevice, BioCounter {
 
   /** Another table; bios kept back will meet it. */
   swap(table: Table): void {
-    assert(this.holding && this.bioCount === 0, 'a table was swapped under bios');
+    assert(this.holding && this.bioCount === 0, 'a table was swapped with bios in flight');
     this.live = table;
   }
 
   release(): void {
-    assert(this.holding && this.idle === null, 'a mapped device was released that was not idle');
+    assert(this.holding && this.idle === null, 'a mapped device was resumed before it was idle');
     this.holding = false;
     // Not those that come meanwhile: they go straight on.
     for (let left = this.held.length; left > 0; left -= 1) this.accept(this.held.shift()!);
@@ -125,7 +125,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
 
   /** For who has the device held and wants a bio done all the same. */
   submitHeld(bio: Bio): void {
-    assert(this.holding, 'a bio past a hold that is none');
+    assert(this.holding, 'a bio bypassed suspension on a device that is not suspended');
     this.accept(bio);
   }
 
@@ -137,7 +137,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   bioEnded(): void {
-    assert(this.bioCount > 0, 'more bios ended than were given');
+    assert(this.bioCount > 0, 'more bios completed than were submitted');
     this.bioCount -= 1;
     const idle = this.idle;
     if (this.bioCount > 0 || idle === null) return;
@@ -152,7 +152,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
       this.loop.defer(bio);
       return;
     }
-    assert(bio.counter === null, 'a bio was given to two mapped devices');
+    assert(bio.counter === null, 'a bio was submitted to two mapped devices');
     bio.counter = this;
     this.bioCount += 1;
     const target = this.onlyTargetOf(bio);
@@ -190,7 +190,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
   /** A child has ended; called in completion context. */
   childEnded(child: ChildBio): void {
     const split = child.split;
-    assert(split !== null, 'a child bio ended twice');
+    assert(split !== null, 'a child bio completed twice');
     if (child.error !== 0 && split.error === 0) split.error = child.error;
     child.split = null;
     this.children.put(child);
@@ -215,7 +215,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
       if (!this.sendRest(split)) return;
       this.current = null;
       // A child just sent cannot have ended: endings wait for the loop.
-      assert(split.references > 1, 'a child bio ended inside map');
+      assert(split.references > 1, 'a child bio completed synchronously inside map');
       this.dropReference(split);
     }
   }
@@ -273,7 +273,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   private dropReference(split: Split): void {
-    assert(split.references > 0, 'a split ended twice');
+    assert(split.references > 0, 'a split bio completed twice');
     split.references -= 1;
     if (split.references > 0) return;
     const bio = split.parent();
@@ -331,7 +331,7 @@ class Split {
     while (restBytes > 0) {
       const source = bio.vecs[this.vecIndex];
       assert(source !== undefined, 'the memory of a bio is shorter than its range');
-      assert(this.vecIndex < bio.vecCount, 'a bio moves more bytes than its pieces hold');
+      assert(this.vecIndex < bio.vecCount, 'a bio is longer than its vectors');
       const leftBytes = source.length - this.vecDoneBytes;
       const takenBytes = restBytes < leftBytes ? restBytes : leftBytes;
       const vec = child.ownVec(count);

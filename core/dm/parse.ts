@@ -36,7 +36,7 @@ export function parseTable(text: string, types: readonly TargetType[] = targetTy
   });
   if (lines.length === 0) {
     throw new TableError(
-      'the table is empty, at least one line START LEN TARGET ARGS... is wanted',
+      'the table is empty: expected at least one line of the form START LEN TARGET ARGS...',
     );
   }
   return { lines, sectors: endSector };
@@ -62,7 +62,7 @@ function parseLine(
   try {
     const [startWord, lengthWord, name, ...args] = splitWords(text);
     if (startWord === undefined || lengthWord === undefined || name === undefined) {
-      throw new TableError('START LEN TARGET ARGS... is wanted');
+      throw new TableError('expected START LEN TARGET ARGS...');
     }
     const startSector = parseSectors(startWord, 'the start');
     const sectors = parseSectors(lengthWord, 'the length');
@@ -70,7 +70,7 @@ function parseLine(
     const type = types.find((candidate) => candidate.name === name);
     if (type === undefined) {
       const known = types.map((candidate) => candidate.name).sort();
-      throw new TableError(`unknown target ${JSON.stringify(name)}, known are ${known.join(', ')}`);
+      throw new TableError(`unknown target ${JSON.stringify(name)} (known: ${known.join(', ')})`);
     }
     return { lineNumber, startSector, sectors, spec: type.parse(startSector, sectors, args) };
   } catch (error) {
@@ -80,22 +80,22 @@ function parseLine(
 }
 
 function checkRange(startSector: number, sectors: number, expectedStart: number): void {
-  if (sectors === 0) throw new TableError('the length is 0, a target has at least 1 sector');
+  if (sectors === 0) throw new TableError('the length must be at least 1 sector');
   if (startSector > expectedStart) {
     const where =
       expectedStart === 0
         ? 'the first target must start at 0'
-        : `the target before ends at ${expectedStart}`;
-    throw new TableError(`a gap before sector ${startSector}: ${where}`);
+        : `the previous target ends at ${expectedStart}`;
+    throw new TableError(`gap before sector ${startSector}: ${where}`);
   }
   if (startSector < expectedStart) {
     throw new TableError(
-      `the target starts at ${startSector} and overlaps the one before, which ends at ${expectedStart}`,
+      `the target starts at ${startSector} and overlaps the previous target, which ends at ${expectedStart}`,
     );
   }
   if (startSector + sectors > MAX_SECTORS) {
     throw new TableError(
-      `the target ends past the last sector there can be, ${MAX_SECTORS} (2^53 bytes)`,
+      `the target extends beyond the maximum device size of ${MAX_SECTORS} sectors (2^53 bytes)`,
     );
   }
 }

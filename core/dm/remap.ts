@@ -67,7 +67,7 @@ export class Remapper {
   /** Called in completion context. */
   ended(remap: Remap): void {
     const bio = remap.bio;
-    assert(bio !== null, 'a remap ended twice');
+    assert(bio !== null, 'a remapped bio completed twice');
     bio.error = firstError(remap.request);
     remap.bio = null;
     this.remaps.put(remap);
@@ -79,7 +79,7 @@ export class Remapper {
 
   private start(bio: Bio): void {
     const remap = this.remaps.get();
-    assert(remap !== undefined, 'a remap was promised');
+    assert(remap !== undefined, 'no remap object is available');
     remap.bio = bio;
     const request = remap.request;
     request.op = bio.op;

@@ -49,7 +49,7 @@ function quiesceAll(targets: readonly Target[], done: () => void): void {
   let left = 1;
   const one = (): void => {
     left -= 1;
-    assert(left >= 0, 'a target became quiet twice');
+    assert(left >= 0, 'a target finished quiescing twice');
     if (left === 0) done();
   };
   for (const target of targets) {
@@ -67,7 +67,7 @@ function settleAll(targets: readonly Target[], done: (errno: number) => void): v
   const one = (errno: number): void => {
     if (first === 0) first = errno;
     left -= 1;
-    assert(left >= 0, 'a target settled twice');
+    assert(left >= 0, 'a target finished flushing twice');
     if (left === 0) done(first);
   };
   for (const target of targets) {

@@ -36,7 +36,7 @@ export const delayTargetType: TargetType = {
 /** @throws TableError */
 function parseDelay(sectors: number, words: readonly string[]): readonly DelayArgs[] {
   if (![3, 6, 9].includes(words.length)) {
-    throw new TableError(`delay takes 3, 6 or 9 arguments, ${USAGE}, there are ${words.length}`);
+    throw new TableError(`delay takes 3, 6 or 9 arguments (${USAGE}), got ${words.length}`);
   }
   const classes: DelayArgs[] = [];
   for (let i = 0; i < words.length; i += 3) {
@@ -180,7 +180,7 @@ class DelayClass {
     while (dueMs !== undefined && dueMs <= nowMs) {
       this.dueMs.shift();
       const bio = this.bios.shift();
-      assert(bio !== undefined, 'a delay of no bio');
+      assert(bio !== undefined, 'the delay queue is empty');
       this.remapper.map(bio);
       dueMs = this.dueMs.peek();
     }

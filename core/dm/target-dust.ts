@@ -32,8 +32,8 @@ export const dustTargetType: TargetType = {
     const fits = blockBytes >= BLOCK_BYTES_MIN && blockBytes <= BLOCK_BYTES_MAX;
     if (!fits || !isPowerOfTwo(blockBytes)) {
       throw new TableError(
-        `the block size is ${blockBytes} bytes, ` +
-          `a power of two from ${BLOCK_BYTES_MIN} to ${BLOCK_BYTES_MAX} is wanted`,
+        `the block size must be a power of two from ${BLOCK_BYTES_MIN} to ` +
+          `${BLOCK_BYTES_MAX} bytes, got ${blockBytes}`,
       );
     }
     const reference = { path, startSector: offset, sectors, writable: true };
@@ -41,7 +41,7 @@ export const dustTargetType: TargetType = {
       type: dustTargetType,
       devices: [reference],
       build: ([device], environment) => {
-        assert(device !== undefined, 'dust stands on one device');
+        assert(device !== undefined, 'dust requires one device');
         return new DustTarget({ startSector, sectors, blockBytes, reference, device }, environment);
       },
     };
@@ -49,7 +49,7 @@ export const dustTargetType: TargetType = {
 };
 
 function wrongCount(count: number): TableError {
-  return new TableError(`dust takes 3 arguments, DEV OFFSET BLOCK_BYTES, there are ${count}`);
+  return new TableError(`dust takes 3 arguments (DEV OFFSET BLOCK_BYTES), got ${count}`);
 }
 
 interface DustParts {
@@ -98,7 +98,7 @@ class DustTarget implements Target {
     const [name = '', ...args] = words;
     const handler = this.handlerOf(name.toLowerCase());
     if (handler === undefined) {
-      throw new TableError(`unknown message ${JSON.stringify(name)} for dust, ${MESSAGES}`);
+      throw new TableError(`unknown message ${JSON.stringify(name)} for dust (known: ${MESSAGES})`);
     }
     return handler(args);
   }
@@ -179,9 +179,9 @@ class DustTarget implements Target {
 
   private addBadBlock([word, failsWord, ...more]: readonly string[]): string {
     const block = this.blockOf('addbadblock', [word ?? '', ...more]);
-    const fails = failsWord === undefined ? 0 : parseCount(failsWord, 'the writes to fail');
+    const fails = failsWord === undefined ? 0 : parseCount(failsWord, 'the write fail count');
     if (fails > WRITE_FAILS_MAX) {
-      throw new TableError(`the writes to fail are ${fails}, at most ${WRITE_FAILS_MAX} can be`);
+      throw new TableError(`the write fail count must be at most ${WRITE_FAILS_MAX}, got ${fails}`);
     }
     if (this.bad.has(block)) throw new TableError(`block ${block} already in badblocklist`);
     this.bad.set(block, fails);
@@ -221,8 +221,7 @@ class DustTarget implements Target {
   }
 
   private alone(name: string, args: readonly string[], answer: string): string {
-    if (args.length > 0)
-      throw new TableError(`${name} takes no argument, there are ${args.length}`);
+    if (args.length > 0) throw new TableError(`${name} takes no arguments, got ${args.length}`);
     return answer;
   }
 
@@ -230,12 +229,12 @@ class DustTarget implements Target {
     if (word === undefined || word === '' || more.length > 0) {
       throw new TableError(`${name} takes one block number`);
     }
-    const block = parseSectors(word, 'the block');
+    const block = parseSectors(word, 'the block number');
     const { startSector, sectors } = this.parts;
     const first = this.blockAt(startSector);
     const last = this.blockAt(startSector + sectors - 1);
     if (block < first || block > last) {
-      throw new TableError(`block ${block}: the blocks are ${first} to ${last}`);
+      throw new TableError(`block ${block} is out of range (${first} to ${last})`);
     }
     return block;
   }
@@ -246,8 +245,8 @@ class DustTarget implements Target {
 }
 
 const MESSAGES =
-  'known are addbadblock, removebadblock, queryblock, countbadblocks, listbadblocks, ' +
-  'clearbadblocks, enable, disable, quiet';
+  'addbadblock, removebadblock, queryblock, countbadblocks, ' +
+  'listbadblocks, clearbadblocks, enable, disable, quiet';
 
 function byNumber(a: number, b: number): number {
   return a - b;

@@ -15,7 +15,7 @@ export const errorTargetType: TargetType = {
   version: [1, 6, 0],
   parse(_startSector, _sectors, args) {
     if (args.length > 0) {
-      throw new TableError(`error takes no arguments, there are ${args.length}`);
+      throw new TableError(`the error target takes no arguments, got ${args.length}`);
     }
     return {
       type: errorTargetType,

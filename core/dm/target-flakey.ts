@@ -25,7 +25,7 @@ export const flakeyTargetType: TargetType = {
       type: flakeyTargetType,
       devices: [reference],
       build: ([device], environment) => {
-        assert(device !== undefined, 'flakey stands on one device');
+        assert(device !== undefined, 'flakey requires one device');
         return new FlakeyTarget(startSector, args, device, environment);
       },
     };
@@ -157,7 +157,7 @@ function copyOf(bio: Bio): Uint8Array {
   let done = 0;
   for (let i = 0; i < bio.vecCount && done < copy.length; i += 1) {
     const vec = bio.vecs[i];
-    assert(vec !== undefined, 'a bio counts more pieces than it has');
+    assert(vec !== undefined, 'the vector count of a bio exceeds its vectors');
     const length = Math.min(vec.length, copy.length - done);
     copy.set(vec.page.subarray(vec.offset, vec.offset + length), done);
     done += length;

@@ -17,7 +17,7 @@ export const linearTargetType: TargetType = {
   parse(startSector, sectors, args) {
     const [path, offsetWord] = args;
     if (path === undefined || offsetWord === undefined || args.length > 2) {
-      throw new TableError(`linear takes 2 arguments, DEV OFFSET, there are ${args.length}`);
+      throw new TableError(`linear takes 2 arguments (DEV OFFSET), got ${args.length}`);
     }
     const offset = parseSectors(offsetWord, `the offset on ${path}`);
     const reference = { path, startSector: offset, sectors, writable: true };
@@ -25,7 +25,7 @@ export const linearTargetType: TargetType = {
       type: linearTargetType,
       devices: [reference],
       build: ([device], environment) => {
-        assert(device !== undefined, 'linear stands on one device');
+        assert(device !== undefined, 'linear requires one device');
         return new LinearTarget(startSector, reference, device, environment.loop);
       },
     };

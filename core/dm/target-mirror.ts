@@ -100,7 +100,7 @@ export function parseMirrorArgs(sectors: number, args: readonly string[]): Mirro
   const known = LOG_TYPES.find((each) => each === logType);
   if (known === undefined) {
     throw new TableError(
-      `unknown mirror log ${JSON.stringify(logType)}, known are ${LOG_TYPES.join(', ')}`,
+      `unknown mirror log ${JSON.stringify(logType)} (known: ${LOG_TYPES.join(', ')})`,
     );
   }
   const log = parseLog(sectors, known, words.group('the number of log arguments'));
@@ -108,15 +108,17 @@ export function parseMirrorArgs(sectors: number, args: readonly string[]): Mirro
   const shifted = legs.find(({ startSector }) => startSector !== 0);
   if (known === 'native' && shifted !== undefined) {
     throw new TableError(
-      `the offset on ${shifted.path} is ${shifted.startSector}: with the native log a leg is used from 0 on`,
+      `the offset on ${shifted.path} must be 0 with the native log, got ${shifted.startSector}`,
     );
   }
   if (legs.some(({ path }) => path === log.logDevice)) {
-    throw new TableError(`the log is on ${log.logDevice}, which is a leg`);
+    throw new TableError(`${log.logDevice} cannot be both the log device and a leg`);
   }
   const features = words.isEmpty ? [] : words.group('the number of features');
   if (!words.isEmpty) {
-    throw new TableError(`mirror has too many arguments, from ${words.next('')} on: ${USAGE}`);
+    throw new TableError(
+      `mirror has too many arguments, starting at ${words.next('')}. Expected: ${USAGE}`,
+    );
   }
   return { ...log, legs, features: parseFeatures(features) };
 }
@@ -171,17 +173,19 @@ function parseLog(
   const regionSectors = parseSectors(regionWord, 'the region size');
   if (!isRegionLength(regionSectors)) {
     throw new TableError(
-      `the region size is ${regionSectors} sectors, ` +
-        `a power of two from ${REGION_SECTORS_MIN} to ${REGION_SECTORS_MAX} is wanted`,
+      `the region size must be a power of two from ${REGION_SECTORS_MIN} to ` +
+        `${REGION_SECTORS_MAX} sectors, got ${regionSectors}`,
     );
   }
   if (regionSectors > sectors) {
     throw new TableError(
-      `the region size is ${regionSectors} sectors, more than the target's length ${sectors}`,
+      `the region size (${regionSectors} sectors) exceeds the length of the target (${sectors} sectors)`,
     );
   }
   if (sync !== undefined && sync !== 'sync' && sync !== 'nosync') {
-    throw new TableError(`${JSON.stringify(sync)} after the region size, sync or nosync is wanted`);
+    throw new TableError(
+      `expected sync or nosync after the region size, got ${JSON.stringify(sync)}`,
+    );
   }
   return { logType, logDevice, regionSectors, sync, metadataFolder };
 }
@@ -189,7 +193,7 @@ function parseLog(
 function parseFolder(place: string): string {
   const folder = place.slice(EXTERNAL.length);
   if (folder !== '' && !/[\0\n\r]/.test(folder)) return folder;
-  throw new TableError(`${JSON.stringify(place)}: ${EXTERNAL} and the path of a folder is wanted`);
+  throw new TableError(`expected a directory path after ${EXTERNAL}, got ${JSON.stringify(place)}`);
 }
 
 /** The part of the log's device that the log takes. */
@@ -205,7 +209,7 @@ function logReferences(
 function parseLegs(words: Words): MirrorLegArgs[] {
   const count = parseCount(words.next('the number of legs'), 'the number of legs');
   if (count < LEGS_MIN || count > LEGS_MAX) {
-    throw new TableError(`a mirror has 2 to ${LEGS_MAX} legs, not ${count}`);
+    throw new TableError(`a mirror needs 2 to ${LEGS_MAX} legs, got ${count}`);
   }
   const legs: MirrorLegArgs[] = [];
   while (legs.length < count) {
@@ -225,7 +229,7 @@ function parseFeatures(names: readonly string[]): MirrorFeatures {
   for (const name of names) {
     if (name === 'handle_errors' || name === 'keep_log') continue;
     throw new TableError(
-      `unknown mirror feature ${JSON.stringify(name)}, known are handle_errors, keep_log`,
+      `unknown mirror feature ${JSON.stringify(name)} (known: handle_errors, keep_log)`,
     );
   }
   const features = {
@@ -233,7 +237,7 @@ function parseFeatures(names: readonly string[]): MirrorFeatures {
     keepLog: names.includes('keep_log'),
   };
   if (features.keepLog && !features.handleErrors) {
-    throw new TableError('the mirror feature keep_log needs handle_errors too');
+    throw new TableError('the mirror feature keep_log requires handle_errors');
   }
   return features;
 }
@@ -253,7 +257,7 @@ class Words {
 
   next(what: string): string {
     const word = this.words[this.taken];
-    if (word === undefined) throw new TableError(`mirror ends before ${what}: ${USAGE}`);
+    if (word === undefined) throw new TableError(`mirror is missing ${what}. Expected: ${USAGE}`);
     this.taken += 1;
     return word;
   }

@@ -41,19 +41,19 @@ function parseStriped(sectors: number, words: readonly string[]): StripedArgs {
   }
   const count = parseCount(countWord, 'the number of stripes');
   if (count < 1 || count > MAX_REGIONS) {
-    throw new TableError(`striped has 1 to ${MAX_REGIONS} stripes, not ${count}`);
+    throw new TableError(`striped needs 1 to ${MAX_REGIONS} stripes, got ${count}`);
   }
   const chunkSectors = parseSectors(chunkWord, 'the chunk size');
-  if (chunkSectors === 0) throw new TableError('the chunk size is 0, at least 1 sector is wanted');
+  if (chunkSectors === 0) throw new TableError('the chunk size must be at least 1 sector');
   if (rest.length !== 2 * count) {
     throw new TableError(
-      `striped with ${count} stripes needs ${count} times DEV OFFSET, ` +
-        `${2 * count} words, there are ${rest.length}`,
+      `striped with ${count} stripes needs ${count} DEV OFFSET pairs ` +
+        `(${2 * count} arguments), got ${rest.length}`,
     );
   }
   if (sectors % (count * chunkSectors) !== 0) {
     throw new TableError(
-      `the length ${sectors} is no multiple of ${count} stripes times ${chunkSectors} sectors`,
+      `the length ${sectors} is not a multiple of ${count} stripes times ${chunkSectors} sectors`,
     );
   }
   const stripes = Array.from({ length: count }, (_, i) => {
@@ -90,8 +90,8 @@ class StripedTarget implements Target, Route {
     const blockSectors = this.limits.logicalBlockSize / 512;
     if (chunkSectors % blockSectors !== 0) {
       throw new TableError(
-        `the chunk size of ${chunkSectors} sectors is no multiple of the ${blockSectors} sectors ` +
-          'of the largest logical block of the devices below',
+        `the chunk size (${chunkSectors} sectors) is not a multiple of the largest logical ` +
+          `block size of the underlying devices (${blockSectors} sectors)`,
       );
     }
     this.cutSectors = chunkSectors;

@@ -14,7 +14,7 @@ export const zeroTargetType: TargetType = {
   version: [1, 2, 0],
   parse(_startSector, _sectors, args) {
     if (args.length > 0) {
-      throw new TableError(`zero takes no arguments, there are ${args.length}`);
+      throw new TableError(`the zero target takes no arguments, got ${args.length}`);
     }
     return {
       type: zeroTargetType,
@@ -56,7 +56,7 @@ function zeroMemory(bio: Bio): void {
   let restBytes = bio.sectors * SECTOR_SIZE;
   for (let i = 0; i < bio.vecCount && restBytes > 0; i += 1) {
     const vec = bio.vecs[i];
-    assert(vec !== undefined, 'a bio counts more pieces than it has');
+    assert(vec !== undefined, 'the vector count of a bio exceeds its vectors');
     const length = restBytes < vec.length ? restBytes : vec.length;
     vec.page.fill(0, vec.offset, vec.offset + length);
     restBytes -= length;

@@ -30,7 +30,7 @@ export class BlockRange {
     this.tail = over === 0 ? 0 : blockBytes - over;
     this.coverStart = offset - this.lead;
     this.coverBytes = end + this.tail - this.coverStart;
-    assert(this.coverBytes % blockBytes === 0, 'a cover of broken blocks');
+    assert(this.coverBytes % blockBytes === 0, 'the covering range is not block-aligned');
   }
 
   /** From now on only the blocks that are wholly the client's. */
@@ -69,7 +69,7 @@ export class BlockRange {
 
 /** Of the head block just read, what is not the client's goes around the payload at `slot`. */
 export function mergeHead(bytes: Uint8Array, slot: number, read: number, range: BlockRange): void {
-  assert(range.hasHead, 'a head block without need');
+  assert(range.hasHead, 'the range has no partial head block');
   bytes.copyWithin(slot, read, read + range.lead);
   if (range.coverBytes === range.blockBytes) mergeTail(bytes, slot, read, range);
 }
@@ -82,13 +82,13 @@ export function mergeTail(bytes: Uint8Array, slot: number, read: number, range: 
 
 /** Zeroes the client's part of the head block at `at`. */
 export function zeroHead(bytes: Uint8Array, at: number, range: BlockRange): void {
-  assert(range.hasHead, 'a head block without need');
+  assert(range.hasHead, 'the range has no partial head block');
   const isOnlyBlock = range.coverBytes === range.blockBytes;
   bytes.fill(0, at + range.lead, at + range.blockBytes - (isOnlyBlock ? range.tail : 0));
 }
 
 /** Likewise of the tail block. */
 export function zeroTail(bytes: Uint8Array, at: number, range: BlockRange): void {
-  assert(range.hasTail, 'a tail block without need');
+  assert(range.hasTail, 'the range has no partial tail block');
   bytes.fill(0, at, at + range.blockBytes - range.tail);
 }

@@ -104,7 +104,7 @@ export class BlockStatus {
       end = this.writeContent(device, bit, head);
       this.writeHeader(request, isLast, from, end - head);
     }
-    assert(end > at && end <= at + STATUS_BYTES, 'a status longer than its memory');
+    assert(end > at && end <= at + STATUS_BYTES, 'the block status reply exceeds its buffer');
     return end - at;
   }
 
@@ -166,7 +166,10 @@ export class BlockStatus {
     if (bit === MIRROR_BIT) device.mirrorStateAt!(sector, sectors, this.run);
     else if (device.allocationAt === undefined) this.run.set(sectors, RUN.DATA);
     else device.allocationAt(sector, sectors, this.run);
-    assert(this.run.sectors > 0 && this.run.sectors <= sectors, 'a run outside of its range');
+    assert(
+      this.run.sectors > 0 && this.run.sectors <= sectors,
+      'an extent lies outside the requested range',
+    );
     return Math.min(bytesOfSectors(sector + this.run.sectors), rangeEnd);
   }
 }

@@ -80,7 +80,7 @@ export class Export implements ServedExport {
   private whenIdle: (() => void) | undefined;
 
   constructor(options: ExportOptions) {
-    if (options.name === '') throw new ExportError('an export without a name');
+    if (options.name === '') throw new ExportError('an export name must not be empty');
     this.name = textOf('name', options.name);
     this.description = textOf('description', options.description ?? '');
     this.device = options.device;
@@ -164,7 +164,7 @@ export class Export implements ServedExport {
   }
 
   requestEnded(): void {
-    assert(this.requestsInFlight > 0, 'more requests ended than were started');
+    assert(this.requestsInFlight > 0, 'more requests completed than were started');
     this.requestsInFlight -= 1;
     if (this.requestsInFlight === 0 && this.whenIdle !== undefined) this.whenIdle();
   }
@@ -174,7 +174,7 @@ export class Export implements ServedExport {
 function textOf(what: string, text: string): string {
   const bytes = encodeUtf8(text);
   if (bytes === undefined || bytes.includes(0)) {
-    throw new ExportError(`the ${what} of an export is not text, or has a NUL`);
+    throw new ExportError(`the ${what} of an export must be valid Unicode without NUL characters`);
   }
   if (bytes.length > LIMIT.STRING_BYTES) {
     throw new ExportError(`the ${what} of an export is longer than ${LIMIT.STRING_BYTES} bytes`);

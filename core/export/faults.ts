@@ -27,34 +27,46 @@ interface FaultMeaning {
 
 /** Indexed by Fault. "Error values" says which errno each mistake should have. */
 export const FAULTS: Readonly<Record<Fault, FaultMeaning>> = {
-  [FAULT.NONE]: { errno: ERRNO.OK, sentence: 'nothing is wrong' },
+  [FAULT.NONE]: { errno: ERRNO.OK, sentence: 'no error' },
   [FAULT.SHUTTING_DOWN]: { errno: ERRNO.ESHUTDOWN, sentence: 'the export is shutting down' },
-  [FAULT.UNKNOWN_COMMAND]: { errno: ERRNO.EINVAL, sentence: 'the command is not offered' },
+  [FAULT.UNKNOWN_COMMAND]: { errno: ERRNO.EINVAL, sentence: 'the command is not supported' },
   [FAULT.UNKNOWN_FLAG]: { errno: ERRNO.EINVAL, sentence: 'the command has an unknown flag' },
-  [FAULT.WRONG_FLAG]: { errno: ERRNO.EINVAL, sentence: 'the flag does not go with the command' },
+  [FAULT.WRONG_FLAG]: { errno: ERRNO.EINVAL, sentence: 'the flag is not valid for this command' },
   [FAULT.READ_ONLY]: { errno: ERRNO.EPERM, sentence: 'the export is read-only' },
   [FAULT.TOO_LONG]: { errno: ERRNO.EINVAL, sentence: 'more than 32 MiB of data in one request' },
-  [FAULT.WRITE_PAST_END]: { errno: ERRNO.ENOSPC, sentence: 'the range ends past the end' },
-  [FAULT.READ_PAST_END]: { errno: ERRNO.EINVAL, sentence: 'the range ends past the end' },
+  [FAULT.WRITE_PAST_END]: {
+    errno: ERRNO.ENOSPC,
+    sentence: 'the request extends beyond the end of the export',
+  },
+  [FAULT.READ_PAST_END]: {
+    errno: ERRNO.EINVAL,
+    sentence: 'the request extends beyond the end of the export',
+  },
   [FAULT.NO_CONTEXT]: { errno: ERRNO.EINVAL, sentence: 'no metadata context was selected' },
-  [FAULT.NO_RANGE]: { errno: ERRNO.EINVAL, sentence: 'a range of no bytes has no status' },
-  [FAULT.NO_PAYLOAD]: { errno: ERRNO.EINVAL, sentence: 'a WRITE without its payload flag' },
+  [FAULT.NO_RANGE]: {
+    errno: ERRNO.EINVAL,
+    sentence: 'the length of a block status request must not be 0',
+  },
+  [FAULT.NO_PAYLOAD]: { errno: ERRNO.EINVAL, sentence: 'the WRITE request lacks the payload flag' },
   [FAULT.BAD_CONTEXTS]: {
     errno: ERRNO.EINVAL,
-    sentence: 'the payload names no selected contexts, or one twice',
+    sentence: 'the payload names a context that was not selected, or names one twice',
   },
-  [FAULT.NOT_FAST]: { errno: ERRNO.EOPNOTSUPP, sentence: 'zeroing is no faster than writing here' },
+  [FAULT.NOT_FAST]: {
+    errno: ERRNO.EOPNOTSUPP,
+    sentence: 'fast zeroing is not supported by this device',
+  },
 };
 
 /** What went wrong at the device, for people. */
 const SENTENCES: Readonly<Record<number, string>> = {
-  [ERRNO.EIO]: 'input/output error: no copy could do it',
-  [ERRNO.ENXIO]: 'input/output error: the device has become shorter',
+  [ERRNO.EIO]: 'input/output error',
+  [ERRNO.ENXIO]: 'input/output error: the device has shrunk',
   [ERRNO.ENOSPC]: 'no space left on the device',
-  [ERRNO.EDQUOT]: 'no space left: the disk quota is used up',
-  [ERRNO.ENOMEM]: 'more memory is needed than the server may use',
+  [ERRNO.EDQUOT]: 'no space left: disk quota exceeded',
+  [ERRNO.ENOMEM]: 'the request exceeds the memory limit of the server',
   [ERRNO.EROFS]: 'the device is read-only',
-  [ERRNO.EPERM]: 'the device may not be written',
+  [ERRNO.EPERM]: 'writing to the device is not permitted',
   [ERRNO.ESHUTDOWN]: 'the export is shutting down',
 };
 
@@ -62,7 +74,7 @@ const SENTENCES: Readonly<Record<number, string>> = {
 const FAULT_TEXTS = textsOf(FAULT, (fault) => FAULTS[fault as Fault].sentence);
 const ERRNO_TEXTS = textsOf(
   ERRNO,
-  (errno) => SENTENCES[errno] ?? `the device said ${errnoName(errno)}`,
+  (errno) => SENTENCES[errno] ?? `the device returned ${errnoName(errno)}`,
 );
 const NO_TEXT = new Uint8Array(0);
 

@@ -118,7 +118,7 @@ export class Request implements BioOwner, RangeOwner {
 
   /** Takes over what the client said, but for the first `doneBytes`; without a fault the range is inside the export. */
   set(header: RequestHeader, fault: Fault, doneBytes = 0): void {
-    assert(this.slot === NO_SLOT && !this.claim.held, 'a request in use was taken again');
+    assert(this.slot === NO_SLOT && !this.claim.held, 'a request object was reused while in use');
     this.type = header.type;
     this.flags = header.flags;
     this.cookieHigh = header.cookieHigh;
@@ -171,7 +171,7 @@ export class Request implements BioOwner, RangeOwner {
     // One block is for what is read of the edges.
     const end = this.offset + slotBytes - range.blockBytes - range.lead;
     const most = end - (end % PAGE_SIZE) - this.offset;
-    assert(most > 0 && most < this.lengthBytes, 'a cut that leaves nothing');
+    assert(most > 0 && most < this.lengthBytes, 'invalid length for a shortened request');
     this.restBytes = this.lengthBytes - most;
     this.lengthBytes = most;
     range.set(this.offset, most, range.blockBytes);
@@ -255,7 +255,7 @@ export class Request implements BioOwner, RangeOwner {
         this.startTrim();
         return;
       default:
-        assert(this.type === COMMAND.FLUSH, 'a command that was not refused and is not known');
+        assert(this.type === COMMAND.FLUSH, 'an unknown command passed validation');
         this.setData(REQ_OP.FLUSH, 0, 0);
         this.step = STEP.DATA;
         this.submit(REQ_OP.FLUSH, 0, 0);
@@ -356,7 +356,7 @@ export class Request implements BioOwner, RangeOwner {
   }
 
   endIo(bio: Bio): void {
-    assert(bio === this.bio, 'the end of a bio of someone else');
+    assert(bio === this.bio, 'completion for a bio of another request');
     if (this.isLong && !hasData(bio.op)) this.target.zeroing.ended(bio.sectors, this.pieceMs);
     if (bio.error !== 0) {
       if (bio.op !== REQ_OP.READ || !this.loan.wasOut) this.failed(bio.error);
@@ -500,7 +500,7 @@ export class Request implements BioOwner, RangeOwner {
   }
 
   private submitEdge(op: ReqOp, startBytes: number, at: number): void {
-    assert(this.slot !== NO_SLOT, 'an edge block without memory');
+    assert(this.slot !== NO_SLOT, 'a partial block has no buffer');
     this.bio.setBuffer(this.arena.bytes, at, this.range.blockBytes);
     this.submit(op, sectorsFloor(startBytes), sectorsFloor(this.range.blockBytes));
   }

@@ -145,7 +145,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
   /** Offset in the arena where the next payload byte goes. */
   get payloadAt(): number {
     const request = this.current;
-    assert(request !== null && request.slot !== NO_SLOT, 'no payload is wanted');
+    assert(request !== null && request.slot !== NO_SLOT, 'no payload is expected');
     return request.payloadAt + request.lengthBytes - this.payloadWanted;
   }
 
@@ -171,10 +171,10 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
           at += this.skipPayload(end - at);
           break;
         case FRAME.REQUEST:
-          assert(this.blocked !== BLOCKED.NO, 'a request waits for nothing');
+          assert(this.blocked !== BLOCKED.NO, 'a pending request is not blocked on anything');
           return at - start;
         case FRAME.DEAD:
-          assert(false, 'a dead framer with its input open');
+          assert(false, 'the framer has failed, but its input is still open');
       }
     }
     return this.inputClosed ? end - start : at - start;
@@ -182,13 +182,13 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
 
   /** `count` bytes of payload are in the arena. */
   payloadReceived(count: number): void {
-    assert(count <= this.payloadWanted, 'more payload than wanted');
+    assert(count <= this.payloadWanted, 'received more payload than expected');
     this.takePayload(count);
   }
 
   /** The first `count` replies are with the kernel. */
   repliesSent(count: number): void {
-    assert(count <= this.replies.length, 'more replies sent than there were');
+    assert(count <= this.replies.length, 'more replies sent than queued');
     for (let i = 0; i < count; i += 1) this.shiftReply();
     this.unblock();
     this.endIfDone();
@@ -213,7 +213,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
   }
 
   private headerFed(): void {
-    if (this.framer.state === FRAME.DEAD) this.fail('a request without its magic');
+    if (this.framer.state === FRAME.DEAD) this.fail('invalid request magic');
     else if (this.framer.state === FRAME.REQUEST) this.beginRequest();
   }
 
@@ -225,7 +225,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
       return;
     }
     if (this.framer.payloadBytes > LIMIT.REFUSED_PAYLOAD_BYTES) {
-      this.fail('a WRITE of more bytes than anyone would read to refuse it');
+      this.fail('the payload of an oversized WRITE is too large to skip');
       return;
     }
     const request = this.records.get();
@@ -290,7 +290,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
     const request = this.current;
     assert(
       this.blocked === BLOCKED.DEVICE && request !== null,
-      'a session woken that did not sleep',
+      'resumed a session that was not waiting for the device',
     );
     // The next table may have other blocks.
     request.set(this.framer.header, FAULT.NONE, request.doneBytes);
@@ -318,7 +318,10 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
       this.arena.release(slot);
       return;
     }
-    assert(this.blocked === BLOCKED.SLOT, 'memory for a session that did not wait');
+    assert(
+      this.blocked === BLOCKED.SLOT,
+      'granted memory to a session that was not waiting for it',
+    );
     if (this.target.suspension.isOn) {
       this.arena.release(slot);
       this.awaitDevice();
@@ -359,7 +362,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
   private takePayload(count: number): void {
     this.framer.payloadTaken(count);
     const request = this.current;
-    assert(request !== null, 'payload of no request');
+    assert(request !== null, 'received payload without a request');
     if (this.framer.payloadLeft > request.restBytes) return;
     if (request.restBytes > 0) this.blocked = BLOCKED.PART;
     else this.current = null;
@@ -472,7 +475,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
       request.doneBytes > 0 &&
       this.agreed.style === REPLY_STYLE.SIMPLE
     ) {
-      this.fail('a READ that failed when a part of its bytes was sent');
+      this.fail('a READ failed after part of its data had been sent');
       return false;
     }
     if (isRead) {
@@ -523,7 +526,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
       this.beginRequest();
     } else {
       const request = this.current;
-      assert(request !== null, 'no request waits for the share');
+      assert(request !== null, 'no request is waiting for the memory quota');
       if (this.findMemory(request)) this.acceptRequest(request);
     }
     if (this.blocked === BLOCKED.NO && !this.inputClosed) this.stream.intakeResumed();

@@ -78,7 +78,7 @@ export class Stretches {
     device.allocationAt!(sector, sectors, this.run);
     assert(
       this.run.sectors > 0 && this.run.sectors <= sectors,
-      'a run that is no part of the range',
+      'an extent lies outside the requested range',
     );
     return (this.run.flags & RUN.ZERO) !== 0;
   }

@@ -90,7 +90,9 @@ export class LegErrors {
       const facts = { device: set.name, leg: leg.name, sector, sectors, errno: errnoName(errno) };
       set.log.warn(
         facts,
-        other ? 'read error: another leg is asked' : 'read error on the only good leg',
+        other
+          ? 'read error; retrying on another leg'
+          : 'read error, and no other in-sync leg has the data',
       );
       if (errno === ERRNO.EILSEQ) {
         set.emit({ kind: 'leg-corruption', leg: leg.name, sector, isRepairable: other });

@@ -68,7 +68,7 @@ export class LegReach {
     if (leg.isAway) return;
     leg.isAway = true;
     const { log, name } = this.set;
-    log.warn({ device: name, leg: leg.name, reason: reason.code }, 'leg does not answer');
+    log.warn({ device: name, leg: leg.name, reason: reason.code }, 'leg is not responding');
     for (const one of awayOf(this.set)) {
       if (this.told.has(one)) continue;
       this.told.add(one);

@@ -316,7 +316,7 @@ export class Leg {
 
   /** A request that went to the device has ended, on all the legs it went to. */
   leave(): void {
-    assert(this.requests > 0, 'a request has left a leg that it had not entered');
+    assert(this.requests > 0, 'the request count of a leg would become negative');
     this.requests -= 1;
     if (this.requests === 0 && this.idle.length > 0) this.tellIdle();
   }
@@ -326,7 +326,7 @@ export class Leg {
    * comes in the middle of things: note it, act from the loop.
    */
   whenIdle(idle: LegIdle): void {
-    assert(!this.isActive, 'a leg that is in use is never idle');
+    assert(!this.isActive, 'cannot wait for an active leg to become idle');
     this.idle.push(idle);
     if (this.requests === 0) this.tellIdle();
   }

@@ -55,7 +55,7 @@ export class Lifecycle {
     set.hold.end();
     set.scrub.quit(() => {
       set.resync.pause(() => {
-        assert(set.lock.length === 0, 'a mirror was stopped with requests under way');
+        assert(set.lock.length === 0, 'a mirror was stopped with requests in flight');
         set.dirtyLog.stop(() => {
           set.flush((errno) => {
             this.recordStop(errno, (result) => {

@@ -42,17 +42,20 @@ export function legProblem(
   const wanted = startSector + set.sectors;
   if (limits.readOnly) return 'it is read-only';
   if (sectors < wanted) {
-    return `it has ${bytesOfSectors(sectors)} bytes, too small: ${bytesOfSectors(wanted)} are wanted`;
+    return `it is too small: it has ${bytesOfSectors(sectors)} bytes, but needs ${bytesOfSectors(wanted)}`;
   }
   const block = set.limits.logicalBlockSize;
   if (limits.logicalBlockSize <= block) return set.dirtyLog.legProblem(device);
-  return `it has blocks of ${limits.logicalBlockSize} bytes, the device serves blocks of ${block}`;
+  return `its logical block size (${limits.logicalBlockSize} bytes) exceeds that of the mirror (${block} bytes)`;
 }
 
 /** A new leg. Its content is overwritten; the caller has checked that it may be. */
 export function addLeg(set: Mirror, options: NewLeg, done: LegChangeDone): Leg {
   assert(hasRoom(set), 'a mirror of more than 64 legs');
-  assert(legProblem(set, options.device, options.startSector) === null, 'a device that is no leg');
+  assert(
+    legProblem(set, options.device, options.startSector) === null,
+    'the device is not usable as a leg',
+  );
   const { name, startSector, device, writeMostly, replaces } = options;
   const slot = freeSlot(set);
   const leg = new Leg(slot, name, startSector, device, 'resyncing', set.regions, writeMostly);
@@ -199,9 +202,9 @@ export function readdLeg(
   isSame: boolean,
   done: LegChangeDone,
 ): void {
-  assert(!leg.isActive && !leg.isLeaving, 'only a leg that is out is added again');
-  assert(leg.inFlight === 0, 'a leg with requests of its earlier life was added again');
-  assert(legProblem(set, device, leg.startSector) === null, 'a device that is no leg');
+  assert(!leg.isActive && !leg.isLeaving, 'cannot re-add a leg that is active or being removed');
+  assert(leg.inFlight === 0, 're-added a leg that still has requests in flight');
+  assert(legProblem(set, device, leg.startSector) === null, 'the device is not usable as a leg');
   leg.use(device);
   // As it left: then its metadata lies where it was found, and the leg may have grown since.
   if (!isSame || !set.dirtyLog.isOnLegs) {
@@ -262,7 +265,7 @@ function wipe(set: Mirror, leg: Leg, done: () => void): void {
     leg.leave();
     if (errno !== 0) {
       const facts = { device: set.name, leg: leg.name, errno: errnoName(errno) };
-      set.log.warn(facts, 'a removed leg keeps its metadata: it cannot be written');
+      set.log.warn(facts, 'cannot mark the superblock of the removed leg as removed');
     }
     done();
   });
@@ -270,7 +273,7 @@ function wipe(set: Mirror, leg: Leg, done: () => void): void {
 
 /** The device of a leg that is out, for the caller to close. Nothing is sent to it any more. */
 export function detachDevice(leg: Leg): void {
-  assert(!leg.isActive && leg.inFlight === 0, 'the device of a leg in use was taken away');
+  assert(!leg.isActive && leg.inFlight === 0, 'detached the device of a leg that is in use');
   leg.device = null;
 }
 
@@ -309,7 +312,10 @@ export function endReplacements(set: Mirror, record: MirrorRecord): void {
     // When it is the last copy of something it stays, and the next record asks again.
     removeLeg(set, old, (errno) => {
       if (errno === 0) return;
-      set.log.warn({ device: set.name, leg: old.name, errno: errnoName(errno) }, 'leg not removed');
+      set.log.warn(
+        { device: set.name, leg: old.name, errno: errnoName(errno) },
+        'cannot remove the replaced leg',
+      );
     });
     return;
   }
@@ -347,7 +353,7 @@ function dropDurably(set: Mirror, leg: Leg, done: LegChangeDone): void {
 /** Off the list, not yet off the record. Its place in the list. */
 function takeOff(set: Mirror, leg: Leg): number {
   const index = set.legs.indexOf(leg);
-  assert(index >= 0, 'a leg of another set was removed');
+  assert(index >= 0, 'removed a leg of another mirror');
   set.legs.splice(index, 1);
   set.leaving.push(leg);
   set.legsChanged();

@@ -55,7 +55,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
   }
 
   start(bio: Bio): void {
-    assert(this.bio === null, 'a mirror read in use was started');
+    assert(this.bio === null, 'started a mirror read that is already in use');
     this.bio = bio;
     this.request.isLate = false;
     this.rewind(bio);
@@ -142,7 +142,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
   dmIoDone(request: DmIoRequest): void {
     const leg = this.leg;
     const bio = this.bio;
-    assert(leg !== null && bio !== null, 'a mirror read ended twice');
+    assert(leg !== null && bio !== null, 'a mirror read completed twice');
     leg.pendingReads -= 1;
     leg.leave();
     this.leg = null;
@@ -157,7 +157,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
 
   private pieceRead(leg: Leg, errno: number): void {
     const { bio } = this;
-    assert(bio !== null, 'a piece of no read');
+    assert(bio !== null, 'a partial read has no bio');
     if (this.set.doubt.anyIn(this.firstRegion, this.lastRegion)) {
       // Since it was asked: another leg may say something else.
       this.rewind(bio);
@@ -197,7 +197,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
 
   sumsLoaded(): void {
     const { unchecked, bio } = this;
-    assert(bio !== null, 'checksums for no read');
+    assert(bio !== null, 'checksum verification has no bio');
     this.unchecked = null;
     if (unchecked !== null) this.pieceRead(unchecked, ERRNO.OK);
     else this.checkParts(bio);
@@ -241,7 +241,7 @@ export class MirrorRead implements RangeOwner, DmIoOwner, RecordWaiter, SumsWait
 
   private release(): Bio {
     const bio = this.bio;
-    assert(bio !== null, 'a mirror read ended twice');
+    assert(bio !== null, 'a mirror read completed twice');
     this.bio = null;
     bio.error = this.error;
     if (this.claim.held) this.set.lock.release(this.claim);

@@ -308,7 +308,7 @@ export class MirrorSet implements Mirror {
   /** `isFull`: for lack of room alone. */
   noteBroken(isFull = false): void {
     if (isFull) this.fullAtMs = this.clock.nowMs();
-    if (!this.broken) this.log.error({ device: this.name }, 'no leg takes writes any more');
+    if (!this.broken) this.log.error({ device: this.name }, 'writes are failing on all legs');
     this.broken = true;
     this.dirtyLog.scheduleProbe();
   }
@@ -454,8 +454,8 @@ export class MirrorSet implements Mirror {
 
   /** A joining leg has everything now, and it is flushed. */
   admit(leg: Leg): void {
-    assert(leg.state === 'resyncing', 'only a joining leg becomes a member');
-    assert(leg.outOfSync.count === 0, 'a leg that lacks regions is no member');
+    assert(leg.state === 'resyncing', 'only a resyncing leg can become in sync');
+    assert(leg.outOfSync.count === 0, 'a leg with out-of-sync regions cannot become in sync');
     leg.state = 'in-sync';
     this.hold.noteMember(leg);
     // It can be read everywhere: so they can be repaired now, and it may be the one that has something (I10).
@@ -494,7 +494,7 @@ export class MirrorSet implements Mirror {
   }
 
   expel(leg: Leg, reason: LegReason, isFailure = true): boolean {
-    assert(leg.isActive, 'a leg that is out of the set was failed');
+    assert(leg.isActive, 'cannot fail a leg that is not active');
     const others = this.legs.some(
       (each) => each !== leg && each.state === 'in-sync' && each.device !== null,
     );
@@ -517,7 +517,10 @@ export class MirrorSet implements Mirror {
    */
   demote(leg: Leg): void {
     const facts = { device: this.name, leg: leg.name, reason: leg.reason?.code ?? '' };
-    this.log.warn(facts, 'leg stays, as the only one that can read some region');
+    this.log.warn(
+      facts,
+      'keeping the failing leg, because some regions are readable only from this leg',
+    );
     this.unseat(leg, 'resyncing');
     this.resync.kick();
   }
@@ -563,7 +566,7 @@ export class MirrorSet implements Mirror {
   }
 
   private markInitialRegions(): void {
-    assert(this.firstMember() !== null, 'a mirror without a member');
+    assert(this.firstMember() !== null, 'the mirror has no in-sync leg');
     for (const [i, leg] of this.legs.entries()) markLacking(leg, this.options.legs[i]?.lacks);
     if (this.options.membersEqual) return;
     // Of one member too: what the last run wrote may not have been flushed.

@@ -42,7 +42,7 @@ export class MirrorWrite implements RangeOwner, DmIoOwner, RecordWaiter, MarkWai
   }
 
   start(bio: Bio): void {
-    assert(this.bio === null, 'a mirror write in use was started');
+    assert(this.bio === null, 'started a mirror write that is already in use');
     this.bio = bio;
     this.issued = false;
     this.error = 0;
@@ -167,7 +167,7 @@ export class MirrorWrite implements RangeOwner, DmIoOwner, RecordWaiter, MarkWai
 
   private release(errno: number): Bio {
     const bio = this.bio;
-    assert(bio !== null, 'a mirror write ended twice');
+    assert(bio !== null, 'a mirror write completed twice');
     this.bio = null;
     this.set.pending.leave(this.firstRegion, this.lastRegion);
     this.set.lock.release(this.claim);

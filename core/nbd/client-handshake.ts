@@ -100,7 +100,7 @@ const MAX_ANSWERS = 64;
 const MAX_ANSWER_BYTES = 2 * LIMIT.STRING_BYTES;
 const DEFAULTS = { minimum: 1, preferred: 4096, maximum: LIMIT.PAYLOAD_BYTES };
 const MAX_MINIMUM_BLOCK = 65536;
-const TLS_REQUIRED = 'the server wants TLS: write nbds://';
+const TLS_REQUIRED = 'the server requires TLS. Use an nbds:// URI';
 
 export class ClientHandshake {
   /** Valid in TRANSMISSION. */
@@ -165,7 +165,7 @@ export class ClientHandshake {
 
   /** In TLS: from now on the sink's bytes are secret, and what comes was too. */
   secured(): void {
-    assert(this.current === 'TLS', 'client handshake: TLS out of turn');
+    assert(this.current === 'TLS', 'client handshake: TLS in the wrong state');
     this.askFirst();
   }
 
@@ -183,7 +183,7 @@ export class ClientHandshake {
 
   private go(next: ClientHandshakeState, due: number): void {
     const allowed: readonly string[] = Object.values(CLIENT_HANDSHAKE_STATES[this.current].next);
-    assert(allowed.includes(next), 'client handshake: a step the table does not have');
+    assert(allowed.includes(next), 'client handshake: invalid state transition');
     this.current = next;
     this.due = due;
     this.answerBytes = -1;
@@ -198,11 +198,11 @@ export class ClientHandshake {
   private onGreeting(): void {
     const flags = readGreeting(this.view, 0);
     if (flags === undefined) {
-      this.refuse('it is no NBD server (or one of the oldstyle)');
+      this.refuse('the server is not an NBD server, or uses oldstyle negotiation');
       return;
     }
     if ((flags & HANDSHAKE_FLAG.FIXED_NEWSTYLE) === 0) {
-      this.refuse('the server has no fixed newstyle negotiation');
+      this.refuse('the server does not support fixed newstyle negotiation');
       return;
     }
     this.noZeroes = (flags & HANDSHAKE_FLAG.NO_ZEROES) !== 0;
@@ -237,7 +237,7 @@ export class ClientHandshake {
     if (type === REPLY.ACK || type === REPLY.ERR_UNSUP) this.askStructured();
     else if (type === REPLY.ERR_TLS_REQD) this.refuse(TLS_REQUIRED);
     else if (isError(type)) this.refuseExport(lengthBytes);
-    else this.refuse(`${nameIn(REPLY, type)} in answer to WRITER`);
+    else this.refuse(`unexpected reply ${nameIn(REPLY, type)} to WRITER`);
   }
 
   private askStructured(): void {
@@ -250,13 +250,15 @@ export class ClientHandshake {
     const asked = ASKED[this.current];
     const lengthBytes = readOptionReplyLength(view, 0);
     this.answers += 1;
-    if (!isOptionReply(view, 0)) this.refuse('an option reply without its magic');
+    if (!isOptionReply(view, 0)) this.refuse('invalid option reply magic');
     else if (readOptionReplyOption(view, 0) !== asked) {
-      this.refuse(`an answer to option ${readOptionReplyOption(view, 0)}, which was not asked`);
+      this.refuse(
+        `unexpected reply to option ${readOptionReplyOption(view, 0)}, which was not requested`,
+      );
     } else if (lengthBytes > MAX_ANSWER_BYTES) {
-      this.refuse(`an option reply of ${lengthBytes} bytes`);
+      this.refuse(`option reply is too long (${lengthBytes} bytes)`);
     } else if (this.answers > MAX_ANSWERS) {
-      this.refuse(`more than ${MAX_ANSWERS} answers to one option`);
+      this.refuse(`more than ${MAX_ANSWERS} replies to one option`);
     } else {
       this.answerType = readOptionReplyType(view, 0);
       this.answerBytes = lengthBytes;
@@ -277,20 +279,20 @@ export class ClientHandshake {
 
   private onStartTls(lengthBytes: number): void {
     if (this.answerType !== REPLY.ACK) {
-      this.refuse(`the server has no TLS (${nameIn(REPLY, this.answerType)})`);
-    } else if (lengthBytes > 0) this.refuse('an ACK with data');
+      this.refuse(`the server does not support TLS (${nameIn(REPLY, this.answerType)})`);
+    } else if (lengthBytes > 0) this.refuse('unexpected payload in an ACK reply');
     else this.go('TLS', 0);
   }
 
   private onStructured(lengthBytes: number): void {
     if (this.answerType === REPLY.ACK) {
       if (lengthBytes > 0) {
-        this.refuse('an ACK with data');
+        this.refuse('unexpected payload in an ACK reply');
         return;
       }
       this.isStructured = true;
     } else if (!isError(this.answerType)) {
-      this.refuse(`${nameIn(REPLY, this.answerType)} in answer to STRUCTURED_REPLY`);
+      this.refuse(`unexpected reply ${nameIn(REPLY, this.answerType)} to STRUCTURED_REPLY`);
       return;
     } else if (this.answerType === REPLY.ERR_TLS_REQD) {
       this.refuse(TLS_REQUIRED);
@@ -308,12 +310,13 @@ export class ClientHandshake {
   private onContext(lengthBytes: number): void {
     if (this.answerType === REPLY.META_CONTEXT) {
       const name = lengthBytes < 4 ? undefined : decodeUtf8(this.buffer, 4, lengthBytes);
-      if (name !== CONTEXT.ALLOCATION) this.refuse('a metadata context that was not asked for');
+      if (name !== CONTEXT.ALLOCATION)
+        this.refuse('the server selected a metadata context that was not requested');
       else this.allocationId = this.view.getUint32(0);
     } else if (this.answerType === REPLY.ACK || isError(this.answerType)) {
       if (this.answerType !== REPLY.ACK) this.allocationId = null;
       this.askGo();
-    } else this.refuse(`${nameIn(REPLY, this.answerType)} in answer to SET_META_CONTEXT`);
+    } else this.refuse(`unexpected reply ${nameIn(REPLY, this.answerType)} to SET_META_CONTEXT`);
   }
 
   private askGo(): void {
@@ -324,8 +327,9 @@ export class ClientHandshake {
   private onGo(lengthBytes: number): void {
     if (this.answerType === REPLY.INFO) this.onInfo(lengthBytes);
     else if (this.answerType === REPLY.ACK) {
-      if (lengthBytes > 0) this.refuse('an ACK with data');
-      else if (this.sizeBytes < 0) this.refuse('GO was acknowledged without the size');
+      if (lengthBytes > 0) this.refuse('unexpected payload in an ACK reply');
+      else if (this.sizeBytes < 0)
+        this.refuse('the server acknowledged GO without sending the export size');
       else this.agree();
     } else if (this.answerType === REPLY.ERR_UNSUP) {
       // Contexts count with GO only.
@@ -335,7 +339,7 @@ export class ClientHandshake {
       const zeroes = this.noZeroes ? 0 : SIZE.EXPORT_NAME_ZEROES;
       this.go('EXPORT_NAME', SIZE.EXPORT_NAME_REPLY + zeroes);
     } else if (isError(this.answerType)) this.refuseExport(lengthBytes);
-    else this.refuse(`${nameIn(REPLY, this.answerType)} in answer to GO`);
+    else this.refuse(`unexpected reply ${nameIn(REPLY, this.answerType)} to GO`);
   }
 
   private refuseExport(lengthBytes: number): void {
@@ -348,17 +352,18 @@ export class ClientHandshake {
     }
     const name = nameIn(REPLY, this.answerType);
     const said = words === '' ? name : `${name}: ${words}`;
-    this.refuse(`the server refuses export "${this.exportName}" (${said})`);
+    this.refuse(`the server refused export "${this.exportName}" (${said})`);
   }
 
   private onInfo(lengthBytes: number): void {
     if (lengthBytes < 2) {
-      this.refuse('an INFO too short for its type');
+      this.refuse('INFO reply is too short');
       return;
     }
     switch (this.view.getUint16(0)) {
       case INFO.EXPORT:
-        if (lengthBytes !== SIZE.INFO_EXPORT) this.refuse('an INFO_EXPORT of a wrong length');
+        if (lengthBytes !== SIZE.INFO_EXPORT)
+          this.refuse('INFO_EXPORT reply has an invalid length');
         else this.onExport(2);
         return;
       case INFO.BLOCK_SIZE:
@@ -366,7 +371,7 @@ export class ClientHandshake {
         return;
       case INFO.NAME: {
         const name = decodeUtf8(this.buffer, 2, lengthBytes);
-        if (name === undefined) this.refuse('a name that is not UTF-8');
+        if (name === undefined) this.refuse('the export name is not valid UTF-8');
         else this.canonicalName = name;
         return;
       }
@@ -379,7 +384,7 @@ export class ClientHandshake {
 
   private onOwner(lengthBytes: number): void {
     const writer = decodeWriter(this.buffer.subarray(3, lengthBytes));
-    if (writer === undefined) this.refuse('an INFO_OWNER without a writer');
+    if (writer === undefined) this.refuse('INFO_OWNER reply has no valid writer');
     else this.owner = { ...writer, isConnected: this.buffer[2] === 1 };
   }
 
@@ -387,16 +392,16 @@ export class ClientHandshake {
   private onExport(at: number): void {
     this.sizeBytes = readU64(this.view, at);
     this.transmissionFlags = this.view.getUint16(at + 8);
-    if (this.sizeBytes === BEYOND) this.refuse('an export of 2^53 bytes or more');
+    if (this.sizeBytes === BEYOND) this.refuse('the export is too large (2^53 bytes or more)');
     else if ((this.transmissionFlags & TRANSMISSION_FLAG.HAS_FLAGS) === 0) {
-      this.refuse('transmission flags without HAS_FLAGS');
+      this.refuse('the transmission flags lack HAS_FLAGS');
     }
   }
 
   /** "Size constraints". */
   private onBlockSize(lengthBytes: number): void {
     if (lengthBytes !== SIZE.INFO_BLOCK_SIZE) {
-      this.refuse('an INFO_BLOCK_SIZE of a wrong length');
+      this.refuse('INFO_BLOCK_SIZE reply has an invalid length');
       return;
     }
     const minimum = this.view.getUint32(2);
@@ -404,7 +409,9 @@ export class ClientHandshake {
     const maximum = this.view.getUint32(10);
     const isMinimum = minimum >= 1 && minimum <= MAX_MINIMUM_BLOCK && isPower(minimum);
     if (!isMinimum || !isPower(preferred) || preferred < minimum || maximum < minimum) {
-      this.refuse(`impossible block sizes ${minimum}, ${preferred}, ${maximum}`);
+      this.refuse(
+        `invalid block sizes (minimum ${minimum}, preferred ${preferred}, maximum ${maximum})`,
+      );
     } else this.block = { minimum, preferred, maximum };
   }
 

@@ -104,11 +104,11 @@ export class ReplyFramer {
 
   /** In HEADER, DETAIL and SKIP: takes what is lacking; returns where it stopped. */
   feed(bytes: Uint8Array, start: number, end: number): number {
-    assert(start < end && end <= bytes.length, 'replies: an empty or impossible range');
+    assert(start < end && end <= bytes.length, 'replies: empty or invalid range');
     if (this.state === REPLY_FRAME.SKIP) return this.skip(start, end);
     assert(
       this.state === REPLY_FRAME.HEADER || this.state === REPLY_FRAME.DETAIL,
-      'replies: header bytes out of turn',
+      'replies: header bytes in the wrong state',
     );
     let at = start;
     while (this.have < this.due && at < end) {
@@ -133,7 +133,7 @@ export class ReplyFramer {
 
   /** In DATA: `count` bytes have been taken off the stream. */
   dataTaken(count: number): void {
-    assert(this.state === REPLY_FRAME.DATA, 'replies: data out of turn');
+    assert(this.state === REPLY_FRAME.DATA, 'replies: data in the wrong state');
     assert(count > 0 && count <= this.dataLeft, 'replies: more data than announced');
     this.dataLeft -= count;
     if (this.dataLeft === 0) this.endReply();
@@ -173,15 +173,15 @@ export class ReplyFramer {
       this.isLast = true;
       this.lengthBytes = 0;
       this.state = REPLY_FRAME.REPLY;
-    } else if (magic !== STRUCTURED_REPLY_MAGIC) this.kill('a reply without its magic');
-    else if (!this.isStructured) this.kill('a structured reply, which was not agreed on');
+    } else if (magic !== STRUCTURED_REPLY_MAGIC) this.kill('invalid reply magic');
+    else if (!this.isStructured) this.kill('received a structured reply, which was not negotiated');
     else if (this.due < SIZE.STRUCTURED_CHUNK) this.due = SIZE.STRUCTURED_CHUNK;
     else this.onChunk();
   }
 
   private onChunk(): void {
     const { chunk } = this;
-    assert(readChunk(this.view, 0, STYLE, chunk), 'replies: a chunk without its magic');
+    assert(readChunk(this.view, 0, STYLE, chunk), 'replies: invalid chunk magic');
     this.cookieHigh = chunk.cookieHigh;
     this.cookieLow = chunk.cookieLow;
     this.isLast = (chunk.flags & CHUNK_FLAG.DONE) !== 0;
@@ -206,25 +206,25 @@ export class ReplyFramer {
     const length = this.chunk.lengthBytes;
     switch (this.chunk.type) {
       case CHUNK.NONE:
-        if (length !== 0) return 'a NONE chunk with data';
-        return this.isLast ? '' : 'a NONE chunk that is not the last';
+        if (length !== 0) return 'NONE chunk has a payload';
+        return this.isLast ? '' : 'NONE chunk is not the final chunk';
       case CHUNK.OFFSET_DATA:
-        return length > OFFSET_DATA_BYTES ? '' : 'an OFFSET_DATA chunk without data';
+        return length > OFFSET_DATA_BYTES ? '' : 'OFFSET_DATA chunk has no data';
       case CHUNK.OFFSET_HOLE:
-        return length === OFFSET_HOLE_BYTES ? '' : 'an OFFSET_HOLE chunk of a wrong length';
+        return length === OFFSET_HOLE_BYTES ? '' : 'OFFSET_HOLE chunk has an invalid length';
       case CHUNK.BLOCK_STATUS: {
         const extents = (length - STATUS_HEAD_BYTES) / EXTENT_BYTES;
         const isWhole = Number.isInteger(extents) && extents >= 1 && extents <= MAX_EXTENTS;
-        return isWhole ? '' : 'a BLOCK_STATUS chunk of a wrong length';
+        return isWhole ? '' : 'BLOCK_STATUS chunk has an invalid length';
       }
       case CHUNK.ERROR_OFFSET:
-        if (length < ERROR_BYTES + ERROR_OFFSET_BYTES) return 'an error chunk too short';
-        return length > LIMIT.STRING_BYTES + 64 ? 'an error chunk too long' : '';
+        if (length < ERROR_BYTES + ERROR_OFFSET_BYTES) return 'error chunk is too short';
+        return length > LIMIT.STRING_BYTES + 64 ? 'error chunk is too long' : '';
       default:
         // "Structured reply types": an unknown error is an error, anything else unknown is none of ours.
-        if ((this.chunk.type & ERROR_BIT) === 0) return 'a chunk of a type nobody asked for';
-        if (length < ERROR_BYTES) return 'an error chunk too short';
-        return length > LIMIT.STRING_BYTES + 64 ? 'an error chunk too long' : '';
+        if ((this.chunk.type & ERROR_BIT) === 0) return 'unexpected chunk type';
+        if (length < ERROR_BYTES) return 'error chunk is too short';
+        return length > LIMIT.STRING_BYTES + 64 ? 'error chunk is too long' : '';
     }
   }
 
@@ -248,7 +248,7 @@ export class ReplyFramer {
         this.onError();
         return;
     }
-    if (this.lengthBytes === 0) this.kill('a chunk about no bytes');
+    if (this.lengthBytes === 0) this.kill('chunk covers 0 bytes');
     else this.state = REPLY_FRAME.REPLY;
   }
 
@@ -279,8 +279,8 @@ export class ReplyFramer {
       chunk.type === CHUNK.ERROR || chunk.type === CHUNK.ERROR_OFFSET
         ? messageBytes + fixed === this.skipLeft
         : messageBytes <= this.skipLeft;
-    if (!fits) this.kill('an error chunk whose message does not fit');
-    else if (this.error === 0) this.kill('an error chunk with error 0');
+    if (!fits) this.kill('error chunk has an invalid message length');
+    else if (this.error === 0) this.kill('error chunk has error code 0');
     else this.state = REPLY_FRAME.REPLY;
   }
 }

@@ -106,7 +106,10 @@ export class Handshake<E extends NegotiableExport> {
    * the clear is forgotten: an attacker may have said it ("NBD_OPT_STARTTLS": MUST).
    */
   secured(rules: ClientRules): void {
-    assert(rules.tls === TLS_MODE.SECURED, 'a secure channel without rules for one');
+    assert(
+      rules.tls === TLS_MODE.SECURED,
+      'the channel is secured, but the TLS mode is not SECURED',
+    );
     this.rules = rules;
     this.agreed = PLAIN;
     this.contextsFor = undefined;
@@ -162,8 +165,11 @@ export class Handshake<E extends NegotiableExport> {
 
   private go(next: HandshakeState, due: number): void {
     const allowed: readonly string[] = Object.values(HANDSHAKE_STATES[this.current].next);
-    assert(allowed.includes(next), 'handshake: a step the table does not have');
-    assert(next === 'SKIP' || due <= this.buffer.length, 'handshake: more due than fits');
+    assert(allowed.includes(next), 'handshake: invalid state transition');
+    assert(
+      next === 'SKIP' || due <= this.buffer.length,
+      'handshake: the expected data exceeds the buffer',
+    );
     this.current = next;
     this.have = 0;
     this.due = due;
@@ -197,7 +203,7 @@ export class Handshake<E extends NegotiableExport> {
 
   private onOption(): void {
     if (!isOption(this.view, 0)) {
-      this.refuse('an option without its magic');
+      this.refuse('invalid option magic');
       return;
     }
     this.option = readOptionType(this.view, 0);
@@ -212,7 +218,7 @@ export class Handshake<E extends NegotiableExport> {
     if (this.options > this.maxOptions) {
       this.refuse(`more than ${this.maxOptions} options`);
     } else if (lengthBytes > LIMIT.SKIPPED_OPTION_BYTES) {
-      this.refuse(`option ${name} with ${lengthBytes} bytes of data`);
+      this.refuse(`option ${name} is too long (${lengthBytes} bytes)`);
     } else if (!this.fixed && this.option !== OPTION.EXPORT_NAME) {
       // Without the client's FIXED_NEWSTYLE it could not read an answer.
       this.refuse(`option ${name} from a client without fixed newstyle`);
@@ -223,12 +229,16 @@ export class Handshake<E extends NegotiableExport> {
     } else if (lengthBytes <= LIMIT.OPTION_BYTES) {
       this.go('DATA', lengthBytes);
     } else if (this.option === OPTION.EXPORT_NAME) {
-      this.refuse(`an export name of ${lengthBytes} bytes`);
+      this.refuse(`the export name is too long (${lengthBytes} bytes)`);
     } else if (this.option === OPTION.ABORT) {
       // "NBD_OPT_ABORT": whatever data it carries is ignored; so it is no reason to deny the ACK.
       this.skip(lengthBytes, REPLY.ACK, '');
     } else {
-      this.skip(lengthBytes, REPLY.ERR_TOO_BIG, `${lengthBytes} bytes of data are too many`);
+      this.skip(
+        lengthBytes,
+        REPLY.ERR_TOO_BIG,
+        `the option data is too long (${lengthBytes} bytes)`,
+      );
     }
   }
 
@@ -244,7 +254,7 @@ export class Handshake<E extends NegotiableExport> {
 
   private demandTls(lengthBytes: number, name: string): void {
     if (this.option === OPTION.EXPORT_NAME) this.refuse('EXPORT_NAME before STARTTLS');
-    else this.skip(lengthBytes, REPLY.ERR_TLS_REQD, `${name}: TLS is required here`);
+    else this.skip(lengthBytes, REPLY.ERR_TLS_REQD, `${name}: TLS is required`);
   }
 
   private skip(lengthBytes: number, type: ReplyType, text: string): void {
@@ -302,7 +312,7 @@ export class Handshake<E extends NegotiableExport> {
       default:
         assert(
           this.option === OPTION.INFO || this.option === OPTION.GO,
-          'an option without a method',
+          'no handler for this option',
         );
         this.onInfoOrGo(lengthBytes);
     }
@@ -317,9 +327,9 @@ export class Handshake<E extends NegotiableExport> {
     if (lengthBytes > 0) {
       this.answerAndGoOn(REPLY.ERR_INVALID, 'STARTTLS takes no data');
     } else if (this.rules.tls === TLS_MODE.OFF) {
-      this.answerAndGoOn(REPLY.ERR_POLICY, 'this server does not talk TLS');
+      this.answerAndGoOn(REPLY.ERR_POLICY, 'TLS is not enabled on this server');
     } else if (this.rules.tls === TLS_MODE.SECURED) {
-      this.answerAndGoOn(REPLY.ERR_INVALID, 'TLS has been started already');
+      this.answerAndGoOn(REPLY.ERR_INVALID, 'TLS is already active');
     } else {
       this.answer(REPLY.ACK);
       this.go('TLS', 0);
@@ -332,7 +342,10 @@ export class Handshake<E extends NegotiableExport> {
     if (lengthBytes > 0) {
       this.answerAndGoOn(REPLY.ERR_INVALID, `${nameIn(OPTION, this.option)} takes no data`);
     } else if (!isExtended && this.agreed.style === REPLY_STYLE.EXTENDED) {
-      this.answerAndGoOn(REPLY.ERR_EXT_HEADER_REQD, 'extended headers are agreed already');
+      this.answerAndGoOn(
+        REPLY.ERR_EXT_HEADER_REQD,
+        'extended headers have already been negotiated',
+      );
     } else {
       const style = isExtended ? REPLY_STYLE.EXTENDED : REPLY_STYLE.STRUCTURED;
       this.agreed = { ...this.agreed, style };
@@ -348,7 +361,7 @@ export class Handshake<E extends NegotiableExport> {
       return;
     }
     if (isSet && this.agreed.style === REPLY_STYLE.SIMPLE) {
-      this.answerAndGoOn(REPLY.ERR_INVALID, 'contexts need structured replies');
+      this.answerAndGoOn(REPLY.ERR_INVALID, 'metadata contexts require structured replies');
       return;
     }
     const found = this.findFor(asked.exportName);
@@ -376,9 +389,9 @@ export class Handshake<E extends NegotiableExport> {
     }
     const access = this.rules.accessTo(found);
     if (access === ACCESS.TLS_FIRST) {
-      this.deny(REPLY.ERR_TLS_REQD, `export "${found.name}" is for TLS only`);
+      this.deny(REPLY.ERR_TLS_REQD, `export "${found.name}" requires TLS`);
     } else if (access === ACCESS.NONE) {
-      this.deny(REPLY.ERR_POLICY, `export "${found.name}" is not for this client`);
+      this.deny(REPLY.ERR_POLICY, `access to export "${found.name}" is denied for this client`);
     } else if (found.isShuttingDown) {
       this.answerAndGoOn(REPLY.ERR_SHUTDOWN, `export "${found.name}" is shutting down`);
     } else {
@@ -422,7 +435,7 @@ export class Handshake<E extends NegotiableExport> {
     } else if (this.exports.isShuttingDown || found.isShuttingDown) {
       this.refuse(`export "${found.name}" is shutting down`);
     } else if (this.rules.accessTo(found) < ACCESS.READ) {
-      const why = `export "${found.name}" is not for this client, or for TLS only`;
+      const why = `access to export "${found.name}" is denied for this client, or requires TLS`;
       this.rules.denied?.(why);
       this.refuse(why);
     } else {
@@ -515,7 +528,8 @@ function isStandard(option: number): boolean {
 }
 
 function noSuchExport(name: string | undefined): string {
-  if (name === undefined) return 'the name is too long, or not UTF-8';
-  if (name === '') return 'there is no default export: not exactly one export is served';
+  if (name === undefined) return 'the export name is too long or not valid UTF-8';
+  if (name === '')
+    return 'there is no default export, because the server does not have exactly one export. Specify an export name';
   return `there is no export named "${name.slice(0, 256)}"`;
 }

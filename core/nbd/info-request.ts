@@ -17,16 +17,17 @@ const FIXED_BYTES = 6;
  * a string says what is wrong with them.
  */
 export function parseInfoRequest(bytes: Uint8Array, lengthBytes: number): InfoRequest | string {
-  if (lengthBytes < FIXED_BYTES) return 'too short for a name and a count';
+  if (lengthBytes < FIXED_BYTES)
+    return 'the option data is too short for a name length and a request count';
   const view = new DataView(bytes.buffer, bytes.byteOffset, lengthBytes);
   const nameBytes = view.getUint32(0);
-  if (nameBytes > lengthBytes - FIXED_BYTES) return 'the name is longer than the data';
+  if (nameBytes > lengthBytes - FIXED_BYTES) return 'the name length exceeds the option data';
   if (nameBytes > LIMIT.STRING_BYTES) return `the name is longer than ${LIMIT.STRING_BYTES} bytes`;
   const exportName = decodeUtf8(bytes, 4, 4 + nameBytes);
-  if (exportName === undefined) return 'the name is not UTF-8, or has a NUL';
+  if (exportName === undefined) return 'the name is not valid UTF-8, or contains a NUL';
   const count = view.getUint16(4 + nameBytes);
   if (lengthBytes !== FIXED_BYTES + nameBytes + 2 * count) {
-    return 'the number of information requests does not fit the data';
+    return 'the number of information requests does not match the option length';
   }
   const asked = new Set<number>();
   for (let i = 0; i < count; i += 1) asked.add(view.getUint16(FIXED_BYTES + nameBytes + 2 * i));

@@ -34,16 +34,17 @@ export function parseContextRequest(
     return decodeUtf8(bytes, at - length, at);
   };
   const exportName = text();
-  if (exportName === undefined) return 'the export name does not fit the data, or is not UTF-8';
+  if (exportName === undefined)
+    return 'the export name exceeds the option data, or is not valid UTF-8';
   const count = word();
-  if (count === undefined) return 'too short for a number of queries';
+  if (count === undefined) return 'the option data is too short for a query count';
   const queries: string[] = [];
   for (let i = 0; i < count; i += 1) {
     const query = text();
-    if (query === undefined) return `query ${i} does not fit the data, or is not UTF-8`;
+    if (query === undefined) return `query ${i} exceeds the option data, or is not valid UTF-8`;
     queries.push(query);
   }
-  return at === lengthBytes ? { exportName, queries } : 'there is more data than queries';
+  return at === lengthBytes ? { exportName, queries } : 'unexpected data after the last query';
 }
 
 /** Places (from 0) of the contexts that LIST shows: of everything, of a namespace, of a name. */

@@ -46,8 +46,8 @@ export class RequestFramer {
 
   /** In state HEADER: takes what the header lacks; returns where it stopped. */
   feed(bytes: Uint8Array, start: number, end: number): number {
-    assert(this.state === FRAME.HEADER, 'framer: header bytes out of turn');
-    assert(start < end && end <= bytes.length, 'framer: an empty or impossible range');
+    assert(this.state === FRAME.HEADER, 'framer: header bytes in the wrong state');
+    assert(start < end && end <= bytes.length, 'framer: empty or invalid range');
     const { bytes: collected, have } = this;
     const count = Math.min(this.headerBytes - have, end - start);
     // Copied byte by byte: 28 of them cost less than a view of the chunk would.
@@ -67,13 +67,16 @@ export class RequestFramer {
   accept(): void {
     assert(this.state === FRAME.REQUEST, 'framer: accept without a request');
     this.payloadLeft = this.payloadBytes;
-    assert(Number.isSafeInteger(this.payloadLeft), 'framer: a payload nobody can count');
+    assert(
+      Number.isSafeInteger(this.payloadLeft),
+      'framer: the payload length is not a safe integer',
+    );
     this.state = this.payloadLeft > 0 ? FRAME.PAYLOAD : FRAME.HEADER;
   }
 
   /** In state PAYLOAD: `count` bytes of it have been taken off the stream. */
   payloadTaken(count: number): void {
-    assert(this.state === FRAME.PAYLOAD, 'framer: payload out of turn');
+    assert(this.state === FRAME.PAYLOAD, 'framer: payload in the wrong state');
     assert(count > 0 && count <= this.payloadLeft, 'framer: more payload than announced');
     this.payloadLeft -= count;
     if (this.payloadLeft === 0) this.state = FRAME.HEADER;

@@ -40,7 +40,8 @@ const SOCKET_PATH_BYTES = 107;
 const UNIX_SERVER_NAME = 'localhost';
 
 const NBD_URI_FORMAT =
-  'nbd://HOST[:PORT]/NAME or nbd+unix:///NAME?socket=PATH (nbds: with TLS), with timeout=SECONDS and connections=N if wanted';
+  'nbd://HOST[:PORT]/NAME or nbd+unix:///NAME?socket=PATH (nbds for TLS; ' +
+  'optional parameters: timeout=SECONDS, connections=N)';
 const SCHEMES = ['nbd', 'nbd+unix', 'nbds', 'nbds+unix'];
 
 /** The URI, or one clause that says what is wrong with it. */
@@ -48,18 +49,20 @@ export function parseNbdUri(text: string): NbdUri | string {
   const match = /^([a-z+]+):\/\/([^/?#]*)(?:\/([^?#]*))?(?:\?([^#]*))?(#.*)?$/.exec(text);
   if (match === null) return `expected ${NBD_URI_FORMAT}`;
   const [, scheme = '', authority = '', path = '', query, fragment] = match;
-  if (fragment !== undefined) return 'a fragment (#) means nothing here';
+  if (fragment !== undefined) return 'a URI fragment (#) is not allowed';
   if (!SCHEMES.includes(scheme)) return `expected ${NBD_URI_FORMAT}`;
   const exportName = decoded(path);
-  if (exportName === undefined) return 'the export name is not UTF-8 in %XX';
+  if (exportName === undefined) return 'the export name is not valid percent-encoded UTF-8';
   const nameBytes = encodeUtf8(exportName)?.length ?? 0;
-  if (exportName.includes('\0')) return 'the export name has a NUL';
-  if (nameBytes > LIMIT.STRING_BYTES) return `the export name has over ${LIMIT.STRING_BYTES} bytes`;
+  if (exportName.includes('\0')) return 'the export name contains a NUL';
+  if (nameBytes > LIMIT.STRING_BYTES)
+    return `the export name is longer than ${LIMIT.STRING_BYTES} bytes`;
   const options = parseQuery(query);
   if (typeof options === 'string') return options;
   const at = authority.lastIndexOf('@');
   const user = at < 0 ? undefined : decoded(authority.slice(0, at));
-  if (at >= 0 && (user === undefined || user === '')) return 'the user name is not UTF-8 in %XX';
+  if (at >= 0 && (user === undefined || user === ''))
+    return 'the user name is empty or not valid percent-encoded UTF-8';
   const place = authority.slice(at + 1);
   const address = scheme.endsWith('unix')
     ? unixAddress(place, options)
@@ -118,19 +121,20 @@ function tlsOf(
   values: ReadonlyMap<string, string>,
 ): UriTls | null | string {
   if (!isSecure) {
-    if (user !== undefined) return 'a user name means nothing without TLS';
+    if (user !== undefined) return 'a user name requires TLS (nbds://)';
     const key = TLS_KEYS.find((one) => values.has(one));
-    return key === undefined ? null : `${key} goes with nbds://`;
+    return key === undefined ? null : `${key} requires TLS (nbds://)`;
   }
   const [folder, file, hostName] = TLS_KEYS.map((key) => values.get(key));
   if (folder !== undefined && file !== undefined) {
-    return 'tls-certificates and tls-psk-file: only one of them can be';
+    return 'tls-certificates and tls-psk-file are mutually exclusive';
   }
   if (file !== undefined && user === undefined) {
-    return 'tls-psk-file needs the name of a key: nbds://NAME@HOST/';
+    return 'tls-psk-file requires the name of a key, as in nbds://NAME@HOST/';
   }
-  if (file === undefined && user !== undefined) return 'a user name goes with tls-psk-file';
-  if (file !== undefined && hostName !== undefined) return 'tls-hostname goes with certificates';
+  if (file === undefined && user !== undefined) return 'a user name requires tls-psk-file';
+  if (file !== undefined && hostName !== undefined)
+    return 'tls-hostname cannot be used with tls-psk-file';
   for (const path of [folder, file]) {
     if (path?.startsWith('/') === false) return `${path}: expected an absolute path`;
   }
@@ -151,10 +155,10 @@ function numberIn(
 }
 
 function tcpAddress(authority: string, { socket }: Options): NbdUri['address'] | string {
-  if (socket !== undefined) return 'socket= goes with nbd+unix://';
+  if (socket !== undefined) return 'socket= requires nbd+unix://';
   const match = /^(?:\[([0-9A-Fa-f:.]+)\]|([^:[\]\s%]+))(?::(\d{1,5}))?$/.exec(authority);
   if (match === null) {
-    return authority === '' ? 'the host is missing' : `no host and port: ${authority}`;
+    return authority === '' ? 'the host is missing' : `invalid host or port: ${authority}`;
   }
   const port = match[3] === undefined ? DEFAULT_PORT : Number(match[3]);
   if (port < 1 || port > 65535) return `port ${port}: expected 1 to 65535`;
@@ -162,12 +166,12 @@ function tcpAddress(authority: string, { socket }: Options): NbdUri['address'] |
 }
 
 function unixAddress(authority: string, { socket }: Options): NbdUri['address'] | string {
-  if (authority !== '') return 'nbd+unix:// has no host: write nbd+unix:///NAME?socket=PATH';
+  if (authority !== '') return 'nbd+unix:// does not take a host. Use nbd+unix:///NAME?socket=PATH';
   if (socket === undefined) return 'socket=PATH is missing';
   if (!socket.startsWith('/')) return `socket=${socket}: expected an absolute path`;
   const bytes = encodeUtf8(socket)?.length ?? 0;
   if (bytes > SOCKET_PATH_BYTES) {
-    return `the socket's path has ${bytes} bytes: at most ${SOCKET_PATH_BYTES}`;
+    return `the socket path is too long: ${bytes} bytes (maximum ${SOCKET_PATH_BYTES})`;
   }
   return { kind: 'unix', path: socket };
 }

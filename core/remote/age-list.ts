@@ -17,7 +17,7 @@ export class AgeList {
   }
 
   remove(request: RemoteRequest): void {
-    assert(this.length > 0, 'age list: more removed than there were');
+    assert(this.length > 0, 'age list: removal from an empty list');
     if (request.older === null) this.oldest = request.younger;
     else request.older.younger = request.younger;
     if (request.younger === null) this.youngest = request.older;

@@ -114,7 +114,7 @@ export class RemoteDevice implements BlockDevice, DistantDevice, LinkOwner {
   /** Why it cannot answer now; null: it can, as far as is known. */
   get trouble(): string | null {
     if (this.dead) return this.goneWhy;
-    return this.hasElder || this.isFresh ? null : 'not connected to its server';
+    return this.hasElder || this.isFresh ? null : 'not connected to the remote server';
   }
 
   /** A server has shown that it is another one, or has not kept what it promised to. */
@@ -313,12 +313,15 @@ export class RemoteDevice implements BlockDevice, DistantDevice, LinkOwner {
     if (!check.next(this.flushed)) {
       // All that is known of a small export may be being written: then nobody can tell who this is.
       if (!check.isBlind || this.dead || this.links.up > 0) this.proven(check);
-      else this.die('nothing is known that its server must hold');
+      else
+        this.die(
+          'cannot verify the server after reconnecting, because no flushed data is known to compare',
+        );
       return;
     }
     const request = this.pool.get();
     if (request === undefined) {
-      link.lose('no record left to see what its server holds', false);
+      link.lose('out of request slots while verifying the data on the server', false);
       return;
     }
     request.bio = check.bio;
@@ -352,9 +355,9 @@ export class RemoteDevice implements BlockDevice, DistantDevice, LinkOwner {
 
   /** What is there is not what our server must hold. Final: nothing there is to be believed. */
   private stale(): void {
-    const what = 'what it acknowledged as flushed: another server, or another content';
-    if (this.dead) this.options.report.givenUp(`it does not hold ${what}`, false);
-    this.refused(`it does not hold ${what}`, true);
+    const what = 'data that it acknowledged as flushed (the server or its contents were replaced)';
+    if (this.dead) this.options.report.givenUp(`the export no longer has ${what}`, false);
+    this.refused(`the export no longer has ${what}`, true);
     this.endAll('refused');
   }
 
@@ -415,7 +418,7 @@ export class RemoteDevice implements BlockDevice, DistantDevice, LinkOwner {
     if (this.isProbing) return;
     const request = this.pool.get();
     if (request === undefined) {
-      this.die('no record left to see whether its writes are safe');
+      this.die('out of request slots while flushing earlier writes');
       return;
     }
     this.isProbing = true;
@@ -428,7 +431,7 @@ export class RemoteDevice implements BlockDevice, DistantDevice, LinkOwner {
     if (this.dead) return;
     // An answer is an answer: an elder's server runs. What else an error says is about what was written before.
     if (errno === 0 || (!this.isCached && this.links.isQuiet)) this.release();
-    else this.die('a flush of its own failed: it may not keep what it holds');
+    else this.die('a flush failed, so the server may have lost cached writes');
   }
 
   /** Ends everything, and whatever comes. */
@@ -439,7 +442,7 @@ export class RemoteDevice implements BlockDevice, DistantDevice, LinkOwner {
     this.mustTell = this.isCached;
     this.known.died(this.flushed);
     this.options.report.givenUp(why, this.mustTell);
-    this.endAll('given up');
+    this.endAll('the remote leg was abandoned');
   }
 
   /** Now, or as soon as its memory is free. */
@@ -461,7 +464,7 @@ export class RemoteDevice implements BlockDevice, DistantDevice, LinkOwner {
   renew(): boolean {
     if (this.dead || this.age.length > 0) return this.dead;
     if (this.isCached) this.probe();
-    else this.endAll('replaced by one that is told how long the export is');
+    else this.endAll('reconnecting to read the new size of the export');
     return !this.isCached;
   }
 
@@ -502,7 +505,7 @@ export class RemoteDevice implements BlockDevice, DistantDevice, LinkOwner {
 
   /** Some requests are overdue. */
   private late(): void {
-    const why = `no answer within ${this.options.timeoutMs} ms`;
+    const why = `no response within ${this.options.timeoutMs} ms`;
     const isHopeless = this.deadlines.isAnyOlderThan(PATIENCE);
     if (this.isWaitedFor && !this.dead && !isHopeless) {
       this.loseLateLook(why);

@@ -24,10 +24,12 @@ export function unfitness(facts: ServerFacts, readOnly: boolean): string | undef
   const { sizeBytes, maximumPayloadBytes } = facts;
   const block = logicalBlockBytes(facts);
   if (sizeBytes === 0) return 'is empty';
-  if (sizeBytes > MAX_BYTES) return `has ${sizeBytes} bytes, more than 2^53 - 1`;
-  if (sizeBytes % block !== 0) return `has ${sizeBytes} bytes, not a multiple of ${block}`;
-  if (block > MAX_LOGICAL_BLOCK) return `has blocks of ${block} bytes, at most 65536 are possible`;
-  if (maximumPayloadBytes < block) return `takes ${maximumPayloadBytes} bytes at once, no block`;
+  if (sizeBytes > MAX_BYTES) return `is too large: ${sizeBytes} bytes (maximum 2^53 - 1)`;
+  if (sizeBytes % block !== 0)
+    return `has a size of ${sizeBytes} bytes, which is not a multiple of ${block}`;
+  if (block > MAX_LOGICAL_BLOCK) return `has a block size of ${block} bytes (maximum 65536)`;
+  if (maximumPayloadBytes < block)
+    return `limits requests to ${maximumPayloadBytes} bytes, which is less than one block`;
   if (!readOnly && has(facts, TRANSMISSION_FLAG.READ_ONLY)) return 'is read-only';
   return undefined;
 }
@@ -75,16 +77,17 @@ const RELIED_ON = [
  */
 export function difference(was: ServerFacts, now: ServerFacts, links: number): string | undefined {
   if (now.sizeBytes < was.sizeBytes) {
-    return `its size was ${was.sizeBytes} bytes and is ${now.sizeBytes}`;
+    return `its size changed from ${was.sizeBytes} to ${now.sizeBytes} bytes`;
   }
   if (now.canonicalName !== was.canonicalName) {
-    return `its export was "${was.canonicalName}" and is "${now.canonicalName}"`;
+    return `its export name changed from "${was.canonicalName}" to "${now.canonicalName}"`;
   }
   if (has(now, TRANSMISSION_FLAG.READ_ONLY) && !has(was, TRANSMISSION_FLAG.READ_ONLY)) {
     return 'it has become read-only';
   }
-  if (now.minimumBlockBytes > was.minimumBlockBytes) return 'its blocks have become larger';
-  if (now.maximumPayloadBytes < was.maximumPayloadBytes) return 'it takes less at once than before';
+  if (now.minimumBlockBytes > was.minimumBlockBytes) return 'its minimum block size has increased';
+  if (now.maximumPayloadBytes < was.maximumPayloadBytes)
+    return 'its maximum request size has decreased';
   // Without it a FLUSH on one connection says nothing of writes on another.
   if (links > 1 && !has(now, TRANSMISSION_FLAG.CAN_MULTI_CONN)) {
     return 'it no longer offers CAN_MULTI_CONN';

@@ -114,7 +114,7 @@ export class RemoteLink {
   }
 
   start(request: RemoteRequest): void {
-    assert(!this.lost && !this.isFull, 'a request for a link that takes none');
+    assert(!this.lost && !this.isFull, 'submitted a request to a lost or full connection');
     this.inFlight += 1;
     const slot = this.freeSlots[LINK_DEPTH - this.inFlight]!;
     this.generations[slot] = (this.generations[slot]! + 1) >>> 0;
@@ -141,7 +141,10 @@ export class RemoteLink {
     request.coverage.clear();
     request.toldBytes = 0;
     if (request.query !== null) {
-      assert(request.query.sectors <= MAX_ASKED_SECTORS, 'a question longer than a length can say');
+      assert(
+        request.query.sectors <= MAX_ASKED_SECTORS,
+        'the block status query exceeds the maximum length',
+      );
       request.query.count = 0;
     }
     this.out[this.outTail % LINK_DEPTH] = slot;
@@ -199,7 +202,7 @@ export class RemoteLink {
       request.isSent = true;
       this.outHead += 1;
     }
-    assert(left === 0 || this.outHead < this.outTail, 'more bytes sent than there were');
+    assert(left === 0 || this.outHead < this.outTail, 'more bytes sent than queued');
     this.sentOfFirst = left;
     // Only now: who hears of an end may start the next request, and send it from inside.
     const end = this.outHead;
@@ -301,9 +304,9 @@ export class RemoteLink {
     const slot = framer.cookieLow;
     const request = slot < LINK_DEPTH ? this.table[slot]! : null;
     if (request === null || framer.cookieHigh !== this.generations[slot]) {
-      this.lose('a reply to nothing that was asked', false);
+      this.lose('received a reply with an unknown cookie', false);
     } else if (request.answer >= 0) {
-      this.lose('a second reply to one request', false);
+      this.lose('received a second reply to the same request', false);
     } else if (framer.kind === REPLY_KIND.SIMPLE) this.onSimple(slot, request);
     else this.onChunk(slot, request);
   }
@@ -314,7 +317,10 @@ export class RemoteLink {
       framer.accept(0);
       this.end(slot, request, errnoOfNbd(framer.error));
     } else if (this.isStructured) {
-      this.lose('a simple reply to a READ, where structured ones were agreed on', false);
+      this.lose(
+        'received a simple reply to a READ although structured replies were negotiated',
+        false,
+      );
     } else if (framer.error !== 0) {
       framer.accept(0);
       this.end(slot, request, errnoOfNbd(framer.error));
@@ -341,13 +347,13 @@ export class RemoteLink {
     const { framer } = this;
     const { query } = request;
     if (query === null || framer.contextId !== this.allocationId) {
-      this.lose('a block status that was not asked for', false);
+      this.lose('received a block status that was not requested', false);
       return false;
     }
     const from = request.toldBytes;
     const wanted = query.sectors * SECTOR_SIZE;
     if (from >= wanted) {
-      this.lose('a block status beyond what was asked for', false);
+      this.lose('received a block status beyond the requested range', false);
       return false;
     }
     const beyond = from + framer.lengthBytes;
@@ -363,16 +369,16 @@ export class RemoteLink {
   private onContent(slot: number, request: RemoteRequest): void {
     const { framer } = this;
     if (request.type !== COMMAND.READ) {
-      this.lose('data for a request that is no READ', false);
+      this.lose('received data for a request that is not a READ', false);
       return;
     }
     const bio = request.bio!;
     const start = framer.offset - bio.sector * SECTOR_SIZE;
     const end = start + framer.lengthBytes;
     if (start < 0 || end > bio.sectors * SECTOR_SIZE) {
-      this.lose('data outside the range that was asked for', false);
+      this.lose('received data outside the requested range', false);
     } else if (!request.coverage.add(start, end)) {
-      this.lose('data for a range twice, or in too many pieces', false);
+      this.lose('received overlapping or too many data chunks', false);
     } else if (framer.kind === REPLY_KIND.DATA) {
       this.expectData(slot, request, start, framer.lengthBytes);
     } else {
@@ -392,7 +398,7 @@ export class RemoteLink {
   private endChunks(slot: number, request: RemoteRequest): void {
     const isRead = request.type === COMMAND.READ && request.error === 0;
     if (isRead && !request.coverage.isWhole(request.bio!.sectors * SECTOR_SIZE)) {
-      this.lose('a READ was answered with less than was asked for', false);
+      this.lose('a READ reply did not cover the requested range', false);
     } else this.end(slot, request, request.error);
   }
 

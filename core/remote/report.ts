@@ -11,17 +11,17 @@ export class RemoteReport {
   }
 
   lost(why: string): void {
-    this.log.warn({ leg: this.leg, why }, 'a connection of the remote leg is lost');
+    this.log.warn({ leg: this.leg, why }, 'lost a connection to the remote leg');
   }
 
   givenUp(why: string, mayHaveLost: boolean): void {
     const what = mayHaveLost
-      ? 'remote leg given up: writes that were not flushed may be lost'
-      : 'remote leg given up';
+      ? 'giving up on the remote leg; unflushed writes may be lost'
+      : 'giving up on the remote leg';
     this.log.error({ leg: this.leg, why }, what);
   }
 
   isBack(): void {
-    this.log.info({ leg: this.leg }, 'the remote leg is back');
+    this.log.info({ leg: this.leg }, 'the remote leg is reachable again');
   }
 }

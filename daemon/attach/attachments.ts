@@ -74,7 +74,10 @@ export class Attachments {
     const { recordPath, blocks, log } = this.options;
     if (recordPath === null) return;
     for (const attached of readRecord(recordPath, blocks.bootId)) {
-      log.info({ device: attached.name, nbd: nbdPath(attached.index) }, 'attached before');
+      log.info(
+        { device: attached.name, nbd: nbdPath(attached.index) },
+        'restoring an existing attachment',
+      );
       this.keep(attached);
     }
   }
@@ -124,7 +127,10 @@ export class Attachments {
       const device = nbdPath(index);
       if (errno === ERRNO.OK) attached.push(device);
       else if (errno !== undefined) {
-        warnings.push(`${device} keeps its size: netlink says ${errnoName(errno)}; attach it anew`);
+        warnings.push(
+          `cannot resize ${device}: netlink returned ${errnoName(errno)}. Detach ` +
+            'the device and attach it again to apply the new size',
+        );
       }
     }
     return { attached, warnings };
@@ -151,16 +157,17 @@ export class Attachments {
   async attach(request: AttachRequest): Promise<AttachReport> {
     const { name } = request;
     const exported = this.options.exports.list().find((one) => one.name === name);
-    if (exported === undefined) throw new ControlError('no-device', `no running device ${name}`);
+    if (exported === undefined)
+      throw new ControlError('no-device', `device ${name} does not exist or is not running`);
     const wanted = wantedIndex(request.device);
     checkNumbers(request);
     const [already] = this.of(name);
     if (already !== undefined) {
       // Two page caches upon one device would not know of each other.
-      throw new ControlError('exists', `device ${name} is attached as ${already} already`);
+      throw new ControlError('exists', `device ${name} is already attached as ${already}`);
     }
     if (this.attaching.has(name)) {
-      throw new ControlError('busy', `device ${name} is being attached`);
+      throw new ControlError('busy', `device ${name} is already being attached`);
     }
     this.refuseByHand((one) => one.name === name);
     this.attaching.add(name);
@@ -208,9 +215,11 @@ export class Attachments {
   }
 
   private notAttached(target: string): string {
-    if (target.startsWith('/')) return `${target}: no device of this daemon`;
+    if (target.startsWith('/')) return `${target} is not attached to a device of this daemon`;
     const isKnown = this.options.exports.list().some(({ name }) => name === target);
-    return isKnown ? `device ${target} is not attached` : `no running device ${target}`;
+    return isKnown
+      ? `device ${target} is not attached`
+      : `device ${target} does not exist or is not running`;
   }
 
   /** A device that is removed by force takes its nbd devices along: their I/O fails. */
@@ -257,7 +266,10 @@ export class Attachments {
     try {
       writeRecord(recordPath, blocks.bootId, attached);
     } catch (error) {
-      log.error({ path: recordPath, reason: reasonOf(error) }, 'attachments are not on record');
+      log.error(
+        { path: recordPath, reason: reasonOf(error) },
+        'cannot save the list of attachments',
+      );
     }
   }
 
@@ -288,7 +300,8 @@ export class Attachments {
       const last = indexes.at(-1) ?? 0;
       throw new ControlError(
         'no-device',
-        `${nbdPath(index)} does not exist; the last is ${nbdPath(last)} (nbds_max of the module)`,
+        `${nbdPath(index)} does not exist: the last nbd device is ${nbdPath(last)}. For ` +
+          'more devices, raise the nbds_max parameter of the nbd module',
       );
     }
     if (!isFree(index)) throw new ControlError('busy', `${nbdPath(index)} is in use`);
@@ -330,7 +343,11 @@ export class Attachments {
       rmSync(folder, { recursive: true, force: true });
     }
     const pid = blocks.pidOf(index);
-    if (pid === null) throw new ControlError('io', 'nbd-client said yes, but nothing is connected');
+    if (pid === null)
+      throw new ControlError(
+        'io',
+        'nbd-client reported success, but the nbd device is not connected',
+      );
     const deadSeconds = request.deadSeconds ?? DEAD_SECONDS;
     const sizeBytes = blocks.sizeBytesOf(index);
     const { name } = exported;
@@ -341,7 +358,9 @@ export class Attachments {
   private giveTimeouts({ index, timeoutSeconds, deadSeconds }: AttachedDevice): string | null {
     const errno = this.options.reconfigure({ index, timeoutSeconds, deadSeconds });
     if (errno === ERRNO.OK) return null;
-    const warning = `${nbdPath(index)} will not survive a restart of the daemon: netlink says ${errnoName(errno)}`;
+    const warning =
+      `${nbdPath(index)} will not survive a restart of the daemon: cannot set ` +
+      `its timeouts (netlink returned ${errnoName(errno)})`;
     this.options.log.warn({ nbd: nbdPath(index), errno: errnoName(errno) }, warning);
     return warning;
   }
@@ -349,7 +368,7 @@ export class Attachments {
   private refuseIfUsed(index: number): void {
     const users = this.options.blocks.usersOf(index);
     if (users.length === 0) return;
-    throw new ControlError('busy', `${nbdPath(index)} is ${users.join(', ')}`);
+    throw new ControlError('busy', `${nbdPath(index)} is in use (${users.join(', ')})`);
   }
 
   /** Holds the device exclusively meanwhile: nobody can mount what is going away. */
@@ -362,15 +381,19 @@ export class Attachments {
       // Not for writing: when a writer closes a disk udev reads it again, and this one is gone by then.
       file = await open(path, constants.O_RDONLY | constants.O_EXCL);
     } catch (error) {
-      if (codeOf(error) !== 'EBUSY') throw new ControlError('io', `${path}: ${reasonOf(error)}`);
-      throw new ControlError('busy', `${path} is in use: mounted somewhere, or held by a device`);
+      if (codeOf(error) !== 'EBUSY')
+        throw new ControlError('io', `cannot open ${path}: ${reasonOf(error)}`);
+      throw new ControlError(
+        'busy',
+        `${path} is in use: it is mounted, or held open by another device`,
+      );
     }
     try {
       await file.sync();
       await this.disconnect(attached);
     } catch (error) {
       if (error instanceof ControlError) throw error;
-      throw new ControlError('io', `${path}: ${reasonOf(error)}`);
+      throw new ControlError('io', `cannot detach ${path}: ${reasonOf(error)}`);
     } finally {
       await file.close();
     }

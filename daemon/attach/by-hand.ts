@@ -35,5 +35,5 @@ export function attachedByHand(
 /** Ours would come between, or take away what is not ours. */
 export function byHandWords({ index, name }: ByHand): string {
   const device = nbdPath(index);
-  return `device ${name} is attached as ${device}, by hand: nbd-client -d ${device} detaches it`;
+  return `device ${name} was attached manually as ${device}. To detach it, run: nbd-client -d ${device}`;
 }

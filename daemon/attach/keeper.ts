@@ -74,7 +74,7 @@ export class Keeper {
       this.options.changed();
     } else {
       const fields = { device: name, nbd: nbdPath(index), errno: errnoName(errno) };
-      this.options.log.warn(fields, 'keeps its old size');
+      this.options.log.warn(fields, 'cannot resize the nbd device');
     }
     return errno;
   }
@@ -111,18 +111,24 @@ export class Keeper {
       const sizeBytes = sizeNow();
       if (links.length < missing || this.stopped || sizeBytes === undefined) return 'again';
       if (sizeBytes < this.attached.sizeBytes) {
-        log.error({ device: name, nbd, sizeBytes }, 'not connected again: it is smaller now');
+        log.error(
+          { device: name, nbd, sizeBytes },
+          'cannot reconnect the nbd device, because the export has shrunk',
+        );
         return 'over';
       }
       const { timeoutSeconds, deadSeconds } = attached;
       const sockets = links.map(({ fd }) => fd);
       const errno = options.reconfigure({ index, timeoutSeconds, deadSeconds, sockets });
       if (errno !== ERRNO.OK) {
-        log.error({ device: name, nbd, errno: errnoName(errno) }, 'not connected again');
+        log.error(
+          { device: name, nbd, errno: errnoName(errno) },
+          'cannot reconnect the nbd device',
+        );
         return errno === ERRNO.EPERM ? 'over' : 'again';
       }
       this.connectedAtMs = performance.now();
-      log.info({ device: name, nbd, connections: missing }, 'connected again');
+      log.info({ device: name, nbd, connections: missing }, 'reconnected the nbd device');
       if (sizeBytes > this.attached.sizeBytes) this.tellSize(sizeBytes);
       return 'done';
     } finally {

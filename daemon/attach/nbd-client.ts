@@ -11,10 +11,11 @@ const SBIN = ['/usr/local/sbin', '/usr/sbin', '/sbin', '/usr/bin', '/bin'];
 
 const CAP_SYS_ADMIN = 21;
 
-export const NO_NBD_CLIENT = 'nbd-client is not installed: apt-get install nbd-client';
+export const NO_NBD_CLIENT =
+  'nbd-client is not installed. To install it, run: apt-get install nbd-client';
 export const NO_MODULE =
-  'the kernel has no nbd: "modprobe nbd" loads the module, if this kernel has it';
-export const NO_RIGHTS = 'this needs CAP_SYS_ADMIN: run dmiod as root';
+  'the nbd kernel module is not loaded. If this kernel provides it, run: modprobe nbd';
+export const NO_RIGHTS = 'attach and detach require CAP_SYS_ADMIN. Run dmiod as root';
 
 export interface ConnectPlan {
   readonly index: number;
@@ -54,8 +55,9 @@ export async function nbdClient(args: readonly string[], limitMs: number): Promi
   if (program === undefined) throw new ControlError('unsupported', NO_NBD_CLIENT);
   const { code, words } = await runToEnd(program, args, limitMs);
   if (code === 0) return;
-  const what = code === null ? `did not end within ${limitMs / 1000} s` : `failed with ${code}`;
-  throw new ControlError('io', `nbd-client ${what}: ${words === '' ? 'no word why' : words}`);
+  const what =
+    code === null ? `did not finish within ${limitMs / 1000} s` : `failed with exit code ${code}`;
+  throw new ControlError('io', `nbd-client ${what}: ${words === '' ? 'no error output' : words}`);
 }
 
 interface Ended {

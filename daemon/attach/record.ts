@@ -46,7 +46,7 @@ export function linkRecord(runtimeFolder: string | undefined, stateFolder: strin
   } catch (error) {
     log.warn(
       { path: link, reason: reasonOf(error) },
-      'uninstalling will not find what is attached',
+      'cannot link the list of attachments; the uninstaller will not detect attached devices',
     );
   }
 }

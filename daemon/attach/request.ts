@@ -28,10 +28,16 @@ export function wantedIndex(device: string | undefined): number | undefined {
 /** @throws ControlError bad-argument */
 export function checkNumbers({ connections, timeoutSeconds, deadSeconds }: AttachRequest): void {
   if (connections < 1 || connections > MAX_CONNECTIONS) {
-    throw new ControlError('bad-argument', `connections ${connections}: 1 to ${MAX_CONNECTIONS}`);
+    throw new ControlError(
+      'bad-argument',
+      `the number of connections must be from 1 to ${MAX_CONNECTIONS}, got ${connections}`,
+    );
   }
   for (const seconds of [timeoutSeconds, deadSeconds]) {
     if (seconds === undefined || (seconds >= 1 && seconds <= MAX_SECONDS)) continue;
-    throw new ControlError('bad-argument', `time-out ${seconds}: 1 to ${MAX_SECONDS} seconds`);
+    throw new ControlError(
+      'bad-argument',
+      `the timeout must be from 1 to ${MAX_SECONDS} seconds, got ${seconds}`,
+    );
   }
 }

@@ -48,7 +48,11 @@ export function requestOfConfig(name: string, config: DeviceConfig): DeviceReque
     metadata: 'start-or-new',
     content: assumeClean
       ? { kind: 'take' }
-      : { kind: 'refuse', remedy: 'assume-clean = true takes legs that are copies of each other' },
+      : {
+          kind: 'refuse',
+          remedy:
+            'creating the mirror could overwrite it. If the legs are identical copies, set assume-clean = true',
+        },
   };
 }
 
@@ -63,7 +67,10 @@ export function planOf(
 ): DeviceRequest | DeviceRecord {
   if (found === undefined) {
     if (config !== undefined) return requestOfConfig(name, config);
-    throw new ControlError('bad-config', `device ${name} is neither configured nor on record`);
+    throw new ControlError(
+      'bad-config',
+      `device ${name} is neither in the config file nor in the state directory`,
+    );
   }
   const { record, damage } = found;
   if (record === null) throw new ControlError('bad-config', damage ?? 'unknown');
@@ -113,8 +120,11 @@ export function differenceOf(
   // A device of another kind has its legs by another key.
   const isOfLegs = KINDS.some((kind) => wrong.includes(kind));
   const real = isOfLegs ? [...new Set([...KINDS, ...wrong])] : wrong;
-  const both = `the config file says ${inWords(config, wrong)}, the device has ${inWords(settings, real)}`;
-  return `${both}: the file counts when a device is made, later dmio leg, resize and reload change it`;
+  const both = `the config file specifies ${inWords(config, wrong)}, but the device has ${inWords(settings, real)}`;
+  return (
+    `${both}. These settings apply only when the device is created. To change an ` +
+    'existing device, use dmio leg, dmio resize or dmio reload'
+  );
 }
 
 const COMPARED = [...KINDS, 'size', 'log', 'metadata', 'write-mostly'] as const;

@@ -27,7 +27,7 @@ export const TLS_WORDS = ['off', 'selective', 'required'] as const;
 export type TlsWord = (typeof TLS_WORDS)[number];
 
 const ruleList = z.array(
-  z.string({ error: `expected rules: ${RULE_FORMAT}` }).superRefine((text, context) => {
+  z.string({ error: `expected a rule: ${RULE_FORMAT}` }).superRefine((text, context) => {
     const problem = ruleError(text);
     if (problem !== undefined) context.addIssue(problem);
   }),
@@ -54,7 +54,7 @@ const arena = z
     return z.NEVER;
   });
 
-const MEMORY_FORMAT = `${SIZE_FORMAT}, of at least 64KiB`;
+const MEMORY_FORMAT = `${SIZE_FORMAT}, at least 64KiB`;
 const memory = z
   .union([z.string(), z.int()], { error: `expected ${MEMORY_FORMAT}` })
   .transform((given, context) => {
@@ -83,7 +83,7 @@ export const NETWORK_KEYS = {
     .superRefine((given, context) => {
       if (given.mode === 'off') return;
       if (given.certificates === undefined && given['psk-file'] === undefined) {
-        context.addIssue('expected certificates = FOLDER or psk-file = FILE');
+        context.addIssue('expected certificates = DIR or psk-file = FILE');
       }
     })
     .optional(),
@@ -135,7 +135,7 @@ const KNOWN_BY: Readonly<Record<'subject' | 'psk', readonly TlsNeed[]>> = {
       inFile: 'verify-clients = true',
       option: '--tls-verify-clients',
     },
-    { key: 'certificates', inFile: 'certificates = FOLDER', option: '--tls-certificates DIR' },
+    { key: 'certificates', inFile: 'certificates = DIR', option: '--tls-certificates DIR' },
   ],
   psk: [{ key: 'psk-file', inFile: 'psk-file = FILE', option: '--tls-psk FILE' }],
 };
@@ -159,7 +159,7 @@ export function refuseIdleRules(
     for (const [i, rule] of (rules[key] ?? []).entries()) {
       const missing = missingFor(rule, tls);
       if (missing === undefined) continue;
-      const message = `it needs TLS, and ${missing.inFile} in [tls]; else it matches nobody`;
+      const message = `this rule can never match unless TLS is enabled with ${missing.inFile} in [tls]`;
       context.addIssue({ code: 'custom', path: [...path, key, i], message });
     }
   }
@@ -244,8 +244,8 @@ export function plainTcpProblem(
   }
   if (tls?.mode === 'required' || isAllowed === true) return undefined;
   return (
-    `${address.host} is reachable from other machines, and TLS is not required: ` +
-    'require it, or say allow-plain-tcp (config: allow-plain-tcp = true; command line: --allow-plain-tcp)'
+    `${address.host} is reachable from other hosts, but TLS is not required. Require TLS, or allow ` +
+    'unencrypted connections with --allow-plain-tcp (in the config file: allow-plain-tcp = true)'
   );
 }
 
@@ -253,8 +253,8 @@ export function plainTcpProblem(
 export function remoteMetricsProblem(host: string): string | undefined {
   if (isLoopback(host)) return undefined;
   return (
-    `${host} is reachable from other machines, and anybody there could read the metrics page: if that is meant, ` +
-    'say allow-remote-metrics (config: allow-remote-metrics = true; command line: --allow-remote-metrics)'
+    `${host} is reachable from other hosts, and the metrics page has no authentication. To allow this, ` +
+    'use --allow-remote-metrics (in the config file: allow-remote-metrics = true)'
   );
 }
 

@@ -53,7 +53,7 @@ const sizeBytes = z
     const bytes = parseSize(String(given));
     if (bytes === undefined) context.addIssue(`expected ${SIZE_FORMAT}`);
     else if (bytes === 0 || bytes % SECTOR_SIZE !== 0) {
-      context.addIssue(`expected a multiple of ${SECTOR_SIZE} bytes above 0`);
+      context.addIssue(`expected a positive multiple of ${SECTOR_SIZE} bytes`);
     } else return bytes;
     return z.NEVER;
   });
@@ -69,7 +69,7 @@ const leg = path.superRefine((given, context) => {
 
 const legs = z.array(path, { error: 'expected an array of legs' }).superRefine((given, context) => {
   const twice = given.find((leg, i) => given.indexOf(leg) !== i);
-  const named = twice === undefined ? undefined : `leg ${JSON.stringify(twice)} is named twice`;
+  const named = twice === undefined ? undefined : `leg ${JSON.stringify(twice)} is specified twice`;
   const problem = legsError(given) ?? legNameError(given) ?? named;
   if (problem !== undefined) context.addIssue(problem);
 });
@@ -82,7 +82,9 @@ const tableLines = z
       const number = numberedLegOf(text);
       if (problem !== undefined) context.addIssue(problem);
       else if (number !== undefined) {
-        context.addIssue(`a device called ${number}: write its path (of a file here: ./${number})`);
+        context.addIssue(
+          `ambiguous device ${number}: specify a path (for a file in this directory: ./${number})`,
+        );
       }
     } catch (error) {
       if (!(error instanceof ControlError)) throw error;
@@ -158,7 +160,11 @@ const device = z
     const [kind] = kinds;
     for (const key of MIRROR_KEYS) {
       if (given[key] !== undefined && kind !== undefined && kind !== 'mirror') {
-        context.addIssue({ code: 'custom', path: [key], message: 'only a mirror has it' });
+        context.addIssue({
+          code: 'custom',
+          path: [key],
+          message: 'this key is only valid for a mirror',
+        });
       }
     }
     const named = given.mirror ?? (given.linear === undefined ? undefined : [given.linear]);
@@ -179,22 +185,26 @@ const device = z
     const policy = parseReadPolicy(given['read-policy'] ?? '');
     const count = given.mirror?.length ?? 0;
     if (policy?.kind === 'prefer' && kind === 'mirror' && policy.leg >= count) {
-      const message = `the legs are 0 to ${count - 1}`;
+      const message = `the leg number must be from 0 to ${count - 1}`;
       context.addIssue({ code: 'custom', path: ['read-policy'], message });
     }
     if (given.size !== undefined && kind === 'table') {
-      context.addIssue({ code: 'custom', path: ['size'], message: 'a table says its own size' });
+      context.addIssue({
+        code: 'custom',
+        path: ['size'],
+        message: 'not valid with a table, which defines its own size',
+      });
     }
     const isExternal = given.metadata?.startsWith('external:') === true;
     if (isExternal && given.log !== undefined && given.log !== 'native') {
-      const message = 'only the native log has metadata';
+      const message = 'external metadata requires the native log';
       context.addIssue({ code: 'custom', path: ['metadata'], message });
     }
     const { size, 'region-size': regionSize } = given;
     if (size !== undefined && regionSize !== undefined) {
       const isLonger = regionSize > size;
       const message = isLonger
-        ? `more than the ${size} bytes of the device`
+        ? `exceeds the size of the device (${size} bytes)`
         : regionCountError(size, regionSize);
       if (message !== undefined) {
         context.addIssue({ code: 'custom', path: ['region-size'], message });
@@ -226,7 +236,7 @@ const hooks = z.strictObject(
       })
       .min(1, { error: 'expected a program and its arguments' })
       .refine(([program = '']) => program.startsWith('/'), {
-        error: 'the program is wanted with its whole path',
+        error: 'the program must be an absolute path',
       }),
     events: z
       .array(z.enum(EVENT_KINDS, { error: `expected one of ${EVENT_KINDS.join(', ')}` }), {
@@ -241,7 +251,7 @@ const hooks = z.strictObject(
   { error: 'expected a table: [hooks]' },
 );
 
-const MODE_FORMAT = 'expected what chmod would take, as a string: "0660"';
+const MODE_FORMAT = 'expected an octal mode as a string, such as "0660"';
 const socketMode = z
   .string({ error: MODE_FORMAT })
   .regex(/^0?[0-7]{3}$/, { error: MODE_FORMAT })
@@ -288,7 +298,7 @@ export const configSchema = z
     if ((given.tls?.mode ?? 'off') !== 'off') return;
     for (const [name, { tls }] of Object.entries(given.device)) {
       if (tls === undefined) continue;
-      const message = 'TLS is off: say mode = "selective" or "required" in [tls]';
+      const message = 'TLS is disabled. Set mode = "selective" or "required" in [tls]';
       context.addIssue({ code: 'custom', path: ['device', name, 'tls'], message });
     }
   })
@@ -307,7 +317,7 @@ export const configSchema = z
     for (const [name, { mirror, linear }] of Object.entries(device)) {
       if (!(mirror ?? [linear]).includes(`dm:${name}`)) continue;
       const path = ['device', name, mirror === undefined ? 'linear' : 'mirror'];
-      context.addIssue({ code: 'custom', path, message: 'a device cannot stand on itself' });
+      context.addIssue({ code: 'custom', path, message: 'a device cannot use itself as a leg' });
     }
   });
 

@@ -29,7 +29,7 @@ export function parseTomlText(text: string): TomlDocument {
     program = parseTOML(text, { tomlVersion: '1.0' });
   } catch (error) {
     if (!(error instanceof ParseError)) throw error;
-    throw errorAt(text, lineOfMistake(text, error), `not TOML: ${lowerFirst(error.message)}`);
+    throw errorAt(text, lineOfMistake(text, error), `invalid TOML: ${lowerFirst(error.message)}`);
   }
   const lines = new Map<string, number>();
   for (const node of program.body[0].body) {
@@ -48,7 +48,7 @@ function errorAt(text: string, line: number, why: string): TomlError {
   const bare = /^(\s*([\w.-]+)\s*=)\s*([^\s"'[{#][^"'#]*?)?\s*(#.*)?$/.exec(lines[line - 1] ?? '');
   const [, start = '', key = '', value = ''] = bare ?? [];
   if (bare === null || isToml(`x = ${value}`)) return new TomlError(line, why);
-  const words = value === '' ? 'no value' : `text has quotes: "${value}"`;
+  const words = value === '' ? 'the value is missing' : `a string must be quoted: "${value}"`;
   const quoted = lines.with(line - 1, `${start} "${value}"`).join('\n');
   return new TomlError(line, `key "${key}": ${words}`, quoted);
 }

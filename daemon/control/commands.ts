@@ -54,8 +54,11 @@ const COMMANDS: Commands = {
     // It may have no connection now, and be mounted.
     const [attached] = force === true ? [] : attachments.of(name);
     if (attached !== undefined) {
-      const remedy = `dmio detach ${name} first; --force removes it all the same`;
-      throw new ControlError('busy', `device ${name} is attached as ${attached}: ${remedy}`);
+      const remedy = `To remove it anyway, use --force. To detach it first, run: dmio detach ${name}`;
+      throw new ControlError(
+        'busy',
+        `cannot remove device ${name}: it is attached as ${attached}. ${remedy}`,
+      );
     }
     const last = await manager.remove(name, force === true, () => attachments.drop(name));
     removed();
@@ -249,7 +252,7 @@ async function assemble(
   { legs: paths, name: asked, force, metadata, onPeerLoss, cwd, restart }: CommandArgs<'assemble'>,
   { manager, uriOf }: CommandContext,
 ): Promise<CommandResults['assemble']> {
-  if (paths.length === 0) throw new ControlError('bad-argument', 'no leg is given');
+  if (paths.length === 0) throw new ControlError('bad-argument', 'no legs were specified');
   for (const leg of paths) refuseRelative(leg);
   const { device, leftOut } = await manager.assemble(paths, asked ?? null, {
     force: force === true,
@@ -259,7 +262,7 @@ async function assemble(
   });
   const { name } = device;
   const [status] = await manager.status(name);
-  if (status === undefined) throw new ControlError('no-device', `no device ${name}`);
+  if (status === undefined) throw new ControlError('no-device', `device ${name} does not exist`);
   const { sizeBytes } = device.exported;
   return {
     name,
@@ -297,7 +300,7 @@ function refuseRelative(leg: string): void {
   const problem = legsError([leg, leg]);
   if (problem !== undefined) throw new ControlError('bad-argument', problem);
   if (isLegUri(leg) || resolve(leg) === leg) return;
-  throw new ControlError('bad-argument', `leg ${leg}: an absolute path is wanted`);
+  throw new ControlError('bad-argument', `leg ${leg}: expected an absolute path`);
 }
 
 function requestOf(args: CommandArgs<'create'>): DeviceRequest {
@@ -310,7 +313,7 @@ function requestOf(args: CommandArgs<'create'>): DeviceRequest {
     assumeClean: args.assumeClean === true,
     readOnly: args.readOnly === true,
     mayCreate: true,
-    createHint: '--size S makes it',
+    createHint: 'to create it, use --size SIZE',
     content: force === true ? { kind: 'take' } : refusalOf(args),
     metadata: 'new',
   };
@@ -319,10 +322,10 @@ function requestOf(args: CommandArgs<'create'>): DeviceRequest {
 /** Legs that are called equal, and tables, which may call them so, are not always copied. */
 function refusalOf({ assumeClean, table }: CommandArgs<'create'>): DeviceRequest['content'] {
   const verb = assumeClean === true || table !== undefined ? 'may' : 'would';
-  const force = '--force takes it all the same';
+  const force = 'To continue anyway, use --force';
   return {
     kind: 'refuse',
-    remedy: `the first leg ${verb} be copied over it; ${force}`,
-    remedyOfFirst: `it is the first leg: its data stays, and ${verb} be copied over the others; ${force}`,
+    remedy: `the first leg ${verb} be copied over it. ${force}`,
+    remedyOfFirst: `as the first leg, it keeps its data, which ${verb} be copied over the other legs. ${force}`,
   };
 }

@@ -69,7 +69,9 @@ export class ControlServer {
     const control = new ControlServer(path, log, handle);
     await new Promise<void>((ready, failed) => {
       control.server.once('error', (error) => {
-        failed(new ControlError('io', `control socket ${path}: ${reasonOf(error)}`));
+        failed(
+          new ControlError('io', `cannot listen on control socket ${path}: ${reasonOf(error)}`),
+        );
       });
       control.server.listen(path, ready);
     });
@@ -110,7 +112,10 @@ export class ControlServer {
     const lines = new LineReader(MAX_REQUEST_BYTES, (line) => {
       if (isLast) return;
       if (underWay >= MAX_REQUESTS_EACH) {
-        const error = new ControlError('busy', `over ${MAX_REQUESTS_EACH} requests at once`);
+        const error = new ControlError(
+          'busy',
+          `too many concurrent requests on this connection (maximum ${MAX_REQUESTS_EACH})`,
+        );
         send({ id: idOfLine(line), error: replyErrorOf(error) });
         return;
       }
@@ -132,7 +137,10 @@ export class ControlServer {
     socket.on('drain', () => socket.resume());
     socket.on('data', (text: string) => {
       if (lines.push(text)) return;
-      const error = new ControlError('bad-request', `a line over ${MAX_REQUEST_BYTES} bytes`);
+      const error = new ControlError(
+        'bad-request',
+        `the request is too long (maximum ${MAX_REQUEST_BYTES} bytes)`,
+      );
       send({ id: null, error: replyErrorOf(error) });
       socket.destroySoon();
     });

@@ -54,7 +54,7 @@ export class AbsentAtStart {
     this.see(name, late).catch((error: unknown) => {
       this.options.log.error(
         { device: name, why: reasonOf(error) },
-        'late legs are not waited for',
+        'stopped waiting for legs that were missing at startup',
       );
     });
   }
@@ -103,7 +103,7 @@ export class AbsentAtStart {
       }
     } catch (error) {
       if (isGone()) return;
-      log.warn({ device: name, leg, why: reasonOf(error) }, 'leg does not come back');
+      log.warn({ device: name, leg, why: reasonOf(error) }, 'cannot re-add the leg');
     }
   }
 }

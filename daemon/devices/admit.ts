@@ -112,7 +112,7 @@ export class Admissions {
       stack: null,
       readOnly: false,
       createBytes: create ? bytesOfSectors(place?.startSector ?? 0) + sizeBytes : null,
-      createHint: as === 'moved' ? '' : '--create makes it',
+      createHint: as === 'moved' ? '' : 'to create it, use --create',
       mayBeMissing: false,
       ...detached,
     });
@@ -152,9 +152,10 @@ export class Admissions {
   private async refuseContent(path: string, was: LegKey): Promise<void> {
     const { name, runner, legs } = this.work;
     const member = await this.member();
-    if (member === undefined) throw new ControlError('busy', `${name} has no leg in sync now`);
+    if (member === undefined)
+      throw new ControlError('busy', `device ${name} currently has no in-sync leg`);
     const device = legs.blockAt(member);
-    assert(device !== undefined, 'a leg in sync that is not open');
+    assert(device !== undefined, 'an in-sync leg is not open');
     const ours = legInUse(runner, member, device);
     // People name exports, so the name tells; the kernel numbers disks anew: that of one without a key does not.
     const isSame = isLegUri(path) || (was !== '' && was === legs.keys.get(path));
@@ -171,7 +172,7 @@ export class Admissions {
       await makeRoomAs(await mirrorOf(this.work), legs, path);
     }
     const block = legs.blockAt(path);
-    assert(block !== undefined, 'a leg to be that is not open');
+    assert(block !== undefined, 'the new leg is not open');
     const device = { name: block.name, sectors: block.sectors, limits: block.limits };
     const replaces = typeof as === 'object' ? as.replaces : null;
     await runner.call('check-leg', { leg, replaces, device });
@@ -197,8 +198,8 @@ export class Admissions {
     await legs.claim(path, force);
     if (force || owner?.isConnected !== true || owner.id === legs.writer.id) return;
     // It may have written there since we looked.
-    const taken = `leg ${path} was taken from host ${owner.host} just now`;
-    throw new ControlError('busy', `${taken}; try again`);
+    const taken = `leg ${path} was just taken over from host ${owner.host}, which may have written to it`;
+    throw new ControlError('busy', `${taken}. Run the command again`);
   }
 
   /** The device file lists it first. */
@@ -214,7 +215,7 @@ export class Admissions {
       await list?.add({ uuid, path, startSector: 0, deviceSectors: sectors });
       return this.told(path, runner.call('add-leg', { ...as, uuid, device: legs.openLegOf(path) }));
     }
-    assert(leg !== null, 'a leg that is neither new nor known');
+    assert(leg !== null, 'the leg is neither new nor known');
     if (as === 'moved' && found?.kind === 'superblock') {
       const { legUuid: uuid, deviceSectors } = found.superblock;
       await list?.add({ uuid, path, startSector: 0, deviceSectors });
@@ -242,8 +243,8 @@ async function inTime(path: string, looking: Promise<Accepted>): Promise<Accepte
   if (lowerNameOf(path) === undefined) return looking;
   const accepted = await Promise.race([looking, sleep(DRAIN_MS, null, { ref: false })]);
   if (accepted !== null) return accepted;
-  const late = `leg ${path} has not answered for ${DRAIN_MS / 1000} s`;
-  throw new ControlError('busy', `${late}; try again later`);
+  const late = `leg ${path} has not responded for ${DRAIN_MS / 1000} s`;
+  throw new ControlError('busy', `${late}. Try again later`);
 }
 
 /** What has a leg's name now may be somebody's whose marks nobody here knows. */
@@ -251,8 +252,8 @@ function onlyByOperator(name: string, path: string, verdict: 'other' | 'unknown'
   const [device, leg] = [shellWord(name), shellWord(path)];
   return new ControlError(
     'would-lose-data',
-    `leg ${path} ${verdict === 'other' ? 'is' : 'may be'} another file or disk than the leg that was there; ` +
-      `dmio leg re-add ${device} ${leg} --force overwrites it, ` +
-      `dmio leg replace ${device} ${leg} NEW goes on without it`,
+    `leg ${path} ${verdict === 'other' ? 'is not' : 'may not be'} the file or disk that was ` +
+      `previously at this path. To overwrite it, run: dmio leg re-add ${device} ${leg} --force. To ` +
+      `use another leg instead, run: dmio leg replace ${device} ${leg} NEW`,
   );
 }

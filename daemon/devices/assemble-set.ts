@@ -97,13 +97,19 @@ async function planFromMetadata(
   }
   const blocks = legs.blocksAt(paths);
   if (blocks.size === 0) {
-    throw new ControlError('no-leg', `no leg is left: ${[...legs.missing.values()].join('; ')}`);
+    throw new ControlError(
+      'no-leg',
+      `no usable leg was found: ${[...legs.missing.values()].join('; ')}`,
+    );
   }
   const plan = await planNative(blocks, { setUuid: null, record: null });
   const [stranger] = excludedOf(plan);
   if (stranger !== undefined && !force) {
     const { path, reason } = stranger;
-    throw new ControlError('would-lose-data', `leg ${path}: ${reason}; --force leaves it out`);
+    throw new ControlError(
+      'would-lose-data',
+      `cannot use leg ${path}: ${reason}. To assemble without it, use --force`,
+    );
   }
   return plan;
 }
@@ -144,19 +150,19 @@ async function knownThere(
 ): Promise<Superblock> {
   const word = setInFolder(folder, paths);
   if (word === null) {
-    const names = `${paths.join(', ')}; legs are known by the paths they had`;
-    throw new ControlError('bad-leg', `${folder} has no mirror of ${names}`);
+    const names = `${paths.join(', ')}. With external metadata, specify each leg by its original path`;
+    throw new ControlError('bad-leg', `${folder} contains no mirror state file for ${names}`);
   }
   const ours = legsIn(word, paths);
   const strangers = paths.filter((path) => !ours.includes(path));
   const [stranger] = strangers;
   if (stranger !== undefined && !force) {
-    const why = `is no leg of mirror ${word.setName}; --force leaves it out`;
+    const why = `does not belong to mirror ${word.setName}. To assemble without it, use --force`;
     throw new ControlError('would-lose-data', `leg ${stranger} ${why}`);
   }
   for (const path of strangers) {
     await legs.closeOne(path);
-    legs.missing.set(path, `is no leg of mirror ${word.setName}`);
+    legs.missing.set(path, `does not belong to mirror ${word.setName}`);
   }
   return word;
 }

@@ -30,12 +30,13 @@ export function notInSyncOf(mirror: MirrorRecord | null): RemoveReport['notInSyn
  */
 export async function refuseInUse(device: Device, force: boolean): Promise<void> {
   const { name, holder, connections } = device;
-  if (holder !== null) throw new ControlError('busy', `device ${name} is a leg of ${holder}`);
+  if (holder !== null)
+    throw new ControlError('busy', `device ${name} is in use as a leg of ${holder}`);
   if (connections > 0 && !force) {
     const clients = `${connections} client connection${connections === 1 ? '' : 's'}`;
     throw new ControlError(
       'busy',
-      `device ${name} has ${clients}; --force removes it all the same`,
+      `cannot remove device ${name}: it has ${clients}. To remove it anyway, use --force`,
     );
   }
   await refuseHeld(device);
@@ -63,7 +64,8 @@ export class ClosingDevices {
     if (!this.going.has(name)) return;
     throw new ControlError(
       'busy',
-      `device ${name} was removed with requests under way, and its legs have not answered yet`,
+      `device ${name} was removed with requests in flight, and its legs ` +
+        'have not completed them yet. Wait until they have',
     );
   }
 
@@ -85,7 +87,7 @@ export class ClosingDevices {
       if (await Promise.race([free, patience])) return;
     }
     // What was acknowledged is safe; where requests of clients are under way the record says "not clean".
-    this.log.warn({ device: name }, 'device stopped with requests under way');
+    this.log.warn({ device: name }, 'device stopped with requests in flight');
   }
 
   /** Fulfilled when its legs do not get on, or nobody can tell. */
@@ -113,7 +115,7 @@ export class ClosingDevices {
     try {
       await device.letGo();
     } catch (error) {
-      this.log.error({ device: name, why: reasonOf(error) }, 'legs are not let go of');
+      this.log.error({ device: name, why: reasonOf(error) }, 'cannot close the legs');
     }
     this.going.delete(name);
     return true;
@@ -133,7 +135,7 @@ export async function wake(device: Device, log: Log): Promise<void> {
     await resume(device);
   });
   const told = awake.catch((error: unknown) => {
-    log.error({ device: device.name, why: reasonOf(error) }, 'cannot be resumed');
+    log.error({ device: device.name, why: reasonOf(error) }, 'cannot resume the device');
   });
   await inTime(told);
 }

@@ -106,7 +106,8 @@ function nativeTable(
     );
     throw new ControlError(
       'bad-leg',
-      `leg ${name} has ${bytesOfSectors(has)} bytes, too small for the metadata of the native log; ${withoutRoom(request)}`,
+      `leg ${name} (${bytesOfSectors(has)} bytes) is too small for the ` +
+        `metadata of the native log; ${withoutRoom(request)}`,
     );
   }
   return mirrorTable(
@@ -134,17 +135,20 @@ function refuseUnfit(request: DeviceRequest, table: string, legs: Blocks): void 
   for (const [name, { sectors: has, limits }] of legs) {
     if (limits.logicalBlockSize > MAX_LOGICAL_BLOCK) {
       const way =
-        request.mirror === undefined ? '' : `; ${saidAs(request, 'log', 'core')} takes longer ones`;
+        request.mirror === undefined
+          ? ''
+          : `. For larger blocks, use ${saidAs(request, 'log', 'core')}`;
       throw new ControlError(
         'bad-leg',
-        `leg ${name} has blocks of ${limits.logicalBlockSize} bytes, the native log takes ${MAX_LOGICAL_BLOCK} at most${way}`,
+        `leg ${name} has a logical block size of ${limits.logicalBlockSize} bytes, but ` +
+          `the native log supports at most ${MAX_LOGICAL_BLOCK}${way}`,
       );
     }
     if (has < sectors) throw tooSmall(name, has, sectors);
     if (mapSectorOf(has, regions) >= sectors) continue;
     const wanted = bytesOfSectors(nativeLegSectors(sectors, region));
     const way = request.mirror === undefined ? '' : `; ${withoutRoom(request)}`;
-    const more = ` and the native log's metadata: ${wanted} are wanted${way}`;
+    const more = ` plus the metadata of the native log (${wanted} bytes in total)${way}`;
     throw tooSmall(name, has, sectors, more);
   }
 }
@@ -245,21 +249,23 @@ export async function adoptSet(
   if (stranger !== undefined) {
     throw new ControlError(
       'bad-leg',
-      `leg ${stranger.path}: ${stranger.reason}; the other legs are of a mirror: leave it out`,
+      `cannot use leg ${stranger.path}: ${stranger.reason}. The other legs belong to ` +
+        'an existing mirror. To start that mirror, omit this leg',
     );
   }
   const has = bytesOfSectors(plan.assembly.ruler.dataSectors);
   if (request.sizeBytes !== undefined && request.sizeBytes !== has) {
     throw new ControlError(
       'bad-argument',
-      `size ${request.sizeBytes}: the mirror on these legs has ${has} bytes`,
+      `size ${request.sizeBytes} does not match the existing mirror on these legs (${has} bytes)`,
     );
   }
   const region = bytesOfSectors(plan.assembly.ruler.regionSectors);
   if (request.regionSizeBytes !== undefined && request.regionSizeBytes !== region) {
     throw new ControlError(
       'bad-argument',
-      `region size ${request.regionSizeBytes}: the mirror on these legs has ${region}`,
+      `region size ${request.regionSizeBytes} does not match the ` +
+        `existing mirror on these legs (${region} bytes)`,
     );
   }
   // What was made a moment ago holds nothing: until it is copied the mirror is without.
@@ -296,12 +302,12 @@ function withGone(plan: SetPlan, gone: readonly string[]): SetPlan {
   const unknown = gone.find((path) => !legs.some((leg) => isMissing(leg) && leg.path === path));
   if (unknown === undefined) return { ...plan, legs };
   const [missing] = legs.filter(isMissing);
-  const without = missing === undefined ? '' : `, which lacks ${missing.path}`;
+  const without = missing === undefined ? '' : ` whose leg ${missing.path} is missing`;
   const instead =
-    missing === undefined ? 'leave it out' : `name ${missing.path}, which is made again`;
-  const words = `${plan.paths.join(', ')} is of a mirror already${without}, and ${unknown} is not there`;
+    missing === undefined ? 'Omit it' : `Specify ${missing.path} instead to recreate that leg`;
+  const words = `${unknown} does not exist, and there is already a mirror on ${plan.paths.join(', ')}${without}`;
   throw new ControlError(
     'would-lose-data',
-    `${words}: ${instead}; a leg is added when the mirror runs`,
+    `${words}. ${instead}. New legs can only be added to a running mirror`,
   );
 }

@@ -204,7 +204,7 @@ async function makeAgain(device: Device, gone: readonly string[], log: Log): Pro
     try {
       await device.changes.readd(leg, 'operator', true);
     } catch (error) {
-      log.error({ device: device.name, leg, why: reasonOf(error) }, 'leg is not made again');
+      log.error({ device: device.name, leg, why: reasonOf(error) }, 'cannot recreate the leg');
     }
   }
 }
@@ -217,7 +217,7 @@ function refuseLone({ table = '', content, source }: DeviceRequest): void {
   const isForced = content.kind === 'take' && source !== 'serve';
   const problem = table === '' || isForced ? undefined : loneLegError(table);
   if (problem === undefined) return;
-  const way = '--force makes one that was down to this leg again';
+  const way = 'to recreate a mirror that was reduced to this leg, use --force';
   throw new ControlError('bad-table', `${problem}; ${way}`);
 }
 
@@ -241,7 +241,7 @@ async function nativeOf(
   if (request.metadata === 'start') {
     throw new ControlError(
       'bad-leg',
-      `leg ${paths[0] ?? ''} carries no metadata of a mirror; --create --size S writes it`,
+      `leg ${paths[0] ?? ''} has no dmiod superblock. To create a new mirror, use --create --size SIZE`,
     );
   }
   await refuseContent(request, legs, paths, marked);
@@ -268,7 +268,8 @@ async function startInFolder(
   if (request.metadata === 'start-or-new') return null;
   throw new ControlError(
     'bad-leg',
-    `${folder} has no mirror of ${paths.join(', ')}; --create --size S makes one`,
+    `${folder} contains no mirror state file for ${paths.join(', ')}. To ` +
+      'create a new mirror, use --create --size SIZE',
   );
 }
 
@@ -375,7 +376,7 @@ async function refuseUnrelatedContent(
   const device = legs.devices.get(log);
   const found = device && (await probeOrFail(device, `log ${log}`));
   if (found === undefined) return;
-  throw new ControlError('would-lose-data', `log ${log} carries ${found.description}; ${remedy}`);
+  throw new ControlError('would-lose-data', `log ${log} contains ${found.description}; ${remedy}`);
 }
 
 /** The lines of the device, whose size is now known. */

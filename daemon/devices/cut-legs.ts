@@ -61,7 +61,10 @@ export class CutLegs {
   private afterLast(leg: string, act: () => Promise<void>): void {
     this.last = this.last.then(act).catch((error: unknown) => {
       // The device may be going away, or its thread have ended.
-      this.log.warn({ device: this.name, leg, why: reasonOf(error) }, 'leg is not put out');
+      this.log.warn(
+        { device: this.name, leg, why: reasonOf(error) },
+        'cannot mark the leg as failed',
+      );
     });
   }
 
@@ -70,7 +73,7 @@ export class CutLegs {
       this.cut.delete(device);
       return;
     }
-    this.log.error({ device: this.name, leg }, 'the file of a leg has become shorter');
+    this.log.error({ device: this.name, leg }, 'the leg file was truncated');
     await this.runner.call('leg-is-cut', { leg });
   }
 
@@ -83,7 +86,7 @@ export class CutLegs {
 
   private async leave(leg: string, device: FileDevice): Promise<void> {
     if (!this.logged.has(device)) {
-      this.log.error({ device: this.name, leg }, 'the file of a leg was deleted');
+      this.log.error({ device: this.name, leg }, 'the leg file was deleted');
     }
     this.logged.add(device);
     if (!(await this.runner.call('leg-is-deleted', { leg }))) this.deleted.delete(device);

@@ -12,7 +12,7 @@ export class DeviceList extends Map<string, Entry> {
   /** @throws ControlError no-device */
   known(name: string): Entry {
     const entry = this.get(name);
-    if (entry === undefined) throw new ControlError('no-device', `no device ${name}`);
+    if (entry === undefined) throw new ControlError('no-device', `device ${name} does not exist`);
     return entry;
   }
 
@@ -20,7 +20,7 @@ export class DeviceList extends Map<string, Entry> {
   serving(name: string): Device {
     const entry = this.known(name);
     if (entry instanceof Device) return entry;
-    throw new ControlError('io', `device ${name} is failed: ${entry.reasonAndWay}`);
+    throw new ControlError('io', `device ${name} has failed: ${entry.reasonAndWay}`);
   }
 
   /** Undefined: it is none, or it serves. */
@@ -41,17 +41,17 @@ export class DeviceList extends Map<string, Entry> {
   ): { readonly name: string; readonly record: DeviceRecord | null } {
     const ours = this.failedOf(setUuid);
     const name = asked ?? ours?.name ?? setName;
-    const way = asked === null ? '; --name N gives it another name' : '';
+    const way = asked === null ? '. To use another name, add --name NAME' : '';
     const problem = nameError(name);
     if (problem !== undefined) throw new ControlError('bad-argument', `${problem}${way}`);
     if (ours !== undefined && ours.name !== name) {
       throw new ControlError(
         'exists',
-        `the mirror is device ${ours.name} already: leave out --name`,
+        `this mirror already exists as device ${ours.name}. Omit --name`,
       );
     }
     if (ours === undefined && this.has(name)) {
-      throw new ControlError('exists', `device ${name} exists already${way}`);
+      throw new ControlError('exists', `device ${name} already exists${way}`);
     }
     return { name, record: ours?.record ?? null };
   }
@@ -65,7 +65,8 @@ export class DeviceList extends Map<string, Entry> {
     if (ours === undefined || ours.name === name) return;
     throw new ControlError(
       'exists',
-      `the mirror is device ${ours.name}, which is failed: dmio assemble starts it of these legs`,
+      `this mirror already exists as the failed device ${ours.name}. To ` +
+        'start it from these legs, use dmio assemble',
     );
   }
 
@@ -75,7 +76,8 @@ export class DeviceList extends Map<string, Entry> {
     if (running !== undefined) {
       throw new ControlError(
         'exists',
-        `the mirror is device ${running.name}, which is running: dmio leg re-add ${running.name} LEG takes one in again`,
+        `this mirror is already running as device ${running.name}. To re-add ` +
+          `a leg, run: dmio leg re-add ${running.name} LEG`,
       );
     }
     const failed = [...this.values()].filter((entry) => entry instanceof FailedDevice);

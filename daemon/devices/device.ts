@@ -92,7 +92,7 @@ export class Device {
       this.recorder.onHealth = (problem) => {
         if (problem !== null)
           parts.log.error({ device: this.name }, describeDeviceReason(problem, this.name));
-        else parts.log.info({ device: this.name }, 'its record can be written again');
+        else parts.log.info({ device: this.name }, 'the device record is writable again');
       };
     }
     this.cutLegs = new CutLegs(this.name, this.runner, () => this.legs, parts.log);

@@ -37,7 +37,7 @@ export function stillFailed(name: string, error: unknown): ControlError {
   const code = isRefusal ? error.code : 'io';
   return new ControlError(
     code,
-    `device ${name} is failed: ${reasonOf(error)}`,
+    `device ${name} has failed: ${reasonOf(error)}`,
     toErrorInfo(error).refusal,
   );
 }

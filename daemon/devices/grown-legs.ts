@@ -51,12 +51,13 @@ export async function refuseGrown({ name, legs, recorder }: Kept): Promise<void>
   if (grown === undefined) return;
   const had = bytesOfSectors(grown.laidSectors);
   const resize = isMovedByResize(all, record.table.join('\n'))
-    ? `dmio resize ${name} moves it, or `
+    ? `move the metadata with dmio resize ${name}, or `
     : '';
   throw new ControlError(
     'would-lose-data',
-    `leg ${grown.path} is longer than the ${had} bytes it had, and without ${name} nobody finds its metadata: ` +
-      `${resize}give the leg its old length; --force removes ${name} all the same`,
+    `cannot remove device ${name}: leg ${grown.path} has grown from ${had} bytes, so its ` +
+      `metadata is no longer at the end and could not be found again. First ${resize}restore the ` +
+      'previous size of the leg. To remove the device anyway, use --force',
   );
 }
 

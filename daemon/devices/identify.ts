@@ -32,8 +32,8 @@ export async function sightingOf(work: LegWork, path: string, former: Former): P
   const isTouched = now === null ? legs.rests.has(path) : before?.wasWritten(now) === true;
   const isWritten = isTouched || (told?.kind === 'superblock' && (await hasOtherHead(block, told)));
   if (isWritten) {
-    const what = `somebody ${now === null ? 'may have' : 'has'} written to the leg while it was out`;
-    environment.log.warn({ device: name, leg: path }, `${what}: it is copied whole`);
+    const what = `the leg ${now === null ? 'may have been' : 'was'} modified while it was out of the mirror`;
+    environment.log.warn({ device: name, leg: path }, `${what}, so it needs a full resync`);
   }
   const isExport = device instanceof RemoteLeg;
   // An export that has lost what it had flushed still says whose it is, but not what it holds.
@@ -87,7 +87,8 @@ export async function whichLeg(work: LegWork, path: string): Promise<string> {
   if (!isIn(facts.state)) return facts.leg;
   throw new ControlError(
     'would-lose-data',
-    `leg ${path} is a copy of leg ${facts.leg}, which is ${facts.state} in ${name}; leg add --force overwrites it`,
+    `leg ${path} is a copy of leg ${facts.leg}, which is ${facts.state} in ${name}. To ` +
+      'overwrite it and add it as a new leg, use dmio leg add --force',
   );
 }
 
@@ -108,7 +109,10 @@ export async function refuseSecondName(
   if (own === null || !isIn(own.state)) return;
   await runner.call('record-anew', null);
   if (superblockIn(await markedOf(legs, [path]))?.sequence === sequence) return;
-  throw new ControlError('exists', `leg ${path} is leg ${own.leg} of ${name} under another name`);
+  throw new ControlError(
+    'exists',
+    `${path} is another path to leg ${own.leg}, which is already part of ${name}`,
+  );
 }
 
 function superblockIn([first]: readonly Marked[]): Superblock | null {
@@ -117,7 +121,7 @@ function superblockIn([first]: readonly Marked[]): Superblock | null {
 
 function blockAt({ legs }: LegWork, path: string): BlockDevice {
   const block = legs.blockAt(path);
-  assert(block !== undefined, 'a look at a leg that is not open');
+  assert(block !== undefined, 'cannot probe a leg that is not open');
   return block;
 }
 

@@ -24,7 +24,7 @@ import {
 import type { LegKey } from '../state/leg-keys.ts';
 
 /** What becomes of the content of a leg that is refused, and the way to it. */
-export const OVERWRITTEN = 'it would be overwritten; --force does it';
+export const OVERWRITTEN = 'adding it would overwrite its contents. To overwrite it, use --force';
 
 /** Who takes a leg in: the daemon by itself, an operator, or one who has said `--force`. */
 export type TakenBy = 'itself' | 'operator' | 'force';
@@ -71,12 +71,15 @@ export function refuseApart(path: string, superblock: Superblock, history: LegHi
 function strangenessOf(superblock: Superblock, history: LegHistory): string | null {
   const { setUuid, setName, legUuid, run, generation, writtenAtMs } = superblock;
   if (setUuid !== history.setUuid) {
-    return `carries metadata of mirror ${setName} (set ${setUuid})`;
+    return `belongs to mirror ${setName} (UUID ${setUuid})`;
   }
-  if (legUuid !== history.legUuid) return `is another leg of this mirror, ${legUuid}`;
+  if (legUuid !== history.legUuid) return `is a different leg of this mirror (UUID ${legUuid})`;
   if (history.runs.includes(run) && !isBeyond(superblock, history)) return null;
   if (neverWentOnAlone(superblock, history)) return null;
-  return `was started apart from the others (generation ${generation}, ${isoTime(writtenAtMs)}) and may have been written since`;
+  return (
+    `was assembled separately (generation ${generation}, ${isoTime(writtenAtMs)}) and ` +
+    'may contain writes that the other legs do not have (split brain)'
+  );
 }
 
 /**

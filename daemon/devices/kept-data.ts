@@ -83,9 +83,9 @@ async function findTruncation(
       const { description, extent } = content;
       const alternatives = describeAlternatives(content, path, line.sectors);
       return extent === undefined
-        ? refusal(`carries ${description} of unknown size, ${assumed}`, whole, alternatives)
+        ? refusal(`contains ${description} of unknown size, ${assumed}`, whole, alternatives)
         : refusal(
-            `carries ${description} of ${extent.endBytes} bytes`,
+            `contains ${description} of ${extent.endBytes} bytes`,
             Math.min(sectorsCeil(extent.endBytes), device.sectors),
             alternatives,
           );
@@ -96,7 +96,7 @@ async function findTruncation(
     const ends = { startSectors: ZERO_CHECK_SECTORS, endSectors: ZERO_CHECK_SECTORS };
     if ((await readNonZeroChunks(device, line.sectors, whole, ends)).length === 0) return undefined;
     const discard = '; only if that data is not needed, set the device size explicitly';
-    return refusal(`carries unidentified data, ${assumed}`, whole, discard);
+    return refusal(`contains unidentified data, ${assumed}`, whole, discard);
   } catch (error) {
     return refusal(
       `cannot be checked for existing data (${reasonOf(error)}), ${assumed}`,

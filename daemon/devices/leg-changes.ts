@@ -102,8 +102,8 @@ export class LegChanges {
     if (!this.isLoaded(leg)) return null;
     const name = shellWord(this.work.name);
     return (
-      `leg ${leg} is held by the table that was loaded for ${this.work.name}: ` +
-      `dmio resume ${name} puts that in place, dmio clear ${name} drops it`
+      `leg ${leg} is in use by the inactive table of ${this.work.name}. To activate that ` +
+      `table, run: dmio resume ${name}. To discard it, run: dmio clear ${name}`
     );
   }
 
@@ -205,7 +205,7 @@ export class LegChanges {
       if (signal?.aborted === true) {
         throw new ControlError(
           'busy',
-          `a change of ${this.work.name} was given up before its turn came`,
+          `the change to ${this.work.name} was canceled while it waited for an earlier change`,
         );
       }
       await this.lookFirst();
@@ -231,7 +231,7 @@ export class LegChanges {
     if (lowerNameOf(path) !== undefined) {
       findFree(path, name, this.work.stack);
       const way = wayToStack(name, path, tableLines.join('\n'), replaces);
-      throw new ControlError('unsupported', `leg ${path}: ${way}`);
+      throw new ControlError('unsupported', `cannot add leg ${path}: ${way}`);
     }
     await this.refuseTwin(path);
     try {
@@ -294,7 +294,7 @@ export class LegChanges {
     }
     const { legs } = await mirrorOf(this.work);
     if (legs.find(({ leg }) => leg === path)?.failedByHand !== true) return;
-    throw new ControlError('busy', `leg ${path} was failed by hand`);
+    throw new ControlError('busy', `leg ${path} was failed manually`);
   }
 
   /** What is out may hang; the lock keeps it from being taken twice. */
@@ -341,8 +341,11 @@ async function refuseKnown(name: string, path: string, legs: readonly LegStatus[
   const create = isGone && (await newFileProblem(path)) === undefined ? ' --create' : '';
   const remedy = isIn(known.state)
     ? ''
-    : `; dmio leg re-add ${name} ${path}${create} takes it in again`;
-  throw new ControlError('exists', `leg ${path} is in ${name} already: ${known.state}${remedy}`);
+    : `. To re-add it, run: dmio leg re-add ${name} ${path}${create}`;
+  throw new ControlError(
+    'exists',
+    `leg ${path} is already part of ${name} (${known.state})${remedy}`,
+  );
 }
 
 /**
@@ -351,10 +354,13 @@ async function refuseKnown(name: string, path: string, legs: readonly LegStatus[
  */
 function wayToStack(name: string, leg: string, line: string, old: string | null): string {
   const mirror = mirrorLineOf(line);
-  assert(mirror !== null, 'a leg for what is no mirror');
+  assert(mirror !== null, 'cannot add a leg to a device that is not a mirror');
   const { legs } = mirror.args;
   if (isNativeTable(line)) {
-    return `with the native log a device becomes a leg when the mirror is made: dmio create NAME --mirror LEG ${shellWord(leg)}`;
+    return (
+      'with the native log, a dm: device can only become a leg when the mirror is ' +
+      `created, as in: dmio create NAME --mirror LEG ${shellWord(leg)}`
+    );
   }
   const table = withMirrorLegs(line, [...legs, { path: leg, startSector: 0 }]);
   const device = shellWord(name);
@@ -362,5 +368,5 @@ function wayToStack(name: string, leg: string, line: string, old: string | null)
   if (old !== null) {
     steps.push(`dmio wait ${device} --in-sync`, `dmio leg remove ${device} ${shellWord(old)}`);
   }
-  return `a device becomes a leg by another table: ${steps.join(' && ')}`;
+  return `a dm: device can only be added by loading a new table. To do so, run: ${steps.join(' && ')}`;
 }

@@ -38,7 +38,7 @@ export async function markedOf(
 /** @throws ControlError no-leg: what a leg carries cannot be told, for its device does not answer */
 export function refuseAway(path: string, metadata: LegMetadata): void {
   if (metadata.kind !== 'invalid' || metadata.isAway !== true) return;
-  throw new ControlError('no-leg', `leg ${path} is not there (${metadata.reason})`);
+  throw new ControlError('no-leg', `leg ${path} is unreachable (${metadata.reason})`);
 }
 
 /** @throws ControlError would-lose-data; no-leg */
@@ -54,7 +54,7 @@ export function refuseMarked(
   if (metadata.kind === 'invalid') {
     throw new ControlError(
       'would-lose-data',
-      `leg ${path} carries metadata of a mirror that cannot be believed (${metadata.reason}); ${remedy}`,
+      `leg ${path} has an invalid dmiod superblock (${metadata.reason}); ${remedy}`,
     );
   }
   const { setName, setUuid } = metadata.superblock;
@@ -63,10 +63,12 @@ export function refuseMarked(
     marked.every(
       (leg) => leg.metadata.kind === 'superblock' && leg.metadata.superblock.setUuid === setUuid,
     );
-  const way = isWhole ? `dmio assemble ${paths.join(' ')} starts it; ${remedy}` : remedy;
+  const way = isWhole
+    ? `${remedy}. To start the existing mirror instead, run: dmio assemble ${paths.join(' ')}`
+    : remedy;
   throw new ControlError(
     'would-lose-data',
-    `leg ${path} carries metadata of mirror ${setName} (set ${setUuid}); ${way}`,
+    `leg ${path} belongs to mirror ${setName} (UUID ${setUuid}); ${way}`,
   );
 }
 

@@ -121,10 +121,11 @@ export function refuseForgetting(store: StateStore | null, name: string, force: 
   if (known === undefined || force) return;
   const { path, state } = known;
   const good = legs.find(isInSync);
-  const also = good === undefined ? '' : ` and ${good.path} in sync`;
+  const also = good === undefined ? '' : ` and ${good.path} was in sync`;
   throw new ControlError(
     'would-lose-data',
-    `device ${name} is on record still, which alone knows that ${path} was ${state}${also}; another name keeps that, --force forgets it`,
+    `the state directory still has a record of device ${name}, which is the only evidence that ${path} was ` +
+      `${state}${also}. To keep the record, choose another name. To discard it, use --force`,
   );
 }
 
@@ -142,7 +143,7 @@ export function refuseKnown(
   const areNew = legs.every((leg) => created.includes(leg));
   if (store === null || isForced || areNew) return;
   const force =
-    source === 'config' ? `dmio remove ${name} and dmio create ${name} --force` : '--force';
+    source === 'config' ? `dmio remove ${name} and then dmio create ${name} --force` : '--force';
   refuseStale(store, { legs, believed: areEqual === null ? legs.slice(0, 1) : legs }, keys, force);
 }
 
@@ -173,13 +174,18 @@ export function refuseStale(
     const path = believed[place];
     if (path === undefined) continue;
     const was = find(path);
-    const is = was === undefined ? 'is no leg of' : `was ${was.state} in`;
+    const is = was === undefined ? 'was not a leg of' : `was ${was.state} in`;
     const [first] = good;
-    const lacks = first === undefined ? 'misses writes' : `lacks what ${first.path} has`;
-    const way = place === 0 ? `name ${first?.path ?? 'another'} first` : 'it is not clean';
+    const lacks =
+      first === undefined ? 'is missing writes' : `is missing writes that are on ${first.path}`;
+    const way =
+      place === 0
+        ? `Specify ${first?.path ?? 'an in-sync leg'} first`
+        : 'Do not use --assume-clean or nosync with this leg';
     throw new ControlError(
       'would-lose-data',
-      `leg ${path} ${is} device ${nameInWords(record.name)}, and ${lacks}: ${way}; ${force} takes it all the same`,
+      `leg ${path} ${is} device ${nameInWords(record.name)} and ` +
+        `${lacks}. ${way}. To continue anyway, use ${force}`,
     );
   }
 }

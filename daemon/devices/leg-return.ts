@@ -89,7 +89,10 @@ export class LegReturn {
     } catch (error) {
       // The device is going away, or its thread has ended: there is nothing to look at.
       this.timer = null;
-      this.log.warn({ device: this.name, why: reasonOf(error) }, 'legs are not looked after');
+      this.log.warn(
+        { device: this.name, why: reasonOf(error) },
+        'stopped checking for failed legs to re-add',
+      );
     }
   }
 
@@ -98,7 +101,8 @@ export class LegReturn {
     const isOperators = !isIn(state) && (failedByHand || this.changes.isUnnamed(leg));
     if (isOperators) this.trials.forget(leg);
     if (isOperators || !this.trials.isDue(status, performance.now(), isWaitedFor)) return;
-    const obstacle = slow && !isWaitedFor ? 'it is slow still' : await this.changes.obstacleAt(leg);
+    const obstacle =
+      slow && !isWaitedFor ? 'the leg is still too slow' : await this.changes.obstacleAt(leg);
     if (obstacle !== null) {
       // Until an operator decides: no try would tell anything of the leg.
       this.trials.putOff(leg, performance.now(), { code: 'busy', message: obstacle });
@@ -116,12 +120,12 @@ export class LegReturn {
       this.trials.tried(leg, performance.now(), null);
       this.log.info(
         { device, leg, tries: this.trials.get(leg)?.tries ?? 0 },
-        'leg is back by itself',
+        'leg re-added automatically',
       );
     } catch (error) {
       const why = reasonOf(error);
       const isNews = this.trials.get(leg)?.refusal?.message !== why;
-      if (isNews) this.log.warn({ device, leg, why }, 'leg does not come back');
+      if (isNews) this.log.warn({ device, leg, why }, 'cannot re-add the leg');
       // Its server is there, but not yet its export.
       const isAway = error instanceof ControlError && error.code === 'no-leg' && isLegUri(leg);
       // Each time the set takes it in and loses it again there are events, and somebody is told.

@@ -27,5 +27,5 @@ export interface LegWork {
 export async function mirrorOf({ name, runner }: LegWork): Promise<DeviceSnapshot> {
   const snapshot = await runner.call('snapshot', null);
   if (snapshot.regions !== null) return snapshot;
-  throw new ControlError('unsupported', `device ${name} is no mirror, it has no legs`);
+  throw new ControlError('unsupported', `device ${name} is not a mirror, so it has no legs`);
 }

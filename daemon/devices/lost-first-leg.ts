@@ -44,14 +44,17 @@ export async function lostTruth(request: DeviceRequest): Promise<ControlError | 
   const holdings = none === undefined ? [] : await Promise.all(legs.map(holdingOf));
   const full = legs[holdings.indexOf('data')];
   if (none === undefined || full === undefined) return undefined;
-  const words = `leg ${none} is not there, or empty, and ${full} holds data`;
+  const words = `leg ${none} is missing or empty, but ${full} contains data`;
   if (areEqual !== null) {
-    return new ControlError('would-lose-data', `${words}: they are no copies; not ${areEqual}`);
+    return new ControlError(
+      'would-lose-data',
+      `${words}, so the legs are not identical. Omit ${areEqual}`,
+    );
   }
   // `serve --create` takes what is there, whatever it is; that is no word for what is not.
   const isForced = content.kind === 'take' && source !== 'serve';
   if (none !== legs[0] || isForced) return undefined;
-  const force = source === 'serve' ? '' : ', or --force overwrites it';
-  const remedy = `the first leg is copied over the others: name ${full} first${force}`;
+  const force = source === 'serve' ? '' : ', or use --force to overwrite it';
+  const remedy = `the first leg would be copied over the others. To keep the data, specify ${full} first${force}`;
   return new ControlError('would-lose-data', `${words}; ${remedy}`);
 }

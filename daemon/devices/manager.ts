@@ -102,7 +102,7 @@ export class DeviceManager {
     if (this.devices.has(name)) {
       throw new ControlError(
         'exists',
-        `device ${name} exists already: take another name, or first dmio remove ${name}`,
+        `device ${name} already exists. Choose another name, or remove the device first: dmio remove ${name}`,
       );
     }
     refuseForgetting(this.options.store, name, request.content.kind === 'take');
@@ -150,8 +150,11 @@ export class DeviceManager {
     const owner = name === undefined ? null : this.options.server.owners.of(name);
     if (name === undefined || owner?.isConnected !== true) return;
     const address = shellWord(this.options.uriOf(name) ?? `nbd://HOST/${name}`);
-    const way = `to take it over, name it by its address: ${address}`;
-    throw new ControlError('busy', `leg ${leg}: a mirror on host ${owner.host} has it; ${way}`);
+    const way = `To take it over, specify the leg by its NBD URI: ${address}`;
+    throw new ControlError(
+      'busy',
+      `leg ${leg} is in use by a mirror on host ${owner.host}. ${way}`,
+    );
   }
 
   /** A mirror that can write to none of its legs makes room for who starts it from where they are now. */
@@ -162,7 +165,7 @@ export class DeviceManager {
     await this.reserving(name, async () => {
       await refuseInUse(device, true);
       await this.stop(device);
-      this.addFailed(name, source, 'it had lost all its legs', recorder.current, true);
+      this.addFailed(name, source, 'all legs of the device were lost', recorder.current, true);
     });
   }
 
@@ -329,12 +332,19 @@ export class DeviceManager {
   /** @throws ControlError no-leg, busy */
   private findLower(name: string): Device {
     const entry = this.devices.get(name);
-    if (entry === undefined) throw new ControlError('no-leg', `leg dm:${name}: no device ${name}`);
+    if (entry === undefined)
+      throw new ControlError('no-leg', `leg dm:${name}: device ${name} does not exist`);
     if (entry instanceof FailedDevice) {
-      throw new ControlError('no-leg', `leg dm:${name}: device ${name} is failed: ${entry.reason}`);
+      throw new ControlError(
+        'no-leg',
+        `leg dm:${name}: device ${name} has failed: ${entry.reason}`,
+      );
     }
     if (this.reserved.has(name)) {
-      throw new ControlError('busy', `leg dm:${name}: device ${name} is being changed`);
+      throw new ControlError(
+        'busy',
+        `leg dm:${name}: device ${name} is busy with another operation. Retry when it has finished`,
+      );
     }
     const attached = this.options.attachedAs(name);
     if (attached !== undefined) {
@@ -460,7 +470,10 @@ export class DeviceManager {
   legsOf(name: string): LegChanges {
     const { changes, legs } = this.devices.serving(name);
     if (!legs.isReadOnly) return changes;
-    throw new ControlError('unsupported', `device ${name} is read-only, and so are its legs`);
+    throw new ControlError(
+      'unsupported',
+      `cannot change the legs of device ${name}: the device is read-only`,
+    );
   }
 
   /** @throws ControlError no-device, no-leg, busy, would-lose-data */

@@ -83,7 +83,7 @@ export async function makeRoomAs(
 /** What to say for a mirror that takes nothing of its legs. */
 export function withoutRoom(request: DeviceRequest): string {
   const log = saidAs(request, 'log', 'core');
-  return `${log} or ${saidAs(request, 'metadata', 'external:DIR')} takes no room on legs`;
+  return `to keep metadata off the legs, use ${log} or ${saidAs(request, 'metadata', 'external:DIR')}`;
 }
 
 function fileAt(legs: OpenLegs, path: string): FileDevice | undefined {

@@ -40,8 +40,9 @@ export async function pairsOf(
   }
   const wanted = pairs.filter((pair) => name === undefined || pair.name === name);
   if (name === undefined || wanted.length > 0) return wanted;
-  const why = 'none of that name has a leg on another host, or one of its legs here';
-  throw new ControlError('no-device', `no pair ${name}: ${why}`);
+  const why =
+    'no mirror with this name has a remote leg, and no such mirror on another host uses a leg here';
+  throw new ControlError('no-device', `pair ${name} does not exist: ${why}`);
 }
 
 async function servedLegOf(device: Device, owners: Owners): Promise<readonly ServedLeg[]> {

@@ -38,7 +38,10 @@ export async function readablePlan(
   const marked = await markedOf(legs, paths);
   const bad = marked.find(({ metadata }) => metadata.kind === 'invalid');
   if (bad?.metadata.kind === 'invalid') {
-    throw new ControlError('bad-leg', `leg ${bad.path}: ${bad.metadata.reason}; leave it out`);
+    throw new ControlError(
+      'bad-leg',
+      `cannot use leg ${bad.path}: ${bad.metadata.reason}. Omit this leg`,
+    );
   }
   if (marked.length === 0) return null;
   const known = { setUuid: null, record: null };

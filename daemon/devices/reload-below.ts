@@ -30,8 +30,8 @@ export async function refuseOtherContent(
   const leg = `${shellWord(above.mirror)} ${shellWord(above.leg)}`;
   throw new ControlError(
     'would-lose-data',
-    `${device.name}: ${above.mirror} has ${above.leg} for a leg in use, and would read ${other} as its own data: ` +
-      `first dmio leg fail ${leg}, or dmio leg replace ${leg} LEG`,
+    `cannot reload ${device.name}: mirror ${above.mirror} uses it as leg ${above.leg} and would read ` +
+      `${other} as mirror data. First run: dmio leg fail ${leg}, or: dmio leg replace ${leg} LEG`,
   );
 }
 
@@ -76,8 +76,8 @@ async function mirrorAbove(
   if (device.holder === null) return null;
   const upper = stack.running().find(({ name }) => name === device.holder);
   if (upper === undefined) {
-    const why = `${device.holder}, which stands on it, is being made or removed`;
-    throw new ControlError('busy', `${device.name}: ${why}`);
+    const why = `device ${device.holder}, which uses it as a leg, is being created or removed. Retry afterward`;
+    throw new ControlError('busy', `cannot reload ${device.name}: ${why}`);
   }
   const record = await upper.runner.call('mirror-record', null);
   if (record === null) return mirrorAbove(upper, stack);

@@ -112,10 +112,11 @@ function refuseStale(
     const leg = known.get(path);
     if (leg === undefined || leg.state === 'in-sync') continue;
     const isRead = truth === undefined || truth === path;
-    const what = isRead ? 'old data from it' : `what is on ${truth}`;
+    const what = isRead ? 'stale data from it' : `the contents of ${truth}`;
     throw new ControlError(
       'would-lose-data',
-      `leg ${path} of ${name} is ${leg.state}: clients would read ${what}; --force takes it all the same`,
+      `leg ${path} of ${name} is ${leg.state}, so with the new table clients ` +
+        `would read ${what}. To load the table anyway, use --force`,
     );
   }
 }

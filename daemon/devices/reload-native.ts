@@ -16,8 +16,9 @@ export function isSameNativeSet(name: string, live: string, next: string): boole
   if (setIn(live) === setIn(next) && mirrorLineOf(next)?.args.sync !== 'sync') return true;
   throw new ControlError(
     isNative ? 'would-lose-data' : 'unsupported',
-    `device ${name}: the legs of a mirror with the native log carry what is true of its table only: ` +
-      'dmio leg, dmio resize and dmio resync change it; for another one remove the device and create it anew',
+    `cannot reload device ${name}: a mirror with the native log stores its layout in ` +
+      'the superblocks, so a reload cannot change it. Use dmio leg, dmio resize or dmio ' +
+      'resync, or remove the device and create it again',
   );
 }
 

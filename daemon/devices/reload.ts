@@ -115,7 +115,7 @@ export async function load(
   }
 }
 
-const OVERWRITES = 'the mirror may overwrite it; --force takes it all the same';
+const OVERWRITES = 'the mirror may overwrite it. To load the table anyway, use --force';
 
 /** `clear`: the loaded table is forgotten, what was opened for it is closed. */
 export async function clear(device: Device): Promise<void> {
@@ -177,7 +177,7 @@ async function replace(device: Device, inactive: InactiveTable): Promise<void> {
     const why = errnoName(errno);
     device.log.error(
       { device: device.name, why },
-      'given another table: its last writes may be lost',
+      'the table was replaced after a failed flush; recent writes may be lost',
     );
   }
   const before: Before = { spec: readTable(await liveTable(device)), mirror: record };
@@ -273,7 +273,7 @@ function refuseGone(
   if (gone === undefined) return;
   throw new ControlError(
     'would-lose-data',
-    `${name} has let go of leg ${gone} since the table was loaded; load it again`,
+    `leg ${gone} of ${name} was closed after the inactive table was loaded. Load the table again`,
   );
 }
 
@@ -368,12 +368,12 @@ function refuseSmaller(
   if (next.sectors >= live.sectors) return;
   const attached = stack.attachedAs(name);
   const who =
-    (holder !== null && `${holder} stands on it`) ||
+    (holder !== null && `${holder} uses it as a leg`) ||
     (attached !== undefined && `it is attached as ${attached}`) ||
     (connections > 0 && `clients are connected`);
   if (who === false) return;
-  const sizes = `${bytesOfSectors(next.sectors)} bytes, device ${name} has ${bytesOfSectors(live.sectors)}`;
-  throw new ControlError('busy', `the table has ${sizes}: it does not shrink while ${who}`);
+  const sizes = `device ${name} from ${bytesOfSectors(live.sectors)} to ${bytesOfSectors(next.sectors)} bytes`;
+  throw new ControlError('busy', `cannot shrink ${sizes} while ${who}`);
 }
 
 async function openAdded(
@@ -416,6 +416,7 @@ function tryOut(
   if (block <= told) return;
   throw new ControlError(
     'bad-table',
-    `the table has blocks of ${block} bytes, clients of ${identity.name} were told ${told}: remove it and create it anew`,
+    `cannot increase the logical block size of ${identity.name} from ${told} to ${block} ` +
+      'bytes, because clients rely on it. Remove the device and create it again',
   );
 }

@@ -78,26 +78,28 @@ export function checkRequest(request: DeviceRequest): void {
     nameError(name) ?? kindError(request) ?? legsError(mirror) ?? writeMostlyError(request);
   if (problem !== undefined) throw bad(problem);
   if (sizeBytes !== undefined && (sizeBytes === 0 || sizeBytes % SECTOR_SIZE !== 0)) {
-    throw bad(`size ${sizeBytes}: a multiple of ${SECTOR_SIZE} bytes above 0 is wanted`);
+    throw bad(`the size must be a positive multiple of ${SECTOR_SIZE} bytes, got ${sizeBytes}`);
   }
   if (regionSizeBytes !== undefined && !isRegionSize(regionSizeBytes)) {
-    throw bad(`region size ${regionSizeBytes}: a power of two from 1 KiB to 1 TiB is wanted`);
+    throw bad(`the region size must be a power of two from 1 KiB to 1 TiB, got ${regionSizeBytes}`);
   }
   if (log !== undefined) checkLog(log);
   if (log !== undefined && mirror === undefined)
-    throw bad('only a mirror of legs has a log; a table names its own');
+    throw bad('--log requires --mirror. In a table, specify the log on the mirror line');
   if (regionSizeBytes !== undefined && mirror === undefined)
-    throw bad('only a mirror of legs has a region size; a table names its own');
+    throw bad(
+      '--region-size requires --mirror. In a table, specify the region size on the mirror line',
+    );
   if (request.assumeClean && mirror === undefined)
-    throw bad('only a mirror of legs can be called clean; a table says nosync');
+    throw bad('--assume-clean requires --mirror. In a table, use nosync');
   // Of a table it is how long leg files are made.
   const makesLegs = request.mayCreate && legsOfTable(request.table ?? '').length > 0;
   if (sizeBytes !== undefined && request.table !== undefined && !makesLegs)
-    throw bad('a table says its own size');
+    throw bad('--size cannot be used with this table, which defines its own size');
   checkMetadata(request);
   readPolicyOf(request.readPolicy, mirror?.length);
   if (request.linear !== undefined && request.legTimeout !== undefined) {
-    throw bad('only a mirror has leg time-outs');
+    throw bad('--leg-timeout is only valid for a mirror');
   }
   checkSlowLeg(request);
   checkChecksums(request);
@@ -109,7 +111,7 @@ export function checkRequest(request: DeviceRequest): void {
 
 function checkSlowLeg({ slowLeg, mirror }: DeviceRequest): void {
   if (slowLeg === undefined) return;
-  if (mirror === undefined) throw bad('only a mirror of legs puts a slow one out');
+  if (mirror === undefined) throw bad('--slow-leg requires --mirror');
   if (parseSlowLeg(slowLeg) !== undefined) return;
   throw bad(`slow leg ${JSON.stringify(slowLeg)}: expected ${SLOW_LEG_FORMAT}`);
 }
@@ -122,13 +124,13 @@ function isOnLegs(request: DeviceRequest): boolean {
 function checkChecksums(request: DeviceRequest): void {
   const { checksums, verifyReads } = request;
   if (checksums === 'off' && verifyReads === true) {
-    throw bad('verify-reads needs checksums, which are off: leave out one of the two');
+    throw bad(
+      'verify-reads requires checksums, but checksums are off. Omit one of the two options',
+    );
   }
   if (checksums !== 'on' && verifyReads !== true) return;
   if (isOnLegs(request)) return;
-  throw bad(
-    'checksums are kept on the legs of a mirror, with the native log and its metadata there',
-  );
+  throw bad('checksums require a mirror with the native log and internal metadata');
 }
 
 /** @throws ControlError bad-argument */
@@ -150,9 +152,9 @@ export function mirrorTable(
   if (regionSectors > sectors) {
     const [region, device] = [regionSectors, sectors].map(bytesOfSectors);
     if (request.regionSizeBytes === undefined) {
-      throw bad(`size ${device}: a mirror has ${region} bytes or more`);
+      throw bad(`size ${device} is too small: a mirror needs at least ${region} bytes`);
     }
-    throw bad(`region size ${region}: more than the ${device} bytes of the device`);
+    throw bad(`region size ${region} exceeds the size of the device (${device} bytes)`);
   }
   const words = formatMirrorArgs({
     logType: logTypeOf(request),
@@ -203,7 +205,7 @@ export function cacheOf(
 
 function kindError({ mirror, linear, table }: DeviceRequest): string | undefined {
   const given = [mirror, linear, table].filter((kind) => kind !== undefined);
-  return given.length === 1 ? undefined : 'a device is one of: a mirror, a linear leg, a table';
+  return given.length === 1 ? undefined : 'specify exactly one of: a mirror, a linear leg, a table';
 }
 
 /** What it stands on, but the log of a mirror that is given by its legs. */
@@ -225,14 +227,12 @@ export function legsError(legs: readonly string[] | undefined): string | undefin
     const named = legs.find((leg) => legWordsProblem(leg) !== undefined);
     return named === undefined ? undefined : `leg ${named}: ${legWordsProblem(named) ?? ''}`;
   }
-  return `leg ${JSON.stringify(bad)}: a path that is not empty, without NUL and line breaks`;
+  return `invalid leg ${JSON.stringify(bad)}: a path must not be empty or contain NUL or line breaks`;
 }
 
 function writeMostlyError({ mirror, writeMostly }: DeviceRequest): string | undefined {
   const stranger = (writeMostly ?? []).find((leg) => mirror?.includes(leg) !== true);
-  return stranger === undefined
-    ? undefined
-    : `write-mostly ${stranger}: it is no leg of the mirror`;
+  return stranger === undefined ? undefined : `write-mostly ${stranger}: not a leg of the mirror`;
 }
 
 /** The log of a mirror that is given by its legs. */
@@ -276,7 +276,9 @@ function checkLog(log: string): void {
   if (path !== null) {
     const isPath = path.startsWith('/') && !/[\0\n\r]/.test(path);
     if (isPath) return;
-    throw bad(`log ${JSON.stringify(log)}: expected disk=PATH, of a file or a block device`);
+    throw bad(
+      `log ${JSON.stringify(log)}: expected disk=PATH with the path of a file or block device`,
+    );
   }
   throw bad(`log ${JSON.stringify(log)}: expected ${LOG_FORMAT}`);
 }
@@ -285,12 +287,15 @@ function checkMetadata(request: DeviceRequest): void {
   const { metadataPlace, mirror } = request;
   const folder = folderOf(request);
   if (folder !== null && statSync(folder, { throwIfNoEntry: false })?.isDirectory() !== true) {
-    throw bad(`metadata ${EXTERNAL}${folder}: a folder that is there is wanted`);
+    throw bad(`metadata ${EXTERNAL}${folder}: not an existing directory`);
   }
   if (metadataPlace === undefined) return;
-  if (mirror === undefined) throw bad('only a mirror of legs has metadata; a table names its own');
+  if (mirror === undefined)
+    throw bad(
+      '--metadata requires --mirror. In a table, specify the metadata location on the mirror line',
+    );
   if (logTypeOf(request) === 'native') return;
-  throw bad(`metadata ${metadataPlace}: only the native log has metadata; --log native`);
+  throw bad(`metadata ${metadataPlace} requires the native log. Use --log native`);
 }
 
 /**
@@ -301,7 +306,7 @@ export function externalFolderOf(metadata: string | undefined): string | null {
   if (metadata === undefined || metadata === 'internal') return null;
   const folder = metadata.startsWith(EXTERNAL) ? metadata.slice(EXTERNAL.length) : '';
   if (folder.startsWith('/') && !/[\0\n\r]/.test(folder)) return folder;
-  throw bad(`metadata ${JSON.stringify(metadata)}: expected internal or ${EXTERNAL}DIR, a folder`);
+  throw bad(`metadata ${JSON.stringify(metadata)}: expected internal or ${EXTERNAL}DIR`);
 }
 
 /** The same of a device to be. @throws ControlError bad-argument */

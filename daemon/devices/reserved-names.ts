@@ -12,8 +12,12 @@ export class ReservedNames {
 
   /** @throws ControlError busy; what the work throws */
   async during<T>(name: string, work: () => Promise<T>): Promise<T> {
-    if (this.isOver) throw new ControlError('busy', 'the daemon is being stopped');
-    if (this.names.has(name)) throw new ControlError('busy', `device ${name} is being changed`);
+    if (this.isOver) throw new ControlError('busy', 'the daemon is shutting down');
+    if (this.names.has(name))
+      throw new ControlError(
+        'busy',
+        `device ${name} is busy with another operation. Retry when it has finished`,
+      );
     this.names.add(name);
     try {
       return await work();

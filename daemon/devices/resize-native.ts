@@ -47,7 +47,10 @@ async function growSuspended(device: Device, dataSectors: number): Promise<void>
   try {
     const before = await readSet(device, record);
     if (!mayGrow(before.plan.assembly)) {
-      throw new ControlError('busy', `${name}: its legs may differ; wait until it is in sync`);
+      throw new ControlError(
+        'busy',
+        `cannot resize ${name}: its legs may differ. Wait until the mirror is in sync`,
+      );
     }
     device.unfinished = () => startAnew(device, record, eventNr);
     why = await growLegs(before.plan, before.blocks, dataSectors);
@@ -58,5 +61,8 @@ async function growSuspended(device: Device, dataSectors: number): Promise<void>
   await device.unfinished();
   if (why === '') return;
   const has = bytesOfSectors(runner.below().sectors);
-  throw new ControlError('io', `${why} when ${name} grew; it has ${has} bytes now`);
+  throw new ControlError(
+    'io',
+    `I/O error while resizing ${name} (${why}). Its size is now ${has} bytes`,
+  );
 }

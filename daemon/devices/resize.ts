@@ -76,8 +76,8 @@ async function hearOfGrown(device: Device): Promise<void> {
     const renewed = await Promise.all(grown.map((each) => each.renew()));
     const silent = grown[renewed.indexOf(false)];
     if (silent !== undefined) {
-      const why = `leg ${silent.name} has grown, but its server does not answer now; try again later`;
-      throw new ControlError('busy', `${device.name}: ${why}`);
+      const why = `leg ${silent.name} has grown, but its server is not responding. Try again later`;
+      throw new ControlError('busy', `cannot resize ${device.name}: ${why}`);
     }
   } finally {
     for (const each of grown) each.close();
@@ -91,16 +91,28 @@ const everything = (_path: string, sectors: number): number => sectors;
 /** Where the legs of a table lie that can be made longer as a whole. */
 function growable(device: Device, spec: TableSpec, text: string): readonly DeviceReference[] {
   const { name, inactive, isSuspended } = device;
-  const cannot = (why: string): ControlError => new ControlError('unsupported', `${name}: ${why}`);
+  const cannot = (why: string): ControlError =>
+    new ControlError('unsupported', `cannot resize ${name}: ${why}`);
   const [line, ...more] = spec.lines;
   const type = line?.spec.type.name;
   if (line === undefined || more.length > 0 || (type !== 'linear' && type !== 'mirror')) {
-    throw cannot('only a linear or a mirror grows by itself; reload the table it is to have');
+    throw cannot(
+      'only a device with a single linear or mirror target can be ' +
+        'resized. Use dmio reload to load a larger table',
+    );
   }
   if (inactive !== null) {
-    throw new ControlError('busy', `${name}: a table is loaded already; resume or clear it first`);
+    throw new ControlError(
+      'busy',
+      `cannot resize ${name}: it has an inactive table. Activate it with ` +
+        'dmio resume, or discard it with dmio clear',
+    );
   }
-  if (isSuspended) throw new ControlError('busy', `${name} is suspended; resume it first`);
+  if (isSuspended)
+    throw new ControlError(
+      'busy',
+      `cannot resize ${name}: it is suspended. To resume it, run: dmio resume ${name}`,
+    );
   const log = logPathOf(text);
   return line.spec.devices.filter(({ path }) => path !== log);
 }
@@ -112,7 +124,8 @@ async function refuseOutOfSync({ name, runner }: Device): Promise<void> {
   if (out === undefined) return;
   throw new ControlError(
     'busy',
-    `${name}: leg ${out.path} is ${out.state}; wait until it is in sync, or remove it first`,
+    `cannot resize ${name}: leg ${out.path} is ${out.state}. Wait ` +
+      'until the leg is in sync, or remove it first',
   );
 }
 
@@ -122,7 +135,7 @@ function roomOf({ name, legs }: Device, { path, startSector }: DeviceReference):
   if (open === undefined) {
     throw new ControlError(
       'busy',
-      `${name}: leg ${path} is missing: how long it is nobody knows; bring it back or remove it first`,
+      `cannot resize ${name}: leg ${path} is missing, so its size is unknown. Re-add or remove the leg first`,
     );
   }
   return Math.max(0, open.sectors - startSector);
@@ -139,19 +152,22 @@ function checkSize({ name }: Device, { wanted, most, blockSectors, sectors }: Si
   const bytes = bytesOfSectors(wanted);
   if (!Number.isInteger(wanted) || wanted % blockSectors !== 0) {
     const block = bytesOfSectors(blockSectors);
-    throw new ControlError('bad-argument', `${bytes} bytes: expected a multiple of ${block}`);
+    throw new ControlError(
+      'bad-argument',
+      `the size must be a multiple of ${block} bytes, got ${bytes}`,
+    );
   }
   if (wanted < sectors) {
     throw new ControlError(
       'would-lose-data',
-      `${name} has ${bytesOfSectors(sectors)} bytes: a device does not shrink by resize; ` +
-        'reload a shorter table, or remove it and create it anew',
+      `cannot shrink ${name} (${bytesOfSectors(sectors)} bytes) with dmio resize. ` +
+        'Reload a smaller table, or remove the device and create it again',
     );
   }
   if (wanted > most && wanted > sectors) {
     throw new ControlError(
       'bad-leg',
-      `${bytes} bytes are too many for ${name}: its legs have room for ${bytesOfSectors(most)}`,
+      `cannot resize ${name} to ${bytes} bytes: its legs have space for only ${bytesOfSectors(most)}`,
     );
   }
 }
@@ -169,8 +185,9 @@ function refuseOutgrown(name: string, table: string): void {
   const device = shellWord(name);
   throw new ControlError(
     'unsupported',
-    `${name}: its regions are too small for ${bytesOfSectors(sectors)} bytes; a table with larger ones makes it so long, ` +
-      `and copies everything: dmio reload ${device} --table ${shellWord(line)} && dmio resume ${device}`,
+    `cannot resize ${name}: its region size is too small for ${bytesOfSectors(sectors)} ` +
+      'bytes. To grow it with larger regions, which causes a full resync, run: dmio reload ' +
+      `${device} --table ${shellWord(line)} && dmio resume ${device}`,
   );
 }
 

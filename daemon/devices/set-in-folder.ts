@@ -83,9 +83,10 @@ export function refuseKnownSet(
   folder: string,
   paths: readonly string[],
 ): never {
-  const way = `dmio assemble ${paths.join(' ')} --metadata external:${folder} starts it`;
+  const way = `To start the existing mirror, run: dmio assemble ${paths.join(' ')} --metadata external:${folder}`;
   throw new ControlError(
     'would-lose-data',
-    `leg ${paths[0] ?? ''} is of mirror ${setName}, as ${folder} has it; ${way}, --force makes a new one`,
+    `leg ${paths[0] ?? ''} belongs to mirror ${setName}, according to the metadata in ` +
+      `${folder}. To create a new mirror anyway, use --force. ${way}`,
   );
 }

@@ -17,7 +17,7 @@ export async function changeRules(device: Device, rules: MirrorRules): Promise<v
   if (!device.isNative) {
     throw new ControlError(
       'busy',
-      `${device.name}: only a mirror with the native log, and its metadata on its legs, keeps checksums`,
+      `${device.name}: checksums require a mirror with the native log and internal metadata`,
     );
   }
   await suspend(device, true);

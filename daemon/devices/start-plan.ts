@@ -69,8 +69,8 @@ export async function planRecorded(devices: Devices, known: NativeKnown): Promis
   const ours = inputs.filter((input) => isOf(known, input)).map(({ name }) => name);
   throw new ControlError(
     'would-lose-data',
-    `its legs say that ${unknown.join(' ')} is in sync, which is not on record; if that is yours: ` +
-      `dmio assemble ${[...ours, ...unknown].join(' ')}`,
+    `the superblocks list ${unknown.join(' ')} as in sync, but the device record does not list this ` +
+      `path. If you trust it, run: dmio assemble ${[...ours, ...unknown].join(' ')}`,
     { code: 'unrecorded-legs', legs: unknown },
   );
 }
@@ -133,7 +133,7 @@ function withoutStrangers(
   return inputs.map((input) => {
     if (input.metadata.kind !== 'superblock' || isOurs(input)) return input;
     const { setName, setUuid: other } = input.metadata.superblock;
-    const reason = `is a leg of mirror ${setName} (set ${other})`;
+    const reason = `belongs to mirror ${setName} (UUID ${other})`;
     return { ...input, metadata: { kind: 'invalid', reason } };
   });
 }
@@ -148,14 +148,15 @@ function withoutLegsOut(
     if (input.metadata.kind !== 'superblock') return input;
     const { legUuid } = input.metadata.superblock;
     if (!out.some(({ uuid, path }) => uuid === legUuid || path === input.name)) return input;
-    const way = `dmio leg re-add ${shellWord(device)} ${shellWord(input.name)} --force overwrites it`;
-    const reason = `it was changed while it was out of this mirror; ${way}`;
+    const way = `To overwrite it, run: dmio leg re-add ${shellWord(device)} ${shellWord(input.name)} --force`;
+    const reason = `the leg was modified while it was out of this mirror. ${way}`;
     return { ...input, metadata: { kind: 'invalid', reason } };
   });
 }
 
 const WAY_WITHOUT_MEMBERS =
-  '; if that is lost for good, dmio create NAME --mirror LEG NEW --force goes on with what LEG has';
+  '. If the in-sync legs are permanently lost, create a new mirror from the data on ' +
+  'the remaining leg: dmio create NAME --mirror LEG NEW --force';
 
 async function planOf(
   inputs: readonly NativeLegInput[],
@@ -218,9 +219,9 @@ export function planFiled(
   );
   if (found.kind === 'refused') {
     const each = record.legs.map(({ path, state }) => {
-      return `${path} was ${state}${isThere(path) ? '' : ' and is not there'}`;
+      return `${path} was ${state}${isThere(path) ? '' : ' and is missing'}`;
     });
-    throw new ControlError('no-leg', `no leg in sync is there: ${each.join(', ')}`, {
+    throw new ControlError('no-leg', `no in-sync leg is available: ${each.join(', ')}`, {
       code: 'only-stale-legs',
       legs: paths,
     });
@@ -244,7 +245,7 @@ export function planNew(
   writeMostly: readonly string[] = [],
 ): SetPlan {
   const args = mirrorLineOf(table)?.args;
-  assert(args !== undefined, 'a plan of what is no mirror');
+  assert(args !== undefined, 'cannot plan the start of a device that is not a mirror');
   const clean = areEqual || args.sync === 'nosync';
   const legs = args.legs.map((leg, slot): LegRecord => {
     const hasVote = clean || slot === 0;
@@ -340,9 +341,12 @@ function refuseOtherSet(
   paths: readonly string[],
 ): void {
   if (setUuid === null || ruler.setUuid === setUuid) return;
-  const whose = `${ruler.setName} (set ${ruler.setUuid})`;
+  const whose = `mirror ${ruler.setName} (UUID ${ruler.setUuid})`;
   const path = paths[rulerInput] ?? '';
-  throw new ControlError('bad-leg', `leg ${path} belongs to ${whose}, not to set ${setUuid}`);
+  throw new ControlError(
+    'bad-leg',
+    `leg ${path} belongs to ${whose}, not to the mirror with UUID ${setUuid}`,
+  );
 }
 
 /** What rules must go back to the last superblock this host has seen: what it has acknowledged is in there. */
@@ -355,8 +359,9 @@ function refuseOutdated(
   const wanted = record.legs.filter(({ state }) => state === 'in-sync').map(({ path }) => path);
   throw new ControlError(
     'would-lose-data',
-    `leg ${paths[rulerInput] ?? ''} has missed writes that this daemon has seen: ` +
-      `wanted is ${wanted.join(' or ')}; dmio remove and dmio assemble start what is there all the same`,
+    `leg ${paths[rulerInput] ?? ''} is missing writes that this daemon acknowledged. ` +
+      `The current data is on ${wanted.join(' or ')}. To start from the outdated data ` +
+      'anyway, use dmio remove and then dmio assemble',
     { code: 'rollback', leg: paths[rulerInput] ?? '', inSyncLegs: wanted },
   );
 }
@@ -455,7 +460,8 @@ export async function fitLegs(legs: OpenLegs, plan: SetPlan): Promise<void> {
   for (const { path, state } of plan.legs) {
     if (state !== 'missing' || legs.missing.has(path)) continue;
     const reason = excluded.get(path);
-    const what = reason === undefined ? 'not found among the legs' : `not believed: ${reason}`;
+    const what =
+      reason === undefined ? 'not found when the mirror was assembled' : `not used: ${reason}`;
     legs.missing.set(path, what);
   }
 }

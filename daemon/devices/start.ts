@@ -68,14 +68,19 @@ async function planKnown(
     if (blocks.size === 0) throw noLeg([...legs.missing.values()]);
     const plan = await planRecorded(blocks, { setUuid, record: mirror, device, written });
     for (const { path, reason } of excludedOf(plan)) {
-      log.warn({ device, leg: path, reason }, 'no leg of the set');
+      log.warn({ device, leg: path, reason }, 'ignoring a leg that does not belong to the mirror');
     }
     return plan;
   }
   const word = store?.sets.of(table).read(setUuid ?? '') ?? null;
   if (word === null) {
-    const way = `dmio remove ${device} and dmio create --force, the best leg first`;
-    throw new ControlError('io', `its set file, which says who is in sync, cannot be read; ${way}`);
+    const way =
+      `To recreate the mirror, run dmio remove ${device} and then dmio ` +
+      'create --force with the most recent leg first';
+    throw new ControlError(
+      'io',
+      `cannot read the mirror state file, which records which legs are in sync. ${way}`,
+    );
   }
   const found = await findLegs(record, mirror, spec, legs, log);
   const isReadOnly = wasReadOnlyMirror(record);
@@ -86,8 +91,8 @@ async function planKnown(
 }
 
 function noLeg(reasons: readonly string[]): ControlError {
-  const way = 'if they have other names now: dmio assemble LEG...';
-  return new ControlError('no-leg', `no leg is there: ${reasons.join('; ')}; ${way}`);
+  const way = 'If the legs have moved, run dmio assemble with their new paths';
+  return new ControlError('no-leg', `no leg is available: ${reasons.join('; ')}. ${way}`);
 }
 
 /**
@@ -153,7 +158,7 @@ function wayWithoutLog(table: string): string {
   const log = loggedMirrorOf(table);
   if (log === undefined) return '';
   const bytes = newLogBytes(readTable(table).sectors, log.args.regionSectors);
-  return `if it is lost, truncate -s ${bytes} ${log.path} makes an empty one, which is taken`;
+  return `if the log is lost, create an empty one: truncate -s ${bytes} ${log.path}`;
 }
 
 /** A `disk` log among the legs of a device. */
@@ -201,7 +206,7 @@ export async function start(
       // Durable before anybody hears of the device, where anything hangs on it.
       await recorder.saved().catch((error: unknown) => {
         if (recording !== 'known') throw error;
-        log.warn({ device: name, why: reasonOf(error) }, 'the state directory is not told');
+        log.warn({ device: name, why: reasonOf(error) }, 'cannot update the device record');
       });
       // A linear device is how one looks at a leg, and gives it back.
       const isTaker = recording === 'new' && plan !== null && !legs.isReadOnly;
@@ -278,7 +283,10 @@ export async function openSetFile(
     return (await sets?.open(ruler.setUuid, loop)) ?? null;
   } catch (error) {
     if (isNew || !isOnLegs) throw controlErrorOf(error);
-    log.warn({ set: ruler.setName, why: reasonOf(error) }, 'started without its set file');
+    log.warn(
+      { set: ruler.setName, why: reasonOf(error) },
+      'cannot open the mirror state file; starting without it',
+    );
     return null;
   }
 }

@@ -35,15 +35,15 @@ export async function waitFor(
     if (isStarted ? !isFailed : hasHappened) return { name, state, eventNr: now };
     // Only what may be late can still start by itself.
     if (isFailed && !(isStarted && entry.deps().some(mayComeLater))) {
-      throw new ControlError('io', `device ${name} is failed: ${entry.reason}`);
+      throw new ControlError('io', `device ${name} has failed: ${entry.reason}`);
     }
-    const why = isFailed ? `: ${entry.reason}` : `, event ${now}`;
-    inVain = `device ${name} is ${state}${why}: timed out`;
+    const why = isFailed ? `: ${entry.reason}` : `, event number ${now}`;
+    inVain = `timed out: device ${name} is ${state}${why}`;
     return null;
   };
   const found = await changes.until(look, timeoutMs ?? Infinity, signal);
   if (found === null && signal.aborted) {
-    throw new ControlError('unreachable', 'the daemon is being stopped');
+    throw new ControlError('unreachable', 'the daemon is shutting down');
   }
   if (found === null) throw new ControlError('timeout', inVain);
   return found;

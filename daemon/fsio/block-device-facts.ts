@@ -35,6 +35,7 @@ export function deviceNumber(rdev: bigint): string {
 
 async function readNumber(path: string): Promise<number> {
   const text = (await readFile(path, 'ascii')).trim();
-  if (!/^\d+$/.test(text)) throw new Error(`${path} holds ${JSON.stringify(text)}, not a number`);
+  if (!/^\d+$/.test(text))
+    throw new Error(`${path} contains ${JSON.stringify(text)} instead of a number`);
   return Number(text);
 }

@@ -177,7 +177,7 @@ export class FileDevice implements BlockDevice {
    * @throws OpenError
    */
   async extend(sectors: number): Promise<void> {
-    assert(this.canExtend, 'a block device cannot be made longer');
+    assert(this.canExtend, 'a block device cannot be extended');
     try {
       await this.file.extend(bytesOfSectors(sectors));
     } catch (error) {
@@ -299,7 +299,7 @@ export class FileDevice implements BlockDevice {
 
   private startOp(bio: Bio): void {
     const op = this.ops.get();
-    assert(op !== undefined, 'a file op was promised');
+    assert(op !== undefined, 'no file operation object is available');
     op.begin(bio, this.isCachedMeta(bio) ? this.file.metaFd : this.file.fd);
   }
 
@@ -312,7 +312,7 @@ export class FileDevice implements BlockDevice {
   }
 
   completeBio(bio: Bio, errno: number): void {
-    assert(this.bios > 0, 'a bio ended twice');
+    assert(this.bios > 0, 'a bio completed twice');
     this.bios -= 1;
     this.map.heard(bio.op);
     bio.error = errno;
@@ -391,7 +391,7 @@ class FileOp {
 
   private transferred(error: NodeJS.ErrnoException | null, bytes: number): void {
     const bio = this.bio;
-    assert(bio !== null, 'a file op ended twice');
+    assert(bio !== null, 'a file operation completed twice');
     if (error !== null) {
       const errno = errnoOf(error);
       if (!this.transfer.mayRetry(errno)) {
@@ -412,7 +412,7 @@ class FileOp {
   private goOnZeroing(verdict: number): void {
     const { fd, syscalls } = this.file;
     const bio = this.bio;
-    assert(bio !== null, 'a file op ended twice');
+    assert(bio !== null, 'a file operation completed twice');
     if (verdict !== ZERO_MORE) {
       this.end(verdict);
       return;
@@ -424,7 +424,7 @@ class FileOp {
 
   private end(errno: number): void {
     const bio = this.bio;
-    assert(bio !== null, 'a file op ended twice');
+    assert(bio !== null, 'a file operation completed twice');
     this.bio = null;
     this.device.opEnded(this, bio, errno);
   }

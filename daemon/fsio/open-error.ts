@@ -44,29 +44,30 @@ export class OpenError extends Error {
 /** `why`: as its server says it. */
 export function takenOver(leg: string, why: string): OpenError {
   const way =
-    'to take it back: dmio leg re-add --force in a mirror that runs, else dmio assemble, or without metadata dmio remove and dmio create --force';
-  return new OpenError('taken-over', `${leg} is another host's (${why}); ${way}`);
+    'To take it back, use dmio leg re-add --force if the mirror is running, and dmio assemble ' +
+    'otherwise. For a mirror without metadata, use dmio remove and then dmio create --force';
+  return new OpenError('taken-over', `${leg} is owned by another host (${why}). ${way}`);
 }
 
 const SENTENCES: Readonly<Record<string, readonly [OpenErrorCode, string]>> = {
   ENOENT: ['missing', 'does not exist'],
-  ENOTDIR: ['missing', 'does not exist: a part of its path is not a directory'],
-  EISDIR: ['directory', 'is a directory: name a file in it, or a block device'],
-  EACCES: ['permission', 'may not be opened: permission denied'],
-  EPERM: ['permission', 'may not be opened: the operation is not permitted'],
-  EROFS: ['read-only', 'is read-only, or on a read-only file system'],
-  EBUSY: ['busy', 'is in use by the system, as a mounted file system for example'],
+  ENOTDIR: ['missing', 'does not exist: a component of its path is not a directory'],
+  EISDIR: ['directory', 'is a directory, not a file or block device'],
+  EACCES: ['permission', 'cannot be opened: permission denied'],
+  EPERM: ['permission', 'cannot be opened: operation not permitted'],
+  EROFS: ['read-only', 'is read-only, or on a read-only filesystem'],
+  EBUSY: ['busy', 'is in use by the system, for example as a mounted filesystem'],
   ETXTBSY: ['busy', 'is in use as a running program'],
-  EEXIST: ['failed', 'is a symbolic link to nothing, or was made by somebody else just now'],
-  ENOSPC: ['no-space', 'cannot be made: no space left on the file system'],
-  EDQUOT: ['no-space', 'cannot be made: the disk quota is used up'],
-  EFBIG: ['size', 'cannot be made that large on its file system'],
-  EIO: ['broken', 'answers with an I/O error'],
-  EREMOTEIO: ['broken', 'answers with an I/O error'],
-  ETIMEDOUT: ['broken', 'does not answer in time'],
-  ENOMEDIUM: ['not-a-device', 'has no medium in it'],
-  ENXIO: ['not-a-device', 'has no device behind it'],
-  ENODEV: ['not-a-device', 'has no device behind it'],
+  EEXIST: ['failed', 'is a dangling symbolic link, or was just created by another process'],
+  ENOSPC: ['no-space', 'cannot be created: no space left on the filesystem'],
+  EDQUOT: ['no-space', 'cannot be created: disk quota exceeded'],
+  EFBIG: ['size', 'cannot be created: the size exceeds the limit of its filesystem'],
+  EIO: ['broken', 'returned an I/O error'],
+  EREMOTEIO: ['broken', 'returned an I/O error'],
+  ETIMEDOUT: ['broken', 'timed out'],
+  ENOMEDIUM: ['not-a-device', 'has no medium'],
+  ENXIO: ['not-a-device', 'cannot be opened: no such device'],
+  ENODEV: ['not-a-device', 'cannot be opened: no such device'],
 };
 
 /** Node's error -> an OpenError about `path`; an OpenError stays what it is. */

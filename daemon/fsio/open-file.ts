@@ -84,7 +84,7 @@ export async function checkDistinct(paths: readonly string[]): Promise<void> {
     const twin = seen.get(identity);
     if (twin !== undefined) {
       const what =
-        twin === path ? `${path} is named twice` : `${twin} and ${path} are the same file`;
+        twin === path ? `${path} is specified twice` : `${twin} and ${path} are the same file`;
       throw new OpenError('same-file', what);
     }
     seen.set(identity, path);
@@ -204,7 +204,7 @@ class Opening {
       return fd;
     } catch (error) {
       if (codeOf(error) !== 'ENOENT') throw error;
-      throw new OpenError('missing', `${path} cannot be made: ${dirname(path)} does not exist`);
+      throw new OpenError('missing', `${path} cannot be created: ${dirname(path)} does not exist`);
     }
   }
 
@@ -228,8 +228,9 @@ class Opening {
     const errno = syscalls.setDirect(fd);
     if (errno === ERRNO.OK) return true;
     if (cache === undefined) return false;
-    const why = errno === ERRNO.EINVAL ? 'its file system has no O_DIRECT' : errnoName(errno);
-    const message = `${path} cannot have cache=none: ${why}; cache=writeback can be had`;
+    const why =
+      errno === ERRNO.EINVAL ? 'its filesystem does not support O_DIRECT' : errnoName(errno);
+    const message = `${path} cannot be opened with cache=none: ${why}. Use cache=writeback`;
     throw new OpenError('no-direct', message);
   }
 
@@ -253,7 +254,7 @@ class Opening {
     if (holder === undefined) return;
     this.isTheirs = true;
     const as = holder === this.path ? '' : ` as ${holder}`;
-    throw new OpenError('busy', `${this.path} is in use by this daemon already${as}`);
+    throw new OpenError('busy', `${this.path} is already in use by this daemon${as}`);
   }
 
   private async lock(fd: number, identity: string): Promise<void> {
@@ -301,7 +302,7 @@ class Opening {
   /** Makes a file longer, by a hole; it is so after a crash, too. */
   private async extend(fd: number, sizeBytes: number): Promise<void> {
     const { size } = await fstat(fd, { bigint: true });
-    assert(Number(size) <= sizeBytes, 'a file is never cut');
+    assert(Number(size) <= sizeBytes, 'a leg file must never be truncated');
     this.bytesBefore ??= Number(size);
     await ftruncate(fd, sizeBytes);
     await fsync(fd);
@@ -333,12 +334,9 @@ function probeModes(
 
 function checkKind(path: string, stats: BigIntStats): void {
   if (stats.isFile() || stats.isBlockDevice()) return;
-  const wanted = 'a file or a block device is wanted';
+  const wanted = 'not a file or block device';
   if (stats.isDirectory())
-    throw new OpenError(
-      'directory',
-      `${path} is a directory: name a file in it, or a block device`,
-    );
+    throw new OpenError('directory', `${path} is a directory, not a file or block device`);
   const kind = stats.isFIFO() ? 'FIFO' : stats.isSocket() ? 'socket' : 'character device';
   throw new OpenError('not-a-device', `${path} is a ${kind}, ${wanted}`);
 }
@@ -346,10 +344,13 @@ function checkKind(path: string, stats: BigIntStats): void {
 function checkSize(path: string, sizeBytes: number): void {
   if (sizeBytes === 0) throw new OpenError('empty', `${path} is empty`);
   if (sizeBytes % SECTOR_SIZE !== 0) {
-    throw new OpenError('size', `${path} has ${sizeBytes} bytes, not a multiple of ${SECTOR_SIZE}`);
+    throw new OpenError(
+      'size',
+      `${path} has a size of ${sizeBytes} bytes, which is not a multiple of ${SECTOR_SIZE}`,
+    );
   }
   if (sizeBytes > MAX_BYTES) {
-    throw new OpenError('size', `${path} has ${sizeBytes} bytes, more than 2^53 - 1`);
+    throw new OpenError('size', `${path} is too large: ${sizeBytes} bytes (maximum 2^53 - 1)`);
   }
 }
 

@@ -68,7 +68,7 @@ export class Transfer {
   /** A call has moved `bytes`. True: go on. */
   moved(bio: Bio, bytes: number): boolean {
     this.doneBytes += bytes;
-    assert(this.doneBytes <= bytesOfSectors(bio.sectors), 'more bytes moved than asked for');
+    assert(this.doneBytes <= bytesOfSectors(bio.sectors), 'more bytes transferred than requested');
     if (this.doneBytes < bytesOfSectors(bio.sectors)) return true;
     if (this.aligned !== null && bio.op === REQ_OP.READ) copyAligned(bio, this.aligned);
     return false;

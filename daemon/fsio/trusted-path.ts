@@ -33,8 +33,11 @@ export async function placeOf(
       continue;
     }
     if (stats.uid !== 0 && stats.uid !== ourUid) {
-      const whose = `${next} is a symbolic link of another user (${stats.uid})`;
-      throw new OpenError('permission', `${path} is not opened: ${whose}; name what it leads to`);
+      const whose = `${next} is a symbolic link owned by another user (uid ${stats.uid})`;
+      throw new OpenError(
+        'permission',
+        `${path} cannot be opened safely: ${whose}. Specify the target of the link instead`,
+      );
     }
     links += 1;
     if (links > LINKS_MAX) throw new OpenError('failed', `${path} has too many symbolic links`);

@@ -73,7 +73,7 @@ export class ZeroPlan {
 
   /** After a call of fallocate that gave `errno`: ZERO_MORE, or the errno of the whole. */
   next(errno: number, missing: MissingModes): number {
-    assert(this.step < this.recipe.length, 'a zero plan that was over goes on');
+    assert(this.step < this.recipe.length, 'the zeroing plan has no steps left');
     switch (errno) {
       case ERRNO.OK:
         this.step += 1;

@@ -26,7 +26,7 @@ export async function refuseForeignContent(
     if (found === undefined) continue;
     throw new ControlError(
       'would-lose-data',
-      `leg ${path} carries ${found.description}; ${remedy}`,
+      `leg ${path} contains ${found.description}; ${remedy}`,
       { code: 'leg-has-data', leg: path, isSource },
     );
   }
@@ -54,7 +54,7 @@ export async function refuseDifferentContent(
     }
     throw new ControlError(
       'would-lose-data',
-      `leg ${path} carries ${found.description}; ${remedy}`,
+      `leg ${path} contains ${found.description}; ${remedy}`,
       { code: 'leg-has-data', leg: path, isSource: false },
     );
   }
@@ -80,7 +80,7 @@ export async function refuseStranger(
   }
   throw new ControlError(
     'would-lose-data',
-    `leg ${path} carries ${found.description} of its own; ${remedy}`,
+    `leg ${path} contains ${found.description} of its own; ${remedy}`,
   );
 }
 

@@ -17,7 +17,7 @@ export function pathOfNumber(word: string, sys = '/sys/dev/block'): string | und
   if (name !== undefined) return `/dev/${name}`;
   throw new ControlError(
     'bad-table',
-    `no block device has the number ${word} (a file of that name: ./${word})`,
+    `no block device has the number ${word}. For a file with this name, use ./${word}`,
   );
 }
 

@@ -76,10 +76,10 @@ export async function withoutNew(record: MirrorRecord, log: string): Promise<Mir
   );
   if (legs.some(({ state }) => state === 'in-sync')) return { ...record, legs };
   const each = record.legs.map(({ path, state }, i) => {
-    return `${path} was ${state}${isNew[i] === true ? ' and holds nothing now' : ''}`;
+    return `${path} was ${state}${isNew[i] === true ? ' and is now empty' : ''}`;
   });
   throw new ControlError(
     'no-leg',
-    `no leg in sync is there, as log ${log} knows: ${each.join(', ')}`,
+    `no in-sync leg is available according to ${log}: ${each.join(', ')}`,
   );
 }

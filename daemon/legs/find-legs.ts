@@ -38,7 +38,10 @@ export function locateLegs(
   recorded: readonly string[],
   found: readonly (string | null)[],
 ): readonly Located[] {
-  assert(recorded.length === found.length, 'places of other legs');
+  assert(
+    recorded.length === found.length,
+    'the number of located legs differs from the device record',
+  );
   const told = found.map((key, place) => {
     if (key === null || key === '') return NOBODY;
     if (key === recorded[place]) return place;
@@ -55,7 +58,7 @@ export function locateLegs(
   return there.map((leg, place) => {
     if (leg !== NOBODY) return { leg, isThere: true };
     const away = there.includes(place) ? homeless.shift() : place;
-    assert(away !== undefined, 'more places than legs');
+    assert(away !== undefined, 'more locations than legs');
     return { leg: away, isThere: false };
   });
 }
@@ -89,7 +92,7 @@ export async function findLegs(
   let isChanged = false;
   for (const [place, { leg, isThere }] of located.entries()) {
     const [path, was] = [paths[place], mirror.legs[leg]];
-    assert(path !== undefined && was !== undefined, 'a leg that is not on record');
+    assert(path !== undefined && was !== undefined, 'the leg is not in the device record');
     const isStranger = !isThere && !legs.missing.has(path);
     if (isStranger) {
       await legs.closeOne(path);
@@ -98,7 +101,8 @@ export async function findLegs(
     const hasMoved = isThere && path !== was.path;
     isChanged ||= isStranger || hasMoved;
     if (!isThere) legs.keys.set(path, keys[was.path] ?? '');
-    else if (hasMoved) log.warn({ device: name, leg: path, was: was.path }, 'leg has moved');
+    else if (hasMoved)
+      log.warn({ device: name, leg: path, was: was.path }, 'the path of the leg has changed');
     found.push({ ...was, path, failedByHand: was.failedByHand || isStranger });
   }
   if (isChanged) refuseWithoutGood(name, found, legs);
@@ -106,7 +110,7 @@ export async function findLegs(
 }
 
 const TAKEN = 'has become a leg of another mirror';
-const OTHER = 'is another file or disk than the leg that was there';
+const OTHER = 'is not the file or disk that was previously at this path';
 
 /** The table has where on its disk a leg begins: one that begins elsewhere is no leg of that place. */
 function keyAt({ startSector }: LegRecord, key: LegKey = ''): string {
@@ -121,8 +125,8 @@ function refuseWithoutGood(name: string, found: readonly LegRecord[], legs: Open
   const each = found.map(({ path, state }) => legs.missing.get(path) ?? `${path} was ${state}`);
   throw new ControlError(
     'no-leg',
-    `no leg in sync is there: ${each.join(', ')}; dmio remove ${name} and dmio create --force, ` +
-      'the best leg first, start what is there all the same',
+    `no in-sync leg is available: ${each.join(', ')}. To start from the remaining legs anyway, run ` +
+      `dmio remove ${name} and then dmio create --force with the most recent leg first`,
     {
       code: 'only-stale-legs',
       legs: found.map(({ path }) => path).filter((path) => legs.isOpen(path)),

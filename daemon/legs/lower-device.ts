@@ -113,7 +113,7 @@ function forEachPiece(
   bio: Bio,
   see: (page: Uint8Array, offset: number, length: number, at: number) => void,
 ): void {
-  assert(hasData(bio.op), 'a bio without memory has no pieces');
+  assert(hasData(bio.op), 'cannot split the vectors of a bio without data');
   const wanted = bytesOfSectors(bio.sectors);
   let at = 0;
   for (const { page, offset, length } of bio.vecs.slice(0, bio.vecCount)) {

@@ -22,7 +22,7 @@ const BIOS = { min: 16, max: 256 } as const;
 
 /** One for devices that are all on the first one's loop. */
 function clientOf([first]: readonly BlockDevice[]): DmIoClient {
-  assert(first !== undefined, 'the metadata of no leg');
+  assert(first !== undefined, 'cannot access metadata without any legs');
   return new DmIoClient(first.loop, BIOS.min, BIOS.max);
 }
 
@@ -85,7 +85,7 @@ export function growLegs(
   blocks: ReadonlyMap<string, BlockDevice>,
   dataSectors: number,
 ): Promise<string> {
-  assert(map !== null, 'legs that carry nothing grow by another table');
+  assert(map !== null, 'legs without metadata must be resized by reloading the table');
   const { states } = map;
   const devices = paths.flatMap((path) => blocks.get(path) ?? []);
   const growth = { assembly, states, devices, dataSectors, nowMs: Date.now() };
@@ -131,7 +131,7 @@ function endOf(
     }
     const name = names[leg] ?? names[0] ?? '';
     failed(
-      new ControlError('io', `leg ${name}: its metadata cannot be ${what}: ${errnoName(errno)}`),
+      new ControlError('io', `the metadata of leg ${name} cannot be ${what}: ${errnoName(errno)}`),
     );
   };
 }

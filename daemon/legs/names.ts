@@ -53,7 +53,7 @@ async function endOf(path: string, linksLeft = MAX_LINKS): Promise<string> {
  */
 export async function refuseTwins(paths: readonly string[]): Promise<void> {
   const twice = paths.find((path, i) => paths.indexOf(path) !== i);
-  if (twice !== undefined) throw new ControlError('bad-leg', `leg ${twice} is named twice`);
+  if (twice !== undefined) throw new ControlError('bad-leg', `leg ${twice} is specified twice`);
   try {
     checkDistinctExports(paths);
     await checkDistinct(paths.filter((path) => !isLegUri(path)));

@@ -179,7 +179,7 @@ export class OpenLegs {
    * ours serves is opened anew, and all that was read from the legs has to be read again.
    */
   async takeOverAnew(): Promise<void> {
-    assert(this.opening !== undefined, 'legs are taken over that nobody has opened');
+    assert(this.opening !== undefined, 'cannot take over legs that were not opened');
     await this.takeOver();
     for (const [path, device] of [...this.devices]) {
       if (!(device instanceof RemoteLeg) || device.owner === undefined) continue;
@@ -361,13 +361,13 @@ export class OpenLegs {
     if (!this.isOpen(path)) return;
     throw new ControlError(
       'busy',
-      `leg ${path} was removed, and requests are under way there: its path is free when they have ended`,
+      `leg ${path} was removed, but still has requests in flight. Try again when they have completed`,
     );
   }
 
   attach({ path }: OpenLeg | LowerLeg): BlockDevice {
     const device = this.devices.get(path) ?? this.stacked.get(path)?.below.device ?? null;
-    assert(device !== null, 'a leg nobody has opened was attached');
+    assert(device !== null, 'attached a leg that is not open');
     return device;
   }
 
@@ -433,7 +433,7 @@ export class OpenLegs {
 
   private async stackOn(path: string, options: OpenLegsOptions): Promise<void> {
     const { upper, stack } = options;
-    assert(stack !== null, 'a device was to be a leg where none can be');
+    assert(stack !== null, 'dm: legs are not available in this context');
     try {
       this.stacked.set(path, await StackedLeg.borrow(path, upper, stack));
       if (options.claims === true) await this.claim(path, false);
@@ -522,7 +522,7 @@ function openLegOf(path: string, device: LegDevice): OpenLeg {
 async function withHint(path: string, error: unknown, options: OpenLegsOptions): Promise<unknown> {
   const { createBytes, createHint, leavesDamaged } = options;
   if (leavesDamaged === false && isDamage(error)) {
-    return new OpenError(error.code, `${error.message}; --force leaves it out`);
+    return new OpenError(error.code, `${error.message}. To assemble without it, use --force`);
   }
   const isHelp = createBytes === null && createHint !== '';
   if (!isHelp || !(error instanceof OpenError) || error.code !== 'missing') return error;

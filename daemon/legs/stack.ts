@@ -141,7 +141,7 @@ export class StackedLeg {
     const stacked = await StackedLeg.borrow(leg, name, stack);
     if ((stacked.below.place?.thread ?? null) === thread) return stacked;
     await stacked.release();
-    const why = `it was started again meanwhile, in another thread than ${name}; try again`;
+    const why = `the device was restarted in a different I/O thread than ${name} during this operation. Try again`;
     throw new ControlError('busy', `leg ${leg}: ${why}`);
   }
 
@@ -168,20 +168,20 @@ export class StackedLeg {
 export function findFree(leg: string, upper: string, stack: Pick<Stack, 'find'>): OtherDevice {
   const name = lowerNameOf(leg) ?? '';
   if (name === upper) {
-    throw new ControlError('bad-leg', `leg ${leg}: a device cannot stand on itself`);
+    throw new ControlError('bad-leg', `leg ${leg}: a device cannot use itself as a leg`);
   }
   const lower = stack.find(name);
   if (standsOn(lower, upper)) {
     throw new ControlError(
       'bad-leg',
-      `leg ${leg}: ${name} stands on ${upper}, this would be a loop`,
+      `leg ${leg}: ${name} already depends on ${upper}, so this would create a loop`,
     );
   }
   if (lower.holder !== null) {
-    throw new ControlError('busy', `leg ${leg}: device ${lower.holder} uses it`);
+    throw new ControlError('busy', `leg ${leg} is in use by device ${lower.holder}`);
   }
   if (lower.connections > 0) {
-    throw new ControlError('busy', `leg ${leg}: clients are connected to it`);
+    throw new ControlError('busy', `leg ${leg} is in use: clients are connected to it`);
   }
   return lower;
 }
@@ -246,7 +246,7 @@ export async function obstacleBelow(
 }
 
 function wayFromHeld(name: string): string {
-  return `device ${name} is suspended; dmio resume ${shellWord(name)} first`;
+  return `device ${name} is suspended. To resume it, run: dmio resume ${shellWord(name)}`;
 }
 
 /**
@@ -259,8 +259,11 @@ export function refuseRestart(leg: string, device: OtherDevice): void {
     throw new ControlError('busy', `leg ${leg}: ${wayFromHeld(device.name)}`);
   }
   if (device.inactive !== null) {
-    const way = `dmio resume ${name} puts it in place, dmio clear ${name} drops it`;
-    throw new ControlError('busy', `leg ${leg}: device ${device.name} has a loaded table: ${way}`);
+    const way = `To activate the table, run: dmio resume ${name}. To discard it, run: dmio clear ${name}`;
+    throw new ControlError(
+      'busy',
+      `leg ${leg}: device ${device.name} has an inactive table. ${way}`,
+    );
   }
   for (const { lower } of device.legs.stacked.values()) refuseRestart(leg, lower);
 }

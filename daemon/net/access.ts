@@ -89,7 +89,7 @@ export function ruleError(text: string): string | undefined {
   if (parseRule(text) !== undefined) return undefined;
   if (!text.startsWith('subject:')) return `expected ${RULE_FORMAT}`;
   const bad = partsOf(text.slice('subject:'.length)).find((part) => !attributeOf(part)) ?? '';
-  return `${JSON.stringify(bad.trim())} is no ATTRIBUTE=VALUE (a comma within a value is written \\,)`;
+  return `expected ATTRIBUTE=VALUE, got ${JSON.stringify(bad.trim())} (write a comma within a value as \\,)`;
 }
 
 export function matches(rule: AccessRule, client: ClientIdentity): boolean {

@@ -115,7 +115,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     });
     const { handshakeTimeoutMs } = context.limitsNow();
     this.handshakeTimer = setTimeout(() => {
-      this.drop(`no export chosen within ${String(handshakeTimeoutMs)} ms`);
+      this.drop(`the client did not select an export within ${String(handshakeTimeoutMs)} ms`);
     }, handshakeTimeoutMs);
     this.handshake = new Handshake(context.exports, this, context.rulesFor(identity, peer));
     this.live();
@@ -255,7 +255,7 @@ export class NodeConnection implements SessionStream, ByteSink {
 
   /** A session whose device does not answer waits for ever. */
   dropIfOver(): void {
-    if (this.isClientGone) this.cutOff('it has given up waiting');
+    if (this.isClientGone) this.cutOff('the client disconnected while its requests were waiting');
   }
 
   /** As `drop`, also in another thread: nothing that it has asked for is begun or answered any more. */
@@ -324,7 +324,10 @@ export class NodeConnection implements SessionStream, ByteSink {
       return this.negotiateOn(chunk, at);
     } catch (error) {
       const stack = (error as Error).stack ?? '';
-      this.log.error({ peer: this.peer, stack }, 'a defect in a handshake: client dropped');
+      this.log.error(
+        { peer: this.peer, stack },
+        'internal error during the handshake; client dropped',
+      );
       this.drop('');
       return chunk.length - at;
     }
@@ -345,7 +348,7 @@ export class NodeConnection implements SessionStream, ByteSink {
         this.handOver(chosen, this.agreed(handshake), chunk.subarray(at + taken));
         return chunk.length - at;
       }
-      assert(chosen instanceof Export, 'an export that neither serves nor takes');
+      assert(chosen instanceof Export, 'the export neither serves requests nor accepts sockets');
       this.session = new Session(chosen, this.context.arena, this, this.agreed(handshake));
     } else if (handshake.state === 'TLS') {
       this.startTls(handshake, chunk.length - at - taken);
@@ -379,7 +382,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.output.write('', () => {
       const fds = fdsOf(this.input, this.output);
       if (this.gone || fds === undefined) {
-        this.drop('closed in the handshake');
+        this.drop('closed during the handshake');
         return;
       }
       const rest = this.input.read() as Buffer | null;
@@ -402,9 +405,12 @@ export class NodeConnection implements SessionStream, ByteSink {
    */
   private startTls(handshake: Handshake<ServedExport>, excessBytes: number): void {
     const socket = this.output;
-    assert(socket instanceof Socket && this.context.tls !== undefined, 'TLS that cannot be');
+    assert(
+      socket instanceof Socket && this.context.tls !== undefined,
+      'TLS requires a socket and a TLS context',
+    );
     if (excessBytes > 0 || this.input.readableLength > 0) {
-      this.refuse('plain bytes behind STARTTLS');
+      this.refuse('unencrypted data after STARTTLS');
       return;
     }
     this.stopListening();
@@ -462,7 +468,7 @@ export class NodeConnection implements SessionStream, ByteSink {
   private inputHasEnded(): void {
     this.inputEnded = true;
     if (this.rest !== undefined || this.taker !== undefined) return;
-    if (this.session === undefined) this.drop('closed in the handshake');
+    if (this.session === undefined) this.drop('closed during the handshake');
     else if (!this.session.isBlocked) this.session.endInput();
   }
 

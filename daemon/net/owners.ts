@@ -62,20 +62,23 @@ export class Owners {
     if (verdict === 'takes-over' && mayWrite) {
       const limit = computeWriterLimit(before?.writer ?? null, Date.now());
       if (comer.number > limit) {
-        const remedy = "the limit grows with time: check the servers' clocks and try again";
-        return { kind: 'failed', why: `writer number ${comer.number} exceeds ${limit}; ${remedy}` };
+        const remedy = 'The limit grows with time. Check the clocks of both hosts and try again';
+        return {
+          kind: 'failed',
+          why: `writer epoch ${comer.number} exceeds the limit of ${limit}. ${remedy}`,
+        };
       }
       this.takeOver(name, comer);
     }
     const state = this.ownershipOf(name)?.state ?? 'settled';
     // Also who only looks: he could write, so the takeover would wait for him for ever.
     if (state === 'taking' && mayWrite) {
-      return { kind: 'not-yet', why: 'requests of the mirror that had it have not ended' };
+      return { kind: 'not-yet', why: 'the previous owner still has requests in flight' };
     }
     if (typeof state === 'object' && mayWrite && comer.number > 0) {
       // For who asks again: there may be room by then.
       this.takeOver(name, before?.writer ?? comer);
-      return { kind: 'failed', why: `who has it cannot be remembered: ${state.failure}` };
+      return { kind: 'failed', why: `cannot record the new owner of the export: ${state.failure}` };
     }
     return { kind: 'admitted', owner: this.of(name) };
   }
@@ -130,7 +133,10 @@ export class Owners {
       ownership.state = 'settled';
     } catch (error) {
       ownership.state = { failure: reasonOf(error) };
-      this.log.error({ export: name, why: reasonOf(error) }, 'its new owner cannot be remembered');
+      this.log.error(
+        { export: name, why: reasonOf(error) },
+        'cannot record the new owner of the export',
+      );
     }
   }
 

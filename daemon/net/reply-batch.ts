@@ -38,7 +38,7 @@ export class ReplyBatch {
       }
     }
     if (end > from) pieces.push(staging.subarray(from, end));
-    assert(count > 0 && pieces.length > 0, 'a batch of no replies');
+    assert(count > 0 && pieces.length > 0, 'the reply batch is empty');
     return count;
   }
 }

@@ -82,7 +82,7 @@ export class NbdServer {
     this.policy = options.policy ?? new AccessPolicy();
     assert(
       this.policy.tls === TLS_MODE.OFF || options.tls !== undefined,
-      'a policy with TLS on a server without',
+      'the access policy requires TLS, but the server has no TLS context',
     );
     // An unaligned 32 MiB request needs a little more than its payload, and slots are powers of two.
     assert(
@@ -111,7 +111,11 @@ export class NbdServer {
     };
     this.stallTimer = this.watchForStalls();
     const reason = options.tls?.problem;
-    if (reason !== undefined) log.warn({ reason }, 'clients that verify the server will refuse it');
+    if (reason !== undefined)
+      log.warn(
+        { reason },
+        'the server certificate is invalid; clients that verify it will refuse to connect',
+      );
   }
 
   /** The log has it, once for each client, when an export is not for him. */
@@ -273,8 +277,8 @@ export class NbdServer {
   ): NodeConnection | undefined {
     const why = this.reasonToTurnAway(identity);
     if (why !== undefined) {
-      this.context.strangers.warn({ peer, why }, 'client turned away');
-      this.turnedAway.add(input, output, `there is no place for one more: ${why}`);
+      this.context.strangers.warn({ peer, why }, 'connection rejected');
+      this.turnedAway.add(input, output, `cannot accept the connection: ${why}`);
       return undefined;
     }
     const connection = new NodeConnection(input, output, peer, identity, this.context);
@@ -294,15 +298,15 @@ export class NbdServer {
    */
   private reasonToTurnAway(identity: ClientIdentity): string | undefined {
     const { maxConnections, maxConnectionsPerClient } = this.limits;
-    if (this.closed !== undefined) return 'shutting down';
+    if (this.closed !== undefined) return 'the server is shutting down';
     if (isInvited(identity)) return undefined;
     const key = limitKeyOf(identity);
     const mine = this.byClient.get(key) ?? 0;
     if (mine >= maxConnectionsPerClient && !this.freePlace(key)) {
-      return `${String(maxConnectionsPerClient)} connections of this client`;
+      return `limit of ${String(maxConnectionsPerClient)} connections per client reached`;
     }
     if (this.guests < maxConnections || this.freePlace()) return undefined;
-    return `${String(maxConnections)} clients`;
+    return `limit of ${String(maxConnections)} connections reached`;
   }
 
   /** False: nobody (of this client) is in the handshake. */
@@ -312,7 +316,9 @@ export class NbdServer {
       const { identity, isNegotiating } = connection;
       if (!isNegotiating || isInvited(identity)) continue;
       if (key !== undefined && limitKeyOf(identity) !== key) continue;
-      connection.drop('its place was wanted, and it had chosen no export yet');
+      connection.drop(
+        'the connection limit was reached, and this client had not selected an export yet',
+      );
       return true;
     }
     return false;
@@ -345,7 +351,7 @@ export class NbdServer {
       } else if (before.looks + 1 < STALL_LOOKS) {
         before.looks += 1;
       } else {
-        connection.drop('it holds memory others wait for, and does not move');
+        connection.drop('the client stalled while holding buffer memory that other clients need');
         isSpared = false;
       }
     }

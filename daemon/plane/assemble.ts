@@ -114,8 +114,8 @@ export function swapTable(
 ): void {
   const isShorter = readTable(request.table).sectors < parts.mapped.sectors;
   if (isShorter && parts.exported.connections > 0) {
-    const why = 'a client has come that knows its size';
-    throw new ControlError('busy', `${request.name} does not shrink: ${why}`);
+    const why = 'a client has connected and relies on the current size';
+    throw new ControlError('busy', `cannot shrink ${request.name}: ${why}`);
   }
   const { table, mirror, native, under } = assembleTable(request, environment, parts.clients);
   parts.native = native;
@@ -143,7 +143,7 @@ export function assembleTable(
     const { args } = parts;
     refuseSmallRegions(args.regionSectors, devices.slice(0, args.legs.length));
     const { plan, setFile, log: found } = request;
-    assert(plan !== null, 'a mirror that starts from nothing');
+    assert(plan !== null, 'cannot start a mirror without a plan');
     const device = args.logDevice === null ? undefined : devices[args.legs.length];
     const log = device === undefined ? null : { device, found };
     const places = placesOf(args, devices, request.legs);
@@ -192,7 +192,8 @@ function refuseSmallRegions(regionSectors: number, devices: readonly BlockDevice
   for (const { name, limits } of devices) {
     if (bytesOfSectors(regionSectors) >= limits.logicalBlockSize) continue;
     throw new TableError(
-      `regions of ${bytesOfSectors(regionSectors)} bytes on leg ${name}, whose blocks have ${limits.logicalBlockSize}: at least one block is wanted`,
+      `the region size (${bytesOfSectors(regionSectors)} bytes) is smaller than the ` +
+        `logical block size of leg ${name} (${limits.logicalBlockSize} bytes)`,
     );
   }
 }

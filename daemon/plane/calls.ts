@@ -107,7 +107,7 @@ const HANDLERS: Handlers = {
     }
     suspend(mapped, flush && !isFlushedAbove({ mirror, exported }), (errno) => {
       if (errno === 0) answer.done(null);
-      else answer.refuse(heldError(mirror) ?? notDurable(mapped.name, 'is not suspended', errno));
+      else answer.refuse(heldError(mirror) ?? notDurable(mapped.name, 'suspend', errno));
     });
   },
   resume: ({ mapped }, _, answer) => {
@@ -125,7 +125,7 @@ const HANDLERS: Handlers = {
       if (mirror === null && (errno === 0 || mayLose)) {
         answer.done({ record: null, eventNr: 0, errno });
       } else if (mirror === null || errno !== 0) {
-        answer.refuse(heldError(mirror) ?? notDurable(mapped.name, 'keeps its table', errno));
+        answer.refuse(heldError(mirror) ?? notDurable(mapped.name, 'replace the table of', errno));
       } else if (leaving !== undefined) {
         const why = `leg ${leaving.name} of ${mapped.name} is being removed`;
         answer.refuse(new ControlError('busy', why));
@@ -137,7 +137,7 @@ const HANDLERS: Handlers = {
           }
           // The next table would take the leg in while old writes may still land there.
           mirror.lifecycle.thaw();
-          const late = mirror.legs.find(({ inFlight }) => inFlight > 0)?.name ?? 'that is leaving';
+          const late = mirror.legs.find(({ inFlight }) => inFlight > 0)?.name ?? '(being removed)';
           answer.refuse(busyLeg(mapped.name, late));
         });
       }
@@ -192,13 +192,13 @@ export function offerFacts({ exported, mapped }: Assembled): ExportFacts {
 }
 
 function busyLeg(name: string, leg: string): ControlError {
-  const why = 'has requests under way that it has not answered in time';
-  return new ControlError('busy', `${name} keeps its table: leg ${leg} ${why}`);
+  const why = 'has timed-out requests that are still in flight';
+  return new ControlError('busy', `cannot replace the table of ${name}: leg ${leg} ${why}`);
 }
 
 function notDurable(name: string, what: string, errno: number): ControlError {
-  const why = `its last flush or record failed: ${errnoName(errno)}`;
-  return new ControlError('io', `device ${name} ${what}: ${why}`);
+  const why = `the final flush or metadata update failed: ${errnoName(errno)}`;
+  return new ControlError('io', `cannot ${what} device ${name}: ${why}`);
 }
 
 /** @throws ControlError bad-argument, unsupported */
@@ -206,13 +206,16 @@ function message(mapped: MappedDevice, sector: number, words: readonly string[])
   if (sector >= mapped.sectors) {
     throw new ControlError(
       'bad-argument',
-      `sector ${sector}: device ${mapped.name} has sectors 0 to ${mapped.sectors - 1}`,
+      `sector ${sector} is out of range for device ${mapped.name} (0 to ${mapped.sectors - 1})`,
     );
   }
   const { target } = mapped.table.find(sector);
   if (target.message === undefined) {
     const { name } = target.type;
-    throw new ControlError('unsupported', `device ${mapped.name}: ${name} takes no messages`);
+    throw new ControlError(
+      'unsupported',
+      `device ${mapped.name}: the ${name} target does not support messages`,
+    );
   }
   try {
     return target.message(words);

@@ -81,7 +81,7 @@ export async function lookAtLog(
     const has = bytesOfSectors(device.sectors);
     throw new ControlError(
       'bad-leg',
-      `log ${path} has ${has} bytes, too small for ${regions} regions: ${length} are wanted`,
+      `log ${path} is too small: it has ${has} bytes, but ${regions} regions need ${length}`,
     );
   }
   const bytes = new Uint8Array(await readRange(device, 0, sectorsFloor(length)));
@@ -102,13 +102,14 @@ export async function lookAtLog(
   if (rule === 'new') {
     throw new ControlError(
       'would-lose-data',
-      `log ${path} is the dirty log of another mirror, of ${read.stored} regions; --force begins it anew`,
+      `log ${path} is the dirty log of another mirror (${read.stored} regions). To overwrite it, use --force`,
     );
   }
   if (read.stored !== regions && read.stored <= Number.MAX_SAFE_INTEGER && !force) {
     throw new ControlError(
       'would-lose-data',
-      `log ${path} is that of a mirror of ${read.stored} regions, this one has ${regions}; --force takes it all the same`,
+      `log ${path} belongs to a mirror with ${read.stored} regions, but this ` +
+        `mirror has ${regions}. To use it anyway, use --force`,
     );
   }
   return args.sync === undefined ? { bytes, record: null } : NO_LOG;
@@ -161,7 +162,8 @@ export async function openRecordedLog(
   if (isOther && !isEmpty) {
     throw new ControlError(
       'bad-leg',
-      `log ${log.path} is another file or disk than before, and not empty; a log of zeros puts all regions in doubt, and is taken`,
+      `log ${log.path} is not the file or disk that was previously at this path, and is not ` +
+        'empty. To use it, fill it with zeros, which causes a full resync',
     );
   }
   if (isAllInDoubt) found.bytes?.fill(0);
@@ -204,7 +206,7 @@ export function refuseWithoutRoom(mirror: LoggedMirror, legs: OpenLegs): void {
   if (has >= wanted) return;
   throw new ControlError(
     'bad-leg',
-    `log ${mirror.path} has ${has} bytes, too small for who is in sync, too: ${wanted} are wanted`,
+    `log ${mirror.path} is too small to also store the leg states: it has ${has} bytes, but needs ${wanted}`,
   );
 }
 
@@ -232,19 +234,24 @@ async function refuseOtherData(
   const found = (await probeOrFail(device, `log ${path}`))?.description;
   const magic = new DataView(bytes.buffer, bytes.byteOffset).getUint32(0, true);
   if (found === undefined && magic === 0) return;
-  const what = found ?? `no dirty log: it begins with 0x${magic.toString(16).padStart(8, '0')}`;
+  const what =
+    found ??
+    `unknown data (it starts with 0x${magic.toString(16).padStart(8, '0')}) instead of a dirty log`;
   if (rule === 'recorded') {
     throw new ControlError(
       'bad-leg',
-      `log ${path} carries ${what}; a log of zeros puts all regions in doubt, and is taken`,
+      `log ${path} contains ${what}. To use it, fill it with zeros, which causes a full resync`,
     );
   }
-  throw new ControlError('would-lose-data', `log ${path} carries ${what}; --force overwrites it`);
+  throw new ControlError(
+    'would-lose-data',
+    `log ${path} contains ${what}. To overwrite it, use --force`,
+  );
 }
 
 function deviceOf({ path }: LoggedMirror, legs: OpenLegs): BlockDevice {
   const device = legs.devices.get(path);
-  if (device === undefined) throw new ControlError('no-leg', `log ${path} is not there`);
+  if (device === undefined) throw new ControlError('no-leg', `log ${path} is missing`);
   return device;
 }
 

@@ -16,7 +16,7 @@ interface Geometry {
 /** Of a mirror's table. */
 export function geometryOf(table: string): Geometry {
   const mirror = mirrorLineOf(table);
-  assert(mirror !== null, 'regions of what is no mirror');
+  assert(mirror !== null, 'a device that is not a mirror has no regions');
   const { sectors, regions, args } = mirror;
   return { sectors, regionSectors: args.regionSectors, regions, sync: args.sync };
 }
@@ -32,7 +32,7 @@ export function leastRegionSectors(sectors: number): number {
 export function regionCountError(sizeBytes: number, regionBytes: number): string | undefined {
   const least = bytesOfSectors(leastRegionSectors(sectorsFloor(sizeBytes)));
   if (regionBytes >= least) return undefined;
-  return `too small for a mirror of ${sizeBytes} bytes: ${least} is the smallest`;
+  return `too small for a mirror of ${sizeBytes} bytes (minimum ${least})`;
 }
 
 /**

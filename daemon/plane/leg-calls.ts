@@ -160,8 +160,11 @@ export const LEG_HANDLERS: LegHandlers = {
     const given = set.hold.waitsFor.filter((leg) => named.length === 0 || named.includes(leg));
     const givenUp = given.map(({ name }) => name);
     if (given.length > 0 && set.hold.rule === 'wait' && !force) {
-      const why = `${set.name} is to wait for ${givenUp.join(' and ')} (--on-peer-loss wait)`;
-      throw new ControlError('busy', `${why}; if the other host is fenced, --force goes on`);
+      const why = `${set.name} is configured to wait for ${givenUp.join(' and ')} (--on-peer-loss wait)`;
+      throw new ControlError(
+        'busy',
+        `${why}. If the other host is fenced, use --force to continue`,
+      );
     }
     set.hold.giveUp(given);
     whenDurable(set, (errno) => {
@@ -173,7 +176,7 @@ export const LEG_HANDLERS: LegHandlers = {
 
   'leg-block': (parts, { leg, order }, answer) => {
     const { device } = findLeg(setOf(parts), leg);
-    if (device === null) throw new ControlError('no-leg', `leg ${leg} has no device`);
+    if (device === null) throw new ControlError('no-leg', `leg ${leg} is not open`);
     orderBlock(device, order, (ended) => answer.done(ended));
   },
 
@@ -194,7 +197,7 @@ export const LEG_HANDLERS: LegHandlers = {
     const set = setOf(parts);
     const leg = findLeg(set, args.leg);
     whenSpare(set, leg, answer, () => {
-      if (leg.isLeaving) throw new ControlError('busy', `leg ${leg.name} is being removed already`);
+      if (leg.isLeaving) throw new ControlError('busy', `leg ${leg.name} is already being removed`);
       if (!removeLeg(set, leg, answerWith(set, leg, answer))) throw lastCopy(set, leg);
     });
   },
@@ -258,9 +261,12 @@ export const LEG_HANDLERS: LegHandlers = {
       answer.done(null);
       return;
     }
-    const why = `leg ${last.name} of ${set.name} is the last good one of a part of it`;
-    const remedy = 'wait until the others are in sync, or load the table with --force';
-    throw new ControlError('would-lose-data', `${why}, and the next table gives it up; ${remedy}`);
+    const why = `leg ${last.name} has the only up-to-date copy of some data of ${set.name}`;
+    const remedy = 'Wait until the other legs are in sync, or load the table with --force';
+    throw new ControlError(
+      'would-lose-data',
+      `${why}, and the new table drops this leg. ${remedy}`,
+    );
   },
 
   'add-leg': (parts, { device, writeMostly, replaces, uuid }, answer) => {
@@ -309,7 +315,7 @@ export const LEG_HANDLERS: LegHandlers = {
     const attached = attach(parts, set, device, leg.startSector);
     const strange = found === null ? null : set.strangenessOf(leg, found);
     if (strange !== null) {
-      set.log.info({ device: set.name, leg: leg.name, why: strange }, 'leg is copied whole');
+      set.log.info({ device: set.name, leg: leg.name, why: strange }, 'leg needs a full resync');
     }
     const isAsItLeft = isSame && strange === null;
     leg.name = device.path;
@@ -357,7 +363,7 @@ export const NOTHING: Detached = { remembered: [], isOther: false };
 /** @throws ControlError unsupported */
 export function setOf({ mapped, mirror }: Pick<Assembled, 'mapped' | 'mirror'>): MirrorSet {
   if (mirror !== null) return mirror;
-  throw new ControlError('unsupported', `device ${mapped.name} is no running mirror`);
+  throw new ControlError('unsupported', `device ${mapped.name} is not a running mirror`);
 }
 
 /** By name or number. @throws ControlError no-leg */
@@ -394,11 +400,11 @@ function refuseUnfit(
   const block = device.limits.logicalBlockSize;
   const isLong = isLegUri(device.name) && block > set.limits.logicalBlockSize;
   const way = isLong
-    ? `; nbdkit --filter=blocksize nbd uri=URI minblock=${block} serves it in shorter ones`
+    ? `. To serve it with smaller blocks, run: nbdkit --filter=blocksize nbd uri=URI minblock=${block}`
     : '';
   throw new ControlError(
     'bad-leg',
-    `leg ${device.name} does not fit ${set.name}: ${problem}${way}`,
+    `cannot add leg ${device.name} to ${set.name}: ${problem}${way}`,
   );
 }
 
@@ -407,9 +413,10 @@ function refuseMore(set: MirrorSet, path: string, replaces: string | null): Leg 
   refuseWhileHeld(set);
   const old = replaces === null ? null : findLeg(set, replaces);
   const twin = set.legs.find(({ name }) => name === path);
-  if (twin !== undefined) throw new ControlError('exists', `${set.name} has that leg already`);
+  if (twin !== undefined)
+    throw new ControlError('exists', `leg ${path} is already part of ${set.name}`);
   if (!hasRoom(set)) {
-    throw new ControlError('bad-leg', `${set.name} has ${MAX_LEGS} legs, the most there can be`);
+    throw new ControlError('bad-leg', `${set.name} already has the maximum of ${MAX_LEGS} legs`);
   }
   refuseSecond(set, old);
   return old;
@@ -419,15 +426,19 @@ function refuseSecond(set: MirrorSet, old: Leg | null): void {
   if (old === null) return;
   const next = set.legs.find(({ replaces }) => replaces === old.slot);
   if (next === undefined) return;
-  throw new ControlError('busy', `leg ${old.name} is being replaced by ${next.name} already`);
+  throw new ControlError('busy', `leg ${old.name} is already being replaced by ${next.name}`);
 }
 
 function refuseBusy(leg: Leg): void {
   if (leg.isLeaving) throw new ControlError('busy', `leg ${leg.name} is being removed`);
-  if (leg.isActive) throw new ControlError('busy', `leg ${leg.name} is in use: ${leg.shownState}`);
+  if (leg.isActive)
+    throw new ControlError('busy', `leg ${leg.name} is already active (${leg.shownState})`);
   if (leg.inFlight === 0) return;
-  const what = `${leg.inFlight} request${leg.inFlight === 1 ? '' : 's'} of its earlier life`;
-  throw new ControlError('busy', `leg ${leg.name} has ${what} under way: try again later`);
+  const what = `${leg.inFlight} request${leg.inFlight === 1 ? '' : 's'}`;
+  throw new ControlError(
+    'busy',
+    `leg ${leg.name} still has ${what} in flight from before it failed. Try again later`,
+  );
 }
 
 /** What the leg lacks is told as of the change: when that is durable, some may have been copied. */
@@ -453,17 +464,17 @@ function answerRecorded(set: MirrorSet, answer: Answer<null>): void {
 
 function notRecorded(set: MirrorSet, errno: number): ControlError {
   const why = heldError(set)?.message ?? errnoName(errno);
-  return new ControlError('io', `the record of ${set.name} cannot be written: ${why}`);
+  return new ControlError('io', `cannot write the metadata of ${set.name}: ${why}`);
 }
 
 function failedUnrecorded(set: MirrorSet, { name }: Leg, errno: number): ControlError {
   const { code, message } = notRecorded(set, errno);
-  return new ControlError(code, `${message}; leg ${name} is failed, but that is not on record yet`);
+  return new ControlError(code, `leg ${name} is marked as failed, but only in memory: ${message}`);
 }
 
 function lastCopy(set: MirrorSet, leg: Leg, silent: readonly Leg[] = []): ControlError {
-  const what = `leg ${leg.name} is the last good one of ${set.name}, or of a part of it`;
+  const what = `leg ${leg.name} has the only up-to-date copy of some or all data of ${set.name}`;
   const names = silent.map(({ name }) => name).join(', ');
-  const others = silent.length === 0 ? '' : `; no answer from ${names}`;
-  return new ControlError('would-lose-data', `${what}: without it data is lost${others}`);
+  const others = silent.length === 0 ? '' : ` (no response from ${names})`;
+  return new ControlError('would-lose-data', `${what}${others}, so data would be lost without it`);
 }

@@ -49,11 +49,15 @@ export function orderScrub(parts: Assembled, order: ScrubOrder): UpkeepAnswer {
   } else if (order.action === 'start') {
     refuseWhileHeld(set);
     // It would wait for that, and whoever waits for its findings with it.
-    if (isHeld) throw new ControlError('busy', `${name} is suspended; resume it first`);
+    if (isHeld)
+      throw new ControlError(
+        'busy',
+        `cannot scrub ${name}: it is suspended. To resume it, run: dmio resume ${name}`,
+      );
     let refusal = set.scrub.begin(repairOf(set, order), order.anew);
     // Two legs are compared, and where they differ the user is asked.
     if (refusal === 'no-majority') refusal = set.scrub.begin('none', order.anew);
-    assert(refusal !== 'no-majority', 'a scrub that repairs nothing was refused a majority');
+    assert(refusal !== 'no-majority', 'a scrub without repair does not need a majority');
     if (refusal !== null) throw refused(name, refusal, order);
   }
   return answerOf(set);
@@ -69,7 +73,8 @@ export function orderResync(parts: Assembled, order: ResyncOrder): UpkeepAnswer 
   if (highest < min) {
     throw new ControlError(
       'bad-argument',
-      `resync rates of ${set.name}: the highest, ${highest} bytes/s, is below the lowest, ${min}`,
+      `the maximum resync rate of ${set.name} (${highest} bytes/s) must ` +
+        `not be below the minimum (${min} bytes/s)`,
     );
   }
   set.throttle.setLimits({ min, max: highest });
@@ -106,13 +111,19 @@ function refused(
 ): ControlError {
   switch (refusal) {
     case 'running':
-      return new ControlError('busy', `a scrub of ${name} is running; --stop ends it`);
+      return new ControlError(
+        'busy',
+        `a scrub of ${name} is already running. To stop it, run: dmio scrub ${name} --stop`,
+      );
     case 'no-second-leg':
-      return new ControlError('busy', `${name} has one leg in sync: nothing to compare it with`);
+      return new ControlError(
+        'busy',
+        `cannot scrub ${name}: only one leg is in sync, so there is nothing to compare`,
+      );
     case 'leg-not-in-sync':
       return new ControlError(
         'would-lose-data',
-        `leg ${from} of ${name} is not in sync: it is no source`,
+        `cannot repair ${name} from leg ${from}: the leg is not in sync`,
       );
   }
 }

@@ -24,7 +24,7 @@ export function readPolicyOf(text: string | undefined, legs: number = MAX_REGION
   if (policy.kind === 'prefer' && policy.leg >= legs) {
     throw new ControlError(
       'bad-argument',
-      `read policy prefer=${policy.leg}: the legs are 0 to ${legs - 1}`,
+      `read policy prefer=${policy.leg}: the leg number must be from 0 to ${legs - 1}`,
     );
   }
   return policy;

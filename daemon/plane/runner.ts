@@ -100,5 +100,7 @@ export function whenFree(mirror: MirrorSet | null, free: () => void): void {
 
 /** The words for the log when a device was settled with an errno; undefined: all is durable. */
 export function settleProblem(errno: number): string | undefined {
-  return errno === ERRNO.OK ? undefined : `its last flush or record failed: ${errnoName(errno)}`;
+  return errno === ERRNO.OK
+    ? undefined
+    : `the final flush or metadata update failed: ${errnoName(errno)}`;
 }

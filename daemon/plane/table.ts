@@ -18,7 +18,7 @@ import { isLegUri } from '../../core/control/leg-name.ts';
 import { pathOfNumber } from '../legs/device-number.ts';
 
 const never: BuildMirror = () => {
-  throw new Error('this type only reads lines');
+  throw new Error('this target type can only parse table lines');
 };
 
 /** Every target there is, for `dmio targets` and for reading tables. */
@@ -40,7 +40,7 @@ export function readTable(
     const mirrors = spec.lines.filter((line) => line.spec.type.name === 'mirror');
     const log = logPathOf(text);
     if (log !== undefined && isLegUri(log)) {
-      throw new TableError(`the log ${log}: a file or a block device is wanted`);
+      throw new TableError(`log ${log} must be a file or block device`);
     }
     if (mirrors.length > 0 && spec.lines.length > 1) {
       throw new TableError('a mirror must be the only target of its table');
@@ -122,7 +122,7 @@ export function legPathsOf(text: string): readonly string[] {
 /** Of a mirror that is new: one that was down to a leg is read all the same. Undefined: it has more. */
 export function loneLegError(text: string): string | undefined {
   if (!isMirror(readTable(text)) || legPathsOf(text).length > 1) return undefined;
-  return 'table line 1: a mirror has 2 to 64 legs, not 1';
+  return 'table line 1: a mirror needs 2 to 64 legs, got 1';
 }
 
 export function isMirror(spec: TableSpec): boolean {
@@ -145,7 +145,10 @@ export function withAbsolutePaths(text: string, folder: string): string {
   if (relative.size === 0 && !text.includes(EXTERNAL)) return text;
   const number = [...relative].find((path) => /^\d+$/.test(path));
   if (number !== undefined) {
-    throw new ControlError('bad-table', `a device called ${number}: write ./${number}`);
+    throw new ControlError(
+      'bad-table',
+      `ambiguous device ${number}: for a file with this name, use ./${number}`,
+    );
   }
   return linesOf(text)
     .map((line) => withAbsoluteWords(line, relative, folder))

@@ -47,7 +47,7 @@ export function connect(uri: NbdUri, timeoutMs: number, writer?: Writer): Attemp
       return;
     }
     const connecting = new Connecting({ uri, trust, timeoutMs, writer }, resolve, reject);
-    cancel = () => connecting.fail('given up', true);
+    cancel = () => connecting.fail('the connection attempt was canceled', true);
   });
   return { connected, cancel: () => cancel() };
 }
@@ -121,8 +121,9 @@ class Connecting {
     this.resolve = resolve;
     this.reject = reject;
     this.timer = setTimeout(() => {
-      const greets = this.tunnel === null ? 'the server does not greet' : 'no end of its handshake';
-      const what = this.isOpen ? greets : 'no answer';
+      const greets =
+        this.tunnel === null ? 'no NBD greeting from the server' : 'the handshake did not finish';
+      const what = this.isOpen ? greets : 'no response';
       this.fail(`${what} within ${timeoutMs} ms`, true);
     }, timeoutMs);
     this.socket = RemoteSocket.connect(uri, () => {
@@ -147,11 +148,11 @@ class Connecting {
   /** With TLS 1.3 a server says no to our certificate when the handshake is over, often without a word. */
   private hungUp(): string {
     if (this.tunnel === null || this.trust?.psk !== null) {
-      return 'the server hung up in the handshake';
+      return 'the server closed the connection during the handshake';
     }
     const reason =
-      this.trust.cert === null ? 'want a client certificate' : 'not believe our certificate';
-    return `the server hung up after the TLS handshake: it may ${reason}`;
+      this.trust.cert === null ? 'require a client certificate' : 'not trust our certificate';
+    return `the server closed the connection after the TLS handshake: it may ${reason}`;
   }
 
   fail(why: string, isAbsence: boolean): void {
@@ -168,7 +169,7 @@ class Connecting {
     if (handshake.state === 'CLOSED') {
       this.fail(handshake.failure, handshake.refusal === REPLY.ERR_UNKNOWN);
     } else if (taken < count) {
-      this.fail('the server speaks before it is asked', false);
+      this.fail('the server sent unexpected data during the handshake', false);
     } else if (handshake.state === 'TLS') void this.secure();
     else if (handshake.facts !== undefined) {
       clearTimeout(this.timer);
@@ -182,7 +183,7 @@ class Connecting {
     const { trust, socket } = this;
     const fd = fdOf(socket.socket);
     if (trust === null || fd === undefined) {
-      this.fail('the server hung up in the handshake', true);
+      this.fail('the server closed the connection during the handshake', true);
       return;
     }
     const [peer, trace] = [socket.peer(), socket.trace()];
@@ -204,16 +205,16 @@ class Connecting {
 }
 
 const WORDS: Readonly<Record<string, string>> = {
-  ECONNREFUSED: 'nobody listens there',
-  ENOENT: 'there is no such socket',
-  ENOTFOUND: 'there is no host of that name',
-  EAI_AGAIN: 'the name of the host cannot be looked up now',
-  EHOSTUNREACH: 'there is no way to that host',
-  ENETUNREACH: 'there is no way to that network',
-  ECONNRESET: 'the server hung up in the handshake',
+  ECONNREFUSED: 'connection refused',
+  ENOENT: 'the socket does not exist',
+  ENOTFOUND: 'host not found',
+  EAI_AGAIN: 'temporary failure in name resolution',
+  EHOSTUNREACH: 'no route to host',
+  ENETUNREACH: 'network is unreachable',
+  ECONNRESET: 'the server closed the connection during the handshake',
   EACCES: 'permission denied',
-  ENOTSOCK: 'that is no socket',
-  ETIMEDOUT: 'no answer',
+  ENOTSOCK: 'not a socket',
+  ETIMEDOUT: 'connection timed out',
 };
 
 export function wordsOf(code: string): string {

@@ -143,13 +143,16 @@ export class Dialer {
       }
       made.socket.destroy();
       if (this.isClosed) return;
-      log.error({ leg: name, why }, 'another server answers where the remote leg was: refused');
+      log.error(
+        { leg: name, why },
+        'refusing to reconnect the remote leg, because the export has changed',
+      );
       const isCut = made.facts.sizeBytes < this.facts.sizeBytes;
-      this.user.refused(`another server answers: ${why}`, isCut);
+      this.user.refused(`the export has changed: ${why}`, isCut);
     } catch (error) {
       if (this.isClosed) return;
       const why = error instanceof Error ? error.message : String(error);
-      if (this.obstacle !== why) log.warn({ leg: name, why }, 'the remote leg cannot be reached');
+      if (this.obstacle !== why) log.warn({ leg: name, why }, 'the remote leg is unreachable');
       this.obstacle = why;
       if (refusalOf(error) === REPLY.ERR_TAKEN_OVER) {
         this.onTakenOver(why);

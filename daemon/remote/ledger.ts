@@ -94,7 +94,10 @@ class Ledger {
     this.write();
     if (left.length === 0) return;
     const exports = [...new Set(left.map(({ keys }) => keys[0]))].join(' ');
-    this.log.info({ exports }, 'the last daemon had connections there');
+    this.log.info(
+      { exports },
+      'waiting for connections of the previous daemon to these exports to close',
+    );
     this.leftovers = left.map((one) => new Leftover(one, performance.now() - goneMs));
     void this.watch(isInSight);
   }
@@ -140,7 +143,11 @@ class Ledger {
       writeSmallFile(path, isEmpty ? null : { format: 1, bootId, network, connections });
     } catch (error) {
       const why = reasonOf(error);
-      this.log.warn({ path, why }, 'a daemon after this one will not know its connections');
+      this.log.warn(
+        { path, why },
+        'cannot save the list of remote connections; after a crash, the ' +
+          'next daemon will not wait for them to close',
+      );
     }
   }
 }

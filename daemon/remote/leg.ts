@@ -79,7 +79,10 @@ export async function openRemoteLeg(text: string, options: OpenRemoteOptions): P
     await leg.settled();
     if (!leg.isStale) return leg;
     // It is opened all the same, as one of which nothing is known.
-    options.log.warn({ leg: text }, 'the remote leg does not hold what it held when it was let go');
+    options.log.warn(
+      { leg: text },
+      'the contents of the remote leg changed while it was disconnected',
+    );
     await leg.close();
     return await openRemoteLeg(text, { ...options, remembered: [], isOther: true });
   } catch (error) {
@@ -152,14 +155,14 @@ function refuseInUse(text: string, keys: readonly string[]): void {
     const holder = heldExports.get(key);
     if (holder === undefined) continue;
     const as = holder === text ? '' : ` as ${holder}`;
-    throw new OpenError('busy', `${text} is in use by this daemon already${as}`);
+    throw new OpenError('busy', `${text} is already in use by this daemon${as}`);
   }
   const old = unfencedOf(keys);
   if (old === 0) return;
   const connections = `${old} earlier connection${old === 1 ? '' : 's'}`;
   throw new OpenError(
     'unfenced',
-    `${text} is in use: its server has not closed ${connections}, on which writes may be under way`,
+    `${text} is in use: its server has not closed ${connections}, on which writes may still be in flight`,
   );
 }
 
@@ -366,12 +369,12 @@ export class RemoteLeg implements BlockDevice {
   }
 
   submit(bio: Bio): void {
-    assert(this.taker === null, 'a bio for a leg that a thread has');
+    assert(this.taker === null, 'submitted a bio to a leg that an I/O thread owns');
     this.device.submit(bio);
   }
 
   askZeroes(query: ZeroQuery): void {
-    assert(this.taker === null, 'a question for a leg that a thread has');
+    assert(this.taker === null, 'submitted a query to a leg that an I/O thread owns');
     this.device.askZeroes(query);
   }
 
@@ -502,7 +505,7 @@ export class RemoteLeg implements BlockDevice {
     // `letGo` has taken them all.
     if (this.local.size === 0) return;
     const node = this.local.get(link.slot);
-    assert(node?.link === link, 'a link of nobody was lost');
+    assert(node?.link === link, 'lost an unknown connection');
     this.local.delete(link.slot);
     const remains: Remains = node.remains;
     this.dialer.fence(link.slot, remains, node.fate, () => {

@@ -77,7 +77,7 @@ export class NodeLink implements LinkTransport, PieceSink, SocketUser {
     this.closeStaged();
     const { socket } = this.socket;
     const last = this.pieces.length - 1;
-    assert(last >= 0, 'a batch of no requests');
+    assert(last >= 0, 'the request batch is empty');
     socket.cork();
     for (let i = 0; i < last; i += 1) socket.write(this.pieces[i] ?? '');
     socket.write(this.pieces[last] ?? '', this.sent);
@@ -122,7 +122,7 @@ export class NodeLink implements LinkTransport, PieceSink, SocketUser {
 
   /** The link is idle: its socket goes elsewhere. */
   take(): RemoteSocket {
-    assert(!this.isBusy, 'a busy link was given away');
+    assert(!this.isBusy, 'handed over a connection that is busy');
     this.socket.detach();
     return this.socket;
   }

@@ -158,11 +158,11 @@ export function parseDeviceFile(text: string, name: string): DeviceFile | string
   try {
     value = JSON.parse(text);
   } catch {
-    return 'is no JSON';
+    return 'is not valid JSON';
   }
   const parsed = deviceRecord.safeParse(upgradePeerLossPolicy(value));
-  if (!parsed.success) return `is no device record: ${problemOf(parsed.error)}`;
-  if (parsed.data.name !== name) return `is the record of another device, "${parsed.data.name}"`;
+  if (!parsed.success) return `is invalid: ${problemOf(parsed.error)}`;
+  if (parsed.data.name !== name) return `belongs to another device, "${parsed.data.name}"`;
   return parsed.data;
 }
 
@@ -207,8 +207,8 @@ export async function removeDeviceFile(path: string): Promise<void> {
     if (codeOf(error) === 'ENOENT') return;
     throw new ControlError(
       'io',
-      `the device is stopped, but its record ${path} cannot be removed (${reasonOf(error)}): ` +
-        'it is back at the next start, unless it is removed again',
+      `the device was stopped, but its device record ${path} cannot be deleted (${reasonOf(error)}). ` +
+        'The device will start again with the daemon unless you repeat dmio remove',
     );
   }
 }
@@ -277,7 +277,7 @@ export class DeviceRecorder {
     });
     if (errno === ERRNO.OK) return;
     const { name } = this.identity;
-    throw new ControlError('io', `the record of ${name} cannot be written: ${errnoName(errno)}`);
+    throw new ControlError('io', `cannot write the device record of ${name}: ${errnoName(errno)}`);
   }
 
   /** Another table, and its legs, durably, both or neither: they are one file. @throws ControlError io */

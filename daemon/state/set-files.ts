@@ -57,7 +57,10 @@ export class SetFiles {
     try {
       return readdirSync(this.folder).flatMap((name) => this.read(name) ?? []);
     } catch (error) {
-      throw new ControlError('bad-argument', `metadata folder ${this.folder}: ${reasonOf(error)}`);
+      throw new ControlError(
+        'bad-argument',
+        `cannot read metadata directory ${this.folder}: ${reasonOf(error)}`,
+      );
     }
   }
 
@@ -75,7 +78,7 @@ export class SetFiles {
       makeFolder(this.folder, 0o700);
       await replaceOnce(path, bytes);
     } catch (error) {
-      throw new ControlError('io', `set file ${path} cannot be written: ${reasonOf(error)}`);
+      throw new ControlError('io', `cannot write mirror state file ${path}: ${reasonOf(error)}`);
     }
   }
 
@@ -91,7 +94,7 @@ export class SetFiles {
     const path = this.pathOf(setUuid);
     await removeReplaced(path).catch((error: unknown) => {
       if (codeOf(error) === 'ENOENT') return;
-      throw new ControlError('io', `set file ${path} cannot be removed: ${reasonOf(error)}`);
+      throw new ControlError('io', `cannot delete mirror state file ${path}: ${reasonOf(error)}`);
     });
   }
 

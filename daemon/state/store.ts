@@ -142,11 +142,15 @@ export class StateStore {
       const file = parseDeviceFile(readFileSync(path, 'utf8'), name);
       this.told(name, typeof file === 'string' ? null : file);
       if (typeof file === 'string') {
-        return { name, record: null, damage: `its record ${path} ${file}` };
+        return { name, record: null, damage: `device record ${path} ${file}` };
       }
       return { name, record: recordOf(file, this.sets), damage: null };
     } catch (error) {
-      return { name, record: null, damage: `its record ${path}: ${reasonOf(error)}` };
+      return {
+        name,
+        record: null,
+        damage: `cannot read device record ${path}: ${reasonOf(error)}`,
+      };
     }
   }
 
@@ -173,7 +177,7 @@ function lock(path: string, syscalls: SystemCalls): number {
   if (errno === ERRNO.OK) return fd;
   closeSync(fd);
   if (errno === ERRNO.EAGAIN) {
-    throw new ControlError('address-in-use', `state directory ${path}: another daemon uses it`);
+    throw new ControlError('address-in-use', `state directory ${path} is in use by another daemon`);
   }
   throw new ControlError('io', `state directory ${path} cannot be locked: ${errnoName(errno)}`);
 }

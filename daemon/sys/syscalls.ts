@@ -111,7 +111,7 @@ export function systemCalls(): SystemCalls {
     return loaded;
   } catch (error) {
     const [why = ''] = String(error).split('\n');
-    throw new ControlError('unsupported', `koffi cannot be loaded; npm ci brings it: ${why}`);
+    throw new ControlError('unsupported', `cannot load koffi: ${why}. To install it, run: npm ci`);
   }
 }
 

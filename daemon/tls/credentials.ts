@@ -34,7 +34,7 @@ export interface TlsCredentials {
 export function loadCredentials(files: TlsFiles): TlsCredentials {
   const { certificates: folder, pskFile, verifyClients } = files;
   if (folder === undefined && pskFile === undefined) {
-    throw badFile('TLS needs a folder of certificates, or a file of pre-shared keys');
+    throw badFile('TLS requires a certificate directory or a pre-shared key file');
   }
   return {
     ...(folder === undefined ? NO_CERTIFICATES : loadCertificates(folder, verifyClients)),
@@ -83,21 +83,21 @@ export function checkPems(pems: Pems, folder: string, role: 'server' | 'client')
     try {
       return make();
     } catch {
-      throw badFile(`${join(folder, name)}: there is no ${what} in it`);
+      throw badFile(`${join(folder, name)}: does not contain a valid ${what}`);
     }
   };
   if (cert !== null && key !== null) {
     const [certName, keyName] = [`${role}-cert.pem`, `${role}-key.pem`];
     const certificate = parse(certName, 'certificate', () => new X509Certificate(cert));
-    const what = key.includes('ENCRYPTED') ? 'key without a password' : 'private key';
+    const what = key.includes('ENCRYPTED') ? 'unencrypted private key' : 'private key';
     const privateKey = parse(keyName, what, () => createPrivateKey(key));
     if (!certificate.checkPrivateKey(privateKey)) {
-      throw badFile(`${join(folder, keyName)}: it is not the key of ${certName}`);
+      throw badFile(`${join(folder, keyName)}: does not match ${certName}`);
     }
   }
   if (ca !== null) parse('ca-cert.pem', 'certificate', () => new X509Certificate(ca));
   if (crl !== null) {
-    parse('ca-crl.pem', 'list of revoked certificates', () => createSecureContext({ crl }));
+    parse('ca-crl.pem', 'certificate revocation list', () => createSecureContext({ crl }));
   }
   try {
     createSecureContext(contextOptions(pems));
@@ -117,9 +117,10 @@ export function dateProblem(cert: string | null, now = Date.now()): string | und
   if (cert === null) return undefined;
   const { validFrom, validTo } = new X509Certificate(cert);
   const [from, to] = [Date.parse(validFrom), Date.parse(validTo)];
-  const clock = `the clock here says ${timeText(now)}`;
-  if (now > to) return `it expired on ${timeText(to)}, ${clock}`;
-  if (now < from - CLOCK_DIFFERENCE_MS) return `it is not valid before ${timeText(from)}, ${clock}`;
+  const clock = `the system time is ${timeText(now)}`;
+  if (now > to) return `the certificate expired on ${timeText(to)} (${clock})`;
+  if (now < from - CLOCK_DIFFERENCE_MS)
+    return `the certificate is not valid before ${timeText(from)} (${clock})`;
   return undefined;
 }
 
@@ -144,7 +145,7 @@ function parsePsk(file: string, text: string): TlsCredentials['psk'] {
     }
     keys.push([identity, key]);
   }
-  if (keys.length === 0) throw badFile(`${file}: there is no key in it`);
+  if (keys.length === 0) throw badFile(`${file}: contains no keys`);
   return keys;
 }
 
@@ -152,7 +153,7 @@ export function readPem(file: string): string {
   try {
     return readFileSync(file, 'utf8');
   } catch (error) {
-    const reason = codeOf(error) === 'ENOENT' ? 'there is no such file' : reasonOf(error);
+    const reason = codeOf(error) === 'ENOENT' ? 'no such file' : reasonOf(error);
     throw badFile(`${file}: ${reason}`);
   }
 }

@@ -23,7 +23,7 @@ export function loadServerTrust({ serverName, certificates: folder, psk }: UriTl
   const nothing = { serverName, cert: null, key: null, ca: null, crl: null, psk: null };
   if (psk !== null) {
     const found = loadKeys(psk.file).find(([name]) => name === psk.identity);
-    if (found === undefined) throw badFile(`${psk.file}: there is no key of ${psk.identity}`);
+    if (found === undefined) throw badFile(`${psk.file} contains no key for ${psk.identity}`);
     return { ...nothing, psk: found };
   }
   if (folder === null) return nothing;
@@ -36,7 +36,9 @@ export function loadServerTrust({ serverName, certificates: folder, psk }: UriTl
   };
   if ((trust.cert === null) !== (trust.key === null)) {
     const missing = trust.cert === null ? 'client-cert.pem' : 'client-key.pem';
-    throw badFile(`${join(folder, missing)}: there is no such file, but the other half is there`);
+    throw badFile(
+      `${join(folder, missing)}: no such file. Provide both client-cert.pem and client-key.pem`,
+    );
   }
   checkPems(trust, folder, 'client');
   return trust;

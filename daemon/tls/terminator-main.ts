@@ -38,7 +38,7 @@ function say(message: FromThread<TlsPeer>): void {
 }
 
 function serve({ id, fd, innerFd, early, timeoutMs }: NewClient): void {
-  assert(credentials !== null, 'a TLS client before the credentials');
+  assert(credentials !== null, 'a TLS client arrived before the credentials were loaded');
   const ends = { readable: true, writable: true };
   // Not half open: who leaves in the handshake is to be noticed at once.
   const raw = new Socket({ fd, ...ends });
@@ -52,7 +52,7 @@ function serve({ id, fd, innerFd, early, timeoutMs }: NewClient): void {
     inner.destroy();
     say({ kind: 'failed', id, why });
   };
-  clients.set(id, () => fail('given up'));
+  clients.set(id, () => fail('the TLS handshake was canceled'));
   raw.on('error', (error) => fail(clientTlsWords(error, null)));
   // A server of its own for each client: only a tls.Server enforces that certificates are believed
   // (a bare TLSSocket does not), and this one always has the credentials of now.

@@ -78,7 +78,7 @@ export class TlsThread<To, Peer, Secured> {
     const worker = new Worker(this.entry);
     worker.on('message', (message: FromThread<Peer>) => this.heard(message));
     worker.on('error', (error: Error) => this.ended(worker, error.message));
-    worker.on('exit', () => this.ended(worker, 'the TLS thread has ended'));
+    worker.on('exit', () => this.ended(worker, 'the TLS thread has exited'));
     // Behind `on`, which would take it back.
     worker.unref();
     for (const message of this.owner.greeting()) worker.postMessage(message);
@@ -93,7 +93,7 @@ export class TlsThread<To, Peer, Secured> {
       return;
     }
     const waiting = this.waiting.get(id);
-    assert(waiting !== undefined, 'TLS speaks of a connection that nobody has');
+    assert(waiting !== undefined, 'TLS message for an unknown connection');
     this.waiting.delete(id);
     if (message.kind === 'failed') fail(waiting, message.why);
     else waiting.resolve(this.owner.secured(id, waiting.ours, message.peer));

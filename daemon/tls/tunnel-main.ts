@@ -96,7 +96,9 @@ function optionsOf(trust: ServerTrust): object {
     ca: [],
     pskCallback: () => ({ identity, psk: Buffer.from(key, 'hex') }),
     checkServerIdentity: (_: string, cert: object) =>
-      Object.keys(cert).length === 0 ? undefined : new Error('it shows a certificate, no key'),
+      Object.keys(cert).length === 0
+        ? undefined
+        : new Error('the server presented a certificate instead of using the pre-shared key'),
   };
 }
 

@@ -9,10 +9,10 @@ const WORDS: Readonly<Record<string, string>> = {
   CERT_HAS_EXPIRED: "the PEER's certificate has expired",
   CERT_NOT_YET_VALID: "the PEER's certificate is not valid yet",
   CERT_REVOKED: "the PEER's certificate is revoked",
-  CRL_HAS_EXPIRED: 'the list of revoked certificates (ca-crl.pem) has expired',
-  UNABLE_TO_GET_CRL: 'ca-crl.pem says nothing of the authority of the certificate',
-  INVALID_PURPOSE: "the PEER's certificate is not one for PEERs",
-  ERR_TLS_CERT_ALTNAME_INVALID: "the server's certificate is not for NAME",
+  CRL_HAS_EXPIRED: 'the certificate revocation list (ca-crl.pem) has expired',
+  UNABLE_TO_GET_CRL: 'ca-crl.pem has no revocation list for the issuer of the certificate',
+  INVALID_PURPOSE: "the PEER's certificate is not valid for use by a PEER",
+  ERR_TLS_CERT_ALTNAME_INVALID: "the server's certificate is not valid for NAME",
   ERR_TLS_HANDSHAKE_TIMEOUT: 'the PEER did not finish the TLS handshake in time',
 };
 const UNKNOWN_AUTHORITY = [
@@ -26,12 +26,12 @@ const UNKNOWN_AUTHORITY = [
 ];
 /** What OpenSSL finds itself, and alerts that the other end has sent, as its codes end. */
 const FAULTS: readonly (readonly [RegExp, string])[] = [
-  [/ALERT_CERTIFICATE_REQUIRED|ALERT_NO_CERTIFICATE/, 'the PEER wants a client certificate'],
-  [/ALERT_CERTIFICATE_EXPIRED/, 'the PEER says that our certificate has expired'],
-  [/ALERT_CERTIFICATE_REVOKED/, 'the PEER says that our certificate is revoked'],
+  [/ALERT_CERTIFICATE_REQUIRED|ALERT_NO_CERTIFICATE/, 'the PEER requires a client certificate'],
+  [/ALERT_CERTIFICATE_EXPIRED/, 'the PEER rejected our certificate as expired'],
+  [/ALERT_CERTIFICATE_REVOKED/, 'the PEER rejected our certificate as revoked'],
   [
     /ALERT_(UNKNOWN_CA|BAD_CERTIFICATE|CERTIFICATE_UNKNOWN|UNSUPPORTED_CERTIFICATE|ACCESS_DENIED)/,
-    'the PEER does not believe our certificate',
+    'the PEER does not trust our certificate',
   ],
   [
     /ALERT_(HANDSHAKE_FAILURE|INSUFFICIENT_SECURITY|PROTOCOL_VERSION)/,
@@ -41,8 +41,8 @@ const FAULTS: readonly (readonly [RegExp, string])[] = [
     /NO_SHARED_CIPHER|UNSUPPORTED_PROTOCOL|NO_SUITABLE_SIGNATURE|PSK_IDENTITY_NOT_FOUND/,
     'the PEER has no version, cipher or key in common with us',
   ],
-  [/PEER_DID_NOT_RETURN_A_CERTIFICATE/, 'the PEER has shown no certificate'],
-  [/HTTP_REQUEST|WRONG_VERSION_NUMBER/, 'what the PEER says is no TLS'],
+  [/PEER_DID_NOT_RETURN_A_CERTIFICATE/, 'the PEER did not present a certificate'],
+  [/HTTP_REQUEST|WRONG_VERSION_NUMBER/, 'the PEER sent data that is not TLS'],
 ];
 
 /** Why a server is not the one we want, or does not want us. */
@@ -51,7 +51,7 @@ export function tlsWords(error: NodeJS.ErrnoException, trust: ServerTrust): stri
   // Libraries differ in how they say so (OpenSSL: an illegal parameter, GnuTLS: a decryption error); or it comes with a
   // certificate instead.
   if (trust.psk !== null && (code.includes('ALERT') || UNKNOWN_AUTHORITY.includes(code))) {
-    return 'the server does not know our pre-shared key';
+    return 'the server rejected our pre-shared key';
   }
   return wordsOf(error, 'server').replace('NAME', trust.serverName);
 }
@@ -59,8 +59,8 @@ export function tlsWords(error: NodeJS.ErrnoException, trust: ServerTrust): stri
 /** The same of an end in the handshake. GnuTLS hangs up without an alert. Null: no error was seen. */
 export function handshakeWords(error: NodeJS.ErrnoException | null, trust: ServerTrust): string {
   if (error !== null && !isHangUp(error)) return tlsWords(error, trust);
-  const guess = trust.psk === null ? 'have only pre-shared keys' : 'not know our pre-shared key';
-  return `the server hung up in the TLS handshake: it may ${guess}`;
+  const guess = trust.psk === null ? 'accept only pre-shared keys' : 'not know our pre-shared key';
+  return `the server closed the connection during the TLS handshake: it may ${guess}`;
 }
 
 export function isHangUp({ code }: NodeJS.ErrnoException): boolean {
@@ -71,11 +71,11 @@ export function isHangUp({ code }: NodeJS.ErrnoException): boolean {
 export function clientTlsWords(error: NodeJS.ErrnoException, verdict: string | null): string {
   if (verdict !== null) return wordsOf({ code: verdict, message: verdict }, 'client');
   if (isHangUp(error)) {
-    return 'the client hung up in the TLS handshake: it may not believe our certificate';
+    return 'the client closed the connection during the TLS handshake: it may not trust our certificate';
   }
   // Of TLS 1.3 and of 1.2.
   if (/BINDER_DOES_NOT_VERIFY|BAD_RECORD_MAC/.test(error.code ?? '')) {
-    return "the client's pre-shared key is not the one we know";
+    return "the client's pre-shared key does not match";
   }
   return wordsOf(error, 'client');
 }
@@ -84,7 +84,7 @@ function wordsOf(
   { code = '', message }: Pick<NodeJS.ErrnoException, 'code' | 'message'>,
   peer: Peer,
 ): string {
-  const authority = "the PEER's certificate is of an authority that we do not believe";
+  const authority = "the PEER's certificate was issued by an untrusted authority";
   const words =
     WORDS[code] ??
     (UNKNOWN_AUTHORITY.includes(code) ? authority : undefined) ??

@@ -64,7 +64,7 @@ export class DiskOp extends RingOp {
 
   /** `done`: bytes that are moved already. */
   start(device: Device, bio: Bio, done: number): void {
-    assert(this.bio === null, 'a disk operation in use was started');
+    assert(this.bio === null, 'started a disk operation that is already in use');
     this.device = device;
     this.bio = bio;
     this.done = done;

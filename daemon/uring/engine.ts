@@ -60,7 +60,7 @@ export class UringEngine {
 
   take(): DiskOp {
     const op = this.ops.get();
-    assert(op !== undefined, 'a pool without a limit is empty');
+    assert(op !== undefined, 'an unlimited pool returned no object');
     return op;
   }
 

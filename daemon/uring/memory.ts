@@ -80,7 +80,10 @@ export class Memory {
 
   /** `bytes` of mapped memory for good; a multiple of 16. */
   carve(bytes: number): Room {
-    assert(bytes % 16 === 0 && bytes <= CARVE_BYTES, 'a room of mapped memory is too large');
+    assert(
+      bytes % 16 === 0 && bytes <= CARVE_BYTES,
+      'the mapped memory allocation is misaligned or too large',
+    );
     if (this.carved + bytes > CARVE_BYTES) {
       this.carveFrom = this.map(CARVE_BYTES);
       this.carved = 0;

@@ -197,7 +197,7 @@ export class UringLink implements LinkTransport, PieceSink {
 
   /** struct msghdr: name, namelen, iov, iovlen, control, controllen, flags. */
   private setMessage(): void {
-    assert(this.pieces > 0, 'a message of no pieces');
+    assert(this.pieces > 0, 'the message has no buffers');
     const words = this.iovecs;
     const address = this.place.room.address + MSGHDR_BYTES;
     const high = Math.floor(address / TWO32);

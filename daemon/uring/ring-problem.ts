@@ -8,15 +8,18 @@ export function ringProblem(errno: number): string {
 
 function remedy(errno: number): string {
   if (errno === ERRNO.ENOMEM) {
-    return 'too little locked memory is allowed: LimitMEMLOCK=infinity, or ulimit -l unlimited, or --engine node';
+    return (
+      'the locked memory limit is too low. Set LimitMEMLOCK=infinity, ' +
+      'run ulimit -l unlimited, or use --engine node'
+    );
   }
   const disabled = setting('/proc/sys/kernel/io_uring_disabled');
   if (disabled !== undefined && disabled !== '0') {
-    return `sysctl kernel.io_uring_disabled is ${disabled}; 0 allows it`;
+    return `sysctl kernel.io_uring_disabled is ${disabled}. Set it to 0 to allow io_uring`;
   }
   return disabled === undefined && setting('/proc/sys/kernel/osrelease')?.startsWith('4.') === true
-    ? 'the kernel is older than io_uring'
-    : 'a seccomp filter or a container forbids it, or the kernel was built without';
+    ? 'the kernel is too old for io_uring'
+    : 'a seccomp filter or container policy blocks io_uring, or the kernel was built without it';
 }
 
 function setting(path: string): string | undefined {

@@ -162,7 +162,7 @@ export class Ring {
     offset: number,
     opFlags: number,
   ): void {
-    assert(!op.inFlight && op.index >= 0, 'a ring operation is in flight or has no place');
+    assert(!op.inFlight && op.index >= 0, 'a ring operation is in flight or not registered');
     if ((this.tail - this.words[this.sqHeadAt]!) >>> 0 >= this.sqEntries) this.enter(0);
     op.inFlight = true;
     op.generation = (op.generation + 1) >>> 0;
@@ -242,7 +242,7 @@ export class Ring {
 
   /** The kernel will say nothing about it any more. */
   forget(op: RingOp): void {
-    assert(op.inFlight, 'an operation that is not under way was forgotten');
+    assert(op.inFlight, 'abandoned an operation that is not in flight');
     op.inFlight = false;
     if (!op.isSilent) this.opsInFlight -= 1;
     op.isSilent = false;
@@ -250,7 +250,7 @@ export class Ring {
 
   /** Asks the kernel to give an operation up; it ends in any case, perhaps as ECANCELED. */
   prepareCancel(op: RingOp, target: RingOp): void {
-    assert(target.inFlight, 'an operation that is not under way was taken back');
+    assert(target.inFlight, 'canceled an operation that is not in flight');
     this.prepare(op, OP.ASYNC_CANCEL, -1, 0, 0, 0, 0);
     const at = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
     this.sqes[at + SQE.addressLow] = target.index;
@@ -326,7 +326,10 @@ export class Ring {
       this.cqHead = head;
       words[this.cqHeadAt] = head;
       const op = this.ops[index]!;
-      assert(op.inFlight && op.generation === generation, 'a completion of another operation');
+      assert(
+        op.inFlight && op.generation === generation,
+        'the completion does not match its operation',
+      );
       this.forget(op);
       count += 1;
       op.ended(result, flags);

@@ -66,7 +66,7 @@ export class StallWatch {
       } else if (before.looks + 1 < LOOKS) {
         before.looks += 1;
       } else {
-        stream.drop('it holds memory others wait for, and does not move');
+        stream.drop('the client stalled while holding buffer memory that other clients need');
         // Perhaps that is enough for those who wait.
         break;
       }

@@ -97,7 +97,7 @@ export class UringStream implements SessionStream, OpOwner {
 
   /** Begins, with the bytes that came in during the handshake. */
   begin(session: Session, early: Uint8Array): void {
-    assert(this.session === null && early.length <= GULP_BYTES, 'a stream was begun twice');
+    assert(this.session === null && early.length <= GULP_BYTES, 'a stream was started twice');
     this.session = session;
     this.host.memory.bytes.set(early, this.gulpAt);
     this.end = early.length;
@@ -504,6 +504,6 @@ export class UringStream implements SessionStream, OpOwner {
   /** The plane is broken, and will not look at the ring again. */
   breakOff(): void {
     closeClient(this.fds);
-    this.ended('its data plane has failed');
+    this.ended('the I/O thread of the device has failed');
   }
 }

@@ -61,7 +61,7 @@ export class Writeback extends RingOp {
 
   /** `bio` waits for its end. */
   start(device: Device, trail: Trail, bio: Bio): void {
-    assert(this.bio === null, 'a writeback in use was started');
+    assert(this.bio === null, 'started a writeback that is already in use');
     this.device = device;
     this.bio = bio;
     const bytes = (trail.end - trail.start) * SECTOR_SIZE;
@@ -72,7 +72,7 @@ export class Writeback extends RingOp {
 
   ended(result: number): void {
     const { device, bio } = this;
-    assert(device !== null && bio !== null, 'a writeback of nothing has ended');
+    assert(device !== null && bio !== null, 'completed a writeback that was not started');
     this.device = null;
     this.bio = null;
     this.engine.giveWriteback(this);

@@ -80,7 +80,7 @@ export class WorkerDevice {
 
   private below({ number }: LowerLeg): BlockDevice {
     const device = this.thread.deviceAt(number);
-    assert(device !== undefined, 'a device below that is not in this thread');
+    assert(device !== undefined, 'the underlying device runs in another thread');
     return device;
   }
 
@@ -210,7 +210,7 @@ export class WorkerDevice {
       case 'settle':
         settle(mapped, mirror, (errno) => {
           this.say({ kind: 'answer', id, value: errno });
-          for (const stream of this.streams.values()) stream.drop('the device has ended');
+          for (const stream of this.streams.values()) stream.drop('the device was stopped');
         });
         return;
       case 'leave':
@@ -250,7 +250,7 @@ export class WorkerDevice {
     const stream = this.plane.connect(fds, this.parts.exported, early, ended, agreed);
     if (stream === null) {
       closeClient({ input, output });
-      this.say({ kind: 'closed', id, why: 'no place for one more client' });
+      this.say({ kind: 'closed', id, why: 'the I/O thread has reached its connection limit' });
     } else if (!isGone) this.streams.set(id, stream);
   }
 

@@ -13,7 +13,7 @@ interface HandedOver {
   readonly ended: (why: string) => void;
 }
 
-const DEAD = 'its data plane has failed';
+const DEAD = 'the I/O thread of the device has failed';
 
 export class WorkerExport implements SocketTaker {
   readonly name: string;

@@ -78,14 +78,14 @@ export class WorkerHost implements Runner {
           } else if (message.kind === 'log') {
             options.log[message.level](message.fields, message.message);
           } else {
-            assert(message.kind === 'ready', 'a data plane speaks before it is ready');
+            assert(message.kind === 'ready', 'the I/O thread sent a message before it was ready');
             host = new WorkerHost(thread, device, message.offer, options);
             resolve(host);
           }
         },
         threadDied: (why) => {
           if (host !== undefined) host.died(why);
-          else reject(new ControlError('io', `its data plane cannot start: ${why}`));
+          else reject(new ControlError('io', `cannot start the I/O thread of the device: ${why}`));
         },
       });
     });
@@ -159,7 +159,7 @@ export class WorkerHost implements Runner {
 
   async settle(): Promise<number> {
     if (this.dead) return ERRNO.EIO;
-    assert(!this.settled, 'a device was settled twice');
+    assert(!this.settled, 'a device was stopped twice');
     this.settled = true;
     return (await this.ask({ name: 'settle' })) as number;
   }
@@ -174,7 +174,7 @@ export class WorkerHost implements Runner {
 
   private ask(call: WorkerCall): Promise<WorkerAnswer> {
     if (this.dead) {
-      return Promise.reject(new ControlError('io', 'its data plane has ended'));
+      return Promise.reject(new ControlError('io', 'the I/O thread of the device has exited'));
     }
     this.calls += 1;
     const id = this.calls;
@@ -214,7 +214,7 @@ export class WorkerHost implements Runner {
         return;
       case 'ready':
       case 'unfit':
-        assert(false, 'a data plane became ready twice');
+        assert(false, 'the I/O thread reported ready twice');
     }
   }
 
@@ -226,7 +226,7 @@ export class WorkerHost implements Runner {
 
   private died(why: string): void {
     this.dead = true;
-    const error = new ControlError('io', 'its data plane has ended');
+    const error = new ControlError('io', 'the I/O thread of the device has exited');
     for (const { reject } of this.waiting.values()) reject(error);
     this.waiting.clear();
     if (!this.settled) this.options.onDeath(why);

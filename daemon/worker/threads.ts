@@ -134,7 +134,7 @@ export class PlaneThread {
 
 /** The thread itself, of what others know of it. */
 export function planeThread(thread: DataThread | null): PlaneThread | null {
-  assert(thread === null || thread instanceof PlaneThread, 'a thread that is none of ours');
+  assert(thread === null || thread instanceof PlaneThread, 'unknown I/O thread');
   return thread;
 }
 

@@ -89,12 +89,15 @@ export class AreaMap implements DirtyMap, DmIoOwner {
     if (mapSectorOf(sectors, regions) < dataSectors) {
       const wanted = dataSectors + this.shape.mapSectors + 2 * SUPERBLOCK_SECTORS + UNIT_SECTORS;
       return (
-        `it has ${bytesOfSectors(sectors)} bytes, too small: ${bytesOfSectors(wanted)} are enough ` +
-        'for the data and the metadata at its end'
+        `it is too small: it has ${bytesOfSectors(sectors)} bytes, but the data ` +
+        `and the metadata need ${bytesOfSectors(wanted)}`
       );
     }
     if (limits.logicalBlockSize <= MAX_LOGICAL_BLOCK) return null;
-    return `it has blocks of ${limits.logicalBlockSize} bytes, metadata is written in ${MAX_LOGICAL_BLOCK}`;
+    return (
+      `its logical block size is ${limits.logicalBlockSize} bytes, but the ` +
+      `metadata supports at most ${MAX_LOGICAL_BLOCK}`
+    );
   }
 
   blockOf(region: number): number {
@@ -315,7 +318,7 @@ export class AreaMap implements DirtyMap, DmIoOwner {
   }
 
   private get owner(): Mirror {
-    assert(this.set !== null, 'a native store without a set');
+    assert(this.set !== null, 'the bitmap store is not attached to a mirror');
     return this.set;
   }
 }

@@ -108,7 +108,7 @@ export class Commits implements Completion {
 
   /** `waiter.recorded` is called when everything up to now is durable, never from inside this call. */
   wait(waiter: RecordWaiter): void {
-    assert(this.isLossBehind, 'waiting for a record that is durable');
+    assert(this.isLossBehind, 'waiting for a metadata update that is already durable');
     waiter.needVersion = this.version;
     this.waiters.push(waiter);
     this.start();
@@ -152,7 +152,7 @@ export class Commits implements Completion {
     this.isDeferred = false;
     for (let left = this.waiters.length; left > 0; left -= 1) {
       const waiter = this.waiters.shift();
-      assert(waiter !== undefined, 'a record waiter vanished');
+      assert(waiter !== undefined, 'the metadata waiter queue is unexpectedly empty');
       if (this.held && (this.failsHeld || waiter.isCommand === true)) waiter.recorded(ERRNO.EIO);
       else this.waiters.push(waiter);
     }
@@ -191,18 +191,21 @@ export class Commits implements Completion {
   }
 
   private recorded(version: number, record: MirrorRecord, errno: number): void {
-    assert(this.recording, 'a record ended that was not under way');
+    assert(this.recording, 'completed a metadata update that was not in flight');
     this.recording = false;
     if (errno === 0) {
       this.durableVersion = version;
       this.onDurable(record);
     }
-    assert(errno !== OUTDATED || version < this.version, 'outdated by nothing that has changed');
+    assert(
+      errno !== OUTDATED || version < this.version,
+      'a metadata update is outdated, but the state has not changed',
+    );
     // A failed attempt answers all who wait: the next change, or the next who waits, tries again.
     const count = this.waiters.length;
     for (let i = 0; i < count; i += 1) {
       const waiter = this.waiters.shift();
-      assert(waiter !== undefined, 'a record waiter vanished');
+      assert(waiter !== undefined, 'the metadata waiter queue is unexpectedly empty');
       const mustWait = errno === OUTDATED || (errno === 0 && waiter.needVersion > version);
       if (mustWait) this.waiters.push(waiter);
       else waiter.recorded(errno);

@@ -76,7 +76,10 @@ export class DirtyLog {
     const chore = this.idleFlush ?? new Cleaner(set, this);
     this.upkeep = new Upkeep(set, chore, start?.cleanAfterMs);
     if (start === null) return;
-    assert(start.states.length === set.regions, 'the map of another set');
+    assert(
+      start.states.length === set.regions,
+      'the bitmap has a different region count than the mirror',
+    );
     for (let region = 0; region < regions; region += 1) {
       const state = start.states[region];
       // What is dirty on some leg need not be so on all: it is marked anew.
@@ -369,7 +372,7 @@ export class DirtyLog {
     const count = this.waiters.length;
     for (let i = 0; i < count; i += 1) {
       const waiter = this.waiters.shift();
-      assert(waiter !== undefined, 'a mark waiter vanished');
+      assert(waiter !== undefined, 'the bitmap waiter queue is unexpectedly empty');
       if (errno !== 0) waiter.marked(errno);
       else if (this.isMarked(waiter)) waiter.marked(ERRNO.OK);
       else this.waiters.push(waiter);

@@ -24,7 +24,7 @@ export function filedSuperblock(
   const last = { run: identity.run, sequence };
   const rest = { changedGeneration: generation, clearedWhenLeft: 0, last };
   const legs = record.legs.map((leg) => {
-    assert(leg.uuid !== undefined, 'a set file of legs that nobody can tell apart');
+    assert(leg.uuid !== undefined, 'a leg in a mirror state file has no UUID');
     return { ...entryOfRecord(leg), ...rest, uuid: leg.uuid };
   });
   const more = { sequence, clearedGeneration: generation, legs };
@@ -56,7 +56,7 @@ export class FileRecorder implements MirrorRecorder {
 
   record(state: MirrorRecord, done: (errno: number) => void): void {
     const { set } = this;
-    assert(set !== null, 'a record of no set');
+    assert(set !== null, 'the recorder is not attached to a mirror');
     this.lacks.write(set, this.lacks.dueOf(set.legs), (errno) => {
       if (errno !== 0) {
         done(errno);

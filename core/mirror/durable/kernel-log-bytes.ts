@@ -56,14 +56,14 @@ export function diskLogBytes(regions: number, blockBytes: number): number {
  * `nosync` clean; `sync` and `nosync` forget what it knows, at every start.
  */
 export function readDiskLog(bytes: Uint8Array, regions: number, sync: LogSync): DiskLogFound {
-  assert(bytes.length >= diskLogBytes(regions, SECTOR_SIZE), 'a log cut short');
+  assert(bytes.length >= diskLogBytes(regions, SECTOR_SIZE), 'the dirty log buffer is too small');
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
   const hasMagic = view.getUint32(0, true) === MAGIC;
   const version = view.getUint32(4, true);
   if (hasMagic && version !== 1 && version !== VERSION) {
     return {
       kind: 'refused',
-      reason: `its dirty log has version ${version}, known are 1 and ${VERSION}`,
+      reason: `unsupported dirty log version ${version} (supported: 1 and ${VERSION})`,
     };
   }
   const wasThere = hasMagic && sync === undefined;
@@ -80,7 +80,7 @@ export function readDiskLog(bytes: Uint8Array, regions: number, sync: LogSync): 
 /** Writes header and bits; bytes 16 to 1023 stay what they were. */
 export function writeDiskLog(bytes: Uint8Array, dirty: RegionBits): void {
   const regions = dirty.total;
-  assert(bytes.length >= diskLogBytes(regions, SECTOR_SIZE), 'a log cut short');
+  assert(bytes.length >= diskLogBytes(regions, SECTOR_SIZE), 'the dirty log buffer is too small');
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
   view.setUint32(0, MAGIC, true);
   view.setUint32(4, VERSION, true);

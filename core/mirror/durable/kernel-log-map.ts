@@ -52,7 +52,7 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
   /** `found`: the log as it was read; null: there is none, the device holds zeros. */
   constructor(device: BlockDevice, dirty: RegionBits, found: Uint8Array | null) {
     const length = diskLogBytes(dirty.total, device.limits.logicalBlockSize);
-    assert(bytesOfSectors(device.sectors) >= length, 'a log longer than its device');
+    assert(bytesOfSectors(device.sectors) >= length, 'the dirty log is larger than its device');
     this.device = device;
     this.regions = dirty.total;
     this.image = new Uint8Array(length);
@@ -162,10 +162,7 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
     const { device, owner } = this;
     this.health = health;
     if (health === 'A') {
-      owner.log.info(
-        { device: owner.name, log: device.name },
-        'the dirty log can be written again',
-      );
+      owner.log.info({ device: owner.name, log: device.name }, 'the dirty log is writable again');
       return;
     }
     owner.emit({
@@ -212,7 +209,7 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
   }
 
   private get owner(): Mirror {
-    assert(this.set !== null, 'a disk log without a set');
+    assert(this.set !== null, 'the disk log is not attached to a mirror');
     return this.set;
   }
 }

@@ -66,7 +66,7 @@ function dirtyOf({
 }: DiskLogStartOptions): RegionBits {
   if (found !== null) {
     const read = readDiskLog(found, regions, sync === 'nosync' ? undefined : sync);
-    assert(read.kind === 'read', 'a log that is refused was started from');
+    assert(read.kind === 'read', 'started from an invalid dirty log');
     return read.dirty;
   }
   const dirty = new RegionBits(regions);

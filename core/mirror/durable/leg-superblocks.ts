@@ -166,7 +166,10 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
   /** Fixes what the record says; to be called when nothing is under way. */
   private prepare(state: MirrorRecord): () => void {
     const set = this.owner;
-    assert(state.legs.length === set.legs.length, 'a record of other legs');
+    assert(
+      state.legs.length === set.legs.length,
+      'the recorded leg count differs from that of the mirror',
+    );
     const legs = set.legs.map((leg, i) => ({ leg, record: state.legs[i] }));
     const entries = legs.map(({ leg, record }) => this.entryOf(leg, record, state.generation));
     const lacking = this.lacks.dueOf(set.legs);
@@ -341,13 +344,14 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
    */
   strangeness(leg: Leg, found: LegMetadata): string | null {
     const memory = leg.uuid === null ? undefined : this.memories.get(leg.uuid);
-    if (memory === undefined) return 'nothing is known of it';
+    if (memory === undefined) return 'the mirror has no record of this leg';
     if (found.kind === 'invalid') return found.reason;
-    if (found.kind === 'none') return 'it carries no metadata of a mirror';
+    if (found.kind === 'none') return 'it has no dmiod superblock';
     const { setUuid, legUuid, run, sequence, generation } = found.superblock;
-    if (setUuid !== this.identity.setUuid) return `it belongs to another set, ${setUuid}`;
-    if (legUuid !== leg.uuid) return `it is another leg, ${legUuid}`;
-    if (!this.isOfThisShape(found.superblock)) return 'it is from before the set has grown';
+    if (setUuid !== this.identity.setUuid) return `it belongs to another mirror (UUID ${setUuid})`;
+    if (legUuid !== leg.uuid) return `it is a different leg (UUID ${legUuid})`;
+    if (!this.isOfThisShape(found.superblock))
+      return 'its superblock predates a resize of the mirror';
     const { last } = memory;
     // What failed on the leg, for what we know, may have come to it all the same; and the table that
     // named its last superblock may itself have been its last.
@@ -359,13 +363,17 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     const isExpected = isFirstOfOurs || (isOfLast && (sequence === last.sequence || mayBeNewer));
     const history = this.pastOf(legUuid);
     if (!isExpected && (history === null || !neverWentOnAlone(found.superblock, history))) {
-      return `its metadata (generation ${generation}) is not what it was given last: it was put back, or started apart`;
+      return (
+        `its superblock (generation ${generation}) is not the last one written to ` +
+        'it: the leg was rolled back or assembled separately'
+      );
     }
     // Put back to before it was filled it would carry the same.
     if (leg.isTouched && last.run !== this.identity.run) {
-      return 'it was written, but has taken no metadata that would tell if it was put back';
+      return 'it received writes but no superblock update, so a rollback cannot be ruled out';
     }
-    if (generation < memory.clearedWhenLeft) return 'too much has been cleared since it left';
+    if (generation < memory.clearedWhenLeft)
+      return 'the write-intent bitmap no longer covers all writes since the leg left the mirror';
     // Beside our next superblock one that is ahead would be taken for the newer: it is the one to be written over.
     // Of one that is further ahead the other copy may be so, too: both are wiped.
     const ahead = isExpected ? 0 : sequence - this.sequence;
@@ -381,7 +389,10 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
   }
 
   private entryOf(leg: Leg, record: LegRecord | undefined, generation: number): LegEntry {
-    assert(record !== undefined && leg.uuid !== null, 'a leg of a native set without a uuid');
+    assert(
+      record !== undefined && leg.uuid !== null,
+      'a leg of a native mirror has no state or no UUID',
+    );
     const memory = this.memoryOf(leg.uuid, record.state, generation);
     const wasIn = isIn(memory.state);
     if (record.state !== memory.state) {
@@ -500,7 +511,7 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
     const { last } = this;
     for (const [i, leg] of this.targets.entries()) {
       const memory = this.memories.get(leg.uuid ?? '');
-      assert(memory !== undefined, 'a superblock of a leg nobody knows');
+      assert(memory !== undefined, 'superblock for an unknown leg');
       if (request.errorBits.test(i)) {
         this.failLeg(leg, request.regions[i]?.error ?? ERRNO.EIO);
         continue;
@@ -583,7 +594,7 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
   }
 
   private get owner(): Mirror {
-    assert(this.set !== null, 'a native recorder without a set');
+    assert(this.set !== null, 'the superblock recorder is not attached to a mirror');
     return this.set;
   }
 }

@@ -172,7 +172,7 @@ export class OutNotices implements Completion {
   /** Over its older copy first, then over the other. */
   private tell(leg: Leg, common: CommonSuperblock, isSecond: boolean): void {
     const { device } = leg;
-    assert(device !== null, 'a notice to nobody');
+    assert(device !== null, 'failure notice for a leg without a device');
     const place = this.placeOf(leg);
     const copy = otherCopy(place.copy);
     const superblock = { ...superblockOfLeg(common, leg), hasSums: place.hasSums };
@@ -189,7 +189,7 @@ export class OutNotices implements Completion {
         const facts = { device: this.owner.name, leg: leg.name, errno: errnoName(errno) };
         this.owner.log.info(
           facts,
-          'a leg that has left could not be told: it may call itself in sync',
+          'cannot update the superblock of a leg that left the mirror; the leg may still claim to be in sync',
         );
       }
       this.leg = null;
@@ -200,12 +200,12 @@ export class OutNotices implements Completion {
 
   private placeOf({ uuid }: Leg): SuperblockPlace {
     const place = this.places.get(uuid ?? '');
-    assert(place !== undefined, 'a notice to a leg nobody knows');
+    assert(place !== undefined, 'failure notice for an unknown leg');
     return place;
   }
 
   private get owner(): Mirror {
-    assert(this.set !== null, 'notices without a set');
+    assert(this.set !== null, 'the failure notices are not attached to a mirror');
     return this.set;
   }
 }

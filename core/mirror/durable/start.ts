@@ -247,7 +247,7 @@ function legOptions(
 ): MirrorLegOptions {
   const { uuid, slot, errors, writeMostly, failedByHand, hasVote, replaces } = entry;
   const device = input === null ? null : (devices[input] ?? null);
-  assert(input === null || device !== null, 'a leg was found on no device');
+  assert(input === null || device !== null, 'a leg with metadata has no device');
   const name = input === null ? entry.name : (names[input] ?? entry.name);
   const flags = { writeMostly, failedByHand, hasVote, replaces };
   return { name, startSector: 0, device, state, errors, slot, uuid, ...flags };

@@ -396,7 +396,9 @@ function underRuler(
     if (legs.some((leg) => leg.input === input)) return [];
     if (metadata.kind !== 'superblock') return [{ input, reason: whyNot(metadata) }];
     const isShort = entryOf(rules, metadata.superblock.legUuid) !== undefined;
-    const reason = isShort ? 'is too short: the set has grown' : 'was removed from the set';
+    const reason = isShort
+      ? 'is too small, because the mirror has grown'
+      : 'was removed from the mirror';
     return [{ input, reason }];
   });
   return {

@@ -91,7 +91,7 @@ export function getText(bytes: Uint8Array, at: number, length: number): string {
 /** Half a surrogate pair, which UTF-8 cannot say, becomes what it is in the name of a file, too. */
 function utf8(text: string): Uint8Array {
   const code = encodeUtf8(text.replace(/\p{Surrogate}/gu, '\ufffd'));
-  assert(code !== undefined, 'a text that UTF-8 cannot say');
+  assert(code !== undefined, 'the text cannot be encoded as UTF-8');
   return code;
 }
 

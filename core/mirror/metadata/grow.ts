@@ -102,15 +102,15 @@ export function growNative(
 ): void {
   const { assembly, dataSectors, devices } = growth;
   const { ruler } = assembly;
-  assert(mayGrow(assembly), 'a set with a leg out of sync grows');
-  assert(dataSectors > ruler.dataSectors, 'a set that grows becomes longer');
+  assert(mayGrow(assembly), 'cannot grow a mirror with an out-of-sync leg');
+  assert(dataSectors > ruler.dataSectors, 'the new size must exceed the current size');
   const next = { dataSectors, regionSectors: ruler.regionSectors };
   const legs = assembly.legs.map((plan): GrowingLeg => {
     const device = devices[plan.input ?? -1];
-    assert(device !== undefined, 'a leg that is not there grows');
+    assert(device !== undefined, 'cannot grow a missing leg');
     const leg = { laidSectors: plan.deviceSectors, sectors: device.sectors };
     const deviceSectors = newEnd(leg, ruler.dataSectors, next);
-    assert(deviceSectors > 0, 'a leg without room for the set');
+    assert(deviceSectors > 0, 'a leg is too small for the new size');
     return { plan, device, deviceSectors, isMoved: deviceSectors !== leg.laidSectors };
   });
   const moved = legs.filter(({ isMoved }) => isMoved);
@@ -268,7 +268,7 @@ export function wipeLeftOvers(
     const range = plan.own?.superblock.leftOver ?? null;
     assert(
       device !== undefined && range !== null,
-      'nothing is left over on a leg that is not there',
+      'no leftover metadata to erase, or the leg is missing',
     );
     wipeRange(client, device, range, (errno) => {
       if (errno !== ERRNO.OK && plan.state === 'in-sync') failed.push(plan);

@@ -65,7 +65,7 @@ export interface MapShape {
 }
 
 export function mapShape(regions: number): MapShape {
-  assert(Number.isInteger(regions) && regions >= 1, 'a map without regions');
+  assert(Number.isInteger(regions) && regions >= 1, 'a bitmap needs at least one region');
   const stateSectors = Math.ceil(regions / STATES_PER_SECTOR);
   const lackSectors = Math.ceil(regions / LACKS_PER_SECTOR);
   return {

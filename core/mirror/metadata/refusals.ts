@@ -25,22 +25,22 @@ export function refuseMixed(
   const [first] = found;
   if (first === undefined) {
     const each = inputs.map(({ name, metadata }) => `${name}: ${whyNot(metadata)}`).join('; ');
-    return `no leg carries metadata that can be read (${each})`;
+    return `no leg has a valid superblock (${each})`;
   }
   for (const one of found) {
     const { superblock, input } = one;
     const name = nameOf(inputs, input);
     if (superblock.setUuid !== first.superblock.setUuid) {
       const sets = `${first.superblock.setUuid} and ${superblock.setUuid}`;
-      return `${nameOf(inputs, first.input)} and ${name} belong to different sets, ${sets}`;
+      return `${nameOf(inputs, first.input)} and ${name} belong to different mirrors (UUIDs ${sets})`;
     }
     const twin = found.find(
       (other) => other.input < input && other.superblock.legUuid === superblock.legUuid,
     );
     if (twin !== undefined) {
       return (
-        `${nameOf(inputs, twin.input)} and ${name} are the same leg ${superblock.legUuid}: ` +
-        'one is a copy of the other, give only one of them'
+        `${nameOf(inputs, twin.input)} and ${name} have the same leg UUID ` +
+        `${superblock.legUuid}, so one is a copy of the other. Specify only one of them`
       );
     }
   }
@@ -50,7 +50,7 @@ export function refuseMixed(
 /** Why there is no superblock where one was looked for. */
 export function whyNot(metadata: LegMetadata): string {
   if (metadata.kind === 'invalid') return metadata.reason;
-  return metadata.kind === 'none' ? 'no metadata' : 'metadata';
+  return metadata.kind === 'none' ? 'no dmiod superblock' : 'metadata';
 }
 
 function nameOf(inputs: readonly NativeLegInput[], input: number): string {
@@ -74,8 +74,9 @@ export function splitBrainReason(
     return `${nameOf(inputs, input)} (generation ${generation}, ${isoTime(writtenAtMs)})`;
   });
   return (
-    `split brain: ${told.join(' and ')} were started apart from each other and may both have been ` +
-    'written since; assemble with the legs of one side only, then add the other ones again with a full copy'
+    `split brain: ${told.join(' and ')} were assembled separately and may contain ` +
+    'different writes. Assemble only the legs whose data you want to keep, then ' +
+    're-add the others with --force, which overwrites them'
   );
 }
 
@@ -100,5 +101,5 @@ export function noMemberReason(inputs: readonly NativeLegInput[], ruler: Found):
   const members = ruler.superblock.legs.filter(({ state }) => state === 'in-sync');
   const wanted = members.map(({ name, uuid }) => `${name} (leg ${uuid})`);
   const says = `${nameOf(inputs, ruler.input)} (generation ${ruler.superblock.generation})`;
-  return `no leg in sync is there: ${says} may lack what is on ${wanted.join(' and ')}`;
+  return `no in-sync leg is available: ${says} may be missing writes that are on ${wanted.join(' and ')}`;
 }

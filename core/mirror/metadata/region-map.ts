@@ -109,7 +109,7 @@ export class RegionMap {
   /** Regions the leg in `slot` lacks, beside those that are dirty. */
   lackOf(slot: number): RegionBits {
     const bits = this.lacks.get(slot);
-    assert(bits !== undefined, 'lack bits of a slot that was not asked for');
+    assert(bits !== undefined, 'the out-of-sync bitmap of this slot was not loaded');
     return bits;
   }
 

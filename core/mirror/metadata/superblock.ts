@@ -418,20 +418,22 @@ export function decodeSuperblock(
   if (getText(block, 0, MAGIC.length) !== MAGIC) return { kind: 'none' };
   const version = view.getUint32(12, true);
   if (version !== VERSION) {
-    return invalid(`format version ${version}, this program knows ${VERSION}`);
+    return invalid(`unsupported superblock version ${version} (supported: ${VERSION})`);
   }
   const sum = view.getUint32(CRC_AT, true);
   view.setUint32(CRC_AT, 0, true);
   const wanted = crc32c(block);
   if (!SUPERBLOCK_SUM.isRight(sum, wanted))
-    return invalid(`checksum ${hex(sum)}, its bytes give ${hex(wanted)}: torn or rotten`);
+    return invalid(
+      `superblock checksum mismatch (stored ${hex(sum)}, computed ${hex(wanted)}): torn write or corruption`,
+    );
   return decodeChecked(block, view, deviceSectors);
 }
 
 /** The sum is right, so what is wrong from here on was written by somebody else than us. */
 function decodeChecked(block: Uint8Array, view: DataView, deviceSectors: number): SuperblockRead {
   const isWhole = NUMBERS_AT.every((at) => getU64(view, at) !== null);
-  if (!isWhole) return invalid('a number of 2^53 or more');
+  if (!isWhole) return invalid('a superblock field is out of range (2^53 or more)');
   const number = (at: number): number => getU64(view, at) ?? 0;
   const dataSectors = number(80);
   const device = number(88);
@@ -451,7 +453,9 @@ function decodeChecked(block: Uint8Array, view: DataView, deviceSectors: number)
   const count = view.getUint16(114, true);
   const historyLength = view.getUint16(136, true);
   if (slot >= MAX_SLOTS || count > MAX_SLOTS || historyLength > MAX_HISTORY) {
-    return invalid(`slot ${slot} of ${count} legs, ${historyLength} runs: out of bounds`);
+    return invalid(
+      `superblock fields are out of range (slot ${slot}, ${count} legs, ${historyLength} history entries)`,
+    );
   }
   const legs = Array.from({ length: count }, (_, i) =>
     decodeLeg(block, view, HEADER_BYTES + i * ENTRY_BYTES),
@@ -464,7 +468,8 @@ function decodeChecked(block: Uint8Array, view: DataView, deviceSectors: number)
   const history = Array.from({ length: historyLength }, (_, i) =>
     getMark(block, view, HISTORY_AT + i * 16),
   );
-  if (known === null || known.length < count) return invalid('a leg of its table makes no sense');
+  if (known === null || known.length < count)
+    return invalid('the leg table in the superblock has an invalid entry');
   const flags = view.getUint32(20, true);
   return {
     kind: 'valid',
@@ -504,14 +509,17 @@ function wrongGeometry(
   deviceSectors: number,
 ): string | null {
   if (device !== deviceSectors)
-    return `written for a device of ${device} sectors, this one has ${deviceSectors}`;
+    return `the superblock was written for a device of ${device} sectors, but this device has ${deviceSectors}`;
   if (dataSectors === 0 || !isPowerOfTwo(regionSectors))
-    return 'no data, or a region size that is no power of two';
+    return 'the data size is 0, or the region size is not a power of two';
   if (regions !== Math.ceil(dataSectors / regionSectors) || regions > MAX_REGIONS_OF_MAP) {
-    return `${regions} regions of ${regionSectors} sectors do not make ${dataSectors}`;
+    return `${regions} regions of ${regionSectors} sectors do not match the data size of ${dataSectors} sectors`;
   }
   if (mapSector !== mapSectorOf(device, regions) || mapSector < dataSectors) {
-    return `the map of ${mapShape(regions).mapSectors} sectors at ${mapSector} is out of its place`;
+    return (
+      `the write-intent bitmap (${mapShape(regions).mapSectors} sectors) ` +
+      `has an invalid location, sector ${mapSector}`
+    );
   }
   return null;
 }

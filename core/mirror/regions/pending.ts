@@ -55,7 +55,7 @@ export class PendingWrites {
   leave(first: number, last: number): void {
     for (let region = first; region <= last; region += 1) {
       const count = this.counts[region]!;
-      assert(count > 0, 'a write left a region that it had not entered');
+      assert(count > 0, 'the pending write count of a region would become negative');
       if (count === 1) this.turned(region, -1);
       this.counts[region] = count - 1;
     }

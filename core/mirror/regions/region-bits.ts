@@ -34,7 +34,7 @@ export class RegionBits {
 
   /** Adds regions first..last, both included. */
   setRange(first: number, last: number): void {
-    assert(first >= 0 && first <= last && last < this.total, 'region outside the set');
+    assert(first >= 0 && first <= last && last < this.total, 'region outside the bitmap');
     const end = wordOf(last);
     for (let at = wordOf(first), from = first & 31; at <= end; at += 1, from = 0) {
       const mask = (ALL << from) & (at === end ? ALL >>> (31 - (last & 31)) : ALL);
@@ -46,7 +46,7 @@ export class RegionBits {
   }
 
   clear(region: number): void {
-    assert(region >= 0 && region < this.total, 'region outside the set');
+    assert(region >= 0 && region < this.total, 'region outside the bitmap');
     const mask = 1 << (region & 31);
     const at = wordOf(region);
     const word = this.words[at]!;
@@ -86,7 +86,7 @@ export class RegionBits {
   }
 
   addAll(other: RegionBits): void {
-    assert(other.total === this.total, 'region sets of different devices');
+    assert(other.total === this.total, 'the bitmaps have different region counts');
     if (other.members === 0) return;
     let members = 0;
     for (let i = 0; i < this.words.length; i += 1) {

@@ -37,7 +37,10 @@ export class LegComparison {
   }
 
   start(legs: readonly Leg[], sector: number, sectors: number, bufferBytes: number): void {
-    assert(this.pending === 0 && legs.length > 0, 'legs are being compared already');
+    assert(
+      this.pending === 0 && legs.length > 0,
+      'a comparison is already running, or has no legs',
+    );
     this.legs = legs;
     this.sector = sector;
     this.sectors = sectors;
@@ -53,7 +56,7 @@ export class LegComparison {
 
   bytesOf(place: number): Uint8Array {
     const read = this.reads[place];
-    assert(read !== undefined, 'bytes of a leg that was not read');
+    assert(read !== undefined, 'requested the data of a leg that was not read');
     return read.buffer;
   }
 
@@ -117,7 +120,7 @@ export class LegComparison {
 
   /** Lets the memory go; also when somebody may still write from it. */
   drop(): void {
-    assert(this.pending === 0, 'memory of a read under way');
+    assert(this.pending === 0, 'released the buffer of a read in flight');
     this.reads.length = 0;
   }
 }
@@ -156,7 +159,7 @@ class LegRead implements DmIoOwner {
 
   dmIoDone(request: DmIoRequest): void {
     const { leg } = this;
-    assert(leg !== null, 'a leg was read that is none');
+    assert(leg !== null, 'a comparison read has no leg');
     leg.leave();
     this.leg = null;
     const errno = request.errorBits.isEmpty ? ERRNO.OK : (request.regions[0]?.error ?? ERRNO.EIO);

@@ -123,7 +123,7 @@ export class RegionCopy
   }
 
   start(region: number): void {
-    assert(!this.isBusy, 'a region copy in use was started');
+    assert(!this.isBusy, 'started a region copy that is already in use');
     this.isBusy = true;
     this.region = region;
     this.claim.start = region * this.set.regionSectors;
@@ -133,7 +133,7 @@ export class RegionCopy
 
   /** Lets the memory go. */
   drop(): void {
-    assert(!this.isBusy, 'memory of a copy under way');
+    assert(!this.isBusy, 'released the buffer of a copy in flight');
     this.buffer = NO_BYTES;
     this.payload = NO_BYTES;
     this.compared.drop();
@@ -461,7 +461,7 @@ export class RegionCopy
     }
     this.request.clearRegions();
     for (const leg of this.written) {
-      assert(leg.device !== null, 'a leg in the set without a device');
+      assert(leg.device !== null, 'an active leg has no device');
       this.request.addRegion(leg.device, leg.startSector + this.sector, this.sectors);
       leg.enter();
     }

@@ -48,7 +48,7 @@ export class Repair implements DmIoOwner {
 
   /** `truth` holds what the legs should hold from `sector` on. */
   begin(truth: Uint8Array, sector: number): void {
-    assert(this.runs.length === 0, 'legs are being mended already');
+    assert(this.runs.length === 0, 'a repair is already running');
     this.buffer = truth;
     this.sector = sector;
     this.sectors = 0;
@@ -98,7 +98,7 @@ export class Repair implements DmIoOwner {
     request.memory.setBytes(this.buffer, 0);
     request.clearRegions();
     for (const { leg, from, sectors } of this.sent) {
-      assert(leg.device !== null, 'a leg without a device was to be mended');
+      assert(leg.device !== null, 'cannot repair a leg without a device');
       leg.enter();
       request.addRegion(leg.device, leg.startSector + this.sector + from, sectors, from);
     }

@@ -173,7 +173,7 @@ export class Resync {
   }
 
   resume(): void {
-    assert(this.paused && this.whenPaused.length === 0, 'recovery was resumed in mid-work');
+    assert(this.paused && this.whenPaused.length === 0, 'resync was resumed before it had paused');
     this.paused = false;
     this.tryAgain();
   }

@@ -194,7 +194,7 @@ export class Scrub {
 
   /** The set ends: no more regions; `done` when those under way have ended. For good. */
   quit(done: () => void): void {
-    assert(this.quitting === null, 'a scrub was ended twice');
+    assert(this.quitting === null, 'a scrub was stopped twice');
     this.quitting = done;
     if (this.state === 'running') this.finish('stopped', null);
     this.endIfHalted();
@@ -322,7 +322,7 @@ export class Scrub {
   private freeRegion(): ScrubRegion {
     let free = this.regions.find((region) => !region.isBusy);
     if (free === undefined) {
-      assert(this.regions.length < DEPTH_IDLE, 'more regions are scrubbed than the pace allows');
+      assert(this.regions.length < DEPTH_IDLE, 'too many regions are being scrubbed at once');
       free = new ScrubRegion(this.set, this);
       this.regions.push(free);
     }

@@ -28,7 +28,7 @@ export class ZeroMap {
 
   /** False: nobody had to be asked, and nobody is told. Answers to earlier questions are forgotten. */
   ask(legs: readonly Leg[], sector: number, sectors: number): boolean {
-    assert(this.pending === 0, 'a zero map is asked twice');
+    assert(this.pending === 0, 'a zero-extent query is already running');
     this.count = 0;
     for (const leg of legs) {
       if (leg.device?.askZeroes === undefined) continue;
@@ -106,7 +106,7 @@ class AskedLeg implements ZeroQueryOwner {
   }
 
   private askFrom({ device }: Leg, sector: number): void {
-    assert(device?.askZeroes !== undefined, 'a leg was asked that cannot answer');
+    assert(device?.askZeroes !== undefined, 'the leg does not support zero-extent queries');
     this.query.sector = sector;
     this.query.sectors = Math.min(this.end - sector, MAX_ASKED_SECTORS);
     device.askZeroes(this.query);
@@ -114,7 +114,7 @@ class AskedLeg implements ZeroQueryOwner {
 
   zeroesKnown({ sector, sectors, count, starts, ends }: ZeroQuery): void {
     const { leg, known } = this;
-    assert(leg !== null, 'an answer about no leg');
+    assert(leg !== null, 'a zero-extent reply has no leg');
     for (let i = 0; i < count; i += 1) known.add(starts[i] ?? 0, ends[i] ?? 0);
     if (leg.isActive && sector + sectors < this.end) {
       this.askFrom(leg, sector + sectors);

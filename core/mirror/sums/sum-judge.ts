@@ -75,7 +75,7 @@ export class SumJudge {
   }
 
   private get compared(): ComparedLegs {
-    assert(this.found !== null, 'a judgement of nothing');
+    assert(this.found !== null, 'checksum verification has no result');
     return this.found;
   }
 }

@@ -115,7 +115,7 @@ export class SumTable {
   }
 
   private add(sector: number, most: number): number {
-    assert(sector < this.pending.total, 'a sum behind the data');
+    assert(sector < this.pending.total, 'checksum index beyond the end of the data');
     const isUnknown = this.pending.test(sector);
     this.pending.setRange(sector, sector);
     if (this.records.size >= most) return NO_RECORD;

@@ -36,13 +36,13 @@ export class SumTransfer implements DmIoOwner {
     { firstSector: sector, sectors }: SectorRange,
     done: (errno: number) => void,
   ): void {
-    assert(this.leg === null, 'sums are under way already');
+    assert(this.leg === null, 'a checksum transfer is already in flight');
     const area = areaOf(this.set, leg);
     if (area === null || leg.device === null || !leg.isActive) {
       this.set.loop.defer({ complete: () => done(ERRNO.ENXIO) });
       return;
     }
-    assert(sector + sectors <= area.sectors, 'sums behind the last one');
+    assert(sector + sectors <= area.sectors, 'checksum transfer beyond the checksum area');
     const { request } = this;
     request.op = op;
     if (op === REQ_OP.WRITE_ZEROES) request.memory.setNone();
@@ -63,7 +63,7 @@ export class SumTransfer implements DmIoOwner {
 
   dmIoDone(request: DmIoRequest): void {
     const { leg } = this;
-    assert(leg !== null, 'sums of no leg');
+    assert(leg !== null, 'a checksum transfer has no leg');
     this.leg = null;
     leg.leave();
     // Memory that a device may still use which was given up on is left to it.

@@ -230,7 +230,10 @@ export class SumWriter {
     this.refused.set(leg, leg.joins);
     if (this.filling?.leg === leg) this.filling = null;
     const facts = { device: this.set.name, leg: leg.name, error: errnoName(errno) };
-    this.set.log.warn(facts, 'checksums are not kept on this leg any more');
+    this.set.log.warn(
+      facts,
+      'cannot write checksums to this leg; checksums are now disabled on it',
+    );
   }
 
   private transfer(i: number): SumTransfer {
