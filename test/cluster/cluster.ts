@@ -133,7 +133,7 @@ export class Cluster {
         host
           .read('log/dmiod.log')
           .toString()
-          .match(/.*copied whole.*/g) ?? [],
+          .match(/.*needs a full resync.*/g) ?? [],
     );
     this.complainUnless(
       copied <= DELTA_LIMIT_BYTES,

@@ -45,79 +45,79 @@ function snapshot(): readonly string[] {
   });
 }
 
-const EXT4 = 'leg F/fs.img carries a filesystem (ext2)';
-const FIRST = `${EXT4}; it is the first leg: its data stays, and would be copied over the others`;
+const EXT4 = 'leg F/fs.img contains a filesystem (ext2)';
+const FIRST = `${EXT4}; as the first leg, it keeps its data, which would be copied over the other legs`;
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 
 /** What is typed, and what answers it: the exit code and one line, in which `F` stands for the folder. */
 const BAD = {
   create: `
 $ create x --mirror a.img no.img
-4 leg F/no.img does not exist; --size S makes it
+4 leg F/no.img does not exist; to create it, use --size SIZE
 $ create x --mirror a.img no/b.img --size 1M
-4 leg F/no/b.img cannot be made: F/no does not exist
+4 leg F/no/b.img cannot be created: F/no does not exist
 $ create x --mirror a.img new.img small.img --size 1M
 1 leg F/small.img has 524288 bytes, too small for a device of 1048576 bytes
 $ create x --mirror a.img ./a.img
-1 leg F/a.img is named twice
+1 leg F/a.img is specified twice
 $ create x --mirror new.img new.img --size 1M
-1 leg F/new.img is named twice
+1 leg F/new.img is specified twice
 $ create x --mirror a.img link.img
 1 leg F/a.img and F/link.img are the same file
 $ create x --mirror a.img dir
-1 leg F/dir is a directory: name a file in it, or a block device
+1 leg F/dir is a directory, not a file or block device
 $ create x --mirror a.img fifo
-1 leg F/fifo is a FIFO, a file or a block device is wanted
+1 leg F/fifo is a FIFO, not a file or block device
 $ create x --mirror a.img odd.img
-1 leg F/odd.img has 1000 bytes, not a multiple of 512
+1 leg F/odd.img has a size of 1000 bytes, which is not a multiple of 512
 $ create x --mirror a.img empty.img
 1 leg F/empty.img is empty
 $ create x --mirror a.img fs.img
-5 ${EXT4}; the first leg would be copied over it; --force takes it all the same
+5 ${EXT4}; the first leg would be copied over it. To continue anyway, use --force
 $ create x --mirror fs.img a.img
-5 ${FIRST}; --force takes it all the same. To erase the existing data instead, run: wipefs -a F/fs.img
+5 ${FIRST}. To continue anyway, use --force. To erase the existing data instead, run: wipefs -a F/fs.img
 $ create x --mirror --size 1M a.img
 2 option '--mirror <LEG...>' argument '--size' is invalid. Expected a leg. For a file whose name starts with "-", write ./--size
 $ create x --mirror a.img ''
-2 leg "": a path that is not empty, without NUL and line breaks
+2 invalid leg "": a path must not be empty or contain NUL or line breaks
 $ create x --mirror a.img b.img --size 1000
-2 size 1000: a multiple of 512 bytes above 0 is wanted
+2 the size must be a positive multiple of 512 bytes, got 1000
 $ create x --mirror a.img b.img --region-size 3K
-2 region size 3072: a power of two from 1 KiB to 1 TiB is wanted
+2 the region size must be a power of two from 1 KiB to 1 TiB, got 3072
 $ create x --mirror a.img b.img --region-size 2M
-2 region size 2097152: more than the 1048576 bytes of the device
+2 region size 2097152 exceeds the size of the device (1048576 bytes)
 $ create x --mirror a.img b.img --log paper
 2 log "paper": expected native, core or disk=PATH
 $ create x --mirror a.img b.img --read-policy prefer=2
-2 read policy prefer=2: the legs are 0 to 1
+2 read policy prefer=2: the leg number must be from 0 to 1
 $ create x/y --mirror a.img b.img
 2 device name "x/y": a name must not contain "/"
 $ create x
 2 specify either --mirror LEG LEG... or --table TABLE
 $ create x --table '0 8 raid5 a.img'
-1 table line 1: unknown target "raid5", known are ${TARGETS}
+1 table line 1: unknown target "raid5" (known: ${TARGETS})
 $ create x --table '0 4096 linear a.img 0'
-1 table line 1: F/a.img has 2048 sectors, too small for 4096 sectors from 0 on
+1 table line 1: F/a.img is too small: it has 2048 sectors, but the target needs 4096 sectors starting at sector 0
 $ create x --table '0 8 linear no.img 0'
 4 leg F/no.img does not exist
 `,
   serve: `
 $ serve --socket s.sock --mirror a.img no.img
-4 leg F/no.img does not exist; --create --size S makes it
+4 leg F/no.img does not exist; to create it, use --create --size SIZE
 $ serve --socket s.sock --mirror a.img new.img --create --size 2M
 1 leg F/a.img has 1048576 bytes, too small for a device of 2097152 bytes
 $ serve --socket s.sock --linear a.img --table '0 8 zero'
-2 a device is one of: a mirror, a linear leg, a table
+2 specify exactly one of: a mirror, a linear leg, a table
 $ serve --socket s.sock --table '0 8 zero' --size 1M
-2 a table says its own size
+2 --size cannot be used with this table, which defines its own size
 $ serve --socket s.sock --table '0 8 zero' --assume-clean
-2 only a mirror of legs can be called clean; a table says nosync
+2 --assume-clean requires --mirror. In a table, use nosync
 $ serve --socket s.sock --linear a.img --allow psk:x
-2 rule psk:x needs TLS, and --tls-psk FILE
+2 rule psk:x requires TLS and --tls-psk FILE
 $ serve --socket s.sock --linear a.img --port 1
-2 say where: one of --socket PATH, --port P, --stdio
+2 specify exactly one of --socket PATH, --port PORT and --stdio
 $ serve --socket s.sock --linear a.img --bind ::1
-2 --bind goes with --port
+2 --bind requires --port
 `,
   'other commands': `
 $ nosuch
@@ -165,8 +165,8 @@ it('what is in use is refused: a name, a leg', async () => {
   await start();
   await ok('create x --table', '0 8 linear a.img 0');
   const before = snapshot();
-  await refused(5, 'device x exists already', 'create x --table', '0 8 zero');
-  const words = `leg ${path('a.img')} is in use by this daemon already`;
+  await refused(5, 'device x already exists', 'create x --table', '0 8 zero');
+  const words = `leg ${path('a.img')} is already in use by this daemon`;
   await refused(5, words, 'create y --mirror new.img a.img --size 1M');
   expect(snapshot()).toEqual(before);
 });
@@ -175,8 +175,9 @@ describe('dmio serve', () => {
   it.each(['--allow uid:0', '--tls required', '--tls-certificates keys', '--tls-verify-clients'])(
     'refuses to protect what is served on stdin and stdout: %s',
     async (guard) => {
-      const why = 'whoever is at the other end is served, in the clear; use --socket or --port';
-      const line = `dmio: ${guard.replace(/ .*/, '')} does not go with --stdio: ${why}\n`;
+      const why =
+        'standard input and output have no authentication or encryption. Use --socket or --port';
+      const line = `dmio: ${guard.replace(/ .*/, '')} cannot be used with --stdio: ${why}\n`;
       await refused(2, line, `serve --linear new.img --size 1M --create --stdio ${guard}`);
       expect(existsSync('new.img')).toBe(false);
     },
@@ -197,7 +198,7 @@ describe('dmio serve', () => {
     makeBadLegs();
     copyFileSync('fs.img', 'copy.img');
     blank('zero.img', 4 * MIB);
-    const why = `${EXT4.replace('F/', path('/'))}; the first leg would be copied over it; --create does that to an older copy of the first leg, and wipefs -a erases anything else`;
+    const why = `${EXT4.replace('F/', path('/'))}; the first leg would be copied over it. If it is an older copy of the first leg, use --create. Otherwise, erase it with wipefs -a`;
     await refused(5, why, 'serve --socket nbd.sock --mirror zero.img fs.img');
     await serve('--mirror fs.img copy.img');
   });
@@ -210,26 +211,26 @@ it('without a daemon the exit code is 3', async () => {
 
 it('dmio examine says in one line what it cannot reach, in time', async () => {
   const gone = `nbd+unix:///x?socket=${path('gone.sock')}`;
-  await refused(4, 'gone.sock cannot be used: there is no such socket', 'examine', gone);
+  await refused(4, 'gone.sock cannot be used: the socket does not exist', 'examine', gone);
   await refused(3, 'cannot reach dmiod at', 'examine dm:low');
   await start();
-  await refused(4, 'no device low', 'examine dm:low');
+  await refused(4, 'device low does not exist', 'examine dm:low');
   const mute = createServer();
   await new Promise<void>((ready) => mute.listen(path('mute.sock'), ready));
   const uri = `nbd+unix:///x?socket=${path('mute.sock')}&timeout=1`;
-  await refused(4, 'the server does not greet within 1000 ms', 'examine', uri);
+  await refused(4, 'no NBD greeting from the server within 1000 ms', 'examine', uri);
   mute.close();
 });
 
 // What is wrong with them is said in one line, and no file is made of them. Each fault of an address: unit/nbd/uri.
 describe('words that name an export as a leg', () => {
   it.each([
-    ['nbds://127.0.0.1:1/x?tls-certificates=/nowhere', 1, '/nowhere/ca-cert.pem: there is no'],
+    ['nbds://127.0.0.1:1/x?tls-certificates=/nowhere', 1, '/nowhere/ca-cert.pem: no such file'],
     ['nbd://host/x?depth=3', 2, 'unknown parameter "depth"'],
-    ['nbd+unix:///x?socket=/nowhere/at/all', 4, 'there is no such socket'],
-    ['nbd://127.0.0.1:1/x', 4, 'nobody listens there'],
-    ['nbd:localhost:10809', 2, 'an NBD server is written nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
-    ['backup:10809', 2, 'an NBD server is written nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
+    ['nbd+unix:///x?socket=/nowhere/at/all', 4, 'the socket does not exist'],
+    ['nbd://127.0.0.1:1/x', 4, 'connection refused'],
+    ['nbd:localhost:10809', 2, 'for an NBD server, use nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
+    ['backup:10809', 2, 'for an NBD server, use nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
   ])('%s is refused in one line', async (leg, code, why) => {
     await start();
     await refused(code, why, `create data --mirror new.img ${leg} --size 1M`);
@@ -252,9 +253,7 @@ describe('words that name an export as a leg', () => {
     ]) {
       const { code, stderr } = await dmio(...words);
       expect(code).not.toBe(0);
-      expect(stderr).toMatch(
-        /^dmio: leg nbd:localhost:10809: .* a file of this name \.\/nbd:.*\n$/,
-      );
+      expect(stderr).toMatch(/^dmio: invalid leg nbd:localhost:10809: .* use \.\/nbd:.*\n$/);
     }
     expect(existsSync(leg)).toBe(false);
   });

@@ -25,8 +25,8 @@ function linkOf(fd: string): string {
 it.each([
   ['--cache off', 'cache "off": expected none, writeback, LEG=none or LEG=writeback'],
   ['--cache b.img=none', 'the device has no leg F/b.img'],
-  ['--cache none --cache writeback', 'cache writeback: said twice, of all legs'],
-  ['--cache a.img=none --cache a.img=none', 'cache F/a.img=none: said twice, of one leg'],
+  ['--cache none --cache writeback', 'cache writeback: specified twice for all legs'],
+  ['--cache a.img=none --cache a.img=none', 'cache F/a.img=none: specified twice for the same leg'],
 ])('%s is refused in one line', async (words, message) => {
   blank('a.img', MIB);
   const why = message.replaceAll('F/', path('/'));
@@ -50,7 +50,9 @@ describeAsRoot('where a leg is', () => {
     runProgram('mount', '-t', 'ramfs', 'ramfs', path('ram'));
     try {
       await start();
-      const why = `leg ${path('ram/a')} cannot have cache=none: its file system has no O_DIRECT; cache=writeback can be had`;
+      const why =
+        `leg ${path('ram/a')} cannot be opened with cache=none: its filesystem ` +
+        'does not support O_DIRECT. Use cache=writeback';
       await refused(1, why, 'create data --mirror ram/a ram/b --size 1M --cache none');
       expect(readdirSync('ram')).toEqual([]);
     } finally {

@@ -130,7 +130,7 @@ it('proves a leg good that was removed, as a backup is made', async () => {
   await ok('leg remove data b.img');
   expect(await ok('examine b.img')).toMatch(/^State: +removed from its mirror$/m);
   expect(await ok('verify b.img')).toMatch(/no corruption found/);
-  await refused(1, 'no metadata', 'assemble b.img');
+  await refused(1, 'no dmiod superblock', 'assemble b.img');
   rot('b.img', 5);
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg add data b.img --force');
@@ -204,8 +204,8 @@ it('has them from the first write on, however long new files are', async () => {
 it('says where there can be none', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 16M --log core');
-  await refused(5, 'only a mirror with the native log', 'checksums data on');
+  await refused(5, 'mirror with the native log and internal metadata', 'checksums data on');
   const both = 'create x --mirror c.img d.img --size 16M --checksums off --verify-reads';
-  await refused(2, 'verify-reads needs checksums', both);
-  await refused(1, 'no metadata of a dmiod mirror', 'verify a.img');
+  await refused(2, 'verify-reads requires checksums', both);
+  await refused(1, 'no dmiod superblock found', 'verify a.img');
 });

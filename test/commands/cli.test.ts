@@ -88,7 +88,9 @@ describe('a mirror', () => {
     const dm = await ok('status data --dm');
     expect(await dmio('status data --dm --check')).toEqual({ ...degraded, stdout: dm });
     expect(await dmio('status --check')).toEqual({ ...degraded, stdout: 'data: degraded\n' });
-    const last = `leg ${a} is the last good one of data, or of a part of it: without it data is lost. ${left}`;
+    const last =
+      `leg ${a} has the only up-to-date copy of some or all data of ` +
+      `data, so data would be lost without it. ${left}`;
     await refused(5, last, 'leg fail data 0');
     await io('data', 'write -P 9 0 1M', 'read -P 9 0 1M');
     expect([readFileSync(a)[0], readFileSync(b)[0]]).toEqual([9, 7]);
@@ -97,7 +99,7 @@ describe('a mirror', () => {
       `removed data\nthese legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${b} (failed)\nTo start it again, run: dmio assemble ${a}\n`,
     );
     expect(await ok('ls')).toBe('no devices\n');
-    await refused(4, 'dmio: no device data. There are no devices\n', 'status data');
+    await refused(4, 'dmio: device data does not exist. There are no devices\n', 'status data');
     // The data, room for checksums, 36 KiB of map and two superblocks (core/mirror/format.md).
     expect(statSync(a).size).toBe(SIZE + (20 + 36 + 16) * 1024);
   });
@@ -106,7 +108,8 @@ describe('a mirror', () => {
     await start();
     await ok('create x --mirror a b --size 1M');
     const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'x');
-    const why = 'device x has 1 client connection; --force removes it all the same';
+    const why =
+      'cannot remove device x: it has 1 client connection. To remove it anyway, use --force';
     await refused(5, why, 'remove x');
     expect(await ok('remove x --force')).toMatch(
       /^removed x\nTo start it again, run: dmio assemble /,
@@ -149,7 +152,7 @@ it('waits for events, and gives up when told', async () => {
   await start();
   await ok('create x --mirror a b --size 1M');
   const { eventNr } = await status('x');
-  const late = `device x is in-sync, event ${eventNr}: timed out`;
+  const late = `timed out: device x is in-sync, event number ${eventNr}`;
   await refused(1, late, `wait x --event ${eventNr} --timeout 0.1`);
   const waiting = ok(`wait x --event ${eventNr}`);
   await ok('leg fail x 1');
@@ -177,13 +180,14 @@ describe('where the kernel has no nbd', () => {
     await refused(2, /./, 'attach data --connections 0');
     await refused(2, /./, 'attach data --timeout 0');
     await refused(4, 'device data is not attached', 'detach data');
-    await refused(4, 'no running device nothing', 'detach nothing');
+    await refused(4, 'device nothing does not exist or is not running', 'detach nothing');
     await refused(4, /./, 'detach /dev/nbd0');
     expect(await ok('attached')).toBe('no devices are attached\n');
     expect(JSON.parse(await ok('attached --json'))).toEqual({ attached: [] });
     expect(await status('data')).toMatchObject({ attached: [], mounts: [] });
     if (existsSync('/sys/module/nbd') || existsSync('/sys/block/nbd0')) return;
-    const why = /^dmio: (the kernel has no nbd: "modprobe nbd"|nbd-client is not installed)/;
+    const why =
+      /^dmio: (the nbd kernel module is not loaded.*modprobe nbd|nbd-client is not installed)/;
     await refused(1, why, 'attach data');
   });
 
@@ -192,7 +196,7 @@ describe('where the kernel has no nbd', () => {
       checks: { name: string; verdict: string; finding: string; remedy: string | null }[];
     };
     const names =
-      'node,native calls,kernel,nbd module,nbd-client,jq,blkid,privileges,memory flushing,io_uring,open files,locked memory,systemd,daemon';
+      'node,native calls,kernel,nbd module,nbd-client,jq,blkid,privileges,I/O flusher,io_uring,open files,locked memory,systemd,daemon';
     expect(checks.map(({ name }) => name).join()).toBe(names);
     for (const { verdict, finding, remedy } of checks) {
       expect(['ok', 'warn', 'bad']).toContain(verdict);

@@ -197,7 +197,7 @@ describe('a log file that is not there, or empty', () => {
     const none = `/dev/no-disk-${process.pid}`;
     await refused(
       4,
-      `log ${none} does not exist, and no leg file is made below /dev`,
+      `log ${none} does not exist, and dmiod does not create leg files under /dev`,
       small,
       `disk=${none}`,
     );
@@ -216,21 +216,22 @@ describe('a log that is not one', () => {
     writeFileSync('small', Buffer.alloc(1024));
     await refused(
       1,
-      `dmio: log ${path('small')} has 1024 bytes, too small for 32 regions: 1536 are wanted`,
+      `dmio: log ${path('small')} is too small: it has 1024 bytes, but 32 regions need 1536`,
       make,
       'disk=small',
     );
     writeFileSync('other', kernelLog('ff', 8));
     await refused(
       5,
-      `dmio: log ${path('other')} is the dirty log of another mirror, of 8 regions; --force begins it anew`,
+      `dmio: log ${path('other')} is the dirty log of another mirror (8 regions). To overwrite it, use --force`,
       make,
       'disk=other',
     );
     writeFileSync('noise', Buffer.alloc(4096, 0x41));
     await refused(
       5,
-      `dmio: log ${path('noise')} carries no dirty log: it begins with 0x41414141; --force overwrites it`,
+      `dmio: log ${path('noise')} contains unknown data (it starts with ` +
+        '0x41414141) instead of a dirty log. To overwrite it, use --force',
       make,
       'disk=noise',
     );
@@ -250,11 +251,11 @@ describe('a log that is not one', () => {
     await start();
     expect(await status('data')).toMatchObject({
       state: 'failed',
-      reason: `log ${path('log')} does not exist; if it is lost, truncate -s 20480 ${path('log')} makes an empty one, which is taken. To retry, run: dmio resume data`,
+      reason: `log ${path('log')} does not exist; if the log is lost, create an empty one: truncate -s 20480 ${path('log')}. To retry, run: dmio resume data`,
     });
     blank('log', 4096);
     renameSync('b.img', 'away');
-    await refused(1, 'no leg in sync is there', 'resume data');
+    await refused(1, 'no in-sync leg is available', 'resume data');
     renameSync('away', 'b.img');
     await ok('resume data');
     expect(await states()).toEqual(['a.img stale', 'b.img in-sync']);

@@ -78,7 +78,7 @@ async function withSearchPath(directory: string, body: () => Promise<void>): Pro
 }
 
 describe('an md member whose superblock is at its end', () => {
-  const MEMBER = /md\.img\S* carries a member of an array .*\(linux_raid_member\)/;
+  const MEMBER = /md\.img\S* contains a member of an array .*\(linux_raid_member\)/;
   let before = '';
   beforeEach(() => {
     for (const name of ['a.img', 'b.img', 'md.img']) blank(name, LEG_BYTES);
@@ -126,7 +126,7 @@ describe('an md member whose superblock is at its end', () => {
     expect(hashFile('md.img')).toBe(before);
     await ok('leg fail m b.img');
     copyFileSync('md.img', 'b.img');
-    await refused(5, /b\.img carries .*linux_raid_member/, 'leg re-add m b.img');
+    await refused(5, /b\.img contains .*linux_raid_member/, 'leg re-add m b.img');
     expect(hashFile('b.img')).toBe(before);
   });
 
@@ -165,14 +165,14 @@ describe('probing a leg', () => {
   ])('finds %s on a local and on a remote leg', async (description, command) => {
     makeImage('b.img', command);
     for (const leg of ['b.img', await exportFile('b.img')]) {
-      await refused(5, `carries ${description};`, 'create m --mirror a.img', leg);
+      await refused(5, `contains ${description};`, 'create m --mirror a.img', leg);
     }
   });
 
   it('treats conflicting signatures as data', async () => {
     makeImage('b.img', 'mkfs.ext4 -q @');
     makeImage('bfs.img', 'mkfs.bfs @; dd if=@ of=b.img bs=512 count=1 conv=notrunc');
-    await refused(5, /b\.img carries a mix of conflicting/, 'create m --mirror a.img b.img');
+    await refused(5, /b\.img contains a mix of conflicting/, 'create m --mirror a.img b.img');
   });
 
   it('accepts a leg with data that has no signature', async () => {
@@ -208,7 +208,7 @@ describe('probing a leg', () => {
 
 it('lets serve --create overwrite an older copy of the first leg', async () => {
   makeImage('a.img', 'mkfs.ext4 -q @; cp @ b.img; e2label @ newer');
-  await refused(5, /b\.img carries a filesystem/, `${SERVE} --mirror a.img b.img`);
+  await refused(5, /b\.img contains a filesystem/, `${SERVE} --mirror a.img b.img`);
   await serve('--mirror a.img b.img --create --name data');
   await inSync();
   expect(shell('e2label b.img')).toBe('newer');
@@ -216,7 +216,7 @@ it('lets serve --create overwrite an older copy of the first leg', async () => {
 
 describe('the size of a mirror that keeps the data of a leg', () => {
   const TOO_SMALL =
-    /carries a filesystem \(ext4\) of 16777216 bytes, but the device would have only/;
+    /contains a filesystem \(ext4\) of 16777216 bytes, but the device would have only/;
   const MODES = ['--log native', '--log core', '--log disk=log', '--metadata external:.'];
 
   it.each(MODES)('is not reduced by --size or by a smaller leg with %s', async (mode) => {
@@ -323,7 +323,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     blank('b.img', 12 * MIB);
     await start();
     const create = 'create m --mirror a.img b.img --log core --force';
-    await refused(5, /a\.img carries unidentified data/, create);
+    await refused(5, /a\.img contains unidentified data/, create);
     await ok(create, '--size', '12M');
   });
 

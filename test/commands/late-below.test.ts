@@ -60,7 +60,7 @@ describe('a device below that comes later than the mirror above', () => {
     async (kind) => {
       await startWithoutLow(kind);
       const reason = async () => (await status('top')).legs[1]?.reason;
-      const failed = /leg dm:low: device low is failed: .* does not exist/;
+      const failed = /leg dm:low: device low has failed: .* does not exist/;
       await refused(4, failed, 'leg re-add top dm:low');
       expect(await reason()).toMatch(failed);
       await lowIsBack();
@@ -68,7 +68,7 @@ describe('a device below that comes later than the mirror above', () => {
       const told = '(dm:low) is resyncing, 2 MiB to copy';
       expect(await ok('leg re-add top dm:low')).toContain(told);
       await expectCopied();
-      await refused(5, 'device low is a leg of top', 'remove low');
+      await refused(5, 'device low is in use as a leg of top', 'remove low');
       await restart();
       expect((await status('top')).state).toBe('in-sync');
     },
@@ -101,7 +101,7 @@ describe('a device below that comes later than the mirror above', () => {
     const stranger = readFileSync('z');
     await ok('remove low');
     await ok('create low --table', lineOn(path('z')));
-    const why = /^dmio: leg dm:low carries metadata of mirror x .*--force does it$/m;
+    const why = /^dmio: leg dm:low belongs to mirror x .*use --force$/m;
     await refused(5, why, 'leg re-add top dm:low');
     expect(readFileSync('z').equals(stranger)).toBe(true);
     await ok('leg re-add top dm:low --force');
@@ -110,8 +110,8 @@ describe('a device below that comes later than the mirror above', () => {
 });
 
 describe('a leg whose device stands still', () => {
-  const isHeld = 'leg dm:x: device x is suspended; dmio resume x first';
-  const isSlow = 'leg dm:x has not answered for 5 s; try again later';
+  const isHeld = 'leg dm:x: device x is suspended. To resume it, run: dmio resume x';
+  const isSlow = 'leg dm:x has not responded for 5 s. Try again later';
 
   it.each([
     ['is suspended', isHeld],
@@ -147,7 +147,7 @@ describe('a leg whose device stands still', () => {
 });
 
 describe('a device above one that is suspended', () => {
-  const isHeld = 'device low is suspended; dmio resume low first';
+  const isHeld = 'device low is suspended. To resume it, run: dmio resume low';
 
   it('is neither made nor removed, and each is said at once', async () => {
     await start(THREADS);
@@ -171,7 +171,9 @@ describe('a device above one that is suspended', () => {
     await reload(`${THREADS}[device.gone]\ntable = "${lineOn('dm:low')}"\n`);
     await ok('suspend low');
     await reload(THREADS);
-    expect(log.lines).toContain(`no longer in the config file, but ${isHeld}`);
+    expect(log.lines).toContain(
+      `the device is no longer in the config file, but cannot be stopped: ${isHeld}`,
+    );
     await ok('resume low');
     await reload(THREADS);
     expect(await ok('ls')).not.toContain('gone');
@@ -200,7 +202,9 @@ describe('a device above one that is suspended', () => {
     // With threads it changes them when it becomes a leg.
     const { code, stderr } = await dmio(make);
     if (code === 0) return;
-    expect(stderr).toContain('dmio resume y puts it in place, dmio clear y drops it');
+    expect(stderr).toContain(
+      'To activate the table, run: dmio resume y. To discard it, run: dmio clear y',
+    );
     await ok('resume y');
     expect(await ok('deps y')).toContain(path('c'));
     await ok(make);

@@ -67,7 +67,7 @@ it('legs come and go without a word to the client, and end equal; a restart find
   expect(table).toContain(`2 ${path('a.img')} 0 ${path('d.img')} 0`);
   expect(await ok('deps data')).toContain(`(${path('a.img')}) (${path('d.img')})`);
   // Let go: a leg that was removed, or replaced, is anybody's.
-  await refused(1, /b\.img: no metadata of a dmiod mirror/, 'examine b.img');
+  await refused(1, /b\.img: no dmiod superblock/, 'examine b.img');
   await ok('create other --mirror b.img c.img --force --assume-clean');
   await stop();
   expectEqualData('a.img', 'd.img');
@@ -102,7 +102,7 @@ describe('a leg that was away', () => {
       await ok('leg fail data b.img');
       scribble();
       expect((await readd('b.img')).outOfSyncBytes).toBe(SIZE);
-      expect(log.lines).toContain('somebody has written to the leg');
+      expect(log.lines).toContain('modified while it was out of the mirror');
       await inSync();
       // What the mirror itself has written since is no reason.
       await ok('leg fail data b.img');
@@ -154,7 +154,7 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
       await startMirror('--log', kind);
       await write(5, 0, 1);
       const inTheWay = await blockRecord('data');
-      const words = 'dmio: the record of data cannot be written: EISDIR\n';
+      const words = 'dmio: cannot write the device record of data: EISDIR\n';
       const before = await states();
       await refused(1, words, 'leg add data c.img --create');
       await refused(1, words, 'leg replace data b.img d.img --create');
@@ -179,20 +179,20 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
     mkdirSync('folder');
     const before = [await states(), readFileSync('fs.img').toString('latin1')];
     const refusals: readonly (readonly [number, RegExp, string])[] = [
-      [4, /no device nope/, 'add nope x.img'],
+      [4, /device nope does not exist/, 'add nope x.img'],
       [4, /has no leg 7/, 'fail data 7'],
       [4, /has no leg .*x\.img/, 'remove data x.img'],
       [4, /has no leg .*x\.img/, 're-add data x.img'],
       [4, /has no leg 9/, 'replace data 9 x.img --create'],
-      [1, /no mirror/, 'add plain x.img'],
-      [1, /no running mirror/, 'fail plain 0'],
-      [4, /does not exist; --create/, 'add data x.img'],
-      [5, /in data already: in-sync/, 'add data a.img'],
+      [1, /not a mirror/, 'add plain x.img'],
+      [1, /not a running mirror/, 'fail plain 0'],
+      [4, /does not exist; .*--create/, 'add data x.img'],
+      [5, /already part of data \(in-sync\)/, 'add data a.img'],
       [1, /same file/, 'add data link.img'],
       [1, /is a directory/, 'add data folder'],
       [1, /too small/, 'add data small.img'],
-      [5, /carries a filesystem \(ext\d\); .*--force/, 'add data fs.img'],
-      [5, /carries a filesystem \(ext\d\)/, 'replace data 0 fs.img'],
+      [5, /contains a filesystem \(ext\d\); .*--force/, 'add data fs.img'],
+      [5, /contains a filesystem \(ext\d\)/, 'replace data 0 fs.img'],
       [2, /missing required argument/, 'add data'],
     ];
     for (const [code, words, line] of refusals) await refused(code, words, `leg ${line}`);
@@ -205,7 +205,7 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
     await ok('leg remove data fs.img');
     await ok('leg remove data a.img');
     for (const verb of ['fail', 'remove']) {
-      await refused(5, 'last good one', `leg ${verb} data b.img`);
+      await refused(5, 'only up-to-date copy', `leg ${verb} data b.img`);
     }
     expect(await status()).toMatchObject({ state: 'degraded', legs: [{ state: 'in-sync' }] });
   });

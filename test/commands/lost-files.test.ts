@@ -42,7 +42,7 @@ describe('a leg file that is deleted while its mirror runs', () => {
       await write(1, 0, 3);
       rmSync('b.img');
       // Sooner than anybody looks by himself.
-      await refused(5, 'last good one', 'leg remove data a.img');
+      await refused(5, 'only up-to-date copy', 'leg remove data a.img');
       const cause = { code: 'file-deleted' };
       expect(await status()).toMatchObject({
         state: 'degraded',
@@ -83,7 +83,7 @@ describe('a leg file that is deleted while its mirror runs', () => {
     copyFileSync('b.img', 'copy');
     await write(2, 1, 1);
     renameSync('copy', 'b.img');
-    await log.until('the file of a leg was deleted');
+    await log.until('the leg file was deleted');
     await ok('leg re-add data b.img');
     await inSync();
     await stop();
@@ -98,7 +98,7 @@ describe('a leg file that is cut while its mirror runs', () => {
       await startMirror('--log', kind);
       await write(7, 0, 16);
       truncateSync('a.img', 0);
-      await log.until('the file of a leg has become shorter');
+      await log.until('the leg file was truncated');
       await until(async () => (await status()).legs[0]?.state !== 'in-sync');
       await write(7, 15, 1);
       for (let i = 0; i < 4; i += 1) await expectByte(7, 0, 16);
@@ -111,7 +111,7 @@ describe('a leg file that is cut while its mirror runs', () => {
     await create('--log', 'core');
     truncateSync('a.img', SIZE);
     truncateSync('b.img', SIZE - 1);
-    await log.until('the file of a leg has become shorter');
+    await log.until('the leg file was truncated');
     await until(async () => (await states()).join() === 'a.img in-sync,b.img failed');
   });
 });
@@ -120,7 +120,7 @@ describe('at the start', () => {
   const SPOILED: readonly (readonly [string, () => void, RegExp])[] = [
     ['empty', () => truncateSync('b.img', 0), /is empty|^not found/],
     ['no whole sectors', () => truncateSync('b.img', 100_001), /not a multiple of 512/],
-    ['shorter', () => truncateSync('b.img', MIB), /1048576 bytes|not believed: no metadata/],
+    ['shorter', () => truncateSync('b.img', MIB), /1048576 bytes|not used: no dmiod superblock/],
     ['a folder', () => replaceBy(() => mkdirSync('b.img')), /is a directory/],
     ['a FIFO', () => replaceBy(() => run(path('.'), 'mkfifo', 'b.img')), /a FIFO/],
   ];
@@ -162,9 +162,9 @@ describe('at the start', () => {
       rmSync('a.img');
       await start();
       const way = `leg re-add data ${path('a.img')} --create`;
-      const again = `: missing; dmio ${way} takes it in again`;
+      const again = ` (missing). To re-add it, run: dmio ${way}`;
       await refused(5, again, 'leg replace data 0 a.img --create');
-      await refused(4, /does not exist; --create makes it\n$/, 'leg re-add data 0');
+      await refused(4, /does not exist; .*use --create\n$/, 'leg re-add data 0');
       expect(existsSync('a.img')).toBe(false);
       await ok(way);
       await inSync();

@@ -53,7 +53,8 @@ describe('dmio serve --create, when the first leg is gone', () => {
       await serveOnce(` --log ${kind}`);
       rmSync('a');
       if (how === 'is empty') writeFileSync('a', '');
-      const why = /leg .*\/a is not there, or empty, and .*\/b holds data; .*: name .*\/b first$/m;
+      const why =
+        /leg .*\/a is missing or empty, but .*\/b contains data; .* specify .*\/b first$/m;
       await refused(5, why, `serve --socket nbd.sock --mirror a b ${MORE} --log ${kind}`);
       expect(existsSync('a') ? readFileSync('a').length : 0).toBe(0);
       expect(isFull('b')).toBe(true);
@@ -90,7 +91,8 @@ describe('dmio serve --create, when the first leg is gone', () => {
 
   it('with the native log makes no file in place of what never was a leg', async () => {
     await serveOnce();
-    const why = /\/a is of a mirror already, which lacks .*\/b, and .*\/c is not there: name .*\/b/;
+    const why =
+      /\/c does not exist, .* a mirror on .*\/a whose leg .*\/b is missing\. Specify .*\/b/;
     await refused(5, why, `serve --socket nbd.sock --mirror a c ${MORE}`);
     expect(existsSync('c')).toBe(false);
   });
@@ -102,8 +104,7 @@ describe('dmio serve --create, when the first leg is gone', () => {
     await write(34, 0, 4);
     await stop();
     rmSync('a');
-    const why =
-      /no leg in sync is there, .*\/b was failed, .*\/a was in-sync and holds nothing now/;
+    const why = /no in-sync leg is available .*\/b was failed, .*\/a was in-sync and is now empty/;
     await refused(4, why, `serve --socket nbd.sock --mirror b a ${MORE} --log disk=L`);
     expect(existsSync('a')).toBe(false);
   });
@@ -122,7 +123,7 @@ it('dmio serve --create writes metadata, and starts what is there without the op
     expectEqualData('a.img', 'b.img');
   }
   blank('a.img', SIZE);
-  const why = /a\.img: no metadata; the other legs are of a mirror/;
+  const why = /a\.img: no dmiod superblock\. The other legs belong to an existing mirror/;
   await refused(1, why, `serve ${legs} --log native --socket nbd.sock`);
 });
 
@@ -134,8 +135,8 @@ describe('dmio create, when the first leg is to be made and another holds data',
       writeFileSync('b', Buffer.alloc(8 * 2 ** 20, 17));
       copyFileSync('b', 'before');
       const make = (legs: string): string => `create data --size 4M --log ${kind} --mirror ${legs}`;
-      await refused(5, /name .*\/b first, or --force overwrites it$/m, make('a b'));
-      await refused(5, /they are no copies/, make('b a'), '--assume-clean');
+      await refused(5, /specify .*\/b first, or use --force to overwrite it$/m, make('a b'));
+      await refused(5, /the legs are not identical/, make('b a'), '--assume-clean');
       expect(['a', 'L'].filter((file) => existsSync(file))).toEqual([]);
       expect(readFileSync('b').equals(readFileSync('before'))).toBe(true);
       await ok(make('b a'));
@@ -157,8 +158,8 @@ describe('dmio create, when the first leg is to be made and another holds data',
       };
       const make = 'create data --size 4M --table';
       writeFileSync('b', Buffer.alloc(8 * 2 ** 20, 17));
-      await refused(5, /name .*\/b first, or --force overwrites it$/m, make, table(''));
-      await refused(5, /they are no copies; not nosync/, make, table(' nosync'));
+      await refused(5, /specify .*\/b first, or use --force to overwrite it$/m, make, table(''));
+      await refused(5, /the legs are not identical\. Omit nosync/, make, table(' nosync'));
       expect(existsSync('a')).toBe(false);
       expect(isFull('b')).toBe(true);
     },

@@ -60,7 +60,7 @@ it('takes all of its legs, says so in its table, and compares what was being wri
   await expectByte(9, 15, 1);
   await ok('remove data');
   expectEqualData('a.img', 'b.img');
-  await refused(1, /no metadata of a dmiod mirror/, 'examine a.img');
+  await refused(1, /no dmiod superblock/, 'examine a.img');
 });
 
 describe('a host that does not have it on record', () => {
@@ -74,7 +74,7 @@ describe('a host that does not have it on record', () => {
 
   it('assembles it in any order of legs, and believes none that is stale', async () => {
     await removed();
-    await refused(4, /no leg in sync is there/, 'assemble b.img', ...META);
+    await refused(4, /no in-sync leg is available/, 'assemble b.img', ...META);
     expect(await ok('assemble b.img a.img', ...META)).toContain('b.img is stale');
     await expectByte(2, 1, 1);
     expect((await readd('b.img')).outOfSyncBytes).toBe(MIB);
@@ -83,19 +83,24 @@ describe('a host that does not have it on record', () => {
   it('believes no leg that holds nothing any more, nor one that it does not know', async () => {
     await removed();
     writeFileSync('x.img', Buffer.alloc(SIZE, 1));
-    await refused(1, /has no mirror of .*x\.img/, 'assemble x.img', ...META);
-    await refused(5, /x\.img is no leg of mirror data; --force/, 'assemble a.img x.img', ...META);
+    await refused(1, /no mirror state file for .*x\.img/, 'assemble x.img', ...META);
+    await refused(
+      5,
+      /x\.img does not belong to mirror data\. .*--force/,
+      'assemble a.img x.img',
+      ...META,
+    );
     expect(await ok('assemble a.img x.img --force', ...META)).toContain('x.img was skipped');
     await ok('remove data');
     renameSync('a.img', 'away');
     writeFileSync('a.img', Buffer.alloc(SIZE));
-    await refused(4, /a\.img was in-sync and holds nothing now/, 'assemble a.img b.img', ...META);
+    await refused(4, /a\.img was in-sync and is now empty/, 'assemble a.img b.img', ...META);
   });
 
   it('makes no new mirror of its legs without --force, and forgets the old one then', async () => {
     await removed();
     const make = 'create data --mirror a.img b.img --size 16M';
-    await refused(5, /is of mirror data, as .* has it; dmio assemble/, make, ...META);
+    await refused(5, /belongs to mirror data, according to .*run: dmio assemble/, make, ...META);
     await ok(make, ...META, '--force');
     await inSync();
     await ok('remove data');
@@ -122,12 +127,12 @@ it('refuses in one line what cannot be, with nothing changed', async () => {
   await start();
   const make = 'create x --mirror a.img b.img --size 16M --log';
   const native = `${make} native --metadata`;
-  await refused(2, /only the native log has metadata/, `${make} core`, ...META);
+  await refused(2, /requires the native log/, `${make} core`, ...META);
   await refused(2, /expected internal or external:DIR/, `${native} external:`);
   await refused(2, /expected internal or external:DIR/, `${native} extern:/x`);
   writeFileSync('file', 'x');
-  await refused(2, /file: a folder that is there is wanted/, `${native} external:file`);
-  await refused(2, /where: a folder that is there is wanted/, `${native} external:no/where`);
+  await refused(2, /file: not an existing directory/, `${native} external:file`);
+  await refused(2, /where: not an existing directory/, `${native} external:no/where`);
   expect([existsSync('a.img'), existsSync('no'), readdirSync('meta')]).toEqual([false, false, []]);
   // A mirror that could not be made leaves no file there.
   writeFileSync('short', Buffer.alloc(MIB));

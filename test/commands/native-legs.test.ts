@@ -49,7 +49,7 @@ describe('reload', () => {
     await startMirror();
     const sectors = SIZE / 512;
     const same = (await ok('table data')).trim();
-    const way = /dmio leg, dmio resize and dmio resync change it; .* create it anew/;
+    const way = /dmio leg, dmio resize or dmio resync, .* create it again/;
     for (const table of [
       `0 65536 ${same.slice(8)}`,
       native(sectors, '1 256', 'a.img', 'b.img'),
@@ -87,7 +87,7 @@ describe('a leg that was moved', () => {
     await refused(4, /data has no leg .*none\.img/, 'leg re-add data none.img');
     // By the record the next start would not find it there.
     const inTheWay = await blockRecord('data');
-    await refused(1, 'the record of data cannot be written: EISDIR', 'leg re-add data moved.img');
+    await refused(1, 'cannot write the device record of data: EISDIR', 'leg re-add data moved.img');
     rmdirSync(inTheWay);
     expect(await readd('moved.img')).toMatchObject({ index: 1, outOfSyncBytes: MIB });
     await inSync();
@@ -165,9 +165,9 @@ describe('legs that are devices of the daemon', () => {
     await expectByte(2, 8, 1);
     await ok('remove data');
     expectEqualData('x', 'y');
-    await refused(4, /dm:none: no device none/, 'assemble dm:x dm:none');
+    await refused(4, /dm:none: device none does not exist/, 'assemble dm:x dm:none');
     await ok('assemble dm:y dm:x');
-    await refused(5, /device x is a leg of data/, 'remove x');
+    await refused(5, /device x is in use as a leg of data/, 'remove x');
     await expectByte(1, 0, 2);
     await ok('remove data');
     await ok('remove x');

@@ -29,7 +29,7 @@ import {
   startMirror,
 } from '../support/in-process.ts';
 
-const MARKED = /carries metadata of mirror data .*--force/;
+const MARKED = /belongs to mirror data .*--force/;
 
 /** The legs `a.img` and `b.img` of `data`, which was removed. */
 async function stopped(): Promise<void> {
@@ -45,7 +45,7 @@ function core(legs: readonly string[], sectors = SIZE / 512): string {
 }
 
 async function expectNoMark(leg: string): Promise<void> {
-  await refused(1, /no metadata of a dmiod mirror/, 'examine', path(leg));
+  await refused(1, /no dmiod superblock/, 'examine', path(leg));
 }
 
 async function expectWhole(): Promise<void> {
@@ -66,7 +66,7 @@ describe('legs that have grown since they got their metadata', () => {
     await write(2, 0, 1);
     const { size } = statSync('b.img');
     grow(2 * SIZE);
-    const words = new RegExp(`longer than the ${size} bytes it had.* dmio resize data .*--force`);
+    const words = new RegExp(`has grown from ${size} bytes.* dmio resize data, .*--force`);
     await refused(5, words, 'remove data');
     await expectByte(2, 0, 1);
     grow(size);
@@ -87,7 +87,11 @@ describe('legs that have grown since they got their metadata', () => {
     truncateSync('a.img', size + a);
     truncateSync('b.img', size + b);
     await ok('resize data');
-    await refused(5, /nobody finds its metadata: give the leg its old length; /, 'remove data');
+    await refused(
+      5,
+      /could not be found again\. First restore the previous size of the leg\./,
+      'remove data',
+    );
     grow(size);
     await ok('remove data');
   });
@@ -120,7 +124,7 @@ describe('create --force whose record cannot be written', () => {
     const before = files.map((file) => readFileSync(file));
     await blockRecord('new');
     const make = ['create', 'new', '--mirror', 'a.img', 'b.img', '--log', log, ...more, '--force'];
-    await refused(1, /the record of new cannot be written/, ...make);
+    await refused(1, /cannot write the device record of new/, ...make);
     const isAsBefore = files.map((file, i) => before[i]?.equals(readFileSync(file)));
     expect(isAsBefore).toEqual([true, true, true]);
     await expectWhole();
@@ -203,7 +207,7 @@ describe('a command that is refused with --force, too, leaves the metadata of an
     for (const log of ['core', 'native']) {
       const legs = ['--mirror', `${log}-1`, `${log}-2`];
       await ok('create', log, ...legs, '--size', '64M', '--log', log);
-      const [add, fits] = [['leg', 'add', log, 'a.img', '--force'], /does not fit .*too small/];
+      const [add, fits] = [['leg', 'add', log, 'a.img', '--force'], /cannot add leg .*too small/];
       await refused(1, fits, ...add);
       await ok('leg fail', log, `${log}-2`);
       renameSync(`${log}-2`, 'away');
@@ -218,7 +222,14 @@ describe('a command that is refused with --force, too, leaves the metadata of an
     await stopped();
     const make = ['create', 'x', '--force'];
     const mirror = ['--mirror', 'a.img', 'b.img'];
-    await refused(2, /folder/, ...make, ...mirror, '--metadata', 'external:no/where');
+    await refused(
+      2,
+      /not an existing directory/,
+      ...make,
+      ...mirror,
+      '--metadata',
+      'external:no/where',
+    );
     const long = core(['a.img', 'b.img'], 2 ** 20);
     await refused(1, /./, ...make, '--table', long);
     await refused(1, /./, ...make, '--table', long.replace('core', 'native'));

@@ -40,7 +40,7 @@ describe('dmio assemble', () => {
   it('starts a set from its legs in any order, by its name or another', async () => {
     await startMirror();
     await write(7, 0, 1);
-    await refused(5, /a\.img is in use by this daemon/, 'assemble a.img b.img');
+    await refused(5, /a\.img is already in use by this daemon/, 'assemble a.img b.img');
     await ok('remove data');
     const report = JSON.parse(await ok('assemble b.img a.img --json')) as AssembleReport;
     expect(report).toMatchObject({
@@ -52,7 +52,7 @@ describe('dmio assemble', () => {
     await expectByte(7, 0, 1);
     await ok('remove data');
     await ok('create data --mirror c.img d.img --size 1M --log core');
-    await refused(5, /device data exists already; --name N/, 'assemble a.img b.img');
+    await refused(5, /device data already exists\. .*--name NAME/, 'assemble a.img b.img');
     expect(await ok('assemble a.img b.img --name other')).toMatch(/^other {2}16 MiB {2}in-sync/);
     await ok('remove other');
     await refused(2, /name/, 'assemble a.img --name a/b');
@@ -104,7 +104,7 @@ describe('dmio assemble', () => {
     await write(4, 0, 1);
     await ok('remove data');
     const brain =
-      /split brain: .*a\.img \(generation \d+, .*\) and .*b\.img .*assemble with the legs of one side only/;
+      /split brain: .*a\.img \(generation \d+, .*\) and .*b\.img .*Assemble only the legs/;
     await refused(5, brain, 'assemble a.img b.img');
     await refused(5, brain, 'assemble a.img b.img --force');
 
@@ -112,13 +112,9 @@ describe('dmio assemble', () => {
     await ok('assemble a.img');
     await expectByte(3, 0, 1);
     // Under another name it would be served beside the mirror that it is a leg of.
-    const running = /the mirror is device data, which is running: dmio leg re-add data/;
+    const running = /already running as device data\. .*dmio leg re-add data/;
     await refused(5, running, 'assemble b.img --name old');
-    await refused(
-      5,
-      /b\.img was started apart from the others .*--force does it/,
-      'leg re-add data b.img',
-    );
+    await refused(5, /b\.img was assembled separately .*use --force/, 'leg re-add data b.img');
     const index = String((await status()).legs.find(({ state }) => state !== 'in-sync')?.index);
     const back = JSON.parse(await ok('leg re-add data', index, '--force', '--json')) as LegReport;
     expect(back.outOfSyncBytes).toBe(SIZE);
@@ -133,13 +129,21 @@ describe('dmio assemble', () => {
     await ok('assemble a.img b.img');
     await ok('remove data');
     copyFileSync('a.img', 'twin.img');
-    await refused(1, /are the same leg .* copy of the other/, 'assemble a.img twin.img');
+    await refused(1, /have the same leg UUID .* copy of the other/, 'assemble a.img twin.img');
     await ok('create else --mirror c.img d.img --size 1M --log native');
     await ok('remove else');
-    await refused(1, /belong to different sets/, 'assemble a.img c.img');
+    await refused(1, /belong to different mirrors/, 'assemble a.img c.img');
     blank('blank.img', MIB);
-    await refused(1, /no leg carries metadata .*blank\.img: no metadata/, 'assemble blank.img');
-    await refused(5, /blank\.img: no metadata; --force leaves it out/, 'assemble a.img blank.img');
+    await refused(
+      1,
+      /no leg has a valid superblock .*blank\.img: no dmiod superblock/,
+      'assemble blank.img',
+    );
+    await refused(
+      5,
+      /blank\.img: no dmiod superblock\. To assemble without it, use --force/,
+      'assemble a.img blank.img',
+    );
     await refused(4, /no\.img does not exist/, 'assemble no.img');
     expect(await ok('assemble a.img blank.img --force')).toContain('blank.img was skipped');
   });
@@ -150,7 +154,7 @@ it('a leg that missed writes is not started alone, and the way to what it has is
   await ok('leg fail data b.img');
   await write(1, 0, 1);
   await ok('remove data');
-  const way = 'if that is lost for good, dmio create NAME --mirror LEG NEW --force goes on with';
+  const way = 'from the data on the remaining leg: dmio create NAME --mirror LEG NEW --force';
   await refused(5, way, 'assemble b.img');
   await ok('create rest --mirror b.img new.img --size 16M --force');
   await inSync('rest');
@@ -162,12 +166,16 @@ it('assemble --force leaves out a leg that is damaged, but none that is not ther
   await ok('remove data');
   truncateSync('b.img', 1_000_001);
   const legs = ['assemble', 'a.img', 'b.img'];
-  await refused(1, /b\.img has 1000001 bytes, .* of 512; --force leaves it out$/m, ...legs);
+  await refused(
+    1,
+    /b\.img has a size of 1000001 bytes, .* of 512\. To assemble without it, use --force$/m,
+    ...legs,
+  );
   await refused(4, /no\.img does not exist$/m, ...legs, 'no.img', '--force');
-  await refused(4, /no leg is left: .*1000001 bytes/, 'assemble b.img --force');
+  await refused(4, /no usable leg was found: .*1000001 bytes/, 'assemble b.img --force');
   writeFileSync('c.img', '');
   const told = await ok(...legs, 'c.img', '--force');
-  expect(told).toMatch(/b\.img is missing: .*has 1000001 bytes/);
+  expect(told).toMatch(/b\.img is missing: .*has a size of 1000001 bytes/);
   expect(told).toContain('c.img was skipped');
   await expectByte(1, 0, 1);
 });
@@ -183,9 +191,7 @@ describe('disks that have moved up to the names of others', () => {
     renameSync('d.img', 'c.img');
     await start();
     expect(await states()).toEqual(['a.img in-sync', 'b.img missing']);
-    expect((await status()).legs[1]?.reason).toMatch(
-      /^not believed: is a leg of mirror else \(set /,
-    );
+    expect((await status()).legs[1]?.reason).toMatch(/^not used: belongs to mirror else \(UUID /);
     await expectByte(1, 0, 1);
     expect((await status('else')).legs.map(({ state }) => state)).toEqual(['missing', 'in-sync']);
   });
@@ -228,31 +234,35 @@ describe('create', () => {
     const before = contents();
     const native = 'create x --log native --mirror';
     const ours =
-      /a\.img carries metadata of mirror data \(set .*\); dmio assemble .*a\.img .*b\.img starts it; .*--force/;
-    const copied =
-      /b\.img carries metadata of mirror data .*; the first leg would be copied over it/;
+      /a\.img belongs to mirror data \(UUID .*--force.*run: dmio assemble .*a\.img .*b\.img$/m;
+    const copied = /b\.img belongs to mirror data .*; the first leg would be copied over it/;
     const small =
-      /dm:small has 1048576 bytes, too small for .* of 1048576 bytes and .* metadata: \d+ are wanted; --log core or/;
+      /dm:small has 1048576 bytes, too small .* of 1048576 bytes plus .* \(\d+ bytes in total\); .*use --log core or/;
     await refused(5, ours, `${native} a.img b.img`);
     await refused(5, ours, 'create x --log core --mirror a.img b.img');
     await refused(5, copied, `${native} free.img b.img`);
     await refused(1, small, `${native} free.img dm:small --size 1M`);
     await refused(1, /dm:small has/, `${native} new.img dm:small --size 1M`);
-    await refused(1, /dm:tiny has 8192 bytes, too small for the/, `${native} free.img dm:tiny`);
-    await refused(2, /33554432: more than/, `${native} free.img dm:small --region-size 32M`);
-    await refused(2, /a table names its own/, 'create x --log native --table', '0 8 zero');
+    await refused(1, /dm:tiny \(8192 bytes\) is too small for the/, `${native} free.img dm:tiny`);
+    await refused(2, /33554432 exceeds/, `${native} free.img dm:small --region-size 32M`);
+    await refused(
+      2,
+      /requires --mirror\. In a table, /,
+      'create x --log native --table',
+      '0 8 zero',
+    );
     const table = `0 2048 mirror native 1 128 2 ${path('free.img')} 8 dm:small 0`;
-    await refused(1, /with the native log a leg is used from 0 on/, 'create x --table', table);
+    await refused(1, /must be 0 with the native log/, 'create x --table', table);
     expect(contents().every((bytes, i) => before[i]?.equals(bytes))).toBe(true);
     expect(existsSync('new.img')).toBe(false);
-    await refused(4, /no device x/, 'status x');
+    await refused(4, /device x does not exist/, 'status x');
 
     await ok('create core --log core --mirror free.img c.img --size 1M');
-    await refused(5, /a\.img carries metadata of .*--force does it/, 'leg add core a.img');
+    await refused(5, /a\.img belongs to mirror .*use --force/, 'leg add core a.img');
     await ok('leg add core a.img --force');
-    await refused(5, /c\.img is in use by this daemon/, 'assemble c.img');
+    await refused(5, /c\.img is already in use by this daemon/, 'assemble c.img');
     await ok('remove core');
-    await refused(1, /no leg carries metadata/, 'assemble c.img');
+    await refused(1, /no leg has a valid superblock/, 'assemble c.img');
     await ok(`${native} b.img n.img --size 8M --force`);
     expect((await status('x')).sizeBytes).toBe(8 * MIB);
   });
@@ -266,7 +276,7 @@ describe('a leg that cannot be made longer, and is data to its end', () => {
     await ok('create full --table', `0 8192 linear ${path('full')} 0`);
     const make = 'create data --mirror dm:full b.img';
     const words =
-      /dm:full carries unidentified data, .* 4194304 bytes .* only (\d+) bytes; .*external metadata/;
+      /dm:full contains unidentified data, .* 4194304 bytes .* only (\d+) bytes; .*external metadata/;
     for (const more of [[], ['--force'], ['--force', '--assume-clean']]) {
       await refused(5, words, make, ...more);
     }

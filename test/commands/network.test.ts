@@ -44,11 +44,11 @@ describe('[limits]', () => {
     await start(limits(3, 2));
     for (const _ of [1, 2]) await open();
     await turnedAway();
-    await log.until('"why":"2 connections of this client"');
+    await log.until('"why":"limit of 2 connections per client reached"');
     await reload(limits(3, 4));
     await open();
     await turnedAway();
-    await log.until('"why":"3 clients"');
+    await log.until('"why":"limit of 3 connections reached"');
     await reload(limits(4, 4));
     await open();
   });
@@ -59,7 +59,9 @@ describe('[limits]', () => {
       clients.push(await RawClient.connect({ kind: 'unix', path: path('nbd.sock') }));
     }
     await io('disk', 'read -P 0 0 512');
-    await log.until('its place was wanted, and it had chosen no export yet');
+    await log.until(
+      'the connection limit was reached, and this client had not selected an export yet',
+    );
   });
 
   it('have room for more than the usual 256 connections to one device', async () => {
@@ -111,7 +113,9 @@ describe('access', () => {
     const refused = await RawClient.connect({ kind: 'unix', path: path('nbd.sock') });
     clients.push(refused);
     await expect(io('disk', write)).rejects.toThrow();
-    expect(log.lines).toMatch(new RegExp(`"uid":${uid},.*export .*disk.* is not for this client`));
+    expect(log.lines).toMatch(
+      new RegExp(`"uid":${uid},.*export .*disk.* is denied for this client`),
+    );
     early.send(request({ type: COMMAND.WRITE }, new Uint8Array(512)));
     expect((await early.readReply()).error).toBe(0);
     // Rules of a device stand instead of those of the server.
@@ -140,6 +144,8 @@ describe('access', () => {
     await reload(`allow-read = ["uid:${uid}"]\n${tls('required')}`);
     const write = 'write -P 1 0 512';
     expect(await ioErrors('disk', write)).toEqual([`${write}: 1`]);
-    expect(log.lines).toContain('[tls] stays off until a restart; access rules and limits');
+    expect(log.lines).toContain(
+      'changes to [tls] require a restart, so TLS remains off; the new access rules and limits',
+    );
   });
 });

@@ -38,7 +38,11 @@ it('holds clients until the other host is said to be fenced, and refuses changes
   await cutOff('wait-for-fence');
   const written = write(1, 0, 1);
   await untilHeld();
-  expect(await status()).toMatchObject({ state: 'suspended', onPeerLoss: 'wait-for-fence', waitsFor: [far()] });
+  expect(await status()).toMatchObject({
+    state: 'suspended',
+    onPeerLoss: 'wait-for-fence',
+    waitsFor: [far()],
+  });
   const way =
     'is available again. To continue now, fence the other host, then run: dmio confirm-fenced data';
   expect(await ok('status')).toContain(`I/O is suspended until ${far()} ${way}\n`);
@@ -76,7 +80,7 @@ it('goes on as soon as the leg is back, also under a suspend that has met the ho
   const written = write(2, 0, 1);
   await until(async () => (await status()).connections > 0);
   await refused(5, 'dmio confirm-fenced data --force', 'suspend data');
-  await refused(5, 'if the other host is fenced, --force goes on', 'confirm-fenced data');
+  await refused(5, 'If the other host is fenced, use --force', 'confirm-fenced data');
   await server.start();
   await written;
   await inSync();
@@ -98,7 +102,7 @@ it('is stopped, started, removed and assembled while it holds', async () => {
   await refused(2, 'continue, wait-for-fence, wait', 'assemble a.img --on-peer-loss never');
   await refused(
     2,
-    'only a mirror with the native log',
+    'mirror with the native log and internal metadata',
     'create x --mirror a b --log core --on-peer-loss wait-for-fence',
   );
 });

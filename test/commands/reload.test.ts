@@ -104,7 +104,7 @@ describe('reload', () => {
     // A leg that is out is not believed, wherever the table puts it.
     await ok('leg fail d b');
     await io('d', 'write -P 2 0 4M');
-    const old = /leg .*\/b of d is failed: clients would read old data/;
+    const old = /leg .*\/b of d is failed, .* clients would read stale data/;
     await refused(5, old, 'reload d --table', linearOn('b'));
     await change('d', mirrorOf('b', 'c', 'a'));
     await io('d', 'read -P 2 0 4M', 'read -P 1 4M 4M');
@@ -135,7 +135,7 @@ describe('reload', () => {
     await ok('resume d');
     expect(await ok('deps d')).toContain(path('a'));
     await refused(4, /./, 'reload d --table', linearOn('none'));
-    await refused(1, 'too small for 16384 sectors', 'reload d --table', linearOn('small'));
+    await refused(1, 'the target needs 16384 sectors', 'reload d --table', linearOn('small'));
     await refused(4, /./, 'reload nope --table', '0 8 zero');
     await refused(4, /./, 'resume nope');
     expect(await info('d')).toMatchObject({ tables: ['live'] });
@@ -163,7 +163,7 @@ describe('reload', () => {
     await ok('suspend d');
     const client = io('d', 'read -P 1 7M 1M');
     await until(async () => (await info('d'))?.openCount === 1, 'd');
-    const words = `dmio: the table has ${4 * MIB} bytes, device d has ${8 * MIB}: it does not shrink while`;
+    const words = `dmio: cannot shrink device d from ${8 * MIB} to ${4 * MIB} bytes while`;
     await refused(5, `${words} clients are connected`, 'resume d');
     await refused(5, /./, 'reload d --table', '0 8 zero');
     await ok('resume d');
@@ -181,7 +181,7 @@ describe('reload', () => {
     await change('d', disk(mirrorOf('a', 'b')));
     await io('d', 'read -P 1 0 3M', 'read -P 2 3M 1M', 'read -P 1 4M 4M');
     await ok('create top --table', `0 ${SECTORS} linear dm:d 0`);
-    await refused(5, `${words} top stands on it`, 'reload d --table', half(linearOn('a')));
+    await refused(5, `${words} top uses it as a leg`, 'reload d --table', half(linearOn('a')));
     await stop();
   });
 
@@ -192,7 +192,7 @@ describe('reload', () => {
     await inSync('d');
     await io('d', 'write -P 1 0 8M');
     const backup = readFileSync('b');
-    const words = `dmio: d has let go of leg ${path('b')} since the table was loaded; load it again`;
+    const words = `dmio: leg ${path('b')} of d was closed after the inactive table was loaded. Load the table again`;
 
     await ok('reload d --table', mirrorOf('a', 'b'));
     await ok('leg remove d b');
@@ -230,7 +230,7 @@ describe('reload', () => {
     await refused(4, /./, 'leg re-add d b');
     renameSync('away', 'b');
     await ok('reload d --table', mirrorOf('a', 'b'));
-    const words = `dmio: leg ${path('b')} is held by the table that was loaded for d: `;
+    const words = `dmio: leg ${path('b')} is in use by the inactive table of d. `;
     for (const force of [[], ['--force']]) await refused(5, words, 'leg re-add d b', ...force);
     await ok(way, 'd');
     if (way === 'clear') await ok('leg re-add d b');
@@ -245,7 +245,7 @@ describe('reload', () => {
     await ok('reload d --table', mirrorOf('b', 'a'));
     // Whoever is root may write everywhere, but not a file where a folder is.
     const inTheWay = await blockRecord('d');
-    const noRoom = 'dmio: the record of d cannot be written: EISDIR';
+    const noRoom = 'dmio: cannot write the device record of d: EISDIR';
     await refused(1, noRoom, 'resume d');
     await refused(1, noRoom, 'resume d');
     expect((await status('d')).state).toBe('suspended');
@@ -269,7 +269,9 @@ describe('reload', () => {
     await ok('reload d --table', mirrorOf('c', 'a'));
     await ok('leg fail d a');
     const [a, c] = [path('a'), path('c')];
-    const words = `dmio: leg ${a} of d is failed: clients would read what is on ${c}; --force takes it all the same`;
+    const words =
+      `dmio: leg ${a} of d is failed, so with the new table clients would read ` +
+      `the contents of ${c}. To load the table anyway, use --force`;
     await refused(5, words, 'resume d');
     await io('d', 'read -P 1 0 8M', 'write -P 2 0 1M');
     await refused(5, words, 'reload d --table', mirrorOf('c', 'a'));
@@ -295,8 +297,8 @@ describe('reload', () => {
     await ok('reload d --table', table);
     await refused(
       5,
-      `dmio: leg ${path('b')} of d is the last good one of a part of it, and the next table gives it up; ` +
-        'wait until the others are in sync, or load the table with --force',
+      `dmio: leg ${path('b')} has the only up-to-date copy of some data of d, and the new table drops ` +
+        'this leg. Wait until the other legs are in sync, or load the table with --force',
       'resume d',
     );
     await io('d', 'read -P 1 0 8M');
@@ -345,7 +347,11 @@ describe('message', () => {
     expect(await ok('status d --dm')).toBe(
       `0 8 zero\n8 64 ${dust} fail_read_on_bad_block verbose\n72 64 ${dust} bypass verbose\n`,
     );
-    await refused(1, 'dmio: device d: zero takes no messages', 'message d hello');
+    await refused(
+      1,
+      'dmio: device d: the zero target does not support messages',
+      'message d hello',
+    );
     await refused(2, /./, 'message d 8 hello');
     await refused(2, /./, 'message d 136 hello');
     await refused(2, /./, 'message d 8');

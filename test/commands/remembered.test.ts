@@ -45,7 +45,7 @@ function expectGood(leg: string): void {
 describe('a device of the config file whose first leg is stale', () => {
   it('is not started from that leg by another name, assume-clean or not', async () => {
     await beginWithStale();
-    const why = /leg .*\/a was failed in device data, and lacks what .*\/b has: name .*\/b first/;
+    const why = /leg .*\/a was failed in device data and is missing writes .*Specify .*\/b first/;
     for (const more of ['', 'assume-clean = true\n']) {
       await reload(device('vol', '["a", "b"]', more));
       expect((await status('vol')).reason).toMatch(why);
@@ -53,7 +53,7 @@ describe('a device of the config file whose first leg is stale', () => {
     }
     await reload(device('vol', '["b", "a"]', 'assume-clean = true\n'));
     expect((await status('vol')).reason).toMatch(
-      /\/a was failed in device data, .*: it is not clean/,
+      /\/a was failed in device data .*Do not use --assume-clean/,
     );
     await refused(5, why, 'create vol2 --log core --mirror a x');
     await refused(5, why, 'create vol2 --log native --mirror a x');
@@ -82,9 +82,13 @@ describe('a device of the config file whose first leg is stale', () => {
     await beginWithStale();
     await reload('');
     const make = 'create data --log core --mirror x y';
-    await refused(5, /device data .* alone knows that .*\/a was failed .*--force forgets it/, make);
+    await refused(
+      5,
+      /device data, .* only evidence that .*\/a was failed .*To discard it, use --force/,
+      make,
+    );
     const inTheWay = await blockRecord('data');
-    await refused(1, /the record of data cannot be written/, make, '--force');
+    await refused(1, /cannot write the device record of data/, make, '--force');
     rmdirSync(inTheWay);
     await reload(device('data', '["a", "b"]'));
     expect(await states()).toEqual(['a stale', 'b in-sync']);
@@ -114,7 +118,7 @@ describe('a device of the config file whose first leg is stale', () => {
       } else {
         expect([state, reason]).toEqual([
           'failed',
-          expect.stringMatching(/b was failed in device other, .*: name .*a first/),
+          expect.stringMatching(/b was failed in device other .*Specify .*a first/),
         ]);
       }
     }
@@ -126,7 +130,7 @@ describe('a device of the config file that has given up the first leg there', ()
     ['remove', 'data', 'a'],
     ['replace', 'data', 'a', 'x'],
   ];
-  const why = /leg .*\/a is no leg of device data, and lacks what .*\/b has: name .*\/b first/;
+  const why = /leg .*\/a was not a leg of device data and is missing writes .*Specify .*\/b first/;
   const giveUp = async (way: readonly string[]): Promise<void> => {
     await ok('leg', ...way);
     // A mirror of one leg is degraded.
@@ -172,7 +176,7 @@ describe('a device of the config file that has given up the first leg there', ()
     await reload(device('web', '["a", "b"]'));
     await ok('remove vol');
     await restart();
-    expect((await status('web')).reason).toMatch(/\/a is no leg of device vol, .*\/b first/);
+    expect((await status('web')).reason).toMatch(/\/a was not a leg of device vol .*\/b first/);
     expectGood('b');
   });
 

@@ -62,7 +62,7 @@ async function create(...more: readonly string[]): Promise<void> {
 async function answerToReadd(...words: readonly string[]): Promise<Ran> {
   for (;;) {
     const ran = await dmio('leg re-add data', ...words);
-    if (!/has not closed|try again later/.test(ran.stderr)) return ran;
+    if (!/has not closed|Try again later/.test(ran.stderr)) return ran;
   }
 }
 
@@ -155,7 +155,7 @@ describe('a mirror of a file and an export', () => {
     await server.start();
     await untilOut();
     const ran = await answerToReadd('1');
-    expect(ran.stderr).toMatch(/carries metadata of mirror other .*--force does it$/m);
+    expect(ran.stderr).toMatch(/belongs to mirror other .*use --force$/m);
     await readd('--force');
     await expectEqual();
   });
@@ -196,7 +196,7 @@ describe('an export', () => {
     );
     await create();
     const other = uri().replace('///', '///b');
-    await refused(5, 'under another name', 'leg add data', other, '--force');
+    await refused(5, 'is another path to leg', 'leg add data', other, '--force');
 
     await ok('leg fail data 1');
     await server.kill();
@@ -217,7 +217,7 @@ describe('an export', () => {
     await ok('leg fail data 1');
     await write(1, 0, 1);
     await ok('remove data');
-    const why = /was failed in device data.*, and lacks what .*a\.img has/;
+    const why = /was failed in device data.* and is missing writes that are on .*a\.img\./;
     const legs = [uri('far', '&connections=2'), 'new'];
     await refused(5, why, 'create next --size 8M --log core --mirror', ...legs);
   });
@@ -247,7 +247,7 @@ describe('a linear device on an export', () => {
     await server.kill();
     // It is given up by then, or not yet.
     await until(
-      async () => /: nobody listens there$/.test((await status('lin')).reason ?? ''),
+      async () => /: connection refused$/.test((await status('lin')).reason ?? ''),
       'lin',
     );
     expect(await ioErrors('lin', 'read -P 0 0 512')).toEqual(['read -P 0 0 512: 5']);
@@ -263,9 +263,9 @@ describe('a linear device on an export', () => {
     await ok('create lin --table', table());
     // The client itself sees to it that nobody flushes before.
     await io('lin', 'write -P 1 0 512').then(() => server.kill());
-    await log.until('writes that were not flushed may be lost');
+    await log.until('unflushed writes may be lost');
     await ok('reload lin --table', table('other'));
-    await refused(1, 'its last flush or record failed', 'resume lin');
+    await refused(1, 'the final flush or metadata update failed', 'resume lin');
     await ok('reload lin --force --table', table('other'));
     await ok('resume lin');
     await io('lin', 'read -P 0 0 512');
@@ -285,7 +285,7 @@ describe('devices whose servers are up only after the daemon', () => {
     for (const server of all) await server.kill();
     await start();
     for (const name of ['data', 'far', 'top']) expect((await status(name)).state).toBe('failed');
-    await refused(1, /device data is failed: .*: timed out$/m, 'wait data --started --timeout 0.1');
+    await refused(1, /timed out: device data is failed: /, 'wait data --started --timeout 0.1');
     await reload(config('read-only = true\n'));
     await all[0].start();
     expect(await ok('wait data --started --timeout 60')).toMatch(/^data: degraded, event/);
@@ -320,7 +320,7 @@ describe('devices whose servers are up only after the daemon', () => {
     await restart();
     await ok('remove lin');
     await server.start();
-    await refused(4, 'no device lin', 'wait lin --started --timeout 0.5');
+    await refused(4, 'device lin does not exist', 'wait lin --started --timeout 0.5');
   });
 });
 

@@ -21,9 +21,10 @@ it('a mirror that is removed with a write under way lets go of its legs when tha
   const writing = expect(io('g', 'write -P 7 0 4k')).rejects.toThrow('closed');
   await until(async () => ((await status('g')).regions?.dirty ?? 0) > 0, 'g');
   await ok('remove g --force');
-  await refused(4, 'no device g', 'status g');
-  await refused(5, 'device slow is a leg of g', 'remove slow');
-  const why = 'device g was removed with requests under way, and its legs have not answered yet';
+  await refused(4, 'device g does not exist', 'status g');
+  await refused(5, 'device slow is in use as a leg of g', 'remove slow');
+  const why =
+    'device g was removed with requests in flight, and its legs have not completed them yet. Wait until they have';
   await refused(5, why, 'create g --table', `0 ${SECTORS} zero`);
   leg.goOn();
   await writing;

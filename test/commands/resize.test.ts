@@ -99,7 +99,7 @@ it('what is new of a leg and is no hole is copied from the first', async () => {
   await io('d', 'read -P 0 8M 4M');
   const [a, b] = ['a', 'b'].map((name) => readFileSync(name).subarray(0, 12 * MIB));
   expect(a?.equals(b ?? Buffer.alloc(0))).toBe(true);
-  await refused(5, /a device does not shrink/, 'resize d --size 8M');
+  await refused(5, /cannot shrink /, 'resize d --size 8M');
   await refused(
     1,
     /cannot resize d to 17 MiB: its legs are too small\. To enlarge the leg files, run: truncate /,
@@ -124,7 +124,7 @@ it('a linear device grows, clients that come later see it; what cannot says why'
   early.socket.destroy();
 
   await ok('create z --table', '0 2048 zero');
-  await refused(1, 'only a linear or a mirror', 'resize z');
+  await refused(1, 'single linear or mirror target', 'resize z');
   await refused(4, /./, 'resize nope');
 });
 
@@ -132,7 +132,7 @@ it('who makes a device longer than the config file says is told so, and at the n
   long(20, 'a', 'b');
   await start('[device.d]\nmirror = ["a", "b"]\nsize = "8MiB"\n');
   await inSync('d');
-  const words = `the config file says size = ${8 * MIB}, the device has size = ${16 * MIB}: `;
+  const words = `the config file specifies size = ${8 * MIB}, but the device has size = ${16 * MIB}. `;
   const warnings = [expect.stringContaining(words)];
   expect(await resize('--size', '16M')).toMatchObject({ sizeBytes: 16 * MIB, warnings });
   await inSync('d');
@@ -146,7 +146,8 @@ it('a mirror whose regions would be too many says by what table it grows, and do
   await ok('create d --mirror a b --size 3T --region-size 64K --log core --assume-clean');
   long(5 * 2 ** 20, 'a', 'b');
   const { code, stderr } = await dmio('resize d');
-  const way = /^dmio: d: its regions are too small .*: dmio reload d --table '(.*)' && /;
+  const way =
+    /^dmio: cannot resize d: its region size is too small .*: dmio reload d --table '(.*)' && /;
   const larger = way.exec(stderr)?.[1] ?? stderr;
   expect([code, larger]).toEqual([1, expect.stringMatching(/^0 10737418240 mirror core /)]);
   await ok('reload d --table', larger);

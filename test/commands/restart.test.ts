@@ -63,7 +63,7 @@ describe('after a clean stop', () => {
     await start();
     expect(await status()).toMatchObject({
       state: 'failed',
-      reason: `no leg in sync is there: ${path('a.img')} was stale, ${path('b.img')} was in-sync and is not there. To retry, run: dmio resume data`,
+      reason: `no in-sync leg is available: ${path('a.img')} was stale, ${path('b.img')} was in-sync and is missing. To retry, run: dmio resume data`,
       uri: null,
       sizeBytes: SIZE,
       legs: [{ state: 'stale' }, { state: 'missing', reason: expect.any(String) as string }],
@@ -100,7 +100,7 @@ describe('when files have other names after a stop', () => {
       renameSync('away', 'b.img');
       await start();
       await expectByte(2, 0, 1);
-      expect(log.lines).toContain('leg has moved');
+      expect(log.lines).toContain('the path of the leg has changed');
       expect(await states()).toEqual(['b.img in-sync', 'a.img stale']);
       await readd('a.img');
       await inSync();
@@ -121,7 +121,7 @@ describe('when files have other names after a stop', () => {
     await stop();
     restore('b.img');
     await start();
-    const reason = `${path('b.img')} is another file or disk than the leg that was there`;
+    const reason = `${path('b.img')} is not the file or disk that was previously at this path`;
     const recovery = { code: 'needs-re-add' };
     expect((await status()).legs[1]).toMatchObject({ state: 'missing', reason, recovery });
     await readd('b.img');
@@ -130,7 +130,9 @@ describe('when files have other names after a stop', () => {
     restore('a.img');
     restore('b.img');
     await start();
-    const why = expect.stringContaining(`${reason}; dmio remove data and dmio create`) as string;
+    const why = expect.stringContaining(
+      `${reason}. To start from the remaining legs anyway, run dmio remove data`,
+    ) as string;
     expect(await status()).toMatchObject({ state: 'failed', reason: why });
     await ok('remove data');
     await ok('create data --force --log core --mirror a.img b.img');
@@ -152,7 +154,7 @@ describe('a device that cannot come back', () => {
     await start();
     expect(await status('one')).toMatchObject({
       state: 'failed',
-      reason: `its record ${path('state/devices/one.json')} is no JSON. To retry, run: dmio resume one`,
+      reason: `device record ${path('state/devices/one.json')} is not valid JSON. To retry, run: dmio resume one`,
       sizeBytes: null,
       target: null,
     });
@@ -172,7 +174,7 @@ describe('a device that cannot come back', () => {
     rmSync(record);
     mkdirSync(record);
     for (let i = 0; i < 2; i += 1) {
-      const why = /^dmio: the device is stopped, but its record .*one\.json cannot be/;
+      const why = /^dmio: the device was stopped, but its device record .*one\.json cannot be/;
       await refused(1, why, 'remove one');
       expect(await status('one')).toMatchObject({ state: 'failed', target: 'zero' });
     }
@@ -204,7 +206,7 @@ describe('devices of the config file', () => {
     await inSync('m');
     expect(await status('gone')).toMatchObject({
       state: 'failed',
-      reason: `leg ${path('a')} is in use by this daemon already. To retry, run: dmio resume gone`,
+      reason: `leg ${path('a')} is already in use by this daemon. To retry, run: dmio resume gone`,
     });
     await ok('leg fail m 1');
     await restart();
@@ -219,7 +221,7 @@ describe('devices of the config file', () => {
     await restart(`${m}mirror = ["b", "c"]\n`);
     // The file made it; what it is now is on record.
     expect((await status('m')).legs.map(({ leg }) => leg)).toEqual([path('a'), path('b')]);
-    expect(log.lines).toContain('the config file says mirror = ');
+    expect(log.lines).toContain('the config file specifies mirror = ');
   });
 
   it('leave at a later reload when they are being changed; all else of the file counts at once', async () => {
@@ -232,9 +234,11 @@ describe('devices of the config file', () => {
       // The suspend waits for its flush until the server goes on.
       server.signal('SIGSTOP');
       const suspended = ok('suspend old');
-      while (!(await dmio('suspend old')).stderr.includes('is being changed'));
+      while (!(await dmio('suspend old')).stderr.includes('is busy with another operation'));
       await reload(next);
-      expect(log.lines).toContain('no longer in the config file, but device old is being');
+      expect(log.lines).toContain(
+        'the device is no longer in the config file, but cannot be stopped: device old is busy',
+      );
       server.signal('SIGCONT');
       await suspended;
       expect(await names()).toEqual(['new', 'old']);

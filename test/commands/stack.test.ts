@@ -48,14 +48,19 @@ describe('a device on others', () => {
     // Who looks at one below may; who would write is told that he may not.
     await io('x', 'read -P 7 0 4M');
     await expect(io('x', 'write -P 1 0 4k')).rejects.toThrow();
-    await refused(5, 'dmio: device x is a leg of m', 'remove x');
-    await refused(5, 'dmio: device x is a leg of m', 'remove x --force');
-    await refused(5, 'dmio: leg dm:x: device m uses it', 'create n --table', lineOn('dm:x'));
+    await refused(5, 'dmio: device x is in use as a leg of m', 'remove x');
+    await refused(5, 'dmio: device x is in use as a leg of m', 'remove x --force');
+    await refused(5, 'dmio: leg dm:x is in use by device m', 'create n --table', lineOn('dm:x'));
     await refused(1, /./, 'create n --table', lineOn('dm:n'));
-    await refused(4, 'dmio: leg dm:none: no device none', 'create n --table', lineOn('dm:none'));
+    await refused(
+      4,
+      'dmio: leg dm:none: device none does not exist',
+      'create n --table',
+      lineOn('dm:none'),
+    );
     await refused(
       1,
-      'dmio: leg dm:a-top: a-top stands on x, this would be a loop',
+      'dmio: leg dm:a-top: a-top already depends on x, so this would create a loop',
       'reload x --table',
       lineOn('dm:a-top'),
     );
@@ -83,7 +88,7 @@ describe('a device on others', () => {
     for (const name of ['x', 'y']) await ok('create', name, '--table', `0 ${SECTORS} zero`);
     await ok('reload x --table', lineOn('dm:y'));
     const onX = ['reload y --table', lineOn('dm:x')];
-    await refused(1, 'dmio: leg dm:x: x stands on y, this would be a loop', ...onX);
+    await refused(1, 'dmio: leg dm:x: x already depends on y, so this would create a loop', ...onX);
     await ok('clear x');
     await ok(...onX);
     await ok('resume y');
@@ -96,22 +101,24 @@ describe('a device on others', () => {
     await ok('create m --mirror a b --log core');
     await ok('create n --mirror d e --size 2M');
     await inSync('m');
-    const none = 'dmio: leg dm:none: no device none';
+    const none = 'dmio: leg dm:none: device none does not exist';
     await refused(4, none, 'leg add m dm:none');
     await refused(4, none, 'leg replace m a dm:none');
     await refused(4, 'dmio: device m has no leg dm:none', 'leg re-add m dm:none');
     await refused(
       1,
-      'dmio: leg dm:low: with the native log a device becomes a leg when the mirror is made: dmio create NAME --mirror LEG dm:low',
+      'dmio: cannot add leg dm:low: with the native log, a dm: device can only become a leg when the ' +
+        'mirror is created, as in: dmio create NAME --mirror LEG dm:low',
       'leg add n dm:low',
     );
 
     await io('m', 'write -P 7 0 4M');
     const { code, stderr: line } = await dmio('leg replace m a dm:low');
     expect(code).toBe(1);
-    const way = /^dmio: leg dm:low: a device becomes a leg by another table: (dmio .*)$/m.exec(
-      line,
-    );
+    const way =
+      /^dmio: cannot add leg dm:low: .* by loading a new table\. To do so, run: (dmio .*)$/m.exec(
+        line,
+      );
     const steps = (way?.[1] ?? '').split(' && ').map((step) => step.slice('dmio '.length));
     expect(steps).toHaveLength(4);
     for (const step of steps) await ok(step);
@@ -120,8 +127,8 @@ describe('a device on others', () => {
   });
 
   it.each([
-    ['core', /carries a filesystem \(ext\d\) of its own/],
-    ['native', /may be another file or disk/],
+    ['core', /contains a filesystem \(ext\d\) of its own/],
+    ['native', /may not be the file or disk/],
   ])(
     'comes back to a mirror by itself with its own table, not with that of a stranger: %s log',
     async (log, refusal) => {
@@ -160,7 +167,9 @@ describe('a device on others', () => {
     await io('m', 'write -P 7 0 4M');
 
     const other = ['reload low --table', lineOn(path('z'))];
-    const refusal = `dmio: low: m has dm:mid for a leg in use, and would read ${path('z')} as its own data: first dmio leg fail m dm:mid, or dmio leg replace m dm:mid LEG`;
+    const refusal =
+      `dmio: cannot reload low: mirror m uses it as leg dm:mid and would read ${path('z')} as mirror ` +
+      'data. First run: dmio leg fail m dm:mid, or: dmio leg replace m dm:mid LEG';
     await refused(5, refusal, ...other);
     await refused(5, refusal, ...other, '--force');
     // What shows the same, or nothing, may come.

@@ -33,7 +33,7 @@ it.each(['core', 'native'])(
     const note = async (): Promise<string> => (await status('data')).legs[1]?.note ?? '';
     await until(async () => (await note()).includes('failed: '));
     expect(await note()).toContain(
-      `leg ${path('b.img')} is another file or disk than the leg that was there`,
+      `leg ${path('b.img')} is not the file or disk that was previously at this path`,
     );
     expect(dataOf('b.img', 16 * MIB).equals(theirs)).toBe(true);
 
@@ -100,7 +100,7 @@ describe('a leg with a file system that has no identity, which has changed since
       renameSync('new.img', 'b.img');
       // Nor does the first refusal make it the leg.
       for (let i = 0; i < 2; i += 1) {
-        await refused(5, 'carries a filesystem (minix) of its own', 'leg re-add data b.img');
+        await refused(5, 'contains a filesystem (minix) of its own', 'leg re-add data b.img');
       }
       await stop();
     },

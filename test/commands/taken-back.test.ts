@@ -50,10 +50,10 @@ describe('a device that is failed because its legs are away', () => {
       await start();
       expect(await status()).toMatchObject({ state: 'failed' });
       expect((await status()).reason).toMatch(
-        /a\.img does not exist; .* names now: dmio assemble LEG\.\.\.\. To retry, run: dmio resume data$/,
+        /a\.img does not exist; .* dmio assemble with their new paths\. To retry, run: dmio resume data$/,
       );
-      await refused(1, /device data is failed: .*a\.img does not exist/, 'resume data');
-      const failed = /device data is failed: .*\. To retry, run: dmio resume data/;
+      await refused(1, /device data has failed: .*a\.img does not exist/, 'resume data');
+      const failed = /device data has failed: .*\. To retry, run: dmio resume data/;
       await refused(1, failed, 'reload data --table', '0 8 zero');
       for (const line of ['suspend', 'stats', 'scrub', 'leg fail', 'leg re-add']) {
         await refused(1, failed, `${line} data${line.startsWith('leg') ? ' 0' : ''}`);
@@ -66,7 +66,7 @@ describe('a device that is failed because its legs are away', () => {
       }
       if (way === 'resume') await ok('resume data');
       else {
-        await refused(5, /is device data already/, 'assemble', ...legs, '--name', 'other');
+        await refused(5, /already exists as device data/, 'assemble', ...legs, '--name', 'other');
         await ok('assemble', ...legs);
       }
       expect((await ok('ls')).trim().split('\n')).toHaveLength(2);
@@ -107,7 +107,7 @@ describe('dmio create --table with a line of dmio table', () => {
     await ok('remove data');
     const again = (code: number, why: RegExp, line: string): Promise<void> =>
       refused(code, why, 'create data --table', line);
-    const marked = /a\.img carries metadata of mirror data .*--force takes it/;
+    const marked = /a\.img belongs to mirror data .*use --force/;
     await again(5, marked, table.replace(' 128 ', ' 256 '));
     await again(5, marked, table.replace('0 32768', '0 16384'));
     await again(5, marked, table.replace('native 1 128', 'native 2 128 sync'));
@@ -146,7 +146,12 @@ it.each(['core', 'disk=log', 'native'])(
     await ok('remove data');
     // The native log says itself that this is no new one.
     if (kind !== 'native') {
-      await refused(1, '2 to 64 legs, not 1; --force', 'create data --table', table);
+      await refused(
+        1,
+        '2 to 64 legs, got 1; to recreate a mirror that was reduced to this leg, use --force',
+        'create data --table',
+        table,
+      );
     }
     await ok('create data --table', table, ...(kind === 'native' ? [] : ['--force']));
     expect(await states()).toEqual(['b.img in-sync']);

@@ -48,7 +48,11 @@ describe('scrub', () => {
   it('is refused while the device is suspended: its findings would come after a resume', async () => {
     await startMirror('a b');
     await ok('suspend data');
-    await refused(5, 'data is suspended; resume it first', 'scrub data');
+    await refused(
+      5,
+      'cannot scrub data: it is suspended. To resume it, run: dmio resume data',
+      'scrub data',
+    );
     await ok('resume data');
     expect(await scrub()).toMatchObject({ state: 'done' });
   });
@@ -124,7 +128,11 @@ describe('scrub', () => {
     await ok('resync data --min-rate 64K --max-rate 64K');
     overwrite('b', 0, 'x');
     await ok('scrub data --background');
-    await refused(5, 'a scrub of data is running; --stop ends it', 'scrub data');
+    await refused(
+      5,
+      'a scrub of data is already running. To stop it, run: dmio scrub data --stop',
+      'scrub data',
+    );
     await ok('scrub data --stop');
     const stopped = (await status('data')).scrub;
     expect(stopped?.state).toBe('stopped');

@@ -14,7 +14,7 @@ const PLACES: Readonly<Record<End, readonly string[]>> = {
     'TLS',
     'contexts',
     'refused in the handshake',
-    'a request without its magic',
+    'invalid request magic',
     'transmission, simple',
     'transmission, structured',
     'transmission, extended',

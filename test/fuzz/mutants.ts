@@ -156,7 +156,7 @@ export const MUTANTS: readonly Mutant[] = [
       ClientHandshake.prototype,
       'refuse',
       (self, call, [why]) => {
-        const length = /^an option reply of (\d+)/.exec(String(why))?.[1];
+        const length = /^option reply is too long \((\d+)/.exec(String(why))?.[1];
         if (length === undefined) return call();
         self.answerBytes = Number(length);
         self.due = Number(length);

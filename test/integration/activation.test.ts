@@ -96,7 +96,7 @@ describe('sockets that somebody else has opened', () => {
 
   it.each([
     ['a file', 'unix,file', 'socket odd, file descriptor 4'],
-    ['TCP beyond this machine, in the clear', 'unix,far', 'reachable from other machines'],
+    ['TCP beyond this machine, in the clear', 'unix,far', 'reachable from other hosts'],
   ])('are refused by name: %s', async (_, kinds, words) => {
     const daemon = activate('good:odd', kinds);
     expect(await daemon.exited).not.toBe(0);

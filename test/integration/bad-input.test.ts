@@ -23,17 +23,17 @@ it('refuses the control socket and the state directory of a live daemon', async 
   expectLine(
     dmiod(place.folder, ...second, '--control', 'control.sock', '--state-dir', 's2'),
     1,
-    'control socket F/control.sock: a live daemon is listening there',
+    'control socket F/control.sock: another process is already listening on it',
   );
   expectLine(
     dmiod(place.folder, ...second, '--control', 'c2.sock', '--state-dir', 'state'),
     1,
-    'state directory F/state: another daemon uses it',
+    'state directory F/state is in use by another daemon',
   );
   expectLine(
     dmiod(place.folder, '--control', 'a.img', '--state-dir', 's2', '--listen', 'unix:n2.sock'),
     1,
-    'control socket F/a.img: a file that is no socket is in the way',
+    'control socket F/a.img: the path exists and is not a socket',
   );
   expect(dmio(place.folder, 'ls').code).toBe(0);
 });
@@ -45,7 +45,8 @@ it('refuses places where nothing can be made', () => {
     [['--control', 'a.img/c.sock'], 'control socket F/a.img/c.sock: not a directory'],
     [
       ['--control', `/tmp/${'x'.repeat(103)}`],
-      `control socket /tmp/${'x'.repeat(103)}: socket path of 108 bytes: at most 107 are allowed`,
+      `control socket /tmp/${'x'.repeat(103)}: the ` +
+        'socket path is too long: 108 bytes (maximum 107)',
     ],
   ] as const) {
     const places = ['--control', 'c.sock', '--state-dir', 'state', '--log-level', 'silent'];
@@ -76,12 +77,14 @@ it.each([
   ],
   [
     ['--listen', 'tcp:0.0.0.0:0'],
-    '0.0.0.0 is reachable from other machines, and TLS is not required: require it, or say allow-plain-tcp (config: allow-plain-tcp = true; command line: --allow-plain-tcp)',
+    '0.0.0.0 is reachable from other hosts, but TLS is not required. Require TLS, or allow unencrypted ' +
+      'connections with --allow-plain-tcp (in the config file: allow-plain-tcp = true)',
   ],
   [
     // Were it taken, the next word would end the daemon.
     ['--metrics', '0.0.0.0:0', '--control', 'a.img/c.sock'],
-    '--metrics: 0.0.0.0 is reachable from other machines, and anybody there could read the metrics page: if that is meant, say allow-remote-metrics (config: allow-remote-metrics = true; command line: --allow-remote-metrics)',
+    '--metrics: 0.0.0.0 is reachable from other hosts, and the metrics page has no authentication. To ' +
+      'allow this, use --allow-remote-metrics (in the config file: allow-remote-metrics = true)',
   ],
   [
     ['--engine', 'warp'],

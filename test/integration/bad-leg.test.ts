@@ -41,7 +41,7 @@ it('a leg that answers every read with EIO while the daemon starts is as good as
   leg.break();
   await startDaemon(place.folder);
   expect(status().legs.map(({ state }) => state)).toEqual(['in-sync', 'missing']);
-  expect(status().legs[1]?.reason).toContain('answers with an I/O error');
+  expect(status().legs[1]?.reason).toContain('returned an I/O error');
 });
 
 describeAsRoot('a leg on a full file system', () => {

@@ -46,8 +46,8 @@ async function withLockedKib(kib: number, test: (daemon: Running, folder: string
 }
 
 const HELP =
-  'io_uring_setup: ENOMEM; too little locked memory is allowed: ' +
-  'LimitMEMLOCK=infinity, or ulimit -l unlimited, or --engine node';
+  'io_uring_setup: ENOMEM; the locked memory limit is too low. Set ' +
+  'LimitMEMLOCK=infinity, run ulimit -l unlimited, or use --engine node';
 
 it('where a thread could not lock its memory, auto takes Node', async () => {
   if (engineInUse() !== 'uring') return;
@@ -62,7 +62,11 @@ it('a device whose thread finds no more memory to lock is refused in one line', 
   if (engineInUse() !== 'uring') return;
   await withLockedKib(384, (_, place) => {
     expect(dmio(place, 'create', 'x', '--table', '0 8 zero').stderr).toBe('');
-    const refusal = { code: 1, stdout: '', stderr: `dmio: its data plane cannot start: ${HELP}\n` };
+    const refusal = {
+      code: 1,
+      stdout: '',
+      stderr: `dmio: cannot start the I/O thread of the device: ${HELP}\n`,
+    };
     expect(dmio(place, 'create', 'y', '--table', '0 8 zero')).toMatchObject(
       areRingsLocked() ? refusal : { code: 0, stderr: '' },
     );

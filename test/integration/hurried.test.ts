@@ -50,7 +50,7 @@ it.each([
   // A clean stop waits 5 s for its clients: where the machine stood still as long, it was over.
   for (let again = 0; again < 3 && code === 0; again += 1) ({ program, code } = await hurry(begin));
   expect(code).toBe(1);
-  expect(program.stderr).toContain('hurried: stopped without flushing');
+  expect(program.stderr).toContain('second signal received; exiting without flushing');
 });
 
 /** Two signals, and what it ended with. */
@@ -81,7 +81,7 @@ it('a request that takes for ever does not keep the daemon from ending', async (
   // The FLUSH is not held up: the READ before it is under way.
   expect((await one.readReply()).cookieLow).toBe(2);
   expect(await slow.stop()).toBe(0);
-  expect(slow.stderr).toContain('device stopped with requests under way');
+  expect(slow.stderr).toContain('device stopped with requests in flight');
 });
 
 it('a signal while it starts ends it cleanly, and the next one has nothing to copy', async () => {

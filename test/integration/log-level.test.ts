@@ -7,7 +7,7 @@ import type { Running } from '../support/running.ts';
 
 const place = new Place();
 const GOOD = 'config file reloaded';
-const BAD = 'the config file was not reloaded';
+const BAD = 'cannot reload the config file';
 
 /** How often the log has said that another config file was taken over, by the time it has refused a bad one. */
 async function reloaded(daemon: Running, text: string): Promise<number> {

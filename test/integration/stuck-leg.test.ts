@@ -75,7 +75,7 @@ it('is removed, and its path is taken until it has ended', async () => {
   const add = ['leg', 'add', 'data', leg.path, '--create'];
   expect(dmio(place.folder, ...add)).toMatchObject({
     code: 5,
-    stderr: expect.stringContaining('its path is free when they have ended') as unknown,
+    stderr: expect.stringContaining('was removed, but still has requests in flight') as unknown,
   });
   leg.goOn();
   while (dmio(place.folder, ...add).code !== 0);

@@ -96,8 +96,10 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   expect((await b.dmio(`assemble ${a.leg} ${b.leg} --name disk`)).code).toBe(5);
   expect((await b.dmio(`create other --mirror ${a.leg} ${b.leg}`)).code).toBe(5);
   const serve = `serve --mirror ${a.leg} ${b.leg} --size 1G --socket private.sock --control own.sock`;
-  expect((await b.dmio(serve)).stderr).toContain('the mirror on these legs has');
-  expect((await b.dmio('assemble dm:disk')).stderr).toContain(`by its address: '${b.leg}'`);
+  expect((await b.dmio(serve)).stderr).toContain(
+    'does not match the existing mirror on these legs',
+  );
+  expect((await b.dmio('assemble dm:disk')).stderr).toContain(`by its NBD URI: '${b.leg}'`);
   expect((await a.status()).state).toBe('in-sync');
   expect(old.errors).toEqual(new Map());
   expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  remote`);
@@ -114,7 +116,7 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   await b.ok('remove data');
   await a.kill();
   await a.start();
-  while ((await a.status()).reason?.includes("is another host's") !== true) await turn(20);
+  while ((await a.status()).reason?.includes('is owned by another host') !== true) await turn(20);
   await a.ok(`assemble ${a.leg} ${b.leg}`);
   await a.write(book);
   expect(await a.ok('scrub data')).toContain('no mismatches');
@@ -129,7 +131,7 @@ it('a leg that is a device of the taker itself is taken over, too', async () => 
   await b.ok('assemble dm:disk');
   await b.write(book);
   await a.start();
-  expect((await a.status()).reason).toContain(`${b.leg} is another host's`);
+  expect((await a.status()).reason).toContain(`${b.leg} is owned by another host`);
   await b.ok(`leg re-add data ${a.leg}`);
   await b.ok('wait data --in-sync');
   expect(book.wrongIn(a.data)).toEqual([]);

@@ -60,7 +60,7 @@ it.each(['openssl', 'certtool'] as const)(
     expect(await ask()).toEqual(['refused', 'in']);
     // A list that cannot be read changes nothing.
     writeFileSync(path('live/ca-crl.pem'), 'not a list\n');
-    await reload('certificates not reloaded');
+    await reload('cannot reload the certificates');
     expect(await ask()).toEqual(['refused', 'in']);
     expect(await daemon.stop()).toBe(0);
   },

@@ -97,22 +97,42 @@ describe('a leg behind TLS', () => {
     expect(await trial(address())).toBe('served');
   });
 
-  const UNBELIEVED = "the server's certificate is of an authority that we do not believe";
+  const UNBELIEVED = "the server's certificate was issued by an untrusted authority";
   it.each<[string, () => string, string]>([
     ['a strange authority', () => withFiles('good', stranger.folder), UNBELIEVED],
     ['none of ours, but those of the web', () => `nbds://${at('good')}/x`, UNBELIEVED],
-    ['a certificate for another host', () => withFiles('another host', alice), 'not for 127.0.0.1'],
-    ['another name', () => withFiles('good', alice, '&tls-hostname=store'), 'is not for store'],
+    [
+      'a certificate for another host',
+      () => withFiles('another host', alice),
+      'not valid for 127.0.0.1',
+    ],
+    [
+      'another name',
+      () => withFiles('good', alice, '&tls-hostname=store'),
+      'is not valid for store',
+    ],
     ['an expired certificate', () => withFiles('expired', alice), 'certificate has expired'],
-    ['no certificate of ours', () => withFiles('good', nobody), 'it may want a client certificate'],
-    ["a stranger's certificate", () => withFiles('good', mallory), 'not believe our certificate'],
+    [
+      'no certificate of ours',
+      () => withFiles('good', nobody),
+      'it may require a client certificate',
+    ],
+    ["a stranger's certificate", () => withFiles('good', mallory), 'not trust our certificate'],
     ['our expired certificate', () => withFiles('good', late), 'our certificate'],
-    ['a wrong key', () => withKey('carol', badPsk), 'the server does not know our pre-shared key'],
+    ['a wrong key', () => withKey('carol', badPsk), 'the server rejected our pre-shared key'],
     ['a key the server has not', () => withKey('bob', badPsk), 'the server'],
-    ['a server without TLS', () => withFiles('in the clear', alice), 'the server has no TLS'],
-    ['no TLS where it is wanted', () => `nbd://${at('good')}/x`, 'wants TLS: write nbds://'],
-    ['no such folder', () => withFiles('good', '/nowhere'), '/nowhere/ca-cert.pem: there is no'],
-    ['no such key', () => withKey('dave', pskFile), `${pskFile}: there is no key of dave`],
+    [
+      'a server without TLS',
+      () => withFiles('in the clear', alice),
+      'the server does not support TLS',
+    ],
+    [
+      'no TLS where it is wanted',
+      () => `nbd://${at('good')}/x`,
+      'requires TLS. Use an nbds:// URI',
+    ],
+    ['no such folder', () => withFiles('good', '/nowhere'), '/nowhere/ca-cert.pem: no such file'],
+    ['no such key', () => withKey('dave', pskFile), `${pskFile} contains no key for dave`],
   ])('is refused with %s, in one line', async (_, address, why) => {
     const said = await trial(address());
     expect(said).toContain(why);
@@ -132,14 +152,14 @@ describe('nbdkit, which hangs up without an alert', () => {
   const server = nbdkit(dir, 'keys', '--tls=require', `--tls-psk=${pskFile}`, 'memory', '1M');
   const there = (user: string, files: string): string =>
     `nbds+unix://${user}/?socket=${join(dir, 'keys.sock')}&${files}`;
-  const HUNG_UP = 'the server hung up in the TLS handshake: it may';
+  const HUNG_UP = 'the server closed the connection during the TLS handshake: it may';
   beforeAll(() => server.start());
   afterAll(() => server.kill());
 
   it.each([
     ['the right key', 'carol@', `tls-psk-file=${pskFile}`, 'served'],
     ['a wrong key', 'carol@', `tls-psk-file=${badPsk}`, `${HUNG_UP} not know our pre-shared key`],
-    ['a certificate', '', `tls-certificates=${alice}`, `${HUNG_UP} have only pre-shared keys`],
+    ['a certificate', '', `tls-certificates=${alice}`, `${HUNG_UP} accept only pre-shared keys`],
   ])('answers %s', async (_, user, files, expected) => {
     expect(await trial(there(user, files))).toBe(expected);
   });
@@ -176,5 +196,5 @@ it('a server behind TLS is fenced when its own socket has ended, not before', as
   for (const socket of ends) socket.on('error', () => undefined).destroy();
   wire.close();
   // Half a second after its end; the test's own limit ends this.
-  while (!(await refusal()).includes('nobody listens there')) await sleep(50);
+  while (!(await refusal()).includes('connection refused')) await sleep(50);
 });

@@ -120,7 +120,7 @@ export class Ordeal {
     for (;;) {
       const ran = await runBeside(this.options.folder, process.execPath, ...all);
       if (ran.code === 0) return ran.stdout;
-      if (ran.stderr.endsWith('try again later\n') && performance.now() < endMs) continue;
+      if (ran.stderr.endsWith('Try again later\n') && performance.now() < endMs) continue;
       throw new Error(`dmio ${args.join(' ')}: exit ${String(ran.code)}: ${ran.stderr.trim()}`);
     }
   }

@@ -113,7 +113,7 @@ export function beginCore(world: World): Begin {
     world.present = world.present.map(() => true);
     parts = setFile.begin(disks, world.present);
   }
-  if (parts === null) throw new SimFailure('I10', 'no leg in sync is there');
+  if (parts === null) throw new SimFailure('I10', 'no in-sync leg is available');
   const told =
     parts.legs.map(({ state }) => state).join(' ') + (parts.membersEqual ? ' clean' : '');
   return { start: withLog(world, parts), believed, told };

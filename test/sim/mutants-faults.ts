@@ -67,7 +67,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
     change(LegErrors.prototype, 'noteEmptied', () => undefined),
   ),
   plantedForCuts(
-    'a leg that was out when it was found to be shorter lacks what it has missed',
+    'a leg that was out when it was found to be shorter lacks what it missed',
     446,
     () =>
       change<LegErrors, [Leg]>(LegErrors.prototype, 'noteEmptied', (_, __, [leg]) => {

@@ -33,7 +33,7 @@ export function reload(world: World, done: (errno: number) => void): void {
         return;
       }
       const parts = setFile.begin(world.disks, world.present);
-      if (parts === null) throw new SimFailure('I10', 'no leg in sync is there');
+      if (parts === null) throw new SimFailure('I10', 'no in-sync leg is available');
       world.say(() => `RELOAD ${parts.legs.map(({ state }) => state).join(' ')}`);
       setFile.open(daemon.loop);
       const start = withLog(world, parts);

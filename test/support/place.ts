@@ -40,7 +40,7 @@ export class Place {
   ok(...args: readonly string[]): string {
     const endMs = performance.now() + PATIENCE_MS;
     let ran = dmio(this.folder, ...args);
-    while (ran.stderr.endsWith('try again later\n') && performance.now() < endMs) {
+    while (ran.stderr.endsWith('Try again later\n') && performance.now() < endMs) {
       ran = dmio(this.folder, ...args);
     }
     expect([ran.stderr, ran.code]).toEqual(['', 0]);

@@ -117,16 +117,18 @@ it('attach, mkfs, mount, use, detach; without daemon, module, client, rights: th
     dmio remove data
   `);
   expect(console).toMatch(/WITHOUT THE DAEMON[^]*Input\/output error/);
-  expect(console).toMatch(/WITHOUT THE MODULE[^]*the kernel has no nbd: "modprobe nbd" loads/);
-  expect(console).toMatch(/WITHOUT THE CLIENT[^]*nbd-client is not installed: apt-get install/);
-  expect(console).toMatch(/WITHOUT RIGHTS[^]*this needs CAP_SYS_ADMIN: run dmiod as root/);
-  expect(console).toContain('dmio: /dev/nbd0 is mounted on /mnt');
+  expect(console).toMatch(
+    /WITHOUT THE MODULE[^]*the nbd kernel module is not loaded\. .*modprobe nbd/,
+  );
+  expect(console).toMatch(/WITHOUT THE CLIENT[^]*nbd-client is not installed\. .*apt-get install/);
+  expect(console).toMatch(/WITHOUT RIGHTS[^]*require CAP_SYS_ADMIN\. Run dmiod as root/);
+  expect(console).toContain('dmio: /dev/nbd0 is in use (mounted on /mnt)');
   expect(console).toMatch(/\/dev\/nbd2 +data \(attached manually\)/);
-  expect(console).toContain('by hand: nbd-client -d /dev/nbd2 detaches it');
-  expect(console).toContain('dmio: /dev/nbd0 is swap on /dev/nbd0');
+  expect(console).toContain('To detach it, run: nbd-client -d /dev/nbd2');
+  expect(console).toContain('dmio: /dev/nbd0 is in use (swap on /dev/nbd0)');
   expect(console).toMatch(/attached as \/dev\/nbd0 on \/mnt/);
   expect(console).toContain('no devices are attached');
-  expect(console).toMatch(/ok +memory flushing/);
+  expect(console).toMatch(/ok +I\/O flusher/);
   expect(code).toBe(0);
 });
 

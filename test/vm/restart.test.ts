@@ -41,7 +41,7 @@ it(`systemctl restart twice, kill -9 ${KILLS} times, a daemon that stands still,
     back() {
       pid=$(systemctl show -P MainPID dmiod)
       [ $pid != 0 ] && [ $pid != $old ] &&
-        [ "$(journalctl _PID=$pid -o cat | grep -c 'connected again')" != 0 ]
+        [ "$(journalctl _PID=$pid -o cat | grep -c 'reconnected the nbd device')" != 0 ]
     }
     for i in $(seq 2); do sleep 1; systemctl restart dmiod; echo "restarted $i times"; done
     [ "$(dmio attached --json | grep -o '"connections":1')" = '"connections":1' ]

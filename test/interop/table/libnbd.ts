@@ -181,7 +181,7 @@ print(h.can_df(), seen)`;
 words = []
 h.set_debug_callback(lambda context, text: words.append(text) or 0)
 print(name(h.pread, 512, ${SIZE}), name(h.pwrite, b"x", ${SIZE}))
-print(any("past the end" in text for text in words))`;
+print(any("beyond the end" in text for text in words))`;
     expect(await nbdsh(server, server.uri(), code)).toBe('EINVAL ENOSPC\nTrue');
   },
   'base:allocation': async (server) => {

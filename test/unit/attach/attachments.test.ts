@@ -89,7 +89,7 @@ describe('after a restart', () => {
     attachments.recall();
     attachments.restore();
     while (errors.length === 0) await delay(5);
-    expect(errors).toEqual(['not connected again: it is smaller now']);
+    expect(errors).toEqual(['cannot reconnect the nbd device, because the export has shrunk']);
     expect(heard).toEqual([]);
     expect(recordedSize()).toBe(2 * SIZE_BYTES);
   });
@@ -104,7 +104,7 @@ it('of two attaches of a device at once the second is refused, whatever becomes 
   ]);
   expect(first).toMatchObject({ status: 'rejected' });
   expect(second).toMatchObject({
-    reason: { code: 'busy', message: 'device data is being attached' },
+    reason: { code: 'busy', message: 'device data is already being attached' },
   });
   await expect(attachments.attach({ ...request, device: '/dev/nbd7' })).rejects.toEqual(
     (first as PromiseRejectedResult).reason,

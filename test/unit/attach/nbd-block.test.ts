@@ -56,7 +56,7 @@ it('finds those that somebody has connected to us, and not our own nor those of 
   const found = attachedByHand(blocks, served, (index) => index === 0);
   expect(found).toEqual([{ index: 10, name: 'data', connections: 2 }]);
   expect(found.map(byHandWords)).toEqual([
-    'device data is attached as /dev/nbd10, by hand: nbd-client -d /dev/nbd10 detaches it',
+    'device data was attached manually as /dev/nbd10. To detach it, run: nbd-client -d /dev/nbd10',
   ]);
 });
 

@@ -29,8 +29,8 @@ describe('slots', () => {
 
   it('are refused when they could never be, and NO_SLOT when they cannot be now', () => {
     const arena = arenaOf(MIB);
-    expect(() => arena.allocate(MIB + 1)).toThrow('impossible length');
-    expect(() => arena.allocate(0)).toThrow('impossible length');
+    expect(() => arena.allocate(MIB + 1)).toThrow('invalid allocation length');
+    expect(() => arena.allocate(0)).toThrow('invalid allocation length');
     const small = arena.allocate(1);
     expect(arena.allocate(MIB)).toBe(NO_SLOT);
     arena.release(small);

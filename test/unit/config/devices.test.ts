@@ -51,7 +51,8 @@ describe('a device that the config file describes otherwise', () => {
     const found = foundOf(table);
     expect(planOf('d', config, found)).toMatchObject({ table: [table] });
     expect(differenceOf(config, found)).toBe(
-      `the config file says ${said}, the device has ${real}: the file counts when a device is made, later dmio leg, resize and reload change it`,
+      `the config file specifies ${said}, but the device has ${real}. These settings apply only when the ` +
+        'device is created. To change an existing device, use dmio leg, dmio resize or dmio reload',
     );
   });
 
@@ -66,7 +67,7 @@ describe('a device that the config file describes otherwise', () => {
     const mirror = { generation: 1, clean: true, lost: false, legs };
     const found = foundOf('0 4096 mirror core 1 64 3 /a 0 /b 0 /c 0 1 handle_errors', { mirror });
     expect(differenceOf({ mirror: ['/c', '/b'] }, found)).toBeUndefined();
-    expect(differenceOf(LEGS, found)).toContain('the device has mirror = ["/b","/c"]: ');
+    expect(differenceOf(LEGS, found)).toContain('the device has mirror = ["/b","/c"]. ');
   });
 });
 

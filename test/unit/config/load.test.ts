@@ -90,7 +90,8 @@ const DEVICE_KEYS =
 const SIZES = 'a size such as 4096, 64KiB, 64K, 1GiB, 1G or 8s (sectors)';
 
 const NO_FILE =
-  'leg nbd:x:1: an NBD server is written nbd://HOST:PORT/NAME or nbd+unix:///NAME?socket=PATH, a file of this name ./nbd:x:1';
+  'invalid leg nbd:x:1: for an NBD server, use nbd://HOST:PORT/NAME or ' +
+  'nbd+unix:///NAME?socket=PATH. For a file with this name, use ./nbd:x:1';
 
 /** A key with a value that it cannot have, and what is said of it. */
 type BadValue = readonly [line: string, message: string];
@@ -98,12 +99,12 @@ type BadValue = readonly [line: string, message: string];
 const BAD_VALUES: readonly BadValue[] = [
   ['control = ', 'a path must not be empty'],
   ['control = 5', 'expected a path, as a string'],
-  [`control = "/${'x'.repeat(107)}"`, 'socket path of 108 bytes: at most 107 are allowed'],
+  [`control = "/${'x'.repeat(107)}"`, 'the socket path is too long: 108 bytes (maximum 107)'],
   ['listen = "unix:/x"', `expected an array of ${LISTEN}`],
   ['listen = []', 'expected at least one address'],
-  ['socket-mode = "rw"', 'expected what chmod would take, as a string: "0660"'],
+  ['socket-mode = "rw"', 'expected an octal mode as a string, such as "0660"'],
   ['metrics = "0.0.0.0:9100"', remoteMetricsProblem('0.0.0.0') ?? ''],
-  ['log-level = debug', 'text has quotes: "debug"'],
+  ['log-level = debug', 'a string must be quoted: "debug"'],
   ['log-level = "loud"', 'expected one of trace, debug, info, warn, error, fatal, silent'],
   ['re-add-delay = 0', 'expected seconds, 0.1 to 86400'],
   ['device = 1', 'expected tables: [device.NAME]'],
@@ -113,17 +114,17 @@ const BAD_VALUES: readonly BadValue[] = [
 /** The same, of a mirror of /a and /b. */
 const BAD_VALUES_OF_A_MIRROR: readonly BadValue[] = [
   ['size = "12Q"', `expected ${SIZES}`],
-  ['size = 1000', 'expected a multiple of 512 bytes above 0'],
+  ['size = 1000', 'expected a positive multiple of 512 bytes'],
   ['region-size = "3K"', 'expected a power of two from 1 KiB to 1 TiB'],
   ['log = "paper"', 'expected "native", "core" or "disk=PATH"'],
   ['metadata = "external:here"', 'expected "internal" or "external:/DIR"'],
   ['read-policy = "fast"', 'expected least-pending, round-robin or prefer=N (leg number N)'],
-  ['read-policy = "prefer=2"', 'the legs are 0 to 1'],
+  ['read-policy = "prefer=2"', 'the leg number must be from 0 to 1'],
   ['cache = 1', 'expected none, writeback, LEG=none or LEG=writeback, or an array of these'],
   ['cache = ["none", "/c=writeback"]', 'cache /c=writeback: the device has no leg /c'],
   ['write-mostly = ["/c"]', 'the device has no leg /c'],
   ['read-only = "no"', 'expected true or false'],
-  ['tls = "required"', 'TLS is off: say mode = "selective" or "required" in [tls]'],
+  ['tls = "required"', 'TLS is disabled. Set mode = "selective" or "required" in [tls]'],
   ['mirorr = 1', `unknown key (allowed: ${DEVICE_KEYS})`],
 ];
 
@@ -134,29 +135,31 @@ const BAD: readonly (readonly [string, number, string])[] = [
     2,
     'key "engine": expected one of auto, uring, node',
   ],
-  ['engine = "auto', 1, 'not TOML: unterminated string constant'],
-  ['listen = [\n  "unix:a",\n]\n= 3\n', 4, 'not TOML: unexpected token'],
-  ['engine = "auto"\nengine = "node"', 2, 'not TOML: defining a key multiple times is invalid'],
+  ['engine = "auto', 1, 'invalid TOML: unterminated string constant'],
+  ['listen = [\n  "unix:a",\n]\n= 3\n', 4, 'invalid TOML: unexpected token'],
+  ['engine = "auto"\nengine = "node"', 2, 'invalid TOML: defining a key multiple times is invalid'],
   ['[device.__proto__]\nlinear = "x"', 1, 'key "__proto__": not allowed'],
   ['listen = [\n "unix:/x",\n "udp:1"]', 3, `key "listen.1": "udp:1": expected ${LISTEN}`],
   [
     '\nlisten = ["tcp:127.0.0.1:1", "tcp:0.0.0.0:2"]',
     2,
-    'key "listen.1": 0.0.0.0 is reachable from other machines, and TLS is not required: require it, ' +
-      'or say allow-plain-tcp (config: allow-plain-tcp = true; command line: --allow-plain-tcp)',
+    'key "listen.1": 0.0.0.0 is reachable from other hosts, but TLS is not ' +
+      'required. Require TLS, or allow unencrypted connections with ' +
+      '--allow-plain-tcp (in the config file: allow-plain-tcp = true)',
   ],
   ['[tls]\nmode = "on"', 2, 'key "tls.mode": expected one of off, selective, required'],
-  ['[tls]\nmode = "required"', 1, 'key "tls": expected certificates = FOLDER or psk-file = FILE'],
+  ['[tls]\nmode = "required"', 1, 'key "tls": expected certificates = DIR or psk-file = FILE'],
   ['allow = ["gid:1", "user:x"]', 1, `key "allow.1": expected ${RULE_FORMAT}`],
   [
     'allow = ["uid:0", "subject:CN=x"]\n[tls]\nmode = "required"\ncertificates = "x"',
     1,
-    'key "allow.1": it needs TLS, and verify-clients = true in [tls]; else it matches nobody',
+    'key "allow.1": this rule can never match unless TLS is enabled with verify-clients = true in [tls]',
   ],
   [
     '[tls]\nmode = "off"\npsk-file = "x"\n[device.a]\nlinear = "x"\nallow-read = ["psk:x"]',
     6,
-    'key "device.a.allow-read.0": it needs TLS, and psk-file = FILE in [tls]; else it matches nobody',
+    'key "device.a.allow-read.0": this rule can never match unless ' +
+      'TLS is enabled with psk-file = FILE in [tls]',
   ],
   [
     '[limits]\nconnections = 0',
@@ -175,49 +178,50 @@ const BAD: readonly (readonly [string, number, string])[] = [
     'key "device.a/b": device name "a/b": a name must not contain "/"',
   ],
   ['[device.x]', 1, 'key "device.x": expected exactly one of mirror, linear, table; found none'],
-  ['[device.a]\nlinear = "x"\nsize = 1G', 3, 'key "size": text has quotes: "1G"'],
+  ['[device.a]\nlinear = "x"\nsize = 1G', 3, 'key "size": a string must be quoted: "1G"'],
   ['[device.a]\nlinear = "x"\nsize =', 3, `key "device.a.size": expected ${SIZES}`],
-  ['[device.a]\nlinear = "dm:a"', 2, 'key "device.a.linear": a device cannot stand on itself'],
+  ['[device.a]\nlinear = "dm:a"', 2, 'key "device.a.linear": a device cannot use itself as a leg'],
   ['[device.a]\nlinear = "nbd:x:1"', 2, `key "device.a.linear": ${NO_FILE}`],
   [
     '[device.x]\nlinear = "/a"\nassume-clean = true',
     3,
-    'key "device.x.assume-clean": only a mirror has it',
+    'key "device.x.assume-clean": this key is only valid for a mirror',
   ],
   ['[device.x]\nmirror = "/a"', 2, 'key "device.x.mirror": expected an array of legs'],
   ['[device.x]\nmirror = ["/a",\n  7]', 3, 'key "device.x.mirror.1": expected a path, as a string'],
-  ['[device.x]\nmirror = ["/a"]', 2, 'key "device.x.mirror": a mirror has 2 to 64 legs; 1 given'],
-  ['[device.x]\nmirror = ["/a", "/a"]', 2, 'key "device.x.mirror": leg "/a" is named twice'],
+  ['[device.x]\nmirror = ["/a"]', 2, 'key "device.x.mirror": a mirror needs 2 to 64 legs, got 1'],
+  ['[device.x]\nmirror = ["/a", "/a"]', 2, 'key "device.x.mirror": leg "/a" is specified twice'],
   [
     '[device.x]\nmirror = ["/a", "/b"]\nregion-size = "4M"\nsize = "1M"',
     3,
-    'key "device.x.region-size": more than the 1048576 bytes of the device',
+    'key "device.x.region-size": exceeds the size of the device (1048576 bytes)',
   ],
   [
     '[device.x]\nmirror = ["/a", "/b"]\nlog = "core"\nmetadata = "external:/m"',
     4,
-    'key "device.x.metadata": only the native log has metadata',
+    'key "device.x.metadata": external metadata requires the native log',
   ],
   ['[device.a]\ntable = "0 8 linear nbd:x:1 0"', 2, `key "device.a.table": ${NO_FILE}`],
   [
     '[device.x]\ntable = "0 8 zero\\n8 8 nope"',
     2,
-    'key "device.x.table": table line 2: unknown target "nope", known are delay, dust, error, flakey, linear, mirror, striped, zero',
+    'key "device.x.table": table line 2: unknown target "nope" (known: delay, ' +
+      'dust, error, flakey, linear, mirror, striped, zero)',
   ],
   [
     '[device.x]\ntable = "0 8 linear 8:16 0"',
     2,
-    'key "device.x.table": a device called 8:16: write its path (of a file here: ./8:16)',
+    'key "device.x.table": ambiguous device 8:16: specify a path (for a file in this directory: ./8:16)',
   ],
   [
     '[device.x]\ntable = "0 8192 mirror core 1 1024 1 /a 0"',
     2,
-    'key "device.x.table": table line 1: a mirror has 2 to 64 legs, not 1',
+    'key "device.x.table": table line 1: a mirror needs 2 to 64 legs, got 1',
   ],
   [
     '[device.x]\ntable = "0 1 zero"\nsize = 512',
     3,
-    'key "device.x.size": a table says its own size',
+    'key "device.x.size": not valid with a table, which defines its own size',
   ],
   // A misspelt key is named, not what is missing or wrong for want of it.
   [
@@ -287,7 +291,7 @@ describe('hooks', () => {
 
   it.each([
     ['run = []', 'x.toml:2: key "hooks.run": expected a program and its arguments'],
-    ['run = ["told"]', 'x.toml:2: key "hooks.run": the program is wanted with its whole path'],
+    ['run = ["told"]', 'x.toml:2: key "hooks.run": the program must be an absolute path'],
     ['run = ["/x"]\ntimeout = 0', 'x.toml:3: key "hooks.timeout": expected 1 to 3600 seconds'],
     [
       'run = ["/x"]\nevents = ["leg-lost"]',

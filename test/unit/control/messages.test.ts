@@ -17,9 +17,9 @@ describe('a request', () => {
   });
 
   it.each([
-    ['', 'not a request: expected object, received undefined'],
-    ['{"id":1.5,"command":"ls"}', 'not a request: id: expected int, received number'],
-    ['{"id":1,"command":"ls","more":1}', 'not a request: Unrecognized key: "more"'],
+    ['', 'invalid request: expected object, received undefined'],
+    ['{"id":1.5,"command":"ls"}', 'invalid request: id: expected int, received number'],
+    ['{"id":1,"command":"ls","more":1}', 'invalid request: Unrecognized key: "more"'],
   ])('that is none is refused: %s', (line, message) => {
     expect(() => parseRequest(line)).toThrow(message);
   });
@@ -49,7 +49,7 @@ describe('a reply', () => {
     for (const reply of [
       { id: 1, result: { devices: [] } },
       { id: 3, error: replyErrorOf(new ControlError('no-device', 'no device x')) },
-      { id: null, error: replyErrorOf(new ControlError('bad-request', 'not a request')) },
+      { id: null, error: replyErrorOf(new ControlError('bad-request', 'invalid request')) },
     ]) {
       expect(parseReply(encodeLine(reply))).toEqual(reply);
     }
@@ -110,12 +110,12 @@ describe('a device name', () => {
     ['', 'must not be empty'],
     ['a/b', 'must not contain "/"'],
     ['-x', 'must not begin with "-"'],
-    ['.', 'not a name'],
-    ['..', 'not a name'],
+    ['.', 'must not be "." or ".."'],
+    ['..', 'must not be "." or ".."'],
     ['a\0b', 'control characters'],
     ['a\nb', 'control characters'],
-    ['x'.repeat(128), '128 bytes: at most 127'],
-    ['ö'.repeat(64), '128 bytes: at most 127'],
+    ['x'.repeat(128), '128 bytes (maximum 127)'],
+    ['ö'.repeat(64), '128 bytes (maximum 127)'],
     ['\ud800', 'well-formed'],
   ])('%j is none', (name, why) => {
     expect(nameError(name)).toContain(why);

@@ -22,7 +22,8 @@ it('is refused while the mirror is a device that has failed', async () => {
   for (const leg of legs) renameSync(`${leg}.away`, leg);
   await expect(create('other', legs)).rejects.toMatchObject({
     code: 'exists',
-    message: 'the mirror is device data, which is failed: dmio assemble starts it of these legs',
+    message:
+      'this mirror already exists as the failed device data. To start it from these legs, use dmio assemble',
   });
 });
 
@@ -54,7 +55,7 @@ describe('a mirror whose making was cut short by a crash', () => {
     const blank = host.blank('blank');
     const refused = {
       code: 'bad-leg',
-      message: expect.stringMatching(/: no metadata; the other/) as string,
+      message: expect.stringMatching(/: no dmiod superblock\. The other/) as string,
     };
     await expect(create('other', [first, blank])).rejects.toMatchObject(refused);
     await host.manager.assemble([first], 'other', { force: false, folder: null });

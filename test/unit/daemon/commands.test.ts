@@ -45,7 +45,7 @@ it('attach of a failed device says why it is failed, and what to do', async () =
   manager.addFailed('broken', 'create', 'no leg is there', null, false);
   await expect(ask('attach', { name: 'broken', connections: 1 })).rejects.toMatchObject({
     exit: EXIT.FAILED,
-    message: 'device broken is failed: no leg is there. To retry, run: dmio resume broken',
+    message: 'device broken has failed: no leg is there. To retry, run: dmio resume broken',
   });
   await expect(ask('attach', { name: 'none', connections: 1 })).rejects.toMatchObject({
     exit: EXIT.NOT_FOUND,
@@ -75,7 +75,7 @@ it('remove: an attached device needs force, also while the kernel has no connect
 it('remove leaves it attached when it refuses by force, too', async () => {
   await ask('create', { name: 'top', table: '0 2048 linear dm:low 0' });
   await expect(ask('remove', { name: 'low', force: true })).rejects.toMatchObject({
-    message: 'device low is a leg of top',
+    message: 'device low is in use as a leg of top',
   });
   expect(dropped).toEqual([]);
   await ask('remove', { name: 'top' });

@@ -109,7 +109,7 @@ describe('the control socket', () => {
 
   it('hangs up on a line that does not end', async () => {
     const [reply] = await talk(['x'.repeat(MAX_REQUEST_BYTES), 'y'], 100);
-    expect(reply).toContain('a line over 524288 bytes');
+    expect(reply).toContain('the request is too long (maximum 524288 bytes)');
   });
 
   it('takes 32 requests of one client at once, and lets go of them when it goes', async () => {
@@ -119,7 +119,8 @@ describe('the control socket', () => {
     );
     const [reply] = await talk(requests, 1);
     expect(reply).toBe(
-      '{"id":32,"error":{"code":"busy","exit":5,"message":"over 32 requests at once"}}',
+      '{"id":32,"error":{"code":"busy","exit":5,"message":"too many ' +
+        'concurrent requests on this connection (maximum 32)"}}',
     );
     while (aborted < 32) await delay(1);
   });

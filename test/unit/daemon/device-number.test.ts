@@ -30,7 +30,7 @@ it('finds the name of a device by its number, as dmsetup prints it', () => {
 it('refuses a number that no device has, in words', () => {
   const line = '0 2048 mirror core 1 1024 2 4095:1 0 /srv/b.img 0';
   expect(() => withAbsolutePaths(line, '/srv')).toThrow(
-    'no block device has the number 4095:1 (a file of that name: ./4095:1)',
+    'no block device has the number 4095:1. For a file with this name, use ./4095:1',
   );
   expect(withAbsolutePaths(line.replace('4095:1', './4095:1'), '/srv')).toBe(
     '0 2048 mirror core 1 1024 2 /srv/4095:1 0 /srv/b.img 0',

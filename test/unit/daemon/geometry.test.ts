@@ -11,7 +11,7 @@ function mirrorOf(sectors: number, regionSectors: number, log = 'core 1'): strin
 it.each(['core 1', 'native 1', 'disk 2 /log'])('%s: 2^26 regions and no more', (log) => {
   expect(() => refuseManyRegions(mirrorOf(2 ** 27, 2, log))).not.toThrow();
   expect(() => refuseManyRegions(mirrorOf(2 ** 27 + 1, 2, log))).toThrow(
-    'region size 1024: too small for a mirror of 68719477248 bytes: 2048 is the smallest',
+    'region size 1024: too small for a mirror of 68719477248 bytes (minimum 2048)',
   );
 });
 

@@ -51,7 +51,7 @@ it('with metadata that tells who it is, and not whether somebody has written the
   expect(judge('leg', { ...own, isWritten: true }, false)).toBe('changed');
   expect(judge('leg', { ...own, found: { kind: 'none' } }, false)).toBe('unknown');
   const another = { ...own, told: found(world, 1) };
-  expect(() => judge('leg', another, false)).toThrow('is another leg of this mirror');
+  expect(() => judge('leg', another, false)).toThrow('is a different leg of this mirror');
 });
 
 it('one that was only the first to take a record comes back', () => {
@@ -79,7 +79,9 @@ it('refuses a leg that continued alone after the state from which the mirror was
   world.start([0]);
 
   const returning = sighting(world, 1);
-  expect(() => judge('leg', returning, false)).toThrow('may have been written since');
+  expect(() => judge('leg', returning, false)).toThrow(
+    'may contain writes that the other legs do not have',
+  );
 });
 
 it('one that has missed that the set has grown is copied whole, at its new end', () => {
@@ -88,5 +90,5 @@ it('one that has missed that the set has grown is copied whole, at its new end',
   const leg = at(world.set.legs, 1);
   expect(world.set.strangenessOf(leg, metadata)).toBeNull();
   const superblock = { ...metadata.superblock, dataSectors: metadata.superblock.dataSectors - 8 };
-  expect(world.set.strangenessOf(leg, { ...metadata, superblock })).toContain('has grown');
+  expect(world.set.strangenessOf(leg, { ...metadata, superblock })).toContain('predates a resize');
 });

@@ -88,7 +88,7 @@ it('a change is not begun when who wanted it has gone before its turn', async ()
   client.abort();
   end();
   await first;
-  const words = 'a change of d was given up before its turn came';
+  const words = 'the change to d was canceled while it waited for an earlier change';
   for (const change of changes) {
     await expect(change).rejects.toMatchObject({ code: 'busy', message: words });
   }

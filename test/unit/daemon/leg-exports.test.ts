@@ -47,7 +47,7 @@ const open = (uri: string): Promise<RemoteLeg> =>
 it('an export of a unix socket is not opened again as the default that it is', async () => {
   const named = `nbd+unix:///x?socket=${path}`;
   const leg = await open(named);
-  const busy = `is in use by this daemon already as ${named}`;
+  const busy = `is already in use by this daemon as ${named}`;
   await expect(open(`nbd+unix:///?socket=${path}`)).rejects.toThrow(busy);
   await expect(open(`nbd+unix:///?socket=${join(dir, 'link.sock')}`)).rejects.toThrow(busy);
   await leg.close();

@@ -37,7 +37,7 @@ it.each(['native', 'core'])(
     // Nor does a refusal make it the leg, or another start.
     for (let i = 0; i < 2; i += 1) {
       await expect(takeInByItself()).rejects.toThrow(
-        log === 'core' ? /by hand/ : /--force overwrites/,
+        log === 'core' ? /failed manually/ : /To overwrite it, run: dmio leg re-add .* --force/,
       );
       await host.restart('data');
     }

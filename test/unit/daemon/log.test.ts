@@ -44,12 +44,12 @@ print(child.stdout.read(7).decode())
 text = b''
 while part := os.read(reader, 65536):
     text += part
-    if b'no room for them' in text: child.stdin.close()
+    if b'log messages were dropped' in text: child.stdin.close()
 lines = text.decode().splitlines()
 print('"line":0,' in lines[0], [line[-30:] for line in lines if 'a line' not in line])
 os._exit(0)`);
   expect(said).toMatch(/^goes on\nTrue /);
-  expect(said).toContain('no room for them"}');
+  expect(said).toContain('written fast enough"}');
   expect(said).toContain('"msg":"last"}');
 });
 

@@ -184,13 +184,13 @@ it('a thread that breaks a promise hangs up on its clients, also on one that was
   });
   const isHungUp = async ({ socket, ended }: Connected): Promise<void> => {
     await once(socket.resume(), 'close');
-    expect(await ended).toBe('its data plane has failed');
+    expect(await ended).toBe('the I/O thread of the device has failed');
   };
   // Together: either may be closed first.
   await Promise.all([there, rig.connect()].map(isHungUp));
   await isHungUp(rig.connect());
   expect(rig.deaths).toEqual([
-    expect.stringContaining('a device below that is not in this thread'),
+    expect.stringContaining('the underlying device runs in another thread'),
   ]);
   while (rings() > before) await sleep(10);
   rig.close();
@@ -236,7 +236,7 @@ it('a client that comes while a shorter table is on its way is told the shorter 
   const rig = await Rig.start();
   const { socket, ended } = rig.connect();
   await rig.host.call('suspend', { flush: true });
-  const refused = expect(rig.host.swap(NO_PLAN)).rejects.toThrow('a client has come');
+  const refused = expect(rig.host.swap(NO_PLAN)).rejects.toThrow('a client has connected');
   expect(rig.offer.sizeBytes).toBe(LEG_BYTES / 2);
   await refused;
   expect(rig.offer.sizeBytes).toBe(LEG_BYTES);

@@ -51,7 +51,9 @@ it('does not read a leg that its metadata calls stale, also after a restart', as
   const states = ['in-sync', 'stale'];
   await host.create('ro', { mirror: [a, b], 'read-only': true }, { source: 'create' });
   await expectRead(host.manager, NEW, states);
-  expect(() => host.manager.legsOf('ro')).toThrow('device ro is read-only, and so are its legs');
+  expect(() => host.manager.legsOf('ro')).toThrow(
+    'cannot change the legs of device ro: the device is read-only',
+  );
   await host.restart('ro');
   await expectRead(host.manager, NEW, states);
   await host.stop();

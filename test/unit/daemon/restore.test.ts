@@ -78,8 +78,10 @@ describe('a leg that was out when its mirror was last here', () => {
     const how = { force: false, folder: null, moved: false };
     await write((await elsewhere.assemble([b], 'rescue', how)).device);
     await elsewhere.stopAll(0);
-    await startWith(/changed while it was out .*; dmio leg re-add m .*b --force/);
-    await expect(host.manager.legsOf('m').readd(b, 'operator')).rejects.toThrow('started apart');
+    await startWith(/modified while it was out .*run: dmio leg re-add m .*b --force/);
+    await expect(host.manager.legsOf('m').readd(b, 'operator')).rejects.toThrow(
+      'assembled separately',
+    );
     await host.manager.legsOf('m').readd(b, 'force');
     await host.untilInSync('m');
   });
@@ -87,7 +89,7 @@ describe('a leg that was out when its mirror was last here', () => {
   it('and was made a copy of the other, does not either', async () => {
     await leaveOut('native');
     copyFileSync(a, b);
-    await startWith(/changed while it was out/);
+    await startWith(/modified while it was out/);
     await host.manager.legsOf('m').readd(b, 'force');
   });
 

@@ -81,17 +81,9 @@ describe('the state directory', () => {
   };
 
   it.each<[string, () => void, RegExp]>([
-    ['empty', () => truncateSync(file, 0), /^its record .*data\.json is no JSON$/],
-    [
-      'of a later format',
-      () => replace('"format": 2', '"format": 3'),
-      /is no device record: format: /,
-    ],
-    [
-      'of another device',
-      () => replace('"data"', '"atad"'),
-      /is the record of another device, "atad"/,
-    ],
+    ['empty', () => truncateSync(file, 0), /^device record .*data\.json is not valid JSON$/],
+    ['of a later format', () => replace('"format": 2', '"format": 3'), /is invalid: format: /],
+    ['of another device', () => replace('"data"', '"atad"'), /belongs to another device, "atad"/],
     [
       'not a file',
       () => {

@@ -105,7 +105,9 @@ it('is a leg of the mirror that a linear device becomes, which had looked at it'
   await putOut('x', 'b');
   await expect(loaded(false)).rejects.toMatchObject({
     code: 'would-lose-data',
-    message: expect.stringMatching(/b was failed in device x, and lacks what .*a has/) as string,
+    message: expect.stringMatching(
+      /b was failed in device x and is missing writes that are on .*a\./,
+    ) as string,
   });
   await loaded(true);
   await host.manager.change('y', resume);
@@ -140,6 +142,6 @@ it('is not started from when all others have gone, nor is a mirror made of what 
   await host.restart('x');
   const status = await host.statusOf('x');
   expect(status.reason).toMatch(
-    /no leg in sync is there: .*a has become a leg of another mirror, .*b was failed/,
+    /no in-sync leg is available: .*a has become a leg of another mirror, .*b was failed/,
   );
 });

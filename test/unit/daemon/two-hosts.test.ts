@@ -29,5 +29,7 @@ it('refuses a leg alone that another host has written, while this one wrote the 
   await startWithout(b);
   const status = await host.statusOf('data');
   expect(status.state).toBe('failed');
-  expect(status.reason).toContain('a has missed writes that this daemon has seen: wanted is ');
+  expect(status.reason).toContain(
+    'a is missing writes that this daemon acknowledged. The current data is on ',
+  );
 });

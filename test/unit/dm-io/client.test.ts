@@ -51,7 +51,7 @@ describe('a device', () => {
       f.world.loop.defer(bio);
     };
     submitted(client, [disk], () => (ends += 1));
-    expect(() => f.world.settle()).toThrow('a dm-io bio ended twice');
+    expect(() => f.world.settle()).toThrow('a dm-io bio completed twice');
     expect(ends).toBe(1);
   });
 

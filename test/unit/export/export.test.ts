@@ -33,9 +33,9 @@ describe('an export', () => {
   });
 
   it.each([
-    ['', 'without a name'],
-    ['a\0b', 'has a NUL'],
-    ['\udc00', 'not text'],
+    ['', 'must not be empty'],
+    ['a\0b', 'valid Unicode without NUL'],
+    ['\udc00', 'valid Unicode without NUL'],
     ['x'.repeat(4097), 'longer than 4096 bytes'],
     ['é'.repeat(2049), 'longer than 4096 bytes'],
   ])('cannot be named %j', (name, why) => {
@@ -81,6 +81,6 @@ describe('a table of exports', () => {
     expect(over).toBe(false);
     a.requestEnded();
     await shutdown;
-    expect(() => a.requestEnded()).toThrow('more requests ended');
+    expect(() => a.requestEnded()).toThrow('more requests completed');
   });
 });

@@ -89,7 +89,7 @@ describe('mistakes', () => {
     expect(world.arena.usedBytes).toBe(0);
 
     client.send(request({ type: WRITE, length: LIMIT.REFUSED_PAYLOAD_BYTES + 1 }));
-    expect(client.ended).toContain('a WRITE of more bytes');
+    expect(client.ended).toContain('oversized WRITE');
     client.session.abandon();
     expectLeft(world);
   });

@@ -115,7 +115,7 @@ describe('a request in parts', () => {
     failThird(world);
     client.send(request({ type: READ, cookie: 1, length: LENGTH }));
     world.run();
-    expect(client.ended).toMatch('a READ that failed');
+    expect(client.ended).toMatch('a READ failed');
     leave(world, [client, ...silent]);
   });
 

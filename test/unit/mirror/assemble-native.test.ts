@@ -100,7 +100,7 @@ describe('stories', () => {
       });
     const result = decide(apart(0, 2), apart(1, 3));
     expect(result.kind === 'refused' && result.reason).toMatch(
-      /^split brain: \/dev\/0 \(generation 6, 2026-02-28T23:59:58Z\) and \/dev\/1 \(generation 6, .*one side only/,
+      /^split brain: \/dev\/0 \(generation 6, 2026-02-28T23:59:58Z\) and \/dev\/1 \(generation 6, .*Assemble only/,
     );
   });
 
@@ -188,7 +188,7 @@ describe('stories', () => {
     expect(told(decide(member, joining))).toBe('0:in-sync+ 1:resyncing+');
     // But a member that was rolled back further is not believed.
     const old = superblock(0, { sequence: 7, generation: 3 });
-    expect(told(decide(old, joining))).toMatch(/^refused: no leg in sync is there/);
+    expect(told(decide(old, joining))).toMatch(/^refused: no in-sync leg is available/);
   });
 
   it('refuses what misses writes, and says what is wanted', () => {
@@ -196,20 +196,22 @@ describe('stories', () => {
     const result = decide(superblock(1, { legs }));
     expect(result).toEqual({
       kind: 'refused',
-      reason: `no leg in sync is there: /dev/1 (generation 5) may lack what is on leg0 (leg ${uuidOf(0)})`,
+      reason:
+        'no in-sync leg is available: /dev/1 (generation 5) may be missing ' +
+        `writes that are on leg0 (leg ${uuidOf(0)})`,
       wouldLoseData: true,
     });
   });
 
   it('refuses another set, a copy of a leg, and nothing at all', () => {
     const other = superblock(1, { setUuid: uuidOf(0xeee) });
-    expect(told(decide(superblock(0), other))).toMatch(/belong to different sets/);
-    expect(told(decide(superblock(0), superblock(0)))).toMatch(/are the same leg/);
+    expect(told(decide(superblock(0), other))).toMatch(/belong to different mirrors/);
+    expect(told(decide(superblock(0), superblock(0)))).toMatch(/have the same leg UUID/);
     const none: NativeLegInput = { name: '/x', metadata: { kind: 'none' } };
     const bad: NativeLegInput = { name: '/y', metadata: { kind: 'invalid', reason: 'torn' } };
     expect(assembleNative([none, bad])).toEqual({
       kind: 'refused',
-      reason: 'no leg carries metadata that can be read (/x: no metadata; /y: torn)',
+      reason: 'no leg has a valid superblock (/x: no dmiod superblock; /y: torn)',
       wouldLoseData: false,
     });
   });
@@ -322,7 +324,9 @@ describe('stories', () => {
 
   it('leaves out a leg that was removed', () => {
     const result = decide(superblock(0), superblock(5, { sequence: 9, generation: 4 }));
-    expect(result).toMatchObject({ excluded: [{ input: 1, reason: 'was removed from the set' }] });
+    expect(result).toMatchObject({
+      excluded: [{ input: 1, reason: 'was removed from the mirror' }],
+    });
   });
 });
 

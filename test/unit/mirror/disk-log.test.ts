@@ -86,7 +86,7 @@ describe('the disk log', () => {
 
   it('of a version that nobody knows is refused', () => {
     const log = logOf(1536, { 0: '72 52 69 4d 03', 8: '03', 1024: '07' });
-    expect(dirtyOf(log, 3)).toBe('its dirty log has version 3, known are 1 and 2');
+    expect(dirtyOf(log, 3)).toBe('unsupported dirty log version 3 (supported: 1 and 2)');
   });
 });
 

@@ -103,7 +103,7 @@ describe('a superblock', () => {
   it('is refused when a name ends beyond it', () => {
     expect(decode(withNameOf(bytesOf(), 0xfffe))).toEqual({
       kind: 'invalid',
-      reason: 'a leg of its table makes no sense',
+      reason: 'the leg table in the superblock has an invalid entry',
     });
   });
 
@@ -143,7 +143,9 @@ describe('a superblock', () => {
     const before = bytesOf({ sequence: 8, generation: 4, legs: [entry(0, 'failed')] });
     const torn = good.slice();
     torn.set(before.subarray(1024), 1024);
-    expect(JSON.stringify(decode(torn))).toMatch(/"invalid","reason":"checksum 0x/);
+    expect(JSON.stringify(decode(torn))).toMatch(
+      /"invalid","reason":"superblock checksum mismatch \(stored 0x/,
+    );
   });
 
   it('is refused with a reason by a device of another size, and by an old program', () => {
@@ -151,12 +153,14 @@ describe('a superblock', () => {
       const read = decode(bytes, device);
       return read.kind === 'invalid' ? read.reason : read.kind;
     };
-    expect(reason(bytesOf(), 4000)).toBe('written for a device of 2000 sectors, this one has 4000');
+    expect(reason(bytesOf(), 4000)).toBe(
+      'the superblock was written for a device of 2000 sectors, but this device has 4000',
+    );
     const later = bytesOf();
     later[512 + 12] = 2;
-    expect(reason(later)).toBe('format version 2, this program knows 1');
+    expect(reason(later)).toBe('unsupported superblock version 2 (supported: 1)');
     expect(reason(bytesOf({ regionSectors: 12 }))).toMatch(/power of two/);
-    expect(reason(bytesOf({ dataSectors: 1999 }))).toMatch(/out of its place/);
+    expect(reason(bytesOf({ dataSectors: 1999 }))).toMatch(/invalid location/);
   });
 
   it('has a newer copy: the later sequence, or the one that is valid', () => {

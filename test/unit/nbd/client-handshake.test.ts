@@ -82,7 +82,7 @@ describe('ClientHandshake', () => {
     expect(clientOf(none).facts).toMatchObject({ allocationId: null });
     const other = contextReply(1, 'base:allocatioN');
     const wrong = [...start, reply(OPTION.SET_META_CONTEXT, REPLY.META_CONTEXT, other)];
-    expect(clientOf(wrong).failure).toContain('was not asked for');
+    expect(clientOf(wrong).failure).toContain('was not requested');
   });
 
   it('falls back to EXPORT_NAME where there is no GO', () => {
@@ -126,7 +126,7 @@ describe('ClientHandshake', () => {
       }
       expect([client.state, client.failure]).toEqual([
         'CLOSED',
-        expect.stringContaining('the server has no TLS'),
+        expect.stringContaining('the server does not support TLS'),
       ]);
     },
   );
@@ -137,17 +137,20 @@ describe('ClientHandshake', () => {
     reply(OPTION.GO, type, data),
   ];
   it.each<[string, readonly Uint8Array[]]>([
-    ['no NBD server', [new Uint8Array(18)]],
-    ['no fixed newstyle', [greeting(2)]],
-    ['without its magic', [greeting(), new Uint8Array(20)]],
-    ['was not asked', [greeting(), reply(OPTION.LIST, REPLY.ACK)]],
-    ['ACK with data', [greeting(), reply(OPTION.STRUCTURED_REPLY, REPLY.ACK, new Uint8Array(1))]],
-    ['wants TLS', [greeting(), reply(OPTION.STRUCTURED_REPLY, REPLY.ERR_TLS_REQD)]],
-    ['without the size', toGo(REPLY.ACK)],
-    ['INFO too short', toGo(REPLY.INFO)],
-    ['impossible block sizes', toGo(REPLY.INFO, blockInfo(3, 4096, 65536))],
+    ['not an NBD server', [new Uint8Array(18)]],
+    ['does not support fixed newstyle', [greeting(2)]],
+    ['invalid option reply magic', [greeting(), new Uint8Array(20)]],
+    ['was not requested', [greeting(), reply(OPTION.LIST, REPLY.ACK)]],
+    [
+      'payload in an ACK',
+      [greeting(), reply(OPTION.STRUCTURED_REPLY, REPLY.ACK, new Uint8Array(1))],
+    ],
+    ['requires TLS', [greeting(), reply(OPTION.STRUCTURED_REPLY, REPLY.ERR_TLS_REQD)]],
+    ['without sending the export size', toGo(REPLY.ACK)],
+    ['INFO reply is too short', toGo(REPLY.INFO)],
+    ['invalid block sizes', toGo(REPLY.INFO, blockInfo(3, 4096, 65536))],
     ['HAS_FLAGS', toGo(REPLY.INFO, exportInfo(4096, 0))],
-    ['wrong length', toGo(REPLY.INFO, new Uint8Array([0, INFO.EXPORT, 1]))],
+    ['invalid length', toGo(REPLY.INFO, new Uint8Array([0, INFO.EXPORT, 1]))],
     ['ERR_UNKNOWN: gone', toGo(REPLY.ERR_UNKNOWN, new TextEncoder().encode('gone'))],
   ])('refuses: %s', (why, parts) => {
     const client = clientOf(parts);
@@ -177,8 +180,8 @@ describe('an error reply to WRITER', () => {
     ['ERR_POLICY', REPLY.ERR_POLICY],
     ['ERR_TOO_BIG', REPLY.ERR_TOO_BIG],
     ['ERR_SHUTDOWN', REPLY.ERR_SHUTDOWN],
-    ['the server wants TLS', REPLY.ERR_TLS_REQD],
-    ['the server refuses', 2 ** 31 + 999],
+    ['the server requires TLS', REPLY.ERR_TLS_REQD],
+    ['the server refused', 2 ** 31 + 999],
   ])('otherwise ends the handshake: %s', (failure, type) => {
     const client = answerWriterWith(type);
     expect(client.state).toBe('CLOSED');

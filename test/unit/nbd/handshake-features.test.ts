@@ -92,7 +92,7 @@ describe('TLS and access', () => {
   });
 
   it.each([
-    ['for TLS only', ACCESS.TLS_FIRST, 'ERR_TLS_REQD'],
+    ['requires TLS', ACCESS.TLS_FIRST, 'ERR_TLS_REQD'],
     ['for others', ACCESS.NONE, 'ERR_POLICY'],
   ] as const)('an export %s is not listed, and refused in words', (_, access, error) => {
     const one = guarded(TLS_MODE.SELECTIVE, access);
@@ -100,7 +100,7 @@ describe('TLS and access', () => {
     expect(types(one)).toEqual(['SERVER', 'ACK', error, 'INFO', 'ACK']);
     const old = guarded(TLS_MODE.SELECTIVE, access);
     old.send(option(OPTION.EXPORT_NAME, 'a'));
-    expect(old.handshake.failure).toContain('not for this client');
+    expect(old.handshake.failure).toContain('denied for this client');
   });
 
   it('whoever is refused an export is told of, whatever way it was asked for', () => {
@@ -112,7 +112,9 @@ describe('TLS and access', () => {
         denied,
       });
       one.send(concat(FLAGS, ask));
-      expect(told).toEqual([expect.stringContaining('export "a" is not for this client')]);
+      expect(told).toEqual([
+        expect.stringContaining('access to export "a" is denied for this client'),
+      ]);
     }
   });
 

@@ -48,9 +48,9 @@ describe('INFO and GO', () => {
 
   it.each([
     ['no data', '', 'too short'],
-    ['a name longer than the data', '00 00 00 02 61 00 00', 'longer than the data'],
-    ['fewer ids than counted', '00 00 00 01 61 00 01', 'does not fit'],
-    ['more ids than counted', '00 00 00 01 61 00 00 00 01', 'does not fit'],
+    ['a name longer than the data', '00 00 00 02 61 00 00', 'exceeds the option data'],
+    ['fewer ids than counted', '00 00 00 01 61 00 01', 'does not match the option length'],
+    ['more ids than counted', '00 00 00 01 61 00 00 00 01', 'does not match the option length'],
     ['a broken name', '00 00 00 01 ff 00 00', 'UTF-8'],
   ])('refuse %s', (_, data, why) => {
     const one = talk(anExport('a'));
@@ -69,7 +69,7 @@ describe('INFO and GO', () => {
     expect(one.replies().map((line) => line.slice(0, 16).trim())).toEqual([
       'GO ERR_INVALID t',
       'GO ERR_UNKNOWN t',
-      'GO ERR_TOO_BIG 6',
+      'GO ERR_TOO_BIG t',
     ]);
   });
 });

@@ -80,7 +80,7 @@ it('lets nobody in whom it cannot remember, until it can', async () => {
   const write = (): Promise<void> =>
     isFull ? Promise.reject(new Error('no room')) : Promise.resolve();
   const { as } = await serve({ read: () => null, write });
-  await expect(as(A)).rejects.toThrow('who has it cannot be remembered: no room');
+  await expect(as(A)).rejects.toThrow('cannot record the new owner of the export: no room');
   isFull = false;
   // The try that was begun with the refusal has failed, too.
   await as(A).catch(() => as(A));
@@ -123,7 +123,7 @@ describe('the writer number space', () => {
     const { server, as } = await serve();
     await as(A);
     const greedy = writer('c', Number.MAX_SAFE_INTEGER);
-    await expect(as(greedy)).rejects.toThrow(`writer number ${greedy.number} exceeds`);
+    await expect(as(greedy)).rejects.toThrow(`writer epoch ${greedy.number} exceeds`);
     expect(server.owners.of('disk')).toEqual({ ...A, isConnected: true });
   });
 

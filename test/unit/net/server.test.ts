@@ -96,7 +96,9 @@ describe('a listener', () => {
     await once(dead, 'listening');
     // What a killed process leaves: the file stays, nobody answers.
     const { server } = serve();
-    await expect(server.listen(address)).rejects.toThrow('a live daemon is listening there');
+    await expect(server.listen(address)).rejects.toThrow(
+      'another process is already listening on it',
+    );
     const { rename } = await import('node:fs/promises');
     await rename(address.path, `${address.path}.stale`);
     dead.close();
@@ -112,8 +114,8 @@ describe('a listener', () => {
     writeFileSync(file, 'precious');
     const cases: readonly [ListenAddress, string][] = [
       [taken, 'address already in use'],
-      [{ kind: 'unix', path: file }, 'a file that is no socket is in the way'],
-      [{ kind: 'unix', path: join(dir, 'x'.repeat(120)) }, 'at most 107 are allowed'],
+      [{ kind: 'unix', path: file }, 'the path exists and is not a socket'],
+      [{ kind: 'unix', path: join(dir, 'x'.repeat(120)) }, '(maximum 107)'],
       [{ kind: 'tcp', host: '192.0.2.1', port: 0 }, 'no such address'],
     ];
     for (const [address, why] of cases) {
@@ -148,7 +150,7 @@ describe('a client', () => {
     const { server } = serve({ limits: { maxConnections: 2 } });
     const address = await server.listen(unixAddress());
     const [first] = [await RawClient.open(address, ''), await RawClient.open(address, '')];
-    const text = 'there is no place for one more: 2 clients';
+    const text = 'cannot accept the connection: limit of 2 connections reached';
     expect(await refusalAt(address)).toEqual([REPLY.ERR_POLICY, text]);
     first.send(request({ type: DISC }));
     await first.closed;
@@ -167,7 +169,7 @@ describe('a client', () => {
     expect(turnedAway.clients.size).toBeLessThanOrEqual(16);
     await Promise.all(crowd.map(({ closed }) => closed));
     expect(turnedAway.clients.size).toBe(0);
-    const refusals = lines.filter((line) => line === 'client turned away');
+    const refusals = lines.filter((line) => line === 'connection rejected');
     expect(refusals).toHaveLength(5);
   });
 

@@ -81,17 +81,18 @@ const TLS_1_1 = {
   minVersion: 'TLSv1',
   maxVersion: 'TLSv1.1',
 } as const;
-const UNBELIEVED = "the client's certificate is of an authority that we do not believe";
-const NO_TLS = 'what the client says is no TLS';
-const WRONG = "the client's pre-shared key is not the one we know";
+const UNBELIEVED = "the client's certificate was issued by an untrusted authority";
+const NO_TLS = 'the client sent data that is not TLS';
+const WRONG = "the client's pre-shared key does not match";
 const NOTHING_IN_COMMON = 'the client has no version, cipher or key in common with us';
-const HUNG_UP = 'the client hung up in the TLS handshake: it may not believe our certificate';
+const HUNG_UP =
+  'the client closed the connection during the TLS handshake: it may not trust our certificate';
 
 it.each<[string, TlsTerminator, Behave, string]>([
   ['an expired certificate', certified, withFiles(late), "the client's certificate has expired"],
   ['a revoked certificate', certified, withFiles(gone), "the client's certificate is revoked"],
   ["a stranger's certificate", certified, withFiles(mallory), UNBELIEVED],
-  ['no certificate', certified, speak({ ca }), 'the client has shown no certificate'],
+  ['no certificate', certified, speak({ ca }), 'the client did not present a certificate'],
   ['doubts about ours', certified, speak({ ca: [] }), HUNG_UP],
   ['nothing to say', certified, (socket) => socket.end(), HUNG_UP],
   ['another language', certified, (socket) => socket.write('GET /\r\n\r\n'), NO_TLS],

@@ -19,7 +19,7 @@ const authority = new TestAuthority(join(dir, 'pki'));
 const good = authority.issue('good', 'server', '/CN=localhost');
 const other = authority.issue('other', 'server', '/CN=localhost');
 const mine = authority.issue('mine', 'client', '/CN=me');
-const NO_FILE = 'there is no such file';
+const NO_FILE = 'no such file';
 
 /** `folder` with another file in place of one; an empty text: without it. */
 function spoilt(folder: string, name: string, text: string): string {
@@ -58,13 +58,17 @@ it.each([
   [join(dir, 'nowhere'), 'server-cert.pem', NO_FILE],
   [join(dir, 'file'), 'server-cert.pem', 'not a directory'],
   [spoilt(good, 'server-key.pem', ''), 'server-key.pem', NO_FILE],
-  [spoilt(good, 'server-cert.pem', 'x'), 'server-cert.pem', 'there is no certificate in it'],
-  [spoilt(good, 'server-key.pem', 'x'), 'server-key.pem', 'there is no private key in it'],
-  [locked, 'server-key.pem', 'there is no key without a password in it'],
-  [foreign, 'server-key.pem', 'it is not the key of server-cert.pem'],
-  [rsa, 'server-key.pem', 'it is not the key of server-cert.pem'],
-  [spoilt(good, 'ca-cert.pem', 'x'), 'ca-cert.pem', 'there is no certificate in it'],
-  [spoilt(good, 'ca-crl.pem', 'x'), 'ca-crl.pem', 'there is no list of revoked certificates in it'],
+  [spoilt(good, 'server-cert.pem', 'x'), 'server-cert.pem', 'does not contain a valid certificate'],
+  [spoilt(good, 'server-key.pem', 'x'), 'server-key.pem', 'does not contain a valid private key'],
+  [locked, 'server-key.pem', 'does not contain a valid unencrypted private key'],
+  [foreign, 'server-key.pem', 'does not match server-cert.pem'],
+  [rsa, 'server-key.pem', 'does not match server-cert.pem'],
+  [spoilt(good, 'ca-cert.pem', 'x'), 'ca-cert.pem', 'does not contain a valid certificate'],
+  [
+    spoilt(good, 'ca-crl.pem', 'x'),
+    'ca-crl.pem',
+    'does not contain a valid certificate revocation list',
+  ],
 ])('certificates in %s: %s: %s', (certificates, name, reason) => {
   const files = { certificates, pskFile: undefined, verifyClients: true };
   const why = `${join(certificates, name)}: ${reason}`;
@@ -75,7 +79,7 @@ it.each([
 
 it.each([
   ['a folder', '', 'is a directory'],
-  ['an empty file', '\n', 'there is no key in it'],
+  ['an empty file', '\n', 'contains no keys'],
   ['a short key', 'carol:abcd\n', 'expected IDENTITY:HEX with a key of at least 16 bytes'],
 ])('pre-shared keys in %s', (_, text, reason) => {
   const file = join(mkdtempSync(join(dir, 'keys-')), 'psk');
@@ -106,9 +110,9 @@ it('what can be used, and what nobody uses', () => {
 });
 
 it.each([
-  ['client-key.pem', 'x', 'there is no private key in it'],
-  ['client-key.pem', '', 'there is no such file, but the other half is there'],
-  ['ca-cert.pem', 'x', 'there is no certificate in it'],
+  ['client-key.pem', 'x', 'does not contain a valid private key'],
+  ['client-key.pem', '', 'no such file. Provide both client-cert.pem and client-key.pem'],
+  ['ca-cert.pem', 'x', 'does not contain a valid certificate'],
 ])('of a leg: %s with "%s" in it: %s', (name, text, reason) => {
   const certificates = spoilt(mine, name, text);
   const why = `${join(certificates, name)}: ${reason}`;
@@ -119,7 +123,8 @@ describe('a certificate out of date', () => {
   const old = authority.issue('old', 'server', '/CN=localhost', { days: -1 });
   const load = (certificates: string) =>
     loadCredentials({ certificates, pskFile: undefined, verifyClients: false });
-  const EXPIRED = /server-cert\.pem: it expired on 2\S+Z, the clock here says 2\S+Z$/;
+  const EXPIRED =
+    /server-cert\.pem: the certificate expired on 2\S+Z \(the system time is 2\S+Z\)$/;
 
   it('is a mistake for --check-config, and none that keeps a daemon from starting', async () => {
     expect(configured(`certificates = "${old}"`)).toMatch(EXPIRED);
@@ -146,7 +151,7 @@ describe('a certificate out of date', () => {
   it('is so by the clock, which may be some minutes behind', () => {
     const { cert } = load(good);
     expect(dateProblem(cert, 0)).toMatch(
-      /^it is not valid before 2\S+Z, the clock here says 1970-01-01T00:00:00Z$/,
+      /^the certificate is not valid before 2\S+Z \(the system time is 1970-01-01T00:00:00Z\)$/,
     );
     expect(dateProblem(cert, Date.now() - 60_000)).toBeUndefined();
     expect(dateProblem(null)).toBeUndefined();

@@ -14,7 +14,7 @@ it('a server may come back with a longer export, not with a shorter one', () => 
   const { sizeBytes } = FACTS;
   expect(difference(FACTS, { ...FACTS, sizeBytes: sizeBytes + 512 }, 1)).toBeUndefined();
   expect(difference(FACTS, { ...FACTS, sizeBytes: sizeBytes - 512 }, 1)).toBe(
-    `its size was ${sizeBytes} bytes and is ${sizeBytes - 512}`,
+    `its size changed from ${sizeBytes} to ${sizeBytes - 512} bytes`,
   );
 });
 
@@ -65,7 +65,7 @@ it('a device that was given up gets its new connections anyway', () => {
   const write = world.submit(REQ_OP.WRITE, 1, 1);
   renewLinks(world.device, clock);
   world.tick(10);
-  expect([write.errno, world.said]).toEqual([110, ['no answer within 8000 ms']]);
+  expect([write.errno, world.said]).toEqual([110, ['no response within 8000 ms']]);
   world.fenced(0);
   clock.advance(PAUSE_MS);
   expect(world.asked).toEqual(['connect 0']);

@@ -33,13 +33,13 @@ describe('a remote device', () => {
     const world = new RemoteWorld();
     expect(world.device.trouble).toBeNull();
     world.wire().link.closed('gone');
-    expect(world.device.trouble).toBe('not connected to its server');
+    expect(world.device.trouble).toBe('not connected to the remote server');
     world.fenced(0);
     world.connect(0);
     expect(world.device.trouble).toBeNull();
     world.submit(REQ_OP.WRITE, 3, 1);
     world.tick(9);
-    expect(world.device.trouble).toBe('no answer within 8000 ms');
+    expect(world.device.trouble).toBe('no response within 8000 ms');
   });
 
   it('asks at once that what was there before it is kept, and until then a lost connection is a loss', () => {

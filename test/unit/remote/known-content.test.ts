@@ -122,7 +122,7 @@ describe('a remote device whose server comes back', () => {
     expect(comeBack(world)).toBe(ERRNO.ENOTCONN);
     expect([world.device.isStale, world.said.at(-1)]).toEqual([
       true,
-      'it does not hold what it acknowledged as flushed: another server, or another content',
+      'the export no longer has data that it acknowledged as flushed (the server or its contents were replaced)',
     ]);
   });
 

@@ -110,7 +110,7 @@ describe('Prng', () => {
     for (let i = 0; i < 100; i += 1) expect(prng.below(1)).toBe(0);
     expect(prng.below(2 ** 32)).toBeLessThan(2 ** 32);
     expect(() => prng.below(0)).toThrow('prng bound outside 1..2^32');
-    expect(() => prng.pick([])).toThrow('prng pick from nothing');
+    expect(() => prng.pick([])).toThrow('prng: cannot pick from an empty list');
     expect(() => new Prng(-1)).toThrow('not a safe integer');
   });
 });

@@ -53,7 +53,7 @@ describe('words', () => {
 
   it('refuses what no line can hold', () => {
     expect(() => escapeWord('')).toThrow('a device path is empty');
-    expect(() => escapeWord('a\nb')).toThrow('has a line break');
+    expect(() => escapeWord('a\nb')).toThrow('contains a line break');
   });
 });
 
@@ -65,15 +65,18 @@ describe('buildTable', () => {
   const devices = { disk, blocks, readOnly };
 
   it.each([
-    ['0 65 linear disk 0', 'line 1: disk has 64 sectors, too small for 65 sectors from 0 on'],
+    [
+      '0 65 linear disk 0',
+      'line 1: disk is too small: it has 64 sectors, but the target needs 65 sectors starting at sector 0',
+    ],
     [
       '0 8 zero\n8 60 linear disk 5',
-      'line 2: disk has 64 sectors, too small for 60 sectors from 5',
+      'line 2: disk is too small: it has 64 sectors, but the target needs 60 sectors starting at sector 5',
     ],
     ['0 8 linear readOnly 0', 'line 1: readOnly is read-only'],
     [
       '0 8 linear blocks 4',
-      'line 1: blocks has blocks of 4096 bytes, start sector 4 is inside one',
+      'line 1: start sector 4 is not aligned to the 4096-byte logical block size of blocks',
     ],
     ['0 9 zero\n9 8 linear blocks 0', 'line 1: start and length must be multiples of 8 sectors'],
     ['0 12 linear blocks 0', 'line 1: start and length must be multiples of 8 sectors'],

@@ -72,7 +72,8 @@ describe('striped', () => {
     const a = new MemoryDevice({ loop, sectors: SECTORS, limits });
     const map = () => mapDevice('0 24 striped 1 12 a 0', { loop, devices: { a } });
     expect(map).toThrow(
-      'table line 1: the chunk size of 12 sectors is no multiple of the 8 sectors',
+      'table line 1: the chunk size (12 sectors) is not a multiple of the largest ' +
+        'logical block size of the underlying devices (8 sectors)',
     );
   });
 });
@@ -236,7 +237,7 @@ describe('dust', () => {
 
   it('counts blocks from the start of the device below, as the kernel does', async () => {
     const { bench, say } = setUp('0 48 dust a 16 1024');
-    expect(() => say('addbadblock', '7')).toThrow('block 7: the blocks are 8 to 31');
+    expect(() => say('addbadblock', '7')).toThrow('block 7 is out of range (8 to 31)');
     say('addbadblock', '9');
     say('enable');
     await bench.expect(0, 'a READ before it', read(0));
@@ -259,13 +260,13 @@ describe('dust', () => {
 
   it.each([
     [['addbadblock'], 'addbadblock takes one block number'],
-    [['addbadblock', '32'], 'block 32: the blocks are 0 to 31'],
-    [['addbadblock', '3k'], 'the block is "3k"'],
-    [['addbadblock', '3', '256'], 'the writes to fail are 256, at most 255 can be'],
+    [['addbadblock', '32'], 'block 32 is out of range (0 to 31)'],
+    [['addbadblock', '3k'], 'the block number must be a whole number of sectors, got "3k"'],
+    [['addbadblock', '3', '256'], 'the write fail count must be at most 255, got 256'],
     [['addbadblock', '5'], 'block 5 already in badblocklist'],
     [['removebadblock', '6'], 'block 6 not found in badblocklist'],
-    [['enable', 'now'], 'enable takes no argument, there are 1'],
-    [['explode'], 'unknown message "explode" for dust, known are addbadblock'],
+    [['enable', 'now'], 'enable takes no arguments, got 1'],
+    [['explode'], 'unknown message "explode" for dust (known: addbadblock'],
   ])('refuses %j', (words, message) => {
     const { say } = setUp(TABLE);
     say('addbadblock', '5');

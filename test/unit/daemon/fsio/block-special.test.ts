@@ -61,7 +61,7 @@ describeAsRoot('a loop device', () => {
     runProgram('mknod', node, 'b', String(rdev >> 8), String(rdev & 0xff));
     await expect(checkDistinct([path, node])).rejects.toMatchObject({ code: 'same-file' });
     const device = await openFileDevice(path, options);
-    const message = `${node} is in use by this daemon already as ${path}`;
+    const message = `${node} is already in use by this daemon as ${path}`;
     await expect(openFileDevice(node, options)).rejects.toMatchObject({ code: 'busy', message });
     await device.close();
   });
@@ -72,7 +72,7 @@ describeAsRoot('a loop device', () => {
     fs.mkdirSync(mount);
     runProgram('mount', path, mount);
     try {
-      const sentence = `${path} is in use by the system, as a mounted file system for example`;
+      const sentence = `${path} is in use by the system, for example as a mounted filesystem`;
       const refusal = { code: 'busy', message: sentence };
       await expect(openFileDevice(path, options)).rejects.toMatchObject(refusal);
     } finally {

@@ -49,8 +49,8 @@ describe('openFileDevice refuses', () => {
   ])('a new file below a folder that is in memory: %s', async (where, folder) => {
     const path = join(where, `dmio-test-${process.pid}.img`);
     fs.symlinkSync('/dev/shm', at('lib'));
-    const how = 'check the name, or make the file yourself first';
-    const sentence = `${path} does not exist, and no leg file is made below ${folder}: ${how}`;
+    const how = 'Check the path, or create the file yourself first';
+    const sentence = `${path} does not exist, and dmiod does not create leg files under ${folder}. ${how}`;
     try {
       await expectRefused('missing', sentence, path, CREATE);
       expect(fs.existsSync(path)).toBe(false);
@@ -63,8 +63,8 @@ describe('openFileDevice refuses', () => {
   it.each(['10.0.0.5:10809', 'backup:10809', '[::1]:10809', 'nbd:localhost:10809'])(
     'a new file called %s, which was to be a server',
     async (name) => {
-      const how = 'an NBD server is written nbd://HOST:PORT/NAME';
-      const sentence = `${at(name)} does not exist, and no file is made under a name that reads as HOST:PORT: ${how}`;
+      const how = 'For an NBD server, use nbd://HOST:PORT/NAME';
+      const sentence = `${at(name)} does not exist, and dmiod does not create a file whose name looks like HOST:PORT. ${how}`;
       await expectRefused('missing', sentence, at(name), CREATE);
       await (await openFileDevice(makeFile(name), CREATE)).close();
     },
@@ -77,7 +77,9 @@ describe('openFileDevice refuses', () => {
     const { uid } = fs.lstatSync(at('linked'));
     if (isRoot) fs.lchownSync(at('linked'), 4711, 4711);
     const [path, theirs] = [at('linked/leg.img'), isRoot ? 4711 : uid];
-    const sentence = `${path} is not opened: ${at('linked')} is a symbolic link of another user (${theirs}); name what it leads to`;
+    const sentence =
+      `${path} cannot be opened safely: ${at('linked')} is a symbolic link owned by ` +
+      `another user (uid ${theirs}). Specify the target of the link instead`;
     const refusal = { code: 'permission', message: sentence };
     await expect(placeOf(path, theirs + 1)).rejects.toMatchObject(refusal);
     // Only root can give a link to somebody else.
@@ -89,7 +91,7 @@ describe('openFileDevice refuses', () => {
     const readOnly = { ...CREATE, readOnly: true };
     await expectRefused('missing', `${at('unread')} does not exist`, at('unread'), readOnly);
     fs.symlinkSync(at('nothing'), at('dangling'));
-    const sentence = 'is a symbolic link to nothing, or was made by somebody else just now';
+    const sentence = 'is a dangling symbolic link, or was just created by another process';
     await expectRefused('failed', `${at('dangling')} ${sentence}`, at('dangling'), CREATE);
     expect([at('unread'), at('nothing')].map((path) => fs.existsSync(path))).toEqual([
       false,
@@ -100,7 +102,7 @@ describe('openFileDevice refuses', () => {
   it('a file of another user', async () => {
     const path = makeFile('private');
     fs.chmodSync(path, 0);
-    const sentence = `${path} may not be opened: permission denied`;
+    const sentence = `${path} cannot be opened: permission denied`;
     if (isRoot) process.seteuid?.(65534);
     try {
       await expectRefused('permission', sentence, path);
@@ -131,9 +133,9 @@ describe('openFileDevice refuses', () => {
     fs.symlinkSync(path, at('symbolic'));
     fs.linkSync(path, at('hard'));
     const device = await openFileDevice(path, WRITE);
-    await expectRefused('busy', `${path} is in use by this daemon already`, path);
+    await expectRefused('busy', `${path} is already in use by this daemon`, path);
     for (const name of ['symbolic', 'hard']) {
-      const sentence = `${at(name)} is in use by this daemon already as ${path}`;
+      const sentence = `${at(name)} is already in use by this daemon as ${path}`;
       await expectRefused('busy', sentence, at(name), CREATE);
     }
     await device.close();
@@ -191,7 +193,7 @@ describeAsRoot('a read-only file system', () => {
     try {
       fs.writeFileSync(path, Buffer.alloc(4096));
       runProgram('mount', '-o', 'remount,ro', mount);
-      const words = 'is read-only, or on a read-only file system';
+      const words = 'is read-only, or on a read-only filesystem';
       await expectRefused('read-only', `${path} ${words}`, path);
       await expectRefused('read-only', `${other} ${words}`, other, CREATE);
       const device = await openFileDevice(path, { ...WRITE, readOnly: true });
