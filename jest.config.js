@@ -26,14 +26,14 @@ const toExclusions = (names) => toPatterns(names).map((files) => `!${files}`);
  * clients as processes, and tests that take minutes. `npm test` runs every other file, including new ones.
  */
 const SLOW = [
-  'check',
+  'repository/static-checks',
   'cluster/*',
-  'commands/late-below',
-  'commands/lost-files',
-  'commands/lost-first',
+  'commands/stacked-unavailable',
+  'commands/damaged-leg-files',
+  'commands/missing-first-leg',
   'commands/remote-legs',
   'commands/remove-busy',
-  'commands/rotten-files',
+  'commands/bit-rot',
   'conformance/remote',
   'fuzz/*',
   'integration/*',
@@ -41,10 +41,10 @@ const SLOW = [
   'page/*',
   'perf/*',
   'sim/main',
-  'sim/planted',
-  'sim/small',
+  'sim/mutants',
+  'sim/exhaustive',
   'sim/swarm',
-  'unit/mirror/guard-changes',
+  'unit/mirror/rollback-guard-changes',
 ];
 
 /** The files among those that `npm test` runs anyway, so that it covers a real daemon process. */
@@ -78,7 +78,7 @@ const project = {
   testPathIgnorePatterns: ['/node_modules/', '<rootDir>/dist/test/vm/'],
   testEnvironment: '<rootDir>/dist/test/support/environment.js',
   transform: {},
-  // The engine that test daemons use; see test/support/programs.ts.
+  // The engine that test daemons use; see test/support/process/programs.ts.
   globals: { TEST_ENGINE: 'auto' },
 };
 
@@ -88,7 +88,7 @@ const run = {
   maxWorkers: 3,
   // The cost of fork() grows with the parent's memory: with 300 MB per worker, `npm test` took a quarter longer.
   workerIdleMemoryLimit: '100MB',
-  testSequencer: '<rootDir>/dist/test/support/longest-first.js',
+  testSequencer: '<rootDir>/dist/test/support/util/longest-first-sequencer.js',
   // This only catches hangs. It is generous because the machine may be busy.
   testTimeout: 240_000,
   // Without this, Jest exits before it creates the reporters. The closing-line reporter fails a run without tests.

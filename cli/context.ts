@@ -8,7 +8,7 @@ import { isLegUri, legNameError } from '../core/control/leg-name.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../core/control/messages.ts';
 import { ON_PEER_LOSS } from '../core/control/on-peer-loss.ts';
 import { reflow } from '../core/control/reflow.ts';
-import { call, Connection } from './client.ts';
+import { call, Connection } from './client/connection.ts';
 
 export const DEFAULT_CONTROL = '/run/dmiod/control.sock';
 

@@ -3,7 +3,7 @@ import { Command, CommanderError } from 'commander';
 import { ControlError, EXIT, oneLine } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
 import { reflow } from '../core/control/reflow.ts';
-import { adviceOn } from './advice.ts';
+import { adviceOn } from './help/suggestions.ts';
 import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
 import { addAttach } from './commands/attach.ts';
@@ -28,7 +28,7 @@ import {
   addStats,
   addTable,
   addTargets,
-} from './commands/questions.ts';
+} from './commands/simple-commands.ts';
 import { addReload } from './commands/reload.ts';
 import { addRemove } from './commands/remove.ts';
 import { addResync } from './commands/resync.ts';

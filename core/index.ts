@@ -22,7 +22,7 @@ export {
   dmIoSync,
   dmIoSyncBvec,
   dmIoSyncVm,
-} from './dm-io/seed.ts';
+} from './dm-io/kernel-api.ts';
 export { DmIoServices, MAX_PAGES, READ, REQUESTS_PER_PAGE, WRITE } from './dm-io/services.ts';
 export type { DmIoRoutine, Rw } from './dm-io/services.ts';
 export type { DmIoSyncResult } from './dm-io/wait.ts';

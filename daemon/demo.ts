@@ -1,12 +1,12 @@
 /** `npm start`: a mirror of two files under ./var, served until Ctrl-C; kept from start to start. */
 import { relative, resolve } from 'node:path';
 import { ControlError, EXIT, oneLine } from '../core/control/error.ts';
-import { Daemon } from './daemon.ts';
-import { DEFAULT_RETURN } from './devices/leg-return.ts';
-import type { DeviceRequest } from './devices/request.ts';
-import { makeFolder } from './make-folder.ts';
-import { openLog } from './log.ts';
-import { runUntilStopped, Signals, stopOnDefect } from './run.ts';
+import { Daemon } from './service/daemon.ts';
+import { DEFAULT_RETURN } from './devices/manage/auto-re-add.ts';
+import type { DeviceRequest } from './devices/create/spec.ts';
+import { makeFolder } from './os/mkdir.ts';
+import { openLog } from './log/log.ts';
+import { runUntilStopped, Signals, stopOnDefect } from './service/process.ts';
 
 const NAME = 'demo';
 const SIZE_BYTES = 1024 ** 3;

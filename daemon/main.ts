@@ -1,8 +1,8 @@
 #!/usr/bin/env node
 /** `dmiod`. The daemon's own modules are loaded when the process is as it shall be. */
 import { writeFileSync } from 'node:fs';
-import { startPrepared } from './io-flusher.ts';
-import { reasonOf } from './system-error.ts';
+import { startPrepared } from './os/io-flusher.ts';
+import { reasonOf } from './os/system-error.ts';
 
 try {
   startPrepared();
@@ -12,6 +12,6 @@ try {
 }
 // For `ps`, `top` and `systemctl status`: Node.js 24 calls its processes MainThread.
 writeFileSync('/proc/self/comm', 'dmiod');
-const { main } = await import('./dmiod.ts');
+const { main } = await import('./service/command-line.ts');
 // Timers and sockets of what was cut short must not keep the process.
 process.exit(await main());

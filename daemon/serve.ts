@@ -5,18 +5,18 @@ import { ControlError } from '../core/control/error.ts';
 import { warningOf } from '../core/control/status.ts';
 import { absoluteLeg, fromFolder } from './config/load.ts';
 import { missingFor, TLS_WORDS, type NetworkSettings } from './config/network.ts';
-import { Daemon } from './daemon.ts';
-import type { Settings } from './daemon.ts';
+import { Daemon } from './service/daemon.ts';
+import type { Settings } from './service/daemon.ts';
 import { notInSyncOf } from './devices/close.ts';
-import { DEFAULT_RETURN } from './devices/leg-return.ts';
-import type { DeviceRequest } from './devices/request.ts';
-import { socketPathError, takeListenFds } from './listen.ts';
-import { openLog } from './log.ts';
-import { LogSink, unblockedStderr } from './log-sink.ts';
+import { DEFAULT_RETURN } from './devices/manage/auto-re-add.ts';
+import type { DeviceRequest } from './devices/create/spec.ts';
+import { socketPathError, takeListenFds } from './net/listen.ts';
+import { openLog } from './log/log.ts';
+import { LogSink, unblockedStderr } from './log/sink.ts';
 import { ruleError } from './net/access.ts';
 import type { ListenAddress } from './net/address.ts';
-import { runUntilStopped, Signals, stopOnDefect } from './run.ts';
-import { ENGINES, type Engine } from './engine.ts';
+import { runUntilStopped, Signals, stopOnDefect } from './service/process.ts';
+import { ENGINES, type Engine } from './uring/select-engine.ts';
 
 export interface ServeOptions {
   readonly mirror?: readonly string[];

@@ -1,10 +1,10 @@
 import { Argument } from 'commander';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { SCRIPTS, SHELLS, wordsAfter } from '../completion.ts';
-import type { Shell } from '../completion.ts';
+import { SCRIPTS, SHELLS, wordsAfter } from '../help/completion.ts';
+import type { Shell } from '../help/completion.ts';
 import { Context, withExample } from '../context.ts';
-import { manualOf } from '../manual.ts';
+import { manualOf } from '../help/man-page.ts';
 
 export function addCompletion(program: Command): void {
   const command = program

@@ -2,7 +2,7 @@ import type { Command } from 'commander';
 import { Context, withExample } from '../context.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { columns } from '../text.ts';
+import { columns } from '../format/text.ts';
 
 export function addDoctor(program: Command): void {
   const command = program
@@ -19,7 +19,7 @@ export function addDoctor(program: Command): void {
   command.action(async () => {
     const context = new Context(command);
     // The daemon's own eyes, in this process: it works when no daemon does.
-    const { examineMachine } = await import('../../daemon/doctor.ts');
+    const { examineMachine } = await import('../../daemon/tools/doctor.ts');
     const checks = [...(await examineMachine()), await daemonCheck(context)];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
       SIGNS[verdict],

@@ -1,7 +1,7 @@
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { Context, countOption, withExample } from '../context.ts';
-import { eventLine } from '../format-upkeep.ts';
+import { eventLine } from '../format/scrub-resync.ts';
 
 interface EventsOptions {
   follow?: boolean;

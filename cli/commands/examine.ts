@@ -3,7 +3,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { lowerNameOf } from '../../core/control/leg-name.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, withExample } from '../context.ts';
-import { columns } from '../text.ts';
+import { columns } from '../format/text.ts';
 
 export function addExamine(program: Command): void {
   const command = program
@@ -32,7 +32,7 @@ export function addExamine(program: Command): void {
     const context = new Context(command);
     const leg = absoluteLeg(given);
     const place = await placeOf(context, leg);
-    const { examineLeg } = await import('../../daemon/examine.ts');
+    const { examineLeg } = await import('../../daemon/tools/examine.ts');
     const { description, facts, legs, problem } = await examineLeg(leg, place);
     const heading = ['', 'Leg states recorded in this superblock:'];
     const lines = [...columns(facts), ...heading, ...columns(legs, '  ')];

@@ -3,7 +3,7 @@ import type { LegAddReport, LegReport } from '../../core/control/status.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, knownLeg, withExample } from '../context.ts';
-import { safetyOf } from '../safety.ts';
+import { safetyOf } from '../format/health.ts';
 
 interface NewLegOptions {
   writeMostly?: boolean;

@@ -4,8 +4,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { alertsOf, mailOf } from '../alerts.ts';
-import type { Alert } from '../alerts.ts';
+import { alertsOf, mailOf } from '../monitor/alerts.ts';
+import type { Alert } from '../monitor/alerts.ts';
 import { Context, withExample } from '../context.ts';
 
 interface MonitorOptions {

@@ -1,10 +1,10 @@
 import type { Command } from 'commander';
 import { oneLine } from '../../core/control/error.ts';
 import type { Pair, PairSide } from '../../core/control/pair.ts';
-import { shellWord } from '../../core/control/shell-word.ts';
+import { shellWord } from '../../core/control/shell-quote.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { Context, withExample } from '../context.ts';
-import { columns } from '../text.ts';
+import { columns } from '../format/text.ts';
 
 export function addPair(program: Command): void {
   const command = program

@@ -1,5 +1,5 @@
 import type { Command } from 'commander';
-import { shellWord } from '../../core/control/shell-word.ts';
+import { shellWord } from '../../core/control/shell-quote.ts';
 import { warningOf } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { Context, withExample } from '../context.ts';

@@ -2,11 +2,11 @@ import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
-import { shellWord } from '../../core/control/shell-word.ts';
+import { shellWord } from '../../core/control/shell-quote.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { Context, sizeOption, withExample } from '../context.ts';
-import { showUntilCopied } from '../progress.ts';
+import { showUntilCopied } from '../terminal/progress.ts';
 
 /** A leg's metadata takes at most so much of its new room. */
 const METADATA_SHARE = 0.01;

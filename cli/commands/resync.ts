@@ -1,7 +1,7 @@
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { Context, sizeOption, withExample } from '../context.ts';
-import { resyncLines } from '../format-upkeep.ts';
+import { resyncLines } from '../format/scrub-resync.ts';
 
 interface ResyncOptions {
   pause?: boolean;

@@ -1,13 +1,13 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
-import { wholeLegs } from '../../core/control/safety.ts';
+import { wholeLegs } from '../../core/control/redundancy.ts';
 import type { ScrubReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, withExample } from '../context.ts';
-import { differenceText, scrubLines, scrubProgress } from '../format-upkeep.ts';
-import { isShown } from '../progress.ts';
-import { ProgressLine } from '../screen.ts';
+import { differenceText, scrubLines, scrubProgress } from '../format/scrub-resync.ts';
+import { isShown } from '../terminal/progress.ts';
+import { ProgressLine } from '../terminal/screen.ts';
 
 interface ScrubOptions {
   repair?: boolean;

@@ -1,11 +1,11 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { coloured } from '../colour.ts';
+import { coloured } from '../terminal/color.ts';
 import { Context, intervalOption, withExample } from '../context.ts';
-import { checkExit, checkLines, dmLines, statusLines } from '../format.ts';
-import { isTerminal, Screen, wrapped } from '../screen.ts';
-import { plainText } from '../text.ts';
+import { checkExit, checkLines, dmLines, statusLines } from '../format/status.ts';
+import { isTerminal, Screen, wrapped } from '../terminal/screen.ts';
+import { plainText } from '../format/text.ts';
 
 interface StatusOptions {
   dm?: boolean;

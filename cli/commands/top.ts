@@ -2,15 +2,15 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import type { StatsReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import type { Connection } from '../client.ts';
-import { coloured } from '../colour.ts';
+import type { Connection } from '../client/connection.ts';
+import { coloured } from '../terminal/color.ts';
 import { Context, countOption, intervalOption, withExample } from '../context.ts';
-import { countsSince, topLines } from '../format-stats.ts';
-import type { Seen } from '../format-top.ts';
-import { FIRST_VIEW, pressed, remembered, topFrame } from '../format-top.ts';
-import type { Size } from '../screen.ts';
-import { isTerminal, rampOf, Screen, sizeOf } from '../screen.ts';
-import type { Line } from '../text.ts';
+import { countsSince, topLines } from '../format/stats.ts';
+import type { Seen } from '../format/top.ts';
+import { FIRST_VIEW, pressed, remembered, topFrame } from '../format/top.ts';
+import type { Size } from '../terminal/screen.ts';
+import { isTerminal, rampOf, Screen, sizeOf } from '../terminal/screen.ts';
+import type { Line } from '../format/text.ts';
 
 interface TopOptions {
   interval: number;

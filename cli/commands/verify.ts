@@ -3,9 +3,9 @@ import { ControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { absoluteLeg, Context, withExample } from '../context.ts';
-import { isShown } from '../progress.ts';
-import { ProgressLine } from '../screen.ts';
-import { progressBar } from '../text.ts';
+import { isShown } from '../terminal/progress.ts';
+import { ProgressLine } from '../terminal/screen.ts';
+import { progressBar } from '../format/text.ts';
 import { placeOf } from './examine.ts';
 
 /** Ranges that people are shown. */
@@ -32,7 +32,7 @@ export function addVerify(program: Command): void {
     const context = new Context(command);
     const leg = absoluteLeg(given);
     const place = await placeOf(context, leg);
-    const { verifyLeg } = await import('../../daemon/verify.ts');
+    const { verifyLeg } = await import('../../daemon/tools/verify.ts');
     const line = isShown(context) ? new ProgressLine() : null;
     const report = await verifyLeg(leg, place, (done, total) => {
       line?.show(

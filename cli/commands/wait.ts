@@ -2,7 +2,7 @@ import type { Command } from 'commander';
 import { InvalidArgumentError } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { Context, countOption, withExample } from '../context.ts';
-import { callShown } from '../progress.ts';
+import { callShown } from '../terminal/progress.ts';
 
 interface WaitOptions {
   started?: boolean;

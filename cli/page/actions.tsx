@@ -1,6 +1,6 @@
 /** What can be done about a device. Each is a command of `dmio`, which is shown before it is run. */
 import { useEffect, useRef, useState } from 'preact/hooks';
-import { shellWord } from '../../core/control/shell-word.ts';
+import { shellWord } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { dmio } from './cockpit.ts';
 

@@ -3,7 +3,7 @@ import { useEffect, useRef } from 'preact/hooks';
 import uPlot from 'uplot';
 import { formatBytes } from '../../core/base/units.ts';
 import type { HistoryReport, IoHistory } from '../../core/control/status.ts';
-import { timeText } from '../format-stats.ts';
+import { timeText } from '../format/stats.ts';
 
 /** Told apart also by who does not see colours: the order of the legend is that of the legs. */
 const COLOURS = ['--line-0', '--line-1', '--line-2', '--line-3'];

@@ -1,6 +1,6 @@
 /** The daemon, through the session that the user has with Cockpit. */
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
-import { Calls } from '../calls.ts';
+import { Calls } from '../client/pending-calls.ts';
 
 /** The little of Cockpit's base1/cockpit.js that is used here. */
 interface Channel {

@@ -8,9 +8,9 @@ import type {
   LegStatus,
   ResyncStatus,
 } from '../../core/control/status.ts';
-import { timeText } from '../format-stats.ts';
-import { safetyOf } from '../safety.ts';
-import { byNumber, progressParts } from '../text.ts';
+import { timeText } from '../format/stats.ts';
+import { safetyOf } from '../format/health.ts';
+import { byNumber, progressParts } from '../format/text.ts';
 import { Actions, actionsOfLeg } from './actions.tsx';
 import { Details } from './details.tsx';
 

@@ -2,12 +2,12 @@
 import { render } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
-import { safetyLines, summarizedDevices } from '../safety.ts';
+import { safetyLines, summarizedDevices } from '../format/health.ts';
 import { Daemon } from './cockpit.ts';
 import { Device } from './device.tsx';
 import { SharedPoll } from './shared-poll.ts';
 import { followStyle } from './style.ts';
-import { plainText } from '../text.ts';
+import { plainText } from '../format/text.ts';
 
 interface News {
   readonly devices: readonly DeviceStatus[] | null;

@@ -1,4 +1,4 @@
-/** The regions of a device as a picture: core/mirror/heat.ts has the letters. */
+/** The regions of a device as a picture: core/mirror/status-map.ts has the letters. */
 const ROWS = 8;
 
 const KINDS: readonly (readonly [letter: string, kind: string, words: string])[] = [

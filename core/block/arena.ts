@@ -1,7 +1,7 @@
 import { assert } from '../base/assert.ts';
 import { isPowerOfTwo, PAGE_SIZE } from '../base/units.ts';
 import type { Completion, Loop } from './loop.ts';
-import { SetAside } from './set-aside.ts';
+import { SetAside } from './quarantine.ts';
 
 /** Who waits for a slot. */
 export interface SlotOwner {

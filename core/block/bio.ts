@@ -1,5 +1,5 @@
 import { REQ_FLAG, REQ_OP, type ReqOp } from './op.ts';
-import type { Loan } from './loan.ts';
+import type { Loan } from './buffer-ref.ts';
 import type { Completion } from './loop.ts';
 
 /** A piece of memory: `length` bytes of `page` from `offset` on. */

@@ -4,7 +4,7 @@ import type { Bio } from './bio.ts';
 import type { QueueLimits } from './limits.ts';
 import type { Loop } from './loop.ts';
 import { isWriteOp, REQ_OP } from './op.ts';
-import type { Mapped } from './run.ts';
+import type { Mapped } from './extent.ts';
 
 /**
  * Anything that takes bios: an engine's file, a target, a simulated disk.

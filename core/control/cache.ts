@@ -1,5 +1,5 @@
 /** How a leg's data goes through the page cache, in words: `none`, or `LEG=none` for one leg. */
-import { valuesOfLegs, type LegSetting } from './leg-words.ts';
+import { valuesOfLegs, type LegSetting } from './leg-settings.ts';
 
 /** `none` is O_DIRECT: an acknowledged write is with the disk. `writeback` is the page cache. */
 export const CACHE_MODES = ['none', 'writeback'] as const;

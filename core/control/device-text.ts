@@ -1,6 +1,6 @@
 /** The catalog of texts that say why a device has failed or needs attention. */
 import type { ScrubFailure } from '../base/reasons.ts';
-import { shellWord } from './shell-word.ts';
+import { shellWord } from './shell-quote.ts';
 import type { DeviceReason, DeviceStatus } from './status.ts';
 
 /** Returns the `reason` and `cause` keys of the status of the device `name`. */

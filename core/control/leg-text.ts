@@ -1,6 +1,6 @@
 /** The catalog of texts about a leg: why it is in its state, and how it can return to the mirror. */
 import type { LegReason } from '../base/reasons.ts';
-import { shellWord } from './shell-word.ts';
+import { shellWord } from './shell-quote.ts';
 import type { LegRecovery, LegStatus, ReAddAttempts } from './status.ts';
 
 /** Returns the `reason` and `cause` keys of a leg's status. */

@@ -3,7 +3,7 @@
  * `timeout=` in the URI of an export says it for that leg.
  */
 import { isLegUri, lowerNameOf } from './leg-name.ts';
-import { parseLegWord, valuesOfLegs, type LegSetting } from './leg-words.ts';
+import { parseLegWord, valuesOfLegs, type LegSetting } from './leg-settings.ts';
 
 const MAX_SECONDS = 86_400;
 /**

@@ -1,5 +1,5 @@
-/** What a mirror does when it loses a leg that another host could start from (core/mirror/hold.ts). */
-import { shellWord } from './shell-word.ts';
+/** What a mirror does when it loses a leg that another host could start from (core/mirror/legs/fencing.ts). */
+import { shellWord } from './shell-quote.ts';
 
 export const ON_PEER_LOSS = ['continue', 'wait-for-fence', 'wait'] as const;
 export type OnPeerLoss = (typeof ON_PEER_LOSS)[number];

@@ -178,7 +178,7 @@ export interface DeviceStatus {
   readonly resync: ResyncStatus | null;
   /** Null when none has run. */
   readonly scrub: ScrubStatus | null;
-  /** One letter for so many regions, if it was asked for: x ? d . (core/mirror/heat.ts). */
+  /** One letter for so many regions, if it was asked for: x ? d . (core/mirror/status-map.ts). */
   readonly regionMap: string | null;
   readonly legs: readonly LegStatus[];
   /** Why it is `failed` or `degraded`, in words; null when there is nothing to say. */

@@ -4,7 +4,7 @@ import { Pool } from '../base/pool.ts';
 import { Ring } from '../base/ring.ts';
 import { bytesOfSectors, SECTOR_SIZE } from '../base/units.ts';
 import { Bio, type BioVec } from '../block/bio.ts';
-import { Loan } from '../block/loan.ts';
+import { Loan } from '../block/buffer-ref.ts';
 import type { Loop } from '../block/loop.ts';
 import { hasData, isWriteOp, REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import type { BlockDevice } from '../block/device.ts';

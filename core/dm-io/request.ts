@@ -1,7 +1,7 @@
 import { assert } from '../base/assert.ts';
 import { ErrorBits, MAX_REGIONS } from '../base/error-bits.ts';
 import type { BlockDevice } from '../block/device.ts';
-import { Loan } from '../block/loan.ts';
+import { Loan } from '../block/buffer-ref.ts';
 import type { Completion } from '../block/loop.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { DmIoMemory } from './memory.ts';

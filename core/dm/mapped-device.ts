@@ -8,7 +8,7 @@ import type { BlockDevice, DistantDevice } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Completion, Loop } from '../block/loop.ts';
 import { hasData, REQ_OP } from '../block/op.ts';
-import { RUN, type Run } from '../block/run.ts';
+import { RUN, type Run } from '../block/extent.ts';
 import type { Table, TableEntry } from './table.ts';
 import type { Target } from './target.ts';
 

@@ -4,7 +4,7 @@ import type { BlockDevice } from '../block/device.ts';
 import { stackLimits } from '../block/limits.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
-import { RUN, type Run } from '../block/run.ts';
+import { RUN, type Run } from '../block/extent.ts';
 import { escapeWord, parseSectors } from './args.ts';
 import { LinearRoute, Remapper } from './remap.ts';
 import { TableError } from './target.ts';

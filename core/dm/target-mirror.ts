@@ -1,5 +1,5 @@
 import { isPowerOfTwo, SECTOR_SIZE, sectorsCeil } from '../base/units.ts';
-import { diskLogBytes } from '../mirror/durable/kernel-log-bytes.ts';
+import { diskLogBytes } from '../mirror/bitmap/dm-log-format.ts';
 import type { BlockDevice } from '../block/device.ts';
 import { escapeWord, parseCount, parseSectors, splitWords } from './args.ts';
 import { TableError } from './target.ts';

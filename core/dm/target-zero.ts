@@ -4,7 +4,7 @@ import type { Bio } from '../block/bio.ts';
 import { DEFAULT_LIMITS } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
 import { REQ_OP } from '../block/op.ts';
-import { RUN, type Run } from '../block/run.ts';
+import { RUN, type Run } from '../block/extent.ts';
 import { TableError } from './target.ts';
 import type { Target, TargetType } from './target.ts';
 

@@ -3,7 +3,7 @@ import type { Bio } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
-import type { Mapped } from '../block/run.ts';
+import type { Mapped } from '../block/extent.ts';
 
 /** A table or a target argument that cannot be: one sentence for the user. */
 export class TableError extends Error {

@@ -2,8 +2,8 @@ import { assert } from '../base/assert.ts';
 import { bytesOfSectors, sectorsCeil, sectorsFloor } from '../base/units.ts';
 import type { Arena } from '../block/arena.ts';
 import type { BlockDevice } from '../block/device.ts';
-import { Run, RUN } from '../block/run.ts';
-import type { Agreement } from '../nbd/agreement.ts';
+import { Run, RUN } from '../block/extent.ts';
+import type { Agreement } from '../nbd/negotiated.ts';
 import {
   chunkHeaderBytes,
   ChunkHeader,
@@ -19,7 +19,7 @@ import {
 import { CHUNK_FLAG, COMMAND_FLAG } from '../nbd/proto.ts';
 import { readU64 } from '../nbd/wire.ts';
 import type { Export } from './export.ts';
-import { FAULT } from './faults.ts';
+import { FAULT } from './rejections.ts';
 import { STATUS_BYTES, type Request } from './request.ts';
 import { isInside } from './validate.ts';
 

@@ -7,7 +7,7 @@ import { CONTEXT, LIMIT, TRANSMISSION_FLAG } from '../nbd/proto.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
 import type { IoStats } from '../stats/io-stats.ts';
 import type { ServedExport } from './served-export.ts';
-import { ZeroingPace } from './pieces.ts';
+import { ZeroingPace } from './bio-sizing.ts';
 import { Suspension } from './suspension.ts';
 
 /** An export that cannot be: one sentence for the user. */

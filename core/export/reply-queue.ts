@@ -16,8 +16,8 @@ import { nbdErrorOf } from '../nbd/errno.ts';
 import { CHUNK, CHUNK_FLAG, COMMAND, SIZE } from '../nbd/proto.ts';
 import { writeSimpleReply, writeU64 } from '../nbd/wire.ts';
 import type { Request } from './request.ts';
-import { MAX_STRETCHES } from './stretches.ts';
-import { errorText } from './faults.ts';
+import { MAX_STRETCHES } from './read-extents.ts';
+import { errorText } from './rejections.ts';
 
 /** Room of a chunk's header, and of the longest error text behind it. */
 const CHUNK_ROOM = 160;

@@ -9,7 +9,7 @@ import {
 } from '../base/units.ts';
 import { NO_SLOT, type Arena } from '../block/arena.ts';
 import { Bio, type BioOwner } from '../block/bio.ts';
-import { Loan, type Issuer } from '../block/loan.ts';
+import { Loan, type Issuer } from '../block/buffer-ref.ts';
 import { hasData, REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { RangeClaim, type RangeOwner } from '../block/range-lock.ts';
 import { REPLY_STYLE, type ReplyStyle } from '../nbd/chunk.ts';
@@ -17,10 +17,10 @@ import { COMMAND, COMMAND_FLAG, LIMIT } from '../nbd/proto.ts';
 import type { RequestHeader } from '../nbd/wire.ts';
 import { opFlagsOf, opOfType } from './command-op.ts';
 import type { Export } from './export.ts';
-import { CACHE_BYTES, mostSectorsOf, ZEROES } from './pieces.ts';
-import { Stretches } from './stretches.ts';
+import { CACHE_BYTES, mostSectorsOf, ZEROES } from './bio-sizing.ts';
+import { Stretches } from './read-extents.ts';
 import { BlockRange, mergeHead, mergeTail, zeroHead, zeroTail } from './block-range.ts';
-import { FAULT, FAULTS, type Fault } from './faults.ts';
+import { FAULT, FAULTS, type Fault } from './rejections.ts';
 
 /** Memory of a BLOCK_STATUS's reply: two chunks of 64 extents of 16 bytes, and their heads. */
 export const STATUS_BYTES = 4096;

@@ -1,11 +1,11 @@
 import { assert } from '../base/assert.ts';
-import type { Agreement } from '../nbd/agreement.ts';
+import type { Agreement } from '../nbd/negotiated.ts';
 import { REPLY_STYLE } from '../nbd/chunk.ts';
 import { COMMAND, COMMAND_FLAG, LIMIT } from '../nbd/proto.ts';
 import { flagsOf } from '../nbd/transmission.ts';
 import type { RequestHeader } from '../nbd/wire.ts';
 import type { Export } from './export.ts';
-import { FAULT, type Fault } from './faults.ts';
+import { FAULT, type Fault } from './rejections.ts';
 
 /** u64 length and u32 ids: more than there are contexts, so that a wrong list can be named wrong. */
 const MAX_STATUS_PAYLOAD = 8 + 4 * 64;

@@ -1,13 +1,13 @@
 import { assert } from '../base/assert.ts';
-import type { Hold } from './hold.ts';
-import type { LegReach } from './leg-reach.ts';
-import type { LegWatch } from './leg-watch.ts';
-import type { MirrorRecord } from './durable/record.ts';
-import type { MirrorRecorder } from './durable/recorder.ts';
+import type { Hold } from './legs/fencing.ts';
+import type { LegReach } from './legs/heartbeat.ts';
+import type { LegWatch } from './legs/io-accounting.ts';
+import type { MirrorRecord } from './superblock/update.ts';
+import type { MirrorRecorder } from './superblock/store.ts';
 import type { Resync } from './resync/resync.ts';
-import type { DirtyLog } from './durable/dirty-log.ts';
-import type { Scrub } from './resync/scrub.ts';
-import { settleRecord } from './set-parts.ts';
+import type { DirtyLog } from './bitmap/write-intent.ts';
+import type { Scrub } from './scrub/scrub.ts';
+import { settleRecord } from './mirror-init.ts';
 import type { Mirror } from './state.ts';
 
 /** The mirror, and all whose work is to be halted. */

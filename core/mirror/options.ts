@@ -2,12 +2,12 @@ import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { Loop } from '../block/loop.ts';
 import type { IoStats } from '../stats/io-stats.ts';
-import type { LegState, ErrorCounts } from './leg.ts';
-import type { MirrorRecorder } from './durable/recorder.ts';
-import type { RegionBits } from './regions/region-bits.ts';
-import type { RegionLogStart } from './durable/dirty-map.ts';
+import type { LegState, ErrorCounts } from './legs/leg.ts';
+import type { MirrorRecorder } from './superblock/store.ts';
+import type { RegionBits } from './bitmap/bitset.ts';
+import type { RegionLogStart } from './bitmap/store.ts';
 import type { PaceLimits } from './resync/throttle.ts';
-import type { ScrubPlace } from './resync/scrub-report.ts';
+import type { ScrubPlace } from './scrub/scrub-report.ts';
 import type { LegReason } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 
@@ -101,7 +101,7 @@ export interface MirrorOptions {
   readonly onEvent?: (event: MirrorEvent) => void;
 }
 
-/** Without a leg that another host could start from; `wait-for-fence` and `wait` hold clients (hold.ts). */
+/** Without a leg that another host could start from; `wait-for-fence` and `wait` hold clients (legs/fencing.ts). */
 export type OnPeerLoss = 'continue' | 'wait-for-fence' | 'wait';
 
 /** A leg so many times slower than the fastest, for so long. */

@@ -5,22 +5,22 @@ import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
 import type { RangeLock } from '../block/range-lock.ts';
 import type { DmIoClient } from '../dm-io/client.ts';
-import type { FailedSyncs } from './failed-syncs.ts';
-import type { Gaps } from './gaps.ts';
-import type { Commits } from './durable/commit.ts';
-import type { Leg, LegErrorKind } from './leg.ts';
-import type { LostWrites } from './lost-writes.ts';
-import type { PendingWrites } from './regions/pending.ts';
-import type { RegionBits } from './regions/region-bits.ts';
-import type { RegionMarks } from './regions/marks.ts';
-import type { RequestRecord } from './requests.ts';
+import type { FailedSyncs } from './io/pending-flush-errors.ts';
+import type { Gaps } from './legs/bad-blocks.ts';
+import type { Commits } from './superblock/update-queue.ts';
+import type { Leg, LegErrorKind } from './legs/leg.ts';
+import type { LostWrites } from './io/writeback-errors.ts';
+import type { PendingWrites } from './bitmap/pending-writes.ts';
+import type { RegionBits } from './bitmap/bitset.ts';
+import type { RegionMarks } from './bitmap/dirty-state.ts';
+import type { RequestRecord } from './io/request-pool.ts';
 import type { ResyncThrottle } from './resync/throttle.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 
 /**
  * What there is of a mirror: passive. Whatever works on a mirror takes it from here, and imports nothing that works
- * above it; only set.ts, which has all of them, fills it in.
+ * above it; only mirror.ts, which has all of them, fills it in.
  */
 interface State {
   readonly name: string;
@@ -34,7 +34,7 @@ interface State {
   /** Logical block of the set, in sectors: the shortest piece of a read. */
   readonly blockSectors: number;
   readonly limits: QueueLimits;
-  /** In the order of the table. Only membership.ts adds and removes, between requests. */
+  /** In the order of the table. Only legs/membership.ts adds and removes, between requests. */
   readonly legs: Leg[];
   /** Off the list, but not durably: their slots are not free yet. */
   readonly leaving: Leg[];
@@ -115,7 +115,7 @@ interface Works {
   isDirtyDurably(): boolean;
   noteSuccess(): void;
   noteBroken(isFull?: boolean): void;
-  /** The latest write or flush failed on all legs, so the legs are tested periodically (durable/upkeep.ts). */
+  /** The latest write or flush failed on all legs, so the legs are tested periodically (bitmap/idle-timer.ts). */
   readonly needsProbe: boolean;
   /** Members may differ here, and nobody has been told what they hold. */
   putInDoubt(first: number, last: number): void;
@@ -171,7 +171,7 @@ export interface SettleWaiter {
   settled(errno: number): void;
 }
 
-/** Which regions may differ after a crash (dirty-log.ts). */
+/** Which regions may differ after a crash (bitmap/write-intent.ts). */
 interface DirtyLog {
   readonly marks: RegionMarks;
   /** It lies on the legs, with what each of them lacks and their superblocks. */
@@ -200,7 +200,7 @@ export interface ComparedLegs {
   areEqualIn(from: number, end: number): boolean;
 }
 
-/** Who is right where legs differ (sums/sum-judge.ts). */
+/** Who is right where legs differ (checksums/arbiter.ts). */
 export interface Judge {
   /** Reads the sums; the caller's claim is held till it has asked for all that it wants to know. */
   start(legs: ComparedLegs, done: () => void): void;
@@ -215,7 +215,7 @@ export interface SumsWaiter {
   sumsLoaded(): void;
 }
 
-/** What the data's blocks should be (sums/checksums.ts). */
+/** What the data's blocks should be (checksums/checksums.ts). */
 interface Sums {
   /** The cleaner has something to do for sums alone. */
   readonly isDue: boolean;
@@ -260,7 +260,7 @@ export interface MarkWaiter {
   marked(errno: number): void;
 }
 
-/** What an error of a leg means for the leg (leg-errors.ts). */
+/** What an error of a leg means for the leg (legs/errors.ts). */
 interface Faults {
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean;
   failWriter(leg: Leg, fault: WriteFault): boolean;

@@ -1,10 +1,10 @@
 import { bytesOfSectors } from '../base/units.ts';
-import type { Leg, LegErrorKind, LegState, ErrorCounts } from './leg.ts';
+import type { Leg, LegErrorKind, LegState, ErrorCounts } from './legs/leg.ts';
 import type { ResyncProgress } from './resync/resync.ts';
-import { RegionBits } from './regions/region-bits.ts';
-import type { ScrubStatus } from './resync/scrub-report.ts';
-import { errorsOf } from './set-parts.ts';
-import type { MirrorSet } from './set.ts';
+import { RegionBits } from './bitmap/bitset.ts';
+import type { ScrubStatus } from './scrub/scrub-report.ts';
+import { errorsOf } from './mirror-init.ts';
+import type { MirrorSet } from './mirror.ts';
 import type { LegReason, MirrorReason } from '../base/reasons.ts';
 
 /** `failed`: no member is left, or the last one failed the latest write. */

@@ -1,13 +1,33 @@
 import { assert } from '../base/assert.ts';
-import { PLAIN, type Agreement } from './agreement.ts';
+import { PLAIN, type Agreement } from './negotiated.ts';
 import { REPLY_STYLE } from './chunk.ts';
-import { ACCESS, OPEN_TO_ALL, TLS_MODE } from './directory.ts';
-import type { ClientRules, ExportDirectory, NegotiableExport } from './directory.ts';
+import {
+  ACCESS,
+  OPEN_TO_ALL,
+  TLS_MODE,
+  type ClientRules,
+  type ExportDirectory,
+  type NegotiableExport,
+} from './directory.ts';
 import * as reply from './option-reply.ts';
-import { CLIENT_FLAG, HANDSHAKE_FLAG, LIMIT, nameIn, OPTION, REPLY, SIZE } from './proto.ts';
-import { TRANSMISSION_FLAG, type ReplyType } from './proto.ts';
-import { parseInfoRequest, type InfoRequest } from './info-request.ts';
-import { listContexts, parseContextRequest, selectContexts } from './meta-context.ts';
+import {
+  CLIENT_FLAG,
+  HANDSHAKE_FLAG,
+  LIMIT,
+  nameIn,
+  OPTION,
+  REPLY,
+  SIZE,
+  TRANSMISSION_FLAG,
+  type ReplyType,
+} from './proto.ts';
+import {
+  parseInfoRequest,
+  type InfoRequest,
+  listContexts,
+  parseContextRequest,
+  selectContexts,
+} from './option-request.ts';
 import { decodeUtf8 } from '../base/utf8.ts';
 import { isOption, readOptionLength, readOptionType } from './wire.ts';
 import { decodeWriter, type Writer } from './writer.ts';

@@ -1,4 +1,4 @@
-import { wordsOf } from '../base/words.ts';
+import { wordsOf } from '../base/int32-view.ts';
 import type { BioVec } from '../block/bio.ts';
 import { copyBytes } from './copy.ts';
 

@@ -1,5 +1,5 @@
 import { Ring } from '../base/ring.ts';
-import { isSync } from './links.ts';
+import { isSync } from './active-links.ts';
 import type { RemoteRequest } from './request.ts';
 
 /**

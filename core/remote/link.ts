@@ -2,7 +2,7 @@ import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
-import { MAX_ASKED_SECTORS } from '../block/run.ts';
+import { MAX_ASKED_SECTORS } from '../block/extent.ts';
 import { REPLY_FRAME, REPLY_KIND, ReplyFramer } from '../nbd/client-replies.ts';
 import { ALLOCATION, COMMAND, SIZE } from '../nbd/proto.ts';
 import { RequestHeader, writeRequest } from '../nbd/wire.ts';

@@ -2,8 +2,8 @@ import type { Clock } from '../base/ports.ts';
 import type { Loop } from '../block/loop.ts';
 import type { ServerFacts } from '../nbd/client-handshake.ts';
 import type { RemoteLink } from './link.ts';
-import type { RemoteReport } from './report.ts';
-import type { Remembered } from './known-content.ts';
+import type { RemoteReport } from './logger.ts';
+import type { Remembered } from './fingerprints.ts';
 
 /** Who connects, and who sees lost connections to their end. README.md has the rules. */
 export interface RemoteHost {

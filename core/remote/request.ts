@@ -1,13 +1,13 @@
 import { ERRNO } from '../base/errno.ts';
 import { bytesOfSectors } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
-import type { ZeroQuery } from '../block/run.ts';
+import type { ZeroQuery } from '../block/extent.ts';
 import { REQ_FLAG, REQ_OP } from '../block/op.ts';
 import { Coverage } from '../nbd/coverage.ts';
 import type { ServerFacts } from '../nbd/client-handshake.ts';
 import { COMMAND, COMMAND_FLAG, TRANSMISSION_FLAG } from '../nbd/proto.ts';
 import { Digest } from './digest.ts';
-import { has } from './facts.ts';
+import { has } from './capabilities.ts';
 
 /**
  * One bio on its way to a server. The record stays with its bio through a lost link: where the bio

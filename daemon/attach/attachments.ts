@@ -9,12 +9,9 @@ import type { AttachedReport, AttachReport, DetachReport } from '../../core/cont
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NbdServer } from '../net/server.ts';
-import { codeOf, reasonOf } from '../system-error.ts';
-import { attachedByHand, byHandWords } from './by-hand.ts';
-import type { ByHand } from './by-hand.ts';
-import { Keeper } from './keeper.ts';
-import { nbdIndexOf, nbdPath } from './nbd-block.ts';
-import type { NbdBlocks } from './nbd-block.ts';
+import { codeOf, reasonOf } from '../os/system-error.ts';
+import { Keeper } from './reconnector.ts';
+import { nbdIndexOf, nbdPath, type NbdBlocks } from './nbd-sysfs.ts';
 import {
   connectArguments,
   findProgram,
@@ -26,10 +23,14 @@ import {
   runToEnd,
 } from './nbd-client.ts';
 import type { Reconfigure } from './netlink.ts';
-import { readRecord, writeRecord } from './record.ts';
-import type { AttachedDevice } from './record.ts';
-import { checkNumbers, DEAD_SECONDS, TIMEOUT_SECONDS, wantedIndex } from './request.ts';
-import type { AttachRequest } from './request.ts';
+import { readRecord, writeRecord, type AttachedDevice } from './attach-state.ts';
+import {
+  checkNumbers,
+  DEAD_SECONDS,
+  TIMEOUT_SECONDS,
+  wantedIndex,
+  type AttachRequest,
+} from './request.ts';
 
 /** The kernel takes no blocks above a page; unaligned requests are served all the same. */
 const MAX_BLOCK_BYTES = 4096;
@@ -412,4 +413,42 @@ export class Attachments {
     this.remember();
     this.options.log.info({ device: name, nbd: nbdPath(index) }, 'detached');
   }
+}
+
+/** Devices of this daemon that somebody has attached with nbd-client, past `dmio attach`. */
+
+export interface ByHand {
+  readonly index: number;
+  readonly name: string;
+  readonly connections: number;
+}
+
+/** Who connected by a unix socket, and is served: the name of an export for each connection. */
+export interface ServedProcesses {
+  exportsOf(pid: number): readonly string[];
+}
+
+/**
+ * The kernel says which process connected /dev/nbdN, our sockets which one connected to us. `known`:
+ * numbers that are our own. What came over TCP, or through a proxy, has no such mark and is not found.
+ */
+export function attachedByHand(
+  blocks: NbdBlocks,
+  server: ServedProcesses,
+  known: (index: number) => boolean,
+): readonly ByHand[] {
+  const found: ByHand[] = [];
+  for (const index of blocks.indexes()) {
+    const pid = known(index) ? null : blocks.pidOf(index);
+    const names = pid === null ? [] : server.exportsOf(pid);
+    const [name] = names;
+    if (name !== undefined) found.push({ index, name, connections: names.length });
+  }
+  return found;
+}
+
+/** Ours would come between, or take away what is not ours. */
+export function byHandWords({ index, name }: ByHand): string {
+  const device = nbdPath(index);
+  return `device ${name} was attached manually as ${device}. To detach it, run: nbd-client -d ${device}`;
 }

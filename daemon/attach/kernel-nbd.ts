@@ -1,6 +1,6 @@
 /** The kernel's nbd client, spoken to by netlink: what nbd-client has no option for. */
 import { ERRNO } from '../../core/base/errno.ts';
-import { AF, SOCK, systemCalls } from '../sys/syscalls.ts';
+import { AF, SOCK, systemCalls } from '../os/syscalls.ts';
 import { familyRequest, readAnswer, reconfigureRequest } from './netlink.ts';
 import type { Answer, Reconfigure } from './netlink.ts';
 

@@ -4,7 +4,7 @@ import type { ChildProcess } from 'node:child_process';
 import { accessSync, constants, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
-import { nbdPath } from './nbd-block.ts';
+import { nbdPath } from './nbd-sysfs.ts';
 
 /** sbin is not on every user's PATH. */
 const SBIN = ['/usr/local/sbin', '/usr/sbin', '/sbin', '/usr/bin', '/bin'];

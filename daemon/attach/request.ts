@@ -1,6 +1,6 @@
 /** What an attach asks for, and what is allowed. */
 import { ControlError } from '../../core/control/error.ts';
-import { nbdIndexOf } from './nbd-block.ts';
+import { nbdIndexOf } from './nbd-sysfs.ts';
 
 /** A request that has no reply for so long is sent again; so long I/O may pause after a crash. */
 export const TIMEOUT_SECONDS = 10;

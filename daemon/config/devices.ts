@@ -6,8 +6,8 @@ import { bytesOfSectors } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { splitWords } from '../../core/dm/args.ts';
 import { EXTERNAL, metadataFolderOf } from '../../core/dm/target-mirror.ts';
-import { cacheOf, pathsOfRequest } from '../devices/request.ts';
-import type { DeviceRequest } from '../devices/request.ts';
+import { cacheOf, pathsOfRequest } from '../devices/create/spec.ts';
+import type { DeviceRequest } from '../devices/create/spec.ts';
 import {
   formatMirrorLine,
   isMirror,
@@ -17,7 +17,7 @@ import {
   logPathOf,
   mirrorLineOf,
   readTable,
-} from '../plane/table.ts';
+} from '../table/table.ts';
 import { rulesOf, type DeviceRecord, type MirrorRules } from '../state/device-record.ts';
 import type { FoundRecord } from '../state/store.ts';
 import { KINDS, type DeviceConfig } from './schema.ts';

@@ -3,15 +3,15 @@ import { dirname, resolve } from 'node:path';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri, legNameError } from '../../core/control/leg-name.ts';
-import { mapLegWord } from '../../core/control/leg-words.ts';
-import { codeOf, reasonOf } from '../system-error.ts';
-import { mapLogPath, mapMetadataPath, type DeviceRequest } from '../devices/request.ts';
+import { mapLegWord } from '../../core/control/leg-settings.ts';
+import { codeOf, reasonOf } from '../os/system-error.ts';
+import { mapLogPath, mapMetadataPath, type DeviceRequest } from '../devices/create/spec.ts';
 import { plainTcpProblem, tlsFileProblem, type TlsFileCheck } from './network.ts';
 import { configSchema } from './schema.ts';
 import type { Config, DeviceConfig } from './schema.ts';
 import { parseTomlText, TomlError } from './toml.ts';
 import type { TomlDocument } from './toml.ts';
-import { legsOfTable, withAbsolutePaths } from '../plane/table.ts';
+import { legsOfTable, withAbsolutePaths } from '../table/table.ts';
 
 export const DEFAULT_CONFIG_FILE = '/etc/dmiod/dmiod.toml';
 

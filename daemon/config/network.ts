@@ -21,7 +21,7 @@ import {
   loadKeys,
   type TlsFiles,
 } from '../tls/credentials.ts';
-import { reasonOf } from '../system-error.ts';
+import { reasonOf } from '../os/system-error.ts';
 
 export const TLS_WORDS = ['off', 'selective', 'required'] as const;
 export type TlsWord = (typeof TLS_WORDS)[number];

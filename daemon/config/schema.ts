@@ -6,18 +6,18 @@ import { CACHE, cacheModes } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { legNameError } from '../../core/control/leg-name.ts';
 import { LEG_TIMEOUT, legTimeoutError } from '../../core/control/leg-timeout.ts';
-import { parseLegWord, type LegSetting } from '../../core/control/leg-words.ts';
+import { parseLegWord, type LegSetting } from '../../core/control/leg-settings.ts';
 import { parseSlowLeg, SLOW_LEG_FORMAT } from '../../core/control/slow-leg.ts';
 import { ON_PEER_LOSS } from '../../core/control/on-peer-loss.ts';
-import { parseReadPolicy, READ_POLICY_FORMAT } from '../plane/parse-read-policy.ts';
-import { regionCountError } from '../plane/geometry.ts';
-import { isRegionSize, legsError } from '../devices/request.ts';
-import { METRICS_FORMAT, parseMetrics } from '../metrics.ts';
-import { EVENT_KINDS } from '../event.ts';
-import { LISTEN_FORMAT, parseListen, socketPathError } from '../listen.ts';
+import { parseReadPolicy, READ_POLICY_FORMAT } from '../table/parse-read-policy.ts';
+import { regionCountError } from '../table/geometry.ts';
+import { isRegionSize, legsError } from '../devices/create/spec.ts';
+import { METRICS_FORMAT, parseMetrics } from '../monitoring/metrics.ts';
+import { EVENT_KINDS } from '../log/message-ids.ts';
+import { LISTEN_FORMAT, parseListen, socketPathError } from '../net/listen.ts';
 import { ACCESS_KEYS, NETWORK_KEYS, refuseIdleRules, remoteMetricsProblem } from './network.ts';
-import { ENGINES } from '../engine.ts';
-import { legsOfTable, loneLegError, numberedLegOf } from '../plane/table.ts';
+import { ENGINES } from '../uring/select-engine.ts';
+import { legsOfTable, loneLegError, numberedLegOf } from '../table/table.ts';
 
 export const LOG_LEVELS = ['trace', 'debug', 'info', 'warn', 'error', 'fatal', 'silent'] as const;
 export type LogLevel = (typeof LOG_LEVELS)[number];
@@ -100,7 +100,7 @@ const readPolicy = z
     error: `expected ${READ_POLICY_FORMAT}`,
   });
 
-/** A word of leg-words.ts, or an array of them. */
+/** A word of control/leg-settings.ts, or an array of them. */
 function legWords<T>(setting: LegSetting<T>): z.ZodType<string[]> {
   const error = `expected ${setting.format}`;
   const word = z

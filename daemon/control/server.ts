@@ -9,10 +9,10 @@ import { idOfLine, MAX_REQUEST_BYTES, parseRequest } from '../../core/control/me
 import type { Request } from '../../core/control/messages.ts';
 import { encodeLine, replyErrorOf } from '../../core/control/reply.ts';
 import type { Reply } from '../../core/control/reply.ts';
-import { fdOf } from '../net/socket-taker.ts';
-import { clearStaleSocket } from '../stale-socket.ts';
-import { systemCalls } from '../sys/syscalls.ts';
-import { reasonOf } from '../system-error.ts';
+import { fdOf } from '../net/socket-handoff.ts';
+import { clearStaleSocket } from '../os/stale-socket.ts';
+import { systemCalls } from '../os/syscalls.ts';
+import { reasonOf } from '../os/system-error.ts';
 
 /** Root and its group may speak to the daemon. */
 const SOCKET_MODE = 0o660;

@@ -7,12 +7,12 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { RemoveReport } from '../../core/control/status.ts';
-import type { MirrorRecord } from '../../core/mirror/durable/record.ts';
-import { reasonOf } from '../system-error.ts';
+import type { MirrorRecord } from '../../core/mirror/superblock/update.ts';
+import { reasonOf } from '../os/system-error.ts';
 import type { Device } from './device.ts';
 import { refuseHeld } from '../legs/stack.ts';
-import { mirrorLineOf } from '../plane/table.ts';
-import { clear, resume } from './reload.ts';
+import { mirrorLineOf } from '../table/table.ts';
+import { clear, resume } from './reconfigure/reload.ts';
 
 /** What a leg was given up on for gets this long to end; after that nobody waits for it. */
 const LATE_MS = 2000;

@@ -3,9 +3,9 @@ import type { LegStatus } from '../../core/control/status.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
-import type { EngineName } from '../engine.ts';
+import type { EngineName } from '../uring/select-engine.ts';
 import type { StateStore } from '../state/store.ts';
-import type { ReturnPolicy } from './leg-return.ts';
+import type { ReturnPolicy } from './manage/auto-re-add.ts';
 import type { Stack } from '../legs/stack.ts';
 
 export interface BuildContext {

@@ -9,11 +9,11 @@ import type {
 } from '../../core/control/status.ts';
 import { ControlError, EXIT } from '../../core/control/error.ts';
 import type { TableSpec } from '../../core/dm/parse.ts';
-import type { LegRecord } from '../../core/mirror/durable/record.ts';
+import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
-import { reasonOf, toErrorInfo } from '../system-error.ts';
-import { printedTable } from '../plane/printed-table.ts';
-import { pathsOf, readTable } from '../plane/table.ts';
+import { reasonOf, toErrorInfo } from '../os/system-error.ts';
+import { printedTable } from '../table/print.ts';
+import { pathsOf, readTable } from '../table/table.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 

@@ -1,7 +1,7 @@
 /** All devices of a daemon, by name: those that serve and those that could not be assembled. */
 import { ControlError } from '../../core/control/error.ts';
 import { lowerNameOf } from '../../core/control/leg-name.ts';
-import { shellWord } from '../../core/control/shell-word.ts';
+import { shellWord } from '../../core/control/shell-quote.ts';
 import type { Pair } from '../../core/control/pair.ts';
 import type {
   DeviceInfo,
@@ -19,30 +19,29 @@ import type {
 import type { Log } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
-import { EVENT_LOG_LEVELS } from '../event.ts';
+import { EVENT_LOG_LEVELS } from '../log/message-ids.ts';
 import type { NbdServer } from '../net/server.ts';
-import { EventLog } from '../events.ts';
-import { buildNew, type Built } from './create.ts';
-import type { CallArgs, CallName, CallValue } from '../plane/calls.ts';
-import { Changes } from './changes.ts';
+import { EventLog } from '../monitoring/event-log.ts';
+import { buildNew, type Built } from './create/create.ts';
+import type { CallArgs, CallName, CallValue } from '../runtime/rpc.ts';
+import { Changes, waitFor, type Wanted } from './change-notifier.ts';
 import { Device } from './device.ts';
-import { DeviceList } from './device-list.ts';
+import { DeviceList } from './registry.ts';
 import { FailedDevice, stillFailed } from './failed-device.ts';
 import { ClosingDevices, refuseInUse, inTime, wake } from './close.ts';
-import { buildOpened, openSet, type Assembly, type AssembleOptions } from './assemble-set.ts';
-import { refuseGrown } from './grown-legs.ts';
-import type { LegChanges } from './leg-changes.ts';
-import type { DeviceRequest } from './request.ts';
-import { forget, refuseForgetting } from './leg-owners.ts';
+import { buildOpened, openSet, type Assembly, type AssembleOptions } from './assemble/assemble.ts';
+import { refuseGrown } from './checks/grown-legs.ts';
+import type { LegChanges } from './manage/commands.ts';
+import type { DeviceRequest } from './create/spec.ts';
+import { forget, refuseForgetting } from './checks/ownership.ts';
 import { pairsOf } from './pairs.ts';
-import { ReservedNames } from './reserved-names.ts';
+import { ReservedNames } from './name-lock.ts';
 import { refuseHeld, refuseRestart, type DataThread } from '../legs/stack.ts';
-import { waitFor, type Wanted } from './wait.ts';
 import type { BuildContext } from './context.ts';
-import { buildRecorded } from './start.ts';
+import { buildRecorded } from './assemble/activate.ts';
 import { describeEvent, type EventData } from '../../core/control/event-text.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
-import { toErrorInfo } from '../system-error.ts';
+import { toErrorInfo } from '../os/system-error.ts';
 
 /** Clients of a removed device get this long for what they have under way. */
 const REMOVE_DRAIN_MS = 5000;
@@ -255,7 +254,7 @@ export class DeviceManager {
 
   /**
    * Takes a device away from its clients, by `drop` from the kernel too, and forgets it, as far as
-   * leg-owners.ts does. Its legs stay as they are.
+   * checks/ownership.ts does. Its legs stay as they are.
    * @throws ControlError no-device; busy: clients are connected, would-lose-data: on record alone is where the
    *   legs' metadata is, and `force` is not given; io: it is stopped, but stays on record, and is listed as failed
    */

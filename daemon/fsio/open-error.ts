@@ -1,4 +1,4 @@
-import { codeOf } from '../system-error.ts';
+import { codeOf } from '../os/system-error.ts';
 
 /** Why a file cannot be a device. */
 export type OpenErrorCode =

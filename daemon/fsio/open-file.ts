@@ -1,5 +1,4 @@
-import { constants } from 'node:fs';
-import type { BigIntStats } from 'node:fs';
+import { constants, type BigIntStats } from 'node:fs';
 import fs from 'node:fs';
 import { dirname } from 'node:path';
 import { promisify } from 'node:util';
@@ -9,16 +8,15 @@ import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { MAX_BYTES, SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
-import { codeOf } from '../system-error.ts';
-import { LOCK, systemCalls, type SystemCalls } from '../sys/syscalls.ts';
-import { blockDeviceFacts } from './block-device-facts.ts';
-import type { BlockDeviceFacts } from './block-device-facts.ts';
-import { directBlockBytes } from './direct.ts';
+import { codeOf } from '../os/system-error.ts';
+import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
+import { blockDeviceFacts, type BlockDeviceFacts } from './block-device-info.ts';
 import { FileDevice } from './file-device.ts';
 import { newFileProblem } from './new-file.ts';
 import { OpenError, openErrorOf } from './open-error.ts';
 import { placeOf, refuseOtherPlace } from './trusted-path.ts';
 import { MissingModes, PROBE_MODE } from './zero-plan.ts';
+import { alignedMemory } from '../os/aligned-memory.ts';
 
 export interface OpenFileOptions {
   /** Where the device's bios end. */
@@ -366,4 +364,35 @@ async function statOrUndefined(path: string): Promise<BigIntStats | undefined> {
     if (codeOf(error) === 'ENOENT') return undefined;
     throw openErrorOf(path, error);
   }
+}
+
+/** O_DIRECT: what a descriptor wants of those who use it. */
+
+const read = promisify(fs.read);
+
+/** Longest logical block there is. */
+const LONGEST_BLOCK = 65536;
+
+/**
+ * The block in which an O_DIRECT descriptor reads and writes: the shortest, from `least` on, that it
+ * takes a read of. Asked is the file itself: what a file system wants is its disk's block or its
+ * own, and only a young kernel says which.
+ */
+export async function directBlockBytes(
+  fd: number,
+  least: number,
+  sizeBytes: number,
+): Promise<number> {
+  const memory = alignedMemory(LONGEST_BLOCK);
+  for (let block = least; block < LONGEST_BLOCK; block *= 2) {
+    // Not at 0, where any offset is aligned, if the file is that long.
+    const offset = sizeBytes >= 2 * block ? block : 0;
+    try {
+      await read(fd, memory, 0, block, offset);
+      return block;
+    } catch (error) {
+      if (codeOf(error) !== 'EINVAL') throw error;
+    }
+  }
+  return LONGEST_BLOCK;
 }

@@ -4,7 +4,7 @@ import { ERRNO } from '../../core/base/errno.ts';
 import { bytesOfSectors } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { REQ_OP } from '../../core/block/op.ts';
-import { alignedMemory } from '../sys/aligned-memory.ts';
+import { alignedMemory } from '../os/aligned-memory.ts';
 
 /** preadv and pwritev take no more pieces at once (IOV_MAX); the rest goes into the next call. */
 const PIECES_MAX = 1024;

@@ -2,7 +2,7 @@
 import { constants } from 'node:fs';
 import { lstat, readlink } from 'node:fs/promises';
 import { join, resolve } from 'node:path';
-import { codeOf } from '../system-error.ts';
+import { codeOf } from '../os/system-error.ts';
 import { OpenError } from './open-error.ts';
 
 /** As the kernel. */

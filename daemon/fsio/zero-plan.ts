@@ -2,7 +2,7 @@ import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
-import { FALLOC } from '../sys/syscalls.ts';
+import { FALLOC } from '../os/syscalls.ts';
 
 /** Zeros that give the space back. */
 const PUNCH = FALLOC.PUNCH_HOLE | FALLOC.KEEP_SIZE;

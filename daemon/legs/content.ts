@@ -3,7 +3,7 @@ import { assert } from '../../core/base/assert.ts';
 import { sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { reasonOf } from '../system-error.ts';
+import { reasonOf } from '../os/system-error.ts';
 import type { OpenLegs } from './open-legs.ts';
 import { probeContent, type Content } from './probe.ts';
 import { readRange } from './sector-io.ts';

@@ -4,8 +4,8 @@ import { stat } from 'node:fs/promises';
 import { promisify } from 'node:util';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { LegDevice } from './open-leg.ts';
-import { deviceNumber } from '../fsio/block-device-facts.ts';
-import { fileSystemOf } from '../sys/file-system.ts';
+import { deviceNumber } from '../fsio/block-device-info.ts';
+import { fileSystemOf } from '../os/filesystem.ts';
 
 const fstat = promisify(fstatOf);
 

@@ -4,16 +4,16 @@ import { errnoName } from '../../core/base/errno.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { DmIoClient } from '../../core/dm-io/client.ts';
-import type { NativeAssembly } from '../../core/mirror/metadata/assemble.ts';
-import type { NativeLegInput } from '../../core/mirror/metadata/unwritten.ts';
-import type { LegMetadata } from '../../core/mirror/metadata/superblock.ts';
-import { readLeg, regionsOf, type ReadLeg } from '../../core/mirror/metadata/describe.ts';
-import { eraseNative, formatNative, type NewSet } from '../../core/mirror/metadata/format-legs.ts';
-import { growNative } from '../../core/mirror/metadata/grow.ts';
-import { atEnd, type LaidLeg } from '../../core/mirror/metadata/layout.ts';
-import { metadataOf, readLegs, readMap, type SoughtLeg } from '../../core/mirror/metadata/read.ts';
-import { assembleByMaps, readSet, slotsToRead } from '../../core/mirror/durable/start.ts';
-import type { RegionMap } from '../../core/mirror/metadata/region-map.ts';
+import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
+import type { NativeLegInput } from '../../core/mirror/assemble/no-divergent-writes.ts';
+import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
+import { readLeg, regionsOf, type ReadLeg } from '../../core/mirror/format/describe.ts';
+import { eraseNative, formatNative, type NewSet } from '../../core/mirror/format/write.ts';
+import { growNative } from '../../core/mirror/format/grow.ts';
+import { atEnd, type LaidLeg } from '../../core/mirror/format/layout.ts';
+import { metadataOf, readLegs, readMap, type SoughtLeg } from '../../core/mirror/format/read.ts';
+import { assembleByMaps, readSet, slotsToRead } from '../../core/mirror/assemble/load.ts';
+import type { RegionMap } from '../../core/mirror/format/bitmap-format.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 

@@ -4,7 +4,7 @@ import type { Clock, Log } from '../../core/base/ports.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
 import { isExport } from '../../core/control/leg-name.ts';
 import type { Loop } from '../../core/block/loop.ts';
-import type { Remembered } from '../../core/remote/known-content.ts';
+import type { Remembered } from '../../core/remote/fingerprints.ts';
 import { parseNbdUri } from '../../core/nbd/uri.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
@@ -22,7 +22,7 @@ export interface OpenLeg {
   readonly opening: number;
   /** Stays the control thread's to close, and to hold the lock with; -1 for a remote leg. */
   readonly fd: number;
-  /** More descriptions of the same file: see daemon/uring/shared-sync.ts. */
+  /** More descriptions of the same file: see daemon/uring/sync-batcher.ts. */
   readonly syncFds: readonly number[];
   /** Opened with O_DIRECT. */
   readonly direct: boolean;

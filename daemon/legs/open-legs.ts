@@ -6,7 +6,7 @@ import { assert } from '../../core/base/assert.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { stackLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
-import type { Remembered } from '../../core/remote/known-content.ts';
+import type { Remembered } from '../../core/remote/fingerprints.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
 import type { DeviceReference } from '../../core/dm/target.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -20,7 +20,7 @@ import { RemoteLeg } from '../remote/leg.ts';
 import { AbsentDevice } from './absent-device.ts';
 import { controlErrorOf, isAbsence, isDamage, isOutOfReach } from './errors.ts';
 import { lastingKeyOf } from './identity.ts';
-import { LowerDevice, type BlockAnswer, type BlockOrder } from './lower-device.ts';
+import { LowerDevice, type BlockAnswer, type BlockOrder } from './proxy-device.ts';
 import { isTaken, StackedLeg, type Stack, type LowerLeg } from './stack.ts';
 import { isAnythingAt, openLeg, type LegDevice, type OpenLeg } from './open-leg.ts';
 import { writerOf } from './writer.ts';
@@ -73,7 +73,7 @@ export class OpenLegs {
   readonly devices = new Map<string, LegDevice>();
   /** Devices of this daemon. */
   readonly stacked = new Map<string, StackedLeg>();
-  /** Where this host remembers the set: state/set-files.ts. Null: nowhere. */
+  /** Where this host remembers the set: state/mirror-state-files.ts. Null: nowhere. */
   setFile: FileDevice | null = null;
   /** It was made for a device that is not there yet: removes it. */
   takeBackSetFile: () => Promise<void> = () => Promise.resolve();
@@ -81,7 +81,7 @@ export class OpenLegs {
   readonly missing = new Map<string, string>();
   /** What tells each file or disk from others after a reboot, by its path; it stays when that is closed. */
   readonly keys = new Map<string, LegKey>();
-  /** How the mirror has left the legs that it writes to no more: see written-by-others.ts. */
+  /** How the mirror has left the legs that it writes to no more: see checks/external-writes.ts. */
   readonly rests = new Map<string, LegRest>();
   /** Legs that somebody else has written to since. */
   written: ReadonlySet<string> = new Set();

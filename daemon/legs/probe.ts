@@ -13,7 +13,7 @@ import { errnoName } from '../../core/base/errno.ts';
 import { bytesOfSectors, sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { FileDevice } from '../fsio/file-device.ts';
-import { systemCalls } from '../sys/syscalls.ts';
+import { systemCalls } from '../os/syscalls.ts';
 import { runBlkid, type BlkidTags } from './blkid.ts';
 import { readExtent, type Extent } from './extent.ts';
 import { readNonZeroChunks, type Chunk } from './sector-io.ts';

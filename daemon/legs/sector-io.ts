@@ -4,8 +4,8 @@ import { bytesOfSectors, sectorsCeil, sectorsFloor } from '../../core/base/units
 import type { BlockDevice } from '../../core/block/device.ts';
 import { REQ_OP, type ReqOp } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isZero } from '../../core/mirror/resync/bytes.ts';
-import { orderBlock } from './lower-device.ts';
+import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
+import { orderBlock } from './proxy-device.ts';
 
 export interface Chunk {
   readonly sector: number;

@@ -11,14 +11,14 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { lowerNameOf } from '../../core/control/leg-name.ts';
-import { isIn } from '../../core/mirror/leg.ts';
-import { shellWord } from '../../core/control/shell-word.ts';
+import { isIn } from '../../core/mirror/legs/leg.ts';
+import { shellWord } from '../../core/control/shell-quote.ts';
 import type { LegStatus } from '../../core/control/status.ts';
-import type { MirrorRecord } from '../../core/mirror/durable/record.ts';
+import type { MirrorRecord } from '../../core/mirror/superblock/update.ts';
 import type { Admission } from '../../core/nbd/directory.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import type { DeviceRecorder } from '../state/device-record.ts';
-import type { BlockAnswer, BlockOrder } from './lower-device.ts';
+import type { BlockAnswer, BlockOrder } from './proxy-device.ts';
 import type { LegKey } from '../state/leg-keys.ts';
 
 /** A thread that devices live in. Who it is only worker/ need know. */
@@ -43,7 +43,7 @@ export interface LowerLeg {
   readonly number: number;
 }
 
-/** Of the calls of a device (plane/calls.ts) those that others make that stand on it, or may. */
+/** Of the calls of a device (runtime/rpc.ts) those that others make that stand on it, or may. */
 interface CallsFromAbove {
   readonly snapshot: {
     readonly args: null;

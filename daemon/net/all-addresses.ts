@@ -3,7 +3,7 @@ import { once } from 'node:events';
 import type { Server } from 'node:net';
 
 import { assert } from '../../core/base/assert.ts';
-import { codeOf } from '../system-error.ts';
+import { codeOf } from '../os/system-error.ts';
 
 /** What a machine without IPv6 says of ::1, which its /etc/hosts may name all the same. */
 const NOT_HERE: ReadonlySet<string | undefined> = new Set(['EADDRNOTAVAIL', 'EAFNOSUPPORT']);

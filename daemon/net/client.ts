@@ -1,8 +1,8 @@
 /** Who a client is, as far as its connection tells. */
 import type { Socket } from 'node:net';
-import { systemCalls, type PeerCredentials } from '../sys/syscalls.ts';
+import { systemCalls, type PeerCredentials } from '../os/syscalls.ts';
 import type { TlsPeer } from '../tls/messages.ts';
-import { fdsOf } from './socket-taker.ts';
+import { fdsOf } from './socket-handoff.ts';
 
 export interface ClientIdentity {
   readonly kind: 'unix' | 'tcp' | 'stdio';

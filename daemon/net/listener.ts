@@ -3,13 +3,13 @@ import { chmodSync, fstatSync } from 'node:fs';
 import { createServer, type Server, type Socket } from 'node:net';
 
 import { ControlError } from '../../core/control/error.ts';
-import { clearStaleSocket } from '../stale-socket.ts';
-import { unixSockets } from '../sys/socket-tables.ts';
-import { systemCalls } from '../sys/syscalls.ts';
-import { codeOf, reasonOf } from '../system-error.ts';
+import { clearStaleSocket } from '../os/stale-socket.ts';
+import { unixSockets } from '../os/socket-tables.ts';
+import { systemCalls } from '../os/syscalls.ts';
+import { codeOf, reasonOf } from '../os/system-error.ts';
 import { addressText, type ListenAddress } from './address.ts';
 import { listenOnAll, portOf } from './all-addresses.ts';
-import { fdOf } from './socket-taker.ts';
+import { fdOf } from './socket-handoff.ts';
 
 /**
  * A client that has vanished without a word (a cut cable, a NAT that forgot it) holds its place until the kernel has

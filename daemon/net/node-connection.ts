@@ -9,11 +9,11 @@ import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import { Session } from '../../core/export/session.ts';
 import type { SessionStream } from '../../core/export/stream.ts';
-import type { Agreement } from '../../core/nbd/agreement.ts';
+import type { Agreement } from '../../core/nbd/negotiated.ts';
 import type { ClientRules } from '../../core/nbd/directory.ts';
 import { SIZE } from '../../core/nbd/proto.ts';
 import { Handshake, type ByteSink } from '../../core/nbd/handshake.ts';
-import { SHUT, systemCalls } from '../sys/syscalls.ts';
+import { SHUT, systemCalls } from '../os/syscalls.ts';
 import type { SecuredClient, TlsAttempt, TlsTerminator } from '../tls/terminator.ts';
 import type { ClientIdentity } from './client.ts';
 import type { ServerLimits } from './limits.ts';
@@ -25,7 +25,7 @@ import {
   takesSockets,
   type SocketTaker,
   type TakenClient,
-} from './socket-taker.ts';
+} from './socket-handoff.ts';
 
 /** Who holds memory that others wait for moves so much of it, or the rest, in the stall time-out. */
 const PART_BYTES = 2 ** 20;

@@ -5,7 +5,7 @@ import type { Log } from '../../core/base/ports.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { Admission } from '../../core/nbd/directory.ts';
 import { computeWriterLimit, judgeWriter, type Owner, type Writer } from '../../core/nbd/writer.ts';
-import { reasonOf } from '../system-error.ts';
+import { reasonOf } from '../os/system-error.ts';
 import type { NodeConnection } from './node-connection.ts';
 
 /** How often a takeover looks whether the requests of the older writer have ended. */

@@ -10,8 +10,8 @@ import type { Loop } from '../../core/block/loop.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import { LIMIT } from '../../core/nbd/proto.ts';
-import { BurstLog } from '../burst-log.ts';
-import { createNodeLoop } from '../node-loop.ts';
+import { BurstLog } from '../log/rate-limit.ts';
+import { createNodeLoop } from '../os/node-loop.ts';
 import { addressText, type ListenAddress } from './address.ts';
 import { TLS_MODE, type ClientRules } from '../../core/nbd/directory.ts';
 import type { TlsTerminator } from '../tls/terminator.ts';
@@ -22,7 +22,7 @@ import { DEFAULT_LIMITS, type ServerLimits } from './limits.ts';
 import { listen, type Listener } from './listener.ts';
 import { NodeConnection, type ConnectionContext } from './node-connection.ts';
 import { Owners, type OwnerStore } from './owners.ts';
-import { TurnedAway } from './turned-away.ts';
+import { TurnedAway } from './rejected-clients.ts';
 
 export interface NbdServerOptions {
   readonly exports: ExportTable;

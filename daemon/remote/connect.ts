@@ -5,8 +5,8 @@ import { ClientHandshake, type ServerFacts } from '../../core/nbd/client-handsha
 import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
-import { fdOf } from '../net/socket-taker.ts';
-import { loadServerTrust, type ServerTrust } from '../tls/server-trust.ts';
+import { fdOf } from '../net/socket-handoff.ts';
+import { loadServerTrust, type ServerTrust } from '../tls/client-config.ts';
 import { startTunnel, type TunnelAttempt } from '../tls/tunnel.ts';
 import { RemoteSocket } from './socket.ts';
 

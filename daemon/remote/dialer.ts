@@ -4,7 +4,7 @@ import type { ServerFacts } from '../../core/nbd/client-handshake.ts';
 import { REPLY } from '../../core/nbd/proto.ts';
 import type { NbdUri } from '../../core/nbd/uri.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
-import { difference, unfitness } from '../../core/remote/facts.ts';
+import { difference, unfitness } from '../../core/remote/capabilities.ts';
 import type { Fate } from '../tls/tunnel.ts';
 import { connect, refusalOf, type Attempt, type Connected } from './connect.ts';
 import { fence, type Remains } from './fence.ts';

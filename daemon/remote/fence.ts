@@ -4,7 +4,7 @@
  */
 import type { Socket } from 'node:net';
 
-import { codeOf } from '../system-error.ts';
+import { codeOf } from '../os/system-error.ts';
 import type { Fate } from '../tls/tunnel.ts';
 
 /** qemu's server closes before its last requests have ended; no disk takes this long over them. */

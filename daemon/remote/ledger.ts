@@ -9,10 +9,10 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import * as z from 'zod';
 
 import type { Log } from '../../core/base/ports.ts';
-import { readSmallFile, writeSmallFile } from '../small-file.ts';
-import { reasonOf } from '../system-error.ts';
+import { readSmallFile, writeSmallFile } from '../os/volatile-json.ts';
+import { reasonOf } from '../os/system-error.ts';
 import { SETTLE_MS, unfencedUntil } from './fence.ts';
-import { sightsOf, type Sight } from './trace.ts';
+import { sightsOf, type Sight } from './socket-trace.ts';
 
 const LOOK_MS = 100;
 

@@ -3,8 +3,8 @@ import { Socket } from 'node:net';
 
 import { assert } from '../../core/base/assert.ts';
 import type { LinkTransport, PieceSink, RemoteLink } from '../../core/remote/link.ts';
-import { fdOf } from '../net/socket-taker.ts';
-import { systemCalls } from '../sys/syscalls.ts';
+import { fdOf } from '../net/socket-handoff.ts';
+import { systemCalls } from '../os/syscalls.ts';
 import type { Fate } from '../tls/tunnel.ts';
 import { wordsOf } from './connect.ts';
 import type { Remains } from './fence.ts';

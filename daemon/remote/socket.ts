@@ -3,9 +3,9 @@ import { realpathSync } from 'node:fs';
 import { createConnection, Socket, type OnReadOpts, type SocketConstructorOpts } from 'node:net';
 
 import type { NbdUri } from '../../core/nbd/uri.ts';
-import { fdOf } from '../net/socket-taker.ts';
+import { fdOf } from '../net/socket-handoff.ts';
 import type { Fate, Tunnel } from '../tls/tunnel.ts';
-import { traceOf, type Trace } from './trace.ts';
+import { traceOf, type Trace } from './socket-trace.ts';
 
 const READ_BYTES = 256 * 2 ** 10;
 /** A peer that has vanished is found out in half a minute, also by a fence that only waits. */

@@ -1,6 +1,6 @@
 /**
  * One device's durable record: what is in devices/NAME.json, and how it is replaced. Of a mirror it has where the legs
- * are; who of them is in sync is in the set file (set-files.ts).
+ * are; who of them is in sync is in the set file (mirror-state-files.ts).
  */
 import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
@@ -13,11 +13,11 @@ import type { DeviceReason, DeviceSource } from '../../core/control/status.ts';
 import { splitWords } from '../../core/dm/args.ts';
 import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
 import { DEFAULT_READ_POLICY } from '../../core/mirror/options.ts';
-import { removeReplaced, ReplacedFile } from './replaced-file.ts';
-import type { SetFiles } from './set-files.ts';
-import { codeOf, errnoOf, reasonOf } from '../system-error.ts';
-import type { LegRecord, MirrorRecord } from '../../core/mirror/durable/record.ts';
-import type { Superblock } from '../../core/mirror/metadata/superblock.ts';
+import { removeReplaced, ReplacedFile } from './atomic-file.ts';
+import type { SetFiles } from './mirror-state-files.ts';
+import { codeOf, errnoOf, reasonOf } from '../os/system-error.ts';
+import type { LegRecord, MirrorRecord } from '../../core/mirror/superblock/update.ts';
+import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { legKeySchema, type LegKey } from './leg-keys.ts';
 

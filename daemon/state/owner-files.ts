@@ -5,8 +5,8 @@ import * as z from 'zod';
 
 import { UNREACHABLE_WRITER_NUMBER, type Writer } from '../../core/nbd/writer.ts';
 import type { OwnerStore } from '../net/owners.ts';
-import { readSmallFile } from '../small-file.ts';
-import { replaceOnce, syncFolder } from './replaced-file.ts';
+import { readSmallFile } from '../os/volatile-json.ts';
+import { replaceOnce, syncFolder } from './atomic-file.ts';
 
 const owner = z.strictObject({
   id: z.string(),

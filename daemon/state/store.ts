@@ -3,17 +3,17 @@
  *
  *   STATE/lock                  held exclusively (flock) by the one daemon that uses the directory
  *   STATE/devices/NAME.json     a device: its table, and where its legs are
- *   STATE/devices/-N NAME.json  one that was removed: removed-devices.ts
- *   STATE/sets/UUID             who of a mirror's legs is in sync: set-files.ts
+ *   STATE/devices/-N NAME.json  one that was removed: tombstones.ts
+ *   STATE/sets/UUID             who of a mirror's legs is in sync: mirror-state-files.ts
  *   STATE/owners/NAME.json      the mirror that has this export as a leg: owner-files.ts
- *   STATE/spare/NAME.json       room for a device's next record: replaced-file.ts
- *   STATE/events                what has happened lately: daemon/events.ts
+ *   STATE/spare/NAME.json       room for a device's next record: atomic-file.ts
+ *   STATE/events                what has happened lately: daemon/monitoring/event-log.ts
  */
 import { closeSync, existsSync, openSync, readdirSync, readFileSync, unlinkSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
-import type { LegRecord } from '../../core/mirror/durable/record.ts';
+import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import {
   DeviceRecorder,
   identityOf,
@@ -22,12 +22,12 @@ import {
   removeDeviceFile,
 } from './device-record.ts';
 import { OwnerFiles } from './owner-files.ts';
-import { TEMPORARY_SUFFIX } from './replaced-file.ts';
-import { SetFiles } from './set-files.ts';
+import { TEMPORARY_SUFFIX } from './atomic-file.ts';
+import { SetFiles } from './mirror-state-files.ts';
 import type { DeviceFile, DeviceIdentity, DeviceRecord, LegRest } from './device-record.ts';
-import { makeFolder } from '../make-folder.ts';
-import { LOCK, systemCalls, type SystemCalls } from '../sys/syscalls.ts';
-import { reasonOf } from '../system-error.ts';
+import { makeFolder } from '../os/mkdir.ts';
+import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
+import { reasonOf } from '../os/system-error.ts';
 import type { LegKey } from './leg-keys.ts';
 
 const SUFFIX = '.json';

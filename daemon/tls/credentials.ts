@@ -4,7 +4,7 @@ import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { createSecureContext } from 'node:tls';
 import { ControlError } from '../../core/control/error.ts';
-import { codeOf, reasonOf } from '../system-error.ts';
+import { codeOf, reasonOf } from '../os/system-error.ts';
 
 export interface TlsFiles {
   /**

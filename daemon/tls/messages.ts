@@ -1,6 +1,6 @@
 /** What the control thread and the TLS thread say to each other. Plain data, cloned. */
 import type { TlsCredentials } from './credentials.ts';
-import type { ServerTrust } from './server-trust.ts';
+import type { ServerTrust } from './client-config.ts';
 
 /** Who is at the other end, as far as TLS has proved it. */
 export interface TlsPeer {

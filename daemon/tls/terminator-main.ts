@@ -11,7 +11,7 @@ import { assert } from '../../core/base/assert.ts';
 import { PSK_CIPHERS } from './ciphers.ts';
 import { contextOptions, type TlsCredentials } from './credentials.ts';
 import type { FromThread, NewClient, TlsPeer, ToTls } from './messages.ts';
-import { clientTlsWords } from './words.ts';
+import { clientTlsWords } from './error-messages.ts';
 
 assert(parentPort !== null, 'this file is the entry of a worker thread');
 const port = parentPort;

@@ -2,7 +2,7 @@
 import { Worker } from 'node:worker_threads';
 
 import { assert } from '../../core/base/assert.ts';
-import { systemCalls } from '../sys/syscalls.ts';
+import { systemCalls } from '../os/syscalls.ts';
 import type { Abandon, Fate, FromThread, TlsEnds } from './messages.ts';
 
 /** A TLS handshake that may end well, badly, or be given up. */

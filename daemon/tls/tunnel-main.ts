@@ -10,8 +10,8 @@ import { assert } from '../../core/base/assert.ts';
 import { contextOptions } from './credentials.ts';
 import { PSK_CIPHERS } from './ciphers.ts';
 import type { FromThread, NewServer, ToTunnel } from './messages.ts';
-import type { ServerTrust } from './server-trust.ts';
-import { handshakeWords, isHangUp, tlsWords } from './words.ts';
+import type { ServerTrust } from './client-config.ts';
+import { handshakeWords, isHangUp, tlsWords } from './error-messages.ts';
 
 assert(parentPort !== null, 'this file is the entry of a worker thread');
 const port = parentPort;

@@ -1,6 +1,6 @@
 /** The control thread's end of the tunnels in which remote legs speak TLS. */
 import type { Fate, ToTunnel } from './messages.ts';
-import type { ServerTrust } from './server-trust.ts';
+import type { ServerTrust } from './client-config.ts';
 import { TlsThread, type Attempt } from './thread.ts';
 
 export type { Fate } from './messages.ts';

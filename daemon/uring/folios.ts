@@ -1,6 +1,6 @@
 import { release } from 'node:os';
 
-import { fileSystemOf } from '../sys/file-system.ts';
+import { fileSystemOf } from '../os/filesystem.ts';
 import { FolioSplitter } from './folio-split.ts';
 
 const EXT4_MAGIC = 0xef53;

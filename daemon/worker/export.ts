@@ -1,10 +1,10 @@
 /** The export of a device that lives in a data-plane thread, as the control thread shows it. */
-import type { Agreement } from '../../core/nbd/agreement.ts';
-import type { ClientFds, SocketTaker, TakenClient } from '../net/socket-taker.ts';
+import type { Agreement } from '../../core/nbd/negotiated.ts';
+import type { ClientFds, SocketTaker, TakenClient } from '../net/socket-handoff.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { close, dup } from '../uring/syscall.ts';
-import type { WorkerHost } from './host.ts';
-import type { ExportFacts } from '../plane/calls.ts';
+import type { WorkerHost } from './runner.ts';
+import type { ExportFacts } from '../runtime/rpc.ts';
 
 /** A client the thread has not said to be closed. */
 interface HandedOver {

@@ -1,14 +1,14 @@
 /** What the control thread and a data-plane thread say to each other. Plain data, cloned. */
 import type { LogFields } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
-import type { Agreement } from '../../core/nbd/agreement.ts';
-import type { ClientFds } from '../net/socket-taker.ts';
+import type { Agreement } from '../../core/nbd/negotiated.ts';
+import type { ClientFds } from '../net/socket-handoff.ts';
 import type { SeenEnd } from '../remote/fence.ts';
-import type { CallArgs, CallName, CallValue, ExportFacts } from '../plane/calls.ts';
+import type { CallArgs, CallName, CallValue, ExportFacts } from '../runtime/rpc.ts';
 import type { RingUse } from '../uring/setup.ts';
 import type { OpenLeg } from '../legs/open-leg.ts';
 import type { LowerLeg } from '../legs/stack.ts';
-import type { TableDefinition } from '../plane/assemble.ts';
+import type { TableDefinition } from '../runtime/build-device.ts';
 import type { Refusal } from '../../core/control/refusal.ts';
 
 /** A table, and what it is made of. */
@@ -94,7 +94,7 @@ export type FromWorkerLeg =
     };
 
 export type WorkerCall =
-  /** One of daemon/plane/calls.ts. */
+  /** One of daemon/runtime/rpc.ts. */
   | { readonly name: 'device'; readonly call: CallName; readonly args: CallArgs<CallName> }
   /** Another table for a device that is suspended and frozen; answered with its ExportFacts. */
   | { readonly name: 'swap'; readonly next: WorkerTable }

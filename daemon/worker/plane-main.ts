@@ -4,8 +4,8 @@ import type { MessagePort } from 'node:worker_threads';
 
 import { assert } from '../../core/base/assert.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { DataPlane } from '../uring/plane.ts';
-import { ringProblem } from '../uring/ring-problem.ts';
+import { DataPlane } from '../uring/event-loop.ts';
+import { ringProblem } from '../uring/setup-error.ts';
 import { RingSetupError } from '../uring/setup.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { WorkerDevice } from './device.ts';

@@ -2,10 +2,10 @@
 import type { Log } from '../../core/base/ports.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
-import { renewLinks } from '../../core/remote/renew.ts';
-import { RemoteReport } from '../../core/remote/report.ts';
+import { renewLinks } from '../../core/remote/reconnect.ts';
+import { RemoteReport } from '../../core/remote/logger.ts';
 import type { RemotePlan } from '../remote/leg.ts';
-import type { DataPlane } from '../uring/plane.ts';
+import type { DataPlane } from '../uring/event-loop.ts';
 import { UringLink } from '../uring/remote-link.ts';
 import type { FromWorkerLeg, ToWorkerLeg } from './messages.ts';
 

@@ -5,7 +5,7 @@ import { Worker } from 'node:worker_threads';
 
 import { assert } from '../../core/base/assert.ts';
 import { DEFAULT_LIMITS, INVITED_CONNECTIONS, type ServerLimits } from '../net/limits.ts';
-import { codeOf } from '../system-error.ts';
+import { codeOf } from '../os/system-error.ts';
 import type { RingUse } from '../uring/setup.ts';
 import { close, eventfd, exitAtOnce } from '../uring/syscall.ts';
 import type { FromThread, FromWorker, ThreadStart, ToThread, ToWorker } from './messages.ts';

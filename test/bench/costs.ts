@@ -1,11 +1,11 @@
 // The rows of the second table, as data: what mirroring, logs, starting, connections and idling
 // cost. Each row is a contest with a baseline; the ratio says how many times the baseline's cost.
 import { PLAIN, rowOf } from './matrix.ts';
-import { controlTurn, type ControlCalls } from './control.ts';
+import { controlTurn, type ControlCalls } from './control-latency.ts';
 import { dmiod, engineOf, ofManyDevices, service } from './servers.ts';
 import type { Server, Target } from './servers.ts';
-import { serveAndLoad } from './turn.ts';
-import type { Bench } from './turn.ts';
+import { serveAndLoad } from './trial.ts';
+import type { Bench } from './trial.ts';
 import type { Contestant, Legs, Load, Metric, Pattern, Row } from './types.ts';
 
 export interface CostRow {

@@ -9,8 +9,8 @@ import { DmIoClient } from '../../core/dm-io/client.ts';
 import { IoRegion } from '../../core/dm-io/region.ts';
 import { DmIoRequest } from '../../core/dm-io/request.ts';
 import { DmIoServices, WRITE } from '../../core/dm-io/services.ts';
-import { createManualLoop } from '../support/manual-loop.ts';
-import { NullDevice } from '../support/null-device.ts';
+import { createManualLoop } from '../support/fakes/manual-loop.ts';
+import { NullDevice } from '../support/fakes/null-device.ts';
 
 const SECTORS = 8;
 const COUNTS = [1, 2, 8, 64];

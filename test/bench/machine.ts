@@ -4,7 +4,7 @@ import { readFileSync } from 'node:fs';
 import { cpus, loadavg, release, totalmem } from 'node:os';
 
 import { ROOT } from '../support/root.ts';
-import type { Children } from './children.ts';
+import type { Children } from './child-processes.ts';
 import type { Server } from './servers.ts';
 
 const VERSION_LIMIT_MS = 10_000;

@@ -6,15 +6,15 @@ import { join, resolve } from 'node:path';
 
 import type { Requirement } from '../support/requirements.ts';
 import { ROOT } from '../support/root.ts';
-import { Children } from './children.ts';
-import { runContest } from './contest.ts';
+import { Children } from './child-processes.ts';
+import { runContest } from './comparison.ts';
 import { costRows } from './costs.ts';
 import type { CostRow } from './costs.ts';
-import { duelOf } from './duel.ts';
-import { isInMemory, LegFiles } from './legs.ts';
+import { duelOf } from './ab-comparison.ts';
+import { isInMemory, LegFiles } from './leg-files.ts';
 import { machineFacts, versionOf } from './machine.ts';
 import { namesMatching, rowsOf } from './matrix.ts';
-import { isEquipped, NEEDS } from './needs.ts';
+import { isEquipped, NEEDS } from './requirements.ts';
 import { parseOptions, USAGE } from './options.ts';
 import type { Options } from './options.ts';
 import { renderReport } from './report.ts';
@@ -22,8 +22,8 @@ import type { MeasuredCost, MeasuredRow, Report } from './report.ts';
 import { startServer } from './running-server.ts';
 import { BEFORE } from './servers.ts';
 import type { Server } from './servers.ts';
-import { serveAndLoad } from './turn.ts';
-import type { Bench } from './turn.ts';
+import { serveAndLoad } from './trial.ts';
+import type { Bench } from './trial.ts';
 import type { Contestant, Row } from './types.ts';
 
 const CLIENT_NEEDS: readonly Requirement[] = [

@@ -8,11 +8,11 @@ import { mkdtempSync, rmSync } from 'node:fs';
 import { cpus, tmpdir } from 'node:os';
 import { join } from 'node:path';
 
-import { nbdkit, SocketServer } from '../support/remote-servers.ts';
-import { DMIO } from '../support/running.ts';
-import { runWell } from '../support/run.ts';
+import { nbdkit, SocketServer } from '../support/process/nbd-servers.ts';
+import { DMIO } from '../support/process/test-process.ts';
+import { runWell } from '../support/process/run.ts';
 import { fioArguments, parseFio } from './fio.ts';
-import { isEquipped, NEEDS } from './needs.ts';
+import { isEquipped, NEEDS } from './requirements.ts';
 import { limitArgv, quorumArgv } from './servers.ts';
 import { median } from './stats.ts';
 import type { Load } from './types.ts';

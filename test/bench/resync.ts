@@ -4,9 +4,9 @@ import { spawnSync } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { DMIO, DMIOD, Running } from '../support/running.ts';
-import { dropOf, readAll, settle } from './legs.ts';
-import { isEquipped, NEEDS } from './needs.ts';
+import { DMIO, DMIOD, Running } from '../support/process/test-process.ts';
+import { dropOf, readAll, settle } from './leg-files.ts';
+import { isEquipped, NEEDS } from './requirements.ts';
 import { median } from './stats.ts';
 
 const MIB = 2 ** 20;

@@ -4,8 +4,8 @@ import { connect } from 'node:net';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { freePort } from '../support/remote-servers.ts';
-import type { Child, Children } from './children.ts';
+import { freePort } from '../support/process/nbd-servers.ts';
+import type { Child, Children } from './child-processes.ts';
 import { isAlive } from './proc.ts';
 import type { Address, Server } from './servers.ts';
 import type { Transport } from './types.ts';

@@ -3,7 +3,7 @@ import { dirname, join } from 'node:path';
 
 import type { Requirement } from '../support/requirements.ts';
 import { ROOT } from '../support/root.ts';
-import { NEEDS } from './needs.ts';
+import { NEEDS } from './requirements.ts';
 import type { Row, Transport } from './types.ts';
 
 export interface Address {

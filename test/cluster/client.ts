@@ -3,8 +3,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Prng } from '../../core/base/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../core/nbd/proto.ts';
-import { request } from '../support/nbd-messages.ts';
-import { RawClient } from '../support/raw-client.ts';
+import { request } from '../support/nbd/messages.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
 import { until } from './host.ts';
 
 const BLOCK_BYTES = 4096;

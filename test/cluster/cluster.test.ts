@@ -1,10 +1,10 @@
 // A short round of `npm run test:cluster`, and the agent by itself. Times are not judged: the machine may have other work.
-import { describeAsRoot } from '../support/root-only.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 import { Cluster } from './cluster.ts';
 import type { Host } from './host.ts';
 import { AGENT, LEGS, loadCommand, Pair, QUOTED_LEGS } from './pair.ts';
-import { TROUBLES } from './troubles.ts';
+import { TROUBLES } from './faults.ts';
 
 const SEED = Date.now() % 2 ** 31;
 const TOKEN_MS = 5000;

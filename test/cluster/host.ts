@@ -9,7 +9,7 @@ import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ROOT } from '../support/root.ts';
-import { ENVIRONMENT, runBeside, runWell, type Ran } from '../support/run.ts';
+import { ENVIRONMENT, runBeside, runWell, type Ran } from '../support/process/run.ts';
 
 /** Against what never comes, not a measure of speed. */
 const LIMIT_MS = 120_000;

@@ -9,7 +9,7 @@ import { median } from '../bench/stats.ts';
 import { CLUSTER_REQUIREMENTS, ensure, REQUIREMENTS } from '../support/requirements.ts';
 import { Cluster, type Outage } from './cluster.ts';
 import { Pair } from './pair.ts';
-import { TROUBLES } from './troubles.ts';
+import { TROUBLES } from './faults.ts';
 
 const SERVICE_LIMIT_MS = 30_000;
 

@@ -6,7 +6,7 @@ import { join } from 'node:path';
 
 import type { DeviceStatus, StatusReport } from '../../core/control/status.ts';
 import { ROOT } from '../support/root.ts';
-import { DMIO, DMIOD } from '../support/running.ts';
+import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { Host, Switch, until } from './host.ts';
 
 export const SIZE_BYTES = 24 * 2 ** 20;

@@ -15,8 +15,8 @@ import { once } from 'node:events';
 import { createServer } from 'node:net';
 import type { AddressInfo } from 'node:net';
 
-import { run } from '../support/run.ts';
-import { MIB, path, start, serve, dmio, ok, refused, blank } from '../support/in-process.ts';
+import { run } from '../support/process/run.ts';
+import { MIB, path, start, serve, dmio, ok, refused, blank } from '../support/daemon/in-process.ts';
 
 beforeEach(() => {
   blank('a.img', MIB);

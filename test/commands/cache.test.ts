@@ -1,8 +1,18 @@
 // cache=none and cache=writeback: said in words, kept in the record, seen on the descriptor.
 import { constants, mkdirSync, readdirSync, readFileSync, readlinkSync } from 'node:fs';
 
-import { describeAsRoot, runProgram } from '../support/root-only.ts';
-import { MIB, path, start, restart, ok, refused, blank, io, stop } from '../support/in-process.ts';
+import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import {
+  MIB,
+  path,
+  start,
+  restart,
+  ok,
+  refused,
+  blank,
+  io,
+  stop,
+} from '../support/daemon/in-process.ts';
 
 /** Whether the data of a leg that this process has open goes around the page cache. */
 function isDirect(leg: string): boolean {

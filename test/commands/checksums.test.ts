@@ -23,7 +23,7 @@ import {
   stop,
   until,
   write,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 /** A block of a leg is other than it was, and its file tells nobody. */
 function rot(leg: string, block: number): void {

@@ -3,8 +3,8 @@ import { chmodSync, existsSync, mkdirSync, readFileSync, statSync, writeFileSync
 
 import { makeProgram } from '../../cli/program.ts';
 import { VERSION } from '../../core/control/version.ts';
-import { RawClient } from '../support/raw-client.ts';
-import { run } from '../support/run.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+import { run } from '../support/process/run.ts';
 import {
   MIB,
   path,
@@ -16,7 +16,7 @@ import {
   status,
   io,
   blank,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 const SIZE = 16 * MIB;
 const uriOf = (name: string): string => `nbd+unix:///${name}?socket=${path('nbd.sock')}`;

@@ -12,7 +12,7 @@ import {
   startMirror,
   status,
   stop,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 /** Runs a command that must fail, and returns the error that it prints. */
 async function failure(line: string): Promise<unknown> {

@@ -25,7 +25,7 @@ import {
   io,
   blank,
   expectEqualData,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 const REGION = 512 * 1024;
 const REGIONS = 32;

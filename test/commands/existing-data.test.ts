@@ -17,10 +17,10 @@ import {
   start,
   status,
   stop,
-} from '../support/in-process.ts';
-import { nbdkit, type SocketServer } from '../support/remote-servers.ts';
-import { describeAsRoot } from '../support/root-only.ts';
-import { ENVIRONMENT } from '../support/run.ts';
+} from '../support/daemon/in-process.ts';
+import { nbdkit, type SocketServer } from '../support/process/nbd-servers.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { ENVIRONMENT } from '../support/process/run.ts';
 
 const LEG_BYTES = 16 * MIB;
 const SERVE = 'serve --socket nbd.sock --engine node';

@@ -3,8 +3,8 @@ import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from
 
 import { Prng } from '../../core/base/prng.ts';
 import type { LegAddReport } from '../../core/control/status.ts';
-import { run } from '../support/run.ts';
-import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
+import { run } from '../support/process/run.ts';
+import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import {
   MIB,
   SIZE,
@@ -32,7 +32,7 @@ import {
   until,
   write,
   startMirror,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 const REGION = 64 * 1024;
 

@@ -23,9 +23,9 @@ import {
   stop,
   until,
   write,
-} from '../support/in-process.ts';
-import { engineInUse } from '../support/programs.ts';
-import { nbdkit } from '../support/remote-servers.ts';
+} from '../support/daemon/in-process.ts';
+import { engineInUse } from '../support/process/programs.ts';
+import { nbdkit } from '../support/process/nbd-servers.ts';
 
 const readFirstByte = (file: string): number | undefined => dataOf(file, 1)[0];
 

@@ -4,10 +4,18 @@ import { chmodSync, readFileSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
 
-import { alertsOf, mailOf } from '../../cli/alerts.ts';
-import type { Alert } from '../../cli/alerts.ts';
-import { call } from '../../cli/client.ts';
-import { inSync, ok, path, dmio, restart, start, startMirror } from '../support/in-process.ts';
+import { alertsOf, mailOf } from '../../cli/monitor/alerts.ts';
+import type { Alert } from '../../cli/monitor/alerts.ts';
+import { call } from '../../cli/client/connection.ts';
+import {
+  inSync,
+  ok,
+  path,
+  dmio,
+  restart,
+  start,
+  startMirror,
+} from '../support/daemon/in-process.ts';
 
 function listen(patienceMs?: number): AsyncGenerator<readonly Alert[], never> {
   return alertsOf(

@@ -21,7 +21,7 @@ import {
   expectEqualData,
   blockRecord,
   startMirror,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 function native(sectors: number, region: string, ...legs: readonly string[]): string {
   const words = legs.map((leg) => `${path(leg)} 0`).join(' ');

@@ -4,8 +4,8 @@ import { statSync, writeFileSync } from 'node:fs';
 
 import type { StatsReport } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
-import { request } from '../support/nbd-messages.ts';
-import { RawClient } from '../support/raw-client.ts';
+import { request } from '../support/nbd/messages.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
 import {
   MIB,
   log,
@@ -17,7 +17,7 @@ import {
   io,
   ioErrors,
   blank,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 const DISK = '\n[device.disk]\nlinear = "disk.img"\n';
 const uid = process.getuid?.() ?? 0;

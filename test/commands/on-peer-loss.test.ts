@@ -1,5 +1,5 @@
 // --on-peer-loss and dmio confirm-fenced, as seen by the operator and by clients.
-import { nbdkit, type SocketServer } from '../support/remote-servers.ts';
+import { nbdkit, type SocketServer } from '../support/process/nbd-servers.ts';
 import {
   MIB,
   blank,
@@ -15,7 +15,7 @@ import {
   stop,
   until,
   write,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 let server: SocketServer;
 /** Its time-out is waited for, and must not pass while the machine stalls. */

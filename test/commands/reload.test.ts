@@ -3,7 +3,7 @@ import { readFileSync, renameSync, rmdirSync, writeFileSync } from 'node:fs';
 
 import type { InfoReport } from '../../core/control/status.ts';
 import { Prng } from '../../core/base/prng.ts';
-import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
+import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import {
   MIB,
   path,
@@ -20,7 +20,7 @@ import {
   blank,
   blockRecord,
   restart,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 const SECTORS = (8 * MIB) / 512;
 

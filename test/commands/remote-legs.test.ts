@@ -4,9 +4,9 @@ import { copyFileSync, existsSync, readFileSync, renameSync, truncateSync } from
 
 import { Prng } from '../../core/base/prng.ts';
 import type { StatsReport } from '../../core/control/status.ts';
-import { nbdkit, SocketServer } from '../support/remote-servers.ts';
-import type { Ran } from '../support/run.ts';
-import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
+import { nbdkit, SocketServer } from '../support/process/nbd-servers.ts';
+import type { Ran } from '../support/process/run.ts';
+import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import {
   MIB,
   log,
@@ -29,7 +29,7 @@ import {
   expectByte,
   blank,
   dataOf,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 /** Its legs come back when the test says so. */
 const BY_HAND = 'engine = "auto"\nauto-re-add = false\n';

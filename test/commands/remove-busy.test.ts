@@ -2,8 +2,18 @@
 // free when they have answered.
 import { readdirSync } from 'node:fs';
 
-import { MIB, path, start, dmio, ok, refused, status, until, io } from '../support/in-process.ts';
-import { breakableLeg } from '../support/bad-leg.ts';
+import {
+  MIB,
+  path,
+  start,
+  dmio,
+  ok,
+  refused,
+  status,
+  until,
+  io,
+} from '../support/daemon/in-process.ts';
+import { breakableLeg } from '../support/process/faulty-leg.ts';
 
 const SECTORS = (4 * MIB) / 512;
 const linearOn = (leg: string): string => `0 ${SECTORS} linear ${path(leg)} 0`;

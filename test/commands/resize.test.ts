@@ -3,12 +3,12 @@ import { readFileSync, truncateSync, writeFileSync } from 'node:fs';
 
 import { bytesOfSectors, sectorsFloor } from '../../core/base/units.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
-import { nativeDataSectors } from '../../core/mirror/metadata/layout.ts';
+import { nativeDataSectors } from '../../core/mirror/format/layout.ts';
 import { Prng } from '../../core/base/prng.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
-import { request } from '../support/nbd-messages.ts';
-import { RawClient } from '../support/raw-client.ts';
-import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
+import { request } from '../support/nbd/messages.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import {
   MIB,
   log,
@@ -22,7 +22,7 @@ import {
   status,
   io,
   restart,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 function long(mib: number, ...names: readonly string[]): void {
   for (const name of names) {

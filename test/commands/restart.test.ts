@@ -1,11 +1,11 @@
 // What outlives the daemon: devices, who of their legs is in sync, all that was written.
-// With the core log the state directory alone knows that; a start from the legs is native-sets.test.ts's.
+// With the core log the state directory alone knows that; a start from the legs is assemble.test.ts's.
 import { copyFileSync, existsSync, mkdirSync, renameSync, rmSync, truncateSync } from 'node:fs';
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 
 import type { StatusReport } from '../../core/control/status.ts';
-import { nbdkit } from '../support/remote-servers.ts';
+import { nbdkit } from '../support/process/nbd-servers.ts';
 import {
   MIB,
   SIZE,
@@ -28,7 +28,7 @@ import {
   expectEqualData,
   startMirror,
   io,
-} from '../support/in-process.ts';
+} from '../support/daemon/in-process.ts';
 
 const names = async (): Promise<readonly string[]> =>
   (JSON.parse(await ok('ls --json')) as StatusReport).devices.map(({ name }) => name);

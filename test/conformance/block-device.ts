@@ -2,7 +2,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import { Bench } from './bench.ts';
+import { Bench } from './harness.ts';
 import { CHECKS } from './checks.ts';
 import type { Check, Supports } from './checks.ts';
 

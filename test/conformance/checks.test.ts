@@ -2,9 +2,9 @@ import { ERRNO } from '../../core/base/errno.ts';
 import { bytesOfSectors, SECTOR_SIZE } from '../../core/base/units.ts';
 import { Bio } from '../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
-import { createManualLoop } from '../support/manual-loop.ts';
-import { MemoryDevice } from '../support/memory-device.ts';
-import { Violation } from './bench.ts';
+import { createManualLoop } from '../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../support/fakes/memory-device.ts';
+import { Violation } from './harness.ts';
 import { checksFor, runCheck, type DeviceFactory } from './block-device.ts';
 import type { Supports } from './checks.ts';
 

@@ -3,8 +3,8 @@ import type { Prng } from '../../core/base/prng.ts';
 import { bytesOfSectors, isPowerOfTwo, SECTOR_SIZE } from '../../core/base/units.ts';
 import { BioVec } from '../../core/block/bio.ts';
 import { opName, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
-import { expectEqual, expectFilled, randomBytes, Violation } from './bench.ts';
-import type { Bench, TestBio } from './bench.ts';
+import { expectEqual, expectFilled, randomBytes, Violation } from './harness.ts';
+import type { Bench, TestBio } from './harness.ts';
 import { checkModel } from './model.ts';
 
 /** What a device can be asked for beyond what its limits say. */

@@ -6,9 +6,9 @@ import { MemoryDevice } from '../../core/block/memory-device.ts';
 import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
-import { createManualLoop } from '../support/manual-loop.ts';
+import { createManualLoop } from '../support/fakes/manual-loop.ts';
 import { ROOT } from '../support/root.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 import { suite } from './block-device.ts';
 import type { DeviceFactory } from './block-device.ts';
 

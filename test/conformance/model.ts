@@ -2,8 +2,8 @@ import type { Prng } from '../../core/base/prng.ts';
 import { bytesOfSectors } from '../../core/base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import type { ReqOp } from '../../core/block/op.ts';
-import { expectEqual, randomBytes, Violation } from './bench.ts';
-import type { Bench, TestBio } from './bench.ts';
+import { expectEqual, randomBytes, Violation } from './harness.ts';
+import type { Bench, TestBio } from './harness.ts';
 
 const STEPS = 1500;
 const IN_FLIGHT_MAX = 24;

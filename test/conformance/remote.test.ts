@@ -4,12 +4,12 @@ import { join } from 'node:path';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { bytesOfSectors } from '../../core/base/units.ts';
-import { NODE_CLOCK } from '../../daemon/clock.ts';
-import { createNodeLoop } from '../../daemon/node-loop.ts';
+import { NODE_CLOCK } from '../../daemon/os/clock.ts';
+import { createNodeLoop } from '../../daemon/os/node-loop.ts';
 import { openRemoteLeg } from '../../daemon/remote/leg.ts';
-import { blank, FILE_SERVERS, type FileServer } from '../support/remote-servers.ts';
-import { legOnPlane } from '../support/remote-plane.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { blank, FILE_SERVERS, type FileServer } from '../support/process/nbd-servers.ts';
+import { legOnPlane } from '../support/uring/remote-leg.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 import { suite, type DeviceFactory } from './block-device.ts';
 import type { Supports } from './checks.ts';
 

@@ -4,10 +4,10 @@ import { randomBytes } from 'node:crypto';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { Place } from '../support/place.ts';
+import { Place } from '../support/process/sandbox.ts';
 import { ROOT } from '../support/root.ts';
-import { run } from '../support/run.ts';
-import type { Ran } from '../support/run.ts';
+import { run } from '../support/process/run.ts';
+import type { Ran } from '../support/process/run.ts';
 
 const EXAMPLES = join(ROOT, 'examples');
 

@@ -2,7 +2,7 @@ import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
-import { run } from '../support/run.ts';
+import { run } from '../support/process/run.ts';
 
 it('the dm-io example in README.md prints the documented output', () => {
   const readme = readFileSync(join(ROOT, 'README.md'), 'utf8');

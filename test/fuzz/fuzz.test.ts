@@ -1,8 +1,8 @@
 // CI's share of the fuzzer, and the fuzzer itself: it gets everywhere, and it finds what is planted.
-import { ENDS, playSeed, type End } from './ends.ts';
+import { ENDS, playSeed, type End } from './targets.ts';
 import { Tally } from './finding.ts';
 import { hunt, MUTANTS } from './mutants.ts';
-import { LIES } from './server-replies.ts';
+import { LIES } from './reply-generator.ts';
 
 /** Seeds of each end. A seed that has ever failed is one of them. */
 const SEEDS = 80;

@@ -2,7 +2,7 @@
 import { parseArgs } from 'node:util';
 
 import { parseSize } from '../../core/base/units.ts';
-import { ENDS, playSeed, type End } from './ends.ts';
+import { ENDS, playSeed, type End } from './targets.ts';
 import { Tally } from './finding.ts';
 import { huntMutants } from './mutants.ts';
 

@@ -13,8 +13,8 @@ import { RequestFramer } from '../../core/nbd/transmission.ts';
 import { Deadlines } from '../../core/remote/deadlines.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
-import { change, uproot } from '../sim/plant.ts';
-import { playSeed, type End } from './ends.ts';
+import { change, uproot } from '../sim/mutants/inject.ts';
+import { playSeed, type End } from './targets.ts';
 import { Tally } from './finding.ts';
 
 export interface Mutant {

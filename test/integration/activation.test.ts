@@ -2,11 +2,11 @@
 // launcher is one of our own, in Python: it binds, sets the variables, and becomes the daemon.
 import { writeFileSync } from 'node:fs';
 
-import { isReady, startBehind, TEST_ENGINE } from '../support/programs.ts';
-import { Place } from '../support/place.ts';
-import { blank } from '../support/remote-servers.ts';
-import { runBeside } from '../support/run.ts';
-import { DMIOD, type Running } from '../support/running.ts';
+import { isReady, startBehind, TEST_ENGINE } from '../support/process/programs.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { blank } from '../support/process/nbd-servers.ts';
+import { runBeside } from '../support/process/run.ts';
+import { DMIOD, type Running } from '../support/process/test-process.ts';
 
 const place = new Place();
 const LAUNCHER = `

@@ -4,11 +4,11 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
-import { request } from '../support/nbd-messages.ts';
-import { startDaemon } from '../support/programs.ts';
-import { RawClient } from '../support/raw-client.ts';
-import { runBeside } from '../support/run.ts';
-import { Place } from '../support/place.ts';
+import { request } from '../support/nbd/messages.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { RawClient } from '../support/nbd/raw-client.ts';
+import { runBeside } from '../support/process/run.ts';
+import { Place } from '../support/process/sandbox.ts';
 
 /** The good client's half of the device; the bad ones write to the other. */
 const HALF_MIB = 16;

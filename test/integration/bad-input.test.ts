@@ -1,9 +1,9 @@
 // What keeps a daemon from starting is one clear line, and exit code 1 or 2.
 import { writeFileSync } from 'node:fs';
 
-import { dmio, dmiod, startDaemon } from '../support/programs.ts';
-import type { Ran } from '../support/run.ts';
-import { Place } from '../support/place.ts';
+import { dmio, dmiod, startDaemon } from '../support/process/programs.ts';
+import type { Ran } from '../support/process/run.ts';
+import { Place } from '../support/process/sandbox.ts';
 
 const place = new Place();
 

@@ -3,12 +3,12 @@
 import { join } from 'node:path';
 
 import { NO_LEG_ERRORS, type DeviceStatus } from '../../core/control/status.ts';
-import { breakableLeg, smallFileSystem } from '../support/bad-leg.ts';
-import { Place } from '../support/place.ts';
-import { dmio, startDaemon } from '../support/programs.ts';
-import { describeAsRoot } from '../support/root-only.ts';
-import { run } from '../support/run.ts';
-import { traffic } from '../support/traffic.ts';
+import { breakableLeg, smallFileSystem } from '../support/process/faulty-leg.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { dmio, startDaemon } from '../support/process/programs.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { run } from '../support/process/run.ts';
+import { traffic } from '../support/process/fio-traffic.ts';
 
 const place = new Place();
 const ok = (...args: readonly string[]): string => place.ok(...args);

@@ -4,7 +4,7 @@ import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:
 import { join } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
-import { runBeside, type Ran } from '../support/run.ts';
+import { runBeside, type Ran } from '../support/process/run.ts';
 
 const BENCH = join(ROOT, 'dist/test/bench/main.js');
 /** Beside the other generated files: the benchmark refuses a tmpfs, which /tmp may be. */

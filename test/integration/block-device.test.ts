@@ -3,11 +3,11 @@
 import { join } from 'node:path';
 
 import type { LegReport } from '../../core/control/status.ts';
-import { dmio, startDaemon } from '../support/programs.ts';
-import { blank } from '../support/remote-servers.ts';
-import { run } from '../support/run.ts';
-import { describeAsRoot, runProgram } from '../support/root-only.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { dmio, startDaemon } from '../support/process/programs.ts';
+import { blank } from '../support/process/nbd-servers.ts';
+import { run } from '../support/process/run.ts';
+import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 const loops: string[] = [];

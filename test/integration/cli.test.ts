@@ -1,11 +1,11 @@
 // dmiod, dmio and `dmio serve` as programs: their sockets, stdin and stdout. What commands do is test/commands'.
 import { writeFileSync } from 'node:fs';
 
-import { Place } from '../support/place.ts';
-import { dmio, start, startBehind, startDaemon, startServe } from '../support/programs.ts';
-import { blank } from '../support/remote-servers.ts';
-import { run } from '../support/run.ts';
-import { DMIO } from '../support/running.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { dmio, start, startBehind, startDaemon, startServe } from '../support/process/programs.ts';
+import { blank } from '../support/process/nbd-servers.ts';
+import { run } from '../support/process/run.ts';
+import { DMIO } from '../support/process/test-process.ts';
 
 const place = new Place();
 const ok = (...args: readonly string[]): string => place.ok(...args);

@@ -1,5 +1,5 @@
 // SIGTERM in the middle of traffic; and SIGKILL when a leg has just gone bad and no record finds room. Clients here
-// know for each place what they were told is written: that is there afterwards. Other kills are test/ordeal's.
+// know for each place what they were told is written: that is there afterwards. Other kills are test/stress's.
 import { readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -7,12 +7,12 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { NBD_ERROR } from '../../core/nbd/proto.ts';
-import { breakableLeg, smallFileSystem } from '../support/bad-leg.ts';
-import { startDaemon } from '../support/programs.ts';
-import { describeAsRoot } from '../support/root-only.ts';
-import { run } from '../support/run.ts';
-import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
-import { Place } from '../support/place.ts';
+import { breakableLeg, smallFileSystem } from '../support/process/faulty-leg.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { run } from '../support/process/run.ts';
+import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
+import { Place } from '../support/process/sandbox.ts';
 
 const MEGABYTES = 16;
 const prng = new Prng(Date.now() % 2 ** 32);

@@ -3,10 +3,10 @@
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { Place } from '../support/place.ts';
-import { startDaemon } from '../support/programs.ts';
-import { describeAsRoot } from '../support/root-only.ts';
-import { run } from '../support/run.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { describeAsRoot } from '../support/process/root-only.ts';
+import { run } from '../support/process/run.ts';
 
 const place = new Place();
 let mount = '';

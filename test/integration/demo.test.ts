@@ -1,11 +1,11 @@
 // `npm start`, and every client a user would point at it.
 import { join } from 'node:path';
 
-import { start } from '../support/programs.ts';
+import { start } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { run } from '../support/run.ts';
-import type { Running } from '../support/running.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { run } from '../support/process/run.ts';
+import type { Running } from '../support/process/test-process.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 const uri = `nbd+unix:///demo?socket=${folder}/var/nbd.sock`;

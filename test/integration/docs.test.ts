@@ -7,12 +7,17 @@ import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
 import { join } from 'node:path';
 
-import { difference, outputsOf, scriptOf, shownCommands } from '../support/console-blocks.ts';
-import { dmio, startDaemon } from '../support/programs.ts';
+import {
+  difference,
+  outputsOf,
+  scriptOf,
+  shownCommands,
+} from '../support/repository/console-blocks.ts';
+import { dmio, startDaemon } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { ENVIRONMENT, runBeside, runWell } from '../support/run.ts';
-import { DMIO, DMIOD } from '../support/running.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { ENVIRONMENT, runBeside, runWell } from '../support/process/run.ts';
+import { DMIO, DMIOD } from '../support/process/test-process.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const RECIPES = readFileSync(join(ROOT, 'docs/recipes.md'), 'utf8');
 const PAGES = readdirSync(join(ROOT, 'docs'))

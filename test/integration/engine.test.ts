@@ -8,10 +8,10 @@ import {
   isReady,
   startBehind,
   startDaemon,
-} from '../support/programs.ts';
-import { run } from '../support/run.ts';
-import type { Running } from '../support/running.ts';
-import { tempDirectory } from '../support/temp.ts';
+} from '../support/process/programs.ts';
+import { run } from '../support/process/run.ts';
+import type { Running } from '../support/process/test-process.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 

@@ -2,9 +2,9 @@
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { DAEMON_ARGS, dmio, isReady, startBehind } from '../support/programs.ts';
-import { blank } from '../support/remote-servers.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { DAEMON_ARGS, dmio, isReady, startBehind } from '../support/process/programs.ts';
+import { blank } from '../support/process/nbd-servers.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const DEVICES = 40;
 const folder = tempDirectory();

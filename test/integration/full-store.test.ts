@@ -2,11 +2,11 @@
 // writes succeed and the following sync fails on every leg.
 import { mkdirSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 
-import { Place } from '../support/place.ts';
-import { startDaemon } from '../support/programs.ts';
-import { describeAsRoot, runProgram } from '../support/root-only.ts';
-import { run, type Ran } from '../support/run.ts';
-import type { Running } from '../support/running.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { run, type Ran } from '../support/process/run.ts';
+import type { Running } from '../support/process/test-process.ts';
 
 const MIB = 2 ** 20;
 const place = new Place();

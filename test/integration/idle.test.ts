@@ -4,8 +4,8 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { cpuSecondsOf } from '../bench/proc.ts';
 import { Connection } from '../bench/client/connection.ts';
-import { Place } from '../support/place.ts';
-import { startServe } from '../support/programs.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { startServe } from '../support/process/programs.ts';
 
 /** Connecting, compiling and collecting garbage are over by then, however busy the machine is. */
 const SETTLE_MS = 2000;

@@ -3,11 +3,11 @@
 import { existsSync, rmSync, writeFileSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { Place } from '../support/place.ts';
-import { startDaemon } from '../support/programs.ts';
-import { freePort, SocketServer } from '../support/remote-servers.ts';
-import { runBeside, type Ran } from '../support/run.ts';
-import type { Running } from '../support/running.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { freePort, SocketServer } from '../support/process/nbd-servers.ts';
+import { runBeside, type Ran } from '../support/process/run.ts';
+import type { Running } from '../support/process/test-process.ts';
 
 const BLOCK = 4096;
 const LENGTH = 2 * 2 ** 20;

@@ -1,9 +1,9 @@
 // How much is logged: the option counts more than the config file, at a SIGHUP too.
 import { writeFileSync } from 'node:fs';
 
-import { Place } from '../support/place.ts';
-import { dmio, startDaemon } from '../support/programs.ts';
-import type { Running } from '../support/running.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { dmio, startDaemon } from '../support/process/programs.ts';
+import type { Running } from '../support/process/test-process.ts';
 
 const place = new Place();
 const GOOD = 'config file reloaded';

@@ -4,11 +4,11 @@ import { join } from 'node:path';
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 
-import { startDaemon } from '../support/programs.ts';
-import { Place } from '../support/place.ts';
-import { describeAsRoot, runProgram } from '../support/root-only.ts';
-import { run } from '../support/run.ts';
-import type { Running } from '../support/running.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
+import { run } from '../support/process/run.ts';
+import type { Running } from '../support/process/test-process.ts';
 
 const place = new Place();
 

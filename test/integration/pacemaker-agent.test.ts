@@ -3,12 +3,12 @@
 import { existsSync, mkdirSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { Place } from '../support/place.ts';
-import { dmio, startDaemon } from '../support/programs.ts';
-import { blank, nbdkit } from '../support/remote-servers.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { dmio, startDaemon } from '../support/process/programs.ts';
+import { blank, nbdkit } from '../support/process/nbd-servers.ts';
 import { ROOT } from '../support/root.ts';
-import { run, type Ran } from '../support/run.ts';
-import { DMIO, type Running } from '../support/running.ts';
+import { run, type Ran } from '../support/process/run.ts';
+import { DMIO, type Running } from '../support/process/test-process.ts';
 
 const OCF = { SUCCESS: 0, ERR_GENERIC: 1, NOT_RUNNING: 7 } as const;
 

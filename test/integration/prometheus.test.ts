@@ -3,11 +3,11 @@ import { spawn } from 'node:child_process';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { Place } from '../support/place.ts';
-import { startDaemon } from '../support/programs.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { startDaemon } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { ENVIRONMENT, run } from '../support/run.ts';
-import { Running } from '../support/running.ts';
+import { ENVIRONMENT, run } from '../support/process/run.ts';
+import { Running } from '../support/process/test-process.ts';
 
 /** Against what never comes, not a measure of speed: it takes seconds. */
 const PATIENCE_MS = 120_000;

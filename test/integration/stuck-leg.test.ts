@@ -3,10 +3,10 @@
 import { writeFileSync } from 'node:fs';
 import { dirname } from 'node:path';
 
-import { breakableLeg, type BreakableLeg } from '../support/bad-leg.ts';
-import { Place } from '../support/place.ts';
-import { dmio, startDaemon } from '../support/programs.ts';
-import { run, runBeside } from '../support/run.ts';
+import { breakableLeg, type BreakableLeg } from '../support/process/faulty-leg.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { dmio, startDaemon } from '../support/process/programs.ts';
+import { run, runBeside } from '../support/process/run.ts';
 
 const place = new Place();
 

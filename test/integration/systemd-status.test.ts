@@ -2,9 +2,9 @@
 import { spawn } from 'node:child_process';
 import { join } from 'node:path';
 
-import { DAEMON_ARGS, dmio, startBehind } from '../support/programs.ts';
-import { Running } from '../support/running.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { DAEMON_ARGS, dmio, startBehind } from '../support/process/programs.ts';
+import { Running } from '../support/process/test-process.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 

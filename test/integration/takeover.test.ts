@@ -5,16 +5,16 @@ import { hostname } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as turn } from 'node:timers/promises';
 
-import { call } from '../../cli/client.ts';
+import { call } from '../../cli/client/connection.ts';
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import { dataOf } from '../support/place.ts';
-import { startDaemon } from '../support/programs.ts';
-import { blank } from '../support/remote-servers.ts';
-import { runBeside, type Ran } from '../support/run.ts';
-import { DMIO, type Running } from '../support/running.ts';
-import { TagBook, TaggedWriter } from '../support/tagged-writer.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { dataOf } from '../support/process/sandbox.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { blank } from '../support/process/nbd-servers.ts';
+import { runBeside, type Ran } from '../support/process/run.ts';
+import { DMIO, type Running } from '../support/process/test-process.ts';
+import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const MIB = 2 ** 20;
 

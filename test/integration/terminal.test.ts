@@ -1,8 +1,8 @@
 // What is drawn on a terminal: a real one, of python3's pty, that waits for what appears.
-import { Place } from '../support/place.ts';
-import { startDaemon } from '../support/programs.ts';
-import { run } from '../support/run.ts';
-import { DMIO } from '../support/running.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { startDaemon } from '../support/process/programs.ts';
+import { run } from '../support/process/run.ts';
+import { DMIO } from '../support/process/test-process.ts';
 
 const place = new Place();
 

@@ -4,11 +4,11 @@ import { mkdtempSync, readdirSync, readFileSync, readlinkSync, writeFileSync } f
 import { join } from 'node:path';
 
 import type { DeviceStatus, EventStatus, StatusReport } from '../../core/control/status.ts';
-import { dmio, startDaemon } from '../support/programs.ts';
+import { dmio, startDaemon } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { run } from '../support/run.ts';
-import type { Running } from '../support/running.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { run } from '../support/process/run.ts';
+import type { Running } from '../support/process/test-process.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const FIXTURE_ROOT = '/var/tmp/dmiod-fixture';
 const MIRRORS = ['core', 'external', 'healthy', 'manual', 'taken', 'unnamed'];

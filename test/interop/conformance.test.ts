@@ -2,9 +2,9 @@
 import { join } from 'node:path';
 
 import { runChecks, tableOf } from '../nbd-conformance/run.ts';
-import { engineInUse, startServe } from '../support/programs.ts';
-import { blank } from '../support/remote-servers.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { engineInUse, startServe } from '../support/process/programs.ts';
+import { blank } from '../support/process/nbd-servers.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 
 const dir = tempDirectory();
 

@@ -3,9 +3,9 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { engineInUse } from '../support/programs.ts';
+import { engineInUse } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { tempDirectory } from '../support/temp.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
 import { FEATURES, TOOLS, type Column, type Tool } from './table/cell.ts';
 import { LIBNBD } from './table/libnbd.ts';
 import { NBD_CLIENT } from './table/nbd-client.ts';

@@ -1,7 +1,7 @@
 // A client that says exactly what a check wants said, right or wrong, and believes nothing.
 import { connect, type Socket } from 'node:net';
 
-import { PLAIN } from '../../core/nbd/agreement.ts';
+import { PLAIN } from '../../core/nbd/negotiated.ts';
 import { REPLY_STYLE, type ReplyStyle } from '../../core/nbd/chunk.ts';
 import {
   CLIENT_FLAG,
@@ -30,8 +30,8 @@ import {
   option,
   request,
   type RequestFields,
-} from '../support/nbd-messages.ts';
-import { ReplyReader, type SeenReply } from '../support/reply-reader.ts';
+} from '../support/nbd/messages.ts';
+import { ReplyReader, type SeenReply } from '../support/nbd/reply-reader.ts';
 
 /** What a server did that it must not do. */
 export class Breach extends Error {

@@ -1,6 +1,6 @@
 // Extended headers, which the clients of Debian 12 do not speak yet: so they are spoken here.
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../core/nbd/proto.ts';
-import { words } from '../support/nbd-messages.ts';
+import { words } from '../support/nbd/messages.ts';
 import { must, should, type Check } from './check.ts';
 import {
   answers,

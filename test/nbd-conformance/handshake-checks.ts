@@ -11,7 +11,7 @@ import {
   SIZE,
   TRANSMISSION_FLAG,
 } from '../../core/nbd/proto.ts';
-import { clientFlags, contextData, infoData, option, request } from '../support/nbd-messages.ts';
+import { clientFlags, contextData, infoData, option, request } from '../support/nbd/messages.ts';
 import { must, should, type Check } from './check.ts';
 import {
   Conversation,

@@ -1,6 +1,6 @@
 // What proto.md asks of a server in transmission. The export is written to.
 import { CHUNK, COMMAND, COMMAND_FLAG, INFO, NBD_ERROR, SIZE } from '../../core/nbd/proto.ts';
-import { request, type RequestFields } from '../support/nbd-messages.ts';
+import { request, type RequestFields } from '../support/nbd/messages.ts';
 import { must, should, type Check } from './check.ts';
 import {
   answers,

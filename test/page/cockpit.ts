@@ -6,10 +6,10 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import puppeteer from 'puppeteer-core';
 import type { Browser, Page } from 'puppeteer-core';
 
-import { freePort } from '../support/remote-servers.ts';
+import { freePort } from '../support/process/nbd-servers.ts';
 import { ROOT } from '../support/root.ts';
-import { ENVIRONMENT } from '../support/run.ts';
-import { Running } from '../support/running.ts';
+import { ENVIRONMENT } from '../support/process/run.ts';
+import { Running } from '../support/process/test-process.ts';
 
 export class Cockpit {
   readonly browser: Browser;

@@ -4,12 +4,12 @@ import { createRequire } from 'node:module';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Page } from 'puppeteer-core';
 
-import { breakableLeg } from '../support/bad-leg.ts';
+import { breakableLeg } from '../support/process/faulty-leg.ts';
 import { Cockpit } from './cockpit.ts';
-import { Place } from '../support/place.ts';
-import { DAEMON_ARGS, isReady, start, startDaemon } from '../support/programs.ts';
-import { run } from '../support/run.ts';
-import { traffic } from '../support/traffic.ts';
+import { Place } from '../support/process/sandbox.ts';
+import { DAEMON_ARGS, isReady, start, startDaemon } from '../support/process/programs.ts';
+import { run } from '../support/process/run.ts';
+import { traffic } from '../support/process/fio-traffic.ts';
 
 const place = new Place();
 let cockpit: Cockpit | null = null;

@@ -7,10 +7,10 @@ import { DmIoClient } from '../../core/dm-io/client.ts';
 import type { IoRegionSpec } from '../../core/dm-io/region.ts';
 import { DmIoRequest, type DmIoOwner } from '../../core/dm-io/request.ts';
 import { DmIoServices, WRITE } from '../../core/dm-io/services.ts';
-import { pages, pattern } from '../support/dm-io-fixture.ts';
-import { CLEAN_BYTES, garbagePerStep } from '../support/garbage.ts';
-import { createManualLoop } from '../support/manual-loop.ts';
-import { NullDevice } from '../support/null-device.ts';
+import { pages, pattern } from '../support/dm-io/fixture.ts';
+import { CLEAN_BYTES, garbagePerStep } from '../support/util/allocations.ts';
+import { createManualLoop } from '../support/fakes/manual-loop.ts';
+import { NullDevice } from '../support/fakes/null-device.ts';
 
 const NEAR = 8;
 const DATA = pattern(8);

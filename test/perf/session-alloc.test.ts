@@ -5,10 +5,10 @@ import { Export } from '../../core/export/export.ts';
 import { Session } from '../../core/export/session.ts';
 import type { SessionStream } from '../../core/export/stream.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
-import { collectGarbage } from '../support/garbage.ts';
-import { createManualLoop, runUntilIdle } from '../support/manual-loop.ts';
-import { request } from '../support/nbd-messages.ts';
-import { NullDevice } from '../support/null-device.ts';
+import { collectGarbage } from '../support/util/allocations.ts';
+import { createManualLoop, runUntilIdle } from '../support/fakes/manual-loop.ts';
+import { request } from '../support/nbd/messages.ts';
+import { NullDevice } from '../support/fakes/null-device.ts';
 
 const DEPTH = 16;
 const WARM_UP = 20_000;

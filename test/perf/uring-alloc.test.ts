@@ -8,12 +8,12 @@ import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
 import { Export } from '../../core/export/export.ts';
 import { COMMAND, COMMAND_FLAG, SIZE } from '../../core/nbd/proto.ts';
 import { UringDevice } from '../../daemon/uring/engine.ts';
-import { garbagePerStep } from '../support/garbage.ts';
-import { mirrorOf } from '../support/mirror.ts';
-import { request } from '../support/nbd-messages.ts';
-import { tempDirectory } from '../support/temp.ts';
-import { Message } from '../support/uring-message.ts';
-import { connectTo, makePlane } from '../support/uring-plane.ts';
+import { garbagePerStep } from '../support/util/allocations.ts';
+import { mirrorOf } from '../support/fakes/mirror.ts';
+import { request } from '../support/nbd/messages.ts';
+import { tempDirectory } from '../support/util/temp-dir.ts';
+import { Message } from '../support/uring/socket-message.ts';
+import { connectTo, makePlane } from '../support/uring/data-plane.ts';
 
 const DEPTH = 4;
 /**

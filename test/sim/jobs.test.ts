@@ -1,6 +1,6 @@
 // Seeds played by several processes.
 import { readFileSync } from 'node:fs';
-import { PATIENCE_MS } from './cli.ts';
+import { PATIENCE_MS } from './runner/spawn.ts';
 import { playByMany } from './jobs.ts';
 
 it(

@@ -2,8 +2,8 @@
 import { fork } from 'node:child_process';
 import { once } from 'node:events';
 import { fileURLToPath } from 'node:url';
-import { FAST } from './fast.ts';
-import type { KindName } from './kinds.ts';
+import { FAST } from './runner/v8-flags.ts';
+import type { KindName } from './runner/kinds.ts';
 
 export interface Run {
   readonly kind: KindName | 'mix';

@@ -1,5 +1,5 @@
 // The command line of the long judges.
-import { PATIENCE_MS, sim } from './cli.ts';
+import { PATIENCE_MS, sim } from './runner/spawn.ts';
 
 it.each([
   ['--kind scrub --count 2 --jobs 1', /^2 seeds, 0 failed/],

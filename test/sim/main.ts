@@ -1,10 +1,10 @@
 import { availableParallelism } from 'node:os';
 import { parseArgs } from 'node:util';
-import { playSmall } from './exhaustive.ts';
-import { HUNTS, playMutants, type HuntName } from './hunt.ts';
-import { KIND_NAMES, kindOf, type KindName } from './kinds.ts';
-import { SIM_LOGS } from './options.ts';
-import { playKept, playMinimized, playOne, playSeeds } from './play.ts';
+import { playSmall } from './runner/exhaustive.ts';
+import { HUNTS, playMutants, type HuntName } from './mutants/runner.ts';
+import { KIND_NAMES, kindOf, type KindName } from './runner/kinds.ts';
+import { SIM_LOGS } from './harness/options.ts';
+import { playKept, playMinimized, playOne, playSeeds } from './runner/commands.ts';
 
 const USAGE = `usage: main.js [--kind K] [--seed N] [--count C] [--trace]   play seeds N .. N+C-1
        main.js [--kind K] --hours H [--seed N]       as many as H hours hold; of all kinds if none is named

@@ -1,9 +1,9 @@
 // A failing seed is made small: the planted bug stands for one of ours.
-import { minimize, replaySmallest } from './minimize.ts';
-import { MUTANTS } from './mutants.ts';
-import { drawOptions } from './options.ts';
-import { uproot } from './plant.ts';
-import { runSeed } from './run.ts';
+import { minimize, replaySmallest } from './runner/minimize.ts';
+import { MUTANTS } from './mutants/core.ts';
+import { drawOptions } from './harness/options.ts';
+import { uproot } from './mutants/inject.ts';
+import { runSeed } from './scenarios/swarm.ts';
 
 const BUG = 'forget FUA on the way to the legs';
 const SEED = 4;

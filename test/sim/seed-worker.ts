@@ -1,5 +1,5 @@
 // A process that plays every so-many-th seed and tells its parent of each (jobs.ts).
-import { KINDS, kindOf, type KindName } from './kinds.ts';
+import { KINDS, kindOf, type KindName } from './runner/kinds.ts';
 
 const [kind = '', ...numbers] = process.argv.slice(2);
 const [first = 0, step = 1, end = 0, untilMs = 0] = numbers.map(Number);

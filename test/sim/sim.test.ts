@@ -1,9 +1,9 @@
 // What `npm test` plays of the simulator: every seed that once found a bug, and a few of each kind. CI plays many more
 // (swarm.test.ts), all small stories and the planted bugs; see README.md.
 import { drawClientOptions } from './clients/options.ts';
-import { failuresOf, KIND_NAMES, KINDS, type KindName } from './kinds.ts';
-import { REGRESSIONS } from './regressions.ts';
-import { runSeed } from './run.ts';
+import { failuresOf, KIND_NAMES, KINDS, type KindName } from './runner/kinds.ts';
+import { REGRESSIONS } from './runner/regressions.ts';
+import { runSeed } from './scenarios/swarm.ts';
 
 const FOUND = Object.entries(REGRESSIONS).flatMap(([kind, seeds]) =>
   Object.entries(seeds).map(([seed, bug]) => [kind as KindName, Number(seed), bug] as const),

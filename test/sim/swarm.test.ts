@@ -1,9 +1,9 @@
 // Thousands of seeds, of every kind. In one process: V8 takes seconds to compile the simulator well.
-import { PATIENCE_MS } from './cli.ts';
-import type { TellsZeroes } from './disk.ts';
-import { failuresOf, KIND_NAMES, KINDS, type Kind } from './kinds.ts';
-import { drawLegOptions, drawOptions } from './options.ts';
-import { runSeed } from './run.ts';
+import { PATIENCE_MS } from './runner/spawn.ts';
+import type { TellsZeroes } from './devices/disk.ts';
+import { failuresOf, KIND_NAMES, KINDS, type Kind } from './runner/kinds.ts';
+import { drawLegOptions, drawOptions } from './harness/options.ts';
+import { runSeed } from './scenarios/swarm.ts';
 
 describe('the mirror, simulated', () => {
   it.each(KIND_NAMES.map((kind) => [kind, KINDS[kind].seedsInCi] as const))(

@@ -3,7 +3,7 @@
 import { readFileSync } from 'node:fs';
 
 import { Guest, LEG_BYTES, type RunningBoot } from './support/guest.ts';
-import { acknowledged, found, INSTALL_WRITER } from './support/records.ts';
+import { acknowledged, found, INSTALL_WRITER } from './support/record-writer.ts';
 
 let guest: Guest;
 afterEach(() => guest.remove());

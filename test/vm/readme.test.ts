@@ -8,7 +8,7 @@ import {
   scriptOf,
   scriptOfSection,
   shownCommands,
-} from '../support/console-blocks.ts';
+} from '../support/repository/console-blocks.ts';
 import { ROOT } from '../support/root.ts';
 import { Guest } from './support/guest.ts';
 

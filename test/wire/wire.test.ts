@@ -23,7 +23,7 @@ import {
   writeU64,
 } from '../../core/nbd/wire.ts';
 import * as proto from '../../core/nbd/proto.ts';
-import { hex, toHex } from '../support/hex.ts';
+import { hex, toHex } from '../support/util/hex.ts';
 
 const { COMMAND_FLAG, OPTION, REPLY } = proto;
 

@@ -3,8 +3,8 @@ import { ERRNO } from '../../base/errno.ts';
 import { bytesOfSectors } from '../../base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
-import { isEqual } from './bytes.ts';
-import type { Leg } from '../leg.ts';
+import { isEqual } from './compare-bytes.ts';
+import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 
 /** Who compares legs. */

@@ -1,7 +1,7 @@
 import { ERRNO } from '../../base/errno.ts';
-import { MAX_LEGS, type Leg } from '../leg.ts';
+import { MAX_LEGS, type Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
-import { BLOCK_SECTORS } from '../sums/block-sum.ts';
+import { BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 
 /** A region with so many blocks that nobody can read is left as it is: a dead disk has no others. */
 const MOST_GAPS = 64;

@@ -2,16 +2,16 @@ import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { bytesOfSectors } from '../../base/units.ts';
-import { CopyFlush } from './copy-flush.ts';
+import { CopyFlush } from './flusher.ts';
 import { awayOf } from './copy-source.ts';
-import { recordAdmissions } from '../membership.ts';
-import type { Leg } from '../leg.ts';
-import { RegionBits } from '../regions/region-bits.ts';
+import { recordAdmissions } from '../legs/membership.ts';
+import type { Leg } from '../legs/leg.ts';
+import { RegionBits } from '../bitmap/bitset.ts';
 import { RegionCopy, type CopyOutcome } from './region-copy.ts';
 import { DEPTH_IDLE, type ResyncThrottle } from './throttle.ts';
-import { RecentSpeed } from './speed.ts';
+import { RecentSpeed } from './throughput.ts';
 import type { Mirror, SettleWaiter } from '../state.ts';
-import { UnreadableBlocks } from './unreadable.ts';
+import { UnreadableBlocks } from './unreadable-report.ts';
 
 /** Longest piece of a region that is copied at once, without clients and with them. */
 const PIECE_BYTES = 2 ** 20;

@@ -1,6 +1,6 @@
 import { assert } from '../../base/assert.ts';
-import { MAX_ASKED_SECTORS, Run, RUN, ZeroQuery, type ZeroQueryOwner } from '../../block/run.ts';
-import type { Leg } from '../leg.ts';
+import { MAX_ASKED_SECTORS, Run, RUN, ZeroQuery, type ZeroQueryOwner } from '../../block/extent.ts';
+import type { Leg } from '../legs/leg.ts';
 
 /** Who copies or compares a range, and wants to know what of it need not be read. */
 export interface ZeroMapOwner {

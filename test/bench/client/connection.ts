@@ -3,8 +3,8 @@
 import { randomFillSync } from 'node:crypto';
 
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
-import { request } from '../../support/nbd-messages.ts';
-import { RawClient } from '../../support/raw-client.ts';
+import { request } from '../../support/nbd/messages.ts';
+import { RawClient } from '../../support/nbd/raw-client.ts';
 import type { Address } from '../servers.ts';
 import type { Load } from '../types.ts';
 

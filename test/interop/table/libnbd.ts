@@ -2,7 +2,7 @@
 import { writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { DMIO, DMIOD } from '../../support/running.ts';
+import { DMIO, DMIOD } from '../../support/process/test-process.ts';
 import type { Column } from './cell.ts';
 import { MIB, ODD, SIZE, type TableServer } from './server.ts';
 

@@ -2,11 +2,11 @@
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { TestAuthority } from '../../support/certificates.ts';
-import { DAEMON_ARGS, dmio, isReady } from '../../support/programs.ts';
-import { blank } from '../../support/remote-servers.ts';
-import { run, runBeside } from '../../support/run.ts';
-import { Running } from '../../support/running.ts';
+import { TestAuthority } from '../../support/nbd/certificates.ts';
+import { DAEMON_ARGS, dmio, isReady } from '../../support/process/programs.ts';
+import { blank } from '../../support/process/nbd-servers.ts';
+import { run, runBeside } from '../../support/process/run.ts';
+import { Running } from '../../support/process/test-process.ts';
 
 export const MIB = 2 ** 20;
 export const SIZE = 64 * MIB;

@@ -1,6 +1,6 @@
 import { fail, type Checker } from './checker.ts';
 
-/** Held by who reads the replies (clients/replies.ts), at each; and here when nothing is under way. */
+/** Held by who reads the replies (clients/reply-checker.ts), at each; and here when nothing is under way. */
 export const answeredOnce: Checker = {
   name: 'C1',
   sentence:

@@ -1,5 +1,5 @@
-import { ZEROS } from '../content.ts';
-import type { World } from '../world.ts';
+import { ZEROS } from '../model/content.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
 
 /** base:allocation's bits. */

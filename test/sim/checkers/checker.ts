@@ -1,9 +1,9 @@
-import { at, wordAt } from '../at.ts';
-import { ZEROS, type Value } from '../content.ts';
-import { diskOf } from '../disk-of.ts';
-import { SimFailure } from '../failure.ts';
-import type { ClientOp } from '../op.ts';
-import type { World } from '../world.ts';
+import { at, wordAt } from '../util/at.ts';
+import { ZEROS, type Value } from '../model/content.ts';
+import { diskOf } from '../util/disk-index.ts';
+import { SimFailure } from '../harness/failure.ts';
+import type { ClientOp } from '../model/client-op.ts';
+import type { World } from '../harness/simulation.ts';
 
 /** One invariant as code: what it says, and when it looks. */
 export interface Checker {

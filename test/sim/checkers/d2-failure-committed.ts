@@ -12,9 +12,9 @@
  */
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { entryOf } from '../../../core/mirror/metadata/superblock.ts';
-import { at } from '../at.ts';
-import type { World } from '../world.ts';
+import { entryOf } from '../../../core/mirror/format/superblock.ts';
+import { at } from '../util/at.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, hasLost, isDisplaced, isQuiet, shownBy, type Checker } from './checker.ts';
 
 export const failureCommitted: Checker = {

@@ -1,4 +1,4 @@
-import type { Verdict } from '../model.ts';
+import type { Verdict } from '../model/model.ts';
 import { fail, type Checker } from './checker.ts';
 
 /** The model has judged each sector of a read; each bad verdict is a law of its own. */

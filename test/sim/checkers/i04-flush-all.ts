@@ -1,7 +1,7 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { at } from '../at.ts';
-import type { World } from '../world.ts';
+import { at } from '../util/at.ts';
+import type { World } from '../harness/simulation.ts';
 import { believedLegs, fail, isDisplaced, type Checker } from './checker.ts';
 
 export const flushAll: Checker = {

@@ -1,6 +1,6 @@
 import { ERRNO } from '../../../core/base/errno.ts';
-import { at } from '../at.ts';
-import type { World } from '../world.ts';
+import { at } from '../util/at.ts';
+import type { World } from '../harness/simulation.ts';
 import { believedLegs, fail, hasLost, isQuiet, shownBy, type Checker } from './checker.ts';
 
 export const anyLegAlone: Checker = {

@@ -1,7 +1,7 @@
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { diskOf } from '../disk-of.ts';
-import type { World } from '../world.ts';
+import { diskOf } from '../util/disk-index.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
 
 export const staleNeverServed: Checker = {

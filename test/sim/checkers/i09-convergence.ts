@@ -1,4 +1,4 @@
-import { at } from '../at.ts';
+import { at } from '../util/at.ts';
 import { fail, members, shownBy, type Checker } from './checker.ts';
 
 export const convergence: Checker = {

@@ -1,10 +1,10 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import type { ClientOp } from '../op.ts';
-import { at } from '../at.ts';
-import type { World } from '../world.ts';
+import type { ClientOp } from '../model/client-op.ts';
+import { at } from '../util/at.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, members, type Checker } from './checker.ts';
-import { asksForSafety } from './d8-loss-told.ts';
+import { asksForSafety } from './d8-writeback-error.ts';
 
 export const lastCopy: Checker = {
   name: 'I10',
@@ -58,7 +58,7 @@ function isLossLeft(
   { issuer, metLoss, error }: ClientOp,
 ): boolean {
   const { legs, lostWrites: losses } = daemon.set;
-  // Who was told and lost his connection may not have heard: the next one is told again (lost-writes.ts).
+  // Who was told and lost his connection may not have heard: the next one is told again (io/writeback-errors.ts).
   if (front !== null && error === losses.errno) return true;
   return metLoss || owing.has(issuer) || legs.some(({ lost }) => lost.count > 0);
 }

@@ -1,5 +1,5 @@
-import { membersOf } from '../native.ts';
-import type { World } from '../world.ts';
+import { membersOf } from '../devices/native-legs.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
 
 export const splitBrain: Checker = {

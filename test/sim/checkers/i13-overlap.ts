@@ -1,4 +1,4 @@
-import type { World } from '../world.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, goodLegs, isQuiet, shownBy, type Checker } from './checker.ts';
 
 export const overlap: Checker = {

@@ -1,7 +1,7 @@
-import { SUPERBLOCK_BYTES, superblockSectors } from '../../../core/mirror/metadata/layout.ts';
-import type { Superblock } from '../../../core/mirror/metadata/superblock.ts';
-import { at, wordAt } from '../at.ts';
-import type { World } from '../world.ts';
+import { SUPERBLOCK_BYTES, superblockSectors } from '../../../core/mirror/format/layout.ts';
+import type { Superblock } from '../../../core/mirror/format/superblock.ts';
+import { at, wordAt } from '../util/at.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
 
 export const metadata: Checker = {

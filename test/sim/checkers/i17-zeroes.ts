@@ -1,7 +1,7 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { ZEROS, type Value } from '../content.ts';
-import type { World } from '../world.ts';
+import { ZEROS, type Value } from '../model/content.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, goodLegs, isQuiet, shownBy, type Checker } from './checker.ts';
 
 export const zeroes: Checker = {

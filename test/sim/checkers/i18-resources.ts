@@ -1,5 +1,5 @@
-import type { Leg } from '../../../core/mirror/leg.ts';
-import type { World } from '../world.ts';
+import type { Leg } from '../../../core/mirror/legs/leg.ts';
+import type { World } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
 
 export const resources: Checker = {

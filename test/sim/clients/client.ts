@@ -1,6 +1,6 @@
-import type { Front } from './front.ts';
+import type { Front } from './frontend.ts';
 import { ClientLink, type Wish } from './link.ts';
-import type { Wants } from './talk.ts';
+import type { Wants } from './negotiation.ts';
 
 /** How one client connects. */
 export interface ClientMix extends Wants {

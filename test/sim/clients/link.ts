@@ -4,14 +4,14 @@ import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { REPLY_STYLE, type ReplyStyle } from '../../../core/nbd/chunk.ts';
 import { COMMAND, COMMAND_FLAG, NBD_ERROR, SIZE } from '../../../core/nbd/proto.ts';
 import { RequestHeader, writeExtendedRequest, writeRequest } from '../../../core/nbd/wire.ts';
-import { concat } from '../../support/hex.ts';
-import { hungUpOn } from '../checkers/c3-neighbours.ts';
+import { concat } from '../../support/util/hex.ts';
+import { hungUpOn } from '../checkers/c3-client-isolation.ts';
 import { badAnswer } from '../checkers/c1-answered-once.ts';
-import type { ClientOp } from '../op.ts';
+import type { ClientOp } from '../model/client-op.ts';
 import type { SimClient } from './client.ts';
-import type { HostConnection } from './host-connection.ts';
-import { Replies, type Asked } from './replies.ts';
-import { Talk } from './talk.ts';
+import type { HostConnection } from './server-connection.ts';
+import { Replies, type Asked } from './reply-checker.ts';
+import { Talk } from './negotiation.ts';
 import { SimWire, type Peer } from './wire.ts';
 
 /** A request of the model that a client has to see through, on whatever connection. */
@@ -347,7 +347,7 @@ export class ClientLink implements Peer {
   }
 }
 
-/** (tag, sector), again and again: content.ts. */
+/** (tag, sector), again and again: model/content.ts. */
 const PAIR_BYTES = 8;
 
 /** Sectors are judged whole: what was not asked for of the first and the last is as the rest of them. */

@@ -1,9 +1,9 @@
 import { Prng } from '../../../core/base/prng.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { CONTEXT } from '../../../core/nbd/proto.ts';
-import { drawOptions, type SimOptions } from '../options.ts';
+import { drawOptions, type SimOptions } from '../harness/options.ts';
 import type { ClientMix } from './client.ts';
-import type { ClientsMix } from './front.ts';
+import type { ClientsMix } from './frontend.ts';
 
 const CONTEXTS = [CONTEXT.ALLOCATION, CONTEXT.MIRROR];
 const { SIMPLE, STRUCTURED, EXTENDED } = REPLY_STYLE;

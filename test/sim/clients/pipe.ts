@@ -1,5 +1,5 @@
 import type { Prng } from '../../../core/base/prng.ts';
-import type { SimClock } from '../clock.ts';
+import type { SimClock } from '../harness/clock.ts';
 
 /** Who gets what comes out of a pipe. */
 export interface Receiver {

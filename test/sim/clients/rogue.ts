@@ -1,7 +1,7 @@
 import { COMMAND, OPTION } from '../../../core/nbd/proto.ts';
-import { concat } from '../../support/hex.ts';
-import { clientFlags, infoData, option, request } from '../../support/nbd-messages.ts';
-import type { Front } from './front.ts';
+import { concat } from '../../support/util/hex.ts';
+import { clientFlags, infoData, option, request } from '../../support/nbd/messages.ts';
+import type { Front } from './frontend.ts';
 import { SimWire, type Peer } from './wire.ts';
 
 /** What a rogue writes, if anybody lets him: the tag of no write. */

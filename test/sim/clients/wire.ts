@@ -1,5 +1,5 @@
 import type { Prng } from '../../../core/base/prng.ts';
-import type { SimClock } from '../clock.ts';
+import type { SimClock } from '../harness/clock.ts';
 import { Pipe, type Receiver } from './pipe.ts';
 
 /** One end of a connection. */

@@ -1,5 +1,5 @@
 import type { Prng } from '../../../core/base/prng.ts';
-import type { SimClock } from '../clock.ts';
+import type { SimClock } from '../harness/clock.ts';
 
 /** How an end is learnt of: the other side closed or reset it, or the network gave up. */
 export type ConnectionEnd = 'by the other side' | 'out of sight';

@@ -8,8 +8,8 @@ import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { judgeWriter, type Writer } from '../../../core/nbd/writer.ts';
-import type { SimClock } from '../clock.ts';
-import { SimFailure } from '../failure.ts';
+import type { SimClock } from '../harness/clock.ts';
+import { SimFailure } from '../harness/failure.ts';
 
 const TIMEOUT_MS = 500;
 

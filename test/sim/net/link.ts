@@ -1,6 +1,6 @@
 import type { Prng } from '../../../core/base/prng.ts';
 import type { LinkTransport, PieceSink, RemoteLink } from '../../../core/remote/link.ts';
-import type { SimClock } from '../clock.ts';
+import type { SimClock } from '../harness/clock.ts';
 import type { Connection, ConnectionEnd, Endpoint } from './connection.ts';
 
 /** What the client's kernel takes at once. */

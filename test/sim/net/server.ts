@@ -6,10 +6,10 @@ import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { ServerFacts } from '../../../core/nbd/client-handshake.ts';
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../../core/nbd/proto.ts';
 import type { RequestHeader } from '../../../core/nbd/wire.ts';
-import { chunk, dataPayload, errorPayload, simpleReply } from '../../fuzz/server-bytes.ts';
-import { RequestReader } from '../../support/request-reader.ts';
-import { simLoop, type SimClock } from '../clock.ts';
-import type { SimDisk } from '../disk.ts';
+import { chunk, dataPayload, errorPayload, simpleReply } from '../../fuzz/server-generator.ts';
+import { RequestReader } from '../../support/nbd/request-reader.ts';
+import { simLoop, type SimClock } from '../harness/clock.ts';
+import type { SimDisk } from '../devices/disk.ts';
 import { Connection, type ConnectionEnd, type Endpoint } from './connection.ts';
 
 const OPS: Readonly<Record<number, ReqOp>> = {

@@ -6,13 +6,13 @@ import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
 import { Attachments } from '../../../daemon/attach/attachments.ts';
-import { NbdBlocks } from '../../../daemon/attach/nbd-block.ts';
+import { NbdBlocks } from '../../../daemon/attach/nbd-sysfs.ts';
 import type { Reconfigure } from '../../../daemon/attach/netlink.ts';
-import { readRecord, writeRecord } from '../../../daemon/attach/record.ts';
+import { readRecord, writeRecord } from '../../../daemon/attach/attach-state.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
-import { createNodeLoop } from '../../../daemon/node-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { plant, root } from './planted.ts';
+import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { plant, root } from './fake-sysfs.ts';
 
 const SIZE_BYTES = 2 ** 20;
 const BOOT = 'boot-1';

@@ -2,10 +2,10 @@
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { attachedByHand, byHandWords } from '../../../daemon/attach/by-hand.ts';
-import { NbdBlocks, nbdIndexOf } from '../../../daemon/attach/nbd-block.ts';
+import { attachedByHand, byHandWords } from '../../../daemon/attach/attachments.ts';
+import { NbdBlocks, nbdIndexOf } from '../../../daemon/attach/nbd-sysfs.ts';
 import { connectArguments, findProgram, mayAdminister } from '../../../daemon/attach/nbd-client.ts';
-import { plant, root } from './planted.ts';
+import { plant, root } from './fake-sysfs.ts';
 
 const blocks = new NbdBlocks(root);
 

@@ -7,10 +7,10 @@ import {
   readRecord,
   recordPathIn,
   writeRecord,
-} from '../../../daemon/attach/record.ts';
+} from '../../../daemon/attach/attach-state.ts';
 import { ROOT } from '../../support/root.ts';
-import { run } from '../../support/run.ts';
-import { plant, root } from './planted.ts';
+import { run } from '../../support/process/run.ts';
+import { plant, root } from './fake-sysfs.ts';
 
 const path = join(root, 'attached.json');
 const one = {

@@ -1,5 +1,5 @@
 import { marginsOf, median, percentile, ratioOf, unevennessOf } from '../../bench/stats.ts';
-import { NOTHING } from '../../bench/turn.ts';
+import { NOTHING } from '../../bench/trial.ts';
 import type { Cell } from '../../bench/types.ts';
 
 /** A cell with `requestsPerSecond` by round. */

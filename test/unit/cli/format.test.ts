@@ -5,12 +5,12 @@ import {
   infoLines,
   listLines,
   statusLines,
-} from '../../../cli/format.ts';
-import { durationText, plainText, progressBar } from '../../../cli/text.ts';
-import { isSafe } from '../../../core/control/safety.ts';
+} from '../../../cli/format/status.ts';
+import { durationText, plainText, progressBar } from '../../../cli/format/text.ts';
+import { isSafe } from '../../../core/control/redundancy.ts';
 import type { DeviceState, DeviceStatus } from '../../../core/control/status.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
-import { device, FOUND, leg } from '../../support/device-status.ts';
+import { device, FOUND, leg } from '../../support/daemon/status-builders.ts';
 
 const statusText = (devices: readonly DeviceStatus[], isVerbose: boolean): string[] =>
   statusLines(devices, isVerbose).map(plainText);

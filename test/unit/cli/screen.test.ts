@@ -1,6 +1,6 @@
 // What is done to lines before a terminal gets them, and what it says back.
-import { cutTo, keysOf, rampOf, sizeOf, wrapped } from '../../../cli/screen.ts';
-import { plainText, progressText, sparkline } from '../../../cli/text.ts';
+import { cutTo, keysOf, rampOf, sizeOf, wrapped } from '../../../cli/terminal/screen.ts';
+import { plainText, progressText, sparkline } from '../../../cli/format/text.ts';
 
 it('what does not fit is cut, and that is said', () => {
   const lines = ['one', 'two', 'three', 'four'];

@@ -1,12 +1,12 @@
 // The screen of `dmio top`, line by line, on terminals of all sizes.
-import { countsSince, topLines } from '../../../cli/format-stats.ts';
-import type { Seen, View } from '../../../cli/format-top.ts';
-import { FIRST_VIEW, pressed, remembered, topFrame } from '../../../cli/format-top.ts';
+import { countsSince, topLines } from '../../../cli/format/stats.ts';
+import type { Seen, View } from '../../../cli/format/top.ts';
+import { FIRST_VIEW, pressed, remembered, topFrame } from '../../../cli/format/top.ts';
 import type { DeviceCounts, StatsReport } from '../../../core/control/status.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import { reportOf } from '../../../core/stats/report.ts';
-import { device, leg } from '../../support/device-status.ts';
-import { plainText } from '../../../cli/text.ts';
+import { device, leg } from '../../support/daemon/status-builders.ts';
+import { plainText } from '../../../cli/format/text.ts';
 
 const WRITE = 1;
 const MIB_SECTORS = 2048;

@@ -4,7 +4,7 @@ import { join } from 'node:path';
 import { loadConfig, NO_CONFIG, parseConfig } from '../../../daemon/config/load.ts';
 import { remoteMetricsProblem } from '../../../daemon/config/network.ts';
 import { RULE_FORMAT } from '../../../daemon/net/access.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const FILE = '/etc/dmiod/dmiod.toml';
 

@@ -4,7 +4,7 @@ import { join } from 'node:path';
 
 import { parseConfig } from '../../../daemon/config/load.ts';
 import { configSchema } from '../../../daemon/config/schema.ts';
-import { makeProgram } from '../../../daemon/dmiod.ts';
+import { makeProgram } from '../../../daemon/service/command-line.ts';
 import { ROOT } from '../../support/root.ts';
 
 /** Without roff's escapes of hyphens. */

@@ -2,15 +2,15 @@
 import { mkdirSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
-import { call } from '../../../cli/client.ts';
-import { NbdBlocks } from '../../../daemon/attach/nbd-block.ts';
-import { readRecord, writeRecord } from '../../../daemon/attach/record.ts';
-import { Daemon, type Settings } from '../../../daemon/daemon.ts';
-import { DEFAULT_RETURN } from '../../../daemon/devices/leg-return.ts';
-import { openLog } from '../../../daemon/log.ts';
-import { describeAsRoot } from '../../support/root-only.ts';
-import { slowNbdClient } from '../../support/slow-nbd-client.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { call } from '../../../cli/client/connection.ts';
+import { NbdBlocks } from '../../../daemon/attach/nbd-sysfs.ts';
+import { readRecord, writeRecord } from '../../../daemon/attach/attach-state.ts';
+import { Daemon, type Settings } from '../../../daemon/service/daemon.ts';
+import { DEFAULT_RETURN } from '../../../daemon/devices/manage/auto-re-add.ts';
+import { openLog } from '../../../daemon/log/log.ts';
+import { describeAsRoot } from '../../support/process/root-only.ts';
+import { slowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const PID = 812;
 /** No machine has it: nothing of the kernel's is touched. */

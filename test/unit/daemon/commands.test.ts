@@ -3,9 +3,9 @@ import { EXIT } from '../../../core/control/error.ts';
 import type { CommandName, Request } from '../../../core/control/messages.ts';
 import type { OverviewReport } from '../../../core/control/status.ts';
 import type { Attachments } from '../../../daemon/attach/attachments.ts';
-import { History } from '../../../daemon/history.ts';
+import { History } from '../../../daemon/monitoring/stats-history.ts';
 import { makeHandler } from '../../../daemon/control/commands.ts';
-import { managerOn } from '../../support/device-manager.ts';
+import { managerOn } from '../../support/daemon/device-manager.ts';
 
 const manager = managerOn(null);
 const dropped: string[] = [];

@@ -6,13 +6,13 @@ import { once } from 'node:events';
 import { text } from 'node:stream/consumers';
 import { setTimeout as delay } from 'node:timers/promises';
 
-import { call } from '../../../cli/client.ts';
+import { call } from '../../../cli/client/connection.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { MAX_REQUEST_BYTES } from '../../../core/control/messages.ts';
 import { ControlServer } from '../../../daemon/control/server.ts';
 import type { Handler } from '../../../daemon/control/server.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 let path = '';

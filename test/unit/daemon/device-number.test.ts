@@ -1,8 +1,8 @@
 import { mkdirSync, writeFileSync } from 'node:fs';
 
 import { pathOfNumber } from '../../../daemon/legs/device-number.ts';
-import { Place } from '../../support/place.ts';
-import { withAbsolutePaths } from '../../../daemon/plane/table.ts';
+import { Place } from '../../support/process/sandbox.ts';
+import { withAbsolutePaths } from '../../../daemon/table/table.ts';
 
 const place = new Place();
 

@@ -1,4 +1,4 @@
-import { kernelCheck } from '../../../daemon/doctor.ts';
+import { kernelCheck } from '../../../daemon/tools/doctor.ts';
 
 it.each([
   ['6.1.0-18-amd64', 'ok'],

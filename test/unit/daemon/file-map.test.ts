@@ -1,9 +1,9 @@
 // Where a file has holes is asked of the kernel once a run of data, not once a region: on tmpfs each
 // question about the end of data looks at every page up to the next hole.
 import { REQ_OP } from '../../../core/block/op.ts';
-import { Run, RUN } from '../../../core/block/run.ts';
-import { FileMap } from '../../../daemon/sys/file-map.ts';
-import { SEEK, type SystemCalls } from '../../../daemon/sys/syscalls.ts';
+import { Run, RUN } from '../../../core/block/extent.ts';
+import { FileMap } from '../../../daemon/os/hole-map.ts';
+import { SEEK, type SystemCalls } from '../../../daemon/os/syscalls.ts';
 
 const FILE = 1000 * 512;
 

@@ -5,7 +5,7 @@ import { join } from 'node:path';
 import { FolioSplitter } from '../../../daemon/uring/folio-split.ts';
 import { folioSplitterFor, keepsLargeFolios } from '../../../daemon/uring/folios.ts';
 import { splitCachedFolio } from '../../../daemon/uring/syscall.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const KIB = 1024;
 const MIB = 1024 * KIB;

@@ -1,6 +1,6 @@
 // How many regions a mirror may have, whatever its log.
-import { refuseManyRegions } from '../../../daemon/plane/geometry.ts';
-import { regionSectorsOf } from '../../../daemon/devices/request.ts';
+import { refuseManyRegions } from '../../../daemon/table/geometry.ts';
+import { regionSectorsOf } from '../../../daemon/devices/create/spec.ts';
 
 const TIB = 2 ** 31; // in sectors
 

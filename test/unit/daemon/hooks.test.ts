@@ -5,13 +5,13 @@ import { setTimeout as delay } from 'node:timers/promises';
 
 import type { LogFields } from '../../../core/base/ports.ts';
 import type { EventStatus } from '../../../core/control/status.ts';
-import { Hooks } from '../../../daemon/hooks.ts';
-import { breakableLeg } from '../../support/bad-leg.ts';
-import { run, runBeside } from '../../support/run.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { Hooks } from '../../../daemon/monitoring/hooks.ts';
+import { breakableLeg } from '../../support/process/faulty-leg.ts';
+import { run, runBeside } from '../../support/process/run.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
-const HOOKS = new URL('../../../daemon/hooks.js', import.meta.url).href;
+const HOOKS = new URL('../../../daemon/monitoring/hooks.js', import.meta.url).href;
 const event = { kind: 'leg-failed', device: 'data' } as EventStatus;
 
 /** What the log says of each of `events` told to `program`. */

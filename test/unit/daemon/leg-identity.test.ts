@@ -2,7 +2,7 @@
 // written there.
 import { readFileSync, renameSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs';
 
-import { TestHost } from '../../support/device-manager.ts';
+import { TestHost } from '../../support/daemon/device-manager.ts';
 
 const MIB = 2 ** 20;
 const THEIRS = Buffer.alloc(2 * MIB, 'theirs');

@@ -4,8 +4,8 @@ import { join } from 'node:path';
 
 import { planOf } from '../../../daemon/config/devices.ts';
 import { calledIn } from '../../../daemon/legs/names.ts';
-import { managerOn } from '../../support/device-manager.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { managerOn } from '../../support/daemon/device-manager.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 const at = (name: string): string => join(folder, name);

@@ -1,4 +1,9 @@
-import { clientUri, parseListen, socketPathError, takeListenFds } from '../../../daemon/listen.ts';
+import {
+  clientUri,
+  parseListen,
+  socketPathError,
+  takeListenFds,
+} from '../../../daemon/net/listen.ts';
 import { addressText } from '../../../daemon/net/address.ts';
 
 describe('a listen address', () => {

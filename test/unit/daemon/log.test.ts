@@ -2,9 +2,9 @@
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { describeAsRoot } from '../../support/root-only.ts';
-import { run } from '../../support/run.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { describeAsRoot } from '../../support/process/root-only.ts';
+import { run } from '../../support/process/run.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 
@@ -26,7 +26,7 @@ ${text}`;
 }
 
 const talk = (lines: number): string => `
-import { openLog } from 'DAEMON/log.js';
+import { openLog } from 'DAEMON/log/log.js';
 const log = openLog('info');
 for (let line = 0; line < ${lines}; line += 1) log.info({ line }, 'a line');
 process.stdout.write('goes on');`;
@@ -66,7 +66,7 @@ describeAsRoot('a file on a full disk', () => {
 disk = '${disk}'
 log = open(disk + '/log', 'w')
 child = node('''
-import { openLog } from 'DAEMON/log.js';
+import { openLog } from 'DAEMON/log/log.js';
 import { rmSync, writeFileSync } from 'node:fs';
 const log = openLog('info');
 writeFileSync('DISK/other', new Uint8Array(60000));
@@ -97,7 +97,7 @@ path = '${folder}/journal'
 journal = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 journal.bind(path)
 child = node('''
-import { openJournal } from 'DAEMON/journal.js';
+import { openJournal } from 'DAEMON/log/journal.js';
 const send = openJournal('PATH');
 let taken = 0;
 while (taken < 1e6 && send('MESSAGE=x')) taken += 1;

@@ -1,8 +1,8 @@
 // The memory that the kernel reads into.
 import { readFileSync } from 'node:fs';
 
-import { alignedMemory } from '../../../daemon/sys/aligned-memory.ts';
-import { systemCalls } from '../../../daemon/sys/syscalls.ts';
+import { alignedMemory } from '../../../daemon/os/aligned-memory.ts';
+import { systemCalls } from '../../../daemon/os/syscalls.ts';
 import { mapAnonymous, unmap } from '../../../daemon/uring/syscall.ts';
 
 const calls = systemCalls();

@@ -5,7 +5,11 @@ import { connect, type Socket } from 'node:net';
 import { hostname } from 'node:os';
 
 import type { LogFields } from '../../../core/base/ports.ts';
-import { isOurName, MetricsServer, MOST_CONNECTIONS } from '../../../daemon/metrics-server.ts';
+import {
+  isOurName,
+  MetricsServer,
+  MOST_CONNECTIONS,
+} from '../../../daemon/monitoring/metrics-server.ts';
 
 const lines: LogFields[] = [];
 const write = (fields: LogFields): void => void lines.push(fields);

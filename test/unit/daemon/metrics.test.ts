@@ -4,8 +4,8 @@ import type { DeviceCounts } from '../../../core/control/status.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import { reportOf } from '../../../core/stats/report.ts';
-import { metricsPage, parseMetrics } from '../../../daemon/metrics.ts';
-import { device, FOUND, leg } from '../../support/device-status.ts';
+import { metricsPage, parseMetrics } from '../../../daemon/monitoring/metrics.ts';
+import { device, FOUND, leg } from '../../support/daemon/status-builders.ts';
 
 const LEG = '/srv/a "b"\\c';
 

@@ -4,7 +4,7 @@ import { readFileSync, renameSync } from 'node:fs';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { readSectors, submitAlone } from '../../../daemon/legs/sector-io.ts';
 import type { DeviceManager } from '../../../daemon/devices/manager.ts';
-import { blocksOf, managerOn, requestOf, TestHost } from '../../support/device-manager.ts';
+import { blocksOf, managerOn, requestOf, TestHost } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 const [OLD, NEW] = [Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)];

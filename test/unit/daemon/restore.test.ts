@@ -15,9 +15,9 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
 import { submitAlone } from '../../../daemon/legs/sector-io.ts';
 import { openFileDevice } from '../../../daemon/fsio/open-file.ts';
-import { createNodeLoop } from '../../../daemon/node-loop.ts';
-import { at } from '../../sim/at.ts';
-import { blocksOf, managerOn, TestHost } from '../../support/device-manager.ts';
+import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
+import { at } from '../../sim/util/at.ts';
+import { blocksOf, managerOn, TestHost } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 

@@ -1,4 +1,4 @@
-import { startTogether } from '../../../daemon/start-order.ts';
+import { startTogether } from '../../../daemon/devices/assemble/start-order.ts';
 
 /** Starts that end when the test says so. */
 class Starts {

@@ -12,9 +12,9 @@ import { join } from 'node:path';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { DeviceIdentity, DeviceRecorder } from '../../../daemon/state/device-record.ts';
 import { StateStore, type FoundRecord } from '../../../daemon/state/store.ts';
-import { tempDirectory } from '../../support/temp.ts';
-import { systemCalls } from '../../../daemon/sys/syscalls.ts';
-import { uuidOf } from '../mirror/native-fixture.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { systemCalls } from '../../../daemon/os/syscalls.ts';
+import { uuidOf } from '../mirror/superblock-builders.ts';
 
 const IDENTITY: DeviceIdentity = {
   name: 'data',

@@ -1,8 +1,8 @@
 // What signals do, and how long a daemon that is told to end waits for its legs.
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { runUntilStopped, Signals } from '../../../daemon/run.ts';
-import type { DaemonLog } from '../../../daemon/log.ts';
+import { runUntilStopped, Signals } from '../../../daemon/service/process.ts';
+import type { DaemonLog } from '../../../daemon/log/log.ts';
 
 const LIMIT_MS = 50;
 const NAMES = ['SIGHUP', 'SIGINT', 'SIGTERM'] as const;

@@ -1,7 +1,7 @@
 // The legs of a mirror with the native log are started by two daemons, each with a state directory of its own.
 import { renameSync } from 'node:fs';
 
-import { managerOn, TestHost } from '../../support/device-manager.ts';
+import { managerOn, TestHost } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 

@@ -18,8 +18,8 @@ import {
   REQ_OP,
 } from '../../../core/index.ts';
 import { DmIoServices, READ, WRITE, type Rw } from '../../../core/dm-io/services.ts';
-import { Disk, DiskWorld } from '../../support/dm-io-disk.ts';
-import { Fixture, pages, pattern } from '../../support/dm-io-fixture.ts';
+import { Disk, DiskWorld } from '../../support/dm-io/fake-disk.ts';
+import { Fixture, pages, pattern } from '../../support/dm-io/fixture.ts';
 
 const f = new Fixture();
 const disk = f.disk(64);

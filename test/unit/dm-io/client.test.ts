@@ -3,8 +3,8 @@ import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
-import { Disk, DiskWorld } from '../../support/dm-io-disk.ts';
-import { Fixture, pattern } from '../../support/dm-io-fixture.ts';
+import { Disk, DiskWorld } from '../../support/dm-io/fake-disk.ts';
+import { Fixture, pattern } from '../../support/dm-io/fixture.ts';
 
 let f: Fixture;
 

@@ -1,8 +1,8 @@
 // Random requests against a plain model: bits, errnos, bytes on every device, memory after reads and
 // the number of calls must all agree. DMIO_SEED=n DMIO_CASES=1 runs one batch again.
-import { runBatch } from '../../support/dm-io-batch.ts';
-import { PLANTS } from '../../support/dm-io-plants.ts';
-import { uproot } from '../../sim/plant.ts';
+import { runBatch } from '../../support/dm-io/batch.ts';
+import { PLANTS } from '../../support/dm-io/mutants.ts';
+import { uproot } from '../../sim/mutants/inject.ts';
 
 const CASES = Number(process.env['DMIO_CASES'] ?? 10_000);
 const SEED = Number(process.env['DMIO_SEED'] ?? Date.now() % 1_000_000_000);

@@ -17,8 +17,8 @@ import { Prng } from '../../../core/base/prng.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { Disk, DiskWorld } from '../../support/dm-io-disk.ts';
-import { Fixture, pages, pattern, whole } from '../../support/dm-io-fixture.ts';
+import { Disk, DiskWorld } from '../../support/dm-io/fake-disk.ts';
+import { Fixture, pages, pattern, whole } from '../../support/dm-io/fixture.ts';
 
 const MANY = 10_000;
 

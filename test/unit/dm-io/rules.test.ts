@@ -9,8 +9,8 @@ import { dmIo } from '../../../core/dm-io/io.ts';
 import { IoRegion } from '../../../core/dm-io/region.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { WRITE } from '../../../core/dm-io/services.ts';
-import { Disk } from '../../support/dm-io-disk.ts';
-import { Fixture, pages, pattern, SECTOR, whole } from '../../support/dm-io-fixture.ts';
+import { Disk } from '../../support/dm-io/fake-disk.ts';
+import { Fixture, pages, pattern, SECTOR, whole } from '../../support/dm-io/fixture.ts';
 
 let f: Fixture;
 

@@ -2,8 +2,8 @@
 import { Export, ExportError } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
 import { TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
-import { createManualLoop } from '../../support/manual-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
+import { createManualLoop } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 
 const loop = createManualLoop();
 const device = new MemoryDevice({ loop, sectors: 2048 });

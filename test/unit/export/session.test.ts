@@ -1,11 +1,11 @@
 // One connection in transmission: requests to bios to replies.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { PLAIN } from '../../../core/nbd/agreement.ts';
+import { PLAIN } from '../../../core/nbd/negotiated.ts';
 import { COMMAND, COMMAND_FLAG, LIMIT } from '../../../core/nbd/proto.ts';
-import { toHex } from '../../support/hex.ts';
-import { request } from '../../support/nbd-messages.ts';
-import { expectLeft, filled, said, SessionWorld } from '../../support/session-world.ts';
+import { toHex } from '../../support/util/hex.ts';
+import { request } from '../../support/nbd/messages.ts';
+import { expectLeft, filled, said, SessionWorld } from '../../support/nbd/session-fixture.ts';
 
 const { READ, WRITE, DISC, FLUSH, TRIM, WRITE_ZEROES } = COMMAND;
 const { FUA, NO_HOLE } = COMMAND_FLAG;
@@ -74,7 +74,7 @@ describe('commands', () => {
   });
 });
 
-// Those that every server has to answer are in test/nbd-conformance, their words in chunks.test.ts.
+// Those that every server has to answer are in test/nbd-conformance, their words in structured-replies.test.ts.
 describe('mistakes', () => {
   it('with a payload above 32 MiB are read to the end, above 128 MiB not at all', () => {
     const world = new SessionWorld();

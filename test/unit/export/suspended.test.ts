@@ -4,12 +4,12 @@ import type { Loop } from '../../../core/block/loop.ts';
 import type { MappedDevice } from '../../../core/dm/mapped-device.ts';
 import { Export } from '../../../core/export/export.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
-import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
-import { mapDevice } from '../../support/mapped.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { request } from '../../support/nbd-messages.ts';
-import { SessionClient } from '../../support/session-client.ts';
-import { filled, said } from '../../support/session-world.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { mapDevice } from '../../support/fakes/mapped-device.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { request } from '../../support/nbd/messages.ts';
+import { SessionClient } from '../../support/nbd/session-client.ts';
+import { filled, said } from '../../support/nbd/session-fixture.ts';
 
 const { READ, WRITE, WRITE_ZEROES, FLUSH, TRIM } = COMMAND;
 const ARENA_BYTES = 2 ** 16;

@@ -2,9 +2,9 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
-import { request } from '../../support/nbd-messages.ts';
-import type { SessionClient } from '../../support/session-client.ts';
-import { filled, NOTHING_LEFT, SessionWorld } from '../../support/session-world.ts';
+import { request } from '../../support/nbd/messages.ts';
+import type { SessionClient } from '../../support/nbd/session-client.ts';
+import { filled, NOTHING_LEFT, SessionWorld } from '../../support/nbd/session-fixture.ts';
 
 const { WRITE, TRIM, WRITE_ZEROES } = COMMAND;
 

@@ -1,9 +1,9 @@
 import { sumOfBlock } from '../../../core/base/nh.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { sumsOf, superblockSectors } from '../../../core/mirror/metadata/layout.ts';
-import { decodeSuperblock } from '../../../core/mirror/metadata/superblock.ts';
-import { at } from '../../sim/at.ts';
-import { NativeWorld, REGION, type NativeLeg } from './native-world.ts';
+import { sumsOf, superblockSectors } from '../../../core/mirror/format/layout.ts';
+import { decodeSuperblock } from '../../../core/mirror/format/superblock.ts';
+import { at } from '../../sim/util/at.ts';
+import { NativeWorld, REGION, type NativeLeg } from './native-fixture.ts';
 
 const REGIONS = 300;
 /** Time enough for the cleaner to clean what is idle. */

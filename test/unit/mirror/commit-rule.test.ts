@@ -2,14 +2,14 @@
 // far has reached all the legs that remain.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
-import type { MirrorRecord } from '../../../core/mirror/durable/record.ts';
-import { failLeg } from '../../../core/mirror/membership.ts';
-import type { MirrorSet } from '../../../core/mirror/set.ts';
-import { at } from '../../sim/at.ts';
-import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { ask, setOn } from '../../support/mirror.ts';
-import { NativeWorld } from './native-world.ts';
+import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
+import { failLeg } from '../../../core/mirror/legs/membership.ts';
+import type { MirrorSet } from '../../../core/mirror/mirror.ts';
+import { at } from '../../sim/util/at.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { ask, setOn } from '../../support/fakes/mirror.ts';
+import { NativeWorld } from './native-fixture.ts';
 
 const PENDING = -1;
 

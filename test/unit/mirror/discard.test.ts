@@ -1,10 +1,10 @@
 // A DISCARD is a hint, and reaches the legs only where all of them answer with zeros afterwards (I17).
 import { REQ_OP } from '../../../core/block/op.ts';
-import { failLeg, readdLeg } from '../../../core/mirror/membership.ts';
-import { at } from '../../sim/at.ts';
-import { runUntilIdle } from '../../support/manual-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { REGION, startBadWorld, trap } from './bad-world.ts';
+import { failLeg, readdLeg } from '../../../core/mirror/legs/membership.ts';
+import { at } from '../../sim/util/at.ts';
+import { runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { REGION, startBadWorld, trap } from './faulty-fixture.ts';
 
 it('is done by doing nothing where a leg that does not zero has come while it waited', () => {
   const { a, set, submit } = startBadWorld();

@@ -7,14 +7,14 @@ import {
   diskLogBytes,
   readDiskLog,
   writeDiskLog,
-} from '../../../core/mirror/durable/kernel-log-bytes.ts';
-import { diskLogParts } from '../../../core/mirror/durable/kernel-log-start.ts';
+} from '../../../core/mirror/bitmap/dm-log-format.ts';
+import { diskLogParts } from '../../../core/mirror/bitmap/dm-log-load.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
-import { RegionBits } from '../../../core/mirror/regions/region-bits.ts';
+import { RegionBits } from '../../../core/mirror/bitmap/bitset.ts';
 import { kernelStatus } from '../../../core/mirror/status.ts';
-import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { ask, membersOn, setOn } from '../../support/mirror.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { ask, membersOn, setOn } from '../../support/fakes/mirror.ts';
 
 const { WRITE, FLUSH } = REQ_OP;
 const HEADER = '72 52 69 4d 02 00 00 00';

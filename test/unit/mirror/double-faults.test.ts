@@ -2,15 +2,15 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { escapeWord } from '../../../core/dm/args.ts';
-import { readdLeg } from '../../../core/mirror/membership.ts';
+import { readdLeg } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
-import type { MirrorSet } from '../../../core/mirror/set.ts';
+import type { MirrorSet } from '../../../core/mirror/mirror.ts';
 import { kernelStatus } from '../../../core/mirror/status.ts';
-import { at } from '../../sim/at.ts';
-import { ManualClock } from '../../support/manual-clock.ts';
-import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { ask, membersOn, setOn } from '../../support/mirror.ts';
+import { at } from '../../sim/util/at.ts';
+import { ManualClock } from '../../support/fakes/manual-clock.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { ask, membersOn, setOn } from '../../support/fakes/mirror.ts';
 
 const REGION = 64;
 const loop = createManualLoop();

@@ -1,8 +1,8 @@
 // A set without a log of regions that is left alone with writes which nobody has flushed.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import type { MemoryDevice } from '../../support/memory-device.ts';
-import { startBadWorld } from './bad-world.ts';
+import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { startBadWorld } from './faulty-fixture.ts';
 
 /** From now on; `errno`: how they end, and writes with FUA, too. */
 function countFlushes(device: MemoryDevice, errno: number = ERRNO.OK): () => number {

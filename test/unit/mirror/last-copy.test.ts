@@ -1,7 +1,7 @@
 // Who alone can read some region, when one leg is to go, and when a whole table is to change.
-import { Gaps } from '../../../core/mirror/gaps.ts';
-import { isLastCopyOfSome, lastCopyBeside } from '../../../core/mirror/last-copy.ts';
-import { Leg, type LegState } from '../../../core/mirror/leg.ts';
+import { Gaps } from '../../../core/mirror/legs/bad-blocks.ts';
+import { isLastCopyOfSome, lastCopyBeside } from '../../../core/mirror/legs/last-copy.ts';
+import { Leg, type LegState } from '../../../core/mirror/legs/leg.ts';
 
 /** Of four regions; `lacks`: those the leg cannot read. */
 function leg(name: string, state: LegState, ...lacks: readonly number[]): Leg {

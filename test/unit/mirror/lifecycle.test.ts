@@ -1,5 +1,5 @@
 // A suspension and the end of a set that meet.
-import { startBadWorld } from './bad-world.ts';
+import { startBadWorld } from './faulty-fixture.ts';
 
 it('a resume that comes after the end begins nothing: the legs may be closed', () => {
   const distant = { isWaitedFor: true, giveUp: () => undefined };

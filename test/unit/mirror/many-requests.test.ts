@@ -1,9 +1,9 @@
 // More requests at once than a mirror has records for: when its legs do not answer, clients go on asking.
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
-import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { mirrorOf } from '../../support/mirror.ts';
-import { send } from '../../support/submit.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { mirrorOf } from '../../support/fakes/mirror.ts';
+import { send } from '../../support/util/submit-bio.ts';
 
 const SECTORS = 2 ** 17;
 /** 256 connections of 256 requests are the default, and one region may have them all. */

@@ -1,19 +1,19 @@
 // Legs that come and go: what is on record, and what people are told.
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { MirrorRecord } from '../../../core/mirror/durable/record.ts';
+import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
 import {
   addLeg,
   failLeg,
   failLegByHand,
   leaveDeleted,
   removeLeg,
-} from '../../../core/mirror/membership.ts';
+} from '../../../core/mirror/legs/membership.ts';
 import { mirrorStatus } from '../../../core/mirror/status.ts';
-import { at } from '../../sim/at.ts';
-import { ManualClock } from '../../support/manual-clock.ts';
-import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { setOn } from '../../support/mirror.ts';
+import { at } from '../../sim/util/at.ts';
+import { ManualClock } from '../../support/fakes/manual-clock.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { setOn } from '../../support/fakes/mirror.ts';
 
 const SECTORS = 1024;
 const RETRY_MS = 30_000;

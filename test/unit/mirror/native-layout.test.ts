@@ -1,5 +1,5 @@
-import { isUuid } from '../../../core/mirror/metadata/bytes.ts';
-import { nativeSetSectors } from '../../../core/mirror/metadata/format-legs.ts';
+import { isUuid } from '../../../core/mirror/format/bytes.ts';
+import { nativeSetSectors } from '../../../core/mirror/format/write.ts';
 import {
   defaultRegionSectors,
   lackSectorOf,
@@ -8,7 +8,7 @@ import {
   nativeDataSectors,
   nativeLegSectors,
   superblockSectors,
-} from '../../../core/mirror/metadata/layout.ts';
+} from '../../../core/mirror/format/layout.ts';
 
 const GIB = 2 ** 21;
 const TIB = 2 ** 31;

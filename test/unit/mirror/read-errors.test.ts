@@ -1,8 +1,8 @@
 // What a leg that cannot read lacks from then on, and whether it stays.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import type { MemoryDevice } from '../../support/memory-device.ts';
-import { makeBadWorld, REGION, spoil, startBadWorld } from './bad-world.ts';
+import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { makeBadWorld, REGION, spoil, startBadWorld } from './faulty-fixture.ts';
 
 /** A file that somebody cuts: no read reaches behind its end, and a write there makes it longer again. */
 function cut(device: MemoryDevice, sectors: number): void {

@@ -1,7 +1,7 @@
 // A scrub reads nothing where all legs show holes.
 import { REQ_OP } from '../../../core/block/op.ts';
-import { RUN, type Run, type ZeroQuery } from '../../../core/block/run.ts';
-import { type NativeLeg, NativeWorld, REGION } from './native-world.ts';
+import { RUN, type Run, type ZeroQuery } from '../../../core/block/extent.ts';
+import { type NativeLeg, NativeWorld, REGION } from './native-fixture.ts';
 
 const REGIONS = 1000;
 

@@ -1,9 +1,9 @@
-// How far a scrub is, and that it goes on there after a restart. (The filling of a leg: test/sim/slow-copies.)
-import { scrubText } from '../../../cli/format-upkeep.ts';
+// How far a scrub is, and that it goes on there after a restart. (The filling of a leg: test/sim/scenarios/slow-resync.)
+import { scrubText } from '../../../cli/format/scrub-resync.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import type { ScrubRepair } from '../../../core/mirror/resync/scrub-report.ts';
-import { at } from '../../sim/at.ts';
-import { NativeWorld, REGION } from './native-world.ts';
+import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
+import { at } from '../../sim/util/at.ts';
+import { NativeWorld, REGION } from './native-fixture.ts';
 
 const REGIONS = 400;
 const BYTES = REGION * 512;

@@ -1,9 +1,9 @@
 // Repairs by a scrub. Who counts in one by the majority: a copy of another leg is no second witness.
 import { REQ_OP } from '../../../core/block/op.ts';
-import { detachDevice, failLegByHand, readdLeg } from '../../../core/mirror/membership.ts';
-import type { ScrubRepair } from '../../../core/mirror/resync/scrub-report.ts';
-import { at } from '../../sim/at.ts';
-import { NativeWorld, REGION } from './native-world.ts';
+import { detachDevice, failLegByHand, readdLeg } from '../../../core/mirror/legs/membership.ts';
+import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
+import { at } from '../../sim/util/at.ts';
+import { NativeWorld, REGION } from './native-fixture.ts';
 
 const REGIONS = 10;
 const ALL = REGIONS * REGION;

@@ -1,16 +1,16 @@
 // A leg that is slow, or stands still for a while, beside one that is not: clients that read do not notice.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { Issuer } from '../../../core/block/loan.ts';
+import { Issuer } from '../../../core/block/buffer-ref.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { detachDevice, failLeg } from '../../../core/mirror/membership.ts';
+import { detachDevice, failLeg } from '../../../core/mirror/legs/membership.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
-import type { MirrorSet } from '../../../core/mirror/set.ts';
+import type { MirrorSet } from '../../../core/mirror/mirror.ts';
 import { mirrorStatus } from '../../../core/mirror/status.ts';
-import { at } from '../../sim/at.ts';
-import { ManualClock } from '../../support/manual-clock.ts';
-import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { ask, setOn, type Asked } from '../../support/mirror.ts';
+import { at } from '../../sim/util/at.ts';
+import { ManualClock } from '../../support/fakes/manual-clock.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { ask, setOn, type Asked } from '../../support/fakes/mirror.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
 
 function makeWorld(options: Partial<MirrorOptions> = {}, names = ['a', 'b']) {

@@ -1,13 +1,13 @@
 import { crc32c } from '../../../core/base/crc32c.ts';
-import { getText, isoTime, putText } from '../../../core/mirror/metadata/bytes.ts';
-import { SUPERBLOCK_BYTES } from '../../../core/mirror/metadata/layout.ts';
+import { getText, isoTime, putText } from '../../../core/mirror/format/bytes.ts';
+import { SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
 import {
   decodeSuperblock,
   encodeSuperblock,
   newerCopy,
-} from '../../../core/mirror/metadata/superblock.ts';
-import { at } from '../../sim/at.ts';
-import { entry, mark, superblock } from './native-fixture.ts';
+} from '../../../core/mirror/format/superblock.ts';
+import { at } from '../../sim/util/at.ts';
+import { entry, mark, superblock } from './superblock-builders.ts';
 
 const STATES = ['in-sync', 'resyncing', 'failed', 'missing', 'stale'] as const;
 const bytesOf = (more = {}): Uint8Array => {

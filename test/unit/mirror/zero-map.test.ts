@@ -1,8 +1,8 @@
 import { MemoryDevice } from '../../../core/block/memory-device.ts';
-import { MAX_ASKED_SECTORS, Run, RUN, type ZeroQuery } from '../../../core/block/run.ts';
-import { Leg } from '../../../core/mirror/leg.ts';
+import { MAX_ASKED_SECTORS, Run, RUN, type ZeroQuery } from '../../../core/block/extent.ts';
+import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { ZeroMap } from '../../../core/mirror/resync/zero-map.ts';
-import { createManualLoop, runUntilIdle } from '../../support/manual-loop.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 
 const GIB = MAX_ASKED_SECTORS;
 const START = 8;

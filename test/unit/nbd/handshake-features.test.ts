@@ -4,9 +4,9 @@ import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { ACCESS, TLS_MODE } from '../../../core/nbd/directory.ts';
 import type { Access, ClientRules, TlsMode } from '../../../core/nbd/directory.ts';
 import { LIMIT, OPTION } from '../../../core/nbd/proto.ts';
-import { FLAGS, anExport, Directory, Talk, talk } from '../../support/handshake-talk.ts';
-import { concat } from '../../support/hex.ts';
-import { contextData, infoData, option } from '../../support/nbd-messages.ts';
+import { FLAGS, anExport, Directory, Talk, talk } from '../../support/nbd/handshake-client.ts';
+import { concat } from '../../support/util/hex.ts';
+import { contextData, infoData, option } from '../../support/nbd/messages.ts';
 
 describe('metadata contexts', () => {
   const { SET_META_CONTEXT, STRUCTURED_REPLY, GO } = OPTION;

@@ -2,9 +2,9 @@
 // What proto.md asks of every server is in test/nbd-conformance, which net/conformance.test.ts plays.
 import { HANDSHAKE_STATES } from '../../../core/nbd/handshake.ts';
 import { INFO, LIMIT, OPTION } from '../../../core/nbd/proto.ts';
-import { FLAGS, anExport, Directory, Talk, talk } from '../../support/handshake-talk.ts';
-import { concat, hex } from '../../support/hex.ts';
-import { infoData, option } from '../../support/nbd-messages.ts';
+import { FLAGS, anExport, Directory, Talk, talk } from '../../support/nbd/handshake-client.ts';
+import { concat, hex } from '../../support/util/hex.ts';
+import { infoData, option } from '../../support/nbd/messages.ts';
 
 it('the table of states leads to every one of them, and nowhere else', () => {
   const reached = new Set(['CLIENT_FLAGS']);

@@ -5,9 +5,9 @@ import { connect, createServer } from 'node:net';
 import { join } from 'node:path';
 
 import { listenOnAddresses, portOf } from '../../../daemon/net/all-addresses.ts';
-import { describeAsRoot } from '../../support/root-only.ts';
-import { run } from '../../support/run.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { describeAsRoot } from '../../support/process/root-only.ts';
+import { run } from '../../support/process/run.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const BOTH = ['127.0.0.1', '127.0.0.2'];
 const make = () => createServer((socket) => socket.destroy());

@@ -2,9 +2,9 @@
 // (test/interop/conformance.test.ts asks the real program the same.)
 import { join } from 'node:path';
 
-import { startHonest } from '../../nbd-conformance/honest.ts';
+import { startHonest } from '../../nbd-conformance/reference-server.ts';
 import { runChecks } from '../../nbd-conformance/run.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 it('the server keeps every rule, and offers all that the rules are about', async () => {
   const path = join(tempDirectory(), 'nbd.sock');

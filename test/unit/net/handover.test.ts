@@ -6,20 +6,20 @@ import { setTimeout as delay } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
-import { PLAIN } from '../../../core/nbd/agreement.ts';
+import { PLAIN } from '../../../core/nbd/negotiated.ts';
 import { TLS_MODE } from '../../../core/nbd/directory.ts';
 import { COMMAND, OPTION } from '../../../core/nbd/proto.ts';
 import { AccessPolicy } from '../../../daemon/net/access.ts';
 import type { ListenAddress } from '../../../daemon/net/address.ts';
 import { NbdServer, type NbdServerOptions } from '../../../daemon/net/server.ts';
-import type { SocketTaker } from '../../../daemon/net/socket-taker.ts';
+import type { SocketTaker } from '../../../daemon/net/socket-handoff.ts';
 import { loadCredentials } from '../../../daemon/tls/credentials.ts';
 import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
-import type { WorkerHost } from '../../../daemon/worker/host.ts';
+import type { WorkerHost } from '../../../daemon/worker/runner.ts';
 import { WorkerExport } from '../../../daemon/worker/export.ts';
-import { clientFlags, infoData, option, request } from '../../support/nbd-messages.ts';
-import { RawClient } from '../../support/raw-client.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { clientFlags, infoData, option, request } from '../../support/nbd/messages.ts';
+import { RawClient } from '../../support/nbd/raw-client.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const dir = tempDirectory();
 const servers: NbdServer[] = [];

@@ -15,12 +15,12 @@ import {
 } from '../../../core/nbd/writer.ts';
 import type { OwnerStore } from '../../../daemon/net/owners.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
-import { createNodeLoop } from '../../../daemon/node-loop.ts';
+import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { connect, connectAs, type Connected } from '../../../daemon/remote/connect.ts';
 import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { request } from '../../support/nbd-messages.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { request } from '../../support/nbd/messages.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const NEVER_MS = 200_000;
 const writer = (host: string, number: number): Writer => ({ id: host.repeat(16), number, host });

@@ -17,12 +17,12 @@ import type { ListenAddress } from '../../../daemon/net/address.ts';
 import { DEFAULT_LIMITS } from '../../../daemon/net/limits.ts';
 import type { NodeConnection } from '../../../daemon/net/node-connection.ts';
 import { NbdServer, type NbdServerOptions } from '../../../daemon/net/server.ts';
-import { createNodeLoop } from '../../../daemon/node-loop.ts';
-import { collectGarbage } from '../../support/garbage.ts';
-import { MemoryDevice } from '../../support/memory-device.ts';
-import { clientFlags, infoData, option, request } from '../../support/nbd-messages.ts';
-import { RawClient } from '../../support/raw-client.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
+import { collectGarbage } from '../../support/util/allocations.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { clientFlags, infoData, option, request } from '../../support/nbd/messages.ts';
+import { RawClient } from '../../support/nbd/raw-client.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const { READ, WRITE, FLUSH, DISC } = COMMAND;
 const LOOPBACK: ListenAddress = { kind: 'tcp', host: '127.0.0.1', port: 0 };

@@ -7,9 +7,9 @@ import { connect as connectTls, type ConnectionOptions } from 'node:tls';
 import { loadCredentials } from '../../../daemon/tls/credentials.ts';
 import type { TlsPeer } from '../../../daemon/tls/messages.ts';
 import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
-import { TestAuthority } from '../../support/certificates.ts';
-import { tempDirectory } from '../../support/temp.ts';
-import { openTlsDoor } from '../../support/tls-door.ts';
+import { TestAuthority } from '../../support/nbd/certificates.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { openTlsDoor } from '../../support/nbd/tls-listener.ts';
 
 const dir = tempDirectory();
 const authority = new TestAuthority(join(dir, 'pki'));

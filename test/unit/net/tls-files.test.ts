@@ -8,11 +8,11 @@ import { loadConfig } from '../../../daemon/config/load.ts';
 import { missingFor, type TlsFileCheck } from '../../../daemon/config/network.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { dateProblem, loadCredentials } from '../../../daemon/tls/credentials.ts';
-import { loadServerTrust } from '../../../daemon/tls/server-trust.ts';
+import { loadServerTrust } from '../../../daemon/tls/client-config.ts';
 import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
-import { TestAuthority } from '../../support/certificates.ts';
-import { run } from '../../support/run.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { TestAuthority } from '../../support/nbd/certificates.ts';
+import { run } from '../../support/process/run.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const dir = tempDirectory();
 const authority = new TestAuthority(join(dir, 'pki'));

@@ -8,8 +8,8 @@ import { connect as connectTls, type TLSSocket } from 'node:tls';
 
 import { loadCredentials } from '../../../daemon/tls/credentials.ts';
 import { TlsTerminator, type TlsAttempt } from '../../../daemon/tls/terminator.ts';
-import { tempDirectory } from '../../support/temp.ts';
-import { openTlsDoor } from '../../support/tls-door.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { openTlsDoor } from '../../support/nbd/tls-listener.ts';
 
 const KEY = '00112233445566778899aabbccddeeff';
 const pskFile = join(tempDirectory(), 'psk');

@@ -1,11 +1,11 @@
 // Connections to a server: what makes one that comes back another one, new ones for old, and a late kernel.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND, TRANSMISSION_FLAG } from '../../../core/nbd/proto.ts';
-import { difference } from '../../../core/remote/facts.ts';
+import { difference } from '../../../core/remote/capabilities.ts';
 import { RemoteLink } from '../../../core/remote/link.ts';
-import { renewLinks } from '../../../core/remote/renew.ts';
-import { ManualClock } from '../../support/manual-clock.ts';
-import { FACTS, RemoteWorld, Wire } from '../../support/remote-world.ts';
+import { renewLinks } from '../../../core/remote/reconnect.ts';
+import { ManualClock } from '../../support/fakes/manual-clock.ts';
+import { FACTS, RemoteWorld, Wire } from '../../support/nbd/remote-fixture.ts';
 
 const PAUSE_MS = 10;
 const DATA = new Uint8Array(512);
@@ -30,7 +30,7 @@ it('a server may not lose CAN_MULTI_CONN while several connections are used', ()
   expect(difference(FACTS, FACTS, 2)).toBeUndefined();
 });
 
-// A server tells how long its export is when a connection is made (core/remote/renew.ts).
+// A server tells how long its export is when a connection is made (core/remote/reconnect.ts).
 it('new connections take the place of all when nothing is under way and all is flushed, and nobody notices', () => {
   const world = new RemoteWorld({}, 2);
   const clock = new ManualClock();

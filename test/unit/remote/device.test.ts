@@ -1,11 +1,11 @@
 // The rules of core/remote/README.md: what is sent again and when, what is given up, what comes back.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { ZeroQuery } from '../../../core/block/run.ts';
+import { ZeroQuery } from '../../../core/block/extent.ts';
 import { CHUNK, COMMAND } from '../../../core/nbd/proto.ts';
 import type { RequestHeader } from '../../../core/nbd/wire.ts';
-import { chunk } from '../../fuzz/server-bytes.ts';
-import { RemoteWorld } from '../../support/remote-world.ts';
+import { chunk } from '../../fuzz/server-generator.ts';
+import { RemoteWorld } from '../../support/nbd/remote-fixture.ts';
 
 describe('a remote device', () => {
   it('lets who comes after the writer has gone read, and fails the next FLUSH still, once', () => {

@@ -1,7 +1,7 @@
 // proto.md "Size constraints": a server may refuse what has no payload and is longer than the longest one it takes.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { RemoteWorld } from '../../support/remote-world.ts';
+import { RemoteWorld } from '../../support/nbd/remote-fixture.ts';
 
 /** The longest payload, in sectors. */
 const MOST = 16;

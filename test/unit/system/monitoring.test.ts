@@ -5,11 +5,11 @@ import { join } from 'node:path';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import { reportOf } from '../../../core/stats/report.ts';
-import { metricsPage } from '../../../daemon/metrics.ts';
-import { device, FOUND } from '../../support/device-status.ts';
+import { metricsPage } from '../../../daemon/monitoring/metrics.ts';
+import { device, FOUND } from '../../support/daemon/status-builders.ts';
 import { ROOT } from '../../support/root.ts';
-import { run } from '../../support/run.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { run } from '../../support/process/run.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 

@@ -2,8 +2,8 @@
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { ScratchPackage } from '../../support/scratch-package.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { ScratchPackage } from '../../support/process/dpkg-sandbox.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 let count = 0;

@@ -3,12 +3,12 @@ import { randomUUID } from 'node:crypto';
 import { existsSync, mkdirSync, readdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { recordPathIn, writeRecord } from '../../../daemon/attach/record.ts';
+import { recordPathIn, writeRecord } from '../../../daemon/attach/attach-state.ts';
 import { StateStore } from '../../../daemon/state/store.ts';
 import { ROOT } from '../../support/root.ts';
-import { run } from '../../support/run.ts';
-import { ScratchPackage } from '../../support/scratch-package.ts';
-import { tempDirectory } from '../../support/temp.ts';
+import { run } from '../../support/process/run.ts';
+import { ScratchPackage } from '../../support/process/dpkg-sandbox.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
 
 const folder = tempDirectory();
 const OURS = ['etc/dmiod', 'run/dmiod', 'var/lib/dmiod'];

@@ -3,7 +3,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../../core/base/prng.ts';
 import { Guest } from './guest.ts';
-import { acknowledged, found, INSTALL_WRITER } from './records.ts';
+import { acknowledged, found, INSTALL_WRITER } from './record-writer.ts';
 
 interface Legs {
   /** How often the plug is pulled in CI; `DMIOD_VM_CUTS` says otherwise. */

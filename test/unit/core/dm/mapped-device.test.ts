@@ -3,11 +3,11 @@ import { Prng } from '../../../../core/base/prng.ts';
 import { bytesOfSectors } from '../../../../core/base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
 import type { MappedDevicePools } from '../../../../core/dm/mapped-device.ts';
-import { Bench } from '../../../conformance/bench.ts';
+import { Bench } from '../../../conformance/harness.ts';
 import { SEED } from '../../../conformance/block-device.ts';
-import { createManualLoop } from '../../../support/manual-loop.ts';
-import { mapDevice } from '../../../support/mapped.ts';
-import { MemoryDevice } from '../../../support/memory-device.ts';
+import { createManualLoop } from '../../../support/fakes/manual-loop.ts';
+import { mapDevice } from '../../../support/fakes/mapped-device.ts';
+import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 
 const TABLE = '0 10 linear a 5\n10 10 linear b 0\n20 10 linear c 7';
 const TINY: MappedDevicePools = { splits: 1, children: 1 };

@@ -2,9 +2,9 @@ import { DEFAULT_LIMITS } from '../../../../core/block/limits.ts';
 import { escapeWord, splitWords } from '../../../../core/dm/args.ts';
 import { formatTable, parseTable } from '../../../../core/dm/parse.ts';
 import { TableError } from '../../../../core/dm/target.ts';
-import { createManualLoop } from '../../../support/manual-loop.ts';
-import { mapDevice } from '../../../support/mapped.ts';
-import { MemoryDevice } from '../../../support/memory-device.ts';
+import { createManualLoop } from '../../../support/fakes/manual-loop.ts';
+import { mapDevice } from '../../../support/fakes/mapped-device.ts';
+import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 import { INVALID, VALID } from './tables.ts';
 
 /** The largest device there can be, never asked for anything. */

@@ -3,11 +3,11 @@ import { ERRNO } from '../../../../core/base/errno.ts';
 import { REQ_OP } from '../../../../core/block/op.ts';
 import { TableError } from '../../../../core/dm/target.ts';
 import type { Target } from '../../../../core/dm/target.ts';
-import { Bench } from '../../../conformance/bench.ts';
-import { ManualClock } from '../../../support/manual-clock.ts';
-import { createManualLoop } from '../../../support/manual-loop.ts';
-import { mapDevice } from '../../../support/mapped.ts';
-import { MemoryDevice } from '../../../support/memory-device.ts';
+import { Bench } from '../../../conformance/harness.ts';
+import { ManualClock } from '../../../support/fakes/manual-clock.ts';
+import { createManualLoop } from '../../../support/fakes/manual-loop.ts';
+import { mapDevice } from '../../../support/fakes/mapped-device.ts';
+import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 
 const SECTORS = 64;
 

@@ -1,11 +1,11 @@
 import fs from 'node:fs';
 import { join } from 'node:path';
-import { deviceNumber } from '../../../../daemon/fsio/block-device-facts.ts';
+import { deviceNumber } from '../../../../daemon/fsio/block-device-info.ts';
 import { checkDistinct, openFileDevice } from '../../../../daemon/fsio/open-file.ts';
-import { createNodeLoop } from '../../../../daemon/node-loop.ts';
+import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { suite } from '../../../conformance/block-device.ts';
-import { describeAsRoot, runProgram } from '../../../support/root-only.ts';
-import { tempDirectory } from '../../../support/temp.ts';
+import { describeAsRoot, runProgram } from '../../../support/process/root-only.ts';
+import { tempDirectory } from '../../../support/util/temp-dir.ts';
 
 describe('deviceNumber', () => {
   it.each([

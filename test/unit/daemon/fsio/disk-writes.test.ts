@@ -5,12 +5,12 @@ import { join } from 'node:path';
 import { DEFAULT_LIMITS } from '../../../../core/block/limits.ts';
 import { Export } from '../../../../core/export/export.ts';
 import { planOf } from '../../../../daemon/config/devices.ts';
-import { deviceNumber } from '../../../../daemon/fsio/block-device-facts.ts';
-import { DiskWrites } from '../../../../daemon/fsio/disk-writes.ts';
+import { deviceNumber } from '../../../../daemon/fsio/block-device-info.ts';
+import { DiskWrites } from '../../../../daemon/fsio/disk-write-counter.ts';
 import { UringDevice } from '../../../../daemon/uring/engine.ts';
-import { managerOn } from '../../../support/device-manager.ts';
-import { tempDirectory } from '../../../support/temp.ts';
-import { pollingPlane } from '../../../support/uring-plane.ts';
+import { managerOn } from '../../../support/daemon/device-manager.ts';
+import { tempDirectory } from '../../../support/util/temp-dir.ts';
+import { pollingPlane } from '../../../support/uring/data-plane.ts';
 
 it('counts the writes, discards and flushes that the disk below a file has ended', () => {
   const folder = tempDirectory();

@@ -1,13 +1,12 @@
 import fs from 'node:fs';
 import { join } from 'node:path';
-import { openFileDevice } from '../../../../daemon/fsio/open-file.ts';
-import type { OpenFileOptions } from '../../../../daemon/fsio/open-file.ts';
+import { openFileDevice, type OpenFileOptions } from '../../../../daemon/fsio/open-file.ts';
 import { OpenError } from '../../../../daemon/fsio/open-error.ts';
 import { placeOf } from '../../../../daemon/fsio/trusted-path.ts';
-import { createNodeLoop } from '../../../../daemon/node-loop.ts';
-import { LOCK, systemCalls } from '../../../../daemon/sys/syscalls.ts';
-import { describeAsRoot, isRoot, runProgram } from '../../../support/root-only.ts';
-import { tempDirectory } from '../../../support/temp.ts';
+import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
+import { LOCK, systemCalls } from '../../../../daemon/os/syscalls.ts';
+import { describeAsRoot, isRoot, runProgram } from '../../../support/process/root-only.ts';
+import { tempDirectory } from '../../../support/util/temp-dir.ts';
 
 const MIB = 1048576;
 const directory = tempDirectory();

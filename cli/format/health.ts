@@ -1,0 +1,124 @@
+/** The summary that `dmio status` begins with: the health of each device, and the next command to run. */
+import {
+  classifyHealth,
+  describeHealthyDevices,
+  needsAttention,
+  wholeLegs,
+  type Health,
+} from '../../core/control/redundancy.ts';
+import { shellWord } from '../../core/control/shell-quote.ts';
+import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
+import { heldWords } from '../../core/control/on-peer-loss.ts';
+import { differenceText } from './scrub-resync.ts';
+import type { Color, Line } from './text.ts';
+
+const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
+  HEALTHY: 'green',
+  ONLINE: 'green',
+  RESYNCING: 'yellow',
+  DEGRADED: 'yellow',
+  SUSPENDED: 'yellow',
+  INCONSISTENT: 'red',
+  FAILED: 'red',
+};
+
+/** Returns one line for each summarized device, or a single line if several devices are all healthy. */
+export function safetyLines(devices: readonly DeviceStatus[]): Line[] {
+  const summarized = summarizedDevices(devices);
+  if (summarized.length === 0 && devices.length > 0) {
+    const text = `All devices are HEALTHY: ${describeHealthyDevices(devices)}.`;
+    return [markHealth(text, 'All devices are '.length, 'HEALTHY')];
+  }
+  return summarized.map((device) =>
+    markHealth(safetyOf(device), `${device.name} is `.length, classifyHealth(device)),
+  );
+}
+
+/** Returns the devices that get a summary line of their own: the only device, or those that need attention. */
+export function summarizedDevices(devices: readonly DeviceStatus[]): readonly DeviceStatus[] {
+  return devices.length === 1 ? devices : devices.filter(needsAttention);
+}
+
+function markHealth(text: string, start: number, health: Health): Line {
+  return { text, start, end: start + health.length, color: HEALTH_COLORS[health] };
+}
+
+/** Returns "NAME is HEALTH: explanation. Next step". A command at the end has no period, so that it can be pasted. */
+export function safetyOf(device: DeviceStatus): string {
+  const { name, legs, reason, scrub } = device;
+  const health = classifyHealth(device);
+  if (health === 'SUSPENDED' && device.waitsFor.length > 0) return heldWords(device);
+  const head = `${name} is ${health}:`;
+  const warning = reason === null ? '' : ` Warning: ${reason}`;
+  switch (health) {
+    case 'FAILED':
+      return `${head} ${reason ?? 'writes fail on every leg'}`;
+    case 'SUSPENDED':
+      return `${head} client I/O is on hold. To resume it, run: dmio resume ${shellWord(name)}`;
+    case 'ONLINE':
+      return `${head} it is not a mirror, so it has no redundancy.${warning}`;
+    case 'HEALTHY':
+      return `${head} ${describeRedundancy(device)}.${warning}`;
+    case 'INCONSISTENT':
+      return `${head} ${differenceText(name, scrub, legs) ?? ''}${warning && `.${warning}`}`;
+    case 'RESYNCING':
+    case 'DEGRADED':
+      return `${head} ${describeRedundancy(device)}.${warning && `${warning}.`} ${describeNextStep(device)}`;
+  }
+}
+
+function describeRedundancy(device: DeviceStatus): string {
+  const { legs, state } = device;
+  const inSync = wholeLegs(device);
+  const [first] = inSync;
+  if (first === undefined)
+    return 'no leg is both fully in sync and reachable, so a leg failure could lose data';
+  if (inSync.length === 1) return `${first.leg} is the only in-sync leg`;
+  if (inSync.length < legs.length) return `${inSync.length} of ${legs.length} legs are in sync`;
+  if (state === 'resyncing') return 'regions that may differ between the legs are being copied';
+  return `all ${legs.length} legs are in sync`;
+}
+
+/** Advises on one leg: the first that needs an operator, or else the first that is resyncing. */
+function describeNextStep(device: DeviceStatus): string {
+  const { legs, resync, state } = device;
+  const name = shellWord(device.name);
+  const inSync = wholeLegs(device);
+  // A leg that is being replaced needs no action.
+  const replaced = legs.map(({ replaces }) => replaces);
+  const troubled = legs.filter((leg) => !inSync.includes(leg) && !replaced.includes(leg.leg));
+  const lost = troubled.find((leg) => leg.state !== 'resyncing');
+  if (lost !== undefined) return describeRemedy(name, lost);
+  if (resync?.paused === true)
+    return `The resync is paused. To resume it, run: dmio resync ${name}`;
+  const [target] = troubled;
+  if (target === undefined && state !== 'resyncing')
+    return `To add a leg, run: dmio leg add ${name} LEG`;
+  const wait = `To wait for the resync to finish, run: dmio wait ${name} --in-sync`;
+  return target === undefined ? wait : `${target.leg} is being resynced. ${wait}`;
+}
+
+/** `name` is the device name, quoted for the shell. */
+function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus): string {
+  if (state === 'in-sync') return `${leg} is unreachable. Check its server and the network.`;
+  const reAdd = `dmio leg re-add ${name} ${shellWord(leg)}`;
+  const replace = `dmio leg replace ${name} ${shellWord(leg)} NEW`;
+  const orReplace = `To replace it, run: ${replace}`;
+  if (recovery?.code === 'needs-path') {
+    return `The path of one leg is unknown. To re-add it, run: dmio leg re-add ${name} PATH. ${orReplace}`;
+  }
+  if (recovery?.code === 'needs-confirmation') {
+    return `If ${leg} belongs to this mirror, run: ${reAdd}. ${orReplace}`;
+  }
+  // EIO indicates broken media rather than a lost connection, so re-adding the leg would not help.
+  if (cause?.code === 'io-error' && cause.errno === 'EIO')
+    return `${leg} has I/O errors. ${orReplace}`;
+  if (recovery?.code !== 'retrying' && recovery?.code !== 'gave-up') {
+    return `To re-add ${leg}, run: ${reAdd}. ${orReplace}`;
+  }
+  if (recovery.lastError?.code === 'would-lose-data') {
+    return `${leg} contains other data. To overwrite it, run: ${reAdd} --force`;
+  }
+  if (recovery.code === 'gave-up') return `${leg} could not be re-added. ${orReplace}`;
+  return `dmiod will try to re-add ${leg} automatically. ${orReplace}`;
+}

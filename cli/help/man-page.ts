@@ -1,0 +1,131 @@
+/** dmio(1), made from the commands themselves. */
+import type { Command } from 'commander';
+import { VERSION } from '../../core/control/version.ts';
+import { reflow } from '../../core/control/reflow.ts';
+
+const DESCRIPTION = reflow(`
+  dmio controls dmiod(8), a daemon that provides software RAID 1 in user space and serves it over NBD. A
+  mirror keeps the same data on 2 to 64 legs, which are files, block devices or exports of other NBD
+  servers. Clients use the mirror as one block device, either directly over NBD or through /dev/nbdN.
+
+  If a leg fails, I/O continues on the remaining legs, and "dmio status" shows the failed leg and the
+  command to run next. When the leg returns, a bitmap resync copies only the regions that were written
+  in the meantime.
+`);
+
+const EXAMPLES = [
+  ['Create a mirror of two files:', 'dmio create data --mirror /srv/a.img /srv/b.img --size 1G'],
+  [
+    'Create a filesystem on the mirror and mount it:',
+    'dmio attach data /dev/nbd0 && mkfs.ext4 /dev/nbd0 && mount /dev/nbd0 /mnt',
+  ],
+  ['Check the health of all mirrors:', 'dmio status'],
+  ['Replace a failed disk:', 'dmio leg replace data /dev/sdb /dev/sdc'],
+  ['Send alerts by email:', 'dmio monitor --mail root'],
+] as const;
+
+const EXIT_STATUSES = [
+  ['0', 'Success.'],
+  ['1', 'The operation failed. The reason is printed to standard error.'],
+  ['2', 'Invalid usage.'],
+  ['3', 'The daemon is unreachable.'],
+  ['4', 'The device or leg does not exist.'],
+  ['5', 'The operation was refused because the device is busy or data would be lost.'],
+  [
+    '10, 11, 12',
+    'From status --check: a device is degraded or suspended (10), resyncing (11) or failed (12).',
+  ],
+  [
+    '13',
+    'From scrub, verify and status --check: corruption or mismatches were found and not repaired.',
+  ],
+] as const;
+
+const ENVIRONMENT = [
+  ['DMIO_CONTROL', 'Path of the control socket, unless --control is given.'],
+  ['NO_COLOR', 'If set, disables colored output.'],
+] as const;
+
+const FILES = [
+  [
+    '/run/dmiod/control.sock',
+    "Control socket of the daemon, accessible to root and the socket's group.",
+  ],
+  ['/etc/dmiod/dmiod.toml', 'Optional configuration file of the daemon; see dmiod.toml(5).'],
+  ['/etc/dmiod/monitor', 'Options for dmiod-monitor.service, in the form OPTIONS="...".'],
+  ['/usr/share/doc/dmiod', 'Tutorial, how-to guides and troubleshooting.'],
+  ['/var/lib/dmiod', 'State directory, which contains the device records and the event log.'],
+] as const;
+
+export function manualOf(program: Command): string {
+  const lines = [
+    `.TH DMIO 1 "" "dmiod ${VERSION}" "User Commands"`,
+    '.SH NAME',
+    `dmio \\- ${escaped(program.summary())}`,
+    '.SH SYNOPSIS',
+    '.B dmio',
+    '[\\fIOPTIONS\\fR] \\fICOMMAND\\fR ...',
+    '.SH DESCRIPTION',
+    paragraphs(DESCRIPTION),
+    '.SH EXAMPLES',
+    ...EXAMPLES.flatMap(([what, line]) => ['.TP', escaped(what), `.B ${escaped(line)}`]),
+    '.SH OPTIONS',
+    ...optionsOf(program),
+    '.SH COMMANDS',
+    ...commandsOf(program, 'dmio'),
+    '.SH EXIT STATUS',
+    ...EXIT_STATUSES.flatMap(([status, meaning]) => entry(status, meaning)),
+    '.SH ENVIRONMENT',
+    ...ENVIRONMENT.flatMap(([name, what]) => entry(name, what)),
+    '.SH FILES',
+    ...FILES.flatMap(([path, what]) => ['.TP', `.I ${path}`, escaped(what)]),
+    '.SH SEE ALSO',
+    'dmiod(8), dmiod.toml(5), nbd\\-client(8)',
+  ];
+  return `${lines.join('\n')}\n`;
+}
+
+function commandsOf(command: Command, path: string): readonly string[] {
+  const help = command.createHelp();
+  return help
+    .visibleCommands(command)
+    .filter((one) => one.name() !== 'help')
+    .flatMap((one) => {
+      const name = `${path} ${one.name()}`;
+      if (one.commands.length > 0) return commandsOf(one, name);
+      const usage = one.usage().replace(/^\[options\] ?/, '');
+      return [
+        `.SS "${escaped(`${name} ${usage}`.trim())}"`,
+        paragraphs(one.description()),
+        ...one.registeredArguments.flatMap((argument) =>
+          entry(argument.name(), help.argumentDescription(argument)),
+        ),
+        ...optionsOf(one),
+      ];
+    });
+}
+
+function optionsOf(command: Command): readonly string[] {
+  const help = command.createHelp();
+  return help
+    .visibleOptions(command)
+    .filter(({ long }) => long !== '--help')
+    .flatMap((option) => entry(option.flags, help.optionDescription(option)));
+}
+
+function entry(term: string, text: string): readonly string[] {
+  return ['.TP', `.B ${escaped(term)}`, escaped(text)];
+}
+
+function paragraphs(text: string): string {
+  return text.split('\n\n').map(escaped).join('\n.PP\n');
+}
+
+/** roff: a backslash and a hyphen are escaped, a line must not begin like a request. */
+function escaped(text: string): string {
+  return text
+    .replace(/\\/g, '\\e')
+    .replace(/-/g, '\\-')
+    .replace(/^(?=[.'])/gm, '\\&')
+    .replace(/"/g, '\\(dq');
+}

@@ -1,0 +1,144 @@
+/**
+ * The size rule for a new mirror: when a leg's data is kept, the device is never smaller than the filesystem, partition
+ * table or volume on that leg. If the extent of that content cannot be determined, it counts as the whole leg.
+ *
+ * A device can be smaller than a leg because of an explicit size, a smaller second leg, or metadata at the end of the
+ * leg. The rule is the same for all three, and neither `--force` nor `--size` overrides it.
+ *
+ * Data without a known signature may be left over from earlier use, so an explicit size may exclude it. Without an
+ * explicit size, the excluded part has to be zeros.
+ */
+import { bytesOfSectors, sectorsCeil, sectorsFloor } from '../../../core/base/units.ts';
+import type { BlockDevice } from '../../../core/block/device.ts';
+import { ControlError } from '../../../core/control/error.ts';
+import { isLegUri } from '../../../core/control/leg-name.ts';
+import { shellWord } from '../../../core/control/shell-quote.ts';
+import { holdsSet } from '../../../core/mirror/format/layout.ts';
+import { FileDevice } from '../../fsio/file-device.ts';
+import type { OpenLegs } from '../../legs/open-legs.ts';
+import { probeContent, type Content } from '../../legs/probe.ts';
+import { readNonZeroChunks } from '../../legs/sector-io.ts';
+import { isNativeTable, mirrorLineOf, type MirrorLine } from '../../table/table.ts';
+import { reasonOf } from '../../os/system-error.ts';
+import type { Marked } from '../checks/foreign-metadata.ts';
+import { saidAs, type DeviceRequest } from './spec.ts';
+
+/** The excluded part can have terabytes, so only its ends are checked for zeros. This covers the default bitmap. */
+const ZERO_CHECK_SECTORS = sectorsFloor(16 * 2 ** 20);
+
+interface NewMirror {
+  readonly request: DeviceRequest;
+  readonly line: MirrorLine;
+  /** The legs that existed before this command. A file that the command creates is empty, and can have any size. */
+  readonly devices: ReadonlyMap<string, BlockDevice>;
+  readonly hasMetadataOnLegs: boolean;
+}
+
+/**
+ * Throws if the mirror that `table` describes would truncate the data on a leg that it keeps: the first leg, or every
+ * leg if they are declared to be in sync. Writes nothing.
+ * @throws ControlError would-lose-data
+ */
+export async function refuseTruncation(
+  request: DeviceRequest,
+  legs: OpenLegs,
+  table: string,
+  marked: readonly Marked[],
+): Promise<void> {
+  const line = mirrorLineOf(table);
+  if (line === null) return;
+  const paths = line.args.legs.map(({ path }) => path);
+  const devices = legs.blocksAt(paths.filter((path) => !legs.created.includes(path)));
+  const mirror = { request, line, devices, hasMetadataOnLegs: isNativeTable(table) };
+  const keepsAll = request.assumeClean || line.args.sync === 'nosync';
+  for (const { path, startSector } of keepsAll ? line.args.legs : line.args.legs.slice(0, 1)) {
+    const device = devices.get(path);
+    // A table line with an offset selects a part of the leg, which the signature at the start does not describe.
+    if (device === undefined || startSector !== 0 || device.sectors <= line.sectors) continue;
+    const metadata = marked.find((leg) => leg.path === path)?.metadata;
+    const problem = await findTruncation(mirror, path, device, metadata);
+    if (problem !== undefined) throw new ControlError('would-lose-data', `leg ${path} ${problem}`);
+  }
+}
+
+/** Returns the rest of the error message after "leg PATH", or undefined if all data fits into the device. */
+async function findTruncation(
+  mirror: NewMirror,
+  path: string,
+  device: BlockDevice,
+  metadata: Marked['metadata'] | undefined,
+): Promise<string | undefined> {
+  const { request, line } = mirror;
+  // On a leg of an earlier mirror, "the whole leg" ends where the data of that mirror ended.
+  const whole = metadata?.kind === 'superblock' ? metadata.superblock.dataSectors : device.sectors;
+  const refusal = (finding: string, needed: number, alternatives: string): string | undefined =>
+    needed <= line.sectors
+      ? undefined
+      : `${finding}, but the device would have only ${bytesOfSectors(line.sectors)} bytes; ` +
+        `to keep the data, ${describeEnlarging(mirror, needed)}${alternatives}`;
+  const assumed = `so all its ${bytesOfSectors(whole)} bytes count as data`;
+  try {
+    const content = await probeContent(device);
+    if (content !== undefined) {
+      const { description, extent } = content;
+      const alternatives = describeAlternatives(content, path, line.sectors);
+      return extent === undefined
+        ? refusal(`contains ${description} of unknown size, ${assumed}`, whole, alternatives)
+        : refusal(
+            `contains ${description} of ${extent.endBytes} bytes`,
+            Math.min(sectorsCeil(extent.endBytes), device.sectors),
+            alternatives,
+          );
+    }
+    const isSizeExplicit = request.sizeBytes !== undefined || request.table !== undefined;
+    // Damaged metadata of an earlier mirror is not zeros, but it is not data either.
+    if (isSizeExplicit || metadata?.kind === 'invalid') return undefined;
+    const ends = { startSectors: ZERO_CHECK_SECTORS, endSectors: ZERO_CHECK_SECTORS };
+    if ((await readNonZeroChunks(device, line.sectors, whole, ends)).length === 0) return undefined;
+    const discard = '; only if that data is not needed, set the device size explicitly';
+    return refusal(`contains unidentified data, ${assumed}`, whole, discard);
+  } catch (error) {
+    return refusal(
+      `cannot be checked for existing data (${reasonOf(error)}), ${assumed}`,
+      whole,
+      '',
+    );
+  }
+}
+
+/** Lists every change that a device of `sectors` needs, so that following the advice succeeds at the first try. */
+function describeEnlarging(
+  { request, line, devices, hasMetadataOnLegs }: NewMirror,
+  sectors: number,
+): string {
+  const bytes = bytesOfSectors(sectors);
+  const steps: string[] = [];
+  if (request.sizeBytes !== undefined || request.table !== undefined) {
+    steps.push(`ask for a size of at least ${bytes} bytes`);
+  }
+  const small = [...devices].filter(([, leg]) => leg.sectors < sectors).map(([path]) => path);
+  if (small.length > 0) steps.push(`enlarge ${small.join(', ')} to at least ${bytes} bytes`);
+  // A file grows to hold the metadata. Any other leg must have the space already.
+  const geometry = { dataSectors: sectors, regionSectors: line.args.regionSectors };
+  const lacksSpace = (leg: BlockDevice): boolean =>
+    !(leg instanceof FileDevice && leg.canExtend) && !holdsSet(leg.sectors, geometry);
+  if (steps.length === 0 || (hasMetadataOnLegs && [...devices.values()].some(lacksSpace))) {
+    steps.push(`use external metadata (${saidAs(request, 'metadata', 'external:DIR')})`);
+  }
+  return steps.join(' and ');
+}
+
+/** Offers shrinking only where a later probe will see the smaller size. */
+function describeAlternatives({ extent }: Content, path: string, sectors: number): string {
+  const bytes = bytesOfSectors(sectors);
+  const isLocal = !isLegUri(path);
+  const tool = extent?.shrinkWith;
+  const command =
+    tool === 'resize2fs' && isLocal
+      ? `e2fsck -f ${shellWord(path)} && resize2fs ${shellWord(path)} ${Math.floor(bytes / 1024)}K`
+      : tool;
+  const what = tool === 'fdisk' ? 'the last partition and its filesystem' : 'the filesystem';
+  const shrink = command === undefined ? '' : `, or first shrink ${what} (${command})`;
+  const wipe = isLocal ? `wipefs -a ${shellWord(path)}` : 'run wipefs -a on the underlying device';
+  return `${shrink}; to discard the data instead: ${wipe}`;
+}

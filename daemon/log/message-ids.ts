@@ -1,0 +1,40 @@
+/** The kinds of events, and what the journal knows each by. */
+import type { EventData } from '../../core/control/event-text.ts';
+
+export type EventKind = EventData['kind'];
+
+/** Message ids: `journalctl MESSAGE_ID=...`. They never change, and none is used twice. */
+export const EVENT_IDS = {
+  'leg-failed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01',
+  'leg-in-sync': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a02',
+  'resync-started': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a03',
+  'resync-finished': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a04',
+  'device-failed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a05',
+  'leg-added': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a06',
+  'leg-re-added': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a07',
+  'leg-removed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a08',
+  'scrub-started': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a09',
+  'scrub-mismatch': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a0a',
+  'scrub-finished': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a0b',
+  'device-created': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a0c',
+  'device-removed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a0d',
+  'log-failed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a0e',
+  'leg-slow': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a0f',
+  'leg-latency-recovered': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a10',
+  'leg-corruption': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a11',
+  'device-io-suspended': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a20',
+  'device-io-resumed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a21',
+} as const satisfies Readonly<Record<EventKind, string>>;
+
+export const EVENT_KINDS = Object.keys(EVENT_IDS) as [EventKind, ...EventKind[]];
+
+/** The events that are logged above the level `info`. */
+export const EVENT_LOG_LEVELS: Readonly<Partial<Record<EventKind, 'warn' | 'error'>>> = {
+  'device-failed': 'error',
+  'log-failed': 'error',
+  'device-io-suspended': 'warn',
+  'leg-failed': 'warn',
+  'leg-corruption': 'warn',
+  'leg-slow': 'warn',
+  'scrub-mismatch': 'warn',
+};

@@ -1,0 +1,291 @@
+/** The metrics page: what `status` and `stats` say, as Prometheus reads it. One page, no other. */
+import { isSafe } from '../../core/control/redundancy.ts';
+import type {
+  DeviceCounts,
+  DeviceStatus,
+  IoCounts,
+  LegStatus,
+  OpCounts,
+} from '../../core/control/status.ts';
+import { VERSION } from '../../core/control/version.ts';
+
+export interface MetricsAddress {
+  readonly host: string;
+  readonly port: number;
+}
+
+export const METRICS_FORMAT = 'HOST:PORT, [IPV6]:PORT or :PORT (localhost only)';
+
+/** Undefined when the text is no address. */
+export function parseMetrics(text: string): MetricsAddress | undefined {
+  const match = /^(?:\[([0-9a-fA-F:]+)\]|([^:\s]*)):(\d{1,5})$/.exec(text);
+  const port = Number(match?.[3]);
+  if (match === null || port > 65535) return undefined;
+  const host = match[1] ?? match[2] ?? '';
+  return { host: host === '' ? '127.0.0.1' : host, port };
+}
+
+/** Who knows all devices. */
+interface Devices {
+  status(): Promise<readonly DeviceStatus[]>;
+  stats(
+    name: undefined,
+    withLatencies: boolean,
+  ): Promise<{ readonly devices: readonly DeviceCounts[] }>;
+}
+
+/** The page as it is now. */
+export async function currentPage(manager: Devices): Promise<string> {
+  const devices = await manager.status();
+  const { devices: counts } = await manager.stats(undefined, true);
+  return metricsPage(devices, counts);
+}
+
+/** The lines of one metric. */
+class Metric {
+  private readonly head: string;
+  private readonly name: string;
+  private lines = '';
+
+  constructor(name: string, type: string, help: string) {
+    this.head = `# HELP ${name} ${help}\n# TYPE ${name} ${type}\n`;
+    this.name = name;
+  }
+
+  /** `suffix`: of a part of a summary or histogram, `_sum` and the like. */
+  add(labels: string, value: number, suffix = ''): void {
+    this.lines += `${this.name}${suffix}{${labels}} ${value}\n`;
+  }
+
+  toString(): string {
+    return this.lines === '' ? '' : this.head + this.lines;
+  }
+}
+
+/** Lines of one metric stand together, under their help. */
+class Page {
+  private readonly metrics = new Map<string, Metric>();
+
+  metric(name: string, type: string, help: string): Metric {
+    let metric = this.metrics.get(name);
+    if (metric === undefined) {
+      metric = new Metric(name, type, help);
+      this.metrics.set(name, metric);
+    }
+    return metric;
+  }
+
+  toString(): string {
+    return [...this.metrics.values()].join('');
+  }
+}
+
+/** Made once for all lines of an operation: a hundred devices have more than thirty thousand lines. */
+function labelsOf(labels: Readonly<Record<string, string | number>>): string {
+  return Object.entries(labels)
+    .map(([key, text]) => `${key}="${escapeLabel(String(text))}"`)
+    .join(',');
+}
+
+function escapeLabel(text: string): string {
+  return text.replace(/\\/g, '\\\\').replace(/"/g, '\\"').replace(/\n/g, '\\n');
+}
+
+/** Pure, so that every line is tested. */
+export function metricsPage(
+  devices: readonly DeviceStatus[],
+  counts: readonly DeviceCounts[],
+): string {
+  const page = new Page();
+  const info = page.metric(
+    'dmiod_info',
+    'gauge',
+    'Always 1; the version label is the version of dmiod.',
+  );
+  info.add(labelsOf({ version: VERSION }), 1);
+  for (const device of devices) addStatus(page, device);
+  const ofDevices = new RequestMetrics(page, 'device');
+  const ofLegs = new RequestMetrics(page, 'leg');
+  for (const { name, io, legs } of counts) {
+    ofDevices.add({ device: name }, io);
+    for (const { leg, io: legIo } of legs) ofLegs.add({ device: name, leg }, legIo);
+  }
+  return page.toString();
+}
+
+function addStatus(page: Page, device: DeviceStatus): void {
+  const { name, state, sizeBytes, connections, eventNr, regions, resync, scrub, legs } = device;
+  const ofDevice = labelsOf({ device: name });
+  const gauge = (metric: string, help: string, value: number, labels = ofDevice): void =>
+    page.metric(`dmiod_${metric}`, 'gauge', help).add(labels, value);
+  gauge(
+    'device_state',
+    'Always 1; the state label is the current state of the device.',
+    1,
+    labelsOf({ device: name, state }),
+  );
+  // What is no mirror has one copy by design.
+  if (legs.length > 0) {
+    gauge(
+      'device_safe',
+      '1 if the mirror can lose any one leg without losing data, otherwise 0.',
+      isSafe(device) ? 1 : 0,
+    );
+  }
+  if (sizeBytes !== null) gauge('device_size_bytes', 'Size of the device in bytes.', sizeBytes);
+  gauge('device_connections', 'Number of open NBD connections to the device.', connections);
+  gauge('device_event_number', 'Number of events since the device was started.', eventNr);
+  if (regions !== null) {
+    gauge(
+      'regions_dirty',
+      'Number of regions marked dirty because of recent or in-flight writes.',
+      regions.dirty,
+    );
+    gauge(
+      'regions_out_of_sync',
+      'Number of regions that are out of sync on at least one leg.',
+      regions.outOfSync,
+    );
+  }
+  gauge('resync_running', '1 if a resync is in progress, otherwise 0.', resync === null ? 0 : 1);
+  if (resync !== null) {
+    const { doneBytes, totalBytes, etaSeconds } = resync;
+    gauge('resync_done_bytes', 'Bytes copied so far by the current resync.', doneBytes);
+    gauge('resync_total_bytes', 'Total bytes that the current resync has to copy.', totalBytes);
+    if (etaSeconds !== null)
+      gauge(
+        'resync_left_seconds',
+        'Estimated seconds until the current resync finishes.',
+        etaSeconds,
+      );
+  }
+  if (scrub !== null) {
+    gauge(
+      'scrub_running',
+      '1 if a scrub is running, otherwise 0.',
+      scrub.state === 'running' ? 1 : 0,
+    );
+    gauge(
+      'scrub_mismatched_sectors',
+      'Mismatched sectors found by the latest scrub.',
+      scrub.mismatchedSectors,
+    );
+    gauge('scrub_repaired_sectors', 'Sectors repaired by the latest scrub.', scrub.repairedSectors);
+    gauge(
+      'scrub_unreadable_sectors',
+      'Unreadable sectors found by the latest scrub.',
+      scrub.unreadableSectors,
+    );
+    gauge(
+      'legs_differ_bytes',
+      'Mismatched bytes that a scrub found and that have not been repaired.',
+      scrub.mismatchedBytes,
+    );
+  }
+  for (const each of legs) addLeg(page, name, each);
+}
+
+function addLeg(page: Page, device: string, status: LegStatus): void {
+  const { leg, state, errors, outOfSyncBytes, readLatencyUs, slow, healedBlocks } = status;
+  const ofLeg = labelsOf({ device, leg });
+  const gauge = (metric: string, help: string, value: number, labels = ofLeg): void =>
+    page.metric(`dmiod_leg_${metric}`, 'gauge', help).add(labels, value);
+  gauge(
+    'state',
+    'Always 1; the state label is the current state of the leg.',
+    1,
+    labelsOf({ device, leg, state }),
+  );
+  gauge('slow', '1 if the leg is much slower than the other legs, otherwise 0.', slow ? 1 : 0);
+  if (readLatencyUs !== null) {
+    gauge(
+      'read_latency_seconds',
+      'Recent read latency of the leg in seconds.',
+      readLatencyUs / 1e6,
+    );
+  }
+  if (outOfSyncBytes !== null)
+    gauge('out_of_sync_bytes', 'Bytes that are out of sync on the leg.', outOfSyncBytes);
+  page
+    .metric(
+      'dmiod_leg_healed_blocks_total',
+      'counter',
+      'Corrupt 4 KiB blocks on the leg that were detected by checksums and repaired.',
+    )
+    .add(ofLeg, healedBlocks);
+  const failed = page.metric(
+    'dmiod_leg_errors_total',
+    'counter',
+    'I/O errors on the leg, by kind of operation.',
+  );
+  for (const [kind, count] of Object.entries(errors)) {
+    failed.add(labelsOf({ device, leg, kind }), Number(count));
+  }
+}
+
+/**
+ * Where the histogram is cut, in microseconds: at each doubling in the range of disks and networks, above it, where
+ * something is wrong, at every second one. Powers of two are bounds of core/stats, too, so the counts are exact.
+ */
+const BOUNDS_US = [6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 18, 20, 22].map((exponent) => 2 ** exponent);
+const BOUNDS = BOUNDS_US.map((us) => ({ us, label: `le="${us / 1e6}"` }));
+
+/** What is counted of the requests of devices, or of legs. */
+class RequestMetrics {
+  private readonly requests: Metric;
+  private readonly errors: Metric;
+  private readonly bytes: Metric;
+  private readonly quantiles: Metric;
+  private readonly latency: Metric;
+
+  constructor(page: Page, what: 'device' | 'leg') {
+    const metric = (name: string, type: string, help: string): Metric =>
+      page.metric(`dmiod_${what}_${name}`, type, help);
+    this.requests = metric('requests_total', 'counter', 'Completed requests, by operation.');
+    this.errors = metric('request_errors_total', 'counter', 'Failed requests, by operation.');
+    this.bytes = metric(
+      'request_bytes_total',
+      'counter',
+      'Bytes in successful requests, by operation.',
+    );
+    this.quantiles = metric(
+      'request_seconds',
+      'summary',
+      'Quantiles of request latency in seconds, by operation.',
+    );
+    this.latency = metric(
+      'latency_seconds',
+      'histogram',
+      'Histogram of request latency in seconds, by operation.',
+    );
+  }
+
+  add(of: Readonly<Record<string, string>>, io: IoCounts): void {
+    for (const [op, counts] of Object.entries(io)) this.addOp(labelsOf({ ...of, op }), counts);
+  }
+
+  private addOp(labels: string, op: OpCounts): void {
+    const { requests, errors, bytes, totalUs, p50Us, p99Us, p999Us, latencies = [] } = op;
+    const seconds = totalUs / 1e6;
+    this.requests.add(labels, requests);
+    this.errors.add(labels, errors);
+    this.bytes.add(labels, bytes);
+    if (p50Us !== null) this.quantiles.add(`${labels},quantile="0.5"`, p50Us / 1e6);
+    if (p99Us !== null) this.quantiles.add(`${labels},quantile="0.99"`, p99Us / 1e6);
+    if (p999Us !== null) this.quantiles.add(`${labels},quantile="0.999"`, p999Us / 1e6);
+    this.quantiles.add(labels, seconds, '_sum');
+    this.quantiles.add(labels, requests, '_count');
+    // Sixteen lines for an operation that nobody has asked for would say nothing.
+    if (requests === 0) return;
+    let counted = 0;
+    let next = 0;
+    for (const { us, label } of BOUNDS) {
+      for (; (latencies[next]?.[0] ?? Infinity) < us; next += 1)
+        counted += latencies[next]?.[1] ?? 0;
+      this.latency.add(`${labels},${label}`, counted, '_bucket');
+    }
+    this.latency.add(`${labels},le="+Inf"`, requests, '_bucket');
+    this.latency.add(labels, seconds, '_sum');
+    this.latency.add(labels, requests, '_count');
+  }
+}

@@ -1,0 +1,103 @@
+/** What people and programs may ask of a device, as of one moment. */
+import { bytesOfSectors } from '../../core/base/units.ts';
+import type {
+  DeviceReason,
+  DeviceState,
+  LegStatus,
+  ResyncStatus,
+  ScrubStatus,
+} from '../../core/control/status.ts';
+import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import { formatTable } from '../../core/dm/parse.ts';
+import { heatStrip } from '../../core/mirror/status-map.ts';
+import { mirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
+import { remotesOf, type Assembled } from './build-device.ts';
+import { waitsForOf } from './peer-loss.ts';
+import { legReasonFields } from '../../core/control/leg-text.ts';
+import { describeScrubFailure } from '../../core/control/device-text.ts';
+import type { MirrorSet } from '../../core/mirror/mirror.ts';
+
+/** Everything people and programs may ask of a device, as of one moment. Plain data. */
+export interface DeviceSnapshot {
+  readonly sizeBytes: number;
+  /** Names of the targets, in the order of the table, each as often as it is there. */
+  readonly targets: readonly string[];
+  readonly state: DeviceState;
+  /** Why it has failed, where that is no matter of a mirror's legs. */
+  readonly reason: DeviceReason | null;
+  readonly onPeerLoss: OnPeerLoss;
+  readonly waitsFor: readonly string[];
+  readonly eventNr: number;
+  readonly regions: MirrorStatus['regions'] | null;
+  readonly resync: ResyncStatus | null;
+  readonly scrub: ScrubStatus | null;
+  readonly regionMap: string | null;
+  readonly legs: readonly LegStatus[];
+  readonly tableLines: readonly string[];
+  /** The kernel's: `START LEN TARGET STATUS...`. */
+  readonly statusLines: readonly string[];
+}
+
+/** `cells`: width of the region map; 0: none is wanted. */
+export function snapshotOf(parts: Assembled, cells: number): DeviceSnapshot {
+  const { mapped, mirror, exported } = parts;
+  const { entries } = mapped.table;
+  const common = {
+    onPeerLoss: mirror?.hold.rule ?? 'continue',
+    waitsFor: waitsForOf(mirror),
+    sizeBytes: bytesOfSectors(mapped.sectors),
+    targets: entries.map(({ target }) => target.type.name),
+    tableLines: formatTable(mapped.table).trimEnd().split('\n'),
+    statusLines: entries.map(({ startSector, endSector, target }) =>
+      `${startSector} ${endSector - startSector} ${target.type.name} ${target.status()}`.trimEnd(),
+    ),
+  };
+  const held = mapped.isHeld || common.waitsFor.length > 0 ? 'suspended' : null;
+  if (mirror === null) {
+    // Where nobody relies on what may be lost the next client is served.
+    exported.lookForWriters();
+    const reason = troubleOf(parts);
+    return {
+      ...common,
+      state: held ?? (reason === null ? 'in-sync' : 'failed'),
+      reason,
+      eventNr: 0,
+      regions: null,
+      resync: null,
+      scrub: null,
+      regionMap: null,
+      legs: [],
+    };
+  }
+  const { state, reason, eventNr, regions, resync, legs } = mirrorStatus(mirror);
+  const scrub = scrubStatusOf(mirror);
+  const regionMap = cells > 0 ? heatStrip(mirror, cells) : null;
+  const described = legs.map((leg) => ({
+    ...leg,
+    ...legReasonFields(leg.reason),
+    note: null,
+    recovery: null,
+  }));
+  const all = { ...common, eventNr, regions, resync, scrub, regionMap, legs: described };
+  return { ...all, state: held ?? state, reason };
+}
+
+/** Returns the running or last scrub as clients of the control socket see it. */
+export function scrubStatusOf(mirror: MirrorSet): ScrubStatus | null {
+  const scrub = mirror.scrub.status();
+  if (scrub === null) return null;
+  if (scrub.reason === null) return { ...scrub, cause: null };
+  return { ...scrub, reason: describeScrubFailure(scrub.reason), cause: { code: scrub.reason } };
+}
+
+/** Of the first that has any: without a mirror all of them are needed. */
+function troubleOf(parts: Assembled): DeviceReason | null {
+  const far = remotesOf(parts).find(({ trouble }) => trouble !== null);
+  if (far === undefined) return null;
+  return {
+    code: 'remote-leg-unavailable',
+    leg: far.name,
+    detail: far.trouble ?? '',
+    connectError: null,
+  };
+}

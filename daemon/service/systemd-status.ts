@@ -1,0 +1,52 @@
+/** Keeps the health of all devices in the status line that `systemctl status dmiod` shows. */
+import type { Log } from '../../core/base/ports.ts';
+import {
+  classifyHealth,
+  describeHealthyDevices,
+  needsAttention,
+  wholeLegs,
+} from '../../core/control/redundancy.ts';
+import type { DeviceStatus } from '../../core/control/status.ts';
+import type { DeviceManager } from '../devices/manager.ts';
+import { reasonOf } from '../os/system-error.ts';
+
+/** Some changes raise no event, for example a dropped connection to a remote leg, so the health is also polled. */
+const POLL_MS = 5000;
+const MAX_NAMED_DEVICES = 5;
+
+/** Calls `report` with the current health, and again whenever the health changes, until `signal` is aborted. */
+export async function reportHealth(
+  manager: Pick<DeviceManager, 'status' | 'watch'>,
+  report: (text: string) => void,
+  log: Log,
+  signal: AbortSignal,
+): Promise<void> {
+  let reported = '';
+  const update = async (): Promise<void> => {
+    const text = await manager.status().then(describeHealth, (error: unknown) => {
+      log.warn({ why: reasonOf(error) }, 'cannot determine the health of the devices');
+      return 'Health unknown. For details, run: dmio status';
+    });
+    if (text !== reported && !signal.aborted) report(text);
+    reported = text;
+  };
+  while (!signal.aborted) await manager.watch(update, POLL_MS, signal);
+}
+
+export function describeHealth(devices: readonly DeviceStatus[]): string {
+  if (devices.length === 0) return 'No devices';
+  const troubled = devices.filter(needsAttention);
+  if (troubled.length === 0) return `HEALTHY: ${describeHealthyDevices(devices)}`;
+  const parts = troubled.slice(0, MAX_NAMED_DEVICES).map(describeDevice);
+  if (troubled.length > MAX_NAMED_DEVICES)
+    parts.push(`and ${troubled.length - MAX_NAMED_DEVICES} more`);
+  return `${parts.join('; ')}. For details, run: dmio status`;
+}
+
+function describeDevice(device: DeviceStatus): string {
+  const health = classifyHealth(device);
+  const summary = `${device.name} is ${health}`;
+  if (health === 'HEALTHY' || health === 'ONLINE') return `${device.name} has a warning`;
+  if (health !== 'DEGRADED' && health !== 'RESYNCING') return summary;
+  return `${summary} (${wholeLegs(device).length} of ${device.legs.length} legs in sync)`;
+}

@@ -1,0 +1,188 @@
+// Leg files that somebody deletes, cuts, replaces or spoils: they count as copies no more, a mirror goes on without
+// them, and each refusal names the way back.
+import {
+  copyFileSync,
+  existsSync,
+  mkdirSync,
+  renameSync,
+  rmSync,
+  statSync,
+  truncateSync,
+  writeFileSync,
+} from 'node:fs';
+
+import { run } from '../support/process/run.ts';
+import {
+  MIB,
+  SIZE,
+  log,
+  path,
+  start,
+  stop,
+  restart,
+  ok,
+  refused,
+  create,
+  inSync,
+  status,
+  states,
+  until,
+  write,
+  expectByte,
+  blank,
+  expectEqualData,
+  startMirror,
+} from '../support/daemon/in-process.ts';
+
+describe('a leg file that is deleted while its mirror runs', () => {
+  it.each(['native', 'core'])(
+    'is no reason to let the other go, and is made again (%s)',
+    async (kind) => {
+      await startMirror('--log', kind);
+      await write(1, 0, 3);
+      rmSync('b.img');
+      // Sooner than anybody looks by himself.
+      await refused(5, 'only up-to-date copy', 'leg remove data a.img');
+      const cause = { code: 'file-deleted' };
+      expect(await status()).toMatchObject({
+        state: 'degraded',
+        legs: [
+          { state: 'in-sync', reason: null },
+          { state: 'failed', cause },
+        ],
+      });
+      await write(2, 1, 1);
+      await ok('leg re-add data 1 --create');
+      await inSync();
+      await ok('leg remove data a.img');
+      await restart();
+      await expectByte(1, 0, 1);
+      await expectByte(2, 1, 1);
+    },
+  );
+
+  it('stays where it is the last one, says so, and fills those that are made again', async () => {
+    await startMirror();
+    await write(1, 0, 3);
+    for (const leg of ['a.img', 'b.img']) rmSync(leg);
+    await log.until('holds the only copy of some data');
+    expect(await states()).toEqual(['a.img failed', 'b.img in-sync']);
+    expect((await status()).legs[1]?.cause).toEqual({ code: 'last-copy-deleted' });
+    await ok('leg re-add data 0 --create');
+    // The file without a name goes as soon as there is another with all the data.
+    await until(async () => (await states()).join() === 'a.img in-sync,b.img failed');
+    await ok('leg re-add data 1 --create');
+    await inSync();
+    await restart();
+    await expectByte(1, 0, 3);
+  });
+
+  it('and has a copy in its place is filled from the other before it counts', async () => {
+    await startMirror();
+    await write(1, 0, 3);
+    copyFileSync('b.img', 'copy');
+    await write(2, 1, 1);
+    renameSync('copy', 'b.img');
+    await log.until('the leg file was deleted');
+    await ok('leg re-add data b.img');
+    await inSync();
+    await stop();
+    expectEqualData('a.img', 'b.img');
+  });
+});
+
+describe('a leg file that is cut while its mirror runs', () => {
+  it.each(['native', 'core'])(
+    'is out before a write makes it as long again, and is never read as zeros (%s)',
+    async (kind) => {
+      await startMirror('--log', kind);
+      await write(7, 0, 16);
+      truncateSync('a.img', 0);
+      await log.until('the leg file was truncated');
+      await until(async () => (await status()).legs[0]?.state !== 'in-sync');
+      await write(7, 15, 1);
+      for (let i = 0; i < 4; i += 1) await expectByte(7, 0, 16);
+    },
+  );
+
+  it('behind all that a mirror has of it stays in sync', async () => {
+    await start();
+    for (const leg of ['a.img', 'b.img']) blank(leg, 2 * SIZE);
+    await create('--log', 'core');
+    truncateSync('a.img', SIZE);
+    truncateSync('b.img', SIZE - 1);
+    await log.until('the leg file was truncated');
+    await until(async () => (await states()).join() === 'a.img in-sync,b.img failed');
+  });
+});
+
+describe('at the start', () => {
+  const SPOILED: readonly (readonly [string, () => void, RegExp])[] = [
+    ['empty', () => truncateSync('b.img', 0), /is empty|^not found/],
+    ['no whole sectors', () => truncateSync('b.img', 100_001), /not a multiple of 512/],
+    ['shorter', () => truncateSync('b.img', MIB), /1048576 bytes|not used: no dmiod superblock/],
+    ['a folder', () => replaceBy(() => mkdirSync('b.img')), /is a directory/],
+    ['a FIFO', () => replaceBy(() => run(path('.'), 'mkfifo', 'b.img')), /a FIFO/],
+  ];
+  const replaceBy = (make: () => unknown): void => {
+    rmSync('b.img');
+    make();
+  };
+
+  it.each(['core', 'native', 'disk=log'])(
+    'what cannot be a leg any more does not keep the others from serving, and is told of: log %s',
+    async (kind) => {
+      await startMirror('--log', kind);
+      await write(7, 0, 1);
+      for (const [what, spoil, why] of SPOILED) {
+        await stop();
+        copyFileSync('b.img', 'copy');
+        renameSync('b.img', 'keep');
+        renameSync('copy', 'b.img');
+        spoil();
+        await start();
+        expect([what, ...(await states())]).toEqual([what, 'a.img in-sync', 'b.img missing']);
+        expect((await status()).legs[1]?.reason).toMatch(why);
+        await expectByte(7, 0, 1);
+        rmSync('b.img', { recursive: true });
+        renameSync('keep', 'b.img');
+        await ok('leg re-add data b.img');
+        await inSync();
+      }
+    },
+  );
+
+  it.each(['--log native', '--log core', '--metadata external:meta'])(
+    'a leg that is gone is made anew by re-add --create: %s',
+    async (how) => {
+      await start();
+      mkdirSync('meta');
+      await create(...how.split(' '));
+      await stop();
+      rmSync('a.img');
+      await start();
+      const way = `leg re-add data ${path('a.img')} --create`;
+      const again = ` (missing). To re-add it, run: dmio ${way}`;
+      await refused(5, again, 'leg replace data 0 a.img --create');
+      await refused(4, /does not exist; .*use --create\n$/, 'leg re-add data 0');
+      expect(existsSync('a.img')).toBe(false);
+      await ok(way);
+      await inSync();
+      expect(statSync('a.img').size).toBe(statSync('b.img').size);
+    },
+  );
+
+  it('a leg that begins behind the start of its file is made as long as the file was', async () => {
+    const bytes = (8192 + 2048) * 512;
+    for (const leg of ['a.img', 'b.img']) writeFileSync(leg, Buffer.alloc(bytes));
+    await start();
+    const legs = ['a.img', 'b.img'].map((leg) => `${path(leg)} 2048`).join(' ');
+    await ok('create data --table', `0 8192 mirror core 1 1024 2 ${legs}`);
+    await stop();
+    rmSync('b.img');
+    await start();
+    await ok('leg re-add data 1 --create');
+    await inSync();
+    expect(statSync('b.img').size).toBe(bytes);
+  });
+});

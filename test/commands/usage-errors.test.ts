@@ -1,0 +1,106 @@
+// Sixty slips of a newcomer who has read README.md and `dmio --help`, and knows mdadm, zpool and lvm.
+// Each gets what was meant, or one line that says what to type next.
+import { chmodSync, mkdirSync } from 'node:fs';
+
+import { MIB, blank, dmio, ok, path, start, stop } from '../support/daemon/in-process.ts';
+
+/**
+ * What is typed; what must be in the one line that answers it; what was typed before. `data` is a mirror of a.img and
+ * b.img, c.img is a file of its size, disks is a folder, and there is no new.img.
+ */
+type Slip = [typed: string, helps: string, before?: string];
+
+const SLIPS: Slip[] = [
+  // Making a mirror.
+  ['create --mirror c.img new.img --size 4M', 'dmio create data --mirror'],
+  ['create --mirror c.img new.img vm --size 4M', 'dmio create data --mirror'],
+  ['create vm c.img new.img --size 4M', 'dmio create vm --mirror c.img new.img --size 4M'],
+  ['create vm', '--mirror'],
+  ['create vm --mirror c.img,new.img --size 4M', 'vm  4 MiB'],
+  ['create vm --mirror c.img new.img', '--size'],
+  ['create vm --mirror new1.img new2.img --size 1.25G', 'vm  1.25 GiB'],
+  ['create vm --mirror new1.img new2.img --size 4MB', '4M'],
+  ['create vm --mirror new1.img new2.img --size 4 M', '--size 4M'],
+  ['create vm --mirror new1.img new2.img --size', '--size 1G'],
+  ['create vm --mirror c.img', 'a mirror needs 2 to 64 legs'],
+  ['create vm --mirror c.img disks', 'not a file or block device'],
+  ['create vm --mirror c.img a.img', 'data'],
+  ['create data --mirror c.img new.img --size 4M', 'dmio remove data'],
+  ['create vm --mirror c.img backup:/srv/b.img --size 4M', 'nbd://'],
+  ['create vm --mirror=c.img --mirror=new.img --size=4M', 'vm  4 MiB'],
+  ['create vm --raid1 c.img new.img --size 4M', '--mirror'],
+  ['create vm mirror c.img new.img --size 4M', 'dmio create vm --mirror c.img new.img --size 4M'],
+  ['create /dev/vm --mirror c.img new.img --size 4M', 'must not contain "/"'],
+  ['--create vm --mirror c.img new.img --size 4M', 'dmio create vm'],
+  ['assemble data', 'dmio status data'],
+  // Looking at it.
+  ['list', 'ls'],
+  ['show data', 'dmio status data'],
+  ['--detail data', 'dmio status data'],
+  ['data status', 'dmio status data'],
+  ['status dta', 'data'],
+  ['status a.img', 'a leg of device data'],
+  ['statsu', 'status'],
+  ['ls data', 'dmio status data'],
+  ['examine data', 'dmio status data'],
+  ['verify data', 'dmio scrub data'],
+  ['events -f vm', 'devices: data'],
+  // Its legs.
+  ['fail data b.img', 'dmio leg fail data b.img'],
+  ['add data c.img', 'dmio leg add data c.img'],
+  ['replace data b.img new.img', 'dmio leg replace data b.img new.img'],
+  ['leg data fail b.img', 'dmio leg fail data b.img'],
+  ['leg fail b.img data', 'dmio leg fail data b.img'],
+  ['leg fail b.img', 'dmio leg fail data'],
+  ['leg fail data new.img', 'b.img'],
+  ['leg fail data 2', 'b.img'],
+  ['leg add data new.img', '--create'],
+  ['leg add data disks', 'not a file or block device'],
+  ['leg replace data new.img', 'dmio leg replace data'],
+  ['leg replace data new.img b.img', 'a.img'],
+  ['leg delete data b.img', 'dmio leg remove data b.img'],
+  ['leg readd data b.img', 're-add', 'leg fail data b.img'],
+  ['leg fail data a.img', 'dmio leg re-add data b.img', 'leg fail data b.img'],
+  // More room.
+  ['resize data +1M', 'truncate -s'],
+  ['resize data 5M', 'truncate -s'],
+  ['resize data --size 1.5G', 'truncate -s'],
+  ['grow data', 'dmio resize data'],
+  // Using it, and checking it.
+  ['mount data /mnt', 'dmio attach data'],
+  ['attach data /mnt', 'mount /dev/nbd0 /mnt'],
+  ['detach data', 'not attached'],
+  ['check data', 'dmio scrub data'],
+  ['scrub', 'data: scrub done'],
+  // Giving it up.
+  ['rm data', 'dmio remove data'],
+  ['destroy data', 'dmio remove data'],
+  ['remove data b.img', 'dmio leg remove data b.img'],
+  // The daemon.
+  ['status', 'systemctl start dmiod', 'no daemon'],
+  ['status', 'Run dmio with sudo', 'no sudo'],
+];
+
+beforeEach(async () => {
+  blank('c.img', 4 * MIB);
+  mkdirSync('disks');
+  await start();
+  await ok('create data --mirror a.img b.img --size 4M --log core --assume-clean');
+});
+
+it.each(SLIPS)('dmio %s', async (typed, helps, before = '') => {
+  if (before === 'no daemon') await stop();
+  else if (before === 'no sudo') withoutRights();
+  else if (before !== '') await ok(before);
+  const { code, stdout, stderr } = await dmio(typed);
+  process.seteuid?.(process.getuid?.() ?? 0);
+  const said = (code === 0 ? stdout : stderr).replaceAll(path('/'), '');
+  const isHelpful = said.includes(helps) && (code === 0 || said.split('\n').length === 2);
+  // Who mends one sees here what is said now.
+  expect([isHelpful, said]).toEqual([true, said]);
+});
+
+function withoutRights(): void {
+  chmodSync('control.sock', 0);
+  if (process.geteuid?.() === 0) process.seteuid?.('nobody');
+}

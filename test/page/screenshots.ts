@@ -1,0 +1,62 @@
+// `npm run pictures`: docs/cockpit.png, of a mirror at work whose new leg is being filled.
+import { execFileSync, spawn } from 'node:child_process';
+import { existsSync, mkdirSync, rmSync } from 'node:fs';
+import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { ROOT } from '../support/root.ts';
+import { DMIO, DMIOD } from '../support/process/test-process.ts';
+import { Cockpit } from './cockpit.ts';
+
+/** A name that is good to look at. */
+const FOLDER = '/srv/mirrors';
+/** As much of the last hour as there is to see in it. */
+const MINUTES = 3;
+
+if (existsSync(FOLDER)) throw new Error(`${FOLDER} is there already: take it away first`);
+mkdirSync(FOLDER, { recursive: true });
+const control = join(FOLDER, 'control.sock');
+const places = ['--control', control, '--state-dir', 'state', '--listen', 'unix:nbd.sock'];
+const daemon = spawn(process.execPath, [DMIOD, ...places], { cwd: FOLDER, stdio: 'ignore' });
+const dmio = (line: string): string =>
+  execFileSync(process.execPath, [DMIO, '--control', control, ...line.split(' ')], {
+    cwd: FOLDER,
+    encoding: 'utf8',
+  });
+try {
+  while (!existsSync(control)) await sleep(50);
+  dmio('create data --mirror a.img b.img --size 2G');
+  dmio('create mail --mirror c.img d.img --size 1G');
+  const uri = `--uri=nbd+unix:///data?socket=${FOLDER}/nbd.sock`;
+  const job = [
+    '--thread',
+    '--name=x',
+    '--ioengine=nbd',
+    uri,
+    '--rw=randrw',
+    '--bs=16k',
+    '--rate_iops=400,200',
+  ];
+  const time = [
+    '--time_based',
+    `--runtime=${MINUTES * 60}`,
+    '--size=1G',
+    '--random_distribution=zipf',
+  ];
+  const load = spawn('fio', [...job, ...time], { cwd: FOLDER, stdio: 'ignore' });
+  await sleep(MINUTES * 60_000 - 5000);
+  dmio('resync data --max-rate 100M');
+  dmio('leg replace data b.img new.img --create');
+  const cockpit = await Cockpit.start(FOLDER);
+  const page = await cockpit.open('data');
+  await page.setViewport({ width: 1000, height: 820 });
+  await page.waitForSelector('.uplot');
+  await sleep(2000);
+  await page.screenshot({ path: join(ROOT, 'docs/cockpit.png') });
+  await cockpit.stop();
+  load.kill();
+} finally {
+  daemon.kill();
+  await new Promise((ended) => daemon.once('exit', ended));
+  rmSync(FOLDER, { recursive: true });
+}

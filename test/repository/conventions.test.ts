@@ -1,0 +1,68 @@
+// Repository lint, after TigerBeetle's: the rules of repository/convention-rules.ts over every file, and each
+// rule on a planted violation, since a rule that finds nothing looks like a rule that holds.
+import { sourcesEndingIn } from '../support/repository/sources.ts';
+import { findBrokenLinks, layerReadmes, oneTitle } from '../support/repository/convention-rules.ts';
+
+const sources = [...sourcesEndingIn('.ts'), ...sourcesEndingIn('.tsx')];
+const pages = sourcesEndingIn('.md');
+
+describe('the repository', () => {
+  it('was read', () => {
+    expect(sources.map(({ path }) => path)).toContain('test/repository/conventions.test.ts');
+    expect(pages.map(({ path }) => path)).toContain('README.md');
+    expect(sources.filter(({ path }) => /node_modules|dist/.test(path))).toEqual([]);
+  });
+
+  it('has one title in every page', () => {
+    expect(pages.flatMap(oneTitle)).toEqual([]);
+  });
+
+  it('has no broken links between pages', () => {
+    expect(pages.flatMap(findBrokenLinks)).toEqual([]);
+  });
+
+  it('has a README in every layer of core', () => {
+    expect(layerReadmes(sources, pages)).toEqual([]);
+  });
+});
+
+const md = (text: string) => ({ path: 'core/base/README.md', text });
+
+describe('oneTitle', () => {
+  it('finds none and two, and does not count fenced code', () => {
+    expect(oneTitle(md('## Owns\n'))).toHaveLength(1);
+    expect(oneTitle(md('# a\n\n# b\n'))).toHaveLength(1);
+    expect(oneTitle(md('# a\n```\n# a comment\n```\n'))).toEqual([]);
+  });
+});
+
+describe('layerReadmes', () => {
+  const source = { path: 'core/base/bits.ts', text: '' };
+
+  it('reports a missing README once', () => {
+    expect(layerReadmes([source, source], [])).toEqual(['core/base/README.md: missing']);
+  });
+
+  it('accepts a README of any length', () => {
+    expect(layerReadmes([source], [md('word '.repeat(10_000))])).toEqual([]);
+  });
+});
+
+describe('findBrokenLinks', () => {
+  const page = (text: string) => ({ path: 'docs/troubleshooting.md', text });
+
+  it('reports a missing file and a missing heading', () => {
+    expect(
+      findBrokenLinks(page('[a](absent.md) [b](../../README.md#absent) [c](#absent)')),
+    ).toEqual([
+      'docs/troubleshooting.md: broken link (absent.md)',
+      'docs/troubleshooting.md: broken link (../../README.md#absent)',
+      'docs/troubleshooting.md: broken link (#absent)',
+    ]);
+  });
+
+  it('accepts existing targets and ignores URLs', () => {
+    const text = '[a](../../README.md#dmiod) [b](#io-hangs) [c](https://example.org/absent.md)';
+    expect(findBrokenLinks(page(text))).toEqual([]);
+  });
+});

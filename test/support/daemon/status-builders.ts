@@ -1,0 +1,77 @@
+import {
+  NO_LEG_ERRORS,
+  type DeviceStatus,
+  type LegStatus,
+  type ScrubStatus,
+} from '../../../core/control/status.ts';
+
+/** A leg in sync, but for what `more` says. */
+export function leg(index: number, more: Partial<LegStatus> = {}): LegStatus {
+  return {
+    index,
+    leg: `/srv/${'abc'.charAt(index)}.img`,
+    state: 'in-sync',
+    errors: NO_LEG_ERRORS,
+    outOfSyncBytes: 0,
+    writeMostly: false,
+    failedByHand: false,
+    replaces: null,
+    note: null,
+    recovery: null,
+    reason: null,
+    cause: null,
+    readLatencyUs: null,
+    slow: false,
+    healedBlocks: 0,
+    ...more,
+  };
+}
+
+/** The status of a healthy mirror of two legs, but for what `more` says. */
+export function device(more: Partial<DeviceStatus> = {}): DeviceStatus {
+  return {
+    name: 'data',
+    sizeBytes: 2 ** 30,
+    target: 'mirror',
+    state: 'in-sync',
+    onPeerLoss: 'continue',
+    waitsFor: [],
+    uri: null,
+    connections: 0,
+    attached: [],
+    mounts: [],
+    eventNr: 0,
+    regions: null,
+    resync: null,
+    scrub: null,
+    regionMap: null,
+    legs: [leg(0), leg(1)],
+    reason: null,
+    cause: null,
+    ...more,
+  };
+}
+
+/** A scrub has found a MiB in which legs differ. */
+export const FOUND: ScrubStatus = {
+  state: 'done',
+  reason: null,
+  cause: null,
+  repair: 'none',
+  fromLeg: null,
+  doneBytes: 2 ** 30,
+  totalBytes: 2 ** 30,
+  bytesPerSecond: null,
+  etaSeconds: null,
+  atMs: Date.UTC(2026, 11, 22),
+  mismatchedBytes: 2 ** 20,
+  voters: [0, 1],
+  holeSectors: 0,
+  outOfSyncSectors: 0,
+  mismatchedSectors: 2048,
+  repairedSectors: 0,
+  unreadableSectors: 0,
+  mismatchedRanges: 1,
+  mismatches: [],
+  unreadable: [],
+};

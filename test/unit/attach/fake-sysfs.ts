@@ -1,0 +1,12 @@
+// What the kernel says in /sys and /proc, planted in a folder of the test's own.
+import { mkdirSync, writeFileSync } from 'node:fs';
+import { dirname, join } from 'node:path';
+
+import { tempDirectory } from '../../support/util/temp-dir.ts';
+
+export const root = tempDirectory();
+
+export function plant(path: string, text: string): void {
+  mkdirSync(dirname(join(root, path)), { recursive: true });
+  writeFileSync(join(root, path), text);
+}

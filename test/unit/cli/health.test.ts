@@ -1,0 +1,159 @@
+// The wording of the first line of `dmio status`: the health, and the next command.
+import { safetyLines, safetyOf } from '../../../cli/format/health.ts';
+import { plainText } from '../../../cli/format/text.ts';
+import { deviceReasonFields } from '../../../core/control/device-text.ts';
+import { isSafe } from '../../../core/control/redundancy.ts';
+import type { DeviceStatus, LegStatus } from '../../../core/control/status.ts';
+import { describeHealth } from '../../../daemon/service/systemd-status.ts';
+import { device, leg } from '../../support/daemon/status-builders.ts';
+
+const failed = {
+  state: 'failed',
+  cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
+} as const;
+const degraded = (second: Partial<LegStatus>): DeviceStatus =>
+  device({ state: 'degraded', legs: [leg(0), leg(1, { state: 'missing', ...second })] });
+const DEGRADED = 'data is DEGRADED: /srv/a.img is the only in-sync leg.';
+const RE_ADD = 'dmio leg re-add data /srv/b.img';
+const REPLACE = 'To replace it, run: dmio leg replace data /srv/b.img NEW';
+const WAIT = 'To wait for the resync to finish, run: dmio wait data --in-sync';
+const PAUSED = {
+  doneBytes: 0,
+  totalBytes: 1,
+  bytesPerSecond: null,
+  etaSeconds: null,
+  paused: true,
+};
+
+it.each<[string, DeviceStatus, boolean]>([
+  ['data is HEALTHY: all 2 legs are in sync.', device(), true],
+  [
+    'data is HEALTHY: all 2 legs are in sync. Warning: recent writes failed because the storage under the legs is full',
+    device(deviceReasonFields({ code: 'no-space' }, 'data')),
+    true,
+  ],
+  [`${DEGRADED} /srv/b.img has I/O errors. ${REPLACE}`, degraded(failed), false],
+  [
+    `${DEGRADED} To re-add /srv/b.img, run: ${RE_ADD}. ${REPLACE}`,
+    degraded({ recovery: { code: 'needs-re-add' } }),
+    false,
+  ],
+  [
+    `${DEGRADED} If /srv/b.img belongs to this mirror, run: ${RE_ADD}. ${REPLACE}`,
+    degraded({ recovery: { code: 'needs-confirmation' } }),
+    false,
+  ],
+  [
+    `${DEGRADED} dmiod will try to re-add /srv/b.img automatically. ${REPLACE}`,
+    degraded({ recovery: { code: 'retrying', inSeconds: 8, attempts: 0, lastError: null } }),
+    false,
+  ],
+  [
+    `${DEGRADED} /srv/b.img could not be re-added. ${REPLACE}`,
+    degraded({
+      recovery: { code: 'gave-up', attempts: 8, lastError: { code: 'io', message: '--force' } },
+    }),
+    false,
+  ],
+  [
+    `${DEGRADED} /srv/b.img contains other data. To overwrite it, run: ${RE_ADD} --force`,
+    degraded({
+      recovery: {
+        code: 'gave-up',
+        attempts: 8,
+        lastError: { code: 'would-lose-data', message: '' },
+      },
+    }),
+    false,
+  ],
+  [
+    `${DEGRADED} /srv/b.img is unreachable. Check its server and the network.`,
+    device({ legs: [leg(0), leg(1, { recovery: { code: 'reconnecting', detail: null } })] }),
+    false,
+  ],
+  [
+    `${DEGRADED} To add a leg, run: dmio leg add data LEG`,
+    device({ state: 'degraded', legs: [leg(0)] }),
+    false,
+  ],
+  [
+    `data is DEGRADED: 2 of 3 legs are in sync. /srv/b.img has I/O errors. ${REPLACE}`,
+    device({ state: 'degraded', legs: [leg(0), leg(1, failed), leg(2)] }),
+    true,
+  ],
+  [
+    `data is RESYNCING: /srv/a.img is the only in-sync leg. /srv/c.img is being resynced. ${WAIT}`,
+    device({
+      state: 'resyncing',
+      legs: [leg(0), leg(1, failed), leg(2, { state: 'resyncing', replaces: '/srv/b.img' })],
+    }),
+    false,
+  ],
+  [
+    `data is RESYNCING: no leg is both fully in sync and reachable, so a leg failure could lose data. /srv/a.img is being resynced. ${WAIT}`,
+    device({
+      state: 'resyncing',
+      legs: [leg(0, { state: 'resyncing' }), leg(1, { state: 'resyncing' })],
+    }),
+    false,
+  ],
+  [
+    'data is RESYNCING: regions that may differ between the legs are being copied. The resync is paused. To resume it, run: dmio resync data',
+    device({ state: 'resyncing', resync: PAUSED }),
+    true,
+  ],
+  [
+    'data is FAILED: /srv/a.img does not exist. To retry, run: dmio resume data',
+    device({
+      state: 'failed',
+      ...deviceReasonFields(
+        { code: 'start-failed', error: { code: 'no-leg', message: '/srv/a.img does not exist' } },
+        'data',
+      ),
+    }),
+    false,
+  ],
+  [
+    'data is SUSPENDED: client I/O is on hold. To resume it, run: dmio resume data',
+    device({ state: 'suspended' }),
+    false,
+  ],
+  [
+    'data is ONLINE: it is not a mirror, so it has no redundancy.',
+    device({ target: 'linear', legs: [] }),
+    false,
+  ],
+])('%s', (sentence, status, safe) => {
+  expect(safetyOf(status)).toBe(sentence);
+  expect(isSafe(status)).toBe(safe);
+});
+
+describe('with several devices', () => {
+  const linear = device({ name: 'low', target: 'linear', legs: [] });
+  const threeWay = device({
+    name: 'big',
+    state: 'degraded',
+    legs: [leg(0), leg(1), leg(2, failed)],
+  });
+
+  it('prints one line if all are healthy', () => {
+    expect(safetyLines([device(), linear]).map(plainText)).toEqual([
+      'All devices are HEALTHY: 1 mirror in sync, 1 device without redundancy.',
+    ]);
+    expect(safetyLines([])).toEqual([]);
+  });
+
+  it('names and colors a degraded mirror even if it can still lose a leg', () => {
+    const [start, end] = ['big is '.length, 'big is DEGRADED'.length];
+    expect(safetyLines([device(), threeWay, linear])).toEqual([
+      { text: safetyOf(threeWay), start, end, color: 'yellow' },
+    ]);
+  });
+
+  it('names at most five devices in the service status', () => {
+    const devices = Array.from('abcdefg', (name) => device({ name, state: 'failed' }));
+    expect(describeHealth(devices)).toMatch(
+      /^a is FAILED; .*; e is FAILED; and 2 more\. For details/,
+    );
+  });
+});

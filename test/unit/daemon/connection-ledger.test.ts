@@ -1,0 +1,129 @@
+// What is known of the connections of a daemon that was killed: by the kernel's tables, and by its own record.
+import { existsSync, readFileSync, readlinkSync, renameSync, writeFileSync } from 'node:fs';
+import { createConnection, createServer, type AddressInfo, type Socket } from 'node:net';
+import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { SILENT_LOG } from '../../../core/base/ports.ts';
+import { fdOf } from '../../../daemon/net/socket-handoff.ts';
+import { unfencedOf } from '../../../daemon/remote/fence.ts';
+import { enter, openLedger, waitedSinceMs, wasInUse } from '../../../daemon/remote/ledger.ts';
+import { sightsOf, traceOf, type Trace } from '../../../daemon/remote/socket-trace.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
+
+const dir = tempDirectory();
+const accepted: Socket[] = [];
+const servers = [1, 2].map(() =>
+  createServer({ allowHalfOpen: true }, (socket) => {
+    accepted.push(socket.on('error', () => undefined));
+  }),
+);
+afterAll(() => {
+  for (const socket of accepted) socket.destroy();
+  for (const server of servers) server.close();
+});
+
+const sightOf = (trace: Trace): string => sightsOf([trace])[0] ?? 'none';
+
+async function until(trace: Trace, sight: string): Promise<void> {
+  while (sightOf(trace) !== sight) await sleep(5);
+}
+
+/** Two ends of a connection. */
+async function connected(where: string | number): Promise<readonly [Socket, Socket]> {
+  accepted.length = 0;
+  const options = typeof where === 'string' ? { path: where } : { port: where, host: '127.0.0.1' };
+  const client = createConnection({ ...options, allowHalfOpen: true }).on('error', () => undefined);
+  while (accepted[0] === undefined) await sleep(1);
+  return [client, accepted[0]];
+}
+
+describe('what the kernel shows', () => {
+  it('of a unix socket: under way until the server has closed its end', async () => {
+    const path = join(dir, 'far socket');
+    await new Promise<void>((done) => servers[0]?.listen(path, done));
+    // A server's socket may have been moved since.
+    const moved = join(dir, 'moved');
+    renameSync(path, moved);
+    const [client, server] = await connected(moved);
+    const trace = traceOf(fdOf(client) ?? -1) ?? { table: 'unix', name: 'none' };
+    expect(trace).toEqual({ table: 'unix', name: path });
+    expect(sightOf(trace)).toBe('closed by the server');
+    client.destroy();
+    await until(trace, 'under way');
+    server.destroy();
+    await until(trace, 'closed by the server');
+  });
+
+  it.each([
+    ['its end', (server: Socket) => server.end(), 'closed by the server'],
+    ['a reply, which is reset', (server: Socket) => server.write('late'), 'out of sight'],
+  ])('of TCP: under way until the server sends %s', async (_, act, sight) => {
+    const server = servers[1];
+    if (server?.listening === false) {
+      await new Promise<void>((done) => server.listen(0, '127.0.0.1', done));
+    }
+    const [client, other] = await connected((server?.address() as AddressInfo).port);
+    const trace = traceOf(fdOf(client) ?? -1);
+    expect(trace?.table).toBe('tcp');
+    if (trace === undefined) return;
+    // In use by a process, and not by one that is gone.
+    expect(sightOf(trace)).toBe('out of sight');
+    client.destroy();
+    await until(trace, 'under way');
+    act(other);
+    await until(trace, sight);
+  });
+});
+
+describe('the record', () => {
+  const path = join(dir, 'connections.json');
+  const bootId = readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
+  const network = readlinkSync('/proc/self/ns/net');
+  const trace = { table: 'tcp', name: '0100007F:0001 0100007F:0002' } as const;
+  const unix = { table: 'unix', name: '/x.sock' } as const;
+
+  it('has what is in use, and is no more when nothing is', () => {
+    openLedger(dir, SILENT_LOG);
+    const strikes = ['a', 'b'].map((key) => enter({ keys: [key], timeoutMs: 1000, trace }));
+    expect(JSON.parse(readFileSync(path, 'utf8'))).toEqual({
+      ...{ format: 1, bootId, network },
+      connections: [
+        { keys: ['a'], timeoutMs: 1000, trace },
+        { keys: ['b'], timeoutMs: 1000, trace },
+      ],
+    });
+    for (const strike of strikes) strike();
+    expect(existsSync(path)).toBe(false);
+  });
+
+  /** A daemon starts after one that had a connection to the export `key`. */
+  function startAfter(key: string, boot: string, one: Trace, timeoutMs: number): void {
+    const connections = [{ keys: [key], timeoutMs, trace: one }];
+    writeFileSync(path, JSON.stringify({ format: 1, bootId: boot, network, connections }));
+    openLedger(dir, SILENT_LOG);
+  }
+
+  it('counts what is out of sight as not fenced for its time-out, and then strikes it out', async () => {
+    const keys = ['brief'];
+    const startMs = performance.now();
+    startAfter('brief', bootId, trace, 300);
+    while (unfencedOf(keys) > 0) await sleep(5);
+    expect(performance.now() - startMs).toBeGreaterThanOrEqual(300);
+    expect(waitedSinceMs(keys)).toBeUndefined();
+    expect([existsSync(path), wasInUse(keys)]).toEqual([false, true]);
+  });
+
+  it.each([
+    ['of this boot, out of sight', bootId, trace, 1e12, 1],
+    ['of another boot, which was longer ago: not at all', 'other', trace, 300, 0],
+    ['of another boot, which was a moment ago', 'other', trace, 1e12, 1],
+    ['of a unix socket, whose server has gone with its boot', 'other', unix, 1e12, 0],
+  ])('counts as not fenced %s', async (name, boot, one, timeoutMs, count) => {
+    startAfter(name, boot, one, timeoutMs);
+    await sleep(1);
+    expect(unfencedOf([name])).toBe(count);
+    expect(waitedSinceMs([name]) === undefined).toBe(count === 0);
+    if (count > 0) expect(wasInUse([name])).toBe(true);
+  });
+});

@@ -1,0 +1,65 @@
+// Legs that are of a mirror with the native log already, in a request for a new device.
+import { randomUUID } from 'node:crypto';
+import { renameSync } from 'node:fs';
+
+import { formatLegs } from '../../../daemon/legs/metadata.ts';
+import { openFileDevice } from '../../../daemon/fsio/open-file.ts';
+import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
+import { TestHost } from '../../support/daemon/device-manager.ts';
+
+const host = new TestHost();
+
+const create = (name: string, mirror: string[]): Promise<unknown> =>
+  host.create(name, { mirror, 'assume-clean': true });
+
+it('is refused while the mirror is a device that has failed', async () => {
+  const legs = [host.blank('p'), host.blank('q')];
+  await create('data', legs);
+  await host.stop();
+  for (const leg of legs) renameSync(leg, `${leg}.away`);
+  await host.restart('data');
+  expect(host.manager.isFailed('data')).toBe(true);
+  for (const leg of legs) renameSync(`${leg}.away`, leg);
+  await expect(create('other', legs)).rejects.toMatchObject({
+    code: 'exists',
+    message:
+      'this mirror already exists as the failed device data. To start it from these legs, use dmio assemble',
+  });
+});
+
+describe('a mirror whose making was cut short by a crash', () => {
+  /** The first superblock has come to the first leg only. */
+  async function makeHalf(): Promise<readonly [string, string]> {
+    const loop = createNodeLoop();
+    const how = { loop, readOnly: false, exclusive: true };
+    const [first, second] = [host.blank('first'), host.blank('second')];
+    const devices = await Promise.all([first, second].map((leg) => openFileDevice(leg, how)));
+    const set = { uuid: randomUUID(), name: 'other', run: '1'.repeat(16), nowMs: 0, zeroed: false };
+    const legs = devices.map((device) => {
+      return { name: device.name, uuid: randomUUID(), device, inSync: true };
+    });
+    await formatLegs({ ...set, dataSectors: 1024, regionSectors: 128, legs });
+    for (const device of devices) await device.close();
+    return [first, host.blank('second')];
+  }
+
+  it('is made anew of the same legs', async () => {
+    const [first, second] = await makeHalf();
+    await create('other', [first, second]);
+    const status = await host.statusOf('other');
+    expect(status.legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
+  });
+
+  it('is not taken for one when it has ever been started, nor with another leg', async () => {
+    const [first, second] = await makeHalf();
+    const blank = host.blank('blank');
+    const refused = {
+      code: 'bad-leg',
+      message: expect.stringMatching(/: no dmiod superblock\. The other/) as string,
+    };
+    await expect(create('other', [first, blank])).rejects.toMatchObject(refused);
+    await host.manager.assemble([first], 'other', { force: false, folder: null });
+    await host.remove('other');
+    await expect(create('other', [first, second])).rejects.toMatchObject(refused);
+  });
+});

@@ -1,0 +1,27 @@
+import type { LogFields } from '../../../core/base/ports.ts';
+import { BurstLog } from '../../../daemon/log/rate-limit.ts';
+import { ManualClock } from '../../support/fakes/manual-clock.ts';
+
+it('a burst of lines becomes a few, and one with a count', () => {
+  const clock = new ManualClock();
+  const lines: string[] = [];
+  const write = ({ peer, count }: LogFields, message: string): void => {
+    lines.push(`${String(peer)} ${String(count)} ${message.replace(/;.*/, '')}`);
+  };
+  const log = new BurstLog(
+    { info: write, warn: write, error: write },
+    (ms, fire) => void clock.after(ms, fire),
+  );
+  for (let i = 1; i <= 100; i += 1) log.warn({ peer: i }, 'refused');
+  expect(lines.splice(0)).toEqual([1, 2, 3, 4, 5].map((peer) => `${peer} undefined refused`));
+  clock.advance(10_000);
+  expect(lines.splice(0)).toEqual(['100 95 refused']);
+  // It goes on: no line is logged as it comes.
+  for (let i = 1; i <= 7; i += 1) log.info({ peer: i }, 'refused');
+  clock.advance(10_000);
+  expect(lines.splice(0)).toEqual(['7 7 refused']);
+  // It is over.
+  clock.advance(10_000);
+  log.warn({ peer: 1 }, 'refused');
+  expect(lines).toEqual(['1 undefined refused']);
+});

@@ -1,0 +1,69 @@
+// One export by two names: held once, and not opened while writes to it may be under way.
+import { createConnection, createServer, type AddressInfo, type Socket } from 'node:net';
+import { symlinkSync } from 'node:fs';
+import { join } from 'node:path';
+
+import { SILENT_LOG } from '../../../core/base/ports.ts';
+import { Export } from '../../../core/export/export.ts';
+import { ExportTable } from '../../../core/export/export-table.ts';
+import { NODE_CLOCK } from '../../../daemon/os/clock.ts';
+import { NbdServer } from '../../../daemon/net/server.ts';
+import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
+import { openRemoteLeg, type RemoteLeg } from '../../../daemon/remote/leg.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
+
+const dir = tempDirectory();
+const path = join(dir, 'nbd.sock');
+const loop = createNodeLoop();
+const exports = new ExportTable();
+exports.add(new Export({ name: 'x', device: new MemoryDevice({ loop, sectors: 64 }) }));
+const server = new NbdServer({ exports, loop });
+/** Carries bytes to the server, and keeps a connection open that its client has given up. */
+const ends: Socket[] = [];
+const wire = createServer({ allowHalfOpen: true }, (near) => {
+  const there = createConnection({ path, allowHalfOpen: true });
+  ends.push(near, there);
+  near.pipe(there);
+  there.pipe(near, { end: false });
+});
+let port = 0;
+
+beforeAll(async () => {
+  await server.listen({ kind: 'unix', path });
+  symlinkSync(path, join(dir, 'link.sock'));
+  await new Promise<void>((done) => wire.listen(0, '127.0.0.1', done));
+  ({ port } = wire.address() as AddressInfo);
+});
+afterAll(async () => {
+  for (const socket of ends) socket.on('error', () => undefined).destroy();
+  wire.close();
+  await server.close();
+});
+
+const open = (uri: string): Promise<RemoteLeg> =>
+  openRemoteLeg(uri, { loop, clock: NODE_CLOCK, log: SILENT_LOG, readOnly: false });
+
+it('an export of a unix socket is not opened again as the default that it is', async () => {
+  const named = `nbd+unix:///x?socket=${path}`;
+  const leg = await open(named);
+  const busy = `is already in use by this daemon as ${named}`;
+  await expect(open(`nbd+unix:///?socket=${path}`)).rejects.toThrow(busy);
+  await expect(open(`nbd+unix:///?socket=${join(dir, 'link.sock')}`)).rejects.toThrow(busy);
+  await leg.close();
+  await (await open(`nbd+unix:///?socket=${path}`)).close();
+});
+
+it('an export whose connection the server has not closed is not opened by another name', async () => {
+  const leg = await open(`nbd://127.0.0.1:${port}/x?connections=1`);
+  const [near] = ends;
+  const givenUp = new Promise((done) => near?.once('end', done));
+  near?.write('this is no reply of a server');
+  await givenUp;
+  await leg.close();
+  // Together: each waits for the old connection for some seconds.
+  const names = [`127.0.0.1:${port}/x`, `127.0.0.1:${port}/`, `localhost:${port}/x`];
+  const refused = (name: string): Promise<void> =>
+    expect(open(`nbd://${name}`)).rejects.toThrow('has not closed 1 earlier connection');
+  await Promise.all(names.map(refused));
+});

@@ -1,0 +1,103 @@
+// A leg's connections go to a device's thread, or away, when nothing that the leg asks by itself is left.
+import { createConnection, createServer, type Socket } from 'node:net';
+import { join } from 'node:path';
+import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
+
+import { SILENT_LOG } from '../../../core/base/ports.ts';
+import { Export } from '../../../core/export/export.ts';
+import { ExportTable } from '../../../core/export/export-table.ts';
+import { fdOf } from '../../../daemon/net/socket-handoff.ts';
+import { NbdServer } from '../../../daemon/net/server.ts';
+import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
+import { openRemoteLeg, type LinkTaker, type RemoteLeg } from '../../../daemon/remote/leg.ts';
+import { dup } from '../../../daemon/uring/syscall.ts';
+import { ManualClock } from '../../support/fakes/manual-clock.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
+
+const dir = tempDirectory();
+const path = join(dir, 'nbd.sock');
+const door = join(dir, 'door.sock');
+const TIMEOUT_MS = 10_000;
+const loop = createNodeLoop();
+const memory = new MemoryDevice({ loop, sectors: 64 });
+const exports = new ExportTable();
+exports.add(new Export({ name: 'x', device: memory }));
+const server = new NbdServer({ exports, loop });
+/** In the order in which they came; the second of a leg waits for `letIn`. */
+let clients: Socket[] = [];
+const wire = createServer((near) => {
+  clients.push(near);
+  near.on('error', () => undefined);
+  if (clients.length !== 2) letIn(near);
+});
+
+function letIn(near: Socket | undefined): void {
+  const there = createConnection({ path }).on('error', () => undefined);
+  near?.pipe(there).pipe(near);
+}
+
+beforeAll(async () => {
+  await server.listen({ kind: 'unix', path });
+  await new Promise<void>((done) => wire.listen(door, done));
+});
+afterAll(async () => {
+  for (const socket of clients) socket.destroy();
+  wire.close();
+  await server.close();
+});
+
+async function until(isSo: () => boolean): Promise<void> {
+  while (!isSo()) await sleep(1);
+}
+
+/** Its second connection has come late, and waits for an answer on the first. */
+async function openLate(clock: ManualClock): Promise<RemoteLeg> {
+  clients = [];
+  const uri = `nbd+unix:///x?socket=${door}`;
+  const leg = await openRemoteLeg(uri, { loop, clock, log: SILENT_LOG, readOnly: false });
+  await until(() => clients.length === 2);
+  memory.hold();
+  letIn(clients[1]);
+  await until(() => memory.heldCount === 1);
+  return leg;
+}
+
+it('a connection that waits for an answer on another goes to the thread after it', async () => {
+  const clock = new ManualClock();
+  const leg = await openLate(clock);
+  const taken: number[] = [];
+  const taker: LinkTaker = {
+    take: (slot, { socket }) => {
+      taken.push(slot);
+      const fd = dup(fdOf(socket) ?? -1);
+      socket.destroy();
+      return fd;
+    },
+    fenced: () => undefined,
+    refused: () => undefined,
+    grown: () => undefined,
+    renew: () => undefined,
+    closed: () => undefined,
+  };
+  leg.handTo(taker);
+  // All that need not wait for anything has happened.
+  for (let i = 0; i < 100; i += 1) await turn();
+  expect(taken).toEqual([]);
+  memory.release();
+  await until(() => taken.length === 2);
+  // Nothing that was asked here is left to be late.
+  clock.advance(2 * TIMEOUT_MS);
+  expect(taken).toEqual([0, 1]);
+  await leg.close();
+});
+
+it('a leg is closed while what it asked on a lost connection waits to be asked again', async () => {
+  const clock = new ManualClock();
+  const leg = await openLate(clock);
+  clients[0]?.destroy();
+  memory.release();
+  await leg.close();
+  clock.advance(2 * TIMEOUT_MS);
+  expect(leg.inFlight).toBe(0);
+});

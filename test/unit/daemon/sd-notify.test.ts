@@ -1,0 +1,77 @@
+// What systemd and the journal are told, heard by a datagram socket of our own (python3: Node has none).
+import { spawn } from 'node:child_process';
+import { existsSync } from 'node:fs';
+import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+import { journalEntry, toJournalLine } from '../../../daemon/log/journal.ts';
+import { EVENT_IDS } from '../../../daemon/log/message-ids.ts';
+import { openNotifier } from '../../../daemon/os/sd-notify.ts';
+import { tempDirectory } from '../../support/util/temp-dir.ts';
+
+const folder = tempDirectory();
+
+const LISTENER = `
+import socket, sys
+s = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+s.bind(sys.argv[1])
+for i in range(int(sys.argv[2])):
+    print(repr(s.recv(4096).decode()), flush=True)
+`;
+
+/** Hears \`count\` datagrams while \`speak\` speaks. */
+async function heard(count: number, speak: (path: string) => void): Promise<string[]> {
+  const path = join(folder, 'notify');
+  const child = spawn('python3', ['-c', LISTENER, path, String(count)], {
+    stdio: ['ignore', 'pipe', 'inherit'],
+  });
+  let text = '';
+  child.stdout.on('data', (data: Buffer) => (text += data.toString()));
+  const ended = new Promise((tell) => child.on('close', tell));
+  while (!existsSync(path)) await sleep(20);
+  speak(path);
+  await ended;
+  return text.trim().split('\n');
+}
+
+it('says whose turn it is, ready, reloading, stopping, and proves that the loop turns', async () => {
+  const lines = await heard(5, (path) => {
+    const environment: NodeJS.ProcessEnv = { NOTIFY_SOCKET: path, WATCHDOG_USEC: '200000' };
+    const notifier = openNotifier(environment, 7);
+    expect(environment).toEqual({});
+    notifier.starting('data');
+    notifier.ready();
+    notifier.reloading();
+    notifier.stopping();
+  });
+  expect(lines[0]).toBe("'EXTEND_TIMEOUT_USEC=90000000\\nSTATUS=Starting device data'");
+  expect(lines[1]).toBe("'READY=1'");
+  expect(lines[2]).toMatch(/^'RELOADING=1\\nMONOTONIC_USEC=\d+'$/);
+  expect(lines[3]).toMatch(/^'STOPPING=1\\n/);
+  expect(lines[4]).toBe("'WATCHDOG=1'");
+});
+
+it('keeps silent without a socket, and leaves a watchdog meant for another process', () => {
+  const environment: NodeJS.ProcessEnv = { WATCHDOG_USEC: '1000', WATCHDOG_PID: '8' };
+  openNotifier(environment, 7).ready();
+  expect(environment).toEqual({});
+});
+
+it('turns a JSON log line into one readable line with its priority', () => {
+  const line = (fields: object): string =>
+    toJournalLine(JSON.stringify({ time: 1, pid: 2, hostname: 'h', ...fields }));
+  expect(line({ level: 30, msg: 'stopped' })).toBe('<6>stopped\n');
+  expect(
+    line({ level: 50, device: 'data', leg: '/a\n<2>b', tries: 2, msg: 'cannot re-add the leg' }),
+  ).toBe('<3>data: cannot re-add the leg (leg: /a\\u000a<2>b, tries: 2)\n');
+});
+
+it('makes an entry of an event only, a field a line, whatever a name holds', () => {
+  const fields = { event: 'leg-failed', device: 'data', eventNr: 3, leg: '/a\nMESSAGE=forged' };
+  expect(journalEntry(4, fields, 'leg failed')).toBe(
+    `MESSAGE=data: leg failed\nMESSAGE_ID=${EVENT_IDS['leg-failed']}\nPRIORITY=4\nSYSLOG_IDENTIFIER=dmiod\n` +
+      'DMIOD_EVENT=leg-failed\nDMIOD_DEVICE=data\nDMIOD_EVENT_NR=3\nDMIOD_LEG=/a MESSAGE=forged\n',
+  );
+  expect(journalEntry(4, { device: 'data' }, 'x')).toBeUndefined();
+  expect(new Set(Object.values(EVENT_IDS)).size).toBe(Object.keys(EVENT_IDS).length);
+});

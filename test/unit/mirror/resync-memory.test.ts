@@ -1,0 +1,40 @@
+// A daemon gives memory that begins at a page: what is copied and compared goes through that and no other.
+import type { Bio } from '../../../core/block/bio.ts';
+import { REQ_OP } from '../../../core/block/op.ts';
+import type { LegState } from '../../../core/mirror/legs/leg.ts';
+import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
+import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { membersOn, setOn } from '../../support/fakes/mirror.ts';
+
+it.each<[string, boolean, LegState]>([
+  ['a copy', true, 'resyncing'],
+  ['a comparison after an unclean stop', false, 'in-sync'],
+])('%s', (_, membersEqual, state) => {
+  const loop = createManualLoop();
+  const given = new Set<Uint8Array>();
+  const used = new Set<Uint8Array>();
+  const look = (bio: Bio): number => {
+    const hasData = bio.op === REQ_OP.READ || bio.op === REQ_OP.WRITE;
+    for (let i = 0; hasData && i < bio.vecCount; i += 1)
+      used.add(bio.vecs[i]?.page ?? new Uint8Array());
+    return 0;
+  };
+  const devices = ['a', 'b'].map((name) => {
+    const device = new MemoryDevice({ loop, sectors: 1024, name });
+    device.fault = look;
+    device.bytes.fill(name.charCodeAt(0));
+    return device;
+  });
+  const memory = (length: number): Uint8Array => {
+    const bytes = new Uint8Array(length);
+    given.add(bytes);
+    return bytes;
+  };
+  const legs = membersOn(devices, ['in-sync', state]);
+  const set = setOn(devices, { memory, legs, membersEqual });
+  set.start();
+  runUntilIdle(loop);
+  expect(devices[1]?.bytes).toEqual(devices[0]?.bytes);
+  expect(used.size).toBeGreaterThan(0);
+  expect([...used].filter((page) => !given.has(page))).toEqual([]);
+});
