@@ -4,15 +4,15 @@ import type { Command } from 'commander';
 import { InvalidArgumentError, Option } from 'commander';
 import { parseSize, SIZE_FORMAT } from '../core/base/units.ts';
 import { ControlError } from '../core/control/error.ts';
-import { isLegUri, legNameError } from '../core/control/leg-name.ts';
+import { isLegUri, validateLegNames } from '../core/control/leg-name.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../core/control/messages.ts';
 import { ON_PEER_LOSS } from '../core/control/on-peer-loss.ts';
 import { reflow } from '../core/control/reflow.ts';
-import { call, Connection } from './client/connection.ts';
+import { call, ControlConnection } from './client/connection.ts';
 
-export const DEFAULT_CONTROL = '/run/dmiod/control.sock';
+export const DEFAULT_CONTROL_SOCKET = '/run/dmiod/control.sock';
 
-export class Context {
+export class CommandContext {
   readonly control: string;
   readonly isJson: boolean;
 
@@ -20,7 +20,7 @@ export class Context {
     const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
     // An empty variable is none: unit files and CI clear one so.
     const fromEnvironment = process.env['DMIO_CONTROL'] ?? '';
-    this.control = control ?? (fromEnvironment === '' ? DEFAULT_CONTROL : fromEnvironment);
+    this.control = control ?? (fromEnvironment === '' ? DEFAULT_CONTROL_SOCKET : fromEnvironment);
     this.isJson = json === true;
   }
 
@@ -29,8 +29,8 @@ export class Context {
   }
 
   /** For who asks again and again; to be closed. */
-  open(): Connection {
-    return new Connection(this.control);
+  connect(): ControlConnection {
+    return new ControlConnection(this.control);
   }
 
   /** `text` is for people: no lines, nothing printed. */
@@ -43,7 +43,7 @@ export class Context {
 const examples = new WeakMap<Command, string>();
 
 /** The first one of its help. */
-export function exampleOf(command: Command): string {
+export function getFirstExample(command: Command): string {
   return examples.get(command) ?? 'dmio --help';
 }
 
@@ -58,15 +58,18 @@ export function withExample(command: Command, ...lines: readonly string[]): Comm
 }
 
 /** An option's parser: `1GiB` -> 1073741824. */
-export function sizeOption(text: string): number {
+export function parseSizeOption(text: string): number {
   const bytes = parseSize(text);
   if (bytes === undefined) throw new InvalidArgumentError(`Expected ${SIZE_FORMAT}.`);
   return bytes;
 }
 
 /** An option that may be given several times, one word each. */
-export function wordsOption(text: string, before: readonly string[] | undefined): string[] {
-  return [...(before ?? []), text];
+export function collectRepeatedOption(
+  text: string,
+  previous: readonly string[] | undefined,
+): string[] {
+  return [...(previous ?? []), text];
 }
 
 export const TABLE_HELP =
@@ -94,7 +97,7 @@ export const REGION_SIZE_HELP = reflow(`
   (default: 512KiB; larger for devices above 512GiB with the native log, or above 32TiB with other logs)
 `);
 
-export function checksumsOption(): Option {
+export function createChecksumsOption(): Option {
   const help = reflow(`
     store data checksums on the legs, so that a scrub can identify which leg is corrupt (default: on for
     a new mirror with the native log and internal metadata)
@@ -102,7 +105,7 @@ export function checksumsOption(): Option {
   return new Option('--checksums <MODE>', help).choices(['on', 'off']);
 }
 
-export function onPeerLossOption(): Option {
+export function createOnPeerLossOption(): Option {
   const help = reflow(`
     what to do when a remote leg (an NBD export or dm:NAME) is lost, since another host could start the
     mirror from that leg. "continue" keeps serving I/O from the remaining legs. "wait-for-fence"
@@ -114,8 +117,8 @@ export function onPeerLossOption(): Option {
 }
 
 /** A number is never a path here: a file called 1 is ./1. */
-export function knownLeg(given: string): string {
-  return /^\d+$/.test(given) ? given : absoluteLeg(given);
+export function resolveLegOrIndex(legArg: string): string {
+  return /^\d+$/.test(legArg) ? legArg : resolveLegPath(legArg);
 }
 
 export const VERIFY_READS_HELP = reflow(`
@@ -129,33 +132,33 @@ export const LEG_TIMEOUT_HELP = reflow(`
 `);
 
 /** An option's parser: the path of a socket. */
-export function socketOption(text: string): string {
+export function parseSocketOption(text: string): string {
   if (text !== '') return text;
   throw new InvalidArgumentError('Expected a path.');
 }
 
 /** An option's parser: a leg, refused where an option was meant (`--mirror --size 1G a.img`). */
-export function legOption(text: string): string {
+export function parseLegOption(text: string): string {
   if (!text.startsWith('-')) return text;
   throw new InvalidArgumentError(
     `Expected a leg. For a file whose name starts with "-", write ./${text}`,
   );
 }
 
-/** As `legOption`, for an option that takes several. */
-export function legsOption(text: string, before: readonly string[] | undefined): string[] {
-  return [...(before ?? []), legOption(text)];
+/** As `parseLegOption`, for an option that takes several. */
+export function collectLegsOption(text: string, previous: readonly string[] | undefined): string[] {
+  return [...(previous ?? []), parseLegOption(text)];
 }
 
 /** An option's parser: a whole number, 0 or more. */
-export function countOption(text: string): number {
+export function parseCountOption(text: string): number {
   const value = /^\d+$/.test(text) ? Number(text) : NaN;
   if (!Number.isSafeInteger(value)) throw new InvalidArgumentError('Expected a whole number.');
   return value;
 }
 
 /** An option's parser: seconds between two looks. */
-export function intervalOption(text: string): number {
+export function parseIntervalOption(text: string): number {
   const value = /^\d+(?:\.\d+)?$/.test(text) ? Number(text) : NaN;
   if (!(value >= 0.1 && value <= 3600))
     throw new InvalidArgumentError('Expected a number of seconds from 0.1 to 3600.');
@@ -166,8 +169,8 @@ export function intervalOption(text: string): number {
  * The daemon stands in another folder than the user.
  * @throws ControlError bad-argument
  */
-export function absoluteLeg(leg: string): string {
-  const problem = legNameError([leg]);
-  if (problem !== undefined) throw new ControlError('bad-argument', problem);
+export function resolveLegPath(leg: string): string {
+  const error = validateLegNames([leg]);
+  if (error !== undefined) throw new ControlError('bad-argument', error);
   return leg === '' || isLegUri(leg) ? leg : resolve(leg);
 }

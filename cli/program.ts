@@ -1,9 +1,9 @@
 /** `dmio`: all commands, and CONTRACT section 4's exit codes. */
 import { Command, CommanderError } from 'commander';
-import { ControlError, EXIT, oneLine } from '../core/control/error.ts';
+import { ControlError, EXIT, escapeControlChars } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
 import { reflow } from '../core/control/reflow.ts';
-import { adviceOn } from './help/suggestions.ts';
+import { suggestNextStep } from './help/suggestions.ts';
 import { addConfirmFenced } from './commands/confirm-fenced.ts';
 import { addAssemble } from './commands/assemble.ts';
 import { addAttach } from './commands/attach.ts';
@@ -41,11 +41,11 @@ import { addTop } from './commands/top.ts';
 import { addVerify } from './commands/verify.ts';
 import { addVersion } from './commands/version.ts';
 import { addWait } from './commands/wait.ts';
-import { DEFAULT_CONTROL, socketOption, withExample } from './context.ts';
-import { encodeLine, replyErrorOf, type ReplyError } from '../core/control/reply.ts';
+import { DEFAULT_CONTROL_SOCKET, parseSocketOption, withExample } from './context.ts';
+import { encodeLine, toReplyError, type ReplyError } from '../core/control/reply.ts';
 
 /** In the order of the help: first the ten that everybody needs. */
-const GROUPS = {
+const COMMAND_GROUPS = {
   'Common commands:': [
     addCreate,
     addStatus,
@@ -106,13 +106,13 @@ export function makeProgram(): Command {
     .version(VERSION)
     .option(
       '--control <PATH>',
-      `control socket of the daemon (default: $DMIO_CONTROL if set, otherwise ${DEFAULT_CONTROL})`,
-      socketOption,
+      `control socket of the daemon (default: $DMIO_CONTROL if set, otherwise ${DEFAULT_CONTROL_SOCKET})`,
+      parseSocketOption,
     )
     .option('--json', 'print machine-readable JSON')
     .exitOverride()
     .configureHelp({ showGlobalOptions: true, subcommandTerm: (command) => command.name() })
-    // `runLine` says it.
+    // `runCommandLine` says it.
     .configureOutput({ outputError: () => undefined });
   withExample(
     program,
@@ -120,7 +120,7 @@ export function makeProgram(): Command {
     'dmio status',
     'dmio attach data && mkfs.ext4 /dev/nbd0 && mount /dev/nbd0 /mnt',
   );
-  for (const [title, group] of Object.entries(GROUPS)) {
+  for (const [title, group] of Object.entries(COMMAND_GROUPS)) {
     program.commandsGroup(title);
     for (const add of group) add(program);
   }
@@ -129,19 +129,19 @@ export function makeProgram(): Command {
 }
 
 /** Runs one command. What went wrong is said on stderr, in one line, with what to do about it. */
-export async function runLine(words: readonly string[]): Promise<void> {
+export async function runCommandLine(args: readonly string[]): Promise<void> {
   const program = makeProgram();
   try {
-    await program.parseAsync(words, { from: 'user' });
+    await program.parseAsync(args, { from: 'user' });
   } catch (error) {
-    process.exitCode = exitOf(error);
+    process.exitCode = getExitCode(error);
     // Help and version are no failures, and printed already.
     if (error instanceof CommanderError && /help|version/.test(error.code)) return;
-    const [reason = '', guess = ''] = reasonOf(error).split('\n');
-    const advice = await adviceOn(error, program);
+    const [reason = '', guess = ''] = getErrorMessage(error).split('\n');
+    const advice = await suggestNextStep(error, program);
     const line = advice === '' ? `${reason} ${guess}`.trim() : reason.replace(/\.$/, '') + advice;
     const isJson = program.opts<{ json?: boolean }>().json === true;
-    const text = oneLine(line);
+    const text = escapeControlChars(line);
     process.stderr.write(
       isJson ? encodeLine({ error: toJsonError(error, text) }) : `dmio: ${text}\n`,
     );
@@ -150,18 +150,18 @@ export async function runLine(words: readonly string[]): Promise<void> {
 
 /** With `--json`, a failure is one JSON line on stderr, so that stdout carries only results. */
 function toJsonError(error: unknown, message: string): ReplyError {
-  if (error instanceof ControlError) return { ...replyErrorOf(error), message };
+  if (error instanceof ControlError) return { ...toReplyError(error), message };
   const code = error instanceof CommanderError ? 'bad-argument' : 'internal';
-  return { code, exit: exitOf(error), message };
+  return { code, exit: getExitCode(error), message };
 }
 
 /** Commander guesses in a second line. */
-function reasonOf(error: unknown): string {
+function getErrorMessage(error: unknown): string {
   if (error instanceof CommanderError) return error.message.replace(/^error: /, '');
-  return oneLine(error instanceof Error ? error.message : String(error));
+  return escapeControlChars(error instanceof Error ? error.message : String(error));
 }
 
-function exitOf(error: unknown): number {
+function getExitCode(error: unknown): number {
   if (error instanceof CommanderError) return error.exitCode === 0 ? EXIT.DONE : EXIT.USAGE;
   return error instanceof ControlError ? error.exit : EXIT.FAILED;
 }

@@ -1,24 +1,24 @@
 /** `npm start`: a mirror of two files under ./var, served until Ctrl-C; kept from start to start. */
 import { relative, resolve } from 'node:path';
-import { ControlError, EXIT, oneLine } from '../core/control/error.ts';
+import { ControlError, EXIT, escapeControlChars } from '../core/control/error.ts';
 import { Daemon } from './service/daemon.ts';
-import { DEFAULT_RETURN } from './devices/manage/auto-re-add.ts';
+import { DEFAULT_RE_ADD_POLICY } from './devices/manage/auto-re-add.ts';
 import type { DeviceRequest } from './devices/create/spec.ts';
-import { makeFolder } from './os/mkdir.ts';
+import { makeDirectory } from './os/mkdir.ts';
 import { openLog } from './log/log.ts';
-import { runUntilStopped, Signals, stopOnDefect } from './service/process.ts';
+import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './service/process.ts';
 
-const NAME = 'demo';
+const DEVICE_NAME = 'demo';
 const SIZE_BYTES = 1024 ** 3;
-const FOLDER = resolve('var');
-const SOCKET = resolve(FOLDER, 'nbd.sock');
-const CONTROL = resolve(FOLDER, 'control.sock');
+const DEMO_DIR = resolve('var');
+const NBD_SOCKET = resolve(DEMO_DIR, 'nbd.sock');
+const CONTROL_SOCKET = resolve(DEMO_DIR, 'control.sock');
 
 /** Made by the first start. The next one finds it in the state directory, and its data on the legs. */
-const DEMO: DeviceRequest = {
-  name: NAME,
+const DEMO_DEVICE: DeviceRequest = {
+  name: DEVICE_NAME,
   source: 'create',
-  mirror: ['a.img', 'b.img'].map((leg) => resolve(FOLDER, leg)),
+  mirror: ['a.img', 'b.img'].map((leg) => resolve(DEMO_DIR, leg)),
   sizeBytes: SIZE_BYTES,
   assumeClean: false,
   readOnly: false,
@@ -26,33 +26,33 @@ const DEMO: DeviceRequest = {
   createHint: '',
   // The legs are enough: the data is found without the state directory, too.
   metadata: 'start-or-new',
-  content: { kind: 'refuse', remedy: 'move the file away, or use it with dmio create' },
+  content: { kind: 'refuse', hint: 'move the file away, or use it with dmio create' },
 };
 
-async function demo(): Promise<number> {
-  makeFolder(FOLDER);
+async function runDemo(): Promise<number> {
+  makeDirectory(DEMO_DIR);
   const log = openLog('warn');
-  const signals = new Signals();
-  stopOnDefect(log);
+  const signals = new SignalHandlers();
+  exitOnUncaughtException(log);
   const daemon = await Daemon.start(
     {
-      control: CONTROL,
-      stateDir: resolve(FOLDER, 'state'),
+      control: CONTROL_SOCKET,
+      stateDir: resolve(DEMO_DIR, 'state'),
       metrics: null,
-      listen: [{ kind: 'unix', path: SOCKET }],
+      listen: [{ kind: 'unix', path: NBD_SOCKET }],
       devices: {},
       engine: 'auto',
-      legReturn: DEFAULT_RETURN,
-      first: DEMO,
+      autoReAdd: DEFAULT_RE_ADD_POLICY,
+      initialDevice: DEMO_DEVICE,
     },
     log,
   );
-  process.stdout.write(greeting(daemon.uriOf(NAME) ?? SOCKET));
+  process.stdout.write(formatBanner(daemon.findClientUri(DEVICE_NAME) ?? NBD_SOCKET));
   return runUntilStopped(daemon, { log, signals });
 }
 
-function greeting(uri: string): string {
-  const control = relative(process.cwd(), CONTROL);
+function formatBanner(uri: string): string {
+  const control = relative(process.cwd(), CONTROL_SOCKET);
   return `
 Serving a RAID 1 mirror of var/a.img and var/b.img at
 
@@ -70,10 +70,10 @@ Press Ctrl-C to stop. The data is kept for the next \`npm start\`.
 
 let code: number;
 try {
-  code = await demo();
+  code = await runDemo();
 } catch (error) {
   const message = error instanceof Error ? error.message : String(error);
-  process.stderr.write(`npm start: ${oneLine(message)}\n`);
+  process.stderr.write(`npm start: ${escapeControlChars(message)}\n`);
   code = error instanceof ControlError ? error.exit : EXIT.FAILED;
 }
 process.exit(code);

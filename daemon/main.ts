@@ -1,13 +1,13 @@
 #!/usr/bin/env node
 /** `dmiod`. The daemon's own modules are loaded when the process is as it shall be. */
 import { writeFileSync } from 'node:fs';
-import { startPrepared } from './os/io-flusher.ts';
-import { reasonOf } from './os/system-error.ts';
+import { reexecAsIoFlusher } from './os/io-flusher.ts';
+import { describeError } from './os/system-error.ts';
 
 try {
-  startPrepared();
+  reexecAsIoFlusher();
 } catch (error) {
-  process.stderr.write(`dmiod: ${reasonOf(error)}\n`);
+  process.stderr.write(`dmiod: ${describeError(error)}\n`);
   process.exit(1);
 }
 // For `ps`, `top` and `systemctl status`: Node.js 24 calls its processes MainThread.

@@ -2,21 +2,21 @@
 import { fstatSync, readFileSync } from 'node:fs';
 import { resolve } from 'node:path';
 import { ControlError } from '../core/control/error.ts';
-import { warningOf } from '../core/control/status.ts';
-import { absoluteLeg, fromFolder } from './config/load.ts';
-import { missingFor, TLS_WORDS, type NetworkSettings } from './config/network.ts';
+import { formatNotInSyncWarning } from '../core/control/status.ts';
+import { resolveLegPath, resolvePathOptions } from './config/load.ts';
+import { findMissingTlsSetting, TLS_MODE_NAMES, type NetworkSettings } from './config/network.ts';
 import { Daemon } from './service/daemon.ts';
-import type { Settings } from './service/daemon.ts';
-import { notInSyncOf } from './devices/close.ts';
-import { DEFAULT_RETURN } from './devices/manage/auto-re-add.ts';
+import type { DaemonSettings } from './service/daemon.ts';
+import { listOutOfSyncLegs } from './devices/close.ts';
+import { DEFAULT_RE_ADD_POLICY } from './devices/manage/auto-re-add.ts';
 import type { DeviceRequest } from './devices/create/spec.ts';
-import { socketPathError, takeListenFds } from './net/listen.ts';
+import { validateSocketPath, takeListenFds } from './net/listen.ts';
 import { openLog } from './log/log.ts';
-import { LogSink, unblockedStderr } from './log/sink.ts';
-import { ruleError } from './net/access.ts';
+import { LogSink, openNonblockingStderr } from './log/sink.ts';
+import { validateAccessRule } from './net/access.ts';
 import type { ListenAddress } from './net/address.ts';
-import { runUntilStopped, Signals, stopOnDefect } from './service/process.ts';
-import { ENGINES, type Engine } from './uring/select-engine.ts';
+import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './service/process.ts';
+import { ENGINES, type EngineOption } from './uring/select-engine.ts';
 
 export interface ServeOptions {
   readonly mirror?: readonly string[];
@@ -58,48 +58,48 @@ export interface ServeOptions {
  * @throws ControlError nothing is left behind then
  */
 export async function serve(options: ServeOptions): Promise<number> {
-  const request = requestOf(options);
+  const request = toDeviceRequest(options);
   const log = openLog('warn');
-  const signals = new Signals();
-  stopOnDefect(log);
-  const settings = settingsOf(options);
+  const signals = new SignalHandlers();
+  exitOnUncaughtException(log);
+  const settings = toDaemonSettings(options);
   const daemon = await Daemon.start(
-    { ...settings, network: networkOf(options), first: request },
+    { ...settings, network: toNetworkSettings(options), initialDevice: request },
     log,
   );
   const { name } = request;
-  const uri = daemon.uriOf(name) ?? '';
+  const uri = daemon.findClientUri(name) ?? '';
   const line = options.json === true ? JSON.stringify({ name, uri }) : `serving ${name} at ${uri}`;
   const ready = (): void => {
     // Who has opened the socket knows where it is, and stdout is his.
     if (settings.listen[0]?.kind !== 'fd') process.stdout.write(`${line}\n`);
   };
-  const how = options.stdio === true ? { ended: daemon.server.serveStdio() } : { ready };
-  const code = await runUntilStopped(daemon, { log, signals, ...how });
-  tellStale(daemon);
+  const runOptions = options.stdio === true ? { ended: daemon.server.serveStdio() } : { ready };
+  const code = await runUntilStopped(daemon, { log, signals, ...runOptions });
+  warnAboutStaleLegs(daemon);
   return code;
 }
 
 /** The next `serve` of these legs copies the first over the others, and nobody but the user knows better. */
-function tellStale({ manager }: Daemon): void {
-  const stale = [...manager.closing.last.values()].flatMap(notInSyncOf);
+function warnAboutStaleLegs({ manager }: Daemon): void {
+  const stale = [...manager.closing.finalStates.values()].flatMap(listOutOfSyncLegs);
   if (stale.length === 0) return;
   // Nobody waits for who does not read it.
-  const stderr = new LogSink(unblockedStderr(), () => undefined);
-  stderr.write(`${warningOf(stale)}\n`);
-  stderr.finish();
+  const stderr = new LogSink(openNonblockingStderr(), () => undefined);
+  stderr.write(`${formatNotInSyncWarning(stale)}\n`);
+  stderr.flushSync();
 }
 
-function requestOf(options: ServeOptions): DeviceRequest {
+function toDeviceRequest(options: ServeOptions): DeviceRequest {
   const { mirror, linear, table, create } = options;
-  const folder = process.cwd();
+  const cwd = process.cwd();
   const text = table === '-' ? readFileSync(0, 'utf8') : table;
   return {
     name: options.name ?? 'data',
     source: 'serve',
-    mirror: mirror?.map((leg) => (leg === '' ? leg : absoluteLeg(leg, folder))),
-    linear: linear === undefined ? undefined : absoluteLeg(linear, folder),
-    ...fromFolder({ ...options, table: text }, folder),
+    mirror: mirror?.map((leg) => (leg === '' ? leg : resolveLegPath(leg, cwd))),
+    linear: linear === undefined ? undefined : resolveLegPath(linear, cwd),
+    ...resolvePathOptions({ ...options, table: text }, cwd),
     sizeBytes: options.size,
     regionSizeBytes: options.regionSize,
     readPolicy: options.readPolicy,
@@ -117,18 +117,18 @@ function requestOf(options: ServeOptions): DeviceRequest {
 
 const REFUSE_DIFFERENT = {
   kind: 'refuse-different',
-  remedy:
+  hint:
     'the first leg would be copied over it. ' +
     'If it is an older copy of the first leg, use --create. Otherwise, erase it with wipefs -a',
 } as const;
 
-function settingsOf(options: ServeOptions): Omit<Settings, 'first'> {
+function toDaemonSettings(options: ServeOptions): Omit<DaemonSettings, 'initialDevice'> {
   const { socket, port, bind, stdio, control, engine } = options;
-  const places = [socket, port, stdio === true ? true : undefined];
-  const told = places.filter((place) => place !== undefined).length;
+  const endpoints = [socket, port, stdio === true ? true : undefined];
+  const endpointCount = endpoints.filter((endpoint) => endpoint !== undefined).length;
   // As nbdkit: `nbdinfo [ dmio serve --linear a.img ]` opens the socket itself.
-  const given = takeListenFds(process.env, process.pid);
-  if (told > 1 || (told === 0 && given.length === 0)) {
+  const inheritedFds = takeListenFds(process.env, process.pid);
+  if (endpointCount > 1 || (endpointCount === 0 && inheritedFds.length === 0)) {
     throw new ControlError(
       'bad-argument',
       'specify exactly one of --socket PATH, --port PORT and --stdio',
@@ -142,21 +142,26 @@ function settingsOf(options: ServeOptions): Omit<Settings, 'first'> {
     control: control === undefined ? null : resolve(control),
     stateDir: null,
     metrics: null,
-    listen: told === 0 ? given : listenOf(socket, port, bind),
+    listen: endpointCount === 0 ? inheritedFds : toListenAddresses(socket, port, bind),
     devices: {},
-    engine: engineOf(engine ?? 'auto'),
-    legReturn: DEFAULT_RETURN,
+    engine: parseEngine(engine ?? 'auto'),
+    autoReAdd: DEFAULT_RE_ADD_POLICY,
   };
 }
 
 /** The options say what the keys of the config file would. */
-function networkOf(options: ServeOptions): NetworkSettings {
+function toNetworkSettings(options: ServeOptions): NetworkSettings {
   const { tlsCertificates, tlsPsk, allow, allowRead } = options;
   const hasKeys = tlsCertificates !== undefined || tlsPsk !== undefined;
-  const mode = TLS_WORDS.find((word) => word === (options.tls ?? (hasKeys ? 'required' : 'off')));
+  const mode = TLS_MODE_NAMES.find(
+    (word) => word === (options.tls ?? (hasKeys ? 'required' : 'off')),
+  );
   if (mode === undefined) {
-    const words = TLS_WORDS.join(', ');
-    throw new ControlError('bad-argument', `--tls ${options.tls ?? ''}: expected one of ${words}`);
+    const choices = TLS_MODE_NAMES.join(', ');
+    throw new ControlError(
+      'bad-argument',
+      `--tls ${options.tls ?? ''}: expected one of ${choices}`,
+    );
   }
   if (mode !== 'off' && !hasKeys) {
     throw new ControlError('bad-argument', '--tls needs --tls-certificates DIR or --tls-psk FILE');
@@ -168,9 +173,9 @@ function networkOf(options: ServeOptions): NetworkSettings {
     'verify-clients': options.tlsVerifyClients === true,
   };
   for (const rule of [...(allow ?? []), ...(allowRead ?? [])]) {
-    const problem = ruleError(rule);
-    if (problem !== undefined) throw new ControlError('bad-argument', `rule ${rule}: ${problem}`);
-    const missing = missingFor(rule, tls)?.option;
+    const error = validateAccessRule(rule);
+    if (error !== undefined) throw new ControlError('bad-argument', `rule ${rule}: ${error}`);
+    const missing = findMissingTlsSetting(rule, tls)?.option;
     if (missing !== undefined) {
       throw new ControlError('bad-argument', `rule ${rule} requires TLS and ${missing}`);
     }
@@ -187,7 +192,7 @@ function networkOf(options: ServeOptions): NetworkSettings {
 }
 
 /** What protects an export from strangers. */
-const GUARDS = [
+const SECURITY_OPTIONS = [
   ['tls', '--tls'],
   ['tlsCertificates', '--tls-certificates'],
   ['tlsPsk', '--tls-psk'],
@@ -198,11 +203,14 @@ const GUARDS = [
 
 /** Who started us may be inetd: nobody knows who the client is. A file and a terminal are no client at all. */
 function checkStdio(options: ServeOptions): void {
-  const guard = GUARDS.find(([key]) => options[key] !== undefined);
-  if (guard !== undefined) {
-    const why =
+  const securityOption = SECURITY_OPTIONS.find(([key]) => options[key] !== undefined);
+  if (securityOption !== undefined) {
+    const reason =
       'standard input and output have no authentication or encryption. Use --socket or --port';
-    throw new ControlError('bad-argument', `${guard[1]} cannot be used with --stdio: ${why}`);
+    throw new ControlError(
+      'bad-argument',
+      `${securityOption[1]} cannot be used with --stdio: ${reason}`,
+    );
   }
   for (const [fd, name] of ['stdin', 'stdout'].entries()) {
     const stats = fstatSync(fd);
@@ -212,14 +220,14 @@ function checkStdio(options: ServeOptions): void {
   }
 }
 
-function listenOf(
+function toListenAddresses(
   socket: string | undefined,
   port: number | undefined,
   bind: string | undefined,
 ): readonly ListenAddress[] {
   if (socket !== undefined) {
-    const problem = socketPathError(resolve(socket));
-    if (problem !== undefined) throw new ControlError('bad-argument', problem);
+    const error = validateSocketPath(resolve(socket));
+    if (error !== undefined) throw new ControlError('bad-argument', error);
     return [{ kind: 'unix', path: resolve(socket) }];
   }
   if (port === undefined) return [];
@@ -228,7 +236,7 @@ function listenOf(
   return [{ kind: 'tcp', host: bind ?? '127.0.0.1', port }];
 }
 
-function engineOf(text: string): Engine {
+function parseEngine(text: string): EngineOption {
   const engine = ENGINES.find((name) => name === text);
   if (engine !== undefined) return engine;
   throw new ControlError('bad-argument', `engine ${text}: expected one of ${ENGINES.join(', ')}`);

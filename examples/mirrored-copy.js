@@ -30,7 +30,7 @@ function copyNext(chunk) {
   next += chunk.count;
   if (chunk.count > 0) {
     dmIoAsyncVm([{ device: source, ...chunk }], READ, chunk.data, chunkRead, chunk);
-  } else if (--lanes === 0) flushAll();
+  } else if (--lanes === 0) flushDurabilityChecker();
 }
 
 function chunkRead(errorBits, chunk) {
@@ -52,7 +52,7 @@ function chunkWritten(errorBits, chunk, { regions }) {
   copyNext(chunk);
 }
 
-function flushAll() {
+function flushDurabilityChecker() {
   const flush = Object.assign(new DmIoRequest(), {
     op: REQ_OP.FLUSH,
     client: new DmIoClient(loop),

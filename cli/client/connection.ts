@@ -2,16 +2,16 @@
 import { connect } from 'node:net';
 import type { Socket } from 'node:net';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
-import { Calls } from './pending-calls.ts';
+import { PendingCalls } from './pending-calls.ts';
 
 /** For who asks again and again. The process lives until it is closed. After a failure the next call connects anew. */
-export class Connection {
-  private readonly control: string;
-  private readonly calls = new Calls();
+export class ControlConnection {
+  private readonly socketPath: string;
+  private readonly calls = new PendingCalls();
   private socket: Socket | null = null;
 
-  constructor(control: string) {
-    this.control = control;
+  constructor(socketPath: string) {
+    this.socketPath = socketPath;
   }
 
   /**
@@ -19,7 +19,7 @@ export class Connection {
    * @throws ControlError the daemon's, or `unreachable`
    */
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
-    const socket = (this.socket ??= this.connected());
+    const socket = (this.socket ??= this.openSocket());
     return this.calls.call(command, args, (line) => socket.write(line));
   }
 
@@ -27,34 +27,34 @@ export class Connection {
     this.socket?.destroy();
   }
 
-  private connected(): Socket {
-    const socket = connect(this.control);
+  private openSocket(): Socket {
+    const socket = connect(this.socketPath);
     socket.setEncoding('utf8');
-    socket.on('error', (error) => this.fail(wordsOf(error)));
+    socket.on('error', (error) => this.fail(formatConnectError(error)));
     socket.on('close', () => {
       if (this.socket === socket) this.fail('the connection was closed without a reply');
     });
-    socket.on('data', (part: string) => {
-      const problem = this.calls.take(part);
-      if (problem !== null) this.fail(problem);
+    socket.on('data', (chunk: string) => {
+      const protocolError = this.calls.receive(chunk);
+      if (protocolError !== null) this.fail(protocolError);
     });
     return socket;
   }
 
-  private fail(why: string): void {
+  private fail(reason: string): void {
     this.socket?.destroy();
     this.socket = null;
-    this.calls.fail(`cannot reach dmiod at ${this.control}: ${why}`);
+    this.calls.rejectAll(`cannot reach dmiod at ${this.socketPath}: ${reason}`);
   }
 }
 
 /** One command, on a connection of its own. */
 export async function call<C extends CommandName>(
-  control: string,
+  socketPath: string,
   command: C,
   args: CommandArgs<C>,
 ): Promise<CommandResults[C]> {
-  const connection = new Connection(control);
+  const connection = new ControlConnection(socketPath);
   try {
     return await connection.call(command, args);
   } finally {
@@ -62,12 +62,12 @@ export async function call<C extends CommandName>(
   }
 }
 
-const WORDS: Readonly<Record<string, string>> = {
+const CONNECT_ERROR_MESSAGES: Readonly<Record<string, string>> = {
   ENOENT: 'the socket does not exist. To start the daemon, run: systemctl start dmiod',
   ECONNREFUSED: 'connection refused. To start the daemon, run: systemctl start dmiod',
   EACCES: "permission denied. Run dmio with sudo, or as a member of the socket's group",
 };
 
-function wordsOf(error: NodeJS.ErrnoException): string {
-  return WORDS[error.code ?? ''] ?? error.message;
+function formatConnectError(error: NodeJS.ErrnoException): string {
+  return CONNECT_ERROR_MESSAGES[error.code ?? ''] ?? error.message;
 }

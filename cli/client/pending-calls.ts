@@ -2,20 +2,20 @@
 import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import type { Reply } from '../../core/control/reply.ts';
-import { encodeLine, errorOfReply, parseReply } from '../../core/control/reply.ts';
+import { encodeLine, fromReplyError, parseReply } from '../../core/control/reply.ts';
 
 /** No reply of ours comes near; what does is no dmiod. */
 const MAX_REPLY_LENGTH = 64 * 1024 * 1024;
 
-interface Caller {
+interface PendingCall {
   readonly resolve: (result: unknown) => void;
-  readonly reject: (why: ControlError) => void;
+  readonly reject: (reason: ControlError) => void;
 }
 
-export class Calls {
-  private readonly callers = new Map<number, Caller>();
-  private asked = 0;
-  private text = '';
+export class PendingCalls {
+  private readonly pending = new Map<number, PendingCall>();
+  private lastId = 0;
+  private partialLine = '';
 
   /** `send` gets a line to be sent. */
   call<C extends CommandName>(
@@ -23,44 +23,44 @@ export class Calls {
     args: CommandArgs<C>,
     send: (line: string) => void,
   ): Promise<CommandResults[C]> {
-    this.asked += 1;
-    const id = this.asked;
+    this.lastId += 1;
+    const id = this.lastId;
     // Parsed by the type of the command: daemon and client are one package (`version` compares).
     const result = new Promise<unknown>((resolve, reject) => {
-      this.callers.set(id, { resolve, reject });
+      this.pending.set(id, { resolve, reject });
     }) as Promise<CommandResults[C]>;
     send(encodeLine({ id, command, args }));
     return result;
   }
 
   /** Text has come, in any pieces. Why it is none of a daemon's; null: it is. */
-  take(part: string): string | null {
+  receive(chunk: string): string | null {
     // Only what is new is searched: the status of 200 mirrors comes in many parts.
-    const lines = part.split('\n');
-    lines[0] = this.text + (lines[0] ?? '');
-    this.text = lines.pop() ?? '';
+    const lines = chunk.split('\n');
+    lines[0] = this.partialLine + (lines[0] ?? '');
+    this.partialLine = lines.pop() ?? '';
     for (const line of lines) {
       const reply = parseReply(line);
       if (reply === undefined) return 'the reply is not in the dmiod control protocol';
-      this.answer(reply);
+      this.dispatchReply(reply);
     }
-    return this.text.length > MAX_REPLY_LENGTH ? 'the reply exceeds the size limit' : null;
+    return this.partialLine.length > MAX_REPLY_LENGTH ? 'the reply exceeds the size limit' : null;
   }
 
-  private answer(reply: Reply): void {
+  private dispatchReply(reply: Reply): void {
     // A daemon that turns everybody away may not have read which request it was.
-    const id = reply.id ?? this.asked;
-    const caller = this.callers.get(id);
-    this.callers.delete(id);
-    if ('error' in reply) caller?.reject(errorOfReply(reply.error));
-    else caller?.resolve(reply.result);
+    const id = reply.id ?? this.lastId;
+    const call = this.pending.get(id);
+    this.pending.delete(id);
+    if ('error' in reply) call?.reject(fromReplyError(reply.error));
+    else call?.resolve(reply.result);
   }
 
   /** No answer comes any more. */
-  fail(why: string): void {
-    this.text = '';
-    const error = new ControlError('unreachable', why);
-    for (const { reject } of this.callers.values()) reject(error);
-    this.callers.clear();
+  rejectAll(reason: string): void {
+    this.partialLine = '';
+    const error = new ControlError('unreachable', reason);
+    for (const { reject } of this.pending.values()) reject(error);
+    this.pending.clear();
   }
 }

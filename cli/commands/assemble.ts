@@ -1,8 +1,14 @@
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
-import { heldWords, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
+import { formatPeerLossMessage, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { absoluteLeg, Context, legsOption, onPeerLossOption, withExample } from '../context.ts';
+import {
+  resolveLegPath,
+  CommandContext,
+  collectLegsOption,
+  createOnPeerLossOption,
+  withExample,
+} from '../context.ts';
 
 interface AssembleOptions {
   name?: string;
@@ -27,7 +33,7 @@ export function addAssemble(program: Command): void {
         diverged (split brain).
       `),
     )
-    .argument('<LEG...>', 'the available legs of the mirror', legsOption)
+    .argument('<LEG...>', 'the available legs of the mirror', collectLegsOption)
     .option(
       '--name <NAME>',
       'device and NBD export name (default: the name stored in the metadata)',
@@ -44,7 +50,7 @@ export function addAssemble(program: Command): void {
       '--metadata <LOCATION>',
       'where the metadata is stored: "internal" or "external:DIR" (default: internal)',
     )
-    .addOption(onPeerLossOption());
+    .addOption(createOnPeerLossOption());
   withExample(
     command,
     'dmio assemble /srv/a.img /srv/b.img',
@@ -52,21 +58,21 @@ export function addAssemble(program: Command): void {
     'dmio assemble /dev/sdb /dev/sdc --metadata external:/srv/meta',
   );
   command.action(async (legs: string[], options: AssembleOptions) => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const report = await context.call('assemble', {
-      legs: legs.map(absoluteLeg),
+      legs: legs.map(resolveLegPath),
       cwd: process.cwd(),
       ...options,
     });
     const size = formatBytes(report.sizeBytes);
-    const out = report.legs.filter(({ state }) => state !== 'in-sync');
+    const notInSync = report.legs.filter(({ state }) => state !== 'in-sync');
     context.print(report, [
       `${report.name}  ${size}  ${report.state}  ${report.uri ?? 'no URI'}`,
-      ...out.map(
+      ...notInSync.map(
         ({ leg, state, reason }) => `${leg} is ${state}${reason === null ? '' : `: ${reason}`}`,
       ),
       ...report.leftOut.map((leg) => `${leg} was skipped: it is not a usable leg of this mirror`),
-      ...(report.waitsFor.length > 0 ? [heldWords(report)] : []),
+      ...(report.waitsFor.length > 0 ? [formatPeerLossMessage(report)] : []),
     ]);
   });
 }

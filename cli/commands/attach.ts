@@ -1,10 +1,10 @@
 import { availableParallelism } from 'node:os';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, countOption, withExample } from '../context.ts';
+import { CommandContext, parseCountOption, withExample } from '../context.ts';
 
 /** More than one processor can keep busy is of no use; more than four never was in measurements. */
-const MOST_CONNECTIONS = 4;
+const MAX_DEFAULT_CONNECTIONS = 4;
 
 interface AttachOptions {
   connections?: number;
@@ -31,22 +31,23 @@ export function addAttach(program: Command): void {
     .option(
       '--connections <COUNT>',
       'number of connections between the kernel and the daemon, 1 to 16 (default: one per CPU, at most 4)',
-      countOption,
+      parseCountOption,
     )
     .option(
       '--timeout <SECONDS>',
       'time after which the kernel resends a request that has had no reply (default: 10)',
-      countOption,
+      parseCountOption,
     )
     .option(
       '--dead-timeout <SECONDS>',
       'how long I/O waits for a stopped daemon to return before it fails (default: 300)',
-      countOption,
+      parseCountOption,
     );
   withExample(command, 'dmio attach data', 'dmio attach data /dev/nbd3 --connections 2');
   command.action(async (name: string, device: string | undefined, options: AttachOptions) => {
-    const context = new Context(command);
-    const connections = options.connections ?? Math.min(availableParallelism(), MOST_CONNECTIONS);
+    const context = new CommandContext(command);
+    const connections =
+      options.connections ?? Math.min(availableParallelism(), MAX_DEFAULT_CONNECTIONS);
     const report = await context.call('attach', {
       name,
       device,

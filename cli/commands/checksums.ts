@@ -1,6 +1,6 @@
 import { Argument, type Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, withExample } from '../context.ts';
+import { CommandContext, withExample } from '../context.ts';
 
 export function addChecksums(program: Command): void {
   const command = program
@@ -19,12 +19,12 @@ export function addChecksums(program: Command): void {
     .argument('<NAME>', 'name of a mirror that uses the native log')
     .addArgument(new Argument('<MODE>', 'whether to store checksums').choices(['on', 'off']));
   withExample(command, 'dmio checksums data on && dmio scrub data');
-  command.action(async (name: string, word: 'on' | 'off') => {
-    const context = new Context(command);
-    const report = await context.call('checksums', { name, keep: word === 'on' });
+  command.action(async (name: string, mode: 'on' | 'off') => {
+    const context = new CommandContext(command);
+    const report = await context.call('checksums', { name, keep: mode === 'on' });
     context.print(report, [
       `${name}: checksums are ${report.checksums}`,
-      ...(word === 'on' ? [`To compute checksums for existing data, run: dmio scrub ${name}`] : []),
+      ...(mode === 'on' ? [`To compute checksums for existing data, run: dmio scrub ${name}`] : []),
       ...report.warnings,
     ]);
   });

@@ -1,10 +1,10 @@
 import { Argument } from 'commander';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { SCRIPTS, SHELLS, wordsAfter } from '../help/completion.ts';
+import { SCRIPTS, SHELLS, findCompletions } from '../help/completion.ts';
 import type { Shell } from '../help/completion.ts';
-import { Context, withExample } from '../context.ts';
-import { manualOf } from '../help/man-page.ts';
+import { CommandContext, withExample } from '../context.ts';
+import { renderManPage } from '../help/man-page.ts';
 
 export function addCompletion(program: Command): void {
   const command = program
@@ -20,7 +20,7 @@ export function addCompletion(program: Command): void {
   withExample(command, 'dmio completion bash > /etc/bash_completion.d/dmio');
   command.action((shell: Shell) => {
     const script = SCRIPTS[shell];
-    new Context(command).print({ shell, script }, [script.trimEnd()]);
+    new CommandContext(command).print({ shell, script }, [script.trimEnd()]);
   });
 }
 
@@ -34,8 +34,8 @@ export function addComplete(program: Command): void {
     .allowUnknownOption()
     .helpOption(false);
   command.action(async (typed: readonly string[]) => {
-    const { words, takesDevice } = wordsAfter(program, typed);
-    const context = new Context(command);
+    const { words, takesDevice } = findCompletions(program, typed);
+    const context = new CommandContext(command);
     const none = { devices: [] };
     const { devices } = takesDevice ? await context.call('ls', {}).catch(() => none) : none;
     const lines = [...words, ...devices.map(({ name }) => [name, 'device'] as const)];
@@ -50,6 +50,6 @@ export function addComplete(program: Command): void {
 export function addManual(program: Command): void {
   const command = program.command('manual', { hidden: true }).description('print dmio(1) as roff');
   command.action(() => {
-    process.stdout.write(manualOf(program));
+    process.stdout.write(renderManPage(program));
   });
 }

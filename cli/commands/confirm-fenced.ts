@@ -1,6 +1,6 @@
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, knownLeg, withExample } from '../context.ts';
+import { CommandContext, resolveLegOrIndex, withExample } from '../context.ts';
 
 export function addConfirmFenced(program: Command): void {
   const command = program
@@ -25,8 +25,12 @@ export function addConfirmFenced(program: Command): void {
     .option('--force', 'required if the mirror uses --on-peer-loss wait');
   withExample(command, 'dmio confirm-fenced data', 'dmio confirm-fenced data 1 --force');
   command.action(async (name: string, legs: string[], { force }: { force?: boolean }) => {
-    const context = new Context(command);
-    const report = await context.call('confirm-fenced', { name, legs: legs.map(knownLeg), force });
+    const context = new CommandContext(command);
+    const report = await context.call('confirm-fenced', {
+      name,
+      legs: legs.map(resolveLegOrIndex),
+      force,
+    });
     const { givenUp, waitsFor } = report;
     const lines = [
       ...(givenUp.length > 0 ? [`${name} is no longer waiting for ${givenUp.join(', ')}`] : []),

@@ -3,26 +3,26 @@ import { dirname } from 'node:path';
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { legCountError } from '../../core/control/leg-name.ts';
+import { validateLegCount } from '../../core/control/leg-name.ts';
 import type { CreateReport } from '../../core/control/status.ts';
 import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import {
-  absoluteLeg,
-  Context,
+  resolveLegPath,
+  CommandContext,
   CACHE_HELP,
-  checksumsOption,
+  createChecksumsOption,
   LEG_TIMEOUT_HELP,
   LOG_HELP,
   METADATA_HELP,
   REGION_SIZE_HELP,
   TABLE_HELP,
   VERIFY_READS_HELP,
-  legsOption,
-  sizeOption,
-  onPeerLossOption,
+  collectLegsOption,
+  parseSizeOption,
+  createOnPeerLossOption,
   withExample,
-  wordsOption,
+  collectRepeatedOption,
 } from '../context.ts';
 
 interface CreateOptions {
@@ -69,7 +69,7 @@ export function addCreate(program: Command): void {
     .option(
       '--mirror <LEG...>',
       'create a mirror of 2 to 64 legs; the first leg is the source of the initial resync',
-      legsOption,
+      collectLegsOption,
     )
     .option('--table <TABLE>', TABLE_HELP)
     .option(
@@ -78,7 +78,7 @@ export function addCreate(program: Command): void {
         size of the mirror; leg files that do not exist are created (default: as large as the smallest
         leg allows)
       `),
-      sizeOption,
+      parseSizeOption,
     );
   addTuningOptions(command);
   withExample(
@@ -91,26 +91,26 @@ export function addCreate(program: Command): void {
     if ((options.mirror === undefined) === (options.table === undefined)) {
       command.error('error: specify either --mirror LEG LEG... or --table TABLE');
     }
-    const context = new Context(command);
-    const { size, regionSize, table, mirror: given, writeMostly, ...rest } = options;
+    const context = new CommandContext(command);
+    const { size, regionSize, table, mirror: legArgs, writeMostly, ...rest } = options;
     // A single leg is none: `a.img,b.img` are two.
-    const mirror = given?.length === 1 ? given[0]?.split(',') : given;
+    const mirror = legArgs?.length === 1 ? legArgs[0]?.split(',') : legArgs;
     // Known without a daemon, and wrong with any.
-    const miscount = mirror === undefined ? undefined : legCountError(mirror.length);
-    if (miscount !== undefined) throw new ControlError('bad-argument', miscount);
+    const countError = mirror === undefined ? undefined : validateLegCount(mirror.length);
+    if (countError !== undefined) throw new ControlError('bad-argument', countError);
     const report = await context.call('create', {
       name,
       ...rest,
-      mirror: mirror?.map(absoluteLeg),
-      writeMostly: writeMostly?.map(absoluteLeg),
+      mirror: mirror?.map(resolveLegPath),
+      writeMostly: writeMostly?.map(resolveLegPath),
       table: table === '-' ? readFileSync(0, 'utf8') : table,
       cwd: process.cwd(),
       sizeBytes: size,
       regionSizeBytes: regionSize,
     });
-    const made = report.createdLegs.map((leg) => `created ${leg}`);
-    const facts = `${report.name}  ${formatBytes(report.sizeBytes)}  ${report.uri ?? 'no URI'}`;
-    context.print(report, [...made, facts, ...roomLines(report)]);
+    const createdLines = report.createdLegs.map((leg) => `created ${leg}`);
+    const summary = `${report.name}  ${formatBytes(report.sizeBytes)}  ${report.uri ?? 'no URI'}`;
+    context.print(report, [...createdLines, summary, ...formatFreeSpaceWarnings(report)]);
   });
 }
 
@@ -119,7 +119,7 @@ function addTuningOptions(command: Command): void {
   command
     .option('--log <LOG>', `${LOG_HELP} (default: native)`)
     .option('--metadata <LOCATION>', METADATA_HELP)
-    .option('--region-size <SIZE>', REGION_SIZE_HELP, sizeOption)
+    .option('--region-size <SIZE>', REGION_SIZE_HELP, parseSizeOption)
     .option(
       '--read-policy <POLICY>',
       reflow(`
@@ -127,8 +127,8 @@ function addTuningOptions(command: Command): void {
         "prefer=N" (leg N, counted from 0) (default: least-pending)
       `),
     )
-    .option('--cache <MODE>', CACHE_HELP, wordsOption)
-    .option('--leg-timeout <SECONDS>', LEG_TIMEOUT_HELP, wordsOption)
+    .option('--cache <MODE>', CACHE_HELP, collectRepeatedOption)
+    .option('--leg-timeout <SECONDS>', LEG_TIMEOUT_HELP, collectRepeatedOption)
     .option(
       '--slow-leg <RULE>',
       reflow(`
@@ -137,13 +137,13 @@ function addTuningOptions(command: Command): void {
         reported but stay in the mirror)
       `),
     )
-    .addOption(checksumsOption())
+    .addOption(createChecksumsOption())
     .option('--verify-reads', VERIFY_READS_HELP)
-    .addOption(onPeerLossOption())
+    .addOption(createOnPeerLossOption())
     .option(
       '--write-mostly <LEG...>',
       'read from these legs only if no other leg can serve the read',
-      legsOption,
+      collectLegsOption,
     )
     .option(
       '--assume-clean',
@@ -157,22 +157,22 @@ function addTuningOptions(command: Command): void {
 }
 
 /** New files take no room before they are written: who has made larger ones than the disk is told now. */
-function roomLines({ createdLegs, sizeBytes }: CreateReport): string[] {
-  const disks = new Map<number, { readonly roomBytes: number; readonly legs: string[] }>();
+function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): string[] {
+  const disks = new Map<number, { readonly freeBytes: number; readonly legs: string[] }>();
   for (const leg of createdLegs) {
     try {
       const { dev } = statSync(dirname(leg));
       const { bavail, bsize } = statfsSync(dirname(leg));
-      const disk = disks.get(dev) ?? { roomBytes: bavail * bsize, legs: [] };
+      const disk = disks.get(dev) ?? { freeBytes: bavail * bsize, legs: [] };
       disks.set(dev, { ...disk, legs: [...disk.legs, leg] });
     } catch {
       // Who may speak with the daemon may not always look there.
     }
   }
-  return [...disks.values()].flatMap(({ roomBytes, legs }) => {
-    const takesBytes = legs.length * sizeBytes;
-    if (takesBytes <= roomBytes) return [];
-    const takes = `${legs.join(' and ')} can grow to ${formatBytes(takesBytes)}`;
-    return [`warning: ${takes}, but the filesystem has only ${formatBytes(roomBytes)} free`];
+  return [...disks.values()].flatMap(({ freeBytes, legs }) => {
+    const neededBytes = legs.length * sizeBytes;
+    if (neededBytes <= freeBytes) return [];
+    const neededText = `${legs.join(' and ')} can grow to ${formatBytes(neededBytes)}`;
+    return [`warning: ${neededText}, but the filesystem has only ${formatBytes(freeBytes)} free`];
   });
 }

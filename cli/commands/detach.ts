@@ -4,7 +4,7 @@ import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import type { DetachReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, countOption, withExample } from '../context.ts';
+import { CommandContext, parseCountOption, withExample } from '../context.ts';
 
 /** At a shutdown, who uses a file system is being stopped at the same time. */
 const RETRY_MS = 250;
@@ -36,7 +36,7 @@ export function addDetach(program: Command): void {
     .option(
       '--timeout <SECONDS>',
       'with --unmount, how long to keep retrying (default: 60)',
-      countOption,
+      parseCountOption,
     );
   withExample(command, 'dmio detach data', 'dmio detach /dev/nbd3 --unmount');
   command.action(async (target: string | undefined, options: DetachOptions) => {
@@ -46,12 +46,12 @@ export function addDetach(program: Command): void {
     if (options.timeout !== undefined && options.unmount !== true) {
       command.error('error: --timeout requires --unmount');
     }
-    const context = new Context(command);
-    const targets = target === undefined ? await attachedBy(context) : [target];
-    const reports = targets.map((one) =>
+    const context = new CommandContext(command);
+    const targets = target === undefined ? await listManagedAttachments(context) : [target];
+    const reports = targets.map((nbdTarget) =>
       options.unmount === true
-        ? unmountAndDetach(context, one, options.timeout ?? DEFAULT_TIMEOUT_SECONDS)
-        : context.call('detach', { target: one }),
+        ? unmountAndDetach(context, nbdTarget, options.timeout ?? DEFAULT_TIMEOUT_SECONDS)
+        : context.call('detach', { target: nbdTarget }),
     );
     const detached = (await Promise.all(reports)).flatMap((report) => report.detached);
     context.print(
@@ -62,18 +62,18 @@ export function addDetach(program: Command): void {
 }
 
 /** What somebody has connected with nbd-client is his. */
-async function attachedBy(context: Context): Promise<readonly string[]> {
+async function listManagedAttachments(context: CommandContext): Promise<readonly string[]> {
   const { attached } = await context.call('attached', {});
   return attached.filter(({ byHand }) => !byHand).map(({ device }) => device);
 }
 
 /** The daemon may live in a name space of its own, so the unmounting is ours. */
 async function unmountAndDetach(
-  context: Context,
+  context: CommandContext,
   target: string,
   timeoutSeconds: number,
 ): Promise<DetachReport> {
-  const endMs = performance.now() + timeoutSeconds * 1000;
+  const deadlineMs = performance.now() + timeoutSeconds * 1000;
   for (;;) {
     const { attached } = await context.call('attached', {});
     for (const { device, name, mounts } of attached) {
@@ -85,7 +85,7 @@ async function unmountAndDetach(
       return await context.call('detach', { target });
     } catch (error) {
       const isBusy = error instanceof ControlError && error.code === 'busy';
-      if (!isBusy || performance.now() >= endMs) throw error;
+      if (!isBusy || performance.now() >= deadlineMs) throw error;
     }
     await sleep(RETRY_MS);
   }

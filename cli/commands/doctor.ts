@@ -1,8 +1,8 @@
 import type { Command } from 'commander';
-import { Context, withExample } from '../context.ts';
+import { CommandContext, withExample } from '../context.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { columns } from '../format/text.ts';
+import { formatColumns } from '../format/text.ts';
 
 export function addDoctor(program: Command): void {
   const command = program
@@ -17,22 +17,22 @@ export function addDoctor(program: Command): void {
     );
   withExample(command, 'dmio doctor', 'dmio doctor --json');
   command.action(async () => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     // The daemon's own eyes, in this process: it works when no daemon does.
-    const { examineMachine } = await import('../../daemon/tools/doctor.ts');
-    const checks = [...(await examineMachine()), await daemonCheck(context)];
+    const { runHostChecks } = await import('../../daemon/tools/doctor.ts');
+    const checks = [...(await runHostChecks()), await checkDaemon(context)];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
-      SIGNS[verdict],
+      VERDICT_LABELS[verdict],
       name,
       remedy === null ? finding : `${finding} -> ${remedy}`,
     ]);
-    context.print({ checks }, columns(rows));
+    context.print({ checks }, formatColumns(rows));
   });
 }
 
-const SIGNS = { ok: 'ok', warn: 'warn', bad: 'BAD' } as const;
+const VERDICT_LABELS = { ok: 'ok', warn: 'warn', bad: 'BAD' } as const;
 
-async function daemonCheck(context: Context) {
+async function checkDaemon(context: CommandContext) {
   const name = 'daemon';
   try {
     const { version, engine, pid } = await context.call('version', {});

@@ -1,7 +1,7 @@
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, countOption, withExample } from '../context.ts';
-import { eventLine } from '../format/scrub-resync.ts';
+import { CommandContext, parseCountOption, withExample } from '../context.ts';
+import { formatEvent } from '../format/scrub-resync.ts';
 
 interface EventsOptions {
   follow?: boolean;
@@ -30,11 +30,11 @@ export function addEvents(program: Command): void {
     .option(
       '--after <SEQ>',
       'show only events with a sequence number ("seq" in the JSON output) greater than SEQ',
-      countOption,
+      parseCountOption,
     );
   withExample(command, 'dmio events', 'dmio --json events --follow');
   command.action(async (name: string | undefined, options: EventsOptions) => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     let after = options.after ?? 0;
     let report = await context.call('events', { name, after });
     for (;;) {
@@ -43,7 +43,7 @@ export function addEvents(program: Command): void {
           `dmio: warning: ${report.lost} older events are no longer available\n`,
         );
       }
-      for (const event of report.events) context.print(event, [eventLine(event)]);
+      for (const event of report.events) context.print(event, [formatEvent(event)]);
       if (options.follow !== true || report.isGone) return;
       after = report.lastSeq;
       report = await context.call('events', { name, after, waitMs: WAIT_MS });

@@ -1,9 +1,9 @@
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
-import { lowerNameOf } from '../../core/control/leg-name.ts';
+import { parseStackedDeviceName } from '../../core/control/leg-name.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { absoluteLeg, Context, withExample } from '../context.ts';
-import { columns } from '../format/text.ts';
+import { resolveLegPath, CommandContext, withExample } from '../context.ts';
+import { formatColumns } from '../format/text.ts';
 
 export function addExamine(program: Command): void {
   const command = program
@@ -28,22 +28,22 @@ export function addExamine(program: Command): void {
     'dmio --json examine /dev/sdb1',
     'dmio examine nbd://backup/a',
   );
-  command.action(async (given: string) => {
-    const context = new Context(command);
-    const leg = absoluteLeg(given);
-    const place = await placeOf(context, leg);
+  command.action(async (legArg: string) => {
+    const context = new CommandContext(command);
+    const leg = resolveLegPath(legArg);
+    const location = await resolveLegLocation(context, leg);
     const { examineLeg } = await import('../../daemon/tools/examine.ts');
-    const { description, facts, legs, problem } = await examineLeg(leg, place);
+    const { description, facts, legs, problem } = await examineLeg(leg, location);
     const heading = ['', 'Leg states recorded in this superblock:'];
-    const lines = [...columns(facts), ...heading, ...columns(legs, '  ')];
+    const lines = [...formatColumns(facts), ...heading, ...formatColumns(legs, '  ')];
     context.print({ leg, ...description }, problem === null ? lines : []);
     if (problem !== null) throw new ControlError('bad-leg', `cannot examine ${leg}: ${problem}`);
   });
 }
 
 /** Another device of the daemon is read as its clients read it. @throws ControlError */
-export async function placeOf(context: Context, leg: string): Promise<string> {
-  const name = lowerNameOf(leg);
+export async function resolveLegLocation(context: CommandContext, leg: string): Promise<string> {
+  const name = parseStackedDeviceName(leg);
   if (name === undefined) return leg;
   const { devices } = await context.call('status', { name });
   const { uri = null, reason = null } = devices[0] ?? {};

@@ -2,8 +2,8 @@ import type { Command } from 'commander';
 import type { LegAddReport, LegReport } from '../../core/control/status.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { absoluteLeg, Context, knownLeg, withExample } from '../context.ts';
-import { safetyOf } from '../format/health.ts';
+import { resolveLegPath, CommandContext, resolveLegOrIndex, withExample } from '../context.ts';
+import { formatHealth } from '../format/health.ts';
 
 interface NewLegOptions {
   writeMostly?: boolean;
@@ -13,9 +13,9 @@ interface NewLegOptions {
 
 type ReAddOptions = Pick<NewLegOptions, 'create' | 'force'>;
 
-const NAME = ['<NAME>', 'name of the mirror'] as const;
-const KNOWN_LEG = 'path, URI or index of the leg, as shown by "dmio status"';
-const NEW_LEG = reflow(`
+const NAME_ARGUMENT = ['<NAME>', 'name of the mirror'] as const;
+const EXISTING_LEG_HELP = 'path, URI or index of the leg, as shown by "dmio status"';
+const NEW_LEG_HELP = reflow(`
   the new leg: a file, block device, NBD URI or dm:NAME, large enough for the data and any internal
   metadata
 `);
@@ -54,8 +54,8 @@ function addLegAdd(leg: Command): void {
         that, run "dmio wait NAME --in-sync".
       `),
     )
-    .argument(...NAME)
-    .argument('<LEG>', NEW_LEG);
+    .argument(...NAME_ARGUMENT)
+    .argument('<LEG>', NEW_LEG_HELP);
   withNewLegOptions(command);
   withExample(
     command,
@@ -63,10 +63,10 @@ function addLegAdd(leg: Command): void {
     'dmio leg add data /srv/c.img --create',
     'dmio leg add data /mnt/slow/d.img --write-mostly',
   );
-  command.action(async (name: string, given: string, options: NewLegOptions) => {
-    const context = new Context(command);
-    const report = await context.call('leg-add', { name, leg: absoluteLeg(given), ...options });
-    context.print(report, addedLines(report));
+  command.action(async (name: string, legArg: string, options: NewLegOptions) => {
+    const context = new CommandContext(command);
+    const report = await context.call('leg-add', { name, leg: resolveLegPath(legArg), ...options });
+    context.print(report, formatLegAdded(report));
   });
 }
 
@@ -82,16 +82,16 @@ function addLegFail(leg: Command): void {
         cannot be failed.
       `),
     )
-    .argument(...NAME)
-    .argument('<LEG>', KNOWN_LEG);
+    .argument(...NAME_ARGUMENT)
+    .argument('<LEG>', EXISTING_LEG_HELP);
   withExample(command, 'dmio leg fail data /srv/b.img', 'dmio leg fail data 1');
-  command.action(async (name: string, given: string) => {
-    const context = new Context(command);
-    const report = await context.call('leg-fail', { name, leg: knownLeg(given) });
+  command.action(async (name: string, legArg: string) => {
+    const context = new CommandContext(command);
+    const report = await context.call('leg-fail', { name, leg: resolveLegOrIndex(legArg) });
     const note = report.state === 'failed' ? '' : ' and will not be re-added automatically';
     context.print(report, [
-      `${legText(report)} is ${report.state}${note}`,
-      ...(await whatIsLeft(name, context)),
+      `${formatLegName(report)} is ${report.state}${note}`,
+      ...(await fetchHealthLines(name, context)),
     ]);
   });
 }
@@ -107,23 +107,27 @@ function addLegRemove(leg: Command): void {
         fail" instead.
       `),
     )
-    .argument(...NAME)
-    .argument('<LEG>', KNOWN_LEG);
+    .argument(...NAME_ARGUMENT)
+    .argument('<LEG>', EXISTING_LEG_HELP);
   withExample(command, 'dmio leg remove data /srv/b.img', 'dmio leg remove data 1');
-  command.action(async (name: string, given: string) => {
-    const context = new Context(command);
-    const report = await context.call('leg-remove', { name, leg: knownLeg(given) });
+  command.action(async (name: string, legArg: string) => {
+    const context = new CommandContext(command);
+    const report = await context.call('leg-remove', { name, leg: resolveLegOrIndex(legArg) });
     const lines = [`${report.name}: ${report.leg} was removed`];
     if (!report.isReleased)
       lines.push('The leg will be closed when its outstanding I/O completes.');
-    context.print(report, [...lines, ...report.warnings, ...(await whatIsLeft(name, context))]);
+    context.print(report, [
+      ...lines,
+      ...report.warnings,
+      ...(await fetchHealthLines(name, context)),
+    ]);
   });
 }
 
 /** How many legs may fail now. */
-async function whatIsLeft(name: string, context: Context): Promise<readonly string[]> {
+async function fetchHealthLines(name: string, context: CommandContext): Promise<readonly string[]> {
   const { devices } = await context.call('status', { name });
-  return devices.map(safetyOf);
+  return devices.map(formatHealth);
 }
 
 function addLegReAdd(leg: Command): void {
@@ -139,19 +143,23 @@ function addLegReAdd(leg: Command): void {
         By default the daemon re-adds legs automatically, except for legs that were failed manually.
       `),
     )
-    .argument(...NAME)
-    .argument('<LEG>', KNOWN_LEG)
+    .argument(...NAME_ARGUMENT)
+    .argument('<LEG>', EXISTING_LEG_HELP)
     .option(
       '--create',
       'create the leg file if it no longer exists; the leg then gets a full resync',
     )
     .option('--force', 'overwrite the leg even if it now contains other data');
   withExample(command, 'dmio leg re-add data /srv/b.img', 'dmio leg re-add data 1');
-  command.action(async (name: string, given: string, options: ReAddOptions) => {
-    const context = new Context(command);
-    const report = await context.call('leg-re-add', { name, leg: knownLeg(given), ...options });
+  command.action(async (name: string, legArg: string, options: ReAddOptions) => {
+    const context = new CommandContext(command);
+    const report = await context.call('leg-re-add', {
+      name,
+      leg: resolveLegOrIndex(legArg),
+      ...options,
+    });
     context.print(report, [
-      `${legText(report)} is ${report.state}${toCopy(report)}`,
+      `${formatLegName(report)} is ${report.state}${formatBytesToCopy(report)}`,
       ...report.warnings,
     ]);
   });
@@ -168,24 +176,24 @@ function addLegReplace(leg: Command): void {
         replacement.
       `),
     )
-    .argument(...NAME)
-    .argument('<OLD>', KNOWN_LEG)
-    .argument('<NEW>', NEW_LEG);
+    .argument(...NAME_ARGUMENT)
+    .argument('<OLD>', EXISTING_LEG_HELP)
+    .argument('<NEW>', NEW_LEG_HELP);
   withNewLegOptions(command);
   withExample(
     command,
     'dmio leg replace data /srv/a.img /srv/new.img && dmio wait data --in-sync',
     'dmio leg replace data 0 /srv/new.img --create',
   );
-  command.action(async (name: string, old: string, given: string, options: NewLegOptions) => {
-    const context = new Context(command);
+  command.action(async (name: string, old: string, legArg: string, options: NewLegOptions) => {
+    const context = new CommandContext(command);
     const report = await context.call('leg-replace', {
       name,
-      old: knownLeg(old),
-      leg: absoluteLeg(given),
+      old: resolveLegOrIndex(old),
+      leg: resolveLegPath(legArg),
       ...options,
     });
-    context.print(report, addedLines(report));
+    context.print(report, formatLegAdded(report));
   });
 }
 
@@ -199,22 +207,23 @@ function withNewLegOptions(command: Command): void {
     );
 }
 
-function addedLines(report: LegAddReport): string[] {
-  const made = report.isCreated ? [`created ${report.leg}`] : [];
+function formatLegAdded(report: LegAddReport): string[] {
+  const createdLines = report.isCreated ? [`created ${report.leg}`] : [];
   const old =
     report.replaces === null
       ? ''
       : `; ${report.replaces} will be removed when the new leg is in sync`;
-  return [...made, `${legText(report)} is ${report.state}${toCopy(report)}${old}`].concat(
-    report.warnings,
-  );
+  return [
+    ...createdLines,
+    `${formatLegName(report)} is ${report.state}${formatBytesToCopy(report)}${old}`,
+  ].concat(report.warnings);
 }
 
-function legText({ name, index, leg }: LegReport): string {
+function formatLegName({ name, index, leg }: LegReport): string {
   return `${name}: leg ${index} (${leg})`;
 }
 
-function toCopy({ outOfSyncBytes, state }: LegReport): string {
+function formatBytesToCopy({ outOfSyncBytes, state }: LegReport): string {
   if (outOfSyncBytes === 0) return '';
   const isDone = state === 'in-sync';
   return `, ${formatBytes(outOfSyncBytes)} ${isDone ? 'copied' : 'to copy'}`;

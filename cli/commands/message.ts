@@ -1,6 +1,6 @@
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, withExample } from '../context.ts';
+import { CommandContext, withExample } from '../context.ts';
 
 export function addMessage(program: Command): void {
   const command = program
@@ -26,7 +26,7 @@ export function addMessage(program: Command): void {
     if (!Number.isSafeInteger(sector)) command.error(`error: sector ${first} is too large`);
     const words = hasSector ? rest : [...args];
     if (words.length === 0) command.error('error: missing message after the sector number');
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const report = await context.call('message', { name, sector, words });
     context.print(report, report.answer === '' ? [] : report.answer.split('\n'));
   });

@@ -4,9 +4,9 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { alertsOf, mailOf } from '../monitor/alerts.ts';
+import { followAlerts, formatMail } from '../monitor/alerts.ts';
 import type { Alert } from '../monitor/alerts.ts';
-import { Context, withExample } from '../context.ts';
+import { CommandContext, withExample } from '../context.ts';
 
 interface MonitorOptions {
   mail?: string;
@@ -16,18 +16,18 @@ interface MonitorOptions {
 }
 
 /** Fulfilled with why it has not gone, or null. */
-type Message = () => Promise<string | null>;
+type Delivery = () => Promise<string | null>;
 
 const SENDMAIL = '/usr/sbin/sendmail';
-const SEND_MS = 30_000;
+const SEND_TIMEOUT_MS = 30_000;
 /** The network may be what has failed: so often it is tried again, ten minutes long. */
-const TRIES = 20;
+const MAX_ATTEMPTS = 20;
 const RETRY_MS = 30_000;
 
 const NO_DESTINATION =
   'No test alert was sent: without --mail, --webhook or --run, alerts go only to standard output.';
 
-const TEST: Alert = {
+const TEST_ALERT: Alert = {
   kind: 'test',
   device: '',
   leg: null,
@@ -66,27 +66,27 @@ export function addMonitor(program: Command): void {
     "dmio monitor --webhook 'https://ntfy.sh/TOPIC?tpl=1&m={{.text}}'",
   );
   command.action(async (options: MonitorOptions) => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     if (options.test === true) {
-      const messages = messagesOf(TEST, [TEST], options);
-      const failed = await send(messages);
+      const deliveries = createDeliveries(TEST_ALERT, [TEST_ALERT], options);
+      const failed = await deliverAll(deliveries);
       if (failed.length > 0)
         throw new ControlError('io', 'cannot send the test alert; see the errors above');
-      context.print(TEST, [messages.length > 0 ? 'Test alert sent.' : NO_DESTINATION]);
+      context.print(TEST_ALERT, [deliveries.length > 0 ? 'Test alert sent.' : NO_DESTINATION]);
       return;
     }
     await context.call('events', {}).catch((error: unknown) => {
       if (!(error instanceof ControlError)) throw error;
       process.stderr.write(`${error.message}\nWaiting for the daemon to start.\n`);
     });
-    for await (const alerts of alertsOf(context)) {
+    for await (const alerts of followAlerts(context)) {
       // One after the other, as they have happened; but one mail, with the first.
       for (const [i, alert] of alerts.entries()) {
         context.print(alert, [alert.message]);
-        let left = await send(messagesOf(alert, i === 0 ? alerts : [], options));
-        for (let tries = 1; left.length > 0 && tries < TRIES; tries += 1) {
+        let undelivered = await deliverAll(createDeliveries(alert, i === 0 ? alerts : [], options));
+        for (let attempts = 1; undelivered.length > 0 && attempts < MAX_ATTEMPTS; attempts += 1) {
           await sleep(RETRY_MS);
-          left = await send(left);
+          undelivered = await deliverAll(undelivered);
         }
       }
     }
@@ -94,32 +94,32 @@ export function addMonitor(program: Command): void {
 }
 
 /** Those that have not gone. */
-async function send(messages: readonly Message[]): Promise<readonly Message[]> {
-  const problems = await Promise.all(messages.map((message) => message()));
-  for (const problem of problems)
-    if (problem !== null) process.stderr.write(`cannot deliver the alert to ${problem}\n`);
-  return messages.filter((_, i) => problems[i] !== null);
+async function deliverAll(deliveries: readonly Delivery[]): Promise<readonly Delivery[]> {
+  const errors = await Promise.all(deliveries.map((message) => message()));
+  for (const error of errors)
+    if (error !== null) process.stderr.write(`cannot deliver the alert to ${error}\n`);
+  return deliveries.filter((_, i) => errors[i] !== null);
 }
 
 /** `mailed`: what a mail is to say; empty: none goes. */
-function messagesOf(
+function createDeliveries(
   alert: Alert,
-  mailed: readonly Alert[],
+  mailAlerts: readonly Alert[],
   { mail, webhook, run }: MonitorOptions,
-): readonly Message[] {
-  const from = `dmiod on ${hostname()}: `;
+): readonly Delivery[] {
+  const prefix = `dmiod on ${hostname()}: `;
   const { kind, device, leg, message } = alert;
-  const body = { text: from + message, ...alert };
-  const messages: Message[] = [];
-  if (mail !== undefined && mailed.length > 0) {
-    messages.push(() => runProgram(SENDMAIL, ['-t'], mailOf(mailed, mail, from)));
+  const body = { text: prefix + message, ...alert };
+  const deliveries: Delivery[] = [];
+  if (mail !== undefined && mailAlerts.length > 0) {
+    deliveries.push(() => runProgram(SENDMAIL, ['-t'], formatMail(mailAlerts, mail, prefix)));
   }
-  if (webhook !== undefined) messages.push(() => post(webhook, body));
+  if (webhook !== undefined) deliveries.push(() => postWebhook(webhook, body));
   if (run !== undefined) {
     const args = leg === null ? [kind, device] : [kind, device, leg];
-    messages.push(() => runProgram(run, args, `${JSON.stringify(body)}\n`));
+    deliveries.push(() => runProgram(run, args, `${JSON.stringify(body)}\n`));
   }
-  return messages;
+  return deliveries;
 }
 
 function runProgram(
@@ -127,28 +127,31 @@ function runProgram(
   args: readonly string[],
   input: string,
 ): Promise<string | null> {
-  const ran = spawnSync(program, args, {
+  const result = spawnSync(program, args, {
     input,
     stdio: ['pipe', 'ignore', 'inherit'],
-    timeout: SEND_MS,
+    timeout: SEND_TIMEOUT_MS,
   });
   // One that does not read its stdin is welcome.
-  if (ran.status === 0) return Promise.resolve(null);
-  const isMissing = (ran.error as NodeJS.ErrnoException | undefined)?.code === 'ENOENT';
-  const why = isMissing
+  if (result.status === 0) return Promise.resolve(null);
+  const isMissing = (result.error as NodeJS.ErrnoException | undefined)?.code === 'ENOENT';
+  const reason = isMissing
     ? `program not found${program === SENDMAIL ? '. To install a mail server, run: apt-get install postfix' : ''}`
-    : (ran.error?.message ?? ran.signal ?? `exit code ${String(ran.status)}`);
-  return Promise.resolve(`${program}: ${why}`);
+    : (result.error?.message ?? result.signal ?? `exit code ${String(result.status)}`);
+  return Promise.resolve(`${program}: ${reason}`);
 }
 
 /** `content` is what Discord calls it. */
-async function post(url: string, body: Alert & { readonly text: string }): Promise<string | null> {
+async function postWebhook(
+  url: string,
+  body: Alert & { readonly text: string },
+): Promise<string | null> {
   try {
     const response = await fetch(url, {
       method: 'POST',
       headers: { 'content-type': 'application/json' },
       body: JSON.stringify({ ...body, content: body.text }),
-      signal: AbortSignal.timeout(SEND_MS),
+      signal: AbortSignal.timeout(SEND_TIMEOUT_MS),
     });
     return response.ok ? null : `${url}: ${response.status} ${response.statusText}`;
   } catch (error) {

@@ -1,10 +1,10 @@
 import type { Command } from 'commander';
-import { oneLine } from '../../core/control/error.ts';
+import { escapeControlChars } from '../../core/control/error.ts';
 import type { Pair, PairSide } from '../../core/control/pair.ts';
-import { shellWord } from '../../core/control/shell-quote.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, withExample } from '../context.ts';
-import { columns } from '../format/text.ts';
+import { CommandContext, withExample } from '../context.ts';
+import { formatColumns } from '../format/text.ts';
 
 export function addPair(program: Command): void {
   const command = program
@@ -21,44 +21,44 @@ export function addPair(program: Command): void {
     .argument('[NAME]', 'name of a mirror on this host or on the peer (default: all mirrors)');
   withExample(command, 'dmio pair');
   command.action(async (name: string | undefined) => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const report = await context.call('pair', { name });
     const lines = report.pairs.flatMap((pair) => [
-      sentenceOf(pair),
-      ...columns(pair.sides.map(rowOf), '  '),
+      formatPairSummary(pair),
+      ...formatColumns(pair.sides.map(formatSideRow), '  '),
     ]);
     // Names of legs come from their metadata.
-    context.print(report, lines.length === 0 ? [NONE] : lines.map(oneLine));
+    context.print(report, lines.length === 0 ? [NO_PAIRS_MESSAGE] : lines.map(escapeControlChars));
   });
 }
 
-const NONE = 'No mirrors that span this host and another host were found.';
+const NO_PAIRS_MESSAGE = 'No mirrors that span this host and another host were found.';
 
-function sentenceOf({ name, host, served, waitsFor, sides }: Pair): string {
-  const nameOf = ({ leg, host: at, isHere }: PairSide): string =>
-    isHere || at === null || (served === 'here' && at === host) ? leg : at;
-  const wanted = sides
+function formatPairSummary({ name, host, served, waitsFor, sides }: Pair): string {
+  const getSideName = ({ leg, host: sideHost, isHere }: PairSide): string =>
+    isHere || sideHost === null || (served === 'here' && sideHost === host) ? leg : sideHost;
+  const awaited = sides
     .filter(({ leg }) => waitsFor.includes(leg))
-    .map(nameOf)
+    .map(getSideName)
     .join(' and ');
   if (served === 'there') return `${name} is served by ${host}.`;
   if (served === 'nowhere') {
-    const waits = wanted === '' ? '' : ` Waiting for ${wanted}, which may have newer data.`;
+    const waits = awaited === '' ? '' : ` Waiting for ${awaited}, which may have newer data.`;
     return `${name} does not appear to be running on any host. It was last served by ${host}.${waits}`;
   }
-  if (wanted === '') return `${name} is served by this host, ${host}.`;
-  const way = `After fencing the peer, run: dmio confirm-fenced ${shellWord(name)}`;
-  return `${name} is on this host, ${host}, but I/O is suspended while waiting for ${wanted}. ${way}`;
+  if (awaited === '') return `${name} is served by this host, ${host}.`;
+  const advice = `After fencing the peer, run: dmio confirm-fenced ${shellQuote(name)}`;
+  return `${name} is on this host, ${host}, but I/O is suspended while waiting for ${awaited}. ${advice}`;
 }
 
-function rowOf({ leg, host, state, isHere, mayTakeOver }: PairSide): readonly string[] {
+function formatSideRow({ leg, host, state, isHere, mayTakeOver }: PairSide): readonly string[] {
   const unknown = 'can take over unless the peer continued without this leg';
-  const may = mayTakeOver === true ? 'can take over' : 'cannot take over';
+  const takeoverText = mayTakeOver === true ? 'can take over' : 'cannot take over';
   return [
     isHere ? 'local' : 'remote',
     host ?? '-',
     state,
-    mayTakeOver === null ? unknown : may,
+    mayTakeOver === null ? unknown : takeoverText,
     leg,
   ];
 }

@@ -1,7 +1,7 @@
 import { readFileSync } from 'node:fs';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, TABLE_HELP, withExample } from '../context.ts';
+import { CommandContext, TABLE_HELP, withExample } from '../context.ts';
 
 export function addReload(program: Command): void {
   const command = program
@@ -24,7 +24,7 @@ export function addReload(program: Command): void {
     'dmio table data | sed s/b.img/c.img/ | dmio reload data --table -',
   );
   command.action(async (name: string, options: { table: string; force?: boolean }) => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const { table, force } = options;
     const report = await context.call('reload', {
       name,

@@ -1,8 +1,8 @@
 import type { Command } from 'commander';
-import { shellWord } from '../../core/control/shell-quote.ts';
-import { warningOf } from '../../core/control/status.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
+import { formatNotInSyncWarning } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, withExample } from '../context.ts';
+import { CommandContext, withExample } from '../context.ts';
 
 export function addRemove(program: Command): void {
   const command = program
@@ -26,21 +26,21 @@ export function addRemove(program: Command): void {
     );
   withExample(command, 'dmio remove data');
   command.action(async (name: string, options: { force?: boolean }) => {
-    const context = new Context(command);
-    const wayBack = await wayBackOf(name, context);
+    const context = new CommandContext(command);
+    const restoreHint = await buildRestoreHint(name, context);
     const report = await context.call('remove', { name, force: options.force });
-    const later =
+    const configNote =
       '; remove it from the configuration file too, or it will return at the next restart or reload';
     context.print(report, [
-      `removed ${report.name}${report.inConfig ? later : ''}`,
-      ...(report.notInSync.length === 0 ? [] : [warningOf(report.notInSync)]),
-      ...(report.inConfig ? [] : wayBack),
+      `removed ${report.name}${report.inConfig ? configNote : ''}`,
+      ...(report.notInSync.length === 0 ? [] : [formatNotInSyncWarning(report.notInSync)]),
+      ...(report.inConfig ? [] : restoreHint),
     ]);
   });
 }
 
 /** The line that makes the device again, with its data. */
-async function wayBackOf(name: string, context: Context): Promise<readonly string[]> {
+async function buildRestoreHint(name: string, context: CommandContext): Promise<readonly string[]> {
   const [{ devices: tables }, { devices }] = await Promise.all([
     context.call('table', { name }),
     context.call('status', { name }),
@@ -54,7 +54,7 @@ async function wayBackOf(name: string, context: Context): Promise<readonly strin
   const metadata = /external:\S+/.exec(table)?.[0];
   const force = / mirror /.test(table) ? ' --force' : '';
   const line = isNative
-    ? `assemble ${legs.map(({ leg }) => shellWord(leg)).join(' ')}${metadata === undefined ? '' : ` --metadata ${shellWord(metadata)}`}`
-    : `create ${name} --table ${shellWord(table)}${force}`;
+    ? `assemble ${legs.map(({ leg }) => shellQuote(leg)).join(' ')}${metadata === undefined ? '' : ` --metadata ${shellQuote(metadata)}`}`
+    : `create ${name} --table ${shellQuote(table)}${force}`;
   return [`To start it again, run: dmio ${line}`];
 }

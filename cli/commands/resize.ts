@@ -2,19 +2,19 @@ import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
-import { shellWord } from '../../core/control/shell-quote.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { ResizeReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, sizeOption, withExample } from '../context.ts';
-import { showUntilCopied } from '../terminal/progress.ts';
+import { CommandContext, parseSizeOption, withExample } from '../context.ts';
+import { showProgressUntilSynced } from '../terminal/progress.ts';
 
 /** A leg's metadata takes at most so much of its new room. */
 const METADATA_SHARE = 0.01;
 
-interface Wanted {
+interface RequestedSize {
   readonly bytes: number;
   /** Than it has now. */
-  readonly isMore: boolean;
+  readonly isRelative: boolean;
 }
 
 export function addResize(program: Command): void {
@@ -38,59 +38,64 @@ export function addResize(program: Command): void {
     .argument(
       '[SIZE]',
       'the new size, such as 2G, or an increment, such as +1G (default: as large as the legs allow)',
-      wantedSize,
+      parseRequestedSize,
     )
-    .option('--size <SIZE>', 'same as the SIZE argument', wantedSize);
+    .option('--size <SIZE>', 'same as the SIZE argument', parseRequestedSize);
   withExample(command, 'truncate -s 2G /srv/a.img /srv/b.img && dmio resize data');
-  command.action(async (name: string, size: Wanted | undefined, options: { size?: Wanted }) => {
-    const context = new Context(command);
-    const wanted = size ?? options.size;
-    const report = await (wanted === undefined
-      ? context.call('resize', { name })
-      : resizeTo(name, wanted, context));
-    const { attached, warnings } = report;
-    const hasGrown = report.sizeBytes > report.beforeBytes;
-    context.print(report, [
-      hasGrown
-        ? `${name}: resized from ${formatBytes(report.beforeBytes)} to ${formatBytes(report.sizeBytes)}`
-        : `${name}: size unchanged at ${formatBytes(report.sizeBytes)}. To grow the device, enlarge its legs first.`,
-      ...attached.map(
-        (device) =>
-          `${device} has the new size. To grow its filesystem, use xfs_growfs (XFS) or run: resize2fs ${device}`,
-      ),
-      ...warnings,
-    ]);
-    if (hasGrown) await showUntilCopied(context, name);
-  });
+  command.action(
+    async (name: string, size: RequestedSize | undefined, options: { size?: RequestedSize }) => {
+      const context = new CommandContext(command);
+      const requested = size ?? options.size;
+      const report = await (requested === undefined
+        ? context.call('resize', { name })
+        : resizeTo(name, requested, context));
+      const { attached, warnings } = report;
+      const hasGrown = report.sizeBytes > report.beforeBytes;
+      context.print(report, [
+        hasGrown
+          ? `${name}: resized from ${formatBytes(report.beforeBytes)} to ${formatBytes(report.sizeBytes)}`
+          : `${name}: size unchanged at ${formatBytes(report.sizeBytes)}. To grow the device, enlarge its legs first.`,
+        ...attached.map(
+          (device) =>
+            `${device} has the new size. To grow its filesystem, use xfs_growfs (XFS) or run: resize2fs ${device}`,
+        ),
+        ...warnings,
+      ]);
+      if (hasGrown) await showProgressUntilSynced(context, name);
+    },
+  );
 }
 
-function wantedSize(text: string): Wanted {
-  const isMore = text.startsWith('+');
-  return { bytes: sizeOption(isMore ? text.slice(1) : text), isMore };
+function parseRequestedSize(text: string): RequestedSize {
+  const isRelative = text.startsWith('+');
+  return { bytes: parseSizeOption(isRelative ? text.slice(1) : text), isRelative };
 }
 
 /** @throws ControlError also how the legs get the room that they lack */
 async function resizeTo(
   name: string,
-  { bytes, isMore }: Wanted,
-  context: Context,
+  { bytes, isRelative }: RequestedSize,
+  context: CommandContext,
 ): Promise<ResizeReport> {
   const { devices } = await context.call('status', { name });
-  const nowBytes = devices[0]?.sizeBytes ?? 0;
-  const sizeBytes = isMore ? nowBytes + bytes : bytes;
+  const currentBytes = devices[0]?.sizeBytes ?? 0;
+  const sizeBytes = isRelative ? currentBytes + bytes : bytes;
   try {
     return await context.call('resize', { name, sizeBytes });
   } catch (error) {
     if (!(error instanceof ControlError) || error.code !== 'bad-leg') throw error;
     const legs = (devices[0]?.legs ?? []).map(({ leg }) => leg).filter((leg) => !isLegUri(leg));
     const disk = legs.find((leg) => leg.startsWith('/dev/'));
-    const files = legs.filter((leg) => !leg.startsWith('/dev/')).map(shellWord);
-    const moreMib = Math.ceil(((sizeBytes - nowBytes) * (1 + METADATA_SHARE)) / 2 ** 20);
-    const file = `To enlarge the leg files, run: truncate -s +${moreMib}M ${files.join(' ')}`;
-    const replace = `dmio leg replace ${shellWord(name)} ${shellWord(disk ?? '')} NEW`;
-    const other = `To replace each disk with a larger one, run: ${replace}`;
-    const ways = [...(files.length > 0 ? [file] : []), ...(disk === undefined ? [] : [other])];
-    const why = `cannot resize ${name} to ${formatBytes(sizeBytes)}: its legs are too small`;
-    throw new ControlError('bad-leg', `${why}. ${ways.join('; ') || 'Enlarge the legs first'}`);
+    const files = legs.filter((leg) => !leg.startsWith('/dev/')).map(shellQuote);
+    const extraMib = Math.ceil(((sizeBytes - currentBytes) * (1 + METADATA_SHARE)) / 2 ** 20);
+    const growFilesHint = `To enlarge the leg files, run: truncate -s +${extraMib}M ${files.join(' ')}`;
+    const replace = `dmio leg replace ${shellQuote(name)} ${shellQuote(disk ?? '')} NEW`;
+    const replaceDiskHint = `To replace each disk with a larger one, run: ${replace}`;
+    const hints = [
+      ...(files.length > 0 ? [growFilesHint] : []),
+      ...(disk === undefined ? [] : [replaceDiskHint]),
+    ];
+    const reason = `cannot resize ${name} to ${formatBytes(sizeBytes)}: its legs are too small`;
+    throw new ControlError('bad-leg', `${reason}. ${hints.join('; ') || 'Enlarge the legs first'}`);
   }
 }

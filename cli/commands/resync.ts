@@ -1,7 +1,7 @@
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, sizeOption, withExample } from '../context.ts';
-import { resyncLines } from '../format/scrub-resync.ts';
+import { CommandContext, parseSizeOption, withExample } from '../context.ts';
+import { formatResyncReport } from '../format/scrub-resync.ts';
 
 interface ResyncOptions {
   pause?: boolean;
@@ -31,20 +31,20 @@ export function addResync(program: Command): void {
     .option(
       '--min-rate <RATE>',
       'rate to maintain even when clients are busy (initially 4MiB)',
-      sizeOption,
+      parseSizeOption,
     )
-    .option('--max-rate <RATE>', 'rate limit; 0 means unlimited (initially 0)', sizeOption);
+    .option('--max-rate <RATE>', 'rate limit; 0 means unlimited (initially 0)', parseSizeOption);
   withExample(command, 'dmio resync data', 'dmio resync data --max-rate 50MiB');
   command.action(async (name: string, { pause, minRate, maxRate }: ResyncOptions) => {
     if (minRate === 0)
       command.error('error: --min-rate must be greater than 0, or the resync might never finish');
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const report = await context.call('resync', {
       name,
       action: pause === true ? 'pause' : 'start',
       minBytesPerSecond: minRate,
       maxBytesPerSecond: maxRate,
     });
-    context.print(report, resyncLines(report));
+    context.print(report, formatResyncReport(report));
   });
 }

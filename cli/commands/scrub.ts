@@ -1,12 +1,16 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
-import { wholeLegs } from '../../core/control/redundancy.ts';
+import { getHealthyLegs } from '../../core/control/redundancy.ts';
 import type { ScrubReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { absoluteLeg, Context, withExample } from '../context.ts';
-import { differenceText, scrubLines, scrubProgress } from '../format/scrub-resync.ts';
-import { isShown } from '../terminal/progress.ts';
+import { resolveLegPath, CommandContext, withExample } from '../context.ts';
+import {
+  formatMismatchAdvice,
+  formatScrubReport,
+  formatScrubProgress,
+} from '../format/scrub-resync.ts';
+import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
 
 interface ScrubOptions {
@@ -17,7 +21,7 @@ interface ScrubOptions {
   background?: boolean;
 }
 
-const LOOK_EVERY_MS = 250;
+const POLL_INTERVAL_MS = 250;
 
 export function addScrub(program: Command): void {
   const command = program
@@ -63,54 +67,54 @@ export function addScrub(program: Command): void {
     if (stop === true && (repair === true || restart === true)) {
       command.error('error: --stop cannot be combined with --repair or --restart');
     }
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const differing: string[] = [];
-    for (const each of name === undefined ? await scrubbable(context) : [name]) {
-      const advice = await scrubOne(each, options, context);
-      if (advice !== null) differing.push(`${each}: ${advice}`);
+    for (const deviceName of name === undefined ? await listScrubbableDevices(context) : [name]) {
+      const advice = await scrubDevice(deviceName, options, context);
+      if (advice !== null) differing.push(`${deviceName}: ${advice}`);
     }
     if (differing.length > 0) throw new ControlError('legs-differ', differing.join(' '));
   });
 }
 
-async function scrubbable(context: Context): Promise<readonly string[]> {
+async function listScrubbableDevices(context: CommandContext): Promise<readonly string[]> {
   const { devices } = await context.call('status', {});
-  return devices.filter((device) => wholeLegs(device).length > 1).map(({ name }) => name);
+  return devices.filter((device) => getHealthyLegs(device).length > 1).map(({ name }) => name);
 }
 
 /** Returns what to do about legs that differ; null: they do not. */
-async function scrubOne(
+async function scrubDevice(
   name: string,
   { repair, from, stop, restart, background }: ScrubOptions,
-  context: Context,
+  context: CommandContext,
 ): Promise<string | null> {
-  const wanted = from === undefined || /^\d+$/.test(from) ? from : absoluteLeg(from);
+  const sourceLeg = from === undefined || /^\d+$/.test(from) ? from : resolveLegPath(from);
   let report = await context.call('scrub', {
     name,
     action: stop === true ? 'stop' : 'start',
-    repair: repair !== true ? 'none' : wanted === undefined ? 'majority' : 'from-leg',
-    from: wanted,
+    repair: repair !== true ? 'none' : sourceLeg === undefined ? 'majority' : 'from-leg',
+    from: sourceLeg,
     anew: restart === true,
   });
-  if (stop !== true && background !== true) report = await watch(context, report);
+  if (stop !== true && background !== true) report = await waitForScrub(context, report);
   const { devices } = await context.call('status', { name });
   const legs = devices[0]?.legs ?? [];
-  context.print(report, scrubLines(name, report.scrub, legs));
+  context.print(report, formatScrubReport(name, report.scrub, legs));
   if (report.scrub?.state === 'failed') process.exitCode = 1;
-  return report.scrub?.state === 'done' ? differenceText(name, report.scrub, legs) : null;
+  return report.scrub?.state === 'done' ? formatMismatchAdvice(name, report.scrub, legs) : null;
 }
 
 /** Until it ends; a terminal sees how far it is. */
-async function watch(context: Context, first: ScrubReport): Promise<ScrubReport> {
+async function waitForScrub(context: CommandContext, first: ScrubReport): Promise<ScrubReport> {
   const { name } = first;
   let report = first;
-  const daemon = context.open();
-  const line = isShown(context) ? new ProgressLine() : null;
+  const daemon = context.connect();
+  const line = shouldShowProgress(context) ? new ProgressLine() : null;
   try {
     while (report.scrub?.state === 'running') {
       const { scrub } = report;
-      line?.show((columns) => `${name}: ${scrubProgress(scrub, columns - name.length - 2)}`);
-      await sleep(LOOK_EVERY_MS);
+      line?.show((columns) => `${name}: ${formatScrubProgress(scrub, columns - name.length - 2)}`);
+      await sleep(POLL_INTERVAL_MS);
       report = await daemon.call('scrub', { name, action: 'show' });
     }
     return report;

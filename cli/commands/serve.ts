@@ -2,19 +2,19 @@ import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import {
   CACHE_HELP,
-  checksumsOption,
+  createChecksumsOption,
   LEG_TIMEOUT_HELP,
   LOG_HELP,
   METADATA_HELP,
   REGION_SIZE_HELP,
   TABLE_HELP,
   VERIFY_READS_HELP,
-  countOption,
-  legOption,
-  legsOption,
-  sizeOption,
+  parseCountOption,
+  parseLegOption,
+  collectLegsOption,
+  parseSizeOption,
   withExample,
-  wordsOption,
+  collectRepeatedOption,
 } from '../context.ts';
 
 export function addServe(program: Command): void {
@@ -31,17 +31,17 @@ export function addServe(program: Command): void {
         or --stdio. See "dmio create --help" for the syntax of LEG and SIZE.
       `),
     )
-    .option('--mirror <LEG...>', 'serve a mirror of 2 to 64 legs', legsOption)
+    .option('--mirror <LEG...>', 'serve a mirror of 2 to 64 legs', collectLegsOption)
     .option(
       '--linear <LEG>',
       'serve a single file, block device or NBD export without mirroring',
-      legOption,
+      parseLegOption,
     )
     .option('--table <TABLE>', TABLE_HELP)
     .option(
       '--size <SIZE>',
       'size of the device (default: as large as the smallest leg allows)',
-      sizeOption,
+      parseSizeOption,
     )
     .option(
       '--create',
@@ -55,10 +55,10 @@ export function addServe(program: Command): void {
       `${LOG_HELP} (default: native if the legs have a superblock, otherwise core)`,
     )
     .option('--metadata <LOCATION>', METADATA_HELP)
-    .option('--region-size <SIZE>', REGION_SIZE_HELP, sizeOption)
-    .option('--cache <MODE>', CACHE_HELP, wordsOption)
-    .option('--leg-timeout <SECONDS>', LEG_TIMEOUT_HELP, wordsOption)
-    .addOption(checksumsOption())
+    .option('--region-size <SIZE>', REGION_SIZE_HELP, parseSizeOption)
+    .option('--cache <MODE>', CACHE_HELP, collectRepeatedOption)
+    .option('--leg-timeout <SECONDS>', LEG_TIMEOUT_HELP, collectRepeatedOption)
+    .addOption(createChecksumsOption())
     .option('--verify-reads', VERIFY_READS_HELP)
     .option(
       '--assume-clean',
@@ -86,7 +86,7 @@ function addServerOptions(command: Command): void {
   command
     .option('--name <NAME>', 'NBD export name', 'data')
     .option('--socket <PATH>', 'listen on this Unix socket')
-    .option('--port <PORT>', 'listen on this TCP port; 0 selects a free port', countOption)
+    .option('--port <PORT>', 'listen on this TCP port; 0 selects a free port', parseCountOption)
     .option('--bind <ADDR>', 'with --port, the address to listen on (default: 127.0.0.1)')
     .option(
       '--stdio',

@@ -2,65 +2,68 @@
 import type { Command } from 'commander';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { coloured } from '../terminal/color.ts';
-import { Context, withExample } from '../context.ts';
-import { attachedLines, dmLines, infoLines, listLines } from '../format/status.ts';
-import { statsLines } from '../format/stats.ts';
+import { colorize } from '../terminal/color.ts';
+import { CommandContext, withExample } from '../context.ts';
+import { formatAttached, formatDmLines, formatInfo, formatDeviceList } from '../format/status.ts';
+import { formatStats } from '../format/stats.ts';
 
-interface Question<C extends CommandName> {
+interface SimpleCommand<C extends CommandName> {
   readonly summary: string;
   readonly description: string;
   readonly examples: readonly string[];
   /** Its argument, if it has one. */
   readonly name?: '<NAME>' | '[NAME]';
   /** The answer for people. */
-  readonly lines: (report: CommandResults[C], name: string | undefined) => readonly string[];
+  readonly format: (report: CommandResults[C], name: string | undefined) => readonly string[];
 }
 
-const NAMES = {
+const NAME_ARGUMENT_HELP = {
   '<NAME>': 'name of the device',
   '[NAME]': 'name of a device (default: all devices)',
 } as const;
 
-function ask<C extends CommandName>(word: C, question: Question<C>): (program: Command) => void {
+function defineSimpleCommand<C extends CommandName>(
+  commandName: C,
+  spec: SimpleCommand<C>,
+): (program: Command) => void {
   return (program) => {
     const command = program
-      .command(word)
-      .summary(question.summary)
-      .description(question.description);
-    if (question.name !== undefined) command.argument(question.name, NAMES[question.name]);
-    withExample(command, ...question.examples);
+      .command(commandName)
+      .summary(spec.summary)
+      .description(spec.description);
+    if (spec.name !== undefined) command.argument(spec.name, NAME_ARGUMENT_HELP[spec.name]);
+    withExample(command, ...spec.examples);
     command.action(async () => {
       const [name] = command.args;
-      const context = new Context(command);
+      const context = new CommandContext(command);
       // Commander has seen to it that a name is there if and only if the command takes one.
-      const report = await context.call(word, { name } as CommandArgs<C>);
-      context.print(report, question.lines(report, name));
+      const report = await context.call(commandName, { name } as CommandArgs<C>);
+      context.print(report, spec.format(report, name));
     });
   };
 }
 
-export const addLs = ask('ls', {
+export const addLs = defineSimpleCommand('ls', {
   summary: 'list devices',
   description: reflow(`
     List all devices of the daemon, one per line. For details about a device and its legs, use "dmio
     status".
   `),
   examples: ['dmio ls'],
-  lines: (report) => coloured(listLines(report)),
+  format: (report) => colorize(formatDeviceList(report)),
 });
 
-export const addAttached = ask('attached', {
+export const addAttached = defineSimpleCommand('attached', {
   summary: 'list attached devices and their mount points',
   description: reflow(`
     List each /dev/nbdN that is connected to this daemon, with the name of its device and its mount
     points.
   `),
   examples: ['dmio attached'],
-  lines: attachedLines,
+  format: formatAttached,
 });
 
-export const addStats = ask('stats', {
+export const addStats = defineSimpleCommand('stats', {
   summary: 'show I/O counters and latencies',
   description: reflow(`
     Show request counts, bytes, errors and latency percentiles for each device and each of its legs, by
@@ -69,10 +72,10 @@ export const addStats = ask('stats', {
   `),
   examples: ['dmio stats data', 'dmio --json stats'],
   name: '[NAME]',
-  lines: statsLines,
+  format: formatStats,
 });
 
-export const addTable = ask('table', {
+export const addTable = defineSimpleCommand('table', {
   summary: 'print the device-mapper table of a device',
   description: reflow(`
     Print the active table of a device, like dmsetup table. The output for a single device is valid
@@ -80,39 +83,39 @@ export const addTable = ask('table', {
   `),
   examples: ['dmio table data'],
   name: '[NAME]',
-  lines: (report, name) => dmLines(report, name !== undefined),
+  format: (report, name) => formatDmLines(report, name !== undefined),
 });
 
-export const addInfo = ask('info', {
+export const addInfo = defineSimpleCommand('info', {
   summary: 'print basic information about a device',
   description: 'Print the state, open count, event number and size of a device, like dmsetup info.',
   examples: ['dmio info data'],
   name: '[NAME]',
-  lines: ({ devices }) => infoLines(devices),
+  format: ({ devices }) => formatInfo(devices),
 });
 
-export const addDeps = ask('deps', {
+export const addDeps = defineSimpleCommand('deps', {
   summary: 'list the underlying devices of a device',
   description:
     'List the files, block devices and NBD exports that a device uses, like dmsetup deps.',
   examples: ['dmio deps data'],
   name: '<NAME>',
-  lines: ({ deps }) => {
+  format: ({ deps }) => {
     const list = deps.map((dep) => `(${dep})`).join(' ');
     return [`${deps.length} dependencies  : ${list}`.trimEnd()];
   },
 });
 
-export const addTargets = ask('targets', {
+export const addTargets = defineSimpleCommand('targets', {
   summary: 'list the supported target types',
   description:
     'List the target types that can be used in a table, with their versions, like dmsetup targets.',
   examples: ['dmio targets'],
-  lines: ({ targets }) =>
+  format: ({ targets }) =>
     targets.map(({ name, version }) => `${name.padEnd(16)} v${version.join('.')}`),
 });
 
-export const addResume = ask('resume', {
+export const addResume = defineSimpleCommand('resume', {
   summary: 'resume I/O and activate a reloaded table',
   description: reflow(`
     Resume I/O on a suspended device, like dmsetup resume. If a table was loaded with "dmio reload", it
@@ -120,10 +123,10 @@ export const addResume = ask('resume', {
   `),
   examples: ['dmio resume data'],
   name: '<NAME>',
-  lines: ({ warnings }) => warnings,
+  format: ({ warnings }) => warnings,
 });
 
-export const addClear = ask('clear', {
+export const addClear = defineSimpleCommand('clear', {
   summary: 'discard a table that was loaded but not activated',
   description: reflow(`
     Discard the inactive table that was loaded with "dmio reload", like dmsetup clear. The active table
@@ -131,5 +134,5 @@ export const addClear = ask('clear', {
   `),
   examples: ['dmio clear data'],
   name: '<NAME>',
-  lines: () => [],
+  format: () => [],
 });

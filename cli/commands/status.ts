@@ -1,10 +1,10 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { coloured } from '../terminal/color.ts';
-import { Context, intervalOption, withExample } from '../context.ts';
-import { checkExit, checkLines, dmLines, statusLines } from '../format/status.ts';
-import { isTerminal, Screen, wrapped } from '../terminal/screen.ts';
+import { colorize } from '../terminal/color.ts';
+import { CommandContext, parseIntervalOption, withExample } from '../context.ts';
+import { getCheckExitCode, formatCheck, formatDmLines, formatStatus } from '../format/status.ts';
+import { isTerminal, Screen, wrapLine } from '../terminal/screen.ts';
 import { plainText } from '../format/text.ts';
 
 interface StatusOptions {
@@ -44,7 +44,7 @@ export function addStatus(program: Command): void {
         refresh every SECONDS until interrupted; if the output is not a terminal, print only when the
         status changes (default: 1)
       `),
-      (word) => (/^[\d.]+$/.test(word) ? intervalOption(word) : word),
+      (word) => (/^[\d.]+$/.test(word) ? parseIntervalOption(word) : word),
     )
     .option('--dm', 'print status lines in the format of dmsetup status')
     .option(
@@ -58,63 +58,63 @@ export function addStatus(program: Command): void {
     'dmio status --check || echo "a mirror needs attention"',
   );
   command.action(async (name: string | undefined, options: StatusOptions) => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     if (options.dm === true) {
       const report = await context.call('status-dm', { name });
-      context.print(report, dmLines(report, name !== undefined));
+      context.print(report, formatDmLines(report, name !== undefined));
       if (options.check !== true) return;
       const { devices } = await context.call('status', { name });
-      process.exitCode = checkExit(devices);
+      process.exitCode = getCheckExitCode(devices);
       return;
     }
     if (options.check === true) {
       const report = await context.call('status', { name });
-      context.print(report, checkLines(report.devices));
-      process.exitCode = checkExit(report.devices);
+      context.print(report, formatCheck(report.devices));
+      process.exitCode = getCheckExitCode(report.devices);
       return;
     }
     const isVerbose = options.verbose === true;
-    const { watch: every } = options;
-    if (typeof every === 'string' && name !== undefined) {
-      command.error(`error: invalid --watch interval '${every}': expected a number of seconds`);
+    const { watch: watchArg } = options;
+    if (typeof watchArg === 'string' && name !== undefined) {
+      command.error(`error: invalid --watch interval '${watchArg}': expected a number of seconds`);
     }
-    if (every !== undefined) {
-      const one = typeof every === 'string' ? every : name;
-      await watch(context, one, isVerbose, typeof every === 'number' ? every : 1);
+    if (watchArg !== undefined) {
+      const deviceName = typeof watchArg === 'string' ? watchArg : name;
+      await watch(context, deviceName, isVerbose, typeof watchArg === 'number' ? watchArg : 1);
       return;
     }
-    const report = await context.call('status', { name, cells: cellsOf(context, isVerbose) });
-    context.print(report, coloured(statusLines(report.devices, isVerbose)));
+    const report = await context.call('status', { name, cells: getMapWidth(context, isVerbose) });
+    context.print(report, colorize(formatStatus(report.devices, isVerbose)));
   });
 }
 
 async function watch(
-  context: Context,
+  context: CommandContext,
   name: string | undefined,
   isVerbose: boolean,
   seconds: number,
 ): Promise<void> {
-  const isDrawn = isTerminal(process.stdout) && !context.isJson;
-  const daemon = context.open();
+  const isFullScreen = isTerminal(process.stdout) && !context.isJson;
+  const daemon = context.connect();
   let screen: Screen | null = null;
   try {
-    let before = '';
+    let previousText = '';
     do {
-      const asked = { name, cells: cellsOf(context, isVerbose) };
-      const report = await daemon.call('status', asked).catch((error: unknown) => {
+      const args = { name, cells: getMapWidth(context, isVerbose) };
+      const report = await daemon.call('status', args).catch((error: unknown) => {
         if (screen === null) throw error;
-        screen.sayAway(error);
+        screen.showUnreachable(error);
       });
       if (report === undefined) continue;
-      const lines = statusLines(report.devices, isVerbose);
+      const lines = formatStatus(report.devices, isVerbose);
       const text = lines.map(plainText).join('\n');
-      if (isDrawn) {
+      if (isFullScreen) {
         screen ??= new Screen();
-        screen.draw(({ columns }) => lines.flatMap((line) => wrapped(columns, line)));
-      } else if (context.isJson || text !== before) {
-        context.print(report, before === '' ? [text] : ['', text]);
+        screen.draw(({ columns }) => lines.flatMap((line) => wrapLine(columns, line)));
+      } else if (context.isJson || text !== previousText) {
+        context.print(report, previousText === '' ? [text] : ['', text]);
       }
-      before = text;
+      previousText = text;
     } while (await sleep(seconds * 1000, true));
   } finally {
     screen?.close();
@@ -123,7 +123,7 @@ async function watch(
 }
 
 /** Of the region map: what is left of a terminal's line beside the words in front. */
-function cellsOf({ isJson }: Context, isVerbose: boolean): number | undefined {
+function getMapWidth({ isJson }: CommandContext, isVerbose: boolean): number | undefined {
   if (!isVerbose || isJson) return undefined;
   const width = process.stdout.isTTY ? process.stdout.columns : DEFAULT_WIDTH;
   return Math.max(MIN_CELLS, Math.min(MAX_CELLS, width - LABEL_WIDTH));

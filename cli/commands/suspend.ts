@@ -1,6 +1,6 @@
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, withExample } from '../context.ts';
+import { CommandContext, withExample } from '../context.ts';
 
 export function addSuspend(program: Command): void {
   const command = program
@@ -16,7 +16,7 @@ export function addSuspend(program: Command): void {
     .option('--noflush', 'do not flush the legs');
   withExample(command, 'dmio suspend data');
   command.action(async (name: string, { noflush }: { noflush?: boolean }) => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const report = await context.call('suspend', { name, flush: noflush !== true });
     context.print(report, []);
   });

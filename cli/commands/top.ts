@@ -2,14 +2,14 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import type { StatsReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import type { Connection } from '../client/connection.ts';
-import { coloured } from '../terminal/color.ts';
-import { Context, countOption, intervalOption, withExample } from '../context.ts';
-import { countsSince, topLines } from '../format/stats.ts';
-import type { Seen } from '../format/top.ts';
-import { FIRST_VIEW, pressed, remembered, topFrame } from '../format/top.ts';
-import type { Size } from '../terminal/screen.ts';
-import { isTerminal, rampOf, Screen, sizeOf } from '../terminal/screen.ts';
+import type { ControlConnection } from '../client/connection.ts';
+import { colorize } from '../terminal/color.ts';
+import { CommandContext, parseCountOption, parseIntervalOption, withExample } from '../context.ts';
+import { diffStats, formatTopBatch } from '../format/stats.ts';
+import type { TopModel } from '../format/top.ts';
+import { INITIAL_VIEW, handleKey, appendHistory, renderTopFrame } from '../format/top.ts';
+import type { TerminalSize } from '../terminal/screen.ts';
+import { isTerminal, pickSparklineRamp, Screen, getTerminalSize } from '../terminal/screen.ts';
 import type { Line } from '../format/text.ts';
 
 interface TopOptions {
@@ -28,8 +28,12 @@ export function addTop(program: Command): void {
         a terminal, print one report per interval, like iostat.
       `),
     )
-    .option('--interval <SECONDS>', 'time between updates', intervalOption, 1)
-    .option('--count <N>', 'exit after N updates (default: run until interrupted)', countOption);
+    .option('--interval <SECONDS>', 'time between updates', parseIntervalOption, 1)
+    .option(
+      '--count <N>',
+      'exit after N updates (default: run until interrupted)',
+      parseCountOption,
+    );
   command.addHelpText(
     'after',
     `
@@ -42,8 +46,8 @@ Keys:
   );
   withExample(command, 'dmio top', 'dmio top --count 1 --interval 5');
   command.action(async ({ interval, count = Infinity }: TopOptions) => {
-    const context = new Context(command);
-    const daemon = context.open();
+    const context = new CommandContext(command);
+    const daemon = context.connect();
     try {
       if (context.isJson) await printJson(context, daemon, interval, count);
       else if (isTerminal(process.stdout)) await drawScreen(daemon, interval, count);
@@ -55,8 +59,8 @@ Keys:
 }
 
 async function printJson(
-  context: Context,
-  daemon: Connection,
+  context: CommandContext,
+  daemon: ControlConnection,
   interval: number,
   count: number,
 ): Promise<void> {
@@ -70,41 +74,55 @@ async function printJson(
 }
 
 async function printBlocks(
-  context: Context,
-  daemon: Connection,
+  context: CommandContext,
+  daemon: ControlConnection,
   interval: number,
   count: number,
 ): Promise<void> {
-  let { stats: before } = await look(daemon);
+  let { stats: before } = await fetchSample(daemon);
   for (let done = 0; done < count; done += 1) {
     await sleep(interval * 1000);
-    const { stats, devices } = await look(daemon);
-    const lines = topLines(countsSince(before, stats), secondsOf(before, stats), devices);
+    const { stats, devices } = await fetchSample(daemon);
+    const lines = formatTopBatch(
+      diffStats(before, stats),
+      getElapsedSeconds(before, stats),
+      devices,
+    );
     context.print(null, [new Date(stats.timeMs).toISOString(), ...lines, '']);
     before = stats;
   }
 }
 
-async function drawScreen(daemon: Connection, interval: number, count: number): Promise<void> {
-  const first = await look(daemon);
+async function drawScreen(
+  daemon: ControlConnection,
+  interval: number,
+  count: number,
+): Promise<void> {
+  const first = await fetchSample(daemon);
   let before = first.stats;
-  let seen: Seen = { devices: first.devices, counts: [], seconds: 0, history: new Map() };
-  let view = FIRST_VIEW;
-  const ramp = rampOf(process.env);
-  const frame = (size: Size): readonly Line[] => topFrame(seen, view, { ...size, ramp });
+  let model: TopModel = { devices: first.devices, counts: [], seconds: 0, history: new Map() };
+  let view = INITIAL_VIEW;
+  const ramp = pickSparklineRamp(process.env);
+  const frame = (size: TerminalSize): readonly Line[] =>
+    renderTopFrame(model, view, { ...size, ramp });
   const screen = new Screen((key) => {
-    view = pressed(view, key, seen);
+    view = handleKey(view, key, model);
     screen.redraw();
   });
   try {
     screen.draw(frame);
     for (let done = 0; done < count; done += 1) {
       await sleep(interval * 1000);
-      const now = await look(daemon).catch((error: unknown) => screen.sayAway(error));
+      const now = await fetchSample(daemon).catch((error: unknown) =>
+        screen.showUnreachable(error),
+      );
       if (now === undefined) continue;
-      const [counts, seconds] = [countsSince(before, now.stats), secondsOf(before, now.stats)];
-      const history = remembered(seen.history, counts, seconds);
-      seen = { devices: now.devices, counts, seconds, history };
+      const [counts, seconds] = [
+        diffStats(before, now.stats),
+        getElapsedSeconds(before, now.stats),
+      ];
+      const history = appendHistory(model.history, counts, seconds);
+      model = { devices: now.devices, counts, seconds, history };
       before = now.stats;
       screen.draw(frame);
     }
@@ -112,14 +130,14 @@ async function drawScreen(daemon: Connection, interval: number, count: number): 
     screen.close();
   }
   // Who asked for so many wants to read the last one.
-  const last = frame(sizeOf(process.stdout)).slice(0, -1);
-  process.stdout.write(`${coloured(last).join('\n').trimEnd()}\n`);
+  const last = frame(getTerminalSize(process.stdout)).slice(0, -1);
+  process.stdout.write(`${colorize(last).join('\n').trimEnd()}\n`);
 }
 
 /** Both questions go out at once. */
-async function look(
-  daemon: Connection,
-): Promise<{ readonly stats: StatsReport; readonly devices: Seen['devices'] }> {
+async function fetchSample(
+  daemon: ControlConnection,
+): Promise<{ readonly stats: StatsReport; readonly devices: TopModel['devices'] }> {
   const [stats, { devices }] = await Promise.all([
     daemon.call('stats', { latencies: true }),
     daemon.call('status', {}),
@@ -128,6 +146,6 @@ async function look(
 }
 
 /** A clock that was set back must not make nonsense of a frame. */
-function secondsOf(before: StatsReport, now: StatsReport): number {
+function getElapsedSeconds(before: StatsReport, now: StatsReport): number {
   return Math.max(0.001, (now.timeMs - before.timeMs) / 1000);
 }

@@ -2,14 +2,14 @@ import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { absoluteLeg, Context, withExample } from '../context.ts';
-import { isShown } from '../terminal/progress.ts';
+import { resolveLegPath, CommandContext, withExample } from '../context.ts';
+import { shouldShowProgress } from '../terminal/progress.ts';
 import { ProgressLine } from '../terminal/screen.ts';
-import { progressBar } from '../format/text.ts';
-import { placeOf } from './examine.ts';
+import { formatProgressBar } from '../format/text.ts';
+import { resolveLegLocation } from './examine.ts';
 
 /** Ranges that people are shown. */
-const MOST_SHOWN = 20;
+const MAX_RANGES_SHOWN = 20;
 
 export function addVerify(program: Command): void {
   const command = program
@@ -28,21 +28,21 @@ export function addVerify(program: Command): void {
     )
     .argument('<LEG>', 'a file, a block device, an NBD URI or dm:NAME');
   withExample(command, 'dmio verify /srv/a.img', 'dmio --json verify /dev/sdb1');
-  command.action(async (given: string) => {
-    const context = new Context(command);
-    const leg = absoluteLeg(given);
-    const place = await placeOf(context, leg);
+  command.action(async (legArg: string) => {
+    const context = new CommandContext(command);
+    const leg = resolveLegPath(legArg);
+    const location = await resolveLegLocation(context, leg);
     const { verifyLeg } = await import('../../daemon/tools/verify.ts');
-    const line = isShown(context) ? new ProgressLine() : null;
-    const report = await verifyLeg(leg, place, (done, total) => {
+    const line = shouldShowProgress(context) ? new ProgressLine() : null;
+    const report = await verifyLeg(leg, location, (done, total) => {
       line?.show(
-        () => `${progressBar(done / total)}  ${formatBytes(done)} of ${formatBytes(total)}`,
+        () => `${formatProgressBar(done / total)}  ${formatBytes(done)} of ${formatBytes(total)}`,
       );
     }).finally(() => line?.close());
     const { dataBytes, checkedBytes, wrong } = report;
     const wrongBytes = wrong.reduce((sum, { bytes }) => sum + bytes, 0);
     const shown = wrong
-      .slice(0, MOST_SHOWN)
+      .slice(0, MAX_RANGES_SHOWN)
       .map(({ byte, bytes }) => `  byte ${byte}: ${formatBytes(bytes)}`);
     const rest = wrong.length - shown.length;
     context.print(report, [

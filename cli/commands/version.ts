@@ -2,7 +2,7 @@ import type { Command } from 'commander';
 import { VERSION } from '../../core/control/version.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, withExample } from '../context.ts';
+import { CommandContext, withExample } from '../context.ts';
 
 export function addVersion(program: Command): void {
   const command = program
@@ -16,7 +16,7 @@ export function addVersion(program: Command): void {
     );
   withExample(command, 'dmio version');
   command.action(async () => {
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const dmio = `dmio     ${VERSION}`;
     try {
       const daemon = await context.call('version', {});

@@ -1,8 +1,8 @@
 import type { Command } from 'commander';
 import { InvalidArgumentError } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
-import { Context, countOption, withExample } from '../context.ts';
-import { callShown } from '../terminal/progress.ts';
+import { CommandContext, parseCountOption, withExample } from '../context.ts';
+import { callWithProgress } from '../terminal/progress.ts';
 
 interface WaitOptions {
   started?: boolean;
@@ -31,22 +31,22 @@ export function addWait(program: Command): void {
     .option(
       '--event <N>',
       "wait until the device's event number is greater than N, like dmsetup wait",
-      countOption,
+      parseCountOption,
     )
     .option(
       '--timeout <SECONDS>',
       'exit with status 1 after this time (default: no timeout)',
-      secondsOption,
+      parseSecondsOption,
     );
   withExample(command, 'dmio wait data --in-sync --timeout 600', 'dmio wait data --event 3');
   command.action(async (name: string, options: WaitOptions) => {
-    const asked = [options.started, options.inSync, options.event];
-    if (asked.filter((one) => one !== undefined).length !== 1) {
+    const conditions = [options.started, options.inSync, options.event];
+    if (conditions.filter((condition) => condition !== undefined).length !== 1) {
       command.error('error: specify exactly one of --started, --in-sync and --event N');
     }
-    const context = new Context(command);
+    const context = new CommandContext(command);
     const timeoutMs = options.timeout === undefined ? undefined : Math.ceil(options.timeout * 1000);
-    const report = await callShown(context, 'wait', {
+    const report = await callWithProgress(context, 'wait', {
       name,
       isStarted: options.started,
       eventNr: options.event,
@@ -56,7 +56,7 @@ export function addWait(program: Command): void {
   });
 }
 
-function secondsOption(text: string): number {
+function parseSecondsOption(text: string): number {
   const value = /^\d+(?:\.\d+)?$/.test(text) ? Number(text) : NaN;
   if (!(value <= 1e9)) throw new InvalidArgumentError('Expected a number of seconds.');
   return value;

@@ -3,13 +3,13 @@ import {
   classifyHealth,
   describeHealthyDevices,
   needsAttention,
-  wholeLegs,
+  getHealthyLegs,
   type Health,
 } from '../../core/control/redundancy.ts';
-import { shellWord } from '../../core/control/shell-quote.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
-import { heldWords } from '../../core/control/on-peer-loss.ts';
-import { differenceText } from './scrub-resync.ts';
+import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
+import { formatMismatchAdvice } from './scrub-resync.ts';
 import type { Color, Line } from './text.ts';
 
 const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
@@ -23,14 +23,14 @@ const HEALTH_COLORS: Readonly<Record<Health, Color>> = {
 };
 
 /** Returns one line for each summarized device, or a single line if several devices are all healthy. */
-export function safetyLines(devices: readonly DeviceStatus[]): Line[] {
+export function formatHealthLines(devices: readonly DeviceStatus[]): Line[] {
   const summarized = summarizedDevices(devices);
   if (summarized.length === 0 && devices.length > 0) {
     const text = `All devices are HEALTHY: ${describeHealthyDevices(devices)}.`;
     return [markHealth(text, 'All devices are '.length, 'HEALTHY')];
   }
   return summarized.map((device) =>
-    markHealth(safetyOf(device), `${device.name} is `.length, classifyHealth(device)),
+    markHealth(formatHealth(device), `${device.name} is `.length, classifyHealth(device)),
   );
 }
 
@@ -44,23 +44,23 @@ function markHealth(text: string, start: number, health: Health): Line {
 }
 
 /** Returns "NAME is HEALTH: explanation. Next step". A command at the end has no period, so that it can be pasted. */
-export function safetyOf(device: DeviceStatus): string {
+export function formatHealth(device: DeviceStatus): string {
   const { name, legs, reason, scrub } = device;
   const health = classifyHealth(device);
-  if (health === 'SUSPENDED' && device.waitsFor.length > 0) return heldWords(device);
+  if (health === 'SUSPENDED' && device.waitsFor.length > 0) return formatPeerLossMessage(device);
   const head = `${name} is ${health}:`;
   const warning = reason === null ? '' : ` Warning: ${reason}`;
   switch (health) {
     case 'FAILED':
       return `${head} ${reason ?? 'writes fail on every leg'}`;
     case 'SUSPENDED':
-      return `${head} client I/O is on hold. To resume it, run: dmio resume ${shellWord(name)}`;
+      return `${head} client I/O is on hold. To resume it, run: dmio resume ${shellQuote(name)}`;
     case 'ONLINE':
       return `${head} it is not a mirror, so it has no redundancy.${warning}`;
     case 'HEALTHY':
       return `${head} ${describeRedundancy(device)}.${warning}`;
     case 'INCONSISTENT':
-      return `${head} ${differenceText(name, scrub, legs) ?? ''}${warning && `.${warning}`}`;
+      return `${head} ${formatMismatchAdvice(name, scrub, legs) ?? ''}${warning && `.${warning}`}`;
     case 'RESYNCING':
     case 'DEGRADED':
       return `${head} ${describeRedundancy(device)}.${warning && `${warning}.`} ${describeNextStep(device)}`;
@@ -69,7 +69,7 @@ export function safetyOf(device: DeviceStatus): string {
 
 function describeRedundancy(device: DeviceStatus): string {
   const { legs, state } = device;
-  const inSync = wholeLegs(device);
+  const inSync = getHealthyLegs(device);
   const [first] = inSync;
   if (first === undefined)
     return 'no leg is both fully in sync and reachable, so a leg failure could lose data';
@@ -82,16 +82,16 @@ function describeRedundancy(device: DeviceStatus): string {
 /** Advises on one leg: the first that needs an operator, or else the first that is resyncing. */
 function describeNextStep(device: DeviceStatus): string {
   const { legs, resync, state } = device;
-  const name = shellWord(device.name);
-  const inSync = wholeLegs(device);
+  const name = shellQuote(device.name);
+  const inSync = getHealthyLegs(device);
   // A leg that is being replaced needs no action.
   const replaced = legs.map(({ replaces }) => replaces);
-  const troubled = legs.filter((leg) => !inSync.includes(leg) && !replaced.includes(leg.leg));
-  const lost = troubled.find((leg) => leg.state !== 'resyncing');
+  const unhealthy = legs.filter((leg) => !inSync.includes(leg) && !replaced.includes(leg.leg));
+  const lost = unhealthy.find((leg) => leg.state !== 'resyncing');
   if (lost !== undefined) return describeRemedy(name, lost);
   if (resync?.paused === true)
     return `The resync is paused. To resume it, run: dmio resync ${name}`;
-  const [target] = troubled;
+  const [target] = unhealthy;
   if (target === undefined && state !== 'resyncing')
     return `To add a leg, run: dmio leg add ${name} LEG`;
   const wait = `To wait for the resync to finish, run: dmio wait ${name} --in-sync`;
@@ -101,8 +101,8 @@ function describeNextStep(device: DeviceStatus): string {
 /** `name` is the device name, quoted for the shell. */
 function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus): string {
   if (state === 'in-sync') return `${leg} is unreachable. Check its server and the network.`;
-  const reAdd = `dmio leg re-add ${name} ${shellWord(leg)}`;
-  const replace = `dmio leg replace ${name} ${shellWord(leg)} NEW`;
+  const reAdd = `dmio leg re-add ${name} ${shellQuote(leg)}`;
+  const replace = `dmio leg replace ${name} ${shellQuote(leg)} NEW`;
   const orReplace = `To replace it, run: ${replace}`;
   if (recovery?.code === 'needs-path') {
     return `The path of one leg is unknown. To re-add it, run: dmio leg re-add ${name} PATH. ${orReplace}`;

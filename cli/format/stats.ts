@@ -8,31 +8,42 @@ import type {
   OpCounts,
   StatsReport,
 } from '../../core/control/status.ts';
-import { byNumber, columns, type ShownState } from './text.ts';
+import { sortByIndex, formatColumns, type ShownState } from './text.ts';
 
-const HEAD = ['', 'op', 'requests', 'errors', 'bytes', 'mean', 'p50', 'p99', 'p99.9', 'max'];
+const STATS_HEADER = [
+  '',
+  'op',
+  'requests',
+  'errors',
+  'bytes',
+  'mean',
+  'p50',
+  'p99',
+  'p99.9',
+  'max',
+];
 
 /** `stats`: everything since the device was started. */
-export function statsLines({ devices }: StatsReport): string[] {
+export function formatStats({ devices }: StatsReport): string[] {
   if (devices.length === 0) return ['no devices'];
-  return devices.flatMap((device, i) => (i === 0 ? [] : ['']).concat(deviceTable(device)));
+  return devices.flatMap((device, i) => (i === 0 ? [] : ['']).concat(formatDeviceTable(device)));
 }
 
-function deviceTable({ name, io, ...counts }: DeviceCounts): string[] {
-  const legs = byNumber(counts.legs);
-  const rows = [HEAD, ...opRows('clients', io)];
-  for (const { index, io: legIo } of legs) rows.push(...opRows(`leg ${index}`, legIo));
+function formatDeviceTable({ name, io, ...counts }: DeviceCounts): string[] {
+  const legs = sortByIndex(counts.legs);
+  const rows = [STATS_HEADER, ...formatOpRows('clients', io)];
+  for (const { index, io: legIo } of legs) rows.push(...formatOpRows(`leg ${index}`, legIo));
   const paths = legs.map(({ index, leg }) => `  leg ${index}: ${leg}`);
-  return [name, ...columns(rows, '  '), ...paths];
+  return [name, ...formatColumns(rows, '  '), ...paths];
 }
 
-function opRows(who: string, io: IoCounts): string[][] {
+function formatOpRows(label: string, io: IoCounts): string[][] {
   const used = Object.entries(io).filter(([, { requests }]) => requests > 0);
-  if (used.length === 0) return [[who, '-']];
-  return used.map(([op, counts], i) => [i === 0 ? who : '', op, ...cells(counts)]);
+  if (used.length === 0) return [[label, '-']];
+  return used.map(([op, counts], i) => [i === 0 ? label : '', op, ...formatCountCells(counts)]);
 }
 
-function cells({
+function formatCountCells({
   requests,
   errors,
   bytes,
@@ -42,12 +53,12 @@ function cells({
   p999Us,
   maxUs,
 }: OpCounts): string[] {
-  const times = [meanUs, p50Us, p99Us, p999Us, maxUs].map(timeText);
+  const times = [meanUs, p50Us, p99Us, p999Us, maxUs].map(formatLatency);
   return [String(requests), String(errors), formatBytes(bytes), ...times];
 }
 
 /** 800 -> `800 us`, 1500 -> `1.50 ms`. */
-export function timeText(us: number | null): string {
+export function formatLatency(us: number | null): string {
   if (us === null) return '-';
   if (us < 1000) return `${Math.round(us)} us`;
   const value = us < 1e6 ? us / 1000 : us / 1e6;
@@ -55,7 +66,7 @@ export function timeText(us: number | null): string {
   return `${value.toFixed(digits)} ${us < 1e6 ? 'ms' : 's'}`;
 }
 
-const TOP_HEAD = [
+const TOP_HEADER = [
   ...['', 'reads/s', 'read', 'writes/s', 'written', 'flushes/s', 'read mean', 'write mean'],
   ...['read p50', 'p99', 'write p50', 'p99', 'state'],
 ];
@@ -63,30 +74,30 @@ const TOP_HEAD = [
 /**
  * `top` in a pipe: what was done in these seconds, a line for each device and leg. The first two times are means.
  */
-export function topLines(
+export function formatTopBatch(
   counts: readonly DeviceCounts[],
   seconds: number,
   devices: readonly DeviceStatus[],
 ): string[] {
-  const rows = [TOP_HEAD];
+  const rows = [TOP_HEADER];
   for (const { name, io, legs } of counts) {
     const device = devices.find((each) => each.name === name);
-    rows.push([name, ...rateCells(io, seconds), device?.state ?? '']);
-    for (const { index, io: legIo } of byNumber(legs)) {
+    rows.push([name, ...formatRateCells(io, seconds), device?.state ?? '']);
+    for (const { index, io: legIo } of sortByIndex(legs)) {
       const leg = device?.legs.find((each) => each.index === index);
-      const state = leg === undefined ? '' : legWord(leg);
-      rows.push([`  leg ${index}`, ...rateCells(legIo, seconds), state]);
+      const state = leg === undefined ? '' : formatLegState(leg);
+      rows.push([`  leg ${index}`, ...formatRateCells(legIo, seconds), state]);
     }
   }
-  return devices.length === 0 ? ['no devices'] : columns(rows);
+  return devices.length === 0 ? ['no devices'] : formatColumns(rows);
 }
 
 /** One that is slow stands out, though it has everything. */
-export function legWord({ state, slow }: LegStatus): ShownState {
+export function formatLegState({ state, slow }: LegStatus): ShownState {
   return state === 'in-sync' && slow ? 'slow' : state;
 }
 
-function rateCells({ read, write, flush }: IoCounts, seconds: number): string[] {
+function formatRateCells({ read, write, flush }: IoCounts, seconds: number): string[] {
   const rate = (value: number): number => (seconds > 0 ? Math.round(value / seconds) : 0);
   return [
     String(rate(read.requests)),
@@ -94,43 +105,45 @@ function rateCells({ read, write, flush }: IoCounts, seconds: number): string[] 
     String(rate(write.requests)),
     `${formatBytes(rate(write.bytes))}/s`,
     String(rate(flush.requests)),
-    ...[read.meanUs, write.meanUs, read.p50Us, read.p99Us, write.p50Us, write.p99Us].map(timeText),
+    ...[read.meanUs, write.meanUs, read.p50Us, read.p99Us, write.p50Us, write.p99Us].map(
+      formatLatency,
+    ),
   ];
 }
 
 /** What was done between two reports, with the latencies of that time. */
-export function countsSince(before: StatsReport, now: StatsReport): readonly DeviceCounts[] {
+export function diffStats(before: StatsReport, now: StatsReport): readonly DeviceCounts[] {
   return now.devices.map((device) => {
     const earlier = before.devices.find(({ name }) => name === device.name);
     return {
       ...device,
-      io: ioSince(earlier?.io, device.io),
+      io: diffIoCounts(earlier?.io, device.io),
       legs: device.legs.map((leg) => {
-        const same = earlier?.legs.find((each) => each.leg === leg.leg);
-        return { ...leg, io: ioSince(same?.io, leg.io) };
+        const earlierLeg = earlier?.legs.find((each) => each.leg === leg.leg);
+        return { ...leg, io: diffIoCounts(earlierLeg?.io, leg.io) };
       }),
     };
   });
 }
 
-function ioSince(before: IoCounts | undefined, now: IoCounts): IoCounts {
+function diffIoCounts(before: IoCounts | undefined, now: IoCounts): IoCounts {
   return {
-    read: opSince(before?.read, now.read),
-    write: opSince(before?.write, now.write),
-    flush: opSince(before?.flush, now.flush),
-    discard: opSince(before?.discard, now.discard),
-    zeroes: opSince(before?.zeroes, now.zeroes),
+    read: diffOpCounts(before?.read, now.read),
+    write: diffOpCounts(before?.write, now.write),
+    flush: diffOpCounts(before?.flush, now.flush),
+    discard: diffOpCounts(before?.discard, now.discard),
+    zeroes: diffOpCounts(before?.zeroes, now.zeroes),
   };
 }
 
 /** A device that was restarted meanwhile counts from nothing. */
-function opSince(earlier: OpCounts | undefined, now: OpCounts): OpCounts {
+function diffOpCounts(earlier: OpCounts | undefined, now: OpCounts): OpCounts {
   const before = earlier === undefined || earlier.requests > now.requests ? undefined : earlier;
   const requests = now.requests - (before?.requests ?? 0);
   const totalUs = now.totalUs - (before?.totalUs ?? 0);
-  const known = new Map(before?.latencies);
+  const previousCounts = new Map(before?.latencies);
   const latencies = (now.latencies ?? [])
-    .map(([us, count]) => [us, count - (known.get(us) ?? 0)] as const)
+    .map(([us, count]) => [us, count - (previousCounts.get(us) ?? 0)] as const)
     .filter(([, count]) => count > 0);
   return {
     requests,
@@ -138,10 +151,10 @@ function opSince(earlier: OpCounts | undefined, now: OpCounts): OpCounts {
     bytes: now.bytes - (before?.bytes ?? 0),
     totalUs,
     meanUs: requests === 0 ? null : totalUs / requests,
-    p50Us: quantileUs(latencies, 0.5),
-    p99Us: quantileUs(latencies, 0.99),
-    p999Us: quantileUs(latencies, 0.999),
-    maxUs: quantileUs(latencies, 1),
+    p50Us: computeQuantileUs(latencies, 0.5),
+    p99Us: computeQuantileUs(latencies, 0.99),
+    p999Us: computeQuantileUs(latencies, 0.999),
+    maxUs: computeQuantileUs(latencies, 1),
     latencies,
   };
 }
@@ -149,7 +162,7 @@ function opSince(earlier: OpCounts | undefined, now: OpCounts): OpCounts {
 type Latencies = NonNullable<OpCounts['latencies']>;
 
 /** The latency that this share of the requests did not exceed; null: there were none. */
-export function quantileUs(latencies: Latencies, ratio: number): number | null {
+export function computeQuantileUs(latencies: Latencies, ratio: number): number | null {
   const sorted = latencies.toSorted(([a], [b]) => a - b);
   let left = Math.ceil(ratio * sorted.reduce((sum, [, count]) => sum + count, 0));
   for (const [us, count] of sorted) {

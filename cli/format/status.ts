@@ -1,5 +1,5 @@
 /** Reports as lines for people. Pure, so that every line is tested. */
-import { bytesOfSectors, formatBytes } from '../../core/base/units.ts';
+import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
 import { EXIT } from '../../core/control/error.ts';
 import type {
   AttachedReport,
@@ -14,15 +14,15 @@ import type {
   RegionsStatus,
   ResyncStatus,
 } from '../../core/control/status.ts';
-import { differenceText, scrubText } from './scrub-resync.ts';
-import { safetyLines } from './health.ts';
+import { formatMismatchAdvice, formatScrubSummary } from './scrub-resync.ts';
+import { formatHealthLines } from './health.ts';
 import {
-  byNumber,
-  columns,
+  sortByIndex,
+  formatColumns,
   columnStart,
   markState,
-  plural,
-  progressParts,
+  pluralize,
+  formatProgressParts,
   type Line,
 } from './text.ts';
 
@@ -30,31 +30,31 @@ import {
 const UNKNOWN = 'unknown';
 const INDENT = '  ';
 
-export function listLines(report: ListReport): Line[] {
+export function formatDeviceList(report: ListReport): Line[] {
   if (report.devices.length === 0) return ['no devices'];
   const rows = [
     ['NAME', 'SIZE', 'TARGET', 'STATE', 'URI'],
     ...report.devices.map(({ name, sizeBytes, target, state, uri }) => [
       name,
-      sizeOf(sizeBytes),
+      formatSize(sizeBytes),
       target ?? UNKNOWN,
       state,
       uri ?? '-',
     ]),
   ];
   const stateStart = columnStart(rows, 3);
-  return columns(rows).map((text, i) => {
+  return formatColumns(rows).map((text, i) => {
     const device = report.devices[i - 1];
     return device === undefined ? text : markState(text, stateStart, device.state);
   });
 }
 
 /** `isVerbose`: also regions, their map, and the event number. */
-export function statusLines(devices: readonly DeviceStatus[], isVerbose: boolean): Line[] {
+export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolean): Line[] {
   if (devices.length === 0) return ['no devices'];
   return [
-    ...safetyLines(devices),
-    ...devices.flatMap((device) => ['', ...deviceLines(device, isVerbose)]),
+    ...formatHealthLines(devices),
+    ...devices.flatMap((device) => ['', ...formatDeviceStatus(device, isVerbose)]),
   ];
 }
 
@@ -73,36 +73,37 @@ export function statusLines(devices: readonly DeviceStatus[], isVerbose: boolean
  *              . clean, d being written, x out of sync on at least one leg; a letter is 27 regions
  *     event    12
  */
-function deviceLines(device: DeviceStatus, isVerbose: boolean): Line[] {
+function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
   const { name, target, sizeBytes, state, regions, resync, scrub, reason } = device;
-  const legs = byNumber(device.legs);
+  const legs = sortByIndex(device.legs);
   const what = target ?? UNKNOWN;
-  const picture = legs.length === 0 ? what : `${what} ${legPicture(legs)}`;
+  const targetSummary = legs.length === 0 ? what : `${what} ${formatLegLetters(legs)}`;
   const facts: string[][] = [];
   if (reason !== null) facts.push(['reason', reason]);
   const firstLegRow = facts.length;
-  for (const [i, text] of columns(legs.map((leg) => legRow(leg, legs))).entries()) {
+  for (const [i, text] of formatColumns(legs.map((leg) => formatLegRow(leg, legs))).entries()) {
     facts.push([`leg ${legs[i]?.index ?? i}`, text]);
   }
-  if (resync !== null) facts.push(['resync', resyncText(resync, legs)]);
-  if (scrub !== null) facts.push(['scrub', scrubText(scrub)]);
-  if (device.uri !== null) facts.push(['export', exportText(device, device.uri)]);
-  else if (device.attached.length > 0) facts.push(['export', exportText(device, 'no URI')]);
+  if (resync !== null) facts.push(['resync', formatResync(resync, legs)]);
+  if (scrub !== null) facts.push(['scrub', formatScrubSummary(scrub)]);
+  if (device.uri !== null) facts.push(['export', formatExport(device, device.uri)]);
+  else if (device.attached.length > 0) facts.push(['export', formatExport(device, 'no URI')]);
   if (isVerbose) {
-    if (regions !== null) facts.push(['regions', regionsText(regions)]);
-    if (device.regionMap !== null) facts.push(...mapRows(device.regionMap, regions?.total ?? 0));
+    if (regions !== null) facts.push(['regions', formatRegions(regions)]);
+    if (device.regionMap !== null)
+      facts.push(...formatRegionMap(device.regionMap, regions?.total ?? 0));
     facts.push(['event', String(device.eventNr)]);
   }
-  const head = `${name}  ${picture}  ${sizeOf(sizeBytes)}  `;
+  const head = `${name}  ${targetSummary}  ${formatSize(sizeBytes)}  `;
   const valueStart = INDENT.length + columnStart(facts, 1);
-  const rows = columns(facts, INDENT).map((text, i) => {
+  const rows = formatColumns(facts, INDENT).map((text, i) => {
     const leg = legs[i - firstLegRow];
     return leg === undefined ? text : markState(text, valueStart, leg.state);
   });
   return [markState(head + state, head.length, state), ...rows];
 }
 
-function regionsText({ total, sizeBytes, dirty, outOfSync }: RegionsStatus): string {
+function formatRegions({ total, sizeBytes, dirty, outOfSync }: RegionsStatus): string {
   return `${total} x ${formatBytes(sizeBytes)}: ${dirty} dirty, ${outOfSync} out of sync`;
 }
 
@@ -115,22 +116,22 @@ const LEG_LETTERS: Readonly<Record<LegState, string>> = {
 };
 
 /** After /proc/mdstat: `[UU_]`. */
-function legPicture(legs: readonly LegStatus[]): string {
+function formatLegLetters(legs: readonly LegStatus[]): string {
   return `[${legs.map(({ state }) => LEG_LETTERS[state]).join('')}]`;
 }
 
-function exportText({ connections, attached, mounts }: DeviceStatus, uri: string): string {
-  const clients = connections === 0 ? '' : `, ${plural(connections, 'connection')}`;
-  const places = attached.map((device) => {
+function formatExport({ connections, attached, mounts }: DeviceStatus, uri: string): string {
+  const clients = connections === 0 ? '' : `, ${pluralize(connections, 'connection')}`;
+  const attachments = attached.map((device) => {
     const points = mounts.filter((mount) => mount.device === device).map(({ path }) => path);
     return `, attached as ${device}${points.length === 0 ? '' : ` on ${points.join(', ')}`}`;
   });
-  return `${uri}${clients}${places.join('')}`;
+  return `${uri}${clients}${attachments.join('')}`;
 }
 
-export function attachedLines({ attached }: AttachedReport): string[] {
+export function formatAttached({ attached }: AttachedReport): string[] {
   if (attached.length === 0) return ['no devices are attached'];
-  return columns([
+  return formatColumns([
     ['DEVICE', 'NAME', 'SIZE', 'CONNECTIONS', 'MOUNTED ON'],
     ...attached.map(({ device, name, sizeBytes, connections, mounts, byHand }) => [
       device,
@@ -142,15 +143,15 @@ export function attachedLines({ attached }: AttachedReport): string[] {
   ]);
 }
 
-function legRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
+function formatLegRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
   const next = legs.find(({ replaces }) => replaces === leg.leg);
   const note = next === undefined ? leg.note : `will be removed when ${next.leg} is in sync`;
-  return [leg.state, leg.leg, legTrouble({ ...leg, note })];
+  return [leg.state, leg.leg, formatLegDetails({ ...leg, note })];
 }
 
-function legTrouble({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): string {
-  const parts = errorParts(errors);
-  if (leg.healedBlocks > 0) parts.push(`${plural(leg.healedBlocks, 'block')} repaired`);
+function formatLegDetails({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): string {
+  const parts = formatErrorCounts(errors);
+  if (leg.healedBlocks > 0) parts.push(`${pluralize(leg.healedBlocks, 'block')} repaired`);
   if (leg.replaces !== null) parts.unshift(`replaces ${leg.replaces}`);
   if (leg.writeMostly) parts.unshift('write-mostly');
   if (outOfSyncBytes !== null && outOfSyncBytes > 0) {
@@ -160,7 +161,7 @@ function legTrouble({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): stri
   return [counts, reason, leg.note].filter((part) => part !== null).join('; ');
 }
 
-function errorParts({ read, write, flush, resync, timeout = 0 }: LegErrors): string[] {
+function formatErrorCounts({ read, write, flush, resync, timeout = 0 }: LegErrors): string[] {
   const kinds: [number, string][] = [
     [read, 'read error'],
     [write, 'write error'],
@@ -168,7 +169,7 @@ function errorParts({ read, write, flush, resync, timeout = 0 }: LegErrors): str
     [resync, 'resync error'],
     [timeout, 'timeout'],
   ];
-  return kinds.filter(([count]) => count > 0).map(([count, what]) => plural(count, what));
+  return kinds.filter(([count]) => count > 0).map(([count, what]) => pluralize(count, what));
 }
 
 const MAP_LEGEND: Readonly<Record<string, string>> = {
@@ -179,18 +180,18 @@ const MAP_LEGEND: Readonly<Record<string, string>> = {
   x: 'out of sync on at least one leg',
 };
 
-function mapRows(map: string, regions: number): string[][] {
+function formatRegionMap(map: string, regions: number): string[][] {
   const letters = Object.entries(MAP_LEGEND).filter(([letter]) => map.includes(letter));
   const legend = letters.map(([letter, meaning]) => `${letter} ${meaning}`).join(', ');
-  const each = Math.ceil(regions / Math.max(1, map.length));
+  const regionsPerCell = Math.ceil(regions / Math.max(1, map.length));
   return [
     ['map', map],
-    ['', `${legend}; each character is ${plural(each, 'region')}`],
+    ['', `${legend}; each character is ${pluralize(regionsPerCell, 'region')}`],
   ];
 }
 
-function resyncText({ paused, ...progress }: ResyncStatus, legs: readonly LegStatus[]): string {
-  const parts = progressParts(progress);
+function formatResync({ paused, ...progress }: ResyncStatus, legs: readonly LegStatus[]): string {
+  const parts = formatProgressParts(progress);
   if (legs.every(({ state }) => state === 'in-sync')) {
     parts.push('(all legs are active)');
   }
@@ -199,13 +200,13 @@ function resyncText({ paused, ...progress }: ResyncStatus, legs: readonly LegSta
 }
 
 /** dmsetup: bare lines for one device, `name: ` before each line of many. */
-export function dmLines(report: LinesReport, isOne: boolean): string[] {
+export function formatDmLines(report: LinesReport, isSingleDevice: boolean): string[] {
   return report.devices.flatMap(({ name, lines }) =>
-    lines.map((line) => (isOne ? line : `${name}: ${line}`)),
+    lines.map((line) => (isSingleDevice ? line : `${name}: ${line}`)),
   );
 }
 
-export function infoLines(devices: readonly DeviceInfo[]): string[] {
+export function formatInfo(devices: readonly DeviceInfo[]): string[] {
   if (devices.length === 0) return ['no devices'];
   return devices.flatMap((device, i) => {
     const rows = [
@@ -215,29 +216,29 @@ export function infoLines(devices: readonly DeviceInfo[]): string[] {
       ['Open count:', String(device.openCount)],
       ['Event number:', String(device.eventNr)],
       ['Number of targets:', String(device.targets)],
-      ['Size:', sizeWithSectors(device.sizeBytes)],
+      ['Size:', formatSizeWithSectors(device.sizeBytes)],
       ['URI:', device.uri ?? '-'],
       ['Source:', device.source],
     ];
-    return (i === 0 ? [] : ['']).concat(columns(rows));
+    return (i === 0 ? [] : ['']).concat(formatColumns(rows));
   });
 }
 
-function sizeWithSectors(sizeBytes: number | null): string {
+function formatSizeWithSectors(sizeBytes: number | null): string {
   if (sizeBytes === null) return UNKNOWN;
-  return `${formatBytes(sizeBytes)} (${sizeBytes / bytesOfSectors(1)} sectors)`;
+  return `${formatBytes(sizeBytes)} (${sizeBytes / sectorsToBytes(1)} sectors)`;
 }
 
 /** `status --check`, a line each. */
-export function checkLines(devices: readonly DeviceStatus[]): string[] {
+export function formatCheck(devices: readonly DeviceStatus[]): string[] {
   return devices.map(({ name, state, scrub, legs }) => {
-    const difference = differenceText(name, scrub, legs);
-    return `${name}: ${state}${difference === null ? '' : `; ${difference}`}`;
+    const mismatchAdvice = formatMismatchAdvice(name, scrub, legs);
+    return `${name}: ${state}${mismatchAdvice === null ? '' : `; ${mismatchAdvice}`}`;
   });
 }
 
 /** `status --check`: the worst device decides; the worst comes first. */
-const CHECK_EXITS: readonly (readonly [DeviceState, number])[] = [
+const CHECK_EXIT_CODES: readonly (readonly [DeviceState, number])[] = [
   ['failed', 12],
   ['suspended', 10],
   ['degraded', 10],
@@ -245,13 +246,15 @@ const CHECK_EXITS: readonly (readonly [DeviceState, number])[] = [
   ['in-sync', 0],
 ];
 
-export function checkExit(devices: readonly DeviceStatus[]): number {
-  const worst = CHECK_EXITS.find(([state]) => devices.some((device) => device.state === state));
+export function getCheckExitCode(devices: readonly DeviceStatus[]): number {
+  const worst = CHECK_EXIT_CODES.find(([state]) =>
+    devices.some((device) => device.state === state),
+  );
   const code = worst?.[1] ?? EXIT.DONE;
   const differs = devices.some(({ scrub }) => scrub !== null && scrub.mismatchedBytes > 0);
   return code === EXIT.DONE && differs ? EXIT.DIFFER : code;
 }
 
-function sizeOf(bytes: number | null): string {
+function formatSize(bytes: number | null): string {
   return bytes === null ? 'unknown size' : formatBytes(bytes);
 }

@@ -45,7 +45,7 @@ export function columnStart(rows: readonly (readonly string[])[], column: number
 }
 
 /** Columns as wide as their widest cell, two blanks between; the last is not padded. */
-export function columns(rows: readonly (readonly string[])[], indent = ''): string[] {
+export function formatColumns(rows: readonly (readonly string[])[], indent = ''): string[] {
   const widths: number[] = [];
   for (const row of rows) {
     row.forEach((cell, i) => (widths[i] = Math.max(widths[i] ?? 0, cell.length)));
@@ -57,7 +57,9 @@ export function columns(rows: readonly (readonly string[])[], indent = ''): stri
 }
 
 /** Legs as people are shown them, whenever they have come. */
-export function byNumber<T extends { readonly index: number }>(legs: readonly T[]): readonly T[] {
+export function sortByIndex<T extends { readonly index: number }>(
+  legs: readonly T[],
+): readonly T[] {
   return legs.toSorted((a, b) => a.index - b.index);
 }
 
@@ -71,31 +73,31 @@ interface Progress {
   readonly paused?: boolean;
 }
 
-export function progressParts(progress: Progress): string[] {
+export function formatProgressParts(progress: Progress): string[] {
   const { doneBytes, totalBytes, bytesPerSecond, etaSeconds } = progress;
   const ratio = totalBytes === 0 ? 1 : Math.min(1, doneBytes / totalBytes);
   // Rounded down: 100.0 % is said when it is true.
   const percent = (Math.floor(ratio * 1000) / 10).toFixed(1);
   const parts = [
-    progressBar(ratio),
+    formatProgressBar(ratio),
     `${percent} %`,
     `${formatBytes(doneBytes)} of ${formatBytes(totalBytes)}`,
   ];
   if (bytesPerSecond !== null) parts.push(`${formatBytes(bytesPerSecond)}/s`);
-  if (etaSeconds !== null) parts.push(`about ${durationText(etaSeconds)} left`);
+  if (etaSeconds !== null) parts.push(`about ${formatDuration(etaSeconds)} left`);
   return parts;
 }
 
 /** In one line; where that is longer than `columns`, without the bytes. */
-export function progressText(progress: Progress, columns: number): string {
-  const parts = progressParts(progress);
+export function formatProgress(progress: Progress, width: number): string {
+  const parts = formatProgressParts(progress);
   if (progress.paused === true) parts.push('paused');
   const text = parts.join('  ');
-  return text.length <= columns ? text : parts.filter((_, i) => i !== 2).join('  ');
+  return text.length <= width ? text : parts.filter((_, i) => i !== 2).join('  ');
 }
 
 /** The last `width` values, the latest at the right; `highest` is the highest letter of the ramp. */
-export function sparkline(
+export function formatSparkline(
   values: readonly number[],
   { width, highest, ramp }: { width: number; highest: number; ramp: string },
 ): string {
@@ -109,21 +111,21 @@ export function sparkline(
     .padStart(width);
 }
 
-export function progressBar(ratio: number): string {
+export function formatProgressBar(ratio: number): string {
   const done = Math.floor(ratio * BAR_CELLS);
   if (done >= BAR_CELLS) return `[${'='.repeat(BAR_CELLS)}]`;
   return `[${'='.repeat(done)}>${'.'.repeat(BAR_CELLS - done - 1)}]`;
 }
 
 /** 5 -> `5 s`, 90 -> `1 min 30 s`, 7300 -> `2 h 1 min`. */
-export function durationText(seconds: number): string {
-  const whole = Math.ceil(seconds);
-  if (whole < 60) return `${whole} s`;
-  const minutes = Math.floor(whole / 60);
-  if (minutes < 60) return `${minutes} min ${whole % 60} s`;
+export function formatDuration(seconds: number): string {
+  const totalSeconds = Math.ceil(seconds);
+  if (totalSeconds < 60) return `${totalSeconds} s`;
+  const minutes = Math.floor(totalSeconds / 60);
+  if (minutes < 60) return `${minutes} min ${totalSeconds % 60} s`;
   return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
-export function plural(count: number, what: string): string {
-  return `${count} ${what}${count === 1 ? '' : 's'}`;
+export function pluralize(count: number, noun: string): string {
+  return `${count} ${noun}${count === 1 ? '' : 's'}`;
 }

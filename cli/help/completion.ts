@@ -31,7 +31,7 @@ complete -c dmio -a '(dmio complete -- (commandline -opc)[2..] 2>/dev/null)'
 `,
 };
 
-interface Found {
+interface Completions {
   /** Subcommands and options, each with what it is. */
   readonly words: readonly (readonly [word: string, about: string])[];
   /** Its first argument is a device. */
@@ -39,18 +39,22 @@ interface Found {
 }
 
 /** What may follow these words. */
-export function wordsAfter(program: Command, typed: readonly string[]): Found {
+export function findCompletions(program: Command, typed: readonly string[]): Completions {
   let command = program;
   for (const word of typed) {
-    command = command.commands.find((one) => one.name() === word) ?? command;
+    command = command.commands.find((subcommand) => subcommand.name() === word) ?? command;
   }
   const help = command.createHelp();
-  const subcommands = help.visibleCommands(command).filter((one) => one.name() !== 'help');
+  const subcommands = help
+    .visibleCommands(command)
+    .filter((subcommand) => subcommand.name() !== 'help');
   const options = [...help.visibleOptions(command), ...help.visibleGlobalOptions(command)];
   const [first] = command.registeredArguments;
   return {
     words: [
-      ...subcommands.map((one) => [one.name(), help.subcommandDescription(one)] as const),
+      ...subcommands.map(
+        (subcommand) => [subcommand.name(), help.subcommandDescription(subcommand)] as const,
+      ),
       ...options.map(({ long, short, description }) => [long ?? short ?? '', description] as const),
     ],
     takesDevice: first?.name().split('|').includes('NAME') === true && command.name() !== 'create',

@@ -57,55 +57,59 @@ const FILES = [
   ['/var/lib/dmiod', 'State directory, which contains the device records and the event log.'],
 ] as const;
 
-export function manualOf(program: Command): string {
+export function renderManPage(program: Command): string {
   const lines = [
     `.TH DMIO 1 "" "dmiod ${VERSION}" "User Commands"`,
     '.SH NAME',
-    `dmio \\- ${escaped(program.summary())}`,
+    `dmio \\- ${escapeRoff(program.summary())}`,
     '.SH SYNOPSIS',
     '.B dmio',
     '[\\fIOPTIONS\\fR] \\fICOMMAND\\fR ...',
     '.SH DESCRIPTION',
     paragraphs(DESCRIPTION),
     '.SH EXAMPLES',
-    ...EXAMPLES.flatMap(([what, line]) => ['.TP', escaped(what), `.B ${escaped(line)}`]),
+    ...EXAMPLES.flatMap(([description, line]) => [
+      '.TP',
+      escapeRoff(description),
+      `.B ${escapeRoff(line)}`,
+    ]),
     '.SH OPTIONS',
-    ...optionsOf(program),
+    ...renderOptions(program),
     '.SH COMMANDS',
-    ...commandsOf(program, 'dmio'),
+    ...renderCommands(program, 'dmio'),
     '.SH EXIT STATUS',
     ...EXIT_STATUSES.flatMap(([status, meaning]) => entry(status, meaning)),
     '.SH ENVIRONMENT',
-    ...ENVIRONMENT.flatMap(([name, what]) => entry(name, what)),
+    ...ENVIRONMENT.flatMap(([name, description]) => entry(name, description)),
     '.SH FILES',
-    ...FILES.flatMap(([path, what]) => ['.TP', `.I ${path}`, escaped(what)]),
+    ...FILES.flatMap(([path, description]) => ['.TP', `.I ${path}`, escapeRoff(description)]),
     '.SH SEE ALSO',
     'dmiod(8), dmiod.toml(5), nbd\\-client(8)',
   ];
   return `${lines.join('\n')}\n`;
 }
 
-function commandsOf(command: Command, path: string): readonly string[] {
+function renderCommands(command: Command, path: string): readonly string[] {
   const help = command.createHelp();
   return help
     .visibleCommands(command)
-    .filter((one) => one.name() !== 'help')
-    .flatMap((one) => {
-      const name = `${path} ${one.name()}`;
-      if (one.commands.length > 0) return commandsOf(one, name);
-      const usage = one.usage().replace(/^\[options\] ?/, '');
+    .filter((subcommand) => subcommand.name() !== 'help')
+    .flatMap((subcommand) => {
+      const name = `${path} ${subcommand.name()}`;
+      if (subcommand.commands.length > 0) return renderCommands(subcommand, name);
+      const usage = subcommand.usage().replace(/^\[options\] ?/, '');
       return [
-        `.SS "${escaped(`${name} ${usage}`.trim())}"`,
-        paragraphs(one.description()),
-        ...one.registeredArguments.flatMap((argument) =>
+        `.SS "${escapeRoff(`${name} ${usage}`.trim())}"`,
+        paragraphs(subcommand.description()),
+        ...subcommand.registeredArguments.flatMap((argument) =>
           entry(argument.name(), help.argumentDescription(argument)),
         ),
-        ...optionsOf(one),
+        ...renderOptions(subcommand),
       ];
     });
 }
 
-function optionsOf(command: Command): readonly string[] {
+function renderOptions(command: Command): readonly string[] {
   const help = command.createHelp();
   return help
     .visibleOptions(command)
@@ -114,15 +118,15 @@ function optionsOf(command: Command): readonly string[] {
 }
 
 function entry(term: string, text: string): readonly string[] {
-  return ['.TP', `.B ${escaped(term)}`, escaped(text)];
+  return ['.TP', `.B ${escapeRoff(term)}`, escapeRoff(text)];
 }
 
 function paragraphs(text: string): string {
-  return text.split('\n\n').map(escaped).join('\n.PP\n');
+  return text.split('\n\n').map(escapeRoff).join('\n.PP\n');
 }
 
 /** roff: a backslash and a hyphen are escaped, a line must not begin like a request. */
-function escaped(text: string): string {
+function escapeRoff(text: string): string {
   return text
     .replace(/\\/g, '\\e')
     .replace(/-/g, '\\-')

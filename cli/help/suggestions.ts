@@ -3,13 +3,13 @@ import { resolve } from 'node:path';
 import type { Command } from 'commander';
 import { CommanderError } from 'commander';
 import { ControlError, EXIT } from '../../core/control/error.ts';
-import { shellWord } from '../../core/control/shell-quote.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import { Context, exampleOf } from '../context.ts';
-import { safetyOf } from '../format/health.ts';
+import { CommandContext, getFirstExample } from '../context.ts';
+import { formatHealth } from '../format/health.ts';
 
 /** Words of mdadm, zpool and lvm, and ours in another order: all that fit, one after the other. */
-const MEANT: readonly (readonly [RegExp, string])[] = [
+const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/^--(?=[a-z])/, ''],
   [/^(leg )?(rm|delete|destroy|stop)\b/, '$1remove'],
   [/^(list|devices)\b/, 'ls'],
@@ -31,7 +31,7 @@ const MEANT: readonly (readonly [RegExp, string])[] = [
 ];
 
 /** Where an example says more than the complaint. */
-const WANT_EXAMPLE = new Set([
+const ERRORS_NEEDING_EXAMPLE = new Set([
   'commander.excessArguments',
   'commander.missingArgument',
   'commander.optionMissingArgument',
@@ -39,55 +39,67 @@ const WANT_EXAMPLE = new Set([
 ]);
 
 /** To be put behind the reason; empty: that says all. */
-export async function adviceOn(error: unknown, program: Command): Promise<string> {
+export async function suggestNextStep(error: unknown, program: Command): Promise<string> {
   const isUsage = error instanceof CommanderError;
   if (!isUsage && !(error instanceof ControlError)) return '';
   const exit = isUsage ? EXIT.USAGE : error.exit;
   const typed = program.args.join(' ').trim();
-  const meant = MEANT.reduce((line, [from, to]) => line.replace(from, to), typed).trim();
-  if (meant !== typed && (exit === EXIT.USAGE || exit === EXIT.NOT_FOUND)) {
-    return `. Did you mean: dmio ${meant}`;
+  const corrected = COMMAND_REWRITES.reduce(
+    (line, [from, to]) => line.replace(from, to),
+    typed,
+  ).trim();
+  if (corrected !== typed && (exit === EXIT.USAGE || exit === EXIT.NOT_FOUND)) {
+    return `. Did you mean: dmio ${corrected}`;
   }
   const refusal = isUsage ? undefined : error.refusal;
   // Forcing would keep the data on the source leg, so the way to start empty is to erase its signature.
   if (refusal?.code === 'leg-has-data' && refusal.isSource) {
-    return `. To erase the existing data instead, run: wipefs -a ${shellWord(refusal.leg)}`;
+    return `. To erase the existing data instead, run: wipefs -a ${shellQuote(refusal.leg)}`;
   }
-  if (!isUsage) return asThingsStand(error, program);
-  return WANT_EXAMPLE.has(error.code) ? `. Example: ${exampleOf(commandIn(program))}` : '';
+  if (!isUsage) return suggestFromStatus(error, program);
+  return ERRORS_NEEDING_EXAMPLE.has(error.code)
+    ? `. Example: ${getFirstExample(findSubcommand(program))}`
+    : '';
 }
 
-function commandIn(program: Command): Command {
+function findSubcommand(program: Command): Command {
   return program.args.reduce(
-    (command, word) => command.commands.find((one) => one.name() === word) ?? command,
+    (command, word) => command.commands.find((item) => item.name() === word) ?? command,
     program,
   );
 }
 
 /** Which devices and legs there are, and what is to be done first. */
-async function asThingsStand({ code, refusal }: ControlError, program: Command): Promise<string> {
+async function suggestFromStatus(
+  { code, refusal }: ControlError,
+  program: Command,
+): Promise<string> {
   const { args } = program;
   if (!['no-device', 'no-leg', 'busy', 'would-lose-data'].includes(code)) return '';
-  const devices = await new Context(program).call('status', {}).then(
+  const devices = await new CommandContext(program).call('status', {}).then(
     (report) => report.devices,
     () => [],
   );
   const paths = args.map((word) => resolve(word));
-  const isMeant = ({ legs }: DeviceStatus): boolean => legs.some(({ leg }) => paths.includes(leg));
+  const hasNamedLeg = ({ legs }: DeviceStatus): boolean =>
+    legs.some(({ leg }) => paths.includes(leg));
   const device = devices.find(({ name }) => args.includes(name));
-  const owner = devices.find(isMeant);
+  const owner = devices.find(hasNamedLeg);
   if (device === undefined) {
     if (owner !== undefined) return `. That path is a leg of device ${owner.name}`;
     if (code !== 'no-device') return '';
     return devices.length === 0
       ? '. There are no devices'
-      : `. Existing devices: ${listOf(devices, 'name')}`;
+      : `. Existing devices: ${joinField(devices, 'name')}`;
   }
-  if (refusal?.code === 'unknown-leg') return `. Its legs are: ${listOf(device.legs, 'leg')}`;
+  if (refusal?.code === 'unknown-leg') return `. Its legs are: ${joinField(device.legs, 'leg')}`;
   const isLoss = code === 'would-lose-data' && /^leg (fail|remove)/.test(args.join(' '));
-  return isLoss ? `. ${safetyOf(device)}` : '';
+  return isLoss ? `. ${formatHealth(device)}` : '';
 }
 
-function listOf<K extends string>(all: readonly Readonly<Record<K, string>>[], key: K): string {
-  return all.map((one) => one[key]).join(', ');
+function joinField<K extends string>(
+  items: readonly Readonly<Record<K, string>>[],
+  key: K,
+): string {
+  return items.map((item) => item[key]).join(', ');
 }

@@ -2,10 +2,10 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { ControlError } from '../../core/control/error.ts';
-import { classifyHealth, isSafe } from '../../core/control/redundancy.ts';
+import { classifyHealth, isRedundant } from '../../core/control/redundancy.ts';
 import type { DeviceReason, DeviceStatus, EventStatus } from '../../core/control/status.ts';
-import type { Context } from '../context.ts';
-import { safetyOf } from '../format/health.ts';
+import type { CommandContext } from '../context.ts';
+import { formatHealth } from '../format/health.ts';
 
 export interface Alert {
   /** An event's, or `degraded`, `failed`, `safe`: of the device as a whole. */
@@ -17,7 +17,7 @@ export interface Alert {
   readonly subject?: string;
 }
 
-const TOLD = new Set([
+const ALERT_EVENT_KINDS = new Set([
   'leg-failed',
   'leg-in-sync',
   'leg-slow',
@@ -33,8 +33,8 @@ const TOLD = new Set([
 const WAIT_MS = 60_000;
 const RETRY_MS = 1000;
 /** So long a restart may take. */
-const PATIENCE_MS = 60_000;
-const GONE =
+const DAEMON_DOWN_TIMEOUT_MS = 60_000;
+const DAEMON_DOWN_MESSAGE =
   'dmiod is not running, so client I/O hangs or fails. For details, run: systemctl status dmiod';
 
 /** Alerts of these kinds end with the health of their device, which says what to do. */
@@ -48,54 +48,54 @@ interface Condition {
 
 const NO_TROUBLE: Condition = { kind: 'safe', cause: null };
 
-type Daemon = Pick<Context, 'call'>;
+type DaemonClient = Pick<CommandContext, 'call'>;
 
 /**
  * What has come together is told together. Begins with what is wrong now. A daemon that restarts is waited for, and
  * has kept the events of the meantime.
  */
-export async function* alertsOf(
-  daemon: Daemon,
-  patienceMs = PATIENCE_MS,
+export async function* followAlerts(
+  daemon: DaemonClient,
+  timeoutMs = DAEMON_DOWN_TIMEOUT_MS,
 ): AsyncGenerator<readonly Alert[], never> {
-  const known = new Map<string, Condition>();
-  let { lastSeq: after } = yield* patiently(() => daemon.call('events', {}), patienceMs);
-  let news: readonly EventStatus[] = [];
+  const lastHealth = new Map<string, Condition>();
+  let { lastSeq: after } = yield* retryUntilReachable(() => daemon.call('events', {}), timeoutMs);
+  let newEvents: readonly EventStatus[] = [];
   for (;;) {
-    const { devices } = yield* patiently(() => daemon.call('status', {}), patienceMs);
-    const alerts = news
-      .filter(({ kind }) => TOLD.has(kind))
-      .map((event) => alertOf(event, devices));
+    const { devices } = yield* retryUntilReachable(() => daemon.call('status', {}), timeoutMs);
+    const alerts = newEvents
+      .filter(({ kind }) => ALERT_EVENT_KINDS.has(kind))
+      .map((event) => eventToAlert(event, devices));
     for (const device of devices) {
-      const before = known.get(device.name) ?? NO_TROUBLE;
+      const before = lastHealth.get(device.name) ?? NO_TROUBLE;
       const now = conditionOf(device) ?? before;
-      known.set(device.name, now);
+      lastHealth.set(device.name, now);
       if (!isDeepStrictEqual(now, before)) {
         const subject = `${device.name} is ${classifyHealth(device)}`;
         alerts.push({
           kind: now.kind,
           device: device.name,
           leg: null,
-          message: safetyOf(device),
+          message: formatHealth(device),
           subject,
         });
       }
     }
     if (alerts.length > 0) yield alerts;
-    const seen = after;
-    const next = () => daemon.call('events', { after: seen, waitMs: WAIT_MS });
-    const report = yield* patiently(next, patienceMs);
+    const lastSeenSeq = after;
+    const next = () => daemon.call('events', { after: lastSeenSeq, waitMs: WAIT_MS });
+    const report = yield* retryUntilReachable(next, timeoutMs);
     after = report.lastSeq;
-    news = report.events;
+    newEvents = report.events;
   }
 }
 
 /** Who hears that a leg has failed wants to know what to do. */
-function alertOf(event: EventStatus, devices: readonly DeviceStatus[]): Alert {
+function eventToAlert(event: EventStatus, devices: readonly DeviceStatus[]): Alert {
   const { kind, device, leg, message } = event;
   const status = devices.find(({ name }) => name === device);
   const subject = `${device}: ${message}`;
-  const health = WITH_HEALTH.has(kind) && status !== undefined ? `. ${safetyOf(status)}` : '';
+  const health = WITH_HEALTH.has(kind) && status !== undefined ? `. ${formatHealth(status)}` : '';
   return { kind, device, leg, message: subject + health, subject };
 }
 
@@ -104,12 +104,12 @@ function conditionOf(device: DeviceStatus): Condition | undefined {
   const { state, cause, legs } = device;
   if (state === 'resyncing') return undefined;
   if (state === 'failed') return { kind: 'failed', cause };
-  const isWell = state === 'in-sync' && (legs.length === 0 || isSafe(device));
-  return isWell && cause === null ? NO_TROUBLE : { kind: 'degraded', cause };
+  const isHealthy = state === 'in-sync' && (legs.length === 0 || isRedundant(device));
+  return isHealthy && cause === null ? NO_TROUBLE : { kind: 'degraded', cause };
 }
 
 /** Returns one mail for all alerts. The health of a device is left out if another alert already includes it. */
-export function mailOf(alerts: readonly Alert[], address: string, from: string): string {
+export function formatMail(alerts: readonly Alert[], address: string, prefix: string): string {
   const covered = new Set(
     alerts.filter(({ kind }) => WITH_HEALTH.has(kind)).map(({ device }) => device),
   );
@@ -119,27 +119,35 @@ export function mailOf(alerts: readonly Alert[], address: string, from: string):
     ...new Set(alerts.filter((alert) => !isRepeated(alert)).map(({ message }) => message)),
   ];
   const subject = alerts[0]?.subject ?? alerts[0]?.message ?? '';
-  return `To: ${address}\nSubject: ${from}${subject}\n\n${from}${lines.join('\n')}\n`;
+  return `To: ${address}\nSubject: ${prefix}${subject}\n\n${prefix}${lines.join('\n')}\n`;
 }
 
 /** Of a daemon that stays away somebody is told, too: nothing is served. */
-async function* patiently<T>(
-  ask: () => Promise<T>,
-  patienceMs: number,
+async function* retryUntilReachable<T>(
+  request: () => Promise<T>,
+  timeoutMs: number,
 ): AsyncGenerator<readonly Alert[], T> {
-  const of = { device: '', leg: null };
-  const since = performance.now();
-  let isTold = false;
+  const noDevice = { device: '', leg: null };
+  const startedMs = performance.now();
+  let hasAlerted = false;
   for (;;) {
     try {
-      const answer = await ask();
-      if (isTold) yield [{ ...of, kind: 'daemon-back', message: 'dmiod is running again.' }];
+      const answer = await request();
+      if (hasAlerted)
+        yield [{ ...noDevice, kind: 'daemon-back', message: 'dmiod is running again.' }];
       return answer;
     } catch (error) {
       if (!(error instanceof ControlError) || error.code !== 'unreachable') throw error;
-      if (!isTold && performance.now() - since >= patienceMs) {
-        isTold = true;
-        yield [{ ...of, kind: 'daemon-gone', message: GONE, subject: 'dmiod is not running' }];
+      if (!hasAlerted && performance.now() - startedMs >= timeoutMs) {
+        hasAlerted = true;
+        yield [
+          {
+            ...noDevice,
+            kind: 'daemon-gone',
+            message: DAEMON_DOWN_MESSAGE,
+            subject: 'dmiod is not running',
+          },
+        ];
       }
       await sleep(RETRY_MS);
     }

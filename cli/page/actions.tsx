@@ -1,8 +1,8 @@
 /** What can be done about a device. Each is a command of `dmio`, which is shown before it is run. */
 import { useEffect, useRef, useState } from 'preact/hooks';
-import { shellWord } from '../../core/control/shell-quote.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
-import { dmio } from './cockpit.ts';
+import { runDmio } from './cockpit.ts';
 
 /** What is asked before: a text, or a word that may be added to the command. */
 interface Field {
@@ -14,8 +14,8 @@ interface Field {
 interface Action {
   readonly title: string;
   /** What happens then. */
-  readonly explains: string;
-  readonly words: readonly string[];
+  readonly description: string;
+  readonly args: readonly string[];
   readonly fields?: readonly Field[];
 }
 
@@ -23,62 +23,62 @@ const CREATE = { label: 'Create the file if it does not exist', option: '--creat
 const FORCE = { label: 'Overwrite existing data on the leg', option: '--force' };
 const NEW_LEG = { label: 'File, block device or NBD URI', example: '/dev/sdc' };
 
-export function actionsOfDevice({ name, attached }: DeviceStatus): readonly Action[] {
+export function getDeviceActions({ name, attached }: DeviceStatus): readonly Action[] {
   return [
     {
       title: 'Add a leg',
-      explains: 'A full resync copies the data to the new leg. The mirror stays online.',
-      words: ['leg', 'add', name],
+      description: 'A full resync copies the data to the new leg. The mirror stays online.',
+      args: ['leg', 'add', name],
       fields: [NEW_LEG, CREATE, FORCE],
     },
     {
       title: 'Scrub',
-      explains:
+      description:
         'Reads and compares all in-sync legs. Client I/O has priority, so a scrub can take hours.',
-      words: ['scrub', name, '--background'],
+      args: ['scrub', name, '--background'],
       fields: [{ label: 'Repair mismatches', option: '--repair' }],
     },
     {
       title: 'Grow',
-      explains:
+      description:
         'Grows the device into unused space on its legs. Then grow the filesystem with resize2fs or xfs_growfs.',
-      words: ['resize', name],
+      args: ['resize', name],
       fields: [{ label: 'New size (leave empty for the maximum)', example: '+10G' }],
     },
     attached.length === 0
       ? {
           title: 'Attach',
-          explains:
+          description:
             'Makes the device available on this host as /dev/nbdN. It stays attached when dmiod restarts.',
-          words: ['attach', name],
+          args: ['attach', name],
         }
       : {
           title: 'Detach',
-          explains: `Disconnects ${attached.join(', ')}. Unmount any filesystems first.`,
-          words: ['detach', name],
+          description: `Disconnects ${attached.join(', ')}. Unmount any filesystems first.`,
+          args: ['detach', name],
         },
   ];
 }
 
-export function actionsOfLeg(device: string, { leg, state }: LegStatus): readonly Action[] {
-  const isIn = state === 'in-sync' || state === 'resyncing';
+export function getLegActions(device: string, { leg, state }: LegStatus): readonly Action[] {
+  const isActive = state === 'in-sync' || state === 'resyncing';
   return [
     {
       title: 'Replace',
-      explains: `Resyncs the new leg and then removes ${leg} from the mirror.`,
-      words: ['leg', 'replace', device, leg],
+      description: `Resyncs the new leg and then removes ${leg} from the mirror.`,
+      args: ['leg', 'replace', device, leg],
       fields: [NEW_LEG, CREATE, FORCE],
     },
-    isIn
+    isActive
       ? {
           title: 'Mark as failed',
-          explains: `The mirror stops reading from and writing to ${leg} until you re-add the leg.`,
-          words: ['leg', 'fail', device, leg],
+          description: `The mirror stops reading from and writing to ${leg} until you re-add the leg.`,
+          args: ['leg', 'fail', device, leg],
         }
       : {
           title: 'Re-add',
-          explains: `Returns ${leg} to the mirror and resyncs the regions that are out of sync.`,
-          words: ['leg', 're-add', device, leg],
+          description: `Returns ${leg} to the mirror and resyncs the regions that are out of sync.`,
+          args: ['leg', 're-add', device, leg],
           fields: [CREATE, FORCE],
         },
   ];
@@ -87,45 +87,45 @@ export function actionsOfLeg(device: string, { leg, state }: LegStatus): readonl
 interface ActionsProps {
   readonly actions: readonly Action[];
   /** What they are done to, for who hears the page. */
-  readonly what: string;
+  readonly subject: string;
 }
 
-export function Actions({ actions, what }: ActionsProps) {
-  const [chosen, choose] = useState<Action | null>(null);
+export function Actions({ actions, subject }: ActionsProps) {
+  const [selected, setSelected] = useState<Action | null>(null);
   return (
     <span class="actions">
       {actions.map((action) => (
         <button
           key={action.title}
           type="button"
-          aria-label={`${action.title}: ${what}`}
-          onClick={() => choose(action)}
+          aria-label={`${action.title}: ${subject}`}
+          onClick={() => setSelected(action)}
         >
           {action.title}
         </button>
       ))}
-      {chosen !== null && <Ask action={chosen} close={() => choose(null)} />}
+      {selected !== null && <ActionDialog action={selected} close={() => setSelected(null)} />}
     </span>
   );
 }
 
-function Ask({ action, close }: { readonly action: Action; readonly close: () => void }) {
-  const { title, explains, fields = [] } = action;
+function ActionDialog({ action, close }: { readonly action: Action; readonly close: () => void }) {
+  const { title, description, fields = [] } = action;
   const dialog = useRef<HTMLDialogElement>(null);
   const [answers, setAnswers] = useState<Readonly<Record<string, string>>>({});
-  const [said, setSaid] = useState<string | null>(null);
+  const [errorMessage, setErrorMessage] = useState<string | null>(null);
   const [isRunning, setRunning] = useState(false);
   useEffect(() => dialog.current?.showModal(), []);
   const answered = fields.map(({ label }) => answers[label] ?? '');
-  const words = [...action.words, ...answered.filter((answer) => answer !== '')];
+  const args = [...action.args, ...answered.filter((answer) => answer !== '')];
   const run = async (): Promise<void> => {
     setRunning(true);
-    setSaid(null);
+    setErrorMessage(null);
     try {
-      await dmio(words);
+      await runDmio(args);
       close();
     } catch (error) {
-      setSaid(error instanceof Error ? error.message : String(error));
+      setErrorMessage(error instanceof Error ? error.message : String(error));
       setRunning(false);
     }
   };
@@ -138,19 +138,19 @@ function Ask({ action, close }: { readonly action: Action; readonly close: () =>
         }}
       >
         <h3 id="title">{title}</h3>
-        <p>{explains}</p>
+        <p>{description}</p>
         {fields.map((field) => (
-          <Asked
+          <FieldInput
             key={field.label}
             field={field}
-            answer={(text) => setAnswers((before) => ({ ...before, [field.label]: text }))}
+            onChange={(text) => setAnswers((before) => ({ ...before, [field.label]: text }))}
           />
         ))}
         <p>
-          <code>{['dmio', ...words.map(shellWord)].join(' ')}</code>
+          <code>{['dmio', ...args.map(shellQuote)].join(' ')}</code>
         </p>
         <p role="alert" class="trouble">
-          {said}
+          {errorMessage}
         </p>
         <button type="submit" class="go" disabled={isRunning}>
           {title}
@@ -163,17 +163,20 @@ function Ask({ action, close }: { readonly action: Action; readonly close: () =>
   );
 }
 
-interface AskedProps {
+interface FieldInputProps {
   readonly field: Field;
-  readonly answer: (text: string) => void;
+  readonly onChange: (text: string) => void;
 }
 
-function Asked({ field: { label, example, option }, answer }: AskedProps) {
+function FieldInput({ field: { label, example, option }, onChange }: FieldInputProps) {
   if (option === undefined) {
     return (
       <label>
         {label}
-        <input placeholder={example} onInput={({ currentTarget }) => answer(currentTarget.value)} />
+        <input
+          placeholder={example}
+          onInput={({ currentTarget }) => onChange(currentTarget.value)}
+        />
       </label>
     );
   }
@@ -181,7 +184,7 @@ function Asked({ field: { label, example, option }, answer }: AskedProps) {
     <label class="check">
       <input
         type="checkbox"
-        onChange={({ currentTarget }) => answer(currentTarget.checked ? option : '')}
+        onChange={({ currentTarget }) => onChange(currentTarget.checked ? option : '')}
       />
       {label}
     </label>

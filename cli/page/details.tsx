@@ -1,6 +1,6 @@
 /** What an open device shows besides: what can be done, the last hour, the map of its regions, its events. */
 import type { DeviceDetails, DeviceStatus, EventStatus } from '../../core/control/status.ts';
-import { Actions, actionsOfDevice } from './actions.tsx';
+import { Actions, getDeviceActions } from './actions.tsx';
 import { Charts } from './chart.tsx';
 import { RegionMap } from './map.tsx';
 
@@ -13,7 +13,7 @@ export function Details({ device, details }: DetailsProps) {
   const { map = null, history = null, events = [] } = details ?? {};
   return (
     <div class="details">
-      <Actions actions={actionsOfDevice(device)} what={device.name} />
+      <Actions actions={getDeviceActions(device)} subject={device.name} />
       {map !== null && <RegionMap map={map} />}
       {history !== null && <Charts history={history} />}
       {events.length > 0 && <Events events={events.toReversed()} />}

@@ -8,10 +8,10 @@ import type {
   LegStatus,
   ResyncStatus,
 } from '../../core/control/status.ts';
-import { timeText } from '../format/stats.ts';
-import { safetyOf } from '../format/health.ts';
-import { byNumber, progressParts } from '../format/text.ts';
-import { Actions, actionsOfLeg } from './actions.tsx';
+import { formatLatency } from '../format/stats.ts';
+import { formatHealth } from '../format/health.ts';
+import { sortByIndex, formatProgressParts } from '../format/text.ts';
+import { Actions, getLegActions } from './actions.tsx';
 import { Details } from './details.tsx';
 
 interface DeviceProps {
@@ -20,12 +20,12 @@ interface DeviceProps {
   /** Null: it is not open, or they have not come yet. */
   readonly details: DeviceDetails | null;
   /** What there is to say of it stands at the top of the page already. */
-  readonly isSaid: boolean;
+  readonly isHealthShownAbove: boolean;
 }
 
-export const Device = memo(DrawnDevice);
+export const Device = memo(DeviceSection);
 
-function DrawnDevice({ device, isOpen, details, isSaid }: DeviceProps) {
+function DeviceSection({ device, isOpen, details, isHealthShownAbove }: DeviceProps) {
   const { name, state, sizeBytes, legs, resync } = device;
   const address = `#/${encodeURIComponent(name)}`;
   return (
@@ -40,11 +40,11 @@ function DrawnDevice({ device, isOpen, details, isSaid }: DeviceProps) {
         {sizeBytes !== null && <span>{formatBytes(sizeBytes)}</span>}
         {resync !== null && <Progress of={resync} />}
       </header>
-      {isOpen && !isSaid && <p>{safetyOf(device)}</p>}
+      {isOpen && !isHealthShownAbove && <p>{formatHealth(device)}</p>}
       <ul class="legs">
-        {byNumber(legs).map((leg) => (
+        {sortByIndex(legs).map((leg) => (
           <Leg key={leg.index} leg={leg}>
-            {isOpen && <Actions actions={actionsOfLeg(name, leg)} what={leg.leg} />}
+            {isOpen && <Actions actions={getLegActions(name, leg)} subject={leg.leg} />}
           </Leg>
         ))}
       </ul>
@@ -60,9 +60,9 @@ interface LegProps {
 
 function Leg({ leg, children }: LegProps) {
   const { index, state, readLatencyUs, outOfSyncBytes, reason, note, replaces } = leg;
-  const facts = [
+  const details = [
     replaces === null ? null : `replaces ${replaces}`,
-    readLatencyUs === null ? null : `read latency ${timeText(readLatencyUs)}`,
+    readLatencyUs === null ? null : `read latency ${formatLatency(readLatencyUs)}`,
     outOfSyncBytes === null || outOfSyncBytes === 0
       ? null
       : `${formatBytes(outOfSyncBytes)} out of sync`,
@@ -75,7 +75,7 @@ function Leg({ leg, children }: LegProps) {
         <span class={`state ${state}`}>{state}</span> <span class="path">{leg.leg}</span>{' '}
         <span class="facts">
           {`leg ${index}`}
-          {facts.filter((fact) => fact !== null).map((fact) => `, ${fact}`)}
+          {details.filter((fact) => fact !== null).map((fact) => `, ${fact}`)}
         </span>
       </div>
       {children}
@@ -89,11 +89,11 @@ interface ProgressProps {
 
 function Progress({ of }: ProgressProps) {
   // The bar of the text is for terminals.
-  const [, ...parts] = progressParts(of);
-  const words = [...parts, ...(of.paused ? ['paused'] : [])].join('  ');
+  const [, ...parts] = formatProgressParts(of);
+  const label = [...parts, ...(of.paused ? ['paused'] : [])].join('  ');
   return (
     <span class="progress">
-      <progress max={of.totalBytes} value={of.doneBytes} aria-label="resync" /> {words}
+      <progress max={of.totalBytes} value={of.doneBytes} aria-label="resync" /> {label}
     </span>
   );
 }

@@ -12,14 +12,21 @@ const KINDS: readonly (readonly [letter: string, kind: string, words: string])[]
 export function RegionMap({ map }: { readonly map: string }) {
   const columns = Math.ceil(map.length / ROWS);
   const found = KINDS.map(([letter, kind, words]) => {
-    return { kind, words, path: pathOf(map, letter, columns), count: map.split(letter).length - 1 };
+    return {
+      kind,
+      words,
+      path: buildSvgPath(map, letter, columns),
+      count: map.split(letter).length - 1,
+    };
   }).filter(({ count }) => count > 0);
-  const says = found.map(({ words, count }) => `${share(count, map.length)} ${words}`).join(', ');
+  const summary = found
+    .map(({ words, count }) => `${formatPercent(count, map.length)} ${words}`)
+    .join(', ');
   return (
     <figure>
       <svg
         role="img"
-        aria-label={`Regions: ${says}`}
+        aria-label={`Regions: ${summary}`}
         class="map"
         data-map={map}
         viewBox={`0 0 ${columns} ${Math.ceil(map.length / columns)}`}
@@ -32,7 +39,7 @@ export function RegionMap({ map }: { readonly map: string }) {
       <figcaption>
         {found.map(({ kind, words, count }) => (
           <span key={kind}>
-            <i class={kind} /> {share(count, map.length)} {words}
+            <i class={kind} /> {formatPercent(count, map.length)} {words}
           </span>
         ))}
       </figcaption>
@@ -41,7 +48,7 @@ export function RegionMap({ map }: { readonly map: string }) {
 }
 
 /** All cells of a letter, row by row, with a gap between them. */
-function pathOf(map: string, letter: string, columns: number): string {
+function buildSvgPath(map: string, letter: string, columns: number): string {
   let path = '';
   for (let i = map.indexOf(letter); i >= 0; i = map.indexOf(letter, i + 1)) {
     path += `M${i % columns} ${Math.floor(i / columns)}h.9v.85h-.9z`;
@@ -49,7 +56,7 @@ function pathOf(map: string, letter: string, columns: number): string {
   return path;
 }
 
-function share(count: number, total: number): string {
+function formatPercent(count: number, total: number): string {
   const percent = (100 * count) / total;
   return percent > 0 && percent < 1 ? '<1 %' : `${Math.round(percent)} %`;
 }

@@ -1,6 +1,6 @@
-const EVERY_MS = 1000;
+const POLL_INTERVAL_MS = 1000;
 /** A page repeats its wish whenever it hears news. One that is closed or hidden does not. */
-const WISH_MS = 3 * EVERY_MS;
+const SUBSCRIPTION_TTL_MS = 3 * POLL_INTERVAL_MS;
 
 type Message = { readonly news: string } | { readonly wish: string };
 
@@ -10,69 +10,72 @@ type Message = { readonly news: string } | { readonly wish: string };
  */
 export class SharedPoll<T> {
   /** What this page wants asked besides. */
-  wish: string | null = null;
+  subscription: string | null = null;
   private readonly name: string;
-  private readonly ask: (wishes: string[]) => Promise<T>;
-  private readonly others: BroadcastChannel;
+  private readonly fetchUpdate: (subscriptions: string[]) => Promise<T>;
+  private readonly channel: BroadcastChannel;
   /** Of the other pages: when each was last heard. */
-  private readonly wishedMs = new Map<string, number>();
-  private show: (news: T) => void = () => undefined;
+  private readonly subscriptionSeenMs = new Map<string, number>();
+  private onUpdate: (news: T) => void = () => undefined;
   /** As text: most polls find nothing new, and then nothing is read or drawn. */
-  private shown = '';
-  private isInLine = false;
+  private lastUpdateJson = '';
+  private isCandidate = false;
 
   /** `ask` is given the wishes of all pages, and does not throw. */
-  constructor(name: string, ask: (wishes: string[]) => Promise<T>) {
+  constructor(name: string, fetchUpdate: (subscriptions: string[]) => Promise<T>) {
     this.name = name;
-    this.ask = ask;
-    this.others = new BroadcastChannel(name);
+    this.fetchUpdate = fetchUpdate;
+    this.channel = new BroadcastChannel(name);
   }
 
-  start(show: (news: T) => void): void {
-    this.show = show;
-    this.others.addEventListener('message', ({ data }: MessageEvent<Message>) => {
-      if ('wish' in data) this.wishedMs.set(data.wish, performance.now());
-      else this.hear(data.news);
+  start(onUpdate: (news: T) => void): void {
+    this.onUpdate = onUpdate;
+    this.channel.addEventListener('message', ({ data }: MessageEvent<Message>) => {
+      if ('wish' in data) this.subscriptionSeenMs.set(data.wish, performance.now());
+      else this.receiveUpdate(data.news);
     });
-    document.addEventListener('visibilitychange', () => void this.getInLine());
-    void this.getInLine();
+    document.addEventListener('visibilitychange', () => void this.runForLeader());
+    void this.runForLeader();
   }
 
   /** For the next poll, and all after it. */
-  wishFor(wish: string | null): void {
-    this.wish = wish;
-    if (wish !== null && !document.hidden) this.others.postMessage({ wish } satisfies Message);
+  subscribe(subscription: string | null): void {
+    this.subscription = subscription;
+    if (subscription !== null && !document.hidden)
+      this.channel.postMessage({ wish: subscription } satisfies Message);
   }
 
-  private hear(news: string): void {
-    if (news !== this.shown) this.show(JSON.parse(news) as T);
-    this.shown = news;
-    this.wishFor(this.wish);
+  private receiveUpdate(news: string): void {
+    if (news !== this.lastUpdateJson) this.onUpdate(JSON.parse(news) as T);
+    this.lastUpdateJson = news;
+    this.subscribe(this.subscription);
   }
 
-  private async getInLine(): Promise<void> {
-    if (document.hidden || this.isInLine) return;
-    this.isInLine = true;
+  private async runForLeader(): Promise<void> {
+    if (document.hidden || this.isCandidate) return;
+    this.isCandidate = true;
     // Browsers have no locks for pages that came without TLS from another machine.
     const { locks } = navigator as { locks?: LockManager };
-    await (locks?.request(this.name, () => this.askWhileSeen()) ?? this.askWhileSeen());
-    this.isInLine = false;
-    void this.getInLine();
+    await (locks?.request(this.name, () => this.pollWhileVisible()) ?? this.pollWhileVisible());
+    this.isCandidate = false;
+    void this.runForLeader();
   }
 
-  private async askWhileSeen(): Promise<void> {
+  private async pollWhileVisible(): Promise<void> {
     while (!document.hidden) {
-      const news = JSON.stringify(await this.ask(this.wishes()));
-      this.others.postMessage({ news } satisfies Message);
-      this.hear(news);
-      await new Promise((done) => setTimeout(done, EVERY_MS));
+      const news = JSON.stringify(await this.fetchUpdate(this.listSubscriptions()));
+      this.channel.postMessage({ news } satisfies Message);
+      this.receiveUpdate(news);
+      await new Promise((done) => setTimeout(done, POLL_INTERVAL_MS));
     }
   }
 
-  private wishes(): string[] {
-    const heard = [...this.wishedMs].filter(([, atMs]) => performance.now() - atMs < WISH_MS);
-    const wishes = new Set(heard.map(([wish]) => wish));
-    if (this.wish !== null) wishes.add(this.wish);
-    return [...wishes].sort();
+  private listSubscriptions(): string[] {
+    const recent = [...this.subscriptionSeenMs].filter(
+      ([, atMs]) => performance.now() - atMs < SUBSCRIPTION_TTL_MS,
+    );
+    const subscriptions = new Set(recent.map(([subscription]) => subscription));
+    if (this.subscription !== null) subscriptions.add(this.subscription);
+    return [...subscriptions].sort();
   }
 }

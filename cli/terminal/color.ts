@@ -5,7 +5,7 @@
 import { styleText } from 'node:util';
 import type { Line } from '../format/text.ts';
 
-export function coloured(lines: readonly Line[]): readonly string[] {
+export function colorize(lines: readonly Line[]): readonly string[] {
   return lines.map((line) => {
     if (typeof line === 'string') return line;
     const { text, start, end, color } = line;

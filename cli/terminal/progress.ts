@@ -1,37 +1,40 @@
 /** How far the copies of a device are, in one line on stderr of a terminal; elsewhere not a word. */
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
-import type { Connection } from '../client/connection.ts';
-import type { Context } from '../context.ts';
+import type { ControlConnection } from '../client/connection.ts';
+import type { CommandContext } from '../context.ts';
 import { isTerminal, ProgressLine } from './screen.ts';
-import { progressText } from '../format/text.ts';
+import { formatProgress } from '../format/text.ts';
 
-const LOOK_EVERY_MS = 250;
+const POLL_INTERVAL_MS = 250;
 
 /** Nobody is shown anything where a program reads, or a file is written. */
-export function isShown({ isJson }: Context): boolean {
+export function shouldShowProgress({ isJson }: CommandContext): boolean {
   return isTerminal(process.stderr) && !isJson;
 }
 
 /** A command that takes its time. */
-export async function callShown<C extends CommandName>(
-  context: Context,
+export async function callWithProgress<C extends CommandName>(
+  context: CommandContext,
   command: C,
   args: CommandArgs<C> & { readonly name: string },
 ): Promise<CommandResults[C]> {
-  if (!isShown(context)) return context.call(command, args);
-  const daemon = context.open();
+  if (!shouldShowProgress(context)) return context.call(command, args);
+  const daemon = context.connect();
   const answer = daemon.call(command, args);
-  let isOver = false;
-  const over = answer.then(
-    () => (isOver = true),
-    () => (isOver = true),
+  let isSettled = false;
+  const settled = answer.then(
+    () => (isSettled = true),
+    () => (isSettled = true),
   );
   const line = new ProgressLine();
   try {
     // A pause first: what is over at once needs no bar.
-    while (!isOver) {
-      await Promise.race([over, pause().then(() => showCopies(daemon, args.name, line))]);
+    while (!isSettled) {
+      await Promise.race([
+        settled,
+        waitForNextPoll().then(() => showResyncProgress(daemon, args.name, line)),
+      ]);
     }
     return await answer;
   } finally {
@@ -41,30 +44,37 @@ export async function callShown<C extends CommandName>(
 }
 
 /** Until nothing is copied any more. What was asked is done, so Ctrl-C is no failure: `&&` goes on. */
-export async function showUntilCopied(context: Context, name: string): Promise<void> {
-  if (!isShown(context)) return;
-  const daemon = context.open();
+export async function showProgressUntilSynced(
+  context: CommandContext,
+  name: string,
+): Promise<void> {
+  if (!shouldShowProgress(context)) return;
+  const daemon = context.connect();
   process.once('SIGINT', () => process.exit());
   const line = new ProgressLine();
   try {
-    while (await showCopies(daemon, name, line)) await pause();
+    while (await showResyncProgress(daemon, name, line)) await waitForNextPoll();
   } finally {
     line.close();
     daemon.close();
   }
 }
 
-const pause = (): Promise<void> => sleep(LOOK_EVERY_MS, undefined, { ref: false });
+const waitForNextPoll = (): Promise<void> => sleep(POLL_INTERVAL_MS, undefined, { ref: false });
 
 /** False: there are none, they are paused, or nobody knows. */
-async function showCopies(daemon: Connection, name: string, line: ProgressLine): Promise<boolean> {
+async function showResyncProgress(
+  daemon: ControlConnection,
+  name: string,
+  line: ProgressLine,
+): Promise<boolean> {
   const report = await daemon.call('status', { name }).catch(() => null);
   const device = report?.devices[0];
   if (device === undefined) return false;
   const { state, resync } = device;
-  const words = `${name}: ${state}  `;
+  const prefix = `${name}: ${state}  `;
   line.show((columns) =>
-    resync === null ? words : words + progressText(resync, columns - words.length),
+    resync === null ? prefix : prefix + formatProgress(resync, columns - prefix.length),
   );
   // One that has just begun has not said yet how far it is.
   return resync === null ? state === 'resyncing' : !resync.paused;

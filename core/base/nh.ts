@@ -4,7 +4,7 @@
 export const NH_BYTES = 4096;
 
 /** nh.wat, compiled. After a change test/unit/core/nh.test.ts prints it anew. */
-export const CODE =
+export const NH_WASM_HEX =
   '0061736d0100000001070160027f7f017f020d01016d066d656d6f7279020001030201000707010373756d00000a' +
   'c70101c40103017f047b017e03402000fd0004002002fd000400fdae0121032000fd0004102002fd000410fdae01' +
   '2104200520032004fdde01fdce012105200620032004fddf01fdce012106200041206a2100200241206a21022002' +
@@ -16,48 +16,51 @@ export const CODE =
 declare const WebAssembly: {
   Memory: new (limits: { initial: number; maximum: number }) => { readonly buffer: ArrayBuffer };
   Module: new (code: Uint8Array) => object;
-  Instance: new (module: object, imports: object) => { readonly exports: { readonly sum: Sum } };
+  Instance: new (
+    module: object,
+    imports: object,
+  ) => { readonly exports: { readonly sum: HashFunction } };
 };
 
 const WASM_PAGE_BYTES = 65536;
 /** In the memory of a summer: its keys, room for a block that lies elsewhere, and the memory it was made for. */
-const ROOM_AT = NH_BYTES;
-const FREE_AT = WASM_PAGE_BYTES;
+const SCRATCH_OFFSET = NH_BYTES;
+const DATA_OFFSET = WASM_PAGE_BYTES;
 
-type Sum = (at: number, block: number) => number;
+type HashFunction = (at: number, block: number) => number;
 
-interface Summer {
-  readonly sum: Sum;
+interface Hasher {
+  readonly sum: HashFunction;
   readonly memory: Uint8Array;
 }
 
 /** By what it was made for. */
-const summers = new WeakMap<ArrayBufferLike, Summer>();
+const hashers = new WeakMap<ArrayBufferLike, Hasher>();
 let module: object | null = null;
-let spare: Summer | null = null;
+let fallbackHasher: Hasher | null = null;
 
 /** Zeroed memory that begins at a page. Blocks in it are summed where they lie; others are copied first. */
-export function summableMemory(lengthBytes: number): Uint8Array {
-  return makeSummer(lengthBytes).memory.subarray(FREE_AT, FREE_AT + lengthBytes);
+export function allocateHashableMemory(lengthBytes: number): Uint8Array {
+  return createHasher(lengthBytes).memory.subarray(DATA_OFFSET, DATA_OFFSET + lengthBytes);
 }
 
-function makeSummer(lengthBytes: number): Summer {
-  const pages = Math.ceil((FREE_AT + lengthBytes) / WASM_PAGE_BYTES);
+function createHasher(lengthBytes: number): Hasher {
+  const pages = Math.ceil((DATA_OFFSET + lengthBytes) / WASM_PAGE_BYTES);
   const memory = new WebAssembly.Memory({ initial: pages, maximum: pages });
-  new Uint32Array(memory.buffer, 0, NH_BYTES / 4).forEach((_, i, keys) => (keys[i] = keyOf(i)));
+  new Uint32Array(memory.buffer, 0, NH_BYTES / 4).forEach((_, i, keys) => (keys[i] = deriveKey(i)));
   module ??= new WebAssembly.Module(
-    Uint8Array.from({ length: CODE.length / 2 }, (_, i) =>
-      parseInt(CODE.slice(2 * i, 2 * i + 2), 16),
+    Uint8Array.from({ length: NH_WASM_HEX.length / 2 }, (_, i) =>
+      parseInt(NH_WASM_HEX.slice(2 * i, 2 * i + 2), 16),
     ),
   );
   const { sum } = new WebAssembly.Instance(module, { m: { memory } }).exports;
-  const summer = { sum, memory: new Uint8Array(memory.buffer) };
-  summers.set(memory.buffer, summer);
-  return summer;
+  const hasher = { sum, memory: new Uint8Array(memory.buffer) };
+  hashers.set(memory.buffer, hasher);
+  return hasher;
 }
 
 /** As good as drawn by lot: what MurmurHash3 ends with, of 1, 2, 3... */
-function keyOf(i: number): number {
+function deriveKey(i: number): number {
   let key = i + 1;
   key = Math.imul(key ^ (key >>> 16), 0x85ebca6b);
   key = Math.imul(key ^ (key >>> 13), 0xc2b2ae35);
@@ -65,25 +68,25 @@ function keyOf(i: number): number {
 }
 
 /** The page that was asked for last: nearly always that of all payload. */
-let page: Uint8Array | null = null;
-let summer: Summer | null = null;
+let cachedBuffer: Uint8Array | null = null;
+let hasher: Hasher | null = null;
 /** Where it begins in the memory of `summer`; -1: it lies elsewhere. */
-let pageAt = -1;
+let cachedBufferOffset = -1;
 
 /**
  * Of the 4096 bytes that begin `at` in `bytes`, as block number `block` (modulo 2^32). Each number gives another sum:
  * what went astray is seen. 1: all are zero, in any block. 0 never. Two contents have the same sum once in 2^32.
  */
-export function sumOfBlock(bytes: Uint8Array, at: number, block: number): number {
-  if (bytes !== page || summer === null) summer = turnTo(bytes);
-  if (pageAt >= 0) return summer.sum(pageAt + at, block) >>> 0;
-  summer.memory.set(bytes.subarray(at, at + NH_BYTES), ROOM_AT);
-  return summer.sum(ROOM_AT, block) >>> 0;
+export function computeBlockChecksum(bytes: Uint8Array, at: number, block: number): number {
+  if (bytes !== cachedBuffer || hasher === null) hasher = selectHasher(bytes);
+  if (cachedBufferOffset >= 0) return hasher.sum(cachedBufferOffset + at, block) >>> 0;
+  hasher.memory.set(bytes.subarray(at, at + NH_BYTES), SCRATCH_OFFSET);
+  return hasher.sum(SCRATCH_OFFSET, block) >>> 0;
 }
 
-function turnTo(bytes: Uint8Array): Summer {
-  const own = summers.get(bytes.buffer);
-  page = bytes;
-  pageAt = own === undefined ? -1 : bytes.byteOffset;
-  return own ?? (spare ??= makeSummer(0));
+function selectHasher(bytes: Uint8Array): Hasher {
+  const own = hashers.get(bytes.buffer);
+  cachedBuffer = bytes;
+  cachedBufferOffset = own === undefined ? -1 : bytes.byteOffset;
+  return own ?? (fallbackHasher ??= createHasher(0));
 }

@@ -6,47 +6,47 @@ import { assert } from './assert.ts';
  */
 export class Pool<T> {
   private readonly free: T[] = [];
-  private readonly make: () => T;
+  private readonly factory: () => T;
   private readonly limit: number;
-  private made = 0;
+  private createdCount = 0;
 
-  constructor(reserve: number, limit: number, make: () => T) {
+  constructor(reserve: number, limit: number, factory: () => T) {
     assert(Number.isInteger(reserve) && reserve >= 1, 'pool reserve below 1');
     assert(limit >= reserve, 'pool limit below its reserve');
-    this.make = make;
+    this.factory = factory;
     this.limit = limit;
-    while (this.made < reserve) {
-      this.free.push(make());
-      this.made += 1;
+    while (this.createdCount < reserve) {
+      this.free.push(factory());
+      this.createdCount += 1;
     }
   }
 
   /** Records handed out and not yet returned. */
   get inUse(): number {
-    return this.made - this.free.length;
+    return this.createdCount - this.free.length;
   }
 
   get isEmpty(): boolean {
-    return this.free.length === 0 && this.made >= this.limit;
+    return this.free.length === 0 && this.createdCount >= this.limit;
   }
 
   /** A record, or undefined when all `limit` are in use. Its fields are as the last user left them. */
   get(): T | undefined {
     const item = this.free.pop();
     if (item !== undefined) return item;
-    if (this.made >= this.limit) return undefined;
-    this.made += 1;
-    return this.make();
+    if (this.createdCount >= this.limit) return undefined;
+    this.createdCount += 1;
+    return this.factory();
   }
 
   /** A record in use will never come back: another may be made in its place. */
-  forget(): void {
-    assert(this.free.length < this.made, 'pool: forgot an object that was not allocated');
-    this.made -= 1;
+  discard(): void {
+    assert(this.free.length < this.createdCount, 'pool: forgot an object that was not allocated');
+    this.createdCount -= 1;
   }
 
   put(item: T): void {
-    assert(this.free.length < this.made, 'pool: more objects released than allocated');
+    assert(this.free.length < this.createdCount, 'pool: more objects released than allocated');
     this.free.push(item);
   }
 }

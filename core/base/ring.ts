@@ -51,7 +51,7 @@ export class Ring<T> {
 
   /** Puts all it holds behind what `other` holds. */
   moveTo(other: Ring<T>): void {
-    for (let one = this.shift(); one !== undefined; one = this.shift()) other.push(one);
+    for (let item = this.shift(); item !== undefined; item = this.shift()) other.push(item);
   }
 
   private grow(): void {

@@ -10,7 +10,7 @@ export const MAX_BYTES = Number.MAX_SAFE_INTEGER;
 export const MAX_SECTORS = Math.floor(MAX_BYTES / SECTOR_SIZE);
 
 /** Exact: sectors are at most 2^44, so the product stays below 2^53. */
-export function bytesOfSectors(sectors: number): number {
+export function sectorsToBytes(sectors: number): number {
   return sectors * SECTOR_SIZE;
 }
 

@@ -1,45 +1,45 @@
 import { assert } from '../base/assert.ts';
 import { isPowerOfTwo, PAGE_SIZE } from '../base/units.ts';
 import type { Completion, Loop } from './loop.ts';
-import { SetAside } from './quarantine.ts';
+import { QuarantinedSlots } from './quarantine.ts';
 
 /** Who waits for a slot. */
-export interface SlotOwner {
+export interface SlotWaiter {
   /** `wait.slot` is the waiter's now. Called from the loop. */
-  slotGranted(wait: SlotWait): void;
+  onSlotGranted(wait: SlotRequest): void;
 }
 
 /** "No slot": what `allocate` answers when there is none now. */
 export const NO_SLOT = -1;
 
-const NO_OWNER: SlotOwner = {
-  slotGranted(): void {
+const NO_OWNER: SlotWaiter = {
+  onSlotGranted(): void {
     throw new Error('a slot was granted to a waiter without an owner');
   },
 };
 
 /** A place in the queue for memory, inside the record of who waits. */
-export class SlotWait implements Completion {
-  owner: SlotOwner = NO_OWNER;
+export class SlotRequest implements Completion {
+  owner: SlotWaiter = NO_OWNER;
   lengthBytes = 0;
   slot = NO_SLOT;
   queued = false;
   /** In place of a slot that was set aside: others may wait for a lock that its owner holds. */
-  isAhead = false;
-  previous: SlotWait | null = null;
-  next: SlotWait | null = null;
+  hasPriority = false;
+  previous: SlotRequest | null = null;
+  next: SlotRequest | null = null;
 
   complete(): void {
-    this.owner.slotGranted(this);
+    this.owner.onSlotGranted(this);
   }
 }
 
 /** A spare slot: as much as Linux reads ahead. */
-export const SPARE_BYTES = 128 * 1024;
+export const SPARE_SLOT_BYTES = 128 * 1024;
 
 const MIN_ORDER = 12; // 4 KiB: a page, what O_DIRECT is content with
-const FREE = 0x80; // in `orders`: the chunk is free
-const ORDER = 0x7f;
+const FREE_FLAG = 0x80; // in `orders`: the chunk is free
+const ORDER_MASK = 0x7f;
 const NONE = -1;
 
 /**
@@ -69,15 +69,15 @@ export class Arena {
   /** Waits in line. */
   waiters = 0;
   /** Spare slots handed out since somebody set this to 0: as many would have waited. */
-  spared = 0;
-  private waitersAhead = 0;
+  spareAllocations = 0;
+  private priorityWaiters = 0;
   /**
    * All is free, but the slot at 0 is not joined yet. One client with one request at a time would else have the whole
    * arena cut down to its slot, and joined again, for each of them.
    */
-  private isFirstKept = false;
+  private isFirstSlotCached = false;
 
-  private readonly aside = new SetAside();
+  private readonly quarantined = new QuarantinedSlots();
   private readonly loop: Loop;
   private readonly maxOrder: number;
   /** Per page that begins a chunk: its order, and whether it is free; 0 elsewhere. */
@@ -87,19 +87,22 @@ export class Arena {
   private readonly nextFree: Int32Array;
   private readonly previousFree: Int32Array;
   private readonly freeSpares: Int32Array;
-  private spares: number;
-  private firstWait: SlotWait | null = null;
-  private lastWait: SlotWait | null = null;
+  private spareCount: number;
+  private firstWait: SlotRequest | null = null;
+  private lastWait: SlotRequest | null = null;
 
   /**
    * Cuts the first `length` of `bytes`: a power of two, from a page to 1 GiB. Page-aligned memory
    * makes page-aligned slots. Behind it lie `spares` times SPARE_BYTES.
    */
-  constructor(bytes: Uint8Array, loop: Loop, length = bytes.length, spares = 0) {
+  constructor(bytes: Uint8Array, loop: Loop, length = bytes.length, spareCount = 0) {
     assert(isPowerOfTwo(length), 'arena: its length is not a power of two');
     assert(length >= PAGE_SIZE && length <= bytes.length, 'arena: smaller than a page');
     assert(length <= 2 ** 30, 'arena: lengths must be small integers');
-    assert(length + spares * SPARE_BYTES <= bytes.length, 'arena: no space for the spare slots');
+    assert(
+      length + spareCount * SPARE_SLOT_BYTES <= bytes.length,
+      'arena: no space for the spare slots',
+    );
     const pages = length / PAGE_SIZE;
     this.bytes = bytes;
     this.maxSlotBytes = length;
@@ -109,16 +112,16 @@ export class Arena {
     this.firstFree = new Int32Array(this.maxOrder + 1).fill(NONE);
     this.nextFree = new Int32Array(pages).fill(NONE);
     this.previousFree = new Int32Array(pages).fill(NONE);
-    this.spares = spares;
-    this.freeSpares = new Int32Array(spares).map((_, i) => length + i * SPARE_BYTES);
-    this.putFree(0, this.maxOrder);
+    this.spareCount = spareCount;
+    this.freeSpares = new Int32Array(spareCount).map((_, i) => length + i * SPARE_SLOT_BYTES);
+    this.addToFreeList(0, this.maxOrder);
   }
 
   /** The real length of a slot: what was asked for, rounded up to a power of two. */
   slotBytes(slot: number): number {
-    if (this.isSpare(slot)) return SPARE_BYTES;
+    if (this.isSpare(slot)) return SPARE_SLOT_BYTES;
     const order = this.orders[slot / PAGE_SIZE]!;
-    const isInUse = (order & FREE) === 0 && order >= MIN_ORDER && !this.isFirstKept;
+    const isInUse = (order & FREE_FLAG) === 0 && order >= MIN_ORDER && !this.isFirstSlotCached;
     assert(isInUse, 'arena: not a slot in use');
     return 1 << order;
   }
@@ -126,7 +129,7 @@ export class Arena {
   /** A slot of at least `lengthBytes`, or NO_SLOT: none is free, or others wait already. */
   allocate(lengthBytes: number): number {
     assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
-    return this.hasLine() ? NO_SLOT : this.take(lengthBytes);
+    return this.hasEligibleWaiter() ? NO_SLOT : this.allocateChunk(lengthBytes);
   }
 
   private isSpare(slot: number): boolean {
@@ -134,36 +137,36 @@ export class Arena {
   }
 
   /** There is a spare slot of that length. */
-  canSpare(lengthBytes: number): boolean {
-    return lengthBytes <= SPARE_BYTES && this.spares > 0;
+  hasSpareSlot(lengthBytes: number): boolean {
+    return lengthBytes <= SPARE_SLOT_BYTES && this.spareCount > 0;
   }
 
   /** For who found no slot and holds none, whoever waits. */
   allocateSpare(lengthBytes: number): number {
-    if (!this.canSpare(lengthBytes)) return NO_SLOT;
-    this.spares -= 1;
-    this.spared += 1;
-    return this.freeSpares[this.spares]!;
+    if (!this.hasSpareSlot(lengthBytes)) return NO_SLOT;
+    this.spareCount -= 1;
+    this.spareAllocations += 1;
+    return this.freeSpares[this.spareCount]!;
   }
 
   /** The same in place of a slot that was set aside: whoever waits. */
-  allocateAhead(lengthBytes: number): number {
-    return this.take(lengthBytes);
+  allocatePriority(lengthBytes: number): number {
+    return this.allocateChunk(lengthBytes);
   }
 
   /** The slot comes back when who was given up on has ended, by `release`; until then nobody waits for it. */
-  setAside(slot: number): void {
-    if (!this.isSpare(slot)) this.aside.add(slot, this.slotBytes(slot));
-    this.grant();
+  quarantine(slot: number): void {
+    if (!this.isSpare(slot)) this.quarantined.add(slot, this.slotBytes(slot));
+    this.grantWaiters();
   }
 
   /** Bytes in slots that were set aside. */
-  get asideBytes(): number {
-    return this.aside.bytes;
+  get quarantinedBytes(): number {
+    return this.quarantined.bytes;
   }
 
-  /** Gets in line behind those who wait. `owner.slotGranted` will be called, from the loop. */
-  wait(wait: SlotWait, lengthBytes: number): void {
+  /** Gets in line behind those who wait. `owner.onSlotGranted` will be called, from the loop. */
+  wait(wait: SlotRequest, lengthBytes: number): void {
     assert(!wait.queued && wait.slot === NO_SLOT, 'arena: this wait is in use');
     assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
     wait.lengthBytes = lengthBytes;
@@ -174,70 +177,71 @@ export class Arena {
     else this.lastWait.next = wait;
     this.lastWait = wait;
     this.waiters += 1;
-    if (wait.isAhead) this.waitersAhead += 1;
-    this.grant();
+    if (wait.hasPriority) this.priorityWaiters += 1;
+    this.grantWaiters();
   }
 
-  /** Leaves the line. False: too late, `slotGranted` will still be called. */
-  cancel(wait: SlotWait): boolean {
+  /** Leaves the line. False: too late, `onSlotGranted` will still be called. */
+  cancel(wait: SlotRequest): boolean {
     if (!wait.queued) return false;
     this.unlink(wait);
     // The one behind may be content with less.
-    this.grant();
+    this.grantWaiters();
     return true;
   }
 
   release(slot: number): void {
     if (this.isSpare(slot)) {
       assert(
-        this.spares < this.freeSpares.length,
+        this.spareCount < this.freeSpares.length,
         'arena: more spare slots released than there are',
       );
-      this.freeSpares[this.spares] = slot;
-      this.spares += 1;
+      this.freeSpares[this.spareCount] = slot;
+      this.spareCount += 1;
       return;
     }
     const bytes = this.slotBytes(slot);
     assert(this.usedBytes >= bytes, 'arena: more bytes released than allocated');
     this.usedBytes -= bytes;
-    if (this.aside.bytes > 0) this.aside.delete(slot);
-    if (slot === 0 && this.usedBytes === 0) this.isFirstKept = true;
-    else this.join(slot / PAGE_SIZE);
-    if (this.firstWait !== null) this.grant();
+    if (this.quarantined.bytes > 0) this.quarantined.delete(slot);
+    if (slot === 0 && this.usedBytes === 0) this.isFirstSlotCached = true;
+    else this.freeAndCoalesce(slot / PAGE_SIZE);
+    if (this.firstWait !== null) this.grantWaiters();
   }
 
   /** Serves the line from its head, as far as memory goes; not for those whom only what is aside would serve. */
-  private grant(): void {
+  private grantWaiters(): void {
     let wait = this.firstWait;
-    let isClosed = false;
+    let isQueueBlocked = false;
     while (wait !== null) {
       const next = wait.next;
-      const slot = isClosed && !wait.isAhead ? NO_SLOT : this.take(wait.lengthBytes);
+      const slot =
+        isQueueBlocked && !wait.hasPriority ? NO_SLOT : this.allocateChunk(wait.lengthBytes);
       if (slot !== NO_SLOT) {
         this.unlink(wait);
         wait.slot = slot;
         this.loop.defer(wait);
-      } else if (!this.isBarred(wait)) {
-        if (this.waitersAhead === 0) return;
-        isClosed = true;
+      } else if (!this.isBlockedByQuarantine(wait)) {
+        if (this.priorityWaiters === 0) return;
+        isQueueBlocked = true;
       }
       wait = next;
     }
   }
 
   /** Somebody waits whose turn comes before that of who asks now. */
-  private hasLine(): boolean {
+  private hasEligibleWaiter(): boolean {
     let wait = this.firstWait;
-    while (wait !== null && this.isBarred(wait)) wait = wait.next;
+    while (wait !== null && this.isBlockedByQuarantine(wait)) wait = wait.next;
     return wait !== null;
   }
 
-  private isBarred(wait: SlotWait): boolean {
-    if (this.aside.bytes === 0) return false;
-    return this.aside.bars(1 << orderOf(wait.lengthBytes), this.maxSlotBytes);
+  private isBlockedByQuarantine(wait: SlotRequest): boolean {
+    if (this.quarantined.bytes === 0) return false;
+    return this.quarantined.blocksAllChunks(1 << bytesToOrder(wait.lengthBytes), this.maxSlotBytes);
   }
 
-  private unlink(wait: SlotWait): void {
+  private unlink(wait: SlotRequest): void {
     if (wait.previous === null) this.firstWait = wait.next;
     else wait.previous.next = wait.next;
     if (wait.next === null) this.lastWait = wait.previous;
@@ -246,28 +250,28 @@ export class Arena {
     wait.next = null;
     wait.queued = false;
     this.waiters -= 1;
-    if (wait.isAhead) this.waitersAhead -= 1;
+    if (wait.hasPriority) this.priorityWaiters -= 1;
   }
 
-  private take(lengthBytes: number): number {
-    const order = orderOf(lengthBytes);
-    if (this.isFirstKept) {
-      this.isFirstKept = false;
+  private allocateChunk(lengthBytes: number): number {
+    const order = bytesToOrder(lengthBytes);
+    if (this.isFirstSlotCached) {
+      this.isFirstSlotCached = false;
       if (this.orders[0] === order) {
         this.usedBytes = 1 << order;
         return 0;
       }
-      this.join(0);
+      this.freeAndCoalesce(0);
     }
     let found = order;
     while (found <= this.maxOrder && this.firstFree[found] === NONE) found += 1;
     if (found > this.maxOrder) return NO_SLOT;
     const page = this.firstFree[found]!;
-    this.takeFree(page, found);
+    this.removeFromFreeList(page, found);
     // The upper halves of what is too long stay free.
     while (found > order) {
       found -= 1;
-      this.putFree(page + pagesOf(found), found);
+      this.addToFreeList(page + orderToPages(found), found);
     }
     this.orders[page] = order;
     this.usedBytes += 1 << order;
@@ -275,31 +279,31 @@ export class Arena {
   }
 
   /** Frees the chunk at `page` and joins it with its buddy, again and again while that is free too. */
-  private join(page: number): void {
-    let order = this.orders[page]! & ORDER;
+  private freeAndCoalesce(page: number): void {
+    let order = this.orders[page]! & ORDER_MASK;
     let start = page;
     this.orders[start] = 0;
     while (order < this.maxOrder) {
-      const buddy = start ^ pagesOf(order);
-      if (this.orders[buddy] !== (order | FREE)) break;
-      this.takeFree(buddy, order);
+      const buddy = start ^ orderToPages(order);
+      if (this.orders[buddy] !== (order | FREE_FLAG)) break;
+      this.removeFromFreeList(buddy, order);
       if (buddy < start) start = buddy;
       order += 1;
     }
-    this.putFree(start, order);
+    this.addToFreeList(start, order);
   }
 
-  private putFree(page: number, order: number): void {
+  private addToFreeList(page: number, order: number): void {
     const next = this.firstFree[order]!;
-    this.orders[page] = order | FREE;
+    this.orders[page] = order | FREE_FLAG;
     this.previousFree[page] = NONE;
     this.nextFree[page] = next;
     if (next !== NONE) this.previousFree[next] = page;
     this.firstFree[order] = page;
   }
 
-  private takeFree(page: number, order: number): void {
-    assert(this.orders[page] === (order | FREE), 'arena: a chunk in the wrong list');
+  private removeFromFreeList(page: number, order: number): void {
+    assert(this.orders[page] === (order | FREE_FLAG), 'arena: a chunk in the wrong list');
     const previous = this.previousFree[page]!;
     const next = this.nextFree[page]!;
     if (previous === NONE) this.firstFree[order] = next;
@@ -309,12 +313,12 @@ export class Arena {
   }
 }
 
-function pagesOf(order: number): number {
+function orderToPages(order: number): number {
   return 1 << (order - MIN_ORDER);
 }
 
 /** The smallest order whose chunks hold `lengthBytes`. */
-function orderOf(lengthBytes: number): number {
+function bytesToOrder(lengthBytes: number): number {
   const order = 32 - Math.clz32(lengthBytes - 1);
   return order < MIN_ORDER ? MIN_ORDER : order;
 }

@@ -1,5 +1,5 @@
 import { REQ_FLAG, REQ_OP, type ReqOp } from './op.ts';
-import type { Loan } from './buffer-ref.ts';
+import type { BufferRef } from './buffer-ref.ts';
 import type { Completion } from './loop.ts';
 
 /** A piece of memory: `length` bytes of `page` from `offset` on. */
@@ -23,7 +23,7 @@ export interface BioOwner {
 
 /** Who must know when the bios it was given have ended: a mapped device, to be suspended. */
 export interface BioCounter {
-  bioEnded(): void;
+  onBioCompleted(): void;
 }
 
 const NO_BYTES = new Uint8Array(0);
@@ -57,7 +57,7 @@ export class Bio implements Completion {
   /** The mapped device the bio is under way in; cleared when it ends. */
   counter: BioCounter | null = null;
   /** Whose request it comes of, and the memory's fate; null: nobody's who asks. */
-  loan: Loan | null = null;
+  bufferRef: BufferRef | null = null;
   /** A table of its own, for whoever cuts a longer one. Grows once, is kept. */
   readonly ownVecs: BioVec[] = [];
 
@@ -88,15 +88,15 @@ export class Bio implements Completion {
 
   /** How a bio ends: called by the loop, or by a target that is itself in completion context. */
   complete(): void {
-    this.uncount();
+    this.releaseCounter();
     this.owner.endIo(this);
   }
 
   /** The first step of every end: whoever overrides `complete` calls it. */
-  protected uncount(): void {
+  protected releaseCounter(): void {
     const counter = this.counter;
     if (counter === null) return;
     this.counter = null;
-    counter.bioEnded();
+    counter.onBioCompleted();
   }
 }

@@ -1,16 +1,16 @@
 /** Grows with every connection and every loss, so that it can be said which was first. */
-let serials = 0;
+let lastSerial = 0;
 
 export function nextSerial(): number {
-  serials += 1;
-  return serials;
+  lastSerial += 1;
+  return lastSerial;
 }
 
 /** Who sends requests and is owed the truth about them: a connection of a client. */
-export class Issuer {
-  readonly born = nextSerial();
+export class IoOrigin {
+  readonly createdSerial = nextSerial();
   /** It has ended, and its client has not said goodbye: he may not have heard the last that he was told. */
-  isCut = false;
+  closedUncleanly = false;
 }
 
 /**
@@ -20,47 +20,47 @@ export class Issuer {
  * read into it is worth nothing, and it is free when the last user has gone. A read that failed for it
  * is asked again, also where the device has answered by the time the client would hear of the error.
  */
-export class Loan {
+export class BufferRef {
   /** Null: nobody is to be told anything, only the memory counts. */
-  readonly issuer: Issuer | null;
-  private count = 0;
-  private wasLent = false;
-  private whenFree: (() => void) | null = null;
+  readonly origin: IoOrigin | null;
+  private pinCount = 0;
+  private hasBeenPinned = false;
+  private onUnpinned: (() => void) | null = null;
 
-  constructor(issuer: Issuer | null) {
-    this.issuer = issuer;
+  constructor(origin: IoOrigin | null) {
+    this.origin = origin;
   }
 
   /** Somebody was given up on who may still use the memory. */
-  get isOut(): boolean {
-    return this.count > 0;
+  get isPinned(): boolean {
+    return this.pinCount > 0;
   }
 
   /** Somebody was given up on, whether or not he has ended since. */
-  get wasOut(): boolean {
-    return this.wasLent;
+  get wasPinned(): boolean {
+    return this.hasBeenPinned;
   }
 
-  lend(): void {
-    this.count += 1;
-    this.wasLent = true;
+  pin(): void {
+    this.pinCount += 1;
+    this.hasBeenPinned = true;
   }
 
   /** All who were given up on have ended: the memory is used afresh. */
-  renew(): void {
-    this.wasLent = false;
+  reset(): void {
+    this.hasBeenPinned = false;
   }
 
-  giveBack(): void {
-    this.count -= 1;
-    const { whenFree } = this;
-    if (this.count > 0 || whenFree === null) return;
-    this.whenFree = null;
-    whenFree();
+  unpin(): void {
+    this.pinCount -= 1;
+    const { onUnpinned } = this;
+    if (this.pinCount > 0 || onUnpinned === null) return;
+    this.onUnpinned = null;
+    onUnpinned();
   }
 
   /** The request is over. `free` is called when nobody uses its memory any more; there is somebody now. */
-  leave(free: () => void): void {
-    this.whenFree = free;
+  freeWhenUnpinned(free: () => void): void {
+    this.onUnpinned = free;
   }
 }

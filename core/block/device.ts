@@ -4,13 +4,13 @@ import type { Bio } from './bio.ts';
 import type { QueueLimits } from './limits.ts';
 import type { Loop } from './loop.ts';
 import { isWriteOp, REQ_OP } from './op.ts';
-import type { Mapped } from './extent.ts';
+import type { ExtentSource } from './extent.ts';
 
 /**
  * Anything that takes bios: an engine's file, a target, a simulated disk.
  * test/conformance/block-device.ts is this contract as a suite; every implementation passes it.
  */
-export interface BlockDevice extends Mapped {
+export interface BlockDevice extends ExtentSource {
   /** As its user knows it: a path, a URI, a device name. */
   readonly name: string;
   /** Capacity in sectors. */
@@ -40,18 +40,18 @@ export interface BlockDevice extends Mapped {
   progress?(): number;
 
   /** Left out: it is on this machine. */
-  readonly distant?: DistantDevice | undefined;
+  readonly remote?: RemoteControl | undefined;
 }
 
 /** A device on another machine. By itself it gives up a request that is not answered within its time-out. */
-export interface DistantDevice {
+export interface RemoteControl {
   /**
    * Who uses it decides when it is given up. Until then requests wait, for another connection too, at most four
    * time-outs.
    */
-  isWaitedFor: boolean;
+  isTimeoutDeferred: boolean;
   /** All that is under way ends with errors, soon. */
-  giveUp(why: string): void;
+  abort(reason: string): void;
 }
 
 /** What is wrong with a bio before any I/O: 0, or the errno every device answers alike. */

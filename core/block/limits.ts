@@ -22,7 +22,7 @@ export interface QueueLimits {
    * True: ENOSPC may also be that of a sync, of a write with FUA as of a FLUSH, so that what was written
    * earlier may be lost. Left out: it only says that a write found no room; a failed sync is EIO.
    */
-  readonly syncSaysNoSpace?: boolean;
+  readonly flushMayReturnEnospc?: boolean;
 }
 
 /** A device without needs of its own: files, memory, `zero`. */
@@ -40,9 +40,9 @@ export const DEFAULT_LIMITS: QueueLimits = {
  * The limits of a device that stands on others and hands each bio to any of them. Lengths are not
  * stacked: dm-io cuts for the device below, so a device above may take what it likes.
  */
-export function stackLimits(below: readonly QueueLimits[]): QueueLimits {
+export function stackLimits(lowerLimits: readonly QueueLimits[]): QueueLimits {
   let stacked = DEFAULT_LIMITS;
-  for (const limits of below) {
+  for (const limits of lowerLimits) {
     stacked = {
       ...stacked,
       logicalBlockSize: Math.max(stacked.logicalBlockSize, limits.logicalBlockSize),
@@ -51,18 +51,19 @@ export function stackLimits(below: readonly QueueLimits[]): QueueLimits {
       slowZeroes: stacked.slowZeroes === true || limits.slowZeroes === true,
       discardZeroes: stacked.discardZeroes && limits.discardZeroes,
       readOnly: stacked.readOnly || limits.readOnly,
-      syncSaysNoSpace: stacked.syncSaysNoSpace === true || limits.syncSaysNoSpace === true,
+      flushMayReturnEnospc:
+        stacked.flushMayReturnEnospc === true || limits.flushMayReturnEnospc === true,
     };
   }
   return stacked;
 }
 
 /** What a device says of a sync that has failed: ENOSPC is for writes, where it loses nothing. */
-export function errnoOfSync(errno: number): number {
+export function toFlushErrno(errno: number): number {
   return errno === ERRNO.ENOSPC ? ERRNO.EIO : errno;
 }
 
 /** The errno says that a write found no room, and nothing about what was written before. */
-export function isNoRoom(limits: QueueLimits | undefined, errno: number): boolean {
-  return errno === ERRNO.ENOSPC && limits?.syncSaysNoSpace !== true;
+export function isWriteOnlyEnospc(limits: QueueLimits | undefined, errno: number): boolean {
+  return errno === ERRNO.ENOSPC && limits?.flushMayReturnEnospc !== true;
 }

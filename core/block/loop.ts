@@ -22,7 +22,7 @@ export interface LoopDriver {
  * that started the work": submit defers here, and only `run` calls owners. Owners may submit.
  */
 export class Loop {
-  private readonly ended = new Ring<Completion>(256);
+  private readonly completions = new Ring<Completion>(256);
   private readonly driver: LoopDriver;
   private running = false;
 
@@ -37,8 +37,8 @@ export class Loop {
 
   /** From any context: `completion.complete()` will be called by a later run. */
   defer(completion: Completion): void {
-    this.ended.push(completion);
-    if (!this.running && this.ended.length === 1) this.driver.wake();
+    this.completions.push(completion);
+    if (!this.running && this.completions.length === 1) this.driver.wake();
   }
 
   /**
@@ -47,17 +47,17 @@ export class Loop {
    */
   run(): number {
     if (this.running) return 0;
-    const count = this.ended.length;
+    const count = this.completions.length;
     this.running = true;
     try {
       for (let i = 0; i < count; i += 1) {
-        const completion = this.ended.shift();
+        const completion = this.completions.shift();
         assert(completion !== undefined, 'loop: a completion vanished');
         completion.complete();
       }
     } finally {
       this.running = false;
-      if (this.ended.length > 0) this.driver.wake();
+      if (this.completions.length > 0) this.driver.wake();
     }
     return count;
   }
@@ -68,7 +68,7 @@ export class Loop {
    */
   poll(): boolean {
     assert(!this.running, 'cannot wait for I/O inside a completion callback');
-    if (this.ended.length === 0 && !this.driver.block()) return false;
+    if (this.completions.length === 0 && !this.driver.block()) return false;
     this.run();
     return true;
   }

@@ -37,14 +37,14 @@ export class MemoryDevice implements BlockDevice {
 
   /** Copies `into.length` bytes from byte `offset` on, past all limits and faults: for tests. */
   peek(into: Uint8Array, offset: number): void {
-    this.move(into, 0, into.length, offset, false);
+    this.transfer(into, 0, into.length, offset, false);
   }
 
   private perform(bio: Bio): void {
     switch (bio.op) {
       case REQ_OP.READ:
       case REQ_OP.WRITE:
-        this.moveVecs(bio.vecs, bio.sector, bio.sectors, bio.op === REQ_OP.WRITE);
+        this.transferVecs(bio.vecs, bio.sector, bio.sectors, bio.op === REQ_OP.WRITE);
         return;
       case REQ_OP.DISCARD:
       case REQ_OP.WRITE_ZEROES:
@@ -55,33 +55,38 @@ export class MemoryDevice implements BlockDevice {
     }
   }
 
-  private moveVecs(vecs: readonly BioVec[], sector: number, sectors: number, store: boolean): void {
+  private transferVecs(
+    vecs: readonly BioVec[],
+    sector: number,
+    sectors: number,
+    isWrite: boolean,
+  ): void {
     let at = sector * SECTOR_SIZE;
     let left = sectors * SECTOR_SIZE;
     for (let i = 0; left > 0; i += 1) {
       const vec = vecs[i];
       assert(vec !== undefined, 'a bio with less memory than sectors');
       const length = Math.min(vec.length, left);
-      this.move(vec.page, vec.offset, length, at, store);
+      this.transfer(vec.page, vec.offset, length, at, isWrite);
       at += length;
       left -= length;
     }
   }
 
   /** Between memory and device, chunk by chunk. */
-  private move(
+  private transfer(
     memory: Uint8Array,
     offset: number,
     bytes: number,
     at: number,
-    store: boolean,
+    isWrite: boolean,
   ): void {
     for (let done = 0; done < bytes;) {
       const index = Math.floor((at + done) / CHUNK_BYTES);
       const inChunk = (at + done) % CHUNK_BYTES;
       const length = Math.min(bytes - done, CHUNK_BYTES - inChunk);
       const chunk = this.chunks.get(index);
-      if (store) copy(chunk ?? this.newChunk(index), inChunk, memory, offset + done, length);
+      if (isWrite) copy(chunk ?? this.newChunk(index), inChunk, memory, offset + done, length);
       else if (chunk === undefined) memory.fill(0, offset + done, offset + done + length);
       else copy(memory, offset + done, chunk, inChunk, length);
       done += length;

@@ -2,7 +2,7 @@
  * Slots of an arena that nobody may have until who was given up on with them has ended: nobody knows
  * when, perhaps never. Nothing of this happens while devices answer, so it may allocate.
  */
-export class SetAside {
+export class QuarantinedSlots {
   /** Bytes of these slots. */
   bytes = 0;
   /** Their lengths, by where they begin. */
@@ -23,12 +23,12 @@ export class SetAside {
    * No chunk of that length, a power of two, is free of them: however much of the rest of the arena's
    * `totalBytes` comes back, there is none.
    */
-  bars(chunkBytes: number, totalBytes: number): boolean {
-    const barred = new Set<number>();
+  blocksAllChunks(chunkBytes: number, totalBytes: number): boolean {
+    const blockedChunks = new Set<number>();
     for (const [slot, lengthBytes] of this.slots) {
       const last = Math.floor((slot + lengthBytes - 1) / chunkBytes);
-      for (let i = Math.floor(slot / chunkBytes); i <= last; i += 1) barred.add(i);
+      for (let i = Math.floor(slot / chunkBytes); i <= last; i += 1) blockedChunks.add(i);
     }
-    return barred.size === totalBytes / chunkBytes;
+    return blockedChunks.size === totalBytes / chunkBytes;
   }
 }

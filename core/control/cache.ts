@@ -1,12 +1,12 @@
 /** How a leg's data goes through the page cache, in words: `none`, or `LEG=none` for one leg. */
-import { valuesOfLegs, type LegSetting } from './leg-settings.ts';
+import { parseLegSettings, type LegSetting } from './leg-settings.ts';
 
 /** `none` is O_DIRECT: an acknowledged write is with the disk. `writeback` is the page cache. */
 export const CACHE_MODES = ['none', 'writeback'] as const;
 export type CacheMode = (typeof CACHE_MODES)[number];
 
-export const CACHE: LegSetting<CacheMode> = {
-  what: 'cache',
+export const CACHE_SETTING: LegSetting<CacheMode> = {
+  label: 'cache',
   format: 'none, writeback, LEG=none or LEG=writeback',
   parse: (value) => CACHE_MODES.find((mode) => mode === value),
 };
@@ -15,12 +15,14 @@ export const CACHE: LegSetting<CacheMode> = {
  * What the words say about each of `legs`; a leg of which nothing is said is left out. Or in words
  * what is wrong with them.
  */
-export function cacheModes(
-  words: readonly string[],
+export function parseCacheModes(
+  args: readonly string[],
   legs: readonly string[],
 ): Readonly<Record<string, CacheMode>> | string {
-  const modes = valuesOfLegs(CACHE, words, legs);
+  const modes = parseLegSettings(CACHE_SETTING, args, legs);
   if (typeof modes === 'string') return modes;
   const all = legs.map((leg) => [leg, modes.get(leg) ?? modes.get(undefined)] as const);
-  return Object.fromEntries(all.filter((one): one is [string, CacheMode] => one[1] !== undefined));
+  return Object.fromEntries(
+    all.filter((entry): entry is [string, CacheMode] => entry[1] !== undefined),
+  );
 }

@@ -1,6 +1,6 @@
 /** The catalog of texts that say why a device has failed or needs attention. */
 import type { ScrubFailure } from '../base/reasons.ts';
-import { shellWord } from './shell-quote.ts';
+import { shellQuote } from './shell-quote.ts';
 import type { DeviceReason, DeviceStatus } from './status.ts';
 
 /** Returns the `reason` and `cause` keys of the status of the device `name`. */
@@ -13,7 +13,7 @@ export function deviceReasonFields(
 
 /** Returns the reason, followed by the next command if there is one. The text has no final period. */
 export function describeDeviceReason(reason: DeviceReason, name: string): string {
-  const device = shellWord(name);
+  const device = shellQuote(name);
   switch (reason.code) {
     case 'taken-over':
       return (

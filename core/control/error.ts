@@ -64,7 +64,7 @@ export class ControlError extends Error {
 
   /** `message`: one line; what, where, what is allowed. */
   constructor(code: ErrorCode, message: string, refusal?: Refusal) {
-    super(oneLine(message));
+    super(escapeControlChars(message));
     this.code = code;
     this.refusal = refusal;
   }
@@ -75,7 +75,7 @@ export class ControlError extends Error {
 }
 
 /** Names and paths come from outside: no message may break into a second line or drive a terminal. */
-export function oneLine(text: string): string {
+export function escapeControlChars(text: string): string {
   return text.replace(/[\u0000-\u001f\u007f-\u009f\u2028\u2029]/g, (char) => {
     const code = char.codePointAt(0) ?? 0;
     return `\\u${code.toString(16).padStart(4, '0')}`;

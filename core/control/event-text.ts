@@ -5,7 +5,7 @@ import type {
   ResyncOutcome,
   ScrubOutcome,
 } from '../base/events.ts';
-import { bytesOfSectors } from '../base/units.ts';
+import { sectorsToBytes } from '../base/units.ts';
 import { describeDeviceReason, describeScrubFailure } from './device-text.ts';
 import { describeLegReason } from './leg-text.ts';
 import type { LegReason } from '../base/reasons.ts';
@@ -123,7 +123,7 @@ function describeMismatch({
   const sides = groups.map((legs) => legs.join(' = ')).join(' differs from ');
   const correct =
     correctLeg === null ? '' : `; ${correctLeg} is correct according to its checksums`;
-  return `mismatch at ${where} (byte ${bytesOfSectors(sector)}): ${sides}${correct}${repaired ? ' (repaired)' : ''}`;
+  return `mismatch at ${where} (byte ${sectorsToBytes(sector)}): ${sides}${correct}${repaired ? ' (repaired)' : ''}`;
 }
 
 function describeScrubOutcome(scrub: ScrubOutcome): string {

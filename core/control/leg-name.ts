@@ -8,40 +8,42 @@ export function isLegUri(leg: string): boolean {
 }
 
 /** `backup:10809`, `[::1]:10809/disk`, `nbd:localhost:10809`, as qemu has it, and `backup:/srv/b.img`. */
-const ADDRESS = /^nbds?(?:\+unix)?:|^[^/]+:(?:\d{1,5}(?:\/|$)|\/)/;
+const ADDRESS_PATTERN = /^nbds?(?:\+unix)?:|^[^/]+:(?:\d{1,5}(?:\/|$)|\/)/;
 /** `8:16`, as the kernel calls a disk in a table. */
-const NUMBER = /^\d+:\d+$/;
+const MAJOR_MINOR_PATTERN = /^\d+:\d+$/;
 
 /**
  * What is wrong with the first of these legs that would become a file, and was meant to be another server's export.
  * Undefined: nothing.
  */
-export function legNameError(legs: readonly string[]): string | undefined {
-  const leg = legs.find((one) => ADDRESS.test(one) && !isLegUri(one) && !NUMBER.test(one));
+export function validateLegNames(legs: readonly string[]): string | undefined {
+  const leg = legs.find(
+    (name) => ADDRESS_PATTERN.test(name) && !isLegUri(name) && !MAJOR_MINOR_PATTERN.test(name),
+  );
   if (leg === undefined) return undefined;
   const uris = 'nbd://HOST:PORT/NAME or nbd+unix:///NAME?socket=PATH';
   return `invalid leg ${leg}: for an NBD server, use ${uris}. For a file with this name, use ./${leg}`;
 }
 
-const LOWER = 'dm:';
+const STACKED_PREFIX = 'dm:';
 
 /** The device that the leg is, of the same daemon; undefined: it is none. */
-export function lowerNameOf(leg: string): string | undefined {
-  return leg.startsWith(LOWER) ? leg.slice(LOWER.length) : undefined;
+export function parseStackedDeviceName(leg: string): string | undefined {
+  return leg.startsWith(STACKED_PREFIX) ? leg.slice(STACKED_PREFIX.length) : undefined;
 }
 
 /** Another server's. */
-export function isExport(leg: string): boolean {
-  return isLegUri(leg) && lowerNameOf(leg) === undefined;
+export function isRemoteLeg(leg: string): boolean {
+  return isLegUri(leg) && parseStackedDeviceName(leg) === undefined;
 }
 
 /** What the device is called where it is a leg. */
-export function legOfDevice(name: string): string {
-  return LOWER + name;
+export function toStackedLegName(name: string): string {
+  return STACKED_PREFIX + name;
 }
 
 /** What is wrong with the number of legs of a new mirror, or undefined. */
-export function legCountError(count: number): string | undefined {
+export function validateLegCount(count: number): string | undefined {
   if (count >= MIN_LEGS && count <= MAX_REGIONS) return undefined;
   return `a mirror needs ${MIN_LEGS} to ${MAX_REGIONS} legs, got ${count}`;
 }

@@ -1,6 +1,6 @@
 /** The catalog of texts about a leg: why it is in its state, and how it can return to the mirror. */
 import type { LegReason } from '../base/reasons.ts';
-import { shellWord } from './shell-quote.ts';
+import { shellQuote } from './shell-quote.ts';
 import type { LegRecovery, LegStatus, ReAddAttempts } from './status.ts';
 
 /** Returns the `reason` and `cause` keys of a leg's status. */
@@ -68,12 +68,12 @@ export function describeLegReason(reason: LegReason): string {
 
 /** Returns a phrase that says when the leg is retried, or what the operator has to do. */
 export function describeLegRecovery(recovery: LegRecovery, device: string, leg: string): string {
-  const reAdd = `dmio leg re-add ${shellWord(device)} ${shellWord(leg)}`;
+  const reAdd = `dmio leg re-add ${shellQuote(device)} ${shellQuote(leg)}`;
   switch (recovery.code) {
     case 'needs-re-add':
       return `not re-added automatically. To re-add it, run: ${reAdd}`;
     case 'needs-path':
-      return `the path of this leg is unknown. To re-add it, run: dmio leg re-add ${shellWord(device)} PATH`;
+      return `the path of this leg is unknown. To re-add it, run: dmio leg re-add ${shellQuote(device)} PATH`;
     case 'needs-confirmation':
       return `not opened, because this path has not been confirmed for this mirror. If it is the correct leg, run: ${reAdd}`;
     case 'retrying':

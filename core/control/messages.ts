@@ -48,10 +48,10 @@ import { ON_PEER_LOSS } from './on-peer-loss.ts';
 export const MAX_REQUEST_BYTES = 512 * 1024;
 
 const bytes = z.int().nonnegative();
-const oneName = z.strictObject({ name: z.string() });
-const maybeName = z.strictObject({ name: z.string().optional() });
-const nothing = z.strictObject({});
-const newLeg = {
+const nameArgs = z.strictObject({ name: z.string() });
+const optionalNameArgs = z.strictObject({ name: z.string().optional() });
+const noArgs = z.strictObject({});
+const newLegArgs = {
   writeMostly: z.boolean().optional(),
   force: z.boolean().optional(),
   /** Makes the leg file, as long as the device, when it is not there. */
@@ -104,20 +104,20 @@ const COMMAND_ARGS = {
     cwd: z.string().optional(),
   }),
   remove: z.strictObject({ name: z.string(), force: z.boolean().optional() }),
-  ls: nothing,
+  ls: noArgs,
   /** `cells`: width of the region map for people; without it there is none. */
   status: z.strictObject({
     name: z.string().optional(),
     cells: z.int().min(0).max(4096).optional(),
   }),
   /** `status --dm`. */
-  'status-dm': maybeName,
-  pair: maybeName,
-  table: maybeName,
-  info: maybeName,
-  targets: nothing,
-  deps: oneName,
-  version: nothing,
+  'status-dm': optionalNameArgs,
+  pair: optionalNameArgs,
+  table: optionalNameArgs,
+  info: optionalNameArgs,
+  targets: noArgs,
+  deps: nameArgs,
+  version: noArgs,
   wait: z.strictObject({
     name: z.string(),
     /** Waits until the event number has passed this; without it, until the device is in sync. */
@@ -127,7 +127,7 @@ const COMMAND_ARGS = {
   }),
   /** `flush` false: what is under way ends, but is not made durable (`--noflush`). */
   suspend: z.strictObject({ name: z.string(), flush: z.boolean().optional() }),
-  resume: oneName,
+  resume: nameArgs,
   /** Loads a table that the next `resume` makes the live one. */
   reload: z.strictObject({
     name: z.string(),
@@ -135,7 +135,7 @@ const COMMAND_ARGS = {
     cwd: z.string().optional(),
     force: z.boolean().optional(),
   }),
-  clear: oneName,
+  clear: nameArgs,
   /** To what its legs have room for, or to a size. */
   resize: z.strictObject({ name: z.string(), sizeBytes: z.int().positive().optional() }),
   checksums: z.strictObject({ name: z.string(), keep: z.boolean() }),
@@ -155,8 +155,8 @@ const COMMAND_ARGS = {
   }),
   /** `target`: a device's name, or /dev/nbdN. */
   detach: z.strictObject({ target: z.string() }),
-  attached: nothing,
-  'leg-add': z.strictObject({ name: z.string(), leg: z.string(), ...newLeg }),
+  attached: noArgs,
+  'leg-add': z.strictObject({ name: z.string(), leg: z.string(), ...newLegArgs }),
   /** A leg that is there is named by its path or its number. */
   scrub: z.strictObject({
     name: z.string(),
@@ -205,7 +205,7 @@ const COMMAND_ARGS = {
     /** Leaves when `leg` is in sync. */
     old: z.string(),
     leg: z.string(),
-    ...newLeg,
+    ...newLegArgs,
   }),
 } as const;
 
@@ -256,7 +256,7 @@ const envelope = z.strictObject({
 });
 
 /** A request whose command exists; its arguments are still to be read, with `parseArgs`. */
-export interface Request {
+export interface ControlRequest {
   readonly id: number;
   readonly command: CommandName;
   readonly args: Readonly<Record<string, unknown>>;
@@ -266,10 +266,10 @@ export interface Request {
  * Reads a line from a client.
  * @throws ControlError bad-request
  */
-export function parseRequest(line: string): Request {
+export function parseRequest(line: string): ControlRequest {
   const parsed = envelope.safeParse(parseJson(line));
   if (!parsed.success) {
-    throw new ControlError('bad-request', `invalid request: ${problemOf(parsed.error)}`);
+    throw new ControlError('bad-request', `invalid request: ${formatZodError(parsed.error)}`);
   }
   const { id, command, args } = parsed.data;
   if (!isCommand(command)) {
@@ -280,7 +280,7 @@ export function parseRequest(line: string): Request {
 }
 
 /** The id of a line that may be a broken request, so that its error finds its way; else null. */
-export function idOfLine(line: string): number | null {
+export function extractRequestId(line: string): number | null {
   const parsed = z.looseObject({ id: z.int() }).safeParse(parseJson(line));
   return parsed.success ? parsed.data.id : null;
 }
@@ -292,7 +292,7 @@ export function parseArgs<C extends CommandName>(
 ): CommandArgs<C> {
   const parsed = COMMAND_ARGS[command].safeParse(args);
   if (!parsed.success) {
-    throw new ControlError('bad-request', `${command}: ${problemOf(parsed.error)}`);
+    throw new ControlError('bad-request', `${command}: ${formatZodError(parsed.error)}`);
   }
   // The schema was picked by the same key as the type; TypeScript does not follow a union that far.
   return parsed.data as CommandArgs<C>;
@@ -303,7 +303,7 @@ function isCommand(command: string): command is CommandName {
 }
 
 /** The first complaint, in one line: `size: expected number`. */
-export function problemOf(error: z.ZodError): string {
+export function formatZodError(error: z.ZodError): string {
   const issue = error.issues[0];
   if (issue === undefined) return 'invalid';
   const where = issue.path.map(String).join('.');

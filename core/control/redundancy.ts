@@ -2,16 +2,16 @@
 import type { DeviceStatus, LegStatus } from './status.ts';
 
 /** Legs that hold all data and, as far as is known, answer. */
-export function wholeLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly LegStatus[] {
+export function getHealthyLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly LegStatus[] {
   return legs.filter(({ state, recovery }) => state === 'in-sync' && recovery === null);
 }
 
 /** True: any one leg may fail now, and clients notice nothing. */
-export function isSafe(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub'>): boolean {
+export function isRedundant(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub'>): boolean {
   const isServing = device.state !== 'failed' && device.state !== 'suspended';
   // Where legs differ, the one that fails may be the only one that is right.
-  const isEqual = device.scrub === null || device.scrub.mismatchedBytes === 0;
-  return isServing && isEqual && wholeLegs(device).length >= 2;
+  const hasNoMismatches = device.scrub === null || device.scrub.mismatchedBytes === 0;
+  return isServing && hasNoMismatches && getHealthyLegs(device).length >= 2;
 }
 
 /**
@@ -26,7 +26,7 @@ export function classifyHealth(device: DeviceStatus): Health {
   if (state === 'failed') return 'FAILED';
   if (state === 'suspended') return 'SUSPENDED';
   if (legs.length === 0) return 'ONLINE';
-  const inSync = wholeLegs(device).length;
+  const inSync = getHealthyLegs(device).length;
   if (inSync > 1 && scrub !== null && scrub.mismatchedBytes > 0) return 'INCONSISTENT';
   if (state === 'resyncing') return 'RESYNCING';
   return inSync > 1 && inSync === legs.length ? 'HEALTHY' : 'DEGRADED';

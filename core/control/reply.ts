@@ -36,12 +36,12 @@ export function parseReply(line: string): Reply | undefined {
 }
 
 /** The error of a reply, thrown again on this side. A newer daemon's unknown code becomes `internal`. */
-export function errorOfReply(error: ReplyError): ControlError {
+export function fromReplyError(error: ReplyError): ControlError {
   const code = isErrorCode(error.code) ? error.code : 'internal';
   return new ControlError(code, error.message, error.refusal);
 }
 
-export function replyErrorOf({ code, message, refusal }: ControlError): ReplyError {
+export function toReplyError({ code, message, refusal }: ControlError): ReplyError {
   return { code, exit: ERROR_EXIT[code], message, ...(refusal && { refusal }) };
 }
 

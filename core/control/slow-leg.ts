@@ -6,18 +6,18 @@ interface SlowLegRule {
   readonly ms: number;
 }
 
-const LEAST_TIMES = 4;
-const MOST_TIMES = 10_000;
+const MIN_FACTOR = 4;
+const MAX_FACTOR = 10_000;
 const MAX_SECONDS = 86_400;
 
 /** For error messages. */
 export const SLOW_LEG_FORMAT = 'eject=FACTOR/SECONDS (FACTOR 4 to 10000, SECONDS 1 to 86400)';
 
 /** Undefined when it is none. */
-export function parseSlowLeg(word: string): SlowLegRule | undefined {
-  const [, factor, digits] = /^eject=(\d{1,5})\/(\d{1,5})$/.exec(word) ?? [];
+export function parseSlowLeg(text: string): SlowLegRule | undefined {
+  const [, factor, digits] = /^eject=(\d{1,5})\/(\d{1,5})$/.exec(text) ?? [];
   const [times, seconds] = [Number(factor), Number(digits)];
-  const isRule =
-    times >= LEAST_TIMES && times <= MOST_TIMES && seconds >= 1 && seconds <= MAX_SECONDS;
-  return isRule ? { times, ms: seconds * 1000 } : undefined;
+  const isValid =
+    times >= MIN_FACTOR && times <= MAX_FACTOR && seconds >= 1 && seconds <= MAX_SECONDS;
+  return isValid ? { times, ms: seconds * 1000 } : undefined;
 }

@@ -1,6 +1,6 @@
 /** What `status` and its sisters answer. Key names are CONTRACT section 4's; unknown is null. */
 import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
-import { oneLine, type ErrorCode } from './error.ts';
+import { escapeControlChars, type ErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
 import type { OnPeerLoss } from './on-peer-loss.ts';
 
@@ -296,9 +296,9 @@ export interface RemoveReport {
 }
 
 /** For who may make a mirror of them again: with most logs nobody else tells him. */
-export function warningOf(notInSync: RemoveReport['notInSync']): string {
+export function formatNotInSyncWarning(notInSync: RemoveReport['notInSync']): string {
   const legs = notInSync.map(({ leg, state }) => `${leg} (${state})`);
-  return oneLine(
+  return escapeControlChars(
     `these legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${legs.join(', ')}`,
   );
 }

@@ -2,9 +2,9 @@ import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { Pool } from '../base/pool.ts';
 import { Ring } from '../base/ring.ts';
-import { bytesOfSectors, SECTOR_SIZE } from '../base/units.ts';
+import { sectorsToBytes, SECTOR_SIZE } from '../base/units.ts';
 import { Bio, type BioVec } from '../block/bio.ts';
-import { Loan } from '../block/buffer-ref.ts';
+import { BufferRef } from '../block/buffer-ref.ts';
 import type { Loop } from '../block/loop.ts';
 import { hasData, isWriteOp, REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -12,26 +12,26 @@ import type { IoRegion } from './region.ts';
 import type { DmIoRequest } from './request.ts';
 
 /** Who counts what devices are asked, and how long they take. */
-export interface BioWatch {
+export interface BioObserver {
   nowMs(): number;
   /** A bio is being sent; the time. */
-  sending(op: ReqOp): number;
+  onSubmit(op: ReqOp): number;
   /** Called once a bio, in completion context, before its request hears of it. */
-  bioEnded(device: BlockDevice, bio: Bio & SentBio, tookMs: number): void;
+  onBioCompleted(device: BlockDevice, bio: Bio & InFlightBio, latencyMs: number): void;
   /** The same for a bio that was given up on: it has ended after all. */
-  lateEnded(device: BlockDevice, bio: Bio, tookMs: number): void;
+  onAbandonedBioCompleted(device: BlockDevice, bio: Bio, latencyMs: number): void;
   /**
    * A bio has ended well; the watch may think otherwise, and give it an error. False: it has not ended
    * yet; the watch calls `bio.complete` again, from the loop.
    */
-  mayEnd(device: BlockDevice, bio: Bio): boolean;
+  mayComplete(device: BlockDevice, bio: Bio): boolean;
 }
 
 /** A bio under way, for who watches how long it takes. */
-export interface SentBio {
+export interface InFlightBio {
   readonly request: DmIoRequest | null;
   readonly tag: number;
-  readonly sentMs: number;
+  readonly submittedMs: number;
 }
 
 /**
@@ -48,14 +48,14 @@ export class DmIoClient {
   /** Where requests end that have nothing to send. */
   readonly loop: Loop;
   /** Null: nobody counts. */
-  watch: BioWatch | null = null;
+  observer: BioObserver | null = null;
   /** Not 0: nothing is written any more, and every region of a write fails with this errno. */
   writeErrno = 0;
   /** Flags that are added to every FLUSH and to every write with FUA. */
   syncFlags: number = REQ_FLAG.NONE;
   private readonly bios: Pool<DmIoBio>;
   /** All that exist, but for those that were given up on. */
-  private readonly made: DmIoBio[] = [];
+  private readonly allBios: DmIoBio[] = [];
   private readonly waiting = new Ring<DmIoRequest>(16);
   private resuming = false;
 
@@ -68,7 +68,7 @@ export class DmIoClient {
     this.bios = new Pool<DmIoBio>(reserve, limit, () => {
       // eslint-disable-next-line no-restricted-syntax -- once for each bio that is made, as with any pool
       const bio = new DmIoBio(this);
-      this.made.push(bio);
+      this.allBios.push(bio);
       return bio;
     });
   }
@@ -83,9 +83,10 @@ export class DmIoClient {
   }
 
   /** Those under way; for a look now and then, as it goes through all that ever were at once. */
-  eachInFlight(visit: (bio: SentBio) => void): void {
-    const { made } = this;
-    for (let i = 0; i < made.length; i += 1) if (made[i]!.request !== null) visit(made[i]!);
+  forEachInFlight(visit: (bio: InFlightBio) => void): void {
+    const { allBios } = this;
+    for (let i = 0; i < allBios.length; i += 1)
+      if (allBios[i]!.request !== null) visit(allBios[i]!);
   }
 
   /**
@@ -95,44 +96,45 @@ export class DmIoClient {
    * fail too, and leave the memory of a READ as it was. Not from inside a completion.
    */
   abandon(device: BlockDevice, errno: number): void {
-    for (let i = this.made.length - 1; i >= 0; i -= 1) {
-      const { request, tag } = this.made[i]!;
-      if (request !== null && request.regions[tag]!.device === device) this.giveUpAt(i, errno);
+    for (let i = this.allBios.length - 1; i >= 0; i -= 1) {
+      const { request, tag } = this.allBios[i]!;
+      if (request !== null && request.regions[tag]!.device === device) this.abandonBio(i, errno);
     }
     // Those that wait for a bio would ask it again, and wait as long once more.
     for (let i = this.waiting.length; i > 0; i -= 1) {
       const request = this.waiting.shift()!;
-      failUnsent(request, device, errno);
+      failUndispatched(request, device, errno);
       this.waiting.push(request);
     }
     this.resumeWaiting();
   }
 
   /** The same for some that are under way. */
-  giveUp(isMeant: (bio: SentBio) => boolean, errno: number): void {
-    for (let i = this.made.length - 1; i >= 0; i -= 1) {
-      const bio = this.made[i]!;
-      if (bio.request !== null && isMeant(bio)) this.giveUpAt(i, errno);
+  abandonMatching(matches: (bio: InFlightBio) => boolean, errno: number): void {
+    for (let i = this.allBios.length - 1; i >= 0; i -= 1) {
+      const bio = this.allBios[i]!;
+      if (bio.request !== null && matches(bio)) this.abandonBio(i, errno);
     }
   }
 
-  private giveUpAt(index: number, errno: number): void {
-    const bio = this.made[index]!;
+  private abandonBio(index: number, errno: number): void {
+    const bio = this.allBios[index]!;
     const { request, tag } = bio;
     assert(request !== null, 'abandoned a bio that is not in flight');
-    bio.becomeLate(request.regions[tag]!.device);
-    this.made.splice(index, 1);
-    this.bios.forget();
-    failRegionOf(request, tag, errno);
-    request.isLate = true;
+    bio.markAbandoned(request.regions[tag]!.device);
+    this.allBios.splice(index, 1);
+    this.bios.discard();
+    setRegionError(request, tag, errno);
+    request.hasAbandonedIo = true;
     request.references -= 1;
     if (request.references === 0 && !this.enterDataPhase(request)) this.loop.defer(request);
   }
 
   /** A bio that was given up on has ended; called in completion context. */
-  lateEnded(bio: DmIoBio, device: BlockDevice): void {
-    if (this.watch !== null) this.watch.lateEnded(device, bio, this.watch.nowMs() - bio.sentMs);
-    bio.loan?.giveBack();
+  onAbandonedBioCompleted(bio: DmIoBio, device: BlockDevice): void {
+    if (this.observer !== null)
+      this.observer.onAbandonedBioCompleted(device, bio, this.observer.nowMs() - bio.submittedMs);
+    bio.bufferRef?.unpin();
   }
 
   /** Starts the request. It ends by `request.owner.dmIoDone`, never from inside this call. */
@@ -145,24 +147,25 @@ export class DmIoClient {
     request.inFlight = true;
     // The owner has given it other memory since: those who are late have nothing to do with that.
     // eslint-disable-next-line no-restricted-syntax -- once for each request whose device did not answer
-    if (!request.isLate && request.ownLoan.isOut) request.ownLoan = new Loan(null);
+    if (!request.hasAbandonedIo && request.ownBufferRef.isPinned)
+      request.ownBufferRef = new BufferRef(null);
     request.errorBits.clear();
     for (let i = 0; i < request.regionCount; i += 1) request.regions[i]!.error = 0;
-    request.flushing = (request.flags & REQ_FLAG.PREFLUSH) !== 0 || request.op === REQ_OP.FLUSH;
+    request.isInPreflush = (request.flags & REQ_FLAG.PREFLUSH) !== 0 || request.op === REQ_OP.FLUSH;
     this.beginPhase(request);
   }
 
   /** A bio of ours has ended; called in completion context. */
-  bioEnded(bio: DmIoBio): void {
+  onBioCompleted(bio: DmIoBio): void {
     const request = bio.request;
     assert(request !== null, 'a dm-io bio completed twice');
-    if (this.watch !== null) {
+    if (this.observer !== null) {
       const region = request.regions[bio.tag]!;
-      region.endedMs = this.watch.nowMs();
-      this.watch.bioEnded(region.device, bio, region.endedMs - bio.sentMs);
+      region.completedMs = this.observer.nowMs();
+      this.observer.onBioCompleted(region.device, bio, region.completedMs - bio.submittedMs);
     }
     if (bio.error !== 0) failRegion(request, bio);
-    if (bio.loan !== null && bio.loan.isOut) request.isLate = true;
+    if (bio.bufferRef !== null && bio.bufferRef.isPinned) request.hasAbandonedIo = true;
     bio.request = null;
     bio.vecs = bio.ownVecs;
     this.bios.put(bio);
@@ -174,17 +177,17 @@ export class DmIoClient {
   }
 
   /** A bio has ended well. False: who watches wants it to end later. */
-  mayEnd(bio: DmIoBio): boolean {
+  mayComplete(bio: DmIoBio): boolean {
     const { request } = bio;
-    if (this.watch === null || request === null) return true;
-    return this.watch.mayEnd(request.regions[bio.tag]!.device, bio);
+    if (this.observer === null || request === null) return true;
+    return this.observer.mayComplete(request.regions[bio.tag]!.device, bio);
   }
 
   /** Behind those that wait already: nobody overtakes. */
   private beginPhase(request: DmIoRequest): void {
     request.references = 1;
     request.dispatchIndex = 0;
-    request.dispatchDone = 0;
+    request.dispatchedSectors = 0;
     if (this.waiting.length > 0 || !this.dispatch(request)) this.waiting.push(request);
   }
 
@@ -205,12 +208,12 @@ export class DmIoClient {
   private dispatch(request: DmIoRequest): boolean {
     while (request.dispatchIndex < request.regionCount) {
       const region = request.regions[request.dispatchIndex]!;
-      const sent = request.flushing
+      const sent = request.isInPreflush
         ? this.dispatchFlush(request, region)
         : this.dispatchRegion(request, region);
       if (!sent) return false;
       request.dispatchIndex += 1;
-      request.dispatchDone = 0;
+      request.dispatchedSectors = 0;
     }
     this.dropDispatchReference(request);
     return true;
@@ -233,37 +236,38 @@ export class DmIoClient {
     // Rule 5: an empty region is skipped. Rule 18: a region whose flush has failed gets no data.
     if (region.count === 0) return true;
     if (this.writeErrno !== 0 && request.op !== REQ_OP.READ) {
-      failRegionOf(request, request.dispatchIndex, this.writeErrno);
+      setRegionError(request, request.dispatchIndex, this.writeErrno);
       return true;
     }
-    if (request.dispatchDone === 0 && request.errorBits.test(request.dispatchIndex)) return true;
-    const max = maxSectorsOf(request, region);
+    if (request.dispatchedSectors === 0 && request.errorBits.test(request.dispatchIndex))
+      return true;
+    const max = getMaxBioSectors(request, region);
     if (max === 0) {
       // Rule 19: not supported is a set bit without any I/O.
       request.errorBits.set(request.dispatchIndex);
       region.error = ERRNO.EOPNOTSUPP;
       return true;
     }
-    const moves = hasData(request.op);
-    if (moves && request.dispatchDone === 0) {
-      request.memory.rewind(bytesOfSectors(region.memorySector));
+    const transfersData = hasData(request.op);
+    if (transfersData && request.dispatchedSectors === 0) {
+      request.memory.rewind(sectorsToBytes(region.memorySector));
     }
     const limits = region.device.limits;
-    while (request.dispatchDone < region.count) {
+    while (request.dispatchedSectors < region.count) {
       const bio = this.bios.get();
       if (bio === undefined) return false;
-      const left = region.count - request.dispatchDone;
+      const left = region.count - request.dispatchedSectors;
       bio.op = request.op;
       bio.flags = request.flags & ~REQ_FLAG.PREFLUSH;
       if (isWriteOp(bio.op) && (bio.flags & REQ_FLAG.FUA) !== 0) bio.flags |= this.syncFlags;
-      bio.sector = region.sector + request.dispatchDone;
+      bio.sector = region.sector + request.dispatchedSectors;
       bio.sectors = left < max ? left : max;
       bio.vecCount = 0;
-      if (moves) {
+      if (transfersData) {
         const blockSectors = limits.logicalBlockSize / SECTOR_SIZE;
         bio.sectors = request.memory.fill(bio, bio.sectors, limits.maxSegments, blockSectors);
       }
-      request.dispatchDone += bio.sectors;
+      request.dispatchedSectors += bio.sectors;
       this.send(bio, request, region);
     }
     return true;
@@ -272,10 +276,10 @@ export class DmIoClient {
   private send(bio: DmIoBio, request: DmIoRequest, region: IoRegion): void {
     bio.request = request;
     bio.tag = request.dispatchIndex;
-    bio.loan = request.loan ?? request.ownLoan;
+    bio.bufferRef = request.bufferRef ?? request.ownBufferRef;
     bio.error = 0;
     request.references += 1;
-    if (this.watch !== null) bio.sentMs = this.watch.sending(bio.op);
+    if (this.observer !== null) bio.submittedMs = this.observer.onSubmit(bio.op);
     region.device.submit(bio);
   }
 
@@ -288,19 +292,19 @@ export class DmIoClient {
 
   /** After the flushes of a PREFLUSH request its data goes out. False: the request is done. */
   private enterDataPhase(request: DmIoRequest): boolean {
-    if (!request.flushing || request.op === REQ_OP.FLUSH) return false;
-    request.flushing = false;
+    if (!request.isInPreflush || request.op === REQ_OP.FLUSH) return false;
+    request.isInPreflush = false;
     this.beginPhase(request);
     return true;
   }
 }
 
-class DmIoBio extends Bio implements SentBio {
+class DmIoBio extends Bio implements InFlightBio {
   request: DmIoRequest | null = null;
   /** It was given up on while this device had it. */
-  private late: BlockDevice | null = null;
+  private abandonedOn: BlockDevice | null = null;
   /** Set while somebody watches. */
-  sentMs = 0;
+  submittedMs = 0;
   private readonly client: DmIoClient;
 
   constructor(client: DmIoClient) {
@@ -309,17 +313,17 @@ class DmIoBio extends Bio implements SentBio {
   }
 
   override complete(): void {
-    if (this.error === 0 && !this.client.mayEnd(this)) return;
-    this.uncount();
-    if (this.late === null) this.client.bioEnded(this);
-    else this.client.lateEnded(this, this.late);
+    if (this.error === 0 && !this.client.mayComplete(this)) return;
+    this.releaseCounter();
+    if (this.abandonedOn === null) this.client.onBioCompleted(this);
+    else this.client.onAbandonedBioCompleted(this, this.abandonedOn);
   }
 
   /** Its request goes on without it. The table of pieces is the request's: it gets one of its own. */
-  becomeLate(device: BlockDevice): void {
-    this.late = device;
+  markAbandoned(device: BlockDevice): void {
+    this.abandonedOn = device;
     this.request = null;
-    this.loan?.lend();
+    this.bufferRef?.pin();
     if (this.vecs === this.ownVecs) return;
     for (let i = 0; i < this.vecCount; i += 1) {
       const shared = this.vecs[i]!;
@@ -333,7 +337,7 @@ class DmIoBio extends Bio implements SentBio {
 }
 
 /** Rule 6: the bit is set by any part that fails, and stays set; the others go on. */
-function failRegionOf(request: DmIoRequest, index: number, errno: number): void {
+function setRegionError(request: DmIoRequest, index: number, errno: number): void {
   const region = request.regions[index]!;
   request.errorBits.set(index);
   // Lack of room hides no other error: those may be about more than this region.
@@ -341,40 +345,40 @@ function failRegionOf(request: DmIoRequest, index: number, errno: number): void 
 }
 
 /** What is still to be sent of a request to a device that was given up on. */
-function failUnsent(request: DmIoRequest, device: BlockDevice, errno: number): void {
+function failUndispatched(request: DmIoRequest, device: BlockDevice, errno: number): void {
   for (let i = request.dispatchIndex; i < request.regionCount; i += 1) {
     const region = request.regions[i]!;
     const isEmpty = region.count === 0 && request.op !== REQ_OP.FLUSH;
     if (region.device !== device || isEmpty) continue;
-    failRegionOf(request, i, errno);
-    if (i === request.dispatchIndex) request.dispatchDone = region.count;
+    setRegionError(request, i, errno);
+    if (i === request.dispatchIndex) request.dispatchedSectors = region.count;
   }
 }
 
 function failRegion(request: DmIoRequest, bio: Bio): void {
-  failRegionOf(request, bio.tag, bio.error);
+  setRegionError(request, bio.tag, bio.error);
   // Rule 11: the part of a failed read is zeros, never what the memory held before.
-  if (bio.op === REQ_OP.READ) zeroVecs(bio.vecs, bio.vecCount, bytesOfSectors(bio.sectors));
+  if (bio.op === REQ_OP.READ) zeroVecs(bio.vecs, bio.vecCount, sectorsToBytes(bio.sectors));
 }
 
 /** The longest bio of the request's kind that the region's device takes; 0: none at all. */
-function maxSectorsOf(request: DmIoRequest, region: IoRegion): number {
+function getMaxBioSectors(request: DmIoRequest, region: IoRegion): number {
   const limits = region.device.limits;
   switch (request.op) {
     case REQ_OP.READ:
     case REQ_OP.WRITE:
       return limits.maxSectors;
     case REQ_OP.DISCARD:
-      return wholeBlocks(limits.maxDiscardSectors, limits.logicalBlockSize);
+      return roundDownToBlocks(limits.maxDiscardSectors, limits.logicalBlockSize);
     case REQ_OP.WRITE_ZEROES:
-      return wholeBlocks(limits.maxWriteZeroesSectors, limits.logicalBlockSize);
+      return roundDownToBlocks(limits.maxWriteZeroesSectors, limits.logicalBlockSize);
     case REQ_OP.FLUSH:
       return 1;
   }
 }
 
 /** Rule 20: a cut between two bios lies between two logical blocks. */
-function wholeBlocks(sectors: number, logicalBlockSize: number): number {
+function roundDownToBlocks(sectors: number, logicalBlockSize: number): number {
   return sectors - (sectors % (logicalBlockSize / SECTOR_SIZE));
 }
 

@@ -9,8 +9,8 @@ export class DmIoArgumentError extends Error {
   readonly errno = ERRNO.EINVAL;
   readonly argument: string;
 
-  constructor(argument: string, problem: string) {
-    super(`${argument}: ${problem}`);
+  constructor(argument: string, message: string) {
+    super(`${argument}: ${message}`);
     this.argument = argument;
   }
 }
@@ -25,8 +25,8 @@ export class DmIoWaitError extends Error {
   /** True while the request is still under way: until it is false, its memory is dm-io's. */
   inFlight: boolean;
 
-  constructor(problem: string, inFlight: boolean) {
-    super(problem);
+  constructor(message: string, inFlight: boolean) {
+    super(message);
     this.inFlight = inFlight;
   }
 }

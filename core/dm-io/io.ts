@@ -6,7 +6,7 @@ import { DmIoArgumentError, type DmIoWaitError } from './errors.ts';
 import type { IoRegionSpec } from './region.ts';
 import { DmIoRequest, NO_OWNER, type DmIoOwner } from './request.ts';
 import { checkMemory, checkOp, checkRegions } from './validate.ts';
-import { blockUntilEnded, mayBlock, type Wait } from './wait.ts';
+import { blockUntilCompleted, checkCanBlock, type SyncWait } from './wait.ts';
 
 /** 0, or refused by rule 1, or (synchronous only) some error bit is set. */
 export type DmIoReturn = 0 | -5;
@@ -34,11 +34,11 @@ export function dmIo(request: DmIoCall, regions: readonly IoRegionSpec[]): DmIoR
   const needed = checkRegions(regions, client.loop);
   checkMemory(request.memory, needed, request.op);
   const isSync = request.owner === NO_OWNER;
-  if (isSync) mayBlock(client.loop);
+  if (isSync) checkCanBlock(client.loop);
   const refused = request.op === REQ_OP.READ && regions.length > 1;
   if (refused && isSync) return EIO;
   setRegions(request, regions);
-  if (refused) return refuseRead(request, client.loop);
+  if (refused) return rejectMultiRegionRead(request, client.loop);
   if (isSync) return submitAndWait(client, request);
   client.submit(request);
   return 0;
@@ -53,7 +53,7 @@ export function setRegions(request: DmIoRequest, regions: readonly IoRegionSpec[
 }
 
 /** Rule 1, asynchronous: no I/O; the owner is told bit 0, from the loop as always. */
-export function refuseRead(request: DmIoRequest, loop: Loop): DmIoReturn {
+export function rejectMultiRegionRead(request: DmIoRequest, loop: Loop): DmIoReturn {
   request.inFlight = true;
   request.errorBits.clear();
   request.errorBits.set(0);
@@ -66,13 +66,13 @@ function submitAndWait(client: DmIoClient, request: DmIoRequest): DmIoReturn {
   request.owner = wait;
   request.flags |= REQ_FLAG.SYNC;
   client.submit(request);
-  blockUntilEnded(client.loop, wait);
+  blockUntilCompleted(client.loop, wait);
   return request.errorBits.isEmpty ? 0 : EIO;
 }
 
 /** Stands in for the owner a synchronous request does not have, and leaves no trace. */
-class SyncOwner implements DmIoOwner, Wait {
-  ended = false;
+class SyncOwner implements DmIoOwner, SyncWait {
+  isCompleted = false;
   error: DmIoWaitError | null = null;
   private readonly flags: number;
 
@@ -83,7 +83,7 @@ class SyncOwner implements DmIoOwner, Wait {
   dmIoDone(request: DmIoRequest): void {
     request.owner = NO_OWNER;
     request.flags = this.flags;
-    this.ended = true;
+    this.isCompleted = true;
     if (this.error !== null) this.error.inFlight = false;
   }
 }

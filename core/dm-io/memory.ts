@@ -34,7 +34,7 @@ export class DmIoMemory {
   // The cursor: the current piece and how much of it is used.
   private page: PageList | null = null;
   private vecIndex = 0;
-  private pieceDone = 0;
+  private segmentOffset = 0;
 
   /** No memory: FLUSH, DISCARD, WRITE_ZEROES. */
   setNone(): void {
@@ -74,7 +74,7 @@ export class DmIoMemory {
   rewind(startBytes: number): void {
     this.page = this.list;
     this.vecIndex = 0;
-    this.pieceDone = this.kind === MEMORY_KIND.PAGE_LIST ? this.listOffset : 0;
+    this.segmentOffset = this.kind === MEMORY_KIND.PAGE_LIST ? this.listOffset : 0;
     if (startBytes > 0) this.advance(startBytes);
   }
 
@@ -86,13 +86,13 @@ export class DmIoMemory {
   fill(bio: Bio, maxSectors: number, maxSegments: number, blockSectors: number): number {
     switch (this.kind) {
       case MEMORY_KIND.VM:
-        bio.setBuffer(this.bytes, this.bytesOffset + this.pieceDone, maxSectors * SECTOR_SIZE);
-        this.pieceDone += maxSectors * SECTOR_SIZE;
+        bio.setBuffer(this.bytes, this.bytesOffset + this.segmentOffset, maxSectors * SECTOR_SIZE);
+        this.segmentOffset += maxSectors * SECTOR_SIZE;
         return maxSectors;
       case MEMORY_KIND.BVEC:
-        if (this.vecIndex === 0 && this.pieceDone === 0 && this.vecCount <= maxSegments) {
-          const whole = this.wholeTable(maxSectors);
-          if (whole) return this.share(bio, maxSectors);
+        if (this.vecIndex === 0 && this.segmentOffset === 0 && this.vecCount <= maxSegments) {
+          const whole = this.vecsCover(maxSectors);
+          if (whole) return this.shareVecs(bio, maxSectors);
         }
         return this.gather(bio, maxSectors, maxSegments, blockSectors);
       case MEMORY_KIND.PAGE_LIST:
@@ -103,7 +103,7 @@ export class DmIoMemory {
   }
 
   /** True when the table, as it is, carries at least `sectors`. */
-  private wholeTable(sectors: number): boolean {
+  private vecsCover(sectors: number): boolean {
     let bytes = 0;
     const wanted = sectors * SECTOR_SIZE;
     for (let i = 0; i < this.vecCount && bytes < wanted; i += 1) bytes += this.vecs[i]!.length;
@@ -111,7 +111,7 @@ export class DmIoMemory {
   }
 
   /** The common case costs nothing: the bio borrows the caller's table. */
-  private share(bio: Bio, sectors: number): number {
+  private shareVecs(bio: Bio, sectors: number): number {
     bio.vecs = this.vecs;
     bio.vecCount = this.vecCount;
     this.advance(sectors * SECTOR_SIZE);
@@ -122,13 +122,13 @@ export class DmIoMemory {
   private gather(bio: Bio, maxSectors: number, maxSegments: number, blockSectors: number): number {
     const startPage = this.page;
     const startIndex = this.vecIndex;
-    const startDone = this.pieceDone;
+    const startOffset = this.segmentOffset;
     let wanted = maxSectors * SECTOR_SIZE;
     let taken = 0;
     let count = 0;
     while (wanted > 0 && count < maxSegments) {
       const vec = bio.ownVec(count);
-      this.currentPiece(vec);
+      this.getCurrentSegment(vec);
       assert(vec.length > 0, 'empty memory segment');
       if (vec.length > wanted) vec.length = wanted;
       wanted -= vec.length;
@@ -145,7 +145,7 @@ export class DmIoMemory {
       taken -= surplus;
       this.page = startPage;
       this.vecIndex = startIndex;
-      this.pieceDone = startDone;
+      this.segmentOffset = startOffset;
       this.advance(taken);
     }
     bio.vecs = bio.ownVecs;
@@ -153,42 +153,42 @@ export class DmIoMemory {
     return taken / SECTOR_SIZE;
   }
 
-  private currentPiece(vec: BioVec): void {
+  private getCurrentSegment(vec: BioVec): void {
     if (this.kind === MEMORY_KIND.BVEC) {
       assert(this.vecIndex < this.vecCount, 'bio vectors are shorter than the region');
       const source = this.vecs[this.vecIndex]!;
       vec.page = source.page;
-      vec.offset = source.offset + this.pieceDone;
-      vec.length = source.length - this.pieceDone;
+      vec.offset = source.offset + this.segmentOffset;
+      vec.length = source.length - this.segmentOffset;
       return;
     }
     assert(this.page !== null, 'the page list is shorter than the region');
     vec.page = this.page.page;
-    vec.offset = this.pieceDone;
-    vec.length = this.page.page.length - this.pieceDone;
+    vec.offset = this.segmentOffset;
+    vec.length = this.page.page.length - this.segmentOffset;
   }
 
   /** Moves the cursor on, over any number of pieces. */
   private advance(bytes: number): void {
     if (this.kind === MEMORY_KIND.VM) {
-      this.pieceDone += bytes;
+      this.segmentOffset += bytes;
       return;
     }
     let rest = bytes;
     while (rest > 0) {
-      const left = this.pieceLength() - this.pieceDone;
+      const left = this.getSegmentLength() - this.segmentOffset;
       if (rest < left) {
-        this.pieceDone += rest;
+        this.segmentOffset += rest;
         return;
       }
       rest -= left;
-      this.pieceDone = 0;
+      this.segmentOffset = 0;
       if (this.kind === MEMORY_KIND.BVEC) this.vecIndex += 1;
       else this.page = this.page!.next;
     }
   }
 
-  private pieceLength(): number {
+  private getSegmentLength(): number {
     if (this.kind === MEMORY_KIND.BVEC) {
       assert(this.vecIndex < this.vecCount, 'bio vectors are shorter than the region');
       return this.vecs[this.vecIndex]!.length;

@@ -29,7 +29,7 @@ export class IoRegion implements IoRegionSpec {
   /** An extra beside the error bit: the errno of the first part that failed, 0 if none (rule 25). */
   error = 0;
   /** When the last of its parts has ended so far, where somebody watches. */
-  endedMs = 0;
+  completedMs = 0;
 
   constructor(device: BlockDevice, sector: number, count: number, memorySector = 0) {
     this.device = device;

@@ -1,7 +1,7 @@
 import { assert } from '../base/assert.ts';
 import { ErrorBits, MAX_REGIONS } from '../base/error-bits.ts';
 import type { BlockDevice } from '../block/device.ts';
-import { Loan } from '../block/buffer-ref.ts';
+import { BufferRef } from '../block/buffer-ref.ts';
 import type { Completion } from '../block/loop.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { DmIoMemory } from './memory.ts';
@@ -19,8 +19,8 @@ export interface DmIoOwner {
 }
 
 /** Who wants to know that a request is about to end. */
-export interface RequestEnd {
-  requestEnds(request: DmIoRequest): void;
+export interface CompletionHook {
+  beforeComplete(request: DmIoRequest): void;
 }
 
 /** A request that still has this owner is a synchronous one to `dmIo`, as `notify.fn == NULL` is. */
@@ -41,9 +41,9 @@ export class DmIoRequest implements Completion {
   flags: number = REQ_FLAG.NONE;
   readonly memory = new DmIoMemory();
   /** Handed on to every bio of the request. Null: the memory is the owner's own, and so is the loan. */
-  loan: Loan | null = null;
+  bufferRef: BufferRef | null = null;
   /** In place of a client's: tells of users of the memory below the devices we know. */
-  ownLoan = new Loan(null);
+  ownBufferRef = new BufferRef(null);
   readonly regions: IoRegion[] = [];
   regionCount = 0;
   owner: DmIoOwner = NO_OWNER;
@@ -53,21 +53,21 @@ export class DmIoRequest implements Completion {
    * device of ours stands on (the loan). Set by dm-io and cleared by the owner, when the request has
    * other memory.
    */
-  isLate = false;
+  hasAbandonedIo = false;
   /**
    * Told once, just before the owner hears of the end: set by who watches the client, from inside
    * `bioEnded`, when he wants to know what the owner makes of a part that has failed.
    */
-  onEnd: RequestEnd | null = null;
+  completionHook: CompletionHook | null = null;
 
   // Below: dm-io's own, while the request is under way.
   inFlight = false;
   /** Bios under way, plus one while dispatch goes on: nothing ends before the last is sent. */
   references = 0;
   /** True in the first phase of a request with PREFLUSH. */
-  flushing = false;
+  isInPreflush = false;
   dispatchIndex = 0;
-  dispatchDone = 0;
+  dispatchedSectors = 0;
 
   /** Empties the region list, for the next use. */
   clearRegions(): void {
@@ -96,10 +96,10 @@ export class DmIoRequest implements Completion {
   complete(): void {
     assert(this.inFlight, 'a dm-io request completed twice');
     this.inFlight = false;
-    if (this.onEnd !== null) {
-      const told = this.onEnd;
-      this.onEnd = null;
-      told.requestEnds(this);
+    if (this.completionHook !== null) {
+      const hook = this.completionHook;
+      this.completionHook = null;
+      hook.beforeComplete(this);
     }
     this.owner.dmIoDone(this);
   }

@@ -6,7 +6,7 @@ import type { Loop } from '../block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../block/op.ts';
 import { DmIoClient } from './client.ts';
 import { DmIoArgumentError } from './errors.ts';
-import { DmIoCall, EIO, refuseRead, setRegions, type DmIoReturn } from './io.ts';
+import { DmIoCall, EIO, rejectMultiRegionRead, setRegions, type DmIoReturn } from './io.ts';
 import type { PageList } from './memory.ts';
 import type { IoRegionSpec } from './region.ts';
 import type { DmIoOwner } from './request.ts';
@@ -20,7 +20,7 @@ import {
   checkRw,
   checkVecs,
 } from './validate.ts';
-import { blockUntilEnded, mayBlock, type DmIoSyncResult, type Wait } from './wait.ts';
+import { blockUntilCompleted, checkCanBlock, type DmIoSyncResult, type SyncWait } from './wait.ts';
 
 /** Direction of a seed call: `REQ_OP.READ` or `REQ_OP.WRITE`, the kernel's READ 0 and WRITE 1. */
 export type Rw = typeof REQ_OP.READ | typeof REQ_OP.WRITE;
@@ -45,20 +45,20 @@ export const MAX_PAGES = 16384;
  * instance of this, as the kernel's pool is one; make another for another loop in the same thread.
  */
 export class DmIoServices {
-  private readonly waiting = new Ring<ServiceRecord>(16);
-  private readonly spare = new Ring<ServiceRecord>(16);
+  private readonly waiting = new Ring<ServiceRequest>(16);
+  private readonly freeList = new Ring<ServiceRequest>(16);
   private client: DmIoClient | null = null;
-  private requests = 0;
-  private started = 0;
+  private reservedRequests = 0;
+  private startedCount = 0;
 
   /** Requests that may be under way at once: 4 for each page held. */
   get reserve(): number {
-    return this.requests;
+    return this.reservedRequests;
   }
 
   /** Requests handed to devices and not ended. */
   get underWay(): number {
-    return this.started;
+    return this.startedCount;
   }
 
   /** Requests accepted that wait for one under way to end. */
@@ -68,7 +68,7 @@ export class DmIoServices {
 
   /** True once the last user has left and the last request has ended; a new get starts afresh. */
   get isTornDown(): boolean {
-    return this.requests === 0 && this.client === null && this.spare.length === 0;
+    return this.reservedRequests === 0 && this.client === null && this.freeList.length === 0;
   }
 
   /**
@@ -79,16 +79,16 @@ export class DmIoServices {
   get(pages: number, loop?: Loop): void {
     checkPages(
       pages,
-      MAX_PAGES - this.requests / REQUESTS_PER_PAGE,
+      MAX_PAGES - this.reservedRequests / REQUESTS_PER_PAGE,
       ' (the number of pages still available)',
     );
     if (loop !== undefined) {
       checkLoop(loop);
       this.bind(loop);
     }
-    this.requests += pages * REQUESTS_PER_PAGE;
-    while (this.spare.length + this.started < this.requests)
-      this.spare.push(new ServiceRecord(this));
+    this.reservedRequests += pages * REQUESTS_PER_PAGE;
+    while (this.freeList.length + this.startedCount < this.reservedRequests)
+      this.freeList.push(new ServiceRequest(this));
     this.startWaiting();
   }
 
@@ -98,10 +98,13 @@ export class DmIoServices {
    * @throws DmIoArgumentError pages: more than is held; nothing changes
    */
   put(pages: number): void {
-    checkPages(pages, this.requests / REQUESTS_PER_PAGE, ' (the number of pages reserved)');
-    this.requests -= pages * REQUESTS_PER_PAGE;
-    while (this.spare.length > 0 && this.spare.length + this.started > this.requests) {
-      this.spare.shift();
+    checkPages(pages, this.reservedRequests / REQUESTS_PER_PAGE, ' (the number of pages reserved)');
+    this.reservedRequests -= pages * REQUESTS_PER_PAGE;
+    while (
+      this.freeList.length > 0 &&
+      this.freeList.length + this.startedCount > this.reservedRequests
+    ) {
+      this.freeList.shift();
     }
     this.tearDownIfUnused();
   }
@@ -110,11 +113,11 @@ export class DmIoServices {
   sync(regions: readonly IoRegionSpec[], rw: Rw, list: PageList, offset: number): DmIoSyncResult {
     const needed = this.checkCall(regions, rw);
     checkPageList(list, offset, needed, rw);
-    if (isRefused(regions, rw)) return refusedResult();
-    mayBlock(this.clientOf(regions).loop);
-    const record = this.takeRecord();
-    record.request.memory.setPageList(list, offset);
-    return this.finishSync(record, regions, rw);
+    if (isMultiRegionRead(regions, rw)) return makeRejectedResult();
+    checkCanBlock(this.getClient(regions).loop);
+    const entry = this.allocateRequest();
+    entry.request.memory.setPageList(list, offset);
+    return this.submitSync(entry, regions, rw);
   }
 
   /** Page list, from `offset` bytes into its first page. */
@@ -129,19 +132,19 @@ export class DmIoServices {
     const needed = this.checkCall(regions, rw);
     checkPageList(list, offset, needed, rw);
     checkRoutine(fn);
-    const record = this.takeRecord();
-    record.request.memory.setPageList(list, offset);
-    return this.begin(record, regions, rw, fn as DmIoRoutine<unknown>, context);
+    const entry = this.allocateRequest();
+    entry.request.memory.setPageList(list, offset);
+    return this.submitAsync(entry, regions, rw, fn as DmIoRoutine<unknown>, context);
   }
 
   /** Bio vectors: as many of `vecs` as the regions need. */
   syncBvec(regions: readonly IoRegionSpec[], rw: Rw, vecs: readonly BioVec[]): DmIoSyncResult {
     const used = checkVecs(vecs, this.checkCall(regions, rw));
-    if (isRefused(regions, rw)) return refusedResult();
-    mayBlock(this.clientOf(regions).loop);
-    const record = this.takeRecord();
-    record.request.memory.setVecs(vecs, used);
-    return this.finishSync(record, regions, rw);
+    if (isMultiRegionRead(regions, rw)) return makeRejectedResult();
+    checkCanBlock(this.getClient(regions).loop);
+    const entry = this.allocateRequest();
+    entry.request.memory.setVecs(vecs, used);
+    return this.submitSync(entry, regions, rw);
   }
 
   /** Bio vectors: as many of `vecs` as the regions need. */
@@ -154,19 +157,19 @@ export class DmIoServices {
   ): DmIoReturn {
     const used = checkVecs(vecs, this.checkCall(regions, rw));
     checkRoutine(fn);
-    const record = this.takeRecord();
-    record.request.memory.setVecs(vecs, used);
-    return this.begin(record, regions, rw, fn as DmIoRoutine<unknown>, context);
+    const entry = this.allocateRequest();
+    entry.request.memory.setVecs(vecs, used);
+    return this.submitAsync(entry, regions, rw, fn as DmIoRoutine<unknown>, context);
   }
 
   /** One contiguous buffer, from its start. */
   syncVm(regions: readonly IoRegionSpec[], rw: Rw, data: Uint8Array): DmIoSyncResult {
     checkBytes(data, this.checkCall(regions, rw));
-    if (isRefused(regions, rw)) return refusedResult();
-    mayBlock(this.clientOf(regions).loop);
-    const record = this.takeRecord();
-    record.request.memory.setBytes(data, 0);
-    return this.finishSync(record, regions, rw);
+    if (isMultiRegionRead(regions, rw)) return makeRejectedResult();
+    checkCanBlock(this.getClient(regions).loop);
+    const entry = this.allocateRequest();
+    entry.request.memory.setBytes(data, 0);
+    return this.submitSync(entry, regions, rw);
   }
 
   /** One contiguous buffer, from its start. */
@@ -179,25 +182,25 @@ export class DmIoServices {
   ): DmIoReturn {
     checkBytes(data, this.checkCall(regions, rw));
     checkRoutine(fn);
-    const record = this.takeRecord();
-    record.request.memory.setBytes(data, 0);
-    return this.begin(record, regions, rw, fn as DmIoRoutine<unknown>, context);
+    const entry = this.allocateRequest();
+    entry.request.memory.setBytes(data, 0);
+    return this.submitAsync(entry, regions, rw, fn as DmIoRoutine<unknown>, context);
   }
 
   /** A request of ours has ended: its place first, then its routine (rules 8 and 24). */
-  requestEnded(record: ServiceRecord): void {
-    this.started -= 1;
+  onRequestCompleted(entry: ServiceRequest): void {
+    this.startedCount -= 1;
     this.startWaiting();
-    const { fn, wait, context, request } = record;
+    const { fn, wait, context, request } = entry;
     if (wait !== null) {
-      wait.ended = true;
-      if (wait.error === null) return; // finishSync takes the result and the record.
+      wait.isCompleted = true;
+      if (wait.error === null) return; // submitSync takes the result and the record.
       wait.error.inFlight = false;
     }
     try {
       if (fn !== null) fn(request.errorBits, context, request);
     } finally {
-      this.recycle(record);
+      this.recycle(entry);
     }
   }
 
@@ -207,7 +210,7 @@ export class DmIoServices {
   }
 
   private checkCall(regions: readonly IoRegionSpec[], rw: Rw): number {
-    if (this.requests === 0)
+    if (this.reservedRequests === 0)
       throw new DmIoArgumentError('reserve', 'no pages are reserved; call dmIoGet first');
     checkRw(rw);
     const needed = checkRegions(regions, this.client?.loop ?? null);
@@ -220,7 +223,7 @@ export class DmIoServices {
     return needed;
   }
 
-  private clientOf(regions: readonly IoRegionSpec[]): DmIoClient {
+  private getClient(regions: readonly IoRegionSpec[]): DmIoClient {
     return this.client ?? this.bind((regions[0] as IoRegionSpec).device.loop);
   }
 
@@ -232,96 +235,97 @@ export class DmIoServices {
     return this.client;
   }
 
-  private takeRecord(): ServiceRecord {
-    return this.spare.shift() ?? new ServiceRecord(this);
+  private allocateRequest(): ServiceRequest {
+    return this.freeList.shift() ?? new ServiceRequest(this);
   }
 
-  private begin(
-    record: ServiceRecord,
+  private submitAsync(
+    entry: ServiceRequest,
     regions: readonly IoRegionSpec[],
     rw: Rw,
     fn: DmIoRoutine<unknown>,
     context: unknown,
   ): DmIoReturn {
-    record.fn = fn;
-    record.context = context;
-    record.request.op = rw;
-    setRegions(record.request, regions);
-    const client = this.clientOf(regions);
-    if (isRefused(regions, rw)) {
-      this.started += 1;
-      return refuseRead(record.request, client.loop);
+    entry.fn = fn;
+    entry.context = context;
+    entry.request.op = rw;
+    setRegions(entry.request, regions);
+    const client = this.getClient(regions);
+    if (isMultiRegionRead(regions, rw)) {
+      this.startedCount += 1;
+      return rejectMultiRegionRead(entry.request, client.loop);
     }
-    this.launch(record);
+    this.startOrQueue(entry);
     return 0;
   }
 
-  private finishSync(
-    record: ServiceRecord,
+  private submitSync(
+    entry: ServiceRequest,
     regions: readonly IoRegionSpec[],
     rw: Rw,
   ): DmIoSyncResult {
-    const wait: Wait = { ended: false, error: null };
-    record.wait = wait;
-    record.request.op = rw;
-    record.request.flags = REQ_FLAG.SYNC;
-    setRegions(record.request, regions);
-    const loop = this.clientOf(regions).loop;
-    this.launch(record);
-    blockUntilEnded(loop, wait);
-    const result = resultOf(record.request);
-    this.recycle(record);
+    const wait: SyncWait = { isCompleted: false, error: null };
+    entry.wait = wait;
+    entry.request.op = rw;
+    entry.request.flags = REQ_FLAG.SYNC;
+    setRegions(entry.request, regions);
+    const loop = this.getClient(regions).loop;
+    this.startOrQueue(entry);
+    blockUntilCompleted(loop, wait);
+    const result = toSyncResult(entry.request);
+    this.recycle(entry);
     return result;
   }
 
   /** Behind those that wait already, or at once. */
-  private launch(record: ServiceRecord): void {
-    if (this.waiting.length > 0 || this.started >= this.places()) this.waiting.push(record);
-    else this.start(record);
+  private startOrQueue(entry: ServiceRequest): void {
+    if (this.waiting.length > 0 || this.startedCount >= this.getMaxInFlight())
+      this.waiting.push(entry);
+    else this.start(entry);
   }
 
-  private start(record: ServiceRecord): void {
+  private start(entry: ServiceRequest): void {
     assert(this.client !== null, 'dm-io services without a client');
-    this.started += 1;
-    this.client.submit(record.request);
+    this.startedCount += 1;
+    this.client.submit(entry.request);
   }
 
   private startWaiting(): void {
-    while (this.waiting.length > 0 && this.started < this.places()) {
-      this.start(this.waiting.shift() as ServiceRecord);
+    while (this.waiting.length > 0 && this.startedCount < this.getMaxInFlight()) {
+      this.start(this.waiting.shift() as ServiceRequest);
     }
   }
 
   /** While the last user's requests drain there is still one place, or they never would. */
-  private places(): number {
-    return Math.max(this.requests, 1);
+  private getMaxInFlight(): number {
+    return Math.max(this.reservedRequests, 1);
   }
 
   /** A record made beyond the reserve is kept as long as there are users. */
-  private recycle(record: ServiceRecord): void {
-    record.forget();
-    this.spare.push(record);
+  private recycle(entry: ServiceRequest): void {
+    entry.reset();
+    this.freeList.push(entry);
     this.tearDownIfUnused();
   }
 
   private tearDownIfUnused(): void {
-    if (this.requests > 0 || this.started > 0 || this.waiting.length > 0) return;
+    if (this.reservedRequests > 0 || this.startedCount > 0 || this.waiting.length > 0) return;
     this.client = null;
-    while (this.spare.length > 0) this.spare.shift();
+    while (this.freeList.length > 0) this.freeList.shift();
   }
 }
 
 /** Rule 1. */
-function isRefused(regions: readonly IoRegionSpec[], rw: Rw): boolean {
+function isMultiRegionRead(regions: readonly IoRegionSpec[], rw: Rw): boolean {
   return rw === REQ_OP.READ && regions.length > 1;
 }
 
 /** Bits and errnos untouched, as the kernel leaves them: no region was tried. */
-function refusedResult(): DmIoSyncResult {
+function makeRejectedResult(): DmIoSyncResult {
   return { ret: EIO, errorBits: new ErrorBits(), errnos: [] };
 }
 
-function resultOf(request: DmIoCall): DmIoSyncResult {
+function toSyncResult(request: DmIoCall): DmIoSyncResult {
   const errorBits = new ErrorBits();
   errorBits.copyFrom(request.errorBits);
   const errnos: number[] = [];
@@ -330,11 +334,11 @@ function resultOf(request: DmIoCall): DmIoSyncResult {
 }
 
 /** A request of the services, under way or waiting for a place. */
-class ServiceRecord implements DmIoOwner {
+class ServiceRequest implements DmIoOwner {
   readonly request = new DmIoCall();
   fn: DmIoRoutine<unknown> | null = null;
   context: unknown = null;
-  wait: Wait | null = null;
+  wait: SyncWait | null = null;
   private readonly services: DmIoServices;
 
   constructor(services: DmIoServices) {
@@ -343,11 +347,11 @@ class ServiceRecord implements DmIoOwner {
   }
 
   dmIoDone(): void {
-    this.services.requestEnded(this);
+    this.services.onRequestCompleted(this);
   }
 
   /** Nothing of the last caller's stays reachable. */
-  forget(): void {
+  reset(): void {
     this.fn = null;
     this.context = null;
     this.wait = null;

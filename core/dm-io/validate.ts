@@ -74,25 +74,25 @@ function checkDevice(
 
 function checkRange(region: IoRegionSpec, index: number): void {
   const { sector, count, memorySector = 0 } = region;
-  if (!isCount(sector) || sector > MAX_SECTORS) badSectors(index, 'sector', sector);
-  if (!isCount(count) || sector + count > MAX_SECTORS) badSectors(index, 'count', count);
+  if (!isCount(sector) || sector > MAX_SECTORS) throwBadSectors(index, 'sector', sector);
+  if (!isCount(count) || sector + count > MAX_SECTORS) throwBadSectors(index, 'count', count);
   if (!isCount(memorySector) || memorySector + count > MAX_SECTORS) {
-    badSectors(index, 'memorySector', memorySector);
+    throwBadSectors(index, 'memorySector', memorySector);
   }
   const blockSize = region.device.limits.logicalBlockSize;
   const blockSectors = blockSize / SECTOR_SIZE;
-  if (sector % blockSectors !== 0) misaligned(index, 'sector', sector, blockSize);
-  if (count % blockSectors !== 0) misaligned(index, 'count', count, blockSize);
+  if (sector % blockSectors !== 0) throwMisaligned(index, 'sector', sector, blockSize);
+  if (count % blockSectors !== 0) throwMisaligned(index, 'count', count, blockSize);
 }
 
-function badSectors(index: number, field: string, value: unknown): never {
+function throwBadSectors(index: number, field: string, value: unknown): never {
   throw new DmIoArgumentError(
     `regions[${index}].${field}`,
     `expected a whole number of sectors from 0 to ${MAX_SECTORS}, got ${String(value)}`,
   );
 }
 
-function misaligned(index: number, field: string, value: number, blockSize: number): never {
+function throwMisaligned(index: number, field: string, value: number, blockSize: number): never {
   throw new DmIoArgumentError(
     `regions[${index}].${field}`,
     `${value} sectors is not a multiple of the logical block size (${blockSize} bytes)`,
@@ -111,7 +111,7 @@ export function checkRoutine(fn: unknown): void {
 
 /** What `dmIo` adds to the seed's calls: operation and flags. */
 export function checkOp(op: ReqOp, flags: number): void {
-  if (!hasData(op) && !isOtherOp(op)) {
+  if (!hasData(op) && !isDatalessOp(op)) {
     throw new DmIoArgumentError('request.op', `${String(op)} is not a valid operation`);
   }
   if (!isCount(flags) || (flags & ~ALL_FLAGS) !== 0 || flags > ALL_FLAGS) {
@@ -122,7 +122,7 @@ export function checkOp(op: ReqOp, flags: number): void {
   }
 }
 
-function isOtherOp(op: ReqOp): boolean {
+function isDatalessOp(op: ReqOp): boolean {
   return op === REQ_OP.FLUSH || op === REQ_OP.DISCARD || op === REQ_OP.WRITE_ZEROES;
 }
 
@@ -151,12 +151,12 @@ export function checkPageList(
   }
   const needed = neededSectors * SECTOR_SIZE;
   let bytes = first.page.length - offset;
-  let mark: PageList = first;
+  let checkpoint: PageList = first;
   let steps = 0;
   let limit = 2;
   for (let node = first.next; node !== null; node = node.next) {
     if (bytes >= needed && op !== REQ_OP.READ) return;
-    if (node === mark) {
+    if (node === checkpoint) {
       if (op !== REQ_OP.READ) return;
       throw new DmIoArgumentError('pageList', 'a circular page list is only allowed for writes');
     }
@@ -164,12 +164,12 @@ export function checkPageList(
     bytes += node.page.length;
     steps += 1;
     if (steps === limit) {
-      mark = node;
+      checkpoint = node;
       steps = 0;
       limit *= 2;
     }
   }
-  if (bytes < needed) short('pageList', bytes, neededSectors);
+  if (bytes < needed) throwTooShort('pageList', bytes, neededSectors);
 }
 
 function checkPage(node: PageList): void {
@@ -195,7 +195,7 @@ export function checkVecs(vecs: readonly BioVec[], neededSectors: number): numbe
   let bytes = 0;
   let used = 0;
   while (bytes < needed) {
-    if (used === vecs.length) short('vecs', bytes, neededSectors);
+    if (used === vecs.length) throwTooShort('vecs', bytes, neededSectors);
     const vec = vecs[used] as BioVec | null | undefined;
     if (typeof vec !== 'object' || vec === null) {
       throw new DmIoArgumentError(`vecs[${used}]`, 'not a bio vector');
@@ -229,10 +229,10 @@ export function checkBytes(data: Uint8Array, neededSectors: number): void {
   if (!((data as unknown) instanceof Uint8Array)) {
     throw new DmIoArgumentError('data', 'not a Uint8Array');
   }
-  if (data.length < neededSectors * SECTOR_SIZE) short('data', data.length, neededSectors);
+  if (data.length < neededSectors * SECTOR_SIZE) throwTooShort('data', data.length, neededSectors);
 }
 
-function short(argument: string, bytes: number, neededSectors: number): never {
+function throwTooShort(argument: string, bytes: number, neededSectors: number): never {
   throw new DmIoArgumentError(
     argument,
     `too small: has ${bytes} bytes, but the regions need ${neededSectors * SECTOR_SIZE}`,
@@ -260,7 +260,7 @@ export function checkMemory(memory: DmIoMemory, neededSectors: number, op: ReqOp
         throw new DmIoArgumentError('offset', 'outside the buffer');
       }
       if (memory.bytes.length - memory.bytesOffset < neededSectors * SECTOR_SIZE) {
-        short('data', memory.bytes.length - memory.bytesOffset, neededSectors);
+        throwTooShort('data', memory.bytes.length - memory.bytesOffset, neededSectors);
       }
   }
 }
@@ -270,10 +270,10 @@ export function checkLoop(loop: unknown): void {
 }
 
 /** Pages of a reserve, for get and put (rule 21). */
-export function checkPages(pages: number, most: number, excuse: string): void {
-  if (Number.isInteger(pages) && pages >= 1 && pages <= most) return;
+export function checkPages(pages: number, max: number, messageSuffix: string): void {
+  if (Number.isInteger(pages) && pages >= 1 && pages <= max) return;
   throw new DmIoArgumentError(
     'pages',
-    `expected a whole number from 1 to ${most}${excuse}, got ${String(pages)}`,
+    `expected a whole number from 1 to ${max}${messageSuffix}, got ${String(pages)}`,
   );
 }

@@ -5,8 +5,8 @@ import { DmIoWaitError } from './errors.ts';
 // Rule 26: what a synchronous call does with the thread it blocks.
 
 /** A synchronous call that waits. */
-export interface Wait {
-  ended: boolean;
+export interface SyncWait {
+  isCompleted: boolean;
   /** Set when the caller had to give up: who ends the request then says so here. */
   error: DmIoWaitError | null;
 }
@@ -22,10 +22,10 @@ export interface DmIoSyncResult {
 }
 
 /** Completions that may throw in one wait before it is given up: a driver's `block` that throws. */
-const MAX_THROWN = 1000;
+const MAX_DEFERRED_ERRORS = 1000;
 
 /** @throws DmIoWaitError in a completion, where the endings waited for cannot come */
-export function mayBlock(loop: Loop): void {
+export function checkCanBlock(loop: Loop): void {
   if (loop.isRunning)
     throw new DmIoWaitError('cannot wait for I/O inside a completion callback', false);
 }
@@ -35,17 +35,17 @@ export function mayBlock(loop: Loop): void {
  * other requests' routines throw meanwhile is not this caller's: the loop throws it at its next run.
  * @throws DmIoWaitError when nothing can end while the thread is blocked
  */
-export function blockUntilEnded(loop: Loop, wait: Wait): void {
-  const thrown: Thrown[] = [];
-  while (!wait.ended && thrown.length < MAX_THROWN) {
+export function blockUntilCompleted(loop: Loop, wait: SyncWait): void {
+  const deferredErrors: DeferredError[] = [];
+  while (!wait.isCompleted && deferredErrors.length < MAX_DEFERRED_ERRORS) {
     try {
       if (!loop.poll()) break;
     } catch (error) {
-      thrown.push(new Thrown(error));
+      deferredErrors.push(new DeferredError(error));
     }
   }
-  for (const completion of thrown) loop.defer(completion);
-  if (wait.ended) return;
+  for (const completion of deferredErrors) loop.defer(completion);
+  if (wait.isCompleted) return;
   wait.error = new DmIoWaitError(
     'no I/O can complete while this thread is blocked; use the asynchronous interface',
     true,
@@ -54,7 +54,7 @@ export function blockUntilEnded(loop: Loop, wait: Wait): void {
 }
 
 /** An error on its way to whoever runs the loop. */
-class Thrown implements Completion {
+class DeferredError implements Completion {
   private readonly error: unknown;
 
   constructor(error: unknown) {

@@ -50,13 +50,13 @@ function checkDevices(line: TableLine, devices: readonly BlockDevice[]): void {
   references.forEach((reference, i) => {
     const device = devices[i];
     assert(device !== undefined, 'expected one device per device reference');
-    const wrong = areaError(reference, device);
-    if (wrong !== undefined) throw new TableError(`table line ${line.lineNumber}: ${wrong}`);
+    const message = validateDeviceArea(reference, device);
+    if (message !== undefined) throw new TableError(`table line ${line.lineNumber}: ${message}`);
   });
 }
 
 /** What keeps the device from serving the reference, as a sentence; undefined when nothing does. */
-function areaError(reference: DeviceReference, device: BlockDevice): string | undefined {
+function validateDeviceArea(reference: DeviceReference, device: BlockDevice): string | undefined {
   const { path, startSector, sectors, writable } = reference;
   if (writable && device.limits.readOnly) return `${path} is read-only`;
   if (startSector + sectors > device.sectors) {

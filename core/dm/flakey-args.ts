@@ -57,7 +57,13 @@ export function parseFlakey(words: readonly string[]): FlakeyArgs {
       `the number of feature arguments is ${count}, but ${features.length} arguments follow`,
     );
   }
-  return withDefault({ path, startSector, upSeconds, downSeconds, ...parseFeatures(features) });
+  return applyDefaultFeatures({
+    path,
+    startSector,
+    upSeconds,
+    downSeconds,
+    ...parseFeatures(features),
+  });
 }
 
 /** The way back; features in the kernel's order. */
@@ -95,7 +101,7 @@ type Features = Pick<
 >;
 
 /** Without any feature everything fails while it is down. */
-function withDefault(args: FlakeyArgs): FlakeyArgs {
+function applyDefaultFeatures(args: FlakeyArgs): FlakeyArgs {
   const { errorReads, dropWrites, errorWrites, corruptByte } = args;
   const isRandom = args.randomReadCorrupt > 0 || args.randomWriteCorrupt > 0;
   if (errorReads || dropWrites || errorWrites || corruptByte !== null || isRandom) return args;
@@ -126,7 +132,7 @@ function parseFeatures(words: readonly string[]): Features {
         throw new TableError(`unknown flakey feature ${JSON.stringify(name)} (known: ${FEATURES})`);
     }
   }
-  refuseContradictions(seen, corruptByte);
+  checkFeatureConflicts(seen, corruptByte);
   return {
     errorReads: seen.has('error_reads'),
     dropWrites: seen.has('drop_writes'),
@@ -137,15 +143,18 @@ function parseFeatures(words: readonly string[]): Features {
   };
 }
 
-function refuseContradictions(seen: ReadonlySet<string>, corruptByte: CorruptByte | null): void {
-  const lost = ['drop_writes', 'error_writes'].filter((name) => seen.has(name));
-  if (lost.length > 1) throw new TableError('drop_writes and error_writes are mutually exclusive');
-  if (lost[0] === undefined) return;
+function checkFeatureConflicts(seen: ReadonlySet<string>, corruptByte: CorruptByte | null): void {
+  const writeFeatures = ['drop_writes', 'error_writes'].filter((name) => seen.has(name));
+  if (writeFeatures.length > 1)
+    throw new TableError('drop_writes and error_writes are mutually exclusive');
+  if (writeFeatures[0] === undefined) return;
   if (corruptByte?.direction === 'w') {
-    throw new TableError(`${lost[0]} and corrupt_bio_byte for writes are mutually exclusive`);
+    throw new TableError(
+      `${writeFeatures[0]} and corrupt_bio_byte for writes are mutually exclusive`,
+    );
   }
   if (seen.has('random_write_corrupt')) {
-    throw new TableError(`${lost[0]} and random_write_corrupt are mutually exclusive`);
+    throw new TableError(`${writeFeatures[0]} and random_write_corrupt are mutually exclusive`);
   }
 }
 

@@ -4,11 +4,11 @@ import { Ring } from '../base/ring.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { Bio, type BioCounter } from '../block/bio.ts';
 import { bioError } from '../block/device.ts';
-import type { BlockDevice, DistantDevice } from '../block/device.ts';
+import type { BlockDevice, RemoteControl } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Completion, Loop } from '../block/loop.ts';
 import { hasData, REQ_OP } from '../block/op.ts';
-import { RUN, type Run } from '../block/extent.ts';
+import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
 import type { Table, TableEntry } from './table.ts';
 import type { Target } from './target.ts';
 
@@ -36,14 +36,14 @@ export class MappedDevice implements BlockDevice, BioCounter {
   readonly name: string;
   readonly loop: Loop;
   /** Of the one leg that it is mostly made of. */
-  distant: DistantDevice | undefined;
+  remote: RemoteControl | undefined;
   /** Bios given to targets, whole or cut, that have not ended. */
   bioCount = 0;
-  private live: Table;
-  private holding = false;
+  private liveTable: Table;
+  private suspended = false;
   /** Bios that came while it was held, in order of arrival. */
-  private readonly held = new Ring<Bio>(16);
-  private idle: Completion | null = null;
+  private readonly deferredBios = new Ring<Bio>(16);
+  private drainCompletion: Completion | null = null;
   private readonly splits: Pool<Split>;
   private readonly children: Pool<ChildBio>;
   /** Bios to be cut that have no split yet. */
@@ -54,7 +54,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
   constructor(name: string, table: Table, loop: Loop, pools: MappedDevicePools = DEFAULT_POOLS) {
     this.name = name;
     this.loop = loop;
-    this.live = table;
+    this.liveTable = table;
     this.splits = new Pool(Math.min(RESERVE, pools.splits), pools.splits, () => new Split());
     this.children = new Pool(
       Math.min(RESERVE, pools.children),
@@ -64,24 +64,24 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   get table(): Table {
-    return this.live;
+    return this.liveTable;
   }
 
   get sectors(): number {
-    return this.live.sectors;
+    return this.liveTable.sectors;
   }
 
   get limits(): QueueLimits {
-    return this.live.limits;
+    return this.liveTable.limits;
   }
 
-  get isHeld(): boolean {
-    return this.holding;
+  get isSuspended(): boolean {
+    return this.suspended;
   }
 
   /** Bios kept back until `release`. */
-  get heldCount(): number {
-    return this.held.length;
+  get deferredCount(): number {
+    return this.deferredBios.length;
   }
 
   /** Bios that were cut, or wait for it, and have not ended. Whole bios are not counted. */
@@ -90,62 +90,66 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   /** From now on bios are kept back; `idle` completes when none is under way any more. */
-  hold(idle: Completion): void {
-    assert(!this.holding, 'a mapped device was suspended twice');
-    this.holding = true;
-    if (this.bioCount === 0) this.loop.defer(idle);
-    else this.idle = idle;
+  suspendIo(drainCompletion: Completion): void {
+    assert(!this.suspended, 'a mapped device was suspended twice');
+    this.suspended = true;
+    if (this.bioCount === 0) this.loop.defer(drainCompletion);
+    else this.drainCompletion = drainCompletion;
   }
 
   /** Takes back a `hold` that still waits for bios under way; its `idle` is never called. False: none does. */
-  cancelHold(): boolean {
-    if (this.idle === null) return false;
-    this.idle = null;
-    this.release();
+  cancelSuspend(): boolean {
+    if (this.drainCompletion === null) return false;
+    this.drainCompletion = null;
+    this.resumeIo();
     return true;
   }
 
   /** Another table; bios kept back will meet it. */
-  swap(table: Table): void {
-    assert(this.holding && this.bioCount === 0, 'a table was swapped with bios in flight');
-    this.live = table;
+  swapTable(table: Table): void {
+    assert(this.suspended && this.bioCount === 0, 'a table was swapped with bios in flight');
+    this.liveTable = table;
   }
 
-  release(): void {
-    assert(this.holding && this.idle === null, 'a mapped device was resumed before it was idle');
-    this.holding = false;
+  resumeIo(): void {
+    assert(
+      this.suspended && this.drainCompletion === null,
+      'a mapped device was resumed before it was idle',
+    );
+    this.suspended = false;
     // Not those that come meanwhile: they go straight on.
-    for (let left = this.held.length; left > 0; left -= 1) this.accept(this.held.shift()!);
+    for (let left = this.deferredBios.length; left > 0; left -= 1)
+      this.mapBio(this.deferredBios.shift()!);
   }
 
   submit(bio: Bio): void {
-    if (this.holding) this.held.push(bio);
-    else this.accept(bio);
+    if (this.suspended) this.deferredBios.push(bio);
+    else this.mapBio(bio);
   }
 
   /** For who has the device held and wants a bio done all the same. */
-  submitHeld(bio: Bio): void {
-    assert(this.holding, 'a bio bypassed suspension on a device that is not suspended');
-    this.accept(bio);
+  submitWhileSuspended(bio: Bio): void {
+    assert(this.suspended, 'a bio bypassed suspension on a device that is not suspended');
+    this.mapBio(bio);
   }
 
   progress(): number {
-    const { entries } = this.live;
+    const { entries } = this.liveTable;
     let sum = 0;
     for (let i = 0; i < entries.length; i += 1) sum += entries[i]!.target.progress?.() ?? 0;
     return sum;
   }
 
-  bioEnded(): void {
+  onBioCompleted(): void {
     assert(this.bioCount > 0, 'more bios completed than were submitted');
     this.bioCount -= 1;
-    const idle = this.idle;
-    if (this.bioCount > 0 || idle === null) return;
-    this.idle = null;
-    this.loop.defer(idle);
+    const drainCompletion = this.drainCompletion;
+    if (this.bioCount > 0 || drainCompletion === null) return;
+    this.drainCompletion = null;
+    this.loop.defer(drainCompletion);
   }
 
-  private accept(bio: Bio): void {
+  private mapBio(bio: Bio): void {
     const error = bioError(this, bio);
     if (error !== 0 || (bio.sectors === 0 && bio.op !== REQ_OP.FLUSH)) {
       bio.error = error;
@@ -155,7 +159,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
     assert(bio.counter === null, 'a bio was submitted to two mapped devices');
     bio.counter = this;
     this.bioCount += 1;
-    const target = this.onlyTargetOf(bio);
+    const target = this.findSingleTarget(bio);
     if (target !== null) {
       target.map(bio);
       return;
@@ -164,31 +168,31 @@ export class MappedDevice implements BlockDevice, BioCounter {
     this.dispatch();
   }
 
-  allocationAt(sector: number, sectors: number, run: Run): void {
+  getAllocation(sector: number, sectors: number, run: Extent): void {
     const entry = this.table.find(sector);
     const inside = Math.min(sectors, entry.endSector - sector);
-    if (entry.target.allocationAt === undefined) run.set(inside, RUN.DATA);
-    else entry.target.allocationAt(sector, inside, run);
+    if (entry.target.getAllocation === undefined) run.set(inside, EXTENT_FLAG.DATA);
+    else entry.target.getAllocation(sector, inside, run);
   }
 
-  mirrorStateAt(sector: number, sectors: number, run: Run): void {
+  getMirrorState(sector: number, sectors: number, run: Extent): void {
     const entry = this.table.find(sector);
     const inside = Math.min(sectors, entry.endSector - sector);
-    if (entry.target.mirrorStateAt === undefined) run.set(inside, 0);
-    else entry.target.mirrorStateAt(sector, inside, run);
+    if (entry.target.getMirrorState === undefined) run.set(inside, 0);
+    else entry.target.getMirrorState(sector, inside, run);
   }
 
   /** True: some part of it is a mirror. */
   get hasMirrorState(): boolean {
     const { entries } = this.table;
     for (let i = 0; i < entries.length; i += 1) {
-      if (entries[i]!.target.mirrorStateAt !== undefined) return true;
+      if (entries[i]!.target.getMirrorState !== undefined) return true;
     }
     return false;
   }
 
   /** A child has ended; called in completion context. */
-  childEnded(child: ChildBio): void {
+  onChildCompleted(child: ChildBio): void {
     const split = child.split;
     assert(split !== null, 'a child bio completed twice');
     if (child.error !== 0 && split.error === 0) split.error = child.error;
@@ -199,20 +203,22 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   /** Null when the bio concerns several targets. */
-  private onlyTargetOf(bio: Bio): Target | null {
+  private findSingleTarget(bio: Bio): Target | null {
     const isFlush = bio.op === REQ_OP.FLUSH;
     if (isFlush && this.table.entries.length > 1) return null;
     const entry = this.table.find(isFlush ? 0 : bio.sector);
-    return isFlush || bio.sector + bio.sectors <= cutOf(entry, bio) ? entry.target : null;
+    return isFlush || bio.sector + bio.sectors <= getSplitBoundary(entry, bio)
+      ? entry.target
+      : null;
   }
 
   /** Sends what can be sent. What cannot waits for a child or a split to come back. */
   private dispatch(): void {
     for (;;) {
-      const split = this.current ?? this.beginNext();
+      const split = this.current ?? this.startNextSplit();
       if (split === null) return;
       this.current = split;
-      if (!this.sendRest(split)) return;
+      if (!this.submitRemaining(split)) return;
       this.current = null;
       // A child just sent cannot have ended: endings wait for the loop.
       assert(split.references > 1, 'a child bio completed synchronously inside map');
@@ -221,7 +227,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   /** Null: nobody waits, or no split is free. */
-  private beginNext(): Split | null {
+  private startNextSplit(): Split | null {
     const bio = this.waiting.peek();
     if (bio === undefined) return null;
     const split = this.splits.get();
@@ -232,12 +238,14 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 
   /** False: the pool of children ran out. */
-  private sendRest(split: Split): boolean {
+  private submitRemaining(split: Split): boolean {
     const bio = split.parent();
-    return bio.op === REQ_OP.FLUSH ? this.sendFlushes(split, bio) : this.sendPieces(split, bio);
+    return bio.op === REQ_OP.FLUSH
+      ? this.submitFlushes(split, bio)
+      : this.submitChildren(split, bio);
   }
 
-  private sendFlushes(split: Split, bio: Bio): boolean {
+  private submitFlushes(split: Split, bio: Bio): boolean {
     const entries = this.table.entries;
     for (
       let entry = entries[split.entriesDone];
@@ -253,19 +261,19 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return true;
   }
 
-  private sendPieces(split: Split, bio: Bio): boolean {
+  private submitChildren(split: Split, bio: Bio): boolean {
     while (split.sectorsDone < bio.sectors) {
       const child = this.children.get();
       if (child === undefined) return false;
       const sector = bio.sector + split.sectorsDone;
       const entry = this.table.find(sector);
-      const leftOfBio = bio.sectors - split.sectorsDone;
+      const bioSectorsLeft = bio.sectors - split.sectorsDone;
       child.op = bio.op;
       child.sector = sector;
-      const leftOfTarget = cutOf(entry, child) - sector;
-      const sectors = leftOfBio < leftOfTarget ? leftOfBio : leftOfTarget;
+      const targetSectorsLeft = getSplitBoundary(entry, child) - sector;
+      const sectors = bioSectorsLeft < targetSectorsLeft ? bioSectorsLeft : targetSectorsLeft;
       child.begin(split, bio, sector, sectors);
-      if (hasData(bio.op)) split.cutVecs(child, sectors * SECTOR_SIZE);
+      if (hasData(bio.op)) split.assignVecs(child, sectors * SECTOR_SIZE);
       split.sectorsDone += sectors;
       entry.target.map(child);
     }
@@ -285,11 +293,11 @@ export class MappedDevice implements BlockDevice, BioCounter {
 }
 
 /** The sector before which a bio must end that begins at `bio.sector`. */
-function cutOf(entry: TableEntry, bio: Bio): number {
-  const cut = entry.target.cutSectors;
-  if (cut === undefined || !hasData(bio.op)) return entry.endSector;
+function getSplitBoundary(entry: TableEntry, bio: Bio): number {
+  const maxIoSectors = entry.target.maxIoSectors;
+  if (maxIoSectors === undefined || !hasData(bio.op)) return entry.endSector;
   const start = bio.sector - entry.startSector;
-  const end = bio.sector + cut - (start % cut);
+  const end = bio.sector + maxIoSectors - (start % maxIoSectors);
   return end < entry.endSector ? end : entry.endSector;
 }
 
@@ -324,7 +332,7 @@ class Split {
   }
 
   /** Gives the child the next `bytes` of the memory: pieces are copied into its table, not bytes. */
-  cutVecs(child: ChildBio, bytes: number): void {
+  assignVecs(child: ChildBio, bytes: number): void {
     const bio = this.parent();
     let restBytes = bytes;
     let count = 0;
@@ -365,7 +373,7 @@ class ChildBio extends Bio {
     this.split = split;
     this.op = parent.op;
     this.flags = parent.flags;
-    this.loan = parent.loan;
+    this.bufferRef = parent.bufferRef;
     this.sector = sector;
     this.sectors = sectors;
     this.vecCount = 0;
@@ -374,6 +382,6 @@ class ChildBio extends Bio {
   }
 
   override complete(): void {
-    this.device.childEnded(this);
+    this.device.onChildCompleted(this);
   }
 }

@@ -18,7 +18,7 @@ export interface Route {
   /** Adds a region for each device the bio goes to. All of them get the same memory. */
   addRegions(bio: Bio, request: DmIoRequest): void;
   /** The bio has ended below, with `bio.error`; its memory is still the target's. */
-  ended(bio: Bio): void;
+  onCompleted(bio: Bio): void;
 }
 
 /** One device, `sectorDelta` further on. */
@@ -37,7 +37,7 @@ export class LinearRoute implements Route {
     request.addRegion(this.device, bio.sector + this.sectorDelta, bio.sectors);
   }
 
-  ended(_bio: Bio): void {
+  onCompleted(_bio: Bio): void {
     // What it became is what it is.
   }
 }
@@ -65,7 +65,7 @@ export class Remapper {
   }
 
   /** Called in completion context. */
-  ended(remap: Remap): void {
+  onRemapCompleted(remap: Remap): void {
     const bio = remap.bio;
     assert(bio !== null, 'a remapped bio completed twice');
     bio.error = firstError(remap.request);
@@ -73,7 +73,7 @@ export class Remapper {
     this.remaps.put(remap);
     const next = this.waiting.shift();
     if (next !== undefined) this.start(next);
-    this.route.ended(bio);
+    this.route.onCompleted(bio);
     bio.complete();
   }
 
@@ -84,7 +84,7 @@ export class Remapper {
     const request = remap.request;
     request.op = bio.op;
     request.flags = bio.flags;
-    request.loan = bio.loan;
+    request.bufferRef = bio.bufferRef;
     if (hasData(bio.op)) request.memory.setVecs(bio.vecs, bio.vecCount);
     else request.memory.setNone();
     request.clearRegions();
@@ -114,6 +114,6 @@ class Remap implements DmIoOwner {
   }
 
   dmIoDone(): void {
-    this.remapper.ended(this);
+    this.remapper.onRemapCompleted(this);
   }
 }

@@ -10,18 +10,18 @@ import type { Target } from './target.ts';
  * With an errno the device is as it was before: it serves.
  */
 export function suspend(device: MappedDevice, flush: boolean, done: (errno: number) => void): void {
-  const targets = targetsOf(device);
-  const end = (errno: number): void => {
+  const targets = listTargets(device);
+  const finish = (errno: number): void => {
     if (errno !== 0) resume(device);
     done(errno);
   };
-  const quiet = (): void => {
-    if (flush) flushSuspended(device, end);
-    else end(0);
+  const onQuiesced = (): void => {
+    if (flush) flushSuspended(device, finish);
+    else finish(0);
   };
-  device.hold({
+  device.suspendIo({
     complete: () => {
-      quiesceAll(targets, quiet);
+      quiesceAll(targets, onQuiesced);
     },
   });
   for (const target of targets) target.presuspend?.();
@@ -29,56 +29,56 @@ export function suspend(device: MappedDevice, flush: boolean, done: (errno: numb
 
 /** Makes durable what a suspended device has done, and records that. */
 export function flushSuspended(device: MappedDevice, done: (errno: number) => void): void {
-  flushHeld(device, (errno) => {
-    if (errno === 0) settleAll(targetsOf(device), done);
+  submitFlush(device, (errno) => {
+    if (errno === 0) postsuspendAll(listTargets(device), done);
     else done(errno);
   });
 }
 
 /** `dmsetup resume`: targets go on, then the bios that were kept back, in order of arrival. */
 export function resume(device: MappedDevice): void {
-  for (const target of targetsOf(device)) target.resume?.();
-  device.release();
+  for (const target of listTargets(device)) target.resume?.();
+  device.resumeIo();
 }
 
-function targetsOf(device: MappedDevice): readonly Target[] {
+function listTargets(device: MappedDevice): readonly Target[] {
   return device.table.entries.map(({ target }) => target);
 }
 
 function quiesceAll(targets: readonly Target[], done: () => void): void {
-  let left = 1;
-  const one = (): void => {
-    left -= 1;
-    assert(left >= 0, 'a target finished quiescing twice');
-    if (left === 0) done();
+  let pending = 1;
+  const onTargetDone = (): void => {
+    pending -= 1;
+    assert(pending >= 0, 'a target finished quiescing twice');
+    if (pending === 0) done();
   };
   for (const target of targets) {
     if (target.quiesce === undefined) continue;
-    left += 1;
-    target.quiesce(one);
+    pending += 1;
+    target.quiesce(onTargetDone);
   }
-  one();
+  onTargetDone();
 }
 
 /** The first errno is told. */
-function settleAll(targets: readonly Target[], done: (errno: number) => void): void {
-  let left = 1;
-  let first = 0;
-  const one = (errno: number): void => {
-    if (first === 0) first = errno;
-    left -= 1;
-    assert(left >= 0, 'a target finished flushing twice');
-    if (left === 0) done(first);
+function postsuspendAll(targets: readonly Target[], done: (errno: number) => void): void {
+  let pending = 1;
+  let firstErrno = 0;
+  const onTargetDone = (errno: number): void => {
+    if (firstErrno === 0) firstErrno = errno;
+    pending -= 1;
+    assert(pending >= 0, 'a target finished flushing twice');
+    if (pending === 0) done(firstErrno);
   };
   for (const target of targets) {
-    if (target.settle === undefined) continue;
-    left += 1;
-    target.settle(one);
+    if (target.postsuspend === undefined) continue;
+    pending += 1;
+    target.postsuspend(onTargetDone);
   }
-  one(0);
+  onTargetDone(0);
 }
 
-function flushHeld(device: MappedDevice, done: (errno: number) => void): void {
+function submitFlush(device: MappedDevice, done: (errno: number) => void): void {
   const bio = new Bio();
   bio.op = REQ_OP.FLUSH;
   bio.owner = {
@@ -86,5 +86,5 @@ function flushHeld(device: MappedDevice, done: (errno: number) => void): void {
       done(bio.error);
     },
   };
-  device.submitHeld(bio);
+  device.submitWhileSuspended(bio);
 }

@@ -74,19 +74,20 @@ class DelayTarget implements Target {
     const readOnly = (forWrites[0] ?? forReads).limits.readOnly;
     this.limits = { ...all, readOnly };
     // A class that the line leaves out goes the way of the one before it.
-    const classAt = (wanted: number, route?: Route): DelayClass => {
+    const makeDelayClass = (wanted: number, route?: Route): DelayClass => {
       const i = Math.min(wanted, args.length - 1);
       const arg = args[i];
       const device = devices[i];
       assert(arg !== undefined && device !== undefined, 'delay without a device');
-      const way = route ?? new LinearRoute(device, arg.reference.startSector - startSector);
-      return new DelayClass(arg.delayMs, way, environment);
+      const effectiveRoute =
+        route ?? new LinearRoute(device, arg.reference.startSector - startSector);
+      return new DelayClass(arg.delayMs, effectiveRoute, environment);
     };
-    this.read = classAt(0);
-    this.write = classAt(1);
+    this.read = makeDelayClass(0);
+    this.write = makeDelayClass(1);
     // What was written is to be durable where it was written, whatever device flushes are sent to.
-    const written = [...new Set(devices.slice(Math.min(1, devices.length - 1)))];
-    this.flush = classAt(2, new FlushRoute(written));
+    const writeDevices = [...new Set(devices.slice(Math.min(1, devices.length - 1)))];
+    this.flush = makeDelayClass(2, new FlushRoute(writeDevices));
   }
 
   map(bio: Bio): void {
@@ -96,11 +97,11 @@ class DelayTarget implements Target {
   }
 
   presuspend(): void {
-    for (const one of [this.read, this.write, this.flush]) one.setDelays(false);
+    for (const delayClass of [this.read, this.write, this.flush]) delayClass.setDelayEnabled(false);
   }
 
   resume(): void {
-    for (const one of [this.read, this.write, this.flush]) one.setDelays(true);
+    for (const delayClass of [this.read, this.write, this.flush]) delayClass.setDelayEnabled(true);
   }
 
   table(): string {
@@ -127,7 +128,7 @@ class FlushRoute implements Route {
     for (const device of this.devices) request.addRegion(device, 0, 0);
   }
 
-  ended(): void {
+  onCompleted(): void {
     // What it became is what it is.
   }
 }
@@ -140,7 +141,7 @@ class DelayClass {
   private readonly bios = new Ring<Bio>(16);
   private readonly dueMs = new Ring<number>(16);
   private timer: Timer | null = null;
-  private delays = true;
+  private isDelayEnabled = true;
 
   constructor(delayMs: number, route: Route, { loop, clock }: TargetEnvironment) {
     this.delayMs = delayMs;
@@ -153,7 +154,7 @@ class DelayClass {
   }
 
   add(bio: Bio): void {
-    if (this.delayMs === 0 || !this.delays) {
+    if (this.delayMs === 0 || !this.isDelayEnabled) {
       this.remapper.map(bio);
       return;
     }
@@ -163,9 +164,9 @@ class DelayClass {
   }
 
   /** False: what waits goes on its way now, and what comes does not wait. */
-  setDelays(delays: boolean): void {
-    this.delays = delays;
-    if (!delays) this.release(Infinity);
+  setDelayEnabled(isDelayEnabled: boolean): void {
+    this.isDelayEnabled = isDelayEnabled;
+    if (!isDelayEnabled) this.release(Infinity);
   }
 
   private arm(delayMs: number): void {

@@ -13,9 +13,9 @@ import { LinearRoute, Remapper } from './remap.ts';
 import { TableError } from './target.ts';
 import type { DeviceReference, Target, TargetEnvironment, TargetType } from './target.ts';
 
-const BLOCK_BYTES_MIN = SECTOR_SIZE;
-const BLOCK_BYTES_MAX = 2 ** 30;
-const WRITE_FAILS_MAX = 255;
+const MIN_BLOCK_BYTES = SECTOR_SIZE;
+const MAX_BLOCK_BYTES = 2 ** 30;
+const MAX_WRITE_FAIL_COUNT = 255;
 
 /** `dust DEV OFFSET BLOCK_BYTES`: a disk with bad blocks. Reading one fails, writing it heals it. */
 export const dustTargetType: TargetType = {
@@ -24,16 +24,16 @@ export const dustTargetType: TargetType = {
   parse(startSector, sectors, args) {
     const [path, offsetWord, blockWord] = args;
     if (path === undefined || offsetWord === undefined || blockWord === undefined) {
-      throw wrongCount(args.length);
+      throw makeArgCountError(args.length);
     }
-    if (args.length > 3) throw wrongCount(args.length);
+    if (args.length > 3) throw makeArgCountError(args.length);
     const offset = parseSectors(offsetWord, `the offset on ${path}`);
     const blockBytes = parseCount(blockWord, 'the block size');
-    const fits = blockBytes >= BLOCK_BYTES_MIN && blockBytes <= BLOCK_BYTES_MAX;
+    const fits = blockBytes >= MIN_BLOCK_BYTES && blockBytes <= MAX_BLOCK_BYTES;
     if (!fits || !isPowerOfTwo(blockBytes)) {
       throw new TableError(
-        `the block size must be a power of two from ${BLOCK_BYTES_MIN} to ` +
-          `${BLOCK_BYTES_MAX} bytes, got ${blockBytes}`,
+        `the block size must be a power of two from ${MIN_BLOCK_BYTES} to ` +
+          `${MAX_BLOCK_BYTES} bytes, got ${blockBytes}`,
       );
     }
     const reference = { path, startSector: offset, sectors, writable: true };
@@ -48,11 +48,11 @@ export const dustTargetType: TargetType = {
   },
 };
 
-function wrongCount(count: number): TableError {
+function makeArgCountError(count: number): TableError {
   return new TableError(`dust takes 3 arguments (DEV OFFSET BLOCK_BYTES), got ${count}`);
 }
 
-interface DustParts {
+interface DustConfig {
   readonly startSector: number;
   readonly sectors: number;
   readonly blockBytes: number;
@@ -64,20 +64,20 @@ interface DustParts {
 class DustTarget implements Target {
   readonly type = dustTargetType;
   readonly limits: QueueLimits;
-  private readonly parts: DustParts;
+  private readonly config: DustConfig;
   private readonly loop: Loop;
   private readonly log: Log;
   private readonly remapper: Remapper;
   private readonly blockSectors: number;
   /** Bad blocks, and how many writes of each will fail before one heals it. */
-  private readonly bad = new Map<number, number>();
+  private readonly badBlocks = new Map<number, number>();
   private enabled = false;
   private quiet = false;
 
-  constructor(parts: DustParts, { loop, log }: TargetEnvironment) {
-    const { startSector, blockBytes, reference, device } = parts;
+  constructor(config: DustConfig, { loop, log }: TargetEnvironment) {
+    const { startSector, blockBytes, reference, device } = config;
     this.limits = stackLimits([device.limits]);
-    this.parts = parts;
+    this.config = config;
     this.loop = loop;
     this.log = log;
     this.blockSectors = blockBytes / SECTOR_SIZE;
@@ -86,7 +86,12 @@ class DustTarget implements Target {
   }
 
   map(bio: Bio): void {
-    if (this.enabled && bio.op !== REQ_OP.FLUSH && this.bad.size > 0 && this.hits(bio)) {
+    if (
+      this.enabled &&
+      bio.op !== REQ_OP.FLUSH &&
+      this.badBlocks.size > 0 &&
+      this.shouldFail(bio)
+    ) {
       bio.error = ERRNO.EIO;
       this.loop.defer(bio);
     } else {
@@ -96,7 +101,7 @@ class DustTarget implements Target {
 
   message(words: readonly string[]): string {
     const [name = '', ...args] = words;
-    const handler = this.handlerOf(name.toLowerCase());
+    const handler = this.findMessageHandler(name.toLowerCase());
     if (handler === undefined) {
       throw new TableError(`unknown message ${JSON.stringify(name)} for dust (known: ${MESSAGES})`);
     }
@@ -104,67 +109,69 @@ class DustTarget implements Target {
   }
 
   table(): string {
-    const { reference, blockBytes } = this.parts;
+    const { reference, blockBytes } = this.config;
     return `${escapeWord(reference.path)} ${reference.startSector} ${blockBytes}`;
   }
 
   status(): string {
     const mode = this.enabled ? 'fail_read_on_bad_block' : 'bypass';
-    const voice = this.quiet ? 'quiet' : 'verbose';
-    return `${escapeWord(this.parts.reference.path)} ${mode} ${voice}`;
+    const verbosity = this.quiet ? 'quiet' : 'verbose';
+    return `${escapeWord(this.config.reference.path)} ${mode} ${verbosity}`;
   }
 
   /** True: the bio meets a bad block and fails. A write that does not fail heals all it covers. */
-  private hits(bio: Bio): boolean {
-    const first = this.blockAt(bio.sector);
-    const last = this.blockAt(bio.sector + bio.sectors - 1);
-    const hit = this.badBetween(first, last);
+  private shouldFail(bio: Bio): boolean {
+    const first = this.sectorToBlock(bio.sector);
+    const last = this.sectorToBlock(bio.sector + bio.sectors - 1);
+    const hit = this.findBadBlocks(first, last);
     if (bio.op === REQ_OP.READ) return hit.length > 0;
     let fails = false;
     for (const block of hit) {
-      const left = this.bad.get(block) ?? 0;
+      const left = this.badBlocks.get(block) ?? 0;
       if (left === 0) continue;
-      this.bad.set(block, left - 1);
+      this.badBlocks.set(block, left - 1);
       fails = true;
     }
-    if (!fails) for (const block of hit) this.heal(block);
+    if (!fails) for (const block of hit) this.clearOnWrite(block);
     return fails;
   }
 
   /** Blocks are counted from the start of the device below (dm-dust.c dust_map), not of the target. */
-  private blockAt(sector: number): number {
-    const { startSector, reference } = this.parts;
+  private sectorToBlock(sector: number): number {
+    const { startSector, reference } = this.config;
     return Math.floor((sector - startSector + reference.startSector) / this.blockSectors);
   }
 
   /** The list or the range is walked, whichever is shorter. */
-  private badBetween(first: number, last: number): number[] {
-    if (last - first >= this.bad.size) {
-      return [...this.bad.keys()].filter((block) => block >= first && block <= last);
+  private findBadBlocks(first: number, last: number): number[] {
+    if (last - first >= this.badBlocks.size) {
+      return [...this.badBlocks.keys()].filter((block) => block >= first && block <= last);
     }
     const found: number[] = [];
-    for (let block = first; block <= last; block += 1) if (this.bad.has(block)) found.push(block);
+    for (let block = first; block <= last; block += 1)
+      if (this.badBlocks.has(block)) found.push(block);
     return found;
   }
 
-  private heal(block: number): void {
-    this.bad.delete(block);
-    this.say(`block ${block} removed from badblocklist by write`);
+  private clearOnWrite(block: number): void {
+    this.badBlocks.delete(block);
+    this.logInfo(`block ${block} removed from badblocklist by write`);
   }
 
-  private handlerOf(name: string): ((args: readonly string[]) => string) | undefined {
+  private findMessageHandler(name: string): ((args: readonly string[]) => string) | undefined {
     switch (name) {
       case 'addbadblock':
         return (args) => this.addBadBlock(args);
       case 'removebadblock':
-        return (args) => this.removeBadBlock(this.blockOf(name, args));
+        return (args) => this.removeBadBlock(this.parseBlockArg(name, args));
       case 'queryblock':
-        return (args) => this.queryBlock(this.blockOf(name, args));
+        return (args) => this.queryBlock(this.parseBlockArg(name, args));
       case 'countbadblocks':
         return (args) =>
-          this.alone(name, args, `countbadblocks: ${this.bad.size} badblock(s) found`);
+          this.expectNoArgs(name, args, `countbadblocks: ${this.badBlocks.size} badblock(s) found`);
       case 'listbadblocks':
-        return (args) => this.alone(name, args, [...this.bad.keys()].sort(byNumber).join('\n'));
+        return (args) =>
+          this.expectNoArgs(name, args, [...this.badBlocks.keys()].sort(compareNumbers).join('\n'));
       case 'clearbadblocks':
         return (args) => this.clear(name, args);
       case 'enable':
@@ -178,69 +185,72 @@ class DustTarget implements Target {
   }
 
   private addBadBlock([word, failsWord, ...more]: readonly string[]): string {
-    const block = this.blockOf('addbadblock', [word ?? '', ...more]);
+    const block = this.parseBlockArg('addbadblock', [word ?? '', ...more]);
     const fails = failsWord === undefined ? 0 : parseCount(failsWord, 'the write fail count');
-    if (fails > WRITE_FAILS_MAX) {
-      throw new TableError(`the write fail count must be at most ${WRITE_FAILS_MAX}, got ${fails}`);
+    if (fails > MAX_WRITE_FAIL_COUNT) {
+      throw new TableError(
+        `the write fail count must be at most ${MAX_WRITE_FAIL_COUNT}, got ${fails}`,
+      );
     }
-    if (this.bad.has(block)) throw new TableError(`block ${block} already in badblocklist`);
-    this.bad.set(block, fails);
-    this.say(`badblock added at block ${block} with write fail count ${fails}`);
+    if (this.badBlocks.has(block)) throw new TableError(`block ${block} already in badblocklist`);
+    this.badBlocks.set(block, fails);
+    this.logInfo(`badblock added at block ${block} with write fail count ${fails}`);
     return '';
   }
 
   private removeBadBlock(block: number): string {
-    if (!this.bad.delete(block)) throw new TableError(`block ${block} not found in badblocklist`);
-    this.say(`badblock removed at block ${block}`);
+    if (!this.badBlocks.delete(block))
+      throw new TableError(`block ${block} not found in badblocklist`);
+    this.logInfo(`badblock removed at block ${block}`);
     return '';
   }
 
   private queryBlock(block: number): string {
-    const found = this.bad.has(block) ? 'found' : 'not found';
+    const found = this.badBlocks.has(block) ? 'found' : 'not found';
     return `dust_query_block: block ${block} ${found} in badblocklist`;
   }
 
   private clear(name: string, args: readonly string[]): string {
-    const had = this.bad.size > 0;
-    this.alone(name, args, '');
-    this.bad.clear();
+    const had = this.badBlocks.size > 0;
+    this.expectNoArgs(name, args, '');
+    this.badBlocks.clear();
     return `dust_clear_badblocks: ${had ? 'badblocks cleared' : 'no badblocks found'}`;
   }
 
   private setEnabled(name: string, args: readonly string[]): string {
-    this.alone(name, args, '');
+    this.expectNoArgs(name, args, '');
     this.enabled = name === 'enable';
-    this.say(`${this.enabled ? 'enabling' : 'disabling'} read failures on bad sectors`);
+    this.logInfo(`${this.enabled ? 'enabling' : 'disabling'} read failures on bad sectors`);
     return '';
   }
 
   private toggleQuiet(name: string, args: readonly string[]): string {
-    this.alone(name, args, '');
+    this.expectNoArgs(name, args, '');
     this.quiet = !this.quiet;
     return '';
   }
 
-  private alone(name: string, args: readonly string[], answer: string): string {
+  private expectNoArgs(name: string, args: readonly string[], answer: string): string {
     if (args.length > 0) throw new TableError(`${name} takes no arguments, got ${args.length}`);
     return answer;
   }
 
-  private blockOf(name: string, [word, ...more]: readonly string[]): number {
+  private parseBlockArg(name: string, [word, ...more]: readonly string[]): number {
     if (word === undefined || word === '' || more.length > 0) {
       throw new TableError(`${name} takes one block number`);
     }
     const block = parseSectors(word, 'the block number');
-    const { startSector, sectors } = this.parts;
-    const first = this.blockAt(startSector);
-    const last = this.blockAt(startSector + sectors - 1);
+    const { startSector, sectors } = this.config;
+    const first = this.sectorToBlock(startSector);
+    const last = this.sectorToBlock(startSector + sectors - 1);
     if (block < first || block > last) {
       throw new TableError(`block ${block} is out of range (${first} to ${last})`);
     }
     return block;
   }
 
-  private say(message: string): void {
-    if (!this.quiet) this.log.info({ leg: this.parts.reference.path }, `dust: ${message}`);
+  private logInfo(message: string): void {
+    if (!this.quiet) this.log.info({ leg: this.config.reference.path }, `dust: ${message}`);
   }
 }
 
@@ -248,6 +258,6 @@ const MESSAGES =
   'addbadblock, removebadblock, queryblock, countbadblocks, ' +
   'listbadblocks, clearbadblocks, enable, disable, quiet';
 
-function byNumber(a: number, b: number): number {
+function compareNumbers(a: number, b: number): number {
   return a - b;
 }

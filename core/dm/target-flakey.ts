@@ -2,7 +2,7 @@ import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { Prng } from '../base/prng.ts';
 import type { Clock } from '../base/ports.ts';
-import { bytesOfSectors } from '../base/units.ts';
+import { sectorsToBytes } from '../base/units.ts';
 import { BioVec, type Bio } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 import { stackLimits } from '../block/limits.ts';
@@ -40,7 +40,7 @@ class FlakeyTarget implements Target {
   private readonly clock: Clock;
   private readonly startMs: number;
   private readonly prng: Prng;
-  private readonly good: Remapper;
+  private readonly passthrough: Remapper;
   private readonly corrupting: Remapper;
 
   constructor(
@@ -56,20 +56,20 @@ class FlakeyTarget implements Target {
     this.startMs = clock.nowMs();
     this.prng = new Prng(Math.floor(this.startMs));
     const delta = args.startSector - startSector;
-    this.good = new Remapper(loop, new LinearRoute(device, delta));
+    this.passthrough = new Remapper(loop, new LinearRoute(device, delta));
     this.corrupting = new Remapper(loop, new CorruptingRoute(device, delta, args, this.prng));
   }
 
   map(bio: Bio): void {
     if (!this.isDown()) {
-      this.good.map(bio);
+      this.passthrough.map(bio);
     } else if (bio.op === REQ_OP.READ) {
-      if (this.args.errorReads) this.end(bio, ERRNO.EIO);
+      if (this.args.errorReads) this.completeBio(bio, ERRNO.EIO);
       else this.corrupting.map(bio);
     } else if (this.args.dropWrites) {
-      this.end(bio, ERRNO.OK);
+      this.completeBio(bio, ERRNO.OK);
     } else if (this.args.errorWrites) {
-      this.end(bio, ERRNO.EIO);
+      this.completeBio(bio, ERRNO.EIO);
     } else {
       this.corrupting.map(bio);
     }
@@ -83,7 +83,7 @@ class FlakeyTarget implements Target {
     return '';
   }
 
-  private end(bio: Bio, errno: number): void {
+  private completeBio(bio: Bio, errno: number): void {
     bio.error = errno;
     this.loop.defer(bio);
   }
@@ -110,50 +110,54 @@ class CorruptingRoute implements Route {
   addRegions(bio: Bio, request: DmIoRequest): void {
     this.linear.addRegions(bio, request);
     if (bio.op !== REQ_OP.WRITE) return;
-    const faults = this.faultsOf(bio, 'w', this.args.randomWriteCorrupt);
-    if (faults.length === 0) return;
+    const corruptions = this.pickCorruptions(bio, 'w', this.args.randomWriteCorrupt);
+    if (corruptions.length === 0) return;
     // The client's memory is not ours to change: another leg may be writing from it.
-    const copy = copyOf(bio);
-    for (const { at, value } of faults) copy[at] = value(copy[at] ?? 0);
+    const copy = copyPayload(bio);
+    for (const { at, value } of corruptions) copy[at] = value(copy[at] ?? 0);
     request.memory.setVecs([new BioVec(copy, 0, copy.length)], 1);
   }
 
-  ended(bio: Bio): void {
+  onCompleted(bio: Bio): void {
     if (bio.op !== REQ_OP.READ || bio.error !== 0) return;
-    for (const { at, value } of this.faultsOf(bio, 'r', this.args.randomReadCorrupt)) {
-      const place = placeOf(bio, at);
-      if (place !== null) place.page[place.at] = value(place.page[place.at] ?? 0);
+    for (const { at, value } of this.pickCorruptions(bio, 'r', this.args.randomReadCorrupt)) {
+      const location = locateByte(bio, at);
+      if (location !== null) location.page[location.at] = value(location.page[location.at] ?? 0);
     }
   }
 
-  private faultsOf(bio: Bio, direction: 'r' | 'w', probability: number): readonly Fault[] {
+  private pickCorruptions(
+    bio: Bio,
+    direction: 'r' | 'w',
+    probability: number,
+  ): readonly Corruption[] {
     if (!hasData(bio.op)) return [];
-    const bytes = bytesOfSectors(bio.sectors);
-    const faults: Fault[] = [];
+    const bytes = sectorsToBytes(bio.sectors);
+    const corruptions: Corruption[] = [];
     const fixed = this.args.corruptByte;
     if (fixed?.direction === direction && fixed.flags === 0 && fixed.nth <= bytes) {
-      faults.push({ at: fixed.nth - 1, value: () => fixed.value });
+      corruptions.push({ at: fixed.nth - 1, value: () => fixed.value });
     }
-    if (probability > 0 && this.below(PROBABILITY_BASE) < probability) {
-      const flip = 1 + this.below(255);
-      faults.push({ at: this.below(bytes), value: (byte) => byte ^ flip });
+    if (probability > 0 && this.randomBelow(PROBABILITY_BASE) < probability) {
+      const flip = 1 + this.randomBelow(255);
+      corruptions.push({ at: this.randomBelow(bytes), value: (byte) => byte ^ flip });
     }
-    return faults;
+    return corruptions;
   }
 
-  private below(limit: number): number {
+  private randomBelow(limit: number): number {
     return Math.floor((this.prng.u32() / 2 ** 32) * limit);
   }
 }
 
-interface Fault {
+interface Corruption {
   /** Byte of the bio. */
   readonly at: number;
   readonly value: (byte: number) => number;
 }
 
-function copyOf(bio: Bio): Uint8Array {
-  const copy = new Uint8Array(bytesOfSectors(bio.sectors));
+function copyPayload(bio: Bio): Uint8Array {
+  const copy = new Uint8Array(sectorsToBytes(bio.sectors));
   let done = 0;
   for (let i = 0; i < bio.vecCount && done < copy.length; i += 1) {
     const vec = bio.vecs[i];
@@ -165,7 +169,10 @@ function copyOf(bio: Bio): Uint8Array {
   return copy;
 }
 
-function placeOf(bio: Bio, at: number): { readonly page: Uint8Array; readonly at: number } | null {
+function locateByte(
+  bio: Bio,
+  at: number,
+): { readonly page: Uint8Array; readonly at: number } | null {
   let before = 0;
   for (let i = 0; i < bio.vecCount; i += 1) {
     const vec = bio.vecs[i];

@@ -4,7 +4,7 @@ import type { BlockDevice } from '../block/device.ts';
 import { stackLimits } from '../block/limits.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
-import { RUN, type Run } from '../block/extent.ts';
+import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
 import { escapeWord, parseSectors } from './args.ts';
 import { LinearRoute, Remapper } from './remap.ts';
 import { TableError } from './target.ts';
@@ -53,9 +53,9 @@ class LinearTarget implements Target {
     this.remapper.map(bio);
   }
 
-  allocationAt(sector: number, sectors: number, run: Run): void {
-    if (this.device.allocationAt === undefined) run.set(sectors, RUN.DATA);
-    else this.device.allocationAt(sector + this.sectorDelta, sectors, run);
+  getAllocation(sector: number, sectors: number, run: Extent): void {
+    if (this.device.getAllocation === undefined) run.set(sectors, EXTENT_FLAG.DATA);
+    else this.device.getAllocation(sector + this.sectorDelta, sectors, run);
   }
 
   progress(): number {

@@ -1,22 +1,22 @@
 import { isPowerOfTwo, SECTOR_SIZE, sectorsCeil } from '../base/units.ts';
-import { diskLogBytes } from '../mirror/bitmap/dm-log-format.ts';
+import { computeDiskLogBytes } from '../mirror/bitmap/dm-log-format.ts';
 import type { BlockDevice } from '../block/device.ts';
 import { escapeWord, parseCount, parseSectors, splitWords } from './args.ts';
 import { TableError } from './target.ts';
 import type { DeviceReference, Target, TargetEnvironment, TargetType } from './target.ts';
 
 /** The kernel wants 2; but a mirror may be down to one, and its line is to be taken back. */
-const LEGS_MIN = 1;
+const MIN_LEGS = 1;
 /** The kernel stops at 9 (kcopyd's 8 destinations and a source); we at the bits of a dm-io write. */
-const LEGS_MAX = 64;
+const MAX_LEGS = 64;
 /** The kernel's smallest region. */
-const REGION_SECTORS_MIN = 2;
+const MIN_REGION_SECTORS = 2;
 /** Metadata has 32 bits for it. */
-const REGION_SECTORS_MAX = 2 ** 31;
+const MAX_REGION_SECTORS = 2 ** 31;
 
 /** Whether a region may have so many sectors. */
-export function isRegionLength(sectors: number): boolean {
-  return isPowerOfTwo(sectors) && sectors >= REGION_SECTORS_MIN && sectors <= REGION_SECTORS_MAX;
+export function isValidRegionSize(sectors: number): boolean {
+  return isPowerOfTwo(sectors) && sectors >= MIN_REGION_SECTORS && sectors <= MAX_REGION_SECTORS;
 }
 
 const USAGE = 'LOGTYPE #LOGARGS LOGARGS... #MIRRORS {DEV OFFSET}... [#FEATURES FEATURE...]';
@@ -24,7 +24,7 @@ const LOG_USAGE =
   'core #ARGS REGION_SIZE [sync|nosync], native #ARGS REGION_SIZE [sync|nosync] [external:DIR] ' +
   'or disk #ARGS LOGDEV REGION_SIZE [sync|nosync]';
 /** Before the folder, in a table and on a command line. */
-export const EXTERNAL = 'external:';
+export const EXTERNAL_PREFIX = 'external:';
 const LOG_TYPES = ['core', 'disk', 'native'] as const;
 /** Where dirty regions are remembered: nowhere, on a device of their own, on the legs (ours alone). */
 export type MirrorLogType = (typeof LOG_TYPES)[number];
@@ -50,13 +50,13 @@ export interface MirrorArgs {
   /** `sync`: copy everything again; `nosync`: the legs are equal already; else the log decides. */
   readonly sync: 'sync' | 'nosync' | undefined;
   /** Of the native log: the folder of the set file that has the metadata; null: it is on the legs. */
-  readonly metadataFolder: string | null;
+  readonly metadataDir: string | null;
   readonly legs: readonly MirrorLegArgs[];
   readonly features: MirrorFeatures;
 }
 
 /** What a mirror is made of: its line, its part of the mapped device, its type for `Target.type`. */
-export interface MirrorParts {
+export interface MirrorTargetConfig {
   readonly type: TargetType;
   readonly startSector: number;
   readonly sectors: number;
@@ -65,7 +65,7 @@ export interface MirrorParts {
 
 /** Makes the target; `devices[i]` is the open device of `parts.args.legs[i]`, that of a log comes last. */
 export type BuildMirror = (
-  parts: MirrorParts,
+  config: MirrorTargetConfig,
   devices: readonly BlockDevice[],
   environment: TargetEnvironment,
 ) => Target;
@@ -79,11 +79,11 @@ export function createMirrorTargetType(build: BuildMirror): TargetType {
       const args = parseMirrorArgs(sectors, words);
       const legs = args.legs.map((leg) => ({ ...leg, sectors, writable: true }));
       const devices: readonly DeviceReference[] = [...legs, ...logReferences(sectors, args)];
-      const parts = { type, startSector, sectors, args };
+      const config = { type, startSector, sectors, args };
       return {
         type,
         devices,
-        build: (legs, environment) => build(parts, legs, environment),
+        build: (legs, environment) => build(config, legs, environment),
       };
     },
   };
@@ -95,7 +95,7 @@ export function createMirrorTargetType(build: BuildMirror): TargetType {
  * @throws TableError what is wrong, in the user's words
  */
 export function parseMirrorArgs(sectors: number, args: readonly string[]): MirrorArgs {
-  const words = new Words(args);
+  const words = new ArgReader(args);
   const logType = words.next('the log type');
   const known = LOG_TYPES.find((each) => each === logType);
   if (known === undefined) {
@@ -103,18 +103,18 @@ export function parseMirrorArgs(sectors: number, args: readonly string[]): Mirro
       `unknown mirror log ${JSON.stringify(logType)} (known: ${LOG_TYPES.join(', ')})`,
     );
   }
-  const log = parseLog(sectors, known, words.group('the number of log arguments'));
+  const log = parseLog(sectors, known, words.nextGroup('the number of log arguments'));
   const legs = parseLegs(words);
-  const shifted = legs.find(({ startSector }) => startSector !== 0);
-  if (known === 'native' && shifted !== undefined) {
+  const legWithOffset = legs.find(({ startSector }) => startSector !== 0);
+  if (known === 'native' && legWithOffset !== undefined) {
     throw new TableError(
-      `the offset on ${shifted.path} must be 0 with the native log, got ${shifted.startSector}`,
+      `the offset on ${legWithOffset.path} must be 0 with the native log, got ${legWithOffset.startSector}`,
     );
   }
   if (legs.some(({ path }) => path === log.logDevice)) {
     throw new TableError(`${log.logDevice} cannot be both the log device and a leg`);
   }
-  const features = words.isEmpty ? [] : words.group('the number of features');
+  const features = words.isEmpty ? [] : words.nextGroup('the number of features');
   if (!words.isEmpty) {
     throw new TableError(
       `mirror has too many arguments, starting at ${words.next('')}. Expected: ${USAGE}`,
@@ -129,7 +129,7 @@ export function formatMirrorArgs(args: MirrorArgs): string {
     ...(args.logDevice === null ? [] : [escapeWord(args.logDevice)]),
     args.regionSectors,
     ...(args.sync === undefined ? [] : [args.sync]),
-    ...(args.metadataFolder === null ? [] : [escapeWord(EXTERNAL + args.metadataFolder)]),
+    ...(args.metadataDir === null ? [] : [escapeWord(EXTERNAL_PREFIX + args.metadataDir)]),
   ];
   const legs = args.legs.map((leg) => `${escapeWord(leg.path)} ${leg.startSector}`);
   const features = [
@@ -142,10 +142,13 @@ export function formatMirrorArgs(args: MirrorArgs): string {
 }
 
 /** `DIR` of a mirror with `external:DIR`, by its line, which has been parsed; null: it is another table. */
-export function metadataFolderOf([line = '']: readonly string[]): string | null {
+export function parseMetadataDir([line = '']: readonly string[]): string | null {
   const [, , type, logType, count, ...words] = splitWords(line);
-  const place = type === 'mirror' && logType === 'native' ? words[Number(count) - 1] : undefined;
-  return place?.startsWith(EXTERNAL) === true ? place.slice(EXTERNAL.length) : null;
+  const externalArg =
+    type === 'mirror' && logType === 'native' ? words[Number(count) - 1] : undefined;
+  return externalArg?.startsWith(EXTERNAL_PREFIX) === true
+    ? externalArg.slice(EXTERNAL_PREFIX.length)
+    : null;
 }
 
 /** A mirror's table line with other legs. */
@@ -159,11 +162,12 @@ function parseLog(
   sectors: number,
   logType: MirrorLogType,
   logArgs: readonly string[],
-): Pick<MirrorArgs, 'logType' | 'logDevice' | 'regionSectors' | 'sync' | 'metadataFolder'> {
+): Pick<MirrorArgs, 'logType' | 'logDevice' | 'regionSectors' | 'sync' | 'metadataDir'> {
   const last = logArgs.at(-1);
-  const place = logType === 'native' && last?.startsWith(EXTERNAL) === true ? last : undefined;
-  const metadataFolder = place === undefined ? null : parseFolder(place);
-  const words = place === undefined ? logArgs : logArgs.slice(0, -1);
+  const externalArg =
+    logType === 'native' && last?.startsWith(EXTERNAL_PREFIX) === true ? last : undefined;
+  const metadataDir = externalArg === undefined ? null : parseExternalDir(externalArg);
+  const words = externalArg === undefined ? logArgs : logArgs.slice(0, -1);
   const [logDevice, rest] = logType === 'disk' ? [words[0] ?? null, words.slice(1)] : [null, words];
   const [regionWord, sync] = rest;
   if (regionWord === undefined || rest.length > 2) {
@@ -171,10 +175,10 @@ function parseLog(
     throw new TableError(`the ${logType} log takes ${counts} arguments: ${LOG_USAGE}`);
   }
   const regionSectors = parseSectors(regionWord, 'the region size');
-  if (!isRegionLength(regionSectors)) {
+  if (!isValidRegionSize(regionSectors)) {
     throw new TableError(
-      `the region size must be a power of two from ${REGION_SECTORS_MIN} to ` +
-        `${REGION_SECTORS_MAX} sectors, got ${regionSectors}`,
+      `the region size must be a power of two from ${MIN_REGION_SECTORS} to ` +
+        `${MAX_REGION_SECTORS} sectors, got ${regionSectors}`,
     );
   }
   if (regionSectors > sectors) {
@@ -187,13 +191,15 @@ function parseLog(
       `expected sync or nosync after the region size, got ${JSON.stringify(sync)}`,
     );
   }
-  return { logType, logDevice, regionSectors, sync, metadataFolder };
+  return { logType, logDevice, regionSectors, sync, metadataDir };
 }
 
-function parseFolder(place: string): string {
-  const folder = place.slice(EXTERNAL.length);
-  if (folder !== '' && !/[\0\n\r]/.test(folder)) return folder;
-  throw new TableError(`expected a directory path after ${EXTERNAL}, got ${JSON.stringify(place)}`);
+function parseExternalDir(externalArg: string): string {
+  const dir = externalArg.slice(EXTERNAL_PREFIX.length);
+  if (dir !== '' && !/[\0\n\r]/.test(dir)) return dir;
+  throw new TableError(
+    `expected a directory path after ${EXTERNAL_PREFIX}, got ${JSON.stringify(externalArg)}`,
+  );
 }
 
 /** The part of the log's device that the log takes. */
@@ -202,14 +208,14 @@ function logReferences(
   { logDevice, regionSectors }: MirrorArgs,
 ): readonly DeviceReference[] {
   if (logDevice === null) return [];
-  const bytes = diskLogBytes(Math.ceil(sectors / regionSectors), SECTOR_SIZE);
+  const bytes = computeDiskLogBytes(Math.ceil(sectors / regionSectors), SECTOR_SIZE);
   return [{ path: logDevice, startSector: 0, sectors: sectorsCeil(bytes), writable: true }];
 }
 
-function parseLegs(words: Words): MirrorLegArgs[] {
+function parseLegs(words: ArgReader): MirrorLegArgs[] {
   const count = parseCount(words.next('the number of legs'), 'the number of legs');
-  if (count < LEGS_MIN || count > LEGS_MAX) {
-    throw new TableError(`a mirror needs 2 to ${LEGS_MAX} legs, got ${count}`);
+  if (count < MIN_LEGS || count > MAX_LEGS) {
+    throw new TableError(`a mirror needs 2 to ${MAX_LEGS} legs, got ${count}`);
   }
   const legs: MirrorLegArgs[] = [];
   while (legs.length < count) {
@@ -218,8 +224,9 @@ function parseLegs(words: Words): MirrorLegArgs[] {
       words.next(`the offset of leg ${legs.length}`),
       `the offset on ${path}`,
     );
-    const twin = legs.findIndex((leg) => leg.path === path);
-    if (twin !== -1) throw new TableError(`legs ${twin} and ${legs.length} are both ${path}`);
+    const duplicate = legs.findIndex((leg) => leg.path === path);
+    if (duplicate !== -1)
+      throw new TableError(`legs ${duplicate} and ${legs.length} are both ${path}`);
     legs.push({ path, startSector });
   }
   return legs;
@@ -243,33 +250,33 @@ function parseFeatures(names: readonly string[]): MirrorFeatures {
 }
 
 /** The arguments, taken one after the other. */
-class Words {
+class ArgReader {
   private readonly words: readonly string[];
-  private taken = 0;
+  private position = 0;
 
   constructor(words: readonly string[]) {
     this.words = words;
   }
 
   get isEmpty(): boolean {
-    return this.taken === this.words.length;
+    return this.position === this.words.length;
   }
 
   next(what: string): string {
-    const word = this.words[this.taken];
+    const word = this.words[this.position];
     if (word === undefined) throw new TableError(`mirror is missing ${what}. Expected: ${USAGE}`);
-    this.taken += 1;
+    this.position += 1;
     return word;
   }
 
   /** `N WORD...`: a count and as many words. */
-  group(what: string): string[] {
+  nextGroup(what: string): string[] {
     const count = parseCount(this.next(what), what);
-    const left = this.words.length - this.taken;
+    const left = this.words.length - this.position;
     if (count > left) {
       throw new TableError(`${what} is ${count}, but only ${left} arguments follow`);
     }
-    this.taken += count;
-    return this.words.slice(this.taken - count, this.taken);
+    this.position += count;
+    return this.words.slice(this.position - count, this.position);
   }
 }

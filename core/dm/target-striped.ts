@@ -72,7 +72,7 @@ function parseStriped(sectors: number, words: readonly string[]): StripedArgs {
 class StripedTarget implements Target, Route {
   readonly type = stripedTargetType;
   readonly limits: QueueLimits;
-  readonly cutSectors: number;
+  readonly maxIoSectors: number;
   private readonly startSector: number;
   private readonly stripes: readonly DeviceReference[];
   private readonly devices: readonly BlockDevice[];
@@ -94,7 +94,7 @@ class StripedTarget implements Target, Route {
           `block size of the underlying devices (${blockSectors} sectors)`,
       );
     }
-    this.cutSectors = chunkSectors;
+    this.maxIoSectors = chunkSectors;
     this.startSector = startSector;
     this.stripes = stripes;
     this.devices = devices;
@@ -113,23 +113,23 @@ class StripedTarget implements Target, Route {
     }
     const start = bio.sector - this.startSector;
     if (hasData(bio.op)) {
-      const chunk = Math.floor(start / this.cutSectors);
+      const chunk = Math.floor(start / this.maxIoSectors);
       const i = chunk % this.stripes.length;
-      request.addRegion(this.deviceOf(i), this.placeOf(start, i), bio.sectors);
+      request.addRegion(this.getStripeDevice(i), this.mapSector(start, i), bio.sectors);
       return;
     }
     // A discard or zeroing is one range on each stripe, however many chunks it spans.
     for (let i = 0; i < this.stripes.length; i += 1) {
-      const from = this.firstAtOrAfter(start, i);
-      const to = this.firstAtOrAfter(start + bio.sectors, i);
+      const from = this.toStripeOffset(start, i);
+      const to = this.toStripeOffset(start + bio.sectors, i);
       const { startSector } = this.stripes[i] ?? { startSector: 0 };
-      request.addRegion(this.deviceOf(i), startSector + from, to - from);
+      request.addRegion(this.getStripeDevice(i), startSector + from, to - from);
     }
   }
 
-  ended(bio: Bio): void {
+  onCompleted(bio: Bio): void {
     if (bio.error === 0 || bio.error === ERRNO.EOPNOTSUPP || !hasData(bio.op)) return;
-    const chunk = Math.floor((bio.sector - this.startSector) / this.cutSectors);
+    const chunk = Math.floor((bio.sector - this.startSector) / this.maxIoSectors);
     const i = chunk % this.stripes.length;
     this.errors[i] = (this.errors[i] ?? 0) + 1;
   }
@@ -138,7 +138,7 @@ class StripedTarget implements Target, Route {
     const stripes = this.stripes.map(
       ({ path, startSector }) => `${escapeWord(path)} ${startSector}`,
     );
-    return `${stripes.length} ${this.cutSectors} ${stripes.join(' ')}`;
+    return `${stripes.length} ${this.maxIoSectors} ${stripes.join(' ')}`;
   }
 
   status(): string {
@@ -147,23 +147,23 @@ class StripedTarget implements Target, Route {
     return `${this.stripes.length} ${paths} 1 ${letters}`;
   }
 
-  private deviceOf(i: number): BlockDevice {
+  private getStripeDevice(i: number): BlockDevice {
     const device = this.devices[i];
     assert(device !== undefined, 'a stripe without a device');
     return device;
   }
 
   /** Sector on the device of stripe `i`, which has the target's sector `start`. */
-  private placeOf(start: number, i: number): number {
-    return (this.stripes[i]?.startSector ?? 0) + this.firstAtOrAfter(start, i);
+  private mapSector(start: number, i: number): number {
+    return (this.stripes[i]?.startSector ?? 0) + this.toStripeOffset(start, i);
   }
 
   /** How far into stripe `i` the first of its sectors is that lies at the target's `sector` or after. */
-  private firstAtOrAfter(sector: number, i: number): number {
-    const chunk = Math.floor(sector / this.cutSectors);
+  private toStripeOffset(sector: number, i: number): number {
+    const chunk = Math.floor(sector / this.maxIoSectors);
     const row = Math.floor(chunk / this.stripes.length);
-    const turn = chunk % this.stripes.length;
-    if (turn === i) return row * this.cutSectors + (sector % this.cutSectors);
-    return (turn > i ? row + 1 : row) * this.cutSectors;
+    const stripe = chunk % this.stripes.length;
+    if (stripe === i) return row * this.maxIoSectors + (sector % this.maxIoSectors);
+    return (stripe > i ? row + 1 : row) * this.maxIoSectors;
   }
 }

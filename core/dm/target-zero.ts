@@ -4,7 +4,7 @@ import type { Bio } from '../block/bio.ts';
 import { DEFAULT_LIMITS } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
 import { REQ_OP } from '../block/op.ts';
-import { RUN, type Run } from '../block/extent.ts';
+import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
 import { TableError } from './target.ts';
 import type { Target, TargetType } from './target.ts';
 
@@ -39,8 +39,8 @@ class ZeroTarget implements Target {
     this.loop.defer(bio);
   }
 
-  allocationAt(_sector: number, sectors: number, run: Run): void {
-    run.set(sectors, RUN.HOLE | RUN.ZERO);
+  getAllocation(_sector: number, sectors: number, run: Extent): void {
+    run.set(sectors, EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO);
   }
 
   table(): string {

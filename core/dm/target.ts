@@ -3,7 +3,7 @@ import type { Bio } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
-import type { Mapped } from '../block/extent.ts';
+import type { ExtentSource } from '../block/extent.ts';
 
 /** A table or a target argument that cannot be: one sentence for the user. */
 export class TableError extends Error {
@@ -16,7 +16,7 @@ export interface TargetEnvironment {
   readonly clock: Clock;
   readonly log: Log;
   /** Memory that a target moves data through. */
-  readonly memory?: AllocateBytes;
+  readonly allocate?: AllocateBytes;
 }
 
 /** A device a table line names, and the part of it the target will use. */
@@ -52,11 +52,11 @@ export interface TargetType {
  * A device that maps: it takes the bios of its part of a mapped device and sends them on through
  * dm-io. Bios reach it whole inside its part, `bio.sector` counted from the mapped device's start.
  */
-export interface Target extends Mapped {
+export interface Target extends ExtentSource {
   readonly type: TargetType;
   readonly limits: QueueLimits;
   /** READs and WRITEs are cut at its multiples, from the target's start (the kernel's max_io_len). */
-  readonly cutSectors?: number;
+  readonly maxIoSectors?: number;
   /** Ends the bio as BlockDevice.submit would: once, from the loop. FLUSH has no range. */
   map(bio: Bio): void;
   /** The line's arguments, such that a table made of them is this one again. */
@@ -73,7 +73,7 @@ export interface Target extends Mapped {
   /** No bio is under way: ends work of its own, then calls `done`, perhaps from inside. */
   quiesce?(done: () => void): void;
   /** All is flushed: what may be remembered about that is made durable. `done` gets 0 or an errno. */
-  settle?(done: (errno: number) => void): void;
+  postsuspend?(done: (errno: number) => void): void;
   /** Bios will come again. */
   resume?(): void;
   /** As of a device (`BlockDevice.progress`). */

@@ -1,6 +1,6 @@
 import type { Clock } from '../base/ports.ts';
 import { sectorsFloor } from '../base/units.ts';
-import { SPARE_BYTES } from '../block/arena.ts';
+import { SPARE_SLOT_BYTES } from '../block/arena.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import { REQ_OP, type ReqOp } from '../block/op.ts';
 import { COMMAND } from '../nbd/proto.ts';
@@ -10,11 +10,11 @@ export const ZEROES = new Uint8Array(2 ** 18);
 const ZEROES_SECTORS = sectorsFloor(ZEROES.length);
 
 /** CACHE reads what it warms into this much memory, again and again. No more than a spare slot: it waits for nobody. */
-export const CACHE_BYTES = SPARE_BYTES;
+export const CACHE_BYTES = SPARE_SLOT_BYTES;
 const CACHE_SECTORS = sectorsFloor(CACHE_BYTES);
 
 /** Longest bio for a command of the client's, in sectors. */
-export function mostSectorsOf(type: number, op: ReqOp, limits: QueueLimits): number {
+export function getMaxCommandSectors(type: number, op: ReqOp, limits: QueueLimits): number {
   const { maxSectors, maxDiscardSectors, maxWriteZeroesSectors } = limits;
   if (op === REQ_OP.DISCARD) return maxDiscardSectors;
   if (op === REQ_OP.WRITE_ZEROES) return maxWriteZeroesSectors;
@@ -22,10 +22,10 @@ export function mostSectorsOf(type: number, op: ReqOp, limits: QueueLimits): num
   return type === COMMAND.CACHE && maxSectors > CACHE_SECTORS ? CACHE_SECTORS : maxSectors;
 }
 
-const MOST_SECTORS = sectorsFloor(2 ** 25);
-const LEAST_SECTORS = sectorsFloor(2 ** 22);
+const MAX_BUDGET_SECTORS = sectorsFloor(2 ** 25);
+const MIN_BUDGET_SECTORS = sectorsFloor(2 ** 22);
 /** However much others have under way. */
-const LEAST_PIECE_SECTORS = sectorsFloor(2 ** 20);
+const MIN_BIO_SECTORS = sectorsFloor(2 ** 20);
 const FAST_MS = 100;
 const SLOW_MS = 1000;
 
@@ -35,9 +35,9 @@ const SLOW_MS = 1000;
  * does not answer. So they go in pieces of what takes a second at most. Never longer ones: who answers at once may only
  * have taken note, and the next FLUSH writes them.
  */
-export class ZeroingPace {
-  private most = MOST_SECTORS;
-  private underWay = 0;
+export class ZeroingThrottle {
+  private budgetSectors = MAX_BUDGET_SECTORS;
+  private inFlightSectors = 0;
   private readonly clock: Clock | null;
 
   /** Without a clock pieces stay as they are. */
@@ -45,20 +45,22 @@ export class ZeroingPace {
     this.clock = clock;
   }
 
-  get pieceSectors(): number {
-    return Math.max(LEAST_PIECE_SECTORS, this.most - this.underWay);
+  get nextBioSectors(): number {
+    return Math.max(MIN_BIO_SECTORS, this.budgetSectors - this.inFlightSectors);
   }
 
   /** The time, for `ended`. */
-  began(sectors: number): number {
-    this.underWay += sectors;
+  onSubmit(sectors: number): number {
+    this.inFlightSectors += sectors;
     return this.clock?.nowMs() ?? 0;
   }
 
-  ended(sectors: number, beganMs: number): void {
-    this.underWay -= sectors;
-    const tookMs = this.clock === null ? FAST_MS : this.clock.nowMs() - beganMs;
-    if (tookMs > SLOW_MS) this.most = Math.max(LEAST_SECTORS, this.most / 2);
-    else if (tookMs < FAST_MS) this.most = Math.min(MOST_SECTORS, this.most * 2);
+  onComplete(sectors: number, startedMs: number): void {
+    this.inFlightSectors -= sectors;
+    const latencyMs = this.clock === null ? FAST_MS : this.clock.nowMs() - startedMs;
+    if (latencyMs > SLOW_MS)
+      this.budgetSectors = Math.max(MIN_BUDGET_SECTORS, this.budgetSectors / 2);
+    else if (latencyMs < FAST_MS)
+      this.budgetSectors = Math.min(MAX_BUDGET_SECTORS, this.budgetSectors * 2);
   }
 }

@@ -1,9 +1,9 @@
 import { assert } from '../base/assert.ts';
-import { bytesOfSectors, sectorsCeil, sectorsFloor } from '../base/units.ts';
+import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../base/units.ts';
 import type { Arena } from '../block/arena.ts';
 import type { BlockDevice } from '../block/device.ts';
-import { Run, RUN } from '../block/extent.ts';
-import type { Agreement } from '../nbd/negotiated.ts';
+import { Extent, EXTENT_FLAG } from '../block/extent.ts';
+import type { NegotiatedOptions } from '../nbd/negotiated.ts';
 import {
   chunkHeaderBytes,
   ChunkHeader,
@@ -11,7 +11,7 @@ import {
   MAX_COMPACT_EXTENT,
   REPLY_STYLE,
   statusChunkType,
-  statusHeadBytes,
+  statusHeaderBytes,
   writeChunk,
   writeExtent,
   type ReplyStyle,
@@ -19,15 +19,15 @@ import {
 import { CHUNK_FLAG, COMMAND_FLAG } from '../nbd/proto.ts';
 import { readU64 } from '../nbd/wire.ts';
 import type { Export } from './export.ts';
-import { FAULT } from './rejections.ts';
-import { STATUS_BYTES, type Request } from './request.ts';
-import { isInside } from './validate.ts';
+import { REJECTION } from './rejections.ts';
+import { BLOCK_STATUS_REPLY_BYTES, type ExportRequest } from './request.ts';
+import { isWithinExport } from './validate.ts';
 
 /**
  * Questions to the device for one context of a reply, each of which it answers in a bounded time. Without an end
  * to them one request would hold up the thread for the whole device. The client asks again for what is missing.
  */
-const MOST_LOOKS = 64;
+const MAX_LOOKUPS = 64;
 
 /** Contexts by bit; ids are the same numbers. Export.contexts has their names, in this order. */
 const ALLOCATION_BIT = 1;
@@ -41,74 +41,82 @@ const ID_BYTES = 4;
  * Answers BLOCK_STATUS for one connection ("NBD_REPLY_TYPE_BLOCK_STATUS"): a chunk for each context, each
  * of neighbouring extents that differ, from the offset asked for to at most its end.
  */
-export class BlockStatus {
+export class BlockStatusHandler {
   private readonly style: ReplyStyle;
   private readonly contexts: number;
   private readonly view: DataView;
-  private readonly run = new Run();
+  private readonly extent = new Extent();
   private readonly chunk = new ChunkHeader();
   // The question, kept here so that asking allocates nothing.
   private offset = 0;
   private effectBytes = 0;
-  private asked = 0;
+  private requestedContexts = 0;
   private isReqOne = false;
 
-  constructor(agreed: Agreement, arena: Arena) {
-    this.style = agreed.style;
-    this.contexts = agreed.contexts;
+  constructor(negotiated: NegotiatedOptions, arena: Arena) {
+    this.style = negotiated.style;
+    this.contexts = negotiated.contexts;
     this.view = new DataView(arena.bytes.buffer, arena.bytes.byteOffset, arena.bytes.length);
   }
 
   /** Writes the reply into the request's slot, or refuses it. */
-  answer(request: Request, target: Export): void {
+  handle(request: ExportRequest, target: Export): void {
     this.offset = request.offset;
     this.effectBytes = request.lengthBytes;
-    this.asked = this.contexts;
+    this.requestedContexts = this.contexts;
     this.isReqOne = (request.flags & COMMAND_FLAG.REQ_ONE) !== 0;
     if (this.style === REPLY_STYLE.EXTENDED && !this.readPayload(request)) {
-      request.refuse(FAULT.BAD_CONTEXTS);
+      request.reject(REJECTION.BAD_CONTEXTS);
     } else if (this.effectBytes === 0) {
-      request.refuse(FAULT.NO_RANGE);
-    } else if (!isInside(target, this.offset, this.effectBytes)) {
-      request.refuse(FAULT.READ_PAST_END);
+      request.reject(REJECTION.NO_RANGE);
+    } else if (!isWithinExport(target, this.offset, this.effectBytes)) {
+      request.reject(REJECTION.READ_PAST_END);
     } else {
       request.statusBytes = this.writeChunks(target.device, request);
     }
   }
 
   /** "BLOCK_STATUS_PAYLOAD": the ids of some of the selected contexts, each once. False: they are not. */
-  private readPayload(request: Request): boolean {
+  private readPayload(request: ExportRequest): boolean {
     if ((request.flags & COMMAND_FLAG.PAYLOAD_LEN) === 0) return true;
     const end = request.lengthBytes;
     if (end <= EFFECT_BYTES || (end - EFFECT_BYTES) % ID_BYTES !== 0) return false;
     this.effectBytes = readU64(this.view, request.slot);
-    this.asked = 0;
+    this.requestedContexts = 0;
     for (let at = EFFECT_BYTES; at < end; at += ID_BYTES) {
       const id = this.view.getUint32(request.slot + at);
       const bit = id >= 1 && id <= 2 ? id : 0;
-      if ((this.contexts & bit) === 0 || (this.asked & bit) !== 0) return false;
-      this.asked |= bit;
+      if ((this.contexts & bit) === 0 || (this.requestedContexts & bit) !== 0) return false;
+      this.requestedContexts |= bit;
     }
     return true;
   }
 
   /** Returns the bytes written into the request's slot. */
-  private writeChunks(device: BlockDevice, request: Request): number {
+  private writeChunks(device: BlockDevice, request: ExportRequest): number {
     const at = request.slot;
     let end = at;
     for (let bit = ALLOCATION_BIT; bit <= MIRROR_BIT; bit *= 2) {
-      if ((this.asked & bit) === 0) continue;
-      const isLast = this.asked < 2 * bit;
+      if ((this.requestedContexts & bit) === 0) continue;
+      const isLast = this.requestedContexts < 2 * bit;
       const from = end;
       const head = from + chunkHeaderBytes(this.style);
       end = this.writeContent(device, bit, head);
       this.writeHeader(request, isLast, from, end - head);
     }
-    assert(end > at && end <= at + STATUS_BYTES, 'the block status reply exceeds its buffer');
+    assert(
+      end > at && end <= at + BLOCK_STATUS_REPLY_BYTES,
+      'the block status reply exceeds its buffer',
+    );
     return end - at;
   }
 
-  private writeHeader(request: Request, isLast: boolean, at: number, lengthBytes: number): void {
+  private writeHeader(
+    request: ExportRequest,
+    isLast: boolean,
+    at: number,
+    lengthBytes: number,
+  ): void {
     const { style, chunk } = this;
     chunk.type = statusChunkType(style);
     chunk.flags = isLast ? CHUNK_FLAG.DONE : 0;
@@ -121,7 +129,7 @@ export class BlockStatus {
   }
 
   private writeContent(device: BlockDevice, bit: number, at: number): number {
-    const first = at + statusHeadBytes(this.style);
+    const first = at + statusHeaderBytes(this.style);
     const end = this.writeExtents(device, bit, first);
     // The bits of the contexts are 1 and 2, and so are their ids.
     this.view.setUint32(at, bit);
@@ -137,39 +145,39 @@ export class BlockStatus {
    */
   private writeExtents(device: BlockDevice, bit: number, first: number): number {
     const size = extentBytes(this.style);
-    const most = this.style === REPLY_STYLE.EXTENDED ? Infinity : MAX_COMPACT_EXTENT;
+    const maxExtentBytes = this.style === REPLY_STYLE.EXTENDED ? Infinity : MAX_COMPACT_EXTENT;
     const rangeEnd = this.offset + this.effectBytes;
     let from = this.offset;
-    let to = this.look(device, bit, from, rangeEnd);
-    let flags = this.run.flags;
+    let to = this.lookUpExtent(device, bit, from, rangeEnd);
+    let flags = this.extent.flags;
     let at = first;
-    for (let looks = 1; ; looks += 1) {
-      const isLast = to >= rangeEnd || looks === MOST_LOOKS;
-      const next = isLast ? to : this.look(device, bit, to, rangeEnd);
-      if (!isLast && this.run.flags === flags && next - from <= most) {
+    for (let lookups = 1; ; lookups += 1) {
+      const isLast = to >= rangeEnd || lookups === MAX_LOOKUPS;
+      const next = isLast ? to : this.lookUpExtent(device, bit, to, rangeEnd);
+      if (!isLast && this.extent.flags === flags && next - from <= maxExtentBytes) {
         to = next;
         continue;
       }
-      writeExtent(this.view, at, this.style, Math.min(to - from, most), flags);
+      writeExtent(this.view, at, this.style, Math.min(to - from, maxExtentBytes), flags);
       at += size;
-      if (isLast || this.isReqOne || to - from > most) return at;
+      if (isLast || this.isReqOne || to - from > maxExtentBytes) return at;
       from = to;
       to = next;
-      flags = this.run.flags;
+      flags = this.extent.flags;
     }
   }
 
   /** Where the run that begins at `from` ends, in bytes, at most `rangeEnd`; `run.flags` is its kind. */
-  private look(device: BlockDevice, bit: number, from: number, rangeEnd: number): number {
+  private lookUpExtent(device: BlockDevice, bit: number, from: number, rangeEnd: number): number {
     const sector = sectorsFloor(from);
     const sectors = sectorsCeil(rangeEnd) - sector;
-    if (bit === MIRROR_BIT) device.mirrorStateAt!(sector, sectors, this.run);
-    else if (device.allocationAt === undefined) this.run.set(sectors, RUN.DATA);
-    else device.allocationAt(sector, sectors, this.run);
+    if (bit === MIRROR_BIT) device.getMirrorState!(sector, sectors, this.extent);
+    else if (device.getAllocation === undefined) this.extent.set(sectors, EXTENT_FLAG.DATA);
+    else device.getAllocation(sector, sectors, this.extent);
     assert(
-      this.run.sectors > 0 && this.run.sectors <= sectors,
+      this.extent.sectors > 0 && this.extent.sectors <= sectors,
       'an extent lies outside the requested range',
     );
-    return Math.min(bytesOfSectors(sector + this.run.sectors), rangeEnd);
+    return Math.min(sectorsToBytes(sector + this.extent.sectors), rangeEnd);
   }
 }

@@ -1,22 +1,22 @@
-import { NO_SLOT, SlotWait, type Arena } from '../block/arena.ts';
-import type { Loan } from '../block/buffer-ref.ts';
+import { NO_SLOT, SlotRequest, type Arena } from '../block/arena.ts';
+import type { BufferRef } from '../block/buffer-ref.ts';
 
 /**
  * Memory of a request that somebody was given up on for: he may read or write it any time. It is nobody
  * else's until he has said that he is done, which may be never; meanwhile the arena has it no more.
  * Nothing of this happens while devices answer, so it may allocate.
  */
-export function keepUntilFree(arena: Arena, slot: number, loan: Loan): void {
-  loan.leave(() => {
+export function quarantineSlot(arena: Arena, slot: number, bufferRef: BufferRef): void {
+  bufferRef.freeWhenUnpinned(() => {
     arena.release(slot);
   });
-  arena.setAside(slot);
+  arena.quarantine(slot);
 }
 
 /** The requests of one connection that lost their memory half-way, and go on in other. */
-export class LateMemory {
+export class ReplacementBuffers {
   private readonly arena: Arena;
-  private readonly waits = new Set<SlotWait>();
+  private readonly waits = new Set<SlotRequest>();
 
   constructor(arena: Arena) {
     this.arena = arena;
@@ -26,21 +26,21 @@ export class LateMemory {
     return this.waits.size > 0;
   }
 
-  /** Another slot in place of one that is lost; `granted` from the loop, or at once. `holdsNone`: the connection. */
-  replace(lengthBytes: number, holdsNone: boolean, granted: (slot: number) => void): void {
+  /** Another slot in place of one that is lost; `granted` from the loop, or at once. `holdsNoMemory`: the connection. */
+  allocate(lengthBytes: number, holdsNoMemory: boolean, onGranted: (slot: number) => void): void {
     const { arena } = this;
-    let slot = arena.allocateAhead(lengthBytes);
-    if (slot === NO_SLOT && holdsNone) slot = arena.allocateSpare(lengthBytes);
+    let slot = arena.allocatePriority(lengthBytes);
+    if (slot === NO_SLOT && holdsNoMemory) slot = arena.allocateSpare(lengthBytes);
     if (slot !== NO_SLOT) {
-      granted(slot);
+      onGranted(slot);
       return;
     }
-    const wait = new SlotWait();
-    wait.isAhead = true;
+    const wait = new SlotRequest();
+    wait.hasPriority = true;
     wait.owner = {
-      slotGranted: () => {
+      onSlotGranted: () => {
         this.waits.delete(wait);
-        granted(wait.slot);
+        onGranted(wait.slot);
       },
     };
     this.waits.add(wait);
@@ -48,10 +48,10 @@ export class LateMemory {
   }
 
   /** The connection holds nothing any more: a short one need not wait in the line. */
-  spareOne(): void {
+  grantSpareSlot(): void {
     const { arena } = this;
     for (const wait of this.waits) {
-      if (!arena.canSpare(wait.lengthBytes) || !arena.cancel(wait)) continue;
+      if (!arena.hasSpareSlot(wait.lengthBytes) || !arena.cancel(wait)) continue;
       wait.slot = arena.allocateSpare(wait.lengthBytes);
       wait.complete();
       return;

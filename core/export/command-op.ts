@@ -2,7 +2,7 @@ import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { COMMAND, COMMAND_FLAG } from '../nbd/proto.ts';
 
 /** What the client asked for, whatever it takes. */
-export function opOfType(type: number): ReqOp {
+export function commandToOp(type: number): ReqOp {
   switch (type) {
     case COMMAND.READ:
     case COMMAND.CACHE:
@@ -19,7 +19,7 @@ export function opOfType(type: number): ReqOp {
 }
 
 /** What its flags ask of the device. */
-export function opFlagsOf(commandFlags: number): number {
+export function toBioFlags(commandFlags: number): number {
   let flags: number = REQ_FLAG.NONE;
   if ((commandFlags & COMMAND_FLAG.FUA) !== 0) flags |= REQ_FLAG.FUA;
   if ((commandFlags & COMMAND_FLAG.NO_HOLE) !== 0) flags |= REQ_FLAG.NOUNMAP;

@@ -36,7 +36,7 @@ export class ExportTable implements ExportDirectory<ServedExport> {
 
   /** Shuts every export down; fulfilled when all are idle. */
   beginShutdown(): Promise<void> {
-    this.shutdown ??= Promise.all(this.list().map((one) => one.beginShutdown())).then(
+    this.shutdown ??= Promise.all(this.list().map((entry) => entry.beginShutdown())).then(
       () => undefined,
     );
     return this.shutdown;

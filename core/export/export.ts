@@ -1,13 +1,13 @@
 import { assert } from '../base/assert.ts';
 import type { Clock } from '../base/ports.ts';
-import { bytesOfSectors, MAX_BYTES, PAGE_SIZE } from '../base/units.ts';
+import { sectorsToBytes, MAX_BYTES, PAGE_SIZE } from '../base/units.ts';
 import type { BlockDevice } from '../block/device.ts';
 import { RangeLock } from '../block/range-lock.ts';
 import { CONTEXT, LIMIT, TRANSMISSION_FLAG } from '../nbd/proto.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
 import type { IoStats } from '../stats/io-stats.ts';
 import type { ServedExport } from './served-export.ts';
-import { ZeroingPace } from './bio-sizing.ts';
+import { ZeroingThrottle } from './bio-sizing.ts';
 import { Suspension } from './suspension.ts';
 
 /** An export that cannot be: one sentence for the user. */
@@ -21,11 +21,11 @@ export interface ExportOptions {
   readonly readOnly?: boolean;
   readonly description?: string;
   /** Where requests are counted; without it they are not. */
-  readonly watch?: RequestWatch;
+  readonly metrics?: RequestMetrics;
 }
 
 /** Counts what clients ask and how long it takes. */
-export interface RequestWatch {
+export interface RequestMetrics {
   readonly clock: Clock;
   readonly stats: IoStats;
 }
@@ -42,11 +42,11 @@ const CAPABILITIES =
   // an ended write is visible to every later read and a flush covers every ended write.
   TRANSMISSION_FLAG.CAN_MULTI_CONN;
 
-/** Ids are places counted from 1; BlockStatus knows what each means. */
+/** Ids are places counted from 1; BlockStatusHandler knows what each means. */
 const CONTEXT_NAMES = [CONTEXT.ALLOCATION, CONTEXT.MIRROR] as const;
 
 /** A device that may have a mirror's state to show. */
-type Stateful = BlockDevice & { readonly hasMirrorState?: boolean };
+type MirrorStateDevice = BlockDevice & { readonly hasMirrorState?: boolean };
 
 /**
  * A device under a name, shared by all its connections. What must be one for all of them lives
@@ -56,10 +56,10 @@ export class Export implements ServedExport {
   readonly name: string;
   readonly description: string;
   readonly device: BlockDevice;
-  readonly watch: RequestWatch | null;
+  readonly metrics: RequestMetrics | null;
   /** Sectors being written. Aligned writes share; read-modify-write excludes all others. */
-  readonly writes = new RangeLock();
-  readonly zeroing: ZeroingPace;
+  readonly writeLock = new RangeLock();
+  readonly zeroing: ZeroingThrottle;
   readonly suspension: Suspension;
   /** Sessions in transmission, also those whose client is gone while its requests still run. */
   connections = 0;
@@ -68,42 +68,42 @@ export class Export implements ServedExport {
   /** Requests handed to the device and not yet ended. */
   requestsInFlight = 0;
   /** Another device stands on this one: clients may only read. */
-  isLent = false;
+  isStackedOn = false;
   /** Whoever has written here is gone. Called whenever that is looked at. */
-  onForsaken: (() => void) | null = null;
+  onWritersGone: (() => void) | null = null;
   /** Clients are being sent away: what they asked for has to end soon. */
-  onShutDown: (() => void) | null = null;
+  onShutdown: (() => void) | null = null;
 
   private readonly forcedReadOnly: boolean;
   private shutdown: Promise<void> | undefined;
   private shuttingDown = false;
-  private whenIdle: (() => void) | undefined;
+  private onIdle: (() => void) | undefined;
 
   constructor(options: ExportOptions) {
     if (options.name === '') throw new ExportError('an export name must not be empty');
-    this.name = textOf('name', options.name);
-    this.description = textOf('description', options.description ?? '');
+    this.name = checkNbdString('name', options.name);
+    this.description = checkNbdString('description', options.description ?? '');
     this.device = options.device;
     this.suspension = new Suspension(options.device);
-    this.watch = options.watch ?? null;
-    this.zeroing = new ZeroingPace(this.watch?.clock ?? null);
+    this.metrics = options.metrics ?? null;
+    this.zeroing = new ZeroingThrottle(this.metrics?.clock ?? null);
     this.forcedReadOnly = options.readOnly ?? false;
     assert(this.sizeBytes <= MAX_BYTES, 'an export larger than 2^53 - 1 bytes');
   }
 
   /** Asked anew each time: a table may be reloaded with other limits or another length. */
   get readOnly(): boolean {
-    return this.forcedReadOnly || this.isLent || this.device.limits.readOnly;
+    return this.forcedReadOnly || this.isStackedOn || this.device.limits.readOnly;
   }
 
   /** Whole logical blocks only: a part of a block at the end could not be read back. */
   get sizeBytes(): number {
-    const bytes = bytesOfSectors(this.device.sectors);
+    const bytes = sectorsToBytes(this.device.sectors);
     return bytes - (bytes % this.device.limits.logicalBlockSize);
   }
 
   get contexts(): readonly string[] {
-    const { hasMirrorState } = this.device as Stateful;
+    const { hasMirrorState } = this.device as MirrorStateDevice;
     return hasMirrorState === true ? CONTEXT_NAMES : CONTEXT_NAMES.slice(0, 1);
   }
 
@@ -134,44 +134,44 @@ export class Export implements ServedExport {
   shutDown(idle: () => void): void {
     assert(!this.shuttingDown, 'an export was shut down twice');
     this.shuttingDown = true;
-    this.onShutDown?.();
+    this.onShutdown?.();
     if (this.requestsInFlight === 0) idle();
-    else this.whenIdle = idle;
+    else this.onIdle = idle;
   }
 
   hasOtherWriter(id: string): Promise<boolean> {
-    return Promise.resolve(this.isWrittenBeside(id));
+    return Promise.resolve(this.hasOtherWriterSync(id));
   }
 
   /** The same for who cannot wait for promises. */
-  isWrittenBeside(id: string): boolean {
+  hasOtherWriterSync(id: string): boolean {
     return [...this.writers.values()].some((other) => other !== id);
   }
 
   /** A session begins. */
-  clientCame(): void {
-    this.lookForWriters();
+  onClientConnected(): void {
+    this.checkWritersGone();
     this.connections += 1;
   }
 
-  lookForWriters(): void {
-    if (this.connections === 0 && !this.isLent) this.onForsaken?.();
+  checkWritersGone(): void {
+    if (this.connections === 0 && !this.isStackedOn) this.onWritersGone?.();
   }
 
-  requestStarted(): void {
+  onRequestStarted(): void {
     assert(!this.isShuttingDown, 'a request was started after the shutdown began');
     this.requestsInFlight += 1;
   }
 
-  requestEnded(): void {
+  onRequestCompleted(): void {
     assert(this.requestsInFlight > 0, 'more requests completed than were started');
     this.requestsInFlight -= 1;
-    if (this.requestsInFlight === 0 && this.whenIdle !== undefined) this.whenIdle();
+    if (this.requestsInFlight === 0 && this.onIdle !== undefined) this.onIdle();
   }
 }
 
 /** proto.md "Conventions": strings are UTF-8 without NUL, of at most 4096 bytes. */
-function textOf(what: string, text: string): string {
+function checkNbdString(what: string, text: string): string {
   const bytes = encodeUtf8(text);
   if (bytes === undefined || bytes.includes(0)) {
     throw new ExportError(`the ${what} of an export must be valid Unicode without NUL characters`);

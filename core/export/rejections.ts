@@ -2,7 +2,7 @@ import { ERRNO, errnoName } from '../base/errno.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
 
 /** Why a request is refused before any I/O, by number; FAULTS has the errno and the sentence. */
-export const FAULT = {
+export const REJECTION = {
   NONE: 0,
   SHUTTING_DOWN: 1,
   UNKNOWN_COMMAND: 2,
@@ -18,48 +18,54 @@ export const FAULT = {
   BAD_CONTEXTS: 12,
   NOT_FAST: 13,
 } as const;
-export type Fault = (typeof FAULT)[keyof typeof FAULT];
+export type Rejection = (typeof REJECTION)[keyof typeof REJECTION];
 
-interface FaultMeaning {
+interface RejectionInfo {
   readonly errno: number;
-  readonly sentence: string;
+  readonly message: string;
 }
 
 /** Indexed by Fault. "Error values" says which errno each mistake should have. */
-export const FAULTS: Readonly<Record<Fault, FaultMeaning>> = {
-  [FAULT.NONE]: { errno: ERRNO.OK, sentence: 'no error' },
-  [FAULT.SHUTTING_DOWN]: { errno: ERRNO.ESHUTDOWN, sentence: 'the export is shutting down' },
-  [FAULT.UNKNOWN_COMMAND]: { errno: ERRNO.EINVAL, sentence: 'the command is not supported' },
-  [FAULT.UNKNOWN_FLAG]: { errno: ERRNO.EINVAL, sentence: 'the command has an unknown flag' },
-  [FAULT.WRONG_FLAG]: { errno: ERRNO.EINVAL, sentence: 'the flag is not valid for this command' },
-  [FAULT.READ_ONLY]: { errno: ERRNO.EPERM, sentence: 'the export is read-only' },
-  [FAULT.TOO_LONG]: { errno: ERRNO.EINVAL, sentence: 'more than 32 MiB of data in one request' },
-  [FAULT.WRITE_PAST_END]: {
+export const REJECTIONS: Readonly<Record<Rejection, RejectionInfo>> = {
+  [REJECTION.NONE]: { errno: ERRNO.OK, message: 'no error' },
+  [REJECTION.SHUTTING_DOWN]: { errno: ERRNO.ESHUTDOWN, message: 'the export is shutting down' },
+  [REJECTION.UNKNOWN_COMMAND]: { errno: ERRNO.EINVAL, message: 'the command is not supported' },
+  [REJECTION.UNKNOWN_FLAG]: { errno: ERRNO.EINVAL, message: 'the command has an unknown flag' },
+  [REJECTION.WRONG_FLAG]: {
+    errno: ERRNO.EINVAL,
+    message: 'the flag is not valid for this command',
+  },
+  [REJECTION.READ_ONLY]: { errno: ERRNO.EPERM, message: 'the export is read-only' },
+  [REJECTION.TOO_LONG]: { errno: ERRNO.EINVAL, message: 'more than 32 MiB of data in one request' },
+  [REJECTION.WRITE_PAST_END]: {
     errno: ERRNO.ENOSPC,
-    sentence: 'the request extends beyond the end of the export',
+    message: 'the request extends beyond the end of the export',
   },
-  [FAULT.READ_PAST_END]: {
+  [REJECTION.READ_PAST_END]: {
     errno: ERRNO.EINVAL,
-    sentence: 'the request extends beyond the end of the export',
+    message: 'the request extends beyond the end of the export',
   },
-  [FAULT.NO_CONTEXT]: { errno: ERRNO.EINVAL, sentence: 'no metadata context was selected' },
-  [FAULT.NO_RANGE]: {
+  [REJECTION.NO_CONTEXT]: { errno: ERRNO.EINVAL, message: 'no metadata context was selected' },
+  [REJECTION.NO_RANGE]: {
     errno: ERRNO.EINVAL,
-    sentence: 'the length of a block status request must not be 0',
+    message: 'the length of a block status request must not be 0',
   },
-  [FAULT.NO_PAYLOAD]: { errno: ERRNO.EINVAL, sentence: 'the WRITE request lacks the payload flag' },
-  [FAULT.BAD_CONTEXTS]: {
+  [REJECTION.NO_PAYLOAD]: {
     errno: ERRNO.EINVAL,
-    sentence: 'the payload names a context that was not selected, or names one twice',
+    message: 'the WRITE request lacks the payload flag',
   },
-  [FAULT.NOT_FAST]: {
+  [REJECTION.BAD_CONTEXTS]: {
+    errno: ERRNO.EINVAL,
+    message: 'the payload names a context that was not selected, or names one twice',
+  },
+  [REJECTION.NOT_FAST]: {
     errno: ERRNO.EOPNOTSUPP,
-    sentence: 'fast zeroing is not supported by this device',
+    message: 'fast zeroing is not supported by this device',
   },
 };
 
 /** What went wrong at the device, for people. */
-const SENTENCES: Readonly<Record<number, string>> = {
+const ERRNO_MESSAGES: Readonly<Record<number, string>> = {
   [ERRNO.EIO]: 'input/output error',
   [ERRNO.ENXIO]: 'input/output error: the device has shrunk',
   [ERRNO.ENOSPC]: 'no space left on the device',
@@ -71,22 +77,30 @@ const SENTENCES: Readonly<Record<number, string>> = {
 };
 
 /** Texts as they leave, made once. */
-const FAULT_TEXTS = textsOf(FAULT, (fault) => FAULTS[fault as Fault].sentence);
-const ERRNO_TEXTS = textsOf(
+const REJECTION_TEXTS = encodeMessages(
+  REJECTION,
+  (rejection) => REJECTIONS[rejection as Rejection].message,
+);
+const ERRNO_TEXTS = encodeMessages(
   ERRNO,
-  (errno) => SENTENCES[errno] ?? `the device returned ${errnoName(errno)}`,
+  (errno) => ERRNO_MESSAGES[errno] ?? `the device returned ${errnoName(errno)}`,
 );
 const NO_TEXT = new Uint8Array(0);
 
 /** The text of an error chunk: why it was refused, else what happened at the device. */
-export function errorText(fault: Fault, errno: number): Uint8Array {
-  return (fault === FAULT.NONE ? ERRNO_TEXTS[errno] : FAULT_TEXTS[fault]) ?? NO_TEXT;
+export function getErrorText(rejection: Rejection, errno: number): Uint8Array {
+  return (
+    (rejection === REJECTION.NONE ? ERRNO_TEXTS[errno] : REJECTION_TEXTS[rejection]) ?? NO_TEXT
+  );
 }
 
 type Texts = Readonly<Record<number, Uint8Array>>;
 
-function textsOf(table: Readonly<Record<string, number>>, sentence: (n: number) => string): Texts {
+function encodeMessages(
+  table: Readonly<Record<string, number>>,
+  message: (n: number) => string,
+): Texts {
   const texts: Record<number, Uint8Array> = {};
-  for (const n of Object.values(table)) texts[n] = encodeUtf8(sentence(n)) ?? NO_TEXT;
+  for (const n of Object.values(table)) texts[n] = encodeUtf8(message(n)) ?? NO_TEXT;
   return texts;
 }

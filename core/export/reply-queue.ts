@@ -12,15 +12,15 @@ import {
   writeHole,
   type ReplyStyle,
 } from '../nbd/chunk.ts';
-import { nbdErrorOf } from '../nbd/errno.ts';
+import { toNbdError } from '../nbd/errno.ts';
 import { CHUNK, CHUNK_FLAG, COMMAND, SIZE } from '../nbd/proto.ts';
 import { writeSimpleReply, writeU64 } from '../nbd/wire.ts';
-import type { Request } from './request.ts';
-import { MAX_STRETCHES } from './read-extents.ts';
-import { errorText } from './rejections.ts';
+import type { ExportRequest } from './request.ts';
+import { MAX_READ_EXTENTS } from './read-extents.ts';
+import { getErrorText } from './rejections.ts';
 
 /** Room of a chunk's header, and of the longest error text behind it. */
-const CHUNK_ROOM = 160;
+const MAX_CHUNK_HEADER_BYTES = 160;
 
 /**
  * Replies that wait for the stream, in the order in which they became ready, as pieces: a head of
@@ -35,9 +35,9 @@ export class ReplyQueue {
   readonly headers: Uint8Array;
   private readonly view: DataView;
   private readonly style: ReplyStyle;
-  private readonly room: number;
-  private readonly requests: (Request | null)[];
-  private readonly headLengths: Uint8Array;
+  private readonly headerStride: number;
+  private readonly requests: (ExportRequest | null)[];
+  private readonly headerLengths: Uint8Array;
   private readonly payloadStarts: Float64Array;
   private readonly payloadLengths: Uint32Array;
   private readonly mask: number;
@@ -47,13 +47,13 @@ export class ReplyQueue {
 
   /** `requests`, a power of two: how many may wait. */
   constructor(requests: number, style: ReplyStyle = REPLY_STYLE.SIMPLE) {
-    const capacity = style === REPLY_STYLE.SIMPLE ? requests : requests * MAX_STRETCHES;
+    const capacity = style === REPLY_STYLE.SIMPLE ? requests : requests * MAX_READ_EXTENTS;
     this.style = style;
-    this.room = style === REPLY_STYLE.SIMPLE ? SIZE.SIMPLE_REPLY : CHUNK_ROOM;
-    this.headers = new Uint8Array(capacity * this.room);
+    this.headerStride = style === REPLY_STYLE.SIMPLE ? SIZE.SIMPLE_REPLY : MAX_CHUNK_HEADER_BYTES;
+    this.headers = new Uint8Array(capacity * this.headerStride);
     this.view = new DataView(this.headers.buffer);
-    this.requests = new Array<Request | null>(capacity).fill(null);
-    this.headLengths = new Uint8Array(capacity);
+    this.requests = new Array<ExportRequest | null>(capacity).fill(null);
+    this.headerLengths = new Uint8Array(capacity);
     this.payloadStarts = new Float64Array(capacity);
     this.payloadLengths = new Uint32Array(capacity);
     this.mask = capacity - 1;
@@ -65,7 +65,7 @@ export class ReplyQueue {
     return this.tail - this.head;
   }
 
-  push(request: Request): void {
+  push(request: ExportRequest): void {
     if (this.style === REPLY_STYLE.SIMPLE) {
       this.pushSimple(request);
     } else if (request.error !== ERRNO.OK) {
@@ -75,8 +75,8 @@ export class ReplyQueue {
     } else if (request.type === COMMAND.BLOCK_STATUS) {
       this.pushStatus(request);
     } else if (this.style === REPLY_STYLE.EXTENDED || request.type === COMMAND.READ) {
-      this.begin(CHUNK.NONE, request, 0);
-      this.end(request, 0, 0, 0);
+      this.beginChunk(CHUNK.NONE, request, 0);
+      this.endChunk(request, 0, 0, 0);
     } else {
       // "Structured replies": only READ needs chunks; what went well says so in 16 bytes.
       this.pushSimple(request);
@@ -84,105 +84,110 @@ export class ReplyQueue {
   }
 
   /** The n-th oldest piece: where its head is in `headers`, and how long. */
-  headAt(index: number): number {
-    return ((this.head + index) & this.mask) * this.room;
+  getHeaderOffset(index: number): number {
+    return ((this.head + index) & this.mask) * this.headerStride;
   }
 
-  headBytes(index: number): number {
-    return this.headLengths[(this.head + index) & this.mask]!;
+  getHeaderBytes(index: number): number {
+    return this.headerLengths[(this.head + index) & this.mask]!;
   }
 
   /** Where in the arena its payload is, and how long; 0: it has none. */
-  payloadAt(index: number): number {
+  getPayloadOffset(index: number): number {
     return this.payloadStarts[(this.head + index) & this.mask]!;
   }
 
-  payloadBytes(index: number): number {
+  getPayloadBytes(index: number): number {
     return this.payloadLengths[(this.head + index) & this.mask]!;
   }
 
   /** Copies the oldest piece to `at` of the arena's bytes. Returns how long it is. */
   copyOldest(arena: Uint8Array, at: number): number {
-    const from = this.headAt(0);
-    const headBytes = this.headBytes(0);
-    const payloadAt = this.payloadAt(0);
-    const payloadBytes = this.payloadBytes(0);
-    for (let i = 0; i < headBytes; i += 1) arena[at + i] = this.headers[from + i]!;
-    arena.copyWithin(at + headBytes, payloadAt, payloadAt + payloadBytes);
-    return headBytes + payloadBytes;
+    const from = this.getHeaderOffset(0);
+    const headerBytes = this.getHeaderBytes(0);
+    const payloadOffset = this.getPayloadOffset(0);
+    const payloadBytes = this.getPayloadBytes(0);
+    for (let i = 0; i < headerBytes; i += 1) arena[at + i] = this.headers[from + i]!;
+    arena.copyWithin(at + headerBytes, payloadOffset, payloadOffset + payloadBytes);
+    return headerBytes + payloadBytes;
   }
 
   /** Takes the oldest piece out. Null: its request has more of them. */
-  shift(): Request | null {
+  shift(): ExportRequest | null {
     assert(this.length > 0, 'reply queue: no reply to take');
-    const place = this.head & this.mask;
-    const request = this.requests[place]!;
-    this.requests[place] = null;
+    const index = this.head & this.mask;
+    const request = this.requests[index]!;
+    this.requests[index] = null;
     this.head += 1;
     return request;
   }
 
-  private pushSimple(request: Request): void {
-    const error = nbdErrorOf(request.error, request.type, request.flags);
-    const at = this.openPiece();
-    const payload = replyPayloadBytes(request);
+  private pushSimple(request: ExportRequest): void {
+    const error = toNbdError(request.error, request.type, request.flags);
+    const at = this.nextHeaderOffset();
+    const payload = getReplyPayloadBytes(request);
     // The bytes of a READ in parts follow one another behind one head.
-    const headBytes = payload > 0 && request.doneBytes > 0 ? 0 : SIZE.SIMPLE_REPLY;
-    if (headBytes > 0)
+    const headerBytes = payload > 0 && request.doneBytes > 0 ? 0 : SIZE.SIMPLE_REPLY;
+    if (headerBytes > 0)
       writeSimpleReply(this.view, at, error, request.cookieHigh, request.cookieLow);
-    this.closePiece(request, headBytes, payload === 0 ? 0 : request.payloadAt, payload);
+    this.commitEntry(request, headerBytes, payload === 0 ? 0 : request.payloadOffset, payload);
   }
 
   /** "ERROR", with a text; "ERROR_OFFSET" where the place of the failure is known. */
-  private pushError(request: Request): void {
-    const error = nbdErrorOf(request.error, request.type, request.flags);
-    const text = errorText(request.fault, request.error);
-    const hasPlace = request.failedAt >= 0;
-    const type = hasPlace ? CHUNK.ERROR_OFFSET : CHUNK.ERROR;
-    const at = this.openPiece() + chunkHeaderBytes(this.style);
+  private pushError(request: ExportRequest): void {
+    const error = toNbdError(request.error, request.type, request.flags);
+    const text = getErrorText(request.rejection, request.error);
+    const hasOffset = request.errorOffset >= 0;
+    const type = hasOffset ? CHUNK.ERROR_OFFSET : CHUNK.ERROR;
+    const at = this.nextHeaderOffset() + chunkHeaderBytes(this.style);
     let length = writeError(this.view, at, error, text);
-    if (hasPlace) {
-      writeU64(this.view, at + length, request.failedAt);
+    if (hasOffset) {
+      writeU64(this.view, at + length, request.errorOffset);
       length += ERROR_OFFSET_BYTES;
     }
-    this.begin(type, request, length);
-    this.end(request, length, 0, 0);
+    this.beginChunk(type, request, length);
+    this.endChunk(request, length, 0, 0);
   }
 
   /** A chunk for each stretch: data from the slot, or a hole. */
-  private pushRead(request: Request): void {
-    const { stretches } = request;
-    const count = stretches.count;
+  private pushRead(request: ExportRequest): void {
+    const { extents } = request;
+    const count = extents.count;
     const end = request.offset + request.lengthBytes;
     for (let i = 0; i < count; i += 1) {
-      const from = i === 0 ? request.offset : stretches.startAt(i);
-      const to = i + 1 === count ? end : stretches.startAt(i + 1);
+      const from = i === 0 ? request.offset : extents.getStart(i);
+      const to = i + 1 === count ? end : extents.getStart(i + 1);
       const isLast = i + 1 === count;
-      const isDone = isLast && request.restBytes === 0;
-      const at = this.openPiece() + chunkHeaderBytes(this.style);
-      if (stretches.isHole(i)) {
+      const isDone = isLast && request.remainingBytes === 0;
+      const at = this.nextHeaderOffset() + chunkHeaderBytes(this.style);
+      if (extents.isHole(i)) {
         writeHole(this.view, at, from, to - from);
-        this.begin(CHUNK.OFFSET_HOLE, request, OFFSET_HOLE_BYTES, isDone);
-        this.end(isLast ? request : null, OFFSET_HOLE_BYTES, 0, 0);
+        this.beginChunk(CHUNK.OFFSET_HOLE, request, OFFSET_HOLE_BYTES, isDone);
+        this.endChunk(isLast ? request : null, OFFSET_HOLE_BYTES, 0, 0);
       } else {
         writeU64(this.view, at, from);
-        this.begin(CHUNK.OFFSET_DATA, request, OFFSET_DATA_BYTES + to - from, isDone);
-        const payloadAt = request.payloadAt + (from - request.offset);
-        this.end(isLast ? request : null, OFFSET_DATA_BYTES, payloadAt, to - from);
+        this.beginChunk(CHUNK.OFFSET_DATA, request, OFFSET_DATA_BYTES + to - from, isDone);
+        const payloadOffset = request.payloadOffset + (from - request.offset);
+        this.endChunk(isLast ? request : null, OFFSET_DATA_BYTES, payloadOffset, to - from);
       }
     }
   }
 
   /** The chunks are in the slot as they will leave; the first one's header becomes the head. */
-  private pushStatus(request: Request): void {
+  private pushStatus(request: ExportRequest): void {
     const length = chunkHeaderBytes(this.style);
-    const at = this.openPiece();
+    const at = this.nextHeaderOffset();
     const from = request.slot;
     for (let i = 0; i < length; i += 1) this.headers[at + i] = request.arenaBytes[from + i]!;
-    this.closePiece(request, length, from + length, request.statusBytes - length);
+    this.commitEntry(request, length, from + length, request.statusBytes - length);
   }
 
-  private begin(type: number, request: Request, lengthBytes: number, isDone = true): void {
+  private beginChunk(
+    type: number,
+    request: ExportRequest,
+    lengthBytes: number,
+    isDone = true,
+  ): void {
     const chunk = this.chunk;
     chunk.type = type;
     chunk.flags = isDone ? CHUNK_FLAG.DONE : 0;
@@ -191,36 +196,41 @@ export class ReplyQueue {
     chunk.offsetHigh = request.offsetHigh;
     chunk.offsetLow = request.offsetLow;
     chunk.lengthBytes = lengthBytes;
-    writeChunk(this.view, this.openPiece(), this.style, chunk);
+    writeChunk(this.view, this.nextHeaderOffset(), this.style, chunk);
   }
 
-  private end(request: Request | null, bytes: number, payloadAt: number, payload: number): void {
-    this.closePiece(request, chunkHeaderBytes(this.style) + bytes, payloadAt, payload);
+  private endChunk(
+    request: ExportRequest | null,
+    bytes: number,
+    payloadOffset: number,
+    payload: number,
+  ): void {
+    this.commitEntry(request, chunkHeaderBytes(this.style) + bytes, payloadOffset, payload);
   }
 
   /** Where the head of the next piece goes. */
-  private openPiece(): number {
+  private nextHeaderOffset(): number {
     assert(this.length <= this.mask, 'reply queue: more replies than requests');
-    return (this.tail & this.mask) * this.room;
+    return (this.tail & this.mask) * this.headerStride;
   }
 
-  private closePiece(
-    request: Request | null,
-    headBytes: number,
-    payloadAt: number,
+  private commitEntry(
+    request: ExportRequest | null,
+    headerBytes: number,
+    payloadOffset: number,
     payload: number,
   ): void {
-    const place = this.tail & this.mask;
-    this.requests[place] = request;
-    this.headLengths[place] = headBytes;
-    this.payloadStarts[place] = payloadAt;
-    this.payloadLengths[place] = payload;
+    const index = this.tail & this.mask;
+    this.requests[index] = request;
+    this.headerLengths[index] = headerBytes;
+    this.payloadStarts[index] = payloadOffset;
+    this.payloadLengths[index] = payload;
     this.tail += 1;
   }
 }
 
 /** Bytes of the slot that a reply still needs: a READ's or a status's, if it went well. */
-export function replyPayloadBytes(request: Request): number {
+export function getReplyPayloadBytes(request: ExportRequest): number {
   if (request.error !== ERRNO.OK) return 0;
   if (request.type === COMMAND.READ) return request.isAllHole ? 0 : request.lengthBytes;
   return request.type === COMMAND.BLOCK_STATUS ? request.statusBytes : 0;

@@ -1,21 +1,27 @@
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { Pool } from '../base/pool.ts';
-import { Issuer } from '../block/buffer-ref.ts';
-import { NO_SLOT, SlotWait, SPARE_BYTES, type Arena, type SlotOwner } from '../block/arena.ts';
-import { PLAIN, type Agreement } from '../nbd/negotiated.ts';
+import { IoOrigin } from '../block/buffer-ref.ts';
+import {
+  NO_SLOT,
+  SlotRequest,
+  SPARE_SLOT_BYTES,
+  type Arena,
+  type SlotWaiter,
+} from '../block/arena.ts';
+import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../nbd/negotiated.ts';
 import { REPLY_STYLE } from '../nbd/chunk.ts';
 import { COMMAND, LIMIT } from '../nbd/proto.ts';
 import { FRAME, RequestFramer } from '../nbd/transmission.ts';
-import { BlockStatus } from './block-status.ts';
+import { BlockStatusHandler } from './block-status.ts';
 import type { Export } from './export.ts';
-import { keepUntilFree, LateMemory } from './buffer-quarantine.ts';
-import { ReplyQueue, replyPayloadBytes } from './reply-queue.ts';
-import { Request, type RequestOwner } from './request.ts';
-import { FAULT } from './rejections.ts';
+import { quarantineSlot, ReplacementBuffers } from './buffer-quarantine.ts';
+import { ReplyQueue, getReplyPayloadBytes } from './reply-queue.ts';
+import { ExportRequest, type RequestOwner } from './request.ts';
+import { REJECTION } from './rejections.ts';
 import type { SessionStream } from './stream.ts';
-import type { Sleeper } from './suspension.ts';
-import { validate } from './validate.ts';
+import type { ResumeWaiter } from './suspension.ts';
+import { validateRequest } from './validate.ts';
 
 /** Requests of one connection at a time; beyond, its bytes are left unread. A power of two. */
 export const MAX_REQUESTS = 256;
@@ -30,9 +36,9 @@ const FREE_PER_HELD = 3;
 const BLOCKED = {
   NO: 0,
   /** All request records are in use. */
-  RECORDS: 1,
+  REQUEST_POOL: 1,
   /** The connection holds its share of the arena. */
-  SHARE: 2,
+  MEMORY_SHARE: 2,
   /** In the arena's line. */
   SLOT: 3,
   // What this connection gives back does not end the following.
@@ -47,58 +53,63 @@ type Blocked = (typeof BLOCKED)[keyof typeof BLOCKED];
  * One connection in transmission with one export: requests in, bios to the device, replies out.
  *
  * The stream gives bytes to `consume`; while `payloadWanted` is above 0 it puts the next bytes
- * straight into the arena at `payloadAt` instead and says `payloadReceived`. It sends what waits in
- * `replies` and says `repliesSent`; only then is a READ's slot free again. When the stream is gone
+ * straight into the arena at `payloadAt` instead and says `onPayloadReceived`. It sends what waits in
+ * `replies` and says `onRepliesSent`; only then is a READ's slot free again. When the stream is gone
  * it says `abandon`: requests under way still end, silently.
  */
-export class Session implements RequestOwner, SlotOwner, Sleeper {
+export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   readonly target: Export;
   readonly replies: ReplyQueue;
 
   private readonly stream: SessionStream;
   private readonly arena: Arena;
-  private readonly agreed: Agreement;
+  private readonly negotiated: NegotiatedOptions;
   private readonly maxHeldBytes: number;
   private readonly framer: RequestFramer;
-  private readonly records: Pool<Request>;
-  private readonly wait = new SlotWait();
-  private readonly issuer = new Issuer();
-  private readonly late: LateMemory;
-  private readonly status: BlockStatus;
+  private readonly requestPool: Pool<ExportRequest>;
+  private readonly slotRequest = new SlotRequest();
+  private readonly origin = new IoOrigin();
+  private readonly replacementBuffers: ReplacementBuffers;
+  private readonly blockStatus: BlockStatusHandler;
   /** The request whose payload is coming in, or which waits for memory. */
-  private current: Request | null = null;
+  private current: ExportRequest | null = null;
   private blocked: Blocked = BLOCKED.NO;
   private heldBytes = 0;
   /** The waiting request came before its device was resumed: to the export it is one that was begun. */
-  private isOwed = false;
+  private isCountedInFlight = false;
   /** DISC, the end of input or a failure: no more bytes are looked at. */
   private inputClosed = false;
   private abandoned = false;
   private ended = false;
 
-  constructor(target: Export, arena: Arena, stream: SessionStream, agreed: Agreement = PLAIN) {
+  constructor(
+    target: Export,
+    arena: Arena,
+    stream: SessionStream,
+    negotiated: NegotiatedOptions = DEFAULT_NEGOTIATED,
+  ) {
     this.target = target;
     this.arena = arena;
     this.stream = stream;
-    this.agreed = agreed;
-    this.maxHeldBytes = agreed.maxHeldBytes ?? arena.maxSlotBytes;
-    this.replies = new ReplyQueue(MAX_REQUESTS, agreed.style);
-    this.framer = new RequestFramer(agreed.style);
-    this.records = new Pool(
+    this.negotiated = negotiated;
+    this.maxHeldBytes = negotiated.maxHeldBytes ?? arena.maxSlotBytes;
+    this.replies = new ReplyQueue(MAX_REQUESTS, negotiated.style);
+    this.framer = new RequestFramer(negotiated.style);
+    this.requestPool = new Pool(
       4,
       MAX_REQUESTS,
-      () => new Request(this, target, arena, agreed.style, this.issuer),
+      () => new ExportRequest(this, target, arena, negotiated.style, this.origin),
     );
-    this.late = new LateMemory(arena);
-    this.status = new BlockStatus(agreed, arena);
-    this.wait.owner = this;
-    target.clientCame();
-    if (agreed.writerId !== undefined) target.writers.set(this, agreed.writerId);
+    this.replacementBuffers = new ReplacementBuffers(arena);
+    this.blockStatus = new BlockStatusHandler(negotiated, arena);
+    this.slotRequest.owner = this;
+    target.onClientConnected();
+    if (negotiated.writerId !== undefined) target.writers.set(this, negotiated.writerId);
   }
 
   /** Requests taken and not yet answered into the kernel. */
   get requestsInUse(): number {
-    return this.records.inUse;
+    return this.requestPool.inUse;
   }
 
   /** Bytes of the arena held now. */
@@ -110,12 +121,12 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
    * The client is gone. Or it asks no more, which is all that can be known of one that left without a word, and
    * the export shuts down.
    */
-  get isForsaken(): boolean {
+  get shouldAbort(): boolean {
     return (this.inputClosed && this.target.isShuttingDown) || this.isClientGone;
   }
 
   get isClientGone(): boolean {
-    return this.abandoned || this.stream.isClientGone;
+    return this.abandoned || this.stream.hasClientHungUp;
   }
 
   /** The client may ask for more. */
@@ -123,13 +134,13 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
     return !this.inputClosed;
   }
 
-  /** A request is taken and cannot go on: `intakeResumed` will be called. */
+  /** A request is taken and cannot go on: `onInputResumed` will be called. */
   get isBlocked(): boolean {
     return this.blocked !== BLOCKED.NO;
   }
 
   /** It is blocked until its device is resumed, and nobody knows when that is. */
-  get awaitsDevice(): boolean {
+  get isWaitingForResume(): boolean {
     return this.blocked === BLOCKED.DEVICE;
   }
 
@@ -139,14 +150,14 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
     if (this.framer.state !== FRAME.PAYLOAD || this.blocked !== BLOCKED.NO) return 0;
     return request === null || request.error !== 0
       ? 0
-      : this.framer.payloadLeft - request.restBytes;
+      : this.framer.payloadLeft - request.remainingBytes;
   }
 
   /** Offset in the arena where the next payload byte goes. */
-  get payloadAt(): number {
+  get payloadOffset(): number {
     const request = this.current;
     assert(request !== null && request.slot !== NO_SLOT, 'no payload is expected');
-    return request.payloadAt + request.lengthBytes - this.payloadWanted;
+    return request.payloadOffset + request.lengthBytes - this.payloadWanted;
   }
 
   /** The payload of a refused WRITE is read and forgotten, however long it is. */
@@ -156,7 +167,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
 
   /**
    * Takes bytes [start, end); returns how many. Fewer than given: payload is wanted, or the session
-   * is blocked until `intakeResumed`.
+   * is blocked until `onInputResumed`.
    */
   consume(bytes: Uint8Array, start: number, end: number): number {
     let at = start;
@@ -164,7 +175,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
       switch (this.framer.state) {
         case FRAME.HEADER:
           at = this.framer.feed(bytes, at, end);
-          this.headerFed();
+          this.onHeaderBytes();
           break;
         case FRAME.PAYLOAD:
           if (!this.isSkipping) return at - start;
@@ -181,13 +192,13 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
   }
 
   /** `count` bytes of payload are in the arena. */
-  payloadReceived(count: number): void {
+  onPayloadReceived(count: number): void {
     assert(count <= this.payloadWanted, 'received more payload than expected');
     this.takePayload(count);
   }
 
   /** The first `count` replies are with the kernel. */
-  repliesSent(count: number): void {
+  onRepliesSent(count: number): void {
     assert(count <= this.replies.length, 'more replies sent than queued');
     for (let i = 0; i < count; i += 1) this.shiftReply();
     this.unblock();
@@ -198,8 +209,8 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
    * The client will send no more: what was asked is answered, a half-sent request forgotten. `isCut`: it
    * has not said so, and may not hear the answers.
    */
-  endInput(isCut = true): void {
-    this.closeInput(isCut);
+  endInput(closedUncleanly = true): void {
+    this.closeInput(closedUncleanly);
     this.endIfDone();
   }
 
@@ -212,7 +223,7 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
     this.endIfDone();
   }
 
-  private headerFed(): void {
+  private onHeaderBytes(): void {
     if (this.framer.state === FRAME.DEAD) this.fail('invalid request magic');
     else if (this.framer.state === FRAME.REQUEST) this.beginRequest();
   }
@@ -228,40 +239,40 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
       this.fail('the payload of an oversized WRITE is too large to skip');
       return;
     }
-    const request = this.records.get();
+    const request = this.requestPool.get();
     if (request === undefined) {
-      this.blocked = BLOCKED.RECORDS;
+      this.blocked = BLOCKED.REQUEST_POOL;
       return;
     }
-    request.set(header, validate(header, this.target, this.agreed));
+    request.init(header, validateRequest(header, this.target, this.negotiated));
     this.current = request;
-    if (this.findMemory(request)) this.acceptRequest(request);
+    if (this.allocateBuffer(request)) this.acceptRequest(request);
   }
 
   /** False: blocked. A request waits for memory holding none itself, so waiting never locks up. */
-  private findMemory(request: Request): boolean {
+  private allocateBuffer(request: ExportRequest): boolean {
     const lengthBytes = request.error === 0 ? request.slotBytesNeeded : 0;
     if (lengthBytes > this.arena.maxSlotBytes) request.error = ERRNO.ENOMEM;
     if (lengthBytes === 0 || request.error !== 0) return true;
-    if (this.target.suspension.isOn) {
-      this.awaitDevice();
+    if (this.target.suspension.isActive) {
+      this.waitForResume();
       return false;
     }
-    if (this.heldBytes > 0 && !this.leavesEnough(lengthBytes)) {
-      this.blocked = BLOCKED.SHARE;
+    if (this.heldBytes > 0 && !this.fitsMemoryShare(lengthBytes)) {
+      this.blocked = BLOCKED.MEMORY_SHARE;
       return false;
     }
     let slot = this.arena.allocate(lengthBytes);
-    if (slot === NO_SLOT && this.mayHaveSpare(request, lengthBytes)) {
-      if (lengthBytes > SPARE_BYTES) request.cut(SPARE_BYTES);
+    if (slot === NO_SLOT && this.canUseSpareSlot(request, lengthBytes)) {
+      if (lengthBytes > SPARE_SLOT_BYTES) request.splitToFit(SPARE_SLOT_BYTES);
       slot = this.arena.allocateSpare(request.slotBytesNeeded);
     }
     if (slot === NO_SLOT) {
       this.blocked = BLOCKED.SLOT;
-      this.arena.wait(this.wait, lengthBytes);
+      this.arena.wait(this.slotRequest, lengthBytes);
       return false;
     }
-    this.hold(request, slot);
+    this.assignSlot(request, slot);
     return true;
   }
 
@@ -269,48 +280,52 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
    * Who holds nothing waits for nobody: what is too long for a spare slot goes in parts. Alone, because the bytes
    * of a simple reply must not have another reply among them.
    */
-  private mayHaveSpare(request: Request, lengthBytes: number): boolean {
+  private canUseSpareSlot(request: ExportRequest, lengthBytes: number): boolean {
     if (this.heldBytes > 0) return false;
-    if (lengthBytes <= SPARE_BYTES) return this.arena.canSpare(lengthBytes);
-    return request.canBeCut && this.records.inUse === 1 && this.arena.canSpare(SPARE_BYTES);
+    if (lengthBytes <= SPARE_SLOT_BYTES) return this.arena.hasSpareSlot(lengthBytes);
+    return (
+      request.isSplittable &&
+      this.requestPool.inUse === 1 &&
+      this.arena.hasSpareSlot(SPARE_SLOT_BYTES)
+    );
   }
 
   /** A suspended device gives nothing back: nothing is taken for it, and the request begins when it is resumed. */
-  private awaitDevice(): void {
+  private waitForResume(): void {
     const { target } = this;
     this.blocked = BLOCKED.DEVICE;
-    if (!this.isOwed && !target.isShuttingDown) {
-      this.isOwed = true;
-      target.requestStarted();
+    if (!this.isCountedInFlight && !target.isShuttingDown) {
+      this.isCountedInFlight = true;
+      target.onRequestStarted();
     }
-    target.suspension.sleep(this);
+    target.suspension.addWaiter(this);
   }
 
-  deviceResumed(): void {
+  onDeviceResumed(): void {
     const request = this.current;
     assert(
       this.blocked === BLOCKED.DEVICE && request !== null,
       'resumed a session that was not waiting for the device',
     );
     // The next table may have other blocks.
-    request.set(this.framer.header, FAULT.NONE, request.doneBytes);
-    this.blocked = BLOCKED.SHARE;
+    request.init(this.framer.header, REJECTION.NONE, request.doneBytes);
+    this.blocked = BLOCKED.MEMORY_SHARE;
     this.unblock();
   }
 
   /** Only what this connection gives back makes it ask again: it holds something, so it will. */
-  private leavesEnough(lengthBytes: number): boolean {
+  private fitsMemoryShare(lengthBytes: number): boolean {
     const freeBytes = this.arena.maxSlotBytes - this.arena.usedBytes - lengthBytes;
     if (this.heldBytes + lengthBytes > this.maxHeldBytes) return false;
     return FREE_PER_HELD * (this.heldBytes + lengthBytes) <= freeBytes;
   }
 
-  private hold(request: Request, slot: number): void {
+  private assignSlot(request: ExportRequest, slot: number): void {
     request.slot = slot;
     this.heldBytes += this.arena.slotBytes(slot);
   }
 
-  slotGranted(wait: SlotWait): void {
+  onSlotGranted(wait: SlotRequest): void {
     const slot = wait.slot;
     wait.slot = NO_SLOT;
     const request = this.current;
@@ -322,158 +337,162 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
       this.blocked === BLOCKED.SLOT,
       'granted memory to a session that was not waiting for it',
     );
-    if (this.target.suspension.isOn) {
+    if (this.target.suspension.isActive) {
       this.arena.release(slot);
-      this.awaitDevice();
+      this.waitForResume();
       return;
     }
-    this.hold(request, slot);
+    this.assignSlot(request, slot);
     this.acceptRequest(request);
-    if (!this.inputClosed) this.stream.intakeResumed();
+    if (!this.inputClosed) this.stream.onInputResumed();
   }
 
   /** The request has all it needs but its payload. */
-  private acceptRequest(request: Request): void {
-    if (this.blocked !== BLOCKED.NO && this.stream.isClientGone) {
+  private acceptRequest(request: ExportRequest): void {
+    if (this.blocked !== BLOCKED.NO && this.stream.hasClientHungUp) {
       // Nothing was read while it waited, nor the end seen: its client may have asked again elsewhere, and gone on.
       this.fail('');
       return;
     }
-    if (request.isPart && request.type === COMMAND.READ) {
+    if (request.isSplit && request.type === COMMAND.READ) {
       // Its header stays in the framer, and nothing else is taken, until the last part has its reply.
       this.blocked = BLOCKED.PART;
-      this.run(request);
+      this.execute(request);
       return;
     }
     this.blocked = BLOCKED.NO;
     if (this.framer.state === FRAME.REQUEST) this.framer.accept();
     if (this.framer.state === FRAME.PAYLOAD) return;
     this.current = null;
-    this.run(request);
+    this.execute(request);
   }
 
-  private skipPayload(most: number): number {
+  private skipPayload(maxBytes: number): number {
     const left = this.framer.payloadLeft;
-    const count = most < left ? most : left;
+    const count = maxBytes < left ? maxBytes : left;
     this.takePayload(count);
     return count;
   }
 
   private takePayload(count: number): void {
-    this.framer.payloadTaken(count);
+    this.framer.onPayloadConsumed(count);
     const request = this.current;
     assert(request !== null, 'received payload without a request');
-    if (this.framer.payloadLeft > request.restBytes) return;
-    if (request.restBytes > 0) this.blocked = BLOCKED.PART;
+    if (this.framer.payloadLeft > request.remainingBytes) return;
+    if (request.remainingBytes > 0) this.blocked = BLOCKED.PART;
     else this.current = null;
-    this.run(request);
+    this.execute(request);
   }
 
-  private run(request: Request): void {
-    const { isOwed, target } = this;
-    this.isOwed = false;
+  private execute(request: ExportRequest): void {
+    const { isCountedInFlight, target } = this;
+    this.isCountedInFlight = false;
     // A shutdown may have begun while the payload came in.
-    if (request.error === 0 && target.isShuttingDown && !isOwed)
-      request.refuse(FAULT.SHUTTING_DOWN);
+    if (request.error === 0 && target.isShuttingDown && !isCountedInFlight)
+      request.reject(REJECTION.SHUTTING_DOWN);
     if (request.error !== 0) {
-      if (isOwed) target.requestEnded();
-      this.answer(request);
+      if (isCountedInFlight) target.onRequestCompleted();
+      this.queueReply(request);
       return;
     }
-    if (!isOwed) target.requestStarted();
+    if (!isCountedInFlight) target.onRequestStarted();
     if (request.type === COMMAND.BLOCK_STATUS) {
-      this.status.answer(request, target);
-      this.requestDone(request);
+      this.blockStatus.handle(request, target);
+      this.onRequestDone(request);
     } else request.start();
   }
 
-  requestDone(request: Request): void {
-    this.target.requestEnded();
-    this.answer(request);
+  onRequestDone(request: ExportRequest): void {
+    this.target.onRequestCompleted();
+    this.queueReply(request);
   }
 
-  memoryLost(request: Request): void {
+  onBufferQuarantined(request: ExportRequest): void {
     const lengthBytes = this.arena.slotBytes(request.slot);
     // What it holds of the client's goes along: who waits for memory must not keep any from coming back.
-    const kept = request.copyOfKept();
-    this.leaveSlot(request);
-    this.moveToAnother(request, lengthBytes, kept);
+    const retained = request.copyRetainedData();
+    this.quarantineBuffer(request);
+    this.reallocateBuffer(request, lengthBytes, retained);
   }
 
-  private moveToAnother(request: Request, lengthBytes: number, kept: Uint8Array | null): void {
-    let isHere = false;
+  private reallocateBuffer(
+    request: ExportRequest,
+    lengthBytes: number,
+    retained: Uint8Array | null,
+  ): void {
+    let wasGranted = false;
     // eslint-disable-next-line no-restricted-syntax -- once for each request that lost its memory half-way
-    this.late.replace(lengthBytes, this.heldBytes === 0, (slot) => {
-      isHere = true;
+    this.replacementBuffers.allocate(lengthBytes, this.heldBytes === 0, (slot) => {
+      wasGranted = true;
       this.heldBytes += this.arena.slotBytes(slot);
-      request.moveTo(slot, kept);
+      request.resumeInSlot(slot, retained);
     });
     // Who holds the memory may wait for its claim.
-    if (!isHere) request.putOff();
+    if (!wasGranted) request.releaseLock();
   }
 
-  deviceSuspended(request: Request): void {
+  onDeviceSuspended(request: ExportRequest): void {
     // Not from inside: whoever gets its claim meets the same device, and so on.
     // eslint-disable-next-line no-restricted-syntax -- once for each request that a suspension meets half-way
-    this.target.device.loop.defer({ complete: () => this.putOff(request) });
+    this.target.device.loop.defer({ complete: () => this.parkUntilResumed(request) });
   }
 
   /** All that was under way when the device was suspended: what others wait for is given back. */
-  private putOff(request: Request): void {
+  private parkUntilResumed(request: ExportRequest): void {
     const hasSlot = request.slot !== NO_SLOT;
     const lengthBytes = hasSlot ? this.arena.slotBytes(request.slot) : 0;
-    const kept = hasSlot ? request.copyOfKept() : null;
+    const retained = hasSlot ? request.copyRetainedData() : null;
     this.releaseSlot(request);
-    request.putOff();
+    request.releaseLock();
     // eslint-disable-next-line no-restricted-syntax -- once for each request that a suspension meets half-way
     this.target.suspension.whenResumed(() => {
-      if (hasSlot && !this.isClientGone) this.moveToAnother(request, lengthBytes, kept);
-      else request.moveTo(NO_SLOT, null);
+      if (hasSlot && !this.isClientGone) this.reallocateBuffer(request, lengthBytes, retained);
+      else request.resumeInSlot(NO_SLOT, null);
     });
   }
 
   /** Somebody may still use it: the arena gets it back from him. It is not this client's share any more. */
-  private leaveSlot(request: Request): void {
-    const { slot, loan } = request;
+  private quarantineBuffer(request: ExportRequest): void {
+    const { slot, bufferRef } = request;
     if (slot !== NO_SLOT) {
       this.heldBytes -= this.arena.slotBytes(slot);
-      keepUntilFree(this.arena, slot, loan);
+      quarantineSlot(this.arena, slot, bufferRef);
     }
-    request.leaveMemory();
+    request.detachBuffer();
   }
 
-  private answer(request: Request): void {
+  private queueReply(request: ExportRequest): void {
     // What was given up half-way is not answered: the kernel's client asks the next daemon, and sees no error.
-    const isGivenUp = request.fault === FAULT.SHUTTING_DOWN || request.isHalfDone;
-    if (this.abandoned || (this.inputClosed && isGivenUp)) {
+    const isAborted = request.rejection === REJECTION.SHUTTING_DOWN || request.isPartiallyDone;
+    if (this.abandoned || (this.inputClosed && isAborted)) {
       this.recycle(request);
       this.endIfDone();
       return;
     }
-    if (this.blocked === BLOCKED.PART && !this.endPart(request)) return;
+    if (this.blocked === BLOCKED.PART && !this.finishPart(request)) return;
     // Only the reply of a READ or a BLOCK_STATUS still needs the memory.
-    if (replyPayloadBytes(request) === 0) this.releaseSlot(request);
+    if (getReplyPayloadBytes(request) === 0) this.releaseSlot(request);
     const wasEmpty = this.replies.length === 0;
     this.replies.push(request);
-    if (wasEmpty) this.stream.repliesReady();
+    if (wasEmpty) this.stream.onRepliesReady();
     this.unblock();
   }
 
   /** A part is done. False: there is nothing to answer, or nobody. */
-  private endPart(request: Request): boolean {
+  private finishPart(request: ExportRequest): boolean {
     const isRead = request.type === COMMAND.READ;
-    if (request.error === 0 && request.restBytes > 0) {
-      if (!isRead) this.nextPart(request);
+    if (request.error === 0 && request.remainingBytes > 0) {
+      if (!isRead) this.startNextPart(request);
       return isRead;
     }
     // What a WRITE that failed has still to come is read and forgotten.
-    request.restBytes = 0;
+    request.remainingBytes = 0;
     this.blocked = BLOCKED.NO;
     if (
       isRead &&
       request.error !== 0 &&
       request.doneBytes > 0 &&
-      this.agreed.style === REPLY_STYLE.SIMPLE
+      this.negotiated.style === REPLY_STYLE.SIMPLE
     ) {
       this.fail('a READ failed after part of its data had been sent');
       return false;
@@ -482,34 +501,34 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
       this.current = null;
       this.framer.accept();
     } else this.releaseSlot(request);
-    this.stream.intakeResumed();
+    this.stream.onInputResumed();
     return isRead;
   }
 
   /** What is left of a request in parts looks for memory anew: perhaps there is enough for all of it now. */
-  private nextPart(request: Request): void {
+  private startNextPart(request: ExportRequest): void {
     this.releaseSlot(request);
-    request.set(this.framer.header, FAULT.NONE, request.doneBytes + request.lengthBytes);
-    this.blocked = BLOCKED.SHARE;
-    if (this.findMemory(request)) this.acceptRequest(request);
-    if (!this.isBlocked && !this.inputClosed) this.stream.intakeResumed();
+    request.init(this.framer.header, REJECTION.NONE, request.doneBytes + request.lengthBytes);
+    this.blocked = BLOCKED.MEMORY_SHARE;
+    if (this.allocateBuffer(request)) this.acceptRequest(request);
+    if (!this.isBlocked && !this.inputClosed) this.stream.onInputResumed();
   }
 
   /** A reply of several pieces gives its record back with the last. */
   private shiftReply(): void {
     const request = this.replies.shift();
     if (request === null) return;
-    if (request.restBytes > 0 && !this.inputClosed) this.nextPart(request);
+    if (request.remainingBytes > 0 && !this.inputClosed) this.startNextPart(request);
     else this.recycle(request);
   }
 
-  private recycle(request: Request): void {
+  private recycle(request: ExportRequest): void {
     this.releaseSlot(request);
-    this.records.put(request);
+    this.requestPool.put(request);
   }
 
-  private releaseSlot(request: Request): void {
-    if (request.loan.isOut) this.leaveSlot(request);
+  private releaseSlot(request: ExportRequest): void {
+    if (request.bufferRef.isPinned) this.quarantineBuffer(request);
     if (request.slot === NO_SLOT) return;
     this.heldBytes -= this.arena.slotBytes(request.slot);
     this.arena.release(request.slot);
@@ -518,25 +537,27 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
 
   /** A record or memory of ours has come back: perhaps the waiting request can go on. */
   private unblock(): void {
-    if (this.heldBytes === 0 && this.late.isWaiting) this.late.spareOne();
+    if (this.heldBytes === 0 && this.replacementBuffers.isWaiting)
+      this.replacementBuffers.grantSpareSlot();
     const waiting = this.blocked;
     if (waiting === BLOCKED.NO || waiting >= BLOCKED.DEVICE || this.inputClosed) return;
-    if (waiting === BLOCKED.SLOT && !this.leavesLine()) return;
-    if (waiting === BLOCKED.RECORDS) {
+    if (waiting === BLOCKED.SLOT && !this.tryLeaveSlotQueue()) return;
+    if (waiting === BLOCKED.REQUEST_POOL) {
       this.beginRequest();
     } else {
       const request = this.current;
       assert(request !== null, 'no request is waiting for the memory quota');
-      if (this.findMemory(request)) this.acceptRequest(request);
+      if (this.allocateBuffer(request)) this.acceptRequest(request);
     }
-    if (this.blocked === BLOCKED.NO && !this.inputClosed) this.stream.intakeResumed();
+    if (this.blocked === BLOCKED.NO && !this.inputClosed) this.stream.onInputResumed();
   }
 
   /** Who holds nothing any more need not wait. */
-  private leavesLine(): boolean {
+  private tryLeaveSlotQueue(): boolean {
     const request = this.current;
-    if (request === null || !this.mayHaveSpare(request, this.wait.lengthBytes)) return false;
-    return this.arena.cancel(this.wait);
+    if (request === null || !this.canUseSpareSlot(request, this.slotRequest.lengthBytes))
+      return false;
+    return this.arena.cancel(this.slotRequest);
   }
 
   private fail(failure: string): void {
@@ -544,24 +565,24 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
     this.end(failure);
   }
 
-  private closeInput(isCut: boolean): void {
+  private closeInput(closedUncleanly: boolean): void {
     if (this.inputClosed) return;
     this.inputClosed = true;
-    this.issuer.isCut = isCut;
+    this.origin.closedUncleanly = closedUncleanly;
     this.framer.kill();
-    if (this.blocked === BLOCKED.SLOT) this.arena.cancel(this.wait);
-    else if (this.blocked === BLOCKED.DEVICE) this.target.suspension.forget(this);
+    if (this.blocked === BLOCKED.SLOT) this.arena.cancel(this.slotRequest);
+    else if (this.blocked === BLOCKED.DEVICE) this.target.suspension.removeWaiter(this);
     // A part that is under way ends first.
     const request = this.blocked === BLOCKED.PART ? null : this.current;
     this.blocked = BLOCKED.NO;
-    if (this.isOwed) this.target.requestEnded();
-    this.isOwed = false;
+    if (this.isCountedInFlight) this.target.onRequestCompleted();
+    this.isCountedInFlight = false;
     this.current = null;
     if (request !== null) this.recycle(request);
   }
 
   private endIfDone(): void {
-    if (!this.inputClosed || this.records.inUse > 0) return;
+    if (!this.inputClosed || this.requestPool.inUse > 0) return;
     this.target.writers.delete(this);
     this.end('');
   }
@@ -570,6 +591,6 @@ export class Session implements RequestOwner, SlotOwner, Sleeper {
     if (this.ended) return;
     this.ended = true;
     this.target.connections -= 1;
-    this.stream.sessionEnded(failure);
+    this.stream.onSessionEnded(failure);
   }
 }

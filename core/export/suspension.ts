@@ -2,11 +2,11 @@ import { Bio, type BioOwner } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 
 /** A mapped device keeps back all bios while it is held. */
-type Holdable = BlockDevice & { readonly isHeld?: boolean };
+type SuspendableDevice = BlockDevice & { readonly isSuspended?: boolean };
 
 /** Who goes on when the device is resumed. */
-export interface Sleeper {
-  deviceResumed(): void;
+export interface ResumeWaiter {
+  onDeviceResumed(): void;
 }
 
 /**
@@ -14,41 +14,41 @@ export interface Sleeper {
  * neither memory nor a claim. Nothing of this happens while devices serve, so it may allocate.
  */
 export class Suspension implements BioOwner {
-  private readonly device: Holdable;
-  private readonly sleepers = new Set<Sleeper>();
+  private readonly device: SuspendableDevice;
+  private readonly waiters = new Set<ResumeWaiter>();
   /** It has no sectors: a device that is held keeps it back with the others, and then it ends at once. */
   private readonly bio = new Bio();
-  private isOut = false;
+  private isProbeInFlight = false;
 
   constructor(device: BlockDevice) {
     this.device = device;
     this.bio.owner = this;
   }
 
-  get isOn(): boolean {
-    return this.device.isHeld === true;
+  get isActive(): boolean {
+    return this.device.isSuspended === true;
   }
 
-  sleep(who: Sleeper): void {
-    this.sleepers.add(who);
-    if (this.isOut) return;
-    this.isOut = true;
+  addWaiter(waiter: ResumeWaiter): void {
+    this.waiters.add(waiter);
+    if (this.isProbeInFlight) return;
+    this.isProbeInFlight = true;
     this.device.submit(this.bio);
   }
 
-  whenResumed(deviceResumed: () => void): void {
-    this.sleep({ deviceResumed });
+  whenResumed(onDeviceResumed: () => void): void {
+    this.addWaiter({ onDeviceResumed });
   }
 
   /** He is gone. */
-  forget(who: Sleeper): void {
-    this.sleepers.delete(who);
+  removeWaiter(waiter: ResumeWaiter): void {
+    this.waiters.delete(waiter);
   }
 
   endIo(): void {
-    this.isOut = false;
-    const woken = [...this.sleepers];
-    this.sleepers.clear();
-    for (const who of woken) who.deviceResumed();
+    this.isProbeInFlight = false;
+    const woken = [...this.waiters];
+    this.waiters.clear();
+    for (const waiter of woken) waiter.onDeviceResumed();
   }
 }

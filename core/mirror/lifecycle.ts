@@ -1,24 +1,24 @@
 import { assert } from '../base/assert.ts';
-import type { Hold } from './legs/fencing.ts';
-import type { LegReach } from './legs/heartbeat.ts';
-import type { LegWatch } from './legs/io-accounting.ts';
-import type { MirrorRecord } from './superblock/update.ts';
-import type { MirrorRecorder } from './superblock/store.ts';
+import type { PeerLossGate } from './legs/fencing.ts';
+import type { LegHeartbeat } from './legs/heartbeat.ts';
+import type { LegIoAccounting } from './legs/io-accounting.ts';
+import type { SuperblockUpdate } from './superblock/update.ts';
+import type { SuperblockStore } from './superblock/store.ts';
 import type { Resync } from './resync/resync.ts';
 import type { DirtyLog } from './bitmap/write-intent.ts';
 import type { Scrub } from './scrub/scrub.ts';
-import { settleRecord } from './mirror-init.ts';
+import { drainUpdates } from './mirror-init.ts';
 import type { Mirror } from './state.ts';
 
 /** The mirror, and all whose work is to be halted. */
-interface WholeSet extends Mirror {
+interface LifecycleTarget extends Mirror {
   readonly dirtyLog: DirtyLog;
   readonly resync: Resync;
   readonly scrub: Scrub;
-  readonly reach: LegReach;
-  readonly hold: Hold;
-  noteClean(): void;
-  record(): MirrorRecord;
+  readonly heartbeat: LegHeartbeat;
+  readonly peerLossGate: PeerLossGate;
+  markClean(): void;
+  buildUpdate(): SuperblockUpdate;
 }
 
 /**
@@ -29,16 +29,20 @@ interface WholeSet extends Mirror {
  *   quiesce -> settle -> freeze -> retire   another set takes its place; `thaw`: it does not after all
  *   stop                                    the end
  */
-export class Lifecycle {
-  private readonly set: WholeSet;
-  private readonly recorder: MirrorRecorder;
-  private readonly watch: LegWatch;
+export class MirrorLifecycle {
+  private readonly mirror: LifecycleTarget;
+  private readonly superblockStore: SuperblockStore;
+  private readonly accounting: LegIoAccounting;
   private stopping = false;
 
-  constructor(set: WholeSet, recorder: MirrorRecorder, watch: LegWatch) {
-    this.set = set;
-    this.recorder = recorder;
-    this.watch = watch;
+  constructor(
+    mirror: LifecycleTarget,
+    superblockStore: SuperblockStore,
+    accounting: LegIoAccounting,
+  ) {
+    this.mirror = mirror;
+    this.superblockStore = superblockStore;
+    this.accounting = accounting;
   }
 
   get isStopping(): boolean {
@@ -50,16 +54,16 @@ export class Lifecycle {
    * the errno because of which the next start will treat the stop as unclean.
    */
   stop(done: (errno: number) => void): void {
-    const { set } = this;
+    const { mirror } = this;
     this.stopping = true;
-    set.hold.end();
-    set.scrub.quit(() => {
-      set.resync.pause(() => {
-        assert(set.lock.length === 0, 'a mirror was stopped with requests in flight');
-        set.dirtyLog.stop(() => {
-          set.flush((errno) => {
-            this.recordStop(errno, (result) => {
-              this.watch.stop();
+    mirror.peerLossGate.shutdown();
+    mirror.scrub.shutdown(() => {
+      mirror.resync.pause(() => {
+        assert(mirror.rangeLock.length === 0, 'a mirror was stopped with requests in flight');
+        mirror.dirtyLog.stop(() => {
+          mirror.flush((errno) => {
+            this.commitStop(errno, (result) => {
+              this.accounting.stop();
               done(result);
             });
           });
@@ -70,63 +74,63 @@ export class Lifecycle {
 
   /** Suspended: nothing is copied any more until `resume`. */
   quiesce(done: () => void): void {
-    const { scrub, resync: recovery, dirtyLog: regionLog, reach } = this.set;
-    this.set.hold.noteSuspended(true);
+    const { scrub, resync, dirtyLog, heartbeat } = this.mirror;
+    this.mirror.peerLossGate.setDeviceSuspended(true);
     scrub.pause(() => {
-      recovery.pause(() => {
-        regionLog.pause(() => reach.pause(done));
+      resync.pause(() => {
+        dirtyLog.pause(() => heartbeat.pause(done));
       });
     });
   }
 
   /** Quiet and flushed: records the set as clean, if its members are equal. */
-  settle(done: (errno: number) => void): void {
-    this.recordStop(0, done);
+  commitClean(done: (errno: number) => void): void {
+    this.commitStop(0, done);
   }
 
   resume(): void {
     // The end has waited for a change only so long: its legs may be closed.
     if (this.stopping) return;
-    this.set.hold.noteSuspended(false);
-    this.set.dirtyLog.resume();
-    this.set.resync.resume();
-    this.set.scrub.resume();
-    this.set.reach.resume();
+    this.mirror.peerLossGate.setDeviceSuspended(false);
+    this.mirror.dirtyLog.resume();
+    this.mirror.resync.resume();
+    this.mirror.scrub.resume();
+    this.mirror.heartbeat.resume();
   }
 
   /**
    * A quiet set gives way to another: from now on it records nothing, and nothing is on its way to
    * a log on the legs. What it would have recorded.
    */
-  freeze(done: (record: MirrorRecord) => void): void {
-    const settled = (): void => {
-      done(this.set.record());
+  freeze(done: (update: SuperblockUpdate) => void): void {
+    const onDrained = (): void => {
+      done(this.mirror.buildUpdate());
     };
-    this.set.commits.freeze(() => {
-      if (this.recorder.settle === undefined) settled();
-      else this.recorder.settle(settled);
+    this.mirror.updateQueue.freeze(() => {
+      if (this.superblockStore.drain === undefined) onDrained();
+      else this.superblockStore.drain(onDrained);
     });
   }
 
   /** It does not give way after all. */
   thaw(): void {
-    this.set.commits.thaw();
+    this.mirror.updateQueue.thaw();
   }
 
   /** Frozen, and another has taken its place. */
   retire(): void {
-    this.watch.stop();
+    this.accounting.stop();
   }
 
-  private recordStop(flushErrno: number, done: (errno: number) => void): void {
-    const { commits: journal, lostWrites: losses, doubt } = this.set;
-    if (flushErrno === 0 && this.set.hasLost()) flushErrno = losses.errno;
-    if (flushErrno === 0 && doubt.count === 0) this.set.noteClean();
-    journal.changed();
-    journal.wait({
-      needVersion: 0,
-      recorded: (errno) => {
-        settleRecord(journal, this.recorder, errno === 0 ? flushErrno : errno, done);
+  private commitStop(flushErrno: number, done: (errno: number) => void): void {
+    const { updateQueue, writebackErrors, inconsistent } = this.mirror;
+    if (flushErrno === 0 && this.mirror.hasLostWrites()) flushErrno = writebackErrors.errno;
+    if (flushErrno === 0 && inconsistent.count === 0) this.mirror.markClean();
+    updateQueue.requestUpdate();
+    updateQueue.wait({
+      requiredVersion: 0,
+      onCommitted: (errno) => {
+        drainUpdates(updateQueue, this.superblockStore, errno === 0 ? flushErrno : errno, done);
       },
     });
   }

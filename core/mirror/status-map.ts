@@ -1,6 +1,6 @@
 import { isNeverWritten } from './block-status.ts';
 import type { Leg } from './legs/leg.ts';
-import type { MirrorSet } from './mirror.ts';
+import type { MirrorDevice } from './mirror.ts';
 
 /**
  * The region map as one line of characters, each for the same number of regions, the last for the rest:
@@ -14,21 +14,31 @@ import type { MirrorSet } from './mirror.ts';
  * | `.`    | clean: the same on every leg that is in sync                   |
  * | `_`    | not written through this mirror; only a native log knows       |
  */
-export function heatStrip(set: MirrorSet, cells: number): string {
+export function formatStatusMap(mirror: MirrorDevice, cells: number): string {
   // What a leg lacks that is being replaced is nobody's concern.
-  const leaving = set.legs.map((leg) => set.replacedBy(leg));
-  const legs = set.legs.filter((leg) => !leaving.includes(leg));
-  const each = Math.ceil(set.regions / cells);
-  let strip = '';
-  for (let first = 0; first < set.regions; first += each) {
-    strip += letterOf(set, legs, first, Math.min(first + each, set.regions) - 1);
+  const replacedLegs = mirror.legs.map((leg) => mirror.findReplacedLeg(leg));
+  const legs = mirror.legs.filter((leg) => !replacedLegs.includes(leg));
+  const regionsPerCell = Math.ceil(mirror.regions / cells);
+  let line = '';
+  for (let first = 0; first < mirror.regions; first += regionsPerCell) {
+    line += getCellSymbol(
+      mirror,
+      legs,
+      first,
+      Math.min(first + regionsPerCell, mirror.regions) - 1,
+    );
   }
-  return strip;
+  return line;
 }
 
-function letterOf(set: MirrorSet, legs: readonly Leg[], first: number, last: number): string {
-  if (legs.some((leg) => leg.outOfSync.anyIn(first, last))) return 'x';
-  if (set.doubt.anyIn(first, last)) return '?';
-  if (set.pending.next(first, last) >= 0) return 'd';
-  return isNeverWritten(set, first, last) ? '_' : '.';
+function getCellSymbol(
+  mirror: MirrorDevice,
+  legs: readonly Leg[],
+  first: number,
+  last: number,
+): string {
+  if (legs.some((leg) => leg.outOfSync.anyInRange(first, last))) return 'x';
+  if (mirror.inconsistent.anyInRange(first, last)) return '?';
+  if (mirror.pendingWrites.next(first, last) >= 0) return 'd';
+  return isNeverWritten(mirror, first, last) ? '_' : '.';
 }

@@ -1,10 +1,10 @@
-import { bytesOfSectors } from '../base/units.ts';
+import { sectorsToBytes } from '../base/units.ts';
 import type { Leg, LegErrorKind, LegState, ErrorCounts } from './legs/leg.ts';
 import type { ResyncProgress } from './resync/resync.ts';
-import { RegionBits } from './bitmap/bitset.ts';
+import { RegionBitset } from './bitmap/bitset.ts';
 import type { ScrubStatus } from './scrub/scrub-report.ts';
-import { errorsOf } from './mirror-init.ts';
-import type { MirrorSet } from './mirror.ts';
+import { getErrorCounts } from './mirror-init.ts';
+import type { MirrorDevice } from './mirror.ts';
 import type { LegReason, MirrorReason } from '../base/reasons.ts';
 
 /** `failed`: no member is left, or the last one failed the latest write. */
@@ -49,80 +49,82 @@ interface LegStatus {
 }
 
 /** A disk loses a block now and then, and a dying one many. */
-const MANY_HEALED = 10;
+const REPAIRED_BLOCKS_WARNING = 10;
 
-export function mirrorStatus(set: MirrorSet): MirrorStatus {
+export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
   return {
-    state: mirrorState(set),
+    state: computeMirrorState(mirror),
     reason:
-      set.otherHost ??
-      set.memoryProblem ??
-      (set.isFull ? { code: 'no-space' } : corruptionReason(set)),
-    eventNr: set.eventNr,
+      mirror.takeoverMessage ??
+      mirror.storeError ??
+      (mirror.isOutOfSpace ? { code: 'no-space' } : corruptionReason(mirror)),
+    eventNr: mirror.eventNr,
     regions: {
-      sizeBytes: bytesOfSectors(set.regionSectors),
-      total: set.regions,
-      dirty: set.pending.dirty,
-      outOfSync: countOutOfSync(set),
+      sizeBytes: sectorsToBytes(mirror.regionSectors),
+      total: mirror.regions,
+      dirty: mirror.pendingWrites.regionCount,
+      outOfSync: countOutOfSync(mirror),
     },
-    resync: set.resync.progress(),
-    scrub: set.scrub.status(),
-    legs: set.legs.map((leg) => ({
-      slow: set.slowLegs.isSlow(leg),
+    resync: mirror.resync.progress(),
+    scrub: mirror.scrub.status(),
+    legs: mirror.legs.map((leg) => ({
+      slow: mirror.slowLegs.isSlow(leg),
       readLatencyUs: leg.readMs === 0 ? null : Math.round(leg.readMs * 1000),
       index: leg.slot,
       leg: leg.name,
-      state: leg.shownState,
-      reason: leg.reason ?? slowReason(set, leg) ?? checksumReason(set, leg),
-      errors: shownErrors(leg),
+      state: leg.reportedState,
+      reason: leg.reason ?? slowReason(mirror, leg) ?? checksumReason(mirror, leg),
+      errors: getReportedErrors(leg),
       healedBlocks: leg.healedBlocks,
-      outOfSyncBytes: outOfSyncBytes(set, leg),
+      outOfSyncBytes: countOutOfSyncBytes(mirror, leg),
       writeMostly: leg.writeMostly,
       failedByHand: leg.failedByHand,
-      replaces: set.replacedBy(leg)?.name ?? null,
+      replaces: mirror.findReplacedLeg(leg)?.name ?? null,
     })),
   };
 }
 
 /** A resync has left out what no leg has right: it was lost, or written past the mirror, as by fsck. */
-function corruptionReason({ gapped, legs }: MirrorSet): MirrorReason | null {
-  const isLost = gapped.count > 0 && legs.some((leg) => leg.isActive && leg.wrongBlocks.size > 0);
-  return isLost ? { code: 'unrecoverable-corruption' } : null;
+function corruptionReason({ badBlocks, legs }: MirrorDevice): MirrorReason | null {
+  const isUnrepairable =
+    badBlocks.count > 0 && legs.some((leg) => leg.isActive && leg.corruptBlocks.size > 0);
+  return isUnrepairable ? { code: 'unrecoverable-corruption' } : null;
 }
 
-function checksumReason(set: MirrorSet, leg: Leg): LegReason | null {
-  if (leg.healedBlocks >= MANY_HEALED) return { code: 'recurring-corruption' };
-  const hasRoom = set.checksums?.hasRoom(leg) ?? true;
-  return hasRoom ? null : { code: 'no-space-for-checksums' };
+function checksumReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
+  if (leg.healedBlocks >= REPAIRED_BLOCKS_WARNING) return { code: 'recurring-corruption' };
+  const hasChecksumArea = mirror.checksums?.hasChecksumArea(leg) ?? true;
+  return hasChecksumArea ? null : { code: 'no-space-for-checksums' };
 }
 
-function slowReason(set: MirrorSet, leg: Leg): LegReason | null {
-  const told = set.slowLegs.toldOf(leg);
-  if (told === null) return null;
+function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
+  const slowdown = mirror.slowLegs.getReportedSlowdown(leg);
+  if (slowdown === null) return null;
   return {
     code: 'slow',
-    factor: told.times,
-    fasterLeg: told.than.name,
-    durationMs: Math.round(set.clock.nowMs() - told.sinceMs),
+    factor: slowdown.factor,
+    fasterLeg: slowdown.fastestLeg.name,
+    durationMs: Math.round(mirror.clock.nowMs() - slowdown.sinceMs),
     readsAvoided: leg.isSlow,
   };
 }
 
 /** Time-outs are said when there were some: scripts know the other four. */
-function shownErrors(leg: Leg): ErrorCounts {
+function getReportedErrors(leg: Leg): ErrorCounts {
   const { timeout } = leg.errors;
-  return timeout === 0 ? errorsOf(leg) : { ...errorsOf(leg), timeout };
+  return timeout === 0 ? getErrorCounts(leg) : { ...getErrorCounts(leg), timeout };
 }
 
-function mirrorState(set: MirrorSet): MirrorState {
-  if (set.isBroken) return 'failed';
-  if (set.doubt.count > 0) return 'resyncing';
-  if (set.legs.some((leg) => leg.shownState === 'resyncing')) return 'resyncing';
-  const isWhole = set.legs.length > 1 && set.legs.every((leg) => leg.shownState === 'in-sync');
-  return isWhole ? 'in-sync' : 'degraded';
+function computeMirrorState(mirror: MirrorDevice): MirrorState {
+  if (mirror.isBroken) return 'failed';
+  if (mirror.inconsistent.count > 0) return 'resyncing';
+  if (mirror.legs.some((leg) => leg.reportedState === 'resyncing')) return 'resyncing';
+  const isFullyRedundant =
+    mirror.legs.length > 1 && mirror.legs.every((leg) => leg.reportedState === 'in-sync');
+  return isFullyRedundant ? 'in-sync' : 'degraded';
 }
 
-const LETTERS: Readonly<Record<LegErrorKind, string>> = {
+const HEALTH_LETTERS: Readonly<Record<LegErrorKind, string>> = {
   write: 'D',
   flush: 'F',
   resync: 'S',
@@ -132,38 +134,44 @@ const LETTERS: Readonly<Record<LegErrorKind, string>> = {
 };
 
 /** `2 /a /b 1023/1024 1 AD 1 core`: the arguments of the kernel's status line (dm-raid1), paths as words. */
-export function kernelStatus(set: MirrorSet, escapeWord: (path: string) => string): string {
-  const names = set.legs.map((leg) => escapeWord(leg.name)).join(' ');
-  const inSync = set.regions - countOutOfSync(set);
-  const letters = set.legs.map(healthLetter).join('');
-  const log =
-    set.dirtyLog.store === null ? '1 core' : (set.dirtyLog.store.statusWords ?? '1 native');
-  return `${String(set.legs.length)} ${names} ${String(inSync)}/${String(set.regions)} 1 ${letters} ${log}`;
+export function formatKernelStatus(
+  mirror: MirrorDevice,
+  escapeWord: (path: string) => string,
+): string {
+  const names = mirror.legs.map((leg) => escapeWord(leg.name)).join(' ');
+  const inSync = mirror.regions - countOutOfSync(mirror);
+  const letters = mirror.legs.map(getHealthLetter).join('');
+  const logStatus =
+    mirror.dirtyLog.store === null
+      ? '1 core'
+      : (mirror.dirtyLog.store.kernelStatusArgs ?? '1 native');
+  return `${String(mirror.legs.length)} ${names} ${String(inSync)}/${String(mirror.regions)} 1 ${letters} ${logStatus}`;
 }
 
 /** A leg that is out without an error of its own (missing, stale, failed by hand) counts as D. */
-function healthLetter(leg: Leg): string {
-  if (leg.worstError !== null) return LETTERS[leg.worstError];
+function getHealthLetter(leg: Leg): string {
+  if (leg.worstError !== null) return HEALTH_LETTERS[leg.worstError];
   return leg.isActive ? 'A' : 'D';
 }
 
 /** Whole words at a time: clients wait while it is counted. */
-function countOutOfSync({ doubt, legs, regions }: MirrorSet): number {
-  const [only, ...more] = [doubt, ...legs.map(({ outOfSync }) => outOfSync)].filter(
+function countOutOfSync({ inconsistent, legs, regions }: MirrorDevice): number {
+  const [first, ...rest] = [inconsistent, ...legs.map(({ outOfSync }) => outOfSync)].filter(
     ({ count }) => count > 0,
   );
-  if (only === undefined || more.length === 0) return only?.count ?? 0;
-  const any = new RegionBits(regions);
-  for (const set of [only, ...more]) any.addAll(set);
-  return any.count;
+  if (first === undefined || rest.length === 0) return first?.count ?? 0;
+  const union = new RegionBitset(regions);
+  for (const bitset of [first, ...rest]) union.addAll(bitset);
+  return union.count;
 }
 
 /** What the leg has to be given. */
-export function outOfSyncBytes(set: MirrorSet, leg: Leg): number {
+export function countOutOfSyncBytes(mirror: MirrorDevice, leg: Leg): number {
   const { count } = leg.outOfSync;
   if (count === 0) return 0;
-  const last = set.regions - 1;
-  const short = set.regionSectors - set.sectorsOfRegion(last);
-  const sectors = count * set.regionSectors - (leg.outOfSync.test(last) ? short : 0);
-  return bytesOfSectors(sectors);
+  const last = mirror.regions - 1;
+  const lastRegionShortfall = mirror.regionSectors - mirror.getRegionSectors(last);
+  const sectors =
+    count * mirror.regionSectors - (leg.outOfSync.test(last) ? lastRegionShortfall : 0);
+  return sectorsToBytes(sectors);
 }

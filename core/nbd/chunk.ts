@@ -128,7 +128,7 @@ export function writeError(
 }
 
 /** "BLOCK_STATUS": u32 id before the extents; "BLOCK_STATUS_EXT" has their number too. */
-export function statusHeadBytes(style: ReplyStyle): number {
+export function statusHeaderBytes(style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? 8 : 4;
 }
 

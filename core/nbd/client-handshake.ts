@@ -6,7 +6,7 @@ import {
   HANDSHAKE_FLAG,
   INFO,
   LIMIT,
-  nameIn,
+  getConstantName,
   OPTION,
   REPLY,
   SIZE,
@@ -14,7 +14,7 @@ import {
 } from './proto.ts';
 import { decodeUtf8, encodeUtf8 } from '../base/utf8.ts';
 import {
-  BEYOND,
+  U64_OVERFLOW,
   isOptionReply,
   readGreeting,
   readOptionReplyLength,
@@ -26,7 +26,7 @@ import {
 import { decodeWriter, encodeWriter, type Owner, type Writer } from './writer.ts';
 
 /** What server and client have settled. Plain data, for other threads too. */
-export interface ServerFacts {
+export interface ServerInfo {
   readonly sizeBytes: number;
   readonly transmissionFlags: number;
   /** INFO_NAME: what the server calls the export; the name asked for when it does not say. */
@@ -86,8 +86,12 @@ const CLIENT_HANDSHAKE_STATES = {
 export type ClientHandshakeState = keyof typeof CLIENT_HANDSHAKE_STATES;
 
 /** Bytes go by the handshake: it has ended, or TLS has its turn. */
-const AT_REST: ReadonlySet<ClientHandshakeState> = new Set(['TRANSMISSION', 'TLS', 'CLOSED']);
-const ASKED: Readonly<Partial<Record<ClientHandshakeState, number>>> = {
+const INACTIVE_STATES: ReadonlySet<ClientHandshakeState> = new Set([
+  'TRANSMISSION',
+  'TLS',
+  'CLOSED',
+]);
+const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> = {
   STARTTLS: OPTION.STARTTLS,
   WRITER: OPTION.WRITER,
   STRUCTURED: OPTION.STRUCTURED_REPLY,
@@ -96,41 +100,41 @@ const ASKED: Readonly<Partial<Record<ClientHandshakeState, number>>> = {
 };
 
 /** Answers to one option, and bytes of one of them: a server that sends more is none. */
-const MAX_ANSWERS = 64;
-const MAX_ANSWER_BYTES = 2 * LIMIT.STRING_BYTES;
-const DEFAULTS = { minimum: 1, preferred: 4096, maximum: LIMIT.PAYLOAD_BYTES };
+const MAX_REPLIES = 64;
+const MAX_REPLY_BYTES = 2 * LIMIT.STRING_BYTES;
+const DEFAULT_BLOCK_SIZES = { minimum: 1, preferred: 4096, maximum: LIMIT.PAYLOAD_BYTES };
 const MAX_MINIMUM_BLOCK = 65536;
 const TLS_REQUIRED = 'the server requires TLS. Use an nbds:// URI';
 
 export class ClientHandshake {
   /** Valid in TRANSMISSION. */
-  facts: ServerFacts | undefined;
+  serverInfo: ServerInfo | undefined;
   /** In CLOSED: one clause that says why. */
   failure = '';
   /** In CLOSED: the error with which the server has answered WRITER or GO; 0: it did not come to that. */
-  refusal = 0;
+  errorReply = 0;
 
-  private current: ClientHandshakeState = 'GREETING';
+  private currentState: ClientHandshakeState = 'GREETING';
   private readonly exportName: string;
   private readonly sink: ByteSink;
   private readonly wantsTls: boolean;
   private readonly writer: Writer | undefined;
   private owner: Owner | null | undefined;
-  private readonly buffer = new Uint8Array(MAX_ANSWER_BYTES);
+  private readonly buffer = new Uint8Array(MAX_REPLY_BYTES);
   private readonly view = new DataView(this.buffer.buffer);
-  private have = 0;
-  private due: number = SIZE.GREETING;
+  private receivedBytes = 0;
+  private expectedBytes: number = SIZE.GREETING;
   /** Bytes of an answer's data; -1 while its header is due. */
-  private answerBytes = -1;
-  private answerType = 0;
-  private answers = 0;
+  private replyBytes = -1;
+  private replyType = 0;
+  private replyCount = 0;
   private noZeroes = false;
   private isStructured = false;
   private allocationId: number | null = null;
   private canonicalName: string;
   private sizeBytes = -1;
   private transmissionFlags = 0;
-  private block = DEFAULTS;
+  private blockSizes = DEFAULT_BLOCK_SIZES;
 
   /** `wantsTls`: nothing is said in the clear but that. `writer`: who we are, if the server wants to know. */
   constructor(exportName: string, sink: ByteSink, wantsTls = false, writer?: Writer) {
@@ -142,7 +146,7 @@ export class ClientHandshake {
   }
 
   get state(): ClientHandshakeState {
-    return this.current;
+    return this.currentState;
   }
 
   /**
@@ -152,79 +156,81 @@ export class ClientHandshake {
    */
   consume(bytes: Uint8Array, start: number, end: number): number {
     let at = start;
-    while (at < end && this.current !== 'TRANSMISSION' && this.current !== 'TLS') {
-      if (this.current === 'CLOSED') return end - start;
-      const count = Math.min(this.due - this.have, end - at);
-      this.buffer.set(bytes.subarray(at, at + count), this.have);
-      this.have += count;
+    while (at < end && this.currentState !== 'TRANSMISSION' && this.currentState !== 'TLS') {
+      if (this.currentState === 'CLOSED') return end - start;
+      const count = Math.min(this.expectedBytes - this.receivedBytes, end - at);
+      this.buffer.set(bytes.subarray(at, at + count), this.receivedBytes);
+      this.receivedBytes += count;
       at += count;
-      while (this.have === this.due && this.isOpen) this.step();
+      while (this.receivedBytes === this.expectedBytes && this.isOpen) this.step();
     }
     return at - start;
   }
 
   /** In TLS: from now on the sink's bytes are secret, and what comes was too. */
-  secured(): void {
-    assert(this.current === 'TLS', 'client handshake: TLS in the wrong state');
-    this.askFirst();
+  onTlsEstablished(): void {
+    assert(this.currentState === 'TLS', 'client handshake: TLS in the wrong state');
+    this.sendFirstOption();
   }
 
   private get isOpen(): boolean {
-    return !AT_REST.has(this.current);
+    return !INACTIVE_STATES.has(this.currentState);
   }
 
   private step(): void {
-    this.have = 0;
-    if (this.current === 'GREETING') this.onGreeting();
-    else if (this.current === 'EXPORT_NAME') this.onExportName();
-    else if (this.answerBytes < 0) this.onAnswerHeader();
-    else this.onAnswer();
+    this.receivedBytes = 0;
+    if (this.currentState === 'GREETING') this.onGreeting();
+    else if (this.currentState === 'EXPORT_NAME') this.onExportName();
+    else if (this.replyBytes < 0) this.onReplyHeader();
+    else this.onReply();
   }
 
-  private go(next: ClientHandshakeState, due: number): void {
-    const allowed: readonly string[] = Object.values(CLIENT_HANDSHAKE_STATES[this.current].next);
+  private transition(next: ClientHandshakeState, expectedBytes: number): void {
+    const allowed: readonly string[] = Object.values(
+      CLIENT_HANDSHAKE_STATES[this.currentState].next,
+    );
     assert(allowed.includes(next), 'client handshake: invalid state transition');
-    this.current = next;
-    this.due = due;
-    this.answerBytes = -1;
-    this.answers = 0;
+    this.currentState = next;
+    this.expectedBytes = expectedBytes;
+    this.replyBytes = -1;
+    this.replyCount = 0;
   }
 
-  private refuse(why: string): void {
-    this.failure = why;
-    this.go('CLOSED', 0);
+  private fail(reason: string): void {
+    this.failure = reason;
+    this.transition('CLOSED', 0);
   }
 
   private onGreeting(): void {
     const flags = readGreeting(this.view, 0);
     if (flags === undefined) {
-      this.refuse('the server is not an NBD server, or uses oldstyle negotiation');
+      this.fail('the server is not an NBD server, or uses oldstyle negotiation');
       return;
     }
     if ((flags & HANDSHAKE_FLAG.FIXED_NEWSTYLE) === 0) {
-      this.refuse('the server does not support fixed newstyle negotiation');
+      this.fail('the server does not support fixed newstyle negotiation');
       return;
     }
     this.noZeroes = (flags & HANDSHAKE_FLAG.NO_ZEROES) !== 0;
-    const agreed = new Uint8Array(SIZE.CLIENT_FLAGS);
+    const clientFlags = new Uint8Array(SIZE.CLIENT_FLAGS);
     const zeroes = this.noZeroes ? CLIENT_FLAG.NO_ZEROES : 0;
-    new DataView(agreed.buffer).setUint32(0, CLIENT_FLAG.FIXED_NEWSTYLE | zeroes);
-    this.sink.write(agreed);
+    new DataView(clientFlags.buffer).setUint32(0, CLIENT_FLAG.FIXED_NEWSTYLE | zeroes);
+    this.sink.write(clientFlags);
     if (!this.wantsTls) {
-      this.askFirst();
+      this.sendFirstOption();
       return;
     }
-    this.ask(OPTION.STARTTLS, new Uint8Array(0));
-    this.go('STARTTLS', SIZE.OPTION_REPLY);
+    this.sendOption(OPTION.STARTTLS, new Uint8Array(0));
+    this.transition('STARTTLS', SIZE.OPTION_REPLY);
   }
 
-  private askFirst(): void {
+  private sendFirstOption(): void {
     if (this.writer === undefined) {
-      this.askStructured();
+      this.sendStructuredReply();
       return;
     }
-    this.ask(OPTION.WRITER, encodeWriter(this.writer));
-    this.go('WRITER', SIZE.OPTION_REPLY);
+    this.sendOption(OPTION.WRITER, encodeWriter(this.writer));
+    this.transition('WRITER', SIZE.OPTION_REPLY);
   }
 
   /**
@@ -232,138 +238,138 @@ export class ClientHandshake {
    * as a plain client would bypass the fencing of a server that does have it.
    */
   private onWriter(lengthBytes: number): void {
-    const type = this.answerType;
+    const type = this.replyType;
     if (type === REPLY.ACK) this.owner = null;
-    if (type === REPLY.ACK || type === REPLY.ERR_UNSUP) this.askStructured();
-    else if (type === REPLY.ERR_TLS_REQD) this.refuse(TLS_REQUIRED);
-    else if (isError(type)) this.refuseExport(lengthBytes);
-    else this.refuse(`unexpected reply ${nameIn(REPLY, type)} to WRITER`);
+    if (type === REPLY.ACK || type === REPLY.ERR_UNSUP) this.sendStructuredReply();
+    else if (type === REPLY.ERR_TLS_REQD) this.fail(TLS_REQUIRED);
+    else if (isErrorReply(type)) this.refuseExport(lengthBytes);
+    else this.fail(`unexpected reply ${getConstantName(REPLY, type)} to WRITER`);
   }
 
-  private askStructured(): void {
-    this.ask(OPTION.STRUCTURED_REPLY, new Uint8Array(0));
-    this.go('STRUCTURED', SIZE.OPTION_REPLY);
+  private sendStructuredReply(): void {
+    this.sendOption(OPTION.STRUCTURED_REPLY, new Uint8Array(0));
+    this.transition('STRUCTURED', SIZE.OPTION_REPLY);
   }
 
-  private onAnswerHeader(): void {
+  private onReplyHeader(): void {
     const { view } = this;
-    const asked = ASKED[this.current];
+    const pendingOption = OPTION_BY_STATE[this.currentState];
     const lengthBytes = readOptionReplyLength(view, 0);
-    this.answers += 1;
-    if (!isOptionReply(view, 0)) this.refuse('invalid option reply magic');
-    else if (readOptionReplyOption(view, 0) !== asked) {
-      this.refuse(
+    this.replyCount += 1;
+    if (!isOptionReply(view, 0)) this.fail('invalid option reply magic');
+    else if (readOptionReplyOption(view, 0) !== pendingOption) {
+      this.fail(
         `unexpected reply to option ${readOptionReplyOption(view, 0)}, which was not requested`,
       );
-    } else if (lengthBytes > MAX_ANSWER_BYTES) {
-      this.refuse(`option reply is too long (${lengthBytes} bytes)`);
-    } else if (this.answers > MAX_ANSWERS) {
-      this.refuse(`more than ${MAX_ANSWERS} replies to one option`);
+    } else if (lengthBytes > MAX_REPLY_BYTES) {
+      this.fail(`option reply is too long (${lengthBytes} bytes)`);
+    } else if (this.replyCount > MAX_REPLIES) {
+      this.fail(`more than ${MAX_REPLIES} replies to one option`);
     } else {
-      this.answerType = readOptionReplyType(view, 0);
-      this.answerBytes = lengthBytes;
-      this.due = lengthBytes;
+      this.replyType = readOptionReplyType(view, 0);
+      this.replyBytes = lengthBytes;
+      this.expectedBytes = lengthBytes;
     }
   }
 
-  private onAnswer(): void {
-    const lengthBytes = this.answerBytes;
-    this.answerBytes = -1;
-    this.due = SIZE.OPTION_REPLY;
-    if (this.current === 'STARTTLS') this.onStartTls(lengthBytes);
-    else if (this.current === 'WRITER') this.onWriter(lengthBytes);
-    else if (this.current === 'STRUCTURED') this.onStructured(lengthBytes);
-    else if (this.current === 'CONTEXT') this.onContext(lengthBytes);
+  private onReply(): void {
+    const lengthBytes = this.replyBytes;
+    this.replyBytes = -1;
+    this.expectedBytes = SIZE.OPTION_REPLY;
+    if (this.currentState === 'STARTTLS') this.onStartTls(lengthBytes);
+    else if (this.currentState === 'WRITER') this.onWriter(lengthBytes);
+    else if (this.currentState === 'STRUCTURED') this.onStructured(lengthBytes);
+    else if (this.currentState === 'CONTEXT') this.onContext(lengthBytes);
     else this.onGo(lengthBytes);
   }
 
   private onStartTls(lengthBytes: number): void {
-    if (this.answerType !== REPLY.ACK) {
-      this.refuse(`the server does not support TLS (${nameIn(REPLY, this.answerType)})`);
-    } else if (lengthBytes > 0) this.refuse('unexpected payload in an ACK reply');
-    else this.go('TLS', 0);
+    if (this.replyType !== REPLY.ACK) {
+      this.fail(`the server does not support TLS (${getConstantName(REPLY, this.replyType)})`);
+    } else if (lengthBytes > 0) this.fail('unexpected payload in an ACK reply');
+    else this.transition('TLS', 0);
   }
 
   private onStructured(lengthBytes: number): void {
-    if (this.answerType === REPLY.ACK) {
+    if (this.replyType === REPLY.ACK) {
       if (lengthBytes > 0) {
-        this.refuse('unexpected payload in an ACK reply');
+        this.fail('unexpected payload in an ACK reply');
         return;
       }
       this.isStructured = true;
-    } else if (!isError(this.answerType)) {
-      this.refuse(`unexpected reply ${nameIn(REPLY, this.answerType)} to STRUCTURED_REPLY`);
+    } else if (!isErrorReply(this.replyType)) {
+      this.fail(`unexpected reply ${getConstantName(REPLY, this.replyType)} to STRUCTURED_REPLY`);
       return;
-    } else if (this.answerType === REPLY.ERR_TLS_REQD) {
-      this.refuse(TLS_REQUIRED);
+    } else if (this.replyType === REPLY.ERR_TLS_REQD) {
+      this.fail(TLS_REQUIRED);
       return;
     }
     if (!this.isStructured) {
-      this.askGo();
+      this.sendGo();
       return;
     }
-    this.ask(OPTION.SET_META_CONTEXT, contextData(this.exportName));
-    this.go('CONTEXT', SIZE.OPTION_REPLY);
+    this.sendOption(OPTION.SET_META_CONTEXT, encodeMetaContextRequest(this.exportName));
+    this.transition('CONTEXT', SIZE.OPTION_REPLY);
   }
 
   /** META_CONTEXT with the id, if there is one, then ACK. What is wrong with the answer is said by GO. */
   private onContext(lengthBytes: number): void {
-    if (this.answerType === REPLY.META_CONTEXT) {
+    if (this.replyType === REPLY.META_CONTEXT) {
       const name = lengthBytes < 4 ? undefined : decodeUtf8(this.buffer, 4, lengthBytes);
       if (name !== CONTEXT.ALLOCATION)
-        this.refuse('the server selected a metadata context that was not requested');
+        this.fail('the server selected a metadata context that was not requested');
       else this.allocationId = this.view.getUint32(0);
-    } else if (this.answerType === REPLY.ACK || isError(this.answerType)) {
-      if (this.answerType !== REPLY.ACK) this.allocationId = null;
-      this.askGo();
-    } else this.refuse(`unexpected reply ${nameIn(REPLY, this.answerType)} to SET_META_CONTEXT`);
+    } else if (this.replyType === REPLY.ACK || isErrorReply(this.replyType)) {
+      if (this.replyType !== REPLY.ACK) this.allocationId = null;
+      this.sendGo();
+    } else
+      this.fail(`unexpected reply ${getConstantName(REPLY, this.replyType)} to SET_META_CONTEXT`);
   }
 
-  private askGo(): void {
-    this.ask(OPTION.GO, goData(this.exportName));
-    this.go('GO', SIZE.OPTION_REPLY);
+  private sendGo(): void {
+    this.sendOption(OPTION.GO, encodeGoRequest(this.exportName));
+    this.transition('GO', SIZE.OPTION_REPLY);
   }
 
   private onGo(lengthBytes: number): void {
-    if (this.answerType === REPLY.INFO) this.onInfo(lengthBytes);
-    else if (this.answerType === REPLY.ACK) {
-      if (lengthBytes > 0) this.refuse('unexpected payload in an ACK reply');
+    if (this.replyType === REPLY.INFO) this.onInfo(lengthBytes);
+    else if (this.replyType === REPLY.ACK) {
+      if (lengthBytes > 0) this.fail('unexpected payload in an ACK reply');
       else if (this.sizeBytes < 0)
-        this.refuse('the server acknowledged GO without sending the export size');
-      else this.agree();
-    } else if (this.answerType === REPLY.ERR_UNSUP) {
+        this.fail('the server acknowledged GO without sending the export size');
+      else this.finish();
+    } else if (this.replyType === REPLY.ERR_UNSUP) {
       // Contexts count with GO only.
       this.allocationId = null;
       const name = encodeUtf8(this.exportName) ?? new Uint8Array(0);
-      this.ask(OPTION.EXPORT_NAME, name);
+      this.sendOption(OPTION.EXPORT_NAME, name);
       const zeroes = this.noZeroes ? 0 : SIZE.EXPORT_NAME_ZEROES;
-      this.go('EXPORT_NAME', SIZE.EXPORT_NAME_REPLY + zeroes);
-    } else if (isError(this.answerType)) this.refuseExport(lengthBytes);
-    else this.refuse(`unexpected reply ${nameIn(REPLY, this.answerType)} to GO`);
+      this.transition('EXPORT_NAME', SIZE.EXPORT_NAME_REPLY + zeroes);
+    } else if (isErrorReply(this.replyType)) this.refuseExport(lengthBytes);
+    else this.fail(`unexpected reply ${getConstantName(REPLY, this.replyType)} to GO`);
   }
 
   private refuseExport(lengthBytes: number): void {
     const text = decodeUtf8(this.buffer, 0, lengthBytes) ?? '';
-    const words = text.replace(/[\0-\x1f\x7f]+/g, ' ').slice(0, 200);
-    this.refusal = this.answerType;
-    if (this.refusal === REPLY.ERR_TAKEN_OVER || this.refusal === REPLY.ERR_NOT_YET) {
-      this.refuse(words);
+    const message = text.replace(/[\0-\x1f\x7f]+/g, ' ').slice(0, 200);
+    this.errorReply = this.replyType;
+    if (this.errorReply === REPLY.ERR_TAKEN_OVER || this.errorReply === REPLY.ERR_NOT_YET) {
+      this.fail(message);
       return;
     }
-    const name = nameIn(REPLY, this.answerType);
-    const said = words === '' ? name : `${name}: ${words}`;
-    this.refuse(`the server refused export "${this.exportName}" (${said})`);
+    const name = getConstantName(REPLY, this.replyType);
+    const detail = message === '' ? name : `${name}: ${message}`;
+    this.fail(`the server refused export "${this.exportName}" (${detail})`);
   }
 
   private onInfo(lengthBytes: number): void {
     if (lengthBytes < 2) {
-      this.refuse('INFO reply is too short');
+      this.fail('INFO reply is too short');
       return;
     }
     switch (this.view.getUint16(0)) {
       case INFO.EXPORT:
-        if (lengthBytes !== SIZE.INFO_EXPORT)
-          this.refuse('INFO_EXPORT reply has an invalid length');
+        if (lengthBytes !== SIZE.INFO_EXPORT) this.fail('INFO_EXPORT reply has an invalid length');
         else this.onExport(2);
         return;
       case INFO.BLOCK_SIZE:
@@ -371,7 +377,7 @@ export class ClientHandshake {
         return;
       case INFO.NAME: {
         const name = decodeUtf8(this.buffer, 2, lengthBytes);
-        if (name === undefined) this.refuse('the export name is not valid UTF-8');
+        if (name === undefined) this.fail('the export name is not valid UTF-8');
         else this.canonicalName = name;
         return;
       }
@@ -384,7 +390,7 @@ export class ClientHandshake {
 
   private onOwner(lengthBytes: number): void {
     const writer = decodeWriter(this.buffer.subarray(3, lengthBytes));
-    if (writer === undefined) this.refuse('INFO_OWNER reply has no valid writer');
+    if (writer === undefined) this.fail('INFO_OWNER reply has no valid writer');
     else this.owner = { ...writer, isConnected: this.buffer[2] === 1 };
   }
 
@@ -392,37 +398,37 @@ export class ClientHandshake {
   private onExport(at: number): void {
     this.sizeBytes = readU64(this.view, at);
     this.transmissionFlags = this.view.getUint16(at + 8);
-    if (this.sizeBytes === BEYOND) this.refuse('the export is too large (2^53 bytes or more)');
+    if (this.sizeBytes === U64_OVERFLOW) this.fail('the export is too large (2^53 bytes or more)');
     else if ((this.transmissionFlags & TRANSMISSION_FLAG.HAS_FLAGS) === 0) {
-      this.refuse('the transmission flags lack HAS_FLAGS');
+      this.fail('the transmission flags lack HAS_FLAGS');
     }
   }
 
   /** "Size constraints". */
   private onBlockSize(lengthBytes: number): void {
     if (lengthBytes !== SIZE.INFO_BLOCK_SIZE) {
-      this.refuse('INFO_BLOCK_SIZE reply has an invalid length');
+      this.fail('INFO_BLOCK_SIZE reply has an invalid length');
       return;
     }
     const minimum = this.view.getUint32(2);
     const preferred = this.view.getUint32(6);
     const maximum = this.view.getUint32(10);
-    const isMinimum = minimum >= 1 && minimum <= MAX_MINIMUM_BLOCK && isPower(minimum);
-    if (!isMinimum || !isPower(preferred) || preferred < minimum || maximum < minimum) {
-      this.refuse(
+    const isValidMinimum = minimum >= 1 && minimum <= MAX_MINIMUM_BLOCK && isPowerOfTwo(minimum);
+    if (!isValidMinimum || !isPowerOfTwo(preferred) || preferred < minimum || maximum < minimum) {
+      this.fail(
         `invalid block sizes (minimum ${minimum}, preferred ${preferred}, maximum ${maximum})`,
       );
-    } else this.block = { minimum, preferred, maximum };
+    } else this.blockSizes = { minimum, preferred, maximum };
   }
 
   private onExportName(): void {
     this.onExport(0);
-    if (this.isOpen) this.agree();
+    if (this.isOpen) this.finish();
   }
 
-  private agree(): void {
-    const { minimum, preferred, maximum } = this.block;
-    this.facts = {
+  private finish(): void {
+    const { minimum, preferred, maximum } = this.blockSizes;
+    this.serverInfo = {
       sizeBytes: this.sizeBytes,
       transmissionFlags: this.transmissionFlags,
       canonicalName: this.canonicalName,
@@ -433,10 +439,10 @@ export class ClientHandshake {
       allocationId: this.allocationId,
       ...(this.owner !== undefined && { owner: this.owner }),
     };
-    this.go('TRANSMISSION', 0);
+    this.transition('TRANSMISSION', 0);
   }
 
-  private ask(option: number, data: Uint8Array): void {
+  private sendOption(option: number, data: Uint8Array): void {
     const bytes = new Uint8Array(SIZE.OPTION + data.length);
     writeOption(new DataView(bytes.buffer), 0, option, data.length);
     bytes.set(data, SIZE.OPTION);
@@ -445,7 +451,7 @@ export class ClientHandshake {
 }
 
 /** "NBD_OPT_SET_META_CONTEXT": u32 length, name, u32 count, u32 length, query. */
-function contextData(exportName: string): Uint8Array {
+function encodeMetaContextRequest(exportName: string): Uint8Array {
   const name = encodeUtf8(exportName) ?? new Uint8Array(0);
   const query = encodeUtf8(CONTEXT.ALLOCATION) ?? new Uint8Array(0);
   const data = new Uint8Array(12 + name.length + query.length);
@@ -459,7 +465,7 @@ function contextData(exportName: string): Uint8Array {
 }
 
 /** "NBD_OPT_GO": u32 length, name, u16 count, count x u16. */
-function goData(exportName: string): Uint8Array {
+function encodeGoRequest(exportName: string): Uint8Array {
   const name = encodeUtf8(exportName) ?? new Uint8Array(0);
   const infos = [INFO.BLOCK_SIZE, INFO.NAME];
   const data = new Uint8Array(4 + name.length + 2 + 2 * infos.length);
@@ -471,10 +477,10 @@ function goData(exportName: string): Uint8Array {
   return data;
 }
 
-function isError(type: number): boolean {
+function isErrorReply(type: number): boolean {
   return type >= 2 ** 31;
 }
 
-function isPower(value: number): boolean {
+function isPowerOfTwo(value: number): boolean {
   return value > 0 && (value & (value - 1)) === 0;
 }

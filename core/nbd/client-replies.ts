@@ -10,7 +10,7 @@ import {
   readExtentFlags,
   readExtentLength,
   REPLY_STYLE,
-  statusHeadBytes,
+  statusHeaderBytes,
 } from './chunk.ts';
 import {
   CHUNK,
@@ -62,7 +62,7 @@ export const REPLY_KIND = {
 export type ReplyKind = (typeof REPLY_KIND)[keyof typeof REPLY_KIND];
 
 const STYLE = REPLY_STYLE.STRUCTURED;
-const STATUS_HEAD_BYTES = statusHeadBytes(STYLE);
+const STATUS_HEAD_BYTES = statusHeaderBytes(STYLE);
 const EXTENT_BYTES = extentBytes(STYLE);
 const ERROR_BIT = 0x8000;
 /** "NBD_REPLY_TYPE_BLOCK_STATUS": no more than 2^20 extents. */
@@ -92,8 +92,8 @@ export class ReplyFramer {
   private readonly isStructured: boolean;
   private readonly bytes = new Uint8Array(32);
   private readonly view = new DataView(this.bytes.buffer);
-  private have = 0;
-  private due: number = SIZE.SIMPLE_REPLY;
+  private receivedBytes = 0;
+  private expectedBytes: number = SIZE.SIMPLE_REPLY;
   private readonly chunk = new ChunkHeader();
   private extentsLeft = 0;
   private skipLeft = 0;
@@ -111,12 +111,12 @@ export class ReplyFramer {
       'replies: header bytes in the wrong state',
     );
     let at = start;
-    while (this.have < this.due && at < end) {
-      this.bytes[this.have] = bytes[at]!;
-      this.have += 1;
+    while (this.receivedBytes < this.expectedBytes && at < end) {
+      this.bytes[this.receivedBytes] = bytes[at]!;
+      this.receivedBytes += 1;
       at += 1;
     }
-    if (this.have === this.due) {
+    if (this.receivedBytes === this.expectedBytes) {
       if (this.state === REPLY_FRAME.HEADER) this.onHeader();
       else this.onDetail();
     }
@@ -132,7 +132,7 @@ export class ReplyFramer {
   }
 
   /** In DATA: `count` bytes have been taken off the stream. */
-  dataTaken(count: number): void {
+  onDataConsumed(count: number): void {
     assert(this.state === REPLY_FRAME.DATA, 'replies: data in the wrong state');
     assert(count > 0 && count <= this.dataLeft, 'replies: more data than announced');
     this.dataLeft -= count;
@@ -140,19 +140,19 @@ export class ReplyFramer {
   }
 
   /** The caller has found something that cannot be. */
-  kill(why: string): void {
-    this.failure = why;
+  kill(reason: string): void {
+    this.failure = reason;
     this.state = REPLY_FRAME.DEAD;
   }
 
   private endReply(): void {
-    this.have = 0;
+    this.receivedBytes = 0;
     if (this.extentsLeft > 0) {
-      this.due = EXTENT_BYTES;
+      this.expectedBytes = EXTENT_BYTES;
       this.state = REPLY_FRAME.DETAIL;
       return;
     }
-    this.due = SIZE.SIMPLE_REPLY;
+    this.expectedBytes = SIZE.SIMPLE_REPLY;
     this.state = this.skipLeft > 0 ? REPLY_FRAME.SKIP : REPLY_FRAME.HEADER;
   }
 
@@ -175,7 +175,7 @@ export class ReplyFramer {
       this.state = REPLY_FRAME.REPLY;
     } else if (magic !== STRUCTURED_REPLY_MAGIC) this.kill('invalid reply magic');
     else if (!this.isStructured) this.kill('received a structured reply, which was not negotiated');
-    else if (this.due < SIZE.STRUCTURED_CHUNK) this.due = SIZE.STRUCTURED_CHUNK;
+    else if (this.expectedBytes < SIZE.STRUCTURED_CHUNK) this.expectedBytes = SIZE.STRUCTURED_CHUNK;
     else this.onChunk();
   }
 
@@ -187,9 +187,9 @@ export class ReplyFramer {
     this.isLast = (chunk.flags & CHUNK_FLAG.DONE) !== 0;
     this.error = 0;
     this.lengthBytes = 0;
-    const problem = this.chunkProblem();
-    if (problem !== '') {
-      this.kill(problem);
+    const error = this.validateChunk();
+    if (error !== '') {
+      this.kill(error);
       return;
     }
     if (chunk.type === CHUNK.NONE) {
@@ -197,12 +197,12 @@ export class ReplyFramer {
       this.state = REPLY_FRAME.REPLY;
       return;
     }
-    this.have = 0;
-    this.due = detailBytes(chunk.type);
+    this.receivedBytes = 0;
+    this.expectedBytes = detailBytes(chunk.type);
     this.state = REPLY_FRAME.DETAIL;
   }
 
-  private chunkProblem(): string {
+  private validateChunk(): string {
     const length = this.chunk.lengthBytes;
     switch (this.chunk.type) {
       case CHUNK.NONE:
@@ -214,8 +214,8 @@ export class ReplyFramer {
         return length === OFFSET_HOLE_BYTES ? '' : 'OFFSET_HOLE chunk has an invalid length';
       case CHUNK.BLOCK_STATUS: {
         const extents = (length - STATUS_HEAD_BYTES) / EXTENT_BYTES;
-        const isWhole = Number.isInteger(extents) && extents >= 1 && extents <= MAX_EXTENTS;
-        return isWhole ? '' : 'BLOCK_STATUS chunk has an invalid length';
+        const isValid = Number.isInteger(extents) && extents >= 1 && extents <= MAX_EXTENTS;
+        return isValid ? '' : 'BLOCK_STATUS chunk has an invalid length';
       }
       case CHUNK.ERROR_OFFSET:
         if (length < ERROR_BYTES + ERROR_OFFSET_BYTES) return 'error chunk is too short';

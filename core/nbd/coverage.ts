@@ -1,15 +1,15 @@
 import { assert } from '../base/assert.ts';
 
 /** Pieces that do not touch: servers answer in order, or nearly so. */
-const MAX_PIECES = 16;
+const MAX_RANGES = 16;
 
 /**
  * Which bytes of one READ have come: chunks arrive in any order, may not overlap, and cover all in
  * the end ("NBD_REPLY_TYPE_OFFSET_DATA"). Neighbours are joined, so in order it is always one piece.
  */
-export class Coverage {
-  private readonly starts = new Float64Array(MAX_PIECES);
-  private readonly ends = new Float64Array(MAX_PIECES);
+export class ReadCoverage {
+  private readonly starts = new Float64Array(MAX_RANGES);
+  private readonly ends = new Float64Array(MAX_RANGES);
   private count = 0;
 
   clear(): void {
@@ -36,7 +36,7 @@ export class Coverage {
   }
 
   /** Everything in [0, length) has come. */
-  isWhole(length: number): boolean {
+  isComplete(length: number): boolean {
     return this.count === 1 && this.starts[0] === 0 && this.ends[0] === length;
   }
 
@@ -47,7 +47,7 @@ export class Coverage {
   }
 
   private insert(at: number, start: number, end: number): boolean {
-    if (this.count === MAX_PIECES) return false;
+    if (this.count === MAX_RANGES) return false;
     this.starts.copyWithin(at + 1, at, this.count);
     this.ends.copyWithin(at + 1, at, this.count);
     this.starts[at] = start;

@@ -33,21 +33,21 @@ export const TLS_MODE = { OFF: 0, SELECTIVE: 1, FORCED: 2, SECURED: 3 } as const
 export type TlsMode = (typeof TLS_MODE)[keyof typeof TLS_MODE];
 
 /** One client in the eyes of its server: who it is decides what it may. */
-export interface ClientRules {
+export interface ClientPolicy {
   readonly tls: TlsMode;
-  accessTo(one: NegotiableExport): Access;
+  getAccess(target: NegotiableExport): Access;
   /** Why there is no place for it: the answer to all that it asks. Absent: there is one. */
-  readonly turnedAway?: string;
+  readonly rejectionReason?: string;
   /** It has asked for an export that it may not have; `why` for the log. Absent: nobody wants to know. */
-  denied?(why: string): void;
+  onDenied?(reason: string): void;
   /** Asked when a mirror chooses an export. Absent: the server does not know writers apart. */
-  admit?(one: NegotiableExport, writer: Writer, mayWrite: boolean): Admission;
+  authorizeWriter?(target: NegotiableExport, writer: Writer, mayWrite: boolean): WriterDecision;
 }
 
 /** `owner` null: no mirror has ever had the export. */
-export type Admission =
+export type WriterDecision =
   | { readonly kind: 'admitted'; readonly owner: Owner | null }
-  | { readonly kind: 'not-yet' | 'taken-over' | 'failed'; readonly why: string };
+  | { readonly kind: 'not-yet' | 'taken-over' | 'failed'; readonly reason: string };
 
 /** Everybody may everything, in the clear. */
-export const OPEN_TO_ALL: ClientRules = { tls: TLS_MODE.OFF, accessTo: () => ACCESS.WRITE };
+export const ALLOW_ALL_POLICY: ClientPolicy = { tls: TLS_MODE.OFF, getAccess: () => ACCESS.WRITE };

@@ -5,7 +5,7 @@ import { COMMAND, COMMAND_FLAG, NBD_ERROR, type NbdError } from './proto.ts';
  * The only place where an errno becomes an NBD error ("Error values"). Two of them a client may see
  * only when it asked for the feature they belong to, so the answer depends on the request.
  */
-export function nbdErrorOf(errno: number, type: number, flags: number): NbdError {
+export function toNbdError(errno: number, type: number, flags: number): NbdError {
   switch (errno) {
     case ERRNO.OK:
       return NBD_ERROR.OK;

@@ -1,11 +1,11 @@
 import { assert } from '../base/assert.ts';
-import { PLAIN, type Agreement } from './negotiated.ts';
+import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from './negotiated.ts';
 import { REPLY_STYLE } from './chunk.ts';
 import {
   ACCESS,
-  OPEN_TO_ALL,
+  ALLOW_ALL_POLICY,
   TLS_MODE,
-  type ClientRules,
+  type ClientPolicy,
   type ExportDirectory,
   type NegotiableExport,
 } from './directory.ts';
@@ -14,7 +14,7 @@ import {
   CLIENT_FLAG,
   HANDSHAKE_FLAG,
   LIMIT,
-  nameIn,
+  getConstantName,
   OPTION,
   REPLY,
   SIZE,
@@ -70,69 +70,73 @@ export const HANDSHAKE_STATES = {
 } as const satisfies Record<string, { comment: string; next: Readonly<Record<string, string>> }>;
 export type HandshakeState = keyof typeof HANDSHAKE_STATES;
 
-const REFUSALS = {
+const WRITER_ERROR_REPLIES = {
   'not-yet': REPLY.ERR_NOT_YET,
   'taken-over': REPLY.ERR_TAKEN_OVER,
   failed: REPLY.ERR_PLATFORM,
 } as const;
 
 /** Negotiates with one client until it has chosen an export or is refused. */
-export class Handshake<E extends NegotiableExport> {
+export class ServerHandshake<E extends NegotiableExport> {
   /** Valid in TRANSMISSION. */
-  chosen: E | undefined;
+  selectedExport: E | undefined;
   /** In CLOSED: why, for the log; empty when the client asked for it (ABORT). */
   failure = '';
 
-  private agreed: Agreement = PLAIN;
-  private rules: ClientRules;
+  private negotiatedOptions: NegotiatedOptions = DEFAULT_NEGOTIATED;
+  private policy: ClientPolicy;
   /** For which name contexts were selected; they count only for an export chosen by it. */
-  private contextsFor: string | undefined;
+  private contextsExportName: string | undefined;
   private writer: Writer | undefined;
-  private current: HandshakeState = 'CLIENT_FLAGS';
+  private currentState: HandshakeState = 'CLIENT_FLAGS';
   private readonly exports: ExportDirectory<E>;
   private readonly sink: ByteSink;
   private readonly buffer = new Uint8Array(LIMIT.OPTION_BYTES);
   private readonly view = new DataView(this.buffer.buffer);
-  private have = 0;
+  private receivedBytes = 0;
   /** Bytes the state waits for: to buffer, or in SKIP to throw away. */
-  private due: number = SIZE.CLIENT_FLAGS;
+  private expectedBytes: number = SIZE.CLIENT_FLAGS;
   private option = 0;
-  private options = 0;
+  private optionCount = 0;
   private maxOptions: number = LIMIT.OPTIONS;
-  private fixed = false;
-  private zeroes = true;
+  private isFixedNewstyle = false;
+  private sendsZeroPadding = true;
   /** The answer to an option that is being skipped. */
   private skipReply: ReplyType = REPLY.ERR_UNSUP;
   private skipText = '';
 
-  constructor(exports: ExportDirectory<E>, sink: ByteSink, rules: ClientRules = OPEN_TO_ALL) {
+  constructor(
+    exports: ExportDirectory<E>,
+    sink: ByteSink,
+    policy: ClientPolicy = ALLOW_ALL_POLICY,
+  ) {
     this.exports = exports;
     this.sink = sink;
-    this.rules = rules;
+    this.policy = policy;
     sink.write(reply.greeting(HANDSHAKE_FLAG.FIXED_NEWSTYLE | HANDSHAKE_FLAG.NO_ZEROES));
   }
 
   get state(): HandshakeState {
-    return this.current;
+    return this.currentState;
   }
 
   /** Valid in TRANSMISSION: what was negotiated besides the export. */
-  get agreement(): Agreement {
-    return this.agreed;
+  get negotiated(): NegotiatedOptions {
+    return this.negotiatedOptions;
   }
 
   /**
    * In TLS: the rest comes over a secure channel, from somebody known better. What was agreed in
    * the clear is forgotten: an attacker may have said it ("NBD_OPT_STARTTLS": MUST).
    */
-  secured(rules: ClientRules): void {
+  onTlsEstablished(policy: ClientPolicy): void {
     assert(
-      rules.tls === TLS_MODE.SECURED,
+      policy.tls === TLS_MODE.SECURED,
       'the channel is secured, but the TLS mode is not SECURED',
     );
-    this.rules = rules;
-    this.agreed = PLAIN;
-    this.contextsFor = undefined;
+    this.policy = policy;
+    this.negotiatedOptions = DEFAULT_NEGOTIATED;
+    this.contextsExportName = undefined;
     this.writer = undefined;
     this.nextOption();
   }
@@ -145,14 +149,14 @@ export class Handshake<E extends NegotiableExport> {
    */
   consume(bytes: Uint8Array, start: number, end: number): number {
     let at = start;
-    while (at < end && this.current !== 'TRANSMISSION' && this.current !== 'TLS') {
-      if (this.current === 'CLOSED') return end - start;
+    while (at < end && this.currentState !== 'TRANSMISSION' && this.currentState !== 'TLS') {
+      if (this.currentState === 'CLOSED') return end - start;
       if (this.sink.isFull === true) break;
-      const count = Math.min(this.due - this.have, end - at);
-      if (this.current !== 'SKIP') {
-        this.buffer.set(bytes.subarray(at, at + count), this.have);
+      const count = Math.min(this.expectedBytes - this.receivedBytes, end - at);
+      if (this.currentState !== 'SKIP') {
+        this.buffer.set(bytes.subarray(at, at + count), this.receivedBytes);
       }
-      this.have += count;
+      this.receivedBytes += count;
       at += count;
       this.step();
     }
@@ -161,8 +165,8 @@ export class Handshake<E extends NegotiableExport> {
 
   /** Acts when everything due is here; again at once when the next state waits for nothing. */
   private step(): void {
-    while (this.have === this.due) {
-      switch (this.current) {
+    while (this.receivedBytes === this.expectedBytes) {
+      switch (this.currentState) {
         case 'CLIENT_FLAGS':
           this.onClientFlags();
           break;
@@ -183,29 +187,29 @@ export class Handshake<E extends NegotiableExport> {
     }
   }
 
-  private go(next: HandshakeState, due: number): void {
-    const allowed: readonly string[] = Object.values(HANDSHAKE_STATES[this.current].next);
+  private transition(next: HandshakeState, expectedBytes: number): void {
+    const allowed: readonly string[] = Object.values(HANDSHAKE_STATES[this.currentState].next);
     assert(allowed.includes(next), 'handshake: invalid state transition');
     assert(
-      next === 'SKIP' || due <= this.buffer.length,
+      next === 'SKIP' || expectedBytes <= this.buffer.length,
       'handshake: the expected data exceeds the buffer',
     );
-    this.current = next;
-    this.have = 0;
-    this.due = due;
+    this.currentState = next;
+    this.receivedBytes = 0;
+    this.expectedBytes = expectedBytes;
   }
 
-  private refuse(why: string): void {
-    this.failure = why;
-    this.go('CLOSED', 0);
+  private fail(reason: string): void {
+    this.failure = reason;
+    this.transition('CLOSED', 0);
   }
 
-  private answer(type: ReplyType, text = ''): void {
+  private sendReply(type: ReplyType, text = ''): void {
     this.sink.write(reply.optionReply(this.option, type, reply.message(text)));
   }
 
   private nextOption(): void {
-    this.go('OPTION', SIZE.OPTION);
+    this.transition('OPTION', SIZE.OPTION);
   }
 
   /** "Client flags": an unknown flag, or one not offered, MUST end the connection. */
@@ -213,43 +217,43 @@ export class Handshake<E extends NegotiableExport> {
     const flags = this.view.getUint32(0);
     const known = CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES;
     if ((flags & ~known) !== 0) {
-      this.refuse(`unknown client flags 0x${flags.toString(16)}`);
+      this.fail(`unknown client flags 0x${flags.toString(16)}`);
       return;
     }
-    this.fixed = (flags & CLIENT_FLAG.FIXED_NEWSTYLE) !== 0;
-    this.zeroes = (flags & CLIENT_FLAG.NO_ZEROES) === 0;
+    this.isFixedNewstyle = (flags & CLIENT_FLAG.FIXED_NEWSTYLE) !== 0;
+    this.sendsZeroPadding = (flags & CLIENT_FLAG.NO_ZEROES) === 0;
     this.nextOption();
   }
 
   private onOption(): void {
     if (!isOption(this.view, 0)) {
-      this.refuse('invalid option magic');
+      this.fail('invalid option magic');
       return;
     }
     this.option = readOptionType(this.view, 0);
-    this.options += 1;
+    this.optionCount += 1;
     if (this.option === OPTION.SET_META_CONTEXT) {
       // It replaces the whole selection, also when it fails, for whatever reason.
-      this.agreed = { ...this.agreed, contexts: 0 };
-      this.contextsFor = undefined;
+      this.negotiatedOptions = { ...this.negotiatedOptions, contexts: 0 };
+      this.contextsExportName = undefined;
     }
     const lengthBytes = readOptionLength(this.view, 0);
-    const name = nameIn(OPTION, this.option);
-    if (this.options > this.maxOptions) {
-      this.refuse(`more than ${this.maxOptions} options`);
+    const name = getConstantName(OPTION, this.option);
+    if (this.optionCount > this.maxOptions) {
+      this.fail(`more than ${this.maxOptions} options`);
     } else if (lengthBytes > LIMIT.SKIPPED_OPTION_BYTES) {
-      this.refuse(`option ${name} is too long (${lengthBytes} bytes)`);
-    } else if (!this.fixed && this.option !== OPTION.EXPORT_NAME) {
+      this.fail(`option ${name} is too long (${lengthBytes} bytes)`);
+    } else if (!this.isFixedNewstyle && this.option !== OPTION.EXPORT_NAME) {
       // Without the client's FIXED_NEWSTYLE it could not read an answer.
-      this.refuse(`option ${name} from a client without fixed newstyle`);
-    } else if (this.mustSecureFirst()) {
-      this.demandTls(lengthBytes, name);
-    } else if (!this.isUnderstood()) {
+      this.fail(`option ${name} from a client without fixed newstyle`);
+    } else if (this.isTlsRequired()) {
+      this.rejectWithoutTls(lengthBytes, name);
+    } else if (!this.isOptionSupported()) {
       this.skip(lengthBytes, REPLY.ERR_UNSUP, `option ${name} is not supported`);
     } else if (lengthBytes <= LIMIT.OPTION_BYTES) {
-      this.go('DATA', lengthBytes);
+      this.transition('DATA', lengthBytes);
     } else if (this.option === OPTION.EXPORT_NAME) {
-      this.refuse(`the export name is too long (${lengthBytes} bytes)`);
+      this.fail(`the export name is too long (${lengthBytes} bytes)`);
     } else if (this.option === OPTION.ABORT) {
       // "NBD_OPT_ABORT": whatever data it carries is ignored; so it is no reason to deny the ACK.
       this.skip(lengthBytes, REPLY.ACK, '');
@@ -262,53 +266,55 @@ export class Handshake<E extends NegotiableExport> {
     }
   }
 
-  private isUnderstood(): boolean {
-    return this.option === OPTION.WRITER ? this.rules.admit !== undefined : isStandard(this.option);
+  private isOptionSupported(): boolean {
+    return this.option === OPTION.WRITER
+      ? this.policy.authorizeWriter !== undefined
+      : isStandardOption(this.option);
   }
 
   /** "FORCEDTLS": nothing but STARTTLS and ABORT, unknown options included. */
-  private mustSecureFirst(): boolean {
-    if (this.rules.tls !== TLS_MODE.FORCED) return false;
+  private isTlsRequired(): boolean {
+    if (this.policy.tls !== TLS_MODE.FORCED) return false;
     return this.option !== OPTION.STARTTLS && this.option !== OPTION.ABORT;
   }
 
-  private demandTls(lengthBytes: number, name: string): void {
-    if (this.option === OPTION.EXPORT_NAME) this.refuse('EXPORT_NAME before STARTTLS');
+  private rejectWithoutTls(lengthBytes: number, name: string): void {
+    if (this.option === OPTION.EXPORT_NAME) this.fail('EXPORT_NAME before STARTTLS');
     else this.skip(lengthBytes, REPLY.ERR_TLS_REQD, `${name}: TLS is required`);
   }
 
   private skip(lengthBytes: number, type: ReplyType, text: string): void {
     this.skipReply = type;
     this.skipText = text;
-    this.go('SKIP', lengthBytes);
+    this.transition('SKIP', lengthBytes);
   }
 
   private onSkipped(): void {
-    this.answer(this.skipReply, this.skipText);
-    if (this.option === OPTION.ABORT) this.go('CLOSED', 0);
+    this.sendReply(this.skipReply, this.skipText);
+    if (this.option === OPTION.ABORT) this.transition('CLOSED', 0);
     else this.nextOption();
   }
 
   private onData(): void {
-    const lengthBytes = this.due;
+    const lengthBytes = this.expectedBytes;
     if (this.option === OPTION.ABORT) {
-      this.answer(REPLY.ACK);
-      this.go('CLOSED', 0);
-    } else if (this.rules.turnedAway !== undefined) {
+      this.sendReply(REPLY.ACK);
+      this.transition('CLOSED', 0);
+    } else if (this.policy.rejectionReason !== undefined) {
       // "NBD_OPT_EXPORT_NAME" has no answer but the end.
-      if (this.option === OPTION.EXPORT_NAME) this.refuse(this.rules.turnedAway);
-      else this.answerAndGoOn(REPLY.ERR_POLICY, this.rules.turnedAway);
+      if (this.option === OPTION.EXPORT_NAME) this.fail(this.policy.rejectionReason);
+      else this.replyAndContinue(REPLY.ERR_POLICY, this.policy.rejectionReason);
     } else if (this.option === OPTION.EXPORT_NAME) {
       this.onExportName(lengthBytes);
     } else if (this.exports.isShuttingDown) {
-      this.answer(REPLY.ERR_SHUTDOWN, 'the server is shutting down');
+      this.sendReply(REPLY.ERR_SHUTDOWN, 'the server is shutting down');
       this.nextOption();
     } else {
-      this.onOther(lengthBytes);
+      this.dispatchOption(lengthBytes);
     }
   }
 
-  private onOther(lengthBytes: number): void {
+  private dispatchOption(lengthBytes: number): void {
     switch (this.option) {
       case OPTION.LIST:
         this.onList(lengthBytes);
@@ -318,7 +324,7 @@ export class Handshake<E extends NegotiableExport> {
         return;
       case OPTION.STRUCTURED_REPLY:
       case OPTION.EXTENDED_HEADERS:
-        this.onStyle(lengthBytes);
+        this.onReplyStyle(lengthBytes);
         return;
       case OPTION.LIST_META_CONTEXT:
       case OPTION.SET_META_CONTEXT:
@@ -326,8 +332,8 @@ export class Handshake<E extends NegotiableExport> {
         return;
       case OPTION.WRITER:
         this.writer = decodeWriter(this.buffer.subarray(0, lengthBytes));
-        if (this.writer !== undefined) this.answerAndGoOn(REPLY.ACK);
-        else this.answerAndGoOn(REPLY.ERR_INVALID, 'WRITER: invalid number, id or host name');
+        if (this.writer !== undefined) this.replyAndContinue(REPLY.ACK);
+        else this.replyAndContinue(REPLY.ERR_INVALID, 'WRITER: invalid number, id or host name');
         return;
       default:
         assert(
@@ -338,107 +344,110 @@ export class Handshake<E extends NegotiableExport> {
     }
   }
 
-  private answerAndGoOn(type: ReplyType, text = ''): void {
-    this.answer(type, text);
+  private replyAndContinue(type: ReplyType, text = ''): void {
+    this.sendReply(type, text);
     this.nextOption();
   }
 
   private onStartTls(lengthBytes: number): void {
     if (lengthBytes > 0) {
-      this.answerAndGoOn(REPLY.ERR_INVALID, 'STARTTLS takes no data');
-    } else if (this.rules.tls === TLS_MODE.OFF) {
-      this.answerAndGoOn(REPLY.ERR_POLICY, 'TLS is not enabled on this server');
-    } else if (this.rules.tls === TLS_MODE.SECURED) {
-      this.answerAndGoOn(REPLY.ERR_INVALID, 'TLS is already active');
+      this.replyAndContinue(REPLY.ERR_INVALID, 'STARTTLS takes no data');
+    } else if (this.policy.tls === TLS_MODE.OFF) {
+      this.replyAndContinue(REPLY.ERR_POLICY, 'TLS is not enabled on this server');
+    } else if (this.policy.tls === TLS_MODE.SECURED) {
+      this.replyAndContinue(REPLY.ERR_INVALID, 'TLS is already active');
     } else {
-      this.answer(REPLY.ACK);
-      this.go('TLS', 0);
+      this.sendReply(REPLY.ACK);
+      this.transition('TLS', 0);
     }
   }
 
   /** "NBD_OPT_STRUCTURED_REPLY", "NBD_OPT_EXTENDED_HEADERS"; said twice, it is so still. */
-  private onStyle(lengthBytes: number): void {
+  private onReplyStyle(lengthBytes: number): void {
     const isExtended = this.option === OPTION.EXTENDED_HEADERS;
     if (lengthBytes > 0) {
-      this.answerAndGoOn(REPLY.ERR_INVALID, `${nameIn(OPTION, this.option)} takes no data`);
-    } else if (!isExtended && this.agreed.style === REPLY_STYLE.EXTENDED) {
-      this.answerAndGoOn(
+      this.replyAndContinue(
+        REPLY.ERR_INVALID,
+        `${getConstantName(OPTION, this.option)} takes no data`,
+      );
+    } else if (!isExtended && this.negotiatedOptions.style === REPLY_STYLE.EXTENDED) {
+      this.replyAndContinue(
         REPLY.ERR_EXT_HEADER_REQD,
         'extended headers have already been negotiated',
       );
     } else {
       const style = isExtended ? REPLY_STYLE.EXTENDED : REPLY_STYLE.STRUCTURED;
-      this.agreed = { ...this.agreed, style };
-      this.answerAndGoOn(REPLY.ACK);
+      this.negotiatedOptions = { ...this.negotiatedOptions, style };
+      this.replyAndContinue(REPLY.ACK);
     }
   }
 
   private onContexts(lengthBytes: number): void {
     const isSet = this.option === OPTION.SET_META_CONTEXT;
-    const asked = parseContextRequest(this.buffer, lengthBytes);
-    if (typeof asked === 'string') {
-      this.answerAndGoOn(REPLY.ERR_INVALID, asked);
+    const request = parseContextRequest(this.buffer, lengthBytes);
+    if (typeof request === 'string') {
+      this.replyAndContinue(REPLY.ERR_INVALID, request);
       return;
     }
-    if (isSet && this.agreed.style === REPLY_STYLE.SIMPLE) {
-      this.answerAndGoOn(REPLY.ERR_INVALID, 'metadata contexts require structured replies');
+    if (isSet && this.negotiatedOptions.style === REPLY_STYLE.SIMPLE) {
+      this.replyAndContinue(REPLY.ERR_INVALID, 'metadata contexts require structured replies');
       return;
     }
-    const found = this.findFor(asked.exportName);
+    const found = this.findAccessibleExport(request.exportName);
     if (found === undefined) return;
-    const places = (isSet ? selectContexts : listContexts)(found.contexts, asked.queries);
+    const indexes = (isSet ? selectContexts : listContexts)(found.contexts, request.queries);
     let contexts = 0;
-    for (const place of places) {
-      const id = isSet ? place + 1 : 0;
-      this.sink.write(reply.metaContext(this.option, id, found.contexts[place] ?? ''));
-      contexts |= 1 << place;
+    for (const index of indexes) {
+      const id = isSet ? index + 1 : 0;
+      this.sink.write(reply.metaContext(this.option, id, found.contexts[index] ?? ''));
+      contexts |= 1 << index;
     }
     if (isSet) {
-      this.agreed = { ...this.agreed, contexts };
-      this.contextsFor = asked.exportName;
+      this.negotiatedOptions = { ...this.negotiatedOptions, contexts };
+      this.contextsExportName = request.exportName;
     }
-    this.answerAndGoOn(REPLY.ACK);
+    this.replyAndContinue(REPLY.ACK);
   }
 
   /** The export of that name if the client may have it; else it has got its answer. */
-  private findFor(name: string): E | undefined {
+  private findAccessibleExport(name: string): E | undefined {
     const found = this.exports.find(name);
     if (found === undefined) {
-      this.answerAndGoOn(REPLY.ERR_UNKNOWN, noSuchExport(name));
+      this.replyAndContinue(REPLY.ERR_UNKNOWN, formatUnknownExport(name));
       return undefined;
     }
-    const access = this.rules.accessTo(found);
+    const access = this.policy.getAccess(found);
     if (access === ACCESS.TLS_FIRST) {
       this.deny(REPLY.ERR_TLS_REQD, `export "${found.name}" requires TLS`);
     } else if (access === ACCESS.NONE) {
       this.deny(REPLY.ERR_POLICY, `access to export "${found.name}" is denied for this client`);
     } else if (found.isShuttingDown) {
-      this.answerAndGoOn(REPLY.ERR_SHUTDOWN, `export "${found.name}" is shutting down`);
+      this.replyAndContinue(REPLY.ERR_SHUTDOWN, `export "${found.name}" is shutting down`);
     } else {
       return found;
     }
     return undefined;
   }
 
-  private deny(type: ReplyType, why: string): void {
-    this.rules.denied?.(why);
-    this.answerAndGoOn(type, why);
+  private deny(type: ReplyType, reason: string): void {
+    this.policy.onDenied?.(reason);
+    this.replyAndContinue(type, reason);
   }
 
   /** What of the export is offered to this client, after what it has negotiated. */
-  private flagsFor(one: E, name: string): number {
-    let flags = one.transmissionFlags;
-    const { style } = this.agreed;
-    if (this.rules.accessTo(one) === ACCESS.READ) flags |= TRANSMISSION_FLAG.READ_ONLY;
+  private getTransmissionFlags(target: E, name: string): number {
+    let flags = target.transmissionFlags;
+    const { style } = this.negotiatedOptions;
+    if (this.policy.getAccess(target) === ACCESS.READ) flags |= TRANSMISSION_FLAG.READ_ONLY;
     if (style !== REPLY_STYLE.SIMPLE) flags |= TRANSMISSION_FLAG.SEND_DF;
-    if (style === REPLY_STYLE.EXTENDED && this.contextsOf(name) !== 0) {
+    if (style === REPLY_STYLE.EXTENDED && this.getSelectedContexts(name) !== 0) {
       flags |= TRANSMISSION_FLAG.BLOCK_STATUS_PAYLOAD;
     }
     return flags;
   }
 
-  private contextsOf(name: string): number {
-    return this.contextsFor === name ? this.agreed.contexts : 0;
+  private getSelectedContexts(name: string): number {
+    return this.contextsExportName === name ? this.negotiatedOptions.contexts : 0;
   }
 
   /** "NBD_OPT_EXPORT_NAME" has no way to say no but to disconnect. */
@@ -447,89 +456,98 @@ export class Handshake<E extends NegotiableExport> {
     const name = isTooLong ? undefined : decodeUtf8(this.buffer, 0, lengthBytes);
     const found = name === undefined ? undefined : this.exports.find(name);
     if (found === undefined || name === undefined) {
-      this.refuse(noSuchExport(name));
-    } else if (this.agreed.style === REPLY_STYLE.EXTENDED) {
-      this.refuse('EXPORT_NAME after EXTENDED_HEADERS');
+      this.fail(formatUnknownExport(name));
+    } else if (this.negotiatedOptions.style === REPLY_STYLE.EXTENDED) {
+      this.fail('EXPORT_NAME after EXTENDED_HEADERS');
     } else if (this.writer !== undefined) {
-      this.refuse('EXPORT_NAME after WRITER');
+      this.fail('EXPORT_NAME after WRITER');
     } else if (this.exports.isShuttingDown || found.isShuttingDown) {
-      this.refuse(`export "${found.name}" is shutting down`);
-    } else if (this.rules.accessTo(found) < ACCESS.READ) {
-      const why = `access to export "${found.name}" is denied for this client, or requires TLS`;
-      this.rules.denied?.(why);
-      this.refuse(why);
+      this.fail(`export "${found.name}" is shutting down`);
+    } else if (this.policy.getAccess(found) < ACCESS.READ) {
+      const reason = `access to export "${found.name}" is denied for this client, or requires TLS`;
+      this.policy.onDenied?.(reason);
+      this.fail(reason);
     } else {
-      this.sink.write(reply.exportName(found, this.flagsFor(found, name), this.zeroes));
-      this.choose(found, name);
+      this.sink.write(
+        reply.exportName(found, this.getTransmissionFlags(found, name), this.sendsZeroPadding),
+      );
+      this.selectExport(found, name);
     }
   }
 
   private onList(lengthBytes: number): void {
     if (lengthBytes > 0) {
-      this.answer(REPLY.ERR_INVALID, 'LIST takes no data');
+      this.sendReply(REPLY.ERR_INVALID, 'LIST takes no data');
     } else {
-      const open = this.exports.list().filter((one) => this.rules.accessTo(one) >= ACCESS.READ);
-      this.sink.write(reply.servers(open));
-      const most = LIMIT.OPTIONS + open.length * LIMIT.OPTIONS_PER_EXPORT;
-      this.maxOptions = Math.max(this.maxOptions, most);
-      this.answer(REPLY.ACK);
+      const visible = this.exports
+        .list()
+        .filter((target) => this.policy.getAccess(target) >= ACCESS.READ);
+      this.sink.write(reply.servers(visible));
+      const limit = LIMIT.OPTIONS + visible.length * LIMIT.OPTIONS_PER_EXPORT;
+      this.maxOptions = Math.max(this.maxOptions, limit);
+      this.sendReply(REPLY.ACK);
     }
     this.nextOption();
   }
 
   /** "NBD_OPT_INFO", "NBD_OPT_GO": the same but for where a success leads. */
   private onInfoOrGo(lengthBytes: number): void {
-    const asked = parseInfoRequest(this.buffer, lengthBytes);
-    if (typeof asked === 'string') {
-      this.answer(REPLY.ERR_INVALID, asked);
+    const request = parseInfoRequest(this.buffer, lengthBytes);
+    if (typeof request === 'string') {
+      this.sendReply(REPLY.ERR_INVALID, request);
       this.nextOption();
       return;
     }
-    const found = this.findFor(asked.exportName);
-    if (found === undefined || (this.option === OPTION.GO && !this.admits(found))) return;
-    this.inform(found, asked);
-    if (this.option === OPTION.GO) this.choose(found, asked.exportName);
+    const found = this.findAccessibleExport(request.exportName);
+    if (found === undefined || (this.option === OPTION.GO && !this.checkWriter(found))) return;
+    this.sendExportInfo(found, request);
+    if (this.option === OPTION.GO) this.selectExport(found, request.exportName);
     else this.nextOption();
   }
 
   /** False: it is a mirror that may not have the export now, and has got its answer. */
-  private admits(found: E): boolean {
+  private checkWriter(found: E): boolean {
     const { writer } = this;
-    if (writer === undefined || this.rules.admit === undefined) return true;
-    const mayWrite = (this.flagsFor(found, found.name) & TRANSMISSION_FLAG.READ_ONLY) === 0;
-    const admission = this.rules.admit(found, writer, mayWrite);
-    if (admission.kind !== 'admitted') {
-      this.answerAndGoOn(REFUSALS[admission.kind], admission.why);
+    if (writer === undefined || this.policy.authorizeWriter === undefined) return true;
+    const mayWrite =
+      (this.getTransmissionFlags(found, found.name) & TRANSMISSION_FLAG.READ_ONLY) === 0;
+    const decision = this.policy.authorizeWriter(found, writer, mayWrite);
+    if (decision.kind !== 'admitted') {
+      this.replyAndContinue(WRITER_ERROR_REPLIES[decision.kind], decision.reason);
       return false;
     }
-    if (admission.owner !== null) this.sink.write(reply.infoOwner(this.option, admission.owner));
+    if (decision.owner !== null) this.sink.write(reply.infoOwner(this.option, decision.owner));
     // Who cannot write is in nobody's way.
-    if (mayWrite) this.agreed = { ...this.agreed, writerId: writer.id };
+    if (mayWrite) this.negotiatedOptions = { ...this.negotiatedOptions, writerId: writer.id };
     return true;
   }
 
-  private inform(found: E, asked: InfoRequest): void {
+  private sendExportInfo(found: E, request: InfoRequest): void {
     // INFO_EXPORT MUST be sent before the ACK, asked for or not.
-    const flags = this.flagsFor(found, asked.exportName);
+    const flags = this.getTransmissionFlags(found, request.exportName);
     this.sink.write(reply.infoExport(this.option, found, flags));
-    if (asked.wantsName) this.sink.write(reply.infoName(this.option, found));
-    if (asked.wantsDescription && found.description !== '') {
+    if (request.wantsName) this.sink.write(reply.infoName(this.option, found));
+    if (request.wantsDescription && found.description !== '') {
       this.sink.write(reply.infoDescription(this.option, found));
     }
-    if (asked.wantsBlockSize) this.sink.write(reply.infoBlockSize(this.option, found));
-    this.answer(REPLY.ACK);
+    if (request.wantsBlockSize) this.sink.write(reply.infoBlockSize(this.option, found));
+    this.sendReply(REPLY.ACK);
   }
 
-  private choose(found: E, name: string): void {
+  private selectExport(found: E, name: string): void {
     // What the client was told holds for the connection, also when the reason has gone.
-    const readOnly = (this.flagsFor(found, name) & TRANSMISSION_FLAG.READ_ONLY) !== 0;
-    this.agreed = { ...this.agreed, contexts: this.contextsOf(name), readOnly };
-    this.chosen = found;
-    this.go('TRANSMISSION', 0);
+    const readOnly = (this.getTransmissionFlags(found, name) & TRANSMISSION_FLAG.READ_ONLY) !== 0;
+    this.negotiatedOptions = {
+      ...this.negotiatedOptions,
+      contexts: this.getSelectedContexts(name),
+      readOnly,
+    };
+    this.selectedExport = found;
+    this.transition('TRANSMISSION', 0);
   }
 }
 
-function isStandard(option: number): boolean {
+function isStandardOption(option: number): boolean {
   switch (option) {
     case OPTION.EXPORT_NAME:
     case OPTION.ABORT:
@@ -547,7 +565,7 @@ function isStandard(option: number): boolean {
   }
 }
 
-function noSuchExport(name: string | undefined): string {
+function formatUnknownExport(name: string | undefined): string {
   if (name === undefined) return 'the export name is too long or not valid UTF-8';
   if (name === '')
     return 'there is no default export, because the server does not have exactly one export. Specify an export name';

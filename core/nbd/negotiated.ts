@@ -1,7 +1,7 @@
 import { REPLY_STYLE, type ReplyStyle } from './chunk.ts';
 
 /** What the handshake has settled for one connection: plain data, for other threads too. */
-export interface Agreement {
+export interface NegotiatedOptions {
   readonly style: ReplyStyle;
   /** Selected metadata contexts: bit i is the i-th of the export's `contexts`, whose id is i + 1. */
   readonly contexts: number;
@@ -14,4 +14,8 @@ export interface Agreement {
 }
 
 /** A client that has negotiated nothing but its export. */
-export const PLAIN: Agreement = { style: REPLY_STYLE.SIMPLE, contexts: 0, readOnly: false };
+export const DEFAULT_NEGOTIATED: NegotiatedOptions = {
+  style: REPLY_STYLE.SIMPLE,
+  contexts: 0,
+  readOnly: false,
+};

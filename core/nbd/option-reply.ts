@@ -38,9 +38,9 @@ export function message(text: string): Uint8Array {
 }
 
 /** "NBD_OPT_EXPORT_NAME": no option reply, and 124 zeroes unless both sides agreed to none. */
-export function exportName(one: NegotiableExport, flags: number, zeroes: boolean): Uint8Array {
+export function exportName(entry: NegotiableExport, flags: number, zeroes: boolean): Uint8Array {
   const bytes = new Uint8Array(SIZE.EXPORT_NAME_REPLY + (zeroes ? SIZE.EXPORT_NAME_ZEROES : 0));
-  writeExportNameReply(new DataView(bytes.buffer), 0, one.sizeBytes, flags);
+  writeExportNameReply(new DataView(bytes.buffer), 0, entry.sizeBytes, flags);
   return bytes;
 }
 
@@ -49,17 +49,17 @@ export function servers(exports: readonly NegotiableExport[]): Uint8Array {
   const replies = exports.map(server);
   const bytes = new Uint8Array(replies.reduce((sum, { length }) => sum + length, 0));
   let at = 0;
-  for (const one of replies) {
-    bytes.set(one, at);
-    at += one.length;
+  for (const entry of replies) {
+    bytes.set(entry, at);
+    at += entry.length;
   }
   return bytes;
 }
 
 /** "NBD_REP_SERVER": u32 length of the name, name, description. */
-function server(one: NegotiableExport): Uint8Array {
-  const name = message(one.name);
-  const description = message(one.description);
+function server(entry: NegotiableExport): Uint8Array {
+  const name = message(entry.name);
+  const description = message(entry.description);
   const data = new Uint8Array(4 + name.length + description.length);
   new DataView(data.buffer).setUint32(0, name.length);
   data.set(name, 4);
@@ -68,27 +68,27 @@ function server(one: NegotiableExport): Uint8Array {
 }
 
 /** "NBD_INFO_EXPORT". */
-export function infoExport(option: number, one: NegotiableExport, flags: number): Uint8Array {
+export function infoExport(option: number, entry: NegotiableExport, flags: number): Uint8Array {
   const data = new Uint8Array(SIZE.INFO_EXPORT);
-  writeInfoExport(new DataView(data.buffer), 0, one.sizeBytes, flags);
+  writeInfoExport(new DataView(data.buffer), 0, entry.sizeBytes, flags);
   return optionReply(option, REPLY.INFO, data);
 }
 
 /** "NBD_INFO_NAME": the canonical name, which the default export's client does not know. */
-export function infoName(option: number, one: NegotiableExport): Uint8Array {
-  return infoText(option, INFO.NAME, one.name);
+export function infoName(option: number, entry: NegotiableExport): Uint8Array {
+  return infoText(option, INFO.NAME, entry.name);
 }
 
 /** "NBD_INFO_DESCRIPTION". */
-export function infoDescription(option: number, one: NegotiableExport): Uint8Array {
-  return infoText(option, INFO.DESCRIPTION, one.description);
+export function infoDescription(option: number, entry: NegotiableExport): Uint8Array {
+  return infoText(option, INFO.DESCRIPTION, entry.description);
 }
 
 /** "NBD_INFO_BLOCK_SIZE". */
-export function infoBlockSize(option: number, one: NegotiableExport): Uint8Array {
+export function infoBlockSize(option: number, entry: NegotiableExport): Uint8Array {
   const data = new Uint8Array(SIZE.INFO_BLOCK_SIZE);
   const view = new DataView(data.buffer);
-  writeInfoBlockSize(view, 0, MINIMUM_BLOCK_BYTES, one.preferredBlockBytes, LIMIT.PAYLOAD_BYTES);
+  writeInfoBlockSize(view, 0, MINIMUM_BLOCK_BYTES, entry.preferredBlockBytes, LIMIT.PAYLOAD_BYTES);
   return optionReply(option, REPLY.INFO, data);
 }
 

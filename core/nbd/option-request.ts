@@ -20,27 +20,27 @@ export function parseContextRequest(
 ): ContextRequest | string {
   const view = new DataView(bytes.buffer, bytes.byteOffset, lengthBytes);
   let at = 0;
-  const word = (): number | undefined => {
+  const readU32 = (): number | undefined => {
     if (lengthBytes - at < WORD_BYTES) return undefined;
     at += WORD_BYTES;
     return view.getUint32(at - WORD_BYTES);
   };
-  const text = (): string | undefined => {
-    const length = word();
+  const readString = (): string | undefined => {
+    const length = readU32();
     if (length === undefined || length > lengthBytes - at || length > LIMIT.STRING_BYTES) {
       return undefined;
     }
     at += length;
     return decodeUtf8(bytes, at - length, at);
   };
-  const exportName = text();
+  const exportName = readString();
   if (exportName === undefined)
     return 'the export name exceeds the option data, or is not valid UTF-8';
-  const count = word();
+  const count = readU32();
   if (count === undefined) return 'the option data is too short for a query count';
   const queries: string[] = [];
   for (let i = 0; i < count; i += 1) {
-    const query = text();
+    const query = readString();
     if (query === undefined) return `query ${i} exceeds the option data, or is not valid UTF-8`;
     queries.push(query);
   }
@@ -49,10 +49,10 @@ export function parseContextRequest(
 
 /** Places (from 0) of the contexts that LIST shows: of everything, of a namespace, of a name. */
 export function listContexts(offered: readonly string[], queries: readonly string[]): number[] {
-  const places = [...offered.keys()];
-  if (queries.length === 0) return places;
-  return places.filter((place) => {
-    const name = offered[place] ?? '';
+  const indexes = [...offered.keys()];
+  if (queries.length === 0) return indexes;
+  return indexes.filter((index) => {
+    const name = offered[index] ?? '';
     // "base:" alone is a wildcard in LIST.
     return queries.some((query) => query === name || query === `${name.split(':')[0] ?? ''}:`);
   });
@@ -60,7 +60,7 @@ export function listContexts(offered: readonly string[], queries: readonly strin
 
 /** Places that SET selects: exact names only. What is not known is ignored, as it must be. */
 export function selectContexts(offered: readonly string[], queries: readonly string[]): number[] {
-  return [...offered.keys()].filter((place) => queries.includes(offered[place] ?? ''));
+  return [...offered.keys()].filter((index) => queries.includes(offered[index] ?? ''));
 }
 
 /** What the data of INFO or GO asks for; ids we do not know are ignored, as they must be. */
@@ -91,12 +91,12 @@ export function parseInfoRequest(bytes: Uint8Array, lengthBytes: number): InfoRe
   if (lengthBytes !== FIXED_BYTES + nameBytes + 2 * count) {
     return 'the number of information requests does not match the option length';
   }
-  const asked = new Set<number>();
-  for (let i = 0; i < count; i += 1) asked.add(view.getUint16(FIXED_BYTES + nameBytes + 2 * i));
+  const requested = new Set<number>();
+  for (let i = 0; i < count; i += 1) requested.add(view.getUint16(FIXED_BYTES + nameBytes + 2 * i));
   return {
     exportName,
-    wantsName: asked.has(INFO.NAME),
-    wantsDescription: asked.has(INFO.DESCRIPTION),
-    wantsBlockSize: asked.has(INFO.BLOCK_SIZE),
+    wantsName: requested.has(INFO.NAME),
+    wantsDescription: requested.has(INFO.DESCRIPTION),
+    wantsBlockSize: requested.has(INFO.BLOCK_SIZE),
   };
 }

@@ -186,8 +186,8 @@ export const LIMIT = {
 
 type Table = Readonly<Record<string, number>>;
 
-/** number -> name for one table: `nameIn(OPTION, 7)` is `GO`; a number it lacks stays a number. */
-export function nameIn(table: Table, value: number): string {
+/** number -> name for one table: `getConstantName(OPTION, 7)` is `GO`; a number it lacks stays a number. */
+export function getConstantName(table: Table, value: number): string {
   for (const [name, number] of Object.entries(table)) if (number === value) return name;
   return `0x${value.toString(16)}`;
 }

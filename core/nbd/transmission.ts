@@ -28,7 +28,7 @@ export class RequestFramer {
   private readonly view = new DataView(this.bytes.buffer);
   private readonly isExtended: boolean;
   private readonly headerBytes: number;
-  private have = 0;
+  private receivedBytes = 0;
 
   constructor(style: ReplyStyle = REPLY_STYLE.SIMPLE) {
     this.isExtended = style === REPLY_STYLE.EXTENDED;
@@ -40,21 +40,23 @@ export class RequestFramer {
     const { type, flags, lengthBytes } = this.header;
     // "Request message": extended, a flag says that the length is that of a payload; compact, only
     // WRITE has one ("NBD_CMD_WRITE").
-    const has = this.isExtended ? (flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0 : type === COMMAND.WRITE;
-    return has ? lengthBytes : 0;
+    const hasPayload = this.isExtended
+      ? (flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0
+      : type === COMMAND.WRITE;
+    return hasPayload ? lengthBytes : 0;
   }
 
   /** In state HEADER: takes what the header lacks; returns where it stopped. */
   feed(bytes: Uint8Array, start: number, end: number): number {
     assert(this.state === FRAME.HEADER, 'framer: header bytes in the wrong state');
     assert(start < end && end <= bytes.length, 'framer: empty or invalid range');
-    const { bytes: collected, have } = this;
-    const count = Math.min(this.headerBytes - have, end - start);
+    const { bytes: collected, receivedBytes } = this;
+    const count = Math.min(this.headerBytes - receivedBytes, end - start);
     // Copied byte by byte: 28 of them cost less than a view of the chunk would.
-    for (let i = 0; i < count; i += 1) collected[have + i] = bytes[start + i]!;
-    this.have += count;
-    if (this.have === this.headerBytes) {
-      this.have = 0;
+    for (let i = 0; i < count; i += 1) collected[receivedBytes + i] = bytes[start + i]!;
+    this.receivedBytes += count;
+    if (this.receivedBytes === this.headerBytes) {
+      this.receivedBytes = 0;
       const isRequest = this.isExtended
         ? readExtendedRequest(this.view, 0, this.header)
         : readRequest(this.view, 0, this.header);
@@ -75,7 +77,7 @@ export class RequestFramer {
   }
 
   /** In state PAYLOAD: `count` bytes of it have been taken off the stream. */
-  payloadTaken(count: number): void {
+  onPayloadConsumed(count: number): void {
     assert(this.state === FRAME.PAYLOAD, 'framer: payload in the wrong state');
     assert(count > 0 && count <= this.payloadLeft, 'framer: more payload than announced');
     this.payloadLeft -= count;
@@ -93,7 +95,7 @@ const NOT_OFFERED = -1;
  * The flags a command may carry, or -1 when we do not offer the command. FUA goes with every one
  * ("Command flags": a server that sends SEND_FUA accepts it on all, also where it means nothing).
  */
-export function flagsOf(type: number, style: ReplyStyle): number {
+export function getAllowedFlags(type: number, style: ReplyStyle): number {
   switch (type) {
     case COMMAND.READ:
       // "SEND_DF": MUST be 0 unless chunks were negotiated.

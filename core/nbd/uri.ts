@@ -31,10 +31,10 @@ const DEFAULT_PORT = 10809;
 const DEFAULT_TIMEOUT_MS = 10_000;
 /** Two servers' threads at once; more costs memory and wake-ups. */
 const DEFAULT_CONNECTIONS = 2;
-const TIMEOUT_SECONDS = { LEAST: 1, MOST: 3600 } as const;
-const CONNECTIONS_MOST = 16;
+const TIMEOUT_SECONDS = { MIN: 1, MAX: 3600 } as const;
+const MAX_CONNECTIONS = 16;
 /** sockaddr_un.sun_path, without its NUL. */
-const SOCKET_PATH_BYTES = 107;
+const MAX_SOCKET_PATH_BYTES = 107;
 
 /** What certificates are for where there is no host: libnbd's choice. */
 const UNIX_SERVER_NAME = 'localhost';
@@ -51,7 +51,7 @@ export function parseNbdUri(text: string): NbdUri | string {
   const [, scheme = '', authority = '', path = '', query, fragment] = match;
   if (fragment !== undefined) return 'a URI fragment (#) is not allowed';
   if (!SCHEMES.includes(scheme)) return `expected ${NBD_URI_FORMAT}`;
-  const exportName = decoded(path);
+  const exportName = percentDecode(path);
   if (exportName === undefined) return 'the export name is not valid percent-encoded UTF-8';
   const nameBytes = encodeUtf8(exportName)?.length ?? 0;
   if (exportName.includes('\0')) return 'the export name contains a NUL';
@@ -60,30 +60,30 @@ export function parseNbdUri(text: string): NbdUri | string {
   const options = parseQuery(query);
   if (typeof options === 'string') return options;
   const at = authority.lastIndexOf('@');
-  const user = at < 0 ? undefined : decoded(authority.slice(0, at));
+  const user = at < 0 ? undefined : percentDecode(authority.slice(0, at));
   if (at >= 0 && (user === undefined || user === ''))
     return 'the user name is empty or not valid percent-encoded UTF-8';
-  const place = authority.slice(at + 1);
+  const hostPort = authority.slice(at + 1);
   const address = scheme.endsWith('unix')
-    ? unixAddress(place, options)
-    : tcpAddress(place, options);
+    ? parseUnixAddress(hostPort, options)
+    : parseTcpAddress(hostPort, options);
   if (typeof address === 'string') return address;
-  const tls = tlsOf(scheme.startsWith('nbds'), user, address, options.values);
+  const tls = parseTlsOptions(scheme.startsWith('nbds'), user, address, options.values);
   if (typeof tls === 'string') return tls;
   const { timeoutMs, connections } = options;
   return { address, tls, exportName, timeoutMs, connections };
 }
 
 /** The same for two URIs that name one export in different words, as far as words can tell. */
-export function exportKey({ address, exportName }: NbdUri): string {
-  const place =
+export function getExportKey({ address, exportName }: NbdUri): string {
+  const endpoint =
     address.kind === 'unix'
       ? `unix:${address.path}`
       : `tcp:${address.host.toLowerCase()}:${address.port}`;
-  return `${place}/${exportName}`;
+  return `${endpoint}/${exportName}`;
 }
 
-interface Options {
+interface QueryOptions {
   readonly socket: string | undefined;
   readonly timeoutMs: number;
   readonly connections: number;
@@ -93,11 +93,11 @@ interface Options {
 const TLS_KEYS = ['tls-certificates', 'tls-psk-file', 'tls-hostname'] as const;
 const KEYS = ['socket', 'timeout', 'connections', ...TLS_KEYS];
 
-function parseQuery(query: string | undefined): Options | string {
+function parseQuery(query: string | undefined): QueryOptions | string {
   const values = new Map<string, string>();
   for (const part of query === undefined || query === '' ? [] : query.split('&')) {
     const [key = '', ...rest] = part.split('=');
-    const value = decoded(rest.join('='));
+    const value = percentDecode(rest.join('='));
     if (!KEYS.includes(key)) {
       return `unknown parameter ${JSON.stringify(key)} (allowed: ${KEYS.join(', ')})`;
     }
@@ -105,16 +105,21 @@ function parseQuery(query: string | undefined): Options | string {
     if (value === undefined || value === '' || value.includes('\0')) return `${key} has no value`;
     values.set(key, value);
   }
-  const { LEAST, MOST } = TIMEOUT_SECONDS;
-  const seconds = numberIn(values.get('timeout'), LEAST, MOST, DEFAULT_TIMEOUT_MS / 1000);
-  if (seconds === undefined) return `timeout: expected ${LEAST} to ${MOST} seconds`;
-  const connections = numberIn(values.get('connections'), 1, CONNECTIONS_MOST, DEFAULT_CONNECTIONS);
-  if (connections === undefined) return `connections: expected 1 to ${CONNECTIONS_MOST}`;
+  const { MIN, MAX } = TIMEOUT_SECONDS;
+  const seconds = parseBoundedInt(values.get('timeout'), MIN, MAX, DEFAULT_TIMEOUT_MS / 1000);
+  if (seconds === undefined) return `timeout: expected ${MIN} to ${MAX} seconds`;
+  const connections = parseBoundedInt(
+    values.get('connections'),
+    1,
+    MAX_CONNECTIONS,
+    DEFAULT_CONNECTIONS,
+  );
+  if (connections === undefined) return `connections: expected 1 to ${MAX_CONNECTIONS}`;
   return { socket: values.get('socket'), timeoutMs: seconds * 1000, connections, values };
 }
 
 /** Null: no TLS. Paths are absolute: a daemon stands in no folder of its user's. */
-function tlsOf(
+function parseTlsOptions(
   isSecure: boolean,
   user: string | undefined,
   address: NbdUri['address'],
@@ -122,11 +127,11 @@ function tlsOf(
 ): UriTls | null | string {
   if (!isSecure) {
     if (user !== undefined) return 'a user name requires TLS (nbds://)';
-    const key = TLS_KEYS.find((one) => values.has(one));
+    const key = TLS_KEYS.find((name) => values.has(name));
     return key === undefined ? null : `${key} requires TLS (nbds://)`;
   }
-  const [folder, file, hostName] = TLS_KEYS.map((key) => values.get(key));
-  if (folder !== undefined && file !== undefined) {
+  const [certificateDir, file, hostName] = TLS_KEYS.map((key) => values.get(key));
+  if (certificateDir !== undefined && file !== undefined) {
     return 'tls-certificates and tls-psk-file are mutually exclusive';
   }
   if (file !== undefined && user === undefined) {
@@ -135,26 +140,26 @@ function tlsOf(
   if (file === undefined && user !== undefined) return 'a user name requires tls-psk-file';
   if (file !== undefined && hostName !== undefined)
     return 'tls-hostname cannot be used with tls-psk-file';
-  for (const path of [folder, file]) {
+  for (const path of [certificateDir, file]) {
     if (path?.startsWith('/') === false) return `${path}: expected an absolute path`;
   }
   const host = address.kind === 'tcp' ? address.host : UNIX_SERVER_NAME;
   const psk = file === undefined || user === undefined ? null : { identity: user, file };
-  return { serverName: hostName ?? host, certificates: folder ?? null, psk };
+  return { serverName: hostName ?? host, certificates: certificateDir ?? null, psk };
 }
 
-function numberIn(
+function parseBoundedInt(
   text: string | undefined,
-  least: number,
-  most: number,
-  absent: number,
+  min: number,
+  max: number,
+  fallback: number,
 ): number | undefined {
-  if (text === undefined) return absent;
+  if (text === undefined) return fallback;
   const value = /^\d{1,5}$/.test(text) ? Number(text) : Number.NaN;
-  return value >= least && value <= most ? value : undefined;
+  return value >= min && value <= max ? value : undefined;
 }
 
-function tcpAddress(authority: string, { socket }: Options): NbdUri['address'] | string {
+function parseTcpAddress(authority: string, { socket }: QueryOptions): NbdUri['address'] | string {
   if (socket !== undefined) return 'socket= requires nbd+unix://';
   const match = /^(?:\[([0-9A-Fa-f:.]+)\]|([^:[\]\s%]+))(?::(\d{1,5}))?$/.exec(authority);
   if (match === null) {
@@ -165,18 +170,18 @@ function tcpAddress(authority: string, { socket }: Options): NbdUri['address'] |
   return { kind: 'tcp', host: match[1] ?? match[2] ?? '', port };
 }
 
-function unixAddress(authority: string, { socket }: Options): NbdUri['address'] | string {
+function parseUnixAddress(authority: string, { socket }: QueryOptions): NbdUri['address'] | string {
   if (authority !== '') return 'nbd+unix:// does not take a host. Use nbd+unix:///NAME?socket=PATH';
   if (socket === undefined) return 'socket=PATH is missing';
   if (!socket.startsWith('/')) return `socket=${socket}: expected an absolute path`;
   const bytes = encodeUtf8(socket)?.length ?? 0;
-  if (bytes > SOCKET_PATH_BYTES) {
-    return `the socket path is too long: ${bytes} bytes (maximum ${SOCKET_PATH_BYTES})`;
+  if (bytes > MAX_SOCKET_PATH_BYTES) {
+    return `the socket path is too long: ${bytes} bytes (maximum ${MAX_SOCKET_PATH_BYTES})`;
   }
   return { kind: 'unix', path: socket };
 }
 
-function decoded(text: string): string | undefined {
+function percentDecode(text: string): string | undefined {
   try {
     return decodeURIComponent(text);
   } catch {

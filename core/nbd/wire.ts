@@ -53,21 +53,21 @@ assert(REQUEST.END === SIZE.REQUEST, 'request: layout and size differ');
 assert(EXTENDED_REQUEST.END === SIZE.EXTENDED_REQUEST, 'extended request: layout and size differ');
 assert(SIMPLE_REPLY.END === SIZE.SIMPLE_REPLY, 'simple reply: layout and size differ');
 
-const WORD = 2 ** 32;
+const TWO_POW_32 = 2 ** 32;
 /** The high word of 2^53 - 1. */
-const SAFE_HIGH = 0x1fffff;
+const MAX_SAFE_HIGH_WORD = 0x1fffff;
 /** What a 64-bit number above 2^53 - 1 is read as: past the end of everything, and never equal. */
-export const BEYOND = Number.POSITIVE_INFINITY;
+export const U64_OVERFLOW = Number.POSITIVE_INFINITY;
 
 export function readU64(view: DataView, at: number): number {
   const high = view.getUint32(at);
-  return high > SAFE_HIGH ? BEYOND : high * WORD + view.getUint32(at + 4);
+  return high > MAX_SAFE_HIGH_WORD ? U64_OVERFLOW : high * TWO_POW_32 + view.getUint32(at + 4);
 }
 
 export function writeU64(view: DataView, at: number, value: number): void {
   assert(Number.isSafeInteger(value) && value >= 0, 'a 64-bit field outside 0 .. 2^53 - 1');
-  view.setUint32(at, Math.floor(value / WORD));
-  view.setUint32(at + 4, value % WORD);
+  view.setUint32(at, Math.floor(value / TWO_POW_32));
+  view.setUint32(at + 4, value % TWO_POW_32);
 }
 
 function hasMagic(view: DataView, at: number, high: number, low: number): boolean {
@@ -229,7 +229,7 @@ export function writeRequest(view: DataView, at: number, header: RequestHeader):
   view.setUint32(at + REQUEST.COOKIE_HIGH, header.cookieHigh);
   view.setUint32(at + REQUEST.COOKIE_LOW, header.cookieLow);
   writeU64(view, at + REQUEST.OFFSET, header.offset);
-  view.setUint32(at + REQUEST.LENGTH, header.lengthBytes % WORD);
+  view.setUint32(at + REQUEST.LENGTH, header.lengthBytes % TWO_POW_32);
 }
 
 export function writeSimpleReply(

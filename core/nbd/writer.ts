@@ -3,7 +3,7 @@
  * chooses an export. A server of ours lets only the one with the highest number have it; others answer ERR_UNSUP.
  */
 import { decodeUtf8, encodeUtf8 } from '../base/utf8.ts';
-import { BEYOND, readU64, writeU64 } from './wire.ts';
+import { U64_OVERFLOW, readU64, writeU64 } from './wire.ts';
 
 /** A mirror on one host, from its `create` or `assemble` to its `remove`. */
 export interface Writer {
@@ -24,19 +24,22 @@ export interface Owner extends Writer {
  * What a server does with who comes. `takes-over`: it hangs up on all other writers, waits until their requests have
  * ended, and remembers the new owner durably; only then it lets him in.
  */
-export function judgeWriter(
+export function arbitrateWriter(
   owner: Writer | null,
-  comer: Writer,
+  candidate: Writer,
 ): 'goes-on' | 'takes-over' | 'refused' {
-  if (comer.number > (owner?.number ?? 0)) return 'takes-over';
-  return comer.number === 0 || comer.id === owner?.id ? 'goes-on' : 'refused';
+  if (candidate.number > (owner?.number ?? 0)) return 'takes-over';
+  return candidate.number === 0 || candidate.id === owner?.id ? 'goes-on' : 'refused';
 }
 
 /** The same writer with a number that takes the export from each of `owners`. */
-export function above(writer: Writer, owners: readonly (Writer | null | undefined)[]): Writer {
-  const others = owners.map((owner) => (owner?.id === writer.id ? 0 : (owner?.number ?? 0)));
+export function withHigherEpoch(
+  writer: Writer,
+  owners: readonly (Writer | null | undefined)[],
+): Writer {
+  const otherEpochs = owners.map((owner) => (owner?.id === writer.id ? 0 : (owner?.number ?? 0)));
   // A faulty server can report any owner. The result must still be encodable, so that the takeover is merely refused.
-  const next = Math.min(Math.max(0, ...others) + 1, Number.MAX_SAFE_INTEGER);
+  const next = Math.min(Math.max(0, ...otherEpochs) + 1, Number.MAX_SAFE_INTEGER);
   return { ...writer, number: Math.max(writer.number, next) };
 }
 
@@ -59,24 +62,25 @@ export function computeWriterLimit(owner: Writer | null, nowMs: number): number 
   return Math.max(BASE_WRITER_LIMIT + nowMs * WRITER_LIMIT_GROWTH_PER_MS, (owner?.number ?? 0) + 1);
 }
 
-const AT = { NUMBER: 0, ID: 8, HOST: 24 } as const;
-const HOST_BYTES = 255;
+const FIELD_OFFSET = { NUMBER: 0, ID: 8, HOST: 24 } as const;
+const MAX_HOST_BYTES = 255;
 
 export function encodeWriter({ id, number, host }: Writer): Uint8Array {
   const text = encodeUtf8(id + host) ?? new Uint8Array(0);
-  const bytes = new Uint8Array(AT.ID + text.length);
-  writeU64(new DataView(bytes.buffer), AT.NUMBER, number);
-  bytes.set(text, AT.ID);
+  const bytes = new Uint8Array(FIELD_OFFSET.ID + text.length);
+  writeU64(new DataView(bytes.buffer), FIELD_OFFSET.NUMBER, number);
+  bytes.set(text, FIELD_OFFSET.ID);
   return bytes;
 }
 
 /** Undefined: these bytes are no writer. */
 export function decodeWriter(bytes: Uint8Array): Writer | undefined {
-  if (bytes.length < AT.HOST || bytes.length > AT.HOST + HOST_BYTES) return undefined;
-  const number = readU64(new DataView(bytes.buffer, bytes.byteOffset), AT.NUMBER);
-  const id = decodeUtf8(bytes, AT.ID, AT.HOST) ?? '';
-  const host = decodeUtf8(bytes, AT.HOST, bytes.length);
-  if (number === BEYOND || !/^[0-9a-f]{16}$/.test(id)) return undefined;
+  if (bytes.length < FIELD_OFFSET.HOST || bytes.length > FIELD_OFFSET.HOST + MAX_HOST_BYTES)
+    return undefined;
+  const number = readU64(new DataView(bytes.buffer, bytes.byteOffset), FIELD_OFFSET.NUMBER);
+  const id = decodeUtf8(bytes, FIELD_OFFSET.ID, FIELD_OFFSET.HOST) ?? '';
+  const host = decodeUtf8(bytes, FIELD_OFFSET.HOST, bytes.length);
+  if (number === U64_OVERFLOW || !/^[0-9a-f]{16}$/.test(id)) return undefined;
   // It goes into logs, and onto terminals.
   return host === undefined || /\p{Cc}/u.test(host) ? undefined : { id, number, host };
 }

@@ -7,12 +7,12 @@ import type { RemoteRequest } from './request.ts';
  * The connections in use, by slot. A request goes where the least is under way; but all FLUSHes and all
  * with FUA go over one connection: when it is lost, it is known whether one of them has no answer (flush-round.ts).
  */
-export class Links {
+export class ActiveLinks {
   /** How many there are. */
-  up = 0;
+  count = 0;
   private readonly links: (RemoteLink | null)[];
   private syncLink: RemoteLink | null = null;
-  private syncs = 0;
+  private syncsInFlight = 0;
 
   constructor(slots: number) {
     this.links = new Array<RemoteLink | null>(slots).fill(null);
@@ -25,46 +25,46 @@ export class Links {
   add(link: RemoteLink): void {
     assert(this.links[link.slot] === null, 'a slot was connected twice');
     this.links[link.slot] = link;
-    this.up += 1;
+    this.count += 1;
   }
 
   /** False: it was not in use. */
   remove(link: RemoteLink): boolean {
     if (this.links[link.slot] !== link) return false;
     this.links[link.slot] = null;
-    this.up -= 1;
+    this.count -= 1;
     if (this.syncLink === link) {
       this.syncLink = null;
-      this.syncs = 0;
+      this.syncsInFlight = 0;
     }
     return true;
   }
 
-  lose(why: string): void {
-    for (const link of this.links) link?.lose(why, false);
+  disconnectAll(reason: string): void {
+    for (const link of this.links) link?.disconnect(reason, false);
   }
 
   /** Where the request can go now; null: nowhere. */
-  for(request: RemoteRequest): RemoteLink | null {
-    if (!isSync(request)) return this.leastBusy();
-    if (this.syncs === 0) this.syncLink = this.leastBusy();
+  selectLink(request: RemoteRequest): RemoteLink | null {
+    if (!isSyncRequest(request)) return this.leastBusy();
+    if (this.syncsInFlight === 0) this.syncLink = this.leastBusy();
     return this.syncLink?.isFull === false ? this.syncLink : null;
   }
 
-  sent(request: RemoteRequest): void {
-    if (isSync(request)) this.syncs += 1;
+  onSent(request: RemoteRequest): void {
+    if (isSyncRequest(request)) this.syncsInFlight += 1;
   }
 
-  answered(link: RemoteLink, request: RemoteRequest): void {
-    if (link === this.syncLink && isSync(request)) this.syncs -= 1;
+  onReply(link: RemoteLink, request: RemoteRequest): void {
+    if (link === this.syncLink && isSyncRequest(request)) this.syncsInFlight -= 1;
   }
 
   /** A FLUSH, or a FUA, has no answer yet there. */
   hasSyncsOn(link: RemoteLink): boolean {
-    return link === this.syncLink && this.syncs > 0;
+    return link === this.syncLink && this.syncsInFlight > 0;
   }
 
-  get isQuiet(): boolean {
+  get isIdle(): boolean {
     for (const link of this.links) if (link !== null && link.inFlight > 0) return false;
     return true;
   }
@@ -80,6 +80,6 @@ export class Links {
   }
 }
 
-export function isSync({ type, flags }: RemoteRequest): boolean {
+export function isSyncRequest({ type, flags }: RemoteRequest): boolean {
   return type === COMMAND.FLUSH || (flags & COMMAND_FLAG.FUA) !== 0;
 }

@@ -1,6 +1,6 @@
 import { MAX_BYTES, SECTOR_SIZE } from '../base/units.ts';
 import type { QueueLimits } from '../block/limits.ts';
-import type { ServerFacts } from '../nbd/client-handshake.ts';
+import type { ServerInfo } from '../nbd/client-handshake.ts';
 import { LIMIT, TRANSMISSION_FLAG } from '../nbd/proto.ts';
 
 /** Longest READ or WRITE: long enough to be one of few, short enough that two links share it. */
@@ -10,19 +10,22 @@ const MAX_RANGE_BYTES = 2 ** 30;
 const MAX_SEGMENTS = 64;
 const MAX_LOGICAL_BLOCK = 65536;
 
-export function has(facts: ServerFacts, flag: number): boolean {
-  return (facts.transmissionFlags & flag) !== 0;
+export function hasTransmissionFlag(serverInfo: ServerInfo, flag: number): boolean {
+  return (serverInfo.transmissionFlags & flag) !== 0;
 }
 
 /** Bytes: sector and sectors of a bio are multiples of it. */
-function logicalBlockBytes(facts: ServerFacts): number {
-  return Math.max(SECTOR_SIZE, facts.minimumBlockBytes);
+function logicalBlockBytes(serverInfo: ServerInfo): number {
+  return Math.max(SECTOR_SIZE, serverInfo.minimumBlockBytes);
 }
 
 /** Why an export cannot be a device, as the end of a sentence; undefined: it can. */
-export function unfitness(facts: ServerFacts, readOnly: boolean): string | undefined {
-  const { sizeBytes, maximumPayloadBytes } = facts;
-  const block = logicalBlockBytes(facts);
+export function validateRemoteExport(
+  serverInfo: ServerInfo,
+  readOnly: boolean,
+): string | undefined {
+  const { sizeBytes, maximumPayloadBytes } = serverInfo;
+  const block = logicalBlockBytes(serverInfo);
   if (sizeBytes === 0) return 'is empty';
   if (sizeBytes > MAX_BYTES) return `is too large: ${sizeBytes} bytes (maximum 2^53 - 1)`;
   if (sizeBytes % block !== 0)
@@ -30,7 +33,8 @@ export function unfitness(facts: ServerFacts, readOnly: boolean): string | undef
   if (block > MAX_LOGICAL_BLOCK) return `has a block size of ${block} bytes (maximum 65536)`;
   if (maximumPayloadBytes < block)
     return `limits requests to ${maximumPayloadBytes} bytes, which is less than one block`;
-  if (!readOnly && has(facts, TRANSMISSION_FLAG.READ_ONLY)) return 'is read-only';
+  if (!readOnly && hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.READ_ONLY))
+    return 'is read-only';
   return undefined;
 }
 
@@ -39,16 +43,16 @@ export function unfitness(facts: ServerFacts, readOnly: boolean): string | undef
  * one: then discarded sectors read as zeros on every leg of a mirror, which a TRIM does not promise.
  * `takesLongRanges`: false once the server has refused a request without payload for its length.
  */
-export function limitsOf(
-  facts: ServerFacts,
+export function toQueueLimits(
+  serverInfo: ServerInfo,
   readOnly: boolean,
   takesLongRanges = true,
 ): QueueLimits {
-  const block = logicalBlockBytes(facts);
-  const payload = Math.min(facts.maximumPayloadBytes, LIMIT.PAYLOAD_BYTES, MAX_TRANSFER_BYTES);
-  const canZero = has(facts, TRANSMISSION_FLAG.SEND_WRITE_ZEROES);
-  const canTrim = has(facts, TRANSMISSION_FLAG.SEND_TRIM);
-  const range = takesLongRanges ? MAX_RANGE_BYTES : facts.maximumPayloadBytes;
+  const block = logicalBlockBytes(serverInfo);
+  const payload = Math.min(serverInfo.maximumPayloadBytes, LIMIT.PAYLOAD_BYTES, MAX_TRANSFER_BYTES);
+  const canZero = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.SEND_WRITE_ZEROES);
+  const canTrim = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.SEND_TRIM);
+  const range = takesLongRanges ? MAX_RANGE_BYTES : serverInfo.maximumPayloadBytes;
   const rangeSectors = (range - (range % block)) / SECTOR_SIZE;
   return {
     logicalBlockSize: block,
@@ -59,12 +63,12 @@ export function limitsOf(
     discardZeroes: canTrim && canZero,
     readOnly,
     // Of a write with FUA a server does not say which half of it failed.
-    syncSaysNoSpace: true,
+    flushMayReturnEnospc: true,
   };
 }
 
 /** Features whose loss between two connections would break what was promised. */
-const RELIED_ON = [
+const REQUIRED_FEATURES = [
   ['FLUSH', TRANSMISSION_FLAG.SEND_FLUSH],
   ['FUA', TRANSMISSION_FLAG.SEND_FUA],
   ['TRIM', TRANSMISSION_FLAG.SEND_TRIM],
@@ -75,23 +79,33 @@ const RELIED_ON = [
  * What makes a server that came back another one, in words; undefined: it is the same, and may have grown. `links`:
  * connections that are used side by side.
  */
-export function difference(was: ServerFacts, now: ServerFacts, links: number): string | undefined {
-  if (now.sizeBytes < was.sizeBytes) {
-    return `its size changed from ${was.sizeBytes} to ${now.sizeBytes} bytes`;
+export function findIncompatibleChange(
+  previous: ServerInfo,
+  current: ServerInfo,
+  links: number,
+): string | undefined {
+  if (current.sizeBytes < previous.sizeBytes) {
+    return `its size changed from ${previous.sizeBytes} to ${current.sizeBytes} bytes`;
   }
-  if (now.canonicalName !== was.canonicalName) {
-    return `its export name changed from "${was.canonicalName}" to "${now.canonicalName}"`;
+  if (current.canonicalName !== previous.canonicalName) {
+    return `its export name changed from "${previous.canonicalName}" to "${current.canonicalName}"`;
   }
-  if (has(now, TRANSMISSION_FLAG.READ_ONLY) && !has(was, TRANSMISSION_FLAG.READ_ONLY)) {
+  if (
+    hasTransmissionFlag(current, TRANSMISSION_FLAG.READ_ONLY) &&
+    !hasTransmissionFlag(previous, TRANSMISSION_FLAG.READ_ONLY)
+  ) {
     return 'it has become read-only';
   }
-  if (now.minimumBlockBytes > was.minimumBlockBytes) return 'its minimum block size has increased';
-  if (now.maximumPayloadBytes < was.maximumPayloadBytes)
+  if (current.minimumBlockBytes > previous.minimumBlockBytes)
+    return 'its minimum block size has increased';
+  if (current.maximumPayloadBytes < previous.maximumPayloadBytes)
     return 'its maximum request size has decreased';
   // Without it a FLUSH on one connection says nothing of writes on another.
-  if (links > 1 && !has(now, TRANSMISSION_FLAG.CAN_MULTI_CONN)) {
+  if (links > 1 && !hasTransmissionFlag(current, TRANSMISSION_FLAG.CAN_MULTI_CONN)) {
     return 'it no longer offers CAN_MULTI_CONN';
   }
-  const lost = RELIED_ON.find(([, flag]) => has(was, flag) && !has(now, flag));
+  const lost = REQUIRED_FEATURES.find(
+    ([, flag]) => hasTransmissionFlag(previous, flag) && !hasTransmissionFlag(current, flag),
+  );
   return lost === undefined ? undefined : `it no longer offers ${lost[0]}`;
 }

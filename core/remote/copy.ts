@@ -1,11 +1,11 @@
 /** Bytes from a stream's buffer to where they belong. One small view a copy, none inside one page. */
 export function copyBytes(
   from: Uint8Array,
-  fromAt: number,
+  fromOffset: number,
   to: Uint8Array,
-  toAt: number,
+  toOffset: number,
   count: number,
 ): void {
-  if (from === to) to.copyWithin(toAt, fromAt, fromAt + count);
-  else to.set(from.subarray(fromAt, fromAt + count), toAt);
+  if (from === to) to.copyWithin(toOffset, fromOffset, fromOffset + count);
+  else to.set(from.subarray(fromOffset, fromOffset + count), toOffset);
 }

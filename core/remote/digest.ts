@@ -1,9 +1,9 @@
-import { wordsOf } from '../base/int32-view.ts';
+import { getInt32View } from '../base/int32-view.ts';
 import type { BioVec } from '../block/bio.ts';
 import { copyBytes } from './copy.ts';
 
 /** For bytes that do not lie as words do. */
-let gathered = new Uint8Array(4096);
+let scratch = new Uint8Array(4096);
 
 /**
  * What some bytes were, in two numbers: not to be found by a forger, but no accident makes it. The same for
@@ -15,23 +15,23 @@ export class Digest {
   isZero = true;
 
   /** Of the first `bytes` of the pieces, a multiple of 4. */
-  take(vecs: readonly BioVec[], bytes: number): void {
+  compute(vecs: readonly BioVec[], bytes: number): void {
     const { page, offset, length } = vecs[0]!;
     if (length >= bytes && ((page.byteOffset | offset) & 3) === 0)
-      this.takeWords(wordsOf(page), offset >>> 2, bytes >>> 2);
+      this.hashWords(getInt32View(page), offset >>> 2, bytes >>> 2);
     else {
       gather(vecs, bytes);
-      this.takeWords(wordsOf(gathered), 0, bytes >>> 2);
+      this.hashWords(getInt32View(scratch), 0, bytes >>> 2);
     }
   }
 
-  private takeWords(words: Int32Array, start: number, count: number): void {
+  private hashWords(words: Int32Array, start: number, count: number): void {
     let a = 0x811c9dc5 | 0;
     let b = 0x9e3779b9 | 0;
-    let seen = 0;
+    let orOfWords = 0;
     for (let i = start; i < start + count; i += 1) {
       const word = words[i]!;
-      seen |= word;
+      orOfWords |= word;
       // A word's high bits go nowhere by a product: one lane shifts the sum down, the other turns the word.
       a = Math.imul(a ^ word, 0x01000193);
       a ^= a >>> 15;
@@ -39,10 +39,10 @@ export class Digest {
     }
     this.first = Math.imul(a ^ (a >>> 13), 0xc2b2ae35);
     this.second = Math.imul(b ^ (b >>> 16), 0x27d4eb2f);
-    this.isZero = seen === 0;
+    this.isZero = orOfWords === 0;
   }
 
-  copy(from: Digest): void {
+  copyFrom(from: Digest): void {
     this.first = from.first;
     this.second = from.second;
     this.isZero = from.isZero;
@@ -55,12 +55,12 @@ export class Digest {
 
 function gather(vecs: readonly BioVec[], bytes: number): void {
   // eslint-disable-next-line no-restricted-syntax -- only for a payload longer than any before it
-  if (gathered.length < bytes) gathered = new Uint8Array(bytes);
+  if (scratch.length < bytes) scratch = new Uint8Array(bytes);
   let done = 0;
   for (let v = 0; done < bytes; v += 1) {
     const { page, offset, length } = vecs[v]!;
     const count = length < bytes - done ? length : bytes - done;
-    copyBytes(page, offset, gathered, done, count);
+    copyBytes(page, offset, scratch, done, count);
     done += count;
   }
 }

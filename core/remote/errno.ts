@@ -2,7 +2,7 @@ import { ERRNO } from '../base/errno.ts';
 import { NBD_ERROR } from '../nbd/proto.ts';
 
 /** A server's error as an errno of ours; what proto.md does not know is an I/O error. */
-export function errnoOfNbd(error: number): number {
+export function nbdErrorToErrno(error: number): number {
   switch (error) {
     case NBD_ERROR.OK:
     case NBD_ERROR.EPERM:

@@ -5,63 +5,63 @@ import { COMMAND } from '../nbd/proto.ts';
 import { Digest } from './digest.ts';
 import type { RemoteRequest } from './request.ts';
 
-const NOWHERE: number = -1;
+const NO_SECTOR: number = -1;
 
 // Places by what they are for. The last write that was flushed (solid, zeroed) tells an image of an earlier moment,
 // some before it (recent) an empty disk, samples of the beginning a leg that is only read.
 // Candidates become one of these with the next FLUSH; frozen ones wait for its answer. Of both the first holds data,
 // the second zeros: they prove different things.
 const CANDIDATE = 0;
-const FROZEN = 2;
-const SOLID = 4;
+const FLUSHING = 2;
+const DURABLE = 4;
 const RECENT = 5;
 const RECENT_COUNT = 4;
 const ZEROED = RECENT + RECENT_COUNT;
 const ZEROED_COUNT = 2;
 const SAMPLE = ZEROED + ZEROED_COUNT;
 const SAMPLE_COUNT = 8;
-const PLACE_COUNT = SAMPLE + SAMPLE_COUNT;
+const FINGERPRINT_COUNT = SAMPLE + SAMPLE_COUNT;
 /** A file system's own block begins with zeros: a sample is long enough to see beyond them. */
 const SAMPLE_SECTORS = 8;
 
 /** A range, and what a server that keeps its word holds there. */
-class Place {
-  sector = NOWHERE;
+class Fingerprint {
+  sector = NO_SECTOR;
   sectors = 0;
   readonly digest = new Digest();
   /** A write of the whole place is under way, or is not flushed: it may hold this as well. */
-  readonly other = new Digest();
-  hasOther = false;
+  readonly pendingDigest = new Digest();
+  hasPendingDigest = false;
   /** Acknowledged writes, this one among them: durable when so many are flushed. */
-  born = 0;
+  writeSeq = 0;
   /** Grows whenever the place is another one, or may hold something else. */
-  serial = 0;
+  version = 0;
   /** A server did not show it in time: it is asked for only if no other place proves anything. */
   isSlow = false;
 
-  set(sector: number, sectors: number, digest: Digest, born: number): void {
+  set(sector: number, sectors: number, digest: Digest, writeSeq: number): void {
     this.sector = sector;
     this.sectors = sectors;
-    this.digest.copy(digest);
-    this.hasOther = false;
-    this.born = born;
-    this.serial += 1;
+    this.digest.copyFrom(digest);
+    this.hasPendingDigest = false;
+    this.writeSeq = writeSeq;
+    this.version += 1;
     this.isSlow = false;
   }
 
-  forget(): void {
-    this.sector = NOWHERE;
-    this.hasOther = false;
-    this.serial += 1;
+  invalidate(): void {
+    this.sector = NO_SECTOR;
+    this.hasPendingDigest = false;
+    this.version += 1;
   }
 
   overlaps(sector: number, end: number): boolean {
-    return this.sector !== NOWHERE && this.sector < end && sector < this.sector + this.sectors;
+    return this.sector !== NO_SECTOR && this.sector < end && sector < this.sector + this.sectors;
   }
 }
 
 /** For another device of the same export: what was known when its leg was let go. */
-export interface Remembered {
+export interface SavedFingerprint {
   readonly sector: number;
   readonly sectors: number;
   readonly first: number;
@@ -73,210 +73,217 @@ export interface Remembered {
  * A few places of which the device knows what its server must hold. Whoever answers a new connection with
  * something else there is another server, or has lost what it acknowledged as flushed.
  */
-export class KnownContent {
+export class ContentFingerprints {
   /** The samples of the beginning were taken. */
-  isWhole = false;
+  hasSamples = false;
   readonly sampleSectors: number;
   /** Of a logical block. */
   readonly blockSectors: number;
   /** Of any place: a sample that was handed over may be of larger blocks than the server has now. */
-  readonly longestSectors: number;
-  private readonly places: Place[] = [];
-  private readonly zero = new Digest();
+  readonly maxSectors: number;
+  private readonly fingerprints: Fingerprint[] = [];
+  private readonly zeroDigest = new Digest();
   private nextRecent = 0;
   private nextZeroed = 0;
   /** Failed flushes: what was under way at one of them may be lost, whatever its end says. */
   private epoch = 0;
 
-  constructor(blockSectors: number, remembered: readonly Remembered[]) {
+  constructor(blockSectors: number, saved: readonly SavedFingerprint[]) {
     this.blockSectors = blockSectors;
     this.sampleSectors = Math.max(SAMPLE_SECTORS, blockSectors);
-    this.longestSectors = Math.max(this.sampleSectors, ...remembered.map(({ sectors }) => sectors));
-    for (let i = 0; i < PLACE_COUNT; i += 1) this.places.push(new Place());
-    this.zero.take([new BioVec(new Uint8Array(SECTOR_SIZE), 0, SECTOR_SIZE)], SECTOR_SIZE);
+    this.maxSectors = Math.max(this.sampleSectors, ...saved.map(({ sectors }) => sectors));
+    for (let i = 0; i < FINGERPRINT_COUNT; i += 1) this.fingerprints.push(new Fingerprint());
+    this.zeroDigest.compute([new BioVec(new Uint8Array(SECTOR_SIZE), 0, SECTOR_SIZE)], SECTOR_SIZE);
     const digest = new Digest();
-    for (const [i, one] of remembered.entries()) {
-      Object.assign(digest, { first: one.first, second: one.second, isZero: one.isZero });
-      this.places[SOLID + i]?.set(one.sector, one.sectors, digest, 0);
+    for (const [i, entry] of saved.entries()) {
+      Object.assign(digest, { first: entry.first, second: entry.second, isZero: entry.isZero });
+      this.fingerprints[DURABLE + i]?.set(entry.sector, entry.sectors, digest, 0);
     }
   }
 
   get count(): number {
-    return PLACE_COUNT;
+    return FINGERPRINT_COUNT;
   }
 
   /** A mutation is about to be sent for the first time. `oldest`: it and all others that have not ended, by age. */
-  begins(request: RemoteRequest, oldest: RemoteRequest | null): void {
+  onWriteStarted(request: RemoteRequest, oldest: RemoteRequest | null): void {
     const { bio, type, digest } = request;
     const { sector, sectors, vecs } = bio!;
-    if (type === COMMAND.WRITE) digest.take(vecs, SECTOR_SIZE);
-    else digest.copy(this.zero);
+    if (type === COMMAND.WRITE) digest.compute(vecs, SECTOR_SIZE);
+    else digest.copyFrom(this.zeroDigest);
     request.epoch = this.epoch;
     const end = sector + sectors;
-    for (let one = oldest; one !== null; one = one.younger) {
-      if (one === request || !one.isBegun || one.bio === null) continue;
-      if (one.bio.sector >= end || sector >= one.bio.sector + one.bio.sectors) continue;
-      one.isMingled = true;
-      request.isMingled = true;
+    for (let entry = oldest; entry !== null; entry = entry.younger) {
+      if (entry === request || !entry.wasSubmitted || entry.bio === null) continue;
+      if (entry.bio.sector >= end || sector >= entry.bio.sector + entry.bio.sectors) continue;
+      entry.hadOverlap = true;
+      request.hadOverlap = true;
     }
-    for (let i = 0; i < PLACE_COUNT; i += 1) {
-      const place = this.places[i]!;
-      if (!place.overlaps(sector, end)) continue;
-      const isSame = place.sector === sector && place.sectors === 1 && !place.hasOther;
-      if (i < SOLID || !isSame || type === COMMAND.TRIM) {
-        place.forget();
+    for (let i = 0; i < FINGERPRINT_COUNT; i += 1) {
+      const fingerprint = this.fingerprints[i]!;
+      if (!fingerprint.overlaps(sector, end)) continue;
+      const isSame =
+        fingerprint.sector === sector && fingerprint.sectors === 1 && !fingerprint.hasPendingDigest;
+      if (i < DURABLE || !isSame || type === COMMAND.TRIM) {
+        fingerprint.invalidate();
         continue;
       }
-      place.other.copy(digest);
-      place.hasOther = true;
-      place.serial += 1;
+      fingerprint.pendingDigest.copyFrom(digest);
+      fingerprint.hasPendingDigest = true;
+      fingerprint.version += 1;
     }
   }
 
   /** It went well. `acknowledged`: so many writes have, this one among them if it is not durable. */
-  ended(request: RemoteRequest, acknowledged: number, isDurable: boolean): void {
+  onWriteCompleted(request: RemoteRequest, ackedWrites: number, isDurable: boolean): void {
     const { bio, type, digest } = request;
     const { sector } = bio!;
-    if (request.epoch !== this.epoch || request.isMingled) this.failed(bio!);
+    if (request.epoch !== this.epoch || request.hadOverlap) this.onWriteFailed(bio!);
     else if (type === COMMAND.TRIM) return;
-    else if (isDurable) this.keep(sector, digest);
-    else this.places[CANDIDATE + (digest.isZero ? 1 : 0)]!.set(sector, 1, digest, acknowledged);
+    else if (isDurable) this.recordDurable(sector, digest);
+    else
+      this.fingerprints[CANDIDATE + (digest.isZero ? 1 : 0)]!.set(sector, 1, digest, ackedWrites);
   }
 
   /** A mutation that failed, or of which nobody knows: anything may be there. */
-  failed({ sector, sectors }: Bio): void {
-    for (let i = 0; i < PLACE_COUNT; i += 1) {
-      const place = this.places[i]!;
-      if (place.overlaps(sector, sector + sectors)) place.forget();
+  onWriteFailed({ sector, sectors }: Bio): void {
+    for (let i = 0; i < FINGERPRINT_COUNT; i += 1) {
+      const fingerprint = this.fingerprints[i]!;
+      if (fingerprint.overlaps(sector, sector + sectors)) fingerprint.invalidate();
     }
   }
 
   /** What it will cover: the candidate is another one by the time it has ended. */
-  flushSent(): void {
+  onFlushSent(): void {
     for (let i = 0; i < 2; i += 1) {
-      const candidate = this.places[CANDIDATE + i]!;
-      const frozen = this.places[FROZEN + i]!;
-      if (candidate.sector === NOWHERE || frozen.sector !== NOWHERE) continue;
-      frozen.set(candidate.sector, 1, candidate.digest, candidate.born);
+      const candidate = this.fingerprints[CANDIDATE + i]!;
+      const flushing = this.fingerprints[FLUSHING + i]!;
+      if (candidate.sector === NO_SECTOR || flushing.sector !== NO_SECTOR) continue;
+      flushing.set(candidate.sector, 1, candidate.digest, candidate.writeSeq);
     }
   }
 
-  flushed(mark: number): void {
-    for (let i = SOLID - 1; i >= CANDIDATE; i -= 1) {
-      const place = this.places[i]!;
-      if (place.sector === NOWHERE || place.born > mark) continue;
-      const { sector } = place;
-      place.forget();
-      this.keep(sector, place.digest);
+  onFlushCompleted(flushedWrites: number): void {
+    for (let i = DURABLE - 1; i >= CANDIDATE; i -= 1) {
+      const fingerprint = this.fingerprints[i]!;
+      if (fingerprint.sector === NO_SECTOR || fingerprint.writeSeq > flushedWrites) continue;
+      const { sector } = fingerprint;
+      fingerprint.invalidate();
+      this.recordDurable(sector, fingerprint.digest);
     }
   }
 
   /** It may have lost what it was given lately, also from under a write with FUA that goes well. */
-  flushFailed(flushed: number): void {
+  onFlushFailed(flushedWrites: number): void {
     this.epoch += 1;
-    for (let i = 0; i < SAMPLE; i += 1) this.places[i]!.forget();
-    this.forgetBeyond(flushed);
+    for (let i = 0; i < SAMPLE; i += 1) this.fingerprints[i]!.invalidate();
+    this.invalidateUnflushed(flushedWrites);
   }
 
   /** What was not flushed may be lost; what was flushed may not. */
-  died(flushed: number): void {
-    for (let i = CANDIDATE; i < SOLID; i += 1) this.places[i]!.forget();
-    this.forgetBeyond(flushed);
-    for (let i = 0; i < PLACE_COUNT; i += 1) this.places[i]!.born = 0;
+  onDeviceFailed(flushedWrites: number): void {
+    for (let i = CANDIDATE; i < DURABLE; i += 1) this.fingerprints[i]!.invalidate();
+    this.invalidateUnflushed(flushedWrites);
+    for (let i = 0; i < FINGERPRINT_COUNT; i += 1) this.fingerprints[i]!.writeSeq = 0;
   }
 
-  private forgetBeyond(flushed: number): void {
-    for (let i = SAMPLE; i < PLACE_COUNT; i += 1) {
-      const place = this.places[i]!;
-      if (place.born > flushed) place.forget();
+  private invalidateUnflushed(flushedWrites: number): void {
+    for (let i = SAMPLE; i < FINGERPRINT_COUNT; i += 1) {
+      const fingerprint = this.fingerprints[i]!;
+      if (fingerprint.writeSeq > flushedWrites) fingerprint.invalidate();
     }
   }
 
   /** Durable. */
-  private keep(sector: number, digest: Digest): void {
-    for (let i = SOLID; i < PLACE_COUNT; i += 1) {
-      const place = this.places[i]!;
-      if (place.overlaps(sector, sector + 1)) place.forget();
+  private recordDurable(sector: number, digest: Digest): void {
+    for (let i = DURABLE; i < FINGERPRINT_COUNT; i += 1) {
+      const fingerprint = this.fingerprints[i]!;
+      if (fingerprint.overlaps(sector, sector + 1)) fingerprint.invalidate();
     }
     if (digest.isZero) {
-      this.places[ZEROED + this.nextZeroed]!.set(sector, 1, digest, 0);
+      this.fingerprints[ZEROED + this.nextZeroed]!.set(sector, 1, digest, 0);
       this.nextZeroed = (this.nextZeroed + 1) % ZEROED_COUNT;
       return;
     }
-    const solid = this.places[SOLID]!;
-    if (solid.sector === NOWHERE) {
-      solid.set(sector, 1, digest, 0);
+    const durable = this.fingerprints[DURABLE]!;
+    if (durable.sector === NO_SECTOR) {
+      durable.set(sector, 1, digest, 0);
       return;
     }
-    this.places[RECENT + this.nextRecent]!.set(sector, 1, digest, 0);
+    this.fingerprints[RECENT + this.nextRecent]!.set(sector, 1, digest, 0);
     this.nextRecent = (this.nextRecent + 1) % RECENT_COUNT;
   }
 
   // --- looking at a server
 
   /** A server that keeps its word can be asked for the n-th place. */
-  isKnown(index: number, flushed: number): boolean {
-    const place = this.places[index]!;
-    return index >= SOLID && place.sector !== NOWHERE && place.born <= flushed;
+  isVerifiable(index: number, flushedWrites: number): boolean {
+    const fingerprint = this.fingerprints[index]!;
+    return (
+      index >= DURABLE && fingerprint.sector !== NO_SECTOR && fingerprint.writeSeq <= flushedWrites
+    );
   }
 
   /** The n-th place has no sample yet. */
   isSampleFree(index: number): boolean {
-    return index >= SAMPLE && this.places[index]!.sector === NOWHERE;
+    return index >= SAMPLE && this.fingerprints[index]!.sector === NO_SECTOR;
   }
 
   /** The n-th place may hold one of two contents, of which an empty server may show one. */
   isBeingWritten(index: number): boolean {
-    return this.places[index]!.hasOther;
+    return this.fingerprints[index]!.hasPendingDigest;
   }
 
   isSlow(index: number): boolean {
-    return this.places[index]!.isSlow;
+    return this.fingerprints[index]!.isSlow;
   }
 
-  wasLate(index: number): void {
-    this.places[index]!.isSlow = true;
+  markSlow(index: number): void {
+    this.fingerprints[index]!.isSlow = true;
   }
 
-  sectorOf(index: number): number {
-    return this.places[index]!.sector;
+  getSector(index: number): number {
+    return this.fingerprints[index]!.sector;
   }
 
-  sectorsOf(index: number): number {
-    return this.places[index]!.sectors;
+  getSectorCount(index: number): number {
+    return this.fingerprints[index]!.sectors;
   }
 
-  serialOf(index: number): number {
-    return this.places[index]!.serial;
+  getVersion(index: number): number {
+    return this.fingerprints[index]!.version;
   }
 
   matches(index: number, digest: Digest): boolean {
-    const place = this.places[index]!;
-    return place.digest.equals(digest) || (place.hasOther && place.other.equals(digest));
+    const fingerprint = this.fingerprints[index]!;
+    return (
+      fingerprint.digest.equals(digest) ||
+      (fingerprint.hasPendingDigest && fingerprint.pendingDigest.equals(digest))
+    );
   }
 
   /** Where the sample of the n-th place is taken: the first block, the last, and others between. */
-  sampleSector(index: number, sectors: number): number {
+  getSampleSector(index: number, sectors: number): number {
     const last = sectors - this.sampleSectors;
     const at = Math.floor((last * (index - SAMPLE)) / (SAMPLE_COUNT - 1));
     return at - (at % this.blockSectors);
   }
 
-  sample(index: number, sector: number, digest: Digest, acknowledged: number): void {
-    this.places[index]!.set(sector, this.sampleSectors, digest, acknowledged);
+  recordSample(index: number, sector: number, digest: Digest, ackedWrites: number): void {
+    this.fingerprints[index]!.set(sector, this.sampleSectors, digest, ackedWrites);
   }
 
   /** For who opens the export again. Nothing is under way. */
-  image(flushed: number): readonly Remembered[] {
+  save(flushedWrites: number): readonly SavedFingerprint[] {
     // eslint-disable-next-line no-restricted-syntax -- once in the life of a leg
-    const known: Remembered[] = [];
-    for (let i = SOLID; i < PLACE_COUNT; i += 1) {
-      const { sector, sectors, digest, hasOther } = this.places[i]!;
-      if (!this.isKnown(i, flushed) || hasOther) continue;
+    const result: SavedFingerprint[] = [];
+    for (let i = DURABLE; i < FINGERPRINT_COUNT; i += 1) {
+      const { sector, sectors, digest, hasPendingDigest } = this.fingerprints[i]!;
+      if (!this.isVerifiable(i, flushedWrites) || hasPendingDigest) continue;
       const { first, second, isZero } = digest;
       // eslint-disable-next-line no-restricted-syntax -- with the image: once in the life of a leg
-      known.push({ sector, sectors, first, second, isZero });
+      result.push({ sector, sectors, first, second, isZero });
     }
-    return known;
+    return result;
   }
 }

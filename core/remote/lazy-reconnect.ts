@@ -1,29 +1,29 @@
-import type { RemoteHost } from './options.ts';
+import type { RemoteConnector } from './options.ts';
 
 /**
  * Of a dead device whose server did not even show what it holds: its slots, which are fenced, and connected again when
  * somebody asks for something.
  */
-export class RestingSlots {
-  private isOn = false;
+export class LazyReconnect {
+  private isActive = false;
   private slots: number[] = [];
 
   begin(): void {
-    this.isOn = true;
+    this.isActive = true;
   }
 
   /** True: the slot rests, too. */
-  takes(slot: number): boolean {
-    if (this.isOn) this.slots.push(slot);
-    return this.isOn;
+  tryDefer(slot: number): boolean {
+    if (this.isActive) this.slots.push(slot);
+    return this.isActive;
   }
 
   /** `host` null: they are not to be connected any more. */
-  end(host: RemoteHost | null): void {
-    if (!this.isOn) return;
-    this.isOn = false;
+  end(connector: RemoteConnector | null): void {
+    if (!this.isActive) return;
+    this.isActive = false;
     const { slots } = this;
     this.slots = [];
-    if (host !== null) for (const slot of slots) host.connect(slot);
+    if (connector !== null) for (const slot of slots) connector.connect(slot);
   }
 }

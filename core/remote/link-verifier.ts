@@ -4,105 +4,106 @@ import { Bio } from '../block/bio.ts';
 import { REQ_OP } from '../block/op.ts';
 import { Digest } from './digest.ts';
 import type { RemoteLink } from './link.ts';
-import type { KnownContent } from './fingerprints.ts';
+import type { ContentFingerprints } from './fingerprints.ts';
 
 /** What one answer of a server comes to. */
-export const VERDICT = { GO_ON: 0, OTHER: 1 } as const;
-export type Verdict = (typeof VERDICT)[keyof typeof VERDICT];
+export const VERIFY_RESULT = { CONTINUE: 0, MISMATCH: 1 } as const;
+export type VerifyResult = (typeof VERIFY_RESULT)[keyof typeof VERIFY_RESULT];
 
 /**
  * A new connection, before it is used: READs of the known places, one after the other. The first of a
  * device also takes the samples, when nothing of ours can be on its way.
  */
-export class LinkCheck {
+export class LinkVerifier {
   readonly link: RemoteLink;
-  /** It waits for an answer on a link that was there before it (NewLinks). */
-  isHeld = false;
+  /** It waits for an answer on a link that was there before it (PendingLinks). */
+  isWaitingForFlush = false;
   /** The FLUSH that is to bring that answer is under way. */
-  isCovered = false;
+  isCoveredByFlush = false;
   /** What is to be read next. */
   readonly bio = new Bio();
-  private readonly known: KnownContent;
+  private readonly fingerprints: ContentFingerprints;
   private readonly sectors: number;
   private readonly digest = new Digest();
   private step = -1;
   private index = 0;
-  private hasAsked = false;
-  private hasProof = false;
+  private hasReadStableRange = false;
+  private hasMatch = false;
   private isSample = false;
-  private serial = 0;
+  private version = 0;
 
-  constructor(link: RemoteLink, known: KnownContent, sectors: number) {
+  constructor(link: RemoteLink, fingerprints: ContentFingerprints, sectors: number) {
     this.link = link;
-    this.known = known;
+    this.fingerprints = fingerprints;
     this.sectors = sectors;
-    const page = new Uint8Array(known.longestSectors * SECTOR_SIZE);
+    const page = new Uint8Array(fingerprints.maxSectors * SECTOR_SIZE);
     this.bio.op = REQ_OP.READ;
     this.bio.setBuffer(page, 0, page.length);
   }
 
   /** Sets `bio` to the next READ; false: there is none. */
-  next(flushed: number): boolean {
-    const { count } = this.known;
+  prepareNextRead(flushedWrites: number): boolean {
+    const { count } = this.fingerprints;
     for (this.step += 1; this.step < 2 * count; this.step += 1) {
       const isSecondRound = this.step >= count;
-      if (isSecondRound && this.hasProof) return false;
+      if (isSecondRound && this.hasMatch) return false;
       this.index = isSecondRound ? this.step - count : this.step;
-      if (this.known.isSlow(this.index) === isSecondRound && this.setBio(flushed)) return true;
+      if (this.fingerprints.isSlow(this.index) === isSecondRound && this.setBio(flushedWrites))
+        return true;
     }
     return false;
   }
 
-  private setBio(flushed: number): boolean {
-    if (!this.aim(flushed)) return false;
-    if (!this.known.isBeingWritten(this.index)) this.hasAsked = true;
+  private setBio(flushedWrites: number): boolean {
+    if (!this.selectRange(flushedWrites)) return false;
+    if (!this.fingerprints.isBeingWritten(this.index)) this.hasReadStableRange = true;
     return true;
   }
 
-  private aim(flushed: number): boolean {
-    const { known, bio, index } = this;
-    this.isSample = !known.isWhole && known.isSampleFree(index);
+  private selectRange(flushedWrites: number): boolean {
+    const { fingerprints, bio, index } = this;
+    this.isSample = !fingerprints.hasSamples && fingerprints.isSampleFree(index);
     if (this.isSample) {
-      if (this.sectors < known.sampleSectors) return false;
-      bio.sector = known.sampleSector(index, this.sectors);
-      bio.sectors = known.sampleSectors;
+      if (this.sectors < fingerprints.sampleSectors) return false;
+      bio.sector = fingerprints.getSampleSector(index, this.sectors);
+      bio.sectors = fingerprints.sampleSectors;
       return true;
     }
-    if (!known.isKnown(index, flushed)) return false;
-    bio.sector = known.sectorOf(index);
-    bio.sectors = Math.max(known.sectorsOf(index), known.blockSectors);
-    this.serial = known.serialOf(index);
+    if (!fingerprints.isVerifiable(index, flushedWrites)) return false;
+    bio.sector = fingerprints.getSector(index);
+    bio.sectors = Math.max(fingerprints.getSectorCount(index), fingerprints.blockSectors);
+    this.version = fingerprints.getVersion(index);
     return true;
   }
 
   /** There was nothing to ask for but what is being written, though the device has been in use. */
-  get isBlind(): boolean {
-    return !this.hasAsked && this.known.isWhole;
+  get isInconclusive(): boolean {
+    return !this.hasReadStableRange && this.fingerprints.hasSamples;
   }
 
   /** The READ has not ended in time: the next connection is asked for other places first. */
-  late(): void {
-    this.known.wasLate(this.index);
+  onTimeout(): void {
+    this.fingerprints.markSlow(this.index);
   }
 
   /** The READ has ended. */
-  judge(errno: number, acknowledged: number): Verdict {
-    const { known, index, bio, digest } = this;
+  checkRead(errno: number, ackedWrites: number): VerifyResult {
+    const { fingerprints, index, bio, digest } = this;
     if (this.isSample) {
       // Another connection is in use already: a write of ours may have come between.
-      if (errno !== ERRNO.OK || known.isWhole) return VERDICT.GO_ON;
-      digest.take(bio.vecs, known.sampleSectors * SECTOR_SIZE);
-      if (known.isSampleFree(index)) {
-        known.sample(index, bio.sector, digest, acknowledged);
-        this.hasProof = true;
-        return VERDICT.GO_ON;
+      if (errno !== ERRNO.OK || fingerprints.hasSamples) return VERIFY_RESULT.CONTINUE;
+      digest.compute(bio.vecs, fingerprints.sampleSectors * SECTOR_SIZE);
+      if (fingerprints.isSampleFree(index)) {
+        fingerprints.recordSample(index, bio.sector, digest, ackedWrites);
+        this.hasMatch = true;
+        return VERIFY_RESULT.CONTINUE;
       }
-    } else if (this.serial !== known.serialOf(index)) return VERDICT.GO_ON;
+    } else if (this.version !== fingerprints.getVersion(index)) return VERIFY_RESULT.CONTINUE;
     // A sector that cannot be read proves nothing: the leg is as bad as before, and no worse.
-    if (errno !== ERRNO.OK) return VERDICT.GO_ON;
-    digest.take(bio.vecs, known.sectorsOf(index) * SECTOR_SIZE);
-    if (!known.matches(index, digest)) return VERDICT.OTHER;
-    this.hasProof = true;
-    return VERDICT.GO_ON;
+    if (errno !== ERRNO.OK) return VERIFY_RESULT.CONTINUE;
+    digest.compute(bio.vecs, fingerprints.getSectorCount(index) * SECTOR_SIZE);
+    if (!fingerprints.matches(index, digest)) return VERIFY_RESULT.MISMATCH;
+    this.hasMatch = true;
+    return VERIFY_RESULT.CONTINUE;
   }
 }

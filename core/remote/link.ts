@@ -2,12 +2,12 @@ import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
-import { MAX_ASKED_SECTORS } from '../block/extent.ts';
+import { MAX_QUERY_SECTORS } from '../block/extent.ts';
 import { REPLY_FRAME, REPLY_KIND, ReplyFramer } from '../nbd/client-replies.ts';
 import { ALLOCATION, COMMAND, SIZE } from '../nbd/proto.ts';
 import { RequestHeader, writeRequest } from '../nbd/wire.ts';
 import { copyBytes } from './copy.ts';
-import { errnoOfNbd } from './errno.ts';
+import { nbdErrorToErrno } from './errno.ts';
 import type { RemoteRequest } from './request.ts';
 
 /** What carries a link's bytes: a Node socket, a socket on a ring, a test's arrays. */
@@ -23,17 +23,17 @@ export interface LinkTransport {
 
 /** The device's side of a link. */
 export interface LinkOwner {
-  requestEnded(link: RemoteLink, request: RemoteRequest, errno: number): void;
+  onRequestCompleted(link: RemoteLink, request: RemoteRequest, errno: number): void;
   /** The link is of no use any more; its requests are still its own. */
-  linkLost(link: RemoteLink, why: string): void;
+  onLinkLost(link: RemoteLink, reason: string): void;
   /** Its requests are nobody's now: `link.takeBack` gives them. */
-  linkReleased(link: RemoteLink): void;
+  onLinkReleased(link: RemoteLink): void;
 }
 
 /** Takes pieces of memory that are to be sent one after the other. */
-export interface PieceSink {
+export interface SegmentSink {
   /** False: there is no room for one more. */
-  piece(page: Uint8Array, offset: number, length: number): boolean;
+  addSegment(page: Uint8Array, offset: number, length: number): boolean;
 }
 
 /** Requests with the server at once, on one link. The cookie is slot and generation. */
@@ -48,14 +48,14 @@ export class RemoteLink {
   /** Which of its device's links it is. */
   readonly slot: number;
   /** Of a lost link: the server has ended it, and so has nothing of it left to do. */
-  isOver = false;
+  isClosedByServer = false;
   /** Of a lost link: the network gave up. Its socket has said so, once, and looks as if it was closed since. */
-  isBlind = false;
+  hasNetworkError = false;
   /** Requests in the table. */
   inFlight = 0;
   // Set by `locate`: memory where the next bytes of a READ belong.
   page: Uint8Array;
-  pageAt = 0;
+  pageOffset = 0;
   pageBytes = 0;
 
   private readonly owner: LinkOwner;
@@ -63,7 +63,7 @@ export class RemoteLink {
   private readonly allocationId: number | null;
   private transport: LinkTransport | null = null;
   private lost = false;
-  private readonly table: (RemoteRequest | null)[] = new Array<RemoteRequest | null>(
+  private readonly requests: (RemoteRequest | null)[] = new Array<RemoteRequest | null>(
     LINK_DEPTH,
   ).fill(null);
   private readonly generations = new Uint32Array(LINK_DEPTH);
@@ -72,16 +72,16 @@ export class RemoteLink {
   private readonly headerView = new DataView(this.headers.buffer);
   private readonly header = new RequestHeader();
   /** Slots whose bytes are to be sent, first come first served. */
-  private readonly out = new Int32Array(LINK_DEPTH);
-  private outHead = 0;
-  private outTail = 0;
+  private readonly sendQueue = new Int32Array(LINK_DEPTH);
+  private sendHead = 0;
+  private sendTail = 0;
   /** Bytes of the first that are with the kernel. */
-  private sentOfFirst = 0;
+  private headSentBytes = 0;
   private readonly framer: ReplyFramer;
   /** The READ whose data is coming, and how far from its beginning the next byte belongs. */
   private reading: RemoteRequest | null = null;
   private readingSlot = 0;
-  private dataAt = 0;
+  private dataOffset = 0;
 
   /** `allocationId`: the connection's id of base:allocation, if it has one. */
   constructor(
@@ -118,12 +118,12 @@ export class RemoteLink {
     this.inFlight += 1;
     const slot = this.freeSlots[LINK_DEPTH - this.inFlight]!;
     this.generations[slot] = (this.generations[slot]! + 1) >>> 0;
-    this.table[slot] = request;
-    this.put(slot, request);
+    this.requests[slot] = request;
+    this.enqueue(slot, request);
     this.transport!.sendSoon();
   }
 
-  private put(slot: number, request: RemoteRequest): void {
+  private enqueue(slot: number, request: RemoteRequest): void {
     const { type } = request;
     const { header } = this;
     const range = request.query ?? request.bio;
@@ -136,37 +136,37 @@ export class RemoteLink {
     header.lengthBytes = hasRange ? range.sectors * SECTOR_SIZE : 0;
     writeRequest(this.headerView, slot * SIZE.REQUEST, header);
     request.isSent = false;
-    request.answer = -1;
+    request.replyErrno = -1;
     request.error = 0;
     request.coverage.clear();
-    request.toldBytes = 0;
+    request.reportedBytes = 0;
     if (request.query !== null) {
       assert(
-        request.query.sectors <= MAX_ASKED_SECTORS,
+        request.query.sectors <= MAX_QUERY_SECTORS,
         'the block status query exceeds the maximum length',
       );
       request.query.count = 0;
     }
-    this.out[this.outTail % LINK_DEPTH] = slot;
-    this.outTail += 1;
+    this.sendQueue[this.sendTail % LINK_DEPTH] = slot;
+    this.sendTail += 1;
   }
 
   // --- sending
 
   get hasUnsent(): boolean {
-    return !this.lost && this.outHead < this.outTail;
+    return !this.lost && this.sendHead < this.sendTail;
   }
 
   /** Gives what is to be sent, piece by piece, until the sink is full. Returns the bytes given. */
-  gather(sink: PieceSink): number {
-    let skip = this.sentOfFirst;
+  gather(sink: SegmentSink): number {
+    let skip = this.headSentBytes;
     let total = 0;
-    for (let i = this.outHead; i < this.outTail && !this.lost; i += 1) {
-      const slot = this.out[i % LINK_DEPTH]!;
-      const request = this.table[slot]!;
+    for (let i = this.sendHead; i < this.sendTail && !this.lost; i += 1) {
+      const slot = this.sendQueue[i % LINK_DEPTH]!;
+      const request = this.requests[slot]!;
       if (skip < SIZE.REQUEST) {
         const length = SIZE.REQUEST - skip;
-        if (!sink.piece(this.headers, slot * SIZE.REQUEST + skip, length)) return total;
+        if (!sink.addSegment(this.headers, slot * SIZE.REQUEST + skip, length)) return total;
         total += length;
         skip = 0;
       } else skip -= SIZE.REQUEST;
@@ -180,7 +180,7 @@ export class RemoteLink {
           continue;
         }
         const length = rest < vec.length - skip ? rest : vec.length - skip;
-        if (!sink.piece(vec.page, vec.offset + skip, length)) return total;
+        if (!sink.addSegment(vec.page, vec.offset + skip, length)) return total;
         total += length;
         rest -= length;
         skip = 0;
@@ -190,26 +190,26 @@ export class RemoteLink {
   }
 
   /** The kernel has taken so many bytes of what was gathered. */
-  sent(bytes: number): void {
+  onSent(bytes: number): void {
     if (this.lost) return;
-    const first = this.outHead;
-    let left = bytes + this.sentOfFirst;
-    while (this.outHead < this.outTail) {
-      const request = this.table[this.out[this.outHead % LINK_DEPTH]!]!;
-      const whole = messageBytes(request);
-      if (left < whole) break;
-      left -= whole;
+    const first = this.sendHead;
+    let left = bytes + this.headSentBytes;
+    while (this.sendHead < this.sendTail) {
+      const request = this.requests[this.sendQueue[this.sendHead % LINK_DEPTH]!]!;
+      const totalBytes = messageBytes(request);
+      if (left < totalBytes) break;
+      left -= totalBytes;
       request.isSent = true;
-      this.outHead += 1;
+      this.sendHead += 1;
     }
-    assert(left === 0 || this.outHead < this.outTail, 'more bytes sent than queued');
-    this.sentOfFirst = left;
+    assert(left === 0 || this.sendHead < this.sendTail, 'more bytes sent than queued');
+    this.headSentBytes = left;
     // Only now: who hears of an end may start the next request, and send it from inside.
-    const end = this.outHead;
+    const end = this.sendHead;
     for (let i = first; i < end && !this.lost; i += 1) {
-      const slot = this.out[i % LINK_DEPTH]!;
-      const request = this.table[slot]!;
-      if (request.answer >= 0) this.end(slot, request, request.answer);
+      const slot = this.sendQueue[i % LINK_DEPTH]!;
+      const request = this.requests[slot]!;
+      if (request.replyErrno >= 0) this.completeRequest(slot, request, request.replyErrno);
     }
   }
 
@@ -221,16 +221,16 @@ export class RemoteLink {
     let at = start;
     while (at < end && !this.lost) {
       if (framer.state === REPLY_FRAME.DATA) {
-        this.locate();
+        this.locateReadBuffer();
         const count = end - at < this.pageBytes ? end - at : this.pageBytes;
-        copyBytes(bytes, at, this.page, this.pageAt, count);
+        copyBytes(bytes, at, this.page, this.pageOffset, count);
         at += count;
-        this.placed(count);
+        this.onDataReceived(count);
         continue;
       }
       at = framer.feed(bytes, at, end);
       if (framer.state === REPLY_FRAME.REPLY) this.onReply();
-      else if (framer.state === REPLY_FRAME.DEAD) this.lose(framer.failure, false);
+      else if (framer.state === REPLY_FRAME.DEAD) this.disconnect(framer.failure, false);
     }
   }
 
@@ -240,9 +240,9 @@ export class RemoteLink {
   }
 
   /** Sets `page`, `pageAt`, `pageBytes` to the memory of the next bytes of data. */
-  locate(): void {
+  locateReadBuffer(): void {
     const bio = this.reading!.bio!;
-    let skip = this.dataAt;
+    let skip = this.dataOffset;
     let v = 0;
     while (skip >= bio.vecs[v]!.length) {
       skip -= bio.vecs[v]!.length;
@@ -251,49 +251,49 @@ export class RemoteLink {
     const vec = bio.vecs[v]!;
     const left = this.framer.dataLeft;
     this.page = vec.page;
-    this.pageAt = vec.offset + skip;
+    this.pageOffset = vec.offset + skip;
     this.pageBytes = left < vec.length - skip ? left : vec.length - skip;
   }
 
   /** `count` bytes are where `locate` said. */
-  placed(count: number): void {
+  onDataReceived(count: number): void {
     const { framer } = this;
-    this.dataAt += count;
-    framer.dataTaken(count);
+    this.dataOffset += count;
+    framer.onDataConsumed(count);
     if (framer.state === REPLY_FRAME.DATA) return;
     const request = this.reading!;
     this.reading = null;
-    if (framer.kind === REPLY_KIND.SIMPLE) this.end(this.readingSlot, request, 0);
-    else if (framer.isLast) this.endChunks(this.readingSlot, request);
+    if (framer.kind === REPLY_KIND.SIMPLE) this.completeRequest(this.readingSlot, request, 0);
+    else if (framer.isLast) this.finishStructuredReply(this.readingSlot, request);
   }
 
   /** The server has closed its end: what it was asked is not answered. */
-  closed(why: string): void {
-    this.lose(why, true);
+  onClosed(reason: string): void {
+    this.disconnect(reason, true);
   }
 
   /** The link cannot be used any more: bytes that cannot be, an error of the socket. */
-  lose(why: string, isOver: boolean): void {
+  disconnect(reason: string, isClosedByServer: boolean): void {
     if (this.lost) return;
     this.lost = true;
-    this.isOver = isOver;
+    this.isClosedByServer = isClosedByServer;
     this.reading = null;
-    this.owner.linkLost(this, why);
+    this.owner.onLinkLost(this, reason);
     this.transport!.abandon();
   }
 
   /** By the transport: nobody touches the requests' memory any more. */
-  released(): void {
+  onReleased(): void {
     assert(this.lost, 'a link was released that is in use');
-    this.owner.linkReleased(this);
+    this.owner.onLinkReleased(this);
   }
 
   /** One request of a link that is over; null: there is none left. */
-  takeBack(): RemoteRequest | null {
+  reclaimRequest(): RemoteRequest | null {
     for (let slot = 0; slot < LINK_DEPTH; slot += 1) {
-      const request = this.table[slot] ?? null;
+      const request = this.requests[slot] ?? null;
       if (request === null) continue;
-      this.drop(slot);
+      this.freeSlot(slot);
       return request;
     }
     return null;
@@ -302,11 +302,11 @@ export class RemoteLink {
   private onReply(): void {
     const { framer } = this;
     const slot = framer.cookieLow;
-    const request = slot < LINK_DEPTH ? this.table[slot]! : null;
+    const request = slot < LINK_DEPTH ? this.requests[slot]! : null;
     if (request === null || framer.cookieHigh !== this.generations[slot]) {
-      this.lose('received a reply with an unknown cookie', false);
-    } else if (request.answer >= 0) {
-      this.lose('received a second reply to the same request', false);
+      this.disconnect('received a reply with an unknown cookie', false);
+    } else if (request.replyErrno >= 0) {
+      this.disconnect('received a second reply to the same request', false);
     } else if (framer.kind === REPLY_KIND.SIMPLE) this.onSimple(slot, request);
     else this.onChunk(slot, request);
   }
@@ -315,15 +315,15 @@ export class RemoteLink {
     const { framer } = this;
     if (request.type !== COMMAND.READ) {
       framer.accept(0);
-      this.end(slot, request, errnoOfNbd(framer.error));
+      this.completeRequest(slot, request, nbdErrorToErrno(framer.error));
     } else if (this.isStructured) {
-      this.lose(
+      this.disconnect(
         'received a simple reply to a READ although structured replies were negotiated',
         false,
       );
     } else if (framer.error !== 0) {
       framer.accept(0);
-      this.end(slot, request, errnoOfNbd(framer.error));
+      this.completeRequest(slot, request, nbdErrorToErrno(framer.error));
     } else {
       this.expectData(slot, request, 0, request.bio!.sectors * SECTOR_SIZE);
     }
@@ -337,9 +337,10 @@ export class RemoteLink {
       return;
     }
     if (kind === REPLY_KIND.EXTENT && !this.onExtent(request)) return;
-    if (kind === REPLY_KIND.ERROR && request.error === 0) request.error = errnoOfNbd(framer.error);
+    if (kind === REPLY_KIND.ERROR && request.error === 0)
+      request.error = nbdErrorToErrno(framer.error);
     framer.accept(0);
-    if (framer.isLast) this.endChunks(slot, request);
+    if (framer.isLast) this.finishStructuredReply(slot, request);
   }
 
   /** "NBD_REPLY_TYPE_BLOCK_STATUS": in order from the request's offset; the last may go beyond its end. */
@@ -347,18 +348,18 @@ export class RemoteLink {
     const { framer } = this;
     const { query } = request;
     if (query === null || framer.contextId !== this.allocationId) {
-      this.lose('received a block status that was not requested', false);
+      this.disconnect('received a block status that was not requested', false);
       return false;
     }
-    const from = request.toldBytes;
+    const from = request.reportedBytes;
     const wanted = query.sectors * SECTOR_SIZE;
     if (from >= wanted) {
-      this.lose('received a block status beyond the requested range', false);
+      this.disconnect('received a block status beyond the requested range', false);
       return false;
     }
-    const beyond = from + framer.lengthBytes;
-    const to = beyond < wanted ? beyond : wanted;
-    request.toldBytes = to;
+    const extentEnd = from + framer.lengthBytes;
+    const to = extentEnd < wanted ? extentEnd : wanted;
+    request.reportedBytes = to;
     if ((framer.flags & ALLOCATION.ZERO) === 0) return true;
     const start = Math.ceil(from / SECTOR_SIZE);
     const end = Math.floor(to / SECTOR_SIZE);
@@ -369,55 +370,55 @@ export class RemoteLink {
   private onContent(slot: number, request: RemoteRequest): void {
     const { framer } = this;
     if (request.type !== COMMAND.READ) {
-      this.lose('received data for a request that is not a READ', false);
+      this.disconnect('received data for a request that is not a READ', false);
       return;
     }
     const bio = request.bio!;
     const start = framer.offset - bio.sector * SECTOR_SIZE;
     const end = start + framer.lengthBytes;
     if (start < 0 || end > bio.sectors * SECTOR_SIZE) {
-      this.lose('received data outside the requested range', false);
+      this.disconnect('received data outside the requested range', false);
     } else if (!request.coverage.add(start, end)) {
-      this.lose('received overlapping or too many data chunks', false);
+      this.disconnect('received overlapping or too many data chunks', false);
     } else if (framer.kind === REPLY_KIND.DATA) {
       this.expectData(slot, request, start, framer.lengthBytes);
     } else {
       zeroBytes(bio, start, end);
       framer.accept(0);
-      if (framer.isLast) this.endChunks(slot, request);
+      if (framer.isLast) this.finishStructuredReply(slot, request);
     }
   }
 
   private expectData(slot: number, request: RemoteRequest, at: number, bytes: number): void {
     this.reading = request;
     this.readingSlot = slot;
-    this.dataAt = at;
+    this.dataOffset = at;
     this.framer.accept(bytes);
   }
 
-  private endChunks(slot: number, request: RemoteRequest): void {
+  private finishStructuredReply(slot: number, request: RemoteRequest): void {
     const isRead = request.type === COMMAND.READ && request.error === 0;
-    if (isRead && !request.coverage.isWhole(request.bio!.sectors * SECTOR_SIZE)) {
-      this.lose('a READ reply did not cover the requested range', false);
-    } else this.end(slot, request, request.error);
+    if (isRead && !request.coverage.isComplete(request.bio!.sectors * SECTOR_SIZE)) {
+      this.disconnect('a READ reply did not cover the requested range', false);
+    } else this.completeRequest(slot, request, request.error);
   }
 
-  private end(slot: number, request: RemoteRequest, errno: number): void {
+  private completeRequest(slot: number, request: RemoteRequest, errno: number): void {
     if (errno === ERRNO.ESHUTDOWN) {
       // It goes away: what it did not do is done when it is back, or fails with the rest.
-      this.lose('the server is shutting down', false);
+      this.disconnect('the server is shutting down', false);
       return;
     }
     if (!request.isSent) {
-      request.answer = errno;
+      request.replyErrno = errno;
       return;
     }
-    this.drop(slot);
-    this.owner.requestEnded(this, request, errno);
+    this.freeSlot(slot);
+    this.owner.onRequestCompleted(this, request, errno);
   }
 
-  private drop(slot: number): void {
-    this.table[slot] = null;
+  private freeSlot(slot: number): void {
+    this.requests[slot] = null;
     this.freeSlots[LINK_DEPTH - this.inFlight] = slot;
     this.inFlight -= 1;
   }

@@ -1,7 +1,7 @@
 import type { Log } from '../base/ports.ts';
 
 /** What a remote leg has to say to people. */
-export class RemoteReport {
+export class RemoteLegLogger {
   private readonly leg: string;
   private readonly log: Log;
 
@@ -10,18 +10,18 @@ export class RemoteReport {
     this.log = log;
   }
 
-  lost(why: string): void {
+  logLinkLost(why: string): void {
     this.log.warn({ leg: this.leg, why }, 'lost a connection to the remote leg');
   }
 
-  givenUp(why: string, mayHaveLost: boolean): void {
-    const what = mayHaveLost
+  logFailed(why: string, mayHaveLostWrites: boolean): void {
+    const message = mayHaveLostWrites
       ? 'giving up on the remote leg; unflushed writes may be lost'
       : 'giving up on the remote leg';
-    this.log.error({ leg: this.leg, why }, what);
+    this.log.error({ leg: this.leg, why }, message);
   }
 
-  isBack(): void {
+  logRecovered(): void {
     this.log.info({ leg: this.leg }, 'the remote leg is reachable again');
   }
 }

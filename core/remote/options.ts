@@ -1,12 +1,12 @@
 import type { Clock } from '../base/ports.ts';
 import type { Loop } from '../block/loop.ts';
-import type { ServerFacts } from '../nbd/client-handshake.ts';
+import type { ServerInfo } from '../nbd/client-handshake.ts';
 import type { RemoteLink } from './link.ts';
-import type { RemoteReport } from './logger.ts';
-import type { Remembered } from './fingerprints.ts';
+import type { RemoteLegLogger } from './logger.ts';
+import type { SavedFingerprint } from './fingerprints.ts';
 
 /** Who connects, and who sees lost connections to their end. README.md has the rules. */
-export interface RemoteHost {
+export interface RemoteConnector {
   /** Answered by `device.connected(slot)`, or by `refused`; tried again and again until then. */
   connect(slot: number): void;
   /**
@@ -18,17 +18,17 @@ export interface RemoteHost {
 
 export interface RemoteDeviceOptions {
   readonly name: string;
-  readonly facts: ServerFacts;
+  readonly serverInfo: ServerInfo;
   readonly readOnly: boolean;
   readonly timeoutMs: number;
   /** Links to have at once. */
   readonly links: number;
   readonly loop: Loop;
   readonly clock: Clock;
-  readonly report: RemoteReport;
-  readonly host: RemoteHost;
+  readonly logger: RemoteLegLogger;
+  readonly connector: RemoteConnector;
   /** What an earlier device of the same export knew, if it must hold that still. */
-  readonly remembered?: readonly Remembered[];
+  readonly savedFingerprints?: readonly SavedFingerprint[];
   /** After so many bytes of writes the device flushes by itself, at first. For tests. */
   readonly unflushedBytes?: number;
 }

@@ -1,13 +1,13 @@
 import { ERRNO } from '../base/errno.ts';
-import { bytesOfSectors } from '../base/units.ts';
+import { sectorsToBytes } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
 import type { ZeroQuery } from '../block/extent.ts';
 import { REQ_FLAG, REQ_OP } from '../block/op.ts';
-import { Coverage } from '../nbd/coverage.ts';
-import type { ServerFacts } from '../nbd/client-handshake.ts';
+import { ReadCoverage } from '../nbd/coverage.ts';
+import type { ServerInfo } from '../nbd/client-handshake.ts';
 import { COMMAND, COMMAND_FLAG, TRANSMISSION_FLAG } from '../nbd/proto.ts';
 import { Digest } from './digest.ts';
-import { has } from './capabilities.ts';
+import { hasTransmissionFlag } from './capabilities.ts';
 
 /**
  * One bio on its way to a server. The record stays with its bio through a lost link: where the bio
@@ -18,16 +18,16 @@ export class RemoteRequest {
   bio: Bio | null = null;
   query: ZeroQuery | null = null;
   /** The device's own READ, to see who answers a new connection: the slot of that. Else -1. */
-  checkedSlot = -1;
+  verifySlot = -1;
   /** Of a mutation: what its first sector holds afterwards, and the device's count of failed flushes. */
   readonly digest = new Digest();
   epoch = 0;
   /** Of a mutation: it was sent, once or more. */
-  isBegun = false;
+  wasSubmitted = false;
   /** Of a mutation: another one of its sectors was under way with it; the server takes them in any order. */
-  isMingled = false;
+  hadOverlap = false;
   /** Of the query: bytes its answer has covered so far. */
-  toldBytes = 0;
+  reportedBytes = 0;
   /** Of COMMAND and COMMAND_FLAG: what is sent. */
   type: number = COMMAND.READ;
   flags = 0;
@@ -37,23 +37,23 @@ export class RemoteRequest {
   tick = 0;
   isOverdue = false;
   /** Acknowledged writes that a FLUSH covers. */
-  mark = 0;
+  coveredWrites = 0;
   /** In its link's table: every byte of it was handed to the kernel. */
   isSent = false;
   /**
    * The errno of its reply, or -1. A reply may be here before we know that the last byte of the message
    * it came in was sent; the request ends when its memory is no longer read.
    */
-  answer = -1;
+  replyErrno = -1;
   /** The first error chunk of its reply, as an errno. */
   error = 0;
-  readonly coverage = new Coverage();
+  readonly coverage = new ReadCoverage();
   // Neighbours in the order of age.
   older: RemoteRequest | null = null;
   younger: RemoteRequest | null = null;
 
   /** From its beginning: also when it is sent again. */
-  prepare(facts: ServerFacts): void {
+  prepare(serverInfo: ServerInfo): void {
     const bio = this.bio;
     this.isSent = false;
     this.error = 0;
@@ -63,14 +63,14 @@ export class RemoteRequest {
       this.type = COMMAND.BLOCK_STATUS;
       return;
     }
-    this.type = bio === null ? COMMAND.FLUSH : commandOf(bio, facts);
+    this.type = bio === null ? COMMAND.FLUSH : toNbdCommand(bio, serverInfo);
     if (bio === null || this.type === COMMAND.FLUSH || this.type === COMMAND.READ) return;
     if (bio.op === REQ_OP.WRITE_ZEROES && (bio.flags & REQ_FLAG.NOUNMAP) !== 0) {
       this.flags |= COMMAND_FLAG.NO_HOLE;
     }
     if ((bio.flags & REQ_FLAG.FUA) === 0) return;
-    if (has(facts, TRANSMISSION_FLAG.SEND_FUA)) this.flags |= COMMAND_FLAG.FUA;
-    else this.needsFlush = has(facts, TRANSMISSION_FLAG.SEND_FLUSH);
+    if (hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.SEND_FUA)) this.flags |= COMMAND_FLAG.FUA;
+    else this.needsFlush = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.SEND_FLUSH);
   }
 
   /** It may change what the server holds. */
@@ -83,18 +83,18 @@ export class RemoteRequest {
    * The error may be about its length, and then nothing was done: proto.md "Size constraints" lets a server
    * refuse what has no payload and is longer than the longest one it takes.
    */
-  isTooLong({ maximumPayloadBytes }: ServerFacts, errno: number): boolean {
+  isTooLong({ maximumPayloadBytes }: ServerInfo, errno: number): boolean {
     if (errno !== ERRNO.EINVAL && errno !== ERRNO.EOVERFLOW) return false;
     if (this.type !== COMMAND.WRITE_ZEROES && this.type !== COMMAND.TRIM) return false;
-    return bytesOfSectors(this.bio!.sectors) > maximumPayloadBytes;
+    return sectorsToBytes(this.bio!.sectors) > maximumPayloadBytes;
   }
 }
 
-export function asksForSync({ op, flags }: Bio): boolean {
+export function isFlushOrFua({ op, flags }: Bio): boolean {
   return op === REQ_OP.FLUSH || (flags & REQ_FLAG.FUA) !== 0;
 }
 
-function commandOf(bio: Bio, facts: ServerFacts): number {
+function toNbdCommand(bio: Bio, serverInfo: ServerInfo): number {
   switch (bio.op) {
     case REQ_OP.READ:
       return COMMAND.READ;
@@ -105,6 +105,8 @@ function commandOf(bio: Bio, facts: ServerFacts): number {
     case REQ_OP.WRITE_ZEROES:
       return COMMAND.WRITE_ZEROES;
     case REQ_OP.DISCARD:
-      return has(facts, TRANSMISSION_FLAG.SEND_WRITE_ZEROES) ? COMMAND.WRITE_ZEROES : COMMAND.TRIM;
+      return hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.SEND_WRITE_ZEROES)
+        ? COMMAND.WRITE_ZEROES
+        : COMMAND.TRIM;
   }
 }

@@ -14,10 +14,10 @@ export class Histogram {
   sumUs = 0;
   maxUs = 0;
 
-  note(ms: number): void {
+  record(ms: number): void {
     const exact = ms * 1000;
     const us = exact > MAX_US ? MAX_US : Math.floor(exact > 0 ? exact : 0);
-    this.counts[bucketOf(us)]! += 1;
+    this.counts[getBucketIndex(us)]! += 1;
     this.total += 1;
     this.sumUs += us;
     if (us > this.maxUs) this.maxUs = us;
@@ -25,12 +25,12 @@ export class Histogram {
 
   /** The latency in microseconds below which the share `ratio` lies; 0 when nothing was noted. */
   quantileUs(ratio: number): number {
-    return Math.min(quantileOf(this.counts, this.total, ratio), this.maxUs);
+    return Math.min(computeQuantile(this.counts, this.total, ratio), this.maxUs);
   }
 }
 
 /** Below STEPS every microsecond has a bucket; above, the highest SUB_BITS bits behind the first count. */
-export function bucketOf(us: number): number {
+export function getBucketIndex(us: number): number {
   if (us < STEPS) return us;
   const exponent = 31 - Math.clz32(us);
   const shift = exponent - SUB_BITS;
@@ -45,7 +45,7 @@ export function bucketStartUs(bucket: number): number {
 }
 
 /** As `quantileUs`, of any counts: the last microsecond of the bucket that holds it. */
-export function quantileOf(counts: Float64Array, total: number, ratio: number): number {
+export function computeQuantile(counts: Float64Array, total: number, ratio: number): number {
   if (total <= 0) return 0;
   let left = Math.max(1, Math.ceil(total * ratio));
   for (let bucket = 0; bucket < BUCKETS; bucket += 1) {

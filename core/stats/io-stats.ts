@@ -1,4 +1,4 @@
-import { bytesOfSectors } from '../base/units.ts';
+import { sectorsToBytes } from '../base/units.ts';
 import { REQ_OP, type ReqOp } from '../block/op.ts';
 import { Histogram } from './histogram.ts';
 
@@ -25,11 +25,11 @@ export class IoStats {
     this.ops = ops;
   }
 
-  note(op: ReqOp, sectors: number, tookMs: number, errno: number): void {
+  record(op: ReqOp, sectors: number, latencyMs: number, errno: number): void {
     // The other operations' numbers (0..3) are their places.
     const stats = this.ops[op === REQ_OP.WRITE_ZEROES ? ZEROES_INDEX : op]!;
-    stats.latency.note(tookMs);
-    if (errno === 0) stats.bytes += bytesOfSectors(sectors);
+    stats.latency.record(latencyMs);
+    if (errno === 0) stats.bytes += sectorsToBytes(sectors);
     else stats.errors += 1;
   }
 }

@@ -19,7 +19,7 @@ interface OpReport {
 
 export type IoReport = Readonly<Record<IoOp, OpReport>>;
 
-export function reportOf(stats: IoStats, withLatencies = false): IoReport {
+export function toIoReport(stats: IoStats, withLatencies = false): IoReport {
   const report: Partial<Record<IoOp, OpReport>> = {};
   for (const [i, { errors, bytes, latency }] of stats.ops.entries()) {
     const op = IO_OPS[i];
@@ -37,14 +37,16 @@ export function reportOf(stats: IoStats, withLatencies = false): IoReport {
       p99Us: quantile(0.99),
       p999Us: quantile(0.999),
       maxUs: total === 0 ? null : latency.maxUs,
-      ...(withLatencies ? { latencies: notedIn(latency) } : {}),
+      ...(withLatencies ? { latencies: listNonEmptyBuckets(latency) } : {}),
     };
   }
   return report as IoReport;
 }
 
 /** Where requests were noted: how many took up to so many microseconds, the quickest first. */
-function notedIn({ counts }: Histogram): readonly (readonly [us: number, count: number])[] {
+function listNonEmptyBuckets({
+  counts,
+}: Histogram): readonly (readonly [us: number, count: number])[] {
   const found: (readonly [number, number])[] = [];
   for (const [bucket, count] of counts.entries()) {
     if (count > 0) found.push([bucketStartUs(bucket + 1) - 1, count]);

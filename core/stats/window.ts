@@ -1,5 +1,5 @@
 import { REQ_OP } from '../block/op.ts';
-import { BUCKETS, quantileOf } from './histogram.ts';
+import { BUCKETS, computeQuantile } from './histogram.ts';
 import type { IoStats } from './io-stats.ts';
 
 /**
@@ -8,9 +8,9 @@ import type { IoStats } from './io-stats.ts';
  */
 export class StatsWindow {
   private readonly stats: IoStats;
-  private readonly before = new Float64Array(BUCKETS);
-  private readonly since = new Float64Array(BUCKETS);
-  private totalBefore = 0;
+  private readonly baseline = new Float64Array(BUCKETS);
+  private readonly delta = new Float64Array(BUCKETS);
+  private baselineTotal = 0;
 
   constructor(stats: IoStats) {
     this.stats = stats;
@@ -19,19 +19,19 @@ export class StatsWindow {
 
   /** Requests that have ended since the window began. */
   get requests(): number {
-    return this.total() - this.totalBefore;
+    return this.total() - this.baselineTotal;
   }
 
   /** Microseconds. */
   quantileUs(ratio: number): number {
-    this.addUp(this.since);
-    for (let i = 0; i < BUCKETS; i += 1) this.since[i]! -= this.before[i]!;
-    return quantileOf(this.since, this.requests, ratio);
+    this.sumBuckets(this.delta);
+    for (let i = 0; i < BUCKETS; i += 1) this.delta[i]! -= this.baseline[i]!;
+    return computeQuantile(this.delta, this.requests, ratio);
   }
 
   restart(): void {
-    this.addUp(this.before);
-    this.totalBefore = this.total();
+    this.sumBuckets(this.baseline);
+    this.baselineTotal = this.total();
   }
 
   private total(): number {
@@ -40,7 +40,7 @@ export class StatsWindow {
   }
 
   /** Reads and writes only: a flush takes as long as what it flushes. */
-  private addUp(sums: Float64Array): void {
+  private sumBuckets(sums: Float64Array): void {
     const reads = this.stats.ops[REQ_OP.READ]!.latency.counts;
     const writes = this.stats.ops[REQ_OP.WRITE]!.latency.counts;
     for (let i = 0; i < BUCKETS; i += 1) sums[i] = reads[i]! + writes[i]!;

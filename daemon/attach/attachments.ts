@@ -9,110 +9,112 @@ import type { AttachedReport, AttachReport, DetachReport } from '../../core/cont
 import type { ExportTable } from '../../core/export/export-table.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NbdServer } from '../net/server.ts';
-import { codeOf, reasonOf } from '../os/system-error.ts';
-import { Keeper } from './reconnector.ts';
-import { nbdIndexOf, nbdPath, type NbdBlocks } from './nbd-sysfs.ts';
+import { getErrorCode, describeError } from '../os/system-error.ts';
+import { Reconnector } from './reconnector.ts';
+import { parseNbdIndex, nbdPath, type NbdSysfs } from './nbd-sysfs.ts';
 import {
-  connectArguments,
+  buildConnectArgs,
   findProgram,
-  mayAdminister,
-  nbdClient,
-  NO_MODULE,
+  hasCapSysAdmin,
+  runNbdClient,
+  NO_NBD_MODULE,
   NO_NBD_CLIENT,
-  NO_RIGHTS,
-  runToEnd,
+  NO_CAP_SYS_ADMIN,
+  runProgram,
 } from './nbd-client.ts';
-import type { Reconfigure } from './netlink.ts';
-import { readRecord, writeRecord, type AttachedDevice } from './attach-state.ts';
+import type { NbdReconfigure } from './netlink.ts';
+import { readAttachState, writeAttachState, type AttachedDevice } from './attach-state.ts';
 import {
-  checkNumbers,
-  DEAD_SECONDS,
-  TIMEOUT_SECONDS,
-  wantedIndex,
+  validateAttachRequest,
+  DEFAULT_DEAD_CONN_SECONDS,
+  DEFAULT_TIMEOUT_SECONDS,
+  parseRequestedIndex,
   type AttachRequest,
 } from './request.ts';
 
 /** The kernel takes no blocks above a page; unaligned requests are served all the same. */
 const MAX_BLOCK_BYTES = 4096;
 /** The kernel asks for partitions before nbd-client ends. */
-const CLIENT_LIMIT_MS = 30_000;
-const SETTLE_LIMIT_MS = 10_000;
+const CLIENT_TIMEOUT_MS = 30_000;
+const UDEV_SETTLE_TIMEOUT_MS = 10_000;
 
 export interface AttachmentsOptions {
   readonly server: NbdServer;
   readonly exports: ExportTable;
-  readonly blocks: NbdBlocks;
+  readonly sysfs: NbdSysfs;
   readonly log: Log;
   /** Where sockets for nbd-client are opened for a moment; an existing folder. */
-  readonly socketFolder: string;
+  readonly socketDir: string;
   /** Null: nothing is remembered. */
-  readonly recordPath: string | null;
+  readonly statePath: string | null;
   /** Changes a connected /dev/nbdN: 0, or an errno. */
-  reconfigure(change: Reconfigure): number;
+  reconfigure(change: NbdReconfigure): number;
 }
 
 /** Which nbd devices have a new size, and what went wrong. */
-interface SizeTold {
+interface ResizeResult {
   readonly attached: readonly string[];
   readonly warnings: readonly string[];
 }
 
 export class Attachments {
   private readonly options: AttachmentsOptions;
-  private readonly keepers = new Map<number, Keeper>();
+  private readonly reconnectors = new Map<number, Reconnector>();
   /** Numbers that an attach or a detach is at work on. */
   private readonly reserved = new Set<number>();
   /** Names of devices that an attach is at work on. */
   private readonly attaching = new Set<string>();
-  private stopped = false;
+  private isStopped = false;
 
   constructor(options: AttachmentsOptions) {
     this.options = options;
   }
 
   /** Before the devices start: what the kernel waits for is in use. */
-  recall(): void {
-    const { recordPath, blocks, log } = this.options;
-    if (recordPath === null) return;
-    for (const attached of readRecord(recordPath, blocks.bootId)) {
+  loadState(): void {
+    const { statePath, sysfs, log } = this.options;
+    if (statePath === null) return;
+    for (const attached of readAttachState(statePath, sysfs.bootId)) {
       log.info(
         { device: attached.name, nbd: nbdPath(attached.index) },
         'restoring an existing attachment',
       );
-      this.keep(attached);
+      this.track(attached);
     }
   }
 
   /** After the devices have started: gives the kernel new connections for those that died. */
-  restore(): void {
-    for (const keeper of this.keepers.values()) keeper.check();
+  reconnectAll(): void {
+    for (const reconnector of this.reconnectors.values()) reconnector.scheduleReconnect();
   }
 
   /** No new connections from now on; the kernel waits for the next daemon, which is told of all it has. */
   stop(): void {
-    this.stopped = true;
-    for (const keeper of this.keepers.values()) keeper.stop();
+    this.isStopped = true;
+    for (const reconnector of this.reconnectors.values()) reconnector.stop();
   }
 
   /** The nbd devices of a device, as long as the kernel says they are what we have connected. */
-  of(name: string): readonly string[] {
-    return this.current()
+  listNbdPaths(name: string): readonly string[] {
+    return this.listLive()
       .filter((attached) => attached.name === name)
       .map(({ index }) => nbdPath(index));
   }
 
   /** An nbd device by which the device may be written to. */
-  writableOf(name: string): string | undefined {
-    const { blocks } = this.options;
-    const found = this.current().find((one) => one.name === name && !blocks.isReadOnly(one.index));
+  findWritableNbdPath(name: string): string | undefined {
+    const { sysfs } = this.options;
+    const found = this.listLive().find(
+      (entry) => entry.name === name && !sysfs.isReadOnly(entry.index),
+    );
     return found === undefined ? undefined : nbdPath(found.index);
   }
 
-  mountsOf(name: string): readonly { readonly device: string; readonly path: string }[] {
-    return this.current()
+  listMounts(name: string): readonly { readonly device: string; readonly path: string }[] {
+    return this.listLive()
       .filter((attached) => attached.name === name)
       .flatMap(({ index }) =>
-        this.options.blocks.mountsOf(index).map((path) => ({ device: nbdPath(index), path })),
+        this.options.sysfs.listMounts(index).map((path) => ({ device: nbdPath(index), path })),
       );
   }
 
@@ -120,11 +122,11 @@ export class Attachments {
    * The device has grown: so do its nbd devices, and who uses them hears of it from the kernel. A line for
    * each that could not be told.
    */
-  tellSize(name: string, sizeBytes: number): SizeTold {
+  propagateSize(name: string, sizeBytes: number): ResizeResult {
     const attached: string[] = [];
     const warnings: string[] = [];
-    for (const { index } of this.current().filter((one) => one.name === name)) {
-      const errno = this.keepers.get(index)?.tellSize(sizeBytes);
+    for (const { index } of this.listLive().filter((entry) => entry.name === name)) {
+      const errno = this.reconnectors.get(index)?.setSize(sizeBytes);
       const device = nbdPath(index);
       if (errno === ERRNO.OK) attached.push(device);
       else if (errno !== undefined) {
@@ -138,18 +140,23 @@ export class Attachments {
   }
 
   report(): AttachedReport {
-    const { blocks, server } = this.options;
-    const ours = this.current().map(({ index, name }) => {
-      return { index, name, connections: server.connectionsFrom(nbdPath(index)), byHand: false };
+    const { sysfs, server } = this.options;
+    const managed = this.listLive().map(({ index, name }) => {
+      return {
+        index,
+        name,
+        connections: server.countConnectionsFrom(nbdPath(index)),
+        byHand: false,
+      };
     });
-    const theirs = this.byHand().map((one) => ({ ...one, byHand: true }));
-    const all = [...ours, ...theirs].sort((a, b) => a.index - b.index);
+    const manual = this.byHand().map((entry) => ({ ...entry, byHand: true }));
+    const all = [...managed, ...manual].sort((a, b) => a.index - b.index);
     return {
-      attached: all.map(({ index, ...one }) => ({
-        ...one,
+      attached: all.map(({ index, ...entry }) => ({
+        ...entry,
         device: nbdPath(index),
-        sizeBytes: blocks.sizeBytesOf(index),
-        mounts: blocks.mountsOf(index),
+        sizeBytes: sysfs.readSizeBytes(index),
+        mounts: sysfs.listMounts(index),
       })),
     };
   }
@@ -157,24 +164,24 @@ export class Attachments {
   /** @throws ControlError no-device, bad-argument, busy, unsupported, io; nothing is attached then */
   async attach(request: AttachRequest): Promise<AttachReport> {
     const { name } = request;
-    const exported = this.options.exports.list().find((one) => one.name === name);
+    const exported = this.options.exports.list().find((entry) => entry.name === name);
     if (exported === undefined)
       throw new ControlError('no-device', `device ${name} does not exist or is not running`);
-    const wanted = wantedIndex(request.device);
-    checkNumbers(request);
-    const [already] = this.of(name);
-    if (already !== undefined) {
+    const requestedIndex = parseRequestedIndex(request.device);
+    validateAttachRequest(request);
+    const [existing] = this.listNbdPaths(name);
+    if (existing !== undefined) {
       // Two page caches upon one device would not know of each other.
-      throw new ControlError('exists', `device ${name} is already attached as ${already}`);
+      throw new ControlError('exists', `device ${name} is already attached as ${existing}`);
     }
     if (this.attaching.has(name)) {
       throw new ControlError('busy', `device ${name} is already being attached`);
     }
-    this.refuseByHand((one) => one.name === name);
+    this.rejectIfManuallyAttached((entry) => entry.name === name);
     this.attaching.add(name);
     try {
-      await this.checkMachine();
-      return await this.attachAs(this.reserve(wanted), exported, request);
+      await this.checkHostSupport();
+      return await this.attachAs(this.reserve(requestedIndex), exported, request);
     } finally {
       this.attaching.delete(name);
     }
@@ -189,12 +196,12 @@ export class Attachments {
     const { name } = exported;
     try {
       const attached = await this.connect(index, exported, request);
-      const survives = this.giveTimeouts(attached);
-      this.keep(attached);
-      this.remember();
+      const timeoutWarning = this.applyTimeouts(attached);
+      this.track(attached);
+      this.saveState();
       const { log } = this.options;
       log.info({ device: name, nbd: nbdPath(index), connections: request.connections }, 'attached');
-      return { device: nbdPath(index), name, warning: survives };
+      return { device: nbdPath(index), name, warning: timeoutWarning };
     } finally {
       this.reserved.delete(index);
     }
@@ -202,20 +209,20 @@ export class Attachments {
 
   /** `target`: a device's name, which detaches all it is attached as, or /dev/nbdN. */
   async detach(target: string): Promise<DetachReport> {
-    const index = target.startsWith('/') ? nbdIndexOf(target) : undefined;
-    const found = this.current().filter((attached) =>
+    const index = target.startsWith('/') ? parseNbdIndex(target) : undefined;
+    const found = this.listLive().filter((attached) =>
       target.startsWith('/') ? attached.index === index : attached.name === target,
     );
     if (found.length === 0) {
-      this.refuseByHand((one) => one.index === index || one.name === target);
-      throw new ControlError('no-device', this.notAttached(target));
+      this.rejectIfManuallyAttached((entry) => entry.index === index || entry.name === target);
+      throw new ControlError('no-device', this.formatNotAttached(target));
     }
-    for (const attached of found) this.refuseIfUsed(attached.index);
+    for (const attached of found) this.rejectIfInUse(attached.index);
     for (const attached of found) await this.detachOne(attached);
     return { detached: found.map((attached) => nbdPath(attached.index)) };
   }
 
-  private notAttached(target: string): string {
+  private formatNotAttached(target: string): string {
     if (target.startsWith('/')) return `${target} is not attached to a device of this daemon`;
     const isKnown = this.options.exports.list().some(({ name }) => name === target);
     return isKnown
@@ -224,76 +231,80 @@ export class Attachments {
   }
 
   /** A device that is removed by force takes its nbd devices along: their I/O fails. */
-  async drop(name: string): Promise<void> {
-    for (const attached of this.current().filter((one) => one.name === name)) {
+  async forceDetach(name: string): Promise<void> {
+    for (const attached of this.listLive().filter((entry) => entry.name === name)) {
       await this.disconnect(attached);
     }
   }
 
   /** What the kernel has disconnected is forgotten. */
-  private current(): readonly AttachedDevice[] {
-    const { blocks } = this.options;
-    for (const [index, keeper] of this.keepers) {
-      if (blocks.pidOf(index) === keeper.attached.pid) continue;
-      keeper.stop();
-      this.keepers.delete(index);
-      this.remember();
+  private listLive(): readonly AttachedDevice[] {
+    const { sysfs } = this.options;
+    for (const [index, reconnector] of this.reconnectors) {
+      if (sysfs.readPid(index) === reconnector.attached.pid) continue;
+      reconnector.stop();
+      this.reconnectors.delete(index);
+      this.saveState();
     }
-    return [...this.keepers.values()].map(({ attached }) => attached);
+    return [...this.reconnectors.values()].map(({ attached }) => attached);
   }
 
-  private byHand(): readonly ByHand[] {
-    const isKnown = (index: number): boolean => this.keepers.has(index) || this.reserved.has(index);
-    return attachedByHand(this.options.blocks, this.options.server, isKnown);
+  private byHand(): readonly ManualAttachment[] {
+    const isKnown = (index: number): boolean =>
+      this.reconnectors.has(index) || this.reserved.has(index);
+    return findManualAttachments(this.options.sysfs, this.options.server, isKnown);
   }
 
   /** @throws ControlError exists */
-  private refuseByHand(isMeant: (one: ByHand) => boolean): void {
-    const one = this.byHand().find(isMeant);
-    if (one !== undefined) throw new ControlError('exists', byHandWords(one));
+  private rejectIfManuallyAttached(predicate: (entry: ManualAttachment) => boolean): void {
+    const entry = this.byHand().find(predicate);
+    if (entry !== undefined) throw new ControlError('exists', formatManualAttachment(entry));
   }
 
-  private keep(attached: AttachedDevice): Keeper {
-    const keeper = new Keeper(attached, { ...this.options, changed: () => this.remember() });
-    this.keepers.set(attached.index, keeper);
-    if (this.stopped) keeper.stop();
-    return keeper;
+  private track(attached: AttachedDevice): Reconnector {
+    const reconnector = new Reconnector(attached, {
+      ...this.options,
+      onChange: () => this.saveState(),
+    });
+    this.reconnectors.set(attached.index, reconnector);
+    if (this.isStopped) reconnector.stop();
+    return reconnector;
   }
 
-  private remember(): void {
-    const { recordPath, blocks, log } = this.options;
-    if (recordPath === null) return;
-    const attached = [...this.keepers.values()].map((keeper) => keeper.attached);
+  private saveState(): void {
+    const { statePath, sysfs, log } = this.options;
+    if (statePath === null) return;
+    const attached = [...this.reconnectors.values()].map((reconnector) => reconnector.attached);
     try {
-      writeRecord(recordPath, blocks.bootId, attached);
+      writeAttachState(statePath, sysfs.bootId, attached);
     } catch (error) {
       log.error(
-        { path: recordPath, reason: reasonOf(error) },
+        { path: statePath, reason: describeError(error) },
         'cannot save the list of attachments',
       );
     }
   }
 
   /** @throws ControlError unsupported */
-  private async checkMachine(): Promise<void> {
-    const { blocks } = this.options;
+  private async checkHostSupport(): Promise<void> {
+    const { sysfs } = this.options;
     if (findProgram('nbd-client') === undefined) {
       throw new ControlError('unsupported', NO_NBD_CLIENT);
     }
-    if (!blocks.isLoaded) {
+    if (!sysfs.isLoaded) {
       const modprobe = findProgram('modprobe');
-      if (modprobe !== undefined) await runToEnd(modprobe, ['nbd'], CLIENT_LIMIT_MS);
-      if (!blocks.isLoaded) throw new ControlError('unsupported', NO_MODULE);
+      if (modprobe !== undefined) await runProgram(modprobe, ['nbd'], CLIENT_TIMEOUT_MS);
+      if (!sysfs.isLoaded) throw new ControlError('unsupported', NO_NBD_MODULE);
     }
-    if (!mayAdminister()) throw new ControlError('unsupported', NO_RIGHTS);
+    if (!hasCapSysAdmin()) throw new ControlError('unsupported', NO_CAP_SYS_ADMIN);
   }
 
-  private reserve(wanted: number | undefined): number {
-    const { blocks } = this.options;
+  private reserve(requestedIndex: number | undefined): number {
+    const { sysfs } = this.options;
     const isFree = (index: number): boolean =>
-      blocks.pidOf(index) === null && !this.reserved.has(index);
-    const indexes = blocks.indexes();
-    const index = wanted ?? indexes.find(isFree);
+      sysfs.readPid(index) === null && !this.reserved.has(index);
+    const indexes = sysfs.listIndexes();
+    const index = requestedIndex ?? indexes.find(isFree);
     if (index === undefined) {
       throw new ControlError('busy', `all ${indexes.length} nbd devices are in use`);
     }
@@ -316,18 +327,18 @@ export class Attachments {
     exported: ServedExport,
     request: AttachRequest,
   ): Promise<AttachedDevice> {
-    const { server, socketFolder, blocks } = this.options;
-    const folder = mkdtempSync(join(socketFolder, 'attach-'));
-    const socketPath = join(folder, 'nbd');
-    const timeoutSeconds = request.timeoutSeconds ?? TIMEOUT_SECONDS;
+    const { server, socketDir, sysfs } = this.options;
+    const dir = mkdtempSync(join(socketDir, 'attach-'));
+    const socketPath = join(dir, 'nbd');
+    const timeoutSeconds = request.timeoutSeconds ?? DEFAULT_TIMEOUT_SECONDS;
     const { connections } = request;
     try {
-      const listener = await server.listenFor(socketPath, nbdPath(index), () => {
-        this.keepers.get(index)?.check();
+      const listener = await server.listenInternal(socketPath, nbdPath(index), () => {
+        this.reconnectors.get(index)?.scheduleReconnect();
       });
       try {
-        await nbdClient(
-          connectArguments({
+        await runNbdClient(
+          buildConnectArgs({
             index,
             exportName: exported.name,
             socketPath,
@@ -335,28 +346,28 @@ export class Attachments {
             timeoutSeconds,
             blockBytes: Math.min(exported.logicalBlockBytes, MAX_BLOCK_BYTES),
           }),
-          CLIENT_LIMIT_MS,
+          CLIENT_TIMEOUT_MS,
         );
       } finally {
         listener.close();
       }
     } finally {
-      rmSync(folder, { recursive: true, force: true });
+      rmSync(dir, { recursive: true, force: true });
     }
-    const pid = blocks.pidOf(index);
+    const pid = sysfs.readPid(index);
     if (pid === null)
       throw new ControlError(
         'io',
         'nbd-client reported success, but the nbd device is not connected',
       );
-    const deadSeconds = request.deadSeconds ?? DEAD_SECONDS;
-    const sizeBytes = blocks.sizeBytesOf(index);
+    const deadSeconds = request.deadSeconds ?? DEFAULT_DEAD_CONN_SECONDS;
+    const sizeBytes = sysfs.readSizeBytes(index);
     const { name } = exported;
     return { index, name, connections, timeoutSeconds, deadSeconds, sizeBytes, pid };
   }
 
   /** nbd-client 3.24 cannot: without it a dead connection fails all I/O at once. Null: done. */
-  private giveTimeouts({ index, timeoutSeconds, deadSeconds }: AttachedDevice): string | null {
+  private applyTimeouts({ index, timeoutSeconds, deadSeconds }: AttachedDevice): string | null {
     const errno = this.options.reconfigure({ index, timeoutSeconds, deadSeconds });
     if (errno === ERRNO.OK) return null;
     const warning =
@@ -366,8 +377,8 @@ export class Attachments {
     return warning;
   }
 
-  private refuseIfUsed(index: number): void {
-    const users = this.options.blocks.usersOf(index);
+  private rejectIfInUse(index: number): void {
+    const users = this.options.sysfs.listUsers(index);
     if (users.length === 0) return;
     throw new ControlError('busy', `${nbdPath(index)} is in use (${users.join(', ')})`);
   }
@@ -375,15 +386,16 @@ export class Attachments {
   /** Holds the device exclusively meanwhile: nobody can mount what is going away. */
   private async detachOne(attached: AttachedDevice): Promise<void> {
     const path = nbdPath(attached.index);
-    const settle = findProgram('udevadm');
-    if (settle !== undefined) await runToEnd(settle, ['settle', '--timeout=5'], SETTLE_LIMIT_MS);
+    const udevadm = findProgram('udevadm');
+    if (udevadm !== undefined)
+      await runProgram(udevadm, ['settle', '--timeout=5'], UDEV_SETTLE_TIMEOUT_MS);
     let file;
     try {
       // Not for writing: when a writer closes a disk udev reads it again, and this one is gone by then.
       file = await open(path, constants.O_RDONLY | constants.O_EXCL);
     } catch (error) {
-      if (codeOf(error) !== 'EBUSY')
-        throw new ControlError('io', `cannot open ${path}: ${reasonOf(error)}`);
+      if (getErrorCode(error) !== 'EBUSY')
+        throw new ControlError('io', `cannot open ${path}: ${describeError(error)}`);
       throw new ControlError(
         'busy',
         `${path} is in use: it is mounted, or held open by another device`,
@@ -394,53 +406,53 @@ export class Attachments {
       await this.disconnect(attached);
     } catch (error) {
       if (error instanceof ControlError) throw error;
-      throw new ControlError('io', `cannot detach ${path}: ${reasonOf(error)}`);
+      throw new ControlError('io', `cannot detach ${path}: ${describeError(error)}`);
     } finally {
       await file.close();
     }
   }
 
   private async disconnect({ index, name }: AttachedDevice): Promise<void> {
-    const keeper = this.keepers.get(index);
-    keeper?.stop();
+    const reconnector = this.reconnectors.get(index);
+    reconnector?.stop();
     try {
-      await nbdClient(['-d', nbdPath(index)], CLIENT_LIMIT_MS);
+      await runNbdClient(['-d', nbdPath(index)], CLIENT_TIMEOUT_MS);
     } catch (error) {
-      if (keeper !== undefined) this.keep(keeper.attached).check();
+      if (reconnector !== undefined) this.track(reconnector.attached).scheduleReconnect();
       throw error;
     }
-    this.keepers.delete(index);
-    this.remember();
+    this.reconnectors.delete(index);
+    this.saveState();
     this.options.log.info({ device: name, nbd: nbdPath(index) }, 'detached');
   }
 }
 
 /** Devices of this daemon that somebody has attached with nbd-client, past `dmio attach`. */
 
-export interface ByHand {
+export interface ManualAttachment {
   readonly index: number;
   readonly name: string;
   readonly connections: number;
 }
 
 /** Who connected by a unix socket, and is served: the name of an export for each connection. */
-export interface ServedProcesses {
-  exportsOf(pid: number): readonly string[];
+export interface ClientProcessLookup {
+  listExportsForPid(pid: number): readonly string[];
 }
 
 /**
  * The kernel says which process connected /dev/nbdN, our sockets which one connected to us. `known`:
  * numbers that are our own. What came over TCP, or through a proxy, has no such mark and is not found.
  */
-export function attachedByHand(
-  blocks: NbdBlocks,
-  server: ServedProcesses,
-  known: (index: number) => boolean,
-): readonly ByHand[] {
-  const found: ByHand[] = [];
-  for (const index of blocks.indexes()) {
-    const pid = known(index) ? null : blocks.pidOf(index);
-    const names = pid === null ? [] : server.exportsOf(pid);
+export function findManualAttachments(
+  sysfs: NbdSysfs,
+  server: ClientProcessLookup,
+  isManaged: (index: number) => boolean,
+): readonly ManualAttachment[] {
+  const found: ManualAttachment[] = [];
+  for (const index of sysfs.listIndexes()) {
+    const pid = isManaged(index) ? null : sysfs.readPid(index);
+    const names = pid === null ? [] : server.listExportsForPid(pid);
     const [name] = names;
     if (name !== undefined) found.push({ index, name, connections: names.length });
   }
@@ -448,7 +460,7 @@ export function attachedByHand(
 }
 
 /** Ours would come between, or take away what is not ours. */
-export function byHandWords({ index, name }: ByHand): string {
+export function formatManualAttachment({ index, name }: ManualAttachment): string {
   const device = nbdPath(index);
   return `device ${name} was attached manually as ${device}. To detach it, run: nbd-client -d ${device}`;
 }

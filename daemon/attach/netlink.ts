@@ -13,18 +13,18 @@ const CTRL_ATTR = { FAMILY_ID: 1, FAMILY_NAME: 2 } as const;
 const NLA_F_NESTED = 0x8000;
 const NLA_TYPE_MASK = 0x3fff;
 
-const HEADER_BYTES = 16;
-const GENL_HEADER_BYTES = 4;
-const ATTRIBUTE_HEADER_BYTES = 4;
+const NLMSG_HDRLEN = 16;
+const GENL_HDRLEN = 4;
+const NLA_HDRLEN = 4;
 
 const NBD_CMD_RECONFIGURE = 3;
-const NBD_VERSION = 1;
+const NBD_GENL_VERSION = 1;
 const NBD_ATTR = { INDEX: 1, SIZE_BYTES: 2, TIMEOUT: 4, SOCKETS: 7, DEAD_CONN_TIMEOUT: 8 } as const;
 const NBD_SOCK_ITEM = 1;
 const NBD_SOCK_FD = 1;
 
 /** What RECONFIGURE may change; what is not named stays. */
-export interface Reconfigure {
+export interface NbdReconfigure {
   /** N of /dev/nbdN. */
   readonly index: number;
   /** A request without a reply for so long is sent again, on another connection. */
@@ -38,90 +38,91 @@ export interface Reconfigure {
 }
 
 /** Asks for the number of a family. */
-export function familyRequest(name: string): Uint8Array {
-  const attribute = attributeOf(CTRL_ATTR.FAMILY_NAME, Buffer.from(`${name}\0`));
-  return messageOf(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, 1, [attribute]);
+export function encodeGetFamily(name: string): Uint8Array {
+  const attribute = encodeAttribute(CTRL_ATTR.FAMILY_NAME, Buffer.from(`${name}\0`));
+  return encodeMessage(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, 1, [attribute]);
 }
 
-export function reconfigureRequest(family: number, change: Reconfigure): Uint8Array {
+export function encodeReconfigure(family: number, change: NbdReconfigure): Uint8Array {
   const { index, sizeBytes, timeoutSeconds, deadSeconds, sockets } = change;
-  const attributes = [attributeOf(NBD_ATTR.INDEX, u32(index))];
-  if (sizeBytes !== undefined) attributes.push(attributeOf(NBD_ATTR.SIZE_BYTES, u64(sizeBytes)));
+  const attributes = [encodeAttribute(NBD_ATTR.INDEX, u32(index))];
+  if (sizeBytes !== undefined)
+    attributes.push(encodeAttribute(NBD_ATTR.SIZE_BYTES, u64(sizeBytes)));
   if (timeoutSeconds !== undefined) {
-    attributes.push(attributeOf(NBD_ATTR.TIMEOUT, u64(timeoutSeconds)));
+    attributes.push(encodeAttribute(NBD_ATTR.TIMEOUT, u64(timeoutSeconds)));
   }
   if (deadSeconds !== undefined) {
-    attributes.push(attributeOf(NBD_ATTR.DEAD_CONN_TIMEOUT, u64(deadSeconds)));
+    attributes.push(encodeAttribute(NBD_ATTR.DEAD_CONN_TIMEOUT, u64(deadSeconds)));
   }
   if (sockets !== undefined && sockets.length > 0) {
     const items = sockets.map((fd) =>
-      attributeOf(NBD_SOCK_ITEM | NLA_F_NESTED, attributeOf(NBD_SOCK_FD, u32(fd))),
+      encodeAttribute(NBD_SOCK_ITEM | NLA_F_NESTED, encodeAttribute(NBD_SOCK_FD, u32(fd))),
     );
-    attributes.push(attributeOf(NBD_ATTR.SOCKETS | NLA_F_NESTED, Buffer.concat(items)));
+    attributes.push(encodeAttribute(NBD_ATTR.SOCKETS | NLA_F_NESTED, Buffer.concat(items)));
   }
-  return messageOf(family, NBD_CMD_RECONFIGURE, NBD_VERSION, attributes);
+  return encodeMessage(family, NBD_CMD_RECONFIGURE, NBD_GENL_VERSION, attributes);
 }
 
 /** The errno of an answer (0: done), and the family's number if the answer tells one. */
-export interface Answer {
+export interface NetlinkReply {
   readonly errno: number | undefined;
   readonly family: number | undefined;
 }
 
 /** Reads every message of a datagram from the kernel. */
-export function readAnswer(bytes: Uint8Array): Answer {
+export function parseNetlinkReply(bytes: Uint8Array): NetlinkReply {
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
   let errno: number | undefined;
   let family: number | undefined;
-  for (let at = 0; at + HEADER_BYTES <= bytes.length;) {
-    const length = view.getUint32(at, true);
-    if (length < HEADER_BYTES || at + length > bytes.length) break;
-    const type = view.getUint16(at + 4, true);
-    if (type === NLMSG_ERROR) errno = Math.abs(view.getInt32(at + HEADER_BYTES, true));
-    else if (type === GENL_ID_CTRL) family = familyIn(view, at, at + length) ?? family;
-    at += aligned(length);
+  for (let offset = 0; offset + NLMSG_HDRLEN <= bytes.length;) {
+    const length = view.getUint32(offset, true);
+    if (length < NLMSG_HDRLEN || offset + length > bytes.length) break;
+    const type = view.getUint16(offset + 4, true);
+    if (type === NLMSG_ERROR) errno = Math.abs(view.getInt32(offset + NLMSG_HDRLEN, true));
+    else if (type === GENL_ID_CTRL) family = parseFamilyId(view, offset, offset + length) ?? family;
+    offset += nlaAlign(length);
   }
   return { errno, family };
 }
 
-function familyIn(view: DataView, start: number, end: number): number | undefined {
-  for (let at = start + HEADER_BYTES + GENL_HEADER_BYTES; at + ATTRIBUTE_HEADER_BYTES <= end;) {
-    const length = view.getUint16(at, true);
-    if (length < ATTRIBUTE_HEADER_BYTES || at + length > end) return undefined;
-    const type = view.getUint16(at + 2, true) & NLA_TYPE_MASK;
-    if (type === CTRL_ATTR.FAMILY_ID) return view.getUint16(at + ATTRIBUTE_HEADER_BYTES, true);
-    at += aligned(length);
+function parseFamilyId(view: DataView, start: number, end: number): number | undefined {
+  for (let offset = start + NLMSG_HDRLEN + GENL_HDRLEN; offset + NLA_HDRLEN <= end;) {
+    const length = view.getUint16(offset, true);
+    if (length < NLA_HDRLEN || offset + length > end) return undefined;
+    const type = view.getUint16(offset + 2, true) & NLA_TYPE_MASK;
+    if (type === CTRL_ATTR.FAMILY_ID) return view.getUint16(offset + NLA_HDRLEN, true);
+    offset += nlaAlign(length);
   }
   return undefined;
 }
 
-function messageOf(
+function encodeMessage(
   type: number,
   command: number,
   version: number,
   attributes: readonly Uint8Array[],
 ): Uint8Array {
   const body = Buffer.concat(attributes);
-  const message = Buffer.alloc(HEADER_BYTES + GENL_HEADER_BYTES + body.length);
+  const message = Buffer.alloc(NLMSG_HDRLEN + GENL_HDRLEN + body.length);
   message.writeUInt32LE(message.length, 0);
   message.writeUInt16LE(type, 4);
   message.writeUInt16LE(NLM_F_REQUEST | NLM_F_ACK, 6);
   message.writeUInt32LE(1, 8);
-  message.writeUInt8(command, HEADER_BYTES);
-  message.writeUInt8(version, HEADER_BYTES + 1);
-  body.copy(message, HEADER_BYTES + GENL_HEADER_BYTES);
+  message.writeUInt8(command, NLMSG_HDRLEN);
+  message.writeUInt8(version, NLMSG_HDRLEN + 1);
+  body.copy(message, NLMSG_HDRLEN + GENL_HDRLEN);
   return message;
 }
 
-function attributeOf(type: number, data: Uint8Array): Buffer {
-  const attribute = Buffer.alloc(aligned(ATTRIBUTE_HEADER_BYTES + data.length));
-  attribute.writeUInt16LE(ATTRIBUTE_HEADER_BYTES + data.length, 0);
+function encodeAttribute(type: number, data: Uint8Array): Buffer {
+  const attribute = Buffer.alloc(nlaAlign(NLA_HDRLEN + data.length));
+  attribute.writeUInt16LE(NLA_HDRLEN + data.length, 0);
   attribute.writeUInt16LE(type, 2);
-  attribute.set(data, ATTRIBUTE_HEADER_BYTES);
+  attribute.set(data, NLA_HDRLEN);
   return attribute;
 }
 
-function aligned(length: number): number {
+function nlaAlign(length: number): number {
   return (length + 3) & ~3;
 }
 

@@ -1,11 +1,11 @@
 /** What an attach asks for, and what is allowed. */
 import { ControlError } from '../../core/control/error.ts';
-import { nbdIndexOf } from './nbd-sysfs.ts';
+import { parseNbdIndex } from './nbd-sysfs.ts';
 
 /** A request that has no reply for so long is sent again; so long I/O may pause after a crash. */
-export const TIMEOUT_SECONDS = 10;
+export const DEFAULT_TIMEOUT_SECONDS = 10;
 /** So long I/O waits for a daemon that is away; then it fails. */
-export const DEAD_SECONDS = 300;
+export const DEFAULT_DEAD_CONN_SECONDS = 300;
 const MAX_SECONDS = 86_400;
 const MAX_CONNECTIONS = 16;
 
@@ -18,15 +18,19 @@ export interface AttachRequest {
 }
 
 /** @throws ControlError bad-argument */
-export function wantedIndex(device: string | undefined): number | undefined {
+export function parseRequestedIndex(device: string | undefined): number | undefined {
   if (device === undefined) return undefined;
-  const index = nbdIndexOf(device);
+  const index = parseNbdIndex(device);
   if (index !== undefined) return index;
   throw new ControlError('bad-argument', `${device}: expected /dev/nbdN`);
 }
 
 /** @throws ControlError bad-argument */
-export function checkNumbers({ connections, timeoutSeconds, deadSeconds }: AttachRequest): void {
+export function validateAttachRequest({
+  connections,
+  timeoutSeconds,
+  deadSeconds,
+}: AttachRequest): void {
   if (connections < 1 || connections > MAX_CONNECTIONS) {
     throw new ControlError(
       'bad-argument',

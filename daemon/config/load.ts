@@ -2,16 +2,16 @@ import { readFileSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import type * as z from 'zod';
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri, legNameError } from '../../core/control/leg-name.ts';
-import { mapLegWord } from '../../core/control/leg-settings.ts';
-import { codeOf, reasonOf } from '../os/system-error.ts';
+import { isLegUri, validateLegNames } from '../../core/control/leg-name.ts';
+import { mapLegSettingName } from '../../core/control/leg-settings.ts';
+import { getErrorCode, describeError } from '../os/system-error.ts';
 import { mapLogPath, mapMetadataPath, type DeviceRequest } from '../devices/create/spec.ts';
-import { plainTcpProblem, tlsFileProblem, type TlsFileCheck } from './network.ts';
+import { validatePlainTcp, validateTlsFiles, type TlsFileCheck } from './network.ts';
 import { configSchema } from './schema.ts';
 import type { Config, DeviceConfig } from './schema.ts';
 import { parseTomlText, TomlError } from './toml.ts';
 import type { TomlDocument } from './toml.ts';
-import { legsOfTable, withAbsolutePaths } from '../table/table.ts';
+import { tryListTablePaths, withAbsolutePaths } from '../table/table.ts';
 
 export const DEFAULT_CONFIG_FILE = '/etc/dmiod/dmiod.toml';
 
@@ -23,17 +23,17 @@ export const NO_CONFIG: Config = { device: withoutPrototype({}) };
  * @throws ControlError bad-config, `FILE:LINE: key "x": what is wrong`
  */
 export function loadConfig(
-  named: string | undefined,
+  explicitPath: string | undefined,
   allowPlainTcp = false,
   tlsFiles: TlsFileCheck = 'none',
 ): Config {
-  const file = named ?? DEFAULT_CONFIG_FILE;
+  const file = explicitPath ?? DEFAULT_CONFIG_FILE;
   let text: string;
   try {
     text = readFileSync(file, 'utf8');
   } catch (error) {
-    if (named === undefined && isAbsent(error)) return NO_CONFIG;
-    throw new ControlError('bad-config', `${file}: ${reasonOf(error)}`);
+    if (explicitPath === undefined && isEnoent(error)) return NO_CONFIG;
+    throw new ControlError('bad-config', `${file}: ${describeError(error)}`);
   }
   return parseConfig(file, text, allowPlainTcp, tlsFiles);
 }
@@ -51,23 +51,27 @@ export function parseConfig(
   } catch (error) {
     if (!(error instanceof TomlError)) throw error;
     const valueError =
-      error.quoted === undefined ? null : findError(file, error.quoted, allowPlainTcp);
+      error.quotedText === undefined ? null : findError(file, error.quotedText, allowPlainTcp);
     if (valueError?.refusal?.code === 'config-line' && valueError.refusal.line === error.line)
       throw valueError;
     throw errorAt(file, error.line, error.message);
   }
   const parsed = configSchema.safeParse(document.value);
-  if (!parsed.success) throw firstProblem(file, document, parsed.error);
+  if (!parsed.success) throw formatFirstIssue(file, document, parsed.error);
   for (const [i, address] of (parsed.data.listen ?? []).entries()) {
-    const problem = allowPlainTcp ? undefined : plainTcpProblem(parsed.data, address);
-    if (problem === undefined) continue;
-    const line = document.lineOf(['listen', i]);
-    throw errorAt(file, line, `key "listen.${i}": ${problem}`);
+    const errorText = allowPlainTcp ? undefined : validatePlainTcp(parsed.data, address);
+    if (errorText === undefined) continue;
+    const line = document.findLine(['listen', i]);
+    throw errorAt(file, line, `key "listen.${i}": ${errorText}`);
   }
-  const config = seenFrom(dirname(resolve(file)), parsed.data);
-  const bad = tlsFileProblem(config.tls, tlsFiles);
-  if (bad !== undefined) {
-    throw errorAt(file, document.lineOf(['tls', bad.key]), `key "tls.${bad.key}": ${bad.message}`);
+  const config = resolveConfigPaths(dirname(resolve(file)), parsed.data);
+  const tlsError = validateTlsFiles(config.tls, tlsFiles);
+  if (tlsError !== undefined) {
+    throw errorAt(
+      file,
+      document.findLine(['tls', tlsError.key]),
+      `key "tls.${tlsError.key}": ${tlsError.message}`,
+    );
   }
   return config;
 }
@@ -89,11 +93,11 @@ function findError(file: string, text: string, allowPlainTcp: boolean): ControlE
   }
 }
 
-function isAbsent(error: unknown): boolean {
-  return codeOf(error) === 'ENOENT';
+function isEnoent(error: unknown): boolean {
+  return getErrorCode(error) === 'ENOENT';
 }
 
-interface Problem {
+interface ConfigIssue {
   readonly path: readonly PropertyKey[];
   readonly message: string;
   readonly isUnknownKey?: boolean;
@@ -103,19 +107,19 @@ interface Problem {
  * The problem that stands first in the file. Unknown keys come before all others: a misspelt key is also
  * missed where it belongs, and that is no help to who wrote it.
  */
-function firstProblem(file: string, document: TomlDocument, error: z.ZodError): ControlError {
-  const problems = error.issues.flatMap(problemsOf);
-  const located = problems.map((problem) => ({ ...problem, line: document.lineOf(problem.path) }));
-  const rankOf = ({ isUnknownKey = false }: Problem): number => (isUnknownKey ? 0 : 1);
-  located.sort((a, b) => rankOf(a) - rankOf(b) || a.line - b.line);
+function formatFirstIssue(file: string, document: TomlDocument, error: z.ZodError): ControlError {
+  const issues = error.issues.flatMap(toConfigIssues);
+  const located = issues.map((issue) => ({ ...issue, line: document.findLine(issue.path) }));
+  const getRank = ({ isUnknownKey = false }: ConfigIssue): number => (isUnknownKey ? 0 : 1);
+  located.sort((a, b) => getRank(a) - getRank(b) || a.line - b.line);
   const [first] = located;
   if (first === undefined) return new ControlError('bad-config', `${file}: invalid`);
   return errorAt(file, first.line, `key "${first.path.map(String).join('.')}": ${first.message}`);
 }
 
-function problemsOf(issue: z.core.$ZodIssue): readonly Problem[] {
+function toConfigIssues(issue: z.core.$ZodIssue): readonly ConfigIssue[] {
   if (issue.code === 'unrecognized_keys') {
-    const message = `unknown key (allowed: ${allowedKeys(issue.path)})`;
+    const message = `unknown key (allowed: ${formatAllowedKeys(issue.path)})`;
     return issue.keys.map((key) => ({ path: [...issue.path, key], message, isUnknownKey: true }));
   }
   // A device name that cannot be: the sentence is in the inner issue.
@@ -126,21 +130,21 @@ function problemsOf(issue: z.core.$ZodIssue): readonly Problem[] {
 }
 
 /** The keys of the object at `path`: the whole file, the hooks, or a device. */
-function allowedKeys(path: readonly PropertyKey[]): string {
-  return Object.keys(shapeAt(path))
-    .map((key) => (path.length === 0 ? (TABLES[key] ?? key) : key))
+function formatAllowedKeys(path: readonly PropertyKey[]): string {
+  return Object.keys(getSchemaShape(path))
+    .map((key) => (path.length === 0 ? (TOML_TABLE_HEADERS[key] ?? key) : key))
     .join(', ');
 }
 
 /** Keys that are written as tables. */
-const TABLES: Readonly<Record<string, string>> = {
+const TOML_TABLE_HEADERS: Readonly<Record<string, string>> = {
   device: '[device.NAME]',
   hooks: '[hooks]',
   tls: '[tls]',
   limits: '[limits]',
 };
 
-function shapeAt([first]: readonly PropertyKey[]): object {
+function getSchemaShape([first]: readonly PropertyKey[]): object {
   const { shape } = configSchema;
   switch (first) {
     case undefined:
@@ -156,8 +160,8 @@ function shapeAt([first]: readonly PropertyKey[]): object {
   }
 }
 
-function seenFrom(folder: string, config: Config): Config {
-  const absolute = (path: string): string => resolve(folder, path);
+function resolveConfigPaths(dir: string, config: Config): Config {
+  const absolute = (path: string): string => resolve(dir, path);
   const { control, listen, tls } = config;
   const stateDir = config['state-dir'];
   return {
@@ -180,7 +184,7 @@ function seenFrom(folder: string, config: Config): Config {
       Object.fromEntries(
         Object.entries(config.device).map(([name, device]) => [
           name,
-          withAbsoluteLegs(device, folder),
+          resolveDevicePaths(device, dir),
         ]),
       ),
     ),
@@ -192,65 +196,65 @@ function withoutPrototype<T>(devices: Record<string, T>): Record<string, T> {
   return Object.assign(Object.create(null) as Record<string, T>, devices);
 }
 
-function withAbsoluteLegs(device: DeviceConfig, folder: string): DeviceConfig {
+function resolveDevicePaths(device: DeviceConfig, dir: string): DeviceConfig {
   const { mirror, linear, table, cache, log } = device;
   const { 'leg-timeout': legTimeout, 'write-mostly': writeMostly } = device;
   return {
     ...device,
-    ...(mirror !== undefined && { mirror: mirror.map((leg) => absoluteLeg(leg, folder)) }),
-    ...(log !== undefined && { log: mapLogPath(log, (path) => resolve(folder, path)) }),
-    ...(linear !== undefined && { linear: absoluteLeg(linear, folder) }),
-    ...(table !== undefined && { table: absoluteTable(table, folder) }),
-    ...(cache !== undefined && { cache: cache.map((word) => absoluteWord(word, folder)) }),
+    ...(mirror !== undefined && { mirror: mirror.map((leg) => resolveLegPath(leg, dir)) }),
+    ...(log !== undefined && { log: mapLogPath(log, (path) => resolve(dir, path)) }),
+    ...(linear !== undefined && { linear: resolveLegPath(linear, dir) }),
+    ...(table !== undefined && { table: resolveTablePaths(table, dir) }),
+    ...(cache !== undefined && { cache: cache.map((setting) => resolveLegSetting(setting, dir)) }),
     ...(legTimeout !== undefined && {
-      'leg-timeout': legTimeout.map((word) => absoluteWord(word, folder)),
+      'leg-timeout': legTimeout.map((setting) => resolveLegSetting(setting, dir)),
     }),
     ...(writeMostly !== undefined && {
-      'write-mostly': writeMostly.map((leg) => absoluteLeg(leg, folder)),
+      'write-mostly': writeMostly.map((leg) => resolveLegPath(leg, dir)),
     }),
   };
 }
 
-type SaidOfPaths = Pick<DeviceRequest, 'table' | 'cache' | 'legTimeout' | 'log'>;
+type PathOptions = Pick<DeviceRequest, 'table' | 'cache' | 'legTimeout' | 'log'>;
 
 /**
  * What the options of a new device say, with absolute paths.
  * @throws ControlError bad-argument, bad-table
  */
-export function fromFolder(
-  said: SaidOfPaths & { readonly metadata?: string | undefined },
-  folder: string,
-): SaidOfPaths & Pick<DeviceRequest, 'metadataPlace'> {
-  const { table } = said;
+export function resolvePathOptions(
+  options: PathOptions & { readonly metadata?: string | undefined },
+  dir: string,
+): PathOptions & Pick<DeviceRequest, 'metadataLocation'> {
+  const { table } = options;
   return {
-    table: table === undefined ? undefined : absoluteTable(table, folder),
-    cache: said.cache?.map((word) => absoluteWord(word, folder)),
-    legTimeout: said.legTimeout?.map((word) => absoluteWord(word, folder)),
-    log: mapLogPath(said.log, (path) => resolve(folder, path)),
-    metadataPlace: mapMetadataPath(said.metadata, (path) => resolve(folder, path)),
+    table: table === undefined ? undefined : resolveTablePaths(table, dir),
+    cache: options.cache?.map((setting) => resolveLegSetting(setting, dir)),
+    legTimeout: options.legTimeout?.map((setting) => resolveLegSetting(setting, dir)),
+    log: mapLogPath(options.log, (path) => resolve(dir, path)),
+    metadataLocation: mapMetadataPath(options.metadata, (path) => resolve(dir, path)),
   };
 }
 
-function absoluteWord(word: string, folder: string): string {
-  return mapLegWord(word, (leg) => absoluteLeg(leg, folder));
+function resolveLegSetting(setting: string, dir: string): string {
+  return mapLegSettingName(setting, (leg) => resolveLegPath(leg, dir));
 }
 
 /**
  * URIs and `dm:NAME` are no paths.
  * @throws ControlError bad-argument
  */
-export function absoluteLeg(leg: string, folder: string): string {
-  const problem = legNameError([leg]);
-  if (problem !== undefined) throw new ControlError('bad-argument', problem);
-  return isLegUri(leg) ? leg : resolve(folder, leg);
+export function resolveLegPath(leg: string, dir: string): string {
+  const errorText = validateLegNames([leg]);
+  if (errorText !== undefined) throw new ControlError('bad-argument', errorText);
+  return isLegUri(leg) ? leg : resolve(dir, leg);
 }
 
 /**
  * The same for the legs that table lines name.
  * @throws ControlError bad-table
  */
-export function absoluteTable(text: string, folder: string): string {
-  const problem = legNameError(legsOfTable(text));
-  if (problem !== undefined) throw new ControlError('bad-table', problem);
-  return withAbsolutePaths(text, folder);
+export function resolveTablePaths(text: string, dir: string): string {
+  const errorText = validateLegNames(tryListTablePaths(text));
+  if (errorText !== undefined) throw new ControlError('bad-table', errorText);
+  return withAbsolutePaths(text, dir);
 }

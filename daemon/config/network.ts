@@ -7,49 +7,49 @@ import { TLS_MODE } from '../../core/nbd/directory.ts';
 import { isPowerOfTwo, parseSize, SIZE_FORMAT } from '../../core/base/units.ts';
 import {
   AccessPolicy,
-  parseRule,
-  ruleError,
-  RULE_FORMAT,
+  parseAccessRule,
+  validateAccessRule,
+  ACCESS_RULE_FORMAT,
   type ExportAccess,
 } from '../net/access.ts';
-import { LEAST_ARENA_BYTES, MOST_ARENA_BYTES, MOST_CONNECTIONS } from '../net/limits.ts';
+import { MIN_ARENA_BYTES, MAX_ARENA_BYTES, MAX_CONNECTIONS } from '../net/limits.ts';
 import type { ListenAddress } from '../net/address.ts';
 import {
-  badFile,
-  dateProblem,
+  tlsConfigError,
+  checkCertificateDates,
   loadCertificates,
-  loadKeys,
+  loadPskFile,
   type TlsFiles,
 } from '../tls/credentials.ts';
-import { reasonOf } from '../os/system-error.ts';
+import { describeError } from '../os/system-error.ts';
 
-export const TLS_WORDS = ['off', 'selective', 'required'] as const;
-export type TlsWord = (typeof TLS_WORDS)[number];
+export const TLS_MODE_NAMES = ['off', 'selective', 'required'] as const;
+export type TlsModeName = (typeof TLS_MODE_NAMES)[number];
 
 const ruleList = z.array(
-  z.string({ error: `expected a rule: ${RULE_FORMAT}` }).superRefine((text, context) => {
-    const problem = ruleError(text);
-    if (problem !== undefined) context.addIssue(problem);
+  z.string({ error: `expected a rule: ${ACCESS_RULE_FORMAT}` }).superRefine((text, context) => {
+    const errorText = validateAccessRule(text);
+    if (errorText !== undefined) context.addIssue(errorText);
   }),
-  { error: `expected an array of rules: ${RULE_FORMAT}` },
+  { error: `expected an array of rules: ${ACCESS_RULE_FORMAT}` },
 );
 const filePath = z.string({ error: 'expected a path, as a string' }).min(1, {
   error: 'a path must not be empty',
 });
 const boolean = z.boolean({ error: 'expected true or false' });
 
-const whole = (least: number, most: number): z.ZodNumber => {
-  const error = `expected a whole number from ${least} to ${most}`;
-  return z.int({ error }).min(least, { error }).max(most, { error });
+const intInRange = (min: number, max: number): z.ZodNumber => {
+  const error = `expected a whole number from ${min} to ${max}`;
+  return z.int({ error }).min(min, { error }).max(max, { error });
 };
 
 const ARENA_FORMAT = 'a power of two from "64MiB" to "1GiB"';
 const arena = z
   .union([z.string(), z.int()], { error: `expected ${ARENA_FORMAT}` })
-  .transform((given, context) => {
-    const bytes = parseSize(String(given)) ?? 0;
-    const isFit = bytes >= LEAST_ARENA_BYTES && bytes <= MOST_ARENA_BYTES;
-    if (isFit && isPowerOfTwo(bytes)) return bytes;
+  .transform((input, context) => {
+    const bytes = parseSize(String(input)) ?? 0;
+    const isInRange = bytes >= MIN_ARENA_BYTES && bytes <= MAX_ARENA_BYTES;
+    if (isInRange && isPowerOfTwo(bytes)) return bytes;
     context.addIssue(`expected ${ARENA_FORMAT}`);
     return z.NEVER;
   });
@@ -57,8 +57,8 @@ const arena = z
 const MEMORY_FORMAT = `${SIZE_FORMAT}, at least 64KiB`;
 const memory = z
   .union([z.string(), z.int()], { error: `expected ${MEMORY_FORMAT}` })
-  .transform((given, context) => {
-    const bytes = parseSize(String(given));
+  .transform((input, context) => {
+    const bytes = parseSize(String(input));
     if (bytes !== undefined && bytes >= 65536) return bytes;
     context.addIssue(`expected ${MEMORY_FORMAT}`);
     return z.NEVER;
@@ -72,7 +72,7 @@ export const NETWORK_KEYS = {
   tls: z
     .strictObject(
       {
-        mode: z.enum(TLS_WORDS, { error: `expected one of ${TLS_WORDS.join(', ')}` }),
+        mode: z.enum(TLS_MODE_NAMES, { error: `expected one of ${TLS_MODE_NAMES.join(', ')}` }),
         certificates: filePath.optional(),
         'psk-file': filePath.optional(),
         'verify-clients': boolean.optional(),
@@ -80,9 +80,9 @@ export const NETWORK_KEYS = {
       },
       { error: 'expected a table: [tls]' },
     )
-    .superRefine((given, context) => {
-      if (given.mode === 'off') return;
-      if (given.certificates === undefined && given['psk-file'] === undefined) {
+    .superRefine((input, context) => {
+      if (input.mode === 'off') return;
+      if (input.certificates === undefined && input['psk-file'] === undefined) {
         context.addIssue('expected certificates = DIR or psk-file = FILE');
       }
     })
@@ -90,10 +90,10 @@ export const NETWORK_KEYS = {
   limits: z
     .strictObject(
       {
-        connections: whole(1, MOST_CONNECTIONS).optional(),
-        'connections-per-client': whole(1, MOST_CONNECTIONS).optional(),
-        'handshake-seconds': whole(1, 3600).optional(),
-        'stall-seconds': whole(1, 86400).optional(),
+        connections: intInRange(1, MAX_CONNECTIONS).optional(),
+        'connections-per-client': intInRange(1, MAX_CONNECTIONS).optional(),
+        'handshake-seconds': intInRange(1, 3600).optional(),
+        'stall-seconds': intInRange(1, 86400).optional(),
         memory: arena.optional(),
         'memory-per-connection': memory.optional(),
       },
@@ -121,35 +121,38 @@ export interface NetworkSettings {
   readonly devices: Readonly<Record<string, AccessConfig>>;
 }
 
-interface TlsNeed {
+interface TlsRequirement {
   readonly key: 'verify-clients' | 'certificates' | 'psk-file';
-  readonly inFile: string;
+  readonly configSyntax: string;
   readonly option: string;
 }
 
 /** What makes somebody known to a rule of that kind: keys of [tls], and how both ways to say each go. */
-const KNOWN_BY: Readonly<Record<'subject' | 'psk', readonly TlsNeed[]>> = {
+const TLS_REQUIREMENTS: Readonly<Record<'subject' | 'psk', readonly TlsRequirement[]>> = {
   subject: [
     {
       key: 'verify-clients',
-      inFile: 'verify-clients = true',
+      configSyntax: 'verify-clients = true',
       option: '--tls-verify-clients',
     },
-    { key: 'certificates', inFile: 'certificates = DIR', option: '--tls-certificates DIR' },
+    { key: 'certificates', configSyntax: 'certificates = DIR', option: '--tls-certificates DIR' },
   ],
-  psk: [{ key: 'psk-file', inFile: 'psk-file = FILE', option: '--tls-psk FILE' }],
+  psk: [{ key: 'psk-file', configSyntax: 'psk-file = FILE', option: '--tls-psk FILE' }],
 };
 
 /** What the rule lacks to match anybody, with this [tls]. Undefined: nothing. */
-export function missingFor(rule: string, tls: NetworkConfig['tls']): TlsNeed | undefined {
-  const kind = parseRule(rule)?.kind;
+export function findMissingTlsSetting(
+  rule: string,
+  tls: NetworkConfig['tls'],
+): TlsRequirement | undefined {
+  const kind = parseAccessRule(rule)?.kind;
   if (kind !== 'subject' && kind !== 'psk') return undefined;
   const isOff = tls === undefined || tls.mode === 'off';
-  return KNOWN_BY[kind].find(({ key }) => isOff || !tls[key]);
+  return TLS_REQUIREMENTS[kind].find(({ key }) => isOff || !tls[key]);
 }
 
 /** Who wrote a rule that matches nobody believes that somebody is let in. */
-export function refuseIdleRules(
+export function checkRulesCanMatch(
   rules: AccessConfig,
   tls: NetworkConfig['tls'],
   path: readonly string[],
@@ -157,9 +160,9 @@ export function refuseIdleRules(
 ): void {
   for (const key of ['allow', 'allow-read'] as const) {
     for (const [i, rule] of (rules[key] ?? []).entries()) {
-      const missing = missingFor(rule, tls);
+      const missing = findMissingTlsSetting(rule, tls);
       if (missing === undefined) continue;
-      const message = `this rule can never match unless TLS is enabled with ${missing.inFile} in [tls]`;
+      const message = `this rule can never match unless TLS is enabled with ${missing.configSyntax} in [tls]`;
       context.addIssue({ code: 'custom', path: [...path, key, i], message });
     }
   }
@@ -167,11 +170,11 @@ export function refuseIdleRules(
 
 export const DEFAULT_NETWORK: NetworkSettings = { config: {}, devices: {} };
 
-export function tlsWordOf({ config }: NetworkSettings): TlsWord {
+export function getTlsModeName({ config }: NetworkSettings): TlsModeName {
   return config.tls?.mode ?? 'off';
 }
 
-export function tlsFilesOf({ config: { tls } }: NetworkSettings): TlsFiles {
+export function getTlsFiles({ config: { tls } }: NetworkSettings): TlsFiles {
   return {
     certificates: tls?.certificates,
     pskFile: tls?.['psk-file'],
@@ -183,7 +186,7 @@ export function tlsFilesOf({ config: { tls } }: NetworkSettings): TlsFiles {
 export type TlsFileCheck = 'none' | 'usable' | 'valid';
 
 /** The first key of [tls] whose files do not pass, and why not. */
-export function tlsFileProblem(
+export function validateTlsFiles(
   tls: NetworkConfig['tls'],
   check: TlsFileCheck,
 ): { readonly key: 'certificates' | 'psk-file'; readonly message: string } | undefined {
@@ -193,41 +196,54 @@ export function tlsFileProblem(
   try {
     if (certificates !== undefined) {
       const { cert } = loadCertificates(certificates, verifyClients === true);
-      const problem = check === 'valid' ? dateProblem(cert) : undefined;
-      if (problem !== undefined) {
-        throw badFile(`${join(certificates, 'server-cert.pem')}: ${problem}`);
+      const errorText = check === 'valid' ? checkCertificateDates(cert) : undefined;
+      if (errorText !== undefined) {
+        throw tlsConfigError(`${join(certificates, 'server-cert.pem')}: ${errorText}`);
       }
     }
     key = 'psk-file';
-    if (pskFile !== undefined) loadKeys(pskFile);
+    if (pskFile !== undefined) loadPskFile(pskFile);
     return undefined;
   } catch (error) {
-    return { key, message: reasonOf(error) };
+    return { key, message: describeError(error) };
   }
 }
 
-export function policyOf(network: NetworkSettings): AccessPolicy {
+export function buildAccessPolicy(network: NetworkSettings): AccessPolicy {
   const { config, devices } = network;
   const mode = { off: TLS_MODE.OFF, selective: TLS_MODE.SELECTIVE, required: TLS_MODE.FORCED };
-  const byExport = Object.entries(devices).map(([name, given]) => [name, accessOf(given)] as const);
+  const byExport = Object.entries(devices).map(
+    ([name, input]) => [name, toExportAccess(input)] as const,
+  );
   const plainUnix = config.tls?.['plain-unix'] === true;
-  return new AccessPolicy(mode[tlsWordOf(network)], accessOf(config), new Map(byExport), plainUnix);
+  return new AccessPolicy(
+    mode[getTlsModeName(network)],
+    toExportAccess(config),
+    new Map(byExport),
+    plainUnix,
+  );
 }
 
-function accessOf(given: Omit<AccessConfig, 'tls'> & { readonly tls?: unknown }): ExportAccess {
+function toExportAccess(
+  input: Omit<AccessConfig, 'tls'> & { readonly tls?: unknown },
+): ExportAccess {
   const rules = (texts: readonly string[] | undefined) =>
-    texts?.flatMap((text) => parseRule(text) ?? []);
+    texts?.flatMap((text) => parseAccessRule(text) ?? []);
   return {
-    allow: rules(given.allow),
-    allowRead: rules(given['allow-read']),
-    needsTls: given.tls === 'required',
+    allow: rules(input.allow),
+    allowRead: rules(input['allow-read']),
+    needsTls: input.tls === 'required',
   };
 }
 
 /** A client of this export is told a secure URI. */
-export function isSecure(network: NetworkSettings, name: string, address: ListenAddress): boolean {
+export function requiresTls(
+  network: NetworkSettings,
+  name: string,
+  address: ListenAddress,
+): boolean {
   if (network.devices[name]?.tls === 'required') return true;
-  if (tlsWordOf(network) !== 'required') return false;
+  if (getTlsModeName(network) !== 'required') return false;
   return address.kind !== 'unix' || network.config.tls?.['plain-unix'] !== true;
 }
 
@@ -235,7 +251,7 @@ export function isSecure(network: NetworkSettings, name: string, address: Listen
  * Anybody on the network could read and change what is served in the clear: somebody has to have
  * said that this is meant. Undefined: nobody can, or it was said.
  */
-export function plainTcpProblem(
+export function validatePlainTcp(
   { tls, 'allow-plain-tcp': isAllowed }: NetworkConfig,
   address: ListenAddress,
 ): string | undefined {
@@ -250,7 +266,7 @@ export function plainTcpProblem(
 }
 
 /** The metrics page has no password, and names devices and legs. Undefined: only this machine reaches it. */
-export function remoteMetricsProblem(host: string): string | undefined {
+export function validateMetricsHost(host: string): string | undefined {
   if (isLoopback(host)) return undefined;
   return (
     `${host} is reachable from other hosts, and the metrics page has no authentication. To allow this, ` +
@@ -259,13 +275,13 @@ export function remoteMetricsProblem(host: string): string | undefined {
 }
 
 /** @throws ControlError bad-argument */
-export function refusePlainTcp({ config }: NetworkSettings, address: ListenAddress): void {
-  const problem = plainTcpProblem(config, address);
-  if (problem !== undefined) throw new ControlError('bad-argument', problem);
+export function checkPlainTcpAllowed({ config }: NetworkSettings, address: ListenAddress): void {
+  const errorText = validatePlainTcp(config, address);
+  if (errorText !== undefined) throw new ControlError('bad-argument', errorText);
 }
 
 export function isLoopback(host: string): boolean {
-  const plain = host.replace(/^::ffff:/i, '');
-  if (isIP(plain) === 4) return plain.startsWith('127.');
-  return plain === '::1' || plain === 'localhost';
+  const address = host.replace(/^::ffff:/i, '');
+  if (isIP(address) === 4) return address.startsWith('127.');
+  return address === '::1' || address === 'localhost';
 }

@@ -1,23 +1,23 @@
 /** The keys of dmiod.toml, what each may be, and the sentence for what it may not. */
 import * as z from 'zod';
-import { nameError } from '../../core/control/name.ts';
+import { validateDeviceName } from '../../core/control/name.ts';
 import { parseSize, SECTOR_SIZE, SIZE_FORMAT } from '../../core/base/units.ts';
-import { CACHE, cacheModes } from '../../core/control/cache.ts';
+import { CACHE_SETTING, parseCacheModes } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { legNameError } from '../../core/control/leg-name.ts';
-import { LEG_TIMEOUT, legTimeoutError } from '../../core/control/leg-timeout.ts';
-import { parseLegWord, type LegSetting } from '../../core/control/leg-settings.ts';
+import { validateLegNames } from '../../core/control/leg-name.ts';
+import { LEG_TIMEOUT_SETTING, validateLegTimeouts } from '../../core/control/leg-timeout.ts';
+import { parseLegSetting, type LegSetting } from '../../core/control/leg-settings.ts';
 import { parseSlowLeg, SLOW_LEG_FORMAT } from '../../core/control/slow-leg.ts';
 import { ON_PEER_LOSS } from '../../core/control/on-peer-loss.ts';
 import { parseReadPolicy, READ_POLICY_FORMAT } from '../table/parse-read-policy.ts';
-import { regionCountError } from '../table/geometry.ts';
-import { isRegionSize, legsError } from '../devices/create/spec.ts';
-import { METRICS_FORMAT, parseMetrics } from '../monitoring/metrics.ts';
+import { validateRegionCount } from '../table/geometry.ts';
+import { isRegionSize, validateLegs } from '../devices/create/spec.ts';
+import { METRICS_FORMAT, parseMetricsAddress } from '../monitoring/metrics.ts';
 import { EVENT_KINDS } from '../log/message-ids.ts';
-import { LISTEN_FORMAT, parseListen, socketPathError } from '../net/listen.ts';
-import { ACCESS_KEYS, NETWORK_KEYS, refuseIdleRules, remoteMetricsProblem } from './network.ts';
+import { LISTEN_FORMAT, parseListenAddress, validateSocketPath } from '../net/listen.ts';
+import { ACCESS_KEYS, NETWORK_KEYS, checkRulesCanMatch, validateMetricsHost } from './network.ts';
 import { ENGINES } from '../uring/select-engine.ts';
-import { legsOfTable, loneLegError, numberedLegOf } from '../table/table.ts';
+import { tryListTablePaths, validateNotSingleLeg, findNumericLegName } from '../table/table.ts';
 
 export const LOG_LEVELS = ['trace', 'debug', 'info', 'warn', 'error', 'fatal', 'silent'] as const;
 export type LogLevel = (typeof LOG_LEVELS)[number];
@@ -32,7 +32,7 @@ const boolean = z.boolean({ error: 'expected true or false' });
 const listenAddress = z
   .string({ error: `expected ${LISTEN_FORMAT}, as a string` })
   .transform((text, context) => {
-    const address = parseListen(text);
+    const address = parseListenAddress(text);
     if (address !== undefined) return address;
     context.addIssue(`${JSON.stringify(text)}: expected ${LISTEN_FORMAT}`);
     return z.NEVER;
@@ -41,7 +41,7 @@ const listenAddress = z
 const metricsAddress = z
   .string({ error: `expected ${METRICS_FORMAT}, as a string` })
   .transform((text, context) => {
-    const address = parseMetrics(text);
+    const address = parseMetricsAddress(text);
     if (address !== undefined) return address;
     context.addIssue(`${JSON.stringify(text)}: expected ${METRICS_FORMAT}`);
     return z.NEVER;
@@ -49,8 +49,8 @@ const metricsAddress = z
 
 const sizeBytes = z
   .union([z.string(), z.int()], { error: `expected ${SIZE_FORMAT}` })
-  .transform((given, context) => {
-    const bytes = parseSize(String(given));
+  .transform((input, context) => {
+    const bytes = parseSize(String(input));
     if (bytes === undefined) context.addIssue(`expected ${SIZE_FORMAT}`);
     else if (bytes === 0 || bytes % SECTOR_SIZE !== 0) {
       context.addIssue(`expected a positive multiple of ${SECTOR_SIZE} bytes`);
@@ -62,25 +62,26 @@ const regionSizeBytes = sizeBytes.refine(isRegionSize, {
   error: 'expected a power of two from 1 KiB to 1 TiB',
 });
 
-const leg = path.superRefine((given, context) => {
-  const problem = legNameError([given]);
-  if (problem !== undefined) context.addIssue(problem);
+const leg = path.superRefine((input, context) => {
+  const errorText = validateLegNames([input]);
+  if (errorText !== undefined) context.addIssue(errorText);
 });
 
-const legs = z.array(path, { error: 'expected an array of legs' }).superRefine((given, context) => {
-  const twice = given.find((leg, i) => given.indexOf(leg) !== i);
-  const named = twice === undefined ? undefined : `leg ${JSON.stringify(twice)} is specified twice`;
-  const problem = legsError(given) ?? legNameError(given) ?? named;
-  if (problem !== undefined) context.addIssue(problem);
+const legs = z.array(path, { error: 'expected an array of legs' }).superRefine((input, context) => {
+  const duplicate = input.find((leg, i) => input.indexOf(leg) !== i);
+  const duplicateError =
+    duplicate === undefined ? undefined : `leg ${JSON.stringify(duplicate)} is specified twice`;
+  const errorText = validateLegs(input) ?? validateLegNames(input) ?? duplicateError;
+  if (errorText !== undefined) context.addIssue(errorText);
 });
 
 const tableLines = z
   .string({ error: 'expected table lines, as a string' })
   .superRefine((text, context) => {
     try {
-      const problem = loneLegError(text) ?? legNameError(legsOfTable(text));
-      const number = numberedLegOf(text);
-      if (problem !== undefined) context.addIssue(problem);
+      const errorText = validateNotSingleLeg(text) ?? validateLegNames(tryListTablePaths(text));
+      const number = findNumericLegName(text);
+      if (errorText !== undefined) context.addIssue(errorText);
       else if (number !== undefined) {
         context.addIssue(
           `ambiguous device ${number}: specify a path (for a file in this directory: ./${number})`,
@@ -101,13 +102,13 @@ const readPolicy = z
   });
 
 /** A word of control/leg-settings.ts, or an array of them. */
-function legWords<T>(setting: LegSetting<T>): z.ZodType<string[]> {
+function perLegSettingSchema<T>(setting: LegSetting<T>): z.ZodType<string[]> {
   const error = `expected ${setting.format}`;
-  const word = z
+  const entry = z
     .union([z.string(), z.number()], { error })
     .transform(String)
-    .refine((text) => parseLegWord(setting, text) !== undefined, { error });
-  return z.union([word.transform((one) => [one]), z.array(word)], {
+    .refine((text) => parseLegSetting(setting, text) !== undefined, { error });
+  return z.union([entry.transform((item) => [item]), z.array(entry)], {
     error: `${error}, or an array of these`,
   });
 }
@@ -136,8 +137,8 @@ const device = z
         .regex(/^(?:internal|external:\/.*)$/, { error: METADATA_FORMAT })
         .optional(),
       'read-policy': readPolicy.optional(),
-      cache: legWords(CACHE).optional(),
-      'leg-timeout': legWords(LEG_TIMEOUT).optional(),
+      cache: perLegSettingSchema(CACHE_SETTING).optional(),
+      'leg-timeout': perLegSettingSchema(LEG_TIMEOUT_SETTING).optional(),
       'slow-leg': slowLeg.optional(),
       checksums: z.enum(['on', 'off'], { error: 'expected "on" or "off"' }).optional(),
       'verify-reads': boolean.optional(),
@@ -151,15 +152,15 @@ const device = z
     },
     { error: 'expected a table: [device.NAME]' },
   )
-  .superRefine((given, context) => {
-    const kinds = KINDS.filter((kind) => given[kind] !== undefined);
+  .superRefine((input, context) => {
+    const kinds = DEVICE_KINDS.filter((kind) => input[kind] !== undefined);
     if (kinds.length !== 1) {
       const found = kinds.length === 0 ? 'none' : kinds.join(' and ');
-      context.addIssue(`expected exactly one of ${KINDS.join(', ')}; found ${found}`);
+      context.addIssue(`expected exactly one of ${DEVICE_KINDS.join(', ')}; found ${found}`);
     }
     const [kind] = kinds;
-    for (const key of MIRROR_KEYS) {
-      if (given[key] !== undefined && kind !== undefined && kind !== 'mirror') {
+    for (const key of MIRROR_ONLY_KEYS) {
+      if (input[key] !== undefined && kind !== undefined && kind !== 'mirror') {
         context.addIssue({
           code: 'custom',
           path: [key],
@@ -167,53 +168,54 @@ const device = z
         });
       }
     }
-    const named = given.mirror ?? (given.linear === undefined ? undefined : [given.linear]);
-    const caches = named === undefined ? {} : cacheModes(given.cache ?? [], named);
+    const legPaths = input.mirror ?? (input.linear === undefined ? undefined : [input.linear]);
+    const caches = legPaths === undefined ? {} : parseCacheModes(input.cache ?? [], legPaths);
     if (typeof caches === 'string') {
       context.addIssue({ code: 'custom', path: ['cache'], message: caches });
     }
-    const legNames = given.mirror ?? (given.table === undefined ? [] : legsOfTable(given.table));
-    const wrong = legTimeoutError(given['leg-timeout'] ?? [], legNames);
-    if (wrong !== undefined) {
-      context.addIssue({ code: 'custom', path: ['leg-timeout'], message: wrong });
+    const legNames =
+      input.mirror ?? (input.table === undefined ? [] : tryListTablePaths(input.table));
+    const errorText = validateLegTimeouts(input['leg-timeout'] ?? [], legNames);
+    if (errorText !== undefined) {
+      context.addIssue({ code: 'custom', path: ['leg-timeout'], message: errorText });
     }
-    const stranger = given['write-mostly']?.find((leg) => !legNames.includes(leg));
-    if (stranger !== undefined) {
-      const message = `the device has no leg ${stranger}`;
+    const unknownLeg = input['write-mostly']?.find((leg) => !legNames.includes(leg));
+    if (unknownLeg !== undefined) {
+      const message = `the device has no leg ${unknownLeg}`;
       context.addIssue({ code: 'custom', path: ['write-mostly'], message });
     }
-    const policy = parseReadPolicy(given['read-policy'] ?? '');
-    const count = given.mirror?.length ?? 0;
+    const policy = parseReadPolicy(input['read-policy'] ?? '');
+    const count = input.mirror?.length ?? 0;
     if (policy?.kind === 'prefer' && kind === 'mirror' && policy.leg >= count) {
       const message = `the leg number must be from 0 to ${count - 1}`;
       context.addIssue({ code: 'custom', path: ['read-policy'], message });
     }
-    if (given.size !== undefined && kind === 'table') {
+    if (input.size !== undefined && kind === 'table') {
       context.addIssue({
         code: 'custom',
         path: ['size'],
         message: 'not valid with a table, which defines its own size',
       });
     }
-    const isExternal = given.metadata?.startsWith('external:') === true;
-    if (isExternal && given.log !== undefined && given.log !== 'native') {
+    const isExternal = input.metadata?.startsWith('external:') === true;
+    if (isExternal && input.log !== undefined && input.log !== 'native') {
       const message = 'external metadata requires the native log';
       context.addIssue({ code: 'custom', path: ['metadata'], message });
     }
-    const { size, 'region-size': regionSize } = given;
+    const { size, 'region-size': regionSize } = input;
     if (size !== undefined && regionSize !== undefined) {
-      const isLonger = regionSize > size;
-      const message = isLonger
+      const isLarger = regionSize > size;
+      const message = isLarger
         ? `exceeds the size of the device (${size} bytes)`
-        : regionCountError(size, regionSize);
+        : validateRegionCount(size, regionSize);
       if (message !== undefined) {
         context.addIssue({ code: 'custom', path: ['region-size'], message });
       }
     }
   });
 
-export const KINDS = ['mirror', 'linear', 'table'] as const;
-const MIRROR_KEYS = [
+export const DEVICE_KINDS = ['mirror', 'linear', 'table'] as const;
+const MIRROR_ONLY_KEYS = [
   'log',
   'region-size',
   'metadata',
@@ -258,18 +260,18 @@ const socketMode = z
   .transform((text) => Number.parseInt(text, 8));
 
 const deviceName = z.string().superRefine((name, context) => {
-  const problem = nameError(name);
-  if (problem !== undefined) context.addIssue(problem);
+  const errorText = validateDeviceName(name);
+  if (errorText !== undefined) context.addIssue(errorText);
 });
 
-const SECONDS = 'expected seconds, 0.1 to 86400';
+const SECONDS_FORMAT = 'expected seconds, 0.1 to 86400';
 
 export const configSchema = z
   .strictObject({
     control: path
       .superRefine((text, context) => {
-        const problem = socketPathError(text);
-        if (problem !== undefined) context.addIssue(problem);
+        const errorText = validateSocketPath(text);
+        if (errorText !== undefined) context.addIssue(errorText);
       })
       .optional(),
     'state-dir': path.optional(),
@@ -286,17 +288,17 @@ export const configSchema = z
       .optional(),
     'auto-re-add': boolean.optional(),
     're-add-delay': z
-      .number({ error: SECONDS })
-      .min(0.1, { error: SECONDS })
-      .max(86_400, { error: SECONDS })
+      .number({ error: SECONDS_FORMAT })
+      .min(0.1, { error: SECONDS_FORMAT })
+      .max(86_400, { error: SECONDS_FORMAT })
       .optional(),
     hooks: hooks.optional(),
     ...NETWORK_KEYS,
     device: z.record(deviceName, device, { error: 'expected tables: [device.NAME]' }).default({}),
   })
-  .superRefine((given, context) => {
-    if ((given.tls?.mode ?? 'off') !== 'off') return;
-    for (const [name, { tls }] of Object.entries(given.device)) {
+  .superRefine((input, context) => {
+    if ((input.tls?.mode ?? 'off') !== 'off') return;
+    for (const [name, { tls }] of Object.entries(input.device)) {
       if (tls === undefined) continue;
       const message = 'TLS is disabled. Set mode = "selective" or "required" in [tls]';
       context.addIssue({ code: 'custom', path: ['device', name, 'tls'], message });
@@ -304,13 +306,13 @@ export const configSchema = z
   })
   .superRefine(({ metrics, 'allow-remote-metrics': isAllowed }, context) => {
     if (metrics === undefined || isAllowed === true) return;
-    const message = remoteMetricsProblem(metrics.host);
+    const message = validateMetricsHost(metrics.host);
     if (message !== undefined) context.addIssue({ code: 'custom', path: ['metrics'], message });
   })
   .superRefine(({ tls, device, ...common }, context) => {
-    refuseIdleRules(common, tls, [], context);
-    for (const [name, given] of Object.entries(device)) {
-      refuseIdleRules(given, tls, ['device', name], context);
+    checkRulesCanMatch(common, tls, [], context);
+    for (const [name, input] of Object.entries(device)) {
+      checkRulesCanMatch(input, tls, ['device', name], context);
     }
   })
   .superRefine(({ device }, context) => {

@@ -1,5 +1,5 @@
 /** A device that is known but could not be assembled: it serves nobody, and says why. */
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import type {
   DeviceInfo,
   DeviceReason,
@@ -11,33 +11,33 @@ import { ControlError, EXIT } from '../../core/control/error.ts';
 import type { TableSpec } from '../../core/dm/parse.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
-import { reasonOf, toErrorInfo } from '../os/system-error.ts';
-import { printedTable } from '../table/print.ts';
-import { pathsOf, readTable } from '../table/table.ts';
+import { describeError, toErrorInfo } from '../os/system-error.ts';
+import { formatPrintedTable } from '../table/print.ts';
+import { listTablePaths, parseTableText } from '../table/table.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 
 /** Legs that are not there, by path, with the reason. */
-type Absent = ReadonlyMap<string, string>;
+type MissingLegs = ReadonlyMap<string, string>;
 
 /** Why a device did not start, and which legs it missed then. */
 export class StartError extends ControlError {
-  readonly absent: Absent;
+  readonly missingLegs: MissingLegs;
 
-  constructor(error: unknown, absent: Absent) {
+  constructor(error: unknown, missingLegs: MissingLegs) {
     const { code, message, refusal } = toErrorInfo(error);
     super(code, message, refusal);
-    this.absent = absent;
+    this.missingLegs = missingLegs;
   }
 }
 
 /** Legs that are not there are why the device is failed; the device itself is there. */
-export function stillFailed(name: string, error: unknown): ControlError {
+export function stillFailedError(name: string, error: unknown): ControlError {
   const isRefusal = error instanceof ControlError && error.exit === EXIT.REFUSED;
   const code = isRefusal ? error.code : 'io';
   return new ControlError(
     code,
-    `device ${name} has failed: ${reasonOf(error)}`,
+    `device ${name} has failed: ${describeError(error)}`,
     toErrorInfo(error).refusal,
   );
 }
@@ -48,16 +48,16 @@ export class FailedDevice {
   readonly reason: string;
   readonly eventNr = 0;
   /** There is a file of it in the state directory, readable or not. */
-  readonly isOnRecord: boolean;
+  readonly hasRecord: boolean;
   readonly record: DeviceRecord | null;
   /** It served, and its legs are not free before this process ends. */
   readonly hasDied: boolean;
   /** Another host has its legs: only an operator takes them back. */
   readonly isTakenOver: boolean;
   /** For who may do something about it. */
-  readonly reasonAndWay: string;
+  readonly reasonWithHint: string;
   private readonly cause: DeviceReason;
-  private readonly absent: Absent;
+  private readonly missingLegs: MissingLegs;
   private readonly spec: TableSpec | null;
 
   constructor(
@@ -65,22 +65,22 @@ export class FailedDevice {
     source: DeviceSource,
     error: unknown,
     record: DeviceRecord | null,
-    isOnRecord: boolean,
+    hasRecord: boolean,
     hasDied = false,
   ) {
     this.name = name;
     this.source = source;
-    this.reason = reasonOf(error);
-    this.absent = error instanceof StartError ? error.absent : new Map();
+    this.reason = describeError(error);
+    this.missingLegs = error instanceof StartError ? error.missingLegs : new Map();
     this.record = record;
-    this.isOnRecord = isOnRecord;
+    this.hasRecord = hasRecord;
     this.hasDied = hasDied;
     this.isTakenOver = error instanceof ControlError && error.code === 'taken-over';
     this.cause = hasDied
       ? { code: 'data-plane-died' }
       : { code: 'start-failed', error: toErrorInfo(error) };
-    this.reasonAndWay = describeDeviceReason(this.cause, name);
-    this.spec = record === null ? null : specOf(record);
+    this.reasonWithHint = describeDeviceReason(this.cause, name);
+    this.spec = record === null ? null : tryParseTable(record);
   }
 
   status(): DeviceStatus {
@@ -100,8 +100,8 @@ export class FailedDevice {
       resync: null,
       scrub: null,
       regionMap: null,
-      legs: this.record?.mirror?.legs.map((leg, i) => legStatus(leg, i, this.absent)) ?? [],
-      reason: this.reasonAndWay,
+      legs: this.record?.mirror?.legs.map((leg, i) => toLegStatus(leg, i, this.missingLegs)) ?? [],
+      reason: this.reasonWithHint,
       cause: this.cause,
     };
   }
@@ -122,7 +122,7 @@ export class FailedDevice {
   }
 
   deps(): readonly string[] {
-    return this.spec === null ? [] : [...new Set(pathsOf(this.spec))];
+    return this.spec === null ? [] : [...new Set(listTablePaths(this.spec))];
   }
 
   printedTable(): readonly string[] {
@@ -130,7 +130,7 @@ export class FailedDevice {
     const { table, mirror } = this.record;
     const inSync = mirror?.legs.filter(({ state }) => state === 'in-sync') ?? [];
     const areEqual = mirror?.clean === true && inSync.length === mirror.legs.length;
-    return printedTable(table, { inSync: inSync.map(({ path }) => path), areEqual });
+    return formatPrintedTable(table, { inSync: inSync.map(({ path }) => path), areEqual });
   }
 
   statusLines(): readonly string[] {
@@ -138,7 +138,7 @@ export class FailedDevice {
   }
 
   private sizeBytes(): number | null {
-    return this.spec === null ? null : bytesOfSectors(this.spec.sectors);
+    return this.spec === null ? null : sectorsToBytes(this.spec.sectors);
   }
 
   private targetNames(): string | null {
@@ -148,19 +148,19 @@ export class FailedDevice {
 }
 
 /** Null for a record whose lines this version cannot read. */
-function specOf(record: DeviceRecord): TableSpec | null {
+function tryParseTable(record: DeviceRecord): TableSpec | null {
   try {
-    return readTable(record.table.join('\n'));
+    return parseTableText(record.table.join('\n'));
   } catch {
     return null;
   }
 }
 
 /** Missing, or as recorded; nobody has looked at the legs since. */
-function legStatus(leg: LegRecord, index: number, absent: Absent): LegStatus {
+function toLegStatus(leg: LegRecord, index: number, missingLegs: MissingLegs): LegStatus {
   const { path, errors, writeMostly, failedByHand } = leg;
-  const absence = absent.get(path);
-  const state = absence === undefined ? leg.state : 'missing';
+  const missingReason = missingLegs.get(path);
+  const state = missingReason === undefined ? leg.state : 'missing';
   const unknown = {
     replaces: null,
     note: null,
@@ -171,7 +171,7 @@ function legStatus(leg: LegRecord, index: number, absent: Absent): LegStatus {
   };
   const flags = { writeMostly, failedByHand, ...unknown };
   const reason = legReasonFields(
-    absence === undefined ? leg.reason : { code: 'unavailable', detail: absence },
+    missingReason === undefined ? leg.reason : { code: 'unavailable', detail: missingReason },
   );
   return { index, leg: path, state, errors, outOfSyncBytes: null, ...reason, ...flags };
 }

@@ -1,18 +1,18 @@
 /** Devices that are being made, changed or removed: one such work at a time for each name. */
 import { ControlError } from '../../core/control/error.ts';
 
-export class ReservedNames {
+export class NameLock {
   private readonly names = new Set<string>();
-  private isOver = false;
-  private ended: () => void = () => undefined;
+  private isClosed = false;
+  private onIdle: () => void = () => undefined;
 
   has(name: string): boolean {
     return this.names.has(name);
   }
 
   /** @throws ControlError busy; what the work throws */
-  async during<T>(name: string, work: () => Promise<T>): Promise<T> {
-    if (this.isOver) throw new ControlError('busy', 'the daemon is shutting down');
+  async withLock<T>(name: string, action: () => Promise<T>): Promise<T> {
+    if (this.isClosed) throw new ControlError('busy', 'the daemon is shutting down');
     if (this.names.has(name))
       throw new ControlError(
         'busy',
@@ -20,19 +20,19 @@ export class ReservedNames {
       );
     this.names.add(name);
     try {
-      return await work();
+      return await action();
     } finally {
       this.names.delete(name);
-      if (this.names.size === 0) this.ended();
+      if (this.names.size === 0) this.onIdle();
     }
   }
 
   /** No work begins any more; fulfilled when all that is under way has ended. */
-  async end(): Promise<void> {
-    this.isOver = true;
+  async close(): Promise<void> {
+    this.isClosed = true;
     if (this.names.size === 0) return;
-    await new Promise<void>((ended) => {
-      this.ended = ended;
+    await new Promise<void>((onIdle) => {
+      this.onIdle = onIdle;
     });
   }
 }

@@ -2,14 +2,14 @@
 import { hostname } from 'node:os';
 
 import { ControlError } from '../../core/control/error.ts';
-import { isLegUri, lowerNameOf } from '../../core/control/leg-name.ts';
+import { isLegUri, parseStackedDeviceName } from '../../core/control/leg-name.ts';
 import type { Pair } from '../../core/control/pair.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import { parseNbdUri } from '../../core/nbd/uri.ts';
 import type { Owner } from '../../core/nbd/writer.ts';
-import { LowerDevice } from '../legs/proxy-device.ts';
-import { metadataAt } from '../legs/metadata.ts';
-import type { Owners } from '../net/owners.ts';
+import { ProxyBlockDevice } from '../legs/proxy-device.ts';
+import { readLegsMetadata } from '../legs/metadata.ts';
+import type { ExportOwners } from '../net/owners.ts';
 import type { Device } from './device.ts';
 
 /** A device of this daemon that some mirror has, or had, as a leg. */
@@ -19,56 +19,62 @@ interface ServedLeg {
 }
 
 /** `name`: of one mirror, here or on another host. @throws ControlError no-device */
-export async function pairsOf(
+export async function listPairs(
   devices: readonly Device[],
-  owners: Owners,
+  owners: ExportOwners,
   name?: string,
 ): Promise<readonly Pair[]> {
-  const served = (await Promise.all(devices.map((one) => servedLegOf(one, owners)))).flat();
+  const served = (await Promise.all(devices.map((item) => readServedLeg(item, owners)))).flat();
   const pairs: Pair[] = [];
-  const sets = new Set<string | null>();
+  const seenUuids = new Set<string | null>();
   for (const device of devices) {
-    const ours = served.filter(({ superblock }) => superblock.setUuid === device.identity.setUuid);
-    const pair = await runningPair(device, ours);
+    const localLegs = served.filter(
+      ({ superblock }) => superblock.mirrorUuid === device.definition.setUuid,
+    );
+    const pair = await describeActivePair(device, localLegs);
     if (pair === null) continue;
     pairs.push(pair);
-    sets.add(device.identity.setUuid);
+    seenUuids.add(device.definition.setUuid);
   }
   for (const leg of served) {
-    if (!sets.has(leg.superblock.setUuid)) pairs.push(standbyPair(leg));
-    sets.add(leg.superblock.setUuid);
+    if (!seenUuids.has(leg.superblock.mirrorUuid)) pairs.push(describeStandbyPair(leg));
+    seenUuids.add(leg.superblock.mirrorUuid);
   }
-  const wanted = pairs.filter((pair) => name === undefined || pair.name === name);
-  if (name === undefined || wanted.length > 0) return wanted;
-  const why =
+  const matching = pairs.filter((pair) => name === undefined || pair.name === name);
+  if (name === undefined || matching.length > 0) return matching;
+  const reason =
     'no mirror with this name has a remote leg, and no such mirror on another host uses a leg here';
-  throw new ControlError('no-device', `pair ${name} does not exist: ${why}`);
+  throw new ControlError('no-device', `pair ${name} does not exist: ${reason}`);
 }
 
-async function servedLegOf(device: Device, owners: Owners): Promise<readonly ServedLeg[]> {
-  const { name, runner, legs, holder, isSuspended } = device;
-  const owner = owners.of(name);
+async function readServedLeg(device: Device, owners: ExportOwners): Promise<readonly ServedLeg[]> {
+  const { name, runner, getCurrentLegs, holder, isSuspended } = device;
+  const owner = owners.getOwner(name);
   if (owner === null || isSuspended) return [];
-  const shape = { ...runner.below(), loop: legs.loop };
-  const block = new LowerDevice(name, shape, (order) => runner.call('block', order));
-  const [found] = await metadataAt([{ device: block }]);
+  const shape = { ...runner.getLowerInfo(), loop: getCurrentLegs.loop };
+  const block = new ProxyBlockDevice(name, shape, (command) => runner.call('block', command));
+  const [found] = await readLegsMetadata([{ device: block }]);
   if (found?.kind !== 'superblock') return [];
   const isConnected = owner.isConnected || holder !== null;
   return [{ owner: { ...owner, isConnected }, superblock: found.superblock }];
 }
 
 /** Null: it has no leg that another host could have, or that host has taken over. */
-async function runningPair(device: Device, served: readonly ServedLeg[]): Promise<Pair | null> {
+async function describeActivePair(
+  device: Device,
+  served: readonly ServedLeg[],
+): Promise<Pair | null> {
   const { name, state, legs, waitsFor } = await device.status(null, 0);
-  const { writer } = device.legs;
+  const { writer } = device.getCurrentLegs;
   if (!legs.some(({ leg }) => isLegUri(leg))) return null;
   if (state === 'failed' && served.some(({ owner }) => owner.id !== writer.id)) return null;
-  const slotsHere = served.map(({ superblock }) => superblock.slot);
+  const localSlots = served.map(({ superblock }) => superblock.slot);
   const sides = legs.map(({ index, leg, state: legState }) => ({
     leg,
-    host: hostOf(leg, writer.host),
+    host: getLegHost(leg, writer.host),
     state: legState,
-    isHere: slotsHere.includes(index) || !isLegUri(leg) || lowerNameOf(leg) !== undefined,
+    isHere:
+      localSlots.includes(index) || !isLegUri(leg) || parseStackedDeviceName(leg) !== undefined,
     // Nothing is acknowledged without a leg that is waited for.
     mayTakeOver: state === 'failed' ? null : legState === 'in-sync' || waitsFor.includes(leg),
   }));
@@ -77,27 +83,29 @@ async function runningPair(device: Device, served: readonly ServedLeg[]): Promis
 }
 
 /** `namer`: the host that calls the leg so. */
-function hostOf(leg: string, namer: string | null): string | null {
+function getLegHost(leg: string, defaultHost: string | null): string | null {
   const uri = parseNbdUri(leg);
-  return typeof uri !== 'string' && uri.address.kind === 'tcp' ? uri.address.host : namer;
+  return typeof uri !== 'string' && uri.address.kind === 'tcp' ? uri.address.host : defaultHost;
 }
 
-function standbyPair({ owner, superblock }: ServedLeg): Pair {
-  const { setName, legUuid, legs } = superblock;
-  const members = legs.filter(({ state }) => state === 'in-sync');
+function describeStandbyPair({ owner, superblock }: ServedLeg): Pair {
+  const { mirrorName, legUuid, legs } = superblock;
+  const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
   // Out of sight any other member may have gone on alone.
-  const isKnown = owner.isConnected || members.length === 1;
+  const isKnown = owner.isConnected || inSyncLegs.length === 1;
   const sides = legs.map(({ uuid, name, state }) => ({
     leg: name,
     host:
-      uuid === legUuid ? hostname() : hostOf(name, owner.host === hostname() ? null : owner.host),
+      uuid === legUuid
+        ? hostname()
+        : getLegHost(name, owner.host === hostname() ? null : owner.host),
     state,
     isHere: uuid === legUuid,
     mayTakeOver: state !== 'in-sync' ? false : isKnown ? true : null,
   }));
-  const others = members.filter(({ uuid }) => uuid !== legUuid).map(({ name }) => name);
+  const others = inSyncLegs.filter(({ uuid }) => uuid !== legUuid).map(({ name }) => name);
   return {
-    name: setName,
+    name: mirrorName,
     host: owner.host,
     served: owner.isConnected ? 'there' : 'nowhere',
     waitsFor: owner.isConnected ? [] : others,

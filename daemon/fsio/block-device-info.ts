@@ -2,15 +2,15 @@ import { readFile } from 'node:fs/promises';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 
 /** What sysfs says about a block device. */
-export interface BlockDeviceFacts {
+export interface BlockDeviceInfo {
   readonly sizeBytes: number;
   readonly logicalBlockSize: number;
   readonly readOnly: boolean;
 }
 
 /** `rdev`: the device's number, as stat gives it. A partition has its disk's queue. */
-export async function blockDeviceFacts(rdev: bigint): Promise<BlockDeviceFacts> {
-  const directory = `/sys/dev/block/${deviceNumber(rdev)}`;
+export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo> {
+  const directory = `/sys/dev/block/${formatDeviceNumber(rdev)}`;
   const [sectors, readOnly, blockSize] = await Promise.all([
     readNumber(`${directory}/size`),
     readNumber(`${directory}/ro`),
@@ -27,7 +27,7 @@ export async function blockDeviceFacts(rdev: bigint): Promise<BlockDeviceFacts> 
 }
 
 /** 2065n -> `8:17`. Linux's split of a 64-bit dev_t, as of glibc's major and minor. */
-export function deviceNumber(rdev: bigint): string {
+export function formatDeviceNumber(rdev: bigint): string {
   const major = ((rdev >> 8n) & 0xfffn) | ((rdev >> 32n) & 0xfffff000n);
   const minor = (rdev & 0xffn) | ((rdev >> 12n) & 0xffffff00n);
   return `${major}:${minor}`;

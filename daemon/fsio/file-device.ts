@@ -3,27 +3,27 @@ import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { Pool } from '../../core/base/pool.ts';
 import { Ring } from '../../core/base/ring.ts';
-import { bytesOfSectors, SECTOR_SIZE } from '../../core/base/units.ts';
+import { sectorsToBytes, SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { bioError } from '../../core/block/device.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import { DEFAULT_LIMITS, errnoOfSync } from '../../core/block/limits.ts';
+import { DEFAULT_LIMITS, toFlushErrno } from '../../core/block/limits.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { hasData, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
-import { RUN, type Run } from '../../core/block/extent.ts';
+import { EXTENT_FLAG, type Extent } from '../../core/block/extent.ts';
 import { needsSync, SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
-import { errnoOf } from '../os/system-error.ts';
-import { openErrorOf } from './open-error.ts';
-import { nextOpening } from './open-id.ts';
-import { FileMap } from '../os/hole-map.ts';
-import { isBehindCut } from './truncation.ts';
-import { DiskWrites } from './disk-write-counter.ts';
-import { fileSystemOf, isDistant } from '../os/filesystem.ts';
+import { toErrno } from '../os/system-error.ts';
+import { toOpenError } from './open-error.ts';
+import { nextOpenId } from './open-id.ts';
+import { HoleMap } from '../os/hole-map.ts';
+import { isMetadataWritePastEof } from './truncation.ts';
+import { DiskWriteCounter } from './disk-write-counter.ts';
+import { getFilesystemMagic, isRemoteFilesystem } from '../os/filesystem.ts';
 import { SEEK, type SystemCalls } from '../os/syscalls.ts';
 import { Transfer } from './transfer.ts';
-import { ZERO_MORE, ZeroPlan } from './zero-plan.ts';
-import type { MissingModes } from './zero-plan.ts';
+import { ZERO_CONTINUE, ZeroPlan } from './zero-plan.ts';
+import type { UnsupportedFallocModes } from './zero-plan.ts';
 
 /** Longest transfer: 1 MiB, so that a long request is spread over several threads. */
 const MAX_SECTORS_PER_BIO = 2048;
@@ -35,9 +35,9 @@ const MAX_ZERO_SECTORS_PER_BIO = 2097152;
  * not answer must not keep the others, and the record of who is in sync, from being served. Never more than
  * six, so that a larger pool has room for several that do not answer.
  */
-const THREADS = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 4) || 4);
-const OPS_LIMIT = Math.max(1, Math.min(6, THREADS - 2));
-const OPS_RESERVE = 1;
+const THREADPOOL_SIZE = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 4) || 4);
+const MAX_OPS = Math.max(1, Math.min(6, THREADPOOL_SIZE - 2));
+const PREALLOCATED_OPS = 1;
 
 /** What openFileDevice has found out about the file. */
 export interface OpenedFile {
@@ -59,12 +59,12 @@ export interface OpenedFile {
   readonly readOnly: boolean;
   readonly isBlockDevice: boolean;
   readonly logicalBlockSize: number;
-  readonly missingModes: MissingModes;
+  readonly unsupportedModes: UnsupportedFallocModes;
   readonly syscalls: SystemCalls;
   /** Makes a regular file longer; `undo` cuts it again. */
   extend(sizeBytes: number): Promise<void>;
   /** How long it is now: somebody may have made it longer. */
-  currentBytes(): Promise<number>;
+  readSizeBytes(): Promise<number>;
   /** Closes the descriptors, and so drops the lock. */
   release(): Promise<void>;
   /** The same, but takes back a creation first. */
@@ -86,7 +86,7 @@ export class FileDevice implements BlockDevice {
   readonly loop: Loop;
   /** Equal for two devices if and only if they are the same file, whatever their paths. */
   readonly identity: string;
-  readonly opening = nextOpening();
+  readonly openId = nextOpenId();
   private readonly file: OpenedFile;
   private currentLimits: QueueLimits;
   private currentSectors: number;
@@ -95,23 +95,23 @@ export class FileDevice implements BlockDevice {
   private readonly metaWaiting = new Ring<Bio>(16);
   /** Bios for which there was no op. */
   private readonly waiting = new Ring<Bio>(64);
-  private bios = 0;
-  private closed = false;
+  private inFlightCount = 0;
+  private isClosed = false;
 
-  private syncRunning = false;
+  private isSyncRunning = false;
   private readonly syncError: SyncErrorLatch = new SyncErrorLatch(this);
-  private readonly diskWrites: DiskWrites;
+  private readonly diskWrites: DiskWriteCounter;
   /** Bios whose end the running sync decides, and those that came after it had begun. */
-  private readonly syncCovers = new Ring<Bio>(64);
-  private readonly syncNext = new Ring<Bio>(64);
+  private readonly currentSyncBios = new Ring<Bio>(64);
+  private readonly nextSyncBios = new Ring<Bio>(64);
   private readonly syncDone: (error: NodeJS.ErrnoException | null) => void;
-  private readonly map = new FileMap();
+  private readonly holeMap = new HoleMap();
   /** Asked once: a server that has stopped answers nothing, and this thread would wait with it. */
-  private readonly isDistant: boolean;
+  private readonly isRemoteFs: boolean;
   /** Where its data is can be asked, and is answered at once. */
-  private readonly isMapped: boolean;
+  private readonly isLocalFile: boolean;
   /** One that was opened through /proc/self/fd may never have had any. */
-  private readonly hadName: boolean;
+  private readonly wasLinked: boolean;
 
   constructor(file: OpenedFile) {
     this.name = file.name;
@@ -119,14 +119,14 @@ export class FileDevice implements BlockDevice {
     this.loop = file.loop;
     this.identity = file.identity;
     this.file = file;
-    this.currentLimits = limitsOf(file);
-    this.isDistant = isDistant(fileSystemOf(file.fd));
-    this.isMapped = !file.isBlockDevice && !this.isDistant;
-    this.hadName = this.isMapped && fs.fstatSync(file.fd).nlink > 0;
-    this.diskWrites = new DiskWrites(file.fd);
-    this.ops = new Pool(OPS_RESERVE, OPS_LIMIT, () => new FileOp(this, file));
+    this.currentLimits = computeQueueLimits(file);
+    this.isRemoteFs = isRemoteFilesystem(getFilesystemMagic(file.fd));
+    this.isLocalFile = !file.isBlockDevice && !this.isRemoteFs;
+    this.wasLinked = this.isLocalFile && fs.fstatSync(file.fd).nlink > 0;
+    this.diskWrites = new DiskWriteCounter(file.fd);
+    this.ops = new Pool(PREALLOCATED_OPS, MAX_OPS, () => new FileOp(this, file));
     this.syncDone = (error) => {
-      this.syncEnded(error === null ? ERRNO.OK : errnoOfSync(errnoOf(error)));
+      this.onSyncComplete(error === null ? ERRNO.OK : toFlushErrno(toErrno(error)));
     };
   }
 
@@ -135,30 +135,30 @@ export class FileDevice implements BlockDevice {
     return this.currentSectors;
   }
 
-  async sectorsNow(): Promise<number> {
-    return Math.floor((await this.file.currentBytes()) / SECTOR_SIZE);
+  async readCurrentSectors(): Promise<number> {
+    return Math.floor((await this.file.readSizeBytes()) / SECTOR_SIZE);
   }
 
   /** A file that has grown: its device has too. One that has shrunk stays as it was, and says EIO there. */
-  async lookAgain(): Promise<void> {
-    const sectors = await this.sectorsNow();
+  async refreshSize(): Promise<void> {
+    const sectors = await this.readCurrentSectors();
     if (sectors > this.currentSectors) this.currentSectors = sectors;
   }
 
   /** Somebody has made the file shorter. Not asked of one that a process or a network stands behind. */
-  isCut(): boolean {
-    const size = this.isMapped ? this.statsNow()?.size : undefined;
-    return size !== undefined && size < bytesOfSectors(this.currentSectors);
+  isTruncated(): boolean {
+    const size = this.isLocalFile ? this.tryFstat()?.size : undefined;
+    return size !== undefined && size < sectorsToBytes(this.currentSectors);
   }
 
   /** The last name of the file is gone, and with its last descriptor the file is. Asked as `isCut` is. */
   isDeleted(): boolean {
-    return this.hadName && this.statsNow()?.nlink === 0;
+    return this.wasLinked && this.tryFstat()?.nlink === 0;
   }
 
   /** Answered at once: to wake a thread for it would be most of what an idle daemon does. */
-  private statsNow(): fs.Stats | undefined {
-    if (this.closed) return undefined;
+  private tryFstat(): fs.Stats | undefined {
+    if (this.isClosed) return undefined;
     try {
       return fs.fstatSync(this.file.fd);
     } catch {
@@ -179,9 +179,9 @@ export class FileDevice implements BlockDevice {
   async extend(sectors: number): Promise<void> {
     assert(this.canExtend, 'a block device cannot be extended');
     try {
-      await this.file.extend(bytesOfSectors(sectors));
+      await this.file.extend(sectorsToBytes(sectors));
     } catch (error) {
-      throw openErrorOf(this.name, error);
+      throw toOpenError(this.name, error);
     }
     this.currentSectors = sectors;
   }
@@ -208,32 +208,33 @@ export class FileDevice implements BlockDevice {
 
   /** Bios that have not ended. */
   get inFlight(): number {
-    return this.bios;
+    return this.inFlightCount;
   }
 
   /** With O_DIRECT there is no cache, and a file system that is far away does not say what its server has. */
   progress(): number {
-    return this.closed || this.isDirect || this.isDistant ? 0 : this.diskWrites.count();
+    return this.isClosed || this.isDirect || this.isRemoteFs ? 0 : this.diskWrites.count();
   }
 
   submit(bio: Bio): void {
-    assert(!this.closed, 'a bio for a closed file');
-    this.bios += 1;
-    this.map.heard(bio.op);
+    assert(!this.isClosed, 'a bio for a closed file');
+    this.inFlightCount += 1;
+    this.holeMap.invalidateFor(bio.op);
     const error = bioError(this, bio);
     const isEmpty = bio.sectors === 0 && bio.op !== REQ_OP.FLUSH;
-    if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.end(bio, error);
+    if (!this.syncError.admit(bio) || error !== 0 || isEmpty) this.endBio(bio, error);
     else if (bio.op === REQ_OP.FLUSH) this.queueSync(bio);
-    else if (!this.isDistant && isBehindCut(this.file.fd, bio)) this.end(bio, ERRNO.ENXIO);
-    else if (this.isMetaBusy && this.isCachedMeta(bio)) this.metaWaiting.push(bio);
+    else if (!this.isRemoteFs && isMetadataWritePastEof(this.file.fd, bio))
+      this.endBio(bio, ERRNO.ENXIO);
+    else if (this.isMetaBusy && this.isBufferedMetaWrite(bio)) this.metaWaiting.push(bio);
     else this.transfer(bio);
   }
 
   /** Of a block device, and where the question might wait, all is data. */
-  allocationAt(sector: number, sectors: number, run: Run): void {
+  getAllocation(sector: number, sectors: number, run: Extent): void {
     const { fd, syscalls } = this.file;
-    if (!this.isMapped) run.set(sectors, RUN.DATA);
-    else this.map.allocationAt(syscalls, fd, sector, sectors, run);
+    if (!this.isLocalFile) run.set(sectors, EXTENT_FLAG.DATA);
+    else this.holeMap.getAllocation(syscalls, fd, sector, sectors, run);
   }
 
   /** Sectors from..to-1 are a hole, as after the file was made longer; asked where nobody else waits. */
@@ -246,7 +247,7 @@ export class FileDevice implements BlockDevice {
 
   /** Only while nothing is in flight. Drops the lock; flushes nothing: that is the owner's to do. */
   async close(): Promise<void> {
-    this.beClosed();
+    this.markClosed();
     await this.file.release();
   }
 
@@ -255,44 +256,44 @@ export class FileDevice implements BlockDevice {
    * next step failed, so that a refused command leaves nothing behind.
    */
   async abandon(): Promise<void> {
-    this.beClosed();
+    this.markClosed();
     await this.file.undo();
   }
 
-  private beClosed(): void {
-    assert(!this.closed, 'a file closed twice');
-    assert(this.bios === 0, 'a file closed with I/O in flight');
-    this.closed = true;
+  private markClosed(): void {
+    assert(!this.isClosed, 'a file closed twice');
+    assert(this.inFlightCount === 0, 'a file closed with I/O in flight');
+    this.isClosed = true;
   }
 
   /** An op has ended with `errno`; called by libuv. */
-  opEnded(op: FileOp, bio: Bio, errno: number): void {
+  onOpComplete(op: FileOp, bio: Bio, errno: number): void {
     this.ops.put(op);
     const next = this.waiting.shift();
     if (next !== undefined) this.startOp(next);
-    if (errno === ERRNO.EOPNOTSUPP) this.currentLimits = limitsOf(this.file);
-    if (this.isCachedMeta(bio)) this.metaEnded(bio, errno);
+    if (errno === ERRNO.EOPNOTSUPP) this.currentLimits = computeQueueLimits(this.file);
+    if (this.isBufferedMetaWrite(bio)) this.onMetaWriteComplete(bio, errno);
     else if (errno === 0 && needsSync(bio)) this.queueSync(bio);
-    else this.end(bio, errno);
+    else this.endBio(bio, errno);
   }
 
   /** Requires FUA, because the sender of a plain write would not treat its error as a failed sync. */
-  private isCachedMeta(bio: Bio): boolean {
+  private isBufferedMetaWrite(bio: Bio): boolean {
     const isMeta = bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.META) !== 0;
     return isMeta && needsSync(bio) && !this.file.direct;
   }
 
   /** Durable, or not. An error may be that of other data, which is not there to be synced any more. */
-  private metaEnded(bio: Bio, errno: number): void {
+  private onMetaWriteComplete(bio: Bio, errno: number): void {
     if (errno === ERRNO.EIO) this.syncError.set();
-    this.end(bio, errno);
+    this.endBio(bio, errno);
     this.isMetaBusy = false;
     const next = this.metaWaiting.shift();
     if (next !== undefined) this.transfer(next);
   }
 
   private transfer(bio: Bio): void {
-    if (this.isCachedMeta(bio)) this.isMetaBusy = true;
+    if (this.isBufferedMetaWrite(bio)) this.isMetaBusy = true;
     if (this.ops.isEmpty) this.waiting.push(bio);
     else this.startOp(bio);
   }
@@ -300,10 +301,10 @@ export class FileDevice implements BlockDevice {
   private startOp(bio: Bio): void {
     const op = this.ops.get();
     assert(op !== undefined, 'no file operation object is available');
-    op.begin(bio, this.isCachedMeta(bio) ? this.file.metaFd : this.file.fd);
+    op.begin(bio, this.isBufferedMetaWrite(bio) ? this.file.metaFd : this.file.fd);
   }
 
-  private end(bio: Bio, errno: number): void {
+  private endBio(bio: Bio, errno: number): void {
     this.syncError.end(bio, errno);
   }
 
@@ -312,44 +313,48 @@ export class FileDevice implements BlockDevice {
   }
 
   completeBio(bio: Bio, errno: number): void {
-    assert(this.bios > 0, 'a bio completed twice');
-    this.bios -= 1;
-    this.map.heard(bio.op);
+    assert(this.inFlightCount > 0, 'a bio completed twice');
+    this.inFlightCount -= 1;
+    this.holeMap.invalidateFor(bio.op);
     bio.error = errno;
     this.loop.defer(bio);
   }
 
   private queueSync(bio: Bio): void {
     if (this.syncError.isSet) {
-      this.end(bio, ERRNO.EIO);
+      this.endBio(bio, ERRNO.EIO);
       return;
     }
-    this.syncNext.push(bio);
-    if (!this.syncRunning) this.startSync();
+    this.nextSyncBios.push(bio);
+    if (!this.isSyncRunning) this.startSync();
   }
 
   private startSync(): void {
-    assert(!this.syncRunning && this.syncCovers.length === 0, 'one sync at a time');
-    this.syncRunning = true;
-    for (let bio = this.syncNext.shift(); bio !== undefined; bio = this.syncNext.shift()) {
-      this.syncCovers.push(bio);
+    assert(!this.isSyncRunning && this.currentSyncBios.length === 0, 'one sync at a time');
+    this.isSyncRunning = true;
+    for (let bio = this.nextSyncBios.shift(); bio !== undefined; bio = this.nextSyncBios.shift()) {
+      this.currentSyncBios.push(bio);
     }
     fs.fdatasync(this.file.fd, this.syncDone);
   }
 
-  private syncEnded(errno: number): void {
-    this.syncRunning = false;
+  private onSyncComplete(errno: number): void {
+    this.isSyncRunning = false;
     if (errno !== 0) this.syncError.set();
-    for (let bio = this.syncCovers.shift(); bio !== undefined; bio = this.syncCovers.shift()) {
-      this.end(bio, errno);
+    for (
+      let bio = this.currentSyncBios.shift();
+      bio !== undefined;
+      bio = this.currentSyncBios.shift()
+    ) {
+      this.endBio(bio, errno);
     }
-    if (this.syncNext.length === 0) return;
+    if (this.nextSyncBios.length === 0) return;
     if (!this.syncError.isSet) {
       this.startSync();
       return;
     }
-    for (let bio = this.syncNext.shift(); bio !== undefined; bio = this.syncNext.shift()) {
-      this.end(bio, ERRNO.EIO);
+    for (let bio = this.nextSyncBios.shift(); bio !== undefined; bio = this.nextSyncBios.shift()) {
+      this.endBio(bio, ERRNO.EIO);
     }
   }
 }
@@ -370,10 +375,10 @@ class FileOp {
     this.file = file;
     this.transfer = new Transfer(file.direct);
     this.transferDone = (error, bytes) => {
-      this.transferred(error, bytes);
+      this.onTransferred(error, bytes);
     };
     this.zeroDone = (errno) => {
-      this.goOnZeroing(this.zeroPlan.next(errno, file.missingModes));
+      this.continueZeroing(this.zeroPlan.next(errno, file.unsupportedModes));
     };
   }
 
@@ -385,53 +390,53 @@ class FileOp {
       this.transfer.begin(bio);
       this.transfer.start(fd, bio, this.transferDone);
     } else {
-      this.goOnZeroing(this.zeroPlan.begin(bio, this.file.missingModes));
+      this.continueZeroing(this.zeroPlan.begin(bio, this.file.unsupportedModes));
     }
   }
 
-  private transferred(error: NodeJS.ErrnoException | null, bytes: number): void {
+  private onTransferred(error: NodeJS.ErrnoException | null, bytes: number): void {
     const bio = this.bio;
     assert(bio !== null, 'a file operation completed twice');
     if (error !== null) {
-      const errno = errnoOf(error);
+      const errno = toErrno(error);
       if (!this.transfer.mayRetry(errno)) {
-        this.end(errno);
+        this.finish(errno);
         return;
       }
     } else if (bytes === 0) {
       // The file ends here: it was cut under our feet.
-      this.end(ERRNO.ENXIO);
+      this.finish(ERRNO.ENXIO);
       return;
-    } else if (!this.transfer.moved(bio, bytes)) {
-      this.end(ERRNO.OK);
+    } else if (!this.transfer.advance(bio, bytes)) {
+      this.finish(ERRNO.OK);
       return;
     }
     this.transfer.start(this.fd, bio, this.transferDone);
   }
 
-  private goOnZeroing(verdict: number): void {
+  private continueZeroing(result: number): void {
     const { fd, syscalls } = this.file;
     const bio = this.bio;
     assert(bio !== null, 'a file operation completed twice');
-    if (verdict !== ZERO_MORE) {
-      this.end(verdict);
+    if (result !== ZERO_CONTINUE) {
+      this.finish(result);
       return;
     }
-    const offset = bytesOfSectors(bio.sector);
-    const length = bytesOfSectors(bio.sectors);
+    const offset = sectorsToBytes(bio.sector);
+    const length = sectorsToBytes(bio.sectors);
     syscalls.fallocateAsync(fd, this.zeroPlan.mode, offset, length, this.zeroDone);
   }
 
-  private end(errno: number): void {
+  private finish(errno: number): void {
     const bio = this.bio;
     assert(bio !== null, 'a file operation completed twice');
     this.bio = null;
-    this.device.opEnded(this, bio, errno);
+    this.device.onOpComplete(this, bio, errno);
   }
 }
 
-function limitsOf(file: OpenedFile): QueueLimits {
-  const { canPunch, canZero } = file.missingModes;
+function computeQueueLimits(file: OpenedFile): QueueLimits {
+  const { canPunch, canZero } = file.unsupportedModes;
   // A hole punched into a block device is a WRITE_ZEROES; its discard is an ioctl Node has not.
   const canDiscard = canPunch && !file.isBlockDevice;
   return {

@@ -1,4 +1,4 @@
-import { codeOf } from '../os/system-error.ts';
+import { getErrorCode } from '../os/system-error.ts';
 
 /** Why a file cannot be a device. */
 export type OpenErrorCode =
@@ -42,14 +42,14 @@ export class OpenError extends Error {
 }
 
 /** `why`: as its server says it. */
-export function takenOver(leg: string, why: string): OpenError {
-  const way =
+export function takenOverError(leg: string, reason: string): OpenError {
+  const remedy =
     'To take it back, use dmio leg re-add --force if the mirror is running, and dmio assemble ' +
     'otherwise. For a mirror without metadata, use dmio remove and then dmio create --force';
-  return new OpenError('taken-over', `${leg} is owned by another host (${why}). ${way}`);
+  return new OpenError('taken-over', `${leg} is owned by another host (${reason}). ${remedy}`);
 }
 
-const SENTENCES: Readonly<Record<string, readonly [OpenErrorCode, string]>> = {
+const ERRORS_BY_CODE: Readonly<Record<string, readonly [OpenErrorCode, string]>> = {
   ENOENT: ['missing', 'does not exist'],
   ENOTDIR: ['missing', 'does not exist: a component of its path is not a directory'],
   EISDIR: ['directory', 'is a directory, not a file or block device'],
@@ -71,9 +71,9 @@ const SENTENCES: Readonly<Record<string, readonly [OpenErrorCode, string]>> = {
 };
 
 /** Node's error -> an OpenError about `path`; an OpenError stays what it is. */
-export function openErrorOf(path: string, error: unknown): OpenError {
+export function toOpenError(path: string, error: unknown): OpenError {
   if (error instanceof OpenError) return error;
-  const known = SENTENCES[codeOf(error) ?? ''];
+  const known = ERRORS_BY_CODE[getErrorCode(error) ?? ''];
   if (known !== undefined) return new OpenError(known[0], `${path} ${known[1]}`);
   const reason = error instanceof Error ? error.message : String(error);
   return new OpenError('failed', `${path} cannot be opened: ${reason}`);

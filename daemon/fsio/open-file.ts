@@ -8,15 +8,15 @@ import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { MAX_BYTES, SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
-import { codeOf } from '../os/system-error.ts';
+import { getErrorCode } from '../os/system-error.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
-import { blockDeviceFacts, type BlockDeviceFacts } from './block-device-info.ts';
+import { readBlockDeviceInfo, type BlockDeviceInfo } from './block-device-info.ts';
 import { FileDevice } from './file-device.ts';
-import { newFileProblem } from './new-file.ts';
-import { OpenError, openErrorOf } from './open-error.ts';
-import { placeOf, refuseOtherPlace } from './trusted-path.ts';
-import { MissingModes, PROBE_MODE } from './zero-plan.ts';
-import { alignedMemory } from '../os/aligned-memory.ts';
+import { validateNewLegPath } from './new-file.ts';
+import { OpenError, toOpenError } from './open-error.ts';
+import { resolveTrustedPath, verifyOpenedPath } from './trusted-path.ts';
+import { UnsupportedFallocModes, PROBE_MODE } from './zero-plan.ts';
+import { allocateAligned } from '../os/aligned-memory.ts';
 
 export interface OpenFileOptions {
   /** Where the device's bios end. */
@@ -39,10 +39,10 @@ export interface OpenFileOptions {
  * that we have closed ourselves the lock was seen to last a moment longer, on a busy machine.
  */
 const LOCK_TRIES = 20;
-const LOCK_PAUSE_MS = 50;
+const LOCK_RETRY_MS = 50;
 
 /** Files this process holds exclusively: identity -> path. flock cannot tell us from others. */
-const heldFiles = new Map<string, string>();
+const lockedFiles = new Map<string, string>();
 
 const stat = promisify(fs.stat);
 const fstat = promisify(fs.fstat);
@@ -58,13 +58,13 @@ const fsync = promisify(fs.fsync);
  * @throws OpenError one sentence that names the path
  */
 export async function openFileDevice(path: string, options: OpenFileOptions): Promise<FileDevice> {
-  const opening = new Opening(path, options);
+  const opener = new FileOpener(path, options);
   try {
-    return await opening.run();
+    return await opener.run();
   } catch (error) {
     // What went wrong first is what the user has to know.
-    await opening.undo().catch(() => undefined);
-    throw openErrorOf(path, error);
+    await opener.undo().catch(() => undefined);
+    throw toOpenError(path, error);
   }
 }
 
@@ -73,35 +73,37 @@ export async function openFileDevice(path: string, options: OpenFileOptions): Pr
  * can look, are left out; openFileDevice says what is wrong with them.
  * @throws OpenError naming both paths
  */
-export async function checkDistinct(paths: readonly string[]): Promise<void> {
+export async function checkDistinctFiles(paths: readonly string[]): Promise<void> {
   const seen = new Map<string, string>();
   for (const path of paths) {
     const stats = await statOrUndefined(path).catch(() => undefined);
     if (stats === undefined) continue;
-    const identity = identityOf(stats);
-    const twin = seen.get(identity);
-    if (twin !== undefined) {
-      const what =
-        twin === path ? `${path} is specified twice` : `${twin} and ${path} are the same file`;
-      throw new OpenError('same-file', what);
+    const identity = getFileIdentity(stats);
+    const duplicate = seen.get(identity);
+    if (duplicate !== undefined) {
+      const message =
+        duplicate === path
+          ? `${path} is specified twice`
+          : `${duplicate} and ${path} are the same file`;
+      throw new OpenError('same-file', message);
     }
     seen.set(identity, path);
   }
 }
 
 /** One attempt to open, with what must be undone should it fail. */
-class Opening {
+class FileOpener {
   private readonly path: string;
   private readonly options: OpenFileOptions;
   private readonly syscalls: SystemCalls;
   private readonly fds: number[] = [];
-  private heldIdentity: string | undefined;
+  private lockedIdentity: string | undefined;
   /** Nothing was at the path: the file is removed again. */
-  private isNew = false;
+  private wasCreated = false;
   /** A file that was made longer is cut again; null: it was not. */
-  private bytesBefore: number | null = null;
+  private originalSizeBytes: number | null = null;
   /** The lock, or the path, has gone to somebody else. */
-  private isTheirs = false;
+  private isOwnedElsewhere = false;
 
   constructor(path: string, options: OpenFileOptions) {
     this.path = path;
@@ -111,49 +113,50 @@ class Opening {
 
   async run(): Promise<FileDevice> {
     const { path, options, syscalls } = this;
-    const place = await placeOf(path);
-    const found = await statOrUndefined(path);
-    if (found !== undefined) checkKind(path, found);
-    const fd = found === undefined ? await this.createFile() : await this.openFound(found);
-    if (place !== undefined) await refuseOtherPlace(path, place, fd);
+    const resolvedPath = await resolveTrustedPath(path);
+    const existing = await statOrUndefined(path);
+    if (existing !== undefined) checkFileType(path, existing);
+    const fd = existing === undefined ? await this.createFile() : await this.openExisting(existing);
+    if (resolvedPath !== undefined) await verifyOpenedPath(path, resolvedPath, fd);
     const opened = await fstat(fd, { bigint: true });
-    checkKind(path, opened);
-    const identity = identityOf(opened);
+    checkFileType(path, opened);
+    const identity = getFileIdentity(opened);
     const isBlockDevice = opened.isBlockDevice();
     if (options.exclusive) await this.lock(fd, identity);
-    await this.giveContent(fd);
-    const facts = isBlockDevice ? await blockDeviceFacts(opened.rdev) : await fileFacts(fd);
-    checkSize(path, facts.sizeBytes);
-    if (facts.readOnly && !options.readOnly) {
+    await this.initializeSize(fd);
+    const info = isBlockDevice ? await readBlockDeviceInfo(opened.rdev) : await readFileInfo(fd);
+    checkSize(path, info.sizeBytes);
+    if (info.readOnly && !options.readOnly) {
       throw new OpenError('read-only', `${path} is a read-only device`);
     }
-    const { cache, maxBlockBytes = facts.logicalBlockSize } = options;
-    const isLong = isBlockDevice && facts.logicalBlockSize > maxBlockBytes && cache !== 'none';
-    const direct = !isLong && this.goDirect(fd, isBlockDevice);
-    const block = isLong ? maxBlockBytes : facts.logicalBlockSize;
-    const missingModes = new MissingModes();
+    const { cache, maxBlockBytes = info.logicalBlockSize } = options;
+    const emulatesSmallBlocks =
+      isBlockDevice && info.logicalBlockSize > maxBlockBytes && cache !== 'none';
+    const direct = !emulatesSmallBlocks && this.tryEnableDirect(fd, isBlockDevice);
+    const block = emulatesSmallBlocks ? maxBlockBytes : info.logicalBlockSize;
+    const unsupportedModes = new UnsupportedFallocModes();
     // Zeros by the disk itself are for whole blocks of its own.
-    if (isLong) missingModes.addAll();
+    if (emulatesSmallBlocks) unsupportedModes.addAll();
     else if (!options.readOnly && !isBlockDevice) {
-      probeModes(missingModes, syscalls, fd, facts.sizeBytes);
+      probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
     }
     return new FileDevice({
       name: path,
       loop: options.loop,
       fd,
-      flushFd: await this.openAgain(fd),
-      metaFd: await this.openAgain(fd, constants.O_DSYNC),
-      sectors: facts.sizeBytes / SECTOR_SIZE,
+      flushFd: await this.reopen(fd),
+      metaFd: await this.reopen(fd, constants.O_DSYNC),
+      sectors: info.sizeBytes / SECTOR_SIZE,
       identity,
       readOnly: options.readOnly,
       isBlockDevice,
-      logicalBlockSize: direct ? await directBlockBytes(fd, block, facts.sizeBytes) : block,
+      logicalBlockSize: direct ? await probeDirectBlockSize(fd, block, info.sizeBytes) : block,
       direct,
-      missingModes,
+      unsupportedModes,
       syscalls,
       extend: (sizeBytes) => this.extend(fd, sizeBytes),
-      currentBytes: async () =>
-        (isBlockDevice ? await blockDeviceFacts(opened.rdev) : await fileFacts(fd)).sizeBytes,
+      readSizeBytes: async () =>
+        (isBlockDevice ? await readBlockDeviceInfo(opened.rdev) : await readFileInfo(fd)).sizeBytes,
       release: () => this.release(),
       undo: () => this.undo(),
     });
@@ -161,8 +164,8 @@ class Opening {
 
   /** Closes; the lock goes with the descriptor. */
   async release(): Promise<void> {
-    if (this.heldIdentity !== undefined) heldFiles.delete(this.heldIdentity);
-    this.heldIdentity = undefined;
+    if (this.lockedIdentity !== undefined) lockedFiles.delete(this.lockedIdentity);
+    this.lockedIdentity = undefined;
     // Linux lets go of a descriptor whatever close says; what had to be durable was flushed before.
     for (const fd of this.fds.splice(0)) await close(fd).catch(() => undefined);
   }
@@ -174,12 +177,12 @@ class Opening {
   async undo(): Promise<void> {
     const fd = this.fds[0];
     try {
-      if (fd === undefined || this.isTheirs) return;
-      if (this.isNew) await unlink(this.path);
-      else if (this.bytesBefore !== null) await ftruncate(fd, this.bytesBefore);
+      if (fd === undefined || this.isOwnedElsewhere) return;
+      if (this.wasCreated) await unlink(this.path);
+      else if (this.originalSizeBytes !== null) await ftruncate(fd, this.originalSizeBytes);
     } finally {
-      this.isNew = false;
-      this.bytesBefore = null;
+      this.wasCreated = false;
+      this.originalSizeBytes = null;
       await this.release();
     }
   }
@@ -189,7 +192,7 @@ class Opening {
     if (options.create === undefined || options.readOnly) {
       throw new OpenError('missing', `${path} does not exist`);
     }
-    const problem = await newFileProblem(path);
+    const problem = await validateNewLegPath(path);
     if (problem !== undefined) {
       throw new OpenError('missing', `${path} does not exist, and ${problem}`);
     }
@@ -198,66 +201,66 @@ class Opening {
       // The owner's only: it will hold the content of a disk.
       const fd = await open(path, O_RDWR | O_CREAT | O_EXCL, 0o600);
       this.fds.push(fd);
-      this.isNew = true;
+      this.wasCreated = true;
       return fd;
     } catch (error) {
-      if (codeOf(error) !== 'ENOENT') throw error;
+      if (getErrorCode(error) !== 'ENOENT') throw error;
       throw new OpenError('missing', `${path} cannot be created: ${dirname(path)} does not exist`);
     }
   }
 
-  private async openFound(found: BigIntStats): Promise<number> {
+  private async openExisting(existing: BigIntStats): Promise<number> {
     const { readOnly, exclusive } = this.options;
     const { O_RDONLY, O_RDWR, O_EXCL } = constants;
     // The kernel would say that a block device is busy, and not by whom.
-    if (exclusive) this.refuseHeld(identityOf(found));
+    if (exclusive) this.rejectIfLocked(getFileIdentity(existing));
     // For a block device O_EXCL asks the kernel whether it is mounted, or part of something.
-    const claim = found.isBlockDevice() && exclusive && !readOnly ? O_EXCL : 0;
-    const fd = await open(this.path, (readOnly ? O_RDONLY : O_RDWR) | claim);
+    const exclusiveFlag = existing.isBlockDevice() && exclusive && !readOnly ? O_EXCL : 0;
+    const fd = await open(this.path, (readOnly ? O_RDONLY : O_RDWR) | exclusiveFlag);
     this.fds.push(fd);
     return fd;
   }
 
   /** True: the descriptor goes around the page cache, as asked or because that is its kind's default. */
-  private goDirect(fd: number, isBlockDevice: boolean): boolean {
+  private tryEnableDirect(fd: number, isBlockDevice: boolean): boolean {
     const { path, syscalls } = this;
     const { cache } = this.options;
     if ((cache ?? (isBlockDevice ? 'none' : 'writeback')) === 'writeback') return false;
     const errno = syscalls.setDirect(fd);
     if (errno === ERRNO.OK) return true;
     if (cache === undefined) return false;
-    const why =
+    const reason =
       errno === ERRNO.EINVAL ? 'its filesystem does not support O_DIRECT' : errnoName(errno);
-    const message = `${path} cannot be opened with cache=none: ${why}. Use cache=writeback`;
+    const message = `${path} cannot be opened with cache=none: ${reason}. Use cache=writeback`;
     throw new OpenError('no-direct', message);
   }
 
   /** Through /proc the same file is met, whatever the path has become meanwhile. */
-  private async openAgain(fd: number, more = 0): Promise<number> {
+  private async reopen(fd: number, extraFlags = 0): Promise<number> {
     const { O_RDONLY, O_RDWR } = constants;
-    const flags = (this.options.readOnly ? O_RDONLY : O_RDWR) | more;
+    const flags = (this.options.readOnly ? O_RDONLY : O_RDWR) | extraFlags;
     try {
-      const again = await open(`/proc/self/fd/${fd}`, flags);
-      this.fds.push(again);
-      return again;
+      const newFd = await open(`/proc/self/fd/${fd}`, flags);
+      this.fds.push(newFd);
+      return newFd;
     } catch (error) {
-      if (codeOf(error) !== 'ENOENT') throw error;
+      if (getErrorCode(error) !== 'ENOENT') throw error;
       const message = `${this.path} cannot be opened a second time: /proc is not mounted`;
       throw new OpenError('failed', message);
     }
   }
 
-  private refuseHeld(identity: string): void {
-    const holder = heldFiles.get(identity);
+  private rejectIfLocked(identity: string): void {
+    const holder = lockedFiles.get(identity);
     if (holder === undefined) return;
-    this.isTheirs = true;
+    this.isOwnedElsewhere = true;
     const as = holder === this.path ? '' : ` as ${holder}`;
     throw new OpenError('busy', `${this.path} is already in use by this daemon${as}`);
   }
 
   private async lock(fd: number, identity: string): Promise<void> {
     const { path, syscalls } = this;
-    this.refuseHeld(identity);
+    this.rejectIfLocked(identity);
     let triesLeft = LOCK_TRIES;
     for (;;) {
       const errno = syscalls.flock(fd, LOCK.EX | LOCK.NB);
@@ -267,23 +270,23 @@ class Opening {
         throw new OpenError('failed', `${path} cannot be locked: ${errnoName(errno)}`);
       }
       if (triesLeft === 0) {
-        this.isTheirs = true;
+        this.isOwnedElsewhere = true;
         throw new OpenError('busy', `${path} is in use: another process holds its lock`);
       }
-      await sleep(LOCK_PAUSE_MS);
+      await sleep(LOCK_RETRY_MS);
     }
-    heldFiles.set(identity, path);
-    this.heldIdentity = identity;
+    lockedFiles.set(identity, path);
+    this.lockedIdentity = identity;
     // Whoever had the lock before us may have removed the file meanwhile.
     const now = await statOrUndefined(path);
-    if (now === undefined || identityOf(now) !== identity) {
-      this.isTheirs = true;
+    if (now === undefined || getFileIdentity(now) !== identity) {
+      this.isOwnedElsewhere = true;
       throw new OpenError('busy', `${path} was replaced while it was being opened`);
     }
   }
 
   /** Gives a new or an empty file its size, and makes sure that a crash leaves it that way. */
-  private async giveContent(fd: number): Promise<void> {
+  private async initializeSize(fd: number): Promise<void> {
     const { path, options } = this;
     const stats = await fstat(fd, { bigint: true });
     if (!stats.isFile() || stats.size > 0n) return;
@@ -301,14 +304,14 @@ class Opening {
   private async extend(fd: number, sizeBytes: number): Promise<void> {
     const { size } = await fstat(fd, { bigint: true });
     assert(Number(size) <= sizeBytes, 'a leg file must never be truncated');
-    this.bytesBefore ??= Number(size);
+    this.originalSizeBytes ??= Number(size);
     await ftruncate(fd, sizeBytes);
     await fsync(fd);
   }
 }
 
 /** A regular file as if sysfs knew it. */
-async function fileFacts(fd: number): Promise<BlockDeviceFacts> {
+async function readFileInfo(fd: number): Promise<BlockDeviceInfo> {
   const { size } = await fstat(fd, { bigint: true });
   return { sizeBytes: Number(size), logicalBlockSize: SECTOR_SIZE, readOnly: false };
 }
@@ -317,26 +320,26 @@ async function fileFacts(fd: number): Promise<BlockDeviceFacts> {
  * Asks beyond the end, where nothing can be lost: the answer tells what the file system can do. The file's time is put
  * back, for it tells who else has written there; who may not do that does not ask, and hears of it later.
  */
-function probeModes(
-  missing: MissingModes,
+function probeFallocateModes(
+  unsupported: UnsupportedFallocModes,
   syscalls: SystemCalls,
   fd: number,
   sizeBytes: number,
 ): void {
   const { mtimeNs } = fs.fstatSync(fd, { bigint: true });
-  if (syscalls.setWritten(fd, mtimeNs) !== ERRNO.OK) return;
+  if (syscalls.setMtime(fd, mtimeNs) !== ERRNO.OK) return;
   const errno = syscalls.fallocate(fd, PROBE_MODE, sizeBytes, SECTOR_SIZE);
-  syscalls.setWritten(fd, mtimeNs);
-  if (errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSYS) missing.add(PROBE_MODE);
+  syscalls.setMtime(fd, mtimeNs);
+  if (errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSYS) unsupported.add(PROBE_MODE);
 }
 
-function checkKind(path: string, stats: BigIntStats): void {
+function checkFileType(path: string, stats: BigIntStats): void {
   if (stats.isFile() || stats.isBlockDevice()) return;
-  const wanted = 'not a file or block device';
+  const expected = 'not a file or block device';
   if (stats.isDirectory())
     throw new OpenError('directory', `${path} is a directory, not a file or block device`);
   const kind = stats.isFIFO() ? 'FIFO' : stats.isSocket() ? 'socket' : 'character device';
-  throw new OpenError('not-a-device', `${path} is a ${kind}, ${wanted}`);
+  throw new OpenError('not-a-device', `${path} is a ${kind}, ${expected}`);
 }
 
 function checkSize(path: string, sizeBytes: number): void {
@@ -353,7 +356,7 @@ function checkSize(path: string, sizeBytes: number): void {
 }
 
 /** A block device is its number, whichever of its nodes was named. */
-function identityOf(stats: BigIntStats): string {
+function getFileIdentity(stats: BigIntStats): string {
   return stats.isBlockDevice() ? `block:${stats.rdev}` : `${stats.dev}:${stats.ino}`;
 }
 
@@ -361,8 +364,8 @@ async function statOrUndefined(path: string): Promise<BigIntStats | undefined> {
   try {
     return await stat(path, { bigint: true });
   } catch (error) {
-    if (codeOf(error) === 'ENOENT') return undefined;
-    throw openErrorOf(path, error);
+    if (getErrorCode(error) === 'ENOENT') return undefined;
+    throw toOpenError(path, error);
   }
 }
 
@@ -371,28 +374,28 @@ async function statOrUndefined(path: string): Promise<BigIntStats | undefined> {
 const read = promisify(fs.read);
 
 /** Longest logical block there is. */
-const LONGEST_BLOCK = 65536;
+const MAX_LOGICAL_BLOCK_BYTES = 65536;
 
 /**
  * The block in which an O_DIRECT descriptor reads and writes: the shortest, from `least` on, that it
  * takes a read of. Asked is the file itself: what a file system wants is its disk's block or its
  * own, and only a young kernel says which.
  */
-export async function directBlockBytes(
+export async function probeDirectBlockSize(
   fd: number,
-  least: number,
+  minBytes: number,
   sizeBytes: number,
 ): Promise<number> {
-  const memory = alignedMemory(LONGEST_BLOCK);
-  for (let block = least; block < LONGEST_BLOCK; block *= 2) {
+  const memory = allocateAligned(MAX_LOGICAL_BLOCK_BYTES);
+  for (let block = minBytes; block < MAX_LOGICAL_BLOCK_BYTES; block *= 2) {
     // Not at 0, where any offset is aligned, if the file is that long.
     const offset = sizeBytes >= 2 * block ? block : 0;
     try {
       await read(fd, memory, 0, block, offset);
       return block;
     } catch (error) {
-      if (codeOf(error) !== 'EINVAL') throw error;
+      if (getErrorCode(error) !== 'EINVAL') throw error;
     }
   }
-  return LONGEST_BLOCK;
+  return MAX_LOGICAL_BLOCK_BYTES;
 }

@@ -1,7 +1,7 @@
-let openings = 0;
+let lastOpenId = 0;
 
 /** Of one opening of a file or an export, in this process. Descriptors have their numbers again and again. */
-export function nextOpening(): number {
-  openings += 1;
-  return openings;
+export function nextOpenId(): number {
+  lastOpenId += 1;
+  return lastOpenId;
 }

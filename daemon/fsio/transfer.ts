@@ -1,16 +1,16 @@
 import fs from 'node:fs';
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { REQ_OP } from '../../core/block/op.ts';
-import { alignedMemory } from '../os/aligned-memory.ts';
+import { allocateAligned } from '../os/aligned-memory.ts';
 
 /** preadv and pwritev take no more pieces at once (IOV_MAX); the rest goes into the next call. */
-const PIECES_MAX = 1024;
+const IOV_MAX = 1024;
 
 /** A read may be interrupted any number of times; a bug must not become an endless loop. */
-const INTERRUPTIONS_MAX = 100;
+const MAX_INTERRUPTIONS = 100;
 
 type TransferDone = (error: NodeJS.ErrnoException | null, bytes: number) => void;
 
@@ -25,7 +25,7 @@ export class Transfer {
   private readonly views: Uint8Array[] = [];
   private readonly isDirect: boolean;
   /** What O_DIRECT reads into and writes from: Node cannot tell where its own memory begins. */
-  private aligned: Uint8Array | null = null;
+  private bounceBuffer: Uint8Array | null = null;
 
   /** `isDirect`: the descriptor has O_DIRECT. */
   constructor(isDirect: boolean) {
@@ -36,26 +36,27 @@ export class Transfer {
     this.doneBytes = 0;
     this.interruptions = 0;
     if (!this.isDirect) return;
-    const bytes = bytesOfSectors(bio.sectors);
-    if (this.aligned === null || this.aligned.length < bytes) this.aligned = alignedMemory(bytes);
-    if (bio.op === REQ_OP.WRITE) copyAligned(bio, this.aligned);
+    const bytes = sectorsToBytes(bio.sectors);
+    if (this.bounceBuffer === null || this.bounceBuffer.length < bytes)
+      this.bounceBuffer = allocateAligned(bytes);
+    if (bio.op === REQ_OP.WRITE) copyBounceBuffer(bio, this.bounceBuffer);
   }
 
   /** Starts the next call on a thread of libuv's. */
   start(fd: number, bio: Bio, done: TransferDone): void {
-    const position = bytesOfSectors(bio.sector) + this.doneBytes;
+    const position = sectorsToBytes(bio.sector) + this.doneBytes;
     const read = bio.op === REQ_OP.READ;
-    if (this.aligned !== null) {
-      const { aligned, doneBytes } = this;
-      const length = bytesOfSectors(bio.sectors) - doneBytes;
-      if (read) fs.read(fd, aligned, doneBytes, length, position, done);
-      else fs.write(fd, aligned, doneBytes, length, position, done);
+    if (this.bounceBuffer !== null) {
+      const { bounceBuffer, doneBytes } = this;
+      const length = sectorsToBytes(bio.sectors) - doneBytes;
+      if (read) fs.read(fd, bounceBuffer, doneBytes, length, position, done);
+      else fs.write(fd, bounceBuffer, doneBytes, length, position, done);
       return;
     }
     const vec = bio.vecs[0];
     if (bio.vecCount === 1 && vec !== undefined) {
       const offset = vec.offset + this.doneBytes;
-      const length = bytesOfSectors(bio.sectors) - this.doneBytes;
+      const length = sectorsToBytes(bio.sectors) - this.doneBytes;
       if (read) fs.read(fd, vec.page, offset, length, position, done);
       else fs.write(fd, vec.page, offset, length, position, done);
       return;
@@ -66,11 +67,12 @@ export class Transfer {
   }
 
   /** A call has moved `bytes`. True: go on. */
-  moved(bio: Bio, bytes: number): boolean {
+  advance(bio: Bio, bytes: number): boolean {
     this.doneBytes += bytes;
-    assert(this.doneBytes <= bytesOfSectors(bio.sectors), 'more bytes transferred than requested');
-    if (this.doneBytes < bytesOfSectors(bio.sectors)) return true;
-    if (this.aligned !== null && bio.op === REQ_OP.READ) copyAligned(bio, this.aligned);
+    assert(this.doneBytes <= sectorsToBytes(bio.sectors), 'more bytes transferred than requested');
+    if (this.doneBytes < sectorsToBytes(bio.sectors)) return true;
+    if (this.bounceBuffer !== null && bio.op === REQ_OP.READ)
+      copyBounceBuffer(bio, this.bounceBuffer);
     return false;
   }
 
@@ -78,15 +80,15 @@ export class Transfer {
   mayRetry(errno: number): boolean {
     if (errno !== ERRNO.EINTR && errno !== ERRNO.EAGAIN) return false;
     this.interruptions += 1;
-    return this.interruptions <= INTERRUPTIONS_MAX;
+    return this.interruptions <= MAX_INTERRUPTIONS;
   }
 
   /** The bio's pieces from `doneBytes` on, as views. */
   private collectViews(bio: Bio): void {
     let skipBytes = this.doneBytes;
-    let restBytes = bytesOfSectors(bio.sectors) - this.doneBytes;
+    let remainingBytes = sectorsToBytes(bio.sectors) - this.doneBytes;
     this.views.length = 0;
-    for (let i = 0; restBytes > 0 && this.views.length < PIECES_MAX; i += 1) {
+    for (let i = 0; remainingBytes > 0 && this.views.length < IOV_MAX; i += 1) {
       const vec = bio.vecs[i];
       assert(
         vec !== undefined && i < bio.vecCount,
@@ -96,27 +98,27 @@ export class Transfer {
         skipBytes -= vec.length;
         continue;
       }
-      const length = Math.min(vec.length - skipBytes, restBytes);
+      const length = Math.min(vec.length - skipBytes, remainingBytes);
       const start = vec.offset + skipBytes;
       this.views.push(vec.page.subarray(start, start + length));
-      restBytes -= length;
+      remainingBytes -= length;
       skipBytes = 0;
     }
   }
 }
 
 /** Between a bio's pieces and memory that holds it in one: the way of its operation. */
-export function copyAligned(bio: Bio, aligned: Uint8Array): void {
+export function copyBounceBuffer(bio: Bio, bounceBuffer: Uint8Array): void {
   const isRead = bio.op === REQ_OP.READ;
-  const bytes = bytesOfSectors(bio.sectors);
-  let at = 0;
-  for (let i = 0; at < bytes; i += 1) {
+  const bytes = sectorsToBytes(bio.sectors);
+  let offset = 0;
+  for (let i = 0; offset < bytes; i += 1) {
     const vec = bio.vecs[i];
     assert(vec !== undefined && i < bio.vecCount, 'the memory of a bio is shorter than its range');
-    const length = Math.min(vec.length, bytes - at);
-    const piece = vec.page.subarray(vec.offset, vec.offset + length);
-    if (isRead) piece.set(aligned.subarray(at, at + length));
-    else aligned.set(piece, at);
-    at += length;
+    const length = Math.min(vec.length, bytes - offset);
+    const segment = vec.page.subarray(vec.offset, vec.offset + length);
+    if (isRead) segment.set(bounceBuffer.subarray(offset, offset + length));
+    else bounceBuffer.set(segment, offset);
+    offset += length;
   }
 }

@@ -3,7 +3,7 @@ import { assert } from '../../core/base/assert.ts';
 import { sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { reasonOf } from '../os/system-error.ts';
+import { describeError } from '../os/system-error.ts';
 import type { OpenLegs } from './open-legs.ts';
 import { probeContent, type Content } from './probe.ts';
 import { readRange } from './sector-io.ts';
@@ -15,7 +15,7 @@ const HEAD_SECTORS = sectorsFloor(68 * 1024);
  * Throws if any of the legs has a known signature.
  * @throws ControlError would-lose-data, io
  */
-export async function refuseForeignContent(
+export async function checkNoSignature(
   legs: OpenLegs,
   paths: Iterable<string>,
   remedy: string,
@@ -37,7 +37,7 @@ export async function refuseForeignContent(
  * @param allowsStale also accept a leg that has the same UUID as the first leg, but has diverged from it
  * @throws ControlError would-lose-data, io
  */
-export async function refuseDifferentContent(
+export async function checkCopiesOrBlank(
   legs: OpenLegs,
   paths: readonly string[],
   { allowsStale, remedy }: { readonly allowsStale: boolean; readonly remedy: string },
@@ -66,16 +66,16 @@ export async function refuseDifferentContent(
  * first sectors change during use.
  * @throws ControlError would-lose-data, io
  */
-export async function refuseStranger(
+export async function checkContentMatches(
   legs: OpenLegs,
   path: string,
   inSync: BlockDevice,
-  { isSame, remedy }: { readonly isSame: boolean; readonly remedy: string },
+  { isSameDevice, remedy }: { readonly isSameDevice: boolean; readonly remedy: string },
 ): Promise<void> {
   const found = await probeLeg(legs, path);
   if (found === undefined) return;
   if (isSameContent(found, await probeOrFail(inSync))) {
-    if (found.id !== undefined || isSame) return;
+    if (found.id !== undefined || isSameDevice) return;
     if (await haveEqualHeads(getDevice(legs, path), inSync)) return;
   }
   throw new ControlError(
@@ -95,7 +95,7 @@ export async function probeOrFail(
   try {
     return await probeContent(device);
   } catch (error) {
-    const failed = `${name} cannot be checked for existing data: ${reasonOf(error)}`;
+    const failed = `${name} cannot be checked for existing data: ${describeError(error)}`;
     throw new ControlError('io', `${failed}; fix that and try again`);
   }
 }
@@ -117,7 +117,7 @@ async function haveEqualHeads(one: BlockDevice, other: BlockDevice): Promise<boo
 }
 
 function getDevice(legs: OpenLegs, path: string): BlockDevice {
-  const device = legs.blockAt(path);
+  const device = legs.getBlockDevice(path);
   assert(device !== undefined, 'cannot probe a leg that is not open');
   return device;
 }

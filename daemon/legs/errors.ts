@@ -25,13 +25,13 @@ const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
 };
 
 /** An OpenError in the words of the control path; anything else as it is. */
-export function controlErrorOf(error: unknown, what: 'leg' | 'log' = 'leg'): unknown {
+export function openErrorToControlError(error: unknown, role: 'leg' | 'log' = 'leg'): unknown {
   if (!(error instanceof OpenError)) return error;
-  return new ControlError(ERROR_CODES[error.code], `${what} ${error.message}`);
+  return new ControlError(ERROR_CODES[error.code], `${role} ${error.message}`);
 }
 
 /** Of what is there and cannot be the leg that was. Not `busy`: somebody else may be writing to it. */
-const ABSENT: readonly OpenErrorCode[] = [
+const UNAVAILABLE_CODES: readonly OpenErrorCode[] = [
   'missing',
   'directory',
   'not-a-device',
@@ -47,16 +47,16 @@ const ABSENT: readonly OpenErrorCode[] = [
 ];
 
 /** A disk that has died is as good as gone, whether its name is still there or not. */
-export function isAbsence(error: unknown): error is OpenError {
+export function isLegUnavailable(error: unknown): error is OpenError {
   if (!(error instanceof OpenError)) return false;
-  return ABSENT.includes(error.code);
+  return UNAVAILABLE_CODES.includes(error.code);
 }
 
 /** Of an export: its server does not answer, or is not done with earlier connections. */
-export function isOutOfReach(error: unknown): error is OpenError {
+export function isLegUnreachable(error: unknown): error is OpenError {
   return error instanceof OpenError && (error.code === 'missing' || error.code === 'unfenced');
 }
 
-export function isDamage(error: unknown): error is OpenError {
-  return isAbsence(error) && error.code !== 'missing';
+export function isLegUnusable(error: unknown): error is OpenError {
+  return isLegUnavailable(error) && error.code !== 'missing';
 }

@@ -4,8 +4,8 @@ import { stat } from 'node:fs/promises';
 import { promisify } from 'node:util';
 import { RemoteLeg } from '../remote/leg.ts';
 import type { LegDevice } from './open-leg.ts';
-import { deviceNumber } from '../fsio/block-device-info.ts';
-import { fileSystemOf } from '../os/filesystem.ts';
+import { formatDeviceNumber } from '../fsio/block-device-info.ts';
+import { getFilesystemMagic } from '../os/filesystem.ts';
 
 const fstat = promisify(fstatOf);
 
@@ -27,37 +27,37 @@ export interface LegIdentity {
  * A file is its inode and its birth: inode numbers are used again. A block device is its number and
  * the kernel's count of disks (diskseq), which begins anew with each boot: so is the number.
  */
-export async function identityOf(device: LegDevice): Promise<LegIdentity> {
+export async function readLegIdentity(device: LegDevice): Promise<LegIdentity> {
   if (device instanceof RemoteLeg) {
     return { key: `nbd:${device.identity}`, written: '', isShared: false, sectors: device.sectors };
   }
-  return identityOfStats(await fstat(device.fd, { bigint: true }));
+  return statsToIdentity(await fstat(device.fd, { bigint: true }));
 }
 
 /** Of what is not open; null: nothing is there. */
-export async function identityAt(path: string): Promise<LegIdentity | null> {
+export async function readPathIdentity(path: string): Promise<LegIdentity | null> {
   try {
-    return identityOfStats(await stat(path, { bigint: true }));
+    return statsToIdentity(await stat(path, { bigint: true }));
   } catch {
     return null;
   }
 }
 
-function identityOfStats(stats: BigIntStats): LegIdentity {
+function statsToIdentity(stats: BigIntStats): LegIdentity {
   if (!stats.isBlockDevice()) {
     // Device numbers are another matter after a boot; without a birth they are better than nothing.
-    const born = stats.birthtimeNs > 0n ? stats.birthtimeNs : `on ${stats.dev}`;
-    const key = `file:${stats.ino}:${born}`;
+    const birth = stats.birthtimeNs > 0n ? stats.birthtimeNs : `on ${stats.dev}`;
+    const key = `file:${stats.ino}:${birth}`;
     return { key, written: String(stats.mtimeNs), isShared: false, sectors: 0 };
   }
-  const number = deviceNumber(stats.rdev);
+  const number = formatDeviceNumber(stats.rdev);
   // A partition has no sequence number of its own, but its disk has. Before Linux 5.15 there is none at all.
-  const own = `/sys/dev/block/${number}`;
-  for (const disk of [own, `${own}/..`]) {
-    const sequence = word(`${disk}/diskseq`);
+  const sysPath = `/sys/dev/block/${number}`;
+  for (const disk of [sysPath, `${sysPath}/..`]) {
+    const sequence = readSysfsValue(`${disk}/diskseq`);
     if (sequence === '') continue;
-    const key = `block:${word('/proc/sys/kernel/random/boot_id')}:${number}:${sequence}`;
-    return { key, written: writtenTo(disk), isShared: disk !== own, sectors: 0 };
+    const key = `block:${readSysfsValue('/proc/sys/kernel/random/boot_id')}:${number}:${sequence}`;
+    return { key, written: readDiskWriteCounters(disk), isShared: disk !== sysPath, sectors: 0 };
   }
   return { key: null, written: null, isShared: false, sectors: 0 };
 }
@@ -67,48 +67,52 @@ function identityOfStats(stats: BigIntStats): LegIdentity {
  * its whole disk, for who writes to that is not counted at the partition. Null: the kernel was told not to
  * count, or the disk's driver never does, which shows in zeros everywhere.
  */
-function writtenTo(disk: string): string | null {
-  const isCounted = word(`${disk}/queue/iostats`) === '1';
-  const counts = word(`${disk}/stat`).split(/\s+/);
+function readDiskWriteCounters(disk: string): string | null {
+  const isCounted = readSysfsValue(`${disk}/queue/iostats`) === '1';
+  const counts = readSysfsValue(`${disk}/stat`).split(/\s+/);
   if (!isCounted || counts.length < 14 || counts.every((count) => count === '0')) return null;
   // Documentation/block/stat.rst: write sectors are the 7th, discard sectors the 14th.
   return `${counts[6]} ${counts[13]}`;
 }
 
 /** FAT, exFAT and FUSE number their inodes anew at each mount. */
-const PASSING_INODES: readonly number[] = [0x4d44, 0x2011bab0, 0x65735546];
+const UNSTABLE_INODE_FS_TYPES: readonly number[] = [0x4d44, 0x2011bab0, 0x65735546];
 
 /**
  * What stays the same over a reboot and under another name: of a file its inode and its birth in
  * nanoseconds, where the file system keeps both; of a disk what it says of itself; of an export where it
  * is. Empty: nothing tells it from others, as of a loop device, or a disk without a serial number.
  */
-export async function lastingKeyOf(device: LegDevice): Promise<string> {
-  if (device instanceof RemoteLeg) return `export ${device.place}`;
+export async function readPersistentKey(device: LegDevice): Promise<string> {
+  if (device instanceof RemoteLeg) return `export ${device.exportKey}`;
   const stats = await fstat(device.fd, { bigint: true });
-  if (stats.isBlockDevice()) return diskKey(deviceNumber(stats.rdev));
-  const isLasting = stats.birthtimeNs > 0n && !PASSING_INODES.includes(fileSystemOf(device.fd));
-  return isLasting && hasBirths() ? `file ${stats.ino} of ${stats.birthtimeNs}` : '';
+  if (stats.isBlockDevice()) return readDiskKey(formatDeviceNumber(stats.rdev));
+  const isStable =
+    stats.birthtimeNs > 0n && !UNSTABLE_INODE_FS_TYPES.includes(getFilesystemMagic(device.fd));
+  return isStable && supportsBirthTime() ? `file ${stats.ino} of ${stats.birthtimeNs}` : '';
 }
 
 /**
  * Where a container forbids statx, Node calls the last change of an inode its birth: also in /proc,
  * where nothing has one.
  */
-function hasBirths(): boolean {
+function supportsBirthTime(): boolean {
   return statSync('/proc', { bigint: true, throwIfNoEntry: false })?.birthtimeNs === 0n;
 }
 
-function diskKey(number: string): string {
+function readDiskKey(number: string): string {
   const sys = `/sys/dev/block/${number}`;
-  const part = word(`${sys}/partition`);
+  const part = readSysfsValue(`${sys}/partition`);
   const disk = part === '' ? sys : `${sys}/..`;
-  const places = ['wwid', 'device/wwid', 'device/serial', 'serial', 'dm/uuid'];
-  const own = places.map((place) => word(`${disk}/${place}`)).find((text) => text !== '') ?? '';
-  return own === '' ? '' : `disk ${own}${part === '' ? '' : ` part ${part}`}`;
+  const attributes = ['wwid', 'device/wwid', 'device/serial', 'serial', 'dm/uuid'];
+  const serial =
+    attributes
+      .map((attribute) => readSysfsValue(`${disk}/${attribute}`))
+      .find((text) => text !== '') ?? '';
+  return serial === '' ? '' : `disk ${serial}${part === '' ? '' : ` part ${part}`}`;
 }
 
-function word(path: string): string {
+function readSysfsValue(path: string): string {
   try {
     return readFileSync(path, 'ascii').trim();
   } catch {

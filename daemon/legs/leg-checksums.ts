@@ -1,43 +1,47 @@
 /** The checksums of a leg, as it lies there: for whoever has no mirror, only the leg. */
-import { sumOfBlock } from '../../core/base/nh.ts';
+import { computeBlockChecksum } from '../../core/base/nh.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import type { ReadLeg } from '../../core/mirror/format/describe.ts';
-import { sumsOf, type SectorRange } from '../../core/mirror/format/layout.ts';
+import type { LegMetadataDump } from '../../core/mirror/format/describe.ts';
+import { locateChecksums, type SectorRange } from '../../core/mirror/format/layout.ts';
 import { REGION_STATE } from '../../core/mirror/format/bitmap-format.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
-import { BLOCK_BYTES, BLOCK_SECTORS, SUM } from '../../core/mirror/checksums/block-checksum.ts';
-import { SECTORS_OF_UNIT, SUMS_OF_UNIT } from '../../core/mirror/checksums/table.ts';
+import {
+  CHECKSUM_BLOCK_BYTES,
+  CHECKSUM_BLOCK_SECTORS,
+  CHECKSUM,
+} from '../../core/mirror/checksums/block-checksum.ts';
+import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT } from '../../core/mirror/checksums/table.ts';
 import { readRange } from './sector-io.ts';
-import { legAt } from './metadata.ts';
+import { readLegDump } from './metadata.ts';
 
 /** Blocks of 4 KiB, by their numbers. */
-interface Checked {
+interface VerifyResult {
   /** How many have a checksum that counts. */
   readonly checked: number;
-  readonly wrong: readonly number[];
+  readonly mismatches: readonly number[];
 }
 
 /** The sums of 4 MiB of data, from block `first` on, and the blocks whose sums count. */
-interface Unit {
+interface ChecksumUnit {
   readonly first: number;
-  readonly known: readonly number[];
-  readonly sums: Buffer;
+  readonly validBlocks: readonly number[];
+  readonly checksums: Buffer;
 }
 
 /** 1 MiB: the sums of 1 GiB. */
-const UNITS_AT_ONCE = 256;
-const NONE_KNOWN = Buffer.alloc(SUMS_OF_UNIT * 4);
+const UNITS_PER_READ = 256;
+const EMPTY_UNIT = Buffer.alloc(CHECKSUMS_PER_UNIT * 4);
 
 /** 2 MiB: a partition table, and the superblock of a file system on the whole device or in the first partition. */
 const HEAD_BLOCKS = 512;
 
-type BlockTest = (block: number) => boolean;
+type BlockPredicate = (block: number) => boolean;
 
-export class LegSums {
+export class LegChecksums {
   private readonly device: BlockDevice;
   private readonly area: SectorRange;
   /** In a region that is being written sums do not count. */
-  private readonly isClean: BlockTest;
+  private readonly isClean: BlockPredicate;
   /** Whole ones. */
   private readonly blocks: number;
 
@@ -45,109 +49,130 @@ export class LegSums {
     device: BlockDevice,
     { dataSectors }: Superblock,
     area: SectorRange,
-    isClean: BlockTest,
+    isClean: BlockPredicate,
   ) {
     this.device = device;
     this.area = area;
     this.isClean = isClean;
-    this.blocks = Math.floor(dataSectors / BLOCK_SECTORS);
+    this.blocks = Math.floor(dataSectors / CHECKSUM_BLOCK_SECTORS);
   }
 
   /** Null: none are kept on it. */
-  static of(device: BlockDevice, leg: ReadLeg): LegSums | null {
+  static open(device: BlockDevice, leg: LegMetadataDump): LegChecksums | null {
     const { superblock } = leg;
-    if (superblock?.hasSums !== true) return null;
-    const area = sumsOf(superblock.deviceSectors, superblock);
-    return area === null ? null : new LegSums(device, superblock, area, cleanIn(leg));
+    if (superblock?.hasChecksums !== true) return null;
+    const area = locateChecksums(superblock.deviceSectors, superblock);
+    return area === null
+      ? null
+      : new LegChecksums(device, superblock, area, createCleanPredicate(leg));
   }
 
   /** How many blocks have one that counts. @throws ControlError io */
   async count(): Promise<number> {
     let count = 0;
-    for await (const { known } of this.units(() => undefined)) count += known.length;
+    for await (const { validBlocks } of this.iterateUnits(() => undefined))
+      count += validBlocks.length;
     return count;
   }
 
   /** `progress` gets the first block of what comes next. @throws ControlError io */
-  async check(progress: (block: number) => void): Promise<Checked> {
+  async verify(onProgress: (block: number) => void): Promise<VerifyResult> {
     let checked = 0;
-    const wrong: number[] = [];
-    for await (const { first, known, sums } of this.units(progress)) {
-      progress(first);
-      const end = Math.min(this.blocks, first + SUMS_OF_UNIT);
-      const data = await readRange(this.device, first * BLOCK_SECTORS, end * BLOCK_SECTORS);
-      checked += known.length;
-      wrong.push(...known.filter((block) => sumIn(data, first, block) !== sumAt(sums, block)));
+    const mismatches: number[] = [];
+    for await (const { first, validBlocks, checksums } of this.iterateUnits(onProgress)) {
+      onProgress(first);
+      const end = Math.min(this.blocks, first + CHECKSUMS_PER_UNIT);
+      const data = await readRange(
+        this.device,
+        first * CHECKSUM_BLOCK_SECTORS,
+        end * CHECKSUM_BLOCK_SECTORS,
+      );
+      checked += validBlocks.length;
+      mismatches.push(
+        ...validBlocks.filter(
+          (block) => computeChecksum(data, first, block) !== getStoredChecksum(checksums, block),
+        ),
+      );
     }
-    return { checked, wrong: wrong.length === 0 ? wrong : await this.wrongStill(wrong) };
+    return {
+      checked,
+      mismatches: mismatches.length === 0 ? mismatches : await this.recheckMismatches(mismatches),
+    };
   }
 
   /**
    * Its beginning is not what the mirror wrote. Who mounts a file system, or checks it, leaves a mark there.
    * @throws ControlError io
    */
-  async hasOtherHead(): Promise<boolean> {
-    const sums = await this.read(0, 1);
+  async hasModifiedHead(): Promise<boolean> {
+    const checksums = await this.readUnits(0, 1);
     const head = Array.from({ length: Math.min(this.blocks, HEAD_BLOCKS) }, (_, block) => block);
-    const known = head.filter((block) => this.counts(sums, block));
-    const end = (known.at(-1) ?? -1) + 1;
-    const data = await readRange(this.device, 0, end * BLOCK_SECTORS);
-    return known.some((block) => sumIn(data, 0, block) !== sumAt(sums, block));
+    const validBlocks = head.filter((block) => this.hasValidChecksum(checksums, block));
+    const end = (validBlocks.at(-1) ?? -1) + 1;
+    const data = await readRange(this.device, 0, end * CHECKSUM_BLOCK_SECTORS);
+    return validBlocks.some(
+      (block) => computeChecksum(data, 0, block) !== getStoredChecksum(checksums, block),
+    );
   }
 
-  private counts(sums: Buffer, block: number): boolean {
-    return sumAt(sums, block) !== SUM.UNKNOWN && this.isClean(block);
+  private hasValidChecksum(checksums: Buffer, block: number): boolean {
+    return getStoredChecksum(checksums, block) !== CHECKSUM.UNKNOWN && this.isClean(block);
   }
 
   /** A mirror that runs may have written meanwhile: then the region is dirty now. */
-  private async wrongStill(blocks: readonly number[]): Promise<readonly number[]> {
-    const wrong: number[] = [];
+  private async recheckMismatches(blocks: readonly number[]): Promise<readonly number[]> {
+    const mismatches: number[] = [];
     for (const block of blocks) {
-      const sector = block * BLOCK_SECTORS;
-      const data = await readRange(this.device, sector, sector + BLOCK_SECTORS);
-      const sums = await this.read(Math.floor(block / SUMS_OF_UNIT), 1);
-      if (sumIn(data, block, block) !== sumAt(sums, block)) wrong.push(block);
+      const sector = block * CHECKSUM_BLOCK_SECTORS;
+      const data = await readRange(this.device, sector, sector + CHECKSUM_BLOCK_SECTORS);
+      const checksums = await this.readUnits(Math.floor(block / CHECKSUMS_PER_UNIT), 1);
+      if (computeChecksum(data, block, block) !== getStoredChecksum(checksums, block))
+        mismatches.push(block);
     }
-    return wrong.filter(cleanIn(await legAt(this.device)));
+    return mismatches.filter(createCleanPredicate(await readLegDump(this.device)));
   }
 
   /** Those in which some sum counts. */
-  private async *units(progress: (block: number) => void): AsyncGenerator<Unit> {
-    const units = Math.ceil(this.blocks / SUMS_OF_UNIT);
-    for (let from = 0; from < units; from += UNITS_AT_ONCE) {
-      progress(from * SUMS_OF_UNIT);
-      const bytes = await this.read(from, Math.min(UNITS_AT_ONCE, units - from));
-      for (let at = 0; at < bytes.length; at += NONE_KNOWN.length) {
-        const sums = bytes.subarray(at, at + NONE_KNOWN.length);
-        if (sums.equals(NONE_KNOWN)) continue;
-        const first = from * SUMS_OF_UNIT + at / 4;
-        const known: number[] = [];
-        for (let one = first; one < Math.min(this.blocks, first + SUMS_OF_UNIT); one += 1) {
-          if (this.counts(sums, one)) known.push(one);
+  private async *iterateUnits(onProgress: (block: number) => void): AsyncGenerator<ChecksumUnit> {
+    const units = Math.ceil(this.blocks / CHECKSUMS_PER_UNIT);
+    for (let from = 0; from < units; from += UNITS_PER_READ) {
+      onProgress(from * CHECKSUMS_PER_UNIT);
+      const bytes = await this.readUnits(from, Math.min(UNITS_PER_READ, units - from));
+      for (let offset = 0; offset < bytes.length; offset += EMPTY_UNIT.length) {
+        const checksums = bytes.subarray(offset, offset + EMPTY_UNIT.length);
+        if (checksums.equals(EMPTY_UNIT)) continue;
+        const first = from * CHECKSUMS_PER_UNIT + offset / 4;
+        const validBlocks: number[] = [];
+        for (
+          let block = first;
+          block < Math.min(this.blocks, first + CHECKSUMS_PER_UNIT);
+          block += 1
+        ) {
+          if (this.hasValidChecksum(checksums, block)) validBlocks.push(block);
         }
-        if (known.length > 0) yield { first, known, sums };
+        if (validBlocks.length > 0) yield { first, validBlocks, checksums };
       }
     }
   }
 
-  private read(unit: number, units: number): Promise<Buffer> {
-    const sector = this.area.firstSector + unit * SECTORS_OF_UNIT;
-    return readRange(this.device, sector, sector + units * SECTORS_OF_UNIT);
+  private readUnits(unit: number, units: number): Promise<Buffer> {
+    const sector = this.area.firstSector + unit * SECTORS_PER_UNIT;
+    return readRange(this.device, sector, sector + units * SECTORS_PER_UNIT);
   }
 }
 
-function sumAt(unit: Buffer, block: number): number {
-  return unit.readUInt32LE((block % SUMS_OF_UNIT) * 4);
+function getStoredChecksum(unit: Buffer, block: number): number {
+  return unit.readUInt32LE((block % CHECKSUMS_PER_UNIT) * 4);
 }
 
-function cleanIn({ superblock, map }: ReadLeg): BlockTest {
+function createCleanPredicate({ superblock, bitmap }: LegMetadataDump): BlockPredicate {
   return (block) => {
-    const region = Math.floor((block * BLOCK_SECTORS) / (superblock?.regionSectors ?? 1));
-    return (map?.states[region] ?? REGION_STATE.DIRTY) !== REGION_STATE.DIRTY;
+    const region = Math.floor((block * CHECKSUM_BLOCK_SECTORS) / (superblock?.regionSectors ?? 1));
+    return (bitmap?.states[region] ?? REGION_STATE.DIRTY) !== REGION_STATE.DIRTY;
   };
 }
 
 /** The sum of what is there; `first`: the block that `data` begins with. */
-function sumIn(data: Uint8Array, first: number, block: number): number {
-  return sumOfBlock(data, (block - first) * BLOCK_BYTES, block);
+function computeChecksum(data: Uint8Array, first: number, block: number): number {
+  return computeBlockChecksum(data, (block - first) * CHECKSUM_BLOCK_BYTES, block);
 }

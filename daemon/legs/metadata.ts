@@ -7,101 +7,129 @@ import { DmIoClient } from '../../core/dm-io/client.ts';
 import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
 import type { NativeLegInput } from '../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
-import { readLeg, regionsOf, type ReadLeg } from '../../core/mirror/format/describe.ts';
-import { eraseNative, formatNative, type NewSet } from '../../core/mirror/format/write.ts';
-import { growNative } from '../../core/mirror/format/grow.ts';
-import { atEnd, type LaidLeg } from '../../core/mirror/format/layout.ts';
-import { metadataOf, readLegs, readMap, type SoughtLeg } from '../../core/mirror/format/read.ts';
-import { assembleByMaps, readSet, slotsToRead } from '../../core/mirror/assemble/load.ts';
-import type { RegionMap } from '../../core/mirror/format/bitmap-format.ts';
+import {
+  dumpLegMetadata,
+  countRegions,
+  type LegMetadataDump,
+} from '../../core/mirror/format/describe.ts';
+import {
+  eraseSuperblocks,
+  formatNativeLegs,
+  type FormatSpec,
+} from '../../core/mirror/format/write.ts';
+import { growMirror } from '../../core/mirror/format/grow.ts';
+import { locateAtDeviceEnd, type MetadataLocation } from '../../core/mirror/format/layout.ts';
+import {
+  toLegMetadata,
+  probeSuperblocks,
+  readBitmap,
+  type LegCandidate,
+} from '../../core/mirror/format/read.ts';
+import {
+  planAssemblyWithBitmaps,
+  loadMirrorBitmap,
+  listOutOfSyncSlots,
+} from '../../core/mirror/assemble/load.ts';
+import type { MergedBitmap } from '../../core/mirror/format/bitmap-format.ts';
 
-type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
+type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
 /** Bios of a reader at once; many legs wait for each other, no more. */
-const BIOS = { min: 16, max: 256 } as const;
+const BIO_POOL_SIZE = { min: 16, max: 256 } as const;
 
 /** One for devices that are all on the first one's loop. */
-function clientOf([first]: readonly BlockDevice[]): DmIoClient {
+function createIoClient([first]: readonly BlockDevice[]): DmIoClient {
   assert(first !== undefined, 'cannot access metadata without any legs');
-  return new DmIoClient(first.loop, BIOS.min, BIOS.max);
+  return new DmIoClient(first.loop, BIO_POOL_SIZE.min, BIO_POOL_SIZE.max);
 }
 
 /** The metadata of a device; it may have none. */
-export function legAt(device: BlockDevice): Promise<ReadLeg> {
+export function readLegDump(device: BlockDevice): Promise<LegMetadataDump> {
   return new Promise((done) => {
-    readLeg(clientOf([device]), device, done);
+    dumpLegMetadata(createIoClient([device]), device, done);
   });
 }
 
 /** The superblocks of some devices, in their order. */
-export function metadataAt(legs: readonly SoughtLeg[]): Promise<readonly LegMetadata[]> {
+export function readLegsMetadata(legs: readonly LegCandidate[]): Promise<readonly LegMetadata[]> {
   if (legs.length === 0) return Promise.resolve([]);
-  const client = clientOf(legs.map(({ device }) => device));
+  const client = createIoClient(legs.map(({ device }) => device));
   return new Promise((done) => {
-    readLegs(client, legs, (found) => done(found.map(metadataOf)));
+    probeSuperblocks(client, legs, (found) => done(found.map(toLegMetadata)));
   });
 }
 
-/** What is to become of the set: see core's `assembleByMaps`. */
-export function assemblyAt(
+/** What is to become of the set: see core's `planAssemblyWithBitmaps`. */
+export function assembleLegs(
   inputs: readonly NativeLegInput[],
   devices: readonly BlockDevice[],
 ): Promise<NativeAssembly> {
   return new Promise((done) => {
-    assembleByMaps(clientOf(devices), inputs, devices, done);
+    planAssemblyWithBitmaps(createIoClient(devices), inputs, devices, done);
   });
 }
 
 /** What the members' maps say together, and the assembly as it is then: see core's `readSet`. */
-export function setAt(
-  found: Assembled,
+export function readMirrorBitmap(
+  found: MirrorAssembly,
   devices: readonly BlockDevice[],
-): Promise<{ readonly assembly: Assembled; readonly map: RegionMap }> {
+): Promise<{ readonly assembly: MirrorAssembly; readonly map: MergedBitmap }> {
   return new Promise((done) => {
-    readSet(clientOf(devices), found, devices, (assembly, map) => done({ assembly, map }));
+    loadMirrorBitmap(createIoClient(devices), found, devices, (assembly, map) =>
+      done({ assembly, map }),
+    );
   });
 }
 
 /** What a set file says of regions that has the map, too. */
-export function mapIn(file: BlockDevice, assembly: Assembled): Promise<RegionMap> {
-  const { ruler } = assembly;
-  const geometry = { setUuid: ruler.setUuid, regions: regionsOf(ruler) };
+export function readStateFileBitmap(
+  file: BlockDevice,
+  assembly: MirrorAssembly,
+): Promise<MergedBitmap> {
+  const { authoritative } = assembly;
+  const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
   return new Promise((done) => {
-    readMap(clientOf([file]), [atEnd(file)], geometry, slotsToRead(assembly), done);
+    readBitmap(
+      createIoClient([file]),
+      [locateAtDeviceEnd(file)],
+      geometry,
+      listOutOfSyncSlots(assembly),
+      done,
+    );
   });
 }
 
 /** What its legs say of a set. */
-interface ReadSet {
-  readonly assembly: Assembled;
-  readonly map: { readonly states: Uint8Array } | null;
+interface LoadedMetadata {
+  readonly assembly: MirrorAssembly;
+  readonly bitmap: { readonly states: Uint8Array } | null;
   /** Of the legs, in the order of the assembly's inputs. */
   readonly paths: readonly string[];
 }
 
 /** Makes a set longer that nobody uses. Empty, or in words what went wrong; its legs tell what came of it. */
 export function growLegs(
-  { assembly, map, paths }: ReadSet,
+  { assembly, bitmap, paths }: LoadedMetadata,
   blocks: ReadonlyMap<string, BlockDevice>,
   dataSectors: number,
 ): Promise<string> {
-  assert(map !== null, 'legs without metadata must be resized by reloading the table');
-  const { states } = map;
+  assert(bitmap !== null, 'legs without metadata must be resized by reloading the table');
+  const { states } = bitmap;
   const devices = paths.flatMap((path) => blocks.get(path) ?? []);
   const growth = { assembly, states, devices, dataSectors, nowMs: Date.now() };
   return new Promise((done) => {
-    growNative(clientOf(devices), growth, (errno, device) => {
+    growMirror(createIoClient(devices), growth, (errno, device) => {
       done(errno === 0 ? '' : `leg ${device?.name ?? ''}: ${errnoName(errno)}`);
     });
   });
 }
 
 /** @throws ControlError io: some legs may have their metadata, and some not */
-export function formatLegs(set: NewSet): Promise<void> {
-  const names = set.legs.map(({ name }) => name);
-  const client = clientOf(set.legs.map(({ device }) => device));
-  return new Promise((done, failed) => {
-    formatNative(client, set, endOf(names, 'written', done, failed));
+export function formatLegs(spec: FormatSpec): Promise<void> {
+  const names = spec.legs.map(({ name }) => name);
+  const client = createIoClient(spec.legs.map(({ device }) => device));
+  return new Promise((done, reject) => {
+    formatNativeLegs(client, spec, createCompletion(names, 'written', done, reject));
   });
 }
 
@@ -109,20 +137,24 @@ export function formatLegs(set: NewSet): Promise<void> {
  * Nothing says any more that the devices are legs of a set.
  * @throws ControlError io
  */
-export function eraseLegs(legs: readonly LaidLeg[]): Promise<void> {
+export function eraseLegMetadata(legs: readonly MetadataLocation[]): Promise<void> {
   if (legs.length === 0) return Promise.resolve();
   const devices = legs.map(({ device }) => device);
   const names = devices.map(({ name }) => name);
-  return new Promise((done, failed) => {
-    eraseNative(clientOf(devices), legs, endOf(names, 'erased', done, failed));
+  return new Promise((done, reject) => {
+    eraseSuperblocks(
+      createIoClient(devices),
+      legs,
+      createCompletion(names, 'erased', done, reject),
+    );
   });
 }
 
-function endOf(
+function createCompletion(
   names: readonly string[],
-  what: string,
+  action: string,
   done: () => void,
-  failed: (error: ControlError) => void,
+  reject: (error: ControlError) => void,
 ): (errno: number, leg: number) => void {
   return (errno, leg) => {
     if (errno === 0) {
@@ -130,8 +162,11 @@ function endOf(
       return;
     }
     const name = names[leg] ?? names[0] ?? '';
-    failed(
-      new ControlError('io', `the metadata of leg ${name} cannot be ${what}: ${errnoName(errno)}`),
+    reject(
+      new ControlError(
+        'io',
+        `the metadata of leg ${name} cannot be ${action}: ${errnoName(errno)}`,
+      ),
     );
   };
 }

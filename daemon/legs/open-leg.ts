@@ -2,24 +2,24 @@
 import { lstatSync } from 'node:fs';
 import type { Clock, Log } from '../../core/base/ports.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
-import { isExport } from '../../core/control/leg-name.ts';
+import { isRemoteLeg } from '../../core/control/leg-name.ts';
 import type { Loop } from '../../core/block/loop.ts';
-import type { Remembered } from '../../core/remote/fingerprints.ts';
+import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
 import { parseNbdUri } from '../../core/nbd/uri.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
-import { openRemoteLeg, type RemoteLeg, type RemotePlan } from '../remote/leg.ts';
+import { openRemoteLeg, type RemoteLeg, type RemoteLegSpec } from '../remote/leg.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
 /** An open leg: a device, and how it is given back. */
 export type LegDevice = FileDevice | RemoteLeg;
 
 /** An open leg, as it crosses threads. */
-export interface OpenLeg {
+export interface LegHandle {
   readonly path: string;
   /** Of this opening: who has a device of it tells it by this, and not by its descriptor. */
-  readonly opening: number;
+  readonly openId: number;
   /** Stays the control thread's to close, and to hold the lock with; -1 for a remote leg. */
   readonly fd: number;
   /** More descriptions of the same file: see daemon/uring/sync-batcher.ts. */
@@ -29,7 +29,7 @@ export interface OpenLeg {
   readonly sectors: number;
   readonly limits: QueueLimits;
   /** Another server's export: its connections come by message. */
-  readonly remote: RemotePlan | null;
+  readonly remote: RemoteLegSpec | null;
 }
 
 export interface OpenLegOptions {
@@ -44,20 +44,20 @@ export interface OpenLegOptions {
   /** Of block devices: see `OpenFileOptions`. */
   readonly maxBlockBytes?: number | undefined;
   /** Of a remote leg: what it must hold, as far as that is known. */
-  readonly remembered?: readonly Remembered[];
-  readonly isOther?: boolean;
+  readonly remembered?: readonly SavedFingerprint[];
+  readonly hasContentChanged?: boolean;
   readonly writer?: Writer | undefined;
 }
 
 /** What is wrong with the words of a leg, whatever is there; undefined: nothing. */
-export function legWordsProblem(leg: string): string | undefined {
-  const uri = isExport(leg) ? parseNbdUri(leg) : null;
+export function validateLegName(leg: string): string | undefined {
+  const uri = isRemoteLeg(leg) ? parseNbdUri(leg) : null;
   return typeof uri === 'string' ? uri : undefined;
 }
 
 /** A file, a disk or an export. @throws OpenError */
 export function openLeg(leg: string, options: OpenLegOptions): Promise<LegDevice> {
-  return isExport(leg) ? openRemoteLeg(leg, options) : openFile(leg, options);
+  return isRemoteLeg(leg) ? openRemoteLeg(leg, options) : openFile(leg, options);
 }
 
 function openFile(leg: string, options: OpenLegOptions): Promise<FileDevice> {
@@ -67,7 +67,7 @@ function openFile(leg: string, options: OpenLegOptions): Promise<FileDevice> {
 }
 
 /** Where nobody can look there may be something. */
-export function isAnythingAt(path: string): boolean {
+export function pathMayExist(path: string): boolean {
   try {
     return lstatSync(path, { throwIfNoEntry: false }) !== undefined;
   } catch {

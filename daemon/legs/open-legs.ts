@@ -1,48 +1,53 @@
 /** Opening the legs of a device, all or none, and putting back what creation did. */
 import { lstatSync } from 'node:fs';
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import type { Clock, Log } from '../../core/base/ports.ts';
 import { assert } from '../../core/base/assert.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { stackLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
-import type { Remembered } from '../../core/remote/fingerprints.ts';
+import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
 import type { DeviceReference } from '../../core/dm/target.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { isExport, isLegUri, lowerNameOf } from '../../core/control/leg-name.ts';
-import { above, type Writer } from '../../core/nbd/writer.ts';
-import type { LegRest } from '../state/device-record.ts';
+import { isRemoteLeg, isLegUri, parseStackedDeviceName } from '../../core/control/leg-name.ts';
+import { withHigherEpoch, type Writer } from '../../core/nbd/writer.ts';
+import type { WriteStamp } from '../state/device-record.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
-import { newFileProblem } from '../fsio/new-file.ts';
-import { OpenError, takenOver } from '../fsio/open-error.ts';
+import { validateNewLegPath } from '../fsio/new-file.ts';
+import { OpenError, takenOverError } from '../fsio/open-error.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { AbsentDevice } from './absent-device.ts';
-import { controlErrorOf, isAbsence, isDamage, isOutOfReach } from './errors.ts';
-import { lastingKeyOf } from './identity.ts';
-import { LowerDevice, type BlockAnswer, type BlockOrder } from './proxy-device.ts';
-import { isTaken, StackedLeg, type Stack, type LowerLeg } from './stack.ts';
-import { isAnythingAt, openLeg, type LegDevice, type OpenLeg } from './open-leg.ts';
-import { writerOf } from './writer.ts';
+import {
+  openErrorToControlError,
+  isLegUnavailable,
+  isLegUnusable,
+  isLegUnreachable,
+} from './errors.ts';
+import { readPersistentKey } from './identity.ts';
+import { ProxyBlockDevice, type BlockResult, type BlockCommand } from './proxy-device.ts';
+import { hasHolder, StackedLeg, type DeviceStack, type StackedLegHandle } from './stack.ts';
+import { pathMayExist, openLeg, type LegDevice, type LegHandle } from './open-leg.ts';
+import { createWriter } from './writer.ts';
 import type { LegKey } from '../state/leg-keys.ts';
 
 /** How legs are cached, by path; a leg that is not there has its kind's default. */
 type CacheByPath = Readonly<Record<string, CacheMode>>;
 
 /** How long a log is for these legs; those of a new mirror are open by then. */
-export type LogLength = (legs: OpenLegs) => number;
+export type LogSizeFn = (legs: OpenLegs) => number;
 
 interface DirtyLogFile {
   readonly path: string;
   /** Where none is, or an empty one, it is made; null: it must be there. */
-  readonly lengthOf: LogLength | null;
+  readonly getSizeBytes: LogSizeFn | null;
   readonly hint: string;
 }
 
 export interface OpenLegsOptions {
   /** The device that is to stand on these legs, and the others it may stand on; null: on none. */
   readonly upper: string;
-  readonly stack: Stack | null;
+  readonly stack: DeviceStack | null;
   readonly loop: Loop;
   readonly clock: Clock;
   readonly log: Log;
@@ -54,18 +59,18 @@ export interface OpenLegsOptions {
   /** One of the paths is that of a `disk` log. */
   readonly dirtyLog?: DirtyLogFile | undefined;
   /** Of a remote leg that was open before: what it must hold. */
-  readonly remembered?: readonly Remembered[];
-  readonly isOther?: boolean;
+  readonly remembered?: readonly SavedFingerprint[];
+  readonly hasContentChanged?: boolean;
   /** A leg that is not there is left out, with the reason; else it is an error. */
   readonly mayBeMissing: boolean;
   /** Legs known to be out: whatever keeps one from being opened, the others go on without it. */
-  readonly out?: readonly string[];
+  readonly inactiveLegs?: readonly string[];
   /** The same of one that is there and cannot be a leg, by `--force`; false: the error says so. Left out: neither. */
-  readonly leavesDamaged?: boolean;
+  readonly skipUnusable?: boolean;
   /** An export whose server cannot be reached is left out, too. */
-  readonly mayBeAway?: boolean;
+  readonly mayBeUnreachable?: boolean;
   /** Exports are claimed as they are opened. Else they are only looked at, until `claim`. */
-  readonly claims?: boolean;
+  readonly claimOnOpen?: boolean;
 }
 
 /** The open legs of one device, by the path that named them. */
@@ -74,17 +79,17 @@ export class OpenLegs {
   /** Devices of this daemon. */
   readonly stacked = new Map<string, StackedLeg>();
   /** Where this host remembers the set: state/mirror-state-files.ts. Null: nowhere. */
-  setFile: FileDevice | null = null;
+  stateFile: FileDevice | null = null;
   /** It was made for a device that is not there yet: removes it. */
-  takeBackSetFile: () => Promise<void> = () => Promise.resolve();
+  removeNewStateFile: () => Promise<void> = () => Promise.resolve();
   /** Legs that are not there, and why. */
   readonly missing = new Map<string, string>();
   /** What tells each file or disk from others after a reboot, by its path; it stays when that is closed. */
   readonly keys = new Map<string, LegKey>();
   /** How the mirror has left the legs that it writes to no more: see checks/external-writes.ts. */
-  readonly rests = new Map<string, LegRest>();
+  readonly writeStamps = new Map<string, WriteStamp>();
   /** Legs that somebody else has written to since. */
-  written: ReadonlySet<string> = new Set();
+  externallyWritten: ReadonlySet<string> = new Set();
   /** Legs made just now: they hold zeros. */
   readonly created: string[] = [];
   /** Where the device lives in a thread: gives a remote leg's connections to it. */
@@ -96,14 +101,14 @@ export class OpenLegs {
   /** Nothing is written to any of them. */
   readonly isReadOnly: boolean;
   /** Who the device is to the servers of its legs. */
-  writer = writerOf();
+  writer = createWriter();
   /** The server of a leg has given it to another host. */
-  onTakenOver: (path: string, why: string) => void = () => undefined;
+  onTakenOver: (path: string, reason: string) => void = () => undefined;
   /** How the first ones were opened. */
-  private opening: OpenLegsOptions | undefined;
+  private openOptions: OpenLegsOptions | undefined;
   private readonly cache: CacheByPath;
   /** Remote legs that are being opened ahead of their turn. */
-  private readonly ahead = new Map<string, Promise<LegDevice>>();
+  private readonly pendingOpens = new Map<string, Promise<LegDevice>>();
 
   private constructor(loop: Loop, cache: CacheByPath, blockBytes?: number, isReadOnly = false) {
     this.loop = loop;
@@ -112,7 +117,7 @@ export class OpenLegs {
     this.isReadOnly = isReadOnly;
   }
 
-  static none(loop: Loop): OpenLegs {
+  static empty(loop: Loop): OpenLegs {
     return new OpenLegs(loop, {});
   }
 
@@ -131,14 +136,15 @@ export class OpenLegs {
   ): Promise<OpenLegs> {
     const legs = new OpenLegs(options.loop, options.cache, options.blockBytes, options.readOnly);
     legs.writer = options.writer ?? legs.writer;
-    legs.opening = options;
-    if (options.mayBeMissing || options.mayBeAway === true) legs.openAhead(paths, options);
+    legs.openOptions = options;
+    if (options.mayBeMissing || options.mayBeUnreachable === true)
+      legs.startRemoteOpens(paths, options);
     try {
       for (const path of new Set(paths)) await legs.openOne(path, options);
       return legs;
     } catch (error) {
-      await legs.undo();
-      throw controlErrorOf(error);
+      await legs.rollBack();
+      throw openErrorToControlError(error);
     }
   }
 
@@ -146,19 +152,19 @@ export class OpenLegs {
    * A server that is switched off is waited for for seconds: for all of them at once. The legs are taken
    * one after the other all the same, and the first in the row that is refused is the one that is told.
    */
-  private openAhead(paths: readonly string[], options: OpenLegsOptions): void {
-    for (const path of new Set(paths.filter(isExport))) {
+  private startRemoteOpens(paths: readonly string[], options: OpenLegsOptions): void {
+    for (const path of new Set(paths.filter(isRemoteLeg))) {
       if (path === options.dirtyLog?.path) continue;
-      const opening = this.openLeg(path, options);
-      opening.catch(() => undefined);
-      this.ahead.set(path, opening);
+      const pending = this.openLeg(path, options);
+      pending.catch(() => undefined);
+      this.pendingOpens.set(path, pending);
     }
   }
 
   private openLeg(path: string, options: OpenLegsOptions): Promise<LegDevice> {
-    const writer = options.claims === true ? this.writer : { ...this.writer, number: 0 };
-    const how = { cache: this.cache[path], maxBlockBytes: this.blockBytes, writer };
-    return openLeg(path, { ...options, ...how });
+    const writer = options.claimOnOpen === true ? this.writer : { ...this.writer, number: 0 };
+    const overrides = { cache: this.cache[path], maxBlockBytes: this.blockBytes, writer };
+    return openLeg(path, { ...options, ...overrides });
   }
 
   /**
@@ -167,9 +173,9 @@ export class OpenLegs {
    */
   async takeOver(): Promise<void> {
     const paths = [...this.devices.keys(), ...this.stacked.keys()];
-    this.writer = above(
+    this.writer = withHigherEpoch(
       this.writer,
-      paths.map((path) => this.ownerOf(path)),
+      paths.map((path) => this.getOwner(path)),
     );
     for (const path of paths) await this.claim(path, false);
   }
@@ -178,13 +184,13 @@ export class OpenLegs {
    * The same, of a mirror that was there before. Its last host may have written until just now: so what a server of
    * ours serves is opened anew, and all that was read from the legs has to be read again.
    */
-  async takeOverAnew(): Promise<void> {
-    assert(this.opening !== undefined, 'cannot take over legs that were not opened');
+  async takeOverAndReopen(): Promise<void> {
+    assert(this.openOptions !== undefined, 'cannot take over legs that were not opened');
     await this.takeOver();
     for (const [path, device] of [...this.devices]) {
       if (!(device instanceof RemoteLeg) || device.owner === undefined) continue;
       await this.closeOne(path);
-      await this.openMore(path, { ...this.opening, claims: true });
+      await this.openAdditional(path, { ...this.openOptions, claimOnOpen: true });
     }
   }
 
@@ -194,37 +200,37 @@ export class OpenLegs {
    * @throws ControlError taken-over: a later writer has it
    */
   async claim(path: string, force: boolean): Promise<void> {
-    const writer = force ? above(this.writer, [this.ownerOf(path)]) : this.writer;
+    const writer = force ? withHigherEpoch(this.writer, [this.getOwner(path)]) : this.writer;
     const device = this.devices.get(path);
     const lower = this.stacked.get(path)?.lower.name;
     try {
       if (device instanceof RemoteLeg) await device.claim(writer);
       else if (lower !== undefined) await this.claimLower(path, lower, writer);
     } catch (error) {
-      throw controlErrorOf(error);
+      throw openErrorToControlError(error);
     }
   }
 
   /** Its lock keeps out the others of this host; those of other hosts come by its export. */
   private async claimLower(path: string, lower: string, writer: Writer): Promise<void> {
-    const admission = await this.opening?.stack?.owners.claim(lower, writer);
-    if (admission === undefined || admission.kind === 'admitted') return;
-    if (admission.kind === 'taken-over') throw takenOver(path, admission.why);
-    throw new OpenError('failed', `${path} cannot be used: ${admission.why}`);
+    const result = await this.openOptions?.stack?.owners.claim(lower, writer);
+    if (result === undefined || result.kind === 'admitted') return;
+    if (result.kind === 'taken-over') throw takenOverError(path, result.reason);
+    throw new OpenError('failed', `${path} cannot be used: ${result.reason}`);
   }
 
-  private ownerOf(path: string): Writer | null | undefined {
+  private getOwner(path: string): Writer | null | undefined {
     const device = this.devices.get(path);
     if (device instanceof RemoteLeg) return device.owner;
     const lower = this.stacked.get(path)?.lower.name;
-    return lower === undefined ? undefined : this.opening?.stack?.owners.of(lower);
+    return lower === undefined ? undefined : this.openOptions?.stack?.owners.getOwner(lower);
   }
 
   /** The device of a path; an absent one where none is there. */
-  deviceOf(path: string): BlockDevice {
+  getDeviceOrAbsent(path: string): BlockDevice {
     const device = this.devices.get(path);
     if (device !== undefined) return device;
-    const below = this.stacked.get(path)?.below;
+    const below = this.stacked.get(path)?.lowerInfo;
     if (below === undefined) return new AbsentDevice(path, this.loop);
     const { sectors, limits } = below;
     return below.device ?? new AbsentDevice(path, this.loop, sectors, limits);
@@ -235,96 +241,100 @@ export class OpenLegs {
   }
 
   /** Of all that is open but the log. */
-  longestBlockBytes(log: string | undefined): number {
+  maxBlockBytes(log: string | undefined): number {
     const open = [...this.devices].flatMap(([path, { limits }]) => (path === log ? [] : [limits]));
-    const lower = [...this.stacked.values()].map(({ below: { limits } }) => limits);
+    const lower = [...this.stacked.values()].map(({ lowerInfo: { limits } }) => limits);
     return stackLimits([...open, ...lower]).logicalBlockSize;
   }
 
   /** Of all that is open but the log. */
-  lengths(log: string | null = null): readonly { readonly name: string; readonly bytes: number }[] {
+  listSizes(
+    log: string | null = null,
+  ): readonly { readonly name: string; readonly bytes: number }[] {
     const open = [...this.devices].flatMap(([path, device]) => (path === log ? [] : [device]));
-    const lower = [...this.stacked.values()].map(({ name, below: { sectors } }) => ({
+    const lower = [...this.stacked.values()].map(({ name, lowerInfo: { sectors } }) => ({
       name,
       sectors,
     }));
     return [...open, ...lower].map(({ name, sectors }) => ({
       name,
-      bytes: bytesOfSectors(sectors),
+      bytes: sectorsToBytes(sectors),
     }));
   }
 
   /** What crosses threads of a leg that is open. */
-  openLegOf(path: string): OpenLeg {
+  getHandle(path: string): LegHandle {
     const device = this.devices.get(path);
     assert(device !== undefined, 'a leg that is not open');
-    return openLegOf(path, device);
+    return toLegHandle(path, device);
   }
 
-  get openSetFile(): OpenLeg | null {
-    return this.setFile === null ? null : openLegOf(this.setFile.name, this.setFile);
+  get stateFileHandle(): LegHandle | null {
+    return this.stateFile === null ? null : toLegHandle(this.stateFile.name, this.stateFile);
   }
 
   /** The device that stands on these was not known when they were borrowed. */
-  heldFor(upper: string): void {
+  setHolder(upper: string): void {
     for (const { lower } of this.stacked.values()) lower.holder = upper;
   }
 
   /** What the path names, for who reads and writes here; undefined: it is not there. */
-  blockAt(path: string): BlockDevice | undefined {
+  getBlockDevice(path: string): BlockDevice | undefined {
     const device = this.devices.get(path);
     const lower = this.stacked.get(path);
     if (device !== undefined || lower === undefined) return device;
     const { runner } = lower.lower;
-    const below = runner.below();
-    const order = (what: BlockOrder): Promise<BlockAnswer> => runner.call('block', what);
-    return below.device ?? new LowerDevice(path, { ...below, loop: this.loop }, order);
+    const below = runner.getLowerInfo();
+    const send = (command: BlockCommand): Promise<BlockResult> => runner.call('block', command);
+    return below.device ?? new ProxyBlockDevice(path, { ...below, loop: this.loop }, send);
   }
 
   /** The same of many, as far as they are there. */
-  blocksAt(paths: readonly string[]): ReadonlyMap<string, BlockDevice> {
+  getBlockDevices(paths: readonly string[]): ReadonlyMap<string, BlockDevice> {
     const found = new Map<string, BlockDevice>();
     for (const path of paths) {
-      const block = this.blockAt(path);
+      const block = this.getBlockDevice(path);
       if (block !== undefined) found.set(path, block);
     }
     return found;
   }
 
   /** Those of these and of `added` that `paths` name, for who only looks. */
-  with(added: OpenLegs, paths: readonly string[]): OpenLegs {
-    const some = new OpenLegs(this.loop, this.cache);
-    some.setFile = this.setFile;
+  mergedView(added: OpenLegs, paths: readonly string[]): OpenLegs {
+    const view = new OpenLegs(this.loop, this.cache);
+    view.stateFile = this.stateFile;
     for (const path of paths) {
       const device = this.devices.get(path) ?? added.devices.get(path);
-      if (device !== undefined) some.devices.set(path, device);
+      if (device !== undefined) view.devices.set(path, device);
       const lower = this.stacked.get(path) ?? added.stacked.get(path);
-      if (lower !== undefined) some.stacked.set(path, lower);
+      if (lower !== undefined) view.stacked.set(path, lower);
     }
-    return some;
+    return view;
   }
 
   /** Files and exports may have become longer since they were opened. */
-  async lookAgain(): Promise<void> {
-    for (const device of this.devices.values()) await device.lookAgain();
+  async refreshSizes(): Promise<void> {
+    for (const device of this.devices.values()) await device.refreshSize();
   }
 
   /** Takes the legs of `added` over. */
   adopt(added: OpenLegs): void {
-    for (const [path, device] of added.devices) this.keep(path, device);
+    for (const [path, device] of added.devices) this.register(path, device);
     for (const [path, lower] of added.stacked) this.stacked.set(path, lower);
     added.devices.clear();
     added.stacked.clear();
   }
 
   /** Legs that have become too short for what is on them are as good as gone. */
-  async dropShort(references: readonly DeviceReference[]): Promise<void> {
+  async dropUndersized(references: readonly DeviceReference[]): Promise<void> {
     for (const { path, startSector, sectors } of references) {
       const device = this.devices.get(path);
       if (device === undefined || device.sectors >= startSector + sectors) continue;
-      const [has, wanted] = [device.sectors, startSector + sectors].map(bytesOfSectors);
+      const [actualBytes, requiredBytes] = [device.sectors, startSector + sectors].map(
+        sectorsToBytes,
+      );
       await this.closeOne(path);
-      this.missing.set(path, `${path} has ${has} bytes now, ${wanted} are wanted`);
+      this.missing.set(path, `${path} has ${actualBytes} bytes now, ${requiredBytes} are wanted`);
     }
   }
 
@@ -340,12 +350,12 @@ export class OpenLegs {
    * One more, or one again.
    * @throws ControlError
    */
-  async openMore(path: string, options: OpenLegsOptions): Promise<LegDevice> {
-    this.refuseLeaving(path);
+  async openAdditional(path: string, options: OpenLegsOptions): Promise<LegDevice> {
+    this.checkNotBeingRemoved(path);
     try {
       await this.openOne(path, options);
     } catch (error) {
-      throw controlErrorOf(error);
+      throw openErrorToControlError(error);
     }
     const device = this.devices.get(path);
     if (device === undefined) throw new ControlError('no-leg', this.missing.get(path) ?? path);
@@ -357,7 +367,7 @@ export class OpenLegs {
    * A leg that was removed is known by its path until its last request has ended.
    * @throws ControlError busy
    */
-  refuseLeaving(path: string): void {
+  checkNotBeingRemoved(path: string): void {
     if (!this.isOpen(path)) return;
     throw new ControlError(
       'busy',
@@ -365,14 +375,14 @@ export class OpenLegs {
     );
   }
 
-  attach({ path }: OpenLeg | LowerLeg): BlockDevice {
-    const device = this.devices.get(path) ?? this.stacked.get(path)?.below.device ?? null;
+  attach({ path }: LegHandle | StackedLegHandle): BlockDevice {
+    const device = this.devices.get(path) ?? this.stacked.get(path)?.lowerInfo.device ?? null;
     assert(device !== null, 'attached a leg that is not open');
     return device;
   }
 
   /** A device of this daemon that was not there when the others were opened. */
-  hold(stacked: StackedLeg): StackedLeg {
+  addStacked(stacked: StackedLeg): StackedLeg {
     this.stacked.set(stacked.name, stacked);
     this.missing.delete(stacked.name);
     return stacked;
@@ -380,16 +390,16 @@ export class OpenLegs {
 
   /** Lets go of one leg: nothing may be under way there. */
   async closeOne(path: string): Promise<void> {
-    await (await this.letGo(path))?.close();
+    await (await this.release(path))?.close();
   }
 
   /** The same of one that was not used: what opening has made is removed. */
-  async undoOne(path: string): Promise<void> {
-    await (await this.letGo(path))?.abandon();
+  async rollBackOne(path: string): Promise<void> {
+    await (await this.release(path))?.abandon();
   }
 
   /** What is to be closed of it. */
-  private async letGo(path: string): Promise<LegDevice | undefined> {
+  private async release(path: string): Promise<LegDevice | undefined> {
     const device = this.devices.get(path);
     const lower = this.stacked.get(path);
     this.devices.delete(path);
@@ -401,28 +411,28 @@ export class OpenLegs {
   async close(): Promise<void> {
     for (const device of this.devices.values()) await device.close();
     this.devices.clear();
-    await this.closeSetFile();
+    await this.closeStateFile();
     await this.releaseStacked();
   }
 
-  private async closeSetFile(): Promise<void> {
-    await this.setFile?.close();
-    this.setFile = null;
+  private async closeStateFile(): Promise<void> {
+    await this.stateFile?.close();
+    this.stateFile = null;
   }
 
   /** Close, and remove what opening has made. */
-  async undo(): Promise<void> {
-    for (const opening of this.ahead.values()) {
-      await opening.then(
+  async rollBack(): Promise<void> {
+    for (const pending of this.pendingOpens.values()) {
+      await pending.then(
         (device) => device.abandon(),
         () => undefined,
       );
     }
-    this.ahead.clear();
+    this.pendingOpens.clear();
     for (const device of this.devices.values()) await device.abandon();
     this.devices.clear();
-    await this.closeSetFile();
-    await this.takeBackSetFile();
+    await this.closeStateFile();
+    await this.removeNewStateFile();
     await this.releaseStacked();
   }
 
@@ -431,17 +441,17 @@ export class OpenLegs {
     this.stacked.clear();
   }
 
-  private async stackOn(path: string, options: OpenLegsOptions): Promise<void> {
+  private async openStacked(path: string, options: OpenLegsOptions): Promise<void> {
     const { upper, stack } = options;
     assert(stack !== null, 'dm: legs are not available in this context');
     try {
-      this.stacked.set(path, await StackedLeg.borrow(path, upper, stack));
-      if (options.claims === true) await this.claim(path, false);
+      this.stacked.set(path, await StackedLeg.acquire(path, upper, stack));
+      if (options.claimOnOpen === true) await this.claim(path, false);
     } catch (error) {
       await this.closeOne(path);
       if (!options.mayBeMissing || !(error instanceof ControlError)) throw error;
-      const isOut = options.out?.includes(path) === true;
-      if (!isOut && error.code !== 'no-leg' && !isTaken(path, stack)) throw error;
+      const isInactive = options.inactiveLegs?.includes(path) === true;
+      if (!isInactive && error.code !== 'no-leg' && !hasHolder(path, stack)) throw error;
       this.missing.set(path, error.message);
     }
   }
@@ -451,81 +461,87 @@ export class OpenLegs {
       await this.openLog(options.dirtyLog, options);
       return;
     }
-    if (lowerNameOf(path) !== undefined) {
-      await this.stackOn(path, options);
+    if (parseStackedDeviceName(path) !== undefined) {
+      await this.openStacked(path, options);
       return;
     }
-    const wasThere = isLegUri(path) || isAnythingAt(path);
+    const existed = isLegUri(path) || pathMayExist(path);
     const before = this.created.indexOf(path);
     if (before >= 0) this.created.splice(before, 1);
     try {
-      const opening = this.ahead.get(path);
-      this.ahead.delete(path);
-      await this.take(path, await (opening ?? this.openLeg(path, options)));
+      const pending = this.pendingOpens.get(path);
+      this.pendingOpens.delete(path);
+      await this.registerWithKey(path, await (pending ?? this.openLeg(path, options)));
       // Nothing in it: whoever may have been faster than we left no content.
-      if (!wasThere && lstatSync(path).blocks === 0) this.created.push(path);
+      if (!existed && lstatSync(path).blocks === 0) this.created.push(path);
     } catch (error) {
-      const { mayBeMissing, leavesDamaged = false } = options;
-      const mayBeOut = mayBeMissing || (leavesDamaged && isDamage(error));
-      const isOut = options.out?.includes(path) === true && error instanceof OpenError;
-      const isAway = options.mayBeAway === true && isExport(path) && isOutOfReach(error);
-      if (isOut || isAway || (mayBeOut && isAbsence(error))) this.missing.set(path, error.message);
+      const { mayBeMissing, skipUnusable = false } = options;
+      const maySkip = mayBeMissing || (skipUnusable && isLegUnusable(error));
+      const isInactive =
+        options.inactiveLegs?.includes(path) === true && error instanceof OpenError;
+      const isUnreachable =
+        options.mayBeUnreachable === true && isRemoteLeg(path) && isLegUnreachable(error);
+      if (isInactive || isUnreachable || (maySkip && isLegUnavailable(error)))
+        this.missing.set(path, error.message);
       else throw isLegUri(path) ? error : await withHint(path, error, options);
     }
   }
 
-  private keep(path: string, device: LegDevice): void {
+  private register(path: string, device: LegDevice): void {
     this.devices.set(path, device);
-    if (device instanceof RemoteLeg) device.whenTakenOver((why) => this.onTakenOver(path, why));
+    if (device instanceof RemoteLeg) device.onTakenOver((reason) => this.onTakenOver(path, reason));
   }
 
-  private async take(path: string, device: LegDevice): Promise<void> {
-    this.keep(path, device);
+  private async registerWithKey(path: string, device: LegDevice): Promise<void> {
+    this.register(path, device);
     // A dead file system below it says nothing.
-    this.keys.set(path, await lastingKeyOf(device).catch(() => ''));
+    this.keys.set(path, await readPersistentKey(device).catch(() => ''));
   }
 
   private async openLog(
-    { path, lengthOf, hint }: DirtyLogFile,
+    { path, getSizeBytes, hint }: DirtyLogFile,
     options: OpenLegsOptions,
   ): Promise<void> {
-    const wasThere = isAnythingAt(path);
+    const existed = pathMayExist(path);
     try {
       const cache = this.cache[path];
-      const createBytes = lengthOf?.(this) ?? null;
+      const createBytes = getSizeBytes?.(this) ?? null;
       const opened = await openLeg(path, { ...options, readOnly: false, createBytes, cache });
-      await this.take(path, opened);
-      if (!wasThere) this.created.push(path);
+      await this.registerWithKey(path, opened);
+      if (!existed) this.created.push(path);
     } catch (error) {
       if (!(error instanceof OpenError)) throw error;
       const { code, message } = error;
-      const isHelp = lengthOf === null && hint !== '' && ['missing', 'empty'].includes(code);
-      const problem = code === 'missing' ? await newFileProblem(path) : undefined;
-      const said = isHelp ? new OpenError(code, `${message}; ${problem ?? hint}`) : error;
-      throw controlErrorOf(said, 'log');
+      const hintApplies =
+        getSizeBytes === null && hint !== '' && ['missing', 'empty'].includes(code);
+      const errorText = code === 'missing' ? await validateNewLegPath(path) : undefined;
+      const reported = hintApplies
+        ? new OpenError(code, `${message}; ${errorText ?? hint}`)
+        : error;
+      throw openErrorToControlError(reported, 'log');
     }
   }
 }
 
 /** What crosses threads of an open leg. */
-function openLegOf(path: string, device: LegDevice): OpenLeg {
+function toLegHandle(path: string, device: LegDevice): LegHandle {
   const { sectors, limits } = device;
   if (device instanceof RemoteLeg) {
-    const { plan } = device;
+    const { spec } = device;
     const none = { fd: -1, syncFds: [], direct: false };
-    return { path, opening: plan.id, ...none, sectors, limits, remote: plan };
+    return { path, openId: spec.id, ...none, sectors, limits, remote: spec };
   }
-  const { opening, fd, syncFds, isDirect: direct } = device;
-  return { path, opening, fd, syncFds, direct, sectors, limits, remote: null };
+  const { openId, fd, syncFds, isDirect: direct } = device;
+  return { path, openId, fd, syncFds, direct, sectors, limits, remote: null };
 }
 
 async function withHint(path: string, error: unknown, options: OpenLegsOptions): Promise<unknown> {
-  const { createBytes, createHint, leavesDamaged } = options;
-  if (leavesDamaged === false && isDamage(error)) {
+  const { createBytes, createHint, skipUnusable } = options;
+  if (skipUnusable === false && isLegUnusable(error)) {
     return new OpenError(error.code, `${error.message}. To assemble without it, use --force`);
   }
-  const isHelp = createBytes === null && createHint !== '';
-  if (!isHelp || !(error instanceof OpenError) || error.code !== 'missing') return error;
-  const hint = (await newFileProblem(path)) ?? createHint;
+  const hintApplies = createBytes === null && createHint !== '';
+  if (!hintApplies || !(error instanceof OpenError) || error.code !== 'missing') return error;
+  const hint = (await validateNewLegPath(path)) ?? createHint;
   return new ControlError('no-leg', `leg ${error.message}; ${hint}`);
 }

@@ -10,7 +10,7 @@
  */
 import { closeSync, ftruncateSync, writeSync } from 'node:fs';
 import { errnoName } from '../../core/base/errno.ts';
-import { bytesOfSectors, sectorsFloor } from '../../core/base/units.ts';
+import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { FileDevice } from '../fsio/file-device.ts';
 import { systemCalls } from '../os/syscalls.ts';
@@ -107,9 +107,9 @@ async function runBlkidOnSample(
   const fd = systemCalls().memfdCreate('dmiod-probe');
   if (fd < 0) throw new Error(`memfd_create failed with ${errnoName(-fd)}`);
   try {
-    ftruncateSync(fd, bytesOfSectors(sectors));
+    ftruncateSync(fd, sectorsToBytes(sectors));
     for (const { sector, bytes } of sample) {
-      const written = writeSync(fd, bytes, 0, bytes.length, bytesOfSectors(sector));
+      const written = writeSync(fd, bytes, 0, bytes.length, sectorsToBytes(sector));
       if (written !== bytes.length) throw new Error('not enough memory to copy its signatures');
     }
     return await runBlkid(fd);

@@ -5,7 +5,7 @@
  */
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import { Bio } from '../../core/block/bio.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
@@ -13,7 +13,7 @@ import type { Loop } from '../../core/block/loop.ts';
 import { hasData, REQ_OP, type ReqOp } from '../../core/block/op.ts';
 
 /** A bio as it crosses threads. */
-export interface BlockOrder {
+export interface BlockCommand {
   readonly op: ReqOp;
   readonly flags: number;
   readonly sector: number;
@@ -22,20 +22,26 @@ export interface BlockOrder {
   readonly bytes: Uint8Array | null;
 }
 
-export const FLUSH: BlockOrder = { op: REQ_OP.FLUSH, flags: 0, sector: 0, sectors: 0, bytes: null };
+export const FLUSH_COMMAND: BlockCommand = {
+  op: REQ_OP.FLUSH,
+  flags: 0,
+  sector: 0,
+  sectors: 0,
+  bytes: null,
+};
 
 /** How it ended. */
-export interface BlockAnswer {
+export interface BlockResult {
   readonly errno: number;
   /** Of a READ. */
   readonly bytes: Uint8Array | null;
 }
 
 /** Does it where the device lives. */
-export function orderBlock(
+export function submitBlockCommand(
   device: BlockDevice,
-  { op, flags, sector, sectors, bytes }: BlockOrder,
-  done: (answer: BlockAnswer) => void,
+  { op, flags, sector, sectors, bytes }: BlockCommand,
+  done: (result: BlockResult) => void,
 ): void {
   const bio = new Bio();
   bio.op = op;
@@ -43,50 +49,50 @@ export function orderBlock(
   bio.sector = sector;
   bio.sectors = sectors;
   const isRead = op === REQ_OP.READ;
-  const memory = isRead ? (bytes ?? new Uint8Array(bytesOfSectors(sectors))) : bytes;
-  if (memory !== null) bio.setBuffer(memory, 0, memory.length);
+  const buffer = isRead ? (bytes ?? new Uint8Array(sectorsToBytes(sectors))) : bytes;
+  if (buffer !== null) bio.setBuffer(buffer, 0, buffer.length);
   bio.owner = {
     endIo: () => {
-      done({ errno: bio.error, bytes: isRead ? memory : null });
+      done({ errno: bio.error, bytes: isRead ? buffer : null });
     },
   };
   device.submit(bio);
 }
 
-export class LowerDevice implements BlockDevice {
+export class ProxyBlockDevice implements BlockDevice {
   readonly name: string;
   readonly sectors: number;
   readonly limits: QueueLimits;
   readonly loop: Loop;
-  private readonly give: (order: BlockOrder) => Promise<BlockAnswer>;
+  private readonly send: (command: BlockCommand) => Promise<BlockResult>;
 
   /** `name`: as a leg, `dm:NAME`. */
   constructor(
     name: string,
     { sectors, limits, loop }: Pick<BlockDevice, 'sectors' | 'limits' | 'loop'>,
-    give: (order: BlockOrder) => Promise<BlockAnswer>,
+    send: (command: BlockCommand) => Promise<BlockResult>,
   ) {
     this.name = name;
     this.sectors = sectors;
     this.limits = limits;
     this.loop = loop;
-    this.give = give;
+    this.send = send;
   }
 
   submit(bio: Bio): void {
-    void this.order(bio).then((errno) => {
+    void this.forward(bio).then((errno) => {
       bio.error = errno;
       this.loop.defer(bio);
     });
   }
 
-  private async order(bio: Bio): Promise<number> {
+  private async forward(bio: Bio): Promise<number> {
     const { op, flags, sector, sectors } = bio;
     const bytes = op === REQ_OP.WRITE ? gather(bio) : null;
     try {
-      const answer = await this.give({ op, flags, sector, sectors, bytes });
-      if (answer.errno === 0 && answer.bytes !== null) scatter(answer.bytes, bio);
-      return answer.errno;
+      const result = await this.send({ op, flags, sector, sectors, bytes });
+      if (result.errno === 0 && result.bytes !== null) scatter(result.bytes, bio);
+      return result.errno;
     } catch {
       // Its thread has ended.
       return ERRNO.ENXIO;
@@ -95,30 +101,30 @@ export class LowerDevice implements BlockDevice {
 }
 
 function gather(bio: Bio): Uint8Array {
-  const bytes = new Uint8Array(bytesOfSectors(bio.sectors));
-  forEachPiece(bio, (page, offset, length, at) => {
-    bytes.set(page.subarray(offset, offset + length), at);
+  const bytes = new Uint8Array(sectorsToBytes(bio.sectors));
+  forEachSegment(bio, (page, offset, length, position) => {
+    bytes.set(page.subarray(offset, offset + length), position);
   });
   return bytes;
 }
 
 function scatter(bytes: Uint8Array, bio: Bio): void {
-  forEachPiece(bio, (page, offset, length, at) => {
-    page.set(bytes.subarray(at, at + length), offset);
+  forEachSegment(bio, (page, offset, length, position) => {
+    page.set(bytes.subarray(position, position + length), offset);
   });
 }
 
 /** The table of pieces may hold more than the bio moves. */
-function forEachPiece(
+function forEachSegment(
   bio: Bio,
-  see: (page: Uint8Array, offset: number, length: number, at: number) => void,
+  visit: (page: Uint8Array, offset: number, length: number, position: number) => void,
 ): void {
   assert(hasData(bio.op), 'cannot split the vectors of a bio without data');
-  const wanted = bytesOfSectors(bio.sectors);
-  let at = 0;
+  const totalBytes = sectorsToBytes(bio.sectors);
+  let position = 0;
   for (const { page, offset, length } of bio.vecs.slice(0, bio.vecCount)) {
-    const piece = Math.min(length, wanted - at);
-    if (piece > 0) see(page, offset, piece, at);
-    at += piece;
+    const segmentBytes = Math.min(length, totalBytes - position);
+    if (segmentBytes > 0) visit(page, offset, segmentBytes, position);
+    position += segmentBytes;
   }
 }

@@ -6,17 +6,17 @@ import { assert } from '../../core/base/assert.ts';
 import type { Log } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { TableSpec } from '../../core/dm/parse.ts';
-import type { LegRecord, MirrorRecord } from '../../core/mirror/superblock/update.ts';
+import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { DeviceRecord } from '../state/device-record.ts';
 import type { OpenLegs } from './open-legs.ts';
-import { isUnnamed, type LegKey } from '../state/leg-keys.ts';
+import { isUnconfirmedKey, type LegKey } from '../state/leg-keys.ts';
 
 /** Which leg of a record is at a place now. */
-interface Located {
+interface LegLocation {
   /** Its number in the record. */
   readonly leg: number;
   /** False: nothing is there, or something else. */
-  readonly isThere: boolean;
+  readonly isPresent: boolean;
 }
 
 /**
@@ -37,35 +37,36 @@ interface Located {
 export function locateLegs(
   recorded: readonly string[],
   found: readonly (string | null)[],
-): readonly Located[] {
+): readonly LegLocation[] {
   assert(
     recorded.length === found.length,
     'the number of located legs differs from the device record',
   );
-  const told = found.map((key, place) => {
-    if (key === null || key === '') return NOBODY;
-    if (key === recorded[place]) return place;
-    return isOnce(recorded, key) && isOnce(found, key) ? recorded.indexOf(key) : NOBODY;
+  const matchedByKey = found.map((key, position) => {
+    if (key === null || key === '') return NO_MATCH;
+    if (key === recorded[position]) return position;
+    return isUnique(recorded, key) && isUnique(found, key) ? recorded.indexOf(key) : NO_MATCH;
   });
-  const there = told.map((leg, place) => {
-    const [known, key] = [recorded[place], found[place]];
-    const isUntold = key !== null && (key === '' || known === '') && !told.includes(place);
-    return leg === NOBODY && isUntold ? place : leg;
+  const legAtPosition = matchedByKey.map((leg, position) => {
+    const [known, key] = [recorded[position], found[position]];
+    const isAmbiguous =
+      key !== null && (key === '' || known === '') && !matchedByKey.includes(position);
+    return leg === NO_MATCH && isAmbiguous ? position : leg;
   });
-  const homeless = there.flatMap((leg, place) =>
-    leg !== NOBODY && !there.includes(place) ? [place] : [],
+  const displaced = legAtPosition.flatMap((leg, position) =>
+    leg !== NO_MATCH && !legAtPosition.includes(position) ? [position] : [],
   );
-  return there.map((leg, place) => {
-    if (leg !== NOBODY) return { leg, isThere: true };
-    const away = there.includes(place) ? homeless.shift() : place;
-    assert(away !== undefined, 'more locations than legs');
-    return { leg: away, isThere: false };
+  return legAtPosition.map((leg, position) => {
+    if (leg !== NO_MATCH) return { leg, isPresent: true };
+    const missingLeg = legAtPosition.includes(position) ? displaced.shift() : position;
+    assert(missingLeg !== undefined, 'more locations than legs');
+    return { leg: missingLeg, isPresent: false };
   });
 }
 
-const NOBODY = -1;
+const NO_MATCH = -1;
 
-function isOnce(keys: readonly (string | null)[], key: string): boolean {
+function isUnique(keys: readonly (string | null)[], key: string): boolean {
   return keys.indexOf(key) === keys.lastIndexOf(key);
 }
 
@@ -74,58 +75,68 @@ function isOnce(keys: readonly (string | null)[], key: string): boolean {
  * go, and stays out until an operator takes it in: it may be the good leg of another set.
  * @throws ControlError no-leg: names have changed, and no leg in sync is there
  */
-export async function findLegs(
+export async function relocateLegs(
   { name, keys }: DeviceRecord,
-  mirror: MirrorRecord,
+  mirror: SuperblockUpdate,
   spec: TableSpec,
   legs: OpenLegs,
   log: Log,
-): Promise<MirrorRecord> {
+): Promise<SuperblockUpdate> {
   const paths = mirror.legs.map(({ path }) => path);
   const references = spec.lines.flatMap((line) => line.spec.devices);
-  await legs.dropShort(references.filter(({ path }) => paths.includes(path)));
+  await legs.dropUndersized(references.filter(({ path }) => paths.includes(path)));
   const located = locateLegs(
-    mirror.legs.map((leg) => keyAt(leg, keys[leg.path])),
-    mirror.legs.map((leg) => (legs.isOpen(leg.path) ? keyAt(leg, legs.keys.get(leg.path)) : null)),
+    mirror.legs.map((leg) => keyWithOffset(leg, keys[leg.path])),
+    mirror.legs.map((leg) =>
+      legs.isOpen(leg.path) ? keyWithOffset(leg, legs.keys.get(leg.path)) : null,
+    ),
   );
   const found: LegRecord[] = [];
   let isChanged = false;
-  for (const [place, { leg, isThere }] of located.entries()) {
-    const [path, was] = [paths[place], mirror.legs[leg]];
-    assert(path !== undefined && was !== undefined, 'the leg is not in the device record');
-    const isStranger = !isThere && !legs.missing.has(path);
-    if (isStranger) {
+  for (const [position, { leg, isPresent }] of located.entries()) {
+    const [path, recordedLeg] = [paths[position], mirror.legs[leg]];
+    assert(path !== undefined && recordedLeg !== undefined, 'the leg is not in the device record');
+    const isForeign = !isPresent && !legs.missing.has(path);
+    if (isForeign) {
       await legs.closeOne(path);
-      legs.missing.set(path, `${path} ${isUnnamed(keys[path]) ? TAKEN : OTHER}`);
+      legs.missing.set(
+        path,
+        `${path} ${isUnconfirmedKey(keys[path]) ? TAKEN_REASON : REPLACED_REASON}`,
+      );
     }
-    const hasMoved = isThere && path !== was.path;
-    isChanged ||= isStranger || hasMoved;
-    if (!isThere) legs.keys.set(path, keys[was.path] ?? '');
+    const hasMoved = isPresent && path !== recordedLeg.path;
+    isChanged ||= isForeign || hasMoved;
+    if (!isPresent) legs.keys.set(path, keys[recordedLeg.path] ?? '');
     else if (hasMoved)
-      log.warn({ device: name, leg: path, was: was.path }, 'the path of the leg has changed');
-    found.push({ ...was, path, failedByHand: was.failedByHand || isStranger });
+      log.warn(
+        { device: name, leg: path, was: recordedLeg.path },
+        'the path of the leg has changed',
+      );
+    found.push({ ...recordedLeg, path, failedByHand: recordedLeg.failedByHand || isForeign });
   }
-  if (isChanged) refuseWithoutGood(name, found, legs);
+  if (isChanged) checkInSyncLegPresent(name, found, legs);
   return { ...mirror, legs: found };
 }
 
-const TAKEN = 'has become a leg of another mirror';
-const OTHER = 'is not the file or disk that was previously at this path';
+const TAKEN_REASON = 'has become a leg of another mirror';
+const REPLACED_REASON = 'is not the file or disk that was previously at this path';
 
 /** The table has where on its disk a leg begins: one that begins elsewhere is no leg of that place. */
-function keyAt({ startSector }: LegRecord, key: LegKey = ''): string {
+function keyWithOffset({ startSector }: LegRecord, key: LegKey = ''): string {
   // Every real key begins with a number here, so no file matches an unconfirmed leg.
-  if (isUnnamed(key)) return '-';
+  if (isUnconfirmedKey(key)) return '-';
   return key === '' ? '' : `${startSector} ${key}`;
 }
 
 /** Where all names are as they were, the set file has the words. */
-function refuseWithoutGood(name: string, found: readonly LegRecord[], legs: OpenLegs): void {
+function checkInSyncLegPresent(name: string, found: readonly LegRecord[], legs: OpenLegs): void {
   if (found.some(({ path, state }) => state === 'in-sync' && legs.isOpen(path))) return;
-  const each = found.map(({ path, state }) => legs.missing.get(path) ?? `${path} was ${state}`);
+  const descriptions = found.map(
+    ({ path, state }) => legs.missing.get(path) ?? `${path} was ${state}`,
+  );
   throw new ControlError(
     'no-leg',
-    `no in-sync leg is available: ${each.join(', ')}. To start from the remaining legs anyway, run ` +
+    `no in-sync leg is available: ${descriptions.join(', ')}. To start from the remaining legs anyway, run ` +
       `dmio remove ${name} and then dmio create --force with the most recent leg first`,
     {
       code: 'only-stale-legs',

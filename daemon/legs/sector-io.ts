@@ -1,11 +1,11 @@
 /** Reads and writes on a leg for the control path, as promises. */
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
-import { bytesOfSectors, sectorsCeil, sectorsFloor } from '../../core/base/units.ts';
+import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { REQ_OP, type ReqOp } from '../../core/block/op.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
-import { orderBlock } from './proxy-device.ts';
+import { submitBlockCommand } from './proxy-device.ts';
 
 export interface Chunk {
   readonly sector: number;
@@ -45,12 +45,12 @@ export async function readRange(device: BlockDevice, from: number, to: number): 
   const block = sectorsCeil(device.limits.logicalBlockSize);
   const first = from - (from % block);
   const end = Math.ceil(to / block) * block;
-  const bytes = Buffer.alloc(bytesOfSectors(end - first));
+  const bytes = Buffer.alloc(sectorsToBytes(end - first));
   for (let at = first; at < end; at += device.limits.maxSectors) {
     const sectors = Math.min(device.limits.maxSectors, end - at);
-    bytes.set(await readSectors(device, at, sectors), bytesOfSectors(at - first));
+    bytes.set(await readSectors(device, at, sectors), sectorsToBytes(at - first));
   }
-  return bytes.subarray(bytesOfSectors(from - first), bytesOfSectors(to - first));
+  return bytes.subarray(sectorsToBytes(from - first), sectorsToBytes(to - first));
 }
 
 /** @throws ControlError io */
@@ -59,7 +59,7 @@ export async function readSectors(
   sector: number,
   sectors: number,
 ): Promise<Buffer> {
-  const bytes = Buffer.alloc(bytesOfSectors(sectors));
+  const bytes = Buffer.alloc(sectorsToBytes(sectors));
   const errno = await submitAlone(device, REQ_OP.READ, sector, bytes);
   if (errno === ERRNO.OK) return bytes;
   throw new ControlError('io', `leg ${device.name} cannot be read: ${errnoName(errno)}`);
@@ -74,6 +74,8 @@ export function submitAlone(
 ): Promise<number> {
   const sectors = bytes === null ? 0 : sectorsFloor(bytes.length);
   return new Promise((ended) => {
-    orderBlock(device, { op, flags: 0, sector, sectors, bytes }, ({ errno }) => ended(errno));
+    submitBlockCommand(device, { op, flags: 0, sector, sectors, bytes }, ({ errno }) =>
+      ended(errno),
+    );
   });
 }

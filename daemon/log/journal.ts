@@ -5,16 +5,16 @@
  */
 import { fstatSync } from 'node:fs';
 import type { LogFields } from '../../core/base/ports.ts';
-import { EVENT_IDS } from './message-ids.ts';
-import { AF, SOCK, systemCalls, unixAddress } from '../os/syscalls.ts';
-import { oneLine } from '../../core/control/error.ts';
+import { JOURNAL_MESSAGE_IDS } from './message-ids.ts';
+import { AF, SOCK, systemCalls, encodeSockaddrUn } from '../os/syscalls.ts';
+import { escapeControlChars } from '../../core/control/error.ts';
 
-const SOCKET = '/run/systemd/journal/socket';
+const JOURNAL_SOCKET = '/run/systemd/journal/socket';
 /** syslog(3): pino's level -> priority. */
 const PRIORITIES: Readonly<Record<string, number>> = { 10: 7, 20: 7, 30: 6, 40: 4, 50: 3, 60: 2 };
 
 /** True: our stderr is the journal's (systemd.exec, JOURNAL_STREAM). */
-export function isJournal(environment: NodeJS.ProcessEnv, fd = 2): boolean {
+export function isJournalStream(environment: NodeJS.ProcessEnv, fd = 2): boolean {
   try {
     const { dev, ino } = fstatSync(fd);
     return environment['JOURNAL_STREAM'] === `${dev}:${ino}`;
@@ -33,7 +33,7 @@ export function toJournalLine(jsonLine: string): string {
   const { time: _time, pid: _pid, hostname: _hostname, device, ...details } = fields;
   const pairs = Object.entries(details).map(([key, value]) => `${key}: ${String(value)}`);
   const suffix = pairs.length === 0 ? '' : ` (${pairs.join(', ')})`;
-  return `<${PRIORITIES[level] ?? 6}>${oneLine(withDevice(device, msg) + suffix)}\n`;
+  return `<${PRIORITIES[level] ?? 6}>${escapeControlChars(withDevice(device, msg) + suffix)}\n`;
 }
 
 function withDevice(device: LogFields[string] | undefined, message: string): string {
@@ -41,35 +41,35 @@ function withDevice(device: LogFields[string] | undefined, message: string): str
 }
 
 /** The entry of a line that has a message id; undefined: it has none. */
-export function journalEntry(
+export function formatJournalEntry(
   priority: number,
   fields: LogFields,
   message: string,
 ): string | undefined {
   const event = fields['event'];
-  if (typeof event !== 'string' || !isKnown(event)) return undefined;
-  const own = Object.entries(fields).map(
+  if (typeof event !== 'string' || !hasMessageId(event)) return undefined;
+  const customFields = Object.entries(fields).map(
     ([key, value]) => [`DMIOD_${key.replace(/([A-Z])/g, '_$1').toUpperCase()}`, value] as const,
   );
   const entry = [
     ['MESSAGE', withDevice(fields['device'], message)],
-    ['MESSAGE_ID', EVENT_IDS[event]],
+    ['MESSAGE_ID', JOURNAL_MESSAGE_IDS[event]],
     ['PRIORITY', priority],
     ['SYSLOG_IDENTIFIER', 'dmiod'],
-    ...own,
+    ...customFields,
   ] as const;
   // A line end would begin another field.
   return entry.map(([key, value]) => `${key}=${String(value).replace(/\n/g, ' ')}\n`).join('');
 }
 
-function isKnown(event: string): event is keyof typeof EVENT_IDS {
-  return Object.hasOwn(EVENT_IDS, event);
+function hasMessageId(event: string): event is keyof typeof JOURNAL_MESSAGE_IDS {
+  return Object.hasOwn(JOURNAL_MESSAGE_IDS, event);
 }
 
 /** Sends an entry, without waiting; false: the journal does not take it, or has no room. */
-export function openJournal(path = SOCKET): (entry: string) => boolean {
+export function openJournal(path = JOURNAL_SOCKET): (entry: string) => boolean {
   const calls = systemCalls();
   const fd = calls.socket(AF.UNIX, SOCK.DGRAM | SOCK.CLOEXEC | SOCK.NONBLOCK, 0);
-  const address = unixAddress(path);
+  const address = encodeSockaddrUn(path);
   return (entry) => fd >= 0 && calls.sendTo(fd, Buffer.from(entry), address) > 0;
 }

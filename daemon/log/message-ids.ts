@@ -4,7 +4,7 @@ import type { EventData } from '../../core/control/event-text.ts';
 export type EventKind = EventData['kind'];
 
 /** Message ids: `journalctl MESSAGE_ID=...`. They never change, and none is used twice. */
-export const EVENT_IDS = {
+export const JOURNAL_MESSAGE_IDS = {
   'leg-failed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01',
   'leg-in-sync': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a02',
   'resync-started': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a03',
@@ -26,7 +26,7 @@ export const EVENT_IDS = {
   'device-io-resumed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a21',
 } as const satisfies Readonly<Record<EventKind, string>>;
 
-export const EVENT_KINDS = Object.keys(EVENT_IDS) as [EventKind, ...EventKind[]];
+export const EVENT_KINDS = Object.keys(JOURNAL_MESSAGE_IDS) as [EventKind, ...EventKind[]];
 
 /** The events that are logged above the level `info`. */
 export const EVENT_LOG_LEVELS: Readonly<Partial<Record<EventKind, 'warn' | 'error'>>> = {

@@ -1,53 +1,53 @@
 import type { Log, LogFields } from '../../core/base/ports.ts';
 
 /** Lines of a burst that are logged as they come. */
-const FIRST_LINES = 5;
-const BURST_MS = 10_000;
+const BURST_LIMIT = 5;
+const WINDOW_MS = 10_000;
 
-type After = (delayMs: number, fire: () => void) => void;
+type ScheduleTimer = (delayMs: number, fire: () => void) => void;
 
 /** Keeps no process from ending. */
-const afterUnlessDone: After = (delayMs, fire) => void setTimeout(fire, delayMs).unref();
+const scheduleUnrefTimer: ScheduleTimer = (delayMs, fire) => void setTimeout(fire, delayMs).unref();
 
 /**
  * A log for lines that strangers can cause as often as they like. The first of a burst are logged as they come; the
  * others become one line each ten seconds, with a count. It may be a while until the last ones are told.
  */
-export class BurstLog implements Log {
+export class RateLimitedLog implements Log {
   private readonly log: Log;
-  private readonly after: After;
-  private lines = 0;
+  private readonly schedule: ScheduleTimer;
+  private linesInWindow = 0;
   /** The last line that was not logged. */
-  private last: ((more: number) => void) | undefined;
-  private more = 0;
-  private isBurst = false;
+  private logLastSuppressed: ((suppressedCount: number) => void) | undefined;
+  private suppressedCount = 0;
+  private isWindowOpen = false;
 
-  constructor(log: Log, after: After = afterUnlessDone) {
+  constructor(log: Log, schedule: ScheduleTimer = scheduleUnrefTimer) {
     this.log = log;
-    this.after = after;
+    this.schedule = schedule;
   }
 
   info(fields: LogFields, message: string): void {
-    this.note('info', fields, message);
+    this.emit('info', fields, message);
   }
 
   warn(fields: LogFields, message: string): void {
-    this.note('warn', fields, message);
+    this.emit('warn', fields, message);
   }
 
   error(fields: LogFields, message: string): void {
-    this.note('error', fields, message);
+    this.emit('error', fields, message);
   }
 
-  private note(level: keyof Log, fields: LogFields, message: string): void {
-    if (!this.isBurst) this.begin();
-    this.lines += 1;
-    if (this.lines <= FIRST_LINES) {
+  private emit(level: keyof Log, fields: LogFields, message: string): void {
+    if (!this.isWindowOpen) this.openWindow();
+    this.linesInWindow += 1;
+    if (this.linesInWindow <= BURST_LIMIT) {
       this.log[level](fields, message);
       return;
     }
-    this.more += 1;
-    this.last = (count) => {
+    this.suppressedCount += 1;
+    this.logLastSuppressed = (count) => {
       this.log[level](
         { ...fields, count },
         `${message}; ${count} similar messages, showing the last`,
@@ -55,21 +55,21 @@ export class BurstLog implements Log {
     };
   }
 
-  private sumUp(): void {
-    const { last, more } = this;
-    this.last = undefined;
-    this.more = 0;
-    this.isBurst = false;
-    this.lines = 0;
-    if (last === undefined) return;
-    last(more);
+  private closeWindow(): void {
+    const { logLastSuppressed, suppressedCount } = this;
+    this.logLastSuppressed = undefined;
+    this.suppressedCount = 0;
+    this.isWindowOpen = false;
+    this.linesInWindow = 0;
+    if (logLastSuppressed === undefined) return;
+    logLastSuppressed(suppressedCount);
     // It may go on: then it has one line more in ten seconds.
-    this.begin();
-    this.lines = FIRST_LINES;
+    this.openWindow();
+    this.linesInWindow = BURST_LIMIT;
   }
 
-  private begin(): void {
-    this.isBurst = true;
-    this.after(BURST_MS, () => this.sumUp());
+  private openWindow(): void {
+    this.isWindowOpen = true;
+    this.schedule(WINDOW_MS, () => this.closeWindow());
   }
 }

@@ -5,15 +5,15 @@ import { hostname } from 'node:os';
 
 import { ControlError } from '../../core/control/error.ts';
 import type { Log } from '../../core/base/ports.ts';
-import { BurstLog } from '../log/rate-limit.ts';
+import { RateLimitedLog } from '../log/rate-limit.ts';
 import type { MetricsAddress } from './metrics.ts';
-import { listenOnAll, portOf } from '../net/all-addresses.ts';
-import { codeOf, reasonOf } from '../os/system-error.ts';
+import { listenOnHost, getBoundPort } from '../net/all-addresses.ts';
+import { getErrorCode, describeError } from '../os/system-error.ts';
 
 /** Where one more comes, the oldest goes. */
-export const MOST_CONNECTIONS = 32;
+export const MAX_METRICS_CONNECTIONS = 32;
 /** For a whole request, from the connection on. */
-const REQUEST_MS = 5000;
+const REQUEST_TIMEOUT_MS = 5000;
 /** A scraper comes back after seconds or minutes, and connects again. */
 const KEEP_ALIVE_MS = 5000;
 
@@ -27,40 +27,40 @@ export class MetricsServer {
   /** @throws ControlError address-in-use, io */
   static async listen(
     { host, port }: MetricsAddress,
-    pageOf: () => Promise<string>,
+    renderPage: () => Promise<string>,
     log: Log,
   ): Promise<MetricsServer> {
-    const strangers = new BurstLog(log);
+    const rateLimitedLog = new RateLimitedLog(log);
     const connections = new Set<Socket>();
-    const make = (): Server => {
-      const times = {
-        headersTimeout: REQUEST_MS,
-        requestTimeout: REQUEST_MS,
-        connectionsCheckingInterval: REQUEST_MS / 5,
+    const makeServer = (): Server => {
+      const timeouts = {
+        headersTimeout: REQUEST_TIMEOUT_MS,
+        requestTimeout: REQUEST_TIMEOUT_MS,
+        connectionsCheckingInterval: REQUEST_TIMEOUT_MS / 5,
         keepAliveTimeout: KEEP_ALIVE_MS,
       };
-      const server = createServer(times, (request, response) => {
+      const server = createServer(timeouts, (request, response) => {
         const { method, url, headers } = request;
         // Node sends no body to a HEAD.
         const isRead = method === 'GET' || method === 'HEAD';
-        if (!isOurName(headers.host, host)) {
-          strangers.warn(
+        if (!isAllowedHostHeader(headers.host, host)) {
+          rateLimitedLog.warn(
             { host: headers.host ?? '' },
             'metrics request refused: unexpected Host header',
           );
-          say(
+          respond(
             response,
             403,
             'request this page by IP address, or by the host name that dmiod listens on\n',
           );
         } else if (!isRead || url?.split('?')[0] !== '/metrics') {
-          say(response, 404, 'not found: metrics are served at /metrics\n');
+          respond(response, 404, 'not found: metrics are served at /metrics\n');
         } else {
-          pageOf().then(
-            (page) => say(response, 200, page),
+          renderPage().then(
+            (page) => respond(response, 200, page),
             (error: unknown) => {
-              log.error({ reason: reasonOf(error) }, 'cannot generate the metrics page');
-              say(response, 500, 'cannot generate metrics; see the daemon log\n');
+              log.error({ reason: describeError(error) }, 'cannot generate the metrics page');
+              respond(response, 500, 'cannot generate metrics; see the daemon log\n');
             },
           );
         }
@@ -69,9 +69,9 @@ export class MetricsServer {
         connections.add(socket);
         socket.on('close', () => connections.delete(socket));
         const [oldest] = connections;
-        if (connections.size <= MOST_CONNECTIONS || oldest === undefined) return;
-        strangers.warn(
-          { most: MOST_CONNECTIONS },
+        if (connections.size <= MAX_METRICS_CONNECTIONS || oldest === undefined) return;
+        rateLimitedLog.warn(
+          { most: MAX_METRICS_CONNECTIONS },
           'too many metrics connections; closing the oldest',
         );
         connections.delete(oldest);
@@ -79,18 +79,18 @@ export class MetricsServer {
       });
     };
     try {
-      const servers = await listenOnAll(host, port, make);
+      const servers = await listenOnHost(host, port, makeServer);
       for (const server of servers) server.on('error', () => undefined);
       log.info(
-        { metrics: `http://${hostText(host)}:${portOf(servers[0])}/metrics` },
+        { metrics: `http://${formatHost(host)}:${getBoundPort(servers[0])}/metrics` },
         'serving metrics',
       );
       return new MetricsServer(servers);
     } catch (error) {
-      const code = codeOf(error) === 'EADDRINUSE' ? 'address-in-use' : 'io';
+      const code = getErrorCode(error) === 'EADDRINUSE' ? 'address-in-use' : 'io';
       throw new ControlError(
         code,
-        `cannot serve metrics on ${hostText(host)}:${port}: ${reasonOf(error)}`,
+        `cannot serve metrics on ${formatHost(host)}:${port}: ${describeError(error)}`,
       );
     }
   }
@@ -107,20 +107,21 @@ export class MetricsServer {
  * What a browser was told to call us. A stranger's web site can have its own name point to this machine, and read what
  * it gets ("DNS rebinding"); an address, localhost and our own names it cannot have.
  */
-export function isOurName(header: string | undefined, listensOn: string): boolean {
+export function isAllowedHostHeader(header: string | undefined, listenHost: string): boolean {
   if (header === undefined) return true;
   const name = header.replace(/:\d*$/, '').toLowerCase();
   const isAddress = isIP(name.replace(/^\[(.*)\]$/, '$1')) !== 0;
   return (
-    isAddress || ['localhost', listensOn, hostname()].some((own) => own.toLowerCase() === name)
+    isAddress ||
+    ['localhost', listenHost, hostname()].some((allowed) => allowed.toLowerCase() === name)
   );
 }
 
-function hostText(host: string): string {
+function formatHost(host: string): string {
   return isIP(host) === 6 ? `[${host}]` : host;
 }
 
-function say(response: ServerResponse, status: number, text: string): void {
+function respond(response: ServerResponse, status: number, text: string): void {
   response.writeHead(status, { 'content-type': 'text/plain; version=0.0.4; charset=utf-8' });
   response.end(text);
 }

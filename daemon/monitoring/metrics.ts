@@ -1,5 +1,5 @@
 /** The metrics page: what `status` and `stats` say, as Prometheus reads it. One page, no other. */
-import { isSafe } from '../../core/control/redundancy.ts';
+import { isRedundant } from '../../core/control/redundancy.ts';
 import type {
   DeviceCounts,
   DeviceStatus,
@@ -17,7 +17,7 @@ export interface MetricsAddress {
 export const METRICS_FORMAT = 'HOST:PORT, [IPV6]:PORT or :PORT (localhost only)';
 
 /** Undefined when the text is no address. */
-export function parseMetrics(text: string): MetricsAddress | undefined {
+export function parseMetricsAddress(text: string): MetricsAddress | undefined {
   const match = /^(?:\[([0-9a-fA-F:]+)\]|([^:\s]*)):(\d{1,5})$/.exec(text);
   const port = Number(match?.[3]);
   if (match === null || port > 65535) return undefined;
@@ -26,7 +26,7 @@ export function parseMetrics(text: string): MetricsAddress | undefined {
 }
 
 /** Who knows all devices. */
-interface Devices {
+interface MetricsSource {
   status(): Promise<readonly DeviceStatus[]>;
   stats(
     name: undefined,
@@ -35,20 +35,20 @@ interface Devices {
 }
 
 /** The page as it is now. */
-export async function currentPage(manager: Devices): Promise<string> {
+export async function collectMetricsPage(manager: MetricsSource): Promise<string> {
   const devices = await manager.status();
   const { devices: counts } = await manager.stats(undefined, true);
-  return metricsPage(devices, counts);
+  return renderMetricsPage(devices, counts);
 }
 
 /** The lines of one metric. */
 class Metric {
-  private readonly head: string;
+  private readonly header: string;
   private readonly name: string;
   private lines = '';
 
   constructor(name: string, type: string, help: string) {
-    this.head = `# HELP ${name} ${help}\n# TYPE ${name} ${type}\n`;
+    this.header = `# HELP ${name} ${help}\n# TYPE ${name} ${type}\n`;
     this.name = name;
   }
 
@@ -58,7 +58,7 @@ class Metric {
   }
 
   toString(): string {
-    return this.lines === '' ? '' : this.head + this.lines;
+    return this.lines === '' ? '' : this.header + this.lines;
   }
 }
 
@@ -81,7 +81,7 @@ class Page {
 }
 
 /** Made once for all lines of an operation: a hundred devices have more than thirty thousand lines. */
-function labelsOf(labels: Readonly<Record<string, string | number>>): string {
+function formatLabels(labels: Readonly<Record<string, string | number>>): string {
   return Object.entries(labels)
     .map(([key, text]) => `${key}="${escapeLabel(String(text))}"`)
     .join(',');
@@ -92,7 +92,7 @@ function escapeLabel(text: string): string {
 }
 
 /** Pure, so that every line is tested. */
-export function metricsPage(
+export function renderMetricsPage(
   devices: readonly DeviceStatus[],
   counts: readonly DeviceCounts[],
 ): string {
@@ -102,34 +102,34 @@ export function metricsPage(
     'gauge',
     'Always 1; the version label is the version of dmiod.',
   );
-  info.add(labelsOf({ version: VERSION }), 1);
+  info.add(formatLabels({ version: VERSION }), 1);
   for (const device of devices) addStatus(page, device);
-  const ofDevices = new RequestMetrics(page, 'device');
-  const ofLegs = new RequestMetrics(page, 'leg');
+  const deviceMetrics = new RequestMetrics(page, 'device');
+  const legMetrics = new RequestMetrics(page, 'leg');
   for (const { name, io, legs } of counts) {
-    ofDevices.add({ device: name }, io);
-    for (const { leg, io: legIo } of legs) ofLegs.add({ device: name, leg }, legIo);
+    deviceMetrics.add({ device: name }, io);
+    for (const { leg, io: legIo } of legs) legMetrics.add({ device: name, leg }, legIo);
   }
   return page.toString();
 }
 
 function addStatus(page: Page, device: DeviceStatus): void {
   const { name, state, sizeBytes, connections, eventNr, regions, resync, scrub, legs } = device;
-  const ofDevice = labelsOf({ device: name });
-  const gauge = (metric: string, help: string, value: number, labels = ofDevice): void =>
+  const deviceLabels = formatLabels({ device: name });
+  const gauge = (metric: string, help: string, value: number, labels = deviceLabels): void =>
     page.metric(`dmiod_${metric}`, 'gauge', help).add(labels, value);
   gauge(
     'device_state',
     'Always 1; the state label is the current state of the device.',
     1,
-    labelsOf({ device: name, state }),
+    formatLabels({ device: name, state }),
   );
   // What is no mirror has one copy by design.
   if (legs.length > 0) {
     gauge(
       'device_safe',
       '1 if the mirror can lose any one leg without losing data, otherwise 0.',
-      isSafe(device) ? 1 : 0,
+      isRedundant(device) ? 1 : 0,
     );
   }
   if (sizeBytes !== null) gauge('device_size_bytes', 'Size of the device in bytes.', sizeBytes);
@@ -182,19 +182,19 @@ function addStatus(page: Page, device: DeviceStatus): void {
       scrub.mismatchedBytes,
     );
   }
-  for (const each of legs) addLeg(page, name, each);
+  for (const legStatus of legs) addLeg(page, name, legStatus);
 }
 
 function addLeg(page: Page, device: string, status: LegStatus): void {
   const { leg, state, errors, outOfSyncBytes, readLatencyUs, slow, healedBlocks } = status;
-  const ofLeg = labelsOf({ device, leg });
-  const gauge = (metric: string, help: string, value: number, labels = ofLeg): void =>
+  const legLabels = formatLabels({ device, leg });
+  const gauge = (metric: string, help: string, value: number, labels = legLabels): void =>
     page.metric(`dmiod_leg_${metric}`, 'gauge', help).add(labels, value);
   gauge(
     'state',
     'Always 1; the state label is the current state of the leg.',
     1,
-    labelsOf({ device, leg, state }),
+    formatLabels({ device, leg, state }),
   );
   gauge('slow', '1 if the leg is much slower than the other legs, otherwise 0.', slow ? 1 : 0);
   if (readLatencyUs !== null) {
@@ -212,14 +212,14 @@ function addLeg(page: Page, device: string, status: LegStatus): void {
       'counter',
       'Corrupt 4 KiB blocks on the leg that were detected by checksums and repaired.',
     )
-    .add(ofLeg, healedBlocks);
-  const failed = page.metric(
+    .add(legLabels, healedBlocks);
+  const errorMetric = page.metric(
     'dmiod_leg_errors_total',
     'counter',
     'I/O errors on the leg, by kind of operation.',
   );
   for (const [kind, count] of Object.entries(errors)) {
-    failed.add(labelsOf({ device, leg, kind }), Number(count));
+    errorMetric.add(formatLabels({ device, leg, kind }), Number(count));
   }
 }
 
@@ -227,8 +227,10 @@ function addLeg(page: Page, device: string, status: LegStatus): void {
  * Where the histogram is cut, in microseconds: at each doubling in the range of disks and networks, above it, where
  * something is wrong, at every second one. Powers of two are bounds of core/stats, too, so the counts are exact.
  */
-const BOUNDS_US = [6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 18, 20, 22].map((exponent) => 2 ** exponent);
-const BOUNDS = BOUNDS_US.map((us) => ({ us, label: `le="${us / 1e6}"` }));
+const BUCKET_BOUNDS_US = [6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 18, 20, 22].map(
+  (exponent) => 2 ** exponent,
+);
+const BUCKETS = BUCKET_BOUNDS_US.map((us) => ({ us, label: `le="${us / 1e6}"` }));
 
 /** What is counted of the requests of devices, or of legs. */
 class RequestMetrics {
@@ -238,9 +240,9 @@ class RequestMetrics {
   private readonly quantiles: Metric;
   private readonly latency: Metric;
 
-  constructor(page: Page, what: 'device' | 'leg') {
+  constructor(page: Page, scope: 'device' | 'leg') {
     const metric = (name: string, type: string, help: string): Metric =>
-      page.metric(`dmiod_${what}_${name}`, type, help);
+      page.metric(`dmiod_${scope}_${name}`, type, help);
     this.requests = metric('requests_total', 'counter', 'Completed requests, by operation.');
     this.errors = metric('request_errors_total', 'counter', 'Failed requests, by operation.');
     this.bytes = metric(
@@ -260,8 +262,9 @@ class RequestMetrics {
     );
   }
 
-  add(of: Readonly<Record<string, string>>, io: IoCounts): void {
-    for (const [op, counts] of Object.entries(io)) this.addOp(labelsOf({ ...of, op }), counts);
+  add(baseLabels: Readonly<Record<string, string>>, io: IoCounts): void {
+    for (const [op, counts] of Object.entries(io))
+      this.addOp(formatLabels({ ...baseLabels, op }), counts);
   }
 
   private addOp(labels: string, op: OpCounts): void {
@@ -277,12 +280,12 @@ class RequestMetrics {
     this.quantiles.add(labels, requests, '_count');
     // Sixteen lines for an operation that nobody has asked for would say nothing.
     if (requests === 0) return;
-    let counted = 0;
+    let cumulative = 0;
     let next = 0;
-    for (const { us, label } of BOUNDS) {
+    for (const { us, label } of BUCKETS) {
       for (; (latencies[next]?.[0] ?? Infinity) < us; next += 1)
-        counted += latencies[next]?.[1] ?? 0;
-      this.latency.add(`${labels},${label}`, counted, '_bucket');
+        cumulative += latencies[next]?.[1] ?? 0;
+      this.latency.add(`${labels},${label}`, cumulative, '_bucket');
     }
     this.latency.add(`${labels},le="+Inf"`, requests, '_bucket');
     this.latency.add(labels, seconds, '_sum');

@@ -8,28 +8,30 @@ import type {
   StatsReport,
 } from '../../core/control/status.ts';
 
-const EVERY_MS = 15_000;
-const VALUES = 3_600_000 / EVERY_MS;
+const SAMPLE_INTERVAL_MS = 15_000;
+const SAMPLE_COUNT = 3_600_000 / SAMPLE_INTERVAL_MS;
 
 /** Two numbers of 4 bytes each quarter of a minute: 2 KB an hour. */
-class Line {
-  private readonly bytesPerSecond = new Float32Array(VALUES);
-  private readonly latencyUs = new Float32Array(VALUES).fill(NaN);
-  private before: IoCounts;
+class IoSeries {
+  private readonly bytesPerSecond = new Float32Array(SAMPLE_COUNT);
+  private readonly latencyUs = new Float32Array(SAMPLE_COUNT).fill(NaN);
+  private previous: IoCounts;
 
   constructor(io: IoCounts) {
-    this.before = io;
+    this.previous = io;
   }
 
   add(io: IoCounts, seconds: number): void {
-    const sumOf = ({ read, write }: IoCounts, key: 'bytes' | 'requests' | 'totalUs'): number =>
-      read[key] + write[key];
-    const since = (key: 'bytes' | 'requests' | 'totalUs'): number =>
+    const sumReadWrite = (
+      { read, write }: IoCounts,
+      key: 'bytes' | 'requests' | 'totalUs',
+    ): number => read[key] + write[key];
+    const delta = (key: 'bytes' | 'requests' | 'totalUs'): number =>
       // Counters begin anew with the device.
-      Math.max(0, sumOf(io, key) - sumOf(this.before, key));
-    put(this.bytesPerSecond, since('bytes') / seconds);
-    put(this.latencyUs, since('totalUs') / since('requests'));
-    this.before = io;
+      Math.max(0, sumReadWrite(io, key) - sumReadWrite(this.previous, key));
+    pushSample(this.bytesPerSecond, delta('bytes') / seconds);
+    pushSample(this.latencyUs, delta('totalUs') / delta('requests'));
+    this.previous = io;
   }
 
   get history(): IoHistory {
@@ -40,34 +42,34 @@ class Line {
   }
 }
 
-function put(values: Float32Array, value: number): void {
+function pushSample(values: Float32Array, value: number): void {
   values.copyWithin(0, 1);
-  values[VALUES - 1] = value;
+  values[SAMPLE_COUNT - 1] = value;
 }
 
-interface Device {
-  readonly io: Line;
+interface DeviceSeries {
+  readonly io: IoSeries;
   /** By number and name. */
   readonly legs: ReadonlyMap<
     string,
-    { readonly index: number; readonly leg: string; readonly io: Line }
+    { readonly index: number; readonly leg: string; readonly io: IoSeries }
   >;
 }
 
-export class History {
-  private readonly ask: (name?: string) => Promise<StatsReport>;
-  private devices = new Map<string, Device>();
+export class StatsHistory {
+  private readonly fetchStats: (name?: string) => Promise<StatsReport>;
+  private devices = new Map<string, DeviceSeries>();
   private timeMs = Date.now();
   private timer: NodeJS.Timeout | null = null;
-  private isAsking = false;
+  private isSampling = false;
 
   /** `ask`: for one device, or for all. */
-  constructor(ask: (name?: string) => Promise<StatsReport>) {
-    this.ask = ask;
+  constructor(fetchStats: (name?: string) => Promise<StatsReport>) {
+    this.fetchStats = fetchStats;
   }
 
   start(): void {
-    this.timer = setInterval(() => void this.look(), EVERY_MS);
+    this.timer = setInterval(() => void this.sample(), SAMPLE_INTERVAL_MS);
     this.timer.unref();
   }
 
@@ -75,23 +77,23 @@ export class History {
     if (this.timer !== null) clearInterval(this.timer);
   }
 
-  private async look(): Promise<void> {
+  private async sample(): Promise<void> {
     // A device that does not answer now is left out, and the others with it: an hour is long.
-    if (this.isAsking) return;
-    this.isAsking = true;
-    await this.ask().then(
+    if (this.isSampling) return;
+    this.isSampling = true;
+    await this.fetchStats().then(
       (report) => this.add(report),
       () => undefined,
     );
-    this.isAsking = false;
+    this.isSampling = false;
   }
 
   /** Of one that was made a moment ago. */
-  private async begin(name: string): Promise<Device> {
-    const { devices } = await this.ask(name);
+  private async startSeries(name: string): Promise<DeviceSeries> {
+    const { devices } = await this.fetchStats(name);
     const [counts] = devices;
     assert(counts !== undefined, 'the device has no statistics');
-    const device = added(undefined, counts, 1);
+    const device = appendSample(undefined, counts, 1);
     this.devices.set(name, device);
     return device;
   }
@@ -100,30 +102,37 @@ export class History {
     const seconds = Math.max(1, timeMs - this.timeMs) / 1000;
     this.timeMs = timeMs;
     this.devices = new Map(
-      devices.map((counts) => [counts.name, added(this.devices.get(counts.name), counts, seconds)]),
+      devices.map((counts) => [
+        counts.name,
+        appendSample(this.devices.get(counts.name), counts, seconds),
+      ]),
     );
   }
 
   /** @throws ControlError what `ask` throws */
-  async of(name: string): Promise<HistoryReport> {
-    const device = this.devices.get(name) ?? (await this.begin(name));
+  async getReport(name: string): Promise<HistoryReport> {
+    const device = this.devices.get(name) ?? (await this.startSeries(name));
     const legs = [...device.legs.values()].map((leg) => ({ ...leg, io: leg.io.history }));
-    return { name, timeMs: this.timeMs, everyMs: EVERY_MS, io: device.io.history, legs };
+    return { name, timeMs: this.timeMs, everyMs: SAMPLE_INTERVAL_MS, io: device.io.history, legs };
   }
 }
 
-function added(before: Device | undefined, { io, legs }: DeviceCounts, seconds: number): Device {
-  const next = (line: Line | undefined, counts: IoCounts): Line => {
-    if (line === undefined) return new Line(counts);
-    line.add(counts, seconds);
-    return line;
+function appendSample(
+  previous: DeviceSeries | undefined,
+  { io, legs }: DeviceCounts,
+  seconds: number,
+): DeviceSeries {
+  const advance = (series: IoSeries | undefined, counts: IoCounts): IoSeries => {
+    if (series === undefined) return new IoSeries(counts);
+    series.add(counts, seconds);
+    return series;
   };
   return {
-    io: next(before?.io, io),
+    io: advance(previous?.io, io),
     legs: new Map(
       legs.map(({ index, leg, io: counts }) => {
         const key = `${index} ${leg}`;
-        return [key, { index, leg, io: next(before?.legs.get(key)?.io, counts) }];
+        return [key, { index, leg, io: advance(previous?.legs.get(key)?.io, counts) }];
       }),
     ),
   };

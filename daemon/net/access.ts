@@ -1,10 +1,10 @@
 /** Who may do what with which export: rules of the config file, asked at every option. */
 import { BlockList, isIP, isIPv6 } from 'node:net';
 import { ACCESS, TLS_MODE } from '../../core/nbd/directory.ts';
-import type { Access, ClientRules, TlsMode } from '../../core/nbd/directory.ts';
+import type { Access, ClientPolicy, TlsMode } from '../../core/nbd/directory.ts';
 import type { ClientIdentity } from './client.ts';
 
-export const RULE_FORMAT =
+export const ACCESS_RULE_FORMAT =
   'uid:N, gid:N, address:IP or address:IP/BITS, subject:ATTRIBUTE=VALUE[,...], psk:IDENTITY';
 
 /** One way to be somebody. */
@@ -15,9 +15,9 @@ export type AccessRule =
   | { readonly kind: 'psk'; readonly identity: string };
 
 /** Undefined: the text is no rule. */
-export function parseRule(text: string): AccessRule | undefined {
-  const at = text.indexOf(':');
-  const [kind, value] = [text.slice(0, at), text.slice(at + 1)];
+export function parseAccessRule(text: string): AccessRule | undefined {
+  const colon = text.indexOf(':');
+  const [kind, value] = [text.slice(0, colon), text.slice(colon + 1)];
   switch (kind) {
     case 'uid':
     case 'gid':
@@ -34,28 +34,28 @@ export function parseRule(text: string): AccessRule | undefined {
 }
 
 function parseAddress(text: string): AccessRule | undefined {
-  const [ip = '', bits, ...more] = text.split('/');
+  const [ip = '', bits, ...extra] = text.split('/');
   const family = isIP(ip) === 6 ? 'ipv6' : 'ipv4';
-  if (isIP(ip) === 0 || more.length > 0) return undefined;
-  const most = family === 'ipv6' ? 128 : 32;
-  const prefix = bits === undefined ? most : /^\d{1,3}$/.test(bits) ? Number(bits) : -1;
-  if (prefix < 0 || prefix > most) return undefined;
+  if (isIP(ip) === 0 || extra.length > 0) return undefined;
+  const maxPrefix = family === 'ipv6' ? 128 : 32;
+  const prefix = bits === undefined ? maxPrefix : /^\d{1,3}$/.test(bits) ? Number(bits) : -1;
+  if (prefix < 0 || prefix > maxPrefix) return undefined;
   const list = new BlockList();
   list.addSubnet(ip, prefix, family);
   return { kind: 'address', list };
 }
 
 function parseSubject(text: string): AccessRule | undefined {
-  const parts = partsOf(text);
+  const parts = splitSubject(text);
   const attributes = parts.flatMap((part) => {
-    const attribute = attributeOf(part);
+    const attribute = parseAttribute(part);
     return attribute === undefined ? [] : [attribute];
   });
   return attributes.length === parts.length ? { kind: 'subject', attributes } : undefined;
 }
 
 /** What is between commas. `\,` is a comma within a value, as in "Acme, Inc", and `\\` a backslash. */
-function partsOf(text: string): readonly string[] {
+function splitSubject(text: string): readonly string[] {
   let part = '';
   const parts: string[] = [];
   for (const [piece] of text.matchAll(/\\[\\,]|[^]/g)) {
@@ -75,24 +75,25 @@ const ATTRIBUTES = [
   ...['C', 'ST', 'L', 'street', 'postalCode', 'O', 'OU', 'CN', 'GN', 'SN', 'title'],
   ...['serialNumber', 'emailAddress', 'DC'],
 ];
-const SPELLINGS = new Map(ATTRIBUTES.map((name) => [name.toLowerCase(), name]));
+const CANONICAL_ATTRIBUTES = new Map(ATTRIBUTES.map((name) => [name.toLowerCase(), name]));
 
-function attributeOf(part: string): readonly [string, string] | undefined {
+function parseAttribute(part: string): readonly [string, string] | undefined {
   const [, given = '', text = ''] = /^([^=]*)=([^]*)$/.exec(part) ?? [];
   const [name, value] = [given.trim(), text.trim()];
   if (name === '' || value === '') return undefined;
-  return [SPELLINGS.get(name.toLowerCase()) ?? name, value];
+  return [CANONICAL_ATTRIBUTES.get(name.toLowerCase()) ?? name, value];
 }
 
 /** What is wrong with the text of a rule, as one clause; undefined: nothing. */
-export function ruleError(text: string): string | undefined {
-  if (parseRule(text) !== undefined) return undefined;
-  if (!text.startsWith('subject:')) return `expected ${RULE_FORMAT}`;
-  const bad = partsOf(text.slice('subject:'.length)).find((part) => !attributeOf(part)) ?? '';
+export function validateAccessRule(text: string): string | undefined {
+  if (parseAccessRule(text) !== undefined) return undefined;
+  if (!text.startsWith('subject:')) return `expected ${ACCESS_RULE_FORMAT}`;
+  const bad =
+    splitSubject(text.slice('subject:'.length)).find((part) => !parseAttribute(part)) ?? '';
   return `expected ATTRIBUTE=VALUE, got ${JSON.stringify(bad.trim())} (write a comma within a value as \\,)`;
 }
 
-export function matches(rule: AccessRule, client: ClientIdentity): boolean {
+export function matchesRule(rule: AccessRule, client: ClientIdentity): boolean {
   switch (rule.kind) {
     case 'uid':
       return client.credentials?.uid === rule.id;
@@ -124,55 +125,55 @@ export interface ExportAccess {
 /** Everything a server knows about who may what. Replaced as a whole when the config changes. */
 export class AccessPolicy {
   readonly tls: TlsMode;
-  private readonly common: ExportAccess;
+  private readonly defaultAccess: ExportAccess;
   private readonly byExport: ReadonlyMap<string, ExportAccess>;
-  private readonly plainUnix: boolean;
+  private readonly allowsPlainUnix: boolean;
 
   /** `plainUnix`: unix sockets need no TLS even where it is required: nobody can listen there. */
   constructor(
     tls: TlsMode = TLS_MODE.OFF,
-    common: ExportAccess = {},
+    defaultAccess: ExportAccess = {},
     byExport: ReadonlyMap<string, ExportAccess> = new Map(),
-    plainUnix = false,
+    allowsPlainUnix = false,
   ) {
     this.tls = tls;
-    this.common = common;
+    this.defaultAccess = defaultAccess;
     this.byExport = byExport;
-    this.plainUnix = plainUnix;
+    this.allowsPlainUnix = allowsPlainUnix;
   }
 
-  rulesFor(client: ClientIdentity): ClientRules {
+  rulesFor(client: ClientIdentity): ClientPolicy {
     return {
-      tls: this.modeFor(client),
-      accessTo: ({ name }) => this.accessTo(client, name),
+      tls: this.selectTlsMode(client),
+      getAccess: ({ name }) => this.accessTo(client, name),
     };
   }
 
-  private modeFor(client: ClientIdentity): TlsMode {
+  private selectTlsMode(client: ClientIdentity): TlsMode {
     if (client.tls !== null) return TLS_MODE.SECURED;
     // A pair of pipes has no socket that could be given to another thread.
     if (client.kind === 'stdio') return TLS_MODE.OFF;
-    if (this.tls === TLS_MODE.FORCED && this.plainUnix && client.kind === 'unix') {
+    if (this.tls === TLS_MODE.FORCED && this.allowsPlainUnix && client.kind === 'unix') {
       return TLS_MODE.SELECTIVE;
     }
     return this.tls;
   }
 
   private accessTo(client: ClientIdentity, name: string): Access {
-    const own = this.byExport.get(name);
-    if (own?.needsTls === true && client.tls === null && client.kind !== 'stdio') {
+    const exportAccess = this.byExport.get(name);
+    if (exportAccess?.needsTls === true && client.tls === null && client.kind !== 'stdio') {
       return ACCESS.TLS_FIRST;
     }
-    const isOwn = own?.allow !== undefined || own?.allowRead !== undefined;
-    const { allow, allowRead } = isOwn ? own : this.common;
+    const hasOwnRules = exportAccess?.allow !== undefined || exportAccess?.allowRead !== undefined;
+    const { allow, allowRead } = hasOwnRules ? exportAccess : this.defaultAccess;
     if (allow === undefined && allowRead === undefined) return ACCESS.WRITE;
     // The daemon's own /dev/nbdN: `serve --stdio` takes no rules.
     if (client.kind === 'stdio') return ACCESS.WRITE;
-    if (allow?.some((rule) => matches(rule, client)) === true) return ACCESS.WRITE;
-    if (allowRead?.some((rule) => matches(rule, client)) === true) return ACCESS.READ;
+    if (allow?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.WRITE;
+    if (allowRead?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.READ;
     const rules = [...(allow ?? []), ...(allowRead ?? [])];
     const tlsMayHelp = rules.some(({ kind }) => kind === 'subject' || kind === 'psk');
-    const canStart = this.tls !== TLS_MODE.OFF && client.tls === null;
-    return tlsMayHelp && canStart ? ACCESS.TLS_FIRST : ACCESS.NONE;
+    const canStartTls = this.tls !== TLS_MODE.OFF && client.tls === null;
+    return tlsMayHelp && canStartTls ? ACCESS.TLS_FIRST : ACCESS.NONE;
   }
 }

@@ -19,7 +19,7 @@ export interface ListenFd {
 const DEFAULT_PORT = 10809;
 
 /** doc/uri.md: what a client is given to reach `exportName` ("" is the default export). */
-export function uriOf(address: ListenAddress, exportName: string, isSecure = false): string {
+export function formatNbdUri(address: ListenAddress, exportName: string, isSecure = false): string {
   const name = encodeURIComponent(exportName);
   const scheme = isSecure ? 'nbds' : 'nbd';
   switch (address.kind) {
@@ -27,14 +27,14 @@ export function uriOf(address: ListenAddress, exportName: string, isSecure = fal
       // libnbd and qemu take `;` for `&`.
       return `${scheme}+unix:///${name}?socket=${encodeURI(address.path).replace(/[?#&;]/g, encodeURIComponent)}`;
     case 'tcp':
-      return `${scheme}://${hostAndPort(address.host, address.port)}/${name}`;
+      return `${scheme}://${formatHostPort(address.host, address.port)}/${name}`;
     case 'fd':
       return `fd:${String(address.fd)}`;
   }
 }
 
 /** For messages: `/run/x.sock`, `127.0.0.1:10809`, `[::1]:10809`. */
-export function addressText(address: ListenAddress): string {
+export function formatAddress(address: ListenAddress): string {
   switch (address.kind) {
     case 'unix':
       return address.path;
@@ -45,7 +45,7 @@ export function addressText(address: ListenAddress): string {
   }
 }
 
-function hostAndPort(host: string, port: number): string {
+function formatHostPort(host: string, port: number): string {
   const bracketed = isIPv6(host) ? `[${host}]` : host;
   return port === DEFAULT_PORT ? bracketed : `${bracketed}:${String(port)}`;
 }

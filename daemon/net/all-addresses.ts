@@ -3,36 +3,40 @@ import { once } from 'node:events';
 import type { Server } from 'node:net';
 
 import { assert } from '../../core/base/assert.ts';
-import { codeOf } from '../os/system-error.ts';
+import { getErrorCode } from '../os/system-error.ts';
 
 /** What a machine without IPv6 says of ::1, which its /etc/hosts may name all the same. */
-const NOT_HERE: ReadonlySet<string | undefined> = new Set(['EADDRNOTAVAIL', 'EAFNOSUPPORT']);
+const ADDRESS_UNAVAILABLE_CODES: ReadonlySet<string | undefined> = new Set([
+  'EADDRNOTAVAIL',
+  'EAFNOSUPPORT',
+]);
 /** Free ports that are tried until one is free on all addresses. */
-const MOST_TRIES = 16;
+const MAX_PORT_TRIES = 16;
 
 /**
  * Listens on all addresses of a name, on one port: localhost is 127.0.0.1 and ::1, and clients take either. Port 0
  * takes one that is free on all of them. Fails with the system's error, which names the address.
  */
-export async function listenOnAll<S extends Server>(
+export async function listenOnHost<S extends Server>(
   host: string,
   port: number,
-  make: () => S,
+  makeServer: () => S,
 ): Promise<readonly [S, ...S[]]> {
-  const found = await lookup(host, { all: true });
-  return listenOnAddresses([...new Set(found.map(({ address }) => address))], port, make);
+  const resolved = await lookup(host, { all: true });
+  return listenOnAddresses([...new Set(resolved.map(({ address }) => address))], port, makeServer);
 }
 
 export async function listenOnAddresses<S extends Server>(
   addresses: readonly string[],
   port: number,
-  make: () => S,
+  makeServer: () => S,
 ): Promise<readonly [S, ...S[]]> {
   for (let tries = 1; ; tries += 1) {
     try {
-      return await listenOnEach(addresses, port, make);
+      return await listenOnEach(addresses, port, makeServer);
     } catch (error) {
-      if (port !== 0 || codeOf(error) !== 'EADDRINUSE' || tries === MOST_TRIES) throw error;
+      if (port !== 0 || getErrorCode(error) !== 'EADDRINUSE' || tries === MAX_PORT_TRIES)
+        throw error;
     }
   }
 }
@@ -40,24 +44,24 @@ export async function listenOnAddresses<S extends Server>(
 async function listenOnEach<S extends Server>(
   addresses: readonly string[],
   port: number,
-  make: () => S,
+  makeServer: () => S,
 ): Promise<readonly [S, ...S[]]> {
   const servers: S[] = [];
-  let absent: unknown;
+  let unavailableError: unknown;
   try {
     for (const address of addresses) {
-      const server = make();
-      server.listen(servers[0] === undefined ? port : portOf(servers[0]), address);
+      const server = makeServer();
+      server.listen(servers[0] === undefined ? port : getBoundPort(servers[0]), address);
       try {
         await once(server, 'listening');
         servers.push(server);
       } catch (error) {
-        if (!NOT_HERE.has(codeOf(error))) throw error;
-        absent = error;
+        if (!ADDRESS_UNAVAILABLE_CODES.has(getErrorCode(error))) throw error;
+        unavailableError = error;
       }
     }
     const [first, ...others] = servers;
-    if (first === undefined) throw absent;
+    if (first === undefined) throw unavailableError;
     return [first, ...others];
   } catch (error) {
     for (const server of servers) server.close();
@@ -66,7 +70,7 @@ async function listenOnEach<S extends Server>(
 }
 
 /** Of a TCP server that listens. */
-export function portOf(server: Server): number {
+export function getBoundPort(server: Server): number {
   const bound = server.address();
   assert(bound !== null && typeof bound === 'object', 'a TCP listener without a port');
   return bound.port;

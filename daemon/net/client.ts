@@ -2,7 +2,7 @@
 import type { Socket } from 'node:net';
 import { systemCalls, type PeerCredentials } from '../os/syscalls.ts';
 import type { TlsPeer } from '../tls/messages.ts';
-import { fdsOf } from './socket-handoff.ts';
+import { getStreamFds } from './socket-handoff.ts';
 
 export interface ClientIdentity {
   readonly kind: 'unix' | 'tcp' | 'stdio';
@@ -22,23 +22,23 @@ export const STDIO_CLIENT: ClientIdentity = {
 };
 
 /** By the daemon itself: /dev/nbdN, or who started us. Limits are for others, and he is in nobody's way. */
-export function isInvited({ kind }: ClientIdentity): boolean {
+export function isInternalClient({ kind }: ClientIdentity): boolean {
   return kind === 'stdio';
 }
 
-export function identityOf(socket: Socket): ClientIdentity {
+export function identifyClient(socket: Socket): ClientIdentity {
   const { remoteAddress } = socket;
   if (remoteAddress !== undefined) {
     const address = remoteAddress.replace(/^::ffff:(?=\d+\.)/i, '').replace(/%.*$/, '');
     return { kind: 'tcp', address, credentials: null, tls: null };
   }
-  const fd = fdsOf(socket, socket)?.input;
+  const fd = getStreamFds(socket, socket)?.input;
   const credentials = fd === undefined ? null : systemCalls().peerCredentials(fd);
   return { kind: 'unix', address: null, credentials: credentials ?? null, tls: null };
 }
 
 /** For the log: what access rules know him by, besides his address. */
-export function namesOf({ credentials, tls }: ClientIdentity): object {
+export function toClientLogFields({ credentials, tls }: ClientIdentity): object {
   return {
     ...(credentials !== null && { uid: credentials.uid, gid: credentials.gid }),
     ...(tls !== null && tls.subject !== null && { subject: tls.subject }),
@@ -47,6 +47,6 @@ export function namesOf({ credentials, tls }: ClientIdentity): object {
 }
 
 /** What connections of one client have in common, for limits. */
-export function limitKeyOf({ kind, address, credentials }: ClientIdentity): string {
+export function getClientLimitKey({ kind, address, credentials }: ClientIdentity): string {
   return `${kind} ${address ?? String(credentials?.uid ?? '')}`;
 }

@@ -19,23 +19,23 @@ export interface ServerLimits {
 }
 
 /** Two of the largest requests: an unaligned one needs a little more than its payload. */
-export const LEAST_ARENA_BYTES = 64 * 2 ** 20;
+export const MIN_ARENA_BYTES = 64 * 2 ** 20;
 /** Places in it are small integers. */
-export const MOST_ARENA_BYTES = 2 ** 30;
+export const MAX_ARENA_BYTES = 2 ** 30;
 
-export const DEFAULT_LIMITS: ServerLimits = {
+export const DEFAULT_SERVER_LIMITS: ServerLimits = {
   maxConnections: 256,
   maxConnectionsPerClient: 128,
   handshakeTimeoutMs: 10_000,
   stallTimeoutMs: 30_000,
   maxHeldBytes: undefined,
-  arenaBytes: LEAST_ARENA_BYTES,
+  arenaBytes: MIN_ARENA_BYTES,
 };
 
 /**
  * Places for those whom the daemon itself invites, beside all the others: sixteen /dev/nbdN, as many as the
  * kernel makes by itself, with sixteen connections each.
  */
-export const INVITED_CONNECTIONS = 256;
+export const INTERNAL_CONNECTIONS = 256;
 /** More would need more memory mapped than a thread should have: a connection's buffer is 256 KiB. */
-export const MOST_CONNECTIONS = 4096;
+export const MAX_CONNECTIONS = 4096;

@@ -3,13 +3,18 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Log } from '../../core/base/ports.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
-import type { Admission } from '../../core/nbd/directory.ts';
-import { computeWriterLimit, judgeWriter, type Owner, type Writer } from '../../core/nbd/writer.ts';
-import { reasonOf } from '../os/system-error.ts';
+import type { WriterDecision } from '../../core/nbd/directory.ts';
+import {
+  computeWriterLimit,
+  arbitrateWriter,
+  type Owner,
+  type Writer,
+} from '../../core/nbd/writer.ts';
+import { describeError } from '../os/system-error.ts';
 import type { NodeConnection } from './node-connection.ts';
 
 /** How often a takeover looks whether the requests of the older writer have ended. */
-const LOOK_MS = 5;
+const POLL_MS = 5;
 
 /** By the name of the export. */
 export interface OwnerStore {
@@ -24,12 +29,12 @@ interface Ownership {
   /** Until it is `settled` older writers are refused already, and this one is not let in yet. */
   state: 'taking' | 'settled' | { readonly failure: string };
   /** Fulfilled when it is not `taking` any more. */
-  ended: Promise<void>;
+  takeoverDone: Promise<void>;
 }
 
-type Connections = Iterable<Pick<NodeConnection, 'target' | 'writerId' | 'cutOff'>>;
+type Connections = Iterable<Pick<NodeConnection, 'target' | 'writerId' | 'abort'>>;
 
-export class Owners {
+export class ExportOwners {
   private readonly exports: ExportTable;
   private readonly connections: Connections;
   private readonly log: Log;
@@ -45,102 +50,111 @@ export class Owners {
   }
 
   /** Null: no mirror has ever had the export. */
-  of(name: string): Owner | null {
-    const writer = this.ownershipOf(name)?.writer;
+  getOwner(name: string): Owner | null {
+    const writer = this.loadOwnership(name)?.writer;
     if (writer === undefined) return null;
-    const isConnected = this.writersAt(name).some(({ writerId }) => writerId === writer.id);
+    const isConnected = this.listWriterConnections(name).some(
+      ({ writerId }) => writerId === writer.id,
+    );
     return { ...writer, isConnected };
   }
 
   /** A mirror chooses an export. One that may not write there takes it from nobody. */
-  admit(name: string, comer: Writer, mayWrite: boolean): Admission {
-    const before = this.ownershipOf(name);
-    const verdict = judgeWriter(before?.writer ?? null, comer);
-    if (verdict === 'refused') {
-      return { kind: 'taken-over', why: `host ${before?.writer.host ?? ''} has taken it over` };
+  admitWriter(name: string, candidate: Writer, mayWrite: boolean): WriterDecision {
+    const current = this.loadOwnership(name);
+    const decision = arbitrateWriter(current?.writer ?? null, candidate);
+    if (decision === 'refused') {
+      return { kind: 'taken-over', reason: `host ${current?.writer.host ?? ''} has taken it over` };
     }
-    if (verdict === 'takes-over' && mayWrite) {
-      const limit = computeWriterLimit(before?.writer ?? null, Date.now());
-      if (comer.number > limit) {
+    if (decision === 'takes-over' && mayWrite) {
+      const limit = computeWriterLimit(current?.writer ?? null, Date.now());
+      if (candidate.number > limit) {
         const remedy = 'The limit grows with time. Check the clocks of both hosts and try again';
         return {
           kind: 'failed',
-          why: `writer epoch ${comer.number} exceeds the limit of ${limit}. ${remedy}`,
+          reason: `writer epoch ${candidate.number} exceeds the limit of ${limit}. ${remedy}`,
         };
       }
-      this.takeOver(name, comer);
+      this.takeOver(name, candidate);
     }
-    const state = this.ownershipOf(name)?.state ?? 'settled';
+    const state = this.loadOwnership(name)?.state ?? 'settled';
     // Also who only looks: he could write, so the takeover would wait for him for ever.
     if (state === 'taking' && mayWrite) {
-      return { kind: 'not-yet', why: 'the previous owner still has requests in flight' };
+      return { kind: 'not-yet', reason: 'the previous owner still has requests in flight' };
     }
-    if (typeof state === 'object' && mayWrite && comer.number > 0) {
+    if (typeof state === 'object' && mayWrite && candidate.number > 0) {
       // For who asks again: there may be room by then.
-      this.takeOver(name, before?.writer ?? comer);
-      return { kind: 'failed', why: `cannot record the new owner of the export: ${state.failure}` };
+      this.takeOver(name, current?.writer ?? candidate);
+      return {
+        kind: 'failed',
+        reason: `cannot record the new owner of the export: ${state.failure}`,
+      };
     }
-    return { kind: 'admitted', owner: this.of(name) };
+    return { kind: 'admitted', owner: this.getOwner(name) };
   }
 
   /** The same for a mirror of this daemon, which waits: never `not-yet`. */
-  async claim(name: string, writer: Writer): Promise<Admission> {
+  async claim(name: string, writer: Writer): Promise<WriterDecision> {
     for (;;) {
-      const admission = this.admit(name, writer, true);
+      const admission = this.admitWriter(name, writer, true);
       if (admission.kind !== 'not-yet') return admission;
-      await this.ownershipOf(name)?.ended;
+      await this.loadOwnership(name)?.takeoverDone;
     }
   }
 
-  private ownershipOf(name: string): Ownership | undefined {
+  private loadOwnership(name: string): Ownership | undefined {
     const writer = this.byExport.has(name) ? null : (this.store?.read(name) ?? null);
     if (writer !== null) {
-      this.byExport.set(name, { writer, state: 'settled', ended: Promise.resolve() });
+      this.byExport.set(name, { writer, state: 'settled', takeoverDone: Promise.resolve() });
     }
     return this.byExport.get(name);
   }
 
-  private writersAt(name: string) {
+  private listWriterConnections(name: string) {
     return [...this.connections].filter(
       ({ target, writerId }) => target?.name === name && writerId !== undefined,
     );
   }
 
   private takeOver(name: string, writer: Writer): void {
-    const earlier = this.ownershipOf(name);
-    const ownership: Ownership = { writer, state: 'taking', ended: Promise.resolve() };
+    const previous = this.loadOwnership(name);
+    const ownership: Ownership = { writer, state: 'taking', takeoverDone: Promise.resolve() };
     this.byExport.set(name, ownership);
     const { host, number } = writer;
     this.log.info(
-      { export: name, host, number, from: earlier?.writer.host ?? null },
+      { export: name, host, number, from: previous?.writer.host ?? null },
       'export taken over',
     );
-    for (const connection of this.writersAt(name)) {
-      if (connection.writerId !== writer.id) connection.cutOff(`host ${host} has taken over`);
+    for (const connection of this.listWriterConnections(name)) {
+      if (connection.writerId !== writer.id) connection.abort(`host ${host} has taken over`);
     }
-    ownership.ended = this.settle(name, ownership, earlier);
+    ownership.takeoverDone = this.completeTakeover(name, ownership, previous);
   }
 
   /** After the takeover before it: the store must end with the later one. */
-  private async settle(name: string, ownership: Ownership, earlier?: Ownership): Promise<void> {
+  private async completeTakeover(
+    name: string,
+    ownership: Ownership,
+    previous?: Ownership,
+  ): Promise<void> {
     const { writer } = ownership;
     try {
-      await earlier?.ended;
-      while (this.byExport.get(name) === ownership && (await this.hasOther(name, writer))) {
-        await sleep(LOOK_MS, undefined, { ref: false });
+      await previous?.takeoverDone;
+      while (this.byExport.get(name) === ownership && (await this.hasOtherWriter(name, writer))) {
+        await sleep(POLL_MS, undefined, { ref: false });
       }
       await this.store?.write(name, writer);
       ownership.state = 'settled';
     } catch (error) {
-      ownership.state = { failure: reasonOf(error) };
+      ownership.state = { failure: describeError(error) };
       this.log.error(
-        { export: name, why: reasonOf(error) },
+        { export: name, why: describeError(error) },
         'cannot record the new owner of the export',
       );
     }
   }
 
-  private async hasOther(name: string, { id }: Writer): Promise<boolean> {
+  private async hasOtherWriter(name: string, { id }: Writer): Promise<boolean> {
     return (await this.exports.find(name)?.hasOtherWriter(id)) === true;
   }
 }

@@ -2,15 +2,15 @@ import type { Readable, Writable } from 'node:stream';
 
 import type { ServedExport } from '../../core/export/served-export.ts';
 import { ACCESS, TLS_MODE, type ExportDirectory } from '../../core/nbd/directory.ts';
-import { Handshake } from '../../core/nbd/handshake.ts';
+import { ServerHandshake } from '../../core/nbd/handshake.ts';
 
 /** So many are told at a time; others are hung up on. */
-const MOST_CLIENTS = 16;
+const MAX_CLIENTS = 16;
 /** Clients ask at once. */
 const TIMEOUT_MS = 1000;
 
 /** Clients for whom there is no place: each is told why, in answer to its options, and holds a descriptor till then. */
-export class TurnedAway {
+export class RejectedClients {
   private readonly exports: ExportDirectory<ServedExport>;
   private readonly clients = new Set<() => void>();
 
@@ -18,7 +18,7 @@ export class TurnedAway {
     this.exports = exports;
   }
 
-  add(input: Readable, output: Writable, why: string): void {
+  add(input: Readable, output: Writable, reason: string): void {
     const hangUp = (): void => {
       clearTimeout(timer);
       this.clients.delete(hangUp);
@@ -27,14 +27,14 @@ export class TurnedAway {
     };
     const timer = setTimeout(hangUp, TIMEOUT_MS);
     for (const stream of [input, output]) stream.on('error', hangUp).on('close', hangUp);
-    if (this.clients.size >= MOST_CLIENTS) {
+    if (this.clients.size >= MAX_CLIENTS) {
       hangUp();
       return;
     }
     this.clients.add(hangUp);
-    const rules = { tls: TLS_MODE.OFF, accessTo: () => ACCESS.NONE, turnedAway: why };
+    const rules = { tls: TLS_MODE.OFF, getAccess: () => ACCESS.NONE, rejectionReason: reason };
     const sink = { write: (bytes: Uint8Array) => void output.write(bytes) };
-    const handshake = new Handshake(this.exports, sink, rules);
+    const handshake = new ServerHandshake(this.exports, sink, rules);
     input.on('end', hangUp);
     input.on('data', (chunk: Buffer) => {
       handshake.consume(chunk, 0, chunk.length);

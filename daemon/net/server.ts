@@ -3,26 +3,32 @@ import { setTimeout as delay } from 'node:timers/promises';
 import type { Readable, Writable } from 'node:stream';
 
 import { assert } from '../../core/base/assert.ts';
-import { summableMemory } from '../../core/base/nh.ts';
+import { allocateHashableMemory } from '../../core/base/nh.ts';
 import { SILENT_LOG, type Log } from '../../core/base/ports.ts';
-import { Arena, SPARE_BYTES } from '../../core/block/arena.ts';
+import { Arena, SPARE_SLOT_BYTES } from '../../core/block/arena.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
 import { LIMIT } from '../../core/nbd/proto.ts';
-import { BurstLog } from '../log/rate-limit.ts';
+import { RateLimitedLog } from '../log/rate-limit.ts';
 import { createNodeLoop } from '../os/node-loop.ts';
-import { addressText, type ListenAddress } from './address.ts';
-import { TLS_MODE, type ClientRules } from '../../core/nbd/directory.ts';
+import { formatAddress, type ListenAddress } from './address.ts';
+import { TLS_MODE, type ClientPolicy } from '../../core/nbd/directory.ts';
 import type { TlsTerminator } from '../tls/terminator.ts';
 import { AccessPolicy } from './access.ts';
-import { identityOf, isInvited, limitKeyOf, namesOf, STDIO_CLIENT } from './client.ts';
+import {
+  identifyClient,
+  isInternalClient,
+  getClientLimitKey,
+  toClientLogFields,
+  STDIO_CLIENT,
+} from './client.ts';
 import type { ClientIdentity } from './client.ts';
-import { DEFAULT_LIMITS, type ServerLimits } from './limits.ts';
+import { DEFAULT_SERVER_LIMITS, type ServerLimits } from './limits.ts';
 import { listen, type Listener } from './listener.ts';
 import { NodeConnection, type ConnectionContext } from './node-connection.ts';
-import { Owners, type OwnerStore } from './owners.ts';
-import { TurnedAway } from './rejected-clients.ts';
+import { ExportOwners, type OwnerStore } from './owners.ts';
+import { RejectedClients } from './rejected-clients.ts';
 
 export interface NbdServerOptions {
   readonly exports: ExportTable;
@@ -46,38 +52,38 @@ const DEFAULTS = {
 /** How often a draining server looks whether everyone has got their answers. */
 const DRAIN_POLL_MS = 10;
 /** Long requests of clients that were hung up on end with the piece that is under way; so long it may take. */
-const LAST_PIECE_MS = 500;
+const FINAL_IO_GRACE_MS = 500;
 /** Looks per stall time-out at who holds others up. */
-const STALL_LOOKS = 4;
+const STALL_CHECKS = 4;
 
-/** How clients of `listenFor` and `serve` that are the kernel's are named. */
-const KERNEL_PEER = '/dev/nbd';
+/** How clients of `listenInternal` and `serve` that are the kernel's are named. */
+const KERNEL_PEER_PREFIX = '/dev/nbd';
 
 type Defaulted = 'loop' | 'log';
 type ServerOptions = NbdServerOptions & Required<Pick<NbdServerOptions, Defaulted>>;
 
 /** Serves the exports of a table on any number of listeners. */
 export class NbdServer {
-  readonly owners: Owners;
+  readonly owners: ExportOwners;
   private readonly options: ServerOptions;
   private policy: AccessPolicy;
   /** Connections by client; those that the daemon itself invited are in neither number. */
-  private readonly byClient = new Map<string, number>();
-  private guests = 0;
+  private readonly connectionsByClient = new Map<string, number>();
+  private externalConnections = 0;
   private readonly context: ConnectionContext;
-  private readonly turnedAway: TurnedAway;
+  private readonly rejectedClients: RejectedClients;
   private readonly listeners: Listener[] = [];
   private readonly connections = new Set<NodeConnection>();
   private limits: ServerLimits;
   private stallTimer: NodeJS.Timeout;
   /** What `progress` was at the last look, and for how many looks. */
-  private readonly stalled = new Map<NodeConnection, { progress: number; looks: number }>();
+  private readonly stallStates = new Map<NodeConnection, { progress: number; checks: number }>();
   private closed: Promise<void> | undefined;
 
   constructor(options: NbdServerOptions) {
     this.options = { ...DEFAULTS, log: SILENT_LOG, loop: createNodeLoop(), ...options };
     const { exports, log, loop } = this.options;
-    this.limits = { ...DEFAULT_LIMITS, ...options.limits };
+    this.limits = { ...DEFAULT_SERVER_LIMITS, ...options.limits };
     const { arenaBytes, maxConnections } = this.limits;
     this.policy = options.policy ?? new AccessPolicy();
     assert(
@@ -89,28 +95,28 @@ export class NbdServer {
       arenaBytes >= 2 * LIMIT.PAYLOAD_BYTES,
       'an arena below 64 MiB cannot serve all requests',
     );
-    const bytes = summableMemory(arenaBytes + maxConnections * SPARE_BYTES);
+    const bytes = allocateHashableMemory(arenaBytes + maxConnections * SPARE_SLOT_BYTES);
     const arena = new Arena(bytes, loop, arenaBytes, maxConnections);
     const arenaBuffer = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length);
-    this.turnedAway = new TurnedAway(exports);
-    this.owners = new Owners(exports, this.connections, log, options.ownerStore);
+    this.rejectedClients = new RejectedClients(exports);
+    this.owners = new ExportOwners(exports, this.connections, log, options.ownerStore);
     this.context = {
       exports,
       arena,
       arenaBuffer,
       log,
-      strangers: new BurstLog(log),
-      limitsNow: () => this.limits,
+      handshakeLog: new RateLimitedLog(log),
+      getLimits: () => this.limits,
       rulesFor: (client, peer) => this.rulesFor(client, peer),
       tls: options.tls,
-      connectionEnded: (connection) => {
+      onConnectionClosed: (connection) => {
         this.connections.delete(connection);
-        this.countClient(connection.identity, -1);
-        this.stalled.delete(connection);
+        this.adjustClientCount(connection.identity, -1);
+        this.stallStates.delete(connection);
       },
     };
     this.stallTimer = this.watchForStalls();
-    const reason = options.tls?.problem;
+    const reason = options.tls?.certificateError;
     if (reason !== undefined)
       log.warn(
         { reason },
@@ -119,28 +125,32 @@ export class NbdServer {
   }
 
   /** The log has it, once for each client, when an export is not for him. */
-  private rulesFor(client: ClientIdentity, peer: string): ClientRules {
-    let isTold = false;
-    const denied = (why: string): void => {
-      if (!isTold) {
-        this.context.strangers.warn({ peer, ...namesOf(client), why }, 'client refused');
+  private rulesFor(client: ClientIdentity, peer: string): ClientPolicy {
+    let isLogged = false;
+    const onDenied = (reason: string): void => {
+      if (!isLogged) {
+        this.context.handshakeLog.warn(
+          { peer, ...toClientLogFields(client), why: reason },
+          'client refused',
+        );
       }
-      isTold = true;
+      isLogged = true;
     };
     // Those of the moment: a client may take his time with the handshake.
-    const rules = (): ClientRules => this.policy.rulesFor(client);
+    const rules = (): ClientPolicy => this.policy.rulesFor(client);
     return {
       get tls() {
         return rules().tls;
       },
-      accessTo: (one) => rules().accessTo(one),
-      denied,
-      admit: ({ name }, writer, mayWrite) => this.owners.admit(name, writer, mayWrite),
+      getAccess: (exported) => rules().getAccess(exported),
+      onDenied,
+      authorizeWriter: ({ name }, writer, mayWrite) =>
+        this.owners.admitWriter(name, writer, mayWrite),
     };
   }
 
   private watchForStalls(): NodeJS.Timeout {
-    return setInterval(() => this.dropStalled(), this.limits.stallTimeoutMs / STALL_LOOKS).unref();
+    return setInterval(() => this.dropStalled(), this.limits.stallTimeoutMs / STALL_CHECKS).unref();
   }
 
   /**
@@ -150,10 +160,10 @@ export class NbdServer {
   async listen(address: ListenAddress): Promise<ListenAddress> {
     assert(this.closed === undefined, 'a closed server was told to listen');
     const listener = await listen(address, (socket, peer) => {
-      this.accept(socket, socket, peer, identityOf(socket));
+      this.accept(socket, socket, peer, identifyClient(socket));
     });
     this.listeners.push(listener);
-    const on = addressText(listener.address);
+    const on = formatAddress(listener.address);
     const socket = address.kind === 'fd' ? address.name : undefined;
     this.options.log.info({ address: on, ...(socket !== undefined && { socket }) }, 'listening');
     return listener.address;
@@ -164,29 +174,31 @@ export class NbdServer {
    * told of each that goes. The caller closes it.
    * @throws ControlError address-in-use, io
    */
-  listenFor(path: string, peer: string, ended: () => void): Promise<Listener> {
+  listenInternal(path: string, peer: string, onClosed: () => void): Promise<Listener> {
     // Whom the daemon itself invites, no access rule turns away: who may attach, the control socket says.
     return listen({ kind: 'unix', path, mode: 0o600 }, (socket) => {
-      void this.accept(socket, socket, peer, STDIO_CLIENT)?.ended.then(ended);
+      void this.accept(socket, socket, peer, STDIO_CLIENT)?.closed.then(onClosed);
     });
   }
 
   /** Clients in transmission that were accepted under this name. */
-  connectionsFrom(peer: string): number {
+  countConnectionsFrom(peer: string): number {
     let count = 0;
-    for (const one of this.connections) {
-      if (one.peer === peer && one.target !== undefined && !one.isClosing) count += 1;
+    for (const connection of this.connections) {
+      if (connection.peer === peer && connection.target !== undefined && !connection.isClosing)
+        count += 1;
     }
     return count;
   }
 
   /** Ends those of this name that the other end has given up, whatever the device still owes them. */
-  dropOver(peer: string): void {
-    for (const one of this.connections) if (one.peer === peer) one.dropIfOver();
+  dropHungUp(peer: string): void {
+    for (const connection of this.connections)
+      if (connection.peer === peer) connection.dropIfHungUp();
   }
 
   /** Of the connections in transmission that a process of this machine made by a unix socket: the exports. */
-  exportsOf(pid: number): readonly string[] {
+  listExportsForPid(pid: number): readonly string[] {
     return [...this.connections].flatMap(({ identity, target, isClosing }) =>
       target !== undefined && !isClosing && identity.credentials?.pid === pid ? [target.name] : [],
     );
@@ -194,7 +206,7 @@ export class NbdServer {
 
   /** Serves one client on any pair of streams; fulfilled when it is gone. */
   serve(input: Readable, output: Writable, peer: string): Promise<void> {
-    return this.accept(input, output, peer, STDIO_CLIENT)?.ended ?? Promise.resolve();
+    return this.accept(input, output, peer, STDIO_CLIENT)?.closed ?? Promise.resolve();
   }
 
   /** For options to come; what clients have chosen already they keep. */
@@ -211,7 +223,7 @@ export class NbdServer {
 
   /** Serves one client on stdin and stdout; fulfilled when it is gone. */
   serveStdio(): Promise<void> {
-    const { input, output } = stdioStreams();
+    const { input, output } = openStdioStreams();
     return this.serve(input, output, 'stdio');
   }
 
@@ -225,10 +237,10 @@ export class NbdServer {
    * flight end (waited for at most `drainMs`), its connections close. False: there was none.
    */
   async removeExport(name: string, drainMs: number = DEFAULTS.drainMs): Promise<boolean> {
-    const one = name === '' ? undefined : this.options.exports.find(name);
-    if (one === undefined) return false;
+    const exported = name === '' ? undefined : this.options.exports.find(name);
+    if (exported === undefined) return false;
     this.options.exports.remove(name);
-    await this.drain(one.beginShutdown(), () => this.connectionsTo(one), drainMs);
+    await this.drain(exported.beginShutdown(), () => this.listConnectionsTo(exported), drainMs);
     return true;
   }
 
@@ -240,10 +252,10 @@ export class NbdServer {
 
   private async closeAll(drainMs: number): Promise<void> {
     for (const listener of this.listeners) listener.close();
-    this.turnedAway.close();
+    this.rejectedClients.close();
     clearInterval(this.stallTimer);
     const startMs = performance.now();
-    for (const one of this.kernelConnections) one.standDown();
+    for (const connection of this.kernelConnections) connection.quiesce();
     while (this.kernelConnections.length > 0 && performance.now() - startMs < drainMs) {
       await delay(DRAIN_POLL_MS);
     }
@@ -260,13 +272,13 @@ export class NbdServer {
   ): Promise<void> {
     const deadlineMs = performance.now() + drainMs;
     await Promise.race([idle, delay(drainMs, undefined, { ref: false })]);
-    while (connections().some(({ isQuiet }) => !isQuiet) && performance.now() < deadlineMs) {
+    while (connections().some(({ isIdle }) => !isIdle) && performance.now() < deadlineMs) {
       await delay(DRAIN_POLL_MS);
     }
     for (const connection of connections()) connection.close();
     while (connections().length > 0 && performance.now() < deadlineMs) await delay(DRAIN_POLL_MS);
     for (const connection of connections()) connection.drop('the server is shutting down');
-    await Promise.race([idle, delay(LAST_PIECE_MS, undefined, { ref: false })]);
+    await Promise.race([idle, delay(FINAL_IO_GRACE_MS, undefined, { ref: false })]);
   }
 
   private accept(
@@ -275,47 +287,48 @@ export class NbdServer {
     peer: string,
     identity: ClientIdentity,
   ): NodeConnection | undefined {
-    const why = this.reasonToTurnAway(identity);
-    if (why !== undefined) {
-      this.context.strangers.warn({ peer, why }, 'connection rejected');
-      this.turnedAway.add(input, output, `cannot accept the connection: ${why}`);
+    const reason = this.checkConnectionLimits(identity);
+    if (reason !== undefined) {
+      this.context.handshakeLog.warn({ peer, why: reason }, 'connection rejected');
+      this.rejectedClients.add(input, output, `cannot accept the connection: ${reason}`);
       return undefined;
     }
     const connection = new NodeConnection(input, output, peer, identity, this.context);
     this.connections.add(connection);
-    this.countClient(identity, 1);
+    this.adjustClientCount(identity, 1);
     return connection;
   }
 
   /** Those of /dev/nbdN on this machine: an error there is an error of a file system. */
   private get kernelConnections(): readonly NodeConnection[] {
-    return [...this.connections].filter(({ peer }) => peer.startsWith(KERNEL_PEER));
+    return [...this.connections].filter(({ peer }) => peer.startsWith(KERNEL_PEER_PREFIX));
   }
 
   /**
    * Undefined: there is a place. Where there is none, whoever has been choosing an export for longest
    * gives up his: so a crowd that stands in the handshake keeps out nobody who knows what he wants.
    */
-  private reasonToTurnAway(identity: ClientIdentity): string | undefined {
+  private checkConnectionLimits(identity: ClientIdentity): string | undefined {
     const { maxConnections, maxConnectionsPerClient } = this.limits;
     if (this.closed !== undefined) return 'the server is shutting down';
-    if (isInvited(identity)) return undefined;
-    const key = limitKeyOf(identity);
-    const mine = this.byClient.get(key) ?? 0;
-    if (mine >= maxConnectionsPerClient && !this.freePlace(key)) {
+    if (isInternalClient(identity)) return undefined;
+    const key = getClientLimitKey(identity);
+    const clientConnections = this.connectionsByClient.get(key) ?? 0;
+    if (clientConnections >= maxConnectionsPerClient && !this.evictNegotiatingClient(key)) {
       return `limit of ${String(maxConnectionsPerClient)} connections per client reached`;
     }
-    if (this.guests < maxConnections || this.freePlace()) return undefined;
+    if (this.externalConnections < maxConnections || this.evictNegotiatingClient())
+      return undefined;
     return `limit of ${String(maxConnections)} connections reached`;
   }
 
   /** False: nobody (of this client) is in the handshake. */
-  private freePlace(key?: string): boolean {
+  private evictNegotiatingClient(key?: string): boolean {
     // The oldest come first.
     for (const connection of this.connections) {
       const { identity, isNegotiating } = connection;
-      if (!isNegotiating || isInvited(identity)) continue;
-      if (key !== undefined && limitKeyOf(identity) !== key) continue;
+      if (!isNegotiating || isInternalClient(identity)) continue;
+      if (key !== undefined && getClientLimitKey(identity) !== key) continue;
       connection.drop(
         'the connection limit was reached, and this client had not selected an export yet',
       );
@@ -324,42 +337,42 @@ export class NbdServer {
     return false;
   }
 
-  private countClient(identity: ClientIdentity, change: number): void {
-    if (isInvited(identity)) return;
-    this.guests += change;
-    const key = limitKeyOf(identity);
-    const count = (this.byClient.get(key) ?? 0) + change;
-    if (count > 0) this.byClient.set(key, count);
-    else this.byClient.delete(key);
+  private adjustClientCount(identity: ClientIdentity, delta: number): void {
+    if (isInternalClient(identity)) return;
+    this.externalConnections += delta;
+    const key = getClientLimitKey(identity);
+    const count = (this.connectionsByClient.get(key) ?? 0) + delta;
+    if (count > 0) this.connectionsByClient.set(key, count);
+    else this.connectionsByClient.delete(key);
   }
 
-  private connectionsTo(one: ServedExport): readonly NodeConnection[] {
-    return [...this.connections].filter(({ target }) => target === one);
+  private listConnectionsTo(exported: ServedExport): readonly NodeConnection[] {
+    return [...this.connections].filter(({ target }) => target === exported);
   }
 
   /** One after the other, until nobody waits any more: no more victims than it takes. */
   private dropStalled(): void {
     const { arena } = this.context;
-    let isSpared = arena.spared > 0;
-    arena.spared = 0;
+    let usedSpareSlot = arena.spareAllocations > 0;
+    arena.spareAllocations = 0;
     for (const connection of this.connections) {
-      const before = this.stalled.get(connection);
+      const previous = this.stallStates.get(connection);
       const { progress } = connection;
-      const isScarce = isSpared || arena.waiters > 0;
-      if (!isScarce || !connection.isHoldingUp || before?.progress !== progress) {
-        this.stalled.set(connection, { progress, looks: 0 });
-      } else if (before.looks + 1 < STALL_LOOKS) {
-        before.looks += 1;
+      const isMemoryScarce = usedSpareSlot || arena.waiters > 0;
+      if (!isMemoryScarce || !connection.isPinningMemory || previous?.progress !== progress) {
+        this.stallStates.set(connection, { progress, checks: 0 });
+      } else if (previous.checks + 1 < STALL_CHECKS) {
+        previous.checks += 1;
       } else {
         connection.drop('the client stalled while holding buffer memory that other clients need');
-        isSpared = false;
+        usedSpareSlot = false;
       }
     }
   }
 }
 
 /** stdin and stdout as streams that never block the loop: pipes or sockets, as inetd gives them. */
-function stdioStreams(): { readonly input: Readable; readonly output: Writable } {
+function openStdioStreams(): { readonly input: Readable; readonly output: Writable } {
   return {
     input: new Socket({ fd: 0, readable: true, writable: false }),
     output: new Socket({ fd: 1, readable: false, writable: true }),

@@ -1,25 +1,25 @@
 import { Socket } from 'node:net';
 import type { Readable, Writable } from 'node:stream';
 import type { ServedExport } from '../../core/export/served-export.ts';
-import type { Agreement } from '../../core/nbd/negotiated.ts';
+import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 
 /** A client that is served elsewhere now. */
-export interface TakenClient {
+export interface HandedOffClient {
   /** Take no more from it, answer what it asked for, then close. */
   hangUp(): void;
-  /** `NodeConnection.standDown`, there. */
-  standDown(): void;
+  /** `NodeConnection.quiesce`, there. */
+  quiesce(): void;
   /** Let go of it now: what it asked for ends silently. */
-  drop(why: string): void;
+  drop(reason: string): void;
   /** Where its bytes come from. Only to look at: it is closed elsewhere. */
   readonly fd: number;
 }
 
 /** Standing down: looks whether the client has gone quiet, so often and so many times at most. */
-export const STAND_DOWN = { LOOK_MS: 10, LOOKS: 100 } as const;
+export const QUIESCE = { POLL_MS: 10, MAX_POLLS: 100 } as const;
 
 /** An export that lives in another thread, and takes its clients' sockets after the handshake. */
-export interface SocketTaker extends ServedExport {
+export interface HandoffTarget extends ServedExport {
   /**
    * Takes a client over, with what it has negotiated. Its descriptors are duplicated before this
    * returns, and stay the caller's to close; `early`: what the client has sent already. `ended` is
@@ -27,10 +27,10 @@ export interface SocketTaker extends ServedExport {
    */
   take(
     fds: ClientFds,
-    early: Uint8Array,
-    agreed: Agreement,
-    ended: (why: string) => void,
-  ): TakenClient | undefined;
+    earlyData: Uint8Array,
+    agreement: NegotiatedOptions,
+    onClosed: (reason: string) => void,
+  ): HandedOffClient | undefined;
 }
 
 /** Where a client's bytes come from and go to: one socket, or two pipes. */
@@ -39,34 +39,34 @@ export interface ClientFds {
   readonly output: number;
 }
 
-export function takesSockets(offer: ServedExport): offer is SocketTaker {
-  return 'take' in offer;
+export function isHandoffTarget(exported: ServedExport): exported is HandoffTarget {
+  return 'take' in exported;
 }
 
 /** The descriptors of a pair of open streams; undefined: one is closed, or has none. */
-export function fdsOf(input: Readable, output: Writable): ClientFds | undefined {
+export function getStreamFds(input: Readable, output: Writable): ClientFds | undefined {
   if (!(input instanceof Socket) || !(output instanceof Socket)) return undefined;
-  const fds = { input: fdOf(input), output: fdOf(output) };
+  const fds = { input: getSocketFd(input), output: getSocketFd(output) };
   return fds.input === undefined || fds.output === undefined
     ? undefined
     : { input: fds.input, output: fds.output };
 }
 
 /** The descriptor of an open socket; undefined when it is closed. */
-export function fdOf(socket: Socket): number | undefined {
-  const fd = handleOf(socket)?.fd;
+export function getSocketFd(socket: Socket): number | undefined {
+  const fd = getHandle(socket)?.fd;
   return fd !== undefined && fd >= 0 ? fd : undefined;
 }
 
 /** Bytes that the kernel has taken, also of a write that is still under way. */
-export function bytesTaken(output: Writable): number {
+export function countFlushedBytes(output: Writable): number {
   if (!(output instanceof Socket)) return 0;
-  return output.bytesWritten - (handleOf(output)?.writeQueueSize ?? 0);
+  return output.bytesWritten - (getHandle(output)?.writeQueueSize ?? 0);
 }
 
 /** Node shows this to nobody else. */
-function handleOf(
+function getHandle(
   socket: Socket,
 ): { readonly fd?: number; readonly writeQueueSize?: number } | null {
-  return (socket as unknown as { readonly _handle: ReturnType<typeof handleOf> })._handle;
+  return (socket as unknown as { readonly _handle: ReturnType<typeof getHandle> })._handle;
 }

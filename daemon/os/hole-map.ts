@@ -1,5 +1,5 @@
 import { REQ_OP, type ReqOp } from '../../core/block/op.ts';
-import { RUN, type Run } from '../../core/block/extent.ts';
+import { EXTENT_FLAG, type Extent } from '../../core/block/extent.ts';
 import { SECTOR_SIZE, sectorsFloor } from '../../core/base/units.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { SEEK, type SystemCalls } from './syscalls.ts';
@@ -13,22 +13,28 @@ import { SEEK, type SystemCalls } from './syscalls.ts';
  * file without holes. So the last run of data is remembered. Data may be taken for data when it has
  * become a hole; so each operation is told of, as it begins and as it ends, and holes make us forget.
  */
-export class FileMap {
+export class HoleMap {
   private start = 0;
   private end = 0;
 
   /** An operation begins, or has ended. */
-  heard(op: ReqOp): void {
+  invalidateFor(op: ReqOp): void {
     if (op === REQ_OP.DISCARD || op === REQ_OP.WRITE_ZEROES) this.end = 0;
   }
 
-  allocationAt(calls: SystemCalls, fd: number, sector: number, sectors: number, run: Run): void {
+  getAllocation(
+    calls: SystemCalls,
+    fd: number,
+    sector: number,
+    sectors: number,
+    run: Extent,
+  ): void {
     const start = sector * SECTOR_SIZE;
     if (start >= this.start && start < this.end) {
-      run.set(Math.min(sectors, Math.ceil((this.end - start) / SECTOR_SIZE)), RUN.DATA);
+      run.set(Math.min(sectors, Math.ceil((this.end - start) / SECTOR_SIZE)), EXTENT_FLAG.DATA);
       return;
     }
-    const hole = fileAllocationAt(calls, fd, sector, sectors, run);
+    const hole = queryAllocation(calls, fd, sector, sectors, run);
     if (hole <= start) return;
     this.start = start;
     this.end = hole;
@@ -36,30 +42,30 @@ export class FileMap {
 }
 
 /** The answer to `run`; where the hole behind the data begins: 0, that is not known. */
-function fileAllocationAt(
+function queryAllocation(
   calls: SystemCalls,
   fd: number,
   sector: number,
   sectors: number,
-  run: Run,
+  run: Extent,
 ): number {
   const start = sector * SECTOR_SIZE;
   const end = start + sectors * SECTOR_SIZE;
-  const data = nextData(calls, fd, start);
+  const data = seekData(calls, fd, start);
   if (data > start) {
     const hole = sectorsFloor(Math.min(data, end) - start);
-    if (hole > 0) run.set(hole, RUN.HOLE | RUN.ZERO);
-    else run.set(1, RUN.DATA);
+    if (hole > 0) run.set(hole, EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO);
+    else run.set(1, EXTENT_FLAG.DATA);
     return 0;
   }
   const hole = data < 0 ? data : calls.lseek(fd, start, SEEK.HOLE);
-  if (hole <= start || hole >= end) run.set(sectors, RUN.DATA);
-  else run.set(Math.ceil((hole - start) / SECTOR_SIZE), RUN.DATA);
+  if (hole <= start || hole >= end) run.set(sectors, EXTENT_FLAG.DATA);
+  else run.set(Math.ceil((hole - start) / SECTOR_SIZE), EXTENT_FLAG.DATA);
   return Math.max(0, hole);
 }
 
 /** Where data is next: the end of the file when only holes follow; negative when nobody knows. */
-function nextData(calls: SystemCalls, fd: number, start: number): number {
+function seekData(calls: SystemCalls, fd: number, start: number): number {
   const data = calls.lseek(fd, start, SEEK.DATA);
   if (data !== -ERRNO.ENXIO) return data;
   const end = calls.lseek(fd, 0, SEEK.END);

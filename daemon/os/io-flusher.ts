@@ -11,7 +11,7 @@ import { fstatSync } from 'node:fs';
 import { PR_SET_IO_FLUSHER, systemCalls } from './syscalls.ts';
 
 /** Says to the second start that it is one, and what came of it. */
-const MARK = 'DMIOD_IO_FLUSHER';
+const REEXEC_ENV = 'DMIOD_IO_FLUSHER';
 
 /**
  * libuv's pool for the second start; it cannot be changed later. Legs on storage that hangs keep eight threads
@@ -23,25 +23,25 @@ const POOL_THREADS = '64';
  * Never returns when it has succeeded. Without the right (CAP_SYS_RESOURCE) only the pool is made larger.
  * @throws ControlError unsupported
  */
-export function startPrepared(): void {
-  if (process.env[MARK] !== undefined) return;
+export function reexecAsIoFlusher(): void {
+  if (process.env[REEXEC_ENV] !== undefined) return;
   const calls = systemCalls();
   const isFlusher = calls.prctl(PR_SET_IO_FLUSHER, 1) === 0;
   if (!isFlusher && process.env['UV_THREADPOOL_SIZE'] !== undefined) return;
   // execv takes the C library's environment, which Node's assignments reach.
-  process.env[MARK] = isFlusher ? '1' : '0';
+  process.env[REEXEC_ENV] = isFlusher ? '1' : '0';
   process.env['UV_THREADPOOL_SIZE'] ??= POOL_THREADS;
-  const kept = 3 + Math.max(0, Number(process.env['LISTEN_FDS'] ?? '0') || 0);
-  for (let fd = 0; fd < kept; fd += 1) if (isOpen(fd)) calls.keepOverExec(fd);
+  const inheritedFdCount = 3 + Math.max(0, Number(process.env['LISTEN_FDS'] ?? '0') || 0);
+  for (let fd = 0; fd < inheritedFdCount; fd += 1) if (isOpen(fd)) calls.clearCloexec(fd);
   calls.execv(process.execPath, [process.execPath, ...process.execArgv, ...process.argv.slice(1)]);
   // It has failed: the flag is at least on this thread.
-  process.env[MARK] = '0';
+  process.env[REEXEC_ENV] = '0';
 }
 
 /** Takes the mark away, so that children start like everybody. True: every thread has the flag. */
-export function takeIoFlusherMark(environment: NodeJS.ProcessEnv): boolean {
-  const isSet = environment[MARK] === '1';
-  Reflect.deleteProperty(environment, MARK);
+export function consumeIoFlusherEnv(environment: NodeJS.ProcessEnv): boolean {
+  const isSet = environment[REEXEC_ENV] === '1';
+  Reflect.deleteProperty(environment, REEXEC_ENV);
   return isSet;
 }
 

@@ -3,19 +3,19 @@ export interface Mount {
   readonly id: string;
   /** `8:17`; of btrfs and its like no disk's. */
   readonly device: string;
-  readonly point: string;
+  readonly mountPoint: string;
   /** What was mounted: `/dev/sda2`. */
   readonly source: string;
 }
 
 export function parseMounts(text: string): readonly Mount[] {
   return text.split('\n').flatMap((line) => {
-    const words = line.split(' ').map(unescapeOctal);
-    const [id, , device, , point] = words;
+    const fields = line.split(' ').map(unescapeOctal);
+    const [id, , device, , mountPoint] = fields;
     // It follows the type, behind the optional fields.
-    const source = words[words.indexOf('-') + 2] ?? '';
-    if (id === undefined || device === undefined || point === undefined) return [];
-    return [{ id, device, point, source }];
+    const source = fields[fields.indexOf('-') + 2] ?? '';
+    if (id === undefined || device === undefined || mountPoint === undefined) return [];
+    return [{ id, device, mountPoint, source }];
   });
 }
 

@@ -2,28 +2,25 @@
 import { closeSync, openSync } from 'node:fs';
 
 /** Who gives a command, and the record that it writes. No more: a device may need them. */
-const FOR_COMMANDS = 2;
+const CONTROL_FDS = 2;
 
 /** Does the work with so many descriptors less, and some for commands; they are free again when it has ended. */
-export async function withSpareDescriptors(
-  sockets: number,
-  work: () => Promise<void>,
-): Promise<void> {
-  const spare = takeDescriptors(sockets + FOR_COMMANDS);
+export async function withReservedFds(sockets: number, work: () => Promise<void>): Promise<void> {
+  const reserved = reserveFds(sockets + CONTROL_FDS);
   try {
     await work();
   } finally {
-    for (const fd of spare) closeSync(fd);
+    for (const fd of reserved) closeSync(fd);
   }
 }
 
 /** As many as there are, at most `count`. */
-function takeDescriptors(count: number): readonly number[] {
-  const taken: number[] = [];
+function reserveFds(count: number): readonly number[] {
+  const fds: number[] = [];
   try {
-    while (taken.length < count) taken.push(openSync('/dev/null', 'r'));
+    while (fds.length < count) fds.push(openSync('/dev/null', 'r'));
   } catch {
     // The sockets will say what is wrong.
   }
-  return taken;
+  return fds;
 }

@@ -4,7 +4,7 @@ import { readFileSync } from 'node:fs';
 export type SocketTable = 'unix' | 'tcp' | 'tcp6';
 
 /** Without its heading; a kernel without IPv6 has no table of it. */
-function linesOf(table: SocketTable): readonly string[] {
+function readTableLines(table: SocketTable): readonly string[] {
   try {
     return readFileSync(`/proc/self/net/${table}`, 'utf8').split('\n').slice(1, -1);
   } catch {
@@ -13,7 +13,7 @@ function linesOf(table: SocketTable): readonly string[] {
 }
 
 export interface UnixSocket {
-  readonly references: string;
+  readonly refCount: string;
   readonly flags: string;
   /** SS_ of net.h, two digits. */
   readonly state: string;
@@ -31,18 +31,18 @@ export interface TcpSocket {
   readonly inode: string;
 }
 
-export function tcpSockets(table: 'tcp' | 'tcp6'): readonly TcpSocket[] {
-  return linesOf(table).map((line) => {
+export function listTcpSockets(table: 'tcp' | 'tcp6'): readonly TcpSocket[] {
+  return readTableLines(table).map((line) => {
     const [, local = '', peer = '', state = '', , , , , , inode = ''] = line.trim().split(/\s+/);
     return { name: `${local} ${peer}`, state, inode };
   });
 }
 
-export function unixSockets(): readonly UnixSocket[] {
-  return linesOf('unix').map((line) => {
+export function listUnixSockets(): readonly UnixSocket[] {
+  return readTableLines('unix').map((line) => {
     // The path is all that follows: it may have spaces.
     const match = /^\S+ (\S+) \S+ (\S+) \S+ (\S+) +(\d+) ?(.*)$/.exec(line) ?? [];
-    const [, references = '', flags = '', state = '', inode = '', path = ''] = match;
-    return { references, flags, state, inode, path };
+    const [, refCount = '', flags = '', state = '', inode = '', path = ''] = match;
+    return { refCount, flags, state, inode, path };
   });
 }

@@ -3,50 +3,50 @@ import { connect } from 'node:net';
 import { dirname } from 'node:path';
 
 import { ControlError } from '../../core/control/error.ts';
-import { socketPathError } from '../net/listen.ts';
-import { makeFolder } from './mkdir.ts';
-import { codeOf, reasonOf } from './system-error.ts';
+import { validateSocketPath } from '../net/listen.ts';
+import { makeDirectory } from './mkdir.ts';
+import { getErrorCode, describeError } from './system-error.ts';
 
 /**
  * Makes room for a socket at `path`: its folder, and away with what a dead daemon left there.
  * @throws ControlError address-in-use: somebody answers; io: something that is no socket is in the way
  */
-export async function clearStaleSocket(path: string, what: string): Promise<void> {
-  const problem = socketPathError(path);
-  if (problem !== undefined) throw new ControlError('io', `${what} ${path}: ${problem}`);
+export async function removeStaleSocket(path: string, label: string): Promise<void> {
+  const problem = validateSocketPath(path);
+  if (problem !== undefined) throw new ControlError('io', `${label} ${path}: ${problem}`);
   try {
-    makeFolder(dirname(path));
+    makeDirectory(dirname(path));
   } catch (error) {
-    throw new ControlError('io', `${what} ${path}: ${reasonOf(error)}`);
+    throw new ControlError('io', `${label} ${path}: ${describeError(error)}`);
   }
-  const found = lstatSync(path, { throwIfNoEntry: false });
-  if (found === undefined) return;
-  if (!found.isSocket()) {
-    throw new ControlError('io', `${what} ${path}: the path exists and is not a socket`);
+  const stats = lstatSync(path, { throwIfNoEntry: false });
+  if (stats === undefined) return;
+  if (!stats.isSocket()) {
+    throw new ControlError('io', `${label} ${path}: the path exists and is not a socket`);
   }
-  if (await answers(path)) {
+  if (await isSocketLive(path)) {
     throw new ControlError(
       'address-in-use',
-      `${what} ${path}: another process is already listening on it`,
+      `${label} ${path}: another process is already listening on it`,
     );
   }
   try {
     unlinkSync(path);
   } catch (error) {
-    if (codeOf(error) !== 'ENOENT') {
-      throw new ControlError('io', `${what} ${path}: ${reasonOf(error)}`);
+    if (getErrorCode(error) !== 'ENOENT') {
+      throw new ControlError('io', `${label} ${path}: ${describeError(error)}`);
     }
   }
 }
 
 /** Only a refused connection proves that nobody is there. */
-function answers(path: string): Promise<boolean> {
-  return new Promise((tell) => {
+function isSocketLive(path: string): Promise<boolean> {
+  return new Promise((resolve) => {
     const probe = connect(path);
     probe.once('connect', () => {
       probe.destroy();
-      tell(true);
+      resolve(true);
     });
-    probe.once('error', (error) => tell(codeOf(error) !== 'ECONNREFUSED'));
+    probe.once('error', (error) => resolve(getErrorCode(error) !== 'ECONNREFUSED'));
   });
 }

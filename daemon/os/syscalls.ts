@@ -26,7 +26,7 @@ export interface SystemCalls {
     done: (errno: number) => void,
   ): void;
   /** futimens(2): when the file was last written, in nanoseconds since 1970. */
-  setWritten(fd: number, atNs: bigint): number;
+  setMtime(fd: number, mtimeNs: bigint): number;
   /** lseek(2): the offset. `whence` of SEEK. */
   lseek(fd: number, offsetBytes: number, whence: number): number;
   /** The same on a thread of the pool: a file system that is far away may take its time. */
@@ -54,7 +54,7 @@ export interface SystemCalls {
   dup(fd: number): number;
   close(fd: number): void;
   /** The descriptor lives on after exec. */
-  keepOverExec(fd: number): void;
+  clearCloexec(fd: number): void;
   /** execv(3): returns only if it failed. */
   execv(path: string, argv: readonly string[]): void;
   /** prctl(2) with one argument. */
@@ -76,7 +76,7 @@ export const SEEK = { END: 2, DATA: 3, HOLE: 4 } as const;
 /** `LOCK_*` of fcntl.h */
 export const LOCK = { EX: 2, NB: 4, UN: 8 } as const;
 /** `FALLOC_FL_*` of falloc.h; ALLOCATE is the absence of all. */
-export const FALLOC = { ALLOCATE: 0, KEEP_SIZE: 1, PUNCH_HOLE: 2, ZERO_RANGE: 16 } as const;
+export const FALLOC_FL = { ALLOCATE: 0, KEEP_SIZE: 1, PUNCH_HOLE: 2, ZERO_RANGE: 16 } as const;
 export const AF = { UNIX: 1, NETLINK: 16 } as const;
 export const SOCK = { STREAM: 1, DGRAM: 2, RAW: 3, NONBLOCK: 0o4000, CLOEXEC: 0o2000000 } as const;
 export const SHUT = { RD: 0, WR: 1 } as const;
@@ -110,8 +110,11 @@ export function systemCalls(): SystemCalls {
     loaded ??= bind(createRequire(import.meta.url)('koffi') as Koffi);
     return loaded;
   } catch (error) {
-    const [why = ''] = String(error).split('\n');
-    throw new ControlError('unsupported', `cannot load koffi: ${why}. To install it, run: npm ci`);
+    const [reason = ''] = String(error).split('\n');
+    throw new ControlError(
+      'unsupported',
+      `cannot load koffi: ${reason}. To install it, run: npm ci`,
+    );
   }
 }
 
@@ -132,7 +135,7 @@ const POLLHUP = 0x10;
 const UTIME_OMIT = 0x3ffffffen;
 
 /** There may be 65536: too short a place is refused (ERANGE), and told how long it must be. */
-function peerGroups(getsockopt: NativeFunction, fd: number): readonly number[] {
+function getPeerGroups(getsockopt: NativeFunction, fd: number): readonly number[] {
   const length = Int32Array.of(0);
   getsockopt(fd, SOL_SOCKET, SO_PEERGROUPS, new Int32Array(1), length);
   const groups = new Int32Array((length[0] ?? 0) / Int32Array.BYTES_PER_ELEMENT);
@@ -148,7 +151,7 @@ function peerCredentials(getsockopt: NativeFunction, fd: number): PeerCredential
   const [pid = 0, uid = -1, gid = -1] = value;
   // A TCP socket answers too, with nobody.
   if (uid === -1) return undefined;
-  return { pid, uid: uid >>> 0, gid: gid >>> 0, groups: peerGroups(getsockopt, fd) };
+  return { pid, uid: uid >>> 0, gid: gid >>> 0, groups: getPeerGroups(getsockopt, fd) };
 }
 
 /** struct sockaddr_un: the family in two bytes, and 108 of a path, which need not end. */
@@ -161,7 +164,7 @@ function peerPath(getpeername: NativeFunction, fd: number): string | undefined {
 }
 
 /** sockaddr_un of a path; `@name` is in the abstract name space, as systemd writes it. */
-export function unixAddress(path: string): Uint8Array {
+export function encodeSockaddrUn(path: string): Uint8Array {
   const name = Buffer.from(path.startsWith('@') ? `\0${path.slice(1)}` : `${path}\0`);
   const address = new Uint8Array(2 + name.length);
   new Uint16Array(address.buffer, 0, 1)[0] = AF.UNIX;
@@ -170,16 +173,16 @@ export function unixAddress(path: string): Uint8Array {
 }
 
 /** Two struct timespec, of access and of writing: seconds and nanoseconds each. */
-function writtenAt(atNs: bigint): Int32Array {
+function encodeMtime(mtimeNs: bigint): Int32Array {
   const second = 1_000_000_000n;
-  const times = BigInt64Array.of(0n, UTIME_OMIT, atNs / second, atNs % second);
+  const times = BigInt64Array.of(0n, UTIME_OMIT, mtimeNs / second, mtimeNs % second);
   return new Int32Array(times.buffer);
 }
 
 /** struct pollfd: the descriptor, events and, behind them, what there is. */
 function isHungUp(poll: NativeFunction, fd: number): boolean {
-  const asked = Int32Array.of(fd, 0);
-  return poll(asked, 1, 0) > 0 && (((asked[1] ?? 0) >> 16) & POLLHUP) !== 0;
+  const pollfd = Int32Array.of(fd, 0);
+  return poll(pollfd, 1, 0) > 0 && (((pollfd[1] ?? 0) >> 16) & POLLHUP) !== 0;
 }
 
 /** Prototypes name no types of their own: koffi keeps names for the whole process, also in jest. */
@@ -226,12 +229,12 @@ function bind(koffi: Koffi): SystemCalls {
       c.fallocate.async(fd, mode, offsetBytes, lengthBytes, (error, value) =>
         done(error === null ? errno(value) : ERRNO.EAGAIN),
       ),
-    setWritten: (fd, atNs) => errno(c.futimens(fd, writtenAt(atNs))),
+    setMtime: (fd, mtimeNs) => errno(c.futimens(fd, encodeMtime(mtimeNs))),
     lseek: (...args) => result(c.lseek(...args)),
     lseekAsync: (...args) =>
-      new Promise((told) => {
+      new Promise((resolve) => {
         c.lseek.async(...args, (error: Error | null, value: number) =>
-          told(error === null ? result(value) : -ERRNO.EAGAIN),
+          resolve(error === null ? result(value) : -ERRNO.EAGAIN),
         );
       }),
     peerCredentials: (fd) => peerCredentials(c.getsockopt, fd),
@@ -253,7 +256,7 @@ function bind(koffi: Koffi): SystemCalls {
     memfdCreate: (name) => result(c.memfdCreate(name, MFD_CLOEXEC)),
     dup: (fd) => result(c.fcntl(fd, F_DUPFD_CLOEXEC, 0)),
     close: (fd) => void c.close(fd),
-    keepOverExec: (fd) => void c.fcntl(fd, F_SETFD, 0),
+    clearCloexec: (fd) => void c.fcntl(fd, F_SETFD, 0),
     execv: (path, argv) => void c.execv(path, [...argv, null]),
     prctl: (option, argument) => result(c.prctl(option, argument, 0, 0, 0)),
   };

@@ -3,7 +3,7 @@ import { ERRNO } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { ErrorInfo } from '../../core/control/status.ts';
 
-const WORDS: Readonly<Record<string, string>> = {
+const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
   EACCES: 'permission denied',
   EADDRINUSE: 'address already in use',
   EADDRNOTAVAIL: 'no such address on this host',
@@ -28,36 +28,36 @@ const WORDS: Readonly<Record<string, string>> = {
 };
 
 /** Told by its shape: a system error may come from another realm (Jest has one), where `instanceof` is false. */
-function fieldOf(error: unknown, field: 'code' | 'errno' | 'message'): unknown {
+function getErrorField(error: unknown, field: 'code' | 'errno' | 'message'): unknown {
   return typeof error === 'object' && error !== null && field in error
     ? (error as Record<string, unknown>)[field]
     : undefined;
 }
 
 /** `ENOENT`, or undefined for anything but a failed system call. */
-export function codeOf(error: unknown): string | undefined {
-  const code = fieldOf(error, 'code');
+export function getErrorCode(error: unknown): string | undefined {
+  const code = getErrorField(error, 'code');
   return typeof code === 'string' ? code : undefined;
 }
 
 /** The errno of a failed system call; EIO when it has none. Node gives it as a negative number. */
-export function errnoOf(error: unknown): number {
-  const errno = fieldOf(error, 'errno');
+export function toErrno(error: unknown): number {
+  const errno = getErrorField(error, 'errno');
   return typeof errno === 'number' ? Math.abs(errno) : ERRNO.EIO;
 }
 
 /** One clause for a message: `no such file or directory`. */
-export function reasonOf(error: unknown): string {
+export function describeError(error: unknown): string {
   if (error instanceof ControlError) return error.message;
-  const code = codeOf(error);
-  if (code !== undefined) return WORDS[code] ?? code;
-  const message = fieldOf(error, 'message');
+  const code = getErrorCode(error);
+  if (code !== undefined) return ERRNO_MESSAGES[code] ?? code;
+  const message = getErrorField(error, 'message');
   return typeof message === 'string' ? message : String(error);
 }
 
 /** Converts any thrown value to the form that status reports carry. Errors without a code count as `io`. */
 export function toErrorInfo(error: unknown): ErrorInfo {
-  if (!(error instanceof ControlError)) return { code: 'io', message: reasonOf(error) };
+  if (!(error instanceof ControlError)) return { code: 'io', message: describeError(error) };
   const { code, message, refusal } = error;
   return { code, message, ...(refusal && { refusal }) };
 }

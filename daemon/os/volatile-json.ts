@@ -5,7 +5,7 @@ import type * as z from 'zod';
 import { parseJson } from '../../core/control/reply.ts';
 
 /** Whole, or not at all; null: there is to be none. Throws as Node does. */
-export function writeSmallFile(path: string, content: object | null): void {
+export function writeVolatileJson(path: string, content: object | null): void {
   if (content === null) {
     rmSync(path, { force: true });
     return;
@@ -15,7 +15,7 @@ export function writeSmallFile(path: string, content: object | null): void {
 }
 
 /** One that cannot be read is none: nothing durable hangs on it. */
-export function readSmallFile<T>(path: string, schema: z.ZodType<T>): T | null {
+export function readVolatileJson<T>(path: string, schema: z.ZodType<T>): T | null {
   try {
     return schema.safeParse(parseJson(readFileSync(path, 'utf8'))).data ?? null;
   } catch {

@@ -4,59 +4,71 @@
  */
 import type { Socket } from 'node:net';
 
-import { codeOf } from '../os/system-error.ts';
-import type { Fate } from '../tls/tunnel.ts';
+import { getErrorCode } from '../os/system-error.ts';
+import type { TlsCloseInfo } from '../tls/tunnel.ts';
 
 /** qemu's server closes before its last requests have ended; no disk takes this long over them. */
-export const SETTLE_MS = 500;
+export const FENCE_GRACE_MS = 500;
 /** The network gave up, not the server: what had reached it is done long before. */
-const BLIND_MS = 60_000;
+const UNCONFIRMED_CLOSE_GRACE_MS = 60_000;
 
 /** Exports with connections that are not at their end, also after their leg was closed: key -> number. */
 const unfenced = new Map<string, number>();
 
 /** Of an export by any of its keys: those that are not at their end. */
-export function unfencedOf(keys: readonly string[]): number {
+export function countUnfenced(keys: readonly string[]): number {
   return Math.max(...keys.map((key) => unfenced.get(key) ?? 0));
 }
 
 /** Of a lost connection whose socket has nothing more to say. */
-export type SeenEnd = 'closed by the server' | 'out of sight';
+export type ObservedClose = 'closed by the server' | 'out of sight';
 
 /** What is left of a lost connection: nothing more is written to it. */
-export type Remains = Socket | SeenEnd;
+export type ConnectionRemnant = Socket | ObservedClose;
 
 /** Of a connection behind TLS: its socket says nothing of the server, this does. */
-type FateOrNull = Promise<Fate> | null;
+type PendingTlsClose = Promise<TlsCloseInfo> | null;
 
 /**
  * Fulfilled when nothing that was sent on the connection can take effect any more. It counts under all `keys`: who
  * opens the export next may know it by another.
  */
-export function fence(keys: readonly string[], remains: Remains, fate: FateOrNull): Promise<void> {
-  return unfencedUntil(keys, ended(remains, fate));
+export function fenceConnection(
+  keys: readonly string[],
+  remnant: ConnectionRemnant,
+  tlsClose: PendingTlsClose,
+): Promise<void> {
+  return markUnfencedUntil(keys, waitUntilFenced(remnant, tlsClose));
 }
 
 /** An export with one more connection that is not at its end before `over`. */
-export async function unfencedUntil(keys: readonly string[], over: Promise<void>): Promise<void> {
-  count(keys, 1);
-  await over;
-  count(keys, -1);
+export async function markUnfencedUntil(
+  keys: readonly string[],
+  fenced: Promise<void>,
+): Promise<void> {
+  adjustUnfenced(keys, 1);
+  await fenced;
+  adjustUnfenced(keys, -1);
 }
 
-async function ended(remains: Remains, fate: FateOrNull): Promise<void> {
+async function waitUntilFenced(
+  remnant: ConnectionRemnant,
+  tlsClose: PendingTlsClose,
+): Promise<void> {
   const closed =
-    typeof remains === 'string' ? remains === 'closed by the server' : await drained(remains);
-  const closedByServer = fate === null ? closed : (await fate).byServer;
+    typeof remnant === 'string'
+      ? remnant === 'closed by the server'
+      : await drainUntilClosed(remnant);
+  const closedByServer = tlsClose === null ? closed : (await tlsClose).closedByServer;
   await new Promise<void>((done) => {
-    setTimeout(done, closedByServer ? SETTLE_MS : BLIND_MS).unref();
+    setTimeout(done, closedByServer ? FENCE_GRACE_MS : UNCONFIRMED_CLOSE_GRACE_MS).unref();
   });
 }
 
-function count(keys: readonly string[], change: number): void {
+function adjustUnfenced(keys: readonly string[], delta: number): void {
   for (const key of keys) {
-    const left = (unfenced.get(key) ?? 0) + change;
-    if (left > 0) unfenced.set(key, left);
+    const remaining = (unfenced.get(key) ?? 0) + delta;
+    if (remaining > 0) unfenced.set(key, remaining);
     else unfenced.delete(key);
   }
 }
@@ -65,16 +77,16 @@ function count(keys: readonly string[], change: number): void {
  * Closes our half and reads until the server closes its own: by then it has taken all we sent. False:
  * it was the network that gave up, which says nothing about the server.
  */
-export function drained(socket: Socket): Promise<boolean> {
+export function drainUntilClosed(socket: Socket): Promise<boolean> {
   return new Promise((done) => {
-    let verdict = true;
+    let closedByServer = true;
     socket.removeAllListeners('end');
     socket.on('error', (error) => {
-      const code = codeOf(error);
-      verdict = code === 'ECONNRESET' || code === 'EPIPE';
+      const code = getErrorCode(error);
+      closedByServer = code === 'ECONNRESET' || code === 'EPIPE';
     });
     socket.on('end', () => socket.destroy());
-    socket.on('close', () => done(verdict));
+    socket.on('close', () => done(closedByServer));
     if (socket.destroyed) {
       done(false);
       return;

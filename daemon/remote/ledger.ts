@@ -9,15 +9,15 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import * as z from 'zod';
 
 import type { Log } from '../../core/base/ports.ts';
-import { readSmallFile, writeSmallFile } from '../os/volatile-json.ts';
-import { reasonOf } from '../os/system-error.ts';
-import { SETTLE_MS, unfencedUntil } from './fence.ts';
-import { sightsOf, type Sight } from './socket-trace.ts';
+import { readVolatileJson, writeVolatileJson } from '../os/volatile-json.ts';
+import { describeError } from '../os/system-error.ts';
+import { FENCE_GRACE_MS, markUnfencedUntil } from './fence.ts';
+import { readOrphanStates, type OrphanState } from './socket-trace.ts';
 
-const LOOK_MS = 100;
+const POLL_MS = 100;
 
 /** Made when it is needed: threads of the data plane have this file too, and start sooner without zod. */
-function recordSchema() {
+function createLedgerSchema() {
   const connection = z.strictObject({
     /** What the export is known by. */
     keys: z.array(z.string()).readonly(),
@@ -34,103 +34,107 @@ function recordSchema() {
   });
 }
 
-export type Connection = z.infer<ReturnType<typeof recordSchema>>['connections'][number];
+export type LedgerEntry = z.infer<ReturnType<typeof createLedgerSchema>>['connections'][number];
 
-let ledger: Ledger | null = null;
+let ledger: ConnectionLedger | null = null;
 
 /**
  * What the last daemon has left behind there counts as not fenced from now on. Without a call `enter` does nothing:
  * `dmio serve` keeps no file.
  */
-export function openLedger(folder: string, log: Log): void {
-  ledger = new Ledger(join(folder, 'connections.json'), log);
-  ledger.recall();
+export function openConnectionLedger(dir: string, log: Log): void {
+  ledger = new ConnectionLedger(join(dir, 'connections.json'), log);
+  ledger.load();
 }
 
 /** Before the first request is sent on it. Returns what strikes it out: to be called when all of them have ended. */
-export function enter(connection: Connection): () => void {
-  return ledger?.enter(connection) ?? ((): void => undefined);
+export function recordConnection(connection: LedgerEntry): () => void {
+  return ledger?.recordConnection(connection) ?? ((): void => undefined);
 }
 
 /** The last daemon had connections to the export, whatever has become of them. */
-export function wasInUse(keys: readonly string[]): boolean {
-  return ledger?.wasInUse(keys) ?? false;
+export function wasUsedByPreviousDaemon(keys: readonly string[]): boolean {
+  return ledger?.wasUsedByPreviousDaemon(keys) ?? false;
 }
 
 /** Since when such connections are waited for, in performance.now()'s time; undefined: none is left. */
-export function waitedSinceMs(keys: readonly string[]): number | undefined {
-  return ledger?.isWaitedFor(keys) === true ? ledger.openedMs : undefined;
+export function getFenceWaitStartMs(keys: readonly string[]): number | undefined {
+  return ledger?.hasOrphans(keys) === true ? ledger.openedMs : undefined;
 }
 
-class Ledger {
+class ConnectionLedger {
   readonly openedMs = performance.now();
   private readonly path: string;
   private readonly log: Log;
   private readonly bootId = readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
   private readonly network = readlinkSync('/proc/self/ns/net');
-  private readonly connections = new Set<Connection>();
+  private readonly connections = new Set<LedgerEntry>();
   /** By which the exports are known where the last daemon had connections. */
-  private readonly recalled = new Set<string>();
+  private readonly previousKeys = new Set<string>();
   /** Those of them that are not over. */
-  private leftovers: readonly Leftover[] = [];
+  private orphans: readonly OrphanedConnection[] = [];
 
   constructor(path: string, log: Log) {
     this.path = path;
     this.log = log;
   }
 
-  recall(): void {
-    const found = readSmallFile(this.path, recordSchema());
-    if (found === null) return;
-    const isThisBoot = found.bootId === this.bootId;
-    const isInSight = isThisBoot && found.network === this.network;
+  load(): void {
+    const stored = readVolatileJson(this.path, createLedgerSchema());
+    if (stored === null) return;
+    const isThisBoot = stored.bootId === this.bootId;
+    const isObservable = isThisBoot && stored.network === this.network;
     // Of another boot: servers on unix sockets have gone with it, the others have been at work since then at least.
-    const left = found.connections.filter(({ trace }) => isThisBoot || trace.table !== 'unix');
-    const goneMs = isThisBoot ? 0 : uptime() * 1000;
-    for (const one of left) {
-      this.connections.add(one);
-      for (const key of one.keys) this.recalled.add(key);
+    const surviving = stored.connections.filter(
+      ({ trace }) => isThisBoot || trace.table !== 'unix',
+    );
+    const elapsedMs = isThisBoot ? 0 : uptime() * 1000;
+    for (const entry of surviving) {
+      this.connections.add(entry);
+      for (const key of entry.keys) this.previousKeys.add(key);
     }
     this.write();
-    if (left.length === 0) return;
-    const exports = [...new Set(left.map(({ keys }) => keys[0]))].join(' ');
+    if (surviving.length === 0) return;
+    const exports = [...new Set(surviving.map(({ keys }) => keys[0]))].join(' ');
     this.log.info(
       { exports },
       'waiting for connections of the previous daemon to these exports to close',
     );
-    this.leftovers = left.map((one) => new Leftover(one, performance.now() - goneMs));
-    void this.watch(isInSight);
-  }
-
-  wasInUse(keys: readonly string[]): boolean {
-    return keys.some((key) => this.recalled.has(key));
-  }
-
-  isWaitedFor(keys: readonly string[]): boolean {
-    return this.leftovers.some(({ connection }) =>
-      connection.keys.some((key) => keys.includes(key)),
+    this.orphans = surviving.map(
+      (entry) => new OrphanedConnection(entry, performance.now() - elapsedMs),
     );
+    void this.watch(isObservable);
   }
 
-  enter(connection: Connection): () => void {
+  wasUsedByPreviousDaemon(keys: readonly string[]): boolean {
+    return keys.some((key) => this.previousKeys.has(key));
+  }
+
+  hasOrphans(keys: readonly string[]): boolean {
+    return this.orphans.some(({ connection }) => connection.keys.some((key) => keys.includes(key)));
+  }
+
+  recordConnection(connection: LedgerEntry): () => void {
     this.connections.add(connection);
     this.write();
-    return () => this.strike([connection]);
+    return () => this.remove([connection]);
   }
 
-  private strike(over: readonly Connection[]): void {
-    const isNews = over.filter((one) => this.connections.delete(one)).length > 0;
-    if (isNews) this.write();
+  private remove(finished: readonly LedgerEntry[]): void {
+    const hasChanged = finished.filter((entry) => this.connections.delete(entry)).length > 0;
+    if (hasChanged) this.write();
   }
 
-  private async watch(isInSight: boolean): Promise<void> {
-    while (this.leftovers.length > 0) {
-      const traces = this.leftovers.map(({ connection }) => connection.trace);
-      const sights = isInSight ? sightsOf(traces) : [];
-      const over = this.leftovers.filter((one, i) => one.isOver(sights[i] ?? 'out of sight'));
-      this.leftovers = this.leftovers.filter((one) => !over.includes(one));
-      this.strike(over.map(({ connection }) => connection));
-      await sleep(LOOK_MS, undefined, { ref: false });
+  private async watch(isObservable: boolean): Promise<void> {
+    while (this.orphans.length > 0) {
+      const traces = this.orphans.map(({ connection }) => connection.trace);
+      const states = isObservable ? readOrphanStates(traces) : [];
+      const finished = this.orphans.filter((entry, i) =>
+        entry.pollFenced(states[i] ?? 'out of sight'),
+      );
+      this.orphans = this.orphans.filter((entry) => !finished.includes(entry));
+      this.remove(finished.map(({ connection }) => connection));
+      await sleep(POLL_MS, undefined, { ref: false });
     }
   }
 
@@ -140,9 +144,9 @@ class Ledger {
     const connections = [...this.connections];
     try {
       const isEmpty = connections.length === 0;
-      writeSmallFile(path, isEmpty ? null : { format: 1, bootId, network, connections });
+      writeVolatileJson(path, isEmpty ? null : { format: 1, bootId, network, connections });
     } catch (error) {
-      const why = reasonOf(error);
+      const why = describeError(error);
       this.log.warn(
         { path, why },
         'cannot save the list of remote connections; after a crash, the ' +
@@ -153,27 +157,28 @@ class Ledger {
 }
 
 /** A connection of a daemon that has ended: its export is not fenced before it is over. */
-class Leftover {
-  readonly connection: Connection;
+class OrphanedConnection {
+  readonly connection: LedgerEntry;
   /** When it was last seen, or found. */
-  private seenMs: number;
+  private lastSeenMs: number;
   private closedMs = Infinity;
-  private end: () => void = () => undefined;
+  private markFenced: () => void = () => undefined;
 
-  constructor(connection: Connection, seenMs: number) {
+  constructor(connection: LedgerEntry, lastSeenMs: number) {
     this.connection = connection;
-    this.seenMs = seenMs;
-    void unfencedUntil(connection.keys, new Promise<void>((done) => (this.end = done)));
+    this.lastSeenMs = lastSeenMs;
+    void markUnfencedUntil(connection.keys, new Promise<void>((done) => (this.markFenced = done)));
   }
 
   /** The server has closed it, or has had as long as a request may take without our seeing it. */
-  isOver(sight: Sight): boolean {
+  pollFenced(state: OrphanState): boolean {
     const nowMs = performance.now();
-    if (sight === 'under way') this.seenMs = nowMs;
-    this.closedMs = sight === 'closed by the server' ? Math.min(this.closedMs, nowMs) : Infinity;
-    const isClosed = nowMs - this.closedMs >= SETTLE_MS;
-    const isDone = sight === 'out of sight' && nowMs - this.seenMs >= this.connection.timeoutMs;
-    if (isClosed || isDone) this.end();
-    return isClosed || isDone;
+    if (state === 'under way') this.lastSeenMs = nowMs;
+    this.closedMs = state === 'closed by the server' ? Math.min(this.closedMs, nowMs) : Infinity;
+    const isClosed = nowMs - this.closedMs >= FENCE_GRACE_MS;
+    const isTimedOut =
+      state === 'out of sight' && nowMs - this.lastSeenMs >= this.connection.timeoutMs;
+    if (isClosed || isTimedOut) this.markFenced();
+    return isClosed || isTimedOut;
   }
 }

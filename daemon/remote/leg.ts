@@ -6,31 +6,36 @@ import { assert } from '../../core/base/assert.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Clock, Log } from '../../core/base/ports.ts';
 import type { Bio } from '../../core/block/bio.ts';
-import type { BlockDevice, DistantDevice } from '../../core/block/device.ts';
+import type { BlockDevice, RemoteControl } from '../../core/block/device.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import type { ZeroQuery } from '../../core/block/extent.ts';
-import type { ServerFacts } from '../../core/nbd/client-handshake.ts';
+import type { ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { COMMAND, REPLY, SIZE, TRANSMISSION_FLAG } from '../../core/nbd/proto.ts';
-import { exportKey, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
+import { getExportKey, parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import { RequestHeader, writeRequest } from '../../core/nbd/wire.ts';
 import type { Owner, Writer } from '../../core/nbd/writer.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
-import { has, unfitness } from '../../core/remote/capabilities.ts';
+import { hasTransmissionFlag, validateRemoteExport } from '../../core/remote/capabilities.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
-import { renewLinks } from '../../core/remote/reconnect.ts';
-import { RemoteReport } from '../../core/remote/logger.ts';
-import type { Remembered } from '../../core/remote/fingerprints.ts';
-import { OpenError, takenOver } from '../fsio/open-error.ts';
-import { nextOpening } from '../fsio/open-id.ts';
-import type { Fate } from '../tls/tunnel.ts';
-import { connectAs, ConnectError, isServerThere, type Connected } from './connect.ts';
-import { connectTimeoutMs, Dialer, type LinkUser } from './dialer.ts';
-import { askGrown, type Grown } from './export-growth.ts';
-import { drained, unfencedOf, type Remains, type SeenEnd } from './fence.ts';
-import { waitedSinceMs, wasInUse } from './ledger.ts';
+import { reconnectWhenIdle } from '../../core/remote/reconnect.ts';
+import { RemoteLegLogger } from '../../core/remote/logger.ts';
+import type { SavedFingerprint } from '../../core/remote/fingerprints.ts';
+import { OpenError, takenOverError } from '../fsio/open-error.ts';
+import { nextOpenId } from '../fsio/open-id.ts';
+import type { TlsCloseInfo } from '../tls/tunnel.ts';
+import { connectAsWriter, ConnectError, isServerReachable, type NbdConnection } from './connect.ts';
+import { getConnectTimeoutMs, Dialer, type DialerListener } from './dialer.ts';
+import { probeExportGrowth, type GrownExport } from './export-growth.ts';
+import {
+  drainUntilClosed,
+  countUnfenced,
+  type ConnectionRemnant,
+  type ObservedClose,
+} from './fence.ts';
+import { getFenceWaitStartMs, wasUsedByPreviousDaemon } from './ledger.ts';
 import { NodeLink } from './node-link.ts';
-import { realPath, type RemoteSocket } from './socket.ts';
+import { tryRealpath, type RemoteSocket } from './socket.ts';
 
 export interface OpenRemoteOptions {
   readonly loop: Loop;
@@ -38,55 +43,60 @@ export interface OpenRemoteOptions {
   readonly log: Log;
   readonly readOnly: boolean;
   /** What an earlier opening of the export knew of it. */
-  readonly remembered?: readonly Remembered[];
+  readonly remembered?: readonly SavedFingerprint[];
   /** It has been shown not to hold that. */
-  readonly isOther?: boolean;
+  readonly hasContentChanged?: boolean;
   /** Who we are to a server of ours. With a number the export is taken from an earlier writer at once. */
   readonly writer?: Writer | undefined;
 }
 
 /** A closed connection has this long to be acknowledged; what takes longer is seen to in the background. */
-const CLOSE_MS = 2000;
+const CLOSE_TIMEOUT_MS = 2000;
 /** How often a leg looks whether its own FLUSH has been answered. */
-const SETTLE_MS = 5;
+const POLL_MS = 5;
 
 /** Exports that legs of this process hold: key -> the leg's name. There are no locks across NBD. */
-const heldExports = new Map<string, string>();
+const openExports = new Map<string, string>();
 
 /**
  * Connects to the export a URI names. What is refused leaves nothing behind.
  * @throws OpenError one sentence that names the URI
  */
-export async function openRemoteLeg(text: string, options: OpenRemoteOptions): Promise<RemoteLeg> {
-  const uri = parseNbdUri(text);
-  if (typeof uri === 'string') throw new OpenError('uri', `${text}: ${uri}`);
-  const key = keyOf(uri);
-  await fencedInTime([key]);
-  refuseInUse(text, [key]);
-  const made = await connectTo(text, uri, options.writer);
+export async function openRemoteLeg(
+  legUri: string,
+  options: OpenRemoteOptions,
+): Promise<RemoteLeg> {
+  const uri = parseNbdUri(legUri);
+  if (typeof uri === 'string') throw new OpenError('uri', `${legUri}: ${uri}`);
+  const key = toExportKey(uri);
+  await waitForFence([key]);
+  rejectIfInUse(legUri, [key]);
+  const connection = await connectOrThrow(legUri, uri, options.writer);
   try {
-    const why = unfitness(made.facts, options.readOnly);
-    if (why !== undefined) {
-      const isReadOnly = !options.readOnly && has(made.facts, TRANSMISSION_FLAG.READ_ONLY);
-      throw new OpenError(isReadOnly ? 'read-only' : 'size', `${text} ${why}`);
+    const reason = validateRemoteExport(connection.serverInfo, options.readOnly);
+    if (reason !== undefined) {
+      const isReadOnly =
+        !options.readOnly &&
+        hasTransmissionFlag(connection.serverInfo, TRANSMISSION_FLAG.READ_ONLY);
+      throw new OpenError(isReadOnly ? 'read-only' : 'size', `${legUri} ${reason}`);
     }
-    const keys = [key, peerKey(made)].filter((each) => each !== undefined);
+    const keys = [key, toPeerKey(connection)].filter((each) => each !== undefined);
     // An earlier daemon may have known it by another name.
-    await fencedInTime(keys);
-    refuseInUse(text, keys);
-    for (const each of keys) heldExports.set(each, text);
-    const leg = new RemoteLeg(text, uri, keys, made, options);
-    await leg.settled();
+    await waitForFence(keys);
+    rejectIfInUse(legUri, keys);
+    for (const each of keys) openExports.set(each, legUri);
+    const leg = new RemoteLeg(legUri, uri, keys, connection, options);
+    await leg.waitForIdle();
     if (!leg.isStale) return leg;
     // It is opened all the same, as one of which nothing is known.
     options.log.warn(
-      { leg: text },
+      { leg: legUri },
       'the contents of the remote leg changed while it was disconnected',
     );
     await leg.close();
-    return await openRemoteLeg(text, { ...options, remembered: [], isOther: true });
+    return await openRemoteLeg(legUri, { ...options, remembered: [], hasContentChanged: true });
   } catch (error) {
-    made.socket.destroy();
+    connection.socket.destroy();
     throw error;
   }
 }
@@ -98,181 +108,195 @@ export async function openRemoteLeg(text: string, options: OpenRemoteOptions): P
 export function checkDistinctExports(names: readonly string[]): void {
   const seen = new Map<string, string>();
   for (const name of names) {
-    const key = exportOf(name);
+    const key = parseExportKey(name);
     if (key === undefined) continue;
-    const twin = seen.get(key);
-    if (twin !== undefined) {
-      throw new OpenError('same-file', `${twin} and ${name} are the same export`);
+    const duplicate = seen.get(key);
+    if (duplicate !== undefined) {
+      throw new OpenError('same-file', `${duplicate} and ${name} are the same export`);
     }
     seen.set(key, name);
   }
 }
 
-function keyOf(uri: NbdUri): string {
+function toExportKey(uri: NbdUri): string {
   const { address } = uri;
-  if (address.kind !== 'unix') return exportKey(uri);
-  return exportKey({ ...uri, address: { kind: 'unix', path: realPath(address.path) } });
+  if (address.kind !== 'unix') return getExportKey(uri);
+  return getExportKey({ ...uri, address: { kind: 'unix', path: tryRealpath(address.path) } });
 }
 
 /** What tells the export that a URI names from others, as far as words can; undefined: it is no URI. */
-export function exportOf(text: string): string | undefined {
-  const uri = parseNbdUri(text);
-  return typeof uri === 'string' ? undefined : keyOf(uri);
+export function parseExportKey(legUri: string): string | undefined {
+  const uri = parseNbdUri(legUri);
+  return typeof uri === 'string' ? undefined : toExportKey(uri);
 }
 
 /** The last daemon had connections to the export that a URI names. */
-export function wasExportInUse(text: string): boolean {
-  const key = exportOf(text);
-  return key !== undefined && wasInUse([key]);
+export function wasExportInUse(legUri: string): boolean {
+  const key = parseExportKey(legUri);
+  return key !== undefined && wasUsedByPreviousDaemon([key]);
 }
 
 /** A server answers there now, and is done with what was sent to the export on earlier connections. */
-export async function mayBeThere(text: string): Promise<boolean> {
-  const uri = parseNbdUri(text);
-  if (typeof uri === 'string' || unfencedOf([keyOf(uri)]) > 0) return false;
-  return isServerThere(uri, connectTimeoutMs(uri));
+export async function isExportAvailable(legUri: string): Promise<boolean> {
+  const uri = parseNbdUri(legUri);
+  if (typeof uri === 'string' || countUnfenced([toExportKey(uri)]) > 0) return false;
+  return isServerReachable(uri, getConnectTimeoutMs(uri));
 }
 
 /** By what the connection says: two names of one host, an export and the default that it is. */
-function peerKey({ socket, facts }: Connected): string | undefined {
+function toPeerKey({ socket, serverInfo }: NbdConnection): string | undefined {
   const peer = socket.peer();
-  return peer === undefined ? undefined : `peer:${peer}/${facts.canonicalName}`;
+  return peer === undefined ? undefined : `peer:${peer}/${serverInfo.canonicalName}`;
 }
 
 /**
  * Waits for earlier connections, which mostly are at their end soon; `refuseInUse` speaks of the others. Those of the
  * last daemon have so long since this one began: devices start one after the other.
  */
-async function fencedInTime(keys: readonly string[]): Promise<void> {
-  const sinceMs = waitedSinceMs(keys) ?? performance.now();
-  const endMs = sinceMs + CLOSE_MS;
-  while (unfencedOf(keys) > 0 && performance.now() < endMs) await sleep(SETTLE_MS);
+async function waitForFence(keys: readonly string[]): Promise<void> {
+  const sinceMs = getFenceWaitStartMs(keys) ?? performance.now();
+  const deadlineMs = sinceMs + CLOSE_TIMEOUT_MS;
+  while (countUnfenced(keys) > 0 && performance.now() < deadlineMs) await sleep(POLL_MS);
 }
 
 /** By a leg, or by what was sent for one and may still take effect. */
-function refuseInUse(text: string, keys: readonly string[]): void {
+function rejectIfInUse(legUri: string, keys: readonly string[]): void {
   for (const key of keys) {
-    const holder = heldExports.get(key);
+    const holder = openExports.get(key);
     if (holder === undefined) continue;
-    const as = holder === text ? '' : ` as ${holder}`;
-    throw new OpenError('busy', `${text} is already in use by this daemon${as}`);
+    const as = holder === legUri ? '' : ` as ${holder}`;
+    throw new OpenError('busy', `${legUri} is already in use by this daemon${as}`);
   }
-  const old = unfencedOf(keys);
-  if (old === 0) return;
-  const connections = `${old} earlier connection${old === 1 ? '' : 's'}`;
+  const unfencedCount = countUnfenced(keys);
+  if (unfencedCount === 0) return;
+  const connections = `${unfencedCount} earlier connection${unfencedCount === 1 ? '' : 's'}`;
   throw new OpenError(
     'unfenced',
-    `${text} is in use: its server has not closed ${connections}, on which writes may still be in flight`,
+    `${legUri} is in use: its server has not closed ${connections}, on which writes may still be in flight`,
   );
 }
 
-async function connectTo(text: string, uri: NbdUri, writer?: Writer): Promise<Connected> {
+async function connectOrThrow(
+  legUri: string,
+  uri: NbdUri,
+  writer?: Writer,
+): Promise<NbdConnection> {
   try {
-    return await connectAs(uri, connectTimeoutMs(uri), writer);
+    return await connectAsWriter(uri, getConnectTimeoutMs(uri), writer);
   } catch (error) {
     if (!(error instanceof ConnectError)) throw error;
-    if (error.refusal === REPLY.ERR_TAKEN_OVER) throw takenOver(text, error.message);
-    if (error.refusal === REPLY.ERR_NOT_YET) {
-      throw new OpenError('unfenced', `${text} is in use: ${error.message}`);
+    if (error.replyCode === REPLY.ERR_TAKEN_OVER) throw takenOverError(legUri, error.message);
+    if (error.replyCode === REPLY.ERR_NOT_YET) {
+      throw new OpenError('unfenced', `${legUri} is in use: ${error.message}`);
     }
-    const code = error.isAbsence ? 'missing' : 'not-a-device';
-    throw new OpenError(code, `${text} cannot be used: ${error.message}`);
+    const code = error.isUnreachable ? 'missing' : 'not-a-device';
+    throw new OpenError(code, `${legUri} cannot be used: ${error.message}`);
   }
 }
 
 /** What a thread of its own needs to make the device there. */
-export interface RemotePlan {
+export interface RemoteLegSpec {
   /** Of this opening of the leg, in this process. */
   readonly id: number;
-  readonly facts: ServerFacts;
+  readonly serverInfo: ServerInfo;
   readonly timeoutMs: number;
   readonly links: number;
   readonly readOnly: boolean;
-  readonly remembered: readonly Remembered[];
+  readonly savedFingerprints: readonly SavedFingerprint[];
 }
 
 /** The thread that takes a leg's connections over. */
-export interface LinkTaker {
+export interface LinkHandoffTarget {
   /**
    * `socket` is the taker's; it answers the descriptor that the thread uses from now on, which stays
    * ours to close. Undefined: the connection is closed already.
    */
-  take(slot: number, socket: RemoteSocket, facts: ServerFacts): number | undefined;
-  fenced(slot: number): void;
-  refused(why: string, isCut: boolean): void;
+  take(slot: number, socket: RemoteSocket, facts: ServerInfo): number | undefined;
+  onFenced(slot: number): void;
+  onRejected(reason: string, isTruncated: boolean): void;
   /** The export has so many now. */
-  grown(sectors: number): void;
+  onGrown(sectors: number): void;
   /** New connections are to take the place of all. */
-  renew(): void;
+  reconnectAll(): void;
   /** The leg is closed: its connections are not the taker's any more. */
-  closed(): void;
+  onClosed(): void;
 }
 
 /** A connection in use in a thread: its descriptor, which is ours to close. */
-interface Away {
+interface WorkerLink {
   readonly fd: number;
   /** Behind TLS. */
-  readonly fate: Promise<Fate> | null;
+  readonly tlsClose: Promise<TlsCloseInfo> | null;
 }
 
 export class RemoteLeg implements BlockDevice {
   readonly name: string;
   readonly loop: Loop;
   private readonly clock: Clock;
-  plan: RemotePlan;
+  spec: RemoteLegSpec;
   private readonly uri: NbdUri;
   private readonly keys: readonly string[];
   private readonly dialer: Dialer;
   private readonly device: RemoteDevice;
   /** By slot, of connections in use here. */
-  private readonly local = new Map<number, NodeLink>();
+  private readonly localLinks = new Map<number, NodeLink>();
   /** By slot, connections in use in a thread. */
-  private readonly away = new Map<number, Away>();
-  private taker: LinkTaker | null = null;
-  private readonly isOther: boolean;
+  private readonly workerLinks = new Map<number, WorkerLink>();
+  private handoffTarget: LinkHandoffTarget | null = null;
+  private readonly hasContentChanged: boolean;
 
   constructor(
     name: string,
     uri: NbdUri,
     keys: readonly string[],
-    made: Connected,
+    connection: NbdConnection,
     options: OpenRemoteOptions,
   ) {
-    const { facts } = made;
+    const { serverInfo } = connection;
     const { loop, clock, log, readOnly } = options;
-    const isMany = has(facts, TRANSMISSION_FLAG.CAN_MULTI_CONN);
+    const canMultiConn = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.CAN_MULTI_CONN);
     // While another mirror writes, a second connection would not find there what the first has seen.
-    const isInUse = options.writer?.number === 0 && facts.owner?.isConnected === true;
-    const links = isMany && !isInUse ? uri.connections : 1;
+    const isInUse = options.writer?.number === 0 && serverInfo.owner?.isConnected === true;
+    const links = canMultiConn && !isInUse ? uri.connections : 1;
     this.name = name;
     this.uri = uri;
     this.keys = keys;
     this.loop = loop;
     this.clock = clock;
-    const { remembered = [], isOther = false } = options;
-    this.isOther = isOther;
-    this.plan = { id: nextOpening(), facts, timeoutMs: uri.timeoutMs, links, readOnly, remembered };
-    this.dialer = new Dialer({ uri, name, keys, facts, links, readOnly, log }, this.localUser());
+    const { remembered: savedFingerprints = [], hasContentChanged = false } = options;
+    this.hasContentChanged = hasContentChanged;
+    this.spec = {
+      id: nextOpenId(),
+      serverInfo,
+      timeoutMs: uri.timeoutMs,
+      links,
+      readOnly,
+      savedFingerprints,
+    };
+    this.dialer = new Dialer(
+      { uri, name, keys, serverInfo, links, readOnly, log },
+      this.createLocalListener(),
+    );
     this.dialer.writer = options.writer;
     this.device = new RemoteDevice({
-      ...this.plan,
+      ...this.spec,
       name,
       loop,
       clock,
-      report: new RemoteReport(name, log),
-      host: {
+      logger: new RemoteLegLogger(name, log),
+      connector: {
         connect: (slot) => this.dialer.connect(slot),
-        fence: (link) => this.fenceLocal(link),
+        fence: (link) => this.fenceLocalLink(link),
       },
     });
-    this.dialer.begins(0, made.socket);
-    this.connectedHere(0, made.socket, facts);
+    this.dialer.registerConnection(0, connection.socket);
+    this.attachLocalLink(0, connection.socket, serverInfo);
     for (let slot = 1; slot < links; slot += 1) this.dialer.connect(slot);
   }
 
   /** Who had the export when it was opened; null: no mirror. Undefined: its server does not know writers apart. */
   get owner(): Owner | null | undefined {
-    return this.plan.facts.owner;
+    return this.spec.serverInfo.owner;
   }
 
   /**
@@ -281,24 +305,24 @@ export class RemoteLeg implements BlockDevice {
    */
   async claim(writer: Writer): Promise<void> {
     if (this.owner !== undefined && this.dialer.writer?.number === 0) {
-      (await connectTo(this.name, this.uri, writer)).socket.destroy();
+      (await connectOrThrow(this.name, this.uri, writer)).socket.destroy();
     }
     this.dialer.writer = writer;
   }
 
   /** `tell` is called if the server gives the export to a later writer. */
-  whenTakenOver(tell: (why: string) => void): void {
-    this.dialer.onTakenOver = tell;
+  onTakenOver(callback: (reason: string) => void): void {
+    this.dialer.onTakenOver = callback;
   }
 
-  /** Where its export is, as `exportOf` has it. */
-  get place(): string {
+  /** Where its export is, as `parseExportKey` has it. */
+  get exportKey(): string {
     return this.keys[0] ?? '';
   }
 
   /** Equal for two openings if, as far as NBD can tell, they are of one export; it may have grown. */
   get identity(): string {
-    return `${this.place}:${this.plan.facts.canonicalName}`;
+    return `${this.exportKey}:${this.spec.serverInfo.canonicalName}`;
   }
 
   /** Its server may turn out to take less than it seemed to. */
@@ -311,52 +335,52 @@ export class RemoteLeg implements BlockDevice {
     return this.device.sectors;
   }
 
-  sectorsNow(): Promise<number> {
+  readCurrentSectors(): Promise<number> {
     return Promise.resolve(this.dialer.sizeBytes / SECTOR_SIZE);
   }
 
   /** An export whose server has come back with a longer one: its device is longer, too. */
-  lookAgain(): void {
-    const facts = this.dialer.lookAgain();
-    this.plan = { ...this.plan, facts };
-    this.device.sectors = facts.sizeBytes / SECTOR_SIZE;
-    this.taker?.grown(this.device.sectors);
+  refreshSize(): void {
+    const serverInfo = this.dialer.refreshSize();
+    this.spec = { ...this.spec, serverInfo };
+    this.device.sectors = serverInfo.sizeBytes / SECTOR_SIZE;
+    this.handoffTarget?.onGrown(this.device.sectors);
   }
 
   /** Null: it has not grown since the connections in use were made, or cannot be asked. */
-  askGrown(): Promise<Grown | null> {
-    return askGrown(this.name, this.dialer, () => {
-      if (this.taker === null) renewLinks(this.device, this.clock);
-      else this.taker.renew();
+  probeGrowth(): Promise<GrownExport | null> {
+    return probeExportGrowth(this.name, this.dialer, () => {
+      if (this.handoffTarget === null) reconnectWhenIdle(this.device, this.clock);
+      else this.handoffTarget.reconnectAll();
     });
   }
 
   /** Some connection is in use, here or in a thread; without one requests wait for the next, or for their end. */
   get isConnected(): boolean {
-    return this.local.size + this.away.size > 0;
+    return this.localLinks.size + this.workerLinks.size > 0;
   }
 
   /** Why it cannot be connected, as far as the last try has shown; null: it is, or nobody has tried since. */
-  get obstacle(): string | null {
-    return this.isConnected ? null : this.dialer.obstacle;
+  get lastConnectError(): string | null {
+    return this.isConnected ? null : this.dialer.lastConnectError;
   }
 
   /** It holds what it was remembered to, as far as anything was. */
-  get isAsItWas(): boolean {
-    return !this.isOther && !this.device.isStale;
+  get isContentUnchanged(): boolean {
+    return !this.hasContentChanged && !this.device.isStale;
   }
 
   /** For who opens it again; nothing is in flight. */
-  remember(): readonly Remembered[] {
-    return this.device.remember();
+  exportFingerprints(): readonly SavedFingerprint[] {
+    return this.device.exportFingerprints();
   }
 
-  get distant(): DistantDevice {
+  get remote(): RemoteControl {
     return this.device;
   }
 
   /** The device that moves its data in this thread. */
-  get here(): RemoteDevice {
+  get localDevice(): RemoteDevice {
     return this.device;
   }
 
@@ -369,51 +393,55 @@ export class RemoteLeg implements BlockDevice {
   }
 
   submit(bio: Bio): void {
-    assert(this.taker === null, 'submitted a bio to a leg that an I/O thread owns');
+    assert(this.handoffTarget === null, 'submitted a bio to a leg that an I/O thread owns');
     this.device.submit(bio);
   }
 
-  askZeroes(query: ZeroQuery): void {
-    assert(this.taker === null, 'submitted a query to a leg that an I/O thread owns');
-    this.device.askZeroes(query);
+  queryZeroes(query: ZeroQuery): void {
+    assert(this.handoffTarget === null, 'submitted a query to a leg that an I/O thread owns');
+    this.device.queryZeroes(query);
   }
 
   /** From now on a thread moves the data. Nothing may be in flight. */
-  handTo(taker: LinkTaker): void {
-    this.taker = taker;
-    this.dialer.user = {
-      connected: (slot, socket, facts) => {
-        const fd = taker.take(slot, socket, facts);
+  handOffTo(handoffTarget: LinkHandoffTarget): void {
+    this.handoffTarget = handoffTarget;
+    this.dialer.listener = {
+      onConnected: (slot, socket, facts) => {
+        const fd = handoffTarget.take(slot, socket, facts);
         if (fd === undefined) this.dialer.connect(slot);
-        else this.away.set(slot, { fd, fate: socket.fate });
+        else this.workerLinks.set(slot, { fd, tlsClose: socket.tlsClose });
       },
-      refused: (why, isCut) => taker.refused(why, isCut),
+      onRejected: (reason, isTruncated) => handoffTarget.onRejected(reason, isTruncated),
     };
-    void this.handOver();
+    void this.transferLinks();
   }
 
   /**
    * All connections at once: one that is idle may wait for what another is asked, and be asked itself then.
-   * One that is lost before goes its way by `fenceLocal`.
+   * One that is lost before goes its way by `fenceLocalLink`.
    */
-  private async handOver(): Promise<void> {
+  private async transferLinks(): Promise<void> {
     // Without a wait, where there is nothing to wait for.
-    while (this.isAsking) await sleep(SETTLE_MS);
-    for (const node of this.letGo()) {
-      this.dialer.user.connected(node.link.slot, node.take(), this.plan.facts);
+    while (this.hasBusyLink) await sleep(POLL_MS);
+    for (const nodeLink of this.releaseLocalLinks()) {
+      this.dialer.listener.onConnected(
+        nodeLink.link.slot,
+        nodeLink.releaseSocket(),
+        this.spec.serverInfo,
+      );
     }
   }
 
   /** The device here is done with: it has no connections any more, and nothing that it could be late with. */
-  private letGo(): readonly NodeLink[] {
-    const nodes = [...this.local.values()];
-    this.local.clear();
+  private releaseLocalLinks(): readonly NodeLink[] {
+    const nodeLinks = [...this.localLinks.values()];
+    this.localLinks.clear();
     this.device.close();
-    return nodes;
+    return nodeLinks;
   }
 
   /** The thread wants a connection. */
-  connectAway(slot: number): void {
+  connectForWorker(slot: number): void {
     this.dialer.connect(slot);
   }
 
@@ -421,42 +449,46 @@ export class RemoteLeg implements BlockDevice {
    * The thread has let go of a connection; `fd` is ours again. `end`: what it has read there, which the socket does
    * not say a second time.
    */
-  fenceAway(slot: number, end: SeenEnd | null): void {
-    const away = this.away.get(slot);
-    assert(away !== undefined, 'a connection was given back twice');
-    this.away.delete(slot);
-    const socket = new Socket({ fd: away.fd, allowHalfOpen: true });
+  fenceWorkerLink(slot: number, end: ObservedClose | null): void {
+    const workerLink = this.workerLinks.get(slot);
+    assert(workerLink !== undefined, 'a connection was given back twice');
+    this.workerLinks.delete(slot);
+    const socket = new Socket({ fd: workerLink.fd, allowHalfOpen: true });
     if (end !== null) socket.destroy();
-    this.dialer.fence(slot, end ?? socket, away.fate, () => this.taker?.fenced(slot));
+    this.dialer.fence(slot, end ?? socket, workerLink.tlsClose, () =>
+      this.handoffTarget?.onFenced(slot),
+    );
   }
 
   /**
    * Nothing that the device asks by itself is under way: a FLUSH when it has connected, or after a loss. Its
    * time-out ends it. With a thread the device there sees to that.
    */
-  async settled(): Promise<void> {
-    while (this.isAsking) await sleep(SETTLE_MS);
+  async waitForIdle(): Promise<void> {
+    while (this.hasBusyLink) await sleep(POLL_MS);
   }
 
-  private get isAsking(): boolean {
-    return [...this.local.values()].some(({ isBusy }) => isBusy);
+  private get hasBusyLink(): boolean {
+    return [...this.localLinks.values()].some(({ isBusy }) => isBusy);
   }
 
   /** Only while nothing of its owner is in flight. What the server holds unflushed is its owner's to flush. */
   async close(): Promise<void> {
     this.dialer.close();
-    await this.settled();
-    this.taker?.closed();
-    for (const key of this.keys) heldExports.delete(key);
-    const ends: Promise<void>[] = [];
-    for (const node of this.letGo()) {
-      ends.push(this.disconnect(node.link.slot, node.take().detach(), node.fate));
+    await this.waitForIdle();
+    this.handoffTarget?.onClosed();
+    for (const key of this.keys) openExports.delete(key);
+    const disconnects: Promise<void>[] = [];
+    for (const nodeLink of this.releaseLocalLinks()) {
+      disconnects.push(
+        this.disconnect(nodeLink.link.slot, nodeLink.releaseSocket().detach(), nodeLink.tlsClose),
+      );
     }
-    for (const [slot, { fd, fate }] of this.away) {
-      ends.push(this.disconnect(slot, new Socket({ fd, allowHalfOpen: true }), fate));
+    for (const [slot, { fd, tlsClose }] of this.workerLinks) {
+      disconnects.push(this.disconnect(slot, new Socket({ fd, allowHalfOpen: true }), tlsClose));
     }
-    this.away.clear();
-    await Promise.all(ends);
+    this.workerLinks.clear();
+    await Promise.all(disconnects);
   }
 
   /** Nothing was made that could be removed. */
@@ -468,7 +500,7 @@ export class RemoteLeg implements BlockDevice {
   private async disconnect(
     slot: number,
     socket: Socket,
-    fate: Promise<Fate> | null,
+    tlsClose: Promise<TlsCloseInfo> | null,
   ): Promise<void> {
     const header = new RequestHeader();
     header.type = COMMAND.DISC;
@@ -476,41 +508,41 @@ export class RemoteLeg implements BlockDevice {
     writeRequest(new DataView(bytes.buffer), 0, header);
     socket.on('error', () => socket.destroy());
     socket.write(bytes);
-    const gone = drained(socket);
+    const drained = drainUntilClosed(socket);
     let timer: NodeJS.Timeout | undefined;
-    const late = new Promise<'late'>((done) => {
-      timer = setTimeout(() => done('late'), CLOSE_MS);
+    const timeout = new Promise<'late'>((done) => {
+      timer = setTimeout(() => done('late'), CLOSE_TIMEOUT_MS);
     });
-    if ((await Promise.race([gone, late])) === 'late') {
-      this.dialer.fence(slot, socket, fate, () => undefined);
-    } else this.dialer.isOver(slot);
+    if ((await Promise.race([drained, timeout])) === 'late') {
+      this.dialer.fence(slot, socket, tlsClose, () => undefined);
+    } else this.dialer.unregisterConnection(slot);
     clearTimeout(timer);
   }
 
-  private localUser(): LinkUser {
+  private createLocalListener(): DialerListener {
     return {
-      connected: (slot, socket, facts) => this.connectedHere(slot, socket, facts),
-      refused: (why, isCut) => this.device.refused(why, isCut),
+      onConnected: (slot, socket, facts) => this.attachLocalLink(slot, socket, facts),
+      onRejected: (reason, isTruncated) => this.device.rejectServer(reason, isTruncated),
     };
   }
 
-  private connectedHere(slot: number, socket: RemoteSocket, facts: ServerFacts): void {
+  private attachLocalLink(slot: number, socket: RemoteSocket, facts: ServerInfo): void {
     const { isStructured, allocationId = null } = facts;
     const link = new RemoteLink(slot, this.device, isStructured, allocationId);
-    this.local.set(slot, new NodeLink(socket, link));
-    this.device.connected(link);
+    this.localLinks.set(slot, new NodeLink(socket, link));
+    this.device.onConnected(link);
   }
 
-  private fenceLocal(link: RemoteLink): void {
+  private fenceLocalLink(link: RemoteLink): void {
     // `letGo` has taken them all.
-    if (this.local.size === 0) return;
-    const node = this.local.get(link.slot);
-    assert(node?.link === link, 'lost an unknown connection');
-    this.local.delete(link.slot);
-    const remains: Remains = node.remains;
-    this.dialer.fence(link.slot, remains, node.fate, () => {
+    if (this.localLinks.size === 0) return;
+    const nodeLink = this.localLinks.get(link.slot);
+    assert(nodeLink?.link === link, 'lost an unknown connection');
+    this.localLinks.delete(link.slot);
+    const remnant: ConnectionRemnant = nodeLink.remnant;
+    this.dialer.fence(link.slot, remnant, nodeLink.tlsClose, () => {
       // Handed over meanwhile: the thread has never heard of this connection.
-      if (this.taker === null) this.device.fenced(link.slot);
+      if (this.handoffTarget === null) this.device.onFenced(link.slot);
       else this.dialer.connect(link.slot);
     });
   }

@@ -2,29 +2,29 @@
 import { Socket } from 'node:net';
 
 import { assert } from '../../core/base/assert.ts';
-import type { LinkTransport, PieceSink, RemoteLink } from '../../core/remote/link.ts';
-import { fdOf } from '../net/socket-handoff.ts';
+import type { LinkTransport, SegmentSink, RemoteLink } from '../../core/remote/link.ts';
+import { getSocketFd } from '../net/socket-handoff.ts';
 import { systemCalls } from '../os/syscalls.ts';
-import type { Fate } from '../tls/tunnel.ts';
-import { wordsOf } from './connect.ts';
-import type { Remains } from './fence.ts';
-import type { RemoteSocket, SocketUser } from './socket.ts';
+import type { TlsCloseInfo } from '../tls/tunnel.ts';
+import { describeSocketError } from './connect.ts';
+import type { ConnectionRemnant } from './fence.ts';
+import type { RemoteSocket, SocketListener } from './socket.ts';
 
 /** Headers and small payloads are gathered here, so that many requests leave in one write. */
 const STAGING_BYTES = 256 * 2 ** 10;
-const COPIED_PAYLOAD_BYTES = 16 * 2 ** 10;
-const MAX_PIECES = 64;
+const MAX_COPIED_PAYLOAD_BYTES = 16 * 2 ** 10;
+const MAX_BUFFERS = 64;
 
 /** One write is under way at a time; the payload leaves from the bios' own memory. */
-export class NodeLink implements LinkTransport, PieceSink, SocketUser {
+export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   readonly link: RemoteLink;
   /** After `abandon`: for the fence. */
-  remains: Remains = 'closed by the server';
+  remnant: ConnectionRemnant = 'closed by the server';
   private readonly socket: RemoteSocket;
   private readonly staging = Buffer.allocUnsafeSlow(STAGING_BYTES);
   private stagedFrom = 0;
   private stagedTo = 0;
-  private readonly pieces: Buffer[] = [];
+  private readonly buffers: Buffer[] = [];
   private isScheduled = false;
   private sending = 0;
 
@@ -32,12 +32,12 @@ export class NodeLink implements LinkTransport, PieceSink, SocketUser {
     this.socket = socket;
     this.link = link;
     link.attach(this);
-    socket.use(this);
+    socket.setListener(this);
   }
 
   /** Of a connection behind TLS. */
-  get fate(): Promise<Fate> | null {
-    return this.socket.fate;
+  get tlsClose(): Promise<TlsCloseInfo> | null {
+    return this.socket.tlsClose;
   }
 
   sendSoon(): void {
@@ -46,8 +46,8 @@ export class NodeLink implements LinkTransport, PieceSink, SocketUser {
     process.nextTick(flushNow, this);
   }
 
-  piece(page: Uint8Array, offset: number, length: number): boolean {
-    if (length <= COPIED_PAYLOAD_BYTES) {
+  addSegment(page: Uint8Array, offset: number, length: number): boolean {
+    if (length <= MAX_COPIED_PAYLOAD_BYTES) {
       if (this.stagedTo + length > STAGING_BYTES) return false;
       const { staging } = this;
       if (length < 64) {
@@ -56,15 +56,15 @@ export class NodeLink implements LinkTransport, PieceSink, SocketUser {
       this.stagedTo += length;
       return true;
     }
-    if (this.pieces.length >= MAX_PIECES) return false;
-    this.closeStaged();
-    this.pieces.push(Buffer.from(page.buffer, page.byteOffset + offset, length));
+    if (this.buffers.length >= MAX_BUFFERS) return false;
+    this.pushStaged();
+    this.buffers.push(Buffer.from(page.buffer, page.byteOffset + offset, length));
     return true;
   }
 
-  private closeStaged(): void {
+  private pushStaged(): void {
     if (this.stagedTo === this.stagedFrom) return;
-    this.pieces.push(this.staging.subarray(this.stagedFrom, this.stagedTo));
+    this.buffers.push(this.staging.subarray(this.stagedFrom, this.stagedTo));
     this.stagedFrom = this.stagedTo;
   }
 
@@ -74,46 +74,49 @@ export class NodeLink implements LinkTransport, PieceSink, SocketUser {
     this.stagedFrom = 0;
     this.stagedTo = 0;
     this.sending = this.link.gather(this);
-    this.closeStaged();
+    this.pushStaged();
     const { socket } = this.socket;
-    const last = this.pieces.length - 1;
+    const last = this.buffers.length - 1;
     assert(last >= 0, 'the request batch is empty');
     socket.cork();
-    for (let i = 0; i < last; i += 1) socket.write(this.pieces[i] ?? '');
-    socket.write(this.pieces[last] ?? '', this.sent);
+    for (let i = 0; i < last; i += 1) socket.write(this.buffers[i] ?? '');
+    socket.write(this.buffers[last] ?? '', this.onSent);
     socket.uncork();
-    this.pieces.length = 0;
+    this.buffers.length = 0;
   }
 
-  private readonly sent = (error?: Error | null): void => {
+  private readonly onSent = (error?: Error | null): void => {
     const count = this.sending;
     this.sending = 0;
     // After an error the socket ends, and says so itself.
     if (error || this.link.isLost) return;
-    this.link.sent(count);
+    this.link.onSent(count);
     this.flush();
   };
 
-  received(bytes: Uint8Array, count: number): void {
+  onData(bytes: Uint8Array, count: number): void {
     this.link.consume(bytes, 0, count);
   }
 
-  ended(code: string): void {
-    const isOver = code === '' || code === 'ECONNRESET' || code === 'EPIPE';
-    this.link.lose(isOver ? 'the server has closed the connection' : wordsOf(code), isOver);
+  onEnd(code: string): void {
+    const closedByServer = code === '' || code === 'ECONNRESET' || code === 'EPIPE';
+    this.link.disconnect(
+      closedByServer ? 'the server has closed the connection' : describeSocketError(code),
+      closedByServer,
+    );
   }
 
   /** Node lets go of the payload of a write under way only with the socket: a copy of it goes on. */
   abandon(): void {
     const socket = this.socket.detach();
-    if (this.link.isOver) socket.destroy();
-    else if (this.sending === 0) this.remains = socket;
+    if (this.link.isClosedByServer) socket.destroy();
+    else if (this.sending === 0) this.remnant = socket;
     else {
-      const fd = fdOf(socket);
-      this.remains = fd === undefined ? 'out of sight' : duplicate(fd);
+      const fd = getSocketFd(socket);
+      this.remnant = fd === undefined ? 'out of sight' : duplicateSocket(fd);
       socket.destroy();
     }
-    this.link.released();
+    this.link.onReleased();
   }
 
   get isBusy(): boolean {
@@ -121,7 +124,7 @@ export class NodeLink implements LinkTransport, PieceSink, SocketUser {
   }
 
   /** The link is idle: its socket goes elsewhere. */
-  take(): RemoteSocket {
+  releaseSocket(): RemoteSocket {
     assert(!this.isBusy, 'handed over a connection that is busy');
     this.socket.detach();
     return this.socket;
@@ -132,7 +135,7 @@ function flushNow(link: NodeLink): void {
   link.flush();
 }
 
-function duplicate(fd: number): Remains {
+function duplicateSocket(fd: number): ConnectionRemnant {
   const copy = systemCalls().dup(fd);
   return copy < 0 ? 'out of sight' : new Socket({ fd: copy, allowHalfOpen: true });
 }

@@ -4,57 +4,61 @@
  */
 import { fstatSync } from 'node:fs';
 
-import { tcpSockets, unixSockets, type SocketTable } from '../os/socket-tables.ts';
+import { listTcpSockets, listUnixSockets, type SocketTable } from '../os/socket-tables.ts';
 import { systemCalls } from '../os/syscalls.ts';
 
 /** A connection as its table names it. */
-export interface Trace {
+export interface SocketTrace {
   readonly table: SocketTable;
   /** Of a unix socket the path that its server has bound, else both addresses. */
   readonly name: string;
 }
 
-export type Sight = 'under way' | 'closed by the server' | 'out of sight';
+export type OrphanState = 'under way' | 'closed by the server' | 'out of sight';
 
 /** State of a TCP socket that both ends have closed. */
-const TIME_WAIT = '06';
+const TCP_TIME_WAIT = '06';
 /** States of a server's end of a unix socket: accepted, and still to be. */
-const CONNECTED = ['03', '02'];
+const UNIX_CONNECTED_STATES = ['03', '02'];
 /** Of a unix socket that listens, which has the second of these states for some. */
-const LISTENS = '00010000';
+const SO_ACCEPTCON = '00010000';
 /** References to a connected unix socket: its other end has one of three. */
-const WITHOUT_CLIENT = '00000002';
+const REFCOUNT_PEER_CLOSED = '00000002';
 
 /** Undefined: it is not connected any more. */
-export function traceOf(fd: number): Trace | undefined {
+export function traceSocket(fd: number): SocketTrace | undefined {
   const path = systemCalls().peerPath(fd);
   if (path !== undefined) return { table: 'unix', name: path };
   const inode = String(fstatSync(fd).ino);
   for (const table of ['tcp', 'tcp6'] as const) {
-    const found = tcpSockets(table).find((socket) => socket.inode === inode);
+    const found = listTcpSockets(table).find((socket) => socket.inode === inode);
     if (found !== undefined) return { table, name: found.name };
   }
   return undefined;
 }
 
 /** Of connections whose process has ended: each table is read once. */
-export function sightsOf(traces: readonly Trace[]): readonly Sight[] {
-  const isWanted = (table: SocketTable): boolean => traces.some((trace) => trace.table === table);
-  const unix = isWanted('unix') ? unixSockets() : [];
-  const left = unix.filter(({ references, flags, state }) => {
-    return references === WITHOUT_CLIENT && flags !== LISTENS && CONNECTED.includes(state);
+export function readOrphanStates(traces: readonly SocketTrace[]): readonly OrphanState[] {
+  const needsTable = (table: SocketTable): boolean => traces.some((trace) => trace.table === table);
+  const unix = needsTable('unix') ? listUnixSockets() : [];
+  const orphaned = unix.filter(({ refCount, flags, state }) => {
+    return (
+      refCount === REFCOUNT_PEER_CLOSED &&
+      flags !== SO_ACCEPTCON &&
+      UNIX_CONNECTED_STATES.includes(state)
+    );
   });
-  const underWay = new Set(left.map(({ path }) => path));
-  const tcp = (['tcp', 'tcp6'] as const).filter(isWanted).flatMap(tcpSockets);
-  const stateOf = new Map(tcp.map(({ name, state, inode }) => [name, { state, inode }]));
+  const openPaths = new Set(orphaned.map(({ path }) => path));
+  const tcp = (['tcp', 'tcp6'] as const).filter(needsTable).flatMap(listTcpSockets);
+  const tcpByName = new Map(tcp.map(({ name, state, inode }) => [name, { state, inode }]));
   return traces.map(({ table, name }) => {
     if (table === 'unix') {
       if (unix.length === 0) return 'out of sight';
-      return underWay.has(name) ? 'under way' : 'closed by the server';
+      return openPaths.has(name) ? 'under way' : 'closed by the server';
     }
-    const found = stateOf.get(name);
+    const found = tcpByName.get(name);
     // After a reset there is none; one with an inode is another process's.
     if (found?.inode !== '0') return 'out of sight';
-    return found.state === TIME_WAIT ? 'closed by the server' : 'under way';
+    return found.state === TCP_TIME_WAIT ? 'closed by the server' : 'under way';
   });
 }

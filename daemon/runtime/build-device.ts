@@ -1,34 +1,39 @@
 /** From table lines to a device: open what they name, put the targets together, all or nothing. */
 import type { BlockDevice } from '../../core/block/device.ts';
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import { buildTable } from '../../core/dm/build.ts';
 import { MappedDevice } from '../../core/dm/mapped-device.ts';
 import type { TableSpec } from '../../core/dm/parse.ts';
 import type { Table } from '../../core/dm/table.ts';
 import { createMirrorTargetType } from '../../core/dm/target-mirror.ts';
-import type { BuildMirror, MirrorArgs, MirrorParts } from '../../core/dm/target-mirror.ts';
+import type { BuildMirror, MirrorArgs, MirrorTargetConfig } from '../../core/dm/target-mirror.ts';
 import { targetTypes } from '../../core/dm/target-types.ts';
 import { TableError } from '../../core/dm/target.ts';
 import type { TargetEnvironment } from '../../core/dm/target.ts';
 import { Export } from '../../core/export/export.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
-import type { LegSuperblocks } from '../../core/mirror/superblock/leg-store.ts';
-import { MirrorSet } from '../../core/mirror/mirror.ts';
+import type { LegSuperblockStore } from '../../core/mirror/superblock/leg-store.ts';
+import { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { IoStats } from '../../core/stats/io-stats.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
-import { legTimeoutMs } from '../../core/control/leg-timeout.ts';
+import { resolveLegTimeoutMs } from '../../core/control/leg-timeout.ts';
 import { parseSlowLeg } from '../../core/control/slow-leg.ts';
 import { assert } from '../../core/base/assert.ts';
 import { RemoteLeg } from '../remote/leg.ts';
 import { MirrorTarget } from './mirror-target.ts';
-import { readPolicyOf } from '../table/parse-read-policy.ts';
-import { startOfPlan, type LegPlace, type SetPlan, type SetStart } from './mirror-plan.ts';
-import { readTable, tableErrorOf } from '../table/table.ts';
-import type { OpenLeg } from '../legs/open-leg.ts';
-import type { LowerLeg } from '../legs/stack.ts';
-import type { MirrorRules } from '../state/device-record.ts';
+import { requireReadPolicy } from '../table/parse-read-policy.ts';
+import {
+  loadMirrorFromPlan,
+  type LegBinding,
+  type MirrorPlan,
+  type LoadedMirror,
+} from './mirror-plan.ts';
+import { parseTableText, tableErrorToControlError } from '../table/table.ts';
+import type { LegHandle } from '../legs/open-leg.ts';
+import type { StackedLegHandle } from '../legs/stack.ts';
+import type { MirrorPolicy } from '../state/device-record.ts';
 
 /**
  * Everything that defines a table, apart from its open legs, as plain data.
@@ -41,9 +46,9 @@ export interface TableDefinition {
   readonly name: string;
   readonly table: string;
   readonly readOnly: boolean;
-  readonly rules: MirrorRules;
+  readonly rules: MirrorPolicy;
   /** How the mirror starts, or null if the table has no mirror. */
-  readonly plan: SetPlan | null;
+  readonly plan: MirrorPlan | null;
   /** The contents of the mirror's `disk` log, or null if there is no such log or the log is to be initialized. */
   readonly log: Uint8Array | null;
   /** The last event number of the mirror that this one replaces. */
@@ -54,51 +59,63 @@ export interface TableDefinition {
 interface LegSource {
   /** Legs that are not there, and why. */
   readonly missing: ReadonlyMap<string, string>;
-  deviceOf(path: string): BlockDevice;
+  getDeviceOrAbsent(path: string): BlockDevice;
   /** The device of a leg that the control thread has opened, or borrowed, just now. */
-  attach(leg: OpenLeg | LowerLeg): BlockDevice;
+  attach(leg: LegHandle | StackedLegHandle): BlockDevice;
 }
 
 /** A table definition, together with the objects that exist only in the thread that runs the device. */
-export interface AssemblyRequest extends TableDefinition {
+export interface BuildRequest extends TableDefinition {
   readonly legs: LegSource;
   /** See `OpenLegs.setFile`. */
-  readonly setFile: BlockDevice | null;
+  readonly stateFile: BlockDevice | null;
   readonly onEvent: (event: MirrorEvent) => void;
 }
 
-export interface Assembled {
+export interface BuiltDevice {
   readonly mapped: MappedDevice;
   readonly exported: Export;
   /** That of the live table. */
-  mirror: MirrorSet | null;
+  mirror: MirrorDevice | null;
   /** Who knows what is on the legs of a set with the native log. */
-  native: LegSuperblocks | null;
+  legSuperblocks: LegSuperblockStore | null;
   /** Of a table without a mirror: what its lines name. A mirror sees to its own. */
-  under: readonly BlockDevice[];
-  attach(leg: OpenLeg | LowerLeg): BlockDevice;
+  lowerDevices: readonly BlockDevice[];
+  attach(leg: LegHandle | StackedLegHandle): BlockDevice;
   /** What clients have asked of it, and how long that took. */
-  readonly clients: IoStats;
+  readonly clientStats: IoStats;
 }
 
 /**
  * Puts the device together. The legs stay the caller's to close when this fails.
  * @throws ControlError
  */
-export function assemble(request: AssemblyRequest, environment: TargetEnvironment): Assembled {
+export function buildDevice(request: BuildRequest, environment: TargetEnvironment): BuiltDevice {
   const { name, readOnly, legs } = request;
-  const clients = new IoStats();
-  const { table, mirror, native, under } = assembleTable(request, environment, clients);
+  const clientStats = new IoStats();
+  const { table, mirror, legSuperblocks, lowerDevices } = buildDeviceTable(
+    request,
+    environment,
+    clientStats,
+  );
   const mapped = new MappedDevice(name, table, environment.loop);
-  const watch = { clock: environment.clock, stats: clients };
-  const exported = new Export({ name, device: mapped, readOnly, watch });
+  const metrics = { clock: environment.clock, stats: clientStats };
+  const exported = new Export({ name, device: mapped, readOnly, metrics });
   const attach: LegSource['attach'] = (leg) => legs.attach(leg);
-  const parts: Assembled = { mapped, exported, mirror, native, under, clients, attach };
-  exported.onForsaken = () => {
-    for (const remote of remotesOf(parts)) remote.forsaken();
+  const parts: BuiltDevice = {
+    mapped,
+    exported,
+    mirror,
+    legSuperblocks,
+    lowerDevices,
+    clientStats,
+    attach,
   };
-  exported.onShutDown = () => parts.mirror?.waitNoLonger();
-  partsOf.set(mapped, parts);
+  exported.onWritersGone = () => {
+    for (const remote of listRemoteDevices(parts)) remote.onWritersGone();
+  };
+  exported.onShutdown = () => parts.mirror?.stopWaitingForLegs();
+  builtDevices.set(mapped, parts);
   return parts;
 }
 
@@ -108,78 +125,83 @@ export function assemble(request: AssemblyRequest, environment: TargetEnvironmen
  * @throws ControlError the device has its table still
  */
 export function swapTable(
-  parts: Assembled,
-  request: AssemblyRequest,
+  parts: BuiltDevice,
+  request: BuildRequest,
   environment: TargetEnvironment,
 ): void {
-  const isShorter = readTable(request.table).sectors < parts.mapped.sectors;
-  if (isShorter && parts.exported.connections > 0) {
-    const why = 'a client has connected and relies on the current size';
-    throw new ControlError('busy', `cannot shrink ${request.name}: ${why}`);
+  const isSmaller = parseTableText(request.table).sectors < parts.mapped.sectors;
+  if (isSmaller && parts.exported.connections > 0) {
+    const reason = 'a client has connected and relies on the current size';
+    throw new ControlError('busy', `cannot shrink ${request.name}: ${reason}`);
   }
-  const { table, mirror, native, under } = assembleTable(request, environment, parts.clients);
-  parts.native = native;
-  parts.under = under;
-  if (mirror !== null && parts.mirror !== null) mirror.lostWrites = parts.mirror.lostWrites;
+  const { table, mirror, legSuperblocks, lowerDevices } = buildDeviceTable(
+    request,
+    environment,
+    parts.clientStats,
+  );
+  parts.legSuperblocks = legSuperblocks;
+  parts.lowerDevices = lowerDevices;
+  if (mirror !== null && parts.mirror !== null)
+    mirror.writebackErrors = parts.mirror.writebackErrors;
   parts.mirror?.lifecycle.retire();
-  parts.mapped.swap(table);
+  parts.mapped.swapTable(table);
   parts.mirror = mirror;
 }
 
 /** @throws ControlError */
-export function assembleTable(
-  request: AssemblyRequest,
+export function buildDeviceTable(
+  request: BuildRequest,
   environment: TargetEnvironment,
-  clients = new IoStats(),
+  clientStats = new IoStats(),
 ): {
   readonly table: Table;
-  readonly mirror: MirrorSet | null;
-  readonly native: LegSuperblocks | null;
-  readonly under: readonly BlockDevice[];
+  readonly mirror: MirrorDevice | null;
+  readonly legSuperblocks: LegSuperblockStore | null;
+  readonly lowerDevices: readonly BlockDevice[];
 } {
-  let mirror: MirrorSet | null = null;
-  let native: LegSuperblocks | null = null;
+  let mirror: MirrorDevice | null = null;
+  let legSuperblocks: LegSuperblockStore | null = null;
   const build: BuildMirror = (parts, devices) => {
     const { args } = parts;
-    refuseSmallRegions(args.regionSectors, devices.slice(0, args.legs.length));
-    const { plan, setFile, log: found } = request;
+    checkRegionSize(args.regionSectors, devices.slice(0, args.legs.length));
+    const { plan, stateFile, log: existingLog } = request;
     assert(plan !== null, 'cannot start a mirror without a plan');
     const device = args.logDevice === null ? undefined : devices[args.legs.length];
-    const log = device === undefined ? null : { device, found };
-    const places = placesOf(args, devices, request.legs);
-    const start = startOfPlan(plan, places, { args, setFile, log });
-    native = start.native;
-    mirror = makeSet(request, start, parts, environment, clients);
+    const log = device === undefined ? null : { device, existingLog };
+    const bindings = toLegBindings(args, devices, request.legs);
+    const start = loadMirrorFromPlan(plan, bindings, { args, stateFile, log });
+    legSuperblocks = start.legSuperblocks;
+    mirror = createMirror(request, start, parts, environment, clientStats);
     return new MirrorTarget(parts, mirror);
   };
   try {
     const { legs, readOnly } = request;
-    const spec = readTable(request.table, [...targetTypes, createMirrorTargetType(build)]);
+    const spec = parseTableText(request.table, [...targetTypes, createMirrorTargetType(build)]);
     const devices = spec.lines.map((line) =>
-      line.spec.devices.map(({ path }) => legs.deviceOf(path)),
+      line.spec.devices.map(({ path }) => legs.getDeviceOrAbsent(path)),
     );
-    const table = buildTable(readOnly ? forReadOnly(spec) : spec, devices, environment);
-    return { table, mirror, native, under: mirror === null ? devices.flat() : [] };
+    const table = buildTable(readOnly ? toReadOnlySpec(spec) : spec, devices, environment);
+    return { table, mirror, legSuperblocks, lowerDevices: mirror === null ? devices.flat() : [] };
   } catch (error) {
-    throw tableErrorOf(error);
+    throw tableErrorToControlError(error);
   }
 }
 
 /** Devices that others stand on, in this thread. */
-const partsOf = new WeakMap<BlockDevice, Assembled>();
+const builtDevices = new WeakMap<BlockDevice, BuiltDevice>();
 
 /** What other servers serve of the device, without a mirror between. */
-export function remotesOf({ under }: Assembled): readonly RemoteDevice[] {
-  return under.flatMap((device) => {
-    const lower = partsOf.get(device);
-    if (lower !== undefined) return remotesOf(lower);
-    const here = device instanceof RemoteLeg ? device.here : device;
-    return here instanceof RemoteDevice ? [here] : [];
+export function listRemoteDevices({ lowerDevices }: BuiltDevice): readonly RemoteDevice[] {
+  return lowerDevices.flatMap((device) => {
+    const lower = builtDevices.get(device);
+    if (lower !== undefined) return listRemoteDevices(lower);
+    const local = device instanceof RemoteLeg ? device.localDevice : device;
+    return local instanceof RemoteDevice ? [local] : [];
   });
 }
 
 /** Without writers a reference need not be writable. */
-function forReadOnly(spec: TableSpec): TableSpec {
+function toReadOnlySpec(spec: TableSpec): TableSpec {
   const lines = spec.lines.map((line) => {
     const devices = line.spec.devices.map((reference) => ({ ...reference, writable: false }));
     return { ...line, spec: { ...line.spec, devices } };
@@ -188,49 +210,54 @@ function forReadOnly(spec: TableSpec): TableSpec {
 }
 
 /** Regions are copied whole, so they are made of whole blocks of every leg. */
-function refuseSmallRegions(regionSectors: number, devices: readonly BlockDevice[]): void {
+function checkRegionSize(regionSectors: number, devices: readonly BlockDevice[]): void {
   for (const { name, limits } of devices) {
-    if (bytesOfSectors(regionSectors) >= limits.logicalBlockSize) continue;
+    if (sectorsToBytes(regionSectors) >= limits.logicalBlockSize) continue;
     throw new TableError(
-      `the region size (${bytesOfSectors(regionSectors)} bytes) is smaller than the ` +
+      `the region size (${sectorsToBytes(regionSectors)} bytes) is smaller than the ` +
         `logical block size of leg ${name} (${limits.logicalBlockSize} bytes)`,
     );
   }
 }
 
-function placesOf(
+function toLegBindings(
   args: MirrorArgs,
   devices: readonly BlockDevice[],
   legs: LegSource,
-): readonly LegPlace[] {
+): readonly LegBinding[] {
   return args.legs.map(({ path, startSector }, i) => {
-    const absence = legs.missing.get(path) ?? null;
-    return { path, startSector, device: absence === null ? (devices[i] ?? null) : null, absence };
+    const missingReason = legs.missing.get(path) ?? null;
+    return {
+      path,
+      startSector,
+      device: missingReason === null ? (devices[i] ?? null) : null,
+      missingReason,
+    };
   });
 }
 
-function makeSet(
-  { name, rules, onEvent, eventNr }: AssemblyRequest,
-  { native: _, ...start }: SetStart,
-  { sectors, args }: MirrorParts,
+function createMirror(
+  { name, rules, onEvent, eventNr }: BuildRequest,
+  { legSuperblocks: _, ...start }: LoadedMirror,
+  { sectors, args }: MirrorTargetConfig,
   environment: TargetEnvironment,
-  clients: IoStats,
-): MirrorSet {
+  clientStats: IoStats,
+): MirrorDevice {
   const { readPolicy, legTimeout = [], slowLeg, checksums, verifyReads, onPeerLoss } = rules;
-  return new MirrorSet({
+  return new MirrorDevice({
     ...environment,
     ...start,
     name,
     sectors,
     regionSectors: args.regionSectors,
-    readPolicy: readPolicyOf(readPolicy),
-    legTimeoutMs: (leg) => legTimeoutMs(legTimeout, leg),
+    readPolicy: requireReadPolicy(readPolicy),
+    legTimeoutMs: (leg) => resolveLegTimeoutMs(legTimeout, leg),
     slowLeg: slowLeg === undefined ? undefined : parseSlowLeg(slowLeg),
     keepsChecksums: checksums === undefined ? undefined : checksums === 'on',
     verifyReads,
     onPeerLoss,
     isShared: isLegUri,
-    clients,
+    clientStats,
     eventNr,
     onEvent,
     wallClockMs: () => Date.now(),

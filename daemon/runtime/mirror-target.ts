@@ -1,69 +1,69 @@
-/** A mirror as a target of a table: MirrorSet behind the Target contract. */
+/** A mirror as a target of a table: MirrorDevice behind the Target contract. */
 import type { Bio } from '../../core/block/bio.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
-import type { Run } from '../../core/block/extent.ts';
+import type { Extent } from '../../core/block/extent.ts';
 import { escapeWord } from '../../core/dm/args.ts';
 import { formatMirrorArgs } from '../../core/dm/target-mirror.ts';
-import type { MirrorParts } from '../../core/dm/target-mirror.ts';
+import type { MirrorTargetConfig } from '../../core/dm/target-mirror.ts';
 import type { Target, TargetType } from '../../core/dm/target.ts';
-import { mirrorAllocationAt, mirrorStateAt } from '../../core/mirror/block-status.ts';
-import type { MirrorSet } from '../../core/mirror/mirror.ts';
-import { kernelStatus } from '../../core/mirror/status.ts';
+import { queryMirrorAllocation, queryMirrorStatus } from '../../core/mirror/block-status.ts';
+import type { MirrorDevice } from '../../core/mirror/mirror.ts';
+import { formatKernelStatus } from '../../core/mirror/status.ts';
 
 export class MirrorTarget implements Target {
   readonly type: TargetType;
-  readonly set: MirrorSet;
-  private readonly parts: MirrorParts;
+  readonly mirror: MirrorDevice;
+  private readonly parts: MirrorTargetConfig;
   /** False until it is first quiet: a set of a table that was swapped in has not begun. */
-  private hasBegun = false;
+  private hasStarted = false;
 
-  constructor(parts: MirrorParts, set: MirrorSet) {
+  constructor(parts: MirrorTargetConfig, mirror: MirrorDevice) {
     this.type = parts.type;
     this.parts = parts;
-    this.set = set;
+    this.mirror = mirror;
   }
 
   get limits(): QueueLimits {
-    return this.set.limits;
+    return this.mirror.limits;
   }
 
   map(bio: Bio): void {
-    this.set.map(bio);
+    this.mirror.map(bio);
   }
 
-  allocationAt(sector: number, sectors: number, run: Run): void {
-    mirrorAllocationAt(this.set, sector, sectors, run);
+  getAllocation(sector: number, sectors: number, run: Extent): void {
+    queryMirrorAllocation(this.mirror, sector, sectors, run);
   }
 
-  mirrorStateAt(sector: number, sectors: number, run: Run): void {
-    mirrorStateAt(this.set, sector, sectors, run);
+  getMirrorState(sector: number, sectors: number, run: Extent): void {
+    queryMirrorStatus(this.mirror, sector, sectors, run);
   }
 
   quiesce(done: () => void): void {
-    this.hasBegun = true;
-    this.set.lifecycle.quiesce(done);
+    this.hasStarted = true;
+    this.mirror.lifecycle.quiesce(done);
   }
 
-  settle(done: (errno: number) => void): void {
-    this.set.lifecycle.settle(done);
+  postsuspend(done: (errno: number) => void): void {
+    this.mirror.lifecycle.commitClean(done);
   }
 
   resume(): void {
-    if (this.hasBegun) this.set.lifecycle.resume();
-    else this.set.start();
+    if (this.hasStarted) this.mirror.lifecycle.resume();
+    else this.mirror.start();
   }
 
   progress(): number {
-    return this.set.legs.reduce((sum, { device }) => sum + (device?.progress?.() ?? 0), 0);
+    return this.mirror.legs.reduce((sum, { device }) => sum + (device?.progress?.() ?? 0), 0);
   }
 
   table(): string {
     // Legs come and go.
-    const legs = this.set.legs.map(({ name, startSector }) => ({ path: name, startSector }));
+    const legs = this.mirror.legs.map(({ name, startSector }) => ({ path: name, startSector }));
     return formatMirrorArgs({ ...this.parts.args, legs });
   }
 
   status(): string {
-    return kernelStatus(this.set, escapeWord);
+    return formatKernelStatus(this.mirror, escapeWord);
   }
 }

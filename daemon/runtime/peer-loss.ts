@@ -1,24 +1,24 @@
 /** A mirror that holds its clients (`--on-peer-loss`): what is refused meanwhile. */
 import { ControlError } from '../../core/control/error.ts';
-import { heldWords } from '../../core/control/on-peer-loss.ts';
-import type { MirrorSet } from '../../core/mirror/mirror.ts';
+import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
+import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 
-export function waitsForOf(set: MirrorSet | null): readonly string[] {
-  return set?.hold.waitsFor.map(({ name }) => name) ?? [];
+export function listAwaitedLegs(mirror: MirrorDevice | null): readonly string[] {
+  return mirror?.peerLossGate.awaitedLegs.map(({ name }) => name) ?? [];
 }
 
 /** Null: it does not hold them. */
-export function heldError(set: MirrorSet | null): ControlError | null {
-  const waitsFor = waitsForOf(set);
-  if (set === null || waitsFor.length === 0) return null;
+export function ioSuspendedError(mirror: MirrorDevice | null): ControlError | null {
+  const waitsFor = listAwaitedLegs(mirror);
+  if (mirror === null || waitsFor.length === 0) return null;
   return new ControlError(
     'busy',
-    heldWords({ name: set.name, onPeerLoss: set.hold.rule, waitsFor }),
+    formatPeerLossMessage({ name: mirror.name, onPeerLoss: mirror.peerLossGate.policy, waitsFor }),
   );
 }
 
 /** For what needs a record. @throws ControlError busy */
-export function refuseWhileHeld(set: MirrorSet | null): void {
-  const error = heldError(set);
+export function checkIoNotSuspended(mirror: MirrorDevice | null): void {
+  const error = ioSuspendedError(mirror);
   if (error !== null) throw error;
 }

@@ -4,15 +4,15 @@ import { ControlError } from '../../core/control/error.ts';
 import type { DeviceState, ResyncStatus, ScrubStatus } from '../../core/control/status.ts';
 import type { ScrubRepair } from '../../core/mirror/scrub/scrub-report.ts';
 import type { ScrubRefusal } from '../../core/mirror/scrub/scrub.ts';
-import type { MirrorSet } from '../../core/mirror/mirror.ts';
-import { mirrorStatus } from '../../core/mirror/status.ts';
-import { reportOf, type IoReport } from '../../core/stats/report.ts';
-import type { Assembled } from './build-device.ts';
-import { refuseWhileHeld } from './peer-loss.ts';
-import { findLeg, setOf } from './rpc-legs.ts';
+import type { MirrorDevice } from '../../core/mirror/mirror.ts';
+import { getMirrorStatus } from '../../core/mirror/status.ts';
+import { toIoReport, type IoReport } from '../../core/stats/report.ts';
+import type { BuiltDevice } from './build-device.ts';
+import { checkIoNotSuspended } from './peer-loss.ts';
+import { requireLeg, requireMirror } from './rpc-legs.ts';
 import { scrubStatusOf } from './status.ts';
 
-export interface ScrubOrder {
+export interface ScrubCommand {
   readonly action: 'start' | 'stop' | 'show';
   readonly repair: 'none' | 'majority' | 'from-leg';
   /** With `from-leg`: name or number. */
@@ -20,14 +20,14 @@ export interface ScrubOrder {
   readonly anew: boolean;
 }
 
-export interface ResyncOrder {
+export interface ResyncCommand {
   readonly action: 'start' | 'pause';
   readonly minBytesPerSecond: number | null;
   /** 0: no limit. */
   readonly maxBytesPerSecond: number | null;
 }
 
-export interface UpkeepAnswer {
+export interface SyncCommandResult {
   readonly state: DeviceState;
   readonly resync: ResyncStatus | null;
   readonly scrub: ScrubStatus | null;
@@ -41,73 +41,76 @@ export interface DeviceStats {
 }
 
 /** @throws ControlError no-leg, busy, would-lose-data, bad-argument */
-export function orderScrub(parts: Assembled, order: ScrubOrder): UpkeepAnswer {
-  const set = setOf(parts);
-  const { name, isHeld } = parts.mapped;
-  if (order.action === 'stop') {
-    if (!set.scrub.stop()) throw new ControlError('io', `no scrub of ${name} is running`);
-  } else if (order.action === 'start') {
-    refuseWhileHeld(set);
+export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): SyncCommandResult {
+  const mirror = requireMirror(parts);
+  const { name, isSuspended } = parts.mapped;
+  if (command.action === 'stop') {
+    if (!mirror.scrub.stop()) throw new ControlError('io', `no scrub of ${name} is running`);
+  } else if (command.action === 'start') {
+    checkIoNotSuspended(mirror);
     // It would wait for that, and whoever waits for its findings with it.
-    if (isHeld)
+    if (isSuspended)
       throw new ControlError(
         'busy',
         `cannot scrub ${name}: it is suspended. To resume it, run: dmio resume ${name}`,
       );
-    let refusal = set.scrub.begin(repairOf(set, order), order.anew);
+    let refusal = mirror.scrub.start(toScrubRepair(mirror, command), command.anew);
     // Two legs are compared, and where they differ the user is asked.
-    if (refusal === 'no-majority') refusal = set.scrub.begin('none', order.anew);
+    if (refusal === 'no-majority') refusal = mirror.scrub.start('none', command.anew);
     assert(refusal !== 'no-majority', 'a scrub without repair does not need a majority');
-    if (refusal !== null) throw refused(name, refusal, order);
+    if (refusal !== null) throw scrubRefusedError(name, refusal, command);
   }
-  return answerOf(set);
+  return toSyncResult(mirror);
 }
 
 /** @throws ControlError bad-argument */
-export function orderResync(parts: Assembled, order: ResyncOrder): UpkeepAnswer {
-  const set = setOf(parts);
-  const { limits } = set.throttle;
-  const min = order.minBytesPerSecond ?? limits.min;
-  const max = order.maxBytesPerSecond ?? limits.max;
-  const highest = max === 0 ? Infinity : max;
-  if (highest < min) {
+export function runResyncCommand(parts: BuiltDevice, command: ResyncCommand): SyncCommandResult {
+  const mirror = requireMirror(parts);
+  const { limits } = mirror.throttle;
+  const min = command.minBytesPerSecond ?? limits.min;
+  const max = command.maxBytesPerSecond ?? limits.max;
+  const effectiveMax = max === 0 ? Infinity : max;
+  if (effectiveMax < min) {
     throw new ControlError(
       'bad-argument',
-      `the maximum resync rate of ${set.name} (${highest} bytes/s) must ` +
+      `the maximum resync rate of ${mirror.name} (${effectiveMax} bytes/s) must ` +
         `not be below the minimum (${min} bytes/s)`,
     );
   }
-  set.throttle.setLimits({ min, max: highest });
-  if (order.action === 'pause') set.resync.hold();
-  else set.resync.hurry();
-  return answerOf(set);
+  mirror.throttle.setLimits({ min, max: effectiveMax });
+  if (command.action === 'pause') mirror.resync.pauseManually();
+  else mirror.resync.resumeManually();
+  return toSyncResult(mirror);
 }
 
-export function statsOf({ clients, mirror }: Assembled, withLatencies: boolean): DeviceStats {
+export function getDeviceStats(
+  { clientStats, mirror }: BuiltDevice,
+  withLatencies: boolean,
+): DeviceStats {
   const legs = mirror?.legs ?? [];
   return {
-    io: reportOf(clients, withLatencies),
+    io: toIoReport(clientStats, withLatencies),
     legs: legs.map(({ slot, name, stats }) => {
-      return { index: slot, leg: name, io: reportOf(stats, withLatencies) };
+      return { index: slot, leg: name, io: toIoReport(stats, withLatencies) };
     }),
   };
 }
 
-function answerOf(set: MirrorSet): UpkeepAnswer {
-  const { state, resync } = mirrorStatus(set);
-  const { min, max } = set.throttle.limits;
+function toSyncResult(mirror: MirrorDevice): SyncCommandResult {
+  const { state, resync } = getMirrorStatus(mirror);
+  const { min, max } = mirror.throttle.limits;
   const maxBytesPerSecond = max === Infinity ? null : max;
-  return { state, resync, scrub: scrubStatusOf(set), minBytesPerSecond: min, maxBytesPerSecond };
+  return { state, resync, scrub: scrubStatusOf(mirror), minBytesPerSecond: min, maxBytesPerSecond };
 }
 
-function repairOf(set: MirrorSet, { repair, from }: ScrubOrder): ScrubRepair {
-  return repair === 'from-leg' ? { fromLeg: findLeg(set, from ?? '').slot } : repair;
+function toScrubRepair(mirror: MirrorDevice, { repair, from }: ScrubCommand): ScrubRepair {
+  return repair === 'from-leg' ? { fromLeg: requireLeg(mirror, from ?? '').slot } : repair;
 }
 
-function refused(
+function scrubRefusedError(
   name: string,
   refusal: Exclude<ScrubRefusal, 'no-majority'>,
-  { from }: ScrubOrder,
+  { from }: ScrubCommand,
 ): ControlError {
   switch (refusal) {
     case 'running':

@@ -8,18 +8,18 @@ import { errnoName } from '../../core/base/errno.ts';
 import type { MappedDevice } from '../../core/dm/mapped-device.ts';
 import { flushSuspended, resume, suspend } from '../../core/dm/suspend.ts';
 import { TableError } from '../../core/dm/target.ts';
-import type { MirrorRecord } from '../../core/mirror/superblock/update.ts';
-import type { Assembled } from './build-device.ts';
-import { orderBlock, type BlockAnswer, type BlockOrder } from '../legs/proxy-device.ts';
-import { heldError, refuseWhileHeld } from './peer-loss.ts';
-import { LEG_HANDLERS, type LegCalls, type Answer } from './rpc-legs.ts';
-import { orderResync, orderScrub, statsOf } from './rpc-sync.ts';
-import type { DeviceStats, ResyncOrder, ScrubOrder, UpkeepAnswer } from './rpc-sync.ts';
+import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
+import type { BuiltDevice } from './build-device.ts';
+import { submitBlockCommand, type BlockResult, type BlockCommand } from '../legs/proxy-device.ts';
+import { ioSuspendedError, checkIoNotSuspended } from './peer-loss.ts';
+import { LEG_HANDLERS, type LegCalls, type RpcReply } from './rpc-legs.ts';
+import { runResyncCommand, runScrubCommand, getDeviceStats } from './rpc-sync.ts';
+import type { DeviceStats, ResyncCommand, ScrubCommand, SyncCommandResult } from './rpc-sync.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
-import { snapshotOf, type DeviceSnapshot } from './status.ts';
+import { getRuntimeStatus, type RuntimeStatus } from './status.ts';
 
 /** What clients negotiate about; the device itself is in the worker. */
-export interface ExportFacts {
+export interface ExportInfo {
   readonly sizeBytes: number;
   readonly readOnly: boolean;
   readonly transmissionFlags: number;
@@ -34,9 +34,9 @@ export interface ExportFacts {
 /** Every call: its arguments and its answer. */
 interface DeviceCalls extends LegCalls {
   /** `cells`: width of the region map; 0: none is wanted. */
-  snapshot: { readonly args: { readonly cells: number } | null; readonly value: DeviceSnapshot };
-  scrub: { readonly args: ScrubOrder; readonly value: UpkeepAnswer };
-  resync: { readonly args: ResyncOrder; readonly value: UpkeepAnswer };
+  snapshot: { readonly args: { readonly cells: number } | null; readonly value: RuntimeStatus };
+  scrub: { readonly args: ScrubCommand; readonly value: SyncCommandResult };
+  resync: { readonly args: ResyncCommand; readonly value: SyncCommandResult };
   stats: { readonly args: { readonly withLatencies: boolean }; readonly value: DeviceStats };
   /** Refuses while the mirror holds its clients: for who has something to do before he needs a record. */
   'check-not-held': { readonly args: null; readonly value: null };
@@ -47,15 +47,15 @@ interface DeviceCalls extends LegCalls {
    * A suspended device makes ready for another table: all is durable, its mirror records no more. `mayLose`: without
    * a mirror it does so too when its flush fails, which is the way off a path that is dead.
    */
-  freeze: { readonly args: { readonly mayLose: boolean }; readonly value: FrozenMirror };
+  freeze: { readonly args: { readonly allowDataLoss: boolean }; readonly value: FreezeResult };
   /** It keeps its table after all. */
   thaw: { readonly args: null; readonly value: null };
   /** Who is in sync, as it would be recorded; null for a table without a mirror. */
-  'mirror-record': { readonly args: null; readonly value: MirrorRecord | null };
+  'mirror-record': { readonly args: null; readonly value: SuperblockUpdate | null };
   /** For a device above that lives elsewhere: legs/proxy-device.ts. */
-  block: { readonly args: BlockOrder; readonly value: BlockAnswer };
+  block: { readonly args: BlockCommand; readonly value: BlockResult };
   /** Lent to a device that stands on it, or not any more; what its clients are told from now on. */
-  lend: { readonly args: { readonly isLent: boolean }; readonly value: ExportFacts };
+  lend: { readonly args: { readonly isLent: boolean }; readonly value: ExportInfo };
   'has-other-writer': { readonly args: { readonly id: string }; readonly value: boolean };
   message: {
     readonly args: { readonly sector: number; readonly words: readonly string[] };
@@ -63,8 +63,8 @@ interface DeviceCalls extends LegCalls {
   };
 }
 
-interface FrozenMirror {
-  readonly record: MirrorRecord | null;
+interface FreezeResult {
+  readonly record: SuperblockUpdate | null;
   readonly eventNr: number;
   /** Of the flush. */
   readonly errno: number;
@@ -77,105 +77,109 @@ export type CallValue<C extends CallName> = DeviceCalls[C]['value'];
 type Handlers = {
   /** May also throw a ControlError: the same as `refuse`. */
   readonly [C in CallName]: (
-    parts: Assembled,
+    parts: BuiltDevice,
     args: CallArgs<C>,
-    answer: Answer<CallValue<C>>,
+    reply: RpcReply<CallValue<C>>,
   ) => void;
 };
 
 /** The device that stands on this one flushes what it wrote, and is the one to hear of an error. */
-function isFlushedAbove({ mirror, exported }: Pick<Assembled, 'mirror' | 'exported'>): boolean {
-  return mirror === null && exported.isLent;
+function isFlushedByUpper({ mirror, exported }: Pick<BuiltDevice, 'mirror' | 'exported'>): boolean {
+  return mirror === null && exported.isStackedOn;
 }
 
 const HANDLERS: Handlers = {
-  snapshot: (parts, args, answer) => {
-    answer.done(snapshotOf(parts, args?.cells ?? 0));
+  snapshot: (parts, args, reply) => {
+    reply.done(getRuntimeStatus(parts, args?.cells ?? 0));
   },
-  'check-not-held': ({ mirror }, _, answer) => {
-    refuseWhileHeld(mirror);
-    answer.done(null);
+  'check-not-held': ({ mirror }, _, reply) => {
+    checkIoNotSuspended(mirror);
+    reply.done(null);
   },
-  suspend: ({ mapped, mirror, exported }, { flush }, answer) => {
-    refuseWhileHeld(mirror);
+  suspend: ({ mapped, mirror, exported }, { flush }, reply) => {
+    checkIoNotSuspended(mirror);
     // Requests under way would not end, and the leg that they wait for cannot come back before this has.
     if (mirror !== null) {
-      mirror.hold.onBegin = () => {
-        const error = heldError(mirror);
-        if (error !== null && mapped.cancelHold()) answer.refuse(error);
+      mirror.peerLossGate.onSuspend = () => {
+        const error = ioSuspendedError(mirror);
+        if (error !== null && mapped.cancelSuspend()) reply.reject(error);
       };
     }
-    suspend(mapped, flush && !isFlushedAbove({ mirror, exported }), (errno) => {
-      if (errno === 0) answer.done(null);
-      else answer.refuse(heldError(mirror) ?? notDurable(mapped.name, 'suspend', errno));
+    suspend(mapped, flush && !isFlushedByUpper({ mirror, exported }), (errno) => {
+      if (errno === 0) reply.done(null);
+      else
+        reply.reject(ioSuspendedError(mirror) ?? flushFailedError(mapped.name, 'suspend', errno));
     });
   },
-  resume: ({ mapped }, _, answer) => {
+  resume: ({ mapped }, _, reply) => {
     resume(mapped);
-    answer.done(null);
+    reply.done(null);
   },
-  freeze: ({ mapped, mirror, exported }, { mayLose }, answer) => {
-    if (isFlushedAbove({ mirror, exported })) {
-      answer.done({ record: null, eventNr: 0, errno: 0 });
+  freeze: ({ mapped, mirror, exported }, { allowDataLoss }, reply) => {
+    if (isFlushedByUpper({ mirror, exported })) {
+      reply.done({ record: null, eventNr: 0, errno: 0 });
       return;
     }
     flushSuspended(mapped, (errno) => {
       // One that waited for a record is gone now.
-      const [leaving] = mirror?.leaving ?? [];
-      if (mirror === null && (errno === 0 || mayLose)) {
-        answer.done({ record: null, eventNr: 0, errno });
+      const [removingLeg] = mirror?.removingLegs ?? [];
+      if (mirror === null && (errno === 0 || allowDataLoss)) {
+        reply.done({ record: null, eventNr: 0, errno });
       } else if (mirror === null || errno !== 0) {
-        answer.refuse(heldError(mirror) ?? notDurable(mapped.name, 'replace the table of', errno));
-      } else if (leaving !== undefined) {
-        const why = `leg ${leaving.name} of ${mapped.name} is being removed`;
-        answer.refuse(new ControlError('busy', why));
+        reply.reject(
+          ioSuspendedError(mirror) ?? flushFailedError(mapped.name, 'replace the table of', errno),
+        );
+      } else if (removingLeg !== undefined) {
+        const reason = `leg ${removingLeg.name} of ${mapped.name} is being removed`;
+        reply.reject(new ControlError('busy', reason));
       } else {
         mirror.lifecycle.freeze((record) => {
-          if (!mirror.hasLate()) {
-            answer.done({ record, eventNr: mirror.eventNr, errno });
+          if (!mirror.hasAbandonedIo()) {
+            reply.done({ record, eventNr: mirror.eventNr, errno });
             return;
           }
           // The next table would take the leg in while old writes may still land there.
           mirror.lifecycle.thaw();
-          const late = mirror.legs.find(({ inFlight }) => inFlight > 0)?.name ?? '(being removed)';
-          answer.refuse(busyLeg(mapped.name, late));
+          const busyLegName =
+            mirror.legs.find(({ inFlight }) => inFlight > 0)?.name ?? '(being removed)';
+          reply.reject(busyLegError(mapped.name, busyLegName));
         });
       }
     });
   },
-  thaw: ({ mirror }, _, answer) => {
+  thaw: ({ mirror }, _, reply) => {
     mirror?.lifecycle.thaw();
-    answer.done(null);
+    reply.done(null);
   },
-  'mirror-record': ({ mirror }, _, answer) => {
-    answer.done(mirror === null ? null : mirror.record());
+  'mirror-record': ({ mirror }, _, reply) => {
+    reply.done(mirror === null ? null : mirror.buildUpdate());
   },
-  block: ({ mapped }, order, answer) => {
-    orderBlock(mapped, order, (ended) => answer.done(ended));
+  block: ({ mapped }, command, reply) => {
+    submitBlockCommand(mapped, command, (result) => reply.done(result));
   },
-  lend: (parts, { isLent }, answer) => {
-    parts.exported.isLent = isLent;
-    answer.done(offerFacts(parts));
+  lend: (parts, { isLent: isStackedOn }, reply) => {
+    parts.exported.isStackedOn = isStackedOn;
+    reply.done(getExportInfo(parts));
   },
-  'has-other-writer': ({ exported }, { id }, answer) => {
-    answer.done(exported.isWrittenBeside(id));
+  'has-other-writer': ({ exported }, { id }, reply) => {
+    reply.done(exported.hasOtherWriterSync(id));
   },
-  message: ({ mapped }, { sector, words }, answer) => {
-    answer.done(message(mapped, sector, words));
+  message: ({ mapped }, { sector, words }, reply) => {
+    reply.done(message(mapped, sector, words));
   },
   ...LEG_HANDLERS,
-  scrub: (parts, order, answer) => {
-    answer.done(orderScrub(parts, order));
+  scrub: (parts, command, reply) => {
+    reply.done(runScrubCommand(parts, command));
   },
-  resync: (parts, order, answer) => {
-    answer.done(orderResync(parts, order));
+  resync: (parts, command, reply) => {
+    reply.done(runResyncCommand(parts, command));
   },
-  stats: (parts, { withLatencies }, answer) => {
-    answer.done(statsOf(parts, withLatencies));
+  stats: (parts, { withLatencies }, reply) => {
+    reply.done(getDeviceStats(parts, withLatencies));
   },
 };
 
-export function offerFacts({ exported, mapped }: Assembled): ExportFacts {
+export function getExportInfo({ exported, mapped }: BuiltDevice): ExportInfo {
   const { sizeBytes, readOnly, transmissionFlags } = exported;
   const { logicalBlockBytes, preferredBlockBytes, contexts } = exported;
   const { sectors, limits } = mapped;
@@ -191,14 +195,14 @@ export function offerFacts({ exported, mapped }: Assembled): ExportFacts {
   };
 }
 
-function busyLeg(name: string, leg: string): ControlError {
-  const why = 'has timed-out requests that are still in flight';
-  return new ControlError('busy', `cannot replace the table of ${name}: leg ${leg} ${why}`);
+function busyLegError(name: string, leg: string): ControlError {
+  const reason = 'has timed-out requests that are still in flight';
+  return new ControlError('busy', `cannot replace the table of ${name}: leg ${leg} ${reason}`);
 }
 
-function notDurable(name: string, what: string, errno: number): ControlError {
-  const why = `the final flush or metadata update failed: ${errnoName(errno)}`;
-  return new ControlError('io', `cannot ${what} device ${name}: ${why}`);
+function flushFailedError(name: string, outcome: string, errno: number): ControlError {
+  const reason = `the final flush or metadata update failed: ${errnoName(errno)}`;
+  return new ControlError('io', `cannot ${outcome} device ${name}: ${reason}`);
 }
 
 /** @throws ControlError bad-argument, unsupported */
@@ -227,15 +231,15 @@ function message(mapped: MappedDevice, sector: number, words: readonly string[])
 
 /** Runs a call on a device that lives in this thread. */
 export function callDevice<C extends CallName>(
-  parts: Assembled,
+  parts: BuiltDevice,
   name: C,
   args: CallArgs<C>,
-  answer: Answer<CallValue<C>>,
+  reply: RpcReply<CallValue<C>>,
 ): void {
   try {
-    HANDLERS[name](parts, args, answer);
+    HANDLERS[name](parts, args, reply);
   } catch (error) {
     if (!(error instanceof ControlError)) throw error;
-    answer.refuse(error);
+    reply.reject(error);
   }
 }

@@ -1,14 +1,14 @@
 /** What moves a device's data: here in the control thread, or in a thread of its own. */
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
-import type { MirrorSet } from '../../core/mirror/mirror.ts';
-import type { Assembled } from './build-device.ts';
-import type { DeviceIdentity } from '../state/device-record.ts';
+import type { MirrorDevice } from '../../core/mirror/mirror.ts';
+import type { BuiltDevice } from './build-device.ts';
+import type { DeviceDefinition } from '../state/device-record.ts';
 import type { OpenLegs } from '../legs/open-legs.ts';
-import { FLUSH, orderBlock } from '../legs/proxy-device.ts';
-import type { Below } from '../legs/stack.ts';
+import { FLUSH_COMMAND, submitBlockCommand } from '../legs/proxy-device.ts';
+import type { LowerDeviceInfo } from '../legs/stack.ts';
 import { callDevice, type CallArgs, type CallName, type CallValue } from './rpc.ts';
-import type { SetPlan } from './mirror-plan.ts';
+import type { MirrorPlan } from './mirror-plan.ts';
 
 export interface Runner {
   /** @throws ControlError what the call refuses, or that the device's thread has ended */
@@ -19,21 +19,21 @@ export interface Runner {
    */
   swap(plan: SwapPlan): Promise<void>;
   /** As a leg of another device. */
-  below(): Below;
+  getLowerInfo(): LowerDeviceInfo;
   /** While it is one, its own clients may only read. */
   lend(isLent: boolean): Promise<void>;
   /** Flushes, marks a mirror clean; no request of a client may be under way. 0, or an errno. */
-  settle(): Promise<number>;
+  drainAndStop(): Promise<number>;
   /** Settled: fulfilled when nothing is under way on the legs, so that they may be closed. */
-  leave(): Promise<void>;
+  waitUntilIdle(): Promise<void>;
 }
 
 /** The next table of a device, and what its mirror starts from. */
 export interface SwapPlan {
-  readonly identity: DeviceIdentity;
+  readonly definition: DeviceDefinition;
   readonly legs: OpenLegs;
   /** Null: it has none. */
-  readonly plan: SetPlan | null;
+  readonly plan: MirrorPlan | null;
   /** The bytes of its `disk` log; null: none, or it is begun anew. */
   readonly log: Uint8Array | null;
   readonly eventNr: number;
@@ -41,65 +41,65 @@ export interface SwapPlan {
 
 /** A device in this thread. */
 export class LocalRunner implements Runner {
-  private readonly parts: Assembled;
-  private readonly swapHere: (plan: SwapPlan) => void;
+  private readonly parts: BuiltDevice;
+  private readonly swapLocal: (plan: SwapPlan) => void;
 
-  constructor(parts: Assembled, swapHere: (plan: SwapPlan) => void) {
+  constructor(parts: BuiltDevice, swapLocal: (plan: SwapPlan) => void) {
     this.parts = parts;
-    this.swapHere = swapHere;
+    this.swapLocal = swapLocal;
   }
 
   async swap(plan: SwapPlan): Promise<void> {
-    this.swapHere(plan);
+    this.swapLocal(plan);
   }
 
   call<C extends CallName>(name: C, args: CallArgs<C>): Promise<CallValue<C>> {
-    return new Promise((done, refuse) => {
-      callDevice(this.parts, name, args, { done, refuse });
+    return new Promise((done, reject) => {
+      callDevice(this.parts, name, args, { done, reject });
     });
   }
 
-  below(): Below {
+  getLowerInfo(): LowerDeviceInfo {
     const { mapped } = this.parts;
-    return { sectors: mapped.sectors, limits: mapped.limits, device: mapped, place: null };
+    return { sectors: mapped.sectors, limits: mapped.limits, device: mapped, placement: null };
   }
 
   async lend(isLent: boolean): Promise<void> {
     await this.call('lend', { isLent });
   }
 
-  settle(): Promise<number> {
-    return new Promise((settled) => {
-      settle(this.parts.mapped, this.parts.mirror, settled);
+  drainAndStop(): Promise<number> {
+    return new Promise((done) => {
+      shutDownDevice(this.parts.mapped, this.parts.mirror, done);
     });
   }
 
-  leave(): Promise<void> {
-    return new Promise((free) => {
-      whenFree(this.parts.mirror, free);
+  waitUntilIdle(): Promise<void> {
+    return new Promise((onIdle) => {
+      whenLegsIdle(this.parts.mirror, onIdle);
     });
   }
 }
 
-export function settle(
+export function shutDownDevice(
   mapped: BlockDevice,
-  mirror: MirrorSet | null,
-  settled: (errno: number) => void,
+  mirror: MirrorDevice | null,
+  done: (errno: number) => void,
 ): void {
-  if (mirror !== null) mirror.lifecycle.stop(settled);
-  else orderBlock(mapped, FLUSH, ({ errno }) => settled(errno));
+  if (mirror !== null) mirror.lifecycle.stop(done);
+  else submitBlockCommand(mapped, FLUSH_COMMAND, ({ errno }) => done(errno));
 }
 
-const LATE_LOOK_MS = 50;
+const IDLE_POLL_MS = 50;
 
 /** A leg that was given up on may still carry out what it was given: then it must not be closed. */
-export function whenFree(mirror: MirrorSet | null, free: () => void): void {
-  if (mirror?.hasLate() !== true) free();
-  else mirror.clock.after(LATE_LOOK_MS, () => whenFree(mirror, free));
+export function whenLegsIdle(mirror: MirrorDevice | null, onIdle: () => void): void {
+  if (mirror?.hasAbandonedIo() !== true) onIdle();
+  else mirror.clock.after(IDLE_POLL_MS, () => whenLegsIdle(mirror, onIdle));
 }
 
 /** The words for the log when a device was settled with an errno; undefined: all is durable. */
-export function settleProblem(errno: number): string | undefined {
+export function describeShutdownError(errno: number): string | undefined {
   return errno === ERRNO.OK
     ? undefined
     : `the final flush or metadata update failed: ${errnoName(errno)}`;

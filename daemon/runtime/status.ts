@@ -1,5 +1,5 @@
 /** What people and programs may ask of a device, as of one moment. */
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import type {
   DeviceReason,
   DeviceState,
@@ -9,16 +9,16 @@ import type {
 } from '../../core/control/status.ts';
 import type { OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import { formatTable } from '../../core/dm/parse.ts';
-import { heatStrip } from '../../core/mirror/status-map.ts';
-import { mirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
-import { remotesOf, type Assembled } from './build-device.ts';
-import { waitsForOf } from './peer-loss.ts';
+import { formatStatusMap } from '../../core/mirror/status-map.ts';
+import { getMirrorStatus, type MirrorStatus } from '../../core/mirror/status.ts';
+import { listRemoteDevices, type BuiltDevice } from './build-device.ts';
+import { listAwaitedLegs } from './peer-loss.ts';
 import { legReasonFields } from '../../core/control/leg-text.ts';
 import { describeScrubFailure } from '../../core/control/device-text.ts';
-import type { MirrorSet } from '../../core/mirror/mirror.ts';
+import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 
 /** Everything people and programs may ask of a device, as of one moment. Plain data. */
-export interface DeviceSnapshot {
+export interface RuntimeStatus {
   readonly sizeBytes: number;
   /** Names of the targets, in the order of the table, each as often as it is there. */
   readonly targets: readonly string[];
@@ -39,27 +39,27 @@ export interface DeviceSnapshot {
 }
 
 /** `cells`: width of the region map; 0: none is wanted. */
-export function snapshotOf(parts: Assembled, cells: number): DeviceSnapshot {
+export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStatus {
   const { mapped, mirror, exported } = parts;
   const { entries } = mapped.table;
   const common = {
-    onPeerLoss: mirror?.hold.rule ?? 'continue',
-    waitsFor: waitsForOf(mirror),
-    sizeBytes: bytesOfSectors(mapped.sectors),
+    onPeerLoss: mirror?.peerLossGate.policy ?? 'continue',
+    waitsFor: listAwaitedLegs(mirror),
+    sizeBytes: sectorsToBytes(mapped.sectors),
     targets: entries.map(({ target }) => target.type.name),
     tableLines: formatTable(mapped.table).trimEnd().split('\n'),
     statusLines: entries.map(({ startSector, endSector, target }) =>
       `${startSector} ${endSector - startSector} ${target.type.name} ${target.status()}`.trimEnd(),
     ),
   };
-  const held = mapped.isHeld || common.waitsFor.length > 0 ? 'suspended' : null;
+  const suspendedState = mapped.isSuspended || common.waitsFor.length > 0 ? 'suspended' : null;
   if (mirror === null) {
     // Where nobody relies on what may be lost the next client is served.
-    exported.lookForWriters();
-    const reason = troubleOf(parts);
+    exported.checkWritersGone();
+    const reason = findRemoteError(parts);
     return {
       ...common,
-      state: held ?? (reason === null ? 'in-sync' : 'failed'),
+      state: suspendedState ?? (reason === null ? 'in-sync' : 'failed'),
       reason,
       eventNr: 0,
       regions: null,
@@ -69,9 +69,9 @@ export function snapshotOf(parts: Assembled, cells: number): DeviceSnapshot {
       legs: [],
     };
   }
-  const { state, reason, eventNr, regions, resync, legs } = mirrorStatus(mirror);
+  const { state, reason, eventNr, regions, resync, legs } = getMirrorStatus(mirror);
   const scrub = scrubStatusOf(mirror);
-  const regionMap = cells > 0 ? heatStrip(mirror, cells) : null;
+  const regionMap = cells > 0 ? formatStatusMap(mirror, cells) : null;
   const described = legs.map((leg) => ({
     ...leg,
     ...legReasonFields(leg.reason),
@@ -79,11 +79,11 @@ export function snapshotOf(parts: Assembled, cells: number): DeviceSnapshot {
     recovery: null,
   }));
   const all = { ...common, eventNr, regions, resync, scrub, regionMap, legs: described };
-  return { ...all, state: held ?? state, reason };
+  return { ...all, state: suspendedState ?? state, reason };
 }
 
 /** Returns the running or last scrub as clients of the control socket see it. */
-export function scrubStatusOf(mirror: MirrorSet): ScrubStatus | null {
+export function scrubStatusOf(mirror: MirrorDevice): ScrubStatus | null {
   const scrub = mirror.scrub.status();
   if (scrub === null) return null;
   if (scrub.reason === null) return { ...scrub, cause: null };
@@ -91,13 +91,15 @@ export function scrubStatusOf(mirror: MirrorSet): ScrubStatus | null {
 }
 
 /** Of the first that has any: without a mirror all of them are needed. */
-function troubleOf(parts: Assembled): DeviceReason | null {
-  const far = remotesOf(parts).find(({ trouble }) => trouble !== null);
-  if (far === undefined) return null;
+function findRemoteError(parts: BuiltDevice): DeviceReason | null {
+  const remote = listRemoteDevices(parts).find(
+    ({ unavailableReason }) => unavailableReason !== null,
+  );
+  if (remote === undefined) return null;
   return {
     code: 'remote-leg-unavailable',
-    leg: far.name,
-    detail: far.trouble ?? '',
+    leg: remote.name,
+    detail: remote.unavailableReason ?? '',
     connectError: null,
   };
 }

@@ -1,25 +1,25 @@
 /** `dmiod`: options over config file over defaults, then a daemon until a signal comes. */
 import { resolve } from 'node:path';
 import { Command, CommanderError, InvalidArgumentError, Option } from 'commander';
-import { ControlError, EXIT, oneLine } from '../../core/control/error.ts';
+import { ControlError, EXIT, escapeControlChars } from '../../core/control/error.ts';
 import { VERSION } from '../../core/control/version.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { DEFAULT_CONFIG_FILE, loadConfig } from '../config/load.ts';
-import { remoteMetricsProblem } from '../config/network.ts';
+import { validateMetricsHost } from '../config/network.ts';
 import { LOG_LEVELS } from '../config/schema.ts';
 import type { Config, LogLevel } from '../config/schema.ts';
-import { linkRecord } from '../attach/attach-state.ts';
-import { Daemon, networkOf } from './daemon.ts';
-import type { Settings } from './daemon.ts';
-import { DEFAULT_RETURN } from '../devices/manage/auto-re-add.ts';
-import { LISTEN_FORMAT, parseListen, takeListenFds } from '../net/listen.ts';
-import { takeIoFlusherMark } from '../os/io-flusher.ts';
+import { linkAttachState } from '../attach/attach-state.ts';
+import { Daemon, toNetworkSettings } from './daemon.ts';
+import type { DaemonSettings } from './daemon.ts';
+import { DEFAULT_RE_ADD_POLICY } from '../devices/manage/auto-re-add.ts';
+import { LISTEN_FORMAT, parseListenAddress, takeListenFds } from '../net/listen.ts';
+import { consumeIoFlusherEnv } from '../os/io-flusher.ts';
 import { openLog } from '../log/log.ts';
-import { METRICS_FORMAT, parseMetrics, type MetricsAddress } from '../monitoring/metrics.ts';
+import { METRICS_FORMAT, parseMetricsAddress, type MetricsAddress } from '../monitoring/metrics.ts';
 import type { ListenAddress } from '../net/address.ts';
 import { openNotifier } from '../os/sd-notify.ts';
-import { runUntilStopped, Signals, stopOnDefect } from './process.ts';
-import { ENGINES, type Engine } from '../uring/select-engine.ts';
+import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './process.ts';
+import { ENGINES, type EngineOption } from '../uring/select-engine.ts';
 import { reportHealth } from './systemd-status.ts';
 
 const DEFAULTS = {
@@ -29,9 +29,9 @@ const DEFAULTS = {
   logLevel: 'info',
 } as const;
 
-const FLUSHER =
+const IO_FLUSHER_MESSAGE =
   'PR_SET_IO_FLUSHER is set, so attaching devices on this host is safe under memory pressure';
-const NO_FLUSHER =
+const NO_IO_FLUSHER_MESSAGE =
   'cannot set PR_SET_IO_FLUSHER (requires CAP_SYS_RESOURCE); a device ' +
   'attached on this host may deadlock under memory pressure';
 
@@ -42,7 +42,7 @@ interface Options {
   listen?: ListenAddress[];
   metrics?: MetricsAddress;
   allowRemoteMetrics?: boolean;
-  engine?: Engine;
+  engine?: EngineOption;
   logLevel?: LogLevel;
   allowPlainTcp?: boolean;
   checkConfig?: boolean;
@@ -70,12 +70,12 @@ export function makeProgram(): Command {
     .option(
       '--listen <ADDRESS>',
       `address for NBD clients: ${LISTEN_FORMAT}; may be repeated (default: unix:${DEFAULTS.listen.path})`,
-      addListen,
+      parseListenOption,
     )
     .option(
       '--metrics <HOST:PORT>',
       'serve Prometheus metrics at http://HOST:PORT/metrics (default: off)',
-      metricsOption,
+      parseMetricsOption,
     )
     .option(
       '--allow-remote-metrics',
@@ -87,7 +87,7 @@ export function makeProgram(): Command {
         I/O engine: "uring" (io_uring), "node" (thread pool) or "auto" (io_uring if available) (default:
         auto)
       `),
-      engineOption,
+      parseEngineOption,
     )
     .addOption(
       new Option(
@@ -102,72 +102,72 @@ export function makeProgram(): Command {
     .exitOverride()
     .configureOutput({
       outputError: (text, write) => {
-        write(`dmiod: ${oneLine(text.trim().replace(/^error: /, ''))}\n`);
+        write(`dmiod: ${escapeControlChars(text.trim().replace(/^error: /, ''))}\n`);
       },
     });
 }
 
-function addListen(text: string, before: ListenAddress[] | undefined): ListenAddress[] {
-  const address = parseListen(text);
+function parseListenOption(text: string, previous: ListenAddress[] | undefined): ListenAddress[] {
+  const address = parseListenAddress(text);
   if (address === undefined) throw new InvalidArgumentError(`Expected ${LISTEN_FORMAT}.`);
-  return [...(before ?? []), address];
+  return [...(previous ?? []), address];
 }
 
-function metricsOption(text: string): MetricsAddress {
-  const address = parseMetrics(text);
+function parseMetricsOption(text: string): MetricsAddress {
+  const address = parseMetricsAddress(text);
   if (address === undefined) throw new InvalidArgumentError(`Expected ${METRICS_FORMAT}.`);
   return address;
 }
 
-function engineOption(text: string): Engine {
+function parseEngineOption(text: string): EngineOption {
   const engine = ENGINES.find((name) => name === text);
   if (engine !== undefined) return engine;
   throw new InvalidArgumentError(`Expected one of ${ENGINES.join(', ')}.`);
 }
 
 /** What a daemon is started with: options before the config file before defaults. */
-export function settingsOf(
+export function resolveSettings(
   options: Options,
   config: Config,
-): Settings & { readonly stateDir: string } {
+): DaemonSettings & { readonly stateDir: string } {
   const fromSystemd: readonly ListenAddress[] = takeListenFds(process.env, process.pid);
-  const byDefault = fromSystemd.length > 0 ? [] : [DEFAULTS.listen];
-  const listen = [...fromSystemd, ...(options.listen ?? config.listen ?? byDefault)];
+  const defaultListen = fromSystemd.length > 0 ? [] : [DEFAULTS.listen];
+  const listen = [...fromSystemd, ...(options.listen ?? config.listen ?? defaultListen)];
   const mode = config['socket-mode'];
   return {
     control: resolve(options.control ?? config.control ?? DEFAULTS.control),
     stateDir: resolve(options.stateDir ?? config['state-dir'] ?? DEFAULTS.stateDir),
-    listen: listen.map((one) => placed(one, mode)),
-    metrics: metricsOf(options, config),
+    listen: listen.map((one) => resolveSocketAddress(one, mode)),
+    metrics: resolveMetricsAddress(options, config),
     devices: config.device,
-    network: networkOf(config, options.allowPlainTcp === true),
+    network: toNetworkSettings(config, options.allowPlainTcp === true),
     engine: options.engine ?? config.engine ?? 'auto',
-    legReturn: {
-      isAutomatic: config['auto-re-add'] ?? DEFAULT_RETURN.isAutomatic,
-      delayMs: 1000 * (config['re-add-delay'] ?? DEFAULT_RETURN.delayMs / 1000),
+    autoReAdd: {
+      isAutomatic: config['auto-re-add'] ?? DEFAULT_RE_ADD_POLICY.isAutomatic,
+      delayMs: 1000 * (config['re-add-delay'] ?? DEFAULT_RE_ADD_POLICY.delayMs / 1000),
     },
-    first: null,
+    initialDevice: null,
     hooks: config.hooks,
   };
 }
 
 /** @throws ControlError bad-argument */
-function metricsOf(options: Options, config: Config): MetricsAddress | null {
+function resolveMetricsAddress(options: Options, config: Config): MetricsAddress | null {
   const { metrics } = options;
   // What the file says was judged when it was read.
   if (metrics === undefined) return config.metrics ?? null;
   const isAllowed = options.allowRemoteMetrics === true || config['allow-remote-metrics'] === true;
-  const problem = isAllowed ? undefined : remoteMetricsProblem(metrics.host);
-  if (problem !== undefined) throw new ControlError('bad-argument', `--metrics: ${problem}`);
+  const error = isAllowed ? undefined : validateMetricsHost(metrics.host);
+  if (error !== undefined) throw new ControlError('bad-argument', `--metrics: ${error}`);
   return metrics;
 }
 
-function logLevelOf(options: Options, config: Config): LogLevel {
+function resolveLogLevel(options: Options, config: Config): LogLevel {
   return options.logLevel ?? config['log-level'] ?? DEFAULTS.logLevel;
 }
 
 /** A unix socket with its whole path, and its rights where the config file says them. */
-function placed(address: ListenAddress, mode: number | undefined): ListenAddress {
+function resolveSocketAddress(address: ListenAddress, mode: number | undefined): ListenAddress {
   if (address.kind !== 'unix') return address;
   return { ...address, path: resolve(address.path), ...(mode !== undefined && { mode }) };
 }
@@ -180,15 +180,15 @@ async function run(options: Options): Promise<number> {
     process.stdout.write('OK\n');
     return EXIT.DONE;
   }
-  const log = openLog(logLevelOf(options, config));
-  const isFlusher = takeIoFlusherMark(process.env);
+  const log = openLog(resolveLogLevel(options, config));
+  const isFlusher = consumeIoFlusherEnv(process.env);
   const notifier = openNotifier(process.env, process.pid);
-  const signals = new Signals();
-  stopOnDefect(log);
-  const settings = settingsOf(options, config);
-  linkRecord(process.env['RUNTIME_DIRECTORY'], settings.stateDir, log);
+  const signals = new SignalHandlers();
+  exitOnUncaughtException(log);
+  const settings = resolveSettings(options, config);
+  linkAttachState(process.env['RUNTIME_DIRECTORY'], settings.stateDir, log);
   const daemon = await Daemon.start(settings, log, (device) => notifier.starting(device));
-  log.info({ isFlusher }, isFlusher ? FLUSHER : NO_FLUSHER);
+  log.info({ isFlusher }, isFlusher ? IO_FLUSHER_MESSAGE : NO_IO_FLUSHER_MESSAGE);
   const running = new AbortController();
   if (notifier.isConnected)
     void reportHealth(daemon.manager, (text) => notifier.status(text), log, running.signal);
@@ -197,26 +197,26 @@ async function run(options: Options): Promise<number> {
     notifier.reloading();
     try {
       // Files of [tls] that cannot be used keep nothing else from being taken over.
-      const changed = loadConfig(options.config, options.allowPlainTcp);
-      log.setLevel(logLevelOf(options, changed));
-      await daemon.reload(changed);
+      const newConfig = loadConfig(options.config, options.allowPlainTcp);
+      log.setLevel(resolveLogLevel(options, newConfig));
+      await daemon.reload(newConfig);
     } catch (error) {
       const reason = error instanceof Error ? error.message : String(error);
       log.error({ reason }, 'cannot reload the config file');
     }
     notifier.ready();
   };
-  const stopping = (): void => {
+  const onStopping = (): void => {
     running.abort();
     notifier.stopping();
   };
-  return runUntilStopped(daemon, { log, signals, reload, stopping });
+  return runUntilStopped(daemon, { log, signals, reload, onStopping });
 }
 
-function exitOf(error: unknown): number {
+function reportFatalError(error: unknown): number {
   if (error instanceof CommanderError) return error.exitCode === 0 ? EXIT.DONE : EXIT.USAGE;
   const message = error instanceof Error ? error.message : String(error);
-  process.stderr.write(`dmiod: ${oneLine(message)}\n`);
+  process.stderr.write(`dmiod: ${escapeControlChars(message)}\n`);
   return error instanceof ControlError ? error.exit : EXIT.FAILED;
 }
 
@@ -225,6 +225,6 @@ export async function main(): Promise<number> {
   try {
     return await run(makeProgram().parse().opts());
   } catch (error) {
-    return exitOf(error);
+    return reportFatalError(error);
   }
 }

@@ -2,53 +2,63 @@
 import { tmpdir } from 'node:os';
 import { dirname } from 'node:path';
 import { createNodeLoop } from '../os/node-loop.ts';
-import { alignedMemory } from '../os/aligned-memory.ts';
+import { allocateAligned } from '../os/aligned-memory.ts';
 import { ExportTable } from '../../core/export/export-table.ts';
 import { NODE_CLOCK } from '../os/clock.ts';
 import type { Config } from '../config/schema.ts';
-import { chooseEngine, type EngineName, type Engine } from '../uring/select-engine.ts';
-import { differenceOf, needsRestart, planOf, requestOfConfig } from '../config/devices.ts';
-import { makeHandler } from '../control/commands.ts';
+import { selectEngine, type EngineName, type EngineOption } from '../uring/select-engine.ts';
+import {
+  describeConfigDrift,
+  needsRestart,
+  resolveStartSource,
+  configToDeviceRequest,
+} from '../config/devices.ts';
+import { createCommandHandler } from '../control/commands.ts';
 import { Attachments } from '../attach/attachments.ts';
-import { reconfigure } from '../attach/kernel-nbd.ts';
-import { NbdBlocks } from '../attach/nbd-sysfs.ts';
-import { recordPathIn } from '../attach/attach-state.ts';
+import { reconfigureNbd } from '../attach/kernel-nbd.ts';
+import { NbdSysfs } from '../attach/nbd-sysfs.ts';
+import { getAttachStatePath } from '../attach/attach-state.ts';
 import { ControlServer } from '../control/server.ts';
-import { AbsentAtStart } from '../devices/assemble/late-legs.ts';
+import { LateLegWatcher } from '../devices/assemble/late-legs.ts';
 import { DeviceManager } from '../devices/manager.ts';
-import type { ReturnPolicy } from '../devices/manage/auto-re-add.ts';
-import { isOfRemoved } from '../state/tombstones.ts';
-import { History } from '../monitoring/stats-history.ts';
-import { Hooks } from '../monitoring/hooks.ts';
-import { pathsOfRequest, type DeviceRequest } from '../devices/create/spec.ts';
-import { DEFAULT_NETWORK, isSecure, policyOf, refusePlainTcp } from '../config/network.ts';
-import { tlsFilesOf, tlsWordOf, type NetworkSettings } from '../config/network.ts';
-import { clientUri } from '../net/listen.ts';
+import type { ReAddPolicy } from '../devices/manage/auto-re-add.ts';
+import { isTombstoneName } from '../state/tombstones.ts';
+import { StatsHistory } from '../monitoring/stats-history.ts';
+import { HookRunner } from '../monitoring/hooks.ts';
+import { listSpecPaths, type DeviceRequest } from '../devices/create/spec.ts';
+import {
+  DEFAULT_NETWORK,
+  requiresTls,
+  buildAccessPolicy,
+  checkPlainTcpAllowed,
+} from '../config/network.ts';
+import { getTlsFiles, getTlsModeName, type NetworkSettings } from '../config/network.ts';
+import { formatClientUri } from '../net/listen.ts';
 import type { DaemonLog } from '../log/log.ts';
-import { currentPage, type MetricsAddress } from '../monitoring/metrics.ts';
+import { collectMetricsPage, type MetricsAddress } from '../monitoring/metrics.ts';
 import { MetricsServer } from '../monitoring/metrics-server.ts';
-import { addressText } from '../net/address.ts';
+import { formatAddress } from '../net/address.ts';
 import type { ListenAddress } from '../net/address.ts';
 import { NbdServer } from '../net/server.ts';
-import { DEFAULT_LIMITS, type ServerLimits } from '../net/limits.ts';
-import { openLedger } from '../remote/ledger.ts';
-import { loadCredentials } from '../tls/credentials.ts';
+import { DEFAULT_SERVER_LIMITS, type ServerLimits } from '../net/limits.ts';
+import { openConnectionLedger } from '../remote/ledger.ts';
+import { loadTlsCredentials } from '../tls/credentials.ts';
 import { TlsTerminator } from '../tls/terminator.ts';
 import { setThreadLimits } from '../worker/threads.ts';
-import { withSpareDescriptors } from '../os/reserve-fds.ts';
-import { clearStaleSocket } from '../os/stale-socket.ts';
+import { withReservedFds } from '../os/reserve-fds.ts';
+import { removeStaleSocket } from '../os/stale-socket.ts';
 import { StateStore } from '../state/store.ts';
-import type { FoundRecord } from '../state/store.ts';
-import { legsOfTable } from '../table/table.ts';
-import { reasonOf } from '../os/system-error.ts';
-import { isUnnamed } from '../state/leg-keys.ts';
-import { inTime } from '../devices/close.ts';
-import { startTogether } from '../devices/assemble/start-order.ts';
+import type { LoadedRecord } from '../state/store.ts';
+import { tryListTablePaths } from '../table/table.ts';
+import { describeError } from '../os/system-error.ts';
+import { isUnconfirmedKey } from '../state/leg-keys.ts';
+import { withChangeTimeout } from '../devices/close.ts';
+import { startConcurrently } from '../devices/assemble/start-order.ts';
 
 /** Requests under way get this long when the daemon ends. */
 const DRAIN_MS = 5000;
 
-export interface Settings {
+export interface DaemonSettings {
   /** Null: nobody may command it. */
   readonly control: string | null;
   /** Null: nothing is remembered. */
@@ -57,25 +67,25 @@ export interface Settings {
   /** Where the metrics page is; null: nowhere. */
   readonly metrics: MetricsAddress | null;
   readonly devices: Config['device'];
-  readonly engine: Engine;
-  readonly legReturn: ReturnPolicy;
+  readonly engine: EngineOption;
+  readonly autoReAdd: ReAddPolicy;
   /** Absent: everybody on this machine, in the clear. */
   readonly network?: NetworkSettings;
   readonly hooks?: Config['hooks'];
   /** Absent: those of this machine. */
-  readonly nbdBlocks?: NbdBlocks;
+  readonly nbdBlocks?: NbdSysfs;
   /** A device to make before anybody can connect, unless it is on record. Its failure is the start's. */
-  readonly first: DeviceRequest | null;
+  readonly initialDevice: DeviceRequest | null;
 }
 
 export class Daemon {
   readonly manager: DeviceManager;
-  private readonly history: History;
-  private readonly absentAtStart: AbsentAtStart;
+  private readonly history: StatsHistory;
+  private readonly lateLegs: LateLegWatcher;
   readonly server: NbdServer;
   private readonly log: DaemonLog;
   private readonly attachments: Attachments;
-  private readonly hooks: Hooks;
+  private readonly hooks: HookRunner;
   private readonly engine: EngineName;
   private readonly store: StateStore | null;
   private readonly tls: TlsTerminator | undefined;
@@ -88,7 +98,7 @@ export class Daemon {
   private stopping: Promise<void> | undefined;
 
   private constructor(
-    settings: Settings,
+    settings: DaemonSettings,
     store: StateStore | null,
     engine: EngineName,
     log: DaemonLog,
@@ -101,49 +111,49 @@ export class Daemon {
     this.network = settings.network ?? DEFAULT_NETWORK;
     const { network } = this;
     this.tls =
-      tlsWordOf(network) === 'off'
+      getTlsModeName(network) === 'off'
         ? undefined
-        : new TlsTerminator(loadCredentials(tlsFilesOf(network)));
-    const limits = limitsOf(network);
+        : new TlsTerminator(loadTlsCredentials(getTlsFiles(network)));
+    const limits = toServerLimits(network);
     setThreadLimits(limits);
     this.server = new NbdServer({
       exports,
       log,
-      policy: policyOf(network),
+      policy: buildAccessPolicy(network),
       ...(this.tls !== undefined && { tls: this.tls }),
       limits,
       ownerStore: store?.owners,
     });
-    this.hooks = new Hooks(settings.hooks, log);
+    this.hooks = new HookRunner(settings.hooks, log);
     this.manager = new DeviceManager({
-      environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, memory: alignedMemory },
+      environment: { loop: createNodeLoop(), clock: NODE_CLOCK, log, allocate: allocateAligned },
       exports,
       store,
       engine,
-      legReturn: settings.legReturn,
+      reAddPolicy: settings.autoReAdd,
       server: this.server,
       log,
       configured: () =>
-        Object.entries(this.devices).map(([name, config]) => requestOfConfig(name, config)),
-      uriOf: (name) => this.uriOf(name),
-      attachedAs: (name) => this.attachments.writableOf(name),
-      announce: (event) => this.hooks.fire(event),
+        Object.entries(this.devices).map(([name, config]) => configToDeviceRequest(name, config)),
+      getUri: (name) => this.findClientUri(name),
+      getAttachedPath: (name) => this.attachments.findWritableNbdPath(name),
+      publishEvent: (event) => this.hooks.fire(event),
     });
-    this.history = new History((name) => this.manager.stats(name));
-    this.absentAtStart = new AbsentAtStart({
+    this.history = new StatsHistory((name) => this.manager.stats(name));
+    this.lateLegs = new LateLegWatcher({
       manager: this.manager,
       log,
-      startAgain: (name) => this.startAgain(name),
+      retryStart: (name) => this.restartDevice(name),
     });
     const { control, stateDir } = settings;
     this.attachments = new Attachments({
       server: this.server,
       exports,
-      blocks: settings.nbdBlocks ?? new NbdBlocks(),
+      sysfs: settings.nbdBlocks ?? new NbdSysfs(),
       log,
-      socketFolder: control === null ? tmpdir() : dirname(control),
-      recordPath: stateDir === null ? null : recordPathIn(stateDir),
-      reconfigure,
+      socketDir: control === null ? tmpdir() : dirname(control),
+      statePath: stateDir === null ? null : getAttachStatePath(stateDir),
+      reconfigure: reconfigureNbd,
     });
   }
 
@@ -154,22 +164,22 @@ export class Daemon {
    * @throws ControlError
    */
   static async start(
-    settings: Settings,
+    settings: DaemonSettings,
     log: DaemonLog,
-    starting: (device: string) => void = () => undefined,
+    onDeviceStarting: (device: string) => void = () => undefined,
   ): Promise<Daemon> {
     const { control, stateDir } = settings;
-    const engine = await chooseEngine(settings.engine);
-    if (control !== null) await clearStaleSocket(control, 'control socket');
+    const engine = await selectEngine(settings.engine);
+    if (control !== null) await removeStaleSocket(control, 'control socket');
     const store = stateDir === null ? null : StateStore.open(stateDir);
-    if (stateDir !== null) openLedger(stateDir, log);
+    if (stateDir !== null) openConnectionLedger(stateDir, log);
     const daemon = new Daemon(settings, store, engine.name, log);
     try {
-      daemon.attachments.recall();
+      daemon.attachments.loadState();
       // A name may have two addresses.
       const sockets = 1 + 2 * (settings.listen.length + (settings.metrics === null ? 0 : 1));
-      await withSpareDescriptors(sockets, () => daemon.startDevices(starting));
-      daemon.attachments.restore();
+      await withReservedFds(sockets, () => daemon.startDevices(onDeviceStarting));
+      daemon.attachments.reconnectAll();
       await daemon.startServing(settings);
       log.info(engine.fields, engine.message);
       return daemon;
@@ -180,9 +190,9 @@ export class Daemon {
   }
 
   /** The first address a client can be told, for this export. */
-  uriOf(name: string): string | null {
+  findClientUri(name: string): string | null {
     for (const address of this.addresses) {
-      const uri = clientUri(address, name, isSecure(this.network, name, address));
+      const uri = formatClientUri(address, name, requiresTls(this.network, name, address));
       if (uri !== null) return uri;
     }
     return null;
@@ -194,64 +204,73 @@ export class Daemon {
     const { log } = this;
     const before = this.devices;
     this.devices = config.device;
-    this.hooks.set(config.hooks);
+    this.hooks.setConfig(config.hooks);
     for (const name of this.manager.configured) {
       const device = config.device[name];
-      if (device === undefined) await this.retire(name);
-      else this.tellChange(name, device, contentOf(before[name]) !== contentOf(device));
+      if (device === undefined) await this.removeUnconfigured(name);
+      else
+        this.reportConfigChange(
+          name,
+          device,
+          serializeWithoutAccess(before[name]) !== serializeWithoutAccess(device),
+        );
     }
     this.reloadNetwork(config);
-    const legsOf = (name: string): readonly string[] => {
+    const getLegs = (name: string): readonly string[] => {
       const device = config.device[name];
-      return device === undefined ? [] : pathsOfRequest(device);
+      return device === undefined ? [] : listSpecPaths(device);
     };
-    await startTogether(Object.keys(config.device), legsOf, async (name) => {
+    await startConcurrently(Object.keys(config.device), getLegs, async (name) => {
       const device = config.device[name];
-      const isWanted = device !== undefined && this.manager.isFree(name);
+      const isWanted = device !== undefined && this.manager.isNameFree(name);
       if (this.stopping !== undefined || !isWanted) return;
       await this.startConfigured(name, device, this.store?.find(name));
-      this.absentAtStart.follow(name, legsOf(name));
+      this.lateLegs.watch(name, getLegs(name));
     });
-    const others =
+    const restartOnlyKeys =
       'control, state-dir, listen, socket-mode, metrics, engine, auto-re-add and re-add-delay';
-    log.info({}, `config file reloaded; changes to ${others} require a restart`);
+    log.info({}, `config file reloaded; changes to ${restartOnlyKeys} require a restart`);
   }
 
-  private tellChange(name: string, device: Config['device'][string], hasChanged: boolean): void {
-    const tell = (words: string): void => this.log.warn({ device: name }, words);
+  private reportConfigChange(
+    name: string,
+    device: Config['device'][string],
+    hasChanged: boolean,
+  ): void {
+    const warn = (message: string): void => this.log.warn({ device: name }, message);
     try {
-      const found = this.store?.find(name);
-      const difference = differenceOf(device, found);
-      if (difference !== undefined) tell(difference);
+      const stored = this.store?.find(name);
+      const difference = describeConfigDrift(device, stored);
+      if (difference !== undefined) warn(difference);
       if (!hasChanged) return;
       if (this.manager.isFailed(name)) {
-        tell(
+        warn(
           `the configuration of this failed device has changed. To start it again, run: dmio resume ${name}`,
         );
-      } else if (found === undefined || needsRestart(device, found)) {
-        tell('the configuration of this device has changed; the change requires a restart');
+      } else if (stored === undefined || needsRestart(device, stored)) {
+        warn('the configuration of this device has changed; the change requires a restart');
       }
     } catch (error) {
       // Its record cannot be read, perhaps; the rest of the file counts all the same.
       this.log.warn(
         { device: name },
-        `cannot compare the device with the config file: ${reasonOf(error)}`,
+        `cannot compare the device with the config file: ${describeError(error)}`,
       );
     }
   }
 
   /** It has left the config file. Where it cannot go yet the next reload tries again. */
-  private async retire(name: string): Promise<void> {
-    let why = 'clients are connected';
+  private async removeUnconfigured(name: string): Promise<void> {
+    let reason = 'clients are connected';
     try {
-      const isAttached = this.attachments.of(name).length > 0;
-      if (!isAttached && (await this.manager.retire(name))) return;
+      const isAttached = this.attachments.listNbdPaths(name).length > 0;
+      if (!isAttached && (await this.manager.stopKeepingRecord(name))) return;
     } catch (error) {
-      why = reasonOf(error);
+      reason = describeError(error);
     }
     this.log.warn(
       { device: name },
-      `the device is no longer in the config file, but cannot be stopped: ${why}`,
+      `the device is no longer in the config file, but cannot be stopped: ${reason}`,
     );
   }
 
@@ -261,56 +280,56 @@ export class Daemon {
    */
   private reloadNetwork(config: Config): void {
     const before = this.network;
-    const inFile = networkOf(config, before.config['allow-plain-tcp'] === true);
-    const [runs, wanted] = [tlsWordOf(before), tlsWordOf(inFile)];
-    const tls = runs === wanted ? inFile.config.tls : before.config.tls;
+    const fromConfigFile = toNetworkSettings(config, before.config['allow-plain-tcp'] === true);
+    const [currentMode, configuredMode] = [getTlsModeName(before), getTlsModeName(fromConfigFile)];
+    const tls = currentMode === configuredMode ? fromConfigFile.config.tls : before.config.tls;
     const after = {
-      config: { ...inFile.config, tls },
-      devices: this.rulesInUse(),
+      config: { ...fromConfigFile.config, tls },
+      devices: this.collectDeviceRules(),
     };
-    if (runs !== wanted) {
-      const rest = 'the new access rules and limits apply now';
+    if (currentMode !== configuredMode) {
+      const note = 'the new access rules and limits apply now';
       this.log.warn(
-        { wanted },
-        `changes to [tls] require a restart, so TLS remains ${runs}; ${rest}`,
+        { wanted: configuredMode },
+        `changes to [tls] require a restart, so TLS remains ${currentMode}; ${note}`,
       );
     }
     try {
-      this.tls?.reload(loadCredentials(tlsFilesOf(after)));
+      this.tls?.reload(loadTlsCredentials(getTlsFiles(after)));
     } catch (error) {
       this.log.error(
-        { reason: reasonOf(error) },
+        { reason: describeError(error) },
         'cannot reload the certificates; keeping the previous ones',
       );
     }
     this.network = after;
-    this.server.setPolicy(policyOf(after));
-    this.reloadLimits(limitsOf(after));
+    this.server.setPolicy(buildAccessPolicy(after));
+    this.reloadLimits(toServerLimits(after));
   }
 
   /** Of the config file; a device that has left it, but not its clients, keeps its own. */
-  private rulesInUse(): NetworkSettings['devices'] {
+  private collectDeviceRules(): NetworkSettings['devices'] {
     const running = new Set(this.manager.configured);
     const rules = Object.entries(this.network.devices).filter(([name]) => running.has(name));
     return { ...Object.fromEntries(rules), ...this.devices };
   }
 
   /** Those of a device that has gone are not the next one's of that name. */
-  private forgetRules(): void {
-    this.network = { ...this.network, devices: this.rulesInUse() };
-    this.server.setPolicy(policyOf(this.network));
+  private pruneDeviceRules(): void {
+    this.network = { ...this.network, devices: this.collectDeviceRules() };
+    this.server.setPolicy(buildAccessPolicy(this.network));
   }
 
   private reloadLimits(limits: ServerLimits): void {
-    const places = setThreadLimits(limits);
-    if (places < limits.maxConnections) {
+    const connectionSlots = setThreadLimits(limits);
+    if (connectionSlots < limits.maxConnections) {
       this.log.warn(
-        { places },
+        { places: connectionSlots },
         'raising the connection limit in [limits] this far requires a restart',
       );
     }
     // The places behind these are for /dev/nbdN.
-    this.server.setLimits({ ...limits, maxConnections: places });
+    this.server.setLimits({ ...limits, maxConnections: connectionSlots });
   }
 
   /** Grows while some leg gets on with what it has to write. */
@@ -323,17 +342,17 @@ export class Daemon {
    * it answers the same promise.
    */
   stop(drainMs: number = DRAIN_MS): Promise<void> {
-    this.stopping ??= this.takeDown(drainMs);
+    this.stopping ??= this.shutDown(drainMs);
     return this.stopping;
   }
 
-  private async takeDown(drainMs: number): Promise<void> {
-    this.absentAtStart.stop();
+  private async shutDown(drainMs: number): Promise<void> {
+    this.lateLegs.stop();
     this.history.stop();
-    const answered = this.control?.drain() ?? Promise.resolve();
+    const controlClosed = this.control?.drain() ?? Promise.resolve();
     this.metrics?.close();
     // Who has changed or attached something is told so.
-    await Promise.all([this.manager.wakeAll(), inTime(answered)]);
+    await Promise.all([this.manager.resumeAllForShutdown(), withChangeTimeout(controlClosed)]);
     this.attachments.stop();
     await this.server.close(drainMs);
     await this.manager.stopAll(0);
@@ -341,44 +360,44 @@ export class Daemon {
     this.control?.close();
   }
 
-  private async startDevices(starting: (device: string) => void): Promise<void> {
-    const all = (this.store?.load() ?? []).filter(({ name }) => !isOfRemoved(name));
-    const found = all.filter(({ record }) => record?.restart !== false);
-    for (const { name } of all.filter((one) => !found.includes(one))) {
+  private async startDevices(onDeviceStarting: (device: string) => void): Promise<void> {
+    const all = (this.store?.loadAll() ?? []).filter(({ name }) => !isTombstoneName(name));
+    const restartable = all.filter(({ record }) => record?.restart !== false);
+    for (const { name } of all.filter((entry) => !restartable.includes(entry))) {
       this.log.info(
         { device: name },
         'deleting the device record, because the device was assembled with --no-restart',
       );
-      await this.store?.forget(name);
+      await this.store?.removeRecord(name);
     }
-    const foundOf = new Map(found.map((one) => [one.name, one]));
-    const names = [...new Set([...foundOf.keys(), ...Object.keys(this.devices)])];
-    const legsOf = (name: string): readonly string[] => {
+    const recordsByName = new Map(restartable.map((entry) => [entry.name, entry]));
+    const names = [...new Set([...recordsByName.keys(), ...Object.keys(this.devices)])];
+    const getLegs = (name: string): readonly string[] => {
       const config = this.devices[name];
-      const record = foundOf.get(name)?.record ?? null;
-      if (record !== null) return legsOfTable(record.table.join('\n'));
-      return config === undefined ? [] : pathsOfRequest(config);
+      const record = recordsByName.get(name)?.record ?? null;
+      if (record !== null) return tryListTablePaths(record.table.join('\n'));
+      return config === undefined ? [] : listSpecPaths(config);
     };
-    const start = (name: string): Promise<void> => this.startDevice(name, foundOf.get(name));
-    await startTogether(names, legsOf, start, starting);
+    const start = (name: string): Promise<void> => this.startDevice(name, recordsByName.get(name));
+    await startConcurrently(names, getLegs, start, onDeviceStarting);
     for (const name of names) {
-      const keys = foundOf.get(name)?.record?.keys ?? {};
-      const legs = legsOf(name).filter((leg) => !isUnnamed(keys[leg]));
-      this.absentAtStart.follow(name, legs);
+      const keys = recordsByName.get(name)?.record?.keys ?? {};
+      const legs = getLegs(name).filter((leg) => !isUnconfirmedKey(keys[leg]));
+      this.lateLegs.watch(name, legs);
     }
   }
 
-  private async startDevice(name: string, found: FoundRecord | undefined): Promise<void> {
+  private async startDevice(name: string, stored: LoadedRecord | undefined): Promise<void> {
     const config = this.devices[name];
-    if (found === undefined) {
+    if (stored === undefined) {
       if (config !== undefined) await this.startConfigured(name, config, undefined);
       return;
     }
-    const { record, damage } = found;
+    const { record, loadError } = stored;
     if (record === null) {
-      this.manager.addFailed(name, 'create', damage ?? 'unknown', null, true);
+      this.manager.addFailed(name, 'create', loadError ?? 'unknown', null, true);
     } else if (record.source === 'config') {
-      if (config !== undefined) await this.startConfigured(name, config, found);
+      if (config !== undefined) await this.startConfigured(name, config, stored);
       else
         this.log.info(
           { device: name },
@@ -395,20 +414,25 @@ export class Daemon {
     }
   }
 
-  private async startServing({ first, listen, control, metrics }: Settings): Promise<void> {
-    const isNew = first !== null && !this.manager.has(first.name);
-    if (isNew) await this.manager.create(first);
+  private async startServing({
+    initialDevice,
+    listen,
+    control,
+    metrics,
+  }: DaemonSettings): Promise<void> {
+    const isNew = initialDevice !== null && !this.manager.has(initialDevice.name);
+    if (isNew) await this.manager.create(initialDevice);
     try {
       for (const address of listen) {
-        if (!this.listensAt(address)) await this.listen(address);
+        if (!this.isListeningOn(address)) await this.listen(address);
       }
       if (metrics !== null) {
-        const page = () => currentPage(this.manager);
+        const page = () => collectMetricsPage(this.manager);
         this.metrics = await MetricsServer.listen(metrics, page, this.log);
       }
       if (control !== null) await this.listenControl(control);
     } catch (error) {
-      if (isNew) await this.manager.undoCreate(first.name);
+      if (isNew) await this.manager.undoCreate(initialDevice.name);
       throw error;
     }
   }
@@ -416,58 +440,58 @@ export class Daemon {
   private async startConfigured(
     name: string,
     config: Config['device'][string],
-    found: FoundRecord | undefined,
+    stored: LoadedRecord | undefined,
   ): Promise<void> {
     try {
-      const plan = planOf(name, config, found);
-      const difference = differenceOf(config, found);
+      const plan = resolveStartSource(name, config, stored);
+      const difference = describeConfigDrift(config, stored);
       if (difference !== undefined) this.log.warn({ device: name }, difference);
       if ('format' in plan) await this.manager.restore(plan);
       else await this.manager.create(plan);
     } catch (error) {
-      const { record } = found ?? { record: null };
-      this.manager.addFailed(name, 'config', error, record, found !== undefined);
+      const { record } = stored ?? { record: null };
+      this.manager.addFailed(name, 'config', error, record, stored !== undefined);
     }
   }
 
   /** As the config file and the record are now. */
-  private startAgain(name: string): Promise<void> {
-    return this.manager.startAgain(name, () =>
-      planOf(name, this.devices[name], this.store?.find(name)),
+  private restartDevice(name: string): Promise<void> {
+    return this.manager.retryStart(name, () =>
+      resolveStartSource(name, this.devices[name], this.store?.find(name)),
     );
   }
 
   /** systemd may have opened it already: this path, or this port for all addresses. */
-  private listensAt(address: ListenAddress): boolean {
+  private isListeningOn(address: ListenAddress): boolean {
     return this.addresses.some((open) => {
       if (open.kind !== 'tcp' || address.kind !== 'tcp') {
-        return addressText(open) === addressText(address);
+        return formatAddress(open) === formatAddress(address);
       }
       return open.port === address.port && [address.host, '0.0.0.0', '::'].includes(open.host);
     });
   }
 
   private async listen(address: ListenAddress): Promise<void> {
-    refusePlainTcp(this.network, address);
+    checkPlainTcpAllowed(this.network, address);
     const bound = await this.server.listen(address);
-    refusePlainTcp(this.network, bound);
+    checkPlainTcpAllowed(this.network, bound);
     this.addresses.push(bound);
   }
 
   private async listenControl(path: string): Promise<void> {
-    const handler = makeHandler({
+    const handler = createCommandHandler({
       manager: this.manager,
       history: this.history,
       isConfigured: (name) => name in this.devices,
-      warningsOf: (name) => {
-        const difference = differenceOf(this.devices[name], this.store?.find(name));
+      getWarnings: (name) => {
+        const difference = describeConfigDrift(this.devices[name], this.store?.find(name));
         return difference === undefined ? [] : [difference];
       },
-      uriOf: (name) => this.uriOf(name),
+      getUri: (name) => this.findClientUri(name),
       engine: this.engine,
       attachments: this.attachments,
-      removed: () => this.forgetRules(),
-      startAgain: (name) => this.startAgain(name),
+      onRemoved: () => this.pruneDeviceRules(),
+      retryStart: (name) => this.restartDevice(name),
     });
     this.control = await ControlServer.listen(path, this.log, handler);
     this.history.start();
@@ -476,28 +500,31 @@ export class Daemon {
 }
 
 /** What a device is, without who may use it. */
-function contentOf(device: Config['device'][string] | undefined): string {
+function serializeWithoutAccess(device: Config['device'][string] | undefined): string {
   return JSON.stringify(device, (key, value: unknown) =>
     key === 'tls' || key === 'allow' || key === 'allow-read' ? undefined : value,
   );
 }
 
 /** `allowPlainTcp`: said on the command line. */
-export function networkOf(config: Config, allowPlainTcp: boolean): NetworkSettings {
+export function toNetworkSettings(config: Config, allowPlainTcp: boolean): NetworkSettings {
   const plain = allowPlainTcp ? { 'allow-plain-tcp': true } : {};
   return { config: { ...config, ...plain }, devices: config.device };
 }
 
-function limitsOf({ config: { limits } }: NetworkSettings): ServerLimits {
-  const ms = (seconds: number | undefined, otherwise: number): number =>
-    seconds === undefined ? otherwise : seconds * 1000;
+function toServerLimits({ config: { limits } }: NetworkSettings): ServerLimits {
+  const toMs = (seconds: number | undefined, defaultMs: number): number =>
+    seconds === undefined ? defaultMs : seconds * 1000;
   return {
-    maxConnections: limits?.connections ?? DEFAULT_LIMITS.maxConnections,
+    maxConnections: limits?.connections ?? DEFAULT_SERVER_LIMITS.maxConnections,
     maxConnectionsPerClient:
-      limits?.['connections-per-client'] ?? DEFAULT_LIMITS.maxConnectionsPerClient,
-    handshakeTimeoutMs: ms(limits?.['handshake-seconds'], DEFAULT_LIMITS.handshakeTimeoutMs),
-    stallTimeoutMs: ms(limits?.['stall-seconds'], DEFAULT_LIMITS.stallTimeoutMs),
+      limits?.['connections-per-client'] ?? DEFAULT_SERVER_LIMITS.maxConnectionsPerClient,
+    handshakeTimeoutMs: toMs(
+      limits?.['handshake-seconds'],
+      DEFAULT_SERVER_LIMITS.handshakeTimeoutMs,
+    ),
+    stallTimeoutMs: toMs(limits?.['stall-seconds'], DEFAULT_SERVER_LIMITS.stallTimeoutMs),
     maxHeldBytes: limits?.['memory-per-connection'],
-    arenaBytes: limits?.memory ?? DEFAULT_LIMITS.arenaBytes,
+    arenaBytes: limits?.memory ?? DEFAULT_SERVER_LIMITS.arenaBytes,
   };
 }

@@ -4,45 +4,45 @@ import type { Daemon } from './daemon.ts';
 import type { DaemonLog } from '../log/log.ts';
 
 /** Longer than any drain; a leg that never answers must not keep the process for ever. One at work is waited for. */
-const STOP_LIMIT_MS = 20_000;
+const STOP_TIMEOUT_MS = 20_000;
 /** A leg is seen so many times in that time. */
-const STOP_LOOKS = 10;
+const STOP_PROGRESS_CHECKS = 10;
 
 /**
  * Signals from the first moment on: one that comes while the daemon starts is obeyed when it has started, so
  * that it too ends cleanly. A second one of a kind ends the process at once, as long as it starts.
  */
-export class Signals {
+export class SignalHandlers {
   /** Which of them asked for the end. */
-  readonly stop: Promise<string>;
-  private readonly end: (reason: string) => void;
-  private hungUp = false;
-  private readonly heard = (): void => {
-    this.hungUp = true;
+  readonly stopRequested: Promise<string>;
+  private readonly requestStop: (reason: string) => void;
+  private hasPendingSighup = false;
+  private readonly onEarlySighup = (): void => {
+    this.hasPendingSighup = true;
   };
 
   constructor() {
-    let end: (reason: string) => void = () => undefined;
-    this.stop = new Promise((resolve) => {
-      end = resolve;
+    let requestStop: (reason: string) => void = () => undefined;
+    this.stopRequested = new Promise((resolve) => {
+      requestStop = resolve;
     });
-    this.end = end;
-    for (const signal of ['SIGTERM', 'SIGINT']) process.once(signal, () => end(signal));
-    process.on('SIGHUP', this.heard);
+    this.requestStop = requestStop;
+    for (const signal of ['SIGTERM', 'SIGINT']) process.once(signal, () => requestStop(signal));
+    process.on('SIGHUP', this.onEarlySighup);
   }
 
   /** What SIGHUP does from now on, also one that has come; null: it ends the daemon. */
-  hangUp(reload: (() => Promise<void>) | null): void {
-    const act = reload === null ? () => this.end('SIGHUP') : oneAtATime(reload);
+  setSighupHandler(reload: (() => Promise<void>) | null): void {
+    const handler = reload === null ? () => this.requestStop('SIGHUP') : coalesceCalls(reload);
     // In this order: without any listener a SIGHUP would end the process, if only for a moment.
-    process.on('SIGHUP', act);
-    process.removeListener('SIGHUP', this.heard);
-    if (this.hungUp) act();
+    process.on('SIGHUP', handler);
+    process.removeListener('SIGHUP', this.onEarlySighup);
+    if (this.hasPendingSighup) handler();
   }
 }
 
 /** Said at once, from before the daemon starts: who ends a process without waiting has no time for last words. */
-export function stopOnDefect(log: DaemonLog): void {
+export function exitOnUncaughtException(log: DaemonLog): void {
   process.once('uncaughtException', (error) => {
     log.error({ stack: error.stack ?? error.message }, 'internal error; exiting immediately');
     process.exit(EXIT.FAILED);
@@ -50,27 +50,27 @@ export function stopOnDefect(log: DaemonLog): void {
 }
 
 /** However often it is asked for while it is at work: it is done once more, for all of them. */
-function oneAtATime(work: () => Promise<void>): () => void {
-  let isWanted = false;
-  let isAtWork = false;
-  const workOff = async (): Promise<void> => {
-    isAtWork = true;
-    while (isWanted) {
-      isWanted = false;
+function coalesceCalls(work: () => Promise<void>): () => void {
+  let isPending = false;
+  let isRunning = false;
+  const drain = async (): Promise<void> => {
+    isRunning = true;
+    while (isPending) {
+      isPending = false;
       await work();
     }
-    isAtWork = false;
+    isRunning = false;
   };
   return () => {
-    isWanted = true;
-    if (!isAtWork) void workOff();
+    isPending = true;
+    if (!isRunning) void drain();
   };
 }
 
 export interface RunOptions {
   readonly log: DaemonLog;
   /** Made before the daemon was started. */
-  readonly signals: Signals;
+  readonly signals: SignalHandlers;
   /** On SIGHUP; without it SIGHUP ends the daemon, as it ends any program of a closed terminal. */
   readonly reload?: () => Promise<void>;
   /** Called when a signal would be heard: whoever is told may send one. */
@@ -78,9 +78,9 @@ export interface RunOptions {
   /** Ends the run as SIGTERM would. */
   readonly ended?: Promise<void>;
   /** Told before anything is taken down, and again while a leg gets on with what it has to write. */
-  readonly stopping?: () => void;
-  /** Left out: STOP_LIMIT_MS. */
-  readonly stopLimitMs?: number;
+  readonly onStopping?: () => void;
+  /** Left out: STOP_TIMEOUT_MS. */
+  readonly stopTimeoutMs?: number;
 }
 
 /** Fulfilled with the exit code when the daemon has been stopped. */
@@ -88,42 +88,44 @@ export async function runUntilStopped(
   daemon: Pick<Daemon, 'stop' | 'progress'>,
   options: RunOptions,
 ): Promise<number> {
-  const { log, signals, reload, ready, ended, stopLimitMs = STOP_LIMIT_MS } = options;
-  signals.hangUp(reload ?? null);
+  const { log, signals, reload, ready, ended, stopTimeoutMs = STOP_TIMEOUT_MS } = options;
+  signals.setSighupHandler(reload ?? null);
   ready?.();
-  const gone = ended?.then(() => 'the client disconnected');
-  const reason = await (gone === undefined ? signals.stop : Promise.race([signals.stop, gone]));
+  const clientGone = ended?.then(() => 'the client disconnected');
+  const reason = await (clientGone === undefined
+    ? signals.stopRequested
+    : Promise.race([signals.stopRequested, clientGone]));
   log.info({ reason }, 'stopping');
-  options.stopping?.();
-  return new Promise((end) => {
+  options.onStopping?.();
+  return new Promise((resolve) => {
     const exit = (code: number): void => {
-      clearInterval(look);
-      end(code);
+      clearInterval(progressTimer);
+      resolve(code);
     };
-    const hurry = (signal: string): void => {
+    const onSecondSignal = (signal: string): void => {
       log.error(
         { signal },
         'second signal received; exiting without flushing. Dirty regions will be resynced at the next start',
       );
       exit(EXIT.FAILED);
     };
-    for (const signal of ['SIGTERM', 'SIGINT']) process.once(signal, hurry);
+    for (const signal of ['SIGTERM', 'SIGINT']) process.once(signal, onSecondSignal);
     let progress = daemon.progress();
-    let sinceMs = performance.now();
-    const look = setInterval(() => {
+    let lastProgressMs = performance.now();
+    const progressTimer = setInterval(() => {
       const before = progress;
       progress = daemon.progress();
       if (progress !== before) {
-        sinceMs = performance.now();
-        options.stopping?.();
-      } else if (performance.now() - sinceMs >= stopLimitMs) {
+        lastProgressMs = performance.now();
+        options.onStopping?.();
+      } else if (performance.now() - lastProgressMs >= stopTimeoutMs) {
         log.error(
           {},
           'a leg is not responding; exiting without flushing. Dirty regions will be resynced at the next start',
         );
         exit(EXIT.FAILED);
       }
-    }, stopLimitMs / STOP_LOOKS).unref();
+    }, stopTimeoutMs / STOP_PROGRESS_CHECKS).unref();
     daemon.stop().then(
       () => {
         log.info({}, 'stopped');

@@ -4,11 +4,11 @@ import {
   classifyHealth,
   describeHealthyDevices,
   needsAttention,
-  wholeLegs,
+  getHealthyLegs,
 } from '../../core/control/redundancy.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import type { DeviceManager } from '../devices/manager.ts';
-import { reasonOf } from '../os/system-error.ts';
+import { describeError } from '../os/system-error.ts';
 
 /** Some changes raise no event, for example a dropped connection to a remote leg, so the health is also polled. */
 const POLL_MS = 5000;
@@ -24,7 +24,7 @@ export async function reportHealth(
   let reported = '';
   const update = async (): Promise<void> => {
     const text = await manager.status().then(describeHealth, (error: unknown) => {
-      log.warn({ why: reasonOf(error) }, 'cannot determine the health of the devices');
+      log.warn({ why: describeError(error) }, 'cannot determine the health of the devices');
       return 'Health unknown. For details, run: dmio status';
     });
     if (text !== reported && !signal.aborted) report(text);
@@ -48,5 +48,5 @@ function describeDevice(device: DeviceStatus): string {
   const summary = `${device.name} is ${health}`;
   if (health === 'HEALTHY' || health === 'ONLINE') return `${device.name} has a warning`;
   if (health !== 'DEGRADED' && health !== 'RESYNCING') return summary;
-  return `${summary} (${wholeLegs(device).length} of ${device.legs.length} legs in sync)`;
+  return `${summary} (${getHealthyLegs(device).length} of ${device.legs.length} legs in sync)`;
 }

@@ -1,17 +1,17 @@
 import { constants } from 'node:fs';
 import { mkdir, open, rename, unlink } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
-import { codeOf } from '../os/system-error.ts';
+import { getErrorCode } from '../os/system-error.ts';
 
 export const TEMPORARY_SUFFIX = '.tmp';
 /** Beside the folder of the files. */
-const SPARE_FOLDER = 'spare';
+const SPARE_DIR = 'spare';
 /** A spare file has room for as much more than was written last. */
-const SPARE_BYTES = 4096;
+const SPARE_HEADROOM_BYTES = 4096;
 
 /** Where room is kept for the next content of a file. */
-function spareOf(path: string): string {
-  return join(dirname(dirname(path)), SPARE_FOLDER, basename(path));
+function getSparePath(path: string): string {
+  return join(dirname(dirname(path)), SPARE_DIR, basename(path));
 }
 
 /**
@@ -22,7 +22,7 @@ function spareOf(path: string): string {
  * So a full disk keeps nothing out: the spare file has its blocks already, and what the old content had makes the next
  * spare one. Not where others take that at once, nor on a file system that writes over nothing (btrfs).
  */
-export class ReplacedFile {
+export class AtomicFile {
   private readonly path: string;
   /** Known to be there. */
   private spareBytes = 0;
@@ -32,30 +32,31 @@ export class ReplacedFile {
   }
 
   /** `replaced`: the old content is gone. @throws what the file system said */
-  async replace(text: string, replaced: () => void): Promise<void> {
+  async replace(text: string, onReplaced: () => void): Promise<void> {
     const temporary = `${this.path}${TEMPORARY_SUFFIX}`;
     const bytes = Buffer.from(text);
     try {
-      await write(temporary, bytes);
+      await writeAndSync(temporary, bytes);
     } catch (error) {
-      if (codeOf(error) !== 'ENOSPC' && codeOf(error) !== 'EDQUOT') throw error;
+      if (getErrorCode(error) !== 'ENOSPC' && getErrorCode(error) !== 'EDQUOT') throw error;
       this.spareBytes = 0;
-      await rename(spareOf(this.path), temporary).catch(() => {
+      await rename(getSparePath(this.path), temporary).catch(() => {
         throw error;
       });
-      await write(temporary, bytes);
+      await writeAndSync(temporary, bytes);
     }
     await rename(temporary, this.path);
-    replaced();
-    await syncFolder(dirname(this.path));
-    if (this.spareBytes < bytes.length) await this.keepSpare(bytes.length + SPARE_BYTES);
+    onReplaced();
+    await syncDir(dirname(this.path));
+    if (this.spareBytes < bytes.length)
+      await this.reserveSpare(bytes.length + SPARE_HEADROOM_BYTES);
   }
 
-  private async keepSpare(bytes: number): Promise<void> {
-    const spare = spareOf(this.path);
+  private async reserveSpare(bytes: number): Promise<void> {
+    const spare = getSparePath(this.path);
     try {
       await mkdir(dirname(spare), { recursive: true, mode: 0o700 });
-      await write(spare, Buffer.alloc(bytes));
+      await writeAndSync(spare, Buffer.alloc(bytes));
       this.spareBytes = bytes;
     } catch {
       // No room for it now: the next content may find some.
@@ -64,21 +65,21 @@ export class ReplacedFile {
 }
 
 /** The same once, without room for a next time. @throws what the file system said */
-export async function replaceOnce(path: string, bytes: Buffer): Promise<void> {
-  await write(`${path}${TEMPORARY_SUFFIX}`, bytes);
+export async function writeFileAtomic(path: string, bytes: Buffer): Promise<void> {
+  await writeAndSync(`${path}${TEMPORARY_SUFFIX}`, bytes);
   await rename(`${path}${TEMPORARY_SUFFIX}`, path);
-  await syncFolder(dirname(path));
+  await syncDir(dirname(path));
 }
 
 /** Durably. @throws what the file system said */
-export async function removeReplaced(path: string): Promise<void> {
-  await unlink(spareOf(path)).catch(() => undefined);
+export async function removeFileDurably(path: string): Promise<void> {
+  await unlink(getSparePath(path)).catch(() => undefined);
   await unlink(path);
-  await syncFolder(dirname(path));
+  await syncDir(dirname(path));
 }
 
 /** Over what is there: blocks that a file has it keeps until all is written. */
-async function write(path: string, bytes: Buffer): Promise<void> {
+async function writeAndSync(path: string, bytes: Buffer): Promise<void> {
   const file = await open(path, constants.O_RDWR | constants.O_CREAT, 0o600);
   try {
     // All of it, or an error: a nearly full disk takes a part of one write.
@@ -90,11 +91,11 @@ async function write(path: string, bytes: Buffer): Promise<void> {
   }
 }
 
-export async function syncFolder(path: string): Promise<void> {
-  const folder = await open(path, 'r');
+export async function syncDir(path: string): Promise<void> {
+  const dir = await open(path, 'r');
   try {
-    await folder.sync();
+    await dir.sync();
   } finally {
-    await folder.close();
+    await dir.close();
   }
 }

@@ -6,17 +6,17 @@ import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { CACHE_MODES, type CacheMode } from '../../core/control/cache.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { problemOf } from '../../core/control/messages.ts';
+import { formatZodError } from '../../core/control/messages.ts';
 import { DEVICE_SOURCES, NO_LEG_ERRORS } from '../../core/control/status.ts';
 import { ON_PEER_LOSS, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
 import type { DeviceReason, DeviceSource } from '../../core/control/status.ts';
 import { splitWords } from '../../core/dm/args.ts';
 import { withMirrorLegs } from '../../core/dm/target-mirror.ts';
 import { DEFAULT_READ_POLICY } from '../../core/mirror/options.ts';
-import { removeReplaced, ReplacedFile } from './atomic-file.ts';
-import type { SetFiles } from './mirror-state-files.ts';
-import { codeOf, errnoOf, reasonOf } from '../os/system-error.ts';
-import type { LegRecord, MirrorRecord } from '../../core/mirror/superblock/update.ts';
+import { removeFileDurably, AtomicFile } from './atomic-file.ts';
+import type { StateFileDir } from './mirror-state-files.ts';
+import { getErrorCode, toErrno, describeError } from '../os/system-error.ts';
+import type { LegRecord, SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import type { Superblock } from '../../core/mirror/format/superblock.ts';
 import type { Writer } from '../../core/nbd/writer.ts';
 import { legKeySchema, type LegKey } from './leg-keys.ts';
@@ -24,21 +24,21 @@ import { legKeySchema, type LegKey } from './leg-keys.ts';
 const count = z.int().nonnegative();
 
 /** Where a leg is, and how long it was when metadata was laid at its end; 0: none was, or nobody knows. */
-const listedLeg = z.strictObject({
+const listedLegSchema = z.strictObject({
   uuid: z.string(),
   path: z.string(),
   startSector: count,
   deviceSectors: count,
 });
-export type ListedLeg = Readonly<z.infer<typeof listedLeg>>;
+export type ListedLeg = Readonly<z.infer<typeof listedLegSchema>>;
 /** What the record has of a leg that the set knows. */
 type KnownLeg = Pick<LegRecord, 'uuid' | 'path' | 'startSector' | 'deviceSectors'>;
 
 /** What a leg was when the mirror had last written there. */
-const legRest = z.strictObject({ key: z.string(), written: z.string() });
-export type LegRest = Readonly<z.infer<typeof legRest>>;
+const writeStampSchema = z.strictObject({ key: z.string(), written: z.string() });
+export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
 
-const deviceRecord = z.strictObject({
+const deviceRecordSchema = z.strictObject({
   format: z.literal(2),
   name: z.string(),
   source: z.enum(DEVICE_SOURCES),
@@ -55,13 +55,13 @@ const deviceRecord = z.strictObject({
   writer: z.strictObject({ id: z.string(), number: count }).optional(),
   restart: z.literal(false).optional(),
   setUuid: z.string().nullable(),
-  legs: z.array(listedLeg),
+  legs: z.array(listedLegSchema),
   keys: z.record(z.string(), legKeySchema).default({}),
-  left: z.record(z.string(), legRest).optional(),
+  left: z.record(z.string(), writeStampSchema).optional(),
 });
 
 /** How the mirror of a device behaves, in the words of who made it. */
-export interface MirrorRules {
+export interface MirrorPolicy {
   readonly readPolicy?: string | undefined;
   /** After how long a leg is given up on. */
   readonly legTimeout?: readonly string[] | undefined;
@@ -75,21 +75,23 @@ export interface MirrorRules {
   readonly onPeerLoss?: OnPeerLoss | undefined;
 }
 
-export function rulesOf(said: MirrorRules): MirrorRules & Pick<DeviceIdentity, 'readPolicy'> {
-  const { readPolicy = DEFAULT_READ_POLICY, legTimeout, slowLeg, checksums, verifyReads } = said;
-  const wanted = checksums ?? (verifyReads === true ? 'on' : undefined);
+export function normalizeMirrorPolicy(
+  input: MirrorPolicy,
+): MirrorPolicy & Pick<DeviceDefinition, 'readPolicy'> {
+  const { readPolicy = DEFAULT_READ_POLICY, legTimeout, slowLeg, checksums, verifyReads } = input;
+  const effectiveChecksums = checksums ?? (verifyReads === true ? 'on' : undefined);
   return {
     readPolicy,
     legTimeout,
     slowLeg,
-    checksums: wanted,
+    checksums: effectiveChecksums,
     verifyReads,
-    onPeerLoss: said.onPeerLoss,
+    onPeerLoss: input.onPeerLoss,
   };
 }
 
-/** What changes only with another table, by `DeviceRecorder.replace`, and with the legs of a mirror. */
-export interface DeviceIdentity extends MirrorRules {
+/** What changes only with another table, by `DeviceRecordWriter.replace`, and with the legs of a mirror. */
+export interface DeviceDefinition extends MirrorPolicy {
   readonly readPolicy: string;
   readonly name: string;
   readonly source: DeviceSource;
@@ -109,7 +111,7 @@ export interface DeviceIdentity extends MirrorRules {
 }
 
 /** What devices/NAME.json says. */
-export interface DeviceFile extends DeviceIdentity {
+export interface DeviceFile extends DeviceDefinition {
   readonly format: 2;
   readonly legs: readonly ListedLeg[];
   /**
@@ -118,7 +120,7 @@ export interface DeviceFile extends DeviceIdentity {
    */
   readonly keys: Readonly<Record<string, LegKey>>;
   /** Files that are out: whether somebody else has written there is asked when they come back. */
-  readonly left?: Readonly<Record<string, LegRest>> | undefined;
+  readonly left?: Readonly<Record<string, WriteStamp>> | undefined;
 }
 
 export interface DeviceRecord extends Omit<DeviceFile, 'legs'> {
@@ -126,12 +128,12 @@ export interface DeviceRecord extends Omit<DeviceFile, 'legs'> {
    * Who is in sync, by the set file; null for a table without a mirror. With the native log the legs say so
    * themselves, and this is a guard against legs that have missed what it has `seen`.
    */
-  readonly mirror: MirrorRecord | null;
+  readonly mirror: SuperblockUpdate | null;
 }
 
-export function identityOf(record: DeviceRecord): DeviceIdentity {
-  const { format: _, mirror: _mirror, keys: _keys, left: _left, ...identity } = record;
-  return identity;
+export function recordToDefinition(record: DeviceRecord): DeviceDefinition {
+  const { format: _, mirror: _mirror, keys: _keys, left: _left, ...definition } = record;
+  return definition;
 }
 
 /** The values of the former `whenAlone` key, and the `onPeerLoss` value that each one means. */
@@ -160,27 +162,34 @@ export function parseDeviceFile(text: string, name: string): DeviceFile | string
   } catch {
     return 'is not valid JSON';
   }
-  const parsed = deviceRecord.safeParse(upgradePeerLossPolicy(value));
-  if (!parsed.success) return `is invalid: ${problemOf(parsed.error)}`;
+  const parsed = deviceRecordSchema.safeParse(upgradePeerLossPolicy(value));
+  if (!parsed.success) return `is invalid: ${formatZodError(parsed.error)}`;
   if (parsed.data.name !== name) return `belongs to another device, "${parsed.data.name}"`;
   return parsed.data;
 }
 
 /** The same with what the set file says now. */
-export function recordOf({ legs, ...file }: DeviceFile, sets: SetFiles): DeviceRecord {
+export function loadDeviceRecord(
+  { legs, ...file }: DeviceFile,
+  stateFiles: StateFileDir,
+): DeviceRecord {
   const { setUuid, table } = file;
-  const mirror = setUuid === null ? null : seenMirror(legs, sets.of(table).read(setUuid));
+  const mirror =
+    setUuid === null ? null : buildMirrorState(legs, stateFiles.forTable(table).read(setUuid));
   return { ...file, mirror };
 }
 
 /** What this host knows of legs: where they are, and how they stood. */
-export function seenMirror(listed: readonly ListedLeg[], seen: Superblock | null): MirrorRecord {
-  const legs = listed.map(({ uuid, path, ...place }): LegRecord => {
-    const entry = seen?.legs.find((leg) => leg.uuid === uuid);
+export function buildMirrorState(
+  listed: readonly ListedLeg[],
+  superblock: Superblock | null,
+): SuperblockUpdate {
+  const legs = listed.map(({ uuid, path, ...location }): LegRecord => {
+    const entry = superblock?.legs.find((leg) => leg.uuid === uuid);
     return {
       uuid,
       path,
-      ...place,
+      ...location,
       reason: null,
       // One that has just come is not in the set file yet.
       slot: entry?.slot ?? -1,
@@ -191,8 +200,8 @@ export function seenMirror(listed: readonly ListedLeg[], seen: Superblock | null
       replaces: entry?.replaces ?? null,
     };
   });
-  if (seen === null) return { generation: 0, clean: false, lost: false, legs };
-  const { generation, clean, lost, run, sequence } = seen;
+  if (superblock === null) return { generation: 0, clean: false, lost: false, legs };
+  const { generation, clean, lost, run, sequence } = superblock;
   return { generation, clean, lost, legs, seen: { run, sequence } };
 }
 
@@ -202,12 +211,12 @@ export function seenMirror(listed: readonly ListedLeg[], seen: Superblock | null
  */
 export async function removeDeviceFile(path: string): Promise<void> {
   try {
-    await removeReplaced(path);
+    await removeFileDurably(path);
   } catch (error) {
-    if (codeOf(error) === 'ENOENT') return;
+    if (getErrorCode(error) === 'ENOENT') return;
     throw new ControlError(
       'io',
-      `the device was stopped, but its device record ${path} cannot be deleted (${reasonOf(error)}). ` +
+      `the device was stopped, but its device record ${path} cannot be deleted (${describeError(error)}). ` +
         'The device will start again with the daemon unless you repeat dmio remove',
     );
   }
@@ -219,20 +228,20 @@ type RecordProblem = Extract<DeviceReason, { code: 'record-unwritable' }>;
  * The only writer of a device's record, which changes with its table and with the legs there are. Writes are one at a
  * time; what changes while one is under way is joined, and the newest is written for all of it.
  */
-export class DeviceRecorder {
+export class DeviceRecordWriter {
   /** Told why it cannot be written, and, with null, that it can again. */
-  onHealth: (problem: RecordProblem | null) => void = () => undefined;
+  onHealthChange: (writeError: RecordProblem | null) => void = () => undefined;
   /** Why it could not be written the last time; null: it could. */
-  problem: RecordProblem | null = null;
+  writeError: RecordProblem | null = null;
   private readonly path: string;
-  private readonly sets: SetFiles;
-  private readonly told: (file: DeviceFile | null) => void;
-  private readonly file: ReplacedFile;
-  private identity: DeviceIdentity;
+  private readonly stateFiles: StateFileDir;
+  private readonly onFileChange: (file: DeviceFile | null) => void;
+  private readonly file: AtomicFile;
+  private definition: DeviceDefinition;
   private legs: readonly ListedLeg[];
   private readonly keys: ReadonlyMap<string, LegKey>;
-  private readonly left: ReadonlyMap<string, LegRest>;
-  private waiting: ((errno: number) => void)[] = [];
+  private readonly left: ReadonlyMap<string, WriteStamp>;
+  private waiters: ((errno: number) => void)[] = [];
   private writing = false;
   private removed = false;
   /** The file is of this recorder: what it may have replaced is gone. */
@@ -244,70 +253,70 @@ export class DeviceRecorder {
    */
   constructor(
     path: string,
-    sets: SetFiles,
-    told: (file: DeviceFile | null) => void,
-    identity: DeviceIdentity,
+    stateFiles: StateFileDir,
+    onFileChange: (file: DeviceFile | null) => void,
+    definition: DeviceDefinition,
     legs: readonly KnownLeg[],
     keys: ReadonlyMap<string, LegKey>,
-    left: ReadonlyMap<string, LegRest>,
+    left: ReadonlyMap<string, WriteStamp>,
   ) {
     this.path = path;
-    this.sets = sets;
-    this.told = told;
-    this.file = new ReplacedFile(path);
-    this.identity = identity;
-    this.legs = legs.map(listedOf);
+    this.stateFiles = stateFiles;
+    this.onFileChange = onFileChange;
+    this.file = new AtomicFile(path);
+    this.definition = definition;
+    this.legs = legs.map(toListedLeg);
     this.keys = keys;
     this.left = left;
   }
 
   /** Where the legs are from now on, durably. @throws ControlError io */
-  list(legs: readonly KnownLeg[]): Promise<void> {
-    return this.replace(this.identity, legs);
+  saveLegs(legs: readonly KnownLeg[]): Promise<void> {
+    return this.replace(this.definition, legs);
   }
 
   /**
    * Makes the record durable as it is: the first of a device, before its creation is told.
    * @throws ControlError io
    */
-  async saved(): Promise<void> {
-    const errno = await new Promise<number>((told) => {
-      this.waiting.push(told);
+  async save(): Promise<void> {
+    const errno = await new Promise<number>((resolve) => {
+      this.waiters.push(resolve);
       if (!this.writing) void this.writeAll();
     });
     if (errno === ERRNO.OK) return;
-    const { name } = this.identity;
+    const { name } = this.definition;
     throw new ControlError('io', `cannot write the device record of ${name}: ${errnoName(errno)}`);
   }
 
   /** Another table, and its legs, durably, both or neither: they are one file. @throws ControlError io */
-  replace(identity: DeviceIdentity, legs: readonly KnownLeg[]): Promise<void> {
-    this.identity = identity;
-    this.legs = legs.map(listedOf);
-    return this.saved();
+  replace(definition: DeviceDefinition, legs: readonly KnownLeg[]): Promise<void> {
+    this.definition = definition;
+    this.legs = legs.map(toListedLeg);
+    return this.save();
   }
 
   /** The record as it was last given here, and what the set file says now. */
   get current(): DeviceRecord {
-    return recordOf(this.inFile, this.sets);
+    return loadDeviceRecord(this.fileContent, this.stateFiles);
   }
 
-  private get inFile(): DeviceFile {
-    const { identity, legs } = this;
-    const isMirror = identity.setUuid !== null;
+  private get fileContent(): DeviceFile {
+    const { definition, legs } = this;
+    const isMirror = definition.setUuid !== null;
     const table = isMirror
-      ? identity.table.map((line) => withMirrorLegs(line, legs))
-      : identity.table;
+      ? definition.table.map((line) => withMirrorLegs(line, legs))
+      : definition.table;
     const named = isMirror ? table.flatMap(splitWords) : [];
     const keys = [...this.keys].filter(([path, key]) => key !== '' && named.includes(path));
     // A leg that came back under another name is in.
-    const out = [...this.left].filter(([path]) => legs.some((leg) => leg.path === path));
-    const left = out.length === 0 ? undefined : Object.fromEntries(out);
-    return { format: 2, ...identity, table, legs, keys: Object.fromEntries(keys), left };
+    const stamps = [...this.left].filter(([path]) => legs.some((leg) => leg.path === path));
+    const left = stamps.length === 0 ? undefined : Object.fromEntries(stamps);
+    return { format: 2, ...definition, table, legs, keys: Object.fromEntries(keys), left };
   }
 
   /** Of a device that has not come to be: what was on record under its name, if anything, stays where it can. */
-  async takeBack(): Promise<void> {
+  async rollBack(): Promise<void> {
     if (this.hasWritten) await this.remove();
     else this.removed = true;
   }
@@ -315,19 +324,19 @@ export class DeviceRecorder {
   /** After what is under way, the record is gone for good. */
   async remove(): Promise<void> {
     this.removed = true;
-    await this.saved();
+    await this.save();
     await removeDeviceFile(this.path);
-    this.told(null);
-    await this.sets.remove(this.identity.setUuid);
+    this.onFileChange(null);
+    await this.stateFiles.remove(this.definition.setUuid);
   }
 
   private async writeAll(): Promise<void> {
     this.writing = true;
-    while (this.waiting.length > 0) {
-      const told = this.waiting;
-      this.waiting = [];
+    while (this.waiters.length > 0) {
+      const batch = this.waiters;
+      this.waiters = [];
       const errno = await this.write();
-      for (const done of told) done(errno);
+      for (const done of batch) done(errno);
     }
     this.writing = false;
   }
@@ -337,26 +346,26 @@ export class DeviceRecorder {
     await Promise.resolve();
     if (this.removed) return ERRNO.OK;
     try {
-      const file = this.inFile;
+      const file = this.fileContent;
       await this.file.replace(`${JSON.stringify(file, null, 2)}\n`, () => {
         this.hasWritten = true;
-        this.told(file);
+        this.onFileChange(file);
       });
       this.setHealth(null);
       return ERRNO.OK;
     } catch (error) {
-      this.setHealth({ code: 'record-unwritable', path: this.path, detail: reasonOf(error) });
-      return errnoOf(error);
+      this.setHealth({ code: 'record-unwritable', path: this.path, detail: describeError(error) });
+      return toErrno(error);
     }
   }
 
-  private setHealth(problem: RecordProblem | null): void {
-    if (problem?.detail === this.problem?.detail) return;
-    this.problem = problem;
-    this.onHealth(problem);
+  private setHealth(writeError: RecordProblem | null): void {
+    if (writeError?.detail === this.writeError?.detail) return;
+    this.writeError = writeError;
+    this.onHealthChange(writeError);
   }
 }
 
-function listedOf({ uuid = '', path, startSector, deviceSectors = 0 }: KnownLeg): ListedLeg {
+function toListedLeg({ uuid = '', path, startSector, deviceSectors = 0 }: KnownLeg): ListedLeg {
   return { uuid, path, startSector, deviceSectors };
 }

@@ -6,10 +6,10 @@ import * as z from 'zod';
  * the superblock of another leg, which may be untrusted, or the file has since become a leg of another mirror. The
  * daemon does not connect to, open or write such a leg until an operator re-adds it.
  */
-export const UNNAMED = Object.freeze({ unconfirmed: true } as const);
+export const UNCONFIRMED_KEY = Object.freeze({ unconfirmed: true } as const);
 
 /** What distinguishes a file or disk from others at the same path. The empty string means that nothing does. */
-export type LegKey = string | typeof UNNAMED;
+export type LegKey = string | typeof UNCONFIRMED_KEY;
 
 /** How device records up to commit a24cd482 stored the marker. This is file format, so it must never be reworded. */
 const LEGACY_UNNAMED = 'named by metadata alone';
@@ -17,8 +17,10 @@ const LEGACY_UNNAMED = 'named by metadata alone';
 /** Parses a stored key. Both forms of the marker become the one `UNNAMED` object, so keys compare with `===`. */
 export const legKeySchema = z
   .union([z.string(), z.strictObject({ unconfirmed: z.literal(true) })])
-  .transform((key): LegKey => (typeof key !== 'string' || key === LEGACY_UNNAMED ? UNNAMED : key));
+  .transform((key): LegKey =>
+    typeof key !== 'string' || key === LEGACY_UNNAMED ? UNCONFIRMED_KEY : key,
+  );
 
-export function isUnnamed(key: LegKey | undefined): key is typeof UNNAMED {
+export function isUnconfirmedKey(key: LegKey | undefined): key is typeof UNCONFIRMED_KEY {
   return typeof key === 'object';
 }

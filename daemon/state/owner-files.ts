@@ -5,10 +5,10 @@ import * as z from 'zod';
 
 import { UNREACHABLE_WRITER_NUMBER, type Writer } from '../../core/nbd/writer.ts';
 import type { OwnerStore } from '../net/owners.ts';
-import { readSmallFile } from '../os/volatile-json.ts';
-import { replaceOnce, syncFolder } from './atomic-file.ts';
+import { readVolatileJson } from '../os/volatile-json.ts';
+import { writeFileAtomic, syncDir } from './atomic-file.ts';
 
-const owner = z.strictObject({
+const ownerSchema = z.strictObject({
   id: z.string(),
   // A file with a number that no server accepts is damaged, and must not block all future takeovers.
   number: z.int().positive().lt(UNREACHABLE_WRITER_NUMBER),
@@ -16,25 +16,25 @@ const owner = z.strictObject({
 });
 
 export class OwnerFiles implements OwnerStore {
-  private readonly folder: string;
+  private readonly dir: string;
 
-  constructor(folder: string) {
-    this.folder = folder;
+  constructor(dir: string) {
+    this.dir = dir;
   }
 
   /** One that cannot be read is none: the superblocks still stop an older writer, as on any other server. */
   read(name: string): Writer | null {
-    return readSmallFile(this.pathOf(name), owner);
+    return readVolatileJson(this.getPath(name), ownerSchema);
   }
 
   /** @throws what the file system said */
   async write(name: string, writer: Writer): Promise<void> {
-    const made = await mkdir(this.folder, { recursive: true, mode: 0o700 });
-    if (made !== undefined) await syncFolder(dirname(this.folder));
-    await replaceOnce(this.pathOf(name), Buffer.from(`${JSON.stringify(writer)}\n`));
+    const createdDir = await mkdir(this.dir, { recursive: true, mode: 0o700 });
+    if (createdDir !== undefined) await syncDir(dirname(this.dir));
+    await writeFileAtomic(this.getPath(name), Buffer.from(`${JSON.stringify(writer)}\n`));
   }
 
-  private pathOf(name: string): string {
-    return join(this.folder, `${name}.json`);
+  private getPath(name: string): string {
+    return join(this.dir, `${name}.json`);
   }
 }

@@ -15,45 +15,45 @@ import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { LegRecord } from '../../core/mirror/superblock/update.ts';
 import {
-  DeviceRecorder,
-  identityOf,
+  DeviceRecordWriter,
+  recordToDefinition,
   parseDeviceFile,
-  recordOf,
+  loadDeviceRecord,
   removeDeviceFile,
 } from './device-record.ts';
 import { OwnerFiles } from './owner-files.ts';
 import { TEMPORARY_SUFFIX } from './atomic-file.ts';
-import { SetFiles } from './mirror-state-files.ts';
-import type { DeviceFile, DeviceIdentity, DeviceRecord, LegRest } from './device-record.ts';
-import { makeFolder } from '../os/mkdir.ts';
+import { StateFileDir } from './mirror-state-files.ts';
+import type { DeviceFile, DeviceDefinition, DeviceRecord, WriteStamp } from './device-record.ts';
+import { makeDirectory } from '../os/mkdir.ts';
 import { LOCK, systemCalls, type SystemCalls } from '../os/syscalls.ts';
-import { reasonOf } from '../os/system-error.ts';
+import { describeError } from '../os/system-error.ts';
 import type { LegKey } from './leg-keys.ts';
 
 const SUFFIX = '.json';
 
 /** A record as found: read, or why it cannot be. */
-export interface FoundRecord {
+export interface LoadedRecord {
   readonly name: string;
   readonly record: DeviceRecord | null;
   /** Null when the record is good. */
-  readonly damage: string | null;
+  readonly loadError: string | null;
 }
 
 export class StateStore {
-  readonly sets: SetFiles;
+  readonly stateFiles: StateFileDir;
   readonly owners: OwnerFiles;
   readonly eventsPath: string;
-  private readonly folder: string;
+  private readonly dir: string;
   private readonly lockFd: number;
   /** By device: what its file says. Nobody else writes there, so it is read once. */
   private readonly files = new Map<string, DeviceFile>();
 
-  private constructor(folder: string, sets: SetFiles, lockFd: number) {
-    this.sets = sets;
-    this.folder = folder;
-    this.owners = new OwnerFiles(join(dirname(folder), 'owners'));
-    this.eventsPath = join(dirname(folder), 'events');
+  private constructor(dir: string, stateFiles: StateFileDir, lockFd: number) {
+    this.stateFiles = stateFiles;
+    this.dir = dir;
+    this.owners = new OwnerFiles(join(dirname(dir), 'owners'));
+    this.eventsPath = join(dirname(dir), 'events');
     this.lockFd = lockFd;
   }
 
@@ -63,72 +63,80 @@ export class StateStore {
    */
   static open(path: string, syscalls: SystemCalls = systemCalls()): StateStore {
     try {
-      const folder = join(path, 'devices');
-      makeFolder(folder, 0o700);
-      const lockFd = lock(path, syscalls);
-      removeLeftovers(folder);
-      const store = new StateStore(folder, new SetFiles(join(path, 'sets')), lockFd);
-      store.removeUnnamedSets();
+      const dir = join(path, 'devices');
+      makeDirectory(dir, 0o700);
+      const lockFd = lockStateDir(path, syscalls);
+      removeTempFiles(dir);
+      const store = new StateStore(dir, new StateFileDir(join(path, 'sets')), lockFd);
+      store.removeOrphanStateFiles();
       return store;
     } catch (error) {
       if (error instanceof ControlError) throw error;
-      throw new ControlError('io', `state directory ${path}: ${reasonOf(error)}`);
+      throw new ControlError('io', `state directory ${path}: ${describeError(error)}`);
     }
   }
 
   /** Of a crash while a device was made or removed. Not where some record cannot be read: that may name one. */
-  private removeUnnamedSets(): void {
-    const found = this.load();
+  private removeOrphanStateFiles(): void {
+    const found = this.loadAll();
     if (found.some(({ record }) => record === null)) return;
-    this.sets.keepOnly(found.flatMap(({ record }) => record?.setUuid ?? []));
+    this.stateFiles.keepOnly(found.flatMap(({ record }) => record?.setUuid ?? []));
   }
 
   /** Every device on record. Recorders may be writing meanwhile. */
-  load(): readonly FoundRecord[] {
-    return readdirSync(this.folder)
+  loadAll(): readonly LoadedRecord[] {
+    return readdirSync(this.dir)
       .sort()
       .filter((file) => file.endsWith(SUFFIX))
       .map((file) => this.read(file.slice(0, -SUFFIX.length)));
   }
 
   /** What can be read of the device files: where the legs of all devices are. */
-  deviceFiles(): readonly DeviceFile[] {
+  listDeviceFiles(): readonly DeviceFile[] {
     return [...this.files.values()];
   }
 
   /** A device on record, if it is. */
-  find(name: string): FoundRecord | undefined {
-    return existsSync(this.pathOf(name)) ? this.read(name) : undefined;
+  find(name: string): LoadedRecord | undefined {
+    return existsSync(this.getPath(name)) ? this.read(name) : undefined;
   }
 
   /** The writer of a device's record; one at a time for each device. */
-  recorder(
-    identity: DeviceIdentity,
+  createWriter(
+    definition: DeviceDefinition,
     legs: readonly LegRecord[],
     keys: ReadonlyMap<string, LegKey> = new Map(),
-    left: ReadonlyMap<string, LegRest> = new Map(),
-  ): DeviceRecorder {
-    const { name } = identity;
-    const told = (file: DeviceFile | null): void => this.told(name, file);
-    return new DeviceRecorder(this.pathOf(name), this.sets, told, identity, legs, keys, left);
+    left: ReadonlyMap<string, WriteStamp> = new Map(),
+  ): DeviceRecordWriter {
+    const { name } = definition;
+    const onFileChange = (file: DeviceFile | null): void => this.updateCache(name, file);
+    return new DeviceRecordWriter(
+      this.getPath(name),
+      this.stateFiles,
+      onFileChange,
+      definition,
+      legs,
+      keys,
+      left,
+    );
   }
 
   /** Of a device that does not run. */
-  recorderOf(record: DeviceRecord): DeviceRecorder {
+  createWriterForRecord(record: DeviceRecord): DeviceRecordWriter {
     const { mirror, keys, left = {} } = record;
     const maps = [new Map(Object.entries(keys)), new Map(Object.entries(left))] as const;
-    return this.recorder(identityOf(record), mirror?.legs ?? [], ...maps);
+    return this.createWriter(recordToDefinition(record), mirror?.legs ?? [], ...maps);
   }
 
   /**
    * Forgets a device that no recorder writes: one that is failed.
    * @throws ControlError io
    */
-  async forget(name: string): Promise<void> {
+  async removeRecord(name: string): Promise<void> {
     const setUuid = this.find(name)?.record?.setUuid ?? null;
-    await removeDeviceFile(this.pathOf(name));
-    this.told(name, null);
-    await this.sets.remove(setUuid);
+    await removeDeviceFile(this.getPath(name));
+    this.updateCache(name, null);
+    await this.stateFiles.remove(setUuid);
   }
 
   /** Lets another daemon have the directory. */
@@ -136,42 +144,42 @@ export class StateStore {
     closeSync(this.lockFd);
   }
 
-  private read(name: string): FoundRecord {
-    const path = this.pathOf(name);
+  private read(name: string): LoadedRecord {
+    const path = this.getPath(name);
     try {
       const file = parseDeviceFile(readFileSync(path, 'utf8'), name);
-      this.told(name, typeof file === 'string' ? null : file);
+      this.updateCache(name, typeof file === 'string' ? null : file);
       if (typeof file === 'string') {
-        return { name, record: null, damage: `device record ${path} ${file}` };
+        return { name, record: null, loadError: `device record ${path} ${file}` };
       }
-      return { name, record: recordOf(file, this.sets), damage: null };
+      return { name, record: loadDeviceRecord(file, this.stateFiles), loadError: null };
     } catch (error) {
       return {
         name,
         record: null,
-        damage: `cannot read device record ${path}: ${reasonOf(error)}`,
+        loadError: `cannot read device record ${path}: ${describeError(error)}`,
       };
     }
   }
 
-  private told(name: string, file: DeviceFile | null): void {
+  private updateCache(name: string, file: DeviceFile | null): void {
     if (file === null) this.files.delete(name);
     else this.files.set(name, file);
   }
 
-  private pathOf(name: string): string {
-    return join(this.folder, `${name}${SUFFIX}`);
+  private getPath(name: string): string {
+    return join(this.dir, `${name}${SUFFIX}`);
   }
 }
 
 /** Of a crash in mid-write. Only while nobody writes: what a recorder has begun looks the same. */
-function removeLeftovers(folder: string): void {
-  for (const file of readdirSync(folder)) {
-    if (file.endsWith(`${SUFFIX}${TEMPORARY_SUFFIX}`)) unlinkSync(join(folder, file));
+function removeTempFiles(dir: string): void {
+  for (const file of readdirSync(dir)) {
+    if (file.endsWith(`${SUFFIX}${TEMPORARY_SUFFIX}`)) unlinkSync(join(dir, file));
   }
 }
 
-function lock(path: string, syscalls: SystemCalls): number {
+function lockStateDir(path: string, syscalls: SystemCalls): number {
   const fd = openSync(join(path, 'lock'), 'w', 0o600);
   const errno = syscalls.flock(fd, LOCK.EX | LOCK.NB);
   if (errno === ERRNO.OK) return fd;

@@ -8,44 +8,44 @@ import { formatMirrorArgs, parseMirrorArgs } from '../../core/dm/target-mirror.t
 import type { DeviceRecord } from './device-record.ts';
 import type { StateStore } from './store.ts';
 
-const REMOVED = /^-(\d+) /;
+const TOMBSTONE_PREFIX = /^-(\d+) /;
 
 /** The latest: legs that are gone for good would keep theirs for ever. */
-const MOST = 100;
+const MAX_TOMBSTONES = 100;
 
-export function isOfRemoved(name: string): boolean {
-  return REMOVED.test(name);
+export function isTombstoneName(name: string): boolean {
+  return TOMBSTONE_PREFIX.test(name);
 }
 
 /** As the device was called. */
-export function nameInWords(name: string): string {
-  return name.replace(REMOVED, '');
+export function stripTombstonePrefix(name: string): string {
+  return name.replace(TOMBSTONE_PREFIX, '');
 }
 
 /**
  * Durable before the device's own record goes. The set is another from now on, whose file only says who was in sync.
  * @throws ControlError io
  */
-export async function keepRemoved(store: StateStore, record: DeviceRecord): Promise<void> {
-  const numberOf = (name: string): number => Number(REMOVED.exec(name)?.[1] ?? 0);
-  const names = store.load().map(({ name }) => name);
-  const earlier = names.filter(isOfRemoved).sort((a, b) => numberOf(a) - numberOf(b));
-  const name = `-${numberOf(earlier.at(-1) ?? '') + 1} ${record.name}`;
-  const word = store.sets.of(record.table).read(record.setUuid ?? '');
-  if (word === null) return;
-  const setUuid = randomUUID();
-  await store.sets.make({ ...word, setUuid });
-  const table = record.table.map(asCore);
+export async function saveTombstone(store: StateStore, record: DeviceRecord): Promise<void> {
+  const parseSequence = (name: string): number => Number(TOMBSTONE_PREFIX.exec(name)?.[1] ?? 0);
+  const names = store.loadAll().map(({ name }) => name);
+  const earlier = names.filter(isTombstoneName).sort((a, b) => parseSequence(a) - parseSequence(b));
+  const name = `-${parseSequence(earlier.at(-1) ?? '') + 1} ${record.name}`;
+  const superblock = store.stateFiles.forTable(record.table).read(record.setUuid ?? '');
+  if (superblock === null) return;
+  const mirrorUuid = randomUUID();
+  await store.stateFiles.create({ ...superblock, mirrorUuid });
+  const table = record.table.map(withCoreLog);
   // As if it were of the config file, it starts nothing.
-  const kept = { ...record, name, table, source: 'config', setUuid } as const;
-  await store.recorderOf(kept).saved();
-  for (const old of earlier.slice(0, 1 - MOST)) await store.forget(old);
+  const tombstone = { ...record, name, table, source: 'config', setUuid: mirrorUuid } as const;
+  await store.createWriterForRecord(tombstone).save();
+  for (const old of earlier.slice(0, 1 - MAX_TOMBSTONES)) await store.removeRecord(old);
 }
 
 /** What the folder of `external:DIR` has stays there: `dmio assemble` may want it. */
-function asCore(line: string): string {
+function withCoreLog(line: string): string {
   const [start = '', length = '', type = '', ...words] = splitWords(line);
   const args = parseMirrorArgs(Number(length), words);
-  const core = { ...args, logType: 'core', logDevice: null, metadataFolder: null } as const;
+  const core = { ...args, logType: 'core', logDevice: null, metadataDir: null } as const;
   return `${start} ${length} ${type} ${formatMirrorArgs(core)}`;
 }

@@ -13,7 +13,10 @@ export function parseReadPolicy(text: string): ReadPolicy | undefined {
 }
 
 /** @throws ControlError bad-argument */
-export function readPolicyOf(text: string | undefined, legs: number = MAX_REGIONS): ReadPolicy {
+export function requireReadPolicy(
+  text: string | undefined,
+  legCount: number = MAX_REGIONS,
+): ReadPolicy {
   const policy = parseReadPolicy(text ?? DEFAULT_READ_POLICY);
   if (policy === undefined) {
     throw new ControlError(
@@ -21,10 +24,10 @@ export function readPolicyOf(text: string | undefined, legs: number = MAX_REGION
       `read policy ${JSON.stringify(text)}: expected ${READ_POLICY_FORMAT}`,
     );
   }
-  if (policy.kind === 'prefer' && policy.leg >= legs) {
+  if (policy.kind === 'prefer' && policy.leg >= legCount) {
     throw new ControlError(
       'bad-argument',
-      `read policy prefer=${policy.leg}: the leg number must be from 0 to ${legs - 1}`,
+      `read policy prefer=${policy.leg}: the leg number must be from 0 to ${legCount - 1}`,
     );
   }
   return policy;

@@ -5,10 +5,10 @@
  * first, and `nosync` is said only where it is true. Legs that carry metadata say themselves who is in sync.
  */
 import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
-import { formatMirrorLine, isNativeTable, mirrorLineOf } from './table.ts';
+import { formatMirrorLine, isNativeTable, parseMirrorLine } from './table.ts';
 
 /** What is known of a mirror's legs. */
-export interface Known {
+export interface LegSyncInfo {
   /** The paths of those in sync. */
   readonly inSync: readonly string[];
   /** They hold the same, all of them, everywhere. */
@@ -16,18 +16,22 @@ export interface Known {
 }
 
 /** `lines`: a table with the legs in their places. */
-export function printedTable(lines: readonly string[], known: Known): readonly string[] {
-  const mirror = mirrorLineOf(lines.join('\n'));
+export function formatPrintedTable(
+  lines: readonly string[],
+  syncInfo: LegSyncInfo,
+): readonly string[] {
+  const mirror = parseMirrorLine(lines.join('\n'));
   if (mirror === null || isNativeTable(lines.join('\n'))) return lines;
   const { args } = mirror;
-  const isGood = ({ path }: MirrorArgs['legs'][number]): boolean => known.inSync.includes(path);
-  const legs = [...args.legs.filter(isGood), ...args.legs.filter((leg) => !isGood(leg))];
-  const sync = args.sync === 'nosync' && !known.areEqual ? undefined : args.sync;
+  const isInSync = ({ path }: MirrorArgs['legs'][number]): boolean =>
+    syncInfo.inSync.includes(path);
+  const legs = [...args.legs.filter(isInSync), ...args.legs.filter((leg) => !isInSync(leg))];
+  const sync = args.sync === 'nosync' && !syncInfo.areEqual ? undefined : args.sync;
   return [formatMirrorLine(mirror, { ...args, sync, legs })];
 }
 
 /** Null: no mirror, or one whose legs carry its metadata. */
-export function unmarkedMirrorOf(lines: readonly string[]): MirrorArgs | null {
+export function parseNonNativeMirror(lines: readonly string[]): MirrorArgs | null {
   const text = lines.join('\n');
-  return isNativeTable(text) ? null : (mirrorLineOf(text)?.args ?? null);
+  return isNativeTable(text) ? null : (parseMirrorLine(text)?.args ?? null);
 }

@@ -2,9 +2,15 @@
 import { join } from 'node:path';
 
 import type { UriTls } from '../../core/nbd/uri.ts';
-import { badFile, checkPems, loadKeys, readIfThere, readPem } from './credentials.ts';
+import {
+  tlsConfigError,
+  validatePems,
+  loadPskFile,
+  readOptionalPem,
+  readPem,
+} from './credentials.ts';
 
-export interface ServerTrust {
+export interface ClientTlsConfig {
   readonly serverName: string;
   readonly cert: string | null;
   readonly key: string | null;
@@ -19,27 +25,32 @@ export interface ServerTrust {
  * Read for each connection, so that new files are used without a restart.
  * @throws ControlError bad-config, one line: which file, and what is wrong with it
  */
-export function loadServerTrust({ serverName, certificates: folder, psk }: UriTls): ServerTrust {
-  const nothing = { serverName, cert: null, key: null, ca: null, crl: null, psk: null };
+export function loadClientTlsConfig({
+  serverName,
+  certificates: dir,
+  psk,
+}: UriTls): ClientTlsConfig {
+  const empty = { serverName, cert: null, key: null, ca: null, crl: null, psk: null };
   if (psk !== null) {
-    const found = loadKeys(psk.file).find(([name]) => name === psk.identity);
-    if (found === undefined) throw badFile(`${psk.file} contains no key for ${psk.identity}`);
-    return { ...nothing, psk: found };
+    const pskEntry = loadPskFile(psk.file).find(([name]) => name === psk.identity);
+    if (pskEntry === undefined)
+      throw tlsConfigError(`${psk.file} contains no key for ${psk.identity}`);
+    return { ...empty, psk: pskEntry };
   }
-  if (folder === null) return nothing;
-  const trust = {
-    ...nothing,
-    ca: readPem(join(folder, 'ca-cert.pem')),
-    crl: readIfThere(join(folder, 'ca-crl.pem')),
-    cert: readIfThere(join(folder, 'client-cert.pem')),
-    key: readIfThere(join(folder, 'client-key.pem')),
+  if (dir === null) return empty;
+  const config = {
+    ...empty,
+    ca: readPem(join(dir, 'ca-cert.pem')),
+    crl: readOptionalPem(join(dir, 'ca-crl.pem')),
+    cert: readOptionalPem(join(dir, 'client-cert.pem')),
+    key: readOptionalPem(join(dir, 'client-key.pem')),
   };
-  if ((trust.cert === null) !== (trust.key === null)) {
-    const missing = trust.cert === null ? 'client-cert.pem' : 'client-key.pem';
-    throw badFile(
-      `${join(folder, missing)}: no such file. Provide both client-cert.pem and client-key.pem`,
+  if ((config.cert === null) !== (config.key === null)) {
+    const missing = config.cert === null ? 'client-cert.pem' : 'client-key.pem';
+    throw tlsConfigError(
+      `${join(dir, missing)}: no such file. Provide both client-cert.pem and client-key.pem`,
     );
   }
-  checkPems(trust, folder, 'client');
-  return trust;
+  validatePems(config, dir, 'client');
+  return config;
 }

@@ -4,7 +4,7 @@ import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { createSecureContext } from 'node:tls';
 import { ControlError } from '../../core/control/error.ts';
-import { codeOf, reasonOf } from '../os/system-error.ts';
+import { getErrorCode, describeError } from '../os/system-error.ts';
 
 export interface TlsFiles {
   /**
@@ -31,35 +31,35 @@ export interface TlsCredentials {
 /**
  * @throws ControlError bad-config, one line: which file, and what is wrong with it
  */
-export function loadCredentials(files: TlsFiles): TlsCredentials {
-  const { certificates: folder, pskFile, verifyClients } = files;
-  if (folder === undefined && pskFile === undefined) {
-    throw badFile('TLS requires a certificate directory or a pre-shared key file');
+export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
+  const { certificates: dir, pskFile, verifyClients } = files;
+  if (dir === undefined && pskFile === undefined) {
+    throw tlsConfigError('TLS requires a certificate directory or a pre-shared key file');
   }
   return {
-    ...(folder === undefined ? NO_CERTIFICATES : loadCertificates(folder, verifyClients)),
-    psk: pskFile === undefined ? [] : loadKeys(pskFile),
+    ...(dir === undefined ? NO_CERTIFICATES : loadCertificates(dir, verifyClients)),
+    psk: pskFile === undefined ? [] : loadPskFile(pskFile),
   };
 }
 
 const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
 
 /** @throws ControlError bad-config */
-export function loadCertificates(folder: string, verifyClients: boolean): Pems {
+export function loadCertificates(dir: string, verifyClients: boolean): Pems {
   const pems = {
-    cert: readPem(join(folder, 'server-cert.pem')),
-    key: readPem(join(folder, 'server-key.pem')),
-    ca: verifyClients ? readPem(join(folder, 'ca-cert.pem')) : null,
-    crl: verifyClients ? readIfThere(join(folder, 'ca-crl.pem')) : null,
+    cert: readPem(join(dir, 'server-cert.pem')),
+    key: readPem(join(dir, 'server-key.pem')),
+    ca: verifyClients ? readPem(join(dir, 'ca-cert.pem')) : null,
+    crl: verifyClients ? readOptionalPem(join(dir, 'ca-crl.pem')) : null,
   };
-  checkPems(pems, folder, 'server');
+  validatePems(pems, dir, 'server');
   return pems;
 }
 
 type Pems = Pick<TlsCredentials, 'cert' | 'key' | 'ca' | 'crl'>;
 
 /** What OpenSSL is given: nothing where there is nothing. */
-export function contextOptions({ cert, key, ca, crl }: Pems): {
+export function toSecureContextOptions({ cert, key, ca, crl }: Pems): {
   cert?: string;
   key?: string;
   ca?: string;
@@ -77,22 +77,22 @@ export function contextOptions({ cert, key, ca, crl }: Pems): {
  * What cannot be used is found now, not by the first connection. OpenSSL itself takes a key of another kind than its
  * certificate, and authorities that are none.
  */
-export function checkPems(pems: Pems, folder: string, role: 'server' | 'client'): void {
+export function validatePems(pems: Pems, dir: string, role: 'server' | 'client'): void {
   const { cert, key, ca, crl } = pems;
-  const parse = <T>(name: string, what: string, make: () => T): T => {
+  const parse = <T>(name: string, description: string, make: () => T): T => {
     try {
       return make();
     } catch {
-      throw badFile(`${join(folder, name)}: does not contain a valid ${what}`);
+      throw tlsConfigError(`${join(dir, name)}: does not contain a valid ${description}`);
     }
   };
   if (cert !== null && key !== null) {
     const [certName, keyName] = [`${role}-cert.pem`, `${role}-key.pem`];
     const certificate = parse(certName, 'certificate', () => new X509Certificate(cert));
-    const what = key.includes('ENCRYPTED') ? 'unencrypted private key' : 'private key';
-    const privateKey = parse(keyName, what, () => createPrivateKey(key));
+    const description = key.includes('ENCRYPTED') ? 'unencrypted private key' : 'private key';
+    const privateKey = parse(keyName, description, () => createPrivateKey(key));
     if (!certificate.checkPrivateKey(privateKey)) {
-      throw badFile(`${join(folder, keyName)}: does not match ${certName}`);
+      throw tlsConfigError(`${join(dir, keyName)}: does not match ${certName}`);
     }
   }
   if (ca !== null) parse('ca-cert.pem', 'certificate', () => new X509Certificate(ca));
@@ -100,36 +100,36 @@ export function checkPems(pems: Pems, folder: string, role: 'server' | 'client')
     parse('ca-crl.pem', 'certificate revocation list', () => createSecureContext({ crl }));
   }
   try {
-    createSecureContext(contextOptions(pems));
+    createSecureContext(toSecureContextOptions(pems));
   } catch (error) {
-    throw badFile(`the certificates in ${folder} cannot be used: ${(error as Error).message}`);
+    throw tlsConfigError(`the certificates in ${dir} cannot be used: ${(error as Error).message}`);
   }
 }
 
 /** A certificate made this minute on another machine may be of the future here. */
-const CLOCK_DIFFERENCE_MS = 5 * 60_000;
+const CLOCK_SKEW_MS = 5 * 60_000;
 
 /**
  * Why clients that verify us refuse this certificate now; undefined: its dates are right. Only our clock says so, which
  * may be wrong at boot: that must keep nothing from starting.
  */
-export function dateProblem(cert: string | null, now = Date.now()): string | undefined {
+export function checkCertificateDates(cert: string | null, now = Date.now()): string | undefined {
   if (cert === null) return undefined;
   const { validFrom, validTo } = new X509Certificate(cert);
   const [from, to] = [Date.parse(validFrom), Date.parse(validTo)];
-  const clock = `the system time is ${timeText(now)}`;
-  if (now > to) return `the certificate expired on ${timeText(to)} (${clock})`;
-  if (now < from - CLOCK_DIFFERENCE_MS)
-    return `the certificate is not valid before ${timeText(from)} (${clock})`;
+  const clock = `the system time is ${formatTime(now)}`;
+  if (now > to) return `the certificate expired on ${formatTime(to)} (${clock})`;
+  if (now < from - CLOCK_SKEW_MS)
+    return `the certificate is not valid before ${formatTime(from)} (${clock})`;
   return undefined;
 }
 
-function timeText(ms: number): string {
+function formatTime(ms: number): string {
   return new Date(ms).toISOString().replace(/\.\d+/, '');
 }
 
 /** @throws ControlError bad-config */
-export function loadKeys(file: string): TlsCredentials['psk'] {
+export function loadPskFile(file: string): TlsCredentials['psk'] {
   return parsePsk(file, readPem(file));
 }
 
@@ -141,11 +141,13 @@ function parsePsk(file: string, text: string): TlsCredentials['psk'] {
     const [, identity = '', key = ''] = match ?? [];
     // RFC 4279 wants keys of at least 16 bytes to be worth the name.
     if (match === null || key.length < 32 || key.length % 2 !== 0) {
-      throw badFile(`${file}:${i + 1}: expected IDENTITY:HEX with a key of at least 16 bytes`);
+      throw tlsConfigError(
+        `${file}:${i + 1}: expected IDENTITY:HEX with a key of at least 16 bytes`,
+      );
     }
     keys.push([identity, key]);
   }
-  if (keys.length === 0) throw badFile(`${file}: contains no keys`);
+  if (keys.length === 0) throw tlsConfigError(`${file}: contains no keys`);
   return keys;
 }
 
@@ -153,15 +155,15 @@ export function readPem(file: string): string {
   try {
     return readFileSync(file, 'utf8');
   } catch (error) {
-    const reason = codeOf(error) === 'ENOENT' ? 'no such file' : reasonOf(error);
-    throw badFile(`${file}: ${reason}`);
+    const reason = getErrorCode(error) === 'ENOENT' ? 'no such file' : describeError(error);
+    throw tlsConfigError(`${file}: ${reason}`);
   }
 }
 
-export function readIfThere(file: string): string | null {
+export function readOptionalPem(file: string): string | null {
   return existsSync(file) ? readPem(file) : null;
 }
 
-export function badFile(message: string): ControlError {
+export function tlsConfigError(message: string): ControlError {
   return new ControlError('bad-config', message);
 }

@@ -1,6 +1,6 @@
 /** What the control thread and the TLS thread say to each other. Plain data, cloned. */
 import type { TlsCredentials } from './credentials.ts';
-import type { ServerTrust } from './client-config.ts';
+import type { ClientTlsConfig } from './client-config.ts';
 
 /** Who is at the other end, as far as TLS has proved it. */
 export interface TlsPeer {
@@ -13,47 +13,49 @@ export interface TlsPeer {
 }
 
 /** One connection behind TLS, for the thread. */
-export interface TlsEnds {
+export interface TlsSocketFds {
   readonly id: number;
   /** The socket that speaks TLS, STARTTLS acknowledged, and where the thread puts what that says. */
   readonly fd: number;
-  readonly innerFd: number;
+  readonly plainFd: number;
 }
 
-export interface Abandon {
+export interface AbandonMessage {
   readonly kind: 'abandon';
   readonly id: number;
 }
 
-export interface NewClient extends TlsEnds {
+export interface AcceptMessage extends TlsSocketFds {
   readonly kind: 'client';
   /** What the client has sent since STARTTLS was acknowledged. */
-  readonly early: Uint8Array;
+  readonly earlyData: Uint8Array;
   readonly timeoutMs: number;
 }
 
-export type ToTls =
-  { readonly kind: 'credentials'; readonly credentials: TlsCredentials } | NewClient | Abandon;
+export type ToTerminator =
+  | { readonly kind: 'credentials'; readonly credentials: TlsCredentials }
+  | AcceptMessage
+  | AbandonMessage;
 
-export interface NewServer extends TlsEnds {
+export interface ConnectMessage extends TlsSocketFds {
   readonly kind: 'server';
-  readonly trust: ServerTrust;
+  readonly trust: ClientTlsConfig;
 }
 
 /** To the thread that is the client of remote legs' servers. */
-export type ToTunnel = NewServer | Abandon;
+export type ToTunnel = ConnectMessage | AbandonMessage;
 
 /** How the socket behind a tunnel ended. */
-export interface Fate {
+export interface TlsCloseInfo {
   /** The server has ended it: its end, or a reset by it, was read on the very socket. */
-  readonly byServer: boolean;
+  readonly closedByServer: boolean;
   /** One clause; empty: the server closed it without a word. */
-  readonly why: string;
+  readonly reason: string;
 }
 
 /** Of each connection `secured` or `failed`, once. `peer`: who it is, as far as the thread tells. */
-export type FromThread<Peer> =
+export type FromTlsThread<Peer> =
   | { readonly kind: 'secured'; readonly id: number; readonly peer: Peer }
-  | { readonly kind: 'failed'; readonly id: number; readonly why: string }
+  | { readonly kind: 'failed'; readonly id: number; readonly reason: string }
   /** Of a tunnel, once, after `secured`. */
-  | ({ readonly kind: 'ended'; readonly id: number } & Fate);
+  | ({ readonly kind: 'ended'; readonly id: number } & TlsCloseInfo);

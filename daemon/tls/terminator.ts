@@ -1,9 +1,9 @@
 /** The control thread's end of the TLS thread. */
 import { Socket } from 'node:net';
 
-import { badFile, dateProblem, type TlsCredentials } from './credentials.ts';
-import type { TlsPeer, ToTls } from './messages.ts';
-import { TlsThread, type Attempt, type TlsThreadOwner } from './thread.ts';
+import { tlsConfigError, checkCertificateDates, type TlsCredentials } from './credentials.ts';
+import type { TlsPeer, ToTerminator } from './messages.ts';
+import { TlsThread, type HandshakeAttempt, type TlsThreadOwner } from './thread.ts';
 
 const ENTRY = new URL('./terminator-main.js', import.meta.url);
 
@@ -14,25 +14,25 @@ export interface SecuredClient {
 }
 
 /** After `abandon` the plain end is closed; who does not read what is left loses it when the time is over. */
-export type TlsAttempt = Attempt<SecuredClient>;
+export type TlsAttempt = HandshakeAttempt<SecuredClient>;
 
-function problemOf({ cert }: TlsCredentials): string | undefined {
-  const problem = dateProblem(cert);
-  return problem === undefined ? undefined : `server-cert.pem: ${problem}`;
+function checkServerCertificate({ cert }: TlsCredentials): string | undefined {
+  const error = checkCertificateDates(cert);
+  return error === undefined ? undefined : `server-cert.pem: ${error}`;
 }
 
 /** Ends the TLS of clients in a thread of its own. The thread starts with the first client. */
-export class TlsTerminator implements TlsThreadOwner<ToTls, TlsPeer, SecuredClient> {
+export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, SecuredClient> {
   private credentials: TlsCredentials;
-  private readonly thread = new TlsThread<ToTls, TlsPeer, SecuredClient>(ENTRY, this);
+  private readonly thread = new TlsThread<ToTerminator, TlsPeer, SecuredClient>(ENTRY, this);
 
   constructor(credentials: TlsCredentials) {
     this.credentials = credentials;
   }
 
   /** Why clients that verify the server will not come, as one clause; undefined: nothing is known. */
-  get problem(): string | undefined {
-    return problemOf(this.credentials);
+  get certificateError(): string | undefined {
+    return checkServerCertificate(this.credentials);
   }
 
   /**
@@ -42,15 +42,20 @@ export class TlsTerminator implements TlsThreadOwner<ToTls, TlsPeer, SecuredClie
   reload(credentials: TlsCredentials): void {
     // The one in use may have expired: new keys, and who is revoked, count all the same.
     const isNew = credentials.cert !== this.credentials.cert;
-    const problem = isNew ? problemOf(credentials) : undefined;
-    if (problem !== undefined) throw badFile(problem);
+    const error = isNew ? checkServerCertificate(credentials) : undefined;
+    if (error !== undefined) throw tlsConfigError(error);
     this.credentials = credentials;
-    this.thread.tell({ kind: 'credentials', credentials });
+    this.thread.post({ kind: 'credentials', credentials });
   }
 
   /** `fd` is duplicated before this returns, and stays the caller's to close. */
-  start(fd: number, early: Uint8Array, timeoutMs: number): TlsAttempt {
-    return this.thread.attempt(fd, (ends) => ({ kind: 'client', ...ends, early, timeoutMs }));
+  start(fd: number, earlyData: Uint8Array, timeoutMs: number): TlsAttempt {
+    return this.thread.startHandshake(fd, (ends) => ({
+      kind: 'client',
+      ...ends,
+      earlyData,
+      timeoutMs,
+    }));
   }
 
   /** Clients still behind it are cut off. */
@@ -58,11 +63,11 @@ export class TlsTerminator implements TlsThreadOwner<ToTls, TlsPeer, SecuredClie
     await this.thread.terminate();
   }
 
-  greeting(): readonly ToTls[] {
+  initialMessages(): readonly ToTerminator[] {
     return [{ kind: 'credentials', credentials: this.credentials }];
   }
 
-  secured(_id: number, fd: number, peer: TlsPeer): SecuredClient {
+  onSecured(_id: number, fd: number, peer: TlsPeer): SecuredClient {
     const ends = { readable: true, writable: true, allowHalfOpen: true };
     return { plain: new Socket({ fd, ...ends }), peer };
   }

@@ -3,10 +3,10 @@ import { Worker } from 'node:worker_threads';
 
 import { assert } from '../../core/base/assert.ts';
 import { systemCalls } from '../os/syscalls.ts';
-import type { Abandon, Fate, FromThread, TlsEnds } from './messages.ts';
+import type { AbandonMessage, TlsCloseInfo, FromTlsThread, TlsSocketFds } from './messages.ts';
 
 /** A TLS handshake that may end well, badly, or be given up. */
-export interface Attempt<Secured> {
+export interface HandshakeAttempt<Secured> {
   /** Rejected with an Error whose message says why; nothing is left then. */
   readonly done: Promise<Secured>;
   abandon(): void;
@@ -14,15 +14,15 @@ export interface Attempt<Secured> {
 
 export interface TlsThreadOwner<To, Peer, Secured> {
   /** What a new thread is told before all else. */
-  greeting(): readonly To[];
+  initialMessages(): readonly To[];
   /** A handshake has ended well. `fd` speaks plain, and is the owner's. */
-  secured(id: number, fd: number, peer: Peer): Secured;
+  onSecured(id: number, fd: number, peer: Peer): Secured;
 }
 
-interface Waiting<Secured> {
+interface PendingHandshake<Secured> {
   /** Our end of the pair of sockets that speak plain. */
-  readonly ours: number;
-  readonly resolve: (secured: Secured) => void;
+  readonly plainFd: number;
+  readonly resolve: (onSecured: Secured) => void;
   readonly reject: (error: Error) => void;
 }
 
@@ -30,9 +30,9 @@ export class TlsThread<To, Peer, Secured> {
   private readonly entry: URL;
   private readonly owner: TlsThreadOwner<To, Peer, Secured>;
   private worker: Worker | undefined;
-  private readonly waiting = new Map<number, Waiting<Secured>>();
-  private readonly fates = new Map<number, (fate: Fate) => void>();
-  private count = 0;
+  private readonly pending = new Map<number, PendingHandshake<Secured>>();
+  private readonly closeWaiters = new Map<number, (fate: TlsCloseInfo) => void>();
+  private lastId = 0;
 
   constructor(entry: URL, owner: TlsThreadOwner<To, Peer, Secured>) {
     this.entry = entry;
@@ -40,7 +40,7 @@ export class TlsThread<To, Peer, Secured> {
   }
 
   /** `fd` is duplicated before this returns, and stays the caller's to close. `ask`: what the thread is told. */
-  attempt(fd: number, ask: (ends: TlsEnds) => To): Attempt<Secured> {
+  startHandshake(fd: number, makeMessage: (fds: TlsSocketFds) => To): HandshakeAttempt<Secured> {
     const calls = systemCalls();
     const copy = calls.dup(fd);
     const pair = copy < 0 ? undefined : calls.socketPair();
@@ -49,24 +49,24 @@ export class TlsThread<To, Peer, Secured> {
       const done = Promise.reject<Secured>(new Error('no file descriptors left'));
       return { done, abandon: () => undefined };
     }
-    const [ours, innerFd] = pair;
-    this.count += 1;
-    const id = this.count;
+    const [ours, plainFd] = pair;
+    this.lastId += 1;
+    const id = this.lastId;
     const done = new Promise<Secured>((resolve, reject) => {
-      this.waiting.set(id, { ours, resolve, reject });
+      this.pending.set(id, { plainFd: ours, resolve, reject });
     });
-    this.worker ??= this.begin();
-    this.worker.postMessage(ask({ id, fd: copy, innerFd }));
-    return { done, abandon: () => this.tell({ kind: 'abandon', id }) };
+    this.worker ??= this.spawn();
+    this.worker.postMessage(makeMessage({ id, fd: copy, plainFd }));
+    return { done, abandon: () => this.post({ kind: 'abandon', id }) };
   }
 
   /** How the socket behind a secured connection will have ended. */
-  fateOf(id: number): Promise<Fate> {
-    return new Promise((tell) => this.fates.set(id, tell));
+  waitForClose(id: number): Promise<TlsCloseInfo> {
+    return new Promise((resolve) => this.closeWaiters.set(id, resolve));
   }
 
   /** Of no interest to a thread that is not there. */
-  tell(message: To | Abandon): void {
+  post(message: To | AbandonMessage): void {
     this.worker?.postMessage(message);
   }
 
@@ -74,44 +74,47 @@ export class TlsThread<To, Peer, Secured> {
     await this.worker?.terminate();
   }
 
-  private begin(): Worker {
+  private spawn(): Worker {
     const worker = new Worker(this.entry);
-    worker.on('message', (message: FromThread<Peer>) => this.heard(message));
-    worker.on('error', (error: Error) => this.ended(worker, error.message));
-    worker.on('exit', () => this.ended(worker, 'the TLS thread has exited'));
+    worker.on('message', (message: FromTlsThread<Peer>) => this.onMessage(message));
+    worker.on('error', (error: Error) => this.onExit(worker, error.message));
+    worker.on('exit', () => this.onExit(worker, 'the TLS thread has exited'));
     // Behind `on`, which would take it back.
     worker.unref();
-    for (const message of this.owner.greeting()) worker.postMessage(message);
+    for (const message of this.owner.initialMessages()) worker.postMessage(message);
     return worker;
   }
 
-  private heard(message: FromThread<Peer>): void {
+  private onMessage(message: FromTlsThread<Peer>): void {
     const { id } = message;
     if (message.kind === 'ended') {
-      this.fates.get(id)?.({ byServer: message.byServer, why: message.why });
-      this.fates.delete(id);
+      this.closeWaiters.get(id)?.({
+        closedByServer: message.closedByServer,
+        reason: message.reason,
+      });
+      this.closeWaiters.delete(id);
       return;
     }
-    const waiting = this.waiting.get(id);
-    assert(waiting !== undefined, 'TLS message for an unknown connection');
-    this.waiting.delete(id);
-    if (message.kind === 'failed') fail(waiting, message.why);
-    else waiting.resolve(this.owner.secured(id, waiting.ours, message.peer));
+    const pending = this.pending.get(id);
+    assert(pending !== undefined, 'TLS message for an unknown connection');
+    this.pending.delete(id);
+    if (message.kind === 'failed') fail(pending, message.reason);
+    else pending.resolve(this.owner.onSecured(id, pending.plainFd, message.peer));
   }
 
   /** An error is followed by the exit, when there may be another thread already. */
-  private ended(worker: Worker, why: string): void {
+  private onExit(worker: Worker, reason: string): void {
     if (this.worker !== worker) return;
     this.worker = undefined;
-    for (const waiting of this.waiting.values()) fail(waiting, why);
-    this.waiting.clear();
+    for (const pending of this.pending.values()) fail(pending, reason);
+    this.pending.clear();
     // What was under way on the others nobody has seen to its end.
-    for (const tell of this.fates.values()) tell({ byServer: false, why });
-    this.fates.clear();
+    for (const resolve of this.closeWaiters.values()) resolve({ closedByServer: false, reason });
+    this.closeWaiters.clear();
   }
 }
 
-function fail({ ours, reject }: Waiting<never>, why: string): void {
-  systemCalls().close(ours);
-  reject(new Error(why));
+function fail({ plainFd, reject }: PendingHandshake<never>, reason: string): void {
+  systemCalls().close(plainFd);
+  reject(new Error(reason));
 }

@@ -7,11 +7,11 @@ import { checkServerIdentity, connect, DEFAULT_CIPHERS, type TLSSocket } from 'n
 import { parentPort } from 'node:worker_threads';
 
 import { assert } from '../../core/base/assert.ts';
-import { contextOptions } from './credentials.ts';
+import { toSecureContextOptions } from './credentials.ts';
 import { PSK_CIPHERS } from './ciphers.ts';
-import type { FromThread, NewServer, ToTunnel } from './messages.ts';
-import type { ServerTrust } from './client-config.ts';
-import { handshakeWords, isHangUp, tlsWords } from './error-messages.ts';
+import type { FromTlsThread, ConnectMessage, ToTunnel } from './messages.ts';
+import type { ClientTlsConfig } from './client-config.ts';
+import { describeHandshakeError, isHangUp, describeServerTlsError } from './error-messages.ts';
 
 assert(parentPort !== null, 'this file is the entry of a worker thread');
 const port = parentPort;
@@ -20,34 +20,34 @@ const handshakes = new Map<number, () => void>();
 
 port.on('message', (message: ToTunnel) => {
   if (message.kind === 'abandon') handshakes.get(message.id)?.();
-  else dig(message);
+  else openTunnel(message);
 });
 
-function say(message: FromThread<null>): void {
+function post(message: FromTlsThread<null>): void {
   port.postMessage(message);
 }
 
-function dig({ id, fd, innerFd, trust }: NewServer): void {
-  const ends = { readable: true, writable: true, allowHalfOpen: true };
-  const raw = new Socket({ fd, ...ends });
-  const inner = new Socket({ fd: innerFd, ...ends });
+function openTunnel({ id, fd, plainFd, trust }: ConnectMessage): void {
+  const duplex = { readable: true, writable: true, allowHalfOpen: true };
+  const raw = new Socket({ fd, ...duplex });
+  const plain = new Socket({ fd: plainFd, ...duplex });
   let isSecure = false;
-  let isOver = false;
+  let isClosed = false;
   let failure: NodeJS.ErrnoException | null = null;
-  const secure = connect({ socket: raw, ...optionsOf(trust) });
+  const secure = connect({ socket: raw, ...toClientOptions(trust) });
 
   const end = (): void => {
-    if (isOver) return;
-    isOver = true;
+    if (isClosed) return;
+    isClosed = true;
     handshakes.delete(id);
     raw.destroy();
-    inner.destroy();
+    plain.destroy();
     if (!isSecure) {
-      say({ kind: 'failed', id, why: handshakeWords(failure, trust) });
+      post({ kind: 'failed', id, reason: describeHandshakeError(failure, trust) });
       return;
     }
-    const why = failure === null ? '' : tlsWords(failure, trust);
-    say({ kind: 'ended', id, byServer: isByServer(failure), why });
+    const reason = failure === null ? '' : describeServerTlsError(failure, trust);
+    post({ kind: 'ended', id, closedByServer: isClosedByServer(failure), reason });
   };
   const fail = (error: Error): void => {
     failure ??= error;
@@ -64,17 +64,17 @@ function dig({ id, fd, innerFd, trust }: NewServer): void {
   secure.on('secureConnect', () => {
     isSecure = true;
     handshakes.delete(id);
-    join(secure, inner);
-    say({ kind: 'secured', id, peer: null });
+    pipeBothWays(secure, plain);
+    post({ kind: 'secured', id, peer: null });
   });
 }
 
 /** Our own verdict on what it said (a bad record, an alert) is not its end of the connection. */
-function isByServer(failure: NodeJS.ErrnoException | null): boolean {
+function isClosedByServer(failure: NodeJS.ErrnoException | null): boolean {
   return failure === null || isHangUp(failure);
 }
 
-function optionsOf(trust: ServerTrust): object {
+function toClientOptions(trust: ClientTlsConfig): object {
   const { serverName, psk } = trust;
   const common = { minVersion: 'TLSv1.2', rejectUnauthorized: true };
   if (psk === null) {
@@ -82,7 +82,7 @@ function optionsOf(trust: ServerTrust): object {
     const name = isIP(serverName) === 0 ? { servername: serverName } : {};
     return {
       ...common,
-      ...contextOptions(trust),
+      ...toSecureContextOptions(trust),
       ...name,
       checkServerIdentity: (_: string, cert: Parameters<typeof checkServerIdentity>[1]) =>
         checkServerIdentity(serverName, cert),
@@ -106,17 +106,17 @@ function optionsOf(trust: ServerTrust): object {
  * Bytes both ways, with back-pressure. When the leg has closed its end, what it wrote goes out, then
  * our half is closed, and the server is read to its own end: the fence of the leg waits for that.
  */
-function join(secure: TLSSocket, inner: Socket): void {
+function pipeBothWays(secure: TLSSocket, plain: Socket): void {
   // Not before: who leaves in the handshake is to be noticed at once.
   secure.allowHalfOpen = true;
-  const leave = (): void => {
-    secure.unpipe(inner);
+  const halfClose = (): void => {
+    secure.unpipe(plain);
     secure.end();
     secure.resume();
   };
-  inner.on('error', leave);
-  inner.on('close', leave);
+  plain.on('error', halfClose);
+  plain.on('close', halfClose);
   secure.on('end', () => secure.destroy());
-  inner.pipe(secure);
-  secure.pipe(inner);
+  plain.pipe(secure);
+  secure.pipe(plain);
 }

@@ -3,18 +3,18 @@ import { existsSync, readFileSync } from 'node:fs';
 import { release } from 'node:os';
 import { errnoName } from '../../core/base/errno.ts';
 import { formatBytes } from '../../core/base/units.ts';
-import { NbdBlocks } from '../attach/nbd-sysfs.ts';
-import { findProgram, mayAdminister } from '../attach/nbd-client.ts';
+import { NbdSysfs } from '../attach/nbd-sysfs.ts';
+import { findProgram, hasCapSysAdmin } from '../attach/nbd-client.ts';
 import { probeUring } from '../uring/select-engine.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../os/syscalls.ts';
-import { reasonOf } from '../os/system-error.ts';
+import { describeError } from '../os/system-error.ts';
 
 /** `bad`: something does not work here; `warn`: it works, but not as well. */
-type Verdict = 'ok' | 'warn' | 'bad';
+type CheckStatus = 'ok' | 'warn' | 'bad';
 
-export interface Check {
+export interface HostCheck {
   readonly name: string;
-  readonly verdict: Verdict;
+  readonly verdict: CheckStatus;
   readonly finding: string;
   /** What helps; null when nothing needs help. */
   readonly remedy: string | null;
@@ -25,76 +25,78 @@ const MIN_OPEN_FILES = 1024;
 /** io_uring's memory for one device. */
 const MIN_LOCKED_BYTES = 8 * 2 ** 20;
 
-export async function examineMachine(): Promise<readonly Check[]> {
-  const native = nativeCalls();
+export async function runHostChecks(): Promise<readonly HostCheck[]> {
+  const native = checkNativeCalls();
   return [
-    node(),
+    checkNodeVersion(),
     native,
-    kernelCheck(release()),
-    nbdModule(),
-    nbdClient(),
+    checkKernelVersion(release()),
+    checkNbdModule(),
+    checkNbdClient(),
     checkJq(),
     checkBlkid(),
-    privileges(),
-    ...(native.verdict === 'ok' ? [ioFlusher()] : []),
-    await ioUring(),
-    limit(
+    checkPrivileges(),
+    ...(native.verdict === 'ok' ? [checkIoFlusher()] : []),
+    await checkIoUring(),
+    checkRlimit(
       'open files',
       'Max open files',
       MIN_OPEN_FILES,
       'set LimitNOFILE=65536 in the unit, or run: ulimit -n 65536',
     ),
-    limit(
+    checkRlimit(
       'locked memory',
       'Max locked memory',
       MIN_LOCKED_BYTES,
       'set LimitMEMLOCK=infinity in the unit, or run: ulimit -l unlimited',
     ),
-    systemd(),
+    checkSystemd(),
   ];
 }
 
-function node(): Check {
+function checkNodeVersion(): HostCheck {
   const [major = 0, minor = 0] = process.versions.node.split('.').map(Number);
-  const isFit = major > 20 || (major === 20 && minor >= 19);
+  const isSufficient = major > 20 || (major === 20 && minor >= 19);
   const finding = `Node ${process.version}`;
-  return check('node', isFit ? 'ok' : 'bad', finding, 'install Node 20.19 or later');
+  return makeCheck('node', isSufficient ? 'ok' : 'bad', finding, 'install Node 20.19 or later');
 }
 
-function nativeCalls(): Check {
+function checkNativeCalls(): HostCheck {
   const name = 'native calls';
   try {
     systemCalls();
-    return check(name, 'ok', 'koffi is loaded', null);
+    return makeCheck(name, 'ok', 'koffi is loaded', null);
   } catch (error) {
     const remedy = 'to install the koffi binary for this host, run: npm ci';
-    return check(name, 'bad', reasonOf(error), remedy);
+    return makeCheck(name, 'bad', describeError(error), remedy);
   }
 }
 
 /** `6.1.0-18-amd64`: since 5.7 the kernel sends again what was under way on the only connection of a device. */
-export function kernelCheck(words: string): Check {
-  const [, major, minor] = /^(\d+)\.(\d+)/.exec(words) ?? [];
-  const isFit = Number(major) > 5 || (Number(major) === 5 && Number(minor) >= 7);
-  return check(
+export function checkKernelVersion(kernelRelease: string): HostCheck {
+  const [, major, minor] = /^(\d+)\.(\d+)/.exec(kernelRelease) ?? [];
+  const isSufficient = Number(major) > 5 || (Number(major) === 5 && Number(minor) >= 7);
+  return makeCheck(
     'kernel',
-    isFit ? 'ok' : 'warn',
-    `Linux ${words}`,
+    isSufficient ? 'ok' : 'warn',
+    `Linux ${kernelRelease}`,
     'upgrade to Linux 5.7 or later, or attach with --connections 2: with one ' +
       'connection, older kernels fail in-flight I/O when the daemon is killed',
   );
 }
 
-function nbdModule(): Check {
+function checkNbdModule(): HostCheck {
   const name = 'nbd module';
-  const blocks = new NbdBlocks();
+  const blocks = new NbdSysfs();
   if (blocks.isLoaded) {
-    return check(name, 'ok', `loaded, ${blocks.indexes().length} devices`, null);
+    return makeCheck(name, 'ok', `loaded, ${blocks.listIndexes().length} devices`, null);
   }
-  const folder = `/lib/modules/${release()}`;
-  const modules = ['modules.dep', 'modules.builtin'].map((file) => textOf(`${folder}/${file}`));
+  const moduleDir = `/lib/modules/${release()}`;
+  const modules = ['modules.dep', 'modules.builtin'].map((file) =>
+    tryReadFile(`${moduleDir}/${file}`),
+  );
   if (modules.some((text) => text?.includes('/nbd.ko') === true)) {
-    return check(
+    return makeCheck(
       name,
       'warn',
       'not loaded',
@@ -102,7 +104,7 @@ function nbdModule(): Check {
     );
   }
   const finding = `not available in this kernel (${release()}), so dmio attach will not work`;
-  return check(
+  return makeCheck(
     name,
     'bad',
     finding,
@@ -110,10 +112,10 @@ function nbdModule(): Check {
   );
 }
 
-function nbdClient(): Check {
+function checkNbdClient(): HostCheck {
   const path = findProgram('nbd-client');
-  if (path !== undefined) return check('nbd-client', 'ok', path, null);
-  return check(
+  if (path !== undefined) return makeCheck('nbd-client', 'ok', path, null);
+  return makeCheck(
     'nbd-client',
     'bad',
     'not installed, so dmio attach will not work',
@@ -121,35 +123,40 @@ function nbdClient(): Check {
   );
 }
 
-function checkJq(): Check {
+function checkJq(): HostCheck {
   const path = findProgram('jq');
-  if (path !== undefined) return check('jq', 'ok', path, null);
+  if (path !== undefined) return makeCheck('jq', 'ok', path, null);
   const finding = 'not installed, so the Pacemaker agent cannot run';
-  return check('jq', 'warn', finding, 'apt-get install jq');
+  return makeCheck('jq', 'warn', finding, 'apt-get install jq');
 }
 
-function checkBlkid(): Check {
+function checkBlkid(): HostCheck {
   const path = findProgram('blkid');
-  if (path !== undefined) return check('blkid', 'ok', path, null);
+  if (path !== undefined) return makeCheck('blkid', 'ok', path, null);
   const finding = 'not installed, so legs cannot be checked for existing data';
-  return check('blkid', 'bad', finding, 'apt-get install util-linux');
+  return makeCheck('blkid', 'bad', finding, 'apt-get install util-linux');
 }
 
-function privileges(): Check {
+function checkPrivileges(): HostCheck {
   const uid = process.getuid?.() ?? -1;
-  if (mayAdminister()) return check('privileges', 'ok', `uid ${uid}, CAP_SYS_ADMIN`, null);
+  if (hasCapSysAdmin()) return makeCheck('privileges', 'ok', `uid ${uid}, CAP_SYS_ADMIN`, null);
   const finding = `uid ${uid} without CAP_SYS_ADMIN: dmiod can serve devices as this user, but cannot attach them`;
-  return check('privileges', 'warn', finding, 'run dmiod as root: systemctl enable --now dmiod');
+  return makeCheck(
+    'privileges',
+    'warn',
+    finding,
+    'run dmiod as root: systemctl enable --now dmiod',
+  );
 }
 
-function ioFlusher(): Check {
+function checkIoFlusher(): HostCheck {
   const name = 'I/O flusher';
   const result = systemCalls().prctl(PR_GET_IO_FLUSHER, 0);
-  if (result >= 0) return check(name, 'ok', 'PR_SET_IO_FLUSHER is allowed', null);
+  if (result >= 0) return makeCheck(name, 'ok', 'PR_SET_IO_FLUSHER is allowed', null);
   const finding =
     `PR_SET_IO_FLUSHER failed with ${errnoName(-result)}; a device attached ` +
     'on this host may deadlock under memory pressure';
-  return check(
+  return makeCheck(
     name,
     'warn',
     finding,
@@ -157,29 +164,37 @@ function ioFlusher(): Check {
   );
 }
 
-async function ioUring(): Promise<Check> {
-  const found = await probeUring();
-  if (found.problem === undefined) return check('io_uring', 'ok', `allowed (${found.ring})`, null);
-  return check(
+async function checkIoUring(): Promise<HostCheck> {
+  const probe = await probeUring();
+  if (probe.error === undefined)
+    return makeCheck('io_uring', 'ok', `allowed (${probe.ring})`, null);
+  return makeCheck(
     'io_uring',
     'warn',
-    found.problem,
+    probe.error,
     'optional: the slower --engine node works without io_uring',
   );
 }
 
-function limit(name: string, row: string, least: number, remedy: string): Check {
-  const line = (textOf('/proc/self/limits') ?? '').split('\n').find((one) => one.startsWith(row));
+function checkRlimit(name: string, row: string, minimum: number, remedy: string): HostCheck {
+  const line = (tryReadFile('/proc/self/limits') ?? '')
+    .split('\n')
+    .find((candidate) => candidate.startsWith(row));
   // Soft, hard, unit.
   const [soft = 'unknown', , unit] = line?.slice(row.length).trim().split(/\s+/) ?? [];
-  const isFit = soft === 'unlimited' || Number(soft) >= least;
+  const isSufficient = soft === 'unlimited' || Number(soft) >= minimum;
   const isBytes = unit === 'bytes' && soft !== 'unlimited';
-  return check(name, isFit ? 'ok' : 'warn', isBytes ? formatBytes(Number(soft)) : soft, remedy);
+  return makeCheck(
+    name,
+    isSufficient ? 'ok' : 'warn',
+    isBytes ? formatBytes(Number(soft)) : soft,
+    remedy,
+  );
 }
 
-function systemd(): Check {
-  if (existsSync('/run/systemd/system')) return check('systemd', 'ok', 'running', null);
-  return check(
+function checkSystemd(): HostCheck {
+  if (existsSync('/run/systemd/system')) return makeCheck('systemd', 'ok', 'running', null);
+  return makeCheck(
     'systemd',
     'warn',
     'not running',
@@ -188,11 +203,16 @@ function systemd(): Check {
 }
 
 /** What is well needs no remedy. */
-function check(name: string, verdict: Verdict, finding: string, remedy: string | null): Check {
+function makeCheck(
+  name: string,
+  verdict: CheckStatus,
+  finding: string,
+  remedy: string | null,
+): HostCheck {
   return { name, verdict, finding, remedy: verdict === 'ok' ? null : remedy };
 }
 
-function textOf(path: string): string | undefined {
+function tryReadFile(path: string): string | undefined {
   try {
     return readFileSync(path, 'utf8');
   } catch {

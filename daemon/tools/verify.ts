@@ -1,11 +1,11 @@
 /** `dmio verify`: the blocks of a leg against its checksums, daemon or not. Nothing is locked, nothing written. */
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
-import { openToRead } from './examine.ts';
-import { controlErrorOf } from '../legs/errors.ts';
-import { LegSums } from '../legs/leg-checksums.ts';
-import { legAt } from '../legs/metadata.ts';
+import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
+import { openLegReadOnly } from './examine.ts';
+import { openErrorToControlError } from '../legs/errors.ts';
+import { LegChecksums } from '../legs/leg-checksums.ts';
+import { readLegDump } from '../legs/metadata.ts';
 import { createNodeLoop } from '../os/node-loop.ts';
 
 export interface VerifyReport {
@@ -23,38 +23,43 @@ export interface VerifyReport {
  */
 export async function verifyLeg(
   leg: string,
-  place: string,
-  progress: (doneBytes: number, totalBytes: number) => void,
+  resolvedPath: string,
+  onProgress: (doneBytes: number, totalBytes: number) => void,
 ): Promise<VerifyReport> {
-  const device = await openToRead(place, createNodeLoop()).catch((error: unknown) => {
-    throw controlErrorOf(error);
+  const device = await openLegReadOnly(resolvedPath, createNodeLoop()).catch((error: unknown) => {
+    throw openErrorToControlError(error);
   });
   try {
-    const found = await legAt(device);
-    if (found.superblock === null) throw bad(leg, 'no dmiod superblock found');
-    const sums = LegSums.of(device, found);
-    if (sums === null) throw bad(leg, 'cannot verify it, because it has no checksums');
-    const dataBytes = bytesOfSectors(found.superblock.dataSectors);
-    const { checked, wrong } = await sums.check((block) => {
-      progress(block * BLOCK_BYTES, dataBytes);
+    const metadata = await readLegDump(device);
+    if (metadata.superblock === null) throw badLegError(leg, 'no dmiod superblock found');
+    const checksums = LegChecksums.open(device, metadata);
+    if (checksums === null) throw badLegError(leg, 'cannot verify it, because it has no checksums');
+    const dataBytes = sectorsToBytes(metadata.superblock.dataSectors);
+    const { checked, mismatches } = await checksums.verify((block) => {
+      onProgress(block * CHECKSUM_BLOCK_BYTES, dataBytes);
     });
-    return { leg, dataBytes, checkedBytes: checked * BLOCK_BYTES, wrong: rangesOf(wrong) };
+    return {
+      leg,
+      dataBytes,
+      checkedBytes: checked * CHECKSUM_BLOCK_BYTES,
+      wrong: toByteRanges(mismatches),
+    };
   } finally {
     await device.close();
   }
 }
 
-function bad(leg: string, why: string): ControlError {
-  return new ControlError('bad-leg', `leg ${leg}: ${why}`);
+function badLegError(leg: string, reason: string): ControlError {
+  return new ControlError('bad-leg', `leg ${leg}: ${reason}`);
 }
 
-function rangesOf(blocks: readonly number[]): VerifyReport['wrong'] {
+function toByteRanges(blocks: readonly number[]): VerifyReport['wrong'] {
   const ranges: { byte: number; bytes: number }[] = [];
   for (const block of blocks) {
-    const byte = block * BLOCK_BYTES;
+    const byte = block * CHECKSUM_BLOCK_BYTES;
     const last = ranges.at(-1);
-    if (last !== undefined && last.byte + last.bytes === byte) last.bytes += BLOCK_BYTES;
-    else ranges.push({ byte, bytes: BLOCK_BYTES });
+    if (last !== undefined && last.byte + last.bytes === byte) last.bytes += CHECKSUM_BLOCK_BYTES;
+    else ranges.push({ byte, bytes: CHECKSUM_BLOCK_BYTES });
   }
   return ranges;
 }

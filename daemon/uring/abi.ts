@@ -4,7 +4,7 @@
  */
 export const SYS = { io_uring_setup: 425, io_uring_enter: 426, io_uring_register: 427 } as const;
 
-export const OP = {
+export const IORING_OP = {
   NOP: 0,
   READV: 1,
   WRITEV: 2,
@@ -25,18 +25,18 @@ export const OP = {
   SEND: 26,
   RECV: 27,
   /** The same with IORING_RECVSEND_POLL_FIRST: it waits before it looks. Kernel 5.19. */
-  RECV_LATER: 27 | (1 << 16),
-  /** SEND with IOSQE_IO_LINK: see `Ring.prepareBefore`. */
-  SEND_BEFORE: 26 | (1 << 10),
+  RECV_POLL_FIRST: 27 | (1 << 16),
+  /** SEND with IOSQE_IO_LINK: see `Ring.prepareLinked`. */
+  SEND_IO_LINK: 26 | (1 << 10),
   SHUTDOWN: 34,
 } as const;
-export type Opcode = (typeof OP)[keyof typeof OP];
+export type Opcode = (typeof IORING_OP)[keyof typeof IORING_OP];
 
 /** In the first word of an entry: IOSQE_ASYNC; IOSQE_CQE_SKIP_SUCCESS, kernel 5.17. */
-export const SQE_ASIDE = 1 << 12;
-export const SQE_SILENT = 1 << 14;
+export const IOSQE_ASYNC = 1 << 12;
+export const IOSQE_CQE_SKIP_SUCCESS = 1 << 14;
 
-export const SETUP = {
+export const IORING_SETUP = {
   CQSIZE: 1 << 3,
   CLAMP: 1 << 4,
   SUBMIT_ALL: 1 << 7,
@@ -47,15 +47,15 @@ export const SETUP = {
 } as const;
 
 /** IORING_REGISTER_IOWQ_MAX_WORKERS: two words, for files and for all else; 0 leaves a number as it is. Kernel 5.15. */
-export const REGISTER_MAX_WORKERS = 19;
+export const IORING_REGISTER_IOWQ_MAX_WORKERS = 19;
 
-export const ENTER = { GETEVENTS: 1 << 0, EXT_ARG: 1 << 3 } as const;
+export const IORING_ENTER = { GETEVENTS: 1 << 0, EXT_ARG: 1 << 3 } as const;
 
 /** In the submission queue's flags word: completions without room, and work, wait for the next `enter`. */
-export const SQ_CQ_OVERFLOW = 1 << 1;
-export const SQ_TASKRUN = 1 << 2;
+export const IORING_SQ_CQ_OVERFLOW = 1 << 1;
+export const IORING_SQ_TASKRUN = 1 << 2;
 
-export const FEATURE = {
+export const IORING_FEAT = {
   SINGLE_MMAP: 1 << 0,
   NODROP: 1 << 1,
   FAST_POLL: 1 << 5,
@@ -63,7 +63,7 @@ export const FEATURE = {
 } as const;
 
 /** File offsets at which a ring's parts are mapped. */
-export const MMAP_OFFSET = { SQ_RING: 0, SQES: 0x10000000 } as const;
+export const IORING_OFF = { SQ_RING: 0, SQES: 0x10000000 } as const;
 
 /** struct io_uring_params: byte offsets. */
 export const PARAMS = {
@@ -91,7 +91,7 @@ export const PARAMS = {
 export const SQE = {
   WORDS: 16,
   /** opcode | flags << 8 | ioprio << 16 */
-  head: 0,
+  opcodeFlagsIoprio: 0,
   fd: 1,
   offsetLow: 2,
   offsetHigh: 3,
@@ -99,16 +99,16 @@ export const SQE = {
   addressHigh: 5,
   length: 6,
   opFlags: 7,
-  userLow: 8,
-  userHigh: 9,
+  userDataLow: 8,
+  userDataHigh: 9,
   bufIndex: 10,
   fileIndex: 11,
 } as const;
 
 /** struct io_uring_cqe: 4 words. */
-export const CQE = { WORDS: 4, userLow: 0, userHigh: 1, result: 2, flags: 3 } as const;
+export const CQE = { WORDS: 4, userDataLow: 0, userDataHigh: 1, result: 2, flags: 3 } as const;
 
-export const FSYNC_DATASYNC = 1;
+export const IORING_FSYNC_DATASYNC = 1;
 export const RWF_DSYNC = 2;
 export const MSG_NOSIGNAL = 0x4000;
 export const MSG_WAITALL = 0x100;

@@ -1,12 +1,12 @@
 import { cpus } from 'node:os';
 
 /** How long to look before sleeping: waking another CPU's idle thread costs 15-20 us. */
-export const SPIN_US = 50;
+export const BUSY_POLL_US = 50;
 
 const MAX_SCORE = 32;
-const LOSS = 4;
-const FIRST_PAUSE = 64;
-const LAST_PAUSE = 4096;
+const MISS_PENALTY = 4;
+const MIN_BACKOFF_ITERATIONS = 64;
+const MAX_BACKOFF_ITERATIONS = 4096;
 
 /**
  * Whether to look a little longer before sleeping. It pays when the next request comes within the
@@ -17,34 +17,34 @@ const LAST_PAUSE = 4096;
  * Asked is for the machine's CPUs, not for those this process may use: one for us and another for
  * the client is what spinning is for.
  */
-export class Spin {
-  private readonly isPossible = cpus().length > 1;
+export class BusyPollPolicy {
+  private readonly hasMultipleCpus = cpus().length > 1;
   private score = 0;
-  private pauseTurns = 0;
-  private nextPause = FIRST_PAUSE;
+  private backoffLeft = 0;
+  private nextBackoff = MIN_BACKOFF_ITERATIONS;
 
-  get isWorthIt(): boolean {
-    if (!this.isPossible) return false;
-    if (this.pauseTurns === 0) return true;
-    this.pauseTurns -= 1;
+  get shouldPoll(): boolean {
+    if (!this.hasMultipleCpus) return false;
+    if (this.backoffLeft === 0) return true;
+    this.backoffLeft -= 1;
     return false;
   }
 
   /** The last ones paid: the next will be tried. */
-  get pays(): boolean {
+  get isEffective(): boolean {
     return this.score > 0;
   }
 
-  won(): void {
+  recordHit(): void {
     if (this.score < MAX_SCORE) this.score += 1;
-    this.nextPause = FIRST_PAUSE;
+    this.nextBackoff = MIN_BACKOFF_ITERATIONS;
   }
 
-  lost(): void {
-    this.score -= LOSS;
+  recordMiss(): void {
+    this.score -= MISS_PENALTY;
     if (this.score > 0) return;
     this.score = 0;
-    this.pauseTurns = this.nextPause;
-    if (this.nextPause < LAST_PAUSE) this.nextPause *= 2;
+    this.backoffLeft = this.nextBackoff;
+    if (this.nextBackoff < MAX_BACKOFF_ITERATIONS) this.nextBackoff *= 2;
   }
 }

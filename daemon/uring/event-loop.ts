@@ -1,51 +1,51 @@
 import { assert } from '../../core/base/assert.ts';
 import { Ring as Queue } from '../../core/base/ring.ts';
-import { Arena, SPARE_BYTES } from '../../core/block/arena.ts';
+import { Arena, SPARE_SLOT_BYTES } from '../../core/block/arena.ts';
 import { Loop } from '../../core/block/loop.ts';
 import type { Export } from '../../core/export/export.ts';
 import { Session } from '../../core/export/session.ts';
-import { PLAIN, type Agreement } from '../../core/nbd/negotiated.ts';
-import { OP } from './abi.ts';
+import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../core/nbd/negotiated.ts';
+import { IORING_OP } from './abi.ts';
 import { UringEngine } from './engine.ts';
-import { Memory, type Room } from './memory.ts';
-import { OUTBOX_BYTES } from './message-buffers.ts';
-import type { LinkPlace } from './remote-link.ts';
-import { Ring, RingOp } from './ring.ts';
-import { PLANE_ENTRIES, type RingUse } from './setup.ts';
-import { Spin, SPIN_US } from './busy-poll.ts';
+import { RingMemory, type ScratchBuffer } from './memory.ts';
+import { MESSAGE_BUFFERS_BYTES } from './message-buffers.ts';
+import type { LinkBuffers } from './remote-link.ts';
+import { IoUring, RingOp } from './ring.ts';
+import { SQ_ENTRIES, type RingProfile } from './setup.ts';
+import { BusyPollPolicy, BUSY_POLL_US } from './busy-poll.ts';
 import { StallWatch } from './stall-watch.ts';
 import { elapsedUs, stopwatchUs } from './stopwatch.ts';
 import type { StreamFds, StreamHost } from './stream-host.ts';
-import { GULP_BYTES, TURN_STREAMS } from './stream-sizes.ts';
+import { RECV_BUFFER_BYTES, STREAMS_PER_ITERATION } from './stream-sizes.ts';
 import { UringStream } from './stream.ts';
 import { yieldCpu } from './syscall.ts';
-import { PlaneTimers } from './timers.ts';
+import { DataPlaneClock } from './timers.ts';
 
-export interface PlaneOptions {
+export interface DataPlaneOptions {
   /** Payload memory, a power of two, 64 MiB or more. */
   readonly arenaBytes: number;
   readonly maxConnections: number;
   /** A client that holds memory others wait for, and does not move for this long, is dropped. */
   readonly stallTimeoutMs?: number;
   /** What its ring is made for; without it, for files. */
-  readonly use?: RingUse;
+  readonly ringProfile?: RingProfile;
 }
 
 /** Somebody with something to send. */
-interface Sender {
+interface Flushable {
   flushReplies(): void;
   /** It had better wait for the next turn, which comes without sleeping. */
   readonly awaitsMoreReplies?: boolean;
 }
 
 /** Somebody who has sent something that ends only if it fails. */
-interface SilentSender {
-  hasSent(): void;
+interface SkipCqeSender {
+  confirmSend(): void;
 }
 
 /** Somebody who has left a reply in its socket. */
-interface ReplyLeaver {
-  takeReply(): void;
+interface PeekingReceiver {
+  consumePeeked(): void;
 }
 
 class WakeOp extends RingOp {
@@ -56,8 +56,8 @@ class WakeOp extends RingOp {
     this.plane = plane;
   }
 
-  ended(): void {
-    this.plane.woken();
+  onComplete(): void {
+    this.plane.onWake();
   }
 }
 
@@ -69,41 +69,41 @@ class WakeOp extends RingOp {
  *     -> enter the ring -> reap -> again
  */
 export class DataPlane implements StreamHost<UringStream> {
-  readonly ring: Ring;
+  readonly ring: IoUring;
   readonly loop: Loop;
-  readonly memory: Memory;
+  readonly memory: RingMemory;
   readonly arena: Arena;
   readonly engine: UringEngine;
   readonly streams = new Set<UringStream>();
-  readonly clock = new PlaneTimers();
+  readonly clock = new DataPlaneClock();
   /** Connections to remote legs. */
-  links = 0;
-  readonly linkPlaces: LinkPlace[] = [];
+  linkCount = 0;
+  readonly freeLinkBuffers: LinkBuffers[] = [];
   onMessage: () => void = () => undefined;
   /** Where the streams' gulps begin: behind the arena and its spare slots. */
-  private readonly gulpsAt: number;
-  private readonly flushes = new Queue<Sender>(64);
+  private readonly recvBuffersOffset: number;
+  private readonly flushQueue = new Queue<Flushable>(64);
   /** Streams that have more to take than one turn's part. */
-  private readonly waiting = new Queue<UringStream>(64);
+  private readonly runQueue = new Queue<UringStream>(64);
   /** Streams that receive when they have replied. */
-  private readonly late = new Queue<UringStream>(64);
+  private readonly deferredReceives = new Queue<UringStream>(64);
   /** Legs whose last reply is still in its socket. */
-  private readonly left = new Queue<ReplyLeaver>(64);
-  private readonly silent = new Queue<SilentSender>(64);
-  private readonly stalls: StallWatch;
-  private readonly freeGulps: number[] = [];
-  private readonly rooms: Room[] = [];
+  private readonly peekedLinks = new Queue<PeekingReceiver>(64);
+  private readonly skipCqeSenders = new Queue<SkipCqeSender>(64);
+  private readonly stallWatch: StallWatch;
+  private readonly freeRecvSlots: number[] = [];
+  private readonly freeScratch: ScratchBuffer[] = [];
   private readonly wakeOp = new WakeOp(this);
-  private readonly wakeRoom: Room;
+  private readonly wakeScratch: ScratchBuffer;
   private readonly wakeFd: number;
   private hasWork = false;
   private stopping = false;
-  private readonly spin = new Spin();
+  private readonly busyPoll = new BusyPollPolicy();
   /** struct io_uring_getevents_arg, and behind it the struct __kernel_timespec it points to. */
-  private readonly timeoutRoom: Room;
+  private readonly timeoutScratch: ScratchBuffer;
 
-  constructor(options: PlaneOptions, wakeFd: number) {
-    this.ring = new Ring(PLANE_ENTRIES, options.use);
+  constructor(options: DataPlaneOptions, wakeFd: number) {
+    this.ring = new IoUring(SQ_ENTRIES, options.ringProfile);
     this.loop = new Loop({
       wake: () => {
         this.hasWork = true;
@@ -111,17 +111,17 @@ export class DataPlane implements StreamHost<UringStream> {
       block: () => false,
     });
     const { arenaBytes, maxConnections } = options;
-    this.gulpsAt = arenaBytes + maxConnections * SPARE_BYTES;
-    this.memory = new Memory(this.gulpsAt + maxConnections * GULP_BYTES);
+    this.recvBuffersOffset = arenaBytes + maxConnections * SPARE_SLOT_BYTES;
+    this.memory = new RingMemory(this.recvBuffersOffset + maxConnections * RECV_BUFFER_BYTES);
     this.arena = new Arena(this.memory.bytes, this.loop, arenaBytes, maxConnections);
     this.engine = new UringEngine(this.ring, this.loop, this.memory);
-    for (let i = maxConnections - 1; i >= 0; i -= 1) this.freeGulps.push(i);
+    for (let i = maxConnections - 1; i >= 0; i -= 1) this.freeRecvSlots.push(i);
     this.wakeFd = wakeFd;
-    this.stalls = new StallWatch(this, options.stallTimeoutMs ?? STALL_TIMEOUT_MS);
-    this.wakeRoom = this.memory.carve(16);
+    this.stallWatch = new StallWatch(this, options.stallTimeoutMs ?? STALL_TIMEOUT_MS);
+    this.wakeScratch = this.memory.allocateScratch(16);
     this.ring.register(this.wakeOp);
-    this.timeoutRoom = this.memory.carve(48);
-    const { address, words } = this.timeoutRoom;
+    this.timeoutScratch = this.memory.allocateScratch(48);
+    const { address, words } = this.timeoutScratch;
     const high = Math.floor((address + 32) / 4294967296);
     words[4] = address + 32 - high * 4294967296;
     words[5] = high;
@@ -134,86 +134,86 @@ export class DataPlane implements StreamHost<UringStream> {
   connect(
     fds: StreamFds,
     target: Export,
-    early: Uint8Array,
-    ended: (failure: string) => void,
-    agreed: Agreement = PLAIN,
+    earlyData: Uint8Array,
+    onClosed: (failure: string) => void,
+    agreement: NegotiatedOptions = DEFAULT_NEGOTIATED,
   ): UringStream | null {
-    const place = this.freeGulps.pop();
-    if (place === undefined) return null;
-    const room = this.rooms.pop() ?? this.memory.carve(OUTBOX_BYTES);
-    const gulpAt = this.gulpsAt + place * GULP_BYTES;
-    const stream = new UringStream(this, fds, { gulpAt, room }, ended);
+    const slot = this.freeRecvSlots.pop();
+    if (slot === undefined) return null;
+    const scratch = this.freeScratch.pop() ?? this.memory.allocateScratch(MESSAGE_BUFFERS_BYTES);
+    const recvBufferOffset = this.recvBuffersOffset + slot * RECV_BUFFER_BYTES;
+    const stream = new UringStream(this, fds, { recvBufferOffset, scratch }, onClosed);
     this.streams.add(stream);
-    stream.begin(new Session(target, this.arena, stream, agreed), early);
+    stream.begin(new Session(target, this.arena, stream, agreement), earlyData);
     return stream;
   }
 
   setStallTimeout(timeoutMs: number): void {
-    this.stalls.setTimeout(timeoutMs);
+    this.stallWatch.setTimeout(timeoutMs);
   }
 
-  wantsFlush(stream: Sender): void {
-    this.flushes.push(stream);
+  scheduleFlush(stream: Flushable): void {
+    this.flushQueue.push(stream);
   }
 
-  get isFull(): boolean {
-    return this.engine.inPlaceBytes <= 0;
+  get isBudgetExhausted(): boolean {
+    return this.engine.inlineBudgetBytes <= 0;
   }
 
-  get isCrowded(): boolean {
-    return this.waiting.length > 0;
+  get hasQueuedStreams(): boolean {
+    return this.runQueue.length > 0;
   }
 
-  wantsTurn(stream: UringStream): void {
-    this.waiting.push(stream);
+  scheduleStream(stream: UringStream): void {
+    this.runQueue.push(stream);
   }
 
-  get looksBeforeSleeping(): boolean {
-    return this.spin.pays;
+  get isBusyPolling(): boolean {
+    return this.busyPoll.isEffective;
   }
 
-  get maySpinForClient(): boolean {
-    return this.spin.pays && this.streams.size === 1 && this.isQuiet;
+  get mayPollForClient(): boolean {
+    return this.busyPoll.isEffective && this.streams.size === 1 && this.isIdle;
   }
 
-  receivesLate(stream: UringStream): void {
-    this.late.push(stream);
+  deferReceive(stream: UringStream): void {
+    this.deferredReceives.push(stream);
   }
 
-  leavesReply(link: ReplyLeaver): void {
-    this.left.push(link);
+  deferConsume(link: PeekingReceiver): void {
+    this.peekedLinks.push(link);
   }
 
-  sendsSilently(link: SilentSender): void {
-    this.silent.push(link);
+  trackSkipCqeSend(link: SkipCqeSender): void {
+    this.skipCqeSenders.push(link);
   }
 
-  streamClosed(stream: UringStream): void {
+  onStreamClosed(stream: UringStream): void {
     this.streams.delete(stream);
-    this.freeGulps.push((stream.gulpAt - this.gulpsAt) / GULP_BYTES);
-    this.rooms.push(stream.room);
-    stream.ended(stream.failure);
+    this.freeRecvSlots.push((stream.recvBufferOffset - this.recvBuffersOffset) / RECV_BUFFER_BYTES);
+    this.freeScratch.push(stream.scratch);
+    stream.onClosed(stream.failure);
   }
 
   /** Serves until `stop`, then gives everything back. Blocks the thread. */
   run(): void {
     this.armWake();
     // Clients whose device has ended are on their way out.
-    while (!this.stopping || this.streams.size > 0) this.turn(true);
-    const isOver = this.ring.takeBackAll(LAST_MS);
+    while (!this.stopping || this.streams.size > 0) this.runIteration(true);
+    const isDrained = this.ring.cancelAll(CANCEL_TIMEOUT_MS);
     this.ring.close();
     // A leg that does not answer may still write to it.
-    if (isOver) this.memory.unmap();
+    if (isDrained) this.memory.unmap();
   }
 
   /** One turn without sleeping, for a thread that has a loop of its own (tests). */
   poll(): void {
-    this.turn(false);
+    this.runIteration(false);
   }
 
   /** After a broken promise: ends every connection. Its memory stays, the kernel may still be using it. */
-  breakOff(): void {
-    for (const stream of this.streams) stream.breakOff();
+  abort(): void {
+    for (const stream of this.streams) stream.abort();
     this.ring.close();
   }
 
@@ -228,136 +228,137 @@ export class DataPlane implements StreamHost<UringStream> {
     this.hasWork = true;
   }
 
-  woken(): void {
+  onWake(): void {
     this.armWake();
     this.onMessage();
   }
 
-  private turn(maySleep: boolean): void {
+  private runIteration(maySleep: boolean): void {
     this.hasWork = false;
-    this.engine.refill();
-    this.continueStreams();
+    this.engine.runDeferred();
+    this.runQueuedStreams();
     this.clock.tick();
     this.loop.run();
-    this.engine.throttle.judge();
-    const hasReplies = this.flushes.length > 0;
+    this.engine.inlineWriteGate.endBatch();
+    const hasReplies = this.flushQueue.length > 0;
     this.sendReplies();
-    this.receiveLate();
+    this.armDeferredReceives();
     // Behind the next requests, in the same system call.
-    if (this.ring.unsent > 0) this.takeReplies();
-    if (this.hasWork || this.hasMore || !maySleep) this.ring.enter(0);
+    if (this.ring.unsubmitted > 0) this.consumePeekedReplies();
+    if (this.hasWork || this.hasDeferredWork || !maySleep) this.ring.enter(0);
     // A disk takes longer than a spin. A client that has just been answered does not.
-    else if (this.spin.isWorthIt && (this.isQuiet || hasReplies)) this.spinOrSleep();
+    else if (this.busyPoll.shouldPoll && (this.isIdle || hasReplies)) this.pollOrSleep();
     else this.sleep();
     this.clock.tick();
     this.reap();
-    if (!this.clock.isEmpty) this.clock.run();
-    this.engine.throttle.judge();
-    this.stalls.look();
+    if (!this.clock.isEmpty) this.clock.fireDue();
+    this.engine.inlineWriteGate.endBatch();
+    this.stallWatch.armIfNeeded();
   }
 
   /** Something was put off to the next turn. */
-  private get hasMore(): boolean {
-    return this.engine.hasWaiting || this.waiting.length > 0 || this.flushes.length > 0;
+  private get hasDeferredWork(): boolean {
+    return this.engine.hasDeferred || this.runQueue.length > 0 || this.flushQueue.length > 0;
   }
 
   /** Receives that are nearly always in the ring: the wake-up's, each client's, each remote link's. */
-  get standing(): number {
-    return 1 + this.streams.size + this.links - this.left.length;
+  get idleOpCount(): number {
+    return 1 + this.streams.size + this.linkCount - this.peekedLinks.length;
   }
 
   /** Nothing is under way but receives. */
-  private get isQuiet(): boolean {
-    return this.ring.inFlight <= this.standing;
+  private get isIdle(): boolean {
+    return this.ring.inFlight <= this.idleOpCount;
   }
 
   /** Until something completes, or a timer is due. */
   private sleep(): void {
-    this.takeReplies();
+    this.consumePeekedReplies();
     if (this.clock.isEmpty) {
       this.ring.enter(1);
       return;
     }
     const ms = Math.min(this.clock.untilNextMs(), MAX_SLEEP_MS);
     const seconds = Math.floor(ms / 1000);
-    const words = this.timeoutRoom.words;
+    const words = this.timeoutScratch.words;
     words[8] = seconds;
     words[9] = 0;
     words[10] = Math.ceil((ms - seconds * 1000) * 1e6);
     words[11] = 0;
-    this.ring.enter(1, this.timeoutRoom.address);
+    this.ring.enter(1, this.timeoutScratch.address);
   }
 
-  private spinOrSleep(): void {
-    const { ring, spin } = this;
+  private pollOrSleep(): void {
+    const { ring, busyPoll } = this;
     ring.enter(0);
     if (ring.hasCompletions) return;
-    const began = stopwatchUs();
+    const startUs = stopwatchUs();
     do {
       // The servers of remote legs may share our CPUs: what we wait for is their work.
-      if (this.links > 0) yieldCpu();
-      if (!ring.tellsWork) ring.enter(0);
-      for (let i = 0; i < LOOKS_PER_CLOCK; i += 1) {
-        if (!ring.hasNews) continue;
-        if (this.links > 0 && elapsedUs(began, stopwatchUs()) > HOGGED_US) spin.lost();
-        else spin.won();
+      if (this.linkCount > 0) yieldCpu();
+      if (!ring.hasTaskrunFlag) ring.enter(0);
+      for (let i = 0; i < POLLS_PER_CLOCK_READ; i += 1) {
+        if (!ring.hasPendingWork) continue;
+        if (this.linkCount > 0 && elapsedUs(startUs, stopwatchUs()) > MAX_YIELD_US)
+          busyPoll.recordMiss();
+        else busyPoll.recordHit();
         if (!ring.hasCompletions) ring.enter(0);
         return;
       }
-    } while (elapsedUs(began, stopwatchUs()) < SPIN_US);
-    spin.lost();
+    } while (elapsedUs(startUs, stopwatchUs()) < BUSY_POLL_US);
+    busyPoll.recordMiss();
     this.sleep();
   }
 
   /** One after the other, a few requests each. Whom this turn does not reach is first in the next. */
-  private continueStreams(): void {
-    let count = Math.min(this.waiting.length, TURN_STREAMS);
-    while (count > 0 && !this.isFull) {
-      this.waiting.shift()?.goOn();
+  private runQueuedStreams(): void {
+    let count = Math.min(this.runQueue.length, STREAMS_PER_ITERATION);
+    while (count > 0 && !this.isBudgetExhausted) {
+      this.runQueue.shift()?.resume();
       count -= 1;
     }
   }
 
   private sendReplies(): void {
-    let count = this.flushes.length;
+    let count = this.flushQueue.length;
     while (count > 0) {
-      const sender = this.flushes.shift();
+      const sender = this.flushQueue.shift();
       assert(sender !== undefined, 'a sender vanished');
-      if (sender.awaitsMoreReplies === true) this.flushes.push(sender);
+      if (sender.awaitsMoreReplies === true) this.flushQueue.push(sender);
       else sender.flushReplies();
       count -= 1;
     }
   }
 
   /** From those whose reply was not ready, or left without the receive. */
-  private receiveLate(): void {
-    while (this.late.length > 0) this.late.shift()?.receiveAtLast();
+  private armDeferredReceives(): void {
+    while (this.deferredReceives.length > 0) this.deferredReceives.shift()?.armDeferredReceive();
   }
 
   private reap(): void {
     this.ring.reap();
-    let count = this.silent.length;
+    let count = this.skipCqeSenders.length;
     while (count > 0) {
-      this.silent.shift()?.hasSent();
+      this.skipCqeSenders.shift()?.confirmSend();
       count -= 1;
     }
   }
 
-  private takeReplies(): void {
-    while (this.left.length > 0) this.left.shift()?.takeReply();
+  private consumePeekedReplies(): void {
+    while (this.peekedLinks.length > 0) this.peekedLinks.shift()?.consumePeeked();
   }
 
   private armWake(): void {
     assert(!this.wakeOp.inFlight, 'the wake-up was armed twice');
-    this.ring.prepare(this.wakeOp, OP.READ, this.wakeFd, this.wakeRoom.address, 8, 0, 0);
+    this.ring.prepare(this.wakeOp, IORING_OP.READ, this.wakeFd, this.wakeScratch.address, 8, 0, 0);
   }
 }
 
 /** Looks at the ring between two looks at the clock: a fraction of a microsecond. */
-const LOOKS_PER_CLOCK = 32;
+const POLLS_PER_CLOCK_READ = 32;
 /** Who yields to others for so long had better have slept: a sleeper is woken at once. */
-const HOGGED_US = 500;
+const MAX_YIELD_US = 500;
 const MAX_SLEEP_MS = 3_600_000;
 const STALL_TIMEOUT_MS = 30_000;
 /** For what a thread that ends takes back: it comes at once, but from a leg that does not answer. */
-const LAST_MS = 1000;
+const CANCEL_TIMEOUT_MS = 1000;

@@ -5,9 +5,9 @@ export const SMALL_WRITE_BYTES = 16 * 1024;
 /** One attempt for this much of the file: a folio may be longer, and is then split by the first. */
 const UNIT_BYTES = 256 * 1024;
 /** Small writes until all is tried again: what was dirty is clean by then, or was read anew. */
-const LEAST_ROUND = 2 ** 18;
+const MIN_WRITES_PER_ROUND = 2 ** 18;
 /** ... and per unit of the file, so that attempts stay a small part of many writes to a long file. */
-const ROUND_PER_UNIT = 64;
+const ROUND_WRITES_PER_UNIT = 64;
 
 /** Splits the folio that holds the page at `offset`, if there is one. */
 export type SplitFolio = (fd: number, offset: number) => void;
@@ -21,34 +21,34 @@ export class FolioSplitter {
   private readonly fd: number;
   private readonly split: SplitFolio;
   /** One bit a unit: it was tried in this round. */
-  private readonly tried: Uint32Array;
-  private readonly round: number;
-  private left: number;
+  private readonly triedBitmap: Uint32Array;
+  private readonly writesPerRound: number;
+  private writesLeft: number;
 
   constructor(fd: number, fileBytes: number, split: SplitFolio = splitCachedFolio) {
     this.fd = fd;
     this.split = split;
     const units = Math.ceil(fileBytes / UNIT_BYTES);
-    this.tried = new Uint32Array(Math.ceil(units / 32));
-    this.round = Math.max(LEAST_ROUND, units * ROUND_PER_UNIT);
-    this.left = this.round;
+    this.triedBitmap = new Uint32Array(Math.ceil(units / 32));
+    this.writesPerRound = Math.max(MIN_WRITES_PER_ROUND, units * ROUND_WRITES_PER_UNIT);
+    this.writesLeft = this.writesPerRound;
   }
 
   /** Before a small write. */
   beforeWrite(offset: number): void {
-    this.left -= 1;
-    if (this.left === 0) this.beginRound();
+    this.writesLeft -= 1;
+    if (this.writesLeft === 0) this.beginRound();
     const unit = Math.floor(offset / UNIT_BYTES);
     const word = unit >>> 5;
     const bit = 1 << (unit & 31);
-    const bits = this.tried[word]!;
+    const bits = this.triedBitmap[word]!;
     if ((bits & bit) !== 0) return;
-    this.tried[word] = bits | bit;
+    this.triedBitmap[word] = bits | bit;
     this.split(this.fd, offset);
   }
 
   private beginRound(): void {
-    this.tried.fill(0);
-    this.left = this.round;
+    this.triedBitmap.fill(0);
+    this.writesLeft = this.writesPerRound;
   }
 }

@@ -1,13 +1,13 @@
 import { assert } from '../../core/base/assert.ts';
-import { summableMemory } from '../../core/base/nh.ts';
-import { addressOfBuffer, keepFromChildren, mapAnonymous, unmap, type Mapping } from './syscall.ts';
+import { allocateHashableMemory } from '../../core/base/nh.ts';
+import { getBufferAddress, madviseDontFork, mapAnonymous, unmap, type Mapping } from './syscall.ts';
 
-const CARVE_BYTES = 1024 * 1024;
+const SCRATCH_CHUNK_BYTES = 1024 * 1024;
 /** struct iovec: address, length. */
 export const IOVEC_BYTES = 16;
 
 /** A small piece of mapped memory for what the kernel reads: iovecs, message headers. */
-export interface Room {
+export interface ScratchBuffer {
   readonly address: number;
   readonly words: Uint32Array;
 }
@@ -22,38 +22,38 @@ export interface MappedBytes {
  * Memory the kernel may be told the address of. The arena is one mapping; other buffers (a region
  * copy's, the edges of an unaligned write) are ordinary typed arrays whose address is asked once.
  */
-export class Memory {
+export class RingMemory {
   /** The arena's bytes: the page of nearly every bio vector. */
   readonly bytes: Uint8Array;
   private readonly address: number;
   private readonly addresses = new WeakMap<Uint8Array, number>();
   private readonly mappings: Mapping[] = [];
-  private carveFrom = this.map(CARVE_BYTES);
-  private carved = 0;
+  private scratchChunk = this.map(SCRATCH_CHUNK_BYTES);
+  private scratchUsed = 0;
 
   constructor(bytes: number) {
-    this.bytes = summableMemory(bytes);
-    this.address = addressOfBuffer(this.bytes);
-    keepFromChildren(this.address, bytes);
+    this.bytes = allocateHashableMemory(bytes);
+    this.address = getBufferAddress(this.bytes);
+    madviseDontFork(this.address, bytes);
   }
 
-  addressOf(page: Uint8Array): number {
+  getAddress(page: Uint8Array): number {
     if (page === this.bytes) return this.address;
-    const known = this.addresses.get(page);
-    if (known !== undefined) return known;
+    const cached = this.addresses.get(page);
+    if (cached !== undefined) return cached;
     // Below 64 bytes V8 keeps a typed array inside its heap, where it moves.
     assert(page.length > 64, 'a buffer for the kernel must be longer than 64 bytes');
-    const address = addressOfBuffer(page);
+    const address = getBufferAddress(page);
     this.addresses.set(page, address);
     return address;
   }
 
   /**
-   * Makes `iovec` point at a piece of the page. Not by way of `addressOf`: a number above 2^31 that
+   * Makes `iovec` point at a piece of the page. Not by way of `getAddress`: a number above 2^31 that
    * is returned from a call may be boxed.
    */
-  point(iovec: Uint32Array, page: Uint8Array, offset: number, length: number): void {
-    const address = (page === this.bytes ? this.address : this.addressOf(page)) + offset;
+  setIovec(iovec: Uint32Array, page: Uint8Array, offset: number, length: number): void {
+    const address = (page === this.bytes ? this.address : this.getAddress(page)) + offset;
     const high = Math.floor(address / 4294967296);
     iovec[0] = address - high * 4294967296;
     iovec[1] = high;
@@ -73,26 +73,26 @@ export class Memory {
   }
 
   /** Page-aligned memory of its own, for good. */
-  pages(bytes: number): MappedBytes {
+  allocatePages(bytes: number): MappedBytes {
     const { address, buffer } = this.map(bytes);
     return { address, bytes: new Uint8Array(buffer) };
   }
 
   /** `bytes` of mapped memory for good; a multiple of 16. */
-  carve(bytes: number): Room {
+  allocateScratch(bytes: number): ScratchBuffer {
     assert(
-      bytes % 16 === 0 && bytes <= CARVE_BYTES,
+      bytes % 16 === 0 && bytes <= SCRATCH_CHUNK_BYTES,
       'the mapped memory allocation is misaligned or too large',
     );
-    if (this.carved + bytes > CARVE_BYTES) {
-      this.carveFrom = this.map(CARVE_BYTES);
-      this.carved = 0;
+    if (this.scratchUsed + bytes > SCRATCH_CHUNK_BYTES) {
+      this.scratchChunk = this.map(SCRATCH_CHUNK_BYTES);
+      this.scratchUsed = 0;
     }
-    const at = this.carved;
-    this.carved += bytes;
+    const offset = this.scratchUsed;
+    this.scratchUsed += bytes;
     return {
-      address: this.carveFrom.address + at,
-      words: new Uint32Array(this.carveFrom.buffer, at, bytes / 4),
+      address: this.scratchChunk.address + offset,
+      words: new Uint32Array(this.scratchChunk.buffer, offset, bytes / 4),
     };
   }
 }

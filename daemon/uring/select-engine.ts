@@ -1,16 +1,16 @@
 /** Which engine moves the data: chosen once, with the reason and the remedy for the log. */
 import type { LogFields } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
-import { ringProblem } from './setup-error.ts';
+import { describeRingSetupError } from './setup-error.ts';
 
 export const ENGINES = ['auto', 'uring', 'node'] as const;
 
-export type Engine = (typeof ENGINES)[number];
+export type EngineOption = (typeof ENGINES)[number];
 
 export type EngineName = 'uring' | 'node';
 
 /** The engine, and the line of the log that says why it is this one. */
-export interface ChosenEngine {
+export interface SelectedEngine {
   readonly name: EngineName;
   readonly fields: LogFields;
   readonly message: string;
@@ -21,39 +21,40 @@ export interface ChosenEngine {
  * complete.
  * @throws ControlError unsupported: `uring` was asked for and cannot be had; why, and what helps
  */
-export async function chooseEngine(wanted: Engine): Promise<ChosenEngine> {
-  if (wanted === 'node') {
+export async function selectEngine(requested: EngineOption): Promise<SelectedEngine> {
+  if (requested === 'node') {
     const message = 'using the node I/O engine as requested; engine auto may be faster';
     return { name: 'node', fields: { engine: 'node' }, message };
   }
-  const found = await probeUring();
-  if (found.problem === undefined) {
-    const fields = { engine: 'uring', ring: found.ring };
+  const probe = await probeUring();
+  if (probe.error === undefined) {
+    const fields = { engine: 'uring', ring: probe.ring };
     return { name: 'uring', fields, message: 'using the io_uring I/O engine' };
   }
-  const { problem } = found;
-  if (wanted === 'uring')
-    throw new ControlError('unsupported', `cannot use engine uring: ${problem}`);
+  const { error } = probe;
+  if (requested === 'uring')
+    throw new ControlError('unsupported', `cannot use engine uring: ${error}`);
   const message = 'using the slower node I/O engine, because io_uring is unavailable';
-  return { name: 'node', fields: { engine: 'node', why: problem }, message };
+  return { name: 'node', fields: { engine: 'node', why: error }, message };
 }
 
 /** `ring`: the flags it is set up with, best first; `problem`: why there is none, and what helps. */
-type Found = { readonly ring: string; readonly problem?: undefined } | { readonly problem: string };
+type UringProbeResult =
+  { readonly ring: string; readonly error?: undefined } | { readonly error: string };
 
-export async function probeUring(): Promise<Found> {
+export async function probeUring(): Promise<UringProbeResult> {
   try {
     const { probeRing } = await import('./probe.ts');
-    const found = probeRing();
-    if (found.errno !== 0) return { problem: ringProblem(found.errno) };
-    if (found.missing !== '') {
+    const probe = probeRing();
+    if (probe.errno !== 0) return { error: describeRingSetupError(probe.errno) };
+    if (probe.missingFeature !== '') {
       return {
-        problem: `this kernel's io_uring lacks ${found.missing}; Linux 5.11 or later is required`,
+        error: `this kernel's io_uring lacks ${probe.missingFeature}; Linux 5.11 or later is required`,
       };
     }
-    return { ring: found.flags };
+    return { ring: probe.flags };
   } catch (error) {
-    const why = error instanceof Error ? error.message : String(error);
-    return { problem: `koffi cannot be loaded: ${why}` };
+    const reason = error instanceof Error ? error.message : String(error);
+    return { error: `koffi cannot be loaded: ${reason}` };
   }
 }

@@ -1,16 +1,25 @@
-import { FEATURE, PARAMS, REGISTER_MAX_WORKERS, SETUP } from './abi.ts';
+import { IORING_FEAT, PARAMS, IORING_REGISTER_IOWQ_MAX_WORKERS, IORING_SETUP } from './abi.ts';
 import { close, ioUringRegister, ioUringSetup } from './syscall.ts';
 
 /** The kind of legs a ring is best for; it serves the other kind, too. */
-export type RingUse = 'local' | 'remote';
+export type RingProfile = 'local' | 'remote';
 
-const COMMON = SETUP.SINGLE_ISSUER | SETUP.TASKRUN_FLAG | SETUP.SUBMIT_ALL;
+const COMMON_SETUP_FLAGS =
+  IORING_SETUP.SINGLE_ISSUER | IORING_SETUP.TASKRUN_FLAG | IORING_SETUP.SUBMIT_ALL;
 
 /** The ways to set a ring up, best first; a kernel that does not know a flag says EINVAL. */
-const SETUP_CHOICES: Readonly<Record<RingUse, readonly number[]>> = {
-  local: [COMMON | SETUP.DEFER_TASKRUN, SETUP.COOP_TASKRUN | SETUP.SUBMIT_ALL, 0],
+const SETUP_CHOICES: Readonly<Record<RingProfile, readonly number[]>> = {
+  local: [
+    COMMON_SETUP_FLAGS | IORING_SETUP.DEFER_TASKRUN,
+    IORING_SETUP.COOP_TASKRUN | IORING_SETUP.SUBMIT_ALL,
+    0,
+  ],
   // Any system call brings completions: also those that give the servers of the legs our CPU, between two looks.
-  remote: [COMMON | SETUP.COOP_TASKRUN, SETUP.COOP_TASKRUN | SETUP.SUBMIT_ALL, 0],
+  remote: [
+    COMMON_SETUP_FLAGS | IORING_SETUP.COOP_TASKRUN,
+    IORING_SETUP.COOP_TASKRUN | IORING_SETUP.SUBMIT_ALL,
+    0,
+  ],
 };
 
 /**
@@ -18,12 +27,12 @@ const SETUP_CHOICES: Readonly<Record<RingUse, readonly number[]>> = {
  * file system was given keeps one each, and syncs of all other files need one: the kernel's own limit is
  * four a CPU.
  */
-const MAX_WORKERS = 1024;
+const MAX_IOWQ_WORKERS = 1024;
 
 const EINVAL = 22;
 
 /** Of a data plane's ring. Its completions are eight times as many, all in memory that is locked. */
-export const PLANE_ENTRIES = 1024;
+export const SQ_ENTRIES = 1024;
 
 export class RingSetupError extends Error {
   override readonly name = 'RingSetupError';
@@ -47,32 +56,36 @@ export class MissingFeatureError extends Error {
 }
 
 /** What the data plane cannot do without; EXT_ARG is the youngest (5.11). */
-const NEEDED = {
-  SINGLE_MMAP: FEATURE.SINGLE_MMAP,
-  NODROP: FEATURE.NODROP,
-  FAST_POLL: FEATURE.FAST_POLL,
-  EXT_ARG: FEATURE.EXT_ARG,
+const REQUIRED_FEATURES = {
+  SINGLE_MMAP: IORING_FEAT.SINGLE_MMAP,
+  NODROP: IORING_FEAT.NODROP,
+  FAST_POLL: IORING_FEAT.FAST_POLL,
+  EXT_ARG: IORING_FEAT.EXT_ARG,
 } as const;
 
 /** Sets a ring up and fills `params`. Throws RingSetupError, MissingFeatureError. */
-export function setup(
+export function setupRing(
   entries: number,
   params: Uint8Array,
-  use: RingUse,
+  profile: RingProfile,
 ): { fd: number; flags: number } {
   const view = new DataView(params.buffer);
   let result = 0;
-  for (const flags of SETUP_CHOICES[use]) {
+  for (const flags of SETUP_CHOICES[profile]) {
     params.fill(0);
-    view.setUint32(PARAMS.flags, flags | SETUP.CQSIZE | SETUP.CLAMP, true);
+    view.setUint32(PARAMS.flags, flags | IORING_SETUP.CQSIZE | IORING_SETUP.CLAMP, true);
     view.setUint32(PARAMS.cqEntries, entries * 8, true);
     result = ioUringSetup(entries, params);
     if (result >= 0) {
       const features = view.getUint32(PARAMS.features, true);
-      const missing = Object.entries(NEEDED).find(([, bit]) => (features & bit) === 0);
+      const missing = Object.entries(REQUIRED_FEATURES).find(([, bit]) => (features & bit) === 0);
       if (missing === undefined) {
         // An older kernel does not know it, and keeps its limit.
-        ioUringRegister(result, REGISTER_MAX_WORKERS, Uint32Array.of(MAX_WORKERS, 0));
+        ioUringRegister(
+          result,
+          IORING_REGISTER_IOWQ_MAX_WORKERS,
+          Uint32Array.of(MAX_IOWQ_WORKERS, 0),
+        );
         return { fd: result, flags };
       }
       close(result);

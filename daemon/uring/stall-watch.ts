@@ -3,10 +3,10 @@ import type { Arena } from '../../core/block/arena.ts';
 import type { UringStream } from './stream.ts';
 
 /** Looks per time-out at who holds others up. */
-const LOOKS = 4;
+const CHECKS_PER_TIMEOUT = 4;
 
-interface Watched {
-  readonly arena: Pick<Arena, 'waiters' | 'spared'>;
+interface StallWatchHost {
+  readonly arena: Pick<Arena, 'waiters' | 'spareAllocations'>;
   readonly clock: Clock;
   readonly streams: ReadonlySet<UringStream>;
 }
@@ -17,60 +17,61 @@ interface Watched {
  * and nothing is watched.
  */
 export class StallWatch {
-  private readonly plane: Watched;
-  private pauseMs: number;
-  private readonly seen = new Map<UringStream, { activity: number; looks: number }>();
+  private readonly plane: StallWatchHost;
+  private intervalMs: number;
+  private readonly stallStates = new Map<UringStream, { activity: number; checks: number }>();
   /** While somebody waits. */
   private timer: Timer | null = null;
 
-  constructor(plane: Watched, timeoutMs: number) {
+  constructor(plane: StallWatchHost, timeoutMs: number) {
     this.plane = plane;
-    this.pauseMs = timeoutMs / LOOKS;
+    this.intervalMs = timeoutMs / CHECKS_PER_TIMEOUT;
   }
 
   setTimeout(timeoutMs: number): void {
-    this.pauseMs = timeoutMs / LOOKS;
+    this.intervalMs = timeoutMs / CHECKS_PER_TIMEOUT;
     this.timer?.cancel();
     this.timer = null;
   }
 
   /** Once a turn: begins to watch when somebody waits for memory. */
-  look(): void {
-    if (this.timer !== null || !this.isScarce) return;
-    this.watch();
+  armIfNeeded(): void {
+    if (this.timer !== null || !this.isMemoryScarce) return;
+    this.scheduleCheck();
   }
 
-  private get isScarce(): boolean {
-    const { waiters, spared } = this.plane.arena;
-    return waiters > 0 || spared > 0;
+  private get isMemoryScarce(): boolean {
+    const { waiters, spareAllocations } = this.plane.arena;
+    return waiters > 0 || spareAllocations > 0;
   }
 
-  private watch(): void {
-    this.timer = this.plane.clock.after(this.pauseMs, () => this.judge());
+  private scheduleCheck(): void {
+    this.timer = this.plane.clock.after(this.intervalMs, () => this.dropStalled());
   }
 
-  private judge(): void {
+  private dropStalled(): void {
     this.timer = null;
     const { arena, streams } = this.plane;
-    if (!this.isScarce) {
-      this.seen.clear();
+    if (!this.isMemoryScarce) {
+      this.stallStates.clear();
       return;
     }
-    arena.spared = 0;
-    for (const stream of this.seen.keys()) if (!streams.has(stream)) this.seen.delete(stream);
+    arena.spareAllocations = 0;
+    for (const stream of this.stallStates.keys())
+      if (!streams.has(stream)) this.stallStates.delete(stream);
     for (const stream of streams) {
-      const before = this.seen.get(stream);
+      const previous = this.stallStates.get(stream);
       const { activity } = stream;
-      if (!stream.isHoldingUp || before?.activity !== activity) {
-        this.seen.set(stream, { activity, looks: 0 });
-      } else if (before.looks + 1 < LOOKS) {
-        before.looks += 1;
+      if (!stream.isPinningMemory || previous?.activity !== activity) {
+        this.stallStates.set(stream, { activity, checks: 0 });
+      } else if (previous.checks + 1 < CHECKS_PER_TIMEOUT) {
+        previous.checks += 1;
       } else {
         stream.drop('the client stalled while holding buffer memory that other clients need');
         // Perhaps that is enough for those who wait.
         break;
       }
     }
-    this.watch();
+    this.scheduleCheck();
   }
 }

@@ -1,26 +1,26 @@
-import type { Memory } from './memory.ts';
-import type { Ring } from './ring.ts';
+import type { RingMemory } from './memory.ts';
+import type { IoUring } from './ring.ts';
 
 /** What a stream asks of the plane it lives on. */
 export interface StreamHost<Stream> {
-  readonly ring: Ring;
-  readonly memory: Memory;
+  readonly ring: IoUring;
+  readonly memory: RingMemory;
   /** `stream.flushReplies()` will be called before the ring is next entered. */
-  wantsFlush(stream: Stream): void;
+  scheduleFlush(stream: Stream): void;
   /** As much is moved in place as one turn should: requests that come now would only hold memory. */
-  readonly isFull: boolean;
+  readonly isBudgetExhausted: boolean;
   /** Others wait for their turn. */
-  readonly isCrowded: boolean;
+  readonly hasQueuedStreams: boolean;
   /** `stream.goOn()` will be called in the next turn, before the plane sleeps. */
-  wantsTurn(stream: Stream): void;
+  scheduleStream(stream: Stream): void;
   /** It looks for news before it sleeps, because that has paid. */
-  readonly looksBeforeSleeping: boolean;
+  readonly isBusyPolling: boolean;
   /** It may spin for one client's next request: that has paid, and no other client or helper needs the CPU. */
-  readonly maySpinForClient: boolean;
-  /** `stream.receiveAtLast()` will be called when the replies of this turn have left. */
-  receivesLate(stream: Stream): void;
+  readonly mayPollForClient: boolean;
+  /** `stream.armDeferredReceive()` will be called when the replies of this turn have left. */
+  deferReceive(stream: Stream): void;
   /** The descriptors are closed and nothing of the stream is in flight. */
-  streamClosed(stream: Stream): void;
+  onStreamClosed(stream: Stream): void;
 }
 
 /** A client's descriptors, the stream's to close: one socket, or two pipes. */

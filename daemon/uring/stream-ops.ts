@@ -1,70 +1,70 @@
 import { RingOp } from './ring.ts';
 
 /** The client whose operations these are. */
-export interface OpOwner {
+export interface StreamOpOwner {
   /** `isOld`: it may have been in the socket while others were answered. */
-  received(result: number, isOld: boolean): void;
-  sent(result: number): void;
-  replyFailed(result: number): void;
-  cancelled(result: number): void;
+  onReceived(result: number, mayBeStale: boolean): void;
+  onSent(result: number): void;
+  onLinkedSendFailed(result: number): void;
+  onCancelled(result: number): void;
 }
 
 export class RecvOp extends RingOp {
   /** Bytes that it has room for. */
-  most = 0;
-  private readonly owner: OpOwner;
+  capacity = 0;
+  private readonly owner: StreamOpOwner;
   /** The last one took all it could: there may have been more. */
   private wasFull = false;
 
-  constructor(owner: OpOwner) {
+  constructor(owner: StreamOpOwner) {
     super();
     this.owner = owner;
   }
 
-  ended(result: number): void {
-    const isOld = this.wasFull;
-    this.wasFull = result === this.most;
-    this.owner.received(result, isOld);
+  onComplete(result: number): void {
+    const mayBeStale = this.wasFull;
+    this.wasFull = result === this.capacity;
+    this.owner.onReceived(result, mayBeStale);
   }
 }
 
 export class SendOp extends RingOp {
-  private readonly owner: OpOwner;
+  private readonly owner: StreamOpOwner;
 
-  constructor(owner: OpOwner) {
+  constructor(owner: StreamOpOwner) {
     super();
     this.owner = owner;
   }
 
-  ended(result: number): void {
-    this.owner.sent(result);
+  onComplete(result: number): void {
+    this.owner.onSent(result);
   }
 }
 
 /** A reply with a receive behind it: it ends only if it fails. */
-export class ReplyOp extends RingOp {
-  private readonly owner: OpOwner;
+export class LinkedSendOp extends RingOp {
+  private readonly owner: StreamOpOwner;
 
-  constructor(owner: OpOwner) {
+  constructor(owner: StreamOpOwner) {
     super();
     this.owner = owner;
   }
 
-  ended(result: number): void {
-    this.owner.replyFailed(result);
+  onComplete(result: number): void {
+    this.owner.onLinkedSendFailed(result);
   }
 }
 
 /** Takes an operation back that a shutdown of the socket does not end. */
 export class CancelOp extends RingOp {
-  private readonly owner: OpOwner;
+  private readonly owner: StreamOpOwner;
 
-  constructor(owner: OpOwner) {
+  constructor(owner: StreamOpOwner) {
     super();
     this.owner = owner;
   }
 
-  ended(result: number): void {
-    this.owner.cancelled(result);
+  onComplete(result: number): void {
+    this.owner.onCancelled(result);
   }
 }

@@ -2,23 +2,23 @@ import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { Ring as Queue } from '../../core/base/ring.ts';
 import type { Bio } from '../../core/block/bio.ts';
-import { errnoOfSync } from '../../core/block/limits.ts';
+import { toFlushErrno } from '../../core/block/limits.ts';
 import type { Completion, Loop } from '../../core/block/loop.ts';
 import { REQ_FLAG } from '../../core/block/op.ts';
 import type { SyncErrorLatch } from '../../core/block/sync-error-latch.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
-import { FSYNC_DATASYNC, OP } from './abi.ts';
-import { RingOp, type Ring } from './ring.ts';
+import { IORING_FSYNC_DATASYNC, IORING_OP } from './abi.ts';
+import { RingOp, type IoUring } from './ring.ts';
 
 const EINTR = 4;
-const MOST_RANGE_BYTES = 2 ** 30;
+const MAX_RANGE_BYTES = 2 ** 30;
 
 /** Of the device (engine.ts) what its syncs need. */
 interface Device {
   readonly loop: Loop;
-  readonly engine: { readonly ring: Ring };
+  readonly engine: { readonly ring: IoUring };
   readonly syncError: SyncErrorLatch;
-  end(bio: Bio, errno: number): void;
+  endBio(bio: Bio, errno: number): void;
 }
 
 /**
@@ -27,12 +27,12 @@ interface Device {
  * Linux reports a writeback error once to each open file description, so each running sync has its own description.
  * A failed sync sets the device's `SyncErrorLatch`, which decides the result of the following ones.
  */
-export class SharedSync implements Completion {
+export class SyncBatcher implements Completion {
   private readonly device: Device;
-  private readonly syncs: readonly OneSync[];
+  private readonly syncs: readonly FsyncOp[];
   private readonly waiting = new Queue<Bio>(64);
   /** For metadata, which does not wait for minutes until all else is written: a range of its own. Null: it does. */
-  private readonly metaSync: OneSync | null;
+  private readonly metaSync: FsyncOp | null;
   private readonly metaWaiting = new Queue<Bio>(16);
   private isScheduled = false;
   private onErrorsConsumed: (() => void) | null = null;
@@ -41,10 +41,10 @@ export class SharedSync implements Completion {
   constructor(device: Device, fds: readonly number[]) {
     assert(fds.length > 0, 'a device without a descriptor');
     this.device = device;
-    const syncs: OneSync[] = [];
+    const syncs: FsyncOp[] = [];
     const count = fds.length > 2 ? fds.length - 1 : fds.length;
-    for (let i = 0; i < count; i += 1) syncs.push(new OneSync(this, device, fds[i]!, false));
-    this.metaSync = count < fds.length ? new OneSync(this, device, fds[count]!, true) : null;
+    for (let i = 0; i < count; i += 1) syncs.push(new FsyncOp(this, device, fds[i]!, false));
+    this.metaSync = count < fds.length ? new FsyncOp(this, device, fds[count]!, true) : null;
     this.syncs = syncs;
   }
 
@@ -65,7 +65,7 @@ export class SharedSync implements Completion {
   }
 
   /** The bio ends when a sync that begins after now has ended. */
-  cover(bio: Bio): void {
+  enqueue(bio: Bio): void {
     const isMeta = (bio.flags & REQ_FLAG.META) !== 0 && this.metaSync !== null;
     if (isMeta) this.metaWaiting.push(bio);
     else this.waiting.push(bio);
@@ -74,26 +74,26 @@ export class SharedSync implements Completion {
 
   /** A sync has ended: those who wait may begin the next. */
   schedule(): void {
-    if (this.isScheduled || !(this.mayBegin() || this.mayBeginMeta())) return;
+    if (this.isScheduled || !(this.canStart() || this.canStartMeta())) return;
     this.isScheduled = true;
     this.device.loop.defer(this);
   }
 
   complete(): void {
     this.isScheduled = false;
-    if (this.mayBeginMeta()) this.metaSync!.begin(this.metaWaiting);
-    if (this.mayBegin()) this.idle()!.begin(this.waiting);
+    if (this.canStartMeta()) this.metaSync!.begin(this.metaWaiting);
+    if (this.canStart()) this.findIdleOp()!.begin(this.waiting);
   }
 
-  private mayBegin(): boolean {
-    return this.waiting.length > 0 && this.idle() !== null;
+  private canStart(): boolean {
+    return this.waiting.length > 0 && this.findIdleOp() !== null;
   }
 
-  private mayBeginMeta(): boolean {
+  private canStartMeta(): boolean {
     return this.metaWaiting.length > 0 && !this.metaSync!.inFlight;
   }
 
-  private idle(): OneSync | null {
+  private findIdleOp(): FsyncOp | null {
     for (let i = 0; i < this.syncs.length; i += 1) {
       const sync = this.syncs[i]!;
       if (!sync.inFlight) return sync;
@@ -103,21 +103,21 @@ export class SharedSync implements Completion {
 }
 
 /** Has a place in the ring's table only while it runs: devices come and go, and are not told to. */
-class OneSync extends RingOp {
-  private readonly owner: SharedSync;
+class FsyncOp extends RingOp {
+  private readonly owner: SyncBatcher;
   private readonly device: Device;
   private readonly fd: number;
   /** Only of what its bios have written; else of all of the file. */
-  private readonly isOfRange: boolean;
-  private readonly covers = new Queue<Bio>(64);
+  private readonly isRanged: boolean;
+  private readonly bios = new Queue<Bio>(64);
   private start = 0;
   private end = 0;
   /** The sync runs only to consume an error, and covers no bio. */
   private isConsumingError = false;
 
-  constructor(owner: SharedSync, device: Device, fd: number, isOfRange: boolean) {
+  constructor(owner: SyncBatcher, device: Device, fd: number, isRanged: boolean) {
     super();
-    this.isOfRange = isOfRange;
+    this.isRanged = isRanged;
     this.owner = owner;
     this.device = device;
     this.fd = fd;
@@ -129,9 +129,9 @@ class OneSync extends RingOp {
     for (let bio = waiting.shift(); bio !== undefined; bio = waiting.shift()) {
       this.start = Math.min(this.start, bio.sector * SECTOR_SIZE);
       this.end = Math.max(this.end, (bio.sector + bio.sectors) * SECTOR_SIZE);
-      this.covers.push(bio);
+      this.bios.push(bio);
     }
-    if (this.device.syncError.isSet) this.settle(ERRNO.EIO);
+    if (this.device.syncError.isSet) this.endBios(ERRNO.EIO);
     else this.issue();
   }
 
@@ -143,7 +143,7 @@ class OneSync extends RingOp {
     this.issue();
   }
 
-  ended(result: number): void {
+  onComplete(result: number): void {
     if (result === -EINTR || result === -ERRNO.EAGAIN) {
       this.issue();
       return;
@@ -155,24 +155,25 @@ class OneSync extends RingOp {
       return;
     }
     if (result < 0) this.device.syncError.set();
-    this.settle(result < 0 ? errnoOfSync(-result) : ERRNO.OK);
+    this.endBios(result < 0 ? toFlushErrno(-result) : ERRNO.OK);
     this.owner.schedule();
   }
 
   private issue(): void {
     const { ring } = this.device.engine;
     if (this.index === -1) ring.register(this);
-    const isOfRange = this.isOfRange || this.isConsumingError;
-    const bytes = isOfRange ? this.end - this.start : 0;
+    const isRanged = this.isRanged || this.isConsumingError;
+    const bytes = isRanged ? this.end - this.start : 0;
     // Of no length: all of the file. More than an entry has room for is that, too.
-    if (bytes === 0 || bytes > MOST_RANGE_BYTES) {
-      ring.prepare(this, OP.FSYNC, this.fd, 0, 0, 0, FSYNC_DATASYNC);
-    } else ring.prepare(this, OP.FSYNC, this.fd, 0, bytes, this.start, FSYNC_DATASYNC);
+    if (bytes === 0 || bytes > MAX_RANGE_BYTES) {
+      ring.prepare(this, IORING_OP.FSYNC, this.fd, 0, 0, 0, IORING_FSYNC_DATASYNC);
+    } else
+      ring.prepare(this, IORING_OP.FSYNC, this.fd, 0, bytes, this.start, IORING_FSYNC_DATASYNC);
   }
 
-  private settle(errno: number): void {
-    for (let bio = this.covers.shift(); bio !== undefined; bio = this.covers.shift()) {
-      this.device.end(bio, errno);
+  private endBios(errno: number): void {
+    for (let bio = this.bios.shift(); bio !== undefined; bio = this.bios.shift()) {
+      this.device.endBio(bio, errno);
     }
   }
 }

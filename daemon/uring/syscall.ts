@@ -42,7 +42,7 @@ const rawExit = libc.func('void _exit(int code)');
 const rawYield = libc.func('int sched_yield()');
 const rawShutdown = libc.func('int shutdown(int fd, int how)');
 
-const rawMapAt = libc.func(
+const rawMmapFixed = libc.func(
   'int64_t mmap(int64_t address, size_t length, int protection, int flags, int fd, int64_t offset)',
 );
 const rawMincore = libc.func('int mincore(int64_t address, size_t length, void *pages)');
@@ -62,20 +62,20 @@ const PAGE_BYTES = 4096;
 const EFD_CLOEXEC_NONBLOCK = 0x80800;
 
 /** The result, or minus the errno, as the kernel gives it. */
-function result(value: number | bigint): number {
+function toResult(value: number | bigint): number {
   const number = Number(value);
   return number === -1 ? -koffi.errno() : number;
 }
 
 export function ioUringSetup(entries: number, params: Uint8Array): number {
-  return result(rawSetup(SYS.io_uring_setup, entries, params) as number);
+  return toResult(rawSetup(SYS.io_uring_setup, entries, params) as number);
 }
 
 /** `argument`: address of a struct io_uring_getevents_arg, or 0. */
 export function ioUringEnter(
   fd: number,
-  submit: number,
-  wait: number,
+  toSubmit: number,
+  minComplete: number,
   flags: number,
   argument: number,
   argumentBytes: number,
@@ -83,8 +83,8 @@ export function ioUringEnter(
   const value = rawEnter(
     SYS.io_uring_enter,
     fd,
-    submit,
-    wait,
+    toSubmit,
+    minComplete,
     flags,
     argument,
     argumentBytes,
@@ -93,7 +93,7 @@ export function ioUringEnter(
 }
 
 export function ioUringRegister(fd: number, opcode: number, words: Uint32Array): number {
-  return result(rawRegister(SYS.io_uring_register, fd, opcode, words, words.length) as number);
+  return toResult(rawRegister(SYS.io_uring_register, fd, opcode, words, words.length) as number);
 }
 
 /**
@@ -118,12 +118,12 @@ function map(bytes: number, flags: number, fd: number, offset: number): Mapping 
   const pointer: unknown = rawMmap(null, bytes, PROT_READ_WRITE, flags, fd, offset);
   const address = Number(koffi.address(pointer));
   assert(address > 0 && address < Number.MAX_SAFE_INTEGER, 'mmap failed');
-  keepFromChildren(address, bytes);
+  madviseDontFork(address, bytes);
   return { address, buffer: koffi.view(pointer, bytes) };
 }
 
 /** Whole pages: see Mapping. */
-export function keepFromChildren(address: number, bytes: number): void {
+export function madviseDontFork(address: number, bytes: number): void {
   assert(rawMadvise(address, bytes, MADV_DONTFORK) === 0, 'madvise failed');
 }
 
@@ -134,7 +134,7 @@ export function unmap({ address, buffer }: Mapping): void {
 
 /** Room for one page of a file; nothing is there between two calls. */
 let pageWindow = -1;
-const isCached = new Uint8Array(128);
+const mincoreVector = new Uint8Array(128);
 
 /**
  * Has the kernel split the folio of the page cache that holds the page at `offset`, if it is in the
@@ -144,25 +144,25 @@ const isCached = new Uint8Array(128);
 export function splitCachedFolio(fd: number, offset: number): void {
   if (pageWindow < 0) pageWindow = mapAnonymous(PAGE_BYTES).address;
   const page = offset - (offset % PAGE_BYTES);
-  const at = rawMapAt(pageWindow, PAGE_BYTES, PROT_READ, MAP_SHARED_FIXED, fd, page) as number;
+  const at = rawMmapFixed(pageWindow, PAGE_BYTES, PROT_READ, MAP_SHARED_FIXED, fd, page) as number;
   // What became of the room nobody knows: another one next time.
   if (at !== pageWindow) {
     pageWindow = -1;
     return;
   }
-  rawMincore(pageWindow, PAGE_BYTES, isCached);
+  rawMincore(pageWindow, PAGE_BYTES, mincoreVector);
   if (
-    ((isCached[0] ?? 0) & 1) !== 0 &&
+    ((mincoreVector[0] ?? 0) & 1) !== 0 &&
     rawMadvise(pageWindow, PAGE_BYTES, MADV_POPULATE_READ) === 0
   ) {
     rawMadvise(pageWindow, PAGE_BYTES, MADV_COLD);
   }
   // A mapping left behind would keep the file system from being unmounted.
-  rawMapAt(pageWindow, PAGE_BYTES, PROT_NONE, MAP_PRIVATE_ANONYMOUS_FIXED, -1, 0);
+  rawMmapFixed(pageWindow, PAGE_BYTES, PROT_NONE, MAP_PRIVATE_ANONYMOUS_FIXED, -1, 0);
 }
 
 /** Address of a typed array's memory: stable for arrays that live outside the V8 heap. */
-export function addressOfBuffer(bytes: Uint8Array): number {
+export function getBufferAddress(bytes: Uint8Array): number {
   return Number(koffi.address(bytes));
 }
 
@@ -197,11 +197,11 @@ export function clockGettime(clock: number, time: Uint32Array): void {
 }
 
 export function eventfd(): number {
-  return result(rawEventfd(0, EFD_CLOEXEC_NONBLOCK) as number);
+  return toResult(rawEventfd(0, EFD_CLOEXEC_NONBLOCK) as number);
 }
 
 export function dup(fd: number): number {
-  return result(rawFcntl(fd, F_DUPFD_CLOEXEC, 0) as number);
+  return toResult(rawFcntl(fd, F_DUPFD_CLOEXEC, 0) as number);
 }
 
 const F_DUPFD_CLOEXEC = 1030;
@@ -219,7 +219,7 @@ export function setBlocking(fd: number): void {
  * Ends the process and does not wait for its threads. What Node would do before is to let the next
  * program find stdin, stdout and stderr as it expects them.
  */
-export function exitAtOnce(code: number): void {
+export function exitImmediately(code: number): void {
   for (const fd of [0, 1, 2]) setBlocking(fd);
   rawExit(code);
 }
@@ -241,11 +241,11 @@ export function isUnixSocket(fd: number): boolean {
 }
 
 export function close(fd: number): number {
-  return result(rawClose(fd) as number);
+  return toResult(rawClose(fd) as number);
 }
 
 export function shutdown(fd: number, how: number): number {
-  return result(rawShutdown(fd, how) as number);
+  return toResult(rawShutdown(fd, how) as number);
 }
 
 /** To whoever else wants this CPU. */

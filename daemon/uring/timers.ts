@@ -1,7 +1,7 @@
 import type { Clock, Timer } from '../../core/base/ports.ts';
-import { monotonicInto } from './stopwatch.ts';
+import { readMonotonicMs } from './stopwatch.ts';
 
-interface Entry {
+interface TimerEntry {
   readonly dueMs: number;
   readonly fire: () => void;
   cancelled: boolean;
@@ -15,21 +15,21 @@ interface Entry {
  * has ended is told. A request asks for it twice, a leg of a mirror twice more, and what a request
  * waits for lies between two ticks. In a typed array: a field would be a boxed number for each.
  */
-export class PlaneTimers implements Clock {
-  private entries: Entry[] = [];
+export class DataPlaneClock implements Clock {
+  private entries: TimerEntry[] = [];
   private readonly time = new Float64Array(1);
   /** From the kernel's clock to performance.now()'s. */
-  private readonly shift = new Float64Array(1);
+  private readonly offsetMs = new Float64Array(1);
 
   constructor() {
-    monotonicInto(this.time);
-    this.shift[0] = performance.now() - (this.time[0] ?? 0);
+    readMonotonicMs(this.time);
+    this.offsetMs[0] = performance.now() - (this.time[0] ?? 0);
     this.tick();
   }
 
   tick(): void {
-    monotonicInto(this.time);
-    this.time[0] = (this.time[0] ?? 0) + (this.shift[0] ?? 0);
+    readMonotonicMs(this.time);
+    this.time[0] = (this.time[0] ?? 0) + (this.offsetMs[0] ?? 0);
   }
 
   nowMs(): number {
@@ -37,7 +37,7 @@ export class PlaneTimers implements Clock {
   }
 
   after(delayMs: number, fire: () => void): Timer {
-    const entry: Entry = { dueMs: this.nowMs() + delayMs, fire, cancelled: false };
+    const entry: TimerEntry = { dueMs: this.nowMs() + delayMs, fire, cancelled: false };
     this.entries.push(entry);
     this.entries.sort((a, b) => a.dueMs - b.dueMs);
     const cancel = (): void => {
@@ -58,7 +58,7 @@ export class PlaneTimers implements Clock {
   }
 
   /** Fires what is due. */
-  run(): void {
+  fireDue(): void {
     const now = this.nowMs();
     for (;;) {
       const next = this.entries[0];

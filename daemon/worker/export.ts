@@ -1,62 +1,62 @@
 /** The export of a device that lives in a data-plane thread, as the control thread shows it. */
-import type { Agreement } from '../../core/nbd/negotiated.ts';
-import type { ClientFds, SocketTaker, TakenClient } from '../net/socket-handoff.ts';
+import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
+import type { ClientFds, HandoffTarget, HandedOffClient } from '../net/socket-handoff.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { close, dup } from '../uring/syscall.ts';
-import type { WorkerHost } from './runner.ts';
-import type { ExportFacts } from '../runtime/rpc.ts';
+import type { WorkerRunner } from './runner.ts';
+import type { ExportInfo } from '../runtime/rpc.ts';
 
 /** A client the thread has not said to be closed. */
-interface HandedOver {
+interface WorkerClient {
   /** The thread's, as long as there is one. */
   readonly fds: ClientFds;
-  readonly ended: (why: string) => void;
+  readonly onClosed: (reason: string) => void;
 }
 
-const DEAD = 'the I/O thread of the device has failed';
+const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
 
-export class WorkerExport implements SocketTaker {
+export class WorkerExport implements HandoffTarget {
   readonly name: string;
   readonly description = '';
-  private readonly host: WorkerHost;
-  private readonly clients = new Map<number, HandedOver>();
-  private takes = 0;
+  private readonly host: WorkerRunner;
+  private readonly clients = new Map<number, WorkerClient>();
+  private lastClientId = 0;
   private shutdown: Promise<void> | undefined;
   private isIdle = false;
   private isDead = false;
 
-  constructor(name: string, host: WorkerHost) {
+  constructor(name: string, host: WorkerRunner) {
     this.name = name;
     this.host = host;
   }
 
   /** Asked anew each time: the table may have been reloaded. */
-  private get facts(): ExportFacts {
+  private get info(): ExportInfo {
     return this.host.offer;
   }
 
   get sizeBytes(): number {
-    return this.facts.sizeBytes;
+    return this.info.sizeBytes;
   }
 
   get readOnly(): boolean {
-    return this.facts.readOnly;
+    return this.info.readOnly;
   }
 
   get transmissionFlags(): number {
-    return this.facts.transmissionFlags;
+    return this.info.transmissionFlags;
   }
 
   get logicalBlockBytes(): number {
-    return this.facts.logicalBlockBytes;
+    return this.info.logicalBlockBytes;
   }
 
   get preferredBlockBytes(): number {
-    return this.facts.preferredBlockBytes;
+    return this.info.preferredBlockBytes;
   }
 
   get contexts(): readonly string[] {
-    return this.facts.contexts;
+    return this.info.contexts;
   }
 
   get connections(): number {
@@ -88,46 +88,46 @@ export class WorkerExport implements SocketTaker {
 
   take(
     fds: ClientFds,
-    early: Uint8Array,
-    agreed: Agreement,
-    ended: (why: string) => void,
-  ): TakenClient | undefined {
-    const copies = copiesOf(fds);
+    earlyData: Uint8Array,
+    agreement: NegotiatedOptions,
+    onClosed: (reason: string) => void,
+  ): HandedOffClient | undefined {
+    const copies = duplicateFds(fds);
     if (copies === undefined) return undefined;
-    this.takes += 1;
-    const id = this.takes;
-    this.clients.set(id, { fds: copies, ended });
-    this.host.connect(id, copies, early, agreed);
+    this.lastClientId += 1;
+    const id = this.lastClientId;
+    this.clients.set(id, { fds: copies, onClosed });
+    this.host.connect(id, copies, earlyData, agreement);
     // Its descriptors are closed, and no thread will say so.
-    if (this.isDead) setImmediate(() => this.closed(id, DEAD));
+    if (this.isDead) setImmediate(() => this.onClientClosed(id, WORKER_DIED_MESSAGE));
     return {
       hangUp: () => this.host.hangUp(id),
-      standDown: () => this.host.standDown(id),
-      drop: (why) => this.host.drop(id, why),
+      quiesce: () => this.host.quiesce(id),
+      drop: (reason) => this.host.drop(id, reason),
       fd: copies.input,
     };
   }
 
   /** The thread has closed a client. */
-  closed(id: number, why: string): void {
+  onClientClosed(id: number, reason: string): void {
     const client = this.clients.get(id);
     this.clients.delete(id);
-    client?.ended(why);
+    client?.onClosed(reason);
   }
 
   /** The thread is gone. Clients it has not closed were on their way to it. */
-  died(): void {
+  onWorkerDied(): void {
     this.isIdle = true;
     this.isDead = true;
     for (const [id, { fds }] of [...this.clients]) {
       closeClient(fds);
-      this.closed(id, DEAD);
+      this.onClientClosed(id, WORKER_DIED_MESSAGE);
     }
   }
 }
 
 /** Descriptors of the same streams, for the thread to close. */
-function copiesOf(fds: ClientFds): ClientFds | undefined {
+function duplicateFds(fds: ClientFds): ClientFds | undefined {
   const input = dup(fds.input);
   if (input < 0) return undefined;
   const output = fds.output === fds.input ? input : dup(fds.output);

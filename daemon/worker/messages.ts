@@ -1,40 +1,40 @@
 /** What the control thread and a data-plane thread say to each other. Plain data, cloned. */
 import type { LogFields } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
-import type { Agreement } from '../../core/nbd/negotiated.ts';
+import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { ClientFds } from '../net/socket-handoff.ts';
-import type { SeenEnd } from '../remote/fence.ts';
-import type { CallArgs, CallName, CallValue, ExportFacts } from '../runtime/rpc.ts';
-import type { RingUse } from '../uring/setup.ts';
-import type { OpenLeg } from '../legs/open-leg.ts';
-import type { LowerLeg } from '../legs/stack.ts';
+import type { ObservedClose } from '../remote/fence.ts';
+import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
+import type { RingProfile } from '../uring/setup.ts';
+import type { LegHandle } from '../legs/open-leg.ts';
+import type { StackedLegHandle } from '../legs/stack.ts';
 import type { TableDefinition } from '../runtime/build-device.ts';
 import type { Refusal } from '../../core/control/refusal.ts';
 
 /** A table, and what it is made of. */
 export interface WorkerTable {
   readonly definition: TableDefinition;
-  readonly legs: readonly OpenLeg[];
-  readonly lower: readonly LowerLeg[];
+  readonly legs: readonly LegHandle[];
+  readonly lower: readonly StackedLegHandle[];
   /** See `OpenLegs.setFile`. */
-  readonly setFile: OpenLeg | null;
+  readonly stateFile: LegHandle | null;
   /** Legs that are not there: path and why. */
   readonly missing: readonly (readonly [path: string, reason: string])[];
 }
 
 /** `workerData` of a data-plane thread. */
-export interface ThreadStart {
+export interface ThreadOptions {
   /** An eventfd: written to when a message waits. */
   readonly wakeFd: number;
   readonly arenaBytes: number;
   readonly maxConnections: number;
   readonly stallTimeoutMs: number;
-  readonly use: RingUse;
+  readonly ringProfile: RingProfile;
 }
 
 /** To a thread. `device`: the number of a device there. */
 export type ToThread =
-  | { readonly kind: 'add'; readonly device: number; readonly start: WorkerTable }
+  | { readonly kind: 'add'; readonly device: number; readonly spec: WorkerTable }
   | { readonly kind: 'device'; readonly device: number; readonly message: ToWorker }
   | { readonly kind: 'stall-timeout'; readonly stallTimeoutMs: number }
   /** No device is left. */
@@ -43,7 +43,7 @@ export type ToThread =
 export type FromThread =
   | { readonly device: number; readonly message: FromWorker }
   /** Its last word: it has broken a promise of ours, and ends. */
-  | { readonly defect: string };
+  | { readonly fatalError: string };
 
 export type ToWorker =
   | {
@@ -51,12 +51,12 @@ export type ToWorker =
       readonly id: number;
       /** The thread's to close. */
       readonly fds: ClientFds;
-      readonly early: Uint8Array;
-      readonly agreed: Agreement;
+      readonly earlyData: Uint8Array;
+      readonly agreement: NegotiatedOptions;
     }
   | { readonly kind: 'hang-up'; readonly id: number }
   | { readonly kind: 'stand-down'; readonly id: number }
-  | { readonly kind: 'drop'; readonly id: number; readonly why: string }
+  | { readonly kind: 'drop'; readonly id: number; readonly reason: string }
   | ToWorkerLeg
   | { readonly kind: 'go' }
   | { readonly kind: 'call'; readonly id: number; readonly call: WorkerCall };
@@ -75,8 +75,8 @@ export type ToWorkerLeg =
   | {
       readonly kind: 'leg-refused';
       readonly id: number;
-      readonly why: string;
-      readonly isCut: boolean;
+      readonly reason: string;
+      readonly isTruncated: boolean;
     }
   | { readonly kind: 'leg-grown'; readonly id: number; readonly sectors: number }
   | { readonly kind: 'leg-renew'; readonly id: number }
@@ -90,13 +90,13 @@ export type FromWorkerLeg =
       readonly kind: 'leg-fence';
       readonly id: number;
       readonly slot: number;
-      readonly end: SeenEnd | null;
+      readonly end: ObservedClose | null;
     };
 
 export type WorkerCall =
   /** One of daemon/runtime/rpc.ts. */
   | { readonly name: 'device'; readonly call: CallName; readonly args: CallArgs<CallName> }
-  /** Another table for a device that is suspended and frozen; answered with its ExportFacts. */
+  /** Another table for a device that is suspended and frozen; answered with its ExportInfo. */
   | { readonly name: 'swap'; readonly next: WorkerTable }
   /** From now on requests get ESHUTDOWN; answered when none is with the device. */
   | { readonly name: 'shut-down' }
@@ -108,15 +108,15 @@ export type WorkerCall =
 export type LogLevel = 'info' | 'warn' | 'error';
 
 export type FromWorker =
-  | { readonly kind: 'ready'; readonly offer: ExportFacts }
+  | { readonly kind: 'ready'; readonly exportInfo: ExportInfo }
   /** Instead of `ready`: the device cannot be made of this. */
   | {
       readonly kind: 'unfit';
       readonly code: string;
-      readonly why: string;
+      readonly reason: string;
       readonly refusal?: Refusal | undefined;
     }
-  | { readonly kind: 'closed'; readonly id: number; readonly why: string }
+  | { readonly kind: 'closed'; readonly id: number; readonly reason: string }
   | FromWorkerLeg
   | { readonly kind: 'event'; readonly event: MirrorEvent }
   | {
@@ -125,13 +125,13 @@ export type FromWorker =
       readonly fields: LogFields;
       readonly message: string;
     }
-  | { readonly kind: 'answer'; readonly id: number; readonly value: WorkerAnswer }
+  | { readonly kind: 'answer'; readonly id: number; readonly value: WorkerCallResult }
   | {
       readonly kind: 'refused';
       readonly id: number;
       readonly code: string;
-      readonly why: string;
+      readonly reason: string;
       readonly refusal?: Refusal | undefined;
     };
 
-export type WorkerAnswer = CallValue<CallName> | ExportFacts | number;
+export type WorkerCallResult = CallValue<CallName> | ExportInfo | number;

@@ -5,18 +5,18 @@ import type { MessagePort } from 'node:worker_threads';
 import { assert } from '../../core/base/assert.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { DataPlane } from '../uring/event-loop.ts';
-import { ringProblem } from '../uring/setup-error.ts';
+import { describeRingSetupError } from '../uring/setup-error.ts';
 import { RingSetupError } from '../uring/setup.ts';
 import { closeClient } from '../uring/client-fds.ts';
 import { WorkerDevice } from './device.ts';
-import type { FromThread, FromWorker, ThreadStart, ToThread, WorkerTable } from './messages.ts';
+import type { FromThread, FromWorker, ThreadOptions, ToThread, WorkerTable } from './messages.ts';
 
-class Thread {
+class DataPlaneWorker {
   private readonly port: MessagePort;
   private readonly plane: DataPlane;
   private readonly devices = new Map<number, WorkerDevice>();
 
-  constructor({ wakeFd, ...options }: ThreadStart, port: MessagePort) {
+  constructor({ wakeFd, ...options }: ThreadOptions, port: MessagePort) {
     this.port = port;
     this.plane = new DataPlane(options, wakeFd);
     this.plane.onMessage = () => this.readMessages();
@@ -30,10 +30,10 @@ class Thread {
       this.plane.run();
       return 0;
     } catch (error) {
-      this.plane.breakOff();
-      const defect = error instanceof Error ? (error.stack ?? error.message) : String(error);
+      this.plane.abort();
+      const fatalError = error instanceof Error ? (error.stack ?? error.message) : String(error);
       // Not thrown: an error may overtake what was said of the clients.
-      this.port.postMessage({ defect } satisfies FromThread);
+      this.port.postMessage({ fatalError } satisfies FromThread);
       return 1;
     }
   }
@@ -50,7 +50,7 @@ class Thread {
   private handle(message: ToThread): void {
     switch (message.kind) {
       case 'add':
-        this.add(message.device, message.start);
+        this.addDevice(message.device, message.spec);
         return;
       case 'device': {
         const device = this.devices.get(message.device);
@@ -67,19 +67,22 @@ class Thread {
     }
   }
 
-  private add(number: number, start: WorkerTable): void {
-    const say = (message: FromWorker): void => {
+  private addDevice(number: number, spec: WorkerTable): void {
+    const post = (message: FromWorker): void => {
       this.port.postMessage({ device: number, message } satisfies FromThread);
     };
     try {
       const { plane } = this;
-      const deviceAt = (below: number) => this.devices.get(below)?.mapped;
-      const deviceEnded = (): void => void this.devices.delete(number);
-      this.devices.set(number, new WorkerDevice(start, { plane, say, deviceEnded, deviceAt }));
+      const findDevice = (lowerNumber: number) => this.devices.get(lowerNumber)?.mapped;
+      const onDeviceRemoved = (): void => void this.devices.delete(number);
+      this.devices.set(
+        number,
+        new WorkerDevice(spec, { plane, post, onDeviceRemoved, findDevice }),
+      );
     } catch (error) {
       // An error's class does not survive the way to the other thread.
       if (!(error instanceof ControlError)) throw error;
-      say({ kind: 'unfit', code: error.code, why: error.message, refusal: error.refusal });
+      post({ kind: 'unfit', code: error.code, reason: error.message, refusal: error.refusal });
     }
   }
 }
@@ -87,11 +90,11 @@ class Thread {
 /** The exit code. */
 function run(port: MessagePort): number {
   try {
-    return new Thread(workerData as ThreadStart, port).run();
+    return new DataPlaneWorker(workerData as ThreadOptions, port).run();
   } catch (error) {
     // No defect: the threads before this one may have had the last of the memory that may be locked.
     if (!(error instanceof RingSetupError)) throw error;
-    port.postMessage({ defect: ringProblem(error.errno) } satisfies FromThread);
+    port.postMessage({ fatalError: describeRingSetupError(error.errno) } satisfies FromThread);
     return 1;
   }
 }

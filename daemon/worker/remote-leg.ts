@@ -2,9 +2,9 @@
 import type { Log } from '../../core/base/ports.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
-import { renewLinks } from '../../core/remote/reconnect.ts';
-import { RemoteReport } from '../../core/remote/logger.ts';
-import type { RemotePlan } from '../remote/leg.ts';
+import { reconnectWhenIdle } from '../../core/remote/reconnect.ts';
+import { RemoteLegLogger } from '../../core/remote/logger.ts';
+import type { RemoteLegSpec } from '../remote/leg.ts';
 import type { DataPlane } from '../uring/event-loop.ts';
 import { UringLink } from '../uring/remote-link.ts';
 import type { FromWorkerLeg, ToWorkerLeg } from './messages.ts';
@@ -16,53 +16,57 @@ export class WorkerRemoteLeg {
 
   constructor(
     path: string,
-    plan: RemotePlan,
+    spec: RemoteLegSpec,
     plane: DataPlane,
     log: Log,
-    say: (message: FromWorkerLeg) => void,
+    post: (message: FromWorkerLeg) => void,
   ) {
-    const { id, facts, readOnly, timeoutMs, links, remembered } = plan;
+    const { id, serverInfo, readOnly, timeoutMs, links, savedFingerprints } = spec;
     this.plane = plane;
     this.device = new RemoteDevice({
       name: path,
-      facts,
+      serverInfo,
       readOnly,
       timeoutMs,
       links,
-      remembered,
+      savedFingerprints,
       loop: plane.loop,
       clock: plane.clock,
-      report: new RemoteReport(path, log),
-      host: {
-        connect: (slot) => say({ kind: 'leg-connect', id, slot }),
-        fence: ({ slot, isOver, isBlind }) => {
-          const end = isOver ? 'closed by the server' : isBlind ? 'out of sight' : null;
-          if (!this.isClosed) say({ kind: 'leg-fence', id, slot, end });
+      logger: new RemoteLegLogger(path, log),
+      connector: {
+        connect: (slot) => post({ kind: 'leg-connect', id, slot }),
+        fence: ({ slot, isClosedByServer, hasNetworkError }) => {
+          const end = isClosedByServer
+            ? 'closed by the server'
+            : hasNetworkError
+              ? 'out of sight'
+              : null;
+          if (!this.isClosed) post({ kind: 'leg-fence', id, slot, end });
         },
       },
     });
   }
 
-  heard(message: ToWorkerLeg): void {
+  onMessage(message: ToWorkerLeg): void {
     switch (message.kind) {
       case 'leg-link': {
         const { slot, fd, isStructured, allocationId } = message;
         const link = new RemoteLink(slot, this.device, isStructured, allocationId);
         new UringLink(this.plane, fd, link);
-        this.device.connected(link);
+        this.device.onConnected(link);
         return;
       }
       case 'leg-fenced':
-        this.device.fenced(message.slot);
+        this.device.onFenced(message.slot);
         return;
       case 'leg-refused':
-        this.device.refused(message.why, message.isCut);
+        this.device.rejectServer(message.reason, message.isTruncated);
         return;
       case 'leg-grown':
         this.device.sectors = message.sectors;
         return;
       case 'leg-renew':
-        renewLinks(this.device, this.plane.clock);
+        reconnectWhenIdle(this.device, this.plane.clock);
         return;
       case 'leg-closed':
         this.close();

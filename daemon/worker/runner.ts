@@ -2,60 +2,60 @@
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import type { Log } from '../../core/base/ports.ts';
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError, type ErrorCode } from '../../core/control/error.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
-import type { Agreement } from '../../core/nbd/negotiated.ts';
-import type { CallArgs, CallName, CallValue, ExportFacts } from '../runtime/rpc.ts';
+import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
+import type { CallArgs, CallName, CallValue, ExportInfo } from '../runtime/rpc.ts';
 import type { Runner, SwapPlan } from '../runtime/runner.ts';
 import type { ClientFds } from '../net/socket-handoff.ts';
-import type { FromWorker, ToWorker, WorkerAnswer, WorkerCall } from './messages.ts';
+import type { FromWorker, ToWorker, WorkerCallResult, WorkerCall } from './messages.ts';
 import type { FromWorkerLeg, ToWorkerLeg, WorkerTable } from './messages.ts';
-import type { Below, DataThread } from '../legs/stack.ts';
+import type { LowerDeviceInfo, DataThread } from '../legs/stack.ts';
 import { closeClient } from '../uring/client-fds.ts';
-import { threadForDevice, type PlaneThread, planeThread } from './threads.ts';
-import { readTable } from '../table/table.ts';
+import { pickThread, type DataPlaneThread, asDataPlaneThread } from './threads.ts';
+import { parseTableText } from '../table/table.ts';
 
-export interface WorkerHostOptions {
-  readonly start: WorkerTable;
+export interface WorkerRunnerOptions {
+  readonly spec: WorkerTable;
   /** Where it has to live, because of what it stands on; null: anywhere. */
   readonly thread: DataThread | null;
-  tableOf(plan: SwapPlan): WorkerTable;
+  toWorkerTable(plan: SwapPlan): WorkerTable;
   readonly log: Log;
   onEvent(event: MirrorEvent): void;
   /** About the connections of a remote leg. */
-  onLeg(message: FromWorkerLeg): void;
+  onLegMessage(message: FromWorkerLeg): void;
   /** A client of `connect` is gone. */
-  onClosed(id: number, why: string): void;
+  onClosed(id: number, reason: string): void;
   /** The thread has ended although nobody asked it to: a broken promise of ours, in words. */
-  onDeath(why: string): void;
+  onDeath(reason: string): void;
 }
 
-interface Waiting {
-  readonly resolve: (value: WorkerAnswer) => void;
+interface PendingCall {
+  readonly resolve: (value: WorkerCallResult) => void;
   readonly reject: (error: unknown) => void;
 }
 
-export class WorkerHost implements Runner {
-  private facts: ExportFacts;
-  private readonly thread: PlaneThread;
+export class WorkerRunner implements Runner {
+  private exportInfo: ExportInfo;
+  private readonly thread: DataPlaneThread;
   /** The device's number in its thread. */
   private readonly device: number;
-  private readonly options: WorkerHostOptions;
-  private readonly waiting = new Map<number, Waiting>();
-  private calls = 0;
-  private settled = false;
-  private dead = false;
+  private readonly options: WorkerRunnerOptions;
+  private readonly pending = new Map<number, PendingCall>();
+  private lastCallId = 0;
+  private isStopping = false;
+  private isDead = false;
 
   private constructor(
-    thread: PlaneThread,
+    thread: DataPlaneThread,
     device: number,
-    offer: ExportFacts,
-    options: WorkerHostOptions,
+    offer: ExportInfo,
+    options: WorkerRunnerOptions,
   ) {
     this.thread = thread;
     this.device = device;
-    this.facts = offer;
+    this.exportInfo = offer;
     this.options = options;
   }
 
@@ -63,148 +63,154 @@ export class WorkerHost implements Runner {
    * Makes the device in a thread of its own, or in one it shares.
    * @throws whatever making the device throws there
    */
-  static start(options: WorkerHostOptions): Promise<WorkerHost> {
-    const isRemote = options.start.legs.some(({ remote }) => remote !== null);
-    const thread = planeThread(options.thread) ?? threadForDevice(isRemote ? 'remote' : 'local');
+  static start(options: WorkerRunnerOptions): Promise<WorkerRunner> {
+    const isRemote = options.spec.legs.some(({ remote }) => remote !== null);
+    const thread = asDataPlaneThread(options.thread) ?? pickThread(isRemote ? 'remote' : 'local');
     return new Promise((resolve, reject) => {
-      let host: WorkerHost | undefined;
-      const device = thread.add(options.start, {
-        heard: (message) => {
-          if (host !== undefined) {
-            host.heard(message);
+      let runner: WorkerRunner | undefined;
+      const device = thread.addDevice(options.spec, {
+        onMessage: (message) => {
+          if (runner !== undefined) {
+            runner.onMessage(message);
           } else if (message.kind === 'unfit') {
-            thread.release(device);
-            reject(new ControlError(message.code as ErrorCode, message.why, message.refusal));
+            thread.removeDevice(device);
+            reject(new ControlError(message.code as ErrorCode, message.reason, message.refusal));
           } else if (message.kind === 'log') {
             options.log[message.level](message.fields, message.message);
           } else {
             assert(message.kind === 'ready', 'the I/O thread sent a message before it was ready');
-            host = new WorkerHost(thread, device, message.offer, options);
-            resolve(host);
+            runner = new WorkerRunner(thread, device, message.exportInfo, options);
+            resolve(runner);
           }
         },
-        threadDied: (why) => {
-          if (host !== undefined) host.died(why);
-          else reject(new ControlError('io', `cannot start the I/O thread of the device: ${why}`));
+        onThreadDied: (reason) => {
+          if (runner !== undefined) runner.onThreadDied(reason);
+          else
+            reject(new ControlError('io', `cannot start the I/O thread of the device: ${reason}`));
         },
       });
     });
   }
 
   /** As of the live table. */
-  get offer(): ExportFacts {
-    return this.facts;
+  get offer(): ExportInfo {
+    return this.exportInfo;
   }
 
   /** The mirror begins to heal and to record. */
   go(): void {
-    this.say({ kind: 'go' });
+    this.post({ kind: 'go' });
   }
 
   /** Gives a client to the device; its descriptors are the thread's from now on. */
-  connect(id: number, fds: ClientFds, early: Uint8Array, agreed: Agreement): void {
-    if (this.dead) closeClient(fds);
-    else this.say({ kind: 'connect', id, fds, early, agreed });
+  connect(id: number, fds: ClientFds, earlyData: Uint8Array, agreement: NegotiatedOptions): void {
+    if (this.isDead) closeClient(fds);
+    else this.post({ kind: 'connect', id, fds, earlyData, agreement });
   }
 
   /** About the connections of a remote leg. */
-  tellLeg(message: ToWorkerLeg): void {
-    this.say(message);
+  postToLeg(message: ToWorkerLeg): void {
+    this.post(message);
   }
 
   hangUp(id: number): void {
-    this.say({ kind: 'hang-up', id });
+    this.post({ kind: 'hang-up', id });
   }
 
-  standDown(id: number): void {
-    this.say({ kind: 'stand-down', id });
+  quiesce(id: number): void {
+    this.post({ kind: 'stand-down', id });
   }
 
-  drop(id: number, why: string): void {
-    this.say({ kind: 'drop', id, why });
+  drop(id: number, reason: string): void {
+    this.post({ kind: 'drop', id, reason });
   }
 
   async call<C extends CallName>(name: C, args: CallArgs<C>): Promise<CallValue<C>> {
-    return (await this.ask({ name: 'device', call: name, args })) as CallValue<C>;
+    return (await this.request({ name: 'device', call: name, args })) as CallValue<C>;
   }
 
   async swap(plan: SwapPlan): Promise<void> {
-    const next = this.options.tableOf(plan);
-    const { sizeBytes, logicalBlockBytes } = this.facts;
-    const nextBytes = bytesOfSectors(readTable(next.definition.table).sectors);
+    const next = this.options.toWorkerTable(plan);
+    const { sizeBytes, logicalBlockBytes } = this.exportInfo;
+    const nextBytes = sectorsToBytes(parseTableText(next.definition.table).sectors);
     // Who comes from now on reaches the thread behind the swap, which cannot see that he knows the old size.
-    const toldBytes = Math.min(sizeBytes, nextBytes - (nextBytes % logicalBlockBytes));
-    this.facts = { ...this.facts, sizeBytes: toldBytes };
+    const advertisedBytes = Math.min(sizeBytes, nextBytes - (nextBytes % logicalBlockBytes));
+    this.exportInfo = { ...this.exportInfo, sizeBytes: advertisedBytes };
     try {
-      this.facts = (await this.ask({ name: 'swap', next })) as ExportFacts;
+      this.exportInfo = (await this.request({ name: 'swap', next })) as ExportInfo;
     } catch (error) {
-      this.facts = { ...this.facts, sizeBytes };
+      this.exportInfo = { ...this.exportInfo, sizeBytes };
       throw error;
     }
   }
 
-  below(): Below {
-    const { sectors, limits } = this.facts;
-    return { sectors, limits, device: null, place: { thread: this.thread, number: this.device } };
+  getLowerInfo(): LowerDeviceInfo {
+    const { sectors, limits } = this.exportInfo;
+    return {
+      sectors,
+      limits,
+      device: null,
+      placement: { thread: this.thread, number: this.device },
+    };
   }
 
   async lend(isLent: boolean): Promise<void> {
-    this.facts = await this.call('lend', { isLent });
+    this.exportInfo = await this.call('lend', { isLent });
   }
 
   /** Requests get ESHUTDOWN from now on; fulfilled when none is with the device. */
   async shutDown(): Promise<void> {
-    if (!this.dead) await this.ask({ name: 'shut-down' });
+    if (!this.isDead) await this.request({ name: 'shut-down' });
   }
 
-  async settle(): Promise<number> {
-    if (this.dead) return ERRNO.EIO;
-    assert(!this.settled, 'a device was stopped twice');
-    this.settled = true;
-    return (await this.ask({ name: 'settle' })) as number;
+  async drainAndStop(): Promise<number> {
+    if (this.isDead) return ERRNO.EIO;
+    assert(!this.isStopping, 'a device was stopped twice');
+    this.isStopping = true;
+    return (await this.request({ name: 'settle' })) as number;
   }
 
-  async leave(): Promise<void> {
-    if (this.dead) return;
+  async waitUntilIdle(): Promise<void> {
+    if (this.isDead) return;
     // A thread that dies is off the legs, too.
-    await this.ask({ name: 'leave' }).catch(() => undefined);
-    this.dead = true;
-    this.thread.release(this.device);
+    await this.request({ name: 'leave' }).catch(() => undefined);
+    this.isDead = true;
+    this.thread.removeDevice(this.device);
   }
 
-  private ask(call: WorkerCall): Promise<WorkerAnswer> {
-    if (this.dead) {
+  private request(call: WorkerCall): Promise<WorkerCallResult> {
+    if (this.isDead) {
       return Promise.reject(new ControlError('io', 'the I/O thread of the device has exited'));
     }
-    this.calls += 1;
-    const id = this.calls;
+    this.lastCallId += 1;
+    const id = this.lastCallId;
     return new Promise((resolve, reject) => {
-      this.waiting.set(id, { resolve, reject });
-      this.say({ kind: 'call', id, call });
+      this.pending.set(id, { resolve, reject });
+      this.post({ kind: 'call', id, call });
     });
   }
 
-  private say(message: ToWorker): void {
-    if (!this.dead) this.thread.say(this.device, message);
+  private post(message: ToWorker): void {
+    if (!this.isDead) this.thread.postToDevice(this.device, message);
   }
 
-  private heard(message: FromWorker): void {
+  private onMessage(message: FromWorker): void {
     const { log } = this.options;
     switch (message.kind) {
       case 'answer':
-        this.take(message.id)?.resolve(message.value);
+        this.takePending(message.id)?.resolve(message.value);
         return;
       case 'refused':
-        this.take(message.id)?.reject(
-          new ControlError(message.code as ErrorCode, message.why, message.refusal),
+        this.takePending(message.id)?.reject(
+          new ControlError(message.code as ErrorCode, message.reason, message.refusal),
         );
         return;
       case 'closed':
-        this.options.onClosed(message.id, message.why);
+        this.options.onClosed(message.id, message.reason);
         return;
       case 'leg-connect':
       case 'leg-fence':
-        this.options.onLeg(message);
+        this.options.onLegMessage(message);
         return;
       case 'event':
         this.options.onEvent(message.event);
@@ -218,17 +224,17 @@ export class WorkerHost implements Runner {
     }
   }
 
-  private take(id: number): Waiting | undefined {
-    const waiting = this.waiting.get(id);
-    this.waiting.delete(id);
-    return waiting;
+  private takePending(id: number): PendingCall | undefined {
+    const pending = this.pending.get(id);
+    this.pending.delete(id);
+    return pending;
   }
 
-  private died(why: string): void {
-    this.dead = true;
+  private onThreadDied(reason: string): void {
+    this.isDead = true;
     const error = new ControlError('io', 'the I/O thread of the device has exited');
-    for (const { reject } of this.waiting.values()) reject(error);
-    this.waiting.clear();
-    if (!this.settled) this.options.onDeath(why);
+    for (const { reject } of this.pending.values()) reject(error);
+    this.pending.clear();
+    if (!this.isStopping) this.options.onDeath(reason);
   }
 }

@@ -4,90 +4,90 @@ import { availableParallelism } from 'node:os';
 import { Worker } from 'node:worker_threads';
 
 import { assert } from '../../core/base/assert.ts';
-import { DEFAULT_LIMITS, INVITED_CONNECTIONS, type ServerLimits } from '../net/limits.ts';
-import { codeOf } from '../os/system-error.ts';
-import type { RingUse } from '../uring/setup.ts';
-import { close, eventfd, exitAtOnce } from '../uring/syscall.ts';
-import type { FromThread, FromWorker, ThreadStart, ToThread, ToWorker } from './messages.ts';
+import { DEFAULT_SERVER_LIMITS, INTERNAL_CONNECTIONS, type ServerLimits } from '../net/limits.ts';
+import { getErrorCode } from '../os/system-error.ts';
+import type { RingProfile } from '../uring/setup.ts';
+import { close, eventfd, exitImmediately } from '../uring/syscall.ts';
+import type { FromThread, FromWorker, ThreadOptions, ToThread, ToWorker } from './messages.ts';
 import type { WorkerTable } from './messages.ts';
 import type { DataThread } from '../legs/stack.ts';
 
 /** More threads than CPUs only wait for each other; below, each device has its own. */
-const MOST_THREADS = Math.min(16, Math.max(2, availableParallelism()));
+const MAX_THREADS = Math.min(16, Math.max(2, availableParallelism()));
 
 /** What a device's host hears of its thread. */
 export interface DeviceListener {
-  heard(message: FromWorker): void;
+  onMessage(message: FromWorker): void;
   /** The thread has ended although nobody asked it to; called once, nothing comes after. */
-  threadDied(why: string): void;
+  onThreadDied(reason: string): void;
 }
 
-const WAKE = new BigUint64Array([1n]);
+const EVENTFD_INCREMENT = new BigUint64Array([1n]);
 
 // Node waits for its threads, and ours sleep in the kernel, or behind a disk that never answers.
-process.once('exit', exitAtOnce);
+process.once('exit', exitImmediately);
 
 /** Of the server's limits, what a thread has to hold itself. */
 export type ThreadLimits = Pick<ServerLimits, 'maxConnections' | 'stallTimeoutMs' | 'arenaBytes'>;
 
-let limits: ThreadLimits = DEFAULT_LIMITS;
+let limits: ThreadLimits = DEFAULT_SERVER_LIMITS;
 
 /** One thread, as the control thread sees it. */
-export class PlaneThread {
+export class DataPlaneThread {
   /** Connections it has room for, beside those that the daemon itself invites. */
-  readonly places = Math.max(limits.maxConnections, DEFAULT_LIMITS.maxConnections);
+  readonly connectionSlots = Math.max(limits.maxConnections, DEFAULT_SERVER_LIMITS.maxConnections);
   /** What its ring is best for. */
-  readonly use: RingUse;
+  readonly ringProfile: RingProfile;
   private readonly limits = limits;
   private readonly worker: Worker;
   private readonly wakeFd: number;
-  private readonly ears = new Map<number, DeviceListener>();
-  private readonly ended: () => void;
+  private readonly listeners = new Map<number, DeviceListener>();
+  private readonly onRetired: () => void;
   private lastDevice = 0;
-  private isEnding = false;
+  private isStopping = false;
   private isDead = false;
 
   /** `ended`: it takes no more devices. */
-  constructor(use: RingUse, ended: () => void) {
-    this.use = use;
-    this.ended = ended;
+  constructor(ringProfile: RingProfile, onRetired: () => void) {
+    this.ringProfile = ringProfile;
+    this.onRetired = onRetired;
     this.wakeFd = eventfd();
     assert(this.wakeFd >= 0, 'no eventfd');
-    const workerData: ThreadStart = {
+    const workerData: ThreadOptions = {
       wakeFd: this.wakeFd,
       arenaBytes: limits.arenaBytes,
-      maxConnections: this.places + INVITED_CONNECTIONS,
+      maxConnections: this.connectionSlots + INTERNAL_CONNECTIONS,
       stallTimeoutMs: limits.stallTimeoutMs,
-      use,
+      ringProfile,
     };
     this.worker = new Worker(new URL('./plane-main.js', import.meta.url), { workerData });
-    this.worker.on('message', (said: FromThread) => {
-      if ('defect' in said) this.died(said.defect);
-      else this.ears.get(said.device)?.heard(said.message);
+    this.worker.on('message', (message: FromThread) => {
+      if ('fatalError' in message) this.onDied(message.fatalError);
+      else this.listeners.get(message.device)?.onMessage(message.message);
     });
-    let why: string | undefined;
-    this.worker.on('error', (error: Error) => (why = wordsOf(error)));
+    let reason: string | undefined;
+    this.worker.on('error', (error: Error) => (reason = describeWorkerError(error)));
     this.worker.on('exit', (code) => {
       // All that it has said is heard now.
-      this.died(why ?? `exit code ${String(code)}`);
+      this.onDied(reason ?? `exit code ${String(code)}`);
       close(this.wakeFd);
     });
   }
 
-  get devices(): number {
-    return this.ears.size;
+  get deviceCount(): number {
+    return this.listeners.size;
   }
 
   /** One more device; the number by which it is spoken to. */
-  add(start: WorkerTable, ears: DeviceListener): number {
+  addDevice(spec: WorkerTable, listener: DeviceListener): number {
     this.lastDevice += 1;
     this.worker.ref();
-    this.ears.set(this.lastDevice, ears);
-    this.post({ kind: 'add', device: this.lastDevice, start });
+    this.listeners.set(this.lastDevice, listener);
+    this.post({ kind: 'add', device: this.lastDevice, spec });
     return this.lastDevice;
   }
 
-  say(device: number, message: ToWorker): void {
+  postToDevice(device: number, message: ToWorker): void {
     this.post({ kind: 'device', device, message });
   }
 
@@ -95,20 +95,20 @@ export class PlaneThread {
    * The device has ended. A thread without any waits for the next one: of each that ends three mappings
    * stay with the process (koffi's), which has no more than 65530 of them (vm.max_map_count).
    */
-  release(device: number): void {
-    this.ears.delete(device);
-    if (this.ears.size > 0) return;
+  removeDevice(device: number): void {
+    this.listeners.delete(device);
+    if (this.listeners.size > 0) return;
     this.worker.unref();
-    this.endIfOutdated();
+    this.stopIfOutdated();
   }
 
   /** Without a device, and made for other limits than the next one shall have. */
-  endIfOutdated(): void {
+  stopIfOutdated(): void {
     const { arenaBytes, maxConnections } = this.limits;
     const isUpToDate = arenaBytes === limits.arenaBytes && maxConnections === limits.maxConnections;
-    if (isUpToDate || this.ears.size > 0 || this.isEnding || this.isDead) return;
-    this.isEnding = true;
-    this.ended();
+    if (isUpToDate || this.listeners.size > 0 || this.isStopping || this.isDead) return;
+    this.isStopping = true;
+    this.onRetired();
     this.post({ kind: 'end' });
   }
 
@@ -119,35 +119,36 @@ export class PlaneThread {
   private post(message: ToThread): void {
     if (this.isDead) return;
     this.worker.postMessage(message);
-    writeSync(this.wakeFd, WAKE);
+    writeSync(this.wakeFd, EVENTFD_INCREMENT);
   }
 
-  private died(why: string): void {
+  private onDied(reason: string): void {
     if (this.isDead) return;
     this.isDead = true;
-    if (!this.isEnding) this.ended();
-    const ears = [...this.ears.values()];
-    this.ears.clear();
-    for (const one of ears) one.threadDied(why);
+    if (!this.isStopping) this.onRetired();
+    const listeners = [...this.listeners.values()];
+    this.listeners.clear();
+    for (const candidate of listeners) candidate.onThreadDied(reason);
   }
 }
 
 /** The thread itself, of what others know of it. */
-export function planeThread(thread: DataThread | null): PlaneThread | null {
-  assert(thread === null || thread instanceof PlaneThread, 'unknown I/O thread');
+export function asDataPlaneThread(thread: DataThread | null): DataPlaneThread | null {
+  assert(thread === null || thread instanceof DataPlaneThread, 'unknown I/O thread');
   return thread;
 }
 
 /** A defect is told with its place in the code; that nothing is left of something is none. */
-function wordsOf(error: Error): string {
-  const code = codeOf(error);
-  const isDefect = code === undefined || (code.startsWith('ERR_') && code !== NO_THREAD);
-  return isDefect ? (error.stack ?? error.message) : error.message;
+function describeWorkerError(error: Error): string {
+  const code = getErrorCode(error);
+  const isInternalError =
+    code === undefined || (code.startsWith('ERR_') && code !== ERR_WORKER_INIT_FAILED);
+  return isInternalError ? (error.stack ?? error.message) : error.message;
 }
 
-const NO_THREAD = 'ERR_WORKER_INIT_FAILED';
+const ERR_WORKER_INIT_FAILED = 'ERR_WORKER_INIT_FAILED';
 
-const threads = new Set<PlaneThread>();
+const threads = new Set<DataPlaneThread>();
 
 /**
  * For threads to come, and the time-out for all. Returns how many connections each thread has room
@@ -155,23 +156,29 @@ const threads = new Set<PlaneThread>();
  */
 export function setThreadLimits(next: ThreadLimits): number {
   limits = next;
-  for (const one of threads) {
-    one.setStallTimeout(next.stallTimeoutMs);
-    one.endIfOutdated();
+  for (const candidate of threads) {
+    candidate.setStallTimeout(next.stallTimeoutMs);
+    candidate.stopIfOutdated();
   }
-  return Math.min(next.maxConnections, ...[...threads].map(({ places }) => places));
+  return Math.min(
+    next.maxConnections,
+    ...[...threads].map(({ connectionSlots }) => connectionSlots),
+  );
 }
 
 /** The thread for one more device: one without any, if there is one made for its use, a new one, or the least busy. */
-export function threadForDevice(use: RingUse): PlaneThread {
-  const idle = [...threads].filter(({ devices }) => devices === 0);
+export function pickThread(ringProfile: RingProfile): DataPlaneThread {
+  const idle = [...threads].filter(({ deviceCount }) => deviceCount === 0);
   const [first] = idle;
   // One of the other kind serves as well, and a new one may find no locked memory.
-  if (first !== undefined) return idle.find((one) => one.use === use) ?? first;
-  if (threads.size < MOST_THREADS) {
-    const thread: PlaneThread = new PlaneThread(use, () => threads.delete(thread));
+  if (first !== undefined)
+    return idle.find((candidate) => candidate.ringProfile === ringProfile) ?? first;
+  if (threads.size < MAX_THREADS) {
+    const thread: DataPlaneThread = new DataPlaneThread(ringProfile, () => threads.delete(thread));
     threads.add(thread);
     return thread;
   }
-  return [...threads].reduce((least, one) => (one.devices < least.devices ? one : least));
+  return [...threads].reduce((leastBusy, candidate) =>
+    candidate.deviceCount < leastBusy.deviceCount ? candidate : leastBusy,
+  );
 }

@@ -1,49 +1,49 @@
 // Interleaves the turns of contestants, A B C C B A, and keeps every sample.
 import { loadavg } from 'node:os';
 
-import type { Cell, Contestant, Outcome, Sample } from './types.ts';
+import type { Cell, Candidate, ComparisonResult, Sample } from './types.ts';
 
 /** One bad turn may be the machine's; a second one is the contestant's, and ends its part. */
-const FAILURES_UNTIL_OUT = 2;
+const MAX_FAILURES = 2;
 
-interface OpenCell {
+interface MutableCell {
   readonly label: string;
   readonly samples: Sample[];
   readonly failures: string[];
 }
 
 /** Ends early, with the samples so far, when the signal is aborted. */
-export async function runContest(
+export async function runComparison(
   name: string,
-  contestants: readonly Contestant[],
+  candidates: readonly Candidate[],
   rounds: number,
   signal: AbortSignal,
-): Promise<Outcome> {
-  const cells = contestants.map(({ label }): OpenCell => ({ label, samples: [], failures: [] }));
+): Promise<ComparisonResult> {
+  const cells = candidates.map(({ label }): MutableCell => ({ label, samples: [], failures: [] }));
   for (let round = 1; round <= rounds; round += 1) {
-    const entries = [...contestants.entries()];
-    for (const [i, { turn }] of round % 2 === 1 ? entries : entries.reverse()) {
+    const entries = [...candidates.entries()];
+    for (const [i, { runTrial }] of round % 2 === 1 ? entries : entries.reverse()) {
       const cell = cells[i];
-      if (cell === undefined || cell.failures.length >= FAILURES_UNTIL_OUT) continue;
-      if (signal.aborted) return { name, cells: cells.map(closed) };
+      if (cell === undefined || cell.failures.length >= MAX_FAILURES) continue;
+      if (signal.aborted) return { name, cells: cells.map(finalizeCell) };
       const loadAverage = loadavg()[0] ?? NaN;
       try {
-        cell.samples.push({ round, loadAverage, ...(await turn(round)) });
+        cell.samples.push({ round, loadAverage, ...(await runTrial(round)) });
       } catch (error) {
         // What the interrupt broke is nobody's failure.
-        if (signal.aborted) return { name, cells: cells.map(closed) };
-        cell.failures.push(`round ${round}: ${oneLine(error)}`);
+        if (signal.aborted) return { name, cells: cells.map(finalizeCell) };
+        cell.failures.push(`round ${round}: ${formatError(error)}`);
       }
     }
   }
-  return { name, cells: cells.map(closed) };
+  return { name, cells: cells.map(finalizeCell) };
 }
 
-function closed({ label, samples, failures }: OpenCell): Cell {
+function finalizeCell({ label, samples, failures }: MutableCell): Cell {
   return { label, samples, failure: failures.length === 0 ? null : failures.join('; ') };
 }
 
-function oneLine(error: unknown): string {
+function formatError(error: unknown): string {
   const text = error instanceof Error ? error.message : String(error);
   return text.replace(/\s+/g, ' ').trim();
 }

@@ -1,66 +1,78 @@
 // How long the daemon takes to answer its control socket: each call a connection of its own, as `dmio`
 // makes it, one after the other, beside a client that keeps 32 requests in flight or none.
 import { call } from '../../cli/client/connection.ts';
-import { fioArguments } from './fio.ts';
+import { buildFioArgs } from './fio.ts';
 import { startServer } from './running-server.ts';
-import { controlOf, uriOf } from './servers.ts';
-import type { Server } from './servers.ts';
+import { controlSocketPath, formatUri } from './servers.ts';
+import type { BenchServer } from './servers.ts';
 import { percentile } from './stats.ts';
-import { NOTHING } from './trial.ts';
-import type { Bench } from './trial.ts';
+import { EMPTY_METRICS } from './trial.ts';
+import type { BenchContext } from './trial.ts';
 import type { Metrics } from './types.ts';
 
 /** `suspend`: a suspend and the resume after it, each counted. */
 export type ControlCalls = 'stats' | 'suspend';
 
 const DEVICE = 'data0';
-const LIMIT_MS = 60_000;
+const TIMEOUT_MS = 60_000;
 const BLOCK_BYTES = 4096;
 const DEPTH = 32;
 
-export async function controlTurn(
-  bench: Bench,
-  server: Server,
+export async function measureControlLatency(
+  bench: BenchContext,
+  server: BenchServer,
   calls: ControlCalls,
   isBusy: boolean,
 ): Promise<Metrics> {
-  const { children, folder, seconds } = bench;
-  const legs = await bench.legs.of(server.files, 1);
+  const { processes, dir, seconds } = bench;
+  const legs = await bench.legs.getFiles(server.files, 1);
   const { sizeBytes } = bench.legs;
-  const place = { children, server, legs, sizeBytes, folder };
-  const running = await startServer({ ...place, transport: 'unix', cpu: null });
+  const serverOptions = { processes, server, legs, sizeBytes, dir };
+  const running = await startServer({ ...serverOptions, transport: 'unix', cpu: null });
   try {
-    const control = controlOf(running.address);
+    const control = controlSocketPath(running.address);
     // Compiled and warm, as in the other rows.
-    await timesOf(control, calls, bench.warmSeconds);
-    const uri = uriOf(running.address, DEVICE);
+    await measureCalls(control, calls, bench.warmSeconds);
+    const uri = formatUri(running.address, DEVICE);
     const load = { pattern: 'randread', blockBytes: BLOCK_BYTES, depth: DEPTH } as const;
-    const how = { ...load, connections: 1, sync: 'none', client: 'fio' } as const;
-    const argv = fioArguments(how, uri, sizeBytes, seconds + bench.warmSeconds);
-    const busy = isBusy ? children.run(argv, folder, LIMIT_MS) : Promise.resolve('');
-    const [times] = await Promise.all([timesOf(control, calls, seconds), busy]);
-    const at = (percent: number): number => percentile(times, percent);
-    return { ...NOTHING, p50Us: at(50), p99Us: at(99), p999Us: at(99.9) };
+    const fullLoad = { ...load, connections: 1, sync: 'none', client: 'fio' } as const;
+    const argv = buildFioArgs(fullLoad, uri, sizeBytes, seconds + bench.warmSeconds);
+    const backgroundLoad = isBusy ? processes.run(argv, dir, TIMEOUT_MS) : Promise.resolve('');
+    const [latenciesUs] = await Promise.all([
+      measureCalls(control, calls, seconds),
+      backgroundLoad,
+    ]);
+    const latencyAt = (percent: number): number => percentile(latenciesUs, percent);
+    return {
+      ...EMPTY_METRICS,
+      p50Us: latencyAt(50),
+      p99Us: latencyAt(99),
+      p999Us: latencyAt(99.9),
+    };
   } finally {
     await running.stop();
   }
 }
 
 /** Microseconds of each call, sorted. */
-async function timesOf(control: string, calls: ControlCalls, seconds: number): Promise<number[]> {
-  const times: number[] = [];
-  const timed = async (work: () => Promise<unknown>): Promise<void> => {
+async function measureCalls(
+  control: string,
+  calls: ControlCalls,
+  seconds: number,
+): Promise<number[]> {
+  const latenciesUs: number[] = [];
+  const timeCall = async (work: () => Promise<unknown>): Promise<void> => {
     const start = performance.now();
     await work();
-    times.push((performance.now() - start) * 1000);
+    latenciesUs.push((performance.now() - start) * 1000);
   };
-  const end = performance.now() + seconds * 1000;
+  const deadlineMs = performance.now() + seconds * 1000;
   do {
-    if (calls === 'stats') await timed(() => call(control, 'stats', { name: DEVICE }));
+    if (calls === 'stats') await timeCall(() => call(control, 'stats', { name: DEVICE }));
     else {
-      await timed(() => call(control, 'suspend', { name: DEVICE }));
-      await timed(() => call(control, 'resume', { name: DEVICE }));
+      await timeCall(() => call(control, 'suspend', { name: DEVICE }));
+      await timeCall(() => call(control, 'resume', { name: DEVICE }));
     }
-  } while (performance.now() < end);
-  return times.sort((a, b) => a - b);
+  } while (performance.now() < deadlineMs);
+  return latenciesUs.sort((a, b) => a - b);
 }

@@ -13,30 +13,30 @@ import { createManualLoop } from '../support/fakes/manual-loop.ts';
 import { NullDevice } from '../support/fakes/null-device.ts';
 
 const SECTORS = 8;
-const COUNTS = [1, 2, 8, 64];
+const REGION_COUNTS = [1, 2, 8, 64];
 const ROUNDS = 40;
-const REGION_TOTAL = 64_000;
+const REGIONS_PER_ROUND = 64_000;
 /** Chunks of 4 KiB that a path goes round, on all devices together: every count meets one cache. */
-const FOOTPRINT = 256;
+const FOOTPRINT_CHUNKS = 256;
 
 type MakeDevice = (loop: Loop) => BlockDevice;
 
 const DEVICES: readonly (readonly [name: string, MakeDevice])[] = [
-  ['memory', (loop) => new MemoryDevice(loop, FOOTPRINT * SECTORS)],
+  ['memory', (loop) => new MemoryDevice(loop, FOOTPRINT_CHUNKS * SECTORS)],
   // Moves nothing: what is left is dm-io's own.
   ['null', (loop) => new NullDevice(loop)],
 ];
 
 /** What submits a request to some regions; `ended` is told. */
-type MakePath = (loop: Loop, ended: () => void) => (regions: readonly IoRegion[]) => void;
+type MakePath = (loop: Loop, onComplete: () => void) => (regions: readonly IoRegion[]) => void;
 
 const PATHS: readonly (readonly [name: string, MakePath])[] = [
   [
     'client.submit, contiguous',
-    (loop, ended) => {
+    (loop, onComplete) => {
       const client = new DmIoClient(loop, 64, 64);
       const request = new DmIoRequest();
-      request.owner = { dmIoDone: ended };
+      request.owner = { dmIoDone: onComplete };
       request.op = REQ_OP.WRITE;
       request.memory.setBytes(new Uint8Array(SECTORS * 512), 0);
       return (regions) => {
@@ -48,53 +48,53 @@ const PATHS: readonly (readonly [name: string, MakePath])[] = [
   ],
   [
     'dmIoAsyncVm',
-    (loop, ended) => {
+    (loop, onComplete) => {
       const services = new DmIoServices();
       const data = new Uint8Array(SECTORS * 512);
       services.get(1, loop);
-      return (regions) => services.asyncVm(regions, WRITE, data, ended, null);
+      return (regions) => services.asyncVm(regions, WRITE, data, onComplete, null);
     },
   ],
 ];
 
 /** Runs one request to its end. */
-function stepOf(makePath: MakePath, makeDevice: MakeDevice, count: number): () => void {
+function makeStep(makePath: MakePath, makeDevice: MakeDevice, count: number): () => void {
   const loop = createManualLoop();
   const regions = Array.from({ length: count }, () => new IoRegion(makeDevice(loop), 0, SECTORS));
-  const end = (FOOTPRINT / count) * SECTORS;
-  let isOver = false;
-  const submit = makePath(loop, () => (isOver = true));
+  const end = (FOOTPRINT_CHUNKS / count) * SECTORS;
+  let isComplete = false;
+  const submit = makePath(loop, () => (isComplete = true));
   return () => {
     for (const region of regions) region.sector = (region.sector + SECTORS) % end;
-    isOver = false;
+    isComplete = false;
     submit(regions);
-    while (!isOver) loop.run();
+    while (!isComplete) loop.run();
   };
 }
 
 /** Processor nanoseconds a region, of one round. */
-function time(step: () => void, regions: number): number {
-  const steps = Math.ceil(REGION_TOTAL / regions);
+function measureNsPerRegion(step: () => void, regions: number): number {
+  const steps = Math.ceil(REGIONS_PER_ROUND / regions);
   const start = process.cpuUsage();
   for (let i = 0; i < steps; i += 1) step();
   const { user, system } = process.cpuUsage(start);
   return ((user + system) * 1000) / steps / regions;
 }
 
-console.log(`4 KiB a region, best of ${ROUNDS} rounds of ${REGION_TOTAL} regions`);
+console.log(`4 KiB a region, best of ${ROUNDS} rounds of ${REGIONS_PER_ROUND} regions`);
 console.log('path                      device  regions  ns/region');
 for (const [path, makePath] of PATHS) {
   for (const [device, makeDevice] of DEVICES) {
-    const rows = COUNTS.map((count) => {
-      return { count, step: stepOf(makePath, makeDevice, count), ns: Infinity };
+    const rows = REGION_COUNTS.map((count) => {
+      return { count, step: makeStep(makePath, makeDevice, count), ns: Infinity };
     });
     // The counts take turns, so that a busy neighbour slows all of them or none.
     for (let round = 0; round < ROUNDS; round += 1) {
-      for (const row of rows) row.ns = Math.min(row.ns, time(row.step, row.count));
+      for (const row of rows) row.ns = Math.min(row.ns, measureNsPerRegion(row.step, row.count));
     }
     for (const { count, ns } of rows) {
-      const figures = String(count).padStart(8) + ns.toFixed(1).padStart(11);
-      console.log(path.padEnd(26) + device.padEnd(7) + figures);
+      const columns = String(count).padStart(8) + ns.toFixed(1).padStart(11);
+      console.log(path.padEnd(26) + device.padEnd(7) + columns);
     }
   }
 }

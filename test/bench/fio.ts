@@ -6,7 +6,7 @@ import type { Load, LoadResult } from './types.ts';
 
 const FLUSH_EVERY = 32;
 
-export function fioArguments(
+export function buildFioArgs(
   load: Load,
   uri: string,
   sizeBytes: number,
@@ -15,7 +15,7 @@ export function fioArguments(
   const { pattern, blockBytes, depth, connections, sync } = load;
   // Sequential connections have each their own part; random ones share the whole.
   const isSequential = pattern === 'read' || pattern === 'write';
-  const share = isSequential ? roundDown(sizeBytes / connections, blockBytes) : sizeBytes;
+  const bytesPerJob = isSequential ? roundDown(sizeBytes / connections, blockBytes) : sizeBytes;
   return [
     'fio',
     '--name=bench',
@@ -27,8 +27,8 @@ export function fioArguments(
     `--bs=${blockBytes}`,
     `--iodepth=${depth}`,
     `--numjobs=${connections}`,
-    `--size=${share}`,
-    ...(isSequential && connections > 1 ? [`--offset_increment=${share}`] : []),
+    `--size=${bytesPerJob}`,
+    ...(isSequential && connections > 1 ? [`--offset_increment=${bytesPerJob}`] : []),
     '--norandommap',
     '--time_based',
     `--runtime=${Math.round(seconds * 1000)}ms`,
@@ -47,7 +47,7 @@ function roundDown(value: number, unit: number): number {
 }
 
 const nanoseconds = z.number().nonnegative();
-const report = z.object({
+const reportSchema = z.object({
   jobs: z.tuple([
     z.object({
       error: z.literal(0),
@@ -68,9 +68,9 @@ const report = z.object({
 });
 
 /** @throws when it is no report, or one of a failed job. Lines around the JSON are fio's remarks. */
-export function parseFio(text: string): LoadResult {
+export function parseFioReport(text: string): LoadResult {
   const body = text.slice(text.indexOf('{'), text.lastIndexOf('}') + 1);
-  const { mixed } = report.parse(JSON.parse(body)).jobs[0];
+  const { mixed } = reportSchema.parse(JSON.parse(body)).jobs[0];
   const { percentile } = mixed.lat_ns;
   return {
     requests: mixed.total_ios,

@@ -13,62 +13,65 @@ import {
 import { copyFile } from 'node:fs/promises';
 import { join } from 'node:path';
 
-import type { Children } from './child-processes.ts';
+import type { ProcessGroup } from './child-processes.ts';
 
 const CHUNK_BYTES = 4 * 2 ** 20;
 /** Behind what is served: the native log's metadata go there. */
 const METADATA_BYTES = 4 * 2 ** 20;
 /** A part is whole requests of 4 KiB. */
-const PART_UNIT = 4096;
+const PART_ALIGN_BYTES = 4096;
 const TMPFS_MAGIC = 0x01021994;
-const DROP_LIMIT_MS = 60_000;
+const DROP_TIMEOUT_MS = 60_000;
 
 export class LegFiles {
   readonly sizeBytes: number;
-  private readonly folder: string;
-  private readonly made = new Set<string>();
+  private readonly dir: string;
+  private readonly created = new Set<string>();
   /** Written since they were last put into the page cache. */
-  private readonly touched = new Set<string>();
-  private readonly partsBy = new Map<number, LegFiles>();
+  private readonly dirtied = new Set<string>();
+  private readonly partsByCount = new Map<number, LegFiles>();
 
-  constructor(folder: string, sizeBytes: number) {
-    this.folder = folder;
+  constructor(dir: string, sizeBytes: number) {
+    this.dir = dir;
     this.sizeBytes = sizeBytes;
   }
 
   /** Equal files. Those for O_DIRECT are others: it would push the cached ones out of the page cache. */
-  async of(kind: 'cached' | 'direct', count: number): Promise<readonly string[]> {
-    const paths = Array.from({ length: count }, (_, i) => join(this.folder, `${kind}${i}.img`));
-    const first = join(this.folder, 'cached0.img');
-    if (!this.made.has(first)) {
+  async getFiles(kind: 'cached' | 'direct', count: number): Promise<readonly string[]> {
+    const paths = Array.from({ length: count }, (_, i) => join(this.dir, `${kind}${i}.img`));
+    const first = join(this.dir, 'cached0.img');
+    if (!this.created.has(first)) {
       writeRandom(first, this.sizeBytes + METADATA_BYTES);
-      this.touched.add(first);
+      this.dirtied.add(first);
     }
-    this.made.add(first);
+    this.created.add(first);
     for (const path of paths) {
-      if (this.made.has(path)) continue;
+      if (this.created.has(path)) continue;
       await copyFile(first, path);
-      this.touch([path]);
-      this.made.add(path);
+      this.markWritten([path]);
+      this.created.add(path);
     }
     return paths;
   }
 
   /** As many smaller devices as make up one leg. */
   parts(count: number): LegFiles {
-    const known = this.partsBy.get(count);
-    if (known !== undefined) return known;
-    const folder = join(this.folder, `parts-${count}`);
-    mkdirSync(folder);
-    const parts = new LegFiles(folder, Math.floor(this.sizeBytes / count / PART_UNIT) * PART_UNIT);
-    this.partsBy.set(count, parts);
+    const cached = this.partsByCount.get(count);
+    if (cached !== undefined) return cached;
+    const dir = join(this.dir, `parts-${count}`);
+    mkdirSync(dir);
+    const parts = new LegFiles(
+      dir,
+      Math.floor(this.sizeBytes / count / PART_ALIGN_BYTES) * PART_ALIGN_BYTES,
+    );
+    this.partsByCount.set(count, parts);
     return parts;
   }
 
   /** A turn has written to them. */
-  touch(paths: readonly string[]): void {
-    settle(paths);
-    for (const path of paths) this.touched.add(path);
+  markWritten(paths: readonly string[]): void {
+    syncFiles(paths);
+    for (const path of paths) this.dirtied.add(path);
   }
 
   /**
@@ -76,22 +79,22 @@ export class LegFiles {
    * end. How it is cut into folios decides what a small write costs, and servers leave it cut differently.
    * What nobody wrote to is read as well: some kernels take back what was not used for seconds (DAMON).
    */
-  async refresh(paths: readonly string[], children: Children): Promise<void> {
+  async reloadPageCache(paths: readonly string[], processes: ProcessGroup): Promise<void> {
     for (const path of paths) {
-      if (this.touched.delete(path)) {
-        await children.run(dropOf(path), this.folder, DROP_LIMIT_MS);
+      if (this.dirtied.delete(path)) {
+        await processes.run(dropCacheArgv(path), this.dir, DROP_TIMEOUT_MS);
       }
-      readAll(path);
+      readIntoCache(path);
     }
   }
 }
 
 /** The command that takes a file out of the page cache. */
-export function dropOf(path: string): readonly [string, ...string[]] {
+export function dropCacheArgv(path: string): readonly [string, ...string[]] {
   return ['dd', `of=${path}`, 'oflag=nocache', 'conv=notrunc,fdatasync', 'count=0', 'status=none'];
 }
 
-export function readAll(path: string): void {
+export function readIntoCache(path: string): void {
   const chunk = Buffer.alloc(CHUNK_BYTES);
   const fd = openSync(path, 'r');
   try {
@@ -105,9 +108,9 @@ function writeRandom(path: string, sizeBytes: number): void {
   const chunk = Buffer.alloc(CHUNK_BYTES);
   const fd = openSync(path, 'w');
   try {
-    for (let at = 0; at < sizeBytes; at += CHUNK_BYTES) {
+    for (let offset = 0; offset < sizeBytes; offset += CHUNK_BYTES) {
       randomFillSync(chunk);
-      writeSync(fd, chunk, 0, Math.min(CHUNK_BYTES, sizeBytes - at), at);
+      writeSync(fd, chunk, 0, Math.min(CHUNK_BYTES, sizeBytes - offset), offset);
     }
     fdatasyncSync(fd);
   } finally {
@@ -116,7 +119,7 @@ function writeRandom(path: string, sizeBytes: number): void {
 }
 
 /** What one turn left dirty is written before the next one, not during it. */
-export function settle(paths: readonly string[]): void {
+export function syncFiles(paths: readonly string[]): void {
   for (const path of paths) {
     const fd = openSync(path, 'r+');
     try {
@@ -127,6 +130,6 @@ export function settle(paths: readonly string[]): void {
   }
 }
 
-export function isInMemory(folder: string): boolean {
-  return statfsSync(folder).type === TMPFS_MAGIC;
+export function isTmpfs(dir: string): boolean {
+  return statfsSync(dir).type === TMPFS_MAGIC;
 }

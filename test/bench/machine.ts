@@ -4,12 +4,12 @@ import { readFileSync } from 'node:fs';
 import { cpus, loadavg, release, totalmem } from 'node:os';
 
 import { ROOT } from '../support/root.ts';
-import type { Children } from './child-processes.ts';
-import type { Server } from './servers.ts';
+import type { ProcessGroup } from './child-processes.ts';
+import type { BenchServer } from './servers.ts';
 
-const VERSION_LIMIT_MS = 10_000;
+const VERSION_TIMEOUT_MS = 10_000;
 
-export interface Machine {
+export interface MachineInfo {
   readonly cpu: string;
   /** CPUs this process may use. */
   readonly cpus: readonly number[];
@@ -21,20 +21,20 @@ export interface Machine {
   readonly commit: string;
 }
 
-export function machineFacts(dataFolder: string): Machine {
+export function collectMachineInfo(dataDir: string): MachineInfo {
   return {
     cpu: cpus()[0]?.model ?? 'unknown',
-    cpus: allowedCpus(),
+    cpus: readAllowedCpus(),
     memoryMib: Math.round(totalmem() / 2 ** 20),
     kernel: release(),
     node: process.version,
-    fileSystem: output('findmnt', '-n', '-o', 'FSTYPE,SOURCE', '-T', dataFolder),
+    fileSystem: captureOutput('findmnt', '-n', '-o', 'FSTYPE,SOURCE', '-T', dataDir),
     loadAverage: loadavg(),
-    commit: output('git', '-C', ROOT, 'describe', '--always', '--dirty', '--abbrev=12'),
+    commit: captureOutput('git', '-C', ROOT, 'describe', '--always', '--dirty', '--abbrev=12'),
   };
 }
 
-function output(command: string, ...args: readonly string[]): string {
+function captureOutput(command: string, ...args: readonly string[]): string {
   try {
     const stdio = ['ignore', 'pipe', 'ignore'] as const;
     return execFileSync(command, args, { encoding: 'utf8', stdio: [...stdio] }).trim();
@@ -43,7 +43,7 @@ function output(command: string, ...args: readonly string[]): string {
   }
 }
 
-function allowedCpus(): readonly number[] {
+function readAllowedCpus(): readonly number[] {
   const status = readFileSync('/proc/self/status', 'utf8');
   return parseCpuList(/^Cpus_allowed_list:\s*(\S+)$/m.exec(status)?.[1] ?? '0');
 }
@@ -57,10 +57,13 @@ function parseCpuList(text: string): readonly number[] {
 }
 
 /** The first line with a number in it; programs differ in where they print it. */
-export async function versionOf(children: Children, server: Server): Promise<string> {
-  const child = children.start(server.version, ROOT);
-  const timer = setTimeout(() => child.kill('SIGTERM'), VERSION_LIMIT_MS);
-  await child.end;
+export async function readServerVersion(
+  processes: ProcessGroup,
+  server: BenchServer,
+): Promise<string> {
+  const child = processes.start(server.version, ROOT);
+  const timer = setTimeout(() => child.kill('SIGTERM'), VERSION_TIMEOUT_MS);
+  await child.exited;
   clearTimeout(timer);
   const lines = `${child.stdout}\n${child.stderr}`.split('\n');
   return lines.find((line) => /\d/.test(line))?.trim() ?? 'unknown';

@@ -6,88 +6,88 @@ import { join, resolve } from 'node:path';
 
 import type { Requirement } from '../support/requirements.ts';
 import { ROOT } from '../support/root.ts';
-import { Children } from './child-processes.ts';
-import { runContest } from './comparison.ts';
-import { costRows } from './costs.ts';
+import { ProcessGroup } from './child-processes.ts';
+import { runComparison } from './comparison.ts';
+import { buildCostRows } from './costs.ts';
 import type { CostRow } from './costs.ts';
-import { duelOf } from './ab-comparison.ts';
-import { isInMemory, LegFiles } from './leg-files.ts';
-import { machineFacts, versionOf } from './machine.ts';
-import { namesMatching, rowsOf } from './matrix.ts';
-import { isEquipped, NEEDS } from './requirements.ts';
+import { makeAbCandidates } from './ab-comparison.ts';
+import { isTmpfs, LegFiles } from './leg-files.ts';
+import { collectMachineInfo, readServerVersion } from './machine.ts';
+import { filterByName, buildRows } from './matrix.ts';
+import { ensureBenchTools, BENCH_REQUIREMENTS } from './requirements.ts';
 import { parseOptions, USAGE } from './options.ts';
 import type { Options } from './options.ts';
 import { renderReport } from './report.ts';
 import type { MeasuredCost, MeasuredRow, Report } from './report.ts';
 import { startServer } from './running-server.ts';
-import { BEFORE } from './servers.ts';
-import type { Server } from './servers.ts';
-import { serveAndLoad } from './trial.ts';
-import type { Bench } from './trial.ts';
-import type { Contestant, Row } from './types.ts';
+import { BASELINE_ID } from './servers.ts';
+import type { BenchServer } from './servers.ts';
+import { runTrial } from './trial.ts';
+import type { BenchContext } from './trial.ts';
+import type { Candidate, Row } from './types.ts';
 
-const CLIENT_NEEDS: readonly Requirement[] = [
-  NEEDS.fio,
-  { command: 'taskset', debian: 'util-linux', why: 'puts server and client on a CPU' },
-  NEEDS.dd,
+const CLIENT_REQUIREMENTS: readonly Requirement[] = [
+  BENCH_REQUIREMENTS.fio,
+  { command: 'taskset', debianPackage: 'util-linux', reason: 'puts server and client on a CPU' },
+  BENCH_REQUIREMENTS.dd,
 ];
 /** Starting, warming, stopping and writing back, per turn: for the estimate only. */
 const TURN_EXTRA_SECONDS = 4;
 const EXIT_INTERRUPTED = 130;
 
-function say(text: string): void {
+function logProgress(text: string): void {
   console.error(text);
 }
 
 async function main(options: Options): Promise<number> {
   const needed = options.servers
     .map(({ requirement }) => requirement)
-    .filter((one) => one !== null);
-  if (!isEquipped([...CLIENT_NEEDS, ...needed])) return 1;
+    .filter((requirement) => requirement !== null);
+  if (!ensureBenchTools([...CLIENT_REQUIREMENTS, ...needed])) return 1;
 
   const parent = resolve(options.dir ?? join(ROOT, 'var'));
   mkdirSync(parent, { recursive: true });
-  if (isInMemory(parent)) throw new Error(`${parent} is a tmpfs: take a real disk, with --dir`);
+  if (isTmpfs(parent)) throw new Error(`${parent} is a tmpfs: take a real disk, with --dir`);
   const data = mkdtempSync(join(parent, 'bench-'));
   const sockets = mkdtempSync(join(tmpdir(), 'dmio-b-'));
-  const children = new Children();
+  const processes = new ProcessGroup();
   const interrupt = new AbortController();
   const onSignal = (): void => {
     if (interrupt.signal.aborted) return;
-    say('interrupted: ending the servers');
+    logProgress('interrupted: ending the servers');
     interrupt.abort();
-    void children.stopAll();
+    void processes.stopAll();
   };
   process.on('SIGINT', onSignal).on('SIGTERM', onSignal);
   try {
-    const report = await measure(options, { children, data, sockets, signal: interrupt.signal });
+    const report = await measure(options, { processes, data, sockets, signal: interrupt.signal });
     console.log(renderReport(report));
     if (options.json !== undefined) {
       writeFileSync(options.json, `${JSON.stringify(report, null, 1)}\n`);
     }
     return interrupt.signal.aborted ? EXIT_INTERRUPTED : 0;
   } finally {
-    await children.stopAll();
+    await processes.stopAll();
     rmSync(data, { recursive: true, force: true });
     rmSync(sockets, { recursive: true, force: true });
   }
 }
 
-interface Place {
-  readonly children: Children;
+interface RunContext {
+  readonly processes: ProcessGroup;
   readonly data: string;
   readonly sockets: string;
   readonly signal: AbortSignal;
 }
 
-async function measure(options: Options, place: Place): Promise<Report> {
-  const { children, data, sockets, signal } = place;
+async function measure(options: Options, context: RunContext): Promise<Report> {
+  const { processes, data, sockets, signal } = context;
   const { rounds, seconds, warmSeconds, sizeBytes } = options;
-  const machine = machineFacts(data);
+  const machine = collectMachineInfo(data);
   const legs = new LegFiles(data, sizeBytes);
   const { cpus } = machine;
-  const bench = { children, legs, folder: sockets, rounds, seconds, warmSeconds, cpus, signal };
-  const { servers, versions, absent } = await present(bench, options.servers);
+  const bench = { processes, legs, dir: sockets, rounds, seconds, warmSeconds, cpus, signal };
+  const { servers, versions, absent } = await probeServers(bench, options.servers);
   const rows = await measureRows(bench, options, servers);
   const costs = await measureCosts(bench, options, servers);
   return {
@@ -104,86 +104,99 @@ async function measure(options: Options, place: Place): Promise<Report> {
   };
 }
 
-interface Present {
-  readonly servers: readonly Server[];
+interface ServerProbe {
+  readonly servers: readonly BenchServer[];
   readonly versions: Readonly<Record<string, string>>;
   readonly absent: Readonly<Record<string, string>>;
 }
 
 /** Starts every server once: an engine that does not exist here is one line, not a table of failures. */
-async function present(bench: Bench, wanted: readonly Server[]): Promise<Present> {
-  const servers: Server[] = [];
+async function probeServers(
+  bench: BenchContext,
+  wanted: readonly BenchServer[],
+): Promise<ServerProbe> {
+  const servers: BenchServer[] = [];
   const versions: Record<string, string> = {};
   const absent: Record<string, string> = {};
-  const { children, folder, legs: files } = bench;
+  const { processes, dir, legs: files } = bench;
   for (const server of wanted) {
     if (bench.signal.aborted) break;
-    const legs = await files.of(server.files, server.id === 'qemu-quorum' ? 2 : 1);
+    const legs = await files.getFiles(server.files, server.id === 'qemu-quorum' ? 2 : 1);
     const { sizeBytes } = files;
     try {
-      const place = { children, server, legs, sizeBytes, folder };
-      const running = await startServer({ ...place, transport: 'unix', cpu: null });
+      const serverOptions = { processes, server, legs, sizeBytes, dir };
+      const running = await startServer({ ...serverOptions, transport: 'unix', cpu: null });
       await running.stop();
       servers.push(server);
-      versions[server.id] = await versionOf(children, server);
+      versions[server.id] = await readServerVersion(processes, server);
     } catch (error) {
       absent[server.id] = error instanceof Error ? error.message : String(error);
-      say(`${server.id} is not measured: ${absent[server.id] ?? ''}`);
+      logProgress(`${server.id} is not measured: ${absent[server.id] ?? ''}`);
     }
   }
   return { servers, versions, absent };
 }
 
 async function measureRows(
-  bench: Bench,
+  bench: BenchContext,
   options: Options,
-  servers: readonly Server[],
+  servers: readonly BenchServer[],
 ): Promise<readonly MeasuredRow[]> {
-  const rows = namesMatching(rowsOf(options.matrix), options.only);
-  const turns = rows.reduce((sum, row) => sum + servers.filter((s) => s.serves(row)).length, 0);
-  const minutes = (turns * bench.rounds * (bench.seconds + TURN_EXTRA_SECONDS)) / 60;
-  say(`${rows.length} rows, ${turns} cells, about ${Math.ceil(minutes)} minutes`);
+  const rows = filterByName(buildRows(options.matrix), options.only);
+  const cellCount = rows.reduce(
+    (sum, row) => sum + servers.filter((s) => s.supports(row)).length,
+    0,
+  );
+  const minutes = (cellCount * bench.rounds * (bench.seconds + TURN_EXTRA_SECONDS)) / 60;
+  logProgress(`${rows.length} rows, ${cellCount} cells, about ${Math.ceil(minutes)} minutes`);
 
   const measured: MeasuredRow[] = [];
   for (const row of rows) {
     if (bench.signal.aborted) break;
-    const contestants = contestantsOf(bench, servers, row);
-    const outcome = await runContest(row.name, contestants, bench.rounds, bench.signal);
+    const candidates = makeCandidates(bench, servers, row);
+    const outcome = await runComparison(row.name, candidates, bench.rounds, bench.signal);
     measured.push({ row, outcome });
-    say(`  ${measured.length}/${rows.length} ${row.name}`);
+    logProgress(`  ${measured.length}/${rows.length} ${row.name}`);
   }
   return measured;
 }
 
-function contestantsOf(bench: Bench, servers: readonly Server[], row: Row): readonly Contestant[] {
-  const [now, before] = servers;
-  if (now !== undefined && before?.id === BEFORE) return duelOf(bench, [now, before], row);
+function makeCandidates(
+  bench: BenchContext,
+  servers: readonly BenchServer[],
+  row: Row,
+): readonly Candidate[] {
+  const [current, baseline] = servers;
+  if (current !== undefined && baseline?.id === BASELINE_ID)
+    return makeAbCandidates(bench, [current, baseline], row);
   return servers
-    .filter((server) => server.serves(row))
-    .map((server) => ({ label: server.id, turn: () => serveAndLoad(bench, server, row) }));
+    .filter((server) => server.supports(row))
+    .map((server) => ({ label: server.id, runTrial: () => runTrial(bench, server, row) }));
 }
 
 async function measureCosts(
-  bench: Bench,
+  bench: BenchContext,
   options: Options,
-  servers: readonly Server[],
+  servers: readonly BenchServer[],
 ): Promise<readonly MeasuredCost[]> {
-  const costs = wantedCosts(options, servers);
-  say(`${costs.length} rows of costs`);
+  const costs = selectCostRows(options, servers);
+  logProgress(`${costs.length} rows of costs`);
 
   const measured: MeasuredCost[] = [];
-  for (const { name, metric, baseline, contestants } of costs) {
+  for (const { name, metric, baseline, candidates } of costs) {
     if (bench.signal.aborted) break;
-    const outcome = await runContest(name, contestants(bench), bench.rounds, bench.signal);
+    const outcome = await runComparison(name, candidates(bench), bench.rounds, bench.signal);
     measured.push({ cost: { name, metric, baseline }, outcome });
-    say(`  ${measured.length}/${costs.length} ${name}`);
+    logProgress(`  ${measured.length}/${costs.length} ${name}`);
   }
   return measured;
 }
 
-function wantedCosts(options: Options, servers: readonly Server[]): readonly CostRow[] {
-  const rows = costRows(servers).filter(({ isQuick }) => options.matrix !== 'quick' || isQuick);
-  return namesMatching(rows, options.only);
+function selectCostRows(options: Options, servers: readonly BenchServer[]): readonly CostRow[] {
+  const rows = buildCostRows(servers).filter(
+    ({ isQuick }) => options.matrix !== 'quick' || isQuick,
+  );
+  return filterByName(rows, options.only);
 }
 
 try {
@@ -197,6 +210,6 @@ try {
 }
 
 function listRows(options: Options): void {
-  const rows = namesMatching(rowsOf(options.matrix), options.only);
-  for (const { name } of [...rows, ...wantedCosts(options, options.servers)]) console.log(name);
+  const rows = filterByName(buildRows(options.matrix), options.only);
+  for (const { name } of [...rows, ...selectCostRows(options, options.servers)]) console.log(name);
 }

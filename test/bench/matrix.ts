@@ -1,65 +1,69 @@
 // The rows of the first table, as data. `standard` varies one axis at a time around the plain row
 // (one leg, one connection, unix socket, not pinned); `quick` is a dozen rows that say most.
-import type { Legs, Load, Pattern, Pin, Row, Transport } from './types.ts';
+import type { LegCount, Load, Pattern, CpuPinning, Row, Transport } from './types.ts';
 
 export type MatrixName = 'quick' | 'standard';
 
 type Sync = Load['sync'];
-interface Base {
+interface Workload {
   readonly pattern: Pattern;
   readonly blockBytes: number;
   readonly depth: number;
 }
 interface Axes {
-  readonly bases: readonly Base[];
-  readonly legs?: readonly Legs[];
+  readonly workloads: readonly Workload[];
+  readonly legs?: readonly LegCount[];
   readonly connections?: readonly number[];
   readonly transports?: readonly Transport[];
-  readonly pins?: readonly Pin[];
+  readonly pins?: readonly CpuPinning[];
   readonly syncs?: readonly Sync[];
 }
 
 const KIB = 1024;
 const RANDOM: readonly Pattern[] = ['randread', 'randwrite', 'randrw'];
 
-function random(blocks: readonly number[], depths: readonly number[], patterns = RANDOM): Base[] {
+function randomWorkloads(
+  blocks: readonly number[],
+  depths: readonly number[],
+  patterns = RANDOM,
+): Workload[] {
   return depths.flatMap((depth) =>
     blocks.flatMap((blockBytes) => patterns.map((pattern) => ({ pattern, blockBytes, depth }))),
   );
 }
 
 // As many bytes in flight as saturate a copy, not more: 2 MiB and 4 MiB.
-const SEQUENTIAL: readonly Base[] = [
+const SEQUENTIAL: readonly Workload[] = [
   { pattern: 'read', blockBytes: 128 * KIB, depth: 16 },
   { pattern: 'write', blockBytes: 128 * KIB, depth: 16 },
   { pattern: 'read', blockBytes: 1024 * KIB, depth: 4 },
   { pattern: 'write', blockBytes: 1024 * KIB, depth: 4 },
 ];
-const ALL = [...random([4 * KIB, 16 * KIB], [1, 32, 128]), ...SEQUENTIAL];
-const SMALL_1 = random([4 * KIB], [1]);
-const SMALL_32 = random([4 * KIB], [32]);
-const WRITES: readonly Base[] = [
-  ...random([4 * KIB], [1, 32], ['randwrite']),
+const ALL_WORKLOADS = [...randomWorkloads([4 * KIB, 16 * KIB], [1, 32, 128]), ...SEQUENTIAL];
+const SMALL_DEPTH_1 = randomWorkloads([4 * KIB], [1]);
+const SMALL_DEPTH_32 = randomWorkloads([4 * KIB], [32]);
+const WRITES: readonly Workload[] = [
+  ...randomWorkloads([4 * KIB], [1, 32], ['randwrite']),
   ...SEQUENTIAL.filter(({ pattern }) => pattern === 'write'),
 ];
 
 const STANDARD: readonly Axes[] = [
-  { bases: ALL, legs: [1, 2] },
-  { bases: [...SMALL_1, ...SMALL_32, ...SEQUENTIAL], legs: [3] },
-  { bases: random([4 * KIB, 16 * KIB], [1]), legs: [1, 2], pins: ['same', 'apart'] },
-  { bases: [...SMALL_32, ...SEQUENTIAL], pins: ['same', 'apart'] },
-  { bases: [...SMALL_32, ...SEQUENTIAL], connections: [4, 8], legs: [1, 2] },
-  { bases: [...SMALL_1, ...SMALL_32, ...SEQUENTIAL], transports: ['tcp'] },
-  { bases: WRITES, legs: [1, 2, 3], syncs: ['fua', 'flush'] },
+  { workloads: ALL_WORKLOADS, legs: [1, 2] },
+  { workloads: [...SMALL_DEPTH_1, ...SMALL_DEPTH_32, ...SEQUENTIAL], legs: [3] },
+  { workloads: randomWorkloads([4 * KIB, 16 * KIB], [1]), legs: [1, 2], pins: ['same', 'apart'] },
+  { workloads: [...SMALL_DEPTH_32, ...SEQUENTIAL], pins: ['same', 'apart'] },
+  { workloads: [...SMALL_DEPTH_32, ...SEQUENTIAL], connections: [4, 8], legs: [1, 2] },
+  { workloads: [...SMALL_DEPTH_1, ...SMALL_DEPTH_32, ...SEQUENTIAL], transports: ['tcp'] },
+  { workloads: WRITES, legs: [1, 2, 3], syncs: ['fua', 'flush'] },
 ];
 
 const READ_WRITE: readonly Pattern[] = ['randread', 'randwrite'];
 const QUICK: readonly Axes[] = [
-  { bases: random([4 * KIB], [1], READ_WRITE), pins: ['same', 'apart'] },
-  { bases: random([4 * KIB], [32], READ_WRITE), legs: [1, 2] },
-  { bases: SEQUENTIAL.filter(({ blockBytes }) => blockBytes === 128 * KIB), legs: [1, 2] },
-  { bases: random([4 * KIB], [32], ['randread']), transports: ['tcp'] },
-  { bases: random([4 * KIB], [32], ['randwrite']), syncs: ['fua', 'flush'] },
+  { workloads: randomWorkloads([4 * KIB], [1], READ_WRITE), pins: ['same', 'apart'] },
+  { workloads: randomWorkloads([4 * KIB], [32], READ_WRITE), legs: [1, 2] },
+  { workloads: SEQUENTIAL.filter(({ blockBytes }) => blockBytes === 128 * KIB), legs: [1, 2] },
+  { workloads: randomWorkloads([4 * KIB], [32], ['randread']), transports: ['tcp'] },
+  { workloads: randomWorkloads([4 * KIB], [32], ['randwrite']), syncs: ['fua', 'flush'] },
 ];
 
 const MATRICES: Readonly<Record<MatrixName, readonly Axes[]>> = {
@@ -68,20 +72,20 @@ const MATRICES: Readonly<Record<MatrixName, readonly Axes[]>> = {
 };
 
 /** The rows of a matrix, each name once, in the order of the table. */
-export function rowsOf(matrix: MatrixName): readonly Row[] {
-  const rows = MATRICES[matrix].flatMap(product);
+export function buildRows(matrix: MatrixName): readonly Row[] {
+  const rows = MATRICES[matrix].flatMap(expandAxes);
   return [...new Map(rows.map((row) => [row.name, row])).values()];
 }
 
-export function namesMatching<T extends { readonly name: string }>(
+export function filterByName<T extends { readonly name: string }>(
   rows: readonly T[],
   only: RegExp | undefined,
 ): readonly T[] {
   return only === undefined ? rows : rows.filter(({ name }) => only.test(name));
 }
 
-function product(axes: Axes): Row[] {
-  const { bases, legs = [1], connections = [1], transports = ['unix'] } = axes;
+function expandAxes(axes: Axes): Row[] {
+  const { workloads, legs = [1], connections = [1], transports = ['unix'] } = axes;
   const { pins = ['free'], syncs = ['none'] } = axes;
   const rows: Row[] = [];
   for (const sync of syncs)
@@ -89,10 +93,12 @@ function product(axes: Axes): Row[] {
       for (const transport of transports)
         for (const count of connections)
           for (const legCount of legs)
-            for (const base of bases) {
+            for (const workload of workloads) {
               // Nothing to make durable: the row would be the plain one under another name.
-              if (sync !== 'none' && isReadOnly(base.pattern)) continue;
-              rows.push(rowOf(base, { legs: legCount, connections: count, transport, pin, sync }));
+              if (sync !== 'none' && isReadOnly(workload.pattern)) continue;
+              rows.push(
+                makeRow(workload, { legs: legCount, connections: count, transport, pin, sync }),
+              );
             }
   return rows;
 }
@@ -101,15 +107,15 @@ export function isReadOnly(pattern: Pattern): boolean {
   return pattern === 'read' || pattern === 'randread' || pattern === 'idle';
 }
 
-interface Place {
-  readonly legs: Legs;
+interface RowSetup {
+  readonly legs: LegCount;
   readonly connections: number;
   readonly transport: Transport;
-  readonly pin: Pin;
+  readonly pin: CpuPinning;
   readonly sync: Sync;
 }
 
-export const PLAIN: Place = {
+export const DEFAULT_SETUP: RowSetup = {
   legs: 1,
   connections: 1,
   transport: 'unix',
@@ -117,12 +123,12 @@ export const PLAIN: Place = {
   sync: 'none',
 };
 
-export function rowOf(base: Base, place: Place): Row {
-  const { legs, connections, transport, pin, sync } = place;
+export function makeRow(workload: Workload, setup: RowSetup): Row {
+  const { legs, connections, transport, pin, sync } = setup;
   const client = sync === 'fua' ? 'own' : 'fio';
   return {
-    name: nameOf(base, place),
-    load: { ...base, connections, sync, client },
+    name: formatRowName(workload, setup),
+    load: { ...workload, connections, sync, client },
     legs,
     transport,
     pin,
@@ -130,15 +136,15 @@ export function rowOf(base: Base, place: Place): Row {
 }
 
 /** What differs from the plain row is named: `randwrite-4k-d32`, `read-128k-d16-c4-2legs-tcp-apart`. */
-function nameOf({ pattern, blockBytes, depth }: Base, place: Place): string {
+function formatRowName({ pattern, blockBytes, depth }: Workload, setup: RowSetup): string {
   const block =
     blockBytes % (1024 * KIB) === 0 ? `${blockBytes / 1024 / KIB}m` : `${blockBytes / KIB}k`;
   return [
     `${pattern}-${block}-d${depth}`,
-    ...(place.connections === 1 ? [] : [`c${place.connections}`]),
-    ...(place.legs === 1 ? [] : [`${place.legs}legs`]),
-    ...(place.sync === 'none' ? [] : [place.sync]),
-    ...(place.transport === 'unix' ? [] : [place.transport]),
-    ...(place.pin === 'free' ? [] : [place.pin]),
+    ...(setup.connections === 1 ? [] : [`c${setup.connections}`]),
+    ...(setup.legs === 1 ? [] : [`${setup.legs}legs`]),
+    ...(setup.sync === 'none' ? [] : [setup.sync]),
+    ...(setup.transport === 'unix' ? [] : [setup.transport]),
+    ...(setup.pin === 'free' ? [] : [setup.pin]),
   ].join('-');
 }

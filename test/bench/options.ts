@@ -4,8 +4,8 @@ import { parseArgs } from 'node:util';
 
 import { parseSize } from '../../core/base/units.ts';
 import type { MatrixName } from './matrix.ts';
-import { dmiodWith, rival, SERVERS } from './servers.ts';
-import type { Server } from './servers.ts';
+import { dmiodWithOptions, baselineServer, SERVERS } from './servers.ts';
+import type { BenchServer } from './servers.ts';
 
 export const USAGE = `npm run bench -- [options]
   --quick            a dozen rows, 3 rounds of 2 s (about 15 minutes)
@@ -28,7 +28,7 @@ export interface Options {
   readonly seconds: number;
   readonly warmSeconds: number;
   readonly only: RegExp | undefined;
-  readonly servers: readonly Server[];
+  readonly servers: readonly BenchServer[];
   readonly sizeBytes: number;
   readonly dir: string | undefined;
   readonly json: string | undefined;
@@ -63,8 +63,8 @@ export function parseOptions(args: readonly string[]): Options {
     },
   });
   const { quick, before } = values;
-  const seconds = positive('--seconds', values.seconds ?? (quick ? '2' : '3'));
-  const rounds = positive('--rounds', values.rounds ?? (quick ? '3' : '5'));
+  const seconds = parsePositive('--seconds', values.seconds ?? (quick ? '2' : '3'));
+  const rounds = parsePositive('--rounds', values.rounds ?? (quick ? '3' : '5'));
   if (!Number.isInteger(rounds)) throw new Error('--rounds: expected a whole number');
   return {
     matrix: quick ? 'quick' : 'standard',
@@ -72,8 +72,8 @@ export function parseOptions(args: readonly string[]): Options {
     seconds,
     warmSeconds: Math.min(WARM_SECONDS, 2 * seconds),
     only: values.only === undefined ? undefined : new RegExp(values.only),
-    servers: duelists(before, values.with, values.without) ?? serversOf(values.servers),
-    sizeBytes: sizeOf(values.size),
+    servers: selectAbServers(before, values.with, values.without) ?? parseServers(values.servers),
+    sizeBytes: parseLegSize(values.size),
     dir: values.dir,
     json: values.json,
     list: values.list,
@@ -81,7 +81,7 @@ export function parseOptions(args: readonly string[]): Options {
   };
 }
 
-function positive(name: string, text: string): number {
+function parsePositive(name: string, text: string): number {
   const value = Number(text);
   if (text.trim() === '' || !Number.isFinite(value) || value <= 0) {
     throw new Error(`${name} ${text}: expected a number above 0`);
@@ -90,16 +90,19 @@ function positive(name: string, text: string): number {
 }
 
 /** Two that are compared side by side; null: no option asks for that. */
-function duelists(
+function selectAbServers(
   before: string | undefined,
   options: string | undefined,
-  others: string,
-): readonly Server[] | null {
+  baselineOptions: string,
+): readonly BenchServer[] | null {
   if (before === undefined && options === undefined) return null;
-  return [dmiodWith(options ?? ''), rival(others, before === undefined ? before : resolve(before))];
+  return [
+    dmiodWithOptions(options ?? ''),
+    baselineServer(baselineOptions, before === undefined ? before : resolve(before)),
+  ];
 }
 
-function serversOf(list: string | undefined): readonly Server[] {
+function parseServers(list: string | undefined): readonly BenchServer[] {
   if (list === undefined) return SERVERS;
   const wanted = list.split(',');
   const unknown = wanted.find((id) => !SERVERS.some((server) => server.id === id));
@@ -111,10 +114,10 @@ function serversOf(list: string | undefined): readonly Server[] {
 }
 
 /** The largest request of a row times its depth and connections fits, with room. */
-const SMALLEST_BYTES = 16 * 2 ** 20;
+const MIN_LEG_BYTES = 16 * 2 ** 20;
 
-function sizeOf(text: string): number {
+function parseLegSize(text: string): number {
   const bytes = parseSize(text) ?? 0;
-  if (bytes < SMALLEST_BYTES) throw new Error(`--size ${text}: expected 16M or more`);
+  if (bytes < MIN_LEG_BYTES) throw new Error(`--size ${text}: expected 16M or more`);
   return bytes;
 }

@@ -17,54 +17,55 @@ interface ProcessStat {
 /** proc_pid_stat(5); the command's name may hold spaces and brackets, so fields count from the last `)`. */
 export function parseStat(text: string): ProcessStat {
   const fields = text.slice(text.lastIndexOf(')') + 2).split(' ');
-  const number = (index: number): number => Number(fields[index] ?? NaN);
+  const field = (index: number): number => Number(fields[index] ?? NaN);
   return {
     state: fields[0] ?? '',
-    parent: number(1),
-    ownTicks: number(11) + number(12),
-    reapedTicks: number(13) + number(14),
+    parent: field(1),
+    ownTicks: field(11) + field(12),
+    reapedTicks: field(13) + field(14),
   };
 }
 
-function statOf(pid: number): ProcessStat | null {
-  const text = read(`/proc/${pid}/stat`);
+function readStat(pid: number): ProcessStat | null {
+  const text = tryReadFile(`/proc/${pid}/stat`);
   return text === null ? null : parseStat(text);
 }
 
 export function isAlive(pid: number): boolean {
-  const stat = statOf(pid);
+  const stat = readStat(pid);
   return stat !== null && stat.state !== 'Z' && stat.state !== 'X';
 }
 
 /** The process and all below it. */
-function treeOf(root: number): readonly number[] {
+function listProcessTree(root: number): readonly number[] {
   const parents = new Map<number, number>();
   for (const name of readdirSync('/proc')) {
-    const stat = /^\d+$/.test(name) ? statOf(Number(name)) : null;
+    const stat = /^\d+$/.test(name) ? readStat(Number(name)) : null;
     if (stat !== null) parents.set(Number(name), stat.parent);
   }
-  const found = [root];
+  const pids = [root];
   // Grows while it is walked: children of children are found from the ones just added.
-  for (const parent of found) {
-    for (const [pid, its] of parents) if (its === parent) found.push(pid);
+  for (const parent of pids) {
+    for (const [pid, parentPid] of parents) if (parentPid === parent) pids.push(pid);
   }
-  return found;
+  return pids;
 }
 
 /** CPU seconds, user and system, since each process started. */
-export function cpuSecondsOf(root: number): number {
+export function readCpuSeconds(root: number): number {
   let ticks = 0;
-  for (const pid of treeOf(root)) {
-    const stat = statOf(pid);
+  for (const pid of listProcessTree(root)) {
+    const stat = readStat(pid);
     if (stat !== null) ticks += stat.ownTicks + stat.reapedTicks;
   }
   return ticks / TICKS_PER_SECOND;
 }
 
 /** VmHWM in MiB, summed: pages that forked processes share are counted in each. */
-export function memoryMibOf(root: number): number {
+export function readPeakMemoryMib(root: number): number {
   let kib = 0;
-  for (const pid of treeOf(root)) kib += parsePeakKib(read(`/proc/${pid}/status`) ?? '');
+  for (const pid of listProcessTree(root))
+    kib += parsePeakKib(tryReadFile(`/proc/${pid}/status`) ?? '');
   return kib / 1024;
 }
 
@@ -73,7 +74,7 @@ function parsePeakKib(status: string): number {
   return Number(/^VmHWM:\s*(\d+) kB$/m.exec(status)?.[1] ?? 0);
 }
 
-function read(path: string): string | null {
+function tryReadFile(path: string): string | null {
   try {
     return readFileSync(path, 'utf8');
   } catch {

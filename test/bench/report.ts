@@ -1,22 +1,22 @@
 // What is printed: throughput with ratios, the details of each cell, the costs, and why cells failed.
 import type { CostRow } from './costs.ts';
-import type { Machine } from './machine.ts';
-import { BEFORE } from './servers.ts';
-import { marginsOf, median, medianOf, ratioOf, ratioToBest } from './stats.ts';
-import { number3, renderTable, times } from './table.ts';
-import type { Cell, Metric, Outcome, Row } from './types.ts';
+import type { MachineInfo } from './machine.ts';
+import { BASELINE_ID } from './servers.ts';
+import { confidenceInterval, median, cellMedian, medianRatio, ratioToBest } from './stats.ts';
+import { formatNumber, renderTable, formatRatio } from './table.ts';
+import type { Cell, Metric, ComparisonResult, Row } from './types.ts';
 
 /** From here on a row is about bytes, below about requests. */
-const BYTES_MATTER_FROM = 64 * 1024;
+const BANDWIDTH_MIN_BLOCK_BYTES = 64 * 1024;
 
 export interface MeasuredRow {
   readonly row: Row;
-  readonly outcome: Outcome;
+  readonly outcome: ComparisonResult;
 }
 
 export interface MeasuredCost {
   readonly cost: Pick<CostRow, 'name' | 'metric' | 'baseline'>;
-  readonly outcome: Outcome;
+  readonly outcome: ComparisonResult;
 }
 
 interface Column {
@@ -26,7 +26,7 @@ interface Column {
 }
 
 export interface Report {
-  readonly machine: Machine;
+  readonly machine: MachineInfo;
   readonly versions: Readonly<Record<string, string>>;
   /** Servers that were asked for and are not there, with the reason. */
   readonly absent: Readonly<Record<string, string>>;
@@ -43,15 +43,15 @@ export interface Report {
 class Footnotes {
   readonly lines: string[] = [];
 
-  mark(where: string, cell: Cell): string {
-    this.lines.push(`[${this.lines.length + 1}] ${where}, ${cell.label}: ${cell.failure ?? ''}`);
+  add(rowName: string, cell: Cell): string {
+    this.lines.push(`[${this.lines.length + 1}] ${rowName}, ${cell.label}: ${cell.failure ?? ''}`);
     return `failed [${this.lines.length}]`;
   }
 }
 
 export function renderReport(report: Report): string {
   const notes = new Footnotes();
-  const parts = [renderHead(report)];
+  const parts = [renderHeader(report)];
   if (report.rows.length > 0) {
     parts.push('## Throughput: medians, and dmiod against the best other server');
     parts.push(renderThroughput(report, notes), '## Latency, CPU, memory: medians');
@@ -65,56 +65,58 @@ export function renderReport(report: Report): string {
   return parts.join('\n\n');
 }
 
-function renderHead({ machine, versions, absent, ...report }: Report): string {
+function renderHeader({ machine, versions, absent, ...report }: Report): string {
   const samples = [...report.rows, ...report.costs]
     .flatMap(({ outcome }) => outcome.cells)
     .flatMap((cell) => cell.samples);
-  const busy = median(samples.map(({ loadAverage }) => loadAverage));
+  const medianLoad = median(samples.map(({ loadAverage }) => loadAverage));
   const size = `legs of ${report.sizeBytes / 2 ** 20} MiB on ${machine.fileSystem}`;
   return [
-    `${report.rounds} rounds of ${report.seconds} s, ${size}; load average ${number3(machine.loadAverage[0] ?? null)} at the start, ${number3(busy)} in the middle of the turns`,
+    `${report.rounds} rounds of ${report.seconds} s, ${size}; load average ${formatNumber(machine.loadAverage[0] ?? null)} at the start, ${formatNumber(medianLoad)} in the middle of the turns`,
     `${machine.cpu}, CPUs ${machine.cpus.join(',')}, ${machine.memoryMib} MiB, Linux ${machine.kernel}, Node ${machine.node}, commit ${machine.commit}`,
     ...Object.entries(versions).map(([id, version]) => `  ${id}: ${version}`),
     ...Object.entries(absent).map(([id, why]) => `  ${id}: NOT MEASURED, ${why}`),
   ].join('\n');
 }
 
-function metricOf({ load }: Row): { metric: Metric; unit: string; divisor: number } {
-  return load.blockBytes >= BYTES_MATTER_FROM
+function pickMetric({ load }: Row): { metric: Metric; unit: string; divisor: number } {
+  return load.blockBytes >= BANDWIDTH_MIN_BLOCK_BYTES
     ? { metric: 'mibPerSecond', unit: 'MiB/s', divisor: 1 }
     : { metric: 'requestsPerSecond', unit: 'kIOPS', divisor: 1000 };
 }
 
 function renderThroughput({ rows, columns }: Report, notes: Footnotes): string {
-  const ours = columns.filter(({ isOurs }) => isOurs);
+  const dmiodColumns = columns.filter(({ isOurs }) => isOurs);
   const others = columns.filter(({ isOurs, isLimit = false }) => !isOurs && !isLimit);
   const isOther = (cell: Cell): boolean => others.some(({ id }) => id === cell.label);
   const head = [
     'row',
     'unit',
     ...columns.map(({ id }) => id),
-    ...ours.map(({ id }) => `${id} : best`),
+    ...dmiodColumns.map(({ id }) => `${id} : best`),
   ];
   const body = rows.map(({ row, outcome: { cells } }) => {
-    const { metric, unit, divisor } = metricOf(row);
-    const cellOf = (id: string): Cell | undefined => cells.find(({ label }) => label === id);
+    const { metric, unit, divisor } = pickMetric(row);
+    const findCell = (id: string): Cell | undefined => cells.find(({ label }) => label === id);
     const value = ({ id }: Column): string => {
-      const cell = cellOf(id);
+      const cell = findCell(id);
       if (cell === undefined) return '';
-      if (cell.failure !== null) return notes.mark(row.name, cell);
-      const median = medianOf(cell, metric);
-      return number3(median === null ? null : median / divisor);
+      if (cell.failure !== null) return notes.add(row.name, cell);
+      const median = cellMedian(cell, metric);
+      return formatNumber(median === null ? null : median / divisor);
     };
     const ratio = ({ id }: Column): string => {
-      const cell = cellOf(id);
-      const theirs = cells.filter(isOther);
-      const best = times(cell === undefined ? null : ratioToBest(cell, theirs, metric));
-      const [before] = theirs;
-      if (cell === undefined || before?.label !== BEFORE) return best;
-      const margins = marginsOf(cell, before, metric).map((margin) => margin.toFixed(2));
-      return margins.length === 0 ? best : `${best} (${margins.join(' to ')})`;
+      const cell = findCell(id);
+      const otherCells = cells.filter(isOther);
+      const best = formatRatio(cell === undefined ? null : ratioToBest(cell, otherCells, metric));
+      const [baseline] = otherCells;
+      if (cell === undefined || baseline?.label !== BASELINE_ID) return best;
+      const interval = confidenceInterval(cell, baseline, metric).map((margin) =>
+        margin.toFixed(2),
+      );
+      return interval.length === 0 ? best : `${best} (${interval.join(' to ')})`;
     };
-    return [row.name, unit, ...columns.map(value), ...ours.map(ratio)];
+    return [row.name, unit, ...columns.map(value), ...dmiodColumns.map(ratio)];
   });
   return renderTable(head, body, 2);
 }
@@ -134,7 +136,7 @@ function renderDetails({ rows }: Report): string {
       row.name,
       cell.label,
       ...DETAILS.map(([, metric]) =>
-        cell.failure === null ? number3(medianOf(cell, metric)) : 'failed',
+        cell.failure === null ? formatNumber(cellMedian(cell, metric)) : 'failed',
       ),
     ]),
   );
@@ -154,14 +156,14 @@ const UNITS: Readonly<Record<Metric, string>> = {
   startMs: 'ms',
 };
 
-const MORE_IS_BETTER: ReadonlySet<Metric> = new Set(['requestsPerSecond', 'mibPerSecond']);
+const HIGHER_IS_BETTER: ReadonlySet<Metric> = new Set(['requestsPerSecond', 'mibPerSecond']);
 
 /** Always "so many times the baseline's time, memory or CPU": for throughput the inverse. */
 function costRatio(cell: Cell, baseline: Cell | undefined, metric: Metric): number | null {
   if (baseline === undefined) return null;
-  return MORE_IS_BETTER.has(metric)
-    ? ratioOf(baseline, cell, metric)
-    : ratioOf(cell, baseline, metric);
+  return HIGHER_IS_BETTER.has(metric)
+    ? medianRatio(baseline, cell, metric)
+    : medianRatio(cell, baseline, metric);
 }
 
 function renderCosts({ costs }: Report, notes: Footnotes): string {
@@ -171,8 +173,8 @@ function renderCosts({ costs }: Report, notes: Footnotes): string {
       name,
       cell.label,
       UNITS[metric],
-      cell.failure === null ? number3(medianOf(cell, metric)) : notes.mark(name, cell),
-      times(costRatio(cell, base, metric)),
+      cell.failure === null ? formatNumber(cellMedian(cell, metric)) : notes.add(name, cell),
+      formatRatio(costRatio(cell, base, metric)),
       base === undefined ? '' : baseline,
     ]);
   });

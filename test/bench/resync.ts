@@ -4,24 +4,25 @@ import { spawnSync } from 'node:child_process';
 import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { DMIO, DMIOD, Running } from '../support/process/test-process.ts';
-import { dropOf, readAll, settle } from './leg-files.ts';
-import { isEquipped, NEEDS } from './requirements.ts';
+import { DMIO, DMIOD, TestProcess } from '../support/process/test-process.ts';
+import { dropCacheArgv, readIntoCache, syncFiles } from './leg-files.ts';
+import { ensureBenchTools, BENCH_REQUIREMENTS } from './requirements.ts';
 import { median } from './stats.ts';
 
 const MIB = 2 ** 20;
 /** What is copied for its speed: long enough that compiling our code is a small part of it. */
 const COPY_MIB = 4096;
 /** And beside clients. */
-const SIZE_MIB = 1024;
+const LATENCY_TEST_MIB = 1024;
 const ROUNDS = 5;
 const [engine = 'node', parent = '/dev/shm'] = process.argv.slice(2);
-if (!isEquipped([NEEDS.fio, NEEDS.nbdcopy, NEEDS.dd])) process.exit(1);
-const folder = mkdtempSync(join(parent, 'dmiod-resync-'));
-const uri = `nbd+unix:///data?socket=${folder}/nbd.sock`;
+if (!ensureBenchTools([BENCH_REQUIREMENTS.fio, BENCH_REQUIREMENTS.nbdcopy, BENCH_REQUIREMENTS.dd]))
+  process.exit(1);
+const dir = mkdtempSync(join(parent, 'dmiod-resync-'));
+const uri = `nbd+unix:///data?socket=${dir}/nbd.sock`;
 
 function run(program: string, ...args: readonly string[]): string {
-  const { status, stdout, stderr } = spawnSync(program, args, { cwd: folder, encoding: 'utf8' });
+  const { status, stdout, stderr } = spawnSync(program, args, { cwd: dir, encoding: 'utf8' });
   if (status !== 0) throw new Error(`${program} ${args.join(' ')}: ${stderr}`);
   return stdout;
 }
@@ -29,40 +30,40 @@ function run(program: string, ...args: readonly string[]): string {
 const dmio = (...args: readonly string[]): string =>
   run(process.execPath, DMIO, '--control', 'control.sock', ...args);
 
-function seconds(program: string, ...args: readonly string[]): number {
-  const began = performance.now();
+function timeProgram(program: string, ...args: readonly string[]): number {
+  const startMs = performance.now();
   run(program, ...args);
-  return (performance.now() - began) / 1000;
+  return (performance.now() - startMs) / 1000;
 }
 
 /** By the daemon's log: from the last `resync-started` to its `resync-finished`. */
-async function resyncSeconds(daemon: Running, resyncs: number): Promise<number> {
-  const linesOf = (): string[] =>
+async function readResyncSeconds(daemon: TestProcess, resyncs: number): Promise<number> {
+  const resyncLogLines = (): string[] =>
     daemon.stderr.split('\n').filter((line) => line.includes('"event":"resync-'));
-  await daemon.until(() => linesOf().length >= 2 * resyncs);
-  const lines = linesOf();
+  await daemon.waitUntil(() => resyncLogLines().length >= 2 * resyncs);
+  const lines = resyncLogLines();
   const times = lines.slice(-2).map((line) => (JSON.parse(line) as { time: number }).time);
   return ((times[1] ?? NaN) - (times[0] ?? NaN)) / 1000;
 }
 
 /** Fills `b` anew; how long that took. */
-async function resync(daemon: Running, resyncs: number): Promise<number> {
+async function timeResync(daemon: TestProcess, resyncs: number): Promise<number> {
   // What a leg says of itself must not be copied by dd.
   dmio('create', 'data', '--mirror', 'a', 'b', '--force', '--log', 'core');
   dmio('wait', 'data', '--in-sync', '--timeout', '300');
-  const took = await resyncSeconds(daemon, resyncs);
+  const elapsed = await readResyncSeconds(daemon, resyncs);
   dmio('remove', 'data');
-  return took;
+  return elapsed;
 }
 
 /**
  * Both files durable, and in the page cache as a file is that was read from its beginning to its end. What
  * nbdcopy leaves there costs the next one half of its speed, whoever that is.
  */
-function refresh(): void {
+function reloadPageCache(): void {
   for (const name of ['a', 'b']) {
-    run(...dropOf(name));
-    readAll(join(folder, name));
+    run(...dropCacheArgv(name));
+    readIntoCache(join(dir, name));
   }
 }
 
@@ -70,7 +71,7 @@ function refresh(): void {
  * The legs are equal in length and different in nothing: what is measured is reading, writing, and making durable.
  * Who begins a round changes: a disk that has just taken gigabytes takes the next ones more slowly.
  */
-async function speeds(daemon: Running): Promise<void> {
+async function benchThroughput(daemon: TestProcess): Promise<void> {
   run('sh', '-c', `head -c ${COPY_MIB * MIB} /dev/urandom > a`);
   const dd = ['if=a', 'of=b', 'bs=1M', 'conv=notrunc,fdatasync', 'status=none'];
   run('dd', ...dd);
@@ -79,33 +80,38 @@ async function speeds(daemon: Running): Promise<void> {
   const rate = (s: number): string => (COPY_MIB / s).toFixed(0);
   const ratios: number[] = [];
   for (let round = 0; round < ROUNDS; round += 1) {
-    const took = [NaN, NaN, NaN];
-    for (let turn = 0; turn < took.length; turn += 1) {
-      const who = (round + turn) % took.length;
-      refresh();
-      if (who === 0) took[who] = seconds('dd', ...dd);
-      else if (who === 1) took[who] = seconds('nbdcopy', '--flush', 'a', 'b');
-      else took[who] = await resync(daemon, round + 1);
+    const elapsed = [NaN, NaN, NaN];
+    for (let turn = 0; turn < elapsed.length; turn += 1) {
+      const tool = (round + turn) % elapsed.length;
+      reloadPageCache();
+      if (tool === 0) elapsed[tool] = timeProgram('dd', ...dd);
+      else if (tool === 1) elapsed[tool] = timeProgram('nbdcopy', '--flush', 'a', 'b');
+      else elapsed[tool] = await timeResync(daemon, round + 1);
     }
-    const [byDd = NaN, byNbdcopy = NaN, ours = NaN] = took;
-    ratios.push(Math.min(byDd, byNbdcopy) / ours);
-    console.log(`| ${took.map(rate).join(' | ')} | ${ratios.at(-1)?.toFixed(2)} |`);
+    const [ddSeconds = NaN, nbdcopySeconds = NaN, resyncTime = NaN] = elapsed;
+    ratios.push(Math.min(ddSeconds, nbdcopySeconds) / resyncTime);
+    console.log(`| ${elapsed.map(rate).join(' | ')} | ${ratios.at(-1)?.toFixed(2)} |`);
   }
-  const middle = median(ratios).toFixed(2);
-  console.log(`resync / the faster of them: ${middle} (median of ${ROUNDS} rounds)`);
-  rmSync(join(folder, 'a'));
-  rmSync(join(folder, 'b'));
+  const medianRatio = median(ratios).toFixed(2);
+  console.log(`resync / the faster of them: ${medianRatio} (median of ${ROUNDS} rounds)`);
+  rmSync(join(dir, 'a'));
+  rmSync(join(dir, 'b'));
 }
 
 /** p99 of reads and writes in microseconds, of fio at a fixed rate. */
-function latencies(runtime: number): readonly [read: number, write: number] {
+function measureP99(runtime: number): readonly [read: number, write: number] {
   const text = run(
     'fio',
     ...['--name=x', '--ioengine=nbd', `--uri=${uri}`, '--rw=randrw', '--bs=4k', '--iodepth=4'],
-    ...[`--size=${SIZE_MIB}m`, '--time_based', `--runtime=${runtime}`, '--rate_iops=1000,1000'],
+    ...[
+      `--size=${LATENCY_TEST_MIB}m`,
+      '--time_based',
+      `--runtime=${runtime}`,
+      '--rate_iops=1000,1000',
+    ],
     ...['--output-format=json', '--percentile_list=99', '--output=fio.json'],
   );
-  const json = text + readFileSync(join(folder, 'fio.json'), 'utf8');
+  const json = text + readFileSync(join(dir, 'fio.json'), 'utf8');
   type Side = { readonly clat_ns: { readonly percentile: Readonly<Record<string, number>> } };
   const { jobs } = JSON.parse(json.slice(json.indexOf('{'))) as {
     readonly jobs: readonly { readonly read: Side; readonly write: Side }[];
@@ -116,10 +122,10 @@ function latencies(runtime: number): readonly [read: number, write: number] {
 }
 
 /** Clients at work while a leg is filled from nothing. */
-function withResync(): readonly [number, number] {
+function measureDuringResync(): readonly [number, number] {
   dmio('leg', 'remove', 'data', 'b');
   dmio('leg', 'add', 'data', 'b', '--force');
-  const found = latencies(6);
+  const p99s = measureP99(6);
   const { devices } = JSON.parse(dmio('status', 'data', '--json')) as {
     readonly devices: readonly { readonly resync: { readonly doneBytes: number } | null }[];
   };
@@ -128,57 +134,59 @@ function withResync(): readonly [number, number] {
     `resync beside clients: ${done === undefined ? 'ended' : `${(done / MIB).toFixed(0)} MiB`} in 6 s`,
   );
   dmio('wait', 'data', '--in-sync', '--timeout', '300');
-  return found;
+  return p99s;
 }
 
 /** Of the runs of a kind the middle one, as a ratio to that without anything beside. */
 function printRatios(rows: readonly (readonly [string, readonly [number, number]])[]): void {
-  const middle = (what: string, side: 0 | 1): number =>
-    median(rows.filter(([name]) => name === what).map(([, values]) => values[side]));
-  for (const what of ['with a scrub', 'with a resync']) {
-    const ratios = ([0, 1] as const).map((side) => middle(what, side) / middle('alone', side));
+  const medianP99 = (label: string, side: 0 | 1): number =>
+    median(rows.filter(([name]) => name === label).map(([, values]) => values[side]));
+  for (const label of ['with a scrub', 'with a resync']) {
+    const ratios = ([0, 1] as const).map(
+      (side) => medianP99(label, side) / medianP99('alone', side),
+    );
     const [read = NaN, write = NaN] = ratios;
-    console.log(`${what}: p99 of reads ${read.toFixed(2)}x, of writes ${write.toFixed(2)}x`);
+    console.log(`${label}: p99 of reads ${read.toFixed(2)}x, of writes ${write.toFixed(2)}x`);
   }
 }
 
-async function costs(): Promise<void> {
-  run('sh', '-c', `head -c ${SIZE_MIB * MIB} /dev/urandom > a; cp a b`);
+async function benchClientLatency(): Promise<void> {
+  run('sh', '-c', `head -c ${LATENCY_TEST_MIB * MIB} /dev/urandom > a; cp a b`);
   dmio('create', 'data', '--mirror', 'a', 'b', '--assume-clean', '--force');
-  latencies(2);
+  measureP99(2);
   console.log('| clients at 2000 requests/s | p99 read | p99 write |\n|---|---|---|');
   const rows: [string, readonly [number, number]][] = [];
   // What came before is on the disk, not on its way.
-  const rest = (): void => settle([join(folder, 'a'), join(folder, 'b')]);
+  const syncLegs = (): void => syncFiles([join(dir, 'a'), join(dir, 'b')]);
   for (let round = 0; round < ROUNDS; round += 1) {
-    rest();
-    rows.push(['alone', latencies(6)]);
-    rest();
+    syncLegs();
+    rows.push(['alone', measureP99(6)]);
+    syncLegs();
     dmio('scrub', 'data', '--background', '--restart');
-    rows.push(['with a scrub', latencies(6)]);
+    rows.push(['with a scrub', measureP99(6)]);
     try {
       dmio('scrub', 'data', '--stop');
     } catch {
       rows.push(['(the scrub had ended)', [NaN, NaN]]);
     }
     await sleep(500);
-    rest();
-    rows.push(['with a resync', withResync()]);
+    syncLegs();
+    rows.push(['with a resync', measureDuringResync()]);
   }
-  for (const [what, [read, write]] of rows) {
-    console.log(`| ${what} | ${read.toFixed(0)} us | ${write.toFixed(0)} us |`);
+  for (const [label, [read, write]] of rows) {
+    console.log(`| ${label} | ${read.toFixed(0)} us | ${write.toFixed(0)} us |`);
   }
   printRatios(rows);
   dmio('remove', 'data');
 }
 
-const places = ['--control', 'control.sock', '--state-dir', 'state', '--listen', 'unix:nbd.sock'];
-const daemon = new Running(folder, [DMIOD, ...places, '--engine', engine]);
+const pathArgs = ['--control', 'control.sock', '--state-dir', 'state', '--listen', 'unix:nbd.sock'];
+const daemon = new TestProcess(dir, [DMIOD, ...pathArgs, '--engine', engine]);
 try {
-  await daemon.until(() => daemon.stderr.includes('"msg":"ready"'));
-  await speeds(daemon);
-  await costs();
+  await daemon.waitUntil(() => daemon.stderr.includes('"msg":"ready"'));
+  await benchThroughput(daemon);
+  await benchClientLatency();
 } finally {
   await daemon.stop();
-  rmSync(folder, { recursive: true, force: true });
+  rmSync(dir, { recursive: true, force: true });
 }

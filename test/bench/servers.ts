@@ -3,7 +3,7 @@ import { dirname, join } from 'node:path';
 
 import type { Requirement } from '../support/requirements.ts';
 import { ROOT } from '../support/root.ts';
-import { NEEDS } from './requirements.ts';
+import { BENCH_REQUIREMENTS } from './requirements.ts';
 import type { Row, Transport } from './types.ts';
 
 export interface Address {
@@ -15,15 +15,15 @@ export interface Address {
 }
 
 /** What a server is to serve, and where. */
-export interface Target {
+export interface ServeTarget {
   readonly legs: readonly string[];
   readonly sizeBytes: number;
   readonly address: Address;
   /** A folder of this start's own, for what the server itself needs. */
-  readonly folder: string;
+  readonly dir: string;
 }
 
-interface Start {
+interface LaunchSpec {
   readonly argv: readonly string[];
   /** Written before the start. */
   readonly file?: { readonly path: string; readonly text: string };
@@ -31,7 +31,7 @@ interface Start {
   readonly pidFile?: string;
 }
 
-export interface Server {
+export interface BenchServer {
   readonly id: string;
   readonly isOurs: boolean;
   /** The least a server can do: shown beside the others, never one of them. */
@@ -42,8 +42,8 @@ export interface Server {
   readonly requirement: Requirement | null;
   /** Prints the version. */
   readonly version: readonly string[];
-  readonly serves: (row: Row) => boolean;
-  readonly start: (target: Target) => Start;
+  readonly supports: (row: Row) => boolean;
+  readonly start: (target: ServeTarget) => LaunchSpec;
   /** A command to wait for when it serves, before it is loaded. */
   readonly prepare?: (address: Address, row: Row) => readonly string[] | null;
 }
@@ -56,11 +56,11 @@ const isMirror = ({ legs }: Row): boolean => legs > 1;
 type Engine = 'uring' | 'node';
 
 /** `options`: beyond the plain `dmio serve`. `dist`: of another build. */
-export function dmiod(
+export function dmiodServer(
   engine: Engine,
-  options: (target: Target) => readonly string[] = () => [],
+  options: (target: ServeTarget) => readonly string[] = () => [],
   dist = DIST,
-): Server {
+): BenchServer {
   const program = join(dist, 'bin/dmio.js');
   return {
     id: `dmiod-${engine}`,
@@ -69,68 +69,73 @@ export function dmiod(
     files: 'cached',
     requirement: null,
     version: [process.execPath, program, '--version'],
-    serves: () => true,
+    supports: () => true,
     start: (target) => {
       const { legs, address } = target;
-      const place =
+      const listenArgs =
         address.transport === 'unix'
           ? ['--socket', address.path]
           : ['--port', String(address.port), '--bind', '127.0.0.1'];
       // The legs were made equal; what an ended turn left different does not matter to the next.
       const size = String(target.sizeBytes);
       // The last word of each counts: the options may name another log.
-      const fresh = ['--create', '--size', size, '--log', 'core', '--assume-clean'];
-      const device = legs.length === 1 ? ['--linear', ...legs] : ['--mirror', ...legs, ...fresh];
-      const serve = ['serve', '--engine', engine, ...device, ...place, ...options(target)];
+      const createArgs = ['--create', '--size', size, '--log', 'core', '--assume-clean'];
+      const device =
+        legs.length === 1 ? ['--linear', ...legs] : ['--mirror', ...legs, ...createArgs];
+      const serve = ['serve', '--engine', engine, ...device, ...listenArgs, ...options(target)];
       return { argv: [process.execPath, program, ...serve] };
     },
   };
 }
 
-export const BEFORE = 'before';
+export const BASELINE_ID = 'before';
 
 /** `options`: of `dmio serve` for mirrors, as in a shell without quotes. */
-export function dmiodWith(options: string, dist = DIST): Server {
-  const words = options.split(' ').filter((word) => word !== '');
-  if (words.length === 0) return dmiod('uring', undefined, dist);
-  const ofMirror = ({ address }: Target): string[] => [...words, '--control', controlOf(address)];
+export function dmiodWithOptions(options: string, dist = DIST): BenchServer {
+  const args = options.split(' ').filter((arg) => arg !== '');
+  if (args.length === 0) return dmiodServer('uring', undefined, dist);
+  const mirrorArgs = ({ address }: ServeTarget): string[] => [
+    ...args,
+    '--control',
+    controlSocketPath(address),
+  ];
   const program = [process.execPath, join(dist, 'bin/dmio.js')];
   return {
-    ...dmiod('uring', (target) => (target.legs.length > 1 ? ofMirror(target) : []), dist),
+    ...dmiodServer('uring', (target) => (target.legs.length > 1 ? mirrorArgs(target) : []), dist),
     // So each block has a checksum, where there are any.
     prepare: (address, row) =>
-      isMirror(row) ? [...program, '--control', controlOf(address), 'scrub', 'data'] : null,
+      isMirror(row) ? [...program, '--control', controlSocketPath(address), 'scrub', 'data'] : null,
   };
 }
 
 /** Another build of dmiod, or this one with other options, to judge a change by. */
-export function rival(options: string, dist?: string): Server {
-  return { ...dmiodWith(options, dist), id: BEFORE, isOurs: false };
+export function baselineServer(options: string, dist?: string): BenchServer {
+  return { ...dmiodWithOptions(options, dist), id: BASELINE_ID, isOurs: false };
 }
 
 /**
  * dmiod itself, with a config file: a device of each leg, and room for more connections of one client
  * than by default. `dmio serve` has one device and no config.
  */
-export function service(engine: Engine, exportName: 'data0' | 'data#' = 'data0'): Server {
+export function dmiodService(engine: Engine, exportName: 'data0' | 'data#' = 'data0'): BenchServer {
   return {
-    ...dmiod(engine),
+    ...dmiodServer(engine),
     exportName,
-    serves: isLinear,
-    start: ({ legs, address, folder }) => {
-      const config = join(folder, 'dmiod.toml');
+    supports: isLinear,
+    start: ({ legs, address, dir }) => {
+      const config = join(dir, 'dmiod.toml');
       const { transport, path, port } = address;
       const listen = transport === 'unix' ? `unix:${path}` : `tcp:127.0.0.1:${port}`;
       const lines = [
         '[limits]',
-        `connections = ${MOST_CONNECTIONS}`,
-        `connections-per-client = ${MOST_CONNECTIONS}`,
+        `connections = ${MAX_CONNECTIONS}`,
+        `connections-per-client = ${MAX_CONNECTIONS}`,
         ...legs.flatMap((leg, i) => [`[device.data${i}]`, `linear = ${JSON.stringify(leg)}`]),
       ];
-      const places = ['--control', controlOf(address), '--state-dir', join(folder, 'state')];
-      const how = ['--config', config, '--listen', listen, '--engine', engine];
+      const pathArgs = ['--control', controlSocketPath(address), '--state-dir', join(dir, 'state')];
+      const flags = ['--config', config, '--listen', listen, '--engine', engine];
       return {
-        argv: [process.execPath, DMIOD, ...how, ...places],
+        argv: [process.execPath, DMIOD, ...flags, ...pathArgs],
         file: { path: config, text: `${lines.join('\n')}\n` },
       };
     },
@@ -138,58 +143,73 @@ export function service(engine: Engine, exportName: 'data0' | 'data#' = 'data0')
 }
 
 /** Twice what a row asks for: those of the warm-up may still be closing. */
-const MOST_CONNECTIONS = 512;
+const MAX_CONNECTIONS = 512;
 
 /** Beside the NBD socket. */
-export function controlOf({ path }: Address): string {
+export function controlSocketPath({ path }: Address): string {
   return join(dirname(path), 'control');
 }
 
-export function engineOf(server: Server): Engine {
+export function getEngine(server: BenchServer): Engine {
   return server.id === 'dmiod-uring' ? 'uring' : 'node';
 }
 
 /** What most servers of others have in common. */
-const OTHER = { isOurs: false, exportName: '', files: 'cached', serves: isLinear } as const;
+const THIRD_PARTY_DEFAULTS = {
+  isOurs: false,
+  exportName: '',
+  files: 'cached',
+  supports: isLinear,
+} as const;
 
-const NBDKIT: Server = {
-  ...OTHER,
+const NBDKIT: BenchServer = {
+  ...THIRD_PARTY_DEFAULTS,
   id: 'nbdkit',
-  requirement: NEEDS.nbdkit,
+  requirement: BENCH_REQUIREMENTS.nbdkit,
   version: ['nbdkit', '--version'],
   start: ({ legs, address: { transport, path, port } }) => {
-    const place =
+    const listenArgs =
       transport === 'unix' ? ['--unix', path] : ['--ipaddr', '127.0.0.1', '--port', String(port)];
-    return { argv: ['nbdkit', '--foreground', '--exit-with-parent', ...place, 'file', ...legs] };
+    return {
+      argv: ['nbdkit', '--foreground', '--exit-with-parent', ...listenArgs, 'file', ...legs],
+    };
   },
 };
 
-function qemuNbd(id: string, cache: 'writeback' | 'none'): Server {
+function qemuNbd(id: string, cache: 'writeback' | 'none'): BenchServer {
   return {
-    ...OTHER,
+    ...THIRD_PARTY_DEFAULTS,
     id,
     files: cache === 'none' ? 'direct' : 'cached',
-    requirement: { command: 'qemu-nbd', debian: 'qemu-utils', why: 'a server to compare with' },
+    requirement: {
+      command: 'qemu-nbd',
+      debianPackage: 'qemu-utils',
+      reason: 'a server to compare with',
+    },
     version: ['qemu-nbd', '--version'],
     start: ({ legs, address: { transport, path, port } }) => {
-      const place =
+      const listenArgs =
         transport === 'unix' ? [`--socket=${path}`] : ['--bind=127.0.0.1', `--port=${port}`];
-      const how = ['--format=raw', `--cache=${cache}`, '--aio=io_uring', '--discard=unmap'];
+      const flags = ['--format=raw', `--cache=${cache}`, '--aio=io_uring', '--discard=unmap'];
       // --shared=0: any number of clients.
-      return { argv: ['qemu-nbd', '--persistent', '--shared=0', ...how, ...place, ...legs] };
+      return { argv: ['qemu-nbd', '--persistent', '--shared=0', ...flags, ...listenArgs, ...legs] };
     },
   };
 }
 
-const NBD_SERVER: Server = {
-  ...OTHER,
+const NBD_SERVER: BenchServer = {
+  ...THIRD_PARTY_DEFAULTS,
   id: 'nbd-server',
   exportName: 'bench',
-  requirement: { command: 'nbd-server', debian: 'nbd-server', why: 'a server to compare with' },
+  requirement: {
+    command: 'nbd-server',
+    debianPackage: 'nbd-server',
+    reason: 'a server to compare with',
+  },
   version: ['nbd-server', '--version'],
-  start: ({ legs, address: { transport, path, port }, folder }) => {
-    const config = join(folder, 'nbd-server.conf');
-    const pidFile = join(folder, 'nbd-server.pid');
+  start: ({ legs, address: { transport, path, port }, dir }) => {
+    const config = join(dir, 'nbd-server.conf');
+    const pidFile = join(dir, 'nbd-server.pid');
     const lines = [
       '[generic]',
       ...(transport === 'unix' ? [`unixsock = ${path}`] : []),
@@ -209,13 +229,13 @@ const NBD_SERVER: Server = {
   },
 };
 
-const QEMU_QUORUM: Server = {
-  ...OTHER,
+const QEMU_QUORUM: BenchServer = {
+  ...THIRD_PARTY_DEFAULTS,
   id: 'qemu-quorum',
   exportName: 'bench',
-  requirement: NEEDS.quorum,
+  requirement: BENCH_REQUIREMENTS.quorum,
   version: ['qemu-storage-daemon', '--version'],
-  serves: isMirror,
+  supports: isMirror,
   start: ({ legs, address: { transport, path, port } }) => {
     const files = legs.map(
       (leg) => `driver=file,filename=${leg.replaceAll(',', ',,')},aio=io_uring,discard=unmap`,
@@ -244,16 +264,16 @@ export function quorumArgv(legs: readonly string[], listen: string): string[] {
 }
 
 /** A server of many devices for each that can be one, by the same names as for one device. */
-export function ofManyDevices(server: Server): Server | null {
-  if (server.isOurs) return service(engineOf(server), 'data#');
+export function toMultiDeviceServer(server: BenchServer): BenchServer | null {
+  if (server.isOurs) return dmiodService(getEngine(server), 'data#');
   return server === QEMU_QUORUM ? QEMU_DEVICES : null;
 }
 
-const QEMU_DEVICES: Server = {
+const QEMU_DEVICES: BenchServer = {
   ...QEMU_QUORUM,
   id: 'qemu-storage-daemon',
   exportName: 'data#',
-  serves: isLinear,
+  supports: isLinear,
   start: ({ legs, address: { path } }) => ({
     argv: [
       'qemu-storage-daemon',
@@ -272,34 +292,38 @@ const QEMU_DEVICES: Server = {
 };
 
 /** limit.c over a file or two legs, compiled into the start's own folder: so it is never older than its source. */
-export function limitArgv(folder: string, socket: string, ...under: readonly string[]): string[] {
+export function minimalServerArgv(
+  dir: string,
+  socket: string,
+  ...backing: readonly string[]
+): string[] {
   const script = 'gcc -O2 -pthread -o "$0/limit" "$1" && shift && exec "$0/limit" "$@"';
-  return ['sh', '-c', script, folder, join(ROOT, 'test/bench/limit.c'), socket, ...under];
+  return ['sh', '-c', script, dir, join(ROOT, 'test/bench/limit.c'), socket, ...backing];
 }
 
-const LIMIT: Server = {
-  ...OTHER,
+const MINIMAL_SERVER: BenchServer = {
+  ...THIRD_PARTY_DEFAULTS,
   id: 'limit',
   isLimit: true,
-  requirement: NEEDS.gcc,
+  requirement: BENCH_REQUIREMENTS.gcc,
   version: ['gcc', '--version'],
-  serves: ({ legs, transport }) => legs === 1 && transport === 'unix',
-  start: ({ legs, address: { path }, folder }) => ({ argv: limitArgv(folder, path, ...legs) }),
+  supports: ({ legs, transport }) => legs === 1 && transport === 'unix',
+  start: ({ legs, address: { path }, dir }) => ({ argv: minimalServerArgv(dir, path, ...legs) }),
 };
 
 /** In the order of the columns. */
-export const SERVERS: readonly Server[] = [
-  dmiod('uring'),
-  dmiod('node'),
+export const SERVERS: readonly BenchServer[] = [
+  dmiodServer('uring'),
+  dmiodServer('node'),
   NBDKIT,
   qemuNbd('qemu-nbd', 'writeback'),
   qemuNbd('qemu-nbd-none', 'none'),
   NBD_SERVER,
   QEMU_QUORUM,
-  LIMIT,
+  MINIMAL_SERVER,
 ];
 
-export function uriOf({ transport, path, port }: Address, exportName: string): string {
+export function formatUri({ transport, path, port }: Address, exportName: string): string {
   return transport === 'unix'
     ? `nbd+unix:///${exportName}?socket=${path}`
     : `nbd://127.0.0.1:${port}/${exportName}`;

@@ -18,31 +18,33 @@ export function percentile(sorted: ArrayLike<number>, percent: number): number {
 }
 
 /** The most as times the least. @throws when one got nothing: it starved. */
-export function unevennessOf(requests: readonly number[]): number | null {
+export function computeUnevenness(requests: readonly number[]): number | null {
   if (requests.length < 2 || requests.every((count) => count === 0)) return null;
-  const least = Math.min(...requests);
-  if (least === 0) throw new Error('a connection got no answer while others did');
-  return Math.max(...requests) / least;
+  const min = Math.min(...requests);
+  if (min === 0) throw new Error('a connection got no answer while others did');
+  return Math.max(...requests) / min;
 }
 
 /** The median of a metric over the rounds; null when the cell failed or does not measure it. */
-export function medianOf(cell: Cell, metric: Metric): number | null {
+export function cellMedian(cell: Cell, metric: Metric): number | null {
   const values = cell.samples.map((sample) => sample[metric]).filter((value) => value !== null);
   return cell.failure !== null || values.length === 0 ? null : median(values);
 }
 
 /** Median over the rounds of `cell / other`; null when they have no round in common. */
-export function ratioOf(cell: Cell, other: Cell, metric: Metric): number | null {
-  const ratios = ratiosOf(cell, other, metric);
+export function medianRatio(cell: Cell, other: Cell, metric: Metric): number | null {
+  const ratios = ratiosByRound(cell, other, metric);
   return ratios.length === 0 ? null : median(ratios);
 }
 
-function ratiosOf(cell: Cell, other: Cell, metric: Metric): readonly number[] {
+function ratiosByRound(cell: Cell, other: Cell, metric: Metric): readonly number[] {
   if (cell.failure !== null || other.failure !== null) return [];
-  return cell.samples.flatMap((mine) => {
-    const theirs = other.samples.find(({ round }) => round === mine.round)?.[metric];
-    const value = mine[metric];
-    return value === null || theirs === null || theirs === undefined ? [] : [value / theirs];
+  return cell.samples.flatMap((sample) => {
+    const otherValue = other.samples.find(({ round }) => round === sample.round)?.[metric];
+    const value = sample[metric];
+    return value === null || otherValue === null || otherValue === undefined
+      ? []
+      : [value / otherValue];
   });
 }
 
@@ -50,8 +52,8 @@ function ratiosOf(cell: Cell, other: Cell, metric: Metric): readonly number[] {
  * Between these the median of endless rounds lies, 19 times in 20: ranks of a binomial distribution. Empty where
  * there is no ratio.
  */
-export function marginsOf(cell: Cell, other: Cell, metric: Metric): readonly number[] {
-  const sorted = [...ratiosOf(cell, other, metric)].sort((a, b) => a - b);
+export function confidenceInterval(cell: Cell, other: Cell, metric: Metric): readonly number[] {
+  const sorted = [...ratiosByRound(cell, other, metric)].sort((a, b) => a - b);
   const rank = Math.max(0, Math.floor(sorted.length / 2 - 0.98 * Math.sqrt(sorted.length)));
   return sorted.length === 0 ? [] : [rank, sorted.length - 1 - rank].map((i) => sorted[i] ?? NaN);
 }
@@ -59,7 +61,7 @@ export function marginsOf(cell: Cell, other: Cell, metric: Metric): readonly num
 /** Against each other cell, the least favourable: `cell` is so many times the best of them. */
 export function ratioToBest(cell: Cell, others: readonly Cell[], metric: Metric): number | null {
   const ratios = others
-    .map((other) => ratioOf(cell, other, metric))
+    .map((other) => medianRatio(cell, other, metric))
     .filter((ratio) => ratio !== null);
   return ratios.length === 0 ? null : Math.min(...ratios);
 }

@@ -2,14 +2,14 @@
 
 /** The first `leftColumns` columns are words, the others numbers. */
 export function renderTable(
-  head: readonly string[],
+  header: readonly string[],
   body: readonly (readonly string[])[],
   leftColumns: number,
 ): string {
-  const widths = head.map((title, i) =>
+  const widths = header.map((title, i) =>
     Math.max(title.length, 3, ...body.map((cells) => (cells[i] ?? '').length)),
   );
-  const line = (cells: readonly string[]): string => {
+  const formatRow = (cells: readonly string[]): string => {
     const padded = widths.map((width, i) => {
       const cell = cells[i] ?? '';
       return i < leftColumns ? cell.padEnd(width) : cell.padStart(width);
@@ -17,11 +17,11 @@ export function renderTable(
     return `| ${padded.join(' | ')} |`;
   };
   const rule = widths.map((width, i) => (i < leftColumns ? '-' : ':').padStart(width, '-'));
-  return [line(head), line(rule), ...body.map(line)].join('\n');
+  return [formatRow(header), formatRow(rule), ...body.map(formatRow)].join('\n');
 }
 
 /** `-` for what was not measured. */
-export function number3(value: number | null): string {
+export function formatNumber(value: number | null): string {
   if (value === null || !Number.isFinite(value)) return '-';
   const magnitude = Math.abs(value);
   if (magnitude >= 100) return value.toFixed(0);
@@ -29,6 +29,6 @@ export function number3(value: number | null): string {
   return value.toFixed(2);
 }
 
-export function times(ratio: number | null): string {
+export function formatRatio(ratio: number | null): string {
   return ratio === null || !Number.isFinite(ratio) ? '-' : `${ratio.toFixed(2)}x`;
 }

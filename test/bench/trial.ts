@@ -3,30 +3,30 @@
 import { join } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
-import type { Child, Children } from './child-processes.ts';
-import type { Job } from './client/connection.ts';
-import { fioArguments, parseFio } from './fio.ts';
+import type { BenchProcess, ProcessGroup } from './child-processes.ts';
+import type { LoadJob } from './client/connection.ts';
+import { buildFioArgs, parseFioReport } from './fio.ts';
 import type { LegFiles } from './leg-files.ts';
 import { isReadOnly } from './matrix.ts';
-import { cpuSecondsOf, memoryMibOf } from './proc.ts';
-import { pinTo, startServer } from './running-server.ts';
+import { readCpuSeconds, readPeakMemoryMib } from './proc.ts';
+import { tasksetArgv, startServer } from './running-server.ts';
 import type { RunningServer } from './running-server.ts';
-import { uriOf } from './servers.ts';
-import type { Server } from './servers.ts';
-import type { Load, LoadResult, Metrics, Pin, Row } from './types.ts';
+import { formatUri } from './servers.ts';
+import type { BenchServer } from './servers.ts';
+import type { Load, LoadResult, Metrics, CpuPinning, Row } from './types.ts';
 
-const CLIENT = join(ROOT, 'dist/test/bench/client/main.js');
+const CLIENT_PATH = join(ROOT, 'dist/test/bench/client/main.js');
 /** Over the load's own time: starting a client, connecting, closing. */
 const CLIENT_EXTRA_MS = 60_000;
-const MEMORY_EVERY_MS = 250;
+const MEMORY_SAMPLE_MS = 250;
 /** Against what never ends. */
-const PREPARE_MS = 600_000;
+const PREPARE_TIMEOUT_MS = 600_000;
 
-export interface Bench {
-  readonly children: Children;
+export interface BenchContext {
+  readonly processes: ProcessGroup;
   readonly legs: LegFiles;
   /** For sockets: short paths, any file system. */
-  readonly folder: string;
+  readonly dir: string;
   readonly rounds: number;
   readonly seconds: number;
   readonly warmSeconds: number;
@@ -35,7 +35,7 @@ export interface Bench {
   readonly signal: AbortSignal;
 }
 
-export const NOTHING: Metrics = {
+export const EMPTY_METRICS: Metrics = {
   requestsPerSecond: null,
   mibPerSecond: null,
   p50Us: null,
@@ -48,24 +48,28 @@ export const NOTHING: Metrics = {
   startMs: null,
 };
 
-export async function serveAndLoad(bench: Bench, server: Server, row: Row): Promise<Metrics> {
-  const turn = await Turn.begin(bench, server, row);
+export async function runTrial(
+  bench: BenchContext,
+  server: BenchServer,
+  row: Row,
+): Promise<Metrics> {
+  const trial = await Trial.begin(bench, server, row);
   try {
-    await turn.warm();
-    return await turn.load(bench.seconds);
+    await trial.warmUp();
+    return await trial.load(bench.seconds);
   } finally {
-    await turn.end();
+    await trial.end();
   }
 }
 
 interface StartedClient {
-  readonly child: Child;
+  readonly child: BenchProcess;
   readonly result: Promise<LoadResult>;
 }
 
-interface Parts {
-  readonly bench: Bench;
-  readonly server: Server;
+interface TrialState {
+  readonly bench: BenchContext;
+  readonly server: BenchServer;
   readonly row: Row;
   readonly running: RunningServer;
   readonly files: LegFiles;
@@ -73,92 +77,97 @@ interface Parts {
 }
 
 /** A server that is up, and its client. */
-export class Turn {
-  private readonly parts: Parts;
+export class Trial {
+  private readonly state: TrialState;
 
-  private constructor(parts: Parts) {
-    this.parts = parts;
+  private constructor(state: TrialState) {
+    this.state = state;
   }
 
   /** `place`: servers that are up at once have files of their own. */
-  static async begin(bench: Bench, server: Server, row: Row, place = 0): Promise<Turn> {
-    const { children, folder } = bench;
+  static async begin(
+    bench: BenchContext,
+    server: BenchServer,
+    row: Row,
+    fileSet = 0,
+  ): Promise<Trial> {
+    const { processes, dir } = bench;
     const files = row.devices === undefined ? bench.legs : bench.legs.parts(row.devices);
     const count = row.devices ?? row.legs;
-    const legs = (await files.of(server.files, (place + 1) * count)).slice(place * count);
-    if (server.files === 'cached') await files.refresh(legs, children);
+    const legs = (await files.getFiles(server.files, (fileSet + 1) * count)).slice(fileSet * count);
+    if (server.files === 'cached') await files.reloadPageCache(legs, processes);
     const { sizeBytes } = files;
-    const target = { children, server, legs, sizeBytes, transport: row.transport, folder };
-    const running = await startServer({ ...target, cpu: cpusFor(row.pin, bench.cpus).server });
-    const turn = new Turn({ bench, server, row, running, files, legs });
+    const target = { processes, server, legs, sizeBytes, transport: row.transport, dir };
+    const running = await startServer({ ...target, cpu: assignCpus(row.pin, bench.cpus).server });
+    const trial = new Trial({ bench, server, row, running, files, legs });
     try {
       const prepare = server.prepare?.(running.address, row) ?? null;
-      if (prepare !== null) await children.run(prepare, folder, PREPARE_MS);
-      return turn;
+      if (prepare !== null) await processes.run(prepare, dir, PREPARE_TIMEOUT_MS);
+      return trial;
     } catch (error) {
-      await turn.end();
+      await trial.end();
       throw error;
     }
   }
 
   get pid(): number {
-    return this.parts.running.pid;
+    return this.state.running.pid;
   }
 
-  async warm(): Promise<void> {
-    const { bench, row } = this.parts;
-    if (row.load.pattern !== 'idle') await this.start(bench.warmSeconds).result;
+  async warmUp(): Promise<void> {
+    const { bench, row } = this.state;
+    if (row.load.pattern !== 'idle') await this.startClient(bench.warmSeconds).result;
   }
 
   async load(seconds: number): Promise<Metrics> {
-    const { pid, startMs } = this.parts.running;
+    const { pid, startMs } = this.state.running;
     let memoryMib = 0;
-    const look = (): void => {
-      memoryMib = Math.max(memoryMib, memoryMibOf(pid));
+    const sampleMemory = (): void => {
+      memoryMib = Math.max(memoryMib, readPeakMemoryMib(pid));
     };
-    const timer = setInterval(look, MEMORY_EVERY_MS);
+    const timer = setInterval(sampleMemory, MEMORY_SAMPLE_MS);
     try {
-      const cpuBefore = cpuSecondsOf(pid);
-      const result = await this.start(seconds).result;
-      const cpuSeconds = cpuSecondsOf(pid) - cpuBefore;
-      look();
-      return metricsOf(result, { cpuSeconds, memoryMib, startMs });
+      const cpuBefore = readCpuSeconds(pid);
+      const result = await this.startClient(seconds).result;
+      const cpuSeconds = readCpuSeconds(pid) - cpuBefore;
+      sampleMemory();
+      return toMetrics(result, { cpuSeconds, memoryMib, startMs });
     } finally {
       clearInterval(timer);
     }
   }
 
-  start(seconds: number): StartedClient {
-    const { bench, row } = this.parts;
-    const { children, folder, cpus } = bench;
-    const argv = [...pinTo(cpusFor(row.pin, cpus).client), ...this.clientArgv(seconds)];
-    const child = children.start(argv, folder);
-    const ended = children.endOf(child, seconds * 1000 + CLIENT_EXTRA_MS);
-    return { child, result: ended.then((stdout) => resultOf(row.load, stdout)) };
+  startClient(seconds: number): StartedClient {
+    const { bench, row } = this.state;
+    const { processes, dir, cpus } = bench;
+    const argv = [...tasksetArgv(assignCpus(row.pin, cpus).client), ...this.clientArgv(seconds)];
+    const child = processes.start(argv, dir);
+    const output = processes.waitForOutput(child, seconds * 1000 + CLIENT_EXTRA_MS);
+    return { child, result: output.then((stdout) => parseLoadResult(row.load, stdout)) };
   }
 
   async end(): Promise<void> {
-    const { running, files, legs, row } = this.parts;
+    const { running, files, legs, row } = this.state;
     await running.stop();
-    if (!isReadOnly(row.load.pattern)) files.touch(legs);
+    if (!isReadOnly(row.load.pattern)) files.markWritten(legs);
   }
 
   private clientArgv(seconds: number): readonly string[] {
-    const { load } = this.parts.row;
-    const { address } = this.parts.running;
-    const { exportName } = this.parts.server;
-    const { sizeBytes } = this.parts.files;
+    const { load } = this.state.row;
+    const { address } = this.state.running;
+    const { exportName } = this.state.server;
+    const { sizeBytes } = this.state.files;
     if (load.client === 'fio') {
-      return fioArguments(load, uriOf(address, exportName), sizeBytes, seconds);
+      return buildFioArgs(load, formatUri(address, exportName), sizeBytes, seconds);
     }
-    const job: Job = { load, address, exportName, sizeBytes, seconds };
-    return [process.execPath, CLIENT, JSON.stringify(job)];
+    const job: LoadJob = { load, address, exportName, sizeBytes, seconds };
+    return [process.execPath, CLIENT_PATH, JSON.stringify(job)];
   }
 }
 
-function resultOf({ client, pattern }: Load, stdout: string): LoadResult {
+function parseLoadResult({ client, pattern }: Load, stdout: string): LoadResult {
   // Our own client wrote it from the same types.
-  const result = client === 'fio' ? parseFio(stdout) : (JSON.parse(stdout) as LoadResult);
+  const result = client === 'fio' ? parseFioReport(stdout) : (JSON.parse(stdout) as LoadResult);
   if (pattern !== 'idle' && result.requests === 0) throw new Error('not one request was answered');
   return result;
 }
@@ -169,7 +178,7 @@ interface ServerCost {
   readonly startMs: number;
 }
 
-function metricsOf(result: LoadResult, cost: ServerCost): Metrics {
+function toMetrics(result: LoadResult, cost: ServerCost): Metrics {
   const { requests, bytes, seconds, p50Us, p99Us, p999Us, unevenness } = result;
   const isIdle = requests === 0;
   return {
@@ -186,13 +195,13 @@ function metricsOf(result: LoadResult, cost: ServerCost): Metrics {
   };
 }
 
-interface Cpus {
+interface CpuAssignment {
   readonly server: number | null;
   readonly client: number | null;
 }
 
 /** @throws when there are too few CPUs to be apart */
-function cpusFor(pin: Pin, cpus: readonly number[]): Cpus {
+function assignCpus(pin: CpuPinning, cpus: readonly number[]): CpuAssignment {
   const [first = 0, second] = cpus;
   switch (pin) {
     case 'free':

@@ -16,19 +16,19 @@ export interface Load {
   readonly client: 'fio' | 'own';
 }
 
-export type Legs = 1 | 2 | 3;
+export type LegCount = 1 | 2 | 3;
 export type Transport = 'unix' | 'tcp';
 /** `same`: server and client share one CPU; `apart`: one CPU each; `free`: the scheduler decides. */
-export type Pin = 'free' | 'same' | 'apart';
+export type CpuPinning = 'free' | 'same' | 'apart';
 
 export interface Row {
   readonly name: string;
   readonly load: Load;
-  readonly legs: Legs;
+  readonly legs: LegCount;
   /** Devices of one leg each, a connection each; absent: one device. */
   readonly devices?: number;
   readonly transport: Transport;
-  readonly pin: Pin;
+  readonly pin: CpuPinning;
 }
 
 export interface LoadResult {
@@ -68,10 +68,10 @@ export interface Sample extends Metrics {
 
 export type Metric = keyof Metrics;
 
-export interface Contestant {
+export interface Candidate {
   readonly label: string;
   /** One turn. Rejects with the reason when it cannot be measured. */
-  readonly turn: (round: number) => Promise<Metrics>;
+  readonly runTrial: (round: number) => Promise<Metrics>;
 }
 
 export interface Cell {
@@ -81,7 +81,7 @@ export interface Cell {
   readonly failure: string | null;
 }
 
-export interface Outcome {
+export interface ComparisonResult {
   readonly name: string;
   readonly cells: readonly Cell[];
 }

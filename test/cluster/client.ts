@@ -3,9 +3,9 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Prng } from '../../core/base/prng.ts';
 import { COMMAND, COMMAND_FLAG } from '../../core/nbd/proto.ts';
-import { request } from '../support/nbd/messages.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { until } from './host.ts';
+import { waitUntil } from './host.ts';
 
 const BLOCK_BYTES = 4096;
 /** The client uses so much at the start of the device. */
@@ -15,41 +15,41 @@ const BLOCKS = USED_BYTES / BLOCK_BYTES;
 const PAUSE_MS = 25;
 const RECONNECT_MS = 250;
 
-interface Server {
+interface HostEndpoint {
   readonly name: string;
   readonly socket: string;
 }
 
-export interface Acknowledged {
+export interface AckedWrite {
   readonly host: string;
   /** Counts the connections of the client, to both hosts. */
   readonly connection: number;
   readonly sentMs: number;
-  readonly atMs: number;
+  readonly ackedMs: number;
 }
 
-export class Client {
+export class FailoverClient {
   /** Every write that was acknowledged, in order. */
-  readonly log: Acknowledged[] = [];
-  readonly complaints: string[] = [];
+  readonly ackedWrites: AckedWrite[] = [];
+  readonly violations: string[] = [];
   /** For each block the tags it may hold: the last that was acknowledged, and those sent since. */
-  private readonly tags = Array.from({ length: BLOCKS }, () => [0]);
+  private readonly allowedTags = Array.from({ length: BLOCKS }, () => [0]);
   /** Blocks with a request under way, on either host. */
-  private readonly busy = new Set<number>();
-  private readonly servers: readonly Server[];
+  private readonly busyBlocks = new Set<number>();
+  private readonly servers: readonly HostEndpoint[];
   private readonly prng: Prng;
   private lastTag = 0;
   private connections = 0;
   private isPaused = false;
   private isClosed = false;
 
-  constructor(servers: readonly Server[], prng: Prng) {
+  constructor(servers: readonly HostEndpoint[], prng: Prng) {
     this.prng = prng;
     this.servers = servers;
   }
 
   start(): void {
-    for (const server of this.servers) void this.visit(server);
+    for (const server of this.servers) void this.connectLoop(server);
   }
 
   close(): void {
@@ -57,66 +57,70 @@ export class Client {
   }
 
   /** Runs `look` while no request is under way. */
-  async paused(look: () => Promise<void>): Promise<void> {
+  async whilePaused(action: () => Promise<void>): Promise<void> {
     this.isPaused = true;
     try {
-      await until('each request of the client is answered', () => this.busy.size === 0, 10);
-      await look();
+      await waitUntil(
+        'each request of the client is answered',
+        () => this.busyBlocks.size === 0,
+        10,
+      );
+      await action();
     } finally {
       this.isPaused = false;
     }
   }
 
   /** Reads all that it has ever written. */
-  checkAll(server: Server): Promise<void> {
-    return this.paused(async () => {
-      const link = await open(server);
-      link.send(request({ type: COMMAND.READ, cookie: 1, offset: 0, length: USED_BYTES }));
-      const { error } = await link.readReply();
+  verifyAll(server: HostEndpoint): Promise<void> {
+    return this.whilePaused(async () => {
+      const client = await open(server);
+      client.send(encodeRequest({ type: COMMAND.READ, cookie: 1, offset: 0, length: USED_BYTES }));
+      const { error } = await client.readReply();
       if (error !== 0) throw new Error(`${server.name} answers a read with error ${error}`);
       for (let block = 0; block < BLOCKS; block += 1) {
-        this.check(server, block, await link.read(BLOCK_BYTES));
+        this.verifyBlock(server, block, await client.read(BLOCK_BYTES));
       }
-      link.socket.destroy();
+      client.socket.destroy();
     });
   }
 
-  private async visit(server: Server): Promise<void> {
+  private async connectLoop(server: HostEndpoint): Promise<void> {
     while (!this.isClosed) {
-      const link = await open(server).catch(() => null);
-      if (link !== null) await this.use(server, link);
+      const client = await open(server).catch(() => null);
+      if (client !== null) await this.runIo(server, client);
       await sleep(RECONNECT_MS);
     }
   }
 
   /** Until a request fails. */
-  private async use(server: Server, link: RawClient): Promise<void> {
+  private async runIo(server: HostEndpoint, client: RawClient): Promise<void> {
     this.connections += 1;
     const connection = this.connections;
-    for (let isWell = true; isWell && !this.isClosed;) {
+    for (let isOk = true; isOk && !this.isClosed;) {
       await sleep(PAUSE_MS);
       const block = this.prng.below(BLOCKS);
-      if (this.isPaused || this.busy.has(block)) continue;
-      this.busy.add(block);
-      const answer = this.prng.ratio(1, 3)
-        ? this.read(server, link, block)
-        : this.write(server, link, block, connection);
-      isWell = await answer.catch(() => false);
-      this.busy.delete(block);
+      if (this.isPaused || this.busyBlocks.has(block)) continue;
+      this.busyBlocks.add(block);
+      const outcome = this.prng.ratio(1, 3)
+        ? this.read(server, client, block)
+        : this.write(server, client, block, connection);
+      isOk = await outcome.catch(() => false);
+      this.busyBlocks.delete(block);
     }
-    link.socket.destroy();
+    client.socket.destroy();
   }
 
-  private async read(server: Server, link: RawClient, block: number): Promise<boolean> {
-    link.send(request({ type: COMMAND.READ, ...placeOf(block) }));
-    if ((await link.readReply()).error !== 0) return false;
-    this.check(server, block, await link.read(BLOCK_BYTES));
+  private async read(server: HostEndpoint, client: RawClient, block: number): Promise<boolean> {
+    client.send(encodeRequest({ type: COMMAND.READ, ...blockRange(block) }));
+    if ((await client.readReply()).error !== 0) return false;
+    this.verifyBlock(server, block, await client.read(BLOCK_BYTES));
     return true;
   }
 
   private async write(
-    server: Server,
-    link: RawClient,
+    server: HostEndpoint,
+    client: RawClient,
     block: number,
     connection: number,
   ): Promise<boolean> {
@@ -124,45 +128,49 @@ export class Client {
     const tag = this.lastTag;
     const flags = this.prng.ratio(1, 10) ? COMMAND_FLAG.FUA : 0;
     const sentMs = Date.now();
-    this.tags[block]?.push(tag);
-    link.send(request({ type: COMMAND.WRITE, flags, ...placeOf(block) }, contentOf(tag)));
-    if ((await link.readReply()).error !== 0) return false;
-    this.tags[block] = [tag];
-    const write = { host: server.name, connection, sentMs, atMs: Date.now() };
+    this.allowedTags[block]?.push(tag);
+    client.send(
+      encodeRequest({ type: COMMAND.WRITE, flags, ...blockRange(block) }, makeBlock(tag)),
+    );
+    if ((await client.readReply()).error !== 0) return false;
+    this.allowedTags[block] = [tag];
+    const write = { host: server.name, connection, sentMs, ackedMs: Date.now() };
     if (this.isInterleaved(write)) {
-      this.complaints.push(`both hosts serve at ${new Date(write.atMs).toISOString()}`);
+      this.violations.push(`both hosts serve at ${new Date(write.ackedMs).toISOString()}`);
     }
-    this.log.push(write);
+    this.ackedWrites.push(write);
     return true;
   }
 
   /** The other host has acknowledged a write that was sent after this connection's first, before this one was sent. */
-  private isInterleaved(write: Acknowledged): boolean {
-    const first = this.log.find(({ connection }) => connection === write.connection);
-    const other = this.log.findLast(({ host, atMs }) => host !== write.host && atMs < write.sentMs);
-    return first !== undefined && other !== undefined && other.sentMs > first.atMs;
+  private isInterleaved(write: AckedWrite): boolean {
+    const first = this.ackedWrites.find(({ connection }) => connection === write.connection);
+    const other = this.ackedWrites.findLast(
+      ({ host, ackedMs }) => host !== write.host && ackedMs < write.sentMs,
+    );
+    return first !== undefined && other !== undefined && other.sentMs > first.ackedMs;
   }
 
-  private check(server: Server, block: number, content: Buffer): void {
-    const tags = this.tags[block] ?? [];
-    if (tags.some((tag) => content.equals(contentOf(tag)))) return;
-    const found = content.readUInt32LE(0);
-    this.complaints.push(
-      `${server.name} has write ${found} in block ${block}, not ${tags.join(' or ')}`,
+  private verifyBlock(server: HostEndpoint, block: number, content: Buffer): void {
+    const allowedTags = this.allowedTags[block] ?? [];
+    if (allowedTags.some((tag) => content.equals(makeBlock(tag)))) return;
+    const actualTag = content.readUInt32LE(0);
+    this.violations.push(
+      `${server.name} has write ${actualTag} in block ${block}, not ${allowedTags.join(' or ')}`,
     );
   }
 }
 
 /** @throws if the host is off, or does not have the device */
-function open({ socket }: Server): Promise<RawClient> {
+function open({ socket }: HostEndpoint): Promise<RawClient> {
   return RawClient.open({ kind: 'unix', path: socket }, 'data');
 }
 
-function placeOf(block: number): { cookie: number; offset: number; length: number } {
+function blockRange(block: number): { cookie: number; offset: number; length: number } {
   return { cookie: 1, offset: block * BLOCK_BYTES, length: BLOCK_BYTES };
 }
 
-function contentOf(tag: number): Buffer {
+function makeBlock(tag: number): Buffer {
   const word = Buffer.alloc(4);
   word.writeUInt32LE(tag);
   return Buffer.alloc(BLOCK_BYTES, word);

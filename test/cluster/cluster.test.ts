@@ -1,59 +1,61 @@
 // A short round of `npm run test:cluster`, and the agent by itself. Times are not judged: the machine may have other work.
 import { describeAsRoot } from '../support/process/root-only.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 import { Cluster } from './cluster.ts';
-import type { Host } from './host.ts';
-import { AGENT, LEGS, loadCommand, Pair, QUOTED_LEGS } from './pair.ts';
-import { TROUBLES } from './faults.ts';
+import type { ClusterHost } from './host.ts';
+import { AGENT, LEGS, cibLoadCommand, HostPair, QUOTED_LEGS } from './pair.ts';
+import { CLUSTER_FAULTS } from './faults.ts';
 
 const SEED = Date.now() % 2 ** 31;
 const TOKEN_MS = 5000;
 /** A round is many waits, and each has a limit of its own that says what did not come (host.ts). */
-const ROUND_LIMIT_MS = 900_000;
+const ROUND_TIMEOUT_MS = 900_000;
 
 const [NOT_RUNNING, FAILED, NOT_CONFIGURED] = [7, 1, 6];
 
 describeAsRoot('two hosts', () => {
-  let pair: Pair;
-  let host: Host;
+  let pair: HostPair;
+  let host: ClusterHost;
   // Before the folder goes.
   afterAll(() => pair.close());
-  const folder = tempDirectory();
+  const dir = createTempDir();
 
   beforeAll(async () => {
-    pair = await Pair.make(folder);
+    pair = await HostPair.create(dir);
     [host] = pair.hosts;
     await pair.setUp(TOKEN_MS);
   });
 
   describe('the agent, before Pacemaker runs', () => {
-    const agent = (action: string, more = ''): ReturnType<Host['run']> =>
-      host.run(`OCF_RESKEY_name=data OCF_RESKEY_legs='${LEGS}' ${more} ${AGENT} ${action}`);
+    const runAgent = (action: string, extraArgs = ''): ReturnType<ClusterHost['run']> =>
+      host.run(`OCF_RESKEY_name=data OCF_RESKEY_legs='${LEGS}' ${extraArgs} ${AGENT} ${action}`);
 
     it('passes ocf-tester', async () => {
-      const said = await host.sh(`ocf-tester -n data -o name=data -o 'legs=${LEGS}' ${AGENT}`);
-      expect(said).toContain('passed all tests');
+      const output = await host.sh(`ocf-tester -n data -o name=data -o 'legs=${LEGS}' ${AGENT}`);
+      expect(output).toContain('passed all tests');
     });
 
     it('says what is wrong with its parameters', async () => {
-      expect(await agent('validate-all', 'OCF_RESKEY_legs=nbd://node-a/disk')).toMatchObject({
+      expect(await runAgent('validate-all', 'OCF_RESKEY_legs=nbd://node-a/disk')).toMatchObject({
         code: NOT_CONFIGURED,
         stderr: 'ocf-exit-reason:parameter legs must list two NBD URIs, one for each node\n',
       });
       const byAddress = "OCF_RESKEY_legs='nbd://192.0.2.1:10809/disk nbd://192.0.2.2/disk'";
-      expect((await agent('validate-all', byAddress)).stderr).toContain('set the parameter nodes');
+      expect((await runAgent('validate-all', byAddress)).stderr).toContain(
+        'set the parameter nodes',
+      );
       const named = `${byAddress} OCF_RESKEY_nodes='node-a node-b'`;
-      expect(await agent('validate-all', named)).toMatchObject({ code: 0, stderr: '' });
+      expect(await runAgent('validate-all', named)).toMatchObject({ code: 0, stderr: '' });
     });
 
     it('does not adopt a mirror that was assembled by hand, and stops it', async () => {
       await host.sh(`dmio assemble ${QUOTED_LEGS}`);
-      expect(await agent('monitor')).toMatchObject({
+      expect(await runAgent('monitor')).toMatchObject({
         code: FAILED,
         stderr: 'ocf-exit-reason:data was not started by the cluster\n',
       });
-      expect(await agent('stop')).toMatchObject({ code: 0 });
-      expect(await agent('monitor')).toMatchObject({ code: NOT_RUNNING });
+      expect(await runAgent('stop')).toMatchObject({ code: 0 });
+      expect(await runAgent('monitor')).toMatchObject({ code: NOT_RUNNING });
     });
 
     it.each([
@@ -63,8 +65,8 @@ describeAsRoot('two hosts', () => {
       const steps = [
         'export CIB_file=/run/trial.xml',
         'cibadmin --empty >$CIB_file',
-        loadCommand('cluster.xml'),
-        loadCommand(file),
+        cibLoadCommand('cluster.xml'),
+        cibLoadCommand(file),
         'crm_verify --verbose --xml-file $CIB_file',
         `cibadmin -C -o nodes -X '<node id="1" uname="node-a"/>'`,
         'crm_resource -r data --get-parameter attach',
@@ -81,14 +83,14 @@ describeAsRoot('two hosts', () => {
     beforeAll(async () => {
       cluster = new Cluster(pair, SEED);
       await cluster.start();
-    }, ROUND_LIMIT_MS);
+    }, ROUND_TIMEOUT_MS);
 
     it.each(['disk failing', 'the old one comes back alone'] as const)(
       '%s: one host serves, nothing acknowledged is lost, a delta heals',
       async (name) => {
-        expect((await cluster.round(TROUBLES[name])).complaints).toEqual([]);
+        expect((await cluster.runRound(CLUSTER_FAULTS[name])).violations).toEqual([]);
       },
-      ROUND_LIMIT_MS,
+      ROUND_TIMEOUT_MS,
     );
   });
 });

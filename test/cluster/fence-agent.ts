@@ -11,13 +11,14 @@ const METADATA = `<?xml version="1.0"?>
 </resource-agent>`;
 
 const input = readFileSync(0, 'utf8');
-const valueOf = (key: string): string => new RegExp(`^${key}=(.*)$`, 'm').exec(input)?.[1] ?? '';
-const action = valueOf('action');
+const getParameter = (key: string): string =>
+  new RegExp(`^${key}=(.*)$`, 'm').exec(input)?.[1] ?? '';
+const action = getParameter('action');
 
 if (action === 'metadata') console.log(METADATA);
 if (action === 'reboot' || action === 'off') {
   process.exitCode = 1;
   const power = connect(process.argv[2] ?? '');
-  power.write(`${hostname()} ${valueOf('plug')}`);
+  power.write(`${hostname()} ${getParameter('plug')}`);
   power.on('data', () => (process.exitCode = 0));
 }

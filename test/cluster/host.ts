@@ -9,26 +9,27 @@ import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ROOT } from '../support/root.ts';
-import { ENVIRONMENT, runBeside, runWell, type Ran } from '../support/process/run.ts';
+import { CHILD_ENV, runAsync, runOrThrow, type RunResult } from '../support/process/run.ts';
 
 /** Against what never comes, not a measure of speed. */
-const LIMIT_MS = 120_000;
+const TIMEOUT_MS = 120_000;
 
-export async function until(
+export async function waitUntil(
   what: string,
-  isSo: () => boolean | Promise<boolean>,
-  everyMs = 100,
+  condition: () => boolean | Promise<boolean>,
+  intervalMs = 100,
 ): Promise<void> {
-  const end = Date.now() + LIMIT_MS;
-  while (!(await isSo())) {
-    if (Date.now() > end) throw new Error(`waited ${LIMIT_MS / 1000} s in vain until ${what}`);
-    await sleep(everyMs);
+  const deadlineMs = Date.now() + TIMEOUT_MS;
+  while (!(await condition())) {
+    if (Date.now() > deadlineMs)
+      throw new Error(`waited ${TIMEOUT_MS / 1000} s in vain until ${what}`);
+    await sleep(intervalMs);
   }
 }
 
 /** `unshare ARGS...`, and what it has printed before the line `booted`. */
 async function unshare(...args: string[]): Promise<[ChildProcessWithoutNullStreams, string]> {
-  const child = spawn('unshare', args, { env: ENVIRONMENT });
+  const child = spawn('unshare', args, { env: CHILD_ENV });
   child.stdin.on('error', () => undefined); // It has been switched off.
   let [stdout, stderr] = ['', ''];
   child.stderr.on('data', (part: Buffer) => (stderr += part.toString()));
@@ -40,21 +41,21 @@ async function unshare(...args: string[]): Promise<[ChildProcessWithoutNullStrea
 }
 
 /** A bridge in a network namespace of its own. Nothing of the machine's network is touched. */
-export class Switch {
+export class NetworkSwitch {
   private readonly holder: ChildProcessWithoutNullStreams;
 
   private constructor(holder: ChildProcessWithoutNullStreams) {
     this.holder = holder;
   }
 
-  static async start(): Promise<Switch> {
+  static async start(): Promise<NetworkSwitch> {
     const script = 'ip link add name switch up type bridge && echo booted && exec cat';
     const [holder] = await unshare('--net', 'sh', '-c', script);
-    return new Switch(holder);
+    return new NetworkSwitch(holder);
   }
 
   async ip(command: string): Promise<void> {
-    await runWell('nsenter', ['-t', String(this.holder.pid), '-n', 'ip', ...command.split(' ')]);
+    await runOrThrow('nsenter', ['-t', String(this.holder.pid), '-n', 'ip', ...command.split(' ')]);
   }
 
   close(): void {
@@ -62,19 +63,19 @@ export class Switch {
   }
 }
 
-export class Host {
+export class ClusterHost {
   readonly name: string;
   readonly address: string;
-  readonly folder: string;
-  private readonly network: Switch;
+  readonly dir: string;
+  private readonly network: NetworkSwitch;
   private init: { readonly child: ChildProcessWithoutNullStreams; readonly pid: number } | null;
-  private boots = 0;
+  private bootCount = 0;
   private poweringOff = Promise.resolve();
 
-  constructor(folder: string, name: string, address: string, network: Switch) {
+  constructor(dir: string, name: string, address: string, network: NetworkSwitch) {
     this.name = name;
     this.address = address;
-    this.folder = join(folder, name);
+    this.dir = join(dir, name);
     this.network = network;
     this.init = null;
   }
@@ -89,26 +90,26 @@ export class Host {
   }
 
   /** A file of its folder. usr/ and etc/ lie over the machine's; lib/ and log/ are its /var/lib and /var/log. */
-  put(path: string, content: string | Uint8Array, mode = 0o644): void {
-    const whole = join(this.folder, path);
-    mkdirSync(dirname(whole), { recursive: true });
-    writeFileSync(whole, content);
-    chmodSync(whole, mode);
+  putFile(path: string, content: string | Uint8Array, mode = 0o644): void {
+    const fullPath = join(this.dir, path);
+    mkdirSync(dirname(fullPath), { recursive: true });
+    writeFileSync(fullPath, content);
+    chmodSync(fullPath, mode);
   }
 
-  read(path: string): Buffer {
-    return readFileSync(join(this.folder, path));
+  getFile(path: string): Buffer {
+    return readFileSync(join(this.dir, path));
   }
 
   async powerOn(): Promise<void> {
     await this.poweringOff;
     const namespaces = ['--net', '--mount', '--uts', '--ipc', '--pid', '--kill-child'];
     const boot = join(ROOT, 'test/cluster/boot.sh');
-    const [child, pid] = await unshare(...namespaces, 'sh', boot, this.folder, this.name);
+    const [child, pid] = await unshare(...namespaces, 'sh', boot, this.dir, this.name);
     this.init = { child, pid: Number(pid) };
-    this.boots += 1;
-    await this.network.ip(`link add ${this.port} type veth peer name eth0 netns ${pid}`);
-    await this.network.ip(`link set ${this.port} master switch up`);
+    this.bootCount += 1;
+    await this.network.ip(`link add ${this.switchPort} type veth peer name eth0 netns ${pid}`);
+    await this.network.ip(`link set ${this.switchPort} master switch up`);
     await this.sh(`ip addr add ${this.address}/24 dev eth0 && ip link set eth0 up`);
   }
 
@@ -118,39 +119,39 @@ export class Host {
     if (init === null) return this.poweringOff;
     this.init = null;
     this.poweringOff = (async () => {
-      await this.pullCable();
-      const ended = once(init.child, 'exit');
+      await this.disconnectNetwork();
+      const exited = once(init.child, 'exit');
       process.kill(init.pid, 'SIGKILL');
-      await ended;
+      await exited;
     })();
     return this.poweringOff;
   }
 
   /** Both hosts keep their carrier: packets are just lost. */
-  pullCable(): Promise<void> {
-    return this.network.ip(`link set ${this.port} nomaster`);
+  disconnectNetwork(): Promise<void> {
+    return this.network.ip(`link set ${this.switchPort} nomaster`);
   }
 
-  plugIn(): Promise<void> {
-    return this.network.ip(`link set ${this.port} master switch`);
+  reconnectNetwork(): Promise<void> {
+    return this.network.ip(`link set ${this.switchPort} master switch`);
   }
 
-  breakDisk(): Promise<void> {
-    return writeFile(join(this.folder, 'broken'), '');
+  failDisk(): Promise<void> {
+    return writeFile(join(this.dir, 'broken'), '');
   }
 
-  mendDisk(): void {
-    rmSync(join(this.folder, 'broken'), { force: true });
+  repairDisk(): void {
+    rmSync(join(this.dir, 'broken'), { force: true });
   }
 
   /** Starts a program that goes on running. */
-  start(command: string): void {
+  startInBackground(command: string): void {
     this.init?.child.stdin.write(`${command}\n`);
   }
 
-  run(command: string): Promise<Ran> {
-    const enter = ['-t', String(this.init?.pid ?? 0), '-n', '-m', '-u', '-i', '-p'];
-    return runBeside('/', 'nsenter', ...enter, 'sh', '-c', command);
+  run(command: string): Promise<RunResult> {
+    const nsenterArgs = ['-t', String(this.init?.pid ?? 0), '-n', '-m', '-u', '-i', '-p'];
+    return runAsync('/', 'nsenter', ...nsenterArgs, 'sh', '-c', command);
   }
 
   /** What a command prints that must succeed. */
@@ -161,7 +162,7 @@ export class Host {
   }
 
   /** The kernel takes its time to remove that of the boot before. */
-  private get port(): string {
-    return `${this.name}-${this.boots}`;
+  private get switchPort(): string {
+    return `${this.name}-${this.bootCount}`;
   }
 }

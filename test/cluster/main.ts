@@ -6,12 +6,12 @@ import { parseArgs } from 'node:util';
 
 import { Prng } from '../../core/base/prng.ts';
 import { median } from '../bench/stats.ts';
-import { CLUSTER_REQUIREMENTS, ensure, REQUIREMENTS } from '../support/requirements.ts';
+import { CLUSTER_REQUIREMENTS, ensureRequirements, REQUIREMENTS } from '../support/requirements.ts';
 import { Cluster, type Outage } from './cluster.ts';
-import { Pair } from './pair.ts';
-import { TROUBLES } from './faults.ts';
+import { HostPair } from './pair.ts';
+import { CLUSTER_FAULTS } from './faults.ts';
 
-const SERVICE_LIMIT_MS = 30_000;
+const MAX_OUTAGE_MS = 30_000;
 
 const { values } = parseArgs({
   options: {
@@ -22,58 +22,62 @@ const { values } = parseArgs({
   },
 });
 
-const unknown = values.only.find((name) => !(name in TROUBLES));
+const unknown = values.only.find((name) => !(name in CLUSTER_FAULTS));
 if (unknown !== undefined) {
-  console.error(`no trouble "${unknown}", only: ${Object.keys(TROUBLES).join(', ')}`);
+  console.error(`no trouble "${unknown}", only: ${Object.keys(CLUSTER_FAULTS).join(', ')}`);
   process.exit(2);
 }
-if (!ensure([...REQUIREMENTS, ...CLUSTER_REQUIREMENTS])) process.exit(1);
+if (!ensureRequirements([...REQUIREMENTS, ...CLUSTER_REQUIREMENTS])) process.exit(1);
 
 /** Like cards: each trouble comes once before any comes again. */
-function draw(rounds: number, prng: Prng): typeof deck {
-  const drawn: typeof deck = [];
+function drawFaults(rounds: number, prng: Prng): typeof faults {
+  const drawn: typeof faults = [];
   while (drawn.length < rounds) {
-    prng.shuffle(deck);
-    drawn.push(...deck);
+    prng.shuffle(faults);
+    drawn.push(...faults);
   }
   return drawn.slice(0, rounds);
 }
 
-function seconds(ms: number): string {
+function formatSeconds(ms: number): string {
   return `${(ms / 1000).toFixed(1)} s`;
 }
 
-function summary(outages: readonly Outage[]): string {
+function formatOutages(outages: readonly Outage[]): string {
   const totals = outages.map(({ totalMs }) => totalMs);
   const pacemaker = median(outages.map(({ pacemakerMs }) => pacemakerMs));
-  const longest = seconds(Math.max(...totals));
-  return `median ${seconds(median(totals))} (Pacemaker's share ${seconds(pacemaker)}), longest ${longest}`;
+  const longest = formatSeconds(Math.max(...totals));
+  return `median ${formatSeconds(median(totals))} (Pacemaker's share ${formatSeconds(pacemaker)}), longest ${longest}`;
 }
 
-const deck = Object.entries(TROUBLES).filter(
+const faults = Object.entries(CLUSTER_FAULTS).filter(
   ([name]) => values.only.length === 0 || values.only.includes(name),
 );
 const [rounds, seed] = [Number(values.rounds), Number(values.seed)];
-const folder = mkdtempSync(join(tmpdir(), 'dmiod-cluster-'));
-console.log(`seed ${seed}, in ${folder}`);
+const dir = mkdtempSync(join(tmpdir(), 'dmiod-cluster-'));
+console.log(`seed ${seed}, in ${dir}`);
 
-const pair = await Pair.make(folder);
+const pair = await HostPair.create(dir);
 const cluster = new Cluster(pair, seed);
-const outagesOf = new Map<string, Outage[]>();
+const outagesByFault = new Map<string, Outage[]>();
 const failures: string[] = [];
-const begun = Date.now();
+const startMs = Date.now();
 try {
   await pair.setUp(null);
   await cluster.start();
-  for (const [index, [name, trouble]] of draw(rounds, new Prng(seed)).entries()) {
-    const { complaints, outages } = await cluster.round(trouble);
-    const late = outages.filter(({ totalMs }) => totalMs > SERVICE_LIMIT_MS);
-    failures.push(...complaints, ...late.map(({ totalMs }) => `down for ${seconds(totalMs)}`));
-    if (outages.length > 0) outagesOf.set(name, [...(outagesOf.get(name) ?? []), ...outages]);
-    const verdict = failures.length === 0 ? 'ok' : 'FAILED';
-    const down = outages.map(({ totalMs }) => `, down for ${seconds(totalMs)}`).join('');
+  for (const [index, [name, fault]] of drawFaults(rounds, new Prng(seed)).entries()) {
+    const { violations, outages } = await cluster.runRound(fault);
+    const tooLong = outages.filter(({ totalMs }) => totalMs > MAX_OUTAGE_MS);
+    failures.push(
+      ...violations,
+      ...tooLong.map(({ totalMs }) => `down for ${formatSeconds(totalMs)}`),
+    );
+    if (outages.length > 0)
+      outagesByFault.set(name, [...(outagesByFault.get(name) ?? []), ...outages]);
+    const status = failures.length === 0 ? 'ok' : 'FAILED';
+    const downtime = outages.map(({ totalMs }) => `, down for ${formatSeconds(totalMs)}`).join('');
     console.log(
-      `${index + 1}/${rounds} ${verdict} ${name}${down} (${seconds(Date.now() - begun)})`,
+      `${index + 1}/${rounds} ${status} ${name}${downtime} (${formatSeconds(Date.now() - startMs)})`,
     );
     if (failures.length > 0) break;
   }
@@ -81,10 +85,13 @@ try {
   cluster.client.close();
   await pair.close();
 }
-for (const [name, outages] of outagesOf) console.log(`${name}: ${summary(outages)}`);
-if (outagesOf.size > 0) console.log(`time to service: ${summary([...outagesOf.values()].flat())}`);
-console.log(`${cluster.client.log.length} writes acknowledged, ${pair.fencings.length} fencings`);
+for (const [name, outages] of outagesByFault) console.log(`${name}: ${formatOutages(outages)}`);
+if (outagesByFault.size > 0)
+  console.log(`time to service: ${formatOutages([...outagesByFault.values()].flat())}`);
+console.log(
+  `${cluster.client.ackedWrites.length} writes acknowledged, ${pair.fencings.length} fencings`,
+);
 for (const failure of failures.slice(0, 20)) console.log(`FAILED: ${failure}`);
 console.log(failures.length === 0 ? 'cluster: passed' : 'cluster: failed');
-if (failures.length === 0 && !values.keep) rmSync(folder, { recursive: true, force: true });
+if (failures.length === 0 && !values.keep) rmSync(dir, { recursive: true, force: true });
 process.exitCode = failures.length === 0 ? 0 : 1;

@@ -15,21 +15,21 @@ import {
 import type { AssembleReport, LegReport } from '../../core/control/status.ts';
 import {
   MIB,
-  SIZE,
-  blank,
-  dataOf,
+  DEVICE_BYTES,
+  createSparseFile,
+  readLegData,
   dmio,
   examine,
-  expectByte,
+  expectPattern,
   expectEqualData,
-  inSync,
+  waitForSync,
   kill,
   ok,
   path,
-  readd,
-  refused,
+  reAddLeg,
+  expectRefused,
   start,
-  states,
+  legStates,
   status,
   stop,
   write,
@@ -40,37 +40,37 @@ describe('dmio assemble', () => {
   it('starts a set from its legs in any order, by its name or another', async () => {
     await startMirror();
     await write(7, 0, 1);
-    await refused(5, /a\.img is already in use by this daemon/, 'assemble a.img b.img');
+    await expectRefused(5, /a\.img is already in use by this daemon/, 'assemble a.img b.img');
     await ok('remove data');
     const report = JSON.parse(await ok('assemble b.img a.img --json')) as AssembleReport;
     expect(report).toMatchObject({
       name: 'data',
-      sizeBytes: SIZE,
+      sizeBytes: DEVICE_BYTES,
       state: 'in-sync',
       leftOut: [],
     });
-    await expectByte(7, 0, 1);
+    await expectPattern(7, 0, 1);
     await ok('remove data');
     await ok('create data --mirror c.img d.img --size 1M --log core');
-    await refused(5, /device data already exists\. .*--name NAME/, 'assemble a.img b.img');
+    await expectRefused(5, /device data already exists\. .*--name NAME/, 'assemble a.img b.img');
     expect(await ok('assemble a.img b.img --name other')).toMatch(/^other {2}16 MiB {2}in-sync/);
     await ok('remove other');
-    await refused(2, /name/, 'assemble a.img --name a/b');
+    await expectRefused(2, /name/, 'assemble a.img --name a/b');
   });
 
   it('knows where the legs are that were not named, however long their paths', async () => {
     await start();
-    const folder = 'a-folder-whose-name-alone-is-longer-than-a-hint';
-    mkdirSync(folder);
-    const legs = ['first', 'second', 'third'].map((name) => path(`${folder}/${name}`));
+    const dir = 'a-folder-whose-name-alone-is-longer-than-a-hint';
+    mkdirSync(dir);
+    const legs = ['first', 'second', 'third'].map((name) => path(`${dir}/${name}`));
     await ok('create data --mirror', ...legs, '--size', '1MiB');
     await ok('remove data');
     await ok('assemble', legs[0] ?? '');
     expect((await status()).legs.map(({ leg }) => leg)).toEqual(legs);
     // A name in metadata may be a stranger's word: an operator says it, too.
     for (const leg of legs.slice(1)) await ok('leg re-add data', leg);
-    await inSync();
-    expect(readdirSync(folder)).toEqual(['first', 'second', 'third']);
+    await waitForSync();
+    expect(readdirSync(dir)).toEqual(['first', 'second', 'third']);
   });
 
   it('makes no leg where nobody knows that it was', async () => {
@@ -79,12 +79,12 @@ describe('dmio assemble', () => {
     renameSync('b.img', 'elsewhere.img');
     renameSync('a.img', 'b.img');
     await ok('assemble b.img');
-    const way = /the path of this leg is unknown\. To re-add it, run: dmio leg re-add data PATH/;
-    expect(await ok('status data')).toMatch(way);
-    await refused(4, way, 'leg re-add data 1 --create');
+    const hint = /the path of this leg is unknown\. To re-add it, run: dmio leg re-add data PATH/;
+    expect(await ok('status data')).toMatch(hint);
+    await expectRefused(4, hint, 'leg re-add data 1 --create');
     await ok('leg re-add data elsewhere.img');
-    await inSync();
-    expect(await states()).toEqual(['b.img in-sync', 'elsewhere.img in-sync']);
+    await waitForSync();
+    expect(await legStates()).toEqual(['b.img in-sync', 'elsewhere.img in-sync']);
   });
 
   it('refuses what would lose writes: stale legs, two halves started apart, strangers, twins', async () => {
@@ -93,7 +93,7 @@ describe('dmio assemble', () => {
     await ok('leg fail data b.img');
     await write(2, 0, 1);
     await ok('leg re-add data b.img');
-    await inSync();
+    await waitForSync();
     await ok('remove data');
 
     await ok('assemble a.img');
@@ -103,22 +103,28 @@ describe('dmio assemble', () => {
     await ok('assemble b.img');
     await write(4, 0, 1);
     await ok('remove data');
-    const brain =
+    const splitBrain =
       /split brain: .*a\.img \(generation \d+, .*\) and .*b\.img .*Assemble only the legs/;
-    await refused(5, brain, 'assemble a.img b.img');
-    await refused(5, brain, 'assemble a.img b.img --force');
+    await expectRefused(5, splitBrain, 'assemble a.img b.img');
+    await expectRefused(5, splitBrain, 'assemble a.img b.img --force');
 
     // The way out: one side, and the other copied whole.
     await ok('assemble a.img');
-    await expectByte(3, 0, 1);
+    await expectPattern(3, 0, 1);
     // Under another name it would be served beside the mirror that it is a leg of.
     const running = /already running as device data\. .*dmio leg re-add data/;
-    await refused(5, running, 'assemble b.img --name old');
-    await refused(5, /b\.img was assembled separately .*use --force/, 'leg re-add data b.img');
+    await expectRefused(5, running, 'assemble b.img --name old');
+    await expectRefused(
+      5,
+      /b\.img was assembled separately .*use --force/,
+      'leg re-add data b.img',
+    );
     const index = String((await status()).legs.find(({ state }) => state !== 'in-sync')?.index);
-    const back = JSON.parse(await ok('leg re-add data', index, '--force', '--json')) as LegReport;
-    expect(back.outOfSyncBytes).toBe(SIZE);
-    await inSync();
+    const readded = JSON.parse(
+      await ok('leg re-add data', index, '--force', '--json'),
+    ) as LegReport;
+    expect(readded.outOfSyncBytes).toBe(DEVICE_BYTES);
+    await waitForSync();
     await ok('remove data');
     expectEqualData('a.img', 'b.img');
 
@@ -129,22 +135,26 @@ describe('dmio assemble', () => {
     await ok('assemble a.img b.img');
     await ok('remove data');
     copyFileSync('a.img', 'twin.img');
-    await refused(1, /have the same leg UUID .* copy of the other/, 'assemble a.img twin.img');
+    await expectRefused(
+      1,
+      /have the same leg UUID .* copy of the other/,
+      'assemble a.img twin.img',
+    );
     await ok('create else --mirror c.img d.img --size 1M --log native');
     await ok('remove else');
-    await refused(1, /belong to different mirrors/, 'assemble a.img c.img');
-    blank('blank.img', MIB);
-    await refused(
+    await expectRefused(1, /belong to different mirrors/, 'assemble a.img c.img');
+    createSparseFile('blank.img', MIB);
+    await expectRefused(
       1,
       /no leg has a valid superblock .*blank\.img: no dmiod superblock/,
       'assemble blank.img',
     );
-    await refused(
+    await expectRefused(
       5,
       /blank\.img: no dmiod superblock\. To assemble without it, use --force/,
       'assemble a.img blank.img',
     );
-    await refused(4, /no\.img does not exist/, 'assemble no.img');
+    await expectRefused(4, /no\.img does not exist/, 'assemble no.img');
     expect(await ok('assemble a.img blank.img --force')).toContain('blank.img was skipped');
   });
 });
@@ -154,10 +164,10 @@ it('a leg that missed writes is not started alone, and the way to what it has is
   await ok('leg fail data b.img');
   await write(1, 0, 1);
   await ok('remove data');
-  const way = 'from the data on the remaining leg: dmio create NAME --mirror LEG NEW --force';
-  await refused(5, way, 'assemble b.img');
+  const hint = 'from the data on the remaining leg: dmio create NAME --mirror LEG NEW --force';
+  await expectRefused(5, hint, 'assemble b.img');
   await ok('create rest --mirror b.img new.img --size 16M --force');
-  await inSync('rest');
+  await waitForSync('rest');
 });
 
 it('assemble --force leaves out a leg that is damaged, but none that is not there', async () => {
@@ -166,18 +176,18 @@ it('assemble --force leaves out a leg that is damaged, but none that is not ther
   await ok('remove data');
   truncateSync('b.img', 1_000_001);
   const legs = ['assemble', 'a.img', 'b.img'];
-  await refused(
+  await expectRefused(
     1,
     /b\.img has a size of 1000001 bytes, .* of 512\. To assemble without it, use --force$/m,
     ...legs,
   );
-  await refused(4, /no\.img does not exist$/m, ...legs, 'no.img', '--force');
-  await refused(4, /no usable leg was found: .*1000001 bytes/, 'assemble b.img --force');
+  await expectRefused(4, /no\.img does not exist$/m, ...legs, 'no.img', '--force');
+  await expectRefused(4, /no usable leg was found: .*1000001 bytes/, 'assemble b.img --force');
   writeFileSync('c.img', '');
-  const told = await ok(...legs, 'c.img', '--force');
-  expect(told).toMatch(/b\.img is missing: .*has a size of 1000001 bytes/);
-  expect(told).toContain('c.img was skipped');
-  await expectByte(1, 0, 1);
+  const output = await ok(...legs, 'c.img', '--force');
+  expect(output).toMatch(/b\.img is missing: .*has a size of 1000001 bytes/);
+  expect(output).toContain('c.img was skipped');
+  await expectPattern(1, 0, 1);
 });
 
 describe('disks that have moved up to the names of others', () => {
@@ -190,9 +200,9 @@ describe('disks that have moved up to the names of others', () => {
     renameSync('c.img', 'b.img');
     renameSync('d.img', 'c.img');
     await start();
-    expect(await states()).toEqual(['a.img in-sync', 'b.img missing']);
+    expect(await legStates()).toEqual(['a.img in-sync', 'b.img missing']);
     expect((await status()).legs[1]?.reason).toMatch(/^not used: belongs to mirror else \(UUID /);
-    await expectByte(1, 0, 1);
+    await expectPattern(1, 0, 1);
     expect((await status('else')).legs.map(({ state }) => state)).toEqual(['missing', 'in-sync']);
   });
 });
@@ -200,22 +210,22 @@ describe('disks that have moved up to the names of others', () => {
 describe('create', () => {
   it('makes legs of the size and the trailer, and makes files longer that are there', async () => {
     await startMirror();
-    expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: SIZE });
+    expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: DEVICE_BYTES });
     const bytes = statSync('a.img').size;
-    expect(bytes).toBeGreaterThan(SIZE);
-    expect(bytes).toBeLessThan(SIZE + MIB);
+    expect(bytes).toBeGreaterThan(DEVICE_BYTES);
+    expect(bytes).toBeLessThan(DEVICE_BYTES + MIB);
     await ok('leg add data c.img --create');
-    await inSync();
+    await waitForSync();
     expect(statSync('c.img').size).toBe(bytes);
-    blank('d.img', 4 * MIB);
-    blank('e.img', 5 * MIB);
+    createSparseFile('d.img', 4 * MIB);
+    createSparseFile('e.img', 5 * MIB);
     await ok('create found --mirror d.img e.img --log native');
     const { sizeBytes } = await status('found');
     expect(sizeBytes).toBe(4 * MIB);
     expect(statSync('e.img').size).toBeGreaterThan(5 * MIB);
-    await inSync('found');
+    await waitForSync('found');
     const table = `0 2048 mirror native 2 128 nosync 2 ${path('f.img')} 0 ${path('g.img')} 0`;
-    for (const leg of ['f.img', 'g.img']) blank(leg, 2 * MIB);
+    for (const leg of ['f.img', 'g.img']) createSparseFile(leg, 2 * MIB);
     await ok('create lines --table', table);
     expect(await status('lines')).toMatchObject({ state: 'in-sync', sizeBytes: MIB });
   });
@@ -223,46 +233,51 @@ describe('create', () => {
   it('refuses in one line, and leaves everything as it was', async () => {
     await startMirror();
     await ok('remove data');
-    blank('free.img', 32 * MIB);
+    createSparseFile('free.img', 32 * MIB);
     // Devices that cannot be made longer.
     for (const [name, sectors] of Object.entries({ small: 2048, tiny: 16 })) {
-      blank(name, sectors * 512);
+      createSparseFile(name, sectors * 512);
       await ok('create', name, '--table', `0 ${sectors} linear ${path(name)} 0`);
     }
     const legs = ['a.img', 'b.img', 'free.img', 'small', 'tiny'];
     const contents = (): readonly Buffer[] => legs.map((leg) => readFileSync(leg));
     const before = contents();
     const native = 'create x --log native --mirror';
-    const ours =
+    const ownMetadataError =
       /a\.img belongs to mirror data \(UUID .*--force.*run: dmio assemble .*a\.img .*b\.img$/m;
-    const copied = /b\.img belongs to mirror data .*; the first leg would be copied over it/;
-    const small =
+    const overwriteError =
+      /b\.img belongs to mirror data .*; the first leg would be copied over it/;
+    const tooSmallError =
       /dm:small has 1048576 bytes, too small .* of 1048576 bytes plus .* \(\d+ bytes in total\); .*use --log core or/;
-    await refused(5, ours, `${native} a.img b.img`);
-    await refused(5, ours, 'create x --log core --mirror a.img b.img');
-    await refused(5, copied, `${native} free.img b.img`);
-    await refused(1, small, `${native} free.img dm:small --size 1M`);
-    await refused(1, /dm:small has/, `${native} new.img dm:small --size 1M`);
-    await refused(1, /dm:tiny \(8192 bytes\) is too small for the/, `${native} free.img dm:tiny`);
-    await refused(2, /33554432 exceeds/, `${native} free.img dm:small --region-size 32M`);
-    await refused(
+    await expectRefused(5, ownMetadataError, `${native} a.img b.img`);
+    await expectRefused(5, ownMetadataError, 'create x --log core --mirror a.img b.img');
+    await expectRefused(5, overwriteError, `${native} free.img b.img`);
+    await expectRefused(1, tooSmallError, `${native} free.img dm:small --size 1M`);
+    await expectRefused(1, /dm:small has/, `${native} new.img dm:small --size 1M`);
+    await expectRefused(
+      1,
+      /dm:tiny \(8192 bytes\) is too small for the/,
+      `${native} free.img dm:tiny`,
+    );
+    await expectRefused(2, /33554432 exceeds/, `${native} free.img dm:small --region-size 32M`);
+    await expectRefused(
       2,
       /requires --mirror\. In a table, /,
       'create x --log native --table',
       '0 8 zero',
     );
     const table = `0 2048 mirror native 1 128 2 ${path('free.img')} 8 dm:small 0`;
-    await refused(1, /must be 0 with the native log/, 'create x --table', table);
+    await expectRefused(1, /must be 0 with the native log/, 'create x --table', table);
     expect(contents().every((bytes, i) => before[i]?.equals(bytes))).toBe(true);
     expect(existsSync('new.img')).toBe(false);
-    await refused(4, /device x does not exist/, 'status x');
+    await expectRefused(4, /device x does not exist/, 'status x');
 
     await ok('create core --log core --mirror free.img c.img --size 1M');
-    await refused(5, /a\.img belongs to mirror .*use --force/, 'leg add core a.img');
+    await expectRefused(5, /a\.img belongs to mirror .*use --force/, 'leg add core a.img');
     await ok('leg add core a.img --force');
-    await refused(5, /c\.img is already in use by this daemon/, 'assemble c.img');
+    await expectRefused(5, /c\.img is already in use by this daemon/, 'assemble c.img');
     await ok('remove core');
-    await refused(1, /no leg has a valid superblock/, 'assemble c.img');
+    await expectRefused(1, /no leg has a valid superblock/, 'assemble c.img');
     await ok(`${native} b.img n.img --size 8M --force`);
     expect((await status('x')).sizeBytes).toBe(8 * MIB);
   });
@@ -274,41 +289,41 @@ describe('a leg that cannot be made longer, and is data to its end', () => {
     writeFileSync('full', Buffer.alloc(4 * MIB, 'full'));
     writeFileSync('b.img', Buffer.alloc(4 * MIB));
     await ok('create full --table', `0 8192 linear ${path('full')} 0`);
-    const make = 'create data --mirror dm:full b.img';
-    const words =
+    const createCommand = 'create data --mirror dm:full b.img';
+    const message =
       /dm:full contains unidentified data, .* 4194304 bytes .* only (\d+) bytes; .*external metadata/;
-    for (const more of [[], ['--force'], ['--force', '--assume-clean']]) {
-      await refused(5, words, make, ...more);
+    for (const extraArgs of [[], ['--force'], ['--force', '--assume-clean']]) {
+      await expectRefused(5, message, createCommand, ...extraArgs);
     }
     expect(statSync('b.img').size).toBe(4 * MIB);
-    await ok(make, '--log', 'core');
-    await inSync();
+    await ok(createCommand, '--log', 'core');
+    await waitForSync();
     expect((await status()).sizeBytes).toBe(4 * MIB);
     await ok('remove data');
-    expect(dataOf('b.img', 4 * MIB).equals(Buffer.alloc(4 * MIB, 'full'))).toBe(true);
-    const [, size = ''] = words.exec((await dmio(make)).stderr) ?? [];
+    expect(readLegData('b.img', 4 * MIB).equals(Buffer.alloc(4 * MIB, 'full'))).toBe(true);
+    const [, size = ''] = message.exec((await dmio(createCommand)).stderr) ?? [];
     expect(Number(size)).toBeLessThan(4 * MIB);
-    await ok(make, '--size', size);
+    await ok(createCommand, '--size', size);
     expect((await status()).sizeBytes).toBe(Number(size));
   });
 });
 
 describe('a mirror of the config file that names no log', () => {
   it('makes the set once and finds it again, also without the state directory', async () => {
-    for (const leg of ['a.img', 'b.img']) blank(leg, SIZE + MIB);
+    for (const leg of ['a.img', 'b.img']) createSparseFile(leg, DEVICE_BYTES + MIB);
     const sizes = 'size = "16MiB"\nassume-clean = true\n';
     await start(`[device.data]\nmirror = ["a.img", "b.img"]\n${sizes}`);
-    expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: SIZE });
+    expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: DEVICE_BYTES });
     await write(6, 1, 1);
     await stop();
-    const setUuid = (await examine('a.img')).superblock?.set.uuid;
-    for (const isForgotten of [false, true]) {
-      if (isForgotten) rmSync('state', { recursive: true });
+    const mirrorUuid = (await examine('a.img')).superblock?.set.uuid;
+    for (const removeStateDir of [false, true]) {
+      if (removeStateDir) rmSync('state', { recursive: true });
       await start();
       expect(await status()).toMatchObject({ state: 'in-sync', resync: null });
-      await expectByte(6, 1, 1);
+      await expectPattern(6, 1, 1);
       await stop();
-      expect((await examine('b.img')).superblock?.set.uuid).toBe(setUuid);
+      expect((await examine('b.img')).superblock?.set.uuid).toBe(mirrorUuid);
     }
   });
 });
@@ -332,18 +347,18 @@ describe('who is in sync', () => {
     renameSync('x', 'b.img');
     await start();
     expect(await status()).toMatchObject({ state: 'in-sync', resync: null });
-    expect(await states()).toEqual(['b.img in-sync', 'a.img in-sync']);
-    await expectByte(7, 1, 2);
+    expect(await legStates()).toEqual(['b.img in-sync', 'a.img in-sync']);
+    await expectPattern(7, 1, 2);
     await stop();
 
     renameSync('a.img', 'away');
     await start();
-    expect(await states()).toEqual(['b.img in-sync', 'a.img missing']);
+    expect(await legStates()).toEqual(['b.img in-sync', 'a.img missing']);
     await write(8, 4, 1);
     renameSync('away', 'a.img');
-    expect((await readd('a.img')).outOfSyncBytes).toBe(MIB);
-    await inSync();
-    await expectByte(8, 4, 1);
+    expect((await reAddLeg('a.img')).outOfSyncBytes).toBe(MIB);
+    await waitForSync();
+    await expectPattern(8, 4, 1);
     await stop();
     expectEqualData('a.img', 'b.img');
   });
@@ -358,8 +373,8 @@ describe('who is in sync', () => {
     expect(neverWritten).toBeGreaterThan(100);
     await start();
     expect((await status()).regions?.outOfSync).toBeLessThanOrEqual(dirty);
-    await expectByte(9, 1, 1);
-    await inSync();
+    await expectPattern(9, 1, 1);
+    await waitForSync();
     await stop();
     expectEqualData('a.img', 'b.img');
   });

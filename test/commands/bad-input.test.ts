@@ -15,42 +15,51 @@ import { once } from 'node:events';
 import { createServer } from 'node:net';
 import type { AddressInfo } from 'node:net';
 
-import { run } from '../support/process/run.ts';
-import { MIB, path, start, serve, dmio, ok, refused, blank } from '../support/daemon/in-process.ts';
+import { runSync } from '../support/process/run.ts';
+import {
+  MIB,
+  path,
+  start,
+  serve,
+  dmio,
+  ok,
+  expectRefused,
+  createSparseFile,
+} from '../support/daemon/in-process.ts';
 
 beforeEach(() => {
-  blank('a.img', MIB);
-  blank('b.img', MIB);
+  createSparseFile('a.img', MIB);
+  createSparseFile('b.img', MIB);
 });
 
 /** What must be there for the bad legs below. */
 function makeBadLegs(): void {
-  blank('small.img', MIB / 2);
-  blank('odd.img', 1000);
-  blank('empty.img', 0);
-  blank('fs.img', 4 * MIB);
-  run(path('.'), 'mke2fs', '-q', '-F', 'fs.img');
+  createSparseFile('small.img', MIB / 2);
+  createSparseFile('odd.img', 1000);
+  createSparseFile('empty.img', 0);
+  createSparseFile('fs.img', 4 * MIB);
+  runSync(path('.'), 'mke2fs', '-q', '-F', 'fs.img');
   mkdirSync('dir');
   symlinkSync('a.img', 'link.img');
-  run(path('.'), 'mkfifo', 'fifo');
+  runSync(path('.'), 'mkfifo', 'fifo');
 }
 
 /** Every file with its content, but for what the daemon notes of its events meanwhile. */
-function snapshot(): readonly string[] {
+function hashFiles(): readonly string[] {
   const names = readdirSync('.', { recursive: true, encoding: 'utf8' }).sort();
-  const kept = names.filter((name) => name !== 'state/events');
-  return kept.map((name) => {
+  const files = names.filter((name) => name !== 'state/events');
+  return files.map((name) => {
     const bytes = statSync(name).isFile() ? readFileSync(name) : '';
     return `${name} ${createHash('sha256').update(bytes).digest('hex')}`;
   });
 }
 
-const EXT4 = 'leg F/fs.img contains a filesystem (ext2)';
-const FIRST = `${EXT4}; as the first leg, it keeps its data, which would be copied over the other legs`;
+const EXT4_MESSAGE = 'leg F/fs.img contains a filesystem (ext2)';
+const FIRST_LEG_MESSAGE = `${EXT4_MESSAGE}; as the first leg, it keeps its data, which would be copied over the other legs`;
 const TARGETS = 'delay, dust, error, flakey, linear, mirror, striped, zero';
 
 /** What is typed, and what answers it: the exit code and one line, in which `F` stands for the folder. */
-const BAD = {
+const BAD_INPUTS = {
   create: `
 $ create x --mirror a.img no.img
 4 leg F/no.img does not exist; to create it, use --size SIZE
@@ -73,9 +82,9 @@ $ create x --mirror a.img odd.img
 $ create x --mirror a.img empty.img
 1 leg F/empty.img is empty
 $ create x --mirror a.img fs.img
-5 ${EXT4}; the first leg would be copied over it. To continue anyway, use --force
+5 ${EXT4_MESSAGE}; the first leg would be copied over it. To continue anyway, use --force
 $ create x --mirror fs.img a.img
-5 ${FIRST}. To continue anyway, use --force. To erase the existing data instead, run: wipefs -a F/fs.img
+5 ${FIRST_LEG_MESSAGE}. To continue anyway, use --force. To erase the existing data instead, run: wipefs -a F/fs.img
 $ create x --mirror --size 1M a.img
 2 option '--mirror <LEG...>' argument '--size' is invalid. Expected a leg. For a file whose name starts with "-", write ./--size
 $ create x --mirror a.img ''
@@ -133,21 +142,21 @@ $ leg fail x
 `,
 };
 
-it.each(Object.entries(BAD))(
+it.each(Object.entries(BAD_INPUTS))(
   '%s: refuses every bad input in one line, and changes nothing',
   async (command, text) => {
     makeBadLegs();
     // That one is a daemon itself.
     if (command !== 'serve') await start();
-    const before = snapshot();
-    let got = '\n';
-    for (const [, typed = ''] of text.matchAll(/^\$ (.*)$/gm)) {
-      const { code, stdout, stderr } = await dmio(typed);
-      got += `$ ${typed}\n${code} ${stdout}${stderr.replace('dmio: ', '')}`;
+    const before = hashFiles();
+    let transcript = '\n';
+    for (const [, commandLine = ''] of text.matchAll(/^\$ (.*)$/gm)) {
+      const { code, stdout, stderr } = await dmio(commandLine);
+      transcript += `$ ${commandLine}\n${code} ${stdout}${stderr.replace('dmio: ', '')}`;
     }
     // All at once: who changed a message sees every row that has it.
-    expect(got).toBe(text.replaceAll('F/', path('/')));
-    expect(snapshot()).toEqual(before);
+    expect(transcript).toBe(text.replaceAll('F/', path('/')));
+    expect(hashFiles()).toEqual(before);
     if (command === 'serve') await start();
     expect(await ok('ls')).toBe('no devices\n');
     // Nothing of all that is still held.
@@ -158,27 +167,32 @@ it.each(Object.entries(BAD))(
 it('a mirror that is not the only target of its table is refused', async () => {
   await start();
   const table = '0 8 zero\n8 1024 mirror core 1 1024 2 a.img 0 b.img 0';
-  await refused(1, 'a mirror must be the only target of its table', 'create x --table', table);
+  await expectRefused(
+    1,
+    'a mirror must be the only target of its table',
+    'create x --table',
+    table,
+  );
 });
 
 it('what is in use is refused: a name, a leg', async () => {
   await start();
   await ok('create x --table', '0 8 linear a.img 0');
-  const before = snapshot();
-  await refused(5, 'device x already exists', 'create x --table', '0 8 zero');
-  const words = `leg ${path('a.img')} is already in use by this daemon`;
-  await refused(5, words, 'create y --mirror new.img a.img --size 1M');
-  expect(snapshot()).toEqual(before);
+  const before = hashFiles();
+  await expectRefused(5, 'device x already exists', 'create x --table', '0 8 zero');
+  const expected = `leg ${path('a.img')} is already in use by this daemon`;
+  await expectRefused(5, expected, 'create y --mirror new.img a.img --size 1M');
+  expect(hashFiles()).toEqual(before);
 });
 
 describe('dmio serve', () => {
   it.each(['--allow uid:0', '--tls required', '--tls-certificates keys', '--tls-verify-clients'])(
     'refuses to protect what is served on stdin and stdout: %s',
-    async (guard) => {
-      const why =
+    async (option) => {
+      const message =
         'standard input and output have no authentication or encryption. Use --socket or --port';
-      const line = `dmio: ${guard.replace(/ .*/, '')} cannot be used with --stdio: ${why}\n`;
-      await refused(2, line, `serve --linear new.img --size 1M --create --stdio ${guard}`);
+      const line = `dmio: ${option.replace(/ .*/, '')} cannot be used with --stdio: ${message}\n`;
+      await expectRefused(2, line, `serve --linear new.img --size 1M --create --stdio ${option}`);
       expect(existsSync('new.img')).toBe(false);
     },
   );
@@ -187,39 +201,44 @@ describe('dmio serve', () => {
     const server = createServer().listen(0, '127.0.0.1');
     await once(server, 'listening');
     const { port } = server.address() as AddressInfo;
-    const before = snapshot();
+    const before = hashFiles();
     const legs = '--mirror new1.img new2.img --create --size 1M';
-    await refused(1, new RegExp(`${port}.* in use`), `serve --port ${port} ${legs}`);
-    expect(snapshot()).toEqual(before);
+    await expectRefused(1, new RegExp(`${port}.* in use`), `serve --port ${port} ${legs}`);
+    expect(hashFiles()).toEqual(before);
     server.close();
   });
 
   it('refuses a leg that is no copy of the first, and takes legs that are', async () => {
     makeBadLegs();
     copyFileSync('fs.img', 'copy.img');
-    blank('zero.img', 4 * MIB);
-    const why = `${EXT4.replace('F/', path('/'))}; the first leg would be copied over it. If it is an older copy of the first leg, use --create. Otherwise, erase it with wipefs -a`;
-    await refused(5, why, 'serve --socket nbd.sock --mirror zero.img fs.img');
+    createSparseFile('zero.img', 4 * MIB);
+    const message = `${EXT4_MESSAGE.replace('F/', path('/'))}; the first leg would be copied over it. If it is an older copy of the first leg, use --create. Otherwise, erase it with wipefs -a`;
+    await expectRefused(5, message, 'serve --socket nbd.sock --mirror zero.img fs.img');
     await serve('--mirror fs.img copy.img');
   });
 });
 
 it('without a daemon the exit code is 3', async () => {
-  const why = `cannot reach dmiod at ${path('control.sock')}: the socket does not exist. To start the daemon, run: systemctl start dmiod`;
-  await refused(3, why, 'ls');
+  const message = `cannot reach dmiod at ${path('control.sock')}: the socket does not exist. To start the daemon, run: systemctl start dmiod`;
+  await expectRefused(3, message, 'ls');
 });
 
 it('dmio examine says in one line what it cannot reach, in time', async () => {
-  const gone = `nbd+unix:///x?socket=${path('gone.sock')}`;
-  await refused(4, 'gone.sock cannot be used: the socket does not exist', 'examine', gone);
-  await refused(3, 'cannot reach dmiod at', 'examine dm:low');
+  const missingUri = `nbd+unix:///x?socket=${path('gone.sock')}`;
+  await expectRefused(
+    4,
+    'gone.sock cannot be used: the socket does not exist',
+    'examine',
+    missingUri,
+  );
+  await expectRefused(3, 'cannot reach dmiod at', 'examine dm:low');
   await start();
-  await refused(4, 'device low does not exist', 'examine dm:low');
-  const mute = createServer();
-  await new Promise<void>((ready) => mute.listen(path('mute.sock'), ready));
+  await expectRefused(4, 'device low does not exist', 'examine dm:low');
+  const silentServer = createServer();
+  await new Promise<void>((ready) => silentServer.listen(path('mute.sock'), ready));
   const uri = `nbd+unix:///x?socket=${path('mute.sock')}&timeout=1`;
-  await refused(4, 'no NBD greeting from the server within 1000 ms', 'examine', uri);
-  mute.close();
+  await expectRefused(4, 'no NBD greeting from the server within 1000 ms', 'examine', uri);
+  silentServer.close();
 });
 
 // What is wrong with them is said in one line, and no file is made of them. Each fault of an address: unit/nbd/uri.
@@ -231,9 +250,9 @@ describe('words that name an export as a leg', () => {
     ['nbd://127.0.0.1:1/x', 4, 'connection refused'],
     ['nbd:localhost:10809', 2, 'for an NBD server, use nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
     ['backup:10809', 2, 'for an NBD server, use nbd://HOST:PORT/NAME or nbd+unix:///NAME'],
-  ])('%s is refused in one line', async (leg, code, why) => {
+  ])('%s is refused in one line', async (leg, code, message) => {
     await start();
-    await refused(code, why, `create data --mirror new.img ${leg} --size 1M`);
+    await expectRefused(code, message, `create data --mirror new.img ${leg} --size 1M`);
     expect(await ok('ls')).toBe('no devices\n');
   });
 
@@ -244,14 +263,14 @@ describe('words that name an export as a leg', () => {
     await start();
     await ok(`create data --mirror new.img ./${leg} --size 1M`);
     rmSync(leg);
-    for (const words of [
+    for (const expected of [
       ['create x --size 1M --table', line],
       [`serve --linear ${leg} --create --size 1M --socket s.sock`],
       ['serve --create --size 1M --socket s.sock --table', line],
       [`leg add data ${leg} --create`],
       ['reload data --force --table', line],
     ]) {
-      const { code, stderr } = await dmio(...words);
+      const { code, stderr } = await dmio(...expected);
       expect(code).not.toBe(0);
       expect(stderr).toMatch(/^dmio: invalid leg nbd:localhost:10809: .* use \.\/nbd:.*\n$/);
     }

@@ -4,8 +4,21 @@ import { closeSync, openSync, readSync, writeSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { ScrubReport } from '../../core/control/status.ts';
-import { mapSectorOf, mapShape, sumsOf } from '../../core/mirror/format/layout.ts';
-import { dataOf, dmio, examine, io, MIB, ok, start, until } from '../support/daemon/in-process.ts';
+import {
+  locateBitmap,
+  computeBitmapLayout,
+  locateChecksums,
+} from '../../core/mirror/format/layout.ts';
+import {
+  readLegData,
+  dmio,
+  examine,
+  expectIo,
+  MIB,
+  ok,
+  start,
+  waitUntil,
+} from '../support/daemon/in-process.ts';
 
 const BYTES = 4 * MIB;
 const BLOCK = 4096;
@@ -15,76 +28,83 @@ const REGION_SECTORS = 1024;
 const MIRRORS = 10;
 const ROUNDS = Number(process.env['ROT_ROUNDS'] ?? 1);
 
-interface Story {
+interface Scenario {
   readonly name: string;
   readonly prng: Prng;
-  readonly good: string;
-  readonly rotten: string;
+  readonly goodLeg: string;
+  readonly corruptLeg: string;
 }
 
-function flip(leg: string, at: number): void {
+function flipBit(leg: string, offset: number): void {
   const fd = openSync(leg, 'r+');
   const byte = Buffer.alloc(1);
-  readSync(fd, byte, 0, 1, at);
-  writeSync(fd, Buffer.from([(byte[0] ?? 0) ^ 0x10]), 0, 1, at);
+  readSync(fd, byte, 0, 1, offset);
+  writeSync(fd, Buffer.from([(byte[0] ?? 0) ^ 0x10]), 0, 1, offset);
   closeSync(fd);
 }
 
 /** Which blocks of data have rotted. */
-async function rot({ prng, rotten }: Story): Promise<readonly number[]> {
-  const { superblock } = await examine(rotten);
+async function injectCorruption({ prng, corruptLeg }: Scenario): Promise<readonly number[]> {
+  const { superblock } = await examine(corruptLeg);
   const deviceSectors = (superblock?.deviceBytes ?? 0) / 512;
   const geometry = { dataSectors: BYTES / 512, regionSectors: REGION_SECTORS };
-  const sums = sumsOf(deviceSectors, geometry);
+  const checksumArea = locateChecksums(deviceSectors, geometry);
   const regions = geometry.dataSectors / REGION_SECTORS;
-  const map = mapSectorOf(deviceSectors, regions) * 512;
+  const bitmapOffset = locateBitmap(deviceSectors, regions) * 512;
   const blocks = new Set<number>();
   for (let i = prng.between(1, 5); i > 0; i -= 1) {
     const block = prng.below(BLOCKS);
     blocks.add(block);
-    flip(rotten, block * BLOCK + prng.below(BLOCK));
+    flipBit(corruptLeg, block * BLOCK + prng.below(BLOCK));
   }
   for (let i = prng.below(3); i > 0; i -= 1) {
-    flip(rotten, (sums?.firstSector ?? 0) * 512 + prng.below(BLOCKS * 4));
-    flip(rotten, map + prng.below(mapShape(regions).stateSectors * 512));
+    flipBit(corruptLeg, (checksumArea?.firstSector ?? 0) * 512 + prng.below(BLOCKS * 4));
+    flipBit(corruptLeg, bitmapOffset + prng.below(computeBitmapLayout(regions).stateSectors * 512));
   }
   return [...blocks].sort((a, b) => a - b);
 }
 
-async function play(story: Story): Promise<void> {
-  const { name, prng, good, rotten } = story;
+async function runScenario(scenario: Scenario): Promise<void> {
+  const { name, prng, goodLeg, corruptLeg } = scenario;
   await ok(`create ${name} --mirror ${name}a ${name}b --size ${BYTES} --checksums on`);
   const writes = Array.from({ length: 20 }, () => {
     const first = prng.below(BLOCKS);
     const blocks = prng.between(1, Math.min(64, BLOCKS - first));
     return `write -P ${prng.between(1, 255)} ${first * BLOCK} ${blocks * BLOCK}`;
   });
-  await io(name, `write -P 1 0 ${BYTES}`, ...writes, 'flush');
-  await until(async () => (await ok(`examine ${rotten}`)).includes('for 4 MiB of 4 MiB'), name);
+  await expectIo(name, `write -P 1 0 ${BYTES}`, ...writes, 'flush');
+  await waitUntil(
+    async () => (await ok(`examine ${corruptLeg}`)).includes('for 4 MiB of 4 MiB'),
+    name,
+  );
 
-  const wanted = dataOf(good, BYTES);
-  const blocks = await rot(story);
-  const found = await dmio(`--json scrub ${name}`);
-  const { mismatches = [] } = (JSON.parse(found.stdout) as ScrubReport).scrub ?? {};
-  const right = good.endsWith('a') ? 0 : 1;
-  expect([found.code, mismatches.filter((each) => each.right !== right)]).toEqual([13, []]);
-  const seen = mismatches.map(({ sector }) => Math.floor(sector / 8));
-  expect([...new Set(seen)]).toEqual(blocks);
+  const expected = readLegData(goodLeg, BYTES);
+  const blocks = await injectCorruption(scenario);
+  const result = await dmio(`--json scrub ${name}`);
+  const { mismatches = [] } = (JSON.parse(result.stdout) as ScrubReport).scrub ?? {};
+  const goodIndex = goodLeg.endsWith('a') ? 0 : 1;
+  expect([result.code, mismatches.filter((mismatch) => mismatch.right !== goodIndex)]).toEqual([
+    13,
+    [],
+  ]);
+  const reportedBlocks = mismatches.map(({ sector }) => Math.floor(sector / 8));
+  expect([...new Set(reportedBlocks)]).toEqual(blocks);
 
   await ok(`scrub ${name} --repair`);
-  for (const leg of [good, rotten]) expect(dataOf(leg, BYTES).equals(wanted)).toBe(true);
+  for (const leg of [goodLeg, corruptLeg])
+    expect(readLegData(leg, BYTES).equals(expected)).toBe(true);
 }
 
 it.each(Array.from({ length: ROUNDS }, (_, i) => i + 1))(
   'a scrub names the right leg of two, and repairs the other: %i',
-  async (n) => {
+  async (round) => {
     await start();
-    const stories = Array.from({ length: MIRRORS }, (_, i): Story => {
+    const scenarios = Array.from({ length: MIRRORS }, (_, i): Scenario => {
       const name = `m${i}`;
-      const prng = new Prng(100 * n + i);
+      const prng = new Prng(100 * round + i);
       const [good, rotten] = prng.ratio(1, 2) ? ['a', 'b'] : ['b', 'a'];
-      return { name, prng, good: `${name}${good}`, rotten: `${name}${rotten}` };
+      return { name, prng, goodLeg: `${name}${good}`, corruptLeg: `${name}${rotten}` };
     });
-    await Promise.all(stories.map(play));
+    await Promise.all(scenarios.map(runScenario));
   },
 );

@@ -8,15 +8,15 @@ import {
   start,
   restart,
   ok,
-  refused,
-  blank,
-  io,
+  expectRefused,
+  createSparseFile,
+  expectIo,
   stop,
 } from '../support/daemon/in-process.ts';
 
 /** Whether the data of a leg that this process has open goes around the page cache. */
 function isDirect(leg: string): boolean {
-  const fds = readdirSync('/proc/self/fd').filter((fd) => linkOf(fd) === leg);
+  const fds = readdirSync('/proc/self/fd').filter((fd) => readFdLink(fd) === leg);
   expect(fds.length).toBeGreaterThan(0);
   return fds.some((fd) => {
     const flags = /^flags:\s*([0-7]+)$/m.exec(readFileSync(`/proc/self/fdinfo/${fd}`, 'utf8'));
@@ -24,7 +24,7 @@ function isDirect(leg: string): boolean {
   });
 }
 
-function linkOf(fd: string): string {
+function readFdLink(fd: string): string {
   try {
     return readlinkSync(`/proc/self/fd/${fd}`);
   } catch {
@@ -37,21 +37,21 @@ it.each([
   ['--cache b.img=none', 'the device has no leg F/b.img'],
   ['--cache none --cache writeback', 'cache writeback: specified twice for all legs'],
   ['--cache a.img=none --cache a.img=none', 'cache F/a.img=none: specified twice for the same leg'],
-])('%s is refused in one line', async (words, message) => {
-  blank('a.img', MIB);
-  const why = message.replaceAll('F/', path('/'));
-  await refused(2, why, `serve --linear a.img --socket s.sock ${words}`);
+])('%s is refused in one line', async (args, message) => {
+  createSparseFile('a.img', MIB);
+  const expected = message.replaceAll('F/', path('/'));
+  await expectRefused(2, expected, `serve --linear a.img --socket s.sock ${args}`);
 });
 
 it('is remembered by the device, and known to the config file', async () => {
-  blank('c.img', MIB);
+  createSparseFile('c.img', MIB);
   await start();
   await ok('create data --mirror a.img b.img --size 1M --cache a.img=none');
   expect(isDirect(path('a.img'))).toBe(true);
   await restart('[device.conf]\nlinear = "c.img"\ncache = "none"\n');
-  const found = ['a.img', 'b.img', 'c.img'].map((leg) => isDirect(path(leg)));
-  expect(found).toEqual([true, false, true]);
-  await io('data', 'write -P 7 100 5000', 'read -P 7 100 5000', 'read -P 0 0 100');
+  const directFlags = ['a.img', 'b.img', 'c.img'].map((leg) => isDirect(path(leg)));
+  expect(directFlags).toEqual([true, false, true]);
+  await expectIo('data', 'write -P 7 100 5000', 'read -P 7 100 5000', 'read -P 0 0 100');
 });
 
 describeAsRoot('where a leg is', () => {
@@ -60,10 +60,10 @@ describeAsRoot('where a leg is', () => {
     runProgram('mount', '-t', 'ramfs', 'ramfs', path('ram'));
     try {
       await start();
-      const why =
+      const expected =
         `leg ${path('ram/a')} cannot be opened with cache=none: its filesystem ` +
         'does not support O_DIRECT. Use cache=writeback';
-      await refused(1, why, 'create data --mirror ram/a ram/b --size 1M --cache none');
+      await expectRefused(1, expected, 'create data --mirror ram/a ram/b --size 1M --cache none');
       expect(readdirSync('ram')).toEqual([]);
     } finally {
       runProgram('umount', path('ram'));
@@ -71,13 +71,13 @@ describeAsRoot('where a leg is', () => {
   });
 
   it('a disk in blocks of 4096: it has cache=none by itself, and takes bytes at any place', async () => {
-    blank('image', MIB);
+    createSparseFile('image', MIB);
     const disk = runProgram('losetup', '-f', '--show', '-b', '4096', path('image'));
     try {
       await start();
       await ok('create data --table', `0 2048 linear ${disk} 0`);
       expect(isDirect(disk)).toBe(true);
-      await io('data', 'write -P 7 100 5000', 'read -P 7 100 5000', 'read -P 0 0 100');
+      await expectIo('data', 'write -P 7 100 5000', 'read -P 7 100 5000', 'read -P 0 0 100');
       await stop();
     } finally {
       runProgram('losetup', '-d', disk);

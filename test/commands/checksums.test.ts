@@ -4,49 +4,52 @@ import { copyFileSync, truncateSync } from 'node:fs';
 
 import type { ScrubReport } from '../../core/control/status.ts';
 import {
-  blank,
+  createSparseFile,
   create,
-  dataOf,
+  readLegData,
   dmio,
-  expectByte,
-  inSync,
-  ioErrors,
+  expectPattern,
+  waitForSync,
+  runIo,
   kill,
   MIB,
   ok,
   overwrite,
   path,
-  refused,
+  expectRefused,
   restart,
   start,
   status,
   stop,
-  until,
+  waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
 
 /** A block of a leg is other than it was, and its file tells nobody. */
-function rot(leg: string, block: number): void {
+function corruptBlock(leg: string, block: number): void {
   overwrite(leg, block * 4096 + 100, 'rot');
 }
 
-const relative = (text: string): string => text.replaceAll(path('/'), '');
+const stripDir = (text: string): string => text.replaceAll(path('/'), '');
 
-const healed = async (): Promise<number[]> =>
+const getRepairedCounts = async (): Promise<number[]> =>
   (await status('data')).legs.map(({ healedBlocks }) => healedBlocks);
 
 /** All that was written is clean, and has its sums on the legs: after some seconds without writes. */
-async function saved(): Promise<void> {
+async function waitForChecksums(): Promise<void> {
   await ok('scrub data');
-  await until(async () => (await ok('examine a.img')).includes('for 1 MiB of 16 MiB'));
+  await waitUntil(async () => (await ok('examine a.img')).includes('for 1 MiB of 16 MiB'));
 }
 
 /** A mirror whose first MiB was written, and has its sums on the legs: a stop puts them there at once. */
-async function startSummed(option: string, save: () => Promise<void> = restart): Promise<void> {
+async function startWithChecksums(
+  option: string,
+  persist: () => Promise<void> = restart,
+): Promise<void> {
   await start();
   await ok(`create data --mirror a.img b.img --size 16M ${option}`);
   await write(7, 0, 1);
-  await save();
+  await persist();
 }
 
 it('keeps them of a mirror that runs: a scrub names the leg that is right, and repairs the other', async () => {
@@ -55,70 +58,70 @@ it('keeps them of a mirror that runs: a scrub names the leg that is right, and r
   await write(7, 0, 1);
   expect(await ok('examine a.img')).toMatch(/^Checksums: +none$/m);
   expect(await ok('checksums data on')).toMatch(/^data: checksums are on\n.*dmio scrub data\n$/);
-  await saved();
-  rot('b.img', 3);
+  await waitForChecksums();
+  corruptBlock('b.img', 3);
 
-  const found = await dmio('scrub data');
-  expect(found.code).toBe(13);
-  expect(relative(found.stdout)).toMatch(
+  const scrubResult = await dmio('scrub data');
+  expect(scrubResult.code).toBe(13);
+  expect(stripDir(scrubResult.stdout)).toMatch(
     /sector 24 .*a\.img differs from b\.img; a\.img is correct/,
   );
   expect((await dmio('--json scrub data --repair')).code).toBe(0);
-  expect(dataOf('a.img').equals(dataOf('b.img'))).toBe(true);
-  expect(await healed()).toEqual([0, 1]);
+  expect(readLegData('a.img').equals(readLegData('b.img'))).toBe(true);
+  expect(await getRepairedCounts()).toEqual([0, 1]);
   expect(await ok('status data')).toMatch(/b\.img +1 block repaired/);
 
   await ok('checksums data off');
-  rot('b.img', 3);
+  corruptBlock('b.img', 3);
   const { scrub } = JSON.parse((await dmio('--json scrub data --repair')).stdout) as ScrubReport;
   expect(scrub).toMatchObject({ mismatchedSectors: 1, repairedSectors: 0 });
 });
 
 it('lets no wrong byte out to clients, and mends it', async () => {
-  await startSummed('--verify-reads');
-  for (const leg of ['a.img', 'b.img']) rot(leg, leg === 'a.img' ? 3 : 9);
+  await startWithChecksums('--verify-reads');
+  for (const leg of ['a.img', 'b.img']) corruptBlock(leg, leg === 'a.img' ? 3 : 9);
   // Until each leg has been read: one that has stalled is left alone for a while.
-  while (!dataOf('a.img', MIB).equals(dataOf('b.img', MIB))) await expectByte(7, 0, 1);
-  expect(dataOf('a.img', MIB).every((byte) => byte === 7)).toBe(true);
+  while (!readLegData('a.img', MIB).equals(readLegData('b.img', MIB))) await expectPattern(7, 0, 1);
+  expect(readLegData('a.img', MIB).every((byte) => byte === 7)).toBe(true);
   expect(await ok('--json events data')).toMatch(/"kind":"leg-corruption".*"sector":24,/);
-  await inSync();
-  expect(await healed()).toEqual([1, 1]);
+  await waitForSync();
+  expect(await getRepairedCounts()).toEqual([1, 1]);
 });
 
 it('gives an error for a block that is wrong on both legs, and calls nothing healed', async () => {
-  await startSummed('--verify-reads');
-  for (const leg of ['a.img', 'b.img']) rot(leg, 3);
+  await startWithChecksums('--verify-reads');
+  for (const leg of ['a.img', 'b.img']) corruptBlock(leg, 3);
   const reads = ['read -P 7 0 1M', 'read -P 7 12288 4096', 'read -P 7 12288 512'];
-  expect(await ioErrors('data', ...reads)).toEqual(reads.map((read) => `${read}: 5`));
-  await until(async () => (await ok('status data')).includes('dmio checksums data off'));
+  expect(await runIo('data', ...reads)).toEqual(reads.map((read) => `${read}: 5`));
+  await waitUntil(async () => (await ok('status data')).includes('dmio checksums data off'));
   expect(await ok('status data')).not.toContain('nothing to do');
-  expect(await healed()).toEqual([0, 0]);
+  expect(await getRepairedCounts()).toEqual([0, 0]);
   await ok('checksums data off');
-  await inSync();
+  await waitForSync();
 });
 
 it('says that a leg goes on rotting', async () => {
-  await startSummed('--checksums on');
-  for (let block = 0; block < 10; block += 1) rot('b.img', 2 * block);
+  await startWithChecksums('--checksums on');
+  for (let block = 0; block < 10; block += 1) corruptBlock('b.img', 2 * block);
   await ok('scrub data --repair');
   expect(await ok('status data')).toMatch(/b\.img +10 blocks repaired; .*replace this leg/);
 });
 
 it('proves a backup good, or says what it has lost', async () => {
-  await startSummed('--checksums on');
+  await startWithChecksums('--checksums on');
   await stop();
   copyFileSync('b.img', 'backup.img');
-  expect(relative(await ok('verify backup.img'))).toBe(
+  expect(stripDir(await ok('verify backup.img'))).toBe(
     'backup.img: 1 MiB of 16 MiB covered by checksums, no corruption found\n',
   );
-  rot('backup.img', 5);
-  rot('backup.img', 6);
+  corruptBlock('backup.img', 5);
+  corruptBlock('backup.img', 6);
   const { code, stdout, stderr } = await dmio('verify backup.img');
-  expect([code, relative(stdout)]).toEqual([
+  expect([code, stripDir(stdout)]).toEqual([
     13,
     'backup.img: 1 MiB of 16 MiB covered by checksums, 8 KiB corrupt\n  byte 20480: 8 KiB\n',
   ]);
-  expect(relative(stderr)).toMatch(
+  expect(stripDir(stderr)).toMatch(
     /^dmio: backup\.img contains data that does not match its checksums\./,
   );
   const report: unknown = JSON.parse((await dmio('--json verify backup.img')).stdout);
@@ -126,35 +129,35 @@ it('proves a backup good, or says what it has lost', async () => {
 });
 
 it('proves a leg good that was removed, as a backup is made', async () => {
-  await startSummed('--checksums on');
+  await startWithChecksums('--checksums on');
   await ok('leg remove data b.img');
   expect(await ok('examine b.img')).toMatch(/^State: +removed from its mirror$/m);
   expect(await ok('verify b.img')).toMatch(/no corruption found/);
-  await refused(1, 'no dmiod superblock', 'assemble b.img');
-  rot('b.img', 5);
+  await expectRefused(1, 'no dmiod superblock', 'assemble b.img');
+  corruptBlock('b.img', 5);
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg add data b.img --force');
   await ok('wait data --in-sync');
   // It gets those of the other leg.
-  await until(async () => (await dmio('verify b.img')).stdout.includes('1 MiB of 16 MiB'));
+  await waitUntil(async () => (await dmio('verify b.img')).stdout.includes('1 MiB of 16 MiB'));
   expect(await ok('verify b.img')).toMatch(/no corruption found/);
 });
 
 it('outlive a kill, growth, and legs that come and go', async () => {
-  await startSummed('--checksums on', saved);
-  const known = (leg: string): Promise<void> =>
-    until(async () => (await dmio(`verify ${leg}`)).stdout.includes(': 1 MiB of'));
+  await startWithChecksums('--checksums on', waitForChecksums);
+  const waitForVerifiable = (leg: string): Promise<void> =>
+    waitUntil(async () => (await dmio(`verify ${leg}`)).stdout.includes(': 1 MiB of'));
   await kill();
   await start();
-  await inSync();
-  await known('a.img');
+  await waitForSync();
+  await waitForVerifiable('a.img');
   await ok('leg replace data b.img c.img --create');
-  await until(async () => (await status('data')).legs.length === 2);
-  await known('c.img');
+  await waitUntil(async () => (await status('data')).legs.length === 2);
+  await waitForVerifiable('c.img');
   for (const leg of ['a.img', 'c.img']) truncateSync(leg, 40 * MIB);
   await ok('resize data 32M');
   for (const leg of ['a.img', 'c.img']) {
-    await known(leg);
+    await waitForVerifiable(leg);
     expect(await ok(`verify ${leg}`)).toMatch(
       /1 MiB of 32 MiB covered by checksums, no corruption/,
     );
@@ -164,7 +167,7 @@ it('outlive a kill, growth, and legs that come and go', async () => {
 it.each([
   ['its beginning, as a mount does: it is copied whole', 0, /no mismatches/],
   ['elsewhere: a scrub mends it', 600, /a\.img differs from b\.img; a\.img is correct, repaired/],
-])('finds what was written to a leg that was out, in %s', async (_, block, scrubbed) => {
+])('finds what was written to a leg that was out, in %s', async (_, block, expectedOutput) => {
   await start();
   await create('--checksums', 'on');
   await write(7, 0, 3);
@@ -173,22 +176,22 @@ it.each([
   expect(await ok('verify b.img')).toMatch(/3 MiB of 16 MiB covered by checksums, no corruption/);
   // Its file does not tell.
   execFileSync('touch', ['-r', 'b.img', 'then']);
-  rot('b.img', block);
+  corruptBlock('b.img', block);
   execFileSync('touch', ['-r', 'then', 'b.img']);
   expect((await dmio('verify b.img')).code).toBe(13);
   await ok('leg re-add data b.img');
-  await inSync();
-  expect(relative(await ok('scrub data --repair'))).toMatch(scrubbed);
-  expect(dataOf('b.img', 3 * MIB).every((byte) => byte === 7)).toBe(true);
+  await waitForSync();
+  expect(stripDir(await ok('scrub data --repair'))).toMatch(expectedOutput);
+  expect(readLegData('b.img', 3 * MIB).every((byte) => byte === 7)).toBe(true);
 });
 
 it('says of a leg that it has no room for them', async () => {
   await start();
   // 16 MiB, and 56 KiB for the map and the superblocks.
-  blank('tight.img', 32880 * 512);
+  createSparseFile('tight.img', 32880 * 512);
   await ok("create tight --table '0 32880 linear tight.img 0'");
   await ok('create data --mirror a.img dm:tight --size 16M');
-  await inSync();
+  await waitForSync();
   expect(await ok('status data')).toMatch(/dm:tight .*no space for checksums/);
 });
 
@@ -204,8 +207,8 @@ it('has them from the first write on, however long new files are', async () => {
 it('says where there can be none', async () => {
   await start();
   await ok('create data --mirror a.img b.img --size 16M --log core');
-  await refused(5, 'mirror with the native log and internal metadata', 'checksums data on');
-  const both = 'create x --mirror c.img d.img --size 16M --checksums off --verify-reads';
-  await refused(2, 'verify-reads requires checksums', both);
-  await refused(1, 'no dmiod superblock found', 'verify a.img');
+  await expectRefused(5, 'mirror with the native log and internal metadata', 'checksums data on');
+  const conflicting = 'create x --mirror c.img d.img --size 16M --checksums off --verify-reads';
+  await expectRefused(2, 'verify-reads requires checksums', conflicting);
+  await expectRefused(1, 'no dmiod superblock found', 'verify a.img');
 });

@@ -4,7 +4,7 @@ import { chmodSync, existsSync, mkdirSync, readFileSync, statSync, writeFileSync
 import { makeProgram } from '../../cli/program.ts';
 import { VERSION } from '../../core/control/version.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { run } from '../support/process/run.ts';
+import { runSync } from '../support/process/run.ts';
 import {
   MIB,
   path,
@@ -12,14 +12,14 @@ import {
   stop,
   dmio,
   ok,
-  refused,
+  expectRefused,
   status,
-  io,
-  blank,
+  expectIo,
+  createSparseFile,
 } from '../support/daemon/in-process.ts';
 
 const SIZE = 16 * MIB;
-const uriOf = (name: string): string => `nbd+unix:///${name}?socket=${path('nbd.sock')}`;
+const formatUri = (name: string): string => `nbd+unix:///${name}?socket=${path('nbd.sock')}`;
 
 describe('a mirror', () => {
   it('is made, seen, used, broken, removed', async () => {
@@ -29,10 +29,10 @@ describe('a mirror', () => {
 
     const [a, b] = [path('a.img'), path('b.img')];
     expect(await ok('create data --mirror a.img b.img --size 16MiB')).toBe(
-      `created ${a}\ncreated ${b}\ndata  16 MiB  ${uriOf('data')}\n`,
+      `created ${a}\ncreated ${b}\ndata  16 MiB  ${formatUri('data')}\n`,
     );
     expect(await ok('wait data --in-sync --timeout 20')).toMatch(/^data: in-sync, event \d+\n$/);
-    const whole = {
+    const healthyLeg = {
       state: 'in-sync',
       errors: { read: 0, write: 0, flush: 0, resync: 0 },
       outOfSyncBytes: 0,
@@ -55,7 +55,7 @@ describe('a mirror', () => {
       state: 'in-sync',
       onPeerLoss: 'continue',
       waitsFor: [],
-      uri: uriOf('data'),
+      uri: formatUri('data'),
       connections: 0,
       attached: [],
       mounts: [],
@@ -65,8 +65,8 @@ describe('a mirror', () => {
       scrub: null,
       regionMap: null,
       legs: [
-        { index: 0, leg: a, ...whole },
-        { index: 1, leg: b, ...whole },
+        { index: 0, leg: a, ...healthyLeg },
+        { index: 1, leg: b, ...healthyLeg },
       ],
       reason: null,
       cause: null,
@@ -81,25 +81,29 @@ describe('a mirror', () => {
     );
     expect(await ok('status --check')).toBe('data: in-sync\n');
 
-    await io('data', 'write -P 7 0 1M', 'flush');
-    const left = `data is DEGRADED: ${a} is the only in-sync leg. To re-add ${b}, run: dmio leg re-add data ${b}. To replace it, run: dmio leg replace data ${b} NEW\n`;
-    expect(await ok('leg fail data b.img')).toBe(`data: leg 1 (${b}) is failed\n${left}`);
+    await expectIo('data', 'write -P 7 0 1M', 'flush');
+    const advice = `data is DEGRADED: ${a} is the only in-sync leg. To re-add ${b}, run: dmio leg re-add data ${b}. To replace it, run: dmio leg replace data ${b} NEW\n`;
+    expect(await ok('leg fail data b.img')).toBe(`data: leg 1 (${b}) is failed\n${advice}`);
     const degraded = { code: 10, stderr: '' };
-    const dm = await ok('status data --dm');
-    expect(await dmio('status data --dm --check')).toEqual({ ...degraded, stdout: dm });
+    const dmStatus = await ok('status data --dm');
+    expect(await dmio('status data --dm --check')).toEqual({ ...degraded, stdout: dmStatus });
     expect(await dmio('status --check')).toEqual({ ...degraded, stdout: 'data: degraded\n' });
-    const last =
+    const lastLegError =
       `leg ${a} has the only up-to-date copy of some or all data of ` +
-      `data, so data would be lost without it. ${left}`;
-    await refused(5, last, 'leg fail data 0');
-    await io('data', 'write -P 9 0 1M', 'read -P 9 0 1M');
+      `data, so data would be lost without it. ${advice}`;
+    await expectRefused(5, lastLegError, 'leg fail data 0');
+    await expectIo('data', 'write -P 9 0 1M', 'read -P 9 0 1M');
     expect([readFileSync(a)[0], readFileSync(b)[0]]).toEqual([9, 7]);
 
     expect(await ok('remove data')).toBe(
       `removed data\nthese legs are not in sync, so do not use them as the source (first) leg of a new mirror: ${b} (failed)\nTo start it again, run: dmio assemble ${a}\n`,
     );
     expect(await ok('ls')).toBe('no devices\n');
-    await refused(4, 'dmio: device data does not exist. There are no devices\n', 'status data');
+    await expectRefused(
+      4,
+      'dmio: device data does not exist. There are no devices\n',
+      'status data',
+    );
     // The data, room for checksums, 36 KiB of map and two superblocks (core/mirror/format.md).
     expect(statSync(a).size).toBe(SIZE + (20 + 36 + 16) * 1024);
   });
@@ -108,9 +112,9 @@ describe('a mirror', () => {
     await start();
     await ok('create x --mirror a b --size 1M');
     const client = await RawClient.open({ kind: 'unix', path: path('nbd.sock') }, 'x');
-    const why =
+    const message =
       'cannot remove device x: it has 1 client connection. To remove it anyway, use --force';
-    await refused(5, why, 'remove x');
+    await expectRefused(5, message, 'remove x');
     expect(await ok('remove x --force')).toMatch(
       /^removed x\nTo start it again, run: dmio assemble /,
     );
@@ -120,14 +124,19 @@ describe('a mirror', () => {
 
 it('a table is made of lines, its relative paths of the user; and read back as it was', async () => {
   await start();
-  blank('a b.img', MIB);
+  createSparseFile('a b.img', MIB);
   await ok('create t --table', '# two halves\n0 8 linear a\\ b.img 16\n\n8 8 zero\n');
   const table = await ok('table t');
   expect(table).toBe(`0 8 linear ${path('a\\ b.img')} 16\n8 8 zero\n`);
   expect(await ok('deps t')).toBe(`1 dependencies  : (${path('a b.img')})\n`);
-  const none = { regions: null, resync: null, scrub: null, regionMap: null, legs: [] };
+  const noMirrorFields = { regions: null, resync: null, scrub: null, regionMap: null, legs: [] };
   const target = 'linear+zero';
-  expect(await status('t')).toMatchObject({ target, state: 'in-sync', sizeBytes: 8192, ...none });
+  expect(await status('t')).toMatchObject({
+    target,
+    state: 'in-sync',
+    sizeBytes: 8192,
+    ...noMirrorFields,
+  });
   await ok('remove t');
   await ok('create t --table', table);
   expect(await ok('table t')).toBe(table);
@@ -136,8 +145,8 @@ it('a table is made of lines, its relative paths of the user; and read back as i
 
 it('tells versions and targets, and what no daemon would take without one', async () => {
   await start();
-  const words = `protocol 1, engine node, Node ${process.version}, pid ${process.pid}`;
-  expect(await ok('version')).toBe(`dmio     ${VERSION}\ndmiod    ${VERSION} (${words})\n`);
+  const versionInfo = `protocol 1, engine node, Node ${process.version}, pid ${process.pid}`;
+  expect(await ok('version')).toBe(`dmio     ${VERSION}\ndmiod    ${VERSION} (${versionInfo})\n`);
   const targets = (await ok('targets')).trimEnd().split('\n');
   expect(targets.map((line) => line.replace(/ +v\d+\.\d+\.\d+$/, ''))).toEqual(
     'delay dust error flakey linear mirror striped zero'.split(' '),
@@ -152,8 +161,8 @@ it('waits for events, and gives up when told', async () => {
   await start();
   await ok('create x --mirror a b --size 1M');
   const { eventNr } = await status('x');
-  const late = `timed out: device x is in-sync, event number ${eventNr}`;
-  await refused(1, late, `wait x --event ${eventNr} --timeout 0.1`);
+  const timeoutMessage = `timed out: device x is in-sync, event number ${eventNr}`;
+  await expectRefused(1, timeoutMessage, `wait x --event ${eventNr} --timeout 0.1`);
   const waiting = ok(`wait x --event ${eventNr}`);
   await ok('leg fail x 1');
   expect(await waiting).toBe(`x: degraded, event ${eventNr + 1}\n`);
@@ -175,20 +184,20 @@ describe('where the kernel has no nbd', () => {
   it('attach and detach refuse in words and by code; no devices are attached', async () => {
     await start();
     await ok('create data --table', '0 2048 zero');
-    await refused(4, /./, 'attach nothing');
-    await refused(2, '/dev/sda: expected /dev/nbdN', 'attach data /dev/sda');
-    await refused(2, /./, 'attach data --connections 0');
-    await refused(2, /./, 'attach data --timeout 0');
-    await refused(4, 'device data is not attached', 'detach data');
-    await refused(4, 'device nothing does not exist or is not running', 'detach nothing');
-    await refused(4, /./, 'detach /dev/nbd0');
+    await expectRefused(4, /./, 'attach nothing');
+    await expectRefused(2, '/dev/sda: expected /dev/nbdN', 'attach data /dev/sda');
+    await expectRefused(2, /./, 'attach data --connections 0');
+    await expectRefused(2, /./, 'attach data --timeout 0');
+    await expectRefused(4, 'device data is not attached', 'detach data');
+    await expectRefused(4, 'device nothing does not exist or is not running', 'detach nothing');
+    await expectRefused(4, /./, 'detach /dev/nbd0');
     expect(await ok('attached')).toBe('no devices are attached\n');
     expect(JSON.parse(await ok('attached --json'))).toEqual({ attached: [] });
     expect(await status('data')).toMatchObject({ attached: [], mounts: [] });
     if (existsSync('/sys/module/nbd') || existsSync('/sys/block/nbd0')) return;
-    const why =
+    const message =
       /^dmio: (the nbd kernel module is not loaded.*modprobe nbd|nbd-client is not installed)/;
-    await refused(1, why, 'attach data');
+    await expectRefused(1, message, 'attach data');
   });
 
   it('the doctor examines the machine without a daemon, each trouble with a remedy', async () => {
@@ -208,33 +217,35 @@ describe('where the kernel has no nbd', () => {
 });
 
 it('completion is of the shell, knows every command, and bash completes by it', async () => {
-  const after = async (words: string): Promise<readonly string[]> =>
-    (await ok('complete --', ...words.split(' ')))
+  const getCompletions = async (line: string): Promise<readonly string[]> =>
+    (await ok('complete --', ...line.split(' ')))
       .split('\n')
       .map((line) => line.replace(/\t.*/, ''));
-  expect(await after('')).toEqual(expect.arrayContaining(['attach', 'doctor', 'leg', '--json']));
-  expect(await after('leg')).toEqual(expect.arrayContaining(['fail', 're-add', '--json']));
-  expect(await after('attach data')).toContain('--connections');
-  expect(await after('status --json --help')).toContain('--check');
-  expect(await after('detach')).not.toContain('data');
+  expect(await getCompletions('')).toEqual(
+    expect.arrayContaining(['attach', 'doctor', 'leg', '--json']),
+  );
+  expect(await getCompletions('leg')).toEqual(expect.arrayContaining(['fail', 're-add', '--json']));
+  expect(await getCompletions('attach data')).toContain('--connections');
+  expect(await getCompletions('status --json --help')).toContain('--check');
+  expect(await getCompletions('detach')).not.toContain('data');
   await start();
   await ok('create data --mirror a.img b.img --size 16MiB');
-  expect(await after('detach')).toContain('data');
-  expect(await after('create')).not.toContain('data');
+  expect(await getCompletions('detach')).toContain('data');
+  expect(await getCompletions('create')).not.toContain('data');
 
   for (const shell of ['zsh', 'fish']) {
     expect(await ok('completion', shell)).toContain('dmio complete -- ');
   }
-  await refused(2, /./, 'completion csh');
+  await expectRefused(2, /./, 'completion csh');
   const script = await ok('completion bash');
   expect(JSON.parse(await ok('completion bash --json'))).toMatchObject({ script });
   writeFileSync('dmio.bash', script);
   mkdirSync('bin');
   writeFileSync('bin/dmio', '#!/bin/sh\nprintf "%s\\ta b\\n" "$@" data bulk\n');
   chmodSync('bin/dmio', 0o755);
-  const complete = (words: string, at: number): string => {
-    const shell = `PATH=$PWD/bin:$PATH; . ./dmio.bash; COMP_WORDS=(${words}); COMP_CWORD=${at}; _dmio; echo "\${COMPREPLY[*]}"`;
-    return run(path('.'), 'bash', '-c', shell).stdout.trim();
+  const complete = (compWords: string, cursor: number): string => {
+    const shell = `PATH=$PWD/bin:$PATH; . ./dmio.bash; COMP_WORDS=(${compWords}); COMP_CWORD=${cursor}; _dmio; echo "\${COMPREPLY[*]}"`;
+    return runSync(path('.'), 'bash', '-c', shell).stdout.trim();
   };
   expect(complete('dmio detach da', 2)).toBe('data');
   expect(complete('dmio leg fail ""', 3)).toBe('complete -- leg fail data bulk');

@@ -4,8 +4,8 @@ import { copyFileSync, renameSync } from 'node:fs';
 import type { EventStatus } from '../../core/control/status.ts';
 import {
   dmio,
-  inSync,
-  io,
+  waitForSync,
+  expectIo,
   ok,
   path,
   start,
@@ -48,11 +48,11 @@ it('tells only stale legs from split brain', async () => {
     refusal: { code: 'only-stale-legs', legs: [path('b.img')] },
   });
   await ok('create apart --mirror c.img d.img --size 1M');
-  await inSync('apart');
+  await waitForSync('apart');
   for (const leg of ['c.img', 'd.img']) {
     await ok('remove apart');
     await ok('assemble', leg);
-    await io('apart', 'write -P 1 0 4k', 'flush');
+    await expectIo('apart', 'write -P 1 0 4k', 'flush');
   }
   await ok('remove apart');
   expect(await failure('assemble c.img d.img')).toMatchObject({
@@ -66,7 +66,7 @@ it('reports a rollback as the cause of a failed device', async () => {
   await stop();
   copyFileSync('b.img', 'b.old');
   await start();
-  await inSync();
+  await waitForSync();
   await ok('leg fail data b.img');
   await stop();
   renameSync('b.old', 'b.img');

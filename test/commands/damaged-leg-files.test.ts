@@ -11,25 +11,25 @@ import {
   writeFileSync,
 } from 'node:fs';
 
-import { run } from '../support/process/run.ts';
+import { runSync } from '../support/process/run.ts';
 import {
   MIB,
-  SIZE,
+  DEVICE_BYTES,
   log,
   path,
   start,
   stop,
   restart,
   ok,
-  refused,
+  expectRefused,
   create,
-  inSync,
+  waitForSync,
   status,
-  states,
-  until,
+  legStates,
+  waitUntil,
   write,
-  expectByte,
-  blank,
+  expectPattern,
+  createSparseFile,
   expectEqualData,
   startMirror,
 } from '../support/daemon/in-process.ts';
@@ -37,12 +37,12 @@ import {
 describe('a leg file that is deleted while its mirror runs', () => {
   it.each(['native', 'core'])(
     'is no reason to let the other go, and is made again (%s)',
-    async (kind) => {
-      await startMirror('--log', kind);
+    async (logType) => {
+      await startMirror('--log', logType);
       await write(1, 0, 3);
       rmSync('b.img');
       // Sooner than anybody looks by himself.
-      await refused(5, 'only up-to-date copy', 'leg remove data a.img');
+      await expectRefused(5, 'only up-to-date copy', 'leg remove data a.img');
       const cause = { code: 'file-deleted' };
       expect(await status()).toMatchObject({
         state: 'degraded',
@@ -53,11 +53,11 @@ describe('a leg file that is deleted while its mirror runs', () => {
       });
       await write(2, 1, 1);
       await ok('leg re-add data 1 --create');
-      await inSync();
+      await waitForSync();
       await ok('leg remove data a.img');
       await restart();
-      await expectByte(1, 0, 1);
-      await expectByte(2, 1, 1);
+      await expectPattern(1, 0, 1);
+      await expectPattern(2, 1, 1);
     },
   );
 
@@ -65,16 +65,16 @@ describe('a leg file that is deleted while its mirror runs', () => {
     await startMirror();
     await write(1, 0, 3);
     for (const leg of ['a.img', 'b.img']) rmSync(leg);
-    await log.until('holds the only copy of some data');
-    expect(await states()).toEqual(['a.img failed', 'b.img in-sync']);
+    await log.waitFor('holds the only copy of some data');
+    expect(await legStates()).toEqual(['a.img failed', 'b.img in-sync']);
     expect((await status()).legs[1]?.cause).toEqual({ code: 'last-copy-deleted' });
     await ok('leg re-add data 0 --create');
     // The file without a name goes as soon as there is another with all the data.
-    await until(async () => (await states()).join() === 'a.img in-sync,b.img failed');
+    await waitUntil(async () => (await legStates()).join() === 'a.img in-sync,b.img failed');
     await ok('leg re-add data 1 --create');
-    await inSync();
+    await waitForSync();
     await restart();
-    await expectByte(1, 0, 3);
+    await expectPattern(1, 0, 3);
   });
 
   it('and has a copy in its place is filled from the other before it counts', async () => {
@@ -83,9 +83,9 @@ describe('a leg file that is deleted while its mirror runs', () => {
     copyFileSync('b.img', 'copy');
     await write(2, 1, 1);
     renameSync('copy', 'b.img');
-    await log.until('the leg file was deleted');
+    await log.waitFor('the leg file was deleted');
     await ok('leg re-add data b.img');
-    await inSync();
+    await waitForSync();
     await stop();
     expectEqualData('a.img', 'b.img');
   });
@@ -94,80 +94,80 @@ describe('a leg file that is deleted while its mirror runs', () => {
 describe('a leg file that is cut while its mirror runs', () => {
   it.each(['native', 'core'])(
     'is out before a write makes it as long again, and is never read as zeros (%s)',
-    async (kind) => {
-      await startMirror('--log', kind);
+    async (logType) => {
+      await startMirror('--log', logType);
       await write(7, 0, 16);
       truncateSync('a.img', 0);
-      await log.until('the leg file was truncated');
-      await until(async () => (await status()).legs[0]?.state !== 'in-sync');
+      await log.waitFor('the leg file was truncated');
+      await waitUntil(async () => (await status()).legs[0]?.state !== 'in-sync');
       await write(7, 15, 1);
-      for (let i = 0; i < 4; i += 1) await expectByte(7, 0, 16);
+      for (let i = 0; i < 4; i += 1) await expectPattern(7, 0, 16);
     },
   );
 
   it('behind all that a mirror has of it stays in sync', async () => {
     await start();
-    for (const leg of ['a.img', 'b.img']) blank(leg, 2 * SIZE);
+    for (const leg of ['a.img', 'b.img']) createSparseFile(leg, 2 * DEVICE_BYTES);
     await create('--log', 'core');
-    truncateSync('a.img', SIZE);
-    truncateSync('b.img', SIZE - 1);
-    await log.until('the leg file was truncated');
-    await until(async () => (await states()).join() === 'a.img in-sync,b.img failed');
+    truncateSync('a.img', DEVICE_BYTES);
+    truncateSync('b.img', DEVICE_BYTES - 1);
+    await log.waitFor('the leg file was truncated');
+    await waitUntil(async () => (await legStates()).join() === 'a.img in-sync,b.img failed');
   });
 });
 
 describe('at the start', () => {
-  const SPOILED: readonly (readonly [string, () => void, RegExp])[] = [
+  const DAMAGE_CASES: readonly (readonly [string, () => void, RegExp])[] = [
     ['empty', () => truncateSync('b.img', 0), /is empty|^not found/],
     ['no whole sectors', () => truncateSync('b.img', 100_001), /not a multiple of 512/],
     ['shorter', () => truncateSync('b.img', MIB), /1048576 bytes|not used: no dmiod superblock/],
-    ['a folder', () => replaceBy(() => mkdirSync('b.img')), /is a directory/],
-    ['a FIFO', () => replaceBy(() => run(path('.'), 'mkfifo', 'b.img')), /a FIFO/],
+    ['a folder', () => replaceLegFile(() => mkdirSync('b.img')), /is a directory/],
+    ['a FIFO', () => replaceLegFile(() => runSync(path('.'), 'mkfifo', 'b.img')), /a FIFO/],
   ];
-  const replaceBy = (make: () => unknown): void => {
+  const replaceLegFile = (make: () => unknown): void => {
     rmSync('b.img');
     make();
   };
 
   it.each(['core', 'native', 'disk=log'])(
     'what cannot be a leg any more does not keep the others from serving, and is told of: log %s',
-    async (kind) => {
-      await startMirror('--log', kind);
+    async (logType) => {
+      await startMirror('--log', logType);
       await write(7, 0, 1);
-      for (const [what, spoil, why] of SPOILED) {
+      for (const [label, damage, reason] of DAMAGE_CASES) {
         await stop();
         copyFileSync('b.img', 'copy');
         renameSync('b.img', 'keep');
         renameSync('copy', 'b.img');
-        spoil();
+        damage();
         await start();
-        expect([what, ...(await states())]).toEqual([what, 'a.img in-sync', 'b.img missing']);
-        expect((await status()).legs[1]?.reason).toMatch(why);
-        await expectByte(7, 0, 1);
+        expect([label, ...(await legStates())]).toEqual([label, 'a.img in-sync', 'b.img missing']);
+        expect((await status()).legs[1]?.reason).toMatch(reason);
+        await expectPattern(7, 0, 1);
         rmSync('b.img', { recursive: true });
         renameSync('keep', 'b.img');
         await ok('leg re-add data b.img');
-        await inSync();
+        await waitForSync();
       }
     },
   );
 
   it.each(['--log native', '--log core', '--metadata external:meta'])(
     'a leg that is gone is made anew by re-add --create: %s',
-    async (how) => {
+    async (options) => {
       await start();
       mkdirSync('meta');
-      await create(...how.split(' '));
+      await create(...options.split(' '));
       await stop();
       rmSync('a.img');
       await start();
-      const way = `leg re-add data ${path('a.img')} --create`;
-      const again = ` (missing). To re-add it, run: dmio ${way}`;
-      await refused(5, again, 'leg replace data 0 a.img --create');
-      await refused(4, /does not exist; .*use --create\n$/, 'leg re-add data 0');
+      const readdCommand = `leg re-add data ${path('a.img')} --create`;
+      const hint = ` (missing). To re-add it, run: dmio ${readdCommand}`;
+      await expectRefused(5, hint, 'leg replace data 0 a.img --create');
+      await expectRefused(4, /does not exist; .*use --create\n$/, 'leg re-add data 0');
       expect(existsSync('a.img')).toBe(false);
-      await ok(way);
-      await inSync();
+      await ok(readdCommand);
+      await waitForSync();
       expect(statSync('a.img').size).toBe(statSync('b.img').size);
     },
   );
@@ -182,7 +182,7 @@ describe('at the start', () => {
     rmSync('b.img');
     await start();
     await ok('leg re-add data 1 --create');
-    await inSync();
+    await waitForSync();
     expect(statSync('b.img').size).toBe(bytes);
   });
 });

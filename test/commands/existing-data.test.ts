@@ -6,33 +6,33 @@ import { copyFileSync, mkdirSync, readFileSync, truncateSync, writeFileSync } fr
 
 import {
   MIB,
-  blank,
+  createSparseFile,
   dmio,
-  inSync,
+  waitForSync,
   ok,
   overwrite,
   path,
-  refused,
+  expectRefused,
   serve,
   start,
   status,
   stop,
 } from '../support/daemon/in-process.ts';
-import { nbdkit, type SocketServer } from '../support/process/nbd-servers.ts';
+import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import { describeAsRoot } from '../support/process/root-only.ts';
-import { ENVIRONMENT } from '../support/process/run.ts';
+import { CHILD_ENV } from '../support/process/run.ts';
 
 const LEG_BYTES = 16 * MIB;
 const SERVE = 'serve --socket nbd.sock --engine node';
 
 function shell(line: string): string {
-  const options = { cwd: path('.'), env: ENVIRONMENT, encoding: 'utf8', stdio: 'pipe' } as const;
+  const options = { cwd: path('.'), env: CHILD_ENV, encoding: 'utf8', stdio: 'pipe' } as const;
   return execFileSync('/bin/sh', ['-ec', line], options).trim();
 }
 
 /** Creates an image and runs `command`, in which `@` stands for the image. */
 function makeImage(name: string, command: string, bytes = LEG_BYTES): void {
-  blank(name, bytes);
+  createSparseFile(name, bytes);
   shell(command.replaceAll('@', name));
 }
 
@@ -48,7 +48,7 @@ function hashFile(name: string): string {
   return createHash('sha1').update(readFileSync(name)).digest('hex');
 }
 
-const servers: SocketServer[] = [];
+const servers: ServerProcess[] = [];
 afterEach(async () => {
   await stop();
   for (const server of servers.splice(0)) await server.kill();
@@ -56,7 +56,7 @@ afterEach(async () => {
 
 /** Serves a file with nbdkit and returns the URI. Unlike a file, an export cannot grow to hold metadata. */
 async function exportFile(name: string, ...more: readonly string[]): Promise<string> {
-  servers.push(await nbdkit(path('.'), name, 'file', path(name), ...more).start());
+  servers.push(await createNbdkit(path('.'), name, 'file', path(name), ...more).start());
   return `nbd+unix:///?socket=${path(name)}.sock`;
 }
 
@@ -81,7 +81,7 @@ describe('an md member whose superblock is at its end', () => {
   const MEMBER = /md\.img\S* contains a member of an array .*\(linux_raid_member\)/;
   let before = '';
   beforeEach(() => {
-    for (const name of ['a.img', 'b.img', 'md.img']) blank(name, LEG_BYTES);
+    for (const name of ['a.img', 'b.img', 'md.img']) createSparseFile(name, LEG_BYTES);
     addMdSuperblock('md.img');
     before = hashFile('md.img');
   });
@@ -94,7 +94,7 @@ describe('an md member whose superblock is at its end', () => {
     "create m --table '0 8192 mirror core 1 128 2 a.img 0 md.img 0'",
   ])('is not overwritten by %s', async (command) => {
     await start();
-    await refused(5, MEMBER, command);
+    await expectRefused(5, MEMBER, command);
     expect(hashFile('md.img')).toBe(before);
     await ok(command, '--force');
   });
@@ -105,7 +105,7 @@ describe('an md member whose superblock is at its end', () => {
     '--mirror a.img md.img --create --log core',
     '--mirror a.img b.img --create --log disk=md.img',
   ])('is not overwritten by serve %s', async (options) => {
-    await refused(5, MEMBER, `${SERVE} ${options}`);
+    await expectRefused(5, MEMBER, `${SERVE} ${options}`);
     expect(hashFile('md.img')).toBe(before);
   });
 
@@ -113,20 +113,24 @@ describe('an md member whose superblock is at its end', () => {
     shell('mkfs.ext4 -q a.img');
     await serve('--mirror a.img b.img --log disk=log --create --size 16M');
     await stop();
-    await refused(5, MEMBER, `${SERVE} --mirror a.img md.img --log disk=log`);
+    await expectRefused(5, MEMBER, `${SERVE} --mirror a.img md.img --log disk=log`);
     expect(hashFile('md.img')).toBe(before);
   });
 
   it('is not overwritten by leg add, leg replace, leg re-add or reload', async () => {
     await start();
     await ok('create m --mirror a.img b.img --log core --assume-clean');
-    await refused(5, MEMBER, 'leg add m md.img');
-    await refused(5, MEMBER, 'leg replace m b.img md.img');
-    await refused(5, MEMBER, "reload m --table '0 32768 mirror core 1 1024 2 a.img 0 md.img 0'");
+    await expectRefused(5, MEMBER, 'leg add m md.img');
+    await expectRefused(5, MEMBER, 'leg replace m b.img md.img');
+    await expectRefused(
+      5,
+      MEMBER,
+      "reload m --table '0 32768 mirror core 1 1024 2 a.img 0 md.img 0'",
+    );
     expect(hashFile('md.img')).toBe(before);
     await ok('leg fail m b.img');
     copyFileSync('md.img', 'b.img');
-    await refused(5, /b\.img contains .*linux_raid_member/, 'leg re-add m b.img');
+    await expectRefused(5, /b\.img contains .*linux_raid_member/, 'leg re-add m b.img');
     expect(hashFile('b.img')).toBe(before);
   });
 
@@ -138,19 +142,21 @@ describe('an md member whose superblock is at its end', () => {
 
   it('is not overwritten as a remote leg', async () => {
     await start();
-    await refused(5, MEMBER, 'create m --mirror a.img', await exportFile('md.img'));
+    await expectRefused(5, MEMBER, 'create m --mirror a.img', await exportFile('md.img'));
     expect(hashFile('md.img')).toBe(before);
   });
 
   it('is recognized when sbin is not in PATH', async () => {
     await start();
-    await withSearchPath('/nowhere', () => refused(5, MEMBER, 'create m --mirror a.img md.img'));
+    await withSearchPath('/nowhere', () =>
+      expectRefused(5, MEMBER, 'create m --mirror a.img md.img'),
+    );
   });
 });
 
 describe('probing a leg', () => {
   beforeEach(async () => {
-    blank('a.img', LEG_BYTES);
+    createSparseFile('a.img', LEG_BYTES);
     await start();
   });
 
@@ -165,14 +171,14 @@ describe('probing a leg', () => {
   ])('finds %s on a local and on a remote leg', async (description, command) => {
     makeImage('b.img', command);
     for (const leg of ['b.img', await exportFile('b.img')]) {
-      await refused(5, `contains ${description};`, 'create m --mirror a.img', leg);
+      await expectRefused(5, `contains ${description};`, 'create m --mirror a.img', leg);
     }
   });
 
   it('treats conflicting signatures as data', async () => {
     makeImage('b.img', 'mkfs.ext4 -q @');
     makeImage('bfs.img', 'mkfs.bfs @; dd if=@ of=b.img bs=512 count=1 conv=notrunc');
-    await refused(5, /b\.img contains a mix of conflicting/, 'create m --mirror a.img b.img');
+    await expectRefused(5, /b\.img contains a mix of conflicting/, 'create m --mirror a.img b.img');
   });
 
   it('accepts a leg with data that has no signature', async () => {
@@ -188,18 +194,22 @@ describe('probing a leg', () => {
   ])('does not treat the leg as empty if blkid %s', async (_, script) => {
     makeImage('b.img', 'mkfs.ext4 -q @');
     await withFakeBlkid(script, () =>
-      refused(1, /b\.img cannot be checked .*: blkid/, 'create m --mirror a.img b.img'),
+      expectRefused(1, /b\.img cannot be checked .*: blkid/, 'create m --mirror a.img b.img'),
     );
   });
 
   it('does not treat the leg as empty if a part with signatures is unreadable', async () => {
-    blank('b.img', LEG_BYTES);
+    createSparseFile('b.img', LEG_BYTES);
     await ok("create low --table '0 30720 linear b.img 0\n30720 8 error\n30728 2040 zero'");
-    await refused(1, /dm:low cannot be checked .*EIO/, 'create m --mirror a.img dm:low --log core');
+    await expectRefused(
+      1,
+      /dm:low cannot be checked .*EIO/,
+      'create m --mirror a.img dm:low --log core',
+    );
   });
 
   it('does not start blkid for legs of zeros', async () => {
-    blank('b.img', LEG_BYTES);
+    createSparseFile('b.img', LEG_BYTES);
     await withFakeBlkid('exit 4', async () => {
       expect((await dmio('create m --mirror a.img b.img')).code).toBe(0);
     });
@@ -208,9 +218,9 @@ describe('probing a leg', () => {
 
 it('lets serve --create overwrite an older copy of the first leg', async () => {
   makeImage('a.img', 'mkfs.ext4 -q @; cp @ b.img; e2label @ newer');
-  await refused(5, /b\.img contains a filesystem/, `${SERVE} --mirror a.img b.img`);
+  await expectRefused(5, /b\.img contains a filesystem/, `${SERVE} --mirror a.img b.img`);
   await serve('--mirror a.img b.img --create --name data');
-  await inSync();
+  await waitForSync();
   expect(shell('e2label b.img')).toBe('newer');
 });
 
@@ -221,13 +231,17 @@ describe('the size of a mirror that keeps the data of a leg', () => {
 
   it.each(MODES)('is not reduced by --size or by a smaller leg with %s', async (mode) => {
     makeImage('a.img', 'mkfs.ext4 -q @');
-    blank('b.img', LEG_BYTES);
-    blank('small.img', 12 * MIB);
+    createSparseFile('b.img', LEG_BYTES);
+    createSparseFile('small.img', 12 * MIB);
     const before = hashFile('a.img');
-    await refused(5, TOO_SMALL, `${SERVE} --create ${mode} --mirror a.img b.img --size 12M`);
+    await expectRefused(5, TOO_SMALL, `${SERVE} --create ${mode} --mirror a.img b.img --size 12M`);
     await start();
-    await refused(5, TOO_SMALL, `create m --force ${mode} --mirror a.img b.img --size 12M`);
-    await refused(5, /enlarge \S+small\.img/, `create m --force ${mode} --mirror a.img small.img`);
+    await expectRefused(5, TOO_SMALL, `create m --force ${mode} --mirror a.img b.img --size 12M`);
+    await expectRefused(
+      5,
+      /enlarge \S+small\.img/,
+      `create m --force ${mode} --mirror a.img small.img`,
+    );
     expect(hashFile('a.img')).toBe(before);
   });
 
@@ -239,7 +253,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     await start('');
     for (const type of ['core', 'native']) {
       const table = `0 24576 mirror ${type} 1 128 2 a.img 0 b.img 0`;
-      await refused(5, TOO_SMALL, 'create m --force --table', table);
+      await expectRefused(5, TOO_SMALL, 'create m --force --table', table);
     }
   });
 
@@ -247,14 +261,14 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     makeImage('a.img', 'mkfs.ext4 -q @');
     await serve('--mirror a.img b.img --log disk=log --create --size 16M');
     await stop();
-    await refused(5, TOO_SMALL, `${SERVE} --mirror a.img b.img --log disk=log --size 12M`);
+    await expectRefused(5, TOO_SMALL, `${SERVE} --mirror a.img b.img --log disk=log --size 12M`);
   });
 
   it('depends on the second leg only if the legs are declared to be in sync', async () => {
-    blank('a.img', 12 * MIB);
+    createSparseFile('a.img', 12 * MIB);
     makeImage('b.img', 'mkfs.ext4 -q @');
     await start();
-    await refused(5, TOO_SMALL, 'create m --mirror a.img b.img --force --assume-clean');
+    await expectRefused(5, TOO_SMALL, 'create m --mirror a.img b.img --force --assume-clean');
     await ok('create m --mirror a.img b.img --force');
   });
 
@@ -267,7 +281,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
       'mkfs.ext4 -q -b 4096 @; dd if=@ of=a.img conv=notrunc',
       LEG_BYTES + 16_384,
     );
-    await refused(5, /\(ext4\) of 16793600 bytes/, 'create m --mirror a.img b.img --force');
+    await expectRefused(5, /\(ext4\) of 16793600 bytes/, 'create m --mirror a.img b.img --force');
   });
 
   it.each([
@@ -282,7 +296,7 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     truncateSync('a.img', bytes + 8 * MIB);
     await start();
     const create = 'create m --mirror a.img b.img --log core --force --size';
-    await refused(5, `(${format}) of ${bytes} bytes`, create, String(bytes - 512));
+    await expectRefused(5, `(${format}) of ${bytes} bytes`, create, String(bytes - 512));
     await ok(create, String(bytes));
   });
 
@@ -303,11 +317,11 @@ describe('the size of a mirror that keeps the data of a leg', () => {
       },
     ],
   ])('covers the whole leg for %s', async (_, prepare) => {
-    blank('a.img', LEG_BYTES);
+    createSparseFile('a.img', LEG_BYTES);
     prepare();
     await start();
     const create = 'create m --mirror a.img b.img --force --size';
-    await refused(5, /all its 16777216 bytes count as data(?!.*shrink)/, create, '12M');
+    await expectRefused(5, /all its 16777216 bytes count as data(?!.*shrink)/, create, '12M');
     await ok(create, '16M');
   });
 
@@ -315,27 +329,29 @@ describe('the size of a mirror that keeps the data of a leg', () => {
     makeImage('a.img', 'mkfs.ext4 -q @ 4M; truncate -s 16M @');
     await start();
     const create = 'create m --mirror a.img b.img --force --size 12M';
-    await withFakeBlkid('exit 4', () => refused(5, /cannot be checked .*all its 16777216/, create));
+    await withFakeBlkid('exit 4', () =>
+      expectRefused(5, /cannot be checked .*all its 16777216/, create),
+    );
   });
 
   it('does not exclude unidentified data without an explicit size', async () => {
     writeFileSync('a.img', Buffer.alloc(LEG_BYTES, 'noise'));
-    blank('b.img', 12 * MIB);
+    createSparseFile('b.img', 12 * MIB);
     await start();
     const create = 'create m --mirror a.img b.img --log core --force';
-    await refused(5, /a\.img contains unidentified data/, create);
+    await expectRefused(5, /a\.img contains unidentified data/, create);
     await ok(create, '--size', '12M');
   });
 
   it('keeps a filesystem that fills an export if the metadata is external', async () => {
     makeImage('a.img', 'mkfs.ext4 -q @');
-    blank('b.img', LEG_BYTES);
+    createSparseFile('b.img', LEG_BYTES);
     const before = hashFile('a.img');
     await start();
     const create = `create data --mirror ${await exportFile('a.img')} b.img --force`;
-    await refused(5, /use external metadata \(--metadata external:DIR\).*shrink/, create);
+    await expectRefused(5, /use external metadata \(--metadata external:DIR\).*shrink/, create);
     await ok(create, '--metadata', 'external:.');
-    await inSync();
+    await waitForSync();
     expect([hashFile('a.img'), hashFile('b.img')]).toEqual([before, before]);
   });
 });
@@ -344,7 +360,7 @@ describeAsRoot('a disk that an ext4 filesystem fills', () => {
   it('becomes a leg after the shrink command that the error suggests', async () => {
     shell('mkdir files; head -c 8M /dev/urandom > files/data');
     makeImage('disk.img', 'mkfs.ext4 -q -d files @');
-    blank('b.img', LEG_BYTES);
+    createSparseFile('b.img', LEG_BYTES);
     const disk = shell('losetup --find --show disk.img');
     try {
       await start();
@@ -356,7 +372,7 @@ describeAsRoot('a disk that an ext4 filesystem fills', () => {
       // Without a terminal, e2fsck needs -p.
       shell(shrink.replace('e2fsck -f', 'e2fsck -fp'));
       await ok(create);
-      await inSync();
+      await waitForSync();
       await ok('remove data');
       for (const leg of [disk, 'b.img']) {
         shell(`e2fsck -fn ${leg}; debugfs -R 'dump data copy' ${leg}`);

@@ -13,59 +13,62 @@ import { join } from 'node:path';
 
 import {
   MIB,
-  SIZE,
+  DEVICE_BYTES,
   path,
   start,
   stop,
   kill,
   serve,
   ok,
-  refused,
+  expectRefused,
   create,
-  inSync,
+  waitForSync,
   status,
-  states,
-  readd,
+  legStates,
+  reAddLeg,
   examine,
   write,
-  expectByte,
+  expectPattern,
   expectEqualData,
   startMirror,
 } from '../support/daemon/in-process.ts';
 
-const META = ['--metadata', 'external:meta'];
+const METADATA_ARGS = ['--metadata', 'external:meta'];
 
 beforeEach(() => {
   mkdirSync('meta');
 });
 
-function setFile(): string {
+function findStateFile(): string {
   const files = readdirSync('meta');
   expect(files).toHaveLength(1);
   return join('meta', files[0] ?? '');
 }
 
 it('takes all of its legs, says so in its table, and compares what was being written when it was killed', async () => {
-  await startMirror(...META);
+  await startMirror(...METADATA_ARGS);
   const line = `0 32768 mirror native 2 128 external:${path('meta')} 2 `;
   expect(await ok('table data')).toContain(line);
-  expect([statSync('a.img').size, (await status()).sizeBytes]).toEqual([SIZE, SIZE]);
+  expect([statSync('a.img').size, (await status()).sizeBytes]).toEqual([
+    DEVICE_BYTES,
+    DEVICE_BYTES,
+  ]);
   await write(9, 15, 1);
   await kill();
-  const { map } = await examine(setFile());
+  const { map } = await examine(findStateFile());
   expect(map?.dirty).toBeGreaterThan(0);
   expect(map?.dirty).toBeLessThan(64);
   await start();
-  await inSync();
-  await expectByte(9, 15, 1);
+  await waitForSync();
+  await expectPattern(9, 15, 1);
   await ok('remove data');
   expectEqualData('a.img', 'b.img');
-  await refused(1, /no dmiod superblock/, 'examine a.img');
+  await expectRefused(1, /no dmiod superblock/, 'examine a.img');
 });
 
 describe('a host that does not have it on record', () => {
-  async function removed(): Promise<void> {
-    await startMirror(...META);
+  async function createDegradedAndRemove(): Promise<void> {
+    await startMirror(...METADATA_ARGS);
     await write(1, 0, 4);
     await ok('leg fail data b.img');
     await write(2, 1, 1);
@@ -73,78 +76,90 @@ describe('a host that does not have it on record', () => {
   }
 
   it('assembles it in any order of legs, and believes none that is stale', async () => {
-    await removed();
-    await refused(4, /no in-sync leg is available/, 'assemble b.img', ...META);
-    expect(await ok('assemble b.img a.img', ...META)).toContain('b.img is stale');
-    await expectByte(2, 1, 1);
-    expect((await readd('b.img')).outOfSyncBytes).toBe(MIB);
+    await createDegradedAndRemove();
+    await expectRefused(4, /no in-sync leg is available/, 'assemble b.img', ...METADATA_ARGS);
+    expect(await ok('assemble b.img a.img', ...METADATA_ARGS)).toContain('b.img is stale');
+    await expectPattern(2, 1, 1);
+    expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(MIB);
   });
 
   it('believes no leg that holds nothing any more, nor one that it does not know', async () => {
-    await removed();
-    writeFileSync('x.img', Buffer.alloc(SIZE, 1));
-    await refused(1, /no mirror state file for .*x\.img/, 'assemble x.img', ...META);
-    await refused(
+    await createDegradedAndRemove();
+    writeFileSync('x.img', Buffer.alloc(DEVICE_BYTES, 1));
+    await expectRefused(1, /no mirror state file for .*x\.img/, 'assemble x.img', ...METADATA_ARGS);
+    await expectRefused(
       5,
       /x\.img does not belong to mirror data\. .*--force/,
       'assemble a.img x.img',
-      ...META,
+      ...METADATA_ARGS,
     );
-    expect(await ok('assemble a.img x.img --force', ...META)).toContain('x.img was skipped');
+    expect(await ok('assemble a.img x.img --force', ...METADATA_ARGS)).toContain(
+      'x.img was skipped',
+    );
     await ok('remove data');
     renameSync('a.img', 'away');
-    writeFileSync('a.img', Buffer.alloc(SIZE));
-    await refused(4, /a\.img was in-sync and is now empty/, 'assemble a.img b.img', ...META);
+    writeFileSync('a.img', Buffer.alloc(DEVICE_BYTES));
+    await expectRefused(
+      4,
+      /a\.img was in-sync and is now empty/,
+      'assemble a.img b.img',
+      ...METADATA_ARGS,
+    );
   });
 
   it('makes no new mirror of its legs without --force, and forgets the old one then', async () => {
-    await removed();
-    const make = 'create data --mirror a.img b.img --size 16M';
-    await refused(5, /belongs to mirror data, according to .*run: dmio assemble/, make, ...META);
-    await ok(make, ...META, '--force');
-    await inSync();
+    await createDegradedAndRemove();
+    const createCommand = 'create data --mirror a.img b.img --size 16M';
+    await expectRefused(
+      5,
+      /belongs to mirror data, according to .*run: dmio assemble/,
+      createCommand,
+      ...METADATA_ARGS,
+    );
+    await ok(createCommand, ...METADATA_ARGS, '--force');
+    await waitForSync();
     await ok('remove data');
-    setFile();
+    findStateFile();
   });
 
   it('serves it again and again without a state directory', async () => {
     const line = `--mirror a.img b.img --create --size 16M --name data --metadata external:meta`;
     await serve(line);
-    await inSync();
+    await waitForSync();
     await write(5, 0, 1);
     await stop();
     rmSync('b.img');
     await serve(line);
-    await inSync();
-    await expectByte(5, 0, 1);
+    await waitForSync();
+    await expectPattern(5, 0, 1);
     await stop();
     expectEqualData('a.img', 'b.img');
-    setFile();
+    findStateFile();
   });
 });
 
 it('refuses in one line what cannot be, with nothing changed', async () => {
   await start();
-  const make = 'create x --mirror a.img b.img --size 16M --log';
-  const native = `${make} native --metadata`;
-  await refused(2, /requires the native log/, `${make} core`, ...META);
-  await refused(2, /expected internal or external:DIR/, `${native} external:`);
-  await refused(2, /expected internal or external:DIR/, `${native} extern:/x`);
+  const createCommand = 'create x --mirror a.img b.img --size 16M --log';
+  const native = `${createCommand} native --metadata`;
+  await expectRefused(2, /requires the native log/, `${createCommand} core`, ...METADATA_ARGS);
+  await expectRefused(2, /expected internal or external:DIR/, `${native} external:`);
+  await expectRefused(2, /expected internal or external:DIR/, `${native} extern:/x`);
   writeFileSync('file', 'x');
-  await refused(2, /file: not an existing directory/, `${native} external:file`);
-  await refused(2, /where: not an existing directory/, `${native} external:no/where`);
+  await expectRefused(2, /file: not an existing directory/, `${native} external:file`);
+  await expectRefused(2, /where: not an existing directory/, `${native} external:no/where`);
   expect([existsSync('a.img'), existsSync('no'), readdirSync('meta')]).toEqual([false, false, []]);
   // A mirror that could not be made leaves no file there.
   writeFileSync('short', Buffer.alloc(MIB));
-  await refused(1, /too small/, 'create x --mirror short b.img --size 16M', ...META);
+  await expectRefused(1, /too small/, 'create x --mirror short b.img --size 16M', ...METADATA_ARGS);
   expect(readdirSync('meta')).toEqual([]);
-  await create(...META);
+  await create(...METADATA_ARGS);
   await stop();
-  const file = setFile();
+  const file = findStateFile();
   renameSync(file, 'away');
   await start();
   expect(await status()).toMatchObject({ state: 'failed' });
   renameSync('away', file);
   await ok('resume data');
-  expect(await states()).toEqual(['a.img in-sync', 'b.img in-sync']);
+  expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
 });

@@ -11,47 +11,47 @@ import {
 
 import {
   MIB,
-  SIZE,
+  DEVICE_BYTES,
   path,
   start,
   stop,
   ok,
-  refused,
-  inSync,
+  expectRefused,
+  waitForSync,
   status,
-  states,
+  legStates,
   examine,
   write,
-  expectByte,
-  blank,
-  dataOf,
-  blockRecord,
+  expectPattern,
+  createSparseFile,
+  readLegData,
+  blockRecordWrites,
   startMirror,
 } from '../support/daemon/in-process.ts';
 
-const MARKED = /belongs to mirror data .*--force/;
+const HAS_METADATA = /belongs to mirror data .*--force/;
 
 /** The legs `a.img` and `b.img` of `data`, which was removed. */
-async function stopped(): Promise<void> {
+async function createAndRemoveMirror(): Promise<void> {
   await startMirror();
   await write(1, 0, 1);
   await ok('remove data');
 }
 
 /** A mirror with the core log, of 16 MiB or as long as is said. */
-function core(legs: readonly string[], sectors = SIZE / 512): string {
-  const words = legs.map((leg) => `${path(leg)} 0`).join(' ');
-  return `0 ${sectors} mirror core 1 128 ${legs.length} ${words}`;
+function coreTable(legs: readonly string[], sectors = DEVICE_BYTES / 512): string {
+  const legArgs = legs.map((leg) => `${path(leg)} 0`).join(' ');
+  return `0 ${sectors} mirror core 1 128 ${legs.length} ${legArgs}`;
 }
 
-async function expectNoMark(leg: string): Promise<void> {
-  await refused(1, /no dmiod superblock/, 'examine', path(leg));
+async function expectNoMetadata(leg: string): Promise<void> {
+  await expectRefused(1, /no dmiod superblock/, 'examine', path(leg));
 }
 
-async function expectWhole(): Promise<void> {
+async function expectMirrorIntact(): Promise<void> {
   await ok('assemble a.img b.img');
-  expect(await states()).toEqual(['a.img in-sync', 'b.img in-sync']);
-  await expectByte(1, 0, 1);
+  expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
+  await expectPattern(1, 0, 1);
 }
 
 describe('legs that have grown since they got their metadata', () => {
@@ -65,21 +65,21 @@ describe('legs that have grown since they got their metadata', () => {
     await ok('leg fail data a.img');
     await write(2, 0, 1);
     const { size } = statSync('b.img');
-    grow(2 * SIZE);
-    const words = new RegExp(`has grown from ${size} bytes.* dmio resize data, .*--force`);
-    await refused(5, words, 'remove data');
-    await expectByte(2, 0, 1);
+    grow(2 * DEVICE_BYTES);
+    const message = new RegExp(`has grown from ${size} bytes.* dmio resize data, .*--force`);
+    await expectRefused(5, message, 'remove data');
+    await expectPattern(2, 0, 1);
     grow(size);
     await ok('remove data');
-    await refused(5, MARKED, 'create data --mirror a.img b.img');
+    await expectRefused(5, HAS_METADATA, 'create data --mirror a.img b.img');
     await ok('assemble a.img b.img');
-    await expectByte(2, 0, 1);
-    grow(2 * SIZE);
+    await expectPattern(2, 0, 1);
+    grow(2 * DEVICE_BYTES);
     await ok('remove data --force');
   });
 
   it.each([
-    ['one of them has', 0, SIZE],
+    ['one of them has', 0, DEVICE_BYTES],
     ['they have no room for more', 8192, 8192],
   ])('are told to become as they were where %s, for `resize` moves nothing', async (_, a, b) => {
     await startMirror();
@@ -87,7 +87,7 @@ describe('legs that have grown since they got their metadata', () => {
     truncateSync('a.img', size + a);
     truncateSync('b.img', size + b);
     await ok('resize data');
-    await refused(
+    await expectRefused(
       5,
       /could not be found again\. First restore the previous size of the leg\./,
       'remove data',
@@ -97,18 +97,18 @@ describe('legs that have grown since they got their metadata', () => {
   });
 
   it('are known when the config file gives their mirror another name', async () => {
-    for (const leg of ['a.img', 'b.img']) blank(leg, SIZE + MIB);
+    for (const leg of ['a.img', 'b.img']) createSparseFile(leg, DEVICE_BYTES + MIB);
     const legs = 'mirror = ["a.img", "b.img"]\n';
     await start(`[device.old]\n${legs}`);
-    await inSync('old');
+    await waitForSync('old');
     const { sizeBytes } = await status('old');
     await stop();
-    const set = (await examine('a.img')).superblock?.set.uuid;
-    grow(2 * SIZE);
+    const mirrorUuid = (await examine('a.img')).superblock?.set.uuid;
+    grow(2 * DEVICE_BYTES);
     await start(`[device.data]\n${legs}`);
     expect(await status('data')).toMatchObject({ state: 'in-sync', resync: null, sizeBytes });
     await ok('resize data');
-    expect((await examine('a.img')).superblock?.set.uuid).toBe(set);
+    expect((await examine('a.img')).superblock?.set.uuid).toBe(mirrorUuid);
   });
 });
 
@@ -117,74 +117,84 @@ describe('create --force whose record cannot be written', () => {
     ['native', '--region-size', '4K'],
     ['core', '--size', '8M'],
     ['disk=log', '--size', '8M'],
-  ])('with the log %s leaves the legs as they were', async (log, ...more) => {
-    await stopped();
+  ])('with the log %s leaves the legs as they were', async (log, ...extraArgs) => {
+    await createAndRemoveMirror();
     writeFileSync('log', Buffer.alloc(4096, 0x41));
     const files = ['a.img', 'b.img', 'log'];
     const before = files.map((file) => readFileSync(file));
-    await blockRecord('new');
-    const make = ['create', 'new', '--mirror', 'a.img', 'b.img', '--log', log, ...more, '--force'];
-    await refused(1, /cannot write the device record of new/, ...make);
-    const isAsBefore = files.map((file, i) => before[i]?.equals(readFileSync(file)));
-    expect(isAsBefore).toEqual([true, true, true]);
-    await expectWhole();
+    await blockRecordWrites('new');
+    const createArgs = [
+      'create',
+      'new',
+      '--mirror',
+      'a.img',
+      'b.img',
+      '--log',
+      log,
+      ...extraArgs,
+      '--force',
+    ];
+    await expectRefused(1, /cannot write the device record of new/, ...createArgs);
+    const unchanged = files.map((file, i) => before[i]?.equals(readFileSync(file)));
+    expect(unchanged).toEqual([true, true, true]);
+    await expectMirrorIntact();
   });
 });
 
 describe('a mirror that runs', () => {
   it('gets a leg of another set by reload with --force alone, and copies to it, whatever the table says', async () => {
-    await stopped();
-    blank('x', SIZE);
-    await ok('create c --table', `0 ${SIZE / 512} linear ${path('x')} 0`);
-    const table = core(['x', 'a.img']);
-    await refused(5, MARKED, 'reload c --table', table);
+    await createAndRemoveMirror();
+    createSparseFile('x', DEVICE_BYTES);
+    await ok('create c --table', `0 ${DEVICE_BYTES / 512} linear ${path('x')} 0`);
+    const table = coreTable(['x', 'a.img']);
+    await expectRefused(5, HAS_METADATA, 'reload c --table', table);
     const nosync = table.replace('core 1 128', 'core 2 128 nosync');
     await ok('reload c --force --table', nosync);
     await ok('clear c');
     expect((await examine('a.img')).superblock).toMatchObject({ set: { name: 'data' } });
     await ok('reload c --force --table', nosync);
     await ok('resume c');
-    await inSync('c');
-    await expectNoMark('a.img');
-    expect(dataOf('a.img', SIZE).equals(dataOf('x', SIZE))).toBe(true);
+    await waitForSync('c');
+    await expectNoMetadata('a.img');
+    expect(readLegData('a.img', DEVICE_BYTES).equals(readLegData('x', DEVICE_BYTES))).toBe(true);
     expect((await examine('b.img')).superblock).toMatchObject({ set: { name: 'data' } });
   });
 
   it('takes one in place of a leg that is out with --force alone', async () => {
-    await stopped();
-    for (const leg of ['x', 'y']) blank(leg, SIZE);
-    await ok('create c --table', core(['x', 'y']));
+    await createAndRemoveMirror();
+    for (const leg of ['x', 'y']) createSparseFile(leg, DEVICE_BYTES);
+    await ok('create c --table', coreTable(['x', 'y']));
     await ok('leg fail c y');
     renameSync('y', 'old');
     renameSync('a.img', 'y');
-    await refused(5, MARKED, 'leg re-add c y');
+    await expectRefused(5, HAS_METADATA, 'leg re-add c y');
     expect((await examine('y')).superblock).toMatchObject({ set: { name: 'data' } });
     await ok('leg re-add c y --force');
-    await inSync('c');
-    await expectNoMark('y');
+    await waitForSync('c');
+    await expectNoMetadata('y');
   });
 
   it('looks at a device that is a leg again, for that may have another table', async () => {
-    await stopped();
-    for (const leg of ['x', 'y']) blank(leg, SIZE);
+    await createAndRemoveMirror();
+    for (const leg of ['x', 'y']) createSparseFile(leg, DEVICE_BYTES);
     const { size } = statSync('a.img');
-    blank('below', size);
+    createSparseFile('below', size);
     const linear = (leg: string): string => `0 ${size / 512} linear ${path(leg)} 0`;
     await ok('create low --table', linear('below'));
-    await ok('create c --table', core(['x', 'y']).replace(path('y'), 'dm:low'));
+    await ok('create c --table', coreTable(['x', 'y']).replace(path('y'), 'dm:low'));
     await ok('leg fail c dm:low');
     await ok('reload low --table', linear('a.img'));
     await ok('resume low');
-    await refused(5, MARKED, 'leg re-add c dm:low');
+    await expectRefused(5, HAS_METADATA, 'leg re-add c dm:low');
     await ok('leg re-add c dm:low --force');
-    await inSync('c');
-    await expectNoMark('a.img');
+    await waitForSync('c');
+    await expectNoMetadata('a.img');
   });
 
   it('knows the metadata of a mirror that stands on it for its own content', async () => {
     await start();
-    for (const leg of ['x', 'y', 'z']) blank(leg, SIZE + MIB);
-    await ok('create c --table', core(['x', 'y'], (SIZE + MIB) / 512));
+    for (const leg of ['x', 'y', 'z']) createSparseFile(leg, DEVICE_BYTES + MIB);
+    await ok('create c --table', coreTable(['x', 'y'], (DEVICE_BYTES + MIB) / 512));
     const sizes = ['--size', '16M', '--region-size', '64K', '--log', 'native'];
     await ok('create data --mirror dm:c z', ...sizes, '--assume-clean');
     await write(1, 0, 1);
@@ -193,46 +203,49 @@ describe('a mirror that runs', () => {
     copyFileSync('y', 'copy');
     renameSync('copy', 'y');
     await ok('leg re-add c y');
-    await inSync('c');
+    await waitForSync('c');
     await ok('remove data');
     await ok('leg fail c x');
     await ok('assemble dm:c z');
-    await expectByte(1, 0, 1);
+    await expectPattern(1, 0, 1);
   });
 });
 
 describe('a command that is refused with --force, too, leaves the metadata of another set', () => {
   it('on a leg that is too short for the mirror that was to get it', async () => {
-    await stopped();
+    await createAndRemoveMirror();
     for (const log of ['core', 'native']) {
       const legs = ['--mirror', `${log}-1`, `${log}-2`];
       await ok('create', log, ...legs, '--size', '64M', '--log', log);
-      const [add, fits] = [['leg', 'add', log, 'a.img', '--force'], /cannot add leg .*too small/];
-      await refused(1, fits, ...add);
+      const [add, tooSmall] = [
+        ['leg', 'add', log, 'a.img', '--force'],
+        /cannot add leg .*too small/,
+      ];
+      await expectRefused(1, tooSmall, ...add);
       await ok('leg fail', log, `${log}-2`);
       renameSync(`${log}-2`, 'away');
       renameSync('a.img', `${log}-2`);
-      await refused(1, fits, 'leg re-add', log, `${log}-2`, '--force');
+      await expectRefused(1, tooSmall, 'leg re-add', log, `${log}-2`, '--force');
       renameSync(`${log}-2`, 'a.img');
     }
-    await expectWhole();
+    await expectMirrorIntact();
   });
 
   it('on legs of a mirror that cannot be made', async () => {
-    await stopped();
-    const make = ['create', 'x', '--force'];
+    await createAndRemoveMirror();
+    const createArgs = ['create', 'x', '--force'];
     const mirror = ['--mirror', 'a.img', 'b.img'];
-    await refused(
+    await expectRefused(
       2,
       /not an existing directory/,
-      ...make,
+      ...createArgs,
       ...mirror,
       '--metadata',
       'external:no/where',
     );
-    const long = core(['a.img', 'b.img'], 2 ** 20);
-    await refused(1, /./, ...make, '--table', long);
-    await refused(1, /./, ...make, '--table', long.replace('core', 'native'));
-    await expectWhole();
+    const oversizedTable = coreTable(['a.img', 'b.img'], 2 ** 20);
+    await expectRefused(1, /./, ...createArgs, '--table', oversizedTable);
+    await expectRefused(1, /./, ...createArgs, '--table', oversizedTable.replace('core', 'native'));
+    await expectMirrorIntact();
   });
 });

@@ -3,33 +3,33 @@ import { existsSync, linkSync, mkdirSync, readFileSync, rmSync, rmdirSync } from
 
 import { Prng } from '../../core/base/prng.ts';
 import type { LegAddReport } from '../../core/control/status.ts';
-import { run } from '../support/process/run.ts';
-import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
+import { runSync } from '../support/process/run.ts';
+import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import {
   MIB,
-  SIZE,
-  blank,
-  blockRecord,
+  DEVICE_BYTES,
+  createSparseFile,
+  blockRecordWrites,
   create,
-  dataOf,
+  readLegData,
   dmio,
-  expectByte,
+  expectPattern,
   expectEqualData,
-  inSync,
-  io,
+  waitForSync,
+  expectIo,
   kill,
   log,
   ok,
   overwrite,
   path,
-  readd,
-  refused,
+  reAddLeg,
+  expectRefused,
   restart,
   start,
-  states,
+  legStates,
   status,
   stop,
-  until,
+  waitUntil,
   write,
   startMirror,
 } from '../support/daemon/in-process.ts';
@@ -37,41 +37,41 @@ import {
 const REGION = 64 * 1024;
 
 /** As who mounts a leg, or checks its file system. */
-const scribble = (): void => overwrite('b.img', 5 * MIB, 'MINE');
+const writeExternally = (): void => overwrite('b.img', 5 * MIB, 'MINE');
 
-function fileSystem(name: string, mib: number): void {
-  blank(name, mib * MIB);
-  expect(run(path('.'), 'mkfs.ext4', '-q', name)).toMatchObject({ code: 0 });
+function makeFilesystem(name: string, mib: number): void {
+  createSparseFile(name, mib * MIB);
+  expect(runSync(path('.'), 'mkfs.ext4', '-q', name)).toMatchObject({ code: 0 });
 }
 
 it('legs come and go without a word to the client, and end equal; a restart finds the new set', async () => {
   await start('engine = "auto"\n');
   // A leg that had them would keep what `dmio verify` needs.
   await create('--checksums', 'off');
-  const book = new TagBook(SIZE);
-  const client = await TaggedWriter.start(path('nbd.sock'), 'data', book, new Prng(7));
+  const tags = new WriteOracle(DEVICE_BYTES);
+  const client = await TaggedWriter.start(path('nbd.sock'), 'data', tags, new Prng(7));
   const added = JSON.parse(await ok('leg add data c.img --create --json')) as LegAddReport;
   expect(added).toMatchObject({ index: 2, leg: path('c.img'), isCreated: true });
-  await inSync();
+  await waitForSync();
   expect(await ok('leg fail data 0')).toContain(`data: leg 0 (${path('a.img')}) is failed\n`);
-  await until(async () => ((await status()).legs[0]?.outOfSyncBytes ?? 0) > 0);
-  expect((await readd('a.img')).outOfSyncBytes).toBeGreaterThan(0);
-  await inSync();
+  await waitUntil(async () => ((await status()).legs[0]?.outOfSyncBytes ?? 0) > 0);
+  expect((await reAddLeg('a.img')).outOfSyncBytes).toBeGreaterThan(0);
+  await waitForSync();
   await ok('leg replace data b.img d.img --create');
-  await until(async () => !(await states()).includes('b.img in-sync'));
+  await waitUntil(async () => !(await legStates()).includes('b.img in-sync'));
   await ok('leg remove data c.img');
   await client.stop();
   expect(client.errors).toEqual(new Map());
-  expect(await states()).toEqual(['a.img in-sync', 'd.img in-sync']);
+  expect(await legStates()).toEqual(['a.img in-sync', 'd.img in-sync']);
   const table = await ok('table data');
   expect(table).toContain(`2 ${path('a.img')} 0 ${path('d.img')} 0`);
   expect(await ok('deps data')).toContain(`(${path('a.img')}) (${path('d.img')})`);
   // Let go: a leg that was removed, or replaced, is anybody's.
-  await refused(1, /b\.img: no dmiod superblock/, 'examine b.img');
+  await expectRefused(1, /b\.img: no dmiod superblock/, 'examine b.img');
   await ok('create other --mirror b.img c.img --force --assume-clean');
   await stop();
   expectEqualData('a.img', 'd.img');
-  expect(book.wrongIn(dataOf('a.img'))).toEqual([]);
+  expect(tags.findViolations(readLegData('a.img'))).toEqual([]);
   await start();
   expect(await ok('table data')).toBe(table);
   expect((await status()).state).toBe('in-sync');
@@ -83,47 +83,47 @@ describe('a leg that was away', () => {
     await write(1, 0, 16);
     await ok('leg fail data b.img');
     // Behind the daemon's back, and by the file's times nobody has written there.
-    run(path('.'), 'touch', '-r', 'b.img', 'times');
+    runSync(path('.'), 'touch', '-r', 'b.img', 'times');
     for (const mib of [8, 12]) overwrite('b.img', mib * MIB, 'MARK');
-    run(path('.'), 'touch', '-r', 'times', 'b.img');
-    await io('data', 'write -P 2 8M 4k', 'write -P 2 3M 4k');
-    expect((await readd('b.img')).outOfSyncBytes).toBe(2 * REGION);
-    await inSync();
-    const data = dataOf('b.img');
+    runSync(path('.'), 'touch', '-r', 'times', 'b.img');
+    await expectIo('data', 'write -P 2 8M 4k', 'write -P 2 3M 4k');
+    expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(2 * REGION);
+    await waitForSync();
+    const data = readLegData('b.img');
     expect([data[3 * MIB], data[8 * MIB]]).toEqual([2, 2]);
     expect(data.toString('latin1', 12 * MIB, 12 * MIB + 4)).toBe('MARK');
   });
 
   it.each(['core', 'native'])(
     'and was mounted, or checked, by somebody gets a full copy: log %s',
-    async (kind) => {
-      await startMirror('--log', kind);
+    async (logType) => {
+      await startMirror('--log', logType);
       await write(1, 0, 1);
       await ok('leg fail data b.img');
-      scribble();
-      expect((await readd('b.img')).outOfSyncBytes).toBe(SIZE);
+      writeExternally();
+      expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(DEVICE_BYTES);
       expect(log.lines).toContain('modified while it was out of the mirror');
-      await inSync();
+      await waitForSync();
       // What the mirror itself has written since is no reason.
       await ok('leg fail data b.img');
-      await io('data', 'write -P 2 0 4k');
-      expect((await readd('b.img')).outOfSyncBytes).toBe(REGION);
-      await inSync();
+      await expectIo('data', 'write -P 2 0 4k');
+      expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(REGION);
+      await waitForSync();
       expectEqualData('a.img', 'b.img');
     },
   );
 
   it.each<[string, (() => unknown)[], number]>([
-    ['before the daemon was away', [scribble, restart, restart], SIZE],
-    ['while the daemon was away', [stop, scribble, start], SIZE],
+    ['before the daemon was away', [writeExternally, restart, restart], DEVICE_BYTES],
+    ['while the daemon was away', [stop, writeExternally, start], DEVICE_BYTES],
     ['never', [restart, restart], REGION],
-  ])('and was written to %s gets what it may lack', async (_, between, lacks) => {
+  ])('and was written to %s gets what it may lack', async (_, steps, outOfSyncBytes) => {
     await startMirror();
     await ok('leg fail data b.img');
-    await io('data', 'write -P 2 0 4k');
-    for (const happens of between) await happens();
-    expect((await readd('b.img')).outOfSyncBytes).toBe(lacks);
-    await inSync();
+    await expectIo('data', 'write -P 2 0 4k');
+    for (const step of steps) await step();
+    expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(outOfSyncBytes);
+    await waitForSync();
     await stop();
     expectEqualData('a.img', 'b.img');
   });
@@ -132,8 +132,8 @@ describe('a leg that was away', () => {
     await startMirror('--log', 'core');
     await ok('leg fail data b.img');
     rmSync('b.img');
-    blank('b.img', SIZE);
-    expect((await readd('b.img')).outOfSyncBytes).toBe(SIZE);
+    createSparseFile('b.img', DEVICE_BYTES);
+    expect((await reAddLeg('b.img')).outOfSyncBytes).toBe(DEVICE_BYTES);
   });
 });
 
@@ -143,29 +143,29 @@ it('a daemon killed while a leg is replaced ends the replacement after the resta
   await ok('leg replace data 0 n.img --create');
   await kill();
   await start();
-  await until(async () => (await states()).join() === 'b.img in-sync,n.img in-sync');
-  await expectByte(3, 0, 16);
+  await waitUntil(async () => (await legStates()).join() === 'b.img in-sync,n.img in-sync');
+  await expectPattern(3, 0, 16);
 });
 
 describe('what cannot be is refused in one line, and nothing has changed', () => {
   it.each(['core', 'native'])(
     'where no record can be written, and may be when there is room: with the %s log',
-    async (kind) => {
-      await startMirror('--log', kind);
+    async (logType) => {
+      await startMirror('--log', logType);
       await write(5, 0, 1);
-      const inTheWay = await blockRecord('data');
-      const words = 'dmio: cannot write the device record of data: EISDIR\n';
-      const before = await states();
-      await refused(1, words, 'leg add data c.img --create');
-      await refused(1, words, 'leg replace data b.img d.img --create');
-      expect(await states()).toEqual(before);
+      const blockingDir = await blockRecordWrites('data');
+      const message = 'dmio: cannot write the device record of data: EISDIR\n';
+      const before = await legStates();
+      await expectRefused(1, message, 'leg add data c.img --create');
+      await expectRefused(1, message, 'leg replace data b.img d.img --create');
+      expect(await legStates()).toEqual(before);
       await write(5, 0, 1);
-      const unwritten = 'data.json (is a directory), so legs cannot be added';
-      expect(await ok('status data')).toContain(unwritten);
-      expect(log.lines).toContain(unwritten);
-      rmdirSync(inTheWay);
+      const writeWarning = 'data.json (is a directory), so legs cannot be added';
+      expect(await ok('status data')).toContain(writeWarning);
+      expect(log.lines).toContain(writeWarning);
+      rmdirSync(blockingDir);
       await ok('leg add data c.img --create');
-      expect(await ok('status data')).not.toContain(unwritten);
+      expect(await ok('status data')).not.toContain(writeWarning);
       expect(existsSync('d.img')).toBe(false);
     },
   );
@@ -173,11 +173,11 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
   it('for each command', async () => {
     await startMirror();
     await ok('create plain --table', '0 8 zero');
-    blank('small.img', 4 * MIB);
-    fileSystem('fs.img', 16);
+    createSparseFile('small.img', 4 * MIB);
+    makeFilesystem('fs.img', 16);
     linkSync('a.img', 'link.img');
     mkdirSync('folder');
-    const before = [await states(), readFileSync('fs.img').toString('latin1')];
+    const before = [await legStates(), readFileSync('fs.img').toString('latin1')];
     const refusals: readonly (readonly [number, RegExp, string])[] = [
       [4, /device nope does not exist/, 'add nope x.img'],
       [4, /has no leg 7/, 'fail data 7'],
@@ -195,17 +195,17 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
       [5, /contains a filesystem \(ext\d\)/, 'replace data 0 fs.img'],
       [2, /missing required argument/, 'add data'],
     ];
-    for (const [code, words, line] of refusals) await refused(code, words, `leg ${line}`);
-    const after = [await states(), readFileSync('fs.img').toString('latin1')];
+    for (const [code, message, line] of refusals) await expectRefused(code, message, `leg ${line}`);
+    const after = [await legStates(), readFileSync('fs.img').toString('latin1')];
     expect(after.join() === before.join()).toBe(true);
     expect(existsSync('x.img')).toBe(false);
     // Refused legs are free: nobody holds their lock.
     await ok('leg add data fs.img --force');
-    await inSync();
+    await waitForSync();
     await ok('leg remove data fs.img');
     await ok('leg remove data a.img');
     for (const verb of ['fail', 'remove']) {
-      await refused(5, 'only up-to-date copy', `leg ${verb} data b.img`);
+      await expectRefused(5, 'only up-to-date copy', `leg ${verb} data b.img`);
     }
     expect(await status()).toMatchObject({ state: 'degraded', legs: [{ state: 'in-sync' }] });
   });
@@ -214,17 +214,17 @@ describe('what cannot be is refused in one line, and nothing has changed', () =>
 it('the numbers of legs stay, and who takes one out is told what is left', async () => {
   await startMirror();
   await ok('leg add data c.img --create');
-  await inSync();
+  await waitForSync();
   expect(await ok('leg remove data 0')).toMatch(
     /removed\ndata is HEALTHY: all \d legs are in sync\.\n$/,
   );
-  expect(await states()).toEqual(['b.img in-sync', 'c.img in-sync']);
+  expect(await legStates()).toEqual(['b.img in-sync', 'c.img in-sync']);
   expect(await ok('leg fail data 2')).toContain(
     `data is DEGRADED: ${path('b.img')} is the only in-sync leg. To re-add `,
   );
-  expect(await states()).toEqual(['b.img in-sync', 'c.img failed']);
+  expect(await legStates()).toEqual(['b.img in-sync', 'c.img failed']);
   expect((await dmio('leg remove data 1')).code).toBe(5);
   await ok('leg re-add data 2');
-  await inSync();
+  await waitForSync();
   expect(await ok('leg remove data 1')).toContain('To add a leg, run: dmio leg add data LEG\n');
 });

@@ -5,15 +5,15 @@ import { truncateSync } from 'node:fs';
 
 import type { CommandName } from '../../core/control/messages.ts';
 import {
-  blank,
+  createSparseFile,
   create,
-  dataOf,
+  readLegData,
   dmio,
-  expectByte,
+  expectPattern,
   expectEqualData,
-  inSync,
-  io,
-  ioErrors,
+  waitForSync,
+  expectIo,
+  runIo,
   MIB,
   ok,
   overwrite,
@@ -21,16 +21,16 @@ import {
   start,
   status,
   stop,
-  until,
+  waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
-import { engineInUse } from '../support/process/programs.ts';
-import { nbdkit } from '../support/process/nbd-servers.ts';
+import { effectiveEngine } from '../support/process/programs.ts';
+import { createNbdkit } from '../support/process/nbd-servers.ts';
 
-const readFirstByte = (file: string): number | undefined => dataOf(file, 1)[0];
+const readFirstByte = (file: string): number | undefined => readLegData(file, 1)[0];
 
 async function createLinear(): Promise<void> {
-  for (const file of ['a.img', 'b.img']) blank(file, MIB);
+  for (const file of ['a.img', 'b.img']) createSparseFile(file, MIB);
   await ok("create data --table '0 2048 linear a.img 0'");
 }
 
@@ -38,8 +38,8 @@ async function createLinear(): Promise<void> {
 async function expectWriteBlockedUntil(release: () => Promise<unknown>): Promise<void> {
   let isAcknowledged = false;
   const written = write(7, 0, 1).then(() => (isAcknowledged = true));
-  await until(async () => (await status()).connections > 0);
-  await until(async () => (await status()).state === 'suspended');
+  await waitUntil(async () => (await status()).connections > 0);
+  await waitUntil(async () => (await status()).state === 'suspended');
   expect(isAcknowledged).toBe(false);
   await release();
   await written;
@@ -67,9 +67,9 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await start();
       for (const leg of ['a.img', 'b.img']) overwrite(leg, 4096, 'corrupt');
       const read = 'read -P 7 4096 4096';
-      expect(await ioErrors('data', read)).toEqual([`${read}: 5`]);
+      expect(await runIo('data', read)).toEqual([`${read}: 5`]);
       await ok('checksums data off');
-      expect(await ioErrors('data', read)).toEqual([`${read}: other bytes`]);
+      expect(await runIo('data', read)).toEqual([`${read}: other bytes`]);
     },
   },
   suspend: {
@@ -98,7 +98,7 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await write(7, 0, 1);
       await ok("reload data --table '0 2048 mirror core 1 128 2 a.img 0 b.img 0'");
       await ok('resume data');
-      await inSync();
+      await waitForSync();
       expect(readFirstByte('b.img')).toBe(7);
     },
   },
@@ -118,16 +118,16 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await create();
       for (const leg of ['a.img', 'b.img']) truncateSync(leg, 24 * MIB);
       await ok('resize data 20M');
-      await inSync();
+      await waitForSync();
       await write(7, 19, 1);
-      for (const leg of ['a.img', 'b.img']) expect(dataOf(leg, 20 * MIB).at(-1)).toBe(7);
+      for (const leg of ['a.img', 'b.img']) expect(readLegData(leg, 20 * MIB).at(-1)).toBe(7);
     },
     'keeps an earlier change of the checksum setting': async () => {
       await create('--checksums', 'off');
       await ok('checksums data on');
       for (const leg of ['a.img', 'b.img']) truncateSync(leg, 24 * MIB);
       await ok('resize data 20M');
-      await inSync();
+      await waitForSync();
       await write(7, 0, 1);
       await stop();
       expect((await dmio('verify a.img')).code).toBe(0);
@@ -135,22 +135,22 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
   },
   message: {
     'reaches the target': async () => {
-      blank('a.img', MIB);
+      createSparseFile('a.img', MIB);
       await ok("create data --table '0 2048 dust a.img 0 512'");
       await ok('message data addbadblock 0');
-      await expectByte(0, 0, 1);
+      await expectPattern(0, 0, 1);
       await ok('message data enable');
-      expect(await ioErrors('data', 'read -P 0 0 512')).toEqual(['read -P 0 0 512: 5']);
+      expect(await runIo('data', 'read -P 0 0 512')).toEqual(['read -P 0 0 512: 5']);
     },
   },
   'confirm-fenced': {
     'releases writes that wait for a lost peer': async () => {
-      blank('peer.img', 9 * MIB);
-      const peer = await nbdkit(path('.'), 'peer', 'file', path('peer.img')).start();
+      createSparseFile('peer.img', 9 * MIB);
+      const peer = await createNbdkit(path('.'), 'peer', 'file', path('peer.img')).start();
       try {
         const uri = `nbd+unix:///?socket=${path('peer.sock')}&timeout=3`;
         await ok('create data --size 8M --on-peer-loss wait-for-fence --mirror a.img', uri);
-        await inSync();
+        await waitForSync();
       } finally {
         await peer.kill();
       }
@@ -162,7 +162,7 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await create();
       await write(7, 0, 1);
       await ok('leg add data c.img --create');
-      await inSync();
+      await waitForSync();
       await write(8, 1, 1);
       expectEqualData('a.img', 'c.img');
     },
@@ -181,7 +181,7 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await ok('leg fail data b.img');
       await write(7, 0, 1);
       await ok('leg re-add data b.img');
-      await inSync();
+      await waitForSync();
       expect(readFirstByte('b.img')).toBe(7);
     },
   },
@@ -198,8 +198,8 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await create();
       await write(7, 0, 1);
       await ok('leg replace data b.img c.img --create');
-      await inSync();
-      await until(async () => (await status()).legs.length === 2);
+      await waitForSync();
+      await waitUntil(async () => (await status()).legs.length === 2);
       expect(readFirstByte('c.img')).toBe(7);
       await write(8, 0, 1);
       expect(['a.img', 'b.img', 'c.img'].map(readFirstByte)).toEqual([8, 7, 8]);
@@ -220,10 +220,10 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await write(7, 0, 1);
       await ok('resync data --pause');
       await ok('leg add data c.img --create');
-      await io('data', 'read -P 7 0 1M', 'flush');
+      await expectIo('data', 'read -P 7 0 1M', 'flush');
       expect(readFirstByte('c.img')).toBe(0);
       await ok('resync data');
-      await inSync();
+      await waitForSync();
       expect(readFirstByte('c.img')).toBe(7);
     },
     'limits the rate of the copy': async () => {
@@ -233,9 +233,9 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await ok('leg add data c.img --create');
       // At one byte per second, the pause after the first region outlasts the test unless the new limit ends it.
       expect((await dmio('wait data --in-sync --timeout 0.3')).code).toBe(1);
-      expect(dataOf('c.img', 2 * MIB).includes(0)).toBe(true);
+      expect(readLegData('c.img', 2 * MIB).includes(0)).toBe(true);
       await ok('resync data --max-rate 0');
-      await inSync();
+      await waitForSync();
       expectEqualData('a.img', 'c.img');
     },
   },
@@ -244,9 +244,9 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
       await create();
       await write(7, 0, 1);
       await ok('remove data');
-      await expect(expectByte(7, 0, 1)).rejects.toThrow();
+      await expect(expectPattern(7, 0, 1)).rejects.toThrow();
       await ok('assemble a.img b.img');
-      await expectByte(7, 0, 1);
+      await expectPattern(7, 0, 1);
     },
   },
   // These need the kernel's nbd driver.
@@ -271,7 +271,7 @@ const COMMANDS: Record<CommandName, Scenarios | 'changes no running device' | 's
 };
 
 // The default engine is io_uring, unless this machine forbids it. The test names show which engine ran.
-describe.each([...new Set([engineInUse(), 'node'])])('on the %s engine', (engine) => {
+describe.each([...new Set([effectiveEngine(), 'node'])])('on the %s engine', (engine) => {
   beforeEach(async () => {
     await start(`engine = "${engine}"\n`);
     expect(await ok('version --json')).toContain(`"engine":"${engine}"`);

@@ -9,32 +9,32 @@ import type {
   StatsReport,
 } from '../../core/control/status.ts';
 import {
-  SIZE,
+  DEVICE_BYTES,
   path,
   start,
   dmio,
   ok,
-  refused,
-  inSync,
+  expectRefused,
+  waitForSync,
   status,
-  until,
+  waitUntil,
   write,
-  blank,
-  dataOf,
+  createSparseFile,
+  readLegData,
   overwrite,
 } from '../support/daemon/in-process.ts';
 
 /** Its exit code says whether legs differ, and so does that of `status --check`. */
 async function scrub(...args: readonly string[]): Promise<NonNullable<ScrubReport['scrub']>> {
   const { code, stdout } = await dmio('--json scrub data', ...args);
-  const { scrub: found } = JSON.parse(stdout) as ScrubReport;
-  if (found === null) throw new Error('no scrub');
-  expect(code).toBe(found.mismatchedBytes > 0 ? 13 : 0);
+  const { scrub: result } = JSON.parse(stdout) as ScrubReport;
+  if (result === null) throw new Error('no scrub');
+  expect(code).toBe(result.mismatchedBytes > 0 ? 13 : 0);
   expect((await dmio('status --check')).code).toBe(code);
   const { atMs = null, mismatchedBytes } = (await status('data')).scrub ?? {};
   expect(Date.now() - (atMs ?? 0)).toBeLessThan(600_000);
-  expect(mismatchedBytes).toBe(found.mismatchedBytes);
-  return found;
+  expect(mismatchedBytes).toBe(result.mismatchedBytes);
+  return result;
 }
 
 async function startMirror(legs: string): Promise<void> {
@@ -48,7 +48,7 @@ describe('scrub', () => {
   it('is refused while the device is suspended: its findings would come after a resume', async () => {
     await startMirror('a b');
     await ok('suspend data');
-    await refused(
+    await expectRefused(
       5,
       'cannot scrub data: it is suspended. To resume it, run: dmio resume data',
       'scrub data',
@@ -64,21 +64,21 @@ describe('scrub', () => {
     overwrite('b', 5000, 'x');
     overwrite('c', 10 * 512, 'y'.repeat(3 * 512));
     overwrite('a', 2 ** 24 - 1, 'z');
-    const found = await scrub();
-    expect(found).toMatchObject({ state: 'done', repair: 'none', mismatchedSectors: 5 });
-    expect(found.mismatches).toEqual([
+    const result = await scrub();
+    expect(result).toMatchObject({ state: 'done', repair: 'none', mismatchedSectors: 5 });
+    expect(result.mismatches).toEqual([
       { sector: 9, sectors: 1, groups: [[0, 2], [1]], repaired: false },
       { sector: 10, sectors: 3, groups: [[0, 1], [2]], repaired: false },
       { sector: 32767, sectors: 1, groups: [[1, 2], [0]], repaired: false },
     ]);
     // A check changes nothing, and says so where people look.
-    expect(dataOf('b')[5000]).toBe('x'.charCodeAt(0));
+    expect(readLegData('b')[5000]).toBe('x'.charCodeAt(0));
     expect(await ok('status data')).toMatch(/scrub +done, 3 mismatches in 5 sectors/);
 
     expect(await scrub('--repair')).toMatchObject({ mismatchedSectors: 5, repairedSectors: 5 });
-    expect(dataOf('a').equals(dataOf('b'))).toBe(true);
-    expect(dataOf('a').equals(dataOf('c'))).toBe(true);
-    expect(dataOf('a')[5000]).toBe(7);
+    expect(readLegData('a').equals(readLegData('b'))).toBe(true);
+    expect(readLegData('a').equals(readLegData('c'))).toBe(true);
+    expect(readLegData('a')[5000]).toBe(7);
     expect(await scrub()).toMatchObject({ mismatchedSectors: 0 });
   });
 
@@ -86,40 +86,40 @@ describe('scrub', () => {
     await startMirror('a b');
     expect(await ok('scrub data --repair')).toMatch(/^data: scrub done, no mismatches/);
     overwrite('b', 4096, 'x');
-    const before = ['a', 'b'].map((leg) => dataOf(leg));
-    const differ = await dmio('scrub data --repair');
-    expect(differ.code).toBe(13);
-    expect(await dmio('scrub data')).toEqual(differ);
-    expect(differ.stdout).toMatch(
+    const before = ['a', 'b'].map((leg) => readLegData(leg));
+    const mismatchResult = await dmio('scrub data --repair');
+    expect(mismatchResult.code).toBe(13);
+    expect(await dmio('scrub data')).toEqual(mismatchResult);
+    expect(mismatchResult.stdout).toMatch(
       /done, 1 mismatch in 1 sector: .*\n {2}sector 8 .* correct copy unknown\n/,
     );
-    expect(differ.stderr).toMatch(
+    expect(mismatchResult.stderr).toMatch(
       /^dmio: data: the legs differ in 512 B, .*scrub data --repair --from \/\S+\/a or --from \/\S+\/b\n$/,
     );
-    const forPrograms = await dmio('scrub data --repair --json');
-    expect(forPrograms.code).toBe(13);
-    expect(JSON.parse(forPrograms.stderr)).toMatchObject({ error: { code: 'legs-differ' } });
-    expect(JSON.parse(forPrograms.stdout)).toMatchObject({ scrub: { mismatchedSectors: 1 } });
+    const jsonResult = await dmio('scrub data --repair --json');
+    expect(jsonResult.code).toBe(13);
+    expect(JSON.parse(jsonResult.stderr)).toMatchObject({ error: { code: 'legs-differ' } });
+    expect(JSON.parse(jsonResult.stdout)).toMatchObject({ scrub: { mismatchedSectors: 1 } });
     // Not by toEqual, which looks at 32 million numbers one by one.
-    expect(['a', 'b'].map((name, i) => before[i]?.equals(dataOf(name)))).toEqual([true, true]);
+    expect(['a', 'b'].map((name, i) => before[i]?.equals(readLegData(name)))).toEqual([true, true]);
 
     // What the user says goes, also when it is the spoiled one.
     expect(await scrub('--repair', '--from', 'b')).toMatchObject({
       repair: 'from-leg',
       fromLeg: 1,
     });
-    expect(dataOf('a')[4096]).toBe('x'.charCodeAt(0));
-    expect(dataOf('a').equals(dataOf('b'))).toBe(true);
+    expect(readLegData('a')[4096]).toBe('x'.charCodeAt(0));
+    expect(readLegData('a').equals(readLegData('b'))).toBe(true);
 
     await ok('leg fail data b');
-    await refused(5, /./, 'scrub data');
-    await refused(5, /./, 'scrub data --repair --from b');
-    await refused(4, /./, 'scrub none');
+    await expectRefused(5, /./, 'scrub data');
+    await expectRefused(5, /./, 'scrub data --repair --from b');
+    await expectRefused(4, /./, 'scrub none');
     await ok('create z --table', '0 8 zero');
-    await refused(1, /./, 'scrub z');
-    await refused(4, /./, 'scrub data --repair --from nobody');
-    await refused(2, /./, 'scrub data --from a');
-    await refused(1, /./, 'scrub data --stop');
+    await expectRefused(1, /./, 'scrub z');
+    await expectRefused(4, /./, 'scrub data --repair --from nobody');
+    await expectRefused(2, /./, 'scrub data --from a');
+    await expectRefused(1, /./, 'scrub data --stop');
   });
 
   it('stops, remembers the place, and goes on from there', async () => {
@@ -128,7 +128,7 @@ describe('scrub', () => {
     await ok('resync data --min-rate 64K --max-rate 64K');
     overwrite('b', 0, 'x');
     await ok('scrub data --background');
-    await refused(
+    await expectRefused(
       5,
       'a scrub of data is already running. To stop it, run: dmio scrub data --stop',
       'scrub data',
@@ -140,8 +140,8 @@ describe('scrub', () => {
     expect(stopped?.doneBytes).toBeLessThan(2 ** 24);
 
     await ok('resync data --max-rate 0');
-    const ended = await scrub();
-    expect(ended).toMatchObject({ state: 'done', doneBytes: 2 ** 24, mismatchedSectors: 1 });
+    const finished = await scrub();
+    expect(finished).toMatchObject({ state: 'done', doneBytes: 2 ** 24, mismatchedSectors: 1 });
     const kinds = (await ok('events data --json')).trim().split('\n');
     const events = kinds.map((line) => JSON.parse(line) as EventStatus);
     const resumed = events.filter(
@@ -154,25 +154,25 @@ describe('scrub', () => {
 describe('resync', () => {
   it('waits when it is told to, keeps its limits, and ends', async () => {
     await start();
-    writeFileSync('a', randomBytes(SIZE));
-    blank('b', SIZE);
+    writeFileSync('a', randomBytes(DEVICE_BYTES));
+    createSparseFile('b', DEVICE_BYTES);
     await ok('create data --mirror a b --force');
     await ok('resync data --pause --max-rate 64MiB');
     const paused = await status('data');
     if (paused.state === 'resyncing') expect(paused.resync?.paused).toBe(true);
     const report = JSON.parse(await ok('--json resync data')) as ResyncReport;
     expect(report).toMatchObject({ name: 'data', maxBytesPerSecond: 64 * 2 ** 20 });
-    await inSync();
-    expect(dataOf('a').equals(dataOf('b'))).toBe(true);
+    await waitForSync();
+    expect(readLegData('a').equals(readLegData('b'))).toBe(true);
     expect(await ok('resync data')).toMatch(/^data: in-sync, no resync is running /);
-    await refused(2, /./, 'resync data --min-rate 0');
+    await expectRefused(2, /./, 'resync data --min-rate 0');
     await ok('resync data --max-rate 1M --min-rate 1K');
     await ok('leg remove data b');
     await ok('leg add data b --force');
     await ok('resync data --pause');
-    const standsStill = { paused: true, bytesPerSecond: null, etaSeconds: null };
-    expect((await status('data')).resync).toMatchObject(standsStill);
-    await refused(2, /./, 'resync data --min-rate 1G --max-rate 1M');
+    const pausedStatus = { paused: true, bytesPerSecond: null, etaSeconds: null };
+    expect((await status('data')).resync).toMatchObject(pausedStatus);
+    await expectRefused(2, /./, 'resync data --min-rate 1G --max-rate 1M');
   });
 });
 
@@ -198,8 +198,8 @@ describe('counters and events', () => {
       /^\S+Z {2}data {2}\d+ {2}leg .* failed manually\n$/,
     );
     expect(await ok('top --count 1 --interval 0.2')).toMatch(/reads\/s/);
-    await refused(4, /./, 'stats none');
-    await refused(4, /./, 'events none');
+    await expectRefused(4, /./, 'stats none');
+    await expectRefused(4, /./, 'events none');
 
     const followed = ok('events --follow data');
     await ok('remove data');
@@ -219,7 +219,7 @@ it('hooks are run once for each event of the kinds that are wanted, with the eve
   await write(7, 0, 1);
   await ok('leg re-add data b');
   const kinds = (): string => (existsSync('kinds') ? readFileSync('kinds', 'utf8') : '');
-  await until(() => kinds().includes('resync-finished\n'));
+  await waitUntil(() => kinds().includes('resync-finished\n'));
   expect(kinds()).toBe('leg-failed\nresync-started\nresync-finished\n');
   expect(JSON.parse(readFileSync('leg-failed', 'utf8'))).toMatchObject({
     kind: 'leg-failed',

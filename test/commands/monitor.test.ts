@@ -4,11 +4,11 @@ import { chmodSync, readFileSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import type { AddressInfo } from 'node:net';
 
-import { alertsOf, mailOf } from '../../cli/monitor/alerts.ts';
+import { followAlerts, formatMail } from '../../cli/monitor/alerts.ts';
 import type { Alert } from '../../cli/monitor/alerts.ts';
 import { call } from '../../cli/client/connection.ts';
 import {
-  inSync,
+  waitForSync,
   ok,
   path,
   dmio,
@@ -17,65 +17,68 @@ import {
   startMirror,
 } from '../support/daemon/in-process.ts';
 
-function listen(patienceMs?: number): AsyncGenerator<readonly Alert[], never> {
-  return alertsOf(
+function watchAlerts(timeoutMs?: number): AsyncGenerator<readonly Alert[], never> {
+  return followAlerts(
     { call: (command, args) => call(path('control.sock'), command, args) },
-    patienceMs,
+    timeoutMs,
   );
 }
 
 /** All up to the first of a kind. */
-async function hear(alerts: AsyncGenerator<readonly Alert[]>, last: string): Promise<string> {
-  let heard = '';
-  for (let kind = ''; kind !== last;) {
+async function readAlertsUntil(
+  alerts: AsyncGenerator<readonly Alert[]>,
+  lastKind: string,
+): Promise<string> {
+  let messages = '';
+  for (let kind = ''; kind !== lastKind;) {
     const { value } = (await alerts.next()) as { readonly value: readonly Alert[] };
     kind = value.at(-1)?.kind ?? '';
-    for (const { message } of value) heard += `${message.replaceAll(path('/'), '')}\n`;
+    for (const { message } of value) messages += `${message.replaceAll(path('/'), '')}\n`;
   }
-  return heard;
+  return messages;
 }
 
 it('tells what is wrong when it starts, what goes wrong, and when all is well again', async () => {
   await startMirror();
   await ok('leg fail data b.img');
-  const alerts = listen();
-  expect(await hear(alerts, 'degraded')).toMatch(
+  const alerts = watchAlerts();
+  expect(await readAlertsUntil(alerts, 'degraded')).toMatch(
     /^data is DEGRADED: a\.img is the only in-sync leg\. To re-add b\.img, /,
   );
   // The daemon restarts, and something happens before anybody asks it again.
   await restart();
   await ok('leg re-add data b.img');
-  await inSync();
-  const heard = await hear(alerts, 'safe');
-  expect(heard).toMatch(/^data: leg b\.img is in sync$/m);
-  expect(heard).toMatch(/^data is HEALTHY: all 2 legs are in sync\.$/m);
+  await waitForSync();
+  const messages = await readAlertsUntil(alerts, 'safe');
+  expect(messages).toMatch(/^data: leg b\.img is in sync$/m);
+  expect(messages).toMatch(/^data is HEALTHY: all 2 legs are in sync\.$/m);
 });
 
 it('writes one mail of a leg that fails, and says in it once what to do', async () => {
   await startMirror();
-  let isListening = (): void => undefined;
-  const listening = new Promise<void>((tell) => (isListening = tell));
-  const alerts = alertsOf({
+  let onListening = (): void => undefined;
+  const listening = new Promise<void>((resolve) => (onListening = resolve));
+  const alerts = followAlerts({
     call: (command, args) => {
-      if ('waitMs' in args) isListening();
+      if ('waitMs' in args) onListening();
       return call(path('control.sock'), command, args);
     },
   });
   const next = alerts.next();
   await listening;
   await ok('leg fail data b.img');
-  const told = (await next).value;
-  expect(told.map(({ kind }) => kind)).toEqual(['leg-failed', 'degraded']);
-  const [subject = '', , text = ''] = mailOf(told, 'root', 'dmiod: ').split('\n').slice(1);
+  const batch = (await next).value;
+  expect(batch.map(({ kind }) => kind)).toEqual(['leg-failed', 'degraded']);
+  const [subject = '', , text = ''] = formatMail(batch, 'root', 'dmiod: ').split('\n').slice(1);
   expect(subject).toMatch(/^Subject: dmiod: data: leg .*b\.img was failed manually$/);
   expect(text.match(/data is DEGRADED/g)).toHaveLength(1);
 });
 
 it('tells that the daemon is gone, and back', async () => {
-  const alerts = listen(0);
-  expect(await hear(alerts, 'daemon-gone')).toMatch(/^dmiod is not running/);
+  const alerts = watchAlerts(0);
+  expect(await readAlertsUntil(alerts, 'daemon-gone')).toMatch(/^dmiod is not running/);
   await start();
-  expect(await hear(alerts, 'daemon-back')).toBe('dmiod is running again.\n');
+  expect(await readAlertsUntil(alerts, 'daemon-back')).toBe('dmiod is running again.\n');
 });
 
 it('runs a program, and posts JSON; what does not go is said', async () => {

@@ -4,7 +4,7 @@ import { statSync, writeFileSync } from 'node:fs';
 
 import type { StatsReport } from '../../core/control/status.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
-import { request } from '../support/nbd/messages.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import {
   MIB,
@@ -14,16 +14,16 @@ import {
   reload,
   ok,
   status,
-  io,
-  ioErrors,
-  blank,
+  expectIo,
+  runIo,
+  createSparseFile,
 } from '../support/daemon/in-process.ts';
 
 const DISK = '\n[device.disk]\nlinear = "disk.img"\n';
 const uid = process.getuid?.() ?? 0;
 const clients: RawClient[] = [];
 
-beforeEach(() => blank('disk.img', 64 * MIB));
+beforeEach(() => createSparseFile('disk.img', 64 * MIB));
 afterEach(() => {
   for (const { socket } of clients.splice(0)) socket.destroy();
 });
@@ -34,21 +34,22 @@ async function open(): Promise<RawClient> {
   return client;
 }
 
-const turnedAway = (): Promise<void> => expect(io('disk', 'read -P 0 0 512')).rejects.toThrow();
+const expectRejected = (): Promise<void> =>
+  expect(expectIo('disk', 'read -P 0 0 512')).rejects.toThrow();
 
 describe('[limits]', () => {
-  const limits = (all: number, each: number): string =>
-    `[limits]\nconnections = ${all}\nconnections-per-client = ${each}${DISK}`;
+  const limits = (total: number, perClient: number): string =>
+    `[limits]\nconnections = ${total}\nconnections-per-client = ${perClient}${DISK}`;
 
   it('of connections, by all and by one client, are counted', async () => {
     await start(limits(3, 2));
     for (const _ of [1, 2]) await open();
-    await turnedAway();
-    await log.until('"why":"limit of 2 connections per client reached"');
+    await expectRejected();
+    await log.waitFor('"why":"limit of 2 connections per client reached"');
     await reload(limits(3, 4));
     await open();
-    await turnedAway();
-    await log.until('"why":"limit of 3 connections reached"');
+    await expectRejected();
+    await log.waitFor('"why":"limit of 3 connections reached"');
     await reload(limits(4, 4));
     await open();
   });
@@ -58,46 +59,47 @@ describe('[limits]', () => {
     for (const _ of [1, 2, 3]) {
       clients.push(await RawClient.connect({ kind: 'unix', path: path('nbd.sock') }));
     }
-    await io('disk', 'read -P 0 0 512');
-    await log.until(
+    await expectIo('disk', 'read -P 0 0 512');
+    await log.waitFor(
       'the connection limit was reached, and this client had not selected an export yet',
     );
   });
 
   it('have room for more than the usual 256 connections to one device', async () => {
     await start(`engine = "auto"\n${limits(400, 400)}`);
-    const all = await Promise.all(Array.from({ length: 300 }, open));
-    for (const one of all) one.send(request({ type: COMMAND.READ, length: 512 }));
-    for (const one of all) expect((await one.readReply()).error).toBe(0);
+    const connections = await Promise.all(Array.from({ length: 300 }, open));
+    for (const client of connections)
+      client.send(encodeRequest({ type: COMMAND.READ, length: 512 }));
+    for (const client of connections) expect((await client.readReply()).error).toBe(0);
     expect((await status('disk')).connections).toBe(300);
   });
 
   it('of memory bound what is read for a client that takes nothing', async () => {
-    const memory = (each: string): string =>
-      `[limits]\nmemory-per-connection = "${each}"${DISK}[device.other]\ntable = "0 8 zero"\n`;
+    const memory = (perConnection: string): string =>
+      `[limits]\nmemory-per-connection = "${perConnection}"${DISK}[device.other]\ntable = "0 8 zero"\n`;
     /** How many of 60 reads of 256 KiB are done, when no more are while others are served. */
-    const readsDone = async (): Promise<number> => {
+    const countCompletedReads = async (): Promise<number> => {
       const client = await open();
       client.socket.pause();
       for (let cookie = 1; cookie <= 60; cookie += 1) {
-        client.send(request({ type: COMMAND.READ, cookie, length: 2 ** 18 }));
+        client.send(encodeRequest({ type: COMMAND.READ, cookie, length: 2 ** 18 }));
       }
-      let [done, still] = [-1, 0];
-      while (still < 20) {
-        await io('other', 'read -P 0 0 512');
+      let [done, unchangedRounds] = [-1, 0];
+      while (unchangedRounds < 20) {
+        await expectIo('other', 'read -P 0 0 512');
         const { devices } = JSON.parse(await ok('stats disk --json')) as StatsReport;
         const now = devices[0]?.io.read.requests ?? 0;
-        still = now === done ? still + 1 : 0;
+        unchangedRounds = now === done ? unchangedRounds + 1 : 0;
         done = now;
       }
       return done;
     };
     await start(memory('1M'));
     // 1 MiB, and what fits into the kernel's buffers.
-    const bounded = await readsDone();
+    const bounded = await countCompletedReads();
     expect(bounded).toBeLessThan(16);
     await reload(memory('64M'));
-    expect((await readsDone()) - bounded).toBeGreaterThan(24);
+    expect((await countCompletedReads()) - bounded).toBeGreaterThan(24);
   });
 });
 
@@ -105,22 +107,22 @@ describe('access', () => {
   it('by the user of the unix socket follows the file; who is in keeps what he has', async () => {
     await start(`socket-mode = "0666"\nallow = ["uid:${uid}"]${DISK}`);
     expect(statSync('nbd.sock').mode & 0o777).toBe(0o666);
-    const early = await open();
+    const existingClient = await open();
     await reload(`allow-read = ["uid:${uid}"]${DISK}`);
     const write = 'write -P 1 0 512';
-    expect(await ioErrors('disk', 'read -P 0 0 512', write)).toEqual([`${write}: 1`]);
+    expect(await runIo('disk', 'read -P 0 0 512', write)).toEqual([`${write}: 1`]);
     await reload(`allow = ["uid:54321"]${DISK}`);
     const refused = await RawClient.connect({ kind: 'unix', path: path('nbd.sock') });
     clients.push(refused);
-    await expect(io('disk', write)).rejects.toThrow();
+    await expect(expectIo('disk', write)).rejects.toThrow();
     expect(log.lines).toMatch(
       new RegExp(`"uid":${uid},.*export .*disk.* is denied for this client`),
     );
-    early.send(request({ type: COMMAND.WRITE }, new Uint8Array(512)));
-    expect((await early.readReply()).error).toBe(0);
+    existingClient.send(encodeRequest({ type: COMMAND.WRITE }, new Uint8Array(512)));
+    expect((await existingClient.readReply()).error).toBe(0);
     // Rules of a device stand instead of those of the server.
     await reload(`allow = ["uid:54321"]${DISK}allow = ["gid:${process.getgid?.() ?? 0}"]\n`);
-    await io('disk', write);
+    await expectIo('disk', write);
   });
 
   it('to a device that has left the file while in use stays as it was, however often that is read', async () => {
@@ -129,12 +131,12 @@ describe('access', () => {
     const write = 'write -P 1 0 512';
     for (const _ of [1, 2]) {
       await reload('');
-      expect(await ioErrors('disk', write)).toEqual([`${write}: 1`]);
+      expect(await runIo('disk', write)).toEqual([`${write}: 1`]);
     }
     // Its rules go with it: another device of that name is not theirs.
     await ok('remove disk --force');
     await ok('create disk --table', '0 2048 zero');
-    await io('disk', write);
+    await expectIo('disk', write);
   });
 
   it('with TLS that is off, and another in the file, waits for a restart; rules do not', async () => {
@@ -143,7 +145,7 @@ describe('access', () => {
     await start(tls('off'));
     await reload(`allow-read = ["uid:${uid}"]\n${tls('required')}`);
     const write = 'write -P 1 0 512';
-    expect(await ioErrors('disk', write)).toEqual([`${write}: 1`]);
+    expect(await runIo('disk', write)).toEqual([`${write}: 1`]);
     expect(log.lines).toContain(
       'changes to [tls] require a restart, so TLS remains off; the new access rules and limits',
     );

@@ -1,51 +1,52 @@
 // --on-peer-loss and dmio confirm-fenced, as seen by the operator and by clients.
-import { nbdkit, type SocketServer } from '../support/process/nbd-servers.ts';
+import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import {
   MIB,
-  blank,
-  expectByte,
-  inSync,
-  ioErrors,
+  createSparseFile,
+  expectPattern,
+  waitForSync,
+  runIo,
   ok,
   path,
-  refused,
+  expectRefused,
   restart,
   start,
   status,
   stop,
-  until,
+  waitUntil,
   write,
 } from '../support/daemon/in-process.ts';
 
-let server: SocketServer;
+let server: ServerProcess;
 /** Its time-out is waited for, and must not pass while the machine stalls. */
-const far = (): string => `nbd+unix:///?socket=${path('far.sock')}&timeout=3`;
-const untilHeld = (): Promise<void> => until(async () => (await status()).waitsFor.length > 0);
+const remoteUri = (): string => `nbd+unix:///?socket=${path('far.sock')}&timeout=3`;
+const waitForIoSuspended = (): Promise<void> =>
+  waitUntil(async () => (await status()).waitsFor.length > 0);
 
 /** A mirror whose other host has just gone, unnoticed. */
-async function cutOff(rule: string): Promise<void> {
-  blank('far.img', 9 * MIB);
-  server = await nbdkit(path('.'), 'far', 'file', path('far.img')).start();
+async function startAndKillPeer(policy: string): Promise<void> {
+  createSparseFile('far.img', 9 * MIB);
+  server = await createNbdkit(path('.'), 'far', 'file', path('far.img')).start();
   await start('engine = "auto"\nre-add-delay = 600\n');
-  await ok(`create data --size 8M --on-peer-loss ${rule} --mirror a.img`, far());
-  await inSync();
+  await ok(`create data --size 8M --on-peer-loss ${policy} --mirror a.img`, remoteUri());
+  await waitForSync();
   await server.kill();
 }
 
 afterEach(() => server.kill());
 
 it('holds clients until the other host is said to be fenced, and refuses changes meanwhile', async () => {
-  await cutOff('wait-for-fence');
+  await startAndKillPeer('wait-for-fence');
   const written = write(1, 0, 1);
-  await untilHeld();
+  await waitForIoSuspended();
   expect(await status()).toMatchObject({
     state: 'suspended',
     onPeerLoss: 'wait-for-fence',
-    waitsFor: [far()],
+    waitsFor: [remoteUri()],
   });
-  const way =
+  const hint =
     'is available again. To continue now, fence the other host, then run: dmio confirm-fenced data';
-  expect(await ok('status')).toContain(`I/O is suspended until ${far()} ${way}\n`);
+  expect(await ok('status')).toContain(`I/O is suspended until ${remoteUri()} ${hint}\n`);
   for (const line of [
     'leg add data c.img --create',
     'leg fail data 1',
@@ -55,9 +56,9 @@ it('holds clients until the other host is said to be fenced, and refuses changes
     'scrub data',
     'checksums data off',
   ]) {
-    await refused(5, way, line);
+    await expectRefused(5, hint, line);
   }
-  expect(await ok('confirm-fenced data')).toBe(`data is no longer waiting for ${far()}\n`);
+  expect(await ok('confirm-fenced data')).toBe(`data is no longer waiting for ${remoteUri()}\n`);
   await written;
   expect(await ok('--json events')).toMatch(/"device-io-suspended"[^]*"device-io-resumed"/);
   expect(await ok('confirm-fenced data')).toBe('data is not waiting for any leg; nothing to do\n');
@@ -70,37 +71,37 @@ it('holds clients until the other host is said to be fenced, and refuses changes
 });
 
 it('may be told so before it has missed the other host', async () => {
-  await cutOff('wait-for-fence');
-  expect(await ok('confirm-fenced data')).toBe(`data is no longer waiting for ${far()}\n`);
+  await startAndKillPeer('wait-for-fence');
+  expect(await ok('confirm-fenced data')).toBe(`data is no longer waiting for ${remoteUri()}\n`);
   await write(1, 0, 1);
 });
 
 it('goes on as soon as the leg is back, also under a suspend that has met the hold', async () => {
-  await cutOff('wait');
+  await startAndKillPeer('wait');
   const written = write(2, 0, 1);
-  await until(async () => (await status()).connections > 0);
-  await refused(5, 'dmio confirm-fenced data --force', 'suspend data');
-  await refused(5, 'If the other host is fenced, use --force', 'confirm-fenced data');
+  await waitUntil(async () => (await status()).connections > 0);
+  await expectRefused(5, 'dmio confirm-fenced data --force', 'suspend data');
+  await expectRefused(5, 'If the other host is fenced, use --force', 'confirm-fenced data');
   await server.start();
   await written;
-  await inSync();
-  await expectByte(2, 0, 1);
+  await waitForSync();
+  await expectPattern(2, 0, 1);
 });
 
 it('is stopped, started, removed and assembled while it holds', async () => {
-  await cutOff('wait');
+  await startAndKillPeer('wait');
   await stop();
   await start();
-  expect((await status()).waitsFor).toEqual([far()]);
-  const errors = ioErrors('data', 'write -P 1 0 4k');
-  await until(async () => (await status()).connections > 0);
+  expect((await status()).waitsFor).toEqual([remoteUri()]);
+  const errors = runIo('data', 'write -P 1 0 4k');
+  await waitUntil(async () => (await status()).connections > 0);
   await ok('remove data --force');
   expect(await errors).toHaveLength(1);
   expect(await ok('assemble a.img --on-peer-loss wait')).toContain('I/O is suspended until');
   await ok('confirm-fenced data 1 --force');
   await write(3, 0, 1);
-  await refused(2, 'continue, wait-for-fence, wait', 'assemble a.img --on-peer-loss never');
-  await refused(
+  await expectRefused(2, 'continue, wait-for-fence, wait', 'assemble a.img --on-peer-loss never');
+  await expectRefused(
     2,
     'mirror with the native log and internal metadata',
     'create x --mirror a b --log core --on-peer-loss wait-for-fence',

@@ -4,15 +4,15 @@ import { mkdirSync, renameSync, symlinkSync } from 'node:fs';
 import type { RemoveReport } from '../../core/control/status.ts';
 import {
   examine,
-  expectByte,
+  expectPattern,
   expectEqualData,
-  inSync,
-  io,
+  waitForSync,
+  expectIo,
   ok,
   path,
-  refused,
+  expectRefused,
   start,
-  states,
+  legStates,
   status,
   stop,
   write,
@@ -35,14 +35,14 @@ describe('a device that is failed because its legs are away', () => {
         symlinkSync(`${leg}.moved`, `${leg}.img`);
       }
       await start();
-      expect(await states()).toEqual(['a.img in-sync', 'b.img in-sync']);
-      await expectByte(7, 1, 2);
+      expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
+      await expectPattern(7, 1, 2);
     },
   );
 
   it.each(['resume', 'assemble', 'assemble elsewhere'])(
     'starts by `%s` when they are back, as the device that it was',
-    async (way) => {
+    async (method) => {
       await startMirror('--read-policy', 'prefer=1');
       await write(7, 1, 2);
       await stop();
@@ -52,26 +52,33 @@ describe('a device that is failed because its legs are away', () => {
       expect((await status()).reason).toMatch(
         /a\.img does not exist; .* dmio assemble with their new paths\. To retry, run: dmio resume data$/,
       );
-      await refused(1, /device data has failed: .*a\.img does not exist/, 'resume data');
+      await expectRefused(1, /device data has failed: .*a\.img does not exist/, 'resume data');
       const failed = /device data has failed: .*\. To retry, run: dmio resume data/;
-      await refused(1, failed, 'reload data --table', '0 8 zero');
+      await expectRefused(1, failed, 'reload data --table', '0 8 zero');
       for (const line of ['suspend', 'stats', 'scrub', 'leg fail', 'leg re-add']) {
-        await refused(1, failed, `${line} data${line.startsWith('leg') ? ' 0' : ''}`);
+        await expectRefused(1, failed, `${line} data${line.startsWith('leg') ? ' 0' : ''}`);
       }
 
-      const isElsewhere = way === 'assemble elsewhere';
+      const isElsewhere = method === 'assemble elsewhere';
       const legs = isElsewhere ? ['a.away', 'b.away'] : ['a.img', 'b.img'];
       if (!isElsewhere) {
         for (const leg of ['a', 'b']) renameSync(`${leg}.away`, `${leg}.img`);
       }
-      if (way === 'resume') await ok('resume data');
+      if (method === 'resume') await ok('resume data');
       else {
-        await refused(5, /already exists as device data/, 'assemble', ...legs, '--name', 'other');
+        await expectRefused(
+          5,
+          /already exists as device data/,
+          'assemble',
+          ...legs,
+          '--name',
+          'other',
+        );
         await ok('assemble', ...legs);
       }
       expect((await ok('ls')).trim().split('\n')).toHaveLength(2);
-      expect(await states()).toEqual(legs.map((leg) => `${leg} in-sync`));
-      await expectByte(7, 1, 2);
+      expect(await legStates()).toEqual(legs.map((leg) => `${leg} in-sync`));
+      await expectPattern(7, 1, 2);
       await restart();
       expect(await status()).toMatchObject({ state: 'in-sync', resync: null });
     },
@@ -90,13 +97,13 @@ describe('dmio create --table with a line of dmio table', () => {
 
     await ok('create data --table', table);
     expect((await ok('table data')).trim()).toBe(table);
-    expect(await states()).toEqual(['a.img in-sync', 'b.img stale']);
+    expect(await legStates()).toEqual(['a.img in-sync', 'b.img stale']);
     expect((await examine('a.img')).superblock?.set).toEqual(set);
     expect((await examine('a.img')).superblock?.generation).toBeGreaterThanOrEqual(generation);
-    await expectByte(7, 1, 2);
-    await expectByte(8, 4, 1);
+    await expectPattern(7, 1, 2);
+    await expectPattern(8, 4, 1);
     await ok('leg re-add data b.img');
-    await inSync();
+    await waitForSync();
     await ok('remove data');
     expectEqualData('a.img', 'b.img');
   });
@@ -105,76 +112,76 @@ describe('dmio create --table with a line of dmio table', () => {
     await startMirror();
     const table = (await ok('table data')).trim();
     await ok('remove data');
-    const again = (code: number, why: RegExp, line: string): Promise<void> =>
-      refused(code, why, 'create data --table', line);
-    const marked = /a\.img belongs to mirror data .*use --force/;
-    await again(5, marked, table.replace(' 128 ', ' 256 '));
-    await again(5, marked, table.replace('0 32768', '0 16384'));
-    await again(5, marked, table.replace('native 1 128', 'native 2 128 sync'));
-    await again(5, marked, table.replace('native', 'core'));
+    const expectCreateRefused = (code: number, message: RegExp, line: string): Promise<void> =>
+      expectRefused(code, message, 'create data --table', line);
+    const hasMetadata = /a\.img belongs to mirror data .*use --force/;
+    await expectCreateRefused(5, hasMetadata, table.replace(' 128 ', ' 256 '));
+    await expectCreateRefused(5, hasMetadata, table.replace('0 32768', '0 16384'));
+    await expectCreateRefused(5, hasMetadata, table.replace('native 1 128', 'native 2 128 sync'));
+    await expectCreateRefused(5, hasMetadata, table.replace('native', 'core'));
     await ok('create other --mirror c.img d.img --size 16M --region-size 64K');
     await ok('remove other');
-    await again(5, marked, table.replace('b.img', 'c.img'));
+    await expectCreateRefused(5, hasMetadata, table.replace('b.img', 'c.img'));
 
     renameSync('b.img', 'away');
-    await again(4, /b\.img does not exist/, table);
+    await expectCreateRefused(4, /b\.img does not exist/, table);
     renameSync('away', 'b.img');
     for (const leg of ['a.img', 'b.img']) {
       await ok('assemble', leg);
       await write(3, 0, 1);
       await ok('remove data');
     }
-    await again(5, /split brain/, table);
+    await expectCreateRefused(5, /split brain/, table);
     expect(await ok('create data --table', table, '--force')).toMatch(/^data {2}16 MiB/);
     expect((await status()).legs).toHaveLength(2);
   });
 });
 
-async function make(kind: string): Promise<void> {
+async function createMirror(logType: string): Promise<void> {
   const sizes = '--size 16M --assume-clean --read-policy prefer=1';
-  await ok(`create data --mirror a.img b.img ${sizes} --log ${kind}`);
+  await ok(`create data --mirror a.img b.img ${sizes} --log ${logType}`);
 }
 
 it.each(['core', 'disk=log', 'native'])(
   'down to one leg, with the log %s, it comes back so, and takes another',
-  async (kind) => {
+  async (logType) => {
     await start();
-    await make(kind);
-    await io('data', 'write -P 7 0 1M');
+    await createMirror(logType);
+    await expectIo('data', 'write -P 7 0 1M');
     await ok('leg remove data a.img');
     const table = (await ok('table data')).trim();
     await ok('remove data');
     // The native log says itself that this is no new one.
-    if (kind !== 'native') {
-      await refused(
+    if (logType !== 'native') {
+      await expectRefused(
         1,
         '2 to 64 legs, got 1; to recreate a mirror that was reduced to this leg, use --force',
         'create data --table',
         table,
       );
     }
-    await ok('create data --table', table, ...(kind === 'native' ? [] : ['--force']));
-    expect(await states()).toEqual(['b.img in-sync']);
+    await ok('create data --table', table, ...(logType === 'native' ? [] : ['--force']));
+    expect(await legStates()).toEqual(['b.img in-sync']);
     await ok('reload', 'data', '--table', (await ok('table data')).trim());
     await ok('resume data');
     await ok('leg add data c.img --create');
-    await inSync();
+    await waitForSync();
     await ok('leg remove data b.img');
-    await io('data', 'read -P 7 0 1M');
+    await expectIo('data', 'read -P 7 0 1M');
     await restart();
-    expect(await states()).toEqual(['c.img in-sync']);
+    expect(await legStates()).toEqual(['c.img in-sync']);
   },
 );
 
-describe.each(['core', 'disk=log'])('with the log %s', (kind) => {
+describe.each(['core', 'disk=log'])('with the log %s', (logType) => {
   it('the leg in sync is named first, and the other gets what was acknowledged without it', async () => {
     await start();
-    await make(kind);
-    const whole = await ok('table data');
-    expect(whole).toMatch(/a\.img 0 .*b\.img 0/);
-    await io('data', 'write -P 7 0 1M');
+    await createMirror(logType);
+    const healthyTable = await ok('table data');
+    expect(healthyTable).toMatch(/a\.img 0 .*b\.img 0/);
+    await expectIo('data', 'write -P 7 0 1M');
     await ok('leg fail data a.img');
-    await io('data', 'write -P 8 512k 1M');
+    await expectIo('data', 'write -P 8 512k 1M');
 
     const table = (await ok('table data')).trim();
     expect(table).toMatch(/ 2 \S*b\.img 0 \S*a\.img 0 /);
@@ -183,18 +190,18 @@ describe.each(['core', 'disk=log'])('with the log %s', (kind) => {
     // The device that is there keeps its legs in their places.
     await ok('reload data --table', table);
     await ok('resume data');
-    await inSync();
-    expect(await states()).toEqual(['a.img in-sync', 'b.img in-sync']);
+    await waitForSync();
+    expect(await legStates()).toEqual(['a.img in-sync', 'b.img in-sync']);
     await ok('leg fail data a.img');
-    await io('data', 'write -P 9 1M 1M');
+    await expectIo('data', 'write -P 9 1M 1M');
 
     const { notInSync } = JSON.parse(await ok('remove data --json')) as RemoveReport;
     expect(notInSync).toEqual([{ leg: path('a.img'), state: 'failed' }]);
     await ok('create data --table', table);
-    await inSync();
-    await io('data', 'read -P 7 0 512k', 'read -P 8 512k 512k', 'read -P 9 1M 1M');
+    await waitForSync();
+    await expectIo('data', 'read -P 7 0 512k', 'read -P 8 512k 512k', 'read -P 9 1M 1M');
     await ok('leg fail data b.img');
-    await io('data', 'read -P 7 0 512k', 'read -P 8 512k 512k', 'read -P 9 1M 1M');
+    await expectIo('data', 'read -P 7 0 512k', 'read -P 8 512k 512k', 'read -P 9 1M 1M');
     expect(await ok('remove data')).toMatch(
       /^removed data\nthese legs are not in sync, .*: \S*b\.img \(failed\)\nTo start it again, run: dmio create /,
     );
@@ -202,35 +209,35 @@ describe.each(['core', 'disk=log'])('with the log %s', (kind) => {
 });
 
 /** Types what stands behind the last `dmio` of the text. */
-async function type(printed: string): Promise<void> {
-  await ok(/.*dmio (.*)\n$/s.exec(printed)?.[1] ?? '');
+async function type(output: string): Promise<void> {
+  await ok(/.*dmio (.*)\n$/s.exec(output)?.[1] ?? '');
 }
 
 it.each([
   ['a mirror', '--mirror a.img b.img --size 1M'],
   ['one that the daemon remembers', '--mirror a.img b.img --size 1M --log core'],
   ['one with a leg out', '--mirror a.img b.img --size 1M'],
-])('%s that was removed is back with the line that remove prints', async (what, how) => {
+])('%s that was removed is back with the line that remove prints', async (label, createArgs) => {
   await start();
-  await ok(`create data ${how}`);
-  await inSync();
+  await ok(`create data ${createArgs}`);
+  await waitForSync();
   await write(7, 0, 1);
-  if (what === 'one with a leg out') await ok('leg fail data 0');
+  if (label === 'one with a leg out') await ok('leg fail data 0');
   await type(await ok('remove data'));
-  await expectByte(7, 0, 1);
+  await expectPattern(7, 0, 1);
 });
 
 it('a leg whose name a shell would take apart is named in quotes', async () => {
   await start();
   await ok('create data --mirror a&b.img c.img --size 1M');
-  await inSync();
+  await waitForSync();
   const leg = `'${path('a&b.img')}'`;
   expect(await ok('leg fail data 0')).toContain(`dmio leg replace data ${leg} NEW\n`);
   await ok('leg re-add data 0');
-  await inSync();
-  const printed = await ok('remove data');
-  expect(printed).toContain(`dmio assemble ${leg} ${path('c.img')}\n`);
-  await type(printed);
+  await waitForSync();
+  const output = await ok('remove data');
+  expect(output).toContain(`dmio assemble ${leg} ${path('c.img')}\n`);
+  await type(output);
 });
 
 it('a linear device is back, too', async () => {
@@ -240,5 +247,5 @@ it('a linear device is back, too', async () => {
   await ok('create data --table', `0 2048 linear ${path('a.img')} 0`);
   await write(7, 0, 1);
   await type(await ok('remove data'));
-  await expectByte(7, 0, 1);
+  await expectPattern(7, 0, 1);
 });

@@ -3,7 +3,7 @@ import { readFileSync, renameSync, rmdirSync, writeFileSync } from 'node:fs';
 
 import type { InfoReport } from '../../core/control/status.ts';
 import { Prng } from '../../core/base/prng.ts';
-import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
+import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import {
   MIB,
   path,
@@ -11,71 +11,75 @@ import {
   stop,
   kill,
   ok,
-  refused,
-  inSync,
+  expectRefused,
+  waitForSync,
   status,
-  until,
-  io,
-  ioErrors,
-  blank,
-  blockRecord,
+  waitUntil,
+  expectIo,
+  runIo,
+  createSparseFile,
+  blockRecordWrites,
   restart,
 } from '../support/daemon/in-process.ts';
 
 const SECTORS = (8 * MIB) / 512;
 
-function sparse(legs: string): void {
-  for (const leg of legs) blank(leg, 8 * MIB);
+function createSparseLegs(legs: string): void {
+  for (const leg of legs) createSparseFile(leg, 8 * MIB);
 }
 
-async function info(name: string) {
+async function getInfo(name: string) {
   const { devices } = JSON.parse(await ok('info', name, '--json')) as InfoReport;
   return devices[0];
 }
 
-const mirrorOf = (...legs: readonly string[]): string => {
-  const words = legs.map((leg) => `${path(leg)} 0`).join(' ');
-  return `0 ${SECTORS} mirror core 1 128 ${legs.length} ${words} 1 handle_errors`;
+const mirrorTable = (...legs: readonly string[]): string => {
+  const legArgs = legs.map((leg) => `${path(leg)} 0`).join(' ');
+  return `0 ${SECTORS} mirror core 1 128 ${legs.length} ${legArgs} 1 handle_errors`;
 };
-const linearOn = (leg: string): string => `0 ${SECTORS} linear ${path(leg)} 0`;
+const linearTable = (leg: string): string => `0 ${SECTORS} linear ${path(leg)} 0`;
 
-async function change(name: string, table: string, ...more: readonly string[]): Promise<void> {
-  await ok('reload', name, '--table', table, ...more);
+async function reloadAndResume(
+  name: string,
+  table: string,
+  ...extraArgs: readonly string[]
+): Promise<void> {
+  await ok('reload', name, '--table', table, ...extraArgs);
   await ok('resume', name);
 }
 
 describe('suspend and resume', () => {
   it('hold clients back without an error, and say so', async () => {
-    sparse('ab');
+    createSparseLegs('ab');
     await start('engine = "auto"\n');
-    await ok('create d --table', mirrorOf('a', 'b'), '--force');
-    await io('d', 'write -P 7 0 1M');
+    await ok('create d --table', mirrorTable('a', 'b'), '--force');
+    await expectIo('d', 'write -P 7 0 1M');
     await ok('suspend d');
     await ok('suspend d');
     expect((await status('d')).state).toBe('suspended');
-    expect(await info('d')).toMatchObject({ state: 'SUSPENDED', tables: ['live'] });
-    let hasEnded = false;
+    expect(await getInfo('d')).toMatchObject({ state: 'SUSPENDED', tables: ['live'] });
+    let isDone = false;
     const before = readFileSync('a');
-    const client = io('d', 'write -P 8 1M 1M', 'read -P 7 0 1M').then(() => (hasEnded = true));
-    await until(async () => (await info('d'))?.openCount === 1, 'd');
+    const client = expectIo('d', 'write -P 8 1M 1M', 'read -P 7 0 1M').then(() => (isDone = true));
+    await waitUntil(async () => (await getInfo('d'))?.openCount === 1, 'd');
     expect(readFileSync('a').equals(before)).toBe(true);
-    expect(hasEnded).toBe(false);
+    expect(isDone).toBe(false);
     await ok('resume d');
     await client;
     expect(readFileSync('b')[MIB]).toBe(8);
-    expect(await info('d')).toMatchObject({ state: 'ACTIVE' });
+    expect(await getInfo('d')).toMatchObject({ state: 'ACTIVE' });
   });
 
   it('let a stop and a removal answer who waits', async () => {
-    sparse('ab');
+    createSparseLegs('ab');
     await start();
     for (const name of ['d', 'e']) {
-      await ok('create', name, '--table', linearOn(name === 'd' ? 'a' : 'b'));
+      await ok('create', name, '--table', linearTable(name === 'd' ? 'a' : 'b'));
       await ok('suspend', name, '--noflush');
     }
-    const clients = [io('d', 'write -P 9 0 1M'), io('e', 'write -P 9 0 1M')];
-    await until(
-      async () => (await info('d'))?.openCount === 1 && (await info('e'))?.openCount === 1,
+    const clients = [expectIo('d', 'write -P 9 0 1M'), expectIo('e', 'write -P 9 0 1M')];
+    await waitUntil(
+      async () => (await getInfo('d'))?.openCount === 1 && (await getInfo('e'))?.openCount === 1,
       'd',
     );
     await ok('remove d --force');
@@ -88,119 +92,130 @@ describe('suspend and resume', () => {
 
 describe('reload', () => {
   it('makes a mirror of a disk and a disk of a mirror, and what is in sync follows', async () => {
-    sparse('abc');
+    createSparseLegs('abc');
     await start('engine = "auto"\n');
-    await ok('create d --table', linearOn('a'));
-    await io('d', 'write -P 1 0 8M');
+    await ok('create d --table', linearTable('a'));
+    await expectIo('d', 'write -P 1 0 8M');
 
     // The disk is the second leg: its content is the truth all the same.
-    await ok('reload d --table', mirrorOf('b', 'a'));
-    expect(await info('d')).toMatchObject({ tables: ['live', 'inactive'] });
-    expect(await ok('table d')).toBe(`${linearOn('a')}\n`);
+    await ok('reload d --table', mirrorTable('b', 'a'));
+    expect(await getInfo('d')).toMatchObject({ tables: ['live', 'inactive'] });
+    expect(await ok('table d')).toBe(`${linearTable('a')}\n`);
     await ok('resume d');
-    await inSync('d');
+    await waitForSync('d');
     expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
 
     // A leg that is out is not believed, wherever the table puts it.
     await ok('leg fail d b');
-    await io('d', 'write -P 2 0 4M');
-    const old = /leg .*\/b of d is failed, .* clients would read stale data/;
-    await refused(5, old, 'reload d --table', linearOn('b'));
-    await change('d', mirrorOf('b', 'c', 'a'));
-    await io('d', 'read -P 2 0 4M', 'read -P 1 4M 4M');
-    await inSync('d');
+    await expectIo('d', 'write -P 2 0 4M');
+    const staleError = /leg .*\/b of d is failed, .* clients would read stale data/;
+    await expectRefused(5, staleError, 'reload d --table', linearTable('b'));
+    await reloadAndResume('d', mirrorTable('b', 'c', 'a'));
+    await expectIo('d', 'read -P 2 0 4M', 'read -P 1 4M 4M');
+    await waitForSync('d');
     expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
     expect(readFileSync('c').equals(readFileSync('a'))).toBe(true);
 
-    await change('d', linearOn('c'));
-    await io('d', 'write -P 3 0 1M');
+    await reloadAndResume('d', linearTable('c'));
+    await expectIo('d', 'write -P 3 0 1M');
     expect(await ok('deps d')).toBe(`1 dependencies  : (${path('c')})\n`);
     // The old legs are free again.
-    await ok('create e --table', linearOn('a'));
+    await ok('create e --table', linearTable('a'));
 
     // What is on record is the table of the last resume.
     await kill();
     await start();
-    expect(await ok('table d')).toBe(`${linearOn('c')}\n`);
-    await io('d', 'read -P 3 0 1M', 'read -P 2 1M 3M', 'read -P 1 4M 4M');
+    expect(await ok('table d')).toBe(`${linearTable('c')}\n`);
+    await expectIo('d', 'read -P 3 0 1M', 'read -P 2 1M 3M', 'read -P 1 4M 4M');
   });
 
   it('is forgotten by clear and by a restart, refused when it cannot be, and grows a device', async () => {
-    sparse('ab');
-    blank('small', MIB);
+    createSparseLegs('ab');
+    createSparseFile('small', MIB);
     await start();
     await ok('create d --table', `0 ${SECTORS / 2} linear ${path('a')} 0`);
-    await ok('reload d --table', linearOn('b'));
+    await ok('reload d --table', linearTable('b'));
     await ok('clear d');
     await ok('resume d');
     expect(await ok('deps d')).toContain(path('a'));
-    await refused(4, /./, 'reload d --table', linearOn('none'));
-    await refused(1, 'the target needs 16384 sectors', 'reload d --table', linearOn('small'));
-    await refused(4, /./, 'reload nope --table', '0 8 zero');
-    await refused(4, /./, 'resume nope');
-    expect(await info('d')).toMatchObject({ tables: ['live'] });
+    await expectRefused(4, /./, 'reload d --table', linearTable('none'));
+    await expectRefused(
+      1,
+      'the target needs 16384 sectors',
+      'reload d --table',
+      linearTable('small'),
+    );
+    await expectRefused(4, /./, 'reload nope --table', '0 8 zero');
+    await expectRefused(4, /./, 'resume nope');
+    expect(await getInfo('d')).toMatchObject({ tables: ['live'] });
 
-    await change('d', linearOn('a'));
+    await reloadAndResume('d', linearTable('a'));
     expect((await status('d')).sizeBytes).toBe(8 * MIB);
-    await io('d', 'write -P 5 7M 1M');
-    await ok('reload d --table', linearOn('b'));
+    await expectIo('d', 'write -P 5 7M 1M');
+    await ok('reload d --table', linearTable('b'));
     await restart();
     expect(await ok('deps d')).toContain(path('a'));
   });
 
   it('may be shorter while nobody knows how long the device is', async () => {
-    sparse('ab');
+    createSparseLegs('ab');
     await start();
-    const half = (line: string): string => line.replace(`${SECTORS}`, `${SECTORS / 2}`);
-    const disk = (line: string): string => line.replace('core 1 128', `disk 2 ${path('log')} 128`);
+    const halveSize = (line: string): string => line.replace(`${SECTORS}`, `${SECTORS / 2}`);
+    const withDiskLog = (line: string): string =>
+      line.replace('core 1 128', `disk 2 ${path('log')} 128`);
     writeFileSync('log', Buffer.alloc(4096));
-    await ok('create d --table', disk(mirrorOf('a', 'b')));
-    await io('d', 'write -P 1 0 8M');
-    await inSync('d');
+    await ok('create d --table', withDiskLog(mirrorTable('a', 'b')));
+    await expectIo('d', 'write -P 1 0 8M');
+    await waitForSync('d');
 
     // Nobody is there when it is loaded, somebody when it is to be taken: he is served as before.
-    await ok('reload d --table', half(disk(mirrorOf('a', 'b'))));
+    await ok('reload d --table', halveSize(withDiskLog(mirrorTable('a', 'b'))));
     await ok('suspend d');
-    const client = io('d', 'read -P 1 7M 1M');
-    await until(async () => (await info('d'))?.openCount === 1, 'd');
-    const words = `dmio: cannot shrink device d from ${8 * MIB} to ${4 * MIB} bytes while`;
-    await refused(5, `${words} clients are connected`, 'resume d');
-    await refused(5, /./, 'reload d --table', '0 8 zero');
+    const client = expectIo('d', 'read -P 1 7M 1M');
+    await waitUntil(async () => (await getInfo('d'))?.openCount === 1, 'd');
+    const message = `dmio: cannot shrink device d from ${8 * MIB} to ${4 * MIB} bytes while`;
+    await expectRefused(5, `${message} clients are connected`, 'resume d');
+    await expectRefused(5, /./, 'reload d --table', '0 8 zero');
     await ok('resume d');
     await client;
 
-    await change('d', half(disk(mirrorOf('a', 'b'))));
+    await reloadAndResume('d', halveSize(withDiskLog(mirrorTable('a', 'b'))));
     expect((await status('d')).sizeBytes).toBe(4 * MIB);
-    await inSync('d');
-    await io('d', 'write -P 2 3M 1M');
+    await waitForSync('d');
+    await expectIo('d', 'write -P 2 3M 1M');
     await kill();
     await start();
     expect((await status('d')).sizeBytes).toBe(4 * MIB);
-    await io('d', 'read -P 1 0 3M', 'read -P 2 3M 1M');
+    await expectIo('d', 'read -P 1 0 3M', 'read -P 2 3M 1M');
 
-    await change('d', disk(mirrorOf('a', 'b')));
-    await io('d', 'read -P 1 0 3M', 'read -P 2 3M 1M', 'read -P 1 4M 4M');
+    await reloadAndResume('d', withDiskLog(mirrorTable('a', 'b')));
+    await expectIo('d', 'read -P 1 0 3M', 'read -P 2 3M 1M', 'read -P 1 4M 4M');
     await ok('create top --table', `0 ${SECTORS} linear dm:d 0`);
-    await refused(5, `${words} top uses it as a leg`, 'reload d --table', half(linearOn('a')));
+    await expectRefused(
+      5,
+      `${message} top uses it as a leg`,
+      'reload d --table',
+      halveSize(linearTable('a')),
+    );
     await stop();
   });
 
   it('is refused by resume when a leg it names has left since: that stays as it was, and free', async () => {
-    sparse('abc');
+    createSparseLegs('abc');
     await start();
-    await ok('create d --table', mirrorOf('a', 'b'));
-    await inSync('d');
-    await io('d', 'write -P 1 0 8M');
+    await ok('create d --table', mirrorTable('a', 'b'));
+    await waitForSync('d');
+    await expectIo('d', 'write -P 1 0 8M');
     const backup = readFileSync('b');
-    const words = `dmio: leg ${path('b')} of d was closed after the inactive table was loaded. Load the table again`;
+    const message = `dmio: leg ${path('b')} of d was closed after the inactive table was loaded. Load the table again`;
 
-    await ok('reload d --table', mirrorOf('a', 'b'));
+    await ok('reload d --table', mirrorTable('a', 'b'));
     await ok('leg remove d b');
-    await io('d', 'write -P 2 0 8M');
-    await refused(5, words, 'resume d');
-    await io('d', 'read -P 2 0 8M', 'write -P 3 0 1M');
+    await expectIo('d', 'write -P 2 0 8M');
+    await expectRefused(5, message, 'resume d');
+    await expectIo('d', 'read -P 2 0 8M', 'write -P 3 0 1M');
     await ok('suspend d');
-    await refused(5, words, 'resume d');
+    await expectRefused(5, message, 'resume d');
     expect((await status('d')).state).toBe('suspended');
     await ok('clear d');
     await ok('resume d');
@@ -209,129 +224,135 @@ describe('reload', () => {
 
     // The only leg of the next table, which another one has replaced.
     await ok('leg add d c');
-    await inSync('d');
-    await ok('reload d --table', linearOn('c'));
+    await waitForSync('d');
+    await ok('reload d --table', linearTable('c'));
     await ok('leg replace d c b');
-    await inSync('d');
-    await until(async () => (await status('d')).legs.length === 2);
-    await refused(5, words.replace(path('b'), path('c')), 'resume d');
-    await io('d', 'read -P 3 0 1M', 'read -P 2 1M 7M');
+    await waitForSync('d');
+    await waitUntil(async () => (await status('d')).legs.length === 2);
+    await expectRefused(5, message.replace(path('b'), path('c')), 'resume d');
+    await expectIo('d', 'read -P 3 0 1M', 'read -P 2 1M 7M');
     expect((await status('d')).state).toBe('in-sync');
   });
 
-  it.each(['clear', 'resume'])('has its legs until %s', async (way) => {
-    sparse('ab');
+  it.each(['clear', 'resume'])('has its legs until %s', async (command) => {
+    createSparseLegs('ab');
     await start();
-    await ok('create d --table', mirrorOf('a', 'b'));
-    await inSync('d');
+    await ok('create d --table', mirrorTable('a', 'b'));
+    await waitForSync('d');
     await ok('leg fail d b');
     // From now on the device has it no more.
     renameSync('b', 'away');
-    await refused(4, /./, 'leg re-add d b');
+    await expectRefused(4, /./, 'leg re-add d b');
     renameSync('away', 'b');
-    await ok('reload d --table', mirrorOf('a', 'b'));
-    const words = `dmio: leg ${path('b')} is in use by the inactive table of d. `;
-    for (const force of [[], ['--force']]) await refused(5, words, 'leg re-add d b', ...force);
-    await ok(way, 'd');
-    if (way === 'clear') await ok('leg re-add d b');
-    await inSync('d');
+    await ok('reload d --table', mirrorTable('a', 'b'));
+    const message = `dmio: leg ${path('b')} is in use by the inactive table of d. `;
+    for (const force of [[], ['--force']])
+      await expectRefused(5, message, 'leg re-add d b', ...force);
+    await ok(command, 'd');
+    if (command === 'clear') await ok('leg re-add d b');
+    await waitForSync('d');
   });
 
   it('that found no room for its record comes later, over a restart too, and costs no data', async () => {
-    sparse('ab');
+    createSparseLegs('ab');
     await start();
-    await ok('create d --table', linearOn('a'));
-    await io('d', 'write -P 1 0 8M');
-    await ok('reload d --table', mirrorOf('b', 'a'));
+    await ok('create d --table', linearTable('a'));
+    await expectIo('d', 'write -P 1 0 8M');
+    await ok('reload d --table', mirrorTable('b', 'a'));
     // Whoever is root may write everywhere, but not a file where a folder is.
-    const inTheWay = await blockRecord('d');
-    const noRoom = 'dmio: cannot write the device record of d: EISDIR';
-    await refused(1, noRoom, 'resume d');
-    await refused(1, noRoom, 'resume d');
+    const blockingDir = await blockRecordWrites('d');
+    const writeError = 'dmio: cannot write the device record of d: EISDIR';
+    await expectRefused(1, writeError, 'resume d');
+    await expectRefused(1, writeError, 'resume d');
     expect((await status('d')).state).toBe('suspended');
-    rmdirSync(inTheWay);
+    rmdirSync(blockingDir);
     await ok('resume d');
-    await io('d', 'read -P 1 0 8M', 'write -P 2 0 1M');
+    await expectIo('d', 'read -P 1 0 8M', 'write -P 2 0 1M');
     await kill();
     await start();
-    await inSync('d');
-    await io('d', 'read -P 2 0 1M', 'read -P 1 1M 7M');
+    await waitForSync('d');
+    await expectIo('d', 'read -P 2 0 1M', 'read -P 1 1M 7M');
     await stop();
     expect(readFileSync('b').equals(readFileSync('a'))).toBe(true);
   });
 
   it('does not take an empty leg for the truth when the one that has the data has failed since', async () => {
-    sparse('abc');
+    createSparseLegs('abc');
     await start();
-    await ok('create d --table', mirrorOf('a', 'b'));
-    await inSync('d');
-    await io('d', 'write -P 1 0 8M');
-    await ok('reload d --table', mirrorOf('c', 'a'));
+    await ok('create d --table', mirrorTable('a', 'b'));
+    await waitForSync('d');
+    await expectIo('d', 'write -P 1 0 8M');
+    await ok('reload d --table', mirrorTable('c', 'a'));
     await ok('leg fail d a');
     const [a, c] = [path('a'), path('c')];
-    const words =
+    const message =
       `dmio: leg ${a} of d is failed, so with the new table clients would read ` +
       `the contents of ${c}. To load the table anyway, use --force`;
-    await refused(5, words, 'resume d');
-    await io('d', 'read -P 1 0 8M', 'write -P 2 0 1M');
-    await refused(5, words, 'reload d --table', mirrorOf('c', 'a'));
+    await expectRefused(5, message, 'resume d');
+    await expectIo('d', 'read -P 1 0 8M', 'write -P 2 0 1M');
+    await expectRefused(5, message, 'reload d --table', mirrorTable('c', 'a'));
     expect(readFileSync(a)[0]).toBe(1);
   });
 
   it('does not leave out the only leg that can read a block, also where all are in sync on record', async () => {
-    sparse('ab');
+    createSparseLegs('ab');
     await start();
     await ok('create bad --table', `0 ${SECTORS} dust ${path('a')} 0 512`);
     const legs = `dm:bad 0 ${path('b')} 0`;
     await ok('create d --table', `0 ${SECTORS} mirror core 1 128 2 ${legs} 1 handle_errors`);
-    await inSync('d');
-    await io('d', 'write -P 1 0 8M');
+    await waitForSync('d');
+    await expectIo('d', 'write -P 1 0 8M');
     await ok('resync d --pause');
     await ok('message bad addbadblock 9');
     await ok('message bad enable');
     // Until it is the turn of that leg.
-    while ((await status('d')).legs[0]?.errors.read === 0) await io('d', 'read -P 1 0 64k');
-    await refused(5, /./, 'leg remove d b');
+    while ((await status('d')).legs[0]?.errors.read === 0) await expectIo('d', 'read -P 1 0 64k');
+    await expectRefused(5, /./, 'leg remove d b');
 
     const table = `0 ${SECTORS} linear dm:bad 0`;
     await ok('reload d --table', table);
-    await refused(
+    await expectRefused(
       5,
       `dmio: leg ${path('b')} has the only up-to-date copy of some data of d, and the new table drops ` +
         'this leg. Wait until the other legs are in sync, or load the table with --force',
       'resume d',
     );
-    await io('d', 'read -P 1 0 8M');
+    await expectIo('d', 'read -P 1 0 8M');
     await ok('resync d');
-    await inSync('d');
+    await waitForSync('d');
     await ok('resume d');
     expect(await ok('table d')).toBe(`${table}\n`);
-    await io('d', 'read -P 1 0 8M');
+    await expectIo('d', 'read -P 1 0 8M');
   });
 
   it('never makes a client see an error or a wrong byte', async () => {
-    sparse('abc');
+    createSparseLegs('abc');
     await start('engine = "auto"\n');
-    await ok('create d --table', linearOn('a'));
-    const book = new TagBook(8 * MIB);
-    const client = await TaggedWriter.start(path('nbd.sock'), 'd', book, new Prng(1));
-    const tables = [mirrorOf('a', 'b'), linearOn('b'), mirrorOf('c', 'b', 'a'), linearOn('a')];
+    await ok('create d --table', linearTable('a'));
+    const tags = new WriteOracle(8 * MIB);
+    const client = await TaggedWriter.start(path('nbd.sock'), 'd', tags, new Prng(1));
+    const tables = [
+      mirrorTable('a', 'b'),
+      linearTable('b'),
+      mirrorTable('c', 'b', 'a'),
+      linearTable('a'),
+    ];
     for (let round = 0; round < 12; round += 1) {
       const table = tables[round % tables.length] ?? '';
-      if (table.includes('linear')) await inSync('d');
+      if (table.includes('linear')) await waitForSync('d');
       if (round % 3 === 0) await ok('suspend d', ...(round % 2 === 0 ? [] : ['--noflush']));
-      await change('d', table, '--force');
+      await reloadAndResume('d', table, '--force');
     }
     await client.stop();
     expect(client.errors).toEqual(new Map());
     await stop();
-    expect(book.wrongIn(readFileSync('a'))).toEqual([]);
+    expect(tags.findViolations(readFileSync('a'))).toEqual([]);
   });
 });
 
 describe('message', () => {
   it('reaches the target of a sector', async () => {
-    sparse('a');
+    createSparseLegs('a');
     await start();
     const dust = `dust ${path('a')}`;
     await ok('create d --table', `0 8 zero\n8 64 ${dust} 0 512\n72 64 ${dust} 64 4096`);
@@ -341,19 +362,19 @@ describe('message', () => {
     );
     expect(await ok('message d 80 countbadblocks')).toBe('countbadblocks: 0 badblock(s) found\n');
     expect(await ok('message d 8 enable')).toBe('');
-    const bad = 'read -P 0 5632 512';
-    expect(await ioErrors('d', bad)).toEqual([`${bad}: 5`]);
-    await io('d', 'read -P 0 5120 512', 'write -P 1 5632 512', 'read -P 1 5632 512');
+    const badRead = 'read -P 0 5632 512';
+    expect(await runIo('d', badRead)).toEqual([`${badRead}: 5`]);
+    await expectIo('d', 'read -P 0 5120 512', 'write -P 1 5632 512', 'read -P 1 5632 512');
     expect(await ok('status d --dm')).toBe(
       `0 8 zero\n8 64 ${dust} fail_read_on_bad_block verbose\n72 64 ${dust} bypass verbose\n`,
     );
-    await refused(
+    await expectRefused(
       1,
       'dmio: device d: the zero target does not support messages',
       'message d hello',
     );
-    await refused(2, /./, 'message d 8 hello');
-    await refused(2, /./, 'message d 136 hello');
-    await refused(2, /./, 'message d 8');
+    await expectRefused(2, /./, 'message d 8 hello');
+    await expectRefused(2, /./, 'message d 136 hello');
+    await expectRefused(2, /./, 'message d 8');
   });
 });

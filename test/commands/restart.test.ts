@@ -5,10 +5,10 @@ import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 
 import type { StatusReport } from '../../core/control/status.ts';
-import { nbdkit } from '../support/process/nbd-servers.ts';
+import { createNbdkit } from '../support/process/nbd-servers.ts';
 import {
   MIB,
-  SIZE,
+  DEVICE_BYTES,
   log,
   path,
   start,
@@ -17,20 +17,20 @@ import {
   reload,
   dmio,
   ok,
-  refused,
-  inSync,
+  expectRefused,
+  waitForSync,
   status,
-  states,
-  readd,
+  legStates,
+  reAddLeg,
   write,
-  expectByte,
-  blank,
+  expectPattern,
+  createSparseFile,
   expectEqualData,
   startMirror,
-  io,
+  expectIo,
 } from '../support/daemon/in-process.ts';
 
-const names = async (): Promise<readonly string[]> =>
+const listDeviceNames = async (): Promise<readonly string[]> =>
   (JSON.parse(await ok('ls --json')) as StatusReport).devices.map(({ name }) => name);
 
 describe('after a clean stop', () => {
@@ -45,7 +45,7 @@ describe('after a clean stop', () => {
     await start();
     expect(await ok('table')).toBe(before);
     expect(await status()).toMatchObject({ state: 'in-sync', resync: null });
-    await expectByte(5, 1, 1);
+    await expectPattern(5, 1, 1);
   });
 
   it('a leg that was failed stays out, and is not believed when it alone is left', async () => {
@@ -57,7 +57,7 @@ describe('after a clean stop', () => {
       state: 'degraded',
       legs: [{ state: 'stale', cause: { code: 'failed-manually' } }, { state: 'in-sync' }],
     });
-    await expectByte(2, 0, 1);
+    await expectPattern(2, 0, 1);
     await stop();
     renameSync('b.img', 'away.img');
     await start();
@@ -65,7 +65,7 @@ describe('after a clean stop', () => {
       state: 'failed',
       reason: `no in-sync leg is available: ${path('a.img')} was stale, ${path('b.img')} was in-sync and is missing. To retry, run: dmio resume data`,
       uri: null,
-      sizeBytes: SIZE,
+      sizeBytes: DEVICE_BYTES,
       legs: [{ state: 'stale' }, { state: 'missing', reason: expect.any(String) as string }],
     });
     expect((await dmio('status --check')).code).toBe(12);
@@ -82,16 +82,16 @@ describe('after a clean stop', () => {
     await stop();
     renameSync('away.img', 'a.img');
     await start();
-    expect(await states()).toEqual(['a.img stale', 'b.img in-sync']);
-    await expectByte(2, 0, 1);
+    expect(await legStates()).toEqual(['a.img stale', 'b.img in-sync']);
+    await expectPattern(2, 0, 1);
   });
 });
 
 describe('when files have other names after a stop', () => {
   it.each(['core', 'disk=log'])(
     'legs that have changed places are what they were: nobody reads the stale one (%s)',
-    async (kind) => {
-      await startMirror('--log', kind);
+    async (logType) => {
+      await startMirror('--log', logType);
       await ok('leg fail data 1');
       await write(2, 0, 1);
       await stop();
@@ -99,11 +99,11 @@ describe('when files have other names after a stop', () => {
       renameSync('b.img', 'a.img');
       renameSync('away', 'b.img');
       await start();
-      await expectByte(2, 0, 1);
+      await expectPattern(2, 0, 1);
       expect(log.lines).toContain('the path of the leg has changed');
-      expect(await states()).toEqual(['b.img in-sync', 'a.img stale']);
-      await readd('a.img');
-      await inSync();
+      expect(await legStates()).toEqual(['b.img in-sync', 'a.img stale']);
+      await reAddLeg('a.img');
+      await waitForSync();
       await restart();
       expect((await status()).state).toBe('in-sync');
       expectEqualData('a.img', 'b.img');
@@ -112,31 +112,31 @@ describe('when files have other names after a stop', () => {
 
   it('another file in the place of a leg stays out until it is taken in by hand', async () => {
     /** A copy of a leg in its place. */
-    const restore = (leg: string): void => {
+    const replaceWithCopy = (leg: string): void => {
       copyFileSync(leg, 'copy');
       renameSync('copy', leg);
     };
     await startMirror('--log', 'core');
     await write(1, 0, 1);
     await stop();
-    restore('b.img');
+    replaceWithCopy('b.img');
     await start();
     const reason = `${path('b.img')} is not the file or disk that was previously at this path`;
     const recovery = { code: 'needs-re-add' };
     expect((await status()).legs[1]).toMatchObject({ state: 'missing', reason, recovery });
-    await readd('b.img');
-    await inSync();
+    await reAddLeg('b.img');
+    await waitForSync();
     await stop();
-    restore('a.img');
-    restore('b.img');
+    replaceWithCopy('a.img');
+    replaceWithCopy('b.img');
     await start();
-    const why = expect.stringContaining(
+    const message = expect.stringContaining(
       `${reason}. To start from the remaining legs anyway, run dmio remove data`,
     ) as string;
-    expect(await status()).toMatchObject({ state: 'failed', reason: why });
+    expect(await status()).toMatchObject({ state: 'failed', reason: message });
     await ok('remove data');
     await ok('create data --force --log core --mirror a.img b.img');
-    await expectByte(1, 0, 1);
+    await expectPattern(1, 0, 1);
   });
 });
 
@@ -160,8 +160,8 @@ describe('a device that cannot come back', () => {
     });
     expect(await status('two')).toMatchObject({ state: 'failed', target: 'mirror' });
     expect((await status('three')).state).toBe('in-sync');
-    await refused(1, /failed/, 'wait two --in-sync');
-    await refused(5, /exists/, 'create one --table', '0 8 zero');
+    await expectRefused(1, /failed/, 'wait two --in-sync');
+    await expectRefused(5, /exists/, 'create one --table', '0 8 zero');
     await ok('remove one');
     await ok('remove two');
     await ok('create one --table', '0 8 zero');
@@ -174,8 +174,8 @@ describe('a device that cannot come back', () => {
     rmSync(record);
     mkdirSync(record);
     for (let i = 0; i < 2; i += 1) {
-      const why = /^dmio: the device was stopped, but its device record .*one\.json cannot be/;
-      await refused(1, why, 'remove one');
+      const message = /^dmio: the device was stopped, but its device record .*one\.json cannot be/;
+      await expectRefused(1, message, 'remove one');
       expect(await status('one')).toMatchObject({ state: 'failed', target: 'zero' });
     }
     rmSync(record, { recursive: true });
@@ -186,64 +186,64 @@ describe('a device that cannot come back', () => {
   it('waits for a leg that somebody else uses: two daemons must not write it', async () => {
     await startMirror('--log', 'core');
     await stop();
-    const other = spawn('flock', ['a.img', 'sh', '-c', 'echo locked; exec cat']);
-    await once(other.stdout, 'data');
+    const lockHolder = spawn('flock', ['a.img', 'sh', '-c', 'echo locked; exec cat']);
+    await once(lockHolder.stdout, 'data');
     await start();
     const reason = `leg ${path('a.img')} is in use: another process holds its lock. To retry, run: dmio resume data`;
     expect(await status()).toMatchObject({ state: 'failed', reason });
-    other.stdin.end();
-    await once(other, 'close');
+    lockHolder.stdin.end();
+    await once(lockHolder, 'close');
     await ok('resume data');
   });
 });
 
 describe('devices of the config file', () => {
-  const m = '[device.m]\nlog = "core"\n';
+  const mirrorConfig = '[device.m]\nlog = "core"\n';
 
   it('start, keep who is in sync, and follow the file when it is read again', async () => {
-    for (const leg of ['a', 'b', 'c']) blank(leg, MIB);
-    await start(`${m}mirror = ["a", "b"]\n[device.gone]\nmirror = ["a", "nowhere"]\n`);
-    await inSync('m');
+    for (const leg of ['a', 'b', 'c']) createSparseFile(leg, MIB);
+    await start(`${mirrorConfig}mirror = ["a", "b"]\n[device.gone]\nmirror = ["a", "nowhere"]\n`);
+    await waitForSync('m');
     expect(await status('gone')).toMatchObject({
       state: 'failed',
       reason: `leg ${path('a')} is already in use by this daemon. To retry, run: dmio resume gone`,
     });
     await ok('leg fail m 1');
     await restart();
-    expect(await states('m')).toEqual(['a in-sync', 'b stale']);
+    expect(await legStates('m')).toEqual(['a in-sync', 'b stale']);
 
     await reload('[device.l]\nlinear = "c"\n');
-    expect(await names()).toEqual(['l']);
+    expect(await listDeviceNames()).toEqual(['l']);
     expect(await ok('remove l')).toBe(
       'removed l; remove it from the configuration file too, or it will return at the next restart or reload\n',
     );
 
-    await restart(`${m}mirror = ["b", "c"]\n`);
+    await restart(`${mirrorConfig}mirror = ["b", "c"]\n`);
     // The file made it; what it is now is on record.
     expect((await status('m')).legs.map(({ leg }) => leg)).toEqual([path('a'), path('b')]);
     expect(log.lines).toContain('the config file specifies mirror = ');
   });
 
   it('leave at a later reload when they are being changed; all else of the file counts at once', async () => {
-    for (const leg of ['a', 'b']) blank(leg, MIB);
-    const server = await nbdkit(path('.'), 'far', 'file', path('a')).start();
-    const next = '[device.new]\nlinear = "b"\n';
+    for (const leg of ['a', 'b']) createSparseFile(leg, MIB);
+    const server = await createNbdkit(path('.'), 'far', 'file', path('a')).start();
+    const nextConfig = '[device.new]\nlinear = "b"\n';
     try {
       await start(`[device.old]\nlinear = "nbd+unix:///?socket=${path('far.sock')}&timeout=600"\n`);
-      await io('old', 'write -P 1 0 512');
+      await expectIo('old', 'write -P 1 0 512');
       // The suspend waits for its flush until the server goes on.
       server.signal('SIGSTOP');
       const suspended = ok('suspend old');
       while (!(await dmio('suspend old')).stderr.includes('is busy with another operation'));
-      await reload(next);
+      await reload(nextConfig);
       expect(log.lines).toContain(
         'the device is no longer in the config file, but cannot be stopped: device old is busy',
       );
       server.signal('SIGCONT');
       await suspended;
-      expect(await names()).toEqual(['new', 'old']);
-      await reload(next);
-      expect(await names()).toEqual(['new']);
+      expect(await listDeviceNames()).toEqual(['new', 'old']);
+      await reload(nextConfig);
+      expect(await listDeviceNames()).toEqual(['new']);
     } finally {
       await server.kill();
     }

@@ -1,6 +1,6 @@
 // Devices of one daemon on top of each other: `dm:NAME`.
 import { readFileSync, writeFileSync } from 'node:fs';
-import { run } from '../support/process/run.ts';
+import { runSync } from '../support/process/run.ts';
 import {
   MIB,
   path,
@@ -9,23 +9,23 @@ import {
   kill,
   dmio,
   ok,
-  refused,
-  inSync,
+  expectRefused,
+  waitForSync,
   status,
-  until,
-  io,
-  dataOf,
+  waitUntil,
+  expectIo,
+  readLegData,
 } from '../support/daemon/in-process.ts';
 
 /** Each device has one, but for those that stand on each other. */
-const THREADS = 'engine = "auto"\n';
+const THREADED_CONFIG = 'engine = "auto"\n';
 const SECTORS = (4 * MIB) / 512;
 
-const lineOn = (leg: string): string => `0 ${SECTORS} linear ${leg} 0`;
+const linearTable = (leg: string): string => `0 ${SECTORS} linear ${leg} 0`;
 
 describe('a device on others', () => {
   it('has them to itself, is stopped before and started after them', async () => {
-    await start(THREADS);
+    await start(THREADED_CONFIG);
     // Three below, so that with an engine of threads some are not where the first is.
     for (const [name, leg] of [
       ['x', 'a'],
@@ -33,93 +33,102 @@ describe('a device on others', () => {
       ['z', 'c'],
     ] as const) {
       writeFileSync(leg, Buffer.alloc(4 * MIB));
-      await ok('create', name, '--table', lineOn(path(leg)));
+      await ok('create', name, '--table', linearTable(path(leg)));
     }
     await ok('create m --mirror dm:y dm:x --log core');
     // Sorted by name it would be started before what it stands on.
     await ok('create a-top --table', `0 ${SECTORS} linear dm:m 0\n${SECTORS} 8 linear dm:z 0`);
-    await inSync('m');
-    await io('a-top', 'write -P 7 0 4M', 'write -P 8 4M 4k', 'read -P 7 0 4M');
+    await waitForSync('m');
+    await expectIo('a-top', 'write -P 7 0 4M', 'write -P 8 4M 4k', 'read -P 7 0 4M');
     const sevens = Buffer.alloc(4 * MIB, 7);
     for (const leg of ['a', 'b']) expect(readFileSync(leg).equals(sevens)).toBe(true);
     expect(readFileSync('c')[0]).toBe(8);
     expect(await ok('deps m')).toBe('2 dependencies  : (dm:y) (dm:x)\n');
 
     // Who looks at one below may; who would write is told that he may not.
-    await io('x', 'read -P 7 0 4M');
-    await expect(io('x', 'write -P 1 0 4k')).rejects.toThrow();
-    await refused(5, 'dmio: device x is in use as a leg of m', 'remove x');
-    await refused(5, 'dmio: device x is in use as a leg of m', 'remove x --force');
-    await refused(5, 'dmio: leg dm:x is in use by device m', 'create n --table', lineOn('dm:x'));
-    await refused(1, /./, 'create n --table', lineOn('dm:n'));
-    await refused(
+    await expectIo('x', 'read -P 7 0 4M');
+    await expect(expectIo('x', 'write -P 1 0 4k')).rejects.toThrow();
+    await expectRefused(5, 'dmio: device x is in use as a leg of m', 'remove x');
+    await expectRefused(5, 'dmio: device x is in use as a leg of m', 'remove x --force');
+    await expectRefused(
+      5,
+      'dmio: leg dm:x is in use by device m',
+      'create n --table',
+      linearTable('dm:x'),
+    );
+    await expectRefused(1, /./, 'create n --table', linearTable('dm:n'));
+    await expectRefused(
       4,
       'dmio: leg dm:none: device none does not exist',
       'create n --table',
-      lineOn('dm:none'),
+      linearTable('dm:none'),
     );
-    await refused(
+    await expectRefused(
       1,
       'dmio: leg dm:a-top: a-top already depends on x, so this would create a loop',
       'reload x --table',
-      lineOn('dm:a-top'),
+      linearTable('dm:a-top'),
     );
 
     await stop();
-    await start(THREADS);
+    await start(THREADED_CONFIG);
     expect(await status('m')).toMatchObject({ state: 'in-sync', resync: null });
-    await io('a-top', 'write -P 9 1M 1M', 'read -P 7 0 1M', 'read -P 8 4M 4k');
+    await expectIo('a-top', 'write -P 9 1M 1M', 'read -P 7 0 1M', 'read -P 8 4M 4k');
     await kill();
-    await start(THREADS);
-    await io('a-top', 'read -P 9 1M 1M');
+    await start(THREADED_CONFIG);
+    await expectIo('a-top', 'read -P 9 1M 1M');
 
     // A leg of a mirror may be given back while it runs.
-    await inSync('m');
-    await ok('reload m --table', lineOn('dm:x'));
+    await waitForSync('m');
+    await ok('reload m --table', linearTable('dm:x'));
     await ok('resume m');
     await ok('remove y');
-    await io('a-top', 'read -P 9 1M 1M');
+    await expectIo('a-top', 'read -P 9 1M 1M');
     for (const name of ['a-top', 'm', 'x', 'z']) await ok('remove', name);
     expect(await ok('ls')).toBe('no devices\n');
   });
 
   it('does not come to stand on itself by two loaded tables', async () => {
-    await start(THREADS);
+    await start(THREADED_CONFIG);
     for (const name of ['x', 'y']) await ok('create', name, '--table', `0 ${SECTORS} zero`);
-    await ok('reload x --table', lineOn('dm:y'));
-    const onX = ['reload y --table', lineOn('dm:x')];
-    await refused(1, 'dmio: leg dm:x: x already depends on y, so this would create a loop', ...onX);
+    await ok('reload x --table', linearTable('dm:y'));
+    const reloadOnX = ['reload y --table', linearTable('dm:x')];
+    await expectRefused(
+      1,
+      'dmio: leg dm:x: x already depends on y, so this would create a loop',
+      ...reloadOnX,
+    );
     await ok('clear x');
-    await ok(...onX);
+    await ok(...reloadOnX);
     await ok('resume y');
   });
 
   it('becomes a leg of a running mirror the way that leg add and leg replace name', async () => {
-    await start(THREADS);
+    await start(THREADED_CONFIG);
     for (const leg of ['a', 'b', 'c', 'd']) writeFileSync(leg, Buffer.alloc(4 * MIB));
-    await ok('create low --table', lineOn(path('c')));
+    await ok('create low --table', linearTable(path('c')));
     await ok('create m --mirror a b --log core');
     await ok('create n --mirror d e --size 2M');
-    await inSync('m');
-    const none = 'dmio: leg dm:none: device none does not exist';
-    await refused(4, none, 'leg add m dm:none');
-    await refused(4, none, 'leg replace m a dm:none');
-    await refused(4, 'dmio: device m has no leg dm:none', 'leg re-add m dm:none');
-    await refused(
+    await waitForSync('m');
+    const noDeviceError = 'dmio: leg dm:none: device none does not exist';
+    await expectRefused(4, noDeviceError, 'leg add m dm:none');
+    await expectRefused(4, noDeviceError, 'leg replace m a dm:none');
+    await expectRefused(4, 'dmio: device m has no leg dm:none', 'leg re-add m dm:none');
+    await expectRefused(
       1,
       'dmio: cannot add leg dm:low: with the native log, a dm: device can only become a leg when the ' +
         'mirror is created, as in: dmio create NAME --mirror LEG dm:low',
       'leg add n dm:low',
     );
 
-    await io('m', 'write -P 7 0 4M');
+    await expectIo('m', 'write -P 7 0 4M');
     const { code, stderr: line } = await dmio('leg replace m a dm:low');
     expect(code).toBe(1);
-    const way =
+    const hint =
       /^dmio: cannot add leg dm:low: .* by loading a new table\. To do so, run: (dmio .*)$/m.exec(
         line,
       );
-    const steps = (way?.[1] ?? '').split(' && ').map((step) => step.slice('dmio '.length));
+    const steps = (hint?.[1] ?? '').split(' && ').map((step) => step.slice('dmio '.length));
     expect(steps).toHaveLength(4);
     for (const step of steps) await ok(step);
     expect(await ok('deps m')).toBe(`2 dependencies  : (${path('b')}) (dm:low)\n`);
@@ -131,63 +140,63 @@ describe('a device on others', () => {
     ['native', /may not be the file or disk/],
   ])(
     'comes back to a mirror by itself with its own table, not with that of a stranger: %s log',
-    async (log, refusal) => {
-      await start(`${THREADS}re-add-delay = 0.1\n`);
+    async (log, expectedError) => {
+      await start(`${THREADED_CONFIG}re-add-delay = 0.1\n`);
       for (const leg of ['a', 'z']) writeFileSync(leg, Buffer.alloc(4 * MIB, 5));
-      if (log === 'core') run(path('.'), 'mkfs.ext4', '-q', 'z');
-      const stranger = readFileSync('z');
-      const give = async (table: string): Promise<void> => {
+      if (log === 'core') runSync(path('.'), 'mkfs.ext4', '-q', 'z');
+      const foreignBytes = readFileSync('z');
+      const swapTable = async (table: string): Promise<void> => {
         await ok('reload low --table', table);
         await ok('resume low');
       };
-      const note = async (): Promise<string> => (await status('m')).legs[1]?.note ?? '';
-      await ok('create low --table', lineOn(path('a')));
+      const getNote = async (): Promise<string> => (await status('m')).legs[1]?.note ?? '';
+      await ok('create low --table', linearTable(path('a')));
       await ok('create m --mirror b dm:low --size 2M --log', log);
-      await inSync('m');
+      await waitForSync('m');
 
-      await give(`0 ${SECTORS} error`);
-      await io('m', 'write -P 7 0 2M');
-      await give(lineOn(path('z')));
-      await until(async () => refusal.test(await note()), 'm');
-      expect(readFileSync('z').equals(stranger)).toBe(true);
-      await give(lineOn(path('a')));
-      await until(async () => (await status('m')).state === 'in-sync', 'm');
-      expect(dataOf('a', 2 * MIB).equals(Buffer.alloc(2 * MIB, 7))).toBe(true);
+      await swapTable(`0 ${SECTORS} error`);
+      await expectIo('m', 'write -P 7 0 2M');
+      await swapTable(linearTable(path('z')));
+      await waitUntil(async () => expectedError.test(await getNote()), 'm');
+      expect(readFileSync('z').equals(foreignBytes)).toBe(true);
+      await swapTable(linearTable(path('a')));
+      await waitUntil(async () => (await status('m')).state === 'in-sync', 'm');
+      expect(readLegData('a', 2 * MIB).equals(Buffer.alloc(2 * MIB, 7))).toBe(true);
     },
   );
 
   it('does not show a mirror above other data than its own', async () => {
-    await start(THREADS);
+    await start(THREADED_CONFIG);
     writeFileSync('a', Buffer.alloc(4 * MIB));
     for (const leg of ['b', 'z']) writeFileSync(leg, Buffer.alloc(4 * MIB));
-    await ok('create low --table', lineOn(path('a')));
-    await ok('create mid --table', lineOn('dm:low'));
+    await ok('create low --table', linearTable(path('a')));
+    await ok('create mid --table', linearTable('dm:low'));
     await ok('create m --mirror b dm:mid --log core');
-    await inSync('m');
-    await io('m', 'write -P 7 0 4M');
+    await waitForSync('m');
+    await expectIo('m', 'write -P 7 0 4M');
 
-    const other = ['reload low --table', lineOn(path('z'))];
-    const refusal =
+    const reloadArgs = ['reload low --table', linearTable(path('z'))];
+    const expectedError =
       `dmio: cannot reload low: mirror m uses it as leg dm:mid and would read ${path('z')} as mirror ` +
       'data. First run: dmio leg fail m dm:mid, or: dmio leg replace m dm:mid LEG';
-    await refused(5, refusal, ...other);
-    await refused(5, refusal, ...other, '--force');
+    await expectRefused(5, expectedError, ...reloadArgs);
+    await expectRefused(5, expectedError, ...reloadArgs, '--force');
     // What shows the same, or nothing, may come.
-    await ok('reload low --table', `${lineOn(path('a'))}\n${SECTORS} 8 zero`);
+    await ok('reload low --table', `${linearTable(path('a'))}\n${SECTORS} 8 zero`);
     await ok('reload low --table', `0 ${SECTORS} error`);
 
     await ok('leg fail m dm:mid');
-    await ok(...other);
+    await ok(...reloadArgs);
     await ok('leg re-add m dm:mid');
-    await inSync('m');
-    await refused(5, refusal, 'resume low');
-    await io('m', 'write -P 8 0 2M', 'read -P 8 0 2M', 'read -P 7 2M 2M');
+    await waitForSync('m');
+    await expectRefused(5, expectedError, 'resume low');
+    await expectIo('m', 'write -P 8 0 2M', 'read -P 8 0 2M', 'read -P 7 2M 2M');
     expect((await status('m')).state).toBe('in-sync');
 
     await ok('leg fail m dm:mid');
     await ok('resume low');
     expect(await ok('leg re-add m dm:mid')).toContain('4 MiB to copy');
-    await inSync('m');
+    await waitForSync('m');
     expect(readFileSync('z').equals(readFileSync('b'))).toBe(true);
   });
 });
@@ -195,13 +204,13 @@ describe('a device on others', () => {
 it('one that a younger mirror has had belongs to the mirror whose table names it now', async () => {
   await start();
   for (const leg of ['a', 'b', 'x', 'y']) writeFileSync(leg, Buffer.alloc(4 * MIB));
-  for (const name of ['x', 'y']) await ok('create', name, '--table', lineOn(path(name)));
+  for (const name of ['x', 'y']) await ok('create', name, '--table', linearTable(path(name)));
   await ok('create old --mirror a b --log core --assume-clean');
   await ok('create young --mirror dm:x dm:y --log core --assume-clean');
   await ok('remove young');
   await ok('reload old --table', `0 ${SECTORS} mirror core 1 1024 3 a 0 b 0 dm:x 0`);
   await ok('resume old');
-  await inSync('old');
+  await waitForSync('old');
   await stop();
   await start();
   expect((await status('old')).state).toBe('in-sync');

@@ -2,15 +2,23 @@
 // Each gets what was meant, or one line that says what to type next.
 import { chmodSync, mkdirSync } from 'node:fs';
 
-import { MIB, blank, dmio, ok, path, start, stop } from '../support/daemon/in-process.ts';
+import {
+  MIB,
+  createSparseFile,
+  dmio,
+  ok,
+  path,
+  start,
+  stop,
+} from '../support/daemon/in-process.ts';
 
 /**
  * What is typed; what must be in the one line that answers it; what was typed before. `data` is a mirror of a.img and
  * b.img, c.img is a file of its size, disks is a folder, and there is no new.img.
  */
-type Slip = [typed: string, helps: string, before?: string];
+type UsageError = [typed: string, helps: string, before?: string];
 
-const SLIPS: Slip[] = [
+const USAGE_ERRORS: UsageError[] = [
   // Making a mirror.
   ['create --mirror c.img new.img --size 4M', 'dmio create data --mirror'],
   ['create --mirror c.img new.img vm --size 4M', 'dmio create data --mirror'],
@@ -82,25 +90,25 @@ const SLIPS: Slip[] = [
 ];
 
 beforeEach(async () => {
-  blank('c.img', 4 * MIB);
+  createSparseFile('c.img', 4 * MIB);
   mkdirSync('disks');
   await start();
   await ok('create data --mirror a.img b.img --size 4M --log core --assume-clean');
 });
 
-it.each(SLIPS)('dmio %s', async (typed, helps, before = '') => {
-  if (before === 'no daemon') await stop();
-  else if (before === 'no sudo') withoutRights();
-  else if (before !== '') await ok(before);
-  const { code, stdout, stderr } = await dmio(typed);
+it.each(USAGE_ERRORS)('dmio %s', async (commandLine, hint, setup = '') => {
+  if (setup === 'no daemon') await stop();
+  else if (setup === 'no sudo') dropPrivileges();
+  else if (setup !== '') await ok(setup);
+  const { code, stdout, stderr } = await dmio(commandLine);
   process.seteuid?.(process.getuid?.() ?? 0);
-  const said = (code === 0 ? stdout : stderr).replaceAll(path('/'), '');
-  const isHelpful = said.includes(helps) && (code === 0 || said.split('\n').length === 2);
+  const output = (code === 0 ? stdout : stderr).replaceAll(path('/'), '');
+  const isHelpful = output.includes(hint) && (code === 0 || output.split('\n').length === 2);
   // Who mends one sees here what is said now.
-  expect([isHelpful, said]).toEqual([true, said]);
+  expect([isHelpful, output]).toEqual([true, output]);
 });
 
-function withoutRights(): void {
+function dropPrivileges(): void {
   chmodSync('control.sock', 0);
   if (process.geteuid?.() === 0) process.seteuid?.('nobody');
 }

@@ -1,51 +1,64 @@
 import { ERRNO } from '../../core/base/errno.ts';
-import { bytesOfSectors, SECTOR_SIZE } from '../../core/base/units.ts';
+import { sectorsToBytes, SECTOR_SIZE } from '../../core/base/units.ts';
 import { Bio } from '../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import { createManualLoop } from '../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../support/fakes/memory-device.ts';
-import { Violation } from './harness.ts';
-import { checksFor, runCheck, type DeviceFactory } from './block-device.ts';
-import type { Supports } from './checks.ts';
+import { ContractViolation } from './harness.ts';
+import { selectChecks, runCheck, type DeviceFactory } from './block-device.ts';
+import type { DeviceTraits } from './checks.ts';
 
-const SUPPORTS: Supports = { storesData: true, startsZeroed: true, readOnly: true, sync: true };
+const SUPPORTS: DeviceTraits = { storesData: true, startsZeroed: true, readOnly: true, sync: true };
 const SEED = 4711;
 
 /** What stands before a sound disk does with a bio. */
 type Submit = (disk: MemoryDevice, bio: Bio) => void;
 
 /** Gives the disk a bio of its own, and ends the caller's when `after` has had its way. */
-function relay(disk: MemoryDevice, bio: Bio, change: Partial<Bio> = {}, after?: () => void): void {
+function relay(
+  disk: MemoryDevice,
+  bio: Bio,
+  overrides: Partial<Bio> = {},
+  after?: () => void,
+): void {
   const { op, flags, sector, sectors, vecs, vecCount } = bio;
-  const own = Object.assign(new Bio(), { op, flags, sector, sectors, vecs, vecCount, ...change });
-  own.owner = {
+  const clone = Object.assign(new Bio(), {
+    op,
+    flags,
+    sector,
+    sectors,
+    vecs,
+    vecCount,
+    ...overrides,
+  });
+  clone.owner = {
     endIo: () => {
-      bio.error = own.error;
+      bio.error = clone.error;
       after?.();
       bio.complete();
     },
   };
-  disk.submit(own);
+  disk.submit(clone);
 }
 
 /** The disk is asked for nothing, and the bio ends well. */
-const NOTHING = { op: REQ_OP.FLUSH, vecCount: 0 } as const;
+const NO_OP = { op: REQ_OP.FLUSH, vecCount: 0 } as const;
 
-const bytesOf = ({ vecs, vecCount }: Bio): number =>
+const totalVecBytes = ({ vecs, vecCount }: Bio): number =>
   vecs.slice(0, vecCount).reduce((sum, { length }) => sum + length, 0);
-const isOutside = (disk: MemoryDevice, bio: Bio): boolean =>
+const isOutOfRange = (disk: MemoryDevice, bio: Bio): boolean =>
   bio.sector + bio.sectors > disk.sectors;
 
 const seen = new WeakSet<Bio>();
 let writes = 0;
 
 /** Each planted fault and the checks that must see it; others may. */
-const BROKEN: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
+const BROKEN_DEVICES: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
   'ends twice': [
     ['ends each bio once, from the loop'],
     (disk, bio) => {
-      const again = { complete: () => bio.complete() };
-      relay(disk, bio, {}, () => bio.flags === 0 && disk.loop.defer(again));
+      const secondCompletion = { complete: () => bio.complete() };
+      relay(disk, bio, {}, () => bio.flags === 0 && disk.loop.defer(secondCompletion));
     },
   ],
   'ends inside submit': [
@@ -64,20 +77,20 @@ const BROKEN: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
   ],
   'ignores bounds': [
     ['refuses what lies outside', 'ends each bio once, from the loop'],
-    (disk, bio) => relay(disk, bio, isOutside(disk, bio) ? NOTHING : {}),
+    (disk, bio) => relay(disk, bio, isOutOfRange(disk, bio) ? NO_OP : {}),
   ],
   'damages the end when it refuses': [
     ['refuses what lies outside'],
     (disk, bio) => {
-      if (isOutside(disk, bio)) disk.bytes.fill(1, -1);
+      if (isOutOfRange(disk, bio)) disk.bytes.fill(1, -1);
       relay(disk, bio);
     },
   ],
   'ignores the logical block': [
     ['refuses what is off the logical block'],
     (disk, bio) => {
-      const isOff = (bio.sector * SECTOR_SIZE) % disk.limits.logicalBlockSize !== 0;
-      relay(disk, bio, isOff ? NOTHING : {});
+      const isMisaligned = (bio.sector * SECTOR_SIZE) % disk.limits.logicalBlockSize !== 0;
+      relay(disk, bio, isMisaligned ? NO_OP : {});
     },
   ],
   'writes when read-only': [
@@ -91,20 +104,20 @@ const BROKEN: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
     ['keeps many writes in flight apart', 'agrees with a model under random work'],
     (disk, bio) => {
       if (bio.op === REQ_OP.WRITE) writes += 1;
-      relay(disk, bio, bio.op === REQ_OP.WRITE && writes % 10 === 0 ? NOTHING : {});
+      relay(disk, bio, bio.op === REQ_OP.WRITE && writes % 10 === 0 ? NO_OP : {});
     },
   ],
   'loses writes that are forced': [
     ['agrees with a model under random work'],
     (disk, bio) => {
-      const isForced = bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.FUA) !== 0;
-      relay(disk, bio, isForced ? NOTHING : {});
+      const isFua = bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.FUA) !== 0;
+      relay(disk, bio, isFua ? NO_OP : {});
     },
   ],
   'mixes writes that overlap': [
     ['leaves one of the writes that overlap'],
     (disk, bio) => {
-      const start = bytesOfSectors(bio.sector);
+      const start = sectorsToBytes(bio.sector);
       const isTorn = bio.op === REQ_OP.WRITE && bio.sectors > 1;
       relay(disk, bio, {}, () => isTorn && disk.bytes.fill(0xdd, start, start + 9));
     },
@@ -118,20 +131,20 @@ const BROKEN: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
   ],
   'leaves memory as it was': [
     ['reads zeros before any write'],
-    (disk, bio) => relay(disk, bio, bio.op === REQ_OP.READ ? NOTHING : {}),
+    (disk, bio) => relay(disk, bio, bio.op === REQ_OP.READ ? NO_OP : {}),
   ],
   'uses the first piece only': [
     ['moves memory in pieces of any shape'],
     (disk, bio) => {
-      const most = bio.vecCount > 1 ? (bio.vecs[0]?.length ?? 0) / SECTOR_SIZE : bio.sectors;
-      relay(disk, bio, { sectors: Math.min(bio.sectors, most) });
+      const maxSectors = bio.vecCount > 1 ? (bio.vecs[0]?.length ?? 0) / SECTOR_SIZE : bio.sectors;
+      relay(disk, bio, { sectors: Math.min(bio.sectors, maxSectors) });
     },
   ],
   'moves all its memory': [
     ['moves no more than its sectors'],
     (disk, bio) => {
-      const bytes = bytesOf(bio);
-      const fits = bytes > 0 && bytesOfSectors(bio.sector) + bytes <= disk.bytes.length;
+      const bytes = totalVecBytes(bio);
+      const fits = bytes > 0 && sectorsToBytes(bio.sector) + bytes <= disk.bytes.length;
       relay(disk, bio, fits ? { sectors: bytes / SECTOR_SIZE } : {});
     },
   ],
@@ -142,13 +155,13 @@ const BROKEN: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
   ],
   'discards nothing, and says zeros': [
     ['makes zeros where its limits say so'],
-    (disk, bio) => relay(disk, bio, bio.op === REQ_OP.DISCARD ? NOTHING : {}),
+    (disk, bio) => relay(disk, bio, bio.op === REQ_OP.DISCARD ? NO_OP : {}),
   ],
   'has a limit it does not keep': [
     ['has limits that are true'],
     (disk, bio) => {
       if (bio.vecCount <= 16) relay(disk, bio);
-      else relay(disk, bio, NOTHING, () => (bio.error = ERRNO.EIO));
+      else relay(disk, bio, NO_OP, () => (bio.error = ERRNO.EIO));
     },
   ],
   'needs the event loop for SYNC bios': [
@@ -157,7 +170,7 @@ const BROKEN: Readonly<Record<string, readonly [readonly string[], Submit]>> = {
   ],
 };
 
-function factoryOf(submit: Submit): DeviceFactory {
+function makeFactory(submit: Submit): DeviceFactory {
   return ({ readOnly }) => {
     const limits = { logicalBlockSize: 4096, maxSectors: 512, readOnly };
     const disk = new MemoryDevice({ loop: createManualLoop(), sectors: 1024, limits });
@@ -171,19 +184,19 @@ function factoryOf(submit: Submit): DeviceFactory {
 }
 
 describe('every check sees the fault planted for it', () => {
-  const planted = Object.entries(BROKEN).flatMap(([fault, [checks, submit]]) =>
+  const cases = Object.entries(BROKEN_DEVICES).flatMap(([fault, [checks, submit]]) =>
     checks.map((name) => ({ fault, name, submit })),
   );
 
-  it.each(planted)('a device that $fault: "$name"', async ({ name, submit }) => {
-    const check = checksFor(SUPPORTS).find((candidate) => candidate.name === name);
+  it.each(cases)('a device that $fault: "$name"', async ({ name, submit }) => {
+    const check = selectChecks(SUPPORTS).find((candidate) => candidate.name === name);
     if (check === undefined) throw new Error(`no check is called "${name}"`);
-    const run = runCheck(check, factoryOf(submit), SUPPORTS, SEED, 300);
-    await expect(run).rejects.toThrow(Violation);
+    const run = runCheck(check, makeFactory(submit), SUPPORTS, SEED, 300);
+    await expect(run).rejects.toThrow(ContractViolation);
   });
 
   it('leaves no check without a fault', () => {
-    const names = new Set(planted.map(({ name }) => name));
-    expect(checksFor(SUPPORTS).filter(({ name }) => !names.has(name))).toEqual([]);
+    const names = new Set(cases.map(({ name }) => name));
+    expect(selectChecks(SUPPORTS).filter(({ name }) => !names.has(name))).toEqual([]);
   });
 });

@@ -1,14 +1,14 @@
 import { ERRNO } from '../../core/base/errno.ts';
 import type { Prng } from '../../core/base/prng.ts';
-import { bytesOfSectors, isPowerOfTwo, SECTOR_SIZE } from '../../core/base/units.ts';
+import { sectorsToBytes, isPowerOfTwo, SECTOR_SIZE } from '../../core/base/units.ts';
 import { BioVec } from '../../core/block/bio.ts';
 import { opName, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
-import { expectEqual, expectFilled, randomBytes, Violation } from './harness.ts';
-import type { Bench, TestBio } from './harness.ts';
+import { expectBytesEqual, expectFilled, randomBytes, ContractViolation } from './harness.ts';
+import type { DeviceHarness, TestBio } from './harness.ts';
 import { checkModel } from './model.ts';
 
 /** What a device can be asked for beyond what its limits say. */
-export interface Supports {
+export interface DeviceTraits {
   /** What was written is read back. Not so: `zero`, `error`. */
   readonly storesData: boolean;
   /** A device nobody has written to reads as zeros. */
@@ -21,162 +21,177 @@ export interface Supports {
   readonly alwaysErrno?: number;
 }
 
-export interface Check {
+export interface DeviceCheck {
   readonly name: string;
-  readonly needs?: keyof Supports;
+  readonly needs?: keyof DeviceTraits;
   /** The factory is asked for a read-only device. */
   readonly onReadOnly?: true;
   /** Throws a Violation when the device breaks the contract. */
-  run(bench: Bench, prng: Prng, supports: Supports): Promise<void>;
+  run(harness: DeviceHarness, prng: Prng, traits: DeviceTraits): Promise<void>;
 }
 
 /** Longest range of a check, in blocks: small beside every device. */
 const SPAN_BLOCKS = 16;
 
-async function endsOnce(bench: Bench, prng: Prng, supports: Supports): Promise<void> {
-  const sectors = bench.blockSectors * 4;
-  const wanted = supports.alwaysErrno ?? ERRNO.OK;
+async function checkCompletesOnce(
+  harness: DeviceHarness,
+  prng: Prng,
+  traits: DeviceTraits,
+): Promise<void> {
+  const sectors = harness.blockSectors * 4;
+  const expected = traits.alwaysErrno ?? ERRNO.OK;
   const memory = { sectors, bytes: randomBytes(prng, sectors) };
-  await bench.expect(wanted, 'a WRITE', { op: REQ_OP.WRITE, ...memory });
-  await bench.expect(wanted, 'a READ', { op: REQ_OP.READ, ...memory });
-  await bench.expect(wanted, 'a WRITE with FUA', {
+  await harness.expectErrno(expected, 'a WRITE', { op: REQ_OP.WRITE, ...memory });
+  await harness.expectErrno(expected, 'a READ', { op: REQ_OP.READ, ...memory });
+  await harness.expectErrno(expected, 'a WRITE with FUA', {
     op: REQ_OP.WRITE,
     flags: REQ_FLAG.FUA,
     ...memory,
   });
-  await bench.expect(ERRNO.OK, 'a FLUSH', { op: REQ_OP.FLUSH });
-  const outside = bench.device.sectors;
-  await bench.expect(ERRNO.EIO, 'a READ outside', {
+  await harness.expectErrno(ERRNO.OK, 'a FLUSH', { op: REQ_OP.FLUSH });
+  const pastEnd = harness.device.sectors;
+  await harness.expectErrno(ERRNO.EIO, 'a READ outside', {
     op: REQ_OP.READ,
-    sector: outside,
+    sector: pastEnd,
     ...memory,
   });
 }
 
-async function endsTogether(bench: Bench, prng: Prng, supports: Supports): Promise<void> {
+async function checkManyInFlight(
+  harness: DeviceHarness,
+  prng: Prng,
+  traits: DeviceTraits,
+): Promise<void> {
   const bios: TestBio[] = [];
-  const bytes = randomBytes(prng, bench.blockSectors);
+  const bytes = randomBytes(prng, harness.blockSectors);
   for (let i = 0; i < 500; i += 1) {
-    const sector = (i % SPAN_BLOCKS) * bench.blockSectors;
+    const sector = (i % SPAN_BLOCKS) * harness.blockSectors;
     const op = i % 7 === 0 ? REQ_OP.FLUSH : i % 2 === 0 ? REQ_OP.WRITE : REQ_OP.READ;
     const target = op === REQ_OP.READ ? new Uint8Array(bytes.length) : bytes;
     const fields =
-      op === REQ_OP.FLUSH ? { op } : { op, sector, sectors: bench.blockSectors, bytes: target };
-    bios.push(bench.submit(bench.bio(fields)));
+      op === REQ_OP.FLUSH ? { op } : { op, sector, sectors: harness.blockSectors, bytes: target };
+    bios.push(harness.submit(harness.createBio(fields)));
   }
-  await bench.settle();
+  await harness.drain();
   for (const bio of bios) {
-    const wanted = bio.op === REQ_OP.FLUSH ? ERRNO.OK : (supports.alwaysErrno ?? ERRNO.OK);
-    if (bio.error !== wanted) throw new Violation(`a ${opName(bio.op)} ended with ${bio.error}`);
+    const expected = bio.op === REQ_OP.FLUSH ? ERRNO.OK : (traits.alwaysErrno ?? ERRNO.OK);
+    if (bio.error !== expected)
+      throw new ContractViolation(`a ${opName(bio.op)} ended with ${bio.error}`);
   }
 }
 
 /** An owner may submit from endIo, also the very bio that has just ended. */
-async function submitsFromEnd(bench: Bench): Promise<void> {
-  const bio = bench.bio({
+async function checkResubmitFromEndIo(harness: DeviceHarness): Promise<void> {
+  const bio = harness.createBio({
     op: REQ_OP.READ,
-    sectors: bench.blockSectors,
-    bytes: new Uint8Array(bytesOfSectors(bench.blockSectors)),
+    sectors: harness.blockSectors,
+    bytes: new Uint8Array(sectorsToBytes(harness.blockSectors)),
   });
-  const watch = bio.owner;
+  const originalOwner = bio.owner;
   bio.owner = {
-    endIo: (ended) => {
-      watch.endIo(ended);
-      if (bio.submits < 20) bench.submit(bio);
+    endIo: (completed) => {
+      originalOwner.endIo(completed);
+      if (bio.submitCount < 20) harness.submit(bio);
     },
   };
-  bench.submit(bio);
-  await bench.settle();
-  if (bio.ends !== 20) throw new Violation(`a bio submitted 20 times ended ${bio.ends} times`);
+  harness.submit(bio);
+  await harness.drain();
+  if (bio.completionCount !== 20)
+    throw new ContractViolation(`a bio submitted 20 times ended ${bio.completionCount} times`);
 }
 
-async function keepsManyWrites(bench: Bench, prng: Prng): Promise<void> {
-  const sectors = bench.blockSectors;
-  const count = Math.floor(bench.device.sectors / sectors);
+async function checkConcurrentWrites(harness: DeviceHarness, prng: Prng): Promise<void> {
+  const sectors = harness.blockSectors;
+  const count = Math.floor(harness.device.sectors / sectors);
   const contents = Array.from({ length: Math.min(count, 300) }, () => randomBytes(prng, sectors));
   contents.forEach((bytes, i) => {
-    bench.submit(bench.bio({ op: REQ_OP.WRITE, sector: i * sectors, sectors, bytes }));
+    harness.submit(harness.createBio({ op: REQ_OP.WRITE, sector: i * sectors, sectors, bytes }));
   });
-  await bench.settle();
-  const read = contents.map(() => new Uint8Array(bytesOfSectors(sectors)));
+  await harness.drain();
+  const read = contents.map(() => new Uint8Array(sectorsToBytes(sectors)));
   read.forEach((bytes, i) => {
-    bench.submit(bench.bio({ op: REQ_OP.READ, sector: i * sectors, sectors, bytes }));
+    harness.submit(harness.createBio({ op: REQ_OP.READ, sector: i * sectors, sectors, bytes }));
   });
-  await bench.settle();
+  await harness.drain();
   read.forEach((bytes, i) =>
-    expectEqual(bytes, contents[i] ?? new Uint8Array(0), `block ${i} of many in flight`),
+    expectBytesEqual(bytes, contents[i] ?? new Uint8Array(0), `block ${i} of many in flight`),
   );
 }
 
 /** Overlapping writes may land in any order, but each sector is one of theirs. */
-export async function overlaps(bench: Bench, prng: Prng): Promise<void> {
-  const block = bench.blockSectors;
+export async function checkOverlappingWrites(harness: DeviceHarness, prng: Prng): Promise<void> {
+  const block = harness.blockSectors;
   const span = SPAN_BLOCKS * block;
-  const background = new Uint8Array(bytesOfSectors(span)).fill(0xee);
-  await bench.expect(0, 'a WRITE', { op: REQ_OP.WRITE, sectors: span, bytes: background });
+  const background = new Uint8Array(sectorsToBytes(span)).fill(0xee);
+  await harness.expectErrno(0, 'a WRITE', { op: REQ_OP.WRITE, sectors: span, bytes: background });
   const covered = new Map<number, Set<number>>();
-  for (let mark = 1; mark <= 60; mark += 1) {
+  for (let tag = 1; tag <= 60; tag += 1) {
     const first = prng.below(SPAN_BLOCKS);
     const blocks = prng.between(1, SPAN_BLOCKS - first);
-    const bytes = new Uint8Array(bytesOfSectors(blocks * block)).fill(mark);
+    const bytes = new Uint8Array(sectorsToBytes(blocks * block)).fill(tag);
     for (let i = first; i < first + blocks; i += 1) {
-      covered.set(i, (covered.get(i) ?? new Set()).add(mark));
+      covered.set(i, (covered.get(i) ?? new Set()).add(tag));
     }
-    bench.submit(
-      bench.bio({ op: REQ_OP.WRITE, sector: first * block, sectors: blocks * block, bytes }),
+    harness.submit(
+      harness.createBio({
+        op: REQ_OP.WRITE,
+        sector: first * block,
+        sectors: blocks * block,
+        bytes,
+      }),
     );
   }
-  await bench.settle();
+  await harness.drain();
   const read = new Uint8Array(background.length);
-  await bench.expect(0, 'a READ', { op: REQ_OP.READ, sectors: span, bytes: read });
+  await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sectors: span, bytes: read });
   for (let sector = 0; sector < span; sector += 1) {
-    const bytes = read.subarray(bytesOfSectors(sector), bytesOfSectors(sector + 1));
-    const mark = bytes[0] ?? 0;
-    expectFilled(bytes, mark, `sector ${sector} under overlapping writes`);
-    const marks = covered.get(Math.floor(sector / block)) ?? new Set([0xee]);
-    if (!marks.has(mark))
-      throw new Violation(`sector ${sector} holds ${mark}, which is not its own`);
+    const bytes = read.subarray(sectorsToBytes(sector), sectorsToBytes(sector + 1));
+    const tag = bytes[0] ?? 0;
+    expectFilled(bytes, tag, `sector ${sector} under overlapping writes`);
+    const tags = covered.get(Math.floor(sector / block)) ?? new Set([0xee]);
+    if (!tags.has(tag))
+      throw new ContractViolation(`sector ${sector} holds ${tag}, which is not its own`);
   }
 }
 
 /** Cuts `bytes` into pieces of random whole sectors, each inside a page with margins. */
-function randomVecs(prng: Prng, bench: Bench, bytes: Uint8Array): BioVec[] {
+function randomVecs(prng: Prng, harness: DeviceHarness, bytes: Uint8Array): BioVec[] {
   const vecs: BioVec[] = [];
-  let at = 0;
-  while (at < bytes.length) {
-    const leftBlocks = (bytes.length - at) / SECTOR_SIZE / bench.blockSectors;
-    const length = bytesOfSectors(prng.between(1, leftBlocks) * bench.blockSectors);
+  let position = 0;
+  while (position < bytes.length) {
+    const remainingBlocks = (bytes.length - position) / SECTOR_SIZE / harness.blockSectors;
+    const length = sectorsToBytes(prng.between(1, remainingBlocks) * harness.blockSectors);
     const margin = prng.below(3) * SECTOR_SIZE;
     const page = new Uint8Array(margin + length + SECTOR_SIZE).fill(0xa5);
-    page.set(bytes.subarray(at, at + length), margin);
+    page.set(bytes.subarray(position, position + length), margin);
     vecs.push(new BioVec(page, margin, length));
-    at += length;
+    position += length;
   }
   return vecs;
 }
 
-function bytesOfVecs(vecs: readonly BioVec[]): Uint8Array {
+function joinVecs(vecs: readonly BioVec[]): Uint8Array {
   const length = vecs.reduce((sum, vec) => sum + vec.length, 0);
   const bytes = new Uint8Array(length);
-  let at = 0;
-  for (const { page, offset, length: pieceLength } of vecs) {
-    bytes.set(page.subarray(offset, offset + pieceLength), at);
-    at += pieceLength;
+  let position = 0;
+  for (const { page, offset, length: segmentLength } of vecs) {
+    bytes.set(page.subarray(offset, offset + segmentLength), position);
+    position += segmentLength;
   }
   return bytes;
 }
 
-async function takesAnyPieces(bench: Bench, prng: Prng): Promise<void> {
+async function checkScatterGather(harness: DeviceHarness, prng: Prng): Promise<void> {
   for (let round = 0; round < 20; round += 1) {
-    const sectors = prng.between(1, SPAN_BLOCKS) * bench.blockSectors;
-    const sector = prng.below(SPAN_BLOCKS) * bench.blockSectors;
+    const sectors = prng.between(1, SPAN_BLOCKS) * harness.blockSectors;
+    const sector = prng.below(SPAN_BLOCKS) * harness.blockSectors;
     const bytes = randomBytes(prng, sectors);
-    const written = randomVecs(prng, bench, bytes);
-    await bench.expect(0, 'a WRITE', { op: REQ_OP.WRITE, sector, sectors, vecs: written });
-    expectEqual(bytesOfVecs(written), bytes, 'the memory of a WRITE');
-    const read = randomVecs(prng, bench, new Uint8Array(bytes.length));
-    await bench.expect(0, 'a READ', { op: REQ_OP.READ, sector, sectors, vecs: read });
-    expectEqual(bytesOfVecs(read), bytes, `pieces of round ${round}`);
+    const written = randomVecs(prng, harness, bytes);
+    await harness.expectErrno(0, 'a WRITE', { op: REQ_OP.WRITE, sector, sectors, vecs: written });
+    expectBytesEqual(joinVecs(written), bytes, 'the memory of a WRITE');
+    const read = randomVecs(prng, harness, new Uint8Array(bytes.length));
+    await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sector, sectors, vecs: read });
+    expectBytesEqual(joinVecs(read), bytes, `pieces of round ${round}`);
     for (const { page, offset, length } of read) {
       expectFilled(page.subarray(0, offset), 0xa5, 'memory before a piece');
       expectFilled(page.subarray(offset + length), 0xa5, 'memory behind a piece');
@@ -185,29 +200,37 @@ async function takesAnyPieces(bench: Bench, prng: Prng): Promise<void> {
 }
 
 /** The table may hold more than the bio moves: a shared one is longer than a region's part. */
-async function stopsAtItsLength(bench: Bench, prng: Prng): Promise<void> {
-  const sectors = bench.blockSectors * 3;
+async function checkTransferLength(harness: DeviceHarness, prng: Prng): Promise<void> {
+  const sectors = harness.blockSectors * 3;
   const bytes = randomBytes(prng, sectors * 2);
-  const vecs = randomVecs(prng, bench, bytes);
-  const before = new Uint8Array(bytesOfSectors(sectors * 2)).fill(0x11);
-  await bench.expect(0, 'a WRITE', { op: REQ_OP.WRITE, sectors: sectors * 2, bytes: before });
-  await bench.expect(0, 'a WRITE', { op: REQ_OP.WRITE, sectors, vecs });
+  const vecs = randomVecs(prng, harness, bytes);
+  const before = new Uint8Array(sectorsToBytes(sectors * 2)).fill(0x11);
+  await harness.expectErrno(0, 'a WRITE', {
+    op: REQ_OP.WRITE,
+    sectors: sectors * 2,
+    bytes: before,
+  });
+  await harness.expectErrno(0, 'a WRITE', { op: REQ_OP.WRITE, sectors, vecs });
   const read = new Uint8Array(before.length);
-  await bench.expect(0, 'a READ', { op: REQ_OP.READ, sectors: sectors * 2, bytes: read });
+  await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sectors: sectors * 2, bytes: read });
   const half = before.length / 2;
-  expectEqual(read.subarray(0, half), bytes.subarray(0, half), 'the written part');
+  expectBytesEqual(read.subarray(0, half), bytes.subarray(0, half), 'the written part');
   expectFilled(read.subarray(half), 0x11, 'the part behind the WRITE');
   const long = new Uint8Array(before.length).fill(0x22);
-  await bench.expect(0, 'a READ', { op: REQ_OP.READ, sectors, bytes: long });
+  await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sectors, bytes: long });
   expectFilled(long.subarray(half), 0x22, 'memory behind the length of a READ');
 }
 
-async function keepsBounds(bench: Bench, prng: Prng, supports: Supports): Promise<void> {
-  const { device, blockSectors: block } = bench;
+async function checkBounds(
+  harness: DeviceHarness,
+  prng: Prng,
+  traits: DeviceTraits,
+): Promise<void> {
+  const { device, blockSectors: block } = harness;
   const last = device.sectors - (device.sectors % block) - block;
   const bytes = randomBytes(prng, block);
-  const wanted = supports.alwaysErrno ?? ERRNO.OK;
-  await bench.expect(wanted, 'a WRITE of the last block', {
+  const expected = traits.alwaysErrno ?? ERRNO.OK;
+  await harness.expectErrno(expected, 'a WRITE of the last block', {
     op: REQ_OP.WRITE,
     sector: last,
     sectors: block,
@@ -217,30 +240,35 @@ async function keepsBounds(bench: Bench, prng: Prng, supports: Supports): Promis
   for (const op of [REQ_OP.READ, REQ_OP.WRITE]) {
     for (const sector of [last, device.sectors, device.sectors * 2, 2 ** 44]) {
       const bio = { op, sector, sectors: block * 2, bytes: twoBlocks };
-      await bench.expect(ERRNO.EIO, `a ${opName(op)} past the end at ${sector}`, bio);
+      await harness.expectErrno(ERRNO.EIO, `a ${opName(op)} past the end at ${sector}`, bio);
     }
   }
   for (const op of [REQ_OP.DISCARD, REQ_OP.WRITE_ZEROES]) {
     const bio = { op, sector: last, sectors: block * 2 };
-    await bench.expect(ERRNO.EIO, `a ${opName(op)} past the end`, bio);
+    await harness.expectErrno(ERRNO.EIO, `a ${opName(op)} past the end`, bio);
   }
-  if (!supports.storesData) return;
+  if (!traits.storesData) return;
   const read = new Uint8Array(bytes.length);
-  await bench.expect(0, 'a READ', { op: REQ_OP.READ, sector: last, sectors: block, bytes: read });
-  expectEqual(read, bytes, 'the last block after bios past the end');
+  await harness.expectErrno(0, 'a READ', {
+    op: REQ_OP.READ,
+    sector: last,
+    sectors: block,
+    bytes: read,
+  });
+  expectBytesEqual(read, bytes, 'the last block after bios past the end');
 }
 
 /** Only where the logical block is larger than a sector is there anything to refuse. */
-async function keepsAlignment(bench: Bench): Promise<void> {
-  const block = bench.blockSectors;
+async function checkAlignment(harness: DeviceHarness): Promise<void> {
+  const block = harness.blockSectors;
   if (block === 1) return;
-  const bytes = new Uint8Array(bytesOfSectors(block));
+  const bytes = new Uint8Array(sectorsToBytes(block));
   for (const [sector, sectors] of [
     [1, block],
     [block, block - 1],
     [0, 1],
   ] as const) {
-    await bench.expect(ERRNO.EINVAL, `a READ of ${sectors} sectors at ${sector}`, {
+    await harness.expectErrno(ERRNO.EINVAL, `a READ of ${sectors} sectors at ${sector}`, {
       op: REQ_OP.READ,
       sector,
       sectors,
@@ -249,134 +277,167 @@ async function keepsAlignment(bench: Bench): Promise<void> {
   }
 }
 
-async function isReadOnly(bench: Bench, prng: Prng, supports: Supports): Promise<void> {
-  const sectors = bench.blockSectors;
-  const before = new Uint8Array(bytesOfSectors(sectors));
-  const wanted = supports.alwaysErrno ?? ERRNO.OK;
-  if (!bench.device.limits.readOnly) throw new Violation('the limits do not say read-only');
-  await bench.expect(wanted, 'a READ', { op: REQ_OP.READ, sectors, bytes: before });
-  await bench.expect(ERRNO.EROFS, 'a WRITE', {
+async function checkReadOnly(
+  harness: DeviceHarness,
+  prng: Prng,
+  traits: DeviceTraits,
+): Promise<void> {
+  const sectors = harness.blockSectors;
+  const before = new Uint8Array(sectorsToBytes(sectors));
+  const expected = traits.alwaysErrno ?? ERRNO.OK;
+  if (!harness.device.limits.readOnly)
+    throw new ContractViolation('the limits do not say read-only');
+  await harness.expectErrno(expected, 'a READ', { op: REQ_OP.READ, sectors, bytes: before });
+  await harness.expectErrno(ERRNO.EROFS, 'a WRITE', {
     op: REQ_OP.WRITE,
     sectors,
     bytes: randomBytes(prng, sectors),
   });
-  await bench.expect(ERRNO.EROFS, 'a DISCARD', { op: REQ_OP.DISCARD, sectors });
-  await bench.expect(ERRNO.EROFS, 'a WRITE_ZEROES', { op: REQ_OP.WRITE_ZEROES, sectors });
-  await bench.expect(ERRNO.OK, 'a FLUSH', { op: REQ_OP.FLUSH });
+  await harness.expectErrno(ERRNO.EROFS, 'a DISCARD', { op: REQ_OP.DISCARD, sectors });
+  await harness.expectErrno(ERRNO.EROFS, 'a WRITE_ZEROES', { op: REQ_OP.WRITE_ZEROES, sectors });
+  await harness.expectErrno(ERRNO.OK, 'a FLUSH', { op: REQ_OP.FLUSH });
   const after = new Uint8Array(before.length);
-  await bench.expect(wanted, 'a READ', { op: REQ_OP.READ, sectors, bytes: after });
-  expectEqual(after, before, 'a read-only device after writes');
+  await harness.expectErrno(expected, 'a READ', { op: REQ_OP.READ, sectors, bytes: after });
+  expectBytesEqual(after, before, 'a read-only device after writes');
 }
 
 /** DISCARD, WRITE_ZEROES with and without a hole; FUA makes no difference to what is read. */
-async function makesZeros(bench: Bench, prng: Prng): Promise<void> {
-  const { limits } = bench.device;
-  const block = bench.blockSectors;
+async function checkZeroing(harness: DeviceHarness, prng: Prng): Promise<void> {
+  const { limits } = harness.device;
+  const block = harness.blockSectors;
   const sectors = block * 12;
   for (const op of [REQ_OP.DISCARD, REQ_OP.WRITE_ZEROES]) {
     for (const flags of [REQ_FLAG.NONE, REQ_FLAG.NOUNMAP, REQ_FLAG.FUA]) {
-      const what = `a ${opName(op)} with flags ${flags}`;
+      const label = `a ${opName(op)} with flags ${flags}`;
       const bytes = randomBytes(prng, sectors);
-      await bench.expect(0, 'a WRITE', { op: REQ_OP.WRITE, sectors, bytes });
+      await harness.expectErrno(0, 'a WRITE', { op: REQ_OP.WRITE, sectors, bytes });
       const max = op === REQ_OP.DISCARD ? limits.maxDiscardSectors : limits.maxWriteZeroesSectors;
       const fields = { op, flags, sector: block * 3, sectors: block * 5 };
-      await bench.expect(max === 0 ? ERRNO.EOPNOTSUPP : ERRNO.OK, what, fields);
-      const zeros = max > 0 && (op === REQ_OP.WRITE_ZEROES || limits.discardZeroes);
-      const unknown = op === REQ_OP.DISCARD && max > 0 && !limits.discardZeroes;
+      await harness.expectErrno(max === 0 ? ERRNO.EOPNOTSUPP : ERRNO.OK, label, fields);
+      const expectsZeros = max > 0 && (op === REQ_OP.WRITE_ZEROES || limits.discardZeroes);
+      const isUndefined = op === REQ_OP.DISCARD && max > 0 && !limits.discardZeroes;
       const read = new Uint8Array(bytes.length);
-      await bench.expect(0, 'a READ', { op: REQ_OP.READ, sectors, bytes: read });
-      const [from, to] = [bytesOfSectors(block * 3), bytesOfSectors(block * 8)];
-      if (zeros) bytes.fill(0, from, to);
-      if (unknown) bytes.set(read.subarray(from, to), from);
-      expectEqual(read, bytes, `the device after ${what}`);
+      await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sectors, bytes: read });
+      const [from, to] = [sectorsToBytes(block * 3), sectorsToBytes(block * 8)];
+      if (expectsZeros) bytes.fill(0, from, to);
+      if (isUndefined) bytes.set(read.subarray(from, to), from);
+      expectBytesEqual(read, bytes, `the device after ${label}`);
     }
   }
 }
 
-async function limitsAreTrue(bench: Bench, prng: Prng, supports: Supports): Promise<void> {
-  const { limits, sectors: deviceSectors } = bench.device;
-  const block = bench.blockSectors;
+async function checkQueueLimits(
+  harness: DeviceHarness,
+  prng: Prng,
+  traits: DeviceTraits,
+): Promise<void> {
+  const { limits, sectors: deviceSectors } = harness.device;
+  const block = harness.blockSectors;
   if (!isPowerOfTwo(limits.logicalBlockSize) || limits.logicalBlockSize < SECTOR_SIZE) {
-    throw new Violation(`logical block of ${limits.logicalBlockSize} bytes`);
+    throw new ContractViolation(`logical block of ${limits.logicalBlockSize} bytes`);
   }
   if (limits.maxSectors < block || limits.maxSectors % block !== 0) {
-    throw new Violation(`longest bio of ${limits.maxSectors} sectors, blocks of ${block}`);
+    throw new ContractViolation(`longest bio of ${limits.maxSectors} sectors, blocks of ${block}`);
   }
-  if (limits.maxSegments < 1) throw new Violation('no pieces of memory at all');
-  const wanted = supports.alwaysErrno ?? ERRNO.OK;
+  if (limits.maxSegments < 1) throw new ContractViolation('no pieces of memory at all');
+  const expected = traits.alwaysErrno ?? ERRNO.OK;
   const sectors = Math.min(limits.maxSectors, deviceSectors - (deviceSectors % block));
-  await bench.expect(wanted, 'the longest WRITE', {
+  await harness.expectErrno(expected, 'the longest WRITE', {
     op: REQ_OP.WRITE,
     sectors,
     bytes: randomBytes(prng, sectors),
   });
-  const pieces = Math.min(limits.maxSegments, Math.floor(deviceSectors / block));
-  const bytes = randomBytes(prng, pieces * block);
-  const vecs = Array.from({ length: pieces }, (_, i) => {
-    return new BioVec(bytes, bytesOfSectors(i * block), bytesOfSectors(block));
+  const segments = Math.min(limits.maxSegments, Math.floor(deviceSectors / block));
+  const bytes = randomBytes(prng, segments * block);
+  const vecs = Array.from({ length: segments }, (_, i) => {
+    return new BioVec(bytes, sectorsToBytes(i * block), sectorsToBytes(block));
   });
-  const range = { sectors: pieces * block };
-  await bench.expect(wanted, 'the WRITE of most pieces', { op: REQ_OP.WRITE, ...range, vecs });
-  if (!supports.storesData) return;
+  const range = { sectors: segments * block };
+  await harness.expectErrno(expected, 'the WRITE of most pieces', {
+    op: REQ_OP.WRITE,
+    ...range,
+    vecs,
+  });
+  if (!traits.storesData) return;
   const read = new Uint8Array(bytes.length);
-  await bench.expect(0, 'a READ', { op: REQ_OP.READ, ...range, bytes: read });
-  expectEqual(read, bytes, 'most pieces');
+  await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, ...range, bytes: read });
+  expectBytesEqual(read, bytes, 'most pieces');
 }
 
 /** No turn of the event loop here: whoever waits has the thread. */
-async function endsByPoll(bench: Bench, prng: Prng, supports: Supports): Promise<void> {
-  const sectors = bench.blockSectors * 3;
+async function checkSyncPolling(
+  harness: DeviceHarness,
+  prng: Prng,
+  traits: DeviceTraits,
+): Promise<void> {
+  const sectors = harness.blockSectors * 3;
   const written = randomBytes(prng, sectors);
   const read = new Uint8Array(written.length);
   const flags = REQ_FLAG.SYNC;
-  const plan = [
-    bench.bio({ op: REQ_OP.WRITE, flags, sectors, bytes: written }),
-    bench.bio({ op: REQ_OP.FLUSH, flags }),
-    bench.bio({ op: REQ_OP.READ, flags, sectors, bytes: read }),
-    bench.bio({ op: REQ_OP.WRITE, flags: flags | REQ_FLAG.FUA, sectors, bytes: written }),
-    bench.bio({ op: REQ_OP.READ, flags, sector: bench.device.sectors, sectors, bytes: read }),
+  const bios = [
+    harness.createBio({ op: REQ_OP.WRITE, flags, sectors, bytes: written }),
+    harness.createBio({ op: REQ_OP.FLUSH, flags }),
+    harness.createBio({ op: REQ_OP.READ, flags, sectors, bytes: read }),
+    harness.createBio({ op: REQ_OP.WRITE, flags: flags | REQ_FLAG.FUA, sectors, bytes: written }),
+    harness.createBio({
+      op: REQ_OP.READ,
+      flags,
+      sector: harness.device.sectors,
+      sectors,
+      bytes: read,
+    }),
   ];
-  for (const bio of plan) {
-    bench.submit(bio);
-    while (bio.ends < bio.submits) {
-      if (!bench.device.loop.poll()) throw new Violation(`a SYNC ${opName(bio.op)} needs turns`);
+  for (const bio of bios) {
+    harness.submit(bio);
+    while (bio.completionCount < bio.submitCount) {
+      if (!harness.device.loop.poll())
+        throw new ContractViolation(`a SYNC ${opName(bio.op)} needs turns`);
     }
-    const inside = supports.alwaysErrno ?? ERRNO.OK;
-    const wanted = bio.op === REQ_OP.FLUSH ? ERRNO.OK : bio.sector > 0 ? ERRNO.EIO : inside;
-    if (bio.error !== wanted) {
-      throw new Violation(`a SYNC ${opName(bio.op)} ended with ${bio.error}`);
+    const inRangeErrno = traits.alwaysErrno ?? ERRNO.OK;
+    const expected = bio.op === REQ_OP.FLUSH ? ERRNO.OK : bio.sector > 0 ? ERRNO.EIO : inRangeErrno;
+    if (bio.error !== expected) {
+      throw new ContractViolation(`a SYNC ${opName(bio.op)} ended with ${bio.error}`);
     }
   }
-  await bench.settle();
-  if (supports.storesData) expectEqual(read, written, 'what a SYNC write left');
+  await harness.drain();
+  if (traits.storesData) expectBytesEqual(read, written, 'what a SYNC write left');
 }
 
 /** Sectors nobody wrote are zeros, and a READ fills all of its memory. */
-async function startsAsZeros(bench: Bench): Promise<void> {
-  const sectors = SPAN_BLOCKS * bench.blockSectors;
-  const last = bench.device.sectors - (bench.device.sectors % bench.blockSectors) - sectors;
+async function checkInitiallyZero(harness: DeviceHarness): Promise<void> {
+  const sectors = SPAN_BLOCKS * harness.blockSectors;
+  const last = harness.device.sectors - (harness.device.sectors % harness.blockSectors) - sectors;
   for (const sector of [0, last]) {
-    const bytes = new Uint8Array(bytesOfSectors(sectors)).fill(0xff);
-    await bench.expect(0, 'a READ', { op: REQ_OP.READ, sector, sectors, bytes });
+    const bytes = new Uint8Array(sectorsToBytes(sectors)).fill(0xff);
+    await harness.expectErrno(0, 'a READ', { op: REQ_OP.READ, sector, sectors, bytes });
     expectFilled(bytes, 0, `${sectors} sectors at ${sector} before any write`);
   }
 }
 
 /** The contract of core/block/device.ts, promise by promise. */
-export const CHECKS: readonly Check[] = [
-  { name: 'reads zeros before any write', needs: 'startsZeroed', run: startsAsZeros },
-  { name: 'ends each bio once, from the loop', run: endsOnce },
-  { name: 'ends all of 500 bios in flight', run: endsTogether },
-  { name: 'takes a bio again from its own end', run: submitsFromEnd },
-  { name: 'keeps many writes in flight apart', needs: 'storesData', run: keepsManyWrites },
-  { name: 'leaves one of the writes that overlap', needs: 'storesData', run: overlaps },
-  { name: 'moves memory in pieces of any shape', needs: 'storesData', run: takesAnyPieces },
-  { name: 'moves no more than its sectors', needs: 'storesData', run: stopsAtItsLength },
-  { name: 'refuses what lies outside', run: keepsBounds },
-  { name: 'refuses what is off the logical block', run: keepsAlignment },
-  { name: 'refuses writes when read-only', needs: 'readOnly', onReadOnly: true, run: isReadOnly },
-  { name: 'makes zeros where its limits say so', needs: 'storesData', run: makesZeros },
-  { name: 'has limits that are true', run: limitsAreTrue },
-  { name: 'ends SYNC bios by poll alone', needs: 'sync', run: endsByPoll },
+export const CHECKS: readonly DeviceCheck[] = [
+  { name: 'reads zeros before any write', needs: 'startsZeroed', run: checkInitiallyZero },
+  { name: 'ends each bio once, from the loop', run: checkCompletesOnce },
+  { name: 'ends all of 500 bios in flight', run: checkManyInFlight },
+  { name: 'takes a bio again from its own end', run: checkResubmitFromEndIo },
+  { name: 'keeps many writes in flight apart', needs: 'storesData', run: checkConcurrentWrites },
+  {
+    name: 'leaves one of the writes that overlap',
+    needs: 'storesData',
+    run: checkOverlappingWrites,
+  },
+  { name: 'moves memory in pieces of any shape', needs: 'storesData', run: checkScatterGather },
+  { name: 'moves no more than its sectors', needs: 'storesData', run: checkTransferLength },
+  { name: 'refuses what lies outside', run: checkBounds },
+  { name: 'refuses what is off the logical block', run: checkAlignment },
+  {
+    name: 'refuses writes when read-only',
+    needs: 'readOnly',
+    onReadOnly: true,
+    run: checkReadOnly,
+  },
+  { name: 'makes zeros where its limits say so', needs: 'storesData', run: checkZeroing },
+  { name: 'has limits that are true', run: checkQueueLimits },
+  { name: 'ends SYNC bios by poll alone', needs: 'sync', run: checkSyncPolling },
   { name: 'agrees with a model under random work', needs: 'storesData', run: checkModel },
 ];

@@ -1,6 +1,6 @@
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import type { Prng } from '../../core/base/prng.ts';
-import { bytesOfSectors, SECTOR_SIZE } from '../../core/base/units.ts';
+import { sectorsToBytes, SECTOR_SIZE } from '../../core/base/units.ts';
 import { Bio } from '../../core/block/bio.ts';
 import type { BioOwner, BioVec } from '../../core/block/bio.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
@@ -8,17 +8,17 @@ import { REQ_FLAG } from '../../core/block/op.ts';
 import type { ReqOp } from '../../core/block/op.ts';
 
 /** Turns of the event loop in which a second ending would show itself. */
-const AFTERMATH_TURNS = 3;
+const EXTRA_TURNS = 3;
 
 /** A broken promise of the device, in words. */
-export class Violation extends Error {
+export class ContractViolation extends Error {
   override readonly name = 'Violation';
 }
 
 /** A bio that counts how often it was submitted and ended. */
 export class TestBio extends Bio {
-  submits = 0;
-  ends = 0;
+  submitCount = 0;
+  completionCount = 0;
 }
 
 export interface BioFields {
@@ -36,7 +36,7 @@ export interface BioFields {
  * A device on the bench: every bio goes through here, and how it ends is watched. The loop is run
  * by the bench, and the event loop gets its turns, so any device on any loop can be tested.
  */
-export class Bench implements BioOwner {
+export class DeviceHarness implements BioOwner {
   readonly device: BlockDevice;
   private readonly deadlineMs: number;
   private readonly violations: string[] = [];
@@ -54,7 +54,14 @@ export class Bench implements BioOwner {
     return this.device.limits.logicalBlockSize / SECTOR_SIZE;
   }
 
-  bio({ op, sector = 0, sectors = 0, flags = REQ_FLAG.NONE, bytes, vecs }: BioFields): TestBio {
+  createBio({
+    op,
+    sector = 0,
+    sectors = 0,
+    flags = REQ_FLAG.NONE,
+    bytes,
+    vecs,
+  }: BioFields): TestBio {
     const bio = new TestBio();
     bio.op = op;
     bio.flags = flags;
@@ -70,7 +77,7 @@ export class Bench implements BioOwner {
   }
 
   submit(bio: TestBio): TestBio {
-    bio.submits += 1;
+    bio.submitCount += 1;
     bio.error = 0;
     this.pending += 1;
     this.insideSubmit = true;
@@ -83,11 +90,12 @@ export class Bench implements BioOwner {
   }
 
   endIo(bio: Bio): void {
-    if (!(bio instanceof TestBio)) throw new Violation('a bio that nobody submitted has ended');
-    bio.ends += 1;
+    if (!(bio instanceof TestBio))
+      throw new ContractViolation('a bio that nobody submitted has ended');
+    bio.completionCount += 1;
     if (this.insideSubmit) this.violations.push('a bio ended inside submit');
     else if (!this.device.loop.isRunning) this.violations.push('a bio ended outside the loop');
-    if (bio.ends > bio.submits) this.violations.push('a bio ended twice');
+    if (bio.completionCount > bio.submitCount) this.violations.push('a bio ended twice');
     else this.pending -= 1;
   }
 
@@ -98,47 +106,49 @@ export class Bench implements BioOwner {
   }
 
   /** Until everything has ended; throws when something has not, or ended as it must not. */
-  async settle(): Promise<void> {
+  async drain(): Promise<void> {
     const startMs = performance.now();
     while (this.pending > 0) {
       await this.turn();
       if (performance.now() - startMs < this.deadlineMs) continue;
-      throw new Violation(`${this.pending} bios did not end within ${this.deadlineMs} ms`);
+      throw new ContractViolation(`${this.pending} bios did not end within ${this.deadlineMs} ms`);
     }
-    for (let i = 0; i < AFTERMATH_TURNS; i += 1) await this.turn();
-    if (this.violations.length > 0) throw new Violation(this.violations.join('; '));
+    for (let i = 0; i < EXTRA_TURNS; i += 1) await this.turn();
+    if (this.violations.length > 0) throw new ContractViolation(this.violations.join('; '));
   }
 
   /** Submits one bio, waits for its end, returns its errno. */
   async run(fields: BioFields): Promise<number> {
-    const bio = this.submit(this.bio(fields));
-    await this.settle();
+    const bio = this.submit(this.createBio(fields));
+    await this.drain();
     return bio.error;
   }
 
   /** The same, for a bio that has to end with `errno`. */
-  async expect(errno: number, what: string, fields: BioFields): Promise<void> {
-    const found = await this.run(fields);
-    if (found !== errno) throw new Violation(`${what} ended with ${found}, not with ${errno}`);
+  async expectErrno(errno: number, label: string, fields: BioFields): Promise<void> {
+    const actual = await this.run(fields);
+    if (actual !== errno)
+      throw new ContractViolation(`${label} ended with ${actual}, not with ${errno}`);
   }
 }
 
 /** Bytes that no other call gives, and that no device has by chance. */
 export function randomBytes(prng: Prng, sectors: number): Uint8Array {
-  const words = new Uint32Array(bytesOfSectors(sectors) / 4);
+  const words = new Uint32Array(sectorsToBytes(sectors) / 4);
   for (let i = 0; i < words.length; i += 1) words[i] = prng.u32();
   return new Uint8Array(words.buffer);
 }
 
-export function expectEqual(found: Uint8Array, wanted: Uint8Array, what: string): void {
-  if (Buffer.compare(found, wanted) === 0) return;
-  if (found.length !== wanted.length) throw new Violation(`${what}: ${found.length} bytes`);
-  const at = found.findIndex((byte, i) => byte !== wanted[i]);
-  throw new Violation(
-    `${what}: byte ${at} of ${wanted.length} is ${String(found[at])}, not ${String(wanted[at])}`,
+export function expectBytesEqual(actual: Uint8Array, expected: Uint8Array, label: string): void {
+  if (Buffer.compare(actual, expected) === 0) return;
+  if (actual.length !== expected.length)
+    throw new ContractViolation(`${label}: ${actual.length} bytes`);
+  const offset = actual.findIndex((byte, i) => byte !== expected[i]);
+  throw new ContractViolation(
+    `${label}: byte ${offset} of ${expected.length} is ${String(actual[offset])}, not ${String(expected[offset])}`,
   );
 }
 
-export function expectFilled(found: Uint8Array, byte: number, what: string): void {
-  expectEqual(found, new Uint8Array(found.length).fill(byte), what);
+export function expectFilled(actual: Uint8Array, byte: number, label: string): void {
+  expectBytesEqual(actual, new Uint8Array(actual.length).fill(byte), label);
 }

@@ -8,14 +8,14 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { createManualLoop } from '../support/fakes/manual-loop.ts';
 import { ROOT } from '../support/root.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 import { suite } from './block-device.ts';
 import type { DeviceFactory } from './block-device.ts';
 
 const SECTORS = 1024;
-const SUPPORTS = { storesData: true, startsZeroed: true, readOnly: true, sync: true };
+const TRAITS = { storesData: true, startsZeroed: true, readOnly: true, sync: true };
 
-function memory(logicalBlockSize: number): DeviceFactory {
+function memoryFactory(logicalBlockSize: number): DeviceFactory {
   return ({ readOnly }) => {
     const limits = { ...DEFAULT_LIMITS, logicalBlockSize, readOnly };
     const loop = createManualLoop();
@@ -24,26 +24,26 @@ function memory(logicalBlockSize: number): DeviceFactory {
   };
 }
 
-suite('core MemoryDevice', memory(512), SUPPORTS);
-suite('core MemoryDevice of 4 KiB blocks', memory(4096), SUPPORTS);
+suite('core MemoryDevice', memoryFactory(512), TRAITS);
+suite('core MemoryDevice of 4 KiB blocks', memoryFactory(4096), TRAITS);
 
 interface Example {
   makeLoop(): Loop;
   openFile(loop: Loop, path: string, mode: string): BlockDevice & { close(): void };
 }
 
-const directory = tempDirectory();
+const directory = createTempDir();
 const example = (await import(join(ROOT, 'examples/file-device.js'))) as Example;
-let files = 0;
+let fileCount = 0;
 
 suite(
   'the file device of examples/',
   ({ readOnly }) => {
-    const path = join(directory, `${(files += 1)}.img`);
+    const path = join(directory, `${(fileCount += 1)}.img`);
     writeFileSync(path, '');
     truncateSync(path, SECTORS * 512);
     const device = example.openFile(example.makeLoop(), path, readOnly ? 'r' : 'r+');
     return { device, close: () => device.close() };
   },
-  SUPPORTS,
+  TRAITS,
 );

@@ -2,42 +2,47 @@
 import { closeSync, constants, openSync, truncateSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { bytesOfSectors } from '../../core/base/units.ts';
+import { sectorsToBytes } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
 import { UringDevice } from '../../daemon/uring/engine.ts';
 import type { DataPlane } from '../../daemon/uring/event-loop.ts';
-import { mapDevice } from '../support/fakes/mapped-device.ts';
-import { mirrorOf } from '../support/fakes/mirror.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
-import { pollingPlane } from '../support/uring/data-plane.ts';
+import { createMappedDevice } from '../support/fakes/mapped-device.ts';
+import { createMirrorBlockDevice } from '../support/fakes/mirror.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
+import { startPollingPlane } from '../support/uring/data-plane.ts';
 import { suite } from './block-device.ts';
 import type { DeviceFactory } from './block-device.ts';
-import type { Supports } from './checks.ts';
+import type { DeviceTraits } from './checks.ts';
 
 const SECTORS = 1024;
-const DISK: Supports = { storesData: true, startsZeroed: true, readOnly: false, sync: false };
-const directory = tempDirectory();
+const DISK_TRAITS: DeviceTraits = {
+  storesData: true,
+  startsZeroed: true,
+  readOnly: false,
+  sync: false,
+};
+const directory = createTempDir();
 let files = 0;
 
 function openFile(plane: DataPlane, name: string, direct = false): UringDevice {
   files += 1;
   const path = join(directory, `leg-${files}.img`);
   writeFileSync(path, '');
-  truncateSync(path, bytesOfSectors(SECTORS));
+  truncateSync(path, sectorsToBytes(SECTORS));
   const flags = constants.O_RDWR | (direct ? constants.O_DIRECT : 0);
   const options = { sectors: SECTORS, limits: DEFAULT_LIMITS, direct };
   return new UringDevice(plane.engine, { ...options, name, fd: openSync(path, flags) });
 }
 
 /** `make`: the device over fresh files with these names. */
-function over(
+function overFiles(
   names: readonly string[],
   make: (files: Readonly<Record<string, UringDevice>>) => BlockDevice,
   direct = false,
 ): DeviceFactory {
   return () => {
-    const { plane, stop } = pollingPlane();
+    const { plane, stop } = startPollingPlane();
     const opened = names.map((name) => openFile(plane, name, direct));
     return {
       device: make(Object.fromEntries(opened.map((device) => [device.name, device]))),
@@ -54,24 +59,24 @@ const TWO_LINES = '0 301 linear a 7\n301 723 linear b 100\n';
 
 suite(
   'a file on io_uring',
-  over(['a'], ({ a }) => a as UringDevice),
-  DISK,
+  overFiles(['a'], ({ a }) => a as UringDevice),
+  DISK_TRAITS,
 );
 suite(
   'a file with O_DIRECT on io_uring',
-  over(['a'], ({ a }) => a as UringDevice, true),
-  DISK,
+  overFiles(['a'], ({ a }) => a as UringDevice, true),
+  DISK_TRAITS,
 );
 suite(
   'two lines over two files on io_uring',
-  over(['a', 'b'], (devices) => {
+  overFiles(['a', 'b'], (devices) => {
     const { loop } = devices['a'] as UringDevice;
-    return mapDevice(TWO_LINES, { loop, devices });
+    return createMappedDevice(TWO_LINES, { loop, devices });
   }),
-  DISK,
+  DISK_TRAITS,
 );
 suite(
   'a mirror of three files on io_uring',
-  over(['a', 'b', 'c'], (devices) => mirrorOf(Object.values(devices))),
-  DISK,
+  overFiles(['a', 'b', 'c'], (devices) => createMirrorBlockDevice(Object.values(devices))),
+  DISK_TRAITS,
 );

@@ -1,21 +1,21 @@
 /** Something that no stream of bytes may bring about. */
-class Finding extends Error {
+class FuzzFailure extends Error {
   override readonly name = 'Finding';
 }
 
-export function expectThat(holds: boolean, otherwise: string): asserts holds {
-  if (!holds) throw new Finding(otherwise);
+export function assertThat(condition: boolean, message: string): asserts condition {
+  if (!condition) throw new FuzzFailure(message);
 }
 
 /** How often a story came by which place: a fuzzer that never gets anywhere finds nothing either. */
-export class Tally {
+export class FuzzStats {
   /** Bytes given to the end under test. */
   bytes = 0;
   /** Connections. */
   streams = 0;
-  readonly places = new Map<string, number>();
+  readonly coverage = new Map<string, number>();
 
-  count(place: string): void {
-    this.places.set(place, (this.places.get(place) ?? 0) + 1);
+  count(label: string): void {
+    this.coverage.set(label, (this.coverage.get(label) ?? 0) + 1);
   }
 }

@@ -1,14 +1,14 @@
 // CI's share of the fuzzer, and the fuzzer itself: it gets everywhere, and it finds what is planted.
-import { ENDS, playSeed, type End } from './targets.ts';
-import { Tally } from './finding.ts';
-import { hunt, MUTANTS } from './mutants.ts';
-import { LIES } from './reply-generator.ts';
+import { FUZZ_TARGETS, runFuzzSeed, type FuzzTarget } from './targets.ts';
+import { FuzzStats } from './finding.ts';
+import { findKillingSeed, FUZZ_MUTANTS } from './mutants.ts';
+import { INVALID_REPLIES } from './reply-generator.ts';
 
 /** Seeds of each end. A seed that has ever failed is one of them. */
-const SEEDS = 80;
+const SEED_COUNT = 80;
 
 /** Places that a share must reach, or it proves nothing. */
-const PLACES: Readonly<Record<End, readonly string[]>> = {
+const REQUIRED_COVERAGE: Readonly<Record<FuzzTarget, readonly string[]>> = {
   server: [
     'ABORT',
     'TLS',
@@ -31,7 +31,7 @@ const PLACES: Readonly<Record<End, readonly string[]>> = {
     'transmission, structured',
     'closed',
     'refused',
-    ...Object.keys(LIES).map((name) => `lie: ${name}`),
+    ...Object.keys(INVALID_REPLIES).map((name) => `lie: ${name}`),
     ...['READ', 'WRITE', 'FLUSH', 'DISCARD', 'WRITE_ZEROES'].flatMap((op) => [
       `${op} well`,
       `${op} failed`,
@@ -40,30 +40,37 @@ const PLACES: Readonly<Record<End, readonly string[]>> = {
 };
 
 /** Plays seeds until nothing of `wanted` is missing; returns what is. */
-function seek(end: End, wanted: readonly string[], tally: Tally): readonly string[] {
-  for (let seed = SEEDS + 1; seed <= 10 * SEEDS; seed += 1) {
-    if (wanted.every((place) => tally.places.has(place))) break;
-    playSeed(end, seed, tally);
+function findMissingCoverage(
+  target: FuzzTarget,
+  required: readonly string[],
+  stats: FuzzStats,
+): readonly string[] {
+  for (let seed = SEED_COUNT + 1; seed <= 10 * SEED_COUNT; seed += 1) {
+    if (required.every((label) => stats.coverage.has(label))) break;
+    runFuzzSeed(target, seed, stats);
   }
-  return wanted.filter((place) => !tally.places.has(place));
+  return required.filter((label) => !stats.coverage.has(label));
 }
 
-describe.each(ENDS)('the %s', (end) => {
-  const tally = new Tally();
+describe.each(FUZZ_TARGETS)('the %s', (target) => {
+  const stats = new FuzzStats();
 
   it('survives any bytes', () => {
-    for (let seed = 1; seed <= SEEDS; seed += 1) {
-      const failure = playSeed(end, seed, tally);
-      if (failure !== null) throw new Error(`${end} seed ${seed}`, { cause: failure });
+    for (let seed = 1; seed <= SEED_COUNT; seed += 1) {
+      const failure = runFuzzSeed(target, seed, stats);
+      if (failure !== null) throw new Error(`${target} seed ${seed}`, { cause: failure });
     }
-    expect(tally.bytes).toBeGreaterThan(100_000);
+    expect(stats.bytes).toBeGreaterThan(100_000);
   });
 
   it('was led everywhere', () => {
-    expect(seek(end, PLACES[end], tally)).toEqual([]);
+    expect(findMissingCoverage(target, REQUIRED_COVERAGE[target], stats)).toEqual([]);
   });
 
-  it.each(MUTANTS.filter((mutant) => mutant.end === end))('shows a planted bug: $bug', (mutant) => {
-    expect(hunt(mutant, mutant.seed)?.says).toEqual(expect.any(String));
-  });
+  it.each(FUZZ_MUTANTS.filter((mutant) => mutant.target === target))(
+    'shows a planted bug: $bug',
+    (mutant) => {
+      expect(findKillingSeed(mutant, mutant.seed)?.message).toEqual(expect.any(String));
+    },
+  );
 });

@@ -2,38 +2,38 @@
 import { parseArgs } from 'node:util';
 
 import { parseSize } from '../../core/base/units.ts';
-import { ENDS, playSeed, type End } from './targets.ts';
-import { Tally } from './finding.ts';
-import { huntMutants } from './mutants.ts';
+import { FUZZ_TARGETS, runFuzzSeed, type FuzzTarget } from './targets.ts';
+import { FuzzStats } from './finding.ts';
+import { runFuzzMutants } from './mutants.ts';
 
 const USAGE = `usage: npm run test:fuzz -- [--end server|client|both] [--seed N] [--bytes B]   seeds from N on, until an end was given B bytes
        npm run test:fuzz -- --mutants                                              planted bugs, and the seed that finds each
 example: npm run test:fuzz -- --seed 1 --bytes 24M`;
 
 /** How many stories have found something. */
-function play(end: End, first: number, bytes: number): number {
-  const tally = new Tally();
+function runFuzzer(target: FuzzTarget, firstSeed: number, bytes: number): number {
+  const stats = new FuzzStats();
   const startedMs = performance.now();
   let failed = 0;
-  let seed = first;
-  for (let saidMs = 0; tally.bytes < bytes; seed += 1) {
+  let seed = firstSeed;
+  for (let lastProgressMs = 0; stats.bytes < bytes; seed += 1) {
     // A story takes milliseconds: where nothing more is said, one after this seed never ends.
-    if (performance.now() - saidMs > 1000) {
-      saidMs = performance.now();
-      console.error(`${end} seed ${seed}`);
+    if (performance.now() - lastProgressMs > 1000) {
+      lastProgressMs = performance.now();
+      console.error(`${target} seed ${seed}`);
     }
-    const failure = playSeed(end, seed, tally);
+    const failure = runFuzzSeed(target, seed, stats);
     if (failure === null) continue;
     failed += 1;
-    console.log(`${end} seed ${seed} failed: ${failure.stack ?? failure.message}`);
+    console.log(`${target} seed ${seed} failed: ${failure.stack ?? failure.message}`);
   }
   const seconds = (performance.now() - startedMs) / 1000;
   console.log(
-    `${end}: seeds ${first} to ${seed - 1}, ${tally.bytes} bytes on ${tally.streams} connections, ` +
+    `${target}: seeds ${firstSeed} to ${seed - 1}, ${stats.bytes} bytes on ${stats.streams} connections, ` +
       `${failed} failed, ${seconds.toFixed(1)} s`,
   );
-  for (const [place, count] of [...tally.places].sort(([a], [b]) => (a < b ? -1 : 1))) {
-    console.log(`  ${String(count).padStart(8)} ${place}`);
+  for (const [label, count] of [...stats.coverage].sort(([a], [b]) => (a < b ? -1 : 1))) {
+    console.log(`  ${String(count).padStart(8)} ${label}`);
   }
   return failed;
 }
@@ -48,14 +48,14 @@ function main(): number {
       help: { type: 'boolean', default: false },
     },
   });
-  const ends = ENDS.filter((end) => values.end === 'both' || values.end === end);
+  const targets = FUZZ_TARGETS.filter((target) => values.end === 'both' || values.end === target);
   const [seed, bytes] = [Number(values.seed), parseSize(values.bytes)];
-  if (values.help || ends.length === 0 || !Number.isSafeInteger(seed) || bytes === undefined) {
+  if (values.help || targets.length === 0 || !Number.isSafeInteger(seed) || bytes === undefined) {
     console.log(USAGE);
     return values.help ? 0 : 2;
   }
-  if (values.mutants) return huntMutants(ends) === 0 ? 0 : 1;
-  const failed = ends.map((end) => play(end, seed, bytes));
+  if (values.mutants) return runFuzzMutants(targets) === 0 ? 0 : 1;
+  const failed = targets.map((target) => runFuzzer(target, seed, bytes));
   return failed.every((count) => count === 0) ? 0 : 1;
 }
 

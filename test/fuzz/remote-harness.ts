@@ -5,24 +5,24 @@ import { SECTOR_SIZE } from '../../core/base/units.ts';
 import { Bio } from '../../core/block/bio.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { hasData, opName, REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
-import type { ServerFacts } from '../../core/nbd/client-handshake.ts';
+import type { ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
-import { RemoteReport } from '../../core/remote/logger.ts';
+import { RemoteLegLogger } from '../../core/remote/logger.ts';
 import { ManualClock } from '../support/fakes/manual-clock.ts';
-import type { Received } from '../support/nbd/request-reader.ts';
-import { damaged } from './mutate.ts';
-import { FarWire } from './fake-transport.ts';
-import { expectThat, type Tally } from './finding.ts';
-import { errorReply, honestReply, LIES } from './reply-generator.ts';
+import type { ReceivedRequest } from '../support/nbd/request-reader.ts';
+import { mutateBytes } from './mutate.ts';
+import { FakeTransport } from './fake-transport.ts';
+import { assertThat, type FuzzStats } from './finding.ts';
+import { genErrorReply, genValidReply, INVALID_REPLIES } from './reply-generator.ts';
 
 const TIMEOUT_MS = 8000;
 /** Places of the device that bios are about: one bio a place at a time, so each has one right content. */
-const PLACES = 24;
+const EXTENT_COUNT = 24;
 /** Around a bio's memory, to see that nothing is put beside it. */
 const GUARD_BYTES = 64;
-const GUARD = 0xc5;
+const GUARD_PATTERN = 0xc5;
 const OPS = [
   REQ_OP.READ,
   REQ_OP.READ,
@@ -33,68 +33,74 @@ const OPS = [
   REQ_OP.DISCARD,
 ] as const;
 
-interface Asked {
+interface TrackedBio {
   readonly bio: Bio;
   readonly page: Uint8Array;
-  readonly place: number;
-  readonly byte: number;
-  ends: number;
+  readonly extent: number;
+  readonly pattern: number;
+  completions: number;
   /** The page when the bio ended: nobody changes it afterwards. */
-  after: Uint8Array | undefined;
+  pageAtCompletion: Uint8Array | undefined;
 }
 
-export class FarSide {
+export class RemoteHarness {
   readonly device: RemoteDevice;
-  readonly wires: (FarWire | null)[] = [];
+  readonly transports: (FakeTransport | null)[] = [];
   private readonly loop: Loop;
   private readonly prng: Prng;
-  private readonly tally: Tally;
-  private readonly facts: ServerFacts;
-  private readonly isHonest: boolean;
+  private readonly stats: FuzzStats;
+  private readonly serverInfo: ServerInfo;
+  private readonly isConforming: boolean;
   private readonly clock = new ManualClock();
-  private readonly placeBytes: number;
+  private readonly extentBytes: number;
   /** What the server holds, by place; what a client may rely on, if anything. */
   private readonly content: Uint8Array;
-  private readonly known = new Map<number, number>();
-  private readonly asked: Asked[] = [];
-  private readonly busy = new Set<number>();
-  private readonly ended = new Set<Uint8Array>();
-  private toConnect: number[] = [];
-  private toFence: number[] = [];
+  private readonly expectedPatterns = new Map<number, number>();
+  private readonly trackedBios: TrackedBio[] = [];
+  private readonly busyExtents = new Set<number>();
+  private readonly completedPages = new Set<Uint8Array>();
+  private pendingConnects: number[] = [];
+  private pendingFences: number[] = [];
 
-  constructor(loop: Loop, prng: Prng, tally: Tally, facts: ServerFacts, isHonest: boolean) {
+  constructor(
+    loop: Loop,
+    prng: Prng,
+    stats: FuzzStats,
+    serverInfo: ServerInfo,
+    isConforming: boolean,
+  ) {
     this.loop = loop;
     this.prng = prng;
-    this.tally = tally;
-    this.facts = facts;
-    this.isHonest = isHonest;
-    const links = isHonest ? 1 : prng.between(1, 3);
+    this.stats = stats;
+    this.serverInfo = serverInfo;
+    this.isConforming = isConforming;
+    const links = isConforming ? 1 : prng.between(1, 3);
     this.device = new RemoteDevice({
       name: 'far',
-      facts,
+      serverInfo,
       readOnly: false,
       timeoutMs: TIMEOUT_MS,
       links,
       loop,
       clock: this.clock,
-      report: new RemoteReport('far', SILENT_LOG),
-      host: {
-        connect: (slot) => this.toConnect.push(slot),
-        fence: ({ slot }) => this.toFence.push(slot),
+      logger: new RemoteLegLogger('far', SILENT_LOG),
+      connector: {
+        connect: (slot) => this.pendingConnects.push(slot),
+        fence: ({ slot }) => this.pendingFences.push(slot),
       },
     });
     const { logicalBlockSize, maxSectors } = this.device.limits;
-    this.placeBytes = Math.max(
+    this.extentBytes = Math.max(
       logicalBlockSize,
       Math.min(prng.pick([512, 512, 2048]), maxSectors * SECTOR_SIZE),
     );
-    this.content = new Uint8Array(PLACES * this.placeBytes);
-    for (let slot = 0; slot < links; slot += 1) this.toConnect.push(slot);
-    while (this.toConnect.length > 0) this.connect();
+    this.content = new Uint8Array(EXTENT_COUNT * this.extentBytes);
+    for (let slot = 0; slot < links; slot += 1) this.pendingConnects.push(slot);
+    while (this.pendingConnects.length > 0) this.connect();
   }
 
   /** Places there are in an export of so many bytes, with the longest block. */
-  static readonly LEAST_BYTES = PLACES * 65_536;
+  static readonly MIN_EXPORT_BYTES = EXTENT_COUNT * 65_536;
 
   /** Something happens. */
   step(): void {
@@ -106,57 +112,62 @@ export class FarSide {
         this.submit();
         break;
       case 3:
-        this.someWire()?.gather();
+        this.pickTransport()?.startSend();
         break;
       case 4:
-        this.someWire()?.settle();
+        this.pickTransport()?.completeSend();
         break;
       case 5:
       case 6:
-        this.answer();
+        this.replyToOne();
         break;
       default:
-        if (!this.isHonest) this.trouble();
+        if (!this.isConforming) this.injectFault();
     }
     if (prng.ratio(1, 2)) this.loop.run();
   }
 
-  private someWire(): FarWire | null {
-    return this.prng.pick(this.wires);
+  private pickTransport(): FakeTransport | null {
+    return this.prng.pick(this.transports);
   }
 
   private connect(): void {
-    const slot = this.toConnect.shift();
+    const slot = this.pendingConnects.shift();
     if (slot === undefined) return;
-    const link = new RemoteLink(slot, this.device, this.facts.isStructured);
-    this.wires[slot] = new FarWire(link, this.prng, (page) => this.ended.has(page));
-    this.device.connected(link);
-    this.tally.streams += 1;
-    if (this.prng.ratio(15, 16)) this.show(slot);
+    const link = new RemoteLink(slot, this.device, this.serverInfo.isStructured);
+    this.transports[slot] = new FakeTransport(link, this.prng, (page) =>
+      this.completedPages.has(page),
+    );
+    this.device.onConnected(link);
+    this.stats.streams += 1;
+    if (this.prng.ratio(15, 16)) this.serveIdentityCheck(slot);
   }
 
   /** Most servers show what they hold at once: those that lie then are refused, and see no more of the client. */
-  private show(slot: number): void {
-    const wire = this.wires[slot] ?? null;
-    for (let i = 0; wire !== null && i < 1000 && this.device.isLooking(slot); i += 1) {
-      wire.gather();
-      wire.settle();
-      const request = wire.arrived.shift();
+  private serveIdentityCheck(slot: number): void {
+    const transport = this.transports[slot] ?? null;
+    for (let i = 0; transport !== null && i < 1000 && this.device.isVerifying(slot); i += 1) {
+      transport.startSend();
+      transport.completeSend();
+      const request = transport.receivedRequests.shift();
       if (request === undefined) continue;
-      const { isStructured } = this.facts;
-      const content = this.carryOut(request);
-      this.giveRight(wire, honestReply(this.prng, request.header, isStructured, true, content));
+      const { isStructured } = this.serverInfo;
+      const content = this.executeRequest(request);
+      this.sendValidReply(
+        transport,
+        genValidReply(this.prng, request.header, isStructured, true, content),
+      );
     }
   }
 
-  private trouble(): void {
-    const { prng, tally } = this;
-    const wire = this.someWire();
+  private injectFault(): void {
+    const { prng, stats } = this;
+    const transport = this.pickTransport();
     switch (prng.below(8)) {
       case 0:
-        if (wire !== null && prng.ratio(1, 4)) {
-          wire.link.closed('the server has gone');
-          tally.count('closed');
+        if (transport !== null && prng.ratio(1, 4)) {
+          transport.link.onClosed('the server has gone');
+          stats.count('closed');
         }
         break;
       case 1:
@@ -164,8 +175,8 @@ export class FarSide {
         break;
       case 2:
         if (prng.ratio(1, 12)) {
-          this.device.refused('another one', false);
-          tally.count('refused');
+          this.device.rejectServer('another one', false);
+          stats.count('refused');
         }
         break;
       case 3:
@@ -175,152 +186,178 @@ export class FarSide {
         this.connect();
         break;
       default:
-        while (this.toFence.length > 0) this.fence();
-        while (this.toConnect.length > 0) this.connect();
+        while (this.pendingFences.length > 0) this.fence();
+        while (this.pendingConnects.length > 0) this.connect();
     }
   }
 
   private fence(): void {
-    for (const wire of this.wires) if (wire?.isAbandoned === true) this.letGo(wire);
-    const slot = this.toFence.shift();
+    for (const transport of this.transports)
+      if (transport?.isAbandoned === true) this.releaseTransport(transport);
+    const slot = this.pendingFences.shift();
     if (slot === undefined) return;
-    this.wires[slot] = null;
-    this.device.fenced(slot);
+    this.transports[slot] = null;
+    this.device.onFenced(slot);
   }
 
-  private letGo(wire: FarWire): void {
-    wire.settle();
-    wire.release();
+  private releaseTransport(transport: FakeTransport): void {
+    transport.completeSend();
+    transport.release();
   }
 
   // --- the client
 
   private submit(): void {
-    const { prng, placeBytes, device } = this;
-    const place = prng.below(PLACES);
-    if (this.busy.has(place)) return;
-    this.busy.add(place);
+    const { prng, extentBytes, device } = this;
+    const extent = prng.below(EXTENT_COUNT);
+    if (this.busyExtents.has(extent)) return;
+    this.busyExtents.add(extent);
     const bio = new Bio();
-    const sectors = placeBytes / SECTOR_SIZE;
+    const sectors = extentBytes / SECTOR_SIZE;
     bio.op = prng.pick(OPS);
     bio.flags = bio.op === REQ_OP.READ || prng.ratio(2, 3) ? 0 : REQ_FLAG.FUA;
     const isFlush = bio.op === REQ_OP.FLUSH;
-    bio.sector = isFlush ? 0 : place * sectors;
+    bio.sector = isFlush ? 0 : extent * sectors;
     bio.sectors = isFlush ? 0 : sectors;
-    const page = new Uint8Array(placeBytes + 2 * GUARD_BYTES).fill(GUARD);
-    const byte = prng.between(1, 255);
-    if (hasData(bio.op)) this.lay(bio, page, byte);
-    const one: Asked = { bio, page, place, byte, ends: 0, after: undefined };
-    this.asked.push(one);
-    bio.owner = { endIo: () => this.onEnd(one) };
+    const page = new Uint8Array(extentBytes + 2 * GUARD_BYTES).fill(GUARD_PATTERN);
+    const pattern = prng.between(1, 255);
+    if (hasData(bio.op)) this.setBioVecs(bio, page, pattern);
+    const tracked: TrackedBio = {
+      bio,
+      page,
+      extent,
+      pattern,
+      completions: 0,
+      pageAtCompletion: undefined,
+    };
+    this.trackedBios.push(tracked);
+    bio.owner = { endIo: () => this.onBioDone(tracked) };
     device.submit(bio);
   }
 
   /** In one piece or two. */
-  private lay(bio: Bio, page: Uint8Array, byte: number): void {
-    const { placeBytes, prng } = this;
-    page.fill(byte, GUARD_BYTES, GUARD_BYTES + placeBytes);
-    const cut = prng.ratio(1, 2) ? placeBytes : prng.between(1, placeBytes / 512) * 256;
-    const pieces = cut < placeBytes ? [cut, placeBytes - cut] : [placeBytes];
-    let at = GUARD_BYTES;
-    for (const [i, length] of pieces.entries()) {
-      Object.assign(bio.ownVec(i), { page, offset: at, length });
-      at += length;
+  private setBioVecs(bio: Bio, page: Uint8Array, pattern: number): void {
+    const { extentBytes, prng } = this;
+    page.fill(pattern, GUARD_BYTES, GUARD_BYTES + extentBytes);
+    const splitOffset = prng.ratio(1, 2) ? extentBytes : prng.between(1, extentBytes / 512) * 256;
+    const vecLengths =
+      splitOffset < extentBytes ? [splitOffset, extentBytes - splitOffset] : [extentBytes];
+    let position = GUARD_BYTES;
+    for (const [i, length] of vecLengths.entries()) {
+      Object.assign(bio.ownVec(i), { page, offset: position, length });
+      position += length;
     }
-    bio.vecCount = pieces.length;
+    bio.vecCount = vecLengths.length;
   }
 
-  private onEnd(one: Asked): void {
-    const { bio, page, place, byte } = one;
-    one.ends += 1;
-    expectThat(one.ends === 1, 'a bio has ended twice');
-    one.after = page.slice();
-    this.ended.add(page);
-    this.busy.delete(place);
-    this.tally.count(`${opName(bio.op)} ${bio.error === 0 ? 'well' : 'failed'}`);
-    this.expectGuards(one);
-    const isChange =
+  private onBioDone(tracked: TrackedBio): void {
+    const { bio, page, extent, pattern } = tracked;
+    tracked.completions += 1;
+    assertThat(tracked.completions === 1, 'a bio has ended twice');
+    tracked.pageAtCompletion = page.slice();
+    this.completedPages.add(page);
+    this.busyExtents.delete(extent);
+    this.stats.count(`${opName(bio.op)} ${bio.error === 0 ? 'well' : 'failed'}`);
+    this.checkGuardBytes(tracked);
+    const isWrite =
       bio.op === REQ_OP.WRITE || bio.op === REQ_OP.WRITE_ZEROES || bio.op === REQ_OP.DISCARD;
-    if (bio.op === REQ_OP.READ && bio.error === 0 && this.isHonest) this.expectRight(one);
-    if (!isChange) return;
-    if (bio.error !== 0 || bio.op === REQ_OP.DISCARD) this.known.delete(place);
-    else this.known.set(place, bio.op === REQ_OP.WRITE ? byte : 0);
+    if (bio.op === REQ_OP.READ && bio.error === 0 && this.isConforming) this.checkReadData(tracked);
+    if (!isWrite) return;
+    if (bio.error !== 0 || bio.op === REQ_OP.DISCARD) this.expectedPatterns.delete(extent);
+    else this.expectedPatterns.set(extent, bio.op === REQ_OP.WRITE ? pattern : 0);
   }
 
-  private expectRight({ page, place }: Asked): void {
-    const byte = this.known.get(place);
-    if (byte === undefined) return;
-    const got = page.subarray(GUARD_BYTES, GUARD_BYTES + this.placeBytes);
-    expectThat(
-      got.every((each) => each === byte),
+  private checkReadData({ page, extent }: TrackedBio): void {
+    const pattern = this.expectedPatterns.get(extent);
+    if (pattern === undefined) return;
+    const actual = page.subarray(GUARD_BYTES, GUARD_BYTES + this.extentBytes);
+    assertThat(
+      actual.every((value) => value === pattern),
       'a READ gave other bytes than were written',
     );
   }
 
-  private expectGuards({ page }: Asked): void {
-    const end = GUARD_BYTES + this.placeBytes;
+  private checkGuardBytes({ page }: TrackedBio): void {
+    const end = GUARD_BYTES + this.extentBytes;
     for (let i = 0; i < GUARD_BYTES; i += 1) {
-      expectThat(page[i] === GUARD && page[end + i] === GUARD, 'bytes beside the memory of a bio');
+      assertThat(
+        page[i] === GUARD_PATTERN && page[end + i] === GUARD_PATTERN,
+        'bytes beside the memory of a bio',
+      );
     }
   }
 
   // --- the server
 
-  private answer(): void {
-    const { prng, tally } = this;
-    const wire = this.someWire();
-    if (wire === null || wire.isAbandoned || wire.arrived.length === 0) return;
-    const [request] = wire.arrived.splice(prng.below(wire.arrived.length), 1);
+  private replyToOne(): void {
+    const { prng, stats } = this;
+    const transport = this.pickTransport();
+    if (transport === null || transport.isAbandoned || transport.receivedRequests.length === 0)
+      return;
+    const [request] = transport.receivedRequests.splice(
+      prng.below(transport.receivedRequests.length),
+      1,
+    );
     if (request === undefined) return;
     const { header } = request;
-    const { isStructured } = this.facts;
+    const { isStructured } = this.serverInfo;
     const isRead = header.type === COMMAND.READ;
-    const kind = this.isHonest ? 0 : prng.below(9);
+    const kind = this.isConforming ? 0 : prng.below(9);
     if (kind === 1) {
-      this.giveRight(wire, errorReply(prng, header, isStructured));
+      this.sendValidReply(transport, genErrorReply(prng, header, isStructured));
       return;
     }
-    const right = honestReply(prng, header, isStructured, isRead, this.carryOut(request));
+    const validReply = genValidReply(
+      prng,
+      header,
+      isStructured,
+      isRead,
+      this.executeRequest(request),
+    );
     if (kind === 2) {
-      wire.isHurt = true;
-      wire.give(damaged(prng, right), tally);
-    } else if (kind === 3) this.lie(wire, header, isRead);
-    else this.giveRight(wire, right);
+      transport.isDesynced = true;
+      transport.deliver(mutateBytes(prng, validReply), stats);
+    } else if (kind === 3) this.sendInvalidReply(transport, header, isRead);
+    else this.sendValidReply(transport, validReply);
   }
 
   /** By the rules: the link must be content. */
-  private giveRight(wire: FarWire, bytes: Uint8Array): void {
-    const wasLost = wire.link.isLost;
-    wire.give(bytes, this.tally);
+  private sendValidReply(transport: FakeTransport, bytes: Uint8Array): void {
+    const wasLost = transport.link.isLost;
+    transport.deliver(bytes, this.stats);
     // A device that dies of it (its FLUSH failed after a connection was lost) gives its links up.
-    const isExcused = wasLost || wire.isHurt || this.device.isDead;
-    expectThat(isExcused || !wire.link.isLost, 'a reply by the rules ends the link');
+    const isExcused = wasLost || transport.isDesynced || this.device.isFailed;
+    assertThat(isExcused || !transport.link.isLost, 'a reply by the rules ends the link');
   }
 
-  private lie(wire: FarWire, header: Received['header'], isRead: boolean): void {
-    const { prng, tally } = this;
-    const { isStructured } = this.facts;
+  private sendInvalidReply(
+    transport: FakeTransport,
+    header: ReceivedRequest['header'],
+    isRead: boolean,
+  ): void {
+    const { prng, stats } = this;
+    const { isStructured } = this.serverInfo;
     // A reply that overtakes the end of its own request is kept: here it must not be.
-    wire.settle();
-    const told = Object.entries(LIES).flatMap(([name, make]) => {
-      const bytes = make(header, isRead, isStructured);
+    transport.completeSend();
+    const candidates = Object.entries(INVALID_REPLIES).flatMap(([name, build]) => {
+      const bytes = build(header, isRead, isStructured);
       return bytes === undefined ? [] : [{ name, bytes }];
     });
-    const { name, bytes } = prng.pick(told);
-    if (wire.isAbandoned || wire.isHurt) return;
-    tally.count(`lie: ${name}`);
-    wire.give(bytes, tally);
-    expectThat(wire.link.isLost, `a link goes on after ${name}`);
+    const { name, bytes } = prng.pick(candidates);
+    if (transport.isAbandoned || transport.isDesynced) return;
+    stats.count(`lie: ${name}`);
+    transport.deliver(bytes, stats);
+    assertThat(transport.link.isLost, `a link goes on after ${name}`);
   }
 
   /** What the request does to the server; of a READ, the content. */
-  private carryOut({ header, payload }: Received): Uint8Array {
+  private executeRequest({ header, payload }: ReceivedRequest): Uint8Array {
     const { offset, lengthBytes, type } = header;
     if (type === COMMAND.READ) {
       // Behind the places there is nothing: the device looks there too.
-      const held = new Uint8Array(lengthBytes);
-      held.set(this.content.subarray(offset, offset + lengthBytes));
-      return held;
+      const data = new Uint8Array(lengthBytes);
+      data.set(this.content.subarray(offset, offset + lengthBytes));
+      return data;
     }
     if (type === COMMAND.WRITE) this.content.set(payload, offset);
     if (type === COMMAND.WRITE_ZEROES) this.content.fill(0, offset, offset + lengthBytes);
@@ -330,46 +367,51 @@ export class FarSide {
   // --- the end
 
   /** An honest server has answered everything: so has the device. */
-  expectServed(): void {
+  checkAllServed(): void {
     for (let rounds = 0; this.device.inFlight > 0; rounds += 1) {
-      expectThat(rounds < 10_000, `${this.device.inFlight} bios wait, and nothing happens`);
-      for (const wire of this.wires) {
-        wire?.gather();
-        wire?.settle();
-        while ((wire?.arrived.length ?? 0) > 0) this.answer();
+      assertThat(rounds < 10_000, `${this.device.inFlight} bios wait, and nothing happens`);
+      for (const transport of this.transports) {
+        transport?.startSend();
+        transport?.completeSend();
+        while ((transport?.receivedRequests.length ?? 0) > 0) this.replyToOne();
       }
       this.loop.run();
     }
     // What was answered in the last step may still wait for its turn.
     while (this.loop.run() > 0);
-    for (const { bio, ends } of this.asked) {
-      const isWell =
-        ends === 1 &&
+    for (const { bio, completions } of this.trackedBios) {
+      const succeeded =
+        completions === 1 &&
         (bio.error === 0 || bio.op === REQ_OP.DISCARD || bio.op === REQ_OP.WRITE_ZEROES);
-      expectThat(isWell, `${opName(bio.op)} of an honest server: ${ends} ends, errno ${bio.error}`);
+      assertThat(
+        succeeded,
+        `${opName(bio.op)} of an honest server: ${completions} ends, errno ${bio.error}`,
+      );
     }
   }
 
   /** The server is gone for good: every bio ends, once, and nothing is touched afterwards. */
-  expectOver(): void {
-    for (const wire of this.wires) {
-      if (wire === null) continue;
-      if (!wire.link.isLost) wire.link.closed('the end');
-      this.letGo(wire);
+  checkTeardown(): void {
+    for (const transport of this.transports) {
+      if (transport === null) continue;
+      if (!transport.link.isLost) transport.link.onClosed('the end');
+      this.releaseTransport(transport);
     }
-    while (this.toFence.length > 0) this.fence();
+    while (this.pendingFences.length > 0) this.fence();
     for (let i = 0; i < 12; i += 1) {
       this.clock.advance(TIMEOUT_MS / 8);
       this.loop.run();
     }
     while (this.loop.run() > 0);
     const { inFlight } = this.device;
-    expectThat(inFlight === 0, `${inFlight} bios never end`);
-    for (const one of this.asked) {
-      expectThat(one.ends === 1, `a bio has ended ${one.ends} times`);
-      const isSame = one.after !== undefined && Buffer.compare(one.after, one.page) === 0;
-      expectThat(isSame, 'memory was written after its bio had ended');
+    assertThat(inFlight === 0, `${inFlight} bios never end`);
+    for (const tracked of this.trackedBios) {
+      assertThat(tracked.completions === 1, `a bio has ended ${tracked.completions} times`);
+      const isUnchanged =
+        tracked.pageAtCompletion !== undefined &&
+        Buffer.compare(tracked.pageAtCompletion, tracked.page) === 0;
+      assertThat(isUnchanged, 'memory was written after its bio had ended');
     }
-    expectThat(this.clock.timers === 0, 'a timer is left');
+    assertThat(this.clock.armedCount === 0, 'a timer is left');
   }
 }

@@ -3,44 +3,44 @@ import { ERRNO } from '../../core/base/errno.ts';
 import type { Prng } from '../../core/base/prng.ts';
 import { Arena } from '../../core/block/arena.ts';
 import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
-import { RUN, type Run } from '../../core/block/extent.ts';
+import { EXTENT_FLAG, type Extent } from '../../core/block/extent.ts';
 import { ExportTable } from '../../core/export/export-table.ts';
 import { Export } from '../../core/export/export.ts';
-import { ACCESS, TLS_MODE, type Access, type ClientRules } from '../../core/nbd/directory.ts';
+import { ACCESS, TLS_MODE, type Access, type ClientPolicy } from '../../core/nbd/directory.ts';
 import { createManualLoop } from '../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../support/fakes/memory-device.ts';
-import { expectThat } from './finding.ts';
+import { assertThat } from './finding.ts';
 
 /** A disk that has holes and a mirror's state, so that there is something to say. */
-class MappedDisk extends MemoryDevice {
+class SparseDisk extends MemoryDevice {
   readonly hasMirrorState = true;
 
-  allocationAt(sector: number, sectors: number, run: Run): void {
-    const piece = sector >> 6;
+  getAllocation(sector: number, sectors: number, run: Extent): void {
+    const stripe = sector >> 6;
     run.set(
-      Math.min(sectors, ((piece + 1) << 6) - sector),
-      piece % 3 === 0 ? RUN.HOLE | RUN.ZERO : 0,
+      Math.min(sectors, ((stripe + 1) << 6) - sector),
+      stripe % 3 === 0 ? EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO : 0,
     );
   }
 
-  mirrorStateAt(sector: number, sectors: number, run: Run): void {
-    const piece = sector >> 7;
-    run.set(Math.min(sectors, ((piece + 1) << 7) - sector), piece % 5);
+  getMirrorState(sector: number, sectors: number, run: Extent): void {
+    const stripe = sector >> 7;
+    run.set(Math.min(sectors, ((stripe + 1) << 7) - sector), stripe % 5);
   }
 }
 
 /** What the story's wild clients may ask for, and beside it an export that none of them knows. */
-export class ServerWorld {
+export class ServerFixture {
   readonly loop = createManualLoop();
   readonly table = new ExportTable();
   readonly arena: Arena;
-  readonly disk: MappedDisk;
+  readonly disk: SparseDisk;
   readonly exports: readonly Export[];
-  readonly witness: Export;
-  readonly plain: ClientRules;
-  readonly secured: ClientRules;
+  readonly controlExport: Export;
+  readonly plaintextRules: ClientPolicy;
+  readonly tlsRules: ClientPolicy;
   /** No bio fails that the device's limits allow. */
-  readonly isFaultless: boolean;
+  readonly isFaultFree: boolean;
   /** The story has shut an export down: nobody else may. */
   isShutDown = false;
   private readonly devices: readonly MemoryDevice[];
@@ -49,7 +49,7 @@ export class ServerWorld {
     const { loop } = this;
     this.arena = new Arena(new Uint8Array(2 ** prng.between(17, 21)), loop);
     const block = prng.pick([512, 512, 4096]);
-    this.disk = new MappedDisk({
+    this.disk = new SparseDisk({
       loop,
       sectors: prng.pick([256, 1024, 2048]),
       prng,
@@ -64,18 +64,18 @@ export class ServerWorld {
       },
     });
     const faults = prng.pick([0, 0, 1]);
-    this.isFaultless = faults === 0;
+    this.isFaultFree = faults === 0;
     this.disk.fault = () =>
       prng.ratio(faults, 8) ? prng.pick([ERRNO.EIO, ERRNO.EOPNOTSUPP, ERRNO.ENOSPC]) : 0;
-    const small = new MemoryDevice({ loop, sectors: 9, limits: { readOnly: true } });
-    const apart = new MemoryDevice({ loop, sectors: 64, prng, maxDelayTurns: 2 });
-    this.devices = [this.disk, small, apart];
+    const readOnlyDisk = new MemoryDevice({ loop, sectors: 9, limits: { readOnly: true } });
+    const controlDisk = new MemoryDevice({ loop, sectors: 64, prng, maxDelayTurns: 2 });
+    this.devices = [this.disk, readOnlyDisk, controlDisk];
     this.exports = [
       new Export({ name: 'disk', device: this.disk, description: 'a disk' }),
-      new Export({ name: 'ro/é', device: small }),
+      new Export({ name: 'ro/é', device: readOnlyDisk }),
     ];
-    for (const one of this.exports) this.table.add(one);
-    this.witness = new Export({ name: 'witness', device: apart });
+    for (const exported of this.exports) this.table.add(exported);
+    this.controlExport = new Export({ name: 'witness', device: controlDisk });
     const tls = prng.pick([
       TLS_MODE.OFF,
       TLS_MODE.OFF,
@@ -83,16 +83,24 @@ export class ServerWorld {
       TLS_MODE.SELECTIVE,
       TLS_MODE.FORCED,
     ]);
-    const early = prng.pick<Access>([ACCESS.WRITE, ACCESS.WRITE, ACCESS.WRITE, ACCESS.READ]);
-    const late = prng.pick<Access>([ACCESS.WRITE, ACCESS.READ, ACCESS.NONE]);
+    const plaintextAccess = prng.pick<Access>([
+      ACCESS.WRITE,
+      ACCESS.WRITE,
+      ACCESS.WRITE,
+      ACCESS.READ,
+    ]);
+    const tlsAccess = prng.pick<Access>([ACCESS.WRITE, ACCESS.READ, ACCESS.NONE]);
     const needsTls = tls !== TLS_MODE.OFF && prng.ratio(1, 2);
-    this.plain = { tls, accessTo: () => (needsTls ? ACCESS.TLS_FIRST : early) };
-    this.secured = { tls: TLS_MODE.SECURED, accessTo: () => late };
+    this.plaintextRules = { tls, getAccess: () => (needsTls ? ACCESS.TLS_FIRST : plaintextAccess) };
+    this.tlsRules = { tls: TLS_MODE.SECURED, getAccess: () => tlsAccess };
   }
 
   /** A client that only does what proto.md says must be served in this world. */
-  get servesPlain(): boolean {
-    return this.plain.tls !== TLS_MODE.FORCED && this.plain.accessTo(this.witness) >= ACCESS.READ;
+  get allowsPlaintext(): boolean {
+    return (
+      this.plaintextRules.tls !== TLS_MODE.FORCED &&
+      this.plaintextRules.getAccess(this.controlExport) >= ACCESS.READ
+    );
   }
 
   shutDown(): void {
@@ -102,22 +110,31 @@ export class ServerWorld {
     void disk.beginShutdown();
   }
 
-  get isQuiet(): boolean {
+  get isIdle(): boolean {
     return this.devices.every(({ inFlight }) => inFlight === 0);
   }
 
   /** The arena, claims, bios, requests and connections that are left when nobody is. */
-  expectNothingLeft(): void {
+  checkNoLeaks(): void {
     const { arena } = this;
-    expectThat(arena.usedBytes === 0, `${arena.usedBytes} bytes of the arena are left`);
-    expectThat(arena.waiters === 0, `${arena.waiters} wait for the arena`);
-    expectThat(this.isQuiet, 'bios are left');
-    for (const one of [...this.exports, this.witness]) {
-      const { name } = one;
-      expectThat(this.isShutDown || !one.isShuttingDown, `a client has shut ${name} down`);
-      expectThat(one.writes.length === 0, `${one.writes.length} claims of ${name} are left`);
-      expectThat(one.requestsInFlight === 0, `${one.requestsInFlight} requests of ${name}`);
-      expectThat(one.connections === 0, `${one.connections} connections of ${name} are left`);
+    assertThat(arena.usedBytes === 0, `${arena.usedBytes} bytes of the arena are left`);
+    assertThat(arena.waiters === 0, `${arena.waiters} wait for the arena`);
+    assertThat(this.isIdle, 'bios are left');
+    for (const exported of [...this.exports, this.controlExport]) {
+      const { name } = exported;
+      assertThat(this.isShutDown || !exported.isShuttingDown, `a client has shut ${name} down`);
+      assertThat(
+        exported.writeLock.length === 0,
+        `${exported.writeLock.length} claims of ${name} are left`,
+      );
+      assertThat(
+        exported.requestsInFlight === 0,
+        `${exported.requestsInFlight} requests of ${name}`,
+      );
+      assertThat(
+        exported.connections === 0,
+        `${exported.connections} connections of ${name} are left`,
+      );
     }
   }
 }

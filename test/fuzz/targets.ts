@@ -1,19 +1,19 @@
-import type { Tally } from './finding.ts';
-import { playClient } from './client-scenario.ts';
-import { playServer } from './server-scenario.ts';
+import type { FuzzStats } from './finding.ts';
+import { fuzzClient } from './client-scenario.ts';
+import { fuzzServer } from './server-scenario.ts';
 
-export const ENDS = ['server', 'client'] as const;
-export type End = (typeof ENDS)[number];
+export const FUZZ_TARGETS = ['server', 'client'] as const;
+export type FuzzTarget = (typeof FUZZ_TARGETS)[number];
 
-const PLAYS: Readonly<Record<End, (seed: number, tally: Tally) => void>> = {
-  server: playServer,
-  client: playClient,
+const FUZZERS: Readonly<Record<FuzzTarget, (seed: number, stats: FuzzStats) => void>> = {
+  server: fuzzServer,
+  client: fuzzClient,
 };
 
 /** What a seed's story found; null: nothing. Any exception is a finding. */
-export function playSeed(end: End, seed: number, tally: Tally): Error | null {
+export function runFuzzSeed(target: FuzzTarget, seed: number, stats: FuzzStats): Error | null {
   try {
-    PLAYS[end](seed, tally);
+    FUZZERS[target](seed, stats);
     return null;
   } catch (error) {
     return error as Error;

@@ -2,13 +2,13 @@
 // launcher is one of our own, in Python: it binds, sets the variables, and becomes the daemon.
 import { writeFileSync } from 'node:fs';
 
-import { isReady, startBehind, TEST_ENGINE } from '../support/process/programs.ts';
-import { Place } from '../support/process/sandbox.ts';
-import { blank } from '../support/process/nbd-servers.ts';
-import { runBeside } from '../support/process/run.ts';
-import { DMIOD, type Running } from '../support/process/test-process.ts';
+import { isReady, startWithWrapper, TEST_ENGINE } from '../support/process/programs.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
+import { createSparseFile } from '../support/process/nbd-servers.ts';
+import { runAsync } from '../support/process/run.ts';
+import { DMIOD, type TestProcess } from '../support/process/test-process.ts';
 
-const place = new Place();
+const sandbox = new Sandbox();
 const LAUNCHER = `
 import os, socket, sys
 names, kinds, command = sys.argv[1], sys.argv[2].split(','), sys.argv[3:]
@@ -31,75 +31,75 @@ if names != '-': os.environ['LISTEN_FDNAMES'] = names
 os.execvp(command[0], command)
 `;
 
-function activate(names: string, kinds: string, settings = ''): Running {
-  writeFileSync(place.path('launch.py'), LAUNCHER);
+function activate(names: string, kinds: string, settings = ''): TestProcess {
+  writeFileSync(sandbox.path('launch.py'), LAUNCHER);
   writeFileSync(
-    place.path('dmiod.toml'),
+    sandbox.path('dmiod.toml'),
     `${settings}\n[device.disk]\nlinear = "disk.img"\nsize = "1M"\n`,
   );
   const args = ['--control', 'control.sock', '--state-dir', 'state', '--config', 'dmiod.toml'];
   const engine = ['--engine', TEST_ENGINE];
-  const before = ['python3', 'launch.py', names, kinds];
-  return startBehind(before, place.folder, DMIOD, ...args, ...engine);
+  const wrapper = ['python3', 'launch.py', names, kinds];
+  return startWithWrapper(wrapper, sandbox.dir, DMIOD, ...args, ...engine);
 }
 
-interface Listening {
+interface ListenerLogLine {
   readonly address: string;
   readonly socket?: string;
 }
 
-const listening = (daemon: Running): readonly Listening[] =>
+const parseListeners = (daemon: TestProcess): readonly ListenerLogLine[] =>
   daemon.stderr
     .split('\n')
     .filter((line) => line.includes('"msg":"listening"'))
-    .map((line) => JSON.parse(line) as Listening);
+    .map((line) => JSON.parse(line) as ListenerLogLine);
 
-async function sizeAt(uri: string): Promise<string> {
-  const ran = await runBeside(place.folder, 'nbdinfo', '--size', uri);
-  return ran.code === 0 ? ran.stdout.trim() : ran.stderr;
+async function queryExportSize(uri: string): Promise<string> {
+  const result = await runAsync(sandbox.dir, 'nbdinfo', '--size', uri);
+  return result.code === 0 ? result.stdout.trim() : result.stderr;
 }
 
 describe('sockets that somebody else has opened', () => {
-  beforeEach(() => blank(place.path('disk.img'), 2 ** 20));
+  beforeEach(() => createSparseFile(sandbox.path('disk.img'), 2 ** 20));
 
   it('are all served, unix and TCP, each under its name', async () => {
     const daemon = activate('local:far:second:more', 'unix,tcp,tcp,unix');
-    await daemon.until(() => isReady(daemon));
-    const found = listening(daemon);
-    expect(found.map(({ socket }) => socket)).toEqual(['local', 'far', 'second', 'more']);
-    expect(found[0]?.address).toBe(place.path('by 0.sock'));
-    expect(found[3]?.address).toBe(place.path('by 3.sock'));
-    const uris = found.map(({ address }) =>
+    await daemon.waitUntil(() => isReady(daemon));
+    const listeners = parseListeners(daemon);
+    expect(listeners.map(({ socket }) => socket)).toEqual(['local', 'far', 'second', 'more']);
+    expect(listeners[0]?.address).toBe(sandbox.path('by 0.sock'));
+    expect(listeners[3]?.address).toBe(sandbox.path('by 3.sock'));
+    const uris = listeners.map(({ address }) =>
       address.startsWith('/')
         ? `nbd+unix:///disk?socket=${encodeURI(address)}`
         : `nbd://${address}/disk`,
     );
-    for (const uri of uris) expect(await sizeAt(uri)).toBe('1048576');
+    for (const uri of uris) expect(await queryExportSize(uri)).toBe('1048576');
     // What is told to people is a place where somebody listens.
-    expect(await sizeAt(place.statusOf('disk').uri ?? '')).toBe('1048576');
+    expect(await queryExportSize(sandbox.getStatus('disk').uri ?? '')).toBe('1048576');
     expect(await daemon.stop()).toBe(0);
   });
 
   it('stand beside those of `listen`, and are not opened twice', async () => {
     const settings = 'listen = ["unix:by 0.sock", "unix:own.sock", "tcp:127.0.0.1:0"]';
     const daemon = activate('-', 'unix', settings);
-    await daemon.until(() => isReady(daemon));
-    const addresses = listening(daemon).map(({ address }) => address);
+    await daemon.waitUntil(() => isReady(daemon));
+    const addresses = parseListeners(daemon).map(({ address }) => address);
     expect(addresses).toEqual([
-      place.path('by 0.sock'),
-      place.path('own.sock'),
+      sandbox.path('by 0.sock'),
+      sandbox.path('own.sock'),
       expect.stringMatching(/^127\.0\.0\.1:\d+$/),
     ]);
-    expect(await sizeAt(`nbd://${addresses[2] ?? ''}/disk`)).toBe('1048576');
+    expect(await queryExportSize(`nbd://${addresses[2] ?? ''}/disk`)).toBe('1048576');
     expect(await daemon.stop()).toBe(0);
   });
 
   it.each([
     ['a file', 'unix,file', 'socket odd, file descriptor 4'],
     ['TCP beyond this machine, in the clear', 'unix,far', 'reachable from other hosts'],
-  ])('are refused by name: %s', async (_, kinds, words) => {
+  ])('are refused by name: %s', async (_, kinds, message) => {
     const daemon = activate('good:odd', kinds);
     expect(await daemon.exited).not.toBe(0);
-    expect(daemon.stderr).toContain(words);
+    expect(daemon.stderr).toContain(message);
   });
 });

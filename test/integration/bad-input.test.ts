@@ -2,40 +2,40 @@
 import { writeFileSync } from 'node:fs';
 
 import { dmio, dmiod, startDaemon } from '../support/process/programs.ts';
-import type { Ran } from '../support/process/run.ts';
-import { Place } from '../support/process/sandbox.ts';
+import type { RunResult } from '../support/process/run.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 
-const place = new Place();
+const sandbox = new Sandbox();
 
 beforeEach(() => {
-  writeFileSync(place.path('a.img'), Buffer.alloc(4096));
+  writeFileSync(sandbox.path('a.img'), Buffer.alloc(4096));
 });
 
 /** One line, no stack, the exit code. `F` in the message stands for the folder. */
-function expectLine(ran: Ran, code: number, message: string): void {
-  const stderr = `dmiod: ${message.replaceAll('F/', `${place.folder}/`)}\n`;
-  expect(ran).toEqual({ code, stdout: '', stderr });
+function expectErrorLine(result: RunResult, code: number, message: string): void {
+  const stderr = `dmiod: ${message.replaceAll('F/', `${sandbox.dir}/`)}\n`;
+  expect(result).toEqual({ code, stdout: '', stderr });
 }
 
 it('refuses the control socket and the state directory of a live daemon', async () => {
-  await startDaemon(place.folder);
+  await startDaemon(sandbox.dir);
   const second = ['--listen', 'unix:n2.sock'];
-  expectLine(
-    dmiod(place.folder, ...second, '--control', 'control.sock', '--state-dir', 's2'),
+  expectErrorLine(
+    dmiod(sandbox.dir, ...second, '--control', 'control.sock', '--state-dir', 's2'),
     1,
     'control socket F/control.sock: another process is already listening on it',
   );
-  expectLine(
-    dmiod(place.folder, ...second, '--control', 'c2.sock', '--state-dir', 'state'),
+  expectErrorLine(
+    dmiod(sandbox.dir, ...second, '--control', 'c2.sock', '--state-dir', 'state'),
     1,
     'state directory F/state is in use by another daemon',
   );
-  expectLine(
-    dmiod(place.folder, '--control', 'a.img', '--state-dir', 's2', '--listen', 'unix:n2.sock'),
+  expectErrorLine(
+    dmiod(sandbox.dir, '--control', 'a.img', '--state-dir', 's2', '--listen', 'unix:n2.sock'),
     1,
     'control socket F/a.img: the path exists and is not a socket',
   );
-  expect(dmio(place.folder, 'ls').code).toBe(0);
+  expect(dmio(sandbox.dir, 'ls').code).toBe(0);
 });
 
 it('refuses places where nothing can be made', () => {
@@ -49,22 +49,25 @@ it('refuses places where nothing can be made', () => {
         'socket path is too long: 108 bytes (maximum 107)',
     ],
   ] as const) {
-    const places = ['--control', 'c.sock', '--state-dir', 'state', '--log-level', 'silent'];
-    expectLine(dmiod(place.folder, ...places, ...args), 1, message);
+    const pathArgs = ['--control', 'c.sock', '--state-dir', 'state', '--log-level', 'silent'];
+    expectErrorLine(dmiod(sandbox.dir, ...pathArgs, ...args), 1, message);
   }
 });
 
 it('refuses unknown config keys and bad values with file, line, key and what is allowed', () => {
-  writeFileSync(place.path('bad.toml'), 'engine = "auto"\n\nlisten = ["unix:x"]\ncolour = "red"\n');
-  for (const more of [[], ['--check-config']]) {
-    expectLine(
-      dmiod(place.folder, '--config', 'bad.toml', ...more),
+  writeFileSync(
+    sandbox.path('bad.toml'),
+    'engine = "auto"\n\nlisten = ["unix:x"]\ncolour = "red"\n',
+  );
+  for (const extraArgs of [[], ['--check-config']]) {
+    expectErrorLine(
+      dmiod(sandbox.dir, '--config', 'bad.toml', ...extraArgs),
       1,
       'bad.toml:4: key "colour": unknown key (allowed: control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, [hooks], allow-plain-tcp, allow, allow-read, [tls], [limits], [device.NAME])',
     );
   }
-  writeFileSync(place.path('good.toml'), 'engine = "auto"\n');
-  const good = dmiod(place.folder, '--config', 'good.toml', '--check-config');
+  writeFileSync(sandbox.path('good.toml'), 'engine = "auto"\n');
+  const good = dmiod(sandbox.dir, '--config', 'good.toml', '--check-config');
   expect(good).toEqual({ code: 0, stdout: 'OK\n', stderr: '' });
 });
 
@@ -91,5 +94,5 @@ it.each([
     "option '--engine <ENGINE>' argument 'warp' is invalid. Expected one of auto, uring, node.",
   ],
 ])('%j', (args, message) => {
-  expectLine(dmiod(place.folder, ...args), 2, message);
+  expectErrorLine(dmiod(sandbox.dir, ...args), 2, message);
 });

@@ -4,26 +4,26 @@ import { mkdirSync, mkdtempSync, readdirSync, readFileSync, rmSync } from 'node:
 import { join } from 'node:path';
 
 import { ROOT } from '../support/root.ts';
-import { runBeside, type Ran } from '../support/process/run.ts';
+import { runAsync, type RunResult } from '../support/process/run.ts';
 
 const BENCH = join(ROOT, 'dist/test/bench/main.js');
 /** Beside the other generated files: the benchmark refuses a tmpfs, which /tmp may be. */
 const VAR = join(ROOT, 'var');
 
-let folder = '';
+let dir = '';
 beforeEach(() => {
   mkdirSync(VAR, { recursive: true });
-  folder = mkdtempSync(join(VAR, 'bench-test-'));
+  dir = mkdtempSync(join(VAR, 'bench-test-'));
 });
-afterEach(() => rmSync(folder, { recursive: true, force: true }));
+afterEach(() => rmSync(dir, { recursive: true, force: true }));
 
-function bench(...args: readonly string[]): Promise<Ran> {
-  const command = [process.execPath, BENCH, '--dir', folder, '--size', '16M', ...args];
-  return runBeside(ROOT, 'env', `TMPDIR=${folder}`, ...command);
+function runBench(...args: readonly string[]): Promise<RunResult> {
+  const command = [process.execPath, BENCH, '--dir', dir, '--size', '16M', ...args];
+  return runAsync(ROOT, 'env', `TMPDIR=${dir}`, ...command);
 }
 
 /** Processes whose command line names the test's folder. */
-function left(): readonly string[] {
+function findLeftoverProcesses(): readonly string[] {
   return readdirSync('/proc')
     .filter((name) => /^\d+$/.test(name) && Number(name) !== process.pid)
     .map((pid) => {
@@ -33,15 +33,15 @@ function left(): readonly string[] {
         return '';
       }
     })
-    .filter((command) => command.includes(folder));
+    .filter((command) => command.includes(dir));
 }
 
 it('measures and prints rows of each kind, writes them down, and leaves nothing behind', async () => {
-  const json = join(folder, 'out.json');
+  const json = join(dir, 'out.json');
   const rows = ['randrw-4k-d32', 'randwrite-4k-d1-fua', 'memory-c64', 'control-stats-dmiod-node'];
   const only = ['--only', `^(${rows.join('|')})$`, '--servers', 'nbdkit,dmiod-node'];
-  const brief = ['--rounds', '1', '--seconds', '0.2', '--json', json];
-  const { code, stdout, stderr } = await bench(...only, ...brief);
+  const shortRunArgs = ['--rounds', '1', '--seconds', '0.2', '--json', json];
+  const { code, stdout, stderr } = await runBench(...only, ...shortRunArgs);
   expect({ code, stderr }).toMatchObject({ code: 0 });
 
   expect(stdout).toMatch(/\| randrw-4k-d32 +\| kIOPS +\|( +[\d.]+ \|){2} +[\d.]+x \|/);
@@ -54,16 +54,16 @@ it('measures and prints rows of each kind, writes them down, and leaves nothing 
   const cell = { failure: null, samples: [{ round: 1 }] };
   const [first] = (JSON.parse(readFileSync(json, 'utf8')) as { rows: readonly unknown[] }).rows;
   expect(first).toMatchObject({ row: { name: rows[0] }, outcome: { cells: [cell, cell] } });
-  expect(readdirSync(folder)).toEqual(['out.json']);
-  expect(left()).toEqual([]);
+  expect(readdirSync(dir)).toEqual(['out.json']);
+  expect(findLeftoverProcesses()).toEqual([]);
 });
 
 it('measures two builds side by side, and says how sure it is', async () => {
-  const before = ['--before', join(ROOT, 'dist'), '--only', '^randread-4k-d32$'];
-  const { code, stdout } = await bench(...before, '--rounds', '2', '--seconds', '0.8');
+  const baselineArgs = ['--before', join(ROOT, 'dist'), '--only', '^randread-4k-d32$'];
+  const { code, stdout } = await runBench(...baselineArgs, '--rounds', '2', '--seconds', '0.8');
   expect({ code, stdout }).toMatchObject({ code: 0 });
   expect(stdout).toMatch(
     /\| randread-4k-d32 \| kIOPS \|( +[\d.]+ \|){2} +[\d.]+x \([\d.]+ to [\d.]+\) \|/,
   );
-  expect(left()).toEqual([]);
+  expect(findLeftoverProcesses()).toEqual([]);
 });

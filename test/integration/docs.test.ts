@@ -8,21 +8,24 @@ import type { AddressInfo } from 'node:net';
 import { join } from 'node:path';
 
 import {
-  difference,
-  outputsOf,
-  scriptOf,
-  shownCommands,
+  diffOutput,
+  splitOutputs,
+  commandsToScript,
+  parseDocCommands,
 } from '../support/repository/console-blocks.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { ENVIRONMENT, runBeside, runWell } from '../support/process/run.ts';
+import { CHILD_ENV, runAsync, runOrThrow } from '../support/process/run.ts';
 import { DMIO, DMIOD } from '../support/process/test-process.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
 const RECIPES = readFileSync(join(ROOT, 'docs/recipes.md'), 'utf8');
 const PAGES = readdirSync(join(ROOT, 'docs'))
   .map((name) => `docs/${name}`)
-  .map((path) => ({ path, commands: shownCommands(path, readFileSync(join(ROOT, path), 'utf8')) }))
+  .map((path) => ({
+    path,
+    commands: parseDocCommands(path, readFileSync(join(ROOT, path), 'utf8')),
+  }))
   .filter(({ commands }) => commands.length > 0);
 
 /** Where messages to https://... come in. */
@@ -39,31 +42,31 @@ beforeAll(() => once(server.listen(0, '127.0.0.1'), 'listening'));
 afterAll(() => server.close());
 
 it.each(PAGES)('$path', async ({ commands }) => {
-  const folder = tempDirectory();
-  mkdirSync(join(folder, 'srv'));
-  mkdirSync(join(folder, 'bin'));
+  const dir = createTempDir();
+  mkdirSync(join(dir, 'srv'));
+  mkdirSync(join(dir, 'bin'));
   for (const [name, program] of [
     ['dmio', DMIO],
     ['dmiod', DMIOD],
   ] as const) {
     const start = `#!/bin/sh\nexec ${process.execPath} ${program} "$@"\n`;
-    writeFileSync(join(folder, 'bin', name), start);
-    chmodSync(join(folder, 'bin', name), 0o755);
+    writeFileSync(join(dir, 'bin', name), start);
+    chmodSync(join(dir, 'bin', name), 0o755);
   }
-  await startDaemon(folder);
+  await startDaemon(dir);
   // What a reader has already.
-  await runWell('qemu-img', ['create', '-q', '-f', 'qcow2', join(folder, 'srv/old.qcow2'), '32M']);
-  const script = scriptOf(commands)
+  await runOrThrow('qemu-img', ['create', '-q', '-f', 'qcow2', join(dir, 'srv/old.qcow2'), '32M']);
+  const script = commandsToScript(commands)
     .replaceAll(/https:\/\/[^/]+/g, `http://127.0.0.1:${(server.address() as AddressInfo).port}`)
-    .replaceAll('/srv/', `${folder}/srv/`)
-    .replaceAll('/run/dmiod/', `${folder}/`);
-  const before = `exec 2>&1\nexport PATH=${folder}/bin:$PATH DMIO_CONTROL=${folder}/control.sock\n`;
-  const { stdout } = await runBeside(folder, 'bash', '-c', `${before}${script}`);
-  const printed = outputsOf(
-    stdout.replaceAll(`${folder}/srv/`, '/srv/').replaceAll(`${folder}/`, '/run/dmiod/'),
+    .replaceAll('/srv/', `${dir}/srv/`)
+    .replaceAll('/run/dmiod/', `${dir}/`);
+  const prelude = `exec 2>&1\nexport PATH=${dir}/bin:$PATH DMIO_CONTROL=${dir}/control.sock\n`;
+  const { stdout } = await runAsync(dir, 'bash', '-c', `${prelude}${script}`);
+  const outputs = splitOutputs(
+    stdout.replaceAll(`${dir}/srv/`, '/srv/').replaceAll(`${dir}/`, '/run/dmiod/'),
   );
-  expect(printed).toHaveLength(commands.length);
-  expect(commands.flatMap((command, i) => difference(command, printed[i] ?? []) ?? [])).toEqual([]);
+  expect(outputs).toHaveLength(commands.length);
+  expect(commands.flatMap((command, i) => diffOutput(command, outputs[i] ?? []) ?? [])).toEqual([]);
 });
 
 it('ntfy and chats get JSON that they understand', () => {
@@ -82,16 +85,16 @@ it('ntfy and chats get JSON that they understand', () => {
 });
 
 it('the disk of a virtual machine waits while the daemon restarts', async () => {
-  const folder = tempDirectory();
-  const daemon = await startDaemon(folder);
-  expect(dmio(folder, 'create', 'data', '--table', '0 2048 zero').stderr).toBe('');
+  const dir = createTempDir();
+  const daemon = await startDaemon(dir);
+  expect(dmio(dir, 'create', 'data', '--table', '0 2048 zero').stderr).toBe('');
   // qemu-io takes what stands behind -drive, but for the part of the machine.
   const [, drive = ''] = /-drive (file\.driver=\S+),format=raw/.exec(RECIPES) ?? [];
-  const options = drive.replaceAll('file.', '').replace('/run/dmiod', folder);
-  const machine = spawn('qemu-io', ['--image-opts', options], { env: ENVIRONMENT });
-  const output = machine.stdout.setEncoding('utf8')[Symbol.asyncIterator]();
+  const options = drive.replaceAll('file.', '').replace('/run/dmiod', dir);
+  const qemuIo = spawn('qemu-io', ['--image-opts', options], { env: CHILD_ENV });
+  const output = qemuIo.stdout.setEncoding('utf8')[Symbol.asyncIterator]();
   const write = async (): Promise<void> => {
-    machine.stdin.write('write 0 4k\n');
+    qemuIo.stdin.write('write 0 4k\n');
     for (let said = ''; !said.includes('wrote 4096');) {
       const { value, done } = (await output.next()) as IteratorResult<string, undefined>;
       said += value ?? '';
@@ -101,8 +104,8 @@ it('the disk of a virtual machine waits while the daemon restarts', async () => 
   await write();
   await daemon.stop('SIGKILL');
   const second = write();
-  await startDaemon(folder);
+  await startDaemon(dir);
   await second;
-  machine.stdin.end('quit\n');
-  await once(machine, 'close');
+  qemuIo.stdin.end('quit\n');
+  await once(qemuIo, 'close');
 });

@@ -4,71 +4,74 @@ import { existsSync, rmSync, writeFileSync } from 'node:fs';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { COMMAND } from '../../core/nbd/proto.ts';
-import { request } from '../support/nbd/messages.ts';
-import { Place } from '../support/process/sandbox.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 import {
   DAEMON_ARGS,
   isReady,
-  start,
+  startProgram,
   startDaemon,
   startServe,
 } from '../support/process/programs.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import type { Running } from '../support/process/test-process.ts';
+import type { TestProcess } from '../support/process/test-process.ts';
 
-const place = new Place();
+const sandbox = new Sandbox();
 
 /** A client that asks for megabytes and takes none keeps a clean stop waiting. */
-async function client(): Promise<RawClient> {
-  const one = await RawClient.open({ kind: 'unix', path: place.path('nbd.sock') }, 'data');
+async function openStalledClient(): Promise<RawClient> {
+  const stalled = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');
   const cookies = [1, 2, 3, 4, 5, 6, 7, 8];
-  const reads = cookies.map((cookie) => request({ type: COMMAND.READ, cookie, length: 2 ** 20 }));
-  one.send(Buffer.concat(reads));
+  const reads = cookies.map((cookie) =>
+    encodeRequest({ type: COMMAND.READ, cookie, length: 2 ** 20 }),
+  );
+  stalled.send(Buffer.concat(reads));
   // The daemon has them when it answers: requests that it has not read yet would not keep it.
-  await one.readReply();
-  one.socket.pause();
-  return one;
+  await stalled.readReply();
+  stalled.socket.pause();
+  return stalled;
 }
 
 /** A mirror has timers, which wake its thread now and then; this sleeps until it is told something. */
 function createDevice(): void {
-  place.ok('create', 'data', '--table', `0 8192 linear ${place.path('leg')} 0`);
+  sandbox.ok('create', 'data', '--table', `0 8192 linear ${sandbox.path('leg')} 0`);
 }
 
-async function daemon(): Promise<Running> {
-  const one = await startDaemon(place.folder);
+async function startDaemonWithDevice(): Promise<TestProcess> {
+  const started = await startDaemon(sandbox.dir);
   createDevice();
-  return one;
+  return started;
 }
 
-const serve = (): Promise<Running> =>
-  startServe(place.folder, '--linear', 'leg', '--socket', 'nbd.sock');
+const serve = (): Promise<TestProcess> =>
+  startServe(sandbox.dir, '--linear', 'leg', '--socket', 'nbd.sock');
 
 beforeEach(() => {
-  writeFileSync(place.path('leg'), new Uint8Array(4 * 2 ** 20));
+  writeFileSync(sandbox.path('leg'), new Uint8Array(4 * 2 ** 20));
 });
 
 it.each([
-  ['dmiod', daemon],
+  ['dmiod', startDaemonWithDevice],
   ['dmio serve', serve],
-])('%s obeys a second SIGTERM', async (_, begin) => {
-  let { program, code } = await hurry(begin);
+])('%s obeys a second SIGTERM', async (_, launch) => {
+  let { program, code } = await signalTwice(launch);
   // A clean stop waits 5 s for its clients: where the machine stood still as long, it was over.
-  for (let again = 0; again < 3 && code === 0; again += 1) ({ program, code } = await hurry(begin));
+  for (let attempt = 0; attempt < 3 && code === 0; attempt += 1)
+    ({ program, code } = await signalTwice(launch));
   expect(code).toBe(1);
   expect(program.stderr).toContain('second signal received; exiting without flushing');
 });
 
 /** Two signals, and what it ended with. */
-async function hurry(
-  begin: () => Promise<Running>,
-): Promise<{ readonly program: Running; readonly code: number | string }> {
-  rmSync(place.path('state'), { recursive: true, force: true });
-  const program = await begin();
-  const { socket } = await client();
+async function signalTwice(
+  launch: () => Promise<TestProcess>,
+): Promise<{ readonly program: TestProcess; readonly code: number | string }> {
+  rmSync(sandbox.path('state'), { recursive: true, force: true });
+  const program = await launch();
+  const { socket } = await openStalledClient();
   program.signal('SIGTERM');
   // It does not listen any more when it has heard the first.
-  await program.until(() => !existsSync(place.path('nbd.sock')));
+  await program.waitUntil(() => !existsSync(sandbox.path('nbd.sock')));
   // Nor is there anything left to do but to wait for the client: the data plane sleeps.
   await sleep(500);
   const code = await program.stop('SIGTERM');
@@ -77,39 +80,39 @@ async function hurry(
 }
 
 it('a request that takes for ever does not keep the daemon from ending', async () => {
-  const slow = await startDaemon(place.folder);
+  const slow = await startDaemon(sandbox.dir);
   // Its leg is on no disk: one that others write to gets on.
-  place.ok('create', 'low', '--table', '0 8 zero');
-  place.ok('create', 'data', '--table', '0 8 delay dm:low 0 3600000 dm:low 0 0 dm:low 0 0');
-  const one = await RawClient.open({ kind: 'unix', path: place.path('nbd.sock') }, 'data');
-  one.send(request({ type: COMMAND.READ, cookie: 1, length: 512 }));
-  one.send(request({ type: COMMAND.FLUSH, cookie: 2 }));
+  sandbox.ok('create', 'low', '--table', '0 8 zero');
+  sandbox.ok('create', 'data', '--table', '0 8 delay dm:low 0 3600000 dm:low 0 0 dm:low 0 0');
+  const rawClient = await RawClient.open({ kind: 'unix', path: sandbox.path('nbd.sock') }, 'data');
+  rawClient.send(encodeRequest({ type: COMMAND.READ, cookie: 1, length: 512 }));
+  rawClient.send(encodeRequest({ type: COMMAND.FLUSH, cookie: 2 }));
   // The FLUSH is not held up: the READ before it is under way.
-  expect((await one.readReply()).cookieLow).toBe(2);
+  expect((await rawClient.readReply()).cookieLow).toBe(2);
   expect(await slow.stop()).toBe(0);
   expect(slow.stderr).toContain('device stopped with requests in flight');
 });
 
 it('a signal while it starts ends it cleanly, and the next one has nothing to copy', async () => {
-  const first = await startDaemon(place.folder);
-  place.ok('create', 'data', '--mirror', 'leg', 'b', '--log', 'core', '--size', '1M');
-  place.ok('wait', 'data', '--in-sync');
+  const first = await startDaemon(sandbox.dir);
+  sandbox.ok('create', 'data', '--mirror', 'leg', 'b', '--log', 'core', '--size', '1M');
+  sandbox.ok('wait', 'data', '--in-sync');
   expect(await first.stop()).toBe(0);
-  const early = start(place.folder, ...DAEMON_ARGS);
+  const early = startProgram(sandbox.dir, ...DAEMON_ARGS);
   // Its listeners are there before it says that it is ready.
-  await early.until(() => existsSync(place.path('nbd.sock')));
+  await early.waitUntil(() => existsSync(sandbox.path('nbd.sock')));
   early.signal('SIGHUP');
   expect(await early.stop('SIGINT')).toBe(0);
   expect(early.stderr).toContain('"reason":"SIGINT"');
-  await startDaemon(place.folder);
-  expect(place.statusOf('data')).toMatchObject({ state: 'in-sync', resync: null });
+  await startDaemon(sandbox.dir);
+  expect(sandbox.getStatus('data')).toMatchObject({ state: 'in-sync', resync: null });
 });
 
 it('a defect ends it, and is in the log', async () => {
   const code = 'process.on("SIGUSR2", () => { throw new Error("a planted defect"); })';
-  const planted = `data:text/javascript,${encodeURIComponent(code)}`;
-  const program = start(place.folder, '--import', planted, ...DAEMON_ARGS);
-  await program.until(() => isReady(program));
+  const injected = `data:text/javascript,${encodeURIComponent(code)}`;
+  const program = startProgram(sandbox.dir, '--import', injected, ...DAEMON_ARGS);
+  await program.waitUntil(() => isReady(program));
   createDevice();
   expect(await program.stop('SIGUSR2')).toBe(1);
   expect(program.stderr).toContain('a planted defect');

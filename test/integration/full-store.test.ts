@@ -2,21 +2,30 @@
 // writes succeed and the following sync fails on every leg.
 import { mkdirSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 
-import { Place } from '../support/process/sandbox.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { run, type Ran } from '../support/process/run.ts';
-import type { Running } from '../support/process/test-process.ts';
+import { runSync, type RunResult } from '../support/process/run.ts';
+import type { TestProcess } from '../support/process/test-process.ts';
 
 const MIB = 2 ** 20;
-const place = new Place();
-let daemon: Running;
+const place = new Sandbox();
+let daemon: TestProcess;
 let disks: string[] = [];
 
 /** Runs qemu-io with a writeback cache, so that only an explicit `flush` syncs. */
-function qemuIo(...commands: readonly string[]): Ran {
+function qemuIo(...commands: readonly string[]): RunResult {
   const args = commands.flatMap((command) => ['-c', command]);
-  return run(place.folder, 'qemu-io', '-f', 'raw', '-t', 'writeback', ...args, place.uriOf('data'));
+  return runSync(
+    place.dir,
+    'qemu-io',
+    '-f',
+    'raw',
+    '-t',
+    'writeback',
+    ...args,
+    place.exportUri('data'),
+  );
 }
 
 function fillStore(): void {
@@ -34,7 +43,7 @@ describeAsRoot('after a sync has failed on a full store', () => {
       truncateSync(image, 16 * MIB);
       disks.push(runProgram('losetup', '-f', '--show', image));
     }
-    daemon = await startDaemon(place.folder);
+    daemon = await startDaemon(place.dir);
   });
 
   afterEach(async () => {
@@ -53,19 +62,19 @@ describeAsRoot('after a sync has failed on a full store', () => {
     expect(qemuIo('read -P 1 0 1M').code).toBe(0);
 
     rmSync(place.path('store/fill'));
-    await daemon.until(() => place.statusOf('data').state === 'in-sync', 100_000);
+    await daemon.waitUntil(() => place.getStatus('data').state === 'in-sync', 100_000);
     expect(qemuIo('read -P 1 0 1M', 'write -P 3 8M 64k', 'flush').code).toBe(0);
     // Concurrent syncs use the other file descriptions, which must not report the old error again.
-    const before = place.statusOf('data').legs.map(({ errors }) => errors);
+    const before = place.getStatus('data').legs.map(({ errors }) => errors);
     const writes = Array.from({ length: 32 }, (_, i) => `aio_write -f -P 4 ${9216 + 4 * i}k 4k`);
     expect(qemuIo(...writes, 'aio_flush').stdout).not.toContain('failed');
-    const { legs, sizeBytes } = place.statusOf('data');
+    const { legs, sizeBytes } = place.getStatus('data');
     expect(legs.map(({ errors }) => errors)).toEqual(before);
 
     // Closing the loop devices drops their page cache, so what follows sees the stored bytes.
     expect(await daemon.stop()).toBe(0);
-    const stored = place.dataOf('store/a', sizeBytes ?? 0);
-    expect(stored.equals(place.dataOf('store/b', sizeBytes ?? 0))).toBe(true);
+    const stored = place.readLegData('store/a', sizeBytes ?? 0);
+    expect(stored.equals(place.readLegData('store/b', sizeBytes ?? 0))).toBe(true);
     expect(stored.subarray(8 * MIB, 8 * MIB + 65536).every((byte) => byte === 3)).toBe(true);
     for (const disk of disks) place.ok('verify', disk);
   }, 150_000);

@@ -2,45 +2,45 @@
 import { connect } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { cpuSecondsOf } from '../bench/proc.ts';
-import { Connection } from '../bench/client/connection.ts';
-import { Place } from '../support/process/sandbox.ts';
+import { readCpuSeconds } from '../bench/proc.ts';
+import { LoadConnection } from '../bench/client/connection.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 import { startServe } from '../support/process/programs.ts';
 
 /** Connecting, compiling and collecting garbage are over by then, however busy the machine is. */
-const SETTLE_MS = 2000;
-const WATCHED_MS = 4000;
+const WARM_UP_MS = 2000;
+const MEASURE_MS = 4000;
 /** Of one CPU. Measured: below 0.5 %; a thread that spins takes all it gets. */
-const MOST = 0.1;
+const MAX_CPU_SHARE = 0.1;
 
-const place = new Place();
+const sandbox = new Sandbox();
 
 it('costs no CPU while nobody asks for anything', async () => {
   const legs = ['a.img', 'b.img', '--create', '--size', '16M', '--assume-clean'];
-  const serve = await startServe(place.folder, '--mirror', ...legs, '--socket', 'nbd.sock');
+  const serve = await startServe(sandbox.dir, '--mirror', ...legs, '--socket', 'nbd.sock');
   const load = { pattern: 'idle', blockBytes: 4096, depth: 1, connections: 1 } as const;
-  const connection = new Connection(
+  const connection = new LoadConnection(
     {
       load: { ...load, sync: 'none', client: 'own' },
-      address: { transport: 'unix', path: place.path('nbd.sock'), port: 0 },
+      address: { transport: 'unix', path: sandbox.path('nbd.sock'), port: 0 },
       exportName: '',
       sizeBytes: 2 ** 24,
       seconds: 0,
     },
     0,
   );
-  await connection.ready();
+  await connection.connect();
   // Another, which never says a word.
-  const silent = connect({ path: place.path('nbd.sock') });
-  await sleep(SETTLE_MS);
+  const silent = connect({ path: sandbox.path('nbd.sock') });
+  await sleep(WARM_UP_MS);
 
-  const before = cpuSecondsOf(serve.pid);
-  await sleep(WATCHED_MS);
-  const used = cpuSecondsOf(serve.pid) - before;
-  expect(used).toBeLessThan((WATCHED_MS / 1000) * MOST);
+  const before = readCpuSeconds(serve.pid);
+  await sleep(MEASURE_MS);
+  const used = readCpuSeconds(serve.pid) - before;
+  expect(used).toBeLessThan((MEASURE_MS / 1000) * MAX_CPU_SHARE);
 
   silent.destroy();
   connection.finish();
-  await connection.ended;
+  await connection.finished;
   expect(await serve.stop()).toBe(0);
 });

@@ -5,12 +5,12 @@ import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 
 import { startDaemon } from '../support/process/programs.ts';
-import { Place } from '../support/process/sandbox.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 import { describeAsRoot, runProgram } from '../support/process/root-only.ts';
-import { run } from '../support/process/run.ts';
-import type { Running } from '../support/process/test-process.ts';
+import { runSync } from '../support/process/run.ts';
+import type { TestProcess } from '../support/process/test-process.ts';
 
-const place = new Place();
+const sandbox = new Sandbox();
 
 const FILE_SYSTEMS = [
   { name: 'ext4', make: ['mkfs.ext4', '-q'], check: ['e2fsck', '-fn'] },
@@ -21,81 +21,81 @@ const FIO = ['--name=x', '--size=24M', '--bsrange=512-128k', '--rw=randwrite', '
 const VERIFY = ['--direct=1', '--end_fsync=1', '--verify=crc32c', '--verify_fatal=1'];
 
 /** Undone in reverse after each test, whatever has happened. */
-const undo: (() => void)[] = [];
+const cleanups: (() => void)[] = [];
 let fuse: ChildProcess | undefined;
 
 afterEach(() => {
-  for (const step of undo.splice(0).reverse()) step();
+  for (const step of cleanups.splice(0).reverse()) step();
   fuse = undefined;
 });
 
 /** Does `command`, and remembers what takes it back; a step that is not needed any more fails silently. */
-function must(
+function expectSuccess(
   command: readonly [string, ...string[]],
-  back?: readonly [string, ...string[]],
+  undoCommand?: readonly [string, ...string[]],
 ): string {
   const [program, ...args] = command;
-  const ran = run(place.folder, program, ...args);
-  expect([command.join(' '), ran.stderr.split('\n').at(-2) ?? '', ran.code]).toEqual([
+  const result = runSync(sandbox.dir, program, ...args);
+  expect([command.join(' '), result.stderr.split('\n').at(-2) ?? '', result.code]).toEqual([
     command.join(' '),
     expect.any(String),
     0,
   ]);
-  if (back !== undefined) {
-    const [undoer, ...undoArgs] = back;
-    undo.push(() => void run(place.folder, undoer, ...undoArgs));
+  if (undoCommand !== undefined) {
+    const [undoProgram, ...undoArgs] = undoCommand;
+    cleanups.push(() => void runSync(sandbox.dir, undoProgram, ...undoArgs));
   }
-  return ran.stdout.trim();
+  return result.stdout.trim();
 }
 
 /** The export as a file of this machine: nbdfuse, which opens several connections. */
-async function asFile(daemon: Running, uri: string): Promise<string> {
-  const folder = place.path('fuse');
-  mkdirSync(folder);
-  fuse = spawn('nbdfuse', [join(folder, 'nbd'), uri], { stdio: 'ignore' });
-  undo.push(() => {
-    run(place.folder, 'umount', '-l', folder);
+async function mountWithNbdfuse(daemon: TestProcess, uri: string): Promise<string> {
+  const dir = sandbox.path('fuse');
+  mkdirSync(dir);
+  fuse = spawn('nbdfuse', [join(dir, 'nbd'), uri], { stdio: 'ignore' });
+  cleanups.push(() => {
+    runSync(sandbox.dir, 'umount', '-l', dir);
     fuse?.kill();
   });
-  await daemon.until(() => run(place.folder, 'mountpoint', '-q', folder).code === 0);
-  return join(folder, 'nbd');
+  await daemon.waitUntil(() => runSync(sandbox.dir, 'mountpoint', '-q', dir).code === 0);
+  return join(dir, 'nbd');
 }
 
 describeAsRoot('a file system of the kernel, mounted', () => {
   it.each(FILE_SYSTEMS)(
     '$name: made, written and verified by fio, unmounted; fsck is clean, the legs are identical',
     async ({ make, check }) => {
-      const daemon = await startDaemon(place.folder);
-      place.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '400M');
-      const file = await asFile(daemon, place.uriOf('data'));
+      const daemon = await startDaemon(sandbox.dir);
+      sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '400M');
+      const file = await mountWithNbdfuse(daemon, sandbox.exportUri('data'));
       const loop = runProgram('losetup', '-f', '--show', '--direct-io=on', file);
       // Once only: a moment later the number may be another test's.
       let isAttached = true;
-      undo.push(() => {
-        if (isAttached) run(place.folder, 'losetup', '-d', loop);
+      cleanups.push(() => {
+        if (isAttached) runSync(sandbox.dir, 'losetup', '-d', loop);
       });
-      const mount = place.path('mnt');
+      const mount = sandbox.path('mnt');
       mkdirSync(mount);
 
-      must([make[0] ?? '', ...make.slice(1), loop]);
-      must(['mount', loop, mount], ['umount', '-l', mount]);
-      must(['fio', ...FIO, ...VERIFY, `--directory=${mount}`]);
-      must(['cp', '-r', place.path('state'), join(mount, 'tree')]);
-      must(['umount', mount]);
-      must(['mount', loop, mount]);
+      expectSuccess([make[0] ?? '', ...make.slice(1), loop]);
+      expectSuccess(['mount', loop, mount], ['umount', '-l', mount]);
+      expectSuccess(['fio', ...FIO, ...VERIFY, `--directory=${mount}`]);
+      expectSuccess(['cp', '-r', sandbox.path('state'), join(mount, 'tree')]);
+      expectSuccess(['umount', mount]);
+      expectSuccess(['mount', loop, mount]);
       const record = 'devices/data.json';
       expect(readFileSync(join(mount, 'tree', record))).toEqual(
-        readFileSync(place.path(`state/${record}`)),
+        readFileSync(sandbox.path(`state/${record}`)),
       );
-      must(['umount', mount]);
-      must([check[0] ?? '', ...check.slice(1), loop]);
-      must(['losetup', '-d', loop]);
+      expectSuccess(['umount', mount]);
+      expectSuccess([check[0] ?? '', ...check.slice(1), loop]);
+      expectSuccess(['losetup', '-d', loop]);
       isAttached = false;
-      must(['umount', place.path('fuse')]);
+      expectSuccess(['umount', sandbox.path('fuse')]);
 
       expect(await daemon.stop()).toBe(0);
-      must(['cmp', '-n', String(400 * 2 ** 20), 'a.img', 'b.img']);
-      must([check[0] ?? '', ...check.slice(1), 'b.img']);
+      expectSuccess(['cmp', '-n', String(400 * 2 ** 20), 'a.img', 'b.img']);
+      expectSuccess([check[0] ?? '', ...check.slice(1), 'b.img']);
     },
   );
 });

@@ -3,30 +3,30 @@
 import { existsSync, mkdirSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { Place } from '../support/process/sandbox.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
-import { blank, nbdkit } from '../support/process/nbd-servers.ts';
+import { createSparseFile, createNbdkit } from '../support/process/nbd-servers.ts';
 import { ROOT } from '../support/root.ts';
-import { run, type Ran } from '../support/process/run.ts';
-import { DMIO, type Running } from '../support/process/test-process.ts';
+import { runSync, type RunResult } from '../support/process/run.ts';
+import { DMIO, type TestProcess } from '../support/process/test-process.ts';
 
 const OCF = { SUCCESS: 0, ERR_GENERIC: 1, NOT_RUNNING: 7 } as const;
 
-const place = new Place();
-let daemon: Running;
+const place = new Sandbox();
+let daemon: TestProcess;
 
 beforeEach(async () => {
   mkdirSync(place.path('bin'));
   const wrapper = `#!/bin/sh\nexec '${process.execPath}' '${DMIO}' "$@"\n`;
   writeFileSync(place.path('bin/dmio'), wrapper, { mode: 0o755 });
-  daemon = await startDaemon(place.folder);
+  daemon = await startDaemon(place.dir);
   place.ok(...'create data --mirror a.img b.img --size 4M'.split(' '));
 });
 
-function runAgent(action: string, controlPath = place.path('control.sock')): Ran {
+function runAgent(action: string, controlPath = place.path('control.sock')): RunResult {
   const environment = [
     `PATH=${place.path('bin')}:/usr/sbin:/usr/bin:/sbin:/bin`,
-    `HA_RSCTMP=${place.folder}`,
+    `HA_RSCTMP=${place.dir}`,
     'OCF_ROOT=/usr/lib/ocf',
     'OCF_RESKEY_name=data',
     `OCF_RESKEY_control=${controlPath}`,
@@ -35,7 +35,7 @@ function runAgent(action: string, controlPath = place.path('control.sock')): Ran
     // With no time for retries, the agent decides after its first query.
     'OCF_RESKEY_CRM_meta_timeout=1',
   ];
-  return run(place.folder, 'env', ...environment, 'sh', join(ROOT, 'systemd/pair/device'), action);
+  return runSync(place.dir, 'env', ...environment, 'sh', join(ROOT, 'systemd/pair/device'), action);
 }
 
 function expectUnknownState(controlPath?: string): void {
@@ -54,7 +54,7 @@ function expectStopped(): void {
 it('removes a running device, and then reports it as stopped', () => {
   expect(runAgent('monitor').stderr).toContain('data was not started by the cluster');
   expect(runAgent('stop').code).toBe(OCF.SUCCESS);
-  expect(dmio(place.folder, 'status', 'data').code).toBe(4);
+  expect(dmio(place.dir, 'status', 'data').code).toBe(4);
   expectStopped();
 });
 
@@ -79,14 +79,14 @@ it('reports the device as stopped after the daemon was killed', async () => {
 });
 
 it('fails while a daemon that is shutting down is still flushing its legs', async () => {
-  blank(place.path('remote.img'), 5 * 2 ** 20);
-  const server = await nbdkit(place.folder, 'remote', 'file', place.path('remote.img')).start();
+  createSparseFile(place.path('remote.img'), 5 * 2 ** 20);
+  const server = await createNbdkit(place.dir, 'remote', 'file', place.path('remote.img')).start();
   try {
     place.ok('leg', 'add', 'data', `nbd+unix:///?socket=${place.path('remote.sock')}&timeout=200`);
     place.ok('wait', 'data', '--in-sync');
     server.signal('SIGSTOP');
     daemon.signal('SIGTERM');
-    await daemon.until(() => daemon.stderr.includes('"msg":"stopping"'));
+    await daemon.waitUntil(() => daemon.stderr.includes('"msg":"stopping"'));
     const { code, stderr } = runAgent('stop');
     expect(code).toBe(OCF.ERR_GENERIC);
     expect(stderr).toContain('is shutting down');

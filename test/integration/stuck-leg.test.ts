@@ -3,29 +3,35 @@
 import { writeFileSync } from 'node:fs';
 import { dirname } from 'node:path';
 
-import { breakableLeg, type BreakableLeg } from '../support/process/faulty-leg.ts';
-import { Place } from '../support/process/sandbox.ts';
+import { createFaultyLeg, type FaultyLeg } from '../support/process/faulty-leg.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
-import { run, runBeside } from '../support/process/run.ts';
+import { runSync, runAsync } from '../support/process/run.ts';
 
-const place = new Place();
+const sandbox = new Sandbox();
 
 /** `data`, of good.img and a leg that can be stopped, with a time-out of a second. */
-async function create(...more: readonly string[]): Promise<BreakableLeg> {
-  const leg = await breakableLeg(place.folder, 'stuck', 'pwrite', 4);
-  writeFileSync(place.path('dmiod.toml'), 're-add-delay = 1\n');
-  const daemon = await startDaemon(place.folder, '--config', 'dmiod.toml');
+async function create(...extraArgs: readonly string[]): Promise<FaultyLeg> {
+  const leg = await createFaultyLeg(sandbox.dir, 'stuck', 'pwrite', 4);
+  writeFileSync(sandbox.path('dmiod.toml'), 're-add-delay = 1\n');
+  const daemon = await startDaemon(sandbox.dir, '--config', 'dmiod.toml');
   const timeouts = ['--leg-timeout', '0', '--leg-timeout', `${leg.path}=1`];
-  const sizes = ['--size', '4M', '--assume-clean', ...timeouts, ...more];
-  place.ok('create', 'data', '--mirror', 'good.img', leg.path, ...sizes);
-  await daemon.until(() => place.statusOf('data').state === 'in-sync');
+  const sizes = ['--size', '4M', '--assume-clean', ...timeouts, ...extraArgs];
+  sandbox.ok('create', 'data', '--mirror', 'good.img', leg.path, ...sizes);
+  await daemon.waitUntil(() => sandbox.getStatus('data').state === 'in-sync');
   return leg;
 }
 
 /** Every request of it waits for the stuck leg at first: without a time-out it would never end. */
 async function expectServed(...job: readonly string[]): Promise<void> {
-  const all = ['--name=x', '--ioengine=nbd', `--uri=${place.uriOf('data')}`, '--size=4M', ...job];
-  const fio = await runBeside(place.folder, 'fio', ...all);
+  const args = [
+    '--name=x',
+    '--ioengine=nbd',
+    `--uri=${sandbox.exportUri('data')}`,
+    '--size=4M',
+    ...job,
+  ];
+  const fio = await runAsync(sandbox.dir, 'fio', ...args);
   expect([fio.code, fio.stderr]).toEqual([0, '']);
 }
 
@@ -34,18 +40,18 @@ const VERIFY = ['--rw=randrw', '--bs=4k', '--iodepth=8', '--verify=crc32c', '--v
 it('is given up on in time, is not believed meanwhile, and comes back when it has ended', async () => {
   const leg = await create();
   // Where the machine has stalled, it was out once before.
-  const before = place.statusOf('data').legs[1]?.errors.timeout ?? 0;
-  leg.stop();
+  const before = sandbox.getStatus('data').legs[1]?.errors.timeout ?? 0;
+  leg.pauseServer();
   await expectServed(...VERIFY, '--fsync=32');
-  const { state, legs } = place.statusOf('data');
+  const { state, legs } = sandbox.getStatus('data');
   expect([state, legs[0]?.state]).toEqual(['degraded', 'in-sync']);
   expect(legs[1]).toMatchObject({ state: 'failed', cause: { code: 'timeout', timeoutMs: 1000 } });
   expect(legs[1]?.errors.timeout).toBe(before + 1);
-  leg.goOn();
+  leg.resumeServer();
   // The daemon brings it back by itself, with what it missed.
-  place.ok('wait', 'data', '--in-sync', '--timeout', '100');
-  const compared = run(place.folder, 'cmp', '-n', String(4 * 2 ** 20), 'good.img', leg.path);
-  expect([compared.stdout, compared.code]).toEqual(['', 0]);
+  sandbox.ok('wait', 'data', '--in-sync', '--timeout', '100');
+  const cmpResult = runSync(sandbox.dir, 'cmp', '-n', String(4 * 2 ** 20), 'good.img', leg.path);
+  expect([cmpResult.stdout, cmpResult.code]).toEqual(['', 0]);
 });
 
 it('is given up on with more reads under way than its file system takes, or when that answers nothing at all', async () => {
@@ -54,31 +60,31 @@ it('is given up on with more reads under way than its file system takes, or when
   // Of long READs the holes are sent as such: somebody asks where they are.
   await expectServed('--rw=randread', '--bs=128k', '--iodepth=128', '--number_ios=500');
   leg.thaw();
-  place.ok('wait', 'data', '--in-sync', '--timeout', '100');
+  sandbox.ok('wait', 'data', '--in-sync', '--timeout', '100');
   // Nor does it hold up a change of the legs, whatever names are said.
   leg.freeze();
-  expect(dmio(place.folder, 'leg', 'fail', 'data', '/no/such')).toMatchObject({ code: 4 });
-  place.ok('leg', 'fail', 'data', leg.path);
-  place.ok('leg', 'replace', 'data', leg.path, 'new.img', '--create');
+  expect(dmio(sandbox.dir, 'leg', 'fail', 'data', '/no/such')).toMatchObject({ code: 4 });
+  sandbox.ok('leg', 'fail', 'data', leg.path);
+  sandbox.ok('leg', 'replace', 'data', leg.path, 'new.img', '--create');
   leg.thaw();
-  place.ok('wait', 'data', '--in-sync', '--timeout', '60');
+  sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
 });
 
 it('is removed, and its path is taken until it has ended', async () => {
   const leg = await create('--log', 'core');
-  leg.stop();
-  const write = ['-f', 'raw', '-c', 'write -P 7 0 1M', place.uriOf('data')];
-  expect(run(place.folder, 'qemu-io', ...write).code).toBe(0);
-  const told = place.ok('leg', 'remove', 'data', leg.path);
-  expect(told).toContain('when its outstanding I/O completes');
-  run(place.folder, 'umount', '-l', dirname(leg.path));
+  leg.pauseServer();
+  const write = ['-f', 'raw', '-c', 'write -P 7 0 1M', sandbox.exportUri('data')];
+  expect(runSync(sandbox.dir, 'qemu-io', ...write).code).toBe(0);
+  const output = sandbox.ok('leg', 'remove', 'data', leg.path);
+  expect(output).toContain('when its outstanding I/O completes');
+  runSync(sandbox.dir, 'umount', '-l', dirname(leg.path));
   const add = ['leg', 'add', 'data', leg.path, '--create'];
-  expect(dmio(place.folder, ...add)).toMatchObject({
+  expect(dmio(sandbox.dir, ...add)).toMatchObject({
     code: 5,
     stderr: expect.stringContaining('was removed, but still has requests in flight') as unknown,
   });
-  leg.goOn();
-  while (dmio(place.folder, ...add).code !== 0);
-  place.ok('wait', 'data', '--in-sync', '--timeout', '60');
-  expect(place.dataOf(leg.path, 2 ** 20).equals(Buffer.alloc(2 ** 20, 7))).toBe(true);
+  leg.resumeServer();
+  while (dmio(sandbox.dir, ...add).code !== 0);
+  sandbox.ok('wait', 'data', '--in-sync', '--timeout', '60');
+  expect(sandbox.readLegData(leg.path, 2 ** 20).equals(Buffer.alloc(2 ** 20, 7))).toBe(true);
 });

@@ -2,11 +2,11 @@
 import { spawn } from 'node:child_process';
 import { join } from 'node:path';
 
-import { DAEMON_ARGS, dmio, startBehind } from '../support/process/programs.ts';
-import { Running } from '../support/process/test-process.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { DAEMON_ARGS, dmio, startWithWrapper } from '../support/process/programs.ts';
+import { TestProcess } from '../support/process/test-process.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
-const folder = tempDirectory();
+const folder = createTempDir();
 
 /** Prints each notification. It is written in Python because Node has no Unix datagram sockets. */
 const LISTENER = `
@@ -18,7 +18,12 @@ while True: print(s.recv(4096).decode(), flush=True)`;
 
 const UNDER_SYSTEMD = `export NOTIFY_SOCKET="$PWD/notify" JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2); exec "$@"`;
 
-const systemd = new Running(folder, [], [], spawn('python3', ['-c', LISTENER], { cwd: folder }));
+const systemd = new TestProcess(
+  folder,
+  [],
+  [],
+  spawn('python3', ['-c', LISTENER], { cwd: folder }),
+);
 afterAll(() => systemd.stop());
 
 function lastStatus(): string | undefined {
@@ -27,13 +32,15 @@ function lastStatus(): string | undefined {
 
 async function expectStatusAfter(command: string, status: string): Promise<void> {
   expect(dmio(folder, ...command.split(' ')).code).toBe(0);
-  await systemd.until(() => lastStatus() === status);
+  await systemd.waitUntil(() => lastStatus() === status);
 }
 
 it('updates the service status when the health changes, and logs readable lines', async () => {
-  await systemd.until(() => systemd.stdout !== '');
-  const daemon = startBehind(['sh', '-c', UNDER_SYSTEMD, 'sh'], folder, ...DAEMON_ARGS);
-  await systemd.until(() => systemd.stdout.includes('READY=1') && lastStatus() === 'No devices');
+  await systemd.waitUntil(() => systemd.stdout !== '');
+  const daemon = startWithWrapper(['sh', '-c', UNDER_SYSTEMD, 'sh'], folder, ...DAEMON_ARGS);
+  await systemd.waitUntil(
+    () => systemd.stdout.includes('READY=1') && lastStatus() === 'No devices',
+  );
   const healthy = 'HEALTHY: 1 mirror in sync';
   const details = 'For details, run: dmio status';
   await expectStatusAfter('create data --mirror a.img b.img --size 1M', healthy);
@@ -45,7 +52,7 @@ it('updates the service status when the health changes, and logs readable lines'
   await expectStatusAfter('suspend data', `data is SUSPENDED. ${details}`);
   await expectStatusAfter('resume data', healthy);
   expect(await daemon.stop()).toBe(0);
-  await systemd.until(() => systemd.stdout.includes('STOPPING=1'));
+  await systemd.waitUntil(() => systemd.stdout.includes('STOPPING=1'));
   expect(lastStatus()).toMatch(/^Stopping/);
 
   const lines = daemon.stderr.trimEnd().split('\n');

@@ -8,33 +8,33 @@ import { setTimeout as turn } from 'node:timers/promises';
 import { call } from '../../cli/client/connection.ts';
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
-import { dataOf } from '../support/process/sandbox.ts';
+import { readLegData } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { blank } from '../support/process/nbd-servers.ts';
-import { runBeside, type Ran } from '../support/process/run.ts';
-import { DMIO, type Running } from '../support/process/test-process.ts';
-import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { createSparseFile } from '../support/process/nbd-servers.ts';
+import { runAsync, type RunResult } from '../support/process/run.ts';
+import { DMIO, type TestProcess } from '../support/process/test-process.ts';
+import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
 const MIB = 2 ** 20;
 
 class Host {
-  private readonly folder: string;
+  private readonly dir: string;
   /** Its disk, as a leg. */
   readonly leg: string;
-  private daemon: Running | undefined;
+  private daemon: TestProcess | undefined;
 
-  constructor(folder: string) {
-    this.folder = folder;
-    this.leg = `nbd+unix:///disk?socket=${folder}/nbd.sock`;
-    mkdirSync(folder);
-    blank(join(folder, 'disk.img'), 65 * MIB);
+  constructor(dir: string) {
+    this.dir = dir;
+    this.leg = `nbd+unix:///disk?socket=${dir}/nbd.sock`;
+    mkdirSync(dir);
+    createSparseFile(join(dir, 'disk.img'), 65 * MIB);
     const config = 're-add-delay = 1\n[device.disk]\ntable = "0 133120 linear disk.img 0"\n';
-    writeFileSync(join(folder, 'dmiod.toml'), config);
+    writeFileSync(join(dir, 'dmiod.toml'), config);
   }
 
   async start(): Promise<this> {
-    this.daemon = await startDaemon(this.folder, '--config', 'dmiod.toml');
+    this.daemon = await startDaemon(this.dir, '--config', 'dmiod.toml');
     return this;
   }
 
@@ -42,9 +42,9 @@ class Host {
     await this.daemon?.stop('SIGKILL');
   }
 
-  dmio(line: string): Promise<Ran> {
-    const words = ['--control', 'control.sock', ...line.split(' ')];
-    return runBeside(this.folder, process.execPath, DMIO, ...words);
+  dmio(line: string): Promise<RunResult> {
+    const args = ['--control', 'control.sock', ...line.split(' ')];
+    return runAsync(this.dir, process.execPath, DMIO, ...args);
   }
 
   async ok(line: string): Promise<string> {
@@ -54,32 +54,37 @@ class Host {
   }
 
   async status(): Promise<DeviceStatus> {
-    const { devices } = await call(join(this.folder, 'control.sock'), 'status', { name: 'data' });
+    const { devices } = await call(join(this.dir, 'control.sock'), 'status', { name: 'data' });
     return devices[0] as DeviceStatus;
   }
 
   /** A client that has been answered, and goes on. */
-  async client(book: TagBook): Promise<TaggedWriter> {
-    const socket = join(this.folder, 'nbd.sock');
-    const client = await TaggedWriter.start(socket, 'data', book, new Prng(book.nextTag()));
-    while (client.acknowledged < 100) await turn(1);
-    return client;
+  async startWriter(oracle: WriteOracle): Promise<TaggedWriter> {
+    const socket = join(this.dir, 'nbd.sock');
+    const startWriter = await TaggedWriter.start(
+      socket,
+      'data',
+      oracle,
+      new Prng(oracle.nextTag()),
+    );
+    while (startWriter.acknowledged < 100) await turn(1);
+    return startWriter;
   }
 
-  async write(book: TagBook): Promise<void> {
-    const client = await this.client(book);
-    await client.stop();
-    expect(client.errors).toEqual(new Map());
+  async write(oracle: WriteOracle): Promise<void> {
+    const startWriter = await this.startWriter(oracle);
+    await startWriter.stop();
+    expect(startWriter.errors).toEqual(new Map());
   }
 
   get data(): Buffer {
-    return dataOf(join(this.folder, 'disk.img'), MIB);
+    return readLegData(join(this.dir, 'disk.img'), MIB);
   }
 }
 
-async function twoHosts(): Promise<readonly [Host, Host]> {
-  const folder = tempDirectory();
-  return Promise.all([new Host(join(folder, 'a')).start(), new Host(join(folder, 'b')).start()]);
+async function startTwoHosts(): Promise<readonly [Host, Host]> {
+  const dir = createTempDir();
+  return Promise.all([new Host(join(dir, 'a')).start(), new Host(join(dir, 'b')).start()]);
 }
 
 async function create(host: Host, ...legs: readonly string[]): Promise<void> {
@@ -88,10 +93,10 @@ async function create(host: Host, ...legs: readonly string[]): Promise<void> {
 }
 
 it('who assembles takes over under traffic; the host before stops, and stays out after a restart', async () => {
-  const [a, b] = await twoHosts();
+  const [a, b] = await startTwoHosts();
   await create(a, a.leg, b.leg);
-  const book = new TagBook(MIB);
-  const old = await a.client(book);
+  const oracle = new WriteOracle(MIB);
+  const oldWriter = await a.startWriter(oracle);
   // What is refused disturbs nobody.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg} --name disk`)).code).toBe(5);
   expect((await b.dmio(`create other --mirror ${a.leg} ${b.leg}`)).code).toBe(5);
@@ -101,16 +106,16 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   );
   expect((await b.dmio('assemble dm:disk')).stderr).toContain(`by its NBD URI: '${b.leg}'`);
   expect((await a.status()).state).toBe('in-sync');
-  expect(old.errors).toEqual(new Map());
+  expect(oldWriter.errors).toEqual(new Map());
   expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  remote`);
 
   await b.ok(`assemble ${b.leg} ${a.leg}`);
   while ((await a.status()).reason?.includes('has taken it over') !== true) await turn(20);
-  await old.stop();
+  await oldWriter.stop();
   expect((await a.status()).state).toBe('failed');
-  await b.write(book);
+  await b.write(oracle);
   await b.ok('wait data --in-sync');
-  expect([book.wrongIn(a.data), book.wrongIn(b.data)]).toEqual([[], []]);
+  expect([oracle.findViolations(a.data), oracle.findViolations(b.data)]).toEqual([[], []]);
   expect(await a.ok('pair data')).toContain('data is served by ');
 
   await b.ok('remove data');
@@ -118,47 +123,47 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   await a.start();
   while ((await a.status()).reason?.includes('is owned by another host') !== true) await turn(20);
   await a.ok(`assemble ${a.leg} ${b.leg}`);
-  await a.write(book);
+  await a.write(oracle);
   expect(await a.ok('scrub data')).toContain('no mismatches');
 });
 
 it('a leg that is a device of the taker itself is taken over, too', async () => {
-  const [a, b] = await twoHosts();
+  const [a, b] = await startTwoHosts();
   await create(a, 'dm:disk', b.leg);
-  const book = new TagBook(MIB);
-  await a.write(book);
+  const oracle = new WriteOracle(MIB);
+  await a.write(oracle);
   await a.kill();
   await b.ok('assemble dm:disk');
-  await b.write(book);
+  await b.write(oracle);
   await a.start();
   expect((await a.status()).reason).toContain(`${b.leg} is owned by another host`);
   await b.ok(`leg re-add data ${a.leg}`);
   await b.ok('wait data --in-sync');
-  expect(book.wrongIn(a.data)).toEqual([]);
+  expect(oracle.findViolations(a.data)).toEqual([]);
 });
 
 it('a host that is away is waited for, then left behind, and comes back by itself', async () => {
-  const [a, b] = await twoHosts();
+  const [a, b] = await startTwoHosts();
   await create(a, a.leg, b.leg);
   await a.ok('remove data');
   const assemble = `assemble ${a.leg} ${b.leg} --on-peer-loss wait-for-fence --no-restart`;
   await a.ok(assemble);
-  const book = new TagBook(MIB);
-  const old = await a.client(book);
+  const oracle = new WriteOracle(MIB);
+  const oldWriter = await a.startWriter(oracle);
   await a.kill();
-  await old.stop();
+  await oldWriter.stop();
   expect(await b.ok('pair')).toContain(`Waiting for ${a.leg}, which may have newer data.`);
   // Without a rule that holds clients an address that does not answer may be a slip.
   expect((await b.dmio(`assemble ${a.leg} ${b.leg}`)).code).toBe(4);
   await b.ok(assemble);
   expect(await b.ok('pair')).toContain(`while waiting for ${a.leg}. After fencing the peer`);
   await b.ok('confirm-fenced data');
-  await b.write(book);
+  await b.write(oracle);
   expect(await b.ok('pair')).toMatch(/remote .*missing +cannot take over/);
   expect((await b.status()).legs[0]?.outOfSyncBytes).toBeLessThan(32 * MIB);
 
   await a.start();
   expect((await a.dmio('status data')).code).toBe(4);
   await b.ok('wait data --in-sync');
-  expect([book.wrongIn(a.data), book.wrongIn(b.data)]).toEqual([[], []]);
+  expect([oracle.findViolations(a.data), oracle.findViolations(b.data)]).toEqual([[], []]);
 });

@@ -1,13 +1,13 @@
 // What is drawn on a terminal: a real one, of python3's pty, that waits for what appears.
-import { Place } from '../support/process/sandbox.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { run } from '../support/process/run.ts';
+import { runSync } from '../support/process/run.ts';
 import { DMIO } from '../support/process/test-process.ts';
 
-const place = new Place();
+const sandbox = new Sandbox();
 
 /** `dmio COMMAND` on a terminal of 80 columns; `talk` waits for words, presses keys, and gives it another size. */
-function onTerminal(command: string, talk: string): string {
+function runOnPty(command: string, script: string): string {
   const program = `
 import fcntl, os, pty, signal, struct, termios
 words = ${JSON.stringify([process.execPath, DMIO, '--control', 'control.sock', ...command.split(' ')])}
@@ -29,21 +29,21 @@ if child == 0:
     fcntl.ioctl(slave, termios.TIOCSCTTY, 0)
     for fd in range(3): os.dup2(slave, fd)
     os.execve(words[0], words, {'TERM': 'xterm', 'LANG': 'C.UTF-8'})
-${talk}
+${script}
 _, status = os.waitpid(child, 0)
 print(os.waitstatus_to_exitcode(status), termios.tcgetattr(slave) == before)
 `;
-  const { code, stdout, stderr } = run(place.folder, 'timeout', '90', 'python3', '-c', program);
+  const { code, stdout, stderr } = runSync(sandbox.dir, 'timeout', '90', 'python3', '-c', program);
   expect({ code, stderr }).toEqual({ code: 0, stderr: '' });
   return stdout;
 }
 
-const CLOSED = '?1049l';
+const LEAVE_ALT_SCREEN = '?1049l';
 
 it('top is drawn in place, follows keys and the size, and gives the terminal back', async () => {
-  await startDaemon(place.folder);
-  place.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
-  const said = onTerminal(
+  await startDaemon(sandbox.dir);
+  sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
+  const output = runOnPty(
     'top --interval 0.1',
     `
 until('?1049h'); until('>1 data')
@@ -52,28 +52,28 @@ assert len(head) == 79, head
 press('s'); until('s sort: throughput')
 press('1'); until('Esc back')
 press(chr(27)); until('1-9: details')
-size(24, 130); until('leg 0 ${place.path('a.img')}')
-press('q'); until('?25h'); until('${CLOSED}')`,
+size(24, 130); until('leg 0 ${sandbox.path('a.img')}')
+press('q'); until('?25h'); until('${LEAVE_ALT_SCREEN}')`,
   );
-  expect(said).toBe('0 True\n');
+  expect(output).toBe('0 True\n');
 });
 
 it.each([
   ['top', 'SIGTERM', -15],
   ['status --watch', 'Ctrl-C', -2],
-])('%s gives it back at %s, too', async (command, how, code) => {
-  await startDaemon(place.folder);
-  const end = how === 'Ctrl-C' ? 'press(chr(3))' : 'os.kill(child, signal.SIGTERM)';
-  const said = onTerminal(command, `until('no devices'); ${end}; until('${CLOSED}')`);
-  expect(said).toBe(`${code} True\n`);
+])('%s gives it back at %s, too', async (command, stopMethod, code) => {
+  await startDaemon(sandbox.dir);
+  const end = stopMethod === 'Ctrl-C' ? 'press(chr(3))' : 'os.kill(child, signal.SIGTERM)';
+  const output = runOnPty(command, `until('no devices'); ${end}; until('${LEAVE_ALT_SCREEN}')`);
+  expect(output).toBe(`${code} True\n`);
 });
 
 it('wait says how it is in one line, which is gone at the end', async () => {
-  await startDaemon(place.folder);
-  place.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
-  const said = onTerminal(
+  await startDaemon(sandbox.dir);
+  sandbox.ok('create', 'data', '--mirror', 'a.img', 'b.img', '--size', '1M');
+  const output = runOnPty(
     'wait data --event 1000000',
     `until('data: in-sync'); press(chr(3)); until(chr(13) + chr(27) + '[K')`,
   );
-  expect(said).toBe('-2 True\n');
+  expect(output).toBe('-2 True\n');
 });

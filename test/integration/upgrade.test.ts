@@ -6,13 +6,13 @@ import { join } from 'node:path';
 import type { DeviceStatus, EventStatus, StatusReport } from '../../core/control/status.ts';
 import { dmio, startDaemon } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { run } from '../support/process/run.ts';
-import type { Running } from '../support/process/test-process.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { runSync } from '../support/process/run.ts';
+import type { TestProcess } from '../support/process/test-process.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
 const FIXTURE_ROOT = '/var/tmp/dmiod-fixture';
 const MIRRORS = ['core', 'external', 'healthy', 'manual', 'taken', 'unnamed'];
-const parent = tempDirectory();
+const parent = createTempDir();
 let folder = '';
 
 /**
@@ -22,7 +22,7 @@ let folder = '';
 beforeEach(() => {
   folder = mkdtempSync(join(parent, 'upgrade-'));
   const archive = join(ROOT, 'test/fixtures/a24cd482.tar.gz');
-  expect(run(folder, 'tar', '--no-same-owner', '-xzf', archive).code).toBe(0);
+  expect(runSync(folder, 'tar', '--no-same-owner', '-xzf', archive).code).toBe(0);
   for (const name of MIRRORS) {
     const text = readFileSync(recordPath(name), 'utf8').replaceAll(FIXTURE_ROOT, folder);
     const record = JSON.parse(text) as { keys: Record<string, string> };
@@ -41,10 +41,10 @@ function status(name: string): DeviceStatus | undefined {
 
 function qemuIo(name: string, command: string): number | null {
   const uri = `nbd+unix:///${name}?socket=nbd.sock`;
-  return run(folder, 'qemu-io', '-f', 'raw', '-c', command, uri).code;
+  return runSync(folder, 'qemu-io', '-f', 'raw', '-c', command, uri).code;
 }
 
-function openFiles({ pid }: Running): string[] {
+function openFiles({ pid }: TestProcess): string[] {
   return readdirSync(`/proc/${pid}/fd`).flatMap((fd) => {
     try {
       return [readlinkSync(`/proc/${pid}/fd/${fd}`)];

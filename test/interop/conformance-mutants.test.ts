@@ -3,38 +3,38 @@
 import { join } from 'node:path';
 
 import type { NbdServer } from '../../daemon/net/server.ts';
-import { PATIENCE, parseUri } from '../nbd-conformance/client.ts';
-import { startHonest } from '../nbd-conformance/reference-server.ts';
-import { Liar } from '../nbd-conformance/faulty-proxy.ts';
-import { LIES } from '../nbd-conformance/protocol-faults.ts';
-import { CHECKS, judge } from '../nbd-conformance/run.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { REPLY_TIMEOUT, parseUri } from '../nbd-conformance/client.ts';
+import { startReferenceServer } from '../nbd-conformance/reference-server.ts';
+import { FaultyProxy } from '../nbd-conformance/faulty-proxy.ts';
+import { PROTOCOL_FAULTS } from '../nbd-conformance/protocol-faults.ts';
+import { CHECKS, runCheck } from '../nbd-conformance/run.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
-const dir = tempDirectory();
-const [honestPath, liarPath] = [join(dir, 'honest'), join(dir, 'liar')];
-const place = parseUri(`nbd+unix:///disk?socket=${liarPath}`);
-const liar = new Liar(honestPath);
-let honest: NbdServer;
+const dir = createTempDir();
+const [serverPath, proxyPath] = [join(dir, 'honest'), join(dir, 'liar')];
+const endpoint = parseUri(`nbd+unix:///disk?socket=${proxyPath}`);
+const proxy = new FaultyProxy(serverPath);
+let server: NbdServer;
 
 beforeAll(async () => {
   // A liar that says nothing is not to be waited for long.
-  PATIENCE.ms = 400;
-  honest = await startHonest(honestPath);
-  await liar.listen(liarPath);
+  REPLY_TIMEOUT.ms = 400;
+  server = await startReferenceServer(serverPath);
+  await proxy.listen(proxyPath);
 });
 afterAll(async () => {
-  liar.close();
-  await honest.close();
+  proxy.close();
+  await server.close();
 });
 
 const names = CHECKS.map((check) => ({ name: `${check.section}: ${check.text}`, check }));
 
 it.each(names)('$name: finds a lie', async ({ check }) => {
-  const found: string[] = [];
-  for (const [name, lie] of Object.entries(LIES)) {
-    liar.tell(lie);
-    if ((await judge(check, place)).result === 'no') found.push(name);
-    if (found.length > 0) break;
+  const detected: string[] = [];
+  for (const [name, fault] of Object.entries(PROTOCOL_FAULTS)) {
+    proxy.setFault(fault);
+    if ((await runCheck(check, endpoint)).result === 'no') detected.push(name);
+    if (detected.length > 0) break;
   }
-  expect(found).toHaveLength(1);
+  expect(detected).toHaveLength(1);
 });

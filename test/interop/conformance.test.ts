@@ -1,21 +1,25 @@
 // Every rule of proto.md that we check against any server, against ours: the real program, on a mirror of two files.
 import { join } from 'node:path';
 
-import { runChecks, tableOf } from '../nbd-conformance/run.ts';
-import { engineInUse, startServe } from '../support/process/programs.ts';
-import { blank } from '../support/process/nbd-servers.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { runChecks, formatResultTable } from '../nbd-conformance/run.ts';
+import { effectiveEngine, startServe } from '../support/process/programs.ts';
+import { createSparseFile } from '../support/process/nbd-servers.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
-const dir = tempDirectory();
+const dir = createTempDir();
 
-it(`dmiod has every row, engine ${engineInUse()}`, async () => {
+it(`dmiod has every row, engine ${effectiveEngine()}`, async () => {
   const legs = ['a.img', 'b.img'].map((name) => join(dir, name));
-  for (const leg of legs) blank(leg, 2 ** 27);
+  for (const leg of legs) createSparseFile(leg, 2 ** 27);
   const mirror = ['--mirror', ...legs, '--assume-clean', '--name', 'disk'];
-  const one = await startServe(dir, ...mirror, '--socket', 'nbd.sock');
-  const verdicts = await runChecks(/at (\S+)/.exec(one.stdout)?.[1] ?? '');
-  expect(verdicts.length).toBeGreaterThan(50);
-  const short = verdicts.filter(({ result }) => result !== 'yes');
-  expect(short.map(({ check, why }) => `${check.section}: ${check.text}: ${why}`)).toEqual([]);
-  expect(tableOf(new Map([['dmiod', verdicts]])).split('\n')).toHaveLength(verdicts.length + 3);
+  const server = await startServe(dir, ...mirror, '--socket', 'nbd.sock');
+  const results = await runChecks(/at (\S+)/.exec(server.stdout)?.[1] ?? '');
+  expect(results.length).toBeGreaterThan(50);
+  const failures = results.filter(({ result }) => result !== 'yes');
+  expect(failures.map(({ check, reason }) => `${check.section}: ${check.text}: ${reason}`)).toEqual(
+    [],
+  );
+  expect(formatResultTable(new Map([['dmiod', results]])).split('\n')).toHaveLength(
+    results.length + 3,
+  );
 });

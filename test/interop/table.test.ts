@@ -3,14 +3,14 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { engineInUse } from '../support/process/programs.ts';
+import { effectiveEngine } from '../support/process/programs.ts';
 import { ROOT } from '../support/root.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 import { FEATURES, TOOLS, type Column, type Tool } from './table/cell.ts';
 import { LIBNBD } from './table/libnbd.ts';
 import { NBD_CLIENT } from './table/nbd-client.ts';
 import { QEMU } from './table/qemu.ts';
-import { TableServer } from './table/server.ts';
+import { InteropServer } from './table/server.ts';
 
 const COLUMNS: Readonly<Record<Tool, Column>> = {
   libnbd: LIBNBD,
@@ -18,10 +18,10 @@ const COLUMNS: Readonly<Record<Tool, Column>> = {
   'nbd-client': NBD_CLIENT,
 };
 
-const root = tempDirectory();
-let server: TableServer;
+const root = createTempDir();
+let server: InteropServer;
 beforeAll(async () => {
-  server = await TableServer.start(root);
+  server = await InteropServer.start(root);
 });
 afterAll(() => server.stop());
 
@@ -32,18 +32,18 @@ const cells = TOOLS.flatMap((tool) =>
   }),
 );
 
-describe(`engine ${engineInUse()}`, () => {
+describe(`engine ${effectiveEngine()}`, () => {
   it.each(cells)('$tool: $feature', ({ cell }) => cell(server));
 });
 
 it('README.md has this very table', () => {
   const readme = readFileSync(join(ROOT, 'test/interop/README.md'), 'utf8');
   const rows = FEATURES.map((feature) => {
-    const words = TOOLS.map((tool) => {
+    const texts = TOOLS.map((tool) => {
       const cell = COLUMNS[tool][feature];
       return typeof cell === 'string' ? `- ${cell}` : 'yes';
     });
-    return `| ${feature} | ${words.join(' | ')} |`;
+    return `| ${feature} | ${texts.join(' | ')} |`;
   });
   expect(readme.split('\n').filter((line) => rows.includes(line))).toEqual(rows);
 });

@@ -2,13 +2,13 @@
 // (A leg whose server is revoked: tls-legs.test.ts.)
 import { copyFileSync, cpSync, writeFileSync } from 'node:fs';
 
-import { TestAuthority } from '../support/nbd/certificates.ts';
-import { Place } from '../support/process/sandbox.ts';
+import { TestCa } from '../support/nbd/certificates.ts';
+import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
-import { runBeside } from '../support/process/run.ts';
+import { runAsync } from '../support/process/run.ts';
 
-const place = new Place();
-const path = (name: string): string => place.path(name);
+const sandbox = new Sandbox();
+const path = (name: string): string => sandbox.path(name);
 
 const CONFIG = `allow = ["subject:CN=alice", "subject:CN=bob"]
 [tls]
@@ -23,45 +23,45 @@ linear = "disk.img"
 it.each(['openssl', 'certtool'] as const)(
   'is refused after SIGHUP, others are not (list by %s)',
   async (tool) => {
-    const authority = new TestAuthority(path('pki'));
-    const server = authority.issue('server', 'server', '/CN=localhost');
+    const ca = new TestCa(path('pki'));
+    const server = ca.issue('server', 'server', '/CN=localhost');
     cpSync(server, path('live'), { recursive: true });
-    const alice = authority.issue('alice', 'client', '/CN=alice');
-    const bob = authority.issue('bob', 'client', '/CN=bob');
+    const alice = ca.issue('alice', 'client', '/CN=alice');
+    const bob = ca.issue('bob', 'client', '/CN=bob');
     writeFileSync(path('dmiod.toml'), CONFIG);
     writeFileSync(path('disk.img'), Buffer.alloc(2 ** 20));
-    const more = ['--config', 'dmiod.toml', '--listen', 'tcp:127.0.0.1:0'];
-    const daemon = await startDaemon(place.folder, ...more);
+    const extraArgs = ['--config', 'dmiod.toml', '--listen', 'tcp:127.0.0.1:0'];
+    const daemon = await startDaemon(sandbox.dir, ...extraArgs);
     const port = /"address":"127\.0\.0\.1:(\d+)"/.exec(daemon.stderr)?.[1] ?? '0';
 
     /** Alice and Bob, with libnbd. */
-    const ask = (): Promise<readonly string[]> =>
+    const tryClients = (): Promise<readonly string[]> =>
       Promise.all(
-        [alice, bob].map(async (folder) => {
-          const uri = `nbds://localhost:${port}/disk?tls-certificates=${folder}`;
+        [alice, bob].map(async (dir) => {
+          const uri = `nbds://localhost:${port}/disk?tls-certificates=${dir}`;
           const code = `h.set_uri_allow_local_file(True)\nh.connect_uri("${uri}")`;
-          const { code: exit, stderr } = await runBeside(place.folder, 'nbdsh', '-c', code);
+          const { code: exit, stderr } = await runAsync(sandbox.dir, 'nbdsh', '-c', code);
           return exit === 0 ? 'in' : /nbd_connect_uri/.test(stderr) ? 'refused' : stderr;
         }),
       );
-    const reload = async (says: string): Promise<void> => {
-      const before = daemon.stderr.split(says).length;
+    const reload = async (message: string): Promise<void> => {
+      const before = daemon.stderr.split(message).length;
       daemon.signal('SIGHUP');
-      await daemon.until(() => daemon.stderr.split(says).length > before);
+      await daemon.waitUntil(() => daemon.stderr.split(message).length > before);
     };
 
-    copyFileSync(authority.revocations(tool, []), path('live/ca-crl.pem'));
+    copyFileSync(ca.createCrl(tool, []), path('live/ca-crl.pem'));
     await reload('config file reloaded');
-    expect(await ask()).toEqual(['in', 'in']);
-    copyFileSync(authority.revocations(tool, [alice]), path('live/ca-crl.pem'));
+    expect(await tryClients()).toEqual(['in', 'in']);
+    copyFileSync(ca.createCrl(tool, [alice]), path('live/ca-crl.pem'));
     // The list counts when it is read.
-    expect(await ask()).toEqual(['in', 'in']);
+    expect(await tryClients()).toEqual(['in', 'in']);
     await reload('config file reloaded');
-    expect(await ask()).toEqual(['refused', 'in']);
+    expect(await tryClients()).toEqual(['refused', 'in']);
     // A list that cannot be read changes nothing.
     writeFileSync(path('live/ca-crl.pem'), 'not a list\n');
     await reload('cannot reload the certificates');
-    expect(await ask()).toEqual(['refused', 'in']);
+    expect(await tryClients()).toEqual(['refused', 'in']);
     expect(await daemon.stop()).toBe(0);
   },
 );

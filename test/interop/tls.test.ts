@@ -8,28 +8,28 @@ import { TLS_MODE } from '../../core/nbd/directory.ts';
 import { OPTION, REPLY } from '../../core/nbd/proto.ts';
 import { AccessPolicy } from '../../daemon/net/access.ts';
 import type { ListenAddress } from '../../daemon/net/address.ts';
-import { DEFAULT_LIMITS } from '../../daemon/net/limits.ts';
+import { DEFAULT_SERVER_LIMITS } from '../../daemon/net/limits.ts';
 import { NbdServer } from '../../daemon/net/server.ts';
 import { createNodeLoop } from '../../daemon/os/node-loop.ts';
-import { loadCredentials } from '../../daemon/tls/credentials.ts';
+import { loadTlsCredentials } from '../../daemon/tls/credentials.ts';
 import { TlsTerminator } from '../../daemon/tls/terminator.ts';
-import { TestAuthority } from '../support/nbd/certificates.ts';
+import { TestCa } from '../support/nbd/certificates.ts';
 import { MemoryDevice } from '../support/fakes/memory-device.ts';
-import { clientFlags, infoData, option } from '../support/nbd/messages.ts';
+import { encodeClientFlags, encodeInfoData, encodeOption } from '../support/nbd/messages.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
-import { runBeside } from '../support/process/run.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { runAsync } from '../support/process/run.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
-const dir = tempDirectory();
-const authority = new TestAuthority(join(dir, 'pki'));
-const certificates = authority.issue('server', 'server', '/CN=localhost');
-const alice = authority.issue('alice', 'client', '/CN=alice');
+const dir = createTempDir();
+const ca = new TestCa(join(dir, 'pki'));
+const certificates = ca.issue('server', 'server', '/CN=localhost');
+const alice = ca.issue('alice', 'client', '/CN=alice');
 
 const loop = createNodeLoop();
 const exports = new ExportTable();
 exports.add(new Export({ name: 'disk', device: new MemoryDevice({ loop, sectors: 2 ** 15 }) }));
 const tls = new TlsTerminator(
-  loadCredentials({ certificates, pskFile: undefined, verifyClients: true }),
+  loadTlsCredentials({ certificates, pskFile: undefined, verifyClients: true }),
 );
 const server = new NbdServer({ exports, loop, tls, policy: new AccessPolicy(TLS_MODE.FORCED) });
 let address: ListenAddress;
@@ -43,35 +43,38 @@ afterAll(async () => {
 });
 
 /** What nbdsh prints, or that it was refused. */
-async function libnbd(scheme: string, more = ''): Promise<string> {
+async function runLibnbd(scheme: string, extraArgs = ''): Promise<string> {
   const port = address.kind === 'tcp' ? address.port : 0;
   const code = `h.set_uri_allow_local_file(True)
-h.connect_uri("${scheme}://localhost:${port}/disk${more}")
+h.connect_uri("${scheme}://localhost:${port}/disk${extraArgs}")
 h.pwrite(b"x" * 3000000, 5)
 print(h.pread(3000000, 5) == b"x" * 3000000)`;
-  const { code: exit, stdout } = await runBeside(dir, 'nbdsh', '-c', code);
+  const { code: exit, stdout } = await runAsync(dir, 'nbdsh', '-c', code);
   return exit === 0 ? stdout.trim() : 'refused';
 }
 
 it('libnbd gets nothing in the clear where TLS is required, and all behind it', async () => {
-  expect(await libnbd('nbd')).toBe('refused');
-  expect(await libnbd('nbds', `?tls-certificates=${alice}`)).toBe('True');
+  expect(await runLibnbd('nbd')).toBe('refused');
+  expect(await runLibnbd('nbds', `?tls-certificates=${alice}`)).toBe('True');
 });
 
 describe('an attacker on the line', () => {
   it('cannot put plain options behind STARTTLS', async () => {
     const client = await RawClient.connect(address);
-    const asked = [option(OPTION.STARTTLS), option(OPTION.GO, infoData('disk'))];
-    client.send(Buffer.concat([clientFlags(3), ...asked]));
+    const options = [
+      encodeOption(OPTION.STARTTLS),
+      encodeOption(OPTION.GO, encodeInfoData('disk')),
+    ];
+    client.send(Buffer.concat([encodeClientFlags(3), ...options]));
     await client.closed;
     // Greeting and ACK are all it may have got: no answer to GO.
     await expect(client.read(18 + 21)).rejects.toThrow('closed');
   });
 
   it('is dropped when it never finishes the handshake', async () => {
-    server.setLimits({ ...DEFAULT_LIMITS, handshakeTimeoutMs: 2000 });
+    server.setLimits({ ...DEFAULT_SERVER_LIMITS, handshakeTimeoutMs: 2000 });
     const client = await RawClient.connect(address);
-    client.send(Buffer.concat([clientFlags(3), option(OPTION.STARTTLS)]));
+    client.send(Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.STARTTLS)]));
     await client.closed;
     expect((await client.read(18 + 20)).readUInt32BE(18 + 12)).toBe(REPLY.ACK);
   });

@@ -1,13 +1,13 @@
 // A client that says exactly what a check wants said, right or wrong, and believes nothing.
 import { connect, type Socket } from 'node:net';
 
-import { PLAIN } from '../../core/nbd/negotiated.ts';
+import { DEFAULT_NEGOTIATED } from '../../core/nbd/negotiated.ts';
 import { REPLY_STYLE, type ReplyStyle } from '../../core/nbd/chunk.ts';
 import {
   CLIENT_FLAG,
   COMMAND,
   INFO,
-  nameIn,
+  getConstantName,
   NBD_ERROR,
   OPTION,
   REPLY,
@@ -23,58 +23,58 @@ import {
 } from '../../core/nbd/wire.ts';
 import { parseNbdUri, type NbdUri } from '../../core/nbd/uri.ts';
 import {
-  clientFlags,
-  contextData,
-  extendedRequest,
-  infoData,
-  option,
-  request,
+  encodeClientFlags,
+  encodeMetaContextData,
+  encodeExtendedRequest,
+  encodeInfoData,
+  encodeOption,
+  encodeRequest,
   type RequestFields,
 } from '../support/nbd/messages.ts';
-import { ReplyReader, type SeenReply } from '../support/nbd/reply-reader.ts';
+import { ReplyReader, type ParsedReply } from '../support/nbd/reply-reader.ts';
 
 /** What a server did that it must not do. */
-export class Breach extends Error {
+export class ProtocolViolation extends Error {
   override readonly name = 'Breach';
 }
 
 /** The check does not apply to this server: it does not offer what is checked. */
-export class NotOffered extends Error {
+export class NotSupported extends Error {
   override readonly name = 'NotOffered';
 }
 
-export function expectThat(holds: boolean, otherwise: string): void {
-  if (!holds) throw new Breach(otherwise);
+export function expectThat(condition: boolean, message: string): void {
+  if (!condition) throw new ProtocolViolation(message);
 }
 
-export type Place = Pick<NbdUri, 'address' | 'exportName'>;
+export type Endpoint = Pick<NbdUri, 'address' | 'exportName'>;
 
-export function parseUri(text: string): Place {
+export function parseUri(text: string): Endpoint {
   const uri = parseNbdUri(text);
   if (typeof uri === 'string') throw new Error(`${text}: ${uri}`);
   return uri;
 }
 
 /** How long a server may think about one answer. */
-export const PATIENCE = { ms: 20_000 };
+export const REPLY_TIMEOUT = { ms: 20_000 };
 
 export interface OptionReply {
-  readonly option: number;
+  readonly sendOption: number;
   readonly type: number;
   readonly data: Buffer;
 }
 
 /** Some servers have few places: what a check has opened is closed behind it. */
-const opened = new Set<Conversation>();
+const openClients = new Set<ProbeClient>();
 
-export function hangUpAll(): void {
-  for (const talk of opened) talk.hangUp();
-  opened.clear();
+export function closeAllClients(): void {
+  for (const client of openClients) client.close();
+  openClients.clear();
 }
 
-export class Conversation {
-  readonly place: Place;
-  style: ReplyStyle = PLAIN.style;
+export class ProbeClient {
+  readonly endpoint: Endpoint;
+  style: ReplyStyle = DEFAULT_NEGOTIATED.style;
   transmissionFlags = 0;
   sizeBytes = 0;
   private readonly socket: Socket;
@@ -85,15 +85,15 @@ export class Conversation {
   private readonly dataLengths = new Map<number, number>();
   private reader: ReplyReader | undefined;
 
-  private constructor(place: Place, socket: Socket) {
-    this.place = place;
+  private constructor(endpoint: Endpoint, socket: Socket) {
+    this.endpoint = endpoint;
     this.socket = socket;
     socket.on('data', (chunk: Buffer) => {
       this.received = Buffer.concat([this.received, chunk]);
       this.wake();
     });
     socket.on('error', () => undefined);
-    opened.add(this);
+    openClients.add(this);
     for (const event of ['end', 'close']) {
       socket.on(event, () => {
         this.isClosed = true;
@@ -102,23 +102,23 @@ export class Conversation {
     }
   }
 
-  static open(place: Place): Promise<Conversation> {
+  static open(endpoint: Endpoint): Promise<ProbeClient> {
     return new Promise((resolve, reject) => {
-      const socket = connect({ ...place.address, noDelay: true });
+      const socket = connect({ ...endpoint.address, noDelay: true });
       socket.once('error', reject);
-      socket.once('connect', () => resolve(new Conversation(place, socket)));
+      socket.once('connect', () => resolve(new ProbeClient(endpoint, socket)));
     });
   }
 
   /** Greeted, flags sent: options may come. */
-  static async greeted(
-    place: Place,
+  static async openAndGreet(
+    endpoint: Endpoint,
     flags: number = CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES,
-  ): Promise<Conversation> {
-    const talk = await Conversation.open(place);
-    await talk.read(SIZE.GREETING);
-    talk.send(clientFlags(flags));
-    return talk;
+  ): Promise<ProbeClient> {
+    const client = await ProbeClient.open(endpoint);
+    await client.read(SIZE.GREETING);
+    client.send(encodeClientFlags(flags));
+    return client;
   }
 
   send(bytes: Uint8Array): void {
@@ -126,7 +126,7 @@ export class Conversation {
   }
 
   /** Each byte in a packet of its own, as far as the system lets it. */
-  async sendInPieces(bytes: Uint8Array): Promise<void> {
+  async sendBytewise(bytes: Uint8Array): Promise<void> {
     for (const byte of bytes) {
       this.send(Uint8Array.of(byte));
       await new Promise((resolve) => setImmediate(resolve));
@@ -138,14 +138,14 @@ export class Conversation {
     this.socket.pause();
   }
 
-  hangUp(): void {
+  close(): void {
     this.socket.destroy();
   }
 
   async read(count: number): Promise<Buffer> {
     while (this.received.length < count) {
-      if (this.isClosed) throw new Breach('the server closed the connection');
-      await this.more();
+      if (this.isClosed) throw new ProtocolViolation('the server closed the connection');
+      await this.waitForData();
     }
     const bytes = this.received.subarray(0, count);
     this.received = this.received.subarray(count);
@@ -153,18 +153,18 @@ export class Conversation {
   }
 
   /** True: it closes, and says nothing more. */
-  async closes(): Promise<boolean> {
+  async waitForClose(): Promise<boolean> {
     try {
-      while (!this.isClosed) await this.more();
+      while (!this.isClosed) await this.waitForData();
       return true;
     } catch {
       return false;
     }
   }
 
-  private more(): Promise<void> {
+  private waitForData(): Promise<void> {
     return new Promise((resolve, reject) => {
-      const timer = setTimeout(() => reject(new Breach('no answer')), PATIENCE.ms);
+      const timer = setTimeout(() => reject(new ProtocolViolation('no answer')), REPLY_TIMEOUT.ms);
       this.wake = () => {
         clearTimeout(timer);
         resolve();
@@ -172,29 +172,29 @@ export class Conversation {
     });
   }
 
-  async greeting(): Promise<number | undefined> {
+  async receiveGreeting(): Promise<number | undefined> {
     const bytes = await this.read(SIZE.GREETING);
-    return readGreeting(viewOf(bytes), 0);
+    return readGreeting(toDataView(bytes), 0);
   }
 
   /** All replies to one option: up to the first that is no SERVER, INFO or META_CONTEXT. */
-  async option(type: number, data: Uint8Array | string = ''): Promise<readonly OptionReply[]> {
-    this.send(option(type, data));
-    return this.optionReplies(type);
+  async sendOption(type: number, data: Uint8Array | string = ''): Promise<readonly OptionReply[]> {
+    this.send(encodeOption(type, data));
+    return this.readOptionReplies(type);
   }
 
-  async optionReplies(type: number): Promise<readonly OptionReply[]> {
+  async readOptionReplies(type: number): Promise<readonly OptionReply[]> {
     const replies: OptionReply[] = [];
     for (;;) {
-      const head = viewOf(await this.read(SIZE.OPTION_REPLY));
-      expectThat(isOptionReply(head, 0), 'an option reply without its magic');
-      const data = await this.read(readOptionReplyLength(head, 0));
+      const header = toDataView(await this.read(SIZE.OPTION_REPLY));
+      expectThat(isOptionReply(header, 0), 'an option reply without its magic');
+      const data = await this.read(readOptionReplyLength(header, 0));
       const reply = {
-        option: readOptionReplyOption(head, 0),
-        type: readOptionReplyType(head, 0),
+        sendOption: readOptionReplyOption(header, 0),
+        type: readOptionReplyType(header, 0),
         data,
       };
-      expectThat(reply.option === type, `a reply to option ${reply.option}, not ${type}`);
+      expectThat(reply.sendOption === type, `a reply to option ${reply.sendOption}, not ${type}`);
       replies.push(reply);
       if (![REPLY.SERVER, REPLY.INFO, REPLY.META_CONTEXT].some((t) => t === reply.type))
         return replies;
@@ -202,32 +202,35 @@ export class Conversation {
   }
 
   /** The last reply's type. */
-  async answer(type: number, data: Uint8Array | string = ''): Promise<number> {
-    return (await this.option(type, data)).at(-1)?.type ?? 0;
+  async optionResult(type: number, data: Uint8Array | string = ''): Promise<number> {
+    return (await this.sendOption(type, data)).at(-1)?.type ?? 0;
   }
 
-  async structured(): Promise<void> {
-    const type = await this.answer(OPTION.STRUCTURED_REPLY);
-    if (type !== REPLY.ACK) throw new NotOffered('structured replies');
+  async negotiateStructured(): Promise<void> {
+    const type = await this.optionResult(OPTION.STRUCTURED_REPLY);
+    if (type !== REPLY.ACK) throw new NotSupported('structured replies');
     this.style = REPLY_STYLE.STRUCTURED;
   }
 
-  async extended(): Promise<void> {
-    const type = await this.answer(OPTION.EXTENDED_HEADERS);
-    if (type !== REPLY.ACK) throw new NotOffered('extended headers');
+  async negotiateExtended(): Promise<void> {
+    const type = await this.optionResult(OPTION.EXTENDED_HEADERS);
+    if (type !== REPLY.ACK) throw new NotSupported('extended headers');
     this.style = REPLY_STYLE.EXTENDED;
   }
 
   /** Ids of the contexts selected. */
-  async contexts(...queries: readonly string[]): Promise<readonly number[]> {
-    const data = contextData(this.place.exportName, queries);
-    const replies = await this.option(OPTION.SET_META_CONTEXT, data);
-    if (replies.at(-1)?.type !== REPLY.ACK) throw new NotOffered('metadata contexts');
+  async setMetaContexts(...queries: readonly string[]): Promise<readonly number[]> {
+    const data = encodeMetaContextData(this.endpoint.exportName, queries);
+    const replies = await this.sendOption(OPTION.SET_META_CONTEXT, data);
+    if (replies.at(-1)?.type !== REPLY.ACK) throw new NotSupported('metadata contexts');
     return replies.slice(0, -1).map((reply) => reply.data.readUInt32BE(0));
   }
 
   async go(infos: readonly number[] = []): Promise<readonly OptionReply[]> {
-    const replies = await this.option(OPTION.GO, infoData(this.place.exportName, infos));
+    const replies = await this.sendOption(
+      OPTION.GO,
+      encodeInfoData(this.endpoint.exportName, infos),
+    );
     expectThat(replies.at(-1)?.type === REPLY.ACK, 'GO was refused');
     const info = replies.find(
       ({ data }) => data.length === 12 && data.readUInt16BE(0) === INFO.EXPORT,
@@ -240,18 +243,20 @@ export class Conversation {
   }
 
   /** Sends one request and returns what it was answered. */
-  async ask(fields: RequestFields, payload?: Uint8Array): Promise<SeenReply> {
-    return (await this.askAll([[fields, payload]]))[0] as SeenReply;
+  async transact(fields: RequestFields, payload?: Uint8Array): Promise<ParsedReply> {
+    return (await this.transactAll([[fields, payload]]))[0] as ParsedReply;
   }
 
   /** Several at once, in flight together; replies in the order of the requests. */
-  async askAll(
-    all: readonly (readonly [fields: RequestFields, payload?: Uint8Array | undefined])[],
-  ): Promise<readonly SeenReply[]> {
-    return this.answersTo(all.map(([fields, payload]) => this.post(fields, payload)));
+  async transactAll(
+    requests: readonly (readonly [fields: RequestFields, payload?: Uint8Array | undefined])[],
+  ): Promise<readonly ParsedReply[]> {
+    return this.awaitReplies(
+      requests.map(([fields, payload]) => this.sendRequest(fields, payload)),
+    );
   }
 
-  private async answersTo(cookies: readonly number[]): Promise<readonly SeenReply[]> {
+  private async awaitReplies(cookies: readonly number[]): Promise<readonly ParsedReply[]> {
     const { reader } = this;
     if (reader === undefined) throw new Error('a request before GO');
     for (;;) {
@@ -260,81 +265,82 @@ export class Conversation {
       );
       if (found.every((reply) => reply !== undefined)) return found;
       if (this.received.length === 0) {
-        if (this.isClosed) throw new Breach('the server closed the connection');
-        await this.more();
+        if (this.isClosed) throw new ProtocolViolation('the server closed the connection');
+        await this.waitForData();
       }
       const bytes = this.received;
       this.received = Buffer.alloc(0);
       try {
-        reader.give(new Uint8Array(bytes));
+        reader.feed(new Uint8Array(bytes));
       } catch (error) {
-        throw new Breach((error as Error).message);
+        throw new ProtocolViolation((error as Error).message);
       }
     }
   }
 
   /** Sends without waiting; returns the cookie. */
-  post(fields: RequestFields, payload?: Uint8Array): number {
+  sendRequest(fields: RequestFields, payload?: Uint8Array): number {
     this.cookie += 1;
     const cookie = this.cookie;
     if (fields.type === COMMAND.READ) this.dataLengths.set(cookie, fields.length ?? 0);
-    const make = this.style === REPLY_STYLE.EXTENDED ? extendedRequest : request;
-    this.send(make({ ...fields, cookie }, payload));
+    const encode = this.style === REPLY_STYLE.EXTENDED ? encodeExtendedRequest : encodeRequest;
+    this.send(encode({ ...fields, cookie }, payload));
     return cookie;
   }
 }
 
 /** In transmission; `prepare` negotiates first. */
-export async function inTransmission(
-  place: Place,
-  prepare: (talk: Conversation) => Promise<unknown> = () => Promise.resolve(),
+export async function openInTransmission(
+  endpoint: Endpoint,
+  prepare: (client: ProbeClient) => Promise<unknown> = () => Promise.resolve(),
   infos: readonly number[] = [INFO.BLOCK_SIZE],
-): Promise<Conversation> {
-  const talk = await Conversation.greeted(place);
-  await prepare(talk);
-  await talk.go(infos);
-  return talk;
+): Promise<ProbeClient> {
+  const client = await ProbeClient.openAndGreet(endpoint);
+  await prepare(client);
+  await client.go(infos);
+  return client;
 }
 
 export const isError = (type: number): boolean => type >= REPLY.ERR_UNSUP;
 
 /** Options are answered still. */
-export async function stillTalks(talk: Conversation): Promise<void> {
-  const type = await talk.answer(OPTION.INFO, infoData(talk.place.exportName));
+export async function expectStillNegotiating(client: ProbeClient): Promise<void> {
+  const type = await client.optionResult(OPTION.INFO, encodeInfoData(client.endpoint.exportName));
   expectThat(type === REPLY.ACK, 'INFO fails afterwards');
 }
 
 /** Requests are answered still. */
-export async function stillServes(talk: Conversation): Promise<void> {
-  answers(await talk.ask({ type: COMMAND.READ, length: 512 }), 'OK');
+export async function expectStillServing(client: ProbeClient): Promise<void> {
+  expectReply(await client.transact({ type: COMMAND.READ, length: 512 }), 'OK');
 }
 
-export function answers(reply: SeenReply, error: keyof typeof NBD_ERROR): void {
-  const said = nameIn(NBD_ERROR, reply.error);
-  expectThat(reply.error === NBD_ERROR[error], `it says ${said}, not ${error}`);
+export function expectReply(reply: ParsedReply, error: keyof typeof NBD_ERROR): void {
+  const actual = getConstantName(NBD_ERROR, reply.error);
+  expectThat(reply.error === NBD_ERROR[error], `it says ${actual}, not ${error}`);
 }
 
-export const offers = (talk: Conversation, flag: keyof typeof TRANSMISSION_FLAG): boolean =>
-  (talk.transmissionFlags & TRANSMISSION_FLAG[flag]) !== 0;
+export const hasFlag = (client: ProbeClient, flag: keyof typeof TRANSMISSION_FLAG): boolean =>
+  (client.transmissionFlags & TRANSMISSION_FLAG[flag]) !== 0;
 
-export function has(talk: Conversation, flag: keyof typeof TRANSMISSION_FLAG): void {
-  if (!offers(talk, flag)) throw new NotOffered(flag);
+export function requireFlag(client: ProbeClient, flag: keyof typeof TRANSMISSION_FLAG): void {
+  if (!hasFlag(client, flag)) throw new NotSupported(flag);
 }
 
-export const structured = (talk: Conversation): Promise<void> => talk.structured();
+export const withStructuredReplies = (client: ProbeClient): Promise<void> =>
+  client.negotiateStructured();
 
-export async function withAllocation(talk: Conversation): Promise<void> {
-  await talk.structured();
-  const ids = await talk.contexts('base:allocation');
-  if (ids.length === 0) throw new NotOffered('base:allocation');
+export async function withAllocation(client: ProbeClient): Promise<void> {
+  await client.negotiateStructured();
+  const ids = await client.setMetaContexts('base:allocation');
+  if (ids.length === 0) throw new NotSupported('base:allocation');
 }
 
-export const filled = (length: number, byte: number): Uint8Array =>
+export const filledBytes = (length: number, byte: number): Uint8Array =>
   new Uint8Array(length).fill(byte);
 
-export const isAll = (data: Uint8Array, byte: number): boolean =>
+export const isFilledWith = (data: Uint8Array, byte: number): boolean =>
   data.every((each) => each === byte);
 
-function viewOf(bytes: Uint8Array): DataView {
+function toDataView(bytes: Uint8Array): DataView {
   return new DataView(bytes.buffer, bytes.byteOffset, bytes.length);
 }

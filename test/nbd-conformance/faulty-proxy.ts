@@ -11,63 +11,63 @@ import {
   SIMPLE_REPLY_MAGIC,
   SIZE,
 } from '../../core/nbd/proto.ts';
-import { optionReply } from '../fuzz/server-generator.ts';
+import { encodeOptionReply } from '../fuzz/server-generator.ts';
 
-export interface SaidOption {
+export interface OptionReplyMessage {
   readonly option: number;
   readonly type: number;
   readonly data: Buffer;
 }
 
-interface Asked {
+interface RequestInfo {
   readonly type: number;
   readonly flags: number;
   readonly length: number;
 }
 
 /** A reply, or a chunk of one. */
-export interface Said {
-  readonly head: Buffer;
+export interface ReplyMessage {
+  readonly header: Buffer;
   readonly data: Buffer;
   readonly isSimple: boolean;
   readonly isExtended: boolean;
-  readonly request: Asked;
+  readonly request: RequestInfo;
 }
 
 /** What is said instead; null: the connection is cut. */
-export interface Lie {
+export interface ProtocolFault {
   readonly greeting?: (bytes: Buffer) => Buffer;
-  readonly option?: (said: SaidOption) => readonly SaidOption[] | null;
+  readonly option?: (message: OptionReplyMessage) => readonly OptionReplyMessage[] | null;
   /** Size, flags, and zeroes if the client did not do without. */
   readonly exportName?: (bytes: Buffer) => Buffer;
-  readonly behindGo?: Buffer;
-  readonly reply?: (said: Said) => Buffer | null;
+  readonly afterGo?: Buffer;
+  readonly reply?: (message: ReplyMessage) => Buffer | null;
   /** The server hangs up, and nobody hears of it. */
   readonly keepsOpen?: boolean;
   /** Only the first client is served. */
-  readonly isAlone?: boolean;
+  readonly servesOneClient?: boolean;
   /** A byte that comes alone is too much. */
-  readonly wantsWhole?: boolean;
+  readonly rejectsSingleBytes?: boolean;
 }
 
-export class Liar {
+export class FaultyProxy {
   private readonly server: Server;
   private readonly sockets = new Set<Socket>();
-  private lie: Lie = {};
+  private fault: ProtocolFault = {};
   private clients = 0;
 
   constructor(target: string) {
-    this.server = createServer({ allowHalfOpen: true }, (near) => {
+    this.server = createServer({ allowHalfOpen: true }, (clientSocket) => {
       this.clients += 1;
-      const far = connect({ path: target, allowHalfOpen: true });
-      for (const socket of [near, far]) {
+      const serverSocket = connect({ path: target, allowHalfOpen: true });
+      for (const socket of [clientSocket, serverSocket]) {
         this.sockets.add(socket);
         socket.on('error', () => undefined).on('close', () => this.sockets.delete(socket));
       }
-      if (this.lie.isAlone === true && this.clients > 1) {
-        near.destroy();
-        far.destroy();
-      } else new Talk(near, far, this.lie);
+      if (this.fault.servesOneClient === true && this.clients > 1) {
+        clientSocket.destroy();
+        serverSocket.destroy();
+      } else new ProxyConnection(clientSocket, serverSocket, this.fault);
     });
   }
 
@@ -75,8 +75,8 @@ export class Liar {
     await new Promise<void>((done) => this.server.listen(path, done));
   }
 
-  tell(lie: Lie): void {
-    this.lie = lie;
+  setFault(fault: ProtocolFault): void {
+    this.fault = fault;
     this.clients = 0;
   }
 
@@ -87,7 +87,7 @@ export class Liar {
 }
 
 /** What one side has said, taken message by message. */
-class Inbox {
+class MessageBuffer {
   bytes = Buffer.alloc(0);
 
   add(bytes: Buffer): void {
@@ -95,9 +95,9 @@ class Inbox {
   }
 
   /** A copy of the next message; `restBytes`: what follows a head. Undefined: it is not all here. */
-  take(headBytes: number, restBytes: (head: Buffer) => number = () => 0): Buffer | undefined {
-    if (this.bytes.length < headBytes) return undefined;
-    const size = headBytes + restBytes(this.bytes);
+  take(headerBytes: number, bodyBytes: (header: Buffer) => number = () => 0): Buffer | undefined {
+    if (this.bytes.length < headerBytes) return undefined;
+    const size = headerBytes + bodyBytes(this.bytes);
     if (this.bytes.length < size) return undefined;
     const message = Buffer.from(this.bytes.subarray(0, size));
     this.bytes = this.bytes.subarray(size);
@@ -105,139 +105,142 @@ class Inbox {
   }
 }
 
-class Talk {
-  private readonly near: Socket;
-  private readonly far: Socket;
-  private readonly lie: Lie;
-  private readonly heard = new Inbox();
-  private readonly said = new Inbox();
+class ProxyConnection {
+  private readonly clientSocket: Socket;
+  private readonly serverSocket: Socket;
+  private readonly fault: ProtocolFault;
+  private readonly fromClient = new MessageBuffer();
+  private readonly fromServer = new MessageBuffer();
   private flags = -1;
   private phase: 'greeting' | 'options' | 'transmission' = 'greeting';
   private isExtended = false;
   private option = 0;
-  private readonly asked = new Map<string, Asked>();
+  private readonly requests = new Map<string, RequestInfo>();
 
-  constructor(near: Socket, far: Socket, lie: Lie) {
-    this.near = near;
-    this.far = far;
-    this.lie = lie;
-    near.on('data', (bytes: Buffer) => {
-      if (lie.wantsWhole === true && bytes.length === 1) this.cut();
-      this.heard.add(bytes);
-      while (this.listen());
-      if (!far.destroyed && far.writable) far.write(bytes);
+  constructor(clientSocket: Socket, serverSocket: Socket, fault: ProtocolFault) {
+    this.clientSocket = clientSocket;
+    this.serverSocket = serverSocket;
+    this.fault = fault;
+    clientSocket.on('data', (bytes: Buffer) => {
+      if (fault.rejectsSingleBytes === true && bytes.length === 1) this.disconnect();
+      this.fromClient.add(bytes);
+      while (this.parseClientMessage());
+      if (!serverSocket.destroyed && serverSocket.writable) serverSocket.write(bytes);
     });
-    near.on('close', () => far.destroy());
-    near.on('end', () => far.end());
-    far.on('data', (bytes: Buffer) => {
-      this.said.add(bytes);
-      while (this.speak());
+    clientSocket.on('close', () => serverSocket.destroy());
+    clientSocket.on('end', () => serverSocket.end());
+    serverSocket.on('data', (bytes: Buffer) => {
+      this.fromServer.add(bytes);
+      while (this.forwardNext());
     });
-    far.on('close', () => {
-      if (lie.keepsOpen !== true) near.destroySoon();
+    serverSocket.on('close', () => {
+      if (fault.keepsOpen !== true) clientSocket.destroySoon();
     });
-    far.on('end', () => {
-      if (lie.keepsOpen !== true) near.end();
+    serverSocket.on('end', () => {
+      if (fault.keepsOpen !== true) clientSocket.end();
     });
   }
 
-  private cut(): void {
-    this.near.destroy();
-    this.far.destroy();
+  private disconnect(): void {
+    this.clientSocket.destroy();
+    this.serverSocket.destroy();
   }
 
   private write(bytes: Buffer | null): void {
-    if (bytes === null) this.cut();
-    else if (!this.near.destroyed) this.near.write(bytes);
+    if (bytes === null) this.disconnect();
+    else if (!this.clientSocket.destroyed) this.clientSocket.write(bytes);
   }
 
   /** Remembers what the client has asked. False: that is all. */
-  private listen(): boolean {
-    const { heard, isExtended } = this;
+  private parseClientMessage(): boolean {
+    const { fromClient, isExtended } = this;
     if (this.flags < 0) {
-      this.flags = heard.take(SIZE.CLIENT_FLAGS)?.readUInt32BE(0) ?? -1;
+      this.flags = fromClient.take(SIZE.CLIENT_FLAGS)?.readUInt32BE(0) ?? -1;
       return this.flags >= 0;
     }
     if (this.phase !== 'transmission') {
-      const option = heard.take(SIZE.OPTION, (head) => head.readUInt32BE(12));
+      const option = fromClient.take(SIZE.OPTION, (header) => header.readUInt32BE(12));
       if (option !== undefined) this.option = option.readUInt32BE(8);
       return option !== undefined;
     }
-    const read = (head: Buffer): Asked => ({
-      flags: head.readUInt16BE(4),
-      type: head.readUInt16BE(6),
-      length: isExtended ? Number(head.readBigUInt64BE(24)) : head.readUInt32BE(24),
+    const read = (header: Buffer): RequestInfo => ({
+      flags: header.readUInt16BE(4),
+      type: header.readUInt16BE(6),
+      length: isExtended ? Number(header.readBigUInt64BE(24)) : header.readUInt32BE(24),
     });
     const size = isExtended ? SIZE.EXTENDED_REQUEST : SIZE.REQUEST;
-    const request = heard.take(size, (head) => {
-      const { flags, type, length } = read(head);
+    const request = fromClient.take(size, (header) => {
+      const { flags, type, length } = read(header);
       const hasPayload = isExtended
         ? (flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0
         : type === COMMAND.WRITE;
       return hasPayload ? length : 0;
     });
-    if (request !== undefined) this.asked.set(request.toString('hex', 8, 16), read(request));
+    if (request !== undefined) this.requests.set(request.toString('hex', 8, 16), read(request));
     return request !== undefined;
   }
 
-  private requestOf(reply: Buffer): Asked {
-    return this.asked.get(reply.toString('hex', 8, 16)) ?? { type: 99, flags: 0, length: 0 };
+  private findRequest(reply: Buffer): RequestInfo {
+    return this.requests.get(reply.toString('hex', 8, 16)) ?? { type: 99, flags: 0, length: 0 };
   }
 
   /** Hands on the server's next message, or a lie. False: it has said no more. */
-  private speak(): boolean {
-    const { said, lie } = this;
-    if (this.phase === 'transmission') return this.speakReply();
-    if (this.phase === 'options' && this.option !== OPTION.EXPORT_NAME) return this.speakOption();
+  private forwardNext(): boolean {
+    const { fromServer: output, fault } = this;
+    if (this.phase === 'transmission') return this.forwardReply();
+    if (this.phase === 'options' && this.option !== OPTION.EXPORT_NAME)
+      return this.forwardOptionReply();
     const isGreeting = this.phase === 'greeting';
     const zeroes = (this.flags & CLIENT_FLAG.NO_ZEROES) !== 0 ? 0 : SIZE.EXPORT_NAME_ZEROES;
-    const bytes = said.take(isGreeting ? SIZE.GREETING : SIZE.EXPORT_NAME_REPLY + zeroes);
+    const bytes = output.take(isGreeting ? SIZE.GREETING : SIZE.EXPORT_NAME_REPLY + zeroes);
     if (bytes === undefined) return false;
-    const change = isGreeting ? lie.greeting : lie.exportName;
+    const mutate = isGreeting ? fault.greeting : fault.exportName;
     this.phase = isGreeting ? 'options' : 'transmission';
-    this.write(change?.(bytes) ?? bytes);
+    this.write(mutate?.(bytes) ?? bytes);
     return true;
   }
 
-  private speakOption(): boolean {
-    const bytes = this.said.take(SIZE.OPTION_REPLY, (head) => head.readUInt32BE(16));
+  private forwardOptionReply(): boolean {
+    const bytes = this.fromServer.take(SIZE.OPTION_REPLY, (header) => header.readUInt32BE(16));
     if (bytes === undefined) return false;
-    const said = {
+    const reply = {
       option: bytes.readUInt32BE(8),
       type: bytes.readUInt32BE(12),
       data: bytes.subarray(SIZE.OPTION_REPLY),
     };
-    const isDone = said.type === REPLY.ACK;
-    if (isDone && said.option === OPTION.EXTENDED_HEADERS) this.isExtended = true;
-    if (isDone && said.option === OPTION.GO) this.phase = 'transmission';
-    const instead = this.lie.option === undefined ? [said] : this.lie.option(said);
-    const replies = instead?.map(({ option, type, data }) => optionReply(option, type, data));
+    const isDone = reply.type === REPLY.ACK;
+    if (isDone && reply.option === OPTION.EXTENDED_HEADERS) this.isExtended = true;
+    if (isDone && reply.option === OPTION.GO) this.phase = 'transmission';
+    const replacement = this.fault.option === undefined ? [reply] : this.fault.option(reply);
+    const replies = replacement?.map(({ option, type, data }) =>
+      encodeOptionReply(option, type, data),
+    );
     this.write(replies === undefined ? null : Buffer.concat(replies));
-    const { behindGo } = this.lie;
-    if (this.phase === 'transmission' && behindGo !== undefined) this.write(behindGo);
+    const { afterGo } = this.fault;
+    if (this.phase === 'transmission' && afterGo !== undefined) this.write(afterGo);
     return true;
   }
 
-  private speakReply(): boolean {
-    const { bytes } = this.said;
+  private forwardReply(): boolean {
+    const { bytes } = this.fromServer;
     if (bytes.length < 4) return false;
     const magic = bytes.readUInt32BE(0);
     const isSimple = magic === SIMPLE_REPLY_MAGIC;
     const isExtended = magic === EXTENDED_REPLY_MAGIC;
     const chunkBytes = isExtended ? SIZE.EXTENDED_CHUNK : SIZE.STRUCTURED_CHUNK;
     const size = isSimple ? SIZE.SIMPLE_REPLY : chunkBytes;
-    const message = this.said.take(size, (head) => {
-      if (isExtended) return Number(head.readBigUInt64BE(24));
-      if (!isSimple) return head.readUInt32BE(16);
-      const { type, length } = this.requestOf(head);
-      return type === COMMAND.READ && head.readUInt32BE(4) === 0 ? length : 0;
+    const message = this.fromServer.take(size, (header) => {
+      if (isExtended) return Number(header.readBigUInt64BE(24));
+      if (!isSimple) return header.readUInt32BE(16);
+      const { type, length } = this.findRequest(header);
+      return type === COMMAND.READ && header.readUInt32BE(4) === 0 ? length : 0;
     });
     if (message === undefined) return false;
-    const { reply } = this.lie;
-    const [head, data] = [message.subarray(0, size), message.subarray(size)];
-    const request = this.requestOf(message);
+    const { reply } = this.fault;
+    const [header, data] = [message.subarray(0, size), message.subarray(size)];
+    const request = this.findRequest(message);
     this.write(
-      reply === undefined ? message : reply({ head, data, isSimple, isExtended, request }),
+      reply === undefined ? message : reply({ header, data, isSimple, isExtended, request }),
     );
     return true;
   }

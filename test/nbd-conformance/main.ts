@@ -1,12 +1,12 @@
 /** `npm run test:conformance -- [LABEL=]URI...`: what each server does of what proto.md asks. */
-import { runChecks, tableOf, type Verdict } from './run.ts';
+import { runChecks, formatResultTable, type CheckResult } from './run.ts';
 
 const USAGE = `usage: npm run test:conformance -- [LABEL=]URI...
 Checks NBD servers against proto.md. Their exports, of 64 MiB or more, are written to.
 example: npm run test:conformance -- nbdkit=nbd://localhost:10809/ dmiod="nbd+unix:///data?socket=/run/dmiod/nbd.sock"
 `;
 
-const columns = new Map<string, readonly Verdict[]>();
+const columns = new Map<string, readonly CheckResult[]>();
 for (const arg of process.argv.slice(2)) {
   const [, label, uri] = /^(?:([\w.-]+)=)?(nbd.*)$/.exec(arg) ?? [];
   if (uri === undefined) break;
@@ -16,6 +16,7 @@ if (columns.size === 0 || columns.size < process.argv.length - 2) {
   process.stderr.write(USAGE);
   process.exit(2);
 }
-process.stdout.write(`${tableOf(columns)}\n`);
-const isBroken = ({ check, result }: Verdict): boolean => result === 'no' && check.level === 'MUST';
-process.exit([...columns.values()].flat().some(isBroken) ? 1 : 0);
+process.stdout.write(`${formatResultTable(columns)}\n`);
+const violatesMust = ({ check, result }: CheckResult): boolean =>
+  result === 'no' && check.level === 'MUST';
+process.exit([...columns.values()].flat().some(violatesMust) ? 1 : 0);

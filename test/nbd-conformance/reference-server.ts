@@ -5,7 +5,7 @@ import { createNodeLoop } from '../../daemon/os/node-loop.ts';
 import { MemoryDevice } from '../support/fakes/memory-device.ts';
 
 /** Our server in this process: `disk`, with all that the rules are about. */
-export async function startHonest(path: string): Promise<NbdServer> {
+export async function startReferenceServer(path: string): Promise<NbdServer> {
   const loop = createNodeLoop();
   const device = new MemoryDevice({ loop, sectors: 2 ** 18 });
   // So it has the context of mirrors, too.

@@ -1,52 +1,58 @@
-import type { Check } from './check.ts';
-import { Breach, hangUpAll, NotOffered, parseUri, type Place } from './client.ts';
+import type { ProtocolCheck } from './check.ts';
+import {
+  ProtocolViolation,
+  closeAllClients,
+  NotSupported,
+  parseUri,
+  type Endpoint,
+} from './client.ts';
 import { EXTENDED_CHECKS } from './extended-checks.ts';
 import { HANDSHAKE_CHECKS } from './handshake-checks.ts';
 import { TRANSMISSION_CHECKS } from './transmission-checks.ts';
 
-export const CHECKS: readonly Check[] = [
+export const CHECKS: readonly ProtocolCheck[] = [
   ...HANDSHAKE_CHECKS,
   ...EXTENDED_CHECKS,
   ...TRANSMISSION_CHECKS,
 ];
 
-export interface Verdict {
-  readonly check: Check;
+export interface CheckResult {
+  readonly check: ProtocolCheck;
   readonly result: 'yes' | 'no' | 'not offered';
-  readonly why: string;
+  readonly reason: string;
 }
 
 /** Every check against one server, one after the other, each on connections of its own. */
-export async function runChecks(uri: string): Promise<readonly Verdict[]> {
-  const place = parseUri(uri);
-  const verdicts: Verdict[] = [];
-  for (const check of CHECKS) verdicts.push(await judge(check, place));
-  return verdicts;
+export async function runChecks(uri: string): Promise<readonly CheckResult[]> {
+  const endpoint = parseUri(uri);
+  const results: CheckResult[] = [];
+  for (const check of CHECKS) results.push(await runCheck(check, endpoint));
+  return results;
 }
 
-export async function judge(check: Check, place: Place): Promise<Verdict> {
+export async function runCheck(check: ProtocolCheck, endpoint: Endpoint): Promise<CheckResult> {
   try {
-    await check.run(place);
-    return { check, result: 'yes', why: '' };
+    await check.run(endpoint);
+    return { check, result: 'yes', reason: '' };
   } catch (error) {
-    const why = error instanceof Error ? error.message : '';
-    if (error instanceof NotOffered) return { check, result: 'not offered', why };
-    if (error instanceof Breach) return { check, result: 'no', why };
+    const reason = error instanceof Error ? error.message : '';
+    if (error instanceof NotSupported) return { check, result: 'not offered', reason };
+    if (error instanceof ProtocolViolation) return { check, result: 'no', reason };
     throw error;
   } finally {
-    hangUpAll();
+    closeAllClients();
   }
 }
 
 /** One column a server, as Markdown. */
-export function tableOf(columns: ReadonlyMap<string, readonly Verdict[]>): string {
+export function formatResultTable(columns: ReadonlyMap<string, readonly CheckResult[]>): string {
   const servers = [...columns.keys()];
   const lines = [
     `| proto.md | | a server | ${servers.join(' | ')} |`,
     `|---|---|---|${'---|'.repeat(servers.length)}`,
   ];
   for (const [i, { level, section, text }] of CHECKS.entries()) {
-    const cells = servers.map((server) => cellOf(columns.get(server)?.[i]));
+    const cells = servers.map((server) => formatCell(columns.get(server)?.[i]));
     lines.push(`| ${section} | ${level} | ${text} | ${cells.join(' | ')} |`);
   }
   const counts = servers.map((server) => {
@@ -57,7 +63,7 @@ export function tableOf(columns: ReadonlyMap<string, readonly Verdict[]>): strin
   return lines.join('\n');
 }
 
-function cellOf(verdict: Verdict | undefined): string {
-  if (verdict === undefined) return '';
-  return verdict.result === 'no' ? `NO: ${verdict.why}` : verdict.result === 'yes' ? 'yes' : '-';
+function formatCell(outcome: CheckResult | undefined): string {
+  if (outcome === undefined) return '';
+  return outcome.result === 'no' ? `NO: ${outcome.reason}` : outcome.result === 'yes' ? 'yes' : '-';
 }

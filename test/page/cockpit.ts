@@ -6,48 +6,48 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import puppeteer from 'puppeteer-core';
 import type { Browser, Page } from 'puppeteer-core';
 
-import { freePort } from '../support/process/nbd-servers.ts';
+import { findFreePort } from '../support/process/nbd-servers.ts';
 import { ROOT } from '../support/root.ts';
-import { ENVIRONMENT } from '../support/process/run.ts';
-import { Running } from '../support/process/test-process.ts';
+import { CHILD_ENV } from '../support/process/run.ts';
+import { TestProcess } from '../support/process/test-process.ts';
 
 export class Cockpit {
   readonly browser: Browser;
-  private readonly server: Running;
+  private readonly server: TestProcess;
   private readonly address: string;
 
-  private constructor(browser: Browser, server: Running, address: string) {
+  private constructor(browser: Browser, server: TestProcess, address: string) {
     this.browser = browser;
     this.server = server;
     this.address = address;
   }
 
   /** For the daemon that stands in `folder`. */
-  static async start(folder: string): Promise<Cockpit> {
-    const port = await freePort();
-    const packages = join(folder, 'share/cockpit');
+  static async start(dir: string): Promise<Cockpit> {
+    const port = await findFreePort();
+    const packages = join(dir, 'share/cockpit');
     mkdirSync(packages, { recursive: true });
     symlinkSync(join(ROOT, 'dist/cockpit'), join(packages, 'dmiod'));
     const env = {
-      ...ENVIRONMENT,
+      ...CHILD_ENV,
       // Where ./dmio is.
-      PATH: `${ROOT}:${ENVIRONMENT.PATH}`,
-      DMIO_CONTROL: join(folder, 'control.sock'),
-      XDG_DATA_HOME: join(folder, 'share'),
+      PATH: `${ROOT}:${CHILD_ENV.PATH}`,
+      DMIO_CONTROL: join(dir, 'control.sock'),
+      XDG_DATA_HOME: join(dir, 'share'),
       // Else the bridge starts some of its own, which outlive it.
       DBUS_SESSION_BUS_ADDRESS: 'disabled:',
-      SSH_AUTH_SOCK: join(folder, 'no-agent'),
+      SSH_AUTH_SOCK: join(dir, 'no-agent'),
     };
     const args = ['--local-session=cockpit-bridge', '--address=127.0.0.1', `--port=${port}`];
-    const child = spawn('/usr/lib/cockpit/cockpit-ws', args, { cwd: folder, env });
-    const server = new Running(folder, [], [], child);
+    const child = spawn('/usr/lib/cockpit/cockpit-ws', args, { cwd: dir, env });
+    const server = new TestProcess(dir, [], [], child);
     const origin = `http://127.0.0.1:${port}`;
-    const answers = (): Promise<boolean> =>
+    const isServing = (): Promise<boolean> =>
       fetch(origin).then(
         () => true,
         () => false,
       );
-    while (!(await answers())) await sleep(20);
+    while (!(await isServing())) await sleep(20);
     const browser = await puppeteer.launch({
       executablePath: '/usr/bin/chromium',
       timeout: 0,

@@ -9,25 +9,25 @@ import { DMIO, DMIOD } from '../support/process/test-process.ts';
 import { Cockpit } from './cockpit.ts';
 
 /** A name that is good to look at. */
-const FOLDER = '/srv/mirrors';
+const DEMO_DIR = '/srv/mirrors';
 /** As much of the last hour as there is to see in it. */
 const MINUTES = 3;
 
-if (existsSync(FOLDER)) throw new Error(`${FOLDER} is there already: take it away first`);
-mkdirSync(FOLDER, { recursive: true });
-const control = join(FOLDER, 'control.sock');
-const places = ['--control', control, '--state-dir', 'state', '--listen', 'unix:nbd.sock'];
-const daemon = spawn(process.execPath, [DMIOD, ...places], { cwd: FOLDER, stdio: 'ignore' });
+if (existsSync(DEMO_DIR)) throw new Error(`${DEMO_DIR} is there already: take it away first`);
+mkdirSync(DEMO_DIR, { recursive: true });
+const control = join(DEMO_DIR, 'control.sock');
+const pathArgs = ['--control', control, '--state-dir', 'state', '--listen', 'unix:nbd.sock'];
+const daemon = spawn(process.execPath, [DMIOD, ...pathArgs], { cwd: DEMO_DIR, stdio: 'ignore' });
 const dmio = (line: string): string =>
   execFileSync(process.execPath, [DMIO, '--control', control, ...line.split(' ')], {
-    cwd: FOLDER,
+    cwd: DEMO_DIR,
     encoding: 'utf8',
   });
 try {
   while (!existsSync(control)) await sleep(50);
   dmio('create data --mirror a.img b.img --size 2G');
   dmio('create mail --mirror c.img d.img --size 1G');
-  const uri = `--uri=nbd+unix:///data?socket=${FOLDER}/nbd.sock`;
+  const uri = `--uri=nbd+unix:///data?socket=${DEMO_DIR}/nbd.sock`;
   const job = [
     '--thread',
     '--name=x',
@@ -43,11 +43,11 @@ try {
     '--size=1G',
     '--random_distribution=zipf',
   ];
-  const load = spawn('fio', [...job, ...time], { cwd: FOLDER, stdio: 'ignore' });
+  const load = spawn('fio', [...job, ...time], { cwd: DEMO_DIR, stdio: 'ignore' });
   await sleep(MINUTES * 60_000 - 5000);
   dmio('resync data --max-rate 100M');
   dmio('leg replace data b.img new.img --create');
-  const cockpit = await Cockpit.start(FOLDER);
+  const cockpit = await Cockpit.start(DEMO_DIR);
   const page = await cockpit.open('data');
   await page.setViewport({ width: 1000, height: 820 });
   await page.waitForSelector('.uplot');
@@ -57,6 +57,6 @@ try {
   load.kill();
 } finally {
   daemon.kill();
-  await new Promise((ended) => daemon.once('exit', ended));
-  rmSync(FOLDER, { recursive: true });
+  await new Promise((resolve) => daemon.once('exit', resolve));
+  rmSync(DEMO_DIR, { recursive: true });
 }

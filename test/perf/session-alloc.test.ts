@@ -7,30 +7,31 @@ import type { SessionStream } from '../../core/export/stream.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { collectGarbage } from '../support/util/allocations.ts';
 import { createManualLoop, runUntilIdle } from '../support/fakes/manual-loop.ts';
-import { request } from '../support/nbd/messages.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
 import { NullDevice } from '../support/fakes/null-device.ts';
 
 const DEPTH = 16;
-const WARM_UP = 20_000;
-const MEASURED = 20_000;
+const WARM_UP_REQUESTS = 20_000;
+const MEASURED_REQUESTS = 20_000;
 /**
  * A number above 2^31 that crosses a call that was not inlined is boxed in 16 bytes; whether there
  * is one such call depends on when the engine optimises what. The smallest object has more.
  */
-const ONE_BOX = 20;
+const BOXED_NUMBER_BYTES = 20;
 /** Offsets the engine keeps in a register, and offsets it must put into boxes of 16 bytes. */
-const NEAR = 4096;
-const FAR = 2 ** 40;
+const LOW_OFFSET = 4096;
+const HIGH_OFFSET = 2 ** 40;
 
 class IdleStream implements SessionStream {
-  readonly isClientGone = false;
-  repliesReady(): void {}
-  intakeResumed(): void {}
-  sessionEnded(): void {}
+  readonly hasClientHungUp = false;
+  onRepliesReady(): void {}
+  onInputResumed(): void {}
+  onSessionEnded(): void {}
 }
 
 /** What a request may leave, by its offset. */
-const mostAt = (offset: number): number => (offset === NEAR ? ONE_BOX : 8 * ONE_BOX);
+const maxBytesAt = (offset: number): number =>
+  offset === LOW_OFFSET ? BOXED_NUMBER_BYTES : 8 * BOXED_NUMBER_BYTES;
 const ROUNDS = 30;
 
 /** Heap bytes per request, for requests of one kind sent DEPTH at a time. */
@@ -38,27 +39,27 @@ function bytesPerRequest(type: number, offset: number, length: number, payload =
   const loop = createManualLoop();
   const target = new Export({ name: 'idle', device: new NullDevice(loop) });
   const session = new Session(target, new Arena(new Uint8Array(2 ** 22), loop), new IdleStream());
-  const message = request({ type, offset, length });
-  const play = (count: number): void => {
+  const message = encodeRequest({ type, offset, length });
+  const runRequests = (count: number): void => {
     for (let i = 0; i < count; i += 1) {
       session.consume(message, 0, message.length);
-      if (payload > 0) session.payloadReceived(payload);
+      if (payload > 0) session.onPayloadReceived(payload);
       if (i % DEPTH !== DEPTH - 1) continue;
       runUntilIdle(loop);
-      session.repliesSent(session.replies.length);
+      session.onRepliesSent(session.replies.length);
     }
   };
-  play(WARM_UP);
-  let least = Infinity;
+  runRequests(WARM_UP_REQUESTS);
+  let minBytes = Infinity;
   // The engine itself allocates, and boxes more until it has optimised the path: that is a thread's work, and may take
   // long beside others. The least of some runs is the path's.
-  for (let round = 0; round < ROUNDS && least >= mostAt(offset); round += 1) {
+  for (let round = 0; round < ROUNDS && minBytes >= maxBytesAt(offset); round += 1) {
     collectGarbage();
     const before = process.memoryUsage().heapUsed;
-    play(MEASURED);
-    least = Math.min(least, (process.memoryUsage().heapUsed - before) / MEASURED);
+    runRequests(MEASURED_REQUESTS);
+    minBytes = Math.min(minBytes, (process.memoryUsage().heapUsed - before) / MEASURED_REQUESTS);
   }
-  return least;
+  return minBytes;
 }
 
 describe('a request', () => {
@@ -73,13 +74,15 @@ describe('a request', () => {
 
   // In this order: once the engine has seen far offsets it boxes near ones too.
   it.each(kinds)('%s allocates no object', (_, type, length, payload) => {
-    expect(bytesPerRequest(type, NEAR, length, payload)).toBeLessThan(mostAt(NEAR));
+    expect(bytesPerRequest(type, LOW_OFFSET, length, payload)).toBeLessThan(maxBytesAt(LOW_OFFSET));
   });
 
   it.each(kinds)(
     '%s at 1 TiB allocates no object, but some boxed numbers',
     (_, type, length, payload) => {
-      expect(bytesPerRequest(type, FAR, length, payload)).toBeLessThan(mostAt(FAR));
+      expect(bytesPerRequest(type, HIGH_OFFSET, length, payload)).toBeLessThan(
+        maxBytesAt(HIGH_OFFSET),
+      );
     },
   );
 });

@@ -8,12 +8,12 @@ import { DEFAULT_LIMITS } from '../../core/block/limits.ts';
 import { Export } from '../../core/export/export.ts';
 import { COMMAND, COMMAND_FLAG, SIZE } from '../../core/nbd/proto.ts';
 import { UringDevice } from '../../daemon/uring/engine.ts';
-import { garbagePerStep } from '../support/util/allocations.ts';
-import { mirrorOf } from '../support/fakes/mirror.ts';
-import { request } from '../support/nbd/messages.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
-import { Message } from '../support/uring/socket-message.ts';
-import { connectTo, makePlane } from '../support/uring/data-plane.ts';
+import { measureAllocPerStep } from '../support/util/allocations.ts';
+import { createMirrorBlockDevice } from '../support/fakes/mirror.ts';
+import { encodeRequest } from '../support/nbd/messages.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
+import { SocketMessage } from '../support/uring/socket-message.ts';
+import { connectClient, createDataPlane } from '../support/uring/data-plane.ts';
 
 const DEPTH = 4;
 /**
@@ -21,10 +21,10 @@ const DEPTH = 4;
  * above 2^31 that crosses a call that was not inlined is boxed in 16 bytes, and what is inlined
  * depends on when the engine optimises what: so there is room for one box a request, not for two.
  */
-const MOST_GARBAGE = 24;
+const MAX_ALLOC_BYTES = 24;
 const FILE_BYTES = 2 ** 20;
 
-interface Kind {
+interface RequestKind {
   readonly type: number;
   readonly length: number;
   readonly payload?: number;
@@ -35,47 +35,48 @@ interface Kind {
 }
 
 /** How the legs are opened; a sync of a file in memory takes no time, so that it can be asked often. */
-interface Place {
-  readonly folder: string;
+interface LegStorage {
+  readonly dir: string;
   readonly direct: boolean;
 }
-const ON_DISK: Place = { folder: tempDirectory(), direct: false };
-const IN_MEMORY: Place = { folder: '/dev/shm', direct: false };
+const ON_DISK: LegStorage = { dir: createTempDir(), direct: false };
+const IN_MEMORY: LegStorage = { dir: '/dev/shm', direct: false };
 
-function bytesPerRequest(kind: Kind, legs: number, place: Place): number {
-  const plane = makePlane();
+function bytesPerRequest(kind: RequestKind, legs: number, storage: LegStorage): number {
+  const plane = createDataPlane();
   const files = Array.from({ length: legs }, (_, i) => {
-    return join(place.folder, `dmiod-alloc-${process.pid}-${i}`);
+    return join(storage.dir, `dmiod-alloc-${process.pid}-${i}`);
   });
   const fds = files.map((path) => {
     writeFileSync(path, Buffer.alloc(FILE_BYTES, 7));
     return openSync(path, 'r+');
   });
-  const facts = { name: 'leg', sectors: FILE_BYTES / 512, limits: DEFAULT_LIMITS };
+  const info = { name: 'leg', sectors: FILE_BYTES / 512, limits: DEFAULT_LIMITS };
   const devices = fds.map((fd) => {
-    return new UringDevice(plane.engine, { fd, ...facts, direct: place.direct });
+    return new UringDevice(plane.engine, { fd, ...info, direct: storage.direct });
   });
-  const device = legs === 1 ? devices[0] : mirrorOf(devices);
-  const mine = connectTo(plane, new Export({ name: 'x', device: device as BlockDevice }));
+  const device = legs === 1 ? devices[0] : createMirrorBlockDevice(devices);
+  const clientFd = connectClient(plane, new Export({ name: 'x', device: device as BlockDevice }));
 
   const { payload = 0, reply = 0, depth = DEPTH } = kind;
   const requestBytes = SIZE.REQUEST + payload;
-  const asked = new Message(plane, depth * requestBytes);
+  const requests = new SocketMessage(plane, depth * requestBytes);
   for (let i = 0; i < depth; i += 1) {
-    asked.bytes.set(request({ ...kind, offset: i * 65536 }), i * requestBytes);
+    requests.bytes.set(encodeRequest({ ...kind, offset: i * 65536 }), i * requestBytes);
   }
-  const answered = new Message(plane, depth * (SIZE.SIMPLE_REPLY + reply));
+  const replies = new SocketMessage(plane, depth * (SIZE.SIMPLE_REPLY + reply));
   const step = (): void => {
-    if (asked.send(mine) !== asked.bytes.length) throw new Error('the socket did not take all');
-    let left = answered.bytes.length;
-    while (left > 0) {
+    if (requests.send(clientFd) !== requests.bytes.length)
+      throw new Error('the socket did not take all');
+    let remaining = replies.bytes.length;
+    while (remaining > 0) {
       plane.poll();
-      const got = answered.receive(mine);
-      if (got > 0) left -= got;
+      const received = replies.receive(clientFd);
+      if (received > 0) remaining -= received;
     }
   };
-  const garbage = garbagePerStep(step, MOST_GARBAGE * legs * depth) / depth;
-  for (const fd of [...fds, mine]) closeSync(fd);
+  const garbage = measureAllocPerStep(step, MAX_ALLOC_BYTES * legs * depth) / depth;
+  for (const fd of [...fds, clientFd]) closeSync(fd);
   for (const path of files) rmSync(path);
   plane.close();
   return garbage;
@@ -97,7 +98,7 @@ describe('a request through the ring', () => {
     ['FUA without it', WRITE_FUA, 1, { ...IN_MEMORY, direct: true }],
     ['FUA of a mirror', WRITE_FUA, 2, IN_MEMORY],
     ['FLUSH', FLUSH, 1, IN_MEMORY],
-  ] as const)('%s allocates no object', (_, kind, legs, place) => {
-    expect(bytesPerRequest(kind, legs, place)).toBeLessThan(MOST_GARBAGE * legs);
+  ] as const)('%s allocates no object', (_, kind, legs, storage) => {
+    expect(bytesPerRequest(kind, legs, storage)).toBeLessThan(MAX_ALLOC_BYTES * legs);
   });
 });

@@ -1,38 +1,42 @@
 // Repository lint, after TigerBeetle's: the rules of repository/convention-rules.ts over every file, and each
 // rule on a planted violation, since a rule that finds nothing looks like a rule that holds.
-import { sourcesEndingIn } from '../support/repository/sources.ts';
-import { findBrokenLinks, layerReadmes, oneTitle } from '../support/repository/convention-rules.ts';
+import { readSourceFiles } from '../support/repository/sources.ts';
+import {
+  findBrokenLinks,
+  checkLayerReadmes,
+  checkSingleTitle,
+} from '../support/repository/convention-rules.ts';
 
-const sources = [...sourcesEndingIn('.ts'), ...sourcesEndingIn('.tsx')];
-const pages = sourcesEndingIn('.md');
+const sources = [...readSourceFiles('.ts'), ...readSourceFiles('.tsx')];
+const markdownFiles = readSourceFiles('.md');
 
 describe('the repository', () => {
   it('was read', () => {
     expect(sources.map(({ path }) => path)).toContain('test/repository/conventions.test.ts');
-    expect(pages.map(({ path }) => path)).toContain('README.md');
+    expect(markdownFiles.map(({ path }) => path)).toContain('README.md');
     expect(sources.filter(({ path }) => /node_modules|dist/.test(path))).toEqual([]);
   });
 
   it('has one title in every page', () => {
-    expect(pages.flatMap(oneTitle)).toEqual([]);
+    expect(markdownFiles.flatMap(checkSingleTitle)).toEqual([]);
   });
 
   it('has no broken links between pages', () => {
-    expect(pages.flatMap(findBrokenLinks)).toEqual([]);
+    expect(markdownFiles.flatMap(findBrokenLinks)).toEqual([]);
   });
 
   it('has a README in every layer of core', () => {
-    expect(layerReadmes(sources, pages)).toEqual([]);
+    expect(checkLayerReadmes(sources, markdownFiles)).toEqual([]);
   });
 });
 
-const md = (text: string) => ({ path: 'core/base/README.md', text });
+const markdownFile = (text: string) => ({ path: 'core/base/README.md', text });
 
 describe('oneTitle', () => {
   it('finds none and two, and does not count fenced code', () => {
-    expect(oneTitle(md('## Owns\n'))).toHaveLength(1);
-    expect(oneTitle(md('# a\n\n# b\n'))).toHaveLength(1);
-    expect(oneTitle(md('# a\n```\n# a comment\n```\n'))).toEqual([]);
+    expect(checkSingleTitle(markdownFile('## Owns\n'))).toHaveLength(1);
+    expect(checkSingleTitle(markdownFile('# a\n\n# b\n'))).toHaveLength(1);
+    expect(checkSingleTitle(markdownFile('# a\n```\n# a comment\n```\n'))).toEqual([]);
   });
 });
 
@@ -40,11 +44,11 @@ describe('layerReadmes', () => {
   const source = { path: 'core/base/bits.ts', text: '' };
 
   it('reports a missing README once', () => {
-    expect(layerReadmes([source, source], [])).toEqual(['core/base/README.md: missing']);
+    expect(checkLayerReadmes([source, source], [])).toEqual(['core/base/README.md: missing']);
   });
 
   it('accepts a README of any length', () => {
-    expect(layerReadmes([source], [md('word '.repeat(10_000))])).toEqual([]);
+    expect(checkLayerReadmes([source], [markdownFile('word '.repeat(10_000))])).toEqual([]);
   });
 });
 

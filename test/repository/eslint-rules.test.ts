@@ -8,14 +8,16 @@ import tseslint from 'typescript-eslint';
 
 import { ROOT } from '../support/root.ts';
 
-interface OurConfig {
+interface EslintConfigModule {
   readonly HOT_FILES: readonly string[];
   readonly coreRules: Linter.RulesRecord;
   hotSyntax(calls?: string): readonly object[];
 }
-const ours = (await import(pathToFileURL(join(ROOT, 'eslint.config.js')).href)) as OurConfig;
+const eslintConfig = (await import(
+  pathToFileURL(join(ROOT, 'eslint.config.js')).href
+)) as EslintConfigModule;
 
-function complaints(code: string, rules: Linter.RulesRecord): number {
+function countLintErrors(code: string, rules: Linter.RulesRecord): number {
   const parser = tseslint.parser as Linter.Parser;
   const config: Linter.Config = { files: ['**/*.ts'], languageOptions: { parser }, rules };
   const messages = new Linter().verify(code, config, { filename: 'a.ts' });
@@ -24,7 +26,9 @@ function complaints(code: string, rules: Linter.RulesRecord): number {
 }
 
 describe('a hot file', () => {
-  const rules: Linter.RulesRecord = { 'no-restricted-syntax': ['error', ...ours.hotSyntax()] };
+  const rules: Linter.RulesRecord = {
+    'no-restricted-syntax': ['error', ...eslintConfig.hotSyntax()],
+  };
 
   it.each([
     'function f() { return () => 1; }',
@@ -48,20 +52,20 @@ describe('a hot file', () => {
     // A closure made in a constructor is a hot body again.
     'class A { constructor() { this.done = () => { this.list = [1]; }; } }',
   ])('refuses %s', (code) => {
-    expect(complaints(code, rules)).toBeGreaterThan(0);
+    expect(countLintErrors(code, rules)).toBeGreaterThan(0);
   });
 
   it('may call target.map(bio) in a table, and nothing else of the list', () => {
     const table: Linter.RulesRecord = {
-      'no-restricted-syntax': ['error', ...ours.hotSyntax('subarray|slice|filter|bind')],
+      'no-restricted-syntax': ['error', ...eslintConfig.hotSyntax('subarray|slice|filter|bind')],
     };
-    expect(complaints('function f() { target.map(bio); }', table)).toBe(0);
-    expect(complaints('function f() { a.slice(1); }', table)).toBe(1);
+    expect(countLintErrors('function f() { target.map(bio); }', table)).toBe(0);
+    expect(countLintErrors('function f() { a.slice(1); }', table)).toBe(1);
   });
 
   it('is named by a path in core/ or daemon/, once', () => {
-    expect(new Set(ours.HOT_FILES).size).toBe(ours.HOT_FILES.length);
-    for (const path of ours.HOT_FILES)
+    expect(new Set(eslintConfig.HOT_FILES).size).toBe(eslintConfig.HOT_FILES.length);
+    for (const path of eslintConfig.HOT_FILES)
       expect(path).toMatch(/^(core|daemon)\/(?:[a-z-]+\/)+[a-z-]+\.ts$/);
   });
 });
@@ -84,6 +88,6 @@ describe('core/', () => {
     'const a = Math.random();',
     'const { random } = Math;',
   ])('refuses %s', (code) => {
-    expect(complaints(code, ours.coreRules)).toBeGreaterThan(0);
+    expect(countLintErrors(code, eslintConfig.coreRules)).toBeGreaterThan(0);
   });
 });

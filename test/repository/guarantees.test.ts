@@ -2,11 +2,11 @@ import { existsSync, readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { makeProgram } from '../../cli/program.ts';
-import { PROMISES } from './guarantees.ts';
+import { GUARANTEES } from './guarantees.ts';
 import { ROOT } from '../support/root.ts';
 
-const rows = Object.entries(PROMISES).flatMap(([chapter, promises]) =>
-  Object.entries(promises).map(([promise, [file, name]]) => ({ chapter, promise, file, name })),
+const rows = Object.entries(GUARANTEES).flatMap(([chapter, guarantees]) =>
+  Object.entries(guarantees).map(([promise, [file, name]]) => ({ chapter, promise, file, name })),
 );
 
 it.each(rows)('$chapter: $promise', ({ file, name }) => {
@@ -17,7 +17,7 @@ it.each(rows)('$chapter: $promise', ({ file, name }) => {
 
 it('every command of dmio is promised something', () => {
   const names = makeProgram().commands.map((command) => command.name());
-  expect(Object.keys(PROMISES['commands'] ?? {}).sort()).toEqual(names.sort());
+  expect(Object.keys(GUARANTEES['commands'] ?? {}).sort()).toEqual(names.sort());
 });
 
 it('every invariant has a checker in the simulator', () => {

@@ -2,9 +2,9 @@
 // lost when a test goes. A sentence a promise; guarantees.test.ts keeps the names true.
 
 /** A file below test/, without `.test.ts`, and the name of a test in it, or a part of that. */
-type Shown = readonly [file: string, name: string];
+type TestReference = readonly [file: string, name: string];
 
-export const PROMISES: Readonly<Record<string, Readonly<Record<string, Shown>>>> = {
+export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestReference>>>> = {
   'a fresh machine': {
     '`npm start` serves a demo mirror, and finds its data again': ['integration/demo', 'the demo'],
     'a missing Debian package is installed, or named in an apt-get line': [

@@ -2,11 +2,11 @@ import { spawnSync } from 'node:child_process';
 import { existsSync, readFileSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
-import { closingOf } from '../support/closing-line-reporter.ts';
+import { summarizeRun } from '../support/closing-line-reporter.ts';
 import { ROOT } from '../support/root.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
-const none = {
+const NO_RESULTS = {
   numPassedTests: 0,
   numFailedTests: 0,
   numPendingTests: 0,
@@ -27,25 +27,25 @@ describe('the closing line', () => {
     [{ numPendingTests: 1 }, '0 passed, 0 failed, 1 skipped', false],
     [{}, '0 passed, 0 failed, 0 skipped', false],
   ])('%j gives "%s"', (results, line, ok) => {
-    expect(closingOf({ ...none, ...results })).toEqual({ line, ok });
+    expect(summarizeRun({ ...NO_RESULTS, ...results })).toEqual({ line, ok });
   });
 });
 
 // A whole Jest run over planted test files, in a folder of its own: what a shell and CI would see.
 describe('a run of Jest', () => {
-  let folder = '';
+  let dir = '';
   beforeEach(() => {
-    folder = tempDirectory();
-    writeFileSync(join(folder, 'package.json'), '{"type":"module"}');
+    dir = createTempDir();
+    writeFileSync(join(dir, 'package.json'), '{"type":"module"}');
   });
 
-  function run(files: Record<string, string>): {
+  function runJest(files: Record<string, string>): {
     lastLine: string | undefined;
     status: number | null;
   } {
-    for (const [name, text] of Object.entries(files)) writeFileSync(join(folder, name), text);
+    for (const [name, text] of Object.entries(files)) writeFileSync(join(dir, name), text);
     const config = {
-      rootDir: folder,
+      rootDir: dir,
       transform: {},
       testEnvironment: join(ROOT, 'dist/test/support/environment.js'),
       passWithNoTests: true,
@@ -57,7 +57,7 @@ describe('a run of Jest', () => {
     const { stdout, status } = spawnSync(
       'sh',
       ['-c', 'exec node "$0" --runInBand --config "$1" 2>&1', jest, JSON.stringify(config)],
-      { cwd: folder, encoding: 'utf8', env: { ...process.env, TMPDIR: folder } },
+      { cwd: dir, encoding: 'utf8', env: { ...process.env, TMPDIR: dir } },
     );
     expect(stdout.endsWith('\n')).toBe(true);
     return { lastLine: stdout.split('\n').at(-2), status };
@@ -68,7 +68,7 @@ describe('a run of Jest', () => {
       'some.test.js': 'it("a",()=>{}); it("b",()=>{throw Error("x")}); it["skip"]("c",()=>{});',
       'broken.test.js': 'import "./absent.js"; it("never",()=>{});',
     };
-    expect(run(files)).toEqual({ lastLine: '1 passed, 2 failed, 1 skipped', status: 1 });
+    expect(runJest(files)).toEqual({ lastLine: '1 passed, 2 failed, 1 skipped', status: 1 });
   });
 
   it('exits 0 when all passed, with the line last; it keeps a folder for every hook, and then removes it', () => {
@@ -83,13 +83,13 @@ describe('a run of Jest', () => {
         it('a', () => writeFileSync(path + '/../path', path));
         it('b', () => void setTimeout(() => {}, 2500));`,
     };
-    expect(run(files)).toEqual({ lastLine: '2 passed, 0 failed, 0 skipped', status: 0 });
-    const path = readFileSync(join(folder, 'path'), 'utf8');
-    expect(dirname(path)).toBe(folder);
+    expect(runJest(files)).toEqual({ lastLine: '2 passed, 0 failed, 0 skipped', status: 0 });
+    const path = readFileSync(join(dir, 'path'), 'utf8');
+    expect(dirname(path)).toBe(dir);
     expect(existsSync(path)).toBe(false);
   });
 
   it('fails when no test was found', () => {
-    expect(run({})).toEqual({ lastLine: '0 passed, 0 failed, 0 skipped', status: 1 });
+    expect(runJest({})).toEqual({ lastLine: '0 passed, 0 failed, 0 skipped', status: 1 });
   });
 });

@@ -6,19 +6,19 @@ import { posix } from 'node:path';
 import ts from 'typescript';
 
 import { ROOT } from '../support/root.ts';
-import { sourcesEndingIn } from '../support/repository/sources.ts';
+import { readSourceFiles } from '../support/repository/sources.ts';
 import type { SourceFile } from '../support/repository/sources.ts';
 
-const SOURCES = [...sourcesEndingIn('.ts'), ...sourcesEndingIn('.tsx')];
+const SOURCES = [...readSourceFiles('.ts'), ...readSourceFiles('.tsx')];
 
-interface Rule {
+interface LayerRule {
   /** Other layers it may import; a trailing `*` stands for any rest. Its own layer is always allowed. */
   readonly layers: readonly string[];
   /** `node:*` and packages it may import. */
   readonly packages: readonly string[];
 }
 
-const LAYERS: Readonly<Record<string, Rule>> = {
+const LAYERS: Readonly<Record<string, LayerRule>> = {
   'core/base': { layers: [], packages: [] },
   'core/block': { layers: ['core/base'], packages: [] },
   'core/dm-io': { layers: ['core/base', 'core/block'], packages: [] },
@@ -40,9 +40,9 @@ const LAYERS: Readonly<Record<string, Rule>> = {
 };
 
 /** In daemon/, the system-call layer only: everyone else asks it. */
-const KOFFI_FOLDERS = ['daemon/os/', 'daemon/uring/', 'test/'];
+const KOFFI_DIRS = ['daemon/os/', 'daemon/uring/', 'test/'];
 /** From cli to daemon, opened when needed: `dmio serve` is a daemon, the others have its eyes. */
-const DOORS = [
+const DYNAMIC_IMPORT_EXCEPTIONS = [
   { from: 'cli/commands/serve.ts', to: 'daemon/serve.ts' },
   { from: 'cli/commands/doctor.ts', to: 'daemon/tools/doctor.ts' },
   { from: 'cli/commands/examine.ts', to: 'daemon/tools/examine.ts' },
@@ -50,7 +50,7 @@ const DOORS = [
 ];
 
 /** In daemon a folder imports from those before it. All others there are below these, and import none of them. */
-const DAEMON_FOLDERS = [
+const DAEMON_LAYERS = [
   'state',
   'legs',
   'table',
@@ -69,17 +69,17 @@ interface Import {
 }
 
 /** Three rules look at each file. */
-const parsed = new WeakMap<SourceFile, readonly Import[]>();
+const importCache = new WeakMap<SourceFile, readonly Import[]>();
 
-function importsOf(file: SourceFile): readonly Import[] {
-  const imports = parsed.get(file) ?? parseImports(file);
-  parsed.set(file, imports);
+function getImports(file: SourceFile): readonly Import[] {
+  const imports = importCache.get(file) ?? parseImports(file);
+  importCache.set(file, imports);
   return imports;
 }
 
 /** Every module a file names: import, export from, import(), import type, require. */
 function parseImports({ path, text }: SourceFile): readonly Import[] {
-  const found: Import[] = [];
+  const imports: Import[] = [];
   const visit = (node: ts.Node): void => {
     if (ts.isImportDeclaration(node) || ts.isExportDeclaration(node)) {
       if (node.moduleSpecifier !== undefined) add(node.moduleSpecifier, false);
@@ -98,57 +98,63 @@ function parseImports({ path, text }: SourceFile): readonly Import[] {
   };
   const add = (node: ts.Node, dynamic: boolean): void => {
     const literal = ts.isLiteralTypeNode(node) ? node.literal : node;
-    if (ts.isStringLiteralLike(literal)) found.push({ specifier: literal.text, dynamic });
-    else found.push({ specifier: `computed: ${node.getText()}`, dynamic });
+    if (ts.isStringLiteralLike(literal)) imports.push({ specifier: literal.text, dynamic });
+    else imports.push({ specifier: `computed: ${node.getText()}`, dynamic });
   };
   visit(ts.createSourceFile(path, text, ts.ScriptTarget.Latest, true));
-  return found;
+  return imports;
 }
 
 /** `core/dm-io/io.ts` is of layer `core/dm-io`, `core/index.ts` of `core`, `daemon/...` of `daemon`. */
-function layerOf(path: string): string {
+function getLayer(path: string): string {
   const [top = '', second] = path.split('/').slice(0, -1);
   return top === 'core' && second !== undefined ? `core/${second}` : top;
 }
 
-function allows(patterns: readonly string[], name: string): boolean {
+function matchesAny(patterns: readonly string[], name: string): boolean {
   return patterns.some((p) => (p.endsWith('*') ? name.startsWith(p.slice(0, -1)) : name === p));
 }
 
-function violationsOf(file: SourceFile): readonly string[] {
-  const from = layerOf(file.path);
+function findViolations(file: SourceFile): readonly string[] {
+  const from = getLayer(file.path);
   const rule = LAYERS[from];
   if (rule === undefined) return [`${file.path}: layer "${from}" has no row in LAYERS`];
-  return importsOf(file)
-    .filter((found) => !isAllowed(file.path, from, rule, found))
+  return getImports(file)
+    .filter((imported) => !isAllowed(file.path, from, rule, imported))
     .map(({ specifier }) => `${file.path}: ${from} may not import ${specifier}`);
 }
 
-function isAllowed(path: string, from: string, rule: Rule, found: Import): boolean {
-  const { specifier, dynamic } = found;
+function isAllowed(path: string, from: string, rule: LayerRule, imported: Import): boolean {
+  const { specifier, dynamic } = imported;
   if (specifier.startsWith('computed: ')) return from === 'test';
-  if (specifier === 'koffi') return KOFFI_FOLDERS.some((folder) => path.startsWith(folder));
+  if (specifier === 'koffi') return KOFFI_DIRS.some((dir) => path.startsWith(dir));
   // Our own name from inside would walk around the rows.
   if (specifier === 'dmiod' || specifier.startsWith('dmiod/')) return from === 'test';
-  if (!specifier.startsWith('.')) return allows(rule.packages, specifier);
+  if (!specifier.startsWith('.')) return matchesAny(rule.packages, specifier);
 
   const target = posix.join(posix.dirname(path), specifier);
-  if (dynamic && DOORS.some((door) => path === door.from && target === door.to)) return true;
-  const to = layerOf(target);
-  return to === from || (to in LAYERS && allows(rule.layers, to));
+  if (
+    dynamic &&
+    DYNAMIC_IMPORT_EXCEPTIONS.some(
+      (exception) => path === exception.from && target === exception.to,
+    )
+  )
+    return true;
+  const to = getLayer(target);
+  return to === from || (to in LAYERS && matchesAny(rule.layers, to));
 }
 
 /** Files of core, daemon and cli that come back to themselves by what they import. */
-function inCircles(sources: readonly SourceFile[]): readonly string[] {
+function findImportCycles(sources: readonly SourceFile[]): readonly string[] {
   const product = sources.filter(({ path }) => /^(core|daemon|cli)\//.test(path));
   const imports = new Map(
     product.map((file) => {
-      const inside = importsOf(file).filter(({ specifier }) => specifier.startsWith('.'));
-      const folder = posix.dirname(file.path);
-      return [file.path, inside.map(({ specifier }) => posix.join(folder, specifier))];
+      const relativeImports = getImports(file).filter(({ specifier }) => specifier.startsWith('.'));
+      const dir = posix.dirname(file.path);
+      return [file.path, relativeImports.map(({ specifier }) => posix.join(dir, specifier))];
     }),
   );
-  const comesBack = (path: string): boolean => {
+  const isInCycle = (path: string): boolean => {
     const reached = new Set([path]);
     for (const from of reached) {
       const next = imports.get(from) ?? [];
@@ -157,12 +163,12 @@ function inCircles(sources: readonly SourceFile[]): readonly string[] {
     }
     return false;
   };
-  return [...imports.keys()].filter(comesBack);
+  return [...imports.keys()].filter(isInCycle);
 }
 
 describe('imports in a circle', () => {
   it('are not there, not even of types', () => {
-    expect(inCircles(SOURCES)).toEqual([]);
+    expect(findImportCycles(SOURCES)).toEqual([]);
   });
 
   it('are found over several files, also for a type', () => {
@@ -172,34 +178,38 @@ describe('imports in a circle', () => {
       { path: 'core/dm/c.ts', text: "export type { A } from '../mirror/a.ts';" },
       { path: 'daemon/main.ts', text: "import { a } from '../core/mirror/a.ts';" },
     ];
-    expect(inCircles(sources)).toEqual(['core/mirror/a.ts', 'core/mirror/b.ts', 'core/dm/c.ts']);
+    expect(findImportCycles(sources)).toEqual([
+      'core/mirror/a.ts',
+      'core/mirror/b.ts',
+      'core/dm/c.ts',
+    ]);
   });
 });
 
 /** Where a file of a folder of daemon imports from a later one. */
-function upwardIn(file: SourceFile): readonly string[] {
-  const rankOf = (path: string): number => {
-    const [top, folder = '', name] = path.split('/');
-    return top === 'daemon' && name !== undefined ? DAEMON_FOLDERS.indexOf(folder) : -1;
+function findUpwardImports(file: SourceFile): readonly string[] {
+  const getRank = (path: string): number => {
+    const [top, dir = '', name] = path.split('/');
+    return top === 'daemon' && name !== undefined ? DAEMON_LAYERS.indexOf(dir) : -1;
   };
   if (!/^daemon\/[^/]+\//.test(file.path)) return [];
-  return importsOf(file)
+  return getImports(file)
     .filter(({ specifier }) => specifier.startsWith('.'))
     .map(({ specifier }) => posix.join(posix.dirname(file.path), specifier))
-    .filter((target) => rankOf(target) > rankOf(file.path))
+    .filter((target) => getRank(target) > getRank(file.path))
     .map((target) => `${file.path}: may not import ${target}`);
 }
 
 describe('the folders of daemon', () => {
   it('import one way', () => {
-    expect(SOURCES.flatMap(upwardIn)).toEqual([]);
+    expect(SOURCES.flatMap(findUpwardImports)).toEqual([]);
   });
 
   it.each([
     ['daemon/legs/a.ts', "import type { A } from '../devices/a.ts';"],
     ['daemon/fsio/a.ts', "import { a } from '../state/a.ts';"],
   ])('refuses %s: %s', (path, text) => {
-    expect(upwardIn({ path, text })).toHaveLength(1);
+    expect(findUpwardImports({ path, text })).toHaveLength(1);
   });
 });
 
@@ -207,7 +217,7 @@ describe('the import rule', () => {
   it('holds in every file', () => {
     const sources = SOURCES.filter(({ path }) => path.includes('/'));
     expect(sources.length).toBeGreaterThan(0);
-    expect(sources.flatMap(violationsOf)).toEqual([]);
+    expect(sources.flatMap(findViolations)).toEqual([]);
   });
 
   // The rule would be as green with a broken checker: planted imports, one a row.
@@ -231,24 +241,24 @@ describe('the import rule', () => {
     ['cli/commands/serve.ts', "const a = await import('../../daemon/doctor.ts');"],
     ['cli/commands/serve.ts', "import { serve } from '../../daemon/serve.ts';"],
   ])('refuses %s: %s', (path, text) => {
-    expect(violationsOf({ path, text })).toHaveLength(1);
+    expect(findViolations({ path, text })).toHaveLength(1);
   });
 });
 
 describe('a thread of the data plane', () => {
-  const bundled = readFileSync(posix.join(ROOT, 'dist/bin/plane-main.js'), 'utf8');
+  const bundle = readFileSync(posix.join(ROOT, 'dist/bin/plane-main.js'), 'utf8');
 
   it('is one file, with no package in it: each would add to its start', () => {
     // esbuild names each file that it takes in.
-    expect(bundled).toContain('// daemon/uring/event-loop.js');
-    expect(bundled.match(/^ *\/\/ .*node_modules\/.*|from "\.\/.*|require\("\.\/.*/gm)).toBeNull();
+    expect(bundle).toContain('// daemon/uring/event-loop.js');
+    expect(bundle.match(/^ *\/\/ .*node_modules\/.*|from "\.\/.*|require\("\.\/.*/gm)).toBeNull();
   });
 
   it('has constants that V8 can fold: each request would pay for reading them', () => {
-    expect(bundled.match(/^(var|function) .*/m)).toBeNull();
+    expect(bundle.match(/^(var|function) .*/m)).toBeNull();
     // What an `import()` reaches is declared first, and assigned later.
-    expect(bundled.match(/.*__esm\(.*/)).toBeNull();
+    expect(bundle.match(/.*__esm\(.*/)).toBeNull();
     // So would the fields be (core/tsconfig.json).
-    expect(/Session = class \{\s+(\w+)/.exec(bundled)?.[1]).toBe('constructor');
+    expect(/Session = class \{\s+(\w+)/.exec(bundle)?.[1]).toBe('constructor');
   });
 });

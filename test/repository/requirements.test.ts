@@ -1,26 +1,32 @@
 import { chmodSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { missingOf, pathOf, planFor, REQUIREMENTS, searchPath } from '../support/requirements.ts';
-import { tempDirectory } from '../support/util/temp-dir.ts';
+import {
+  findMissing,
+  findExecutable,
+  planInstall,
+  REQUIREMENTS,
+  buildSearchPath,
+} from '../support/requirements.ts';
+import { createTempDir } from '../support/util/temp-dir.ts';
 
-const fio = { command: 'fio', debian: 'fio', why: 'load' };
-const mke2fs = { command: 'mke2fs', debian: 'e2fsprogs', why: 'make' };
-const e2fsck = { command: 'e2fsck', debian: 'e2fsprogs', why: 'check' };
+const fio = { command: 'fio', debianPackage: 'fio', reason: 'load' };
+const mke2fs = { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: 'make' };
+const e2fsck = { command: 'e2fsck', debianPackage: 'e2fsprogs', reason: 'check' };
 
 describe('requirements', () => {
   it('finds an executable file only: not a plain file, not a folder, not an absent name', () => {
-    const folder = tempDirectory();
-    writeFileSync(join(folder, 'fio'), '#!/bin/sh\n');
-    chmodSync(join(folder, 'fio'), 0o755);
-    expect(pathOf('fio', ['/nonexistent', folder])).toBe(join(folder, 'fio'));
-    expect(pathOf('absent', [folder])).toBeUndefined();
-    expect(pathOf('.', [folder])).toBeUndefined();
-    expect(missingOf([fio, mke2fs, e2fsck], [folder])).toEqual([mke2fs, e2fsck]);
+    const dir = createTempDir();
+    writeFileSync(join(dir, 'fio'), '#!/bin/sh\n');
+    chmodSync(join(dir, 'fio'), 0o755);
+    expect(findExecutable('fio', ['/nonexistent', dir])).toBe(join(dir, 'fio'));
+    expect(findExecutable('absent', [dir])).toBeUndefined();
+    expect(findExecutable('.', [dir])).toBeUndefined();
+    expect(findMissing([fio, mke2fs, e2fsck], [dir])).toEqual([mke2fs, e2fsck]);
   });
 
   it('looks in sbin too when the PATH of a plain user does not', () => {
-    expect(searchPath('/home/me/bin::/usr/bin')).toEqual([
+    expect(buildSearchPath('/home/me/bin::/usr/bin')).toEqual([
       '/home/me/bin',
       '/usr/bin',
       '/usr/local/sbin',
@@ -29,11 +35,11 @@ describe('requirements', () => {
       '/bin',
       '/usr/lib/cockpit',
     ]);
-    expect(searchPath(undefined)).toContain('/usr/sbin');
+    expect(buildSearchPath(undefined)).toContain('/usr/sbin');
   });
 
   it('installs exactly the missing packages, each once, when root', () => {
-    const plan = planFor([mke2fs, e2fsck, fio], true);
+    const plan = planInstall([mke2fs, e2fsck, fio], true);
     expect(plan).toMatchObject({
       kind: 'install',
       commands: [['update'], ['install', '-y', '--no-install-recommends', 'e2fsprogs', 'fio']],
@@ -41,9 +47,9 @@ describe('requirements', () => {
   });
 
   it('stops with the exact line to type, and why, when not root', () => {
-    expect(planFor([mke2fs, fio], false)).toEqual({
+    expect(planInstall([mke2fs, fio], false)).toEqual({
       kind: 'stop',
-      says: [
+      message: [
         'The tests need programs that are not installed:',
         '  mke2fs (e2fsprogs): make',
         '  fio (fio): load',
@@ -56,9 +62,9 @@ describe('requirements', () => {
   it('names each command once, with a Debian package name and a reason', () => {
     const commands = REQUIREMENTS.map(({ command }) => command);
     expect(new Set(commands).size).toBe(commands.length);
-    for (const { debian, why } of REQUIREMENTS) {
-      expect(debian).toMatch(/^[a-z0-9][a-z0-9+.-]+$/);
-      expect(why).not.toBe('');
+    for (const { debianPackage, reason } of REQUIREMENTS) {
+      expect(debianPackage).toMatch(/^[a-z0-9][a-z0-9+.-]+$/);
+      expect(reason).not.toBe('');
     }
   });
 });

@@ -4,7 +4,7 @@ import { spawnSync } from 'node:child_process';
 import { ROOT } from '../support/root.ts';
 
 /** Against what never ends, not a measure of speed. */
-const PATIENCE_MS = 900_000;
+const TIMEOUT_MS = 900_000;
 
 it.each(['lint', 'format:check', 'knip'])(
   'npm run %s finds nothing',
@@ -15,5 +15,5 @@ it.each(['lint', 'format:check', 'knip'])(
     expect(`${stdout}${stderr}`).toBe('');
     expect(status).toBe(0);
   },
-  PATIENCE_MS,
+  TIMEOUT_MS,
 );

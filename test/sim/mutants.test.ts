@@ -1,20 +1,20 @@
 // The judge is judged: bugs are planted into core one by one, and each must be found.
-import { PATIENCE_MS, sim } from './runner/spawn.ts';
-import { HUNTS, type HuntName } from './mutants/runner.ts';
+import { SIM_TIMEOUT_MS, runSimCli } from './runner/spawn.ts';
+import { MUTANT_SUITES, type MutantSuite } from './mutants/runner.ts';
 
-const NAMES = Object.keys(HUNTS) as HuntName[];
+const SUITES = Object.keys(MUTANT_SUITES) as MutantSuite[];
 
 describe('the simulator', () => {
-  it.each(NAMES)(
+  it.each(SUITES)(
     'finds every bug planted for %s',
-    (name) => {
-      const { status, stdout } = sim('--mutants', '--kind', name);
+    (suite) => {
+      const { status, stdout } = runSimCli('--mutants', '--kind', suite);
       console.log(stdout);
       expect(stdout).not.toContain('SURVIVED');
       // A line a bug, and the head of the table.
-      expect(stdout.trim().split('\n').length).toBe(HUNTS[name].length + 2);
+      expect(stdout.trim().split('\n').length).toBe(MUTANT_SUITES[suite].length + 2);
       expect(status).toBe(0);
     },
-    PATIENCE_MS,
+    SIM_TIMEOUT_MS,
   );
 });

@@ -1,32 +1,35 @@
 // Thousands of seeds, of every kind. In one process: V8 takes seconds to compile the simulator well.
-import { PATIENCE_MS } from './runner/spawn.ts';
-import type { TellsZeroes } from './devices/disk.ts';
-import { failuresOf, KIND_NAMES, KINDS, type Kind } from './runner/kinds.ts';
-import { drawLegOptions, drawOptions } from './harness/options.ts';
-import { runSeed } from './scenarios/swarm.ts';
+import { SIM_TIMEOUT_MS } from './runner/spawn.ts';
+import type { ZeroReporting } from './devices/disk.ts';
+import { collectFailures, KIND_NAMES, SCENARIO_KINDS, type ScenarioKind } from './runner/kinds.ts';
+import { genLegChangeOptions, genOptions } from './harness/options.ts';
+import { runSwarm } from './scenarios/swarm.ts';
 
 describe('the mirror, simulated', () => {
-  it.each(KIND_NAMES.map((kind) => [kind, KINDS[kind].seedsInCi] as const))(
+  it.each(KIND_NAMES.map((kind) => [kind, SCENARIO_KINDS[kind].seedsInCi] as const))(
     'holds with %s in %i seeds',
     (kind, count) => {
-      expect(failuresOf(KINDS[kind].play, count)).toEqual([]);
+      expect(collectFailures(SCENARIO_KINDS[kind].run, count)).toEqual([]);
     },
-    PATIENCE_MS,
+    SIM_TIMEOUT_MS,
   );
 });
 
 // Copies do not read what legs say is zero: files say so at once, servers when they are asked.
 describe('the mirror, simulated on legs that say what is zero', () => {
-  const telling =
-    (tellsZeroes: TellsZeroes): Kind['play'] =>
+  const withZeroReporting =
+    (zeroReporting: ZeroReporting): ScenarioKind['run'] =>
     (seed) =>
-      runSeed({ ...(seed % 2 === 0 ? drawOptions(seed) : drawLegOptions(seed)), tellsZeroes });
+      runSwarm({
+        ...(seed % 2 === 0 ? genOptions(seed) : genLegChangeOptions(seed)),
+        zeroReporting,
+      });
 
-  it.each(['at once', 'when asked'] as const)('holds: %s', (tells) => {
-    expect(failuresOf(telling(tells), 120)).toEqual([]);
+  it.each(['at once', 'when asked'] as const)('holds: %s', (mode) => {
+    expect(collectFailures(withZeroReporting(mode), 120)).toEqual([]);
   });
 
   it('would not hold if they lied', () => {
-    expect(failuresOf(telling('falsely'), 20)).not.toEqual([]);
+    expect(collectFailures(withZeroReporting('falsely'), 20)).not.toEqual([]);
   });
 });

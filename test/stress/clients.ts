@@ -5,10 +5,10 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
 import { NBD_ERROR } from '../../core/nbd/proto.ts';
-import { nbdkit, type SocketServer } from '../support/process/nbd-servers.ts';
-import { runBeside } from '../support/process/run.ts';
-import { TagBook, TaggedWriter } from '../support/nbd/tagged-writer.ts';
-import { LIMIT_SECONDS } from './legs.ts';
+import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
+import { runAsync } from '../support/process/run.ts';
+import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
+import { TIMEOUT_SECONDS } from './legs.ts';
 
 /** The device: the tagged writers have the first part, fio's verified job the next one, and its trims the last. */
 const TAGGED_MIB = 16;
@@ -16,44 +16,44 @@ const FIO_MIB = 32;
 const TRIM_MIB = 8;
 export const DEVICE_MIB = TAGGED_MIB + FIO_MIB + TRIM_MIB;
 
-export class Clients {
-  readonly book = new TagBook(TAGGED_MIB * 2 ** 20);
+export class StressClients {
+  readonly oracle = new WriteOracle(TAGGED_MIB * 2 ** 20);
   acknowledged = 0;
   /** What went wrong, in words. */
-  readonly complaints: string[] = [];
+  readonly violations: string[] = [];
   /** The retrying server in front of ours, once for all rounds. */
-  readonly front: SocketServer;
-  private readonly folder: string;
+  readonly retryProxy: ServerProcess;
+  private readonly dir: string;
   private readonly prng: Prng;
 
-  constructor(folder: string, prng: Prng) {
-    this.folder = folder;
+  constructor(dir: string, prng: Prng) {
+    this.dir = dir;
     this.prng = prng;
-    this.front = nbdkit(
-      folder,
+    this.retryProxy = createNbdkit(
+      dir,
       'front',
-      ...['--filter=retry', 'nbd', `socket=${folder}/nbd.sock`, 'export=data', 'retry=60'],
-      ...[`retries=${LIMIT_SECONDS}`, 'retry-delay=1', 'retry-exponential=no'],
+      ...['--filter=retry', 'nbd', `socket=${dir}/nbd.sock`, 'export=data', 'retry=60'],
+      ...[`retries=${TIMEOUT_SECONDS}`, 'retry-delay=1', 'retry-exponential=no'],
     );
   }
 
   /** Traffic for `seconds`. */
   async run(seconds: number): Promise<void> {
-    const fio = this.fio(seconds);
-    await Promise.all([this.writeDuring(fio), this.writeDuring(fio)]);
+    const runFio = this.runFio(seconds);
+    await Promise.all([this.writeDuring(runFio), this.writeDuring(runFio)]);
   }
 
   /** One tagged writer, until `work` has ended. */
   async writeDuring(work: Promise<void>): Promise<void> {
-    let isOver = false;
-    await Promise.all([work.finally(() => (isOver = true)), this.writeUntil(() => isOver)]);
+    let isDone = false;
+    await Promise.all([work.finally(() => (isDone = true)), this.writeUntil(() => isDone)]);
   }
 
-  private async fio(seconds: number): Promise<void> {
-    const { code, stdout, stderr } = await runBeside(
-      this.folder,
+  private async runFio(seconds: number): Promise<void> {
+    const { code, stdout, stderr } = await runAsync(
+      this.dir,
       'fio',
-      ...['--name=global', '--ioengine=nbd', `--uri=nbd+unix:///?socket=${this.folder}/front.sock`],
+      ...['--name=global', '--ioengine=nbd', `--uri=nbd+unix:///?socket=${this.dir}/front.sock`],
       ...['--time_based', `--runtime=${seconds}`, '--fsync=64', '--thinktime=200us'],
       ...['--name=trims', '--rw=randtrimwrite', '--bs=64k', '--iodepth=4'],
       ...[`--offset=${TAGGED_MIB + FIO_MIB}M`, `--size=${TRIM_MIB}M`],
@@ -62,25 +62,25 @@ export class Clients {
       ...[`--offset=${TAGGED_MIB}M`, `--size=${FIO_MIB}M`, `--randseed=${this.prng.u32()}`],
       ...['--verify=crc32c', '--verify_fatal=1', '--verify_backlog=64', '--serialize_overlap=1'],
     );
-    if (code !== 0) this.complaints.push(`fio ended with ${String(code)}: ${stderr}${stdout}`);
+    if (code !== 0) this.violations.push(`fio ended with ${String(code)}: ${stderr}${stdout}`);
   }
 
   /** A new connection whenever the last one ended, which only a daemon's end may do. */
-  private async writeUntil(isOver: () => boolean): Promise<void> {
-    const socket = join(this.folder, 'nbd.sock');
-    while (!isOver()) {
+  private async writeUntil(isDone: () => boolean): Promise<void> {
+    const socket = join(this.dir, 'nbd.sock');
+    while (!isDone()) {
       const prng = new Prng(this.prng.u32());
-      const writer = await TaggedWriter.start(socket, 'data', this.book, prng).catch(() => null);
+      const writer = await TaggedWriter.start(socket, 'data', this.oracle, prng).catch(() => null);
       if (writer === null) {
         await sleep(50);
         continue;
       }
-      while (!isOver() && !writer.isEnded) await sleep(20);
+      while (!isDone() && !writer.isFinished) await sleep(20);
       await writer.stop();
       this.acknowledged += writer.acknowledged;
       for (const [error, count] of writer.errors) {
         if (error === NBD_ERROR.ESHUTDOWN) continue;
-        this.complaints.push(`a writer was answered with error ${error}, ${count} times`);
+        this.violations.push(`a writer was answered with error ${error}, ${count} times`);
       }
     }
   }

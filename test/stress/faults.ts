@@ -2,101 +2,101 @@
 // everything back so that the mirror can be in sync again by its own means or its operator's.
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { LIMIT_SECONDS, until, type OrdealLeg } from './legs.ts';
-import type { Ordeal } from './stress-test.ts';
+import { TIMEOUT_SECONDS, waitUntil, type StressLeg } from './legs.ts';
+import type { StressTest } from './stress-test.ts';
 
-type Trouble = (ordeal: Ordeal) => Promise<void>;
+type FaultScenario = (stress: StressTest) => Promise<void>;
 
-const NAME = 'data';
-const WAIT = ['--timeout', String(LIMIT_SECONDS)];
+const DEVICE_NAME = 'data';
+const TIMEOUT_ARGS = ['--timeout', String(TIMEOUT_SECONDS)];
 
-export const TROUBLES: Readonly<Record<string, Trouble>> = {
+export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
   nothing: () => Promise.resolve(),
-  'a client killed': (ordeal) => ordeal.killClient(),
-  'kill -9': async (ordeal) => {
-    await ordeal.killDaemon('SIGKILL');
-    await sleep(ordeal.prng.below(300));
-    await ordeal.startDaemon();
+  'a client killed': (stress) => stress.killClient(),
+  'kill -9': async (stress) => {
+    await stress.killDaemon('SIGKILL');
+    await sleep(stress.prng.below(300));
+    await stress.startDaemon();
   },
-  'stop and start': async (ordeal) => {
-    await ordeal.killDaemon('SIGTERM');
-    await ordeal.startDaemon();
+  'stop and start': async (stress) => {
+    await stress.killDaemon('SIGTERM');
+    await stress.startDaemon();
   },
-  'kill -9 with a leg gone': async (ordeal) => {
-    const leg = anyLeg(ordeal);
+  'kill -9 with a leg gone': async (stress) => {
+    const leg = pickLeg(stress);
     await leg.kill();
-    await sleep(ordeal.prng.below(500));
-    await ordeal.killDaemon('SIGKILL');
-    await ordeal.startDaemon();
-    await sleep(ordeal.prng.below(500));
-    await leg.heal();
-    await bringBack(ordeal, leg);
+    await sleep(stress.prng.below(500));
+    await stress.killDaemon('SIGKILL');
+    await stress.startDaemon();
+    await sleep(stress.prng.below(500));
+    await leg.restore();
+    await ensureReAdded(stress, leg);
   },
-  'a leg gone and back': outAndBack((leg) => leg.kill()),
-  'a leg with errors': outAndBack((leg) => leg.fail()),
-  'a leg full': outAndBack((leg) => leg.fill()),
-  'a leg slow': async (ordeal) => {
-    const leg = anyLeg(ordeal);
-    leg.slow();
+  'a leg gone and back': failAndRestore((leg) => leg.kill()),
+  'a leg with errors': failAndRestore((leg) => leg.injectIoErrors()),
+  'a leg full': failAndRestore((leg) => leg.injectEnospc()),
+  'a leg slow': async (stress) => {
+    const leg = pickLeg(stress);
+    leg.throttle();
     await sleep(1000);
-    await leg.heal();
+    await leg.restore();
   },
-  'a leg failed by hand': async (ordeal) => {
-    const leg = anyLeg(ordeal);
-    await ordeal.dmio('leg', 'fail', NAME, leg.path);
-    await sleep(ordeal.prng.below(500));
-    await bringBack(ordeal, leg);
+  'a leg failed by hand': async (stress) => {
+    const leg = pickLeg(stress);
+    await stress.dmio('leg', 'fail', DEVICE_NAME, leg.path);
+    await sleep(stress.prng.below(500));
+    await ensureReAdded(stress, leg);
   },
-  'a leg removed and added': async (ordeal) => {
-    const leg = anyLeg(ordeal);
-    await ordeal.dmio('leg', 'remove', NAME, leg.path);
-    await sleep(ordeal.prng.below(300));
-    await ordeal.dmio('leg', 'add', NAME, leg.path, '--force');
+  'a leg removed and added': async (stress) => {
+    const leg = pickLeg(stress);
+    await stress.dmio('leg', 'remove', DEVICE_NAME, leg.path);
+    await sleep(stress.prng.below(300));
+    await stress.dmio('leg', 'add', DEVICE_NAME, leg.path, '--force');
   },
-  replace: async (ordeal) => {
-    const old = anyLeg(ordeal);
-    await ordeal.dmio('leg', 'replace', NAME, old.path, ordeal.spare.path, '--force');
-    ordeal.legs[ordeal.legs.indexOf(old)] = ordeal.spare;
-    ordeal.spare = old;
+  replace: async (stress) => {
+    const old = pickLeg(stress);
+    await stress.dmio('leg', 'replace', DEVICE_NAME, old.path, stress.spare.path, '--force');
+    stress.legs[stress.legs.indexOf(old)] = stress.spare;
+    stress.spare = old;
     // It leaves when the new one is in sync.
     const isGone = async (): Promise<boolean> =>
-      (await ordeal.status()).legs.every(({ leg }) => leg !== old.path);
-    await until(isGone, `the mirror without ${old.path}`);
+      (await stress.status()).legs.every(({ leg }) => leg !== old.path);
+    await waitUntil(isGone, `the mirror without ${old.path}`);
   },
-  scrub: async (ordeal) => {
-    await ordeal.dmio('wait', NAME, '--in-sync', ...WAIT);
-    await ordeal.dmio('scrub', NAME);
+  scrub: async (stress) => {
+    await stress.dmio('wait', DEVICE_NAME, '--in-sync', ...TIMEOUT_ARGS);
+    await stress.dmio('scrub', DEVICE_NAME);
   },
-  'suspend and resume': async (ordeal) => {
-    await ordeal.dmio('suspend', NAME);
-    await sleep(ordeal.prng.below(400));
-    await ordeal.dmio('resume', NAME);
+  'suspend and resume': async (stress) => {
+    await stress.dmio('suspend', DEVICE_NAME);
+    await sleep(stress.prng.below(400));
+    await stress.dmio('resume', DEVICE_NAME);
   },
-  reload: async (ordeal) => {
-    const line = (await ordeal.dmio('table', NAME)).replace(/^[^:]*: /, '').trim();
-    await ordeal.dmio('reload', NAME, '--table', line);
-    await ordeal.dmio('suspend', NAME);
-    await ordeal.dmio('resume', NAME);
+  reload: async (stress) => {
+    const line = (await stress.dmio('table', DEVICE_NAME)).replace(/^[^:]*: /, '').trim();
+    await stress.dmio('reload', DEVICE_NAME, '--table', line);
+    await stress.dmio('suspend', DEVICE_NAME);
+    await stress.dmio('resume', DEVICE_NAME);
   },
 };
 
-function anyLeg({ prng, legs }: Ordeal): OrdealLeg {
+function pickLeg({ prng, legs }: StressTest): StressLeg {
   return prng.pick(legs);
 }
 
 /** A leg is bad until the mirror has put it out, and a while longer. */
-function outAndBack(harm: (leg: OrdealLeg) => Promise<void> | void): Trouble {
-  return async (ordeal) => {
-    const leg = anyLeg(ordeal);
-    await harm(leg);
-    await ordeal.writeUntilOut(leg);
-    await sleep(ordeal.prng.below(1000));
-    await leg.heal();
-    await bringBack(ordeal, leg);
+function failAndRestore(injectFault: (leg: StressLeg) => Promise<void> | void): FaultScenario {
+  return async (stress) => {
+    const leg = pickLeg(stress);
+    await injectFault(leg);
+    await stress.writeUntilFailed(leg);
+    await sleep(stress.prng.below(1000));
+    await leg.restore();
+    await ensureReAdded(stress, leg);
   };
 }
 
 /** By the daemon itself, or else by hand; one that is in is left alone. */
-async function bringBack(ordeal: Ordeal, leg: OrdealLeg): Promise<void> {
-  if (!(await ordeal.isIn(leg))) await ordeal.dmio('leg', 're-add', NAME, leg.path);
+async function ensureReAdded(stress: StressTest, leg: StressLeg): Promise<void> {
+  if (!(await stress.isLegActive(leg))) await stress.dmio('leg', 're-add', DEVICE_NAME, leg.path);
 }

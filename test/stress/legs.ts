@@ -6,97 +6,111 @@ import { existsSync, mkdirSync, renameSync, rmSync, writeFileSync } from 'node:f
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { blank, nbdkit, type SocketServer } from '../support/process/nbd-servers.ts';
-import { ENVIRONMENT } from '../support/process/run.ts';
+import {
+  createSparseFile,
+  createNbdkit,
+  type ServerProcess,
+} from '../support/process/nbd-servers.ts';
+import { CHILD_ENV } from '../support/process/run.ts';
 
 /** Against what never comes: a machine with much other work takes minutes to start a program. */
-export const LIMIT_SECONDS = 600;
+export const TIMEOUT_SECONDS = 600;
 /** A slow leg's rate, in bits a second: about a hundredth of what the others do. */
-const SLOW = '24M';
-const QUICK = '100G';
+const SLOW_RATE = '24M';
+const FULL_RATE = '100G';
 
-export class OrdealLeg {
+export class StressLeg {
   /** What the mirror is given. */
   readonly path: string;
   /** What is really there, for comparing. */
-  readonly store: string;
-  private readonly folder: string;
-  private readonly server: SocketServer;
+  readonly backingFile: string;
+  private readonly dir: string;
+  private readonly server: ServerProcess;
   private fuse: ChildProcess | null = null;
 
-  constructor(folder: string, name: string, megabytes: number) {
-    this.folder = join(folder, name);
-    mkdirSync(join(this.folder, 'd'), { recursive: true });
-    this.path = join(this.folder, 'd', 'nbd');
-    this.store = join(this.folder, 'store.img');
-    blank(this.store, megabytes * 2 ** 20);
-    this.server = nbdkit(
-      this.folder,
+  constructor(dir: string, name: string, sizeMib: number) {
+    this.dir = join(dir, name);
+    mkdirSync(join(this.dir, 'd'), { recursive: true });
+    this.path = join(this.dir, 'd', 'nbd');
+    this.backingFile = join(this.dir, 'store.img');
+    createSparseFile(this.backingFile, sizeMib * 2 ** 20);
+    this.server = createNbdkit(
+      this.dir,
       'leg',
-      ...['--filter=error', '--filter=rate', 'file', this.store, `rate-file=${this.at('rate')}`],
-      ...['error-pread=EIO', 'error-pread-rate=1', `error-pread-file=${this.at('gone')}`],
-      ...['error-pwrite=ENOSPC', 'error-pwrite-rate=1', `error-pwrite-file=${this.at('full')}`],
-      ...['error-zero=ENOSPC', 'error-zero-rate=1', `error-zero-file=${this.at('full')}`],
+      ...[
+        '--filter=error',
+        '--filter=rate',
+        'file',
+        this.backingFile,
+        `rate-file=${this.filePath('rate')}`,
+      ],
+      ...['error-pread=EIO', 'error-pread-rate=1', `error-pread-file=${this.filePath('gone')}`],
+      ...[
+        'error-pwrite=ENOSPC',
+        'error-pwrite-rate=1',
+        `error-pwrite-file=${this.filePath('full')}`,
+      ],
+      ...['error-zero=ENOSPC', 'error-zero-rate=1', `error-zero-file=${this.filePath('full')}`],
     );
   }
 
   /** The leg's machine comes up. */
   async start(): Promise<void> {
-    this.setRate(QUICK);
+    this.setRate(FULL_RATE);
     await this.server.start();
-    const args = [this.path, '--unix', this.at('leg.sock')];
-    this.fuse = spawn('nbdfuse', args, { env: ENVIRONMENT, stdio: 'ignore' });
-    await until(() => existsSync(this.path), 'nbdfuse');
+    const args = [this.path, '--unix', this.filePath('leg.sock')];
+    this.fuse = spawn('nbdfuse', args, { env: CHILD_ENV, stdio: 'ignore' });
+    await waitUntil(() => existsSync(this.path), 'nbdfuse');
   }
 
   /** Its machine vanishes: the open file gives errors for ever, and the path is gone. */
   async kill(): Promise<void> {
     await this.server.kill();
-    spawnSync('fusermount3', ['-uz', this.at('d')]);
+    spawnSync('fusermount3', ['-uz', this.filePath('d')]);
     if (this.fuse?.kill('SIGKILL') === true) await once(this.fuse, 'exit');
     this.fuse = null;
   }
 
   /** Reads and writes fail, but it stays open. */
-  fail(): void {
-    writeFileSync(this.at('gone'), '');
-    writeFileSync(this.at('full'), '');
+  injectIoErrors(): void {
+    writeFileSync(this.filePath('gone'), '');
+    writeFileSync(this.filePath('full'), '');
   }
 
-  fill(): void {
-    writeFileSync(this.at('full'), '');
+  injectEnospc(): void {
+    writeFileSync(this.filePath('full'), '');
   }
 
-  slow(): void {
-    this.setRate(SLOW);
+  throttle(): void {
+    this.setRate(SLOW_RATE);
   }
 
   /** Good again, and up. */
-  async heal(): Promise<void> {
-    rmSync(this.at('gone'), { force: true });
-    rmSync(this.at('full'), { force: true });
-    this.setRate(QUICK);
+  async restore(): Promise<void> {
+    rmSync(this.filePath('gone'), { force: true });
+    rmSync(this.filePath('full'), { force: true });
+    this.setRate(FULL_RATE);
     if (this.fuse === null) await this.start();
   }
 
-  private at(name: string): string {
-    return join(this.folder, name);
+  private filePath(name: string): string {
+    return join(this.dir, name);
   }
 
   /** As nbdkit wants it: never half a number. */
   private setRate(rate: string): void {
-    writeFileSync(this.at('rate.new'), rate);
-    renameSync(this.at('rate.new'), this.at('rate'));
+    writeFileSync(this.filePath('rate.new'), rate);
+    renameSync(this.filePath('rate.new'), this.filePath('rate'));
   }
 }
 
-export async function until(
+export async function waitUntil(
   isReady: () => boolean | Promise<boolean>,
   what: string,
 ): Promise<void> {
-  const end = Date.now() + LIMIT_SECONDS * 1000;
+  const deadlineMs = Date.now() + TIMEOUT_SECONDS * 1000;
   while (!(await isReady())) {
-    if (Date.now() > end) throw new Error(`${what} is not ready after ${LIMIT_SECONDS} s`);
+    if (Date.now() > deadlineMs) throw new Error(`${what} is not ready after ${TIMEOUT_SECONDS} s`);
     await sleep(20);
   }
 }

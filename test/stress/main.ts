@@ -4,8 +4,8 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { parseArgs } from 'node:util';
 
-import { Ordeal } from './stress-test.ts';
-import { Samples } from './leak-detector.ts';
+import { StressTest } from './stress-test.ts';
+import { LeakDetector } from './leak-detector.ts';
 
 const { values } = parseArgs({
   options: {
@@ -19,40 +19,40 @@ const { values } = parseArgs({
   },
 });
 
-const folder = mkdtempSync(join(tmpdir(), 'dmiod-ordeal-'));
-const ordeal = new Ordeal({
-  folder,
+const dir = mkdtempSync(join(tmpdir(), 'dmiod-ordeal-'));
+const stress = new StressTest({
+  dir,
   seed: Number(values.seed),
   engine: values.engine,
   log: values.log,
   seconds: Number(values.seconds),
   only: values.only,
 });
-console.log(`seed ${values.seed}, engine ${values.engine}, ${values.log} log, in ${folder}`);
+console.log(`seed ${values.seed}, engine ${values.engine}, ${values.log} log, in ${dir}`);
 
 const rounds = Number(values.rounds);
 const counts = new Map<string, number>();
 let failures: readonly string[] = [];
-const samples = new Samples();
-const begun = Date.now();
+const samples = new LeakDetector();
+const startMs = Date.now();
 try {
-  await ordeal.open();
+  await stress.open();
   for (let round = 1; round <= rounds && failures.length === 0; round += 1) {
-    const name = ordeal.draw();
-    failures = await ordeal.round(name);
-    samples.take(ordeal.pid);
+    const name = stress.pickFault();
+    failures = await stress.runRound(name);
+    samples.sample(stress.pid);
     counts.set(name, (counts.get(name) ?? 0) + 1);
-    const seconds = Math.round((Date.now() - begun) / 1000);
-    const verdict = failures.length === 0 ? 'ok' : 'FAILED';
-    console.log(`${round}/${rounds} ${verdict} ${name} (${seconds} s)`);
+    const seconds = Math.round((Date.now() - startMs) / 1000);
+    const status = failures.length === 0 ? 'ok' : 'FAILED';
+    console.log(`${round}/${rounds} ${status} ${name} (${seconds} s)`);
   }
-  if (failures.length === 0) failures = samples.complaints();
+  if (failures.length === 0) failures = samples.findLeaks();
 } finally {
-  await ordeal.close();
+  await stress.close();
 }
 console.log([...counts].map(([name, count]) => `${count} x ${name}`).join(', '));
-console.log(`${ordeal.acknowledged} tagged writes acknowledged`);
+console.log(`${stress.acknowledged} tagged writes acknowledged`);
 for (const failure of failures) console.log(`FAILED: ${failure}`);
 console.log(failures.length === 0 ? 'ordeal: passed' : 'ordeal: failed');
-if (failures.length === 0 && !values.keep) rmSync(folder, { recursive: true, force: true });
+if (failures.length === 0 && !values.keep) rmSync(dir, { recursive: true, force: true });
 process.exitCode = failures.length === 0 ? 0 : 1;

@@ -7,14 +7,14 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { call } from '../../cli/client/connection.ts';
-import { runBeside, runWell } from '../support/process/run.ts';
-import { DMIO, DMIOD, Running } from '../support/process/test-process.ts';
-import { Clients, DEVICE_MIB } from './clients.ts';
-import { LIMIT_SECONDS, OrdealLeg, until } from './legs.ts';
-import { TROUBLES } from './faults.ts';
+import { runAsync, runOrThrow } from '../support/process/run.ts';
+import { DMIO, DMIOD, TestProcess } from '../support/process/test-process.ts';
+import { StressClients, DEVICE_MIB } from './clients.ts';
+import { TIMEOUT_SECONDS, StressLeg, waitUntil } from './legs.ts';
+import { STRESS_FAULTS } from './faults.ts';
 
-export interface OrdealOptions {
-  readonly folder: string;
+export interface StressOptions {
+  readonly dir: string;
   readonly seed: number;
   readonly engine: string;
   readonly log: string;
@@ -26,29 +26,29 @@ export interface OrdealOptions {
 
 /** Room for the metadata of the native log behind the data. */
 const LEG_MIB = DEVICE_MIB + 16;
-const NAMES = ['a', 'b', 'c'];
+const LEG_NAMES = ['a', 'b', 'c'];
 /** Connections when all are there: two writers, and the two of fio through the retry filter. */
-const CLIENTS = 4;
+const EXPECTED_CONNECTIONS = 4;
 
-export class Ordeal {
+export class StressTest {
   readonly prng: Prng;
   /** The legs of the mirror, in its order, and one that is none. */
-  readonly legs: OrdealLeg[];
-  spare: OrdealLeg;
-  private readonly drawn: readonly string[];
-  private readonly options: OrdealOptions;
-  private readonly clients: Clients;
-  private daemon: Running | null = null;
+  readonly legs: StressLeg[];
+  spare: StressLeg;
+  private readonly faultNames: readonly string[];
+  private readonly options: StressOptions;
+  private readonly clients: StressClients;
+  private daemon: TestProcess | null = null;
 
-  constructor(options: OrdealOptions) {
+  constructor(options: StressOptions) {
     this.options = options;
     this.prng = new Prng(options.seed);
-    const { folder } = options;
-    this.legs = NAMES.map((name) => new OrdealLeg(folder, name, LEG_MIB));
-    this.spare = new OrdealLeg(folder, 'spare', LEG_MIB);
-    this.clients = new Clients(folder, this.prng);
-    this.drawn = options.only.length > 0 ? options.only : Object.keys(TROUBLES);
-    const unknown = this.drawn.find((name) => TROUBLES[name] === undefined);
+    const { dir } = options;
+    this.legs = LEG_NAMES.map((name) => new StressLeg(dir, name, LEG_MIB));
+    this.spare = new StressLeg(dir, 'spare', LEG_MIB);
+    this.clients = new StressClients(dir, this.prng);
+    this.faultNames = options.only.length > 0 ? options.only : Object.keys(STRESS_FAULTS);
+    const unknown = this.faultNames.find((name) => STRESS_FAULTS[name] === undefined);
     if (unknown !== undefined) throw new Error(`no trouble is called ${unknown}`);
   }
 
@@ -65,68 +65,70 @@ export class Ordeal {
     for (const leg of [...this.legs, this.spare]) await leg.start();
     await this.startDaemon();
     const legs = this.legs.map(({ path }) => path);
-    const sizes = ['--size', `${DEVICE_MIB}M`, '--region-size', '64K', ...this.logWords()];
+    const sizes = ['--size', `${DEVICE_MIB}M`, '--region-size', '64K', ...this.logArgs()];
     await this.dmio('create', 'data', '--mirror', ...legs, ...sizes, '--assume-clean');
-    await this.clients.front.start();
+    await this.clients.retryProxy.start();
   }
 
-  private logWords(): readonly string[] {
-    const { log, folder } = this.options;
-    if (log === 'disk') return ['--log', `disk=${join(folder, 'log')}`];
+  private logArgs(): readonly string[] {
+    const { log, dir } = this.options;
+    if (log === 'disk') return ['--log', `disk=${join(dir, 'log')}`];
     if (log !== 'folder') return ['--log', log];
-    mkdirSync(join(folder, 'metadata'));
-    return ['--metadata', `external:${join(folder, 'metadata')}`];
+    mkdirSync(join(dir, 'metadata'));
+    return ['--metadata', `external:${join(dir, 'metadata')}`];
   }
 
   /** Takes everything down. */
   async close(): Promise<void> {
-    await this.clients.front.kill();
+    await this.clients.retryProxy.kill();
     await this.daemon?.stop('SIGKILL');
     for (const leg of [...this.legs, this.spare]) await leg.kill();
   }
 
   /** One round with the trouble of that name; what went wrong, in words. */
-  async round(name: string): Promise<readonly string[]> {
-    const trouble = TROUBLES[name];
-    if (trouble === undefined) throw new Error(`no trouble is called ${name}`);
-    const complaints: string[] = [];
-    let hasEnded = false;
+  async runRound(name: string): Promise<readonly string[]> {
+    const fault = STRESS_FAULTS[name];
+    if (fault === undefined) throw new Error(`no trouble is called ${name}`);
+    const violations: string[] = [];
+    let isTrafficDone = false;
     const traffic = this.clients.run(this.options.seconds).finally(() => {
-      hasEnded = true;
+      isTrafficDone = true;
     });
     try {
       // The retry filter asks again for requests, not for a connection that was never there.
-      const begun = async (): Promise<boolean> =>
-        hasEnded || (await this.status()).connections >= CLIENTS;
-      await until(begun, 'the traffic');
+      const hasStarted = async (): Promise<boolean> =>
+        isTrafficDone || (await this.status()).connections >= EXPECTED_CONNECTIONS;
+      await waitUntil(hasStarted, 'the traffic');
       await sleep(this.prng.below(300));
-      await trouble(this);
+      await fault(this);
     } catch (error) {
-      complaints.push(error instanceof Error ? error.message : String(error));
+      violations.push(error instanceof Error ? error.message : String(error));
     }
     await traffic;
-    complaints.push(...this.clients.complaints.splice(0), ...(await this.judge()));
-    return complaints.map((complaint) => `${name}: ${complaint}`);
+    violations.push(...this.clients.violations.splice(0), ...(await this.checkInvariants()));
+    return violations.map((violation) => `${name}: ${violation}`);
   }
 
-  draw(): string {
-    return this.prng.pick(this.drawn);
+  pickFault(): string {
+    return this.prng.pick(this.faultNames);
   }
 
   /** `dmio ARGS...`: what it printed. Who is told to try again later does so. @throws when it fails */
   async dmio(...args: readonly string[]): Promise<string> {
-    const all = [DMIO, '--control', 'control.sock', ...args];
-    const endMs = performance.now() + LIMIT_SECONDS * 1000;
+    const argv = [DMIO, '--control', 'control.sock', ...args];
+    const deadlineMs = performance.now() + TIMEOUT_SECONDS * 1000;
     for (;;) {
-      const ran = await runBeside(this.options.folder, process.execPath, ...all);
-      if (ran.code === 0) return ran.stdout;
-      if (ran.stderr.endsWith('Try again later\n') && performance.now() < endMs) continue;
-      throw new Error(`dmio ${args.join(' ')}: exit ${String(ran.code)}: ${ran.stderr.trim()}`);
+      const result = await runAsync(this.options.dir, process.execPath, ...argv);
+      if (result.code === 0) return result.stdout;
+      if (result.stderr.endsWith('Try again later\n') && performance.now() < deadlineMs) continue;
+      throw new Error(
+        `dmio ${args.join(' ')}: exit ${String(result.code)}: ${result.stderr.trim()}`,
+      );
     }
   }
 
   async status(): Promise<DeviceStatus> {
-    const { devices } = await call(join(this.options.folder, 'control.sock'), 'status', {
+    const { devices } = await call(join(this.options.dir, 'control.sock'), 'status', {
       name: 'data',
     });
     const device = devices[0];
@@ -134,16 +136,16 @@ export class Ordeal {
     return device;
   }
 
-  async isIn({ path }: OrdealLeg): Promise<boolean> {
-    const found = (await this.status()).legs.find(({ leg }) => leg === path);
-    if (found === undefined) throw new Error(`${path} is no leg any more`);
-    return found.state === 'in-sync' || found.state === 'resyncing';
+  async isLegActive({ path }: StressLeg): Promise<boolean> {
+    const legStatus = (await this.status()).legs.find(({ leg }) => leg === path);
+    if (legStatus === undefined) throw new Error(`${path} is no leg any more`);
+    return legStatus.state === 'in-sync' || legStatus.state === 'resyncing';
   }
 
   /** Only a write shows that a leg is bad, and on a busy machine the round's traffic may be over by now. */
-  writeUntilOut(leg: OrdealLeg): Promise<void> {
-    const isOut = async (): Promise<boolean> => !(await this.isIn(leg));
-    return this.clients.writeDuring(until(isOut, `the mirror without ${leg.path}`));
+  writeUntilFailed(leg: StressLeg): Promise<void> {
+    const isInactive = async (): Promise<boolean> => !(await this.isLegActive(leg));
+    return this.clients.writeDuring(waitUntil(isInactive, `the mirror without ${leg.path}`));
   }
 
   async killDaemon(signal: 'SIGKILL' | 'SIGTERM'): Promise<void> {
@@ -155,56 +157,56 @@ export class Ordeal {
 
   /** One more client reads, and is killed in mid-traffic. */
   async killClient(): Promise<void> {
-    const uri = `--uri=nbd+unix:///data?socket=${this.options.folder}/nbd.sock`;
+    const uri = `--uri=nbd+unix:///data?socket=${this.options.dir}/nbd.sock`;
     const load = ['--rw=randread', '--bsrange=4k-1m', '--iodepth=32', `--size=${DEVICE_MIB}M`];
     const fio = ['fio', '--name=x', '--thread', '--ioengine=nbd', uri, ...load, '--time_based'];
-    const { folder } = this.options;
-    await runBeside(folder, 'timeout', '--signal=KILL', '1', ...fio, '--runtime=60');
+    const { dir } = this.options;
+    await runAsync(dir, 'timeout', '--signal=KILL', '1', ...fio, '--runtime=60');
   }
 
   async startDaemon(): Promise<void> {
-    const places = ['--control', 'control.sock', '--state-dir', 'state'];
+    const pathArgs = ['--control', 'control.sock', '--state-dir', 'state'];
     const listen = ['--listen', 'unix:nbd.sock', '--engine', this.options.engine];
-    const daemon = new Running(this.options.folder, [DMIOD, ...places, ...listen]);
+    const daemon = new TestProcess(this.options.dir, [DMIOD, ...pathArgs, ...listen]);
     this.daemon = daemon;
-    await daemon.until(() => daemon.stderr.includes('"msg":"ready"'), LIMIT_SECONDS * 1000);
+    await daemon.waitUntil(() => daemon.stderr.includes('"msg":"ready"'), TIMEOUT_SECONDS * 1000);
   }
 
   /** In sync, what clients were told is there, and the legs are the same to the last byte. */
-  private async judge(): Promise<readonly string[]> {
+  private async checkInvariants(): Promise<readonly string[]> {
     try {
-      await this.dmio('wait', 'data', '--in-sync', '--timeout', String(LIMIT_SECONDS));
-      const image = await this.readAll();
-      return [...this.wrongSlots(image), ...(await this.differingLegs(image))];
+      await this.dmio('wait', 'data', '--in-sync', '--timeout', String(TIMEOUT_SECONDS));
+      const image = await this.readDevice();
+      return [...this.checkTaggedWrites(image), ...(await this.checkLegsEqual(image))];
     } catch (error) {
       const status = await this.dmio('status', 'data').catch(() => 'no status');
       return [`${error instanceof Error ? error.message : String(error)}\n${status}`];
     }
   }
 
-  private async readAll(): Promise<Buffer> {
-    const { folder } = this.options;
-    const image = join(folder, 'image');
+  private async readDevice(): Promise<Buffer> {
+    const { dir } = this.options;
+    const image = join(dir, 'image');
     rmSync(image, { force: true });
-    await runWell('nbdcopy', [`nbd+unix:///data?socket=${folder}/nbd.sock`, image]);
+    await runOrThrow('nbdcopy', [`nbd+unix:///data?socket=${dir}/nbd.sock`, image]);
     return readFileSync(image);
   }
 
-  private wrongSlots(image: Buffer): readonly string[] {
-    const wrong = this.clients.book.wrongIn(image);
-    this.clients.book.seenIn(image);
-    return wrong.slice(0, 5);
+  private checkTaggedWrites(image: Buffer): readonly string[] {
+    const violations = this.clients.oracle.findViolations(image);
+    this.clients.oracle.observe(image);
+    return violations.slice(0, 5);
   }
 
-  private async differingLegs(image: Buffer): Promise<readonly string[]> {
+  private async checkLegsEqual(image: Buffer): Promise<readonly string[]> {
     const { legs } = await this.status();
     if (legs.length !== this.legs.length)
       return [`${legs.length} legs, ${this.legs.length} wanted`];
-    return this.legs.flatMap(({ store }) => {
-      const data = readFileSync(store).subarray(0, DEVICE_MIB * 2 ** 20);
+    return this.legs.flatMap(({ backingFile }) => {
+      const data = readFileSync(backingFile).subarray(0, DEVICE_MIB * 2 ** 20);
       if (data.equals(image)) return [];
-      const at = data.findIndex((byte, i) => byte !== image[i]);
-      return [`${store} differs from what clients read, first in byte ${at}`];
+      const offset = data.findIndex((byte, i) => byte !== image[i]);
+      return [`${backingFile} differs from what clients read, first in byte ${offset}`];
     });
   }
 }

@@ -11,13 +11,13 @@ export interface RunResults {
   readonly numRuntimeErrorTestSuites: number;
 }
 
-export interface Closing {
+export interface RunSummary {
   readonly line: string;
   readonly ok: boolean;
 }
 
 /** A file that failed as a file counts as one failed test; a run in which nothing ran is not a success. */
-export function closingOf(results: RunResults): Closing {
+export function summarizeRun(results: RunResults): RunSummary {
   const passed = results.numPassedTests;
   const failed = results.numFailedTests + results.numRuntimeErrorTestSuites;
   const skipped = results.numPendingTests + results.numTodoTests;
@@ -28,7 +28,7 @@ export function closingOf(results: RunResults): Closing {
 }
 
 /** Before onRunComplete nothing has run; an exit at that point must say so. */
-const NOTHING_RAN: RunResults = {
+const EMPTY_RESULTS: RunResults = {
   numPassedTests: 0,
   numFailedTests: 0,
   numPendingTests: 0,
@@ -37,21 +37,21 @@ const NOTHING_RAN: RunResults = {
 };
 
 export default class ClosingLineReporter {
-  private closing: Closing = closingOf(NOTHING_RAN);
+  private summary: RunSummary = summarizeRun(EMPTY_RESULTS);
 
   constructor() {
     process.on('exit', (code) => {
-      process.stdout.write(`${this.closing.line}\n`);
-      if (code === 0 && !this.closing.ok) process.exitCode = 1;
+      process.stdout.write(`${this.summary.line}\n`);
+      if (code === 0 && !this.summary.ok) process.exitCode = 1;
     });
   }
 
   onRunComplete(_contexts: unknown, results: RunResults): void {
-    this.closing = closingOf(results);
+    this.summary = summarizeRun(results);
   }
 
   /** Jest asks every reporter at the end; an Error here makes the run a failure. */
   getLastError(): Error | undefined {
-    return this.closing.ok ? undefined : new Error(this.closing.line);
+    return this.summary.ok ? undefined : new Error(this.summary.line);
   }
 }

@@ -6,69 +6,113 @@ import { join } from 'node:path';
 
 export interface Requirement {
   readonly command: string;
-  readonly debian: string;
-  readonly why: string;
+  readonly debianPackage: string;
+  readonly reason: string;
 }
 
 export const REQUIREMENTS: readonly Requirement[] = [
-  { command: 'nbdinfo', debian: 'libnbd-bin', why: 'reads our handshake as a second opinion' },
+  {
+    command: 'nbdinfo',
+    debianPackage: 'libnbd-bin',
+    reason: 'reads our handshake as a second opinion',
+  },
   {
     command: 'nbdcopy',
-    debian: 'libnbd-bin',
-    why: 'copies whole exports, many requests in flight',
+    debianPackage: 'libnbd-bin',
+    reason: 'copies whole exports, many requests in flight',
   },
-  { command: 'nbdfuse', debian: 'libnbd-bin', why: 'an export as a file, without kernel NBD' },
-  { command: 'nbdsh', debian: 'python3-libnbd', why: 'single NBD commands with chosen flags' },
-  { command: 'nbdkit', debian: 'nbdkit', why: 'a remote leg, and legs with injected errors' },
-  { command: 'qemu-img', debian: 'qemu-utils', why: 'maps, compares and converts exports' },
-  { command: 'qemu-io', debian: 'qemu-utils', why: 'pattern writes and verified reads' },
-  { command: 'qemu-nbd', debian: 'qemu-utils', why: 'a second NBD server to mirror to' },
-  { command: 'nbd-server', debian: 'nbd-server', why: 'a third, as a remote leg' },
-  { command: 'nbd-client', debian: 'nbd-client', why: 'the handshake that /dev/nbdN is made with' },
+  {
+    command: 'nbdfuse',
+    debianPackage: 'libnbd-bin',
+    reason: 'an export as a file, without kernel NBD',
+  },
+  {
+    command: 'nbdsh',
+    debianPackage: 'python3-libnbd',
+    reason: 'single NBD commands with chosen flags',
+  },
+  {
+    command: 'nbdkit',
+    debianPackage: 'nbdkit',
+    reason: 'a remote leg, and legs with injected errors',
+  },
+  {
+    command: 'qemu-img',
+    debianPackage: 'qemu-utils',
+    reason: 'maps, compares and converts exports',
+  },
+  { command: 'qemu-io', debianPackage: 'qemu-utils', reason: 'pattern writes and verified reads' },
+  { command: 'qemu-nbd', debianPackage: 'qemu-utils', reason: 'a second NBD server to mirror to' },
+  { command: 'nbd-server', debianPackage: 'nbd-server', reason: 'a third, as a remote leg' },
+  {
+    command: 'nbd-client',
+    debianPackage: 'nbd-client',
+    reason: 'the handshake that /dev/nbdN is made with',
+  },
   {
     command: 'openssl',
-    debian: 'openssl',
-    why: 'certificates, and a TLS client that knows no NBD',
+    debianPackage: 'openssl',
+    reason: 'certificates, and a TLS client that knows no NBD',
   },
-  { command: 'certtool', debian: 'gnutls-bin', why: "lists of revoked certificates, GnuTLS's" },
-  { command: 'fio', debian: 'fio', why: 'load with verification, and the benchmark' },
-  { command: 'mke2fs', debian: 'e2fsprogs', why: 'a real file system on a mirror' },
-  { command: 'e2fsck', debian: 'e2fsprogs', why: 'and the proof that it survived' },
-  { command: 'mkfs.xfs', debian: 'xfsprogs', why: 'another real file system' },
-  { command: 'blkid', debian: 'util-linux', why: 'recognizes existing data on a leg' },
-  { command: 'sfdisk', debian: 'fdisk', why: 'real partition tables on a leg' },
-  { command: 'losetup', debian: 'mount', why: 'mounts it as a block device' },
-  { command: 'ip', debian: 'iproute2', why: 'hosts of their own, in network namespaces' },
-  { command: 'tc', debian: 'iproute2', why: 'packets that are lost on the way to them' },
-  { command: 'promtool', debian: 'prometheus', why: 'checks our metrics page and alerts' },
-  { command: 'prometheus', debian: 'prometheus', why: 'answers the queries of our dashboard' },
-  { command: 'fusermount3', debian: 'fuse3', why: 'nbdfuse mounts through it' },
+  {
+    command: 'certtool',
+    debianPackage: 'gnutls-bin',
+    reason: "lists of revoked certificates, GnuTLS's",
+  },
+  { command: 'fio', debianPackage: 'fio', reason: 'load with verification, and the benchmark' },
+  { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: 'a real file system on a mirror' },
+  { command: 'e2fsck', debianPackage: 'e2fsprogs', reason: 'and the proof that it survived' },
+  { command: 'mkfs.xfs', debianPackage: 'xfsprogs', reason: 'another real file system' },
+  { command: 'blkid', debianPackage: 'util-linux', reason: 'recognizes existing data on a leg' },
+  { command: 'sfdisk', debianPackage: 'fdisk', reason: 'real partition tables on a leg' },
+  { command: 'losetup', debianPackage: 'mount', reason: 'mounts it as a block device' },
+  { command: 'ip', debianPackage: 'iproute2', reason: 'hosts of their own, in network namespaces' },
+  { command: 'tc', debianPackage: 'iproute2', reason: 'packets that are lost on the way to them' },
+  {
+    command: 'promtool',
+    debianPackage: 'prometheus',
+    reason: 'checks our metrics page and alerts',
+  },
+  {
+    command: 'prometheus',
+    debianPackage: 'prometheus',
+    reason: 'answers the queries of our dashboard',
+  },
+  { command: 'fusermount3', debianPackage: 'fuse3', reason: 'nbdfuse mounts through it' },
 ];
 
 /** test/cluster */
 export const CLUSTER_REQUIREMENTS: readonly Requirement[] = [
-  { command: 'corosync', debian: 'corosync', why: 'tells two hosts whether the other one lives' },
-  { command: 'pacemakerd', debian: 'pacemaker', why: 'fences one, and calls our agent' },
-  { command: 'crm_mon', debian: 'pacemaker-cli-utils', why: 'shows what Pacemaker thinks' },
-  { command: 'ocf-tester', debian: 'resource-agents', why: 'checks our agent' },
-  { command: 'xmllint', debian: 'libxml2-utils', why: 'and its meta-data' },
-  { command: 'jq', debian: 'jq', why: 'our agent parses the device status with it' },
+  {
+    command: 'corosync',
+    debianPackage: 'corosync',
+    reason: 'tells two hosts whether the other one lives',
+  },
+  { command: 'pacemakerd', debianPackage: 'pacemaker', reason: 'fences one, and calls our agent' },
+  {
+    command: 'crm_mon',
+    debianPackage: 'pacemaker-cli-utils',
+    reason: 'shows what Pacemaker thinks',
+  },
+  { command: 'ocf-tester', debianPackage: 'resource-agents', reason: 'checks our agent' },
+  { command: 'xmllint', debianPackage: 'libxml2-utils', reason: 'and its meta-data' },
+  { command: 'jq', debianPackage: 'jq', reason: 'our agent parses the device status with it' },
 ];
 
 /** What only `npm run test:integration` runs. */
-const MORE_REQUIREMENTS: readonly Requirement[] = [
+const FULL_SUITE_REQUIREMENTS: readonly Requirement[] = [
   ...CLUSTER_REQUIREMENTS,
-  { command: 'cockpit-ws', debian: 'cockpit-ws', why: 'serves our page to a browser' },
-  { command: 'cockpit-bridge', debian: 'cockpit-bridge', why: 'and runs its commands' },
-  { command: 'chromium', debian: 'chromium', why: 'the browser' },
+  { command: 'cockpit-ws', debianPackage: 'cockpit-ws', reason: 'serves our page to a browser' },
+  { command: 'cockpit-bridge', debianPackage: 'cockpit-bridge', reason: 'and runs its commands' },
+  { command: 'chromium', debianPackage: 'chromium', reason: 'the browser' },
 ];
 
 /** Where Debian keeps programs; sbin is not on every user's PATH, and the tests call mke2fs by name. */
-export function searchPath(path: string | undefined): readonly string[] {
-  const folders = (path ?? '').split(':').filter((folder) => folder !== '');
+export function buildSearchPath(path: string | undefined): readonly string[] {
+  const dirs = (path ?? '').split(':').filter((dir) => dir !== '');
   return [
     ...new Set([
-      ...folders,
+      ...dirs,
       '/usr/local/sbin',
       '/usr/sbin',
       '/sbin',
@@ -79,8 +123,8 @@ export function searchPath(path: string | undefined): readonly string[] {
   ];
 }
 
-export function pathOf(command: string, folders: readonly string[]): string | undefined {
-  return folders.map((folder) => join(folder, command)).find(isExecutable);
+export function findExecutable(command: string, dirs: readonly string[]): string | undefined {
+  return dirs.map((dir) => join(dir, command)).find(isExecutable);
 }
 
 function isExecutable(path: string): boolean {
@@ -92,66 +136,71 @@ function isExecutable(path: string): boolean {
   }
 }
 
-export function missingOf(
+export function findMissing(
   requirements: readonly Requirement[],
-  folders: readonly string[],
+  dirs: readonly string[],
 ): readonly Requirement[] {
-  return requirements.filter(({ command }) => pathOf(command, folders) === undefined);
+  return requirements.filter(({ command }) => findExecutable(command, dirs) === undefined);
 }
 
-export type Plan =
+export type InstallPlan =
   | { readonly kind: 'ready' }
-  | { readonly kind: 'install'; readonly says: string; readonly commands: readonly string[][] }
-  | { readonly kind: 'stop'; readonly says: string };
+  | { readonly kind: 'install'; readonly message: string; readonly commands: readonly string[][] }
+  | { readonly kind: 'stop'; readonly message: string };
 
 /** Who asks, in the two sentences of a plan. */
-interface Purpose {
-  readonly who: string;
-  readonly again: string;
+interface PlanWording {
+  readonly subject: string;
+  readonly retryHint: string;
 }
-const TESTS: Purpose = { who: 'The tests need', again: 'run the tests again' };
+const TEST_WORDING: PlanWording = { subject: 'The tests need', retryHint: 'run the tests again' };
 
 /** What to do about the missing programs. Nothing is run here, so a test can read the whole answer. */
-export function planFor(
+export function planInstall(
   missing: readonly Requirement[],
   isRoot: boolean,
-  { who, again }: Purpose = TESTS,
-): Plan {
+  { subject, retryHint }: PlanWording = TEST_WORDING,
+): InstallPlan {
   if (missing.length === 0) return { kind: 'ready' };
 
-  const packages = [...new Set(missing.map(({ debian }) => debian))].sort();
+  const packages = [...new Set(missing.map(({ debianPackage }) => debianPackage))].sort();
   const install = ['install', '-y', '--no-install-recommends', ...packages];
-  const wanted = missing.map(({ command, debian, why }) => `  ${command} (${debian}): ${why}`);
-  const says = `${who} programs that are not installed:\n${wanted.join('\n')}`;
+  const missingLines = missing.map(
+    ({ command, debianPackage, reason }) => `  ${command} (${debianPackage}): ${reason}`,
+  );
+  const message = `${subject} programs that are not installed:\n${missingLines.join('\n')}`;
 
   if (!isRoot) {
     const line = `sudo apt-get update && sudo apt-get ${install.join(' ')}`;
-    return { kind: 'stop', says: `${says}\nInstall them, then ${again}:\n${line}` };
+    return { kind: 'stop', message: `${message}\nInstall them, then ${retryHint}:\n${line}` };
   }
   return {
     kind: 'install',
-    says: `${says}\nInstalling as root: apt-get ${install.join(' ')}`,
+    message: `${message}\nInstalling as root: apt-get ${install.join(' ')}`,
     commands: [['update'], install],
   };
 }
 
 /** Makes every requirement present, or says why not. True when the tests may run. */
-export function ensure(requirements: readonly Requirement[], purpose: Purpose = TESTS): boolean {
-  const folders = searchPath(process.env['PATH']);
-  const plan = planFor(missingOf(requirements, folders), process.getuid?.() === 0, purpose);
+export function ensureRequirements(
+  requirements: readonly Requirement[],
+  wording: PlanWording = TEST_WORDING,
+): boolean {
+  const dirs = buildSearchPath(process.env['PATH']);
+  const plan = planInstall(findMissing(requirements, dirs), process.getuid?.() === 0, wording);
 
   switch (plan.kind) {
     case 'ready':
       return true;
     case 'stop':
-      console.error(plan.says);
+      console.error(plan.message);
       return false;
     case 'install':
-      console.error(plan.says);
+      console.error(plan.message);
       for (const args of plan.commands) {
         if (!aptGet(args)) return false;
       }
-      return isReady(requirements, folders);
+      return verifyInstalled(requirements, dirs);
   }
 }
 
@@ -164,17 +213,17 @@ function aptGet(args: readonly string[]): boolean {
   return false;
 }
 
-function isReady(requirements: readonly Requirement[], folders: readonly string[]): boolean {
-  const still = missingOf(requirements, folders);
-  for (const { command, debian } of still) {
-    console.error(`${command} is still missing after installing ${debian}`);
+function verifyInstalled(requirements: readonly Requirement[], dirs: readonly string[]): boolean {
+  const stillMissing = findMissing(requirements, dirs);
+  for (const { command, debianPackage } of stillMissing) {
+    console.error(`${command} is still missing after installing ${debianPackage}`);
   }
-  return still.length === 0;
+  return stillMissing.length === 0;
 }
 
 // `node dist/test/support/requirements.js`: the step of `npm test` before everything that runs a test; with `all`, of
 // `npm run test:integration`.
 if (process.argv[1] === import.meta.filename) {
-  const more = process.argv[2] === 'all' ? MORE_REQUIREMENTS : [];
-  if (!ensure([...REQUIREMENTS, ...more])) process.exitCode = 1;
+  const extraArgs = process.argv[2] === 'all' ? FULL_SUITE_REQUIREMENTS : [];
+  if (!ensureRequirements([...REQUIREMENTS, ...extraArgs])) process.exitCode = 1;
 }

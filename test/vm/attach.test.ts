@@ -4,12 +4,12 @@ import { Guest } from './support/guest.ts';
 const MIB = 2 ** 20;
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 const CREATE = 'dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null';
 
 /** Attached, made, mounted, used, detached. */
-const USE = `
+const ATTACH_SCRIPT = `
     systemctl start dmiod
     ${CREATE}
     [ "$(dmio attach data)" = /dev/nbd0 ]
@@ -41,14 +41,14 @@ const USE = `
 // Three times as slow as the other one, which has everything else.
 it('the kernel of Debian 12: attach, mkfs, mount, use, detach', async () => {
   guest = new Guest('attach-debian-12', { kernel: 'debian 12' });
-  const { code, console } = await guest.boot(USE);
+  const { code, console } = await guest.boot(ATTACH_SCRIPT);
   expect(console).toMatch(/attached as \/dev\/nbd0 on \/mnt/);
   expect(code).toBe(0);
 });
 
 it('attach, mkfs, mount, use, detach; without daemon, module, client, rights: the words, the codes, the device', async () => {
   guest = new Guest('attach');
-  const { code, console } = await guest.boot(`${USE}
+  const { code, console } = await guest.boot(`${ATTACH_SCRIPT}
     echo NOBODY IS SENT TO READ WHAT IS DETACHED
     dmio attach data
     udevadm settle

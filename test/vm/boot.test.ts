@@ -6,10 +6,10 @@ import { ROOT } from '../support/root.ts';
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 /** Somebody works in the file system, and does not stop for a shutdown. */
-const USE = `
+const WRITER_SCRIPT = `
     until mountpoint -q /srv/data; do sleep 0.2; done
     dmio attached
     cat > /root/writer <<'W'
@@ -23,7 +23,7 @@ W
     until [ -e /srv/data/copy-2 ]; do sleep 0.2; done`;
 
 /** The journal of the file system and the set were left clean, and what was written is there. */
-const CHECK = `
+const CHECK_SCRIPT = `
     until mountpoint -q /srv/data; do sleep 0.2; done
     blockdev --getsize64 /dev/nbd0 > /root/size
     journalctl -k -o cat --no-pager > /run/kernel; journalctl -u dmiod -o cat --no-pager > /run/dmiod.log
@@ -35,14 +35,14 @@ const CHECK = `
     rm /srv/data/copy-*`;
 
 /** What systemd/README.md says of a file system at boot, word for word, but for the legs. */
-function fromReadme(): string {
+function readReadmeScript(): string {
   const text = readFileSync(join(ROOT, 'systemd/README.md'), 'utf8');
   const [, block = ''] = /## Mounting a filesystem at boot\n[^]*?```\n([^`]*)```/.exec(text) ?? [];
-  const words = block
+  const script = block
     .replace('/dev/disk/by-id/one', '/dev/ubdb')
     .replace('/dev/disk/by-id/two', '/dev/ubdc');
-  expect(words).toMatch(/dmio create data --mirror \/dev\/ubdb \/dev\/ubdc\n[^]*>> \/etc\/fstab/);
-  return words;
+  expect(script).toMatch(/dmio create data --mirror \/dev\/ubdb \/dev\/ubdc\n[^]*>> \/etc\/fstab/);
+  return script;
 }
 
 it('attached and mounted by hand: a reboot unmounts it before the daemon ends', async () => {
@@ -73,14 +73,14 @@ it('attached and mounted by hand: a reboot unmounts it before the daemon ends', 
 it('unit enabled, mounted by fstab; powered off and rebooted while busy: clean journal, clean set', async () => {
   guest = new Guest('boot');
   const first = await guest.boot(
-    `${fromReadme()}
+    `${readReadmeScript()}
     dmio wait data --in-sync --timeout 600`,
     { orderly: true },
   );
   expect(first.code).toBe(0);
 
   const second = await guest.boot(
-    `${USE}
+    `${WRITER_SCRIPT}
     ls /srv/data`,
     { orderly: true },
   );
@@ -91,14 +91,14 @@ it('unit enabled, mounted by fstab; powered off and rebooted while busy: clean j
   // user-mode-linux boots again in the same process; the job runs anew, too.
   const third = await guest.boot(
     `if [ ! -e /host/rebooted ]; then
-      ${CHECK}
-      ${USE}
+      ${CHECK_SCRIPT}
+      ${WRITER_SCRIPT}
       touch /host/rebooted
       systemctl --no-block reboot
       sleep infinity
     fi
     echo REBOOTED
-    ${CHECK}
+    ${CHECK_SCRIPT}
     systemctl stop srv-data.mount
     systemctl stop dmiod-attach@data
     [ ! -e /sys/block/nbd0/pid ]

@@ -3,14 +3,14 @@
 import { readFileSync } from 'node:fs';
 
 import { Guest, LEG_BYTES, type RunningBoot } from './support/guest.ts';
-import { acknowledged, found, INSTALL_WRITER } from './support/record-writer.ts';
+import { parseLastAcked, parseFoundCount, INSTALL_WRITER } from './support/record-writer.ts';
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 const REGIONS = LEG_BYTES / 2 ** 19;
 /** Where the bits of the log begin, and how long they are. */
-const BITS_AT = 1024;
+const BITMAP_OFFSET = 1024;
 
 /**
  * /dev/ubdb and, behind device mapper so that it can fail or be slow, /dev/ubdc are the legs, /dev/ubdd is the log.
@@ -20,7 +20,7 @@ const BITS_AT = 1024;
  * planted. `kernel LINE`: dm-mirror takes the set; `shows IN_SYNC/ALL LETTERS`: so it says.
  * Device mapper writes below the page cache of /dev/ubdX, so whoever looks there lets it go first.
  */
-const SETTING = `
+const SETUP_SCRIPT = `
   modprobe -a dm-mirror dm-delay
   size=$(blockdev --getsz /dev/ubdb)
   dmsetup create leg --table "0 $size linear /dev/ubdc 0"
@@ -29,7 +29,7 @@ const SETTING = `
 use strict; local $/; my $log = <STDIN>;
 my ($magic, $version, $regions) = unpack('VVQ<', $log);
 $magic == 0x4d695272 && $version == 2 && $regions == ${REGIONS} or die "no dirty log of ${REGIONS} regions";
-print join(' ', grep { !vec(substr($log, ${BITS_AT}), $_, 1) } 0 .. $regions - 1), "\\n";
+print join(' ', grep { !vec(substr($log, ${BITMAP_OFFSET}), $_, 1) } 0 .. $regions - 1), "\\n";
 P
   unclean() { dd if=/dev/ubdd iflag=direct bs=4096 count=1 status=none | perl /root/unclean.pl; }
   lack() { local now; now=$(unclean); [ "$now" = "$*" ] || { echo "FAILED: not clean are $now, not $*"; exit 1; }; }
@@ -63,11 +63,11 @@ P
   }
 `;
 
-const WHOLE = `${REGIONS}/${REGIONS}`;
+const ALL_IN_SYNC = `${REGIONS}/${REGIONS}`;
 
 it('to dm-mirror and back: contents and sync state agree, and a leg that lacks regions gets just these', async () => {
   guest = new Guest('dm-mirror');
-  const { code, console } = await guest.boot(`${SETTING}
+  const { code, console } = await guest.boot(`${SETUP_SCRIPT}
     echo 'auto-re-add = false' > /etc/dmiod/dmiod.toml
     systemctl restart dmiod
     dmio create data --mirror /dev/ubdb /dev/mapper/leg --log disk=/dev/ubdd --assume-clean >/dev/null
@@ -81,12 +81,12 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
     lack
     echo "TO THE KERNEL: $line"
     kernel "$line"
-    shows ${WHOLE} AA
+    shows ${ALL_IN_SYNC} AA
     [ "$(sum /dev/mapper/set)" = "$written" ]
     e2fsck -fn /dev/mapper/set
     mount /dev/mapper/set /mnt; diff -r /usr/lib/systemd /mnt/systemd; cp -r /usr/lib/udev /mnt; umount /mnt
     written=$(sum /dev/mapper/set)
-    shows ${WHOLE} AA
+    shows ${ALL_IN_SYNC} AA
     dmsetup remove set
     lack
     drop; legs_equal
@@ -95,7 +95,7 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
     # Others have written to the legs, so all is compared.
     dmio wait data --in-sync --timeout 900
     dmio status data --check
-    dmio status data --dm | grep ' ${WHOLE} 1 AA 3 disk /dev/ubdd A'
+    dmio status data --dm | grep ' ${ALL_IN_SYNC} 1 AA 3 disk /dev/ubdd A'
     attach
     [ "$(sum /dev/nbd0)" = "$written" ]
     mount /dev/nbd0 /mnt; diff -r /usr/lib/udev /mnt/udev; umount /mnt
@@ -119,7 +119,7 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
     leg linear /dev/ubdc 0
     plant 101; plant 102; plant 125
     kernel "$line"
-    until_shows ${WHOLE} AA
+    until_shows ${ALL_IN_SYNC} AA
     dmsetup remove set
     lack
     differs 101 125
@@ -128,7 +128,7 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
     systemctl start dmiod
     # By its record the daemon does not believe the leg, whatever the log says.
     dmio status data --dm | tee /run/status
-    fails grep ' ${WHOLE} ' /run/status
+    fails grep ' ${ALL_IN_SYNC} ' /run/status
     dmio leg re-add data 1
     dmio wait data --in-sync --timeout 600
     dmio remove data
@@ -137,7 +137,7 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
     # Without keep_log dm-mirror holds a write that misses a leg, for ever.
     kept=$(sed 's/1 handle_errors/2 handle_errors keep_log/' <<< "$line")
     kernel "$kept"
-    shows ${WHOLE} AA
+    shows ${ALL_IN_SYNC} AA
     leg error
     fill /dev/mapper/set 150 152
     shows ${REGIONS - 2}/${REGIONS} AD
@@ -169,22 +169,22 @@ it('to dm-mirror and back: contents and sync state agree, and a leg that lacks r
 });
 
 /** Regions that are not clean in the log as the host has it. */
-function uncleanNow(): number {
-  const bits = readFileSync(guest.disk('log')).subarray(BITS_AT, BITS_AT + REGIONS / 8);
+function countDirtyRegions(): number {
+  const bits = readFileSync(guest.disk('log')).subarray(BITMAP_OFFSET, BITMAP_OFFSET + REGIONS / 8);
   return bits.reduce((count, byte) => count + 8 - (byte.toString(2).match(/1/g) ?? []).length, 0);
 }
 
 /** Pulls the plug under the writer while the log says that something is being written; the records it has told of. */
-async function cutUnder(boot: RunningBoot): Promise<number> {
-  await boot.until(/ACK [1-9]\d+/);
-  while (uncleanNow() === 0) await new Promise((on) => setTimeout(on, 5));
+async function cutPowerDuringWrite(boot: RunningBoot): Promise<number> {
+  await boot.waitForConsole(/ACK [1-9]\d+/);
+  while (countDirtyRegions() === 0) await new Promise((resolve) => setTimeout(resolve, 5));
   await boot.powerOff();
-  return acknowledged(boot.console);
+  return parseLastAcked(boot.console);
 }
 
 it('the plug pulled under either: the other settles what the log says, nothing fsynced is missing', async () => {
   guest = new Guest('dm-mirror-cut');
-  const first = guest.start(`${SETTING}${INSTALL_WRITER}
+  const first = guest.start(`${SETUP_SCRIPT}${INSTALL_WRITER}
     dmio create data --mirror /dev/ubdb /dev/mapper/leg --log disk=/dev/ubdd --leg-timeout 0 --assume-clean >/dev/null
     attach
     mkfs.ext4 -q /dev/nbd0
@@ -193,9 +193,9 @@ it('the plug pulled under either: the other settles what the log says, nothing f
     sync
     mount /dev/nbd0 /srv
     perl /root/writer.pl`);
-  const toDaemon = await cutUnder(first);
+  const ackedByDaemon = await cutPowerDuringWrite(first);
 
-  const second = guest.start(`${SETTING}
+  const second = guest.start(`${SETUP_SCRIPT}
     fails systemctl is-active dmiod
     echo "CUT UNDER THE DAEMON: not clean are $(unclean)"
     count=$(unclean | wc -w)
@@ -207,7 +207,7 @@ it('the plug pulled under either: the other settles what the log says, nothing f
     [ $(unclean | wc -w) = $count ]
     leg linear /dev/ubdc 0
     kernel "$(cat /root/line)"
-    until_shows ${WHOLE} AA
+    until_shows ${ALL_IN_SYNC} AA
     dmsetup remove set
     lack
     drop; legs_equal
@@ -217,10 +217,10 @@ it('the plug pulled under either: the other settles what the log says, nothing f
     kernel "$(cat /root/line)"
     mount /dev/mapper/set /srv
     perl /root/writer.pl`);
-  const toKernel = await cutUnder(second);
-  expect(found(second.console)).toBeGreaterThanOrEqual(toDaemon);
+  const ackedByKernel = await cutPowerDuringWrite(second);
+  expect(parseFoundCount(second.console)).toBeGreaterThanOrEqual(ackedByDaemon);
 
-  const third = await guest.boot(`${SETTING}
+  const third = await guest.boot(`${SETUP_SCRIPT}
     echo "CUT UNDER THE KERNEL: not clean are $(unclean)"
     count=$(unclean | wc -w)
     [ $count -gt 0 ]
@@ -245,6 +245,8 @@ it('the plug pulled under either: the other settles what the log says, nothing f
     drop; legs_equal`);
   expect(third.console).not.toContain('FAILED');
   expect(third.code).toBe(0);
-  expect(found(third.console)).toBeGreaterThanOrEqual(Math.max(toDaemon, toKernel));
-  process.stdout.write(`records: ${toDaemon} under the daemon, ${toKernel} in all\n`);
+  expect(parseFoundCount(third.console)).toBeGreaterThanOrEqual(
+    Math.max(ackedByDaemon, ackedByKernel),
+  );
+  process.stdout.write(`records: ${ackedByDaemon} under the daemon, ${ackedByKernel} in all\n`);
 });

@@ -2,7 +2,7 @@
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 const FIO = `fio --name=x --directory=/mnt --size=24M --bsrange=512-128k --bs_unaligned=0 --rw=randwrite --ioengine=libaio \\
   --iodepth=16 --direct=1 --end_fsync=1 --verify=crc32c --verify_fatal=1 --output=/run/fio.out`;
@@ -11,7 +11,7 @@ const FIO = `fio --name=x --directory=/mnt --size=24M --bsrange=512-128k --bs_un
  * The second leg behind device mapper, so that it can be made to fail: `leg TARGET ARGS` is its table.
  * `returning true|false`: whether the daemon takes it in again by itself.
  */
-const BREAKABLE = `
+const FAULTY_LEG_SCRIPT = `
   modprobe dm-mod
   size=$(blockdev --getsz /dev/ubdc)
   leg() { dmsetup suspend leg; dmsetup load leg --table "0 $size $*"; dmsetup resume leg; }
@@ -24,7 +24,7 @@ const BREAKABLE = `
 
 it('a leg lost while mounted, and back: by hand, then by itself; nothing is lost', async () => {
   guest = new Guest('leg-lost');
-  const { code, console } = await guest.boot(`${BREAKABLE}
+  const { code, console } = await guest.boot(`${FAULTY_LEG_SCRIPT}
     returning false
     dmio create data --mirror /dev/ubdb /dev/mapper/leg --assume-clean >/dev/null
     attach

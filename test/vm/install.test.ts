@@ -2,7 +2,7 @@
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 it('install:system serves, again over a busy device; uninstall:system refuses, then leaves the data', async () => {
   guest = new Guest('install');

@@ -2,7 +2,7 @@
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 interface Legs {
   readonly a: string;
@@ -17,7 +17,7 @@ const LEG_BYTES = 600 * 2 ** 20;
 const DISK_BYTES = LEG_BYTES + 2 ** 20;
 
 /** By hand, with DMIOD_VM_CONTROL=1: the daemon is refused PR_SET_IO_FLUSHER, and each test must fail. */
-const CONTROL =
+const NEGATIVE_CONTROL =
   process.env['DMIOD_VM_CONTROL'] === undefined
     ? ''
     : `mkdir -p /run/systemd/system/dmiod.service.d
@@ -29,9 +29,9 @@ const CONTROL =
  * above the limit, and a daemon that has to wait like everybody waits for itself. The console hears of progress only.
  * The daemon has as many threads as anywhere.
  */
-const job = (prepare: string, { a, b } = FILES): string => `
+const buildScript = (prepare: string, { a, b } = FILES): string => `
   ${prepare}
-  ${CONTROL}
+  ${NEGATIVE_CONTROL}
   rm /etc/systemd/system/dmiod.service.d/pool.conf
   systemctl daemon-reload
   systemctl restart dmiod
@@ -64,9 +64,9 @@ const NODE_ENGINE = `
   grep '^engine = "node"' /etc/dmiod/dmiod.toml`;
 
 it.each([
-  ['memory', 'buffered legs in files', job('')],
-  ['memory-node', 'buffered legs in files, the node engine', job(NODE_ENGINE)],
-  ['memory-direct', 'direct legs', job('', DISKS)],
+  ['memory', 'buffered legs in files', buildScript('')],
+  ['memory-node', 'buffered legs in files, the node engine', buildScript(NODE_ENGINE)],
+  ['memory-direct', 'direct legs', buildScript('', DISKS)],
 ])(
   '%s: 448 MB through ext4 on %s, with 224 MB of memory: it ends, legs identical',
   async (name, _, script) => {

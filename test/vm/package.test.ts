@@ -2,7 +2,7 @@
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 it('is not removed under a mounted file system; installed again, it serves; purged, nothing is left; hooks and message ids', async () => {
   guest = new Guest('package');

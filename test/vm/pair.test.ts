@@ -2,7 +2,7 @@
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 /** What the agent uses of Debian's resource-agents, which would bring Python and Perl into the guest. */
 const SHELL_FUNCTIONS = `

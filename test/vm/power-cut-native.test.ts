@@ -4,7 +4,7 @@ import { itSurvivesPowerCuts } from './support/power-cut.ts';
 itSurvivesPowerCuts({
   cuts: 3,
   log: 'native',
-  on: 'files of the page cache',
+  legKind: 'files of the page cache',
   a: '/var/legs/a',
   b: '/var/legs/b',
 });

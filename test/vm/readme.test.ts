@@ -3,37 +3,40 @@ import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import {
-  difference,
-  outputsOf,
-  scriptOf,
-  scriptOfSection,
-  shownCommands,
+  diffOutput,
+  splitOutputs,
+  commandsToScript,
+  sectionToScript,
+  parseDocCommands,
 } from '../support/repository/console-blocks.ts';
 import { ROOT } from '../support/root.ts';
 import { Guest } from './support/guest.ts';
 
-const pageOf = (path: string): string => readFileSync(join(ROOT, path), 'utf8');
-const README = pageOf('README.md');
-const commands = shownCommands('README.md', README);
-const told = scriptOfSection(README, 'Five-minute walkthrough');
-const RECIPES = pageOf('docs/recipes.md');
+const readDoc = (path: string): string => readFileSync(join(ROOT, path), 'utf8');
+const README = readDoc('README.md');
+const commands = parseDocCommands('README.md', README);
+const alertScript = sectionToScript(README, 'Five-minute walkthrough');
+const RECIPES = readDoc('docs/recipes.md');
 /** Both machines are this one. */
-const far = scriptOfSection(RECIPES, 'Add a leg on another machine')
+const remoteLegScript = sectionToScript(RECIPES, 'Add a leg on another machine')
   .replace('192.0.2.10', '127.0.0.1')
   .replace('//backup/', '//127.0.0.1/')
   .replaceAll('/dev/sdb', '/dev/ubdb');
-const tls = scriptOfSection(RECIPES, 'Set up TLS for one client').replace('HOST', '127.0.0.1');
+const tlsScript = sectionToScript(RECIPES, 'Set up TLS for one client').replace(
+  'HOST',
+  '127.0.0.1',
+);
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 it('README.md shows what happens; mail when a leg fails; the monthly scrub; a leg on another machine; TLS for one client', async () => {
   guest = new Guest('readme', { legBytes: 384 * 2 ** 20 });
   const { code } = await guest.boot(`
     systemctl start dmiod
-    { ${scriptOf(commands)} } > /host/printed 2>&1
+    { ${commandsToScript(commands)} } > /host/printed 2>&1
     printf '#!/bin/sh\\ncat >> /run/mail\\n' > /usr/sbin/sendmail; chmod +x /usr/sbin/sendmail
-    ${told}
+    ${alertScript}
     dmio leg fail data /srv/a.img
     until grep ': .*data is DEGRADED: /srv/c.img is the only in-sync leg' /run/mail; do sleep 0.2; done
     dmio leg re-add data /srv/a.img
@@ -44,16 +47,16 @@ it('README.md shows what happens; mail when a leg fails; the monthly scrub; a le
     umount /mnt
     cd /etc/dmiod
     cp dmiod.toml before
-    ${far}
+    ${remoteLegScript}
     dmio wait data --in-sync
     blockdev --getsize64 /dev/nbd0 > /root/size; legs_equal /srv/c.img /dev/ubdb
     dmio leg remove data nbd://127.0.0.1/spare
     cp before dmiod.toml
-    ${tls}
+    ${tlsScript}
     cmp copy.img /dev/nbd0
     dmio detach data`);
-  const printed = outputsOf(readFileSync(join(guest.share, 'printed'), 'utf8'));
-  expect(commands.flatMap((command, i) => difference(command, printed[i] ?? []) ?? [])).toEqual([]);
-  expect(commands).toHaveLength(printed.length);
+  const outputs = splitOutputs(readFileSync(join(guest.shareDir, 'printed'), 'utf8'));
+  expect(commands.flatMap((command, i) => diffOutput(command, outputs[i] ?? []) ?? [])).toEqual([]);
+  expect(commands).toHaveLength(outputs.length);
   expect(code).toBe(0);
 });

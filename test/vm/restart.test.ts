@@ -2,13 +2,13 @@
 import { Guest } from './support/guest.ts';
 
 let guest: Guest;
-afterEach(() => guest.remove());
+afterEach(() => guest.destroy());
 
 /** How often in CI; a judge by hand says more. */
 const KILLS = Number(process.env['DMIOD_VM_CUTS'] ?? 2);
 
 /** fio again and again until /run/stop is there; what it wrote it reads back and compares. */
-const LOAD = `
+const LOAD_SCRIPT = `
   load() {
     while [ ! -e /run/stop ]; do
       fio --name=x --filename=$1 --ioengine=libaio --direct=1 --rw=randwrite --iodepth=16 --size=24M \\
@@ -18,7 +18,7 @@ const LOAD = `
   }`;
 
 /** A daemon that stands still is ended by the watchdog, and started anew. */
-const FREEZE = `
+const FREEZE_SCRIPT = `
     mkdir -p /run/systemd/system/dmiod.service.d
     printf '[Service]\\nWatchdogSec=20\\nTimeoutAbortSec=2\\n' > /run/systemd/system/dmiod.service.d/watchdog.conf
     systemctl daemon-reload; systemctl restart dmiod
@@ -32,7 +32,7 @@ const FREEZE = `
 it(`systemctl restart twice, kill -9 ${KILLS} times, a daemon that stands still, an upgrade: no I/O error under ext4`, async () => {
   guest = new Guest('restart');
   guest.sharePackage();
-  const { code, console } = await guest.boot(`${LOAD}
+  const { code, console } = await guest.boot(`${LOAD_SCRIPT}
     systemctl start dmiod
     dmio create data --mirror /dev/ubdb /dev/ubdc --assume-clean >/dev/null
     attach --timeout 2
@@ -53,7 +53,7 @@ it(`systemctl restart twice, kill -9 ${KILLS} times, a daemon that stands still,
       echo "killed $i times"
     done
     sleep 1
-    ${FREEZE}
+    ${FREEZE_SCRIPT}
     sleep 1
     dpkg -i /host/dmiod.deb
     sleep 3

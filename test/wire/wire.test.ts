@@ -1,6 +1,6 @@
 // Every fixed message against bytes typed by hand from proto.md, in both directions.
 import {
-  BEYOND,
+  U64_OVERFLOW,
   isOption,
   isOptionReply,
   readGreeting,
@@ -36,23 +36,27 @@ const REQUEST = '25609513 0003 0006 0123456789abcdef 0000000100000200 80000000';
 const SIMPLE_REPLY = '67446698 0000001c fedcba9876543210';
 const SIZE = 2 ** 40 + 512;
 
-const viewOf = (text: string): DataView => new DataView(hex(text).buffer);
+const hexToView = (text: string): DataView => new DataView(hex(text).buffer);
 
-function requestOf(text: string): RequestHeader | undefined {
+function parseRequest(text: string): RequestHeader | undefined {
   const header = new RequestHeader();
-  return readRequest(viewOf(text), 0, header) ? header : undefined;
+  return readRequest(hexToView(text), 0, header) ? header : undefined;
 }
-const request = requestOf(REQUEST) ?? new RequestHeader();
+const request = parseRequest(REQUEST) ?? new RequestHeader();
 
-it.each<[string, string, (view: DataView, at: number) => void]>([
-  ['the greeting', GREETING, (v, at) => writeGreeting(v, at, 3)],
-  ['an option', GO, (v, at) => writeOption(v, at, OPTION.GO, 6)],
-  ['its reply', GO_REPLY, (v, at) => writeOptionReply(v, at, OPTION.GO, REPLY.ERR_UNKNOWN, 16)],
-  ['an export', EXPORT, (v, at) => writeExportNameReply(v, at, SIZE, 0x16d)],
-  ['INFO_EXPORT', `0000 ${EXPORT}`, (v, at) => writeInfoExport(v, at, SIZE, 0x16d)],
-  ['INFO_BLOCK_SIZE', BLOCK_SIZE, (v, at) => writeInfoBlockSize(v, at, 1, 4096, 2 ** 25)],
-  ['a request', REQUEST, (v, at) => writeRequest(v, at, request)],
-  ['a reply', SIMPLE_REPLY, (v, at) => writeSimpleReply(v, at, 28, 0xfedcba98, 0x76543210)],
+it.each<[string, string, (view: DataView, offset: number) => void]>([
+  ['the greeting', GREETING, (v, offset) => writeGreeting(v, offset, 3)],
+  ['an option', GO, (v, offset) => writeOption(v, offset, OPTION.GO, 6)],
+  [
+    'its reply',
+    GO_REPLY,
+    (v, offset) => writeOptionReply(v, offset, OPTION.GO, REPLY.ERR_UNKNOWN, 16),
+  ],
+  ['an export', EXPORT, (v, offset) => writeExportNameReply(v, offset, SIZE, 0x16d)],
+  ['INFO_EXPORT', `0000 ${EXPORT}`, (v, offset) => writeInfoExport(v, offset, SIZE, 0x16d)],
+  ['INFO_BLOCK_SIZE', BLOCK_SIZE, (v, offset) => writeInfoBlockSize(v, offset, 1, 4096, 2 ** 25)],
+  ['a request', REQUEST, (v, offset) => writeRequest(v, offset, request)],
+  ['a reply', SIMPLE_REPLY, (v, offset) => writeSimpleReply(v, offset, 28, 0xfedcba98, 0x76543210)],
 ])('%s is written', (_, text, write) => {
   const expected = `aaaaaa${toHex(hex(text))}aaaaaa`;
   const bytes = new Uint8Array(expected.length / 2).fill(0xaa);
@@ -63,14 +67,14 @@ it.each<[string, string, (view: DataView, at: number) => void]>([
 
 it('the greeting is read, and refused with another magic in either half', () => {
   const others = [GREETING.replace('4943', '4944'), GREETING.replace('5054', '5055')];
-  const read = [GREETING, ...others].map((text) => readGreeting(viewOf(text), 0));
+  const read = [GREETING, ...others].map((text) => readGreeting(hexToView(text), 0));
   expect(read).toEqual([3, undefined, undefined]);
 });
 
 it('options and their replies are read', () => {
-  const option = viewOf(GO);
+  const option = hexToView(GO);
   expect([readOptionType(option, 0), readOptionLength(option, 0)]).toEqual([OPTION.GO, 6]);
-  const reply = viewOf(GO_REPLY);
+  const reply = hexToView(GO_REPLY);
   const type = readOptionReplyType(reply, 0);
   expect([readOptionReplyOption(reply, 0), type]).toEqual([OPTION.GO, REPLY.ERR_UNKNOWN]);
   expect(readOptionReplyLength(reply, 0)).toBe(16);
@@ -87,7 +91,7 @@ it('a request is read, and refused with another magic', () => {
     offset: 2 ** 32 + 512,
     lengthBytes: 2 ** 31,
   });
-  expect(requestOf(REQUEST.replace('25609513', '25609514'))).toBeUndefined();
+  expect(parseRequest(REQUEST.replace('25609513', '25609514'))).toBeUndefined();
 });
 
 describe('64-bit numbers', () => {
@@ -95,10 +99,10 @@ describe('64-bit numbers', () => {
     ['00000000ffffffff', 2 ** 32 - 1],
     ['0000000100000000', 2 ** 32],
     ['001fffffffffffff', Number.MAX_SAFE_INTEGER],
-    ['0020000000000000', BEYOND],
-    ['ffffffffffffffff', BEYOND],
+    ['0020000000000000', U64_OVERFLOW],
+    ['ffffffffffffffff', U64_OVERFLOW],
   ])('%s is %d', (bytes, value) => {
-    expect(readU64(viewOf(bytes), 0)).toBe(value);
+    expect(readU64(hexToView(bytes), 0)).toBe(value);
   });
 
   it('are not written beyond 2^53 - 1 or below 0', () => {

@@ -1,45 +1,47 @@
 // Why legs with native metadata make no set, in words (select-superblock.ts decides).
-import { bytesOfSectors } from '../../base/units.ts';
+import { sectorsToBytes } from '../../base/units.ts';
 import type { NativeLegInput } from './no-divergent-writes.ts';
-import { isoTime } from '../format/bytes.ts';
+import { formatIsoTime } from '../format/bytes.ts';
 import {
-  goesBackTo,
+  knowsUpdate,
   type LegMetadata,
   type Superblock,
   type SuperblockCopy,
 } from '../format/superblock.ts';
 
 /** A superblock that was found, and where. */
-export interface Found {
+export interface ProbedSuperblock {
   readonly input: number;
   readonly superblock: Superblock;
   readonly copy: SuperblockCopy;
-  readonly isWhole: boolean;
+  readonly isConfirmed: boolean;
 }
 
 /** What no order of superblocks can mend: nothing there, two sets, one leg twice. */
-export function refuseMixed(
+export function validateInputs(
   inputs: readonly NativeLegInput[],
-  found: readonly Found[],
+  probed: readonly ProbedSuperblock[],
 ): string | null {
-  const [first] = found;
+  const [first] = probed;
   if (first === undefined) {
-    const each = inputs.map(({ name, metadata }) => `${name}: ${whyNot(metadata)}`).join('; ');
-    return `no leg has a valid superblock (${each})`;
+    const reasons = inputs
+      .map(({ name, metadata }) => `${name}: ${describeMissingSuperblock(metadata)}`)
+      .join('; ');
+    return `no leg has a valid superblock (${reasons})`;
   }
-  for (const one of found) {
-    const { superblock, input } = one;
-    const name = nameOf(inputs, input);
-    if (superblock.setUuid !== first.superblock.setUuid) {
-      const sets = `${first.superblock.setUuid} and ${superblock.setUuid}`;
-      return `${nameOf(inputs, first.input)} and ${name} belong to different mirrors (UUIDs ${sets})`;
+  for (const leg of probed) {
+    const { superblock, input } = leg;
+    const name = getInputName(inputs, input);
+    if (superblock.mirrorUuid !== first.superblock.mirrorUuid) {
+      const uuids = `${first.superblock.mirrorUuid} and ${superblock.mirrorUuid}`;
+      return `${getInputName(inputs, first.input)} and ${name} belong to different mirrors (UUIDs ${uuids})`;
     }
-    const twin = found.find(
+    const duplicate = probed.find(
       (other) => other.input < input && other.superblock.legUuid === superblock.legUuid,
     );
-    if (twin !== undefined) {
+    if (duplicate !== undefined) {
       return (
-        `${nameOf(inputs, twin.input)} and ${name} have the same leg UUID ` +
+        `${getInputName(inputs, duplicate.input)} and ${name} have the same leg UUID ` +
         `${superblock.legUuid}, so one is a copy of the other. Specify only one of them`
       );
     }
@@ -48,33 +50,33 @@ export function refuseMixed(
 }
 
 /** Why there is no superblock where one was looked for. */
-export function whyNot(metadata: LegMetadata): string {
+export function describeMissingSuperblock(metadata: LegMetadata): string {
   if (metadata.kind === 'invalid') return metadata.reason;
   return metadata.kind === 'none' ? 'no dmiod superblock' : 'metadata';
 }
 
-function nameOf(inputs: readonly NativeLegInput[], input: number): string {
+function getInputName(inputs: readonly NativeLegInput[], input: number): string {
   return inputs[input]?.name ?? '';
 }
 
 /** Of what is there no superblock has all others behind it. */
-export function splitBrainReason(
+export function describeSplitBrain(
   inputs: readonly NativeLegInput[],
-  found: readonly Found[],
+  probed: readonly ProbedSuperblock[],
 ): string {
   // Each side is told by its latest superblock.
-  const sides = found.filter(({ superblock }) =>
-    found.every(
+  const branchHeads = probed.filter(({ superblock }) =>
+    probed.every(
       (other) =>
-        !goesBackTo(other.superblock, superblock) || goesBackTo(superblock, other.superblock),
+        !knowsUpdate(other.superblock, superblock) || knowsUpdate(superblock, other.superblock),
     ),
   );
-  const told = sides.map(({ input, superblock }) => {
+  const descriptions = branchHeads.map(({ input, superblock }) => {
     const { generation, writtenAtMs } = superblock;
-    return `${nameOf(inputs, input)} (generation ${generation}, ${isoTime(writtenAtMs)})`;
+    return `${getInputName(inputs, input)} (generation ${generation}, ${formatIsoTime(writtenAtMs)})`;
   });
   return (
-    `split brain: ${told.join(' and ')} were assembled separately and may contain ` +
+    `split brain: ${descriptions.join(' and ')} were assembled separately and may contain ` +
     'different writes. Assemble only the legs whose data you want to keep, then ' +
     're-add the others with --force, which overwrites them'
   );
@@ -83,12 +85,12 @@ export function splitBrainReason(
 /** Explains a refusal because two in-sync legs record different mirror or region sizes. */
 export function geometryMismatchReason(
   inputs: readonly NativeLegInput[],
-  a: Found,
-  b: Found,
+  a: ProbedSuperblock,
+  b: ProbedSuperblock,
 ): string {
-  const describe = ({ input, superblock }: Found): string =>
-    `${nameOf(inputs, input)} records ${bytesOfSectors(superblock.dataSectors)} bytes ` +
-    `with ${bytesOfSectors(superblock.regionSectors)}-byte regions`;
+  const describe = ({ input, superblock }: ProbedSuperblock): string =>
+    `${getInputName(inputs, input)} records ${sectorsToBytes(superblock.dataSectors)} bytes ` +
+    `with ${sectorsToBytes(superblock.regionSectors)}-byte regions`;
   return (
     'the superblocks of two in-sync legs disagree about the mirror: ' +
     `${describe(a)}, but ${describe(b)}; ` +
@@ -97,9 +99,12 @@ export function geometryMismatchReason(
 }
 
 /** The one that rules has no member here. */
-export function noMemberReason(inputs: readonly NativeLegInput[], ruler: Found): string {
-  const members = ruler.superblock.legs.filter(({ state }) => state === 'in-sync');
-  const wanted = members.map(({ name, uuid }) => `${name} (leg ${uuid})`);
-  const says = `${nameOf(inputs, ruler.input)} (generation ${ruler.superblock.generation})`;
-  return `no in-sync leg is available: ${says} may be missing writes that are on ${wanted.join(' and ')}`;
+export function describeNoInSyncLeg(
+  inputs: readonly NativeLegInput[],
+  selected: ProbedSuperblock,
+): string {
+  const inSyncLegs = selected.superblock.legs.filter(({ state }) => state === 'in-sync');
+  const missingLegs = inSyncLegs.map(({ name, uuid }) => `${name} (leg ${uuid})`);
+  const selectedLabel = `${getInputName(inputs, selected.input)} (generation ${selected.superblock.generation})`;
+  return `no in-sync leg is available: ${selectedLabel} may be missing writes that are on ${missingLegs.join(' and ')}`;
 }

@@ -1,35 +1,35 @@
 import { assert } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
-import { assembleNative, type NativeAssembly, type NativeLegPlan } from './select-superblock.ts';
+import { planAssembly, type NativeAssembly, type NativeLegPlan } from './select-superblock.ts';
 import type { NativeLegInput } from './no-divergent-writes.ts';
-import { regionsOf } from '../format/describe.ts';
-import { wipeLeftOvers } from '../format/grow.ts';
-import { readMap } from '../format/read.ts';
-import { FileRecorder } from '../superblock/file-store.ts';
-import { FileSuperblock, superblockOfSet } from '../superblock/state-file.ts';
-import { GuardedLegs } from '../superblock/rollback-guard.ts';
-import { LegSuperblocks, type LegPast } from '../superblock/leg-store.ts';
-import type { SetIdentity } from '../superblock/update.ts';
-import { NoRecorder } from '../superblock/store.ts';
-import { AreaMap } from '../bitmap/native-store.ts';
-import { isIn } from '../legs/leg.ts';
+import { countRegions } from '../format/describe.ts';
+import { wipeOldMetadata } from '../format/grow.ts';
+import { readBitmap } from '../format/read.ts';
+import { FileSuperblockStore } from '../superblock/file-store.ts';
+import { MirrorStateFile, toStateFileSuperblock } from '../superblock/state-file.ts';
+import { RollbackGuardStore } from '../superblock/rollback-guard.ts';
+import { LegSuperblockStore, type InitialLegInfo } from '../superblock/leg-store.ts';
+import type { MirrorIdentity } from '../superblock/update.ts';
+import { NullSuperblockStore } from '../superblock/store.ts';
+import { NativeBitmapStore } from '../bitmap/native-store.ts';
+import { isActiveState } from '../legs/leg.ts';
 import type { MirrorLegOptions, MirrorOptions } from '../options.ts';
-import { RegionBits } from '../bitmap/bitset.ts';
-import { REGION_STATE, type RegionMap } from '../format/bitmap-format.ts';
+import { RegionBitset } from '../bitmap/bitset.ts';
+import { REGION_STATE, type MergedBitmap } from '../format/bitmap-format.ts';
 import {
-  isMemberBySelf,
+  listsSelfInSync,
   MAX_HISTORY,
   type CommonSuperblock,
-  type RunMark,
+  type UpdateId,
   type Superblock,
 } from '../format/superblock.ts';
-import { EVIDENCE, slotsOut } from './no-divergent-writes.ts';
+import { BITMAP_EVIDENCE, listNotInSyncSlots } from './no-divergent-writes.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
 /** What the world gives when a set starts. */
-export interface SetStartOptions {
+export interface MirrorLoadOptions {
   readonly assembly: Assembled;
   /** For each input of the assembly its device and its name. */
   readonly devices: readonly BlockDevice[];
@@ -42,82 +42,93 @@ export interface SetStartOptions {
 /**
  * What was found of it: on the members, joined (`readSet`), or in the set file.
  */
-export type FoundMap = Pick<RegionMap, 'states' | 'lackOf'>;
+export type LoadedBitmap = Pick<MergedBitmap, 'states' | 'getOutOfSync'>;
 
-export interface NativeStartOptions extends SetStartOptions {
-  readonly map: FoundMap;
+export interface NativeLoadOptions extends MirrorLoadOptions {
+  readonly bitmap: LoadedBitmap;
 }
 
 /** The parts of `MirrorOptions` that its superblock decides. */
-export type SetParts = Pick<
+export type LoadedMirrorOptions = Pick<
   MirrorOptions,
-  | 'recorder'
+  | 'superblockStore'
   | 'sectors'
   | 'regionSectors'
   | 'legs'
   | 'generation'
-  | 'membersEqual'
-  | 'lost'
+  | 'isClean'
+  | 'hasLostWrites'
   | 'dirtyLog'
   | 'clearedGeneration'
-  | 'scrubPlace'
+  | 'scrubCheckpoint'
 >;
-export type NativeParts = SetParts & { readonly recorder: LegSuperblocks };
+export type NativeMirrorOptions = LoadedMirrorOptions & {
+  readonly superblockStore: LegSuperblockStore;
+};
 
 /** Of a set whose legs carry nothing: its set file speaks for each that is there. */
-export function assembleFiled(
-  word: CommonSuperblock,
-  there: readonly { readonly uuid: string; readonly name: string }[],
+export function planAssemblyFromStateFile(
+  common: CommonSuperblock,
+  presentLegs: readonly { readonly uuid: string; readonly name: string }[],
 ): NativeAssembly {
-  const ofSet = superblockOfSet(word);
-  return assembleNative(
-    there.map(({ uuid, name }) => {
-      const superblock = { ...ofSet, legUuid: uuid };
-      return { name, metadata: { kind: 'superblock', copy: 'a', isWhole: true, superblock } };
+  const fileSuperblock = toStateFileSuperblock(common);
+  return planAssembly(
+    presentLegs.map(({ uuid, name }) => {
+      const superblock = { ...fileSuperblock, legUuid: uuid };
+      return { name, metadata: { kind: 'superblock', copy: 'a', isConfirmed: true, superblock } };
     }),
   );
 }
 
 /**
- * As `assembleNative`. Only where that finds parts that were started apart each leg's own map is read: it may show that
+ * As `planAssembly`. Only where that finds parts that were started apart each leg's own map is read: it may show that
  * nothing was written there. `devices`: of the inputs, in their order.
  */
-export function assembleByMaps(
+export function planAssemblyWithBitmaps(
   client: DmIoClient,
   inputs: readonly NativeLegInput[],
   devices: readonly BlockDevice[],
   done: (assembly: NativeAssembly) => void,
 ): void {
-  const found = assembleNative(inputs);
-  if (found.kind === 'assembled' || found.isApart !== true) {
-    done(found);
+  const assembly = planAssembly(inputs);
+  if (assembly.kind === 'assembled' || assembly.isSplitBrain !== true) {
+    done(assembly);
     return;
   }
-  const told = [...inputs];
-  const ask = (i: number): void => {
+  const inputsWithEvidence = [...inputs];
+  const readEvidence = (i: number): void => {
     const input = inputs[i];
     if (input === undefined) {
-      done(assembleNative(told));
+      done(planAssembly(inputsWithEvidence));
       return;
     }
     const device = devices[i];
     if (input.metadata.kind !== 'superblock' || device === undefined) {
-      ask(i + 1);
+      readEvidence(i + 1);
       return;
     }
     const { superblock } = input.metadata;
-    const { setUuid, deviceSectors } = superblock;
-    const geometry = { setUuid, regions: regionsOf(superblock) };
-    readMap(client, [{ device, deviceSectors }], geometry, slotsOut(superblock), (map) => {
-      told[i] = { ...input, isUnwritten: EVIDENCE.isUnwritten(superblock, map) };
-      ask(i + 1);
-    });
+    const { mirrorUuid, deviceSectors } = superblock;
+    const geometry = { mirrorUuid, regions: countRegions(superblock) };
+    readBitmap(
+      client,
+      [{ device, deviceSectors }],
+      geometry,
+      listNotInSyncSlots(superblock),
+      (bitmap) => {
+        inputsWithEvidence[i] = {
+          ...input,
+          hasNoMissedWrites: BITMAP_EVIDENCE.showsNoMissedWrites(superblock, bitmap),
+        };
+        readEvidence(i + 1);
+      },
+    );
   };
-  ask(0);
+  readEvidence(0);
 }
 
 /** Slots whose lack bits the assembly needs: those of all legs that are no members. */
-export function slotsToRead(assembly: Assembled): number[] {
+export function listOutOfSyncSlots(assembly: Assembled): number[] {
   return assembly.legs.filter(({ state }) => state !== 'in-sync').map(({ entry }) => entry.slot);
 }
 
@@ -125,125 +136,146 @@ export function slotsToRead(assembly: Assembled): number[] {
  * What the members' maps say together. First it is made good what a crash has left of a set that grew: the
  * assembly comes back as it is then.
  */
-export function readSet(
+export function loadMirrorBitmap(
   client: DmIoClient,
-  found: Assembled,
+  planned: Assembled,
   devices: readonly BlockDevice[],
-  done: (assembly: Assembled, map: RegionMap) => void,
+  done: (assembly: Assembled, bitmap: MergedBitmap) => void,
 ): void {
-  wipeLeftOvers(client, found, devices, (assembly) => {
-    const { ruler, legs } = assembly;
-    const members = legs.flatMap(({ state, input, deviceSectors }) => {
+  wipeOldMetadata(client, planned, devices, (assembly) => {
+    const { authoritative, legs } = assembly;
+    const inSyncLegs = legs.flatMap(({ state, input, deviceSectors }) => {
       const device = state === 'in-sync' ? devices[input ?? -1] : undefined;
       return device === undefined ? [] : [{ device, deviceSectors }];
     });
-    const geometry = { setUuid: ruler.setUuid, regions: regionsOf(ruler) };
-    readMap(client, members, geometry, slotsToRead(assembly), (map) => done(assembly, map));
+    const geometry = { mirrorUuid: authoritative.mirrorUuid, regions: countRegions(authoritative) };
+    readBitmap(client, inSyncLegs, geometry, listOutOfSyncSlots(assembly), (bitmap) =>
+      done(assembly, bitmap),
+    );
   });
 }
 
-/** From what was decided and read to what a MirrorSet is made of. */
-export function nativeParts(options: NativeStartOptions): NativeParts {
-  const { assembly, map } = options;
-  const { ruler } = assembly;
-  const recorder = new LegSuperblocks(identityOf(options), assembly.legs.map(pastOf));
-  const store = new AreaMap(regionsOf(ruler), ruler.setUuid, {
-    lookFirst: (goOn) => recorder.lookAtDistant(goOn),
+/** From what was decided and read to what a MirrorDevice is made of. */
+export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOptions {
+  const { assembly, bitmap } = options;
+  const { authoritative } = assembly;
+  const superblockStore = new LegSuperblockStore(
+    buildIdentity(options),
+    assembly.legs.map(toInitialLegInfo),
+  );
+  const store = new NativeBitmapStore(countRegions(authoritative), authoritative.mirrorUuid, {
+    beforeWrite: (proceed) => superblockStore.checkRemoteTakeover(proceed),
   });
   const legs = assembly.legs.map((plan) => {
-    const { deltaPossible, deviceSectors } = plan;
+    const { canResyncFromBitmap, deviceSectors } = plan;
     return {
-      ...legOptions(plan, options),
-      ...lacksOf(plan, map, ruler),
-      deltaPossible,
+      ...buildLegOptions(plan, options),
+      ...computeOutOfSync(plan, bitmap, authoritative),
+      canResyncFromBitmap,
       deviceSectors,
-      wasIn: isIn(plan.entry.state),
-      hasSums: hasSums(plan),
+      wasActive: isActiveState(plan.entry.state),
+      hasChecksums: hasValidChecksums(plan),
     };
   });
   return {
-    ...partsOf(options, legs),
-    recorder,
-    generation: Math.max(ruler.generation, ...assembly.legs.map(generationOf)),
-    dirtyLog: { store, states: map.states, zeroed: ruler.zeroed },
+    ...buildBaseOptions(options, legs),
+    superblockStore,
+    generation: Math.max(authoritative.generation, ...assembly.legs.map(getResyncingGeneration)),
+    dirtyLog: { store, states: bitmap.states, zeroed: authoritative.zeroed },
   };
 }
 
 /** The same, and this host remembers in a set file what the legs said last. */
-export function guarded(
-  recorder: LegSuperblocks,
+export function withRollbackGuard(
+  superblockStore: LegSuperblockStore,
   file: BlockDevice,
   last: CommonSuperblock,
-): GuardedLegs {
-  return new GuardedLegs(recorder, new FileSuperblock(file, 'no-rollback-check'), last);
+): RollbackGuardStore {
+  return new RollbackGuardStore(
+    superblockStore,
+    new MirrorStateFile(file, 'no-rollback-check'),
+    last,
+  );
 }
 
 /**
  * Of a set whose legs carry nothing. `file` null: nobody remembers it. `map`: what the file says of regions, if it
  * does.
  */
-export function filedParts(
-  options: SetStartOptions,
+export function buildStateFileOptions(
+  options: MirrorLoadOptions,
   file: BlockDevice | null,
-  map: FoundMap | null = null,
-): SetParts {
-  const { ruler, legs: plans } = options.assembly;
+  bitmap: LoadedBitmap | null = null,
+): LoadedMirrorOptions {
+  const { authoritative, legs: plans } = options.assembly;
   const legs = plans.map((plan) => ({
-    ...legOptions(plan, options),
-    ...(map !== null && lacksOf(plan, map, ruler)),
+    ...buildLegOptions(plan, options),
+    ...(bitmap !== null && computeOutOfSync(plan, bitmap, authoritative)),
   }));
-  const parts = partsOf(options, legs);
-  if (file === null) return { ...parts, recorder: new NoRecorder() };
-  const word = new FileSuperblock(file, 'writes-fail');
-  const recorder = new FileRecorder(identityOf(options), word);
-  if (map === null) return { ...parts, recorder };
-  const store = new AreaMap(regionsOf(ruler), ruler.setUuid, { file: word });
-  return { ...parts, recorder, dirtyLog: { store, states: map.states } };
+  const baseOptions = buildBaseOptions(options, legs);
+  if (file === null) return { ...baseOptions, superblockStore: new NullSuperblockStore() };
+  const stateFile = new MirrorStateFile(file, 'writes-fail');
+  const superblockStore = new FileSuperblockStore(buildIdentity(options), stateFile);
+  if (bitmap === null) return { ...baseOptions, superblockStore };
+  const store = new NativeBitmapStore(countRegions(authoritative), authoritative.mirrorUuid, {
+    file: stateFile,
+  });
+  return { ...baseOptions, superblockStore, dirtyLog: { store, states: bitmap.states } };
 }
 
-function identityOf({ assembly, run, wallClockMs }: SetStartOptions): SetIdentity {
-  const { ruler, lastSequence: sequence } = assembly;
-  const { setUuid, setName, zeroed, generation } = ruler;
-  const here: RunMark = { run: ruler.run, sequence: ruler.sequence };
-  const history = [here, ...ruler.history].slice(0, MAX_HISTORY);
-  return { setUuid, setName, zeroed, run, history, generation, sequence, wallClockMs };
+function buildIdentity({ assembly, run, wallClockMs }: MirrorLoadOptions): MirrorIdentity {
+  const { authoritative, highestSequence: sequence } = assembly;
+  const { mirrorUuid, mirrorName, zeroed, generation } = authoritative;
+  const parent: UpdateId = { run: authoritative.run, sequence: authoritative.sequence };
+  const history = [parent, ...authoritative.history].slice(0, MAX_HISTORY);
+  return { mirrorUuid, mirrorName, zeroed, run, history, generation, sequence, wallClockMs };
 }
 
-function partsOf(
-  { assembly: { ruler, membersEqual } }: SetStartOptions,
+function buildBaseOptions(
+  { assembly: { authoritative, isClean } }: MirrorLoadOptions,
   legs: readonly MirrorLegOptions[],
-): Omit<SetParts, 'recorder'> {
-  const { dataSectors: sectors, regionSectors, generation, clearedGeneration, lost } = ruler;
+): Omit<LoadedMirrorOptions, 'superblockStore'> {
+  const {
+    dataSectors: sectors,
+    regionSectors,
+    generation,
+    clearedGeneration,
+    lost: hasLostWrites,
+  } = authoritative;
   const size = { sectors, regionSectors };
-  const { scrub: scrubPlace } = ruler;
-  return { ...size, legs, generation, clearedGeneration, scrubPlace, membersEqual, lost };
+  const { scrub: scrubCheckpoint } = authoritative;
+  return { ...size, legs, generation, clearedGeneration, scrubCheckpoint, isClean, hasLostWrites };
 }
 
-/** A leg that comes from a life apart is in sync here later than it was there: `isInSince` tells it by that. */
-function generationOf({ own, state }: NativeLegPlan): number {
-  return state === 'resyncing' ? (own?.superblock.generation ?? 0) : 0;
+/** A leg that comes from a life apart is in sync here later than it was there: `isContinuouslyInSync` tells it by that. */
+function getResyncingGeneration({ onDisk, state }: NativeLegPlan): number {
+  return state === 'resyncing' ? (onDisk?.superblock.generation ?? 0) : 0;
 }
 
 /** Those of a leg that was told that it is out are for `dmio verify` only. */
-function hasSums({ state, own }: NativeLegPlan): boolean {
-  return state === 'in-sync' && own?.superblock.hasSums === true && isMemberBySelf(own.superblock);
+function hasValidChecksums({ state, onDisk }: NativeLegPlan): boolean {
+  return (
+    state === 'in-sync' &&
+    onDisk?.superblock.hasChecksums === true &&
+    listsSelfInSync(onDisk.superblock)
+  );
 }
 
-function pastOf({ entry, last, own }: NativeLegPlan): LegPast {
-  return { entry, last, copy: own?.copy ?? 'b', found: own };
+function toInitialLegInfo({ entry, lastUpdate, onDisk }: NativeLegPlan): InitialLegInfo {
+  return { entry, lastUpdate, copy: onDisk?.copy ?? 'b', onDisk };
 }
 
 /**
  * Of a set that was made of zeros. True: the leg has been in sync, in a past that the set goes back to. Then it reads
  * zeros where nobody has ever written; one that was still being filled, or went on by itself, may hold anything.
  */
-function readsZeros({ own, isOfOurPast }: NativeLegPlan): boolean {
-  return isOfOurPast && own !== null && isMemberBySelf(own.superblock);
+function isZeroWhereUnwritten({ onDisk, hasKnownHistory }: NativeLegPlan): boolean {
+  return hasKnownHistory && onDisk !== null && listsSelfInSync(onDisk.superblock);
 }
 
-function legOptions(
+function buildLegOptions(
   { entry, input, state }: NativeLegPlan,
-  { devices, names }: SetStartOptions,
+  { devices, names }: MirrorLoadOptions,
 ): MirrorLegOptions {
   const { uuid, slot, errors, writeMostly, failedByHand, hasVote, replaces } = entry;
   const device = input === null ? null : (devices[input] ?? null);
@@ -254,18 +286,19 @@ function legOptions(
 }
 
 /** What a leg lacks that is no member; left out: all. */
-function lacksOf(
+function computeOutOfSync(
   plan: NativeLegPlan,
-  map: FoundMap,
+  bitmap: LoadedBitmap,
   { zeroed }: Superblock,
-): Pick<MirrorLegOptions, 'lacks'> {
-  const { entry, state, deltaPossible } = plan;
-  if (state === 'in-sync' || (!deltaPossible && !(zeroed && readsZeros(plan)))) return {};
-  const lacks = new RegionBits(map.states.length);
-  if (deltaPossible) lacks.addAll(map.lackOf(entry.slot));
-  const least = deltaPossible ? REGION_STATE.DIRTY : REGION_STATE.CLEAN;
-  map.states.forEach((found, region) => {
-    if (found >= least) lacks.setRange(region, region);
+): Pick<MirrorLegOptions, 'outOfSync'> {
+  const { entry, state, canResyncFromBitmap } = plan;
+  if (state === 'in-sync' || (!canResyncFromBitmap && !(zeroed && isZeroWhereUnwritten(plan))))
+    return {};
+  const outOfSync = new RegionBitset(bitmap.states.length);
+  if (canResyncFromBitmap) outOfSync.addAll(bitmap.getOutOfSync(entry.slot));
+  const minState = canResyncFromBitmap ? REGION_STATE.DIRTY : REGION_STATE.CLEAN;
+  bitmap.states.forEach((regionState, region) => {
+    if (regionState >= minState) outOfSync.setRange(region, region);
   });
-  return { lacks };
+  return { outOfSync };
 }

@@ -1,26 +1,31 @@
-import { isIn, type LegState } from '../legs/leg.ts';
-import { holdsSet } from '../format/layout.ts';
+import { isActiveState, type LegState } from '../legs/leg.ts';
+import { canHoldMirror } from '../format/layout.ts';
 import {
-  entryOf,
-  goesBackTo,
-  goesOnFrom,
-  hasForgotten,
-  isMemberBySelf,
+  findLegEntry,
+  knowsUpdate,
+  descendsFrom,
+  isBeyondHistory,
+  listsSelfInSync,
   isSameAttempt,
   type LegEntry,
-  type RunMark,
+  type UpdateId,
   type Superblock,
   type SuperblockCopy,
 } from '../format/superblock.ts';
 import {
   geometryMismatchReason,
-  noMemberReason,
-  refuseMixed,
-  splitBrainReason,
-  whyNot,
-  type Found,
+  describeNoInSyncLeg,
+  validateInputs,
+  describeSplitBrain,
+  describeMissingSuperblock,
+  type ProbedSuperblock,
 } from './errors.ts';
-import { isInSince, isUnwritten, wasPutBack, type NativeLegInput } from './no-divergent-writes.ts';
+import {
+  isContinuouslyInSync,
+  isUnwrittenBranch,
+  wasRolledBack,
+  type NativeLegInput,
+} from './no-divergent-writes.ts';
 
 /** What becomes of a leg of the set. */
 export interface NativeLegPlan {
@@ -31,33 +36,33 @@ export interface NativeLegPlan {
    * For a leg that is no member: it lacks no more than the regions its lack section names and those
    * that are dirty. False: it may lack anything.
    */
-  readonly deltaPossible: boolean;
+  readonly canResyncFromBitmap: boolean;
   /** How long the leg is, as far as its metadata goes: that lies at this end. */
   readonly deviceSectors: number;
   /** The ruling superblock goes back to its own: all it was ever given is in the ruler's map. */
-  readonly isOfOurPast: boolean;
+  readonly hasKnownHistory: boolean;
   /** A copy of another day is in its place: it shows none of the last superblocks that it was given for certain. */
-  readonly isPutBack: boolean;
+  readonly isRolledBack: boolean;
   /** The newest superblock that it is known to have had. */
-  readonly last: RunMark;
+  readonly lastUpdate: UpdateId;
   /** What the ruling superblock says of it. */
   readonly entry: LegEntry;
   /** Its own superblock, and which copy that is; null: it is not there. */
-  readonly own: { readonly superblock: Superblock; readonly copy: SuperblockCopy } | null;
+  readonly onDisk: { readonly superblock: Superblock; readonly copy: SuperblockCopy } | null;
 }
 
 export type NativeAssembly =
   | {
       readonly kind: 'assembled';
       /** The superblock whose word counts, and which input it is from. */
-      readonly ruler: Superblock;
-      readonly rulerInput: number;
+      readonly authoritative: Superblock;
+      readonly authoritativeInput: number;
       /** In the order of the ruler's table. */
       readonly legs: readonly NativeLegPlan[];
       /** True: no region is in doubt, however the map stands. */
-      readonly membersEqual: boolean;
+      readonly isClean: boolean;
       /** Sequence numbers up to this one are taken. */
-      readonly lastSequence: number;
+      readonly highestSequence: number;
       /** Inputs that are no legs of this set any more, or whose metadata is damaged. */
       readonly excluded: readonly { readonly input: number; readonly reason: string }[];
     }
@@ -67,7 +72,7 @@ export type NativeAssembly =
       /** True: what is there could be started, and acknowledged writes would be lost. */
       readonly wouldLoseData?: boolean;
       /** True: parts were started apart. What their maps say may help. */
-      readonly isApart?: boolean;
+      readonly isSplitBrain?: boolean;
     };
 
 /** How the superblock of a leg stands to the one that rules. */
@@ -108,16 +113,16 @@ type Relation =
  *
  * | rule | `other` is behind `one` because | nothing acknowledged is lost because |
  * |---|---|---|
- * | goesBackTo | `one` is of its run and not before it, or of a run that knew it; | it is all in `one` |
+ * | knowsUpdate | `one` is of its run and not before it, or of a run that knew it; | it is all in `one` |
  * | | or a leg that is there knew it, and `one` goes back to that | |
- * | isUnended | it counts a leg in sync that went on without it: the leg of | its first superblock never came to |
+ * | isHarmlessBranch | it counts a leg in sync that went on without it: the leg of | its first superblock never came to |
  * | | `one`, or one that is in sync with `one` since before the two parted, | all it was for |
  * | | and `one` goes back to what it says that leg was given last; | |
  * | | or it is the first of its life, and was for the leg of `one` | |
- * | isLeftBehind | it is of a leg that is no member by it, and all its members have gone on | no member ever had it |
+ * | isOrphanedUpdate | it is of a leg that is no member by it, and all its members have gone on | no member ever had it |
  * | | or have been removed, and it is one superblock beyond what `one` goes back to | |
- * | neverCame | all it was for are here, and some had the one before it, but not it | nothing ever stood on it |
- * | isAncient | `one` forgot its run (14 are kept), is later; each has the other in; | it has seen all but the last |
+ * | isAbortedUpdate | all it was for are here, and some had the one before it, but not it | nothing ever stood on it |
+ * | isSupersededByAge | `one` forgot its run (14 are kept), is later; each has the other in; | it has seen all but the last |
  * | | or it is no member by its own word, and its members are in sync in `one`, removed, or here after it | |
  * | isUnwritten | by the map of some leg, that of `one` has missed nothing in that life apart | there is nothing |
  *
@@ -130,7 +135,7 @@ type Relation =
  * superblock was never complete and nothing was acknowledged under it: the one before rules. Else
  * refused: what is there misses writes (I7).
  */
-const STATE_NOW: Readonly<Record<LegState, Readonly<Record<Relation, LegState>>>> = {
+const NEXT_STATE: Readonly<Record<LegState, Readonly<Record<Relation, LegState>>>> = {
   'in-sync': {
     same: 'in-sync',
     older: 'resyncing',
@@ -139,13 +144,13 @@ const STATE_NOW: Readonly<Record<LegState, Readonly<Record<Relation, LegState>>>
     ancient: 'resyncing',
     unwritten: 'resyncing',
   },
-  resyncing: always('resyncing'),
-  failed: always('stale'),
-  missing: always('stale'),
-  stale: always('stale'),
+  resyncing: buildStateRow('resyncing'),
+  failed: buildStateRow('stale'),
+  missing: buildStateRow('stale'),
+  stale: buildStateRow('stale'),
 };
 
-function always(state: LegState): Readonly<Record<Relation, LegState>> {
+function buildStateRow(state: LegState): Readonly<Record<Relation, LegState>> {
   return {
     same: state,
     older: state,
@@ -157,36 +162,36 @@ function always(state: LegState): Readonly<Record<Relation, LegState>> {
 }
 
 /** Decides from what was found on the legs alone. No device is touched, nothing is remembered. */
-export function assembleNative(inputs: readonly NativeLegInput[]): NativeAssembly {
-  const found: Found[] = [];
+export function planAssembly(inputs: readonly NativeLegInput[]): NativeAssembly {
+  const probed: ProbedSuperblock[] = [];
   for (const [input, { metadata }] of inputs.entries()) {
     if (metadata.kind !== 'superblock') continue;
-    const { superblock, copy, isWhole = false } = metadata;
-    found.push({ input, superblock, copy, isWhole });
+    const { superblock, copy, isConfirmed = false } = metadata;
+    probed.push({ input, superblock, copy, isConfirmed });
   }
-  const mixed = refuseMixed(inputs, found);
-  if (mixed !== null) return refused(mixed, false);
-  const there = found.map(({ superblock }) => superblock);
+  const inputError = validateInputs(inputs, probed);
+  if (inputError !== null) return refuse(inputError, false);
+  const present = probed.map(({ superblock }) => superblock);
   // Superblocks that were never complete, newest first: they rule nothing, their legs are `ahead`.
-  const incomplete: Found[] = [];
+  const discarded: ProbedSuperblock[] = [];
   for (;;) {
-    const candidates = found.filter((each) => !incomplete.includes(each));
-    const ruler = findRuler(candidates, there, inputs);
-    if (ruler === null) return refused(splitBrainReason(inputs, candidates), true, true);
-    const assembly = underRuler(inputs, found, incomplete, ruler);
-    const inSync = found.filter(({ input }) =>
+    const candidates = probed.filter((leg) => !discarded.includes(leg));
+    const selected = selectSuperblock(candidates, present, inputs);
+    if (selected === null) return refuse(describeSplitBrain(inputs, candidates), true, true);
+    const assembly = buildAssembly(inputs, probed, discarded, selected);
+    const inSync = probed.filter(({ input }) =>
       assembly.legs.some((leg) => leg.input === input && leg.state === 'in-sync'),
     );
     const mismatched = inSync.find(
-      ({ superblock }) => !hasSameGeometry(superblock, ruler.superblock),
+      ({ superblock }) => !hasSameGeometry(superblock, selected.superblock),
     );
     if (mismatched !== undefined)
-      return refused(geometryMismatchReason(inputs, ruler, mismatched), false);
+      return refuse(geometryMismatchReason(inputs, selected, mismatched), false);
     if (inSync.length > 0) return assembly;
-    const same = candidates.filter((each) => isSameAttempt(each.superblock, ruler.superblock));
-    if (!isIncomplete(ruler, candidates, there))
-      return refused(noMemberReason(inputs, ruler), true);
-    incomplete.push(...same);
+    const holders = candidates.filter((leg) => isSameAttempt(leg.superblock, selected.superblock));
+    if (!canDiscardUpdate(selected, candidates, present))
+      return refuse(describeNoInSyncLeg(inputs, selected), true);
+    discarded.push(...holders);
   }
 }
 
@@ -195,20 +200,20 @@ function hasSameGeometry(a: Superblock, b: Superblock): boolean {
 }
 
 /** The candidate to which all others stand in a relation; of several the latest, then a member, then the first. */
-function findRuler(
-  candidates: readonly Found[],
-  there: readonly Superblock[],
+function selectSuperblock(
+  candidates: readonly ProbedSuperblock[],
+  present: readonly Superblock[],
   inputs: readonly NativeLegInput[],
-): Found | null {
-  let best: Found | null = null;
-  for (const one of candidates) {
-    const { superblock } = one;
-    const isBehind = (other: Found): boolean =>
-      (RULES.isBehind(other.superblock, superblock, there) &&
-        !(other.isWhole && wasPutBack(superblock, other.superblock))) ||
-      isUnwritten(other.superblock, superblock, inputs);
-    if (!candidates.every(isBehind)) continue;
-    if (best === null || isAbove(one, best)) best = one;
+): ProbedSuperblock | null {
+  let best: ProbedSuperblock | null = null;
+  for (const candidate of candidates) {
+    const { superblock } = candidate;
+    const isSupersededByCandidate = (other: ProbedSuperblock): boolean =>
+      (SELECTION_RULES.isSuperseded(other.superblock, superblock, present) &&
+        !(other.isConfirmed && wasRolledBack(superblock, other.superblock))) ||
+      isUnwrittenBranch(other.superblock, superblock, inputs);
+    if (!candidates.every(isSupersededByCandidate)) continue;
+    if (best === null || isPreferred(candidate, best)) best = candidate;
   }
   return best;
 }
@@ -217,21 +222,26 @@ function findRuler(
  * An attempt that no member took is made again under its number, and may all the same be on some leg:
  * of two superblocks of one point the later attempt has the higher generation.
  */
-function isAbove(one: Found, other: Found): boolean {
+function isPreferred(candidate: ProbedSuperblock, other: ProbedSuperblock): boolean {
   const { sequence, generation } = other.superblock;
-  if (one.superblock.sequence !== sequence) return one.superblock.sequence > sequence;
-  if (one.superblock.generation !== generation) return one.superblock.generation > generation;
-  return isMemberBySelf(one.superblock) && !isMemberBySelf(other.superblock);
+  if (candidate.superblock.sequence !== sequence) return candidate.superblock.sequence > sequence;
+  if (candidate.superblock.generation !== generation)
+    return candidate.superblock.generation > generation;
+  return listsSelfInSync(candidate.superblock) && !listsSelfInSync(other.superblock);
 }
 
 /** What no two parts of a set that were started apart may say of each other. */
-export const RULES = {
+export const SELECTION_RULES = {
   /** True: `other` need not rule where `one` and all that is `there` are. */
-  isBehind(other: Superblock, one: Superblock, there: readonly Superblock[]): boolean {
+  isSuperseded(other: Superblock, candidate: Superblock, present: readonly Superblock[]): boolean {
     // What `one` has forgotten (14 runs are kept) a leg may remember to which it goes back.
-    const isRemembered = (leg: Superblock): boolean =>
-      goesBackTo(one, leg) && goesBackTo(leg, other);
-    return there.some(isRemembered) || isUnended(other, one, there) || isAncient(other, one, there);
+    const linksToOther = (link: Superblock): boolean =>
+      knowsUpdate(candidate, link) && knowsUpdate(link, other);
+    return (
+      present.some(linksToOther) ||
+      isHarmlessBranch(other, candidate, present) ||
+      isSupersededByAge(other, candidate, present)
+    );
   },
 };
 
@@ -239,35 +249,49 @@ export const RULES = {
  * `other` is from a life apart from that of `one`, but nothing was acknowledged there: it counts a
  * leg in sync that never got it, the one of `one` or another that was with it ever since.
  */
-function isUnended(other: Superblock, one: Superblock, there: readonly Superblock[]): boolean {
-  if (goesBackTo(other, one)) return false;
-  if (isLeftBehind(other, one) || neverCame(other, one, there)) return true;
-  const theyOfUs = entryOf(other, one.legUuid)?.state;
+function isHarmlessBranch(
+  other: Superblock,
+  candidate: Superblock,
+  present: readonly Superblock[],
+): boolean {
+  if (knowsUpdate(other, candidate)) return false;
+  if (isOrphanedUpdate(other, candidate) || isAbortedUpdate(other, candidate, present)) return true;
+  const candidateStateInOther = findLegEntry(other, candidate.legUuid)?.state;
   // The first of a life goes to all legs of the set before anything is acknowledged, also to those being filled.
-  if (isIn(theyOfUs) && other.sequence === other.runStart && isOneBeyond(other, one)) return true;
-  const weOfThem = entryOf(one, other.legUuid);
+  if (
+    isActiveState(candidateStateInOther) &&
+    other.sequence === other.firstSequence &&
+    isOneUpdatePastFork(other, candidate)
+  )
+    return true;
+  const otherEntryInCandidate = findLegEntry(candidate, other.legUuid);
   // Removed while it was not there to be wiped, and the one superblock it alone had was never complete.
-  if (weOfThem === undefined) return theyOfUs === 'in-sync';
+  if (otherEntryInCandidate === undefined) return candidateStateInOther === 'in-sync';
   // Each counts the other in sync: the rest of a torn superblock has made another one whole again.
-  if (weOfThem.state === 'in-sync') return theyOfUs === 'in-sync';
-  const hasMissedIt = ({ uuid, state, changedGeneration }: LegEntry): boolean =>
-    uuid === one.legUuid || (state === 'in-sync' && changedGeneration < weOfThem.changedGeneration);
-  return one.legs.some((leg) => hasMissedIt(leg) && isInSince(entryOf(other, leg.uuid), leg, one));
+  if (otherEntryInCandidate.state === 'in-sync') return candidateStateInOther === 'in-sync';
+  const stayedWithCandidate = ({ uuid, state, changedGeneration }: LegEntry): boolean =>
+    uuid === candidate.legUuid ||
+    (state === 'in-sync' && changedGeneration < otherEntryInCandidate.changedGeneration);
+  return candidate.legs.some(
+    (leg) =>
+      stayedWithCandidate(leg) &&
+      isContinuouslyInSync(findLegEntry(other, leg.uuid), leg, candidate),
+  );
 }
 
 /**
  * `other` is from a leg that was being filled, and all that were to fill it have gone on without
  * that superblock, or have been removed: it was cut short by a crash, and nothing ever stood on it.
  */
-function isLeftBehind(other: Superblock, one: Superblock): boolean {
-  if (isMemberBySelf(other)) return false;
-  return membersOf(other).every(({ uuid }) => {
-    if (uuid === one.legUuid) return true;
-    const entry = entryOf(one, uuid);
-    if (entry === undefined) return isOneBeyond(other, one);
+function isOrphanedUpdate(other: Superblock, candidate: Superblock): boolean {
+  if (listsSelfInSync(other)) return false;
+  return listInSyncLegs(other).every(({ uuid }) => {
+    if (uuid === candidate.legUuid) return true;
+    const entry = findLegEntry(candidate, uuid);
+    if (entry === undefined) return isOneUpdatePastFork(other, candidate);
     // In the run of `one`, which the other never heard of; or in one between.
-    const run = entry.state === 'in-sync' ? one.run : entry.last.run;
-    return run !== other.run && other.history.every((mark) => mark.run !== run);
+    const lastSeenIn = entry.state === 'in-sync' ? candidate.run : entry.last.run;
+    return lastSeenIn !== other.run && other.history.every((mark) => mark.run !== lastSeenIn);
   });
 }
 
@@ -275,48 +299,63 @@ function isLeftBehind(other: Superblock, one: Superblock): boolean {
  * All legs that `other` was for are here, and none went on from it. One at least never got it, though it
  * had the superblock before it, as `one` had: it was never complete, and nothing ever stood on it.
  */
-function neverCame(other: Superblock, one: Superblock, there: readonly Superblock[]): boolean {
-  if (!isOneBeyond(other, one)) return false;
-  const isFirst = other.sequence === other.runStart;
-  const wasFor = ({ state }: LegEntry): boolean => (isFirst ? isIn(state) : state === 'in-sync');
-  let isMissed = false;
-  for (const { uuid } of other.legs.filter(wasFor)) {
-    const own = there.find(({ legUuid }) => legUuid === uuid);
-    if (own === undefined) return false;
-    if (isSameAttempt(own, other)) continue;
-    if (goesOnFrom(own, other) || !isOneBeyond(other, own)) return false;
-    isMissed = true;
+function isAbortedUpdate(
+  update: Superblock,
+  reference: Superblock,
+  present: readonly Superblock[],
+): boolean {
+  if (!isOneUpdatePastFork(update, reference)) return false;
+  const isFirstUpdate = update.sequence === update.firstSequence;
+  const isRequired = ({ state }: LegEntry): boolean =>
+    isFirstUpdate ? isActiveState(state) : state === 'in-sync';
+  let wasMissed = false;
+  for (const { uuid } of update.legs.filter(isRequired)) {
+    const onLeg = present.find(({ legUuid }) => legUuid === uuid);
+    if (onLeg === undefined) return false;
+    if (isSameAttempt(onLeg, update)) continue;
+    if (descendsFrom(onLeg, update) || !isOneUpdatePastFork(update, onLeg)) return false;
+    wasMissed = true;
   }
-  return isMissed;
+  return wasMissed;
 }
 
 /** All that `other` goes on from is in the past of `one`, up to the superblock before it. */
-function isOneBeyond(other: Superblock, one: Superblock): boolean {
-  const isFirst = other.sequence === other.runStart;
-  const before = isFirst ? other.history[0] : { run: other.run, sequence: other.sequence - 1 };
-  return [one, ...one.history].some(
-    ({ run, sequence }) => run === before?.run && sequence === before.sequence,
+function isOneUpdatePastFork(update: Superblock, reference: Superblock): boolean {
+  const isFirstUpdate = update.sequence === update.firstSequence;
+  const parent = isFirstUpdate
+    ? update.history[0]
+    : { run: update.run, sequence: update.sequence - 1 };
+  return [reference, ...reference.history].some(
+    ({ run, sequence }) => run === parent?.run && sequence === parent.sequence,
   );
 }
 
-function membersOf({ legs }: Superblock): readonly LegEntry[] {
+function listInSyncLegs({ legs }: Superblock): readonly LegEntry[] {
   return legs.filter(({ state }) => state === 'in-sync');
 }
 
 /** `one` has forgotten the run of `other`, since so many have been; then numbers must do. */
-function isAncient(other: Superblock, one: Superblock, there: readonly Superblock[]): boolean {
-  if (goesBackTo(other, one) || !hasForgotten(one, other)) return false;
+function isSupersededByAge(
+  other: Superblock,
+  candidate: Superblock,
+  present: readonly Superblock[],
+): boolean {
+  if (knowsUpdate(other, candidate) || !isBeyondHistory(candidate, other)) return false;
   // Removed long ago, while it was not there to be wiped: it is left out, whatever it says.
-  const entry = entryOf(one, other.legUuid);
+  const entry = findLegEntry(candidate, other.legUuid);
   if (entry === undefined) return true;
   // In, it was given our superblocks: this is a copy of another day. But it may have gone on alone, without our leg.
-  if (isIn(entry.state) && isIn(entryOf(other, one.legUuid)?.state ?? 'in-sync')) return true;
+  if (
+    isActiveState(entry.state) &&
+    isActiveState(findLegEntry(other, candidate.legUuid)?.state ?? 'in-sync')
+  )
+    return true;
   // Out, it may have been started alone, if it is a member by its own word. A member that is here speaks for itself.
-  if (isMemberBySelf(other)) return false;
-  return membersOf(other).every(({ uuid }) => {
-    const member = entryOf(one, uuid);
-    if (member === undefined || member.state === 'in-sync') return true;
-    return there.some((leg) => leg.legUuid === uuid && goesBackTo(leg, other));
+  if (listsSelfInSync(other)) return false;
+  return listInSyncLegs(other).every(({ uuid }) => {
+    const sourceEntry = findLegEntry(candidate, uuid);
+    if (sourceEntry === undefined || sourceEntry.state === 'in-sync') return true;
+    return present.some((leg) => leg.legUuid === uuid && knowsUpdate(leg, other));
   });
 }
 
@@ -324,23 +363,26 @@ function isAncient(other: Superblock, one: Superblock, there: readonly Superbloc
  * Some leg that the ruler calls in sync is there, and lacks this very superblock alone. One that says
  * of its own leg that it is out was a notice (superblock/mark-faulty.ts), and those are of complete ones only.
  */
-function isIncomplete(
-  { superblock: ruler, isWhole }: Found,
-  candidates: readonly Found[],
-  there: readonly Superblock[],
+function canDiscardUpdate(
+  { superblock: selected, isConfirmed }: ProbedSuperblock,
+  candidates: readonly ProbedSuperblock[],
+  present: readonly Superblock[],
 ): boolean {
-  if (isWhole || !isIn(entryOf(ruler, ruler.legUuid)?.state)) return false;
+  if (isConfirmed || !isActiveState(findLegEntry(selected, selected.legUuid)?.state)) return false;
   return candidates.some(({ superblock }) => {
-    if (entryOf(ruler, superblock.legUuid)?.state !== 'in-sync') return false;
-    if (superblock.run === ruler.run) {
-      const isEarlierAttempt = superblock.generation < ruler.generation;
-      const isSameNumber = superblock.sequence === ruler.sequence && isEarlierAttempt;
-      return isSameNumber || superblock.sequence === ruler.sequence - 1;
+    if (findLegEntry(selected, superblock.legUuid)?.state !== 'in-sync') return false;
+    if (superblock.run === selected.run) {
+      const hasLowerGeneration = superblock.generation < selected.generation;
+      const isEarlierAttempt = superblock.sequence === selected.sequence && hasLowerGeneration;
+      return isEarlierAttempt || superblock.sequence === selected.sequence - 1;
     }
-    const isFirst = ruler.sequence === ruler.runStart;
-    const isNext = isFirst && superblock.generation === ruler.runGeneration;
+    const isFirstUpdate = selected.sequence === selected.firstSequence;
+    const isAtStartGeneration = isFirstUpdate && superblock.generation === selected.startGeneration;
     // Or two attempts one after the other, each on another leg: neither came to all.
-    return (isNext && goesBackTo(ruler, superblock)) || neverCame(ruler, superblock, there);
+    return (
+      (isAtStartGeneration && knowsUpdate(selected, superblock)) ||
+      isAbortedUpdate(selected, superblock, present)
+    );
   });
 }
 
@@ -348,66 +390,73 @@ function isIncomplete(
  * The last superblock that the leg was given for certain. While the set is written there is a new one every few
  * seconds (bitmap/lazy-clear.ts): so a leg that was put back from a copy does not show it.
  */
-function lastGiven({ state, last }: LegEntry, { superblock, isWhole }: Found): RunMark {
+function getLastStoredUpdate(
+  { state, last }: LegEntry,
+  { superblock, isConfirmed }: ProbedSuperblock,
+): UpdateId {
   // It is written a second time only when all whom it calls in the set have it.
-  const { run, sequence } = isWhole && isIn(state) ? superblock : last;
+  const { run, sequence } = isConfirmed && isActiveState(state) ? superblock : last;
   return { run, sequence };
 }
 
-function relationOf(
-  one: Superblock,
+function classifyLeg(
+  onLeg: Superblock,
   entry: LegEntry,
-  found: Found,
-  isAhead: boolean,
+  selected: ProbedSuperblock,
+  wasDiscarded: boolean,
   inputs: readonly NativeLegInput[],
 ): Relation {
-  const ruler = found.superblock;
-  if (isAhead) return 'ahead';
-  if (goesBackTo(ruler, one)) {
-    const isLatest = isSameAttempt(one, ruler) || goesOnFrom(one, lastGiven(entry, found));
-    if (isIn(entry.state) && !isLatest) return 'put-back';
-    return one.generation === ruler.generation ? 'same' : 'older';
+  const authoritative = selected.superblock;
+  if (wasDiscarded) return 'ahead';
+  if (knowsUpdate(authoritative, onLeg)) {
+    const hasLastStoredUpdate =
+      isSameAttempt(onLeg, authoritative) ||
+      descendsFrom(onLeg, getLastStoredUpdate(entry, selected));
+    if (isActiveState(entry.state) && !hasLastStoredUpdate) return 'put-back';
+    return onLeg.generation === authoritative.generation ? 'same' : 'older';
   }
-  if (isUnwritten(one, ruler, inputs)) return 'unwritten';
+  if (isUnwrittenBranch(onLeg, authoritative, inputs)) return 'unwritten';
   // A superblock that predates the history may be an old image, whichever rule superseded it, so the
   // leg needs a full resync. The exception is a leg that was in sync and is now inactive, because
-  // `planLeg` detects a rollback of that leg from the last update recorded in the leg table.
-  const leftWhileInSync = !isIn(entry.state) && isMemberBySelf(one);
-  return hasForgotten(ruler, one) && !leftWhileInSync ? 'ancient' : 'ahead';
+  // `planPresentLeg` detects a rollback of that leg from the last update recorded in the leg table.
+  const leftWhileInSync = !isActiveState(entry.state) && listsSelfInSync(onLeg);
+  return isBeyondHistory(authoritative, onLeg) && !leftWhileInSync ? 'ancient' : 'ahead';
 }
 
-function underRuler(
+function buildAssembly(
   inputs: readonly NativeLegInput[],
-  found: readonly Found[],
-  incomplete: readonly Found[],
-  ruler: Found,
+  probed: readonly ProbedSuperblock[],
+  discarded: readonly ProbedSuperblock[],
+  selected: ProbedSuperblock,
 ): Extract<NativeAssembly, { kind: 'assembled' }> {
-  const rules = ruler.superblock;
-  const legs = rules.legs.map((entry) => {
-    const one = found.find(({ superblock }) => superblock.legUuid === entry.uuid);
-    const deviceSectors = one === undefined ? 0 : placeOf(inputs[one.input], one, rules);
-    if (one === undefined || deviceSectors === 0) {
-      return missingLeg(entry);
+  const authoritative = selected.superblock;
+  const legs = authoritative.legs.map((entry) => {
+    const leg = probed.find(({ superblock }) => superblock.legUuid === entry.uuid);
+    const deviceSectors =
+      leg === undefined ? 0 : chooseDeviceSectors(inputs[leg.input], leg, authoritative);
+    if (leg === undefined || deviceSectors === 0) {
+      return planMissingLeg(entry);
     }
-    const relation = relationOf(one.superblock, entry, ruler, incomplete.includes(one), inputs);
-    return { ...planLeg(entry, one, ruler, relation), deviceSectors };
+    const relation = classifyLeg(leg.superblock, entry, selected, discarded.includes(leg), inputs);
+    return { ...planPresentLeg(entry, leg, selected, relation), deviceSectors };
   });
   const excluded = inputs.flatMap(({ metadata }, input) => {
-    if (legs.some((leg) => leg.input === input)) return [];
-    if (metadata.kind !== 'superblock') return [{ input, reason: whyNot(metadata) }];
-    const isShort = entryOf(rules, metadata.superblock.legUuid) !== undefined;
-    const reason = isShort
+    if (legs.some((plan) => plan.input === input)) return [];
+    if (metadata.kind !== 'superblock')
+      return [{ input, reason: describeMissingSuperblock(metadata) }];
+    const isTooSmall = findLegEntry(authoritative, metadata.superblock.legUuid) !== undefined;
+    const reason = isTooSmall
       ? 'is too small, because the mirror has grown'
       : 'was removed from the mirror';
     return [{ input, reason }];
   });
   return {
     kind: 'assembled',
-    ruler: rules,
-    rulerInput: ruler.input,
+    authoritative,
+    authoritativeInput: selected.input,
     legs,
-    membersEqual: rules.clean,
-    lastSequence: Math.max(...found.map(({ superblock }) => superblock.sequence)),
+    isClean: authoritative.clean,
+    highestSequence: Math.max(...probed.map(({ superblock }) => superblock.sequence)),
     excluded,
   };
 }
@@ -416,64 +465,89 @@ function underRuler(
  * Where the metadata of a leg is, or is to be: the set may have grown without it, and then it goes to
  * the end that the leg has now. 0: it is too short.
  */
-function placeOf(
+function chooseDeviceSectors(
   input: NativeLegInput | undefined,
-  { superblock }: Found,
-  rules: Superblock,
+  { superblock }: ProbedSuperblock,
+  authoritative: Superblock,
 ): number {
   const { deviceSectors } = superblock;
-  const now = Math.max(deviceSectors, input?.sectors ?? 0);
-  return [deviceSectors, now].find((sectors) => holdsSet(sectors, rules)) ?? 0;
+  const currentSectors = Math.max(deviceSectors, input?.sectors ?? 0);
+  return (
+    [deviceSectors, currentSectors].find((sectors) => canHoldMirror(sectors, authoritative)) ?? 0
+  );
 }
 
-function missingLeg(entry: LegEntry): NativeLegPlan {
-  const rest = { input: null, entry, last: entry.last, own: null, deviceSectors: 0 };
-  const isPutBack = false;
-  return { ...rest, state: 'missing', deltaPossible: true, isOfOurPast: false, isPutBack };
+function planMissingLeg(entry: LegEntry): NativeLegPlan {
+  const base = { input: null, entry, lastUpdate: entry.last, onDisk: null, deviceSectors: 0 };
+  const isRolledBack = false;
+  return {
+    ...base,
+    state: 'missing',
+    canResyncFromBitmap: true,
+    hasKnownHistory: false,
+    isRolledBack,
+  };
 }
 
-function planLeg(
+function planPresentLeg(
   entry: LegEntry,
-  { input, superblock, copy }: Found,
-  found: Found,
+  { input, superblock, copy }: ProbedSuperblock,
+  selected: ProbedSuperblock,
   relation: Relation,
 ): Omit<NativeLegPlan, 'deviceSectors'> {
-  const ruler = found.superblock;
-  const isOut = !isIn(entry.state);
+  const authoritative = selected.superblock;
+  const isInactive = !isActiveState(entry.state);
   // Only the operator re-adds a leg that was failed manually.
-  const state = isOut && entry.failedByHand ? 'stale' : STATE_NOW[entry.state][relation];
-  const cleared = isOut ? entry.clearedWhenLeft : ruler.clearedGeneration;
+  const state = isInactive && entry.failedByHand ? 'stale' : NEXT_STATE[entry.state][relation];
+  const minGeneration = isInactive ? entry.clearedWhenLeft : authoritative.clearedGeneration;
   // Of a set that has grown since it lacks what is new, which is dirty until something is cleared.
-  const fits =
-    superblock.dataSectors <= ruler.dataSectors && superblock.regionSectors === ruler.regionSectors;
+  const isCompatible =
+    superblock.dataSectors <= authoritative.dataSectors &&
+    superblock.regionSectors === authoritative.regionSectors;
   // One that is out and was put back from a copy lacks what it had when it left, too (D1).
   const { run, sequence } = entry.last;
-  const isApart = relation === 'unwritten';
-  const isOurs = relation === 'same' || relation === 'older';
-  const isTold = isOurs && wasTold(superblock, entry);
-  const isAsItLeft = isApart
-    ? superblock.clean && isMemberBySelf(superblock) && goesBackTo(superblock, entry.last)
-    : isTold || (superblock.run === run && superblock.sequence >= sequence);
-  const isKnown =
-    fits && relation !== 'ancient' && (isOut ? isAsItLeft : !isApart && relation !== 'put-back');
-  const deltaPossible = isKnown && superblock.generation >= cleared;
-  const isPutBack = relation === 'put-back';
-  const isOfOurPast = fits && (isOurs || isPutBack);
-  const isBehind =
-    superblock.run === run ? superblock.sequence < sequence : state === 'stale' && !isTold;
-  const shown = { run: superblock.run, sequence: superblock.sequence };
-  const last = isPutBack ? lastGiven(entry, found) : isBehind ? entry.last : shown;
-  const own = { superblock, copy };
-  return { input, state, deltaPossible, isOfOurPast, isPutBack, last, entry, own };
+  const hasDiverged = relation === 'unwritten';
+  const isOnMainBranch = relation === 'same' || relation === 'older';
+  const hasNotice = isOnMainBranch && hasFailureNotice(superblock, entry);
+  const isUnchanged = hasDiverged
+    ? superblock.clean && listsSelfInSync(superblock) && knowsUpdate(superblock, entry.last)
+    : hasNotice || (superblock.run === run && superblock.sequence >= sequence);
+  const isAccountedFor =
+    isCompatible &&
+    relation !== 'ancient' &&
+    (isInactive ? isUnchanged : !hasDiverged && relation !== 'put-back');
+  const canResyncFromBitmap = isAccountedFor && superblock.generation >= minGeneration;
+  const isRolledBack = relation === 'put-back';
+  const hasKnownHistory = isCompatible && (isOnMainBranch || isRolledBack);
+  const keepsRecordedUpdate =
+    superblock.run === run ? superblock.sequence < sequence : state === 'stale' && !hasNotice;
+  const updateOnLeg = { run: superblock.run, sequence: superblock.sequence };
+  const lastUpdate = isRolledBack
+    ? getLastStoredUpdate(entry, selected)
+    : keepsRecordedUpdate
+      ? entry.last
+      : updateOnLeg;
+  const onDisk = { superblock, copy };
+  return {
+    input,
+    state,
+    canResyncFromBitmap,
+    hasKnownHistory,
+    isRolledBack,
+    lastUpdate,
+    entry,
+    onDisk,
+  };
 }
 
 /** Its superblock is a notice that it is out since then. The next record would have said that it has that. */
-function wasTold(superblock: Superblock, { state, changedGeneration }: LegEntry): boolean {
-  const own = entryOf(superblock, superblock.legUuid);
-  const isOut = own !== undefined && !isIn(own.state) && !isIn(state);
-  return isOut && own.changedGeneration === changedGeneration;
+function hasFailureNotice(superblock: Superblock, { state, changedGeneration }: LegEntry): boolean {
+  const ownEntry = findLegEntry(superblock, superblock.legUuid);
+  const isInactiveInBoth =
+    ownEntry !== undefined && !isActiveState(ownEntry.state) && !isActiveState(state);
+  return isInactiveInBoth && ownEntry.changedGeneration === changedGeneration;
 }
 
-function refused(reason: string, wouldLoseData: boolean, isApart?: true): NativeAssembly {
-  return { kind: 'refused', reason, wouldLoseData, ...(isApart && { isApart }) };
+function refuse(reason: string, wouldLoseData: boolean, isSplitBrain?: true): NativeAssembly {
+  return { kind: 'refused', reason, wouldLoseData, ...(isSplitBrain && { isSplitBrain }) };
 }

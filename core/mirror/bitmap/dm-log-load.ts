@@ -1,26 +1,26 @@
 import { assert } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
-import { readDiskLog, type LogSync } from './dm-log-format.ts';
-import { KernelLogMap } from './dm-log-store.ts';
+import { decodeDiskLog, type DiskLogSyncMode } from './dm-log-format.ts';
+import { DmLogStore } from './dm-log-store.ts';
 import type { MirrorLegOptions, MirrorOptions } from '../options.ts';
-import { RegionBits } from './bitset.ts';
+import { RegionBitset } from './bitset.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
 
 /** What is known before the log is looked at. */
-export interface DiskLogStartOptions {
+export interface DiskLogLoadOptions {
   readonly device: BlockDevice;
   readonly regions: number;
   /** The log as it was read; null: it is begun anew, and its device holds zeros. */
-  readonly found: Uint8Array | null;
-  readonly sync: LogSync;
+  readonly existingLog: Uint8Array | null;
+  readonly sync: DiskLogSyncMode;
   /** The legs stand as a record says. False: the set is new, to us. */
-  readonly isRecorded: boolean;
+  readonly hasSavedState: boolean;
   readonly legs: readonly MirrorLegOptions[];
   /** By the record, or by the user's word for a new set. */
-  readonly membersEqual: boolean;
+  readonly isClean: boolean;
 }
 
-export type DiskLogParts = Pick<MirrorOptions, 'legs' | 'membersEqual' | 'dirtyLog'>;
+export type DiskLogMirrorOptions = Pick<MirrorOptions, 'legs' | 'isClean' | 'dirtyLog'>;
 
 /**
  * The decision table. The record says who holds every acknowledged write, the log only where legs may
@@ -40,43 +40,47 @@ export type DiskLogParts = Pick<MirrorOptions, 'legs' | 'membersEqual' | 'dirtyL
  * | new, or `sync` | new      | the first is the truth, the others    | none                             |
  * |                |          | lack everything                       |                                  |
  */
-export function diskLogParts(options: DiskLogStartOptions): DiskLogParts {
-  const { device, regions, found, isRecorded, sync, membersEqual } = options;
-  const isNoted = isRecorded || !membersEqual;
-  const dirty = isNoted ? dirtyOf(options) : new RegionBits(regions);
+export function loadDiskLog(options: DiskLogLoadOptions): DiskLogMirrorOptions {
+  const { device, regions, existingLog, hasSavedState, sync, isClean } = options;
+  const needsDirtyBits = hasSavedState || !isClean;
+  const dirty = needsDirtyBits ? loadDirtyRegions(options) : new RegionBitset(regions);
   const states = new Uint8Array(regions).fill(REGION_STATE.CLEAN);
   // Of a new set: what a leg lacks is not clean in the log for as long as it does.
-  for (let r = isRecorded ? dirty.next(0) : -1; r >= 0; r = dirty.next(r + 1)) {
-    states[r] = REGION_STATE.DIRTY;
+  for (
+    let region = hasSavedState ? dirty.next(0) : -1;
+    region >= 0;
+    region = dirty.next(region + 1)
+  ) {
+    states[region] = REGION_STATE.DIRTY;
   }
-  const isByWord = !isRecorded && !membersEqual && found !== null && sync !== 'sync';
+  const usesKernelRule = !hasSavedState && !isClean && existingLog !== null && sync !== 'sync';
   return {
-    legs: isByWord ? options.legs.map((leg) => lacking(leg, dirty)) : options.legs,
-    membersEqual: membersEqual && dirty.count === 0,
-    dirtyLog: { store: new KernelLogMap(device, dirty, found), states },
+    legs: usesKernelRule ? options.legs.map((leg) => withOutOfSync(leg, dirty)) : options.legs,
+    isClean: isClean && dirty.count === 0,
+    dirtyLog: { store: new DmLogStore(device, dirty, existingLog), states },
   };
 }
 
-function dirtyOf({
-  found,
+function loadDirtyRegions({
+  existingLog,
   regions,
   sync,
-  isRecorded,
-  membersEqual,
-}: DiskLogStartOptions): RegionBits {
-  if (found !== null) {
-    const read = readDiskLog(found, regions, sync === 'nosync' ? undefined : sync);
-    assert(read.kind === 'read', 'started from an invalid dirty log');
-    return read.dirty;
+  hasSavedState,
+  isClean,
+}: DiskLogLoadOptions): RegionBitset {
+  if (existingLog !== null) {
+    const decoded = decodeDiskLog(existingLog, regions, sync === 'nosync' ? undefined : sync);
+    assert(decoded.kind === 'read', 'started from an invalid dirty log');
+    return decoded.dirty;
   }
-  const dirty = new RegionBits(regions);
-  if (!isRecorded || !membersEqual || sync === 'sync') dirty.setAll();
+  const dirty = new RegionBitset(regions);
+  if (!hasSavedState || !isClean || sync === 'sync') dirty.setAll();
   return dirty;
 }
 
-function lacking(leg: MirrorLegOptions, dirty: RegionBits): MirrorLegOptions {
+function withOutOfSync(leg: MirrorLegOptions, dirty: RegionBitset): MirrorLegOptions {
   if (leg.state !== 'resyncing') return leg;
-  const lacks = new RegionBits(dirty.total);
-  lacks.addAll(dirty);
-  return { ...leg, lacks, deltaPossible: true };
+  const outOfSync = new RegionBitset(dirty.total);
+  outOfSync.addAll(dirty);
+  return { ...leg, outOfSync, canResyncFromBitmap: true };
 }

@@ -1,14 +1,19 @@
 import { assert } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
-import { bytesOfSectors, sectorsFloor } from '../../base/units.ts';
+import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoClient } from '../../dm-io/client.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
-import { byteOfRegion, DISK_LOG_BITS_AT, diskLogBytes, writeDiskLog } from './dm-log-format.ts';
-import { RegionBits } from './bitset.ts';
-import type { DirtyMap, RegionStates } from './store.ts';
-import { errnosOf } from '../format/write.ts';
+import {
+  regionToByteOffset,
+  DISK_LOG_BITS_OFFSET,
+  computeDiskLogBytes,
+  encodeDiskLog,
+} from './dm-log-format.ts';
+import { RegionBitset } from './bitset.ts';
+import type { BitmapStore, RegionStateSource } from './store.ts';
+import { getRegionErrnos } from '../format/write.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
 import type { Mirror } from '../state.ts';
 
@@ -27,40 +32,40 @@ type LogHealth = 'A' | 'D' | 'F';
  * Each write is flushed before it is told of. Its sectors may land in any order, or some of them only:
  * nothing in one depends on another.
  */
-export class KernelLogMap implements DirtyMap, DmIoOwner {
+export class DmLogStore implements BitmapStore, DmIoOwner {
   /** One bit does not say which leg: a leg that is out by the record is filled from the start. */
   readonly keepsLacks = false;
   readonly isOnLegs = false;
-  readonly blocks: number;
+  readonly blockCount: number;
   private readonly device: BlockDevice;
   private readonly regions: number;
   /** The whole log, as it was written last. */
   private readonly image: Uint8Array;
   /** Regions that are 0 in the log as it was written last, because a leg lacks them. */
-  private readonly held: RegionBits;
+  private readonly writtenOutOfSync: RegionBitset;
   /** Blocks of which nobody knows what is on the device. */
-  private readonly unknown: RegionBits;
+  private readonly unknownBlocks: RegionBitset;
   private client: DmIoClient | null = null;
   private readonly request = new DmIoRequest();
   private health: LogHealth = 'A';
-  private set: Mirror | null = null;
+  private mirror: Mirror | null = null;
   /** Blocks of the write under way; none: there is none. */
-  private writing: readonly number[] = [];
+  private inFlightBlocks: readonly number[] = [];
   private isFlushing = false;
   private done: (errno: number) => void = () => undefined;
 
   /** `found`: the log as it was read; null: there is none, the device holds zeros. */
-  constructor(device: BlockDevice, dirty: RegionBits, found: Uint8Array | null) {
-    const length = diskLogBytes(dirty.total, device.limits.logicalBlockSize);
-    assert(bytesOfSectors(device.sectors) >= length, 'the dirty log is larger than its device');
+  constructor(device: BlockDevice, dirty: RegionBitset, existingLog: Uint8Array | null) {
+    const length = computeDiskLogBytes(dirty.total, device.limits.logicalBlockSize);
+    assert(sectorsToBytes(device.sectors) >= length, 'the dirty log is larger than its device');
     this.device = device;
     this.regions = dirty.total;
     this.image = new Uint8Array(length);
-    if (found !== null) this.image.set(found.subarray(0, length));
-    writeDiskLog(this.image, dirty);
-    this.blocks = Math.ceil(length / LOG_BLOCK_BYTES);
-    this.held = new RegionBits(this.regions);
-    this.unknown = new RegionBits(this.blocks);
+    if (existingLog !== null) this.image.set(existingLog.subarray(0, length));
+    encodeDiskLog(this.image, dirty);
+    this.blockCount = Math.ceil(length / LOG_BLOCK_BYTES);
+    this.writtenOutOfSync = new RegionBitset(this.regions);
+    this.unknownBlocks = new RegionBitset(this.blockCount);
     this.request.owner = this;
     // The write carries the flag as well as the flush, because the superblock may be on the same device. Otherwise a
     // superblock update could clear an error that has dropped a log write whose flush is not submitted yet.
@@ -68,57 +73,61 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
   }
 
   /** The log's part of the kernel's status line. */
-  get statusWords(): string {
+  get kernelStatusArgs(): string {
     return `3 disk ${this.device.name} ${this.health}`;
   }
 
-  attach(set: Mirror): void {
-    this.set = set;
+  attach(mirror: Mirror): void {
+    this.mirror = mirror;
     this.client = new DmIoClient(this.device.loop);
   }
 
-  blockOf(region: number): number {
-    return Math.floor(byteOfRegion(region) / LOG_BLOCK_BYTES);
+  regionToBlock(region: number): number {
+    return Math.floor(regionToByteOffset(region) / LOG_BLOCK_BYTES);
   }
 
-  regionsOf(block: number): { readonly first: number; readonly last: number } | null {
-    const start = Math.max(DISK_LOG_BITS_AT, block * LOG_BLOCK_BYTES);
-    const first = (start - DISK_LOG_BITS_AT) * 8;
+  getBlockRegions(block: number): { readonly first: number; readonly last: number } | null {
+    const start = Math.max(DISK_LOG_BITS_OFFSET, block * LOG_BLOCK_BYTES);
+    const first = (start - DISK_LOG_BITS_OFFSET) * 8;
     if (first >= this.regions) return null;
-    const end = ((block + 1) * LOG_BLOCK_BYTES - DISK_LOG_BITS_AT) * 8;
+    const end = ((block + 1) * LOG_BLOCK_BYTES - DISK_LOG_BITS_OFFSET) * 8;
     return { first, last: Math.min(this.regions, end) - 1 };
   }
 
-  usedBlocks(used: RegionBits): void {
-    used.setRange(0, this.blocks - 1);
+  addUsedBlocks(used: RegionBitset): void {
+    used.setRange(0, this.blockCount - 1);
   }
 
-  lackBlocksDue(due: RegionBits): void {
-    due.addAll(this.unknown);
-    const lacked = this.lacked();
-    if (lacked.count === 0 && this.held.count === 0) return;
-    for (let block = 0; block < this.blocks; block += 1) {
-      const range = this.regionsOf(block);
-      if (range === null || !lacked.differsIn(this.held, range.first, range.last)) continue;
-      due.setRange(block, block);
+  addChangedOutOfSyncBlocks(result: RegionBitset): void {
+    result.addAll(this.unknownBlocks);
+    const outOfSync = this.computeOutOfSync();
+    if (outOfSync.count === 0 && this.writtenOutOfSync.count === 0) return;
+    for (let block = 0; block < this.blockCount; block += 1) {
+      const range = this.getBlockRegions(block);
+      if (
+        range === null ||
+        !outOfSync.differsInRange(this.writtenOutOfSync, range.first, range.last)
+      )
+        continue;
+      result.setRange(block, block);
     }
   }
 
-  lackBlocksOf(_slot: number, due: RegionBits): void {
-    this.usedBlocks(due);
+  addOutOfSyncBlocks(_slot: number, result: RegionBitset): void {
+    this.addUsedBlocks(result);
   }
 
   write(
     blocks: readonly number[],
-    log: RegionStates,
+    source: RegionStateSource,
     mayClear: boolean,
     done: (errno: number) => void,
   ): void {
-    assert(this.writing.length === 0, 'two writes of the disk log at once');
-    this.writing = blocks;
+    assert(this.inFlightBlocks.length === 0, 'two writes of the disk log at once');
+    this.inFlightBlocks = blocks;
     this.done = done;
-    const lacked = this.lacked();
-    for (const block of blocks) this.encode(block, log, lacked, mayClear);
+    const outOfSync = this.computeOutOfSync();
+    for (const block of blocks) this.encode(block, source, outOfSync, mayClear);
     const { request } = this;
     request.op = REQ_OP.WRITE;
     request.memory.setBytes(this.image, 0);
@@ -133,10 +142,11 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
 
   dmIoDone(request: DmIoRequest): void {
     if (!request.errorBits.isEmpty) {
-      const errno = errnosOf(request).find((each) => each !== ERRNO.OK) ?? ERRNO.EIO;
-      this.end(errno, this.isFlushing ? 'F' : 'D');
+      const errno =
+        getRegionErrnos(request).find((regionErrno) => regionErrno !== ERRNO.OK) ?? ERRNO.EIO;
+      this.finishWrite(errno, this.isFlushing ? 'F' : 'D');
     } else if (this.isFlushing) {
-      this.end(ERRNO.OK, 'A');
+      this.finishWrite(ERRNO.OK, 'A');
     } else {
       this.isFlushing = true;
       request.op = REQ_OP.FLUSH;
@@ -147,25 +157,28 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
     }
   }
 
-  private end(errno: number, health: LogHealth): void {
-    for (const block of this.writing) {
-      if (errno === ERRNO.OK) this.unknown.clear(block);
-      else this.unknown.setRange(block, block);
+  private finishWrite(errno: number, health: LogHealth): void {
+    for (const block of this.inFlightBlocks) {
+      if (errno === ERRNO.OK) this.unknownBlocks.clear(block);
+      else this.unknownBlocks.setRange(block, block);
     }
-    this.writing = [];
+    this.inFlightBlocks = [];
     this.isFlushing = false;
-    if (health !== this.health) this.tellHealth(errno, health);
+    if (health !== this.health) this.reportHealth(errno, health);
     this.done(errno);
   }
 
-  private tellHealth(errno: number, health: LogHealth): void {
-    const { device, owner } = this;
+  private reportHealth(errno: number, health: LogHealth): void {
+    const { device, attachedMirror } = this;
     this.health = health;
     if (health === 'A') {
-      owner.log.info({ device: owner.name, log: device.name }, 'the dirty log is writable again');
+      attachedMirror.log.info(
+        { device: attachedMirror.name, log: device.name },
+        'the dirty log is writable again',
+      );
       return;
     }
-    owner.emit({
+    attachedMirror.emit({
       kind: 'log-failed',
       leg: null,
       logDevice: device.name,
@@ -175,18 +188,24 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
   }
 
   /** The regions of the block, and which of them are 0 only because a leg lacks them. */
-  private encode(block: number, log: RegionStates, lacked: RegionBits, mayClear: boolean): void {
-    const range = this.regionsOf(block);
+  private encode(
+    block: number,
+    source: RegionStateSource,
+    outOfSync: RegionBitset,
+    mayClear: boolean,
+  ): void {
+    const range = this.getBlockRegions(block);
     if (range === null) return;
     const { image } = this;
     for (let { first: region } = range; region <= range.last; region += 1) {
-      const isHeld = lacked.test(region) || (!mayClear && this.held.test(region));
-      if (isHeld) this.held.setRange(region, region);
-      else this.held.clear(region);
-      const isClean = !isHeld && log.stateOf(region) !== REGION_STATE.DIRTY;
-      const at = byteOfRegion(region);
+      const isOutOfSync =
+        outOfSync.test(region) || (!mayClear && this.writtenOutOfSync.test(region));
+      if (isOutOfSync) this.writtenOutOfSync.setRange(region, region);
+      else this.writtenOutOfSync.clear(region);
+      const isClean = !isOutOfSync && source.getRegionState(region) !== REGION_STATE.DIRTY;
+      const offset = regionToByteOffset(region);
       const mask = 1 << (region & 7);
-      image[at] = isClean ? (image[at] ?? 0) | mask : (image[at] ?? 0) & ~mask;
+      image[offset] = isClean ? (image[offset] ?? 0) | mask : (image[offset] ?? 0) & ~mask;
     }
   }
 
@@ -194,22 +213,22 @@ export class KernelLogMap implements DirtyMap, DmIoOwner {
    * Regions that some leg of the table lacks. A leg that is being filled may lose what has not been
    * flushed since it was copied.
    */
-  private lacked(): RegionBits {
-    const set = this.owner;
-    const bits = new RegionBits(this.regions);
-    bits.addAll(set.doubt);
-    for (const leg of set.legs) {
+  private computeOutOfSync(): RegionBitset {
+    const mirror = this.attachedMirror;
+    const bits = new RegionBitset(this.regions);
+    bits.addAll(mirror.inconsistent);
+    for (const leg of mirror.legs) {
       if (leg.state === 'in-sync') continue;
       bits.addAll(leg.outOfSync);
       if (!leg.isActive) continue;
-      bits.addAll(set.unflushed);
-      bits.addAll(set.covered);
+      bits.addAll(mirror.unflushed);
+      bits.addAll(mirror.flushingRegions);
     }
     return bits;
   }
 
-  private get owner(): Mirror {
-    assert(this.set !== null, 'the disk log is not attached to a mirror');
-    return this.set;
+  private get attachedMirror(): Mirror {
+    assert(this.mirror !== null, 'the disk log is not attached to a mirror');
+    return this.mirror;
   }
 }

@@ -1,35 +1,35 @@
 import { ERRNO } from '../../base/errno.ts';
 import type { Mirror } from '../state.ts';
-import { TURNS, type Chore } from './idle-timer.ts';
+import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 
 /**
  * Of a set without a log of regions, whose cleaner would see to it: it is flushed once, when nothing has been written
  * for a while and not all of it is flushed. A leg that has lost some of that, as a server that was killed and is back,
  * says so to a FLUSH only; its clients may send none for days, and until then it would count as in sync.
  */
-export class IdleFlush implements Chore {
-  private readonly set: Mirror;
-  private quietTurns = 0;
+export class IdleFlush implements IdleTask {
+  private readonly mirror: Mirror;
+  private idleTicks = 0;
 
-  constructor(set: Mirror) {
-    this.set = set;
+  constructor(mirror: Mirror) {
+    this.mirror = mirror;
   }
 
-  wasWritten(): void {
-    this.quietTurns = 0;
+  onWrite(): void {
+    this.idleTicks = 0;
   }
 
-  get isDue(): boolean {
-    return this.set.unflushed.count > 0 || this.set.covered.count > 0;
+  get hasWork(): boolean {
+    return this.mirror.unflushed.count > 0 || this.mirror.flushingRegions.count > 0;
   }
 
-  turn(): boolean {
-    this.quietTurns += 1;
-    return this.quietTurns >= TURNS && this.isDue;
+  tick(): boolean {
+    this.idleTicks += 1;
+    return this.idleTicks >= IDLE_TICKS && this.hasWork;
   }
 
-  pass(isLast: boolean, done: (errno: number) => void): void {
-    if (isLast) done(ERRNO.OK);
-    else this.set.flush(done);
+  runPass(isFinal: boolean, done: (errno: number) => void): void {
+    if (isFinal) done(ERRNO.OK);
+    else this.mirror.flush(done);
   }
 }

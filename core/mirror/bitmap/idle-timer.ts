@@ -2,39 +2,39 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import type { Mirror } from '../state.ts';
 
-const QUIET_MS = 5000;
+const DEFAULT_IDLE_MS = 5000;
 /** Who is left alone for so many turns is quiet. */
-export const TURNS = 3;
+export const IDLE_TICKS = 3;
 /** A pass that failed is tried again later and later: legs that cannot flush are not to be hammered. */
-const MOST_PATIENCE_MS = 30_000;
+const MAX_BACKOFF_MS = 30_000;
 
 /** What is done for a set when its clients leave it alone. */
-export interface Chore {
+export interface IdleTask {
   /** There is something to do, now or in some turns. */
-  readonly isDue: boolean;
+  readonly hasWork: boolean;
   /** One more turn has passed. True: it is time for a pass. */
-  turn(): boolean;
+  tick(): boolean;
   /** `isLast`: nobody writes any more, and the set is flushed when it is done. */
-  pass(isLast: boolean, done: (errno: number) => void): void;
+  runPass(isFinal: boolean, done: (errno: number) => void): void;
 }
 
 /** When a chore has its turns, and when it has none. Nothing a client waits for stands behind it. */
-export class Upkeep {
-  private readonly set: Mirror;
-  private readonly chore: Chore;
-  private readonly turnMs: number;
+export class IdleTimer {
+  private readonly mirror: Mirror;
+  private readonly task: IdleTask;
+  private readonly tickMs: number;
   private timer: Timer | null = null;
   private isBusy = false;
   private isStopped = false;
   private isPaused = false;
   /** Passes that failed, one after the other. */
-  private failures = 0;
-  private whenDone: (() => void) | null = null;
+  private consecutiveFailures = 0;
+  private onPassDone: (() => void) | null = null;
 
-  constructor(set: Mirror, chore: Chore, quietMs = QUIET_MS) {
-    this.set = set;
-    this.chore = chore;
-    this.turnMs = quietMs / TURNS;
+  constructor(mirror: Mirror, task: IdleTask, idleMs = DEFAULT_IDLE_MS) {
+    this.mirror = mirror;
+    this.task = task;
+    this.tickMs = idleMs / IDLE_TICKS;
   }
 
   get isArmed(): boolean {
@@ -43,15 +43,15 @@ export class Upkeep {
 
   arm(): void {
     if (this.timer !== null || this.isBusy || this.isStopped || this.isPaused) return;
-    this.timer = this.set.clock.after(this.nextTurnMs(), () => {
+    this.timer = this.mirror.clock.after(this.computeDelayMs(), () => {
       this.timer = null;
-      this.turn();
+      this.tick();
     });
   }
 
-  private nextTurnMs(): number {
-    const later = Math.min(MOST_PATIENCE_MS, this.turnMs * 2 ** this.failures);
-    return Math.max(this.turnMs, later);
+  private computeDelayMs(): number {
+    const backoffMs = Math.min(MAX_BACKOFF_MS, this.tickMs * 2 ** this.consecutiveFailures);
+    return Math.max(this.tickMs, backoffMs);
   }
 
   /** `done` when the pass under way has ended; no other begins until `resume`. */
@@ -59,13 +59,13 @@ export class Upkeep {
     this.isPaused = true;
     this.timer?.cancel();
     this.timer = null;
-    if (this.isBusy) this.whenDone = done;
+    if (this.isBusy) this.onPassDone = done;
     else done();
   }
 
   resume(): void {
     this.isPaused = false;
-    this.armIfDue();
+    this.armIfNeeded();
   }
 
   /** A last pass over all there is: nobody writes any more. */
@@ -73,32 +73,32 @@ export class Upkeep {
     this.isStopped = true;
     this.timer?.cancel();
     this.timer = null;
-    const last = (): void => {
-      this.chore.pass(true, () => {
+    const runFinalPass = (): void => {
+      this.task.runPass(true, () => {
         done();
       });
     };
-    if (this.isBusy) this.whenDone = last;
-    else last();
+    if (this.isBusy) this.onPassDone = runFinalPass;
+    else runFinalPass();
   }
 
-  private turn(): void {
-    const isPassDue = this.chore.turn();
+  private tick(): void {
+    const isPassDue = this.task.tick();
     // One more flush that fails would spoil what is being written once more, and that without end.
-    if (!(isPassDue || this.set.needsProbe) || this.set.hasLost()) {
-      this.armIfDue();
+    if (!(isPassDue || this.mirror.needsProbe) || this.mirror.hasLostWrites()) {
+      this.armIfNeeded();
       return;
     }
     this.isBusy = true;
     const done = (errno: number): void => {
       this.isBusy = false;
-      this.failures = errno === ERRNO.OK ? 0 : this.failures + 1;
-      const { whenDone } = this;
-      this.whenDone = null;
-      whenDone?.();
-      this.armIfDue();
+      this.consecutiveFailures = errno === ERRNO.OK ? 0 : this.consecutiveFailures + 1;
+      const { onPassDone } = this;
+      this.onPassDone = null;
+      onPassDone?.();
+      this.armIfNeeded();
     };
-    if (isPassDue) this.chore.pass(false, done);
+    if (isPassDue) this.task.runPass(false, done);
     else this.probe(done);
   }
 
@@ -108,14 +108,14 @@ export class Upkeep {
    * reject every write.
    */
   private probe(done: (errno: number) => void): void {
-    const recorded = (errno: number): void => {
-      if (errno === ERRNO.OK) this.set.flush(done);
+    const onCommitted = (errno: number): void => {
+      if (errno === ERRNO.OK) this.mirror.flush(done);
       else done(errno);
     };
-    this.set.commits.changedQuietly({ needVersion: 0, recorded });
+    this.mirror.updateQueue.requestBackgroundUpdate({ requiredVersion: 0, onCommitted });
   }
 
-  private armIfDue(): void {
-    if (this.chore.isDue || this.set.needsProbe) this.arm();
+  private armIfNeeded(): void {
+    if (this.task.hasWork || this.mirror.needsProbe) this.arm();
   }
 }

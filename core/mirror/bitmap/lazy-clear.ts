@@ -1,25 +1,25 @@
 import { ERRNO } from '../../base/errno.ts';
 import { STATES_PER_SECTOR } from '../format/layout.ts';
-import { RegionBits } from './bitset.ts';
-import type { DirtyMap } from './store.ts';
-import { MARK, type RegionMarks } from './dirty-state.ts';
+import { RegionBitset } from './bitset.ts';
+import type { BitmapStore } from './store.ts';
+import { DIRTY_STATE, type RegionDirtyState } from './dirty-state.ts';
 import type { Mirror } from '../state.ts';
-import { TURNS, type Chore } from './idle-timer.ts';
+import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 
 /** The region log, for its cleaner. */
-interface CleanedLog {
-  readonly store: DirtyMap | null;
-  readonly marks: RegionMarks;
+interface CleanableLog {
+  readonly store: BitmapStore | null;
+  readonly dirtyState: RegionDirtyState;
   readonly isOnLegs: boolean;
   /** Regions that would be in doubt after a crash now. */
-  readonly dirty: number;
+  readonly dirtyCount: number;
   beginClean(region: number): void;
   /** Blocks are written, with lack bits that are gone cleared. */
-  clear(blocks: RegionBits, done: (errno: number) => void): void;
+  clear(blocks: RegionBitset, done: (errno: number) => void): void;
 }
 
 /** While clients write there is a new superblock every so many turns: 10 s. */
-const RENEWAL_TURNS = 2 * TURNS;
+const REFRESH_TICKS = 2 * IDLE_TICKS;
 
 /**
  * Takes marks back, long after: regions in whose neighbourhood nothing has been written for a while.
@@ -33,148 +33,165 @@ const RENEWAL_TURNS = 2 * TURNS;
  * A client that never pauses would keep one superblock for hours, and a leg put back from a copy made
  * meanwhile would look like the others. So its superblock is renewed.
  */
-export class Cleaner implements Chore {
-  private readonly set: Mirror;
-  private readonly log: CleanedLog;
-  private turnsSinceRenewal = 0;
-  private isWritten = false;
+export class BitmapCleaner implements IdleTask {
+  private readonly mirror: Mirror;
+  private readonly dirtyLog: CleanableLog;
+  private ticksSinceRefresh = 0;
+  private hasRecentWrites = false;
 
-  constructor(set: Mirror, log: CleanedLog) {
-    this.set = set;
-    this.log = log;
+  constructor(mirror: Mirror, dirtyLog: CleanableLog) {
+    this.mirror = mirror;
+    this.dirtyLog = dirtyLog;
   }
 
-  get isDue(): boolean {
-    const isFilling = this.set.legs.some((leg) => leg.state === 'resyncing');
-    if (isFilling || this.log.dirty > 0 || this.lacksDue().count > 0) return true;
-    return this.set.checksums?.isDue === true;
+  get hasWork(): boolean {
+    const isResyncing = this.mirror.legs.some((leg) => leg.state === 'resyncing');
+    if (isResyncing || this.dirtyLog.dirtyCount > 0 || this.findChangedOutOfSyncBlocks().count > 0)
+      return true;
+    return this.mirror.checksums?.hasWork === true;
   }
 
-  turn(): boolean {
-    const isWorth = this.growIdle();
-    this.turnsSinceRenewal += 1;
-    if (this.isWritten && this.turnsSinceRenewal >= RENEWAL_TURNS) this.renewSuperblock();
-    return isWorth || this.lacksDue().count > 0 || this.set.checksums?.isDue === true;
+  tick(): boolean {
+    const hasCleanableGroup = this.ageDirtyRegions();
+    this.ticksSinceRefresh += 1;
+    if (this.hasRecentWrites && this.ticksSinceRefresh >= REFRESH_TICKS) this.refreshSuperblock();
+    return (
+      hasCleanableGroup ||
+      this.findChangedOutOfSyncBlocks().count > 0 ||
+      this.mirror.checksums?.hasWork === true
+    );
   }
 
   /** The same with a higher sequence, on every leg: one without it was put back (assemble.ts). */
-  renewSuperblock(): void {
-    this.turnsSinceRenewal = 0;
-    this.isWritten = false;
-    if (!this.log.isOnLegs || this.set.hasLost()) return;
-    this.set.commits.changedQuietly({ needVersion: 0, recorded: () => undefined });
+  refreshSuperblock(): void {
+    this.ticksSinceRefresh = 0;
+    this.hasRecentWrites = false;
+    if (!this.dirtyLog.isOnLegs || this.mirror.hasLostWrites()) return;
+    this.mirror.updateQueue.requestBackgroundUpdate({
+      requiredVersion: 0,
+      onCommitted: () => undefined,
+    });
   }
 
   /**
    * Every dirty region is one turn closer to idle. True: there is a group where all are, and one of them
    * can be cleaned when it is flushed. Else a region that nobody can settle would be flushed for ever.
    */
-  private growIdle(): boolean {
-    const { marks } = this.log.marks;
-    let isWorth = false;
-    for (let first = 0; first < this.set.regions; first += STATES_PER_SECTOR) {
-      const end = Math.min(this.set.regions, first + STATES_PER_SECTOR);
-      let dirty = 0;
-      let idle = 0;
-      let cleanable = 0;
+  private ageDirtyRegions(): boolean {
+    const { states } = this.dirtyLog.dirtyState;
+    let hasCleanableGroup = false;
+    for (let first = 0; first < this.mirror.regions; first += STATES_PER_SECTOR) {
+      const end = Math.min(this.mirror.regions, first + STATES_PER_SECTOR);
+      let dirtyCount = 0;
+      let idleCount = 0;
+      let cleanableCount = 0;
       for (let region = first; region < end; region += 1) {
-        if ((marks[region] ?? 0) < MARK.DIRTY) continue;
-        dirty += 1;
-        if (this.log.marks.isFresh(region)) this.isWritten = true;
-        if (this.log.marks.growsIdle(region)) idle += 1;
-        if (this.isSettled(region)) cleanable += 1;
+        if ((states[region] ?? 0) < DIRTY_STATE.DIRTY) continue;
+        dirtyCount += 1;
+        if (this.dirtyLog.dirtyState.wasWrittenThisTick(region)) this.hasRecentWrites = true;
+        if (this.dirtyLog.dirtyState.advanceIdle(region)) idleCount += 1;
+        if (this.isCleanableAfterFlush(region)) cleanableCount += 1;
       }
-      if (cleanable > 0 && idle === dirty) isWorth = true;
+      if (cleanableCount > 0 && idleCount === dirtyCount) hasCleanableGroup = true;
     }
-    return isWorth;
+    return hasCleanableGroup;
   }
 
-  pass(isLast: boolean, done: (errno: number) => void): void {
-    const { checksums } = this.set;
-    const isIdle = (region: number): boolean => isLast || this.log.marks.isIdle(region);
-    if (checksums === null) this.flushAndClean(isLast, done);
-    else checksums.save(isIdle, () => this.flushAndClean(isLast, done));
+  runPass(isFinal: boolean, done: (errno: number) => void): void {
+    const { checksums } = this.mirror;
+    const isIdle = (region: number): boolean => isFinal || this.dirtyLog.dirtyState.isIdle(region);
+    if (checksums === null) this.flushAndClean(isFinal, done);
+    else checksums.save(isIdle, () => this.flushAndClean(isFinal, done));
   }
 
-  private flushAndClean(isLast: boolean, done: (errno: number) => void): void {
-    this.set.flush((errno) => {
+  private flushAndClean(isFinal: boolean, done: (errno: number) => void): void {
+    this.mirror.flush((errno) => {
       if (errno !== ERRNO.OK) {
         done(errno);
         return;
       }
-      this.set.checksums?.flushed();
-      const chosen = this.choose(isLast);
-      if (chosen.count === 0 && this.lacksDue().count === 0) {
+      this.mirror.checksums?.onFlushed();
+      const selected = this.selectCleanableRegions(isFinal);
+      if (selected.count === 0 && this.findChangedOutOfSyncBlocks().count === 0) {
         done(ERRNO.OK);
         return;
       }
-      this.set.raiseGeneration((raised) => {
-        if (raised !== ERRNO.OK) done(raised);
-        else this.clearLacks(chosen, isLast, done);
+      this.mirror.advanceClearedGeneration((commitErrno) => {
+        if (commitErrno !== ERRNO.OK) done(commitErrno);
+        else this.writeOutOfSyncChanges(selected, isFinal, done);
       });
     });
   }
 
-  private clearLacks(chosen: RegionBits, isLast: boolean, done: (errno: number) => void): void {
-    this.log.clear(this.lacksDue(), (errno) => {
+  private writeOutOfSyncChanges(
+    selected: RegionBitset,
+    isFinal: boolean,
+    done: (errno: number) => void,
+  ): void {
+    this.dirtyLog.clear(this.findChangedOutOfSyncBlocks(), (errno) => {
       if (errno !== ERRNO.OK) done(errno);
-      else this.clean(chosen, isLast, done);
+      else this.clearDirtyBits(selected, isFinal, done);
     });
   }
 
-  private clean(chosen: RegionBits, isLast: boolean, done: (errno: number) => void): void {
-    const { store } = this.log;
-    const blocks = new RegionBits(store?.blocks ?? 1);
-    for (let region = chosen.next(0); region >= 0; region = chosen.next(region + 1)) {
-      if (!this.mayClean(region, isLast)) continue;
-      this.log.beginClean(region);
-      const block = store?.blockOf(region) ?? 0;
+  private clearDirtyBits(
+    selected: RegionBitset,
+    isFinal: boolean,
+    done: (errno: number) => void,
+  ): void {
+    const { store } = this.dirtyLog;
+    const blocks = new RegionBitset(store?.blockCount ?? 1);
+    for (let region = selected.next(0); region >= 0; region = selected.next(region + 1)) {
+      if (!this.canClean(region, isFinal)) continue;
+      this.dirtyLog.beginClean(region);
+      const block = store?.regionToBlock(region) ?? 0;
       blocks.setRange(block, block);
     }
-    this.log.clear(blocks, done);
+    this.dirtyLog.clear(blocks, done);
   }
 
   /** Whole groups only: where one region is busy its neighbours will be. */
-  private choose(isLast: boolean): RegionBits {
-    const chosen = new RegionBits(this.set.regions);
-    const { marks } = this.log.marks;
-    for (let first = 0; first < this.set.regions; first += STATES_PER_SECTOR) {
-      const end = Math.min(this.set.regions, first + STATES_PER_SECTOR);
-      let isQuiet = true;
+  private selectCleanableRegions(isFinal: boolean): RegionBitset {
+    const selected = new RegionBitset(this.mirror.regions);
+    const { states } = this.dirtyLog.dirtyState;
+    for (let first = 0; first < this.mirror.regions; first += STATES_PER_SECTOR) {
+      const end = Math.min(this.mirror.regions, first + STATES_PER_SECTOR);
+      let isGroupIdle = true;
       let hasDirty = false;
-      for (let region = first; region < end && isQuiet; region += 1) {
-        if ((marks[region] ?? 0) < MARK.DIRTY) continue;
+      for (let region = first; region < end && isGroupIdle; region += 1) {
+        if ((states[region] ?? 0) < DIRTY_STATE.DIRTY) continue;
         hasDirty = true;
-        isQuiet = isLast || this.log.marks.isIdle(region);
+        isGroupIdle = isFinal || this.dirtyLog.dirtyState.isIdle(region);
       }
       // Of a million regions few are dirty, and clients wait.
-      for (let region = first; region < end && isQuiet && hasDirty; region += 1) {
-        if (this.mayClean(region, isLast)) chosen.setRange(region, region);
+      for (let region = first; region < end && isGroupIdle && hasDirty; region += 1) {
+        if (this.canClean(region, isFinal)) selected.setRange(region, region);
       }
     }
-    return chosen;
+    return selected;
   }
 
   /** On every active leg it holds the same, durably, and nobody is writing there. */
-  private mayClean(region: number, isLast: boolean): boolean {
-    const { set } = this;
-    if (!isLast && !this.log.marks.isIdle(region)) return false;
-    if (!this.isSettled(region) || set.checksums?.isPending(region) === true) return false;
-    return !set.unflushed.test(region) && !set.covered.test(region);
+  private canClean(region: number, isFinal: boolean): boolean {
+    const { mirror } = this;
+    if (!isFinal && !this.dirtyLog.dirtyState.isIdle(region)) return false;
+    if (!this.isCleanableAfterFlush(region) || mirror.checksums?.hasUnsaved(region) === true)
+      return false;
+    return !mirror.unflushed.test(region) && !mirror.flushingRegions.test(region);
   }
 
   /** But for a flush there is nothing that keeps the region from being clean. */
-  private isSettled(region: number): boolean {
-    const { set } = this;
-    const mark = this.log.marks.marks[region];
-    if (mark !== MARK.DIRTY && mark !== MARK.MARKED) return false;
-    if (set.resync.isLost(region)) return false;
-    return !set.pending.isDirty(region) && !set.doubt.test(region);
+  private isCleanableAfterFlush(region: number): boolean {
+    const { mirror } = this;
+    const state = this.dirtyLog.dirtyState.states[region];
+    if (state !== DIRTY_STATE.DIRTY && state !== DIRTY_STATE.SET_PENDING) return false;
+    if (mirror.resync.hasLostWritesIn(region)) return false;
+    return !mirror.pendingWrites.hasWrites(region) && !mirror.inconsistent.test(region);
   }
 
-  private lacksDue(): RegionBits {
-    const due = new RegionBits(this.log.store?.blocks ?? 1);
-    this.log.store?.lackBlocksDue(due);
-    return due;
+  private findChangedOutOfSyncBlocks(): RegionBitset {
+    const blocks = new RegionBitset(this.dirtyLog.store?.blockCount ?? 1);
+    this.dirtyLog.store?.addChangedOutOfSyncBlocks(blocks);
+    return blocks;
   }
 }

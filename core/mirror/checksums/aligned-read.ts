@@ -1,61 +1,63 @@
 import { ERRNO } from '../../base/errno.ts';
-import { bytesOfSectors } from '../../base/units.ts';
+import { sectorsToBytes } from '../../base/units.ts';
 import { Bio } from '../../block/bio.ts';
-import { Loan } from '../../block/buffer-ref.ts';
+import { BufferRef } from '../../block/buffer-ref.ts';
 import type { Mirror } from '../state.ts';
-import { BLOCK_SECTORS } from './block-checksum.ts';
+import { CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 
-export function isOfWholeBlocks({ sector, sectors }: Bio): boolean {
-  return (sector | sectors) % BLOCK_SECTORS === 0;
+export function isBlockAligned({ sector, sectors }: Bio): boolean {
+  return (sector | sectors) % CHECKSUM_BLOCK_SECTORS === 0;
 }
 
 /**
  * Reads that begin or end inside a block, which cannot be checked in part: the whole blocks are read into memory of
  * their own, and the client gets what it asked for. Rare: file systems read whole pages.
  */
-export class WholeBlocks {
-  private readonly set: Mirror;
-  private readonly read: (bio: Bio) => void;
+export class AlignedReader {
+  private readonly mirror: Mirror;
+  private readonly submitRead: (bio: Bio) => void;
 
-  constructor(set: Mirror, read: (bio: Bio) => void) {
-    this.set = set;
-    this.read = read;
+  constructor(mirror: Mirror, submitRead: (bio: Bio) => void) {
+    this.mirror = mirror;
+    this.submitRead = submitRead;
   }
 
-  begin(asked: Bio): void {
-    const first = Math.floor(asked.sector / BLOCK_SECTORS) * BLOCK_SECTORS;
-    const end = Math.ceil((asked.sector + asked.sectors) / BLOCK_SECTORS) * BLOCK_SECTORS;
-    const whole = new Bio();
-    whole.flags = asked.flags;
-    whole.sector = first;
-    whole.sectors = Math.min(end, this.set.sectors) - first;
-    const bytes = this.set.memory(bytesOfSectors(whole.sectors));
-    whole.setBuffer(bytes, 0, bytes.length);
-    const loan = new Loan(asked.loan?.issuer ?? null);
-    whole.loan = loan;
-    whole.owner = {
+  submit(original: Bio): void {
+    const first = Math.floor(original.sector / CHECKSUM_BLOCK_SECTORS) * CHECKSUM_BLOCK_SECTORS;
+    const end =
+      Math.ceil((original.sector + original.sectors) / CHECKSUM_BLOCK_SECTORS) *
+      CHECKSUM_BLOCK_SECTORS;
+    const aligned = new Bio();
+    aligned.flags = original.flags;
+    aligned.sector = first;
+    aligned.sectors = Math.min(end, this.mirror.sectors) - first;
+    const bytes = this.mirror.allocate(sectorsToBytes(aligned.sectors));
+    aligned.setBuffer(bytes, 0, bytes.length);
+    const bufferRef = new BufferRef(original.bufferRef?.origin ?? null);
+    aligned.bufferRef = bufferRef;
+    aligned.owner = {
       endIo: ({ error }) => {
         // Somebody may still write into this memory: other memory is read into.
-        if (error !== ERRNO.OK && loan.wasOut) {
-          this.begin(asked);
+        if (error !== ERRNO.OK && bufferRef.wasPinned) {
+          this.submit(original);
           return;
         }
-        asked.error = error;
-        if (error === ERRNO.OK) copyTo(asked, bytes, bytesOfSectors(asked.sector - first));
-        asked.complete();
+        original.error = error;
+        if (error === ERRNO.OK) copyToBio(original, bytes, sectorsToBytes(original.sector - first));
+        original.complete();
       },
     };
-    this.read(whole);
+    this.submitRead(aligned);
   }
 }
 
-function copyTo({ vecs, sectors }: Bio, bytes: Uint8Array, from: number): void {
-  const end = from + bytesOfSectors(sectors);
-  let at = from;
+function copyToBio({ vecs, sectors }: Bio, bytes: Uint8Array, byteOffset: number): void {
+  const end = byteOffset + sectorsToBytes(sectors);
+  let position = byteOffset;
   for (const { page, offset, length } of vecs) {
-    const part = Math.min(end - at, length);
-    page.set(bytes.subarray(at, at + part), offset);
-    at += part;
-    if (at === end) return;
+    const copyBytes = Math.min(end - position, length);
+    page.set(bytes.subarray(position, position + copyBytes), offset);
+    position += copyBytes;
+    if (position === end) return;
   }
 }

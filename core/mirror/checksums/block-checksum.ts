@@ -2,10 +2,10 @@ import { NH_BYTES } from '../../base/nh.ts';
 import { sectorsFloor } from '../../base/units.ts';
 
 /** What a sum is for: 4 KiB of data that begin on such a boundary. */
-export const BLOCK_BYTES = NH_BYTES;
-export const BLOCK_SECTORS = sectorsFloor(BLOCK_BYTES);
+export const CHECKSUM_BLOCK_BYTES = NH_BYTES;
+export const CHECKSUM_BLOCK_SECTORS = sectorsFloor(CHECKSUM_BLOCK_BYTES);
 
-export const SUM = {
+export const CHECKSUM = {
   /** Nobody knows it: it proves nothing, and neither does any block against it. */
   UNKNOWN: 0,
   /** All zeros, whatever the block's number: so an area of holes needs no sums computed. */
@@ -13,4 +13,4 @@ export const SUM = {
 } as const;
 
 /** Of `Checksums.wrongIn`: the sums have to be loaded first. */
-export const UNREAD = -1;
+export const CHECKSUMS_NOT_LOADED = -1;

@@ -1,205 +1,223 @@
-import { sumOfBlock } from '../../base/nh.ts';
-import { bytesOfSectors } from '../../base/units.ts';
+import { computeBlockChecksum } from '../../base/nh.ts';
+import { sectorsToBytes } from '../../base/units.ts';
 import type { Bio, BioVec } from '../../block/bio.ts';
 import { REQ_OP } from '../../block/op.ts';
-import { DATA_OF_SUM_SECTOR } from '../format/layout.ts';
+import { DATA_PER_CHECKSUM_SECTOR } from '../format/layout.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { RegionBits } from '../bitmap/bitset.ts';
-import type { ComparedLegs, Judge, Mirror, SumsWaiter } from '../state.ts';
-import { BLOCK_BYTES, BLOCK_SECTORS, SUM, UNREAD } from './block-checksum.ts';
-import { KnownSums } from './cache.ts';
-import { PayloadSums } from './payload.ts';
-import { SumJudge } from './arbiter.ts';
-import { SumTable } from './table.ts';
-import { areaOf } from './io.ts';
-import { SumWriter } from './writeback.ts';
+import type { RegionBitset } from '../bitmap/bitset.ts';
+import type { ComparedLegs, Arbiter, Mirror, ChecksumWaiter } from '../state.ts';
+import {
+  CHECKSUM_BLOCK_BYTES,
+  CHECKSUM_BLOCK_SECTORS,
+  CHECKSUM,
+  CHECKSUMS_NOT_LOADED,
+} from './block-checksum.ts';
+import { ChecksumCache } from './cache.ts';
+import { PayloadChecksummer } from './payload.ts';
+import { ChecksumArbiter } from './arbiter.ts';
+import { ChecksumTable } from './table.ts';
+import { getChecksumArea } from './io.ts';
+import { ChecksumWriteback } from './writeback.ts';
 
 /** Of a leg, until they are healed: more are not counted. */
-const MOST_WRONG_BLOCKS = 4096;
+const MAX_CORRUPT_BLOCKS = 4096;
 
 /** What a mirror knows of its data beside the data: README.md has the rules. */
 export class Checksums {
-  private readonly set: Mirror;
-  private readonly table: SumTable;
-  private readonly known: KnownSums;
-  private readonly payload = new PayloadSums();
+  private readonly mirror: Mirror;
+  private readonly table: ChecksumTable;
+  private readonly cache: ChecksumCache;
+  private readonly payload = new PayloadChecksummer();
   /** Where the blocks begin that `wrongIn` has counted last. */
-  private readonly wrong: number[] = [];
-  private readonly writer: SumWriter;
+  private readonly corruptSectors: number[] = [];
+  private readonly writeback: ChecksumWriteback;
   /** Of regions that are clean there are sums that are in memory only. */
-  private hasLearned = false;
+  private hasLearnedChecksums = false;
 
   /** `marked`: regions where a write may have been under way when the last run ended. */
-  constructor(set: Mirror, marked: RegionBits) {
-    this.set = set;
-    const sectors = Math.ceil(set.sectors / DATA_OF_SUM_SECTOR);
-    this.table = new SumTable(sectors);
-    this.known = new KnownSums(set, this.table);
-    this.writer = new SumWriter(set, this.table, this.known, sectors);
-    for (let region = marked.next(0); region >= 0; region = marked.next(region + 1)) {
-      this.forgetRegion(region);
+  constructor(mirror: Mirror, dirtyRegions: RegionBitset) {
+    this.mirror = mirror;
+    const sectors = Math.ceil(mirror.sectors / DATA_PER_CHECKSUM_SECTOR);
+    this.table = new ChecksumTable(sectors);
+    this.cache = new ChecksumCache(mirror, this.table);
+    this.writeback = new ChecksumWriteback(mirror, this.table, this.cache, sectors);
+    for (let region = dirtyRegions.next(0); region >= 0; region = dirtyRegions.next(region + 1)) {
+      this.invalidateRegion(region);
     }
   }
 
   /** A write is on its way. Its claim is held: until it has ended nobody asks for these sums. */
-  written(bio: Bio): void {
+  onWrite(bio: Bio): void {
     const end = bio.sector + bio.sectors;
-    const first = Math.ceil(bio.sector / BLOCK_SECTORS);
-    const last = Math.floor(end / BLOCK_SECTORS);
+    const first = Math.ceil(bio.sector / CHECKSUM_BLOCK_SECTORS);
+    const last = Math.floor(end / CHECKSUM_BLOCK_SECTORS);
     if (bio.op === REQ_OP.WRITE) this.payload.begin(bio.vecs);
     for (let block = first; block < last; block += 1) {
-      this.table.put(block, this.sumIn(bio, block));
+      this.table.put(block, this.computeWriteChecksum(bio, block));
     }
     // Of a block that is written in part nobody has all bytes.
-    if (bio.sector % BLOCK_SECTORS !== 0) this.table.put(first - 1, SUM.UNKNOWN);
-    if (end % BLOCK_SECTORS !== 0) this.table.put(last, SUM.UNKNOWN);
+    if (bio.sector % CHECKSUM_BLOCK_SECTORS !== 0) this.table.put(first - 1, CHECKSUM.UNKNOWN);
+    if (end % CHECKSUM_BLOCK_SECTORS !== 0) this.table.put(last, CHECKSUM.UNKNOWN);
   }
 
-  private sumIn({ op, sector }: Bio, block: number): number {
-    if (op === REQ_OP.WRITE_ZEROES) return SUM.ZEROS;
-    if (op !== REQ_OP.WRITE) return SUM.UNKNOWN;
-    const from = bytesOfSectors(block * BLOCK_SECTORS - sector);
-    return this.payload.sumAt(from, block);
+  private computeWriteChecksum({ op, sector }: Bio, block: number): number {
+    if (op === REQ_OP.WRITE_ZEROES) return CHECKSUM.ZEROS;
+    if (op !== REQ_OP.WRITE) return CHECKSUM.UNKNOWN;
+    const byteOffset = sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
+    return this.payload.computeAt(byteOffset, block);
   }
 
   /**
    * How many blocks that a leg has shown are not what their sums say, between these sectors: they are in `vecs`, from
    * byte `from` on. UNREAD: the sums have to be loaded first. Of a block that is there in part nothing is said.
    */
-  wrongIn(vecs: readonly BioVec[], from: number, sector: number, sectors: number): number {
-    const first = Math.ceil(sector / BLOCK_SECTORS);
-    const end = Math.floor((sector + sectors) / BLOCK_SECTORS);
+  countCorruptBlocks(
+    vecs: readonly BioVec[],
+    byteOffset: number,
+    sector: number,
+    sectors: number,
+  ): number {
+    const first = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS);
+    const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
     if (first >= end) return 0;
-    if (!this.known.areHere(first, end - 1)) return UNREAD;
-    let wrong = 0;
+    if (!this.cache.isLoaded(first, end - 1)) return CHECKSUMS_NOT_LOADED;
+    let corruptCount = 0;
     this.payload.begin(vecs);
     for (let block = first; block < end; block += 1) {
-      if (this.known.of(block) === SUM.UNKNOWN) continue;
-      const at = from + bytesOfSectors(block * BLOCK_SECTORS - sector);
-      const sum = this.payload.sumAt(at, block);
-      if (this.known.has(block, sum)) continue;
-      if (wrong === 0) this.wrong.length = 0;
-      wrong = this.wrong.push(block * BLOCK_SECTORS);
+      if (this.cache.get(block) === CHECKSUM.UNKNOWN) continue;
+      const blockOffset = byteOffset + sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
+      const checksum = this.payload.computeAt(blockOffset, block);
+      if (this.cache.matches(block, checksum)) continue;
+      if (corruptCount === 0) this.corruptSectors.length = 0;
+      corruptCount = this.corruptSectors.push(block * CHECKSUM_BLOCK_SECTORS);
     }
-    return wrong;
+    return corruptCount;
   }
 
-  get firstWrong(): number {
-    return this.wrong[0] ?? 0;
+  get firstCorruptSector(): number {
+    return this.corruptSectors[0] ?? 0;
   }
 
-  blame({ wrongBlocks }: Leg): void {
-    for (const sector of this.wrong) {
-      if (wrongBlocks.size < MOST_WRONG_BLOCKS) wrongBlocks.add(sector);
+  recordCorruptBlocks({ corruptBlocks }: Leg): void {
+    for (const sector of this.corruptSectors) {
+      if (corruptBlocks.size < MAX_CORRUPT_BLOCKS) corruptBlocks.add(sector);
     }
   }
 
-  healed(leg: Leg, region: number): void {
-    for (const sector of leg.wrongBlocks) {
-      if (this.set.regionOf(sector) !== region) continue;
-      leg.wrongBlocks.delete(sector);
+  onRegionRepaired(leg: Leg, region: number): void {
+    for (const sector of leg.corruptBlocks) {
+      if (this.mirror.sectorToRegion(sector) !== region) continue;
+      leg.corruptBlocks.delete(sector);
       leg.healedBlocks += 1;
     }
   }
 
-  load(sector: number, sectors: number, waiter: SumsWaiter): void {
-    const last = Math.floor((sector + sectors - 1) / BLOCK_SECTORS);
-    this.known.load(Math.floor(sector / BLOCK_SECTORS), last, () => waiter.sumsLoaded());
+  load(sector: number, sectors: number, waiter: ChecksumWaiter): void {
+    const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
+    this.cache.load(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last, () =>
+      waiter.onChecksumsLoaded(),
+    );
   }
 
   /** As after a write that failed: the legs may hold it, or not, or in part. */
-  forget(sector: number, sectors: number): void {
-    const end = Math.ceil((sector + sectors) / BLOCK_SECTORS);
-    for (let block = Math.floor(sector / BLOCK_SECTORS); block < end; block += 1) {
-      this.table.put(block, SUM.UNKNOWN);
+  invalidate(sector: number, sectors: number): void {
+    const end = Math.ceil((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
+    for (let block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1) {
+      this.table.put(block, CHECKSUM.UNKNOWN);
     }
   }
 
   /** What the region holds is not what clients wrote, for all that is known. */
-  forgetRegion(region: number): void {
-    this.table.forget(this.firstOf(region), this.lastOf(region));
+  invalidateRegion(region: number): void {
+    this.table.invalidate(this.getFirstChecksumSector(region), this.getLastChecksumSector(region));
   }
 
   /** Not where legs differed, though they are made equal now. */
-  compared(found: ComparedLegs): void {
-    const { legs, sector, sectors } = found;
-    if (!areWitnesses(legs)) return;
-    const bytes = found.bytesOf(0);
-    const end = Math.floor((sector + sectors) / BLOCK_SECTORS);
-    for (let block = Math.ceil(sector / BLOCK_SECTORS); block < end; block += 1) {
-      const from = bytesOfSectors(block * BLOCK_SECTORS - sector);
-      if (!found.areEqualIn(from, from + BLOCK_BYTES)) continue;
-      this.table.put(block, sumOfBlock(bytes, from, block));
+  learnFromComparison(comparison: ComparedLegs): void {
+    const { legs, sector, sectors } = comparison;
+    if (!hasIndependentCopies(legs)) return;
+    const bytes = comparison.getBuffer(0);
+    const end = Math.floor((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
+    for (let block = Math.ceil(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1) {
+      const byteOffset = sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - sector);
+      if (!comparison.isRangeEqual(byteOffset, byteOffset + CHECKSUM_BLOCK_BYTES)) continue;
+      this.table.put(block, computeBlockChecksum(bytes, byteOffset, block));
     }
   }
 
-  get isKept(): boolean {
-    return this.set.legs.some(({ hasSums }) => hasSums);
+  get isStoredOnAnyLeg(): boolean {
+    return this.mirror.legs.some(({ hasChecksums }) => hasChecksums);
   }
 
-  hasRoom(leg: Leg): boolean {
-    return leg.device === null || areaOf(this.set, leg) !== null;
+  hasChecksumArea(leg: Leg): boolean {
+    return leg.device === null || getChecksumArea(this.mirror, leg) !== null;
   }
 
-  makeJudge(): SumJudge {
-    return new SumJudge(this.known, this.table);
+  createArbiter(): ChecksumArbiter {
+    return new ChecksumArbiter(this.cache, this.table);
   }
 
-  learn(judge: Judge, { legs }: ComparedLegs): void {
-    if (!judge.learn(areWitnesses(legs))) return;
-    this.hasLearned = true;
-    this.set.dirtyLog.arm();
+  learn(arbiter: Arbiter, { legs }: ComparedLegs): void {
+    if (!arbiter.learn(hasIndependentCopies(legs))) return;
+    this.hasLearnedChecksums = true;
+    this.mirror.dirtyLog.scheduleCleaner();
   }
 
   /** The region must not be cleaned: what the legs have of its sums is older than its data. */
-  isPending(region: number): boolean {
-    return this.table.isPending(this.firstOf(region), this.lastOf(region));
+  hasUnsaved(region: number): boolean {
+    return this.table.isPending(
+      this.getFirstChecksumSector(region),
+      this.getLastChecksumSector(region),
+    );
   }
 
   /** The cleaner has something to do for sums alone. */
-  get isDue(): boolean {
-    return this.hasLearned || this.writer.hasToFill || this.writer.hasToRewrite;
+  get hasWork(): boolean {
+    return this.hasLearnedChecksums || this.writeback.needsBackfill || this.writeback.hasToRewrite;
   }
 
   /** Before the cleaner flushes: the sums of regions that are idle go to the legs. */
   save(isIdle: (region: number) => boolean, done: () => void): void {
-    this.hasLearned = false;
-    const isDue = (sector: number): boolean => {
-      const first = this.set.regionOf(sector * DATA_OF_SUM_SECTOR);
-      const end = Math.min(this.set.sectors, (sector + 1) * DATA_OF_SUM_SECTOR);
-      for (let region = first; region <= this.set.regionOf(end - 1); region += 1) {
+    this.hasLearnedChecksums = false;
+    const shouldSave = (sector: number): boolean => {
+      const first = this.mirror.sectorToRegion(sector * DATA_PER_CHECKSUM_SECTOR);
+      const end = Math.min(this.mirror.sectors, (sector + 1) * DATA_PER_CHECKSUM_SECTOR);
+      for (let region = first; region <= this.mirror.sectorToRegion(end - 1); region += 1) {
         if (!isIdle(region)) return false;
       }
       return true;
     };
     // First: so a leg that is new misses nothing.
-    this.writer.fill(() => {
-      this.writer.save(isDue, done);
+    this.writeback.backfill(() => {
+      this.writeback.save(shouldSave, done);
     });
   }
 
   /** All that was saved is durable. */
-  flushed(): void {
-    if (this.writer.flushed())
-      this.set.commits.changedQuietly({ needVersion: 0, recorded: () => undefined });
+  onFlushed(): void {
+    if (this.writeback.onFlushed())
+      this.mirror.updateQueue.requestBackgroundUpdate({
+        requiredVersion: 0,
+        onCommitted: () => undefined,
+      });
   }
 
   handleFailedSync(): void {
-    this.writer.handleFailedSync();
-    this.set.dirtyLog.arm();
+    this.writeback.handleFailedSync();
+    this.mirror.dirtyLog.scheduleCleaner();
   }
 
-  private firstOf(region: number): number {
-    return Math.floor((region * this.set.regionSectors) / DATA_OF_SUM_SECTOR);
+  private getFirstChecksumSector(region: number): number {
+    return Math.floor((region * this.mirror.regionSectors) / DATA_PER_CHECKSUM_SECTOR);
   }
 
-  private lastOf(region: number): number {
-    const last = region * this.set.regionSectors + this.set.sectorsOfRegion(region) - 1;
-    return Math.floor(last / DATA_OF_SUM_SECTOR);
+  private getLastChecksumSector(region: number): number {
+    const last = region * this.mirror.regionSectors + this.mirror.getRegionSectors(region) - 1;
+    return Math.floor(last / DATA_PER_CHECKSUM_SECTOR);
   }
 }
 
 /** Two at least, and none of them a copy of another: else a rotten leg would be the witness for itself. */
-function areWitnesses(legs: readonly Leg[]): boolean {
+function hasIndependentCopies(legs: readonly Leg[]): boolean {
   return legs.filter(({ hasVote }) => hasVote).length > 1;
 }

@@ -1,51 +1,52 @@
-import { sumOfBlock } from '../../base/nh.ts';
+import { computeBlockChecksum } from '../../base/nh.ts';
 import type { BioVec } from '../../block/bio.ts';
-import { BLOCK_BYTES } from './block-checksum.ts';
+import { CHECKSUM_BLOCK_BYTES } from './block-checksum.ts';
 
 const NO_VECS: readonly BioVec[] = [];
 
 /** The sums of what a request carries, block by block. */
-export class PayloadSums {
+export class PayloadChecksummer {
   private vecs = NO_VECS;
-  private index = 0;
+  private vecIndex = 0;
   /** Bytes before vecs[index]. */
-  private before = 0;
+  private vecStartOffset = 0;
   /** For a block that lies in pieces. */
-  private readonly joined = new Uint8Array(BLOCK_BYTES);
+  private readonly scratch = new Uint8Array(CHECKSUM_BLOCK_BYTES);
 
   begin(vecs: readonly BioVec[]): void {
     this.vecs = vecs;
-    this.index = 0;
-    this.before = 0;
+    this.vecIndex = 0;
+    this.vecStartOffset = 0;
   }
 
   /** Of the block that begins `from` bytes into the payload; calls go upwards. */
-  sumAt(from: number, block: number): number {
-    while (from - this.before >= this.vecs[this.index]!.length) this.nextVec();
-    const vec = this.vecs[this.index]!;
-    const inVec = from - this.before;
-    if (inVec + BLOCK_BYTES <= vec.length) return sumOfBlock(vec.page, vec.offset + inVec, block);
-    this.join(inVec);
-    return sumOfBlock(this.joined, 0, block);
+  computeAt(byteOffset: number, block: number): number {
+    while (byteOffset - this.vecStartOffset >= this.vecs[this.vecIndex]!.length) this.nextVec();
+    const vec = this.vecs[this.vecIndex]!;
+    const offsetInVec = byteOffset - this.vecStartOffset;
+    if (offsetInVec + CHECKSUM_BLOCK_BYTES <= vec.length)
+      return computeBlockChecksum(vec.page, vec.offset + offsetInVec, block);
+    this.gatherBlock(offsetInVec);
+    return computeBlockChecksum(this.scratch, 0, block);
   }
 
   private nextVec(): void {
-    this.before += this.vecs[this.index]!.length;
-    this.index += 1;
+    this.vecStartOffset += this.vecs[this.vecIndex]!.length;
+    this.vecIndex += 1;
   }
 
   /** Rare: a client's payload lies in one piece. */
-  private join(inVec: number): void {
-    let at = inVec;
-    for (let done = 0; done < BLOCK_BYTES;) {
-      const vec = this.vecs[this.index]!;
-      const length = Math.min(vec.length - at, BLOCK_BYTES - done);
-      const start = vec.offset + at;
+  private gatherBlock(offsetInVec: number): void {
+    let offset = offsetInVec;
+    for (let copied = 0; copied < CHECKSUM_BLOCK_BYTES;) {
+      const vec = this.vecs[this.vecIndex]!;
+      const length = Math.min(vec.length - offset, CHECKSUM_BLOCK_BYTES - copied);
+      const start = vec.offset + offset;
       // eslint-disable-next-line no-restricted-syntax -- a loop over bytes takes ten times as long
-      this.joined.set(vec.page.subarray(start, start + length), done);
-      done += length;
-      at = 0;
-      if (done < BLOCK_BYTES) this.nextVec();
+      this.scratch.set(vec.page.subarray(start, start + length), copied);
+      copied += length;
+      offset = 0;
+      if (copied < CHECKSUM_BLOCK_BYTES) this.nextVec();
     }
   }
 }

@@ -1,23 +1,23 @@
 import { assert } from '../../base/assert.ts';
-import { RegionBits } from '../bitmap/bitset.ts';
-import { SUM } from './block-checksum.ts';
+import { RegionBitset } from '../bitmap/bitset.ts';
+import { CHECKSUM } from './block-checksum.ts';
 
 /** Blocks whose sums share a sector: 512 KiB of data. */
-const SUMS_OF_SECTOR = 128;
+const CHECKSUMS_PER_SECTOR = 128;
 /** Sectors of sums that are written at once: 4 KiB, for 4 MiB of data. */
-export const SECTORS_OF_UNIT = 8;
-export const SUMS_OF_UNIT = SUMS_OF_SECTOR * SECTORS_OF_UNIT;
+export const SECTORS_PER_UNIT = 8;
+export const CHECKSUMS_PER_UNIT = CHECKSUMS_PER_SECTOR * SECTORS_PER_UNIT;
 
 /** Sectors of sums in memory: 64 MiB, what changes in 64 GiB of data. */
-const MOST_RECORDS = 2 ** 17;
-const CHUNK = 256;
+const MAX_ENTRIES = 2 ** 17;
+const ENTRIES_PER_CHUNK = 256;
 
 // A record: the sums, a bit for each that counts, and whether one has changed since the record was last sent.
-const COUNTS = SUMS_OF_SECTOR;
-const CHANGED = COUNTS + SUMS_OF_SECTOR / 32;
-const RECORD = CHANGED + 1;
-const ALL = 0xffffffff;
-const NO_RECORD = -1;
+const VALID_BITS_OFFSET = CHECKSUMS_PER_SECTOR;
+const CHANGED_OFFSET = VALID_BITS_OFFSET + CHECKSUMS_PER_SECTOR / 32;
+const ENTRY_WORDS = CHANGED_OFFSET + 1;
+const ALL_BITS = 0xffffffff;
+const NO_ENTRY = -1;
 
 /**
  * Sums that are not on the legs yet. They count in place of those there.
@@ -25,59 +25,59 @@ const NO_RECORD = -1;
  * A sector of sums is in one of three states: what the legs have counts; or it is pending with a record, which has
  * the sums that have changed; or it is pending without one: then none of its sums is known.
  */
-export class SumTable {
+export class ChecksumTable {
   /** Grows when a sector has come to the legs and is forgotten here. */
-  settled = 0;
-  private readonly pending: RegionBits;
-  private readonly records = new Map<number, number>();
+  writebackCount = 0;
+  private readonly pending: RegionBitset;
+  private readonly entries = new Map<number, number>();
   private readonly chunks: Uint32Array[] = [];
-  private readonly free: number[] = [];
-  private readonly most: number;
+  private readonly freeEntries: number[] = [];
+  private readonly maxEntries: number;
 
   /** `sectors`: of sums, for all the data there is. */
-  constructor(sectors: number, most = MOST_RECORDS) {
-    this.pending = new RegionBits(sectors);
-    this.most = most;
+  constructor(sectors: number, maxEntries = MAX_ENTRIES) {
+    this.pending = new RegionBitset(sectors);
+    this.maxEntries = maxEntries;
   }
 
   /** From now on this is the block's sum. */
-  put(block: number, sum: number): void {
-    const sector = Math.floor(block / SUMS_OF_SECTOR);
-    const record = this.records.get(sector) ?? this.add(sector, this.most);
-    if (record === NO_RECORD) return;
-    const words = this.chunkOf(record);
-    const at = (record % CHUNK) * RECORD;
-    const place = block % SUMS_OF_SECTOR;
-    words[at + place] = sum;
-    words[at + COUNTS + (place >>> 5)]! |= 1 << (place & 31);
-    words[at + CHANGED] = 1;
+  put(block: number, checksum: number): void {
+    const sector = Math.floor(block / CHECKSUMS_PER_SECTOR);
+    const entry = this.entries.get(sector) ?? this.allocateEntry(sector, this.maxEntries);
+    if (entry === NO_ENTRY) return;
+    const words = this.getChunk(entry);
+    const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
+    const index = block % CHECKSUMS_PER_SECTOR;
+    words[base + index] = checksum;
+    words[base + VALID_BITS_OFFSET + (index >>> 5)]! |= 1 << (index & 31);
+    words[base + CHANGED_OFFSET] = 1;
   }
 
   /** None of the sums in these sectors is known any more. */
-  forget(first: number, last: number): void {
+  invalidate(first: number, last: number): void {
     for (let sector = first; sector <= last; sector += 1) {
-      const record = this.records.get(sector);
-      if (record !== undefined) this.fill(record, ALL);
+      const entry = this.entries.get(sector);
+      if (entry !== undefined) this.resetEntry(entry, ALL_BITS);
     }
     this.pending.setRange(first, last);
   }
 
   /** The sum of a block; `onLeg`: what a leg has for it. */
-  sumOf(block: number, onLeg: number): number {
-    const sector = Math.floor(block / SUMS_OF_SECTOR);
+  get(block: number, onLeg: number): number {
+    const sector = Math.floor(block / CHECKSUMS_PER_SECTOR);
     if (!this.pending.test(sector)) return onLeg;
-    const record = this.records.get(sector);
-    if (record === undefined) return SUM.UNKNOWN;
-    const words = this.chunkOf(record);
-    const at = (record % CHUNK) * RECORD;
-    const place = block % SUMS_OF_SECTOR;
-    const counts = ((words[at + COUNTS + (place >>> 5)]! >>> (place & 31)) & 1) === 1;
-    return counts ? words[at + place]! : onLeg;
+    const entry = this.entries.get(sector);
+    if (entry === undefined) return CHECKSUM.UNKNOWN;
+    const words = this.getChunk(entry);
+    const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
+    const index = block % CHECKSUMS_PER_SECTOR;
+    const isValid = ((words[base + VALID_BITS_OFFSET + (index >>> 5)]! >>> (index & 31)) & 1) === 1;
+    return isValid ? words[base + index]! : onLeg;
   }
 
   /** Some sum of these sectors is not on the legs yet. */
   isPending(first: number, last: number): boolean {
-    return this.pending.anyIn(first, last);
+    return this.pending.anyInRange(first, last);
   }
 
   /** The next sector from `from` on of which that is true; -1: there is none. */
@@ -86,63 +86,64 @@ export class SumTable {
   }
 
   /** The unit is about to be written; what changes from here on will be written again. */
-  beginSend(unit: number): void {
-    const end = this.endOf(unit);
-    for (let sector = unit * SECTORS_OF_UNIT; sector < end; sector += 1) {
+  beginWriteback(unit: number): void {
+    const end = this.getUnitEnd(unit);
+    for (let sector = unit * SECTORS_PER_UNIT; sector < end; sector += 1) {
       if (!this.pending.test(sector)) continue;
       // Beyond the limit, but only until it has been written.
-      const record = this.records.get(sector) ?? this.add(sector, Infinity);
-      this.chunkOf(record)[(record % CHUNK) * RECORD + CHANGED] = 0;
+      const entry = this.entries.get(sector) ?? this.allocateEntry(sector, Infinity);
+      this.getChunk(entry)[(entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS + CHANGED_OFFSET] = 0;
     }
   }
 
   /** Every leg that keeps sums has the unit. */
-  sent(unit: number): void {
-    const end = this.endOf(unit);
-    for (let sector = unit * SECTORS_OF_UNIT; sector < end; sector += 1) {
-      const record = this.records.get(sector);
-      if (record === undefined) continue;
-      if (this.chunkOf(record)[(record % CHUNK) * RECORD + CHANGED] === 1) continue;
-      this.records.delete(sector);
-      this.free.push(record);
+  finishWriteback(unit: number): void {
+    const end = this.getUnitEnd(unit);
+    for (let sector = unit * SECTORS_PER_UNIT; sector < end; sector += 1) {
+      const entry = this.entries.get(sector);
+      if (entry === undefined) continue;
+      if (this.getChunk(entry)[(entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS + CHANGED_OFFSET] === 1)
+        continue;
+      this.entries.delete(sector);
+      this.freeEntries.push(entry);
       this.pending.clear(sector);
-      this.settled += 1;
+      this.writebackCount += 1;
     }
   }
 
-  private endOf(unit: number): number {
-    return Math.min((unit + 1) * SECTORS_OF_UNIT, this.pending.total);
+  private getUnitEnd(unit: number): number {
+    return Math.min((unit + 1) * SECTORS_PER_UNIT, this.pending.total);
   }
 
-  private add(sector: number, most: number): number {
+  private allocateEntry(sector: number, maxEntries: number): number {
     assert(sector < this.pending.total, 'checksum index beyond the end of the data');
     const isUnknown = this.pending.test(sector);
     this.pending.setRange(sector, sector);
-    if (this.records.size >= most) return NO_RECORD;
-    if (this.free.length === 0) this.addChunk();
-    const record = this.free.pop()!;
-    this.fill(record, isUnknown ? ALL : 0);
-    this.records.set(sector, record);
-    return record;
+    if (this.entries.size >= maxEntries) return NO_ENTRY;
+    if (this.freeEntries.length === 0) this.addChunk();
+    const entry = this.freeEntries.pop()!;
+    this.resetEntry(entry, isUnknown ? ALL_BITS : 0);
+    this.entries.set(sector, entry);
+    return entry;
   }
 
   private addChunk(): void {
-    const first = this.chunks.length * CHUNK;
+    const first = this.chunks.length * ENTRIES_PER_CHUNK;
     // eslint-disable-next-line no-restricted-syntax -- once for 128 MiB of data that change at a time
-    this.chunks.push(new Uint32Array(CHUNK * RECORD));
-    for (let i = CHUNK - 1; i >= 0; i -= 1) this.free.push(first + i);
+    this.chunks.push(new Uint32Array(ENTRIES_PER_CHUNK * ENTRY_WORDS));
+    for (let i = ENTRIES_PER_CHUNK - 1; i >= 0; i -= 1) this.freeEntries.push(first + i);
   }
 
   /** No sum is known; `counts`: of which blocks that counts, and not what the legs have. */
-  private fill(record: number, counts: number): void {
-    const at = (record % CHUNK) * RECORD;
-    const words = this.chunkOf(record);
-    words.fill(SUM.UNKNOWN, at, at + COUNTS);
-    words.fill(counts, at + COUNTS, at + CHANGED);
-    words[at + CHANGED] = 1;
+  private resetEntry(entry: number, validBits: number): void {
+    const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
+    const words = this.getChunk(entry);
+    words.fill(CHECKSUM.UNKNOWN, base, base + VALID_BITS_OFFSET);
+    words.fill(validBits, base + VALID_BITS_OFFSET, base + CHANGED_OFFSET);
+    words[base + CHANGED_OFFSET] = 1;
   }
 
-  private chunkOf(record: number): Uint32Array {
-    return this.chunks[Math.floor(record / CHUNK)]!;
+  private getChunk(entry: number): Uint32Array {
+    return this.chunks[Math.floor(entry / ENTRIES_PER_CHUNK)]!;
   }
 }

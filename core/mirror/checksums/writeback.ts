@@ -1,52 +1,52 @@
 import { ERRNO, errnoName } from '../../base/errno.ts';
-import { bytesOfSectors } from '../../base/units.ts';
+import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { SectorRange } from '../format/layout.ts';
-import { RegionBits } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitmap/bitset.ts';
 import { isZero } from '../resync/compare-bytes.ts';
 import type { Mirror } from '../state.ts';
-import { SECTORS_OF_UNIT, SUMS_OF_UNIT, type SumTable } from './table.ts';
-import type { KnownSums } from './cache.ts';
-import { areaOf, SumTransfer } from './io.ts';
+import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
+import type { ChecksumCache } from './cache.ts';
+import { getChecksumArea, ChecksumIo } from './io.ts';
 
 /** What a leg without sums is given at once: 1 MiB, the sums of 1 GiB; and so many times between two flushes. */
-const STEP_SECTORS = 2048;
-const STEPS = 16;
+const BACKFILL_CHUNK_SECTORS = 2048;
+const BACKFILL_CHUNKS_PER_PASS = 16;
 
 /** A leg that is given its sums. It gets what changes before `next`, too. */
-interface Filling {
+interface Backfill {
   readonly leg: Leg;
-  readonly life: number;
+  readonly reAddCount: number;
   /** Sectors of sums that it has. */
-  next: number;
+  nextSector: number;
 }
 
 /**
  * Brings sums to the legs, for the cleaner, which flushes after it. An error costs a leg its sums and never its
  * place: its next superblock says that they do not count, and no region is cleaned before that.
  */
-export class SumWriter {
-  private readonly set: Mirror;
-  private readonly table: SumTable;
-  private readonly known: KnownSums;
+export class ChecksumWriteback {
+  private readonly mirror: Mirror;
+  private readonly table: ChecksumTable;
+  private readonly cache: ChecksumCache;
   private readonly sectors: number;
-  private readonly transfers: SumTransfer[] = [];
-  private filling: Filling | null = null;
+  private readonly ioPool: ChecksumIo[] = [];
+  private currentBackfill: Backfill | null = null;
   /** Legs that have failed to take them, and in which life. */
-  private readonly refused = new Map<Leg, number>();
+  private readonly failedLegs = new Map<Leg, number>();
   /** Checksum sectors that were written to the legs since the cleaner's last successful flush. */
-  private readonly unflushed: RegionBits;
+  private readonly unflushed: RegionBitset;
   /** A failed sync may have dropped some of the `unflushed` sectors. */
   private mayHaveDropped = false;
 
   /** `sectors`: of sums, for all the data. */
-  constructor(set: Mirror, table: SumTable, known: KnownSums, sectors: number) {
-    this.set = set;
+  constructor(mirror: Mirror, table: ChecksumTable, cache: ChecksumCache, sectors: number) {
+    this.mirror = mirror;
     this.table = table;
-    this.known = known;
-    this.sectors = Math.ceil(sectors / SECTORS_OF_UNIT) * SECTORS_OF_UNIT;
-    this.unflushed = new RegionBits(sectors);
+    this.cache = cache;
+    this.sectors = Math.ceil(sectors / SECTORS_PER_UNIT) * SECTORS_PER_UNIT;
+    this.unflushed = new RegionBitset(sectors);
   }
 
   /** Returns true if the cleaner has to replace checksums that a failed sync may have dropped. */
@@ -62,29 +62,29 @@ export class SumWriter {
   handleFailedSync(): void {
     const { unflushed } = this;
     for (let sector = unflushed.next(0); sector >= 0; sector = unflushed.next(sector + 1)) {
-      this.table.forget(sector, sector);
+      this.table.invalidate(sector, sector);
       this.mayHaveDropped = true;
     }
-    this.filling = null;
+    this.currentBackfill = null;
     // The outage affected all legs, so a checksum write that failed during it says nothing about one leg.
-    this.refused.clear();
+    this.failedLegs.clear();
   }
 
   /** Some member is to be given sums. */
-  get hasToFill(): boolean {
-    return this.set.legs.some((leg) => this.isToBeFilled(leg));
+  get needsBackfill(): boolean {
+    return this.mirror.legs.some((leg) => this.legNeedsBackfill(leg));
   }
 
   /** Writes what has changed in sectors of sums that are `due`. */
-  save(isDue: (sector: number) => boolean, done: () => void): void {
+  save(shouldSave: (sector: number) => boolean, done: () => void): void {
     const { table } = this;
     let sector = table.nextPending(0);
     const next = (): void => {
       while (sector >= 0) {
-        const unit = Math.floor(sector / SECTORS_OF_UNIT);
-        const isWanted = isDue(sector);
-        sector = table.nextPending(isWanted ? (unit + 1) * SECTORS_OF_UNIT : sector + 1);
-        if (isWanted && this.saveUnit(unit, next)) return;
+        const unit = Math.floor(sector / SECTORS_PER_UNIT);
+        const isSelected = shouldSave(sector);
+        sector = table.nextPending(isSelected ? (unit + 1) * SECTORS_PER_UNIT : sector + 1);
+        if (isSelected && this.saveUnit(unit, next)) return;
       }
       done();
     };
@@ -93,150 +93,165 @@ export class SumWriter {
 
   /** False: no leg keeps sums there, and `done` is not called. */
   private saveUnit(unit: number, done: () => void): boolean {
-    const first = unit * SECTORS_OF_UNIT;
-    const legs = this.set.legs.filter((leg) => this.keeps(leg, first));
-    const end = Math.min(first + SECTORS_OF_UNIT, this.unflushed.total);
+    const first = unit * SECTORS_PER_UNIT;
+    const legs = this.mirror.legs.filter((leg) => this.storesSector(leg, first));
+    const end = Math.min(first + SECTORS_PER_UNIT, this.unflushed.total);
     for (let sector = first; sector < end; sector += 1) {
       if (this.table.isPending(sector, sector)) this.unflushed.setRange(sector, sector);
     }
-    this.table.beginSend(unit);
-    let left = legs.length;
-    const ended = (): void => {
-      left -= 1;
-      if (left > 0) return;
-      this.sent(unit);
+    this.table.beginWriteback(unit);
+    let remaining = legs.length;
+    const onDone = (): void => {
+      remaining -= 1;
+      if (remaining > 0) return;
+      this.finishUnit(unit);
       done();
     };
-    for (const [i, leg] of legs.entries()) this.update(this.transfer(i), leg, unit, ended);
-    if (left === 0) this.sent(unit);
-    return left > 0;
+    for (const [i, leg] of legs.entries()) this.mergeUnit(this.getIo(i), leg, unit, onDone);
+    if (remaining === 0) this.finishUnit(unit);
+    return remaining > 0;
   }
 
-  private sent(unit: number): void {
-    this.table.sent(unit);
-    this.known.drop(unit);
+  private finishUnit(unit: number): void {
+    this.table.finishWriteback(unit);
+    this.cache.evict(unit);
   }
 
-  private keeps(leg: Leg, sector: number): boolean {
+  private storesSector(leg: Leg, sector: number): boolean {
     if (!leg.isActive || leg.device === null) return false;
-    return leg.hasSums || (this.filling?.leg === leg && sector < this.filling.next);
+    return (
+      leg.hasChecksums ||
+      (this.currentBackfill?.leg === leg && sector < this.currentBackfill.nextSector)
+    );
   }
 
   /** What the leg has of the unit stays, but for what memory knows better. */
-  private update(transfer: SumTransfer, leg: Leg, unit: number, done: () => void): void {
-    const range = { firstSector: unit * SECTORS_OF_UNIT, sectors: SECTORS_OF_UNIT };
-    const ended = (errno: number): void => {
-      if (errno !== ERRNO.OK) this.refuse(leg, errno);
+  private mergeUnit(io: ChecksumIo, leg: Leg, unit: number, done: () => void): void {
+    const range = { firstSector: unit * SECTORS_PER_UNIT, sectors: SECTORS_PER_UNIT };
+    const onDone = (errno: number): void => {
+      if (errno !== ERRNO.OK) this.disableChecksums(leg, errno);
       done();
     };
-    transfer.start(leg, REQ_OP.READ, range, (errno) => {
+    io.start(leg, REQ_OP.READ, range, (errno) => {
       if (errno !== ERRNO.OK) {
-        ended(errno);
+        onDone(errno);
         return;
       }
-      const { buffer, byteOffset } = transfer.bytes;
-      const sums = new DataView(buffer, byteOffset, bytesOfSectors(SECTORS_OF_UNIT));
-      for (let i = 0; i < SUMS_OF_UNIT; i += 1) {
-        const sum = this.table.sumOf(unit * SUMS_OF_UNIT + i, sums.getUint32(i * 4, true));
-        sums.setUint32(i * 4, sum, true);
+      const { buffer, byteOffset } = io.bytes;
+      const view = new DataView(buffer, byteOffset, sectorsToBytes(SECTORS_PER_UNIT));
+      for (let i = 0; i < CHECKSUMS_PER_UNIT; i += 1) {
+        const checksum = this.table.get(unit * CHECKSUMS_PER_UNIT + i, view.getUint32(i * 4, true));
+        view.setUint32(i * 4, checksum, true);
       }
-      transfer.start(leg, REQ_OP.WRITE, range, ended);
+      io.start(leg, REQ_OP.WRITE, range, onDone);
     });
   }
 
   /** Gives sums to a member that has none: what another one has, else zeros, which say that nothing is known. */
-  fill(done: () => void): void {
+  backfill(done: () => void): void {
     let steps = 0;
     const next = (): void => {
       steps += 1;
-      const filling = this.whoIsFilled();
-      if (filling === null || filling.next >= this.sectors || steps > STEPS) done();
-      else this.fillStep(filling, next);
+      const currentBackfill = this.selectBackfill();
+      if (
+        currentBackfill === null ||
+        currentBackfill.nextSector >= this.sectors ||
+        steps > BACKFILL_CHUNKS_PER_PASS
+      )
+        done();
+      else this.backfillChunk(currentBackfill, next);
     };
     next();
   }
 
-  private whoIsFilled(): Filling | null {
-    const { filling } = this;
-    const isHere = filling !== null && filling.leg.joins === filling.life;
-    if (isHere && this.isToBeFilled(filling.leg)) return filling;
-    const leg = this.set.legs.find((each) => this.isToBeFilled(each));
-    this.filling = leg === undefined ? null : { leg, life: leg.joins, next: 0 };
-    return this.filling;
+  private selectBackfill(): Backfill | null {
+    const { currentBackfill } = this;
+    const isSameAttachment =
+      currentBackfill !== null && currentBackfill.leg.reAddCount === currentBackfill.reAddCount;
+    if (isSameAttachment && this.legNeedsBackfill(currentBackfill.leg)) return currentBackfill;
+    const leg = this.mirror.legs.find((candidate) => this.legNeedsBackfill(candidate));
+    this.currentBackfill =
+      leg === undefined ? null : { leg, reAddCount: leg.reAddCount, nextSector: 0 };
+    return this.currentBackfill;
   }
 
-  private isToBeFilled(leg: Leg): boolean {
-    if (leg.hasSums || leg.state !== 'in-sync' || this.refused.get(leg) === leg.joins) return false;
-    return areaOf(this.set, leg) !== null;
+  private legNeedsBackfill(leg: Leg): boolean {
+    if (leg.hasChecksums || leg.state !== 'in-sync' || this.failedLegs.get(leg) === leg.reAddCount)
+      return false;
+    return getChecksumArea(this.mirror, leg) !== null;
   }
 
-  private fillStep(filling: Filling, done: () => void): void {
-    const sectors = Math.min(STEP_SECTORS, this.sectors - filling.next);
-    const range = { firstSector: filling.next, sectors };
-    const transfer = this.transfer(0);
-    const source = this.set.legs.find((leg) => leg.hasSums && leg.isActive);
+  private backfillChunk(currentBackfill: Backfill, done: () => void): void {
+    const sectors = Math.min(BACKFILL_CHUNK_SECTORS, this.sectors - currentBackfill.nextSector);
+    const range = { firstSector: currentBackfill.nextSector, sectors };
+    const io = this.getIo(0);
+    const source = this.mirror.legs.find((leg) => leg.hasChecksums && leg.isActive);
     if (source === undefined) {
-      transfer.reserve(bytesOfSectors(sectors)).fill(0);
-      this.give(filling, range, done);
+      io.reserve(sectorsToBytes(sectors)).fill(0);
+      this.writeBackfillChunk(currentBackfill, range, done);
       return;
     }
-    transfer.start(source, REQ_OP.READ, range, (errno) => {
+    io.start(source, REQ_OP.READ, range, (errno) => {
       if (errno === ERRNO.OK) {
-        this.give(filling, range, done);
+        this.writeBackfillChunk(currentBackfill, range, done);
         return;
       }
-      this.refuse(source, errno);
+      this.disableChecksums(source, errno);
       done();
     });
   }
 
   /** Holes stay holes, where the leg can make them. */
-  private give(filling: Filling, range: SectorRange, done: () => void): void {
-    const { leg } = filling;
-    const transfer = this.transfer(0);
-    const ended = (errno: number): void => {
-      if (errno === ERRNO.OK) filling.next += range.sectors;
-      else this.refuse(leg, errno);
+  private writeBackfillChunk(
+    currentBackfill: Backfill,
+    range: SectorRange,
+    done: () => void,
+  ): void {
+    const { leg } = currentBackfill;
+    const io = this.getIo(0);
+    const onDone = (errno: number): void => {
+      if (errno === ERRNO.OK) currentBackfill.nextSector += range.sectors;
+      else this.disableChecksums(leg, errno);
       done();
     };
     const canZero = (leg.device?.limits.maxWriteZeroesSectors ?? 0) > 0;
-    if (!canZero || !isZero(transfer.bytes, bytesOfSectors(range.sectors))) {
-      transfer.start(leg, REQ_OP.WRITE, range, ended);
+    if (!canZero || !isZero(io.bytes, sectorsToBytes(range.sectors))) {
+      io.start(leg, REQ_OP.WRITE, range, onDone);
       return;
     }
-    transfer.start(leg, REQ_OP.WRITE_ZEROES, range, (errno) => {
-      if (errno === ERRNO.EOPNOTSUPP) transfer.start(leg, REQ_OP.WRITE, range, ended);
-      else ended(errno);
+    io.start(leg, REQ_OP.WRITE_ZEROES, range, (errno) => {
+      if (errno === ERRNO.EOPNOTSUPP) io.start(leg, REQ_OP.WRITE, range, onDone);
+      else onDone(errno);
     });
   }
 
   /** All legs have been flushed since the last `fill`. True: sums of one more count, which is to be recorded. */
-  flushed(): boolean {
+  onFlushed(): boolean {
     this.unflushed.clearAll();
     this.mayHaveDropped = false;
-    const { filling } = this;
-    if (filling === null || filling.next < this.sectors) return false;
-    this.filling = null;
-    const { leg, life } = filling;
-    if (leg.joins !== life || !this.isToBeFilled(leg)) return false;
-    leg.hasSums = true;
-    this.known.dropAll();
+    const { currentBackfill } = this;
+    if (currentBackfill === null || currentBackfill.nextSector < this.sectors) return false;
+    this.currentBackfill = null;
+    const { leg, reAddCount } = currentBackfill;
+    if (leg.reAddCount !== reAddCount || !this.legNeedsBackfill(leg)) return false;
+    leg.hasChecksums = true;
+    this.cache.evictAll();
     return true;
   }
 
-  private refuse(leg: Leg, errno: number): void {
-    leg.hasSums = false;
-    this.known.dropAll();
-    this.refused.set(leg, leg.joins);
-    if (this.filling?.leg === leg) this.filling = null;
-    const facts = { device: this.set.name, leg: leg.name, error: errnoName(errno) };
-    this.set.log.warn(
-      facts,
+  private disableChecksums(leg: Leg, errno: number): void {
+    leg.hasChecksums = false;
+    this.cache.evictAll();
+    this.failedLegs.set(leg, leg.reAddCount);
+    if (this.currentBackfill?.leg === leg) this.currentBackfill = null;
+    const logFields = { device: this.mirror.name, leg: leg.name, error: errnoName(errno) };
+    this.mirror.log.warn(
+      logFields,
       'cannot write checksums to this leg; checksums are now disabled on it',
     );
   }
 
-  private transfer(i: number): SumTransfer {
-    return (this.transfers[i] ??= new SumTransfer(this.set));
+  private getIo(i: number): ChecksumIo {
+    return (this.ioPool[i] ??= new ChecksumIo(this.mirror));
   }
 }

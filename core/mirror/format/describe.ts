@@ -1,16 +1,21 @@
-import { bytesOfSectors } from '../../base/units.ts';
+import { sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
-import { isoTime } from './bytes.ts';
-import { atEnd, mapSectorOf, mapShape, superblockSectors } from './layout.ts';
-import { readMap, readSuperblocks, type SuperblockCopies } from './read.ts';
-import type { RegionMap } from './bitmap-format.ts';
+import { formatIsoTime } from './bytes.ts';
 import {
-  decodeRemoved,
-  newerCopy,
+  locateAtDeviceEnd,
+  locateBitmap,
+  computeBitmapLayout,
+  locateSuperblocks,
+} from './layout.ts';
+import { readBitmap, readSuperblocks, type SuperblockCopies } from './read.ts';
+import type { MergedBitmap } from './bitmap-format.ts';
+import {
+  decodeRemovedSuperblock,
+  pickNewerCopy,
   type LegEntry,
   type Superblock,
-  type SuperblockRead,
+  type DecodedSuperblock,
 } from './superblock.ts';
 
 /** A copy of the superblock, for people. */
@@ -31,7 +36,7 @@ export interface LegDescription {
   readonly superblock: SuperblockDescription | null;
   /** It was taken out of its set, and is as it was then. */
   readonly removed: boolean;
-  readonly map: MapDescription | null;
+  readonly map: BitmapDescription | null;
 }
 
 interface SuperblockDescription {
@@ -51,7 +56,7 @@ interface SuperblockDescription {
   readonly legs: readonly LegEntry[];
 }
 
-interface MapDescription {
+interface BitmapDescription {
   readonly sector: number;
   readonly sectors: number;
   readonly neverWritten: number;
@@ -63,69 +68,75 @@ interface MapDescription {
 }
 
 /** All metadata that one leg has; null: there is none of ours that can be believed. */
-export interface ReadLeg {
+export interface LegMetadataDump {
   readonly copies: SuperblockCopies;
   readonly superblock: Superblock | null;
   readonly isRemoved: boolean;
-  readonly map: RegionMap | null;
+  readonly bitmap: MergedBitmap | null;
 }
 
 /** Also of a leg that was removed: then it says what it was. */
-export function readLeg(
+export function dumpLegMetadata(
   client: DmIoClient,
   device: BlockDevice,
-  done: (leg: ReadLeg) => void,
+  done: (leg: LegMetadataDump) => void,
 ): void {
-  readSuperblocks(client, atEnd(device), (copies) => {
-    const isNone = copies.a.kind === 'none' && copies.b.kind === 'none';
-    if (!isNone) readMapOf(client, device, { copies, isRemoved: false }, done);
+  readSuperblocks(client, locateAtDeviceEnd(device), (copies) => {
+    const hasNoSuperblock = copies.a.kind === 'none' && copies.b.kind === 'none';
+    if (!hasNoSuperblock) readLegBitmap(client, device, { copies, isRemoved: false }, done);
     else {
-      const show = (removed: SuperblockCopies): void =>
-        readMapOf(client, device, { copies: removed, isRemoved: true }, done);
-      readSuperblocks(client, atEnd(device), show, decodeRemoved);
+      const onRemovedRead = (removed: SuperblockCopies): void =>
+        readLegBitmap(client, device, { copies: removed, isRemoved: true }, done);
+      readSuperblocks(client, locateAtDeviceEnd(device), onRemovedRead, decodeRemovedSuperblock);
     }
   });
 }
 
-function readMapOf(
+function readLegBitmap(
   client: DmIoClient,
   device: BlockDevice,
-  found: Pick<ReadLeg, 'copies' | 'isRemoved'>,
-  done: (leg: ReadLeg) => void,
+  partial: Pick<LegMetadataDump, 'copies' | 'isRemoved'>,
+  done: (leg: LegMetadataDump) => void,
 ): void {
-  const { copies } = found;
-  const newer = newerCopy(copies.a, copies.b);
+  const { copies } = partial;
+  const newer = pickNewerCopy(copies.a, copies.b);
   if (newer.kind !== 'valid') {
-    done({ ...found, superblock: null, map: null });
+    done({ ...partial, superblock: null, bitmap: null });
     return;
   }
   const { superblock } = newer;
-  const regions = regionsOf(superblock);
+  const regions = countRegions(superblock);
   const slots = superblock.legs.map(({ slot }) => slot);
-  readMap(client, [atEnd(device)], { setUuid: superblock.setUuid, regions }, slots, (map) => {
-    done({ ...found, superblock, map });
-  });
+  readBitmap(
+    client,
+    [locateAtDeviceEnd(device)],
+    { mirrorUuid: superblock.mirrorUuid, regions },
+    slots,
+    (bitmap) => {
+      done({ ...partial, superblock, bitmap });
+    },
+  );
 }
 
-export function regionsOf({ dataSectors, regionSectors }: Superblock): number {
+export function countRegions({ dataSectors, regionSectors }: Superblock): number {
   return Math.ceil(dataSectors / regionSectors);
 }
 
 export function describeLeg(
   device: BlockDevice,
-  { copies, superblock, isRemoved, map }: ReadLeg,
+  { copies, superblock, isRemoved, bitmap }: LegMetadataDump,
 ): LegDescription {
-  const { a, b } = superblockSectors(device.sectors);
+  const { a, b } = locateSuperblocks(device.sectors);
   return {
     superblockA: describeCopy(copies.a, a),
     superblockB: describeCopy(copies.b, b),
     superblock: superblock === null ? null : describeSuperblock(superblock),
     removed: isRemoved && superblock !== null,
-    map: superblock === null || map === null ? null : describeMap(superblock, map),
+    map: superblock === null || bitmap === null ? null : describeBitmap(superblock, bitmap),
   };
 }
 
-function describeCopy(copy: SuperblockRead, sector: number): CopyDescription {
+function describeCopy(copy: DecodedSuperblock, sector: number): CopyDescription {
   const isValid = copy.kind === 'valid';
   return {
     sector,
@@ -138,31 +149,31 @@ function describeCopy(copy: SuperblockRead, sector: number): CopyDescription {
 
 function describeSuperblock(superblock: Superblock): SuperblockDescription {
   return {
-    set: { uuid: superblock.setUuid, name: superblock.setName },
+    set: { uuid: superblock.mirrorUuid, name: superblock.mirrorName },
     leg: { uuid: superblock.legUuid, slot: superblock.slot },
     generation: superblock.generation,
     clearedGeneration: superblock.clearedGeneration,
     sequence: superblock.sequence,
     run: superblock.run,
     clean: superblock.clean,
-    writtenAt: isoTime(superblock.writtenAtMs),
-    dataBytes: bytesOfSectors(superblock.dataSectors),
-    deviceBytes: bytesOfSectors(superblock.deviceSectors),
-    regionBytes: bytesOfSectors(superblock.regionSectors),
-    regions: regionsOf(superblock),
+    writtenAt: formatIsoTime(superblock.writtenAtMs),
+    dataBytes: sectorsToBytes(superblock.dataSectors),
+    deviceBytes: sectorsToBytes(superblock.deviceSectors),
+    regionBytes: sectorsToBytes(superblock.regionSectors),
+    regions: countRegions(superblock),
     legs: superblock.legs,
   };
 }
 
-function describeMap(superblock: Superblock, map: RegionMap): MapDescription {
-  const counts = map.counts();
+function describeBitmap(superblock: Superblock, bitmap: MergedBitmap): BitmapDescription {
+  const counts = bitmap.countStates();
   return {
-    sector: mapSectorOf(superblock.deviceSectors, map.shape.regions),
-    sectors: mapShape(map.shape.regions).mapSectors,
-    neverWritten: counts.never,
+    sector: locateBitmap(superblock.deviceSectors, bitmap.layout.regions),
+    sectors: computeBitmapLayout(bitmap.layout.regions).totalSectors,
+    neverWritten: counts.neverWritten,
     clean: counts.clean,
     dirty: counts.dirty,
     badSectors: counts.badSectors,
-    lacks: [...counts.lacks].map(([slot, regions]) => ({ slot, regions })),
+    lacks: [...counts.outOfSyncBySlot].map(([slot, regions]) => ({ slot, regions })),
   };
 }

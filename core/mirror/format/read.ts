@@ -1,41 +1,46 @@
 import { ERRNO, errnoName } from '../../base/errno.ts';
-import { bytesOfSectors, SECTOR_SIZE } from '../../base/units.ts';
+import { sectorsToBytes, SECTOR_SIZE } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoRequest } from '../../dm-io/request.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import type { LegMetadata } from './superblock.ts';
 import {
-  atEnd,
-  canCarry,
-  mapSectorOf,
+  locateAtDeviceEnd,
+  canHoldSuperblocks,
+  locateBitmap,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
-  superblockSectors,
+  locateSuperblocks,
   UNIT_SECTORS,
-  type LaidLeg,
+  type MetadataLocation,
 } from './layout.ts';
-import { RegionMap } from './bitmap-format.ts';
-import { decodeSuperblock, isSameAttempt, newerCopy, type SuperblockRead } from './superblock.ts';
+import { MergedBitmap } from './bitmap-format.ts';
+import {
+  decodeSuperblock,
+  isSameAttempt,
+  pickNewerCopy,
+  type DecodedSuperblock,
+} from './superblock.ts';
 
 /** Sectors read at once of a map. */
-const MAP_CHUNK = 2048;
+const BITMAP_CHUNK_SECTORS = 2048;
 
 /** Both copies of a leg's superblock, as they were found. */
 export interface SuperblockCopies {
-  readonly a: SuperblockRead;
-  readonly b: SuperblockRead;
+  readonly a: DecodedSuperblock;
+  readonly b: DecodedSuperblock;
 }
 
 /** `bytes` are good when `errno` is 0. */
-export function readOnce(
+export function readSectors(
   client: DmIoClient,
   device: BlockDevice,
   sector: number,
   sectors: number,
   done: (errno: number, bytes: Uint8Array) => void,
 ): void {
-  const bytes = new Uint8Array(bytesOfSectors(sectors));
+  const bytes = new Uint8Array(sectorsToBytes(sectors));
   const request = new DmIoRequest();
   request.owner = {
     dmIoDone: ({ errorBits, regions }) => {
@@ -50,22 +55,22 @@ export function readOnce(
 }
 
 /**
- * Reads both copies of the superblock; a copy that cannot be read does not hide the other. `decode`: `decodeRemoved`
+ * Reads both copies of the superblock; a copy that cannot be read does not hide the other. `decode`: `decodeRemovedSuperblock`
  * for a leg that was removed.
  */
 export function readSuperblocks(
   client: DmIoClient,
-  leg: LaidLeg,
+  leg: MetadataLocation,
   done: (copies: SuperblockCopies) => void,
   decode = decodeSuperblock,
 ): void {
-  if (!canCarry(leg)) {
+  if (!canHoldSuperblocks(leg)) {
     done({ a: { kind: 'none' }, b: { kind: 'none' } });
     return;
   }
   const { device, deviceSectors } = leg;
-  const { a, b } = superblockSectors(deviceSectors);
-  readOnce(client, device, b, 2 * SUPERBLOCK_SECTORS, (errno, bytes) => {
+  const { a, b } = locateSuperblocks(deviceSectors);
+  readSectors(client, device, b, 2 * SUPERBLOCK_SECTORS, (errno, bytes) => {
     if (errno === 0) {
       done({
         a: decode(bytes, SUPERBLOCK_BYTES, deviceSectors),
@@ -83,32 +88,32 @@ export function readSuperblocks(
 
 function readCopy(
   client: DmIoClient,
-  { device, deviceSectors }: LaidLeg,
+  { device, deviceSectors }: MetadataLocation,
   { sector, decode }: { readonly sector: number; readonly decode: typeof decodeSuperblock },
-  done: (copy: SuperblockRead) => void,
+  done: (copy: DecodedSuperblock) => void,
 ): void {
-  readOnce(client, device, sector, SUPERBLOCK_SECTORS, (errno, bytes) => {
+  readSectors(client, device, sector, SUPERBLOCK_SECTORS, (errno, bytes) => {
     if (errno === 0) {
       done(decode(bytes, 0, deviceSectors));
       return;
     }
-    const isAway = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
-    done({ kind: 'invalid', reason: `cannot be read: ${errnoName(errno)}`, isAway });
+    const isUnreachable = errno === ERRNO.ENOTCONN || errno === ERRNO.ETIMEDOUT;
+    done({ kind: 'invalid', reason: `cannot be read: ${errnoName(errno)}`, isUnreachable });
   });
 }
 
-export function metadataOf(copies: SuperblockCopies): LegMetadata {
-  const newer = newerCopy(copies.a, copies.b);
+export function toLegMetadata(copies: SuperblockCopies): LegMetadata {
+  const newer = pickNewerCopy(copies.a, copies.b);
   if (newer.kind !== 'valid') return newer;
   const [copy, other] =
     newer === copies.a ? (['a', copies.b] as const) : (['b', copies.a] as const);
   const { superblock } = newer;
-  const isWhole = other.kind === 'valid' && isSameAttempt(other.superblock, superblock);
-  return { kind: 'superblock', superblock, copy, isWhole };
+  const isConfirmed = other.kind === 'valid' && isSameAttempt(other.superblock, superblock);
+  return { kind: 'superblock', superblock, copy, isConfirmed };
 }
 
 /** A device that may be a leg. */
-export interface SoughtLeg {
+export interface LegCandidate {
   readonly device: BlockDevice;
   /** How long it was when somebody saw it as one. */
   readonly knownSectors?: number | undefined;
@@ -120,87 +125,92 @@ export interface SoughtLeg {
  * Reads the superblocks of many devices at once; `done` gets one answer a device, in their order. A
  * device that has grown since may have them where it ended then.
  */
-export function readLegs(
+export function probeSuperblocks(
   client: DmIoClient,
-  devices: readonly SoughtLeg[],
+  devices: readonly LegCandidate[],
   done: (legs: readonly SuperblockCopies[]) => void,
 ): void {
-  const none: SuperblockRead = { kind: 'none' };
+  const none: DecodedSuperblock = { kind: 'none' };
   const legs: SuperblockCopies[] = devices.map(() => ({ a: none, b: none }));
-  let left = devices.length;
-  if (left === 0) done(legs);
-  for (const [i, sought] of devices.entries()) {
-    readSought(client, sought, (copies) => {
+  let remaining = devices.length;
+  if (remaining === 0) done(legs);
+  for (const [i, candidate] of devices.entries()) {
+    probeCandidate(client, candidate, (copies) => {
       legs[i] = copies;
-      left -= 1;
-      if (left === 0) done(legs);
+      remaining -= 1;
+      if (remaining === 0) done(legs);
     });
   }
 }
 
-function readSought(
+function probeCandidate(
   client: DmIoClient,
-  { device, knownSectors = 0, otherSectors = [] }: SoughtLeg,
+  { device, knownSectors = 0, otherSectors = [] }: LegCandidate,
   done: (copies: SuperblockCopies) => void,
 ): void {
-  const isOld = (sectors: number): boolean => sectors > 0 && sectors < device.sectors;
-  const others = otherSectors.filter(isOld);
-  const lookAt = (deviceSectors: number, found: SuperblockCopies): void => {
-    readSuperblocks(client, { device, deviceSectors }, (before) => {
-      lookOn(laterOf(found, before));
+  const isEarlierSize = (sectors: number): boolean => sectors > 0 && sectors < device.sectors;
+  const earlierSizes = otherSectors.filter(isEarlierSize);
+  const probeAt = (deviceSectors: number, best: SuperblockCopies): void => {
+    readSuperblocks(client, { device, deviceSectors }, (atOldEnd) => {
+      probeNextSize(chooseCopies(best, atOldEnd));
     });
   };
-  const lookOn = (found: SuperblockCopies): void => {
-    const next = metadataOf(found).kind === 'superblock' ? undefined : others.pop();
-    if (next === undefined) done(found);
-    else lookAt(next, found);
+  const probeNextSize = (best: SuperblockCopies): void => {
+    const next = toLegMetadata(best).kind === 'superblock' ? undefined : earlierSizes.pop();
+    if (next === undefined) done(best);
+    else probeAt(next, best);
   };
-  readSuperblocks(client, atEnd(device), (here) => {
-    if (isOld(knownSectors)) lookAt(knownSectors, here);
-    else lookOn(here);
+  readSuperblocks(client, locateAtDeviceEnd(device), (atCurrentEnd) => {
+    if (isEarlierSize(knownSectors)) probeAt(knownSectors, atCurrentEnd);
+    else probeNextSize(atCurrentEnd);
   });
 }
 
 /** A disk that has grown may end where another set had its metadata: what is known counts, unless it went on. */
-export function laterOf(here: SuperblockCopies, before: SuperblockCopies): SuperblockCopies {
-  const old = metadataOf(before);
-  const found = metadataOf(here);
-  if (old.kind !== 'superblock') return here;
-  if (found.kind !== 'superblock') return before;
-  const { setUuid, sequence } = old.superblock;
-  const hasGoneOn = found.superblock.setUuid === setUuid && found.superblock.sequence > sequence;
-  return hasGoneOn ? here : before;
+export function chooseCopies(
+  atCurrentEnd: SuperblockCopies,
+  atOldEnd: SuperblockCopies,
+): SuperblockCopies {
+  const old = toLegMetadata(atOldEnd);
+  const current = toLegMetadata(atCurrentEnd);
+  if (old.kind !== 'superblock') return atCurrentEnd;
+  if (current.kind !== 'superblock') return atOldEnd;
+  const { mirrorUuid, sequence } = old.superblock;
+  const isCurrentNewer =
+    current.superblock.mirrorUuid === mirrorUuid && current.superblock.sequence > sequence;
+  return isCurrentNewer ? atCurrentEnd : atOldEnd;
 }
 
 /**
  * Reads the map of the given legs, all of one set and generation, and joins what they say. What
  * cannot be read or believed on one leg is taken from another; on all, for the worst.
  */
-export function readMap(
+export function readBitmap(
   client: DmIoClient,
-  legs: readonly LaidLeg[],
-  geometry: { readonly setUuid: string; readonly regions: number },
+  legs: readonly MetadataLocation[],
+  geometry: { readonly mirrorUuid: string; readonly regions: number },
   slots: readonly number[],
-  done: (map: RegionMap) => void,
+  done: (bitmap: MergedBitmap) => void,
 ): void {
-  const map = new RegionMap(geometry.regions, geometry.setUuid, slots);
-  let left = legs.length;
-  const ended = (): void => {
-    left -= 1;
-    if (left > 0) return;
-    map.finish();
-    done(map);
+  const bitmap = new MergedBitmap(geometry.regions, geometry.mirrorUuid, slots);
+  let remaining = legs.length;
+  const onLegRead = (): void => {
+    remaining -= 1;
+    if (remaining > 0) return;
+    bitmap.finish();
+    done(bitmap);
   };
   // Whole units, and no more of them than say something that is asked for.
-  const end = Math.ceil(map.sectorsWanted / UNIT_SECTORS) * UNIT_SECTORS;
-  for (const leg of legs) readPart(client, leg, map, { first: 0, end, step: MAP_CHUNK }, ended);
+  const end = Math.ceil(bitmap.sectorsToRead / UNIT_SECTORS) * UNIT_SECTORS;
+  for (const leg of legs)
+    readBitmapRange(client, leg, bitmap, { first: 0, end, step: BITMAP_CHUNK_SECTORS }, onLegRead);
 }
 
 /** Sectors `first` to `end` of the map, `step` at once; where that fails, unit by unit. */
-function readPart(
+function readBitmapRange(
   client: DmIoClient,
-  leg: LaidLeg,
-  map: RegionMap,
+  leg: MetadataLocation,
+  bitmap: MergedBitmap,
   { first, end, step }: { readonly first: number; readonly end: number; readonly step: number },
   done: () => void,
 ): void {
@@ -209,16 +219,17 @@ function readPart(
     return;
   }
   const next = Math.min(end, first + step);
-  const goOn = (): void => readPart(client, leg, map, { first: next, end, step }, done);
-  const start = mapSectorOf(leg.deviceSectors, map.shape.regions);
-  readOnce(client, leg.device, start + first, next - first, (errno, bytes) => {
+  const readRest = (): void =>
+    readBitmapRange(client, leg, bitmap, { first: next, end, step }, done);
+  const start = locateBitmap(leg.deviceSectors, bitmap.layout.regions);
+  readSectors(client, leg.device, start + first, next - first, (errno, bytes) => {
     if (errno !== 0 && next - first > UNIT_SECTORS) {
-      readPart(client, leg, map, { first, end: next, step: UNIT_SECTORS }, goOn);
+      readBitmapRange(client, leg, bitmap, { first, end: next, step: UNIT_SECTORS }, readRest);
       return;
     }
     for (let index = first; errno === 0 && index < next; index += 1) {
-      map.add(bytes, (index - first) * SECTOR_SIZE, index);
+      bitmap.mergeSector(bytes, (index - first) * SECTOR_SIZE, index);
     }
-    goOn();
+    readRest();
   });
 }

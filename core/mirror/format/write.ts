@@ -1,25 +1,25 @@
 import { ERRNO } from '../../base/errno.ts';
-import { bytesOfSectors, SECTOR_SIZE, sectorsFloor } from '../../base/units.ts';
+import { sectorsToBytes, SECTOR_SIZE, sectorsFloor } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
 import {
-  atEnd,
-  canCarry,
-  mapSectorOf,
-  mapShape,
-  nativeDataSectors,
+  locateAtDeviceEnd,
+  canHoldSuperblocks,
+  locateBitmap,
+  computeBitmapLayout,
+  computeDataSectors,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
-  sumsOf,
-  superblockSectors,
-  type LaidLeg,
-  type MapShape,
+  locateChecksums,
+  locateSuperblocks,
+  type MetadataLocation,
+  type BitmapLayout,
   type SectorRange,
 } from './layout.ts';
-import { sealMapSector, setTagOf } from './bitmap-format.ts';
-import { readOnce } from './read.ts';
+import { sealBitmapSector, computeMirrorTag } from './bitmap-format.ts';
+import { readSectors } from './read.ts';
 import {
   decodeSuperblock,
   encodeSuperblock,
@@ -30,11 +30,11 @@ import {
 } from './superblock.ts';
 
 /** Sectors of fresh map written at once. */
-const CHUNK = 2048;
+const CHUNK_SECTORS = 2048;
 const NO_ERRORS = { read: 0, write: 0, flush: 0, resync: 0 };
-export const NO_MARK = { run: '0'.repeat(16), sequence: 0 };
+export const NO_UPDATE = { run: '0'.repeat(16), sequence: 0 };
 
-interface NewLeg {
+interface FormatLegSpec {
   readonly name: string;
   readonly uuid: string;
   readonly device: BlockDevice;
@@ -44,7 +44,7 @@ interface NewLeg {
 }
 
 /** A set that is about to be: its first superblocks, generation 1, clean, nothing ever written. */
-export interface NewSet {
+export interface FormatSpec {
   readonly uuid: string;
   readonly name: string;
   readonly run: string;
@@ -53,69 +53,72 @@ export interface NewSet {
   /** Every leg reads zeros everywhere now: what is never written need never be copied. */
   readonly zeroed: boolean;
   /** Checksums are to be kept. Zeros are good ones, which say that nothing is known. */
-  readonly keepsSums?: boolean;
+  readonly keepsChecksums?: boolean;
   readonly nowMs: number;
   /** Leg i gets slot i. */
-  readonly legs: readonly NewLeg[];
+  readonly legs: readonly FormatLegSpec[];
 }
 
 /** The superblock of leg i of a set that is made just now. */
-function firstSuperblock(set: NewSet, slot: number, leg: NewLeg): Superblock {
-  const legs = set.legs.map((each, i): LegEntry => ({
-    uuid: each.uuid,
+function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSpec): Superblock {
+  const legs = spec.legs.map((legSpec, i): LegEntry => ({
+    uuid: legSpec.uuid,
     slot: i,
-    state: each.inSync ? 'in-sync' : 'resyncing',
-    writeMostly: each.writeMostly === true,
+    state: legSpec.inSync ? 'in-sync' : 'resyncing',
+    writeMostly: legSpec.writeMostly === true,
     failedByHand: false,
-    hasVote: each.inSync,
+    hasVote: legSpec.inSync,
     replaces: null,
     errors: NO_ERRORS,
     changedGeneration: 1,
     clearedWhenLeft: 0,
-    last: { run: set.run, sequence: 1 },
-    name: each.name,
+    last: { run: spec.run, sequence: 1 },
+    name: legSpec.name,
   }));
   return {
-    setUuid: set.uuid,
-    setName: set.name,
+    mirrorUuid: spec.uuid,
+    mirrorName: spec.name,
     legUuid: leg.uuid,
     slot,
     sequence: 1,
     generation: 1,
     clearedGeneration: 1,
-    run: set.run,
-    runStart: 1,
-    runGeneration: 0,
+    run: spec.run,
+    firstSequence: 1,
+    startGeneration: 0,
     history: [],
     clean: true,
     lost: false,
-    zeroed: set.zeroed,
-    writtenAtMs: set.nowMs,
-    dataSectors: set.dataSectors,
+    zeroed: spec.zeroed,
+    writtenAtMs: spec.nowMs,
+    dataSectors: spec.dataSectors,
     deviceSectors: leg.device.sectors,
-    regionSectors: set.regionSectors,
+    regionSectors: spec.regionSectors,
     scrub: null,
-    leftOver: null,
-    hasSums: set.keepsSums === true && set.zeroed && sumsOf(leg.device.sectors, set) !== null,
+    oldMetadata: null,
+    hasChecksums:
+      spec.keepsChecksums === true &&
+      spec.zeroed &&
+      locateChecksums(leg.device.sectors, spec) !== null,
     legs,
   };
 }
 
 /** One write of all legs at once, again and again; the first errno ends it. */
-class Steps implements DmIoOwner {
+class WriteSequence implements DmIoOwner {
   readonly request = new DmIoRequest();
   private readonly client: DmIoClient;
-  private readonly fill: (request: DmIoRequest) => boolean;
-  private readonly done: (errno: number, leg: number) => void;
+  private readonly prepareNext: (request: DmIoRequest) => boolean;
+  private readonly done: (errno: number, legIndex: number) => void;
 
   /** `fill` makes the next request; false: there is no more to do. */
   constructor(
     client: DmIoClient,
-    fill: (request: DmIoRequest) => boolean,
-    done: (errno: number, leg: number) => void,
+    prepareNext: (request: DmIoRequest) => boolean,
+    done: (errno: number, legIndex: number) => void,
   ) {
     this.client = client;
-    this.fill = fill;
+    this.prepareNext = prepareNext;
     this.done = done;
     this.request.owner = this;
     this.request.op = REQ_OP.WRITE;
@@ -124,7 +127,7 @@ class Steps implements DmIoOwner {
 
   next(): void {
     this.request.clearRegions();
-    if (this.fill(this.request)) this.client.submit(this.request);
+    if (this.prepareNext(this.request)) this.client.submit(this.request);
     else this.done(ERRNO.OK, -1);
   }
 
@@ -143,81 +146,90 @@ class Steps implements DmIoOwner {
  * these on some legs only; who makes the set again knows them by their sequence, 1, and starts over. `done`
  * gets 0, or the errno and the leg that gave it.
  */
-export function formatNative(
+export function formatNativeLegs(
   client: DmIoClient,
-  set: NewSet,
-  done: (errno: number, leg: number) => void,
+  spec: FormatSpec,
+  done: (errno: number, legIndex: number) => void,
 ): void {
-  const devices = set.legs.map(({ device }) => device);
-  eraseNative(client, devices.map(atEnd), (errno, leg) => {
-    if (errno === 0) writeFreshMaps(client, set, devices, done);
-    else done(errno, leg);
+  const devices = spec.legs.map(({ device }) => device);
+  eraseSuperblocks(client, devices.map(locateAtDeviceEnd), (errno, legIndex) => {
+    if (errno === 0) writeInitialMetadata(client, spec, devices, done);
+    else done(errno, legIndex);
   });
 }
 
-function writeFreshMaps(
+function writeInitialMetadata(
   client: DmIoClient,
-  set: NewSet,
+  spec: FormatSpec,
   devices: readonly BlockDevice[],
-  done: (errno: number, leg: number) => void,
+  done: (errno: number, legIndex: number) => void,
 ): void {
-  const shape = mapShape(Math.ceil(set.dataSectors / set.regionSectors));
+  const layout = computeBitmapLayout(Math.ceil(spec.dataSectors / spec.regionSectors));
   // A leg that starts out of sync lacks everything.
-  const lacking = new Set<number>();
-  for (const [slot, { inSync }] of set.legs.entries()) if (!inSync) lacking.add(slot);
+  const outOfSyncSlots = new Set<number>();
+  for (const [slot, { inSync }] of spec.legs.entries()) if (!inSync) outOfSyncSlots.add(slot);
   const fill = (sector: Uint8Array, index: number): void => {
-    const slot = Math.floor((index - shape.stateSectors) / shape.lackSectors);
-    sector.fill(lacking.has(slot) ? 0xff : 0);
+    const slot = Math.floor((index - layout.stateSectors) / layout.outOfSyncSectors);
+    sector.fill(outOfSyncSlots.has(slot) ? 0xff : 0);
   };
-  writeMaps(client, devices.map(atEnd), { shape, setUuid: set.uuid, fill }, (errno, leg) => {
-    if (errno !== 0) {
-      done(errno, leg);
-      return;
-    }
-    const writes = set.legs.map((each, slot): SuperblockWrite => {
-      return { device: each.device, copy: 'b', superblock: firstSuperblock(set, slot, each) };
-    });
-    writeSuperblocks(client, writes, firstErrno(done));
-  });
+  writeBitmaps(
+    client,
+    devices.map(locateAtDeviceEnd),
+    { layout, mirrorUuid: spec.uuid, fill },
+    (errno, legIndex) => {
+      if (errno !== 0) {
+        done(errno, legIndex);
+        return;
+      }
+      const writes = spec.legs.map((legSpec, slot): SuperblockWrite => {
+        return {
+          device: legSpec.device,
+          copy: 'b',
+          superblock: buildInitialSuperblock(spec, slot, legSpec),
+        };
+      });
+      writeSuperblocks(client, writes, withFirstErrno(done));
+    },
+  );
 }
 
 /** A whole map that is written at once. */
-interface WholeMap {
-  readonly shape: MapShape;
-  readonly setUuid: string;
+interface BitmapImage {
+  readonly layout: BitmapLayout;
+  readonly mirrorUuid: string;
   /** Puts the payload of the `index`-th sector into it. */
   readonly fill: (sector: Uint8Array, index: number) => void;
 }
 
-export function writeMaps(
+export function writeBitmaps(
   client: DmIoClient,
-  legs: readonly LaidLeg[],
-  { shape, setUuid, fill }: WholeMap,
-  done: (errno: number, leg: number) => void,
+  legs: readonly MetadataLocation[],
+  { layout, mirrorUuid, fill }: BitmapImage,
+  done: (errno: number, legIndex: number) => void,
 ): void {
-  const bytes = new Uint8Array(bytesOfSectors(Math.min(CHUNK, shape.mapSectors)));
-  const tag = setTagOf(setUuid);
+  const bytes = new Uint8Array(sectorsToBytes(Math.min(CHUNK_SECTORS, layout.totalSectors)));
+  const mirrorTag = computeMirrorTag(mirrorUuid);
   let sector = 0;
-  const steps = new Steps(
+  const sequence = new WriteSequence(
     client,
     (request) => {
-      if (sector >= shape.mapSectors) return false;
-      const count = Math.min(CHUNK, shape.mapSectors - sector);
+      if (sector >= layout.totalSectors) return false;
+      const count = Math.min(CHUNK_SECTORS, layout.totalSectors - sector);
       for (let i = 0; i < count; i += 1) {
-        const at = i * SECTOR_SIZE;
-        fill(bytes.subarray(at, at + SECTOR_SIZE), sector + i);
-        sealMapSector(bytes, at, sector + i, tag, 1);
+        const offset = i * SECTOR_SIZE;
+        fill(bytes.subarray(offset, offset + SECTOR_SIZE), sector + i);
+        sealBitmapSector(bytes, offset, sector + i, mirrorTag, 1);
       }
       request.memory.setBytes(bytes, 0);
       for (const { device, deviceSectors } of legs) {
-        request.addRegion(device, mapSectorOf(deviceSectors, shape.regions) + sector, count);
+        request.addRegion(device, locateBitmap(deviceSectors, layout.regions) + sector, count);
       }
       sector += count;
       return true;
     },
     done,
   );
-  steps.next();
+  sequence.next();
 }
 
 /** A superblock, and the copy of it on the device that is written over. */
@@ -235,17 +247,17 @@ export function writeSuperblocks(
 ): void {
   // New memory each time: a device that was given up on may still write from the old.
   const bytes = new Uint8Array(Math.max(1, writes.length) * SUPERBLOCK_BYTES);
-  writeOnce(client, bytes, done, (request) => {
+  writeWithFua(client, bytes, done, (request) => {
     for (const [i, { device, copy, superblock }] of writes.entries()) {
       encodeSuperblock(superblock, bytes, i * SUPERBLOCK_BYTES);
-      const sector = superblockSectors(superblock.deviceSectors)[copy];
+      const sector = locateSuperblocks(superblock.deviceSectors)[copy];
       request.addRegion(device, sector, SUPERBLOCK_SECTORS, i * SUPERBLOCK_SECTORS);
     }
   });
 }
 
 /** One write of all devices; `addRegions` says what goes where. */
-function writeOnce(
+function writeWithFua(
   client: DmIoClient,
   bytes: Uint8Array,
   done: (errnos: readonly number[]) => void,
@@ -254,68 +266,72 @@ function writeOnce(
   const request = new DmIoRequest();
   request.op = REQ_OP.WRITE;
   request.flags = REQ_FLAG.FUA;
-  request.owner = { dmIoDone: () => done(errnosOf(request)) };
+  request.owner = { dmIoDone: () => done(getRegionErrnos(request)) };
   request.memory.setBytes(bytes, 0);
   addRegions(request);
   client.submit(request);
 }
 
 /** Of each region; 0: it has gone well. */
-export function errnosOf({ errorBits, regions, regionCount }: DmIoRequest): readonly number[] {
+export function getRegionErrnos({
+  errorBits,
+  regions,
+  regionCount,
+}: DmIoRequest): readonly number[] {
   return regions
     .slice(0, regionCount)
     .map(({ error }, i) => (errorBits.test(i) ? error : ERRNO.OK));
 }
 
 /** For who only wants to know the first errno, and whose it is. */
-export function firstErrno(
-  done: (errno: number, leg: number) => void,
+export function withFirstErrno(
+  done: (errno: number, legIndex: number) => void,
 ): (errnos: readonly number[]) => void {
   return (errnos) => {
-    const leg = errnos.findIndex((errno) => errno !== ERRNO.OK);
-    done(errnos[leg] ?? ERRNO.OK, leg);
+    const legIndex = errnos.findIndex((errno) => errno !== ERRNO.OK);
+    done(errnos[legIndex] ?? ERRNO.OK, legIndex);
   };
 }
 
 /** Wipes both copies of the superblock: then nothing says that the devices were legs of a set. */
-export function eraseNative(
+export function eraseSuperblocks(
   client: DmIoClient,
-  legs: readonly LaidLeg[],
-  done: (errno: number, leg: number) => void,
+  legs: readonly MetadataLocation[],
+  done: (errno: number, legIndex: number) => void,
 ): void {
   const zeros = new Uint8Array(2 * SUPERBLOCK_BYTES);
-  writeOnce(client, zeros, firstErrno(done), (request) => {
+  writeWithFua(client, zeros, withFirstErrno(done), (request) => {
     for (const leg of legs) {
-      const { b } = superblockSectors(leg.deviceSectors);
+      const { b } = locateSuperblocks(leg.deviceSectors);
       // Who cannot carry them has none to wipe.
-      if (canCarry(leg)) request.addRegion(leg.device, b, 2 * SUPERBLOCK_SECTORS);
+      if (canHoldSuperblocks(leg)) request.addRegion(leg.device, b, 2 * SUPERBLOCK_SECTORS);
       else request.addRegion(leg.device, 0, 0);
     }
   });
 }
 
-/** As `eraseNative`, for a leg that was removed: where it has checksums, what they need to be read stays. */
-export function retireNative(
+/** As `eraseSuperblocks`, for a leg that was removed: where it has checksums, what they need to be read stays. */
+export function retireSuperblocks(
   client: DmIoClient,
-  leg: LaidLeg,
+  leg: MetadataLocation,
   done: (errno: number) => void,
 ): void {
   const { device, deviceSectors } = leg;
-  if (!canCarry(leg)) {
+  if (!canHoldSuperblocks(leg)) {
     done(ERRNO.OK);
     return;
   }
-  const { b } = superblockSectors(deviceSectors);
-  readOnce(client, device, b, 2 * SUPERBLOCK_SECTORS, (errno, bytes) => {
+  const { b } = locateSuperblocks(deviceSectors);
+  readSectors(client, device, b, 2 * SUPERBLOCK_SECTORS, (errno, bytes) => {
     // A read that was given up on may still write into its memory.
-    const next = new Uint8Array(2 * SUPERBLOCK_BYTES);
-    for (const at of errno === ERRNO.OK ? [0, SUPERBLOCK_BYTES] : []) {
-      const found = decodeSuperblock(bytes, at, deviceSectors);
-      if (found.kind !== 'valid' || !found.superblock.hasSums) continue;
-      next.set(bytes.subarray(at, at + SUPERBLOCK_BYTES), at);
-      markRemoved(next, at);
+    const retired = new Uint8Array(2 * SUPERBLOCK_BYTES);
+    for (const offset of errno === ERRNO.OK ? [0, SUPERBLOCK_BYTES] : []) {
+      const decoded = decodeSuperblock(bytes, offset, deviceSectors);
+      if (decoded.kind !== 'valid' || !decoded.superblock.hasChecksums) continue;
+      retired.set(bytes.subarray(offset, offset + SUPERBLOCK_BYTES), offset);
+      markRemoved(retired, offset);
     }
-    writeRange(client, device, b, next, done);
+    writeRange(client, device, b, retired, done);
   });
 }
 
@@ -327,7 +343,7 @@ export function writeRange(
   bytes: Uint8Array,
   done: (errno: number) => void,
 ): void {
-  writeOnce(client, bytes, firstErrno(done), (request) => {
+  writeWithFua(client, bytes, withFirstErrno(done), (request) => {
     request.addRegion(device, sector, sectorsFloor(bytes.length));
   });
 }
@@ -339,24 +355,27 @@ export function wipeRange(
   { firstSector, sectors }: SectorRange,
   done: (errno: number) => void,
 ): void {
-  const zeros = new Uint8Array(bytesOfSectors(Math.min(CHUNK, sectors)));
-  let wiped = 0;
-  const steps = new Steps(
+  const zeros = new Uint8Array(sectorsToBytes(Math.min(CHUNK_SECTORS, sectors)));
+  let wipedSectors = 0;
+  const sequence = new WriteSequence(
     client,
     (request) => {
-      if (wiped >= sectors) return false;
-      const count = Math.min(CHUNK, sectors - wiped);
+      if (wipedSectors >= sectors) return false;
+      const count = Math.min(CHUNK_SECTORS, sectors - wipedSectors);
       request.memory.setBytes(zeros, 0);
-      request.addRegion(device, firstSector + wiped, count);
-      wiped += count;
+      request.addRegion(device, firstSector + wipedSectors, count);
+      wipedSectors += count;
       return true;
     },
     done,
   );
-  steps.next();
+  sequence.next();
 }
 
 /** Data sectors of a set of legs of these sizes: what the smallest holds. */
-export function nativeSetSectors(deviceSectors: readonly number[], regionSectors: number): number {
-  return Math.min(...deviceSectors.map((sectors) => nativeDataSectors(sectors, regionSectors)));
+export function computeMirrorSectors(
+  deviceSectors: readonly number[],
+  regionSectors: number,
+): number {
+  return Math.min(...deviceSectors.map((sectors) => computeDataSectors(sectors, regionSectors)));
 }

@@ -4,14 +4,14 @@ import { Ring } from '../../base/ring.ts';
 import type { Bio } from '../../block/bio.ts';
 import { REQ_OP } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
-import type { SyncWaiter } from './pending-flush-errors.ts';
-import type { RecordWaiter } from '../superblock/update-queue.ts';
+import type { FlushErrorWaiter } from './pending-flush-errors.ts';
+import type { CommitWaiter } from '../superblock/update-queue.ts';
 import type { Leg } from '../legs/leg.ts';
-import { lose } from './writeback-errors.ts';
+import { handleLostWrites } from './writeback-errors.ts';
 import type { Mirror } from '../state.ts';
 
 /** Told how a flush of the set went: 0, or an errno. */
-export type FlushDone = (errno: number) => void;
+export type FlushCallback = (errno: number) => void;
 
 /**
  * Flushes of the set, one at a time; those that arrive meanwhile share the next. A flush covers the
@@ -26,133 +26,134 @@ export type FlushDone = (errno: number) => void;
  * swaps the two, and both keep their regions. A flush that went well says nothing while a failed write with
  * FUA, or a failed flush of somebody else, has still to be acted on (pending-flush-errors.ts).
  */
-export class FlushQueue implements DmIoOwner, SyncWaiter, RecordWaiter {
-  needVersion = 0;
-  private readonly set: Mirror;
-  private readonly isOfAll: boolean;
+export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
+  requiredVersion = 0;
+  private readonly mirror: Mirror;
+  private readonly flushesAllLegs: boolean;
   private readonly request = new DmIoRequest();
-  private readonly waiting = new Ring<Bio>(64);
-  private readonly current = new Ring<Bio>(64);
-  private inside: FlushDone[] = [];
-  private insideCurrent: FlushDone[] = [];
-  private readonly legOfRegion: Leg[] = [];
+  private readonly queuedBios = new Ring<Bio>(64);
+  private readonly inFlightBios = new Ring<Bio>(64);
+  private queuedCallbacks: FlushCallback[] = [];
+  private inFlightCallbacks: FlushCallback[] = [];
+  private readonly targetLegs: Leg[] = [];
   private busy = false;
   private error = 0;
 
-  constructor(set: Mirror, isOfAll: boolean) {
-    this.set = set;
-    this.isOfAll = isOfAll;
+  constructor(mirror: Mirror, flushesAllLegs: boolean) {
+    this.mirror = mirror;
+    this.flushesAllLegs = flushesAllLegs;
     this.request.owner = this;
     this.request.op = REQ_OP.FLUSH;
-    set.failedSyncs.settlesItself(this.request);
+    mirror.pendingFlushErrors.requireExplicitResolve(this.request);
   }
 
   /** A client's flush; the bio ends like any other. */
   add(bio: Bio): void {
-    this.waiting.push(bio);
-    if (!this.busy) this.send();
+    this.queuedBios.push(bio);
+    if (!this.busy) this.submit();
   }
 
   /** A flush of the set's own; `done` is called from the loop. */
-  flush(done: FlushDone): void {
-    this.inside.push(done);
-    if (!this.busy) this.send();
+  flush(done: FlushCallback): void {
+    this.queuedCallbacks.push(done);
+    if (!this.busy) this.submit();
   }
 
-  private send(): void {
+  private submit(): void {
     assert(!this.busy, 'two flushes of a mirror at once');
     this.busy = true;
     this.error = 0;
-    for (let bio = this.waiting.shift(); bio !== undefined; bio = this.waiting.shift()) {
-      this.current.push(bio);
+    for (let bio = this.queuedBios.shift(); bio !== undefined; bio = this.queuedBios.shift()) {
+      this.inFlightBios.push(bio);
     }
-    this.insideCurrent = this.inside;
-    this.inside = [];
-    if (this.isOfAll) this.set.swapUnflushed();
+    this.inFlightCallbacks = this.queuedCallbacks;
+    this.queuedCallbacks = [];
+    if (this.flushesAllLegs) this.mirror.swapUnflushed();
     this.request.clearRegions();
-    for (const leg of this.set.legs) {
+    for (const leg of this.mirror.legs) {
       if (!leg.isActive || leg.device === null) continue;
-      if (!this.isOfAll && !this.set.mustFlush(leg)) continue;
-      this.legOfRegion[this.request.regionCount] = leg;
+      if (!this.flushesAllLegs && !this.mirror.mustFlush(leg)) continue;
+      this.targetLegs[this.request.regionCount] = leg;
       this.request.addRegion(leg.device, 0, 0);
-      leg.enter();
+      leg.beginIo();
     }
     if (this.request.regionCount === 0) this.error = ERRNO.EIO;
-    this.set.client.submit(this.request);
+    this.mirror.ioClient.submit(this.request);
   }
 
   dmIoDone(): void {
-    if (this.set.failedSyncs.wait(this)) return;
-    this.takeErrors();
-    this.conclude();
+    if (this.mirror.pendingFlushErrors.wait(this)) return;
+    this.handleErrors();
+    this.finish();
   }
 
-  takeErrors(): void {
-    this.set.failedSyncs.settled(this.request);
-    if (!this.request.errorBits.isEmpty) this.error = this.settleErrors(this.request);
+  handleErrors(): void {
+    this.mirror.pendingFlushErrors.resolve(this.request);
+    if (!this.request.errorBits.isEmpty) this.error = this.failLegsOnError(this.request);
   }
 
-  conclude(): void {
+  finish(): void {
     if (this.error === 0) {
-      this.set.noteSuccess();
-      if (this.isOfAll) this.set.covered.clearAll();
+      this.mirror.clearBroken();
+      if (this.flushesAllLegs) this.mirror.flushingRegions.clearAll();
     }
-    for (let i = 0; i < this.request.regionCount; i += 1) this.legOfRegion[i]?.leave();
-    if (this.set.commits.isLossBehind) this.set.commits.wait(this);
-    else this.end(this.error);
+    for (let i = 0; i < this.request.regionCount; i += 1) this.targetLegs[i]?.finishIo();
+    if (this.mirror.updateQueue.blocksFlushes) this.mirror.updateQueue.wait(this);
+    else this.completeBatch(this.error);
   }
 
   /** As of a write: legs are failed while a member flushed well; else the client is told. */
-  private settleErrors(request: DmIoRequest): number {
-    let memberWorked = false;
+  private failLegsOnError(request: DmIoRequest): number {
+    let inSyncLegSucceeded = false;
     let errno: number = ERRNO.EIO;
     for (let i = 0; i < request.regionCount; i += 1) {
-      const leg = this.legOfRegion[i];
+      const leg = this.targetLegs[i];
       if (leg?.state !== 'in-sync') continue;
-      if (!request.errorBits.test(i)) memberWorked = true;
+      if (!request.errorBits.test(i)) inSyncLegSucceeded = true;
       else errno = request.regions[i]?.error ?? ERRNO.EIO;
     }
     for (let i = 0; i < request.regionCount; i += 1) {
-      const leg = this.legOfRegion[i];
+      const leg = this.targetLegs[i];
       if (leg === undefined || !request.errorBits.test(i)) continue;
       const legErrno = request.regions[i]?.error ?? ERRNO.EIO;
-      if (memberWorked || leg.state !== 'in-sync') {
-        const fault = { kind: 'flush', errno: legErrno, isSync: true } as const;
-        if (leg.isActive) this.set.legErrors.failWriter(leg, fault);
+      if (inSyncLegSucceeded || leg.state !== 'in-sync') {
+        const fault = { kind: 'flush', errno: legErrno, mayBeFlushError: true } as const;
+        if (leg.isActive) this.mirror.legErrors.handleWriteError(leg, fault);
         continue;
       }
-      leg.noteError('flush', legErrno);
+      leg.recordError('flush', legErrno);
     }
-    if (memberWorked) return 0;
-    lose(this.set, errno);
-    this.set.noteBroken();
+    if (inSyncLegSucceeded) return 0;
+    handleLostWrites(this.mirror, errno);
+    this.mirror.markBroken();
     return errno;
   }
 
-  recorded(errno: number): void {
-    this.end(errno === 0 ? this.error : errno);
+  onCommitted(errno: number): void {
+    this.completeBatch(errno === 0 ? this.error : errno);
   }
 
   /** A client's flush says more than that this one went well (writeback-errors.ts). */
-  private answerTo(bio: Bio, errno: number): number {
-    const { lostWrites: losses } = this.set;
-    if (losses.errno === 0) return errno;
-    const issuer = bio.loan?.issuer ?? null;
-    const found = errno === 0 && this.set.hasLost() ? losses.errno : errno;
-    if (found === 0) return losses.owedTo(issuer);
-    losses.tell(issuer);
-    return found;
+  private applyWritebackError(bio: Bio, errno: number): number {
+    const { writebackErrors } = this.mirror;
+    if (writebackErrors.errno === 0) return errno;
+    const origin = bio.bufferRef?.origin ?? null;
+    const result = errno === 0 && this.mirror.hasLostWrites() ? writebackErrors.errno : errno;
+    if (result === 0) return writebackErrors.consumeError(origin);
+    writebackErrors.markReported(origin);
+    return result;
   }
 
-  private end(errno: number): void {
+  private completeBatch(errno: number): void {
     this.busy = false;
-    const inside = this.insideCurrent;
-    this.insideCurrent = [];
-    for (let bio = this.current.shift(); bio !== undefined; bio = this.current.shift()) {
-      bio.error = this.answerTo(bio, errno);
-      this.set.loop.defer(bio);
+    const callbacks = this.inFlightCallbacks;
+    this.inFlightCallbacks = [];
+    for (let bio = this.inFlightBios.shift(); bio !== undefined; bio = this.inFlightBios.shift()) {
+      bio.error = this.applyWritebackError(bio, errno);
+      this.mirror.loop.defer(bio);
     }
-    for (const done of inside) done(errno);
-    if (!this.busy && (this.waiting.length > 0 || this.inside.length > 0)) this.send();
+    for (const done of callbacks) done(errno);
+    if (!this.busy && (this.queuedBios.length > 0 || this.queuedCallbacks.length > 0))
+      this.submit();
   }
 }

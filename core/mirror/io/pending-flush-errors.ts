@@ -2,17 +2,17 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Bio } from '../../block/bio.ts';
 import type { Completion, Loop } from '../../block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
-import type { DmIoRequest, RequestEnd } from '../../dm-io/request.ts';
+import type { DmIoRequest, CompletionHook } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 
 /** A flush that has ended: first it acts on its errors, then it says that all is well. */
-export interface SyncWaiter {
-  takeErrors(): void;
-  conclude(): void;
+export interface FlushErrorWaiter {
+  handleErrors(): void;
+  finish(): void;
 }
 
 /** A leg has failed its part of a FLUSH, or of a write with FUA. */
-interface FailedPart {
+interface FlushFailure {
   readonly request: DmIoRequest;
   readonly leg: Leg;
 }
@@ -32,54 +32,54 @@ interface FailedPart {
  * Acting on an error waits for no READ, so this ends; but a request may wait for bios, which are the pool's: while one
  * does, no READ is held, and it fails at once.
  */
-export class FailedSyncs implements RequestEnd, Completion {
+export class PendingFlushErrors implements CompletionHook, Completion {
   private readonly loop: Loop;
   /** Those on which the set has not acted. */
-  private parts: FailedPart[] = [];
+  private failures: FlushFailure[] = [];
   /** FLUSHes of the set, which are settled some time after their end. */
-  private readonly settledLater: DmIoRequest[] = [];
-  private held: { readonly bio: Bio; readonly leg: Leg }[] = [];
-  private waiting: SyncWaiter[] = [];
+  private readonly explicitlyResolved: DmIoRequest[] = [];
+  private deferredReads: { readonly bio: Bio; readonly leg: Leg }[] = [];
+  private waiters: FlushErrorWaiter[] = [];
 
   constructor(loop: Loop) {
     this.loop = loop;
   }
 
   get isEmpty(): boolean {
-    return this.parts.length === 0;
+    return this.failures.length === 0;
   }
 
   /** The end of this one is not yet its settling: `settled` says when. */
-  settlesItself(request: DmIoRequest): void {
-    this.settledLater.push(request);
+  requireExplicitResolve(request: DmIoRequest): void {
+    this.explicitlyResolved.push(request);
   }
 
-  note(request: DmIoRequest, leg: Leg): void {
-    request.onEnd = this;
-    this.parts.push({ request, leg });
-    leg.unsettled += 1;
+  add(request: DmIoRequest, leg: Leg): void {
+    request.completionHook = this;
+    this.failures.push({ request, leg });
+    leg.pendingFlushErrors += 1;
   }
 
   /** The request ends now: whoever sent it settles, before anything else happens, what that means. */
-  requestEnds(request: DmIoRequest): void {
-    if (!this.settledLater.includes(request)) this.settled(request);
+  beforeComplete(request: DmIoRequest): void {
+    if (!this.explicitlyResolved.includes(request)) this.resolve(request);
   }
 
-  settled(request: DmIoRequest): void {
+  resolve(request: DmIoRequest): void {
     if (this.isEmpty) return;
-    this.parts = this.parts.filter((part) => {
-      if (part.request !== request) return true;
-      part.leg.unsettled -= 1;
+    this.failures = this.failures.filter((failure) => {
+      if (failure.request !== request) return true;
+      failure.leg.pendingFlushErrors -= 1;
       return false;
     });
     this.loop.defer(this);
   }
 
   /** A bio has ended well at the leg. False: it ends again when the leg is settled. */
-  mayEnd(leg: Leg, bio: Bio, mayHold: boolean): boolean {
-    if (leg.unsettled === 0) return true;
-    if (bio.op === REQ_OP.READ && mayHold) {
-      this.held.push({ bio, leg });
+  mayEnd(leg: Leg, bio: Bio, mayDefer: boolean): boolean {
+    if (leg.pendingFlushErrors === 0) return true;
+    if (bio.op === REQ_OP.READ && mayDefer) {
+      this.deferredReads.push({ bio, leg });
       return false;
     }
     if (bio.op === REQ_OP.READ || (bio.flags & REQ_FLAG.FUA) !== 0) bio.error = ERRNO.EIO;
@@ -87,29 +87,29 @@ export class FailedSyncs implements RequestEnd, Completion {
   }
 
   /** False: there is none. Else `waiter` is told from the loop, when the set has acted on all. */
-  wait(waiter: SyncWaiter): boolean {
-    if (!this.isOneOpen && this.waiting.length === 0) return false;
-    this.waiting.push(waiter);
+  wait(waiter: FlushErrorWaiter): boolean {
+    if (!this.hasRequestInFlight && this.waiters.length === 0) return false;
+    this.waiters.push(waiter);
     this.loop.defer(this);
     return true;
   }
 
-  private get isOneOpen(): boolean {
-    return this.parts.some(({ request }) => request.inFlight);
+  private get hasRequestInFlight(): boolean {
+    return this.failures.some(({ request }) => request.inFlight);
   }
 
   complete(): void {
-    const { held } = this;
-    this.held = [];
-    for (const { bio, leg } of held) {
-      if (leg.unsettled === 0 && !leg.isActive) bio.error = ERRNO.ETIMEDOUT;
+    const { deferredReads } = this;
+    this.deferredReads = [];
+    for (const { bio, leg } of deferredReads) {
+      if (leg.pendingFlushErrors === 0 && !leg.isActive) bio.error = ERRNO.ETIMEDOUT;
       bio.complete();
     }
-    if (this.isOneOpen) return;
-    const { waiting } = this;
-    this.waiting = [];
+    if (this.hasRequestInFlight) return;
+    const { waiters } = this;
+    this.waiters = [];
     // What one flush has lost another may have called durable, whoever ended first.
-    for (const waiter of waiting) waiter.takeErrors();
-    for (const waiter of waiting) waiter.conclude();
+    for (const waiter of waiters) waiter.handleErrors();
+    for (const waiter of waiters) waiter.finish();
   }
 }

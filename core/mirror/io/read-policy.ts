@@ -2,29 +2,29 @@ import type { Leg } from '../legs/leg.ts';
 import type { ReadPolicy } from '../options.ts';
 
 /** Where round-robin stands. */
-export class ReadCursor {
+export class RoundRobinCursor {
   next = 0;
 }
 
 /** A leg that is good for the regions first..last and not in `tried`, as the policy says; or null. */
-export function chooseLeg(
+export function selectReadLeg(
   legs: readonly Leg[],
   policy: ReadPolicy,
-  cursor: ReadCursor,
+  cursor: RoundRobinCursor,
   first: number,
   last: number,
   tried: Uint8Array,
 ): Leg | null {
-  const isInTurn = policy.kind === 'round-robin';
-  const start = isInTurn ? cursor.next : 0;
+  const isRoundRobin = policy.kind === 'round-robin';
+  const start = isRoundRobin ? cursor.next : 0;
   let best: Leg | null = null;
   for (let i = 0; i < legs.length; i += 1) {
-    const place = (start + i) % legs.length;
-    const leg = legs[place]!;
+    const index = (start + i) % legs.length;
+    const leg = legs[index]!;
     if (tried[leg.slot] !== 0 || !leg.canRead(first, last)) continue;
     if (best !== null && !isBetter(leg, best, policy)) continue;
     best = leg;
-    if (isInTurn) cursor.next = place + 1;
+    if (isRoundRobin) cursor.next = index + 1;
   }
   return best;
 }
@@ -34,7 +34,8 @@ export function chooseLeg(
  * write-mostly leg; then, a slow one. Among equals the policy decides.
  */
 function isBetter(leg: Leg, best: Leg, policy: ReadPolicy): boolean {
-  if (leg.unsettled > 0 !== best.unsettled > 0) return best.unsettled > 0;
+  if (leg.pendingFlushErrors > 0 !== best.pendingFlushErrors > 0)
+    return best.pendingFlushErrors > 0;
   if (leg.writeMostly !== best.writeMostly) return best.writeMostly;
   if (leg.isSlow !== best.isSlow) return best.isSlow;
   switch (policy.kind) {

@@ -3,7 +3,7 @@ import { Ring } from '../../base/ring.ts';
 import type { Bio } from '../../block/bio.ts';
 
 /** What carries a bio of a client through the set. */
-export interface RequestRecord {
+export interface PooledRequest {
   start(bio: Bio): void;
 }
 
@@ -12,39 +12,39 @@ export interface RequestRecord {
  * way, when a leg does not answer; those beyond `limit` wait, in order of arrival. One record is enough for
  * everything to end, for no request waits for one that has none.
  */
-export class Requests<T extends RequestRecord> {
-  private readonly records: Pool<T>;
-  private readonly waiting = new Ring<Bio>(16);
+export class RequestPool<T extends PooledRequest> {
+  private readonly pool: Pool<T>;
+  private readonly queuedBios = new Ring<Bio>(16);
   private isStarting = false;
 
-  constructor(limit: number, make: () => T) {
-    this.records = new Pool(16, limit, make);
+  constructor(limit: number, create: () => T) {
+    this.pool = new Pool(16, limit, create);
   }
 
   /** Bios that have not ended. */
   get inUse(): number {
-    return this.records.inUse + this.waiting.length;
+    return this.pool.inUse + this.queuedBios.length;
   }
 
-  begin(bio: Bio): void {
-    const record = this.records.get();
-    if (record === undefined) this.waiting.push(bio);
-    else record.start(bio);
+  submit(bio: Bio): void {
+    const request = this.pool.get();
+    if (request === undefined) this.queuedBios.push(bio);
+    else request.start(bio);
   }
 
   /** The record's request is over. */
-  ended(record: T): void {
-    this.records.put(record);
-    if (this.waiting.length > 0 && !this.isStarting) this.startWaiting();
+  release(request: T): void {
+    this.pool.put(request);
+    if (this.queuedBios.length > 0 && !this.isStarting) this.startQueued();
   }
 
   /** A loop: a read that no leg can answer is over before `start` comes back. */
-  private startWaiting(): void {
+  private startQueued(): void {
     this.isStarting = true;
-    while (this.waiting.length > 0) {
-      const record = this.records.get();
-      if (record === undefined) break;
-      record.start(this.waiting.shift()!);
+    while (this.queuedBios.length > 0) {
+      const request = this.pool.get();
+      if (request === undefined) break;
+      request.start(this.queuedBios.shift()!);
     }
     this.isStarting = false;
   }

@@ -1,16 +1,16 @@
 import { ERRNO } from '../../base/errno.ts';
-import { isNoRoom } from '../../block/limits.ts';
+import { isWriteOnlyEnospc } from '../../block/limits.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { DmIoRequest } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
-import { lose } from './writeback-errors.ts';
+import { handleLostWrites } from './writeback-errors.ts';
 import type { Mirror } from '../state.ts';
 
 /** A write that all legs have ended. */
-interface SentWrite {
+interface CompletedWrite {
   readonly request: DmIoRequest;
   /** Leg of each region of the request. */
-  readonly legOfRegion: readonly Leg[];
+  readonly targetLegs: readonly Leg[];
   readonly firstRegion: number;
   readonly lastRegion: number;
 }
@@ -34,79 +34,81 @@ interface SentWrite {
  * the FUA of the others has come to. EOPNOTSUPP of a WRITE_ZEROES goes up even when some leg did it: the
  * caller writes zeros instead, to all legs alike. A DISCARD is a hint, there the client sees success.
  */
-export function settleWriteErrors(set: Mirror, write: SentWrite): number {
+export function handleWriteErrors(mirror: Mirror, write: CompletedWrite): number {
   const { request } = write;
   // Some member did it, or does not know it: it holds what it held.
-  let memberIsWhole = false;
-  let unsupported = 0;
+  let hasIntactInSyncLeg = false;
+  let unsupportedCount = 0;
   for (let i = 0; i < request.regionCount; i += 1) {
     const failed = request.errorBits.test(i);
     const isUnsupported = failed && request.regions[i]?.error === ERRNO.EOPNOTSUPP;
-    if (isUnsupported) unsupported += 1;
-    const isWhole = !failed || isUnsupported;
-    if (isWhole && write.legOfRegion[i]?.state === 'in-sync') memberIsWhole = true;
+    if (isUnsupported) unsupportedCount += 1;
+    const isIntact = !failed || isUnsupported;
+    if (isIntact && write.targetLegs[i]?.state === 'in-sync') hasIntactInSyncLeg = true;
   }
-  if (unsupported === request.regionCount) return ERRNO.EOPNOTSUPP;
-  const errno = errnoOfMember(write);
-  if (memberIsWhole) failWriters(set, write);
-  else failNobody(set, write);
-  if (unsupported > 0) {
-    set.putInDoubt(write.firstRegion, write.lastRegion);
-    set.resync.kick();
+  if (unsupportedCount === request.regionCount) return ERRNO.EOPNOTSUPP;
+  const errno = getInSyncLegErrno(write);
+  if (hasIntactInSyncLeg) handlePartialFailure(mirror, write);
+  else handleTotalFailure(mirror, write);
+  if (unsupportedCount > 0) {
+    mirror.markInconsistent(write.firstRegion, write.lastRegion);
+    mirror.resync.kick();
     return request.op === REQ_OP.DISCARD ? 0 : ERRNO.EOPNOTSUPP;
   }
-  return memberIsWhole ? 0 : errno;
+  return hasIntactInSyncLeg ? 0 : errno;
 }
 
-function failWriters(set: Mirror, write: SentWrite): void {
+function handlePartialFailure(mirror: Mirror, write: CompletedWrite): void {
   const { request } = write;
   const regions = { first: write.firstRegion, last: write.lastRegion };
   for (let i = 0; i < request.regionCount; i += 1) {
-    const leg = write.legOfRegion[i];
+    const leg = write.targetLegs[i];
     const errno = request.regions[i]?.error ?? ERRNO.EIO;
     if (leg === undefined || !request.errorBits.test(i) || errno === ERRNO.EOPNOTSUPP) continue;
     leg.outOfSync.setRange(regions.first, regions.last);
-    const isTimeOut = errno === ERRNO.ETIMEDOUT;
+    const isTimeout = errno === ERRNO.ETIMEDOUT;
     if (leg.isActive) {
-      const kind = isTimeOut ? 'timeout' : 'write';
-      const isSync = (request.flags & REQ_FLAG.FUA) !== 0;
-      set.legErrors.failWriter(leg, { kind, errno, isSync, regions });
-    } else if (!isTimeOut) leg.noteError('write', errno);
+      const kind = isTimeout ? 'timeout' : 'write';
+      const mayBeFlushError = (request.flags & REQ_FLAG.FUA) !== 0;
+      mirror.legErrors.handleWriteError(leg, { kind, errno, mayBeFlushError, regions });
+    } else if (!isTimeout) leg.recordError('write', errno);
   }
 }
 
 /** Every member failed: the range may hold anything on any of them, and the client will be told so. */
-function failNobody(set: Mirror, write: SentWrite): void {
+function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
   const { request } = write;
-  const isFull = isForLackOfRoom(request, write.legOfRegion);
-  set.noteBroken(isFull);
+  const isOutOfSpace = failedOnlyForNoSpace(request, write.targetLegs);
+  mirror.markBroken(isOutOfSpace);
   for (let i = 0; i < request.regionCount; i += 1) {
     if (!request.errorBits.test(i)) continue;
-    write.legOfRegion[i]?.noteError('write', request.regions[i]?.error ?? ERRNO.EIO);
+    write.targetLegs[i]?.recordError('write', request.regions[i]?.error ?? ERRNO.EIO);
   }
-  set.putInDoubt(write.firstRegion, write.lastRegion);
+  mirror.markInconsistent(write.firstRegion, write.lastRegion);
   // The error may be that of a sync, and then it is not only about this range (D8).
-  if ((request.flags & REQ_FLAG.FUA) !== 0 && !isFull) {
+  if ((request.flags & REQ_FLAG.FUA) !== 0 && !isOutOfSpace) {
     for (let i = 0; i < request.regionCount; i += 1) {
-      const leg = write.legOfRegion[i];
-      if (leg !== undefined && request.errorBits.test(i)) set.legErrors.distrust(leg);
+      const leg = write.targetLegs[i];
+      if (leg !== undefined && request.errorBits.test(i))
+        mirror.legErrors.markUnflushedOutOfSync(leg);
     }
-    lose(set, errnoOfMember(write));
+    handleLostWrites(mirror, getInSyncLegErrno(write));
   }
-  set.resync.kick();
+  mirror.resync.kick();
 }
 
 /** Whoever of these legs has failed its region of the request had no room for it. */
-export function isForLackOfRoom(request: DmIoRequest, legs: readonly Leg[]): boolean {
+export function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[]): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
     const errno = request.regions[i]?.error ?? ERRNO.EIO;
-    if (request.errorBits.test(i) && !isNoRoom(legs[i]?.device?.limits, errno)) return false;
+    if (request.errorBits.test(i) && !isWriteOnlyEnospc(legs[i]?.device?.limits, errno))
+      return false;
   }
   return true;
 }
 
 /** Some leg does not know the operation. */
-export function isUnsupportedBySome(request: DmIoRequest): boolean {
+export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
     if (request.errorBits.test(i) && request.regions[i]?.error === ERRNO.EOPNOTSUPP) return true;
   }
@@ -114,14 +116,14 @@ export function isUnsupportedBySome(request: DmIoRequest): boolean {
 }
 
 /** The leg has refused a WRITE_ZEROES, and lost nothing by it: zeros as bytes may do. */
-export function mayTakeBytes(leg: Leg, errno: number): boolean {
-  return errno === ERRNO.EOPNOTSUPP || isNoRoom(leg.device?.limits, errno);
+export function canRetryAsPlainWrite(leg: Leg, errno: number): boolean {
+  return errno === ERRNO.EOPNOTSUPP || isWriteOnlyEnospc(leg.device?.limits, errno);
 }
 
-function errnoOfMember(write: SentWrite): number {
+function getInSyncLegErrno(write: CompletedWrite): number {
   for (let i = 0; i < write.request.regionCount; i += 1) {
     if (!write.request.errorBits.test(i)) continue;
-    if (write.legOfRegion[i]?.state === 'in-sync') {
+    if (write.targetLegs[i]?.state === 'in-sync') {
       return write.request.regions[i]?.error ?? ERRNO.EIO;
     }
   }

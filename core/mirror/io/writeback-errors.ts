@@ -1,24 +1,24 @@
 import { ERRNO } from '../../base/errno.ts';
-import { Issuer, nextSerial } from '../../block/buffer-ref.ts';
+import { IoOrigin, nextSerial } from '../../block/buffer-ref.ts';
 import type { Leg } from '../legs/leg.ts';
-import type { Gaps } from '../legs/bad-blocks.ts';
-import type { Commits } from '../superblock/update-queue.ts';
+import type { BadBlocks } from '../legs/bad-blocks.ts';
+import type { SuperblockUpdateQueue } from '../superblock/update-queue.ts';
 import type { PendingWrites } from '../bitmap/pending-writes.ts';
-import type { RegionBits } from '../bitmap/bitset.ts';
+import type { RegionBitset } from '../bitmap/bitset.ts';
 
 /** A mirror, as far as it can lose something. */
-interface Loser {
+interface LostWriteContext {
   readonly legs: readonly Leg[];
-  readonly doubt: RegionBits;
-  readonly unflushed: RegionBits;
-  readonly covered: RegionBits;
-  readonly pending: PendingWrites;
-  readonly gapped: Gaps;
-  readonly commits: Commits;
-  readonly lostWrites: LostWrites;
-  readonly resync: { kick(): void; spoilAll(): void; retryLater(): void };
+  readonly inconsistent: RegionBitset;
+  readonly unflushed: RegionBitset;
+  readonly flushingRegions: RegionBitset;
+  readonly pendingWrites: PendingWrites;
+  readonly badBlocks: BadBlocks;
+  readonly updateQueue: SuperblockUpdateQueue;
+  readonly writebackErrors: WritebackErrors;
+  readonly resync: { kick(): void; invalidateAllCopies(): void; retryLater(): void };
   readonly checksums: { handleFailedSync(): void } | null;
-  hasLost(): boolean;
+  hasLostWrites(): boolean;
 }
 
 /**
@@ -32,83 +32,83 @@ interface Loser {
  *   One that came later is owed it only as long as nobody has heard of it: he may be one whose
  *   connection was cut before his errno had come.
  */
-export class LostWrites {
-  private last = 0;
-  private since = 0;
+export class WritebackErrors {
+  private lastErrno = 0;
+  private lastSerial = 0;
   /** One of those who were told. If he may not have heard it, nobody has. */
-  private witness: Issuer | null = null;
+  private firstNotified: IoOrigin | null = null;
   /** The record says that something is lost, or is about to. */
-  private isNoted = false;
-  private told = new WeakSet<Issuer>();
+  private isPersisted = false;
+  private notified = new WeakSet<IoOrigin>();
   /** Whoever sends bios without saying who he is. */
-  private readonly nobody = new Issuer();
+  private readonly anonymousOrigin = new IoOrigin();
 
   /** The errno of the last loss; 0: there was none. */
   get errno(): number {
-    return this.last;
+    return this.lastErrno;
   }
 
   /** Grows with each loss. */
   get serial(): number {
-    return this.since;
+    return this.lastSerial;
   }
 
-  private get isHeard(): boolean {
-    return this.witness !== null && !this.witness.isCut;
+  private get isDelivered(): boolean {
+    return this.firstNotified !== null && !this.firstNotified.closedUncleanly;
   }
 
-  note(errno: number): void {
+  recordError(errno: number): void {
     // Of a write with FUA: a full leg, or a WRITE_ZEROES it does not know, is no answer to a FLUSH.
-    const isOfWrite = errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSPC;
-    this.last = isOfWrite ? ERRNO.EIO : errno;
-    this.since = nextSerial();
-    this.witness = null;
-    this.told = new WeakSet();
+    const isWriteOnlyErrno = errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSPC;
+    this.lastErrno = isWriteOnlyErrno ? ERRNO.EIO : errno;
+    this.lastSerial = nextSerial();
+    this.firstNotified = null;
+    this.notified = new WeakSet();
   }
 
   /** Nobody is told before it is on record: the next daemon may have to see to it. */
-  record(set: Loser): void {
-    if (this.isNoted || !set.hasLost()) return;
-    this.isNoted = true;
-    set.commits.dataLost();
+  persistLostFlag(mirror: LostWriteContext): void {
+    if (this.isPersisted || !mirror.hasLostWrites()) return;
+    this.isPersisted = true;
+    mirror.updateQueue.requestLostWriteUpdate();
   }
 
   /** The resync is done. What was lost is kept: an unclean stop from now on is one like any other. */
-  settle(set: Loser): void {
-    if (!this.isNoted || set.hasLost()) return;
-    this.isNoted = false;
-    const recorded = (errno: number): void => {
+  clearLostFlag(mirror: LostWriteContext): void {
+    if (!this.isPersisted || mirror.hasLostWrites()) return;
+    this.isPersisted = false;
+    const onCommitted = (errno: number): void => {
       if (errno === ERRNO.OK) return;
-      this.isNoted = true;
-      set.resync.retryLater();
+      this.isPersisted = true;
+      mirror.resync.retryLater();
     };
-    set.commits.changedQuietly({ needVersion: 0, recorded });
+    mirror.updateQueue.requestBackgroundUpdate({ requiredVersion: 0, onCommitted });
   }
 
   /** The client's FLUSH or FUA has failed, whatever the reason: it has been told. */
-  tell(issuer: Issuer | null): void {
-    const who = issuer ?? this.nobody;
-    if (!this.isHeard) this.witness = who;
-    this.told.add(who);
+  markReported(origin: IoOrigin | null): void {
+    const recipient = origin ?? this.anonymousOrigin;
+    if (!this.isDelivered) this.firstNotified = recipient;
+    this.notified.add(recipient);
   }
 
   /** The client's FLUSH or FUA went well. What it is to be told all the same: an errno, or 0. */
-  owedTo(issuer: Issuer | null): number {
-    if (this.last === 0 || this.told.has(issuer ?? this.nobody)) return 0;
-    const isLater = issuer !== null && issuer.born > this.since;
-    if (isLater && this.isHeard) return 0;
-    this.tell(issuer);
-    return this.last;
+  consumeError(origin: IoOrigin | null): number {
+    if (this.lastErrno === 0 || this.notified.has(origin ?? this.anonymousOrigin)) return 0;
+    const connectedAfterError = origin !== null && origin.createdSerial > this.lastSerial;
+    if (connectedAfterError && this.isDelivered) return 0;
+    this.markReported(origin);
+    return this.lastErrno;
   }
 }
 
 /** Every member has failed to make durable what it was given. */
-export function lose(set: Loser, errno: number): void {
-  markLost(set, errno);
-  set.checksums?.handleFailedSync();
-  set.lostWrites.record(set);
-  set.resync.spoilAll();
-  set.resync.kick();
+export function handleLostWrites(mirror: LostWriteContext, errno: number): void {
+  markLostWrites(mirror, errno);
+  mirror.checksums?.handleFailedSync();
+  mirror.writebackErrors.persistLostFlag(mirror);
+  mirror.resync.invalidateAllCopies();
+  mirror.resync.kick();
 }
 
 /**
@@ -116,25 +116,26 @@ export function lose(set: Loser, errno: number): void {
  * since. A leg that is being filled and has not failed is the better copy of what it lacks nothing of:
  * the last member is written from it.
  */
-export function markLost(set: Loser, errno: number): void {
-  const { legs, unflushed, covered, doubt, pending } = set;
-  const members = legs.filter((leg) => leg.state === 'in-sync');
-  for (const { lost } of members) {
-    lost.addAll(unflushed);
-    lost.addAll(covered);
-    lost.addAll(doubt);
-    pending.addDirtyTo(lost);
+export function markLostWrites(mirror: LostWriteContext, errno: number): void {
+  const { legs, unflushed, flushingRegions, inconsistent, pendingWrites } = mirror;
+  const inSyncLegs = legs.filter((leg) => leg.state === 'in-sync');
+  for (const { lostWrites } of inSyncLegs) {
+    lostWrites.addAll(unflushed);
+    lostWrites.addAll(flushingRegions);
+    lostWrites.addAll(inconsistent);
+    pendingWrites.addRegionsTo(lostWrites);
   }
   // Marks may mean more from now on than what cannot be read.
-  set.gapped.clearAll();
-  const [only] = members;
-  if (members.length === 1 && only !== undefined) {
+  mirror.badBlocks.clearAll();
+  const [firstInSync] = inSyncLegs;
+  if (inSyncLegs.length === 1 && firstInSync !== undefined) {
     for (const leg of legs.filter(({ state }) => state === 'resyncing')) {
-      only.outOfSync.addMissing(only.lost, leg.outOfSync);
+      firstInSync.outOfSync.addDifference(firstInSync.lostWrites, leg.outOfSync);
     }
-  } else if (only !== undefined) {
-    for (const leg of legs) if (leg.state === 'resyncing') leg.outOfSync.addAll(only.lost);
-    set.doubt.addAll(only.lost);
+  } else if (firstInSync !== undefined) {
+    for (const leg of legs)
+      if (leg.state === 'resyncing') leg.outOfSync.addAll(firstInSync.lostWrites);
+    mirror.inconsistent.addAll(firstInSync.lostWrites);
   }
-  set.lostWrites.note(errno);
+  mirror.writebackErrors.recordError(errno);
 }

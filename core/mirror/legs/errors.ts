@@ -1,21 +1,21 @@
 import { ERRNO, errnoName } from '../../base/errno.ts';
-import { isNoRoom } from '../../block/limits.ts';
-import { ioErrorReason, isOfAnEmptied, type Leg, type LegErrorKind } from './leg.ts';
-import { isLastCopyOfSome } from './last-copy.ts';
-import { lose } from '../io/writeback-errors.ts';
+import { isWriteOnlyEnospc } from '../../block/limits.ts';
+import { ioErrorReason, isTruncatedErrno, type Leg, type LegErrorKind } from './leg.ts';
+import { holdsLastCopy } from './last-copy.ts';
+import { handleLostWrites } from '../io/writeback-errors.ts';
 import type { Mirror, WriteFault } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
 /** As md: more read errors than this within an hour fail the leg. */
-const READ_ERRORS_PER_HOUR = 20;
+const MAX_READ_ERRORS_PER_HOUR = 20;
 const HOUR_MS = 3_600_000;
 
 /** What an error of a leg means for the leg: whether it stays, and what it lacks from then on. */
-export class LegErrors {
-  private readonly set: Mirror;
+export class LegErrorHandler {
+  private readonly mirror: Mirror;
 
-  constructor(set: Mirror) {
-    this.set = set;
+  constructor(mirror: Mirror) {
+    this.mirror = mirror;
   }
 
   /**
@@ -24,9 +24,9 @@ export class LegErrors {
    * lack of room: that is no error of a sync.
    */
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
-    leg.noteError(kind, errno);
-    if (this.set.expel(leg, ioErrorReason(kind, errno))) return true;
-    if (!isNoRoom(leg.device?.limits, errno)) lose(this.set, errno);
+    leg.recordError(kind, errno);
+    if (this.mirror.ejectLeg(leg, ioErrorReason(kind, errno))) return true;
+    if (!isWriteOnlyEnospc(leg.device?.limits, errno)) handleLostWrites(this.mirror, errno);
     return false;
   }
 
@@ -35,38 +35,41 @@ export class LegErrors {
    * does not hold what it was given: as one that is being filled it gets every write, and is read where it lacks
    * nothing. False: it stays.
    */
-  failWriter(leg: Leg, { kind, errno, isSync, regions }: WriteFault): boolean {
-    const { set } = this;
-    const hasOther = set.legs.some((one) => one !== leg && one.state === 'in-sync');
-    if (!hasOther) {
-      if (isSync || leg.state !== 'in-sync') return this.failLeg(leg, kind, errno);
+  handleWriteError(leg: Leg, { kind, errno, mayBeFlushError, regions }: WriteFault): boolean {
+    const { mirror } = this;
+    const hasOtherInSyncLeg = mirror.legs.some(
+      (candidate) => candidate !== leg && candidate.state === 'in-sync',
+    );
+    if (!hasOtherInSyncLeg) {
+      if (mayBeFlushError || leg.state !== 'in-sync') return this.failLeg(leg, kind, errno);
       // Nothing is lost with what a copy was to put there.
-      leg.noteError(kind, errno);
+      leg.recordError(kind, errno);
       return false;
     }
     if (regions !== undefined) leg.outOfSync.setRange(regions.first, regions.last);
-    if (isSync) this.lackUnflushed(leg);
-    const isLost = isOfAnEmptied(errno) && this.isSpare(leg);
-    if (isLost || !isLastCopyOfSome(set, leg)) return this.failLeg(leg, kind, errno);
-    leg.noteError(kind, errno);
+    if (mayBeFlushError) this.addUnflushedToOutOfSync(leg);
+    const isTruncatedAndRedundant = isTruncatedErrno(errno) && this.isRedundant(leg);
+    if (isTruncatedAndRedundant || !holdsLastCopy(mirror, leg))
+      return this.failLeg(leg, kind, errno);
+    leg.recordError(kind, errno);
     // What is being written, or copied, may have been in the cache that it has lost.
-    if (isSync) {
-      set.pending.addDirtyTo(leg.outOfSync);
-      set.resync.spoilAll();
+    if (mayBeFlushError) {
+      mirror.pendingWrites.addRegionsTo(leg.outOfSync);
+      mirror.resync.invalidateAllCopies();
     }
-    if (leg.state === 'in-sync') set.demote(leg);
+    if (leg.state === 'in-sync') mirror.demoteToResyncing(leg);
     return false;
   }
 
-  private lackUnflushed({ outOfSync }: Leg): void {
-    outOfSync.addAll(this.set.unflushed);
-    outOfSync.addAll(this.set.covered);
+  private addUnflushedToOutOfSync({ outOfSync }: Leg): void {
+    outOfSync.addAll(this.mirror.unflushed);
+    outOfSync.addAll(this.mirror.flushingRegions);
   }
 
   /** It does not answer. False: it is the last member, which is waited for. */
-  timeOut(leg: Leg, reason: LegReason): boolean {
-    if (!this.set.expel(leg, reason)) return false;
-    leg.noteError('timeout', ERRNO.ETIMEDOUT);
+  handleTimeout(leg: Leg, reason: LegReason): boolean {
+    if (!this.mirror.ejectLeg(leg, reason)) return false;
+    leg.recordError('timeout', ERRNO.ETIMEDOUT);
     return true;
   }
 
@@ -74,100 +77,111 @@ export class LegErrors {
    * A leg could not read. With another leg good for the range it is healed by rewriting; errors in too
    * many regions put it out. The last copy of a range is never marked (I10).
    */
-  noteReadError(leg: Leg, sector: number, sectors: number, errno: number): void {
-    const { set } = this;
+  handleReadError(leg: Leg, sector: number, sectors: number, errno: number): void {
+    const { mirror } = this;
     // Given up on: that was counted when it was.
     if (errno === ERRNO.ETIMEDOUT && !leg.isActive) return;
-    leg.noteError('read', errno);
-    // Out of reach (`LegReach`) it holds what it held, and whoever is asked next may be just as gone.
+    leg.recordError('read', errno);
+    // Out of reach (`LegHeartbeat`) it holds what it held, and whoever is asked next may be just as gone.
     if (!leg.isActive || errno === ERRNO.ENOTCONN) return;
-    const first = set.regionOf(sector);
-    const last = set.regionOf(sector + sectors - 1);
-    const other = set.legs.some((each) => each !== leg && each.canRead(first, last));
+    const first = mirror.sectorToRegion(sector);
+    const last = mirror.sectorToRegion(sector + sectors - 1);
+    const hasOtherCopy = mirror.legs.some(
+      (candidate) => candidate !== leg && candidate.canRead(first, last),
+    );
     // What no leg can read is tried in ever shorter pieces, and again later: that is one error.
-    const isNew = !leg.outOfSync.anyIn(first, last) && !leg.flawed.anyIn(first, last);
+    const isNew =
+      !leg.outOfSync.anyInRange(first, last) && !leg.unreadableRegions.anyInRange(first, last);
     if (isNew) {
-      const facts = { device: set.name, leg: leg.name, sector, sectors, errno: errnoName(errno) };
-      set.log.warn(
-        facts,
-        other
+      const logFields = {
+        device: mirror.name,
+        leg: leg.name,
+        sector,
+        sectors,
+        errno: errnoName(errno),
+      };
+      mirror.log.warn(
+        logFields,
+        hasOtherCopy
           ? 'read error; retrying on another leg'
           : 'read error, and no other in-sync leg has the data',
       );
       if (errno === ERRNO.EILSEQ) {
-        set.emit({ kind: 'leg-corruption', leg: leg.name, sector, isRepairable: other });
+        mirror.emit({ kind: 'leg-corruption', leg: leg.name, sector, isRepairable: hasOtherCopy });
       }
     }
-    if (isOfAnEmptied(errno)) {
+    if (isTruncatedErrno(errno)) {
       // Never rewritten where it stands: a file would grow, and show holes for all else that it has lost.
-      if (this.isSpare(leg)) set.expel(leg, ioErrorReason('read', errno));
+      if (this.isRedundant(leg)) mirror.ejectLeg(leg, ioErrorReason('read', errno));
       return;
     }
-    if (!other) {
-      if (leg.state === 'in-sync') leg.flawed.setRange(first, last);
+    if (!hasOtherCopy) {
+      if (leg.state === 'in-sync') leg.unreadableRegions.setRange(first, last);
       return;
     }
-    if (errno === ERRNO.EILSEQ) leg.rotten.setRange(first, last);
-    const tooMany = isNew && this.readErrorsWithinTheHour(leg) > READ_ERRORS_PER_HOUR;
-    if (tooMany && this.hasOtherWholeMember(leg)) set.expel(leg, { code: 'too-many-read-errors' });
-    else this.markUnread(leg, first, last);
+    if (errno === ERRNO.EILSEQ) leg.corruptRegions.setRange(first, last);
+    const exceedsLimit = isNew && this.countRecentReadError(leg) > MAX_READ_ERRORS_PER_HOUR;
+    if (exceedsLimit && this.hasOtherCompleteLeg(leg))
+      mirror.ejectLeg(leg, { code: 'too-many-read-errors' });
+    else this.scheduleRewrite(leg, first, last);
   }
 
   /** It is healed by rewriting. */
-  private markUnread(leg: Leg, first: number, last: number): void {
-    const { set } = this;
-    if (!leg.outOfSync.anyIn(first, last)) set.gapped.clearRange(first, last);
+  private scheduleRewrite(leg: Leg, first: number, last: number): void {
+    const { mirror } = this;
+    if (!leg.outOfSync.anyInRange(first, last)) mirror.badBlocks.clearRange(first, last);
     leg.outOfSync.setRange(first, last);
-    set.resync.kick();
+    mirror.resync.kick();
   }
 
   /** A leg has read what others could not: whose server is out of reach is not waited for. */
-  noteAnswered(sector: number, sectors: number): void {
-    const { set } = this;
-    const first = set.regionOf(sector);
-    const last = set.regionOf(sector + sectors - 1);
-    for (const leg of set.legs) {
-      if (!leg.isAway || !leg.isActive) continue;
-      if (this.hasOtherWholeMember(leg)) set.expel(leg, ioErrorReason('read', ERRNO.ENOTCONN));
-      else if (leg.canRead(first, last)) this.markUnread(leg, first, last);
+  handleUnreachableLegs(sector: number, sectors: number): void {
+    const { mirror } = this;
+    const first = mirror.sectorToRegion(sector);
+    const last = mirror.sectorToRegion(sector + sectors - 1);
+    for (const leg of mirror.legs) {
+      if (!leg.isUnreachable || !leg.isActive) continue;
+      if (this.hasOtherCompleteLeg(leg))
+        mirror.ejectLeg(leg, ioErrorReason('read', ERRNO.ENOTCONN));
+      else if (leg.canRead(first, last)) this.scheduleRewrite(leg, first, last);
     }
   }
 
   /** What no leg could read is copied at once where one can again: it may be gone the next moment. */
-  noteRead(sector: number, sectors: number): void {
-    const { set } = this;
-    const last = set.regionOf(sector + sectors - 1);
-    for (let region = set.regionOf(sector); region <= last; region += 1) {
-      if (set.gapped.wereRead(region, sector, sectors)) set.resync.tryAgain();
+  retryBadBlocks(sector: number, sectors: number): void {
+    const { mirror } = this;
+    const last = mirror.sectorToRegion(sector + sectors - 1);
+    for (let region = mirror.sectorToRegion(sector); region <= last; region += 1) {
+      if (mirror.badBlocks.clearIfRead(region, sector, sectors)) mirror.resync.retryNow();
     }
   }
 
   /** Somebody has found that the leg ends before it should, which it has not answered yet. */
-  noteCut(leg: Leg): void {
-    this.noteEmptied(leg);
-    if (leg.isActive) this.noteReadError(leg, 0, 1, ERRNO.ENXIO);
+  handleTruncation(leg: Leg): void {
+    this.markTruncated(leg);
+    if (leg.isActive) this.handleReadError(leg, 0, 1, ERRNO.ENXIO);
   }
 
-  /** The leg has answered a request with what `isOfAnEmptied` tells. */
-  noteEmptied(leg: Leg): void {
-    if (leg.isEmptied) return;
-    leg.isEmptied = true;
+  /** The leg has answered a request with what `isTruncatedErrno` tells. */
+  markTruncated(leg: Leg): void {
+    if (leg.isTruncated) return;
+    leg.isTruncated = true;
     if (leg.isActive) return;
-    leg.lacksAll();
-    if (this.set.legs.includes(leg)) this.set.legsChanged();
+    leg.requireFullResync();
+    if (this.mirror.legs.includes(leg)) this.mirror.onLegsChanged();
   }
 
   /** The leg has failed to flush, and stays: what it was given lately it may not keep (D8). */
-  distrust(leg: Leg): void {
+  markUnflushedOutOfSync(leg: Leg): void {
     if (leg.state !== 'resyncing') return;
-    this.lackUnflushed(leg);
+    this.addUnflushedToOutOfSync(leg);
   }
 
   /** With the one that has just come. */
-  private readErrorsWithinTheHour(leg: Leg): number {
-    const now = this.set.clock.nowMs();
-    if (now - leg.recentSinceMs > HOUR_MS) {
-      leg.recentSinceMs = now;
+  private countRecentReadError(leg: Leg): number {
+    const nowMs = this.mirror.clock.nowMs();
+    if (nowMs - leg.errorWindowStartMs > HOUR_MS) {
+      leg.errorWindowStartMs = nowMs;
       leg.recentReadErrors = 0;
     }
     leg.recentReadErrors += 1;
@@ -175,20 +189,22 @@ export class LegErrors {
   }
 
   /** Another member, within reach, without a region that it could not read: `leg` holds no last copy. */
-  private hasOtherWholeMember(leg: Leg): boolean {
-    const others = this.othersThatKeep(leg).filter(({ isAway }) => !isAway);
-    return others.some(({ outOfSync, flawed }) => outOfSync.count === 0 && flawed.count === 0);
+  private hasOtherCompleteLeg(leg: Leg): boolean {
+    const others = this.listOtherIntactLegs(leg).filter(({ isUnreachable }) => !isUnreachable);
+    return others.some(
+      ({ outOfSync, unreadableRegions }) => outOfSync.count === 0 && unreadableRegions.count === 0,
+    );
   }
 
   /** The set has what it was given without a leg that has lost an unknown part of it. */
-  private isSpare(leg: Leg): boolean {
-    return leg.state === 'resyncing' || this.othersThatKeep(leg).length > 0;
+  private isRedundant(leg: Leg): boolean {
+    return leg.state === 'resyncing' || this.listOtherIntactLegs(leg).length > 0;
   }
 
   /** Other members that hold what they were given, as far as anybody knows. */
-  private othersThatKeep(leg: Leg): readonly Leg[] {
-    return this.set.legs.filter(
-      (other) => other !== leg && other.state === 'in-sync' && !other.isEmptied,
+  private listOtherIntactLegs(leg: Leg): readonly Leg[] {
+    return this.mirror.legs.filter(
+      (other) => other !== leg && other.state === 'in-sync' && !other.isTruncated,
     );
   }
 }

@@ -1,129 +1,129 @@
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
-import { awayOf } from '../resync/copy-source.ts';
+import { listLegsIfAllUnreachable } from '../resync/copy-source.ts';
 import type { Leg } from './leg.ts';
-import { readOnce } from '../format/read.ts';
+import { readSectors } from '../format/read.ts';
 import type { Mirror } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
 /** How often a leg on another machine is asked for a block if nothing else is under way there. */
-const ASK_MS = 5000;
+const HEARTBEAT_INTERVAL_MS = 5000;
 
-const NOBODY = (): void => undefined;
+const NOOP = (): void => undefined;
 
 /**
  * Which legs answer. One that does not is out as soon as another does; until then all stay, are waited for, and
  * are told of as if they had failed. An idle mirror would notice nothing, so it asks legs on other machines.
  */
-export class LegReach {
-  private readonly set: Mirror;
+export class LegHeartbeat {
+  private readonly mirror: Mirror;
   private timer: Timer | null = null;
   /** Suspended, or over: nobody is asked. */
-  private isQuiet = false;
+  private isPaused = false;
   /** Questions without an answer. */
-  private asked = 0;
-  private whenQuiet = NOBODY;
+  private probesInFlight = 0;
+  private onDrained = NOOP;
   /** Of these was said that they do not answer. */
-  private readonly told = new Set<Leg>();
+  private readonly reportedLegs = new Set<Leg>();
 
-  constructor(set: Mirror) {
-    this.set = set;
+  constructor(mirror: Mirror) {
+    this.mirror = mirror;
   }
 
   /** Legs have come or gone, or are told of: a mirror of files has no timer. */
-  watch(): void {
-    const isNeeded = this.told.size > 0 || this.set.legs.some(isDistant);
-    if (!isNeeded || this.timer !== null || this.isQuiet) return;
-    this.timer = this.set.clock.after(ASK_MS, () => {
+  arm(): void {
+    const isNeeded = this.reportedLegs.size > 0 || this.mirror.legs.some(isRemote);
+    if (!isNeeded || this.timer !== null || this.isPaused) return;
+    this.timer = this.mirror.clock.after(HEARTBEAT_INTERVAL_MS, () => {
       this.timer = null;
-      this.tellBack();
-      this.ask();
-      this.watch();
+      this.reportRecoveredLegs();
+      this.probeLegs();
+      this.arm();
     });
   }
 
   /** `done` when nothing is under way any more. */
-  pause(done: () => void = NOBODY): void {
-    this.isQuiet = true;
+  pause(done: () => void = NOOP): void {
+    this.isPaused = true;
     this.timer?.cancel();
     this.timer = null;
-    if (this.asked === 0) done();
-    else this.whenQuiet = done;
+    if (this.probesInFlight === 0) done();
+    else this.onDrained = done;
   }
 
   resume(): void {
-    this.isQuiet = false;
-    this.whenQuiet = NOBODY;
-    this.watch();
+    this.isPaused = false;
+    this.onDrained = NOOP;
+    this.arm();
   }
 
   /** It does not answer, and nobody knows whether another leg does. */
-  late(leg: Leg, reason: LegReason): void {
-    this.lost(leg, reason);
-    this.ask();
+  onTimeout(leg: Leg, reason: LegReason): void {
+    this.markUnreachable(leg, reason);
+    this.probeLegs();
   }
 
   /** It is late, or its server is out of reach, and it is in the set still. */
-  lost(leg: Leg, reason: LegReason): void {
-    if (leg.isAway) return;
-    leg.isAway = true;
-    const { log, name } = this.set;
+  markUnreachable(leg: Leg, reason: LegReason): void {
+    if (leg.isUnreachable) return;
+    leg.isUnreachable = true;
+    const { log, name } = this.mirror;
     log.warn({ device: name, leg: leg.name, reason: reason.code }, 'leg is not responding');
-    for (const one of awayOf(this.set)) {
-      if (this.told.has(one)) continue;
-      this.told.add(one);
-      one.reason ??= reason;
-      this.set.emit({ kind: 'leg-failed', leg: one.name, cause: reason, isKept: true });
+    for (const unreachable of listLegsIfAllUnreachable(this.mirror)) {
+      if (this.reportedLegs.has(unreachable)) continue;
+      this.reportedLegs.add(unreachable);
+      unreachable.reason ??= reason;
+      this.mirror.emit({ kind: 'leg-failed', leg: unreachable.name, cause: reason, isKept: true });
     }
-    this.watch();
-    this.set.loop.defer({ complete: () => this.ask() });
+    this.arm();
+    this.mirror.loop.defer({ complete: () => this.probeLegs() });
   }
 
   /** Not at its first answer: a server that comes and goes is told of once. */
-  private tellBack(): void {
-    for (const leg of this.told) {
-      if (leg.isActive && leg.isAway) continue;
-      this.told.delete(leg);
-      if (leg.shownState === 'in-sync' && leg.reason !== null) this.set.noteHealed(leg);
+  private reportRecoveredLegs(): void {
+    for (const leg of this.reportedLegs) {
+      if (leg.isActive && leg.isUnreachable) continue;
+      this.reportedLegs.delete(leg);
+      if (leg.reportedState === 'in-sync' && leg.reason !== null) this.mirror.markRecovered(leg);
     }
   }
 
   /** While one is away files are asked, too: it is out when another leg answers. */
-  private ask(): void {
-    if (this.isQuiet) return;
-    const { legErrors: faults, legs, blockSectors } = this.set;
-    const isAnyAway = legs.some(({ isActive, isAway }) => isActive && isAway);
-    let hasAnswer = false;
-    let hasRefusal = false;
+  private probeLegs(): void {
+    if (this.isPaused) return;
+    const { legErrors, legs, blockSectors } = this.mirror;
+    const isAnyUnreachable = legs.some(({ isActive, isUnreachable }) => isActive && isUnreachable);
+    let anySucceeded = false;
+    let anyDisconnected = false;
     for (const leg of legs) {
       // One that is being filled has requests under way.
       if (leg.state !== 'in-sync' || leg.device === null || leg.inFlight > 0) continue;
-      if (!isAnyAway && !isDistant(leg)) continue;
-      this.tryRead(leg, 0, (errno) => {
-        if (errno !== ERRNO.OK) faults.noteReadError(leg, 0, blockSectors, errno);
-        hasAnswer ||= errno === ERRNO.OK;
-        hasRefusal ||= errno === ERRNO.ENOTCONN;
-        if (hasAnswer && hasRefusal) faults.noteAnswered(0, blockSectors);
+      if (!isAnyUnreachable && !isRemote(leg)) continue;
+      this.probeRead(leg, 0, (errno) => {
+        if (errno !== ERRNO.OK) legErrors.handleReadError(leg, 0, blockSectors, errno);
+        anySucceeded ||= errno === ERRNO.OK;
+        anyDisconnected ||= errno === ERRNO.ENOTCONN;
+        if (anySucceeded && anyDisconnected) legErrors.handleUnreachableLegs(0, blockSectors);
       });
     }
   }
 
   /** Reads a block of the leg that nobody wants. False: nobody is asked now. */
-  tryRead(leg: Leg, sector: number, done: (errno: number) => void): boolean {
-    const { client, blockSectors } = this.set;
-    if (this.isQuiet || leg.device === null) return false;
-    leg.enter();
-    this.asked += 1;
-    readOnce(client, leg.device, leg.startSector + sector, blockSectors, (errno) => {
-      leg.leave();
-      this.asked -= 1;
+  probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean {
+    const { ioClient, blockSectors } = this.mirror;
+    if (this.isPaused || leg.device === null) return false;
+    leg.beginIo();
+    this.probesInFlight += 1;
+    readSectors(ioClient, leg.device, leg.startSector + sector, blockSectors, (errno) => {
+      leg.finishIo();
+      this.probesInFlight -= 1;
       done(errno);
-      if (this.asked === 0) this.whenQuiet();
+      if (this.probesInFlight === 0) this.onDrained();
     });
     return true;
   }
 }
 
-function isDistant({ device }: Leg): boolean {
-  return device?.distant !== undefined;
+function isRemote({ device }: Leg): boolean {
+  return device?.remote !== undefined;
 }

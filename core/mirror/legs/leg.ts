@@ -4,7 +4,7 @@ import { MAX_REGIONS } from '../../base/error-bits.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_OP, type ReqOp } from '../../block/op.ts';
 import { IoStats } from '../../stats/io-stats.ts';
-import { RegionBits } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitmap/bitset.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
 /** How far a leg's word goes on some regions. */
@@ -14,7 +14,7 @@ const TRUST = {
   LAST_RESORT: 1,
   GOOD: 2,
 } as const;
-type Trust = (typeof TRUST)[keyof typeof TRUST];
+type TrustLevel = (typeof TRUST)[keyof typeof TRUST];
 
 /** How a leg stands in its set (CONTRACT section 4): what the durable record remembers, not the region bits. */
 export type LegState =
@@ -30,7 +30,7 @@ export type LegState =
   | 'stale';
 
 /** Of the set: it gets every write. */
-export function isIn(state: LegState | undefined): boolean {
+export function isActiveState(state: LegState | undefined): boolean {
   return state === 'in-sync' || state === 'resyncing';
 }
 
@@ -48,7 +48,7 @@ export interface ErrorCounts {
 }
 
 /** As the kernel ranks its letters (facts/dm.md 3.8): F before D before S before R. */
-const GRAVITY: Readonly<Record<LegErrorKind, number>> = {
+const ERROR_SEVERITY: Readonly<Record<LegErrorKind, number>> = {
   read: 1,
   resync: 2,
   timeout: 3,
@@ -66,15 +66,15 @@ export const MAX_LEGS = MAX_REGIONS;
 export const DEFAULT_LEG_TIMEOUT_MS = 30_000;
 
 /** What a leg holds is not what it was given: it ends before, or is another export (core/remote). */
-export function isOfAnEmptied(errno: number): boolean {
+export function isTruncatedErrno(errno: number): boolean {
   return errno === ERRNO.ENXIO || errno === ERRNO.ESTALE;
 }
 
 /** 0 says that nobody knows. */
-const LEAST_MS = 0.001;
+const MIN_LATENCY_MS = 0.001;
 
 /** Told when nothing is under way at a leg any more. */
-export type LegIdle = () => void;
+export type LegIdleCallback = () => void;
 
 /** A leg is one copy. */
 export class Leg {
@@ -83,17 +83,17 @@ export class Leg {
   /** Who the leg is, wherever its device is found; null: nothing is remembered of the set. */
   uuid: string | null = null;
   /** What it lacks is known exactly enough for a copy of that alone (law D1). */
-  deltaPossible = false;
+  canResyncFromBitmap = false;
   /**
    * It may hold anything: it lacks everything, durably, and when it is in the set again what it
    * carries of metadata is wiped before it gets ours. Of no meaning where the log knows no uuids.
    */
-  isStranger = false;
+  needsFullResync = false;
   /**
    * It has answered some request of this life that it ends before, or is another export (core/remote): it does
    * not hold what it was given. Out of the set, now or later, it lacks everything.
    */
-  isEmptied = false;
+  isTruncated = false;
   /** As the user named it; a leg with a uuid may come back under another name. */
   name: string;
   /** First sector of the leg's part of its device. */
@@ -110,25 +110,25 @@ export class Leg {
   /** The errno of the last error. */
   lastErrno = 0;
   /** Regions that differ from the truth, or may: a superset at every instant (I8). */
-  readonly outOfSync: RegionBits;
+  readonly outOfSync: RegionBitset;
   /** While it is out: the cleared generation when it left. What was cleared since, its section of the map says. */
   clearedWhenLeft = 0;
   /** How long its device was when its metadata was laid at the end: it may have grown since. */
   deviceSectors: number;
   /** It has been laid at another end before, where it is to be wiped; 0: no. */
-  laidBefore = 0;
+  oldDeviceSectors = 0;
   /** Its checksums count (sums/README.md): its superblock says so, and it gets each that changes. */
-  hasSums = false;
+  hasChecksums = false;
   /** Blocks that were not what their checksums say, and were written anew. */
   healedBlocks = 0;
   /** First sectors of those that are not written anew yet, however often they were read. */
-  readonly wrongBlocks = new Set<number>();
+  readonly corruptBlocks = new Set<number>();
   /** Of a member: regions that it shows and may not keep, as a flush has failed on all (io/writeback-errors.ts). */
-  readonly lost: RegionBits;
+  readonly lostWrites: RegionBitset;
   /** Regions of which it has shown other bytes than were written, until it is given them again. */
-  readonly rotten: RegionBits;
+  readonly corruptRegions: RegionBitset;
   /** Of a member: regions of which it could not read all when no other leg was good for them (I10). */
-  readonly flawed: RegionBits;
+  readonly unreadableRegions: RegionBitset;
   /**
    * A member that was given no copy of another leg since all were known to be equal: its bytes are evidence of their
    * own, so it counts when a scrub repairs by the majority.
@@ -149,39 +149,39 @@ export class Leg {
   timeoutMs = DEFAULT_LEG_TIMEOUT_MS;
   /** Its device's word (`BlockDevice.progress`) when it was asked last, and when that was; 0: never. */
   progress = 0;
-  askedMs = 0;
+  progressPolledMs = 0;
   /** When its disk was last seen to get on with what it has in its cache. */
-  gotOnMs = 0;
+  lastProgressMs = 0;
   /** Of a member: the generation that made it one, until that is on record; 0: it is, or the leg is none. */
-  admittedIn = 0;
+  promotionGeneration = 0;
   /** How often it was added again: what was begun for it before was for an earlier life. */
-  joins = 0;
+  reAddCount = 0;
   /** Bytes it had taken when it was added again; -1: it was not. */
-  private takenBefore = -1;
+  private bytesWrittenAtReAdd = -1;
   /** Under way of leaving the set for good: nobody takes it in again. */
-  isLeaving = false;
+  isRemoving = false;
   /** It was added, and that could not be recorded: it leaves with the next record. */
-  isRefused = false;
+  isAddAborted = false;
   /** It was out of reach, or silent for its time-out, and has answered nothing since. */
-  isAway = false;
+  isUnreachable = false;
   /** When it last ended a request by itself; and a read of a client. */
-  answeredMs = -Infinity;
-  readAtMs = -Infinity;
+  lastResponseMs = -Infinity;
+  lastClientReadMs = -Infinity;
   /** Of reads and writes. An array of numbers, as each number in a field of its own would be an object anew. */
-  private readonly tookMs = new Float64Array(2);
+  private readonly avgLatencyMs = new Float64Array(2);
   /** How long the oldest write there has been under way, when it was last looked. */
-  waitingMs = 0;
+  oldestWriteAgeMs = 0;
   /** Others answer reads sooner (slow-legs.ts). */
   isSlow = false;
   /** Parts of requests that go on elsewhere, and failed here: what it shows is not believed (io/pending-flush-errors.ts). */
-  unsettled = 0;
+  pendingFlushErrors = 0;
   /** Reads under way, for the read policy. */
   pendingReads = 0;
   /** Read errors of the current hour; too many of them fail the leg. */
   recentReadErrors = 0;
-  recentSinceMs = 0;
-  private requests = 0;
-  private idle: LegIdle[] = [];
+  errorWindowStartMs = 0;
+  private inFlightCount = 0;
+  private idleCallbacks: LegIdleCallback[] = [];
 
   constructor(
     slot: number,
@@ -198,20 +198,20 @@ export class Leg {
     this.name = name;
     this.startSector = startSector;
     this.device = null;
-    if (device !== null) this.use(device);
+    if (device !== null) this.attachDevice(device);
     this.deviceSectors = device?.sectors ?? 0;
     this.state = state;
     this.hasVote = state === 'in-sync';
-    this.outOfSync = new RegionBits(regions);
-    this.lost = new RegionBits(regions);
-    this.rotten = new RegionBits(regions);
-    this.flawed = new RegionBits(regions);
+    this.outOfSync = new RegionBitset(regions);
+    this.lostWrites = new RegionBitset(regions);
+    this.corruptRegions = new RegionBitset(regions);
+    this.unreadableRegions = new RegionBitset(regions);
   }
 
   /** From now on the set decides how long it is waited for. */
-  use(device: BlockDevice): void {
+  attachDevice(device: BlockDevice): void {
     this.device = device;
-    if (device.distant !== undefined) device.distant.isWaitedFor = true;
+    if (device.remote !== undefined) device.remote.isTimeoutDeferred = true;
   }
 
   /** Gets every write and flush: a write it misses is a failure of the leg. */
@@ -220,13 +220,13 @@ export class Leg {
   }
 
   /** Joining, and it lacks nothing any more: a flush makes it a member. */
-  get isComplete(): boolean {
+  get isReadyForPromotion(): boolean {
     return this.state === 'resyncing' && this.outOfSync.count === 0;
   }
 
   /** May answer reads of the regions first..last. */
   canRead(first: number, last: number): boolean {
-    return this.isActive && !this.outOfSync.anyIn(first, last);
+    return this.isActive && !this.outOfSync.anyInRange(first, last);
   }
 
   /**
@@ -234,113 +234,114 @@ export class Leg {
    * leg was asked: meanwhile the leg may have left the set, or lost what it was given, and be back with what it held
    * before. Whoever asked does so again, as things stand.
    */
-  trustIn(first: number, last: number): Trust {
+  getTrustLevel(first: number, last: number): TrustLevel {
     if (this.canRead(first, last)) return TRUST.GOOD;
     return this.state === 'in-sync' ? TRUST.LAST_RESORT : TRUST.NONE;
   }
 
   /** It is added again. */
-  beginLife(): void {
-    this.joins += 1;
-    this.takenBefore = this.taken;
-    this.tookMs.fill(0);
+  resetForReAdd(): void {
+    this.reAddCount += 1;
+    this.bytesWrittenAtReAdd = this.bytesWritten;
+    this.avgLatencyMs.fill(0);
     this.isSlow = false;
   }
 
   /** No write has gone well since it was added again: it holds what it held while it was out. */
-  get isUntouched(): boolean {
-    return this.taken === this.takenBefore;
+  get isUnwrittenSinceReAdd(): boolean {
+    return this.bytesWritten === this.bytesWrittenAtReAdd;
   }
 
   /** Some write has gone well since the set was begun. */
-  get isTouched(): boolean {
-    return this.taken > 0;
+  get hasBeenWritten(): boolean {
+    return this.bytesWritten > 0;
   }
 
   /** Of writes of every kind, metadata too. */
-  private get taken(): number {
+  private get bytesWritten(): number {
     const { ops } = this.stats;
     return ops.reduce((sum, { bytes }, op) => sum + (op === REQ_OP.READ ? 0 : bytes), 0);
   }
 
   /** It may hold anything. */
-  lacksAll(): void {
+  requireFullResync(): void {
     this.outOfSync.setAll();
-    this.isStranger = true;
+    this.needsFullResync = true;
   }
 
   /** As people are told: a member is in sync only when it lacks nothing, and a restart would believe it, too. */
-  get shownState(): LegState {
+  get reportedState(): LegState {
     if (this.state !== 'in-sync') return this.state;
-    const isWhole = this.outOfSync.count === 0 && this.lost.count === 0;
-    return isWhole && this.admittedIn === 0 ? 'in-sync' : 'resyncing';
+    const hasAllData = this.outOfSync.count === 0 && this.lostWrites.count === 0;
+    return hasAllData && this.promotionGeneration === 0 ? 'in-sync' : 'resyncing';
   }
 
   /** Requests that have been sent to the device and have not ended: until 0 it must not be closed. */
   get inFlight(): number {
-    return this.requests;
+    return this.inFlightCount;
   }
 
   /** How long reads take there lately; 0: nobody knows. */
   get readMs(): number {
-    return this.tookMs[REQ_OP.READ] ?? 0;
+    return this.avgLatencyMs[REQ_OP.READ] ?? 0;
   }
 
   set readMs(ms: number) {
-    this.tookMs[REQ_OP.READ] = ms;
+    this.avgLatencyMs[REQ_OP.READ] = ms;
   }
 
   get writeMs(): number {
-    return this.tookMs[REQ_OP.WRITE] ?? 0;
+    return this.avgLatencyMs[REQ_OP.WRITE] ?? 0;
   }
 
   set writeMs(ms: number) {
-    this.tookMs[REQ_OP.WRITE] = ms;
+    this.avgLatencyMs[REQ_OP.WRITE] = ms;
   }
 
   /** Into a mean of the last sixteen or so. What takes very long for once counts as four of what was usual. */
-  notePace(op: ReqOp, tookMs: number): void {
-    const usualMs = this.tookMs[op] ?? 0;
-    if (usualMs === 0) this.tookMs[op] = Math.max(LEAST_MS, tookMs);
+  recordLatency(op: ReqOp, latencyMs: number): void {
+    const averageMs = this.avgLatencyMs[op] ?? 0;
+    if (averageMs === 0) this.avgLatencyMs[op] = Math.max(MIN_LATENCY_MS, latencyMs);
     else
-      this.tookMs[op] = Math.max(
-        LEAST_MS,
-        usualMs + (Math.min(tookMs, 4 * usualMs) - usualMs) / 16,
+      this.avgLatencyMs[op] = Math.max(
+        MIN_LATENCY_MS,
+        averageMs + (Math.min(latencyMs, 4 * averageMs) - averageMs) / 16,
       );
   }
 
   /** A request goes to the device. */
-  enter(): void {
-    this.requests += 1;
+  beginIo(): void {
+    this.inFlightCount += 1;
   }
 
   /** A request that went to the device has ended, on all the legs it went to. */
-  leave(): void {
-    assert(this.requests > 0, 'the request count of a leg would become negative');
-    this.requests -= 1;
-    if (this.requests === 0 && this.idle.length > 0) this.tellIdle();
+  finishIo(): void {
+    assert(this.inFlightCount > 0, 'the request count of a leg would become negative');
+    this.inFlightCount -= 1;
+    if (this.inFlightCount === 0 && this.idleCallbacks.length > 0) this.notifyIdle();
   }
 
   /**
    * `idle` is called once, at once or when the last request has ended; only of a leg that is out. It
    * comes in the middle of things: note it, act from the loop.
    */
-  whenIdle(idle: LegIdle): void {
+  whenIdle(callback: LegIdleCallback): void {
     assert(!this.isActive, 'cannot wait for an active leg to become idle');
-    this.idle.push(idle);
-    if (this.requests === 0) this.tellIdle();
+    this.idleCallbacks.push(callback);
+    if (this.inFlightCount === 0) this.notifyIdle();
   }
 
-  private tellIdle(): void {
-    const told = this.idle;
-    this.idle = [];
-    for (const idle of told) idle();
+  private notifyIdle(): void {
+    const callbacks = this.idleCallbacks;
+    this.idleCallbacks = [];
+    for (const callback of callbacks) callback();
   }
 
-  noteError(kind: LegErrorKind, errno: number): void {
+  recordError(kind: LegErrorKind, errno: number): void {
     this.errors[kind] += 1;
     const { worstError } = this;
-    if (worstError === null || GRAVITY[kind] > GRAVITY[worstError]) this.worstError = kind;
+    if (worstError === null || ERROR_SEVERITY[kind] > ERROR_SEVERITY[worstError])
+      this.worstError = kind;
     this.lastErrno = errno;
     this.reason ??= ioErrorReason(kind, errno);
   }

@@ -1,7 +1,7 @@
 import { ERRNO } from '../../base/errno.ts';
-import { isLastCopyOfSome } from './last-copy.ts';
+import { holdsLastCopy } from './last-copy.ts';
 import { DEFAULT_LEG_TIMEOUT_MS, type Leg } from './leg.ts';
-import { readOnce } from '../format/read.ts';
+import { readSectors } from '../format/read.ts';
 import type { Mirror } from '../state.ts';
 
 /**
@@ -10,50 +10,58 @@ import type { Mirror } from '../state.ts';
  * silent and would be needed; nobody: the record speaks true. An error does to a leg what it always does; silence
  * does nothing: who is asked for may be just as gone. Nobody waits for longer than the others' time-outs.
  */
-export function askOthers(set: Mirror, leg: Leg, done: (silent: readonly Leg[]) => void): void {
-  const isNeeded = leg.state === 'in-sync' && !isLastCopyOfSome(set, leg);
-  const silent = new Set(isNeeded ? set.legs.filter((one) => one !== leg && isMember(one)) : []);
-  let open = silent.size;
-  let isTold = false;
-  const waitMs = Math.max(
-    ...[...silent].map(({ timeoutMs }) => timeoutMs || DEFAULT_LEG_TIMEOUT_MS),
+export function probeOtherLegs(
+  mirror: Mirror,
+  leg: Leg,
+  done: (unresponsive: readonly Leg[]) => void,
+): void {
+  const needsProbe = leg.state === 'in-sync' && !holdsLastCopy(mirror, leg);
+  const unresponsive = new Set(
+    needsProbe ? mirror.legs.filter((other) => other !== leg && isInSyncWithDevice(other)) : [],
   );
-  const late = (): void => {
-    open = 0;
-    look();
+  let pendingProbes = unresponsive.size;
+  let isFinished = false;
+  const waitMs = Math.max(
+    ...[...unresponsive].map(({ timeoutMs }) => timeoutMs || DEFAULT_LEG_TIMEOUT_MS),
+  );
+  const onTimeout = (): void => {
+    pendingProbes = 0;
+    finishIfDecided();
   };
-  const timer = silent.size === 0 ? null : set.clock.after(waitMs, late);
-  const look = (): void => {
-    if (isTold) return;
-    const answering = set.legs.filter((one) => !silent.has(one));
-    const isLast = isNeeded && isLastCopyOfSome({ legs: answering, gapped: set.gapped }, leg);
-    if (isLast && open > 0) return;
-    isTold = true;
+  const timer = unresponsive.size === 0 ? null : mirror.clock.after(waitMs, onTimeout);
+  const finishIfDecided = (): void => {
+    if (isFinished) return;
+    const responsive = mirror.legs.filter((other) => !unresponsive.has(other));
+    const isLastCopy =
+      needsProbe && holdsLastCopy({ legs: responsive, badBlocks: mirror.badBlocks }, leg);
+    if (isLastCopy && pendingProbes > 0) return;
+    isFinished = true;
     timer?.cancel();
-    done(isLast ? [...silent] : []);
+    done(isLastCopy ? [...unresponsive] : []);
   };
-  set.loop.defer({ complete: look });
-  for (const other of silent) {
-    askForBlock(set, other, (errno) => {
-      open -= 1;
+  mirror.loop.defer({ complete: finishIfDecided });
+  for (const other of unresponsive) {
+    readProbeBlock(mirror, other, (errno) => {
+      pendingProbes -= 1;
       if (errno !== ERRNO.ETIMEDOUT && errno !== ERRNO.ENOTCONN) {
-        if (errno !== ERRNO.OK) set.legErrors.noteReadError(other, 0, set.blockSectors, errno);
-        silent.delete(other);
+        if (errno !== ERRNO.OK)
+          mirror.legErrors.handleReadError(other, 0, mirror.blockSectors, errno);
+        unresponsive.delete(other);
       }
-      look();
+      finishIfDecided();
     });
   }
 }
 
-function isMember({ state, device }: Leg): boolean {
+function isInSyncWithDevice({ state, device }: Leg): boolean {
   return state === 'in-sync' && device !== null;
 }
 
-function askForBlock(set: Mirror, leg: Leg, done: (errno: number) => void): void {
+function readProbeBlock(mirror: Mirror, leg: Leg, done: (errno: number) => void): void {
   if (leg.device === null) return;
-  leg.enter();
-  readOnce(set.client, leg.device, leg.startSector, set.blockSectors, (errno) => {
-    leg.leave();
+  leg.beginIo();
+  readSectors(mirror.ioClient, leg.device, leg.startSector, mirror.blockSectors, (errno) => {
+    leg.finishIo();
     done(errno);
   });
 }

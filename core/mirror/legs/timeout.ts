@@ -1,25 +1,25 @@
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { REQ_OP } from '../../block/op.ts';
-import type { SentBio } from '../../dm-io/client.ts';
+import type { InFlightBio } from '../../dm-io/client.ts';
 import type { IoRegion } from '../../dm-io/region.ts';
 import type { DmIoRequest } from '../../dm-io/request.ts';
-import { isLastCopyOfSome } from './last-copy.ts';
+import { holdsLastCopy } from './last-copy.ts';
 import type { Leg } from './leg.ts';
 import type { Mirror } from '../state.ts';
 
 /** A late bio is seen so many times within its leg's time-out, so it is late by less than one of these. */
-const LOOKS = 8;
+const CHECKS_PER_TIMEOUT = 8;
 /**
  * Where the other leg has failed its part, this one is the better of the two if it answers after all, as
  * when a controller is reset: it gets as many time-outs. Not for ever, for it may be dead.
  */
-const PATIENCE = 4;
+const EXTENDED_TIMEOUT_FACTOR = 4;
 
 /** A bio under way for longer than its leg's time-out. */
-interface Overdue {
+interface OverdueBio {
   readonly leg: Leg;
-  readonly bio: SentBio;
+  readonly bio: InFlightBio;
 }
 
 /**
@@ -45,17 +45,17 @@ interface Overdue {
  * Time in which nobody looked does not count: a process that was stopped, or a machine, finds what has ended
  * meanwhile only after its clock.
  */
-export class LegTimeout {
-  private readonly set: Mirror;
-  private readonly pauses = new Pauses();
-  private dueMs = 0;
+export class LegTimeoutMonitor {
+  private readonly mirror: Mirror;
+  private readonly pauses = new ProcessPauses();
+  private nextCheckMs = 0;
   private timer: Timer | null = null;
   private isStopped = false;
   /** Of a look. */
   private nowMs = 0;
 
-  constructor(set: Mirror) {
-    this.set = set;
+  constructor(mirror: Mirror) {
+    this.mirror = mirror;
   }
 
   get isArmed(): boolean {
@@ -63,10 +63,10 @@ export class LegTimeout {
   }
 
   arm(): void {
-    const periodMs = this.periodMs();
+    const periodMs = this.getCheckPeriodMs();
     if (periodMs === 0) return;
-    this.dueMs = this.set.clock.nowMs() + periodMs;
-    this.timer = this.set.clock.after(periodMs, this.look);
+    this.nextCheckMs = this.mirror.clock.nowMs() + periodMs;
+    this.timer = this.mirror.clock.after(periodMs, this.checkTimeouts);
   }
 
   stop(): void {
@@ -75,178 +75,190 @@ export class LegTimeout {
     this.timer = null;
   }
 
-  private readonly look = (): void => {
+  private readonly checkTimeouts = (): void => {
     this.timer = null;
-    const nowMs = this.set.clock.nowMs();
-    if (nowMs - this.dueMs > this.periodMs()) this.pauses.add(this.dueMs, nowMs);
+    const nowMs = this.mirror.clock.nowMs();
+    if (nowMs - this.nextCheckMs > this.getCheckPeriodMs())
+      this.pauses.add(this.nextCheckMs, nowMs);
     this.nowMs = nowMs;
-    this.set.client.eachInFlight(this.askIfSlow);
-    this.takeOut();
+    this.mirror.ioClient.forEachInFlight(this.pollProgress);
+    this.ejectOverdueLegs();
     // What was given up on may have been sent again, to another leg: then the timer is armed already.
-    if (this.set.client.biosInFlight > 0 && !this.isArmed) this.arm();
+    if (this.mirror.ioClient.biosInFlight > 0 && !this.isArmed) this.arm();
   };
 
   /** 0: no leg has a time-out. */
-  private periodMs(): number {
-    let shortest = Infinity;
-    for (const { timeoutMs } of this.set.legs) {
-      if (timeoutMs > 0 && timeoutMs < shortest) shortest = timeoutMs;
+  private getCheckPeriodMs(): number {
+    let minTimeoutMs = Infinity;
+    for (const { timeoutMs } of this.mirror.legs) {
+      if (timeoutMs > 0 && timeoutMs < minTimeoutMs) minTimeoutMs = timeoutMs;
     }
-    return shortest === Infinity ? 0 : shortest / LOOKS;
+    return minTimeoutMs === Infinity ? 0 : minTimeoutMs / CHECKS_PER_TIMEOUT;
   }
 
   /** From the second look on that a bio is under way, its leg is asked whether it gets on. */
-  private readonly askIfSlow = (bio: SentBio): void => {
-    const device = deviceOf(bio);
-    const leg = device === null ? null : this.set.legOf(device);
+  private readonly pollProgress = (bio: InFlightBio): void => {
+    const device = getBioDevice(bio);
+    const leg = device === null ? null : this.mirror.findLegByDevice(device);
     const { nowMs } = this;
-    if (leg === null || leg.timeoutMs === 0 || leg.askedMs === nowMs) return;
-    if (nowMs - bio.sentMs < leg.timeoutMs / LOOKS) return;
+    if (leg === null || leg.timeoutMs === 0 || leg.progressPolledMs === nowMs) return;
+    if (nowMs - bio.submittedMs < leg.timeoutMs / CHECKS_PER_TIMEOUT) return;
     const progress = device?.progress?.() ?? 0;
     // What it has done while nobody waited for long says nothing.
-    const isFirst = nowMs - leg.askedMs >= leg.timeoutMs;
-    if (!isFirst && progress !== leg.progress) leg.gotOnMs = nowMs;
+    const isFirstSample = nowMs - leg.progressPolledMs >= leg.timeoutMs;
+    if (!isFirstSample && progress !== leg.progress) leg.lastProgressMs = nowMs;
     leg.progress = progress;
-    leg.askedMs = nowMs;
+    leg.progressPolledMs = nowMs;
   };
 
-  private takeOut(): void {
-    const overdue = this.overdue();
+  private ejectOverdueLegs(): void {
+    const overdue = this.listOverdueBios();
     if (overdue.length === 0) return;
-    const open = this.openRegions();
-    for (const leg of new Set(overdue.map((late) => late.leg))) {
+    const inFlightRegions = this.listInFlightRegions();
+    for (const leg of new Set(overdue.map((entry) => entry.leg))) {
       const reason = { code: 'timeout', timeoutMs: leg.timeoutMs } as const;
       if (
         leg.isActive &&
-        !(this.mayGo(leg, overdue, open) && this.set.legErrors.timeOut(leg, reason))
+        !(
+          this.canEject(leg, overdue, inFlightRegions) &&
+          this.mirror.legErrors.handleTimeout(leg, reason)
+        )
       ) {
-        this.set.reach.late(leg, reason);
+        this.mirror.heartbeat.onTimeout(leg, reason);
         continue;
       }
-      giveUpBios(this.set, leg, `no response within ${leg.timeoutMs / 1000} s`);
+      abandonLegBios(this.mirror, leg, `no response within ${leg.timeoutMs / 1000} s`);
     }
   }
 
   /** The oldest first. */
-  private overdue(): readonly Overdue[] {
-    const overdue: Overdue[] = [];
-    this.set.client.eachInFlight((bio) => {
-      const device = deviceOf(bio);
-      const leg = device === null ? null : this.set.legOf(device);
-      if (leg !== null && this.isOver(leg, bio.request, bio.sentMs)) overdue.push({ leg, bio });
+  private listOverdueBios(): readonly OverdueBio[] {
+    const overdue: OverdueBio[] = [];
+    this.mirror.ioClient.forEachInFlight((bio) => {
+      const device = getBioDevice(bio);
+      const leg = device === null ? null : this.mirror.findLegByDevice(device);
+      if (leg !== null && this.hasTimedOut(leg, bio.request, bio.submittedMs))
+        overdue.push({ leg, bio });
     });
-    return overdue.sort((a, b) => a.bio.sentMs - b.bio.sentMs);
+    return overdue.sort((a, b) => a.bio.submittedMs - b.bio.submittedMs);
   }
 
-  private openRegions(): ReadonlySet<IoRegion> {
-    const open = new Set<IoRegion>();
-    this.set.client.eachInFlight(({ request, tag }) => {
+  private listInFlightRegions(): ReadonlySet<IoRegion> {
+    const inFlightRegions = new Set<IoRegion>();
+    this.mirror.ioClient.forEachInFlight(({ request, tag }) => {
       const region = request?.regions[tag];
-      if (region !== undefined) open.add(region);
+      if (region !== undefined) inFlightRegions.add(region);
     });
-    return open;
+    return inFlightRegions;
   }
 
   /** The leg's time-out has passed since then, so many times. */
-  private isOver(leg: Leg, request: DmIoRequest | null, fromMs: number, times = 1): boolean {
-    const sinceMs = request?.op === REQ_OP.READ ? fromMs : Math.max(fromMs, leg.gotOnMs);
-    if (leg.timeoutMs === 0 || this.nowMs - sinceMs < times * leg.timeoutMs) return false;
-    return this.nowMs - sinceMs - this.pauses.since(sinceMs) >= times * leg.timeoutMs;
+  private hasTimedOut(leg: Leg, request: DmIoRequest | null, fromMs: number, factor = 1): boolean {
+    const sinceMs = request?.op === REQ_OP.READ ? fromMs : Math.max(fromMs, leg.lastProgressMs);
+    if (leg.timeoutMs === 0 || this.nowMs - sinceMs < factor * leg.timeoutMs) return false;
+    return this.nowMs - sinceMs - this.pauses.totalMsSince(sinceMs) >= factor * leg.timeoutMs;
   }
 
   /** Who is out of reach is no better than a leg that is silent. */
-  private othersOf(leg: Leg): readonly Leg[] {
-    return this.set.legs.filter(
-      (other) => other !== leg && other.state === 'in-sync' && !other.isAway,
+  private listOtherReachableLegs(leg: Leg): readonly Leg[] {
+    return this.mirror.legs.filter(
+      (other) => other !== leg && other.state === 'in-sync' && !other.isUnreachable,
     );
   }
 
-  private mayGo(leg: Leg, overdue: readonly Overdue[], open: ReadonlySet<IoRegion>): boolean {
-    if (isLastCopyOfSome(this.set, leg)) return false;
-    return overdue.some((late) => late.leg === leg && this.isDueTo(late, open));
+  private canEject(
+    leg: Leg,
+    overdue: readonly OverdueBio[],
+    inFlightRegions: ReadonlySet<IoRegion>,
+  ): boolean {
+    if (holdsLastCopy(this.mirror, leg)) return false;
+    return overdue.some((entry) => entry.leg === leg && this.isLegAtFault(entry, inFlightRegions));
   }
 
   /** It is the leg that the request waits for, and not all that could answer it. */
-  private isDueTo(
-    { leg, bio: { request, sentMs } }: Overdue,
-    open: ReadonlySet<IoRegion>,
+  private isLegAtFault(
+    { leg, bio: { request, submittedMs } }: OverdueBio,
+    inFlightRegions: ReadonlySet<IoRegion>,
   ): boolean {
     if (request === null) return false;
-    return this.othersOf(leg).some((other) => {
-      const part = partOf(other, request, open);
-      if (part === 'failed') return this.isOver(leg, request, sentMs, PATIENCE);
-      // Both may be silent: `LegReach` asks.
-      if (part === 'none') return other.answeredMs >= sentMs + leg.timeoutMs;
+    return this.listOtherReachableLegs(leg).some((other) => {
+      const status = getLegIoStatus(other, request, inFlightRegions);
+      if (status === 'failed')
+        return this.hasTimedOut(leg, request, submittedMs, EXTENDED_TIMEOUT_FACTOR);
+      // Both may be silent: `LegHeartbeat` asks.
+      if (status === 'none') return other.lastResponseMs >= submittedMs + leg.timeoutMs;
       // Both may be slow: this one is late when the other has been waiting for it.
-      return part === 'done' && this.isOver(leg, request, endOf(other, request));
+      return (
+        status === 'done' && this.hasTimedOut(leg, request, getLegCompletionMs(other, request))
+      );
     });
   }
 }
 
 /** Nobody waits any more for what is under way at the leg, which is out. */
-export function giveUpBios({ client }: Mirror, leg: Leg, why: string): void {
+export function abandonLegBios({ ioClient }: Mirror, leg: Leg, reason: string): void {
   const { device } = leg;
   if (device === null) return;
-  if (device.distant !== undefined) {
-    device.distant.giveUp(why);
+  if (device.remote !== undefined) {
+    device.remote.abort(reason);
     return;
   }
   // Each keeps the leg busy until it has ended.
-  client.eachInFlight((bio) => {
-    if (deviceOf(bio) === device) leg.enter();
+  ioClient.forEachInFlight((bio) => {
+    if (getBioDevice(bio) === device) leg.beginIo();
   });
-  client.abandon(device, ERRNO.ETIMEDOUT);
+  ioClient.abandon(device, ERRNO.ETIMEDOUT);
 }
 
 /** Of what the request asks of the leg. */
-function partOf(
+function getLegIoStatus(
   leg: Leg,
   request: DmIoRequest,
-  open: ReadonlySet<IoRegion>,
+  inFlightRegions: ReadonlySet<IoRegion>,
 ): 'none' | 'done' | 'failed' | 'open' {
-  let part: 'none' | 'done' | 'failed' = 'none';
+  let status: 'none' | 'done' | 'failed' = 'none';
   for (let i = 0; i < request.regionCount; i += 1) {
     const region = request.regions[i];
     if (region?.device !== leg.device) continue;
-    if (i >= request.dispatchIndex || open.has(region)) return 'open';
-    if (part !== 'failed') part = request.errorBits.test(i) ? 'failed' : 'done';
+    if (i >= request.dispatchIndex || inFlightRegions.has(region)) return 'open';
+    if (status !== 'failed') status = request.errorBits.test(i) ? 'failed' : 'done';
   }
-  return part;
+  return status;
 }
 
 /** When the leg has done what the request asks of it. */
-function endOf(leg: Leg, { regions, regionCount }: DmIoRequest): number {
+function getLegCompletionMs(leg: Leg, { regions, regionCount }: DmIoRequest): number {
   let endMs = 0;
   for (let i = 0; i < regionCount; i += 1) {
     const region = regions[i];
-    if (region?.device === leg.device) endMs = Math.max(endMs, region?.endedMs ?? 0);
+    if (region?.device === leg.device) endMs = Math.max(endMs, region?.completedMs ?? 0);
   }
   return endMs;
 }
 
-function deviceOf({ request, tag }: SentBio): Leg['device'] {
+function getBioDevice({ request, tag }: InFlightBio): Leg['device'] {
   return request?.regions[tag]?.device ?? null;
 }
 
 /** Older ones are forgotten: what is still under way since then is late by any measure. */
-const MOST = 16;
+const MAX_PAUSES = 16;
 
 /** When this process did nothing: stopped, or on a machine that was. */
-export class Pauses {
-  private all: { readonly startMs: number; readonly endMs: number }[] = [];
+export class ProcessPauses {
+  private intervals: { readonly startMs: number; readonly endMs: number }[] = [];
 
   /** It has just ended. */
   add(startMs: number, endMs: number): void {
-    this.all.push({ startMs, endMs });
-    if (this.all.length > MOST) this.all.shift();
+    this.intervals.push({ startMs, endMs });
+    if (this.intervals.length > MAX_PAUSES) this.intervals.shift();
   }
 
   /** Milliseconds of them since then. */
-  since(sinceMs: number): number {
-    let sum = 0;
-    for (const { startMs, endMs } of this.all) {
-      if (endMs > sinceMs) sum += endMs - Math.max(startMs, sinceMs);
+  totalMsSince(sinceMs: number): number {
+    let totalMs = 0;
+    for (const { startMs, endMs } of this.intervals) {
+      if (endMs > sinceMs) totalMs += endMs - Math.max(startMs, sinceMs);
     }
-    return sum;
+    return totalMs;
   }
 }

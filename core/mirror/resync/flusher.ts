@@ -2,17 +2,17 @@ import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 
 /** A flush of what copies have written is to take no longer: a client that writes with FUA waits for it. */
-const FLUSH_MS = 150;
+const TARGET_FLUSH_MS = 150;
 /** Where flushes are quick: what has been copied is kept, and is not copied again after a crash or a lost link. */
-const LATEST_MS = 2000;
+const MAX_INTERVAL_MS = 2000;
 /** Beside many writes of clients. By then a page cache writes what is dirty, by itself. */
-const LATEST_BESIDE_CLIENTS_MS = 30_000;
+const MAX_BUSY_INTERVAL_MS = 30_000;
 /** Of clients, for each region that was copied. */
-const MANY_WRITES = 16;
-const LEAST_BYTES = 2 ** 21;
-const MOST_BYTES = 2 ** 26;
+const BUSY_WRITES_PER_REGION = 16;
+const MIN_LIMIT_BYTES = 2 ** 21;
+const MAX_LIMIT_BYTES = 2 ** 26;
 /** Slowly, for a disk may become slow from one moment to the next, when a cache of its own is full. */
-const GROWTH = 1.25;
+const LIMIT_GROWTH_FACTOR = 1.25;
 
 /**
  * Bounds what copies have written and nobody has flushed. Else a page cache, or a disk's own, takes a copy at once,
@@ -24,69 +24,70 @@ const GROWTH = 1.25;
  * Where clients write much more often than copies, that is twice a minute: a disk that has to write scattered blocks
  * early takes ten times as long as for all of them in order.
  */
-export class CopyFlush {
-  private readonly set: Mirror;
+export class ResyncFlusher {
+  private readonly mirror: Mirror;
   /** Since the last flush was sent. */
-  private bytes = 0;
-  private regions = 0;
+  private unflushedBytes = 0;
+  private unflushedRegions = 0;
   /** When the first region was copied since then; -1: none was. */
-  private sinceMs = -1;
-  private limitBytes = LEAST_BYTES;
+  private firstCopyMs = -1;
+  private limitBytes = MIN_LIMIT_BYTES;
   /** What a flush takes however little was copied. */
-  private quickestMs = Infinity;
+  private minFlushMs = Infinity;
   private flushing = false;
 
-  constructor(set: Mirror) {
-    this.set = set;
+  constructor(mirror: Mirror) {
+    this.mirror = mirror;
   }
 
   /** Nothing more is copied until the flush under way has ended. */
   get mustWait(): boolean {
-    return this.flushing && this.bytes >= this.limitBytes;
+    return this.flushing && this.unflushedBytes >= this.limitBytes;
   }
 
   /** A region was copied, and so many bytes were written for it; none for a hole. */
-  copied(bytes: number): void {
-    this.bytes += bytes;
-    this.regions += 1;
-    if (this.sinceMs < 0) this.sinceMs = this.set.clock.nowMs();
+  onRegionCopied(unflushedBytes: number): void {
+    this.unflushedBytes += unflushedBytes;
+    this.unflushedRegions += 1;
+    if (this.firstCopyMs < 0) this.firstCopyMs = this.mirror.clock.nowMs();
   }
 
   /** Flushes if it is time. True: `done` is called once, with legs that have failed it and are being filled still. */
-  flush(done: (failed: readonly Leg[]) => void): boolean {
-    const sentMs = this.set.clock.nowMs();
+  flushIfDue(done: (failed: readonly Leg[]) => void): boolean {
+    const sentMs = this.mirror.clock.nowMs();
     if (this.flushing || !this.isDue(sentMs)) return false;
-    const { bytes } = this;
-    this.bytes = 0;
-    this.regions = 0;
-    this.sinceMs = -1;
+    const { unflushedBytes } = this;
+    this.unflushedBytes = 0;
+    this.unflushedRegions = 0;
+    this.firstCopyMs = -1;
     this.flushing = true;
-    const errors = new Map(this.set.legs.map((leg) => [leg, leg.errors.flush]));
-    this.set.flush(() => {
+    const flushErrorsBefore = new Map(this.mirror.legs.map((leg) => [leg, leg.errors.flush]));
+    this.mirror.flush(() => {
       this.flushing = false;
-      this.adapt(bytes, this.set.clock.nowMs() - sentMs);
-      const hasFailed = (leg: Leg): boolean => leg.errors.flush > (errors.get(leg) ?? 0);
-      const { legs } = this.set;
+      this.adjustLimit(unflushedBytes, this.mirror.clock.nowMs() - sentMs);
+      const hasFailed = (leg: Leg): boolean => leg.errors.flush > (flushErrorsBefore.get(leg) ?? 0);
+      const { legs } = this.mirror;
       done(legs.filter((leg) => leg.state === 'resyncing' && hasFailed(leg)));
     });
     return true;
   }
 
   private isDue(nowMs: number): boolean {
-    const ageMs = this.sinceMs < 0 ? 0 : nowMs - this.sinceMs;
-    const isScattered = this.set.unflushedWrites > MANY_WRITES * this.regions;
-    if (isScattered) return ageMs >= LATEST_BESIDE_CLIENTS_MS;
-    return ageMs >= LATEST_MS || this.bytes >= this.limitBytes;
+    const ageMs = this.firstCopyMs < 0 ? 0 : nowMs - this.firstCopyMs;
+    const areClientsBusy =
+      this.mirror.unflushedWrites > BUSY_WRITES_PER_REGION * this.unflushedRegions;
+    if (areClientsBusy) return ageMs >= MAX_BUSY_INTERVAL_MS;
+    return ageMs >= MAX_INTERVAL_MS || this.unflushedBytes >= this.limitBytes;
   }
 
-  private adapt(bytes: number, tookMs: number): void {
-    this.quickestMs = Math.min(this.quickestMs, tookMs);
-    const copiesMs = tookMs - this.quickestMs;
-    if (copiesMs > FLUSH_MS) {
-      const fitting = Math.min(this.limitBytes, (bytes * FLUSH_MS) / copiesMs);
-      this.limitBytes = Math.max(LEAST_BYTES, fitting);
-    } else if (copiesMs < FLUSH_MS / 2 && bytes >= this.limitBytes) {
-      this.limitBytes = Math.min(MOST_BYTES, this.limitBytes * GROWTH);
+  private adjustLimit(bytes: number, durationMs: number): void {
+    this.minFlushMs = Math.min(this.minFlushMs, durationMs);
+    const extraMs = durationMs - this.minFlushMs;
+    if (extraMs > TARGET_FLUSH_MS) {
+      const scaledBytes = Math.min(this.limitBytes, (bytes * TARGET_FLUSH_MS) / extraMs);
+      this.limitBytes = Math.max(MIN_LIMIT_BYTES, scaledBytes);
+    } else if (extraMs < TARGET_FLUSH_MS / 2 && bytes >= this.limitBytes) {
+      this.limitBytes = Math.min(MAX_LIMIT_BYTES, this.limitBytes * LIMIT_GROWTH_FACTOR);
     }
   }
 }

@@ -1,24 +1,24 @@
 import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { ERRNO } from '../../base/errno.ts';
-import { bytesOfSectors } from '../../base/units.ts';
-import { CopyFlush } from './flusher.ts';
-import { awayOf } from './copy-source.ts';
-import { recordAdmissions } from '../legs/membership.ts';
+import { sectorsToBytes } from '../../base/units.ts';
+import { ResyncFlusher } from './flusher.ts';
+import { listLegsIfAllUnreachable } from './copy-source.ts';
+import { commitPromotions } from '../legs/membership.ts';
 import type { Leg } from '../legs/leg.ts';
-import { RegionBits } from '../bitmap/bitset.ts';
+import { RegionBitset } from '../bitmap/bitset.ts';
 import { RegionCopy, type CopyOutcome } from './region-copy.ts';
-import { DEPTH_IDLE, type ResyncThrottle } from './throttle.ts';
-import { RecentSpeed } from './throughput.ts';
-import type { Mirror, SettleWaiter } from '../state.ts';
-import { UnreadableBlocks } from './unreadable-report.ts';
+import { IDLE_QUEUE_DEPTH, type ResyncThrottle } from './throttle.ts';
+import { ThroughputMeter } from './throughput.ts';
+import type { Mirror, ResyncWaiter } from '../state.ts';
+import { UnreadableRangeReport } from './unreadable-report.ts';
 
 /** Longest piece of a region that is copied at once, without clients and with them. */
-const PIECE_BYTES = 2 ** 20;
-const PIECE_BYTES_BUSY = 2 ** 17;
+const CHUNK_BYTES = 2 ** 20;
+const BUSY_CHUNK_BYTES = 2 ** 17;
 /** Memory of all comparisons together, as far as pieces of 64 KiB allow. */
-const COMPARE_BYTES = 2 ** 25;
-const MIN_PIECE_BYTES = 2 ** 16;
+const COMPARE_MEMORY_BYTES = 2 ** 25;
+const MIN_CHUNK_BYTES = 2 ** 16;
 /** Regions that nobody could read are tried again after this. */
 const RETRY_MS = 30_000;
 
@@ -37,60 +37,60 @@ export interface ResyncProgress {
  * exclusive claim on the region, and makes members of joining legs that lack nothing any more.
  */
 export class Resync {
-  private readonly set: Mirror;
+  private readonly mirror: Mirror;
   private readonly copies: RegionCopy[] = [];
   /** What nobody could read in this run. */
-  readonly unreadable = new UnreadableBlocks();
+  readonly unreadable = new UnreadableRangeReport();
   /** Regions given up in this run: no good leg could read them, or a last member not write them. */
-  private readonly givenUp: RegionBits;
+  private readonly failedRegions: RegionBitset;
   /** In doubt since a write or flush failed: what legs show there proves nothing about their platters. */
-  private readonly distrusted: RegionBits;
-  private readonly pace: ResyncThrottle;
-  private readonly copyFlush: CopyFlush;
-  private readonly speed = new RecentSpeed();
+  private readonly needsRewrite: RegionBitset;
+  private readonly throttle: ResyncThrottle;
+  private readonly flusher: ResyncFlusher;
+  private readonly speed = new ThroughputMeter();
   /** Reads that wait for regions in doubt: these come first. */
-  private readers: SettleWaiter[] = [];
+  private waiters: ResyncWaiter[] = [];
   private cursor = 0;
-  private active = 0;
+  private inFlight = 0;
   private running = false;
   /** Nobody has been told of this run: the one before it copied nothing, and perhaps this one does not either. */
-  private isUntold = false;
-  private isInVain = false;
+  private isStartUnreported = false;
+  private madeNoProgress = false;
   /** The blocks of which was said last that no leg can read them. */
-  private toldUnreadable = '';
-  private admitting = false;
+  private reportedUnreadable = '';
+  private isPromoting = false;
   /** It has failed: legs that lack nothing wait for the next try. */
-  private admitsLater = false;
+  private isPromotionDeferred = false;
   /** Between `pause` and `resume`: nothing new is begun. */
   private paused = false;
-  private readonly whenPaused: (() => void)[] = [];
+  private readonly pauseCallbacks: (() => void)[] = [];
   /** What members show where an earlier run may have written last has been flushed. */
-  private isKept = false;
-  private isKeeping = false;
-  private retry: Timer | null = null;
+  private isInitialFlushDone = false;
+  private isInitialFlushRunning = false;
+  private retryTimer: Timer | null = null;
   /** The pace has told us to come back. */
-  private later: Timer | null = null;
+  private throttleTimer: Timer | null = null;
   /** The operator's word: nothing is copied but what a read waits for. */
-  private held = false;
+  private isPausedManually = false;
   private doneBytes = 0;
 
-  constructor(set: Mirror, pace: ResyncThrottle) {
-    this.set = set;
-    this.pace = pace;
-    this.copyFlush = new CopyFlush(set);
-    this.givenUp = new RegionBits(set.regions);
-    this.distrusted = new RegionBits(set.regions);
-    for (let i = 0; i < DEPTH_IDLE; i += 1) this.copies.push(new RegionCopy(set, this));
+  constructor(mirror: Mirror, throttle: ResyncThrottle) {
+    this.mirror = mirror;
+    this.throttle = throttle;
+    this.flusher = new ResyncFlusher(mirror);
+    this.failedRegions = new RegionBitset(mirror.regions);
+    this.needsRewrite = new RegionBitset(mirror.regions);
+    for (let i = 0; i < IDLE_QUEUE_DEPTH; i += 1) this.copies.push(new RegionCopy(mirror, this));
   }
 
   /** Something was left out, and is tried again when its time has come. */
-  get waitsToRetry(): boolean {
-    return this.retry !== null;
+  get isRetryScheduled(): boolean {
+    return this.retryTimer !== null;
   }
 
   /** Regions are in doubt for the sake of what a lone member may not keep. */
-  get needsDoubt(): boolean {
-    return !this.isKept;
+  get needsInitialFlush(): boolean {
+    return !this.isInitialFlushDone;
   }
 
   get isRunning(): boolean {
@@ -99,63 +99,71 @@ export class Resync {
 
   /** Something may need healing. */
   kick(): void {
-    this.answerReaders();
-    if (this.paused || this.admitting || this.set.limits.readOnly || !this.keep()) return;
-    if (!this.running && this.nextToCopy() >= 0) this.begin();
-    this.fill();
+    this.wakeWaiters();
+    if (
+      this.paused ||
+      this.isPromoting ||
+      this.mirror.limits.readOnly ||
+      !this.ensureInitialFlush()
+    )
+      return;
+    if (!this.running && this.findNextToCopy() >= 0) this.begin();
+    this.startCopies();
     this.finishIfDone();
   }
 
   /** The operator's word: what was given up is tried now, and a hold is over. */
-  hurry(): void {
-    this.held = false;
-    this.tryAgain();
+  resumeManually(): void {
+    this.isPausedManually = false;
+    this.retryNow();
   }
 
-  hold(): void {
-    this.held = true;
+  pauseManually(): void {
+    this.isPausedManually = true;
   }
 
   /** When no region of the waiter's is in doubt any more, or one of them cannot be settled, it is told. */
-  settle(reader: SettleWaiter): void {
-    this.readers.push(reader);
-    if (!this.keep()) return;
+  resyncOnDemand(waiter: ResyncWaiter): void {
+    this.waiters.push(waiter);
+    if (!this.ensureInitialFlush()) return;
     if (!this.running) this.begin();
-    this.fill();
+    this.startCopies();
   }
 
   /** In doubt for nothing worse than an unclean stop: where members show the same, they are the same. */
-  mayCompare(region: number): boolean {
-    return !this.distrusted.test(region) && !this.isLost(region);
+  canCompare(region: number): boolean {
+    return !this.needsRewrite.test(region) && !this.hasLostWritesIn(region);
   }
 
   /** Some member shows what it may not keep: it is written once more, the source too. */
-  isLost(region: number): boolean {
-    return this.set.legs.some(({ lost }) => lost.test(region));
+  hasLostWritesIn(region: number): boolean {
+    return this.mirror.legs.some(({ lostWrites }) => lostWrites.test(region));
   }
 
   /** How much of a region is moved at once: memory, and how long clients wait for a device, are bounded. */
-  pieceBytes(compares: boolean): number {
-    const region = bytesOfSectors(this.set.regionSectors);
-    const wanted = this.pace.depth === DEPTH_IDLE ? PIECE_BYTES : PIECE_BYTES_BUSY;
-    const piece = Math.min(wanted, region);
-    if (!compares) return piece;
-    let most = COMPARE_BYTES / DEPTH_IDLE;
-    while (most * this.set.legs.length > COMPARE_BYTES / DEPTH_IDLE) most /= 2;
-    return Math.min(piece, Math.max(most, MIN_PIECE_BYTES));
+  getChunkBytes(isComparing: boolean): number {
+    const regionBytes = sectorsToBytes(this.mirror.regionSectors);
+    const preferredBytes =
+      this.throttle.queueDepth === IDLE_QUEUE_DEPTH ? CHUNK_BYTES : BUSY_CHUNK_BYTES;
+    const chunkBytes = Math.min(preferredBytes, regionBytes);
+    if (!isComparing) return chunkBytes;
+    let maxBytes = COMPARE_MEMORY_BYTES / IDLE_QUEUE_DEPTH;
+    while (maxBytes * this.mirror.legs.length > COMPARE_MEMORY_BYTES / IDLE_QUEUE_DEPTH)
+      maxBytes /= 2;
+    return Math.min(chunkBytes, Math.max(maxBytes, MIN_CHUNK_BYTES));
   }
 
   /** These regions have become doubtful just now: a copy of them under way settles nothing. */
-  spoil(first: number, last: number): void {
-    this.distrusted.setRange(first, last);
+  invalidateCopies(first: number, last: number): void {
+    this.needsRewrite.setRange(first, last);
     for (const copy of this.copies) {
-      if (copy.isBusy && first <= copy.region && copy.region <= last) copy.isSpoiled = true;
+      if (copy.isBusy && first <= copy.region && copy.region <= last) copy.isInvalidated = true;
     }
   }
 
   /** A flush has failed on every member: what copies have written may be lost. */
-  spoilAll(): void {
-    for (const copy of this.copies) copy.isSpoiled = true;
+  invalidateAllCopies(): void {
+    for (const copy of this.copies) copy.isInvalidated = true;
   }
 
   /**
@@ -164,71 +172,77 @@ export class Resync {
    */
   pause(done: () => void): void {
     this.paused = true;
-    this.retry?.cancel();
-    this.retry = null;
-    this.later?.cancel();
-    this.later = null;
-    this.whenPaused.push(done);
-    this.goOn();
+    this.retryTimer?.cancel();
+    this.retryTimer = null;
+    this.throttleTimer?.cancel();
+    this.throttleTimer = null;
+    this.pauseCallbacks.push(done);
+    this.continueOrPause();
   }
 
   resume(): void {
-    assert(this.paused && this.whenPaused.length === 0, 'resync was resumed before it had paused');
+    assert(
+      this.paused && this.pauseCallbacks.length === 0,
+      'resync was resumed before it had paused',
+    );
     this.paused = false;
-    this.tryAgain();
+    this.retryNow();
   }
 
   /** null: nothing is being copied. */
   progress(): ResyncProgress | null {
     if (!this.running) return null;
-    const left = bytesOfSectors(this.lackingSectors());
-    const { held } = this;
-    const speed = held ? null : this.speed.bytesPerSecond(this.set.clock.nowMs(), this.doneBytes);
+    const remainingBytes = sectorsToBytes(this.countRemainingSectors());
+    const { isPausedManually } = this;
+    const speed = isPausedManually
+      ? null
+      : this.speed.bytesPerSecond(this.mirror.clock.nowMs(), this.doneBytes);
     return {
       doneBytes: this.doneBytes,
-      totalBytes: this.doneBytes + left,
+      totalBytes: this.doneBytes + remainingBytes,
       bytesPerSecond: speed,
-      etaSeconds: speed === null || speed === 0 ? null : Math.ceil(left / speed),
-      paused: held,
+      etaSeconds: speed === null || speed === 0 ? null : Math.ceil(remainingBytes / speed),
+      paused: isPausedManually,
     };
   }
 
   /** A region has been written, so many bytes of data, and is not flushed. */
-  written(bytes: number): void {
-    this.copyFlush.copied(bytes);
-    if (this.copyFlush.flush(this.flushed)) this.active += 1;
+  onRegionWritten(bytes: number): void {
+    this.flusher.onRegionCopied(bytes);
+    if (this.flusher.flushIfDue(this.onFlushed)) this.inFlight += 1;
   }
 
-  private readonly flushed = (failed: readonly Leg[]): void => {
-    this.active -= 1;
-    for (const leg of failed) this.fillLater(leg);
-    this.goOn();
+  private readonly onFlushed = (failed: readonly Leg[]): void => {
+    this.inFlight -= 1;
+    for (const leg of failed) this.deferLegResync(leg);
+    this.continueOrPause();
   };
 
   /** A copy has ended. */
-  copied(copy: RegionCopy, outcome: CopyOutcome): void {
-    this.active -= 1;
+  onCopyDone(copy: RegionCopy, outcome: CopyOutcome): void {
+    this.inFlight -= 1;
     // What some leg can read of the region the others have by now.
-    if (outcome !== 'again') for (const { flawed } of this.set.legs) flawed.clear(copy.region);
+    if (outcome !== 'again')
+      for (const { unreadableRegions } of this.mirror.legs) unreadableRegions.clear(copy.region);
     if (outcome === 'healed') {
-      if (!this.set.doubt.test(copy.region)) this.distrusted.clear(copy.region);
-      this.doneBytes += bytesOfSectors(this.set.sectorsOfRegion(copy.region));
-      this.speed.note(this.set.clock.nowMs(), this.doneBytes);
-      this.tellBegin();
+      if (!this.mirror.inconsistent.test(copy.region)) this.needsRewrite.clear(copy.region);
+      this.doneBytes += sectorsToBytes(this.mirror.getRegionSectors(copy.region));
+      this.speed.record(this.mirror.clock.nowMs(), this.doneBytes);
+      this.reportStart();
     } else if (outcome === 'failed') {
-      this.givenUp.setRange(copy.region, copy.region);
+      this.failedRegions.setRange(copy.region, copy.region);
       // So it is with all that is left, until the next try.
-      if (awayOf(this.set).length > 0) {
-        for (const bits of this.workInOrder()) this.givenUp.addAll(bits);
+      if (listLegsIfAllUnreachable(this.mirror).length > 0) {
+        for (const bits of this.listWorkByPriority()) this.failedRegions.addAll(bits);
       }
-      this.refuseReaders(copy.region);
+      this.failWaiters(copy.region);
     }
-    this.answerReaders();
+    this.wakeWaiters();
     if (this.paused) {
-      this.goOn();
+      this.continueOrPause();
       return;
     }
-    this.fill();
+    this.startCopies();
     this.finishIfDone();
   }
 
@@ -237,82 +251,92 @@ export class Resync {
    * settled one may have left the result in a cache, over another that a client must not be told of after
    * this one. So a run that begins with regions in doubt flushes before it copies, compares or tells anything.
    */
-  private keep(): boolean {
-    if (this.isKept || this.set.doubt.count === 0) this.isKept = true;
-    else if (!this.isKeeping) {
-      this.isKeeping = true;
-      this.active += 1;
-      this.set.flush(() => this.kept());
+  private ensureInitialFlush(): boolean {
+    if (this.isInitialFlushDone || this.mirror.inconsistent.count === 0)
+      this.isInitialFlushDone = true;
+    else if (!this.isInitialFlushRunning) {
+      this.isInitialFlushRunning = true;
+      this.inFlight += 1;
+      this.mirror.flush(() => this.onInitialFlushDone());
     }
-    return this.isKept;
+    return this.isInitialFlushDone;
   }
 
   /** However it went: what a member has not kept is lost on it, or the member is out. */
-  private kept(): void {
-    this.isKept = true;
-    this.isKeeping = false;
-    this.active -= 1;
-    this.set.forgetLoneDoubt();
-    this.answerReaders();
-    this.goOn();
+  private onInitialFlushDone(): void {
+    this.isInitialFlushDone = true;
+    this.isInitialFlushRunning = false;
+    this.inFlight -= 1;
+    this.mirror.clearInconsistentIfSingleLeg();
+    this.wakeWaiters();
+    this.continueOrPause();
   }
 
   private begin(): void {
     this.running = true;
-    this.pace.begin();
-    this.speed.begin(this.set.clock.nowMs(), 0);
+    this.throttle.reset();
+    this.speed.reset(this.mirror.clock.nowMs(), 0);
     this.doneBytes = 0;
     this.cursor = 0;
     this.unreadable.clear();
-    this.isUntold = true;
-    if (!this.isInVain) this.tellBegin();
+    this.isStartUnreported = true;
+    if (!this.madeNoProgress) this.reportStart();
   }
 
-  private tellBegin(): void {
-    if (!this.isUntold) return;
-    this.isUntold = false;
-    this.set.emit({ kind: 'resync-started', leg: null });
+  private reportStart(): void {
+    if (!this.isStartUnreported) return;
+    this.isStartUnreported = false;
+    this.mirror.emit({ kind: 'resync-started', leg: null });
   }
 
-  private tellEnd(left: number): void {
-    const { unreadable, set } = this;
-    if (unreadable.fingerprint !== this.toldUnreadable) this.tellBegin();
-    if (this.isUntold) return;
-    this.toldUnreadable = unreadable.fingerprint;
-    set.emit({ kind: 'resync-finished', leg: null, ...unreadable.outcome(left, awayOf(set)) });
+  private reportEnd(failedCount: number): void {
+    const { unreadable, mirror } = this;
+    if (unreadable.fingerprint !== this.reportedUnreadable) this.reportStart();
+    if (this.isStartUnreported) return;
+    this.reportedUnreadable = unreadable.fingerprint;
+    mirror.emit({
+      kind: 'resync-finished',
+      leg: null,
+      ...unreadable.outcome(failedCount, listLegsIfAllUnreachable(mirror)),
+    });
   }
 
-  private fill(): void {
+  private startCopies(): void {
     if (!this.running || this.paused) return;
     for (const copy of this.copies) {
       if (copy.isBusy) continue;
       // What a read waits for is foreground: no pace holds it.
-      const region = this.demanded() ?? this.paced();
+      const region = this.pickDemandedRegion() ?? this.pickThrottledRegion();
       if (region === null) return;
-      this.active += 1;
+      this.inFlight += 1;
       copy.start(region);
     }
   }
 
   /** A region in doubt for which a read waits; null: none. */
-  private demanded(): number | null {
-    const region = this.nextDemanded();
+  private pickDemandedRegion(): number | null {
+    const region = this.findDemandedRegion();
     return region < 0 ? null : region;
   }
 
   /** The next region to heal, if it is time; null: none, or not now. */
-  private paced(): number | null {
-    if (this.held || this.later !== null || this.active >= this.pace.depth) return null;
-    if (this.copyFlush.mustWait) return null;
+  private pickThrottledRegion(): number | null {
+    if (
+      this.isPausedManually ||
+      this.throttleTimer !== null ||
+      this.inFlight >= this.throttle.queueDepth
+    )
+      return null;
+    if (this.flusher.mustWait) return null;
     // A leg that lacks nothing any more counts first: the others may take hours.
-    if (this.mayAdmit()) return null;
-    const region = this.nextToCopy();
+    if (this.canPromote()) return null;
+    const region = this.findNextToCopy();
     if (region < 0) return null;
-    const waitMs = this.pace.book(this.costOf(region));
+    const waitMs = this.throttle.reserve(this.estimateCostBytes(region));
     if (waitMs > 0) {
-      this.later = this.set.clock.after(waitMs, () => {
-        this.later = null;
-        this.fill();
+      this.throttleTimer = this.mirror.clock.after(waitMs, () => {
+        this.throttleTimer = null;
+        this.startCopies();
         this.finishIfDone();
       });
       return null;
@@ -322,61 +346,62 @@ export class Resync {
   }
 
   /** A hole that is only asked for costs next to nothing: a set of many is filled at once. */
-  private costOf(region: number): number {
+  private estimateCostBytes(region: number): number {
     const isHole =
-      this.set.dirtyLog.readsZeros(region) &&
-      this.set.legs.every(
+      this.mirror.dirtyLog.readsZeros(region) &&
+      this.mirror.legs.every(
         ({ isActive, outOfSync, device }) =>
           !isActive || !outOfSync.test(region) || (device?.limits.maxWriteZeroesSectors ?? 0) > 0,
       );
-    return isHole ? 1 : bytesOfSectors(this.set.sectorsOfRegion(region));
+    return isHole ? 1 : sectorsToBytes(this.mirror.getRegionSectors(region));
   }
 
   /** Reads whose regions are settled go on. */
-  private answerReaders(): void {
-    if (this.readers.length === 0) return;
-    const waiting = this.readers;
-    this.readers = [];
-    for (const reader of waiting) {
-      if (this.set.doubt.anyIn(reader.firstRegion, reader.lastRegion)) this.readers.push(reader);
-      else reader.settled(ERRNO.OK);
+  private wakeWaiters(): void {
+    if (this.waiters.length === 0) return;
+    const waiting = this.waiters;
+    this.waiters = [];
+    for (const waiter of waiting) {
+      if (this.mirror.inconsistent.anyInRange(waiter.firstRegion, waiter.lastRegion))
+        this.waiters.push(waiter);
+      else waiter.onResynced(ERRNO.OK);
     }
   }
 
   /** The region cannot be settled: no member can read all of it, so nobody is told what it holds. */
-  private refuseReaders(region: number): void {
-    const waiting = this.readers;
-    this.readers = [];
-    for (const reader of waiting) {
-      const isOfRegion = reader.firstRegion <= region && region <= reader.lastRegion;
-      if (isOfRegion && this.set.doubt.test(region)) reader.settled(ERRNO.EIO);
-      else this.readers.push(reader);
+  private failWaiters(region: number): void {
+    const waiting = this.waiters;
+    this.waiters = [];
+    for (const waiter of waiting) {
+      const overlapsRegion = waiter.firstRegion <= region && region <= waiter.lastRegion;
+      if (overlapsRegion && this.mirror.inconsistent.test(region)) waiter.onResynced(ERRNO.EIO);
+      else this.waiters.push(waiter);
     }
   }
 
   /** A region in doubt for which a read waits, even one that was given up; -1: none. */
-  private nextDemanded(): number {
-    for (const { firstRegion, lastRegion } of this.readers) {
-      let region = this.set.doubt.next(firstRegion);
-      while (region >= 0 && region <= lastRegion && this.isBusy(region)) {
-        region = this.set.doubt.next(region + 1);
+  private findDemandedRegion(): number {
+    for (const { firstRegion, lastRegion } of this.waiters) {
+      let region = this.mirror.inconsistent.next(firstRegion);
+      while (region >= 0 && region <= lastRegion && this.isCopying(region)) {
+        region = this.mirror.inconsistent.next(region + 1);
       }
       if (region >= 0 && region <= lastRegion) return region;
     }
     return -1;
   }
 
-  private isBusy(region: number): boolean {
+  private isCopying(region: number): boolean {
     return this.copies.some((copy) => copy.isBusy && copy.region === region);
   }
 
   /** From the cursor on, then from the start; not what is being copied or was given up. */
-  private nextToCopy(): number {
-    for (const bits of this.workInOrder()) {
+  private findNextToCopy(): number {
+    for (const bits of this.listWorkByPriority()) {
       if (bits.count === 0) continue;
       for (const from of [this.cursor, 0]) {
         for (let region = bits.next(from); region >= 0; region = bits.next(region + 1)) {
-          if (!this.isBusy(region) && !this.givenUp.test(region)) return region;
+          if (!this.isCopying(region) && !this.failedRegions.test(region)) return region;
         }
       }
     }
@@ -387,124 +412,130 @@ export class Resync {
    * First what a member could not read: one more failure would lose it. Then what is in doubt; then what
    * the leg lacks that lacks the least, so that it is a copy soon.
    */
-  private workInOrder(): readonly RegionBits[] {
-    const active = this.set.legs.filter(({ isActive }) => isActive);
-    const members = active.filter(({ state }) => state === 'in-sync');
-    const joining = active.filter(({ state }) => state === 'resyncing');
-    joining.sort((a, b) => a.outOfSync.count - b.outOfSync.count);
+  private listWorkByPriority(): readonly RegionBitset[] {
+    const activeLegs = this.mirror.legs.filter(({ isActive }) => isActive);
+    const inSyncLegs = activeLegs.filter(({ state }) => state === 'in-sync');
+    const resyncingLegs = activeLegs.filter(({ state }) => state === 'resyncing');
+    resyncingLegs.sort((a, b) => a.outOfSync.count - b.outOfSync.count);
     return [
-      ...members.map(({ outOfSync }) => outOfSync),
-      this.set.doubt,
-      ...active.map(({ lost }) => lost),
-      ...joining.map(({ outOfSync }) => outOfSync),
+      ...inSyncLegs.map(({ outOfSync }) => outOfSync),
+      this.mirror.inconsistent,
+      ...activeLegs.map(({ lostWrites }) => lostWrites),
+      ...resyncingLegs.map(({ outOfSync }) => outOfSync),
     ];
   }
 
   /** The first region at `from` or above that is in doubt or lacking somewhere; -1: none. */
-  private nextRegion(from: number): number {
-    let best = this.set.doubt.next(from);
-    for (const leg of this.set.legs) {
+  private findNextOutOfSync(from: number): number {
+    let best = this.mirror.inconsistent.next(from);
+    for (const leg of this.mirror.legs) {
       if (!leg.isActive) continue;
-      best = firstOf(best, leg.outOfSync.next(from));
-      best = firstOf(best, leg.lost.next(from));
+      best = minRegion(best, leg.outOfSync.next(from));
+      best = minRegion(best, leg.lostWrites.next(from));
     }
     return best;
   }
 
-  private mayAdmit(): boolean {
-    return !this.admitsLater && this.set.legs.some((leg) => leg.isComplete);
+  private canPromote(): boolean {
+    return !this.isPromotionDeferred && this.mirror.legs.some((leg) => leg.isReadyForPromotion);
   }
 
   private finishIfDone(): void {
-    if (this.active > 0 || this.later !== null) return;
-    if (this.mayAdmit()) {
-      this.admitJoined();
+    if (this.inFlight > 0 || this.throttleTimer !== null) return;
+    if (this.canPromote()) {
+      this.promoteResyncedLegs();
       return;
     }
-    const isOpen = this.set.legs.some((leg) => leg.isComplete || leg.admittedIn > 0);
-    if (this.isWorkLeft() || isOpen || !this.running) return;
+    const isPromotionPending = this.mirror.legs.some(
+      (leg) => leg.isReadyForPromotion || leg.promotionGeneration > 0,
+    );
+    if (this.hasPausedWork() || isPromotionPending || !this.running) return;
     this.running = false;
-    for (const copy of this.copies) copy.drop();
-    const left = this.givenUp.count;
-    this.isInVain = left > 0 && this.doneBytes === 0;
-    for (const leg of this.isInVain ? [] : this.set.legs) {
-      if (leg.shownState === 'in-sync' && leg.reason !== null && !leg.isAway)
-        this.set.noteHealed(leg);
+    for (const copy of this.copies) copy.freeBuffers();
+    const failedCount = this.failedRegions.count;
+    this.madeNoProgress = failedCount > 0 && this.doneBytes === 0;
+    for (const leg of this.madeNoProgress ? [] : this.mirror.legs) {
+      if (leg.reportedState === 'in-sync' && leg.reason !== null && !leg.isUnreachable)
+        this.mirror.markRecovered(leg);
     }
-    this.tellEnd(left);
-    if (!this.waitsToRetry) this.set.lostWrites.settle(this.set);
-    if (left > 0) this.retryLater();
+    this.reportEnd(failedCount);
+    if (!this.isRetryScheduled) this.mirror.writebackErrors.clearLostFlag(this.mirror);
+    if (failedCount > 0) this.retryLater();
   }
 
   /** Regions that are only waiting for the end of a hold. */
-  private isWorkLeft(): boolean {
-    return this.running && this.held && this.nextToCopy() >= 0;
+  private hasPausedWork(): boolean {
+    return this.running && this.isPausedManually && this.findNextToCopy() >= 0;
   }
 
   /** Durable before believed: the joining legs are flushed first. */
-  private admitJoined(): void {
-    this.admitting = true;
-    this.active += 1;
+  private promoteResyncedLegs(): void {
+    this.isPromoting = true;
+    this.inFlight += 1;
     // Not a leg that joins while this is under way: neither the log nor the flush was sent to it.
-    const joined = this.set.legs.filter((leg) => leg.isComplete);
-    const prepared = joined.map((leg) => ({ leg, joins: leg.joins }));
-    this.set.prepareAdmission((errno) => {
-      this.admitting = false;
-      this.active -= 1;
-      for (const { leg, joins } of prepared) {
-        if (leg.joins !== joins || leg.state !== 'resyncing') continue;
+    const readyLegs = this.mirror.legs.filter((leg) => leg.isReadyForPromotion);
+    const prepared = readyLegs.map((leg) => ({ leg, joins: leg.reAddCount }));
+    this.mirror.preparePromotion((errno) => {
+      this.isPromoting = false;
+      this.inFlight -= 1;
+      for (const { leg, joins: reAddCount } of prepared) {
+        if (leg.reAddCount !== reAddCount || leg.state !== 'resyncing') continue;
         if (leg.outOfSync.count > 0) {
-          this.fillLater(leg);
-        } else if (errno === 0) this.set.admit(leg);
+          this.deferLegResync(leg);
+        } else if (errno === 0) this.mirror.promoteToInSync(leg);
       }
-      this.admitsLater = errno !== 0;
-      if (this.admitsLater) this.retryLater();
-      this.goOn();
+      this.isPromotionDeferred = errno !== 0;
+      if (this.isPromotionDeferred) this.retryLater();
+      this.continueOrPause();
     });
   }
 
   /** It has failed to flush, and stays (I10): filled at once it would fail again, and for ever. */
-  private fillLater({ outOfSync }: Leg): void {
-    this.givenUp.addAll(outOfSync);
+  private deferLegResync({ outOfSync }: Leg): void {
+    this.failedRegions.addAll(outOfSync);
     this.retryLater();
   }
 
   /** What has failed now will most likely fail at once again. */
   retryLater(): void {
     if (this.paused) return;
-    this.retry ??= this.set.clock.after(RETRY_MS, () => {
-      this.tryAgain();
+    this.retryTimer ??= this.mirror.clock.after(RETRY_MS, () => {
+      this.retryNow();
     });
   }
 
   /** Also what has failed a moment ago. */
-  tryAgain(): void {
-    this.retry?.cancel();
-    this.retry = null;
-    this.admitsLater = false;
-    this.givenUp.clearAll();
-    recordAdmissions(this.set);
+  retryNow(): void {
+    this.retryTimer?.cancel();
+    this.retryTimer = null;
+    this.isPromotionDeferred = false;
+    this.failedRegions.clearAll();
+    commitPromotions(this.mirror);
     this.kick();
-    if (!this.running && !this.paused) this.set.lostWrites.settle(this.set);
+    if (!this.running && !this.paused) this.mirror.writebackErrors.clearLostFlag(this.mirror);
   }
 
   /** Something has ended. */
-  private goOn(): void {
+  private continueOrPause(): void {
     if (!this.paused) this.kick();
-    else if (this.active === 0) for (const done of this.whenPaused.splice(0)) done();
+    else if (this.inFlight === 0) for (const done of this.pauseCallbacks.splice(0)) done();
   }
 
-  private lackingSectors(): number {
+  private countRemainingSectors(): number {
     let sectors = 0;
-    for (let region = this.nextRegion(0); region >= 0; region = this.nextRegion(region + 1)) {
-      sectors += this.set.sectorsOfRegion(region);
+    for (
+      let region = this.findNextOutOfSync(0);
+      region >= 0;
+      region = this.findNextOutOfSync(region + 1)
+    ) {
+      sectors += this.mirror.getRegionSectors(region);
     }
     return sectors;
   }
 }
 
 /** The smaller of two regions; -1 is none. */
-function firstOf(a: number, b: number): number {
+function minRegion(a: number, b: number): number {
   if (a < 0 || b < 0) return Math.max(a, b);
   return Math.min(a, b);
 }

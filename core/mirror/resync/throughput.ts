@@ -1,36 +1,37 @@
 /** How fast something goes lately: samples of a counter over the last few seconds. */
-const SAMPLES = 16;
-const SPACING_MS = 500;
+const MAX_SAMPLES = 16;
+const SAMPLE_INTERVAL_MS = 500;
 
-export class RecentSpeed {
-  private readonly atMs = new Float64Array(SAMPLES);
-  private readonly bytes = new Float64Array(SAMPLES);
+export class ThroughputMeter {
+  private readonly sampleTimesMs = new Float64Array(MAX_SAMPLES);
+  private readonly sampleBytes = new Float64Array(MAX_SAMPLES);
   /** Samples taken; the newest is at (count - 1) % SAMPLES. */
   private count = 0;
 
-  begin(nowMs: number, doneBytes: number): void {
+  reset(nowMs: number, doneBytes: number): void {
     this.count = 0;
     this.push(nowMs, doneBytes);
   }
 
   /** The counter stands at `doneBytes`. */
-  note(nowMs: number, doneBytes: number): void {
-    const newest = (this.count - 1) % SAMPLES;
-    if (this.count === 0 || nowMs - this.atMs[newest]! >= SPACING_MS) this.push(nowMs, doneBytes);
+  record(nowMs: number, doneBytes: number): void {
+    const newest = (this.count - 1) % MAX_SAMPLES;
+    if (this.count === 0 || nowMs - this.sampleTimesMs[newest]! >= SAMPLE_INTERVAL_MS)
+      this.push(nowMs, doneBytes);
   }
 
   /** Since the oldest sample, some eight seconds ago at most; null: nothing has been done yet. */
   bytesPerSecond(nowMs: number, doneBytes: number): number | null {
     if (this.count < 2) return null;
-    const oldest = this.count <= SAMPLES ? 0 : this.count % SAMPLES;
-    const seconds = (nowMs - this.atMs[oldest]!) / 1000;
-    return seconds > 0 ? Math.round((doneBytes - this.bytes[oldest]!) / seconds) : null;
+    const oldest = this.count <= MAX_SAMPLES ? 0 : this.count % MAX_SAMPLES;
+    const seconds = (nowMs - this.sampleTimesMs[oldest]!) / 1000;
+    return seconds > 0 ? Math.round((doneBytes - this.sampleBytes[oldest]!) / seconds) : null;
   }
 
   private push(nowMs: number, doneBytes: number): void {
-    const place = this.count % SAMPLES;
-    this.atMs[place] = nowMs;
-    this.bytes[place] = doneBytes;
+    const index = this.count % MAX_SAMPLES;
+    this.sampleTimesMs[index] = nowMs;
+    this.sampleBytes[index] = doneBytes;
     this.count += 1;
   }
 }

@@ -1,37 +1,37 @@
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
-import { bytesOfSectors, sectorsFloor } from '../../base/units.ts';
+import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
 import type { Completion } from '../../block/loop.ts';
-import { RangeClaim, type RangeOwner } from '../../block/range-lock.ts';
+import { RangeLockRequest, type RangeLockOwner } from '../../block/range-lock.ts';
 import { isEqual } from '../resync/compare-bytes.ts';
-import type { RecordWaiter } from '../superblock/update-queue.ts';
+import type { CommitWaiter } from '../superblock/update-queue.ts';
 import type { Leg } from '../legs/leg.ts';
 import { LegComparison, type LegComparisonOwner } from '../resync/compare.ts';
-import { Repair, type RepairOwner } from './repair.ts';
-import type { Judge, SettleWaiter, MarkWaiter, Mirror } from '../state.ts';
-import { majorityOf, type Mismatch, type ScrubFindings } from './scrub-report.ts';
-import { BLOCK_SECTORS } from '../checksums/block-checksum.ts';
+import { RepairWriter, type RepairWriterOwner } from './repair.ts';
+import type { Arbiter, ResyncWaiter, DirtyBitWaiter, Mirror } from '../state.ts';
+import { findMajorityLeg, type Mismatch, type ScrubFindings } from './scrub-report.ts';
+import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
 
 /** `unsettled`: the region is in doubt and cannot be settled, so there is nothing to compare. */
-export type CheckOutcome = 'checked' | 'unsettled' | 'left';
+export type ScrubOutcome = 'checked' | 'unsettled' | 'left';
 
 /** What to do about a difference; a leg: what it holds is right. */
-export type RepairBy = 'none' | 'majority' | Leg;
+export type RepairSource = 'none' | 'majority' | Leg;
 
 /** The scrub that has regions checked. */
-interface CheckOwner {
-  readonly repair: RepairBy;
+interface RegionScrubberOwner {
+  readonly repair: RepairSource;
   readonly findings: ScrubFindings;
   /** The legs that have a vote, by their numbers. */
   readonly voters: readonly number[];
   /** The set ends: regions under way end as soon as they can. */
-  readonly isQuitting: boolean;
-  mismatch(found: Mismatch, findings: ScrubFindings): void;
-  regionChecked(region: ScrubRegion, outcome: CheckOutcome): void;
+  readonly isShuttingDown: boolean;
+  onMismatch(mismatch: Mismatch, findings: ScrubFindings): void;
+  onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void;
 }
 
-interface Run {
+interface RepairExtent {
   readonly leg: Leg;
   readonly sector: number;
   readonly sectors: number;
@@ -49,51 +49,51 @@ interface Run {
  * Under a claim members are equal, to the byte, or one of them is wrong. Where the others differ and nobody
  * decides, a leg that cannot read is left as it is: copying one of them would make it a majority.
  */
-export class ScrubRegion
+export class RegionScrubber
   implements
-    RangeOwner,
+    RangeLockOwner,
     LegComparisonOwner,
-    RepairOwner,
-    SettleWaiter,
-    RecordWaiter,
-    MarkWaiter,
+    RepairWriterOwner,
+    ResyncWaiter,
+    CommitWaiter,
+    DirtyBitWaiter,
     ZeroMapOwner,
     Completion
 {
   region = 0;
   isBusy = false;
-  needVersion = 0;
-  private readonly set: Mirror;
-  private readonly scrub: CheckOwner;
-  private readonly claim = new RangeClaim();
-  private readonly reads: LegComparison;
-  private readonly mend: Repair;
-  private readonly zeroes: ZeroMap;
+  requiredVersion = 0;
+  private readonly mirror: Mirror;
+  private readonly scrub: RegionScrubberOwner;
+  private readonly lockRequest = new RangeLockRequest();
+  private readonly comparison: LegComparison;
+  private readonly repairWriter: RepairWriter;
+  private readonly zeroMap: ZeroMap;
   /** Null: the mirror keeps no checksums. */
-  private readonly judge: Judge | null;
+  private readonly arbiter: Arbiter | null;
   /** Of the scrub that has started it: by its end there may be another. */
   private findings: ScrubFindings;
-  private repair: RepairBy = 'none';
-  private pieceBytes = 0;
+  private repair: RepairSource = 'none';
+  private chunkBytes = 0;
   /** Longest piece to read: it shrinks around sectors that some leg cannot read. */
-  private longest = Infinity;
+  private maxChunkSectors = Infinity;
   private sector = 0;
-  private isEntered = false;
-  private found: Mismatch[] = [];
+  private hasPendingWrite = false;
+  private mismatches: Mismatch[] = [];
   /** What is still to be written of the piece, by whose bytes (a place in `reads`) are the truth of it. */
-  private readonly plans = new Map<number, Run[]>();
+  private readonly repairsBySource = new Map<number, RepairExtent[]>();
   private failedLegs = 0;
-  private outcome: CheckOutcome = 'checked';
+  private outcome: ScrubOutcome = 'checked';
 
-  constructor(set: Mirror, scrub: CheckOwner) {
-    this.set = set;
+  constructor(mirror: Mirror, scrub: RegionScrubberOwner) {
+    this.mirror = mirror;
     this.scrub = scrub;
     this.findings = scrub.findings;
-    this.reads = new LegComparison(set, this);
-    this.mend = new Repair(set, this);
-    this.zeroes = new ZeroMap(this, set.blockSectors);
-    this.judge = set.checksums?.makeJudge() ?? null;
-    this.claim.owner = this;
+    this.comparison = new LegComparison(mirror, this);
+    this.repairWriter = new RepairWriter(mirror, this);
+    this.zeroMap = new ZeroMap(this, mirror.blockSectors);
+    this.arbiter = mirror.checksums?.createArbiter() ?? null;
+    this.lockRequest.owner = this;
   }
 
   get firstRegion(): number {
@@ -110,45 +110,51 @@ export class ScrubRegion
     this.region = region;
     this.findings = this.scrub.findings;
     this.repair = this.scrub.repair;
-    this.sector = region * this.set.regionSectors;
-    this.longest = Infinity;
+    this.sector = region * this.mirror.regionSectors;
+    this.maxChunkSectors = Infinity;
     this.acquire(false);
   }
 
-  drop(): void {
-    this.reads.drop();
+  freeBuffers(): void {
+    this.comparison.freeBuffers();
   }
 
   private acquire(exclusive: boolean): void {
-    this.claim.start = this.region * this.set.regionSectors;
-    this.claim.end = this.claim.start + this.set.sectorsOfRegion(this.region);
-    this.claim.exclusive = exclusive;
-    if (this.set.lock.acquire(this.claim)) this.rangeGranted();
+    this.lockRequest.start = this.region * this.mirror.regionSectors;
+    this.lockRequest.end = this.lockRequest.start + this.mirror.getRegionSectors(this.region);
+    this.lockRequest.exclusive = exclusive;
+    if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
   }
 
-  rangeGranted(): void {
-    if (this.set.doubt.test(this.region)) {
-      this.letGo();
-      this.set.resync.settle(this);
-    } else if (this.claim.exclusive) this.prepareRepair();
-    else if (!this.zeroes.ask(this.comparable(), this.sector, this.claim.end - this.sector)) {
-      this.readPiece();
+  onRangeGranted(): void {
+    if (this.mirror.inconsistent.test(this.region)) {
+      this.unlock();
+      this.mirror.resync.resyncOnDemand(this);
+    } else if (this.lockRequest.exclusive) this.prepareRepair();
+    else if (
+      !this.zeroMap.query(
+        this.listComparableLegs(),
+        this.sector,
+        this.lockRequest.end - this.sector,
+      )
+    ) {
+      this.readChunk();
     }
   }
 
-  zeroesAnswered(): void {
-    this.readPiece();
+  onZeroMapReady(): void {
+    this.readChunk();
   }
 
-  private comparable(): readonly Leg[] {
-    return this.set.legs.filter(
+  private listComparableLegs(): readonly Leg[] {
+    return this.mirror.legs.filter(
       (leg) => leg.state === 'in-sync' && !leg.outOfSync.test(this.region),
     );
   }
 
-  settled(errno: number): void {
-    if (errno === 0) this.acquire(this.claim.exclusive);
-    else this.end('unsettled');
+  onResynced(errno: number): void {
+    if (errno === 0) this.acquire(this.lockRequest.exclusive);
+    else this.finish('unsettled');
   }
 
   /**
@@ -156,277 +162,300 @@ export class ScrubRegion
    * that are out lack the region after a crash too.
    */
   private prepareRepair(): void {
-    this.isEntered = true;
-    this.set.pending.enter(this.region, this.region);
-    this.repairWhenMarked();
+    this.hasPendingWrite = true;
+    this.mirror.pendingWrites.increment(this.region, this.region);
+    this.markDirtyAndRead();
   }
 
-  private repairWhenMarked(): void {
-    const { set, region } = this;
-    if (!set.isDirtyDurably()) set.commits.wait(this);
-    else if (set.dirtyLog.marks.mayWrite(region, region)) this.readPiece();
-    else set.dirtyLog.mark(this);
+  private markDirtyAndRead(): void {
+    const { mirror, region } = this;
+    if (!mirror.ensureMarkedDirty()) mirror.updateQueue.wait(this);
+    else if (mirror.dirtyLog.dirtyState.tryBeginWrite(region, region)) this.readChunk();
+    else mirror.dirtyLog.markDirty(this);
   }
 
-  recorded(errno: number): void {
-    if (errno === 0) this.repairWhenMarked();
-    else this.end('left');
+  onCommitted(errno: number): void {
+    if (errno === 0) this.markDirtyAndRead();
+    else this.finish('left');
   }
 
-  marked(errno: number): void {
-    this.recorded(errno);
+  onMarkedDirty(errno: number): void {
+    this.onCommitted(errno);
   }
 
-  private readPiece(): void {
-    const { set } = this;
-    if (this.scrub.isQuitting) {
-      this.end('left');
+  private readChunk(): void {
+    const { mirror } = this;
+    if (this.scrub.isShuttingDown) {
+      this.finish('left');
       return;
     }
-    const legs = this.comparable();
+    const legs = this.listComparableLegs();
     if (legs.length < 2) {
-      this.findings.addOutOfSync(this.claim.end - this.sector);
-      this.end('left');
+      this.findings.addOutOfSync(this.lockRequest.end - this.sector);
+      this.finish('left');
       return;
     }
-    if (!this.claim.exclusive) this.skipHoles(legs);
-    const rest = this.claim.end - this.sector;
-    if (rest === 0) {
-      this.end('checked');
+    if (!this.lockRequest.exclusive) this.skipHoles(legs);
+    const remainingSectors = this.lockRequest.end - this.sector;
+    if (remainingSectors === 0) {
+      this.finish('checked');
       return;
     }
-    this.pieceBytes = set.resync.pieceBytes(true);
-    const sectors = Math.min(sectorsFloor(this.pieceBytes), this.longest, rest);
-    set.throttle.spend(bytesOfSectors(sectors));
-    if (this.mend.takeLate()) this.reads.drop();
-    this.reads.start(legs, this.sector, sectors, this.pieceBytes);
+    this.chunkBytes = mirror.resync.getChunkBytes(true);
+    const sectors = Math.min(sectorsFloor(this.chunkBytes), this.maxChunkSectors, remainingSectors);
+    mirror.throttle.charge(sectorsToBytes(sectors));
+    if (this.repairWriter.consumeAbandonedFlag()) this.comparison.freeBuffers();
+    this.comparison.start(legs, this.sector, sectors, this.chunkBytes);
   }
 
   /** Answers of servers are of this claim: under the next one all is read. */
   private skipHoles(legs: readonly Leg[]): void {
-    const sectors = this.zeroes.zeroesOnAll(legs, this.sector, this.claim.end - this.sector);
+    const sectors = this.zeroMap.countCommonZeroes(
+      legs,
+      this.sector,
+      this.lockRequest.end - this.sector,
+    );
     this.sector += sectors;
     this.findings.checkedSectors += sectors;
     this.findings.holeSectors += sectors;
   }
 
-  legsRead(): void {
-    if (this.set.doubt.test(this.region)) {
+  onLegsRead(): void {
+    if (this.mirror.inconsistent.test(this.region)) {
       // Since they were asked: they may differ, and none is wrong.
-      this.rangeGranted();
+      this.onRangeGranted();
       return;
     }
-    if (this.reads.isOutdated) {
-      this.readPiece();
+    if (this.comparison.isOutdated) {
+      this.readChunk();
       return;
     }
-    const { isWhole, areEqual } = this.reads;
-    if (isWhole && areEqual) {
-      this.learn();
+    const { allSucceeded, areEqual } = this.comparison;
+    if (allSucceeded && areEqual) {
+      this.learnChecksums();
       return;
     }
-    if (this.reads.areAway) {
-      this.end('unsettled');
+    if (this.comparison.allUnreachable) {
+      this.finish('unsettled');
       return;
     }
-    if (!this.claim.exclusive && (!isWhole || this.repair !== 'none')) {
+    if (!this.lockRequest.exclusive && (!allSucceeded || this.repair !== 'none')) {
       // Something may have to be written: alone, and after another look.
-      this.letGo();
+      this.unlock();
       this.acquire(true);
       return;
     }
-    if (!isWhole && this.reads.sectors > this.set.blockSectors) {
+    if (!allSucceeded && this.comparison.sectors > this.mirror.blockSectors) {
       // Down to the very block: the rest of the piece is compared like any other.
-      this.longest = this.set.halfOf(this.reads.sectors);
-      this.readPiece();
+      this.maxChunkSectors = this.mirror.halveLength(this.comparison.sectors);
+      this.readChunk();
       return;
     }
-    this.noteUnreadable();
-    this.found = areEqual ? [] : mismatchesOf(this.reads, this.set.blockSectors);
-    if (areEqual || this.judge === null) this.decide();
-    else this.judge.start(this.reads, () => this.judged());
+    this.handleReadErrors();
+    this.mismatches = areEqual ? [] : findMismatches(this.comparison, this.mirror.blockSectors);
+    if (areEqual || this.arbiter === null) this.planAndRepair();
+    else this.arbiter.start(this.comparison, () => this.onArbiterReady());
   }
 
   /** Who is right, block by block, as far as there are checksums. */
-  private judged(): void {
-    const { judge, reads } = this;
-    if (this.isOvertaken() || judge === null) return;
-    this.found = this.found.flatMap((part) => cutByBlocks(part, judge, reads.legs));
-    this.decide();
+  private onArbiterReady(): void {
+    const { arbiter, comparison } = this;
+    if (this.restartIfOutdated() || arbiter === null) return;
+    this.mismatches = this.mismatches.flatMap((mismatch) =>
+      splitByCorrectLeg(mismatch, arbiter, comparison.legs),
+    );
+    this.planAndRepair();
   }
 
   /** Legs that are equal may have no checksums there yet. */
-  private learn(): void {
-    const { judge, reads, set } = this;
-    if (judge === null) {
-      this.pieceDone();
+  private learnChecksums(): void {
+    const { arbiter, comparison, mirror } = this;
+    if (arbiter === null) {
+      this.finishChunk();
       return;
     }
-    judge.start(reads, () => {
-      if (this.isOvertaken()) return;
-      set.checksums?.learn(judge, reads);
-      this.pieceDone();
+    arbiter.start(comparison, () => {
+      if (this.restartIfOutdated()) return;
+      mirror.checksums?.learn(arbiter, comparison);
+      this.finishChunk();
     });
   }
 
   /** While sums were read the legs have become other than they were: they are compared again. */
-  private isOvertaken(): boolean {
-    const isInDoubt = this.set.doubt.test(this.region);
-    if (isInDoubt) this.rangeGranted();
-    else if (this.reads.isOutdated) this.readPiece();
+  private restartIfOutdated(): boolean {
+    const isInconsistent = this.mirror.inconsistent.test(this.region);
+    if (isInconsistent) this.onRangeGranted();
+    else if (this.comparison.isOutdated) this.readChunk();
     else return false;
     return true;
   }
 
-  private decide(): void {
+  private planAndRepair(): void {
     this.failedLegs = 0;
-    this.plan();
-    this.nextPlan();
+    this.planRepairs();
+    this.startNextRepair();
   }
 
-  private noteUnreadable(): void {
-    const { legs, errors, sector, sectors } = this.reads;
-    for (const [place, leg] of legs.entries()) {
-      const errno = errors[place] ?? ERRNO.OK;
+  private handleReadErrors(): void {
+    const { legs, errors, sector, sectors } = this.comparison;
+    for (const [legIndex, leg] of legs.entries()) {
+      const errno = errors[legIndex] ?? ERRNO.OK;
       if (errno === ERRNO.OK || !leg.isActive) continue;
       this.findings.addUnreadable({ sector, sectors, leg: leg.slot });
       // A leg that has become shorter or is gone leaves; what others cannot read is written anew below.
       if (errno === ERRNO.ENXIO || errno === ERRNO.ENOTCONN)
-        this.set.legErrors.noteReadError(leg, sector, sectors, errno);
-      else leg.noteError('read', errno);
+        this.mirror.legErrors.handleReadError(leg, sector, sectors, errno);
+      else leg.recordError('read', errno);
     }
-    if (legs.some((_, place) => errors[place] === ERRNO.OK)) {
-      this.set.legErrors.noteAnswered(sector, sectors);
+    if (legs.some((_, legIndex) => errors[legIndex] === ERRNO.OK)) {
+      this.mirror.legErrors.handleUnreachableLegs(sector, sectors);
     }
   }
 
   /** What is to be written where, by the leg whose bytes are right; nothing where nobody can say. */
-  private plan(): void {
-    const { legs, errors, sector, sectors } = this.reads;
-    this.plans.clear();
+  private planRepairs(): void {
+    const { legs, errors, sector, sectors } = this.comparison;
+    this.repairsBySource.clear();
     const first = errors.indexOf(ERRNO.OK);
     if (first < 0 || first >= legs.length) {
       this.findings.isPartial = true;
       return;
     }
-    const unreadable = legs.filter((_, place) => errors[place] !== ERRNO.OK);
-    let at = sector;
-    for (const [i, part] of this.found.entries()) {
-      this.addRun(first, at, part.sector - at, unreadable);
-      at = part.sector + part.sectors;
-      const truth = this.truthOf(part);
-      if (truth === null) continue;
-      if (truth !== part.right) this.set.checksums?.forget(part.sector, part.sectors);
-      const wrong = legs.filter(({ slot }) =>
-        part.groups.some((group) => group.includes(slot) && !group.includes(truth)),
+    const unreadable = legs.filter((_, legIndex) => errors[legIndex] !== ERRNO.OK);
+    let position = sector;
+    for (const [i, mismatch] of this.mismatches.entries()) {
+      this.addRepairExtent(first, position, mismatch.sector - position, unreadable);
+      position = mismatch.sector + mismatch.sectors;
+      const sourceSlot = this.chooseRepairSource(mismatch);
+      if (sourceSlot === null) continue;
+      if (sourceSlot !== mismatch.right)
+        this.mirror.checksums?.invalidate(mismatch.sector, mismatch.sectors);
+      const badLegs = legs.filter(({ slot }) =>
+        mismatch.groups.some((group) => group.includes(slot) && !group.includes(sourceSlot)),
       );
-      if (truth === part.right) {
-        for (const leg of wrong) leg.healedBlocks += Math.ceil(part.sectors / BLOCK_SECTORS);
+      if (sourceSlot === mismatch.right) {
+        for (const leg of badLegs)
+          leg.healedBlocks += Math.ceil(mismatch.sectors / CHECKSUM_BLOCK_SECTORS);
       }
-      const place = legs.findIndex(({ slot }) => slot === truth);
-      this.addRun(place, part.sector, part.sectors, [...wrong, ...unreadable]);
-      this.found[i] = { ...part, repaired: true };
+      const legIndex = legs.findIndex(({ slot }) => slot === sourceSlot);
+      this.addRepairExtent(legIndex, mismatch.sector, mismatch.sectors, [
+        ...badLegs,
+        ...unreadable,
+      ]);
+      this.mismatches[i] = { ...mismatch, repaired: true };
     }
-    this.addRun(first, at, sector + sectors - at, unreadable);
+    this.addRepairExtent(first, position, sector + sectors - position, unreadable);
   }
 
   /** The leg whose bytes are right; null: nobody can say, and nobody guesses. */
-  private truthOf(part: Mismatch): number | null {
+  private chooseRepairSource(mismatch: Mismatch): number | null {
     const { repair } = this;
     if (repair === 'none') return null;
-    if (repair === 'majority') return part.right ?? majorityOf(part, this.scrub.voters);
-    const { legs, errors } = this.reads;
+    if (repair === 'majority')
+      return mismatch.right ?? findMajorityLeg(mismatch, this.scrub.voters);
+    const { legs, errors } = this.comparison;
     return errors[legs.indexOf(repair)] === ERRNO.OK ? repair.slot : null;
   }
 
-  private addRun(place: number, sector: number, sectors: number, legs: readonly Leg[]): void {
+  private addRepairExtent(
+    legIndex: number,
+    sector: number,
+    sectors: number,
+    legs: readonly Leg[],
+  ): void {
     if (sectors === 0 || legs.length === 0) return;
-    const runs = this.plans.get(place) ?? [];
-    for (const leg of legs) runs.push({ leg, sector, sectors });
-    this.plans.set(place, runs);
+    const extents = this.repairsBySource.get(legIndex) ?? [];
+    for (const leg of legs) extents.push({ leg, sector, sectors });
+    this.repairsBySource.set(legIndex, extents);
   }
 
-  private nextPlan(): void {
-    const [plan] = this.plans;
+  private startNextRepair(): void {
+    const [plan] = this.repairsBySource;
     if (plan === undefined) {
-      for (const part of this.found) this.scrub.mismatch(part, this.findings);
-      this.found = [];
-      this.pieceDone();
+      for (const mismatch of this.mismatches) this.scrub.onMismatch(mismatch, this.findings);
+      this.mismatches = [];
+      this.finishChunk();
       return;
     }
-    const [place, runs] = plan;
-    this.plans.delete(place);
-    this.mend.begin(this.reads.bytesOf(place), this.reads.sector);
-    for (const { leg, sector, sectors } of runs) {
-      if (leg.isActive) this.mend.add(leg, sector - this.reads.sector, sectors);
+    const [legIndex, extents] = plan;
+    this.repairsBySource.delete(legIndex);
+    this.repairWriter.begin(this.comparison.getBuffer(legIndex), this.comparison.sector);
+    for (const { leg, sector, sectors } of extents) {
+      if (leg.isActive) this.repairWriter.add(leg, sector - this.comparison.sector, sectors);
     }
-    this.spoilOthers();
-    if (!this.mend.start()) this.mended();
+    this.markOtherLegsOutOfSync();
+    if (!this.repairWriter.start()) this.onRepairDone();
   }
 
-  mendFailed(leg: Leg, errno: number): void {
+  onRepairError(leg: Leg, errno: number): void {
     this.failedLegs += 1;
     const { region } = this;
     const regions = { first: region, last: region };
-    const fault = { kind: 'resync', errno, isSync: true, regions } as const;
-    if (leg.isActive) this.set.legErrors.failWriter(leg, fault);
+    const fault = { kind: 'resync', errno, mayBeFlushError: true, regions } as const;
+    if (leg.isActive) this.mirror.legErrors.handleWriteError(leg, fault);
   }
 
-  mended(): void {
-    const { set, region } = this;
-    set.noteUnflushed(region, region);
-    this.spoilOthers();
-    set.resync.kick();
-    if (this.failedLegs > 0) this.found = this.found.map((part) => ({ ...part, repaired: false }));
-    this.nextPlan();
+  onRepairDone(): void {
+    const { mirror, region } = this;
+    mirror.markUnflushed(region, region);
+    this.markOtherLegsOutOfSync();
+    mirror.resync.kick();
+    if (this.failedLegs > 0)
+      this.mismatches = this.mismatches.map((mismatch) => ({ ...mismatch, repaired: false }));
+    this.startNextRepair();
   }
 
   /** Legs that are being filled, or are out, may hold what is being written over: they lack it now. */
-  private spoilOthers(): void {
-    for (const leg of this.set.legs) {
+  private markOtherLegsOutOfSync(): void {
+    for (const leg of this.mirror.legs) {
       if (leg.state !== 'in-sync') leg.outOfSync.setRange(this.region, this.region);
     }
   }
 
-  private pieceDone(): void {
-    this.sector += this.reads.sectors;
-    this.longest = this.reads.sectors * 2;
-    this.findings.checkedSectors += this.reads.sectors;
-    if (this.sector < this.claim.end) this.readPiece();
-    else this.end('checked');
+  private finishChunk(): void {
+    this.sector += this.comparison.sectors;
+    this.maxChunkSectors = this.comparison.sectors * 2;
+    this.findings.checkedSectors += this.comparison.sectors;
+    if (this.sector < this.lockRequest.end) this.readChunk();
+    else this.finish('checked');
   }
 
-  private letGo(): void {
-    if (this.isEntered) this.set.pending.leave(this.region, this.region);
-    this.isEntered = false;
-    if (this.claim.held) this.set.lock.release(this.claim);
+  private unlock(): void {
+    if (this.hasPendingWrite) this.mirror.pendingWrites.decrement(this.region, this.region);
+    this.hasPendingWrite = false;
+    if (this.lockRequest.isEnqueued) this.mirror.rangeLock.release(this.lockRequest);
   }
 
-  private end(outcome: CheckOutcome): void {
+  private finish(outcome: ScrubOutcome): void {
     this.outcome = outcome;
-    this.letGo();
-    this.set.loop.defer(this);
+    this.unlock();
+    this.mirror.loop.defer(this);
   }
 
   complete(): void {
     this.isBusy = false;
-    this.scrub.regionChecked(this, this.outcome);
+    this.scrub.onRegionDone(this, this.outcome);
   }
 }
 
 /** The same difference, in parts where the same leg is right. */
-function cutByBlocks(part: Mismatch, judge: Judge, legs: readonly Leg[]): Mismatch[] {
+function splitByCorrectLeg(mismatch: Mismatch, arbiter: Arbiter, legs: readonly Leg[]): Mismatch[] {
   const parts: Mismatch[] = [];
-  const end = part.sector + part.sectors;
-  for (let sector = part.sector; sector < end;) {
-    const block = Math.floor(sector / BLOCK_SECTORS);
-    const sectors = Math.min(end, (block + 1) * BLOCK_SECTORS) - sector;
-    const right = legs[judge.rightAt(block)]?.slot;
+  const end = mismatch.sector + mismatch.sectors;
+  for (let sector = mismatch.sector; sector < end;) {
+    const block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS);
+    const sectors = Math.min(end, (block + 1) * CHECKSUM_BLOCK_SECTORS) - sector;
+    const correctSlot = legs[arbiter.findCorrectLeg(block)]?.slot;
     const last = parts.at(-1);
-    if (last !== undefined && last.right === right) {
+    if (last !== undefined && last.right === correctSlot) {
       parts[parts.length - 1] = { ...last, sectors: last.sectors + sectors };
     } else {
-      parts.push({ ...part, sector, sectors, ...(right !== undefined && { right }) });
+      parts.push({
+        ...mismatch,
+        sector,
+        sectors,
+        ...(correctSlot !== undefined && { right: correctSlot }),
+      });
     }
     sector += sectors;
   }
@@ -434,35 +463,46 @@ function cutByBlocks(part: Mismatch, judge: Judge, legs: readonly Leg[]): Mismat
 }
 
 /** Block by block which legs agree; neighbours with the same answer are one range. */
-function mismatchesOf(reads: LegComparison, blockSectors: number): Mismatch[] {
-  const found: Mismatch[] = [];
-  let last = '';
-  for (let at = 0; at < reads.sectors; at += blockSectors) {
-    const groups = groupsOf(reads, bytesOfSectors(at), bytesOfSectors(at + blockSectors));
+function findMismatches(comparison: LegComparison, blockSectors: number): Mismatch[] {
+  const mismatches: Mismatch[] = [];
+  let lastKey = '';
+  for (let position = 0; position < comparison.sectors; position += blockSectors) {
+    const groups = groupLegsByContent(
+      comparison,
+      sectorsToBytes(position),
+      sectorsToBytes(position + blockSectors),
+    );
     if (groups.length < 2) {
-      last = '';
+      lastKey = '';
       continue;
     }
     const key = JSON.stringify(groups);
-    const before = found.at(-1);
-    if (key === last && before !== undefined) {
-      found[found.length - 1] = { ...before, sectors: before.sectors + blockSectors };
+    const previous = mismatches.at(-1);
+    if (key === lastKey && previous !== undefined) {
+      mismatches[mismatches.length - 1] = { ...previous, sectors: previous.sectors + blockSectors };
     } else {
-      found.push({ sector: reads.sector + at, sectors: blockSectors, groups, repaired: false });
+      mismatches.push({
+        sector: comparison.sector + position,
+        sectors: blockSectors,
+        groups,
+        repaired: false,
+      });
     }
-    last = key;
+    lastKey = key;
   }
-  return found;
+  return mismatches;
 }
 
-function groupsOf(reads: LegComparison, from: number, end: number): number[][] {
-  const groups: { readonly place: number; readonly legs: number[] }[] = [];
-  for (const [place, leg] of reads.legs.entries()) {
-    if (reads.errors[place] !== ERRNO.OK) continue;
-    const bytes = reads.bytesOf(place);
-    const same = groups.find((group) => isEqual(reads.bytesOf(group.place), bytes, from, end));
-    if (same === undefined) groups.push({ place, legs: [leg.slot] });
-    else same.legs.push(leg.slot);
+function groupLegsByContent(comparison: LegComparison, from: number, end: number): number[][] {
+  const groups: { readonly legIndex: number; readonly legs: number[] }[] = [];
+  for (const [legIndex, leg] of comparison.legs.entries()) {
+    if (comparison.errors[legIndex] !== ERRNO.OK) continue;
+    const bytes = comparison.getBuffer(legIndex);
+    const matchingGroup = groups.find((group) =>
+      isEqual(comparison.getBuffer(group.legIndex), bytes, from, end),
+    );
+    if (matchingGroup === undefined) groups.push({ legIndex, legs: [leg.slot] });
+    else matchingGroup.legs.push(leg.slot);
   }
   return groups.map(({ legs }) => legs).sort((a, b) => b.length - a.length);
 }

@@ -16,14 +16,14 @@ export interface Mismatch {
 }
 
 /** Sectors in which a leg could not be read; they are rewritten from another leg. */
-export interface Unreadable {
+export interface UnreadableRange {
   readonly sector: number;
   readonly sectors: number;
   readonly leg: number;
 }
 
 /** Positions kept; what is beyond them is counted only. */
-const KEPT_POSITIONS = 1000;
+const MAX_LISTED_RANGES = 1000;
 
 /** What a scrub has found so far: counts are of sectors of the device, not of legs. */
 export class ScrubFindings {
@@ -37,7 +37,7 @@ export class ScrubFindings {
   repairedSectors = 0;
   unreadableSectors = 0;
   readonly mismatches: Mismatch[] = [];
-  readonly unreadable: Unreadable[] = [];
+  readonly unreadable: UnreadableRange[] = [];
   /** Ranges found, also those beyond the kept ones. */
   ranges = 0;
 
@@ -46,24 +46,24 @@ export class ScrubFindings {
     return this.mismatchedSectors - this.repairedSectors;
   }
 
-  addMismatch(found: Mismatch): void {
-    this.mismatchedSectors += found.sectors;
-    if (found.repaired) this.repairedSectors += found.sectors;
+  addMismatch(mismatch: Mismatch): void {
+    this.mismatchedSectors += mismatch.sectors;
+    if (mismatch.repaired) this.repairedSectors += mismatch.sectors;
     const last = this.mismatches.at(-1);
-    if (last !== undefined && isContinued(last, found)) {
+    if (last !== undefined && canMerge(last, mismatch)) {
       this.mismatches[this.mismatches.length - 1] = {
         ...last,
-        sectors: last.sectors + found.sectors,
+        sectors: last.sectors + mismatch.sectors,
       };
       return;
     }
     this.ranges += 1;
-    if (this.mismatches.length < KEPT_POSITIONS) this.mismatches.push(found);
+    if (this.mismatches.length < MAX_LISTED_RANGES) this.mismatches.push(mismatch);
   }
 
-  addUnreadable(found: Unreadable): void {
-    this.unreadableSectors += found.sectors;
-    if (this.unreadable.length < KEPT_POSITIONS) this.unreadable.push(found);
+  addUnreadable(range: UnreadableRange): void {
+    this.unreadableSectors += range.sectors;
+    if (this.unreadable.length < MAX_LISTED_RANGES) this.unreadable.push(range);
   }
 
   /** One leg is left that can be read: recovery writes it over the others. */
@@ -74,13 +74,13 @@ export class ScrubFindings {
   }
 
   /** Of an earlier run: the counts; the positions were told by events. */
-  restore(before: ScrubPlace, checkedSectors: number): void {
+  restore(checkpoint: ScrubCheckpoint, checkedSectors: number): void {
     this.checkedSectors = checkedSectors;
-    this.holeSectors = before.holeSectors;
-    this.mismatchedSectors = before.mismatchedSectors;
-    this.repairedSectors = before.repairedSectors;
-    this.unreadableSectors = before.unreadableSectors;
-    this.ranges = before.ranges;
+    this.holeSectors = checkpoint.holeSectors;
+    this.mismatchedSectors = checkpoint.mismatchedSectors;
+    this.repairedSectors = checkpoint.repairedSectors;
+    this.unreadableSectors = checkpoint.unreadableSectors;
+    this.ranges = checkpoint.ranges;
   }
 
   /** Regions end in any order. */
@@ -90,7 +90,7 @@ export class ScrubFindings {
   }
 }
 
-function isContinued(last: Mismatch, next: Mismatch): boolean {
+function canMerge(last: Mismatch, next: Mismatch): boolean {
   return (
     last.sector + last.sectors === next.sector &&
     last.repaired === next.repaired &&
@@ -100,7 +100,7 @@ function isContinued(last: Mismatch, next: Mismatch): boolean {
 }
 
 /** What the last scrub has found, and where it has come to, as it is remembered over a restart. Plain data. */
-export interface ScrubPlace {
+export interface ScrubCheckpoint {
   readonly isDone: boolean;
   /** Slot of the leg that repairs, which outlives the leg's number. */
   readonly repair: 'none' | 'majority' | { readonly fromSlot: number };
@@ -147,15 +147,15 @@ export interface ScrubStatus {
   /** Sector ranges that differ: all that were found, and the first of them. */
   readonly mismatchedRanges: number;
   readonly mismatches: readonly Mismatch[];
-  readonly unreadable: readonly Unreadable[];
+  readonly unreadable: readonly UnreadableRange[];
 }
 
 /**
  * A leg of the majority; null: there is none. That is more than half of the `voters` that were read, and two at
  * least: one leg's word proves nothing, nor does that of its copies.
  */
-export function majorityOf({ groups }: Mismatch, voters: readonly number[]): number | null {
+export function findMajorityLeg({ groups }: Mismatch, voters: readonly number[]): number | null {
   const votes = groups.map((legs) => legs.filter((leg) => voters.includes(leg)));
-  const most = votes.find(({ length }) => length > 1 && length * 2 > votes.flat().length);
-  return most?.[0] ?? null;
+  const majority = votes.find(({ length }) => length > 1 && length * 2 > votes.flat().length);
+  return majority?.[0] ?? null;
 }

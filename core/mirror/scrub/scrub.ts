@@ -1,19 +1,25 @@
 import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
-import { bytesOfSectors } from '../../base/units.ts';
+import { sectorsToBytes } from '../../base/units.ts';
 import type { Leg } from '../legs/leg.ts';
-import { DEPTH_IDLE, type ResyncThrottle } from '../resync/throttle.ts';
-import { RecentSpeed } from '../resync/throughput.ts';
+import { IDLE_QUEUE_DEPTH, type ResyncThrottle } from '../resync/throttle.ts';
+import { ThroughputMeter } from '../resync/throughput.ts';
 import { ScrubFindings } from './scrub-report.ts';
-import type { Mismatch, ScrubPlace, ScrubRepair, ScrubState, ScrubStatus } from './scrub-report.ts';
-import { ScrubRegion, type CheckOutcome, type RepairBy } from './scrub-region.ts';
+import type {
+  Mismatch,
+  ScrubCheckpoint,
+  ScrubRepair,
+  ScrubState,
+  ScrubStatus,
+} from './scrub-report.ts';
+import { RegionScrubber, type ScrubOutcome, type RepairSource } from './scrub-region.ts';
 import type { Mirror } from '../state.ts';
 import type { ScrubFailure } from '../../base/reasons.ts';
 
 /** Mismatches of one scrub that become events of their own; the rest is in the last one's count. */
-const EVENTS_EACH = 16;
+const MAX_MISMATCH_EVENTS = 16;
 /** A crash costs no more of a scrub than this. */
-const REMEMBER_MS = 60_000;
+const CHECKPOINT_INTERVAL_MS = 60_000;
 
 /** Why a scrub cannot begin. */
 export type ScrubRefusal = 'running' | 'no-second-leg' | 'no-majority' | 'leg-not-in-sync';
@@ -30,66 +36,68 @@ export type ScrubRefusal = 'running' | 'no-second-leg' | 'no-majority' | 'leg-no
  * stopped goes on from there, also after a restart.
  */
 export class Scrub {
-  repair: RepairBy = 'none';
+  repair: RepairSource = 'none';
   findings = new ScrubFindings();
-  private readonly set: Mirror;
-  private readonly pace: ResyncThrottle;
+  private readonly mirror: Mirror;
+  private readonly throttle: ResyncThrottle;
   private readonly wallClockMs: () => number;
-  private readonly regions: ScrubRegion[] = [];
-  private readonly speed = new RecentSpeed();
+  private readonly scrubbers: RegionScrubber[] = [];
+  private readonly speed = new ThroughputMeter();
   private state: ScrubState | null = null;
   private reason: ScrubFailure | null = null;
   /** The next region; all before it are checked or under way. */
   private cursor = 0;
-  private active = 0;
-  private later: Timer | null = null;
+  private inFlight = 0;
+  private throttleTimer: Timer | null = null;
   private eventsLeft = 0;
-  private quitting: (() => void) | null = null;
+  private onShutdown: (() => void) | null = null;
   /** The set is suspended. */
   private paused = false;
-  private whenPaused: (() => void) | null = null;
-  private rememberedMs = 0;
+  private onPaused: (() => void) | null = null;
+  private lastCheckpointMs = 0;
   private doneAtMs = 0;
   /** Sectors that differed still when the scrub before was done. */
-  private differedBefore = 0;
+  private priorMismatchSectors = 0;
   /** Members since this one has begun that were given no copy: if it finds all equal, they have a vote. */
-  private readonly compared = new Set<Leg>();
+  private readonly voteCandidates = new Set<Leg>();
 
   /** `before`: where an earlier run of the set has left one. */
   constructor(
-    set: Mirror,
-    pace: ResyncThrottle,
+    mirror: Mirror,
+    throttle: ResyncThrottle,
     wallClockMs: () => number,
-    before: ScrubPlace | null,
+    checkpoint: ScrubCheckpoint | null,
   ) {
-    this.set = set;
-    this.pace = pace;
+    this.mirror = mirror;
+    this.throttle = throttle;
     this.wallClockMs = wallClockMs;
-    if (before !== null) this.restore(before);
+    if (checkpoint !== null) this.restore(checkpoint);
   }
 
-  private restore(before: ScrubPlace): void {
-    const { repair } = before;
-    this.doneAtMs = before.doneAtMs;
-    this.differedBefore = before.differedBefore;
-    if (before.region > this.set.regions) return;
+  private restore(checkpoint: ScrubCheckpoint): void {
+    const { repair } = checkpoint;
+    this.doneAtMs = checkpoint.doneAtMs;
+    this.priorMismatchSectors = checkpoint.differedBefore;
+    if (checkpoint.region > this.mirror.regions) return;
     // The leg that was to repair has left: another must be named.
-    this.repair = typeof repair === 'string' ? repair : (this.legAt(repair.fromSlot) ?? 'none');
-    this.cursor = before.region;
+    this.repair =
+      typeof repair === 'string' ? repair : (this.findLegBySlot(repair.fromSlot) ?? 'none');
+    this.cursor = checkpoint.region;
     this.findings.restore(
-      before,
-      Math.min(this.set.sectors, before.region * this.set.regionSectors),
+      checkpoint,
+      Math.min(this.mirror.sectors, checkpoint.region * this.mirror.regionSectors),
     );
-    this.eventsLeft = EVENTS_EACH;
-    this.state = before.isDone ? 'done' : 'stopped';
+    this.eventsLeft = MAX_MISMATCH_EVENTS;
+    this.state = checkpoint.isDone ? 'done' : 'stopped';
   }
 
   /** What is to be remembered; null: there was none. */
-  place(): ScrubPlace | null {
+  getCheckpoint(): ScrubCheckpoint | null {
     if (this.state === null) return null;
     const { repair, findings } = this;
     let region = this.cursor;
-    for (const each of this.regions) if (each.isBusy && each.region < region) region = each.region;
+    for (const scrubber of this.scrubbers)
+      if (scrubber.isBusy && scrubber.region < region) region = scrubber.region;
     const { mismatchedSectors, repairedSectors, unreadableSectors, holeSectors, ranges } = findings;
     return {
       isDone: this.state === 'done',
@@ -101,33 +109,36 @@ export class Scrub {
       holeSectors,
       ranges,
       doneAtMs: this.doneAtMs,
-      differedBefore: this.differedBefore,
+      differedBefore: this.priorMismatchSectors,
     };
   }
 
-  private legAt(slot: number): Leg | undefined {
-    return this.set.legs.find((leg) => leg.slot === slot);
+  private findLegBySlot(slot: number): Leg | undefined {
+    return this.mirror.legs.find((leg) => leg.slot === slot);
   }
 
-  private remember(): void {
-    this.rememberedMs = this.set.clock.nowMs();
-    this.set.commits.changedQuietly({ needVersion: 0, recorded: () => undefined });
+  private saveCheckpoint(): void {
+    this.lastCheckpointMs = this.mirror.clock.nowMs();
+    this.mirror.updateQueue.requestBackgroundUpdate({
+      requiredVersion: 0,
+      onCommitted: () => undefined,
+    });
   }
 
   /** Sectors in which legs differ, for all anybody knows: what was found before counts till all is compared again. */
   private get differingSectors(): number {
-    return Math.max(this.differedBefore, this.findings.differingSectors);
+    return Math.max(this.priorMismatchSectors, this.findings.differingSectors);
   }
 
   /** The legs that have a vote, by their numbers. */
   get voters(): readonly number[] {
-    return this.set.legs.flatMap(({ hasVote, slot }) => (hasVote ? [slot] : []));
+    return this.mirror.legs.flatMap(({ hasVote, slot }) => (hasVote ? [slot] : []));
   }
 
   /** The leg is given a copy of what another one holds, or has left. */
-  takeVote(leg: Leg): void {
+  revokeVote(leg: Leg): void {
     leg.hasVote = false;
-    this.compared.delete(leg);
+    this.voteCandidates.delete(leg);
   }
 
   get isRunning(): boolean {
@@ -135,37 +146,38 @@ export class Scrub {
   }
 
   /** The set ends: regions under way end as soon as they can. */
-  get isQuitting(): boolean {
-    return this.quitting !== null;
+  get isShuttingDown(): boolean {
+    return this.onShutdown !== null;
   }
 
   /** null: it has begun. Goes on from where the same kind of scrub was stopped, unless `anew`. */
-  begin(wanted: ScrubRepair, anew: boolean): ScrubRefusal | null {
-    const repair = typeof wanted === 'string' ? wanted : this.legAt(wanted.fromLeg);
+  start(requested: ScrubRepair, fromStart: boolean): ScrubRefusal | null {
+    const repair =
+      typeof requested === 'string' ? requested : this.findLegBySlot(requested.fromLeg);
     if (repair === undefined) return 'leg-not-in-sync';
-    const refusal = this.refusal(repair);
+    const refusal = this.checkCanStart(repair);
     if (refusal !== null) return refusal;
-    if (anew || this.state !== 'stopped' || repair !== this.repair) {
-      this.differedBefore = this.differingSectors;
+    if (fromStart || this.state !== 'stopped' || repair !== this.repair) {
+      this.priorMismatchSectors = this.differingSectors;
       this.findings = new ScrubFindings();
       this.cursor = 0;
-      this.eventsLeft = EVENTS_EACH;
-      this.compared.clear();
-      for (const leg of this.members()) this.compared.add(leg);
+      this.eventsLeft = MAX_MISMATCH_EVENTS;
+      this.voteCandidates.clear();
+      for (const leg of this.listInSyncLegs()) this.voteCandidates.add(leg);
     }
     this.repair = repair;
     this.reason = null;
     this.state = 'running';
-    this.rememberedMs = this.set.clock.nowMs();
-    if (!this.set.resync.isRunning) this.pace.begin();
-    this.speed.begin(this.set.clock.nowMs(), bytesOfSectors(this.findings.checkedSectors));
-    this.set.emit({
+    this.lastCheckpointMs = this.mirror.clock.nowMs();
+    if (!this.mirror.resync.isRunning) this.throttle.reset();
+    this.speed.reset(this.mirror.clock.nowMs(), sectorsToBytes(this.findings.checkedSectors));
+    this.mirror.emit({
       kind: 'scrub-started',
       leg: null,
       repairs: repair !== 'none',
       firstRegion: this.cursor,
     });
-    this.fill();
+    this.startRegions();
     return null;
   }
 
@@ -180,33 +192,33 @@ export class Scrub {
   pause(done: () => void): void {
     assert(!this.paused, 'a scrub was paused twice');
     this.paused = true;
-    this.later?.cancel();
-    this.later = null;
-    this.whenPaused = done;
-    this.endIfHalted();
+    this.throttleTimer?.cancel();
+    this.throttleTimer = null;
+    this.onPaused = done;
+    this.notifyIfDrained();
   }
 
   resume(): void {
-    assert(this.paused && this.whenPaused === null, 'a scrub was resumed that was not paused');
+    assert(this.paused && this.onPaused === null, 'a scrub was resumed that was not paused');
     this.paused = false;
-    this.fill();
+    this.startRegions();
   }
 
   /** The set ends: no more regions; `done` when those under way have ended. For good. */
-  quit(done: () => void): void {
-    assert(this.quitting === null, 'a scrub was stopped twice');
-    this.quitting = done;
+  shutdown(done: () => void): void {
+    assert(this.onShutdown === null, 'a scrub was stopped twice');
+    this.onShutdown = done;
     if (this.state === 'running') this.finish('stopped', null);
-    this.endIfHalted();
+    this.notifyIfDrained();
   }
 
-  mismatch(found: Mismatch, findings: ScrubFindings): void {
-    findings.addMismatch(found);
+  onMismatch(mismatch: Mismatch, findings: ScrubFindings): void {
+    findings.addMismatch(mismatch);
     if (findings !== this.findings || this.eventsLeft === 0) return;
     this.eventsLeft -= 1;
-    const nameAt = (slot: number): string => this.legAt(slot)?.name ?? `leg ${slot}`;
-    const { sector, sectors, groups, right, repaired } = found;
-    this.set.emit({
+    const nameAt = (slot: number): string => this.findLegBySlot(slot)?.name ?? `leg ${slot}`;
+    const { sector, sectors, groups, right, repaired } = mismatch;
+    this.mirror.emit({
       kind: 'scrub-mismatch',
       leg: null,
       sector,
@@ -217,18 +229,18 @@ export class Scrub {
     });
   }
 
-  regionChecked(region: ScrubRegion, outcome: CheckOutcome): void {
-    this.active -= 1;
-    if (outcome === 'unsettled') this.skipped(region.region);
+  onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void {
+    this.inFlight -= 1;
+    if (outcome === 'unsettled') this.recordSkippedRegion(scrubber.region);
     // What the end of the set cut short is checked again when the scrub goes on.
-    if (outcome === 'left' && this.isQuitting && region.region < this.cursor)
-      this.cursor = region.region;
-    this.speed.note(this.set.clock.nowMs(), bytesOfSectors(this.findings.checkedSectors));
-    const isDue = this.set.clock.nowMs() - this.rememberedMs >= REMEMBER_MS;
-    if (this.state === 'running' && isDue) this.remember();
-    if (this.state === 'running') this.fill();
-    this.dropIfIdle();
-    this.endIfHalted();
+    if (outcome === 'left' && this.isShuttingDown && scrubber.region < this.cursor)
+      this.cursor = scrubber.region;
+    this.speed.record(this.mirror.clock.nowMs(), sectorsToBytes(this.findings.checkedSectors));
+    const isDue = this.mirror.clock.nowMs() - this.lastCheckpointMs >= CHECKPOINT_INTERVAL_MS;
+    if (this.state === 'running' && isDue) this.saveCheckpoint();
+    if (this.state === 'running') this.startRegions();
+    this.freeBuffersIfIdle();
+    this.notifyIfDrained();
   }
 
   /** null: none has run in the life of this set. */
@@ -236,11 +248,13 @@ export class Scrub {
     if (this.state === null) return null;
     const { findings, repair } = this;
     findings.sort();
-    const doneBytes = bytesOfSectors(findings.checkedSectors);
-    const totalBytes = bytesOfSectors(this.set.sectors);
+    const doneBytes = sectorsToBytes(findings.checkedSectors);
+    const totalBytes = sectorsToBytes(this.mirror.sectors);
     const isRunning = this.state === 'running';
-    const speed = isRunning ? this.speed.bytesPerSecond(this.set.clock.nowMs(), doneBytes) : null;
-    const left = Math.max(0, totalBytes - doneBytes);
+    const speed = isRunning
+      ? this.speed.bytesPerSecond(this.mirror.clock.nowMs(), doneBytes)
+      : null;
+    const remainingBytes = Math.max(0, totalBytes - doneBytes);
     return {
       state: this.state,
       reason: this.reason,
@@ -249,9 +263,9 @@ export class Scrub {
       doneBytes: Math.min(doneBytes, totalBytes),
       totalBytes,
       bytesPerSecond: speed,
-      etaSeconds: speed === null || speed === 0 ? null : Math.ceil(left / speed),
+      etaSeconds: speed === null || speed === 0 ? null : Math.ceil(remainingBytes / speed),
       atMs: this.doneAtMs === 0 ? null : this.doneAtMs,
-      mismatchedBytes: bytesOfSectors(this.differingSectors),
+      mismatchedBytes: sectorsToBytes(this.differingSectors),
       voters: this.voters,
       holeSectors: findings.holeSectors,
       outOfSyncSectors: findings.outOfSyncSectors,
@@ -264,90 +278,93 @@ export class Scrub {
     };
   }
 
-  private refusal(repair: RepairBy): ScrubRefusal | null {
+  private checkCanStart(repair: RepairSource): ScrubRefusal | null {
     if (this.state === 'running') return 'running';
-    const members = this.members();
-    if (members.length < 2) return 'no-second-leg';
-    const canOutvote = members.length > 2 && this.voters.length > 1;
-    const canDecide = canOutvote || this.set.checksums?.isKept === true;
+    const inSyncLegs = this.listInSyncLegs();
+    if (inSyncLegs.length < 2) return 'no-second-leg';
+    const canOutvote = inSyncLegs.length > 2 && this.voters.length > 1;
+    const canDecide = canOutvote || this.mirror.checksums?.isStoredOnAnyLeg === true;
     if (repair === 'majority' && !canDecide) return 'no-majority';
-    return typeof repair === 'string' || members.includes(repair) ? null : 'leg-not-in-sync';
+    return typeof repair === 'string' || inSyncLegs.includes(repair) ? null : 'leg-not-in-sync';
   }
 
-  private members(): readonly Leg[] {
-    return this.set.legs.filter((leg) => leg.state === 'in-sync');
+  private listInSyncLegs(): readonly Leg[] {
+    return this.mirror.legs.filter((leg) => leg.state === 'in-sync');
   }
 
-  private fill(): void {
-    while (this.mayBegin()) {
-      const problem = this.problem();
-      if (problem !== null) {
-        this.finish('failed', problem);
+  private startRegions(): void {
+    while (this.canStartRegion()) {
+      const error = this.checkCanContinue();
+      if (error !== null) {
+        this.finish('failed', error);
         return;
       }
-      if (this.cursor >= this.set.regions) {
-        if (this.active === 0) this.done();
+      if (this.cursor >= this.mirror.regions) {
+        if (this.inFlight === 0) this.onPassComplete();
         return;
       }
       const region = this.cursor;
       // What is read is booked when it is: holes cost nothing.
-      const waitMs = this.pace.book(0);
+      const waitMs = this.throttle.reserve(0);
       if (waitMs > 0) {
-        this.later = this.set.clock.after(waitMs, () => {
-          this.later = null;
-          this.fill();
+        this.throttleTimer = this.mirror.clock.after(waitMs, () => {
+          this.throttleTimer = null;
+          this.startRegions();
         });
         return;
       }
       this.cursor += 1;
-      this.active += 1;
-      this.freeRegion().start(region);
+      this.inFlight += 1;
+      this.getIdleScrubber().start(region);
     }
   }
 
-  private mayBegin(): boolean {
-    if (this.state !== 'running' || this.paused || this.later !== null) return false;
-    return this.active < this.pace.depth;
+  private canStartRegion(): boolean {
+    if (this.state !== 'running' || this.paused || this.throttleTimer !== null) return false;
+    return this.inFlight < this.throttle.queueDepth;
   }
 
   /** What has changed such that going on makes no sense; null: nothing. */
-  private problem(): ScrubFailure | null {
+  private checkCanContinue(): ScrubFailure | null {
     const { repair } = this;
-    const members = this.members();
-    if (members.length < 2) return 'too-few-legs';
-    const isThere = typeof repair === 'string' || members.includes(repair);
-    return isThere ? null : 'source-not-in-sync';
+    const inSyncLegs = this.listInSyncLegs();
+    if (inSyncLegs.length < 2) return 'too-few-legs';
+    const isSourceInSync = typeof repair === 'string' || inSyncLegs.includes(repair);
+    return isSourceInSync ? null : 'source-not-in-sync';
   }
 
-  private freeRegion(): ScrubRegion {
-    let free = this.regions.find((region) => !region.isBusy);
-    if (free === undefined) {
-      assert(this.regions.length < DEPTH_IDLE, 'too many regions are being scrubbed at once');
-      free = new ScrubRegion(this.set, this);
-      this.regions.push(free);
+  private getIdleScrubber(): RegionScrubber {
+    let idle = this.scrubbers.find((scrubber) => !scrubber.isBusy);
+    if (idle === undefined) {
+      assert(
+        this.scrubbers.length < IDLE_QUEUE_DEPTH,
+        'too many regions are being scrubbed at once',
+      );
+      idle = new RegionScrubber(this.mirror, this);
+      this.scrubbers.push(idle);
     }
-    return free;
+    return idle;
   }
 
-  private done(): void {
+  private onPassComplete(): void {
     const { findings, differingSectors } = this;
     this.doneAtMs = this.wallClockMs();
-    this.differedBefore = 0;
+    this.priorMismatchSectors = 0;
     if (findings.differingSectors === 0 && !findings.isPartial) {
-      for (const leg of this.compared) leg.hasVote = true;
+      for (const leg of this.voteCandidates) leg.hasVote = true;
     }
     this.finish('done', null);
     // A restart must not forget that legs differ, nor go on to say so when they do no more.
-    if (differingSectors > 0) this.remember();
+    if (differingSectors > 0) this.saveCheckpoint();
   }
 
   private finish(state: 'stopped' | 'done' | 'failed', reason: ScrubFailure | null): void {
     this.state = state;
     this.reason = reason;
-    this.later?.cancel();
-    this.later = null;
+    this.throttleTimer?.cancel();
+    this.throttleTimer = null;
     const { findings } = this;
-    this.set.emit({
+    this.mirror.emit({
       kind: 'scrub-finished',
       leg: null,
       outcome: state,
@@ -359,30 +376,30 @@ export class Scrub {
       unreadableSectors: findings.unreadableSectors,
       outOfSyncSectors: findings.outOfSyncSectors,
     });
-    this.dropIfIdle();
+    this.freeBuffersIfIdle();
   }
 
   /** Nobody could settle it: recovery goes on trying, there is nothing to compare. */
-  private skipped(region: number): void {
+  private recordSkippedRegion(region: number): void {
     this.findings.isPartial = true;
-    const sector = region * this.set.regionSectors;
-    const sectors = this.set.sectorsOfRegion(region);
-    for (const { slot, state } of this.set.legs) {
+    const sector = region * this.mirror.regionSectors;
+    const sectors = this.mirror.getRegionSectors(region);
+    for (const { slot, state } of this.mirror.legs) {
       if (state === 'in-sync') this.findings.addUnreadable({ sector, sectors, leg: slot });
     }
   }
 
-  private dropIfIdle(): void {
-    if (this.active > 0 || this.state === 'running') return;
-    for (const region of this.regions) region.drop();
+  private freeBuffersIfIdle(): void {
+    if (this.inFlight > 0 || this.state === 'running') return;
+    for (const scrubber of this.scrubbers) scrubber.freeBuffers();
   }
 
-  private endIfHalted(): void {
-    if (this.active > 0) return;
-    const { quitting, whenPaused } = this;
-    this.quitting = null;
-    this.whenPaused = null;
-    quitting?.();
-    whenPaused?.();
+  private notifyIfDrained(): void {
+    if (this.inFlight > 0) return;
+    const { onShutdown, onPaused } = this;
+    this.onShutdown = null;
+    this.onPaused = null;
+    onShutdown?.();
+    onPaused?.();
   }
 }

@@ -1,73 +1,73 @@
 import { assert } from '../../base/assert.ts';
 import type { Mirror } from '../state.ts';
 import type { CommonSuperblock } from '../format/superblock.ts';
-import type { FileSuperblock } from './state-file.ts';
-import { LacksFirst } from './bitmap-barrier.ts';
+import type { MirrorStateFile } from './state-file.ts';
+import { BitmapBarrier } from './bitmap-barrier.ts';
 import {
-  entryOfRecord,
-  commonSuperblockOf,
-  type MirrorRecord,
-  type SetIdentity,
-  type SetSize,
+  toLegEntryFields,
+  buildCommonSuperblock,
+  type SuperblockUpdate,
+  type MirrorIdentity,
+  type MirrorSize,
 } from './update.ts';
-import type { MirrorRecorder } from './store.ts';
+import type { SuperblockStore } from './store.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /** What a set file says of a set whose legs carry nothing. */
-export function filedSuperblock(
-  identity: SetIdentity,
-  size: SetSize,
-  record: MirrorRecord,
+export function buildStateFileSuperblock(
+  identity: MirrorIdentity,
+  size: MirrorSize,
+  update: SuperblockUpdate,
   sequence: number,
 ): CommonSuperblock {
-  const { generation } = record;
+  const { generation } = update;
   const last = { run: identity.run, sequence };
-  const rest = { changedGeneration: generation, clearedWhenLeft: 0, last };
-  const legs = record.legs.map((leg) => {
+  const entryFields = { changedGeneration: generation, clearedWhenLeft: 0, last };
+  const legs = update.legs.map((leg) => {
     assert(leg.uuid !== undefined, 'a leg in a mirror state file has no UUID');
-    return { ...entryOfRecord(leg), ...rest, uuid: leg.uuid };
+    return { ...toLegEntryFields(leg), ...entryFields, uuid: leg.uuid };
   });
-  const more = { sequence, clearedGeneration: generation, legs };
-  return commonSuperblockOf(identity, size, record, more);
+  const updateFields = { sequence, clearedGeneration: generation, legs };
+  return buildCommonSuperblock(identity, size, update, updateFields);
 }
 
 /** The set file alone says who is in sync: the legs carry nothing, so none can speak against it. */
-export class FileRecorder implements MirrorRecorder {
-  private readonly identity: SetIdentity;
-  private readonly file: FileSuperblock;
-  private readonly lacks = new LacksFirst();
+export class FileSuperblockStore implements SuperblockStore {
+  private readonly identity: MirrorIdentity;
+  private readonly file: MirrorStateFile;
+  private readonly bitmapBarrier = new BitmapBarrier();
   private sequence: number;
-  private set: Mirror | null = null;
+  private mirror: Mirror | null = null;
 
-  constructor(identity: SetIdentity, file: FileSuperblock) {
+  constructor(identity: MirrorIdentity, file: MirrorStateFile) {
     this.identity = identity;
     this.file = file;
     this.sequence = identity.sequence;
   }
 
-  get problem(): StateFileUnwritable | null {
-    return this.file.problem;
+  get errorMessage(): StateFileUnwritable | null {
+    return this.file.errorMessage;
   }
 
-  attach(set: Mirror): void {
-    this.set = set;
-    this.file.attach(set);
+  attach(mirror: Mirror): void {
+    this.mirror = mirror;
+    this.file.attach(mirror);
   }
 
-  record(state: MirrorRecord, done: (errno: number) => void): void {
-    const { set } = this;
-    assert(set !== null, 'the recorder is not attached to a mirror');
-    this.lacks.write(set, this.lacks.dueOf(set.legs), (errno) => {
+  commit(update: SuperblockUpdate, done: (errno: number) => void): void {
+    const { mirror } = this;
+    assert(mirror !== null, 'the recorder is not attached to a mirror');
+    this.bitmapBarrier.write(mirror, this.bitmapBarrier.findPendingLegs(mirror.legs), (errno) => {
       if (errno !== 0) {
         done(errno);
         return;
       }
       this.sequence += 1;
-      this.file.write(filedSuperblock(this.identity, set, state, this.sequence), done);
+      this.file.write(buildStateFileSuperblock(this.identity, mirror, update, this.sequence), done);
     });
   }
 
-  settle(done: () => void): void {
-    this.file.settle(done);
+  drain(done: () => void): void {
+    this.file.drain(done);
   }
 }

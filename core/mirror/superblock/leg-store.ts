@@ -3,84 +3,90 @@ import { ERRNO } from '../../base/errno.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
-import { isIn, type Leg, type LegState } from '../legs/leg.ts';
+import { isActiveState, type Leg, type LegState } from '../legs/leg.ts';
 import {
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
-  superblockSectors,
-  trailerOf,
+  locateSuperblocks,
+  locateTrailer,
 } from '../format/layout.ts';
-import { metadataOf, readSuperblocks } from '../format/read.ts';
-import { OutNotices } from './mark-faulty.ts';
-import { eraseNative, errnosOf, NO_MARK, wipeRange, writeSuperblocks } from '../format/write.ts';
-import { LacksFirst } from './bitmap-barrier.ts';
-import { historyOf, neverWentOnAlone, type LegHistory } from '../assemble/lineage.ts';
-import { notTaken } from './write-failed.ts';
+import { toLegMetadata, readSuperblocks } from '../format/read.ts';
+import { FailureNotices } from './mark-faulty.ts';
 import {
-  entryOfRecord,
-  OUTDATED,
-  commonSuperblockOf,
-  superblockOfLeg,
+  eraseSuperblocks,
+  getRegionErrnos,
+  NO_UPDATE,
+  wipeRange,
+  writeSuperblocks,
+} from '../format/write.ts';
+import { BitmapBarrier } from './bitmap-barrier.ts';
+import { buildLineage, hasNotDiverged, type LegLineage } from '../assemble/lineage.ts';
+import { handleMetadataWriteFailure } from './write-failed.ts';
+import {
+  toLegEntryFields,
+  UPDATE_SUPERSEDED,
+  buildCommonSuperblock,
+  buildLegSuperblock,
   type LegRecord,
-  type MirrorRecord,
-  type SetIdentity,
+  type SuperblockUpdate,
+  type MirrorIdentity,
 } from './update.ts';
-import type { MirrorRecorder } from './store.ts';
+import type { SuperblockStore } from './store.ts';
 import type { Mirror } from '../state.ts';
 import {
   encodeSuperblock,
-  entryOf,
+  findLegEntry,
   otherCopy,
   type CommonSuperblock,
   type LegEntry,
   type LegMetadata,
-  type RunMark,
+  type UpdateId,
   type Superblock,
   type SuperblockCopy,
 } from '../format/superblock.ts';
 
 /** A superblock that a start has found, and which copy it is. */
-interface FoundSuperblock {
+interface LoadedSuperblock {
   readonly superblock: Superblock;
   readonly copy: SuperblockCopy;
 }
 
 /** What the recorder knows of a leg beside what the set knows. */
-export interface LegPast {
+export interface InitialLegInfo {
   readonly entry: LegEntry;
   /** The last superblock that is on it for certain, and the copy it is in. */
-  readonly last: RunMark;
+  readonly lastUpdate: UpdateId;
   readonly copy: SuperblockCopy;
   /** Its own, as it was found; null: it was not there, or carried none. */
-  readonly found: FoundSuperblock | null;
+  readonly onDisk: LoadedSuperblock | null;
 }
 
-interface LegMemory {
+interface TrackedLeg {
   state: LegState;
   changedGeneration: number;
   clearedWhenLeft: number;
-  last: RunMark;
+  lastUpdate: UpdateId;
   copy: SuperblockCopy;
   hasSums: boolean;
 }
 
 /** A leg in one of its lives. */
-interface LegLife {
+interface LegAttachment {
   readonly leg: Leg;
-  readonly life: number;
+  readonly reAddCount: number;
 }
 
-function lifeOf(leg: Leg): LegLife {
-  return { leg, life: leg.joins };
+function toAttachment(leg: Leg): LegAttachment {
+  return { leg, reAddCount: leg.reAddCount };
 }
 
 /**
  * A leg that has left since will be said to be out by the next record. One that has come back as well is
  * another to this one, which would say that it lacks what it lacked then.
  */
-function thoseThere(sent: readonly LegLife[]): Leg[] {
-  return sent.flatMap(({ leg, life }) =>
-    leg.isActive && leg.device !== null && leg.joins === life ? [leg] : [],
+function filterStillAttached(recipients: readonly LegAttachment[]): Leg[] {
+  return recipients.flatMap(({ leg, reAddCount }) =>
+    leg.isActive && leg.device !== null && leg.reAddCount === reAddCount ? [leg] : [],
   );
 }
 
@@ -90,107 +96,122 @@ function thoseThere(sent: readonly LegLife[]): Leg[] {
  * out of the set; then no leg that is believed again has missed it. After that, if all have it, the other
  * copy gets the same, so that one copy that rots takes nothing with it (I16).
  */
-export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
-  private readonly identity: SetIdentity;
+export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
+  private readonly identity: MirrorIdentity;
   private readonly request = new DmIoRequest();
   /** What a start has found, until it is written once more. */
-  private found: readonly FoundSuperblock[];
-  private readonly memories = new Map<string, LegMemory>();
-  private readonly outNotices = new OutNotices(this.memories);
-  private readonly lacks = new LacksFirst();
+  private loadedCopies: readonly LoadedSuperblock[];
+  private readonly trackedLegs = new Map<string, TrackedLeg>();
+  private readonly failureNotices = new FailureNotices(this.trackedLegs);
+  private readonly bitmapBarrier = new BitmapBarrier();
   /** What the write under way says, or the last one said. */
   private common: CommonSuperblock | null = null;
-  private set: Mirror | null = null;
+  private mirror: Mirror | null = null;
   private sequence: number;
   private bytes = new Uint8Array(0);
   private targets: Leg[] = [];
   /** Those of whom the record was made. */
-  private sent: readonly LegLife[] = [];
+  private recipients: readonly LegAttachment[] = [];
   private done: (errno: number) => void = () => undefined;
   /** The write under way is that of the second copies; a record waits until they are done. */
-  private isSecond = false;
-  private waiting: (() => void) | null = null;
-  private whenSettled: (() => void) | null = null;
+  private isWritingSecondCopy = false;
+  private queuedCommit: (() => void) | null = null;
+  private onDrained: (() => void) | null = null;
 
-  constructor(identity: SetIdentity, past: readonly LegPast[]) {
+  constructor(identity: MirrorIdentity, initialLegs: readonly InitialLegInfo[]) {
     this.identity = identity;
     this.sequence = identity.sequence;
     this.request.owner = this;
     this.request.op = REQ_OP.WRITE;
     this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META;
-    this.found = past.flatMap(({ found }) => found ?? []);
-    for (const { entry, last, copy, found } of past) {
+    this.loadedCopies = initialLegs.flatMap(({ onDisk }) => onDisk ?? []);
+    for (const { entry, lastUpdate, copy, onDisk } of initialLegs) {
       const { state, changedGeneration, clearedWhenLeft } = entry;
-      const place = { last, copy, hasSums: found?.superblock.hasSums === true };
-      this.memories.set(entry.uuid, { state, changedGeneration, clearedWhenLeft, ...place });
+      const location = { lastUpdate, copy, hasSums: onDisk?.superblock.hasChecksums === true };
+      this.trackedLegs.set(entry.uuid, { state, changedGeneration, clearedWhenLeft, ...location });
     }
   }
 
-  attach(set: Mirror): void {
-    this.set = set;
-    this.outNotices.attach(set);
+  attach(mirror: Mirror): void {
+    this.mirror = mirror;
+    this.failureNotices.attach(mirror);
   }
 
   /** The last superblock that a member has taken. */
-  get last(): RunMark {
+  get lastUpdate(): UpdateId {
     return { run: this.identity.run, sequence: this.sequence };
   }
 
   /** The same as a whole, when a record has gone well; null: none has. */
-  get said(): CommonSuperblock | null {
+  get lastWritten(): CommonSuperblock | null {
     return this.common;
   }
 
   /** What a leg that is out may come from; null: nobody knows the leg. */
-  pastOf(legUuid: string): LegHistory | null {
-    const memory = this.memories.get(legUuid);
-    if (memory === undefined) return null;
-    const sinceOf = (uuid: string): number => this.memories.get(uuid)?.changedGeneration ?? -1;
-    return historyOf(legUuid, memory.last, this.identity, this.owner.legs, sinceOf);
+  getLineage(legUuid: string): LegLineage | null {
+    const tracked = this.trackedLegs.get(legUuid);
+    if (tracked === undefined) return null;
+    const getChangedGeneration = (uuid: string): number =>
+      this.trackedLegs.get(uuid)?.changedGeneration ?? -1;
+    return buildLineage(
+      legUuid,
+      tracked.lastUpdate,
+      this.identity,
+      this.attachedMirror.legs,
+      getChangedGeneration,
+    );
   }
 
-  record(state: MirrorRecord, done: (errno: number) => void): void {
+  commit(update: SuperblockUpdate, done: (errno: number) => void): void {
     this.done = done;
-    this.outNotices.hold();
-    const begin = this.prepare(state);
-    if (this.isSecond) this.waiting = begin;
+    this.failureNotices.pause();
+    const begin = this.prepareCommit(update);
+    if (this.isWritingSecondCopy) this.queuedCommit = begin;
     else begin();
   }
 
   /** Fixes what the record says; to be called when nothing is under way. */
-  private prepare(state: MirrorRecord): () => void {
-    const set = this.owner;
+  private prepareCommit(update: SuperblockUpdate): () => void {
+    const mirror = this.attachedMirror;
     assert(
-      state.legs.length === set.legs.length,
+      update.legs.length === mirror.legs.length,
       'the recorded leg count differs from that of the mirror',
     );
-    const legs = set.legs.map((leg, i) => ({ leg, record: state.legs[i] }));
-    const entries = legs.map(({ leg, record }) => this.entryOf(leg, record, state.generation));
-    const lacking = this.lacks.dueOf(set.legs);
-    const sent = legs.flatMap(({ leg, record }) => (isIn(record?.state) ? [lifeOf(leg)] : []));
-    const returning = sent.filter(({ leg }) => leg.mayStartAlone && leg.state === 'resyncing');
-    const { clearedGeneration } = set;
-    const send = (): void => {
-      const more = { sequence: this.sequence + 1, clearedGeneration, legs: entries };
-      const common = commonSuperblockOf(this.identity, set, state, more);
-      this.tellFirst(returning, common, () => this.send(sent, common));
+    const legs = mirror.legs.map((leg, i) => ({ leg, record: update.legs[i] }));
+    const entries = legs.map(({ leg, record }) =>
+      this.buildLegEntry(leg, record, update.generation),
+    );
+    const pendingBitmaps = this.bitmapBarrier.findPendingLegs(mirror.legs);
+    const recipients = legs.flatMap(({ leg, record }) =>
+      isActiveState(record?.state) ? [toAttachment(leg)] : [],
+    );
+    const returning = recipients.filter(
+      ({ leg }) => leg.mayStartAlone && leg.state === 'resyncing',
+    );
+    const { clearedGeneration } = mirror;
+    const writeUpdate = (): void => {
+      const updateFields = { sequence: this.sequence + 1, clearedGeneration, legs: entries };
+      const common = buildCommonSuperblock(this.identity, mirror, update, updateFields);
+      this.writeReturningLegsFirst(returning, common, () =>
+        this.writeFirstCopy(recipients, common),
+      );
     };
-    const strangers = sent.flatMap(({ leg }) => (leg.isStranger ? [leg] : []));
+    const foreignLegs = recipients.flatMap(({ leg }) => (leg.needsFullResync ? [leg] : []));
     const begin = (): void => {
-      this.keepFound((errno) => {
+      this.rewriteLoadedCopies((errno) => {
         if (errno !== 0) this.done(errno);
         else
-          this.wipe(strangers, () => {
-            this.lacks.write(set, lacking, (lacksErrno) => {
-              if (lacksErrno === 0) send();
-              else this.done(lacksErrno);
+          this.wipeForeignLegs(foreignLegs, () => {
+            this.bitmapBarrier.write(mirror, pendingBitmaps, (bitmapErrno) => {
+              if (bitmapErrno === 0) writeUpdate();
+              else this.done(bitmapErrno);
             });
           });
       });
     };
     return () => {
-      const legs = sent.flatMap(({ leg }) => (this.hasOurs(leg) ? [leg] : []));
-      this.lookForOthers(legs, (errno) => (errno === ERRNO.OK ? begin() : this.done(errno)));
+      const legs = recipients.flatMap(({ leg }) => (this.hasCurrentSuperblock(leg) ? [leg] : []));
+      this.checkTakeover(legs, (errno) => (errno === ERRNO.OK ? begin() : this.done(errno)));
     };
   }
 
@@ -204,33 +225,34 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
    *
    * `done` gets 0, or an errno when no member could keep it.
    */
-  private keepFound(done: (errno: number) => void): void {
-    if (this.found.length === 0) {
+  private rewriteLoadedCopies(done: (errno: number) => void): void {
+    if (this.loadedCopies.length === 0) {
       done(ERRNO.OK);
       return;
     }
-    const set = this.owner;
-    const kept = set.legs.flatMap((leg) => {
-      const { device, uuid, deviceSectors, joins } = leg;
+    const mirror = this.attachedMirror;
+    const rewrites = mirror.legs.flatMap((leg) => {
+      const { device, uuid, deviceSectors, reAddCount } = leg;
       // One that lies where the leg was shorter is not written over: the next goes to another place.
-      const found = this.found.find(
+      const found = this.loadedCopies.find(
         ({ superblock }) =>
           superblock.legUuid === uuid && superblock.deviceSectors === deviceSectors,
       );
       // A leg that was added again since has nothing of the kind.
-      const isKept = leg.isActive && joins === 0 && device !== null && found !== undefined;
-      return isKept ? [{ leg, write: { device, ...found } }] : [];
+      const needsRewrite =
+        leg.isActive && reAddCount === 0 && device !== null && found !== undefined;
+      return needsRewrite ? [{ leg, write: { device, ...found } }] : [];
     });
-    const legs = kept.map(({ leg }) => leg);
-    for (const leg of legs) leg.enter();
-    const writes = kept.map(({ write }) => write);
-    writeSuperblocks(set.client, writes, (errnos) => {
-      for (const leg of legs) leg.leave();
+    const legs = rewrites.map(({ leg }) => leg);
+    for (const leg of legs) leg.beginIo();
+    const writes = rewrites.map(({ write }) => write);
+    writeSuperblocks(mirror.ioClient, writes, (errnos) => {
+      for (const leg of legs) leg.finishIo();
       if (!legs.some(({ state }, i) => state === 'in-sync' && errnos[i] === ERRNO.OK)) {
-        done(notTaken(set, legs, errnos));
+        done(handleMetadataWriteFailure(mirror, legs, errnos));
         return;
       }
-      this.found = [];
+      this.loadedCopies = [];
       for (const [i, leg] of legs.entries()) {
         const errno = errnos[i] ?? ERRNO.EIO;
         if (errno !== ERRNO.OK) this.failLeg(leg, errno);
@@ -243,50 +265,51 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
    * Before the map is written, and so before the first write after a pause: has another host started the set? A leg
    * of this machine is locked, and not asked. With none to ask `goOn` is called from inside.
    */
-  lookAtDistant(goOn: (errno: number) => void): void {
-    const legs = this.owner.legs.filter(
-      (leg) => leg.device?.distant !== undefined && this.hasOurs(leg),
+  checkRemoteTakeover(proceed: (errno: number) => void): void {
+    const legs = this.attachedMirror.legs.filter(
+      (leg) => leg.device?.remote !== undefined && this.hasCurrentSuperblock(leg),
     );
-    if (legs.length === 0) goOn(ERRNO.OK);
-    else this.lookForOthers(legs, goOn);
+    if (legs.length === 0) proceed(ERRNO.OK);
+    else this.checkTakeover(legs, proceed);
   }
 
   /** Before it has taken one of ours a leg may show what a run before was about to write when it ended. */
-  private hasOurs({ isActive, isStranger, device, uuid }: Leg): boolean {
-    const isOfThisRun = this.memories.get(uuid ?? '')?.last.run === this.identity.run;
-    return isActive && device !== null && !isStranger && isOfThisRun;
+  private hasCurrentSuperblock({ isActive, needsFullResync, device, uuid }: Leg): boolean {
+    const isCurrentIncarnation =
+      this.trackedLegs.get(uuid ?? '')?.lastUpdate.run === this.identity.run;
+    return isActive && device !== null && !needsFullResync && isCurrentIncarnation;
   }
 
   /**
    * The legs may be on a server that another host has, too, and their locks hold on one host only. So each leg is
    * read before its superblock is written over: who finds that another daemon has started the set writes no more.
    */
-  private lookForOthers(legs: readonly Leg[], goOn: (errno: number) => void): void {
-    const set = this.owner;
-    let left = legs.length;
-    const looked = (): void => goOn(set.otherHost === null ? ERRNO.OK : ERRNO.EIO);
-    if (left === 0) set.loop.defer({ complete: looked });
+  private checkTakeover(legs: readonly Leg[], proceed: (errno: number) => void): void {
+    const mirror = this.attachedMirror;
+    let remaining = legs.length;
+    const onChecked = (): void => proceed(mirror.takeoverMessage === null ? ERRNO.OK : ERRNO.EIO);
+    if (remaining === 0) mirror.loop.defer({ complete: onChecked });
     for (const leg of legs) {
       const { device, deviceSectors } = leg;
       if (device === null) continue;
-      leg.enter();
-      readSuperblocks(set.client, { device, deviceSectors }, (copies) => {
-        leg.leave();
-        const found = metadataOf(copies);
-        if (found.kind === 'superblock' && this.isOfAnother(found.superblock)) {
-          set.stopForOtherHost(leg);
+      leg.beginIo();
+      readSuperblocks(mirror.ioClient, { device, deviceSectors }, (copies) => {
+        leg.finishIo();
+        const metadata = toLegMetadata(copies);
+        if (metadata.kind === 'superblock' && this.isFromOtherHost(metadata.superblock)) {
+          mirror.stopAfterTakeover(leg);
         }
-        left -= 1;
-        if (left === 0) looked();
+        remaining -= 1;
+        if (remaining === 0) onChecked();
       });
     }
   }
 
   /** Written since this run began, and neither by it nor by one that it goes back to. */
-  private isOfAnother({ setUuid, run, sequence }: Superblock): boolean {
+  private isFromOtherHost({ mirrorUuid, run, sequence }: Superblock): boolean {
     const { identity } = this;
-    if (setUuid !== identity.setUuid) return true;
-    const isKnown = run === identity.run || identity.history.some((mark) => mark.run === run);
+    if (mirrorUuid !== identity.mirrorUuid) return true;
+    const isKnown = run === identity.run || identity.history.some((update) => update.run === run);
     return !isKnown && sequence > identity.sequence;
   }
 
@@ -294,41 +317,47 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
    * A leg that is new, or may be another than it was: what it carries must not be found beside ours,
    * and might have a higher sequence.
    */
-  private wipe(strangers: readonly Leg[], done: () => void): void {
-    const [leg, ...others] = strangers;
+  private wipeForeignLegs(foreignLegs: readonly Leg[], done: () => void): void {
+    const [leg, ...remainingLegs] = foreignLegs;
     if (leg === undefined) {
       done();
       return;
     }
     if (!leg.isActive || leg.device === null) {
-      this.wipe(others, done);
+      this.wipeForeignLegs(remainingLegs, done);
       return;
     }
     const { device, deviceSectors } = leg;
-    leg.enter();
-    eraseNative(this.owner.client, [{ device, deviceSectors }], (errno) => {
-      if (errno === 0 && leg.laidBefore > 0) this.wipeOld(leg, device, others, done);
-      else this.wiped(leg, errno, others, done);
+    leg.beginIo();
+    eraseSuperblocks(this.attachedMirror.ioClient, [{ device, deviceSectors }], (errno) => {
+      if (errno === 0 && leg.oldDeviceSectors > 0)
+        this.wipeOldTrailer(leg, device, remainingLegs, done);
+      else this.onWiped(leg, errno, remainingLegs, done);
     });
   }
 
-  private wiped(leg: Leg, errno: number, others: readonly Leg[], done: () => void): void {
-    leg.leave();
+  private onWiped(leg: Leg, errno: number, remainingLegs: readonly Leg[], done: () => void): void {
+    leg.finishIo();
     if (errno !== 0) this.failLeg(leg, errno);
-    else leg.isStranger = false;
-    this.wipe(others, done);
+    else leg.needsFullResync = false;
+    this.wipeForeignLegs(remainingLegs, done);
   }
 
   /** It has grown while it was out: behind the data, where its metadata was, there may be data one day. */
-  private wipeOld(leg: Leg, device: BlockDevice, others: readonly Leg[], done: () => void): void {
-    const { client, regions, sectors: dataSectors } = this.owner;
-    const trailer = trailerOf(leg.laidBefore, regions);
+  private wipeOldTrailer(
+    leg: Leg,
+    device: BlockDevice,
+    remainingLegs: readonly Leg[],
+    done: () => void,
+  ): void {
+    const { ioClient, regions, sectors: dataSectors } = this.attachedMirror;
+    const trailer = locateTrailer(leg.oldDeviceSectors, regions);
     // What of it lies in the data by now is written over with the rest of it.
     const firstSector = Math.max(trailer.firstSector, dataSectors);
     const sectors = Math.max(0, trailer.firstSector + trailer.sectors - firstSector);
-    wipeRange(client, device, { firstSector, sectors }, (errno) => {
-      if (errno === 0) leg.laidBefore = 0;
-      this.wiped(leg, errno, others, done);
+    wipeRange(ioClient, device, { firstSector, sectors }, (errno) => {
+      if (errno === 0) leg.oldDeviceSectors = 0;
+      this.onWiped(leg, errno, remainingLegs, done);
     });
   }
 
@@ -336,188 +365,197 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
    * What a leg carries that is out and comes back. It is as it left if that is the last superblock it
    * was given for certain; then it lacks what is known. null: so it is.
    */
-  strangeness(leg: Leg, found: LegMetadata): string | null {
-    const memory = leg.uuid === null ? undefined : this.memories.get(leg.uuid);
-    if (memory === undefined) return 'the mirror has no record of this leg';
-    if (found.kind === 'invalid') return found.reason;
-    if (found.kind === 'none') return 'it has no dmiod superblock';
-    const { setUuid, legUuid, run, sequence, generation } = found.superblock;
-    if (setUuid !== this.identity.setUuid) return `it belongs to another mirror (UUID ${setUuid})`;
+  checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
+    const tracked = leg.uuid === null ? undefined : this.trackedLegs.get(leg.uuid);
+    if (tracked === undefined) return 'the mirror has no record of this leg';
+    if (metadata.kind === 'invalid') return metadata.reason;
+    if (metadata.kind === 'none') return 'it has no dmiod superblock';
+    const { mirrorUuid, legUuid, run, sequence, generation } = metadata.superblock;
+    if (mirrorUuid !== this.identity.mirrorUuid)
+      return `it belongs to another mirror (UUID ${mirrorUuid})`;
     if (legUuid !== leg.uuid) return `it is a different leg (UUID ${legUuid})`;
-    if (!this.isOfThisShape(found.superblock))
+    if (!this.hasSameGeometry(metadata.superblock))
       return 'its superblock predates a resize of the mirror';
-    const { last } = memory;
+    const { lastUpdate } = tracked;
     // What failed on the leg, for what we know, may have come to it all the same; and the table that
     // named its last superblock may itself have been its last.
-    const [before] = this.identity.history;
+    const [parent] = this.identity.history;
     const mayBeNewer =
-      run === this.identity.run || (run === before?.run && sequence <= before.sequence);
-    const isOfLast = run === last.run && sequence >= last.sequence;
-    const isFirstOfOurs = run === this.identity.run && last.run !== run;
-    const isExpected = isFirstOfOurs || (isOfLast && (sequence === last.sequence || mayBeNewer));
-    const history = this.pastOf(legUuid);
-    if (!isExpected && (history === null || !neverWentOnAlone(found.superblock, history))) {
+      run === this.identity.run || (run === parent?.run && sequence <= parent.sequence);
+    const isAtOrAfterLast = run === lastUpdate.run && sequence >= lastUpdate.sequence;
+    const isFromThisIncarnation = run === this.identity.run && lastUpdate.run !== run;
+    const isExpected =
+      isFromThisIncarnation ||
+      (isAtOrAfterLast && (sequence === lastUpdate.sequence || mayBeNewer));
+    const lineage = this.getLineage(legUuid);
+    if (!isExpected && (lineage === null || !hasNotDiverged(metadata.superblock, lineage))) {
       return (
         `its superblock (generation ${generation}) is not the last one written to ` +
         'it: the leg was rolled back or assembled separately'
       );
     }
     // Put back to before it was filled it would carry the same.
-    if (leg.isTouched && last.run !== this.identity.run) {
+    if (leg.hasBeenWritten && lastUpdate.run !== this.identity.run) {
       return 'it received writes but no superblock update, so a rollback cannot be ruled out';
     }
-    if (generation < memory.clearedWhenLeft)
+    if (generation < tracked.clearedWhenLeft)
       return 'the write-intent bitmap no longer covers all writes since the leg left the mirror';
     // Beside our next superblock one that is ahead would be taken for the newer: it is the one to be written over.
     // Of one that is further ahead the other copy may be so, too: both are wiped.
-    const ahead = isExpected ? 0 : sequence - this.sequence;
-    memory.copy = ahead > 0 ? otherCopy(found.copy) : found.copy;
-    if (ahead > 1) leg.isStranger = true;
-    leg.deviceSectors = found.superblock.deviceSectors;
+    const updatesAhead = isExpected ? 0 : sequence - this.sequence;
+    tracked.copy = updatesAhead > 0 ? otherCopy(metadata.copy) : metadata.copy;
+    if (updatesAhead > 1) leg.needsFullResync = true;
+    leg.deviceSectors = metadata.superblock.deviceSectors;
     return null;
   }
 
   /** Else its metadata lies where there may be data now. */
-  private isOfThisShape({ dataSectors, regionSectors }: Superblock): boolean {
-    return dataSectors === this.owner.sectors && regionSectors === this.owner.regionSectors;
+  private hasSameGeometry({ dataSectors, regionSectors }: Superblock): boolean {
+    return (
+      dataSectors === this.attachedMirror.sectors &&
+      regionSectors === this.attachedMirror.regionSectors
+    );
   }
 
-  private entryOf(leg: Leg, record: LegRecord | undefined, generation: number): LegEntry {
+  private buildLegEntry(leg: Leg, record: LegRecord | undefined, generation: number): LegEntry {
     assert(
       record !== undefined && leg.uuid !== null,
       'a leg of a native mirror has no state or no UUID',
     );
-    const memory = this.memoryOf(leg.uuid, record.state, generation);
-    const wasIn = isIn(memory.state);
-    if (record.state !== memory.state) {
-      memory.changedGeneration = generation;
+    const tracked = this.getOrTrackLeg(leg.uuid, record.state, generation);
+    const wasActive = isActiveState(tracked.state);
+    if (record.state !== tracked.state) {
+      tracked.changedGeneration = generation;
     }
     // One that could not be written in this life of it has left long ago, and comes back as it left then.
-    const hasLeft = wasIn && !isIn(record.state) && !leg.isUntouched;
-    if (hasLeft) memory.clearedWhenLeft = leg.clearedWhenLeft;
-    memory.state = record.state;
-    const { changedGeneration, clearedWhenLeft, last } = memory;
+    const becameInactive = wasActive && !isActiveState(record.state) && !leg.isUnwrittenSinceReAdd;
+    if (becameInactive) tracked.clearedWhenLeft = leg.clearedWhenLeft;
+    tracked.state = record.state;
+    const { changedGeneration, clearedWhenLeft, lastUpdate } = tracked;
     return {
-      ...entryOfRecord(record),
+      ...toLegEntryFields(record),
       uuid: leg.uuid,
       changedGeneration,
       clearedWhenLeft,
-      last,
+      last: lastUpdate,
     };
   }
 
-  private memoryOf(uuid: string, state: LegState, generation: number): LegMemory {
-    let memory = this.memories.get(uuid);
-    if (memory === undefined) {
-      memory = {
+  private getOrTrackLeg(uuid: string, state: LegState, generation: number): TrackedLeg {
+    let tracked = this.trackedLegs.get(uuid);
+    if (tracked === undefined) {
+      tracked = {
         state,
         changedGeneration: generation,
-        clearedWhenLeft: this.owner.clearedGeneration,
-        last: NO_MARK,
+        clearedWhenLeft: this.attachedMirror.clearedGeneration,
+        lastUpdate: NO_UPDATE,
         copy: 'b',
         hasSums: false,
       };
-      this.memories.set(uuid, memory);
+      this.trackedLegs.set(uuid, tracked);
     }
-    return memory;
+    return tracked;
   }
 
   /**
    * Legs that were waited for (legs/fencing.ts) hear that they are no members before the members do. Else another host might
    * start from one, and find on ours a superblock that cannot be told from one of a life apart.
    */
-  private tellFirst(
-    returning: readonly LegLife[],
+  private writeReturningLegsFirst(
+    returning: readonly LegAttachment[],
     common: CommonSuperblock,
-    goOn: () => void,
+    proceed: () => void,
   ): void {
     if (returning.length === 0) {
-      goOn();
+      proceed();
       return;
     }
-    const legs = thoseThere(returning);
+    const legs = filterStillAttached(returning);
     const writes = legs.flatMap((leg) => {
       const { device, uuid } = leg;
       if (device === null || uuid === null) return [];
-      const copy = otherCopy(this.memories.get(uuid)?.copy ?? 'b');
-      return [{ device, copy, superblock: superblockOfLeg(common, leg) }];
+      const copy = otherCopy(this.trackedLegs.get(uuid)?.copy ?? 'b');
+      return [{ device, copy, superblock: buildLegSuperblock(common, leg) }];
     });
-    for (const leg of legs) leg.enter();
-    writeSuperblocks(this.owner.client, writes, (errnos) => {
+    for (const leg of legs) leg.beginIo();
+    writeSuperblocks(this.attachedMirror.ioClient, writes, (errnos) => {
       for (const [i, leg] of legs.entries()) {
-        leg.leave();
+        leg.finishIo();
         if (errnos[i] !== ERRNO.OK) this.failLeg(leg, errnos[i] ?? ERRNO.EIO);
       }
-      if (thoseThere(returning).length === returning.length) goOn();
-      else this.done(OUTDATED);
+      if (filterStillAttached(returning).length === returning.length) proceed();
+      else this.done(UPDATE_SUPERSEDED);
     });
   }
 
-  private send(sent: readonly LegLife[], common: CommonSuperblock): void {
+  private writeFirstCopy(recipients: readonly LegAttachment[], common: CommonSuperblock): void {
     const { request } = this;
     this.common = common;
-    this.sent = sent;
-    this.targets = thoseThere(this.sent);
+    this.recipients = recipients;
+    this.targets = filterStillAttached(this.recipients);
     const length = this.targets.length * SUPERBLOCK_BYTES;
-    if (this.bytes.length < length || request.isLate) this.bytes = new Uint8Array(length);
-    request.isLate = false;
+    if (this.bytes.length < length || request.hasAbandonedIo) this.bytes = new Uint8Array(length);
+    request.hasAbandonedIo = false;
     request.clearRegions();
     request.memory.setBytes(this.bytes, 0);
     for (const [i, leg] of this.targets.entries()) {
-      const { device, uuid, hasSums } = leg;
+      const { device, uuid, hasChecksums } = leg;
       if (device === null || uuid === null) continue;
-      const memory = this.memories.get(uuid);
-      if (memory !== undefined) memory.hasSums = hasSums;
-      encodeSuperblock(superblockOfLeg(common, leg), this.bytes, i * SUPERBLOCK_BYTES);
+      const tracked = this.trackedLegs.get(uuid);
+      if (tracked !== undefined) tracked.hasSums = hasChecksums;
+      encodeSuperblock(buildLegSuperblock(common, leg), this.bytes, i * SUPERBLOCK_BYTES);
       this.addTarget(leg, i);
-      leg.enter();
+      leg.beginIo();
     }
-    this.owner.client.submit(request);
+    this.attachedMirror.ioClient.submit(request);
   }
 
   /** The i-th superblock of the memory goes to the leg's copy that is not the newest. */
   private addTarget({ device, uuid, deviceSectors }: Leg, i: number): void {
     if (device === null || uuid === null) return;
-    const { a, b } = superblockSectors(deviceSectors);
-    const sector = this.memories.get(uuid)?.copy === 'a' ? b : a;
+    const { a, b } = locateSuperblocks(deviceSectors);
+    const sector = this.trackedLegs.get(uuid)?.copy === 'a' ? b : a;
     this.request.addRegion(device, sector, SUPERBLOCK_SECTORS, i * SUPERBLOCK_SECTORS);
   }
 
   dmIoDone(request: DmIoRequest): void {
-    for (const leg of this.targets) leg.leave();
-    if (this.isSecond) this.secondDone(request);
-    else this.firstDone(request);
+    for (const leg of this.targets) leg.finishIo();
+    if (this.isWritingSecondCopy) this.onSecondCopyDone(request);
+    else this.onFirstCopyDone(request);
   }
 
-  private firstDone(request: DmIoRequest): void {
+  private onFirstCopyDone(request: DmIoRequest): void {
     // A member also by this very superblock: who became one since is none to a start that finds it.
-    const memberTook = this.targets.some(
-      (leg, i) => this.isNamedMember(leg) && !request.errorBits.test(i),
+    const inSyncLegSucceeded = this.targets.some(
+      (leg, i) => this.isListedInSync(leg) && !request.errorBits.test(i),
     );
-    if (!memberTook) {
+    if (!inSyncLegSucceeded) {
       this.done(
-        this.outdate(request) ? OUTDATED : notTaken(this.owner, this.targets, errnosOf(request)),
+        this.checkSuperseded(request)
+          ? UPDATE_SUPERSEDED
+          : handleMetadataWriteFailure(this.attachedMirror, this.targets, getRegionErrnos(request)),
       );
       return;
     }
     // Only now is the number taken: an attempt that nobody has may be made again over itself.
     this.sequence += 1;
-    const { last } = this;
+    const { lastUpdate } = this;
     for (const [i, leg] of this.targets.entries()) {
-      const memory = this.memories.get(leg.uuid ?? '');
-      assert(memory !== undefined, 'superblock for an unknown leg');
+      const tracked = this.trackedLegs.get(leg.uuid ?? '');
+      assert(tracked !== undefined, 'superblock for an unknown leg');
       if (request.errorBits.test(i)) {
         this.failLeg(leg, request.regions[i]?.error ?? ERRNO.EIO);
         continue;
       }
-      memory.last = last;
-      const isNoMember = leg.state === 'resyncing' && memory.state === 'resyncing';
-      if (isNoMember) leg.mayStartAlone = false;
-      memory.copy = otherCopy(memory.copy);
+      tracked.lastUpdate = lastUpdate;
+      const isRecordedResyncing = leg.state === 'resyncing' && tracked.state === 'resyncing';
+      if (isRecordedResyncing) leg.mayStartAlone = false;
+      tracked.copy = otherCopy(tracked.copy);
     }
     // Both copies of one leg say that all had the first: else the next record follows at once.
-    if (request.errorBits.isEmpty && this.targets.length === this.sent.length) this.sendSecond();
-    else if (this.common !== null) this.outNotices.say(this.common);
+    if (request.errorBits.isEmpty && this.targets.length === this.recipients.length)
+      this.writeSecondCopy();
+    else if (this.common !== null) this.failureNotices.publish(this.common);
     this.done(ERRNO.OK);
   }
 
@@ -525,12 +563,12 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
    * No member by this superblock took it. False: nothing else has changed. True: they have left, or another one has
    * joined and took it: then nothing is lost, as he flushed all that he was filled with, and it is written anew.
    */
-  private outdate({ errorBits, regions }: DmIoRequest): boolean {
+  private checkSuperseded({ errorBits, regions }: DmIoRequest): boolean {
     const { targets } = this;
-    const hasTaken = (leg: Leg, i: number): boolean =>
+    const hasStored = (leg: Leg, i: number): boolean =>
       leg.state === 'in-sync' && !errorBits.test(i);
     if (errorBits.isEmpty) return targets.length > 0;
-    if (!targets.some(hasTaken)) return false;
+    if (!targets.some(hasStored)) return false;
     for (const [i, leg] of targets.entries()) {
       if (errorBits.test(i)) this.failLeg(leg, regions[i]?.error ?? ERRNO.EIO);
     }
@@ -538,57 +576,57 @@ export class LegSuperblocks implements MirrorRecorder, DmIoOwner {
   }
 
   /** In sync, and called so by what was written. */
-  private isNamedMember({ state, uuid }: Leg): boolean {
+  private isListedInSync({ state, uuid }: Leg): boolean {
     if (state !== 'in-sync' || this.common === null) return false;
-    return entryOf(this.common, uuid)?.state === 'in-sync';
+    return findLegEntry(this.common, uuid)?.state === 'in-sync';
   }
 
   /** The same bytes once more, to the other copy of each leg that stays. */
-  private sendSecond(): void {
-    this.isSecond = true;
+  private writeSecondCopy(): void {
+    this.isWritingSecondCopy = true;
     this.request.clearRegions();
-    const there = thoseThere(this.sent);
+    const attached = filterStillAttached(this.recipients);
     const targets: Leg[] = [];
     for (const [i, leg] of this.targets.entries()) {
-      if (!there.includes(leg)) continue;
+      if (!attached.includes(leg)) continue;
       targets.push(leg);
       this.addTarget(leg, i);
-      leg.enter();
+      leg.beginIo();
     }
     this.targets = targets;
-    this.owner.client.submit(this.request);
+    this.attachedMirror.ioClient.submit(this.request);
   }
 
-  private secondDone(request: DmIoRequest): void {
+  private onSecondCopyDone(request: DmIoRequest): void {
     // A leg that is put out asks for another record: not before all have been looked at, as that takes the request.
     for (const [i, leg] of this.targets.entries()) {
       if (request.errorBits.test(i)) this.failLeg(leg, request.regions[i]?.error ?? ERRNO.EIO);
     }
-    this.isSecond = false;
-    const { waiting, whenSettled } = this;
-    this.waiting = null;
-    this.whenSettled = null;
-    if (waiting !== null) waiting();
-    else if (this.common !== null) this.outNotices.say(this.common);
-    if (whenSettled !== null) this.outNotices.settle(whenSettled);
+    this.isWritingSecondCopy = false;
+    const { queuedCommit, onDrained } = this;
+    this.queuedCommit = null;
+    this.onDrained = null;
+    if (queuedCommit !== null) queuedCommit();
+    else if (this.common !== null) this.failureNotices.publish(this.common);
+    if (onDrained !== null) this.failureNotices.drain(onDrained);
   }
 
-  settle(done: () => void): void {
-    if (this.isSecond) this.whenSettled = done;
-    else this.outNotices.settle(done);
+  drain(done: () => void): void {
+    if (this.isWritingSecondCopy) this.onDrained = done;
+    else this.failureNotices.drain(done);
   }
 
   /** `done` when the leg, which is out, has been told so, or will not be. */
-  whenTold(leg: Leg, done: () => void): void {
-    this.outNotices.whenTold(leg, done);
+  waitForFailureNotice(leg: Leg, done: () => void): void {
+    this.failureNotices.waitForNotice(leg, done);
   }
 
   private failLeg(leg: Leg, errno: number): void {
-    if (leg.isActive) this.owner.legErrors.failLeg(leg, 'write', errno);
+    if (leg.isActive) this.attachedMirror.legErrors.failLeg(leg, 'write', errno);
   }
 
-  private get owner(): Mirror {
-    assert(this.set !== null, 'the superblock recorder is not attached to a mirror');
-    return this.set;
+  private get attachedMirror(): Mirror {
+    assert(this.mirror !== null, 'the superblock recorder is not attached to a mirror');
+    return this.mirror;
   }
 }

@@ -1,34 +1,34 @@
 import { assert } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import type { Completion } from '../../block/loop.ts';
-import { isIn, type Leg } from '../legs/leg.ts';
+import { isActiveState, type Leg } from '../legs/leg.ts';
 import { writeSuperblocks } from '../format/write.ts';
 import type { Mirror } from '../state.ts';
 import {
-  entryOf,
+  findLegEntry,
   type CommonSuperblock,
   type LegEntry,
-  type RunMark,
+  type UpdateId,
   type SuperblockCopy,
   otherCopy,
 } from '../format/superblock.ts';
-import { superblockOfLeg } from './update.ts';
+import { buildLegSuperblock } from './update.ts';
 
 /** Where the leg's newest superblock is, and which it is: kept by the recorder, and kept true here. */
-export interface SuperblockPlace {
-  last: RunMark;
+export interface SuperblockLocation {
+  lastUpdate: UpdateId;
   copy: SuperblockCopy;
   /** What it says of the leg's checksums. They stay those of what the leg holds: `dmio verify` reads them. */
   hasSums: boolean;
 }
 
-interface Waiter {
-  readonly leg: Leg;
+interface NoticeWaiter {
+  readonly currentLeg: Leg;
   readonly done: () => void;
 }
 
 /** It was given up on for this: what is sent there only waits once more. */
-const UNREACHABLE: readonly number[] = [ERRNO.ETIMEDOUT, ERRNO.ENOTCONN, ERRNO.ENXIO];
+const UNREACHABLE_ERRNOS: readonly number[] = [ERRNO.ETIMEDOUT, ERRNO.ENOTCONN, ERRNO.ENXIO];
 
 /**
  * A leg that has left still calls itself in sync, and started alone it would be believed. So it is told,
@@ -36,177 +36,185 @@ const UNREACHABLE: readonly number[] = [ERRNO.ETIMEDOUT, ERRNO.ENOTCONN, ERRNO.E
  *
  * Nobody waits for it, and nothing depends on it. It is said after the departure is durable on every leg
  * that stays, in both copies there, and while no newer record is on its way: whoever finds it may take
- * its word (assemble.ts, isIncomplete). It goes over the older copy first, so torn it is the leg
+ * its word (assemble.ts, canDiscardUpdate). It goes over the older copy first, so torn it is the leg
  * as it was. The leg is busy (`inFlight`) until it has landed or failed: a leg that comes back, is given
  * away or is closed cannot meet one that is late. Afterwards it is a fence like any other (I12).
  */
-export class OutNotices implements Completion {
-  private readonly places: ReadonlyMap<string, SuperblockPlace>;
+export class FailureNotices implements Completion {
+  private readonly locations: ReadonlyMap<string, SuperblockLocation>;
   /** By leg: the departure of which it was told, or was to be told. */
-  private readonly said = new Map<string, number>();
-  private readonly awaited = new Set<Leg>();
-  private set: Mirror | null = null;
+  private readonly notifiedGenerations = new Map<string, number>();
+  private readonly drainingLegs = new Set<Leg>();
+  private mirror: Mirror | null = null;
   private common: CommonSuperblock | null = null;
-  private leg: Leg | null = null;
+  private currentLeg: Leg | null = null;
   /** The state directory hears of a departure after the legs, and takes its time. */
-  private isAwaitingRecord = false;
-  private whenDone: (() => void) | null = null;
-  private waiters: readonly Waiter[] = [];
+  private isAwaitingCommit = false;
+  private onDrained: (() => void) | null = null;
+  private waiters: readonly NoticeWaiter[] = [];
 
-  constructor(places: ReadonlyMap<string, SuperblockPlace>) {
-    this.places = places;
+  constructor(locations: ReadonlyMap<string, SuperblockLocation>) {
+    this.locations = locations;
   }
 
-  attach(set: Mirror): void {
-    this.set = set;
+  attach(mirror: Mirror): void {
+    this.mirror = mirror;
   }
 
   /** Those who stay have this, in both copies. */
-  say(common: CommonSuperblock): void {
+  publish(common: CommonSuperblock): void {
     this.common = common;
-    this.next();
+    this.sendNext();
   }
 
   /** A newer record is on its way: what is said from now on is said of that. */
-  hold(): void {
+  pause(): void {
     this.common = null;
   }
 
   /** `done` when nothing of it is under way, nor will be before the next record. */
-  settle(done: () => void): void {
-    this.whenDone = done;
-    if (this.leg === null) this.next();
+  drain(done: () => void): void {
+    this.onDrained = done;
+    if (this.currentLeg === null) this.sendNext();
   }
 
   /** `done` when the leg has been told, or will not be. */
-  whenTold(leg: Leg, done: () => void): void {
-    this.waiters = [...this.waiters, { leg, done }];
-    this.answerWaiters();
+  waitForNotice(currentLeg: Leg, done: () => void): void {
+    this.waiters = [...this.waiters, { currentLeg, done }];
+    this.completeWaiters();
   }
 
-  private answerWaiters(): void {
+  private completeWaiters(): void {
     if (this.waiters.length === 0) return;
-    const told = this.waiters.filter(({ leg }) => !this.isToBeTold(leg));
-    this.waiters = this.waiters.filter((waiter) => !told.includes(waiter));
-    for (const { done } of told) done();
+    const finished = this.waiters.filter(({ currentLeg }) => !this.isNoticePending(currentLeg));
+    this.waiters = this.waiters.filter((waiter) => !finished.includes(waiter));
+    for (const { done } of finished) done();
   }
 
   /** Also if only the next record can say. */
-  private isToBeTold(leg: Leg): boolean {
-    if (this.leg === leg) return true;
-    if (!mayBeTold(leg)) return false;
-    const entry = this.common === null ? null : entryOf(this.common, leg.uuid);
+  private isNoticePending(currentLeg: Leg): boolean {
+    if (this.currentLeg === currentLeg) return true;
+    if (!canReceiveNotice(currentLeg)) return false;
+    const entry = this.common === null ? null : findLegEntry(this.common, currentLeg.uuid);
     if (entry === undefined) return false;
-    return entry === null || isIn(entry.state) || !this.hasHeard(entry);
+    return entry === null || isActiveState(entry.state) || !this.wasNotified(entry);
   }
 
   /** From the loop: a leg has ended what it was given. */
   complete(): void {
-    if (this.leg === null) this.next();
+    if (this.currentLeg === null) this.sendNext();
   }
 
-  private next(): void {
-    if (this.leg !== null) return;
+  private sendNext(): void {
+    if (this.currentLeg !== null) return;
     const { common } = this;
-    const leg = this.choose();
-    if (leg !== null && common !== null) {
-      this.leg = leg;
-      leg.enter();
-      this.tell(leg, common, false);
+    const currentLeg = this.selectNextLeg();
+    if (currentLeg !== null && common !== null) {
+      this.currentLeg = currentLeg;
+      currentLeg.beginIo();
+      this.writeNotice(currentLeg, common, false);
       return;
     }
-    this.answerWaiters();
-    if (this.whenDone === null) return;
-    this.hold();
-    const { whenDone } = this;
-    this.whenDone = null;
-    whenDone();
+    this.completeWaiters();
+    if (this.onDrained === null) return;
+    this.pause();
+    const { onDrained } = this;
+    this.onDrained = null;
+    onDrained();
   }
 
-  private choose(): Leg | null {
-    const { common, owner } = this;
+  private selectNextLeg(): Leg | null {
+    const { common, attachedMirror } = this;
     if (common === null) return null;
-    if (owner.commits.isBehind) {
-      this.awaitRecord();
+    if (attachedMirror.updateQueue.blocksWrites) {
+      this.awaitCommit();
       return null;
     }
-    for (const leg of owner.legs) {
-      const entry = entryOf(common, leg.uuid);
-      if (entry === undefined || !mayBeTold(leg)) continue;
-      const isOut = !isIn(entry.state);
-      if (!isOut || this.hasHeard(entry)) continue;
+    for (const leg of attachedMirror.legs) {
+      const entry = findLegEntry(common, leg.uuid);
+      if (entry === undefined || !canReceiveNotice(leg)) continue;
+      const isInactive = !isActiveState(entry.state);
+      if (!isInactive || this.wasNotified(entry)) continue;
       if (leg.inFlight > 0) {
-        this.await(leg);
+        this.awaitLegIdle(leg);
         continue;
       }
-      this.said.set(entry.uuid, entry.changedGeneration);
+      this.notifiedGenerations.set(entry.uuid, entry.changedGeneration);
       return leg;
     }
     return null;
   }
 
-  private hasHeard({ uuid, changedGeneration }: LegEntry): boolean {
-    return this.said.get(uuid) === changedGeneration;
+  private wasNotified({ uuid, changedGeneration }: LegEntry): boolean {
+    return this.notifiedGenerations.get(uuid) === changedGeneration;
   }
 
-  private awaitRecord(): void {
-    if (this.isAwaitingRecord) return;
-    this.isAwaitingRecord = true;
-    const recorded = (errno: number): void => {
-      this.isAwaitingRecord = false;
+  private awaitCommit(): void {
+    if (this.isAwaitingCommit) return;
+    this.isAwaitingCommit = true;
+    const onCommitted = (errno: number): void => {
+      this.isAwaitingCommit = false;
       // Else the next record says it.
-      if (errno === ERRNO.OK) this.owner.loop.defer(this);
+      if (errno === ERRNO.OK) this.attachedMirror.loop.defer(this);
     };
-    this.owner.commits.wait({ needVersion: 0, recorded });
+    this.attachedMirror.updateQueue.wait({ requiredVersion: 0, onCommitted });
   }
 
-  private await(leg: Leg): void {
-    if (this.awaited.has(leg)) return;
-    this.awaited.add(leg);
+  private awaitLegIdle(leg: Leg): void {
+    if (this.drainingLegs.has(leg)) return;
+    this.drainingLegs.add(leg);
     leg.whenIdle(() => {
-      this.awaited.delete(leg);
-      this.owner.loop.defer(this);
+      this.drainingLegs.delete(leg);
+      this.attachedMirror.loop.defer(this);
     });
   }
 
   /** Over its older copy first, then over the other. */
-  private tell(leg: Leg, common: CommonSuperblock, isSecond: boolean): void {
+  private writeNotice(leg: Leg, common: CommonSuperblock, isSecondCopy: boolean): void {
     const { device } = leg;
     assert(device !== null, 'failure notice for a leg without a device');
-    const place = this.placeOf(leg);
-    const copy = otherCopy(place.copy);
-    const superblock = { ...superblockOfLeg(common, leg), hasSums: place.hasSums };
-    writeSuperblocks(this.owner.client, [{ device, copy, superblock }], ([errno = ERRNO.EIO]) => {
-      if (errno === ERRNO.OK) {
-        place.copy = copy;
-        // What it shows from now on, if nobody puts it back.
-        place.last = { run: common.run, sequence: common.sequence };
-        if (!isSecond) {
-          this.tell(leg, common, true);
-          return;
+    const location = this.getLocation(leg);
+    const copy = otherCopy(location.copy);
+    const superblock = { ...buildLegSuperblock(common, leg), hasChecksums: location.hasSums };
+    writeSuperblocks(
+      this.attachedMirror.ioClient,
+      [{ device, copy, superblock }],
+      ([errno = ERRNO.EIO]) => {
+        if (errno === ERRNO.OK) {
+          location.copy = copy;
+          // What it shows from now on, if nobody puts it back.
+          location.lastUpdate = { run: common.run, sequence: common.sequence };
+          if (!isSecondCopy) {
+            this.writeNotice(leg, common, true);
+            return;
+          }
+        } else {
+          const logFields = {
+            device: this.attachedMirror.name,
+            leg: leg.name,
+            errno: errnoName(errno),
+          };
+          this.attachedMirror.log.info(
+            logFields,
+            'cannot update the superblock of a leg that left the mirror; the leg may still claim to be in sync',
+          );
         }
-      } else {
-        const facts = { device: this.owner.name, leg: leg.name, errno: errnoName(errno) };
-        this.owner.log.info(
-          facts,
-          'cannot update the superblock of a leg that left the mirror; the leg may still claim to be in sync',
-        );
-      }
-      this.leg = null;
-      leg.leave();
-      this.next();
-    });
+        this.currentLeg = null;
+        leg.finishIo();
+        this.sendNext();
+      },
+    );
   }
 
-  private placeOf({ uuid }: Leg): SuperblockPlace {
-    const place = this.places.get(uuid ?? '');
-    assert(place !== undefined, 'failure notice for an unknown leg');
-    return place;
+  private getLocation({ uuid }: Leg): SuperblockLocation {
+    const location = this.locations.get(uuid ?? '');
+    assert(location !== undefined, 'failure notice for an unknown leg');
+    return location;
   }
 
-  private get owner(): Mirror {
-    assert(this.set !== null, 'the failure notices are not attached to a mirror');
-    return this.set;
+  private get attachedMirror(): Mirror {
+    assert(this.mirror !== null, 'the failure notices are not attached to a mirror');
+    return this.mirror;
   }
 }
 
@@ -214,9 +222,9 @@ export class OutNotices implements Completion {
  * One that was out when the set was started may not have been told in the life before. Not one that may have
  * gone on by itself: what it carries is all there is to say so.
  */
-function mayBeTold(leg: Leg): boolean {
-  const isKnown = leg.state === 'stale' && leg.deltaPossible;
-  if (leg.state !== 'failed' && !isKnown) return false;
-  if (leg.isLeaving || leg.isStranger) return false;
-  return leg.device !== null && !UNREACHABLE.includes(leg.lastErrno);
+function canReceiveNotice(leg: Leg): boolean {
+  const isKnownStale = leg.state === 'stale' && leg.canResyncFromBitmap;
+  if (leg.state !== 'failed' && !isKnownStale) return false;
+  if (leg.isRemoving || leg.needsFullResync) return false;
+  return leg.device !== null && !UNREACHABLE_ERRNOS.includes(leg.lastErrno);
 }

@@ -2,74 +2,80 @@ import { ERRNO } from '../../base/errno.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 import type { CommonSuperblock, LegMetadata } from '../format/superblock.ts';
-import type { FileSuperblock } from './state-file.ts';
-import type { LegSuperblocks } from './leg-store.ts';
-import type { MirrorRecord } from './update.ts';
-import type { MirrorRecorder } from './store.ts';
+import type { MirrorStateFile } from './state-file.ts';
+import type { LegSuperblockStore } from './leg-store.ts';
+import type { SuperblockUpdate } from './update.ts';
+import type { SuperblockStore } from './store.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
-type GuardedWord = Pick<LegSuperblocks, 'attach' | 'record' | 'said' | 'settle' | 'strangeness'>;
+type GuardedStore = Pick<
+  LegSuperblockStore,
+  'attach' | 'commit' | 'lastWritten' | 'drain' | 'checkReturningLeg'
+>;
 
 /** While nobody comes or goes the set file gets one superblock of so many: every half minute, or two. */
-const TOLD_EVERY = 12;
+const GUARD_WRITE_INTERVAL = 12;
 
 /**
  * The legs say who is in sync. The last superblock that this host has seen is in the set file, too, as a guard: legs
- * that have missed it are not started here (`hasMissed`).
+ * that have missed it are not started here (`hasMissedUpdate`).
  *
  * It goes there when the legs have it, and before anything is acknowledged that depends on it. The other way round a
  * crash in between would refuse a good set. A set file that cannot be written keeps nobody waiting and no leg out.
  */
-export class GuardedLegs implements MirrorRecorder {
-  private readonly legs: GuardedWord;
-  private readonly file: FileSuperblock;
+export class RollbackGuardStore implements SuperblockStore {
+  private readonly legStore: GuardedStore;
+  private readonly file: MirrorStateFile;
   /** The last that the legs have taken. */
-  private last: CommonSuperblock;
-  private told = '';
-  private toldSequence = 0;
+  private latest: CommonSuperblock;
+  private savedMembership = '';
+  private savedSequence = 0;
 
   /** `last`: what the legs said at the start. */
-  constructor(legs: GuardedWord, file: FileSuperblock, last: CommonSuperblock) {
-    this.legs = legs;
+  constructor(legStore: GuardedStore, file: MirrorStateFile, latest: CommonSuperblock) {
+    this.legStore = legStore;
     this.file = file;
-    this.last = last;
+    this.latest = latest;
   }
 
-  get problem(): StateFileUnwritable | null {
-    return this.file.problem;
+  get errorMessage(): StateFileUnwritable | null {
+    return this.file.errorMessage;
   }
 
-  attach(set: Mirror): void {
-    this.file.attach(set);
-    this.legs.attach(set);
+  attach(mirror: Mirror): void {
+    this.file.attach(mirror);
+    this.legStore.attach(mirror);
   }
 
-  strangeness(leg: Leg, found: LegMetadata): string | null {
-    return this.legs.strangeness(leg, found);
+  checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
+    return this.legStore.checkReturningLeg(leg, metadata);
   }
 
-  settle(done: () => void): void {
-    this.legs.settle(() => this.file.settle(done));
+  drain(done: () => void): void {
+    this.legStore.drain(() => this.file.drain(done));
   }
 
-  record(state: MirrorRecord, done: (errno: number) => void): void {
-    this.legs.record(state, (errno) => {
-      const { said } = this.legs;
-      if (errno === ERRNO.OK && said !== null) this.last = said;
+  commit(update: SuperblockUpdate, done: (errno: number) => void): void {
+    this.legStore.commit(update, (errno) => {
+      const { lastWritten } = this.legStore;
+      if (errno === ERRNO.OK && lastWritten !== null) this.latest = lastWritten;
       // Legs that cannot flush may not take the note of it either.
-      else if (state.lost) this.last = { ...this.last, lost: true };
+      else if (update.lost) this.latest = { ...this.latest, lost: true };
       else {
         done(errno);
         return;
       }
-      const who = whoIsIn(this.last);
-      if (who === this.told && this.last.sequence < this.toldSequence + TOLD_EVERY) {
+      const membership = serializeMembership(this.latest);
+      if (
+        membership === this.savedMembership &&
+        this.latest.sequence < this.savedSequence + GUARD_WRITE_INTERVAL
+      ) {
         done(errno);
         return;
       }
-      this.file.write(this.last, (fileErrno) => {
-        this.told = fileErrno === ERRNO.OK ? who : '';
-        this.toldSequence = this.last.sequence;
+      this.file.write(this.latest, (fileErrno) => {
+        this.savedMembership = fileErrno === ERRNO.OK ? membership : '';
+        this.savedSequence = this.latest.sequence;
         done(errno);
       });
     });
@@ -77,9 +83,9 @@ export class GuardedLegs implements MirrorRecorder {
 }
 
 /** What the next start must know before anybody relies on it. */
-function whoIsIn({ clean, lost, legs }: CommonSuperblock): string {
-  const each = legs.map(({ uuid, name, state, writeMostly, failedByHand, replaces }) => {
+function serializeMembership({ clean, lost, legs }: CommonSuperblock): string {
+  const entries = legs.map(({ uuid, name, state, writeMostly, failedByHand, replaces }) => {
     return [uuid, name, state, writeMostly, failedByHand, replaces];
   });
-  return JSON.stringify([clean, lost, each]);
+  return JSON.stringify([clean, lost, entries]);
 }

@@ -4,16 +4,16 @@ import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import { DmIoClient } from '../../dm-io/client.ts';
 import { DmIoRequest, type DmIoOwner } from '../../dm-io/request.ts';
 import {
-  atEnd,
-  nativeLegSectors,
+  locateAtDeviceEnd,
+  computeMinLegSectors,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
-  superblockSectors,
+  locateSuperblocks,
 } from '../format/layout.ts';
-import { metadataOf, readSuperblocks } from '../format/read.ts';
+import { toLegMetadata, readSuperblocks } from '../format/read.ts';
 import {
   encodeSuperblock,
-  NO_LEG,
+  NO_LEG_UUID,
   type CommonSuperblock,
   type Superblock,
   otherCopy,
@@ -23,10 +23,10 @@ import type { Mirror } from '../state.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /** It speaks for the whole set, and is on none of its legs. */
-export function superblockOfSet(common: CommonSuperblock): Superblock {
-  const deviceSectors = nativeLegSectors(common.dataSectors, common.regionSectors);
-  const ofLeg = { legUuid: NO_LEG, slot: 0, leftOver: null, hasSums: false };
-  return { ...common, ...ofLeg, deviceSectors };
+export function toStateFileSuperblock(common: CommonSuperblock): Superblock {
+  const deviceSectors = computeMinLegSectors(common.dataSectors, common.regionSectors);
+  const legFields = { legUuid: NO_LEG_UUID, slot: 0, oldMetadata: null, hasChecksums: false };
+  return { ...common, ...legFields, deviceSectors };
 }
 
 /**
@@ -37,21 +37,21 @@ export function superblockOfSet(common: CommonSuperblock): Superblock {
  * nothing with it. What a life before has left is written once more over itself first: it may be in a cache only, and
  * the copy beside it is about to be written over.
  */
-export class FileSuperblock implements DmIoOwner {
+export class MirrorStateFile implements DmIoOwner {
   /** Why it could not be written the last time, and what comes of that; null: it could. */
-  problem: StateFileUnwritable | null = null;
+  errorMessage: StateFileUnwritable | null = null;
   readonly device: BlockDevice;
   private readonly effect: StateFileUnwritable['effect'];
-  private set: Pick<Mirror, 'name' | 'log'> | null = null;
+  private mirror: Pick<Mirror, 'name' | 'log'> | null = null;
   private client: DmIoClient | null = null;
   private readonly request = new DmIoRequest();
   private readonly bytes = new Uint8Array(SUPERBLOCK_BYTES);
   /** The copy that is not the newest; null: nobody has looked yet. */
-  private older: SuperblockCopy | null = null;
+  private olderCopy: SuperblockCopy | null = null;
   private isBusy = false;
-  private ended: (errno: number) => void = () => undefined;
-  private waiting: (() => void) | null = null;
-  private whenSettled: (() => void) | null = null;
+  private onCopyWritten: (errno: number) => void = () => undefined;
+  private queuedWrite: (() => void) | null = null;
+  private onDrained: (() => void) | null = null;
 
   /** `effect` is the consequence for the mirror while the file cannot be written. */
   constructor(device: BlockDevice, effect: StateFileUnwritable['effect']) {
@@ -63,78 +63,78 @@ export class FileSuperblock implements DmIoOwner {
   }
 
   /** For who reads the log. */
-  attach(set: Pick<Mirror, 'name' | 'log'>): void {
-    this.set = set;
+  attach(mirror: Pick<Mirror, 'name' | 'log'>): void {
+    this.mirror = mirror;
   }
 
   /** One at a time. `done` is called once, never from inside. */
-  write(common: CommonSuperblock, told: (errno: number) => void): void {
+  write(common: CommonSuperblock, callback: (errno: number) => void): void {
     const done = (errno: number): void => {
-      this.noteWritten(errno);
-      told(errno);
+      this.reportWriteResult(errno);
+      callback(errno);
     };
     const begin = (): void => {
       this.isBusy = true;
-      this.keepFound((errno) => {
+      this.rewriteExistingCopy((errno) => {
         if (errno !== ERRNO.OK) {
           done(errno);
-          this.rest();
+          this.finishWrite();
           return;
         }
-        this.encode(superblockOfSet(common));
-        this.putFirst(done);
+        this.encode(toStateFileSuperblock(common));
+        this.writeBothCopies(done);
       });
     };
-    if (this.isBusy) this.waiting = begin;
+    if (this.isBusy) this.queuedWrite = begin;
     else begin();
   }
 
   /** For people; also of what else is written to the file. */
-  noteWritten(errno: number): void {
+  reportWriteResult(errno: number): void {
     const path = this.device.name;
     const name = errno === ERRNO.OK ? undefined : errnoName(errno);
-    if (name === this.problem?.errno) return;
-    const fields = { device: this.set?.name ?? '', path };
+    if (name === this.errorMessage?.errno) return;
+    const fields = { device: this.mirror?.name ?? '', path };
     if (name === undefined) {
-      this.problem = null;
-      this.set?.log.info(fields, 'the mirror state file is writable again');
+      this.errorMessage = null;
+      this.mirror?.log.info(fields, 'the mirror state file is writable again');
       return;
     }
-    this.problem = { code: 'state-file-unwritable', path, errno: name, effect: this.effect };
-    this.set?.log.error({ ...fields, errno: name }, 'cannot write the mirror state file');
+    this.errorMessage = { code: 'state-file-unwritable', path, errno: name, effect: this.effect };
+    this.mirror?.log.error({ ...fields, errno: name }, 'cannot write the mirror state file');
   }
 
   /** `done` when nothing is under way any more. */
-  settle(done: () => void): void {
-    if (this.isBusy) this.whenSettled = done;
+  drain(done: () => void): void {
+    if (this.isBusy) this.onDrained = done;
     else done();
   }
 
-  private putFirst(done: (errno: number) => void): void {
-    this.put((errno) => {
+  private writeBothCopies(done: (errno: number) => void): void {
+    this.writeOlderCopy((errno) => {
       done(errno);
-      if (errno === ERRNO.OK) this.put(() => this.rest());
-      else this.rest();
+      if (errno === ERRNO.OK) this.writeOlderCopy(() => this.finishWrite());
+      else this.finishWrite();
     });
   }
 
-  private keepFound(done: (errno: number) => void): void {
-    if (this.older !== null) {
+  private rewriteExistingCopy(done: (errno: number) => void): void {
+    if (this.olderCopy !== null) {
       done(ERRNO.OK);
       return;
     }
     this.client ??= new DmIoClient(this.device.loop);
-    readSuperblocks(this.client, atEnd(this.device), (copies) => {
-      const found = metadataOf(copies);
-      this.older = found.kind === 'superblock' ? found.copy : 'a';
-      if (found.kind !== 'superblock') {
+    readSuperblocks(this.client, locateAtDeviceEnd(this.device), (copies) => {
+      const metadata = toLegMetadata(copies);
+      this.olderCopy = metadata.kind === 'superblock' ? metadata.copy : 'a';
+      if (metadata.kind !== 'superblock') {
         done(ERRNO.OK);
         return;
       }
-      this.encode(found.superblock);
-      this.put((errno) => {
+      this.encode(metadata.superblock);
+      this.writeOlderCopy((errno) => {
         // Else it has to be tried again before anything else is written.
-        if (errno !== ERRNO.OK) this.older = null;
+        if (errno !== ERRNO.OK) this.olderCopy = null;
         done(errno);
       });
     });
@@ -145,30 +145,30 @@ export class FileSuperblock implements DmIoOwner {
   }
 
   /** To the older copy, which is the newest then. */
-  private put(ended: (errno: number) => void): void {
-    const { a, b } = superblockSectors(this.device.sectors);
-    this.ended = ended;
+  private writeOlderCopy(onCopyWritten: (errno: number) => void): void {
+    const { a, b } = locateSuperblocks(this.device.sectors);
+    this.onCopyWritten = onCopyWritten;
     this.request.clearRegions();
     this.request.memory.setBytes(this.bytes, 0);
-    this.request.addRegion(this.device, this.older === 'a' ? a : b, SUPERBLOCK_SECTORS);
+    this.request.addRegion(this.device, this.olderCopy === 'a' ? a : b, SUPERBLOCK_SECTORS);
     this.client?.submit(this.request);
   }
 
   dmIoDone({ errorBits, regions }: DmIoRequest): void {
     const errno = errorBits.isEmpty ? ERRNO.OK : (regions[0]?.error ?? ERRNO.EIO);
-    if (errno === ERRNO.OK) this.older = otherCopy(this.older ?? 'b');
-    this.ended(errno);
+    if (errno === ERRNO.OK) this.olderCopy = otherCopy(this.olderCopy ?? 'b');
+    this.onCopyWritten(errno);
   }
 
-  private rest(): void {
+  private finishWrite(): void {
     this.isBusy = false;
-    const { waiting, whenSettled } = this;
-    this.waiting = null;
-    if (waiting !== null) {
-      waiting();
+    const { queuedWrite, onDrained } = this;
+    this.queuedWrite = null;
+    if (queuedWrite !== null) {
+      queuedWrite();
       return;
     }
-    this.whenSettled = null;
-    whenSettled?.();
+    this.onDrained = null;
+    onDrained?.();
   }
 }

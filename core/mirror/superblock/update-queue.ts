@@ -2,21 +2,21 @@ import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { Ring } from '../../base/ring.ts';
 import type { Completion, Loop } from '../../block/loop.ts';
-import { OUTDATED, type MirrorRecord } from './update.ts';
+import { UPDATE_SUPERSEDED, type SuperblockUpdate } from './update.ts';
 
 /** Where it is kept (store.ts). */
-interface RecordPlace {
-  record(state: MirrorRecord, done: (errno: number) => void): void;
+interface UpdateSink {
+  commit(update: SuperblockUpdate, done: (errno: number) => void): void;
 }
 
 /** Somebody who may go on only when the record says what he knows. */
-export interface RecordWaiter {
+export interface CommitWaiter {
   /** The version that must be durable; set by `wait`. */
-  needVersion: number;
+  requiredVersion: number;
   /** A command, not a client: it gets an errno rather than wait for the end of a hold. */
   readonly isCommand?: boolean;
   /** 0: it is durable. Else the errno of the attempt: it may not be. */
-  recorded(errno: number): void;
+  onCommitted(errno: number): void;
 }
 
 /**
@@ -24,151 +24,152 @@ export interface RecordWaiter {
  * back whoever depends on it. Law D2 in one place: an acknowledgement that depends on a change of
  * the set waits here until the change is durable.
  */
-export class Commits implements Completion {
+export class SuperblockUpdateQueue implements Completion {
   private readonly loop: Loop;
-  private readonly recorder: RecordPlace;
-  private readonly snapshot: () => MirrorRecord;
-  private readonly onDurable: (record: MirrorRecord) => void;
-  private readonly waiters = new Ring<RecordWaiter>(64);
+  private readonly store: UpdateSink;
+  private readonly buildUpdate: () => SuperblockUpdate;
+  private readonly onDurable: (update: SuperblockUpdate) => void;
+  private readonly waiters = new Ring<CommitWaiter>(64);
   private version = 0;
   private durableVersion = 0;
   /** The last change that an acknowledgement depends on. */
   private ackVersion = 0;
   /** The last loss of data, which no answer to a FLUSH or a FUA may outrun. */
-  private lossVersion = 0;
+  private lostWriteVersion = 0;
   /** The last change that not even a read may outrun. */
-  private guardVersion = 0;
-  private recording = false;
+  private readBarrierVersion = 0;
+  private isCommitting = false;
   private frozen = false;
-  private whenFrozen: (() => void) | null = null;
+  private onFrozen: (() => void) | null = null;
   /** A leg is waited for (legs/fencing.ts): no attempt begins. */
-  private held = false;
-  private failsHeld = false;
+  private suspended = false;
+  private failsWhileSuspended = false;
   private isDeferred = false;
 
   constructor(
     loop: Loop,
-    recorder: RecordPlace,
-    snapshot: () => MirrorRecord,
-    onDurable: (record: MirrorRecord) => void,
+    store: UpdateSink,
+    buildUpdate: () => SuperblockUpdate,
+    onDurable: (update: SuperblockUpdate) => void,
   ) {
     this.loop = loop;
-    this.recorder = recorder;
-    this.snapshot = snapshot;
+    this.store = store;
+    this.buildUpdate = buildUpdate;
     this.onDurable = onDurable;
   }
 
   /** True while a change is not durable yet: acknowledgements must wait. */
-  get isBehind(): boolean {
+  get blocksWrites(): boolean {
     return this.durableVersion < this.ackVersion;
   }
 
   /** As `isBehind`, for who has asked for data to be durable. */
-  get isLossBehind(): boolean {
-    return this.isBehind || this.durableVersion < this.lossVersion;
+  get blocksFlushes(): boolean {
+    return this.blocksWrites || this.durableVersion < this.lostWriteVersion;
   }
 
   /** True while a change that decides what reads return is not durable yet. */
-  get isGuardBehind(): boolean {
-    return this.durableVersion < this.guardVersion;
+  get blocksReads(): boolean {
+    return this.durableVersion < this.readBarrierVersion;
   }
 
   /** As `changed`, for a member that has left: after a crash it must not be believed again. */
-  memberLeft(): void {
+  requestBarrierUpdate(): void {
     this.version += 1;
     this.ackVersion = this.version;
-    this.guardVersion = this.version;
-    this.start();
+    this.readBarrierVersion = this.version;
+    this.startCommit();
   }
 
   /** The state that `snapshot` gives has changed; recording starts if it is not under way. */
-  changed(): void {
+  requestUpdate(): void {
     this.version += 1;
     this.ackVersion = this.version;
-    this.start();
+    this.startCommit();
   }
 
   /**
    * As `changed`, for a loss on every member (D8). Legs that cannot flush may never take the record of
    * it: other writes go on.
    */
-  dataLost(): void {
+  requestLostWriteUpdate(): void {
     this.version += 1;
-    this.lossVersion = this.version;
-    this.start();
+    this.lostWriteVersion = this.version;
+    this.startCommit();
   }
 
   /** As `changed`, where nothing a client is told depends on it. */
-  changedQuietly(waiter: RecordWaiter): void {
+  requestBackgroundUpdate(waiter: CommitWaiter): void {
     this.version += 1;
-    waiter.needVersion = this.version;
+    waiter.requiredVersion = this.version;
     this.waiters.push(waiter);
-    this.start();
+    this.startCommit();
   }
 
   /** `waiter.recorded` is called when everything up to now is durable, never from inside this call. */
-  wait(waiter: RecordWaiter): void {
-    assert(this.isLossBehind, 'waiting for a metadata update that is already durable');
-    waiter.needVersion = this.version;
+  wait(waiter: CommitWaiter): void {
+    assert(this.blocksFlushes, 'waiting for a metadata update that is already durable');
+    waiter.requiredVersion = this.version;
     this.waiters.push(waiter);
-    this.start();
+    this.startCommit();
   }
 
   /** Records no more until `thaw`; `done` when the attempt under way has ended, perhaps from inside. */
   freeze(done: () => void): void {
     assert(!this.frozen, 'a journal was frozen twice');
     this.frozen = true;
-    if (this.recording) this.whenFrozen = done;
+    if (this.isCommitting) this.onFrozen = done;
     else done();
   }
 
   thaw(): void {
-    assert(this.frozen && this.whenFrozen === null, 'a journal was thawed that was not frozen');
+    assert(this.frozen && this.onFrozen === null, 'a journal was thawed that was not frozen');
     this.frozen = false;
-    if (this.isBehind) this.start();
+    if (this.blocksWrites) this.startCommit();
   }
 
-  get isHeld(): boolean {
-    return this.held;
+  get isSuspended(): boolean {
+    return this.suspended;
   }
 
-  hold(): void {
-    this.held = true;
+  suspend(): void {
+    this.suspended = true;
   }
 
   /** The next change is recorded again. */
-  release(): void {
-    this.held = false;
+  resume(): void {
+    this.suspended = false;
   }
 
   /** True: while it is held everybody gets an errno, as commands always do. */
-  failHeld(fails: boolean): void {
-    this.failsHeld = fails;
-    if (this.held) this.start();
+  setFailWhileSuspended(shouldFail: boolean): void {
+    this.failsWhileSuspended = shouldFail;
+    if (this.suspended) this.startCommit();
   }
 
   /** From the loop: answers those who do not wait for the end of a hold. */
   complete(): void {
     this.isDeferred = false;
-    for (let left = this.waiters.length; left > 0; left -= 1) {
+    for (let remaining = this.waiters.length; remaining > 0; remaining -= 1) {
       const waiter = this.waiters.shift();
       assert(waiter !== undefined, 'the metadata waiter queue is unexpectedly empty');
-      if (this.held && (this.failsHeld || waiter.isCommand === true)) waiter.recorded(ERRNO.EIO);
+      if (this.suspended && (this.failsWhileSuspended || waiter.isCommand === true))
+        waiter.onCommitted(ERRNO.EIO);
       else this.waiters.push(waiter);
     }
   }
 
-  private start(): void {
-    if (this.held && !this.isDeferred) {
+  private startCommit(): void {
+    if (this.suspended && !this.isDeferred) {
       this.isDeferred = true;
       this.loop.defer(this);
     }
-    if (this.recording || this.frozen || this.held) return;
-    this.recording = true;
+    if (this.isCommitting || this.frozen || this.suspended) return;
+    this.isCommitting = true;
     const version = this.version;
-    const record = this.snapshot();
-    this.recorder.record(record, (errno) => {
-      this.recorded(version, record, this.isOutdated(version) ? OUTDATED : errno);
+    const update = this.buildUpdate();
+    this.store.commit(update, (errno) => {
+      this.onCommitDone(version, update, this.isOutdated(version) ? UPDATE_SUPERSEDED : errno);
     });
   }
 
@@ -184,21 +185,21 @@ export class Commits implements Completion {
    * and resyncs A. The write is safe only once A has also recorded the failure of B.
    *
    * The rule also covers a hold, because a hold always begins with such a change. Periodic
-   * refreshes (`changedQuietly`) do not outdate an update, so they cannot starve the waiters.
+   * refreshes (`requestBackgroundUpdate`) do not outdate an update, so they cannot starve the waiters.
    */
   private isOutdated(version: number): boolean {
     return version < this.ackVersion;
   }
 
-  private recorded(version: number, record: MirrorRecord, errno: number): void {
-    assert(this.recording, 'completed a metadata update that was not in flight');
-    this.recording = false;
+  private onCommitDone(version: number, update: SuperblockUpdate, errno: number): void {
+    assert(this.isCommitting, 'completed a metadata update that was not in flight');
+    this.isCommitting = false;
     if (errno === 0) {
       this.durableVersion = version;
-      this.onDurable(record);
+      this.onDurable(update);
     }
     assert(
-      errno !== OUTDATED || version < this.version,
+      errno !== UPDATE_SUPERSEDED || version < this.version,
       'a metadata update is outdated, but the state has not changed',
     );
     // A failed attempt answers all who wait: the next change, or the next who waits, tries again.
@@ -206,15 +207,16 @@ export class Commits implements Completion {
     for (let i = 0; i < count; i += 1) {
       const waiter = this.waiters.shift();
       assert(waiter !== undefined, 'the metadata waiter queue is unexpectedly empty');
-      const mustWait = errno === OUTDATED || (errno === 0 && waiter.needVersion > version);
+      const mustWait =
+        errno === UPDATE_SUPERSEDED || (errno === 0 && waiter.requiredVersion > version);
       if (mustWait) this.waiters.push(waiter);
-      else waiter.recorded(errno);
+      else waiter.onCommitted(errno);
     }
-    const { whenFrozen } = this;
-    this.whenFrozen = null;
-    whenFrozen?.();
-    const isBehind = this.durableVersion < this.version;
-    const mayGoOn = errno === 0 || errno === OUTDATED;
-    if (this.waiters.length > 0 || (mayGoOn && isBehind)) this.start();
+    const { onFrozen } = this;
+    this.onFrozen = null;
+    onFrozen?.();
+    const hasUncommitted = this.durableVersion < this.version;
+    const canContinue = errno === 0 || errno === UPDATE_SUPERSEDED;
+    if (this.waiters.length > 0 || (canContinue && hasUncommitted)) this.startCommit();
   }
 }

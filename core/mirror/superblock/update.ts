@@ -1,14 +1,14 @@
 import { assert } from '../../base/assert.ts';
 import type { ErrorCounts, Leg, LegState } from '../legs/leg.ts';
-import type { ScrubPlace } from '../scrub/scrub-report.ts';
-import type { CommonSuperblock, LegEntry, RunMark, Superblock } from '../format/superblock.ts';
+import type { ScrubCheckpoint } from '../scrub/scrub-report.ts';
+import type { CommonSuperblock, LegEntry, UpdateId, Superblock } from '../format/superblock.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
 /**
  * What must survive the daemon so that no stale leg is ever believed: who is in sync, as of which
  * generation, and whether the set was stopped cleanly. It is kept as a superblock.
  */
-export interface MirrorRecord {
+export interface SuperblockUpdate {
   /** Grows with every change of who is in sync. */
   readonly generation: number;
   /** True: no write since; all in-sync legs are flushed and equal. */
@@ -20,9 +20,9 @@ export interface MirrorRecord {
   readonly lost: boolean;
   readonly legs: readonly LegRecord[];
   /** Of a set whose legs carry superblocks: the last one this host has seen (rollback-guard.ts); left out: it has seen none. */
-  readonly seen?: RunMark | undefined;
+  readonly seen?: UpdateId | undefined;
   /** What the last scrub has found, or how far it is; left out: nobody knows. */
-  readonly scrub?: ScrubPlace | null | undefined;
+  readonly scrub?: ScrubCheckpoint | null | undefined;
 }
 
 export interface LegRecord {
@@ -52,17 +52,17 @@ export interface LegRecord {
  * What `done` gets, no errno, where a record went well and is none: all whom it calls in sync have left since, so no
  * start would believe it. The set has changed; the next record says how.
  */
-export const OUTDATED = -1;
+export const UPDATE_SUPERSEDED = -1;
 
 /** What stays the same in all superblocks of a run. */
-export interface SetIdentity {
-  readonly setUuid: string;
-  readonly setName: string;
+export interface MirrorIdentity {
+  readonly mirrorUuid: string;
+  readonly mirrorName: string;
   readonly zeroed: boolean;
   /** 16 hex digits that no run of the set had before. */
   readonly run: string;
   /** Ends of the runs before, newest first. */
-  readonly history: readonly RunMark[];
+  readonly history: readonly UpdateId[];
   /** The generation the run begins with, and the last sequence that is taken. */
   readonly generation: number;
   readonly sequence: number;
@@ -70,39 +70,39 @@ export interface SetIdentity {
   readonly wallClockMs: () => number;
 }
 
-export interface SetSize {
+export interface MirrorSize {
   readonly sectors: number;
   readonly regionSectors: number;
 }
 
 /** The superblock that says what the set has to record. */
-export function commonSuperblockOf(
-  { setUuid, setName, zeroed, run, history, generation, ...identity }: SetIdentity,
-  { sectors, regionSectors }: SetSize,
-  record: Omit<MirrorRecord, 'legs'>,
-  more: Pick<CommonSuperblock, 'sequence' | 'clearedGeneration' | 'legs'>,
+export function buildCommonSuperblock(
+  { mirrorUuid, mirrorName, zeroed, run, history, generation, ...identity }: MirrorIdentity,
+  { sectors, regionSectors }: MirrorSize,
+  update: Omit<SuperblockUpdate, 'legs'>,
+  updateFields: Pick<CommonSuperblock, 'sequence' | 'clearedGeneration' | 'legs'>,
 ): CommonSuperblock {
   return {
-    setUuid,
-    setName,
+    mirrorUuid,
+    mirrorName,
     zeroed,
     run,
     history,
-    runStart: identity.sequence + 1,
-    runGeneration: generation,
+    firstSequence: identity.sequence + 1,
+    startGeneration: generation,
     writtenAtMs: identity.wallClockMs(),
-    generation: record.generation,
-    clean: record.clean,
-    lost: record.lost,
-    scrub: record.scrub ?? null,
+    generation: update.generation,
+    clean: update.clean,
+    lost: update.lost,
+    scrub: update.scrub ?? null,
     dataSectors: sectors,
     regionSectors,
-    ...more,
+    ...updateFields,
   };
 }
 
 /** What a superblock says of a leg that the set knows, too. */
-export function entryOfRecord(
+export function toLegEntryFields(
   leg: LegRecord,
 ): Omit<LegEntry, 'uuid' | 'changedGeneration' | 'clearedWhenLeft' | 'last'> {
   const { slot, state, writeMostly, failedByHand, hasVote, replaces, errors, path } = leg;
@@ -119,8 +119,8 @@ export function entryOfRecord(
 }
 
 /** What all legs say, and what this one says of itself. */
-export function superblockOfLeg(common: CommonSuperblock, leg: Leg): Superblock {
-  const { uuid: legUuid, slot, deviceSectors, hasSums } = leg;
+export function buildLegSuperblock(common: CommonSuperblock, leg: Leg): Superblock {
+  const { uuid: legUuid, slot, deviceSectors, hasChecksums } = leg;
   assert(legUuid !== null, 'a superblock for a leg without a uuid');
-  return { ...common, legUuid, slot, deviceSectors, leftOver: null, hasSums };
+  return { ...common, legUuid, slot, deviceSectors, oldMetadata: null, hasChecksums };
 }

@@ -4,287 +4,348 @@
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegStatus } from '../../../core/control/status.ts';
-import { isIn } from '../../../core/mirror/legs/leg.ts';
-import { identityOf, type DeviceIdentity, type DeviceRecord } from '../../state/device-record.ts';
-import { excludedOf, planFiled, planRecorded, tableWith, fitLegs } from './plan.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg.ts';
+import {
+  recordToDefinition,
+  type DeviceDefinition,
+  type DeviceRecord,
+} from '../../state/device-record.ts';
+import {
+  listExcludedInputs,
+  planFromStateFile,
+  planRecordedMirror,
+  applyPlanToTable,
+  applyPlanToLegs,
+} from './plan.ts';
 import { Device } from '../device.ts';
-import { loggedMirrorOf, newLogBytes, openRecordedLog } from '../../runtime/dm-log.ts';
-import { findLegs } from '../../legs/relocate.ts';
-import { LegChanges } from '../manage/commands.ts';
-import { LegList } from '../manage/context.ts';
-import { LegReturn } from '../manage/auto-re-add.ts';
-import { OpenLegs, type LogLength, type OpenLegsOptions } from '../../legs/open-legs.ts';
-import { forReading, readablePlan, wasReadOnlyMirror } from './read-only.ts';
-import { keepKeysOfMissing, noteTaken } from '../checks/ownership.ts';
+import { parseDiskLogMirror, computeLogFileBytes, openRecordedLog } from '../../runtime/dm-log.ts';
+import { relocateLegs } from '../../legs/relocate.ts';
+import { LegManager } from '../manage/commands.ts';
+import { PersistedLegList } from '../manage/context.ts';
+import { AutoReAdd } from '../manage/auto-re-add.ts';
+import { OpenLegs, type LogSizeFn, type OpenLegsOptions } from '../../legs/open-legs.ts';
+import { toReadOnlyPlan, planReadOnlyMirror, isReadOnlyMirrorRecord } from './read-only.ts';
+import { restoreMissingLegKeys, transferLegOwnership } from '../checks/ownership.ts';
 import { StartError } from '../failed-device.ts';
-import { threadAbove, type DataThread } from '../../legs/stack.ts';
-import { runHere, runInWorker, type Made } from './start-runtime.ts';
-import { keepOfOut, tellWritten, writtenByOthers } from '../checks/external-writes.ts';
-import { isUnnamed } from '../../state/leg-keys.ts';
-import { isMirror, isNativeTable, logPathOf, pathsOf, readTable } from '../../table/table.ts';
-import { metadataFolderOf } from '../../../core/dm/target-mirror.ts';
-import { bytesOfSectors } from '../../../core/base/units.ts';
-import { regionsOf } from '../../../core/mirror/format/describe.ts';
-import { mapShape } from '../../../core/mirror/format/layout.ts';
-import { SetFiles } from '../../state/mirror-state-files.ts';
-import { withMap } from './external-metadata.ts';
-import { controlErrorOf } from '../../legs/errors.ts';
-import { refuseTwins } from '../../legs/names.ts';
+import { findUpperThread, type DataThread } from '../../legs/stack.ts';
+import { startLocalRuntime, startWorkerRuntime, type RuntimeOptions } from './start-runtime.ts';
+import {
+  restoreInactiveStamps,
+  logExternalWrites,
+  findExternallyWritten,
+} from '../checks/external-writes.ts';
+import { isUnconfirmedKey } from '../../state/leg-keys.ts';
+import {
+  isMirrorTable,
+  isNativeTable,
+  findLogPath,
+  listTablePaths,
+  parseTableText,
+} from '../../table/table.ts';
+import { parseMetadataDir } from '../../../core/dm/target-mirror.ts';
+import { sectorsToBytes } from '../../../core/base/units.ts';
+import { countRegions } from '../../../core/mirror/format/describe.ts';
+import { computeBitmapLayout } from '../../../core/mirror/format/layout.ts';
+import { StateFileDir } from '../../state/mirror-state-files.ts';
+import { withStoredBitmap } from './external-metadata.ts';
+import { openErrorToControlError } from '../../legs/errors.ts';
+import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import type { FileDevice } from '../../fsio/file-device.ts';
-import { reasonOf } from '../../os/system-error.ts';
-import type { SetPlan } from '../../runtime/mirror-plan.ts';
-import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
-import { writerOf } from '../../legs/writer.ts';
-import type { BuildContext } from '../context.ts';
+import { describeError } from '../../os/system-error.ts';
+import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import { createWriter } from '../../legs/writer.ts';
+import type { DeviceContext } from '../context.ts';
 
 /**
  * A record that cannot be written, on a full disk for instance: of a `new` device nothing is left; one whose legs have
  * moved `needs` it; `known`: the last one will do.
  */
-type Recording = 'new' | 'needed' | 'known';
+type PersistMode = 'new' | 'needed' | 'known';
 
 /** The open legs are those of the plan, and keep the keys that are on record. */
-export async function fitPlan(
+export async function reconcileLegsWithPlan(
   legs: OpenLegs,
-  plan: SetPlan,
+  plan: MirrorPlan,
   record: DeviceRecord | null,
 ): Promise<void> {
-  await fitLegs(legs, plan);
-  keepKeysOfMissing(legs, plan, record);
+  await applyPlanToLegs(legs, plan);
+  restoreMissingLegKeys(legs, plan, record);
 }
 
 /** What the mirror of a record starts from: its legs say it, or the set file. @throws ControlError */
-async function planKnown(
+async function planFromRecord(
   record: DeviceRecord,
-  mirror: MirrorRecord,
+  mirror: SuperblockUpdate,
   legs: OpenLegs,
-  { environment: { log }, store }: BuildContext,
-): Promise<SetPlan> {
+  { environment: { log }, store }: DeviceContext,
+): Promise<MirrorPlan> {
   const { name: device, setUuid, table } = record;
-  const spec = readTable(table.join('\n'));
-  const { written } = legs;
+  const spec = parseTableText(table.join('\n'));
+  const { externallyWritten } = legs;
   if (isNativeTable(table.join('\n'))) {
-    const blocks = legs.blocksAt(pathsOf(spec));
-    if (blocks.size === 0) throw noLeg([...legs.missing.values()]);
-    const plan = await planRecorded(blocks, { setUuid, record: mirror, device, written });
-    for (const { path, reason } of excludedOf(plan)) {
+    const blocks = legs.getBlockDevices(listTablePaths(spec));
+    if (blocks.size === 0) throw noLegError([...legs.missing.values()]);
+    const plan = await planRecordedMirror(blocks, {
+      setUuid,
+      record: mirror,
+      device,
+      externallyWritten,
+    });
+    for (const { path, reason } of listExcludedInputs(plan)) {
       log.warn({ device, leg: path, reason }, 'ignoring a leg that does not belong to the mirror');
     }
     return plan;
   }
-  const word = store?.sets.of(table).read(setUuid ?? '') ?? null;
-  if (word === null) {
-    const way =
+  const superblock = store?.stateFiles.forTable(table).read(setUuid ?? '') ?? null;
+  if (superblock === null) {
+    const hint =
       `To recreate the mirror, run dmio remove ${device} and then dmio ` +
       'create --force with the most recent leg first';
     throw new ControlError(
       'io',
-      `cannot read the mirror state file, which records which legs are in sync. ${way}`,
+      `cannot read the mirror state file, which records which legs are in sync. ${hint}`,
     );
   }
-  const found = await findLegs(record, mirror, spec, legs, log);
-  const isReadOnly = wasReadOnlyMirror(record);
-  const marked = isReadOnly ? await readablePlan(pathsOf(spec), legs, word.setUuid) : null;
-  if (marked !== null) return marked;
-  const plan = planFiled(word, found, (path) => legs.isOpen(path), written);
-  return isReadOnly ? forReading(plan) : plan;
+  const found = await relocateLegs(record, mirror, spec, legs, log);
+  const isReadOnly = isReadOnlyMirrorRecord(record);
+  const metadataPlan = isReadOnly
+    ? await planReadOnlyMirror(listTablePaths(spec), legs, superblock.mirrorUuid)
+    : null;
+  if (metadataPlan !== null) return metadataPlan;
+  const plan = planFromStateFile(superblock, found, (path) => legs.isOpen(path), externallyWritten);
+  return isReadOnly ? toReadOnlyPlan(plan) : plan;
 }
 
-function noLeg(reasons: readonly string[]): ControlError {
-  const way = 'If the legs have moved, run dmio assemble with their new paths';
-  return new ControlError('no-leg', `no leg is available: ${reasons.join('; ')}. ${way}`);
+function noLegError(reasons: readonly string[]): ControlError {
+  const hint = 'If the legs have moved, run dmio assemble with their new paths';
+  return new ControlError('no-leg', `no leg is available: ${reasons.join('; ')}. ${hint}`);
 }
 
 /**
  * A device of the state directory. Legs of a mirror may be missing as long as one in sync is there.
  * @throws ControlError
  */
-export async function buildRecorded(
+export async function startRecordedDevice(
   record: DeviceRecord,
-  context: BuildContext,
-  thread: DataThread | null = threadAbove(record.name, context.stack),
+  context: DeviceContext,
+  thread: DataThread | null = findUpperThread(record.name, context.stack),
 ): Promise<Device> {
   const table = record.table.join('\n');
-  const spec = readTable(table);
-  const ours = pathsOf(spec).filter((path) => !isUnnamed(record.keys[path]));
-  if (isMirror(spec)) await refuseTwins(ours);
-  await context.stack.gather(ours, thread);
+  const spec = parseTableText(table);
+  const ownPaths = listTablePaths(spec).filter((path) => !isUnconfirmedKey(record.keys[path]));
+  if (isMirrorTable(spec)) await checkNoDuplicateLegs(ownPaths);
+  await context.stack.colocate(ownPaths, thread);
   const options: OpenLegsOptions = {
     ...context.environment,
     upper: record.name,
     stack: context.stack,
-    readOnly: record.readOnly && (!isMirror(spec) || wasReadOnlyMirror(record)),
+    readOnly: record.readOnly && (!isMirrorTable(spec) || isReadOnlyMirrorRecord(record)),
     createBytes: null,
     createHint: '',
-    mayBeMissing: isMirror(spec) && record.mirror !== null,
-    claims: isMirror(spec) && !wasReadOnlyMirror(record),
-    out: record.mirror?.legs.flatMap(({ path, state }) => (isIn(state) ? [] : [path])) ?? [],
-    dirtyLog: logOptions(logPathOf(table), null, wayWithoutLog(table)),
+    mayBeMissing: isMirrorTable(spec) && record.mirror !== null,
+    claimOnOpen: isMirrorTable(spec) && !isReadOnlyMirrorRecord(record),
+    inactiveLegs:
+      record.mirror?.legs.flatMap(({ path, state }) => (isActiveState(state) ? [] : [path])) ?? [],
+    dirtyLog: toDirtyLogOptions(findLogPath(table), null, formatLostLogHint(table)),
   };
-  const legs = await OpenLegs.open(ours, {
+  const legs = await OpenLegs.open(ownPaths, {
     ...options,
     cache: record.cache,
     blockBytes: record.blockBytes,
-    writer: writerOf(record.writer),
+    writer: createWriter(record.writer),
   });
   try {
     const { mirror } = record;
-    const identity = identityOf(record);
-    legs.written = await writtenByOthers(legs, record);
-    const known = mirror === null ? null : await planKnown(record, mirror, legs, context);
-    if (known === null) {
-      const how = { plan: null, log: null, thread, recording: 'known' } as const;
-      return await start(identity, legs, context, how);
+    const definition = recordToDefinition(record);
+    legs.externallyWritten = await findExternallyWritten(legs, record);
+    const recordedPlan =
+      mirror === null ? null : await planFromRecord(record, mirror, legs, context);
+    if (recordedPlan === null) {
+      const startOptions = { plan: null, log: null, thread, persistMode: 'known' } as const;
+      return await activateDevice(definition, legs, context, startOptions);
     }
-    await fitPlan(legs, known, record);
-    const isAllInDoubt = known.legs.some(
+    await reconcileLegsWithPlan(legs, recordedPlan, record);
+    const isAllDirty = recordedPlan.legs.some(
       ({ reason }) => reason?.code === 'possibly-modified-externally',
     );
-    const log = await openRecordedLog(record, legs, isAllInDoubt);
-    const hasMap = metadataFolderOf(record.table) !== null;
-    if (hasMap) legs.setFile = await openSetFile(record.table, known, false, context);
-    const { setFile } = legs;
-    const plan = setFile === null ? known : await withMap(known, setFile, isAllInDoubt);
-    const found = { ...identity, table: tableWith(record.table, plan) };
-    return await start(found, legs, context, { plan, log, thread, recording: 'known' });
+    const log = await openRecordedLog(record, legs, isAllDirty);
+    const hasBitmap = parseMetadataDir(record.table) !== null;
+    if (hasBitmap) legs.stateFile = await openStateFile(record.table, recordedPlan, false, context);
+    const { stateFile } = legs;
+    const plan =
+      stateFile === null
+        ? recordedPlan
+        : await withStoredBitmap(recordedPlan, stateFile, isAllDirty);
+    const found = { ...definition, table: applyPlanToTable(record.table, plan) };
+    return await activateDevice(found, legs, context, { plan, log, thread, persistMode: 'known' });
   } catch (error) {
-    await legs.undo();
+    await legs.rollBack();
     throw new StartError(error, legs.missing);
   }
 }
 
 /** Who is in sync is on record: a log that is lost costs a compare of everything, and no data. */
-function wayWithoutLog(table: string): string {
-  const log = loggedMirrorOf(table);
+function formatLostLogHint(table: string): string {
+  const log = parseDiskLogMirror(table);
   if (log === undefined) return '';
-  const bytes = newLogBytes(readTable(table).sectors, log.args.regionSectors);
+  const bytes = computeLogFileBytes(parseTableText(table).sectors, log.args.regionSectors);
   return `if the log is lost, create an empty one: truncate -s ${bytes} ${log.path}`;
 }
 
 /** A `disk` log among the legs of a device. */
-export function logOptions(
+export function toDirtyLogOptions(
   path: string | undefined,
-  lengthOf: LogLength | null = null,
+  getSizeBytes: LogSizeFn | null = null,
   hint = '',
 ): OpenLegsOptions['dirtyLog'] {
-  return path === undefined ? undefined : { path, lengthOf, hint };
+  return path === undefined ? undefined : { path, getSizeBytes, hint };
 }
 
 /**
  * Everything is open: puts it together, makes its record durable, shows it to clients.
  * @throws ControlError exists: its set is another device
  */
-export async function start(
-  asked: DeviceIdentity,
-  legs: OpenLegs,
-  context: BuildContext,
-  how: Pick<Made, 'plan' | 'log' | 'thread'> & { readonly recording: Recording },
+export async function activateDevice(
+  requested: DeviceDefinition,
+  getCurrentLegs: OpenLegs,
+  context: DeviceContext,
+  startOptions: Pick<RuntimeOptions, 'plan' | 'log' | 'thread'> & {
+    readonly persistMode: PersistMode;
+  },
 ): Promise<Device> {
-  const { plan, recording } = how;
+  const { plan, persistMode } = startOptions;
   const { exports, store } = context;
   const { log } = context.environment;
-  const identity = identityOn(legs, asked);
-  legs.blockBytes = identity.blockBytes;
-  const { name, setUuid } = identity;
-  if (setUuid !== null) context.stack.refuseOtherOf(setUuid, name);
-  const recorder = store?.recorder(identity, plan?.legs ?? [], legs.keys, legs.rests) ?? null;
-  if (plan !== null && recording !== 'new') {
-    keepOfOut(legs, plan.legs, store?.find(name)?.record?.left);
-    tellWritten(name, plan.legs, log);
+  const definition = completeDefinition(getCurrentLegs, requested);
+  getCurrentLegs.blockBytes = definition.blockBytes;
+  const { name, setUuid } = definition;
+  if (setUuid !== null) context.stack.checkMirrorUnclaimed(setUuid, name);
+  const recordWriter =
+    store?.createWriter(
+      definition,
+      plan?.legs ?? [],
+      getCurrentLegs.keys,
+      getCurrentLegs.writeStamps,
+    ) ?? null;
+  if (plan !== null && persistMode !== 'new') {
+    restoreInactiveStamps(getCurrentLegs, plan.legs, store?.find(name)?.record?.left);
+    logExternalWrites(name, plan.legs, log);
   }
-  if (plan !== null && legs.setFile === null) {
-    legs.setFile = await openSetFile(identity.table, plan, recording === 'new', context);
-    const { setUuid: made } = plan.assembly.ruler;
-    const sets = setFilesOf(identity.table, store);
-    if (recording === 'new') legs.takeBackSetFile = async () => sets?.remove(made);
+  if (plan !== null && getCurrentLegs.stateFile === null) {
+    getCurrentLegs.stateFile = await openStateFile(
+      definition.table,
+      plan,
+      persistMode === 'new',
+      context,
+    );
+    const { mirrorUuid: made } = plan.assembly.authoritative;
+    const stateFiles = getStateFileDir(definition.table, store);
+    if (persistMode === 'new')
+      getCurrentLegs.removeNewStateFile = async () => stateFiles?.remove(made);
   }
-  const made = { identity, legs, ...how };
-  const running =
-    context.engine === 'uring' ? await runInWorker(made, context) : runHere(made, context);
-  if (recorder !== null) {
+  const made = { definition, legs: getCurrentLegs, ...startOptions };
+  const runtime =
+    context.engine === 'uring'
+      ? await startWorkerRuntime(made, context)
+      : startLocalRuntime(made, context);
+  if (recordWriter !== null) {
     try {
       // Durable before anybody hears of the device, where anything hangs on it.
-      await recorder.saved().catch((error: unknown) => {
-        if (recording !== 'known') throw error;
-        log.warn({ device: name, why: reasonOf(error) }, 'cannot update the device record');
+      await recordWriter.save().catch((error: unknown) => {
+        if (persistMode !== 'known') throw error;
+        log.warn({ device: name, why: describeError(error) }, 'cannot update the device record');
       });
       // A linear device is how one looks at a leg, and gives it back.
-      const isTaker = recording === 'new' && plan !== null && !legs.isReadOnly;
-      if (isTaker) await noteTaken(context, name, legs.keys);
+      const takesOwnership = persistMode === 'new' && plan !== null && !getCurrentLegs.isReadOnly;
+      if (takesOwnership) await transferLegOwnership(context, name, getCurrentLegs.keys);
     } catch (error) {
-      if (recording === 'new') await recorder.takeBack().catch(() => undefined);
-      await running.runner.settle();
-      await running.runner.leave();
+      if (persistMode === 'new') await recordWriter.rollBack().catch(() => undefined);
+      await runtime.runner.drainAndStop();
+      await runtime.runner.waitUntilIdle();
       throw error;
     }
   }
-  exports.add(running.exported);
+  exports.add(runtime.exported);
   // Before it runs: of a leg that fails from then on the mirror tells itself.
-  const atStart = running.runner.call('snapshot', null).then(({ legs: all }) => all, none);
-  running.go();
-  const { exported, runner } = running;
-  legs.onTakenOver = (leg, why) => void runner.call('leg-is-taken', { leg, why }).catch(none);
-  const changes = new LegChanges({
+  const initialLegs = runtime.runner.call('snapshot', null).then(({ legs: all }) => all, noLegs);
+  runtime.start();
+  const { exported, runner } = runtime;
+  getCurrentLegs.onTakenOver = (leg, reason) =>
+    void runner.call('leg-is-taken', { leg, why: reason }).catch(noLegs);
+  const legManager = new LegManager({
     name,
     runner,
-    legs,
+    getCurrentLegs,
     environment: context.environment,
     stack: context.stack,
-    list: recorder === null ? null : new LegList(recorder, runner),
-    record: async () => recorder?.saved(),
-    noteTaken: (taken) => noteTaken(context, name, taken),
+    legList: recordWriter === null ? null : new PersistedLegList(recordWriter, runner),
+    saveRecord: async () => recordWriter?.save(),
+    transferOwnership: (taken) => transferLegOwnership(context, name, taken),
   });
-  const isAutomatic = context.legReturn.isAutomatic && !legs.isReadOnly;
-  const policy = { ...context.legReturn, isAutomatic };
-  const legReturn = new LegReturn(name, runner, changes, policy, log);
+  const isAutomatic = context.reAddPolicy.isAutomatic && !getCurrentLegs.isReadOnly;
+  const policy = { ...context.reAddPolicy, isAutomatic };
+  const autoReAdd = new AutoReAdd(name, runner, legManager, policy, log);
   // A leg may have been missing, or out, from the start.
-  legReturn.wake();
-  void atStart.then((all) => {
-    for (const leg of all.filter(({ state }) => !isIn(state))) {
-      changes.wasOut(leg);
-      context.onLegOut(name, leg);
+  autoReAdd.schedule();
+  void initialLegs.then((all) => {
+    for (const leg of all.filter(({ state }) => !isActiveState(state))) {
+      legManager.onInactiveAtStart(leg);
+      context.onLegInactive(name, leg);
     }
   });
-  return new Device({ identity, exported, runner, legs, changes, legReturn, recorder, log });
+  return new Device({
+    definition,
+    exported,
+    runner,
+    legs: getCurrentLegs,
+    legManager,
+    autoReAdd,
+    recordWriter,
+    log,
+  });
 }
 
 /** With what its open legs have settled: the block that clients are told, and who it is to their servers. */
-function identityOn(legs: OpenLegs, asked: DeviceIdentity): DeviceIdentity {
-  const blockBytes = asked.blockBytes ?? legs.longestBlockBytes(logPathOf(asked.table.join('\n')));
+function completeDefinition(legs: OpenLegs, requested: DeviceDefinition): DeviceDefinition {
+  const blockBytes =
+    requested.blockBytes ?? legs.maxBlockBytes(findLogPath(requested.table.join('\n')));
   const { id, number } = legs.writer;
-  return { ...asked, blockBytes, writer: { id, number } };
+  return { ...requested, blockBytes, writer: { id, number } };
 }
 
 /** Where the set file of a table is; undefined: nowhere, of a private daemon. */
-export function setFilesOf(
+export function getStateFileDir(
   table: readonly string[],
-  store: BuildContext['store'],
-): SetFiles | undefined {
-  const folder = metadataFolderOf(table);
-  return folder === null ? store?.sets : new SetFiles(folder);
+  store: DeviceContext['store'],
+): StateFileDir | undefined {
+  const dir = parseMetadataDir(table);
+  return dir === null ? store?.stateFiles : new StateFileDir(dir);
 }
 
 /**
  * Null: it cannot be had now, and the legs say themselves who is in sync.
  * @throws ControlError io
  */
-export async function openSetFile(
+export async function openStateFile(
   table: readonly string[],
-  { assembly: { ruler }, isOnLegs }: SetPlan,
+  { assembly: { authoritative }, hasMetadataOnLegs }: MirrorPlan,
   isNew: boolean,
-  { store, environment: { loop, log } }: BuildContext,
+  { store, environment: { loop, log } }: DeviceContext,
 ): Promise<FileDevice | null> {
-  const sets = setFilesOf(table, store);
-  const hasMap = metadataFolderOf(table) !== null;
-  const mapBytes = hasMap ? bytesOfSectors(mapShape(regionsOf(ruler)).mapSectors) : 0;
+  const stateFiles = getStateFileDir(table, store);
+  const hasBitmap = parseMetadataDir(table) !== null;
+  const bitmapBytes = hasBitmap
+    ? sectorsToBytes(computeBitmapLayout(countRegions(authoritative)).totalSectors)
+    : 0;
   try {
-    const isKnown = !isNew && sets?.read(ruler.setUuid) !== null;
-    if (!isKnown) await sets?.make(ruler, mapBytes);
-    return (await sets?.open(ruler.setUuid, loop)) ?? null;
+    const isKnown = !isNew && stateFiles?.read(authoritative.mirrorUuid) !== null;
+    if (!isKnown) await stateFiles?.create(authoritative, bitmapBytes);
+    return (await stateFiles?.open(authoritative.mirrorUuid, loop)) ?? null;
   } catch (error) {
-    if (isNew || !isOnLegs) throw controlErrorOf(error);
+    if (isNew || !hasMetadataOnLegs) throw openErrorToControlError(error);
     log.warn(
-      { set: ruler.setName, why: reasonOf(error) },
+      { set: authoritative.mirrorName, why: describeError(error) },
       'cannot open the mirror state file; starting without it',
     );
     return null;
@@ -292,4 +353,4 @@ export async function openSetFile(
 }
 
 /** The device has ended before it began. */
-const none = (): readonly LegStatus[] => [];
+const noLegs = (): readonly LegStatus[] => [];

@@ -3,30 +3,37 @@
  * that a refusal disturbs nobody; then they are taken from the host that has them, and read again.
  */
 import { ControlError } from '../../../core/control/error.ts';
-import { isExport, isLegUri } from '../../../core/control/leg-name.ts';
-import { ONLY_ON_LEGS, type OnPeerLoss } from '../../../core/control/on-peer-loss.ts';
-import { rulesOf, type DeviceIdentity, type DeviceRecord } from '../../state/device-record.ts';
+import { isRemoteLeg, isLegUri } from '../../../core/control/leg-name.ts';
+import {
+  PEER_LOSS_UNSUPPORTED_MESSAGE,
+  type OnPeerLoss,
+} from '../../../core/control/on-peer-loss.ts';
+import {
+  normalizeMirrorPolicy,
+  type DeviceDefinition,
+  type DeviceRecord,
+} from '../../state/device-record.ts';
 import type { Device } from '../device.ts';
 import { OpenLegs, type OpenLegsOptions } from '../../legs/open-legs.ts';
-import { excludedOf, planNative, tableOfPlan } from './plan.ts';
-import { writtenByOthers } from '../checks/external-writes.ts';
-import { refuseTwins } from '../../legs/names.ts';
-import type { SetPlan } from '../../runtime/mirror-plan.ts';
-import type { BuildContext } from '../context.ts';
-import { legsIn, planInFolder, setInFolder } from './external-metadata.ts';
-import { isNameOf, type Superblock } from '../../../core/mirror/format/superblock.ts';
-import { fitPlan, start } from './activate.ts';
+import { listExcludedInputs, planNativeMirror, formatPlanTable } from './plan.ts';
+import { findExternallyWritten } from '../checks/external-writes.ts';
+import { checkNoDuplicateLegs } from '../../legs/names.ts';
+import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import type { DeviceContext } from '../context.ts';
+import { filterMirrorLegs, planExternalMirror, findMirrorInDir } from './external-metadata.ts';
+import { matchesLegName, type Superblock } from '../../../core/mirror/format/superblock.ts';
+import { reconcileLegsWithPlan, activateDevice } from './activate.ts';
 
-export interface Assembly {
+export interface AssembleResult {
   readonly device: Device;
   /** Legs that were named and are none of the set. */
   readonly leftOut: readonly string[];
 }
 
 /** A set as its legs tell it: open, and what is to become of it. */
-export interface OpenedSet {
+export interface OpenedMirror {
   readonly legs: OpenLegs;
-  readonly plan: SetPlan;
+  readonly plan: MirrorPlan;
   /** As they were named. */
   readonly paths: readonly string[];
   readonly options: AssembleOptions;
@@ -36,25 +43,25 @@ export interface AssembleOptions {
   /** Legs that are none of the set, or damaged, are left out. */
   readonly force: boolean;
   /** Where its set file is; null: the metadata is on the legs. */
-  readonly folder: string | null;
-  /** See `DeviceIdentity`. */
+  readonly metadataDir: string | null;
+  /** See `DeviceDefinition`. */
   readonly restart?: false | undefined;
   /** Left out: as the device's record has it. */
   readonly onPeerLoss?: OnPeerLoss | undefined;
 }
 
 /** @throws ControlError bad-leg, would-lose-data, and what opening refuses; nothing is open then */
-export async function openSet(
+export async function openMirror(
   paths: readonly string[],
   options: AssembleOptions,
-  context: BuildContext,
-): Promise<OpenedSet> {
-  if (options.folder !== null && holdsClients(options)) {
-    throw new ControlError('bad-argument', ONLY_ON_LEGS);
+  context: DeviceContext,
+): Promise<OpenedMirror> {
+  if (options.metadataDir !== null && suspendsOnPeerLoss(options)) {
+    throw new ControlError('bad-argument', PEER_LOSS_UNSUPPORTED_MESSAGE);
   }
-  await refuseTwins(paths);
-  await context.stack.gather(paths, null);
-  const legs = await OpenLegs.open(paths, { ...openingOf(options, context), cache: {} });
+  await checkNoDuplicateLegs(paths);
+  await context.stack.colocate(paths, null);
+  const legs = await OpenLegs.open(paths, { ...buildOpenOptions(options, context), cache: {} });
   try {
     return { legs, plan: await planFromMetadata(paths, options, legs), paths, options };
   } catch (error) {
@@ -63,49 +70,53 @@ export async function openSet(
   }
 }
 
-function holdsClients({ onPeerLoss = 'continue' }: AssembleOptions): boolean {
+function suspendsOnPeerLoss({ onPeerLoss = 'continue' }: AssembleOptions): boolean {
   return onPeerLoss !== 'continue';
 }
 
-function openingOf(
+function buildOpenOptions(
   options: AssembleOptions,
-  { environment, stack }: BuildContext,
+  { environment, stack }: DeviceContext,
 ): OpenLegsOptions {
   return {
     ...environment,
-    // Its metadata has the name: `heldFor` tells it.
+    // Its metadata has the name: `setHolder` tells it.
     upper: '',
     stack,
     readOnly: false,
     createBytes: null,
     createHint: '',
     mayBeMissing: false,
-    leavesDamaged: options.force,
+    skipUnusable: options.force,
     // Nothing is written without it. Otherwise an address that does not answer may be a slip.
-    mayBeAway: holdsClients(options),
+    mayBeUnreachable: suspendsOnPeerLoss(options),
   };
 }
 
 /** @throws ControlError no-leg, bad-leg, would-lose-data */
 async function planFromMetadata(
   paths: readonly string[],
-  { force, folder }: AssembleOptions,
+  { force, metadataDir }: AssembleOptions,
   legs: OpenLegs,
-): Promise<SetPlan> {
-  if (folder !== null) {
-    return planInFolder(await knownThere(paths, folder, legs, force), folder, legs);
+): Promise<MirrorPlan> {
+  if (metadataDir !== null) {
+    return planExternalMirror(
+      await findExternalMirror(paths, metadataDir, legs, force),
+      metadataDir,
+      legs,
+    );
   }
-  const blocks = legs.blocksAt(paths);
+  const blocks = legs.getBlockDevices(paths);
   if (blocks.size === 0) {
     throw new ControlError(
       'no-leg',
       `no usable leg was found: ${[...legs.missing.values()].join('; ')}`,
     );
   }
-  const plan = await planNative(blocks, { setUuid: null, record: null });
-  const [stranger] = excludedOf(plan);
-  if (stranger !== undefined && !force) {
-    const { path, reason } = stranger;
+  const plan = await planNativeMirror(blocks, { setUuid: null, record: null });
+  const [foreignLeg] = listExcludedInputs(plan);
+  if (foreignLeg !== undefined && !force) {
+    const { path, reason } = foreignLeg;
     throw new ControlError(
       'would-lose-data',
       `cannot use leg ${path}: ${reason}. To assemble without it, use --force`,
@@ -116,15 +127,15 @@ async function planFromMetadata(
 
 /**
  * The legs of the set are this host's from now on; what they say then.
- * @throws ControlError taken-over: another host has been faster; as `openSet`
+ * @throws ControlError taken-over: another host has been faster; as `openMirror`
  */
-async function takeOver({ legs, plan, paths, options }: OpenedSet): Promise<SetPlan> {
+async function takeOver({ legs, plan, paths, options }: OpenedMirror): Promise<MirrorPlan> {
   if (!paths.some(isLegUri)) return plan;
-  for (const { path, reason } of excludedOf(plan)) {
+  for (const { path, reason } of listExcludedInputs(plan)) {
     await legs.closeOne(path);
     legs.missing.set(path, reason);
   }
-  await legs.takeOverAnew();
+  await legs.takeOverAndReopen();
   return planFromMetadata(paths, options, legs);
 }
 
@@ -132,48 +143,53 @@ async function takeOver({ legs, plan, paths, options }: OpenedSet): Promise<SetP
  * Exports that were named and cannot be reached are the legs that the set misses: by their names, or as only one is
  * left of each. Hosts may have different names for one export; when it is back, its metadata must prove it.
  */
-function withAway(plan: SetPlan, away: readonly string[]): SetPlan {
+function matchUnreachableLegs(plan: MirrorPlan, unreachable: readonly string[]): MirrorPlan {
   const missing = plan.legs.filter(({ state }) => state === 'missing');
-  const places = new Map(missing.map((leg) => [leg, away.find((uri) => isNameOf(leg.path, uri))]));
-  const [leg, ...moreLegs] = missing.filter((one) => places.get(one) === undefined);
-  const [uri, ...moreUris] = away.filter((one) => ![...places.values()].includes(one));
-  if (leg !== undefined && moreLegs.length + moreUris.length === 0) places.set(leg, uri);
-  return { ...plan, legs: plan.legs.map((one) => ({ ...one, path: places.get(one) ?? one.path })) };
+  const uriByLeg = new Map(
+    missing.map((leg) => [leg, unreachable.find((uri) => matchesLegName(leg.path, uri))]),
+  );
+  const [leg, ...moreLegs] = missing.filter((item) => uriByLeg.get(item) === undefined);
+  const [uri, ...moreUris] = unreachable.filter((item) => ![...uriByLeg.values()].includes(item));
+  if (leg !== undefined && moreLegs.length + moreUris.length === 0) uriByLeg.set(leg, uri);
+  return {
+    ...plan,
+    legs: plan.legs.map((item) => ({ ...item, path: uriByLeg.get(item) ?? item.path })),
+  };
 }
 
 /** The set that the folder knows of these legs; those it does not have are let go, by `force`. @throws ControlError */
-async function knownThere(
+async function findExternalMirror(
   paths: readonly string[],
-  folder: string,
+  metadataDir: string,
   legs: OpenLegs,
   force: boolean,
 ): Promise<Superblock> {
-  const word = setInFolder(folder, paths);
-  if (word === null) {
+  const superblock = findMirrorInDir(metadataDir, paths);
+  if (superblock === null) {
     const names = `${paths.join(', ')}. With external metadata, specify each leg by its original path`;
-    throw new ControlError('bad-leg', `${folder} contains no mirror state file for ${names}`);
+    throw new ControlError('bad-leg', `${metadataDir} contains no mirror state file for ${names}`);
   }
-  const ours = legsIn(word, paths);
-  const strangers = paths.filter((path) => !ours.includes(path));
-  const [stranger] = strangers;
-  if (stranger !== undefined && !force) {
-    const why = `does not belong to mirror ${word.setName}. To assemble without it, use --force`;
-    throw new ControlError('would-lose-data', `leg ${stranger} ${why}`);
+  const mirrorLegs = filterMirrorLegs(superblock, paths);
+  const foreignLegs = paths.filter((path) => !mirrorLegs.includes(path));
+  const [foreignLeg] = foreignLegs;
+  if (foreignLeg !== undefined && !force) {
+    const reason = `does not belong to mirror ${superblock.mirrorName}. To assemble without it, use --force`;
+    throw new ControlError('would-lose-data', `leg ${foreignLeg} ${reason}`);
   }
-  for (const path of strangers) {
+  for (const path of foreignLegs) {
     await legs.closeOne(path);
-    legs.missing.set(path, `does not belong to mirror ${word.setName}`);
+    legs.missing.set(path, `does not belong to mirror ${superblock.mirrorName}`);
   }
-  return word;
+  return superblock;
 }
 
 /** Legs that were named and are none of the set, or cannot be told to be. */
-function leftOutOf(legs: OpenLegs, plan: SetPlan): readonly string[] {
-  const strangers = excludedOf(plan).map(({ path }) => path);
+function listExcludedLegs(legs: OpenLegs, plan: MirrorPlan): readonly string[] {
+  const foreignLegs = listExcludedInputs(plan).map(({ path }) => path);
   const damaged = [...legs.missing.keys()].filter(
     (path) => !plan.legs.some((leg) => leg.path === path),
   );
-  return [...strangers, ...damaged];
+  return [...foreignLegs, ...damaged];
 }
 
 /**
@@ -181,49 +197,57 @@ function leftOutOf(legs: OpenLegs, plan: SetPlan): readonly string[] {
  * remembers holds, also against legs that are older than that.
  * @throws ControlError nothing has changed, and nothing is open then
  */
-export async function buildOpened(
+export async function assembleDevice(
   name: string,
-  found: OpenedSet,
+  opened: OpenedMirror,
   record: DeviceRecord | null,
-  context: BuildContext,
-): Promise<Assembly> {
-  const { legs, paths, options } = found;
-  const { folder, restart, onPeerLoss } = options;
+  context: DeviceContext,
+): Promise<AssembleResult> {
+  const { legs, paths, options } = opened;
+  const { metadataDir, restart, onPeerLoss } = options;
   try {
-    const away = paths.filter((path) => isExport(path) && legs.missing.has(path));
-    const asFound = await takeOver(found);
-    if (record !== null) legs.written = await writtenByOthers(legs, record);
+    const unreachable = paths.filter((path) => isRemoteLeg(path) && legs.missing.has(path));
+    const foundPlan = await takeOver(opened);
+    if (record !== null) legs.externallyWritten = await findExternallyWritten(legs, record);
     const known =
       record === null
         ? null
-        : { setUuid: record.setUuid, record: record.mirror, written: legs.written };
-    const blocks = legs.blocksAt(asFound.paths);
+        : {
+            setUuid: record.setUuid,
+            record: record.mirror,
+            externallyWritten: legs.externallyWritten,
+          };
+    const blocks = legs.getBlockDevices(foundPlan.paths);
     // Its set file is what this host remembers of it, too.
-    const isAsFound = known === null || folder !== null;
-    const plan = withAway(isAsFound ? asFound : await planNative(blocks, known), away);
-    const leftOut = leftOutOf(legs, plan);
-    legs.heldFor(name);
-    await fitPlan(legs, plan, record);
+    const useFoundPlan = known === null || metadataDir !== null;
+    const plan = matchUnreachableLegs(
+      useFoundPlan ? foundPlan : await planNativeMirror(blocks, known),
+      unreachable,
+    );
+    const leftOut = listExcludedLegs(legs, plan);
+    legs.setHolder(name);
+    await reconcileLegsWithPlan(legs, plan, record);
     // An operator has named them: they come back by themselves.
-    for (const path of away) legs.keys.delete(path);
-    const table = [tableOfPlan(plan, folder)];
+    for (const path of unreachable) legs.keys.delete(path);
+    const table = [formatPlanTable(plan, metadataDir)];
     // The next start must hear of it when legs have moved, or their servers know this host by another number.
-    const isWhereItWas = table[0] === record?.table[0] && !paths.some(isLegUri);
-    const isAsItWas = isWhereItWas && (onPeerLoss ?? record?.onPeerLoss) === record?.onPeerLoss;
-    const identity: DeviceIdentity = {
+    const hasSameLegs = table[0] === record?.table[0] && !paths.some(isLegUri);
+    const isRecordCurrent =
+      hasSameLegs && (onPeerLoss ?? record?.onPeerLoss) === record?.onPeerLoss;
+    const definition: DeviceDefinition = {
       name,
       source: record?.source ?? 'create',
       table,
       readOnly: record?.readOnly ?? false,
-      ...rulesOf({ ...record, onPeerLoss: onPeerLoss ?? record?.onPeerLoss }),
+      ...normalizeMirrorPolicy({ ...record, onPeerLoss: onPeerLoss ?? record?.onPeerLoss }),
       cache: record?.cache ?? {},
       blockBytes: record?.blockBytes,
       restart,
-      setUuid: plan.assembly.ruler.setUuid,
+      setUuid: plan.assembly.authoritative.mirrorUuid,
     };
-    const recording = record === null ? 'new' : isAsItWas ? 'known' : 'needed';
-    const how = { plan, log: null, thread: null, recording } as const;
-    return { device: await start(identity, legs, context, how), leftOut };
+    const persistMode = record === null ? 'new' : isRecordCurrent ? 'known' : 'needed';
+    const startOptions = { plan, log: null, thread: null, persistMode } as const;
+    return { device: await activateDevice(definition, legs, context, startOptions), leftOut };
   } catch (error) {
     await legs.close();
     throw error;

@@ -5,109 +5,119 @@
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Log } from '../../../core/base/ports.ts';
-import { isLegUri, lowerNameOf } from '../../../core/control/leg-name.ts';
-import { mayBeThere, wasExportInUse } from '../../remote/leg.ts';
-import { reasonOf } from '../../os/system-error.ts';
+import { isLegUri, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
+import { isExportAvailable, wasExportInUse } from '../../remote/leg.ts';
+import { describeError } from '../../os/system-error.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 
-const FIRST_PAUSE_MS = 250;
-const LONGEST_PAUSE_MS = 10_000;
+const MIN_BACKOFF_MS = 250;
+const MAX_BACKOFF_MS = 10_000;
 
 /** Of the `DeviceManager` what is needed here. */
-interface Devices {
+interface LateLegManager {
   has(name: string): boolean;
   isFailed(name: string): boolean;
-  awaitsLegs(name: string): boolean;
+  isWaitingForLegs(name: string): boolean;
   status(name: string): Promise<readonly Pick<DeviceStatus, 'legs'>[]>;
-  legsOf(name: string): { readd(leg: string, by: 'itself'): Promise<unknown> };
+  getLegManager(name: string): { reAdd(leg: string, by: 'itself'): Promise<unknown> };
 }
 
-export interface AbsentAtStartOptions {
-  readonly manager: Devices;
+export interface LateLegWatcherOptions {
+  readonly manager: LateLegManager;
   readonly log: Log;
   /** Another try with a device that is failed. */
-  startAgain(name: string): Promise<void>;
+  retryStart(name: string): Promise<void>;
 }
 
 /** One that may be there later than the daemon: on another machine, or a device with such a leg. */
-export function mayComeLater(leg: string): boolean {
-  return isLegUri(leg) || lowerNameOf(leg) !== undefined;
+export function mayAppearLate(leg: string): boolean {
+  return isLegUri(leg) || parseStackedDeviceName(leg) !== undefined;
 }
 
-export class AbsentAtStart {
-  private readonly options: AbsentAtStartOptions;
-  private isOver = false;
+export class LateLegWatcher {
+  private readonly options: LateLegWatcherOptions;
+  private isStopped = false;
 
-  constructor(options: AbsentAtStartOptions) {
+  constructor(options: LateLegWatcherOptions) {
     this.options = options;
   }
 
   stop(): void {
-    this.isOver = true;
+    this.isStopped = true;
   }
 
   /** After the first try to start the device; `legs` are all that it names. */
-  follow(name: string, legs: readonly string[]): void {
-    const late = legs.filter(mayComeLater);
-    if (late.length === 0) return;
+  watch(name: string, legs: readonly string[]): void {
+    const lateLegs = legs.filter(mayAppearLate);
+    if (lateLegs.length === 0) return;
     // Whatever is wrong with one device, the others serve.
-    this.see(name, late).catch((error: unknown) => {
+    this.waitForLegs(name, lateLegs).catch((error: unknown) => {
       this.options.log.error(
-        { device: name, why: reasonOf(error) },
+        { device: name, why: describeError(error) },
         'stopped waiting for legs that were missing at startup',
       );
     });
   }
 
-  private async see(name: string, late: readonly string[]): Promise<void> {
-    await this.startLate(name, late);
-    await Promise.all(late.filter(wasExportInUse).map((leg) => this.takeIn(name, leg)));
+  private async waitForLegs(name: string, lateLegs: readonly string[]): Promise<void> {
+    await this.retryUntilStarted(name, lateLegs);
+    await Promise.all(
+      lateLegs.filter(wasExportInUse).map((leg) => this.reAddWhenAvailable(name, leg)),
+    );
   }
 
-  private async startLate(name: string, late: readonly string[]): Promise<void> {
+  private async retryUntilStarted(name: string, lateLegs: readonly string[]): Promise<void> {
     const { manager } = this.options;
-    for (let pauseMs = FIRST_PAUSE_MS; manager.awaitsLegs(name); pauseMs = nextPause(pauseMs)) {
-      await sleep(pauseMs, undefined, { ref: false });
-      const isAnyThere = (await Promise.all(late.map((leg) => this.isThere(leg)))).includes(true);
-      if (this.isOver) return;
+    for (
+      let backoffMs = MIN_BACKOFF_MS;
+      manager.isWaitingForLegs(name);
+      backoffMs = nextBackoff(backoffMs)
+    ) {
+      await sleep(backoffMs, undefined, { ref: false });
+      const isAnyAvailable = (
+        await Promise.all(lateLegs.map((leg) => this.isAvailable(leg)))
+      ).includes(true);
+      if (this.isStopped) return;
       // What fails is in the log, and in the device's status.
-      if (isAnyThere && manager.awaitsLegs(name)) {
-        await this.options.startAgain(name).catch(() => undefined);
+      if (isAnyAvailable && manager.isWaitingForLegs(name)) {
+        await this.options.retryStart(name).catch(() => undefined);
       }
     }
   }
 
-  private async isThere(leg: string): Promise<boolean> {
+  private async isAvailable(leg: string): Promise<boolean> {
     const { manager } = this.options;
-    const lower = lowerNameOf(leg);
-    return lower === undefined ? mayBeThere(leg) : manager.has(lower) && !manager.isFailed(lower);
+    const lower = parseStackedDeviceName(leg);
+    return lower === undefined
+      ? isExportAvailable(leg)
+      : manager.has(lower) && !manager.isFailed(lower);
   }
 
   /**
    * The mirror was started without it, because a daemon that was killed had used it till then: it waits for no turn,
    * and for no operator, unless one has failed it.
    */
-  private async takeIn(name: string, leg: string): Promise<void> {
+  private async reAddWhenAvailable(name: string, leg: string): Promise<void> {
     const { manager, log } = this.options;
-    const isGone = (): boolean => this.isOver || !manager.has(name);
+    const isCanceled = (): boolean => this.isStopped || !manager.has(name);
     try {
-      for (let pauseMs = FIRST_PAUSE_MS; !isGone(); pauseMs = nextPause(pauseMs)) {
+      for (let backoffMs = MIN_BACKOFF_MS; !isCanceled(); backoffMs = nextBackoff(backoffMs)) {
         const [status] = await manager.status(name);
-        const found = status?.legs.find((one) => one.leg === leg);
+        const found = status?.legs.find((item) => item.leg === leg);
         if (found?.state !== 'missing' || found.failedByHand) return;
-        if (await mayBeThere(leg)) {
-          await manager.legsOf(name).readd(leg, 'itself');
+        if (await isExportAvailable(leg)) {
+          await manager.getLegManager(name).reAdd(leg, 'itself');
           return;
         }
-        await sleep(pauseMs, undefined, { ref: false });
+        await sleep(backoffMs, undefined, { ref: false });
       }
     } catch (error) {
-      if (isGone()) return;
-      log.warn({ device: name, leg, why: reasonOf(error) }, 'cannot re-add the leg');
+      if (isCanceled()) return;
+      log.warn({ device: name, leg, why: describeError(error) }, 'cannot re-add the leg');
     }
   }
 }
 
-function nextPause(pauseMs: number): number {
-  return Math.min(2 * pauseMs, LONGEST_PAUSE_MS);
+function nextBackoff(backoffMs: number): number {
+  return Math.min(2 * backoffMs, MAX_BACKOFF_MS);
 }

@@ -4,13 +4,13 @@
  */
 import { ControlError } from '../../../core/control/error.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
-import type { SetPlan } from '../../runtime/mirror-plan.ts';
+import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import type { DeviceRecord } from '../../state/device-record.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
-import { planNative } from './plan.ts';
-import { folderOf, logDeviceOf, type DeviceRequest } from '../create/spec.ts';
-import { mirrorLineOf } from '../../table/table.ts';
-import { markedOf } from '../checks/foreign-metadata.ts';
+import { planNativeMirror } from './plan.ts';
+import { getSpecMetadataDir, parseLogDevice, type DeviceRequest } from '../create/spec.ts';
+import { parseMirrorLine } from '../../table/table.ts';
+import { findLegsWithMetadata } from '../checks/foreign-metadata.ts';
 
 /**
  * Metadata in files of its own and a dirty log are written to; so are mirrors of the config file, where the next start
@@ -18,53 +18,53 @@ import { markedOf } from '../checks/foreign-metadata.ts';
  */
 export function isReadOnlyMirror(request: DeviceRequest): boolean {
   const { readOnly, source, mirror, log } = request;
-  const isOnLegs = logDeviceOf(log) === null && folderOf(request) === null;
-  return readOnly && source !== 'config' && mirror !== undefined && isOnLegs;
+  const hasNoExternalLog = parseLogDevice(log) === null && getSpecMetadataDir(request) === null;
+  return readOnly && source !== 'config' && mirror !== undefined && hasNoExternalLog;
 }
 
 /** The same of one that is on record: its table has the `core` log. */
-export function wasReadOnlyMirror({ readOnly, source, table }: DeviceRecord): boolean {
+export function isReadOnlyMirrorRecord({ readOnly, source, table }: DeviceRecord): boolean {
   const text = table.join('\n');
-  const isCore = mirrorLineOf(text)?.args.logType === 'core';
+  const isCore = parseMirrorLine(text)?.args.logType === 'core';
   return readOnly && source !== 'config' && isCore;
 }
 
 /** What the legs' metadata says of who may be read, by a mirror that is another set. Null: they carry none. */
-export async function readablePlan(
+export async function planReadOnlyMirror(
   paths: readonly string[],
   legs: OpenLegs,
-  setUuid: string,
-): Promise<SetPlan | null> {
-  const marked = await markedOf(legs, paths);
-  const bad = marked.find(({ metadata }) => metadata.kind === 'invalid');
-  if (bad?.metadata.kind === 'invalid') {
+  mirrorUuid: string,
+): Promise<MirrorPlan | null> {
+  const marked = await findLegsWithMetadata(legs, paths);
+  const invalid = marked.find(({ metadata }) => metadata.kind === 'invalid');
+  if (invalid?.metadata.kind === 'invalid') {
     throw new ControlError(
       'bad-leg',
-      `cannot use leg ${bad.path}: ${bad.metadata.reason}. Omit this leg`,
+      `cannot use leg ${invalid.path}: ${invalid.metadata.reason}. Omit this leg`,
     );
   }
   if (marked.length === 0) return null;
   const known = { setUuid: null, record: null };
-  const plan = await planNative(legs.blocksAt(paths), known);
-  const ruler = { ...plan.assembly.ruler, setUuid };
-  return forReading({ ...plan, assembly: { ...plan.assembly, ruler }, map: null });
+  const plan = await planNativeMirror(legs.getBlockDevices(paths), known);
+  const authoritative = { ...plan.assembly.authoritative, mirrorUuid };
+  return toReadOnlyPlan({ ...plan, assembly: { ...plan.assembly, authoritative }, bitmap: null });
 }
 
 /** After a crash legs may differ, and nobody makes them equal: then only one of them is read. */
-export function forReading(plan: SetPlan): SetPlan {
+export function toReadOnlyPlan(plan: MirrorPlan): MirrorPlan {
   const { assembly } = plan;
   const first = assembly.legs.findIndex(({ state }) => state === 'in-sync');
-  const stateOf = (state: LegState, i: number): LegState => {
-    const isRead = state === 'in-sync' && (assembly.membersEqual || i === first);
-    return isRead || state === 'missing' ? state : 'stale';
+  const toReadOnlyState = (state: LegState, i: number): LegState => {
+    const isReadable = state === 'in-sync' && (assembly.isClean || i === first);
+    return isReadable || state === 'missing' ? state : 'stale';
   };
-  const states = assembly.legs.map(({ state }, i) => stateOf(state, i));
+  const states = assembly.legs.map(({ state }, i) => toReadOnlyState(state, i));
   const legs = plan.legs.map((leg, i) => {
     const state = states[i] ?? leg.state;
-    return { ...leg, state, reason: state === 'stale' ? MAY_DIFFER : leg.reason };
+    return { ...leg, state, reason: state === 'stale' ? MAY_DIFFER_REASON : leg.reason };
   });
-  const each = assembly.legs.map((leg, i) => ({ ...leg, state: states[i] ?? leg.state }));
-  return { ...plan, assembly: { ...assembly, legs: each, membersEqual: true }, legs };
+  const assemblyLegs = assembly.legs.map((leg, i) => ({ ...leg, state: states[i] ?? leg.state }));
+  return { ...plan, assembly: { ...assembly, legs: assemblyLegs, isClean: true }, legs };
 }
 
-const MAY_DIFFER = { code: 'unsynced-read-only' } as const;
+const MAY_DIFFER_REASON = { code: 'unsynced-read-only' } as const;

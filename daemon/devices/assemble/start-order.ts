@@ -1,10 +1,10 @@
 /** Many devices are started at once: which of them wait for which. */
-import { legOfDevice, lowerNameOf } from '../../../core/control/leg-name.ts';
+import { toStackedLegName, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 
 /** More are no faster, and where descriptors are few they would take them from each other. */
-const AT_ONCE = 4;
+const MAX_CONCURRENT_STARTS = 4;
 
-type LegsOf = (name: string) => readonly string[];
+type GetLegs = (name: string) => readonly string[];
 
 /**
  * Starts devices side by side: none waits for the disks and servers of another. Those that name the same leg start in
@@ -12,46 +12,46 @@ type LegsOf = (name: string) => readonly string[];
  * at first and whenever another has.
  * @throws the first error of `start`
  */
-export async function startTogether(
+export async function startConcurrently(
   names: readonly string[],
-  legsOf: LegsOf,
+  getLegs: GetLegs,
   start: (name: string) => Promise<void>,
-  waitingFor: (name: string) => void = () => undefined,
+  onWaiting: (name: string) => void = () => undefined,
 ): Promise<void> {
-  const inOrder = inStackOrder(names, legsOf);
-  const left = new Set(inOrder);
-  const tell = (): void => {
-    const [first] = left;
-    if (first !== undefined) waitingFor(first);
+  const ordered = sortByStacking(names, getLegs);
+  const pending = new Set(ordered);
+  const reportWaiting = (): void => {
+    const [first] = pending;
+    if (first !== undefined) onWaiting(first);
   };
-  tell();
-  const lastOfLeg = new Map<string, Promise<void>>();
-  const next = inOrder.values();
+  reportWaiting();
+  const lastStartByLeg = new Map<string, Promise<void>>();
+  const next = ordered.values();
   const startNext = async (): Promise<void> => {
     for (const name of next) {
-      const legs = [legOfDevice(name), ...legsOf(name)];
-      const before = legs.flatMap((leg) => lastOfLeg.get(leg) ?? []);
-      const started = Promise.all(before).then(() => start(name));
-      for (const leg of legs) lastOfLeg.set(leg, started);
+      const legs = [toStackedLegName(name), ...getLegs(name)];
+      const dependencies = legs.flatMap((leg) => lastStartByLeg.get(leg) ?? []);
+      const started = Promise.all(dependencies).then(() => start(name));
+      for (const leg of legs) lastStartByLeg.set(leg, started);
       await started;
-      left.delete(name);
-      tell();
+      pending.delete(name);
+      reportWaiting();
     }
   };
-  await Promise.all(Array.from({ length: AT_ONCE }, startNext));
+  await Promise.all(Array.from({ length: MAX_CONCURRENT_STARTS }, startNext));
 }
 
 /** Lower devices first; otherwise the order stays. A loop, which only a damaged record has, is cut. */
-function inStackOrder(names: readonly string[], legsOf: LegsOf): readonly string[] {
-  const placed = new Set<string>();
-  const place = (name: string, above: ReadonlySet<string>): void => {
-    if (placed.has(name) || above.has(name)) return;
-    for (const leg of legsOf(name)) {
-      const lower = lowerNameOf(leg);
-      if (lower !== undefined && names.includes(lower)) place(lower, new Set([...above, name]));
+function sortByStacking(names: readonly string[], getLegs: GetLegs): readonly string[] {
+  const sorted = new Set<string>();
+  const visit = (name: string, ancestors: ReadonlySet<string>): void => {
+    if (sorted.has(name) || ancestors.has(name)) return;
+    for (const leg of getLegs(name)) {
+      const lower = parseStackedDeviceName(leg);
+      if (lower !== undefined && names.includes(lower)) visit(lower, new Set([...ancestors, name]));
     }
-    placed.add(name);
+    sorted.add(name);
   };
-  for (const name of names) place(name, new Set());
-  return [...placed];
+  for (const name of names) visit(name, new Set());
+  return [...sorted];
 }

@@ -4,71 +4,76 @@
  * erased, as the last step before the mirror has the leg.
  */
 import type { OpenLegs } from '../../legs/open-legs.ts';
-import { legInUse } from '../../runtime/leg-proxy.ts';
-import { metadataAt } from '../../legs/metadata.ts';
+import { createLegProxy } from '../../runtime/leg-proxy.ts';
+import { readLegsMetadata } from '../../legs/metadata.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import type { LaidLengths } from './grown-legs.ts';
-import type { LegWork } from '../manage/context.ts';
-import { atEnd, type LaidLeg } from '../../../core/mirror/format/layout.ts';
-import { isNameOf, type LegMetadata } from '../../../core/mirror/format/superblock.ts';
+import type { FormattedSizes } from './grown-legs.ts';
+import type { LegContext } from '../manage/context.ts';
+import { locateAtDeviceEnd, type MetadataLocation } from '../../../core/mirror/format/layout.ts';
+import { matchesLegName, type LegMetadata } from '../../../core/mirror/format/superblock.ts';
 
 /** Legs that say that they are of a set, or were; files may be made longer before that is erased. */
-export interface Marked extends LaidLeg {
+export interface LegWithMetadata extends MetadataLocation {
   readonly path: string;
   readonly metadata: Exclude<LegMetadata, { kind: 'none' }>;
 }
 
 /** `laid`: where legs may have ended that carry nothing where they end now. */
-export async function markedOf(
+export async function findLegsWithMetadata(
   legs: OpenLegs,
   paths: readonly string[],
-  laid: LaidLengths = new Map(),
-): Promise<readonly Marked[]> {
-  const named = [...legs.blocksAt(paths)].map(([path, device]) => ({ path, device }));
-  const sought = named.map(({ path, device }) => ({ device, otherSectors: laid.get(path) ?? [] }));
-  const found = await metadataAt(sought);
+  formattedSizes: FormattedSizes = new Map(),
+): Promise<readonly LegWithMetadata[]> {
+  const named = [...legs.getBlockDevices(paths)].map(([path, device]) => ({ path, device }));
+  const candidates = named.map(({ path, device }) => ({
+    device,
+    otherSectors: formattedSizes.get(path) ?? [],
+  }));
+  const found = await readLegsMetadata(candidates);
   return named.flatMap(({ path, device }, i) => {
     const metadata = found[i];
     if (metadata === undefined || metadata.kind === 'none') return [];
-    const { deviceSectors } = metadata.kind === 'superblock' ? metadata.superblock : atEnd(device);
+    const { deviceSectors } =
+      metadata.kind === 'superblock' ? metadata.superblock : locateAtDeviceEnd(device);
     return [{ path, device, deviceSectors, metadata }];
   });
 }
 
 /** @throws ControlError no-leg: what a leg carries cannot be told, for its device does not answer */
-export function refuseAway(path: string, metadata: LegMetadata): void {
-  if (metadata.kind !== 'invalid' || metadata.isAway !== true) return;
+export function checkLegReachable(path: string, metadata: LegMetadata): void {
+  if (metadata.kind !== 'invalid' || metadata.isUnreachable !== true) return;
   throw new ControlError('no-leg', `leg ${path} is unreachable (${metadata.reason})`);
 }
 
 /** @throws ControlError would-lose-data; no-leg */
-export function refuseMarked(
-  marked: readonly Marked[],
+export function checkNoForeignMetadata(
+  marked: readonly LegWithMetadata[],
   paths: readonly string[],
   remedy: string,
 ): void {
   const [first] = marked;
-  if (first === undefined || isHalfMade(marked, paths)) return;
+  if (first === undefined || isPartiallyCreated(marked, paths)) return;
   const { path, metadata } = first;
-  refuseAway(path, metadata);
+  checkLegReachable(path, metadata);
   if (metadata.kind === 'invalid') {
     throw new ControlError(
       'would-lose-data',
       `leg ${path} has an invalid dmiod superblock (${metadata.reason}); ${remedy}`,
     );
   }
-  const { setName, setUuid } = metadata.superblock;
-  const isWhole =
+  const { mirrorName, mirrorUuid } = metadata.superblock;
+  const isCompleteMirror =
     marked.length === paths.length &&
     marked.every(
-      (leg) => leg.metadata.kind === 'superblock' && leg.metadata.superblock.setUuid === setUuid,
+      (leg) =>
+        leg.metadata.kind === 'superblock' && leg.metadata.superblock.mirrorUuid === mirrorUuid,
     );
-  const way = isWhole
+  const hint = isCompleteMirror
     ? `${remedy}. To start the existing mirror instead, run: dmio assemble ${paths.join(' ')}`
     : remedy;
   throw new ControlError(
     'would-lose-data',
-    `leg ${path} belongs to mirror ${setName} (UUID ${setUuid}); ${way}`,
+    `leg ${path} belongs to mirror ${mirrorName} (UUID ${mirrorUuid}); ${hint}`,
   );
 }
 
@@ -76,16 +81,20 @@ export function refuseMarked(
  * A crash has cut short how a mirror of just these legs was made: some have its very first superblock,
  * the others none. Nobody has written to it, for every start begins with another one: it is none yet.
  */
-export function isHalfMade(marked: readonly Marked[], paths: readonly string[]): boolean {
+export function isPartiallyCreated(
+  marked: readonly LegWithMetadata[],
+  paths: readonly string[],
+): boolean {
   const uuids = marked.map(({ metadata }) => {
     if (metadata.kind === 'invalid') return null;
-    const { sequence, legs, setUuid } = metadata.superblock;
-    const areThese =
-      legs.length === paths.length && legs.every(({ name }, i) => isNameOf(name, paths[i] ?? ''));
-    return sequence === 1 && areThese ? setUuid : null;
+    const { sequence, legs, mirrorUuid } = metadata.superblock;
+    const hasSameLegs =
+      legs.length === paths.length &&
+      legs.every(({ name }, i) => matchesLegName(name, paths[i] ?? ''));
+    return sequence === 1 && hasSameLegs ? mirrorUuid : null;
   });
-  const isOneSet = new Set(uuids).size === 1 && uuids[0] !== null;
-  return isOneSet && marked.length < paths.length;
+  const isOneMirror = new Set(uuids).size === 1 && uuids[0] !== null;
+  return isOneMirror && marked.length < paths.length;
 }
 
 /**
@@ -93,22 +102,22 @@ export function isHalfMade(marked: readonly Marked[], paths: readonly string[]):
  * in the same place is the device's content: a mirror that stands on it has put it there.
  * @throws ControlError no-leg: it does not answer
  */
-export async function strangeAt(
-  { runner, legs }: LegWork,
+export async function findForeignMetadata(
+  { runner, getCurrentLegs }: LegContext,
   path: string,
-  member: string | undefined,
-): Promise<readonly Marked[]> {
-  const marked = await markedOf(legs, [path]);
-  for (const { metadata } of marked) refuseAway(path, metadata);
+  inSyncLeg: string | undefined,
+): Promise<readonly LegWithMetadata[]> {
+  const marked = await findLegsWithMetadata(getCurrentLegs, [path]);
+  for (const { metadata } of marked) checkLegReachable(path, metadata);
   const [first] = marked;
-  if (first === undefined || member === undefined) return marked;
-  const device = legInUse(runner, member, first.device);
-  const [ours] = await metadataAt([{ device }]);
-  return marked.filter(({ metadata }) => legUuidOf(metadata) !== legUuidOf(ours));
+  if (first === undefined || inSyncLeg === undefined) return marked;
+  const device = createLegProxy(runner, inSyncLeg, first.device);
+  const [reference] = await readLegsMetadata([{ device }]);
+  return marked.filter(({ metadata }) => getLegUuid(metadata) !== getLegUuid(reference));
 }
 
 /** Null: it cannot be read. */
-function legUuidOf(metadata: LegMetadata | undefined): string | null | undefined {
+function getLegUuid(metadata: LegMetadata | undefined): string | null | undefined {
   if (metadata === undefined || metadata.kind === 'none') return undefined;
   return metadata.kind === 'superblock' ? metadata.superblock.legUuid : null;
 }

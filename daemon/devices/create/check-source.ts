@@ -5,28 +5,29 @@
 import { ControlError } from '../../../core/control/error.ts';
 import { splitWords } from '../../../core/dm/args.ts';
 import type { DeviceRequest } from './spec.ts';
-import { isMirror, legPathsOf, readTable } from '../../table/table.ts';
-import { holdingOf, statsOf, isNone } from '../../legs/blank-check.ts';
+import { isMirrorTable, listLegPaths, parseTableText } from '../../table/table.ts';
+import { classifyLegContent, statLeg, isMissingOrEmpty } from '../../legs/blank-check.ts';
 
 /** What is new among the legs of a new mirror. */
-export interface NewLegs {
+export interface NewLegsInfo {
   /** All were made a moment ago: zeros everywhere. */
-  readonly areAll: boolean;
+  readonly allCreated: boolean;
   /** Why the mirror must not be made of them; undefined: it may. */
-  readonly lost: ControlError | undefined;
+  readonly sourceError: ControlError | undefined;
 }
 
 /** The legs of a new mirror; `areEqual`: the word that calls them so. None: it is something else. */
-export function mirrorIn({ mirror, table = '', assumeClean }: DeviceRequest): {
+export function getRequestedMirror({ mirror, table = '', assumeClean }: DeviceRequest): {
   readonly legs: readonly string[];
-  readonly areEqual: string | null;
+  readonly assumeCleanOption: string | null;
 } {
   if (mirror !== undefined)
-    return { legs: mirror, areEqual: assumeClean ? '--assume-clean' : null };
-  if (table === '' || !isMirror(readTable(table))) return { legs: [], areEqual: null };
+    return { legs: mirror, assumeCleanOption: assumeClean ? '--assume-clean' : null };
+  if (table === '' || !isMirrorTable(parseTableText(table)))
+    return { legs: [], assumeCleanOption: null };
   return {
-    legs: legPathsOf(table),
-    areEqual: splitWords(table).includes('nosync') ? 'nosync' : null,
+    legs: listLegPaths(table),
+    assumeCleanOption: splitWords(table).includes('nosync') ? 'nosync' : null,
   };
 }
 
@@ -34,27 +35,29 @@ export function mirrorIn({ mirror, table = '', assumeClean }: DeviceRequest): {
  * Why a mirror must not be made of these legs, as they are before anything is opened: a leg that is to be made
  * would be copied over one that holds data, or be called its copy. Undefined: it may.
  */
-export async function lostTruth(request: DeviceRequest): Promise<ControlError | undefined> {
+export async function validateSyncSource(
+  request: DeviceRequest,
+): Promise<ControlError | undefined> {
   const { mayCreate, sizeBytes, content, source } = request;
-  const { legs, areEqual } = mirrorIn(request);
+  const { legs, assumeCleanOption } = getRequestedMirror(request);
   if (legs.length === 0 || !mayCreate || sizeBytes === undefined) return undefined;
-  const stats = await Promise.all(legs.map(statsOf));
-  const none = legs[stats.findIndex(isNone)];
+  const stats = await Promise.all(legs.map(statLeg));
+  const emptyLeg = legs[stats.findIndex(isMissingOrEmpty)];
   // Only then is it worth a look into the others.
-  const holdings = none === undefined ? [] : await Promise.all(legs.map(holdingOf));
-  const full = legs[holdings.indexOf('data')];
-  if (none === undefined || full === undefined) return undefined;
-  const words = `leg ${none} is missing or empty, but ${full} contains data`;
-  if (areEqual !== null) {
+  const contents = emptyLeg === undefined ? [] : await Promise.all(legs.map(classifyLegContent));
+  const dataLeg = legs[contents.indexOf('data')];
+  if (emptyLeg === undefined || dataLeg === undefined) return undefined;
+  const message = `leg ${emptyLeg} is missing or empty, but ${dataLeg} contains data`;
+  if (assumeCleanOption !== null) {
     return new ControlError(
       'would-lose-data',
-      `${words}, so the legs are not identical. Omit ${areEqual}`,
+      `${message}, so the legs are not identical. Omit ${assumeCleanOption}`,
     );
   }
   // `serve --create` takes what is there, whatever it is; that is no word for what is not.
   const isForced = content.kind === 'take' && source !== 'serve';
-  if (none !== legs[0] || isForced) return undefined;
-  const force = source === 'serve' ? '' : ', or use --force to overwrite it';
-  const remedy = `the first leg would be copied over the others. To keep the data, specify ${full} first${force}`;
-  return new ControlError('would-lose-data', `${words}; ${remedy}`);
+  if (emptyLeg !== legs[0] || isForced) return undefined;
+  const forceHint = source === 'serve' ? '' : ', or use --force to overwrite it';
+  const hint = `the first leg would be copied over the others. To keep the data, specify ${dataLeg} first${forceHint}`;
+  return new ControlError('would-lose-data', `${message}; ${hint}`);
 }

@@ -8,75 +8,79 @@ import { sectorsFloor } from '../../../core/base/units.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
 import type { Log } from '../../../core/base/ports.ts';
-import { rulesOf, type DeviceIdentity } from '../../state/device-record.ts';
-import { reasonOf } from '../../os/system-error.ts';
-import { eraseLegs } from '../../legs/metadata.ts';
+import { normalizeMirrorPolicy, type DeviceDefinition } from '../../state/device-record.ts';
+import { describeError } from '../../os/system-error.ts';
+import { eraseLegMetadata } from '../../legs/metadata.ts';
 import {
-  adoptSet,
-  createdBytes,
-  formatOnLegs,
-  isAdopting,
+  adoptMirror,
+  computeLegFileBytes,
+  createNativeMirror,
+  adoptsExistingMirror,
   isNativeRequest,
-  withChecksums,
-  withLogOfLegs,
-  type NativeMade,
+  withDefaultChecksums,
+  inferLogType,
+  type NativeSetup,
 } from './write-metadata.ts';
-import { planNew, planOfRecord, tableOfPlan } from '../assemble/plan.ts';
+import { planNewMirror, planFromLegStates, formatPlanTable } from '../assemble/plan.ts';
 import type { Device } from '../device.ts';
 import {
-  forgetServed,
-  loggedMirrorOf,
-  lookAtLog,
-  newLogBytes,
+  eraseLogLegStates,
+  parseDiskLogMirror,
+  loadDiskLog,
+  computeLogFileBytes,
   NO_LOG,
-  refuseWithoutRoom,
-  settleLog,
+  checkLogFitsState,
+  initializeDiskLog,
 } from '../../runtime/dm-log.ts';
-import { refuseManyRegions } from '../../table/geometry.ts';
-import { laidOnRecord } from '../checks/grown-legs.ts';
-import { OverwrittenSectors } from '../../legs/undo-log.ts';
-import { probeOrFail, refuseDifferentContent, refuseForeignContent } from '../../legs/content.ts';
-import { OpenLegs, type LogLength } from '../../legs/open-legs.ts';
+import { checkRegionCount } from '../../table/geometry.ts';
+import { getRecordedLegSizes } from '../checks/grown-legs.ts';
+import { SectorUndoLog } from '../../legs/undo-log.ts';
+import { probeOrFail, checkCopiesOrBlank, checkNoSignature } from '../../legs/content.ts';
+import { OpenLegs, type LogSizeFn } from '../../legs/open-legs.ts';
 import { refuseTruncation } from './kept-data.ts';
-import { lostTruth, type NewLegs } from './check-source.ts';
-import { forReading, isReadOnlyMirror, readablePlan } from '../assemble/read-only.ts';
-import { refuseKnown } from '../checks/ownership.ts';
+import { validateSyncSource, type NewLegsInfo } from './check-source.ts';
+import { toReadOnlyPlan, isReadOnlyMirror, planReadOnlyMirror } from '../assemble/read-only.ts';
+import { checkRequestNotStale } from '../checks/ownership.ts';
 import {
-  cacheOf,
+  parseCacheSettings,
   checkLegTimeouts,
-  checkRequest,
-  folderOf,
-  linearTable,
-  logDeviceOf,
-  mirrorTable,
-  pathsOfRequest,
-  regionSectorsOf,
+  checkDeviceRequest,
+  getSpecMetadataDir,
+  formatLinearTable,
+  parseLogDevice,
+  formatMirrorTable,
+  listSpecPaths,
+  chooseRegionSectors,
 } from './spec.ts';
 import type { DeviceRequest } from './spec.ts';
-import { tryTable } from '../assemble/start-runtime.ts';
+import { dryRunTable } from '../assemble/start-runtime.ts';
 import {
-  isMirror,
-  legPathsOf,
-  linesOf,
-  logPathOf,
-  loneLegError,
-  pathsOf,
-  readTable,
+  isMirrorTable,
+  listLegPaths,
+  splitTableLines,
+  findLogPath,
+  validateNotSingleLeg,
+  listTablePaths,
+  parseTableText,
 } from '../../table/table.ts';
-import { refuseTwins } from '../../legs/names.ts';
-import type { SetPlan } from '../../runtime/mirror-plan.ts';
-import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
-import type { BuildContext } from '../context.ts';
-import { fitPlan, logOptions, start } from '../assemble/activate.ts';
-import { markedOf, refuseMarked, type Marked } from '../checks/foreign-metadata.ts';
+import { checkNoDuplicateLegs } from '../../legs/names.ts';
+import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import type { DeviceContext } from '../context.ts';
+import { reconcileLegsWithPlan, toDirtyLogOptions, activateDevice } from '../assemble/activate.ts';
 import {
-  forgetReplaced,
-  planInFolder,
-  refuseKnownSet,
-  setInFolder,
+  findLegsWithMetadata,
+  checkNoForeignMetadata,
+  type LegWithMetadata,
+} from '../checks/foreign-metadata.ts';
+import {
+  removeReplacedStateFiles,
+  planExternalMirror,
+  throwExistingMirror,
+  findMirrorInDir,
 } from '../assemble/external-metadata.ts';
 
-export interface Built {
+export interface CreateResult {
   readonly device: Device;
   readonly createdLegs: readonly string[];
 }
@@ -85,131 +89,166 @@ export interface Built {
  * A device that was not before. When this fails, nothing has changed.
  * @throws ControlError
  */
-export async function buildNew(asked: DeviceRequest, context: BuildContext): Promise<Built> {
-  checkRequest(asked);
-  if (isReadOnlyMirror(asked)) return buildReadOnly(asked, context);
-  const lost = await lostTruth(asked);
-  const folder = folderOf(asked);
+export async function createDevice(
+  requested: DeviceRequest,
+  context: DeviceContext,
+): Promise<CreateResult> {
+  checkDeviceRequest(requested);
+  if (isReadOnlyMirror(requested)) return createReadOnlyMirror(requested, context);
+  const sourceError = await validateSyncSource(requested);
+  const metadataDir = getSpecMetadataDir(requested);
   // Legs with metadata say more, when they are open; so does the folder that has it.
-  if (lost !== undefined && !isNativeRequest(asked) && folder === null) throw lost;
-  const legs = await openNew(asked, context);
+  if (sourceError !== undefined && !isNativeRequest(requested) && metadataDir === null)
+    throw sourceError;
+  const legs = await openRequestedLegs(requested, context);
   try {
-    const inFolder = folder === null ? null : await startInFolder(asked, folder, legs);
-    if (lost !== undefined && folder !== null && inFolder === null) throw lost;
-    const marked = await markedOf(legs, pathsOfRequest(asked), laidOnRecord(context.store));
-    const request = withChecksums(withLogOfLegs(asked, marked), marked);
+    const externalPlan =
+      metadataDir === null ? null : await planExistingExternal(requested, metadataDir, legs);
+    if (sourceError !== undefined && metadataDir !== null && externalPlan === null)
+      throw sourceError;
+    const marked = await findLegsWithMetadata(
+      legs,
+      listSpecPaths(requested),
+      getRecordedLegSizes(context.store),
+    );
+    const request = withDefaultChecksums(inferLogType(requested, marked), marked);
     // Made a moment ago, all of them: zeros everywhere.
-    const areCreated = pathsOfRequest(request).every((path) => legs.created.includes(path));
+    const areCreated = listSpecPaths(request).every((path) => legs.created.includes(path));
     const areEqual = areCreated || (request.mirror !== undefined && request.assumeClean);
-    checkLegTimeouts(request, pathsOfRequest(request));
-    if (!isAdopting(request, marked) && inFolder === null) {
-      refuseLone(request);
-      refuseKnown(request, legs, context.store);
+    checkLegTimeouts(request, listSpecPaths(request));
+    if (!adoptsExistingMirror(request, marked) && externalPlan === null) {
+      checkNotSingleLeg(request);
+      checkRequestNotStale(request, legs, context.store);
     }
-    const made = await nativeOf(request, legs, { areAll: areCreated, lost }, marked);
-    const kept = new OverwrittenSectors();
+    const nativeSetup = await setUpNativeMetadata(
+      request,
+      legs,
+      { allCreated: areCreated, sourceError },
+      marked,
+    );
+    const undoLog = new SectorUndoLog();
     try {
-      const there = made?.plan ?? inFolder;
-      const table = there === null ? await tableOf(request, legs) : tableOfPlan(there, folder);
-      const log = loggedMirrorOf(table);
+      const existingPlan = nativeSetup?.plan ?? externalPlan;
+      const table =
+        existingPlan === null
+          ? await buildTableText(request, legs)
+          : formatPlanTable(existingPlan, metadataDir);
+      const log = parseDiskLogMirror(table);
       const rule = request.table === undefined ? 'new' : 'by-word';
       const isForced = request.content.kind === 'take' && request.source !== 'config';
-      const found = log === undefined ? NO_LOG : await lookAtLog(log, legs, rule, isForced);
-      const plan = there ?? planUnmarked(request, table, areEqual, found.record);
-      const identity = identityOf(request, table, plan);
+      const found = log === undefined ? NO_LOG : await loadDiskLog(log, legs, rule, isForced);
+      const plan = existingPlan ?? planWithoutMetadata(request, table, areEqual, found.record);
+      const definition = buildDeviceDefinition(request, table, plan);
       // What a daemon without a state directory has remembered says more than what legs look like.
-      const isUnknown = there === null && found.record === null && plan !== null;
-      if (isUnknown) await refuseContent(request, legs, legPathsOf(table), marked);
+      const hasNoHistory = existingPlan === null && found.record === null && plan !== null;
+      if (hasNoHistory) await checkLegContent(request, legs, listLegPaths(table), marked);
       if (found.record !== null) await refuseContentOfAddedLegs(request, legs, found.record);
       const isShrinking = log !== undefined && log.sectors < (found.recordedSectors ?? 0);
-      if (isUnknown || isShrinking) await refuseTruncation(request, legs, table, marked);
-      if (made === null && plan !== null) await legs.takeOver();
+      if (hasNoHistory || isShrinking) await refuseTruncation(request, legs, table, marked);
+      if (nativeSetup === null && plan !== null) await legs.takeOver();
       // Taken by force: from now on they are no legs of another set.
-      if (isUnknown && marked.length > 0) {
-        tryTable(identity, legs, plan, context.environment);
-        await kept.keepSuperblocks(marked);
-        await eraseLegs(marked);
+      if (hasNoHistory && marked.length > 0) {
+        dryRunTable(definition, legs, plan, context.environment);
+        await undoLog.saveSuperblocks(marked);
+        await eraseLegMetadata(marked);
       }
       if (log !== undefined) {
-        if (context.store === null) refuseWithoutRoom(log, legs);
-        if (found.record === null) await forgetServed(log, legs, kept);
-        await settleLog(log, legs, found, kept);
+        if (context.store === null) checkLogFitsState(log, legs);
+        if (found.record === null) await eraseLogLegStates(log, legs, undoLog);
+        await initializeDiskLog(log, legs, found, undoLog);
       }
-      if (plan !== null) await fitPlan(legs, plan, null);
-      const how = { plan, log: found.bytes, thread: null, recording: 'new' } as const;
-      const device = await start(identity, legs, context, how);
+      if (plan !== null) await reconcileLegsWithPlan(legs, plan, null);
+      const startOptions = { plan, log: found.bytes, thread: null, persistMode: 'new' } as const;
+      const device = await activateDevice(definition, legs, context, startOptions);
       // From now on the state directory says it.
-      if (log !== undefined && context.store !== null) await forgetServed(log, legs);
-      if (folder !== null) await forgetReplaced(folder, legPathsOf(table), identity.setUuid);
-      await makeAgain(device, made?.gone ?? [], context.environment.log);
+      if (log !== undefined && context.store !== null) await eraseLogLegStates(log, legs);
+      if (metadataDir !== null)
+        await removeReplacedStateFiles(metadataDir, listLegPaths(table), definition.setUuid);
+      await recreateLegs(device, nativeSetup?.legsToRecreate ?? [], context.environment.log);
       return { device, createdLegs: [...legs.created] };
     } catch (error) {
-      await kept.restore();
-      await made?.undo();
+      await undoLog.restore();
+      await nativeSetup?.undo();
       throw error;
     }
   } catch (error) {
-    await legs.undo();
+    await legs.rollBack();
     throw error;
   }
 }
 
 /** A mirror whose legs are only read. */
-async function buildReadOnly(request: DeviceRequest, context: BuildContext): Promise<Built> {
+async function createReadOnlyMirror(
+  request: DeviceRequest,
+  context: DeviceContext,
+): Promise<CreateResult> {
   const { mirror: paths = [] } = request;
-  const legs = await openNew({ ...request, createHint: '' }, context);
+  const legs = await openRequestedLegs({ ...request, createHint: '' }, context);
   try {
-    const found = await readablePlan(paths, legs, randomUUID());
-    if (found === null) refuseKnown(request, legs, context.store);
-    const asked = { ...request, log: 'core' };
+    const found = await planReadOnlyMirror(paths, legs, randomUUID());
+    if (found === null) checkRequestNotStale(request, legs, context.store);
+    const requested = { ...request, log: 'core' };
     const table =
       found === null
-        ? await tableOf(asked, legs)
-        : mirrorTable(asked, found.assembly.ruler.dataSectors);
-    const unmarked = planUnmarked(asked, table, request.assumeClean, null);
-    const plan = found ?? (unmarked && forReading(unmarked));
-    const how = { plan, log: null, thread: null, recording: 'new' } as const;
-    const device = await start(identityOf(asked, table, plan), legs, context, how);
+        ? await buildTableText(requested, legs)
+        : formatMirrorTable(requested, found.assembly.authoritative.dataSectors);
+    const unmarked = planWithoutMetadata(requested, table, request.assumeClean, null);
+    const plan = found ?? (unmarked && toReadOnlyPlan(unmarked));
+    const startOptions = { plan, log: null, thread: null, persistMode: 'new' } as const;
+    const device = await activateDevice(
+      buildDeviceDefinition(requested, table, plan),
+      legs,
+      context,
+      startOptions,
+    );
     return { device, createdLegs: [] };
   } catch (error) {
-    await legs.undo();
+    await legs.rollBack();
     throw error;
   }
 }
 
-function identityOf(request: DeviceRequest, table: string, plan: SetPlan | null): DeviceIdentity {
+function buildDeviceDefinition(
+  request: DeviceRequest,
+  table: string,
+  plan: MirrorPlan | null,
+): DeviceDefinition {
   const { name, source, readOnly } = request;
   return {
     name,
     source,
-    table: linesOf(table),
+    table: splitTableLines(table),
     readOnly,
-    ...rulesOf(request),
-    cache: cacheOf(request.cache, pathsOf(readTable(table))),
-    setUuid: plan?.assembly.ruler.setUuid ?? null,
+    ...normalizeMirrorPolicy(request),
+    cache: parseCacheSettings(request.cache, listTablePaths(parseTableText(table))),
+    setUuid: plan?.assembly.authoritative.mirrorUuid ?? null,
   };
 }
 
 /** How a mirror starts whose legs carry nothing; null: it is none. */
-function planUnmarked(
+function planWithoutMetadata(
   { name, writeMostly }: DeviceRequest,
   table: string,
   areEqual: boolean,
-  known: MirrorRecord | null,
-): SetPlan | null {
-  if (!isMirror(readTable(table))) return null;
-  refuseManyRegions(table);
-  if (known === null) return planNew(name, table, areEqual, writeMostly);
-  return planOfRecord(name, table, known, known.seen?.sequence ?? 2);
+  known: SuperblockUpdate | null,
+): MirrorPlan | null {
+  if (!isMirrorTable(parseTableText(table))) return null;
+  checkRegionCount(table);
+  if (known === null) return planNewMirror(name, table, areEqual, writeMostly);
+  return planFromLegStates(name, table, known, known.seen?.sequence ?? 2);
 }
 
 /** The mirror runs without these legs; one that cannot be made keeps nobody from it. */
-async function makeAgain(device: Device, gone: readonly string[], log: Log): Promise<void> {
-  for (const leg of gone) {
+async function recreateLegs(
+  device: Device,
+  missingLegs: readonly string[],
+  log: Log,
+): Promise<void> {
+  for (const leg of missingLegs) {
     try {
-      await device.changes.readd(leg, 'operator', true);
+      await device.legManager.reAdd(leg, 'operator', true);
     } catch (error) {
-      log.error({ device: device.name, leg, why: reasonOf(error) }, 'cannot recreate the leg');
+      log.error({ device: device.name, leg, why: describeError(error) }, 'cannot recreate the leg');
     }
   }
 }
@@ -218,30 +257,30 @@ async function makeAgain(device: Device, gone: readonly string[], log: Log): Pro
  * A line that a mirror had which was down to one leg is meant; of a new one it is a mistake.
  * @throws ControlError bad-table
  */
-function refuseLone({ table = '', content, source }: DeviceRequest): void {
+function checkNotSingleLeg({ table = '', content, source }: DeviceRequest): void {
   const isForced = content.kind === 'take' && source !== 'serve';
-  const problem = table === '' || isForced ? undefined : loneLegError(table);
-  if (problem === undefined) return;
-  const way = 'to recreate a mirror that was reduced to this leg, use --force';
-  throw new ControlError('bad-table', `${problem}; ${way}`);
+  const errorText = table === '' || isForced ? undefined : validateNotSingleLeg(table);
+  if (errorText === undefined) return;
+  const hint = 'to recreate a mirror that was reduced to this leg, use --force';
+  throw new ControlError('bad-table', `${errorText}; ${hint}`);
 }
 
 /** The metadata of a set with the native log: written, or found. Null: another log. */
-async function nativeOf(
+async function setUpNativeMetadata(
   request: DeviceRequest,
   legs: OpenLegs,
-  fresh: NewLegs,
-  marked: readonly Marked[],
-): Promise<NativeMade | null> {
+  newLegs: NewLegsInfo,
+  marked: readonly LegWithMetadata[],
+): Promise<NativeSetup | null> {
   if (!isNativeRequest(request)) return null;
-  const paths = pathsOfRequest(request);
-  const blocks = legs.blocksAt(paths);
-  if (isAdopting(request, marked)) {
+  const paths = listSpecPaths(request);
+  const blocks = legs.getBlockDevices(paths);
+  if (adoptsExistingMirror(request, marked)) {
     // What is refused takes nothing from the host that has the legs.
-    const adopted = await adoptSet(request, legs, blocks, marked);
+    const adopted = await adoptMirror(request, legs, blocks, marked);
     if (!paths.some(isLegUri)) return adopted;
-    await legs.takeOverAnew();
-    return adoptSet(request, legs, legs.blocksAt(paths), marked);
+    await legs.takeOverAndReopen();
+    return adoptMirror(request, legs, legs.getBlockDevices(paths), marked);
   }
   if (request.metadata === 'start') {
     throw new ControlError(
@@ -249,49 +288,51 @@ async function nativeOf(
       `leg ${paths[0] ?? ''} has no dmiod superblock. To create a new mirror, use --create --size SIZE`,
     );
   }
-  await refuseContent(request, legs, paths, marked);
+  await checkLegContent(request, legs, paths, marked);
   await legs.takeOver();
-  return formatOnLegs(request, legs, blocks, marked, fresh);
+  return createNativeMirror(request, legs, blocks, marked, newLegs);
 }
 
 /**
  * The mirror of these legs that the folder has, if it is to be started; null: a new one is to be made.
  * @throws ControlError
  */
-async function startInFolder(
+async function planExistingExternal(
   request: DeviceRequest,
-  folder: string,
+  metadataDir: string,
   legs: OpenLegs,
-): Promise<SetPlan | null> {
-  const paths = pathsOfRequest(request);
-  const word = setInFolder(folder, paths);
+): Promise<MirrorPlan | null> {
+  const paths = listSpecPaths(request);
+  const superblock = findMirrorInDir(metadataDir, paths);
   if (request.metadata === 'new') {
-    if (word !== null && request.content.kind !== 'take') refuseKnownSet(word, folder, paths);
+    if (superblock !== null && request.content.kind !== 'take')
+      throwExistingMirror(superblock, metadataDir, paths);
     return null;
   }
-  if (word !== null) return planInFolder(word, folder, legs);
+  if (superblock !== null) return planExternalMirror(superblock, metadataDir, legs);
   if (request.metadata === 'start-or-new') return null;
   throw new ControlError(
     'bad-leg',
-    `${folder} contains no mirror state file for ${paths.join(', ')}. To ` +
+    `${metadataDir} contains no mirror state file for ${paths.join(', ')}. To ` +
       'create a new mirror, use --create --size SIZE',
   );
 }
 
-async function openNew(
+async function openRequestedLegs(
   request: DeviceRequest,
-  { environment, stack }: BuildContext,
+  { environment, stack }: DeviceContext,
 ): Promise<OpenLegs> {
   const { mirror, linear, table, sizeBytes, mayCreate } = request;
-  const spec = table === undefined ? null : readTable(table);
-  const log = logDeviceOf(request.log);
+  const spec = table === undefined ? null : parseTableText(table);
+  const log = parseLogDevice(request.log);
   const named = mirror === undefined || log === null ? mirror : [...mirror, log];
-  const paths = named ?? (linear === undefined ? pathsOf(spec ?? readTable('')) : [linear]);
-  const isNewMirror = mirror !== undefined || (spec !== null && isMirror(spec));
+  const paths =
+    named ?? (linear === undefined ? listTablePaths(spec ?? parseTableText('')) : [linear]);
+  const isNewMirror = mirror !== undefined || (spec !== null && isMirrorTable(spec));
   if (isNewMirror) {
-    await refuseTwins(paths.map((path) => (isLegUri(path) ? path : resolve(path))));
+    await checkNoDuplicateLegs(paths.map((path) => (isLegUri(path) ? path : resolve(path))));
   }
-  await stack.gather(paths, null);
+  await stack.colocate(paths, null);
   const createBytes = mayCreate && sizeBytes !== undefined ? sizeBytes : null;
   const createHint = table === undefined ? request.createHint : '';
   return OpenLegs.open(paths, {
@@ -299,11 +340,15 @@ async function openNew(
     upper: request.name,
     stack,
     readOnly: request.readOnly && (!isNewMirror || isReadOnlyMirror(request)),
-    cache: cacheOf(request.cache, paths),
-    createBytes: createBytes === null ? null : createdBytes(request, createBytes),
+    cache: parseCacheSettings(request.cache, paths),
+    createBytes: createBytes === null ? null : computeLegFileBytes(request, createBytes),
     createHint,
     mayBeMissing: false,
-    dirtyLog: logOptions(log ?? logPathOf(table ?? ''), newLogLength(request), createHint),
+    dirtyLog: toDirtyLogOptions(
+      log ?? findLogPath(table ?? ''),
+      getNewLogSizer(request),
+      createHint,
+    ),
   });
 }
 
@@ -311,26 +356,26 @@ async function openNew(
  * How long a log is made that is not there. `create` begins it anew in any case; elsewhere it may be that of a
  * set, and is made only with the legs. Null: it must be there.
  */
-function newLogLength(request: DeviceRequest): LogLength | null {
+function getNewLogSizer(request: DeviceRequest): LogSizeFn | null {
   const { mayCreate, source, sizeBytes, table, regionSizeBytes } = request;
   const isNew = source === 'create' && table === undefined;
   if (!mayCreate || (sizeBytes === undefined && !isNew)) return null;
   return (legs) => {
-    const named = loggedMirrorOf(table ?? '');
-    if (named !== undefined) return newLogBytes(named.sectors, named.args.regionSectors);
+    const named = parseDiskLogMirror(table ?? '');
+    if (named !== undefined) return computeLogFileBytes(named.sectors, named.args.regionSectors);
     const sectors = sectorsFloor(
-      sizeBytes ?? Math.min(...legs.lengths().map(({ bytes }) => bytes)),
+      sizeBytes ?? Math.min(...legs.listSizes().map(({ bytes }) => bytes)),
     );
-    return newLogBytes(sectors, regionSectorsOf(regionSizeBytes, sectors));
+    return computeLogFileBytes(sectors, chooseRegionSectors(regionSizeBytes, sectors));
   };
 }
 
 /** What a table names but its log. */
-async function refuseContent(
+async function checkLegContent(
   request: DeviceRequest,
   legs: OpenLegs,
   paths: readonly string[],
-  marked: readonly Marked[],
+  marked: readonly LegWithMetadata[],
 ): Promise<void> {
   const { content } = request;
   if (content.kind === 'take') {
@@ -338,16 +383,16 @@ async function refuseContent(
     return;
   }
   const [first = '', ...others] = paths;
-  const { remedy, remedyOfFirst = remedy } = { remedyOfFirst: undefined, ...content };
-  refuseMarked(marked, paths, marked[0]?.path === first ? remedyOfFirst : remedy);
+  const { hint, firstLegHint = hint } = { firstLegHint: undefined, ...content };
+  checkNoForeignMetadata(marked, paths, marked[0]?.path === first ? firstLegHint : hint);
   switch (content.kind) {
     case 'refuse':
       // What would be lost is told before what stays.
-      await refuseForeignContent(legs, others, remedy);
-      await refuseForeignContent(legs, [first], remedyOfFirst, true);
+      await checkNoSignature(legs, others, hint);
+      await checkNoSignature(legs, [first], firstLegHint, true);
       return;
     case 'refuse-different':
-      await refuseDifferentContent(legs, paths, { allowsStale: false, remedy });
+      await checkCopiesOrBlank(legs, paths, { allowsStale: false, remedy: hint });
   }
 }
 
@@ -357,13 +402,13 @@ const WIPE_REMEDY = 'the mirror would overwrite it; if it is not needed, erase i
 async function refuseContentOfAddedLegs(
   { content, source }: DeviceRequest,
   legs: OpenLegs,
-  record: MirrorRecord,
+  record: SuperblockUpdate,
 ): Promise<void> {
   if (content.kind === 'take' && source === 'create') return;
   const inSync = record.legs.filter(({ state }) => state === 'in-sync').slice(0, 1);
   const added = record.legs.filter(({ uuid }) => uuid === '');
   const paths = [...inSync, ...added].map(({ path }) => path);
-  await refuseDifferentContent(legs, paths, { allowsStale: true, remedy: WIPE_REMEDY });
+  await checkCopiesOrBlank(legs, paths, { allowsStale: true, remedy: WIPE_REMEDY });
 }
 
 /**
@@ -376,8 +421,8 @@ async function refuseUnrelatedContent(
   paths: readonly string[],
 ): Promise<void> {
   const remedy = WIPE_REMEDY;
-  await refuseDifferentContent(legs, paths, { allowsStale: true, remedy });
-  const log = logDeviceOf(request.log) ?? logPathOf(request.table ?? '') ?? '';
+  await checkCopiesOrBlank(legs, paths, { allowsStale: true, remedy });
+  const log = parseLogDevice(request.log) ?? findLogPath(request.table ?? '') ?? '';
   const device = legs.devices.get(log);
   const found = device && (await probeOrFail(device, `log ${log}`));
   if (found === undefined) return;
@@ -385,18 +430,18 @@ async function refuseUnrelatedContent(
 }
 
 /** The lines of the device, whose size is now known. */
-async function tableOf(request: DeviceRequest, legs: OpenLegs): Promise<string> {
+async function buildTableText(request: DeviceRequest, legs: OpenLegs): Promise<string> {
   if (request.table !== undefined) return request.table;
-  const lengths = legs.lengths(logDeviceOf(request.log));
+  const lengths = legs.listSizes(parseLogDevice(request.log));
   const sizeBytes = request.sizeBytes ?? Math.min(...lengths.map(({ bytes }) => bytes));
-  const small = lengths.find(({ bytes }) => bytes < sizeBytes);
-  if (small !== undefined) {
+  const tooSmallLeg = lengths.find(({ bytes }) => bytes < sizeBytes);
+  if (tooSmallLeg !== undefined) {
     throw new ControlError(
       'bad-leg',
-      `leg ${small.name} has ${small.bytes} bytes, too small for a device of ${sizeBytes} bytes`,
+      `leg ${tooSmallLeg.name} has ${tooSmallLeg.bytes} bytes, too small for a device of ${sizeBytes} bytes`,
     );
   }
   const sectors = sectorsFloor(sizeBytes);
-  if (request.linear !== undefined) return linearTable(request.linear, sectors);
-  return mirrorTable(request, sectors);
+  if (request.linear !== undefined) return formatLinearTable(request.linear, sectors);
+  return formatMirrorTable(request, sectors);
 }

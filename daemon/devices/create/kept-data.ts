@@ -8,20 +8,20 @@
  * Data without a known signature may be left over from earlier use, so an explicit size may exclude it. Without an
  * explicit size, the excluded part has to be zeros.
  */
-import { bytesOfSectors, sectorsCeil, sectorsFloor } from '../../../core/base/units.ts';
+import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
-import { shellWord } from '../../../core/control/shell-quote.ts';
-import { holdsSet } from '../../../core/mirror/format/layout.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { canHoldMirror } from '../../../core/mirror/format/layout.ts';
 import { FileDevice } from '../../fsio/file-device.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import { probeContent, type Content } from '../../legs/probe.ts';
 import { readNonZeroChunks } from '../../legs/sector-io.ts';
-import { isNativeTable, mirrorLineOf, type MirrorLine } from '../../table/table.ts';
-import { reasonOf } from '../../os/system-error.ts';
-import type { Marked } from '../checks/foreign-metadata.ts';
-import { saidAs, type DeviceRequest } from './spec.ts';
+import { isNativeTable, parseMirrorLine, type MirrorLine } from '../../table/table.ts';
+import { describeError } from '../../os/system-error.ts';
+import type { LegWithMetadata } from '../checks/foreign-metadata.ts';
+import { formatOption, type DeviceRequest } from './spec.ts';
 
 /** The excluded part can have terabytes, so only its ends are checked for zeros. This covers the default bitmap. */
 const ZERO_CHECK_SECTORS = sectorsFloor(16 * 2 ** 20);
@@ -43,12 +43,12 @@ export async function refuseTruncation(
   request: DeviceRequest,
   legs: OpenLegs,
   table: string,
-  marked: readonly Marked[],
+  marked: readonly LegWithMetadata[],
 ): Promise<void> {
-  const line = mirrorLineOf(table);
+  const line = parseMirrorLine(table);
   if (line === null) return;
   const paths = line.args.legs.map(({ path }) => path);
-  const devices = legs.blocksAt(paths.filter((path) => !legs.created.includes(path)));
+  const devices = legs.getBlockDevices(paths.filter((path) => !legs.created.includes(path)));
   const mirror = { request, line, devices, hasMetadataOnLegs: isNativeTable(table) };
   const keepsAll = request.assumeClean || line.args.sync === 'nosync';
   for (const { path, startSector } of keepsAll ? line.args.legs : line.args.legs.slice(0, 1)) {
@@ -66,7 +66,7 @@ async function findTruncation(
   mirror: NewMirror,
   path: string,
   device: BlockDevice,
-  metadata: Marked['metadata'] | undefined,
+  metadata: LegWithMetadata['metadata'] | undefined,
 ): Promise<string | undefined> {
   const { request, line } = mirror;
   // On a leg of an earlier mirror, "the whole leg" ends where the data of that mirror ended.
@@ -74,9 +74,9 @@ async function findTruncation(
   const refusal = (finding: string, needed: number, alternatives: string): string | undefined =>
     needed <= line.sectors
       ? undefined
-      : `${finding}, but the device would have only ${bytesOfSectors(line.sectors)} bytes; ` +
+      : `${finding}, but the device would have only ${sectorsToBytes(line.sectors)} bytes; ` +
         `to keep the data, ${describeEnlarging(mirror, needed)}${alternatives}`;
-  const assumed = `so all its ${bytesOfSectors(whole)} bytes count as data`;
+  const assumed = `so all its ${sectorsToBytes(whole)} bytes count as data`;
   try {
     const content = await probeContent(device);
     if (content !== undefined) {
@@ -99,7 +99,7 @@ async function findTruncation(
     return refusal(`contains unidentified data, ${assumed}`, whole, discard);
   } catch (error) {
     return refusal(
-      `cannot be checked for existing data (${reasonOf(error)}), ${assumed}`,
+      `cannot be checked for existing data (${describeError(error)}), ${assumed}`,
       whole,
       '',
     );
@@ -111,7 +111,7 @@ function describeEnlarging(
   { request, line, devices, hasMetadataOnLegs }: NewMirror,
   sectors: number,
 ): string {
-  const bytes = bytesOfSectors(sectors);
+  const bytes = sectorsToBytes(sectors);
   const steps: string[] = [];
   if (request.sizeBytes !== undefined || request.table !== undefined) {
     steps.push(`ask for a size of at least ${bytes} bytes`);
@@ -121,24 +121,24 @@ function describeEnlarging(
   // A file grows to hold the metadata. Any other leg must have the space already.
   const geometry = { dataSectors: sectors, regionSectors: line.args.regionSectors };
   const lacksSpace = (leg: BlockDevice): boolean =>
-    !(leg instanceof FileDevice && leg.canExtend) && !holdsSet(leg.sectors, geometry);
+    !(leg instanceof FileDevice && leg.canExtend) && !canHoldMirror(leg.sectors, geometry);
   if (steps.length === 0 || (hasMetadataOnLegs && [...devices.values()].some(lacksSpace))) {
-    steps.push(`use external metadata (${saidAs(request, 'metadata', 'external:DIR')})`);
+    steps.push(`use external metadata (${formatOption(request, 'metadata', 'external:DIR')})`);
   }
   return steps.join(' and ');
 }
 
 /** Offers shrinking only where a later probe will see the smaller size. */
 function describeAlternatives({ extent }: Content, path: string, sectors: number): string {
-  const bytes = bytesOfSectors(sectors);
+  const bytes = sectorsToBytes(sectors);
   const isLocal = !isLegUri(path);
   const tool = extent?.shrinkWith;
   const command =
     tool === 'resize2fs' && isLocal
-      ? `e2fsck -f ${shellWord(path)} && resize2fs ${shellWord(path)} ${Math.floor(bytes / 1024)}K`
+      ? `e2fsck -f ${shellQuote(path)} && resize2fs ${shellQuote(path)} ${Math.floor(bytes / 1024)}K`
       : tool;
   const what = tool === 'fdisk' ? 'the last partition and its filesystem' : 'the filesystem';
   const shrink = command === undefined ? '' : `, or first shrink ${what} (${command})`;
-  const wipe = isLocal ? `wipefs -a ${shellWord(path)}` : 'run wipefs -a on the underlying device';
+  const wipe = isLocal ? `wipefs -a ${shellQuote(path)}` : 'run wipefs -a on the underlying device';
   return `${shrink}; to discard the data instead: ${wipe}`;
 }

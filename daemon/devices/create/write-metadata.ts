@@ -1,34 +1,46 @@
 /** A device with the native log: what its legs must be, their first metadata, and the way back to it. */
 import { randomUUID } from 'node:crypto';
 import { basename, dirname } from 'node:path';
-import { bytesOfSectors, sectorsFloor } from '../../../core/base/units.ts';
+import { sectorsToBytes, sectorsFloor } from '../../../core/base/units.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { geometryOf, refuseManyRegions } from '../../table/geometry.ts';
-import { OverwrittenSectors } from '../../legs/undo-log.ts';
+import { parseMirrorGeometry, checkRegionCount } from '../../table/geometry.ts';
+import { SectorUndoLog } from '../../legs/undo-log.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
-import { eraseLegs, formatLegs } from '../../legs/metadata.ts';
+import { eraseLegMetadata, formatLegs } from '../../legs/metadata.ts';
 import { refuseTruncation } from './kept-data.ts';
-import type { NewLegs } from './check-source.ts';
-import { makeRoom, wholeFiles, withoutRoom, tooSmall } from './reserve-metadata.ts';
-import { drawRun, excludedOf, planNative } from '../assemble/plan.ts';
-import { folderOf, logTypeOf, mirrorTable, saidAs, type DeviceRequest } from './spec.ts';
-import { isNativeTable, pathsOf, readTable } from '../../table/table.ts';
-import type { SetPlan } from '../../runtime/mirror-plan.ts';
-import { isHalfMade, type Marked } from '../checks/foreign-metadata.ts';
-import { isNameOf } from '../../../core/mirror/format/superblock.ts';
-import { nativeSetSectors } from '../../../core/mirror/format/write.ts';
+import type { NewLegsInfo } from './check-source.ts';
 import {
-  defaultRegionSectors,
-  mapSectorOf,
-  MAX_LOGICAL_BLOCK,
-  nativeLegSectors,
+  extendForMetadata,
+  findFullDataFiles,
+  formatNoMetadataHint,
+  legTooSmallError,
+} from './reserve-metadata.ts';
+import { newIncarnationId, listExcludedInputs, planNativeMirror } from '../assemble/plan.ts';
+import {
+  getSpecMetadataDir,
+  getLogType,
+  formatMirrorTable,
+  formatOption,
+  type DeviceRequest,
+} from './spec.ts';
+import { isNativeTable, listTablePaths, parseTableText } from '../../table/table.ts';
+import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import { isPartiallyCreated, type LegWithMetadata } from '../checks/foreign-metadata.ts';
+import { matchesLegName } from '../../../core/mirror/format/superblock.ts';
+import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
+import {
+  chooseRegionSectors,
+  locateBitmap,
+  MAX_LOGICAL_BLOCK_BYTES,
+  computeMinLegSectors,
 } from '../../../core/mirror/format/layout.ts';
 
 /** True: the request is for a mirror whose legs carry its metadata. */
 export function isNativeRequest(request: DeviceRequest): boolean {
   const { mirror, table } = request;
-  if (mirror !== undefined) return logTypeOf(request) === 'native' && folderOf(request) === null;
+  if (mirror !== undefined)
+    return getLogType(request) === 'native' && getSpecMetadataDir(request) === null;
   return table !== undefined && isNativeTable(table);
 }
 
@@ -36,59 +48,81 @@ export function isNativeRequest(request: DeviceRequest): boolean {
  * Legs that are of a set with the native log have it, whatever the default: `dmio serve` starts what
  * `dmio create` has made.
  */
-export function withLogOfLegs(request: DeviceRequest, marked: readonly Marked[]): DeviceRequest {
-  const isUnsaid = request.mirror !== undefined && request.log === undefined;
-  return isUnsaid && isOfSet(marked) ? { ...request, log: 'native' } : request;
+export function inferLogType(
+  request: DeviceRequest,
+  marked: readonly LegWithMetadata[],
+): DeviceRequest {
+  const isUnspecified = request.mirror !== undefined && request.log === undefined;
+  return isUnspecified && hasSuperblock(marked) ? { ...request, log: 'native' } : request;
 }
 
 /** The legs are of a mirror already, and the request is to start that. */
-export function isAdopting(request: DeviceRequest, marked: readonly Marked[]): boolean {
-  if (!isNativeRequest(request) || !isOfSet(marked)) return false;
-  if (isHalfMade(marked, request.mirror ?? pathsOf(readTable(request.table ?? '')))) return false;
-  return request.metadata !== 'new' || isTakenBack(request, marked);
+export function adoptsExistingMirror(
+  request: DeviceRequest,
+  marked: readonly LegWithMetadata[],
+): boolean {
+  if (!isNativeRequest(request) || !hasSuperblock(marked)) return false;
+  if (
+    isPartiallyCreated(
+      marked,
+      request.mirror ?? listTablePaths(parseTableText(request.table ?? '')),
+    )
+  )
+    return false;
+  return request.metadata !== 'new' || tableMatchesMetadata(request, marked);
 }
 
 /** A new set with its log on the legs has checksums there, too, if nobody says otherwise. */
-export function withChecksums(request: DeviceRequest, marked: readonly Marked[]): DeviceRequest {
-  const isNew = isNativeRequest(request) && !isAdopting(request, marked);
+export function withDefaultChecksums(
+  request: DeviceRequest,
+  marked: readonly LegWithMetadata[],
+): DeviceRequest {
+  const isNew = isNativeRequest(request) && !adoptsExistingMirror(request, marked);
   return isNew ? { ...request, checksums: request.checksums ?? 'on' } : request;
 }
 
 /** The table is that of the one set whose metadata all its legs carry: `dmio table` has printed it. */
-function isTakenBack({ table, content }: DeviceRequest, marked: readonly Marked[]): boolean {
+function tableMatchesMetadata(
+  { table, content }: DeviceRequest,
+  marked: readonly LegWithMetadata[],
+): boolean {
   // By force it is a new set.
   if (table === undefined || content.kind === 'take') return false;
-  const { sectors, regionSectors, sync } = geometryOf(table);
+  const { sectors, regionSectors, sync } = parseMirrorGeometry(table);
   const uuids = marked.map(({ metadata }) => {
     if (metadata.kind === 'invalid') return null;
-    const { setUuid, ...has } = metadata.superblock;
-    return has.dataSectors === sectors && has.regionSectors === regionSectors ? setUuid : null;
+    const { mirrorUuid, ...geometry } = metadata.superblock;
+    return geometry.dataSectors === sectors && geometry.regionSectors === regionSectors
+      ? mirrorUuid
+      : null;
   });
-  const isOneSet = uuids[0] !== null && new Set(uuids).size === 1;
-  const areAll = pathsOf(readTable(table)).every((path) => marked.some((leg) => leg.path === path));
+  const isOneMirror = uuids[0] !== null && new Set(uuids).size === 1;
+  const allHaveMetadata = listTablePaths(parseTableText(table)).every((path) =>
+    marked.some((leg) => leg.path === path),
+  );
   // `sync` wants everything copied again: `dmio resync` does that.
-  return isOneSet && areAll && sync !== 'sync';
+  return isOneMirror && allHaveMetadata && sync !== 'sync';
 }
 
-function isOfSet(marked: readonly Marked[]): boolean {
+function hasSuperblock(marked: readonly LegWithMetadata[]): boolean {
   return marked.some(({ metadata }) => metadata.kind === 'superblock');
 }
 
 /** Legs that are made for a device of this size: the data and what goes behind it. */
-export function createdBytes(request: DeviceRequest, sizeBytes: number): number {
+export function computeLegFileBytes(request: DeviceRequest, sizeBytes: number): number {
   if (!isNativeRequest(request)) return sizeBytes;
   const sectors = sectorsFloor(sizeBytes);
-  return bytesOfSectors(nativeLegSectors(sectors, regionSectors(request, sectors)));
+  return sectorsToBytes(computeMinLegSectors(sectors, regionSectors(request, sectors)));
 }
 
 /** The open legs of a request, in its order. */
-type Blocks = ReadonlyMap<string, BlockDevice>;
+type LegDevices = ReadonlyMap<string, BlockDevice>;
 
 /** The line of a new mirror, whose legs are open. `whole`: those that are data to their end. */
-function nativeTable(
+function buildNativeTable(
   request: DeviceRequest,
-  legs: Blocks,
-  whole: ReadonlySet<string> = new Set(legs.keys()),
+  legs: LegDevices,
+  fullDataLegs: ReadonlySet<string> = new Set(legs.keys()),
 ): string {
   if (request.table !== undefined) return request.table;
   const sizes = [...legs.values()].map(({ sectors }) => sectors);
@@ -97,67 +131,69 @@ function nativeTable(
     request,
     sizeBytes === undefined ? Math.min(...sizes) : sectorsFloor(sizeBytes),
   );
-  const parts = [...legs].filter(([path]) => !whole.has(path)).map(([, { sectors }]) => sectors);
-  const most = Math.min(...sizes, nativeSetSectors(parts, region));
-  const sectors = sizeBytes === undefined ? most : sectorsFloor(sizeBytes);
+  const fixedLegSectors = [...legs]
+    .filter(([path]) => !fullDataLegs.has(path))
+    .map(([, { sectors }]) => sectors);
+  const maxSectors = Math.min(...sizes, computeMirrorSectors(fixedLegSectors, region));
+  const sectors = sizeBytes === undefined ? maxSectors : sectorsFloor(sizeBytes);
   if (sectors <= 0) {
-    const [name, { sectors: has }] = [...legs].reduce((least, leg) =>
-      leg[1].sectors < least[1].sectors ? leg : least,
+    const [name, { sectors: legSectors }] = [...legs].reduce((smallest, leg) =>
+      leg[1].sectors < smallest[1].sectors ? leg : smallest,
     );
     throw new ControlError(
       'bad-leg',
-      `leg ${name} (${bytesOfSectors(has)} bytes) is too small for the ` +
-        `metadata of the native log; ${withoutRoom(request)}`,
+      `leg ${name} (${sectorsToBytes(legSectors)} bytes) is too small for the ` +
+        `metadata of the native log; ${formatNoMetadataHint(request)}`,
     );
   }
-  return mirrorTable(
+  return formatMirrorTable(
     request,
     sectors,
-    request.regionSizeBytes === undefined ? Math.min(region, largestRegion(sectors)) : region,
+    request.regionSizeBytes === undefined ? Math.min(region, maxRegionSectors(sectors)) : region,
   );
 }
 
 function regionSectors({ regionSizeBytes }: DeviceRequest, sectors: number): number {
   if (regionSizeBytes !== undefined) return sectorsFloor(regionSizeBytes);
-  return Math.min(defaultRegionSectors(sectors), largestRegion(sectors));
+  return Math.min(chooseRegionSectors(sectors), maxRegionSectors(sectors));
 }
 
 /** No region is longer than its mirror (the kernel's rule). */
-function largestRegion(sectors: number): number {
+function maxRegionSectors(sectors: number): number {
   return 2 ** Math.max(1, Math.floor(Math.log2(sectors)));
 }
 
 /** @throws ControlError bad-leg, bad-argument: a leg that cannot carry the metadata */
-function refuseUnfit(request: DeviceRequest, table: string, legs: Blocks): void {
-  const geometry = geometryOf(table);
+function checkLegsFitMetadata(request: DeviceRequest, table: string, legs: LegDevices): void {
+  const geometry = parseMirrorGeometry(table);
   const { sectors, regionSectors: region, regions } = geometry;
-  refuseManyRegions(table);
-  for (const [name, { sectors: has, limits }] of legs) {
-    if (limits.logicalBlockSize > MAX_LOGICAL_BLOCK) {
-      const way =
+  checkRegionCount(table);
+  for (const [name, { sectors: legSectors, limits }] of legs) {
+    if (limits.logicalBlockSize > MAX_LOGICAL_BLOCK_BYTES) {
+      const hint =
         request.mirror === undefined
           ? ''
-          : `. For larger blocks, use ${saidAs(request, 'log', 'core')}`;
+          : `. For larger blocks, use ${formatOption(request, 'log', 'core')}`;
       throw new ControlError(
         'bad-leg',
         `leg ${name} has a logical block size of ${limits.logicalBlockSize} bytes, but ` +
-          `the native log supports at most ${MAX_LOGICAL_BLOCK}${way}`,
+          `the native log supports at most ${MAX_LOGICAL_BLOCK_BYTES}${hint}`,
       );
     }
-    if (has < sectors) throw tooSmall(name, has, sectors);
-    if (mapSectorOf(has, regions) >= sectors) continue;
-    const wanted = bytesOfSectors(nativeLegSectors(sectors, region));
-    const way = request.mirror === undefined ? '' : `; ${withoutRoom(request)}`;
-    const more = ` plus the metadata of the native log (${wanted} bytes in total)${way}`;
-    throw tooSmall(name, has, sectors, more);
+    if (legSectors < sectors) throw legTooSmallError(name, legSectors, sectors);
+    if (locateBitmap(legSectors, regions) >= sectors) continue;
+    const requiredBytes = sectorsToBytes(computeMinLegSectors(sectors, region));
+    const hint = request.mirror === undefined ? '' : `; ${formatNoMetadataHint(request)}`;
+    const suffix = ` plus the metadata of the native log (${requiredBytes} bytes in total)${hint}`;
+    throw legTooSmallError(name, legSectors, sectors, suffix);
   }
 }
 
 /** A set's first metadata, or the set that the legs are of. `undo`: the legs are as they were. */
-export interface NativeMade {
-  readonly plan: SetPlan;
+export interface NativeSetup {
+  readonly plan: MirrorPlan;
   /** Files of legs that are gone, which the request would make: to be taken in again when the mirror runs. */
-  readonly gone: readonly string[];
+  readonly legsToRecreate: readonly string[];
   readonly undo: () => Promise<void>;
 }
 
@@ -165,22 +201,23 @@ export interface NativeMade {
  * A new set whose metadata is on its legs, where there is room for it, or is made.
  * @throws ControlError would-lose-data, bad-leg, io: the legs are as they were, but for their length
  */
-export async function formatOnLegs(
+export async function createNativeMirror(
   request: DeviceRequest,
   legs: OpenLegs,
-  blocks: Blocks,
-  marked: readonly Marked[],
-  fresh: NewLegs,
-): Promise<NativeMade> {
-  const whole = wholeFiles(request, legs, marked);
-  const table = nativeTable(request, blocks, whole);
-  const geometry = geometryOf(table);
-  refuseManyRegions(table);
+  blocks: LegDevices,
+  marked: readonly LegWithMetadata[],
+  newLegs: NewLegsInfo,
+): Promise<NativeSetup> {
+  const fullDataLegs = findFullDataFiles(request, legs, marked);
+  const table = buildNativeTable(request, blocks, fullDataLegs);
+  const geometry = parseMirrorGeometry(table);
+  checkRegionCount(table);
   await refuseTruncation(request, legs, table, marked);
   if (request.mirror !== undefined) {
-    for (const path of blocks.keys()) await makeRoom(legs, path, geometry, whole.has(path));
+    for (const path of blocks.keys())
+      await extendForMetadata(legs, path, geometry, fullDataLegs.has(path));
   }
-  return formatNew(request, table, blocks, marked, fresh);
+  return writeInitialMetadata(request, table, blocks, marked, newLegs);
 }
 
 /**
@@ -188,42 +225,42 @@ export async function formatOnLegs(
  * carry of other sets is erased when nothing about the new one can be refused any more.
  * @throws ControlError bad-leg, bad-argument, would-lose-data, io: the legs are as they were
  */
-async function formatNew(
+async function writeInitialMetadata(
   request: DeviceRequest,
   table: string,
-  legs: Blocks,
-  marked: readonly Marked[],
-  fresh: NewLegs,
-): Promise<NativeMade> {
-  refuseUnfit(request, table, legs);
-  if (fresh.lost !== undefined) throw fresh.lost;
-  const { sectors, regionSectors: region, regions, sync } = geometryOf(table);
+  legs: LegDevices,
+  marked: readonly LegWithMetadata[],
+  newLegs: NewLegsInfo,
+): Promise<NativeSetup> {
+  checkLegsFitMetadata(request, table, legs);
+  if (newLegs.sourceError !== undefined) throw newLegs.sourceError;
+  const { sectors, regionSectors: region, regions, sync } = parseMirrorGeometry(table);
   const devices = [...legs.values()];
-  const areEqual = fresh.areAll || sync === 'nosync';
-  const kept = new OverwrittenSectors();
-  const undo = (): Promise<void> => kept.restore();
-  await kept.keepSuperblocks(marked);
+  const areEqual = newLegs.allCreated || sync === 'nosync';
+  const undoLog = new SectorUndoLog();
+  const undo = (): Promise<void> => undoLog.restore();
+  await undoLog.saveSuperblocks(marked);
   for (const device of devices) {
-    await kept.keep(device, mapSectorOf(device.sectors, regions), device.sectors);
+    await undoLog.save(device, locateBitmap(device.sectors, regions), device.sectors);
   }
   try {
-    await eraseLegs(marked);
+    await eraseLegMetadata(marked);
     await formatLegs({
       uuid: randomUUID(),
       name: request.name,
-      run: drawRun(),
+      run: newIncarnationId(),
       dataSectors: sectors,
       regionSectors: region,
-      zeroed: fresh.areAll,
-      keepsSums: request.checksums === 'on',
+      zeroed: newLegs.allCreated,
+      keepsChecksums: request.checksums === 'on',
       nowMs: Date.now(),
       legs: [...legs].map(([name, device], i) => {
         const writeMostly = request.writeMostly?.includes(name) === true;
         return { name, uuid: randomUUID(), device, inSync: areEqual || i === 0, writeMostly };
       }),
     });
-    const plan = await planNative(legs, { setUuid: null, record: null });
-    return { plan, gone: [], undo };
+    const plan = await planNativeMirror(legs, { setUuid: null, record: null });
+    return { plan, legsToRecreate: [], undo };
   } catch (error) {
     await undo();
     throw error;
@@ -234,33 +271,33 @@ async function formatNew(
  * The set that the legs are of already, for who starts the same legs again and again.
  * @throws ControlError bad-leg, would-lose-data
  */
-export async function adoptSet(
+export async function adoptMirror(
   request: DeviceRequest,
   legs: OpenLegs,
-  blocks: Blocks,
-  marked: readonly Marked[],
-): Promise<NativeMade> {
-  const gone = [...legs.created];
-  const there = new Map([...blocks].filter(([path]) => !gone.includes(path)));
-  const laid = new Map(marked.map(({ path, deviceSectors }) => [path, deviceSectors]));
-  const found = await planNative(there, { setUuid: null, record: null, laid });
-  const plan = withGone(found, gone);
-  const [stranger] = excludedOf(plan);
-  if (stranger !== undefined) {
+  blocks: LegDevices,
+  marked: readonly LegWithMetadata[],
+): Promise<NativeSetup> {
+  const legsToRecreate = [...legs.created];
+  const present = new Map([...blocks].filter(([path]) => !legsToRecreate.includes(path)));
+  const formattedSectors = new Map(marked.map(({ path, deviceSectors }) => [path, deviceSectors]));
+  const found = await planNativeMirror(present, { setUuid: null, record: null, formattedSectors });
+  const plan = assignRecreatedLegs(found, legsToRecreate);
+  const [foreignLeg] = listExcludedInputs(plan);
+  if (foreignLeg !== undefined) {
     throw new ControlError(
       'bad-leg',
-      `cannot use leg ${stranger.path}: ${stranger.reason}. The other legs belong to ` +
+      `cannot use leg ${foreignLeg.path}: ${foreignLeg.reason}. The other legs belong to ` +
         'an existing mirror. To start that mirror, omit this leg',
     );
   }
-  const has = bytesOfSectors(plan.assembly.ruler.dataSectors);
-  if (request.sizeBytes !== undefined && request.sizeBytes !== has) {
+  const mirrorBytes = sectorsToBytes(plan.assembly.authoritative.dataSectors);
+  if (request.sizeBytes !== undefined && request.sizeBytes !== mirrorBytes) {
     throw new ControlError(
       'bad-argument',
-      `size ${request.sizeBytes} does not match the existing mirror on these legs (${has} bytes)`,
+      `size ${request.sizeBytes} does not match the existing mirror on these legs (${mirrorBytes} bytes)`,
     );
   }
-  const region = bytesOfSectors(plan.assembly.ruler.regionSectors);
+  const region = sectorsToBytes(plan.assembly.authoritative.regionSectors);
   if (request.regionSizeBytes !== undefined && request.regionSizeBytes !== region) {
     throw new ControlError(
       'bad-argument',
@@ -269,45 +306,47 @@ export async function adoptSet(
     );
   }
   // What was made a moment ago holds nothing: until it is copied the mirror is without.
-  for (const path of gone) await legs.undoOne(path);
-  return { plan, gone, undo: () => Promise.resolve() };
+  for (const path of legsToRecreate) await legs.rollBackOne(path);
+  return { plan, legsToRecreate, undo: () => Promise.resolve() };
 }
 
 /** Where the folders are now that the set knows, as the legs say that are there. */
-function foldersOf({ assembly, legs }: SetPlan): ReadonlyMap<string, string> {
-  const there = assembly.legs.flatMap(({ entry, input }, i) => {
+function mapMovedDirs({ assembly, legs }: MirrorPlan): ReadonlyMap<string, string> {
+  const present = assembly.legs.flatMap(({ entry, input }, i) => {
     const path = legs[i]?.path;
     return input === null || path === undefined ? [] : [[entry.name, path] as const];
   });
-  return new Map(there.map(([name, path]) => [dirname(name), dirname(path)]));
+  return new Map(present.map(([name, path]) => [dirname(name), dirname(path)]));
 }
 
 /**
  * The plan calls what the set lacks by these paths.
  * @throws ControlError would-lose-data: one of them is of no leg of the set
  */
-function withGone(plan: SetPlan, gone: readonly string[]): SetPlan {
+function assignRecreatedLegs(plan: MirrorPlan, legsToRecreate: readonly string[]): MirrorPlan {
   const isMissing = ({ state }: { readonly state: string }): boolean => state === 'missing';
-  const left = [...gone];
-  const folders = foldersOf(plan);
-  const isPlaceOf = (name: string, path: string): boolean =>
-    isNameOf(name, path) ||
-    (folders.get(dirname(name)) === dirname(path) && basename(name) === basename(path));
+  const unassigned = [...legsToRecreate];
+  const movedDirs = mapMovedDirs(plan);
+  const matchesLeg = (name: string, path: string): boolean =>
+    matchesLegName(name, path) ||
+    (movedDirs.get(dirname(name)) === dirname(path) && basename(name) === basename(path));
   const legs = plan.legs.map((leg, i) => {
     const name = plan.assembly.legs[i]?.entry.name ?? leg.path;
-    const at = isMissing(leg) ? left.findIndex((path) => isPlaceOf(name, path)) : -1;
-    const [path = leg.path] = at < 0 ? [] : left.splice(at, 1);
+    const index = isMissing(leg) ? unassigned.findIndex((path) => matchesLeg(name, path)) : -1;
+    const [path = leg.path] = index < 0 ? [] : unassigned.splice(index, 1);
     return { ...leg, path };
   });
-  const unknown = gone.find((path) => !legs.some((leg) => isMissing(leg) && leg.path === path));
+  const unknown = legsToRecreate.find(
+    (path) => !legs.some((leg) => isMissing(leg) && leg.path === path),
+  );
   if (unknown === undefined) return { ...plan, legs };
   const [missing] = legs.filter(isMissing);
-  const without = missing === undefined ? '' : ` whose leg ${missing.path} is missing`;
-  const instead =
+  const missingText = missing === undefined ? '' : ` whose leg ${missing.path} is missing`;
+  const hint =
     missing === undefined ? 'Omit it' : `Specify ${missing.path} instead to recreate that leg`;
-  const words = `${unknown} does not exist, and there is already a mirror on ${plan.paths.join(', ')}${without}`;
+  const message = `${unknown} does not exist, and there is already a mirror on ${plan.paths.join(', ')}${missingText}`;
   throw new ControlError(
     'would-lose-data',
-    `${words}. ${instead}. New legs can only be added to a running mirror`,
+    `${message}. ${hint}. New legs can only be added to a running mirror`,
   );
 }

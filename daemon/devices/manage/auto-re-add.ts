@@ -2,54 +2,54 @@
 import { lstat } from 'node:fs/promises';
 import type { Log } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import { isLegUri, lowerNameOf } from '../../../core/control/leg-name.ts';
+import { isLegUri, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 import type { LegRecovery, LegStatus } from '../../../core/control/status.ts';
-import { isIn } from '../../../core/mirror/legs/leg.ts';
-import { mayBeThere } from '../../remote/leg.ts';
-import { reasonOf, toErrorInfo } from '../../os/system-error.ts';
-import type { LegChanges } from './commands.ts';
-import { isNowhere } from '../assemble/plan.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg.ts';
+import { isExportAvailable } from '../../remote/leg.ts';
+import { describeError, toErrorInfo } from '../../os/system-error.ts';
+import type { LegManager } from './commands.ts';
+import { isUnknownPath } from '../assemble/plan.ts';
 import type { Runner } from '../../runtime/runner.ts';
-import { ReturnTrials, TRIES } from './backoff.ts';
-import { UnrecordedLeg } from './hot-add.ts';
+import { ReAddBackoff, MAX_RE_ADD_ATTEMPTS } from './backoff.ts';
+import { LegNotPersistedError } from './hot-add.ts';
 
-export interface ReturnPolicy {
+export interface ReAddPolicy {
   /** False: only an operator takes a leg in again. */
   readonly isAutomatic: boolean;
   /** From the failure to the first try; each try that fails doubles it. */
   readonly delayMs: number;
 }
 
-export const DEFAULT_RETURN: ReturnPolicy = { isAutomatic: true, delayMs: 10_000 };
+export const DEFAULT_RE_ADD_POLICY: ReAddPolicy = { isAutomatic: true, delayMs: 10_000 };
 
 /**
  * Looks at the legs now and then; takes in again those that failed, were missing or are stale, but
  * none that an operator has failed. A leg whose file is not there, or which somebody has to free first, costs no try.
  */
-export class LegReturn {
+export class AutoReAdd {
   private readonly name: string;
   private readonly runner: Runner;
-  private readonly changes: LegChanges;
-  private readonly policy: ReturnPolicy;
+  private readonly legManager: LegManager;
+  private readonly policy: ReAddPolicy;
   private readonly log: Log;
   /** In performance.now()'s time. */
-  private readonly trials: ReturnTrials;
+  private readonly backoff: ReAddBackoff;
   private timer: NodeJS.Timeout | null = null;
   private stopped = false;
 
-  constructor(name: string, runner: Runner, changes: LegChanges, policy: ReturnPolicy, log: Log) {
+  constructor(name: string, runner: Runner, legManager: LegManager, policy: ReAddPolicy, log: Log) {
     this.name = name;
     this.runner = runner;
-    this.changes = changes;
+    this.legManager = legManager;
     this.policy = policy;
-    this.trials = new ReturnTrials(policy.delayMs);
+    this.backoff = new ReAddBackoff(policy.delayMs);
     this.log = log;
   }
 
   /** A leg may be out: begins to look, if it does not yet. */
-  wake(): void {
+  schedule(): void {
     if (this.stopped || !this.policy.isAutomatic) return;
-    this.timer ??= setTimeout(() => void this.look(), this.pauseMs()).unref();
+    this.timer ??= setTimeout(() => void this.poll(), this.pollIntervalMs()).unref();
   }
 
   stop(): void {
@@ -59,84 +59,93 @@ export class LegReturn {
 
   /** Returns how a leg that left the mirror can return, or null if the leg is active or no retry is scheduled. */
   recoveryOf({ leg, state, failedByHand }: LegStatus): LegRecovery | null {
-    if (isIn(state)) return null;
+    if (isActiveState(state)) return null;
     if (failedByHand) return { code: 'needs-re-add' };
-    if (isNowhere(leg)) return { code: 'needs-path' };
-    if (this.changes.isUnnamed(leg)) return { code: 'needs-confirmation' };
-    const trial = this.trials.get(leg);
-    if (trial === undefined) return null;
-    const failures = { attempts: trial.tries, lastError: trial.refusal };
-    if (trial.tries >= TRIES && !trial.isWaitedFor) return { code: 'gave-up', ...failures };
-    const inSeconds = Math.max(0, Math.ceil((trial.nextMs - performance.now()) / 1000));
+    if (isUnknownPath(leg)) return { code: 'needs-path' };
+    if (this.legManager.isUnconfirmed(leg)) return { code: 'needs-confirmation' };
+    const retry = this.backoff.get(leg);
+    if (retry === undefined) return null;
+    const failures = { attempts: retry.attempts, lastError: retry.lastError };
+    if (retry.attempts >= MAX_RE_ADD_ATTEMPTS && !retry.isBlockingIo)
+      return { code: 'gave-up', ...failures };
+    const inSeconds = Math.max(0, Math.ceil((retry.nextAttemptMs - performance.now()) / 1000));
     return { code: 'retrying', inSeconds, ...failures };
   }
 
-  private pauseMs(): number {
+  private pollIntervalMs(): number {
     return Math.min(1000, Math.max(50, this.policy.delayMs / 4));
   }
 
-  private async look(): Promise<void> {
+  private async poll(): Promise<void> {
     try {
       const { legs, waitsFor } = await this.runner.call('snapshot', null);
-      this.trials.keepOnly(legs);
+      this.backoff.keepOnly(legs);
       for (const leg of legs)
-        if (!this.stopped) await this.consider(leg, waitsFor.includes(leg.leg));
+        if (!this.stopped) await this.pollLeg(leg, waitsFor.includes(leg.leg));
       this.timer = null;
       const isWaiting = legs.some(
-        (leg) => !isIn(leg.state) || this.trials.get(leg.leg) !== undefined,
+        (leg) => !isActiveState(leg.state) || this.backoff.get(leg.leg) !== undefined,
       );
-      if (isWaiting) this.wake();
+      if (isWaiting) this.schedule();
     } catch (error) {
       // The device is going away, or its thread has ended: there is nothing to look at.
       this.timer = null;
       this.log.warn(
-        { device: this.name, why: reasonOf(error) },
+        { device: this.name, why: describeError(error) },
         'stopped checking for failed legs to re-add',
       );
     }
   }
 
-  private async consider(status: LegStatus, isWaitedFor: boolean): Promise<void> {
+  private async pollLeg(status: LegStatus, isWaitedFor: boolean): Promise<void> {
     const { leg, state, failedByHand, slow } = status;
-    const isOperators = !isIn(state) && (failedByHand || this.changes.isUnnamed(leg));
-    if (isOperators) this.trials.forget(leg);
-    if (isOperators || !this.trials.isDue(status, performance.now(), isWaitedFor)) return;
-    const obstacle =
-      slow && !isWaitedFor ? 'the leg is still too slow' : await this.changes.obstacleAt(leg);
-    if (obstacle !== null) {
+    const needsOperator =
+      !isActiveState(state) && (failedByHand || this.legManager.isUnconfirmed(leg));
+    if (needsOperator) this.backoff.reset(leg);
+    if (needsOperator || !this.backoff.isDue(status, performance.now(), isWaitedFor)) return;
+    const blocker =
+      slow && !isWaitedFor ? 'the leg is still too slow' : await this.legManager.findBlocker(leg);
+    if (blocker !== null) {
       // Until an operator decides: no try would tell anything of the leg.
-      this.trials.putOff(leg, performance.now(), { code: 'busy', message: obstacle });
+      this.backoff.postpone(leg, performance.now(), { code: 'busy', message: blocker });
       return;
     }
     // What has gone is tried once, too: till it is closed a dead file system is busy, and a deleted file takes room.
-    if (this.changes.isOpen(leg) || (await this.isThere(leg))) await this.tryOnce(leg);
-    else this.trials.putOff(leg, performance.now());
+    if (this.legManager.isOpen(leg) || (await this.isAvailable(leg))) await this.tryReAdd(leg);
+    else this.backoff.postpone(leg, performance.now());
   }
 
-  private async tryOnce(leg: string): Promise<void> {
+  private async tryReAdd(leg: string): Promise<void> {
     const device = this.name;
     try {
-      await this.changes.readd(leg, 'itself');
-      this.trials.tried(leg, performance.now(), null);
+      await this.legManager.reAdd(leg, 'itself');
+      this.backoff.recordAttempt(leg, performance.now(), null);
       this.log.info(
-        { device, leg, tries: this.trials.get(leg)?.tries ?? 0 },
+        { device, leg, tries: this.backoff.get(leg)?.attempts ?? 0 },
         'leg re-added automatically',
       );
     } catch (error) {
-      const why = reasonOf(error);
-      const isNews = this.trials.get(leg)?.refusal?.message !== why;
-      if (isNews) this.log.warn({ device, leg, why }, 'cannot re-add the leg');
+      const why = describeError(error);
+      const isNewError = this.backoff.get(leg)?.lastError?.message !== why;
+      if (isNewError) this.log.warn({ device, leg, why }, 'cannot re-add the leg');
       // Its server is there, but not yet its export.
-      const isAway = error instanceof ControlError && error.code === 'no-leg' && isLegUri(leg);
+      const isUnreachable =
+        error instanceof ControlError && error.code === 'no-leg' && isLegUri(leg);
       // Each time the set takes it in and loses it again there are events, and somebody is told.
-      const isBroken = error instanceof UnrecordedLeg;
-      this.trials.tried(leg, performance.now(), toErrorInfo(error), !isAway, isBroken);
+      const isUnwritable = error instanceof LegNotPersistedError;
+      this.backoff.recordAttempt(
+        leg,
+        performance.now(),
+        toErrorInfo(error),
+        !isUnreachable,
+        isUnwritable,
+      );
     }
   }
 
-  private async isThere(path: string): Promise<boolean> {
-    if (lowerNameOf(path) !== undefined) return this.changes.isServing(path);
-    if (isLegUri(path)) return mayBeThere(path);
+  private async isAvailable(path: string): Promise<boolean> {
+    if (parseStackedDeviceName(path) !== undefined) return this.legManager.isServing(path);
+    if (isLegUri(path)) return isExportAvailable(path);
     try {
       await lstat(path);
       return true;

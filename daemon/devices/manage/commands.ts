@@ -1,32 +1,32 @@
 /** Legs of a running mirror come and go: opened, checked and closed here, changed where the set lives. */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { ControlError } from '../../../core/control/error.ts';
-import { isExport, lowerNameOf } from '../../../core/control/leg-name.ts';
+import { isRemoteLeg, parseStackedDeviceName } from '../../../core/control/leg-name.ts';
 import type { ConfirmFencedReport, LegStatus } from '../../../core/control/status.ts';
-import { isIn } from '../../../core/mirror/legs/leg.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
-import { newFileProblem } from '../../fsio/new-file.ts';
-import type { LegFacts } from '../../runtime/rpc-legs.ts';
-import { calledIn, refuseTwins } from '../../legs/names.ts';
-import { isAnythingAt } from '../../legs/open-leg.ts';
-import { Admissions, UnrecordedLeg } from './hot-add.ts';
-import { DRAIN_MS } from './detached-legs.ts';
-import type { TakenBy } from './resync-decision.ts';
-import { mirrorOf, type LegWork } from './context.ts';
-import { isNowhere } from '../assemble/plan.ts';
-import { OutsideWrites } from '../checks/external-writes.ts';
-import { findFree, obstacleBelow, refuseHeld } from '../../legs/stack.ts';
-import { shellWord } from '../../../core/control/shell-quote.ts';
-import { isUnnamed } from '../../state/leg-keys.ts';
-import { isNativeTable, mirrorLineOf } from '../../table/table.ts';
+import { validateNewLegPath } from '../../fsio/new-file.ts';
+import type { LegInfo } from '../../runtime/rpc-legs.ts';
+import { matchLegName, checkNoDuplicateLegs } from '../../legs/names.ts';
+import { pathMayExist } from '../../legs/open-leg.ts';
+import { LegHotAdder, LegNotPersistedError } from './hot-add.ts';
+import { LEG_DRAIN_TIMEOUT_MS } from './detached-legs.ts';
+import type { AddInitiator } from './resync-decision.ts';
+import { requireMirrorStatus, type LegContext } from './context.ts';
+import { isUnknownPath } from '../assemble/plan.ts';
+import { ExternalWriteDetector } from '../checks/external-writes.ts';
+import { findStackable, findLowerBlocker, checkNoSuspendedLower } from '../../legs/stack.ts';
+import { shellQuote } from '../../../core/control/shell-quote.ts';
+import { isUnconfirmedKey } from '../../state/leg-keys.ts';
+import { isNativeTable, parseMirrorLine } from '../../table/table.ts';
 import { withMirrorLegs } from '../../../core/dm/target-mirror.ts';
 import { assert } from '../../../core/base/assert.ts';
 import { describeLegRecovery } from '../../../core/control/leg-text.ts';
 
 /** For looking where the names of legs lead. */
-const CALLED_MS = 2000;
+const RESOLVE_NAME_TIMEOUT_MS = 2000;
 
-export interface AddOptions {
+export interface LegAddOptions {
   readonly writeMostly: boolean;
   /** Take it whatever it carries. */
   readonly force: boolean;
@@ -36,12 +36,12 @@ export interface AddOptions {
   readonly replaces: string | null;
 }
 
-export interface Added extends LegFacts {
+export interface LegAddResult extends LegInfo {
   readonly isCreated: boolean;
   readonly replaces: string | null;
 }
 
-export interface Removed {
+export interface LegRemoveResult {
   readonly leg: string;
   /** False: requests are under way there; its file is let go when they have ended. */
   readonly isReleased: boolean;
@@ -54,41 +54,41 @@ export interface Removed {
  *   add, re-add   hot-add.ts
  *   remove        out of the set, durably -> idle (the event `leg-removed`) -> close
  */
-export class LegChanges {
-  private readonly work: LegWork;
-  private readonly outsideWrites: OutsideWrites;
-  private readonly admissions: Admissions;
-  private last: Promise<unknown> = Promise.resolve();
+export class LegManager {
+  private readonly context: LegContext;
+  private readonly externalWrites: ExternalWriteDetector;
+  private readonly hotAdder: LegHotAdder;
+  private queueTail: Promise<unknown> = Promise.resolve();
   private stopped = false;
   /** A leg that has lost its file must not count when another is to go. */
-  lookFirst: () => Promise<void> = () => Promise.resolve();
+  beforeChange: () => Promise<void> = () => Promise.resolve();
   /** A table that waits for `resume` has the leg open: nobody else can open it. */
-  isLoaded: (leg: string) => boolean = () => false;
-  private readonly releases = new Map<string, () => void>();
+  isInInactiveTable: (leg: string) => boolean = () => false;
+  private readonly releaseWaiters = new Map<string, () => void>();
   /** Legs that no record took, till the set gives them back: what was made for them is removed then. */
-  private readonly refused = new Set<string>();
+  private readonly unpersistedLegs = new Set<string>();
   private readonly closing = new Set<Promise<void>>();
 
-  constructor(work: LegWork) {
-    this.work = work;
-    this.outsideWrites = new OutsideWrites(work);
-    this.admissions = new Admissions(work, this.outsideWrites, (path) => this.obstacleAt(path));
+  constructor(context: LegContext) {
+    this.context = context;
+    this.externalWrites = new ExternalWriteDetector(context);
+    this.hotAdder = new LegHotAdder(context, this.externalWrites, (path) => this.findBlocker(path));
   }
 
   /** Only metadata names it: nobody looks there before an operator has named it, too. */
-  isUnnamed(leg: string): boolean {
-    return isUnnamed(this.work.legs.keys.get(leg));
+  isUnconfirmed(leg: string): boolean {
+    return isUnconfirmedKey(this.context.getCurrentLegs.keys.get(leg));
   }
 
   /** Its file, or what else it is, is held by us. */
   isOpen(leg: string): boolean {
-    return this.work.legs.isOpen(leg);
+    return this.context.getCurrentLegs.isOpen(leg);
   }
 
   /** The device of this daemon that the leg is: neither gone nor failed. */
   isServing(leg: string): boolean {
     try {
-      this.work.stack.find(lowerNameOf(leg) ?? '');
+      this.context.stack.find(parseStackedDeviceName(leg) ?? '');
       return true;
     } catch (error) {
       return error instanceof ControlError && error.code !== 'no-leg';
@@ -96,97 +96,100 @@ export class LegChanges {
   }
 
   /** Why the leg cannot be taken now, and what to do first; null: nothing is in the way. */
-  async obstacleAt(leg: string): Promise<string | null> {
-    const below = await obstacleBelow(leg, this.work);
-    if (below !== null) return below;
-    if (!this.isLoaded(leg)) return null;
-    const name = shellWord(this.work.name);
+  async findBlocker(leg: string): Promise<string | null> {
+    const lowerBlocker = await findLowerBlocker(leg, this.context);
+    if (lowerBlocker !== null) return lowerBlocker;
+    if (!this.isInInactiveTable(leg)) return null;
+    const name = shellQuote(this.context.name);
     return (
-      `leg ${leg} is in use by the inactive table of ${this.work.name}. To activate that ` +
+      `leg ${leg} is in use by the inactive table of ${this.context.name}. To activate that ` +
       `table, run: dmio resume ${name}. To discard it, run: dmio clear ${name}`
     );
   }
 
   /** @throws ControlError no-leg; would-lose-data; io */
-  async fail(wanted: string, signal?: AbortSignal): Promise<LegFacts> {
-    const leg = await this.called(wanted);
-    return this.inTurn(async () => {
-      const facts = await this.work.runner.call('fail-leg', { leg });
+  async fail(legName: string, signal?: AbortSignal): Promise<LegInfo> {
+    const leg = await this.resolveLegName(legName);
+    return this.runExclusive(async () => {
+      const info = await this.context.runner.call('fail-leg', { leg });
       // Whoever hears of it may use the leg at once.
-      await this.outsideWrites.atRest(facts.leg);
-      return facts;
+      await this.externalWrites.waitForStamp(info.leg);
+      return info;
     }, signal);
   }
 
   /** @throws ControlError exists; what opening refuses; would-lose-data: content; bad-leg; io */
-  async add(path: string, options: AddOptions, signal?: AbortSignal): Promise<Added> {
-    const replaces = options.replaces === null ? null : await this.called(options.replaces);
-    return this.inTurn(() => this.addNow(path, { ...options, replaces }), signal);
+  async add(path: string, options: LegAddOptions, signal?: AbortSignal): Promise<LegAddResult> {
+    const replaces = options.replaces === null ? null : await this.resolveLegName(options.replaces);
+    return this.runExclusive(() => this.addLocked(path, { ...options, replaces }), signal);
   }
 
   /** @throws ControlError no-leg; would-lose-data: the last good one; io */
-  async remove(wanted: string, signal?: AbortSignal): Promise<Removed> {
-    const leg = await this.called(wanted);
-    return this.inTurn(() => this.removeNow(leg), signal);
+  async remove(legName: string, signal?: AbortSignal): Promise<LegRemoveResult> {
+    const leg = await this.resolveLegName(legName);
+    return this.runExclusive(() => this.removeLocked(leg), signal);
   }
 
   /**
    * Takes a leg in again; one that is in already stays as it is.
    * @throws ControlError no-leg; busy; would-lose-data: it is no copy of ours; bad-leg; io
    */
-  async readd(
-    wanted: string,
-    by: TakenBy,
+  async reAdd(
+    legName: string,
+    initiator: AddInitiator,
     create = false,
     signal?: AbortSignal,
-  ): Promise<LegFacts> {
-    const leg = await this.called(wanted);
-    return this.inTurn(() => this.readdNow(leg, by, create), signal);
+  ): Promise<LegInfo> {
+    const leg = await this.resolveLegName(legName);
+    return this.runExclusive(() => this.reAddLocked(leg, initiator, create), signal);
   }
 
   /**
    * What the set calls the leg that is meant. A file system that does not answer holds up nobody: then only the
    * leg's own name tells.
    */
-  async called(wanted: string): Promise<string> {
-    const { legs } = await this.work.runner.call('snapshot', null);
+  async resolveLegName(legName: string): Promise<string> {
+    const { legs } = await this.context.runner.call('snapshot', null);
     const names = legs.map(({ leg }) => leg);
-    return Promise.race([calledIn(names, wanted), sleep(CALLED_MS, wanted, { ref: false })]);
+    return Promise.race([
+      matchLegName(names, legName),
+      sleep(RESOLVE_NAME_TIMEOUT_MS, legName, { ref: false }),
+    ]);
   }
 
   /** Not one after the other: a change under way may be waiting for this. @throws ControlError no-leg; busy; io */
-  async giveUp(wanted: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
-    const legs = await Promise.all(wanted.map((leg) => this.called(leg)));
-    const { runner } = this.work;
+  async confirmFenced(legName: readonly string[], force: boolean): Promise<ConfirmFencedReport> {
+    const legs = await Promise.all(legName.map((leg) => this.resolveLegName(leg)));
+    const { runner } = this.context;
     // An operator may know before the mirror does that the other host is gone: a write to all legs finds it out.
     await runner.call('record-anew', null).catch(() => undefined);
     return runner.call('confirm-fenced', { legs, force });
   }
 
   /** When the device started. */
-  wasOut({ leg, state }: LegStatus): void {
-    if (state !== 'missing') this.outsideWrites.noteRest(leg);
+  onInactiveAtStart({ leg, state }: LegStatus): void {
+    if (state !== 'missing') this.externalWrites.stampWhenIdle(leg);
   }
 
   /** From the set. */
-  heard({ kind, leg }: MirrorEvent): void {
+  onMirrorEvent({ kind, leg }: MirrorEvent): void {
     if (leg === null) return;
-    if (kind === 'leg-failed') this.outsideWrites.leaves(leg);
-    else if (kind === 'leg-re-added') this.outsideWrites.back(leg);
-    else if (kind === 'leg-removed') this.removed(leg);
+    if (kind === 'leg-failed') this.externalWrites.onLegFailed(leg);
+    else if (kind === 'leg-re-added') this.externalWrites.onLegActive(leg);
+    else if (kind === 'leg-removed') this.onLegRemoved(leg);
   }
 
   /** Durably, and nothing is under way there. */
-  private removed(leg: string): void {
-    this.outsideWrites.removed(leg);
-    const closed = this.refused.delete(leg)
-      ? this.work.legs.undoOne(leg)
-      : this.work.legs.closeOne(leg);
-    closed.then(() => this.work.list?.renew()).catch(() => undefined);
+  private onLegRemoved(leg: string): void {
+    this.externalWrites.onLegRemoved(leg);
+    const closed = this.unpersistedLegs.delete(leg)
+      ? this.context.getCurrentLegs.rollBackOne(leg)
+      : this.context.getCurrentLegs.closeOne(leg);
+    closed.then(() => this.context.legList?.refresh()).catch(() => undefined);
     const closing = closed.finally(() => {
       this.closing.delete(closing);
-      this.releases.get(leg)?.();
-      this.releases.delete(leg);
+      this.releaseWaiters.get(leg)?.();
+      this.releaseWaiters.delete(leg);
     });
     this.closing.add(closing);
   }
@@ -194,157 +197,169 @@ export class LegChanges {
   /** No more changes; fulfilled when the one under way has ended. */
   async stop(): Promise<void> {
     this.stopped = true;
-    await this.last;
+    await this.queueTail;
     await Promise.all(this.closing);
   }
 
   /** One after the other: also a change of the whole table. */
-  inTurn<T>(change: () => Promise<T>, signal?: AbortSignal): Promise<T> {
-    const turn = this.last.then(async () => {
-      if (this.stopped) throw new ControlError('busy', `device ${this.work.name} is being stopped`);
+  runExclusive<T>(change: () => Promise<T>, signal?: AbortSignal): Promise<T> {
+    const result = this.queueTail.then(async () => {
+      if (this.stopped)
+        throw new ControlError('busy', `device ${this.context.name} is being stopped`);
       if (signal?.aborted === true) {
         throw new ControlError(
           'busy',
-          `the change to ${this.work.name} was canceled while it waited for an earlier change`,
+          `the change to ${this.context.name} was canceled while it waited for an earlier change`,
         );
       }
-      await this.lookFirst();
+      await this.beforeChange();
       return change();
     });
-    this.last = turn.catch(() => undefined);
-    return turn;
+    this.queueTail = result.catch(() => undefined);
+    return result;
   }
 
-  private async addNow(path: string, options: AddOptions): Promise<Added> {
-    const { name, runner, legs } = this.work;
+  private async addLocked(path: string, options: LegAddOptions): Promise<LegAddResult> {
+    const { name, runner, getCurrentLegs } = this.context;
     const { writeMostly, force, create } = options;
     await runner.call('check-not-held', null);
-    if (this.refused.has(path)) {
-      await this.released(path, () => runner.call('record-legs', null));
+    if (this.unpersistedLegs.has(path)) {
+      await this.waitForRelease(path, () => runner.call('record-legs', null));
     }
-    const { legs: members, tableLines } = await mirrorOf(this.work);
-    const old =
+    const { legs: currentLegs, tableLines } = await requireMirrorStatus(this.context);
+    const replacedLeg =
       options.replaces === null ? null : await runner.call('leg-facts', { leg: options.replaces });
-    const replaces = old?.leg ?? null;
-    await refuseKnown(name, path, members);
-    await refuseHeld(this.work);
-    if (lowerNameOf(path) !== undefined) {
-      findFree(path, name, this.work.stack);
-      const way = wayToStack(name, path, tableLines.join('\n'), replaces);
-      throw new ControlError('unsupported', `cannot add leg ${path}: ${way}`);
+    const replaces = replacedLeg?.leg ?? null;
+    await checkNotAlreadyLeg(name, path, currentLegs);
+    await checkNoSuspendedLower(this.context);
+    if (parseStackedDeviceName(path) !== undefined) {
+      findStackable(path, name, this.context.stack);
+      const hint = formatStackingHint(name, path, tableLines.join('\n'), replaces);
+      throw new ControlError('unsupported', `cannot add leg ${path}: ${hint}`);
     }
-    await this.refuseTwin(path);
+    await this.checkNotDuplicate(path);
     try {
-      const by = force ? 'force' : 'operator';
-      const facts = await this.admissions.admit({
+      const initiator = force ? 'force' : 'operator';
+      const info = await this.hotAdder.hotAdd({
         path,
-        by,
+        initiator,
         create,
-        as: { writeMostly, replaces },
+        mode: { writeMostly, replaces },
       });
-      return { ...facts, isCreated: legs.created.includes(path), replaces };
+      return { ...info, isCreated: getCurrentLegs.created.includes(path), replaces };
     } catch (error) {
-      if (error instanceof UnrecordedLeg) this.refused.add(path);
+      if (error instanceof LegNotPersistedError) this.unpersistedLegs.add(path);
       throw error;
     }
   }
 
-  private async readdNow(wanted: string, by: TakenBy, create: boolean): Promise<LegFacts> {
-    const { name, runner } = this.work;
-    const facts = await runner.call('leg-facts', { leg: wanted }).catch((error: unknown) => {
-      if (isNoLeg(error)) return null;
+  private async reAddLocked(
+    legName: string,
+    initiator: AddInitiator,
+    create: boolean,
+  ): Promise<LegInfo> {
+    const { name, runner } = this.context;
+    const info = await runner.call('leg-facts', { leg: legName }).catch((error: unknown) => {
+      if (isNoLegError(error)) return null;
       throw error;
     });
-    if (facts === null) return this.readdMoved(wanted, by);
-    if (isIn(facts.state)) return facts;
-    const path = facts.leg;
-    if (by === 'itself') await this.refuseOperators(path);
-    if (isNowhere(path))
+    if (info === null) return this.reAddMovedLeg(legName, initiator);
+    if (isActiveState(info.state)) return info;
+    const path = info.leg;
+    if (initiator === 'itself') await this.checkAutoReAddAllowed(path);
+    if (isUnknownPath(path))
       throw new ControlError(
         'no-leg',
         `leg ${path}: ${describeLegRecovery({ code: 'needs-path' }, name, path)}`,
       );
-    return this.admissions.admit({ path, by, create, as: 'back' });
+    return this.hotAdder.hotAdd({ path, initiator, create, mode: 'back' });
   }
 
   /** No leg is called so; but what is there may be one that is out and has another name now. */
-  private async readdMoved(path: string, by: TakenBy): Promise<LegFacts> {
-    const stranger = new ControlError('no-leg', `device ${this.work.name} has no leg ${path}`, {
+  private async reAddMovedLeg(path: string, initiator: AddInitiator): Promise<LegInfo> {
+    const noSuchLeg = new ControlError('no-leg', `device ${this.context.name} has no leg ${path}`, {
       code: 'unknown-leg',
       leg: path,
     });
-    await mirrorOf(this.work);
+    await requireMirrorStatus(this.context);
     // What the command line hands on is absolute, or an address. A device is a leg by its name in the table alone.
-    if (!path.startsWith('/') && !isExport(path)) throw stranger;
-    await this.refuseTwin(path);
-    return this.admissions
-      .admit({ path, by, create: false, as: 'moved' })
+    if (!path.startsWith('/') && !isRemoteLeg(path)) throw noSuchLeg;
+    await this.checkNotDuplicate(path);
+    return this.hotAdder
+      .hotAdd({ path, initiator, create: false, mode: 'moved' })
       .catch((error: unknown) => {
-        throw isNoLeg(error) ? stranger : error;
+        throw isNoLegError(error) ? noSuchLeg : error;
       });
   }
 
   /** An operator may have been faster, or is asked. */
-  private async refuseOperators(path: string): Promise<void> {
-    if (this.isUnnamed(path)) {
+  private async checkAutoReAddAllowed(path: string): Promise<void> {
+    if (this.isUnconfirmed(path)) {
       throw new ControlError(
         'busy',
-        `leg ${path}: ${describeLegRecovery({ code: 'needs-confirmation' }, this.work.name, path)}`,
+        `leg ${path}: ${describeLegRecovery({ code: 'needs-confirmation' }, this.context.name, path)}`,
       );
     }
-    const { legs } = await mirrorOf(this.work);
+    const { legs } = await requireMirrorStatus(this.context);
     if (legs.find(({ leg }) => leg === path)?.failedByHand !== true) return;
     throw new ControlError('busy', `leg ${path} was failed manually`);
   }
 
   /** What is out may hang; the lock keeps it from being taken twice. */
-  private async refuseTwin(path: string): Promise<void> {
-    const { legs } = await mirrorOf(this.work);
-    await refuseTwins([...legs.filter(({ state }) => isIn(state)).map(({ leg }) => leg), path]);
+  private async checkNotDuplicate(path: string): Promise<void> {
+    const { legs } = await requireMirrorStatus(this.context);
+    await checkNoDuplicateLegs([
+      ...legs.filter(({ state }) => isActiveState(state)).map(({ leg }) => leg),
+      path,
+    ]);
   }
 
-  private async removeNow(wanted: string): Promise<Removed> {
-    const { runner } = this.work;
-    const { leg } = await runner.call('leg-facts', { leg: wanted });
-    await refuseHeld(this.work);
+  private async removeLocked(legName: string): Promise<LegRemoveResult> {
+    const { runner } = this.context;
+    const { leg } = await runner.call('leg-facts', { leg: legName });
+    await checkNoSuspendedLower(this.context);
     // One that had become the last copy of something was kept, and is a leg like any other.
-    this.refused.delete(leg);
-    const isReleased = await this.released(leg, () => runner.call('remove-leg', { leg }));
+    this.unpersistedLegs.delete(leg);
+    const isReleased = await this.waitForRelease(leg, () => runner.call('remove-leg', { leg }));
     return { leg, isReleased };
   }
 
   /** True: the set has given the leg back, after `change` or in time. */
-  private async released(leg: string, change: () => Promise<unknown>): Promise<boolean> {
-    const released = new Promise<true>((tell) => {
-      this.releases.set(leg, () => {
-        tell(true);
+  private async waitForRelease(leg: string, change: () => Promise<unknown>): Promise<boolean> {
+    const released = new Promise<true>((resolve) => {
+      this.releaseWaiters.set(leg, () => {
+        resolve(true);
       });
     });
     try {
       await change();
     } catch (error) {
-      this.releases.delete(leg);
+      this.releaseWaiters.delete(leg);
       throw error;
     }
-    return Promise.race([released, sleep(DRAIN_MS, false, { ref: false })]);
+    return Promise.race([released, sleep(LEG_DRAIN_TIMEOUT_MS, false, { ref: false })]);
   }
 }
 
-function isNoLeg(error: unknown): boolean {
+function isNoLegError(error: unknown): boolean {
   return error instanceof ControlError && error.code === 'no-leg';
 }
 
-async function refuseKnown(name: string, path: string, legs: readonly LegStatus[]): Promise<void> {
+async function checkNotAlreadyLeg(
+  name: string,
+  path: string,
+  legs: readonly LegStatus[],
+): Promise<void> {
   const known = legs.find(({ leg }) => leg === path);
   if (known === undefined) return;
-  const isGone = known.state === 'missing' && path.startsWith('/') && !isAnythingAt(path);
-  const create = isGone && (await newFileProblem(path)) === undefined ? ' --create' : '';
-  const remedy = isIn(known.state)
+  const isFileMissing = known.state === 'missing' && path.startsWith('/') && !pathMayExist(path);
+  const create = isFileMissing && (await validateNewLegPath(path)) === undefined ? ' --create' : '';
+  const hint = isActiveState(known.state)
     ? ''
     : `. To re-add it, run: dmio leg re-add ${name} ${path}${create}`;
   throw new ControlError(
     'exists',
-    `leg ${path} is already part of ${name} (${known.state})${remedy}`,
+    `leg ${path} is already part of ${name} (${known.state})${hint}`,
   );
 }
 
@@ -352,21 +367,29 @@ async function refuseKnown(name: string, path: string, legs: readonly LegStatus[
  * What makes a device a leg of a running mirror, for the user to type. `old`, the leg that is to leave,
  * stays until then: a table without it might hold no leg in sync, and its first would be the truth.
  */
-function wayToStack(name: string, leg: string, line: string, old: string | null): string {
-  const mirror = mirrorLineOf(line);
+function formatStackingHint(
+  name: string,
+  leg: string,
+  line: string,
+  replacedLeg: string | null,
+): string {
+  const mirror = parseMirrorLine(line);
   assert(mirror !== null, 'cannot add a leg to a device that is not a mirror');
   const { legs } = mirror.args;
   if (isNativeTable(line)) {
     return (
       'with the native log, a dm: device can only become a leg when the mirror is ' +
-      `created, as in: dmio create NAME --mirror LEG ${shellWord(leg)}`
+      `created, as in: dmio create NAME --mirror LEG ${shellQuote(leg)}`
     );
   }
   const table = withMirrorLegs(line, [...legs, { path: leg, startSector: 0 }]);
-  const device = shellWord(name);
-  const steps = [`dmio reload ${device} --table ${shellWord(table)}`, `dmio resume ${device}`];
-  if (old !== null) {
-    steps.push(`dmio wait ${device} --in-sync`, `dmio leg remove ${device} ${shellWord(old)}`);
+  const device = shellQuote(name);
+  const steps = [`dmio reload ${device} --table ${shellQuote(table)}`, `dmio resume ${device}`];
+  if (replacedLeg !== null) {
+    steps.push(
+      `dmio wait ${device} --in-sync`,
+      `dmio leg remove ${device} ${shellQuote(replacedLeg)}`,
+    );
   }
   return `a dm: device can only be added by loading a new table. To do so, run: ${steps.join(' && ')}`;
 }

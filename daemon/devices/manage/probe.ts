@@ -3,94 +3,109 @@ import { assert } from '../../../core/base/assert.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { isLegUri } from '../../../core/control/leg-name.ts';
-import { isIn } from '../../../core/mirror/legs/leg.ts';
+import { isActiveState } from '../../../core/mirror/legs/leg.ts';
 import type { LegMetadata, Superblock } from '../../../core/mirror/format/superblock.ts';
-import { identityOf } from '../../legs/identity.ts';
-import { LegSums } from '../../legs/leg-checksums.ts';
-import { FLUSH, orderBlock } from '../../legs/proxy-device.ts';
-import { legAt, metadataAt } from '../../legs/metadata.ts';
+import { readLegIdentity } from '../../legs/identity.ts';
+import { LegChecksums } from '../../legs/leg-checksums.ts';
+import { FLUSH_COMMAND, submitBlockCommand } from '../../legs/proxy-device.ts';
+import { readLegDump, readLegsMetadata } from '../../legs/metadata.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
-import type { Former } from './detached-legs.ts';
-import type { Sighting } from './resync-decision.ts';
-import { markedOf, refuseAway, type Marked } from '../checks/foreign-metadata.ts';
-import { mirrorOf, type LegWork } from './context.ts';
+import type { DetachedLeg } from './detached-legs.ts';
+import type { ProbeResult } from './resync-decision.ts';
+import {
+  findLegsWithMetadata,
+  checkLegReachable,
+  type LegWithMetadata,
+} from '../checks/foreign-metadata.ts';
+import { requireMirrorStatus, type LegContext } from './context.ts';
 import { open } from 'node:fs/promises';
-import { bytesOfSectors } from '../../../core/base/units.ts';
+import { sectorsToBytes } from '../../../core/base/units.ts';
 import { readSectors } from '../../legs/sector-io.ts';
 import { isZero } from '../../../core/mirror/resync/compare-bytes.ts';
 
 const NO_METADATA: LegMetadata = { kind: 'none' };
 
 /** What is at `path` now, beside what the leg was. @throws ControlError no-leg: it does not answer */
-export async function sightingOf(work: LegWork, path: string, former: Former): Promise<Sighting> {
-  const { name, legs, environment } = work;
-  const { history, before, detached } = former;
-  const device = legs.devices.get(path);
-  const block = blockAt(work, path);
+export async function probeLeg(
+  context: LegContext,
+  path: string,
+  detachedLeg: DetachedLeg,
+): Promise<ProbeResult> {
+  const { name, getCurrentLegs, environment } = context;
+  const { history, baseline, remoteState } = detachedLeg;
+  const device = getCurrentLegs.devices.get(path);
+  const block = requireBlockDevice(context, path);
   // What a device below may have lost the set has on record; until a FLUSH has failed for it, it does not answer.
-  if (device === undefined) await new Promise((ended) => orderBlock(block, FLUSH, ended));
-  const told = history === null ? null : await metadataOf(block, history.deviceSectors);
-  if (told !== null && device === undefined) refuseAway(path, told);
-  const now = device === undefined ? null : await identityOf(device);
-  const isTouched = now === null ? legs.rests.has(path) : before?.wasWritten(now) === true;
-  const isWritten = isTouched || (told?.kind === 'superblock' && (await hasOtherHead(block, told)));
-  if (isWritten) {
-    const what = `the leg ${now === null ? 'may have been' : 'was'} modified while it was out of the mirror`;
-    environment.log.warn({ device: name, leg: path }, `${what}, so it needs a full resync`);
+  if (device === undefined)
+    await new Promise((resolve) => submitBlockCommand(block, FLUSH_COMMAND, resolve));
+  const onDisk = history === null ? null : await readOneLegMetadata(block, history.deviceSectors);
+  if (onDisk !== null && device === undefined) checkLegReachable(path, onDisk);
+  const current = device === undefined ? null : await readLegIdentity(device);
+  const hasChangedStamp =
+    current === null
+      ? getCurrentLegs.writeStamps.has(path)
+      : baseline?.wasWritten(current) === true;
+  const wasWrittenExternally =
+    hasChangedStamp || (onDisk?.kind === 'superblock' && (await hasModifiedHead(block, onDisk)));
+  if (wasWrittenExternally) {
+    const message = `the leg ${current === null ? 'may have been' : 'was'} modified while it was out of the mirror`;
+    environment.log.warn({ device: name, leg: path }, `${message}, so it needs a full resync`);
   }
   const isExport = device instanceof RemoteLeg;
   // An export that has lost what it had flushed still says whose it is, but not what it holds.
-  const found = told !== null && isExport && !device.isAsItWas ? NO_METADATA : told;
-  let isProven = history === null && now !== null && before?.isSameAs(now) === true;
-  if (isProven && isExport)
-    isProven = detached.remembered.length > 0 && (await holds(work, device));
-  const keys = { was: former.key, is: legs.keys.get(path) ?? '' };
-  return { history, told, found, isWritten, isProven, keys };
+  const trusted = onDisk !== null && isExport && !device.isContentUnchanged ? NO_METADATA : onDisk;
+  let isProvenUnchanged =
+    history === null && current !== null && baseline?.isSameAs(current) === true;
+  if (isProvenUnchanged && isExport)
+    isProvenUnchanged =
+      remoteState.remembered.length > 0 && (await isExportIntact(context, device));
+  const keys = { previous: detachedLeg.key, current: getCurrentLegs.keys.get(path) ?? '' };
+  return { history, onDisk, trusted, wasWrittenExternally, isProvenUnchanged, keys };
 }
 
 /** Where the time of a file tells nothing, or there is none, the leg's own checksums may. */
-async function hasOtherHead(
+async function hasModifiedHead(
   block: BlockDevice,
   { superblock }: { readonly superblock: Superblock },
 ): Promise<boolean> {
-  if (!superblock.hasSums) return false;
-  const sums = LegSums.of(block, await legAt(block));
+  if (!superblock.hasChecksums) return false;
+  const checksums = LegChecksums.open(block, await readLegDump(block));
   // What cannot be read says nothing of a writer.
-  return (await sums?.hasOtherHead().catch(() => false)) === true;
+  return (await checksums?.hasModifiedHead().catch(() => false)) === true;
 }
 
 /** Address and size are no proof: it has shown something that it must hold, and has not come back empty. */
-async function holds(work: LegWork, device: RemoteLeg): Promise<boolean> {
-  if (!device.isAsItWas) return false;
-  const { legs } = await mirrorOf(work);
-  const member = legs.find(({ leg, state }) => state === 'in-sync' && !isLegUri(leg));
-  return member !== undefined && !(await isWiped(device, member.leg));
+async function isExportIntact(context: LegContext, device: RemoteLeg): Promise<boolean> {
+  if (!device.isContentUnchanged) return false;
+  const { legs } = await requireMirrorStatus(context);
+  const inSyncLeg = legs.find(({ leg, state }) => state === 'in-sync' && !isLegUri(leg));
+  return inSyncLeg !== undefined && !(await isExportWiped(device, inSyncLeg.leg));
 }
 
 /**
  * No leg is called so; its metadata says which one it is, of those that are out.
  * @throws ControlError no-leg; would-lose-data: a copy of one that is in
  */
-export async function whichLeg(work: LegWork, path: string): Promise<string> {
-  const { name, runner } = work;
-  const found = await metadataOf(blockAt(work, path));
-  const stranger = new ControlError('no-leg', `device ${name} has no leg ${path}`, {
+export async function identifyMovedLeg(context: LegContext, path: string): Promise<string> {
+  const { name, runner } = context;
+  const found = await readOneLegMetadata(requireBlockDevice(context, path));
+  const noSuchLeg = new ControlError('no-leg', `device ${name} has no leg ${path}`, {
     code: 'unknown-leg',
     leg: path,
   });
-  if (found.kind !== 'superblock') throw stranger;
-  const { setUuid, legUuid } = found.superblock;
-  let facts = await runner.call('leg-of-uuid', { setUuid, legUuid });
-  if (facts !== null && isIn(facts.state)) {
+  if (found.kind !== 'superblock') throw noSuchLeg;
+  const { mirrorUuid, legUuid } = found.superblock;
+  let info = await runner.call('leg-of-uuid', { setUuid: mirrorUuid, legUuid });
+  if (info !== null && isActiveState(info.state)) {
     // It may have gone from where it was unnoticed: a write finds out.
     await runner.call('record-anew', null);
-    facts = await runner.call('leg-of-uuid', { setUuid, legUuid });
+    info = await runner.call('leg-of-uuid', { setUuid: mirrorUuid, legUuid });
   }
-  if (facts === null) throw stranger;
-  if (!isIn(facts.state)) return facts.leg;
+  if (info === null) throw noSuchLeg;
+  if (!isActiveState(info.state)) return info.leg;
   throw new ControlError(
     'would-lose-data',
-    `leg ${path} is a copy of leg ${facts.leg}, which is ${facts.state} in ${name}. To ` +
+    `leg ${path} is a copy of leg ${info.leg}, which is ${info.state} in ${name}. To ` +
       'overwrite it and add it as a new leg, use dmio leg add --force',
   );
 }
@@ -100,60 +115,64 @@ export async function whichLeg(work: LegWork, path: string): Promise<string> {
  * stays as it is when the leg gets a new one.
  * @throws ControlError exists
  */
-export async function refuseSecondName(
-  { name, runner, legs }: LegWork,
+export async function checkNotAlias(
+  { name, runner, getCurrentLegs }: LegContext,
   path: string,
-  marked: readonly Marked[],
+  marked: readonly LegWithMetadata[],
 ): Promise<void> {
-  const said = superblockIn(marked);
-  if (said === null) return;
-  const { setUuid, legUuid, sequence } = said;
-  const own = await runner.call('leg-of-uuid', { setUuid, legUuid });
-  if (own === null || !isIn(own.state)) return;
+  const superblock = firstSuperblock(marked);
+  if (superblock === null) return;
+  const { mirrorUuid, legUuid, sequence } = superblock;
+  const knownLeg = await runner.call('leg-of-uuid', { setUuid: mirrorUuid, legUuid });
+  if (knownLeg === null || !isActiveState(knownLeg.state)) return;
   await runner.call('record-anew', null);
-  if (superblockIn(await markedOf(legs, [path]))?.sequence === sequence) return;
+  if (firstSuperblock(await findLegsWithMetadata(getCurrentLegs, [path]))?.sequence === sequence)
+    return;
   throw new ControlError(
     'exists',
-    `${path} is another path to leg ${own.leg}, which is already part of ${name}`,
+    `${path} is another path to leg ${knownLeg.leg}, which is already part of ${name}`,
   );
 }
 
-function superblockIn([first]: readonly Marked[]): Superblock | null {
+function firstSuperblock([first]: readonly LegWithMetadata[]): Superblock | null {
   return first?.metadata.kind === 'superblock' ? first.metadata.superblock : null;
 }
 
-function blockAt({ legs }: LegWork, path: string): BlockDevice {
-  const block = legs.blockAt(path);
+function requireBlockDevice({ getCurrentLegs }: LegContext, path: string): BlockDevice {
+  const block = getCurrentLegs.getBlockDevice(path);
   assert(block !== undefined, 'cannot probe a leg that is not open');
   return block;
 }
 
 /** `knownSectors`: how long it was; it may have grown while it was out. */
-async function metadataOf(device: BlockDevice, knownSectors?: number): Promise<LegMetadata> {
-  const [found = NO_METADATA] = await metadataAt([{ device, knownSectors }]);
+async function readOneLegMetadata(
+  device: BlockDevice,
+  knownSectors?: number,
+): Promise<LegMetadata> {
+  const [found = NO_METADATA] = await readLegsMetadata([{ device, knownSectors }]);
   return found;
 }
 
 /** Whether a remote leg that came back has lost everything. */
 
-const SPOTS = 64;
+const SAMPLE_COUNT = 64;
 
 /** Reads a few places of both: nothing but zeros on the leg, and something on the member. */
-export async function isWiped(leg: RemoteLeg, memberPath: string): Promise<boolean> {
+export async function isExportWiped(leg: RemoteLeg, inSyncPath: string): Promise<boolean> {
   const block = Math.max(leg.limits.logicalBlockSize, 4096);
-  const blocks = Math.floor(bytesOfSectors(leg.sectors) / block);
-  const step = Math.max(1, Math.floor(blocks / SPOTS));
-  const member = await open(memberPath, 'r');
+  const blocks = Math.floor(sectorsToBytes(leg.sectors) / block);
+  const step = Math.max(1, Math.floor(blocks / SAMPLE_COUNT));
+  const inSyncLeg = await open(inSyncPath, 'r');
   let hasContent = false;
   try {
     for (let at = 0; at < blocks; at += step) {
-      const { buffer } = await member.read(Buffer.alloc(block), 0, block, at * block);
+      const { buffer } = await inSyncLeg.read(Buffer.alloc(block), 0, block, at * block);
       if (isZero(buffer, block)) continue;
       hasContent = true;
       if (!isZero(await readSectors(leg, (at * block) / 512, block / 512), block)) return false;
     }
   } finally {
-    await member.close();
+    await inSyncLeg.close();
   }
   return hasContent;
 }

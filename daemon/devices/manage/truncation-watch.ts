@@ -6,27 +6,27 @@ import type { Log } from '../../../core/base/ports.ts';
 import { sectorsFloor } from '../../../core/base/units.ts';
 import type { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
-import { reasonOf } from '../../os/system-error.ts';
+import { describeError } from '../../os/system-error.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import type { LegDevice } from '../../legs/open-leg.ts';
-import { unmarkedMirrorOf } from '../../table/print.ts';
+import { parseNonNativeMirror } from '../../table/print.ts';
 import type { Runner } from '../../runtime/runner.ts';
 
 /** What a write makes long again before somebody has looked is found by a scrub only. */
-const LOOK_MS = 2000;
+const POLL_INTERVAL_MS = 2000;
 
-export class CutLegs {
+export class TruncationWatcher {
   private readonly name: string;
   private readonly runner: Runner;
   private readonly legs: () => OpenLegs;
   private readonly log: Log;
   /** Nobody need be told of these again, or they are being looked at. */
-  private readonly cut = new WeakSet<LegDevice>();
+  private readonly truncated = new WeakSet<LegDevice>();
   private readonly deleted = new WeakSet<LegDevice>();
   /** Their deletion is in the log. */
-  private readonly logged = new WeakSet<LegDevice>();
+  private readonly loggedDeleted = new WeakSet<LegDevice>();
   /** What was found is dealt with one after the other. */
-  private last: Promise<void> = Promise.resolve();
+  private queueTail: Promise<void> = Promise.resolve();
   private readonly timer: NodeJS.Timeout;
 
   /** `legs`: of the live table. */
@@ -35,7 +35,7 @@ export class CutLegs {
     this.runner = runner;
     this.legs = legs;
     this.log = log;
-    this.timer = setInterval(() => void this.look(), LOOK_MS).unref();
+    this.timer = setInterval(() => void this.poll(), POLL_INTERVAL_MS).unref();
   }
 
   stop(): void {
@@ -43,34 +43,35 @@ export class CutLegs {
   }
 
   /** Fulfilled when what was found is out, or stays because it must. */
-  look(): Promise<void> {
+  poll(): Promise<void> {
     // First those that have lost data: one that was deleted has all of it, and may have to stand for them.
     for (const [leg, device] of this.legs().devices) {
-      if (device instanceof RemoteLeg || this.cut.has(device) || !device.isCut()) continue;
-      this.cut.add(device);
-      this.afterLast(leg, () => this.putOut(leg, device));
+      if (device instanceof RemoteLeg || this.truncated.has(device) || !device.isTruncated())
+        continue;
+      this.truncated.add(device);
+      this.enqueue(leg, () => this.onTruncated(leg, device));
     }
     for (const [leg, device] of this.legs().devices) {
       if (device instanceof RemoteLeg || this.deleted.has(device) || !device.isDeleted()) continue;
       this.deleted.add(device);
-      this.afterLast(leg, () => this.leave(leg, device));
+      this.enqueue(leg, () => this.onDeleted(leg, device));
     }
-    return this.last;
+    return this.queueTail;
   }
 
-  private afterLast(leg: string, act: () => Promise<void>): void {
-    this.last = this.last.then(act).catch((error: unknown) => {
+  private enqueue(leg: string, action: () => Promise<void>): void {
+    this.queueTail = this.queueTail.then(action).catch((error: unknown) => {
       // The device may be going away, or its thread have ended.
       this.log.warn(
-        { device: this.name, leg, why: reasonOf(error) },
+        { device: this.name, leg, why: describeError(error) },
         'cannot mark the leg as failed',
       );
     });
   }
 
-  private async putOut(leg: string, device: FileDevice): Promise<void> {
-    if (await this.isSpare(leg, await device.sectorsNow())) {
-      this.cut.delete(device);
+  private async onTruncated(leg: string, device: FileDevice): Promise<void> {
+    if (await this.isDataIntact(leg, await device.readCurrentSectors())) {
+      this.truncated.delete(device);
       return;
     }
     this.log.error({ device: this.name, leg }, 'the leg file was truncated');
@@ -78,17 +79,17 @@ export class CutLegs {
   }
 
   /** The file still has all of the leg: what was cut was behind it, where a leg with its metadata has that. */
-  private async isSpare(path: string, sectors: number): Promise<boolean> {
+  private async isDataIntact(path: string, sectors: number): Promise<boolean> {
     const { tableLines, sizeBytes } = await this.runner.call('snapshot', null);
-    const leg = unmarkedMirrorOf(tableLines)?.legs.find((one) => one.path === path);
+    const leg = parseNonNativeMirror(tableLines)?.legs.find((item) => item.path === path);
     return leg !== undefined && leg.startSector + sectorsFloor(sizeBytes) <= sectors;
   }
 
-  private async leave(leg: string, device: FileDevice): Promise<void> {
-    if (!this.logged.has(device)) {
+  private async onDeleted(leg: string, device: FileDevice): Promise<void> {
+    if (!this.loggedDeleted.has(device)) {
       this.log.error({ device: this.name, leg }, 'the leg file was deleted');
     }
-    this.logged.add(device);
+    this.loggedDeleted.add(device);
     if (!(await this.runner.call('leg-is-deleted', { leg }))) this.deleted.delete(device);
   }
 }

@@ -21,49 +21,56 @@
 import { ControlError } from '../../../core/control/error.ts';
 import type { TableSpec } from '../../../core/dm/parse.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
-import type { LegRecord, MirrorRecord } from '../../../core/mirror/superblock/update.ts';
-import { mirrorLineOf } from '../../table/table.ts';
+import type { LegRecord, SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import { parseMirrorLine } from '../../table/table.ts';
 
-export interface Before {
+export interface LiveTableState {
   readonly spec: TableSpec;
   /** Null: no mirror. */
-  readonly mirror: MirrorRecord | null;
+  readonly mirror: SuperblockUpdate | null;
 }
 
-export interface Next {
+export interface NextTable {
   readonly spec: TableSpec;
   readonly lines: readonly string[];
   /** The user takes old data for the truth. */
   readonly force: boolean;
   /** Legs of another set: what they carry of that is erased, so they are no copies. */
-  readonly marked?: readonly { readonly path: string }[];
+  readonly foreignMetadata?: readonly { readonly path: string }[];
   /** It is longer, and what is new of it reads as zeros on every leg. */
-  readonly endsAlike?: boolean;
+  readonly isNewTailZeroed?: boolean;
 }
 
 /**
  * The record that the next table starts from; null when it is no mirror.
  * @throws ControlError would-lose-data
  */
-export function succeed(name: string, before: Before, next: Next): MirrorRecord | null {
+export function deriveLegStates(
+  name: string,
+  before: LiveTableState,
+  next: NextTable,
+): SuperblockUpdate | null {
   const known = new Map(before.mirror?.legs.map((leg) => [leg.path, leg]));
-  const carriers = carriersOf(before);
-  const args = mirrorLineOf(next.lines.join('\n'))?.args;
+  const dataAreas = findCurrentDataAreas(before);
+  const args = parseMirrorLine(next.lines.join('\n'))?.args;
   if (args === undefined) {
-    if (!next.force) refuseStale(name, known, pathsIn(next.spec));
+    if (!next.force) checkNoStaleLegs(name, known, listPaths(next.spec));
     return null;
   }
-  const carries = args.legs.map(({ path, startSector }) => carriers.has(`${startSector} ${path}`));
-  const source = carries.indexOf(true);
-  const paths = args.legs.map(pathOf);
-  if (source === -1 && !next.force) refuseStale(name, known, paths, paths[0]);
-  const isLonger = next.spec.sectors > before.spec.sectors && next.endsAlike !== true;
-  const isWord = args.sync === 'nosync' && (source === -1 || before.mirror === null);
-  const truth = source === -1 ? 0 : source;
+  const hasCurrentData = args.legs.map(({ path, startSector }) =>
+    dataAreas.has(`${startSector} ${path}`),
+  );
+  const source = hasCurrentData.indexOf(true);
+  const paths = args.legs.map(getPath);
+  if (source === -1 && !next.force) checkNoStaleLegs(name, known, paths, paths[0]);
+  const isLarger = next.spec.sectors > before.spec.sectors && next.isNewTailZeroed !== true;
+  const trustsNosync = args.sync === 'nosync' && (source === -1 || before.mirror === null);
+  const syncSource = source === -1 ? 0 : source;
   const legs = args.legs.map(({ path, startSector }, i): LegRecord => {
-    const carried = carries[i] === true && !isLonger && args.sync !== 'sync';
-    const isOther = next.marked?.some((leg) => leg.path === path) === true;
-    const believed = i === truth || carried || (isWord && !known.has(path) && !isOther);
+    const staysInSync = hasCurrentData[i] === true && !isLarger && args.sync !== 'sync';
+    const isForeign = next.foreignMetadata?.some((leg) => leg.path === path) === true;
+    const isInSync =
+      i === syncSource || staysInSync || (trustsNosync && !known.has(path) && !isForeign);
     const before = known.get(path);
     return {
       path,
@@ -72,9 +79,9 @@ export function succeed(name: string, before: Before, next: Next): MirrorRecord 
       startSector,
       writeMostly: before?.writeMostly ?? false,
       failedByHand: false,
-      hasVote: carried && before?.hasVote === true,
+      hasVote: staysInSync && before?.hasVote === true,
       replaces: null,
-      state: believed ? 'in-sync' : 'resyncing',
+      state: isInSync ? 'in-sync' : 'resyncing',
       reason: null,
       errors: before?.errors ?? NO_LEG_ERRORS,
     };
@@ -88,7 +95,7 @@ export function succeed(name: string, before: Before, next: Next): MirrorRecord 
 }
 
 /** `OFFSET PATH` of every area that holds the device's content. */
-function carriersOf({ spec, mirror }: Before): ReadonlySet<string> {
+function findCurrentDataAreas({ spec, mirror }: LiveTableState): ReadonlySet<string> {
   const [line, ...more] = spec.lines;
   const type = line?.spec.type.name;
   if (line === undefined || more.length > 0 || (type !== 'linear' && type !== 'mirror')) {
@@ -102,29 +109,29 @@ function carriersOf({ spec, mirror }: Before): ReadonlySet<string> {
 }
 
 /** `truth`: the leg of a mirror that the others would be copied from. */
-function refuseStale(
+function checkNoStaleLegs(
   name: string,
   known: ReadonlyMap<string, LegRecord>,
   paths: readonly string[],
-  truth?: string,
+  syncSource?: string,
 ): void {
   for (const path of paths) {
     const leg = known.get(path);
     if (leg === undefined || leg.state === 'in-sync') continue;
-    const isRead = truth === undefined || truth === path;
-    const what = isRead ? 'stale data from it' : `the contents of ${truth}`;
+    const isRead = syncSource === undefined || syncSource === path;
+    const dataText = isRead ? 'stale data from it' : `the contents of ${syncSource}`;
     throw new ControlError(
       'would-lose-data',
       `leg ${path} of ${name} is ${leg.state}, so with the new table clients ` +
-        `would read ${what}. To load the table anyway, use --force`,
+        `would read ${dataText}. To load the table anyway, use --force`,
     );
   }
 }
 
-function pathsIn(spec: TableSpec): readonly string[] {
+function listPaths(spec: TableSpec): readonly string[] {
   return spec.lines.flatMap((line) => line.spec.devices.map(({ path }) => path));
 }
 
-function pathOf({ path }: { readonly path: string }): string {
+function getPath({ path }: { readonly path: string }): string {
   return path;
 }

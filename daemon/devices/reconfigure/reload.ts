@@ -11,48 +11,48 @@
  *
  * A crash before the record is replaced leaves the old table and its set file, one after it the next: there is no mix.
  */
-import { bytesOfSectors } from '../../../core/base/units.ts';
+import { sectorsToBytes } from '../../../core/base/units.ts';
 import { errnoName } from '../../../core/base/errno.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import type { TableSpec } from '../../../core/dm/parse.ts';
-import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
-import type { DeviceIdentity } from '../../state/device-record.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import type { DeviceDefinition } from '../../state/device-record.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import type { Device, InactiveTable } from '../device.ts';
 import {
-  forgetServed,
-  loggedMirrorOf,
-  lookAtLog,
+  eraseLogLegStates,
+  parseDiskLogMirror,
+  loadDiskLog,
   NO_LOG,
-  settleLog,
-  type LoggedMirror,
+  initializeDiskLog,
+  type DiskLogMirrorLine,
 } from '../../runtime/dm-log.ts';
-import { refuseManyRegions } from '../../table/geometry.ts';
-import { refuseOtherContent } from './reload-stacked.ts';
-import { refuseForeignContent } from '../../legs/content.ts';
+import { checkRegionCount } from '../../table/geometry.ts';
+import { checkUpperMirrorSafe } from './reload-stacked.ts';
+import { checkNoSignature } from '../../legs/content.ts';
 import { OpenLegs } from '../../legs/open-legs.ts';
-import { eraseLegs } from '../../legs/metadata.ts';
-import { noteTaken, refuseStale } from '../checks/ownership.ts';
+import { eraseLegMetadata } from '../../legs/metadata.ts';
+import { transferLegOwnership, checkSourcesNotStale } from '../checks/ownership.ts';
 import type { Runner } from '../../runtime/runner.ts';
-import { tryTable } from '../assemble/start-runtime.ts';
-import { refuseHeld, type Stack } from '../../legs/stack.ts';
-import type { SetPlan } from '../../runtime/mirror-plan.ts';
-import { planOfRecord } from '../assemble/plan.ts';
-import { logOptions, openSetFile, setFilesOf } from '../assemble/activate.ts';
+import { dryRunTable } from '../assemble/start-runtime.ts';
+import { checkNoSuspendedLower, type DeviceStack } from '../../legs/stack.ts';
+import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
+import { planFromLegStates } from '../assemble/plan.ts';
+import { toDirtyLogOptions, openStateFile, getStateFileDir } from '../assemble/activate.ts';
 import type { FileDevice } from '../../fsio/file-device.ts';
-import { succeed, type Before } from './reload-leg-states.ts';
+import { deriveLegStates, type LiveTableState } from './reload-leg-states.ts';
 import {
-  isMirror,
-  linesOf,
-  logPathOf,
-  pathsOf,
-  readTable,
+  isMirrorTable,
+  splitTableLines,
+  findLogPath,
+  listTablePaths,
+  parseTableText,
   isNativeTable,
-  mirrorLineOf,
+  parseMirrorLine,
 } from '../../table/table.ts';
-import { refuseTwins } from '../../legs/names.ts';
-import type { BuildContext } from '../context.ts';
-import { markedOf, refuseMarked } from '../checks/foreign-metadata.ts';
+import { checkNoDuplicateLegs } from '../../legs/names.ts';
+import type { DeviceContext } from '../context.ts';
+import { findLegsWithMetadata, checkNoForeignMetadata } from '../checks/foreign-metadata.ts';
 import type { LegKey } from '../../state/leg-keys.ts';
 
 /**
@@ -60,208 +60,237 @@ import type { LegKey } from '../../state/leg-keys.ts';
  * gives way to this one.
  * @throws ControlError the device is as it was, without a loaded table
  */
-export async function load(
+export async function loadTable(
   device: Device,
-  asked: string,
+  tableText: string,
   force: boolean,
-  context: BuildContext,
-  endsAlike = false,
+  context: DeviceContext,
+  isNewTailZeroed = false,
 ): Promise<void> {
-  await clear(device);
+  await clearInactiveTable(device);
   // Also the live table with another length: resize.ts.
-  const spec = readTable(asked);
-  const lines = linesOf(asked);
+  const spec = parseTableText(tableText);
+  const lines = splitTableLines(tableText);
   const text = lines.join('\n');
-  const paths = pathsOf(spec);
-  const liveText = await liveTable(device);
-  const live = readTable(liveText);
-  if (isSameNativeSet(device.name, liveText, text)) {
-    const { identity, legs } = device;
-    const added = OpenLegs.none(legs.loop);
-    const next = { identity, added, marked: [], spec, lines, force, context };
-    device.inactive = { ...next, isSameSet: true };
+  const paths = listTablePaths(spec);
+  const liveText = await getLiveTable(device);
+  const live = parseTableText(liveText);
+  if (checkSameNativeMirror(device.name, liveText, text)) {
+    const { definition, getCurrentLegs } = device;
+    const addedLegs = OpenLegs.empty(getCurrentLegs.loop);
+    const next = { definition, addedLegs, foreignMetadata: [], spec, lines, force, context };
+    device.inactive = { ...next, isSameMirror: true };
     return;
   }
-  refuseSmaller(device, live, spec, context.stack);
-  refuseManyRegions(text);
-  if (isMirror(spec)) await refuseTwins(paths);
+  checkShrinkAllowed(device, live, spec, context.stack);
+  checkRegionCount(text);
+  if (isMirrorTable(spec)) await checkNoDuplicateLegs(paths);
   const mirror = await device.runner.call('mirror-record', null);
-  const record = succeed(device.name, { spec: live, mirror }, { spec, lines, force, endsAlike });
-  const added = await openAdded(device, pathsOf(live), spec, text, context);
+  const record = deriveLegStates(
+    device.name,
+    { spec: live, mirror },
+    { spec, lines, force, isNewTailZeroed },
+  );
+  const addedLegs = await openAddedLegs(device, listTablePaths(live), spec, text, context);
   try {
     const next = { spec, mirror: record };
-    await refuseOtherContent(device, { spec: live, mirror }, next, context.stack);
-    const news = [...added.devices.keys(), ...added.stacked.keys()];
-    const marked = isMirror(spec) ? await markedOf(added, news) : [];
-    if (isMirror(spec) && !force) {
-      refuseMarked(marked, [], OVERWRITES);
-      const log = logPathOf(text);
-      await refuseForeignContent(
-        added,
-        news.filter((path) => path !== log),
-        OVERWRITES,
+    await checkUpperMirrorSafe(device, { spec: live, mirror }, next, context.stack);
+    const addedPaths = [...addedLegs.devices.keys(), ...addedLegs.stacked.keys()];
+    const foreignMetadata = isMirrorTable(spec)
+      ? await findLegsWithMetadata(addedLegs, addedPaths)
+      : [];
+    if (isMirrorTable(spec) && !force) {
+      checkNoForeignMetadata(foreignMetadata, [], RELOAD_OVERWRITE_HINT);
+      const log = findLogPath(text);
+      await checkNoSignature(
+        addedLegs,
+        addedPaths.filter((path) => path !== log),
+        RELOAD_OVERWRITE_HINT,
       );
     }
-    await lookAtNext(device, spec, text, force, added);
-    const truth = record?.legs.filter(
-      ({ path, state }) => state === 'in-sync' && (!isMirror(live) || added.isOpen(path)),
+    await checkNextLog(device, spec, text, force, addedLegs);
+    const syncSources = record?.legs.filter(
+      ({ path, state }) => state === 'in-sync' && (!isMirrorTable(live) || addedLegs.isOpen(path)),
     );
     if (context.store !== null && !force) {
-      const believed = truth?.map(({ path }) => path) ?? [];
-      const keys = newKeys(device, live, { spec, added });
-      refuseStale(context.store, { legs: paths, believed }, keys);
+      const sourcePaths = syncSources?.map(({ path }) => path) ?? [];
+      const keys = getAddedLegKeys(device, live, { spec, addedLegs });
+      checkSourcesNotStale(context.store, { legs: paths, syncSources: sourcePaths }, keys);
     }
-    const identity = { ...device.identity, table: lines };
-    const plan = planOf(device.name, text, record);
-    tryOut(device, identity, added, plan, context);
-    const table = { identity, added, marked, spec, lines, force, endsAlike, context };
-    device.inactive = { ...table, isSameSet: false };
+    const definition = { ...device.definition, table: lines };
+    const plan = planNextMirror(device.name, text, record);
+    dryRunNextTable(device, definition, addedLegs, plan, context);
+    const table = {
+      definition,
+      addedLegs,
+      foreignMetadata,
+      spec,
+      lines,
+      force,
+      isNewTailZeroed,
+      context,
+    };
+    device.inactive = { ...table, isSameMirror: false };
   } catch (error) {
-    await added.undo();
+    await addedLegs.rollBack();
     throw error;
   }
 }
 
-const OVERWRITES = 'the mirror may overwrite it. To load the table anyway, use --force';
+const RELOAD_OVERWRITE_HINT = 'the mirror may overwrite it. To load the table anyway, use --force';
 
 /** `clear`: the loaded table is forgotten, what was opened for it is closed. */
-export async function clear(device: Device): Promise<void> {
+export async function clearInactiveTable(device: Device): Promise<void> {
   const { inactive } = device;
   device.inactive = null;
-  await inactive?.added.close();
+  await inactive?.addedLegs.close();
 }
 
 /** @throws ControlError busy: a device below it is suspended */
-export async function suspend(device: Device, flush: boolean): Promise<void> {
+export async function suspendDevice(device: Device, flush: boolean): Promise<void> {
   if (device.isSuspended) return;
-  if (flush) await refuseHeld(device);
+  if (flush) await checkNoSuspendedLower(device);
   await device.runner.call('suspend', { flush });
   device.isSuspended = true;
-  device.isUnflushed = !flush;
+  device.isSuspendedNoFlush = !flush;
 }
 
 /** @throws ControlError the live table is as it was, suspended if it was */
-export async function resume(device: Device): Promise<void> {
+export async function resumeDevice(device: Device): Promise<void> {
   const { inactive } = device;
   if (inactive !== null) {
     const wasSuspended = device.isSuspended;
     // `freeze` flushes, too, and says what may be lost.
-    await suspend(device, !inactive.force);
+    await suspendDevice(device, !inactive.force);
     try {
-      if (inactive.isSameSet) await keep(device, inactive);
-      else await replace(device, inactive);
+      if (inactive.isSameMirror) await keepNativeMirror(device, inactive);
+      else await swapInTable(device, inactive);
     } catch (error) {
-      if (!wasSuspended) await goOn(device);
+      if (!wasSuspended) await resumeIo(device);
       throw error;
     }
   }
-  await goOn(device);
-  if (inactive?.isSameSet === false) await device.legs.closeOthers(pathsOf(inactive.spec));
+  await resumeIo(device);
+  if (inactive?.isSameMirror === false)
+    await device.getCurrentLegs.closeOthers(listTablePaths(inactive.spec));
 }
 
-export async function goOn(device: Device): Promise<void> {
+export async function resumeIo(device: Device): Promise<void> {
   if (!device.isSuspended) return;
-  await device.unfinished?.();
+  await device.pendingRestart?.();
   await restoreRecord(device);
   await device.runner.call('resume', null);
   device.isSuspended = false;
 }
 
 /** Legs may have come and gone since the table was loaded. @throws ControlError would-lose-data */
-async function keep(device: Device, inactive: InactiveTable): Promise<void> {
-  isSameNativeSet(device.name, await liveTable(device), inactive.lines.join('\n'));
+async function keepNativeMirror(device: Device, inactive: InactiveTable): Promise<void> {
+  checkSameNativeMirror(device.name, await getLiveTable(device), inactive.lines.join('\n'));
   device.inactive = null;
 }
 
 /** The device is suspended: its next table becomes the live one, on record first. */
-async function replace(device: Device, inactive: InactiveTable): Promise<void> {
-  const { runner, recorder } = device;
-  const { identity: asked, added, marked, context } = inactive;
+async function swapInTable(device: Device, inactive: InactiveTable): Promise<void> {
+  const { runner, recordWriter } = device;
+  const { definition: nextDefinition, addedLegs, foreignMetadata, context } = inactive;
   await restoreRecord(device);
-  const mayLose = inactive.force || device.isUnflushed;
-  const { record, eventNr, errno } = await runner.call('freeze', { mayLose });
+  const allowDataLoss = inactive.force || device.isSuspendedNoFlush;
+  const { record, eventNr, errno } = await runner.call('freeze', { allowDataLoss });
   if (errno !== 0) {
-    const why = errnoName(errno);
+    const reason = errnoName(errno);
     device.log.error(
-      { device: device.name, why },
+      { device: device.name, why: reason },
       'the table was replaced after a failed flush; recent writes may be lost',
     );
   }
-  const before: Before = { spec: readTable(await liveTable(device)), mirror: record };
-  let setFile: FileDevice | null = null;
-  let next: DeviceIdentity = asked;
+  const before: LiveTableState = {
+    spec: parseTableText(await getLiveTable(device)),
+    mirror: record,
+  };
+  let stateFile: FileDevice | null = null;
+  let next: DeviceDefinition = nextDefinition;
   try {
-    refuseSmaller(device, before.spec, inactive.spec, context.stack);
-    refuseGone(device, pathsOf(before.spec), inactive);
-    const recorded = succeed(device.name, before, inactive);
-    const plan = planOf(device.name, asked.table.join('\n'), recorded);
-    next = { ...asked, setUuid: setOf(plan) };
+    checkShrinkAllowed(device, before.spec, inactive.spec, context.stack);
+    checkLegsStillOpen(device, listTablePaths(before.spec), inactive);
+    const recorded = deriveLegStates(device.name, before, inactive);
+    const plan = planNextMirror(device.name, nextDefinition.table.join('\n'), recorded);
+    next = { ...nextDefinition, setUuid: getMirrorUuid(plan) };
     // The mirror above may have taken it in again since the table was loaded.
     const after = { spec: inactive.spec, mirror: recorded };
-    await refuseOtherContent(device, before, after, context.stack);
-    if (record !== null && !inactive.force) await refuseLoss(runner, inactive.spec, recorded);
-    const legs = device.legs.with(added, pathsOf(inactive.spec));
-    const log = await nextLog(device, next.table.join('\n'), legs);
+    await checkUpperMirrorSafe(device, before, after, context.stack);
+    if (record !== null && !inactive.force) await checkNoDataLoss(runner, inactive.spec, recorded);
+    const legs = device.getCurrentLegs.mergedView(addedLegs, listTablePaths(inactive.spec));
+    const log = await prepareNextLog(device, next.table.join('\n'), legs);
     // The record that names them says which files and disks they are.
-    for (const [path, key] of added.keys) device.legs.keys.set(path, key);
-    for (const path of plan === null ? [] : pathsOf(inactive.spec)) {
-      if (added.isOpen(path)) await added.claim(path, true);
-      else if (!isMirror(before.spec)) await device.legs.claim(path, true);
+    for (const [path, key] of addedLegs.keys) device.getCurrentLegs.keys.set(path, key);
+    for (const path of plan === null ? [] : listTablePaths(inactive.spec)) {
+      if (addedLegs.isOpen(path)) await addedLegs.claim(path, true);
+      else if (!isMirrorTable(before.spec)) await device.getCurrentLegs.claim(path, true);
     }
     // Before the record names them: a crash in between must not leave them legs of two sets.
-    await eraseLegs(marked);
+    await eraseLegMetadata(foreignMetadata);
     if (plan !== null) {
-      await noteTaken(context, device.name, newKeys(device, before.spec, inactive));
+      await transferLegOwnership(
+        context,
+        device.name,
+        getAddedLegKeys(device, before.spec, inactive),
+      );
     }
-    legs.setFile = plan && (await openSetFile(next.table, plan, true, context));
-    setFile = legs.setFile;
-    await recorder?.replace(next, plan?.legs ?? []);
-    await runner.swap({ identity: next, legs, plan, log, eventNr });
+    legs.stateFile = plan && (await openStateFile(next.table, plan, true, context));
+    stateFile = legs.stateFile;
+    await recordWriter?.replace(next, plan?.legs ?? []);
+    await runner.swap({ definition: next, legs, plan, log, eventNr });
   } catch (error) {
-    await keepLive(device);
-    await leaveSet(setFile, next, context);
+    await rollBackSwap(device);
+    await discardStateFile(stateFile, next, context);
     throw error;
   }
-  await leaveSet(device.legs.setFile, device.identity, context);
-  device.legs.setFile = setFile;
-  const opened = [...added.devices.values()];
-  device.legs.adopt(added);
+  await discardStateFile(device.getCurrentLegs.stateFile, device.definition, context);
+  device.getCurrentLegs.stateFile = stateFile;
+  const opened = [...addedLegs.devices.values()];
+  device.getCurrentLegs.adopt(addedLegs);
   // A thread knows remote legs since the swap: now their connections may come.
-  for (const leg of opened) if (leg instanceof RemoteLeg) device.legs.handOver(leg);
-  device.identity = next;
+  for (const leg of opened) if (leg instanceof RemoteLeg) device.getCurrentLegs.handOver(leg);
+  device.definition = next;
   device.inactive = null;
 }
 
 /** How the mirror of the next table starts; null: it is none. */
-function planOf(name: string, table: string, record: MirrorRecord | null): SetPlan | null {
-  return record === null ? null : planOfRecord(name, table, record, 2);
+function planNextMirror(
+  name: string,
+  table: string,
+  record: SuperblockUpdate | null,
+): MirrorPlan | null {
+  return record === null ? null : planFromLegStates(name, table, record, 2);
 }
 
-function setOf(plan: SetPlan | null): string | null {
-  return plan?.assembly.ruler.setUuid ?? null;
+function getMirrorUuid(plan: MirrorPlan | null): string | null {
+  return plan?.assembly.authoritative.mirrorUuid ?? null;
 }
 
 /** No table has the set any more. Should its file stay, the next start removes it. */
-async function leaveSet(
+async function discardStateFile(
   file: FileDevice | null,
-  { setUuid, table }: DeviceIdentity,
-  { store }: BuildContext,
+  { setUuid, table }: DeviceDefinition,
+  { store }: DeviceContext,
 ): Promise<void> {
   await file?.close();
-  await setFilesOf(table, store)
+  await getStateFileDir(table, store)
     ?.remove(setUuid)
     .catch(() => undefined);
 }
 
 /** The legs that a mirror gets with its table: those of a linear device, too, which had only looked at them. */
-function newKeys(
-  { legs }: Device,
+function getAddedLegKeys(
+  { getCurrentLegs }: Device,
   live: TableSpec,
-  { spec, added }: Pick<InactiveTable, 'spec' | 'added'>,
+  { spec, addedLegs }: Pick<InactiveTable, 'spec' | 'addedLegs'>,
 ): ReadonlyMap<string, LegKey> {
-  if (isMirror(live)) return added.keys;
-  const paths = pathsOf(spec);
-  return new Map([...legs.keys, ...added.keys].filter(([path]) => paths.includes(path)));
+  if (isMirrorTable(live)) return addedLegs.keys;
+  const paths = listTablePaths(spec);
+  return new Map(
+    [...getCurrentLegs.keys, ...addedLegs.keys].filter(([path]) => paths.includes(path)),
+  );
 }
 
 /**
@@ -269,18 +298,18 @@ function newKeys(
  * not taken back without a look at it, nor are clients given a leg that is not there.
  * @throws ControlError would-lose-data
  */
-function refuseGone(
-  { name, legs }: Device,
+function checkLegsStillOpen(
+  { name, getCurrentLegs }: Device,
   live: readonly string[],
-  { spec, added }: InactiveTable,
+  { spec, addedLegs }: InactiveTable,
 ): void {
-  const gone = pathsOf(spec).find(
-    (path) => !added.isOpen(path) && !(live.includes(path) && legs.isOpen(path)),
+  const released = listTablePaths(spec).find(
+    (path) => !addedLegs.isOpen(path) && !(live.includes(path) && getCurrentLegs.isOpen(path)),
   );
-  if (gone === undefined) return;
+  if (released === undefined) return;
   throw new ControlError(
     'would-lose-data',
-    `leg ${gone} of ${name} was closed after the inactive table was loaded. Load the table again`,
+    `leg ${released} of ${name} was closed after the inactive table was loaded. Load the table again`,
   );
 }
 
@@ -288,13 +317,13 @@ function refuseGone(
  * A leg in sync may have regions that it cannot read, and only the set that is there knows them.
  * @throws ControlError would-lose-data
  */
-async function refuseLoss(
+async function checkNoDataLoss(
   runner: Runner,
   spec: TableSpec,
-  recorded: MirrorRecord | null,
+  recorded: SuperblockUpdate | null,
 ): Promise<void> {
   const inSync = recorded?.legs.filter(({ state }) => state === 'in-sync');
-  const legs = inSync?.map(({ path }) => path) ?? pathsOf(spec);
+  const legs = inSync?.map(({ path }) => path) ?? listTablePaths(spec);
   await runner.call('check-believed', { legs });
 }
 
@@ -303,8 +332,8 @@ async function refuseLoss(
  * become of that: its legs come and go while the device is suspended.
  * @throws ControlError io
  */
-async function keepLive(device: Device): Promise<void> {
-  device.isInDoubt = true;
+async function rollBackSwap(device: Device): Promise<void> {
+  device.isRecordUncertain = true;
   try {
     await restoreRecord(device);
   } finally {
@@ -318,47 +347,56 @@ async function keepLive(device: Device): Promise<void> {
  * @throws ControlError io
  */
 async function restoreRecord(device: Device): Promise<void> {
-  const { recorder, identity, runner } = device;
-  if (!device.isInDoubt) return;
+  const { recordWriter, definition, runner } = device;
+  if (!device.isRecordUncertain) return;
   const mirror = await runner.call('mirror-record', null);
-  await recorder?.replace(identity, mirror?.legs ?? []);
-  device.isInDoubt = false;
+  await recordWriter?.replace(definition, mirror?.legs ?? []);
+  device.isRecordUncertain = false;
 }
 
 /** A log that the live table does not have must be one that may be begun anew. */
-async function lookAtNext(
+async function checkNextLog(
   device: Device,
   spec: TableSpec,
   text: string,
   force: boolean,
   added: OpenLegs,
 ): Promise<void> {
-  const log = loggedMirrorOf(text);
+  const log = parseDiskLogMirror(text);
   if (log === undefined || (await isSameLog(device, log))) return;
-  await lookAtLog(log, device.legs.with(added, pathsOf(spec)), 'new', force);
+  await loadDiskLog(
+    log,
+    device.getCurrentLegs.mergedView(added, listTablePaths(spec)),
+    'new',
+    force,
+  );
 }
 
 /**
  * The bits of the live table's log are those of these regions: they go on. Any other log is begun
  * anew before the record names it; the record says whether legs may differ.
  */
-async function nextLog(device: Device, text: string, legs: OpenLegs): Promise<Uint8Array | null> {
-  const log = loggedMirrorOf(text);
+async function prepareNextLog(
+  device: Device,
+  text: string,
+  legs: OpenLegs,
+): Promise<Uint8Array | null> {
+  const log = parseDiskLogMirror(text);
   if (log === undefined) return null;
   const isSame = await isSameLog(device, log);
-  if (!isSame) await forgetServed(log, legs);
-  const found = isSame ? await lookAtLog(log, legs, 'recorded', false) : NO_LOG;
-  await settleLog(log, legs, found);
+  if (!isSame) await eraseLogLegStates(log, legs);
+  const found = isSame ? await loadDiskLog(log, legs, 'recorded', false) : NO_LOG;
+  await initializeDiskLog(log, legs, found);
   return found.bytes;
 }
 
-async function isSameLog(device: Device, next: LoggedMirror): Promise<boolean> {
-  const live = loggedMirrorOf(await liveTable(device));
+async function isSameLog(device: Device, next: DiskLogMirrorLine): Promise<boolean> {
+  const live = parseDiskLogMirror(await getLiveTable(device));
   return live?.path === next.path && live.args.regionSectors === next.args.regionSectors;
 }
 
 /** Legs of a mirror come and go: what the data plane says is the table. */
-async function liveTable(device: Device): Promise<string> {
+async function getLiveTable(device: Device): Promise<string> {
   return (await device.tableLines()).join('\n');
 }
 
@@ -366,64 +404,68 @@ async function liveTable(device: Device): Promise<string> {
  * NBD cannot tell a client that its device has become smaller; where there is none a table may.
  * @throws ControlError busy
  */
-function refuseSmaller(
+function checkShrinkAllowed(
   { name, connections, holder }: Device,
   live: TableSpec,
   next: TableSpec,
-  stack: Pick<Stack, 'attachedAs'>,
+  stack: Pick<DeviceStack, 'getAttachedPath'>,
 ): void {
   if (next.sectors >= live.sectors) return;
-  const attached = stack.attachedAs(name);
-  const who =
+  const attached = stack.getAttachedPath(name);
+  const blocker =
     (holder !== null && `${holder} uses it as a leg`) ||
     (attached !== undefined && `it is attached as ${attached}`) ||
     (connections > 0 && `clients are connected`);
-  if (who === false) return;
-  const sizes = `device ${name} from ${bytesOfSectors(live.sectors)} to ${bytesOfSectors(next.sectors)} bytes`;
-  throw new ControlError('busy', `cannot shrink ${sizes} while ${who}`);
+  if (blocker === false) return;
+  const sizes = `device ${name} from ${sectorsToBytes(live.sectors)} to ${sectorsToBytes(next.sectors)} bytes`;
+  throw new ControlError('busy', `cannot shrink ${sizes} while ${blocker}`);
 }
 
-async function openAdded(
+async function openAddedLegs(
   device: Device,
   live: readonly string[],
   spec: TableSpec,
   text: string,
-  { environment, stack }: BuildContext,
+  { environment, stack }: DeviceContext,
 ): Promise<OpenLegs> {
-  for (const path of pathsOf(spec)) if (!live.includes(path)) device.legs.refuseLeaving(path);
-  const absent = pathsOf(spec).filter((path) => !device.legs.isOpen(path));
-  await stack.gather(absent, device.runner.below().place?.thread ?? null);
-  return OpenLegs.open(absent, {
+  for (const path of listTablePaths(spec))
+    if (!live.includes(path)) device.getCurrentLegs.checkNotBeingRemoved(path);
+  const unopened = listTablePaths(spec).filter((path) => !device.getCurrentLegs.isOpen(path));
+  await stack.colocate(unopened, device.runner.getLowerInfo().placement?.thread ?? null);
+  return OpenLegs.open(unopened, {
     ...environment,
     upper: device.name,
     stack,
-    readOnly: device.identity.readOnly && !isMirror(spec),
+    readOnly: device.definition.readOnly && !isMirrorTable(spec),
     createBytes: null,
     createHint: '',
     mayBeMissing: false,
-    cache: device.identity.cache,
-    blockBytes: device.identity.blockBytes,
-    writer: device.legs.writer,
-    dirtyLog: logOptions(logPathOf(text)),
+    cache: device.definition.cache,
+    blockBytes: device.definition.blockBytes,
+    writer: device.getCurrentLegs.writer,
+    dirtyLog: toDirtyLogOptions(findLogPath(text)),
   });
 }
 
 /** What can be wrong with the next table is told now. */
-function tryOut(
+function dryRunNextTable(
   device: Device,
-  identity: DeviceIdentity,
+  definition: DeviceDefinition,
   added: OpenLegs,
-  plan: SetPlan | null,
-  { environment }: BuildContext,
+  plan: MirrorPlan | null,
+  { environment }: DeviceContext,
 ): void {
-  const legs = device.legs.with(added, pathsOf(readTable(identity.table.join('\n'))));
-  const table = tryTable(identity, legs, plan, environment);
+  const legs = device.getCurrentLegs.mergedView(
+    added,
+    listTablePaths(parseTableText(definition.table.join('\n'))),
+  );
+  const table = dryRunTable(definition, legs, plan, environment);
   const block = table.limits.logicalBlockSize;
-  const told = device.exported.logicalBlockBytes;
-  if (block <= told) return;
+  const advertisedBytes = device.exported.logicalBlockBytes;
+  if (block <= advertisedBytes) return;
   throw new ControlError(
     'bad-table',
-    `cannot increase the logical block size of ${identity.name} from ${told} to ${block} ` +
+    `cannot increase the logical block size of ${definition.name} from ${advertisedBytes} to ${block} ` +
       'bytes, because clients rely on it. Remove the device and create it again',
   );
 }
@@ -437,11 +479,15 @@ function tryOut(
  * True: the next table is the native set that is there. False: neither is native.
  * @throws ControlError would-lose-data: of a native set; unsupported: to one
  */
-export function isSameNativeSet(name: string, live: string, next: string): boolean {
+export function checkSameNativeMirror(name: string, live: string, next: string): boolean {
   const isNative = isNativeTable(live);
   if (!isNative && !isNativeTable(next)) return false;
   // `sync` wants everything copied again.
-  if (setIn(live) === setIn(next) && mirrorLineOf(next)?.args.sync !== 'sync') return true;
+  if (
+    getMirrorSignature(live) === getMirrorSignature(next) &&
+    parseMirrorLine(next)?.args.sync !== 'sync'
+  )
+    return true;
   throw new ControlError(
     isNative ? 'would-lose-data' : 'unsupported',
     `cannot reload device ${name}: a mirror with the native log stores its layout in ` +
@@ -450,8 +496,8 @@ export function isSameNativeSet(name: string, live: string, next: string): boole
   );
 }
 
-function setIn(table: string): string {
-  const mirror = isNativeTable(table) ? mirrorLineOf(table) : null;
+function getMirrorSignature(table: string): string {
+  const mirror = isNativeTable(table) ? parseMirrorLine(table) : null;
   const paths = mirror?.args.legs.map(({ path }) => path);
   return JSON.stringify([mirror?.sectors, mirror?.args.regionSectors, paths]);
 }

@@ -4,62 +4,66 @@
  */
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { ControlError } from '../../../core/control/error.ts';
-import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
-import { legInUse } from '../../runtime/leg-proxy.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import { createLegProxy } from '../../runtime/leg-proxy.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
-import { rulesOf, type MirrorRules } from '../../state/device-record.ts';
+import { normalizeMirrorPolicy, type MirrorPolicy } from '../../state/device-record.ts';
 import type { Device } from '../device.ts';
-import { goOn, suspend } from './reload.ts';
-import { fitLegs, planNative, tableOfPlan } from '../assemble/plan.ts';
+import { resumeIo, suspendDevice } from './reload.ts';
+import { applyPlanToLegs, planNativeMirror, formatPlanTable } from '../assemble/plan.ts';
 
 /** Clients wait meanwhile, and see no error. @throws ControlError the device is as it was */
-export async function changeRules(device: Device, rules: MirrorRules): Promise<void> {
+export async function changeMirrorPolicy(device: Device, policy: MirrorPolicy): Promise<void> {
   if (!device.isNative) {
     throw new ControlError(
       'busy',
       `${device.name}: checksums require a mirror with the native log and internal metadata`,
     );
   }
-  await suspend(device, true);
+  await suspendDevice(device, true);
   try {
-    const { record, eventNr } = await device.runner.call('freeze', { mayLose: false });
-    device.unfinished = () => startAnew(device, record, eventNr, rules);
-    await device.unfinished();
+    const { record, eventNr } = await device.runner.call('freeze', { allowDataLoss: false });
+    device.pendingRestart = () => restartMirror(device, record, eventNr, policy);
+    await device.pendingRestart();
   } finally {
-    await goOn(device);
+    await resumeIo(device);
   }
 }
 
-export async function readSet(device: Device, record: MirrorRecord | null) {
-  const blocks = blocksOf(device);
-  const known = { setUuid: device.identity.setUuid, record };
-  return { blocks, plan: await planNative(blocks, known) };
+export async function reloadMirrorMetadata(device: Device, record: SuperblockUpdate | null) {
+  const blocks = getLegDevices(device);
+  const known = { setUuid: device.definition.setUuid, record };
+  return { blocks, plan: await planNativeMirror(blocks, known) };
 }
 
 /** The set of what its legs say takes the place of the one that is frozen. */
-export async function startAnew(
+export async function restartMirror(
   device: Device,
-  record: MirrorRecord | null,
+  record: SuperblockUpdate | null,
   eventNr: number,
-  rules: MirrorRules = {},
+  policy: MirrorPolicy = {},
 ): Promise<void> {
-  const { runner, recorder, legs } = device;
-  const { plan } = await readSet(device, record);
-  await fitLegs(legs, plan);
-  const known = { ...device.identity, ...rules };
-  const identity = { ...device.identity, ...rulesOf(known), table: [tableOfPlan(plan, null)] };
+  const { runner, recordWriter, getCurrentLegs } = device;
+  const { plan } = await reloadMirrorMetadata(device, record);
+  await applyPlanToLegs(getCurrentLegs, plan);
+  const known = { ...device.definition, ...policy };
+  const definition = {
+    ...device.definition,
+    ...normalizeMirrorPolicy(known),
+    table: [formatPlanTable(plan, null)],
+  };
   // What counts is on the legs: the next record says it again, should this one fail.
-  await recorder?.replace(identity, plan.legs).catch(() => undefined);
-  await runner.swap({ identity, legs, plan, log: null, eventNr });
-  device.identity = identity;
-  device.unfinished = null;
+  await recordWriter?.replace(definition, plan.legs).catch(() => undefined);
+  await runner.swap({ definition, legs: getCurrentLegs, plan, log: null, eventNr });
+  device.definition = definition;
+  device.pendingRestart = null;
 }
 
-function blocksOf({ legs, runner }: Device): ReadonlyMap<string, BlockDevice> {
-  const paths = [...legs.devices.keys(), ...legs.stacked.keys()];
-  const blocks = new Map(legs.blocksAt(paths));
-  for (const [path, leg] of legs.devices) {
-    if (leg instanceof RemoteLeg) blocks.set(path, legInUse(runner, path, leg));
+function getLegDevices({ getCurrentLegs, runner }: Device): ReadonlyMap<string, BlockDevice> {
+  const paths = [...getCurrentLegs.devices.keys(), ...getCurrentLegs.stacked.keys()];
+  const blocks = new Map(getCurrentLegs.getBlockDevices(paths));
+  for (const [path, leg] of getCurrentLegs.devices) {
+    if (leg instanceof RemoteLeg) blocks.set(path, createLegProxy(runner, path, leg));
   }
   return blocks;
 }

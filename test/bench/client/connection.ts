@@ -3,12 +3,12 @@
 import { randomFillSync } from 'node:crypto';
 
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
-import { request } from '../../support/nbd/messages.ts';
+import { encodeRequest } from '../../support/nbd/messages.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';
 import type { Address } from '../servers.ts';
 import type { Load } from '../types.ts';
 
-export interface Job {
+export interface LoadJob {
   readonly load: Load;
   /** Its unix socket is used. */
   readonly address: Address;
@@ -18,30 +18,30 @@ export interface Job {
   readonly seconds: number;
 }
 
-export class Connection {
+export class LoadConnection {
   /** Microseconds, of every request. */
   readonly latenciesUs: number[] = [];
   /** Fulfilled when every request has been answered after `finish`. */
-  ended: Promise<void> = Promise.resolve();
+  finished: Promise<void> = Promise.resolve();
   private client: RawClient | undefined;
-  private readonly job: Job;
+  private readonly job: LoadJob;
   private readonly index: number;
-  private readonly blocks: number;
+  private readonly blockCount: number;
   private readonly payload: Buffer;
   private position: number;
   private isFinished = false;
 
-  constructor(job: Job, index: number) {
+  constructor(job: LoadJob, index: number) {
     this.job = job;
     this.index = index;
     const { blockBytes, connections } = job.load;
     this.payload = randomFillSync(Buffer.alloc(blockBytes));
-    this.blocks = Math.floor(job.sizeBytes / blockBytes);
-    this.position = Math.floor((index * this.blocks) / connections);
+    this.blockCount = Math.floor(job.sizeBytes / blockBytes);
+    this.position = Math.floor((index * this.blockCount) / connections);
   }
 
   /** In transmission. Rejects when the connection ends first. */
-  async ready(): Promise<void> {
+  async connect(): Promise<void> {
     const { address, exportName } = this.job;
     const name = exportName.replace('#', String(this.index));
     this.client = await RawClient.open({ kind: 'unix', path: address.path }, name);
@@ -49,47 +49,48 @@ export class Connection {
 
   start(): void {
     const { pattern, depth } = this.job.load;
-    if (this.client !== undefined && pattern !== 'idle') this.ended = this.run(this.client, depth);
+    if (this.client !== undefined && pattern !== 'idle')
+      this.finished = this.run(this.client, depth);
   }
 
   /** Asks no more; `ended` follows when the last answer is in. */
   finish(): void {
     this.isFinished = true;
-    if (this.job.load.pattern === 'idle') this.client?.send(request({ type: COMMAND.DISC }));
+    if (this.job.load.pattern === 'idle') this.client?.send(encodeRequest({ type: COMMAND.DISC }));
   }
 
   private async run(client: RawClient, depth: number): Promise<void> {
     /** When each was sent, and whether data follow its reply. */
-    const slots = Array.from({ length: depth }, (_, slot) => this.ask(client, slot));
+    const slots = Array.from({ length: depth }, (_, slot) => this.sendRequest(client, slot));
     for (let inFlight = depth; inFlight > 0;) {
       const { error, cookieLow: slot } = await client.readReply();
-      const asked = slots[slot];
-      if (error !== 0 || asked === undefined) {
+      const pending = slots[slot];
+      if (error !== 0 || pending === undefined) {
         throw new Error(`request ${slot} was answered with error ${error}`);
       }
-      if (asked.isRead) await client.read(this.job.load.blockBytes);
-      this.latenciesUs.push((performance.now() - asked.at) * 1000);
+      if (pending.isRead) await client.read(this.job.load.blockBytes);
+      this.latenciesUs.push((performance.now() - pending.sentAtMs) * 1000);
       if (this.isFinished) inFlight -= 1;
-      else slots[slot] = this.ask(client, slot);
+      else slots[slot] = this.sendRequest(client, slot);
     }
-    client.send(request({ type: COMMAND.DISC }));
+    client.send(encodeRequest({ type: COMMAND.DISC }));
   }
 
-  private ask(
+  private sendRequest(
     client: RawClient,
     cookie: number,
-  ): { readonly at: number; readonly isRead: boolean } {
+  ): { readonly sentAtMs: number; readonly isRead: boolean } {
     const { pattern, blockBytes: length, sync } = this.job.load;
     const isRead = pattern.endsWith('read') || (pattern === 'randrw' && Math.random() < 0.5);
     const isSequential = pattern === 'read' || pattern === 'write';
     this.position = isSequential
-      ? (this.position + 1) % this.blocks
-      : Math.floor(Math.random() * this.blocks);
+      ? (this.position + 1) % this.blockCount
+      : Math.floor(Math.random() * this.blockCount);
     const type = isRead ? COMMAND.READ : COMMAND.WRITE;
     const flags = !isRead && sync === 'fua' ? COMMAND_FLAG.FUA : 0;
-    const at = performance.now();
-    client.send(request({ type, cookie, flags, offset: this.position * length, length }));
+    const sentAtMs = performance.now();
+    client.send(encodeRequest({ type, cookie, flags, offset: this.position * length, length }));
     if (!isRead) client.send(this.payload);
-    return { at, isRead };
+    return { sentAtMs, isRead };
   }
 }

@@ -1,13 +1,13 @@
-import type { TableServer } from './server.ts';
+import type { InteropServer } from './server.ts';
 
 export const TOOLS = ['libnbd', 'qemu', 'nbd-client'] as const;
 export type Tool = (typeof TOOLS)[number];
 
 /** Plays a feature with a tool; throws where they do not agree. */
-type Play = (server: TableServer) => Promise<void>;
+type FeatureTest = (server: InteropServer) => Promise<void>;
 
 /** How it is shown here, or why there is nothing to show; then with the place where it is shown, if any. */
-type Cell = Play | string;
+type Cell = FeatureTest | string;
 
 export const FEATURES = [
   'GO with INFO_EXPORT',

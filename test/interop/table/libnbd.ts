@@ -4,26 +4,26 @@ import { join } from 'node:path';
 
 import { DMIO, DMIOD } from '../../support/process/test-process.ts';
 import type { Column } from './cell.ts';
-import { MIB, ODD, SIZE, type TableServer } from './server.ts';
+import { MIB, UNICODE_NAME, SIZE, type InteropServer } from './server.ts';
 
-const ERRNO = `import errno
+const ERRNO_HELPER = `import errno
 def name(f, *args):
   try: f(*args); return "ok"
   except nbd.Error as e: return errno.errorcode[e.errnum]
 `;
 
 /** nbdsh, connected to `uri`. */
-async function nbdsh(server: TableServer, uri: string, code: string): Promise<string> {
+async function nbdsh(server: InteropServer, uri: string, code: string): Promise<string> {
   const connect = `h.set_uri_allow_local_file(True)\nh.add_meta_context("base:allocation")\nh.connect_uri("${uri}")\n`;
-  return (await server.sh('nbdsh', '-c', ERRNO + connect + code)).trim();
+  return (await server.sh('nbdsh', '-c', ERRNO_HELPER + connect + code)).trim();
 }
 
-async function info(server: TableServer, uri: string): Promise<Record<string, unknown>> {
+async function exportInfo(server: InteropServer, uri: string): Promise<Record<string, unknown>> {
   const text = await server.sh('nbdinfo', '--json', uri);
   return (JSON.parse(text) as { exports: Record<string, unknown>[] }).exports[0] ?? {};
 }
 
-const mapOf = (text: string): string[] =>
+const parseMap = (text: string): string[] =>
   text
     .trim()
     .split('\n')
@@ -31,7 +31,7 @@ const mapOf = (text: string): string[] =>
 
 export const LIBNBD: Column = {
   'GO with INFO_EXPORT': async (server) => {
-    expect(await info(server, server.uri())).toMatchObject({
+    expect(await exportInfo(server, server.uri())).toMatchObject({
       'export-name': 'disk',
       'export-size': SIZE,
       is_read_only: false,
@@ -53,12 +53,12 @@ print(size(0), size(2))`;
       exports: { 'export-name': string }[];
     };
     // What is for TLS only is not shown in the clear.
-    const names = exports.map((one) => one['export-name']).sort();
-    expect(names).toEqual(['disk', 'grow', 'ro', ODD].sort());
+    const names = exports.map((entry) => entry['export-name']).sort();
+    expect(names).toEqual(['disk', 'grow', 'ro', UNICODE_NAME].sort());
   },
   'a name with spaces, umlauts, a symbol': async (server) => {
-    expect(await info(server, server.uri(ODD))).toMatchObject({
-      'export-name': ODD,
+    expect(await exportInfo(server, server.uri(UNICODE_NAME))).toMatchObject({
+      'export-name': UNICODE_NAME,
       'export-size': MIB,
     });
   },
@@ -70,17 +70,17 @@ print(size(0), size(2))`;
   h.set_export_name("disk"); h.opt_go()
   return (said, h.get_size())
 print(go("nobody"), go("é" * 2048), go("a/b c"))`;
-    expect((await server.sh('nbdsh', '-c', ERRNO + code)).trim()).toBe(
+    expect((await server.sh('nbdsh', '-c', ERRNO_HELPER + code)).trim()).toBe(
       `('ENOENT', ${SIZE}) ('ENOENT', ${SIZE}) ('ENOENT', ${SIZE})`,
     );
   },
   'unix socket and TCP': async (server) => {
-    for (const uri of [server.uri(), server.tcp()]) {
+    for (const uri of [server.uri(), server.tcpUri()]) {
       expect((await server.sh('nbdinfo', '--size', uri)).trim()).toBe(String(SIZE));
     }
   },
   BLOCK_SIZE: async (server) => {
-    expect(await info(server, server.uri())).toMatchObject({
+    expect(await exportInfo(server, server.uri())).toMatchObject({
       block_size_minimum: 1,
       block_size_preferred: 4096,
       block_size_maximum: 32 * MIB,
@@ -98,14 +98,14 @@ print(all(got[3 * i] == i % 251 + 1 for i in range(300)), set(got[1::3]) | set(g
     expect(await nbdsh(server, server.uri(), code)).toBe('True');
   },
   'many requests in flight': async (server) => {
-    await server.striped();
+    await server.writeStripes();
     await server.sh('nbdcopy', '--requests=256', server.uri(), 'copy');
     expect(await server.sh('cmp', '-n', String(SIZE), 'copy', 'a.img')).toBe('');
   },
   'several connections (CAN_MULTI_CONN)': async (server) => {
     await server.sh('dd', 'if=/dev/urandom', 'of=random', 'bs=1M', 'count=64', 'status=none');
     await server.sh('nbdcopy', '--connections=8', '--flush', 'random', server.uri());
-    expect(await info(server, server.uri())).toMatchObject({ can_multi_conn: true });
+    expect(await exportInfo(server, server.uri())).toMatchObject({ can_multi_conn: true });
     for (const leg of ['a.img', 'b.img'])
       expect(await server.sh('cmp', '-n', String(SIZE), 'random', leg)).toBe('');
     const code = `a, b, c = nbd.NBD(), nbd.NBD(), nbd.NBD()
@@ -117,11 +117,11 @@ print("one view")`;
     expect(await nbdsh(server, server.uri(), code)).toBe('one view');
   },
   FLUSH: async (server) => {
-    const before = server.done('flush');
+    const before = server.requestCount('flush');
     expect(await nbdsh(server, server.uri(), 'h.pwrite(b"x", 0); h.flush(); print("ok")')).toBe(
       'ok',
     );
-    expect(server.done('flush')).toBe(before + 1);
+    expect(server.requestCount('flush')).toBe(before + 1);
   },
   FUA: async (server) => {
     const code = `h.set_strict_mode(0)
@@ -131,25 +131,25 @@ print(name(h.pwrite, b"x" * 512, 0, f), name(h.zero, 512, 0, f), name(h.trim, 51
     expect(await nbdsh(server, server.uri(), code)).toBe('ok ok ok ok ok ok');
   },
   TRIM: async (server) => {
-    await server.striped();
+    await server.writeStripes();
     const code = `h.trim(${MIB}, ${MIB}); print(h.pread(${MIB}, ${MIB}) == bytes(${MIB}))`;
     expect(await nbdsh(server, server.uri(), code)).toBe('True');
-    const map = mapOf(await server.sh('nbdinfo', '--map', server.uri()));
+    const map = parseMap(await server.sh('nbdinfo', '--map', server.uri()));
     expect(map[0]).toBe(`0 ${3 * MIB} 3`);
   },
   'WRITE_ZEROES, NO_HOLE': async (server) => {
-    await server.striped();
+    await server.writeStripes();
     const code = `h.zero(${MIB}, ${MIB}); h.zero(${MIB}, ${3 * MIB}, nbd.CMD_FLAG_NO_HOLE)
 print(h.pread(${4 * MIB}, 0) == bytes(${4 * MIB}))`;
     expect(await nbdsh(server, server.uri(), code)).toBe('True');
-    const map = mapOf(await server.sh('nbdinfo', '--map', server.uri()));
+    const map = parseMap(await server.sh('nbdinfo', '--map', server.uri()));
     expect(map[0]?.startsWith('0 ') && map[0].endsWith(' 3')).toBe(true);
     // What must not be a hole has its blocks still, the other has none.
-    expect(await server.kibibytes('a.img')).toBeGreaterThanOrEqual(1024);
-    expect(await server.kibibytes('a.img')).toBeLessThan(2048);
+    expect(await server.diskUsageKib('a.img')).toBeGreaterThanOrEqual(1024);
+    expect(await server.diskUsageKib('a.img')).toBeLessThan(2048);
   },
   FAST_ZERO: async (server) => {
-    await server.striped();
+    await server.writeStripes();
     const code = `fast = nbd.CMD_FLAG_FAST_ZERO
 print(h.can_fast_zero(), name(h.zero, ${MIB}, ${MIB}, fast), name(h.zero, 100, ${3 * MIB + 7}, fast))
 print(h.pread(${MIB}, ${MIB}) == bytes(${MIB}), h.pread(200, ${3 * MIB}) == b"3" * 200)`;
@@ -161,7 +161,7 @@ print(h.pread(${MIB}, ${MIB}) == bytes(${MIB}), h.pread(200, ${3 * MIB}) == b"3"
     expect(await nbdsh(server, server.uri(), code)).toBe('True ok ok');
   },
   'structured replies, holes in READ': async (server) => {
-    await server.striped();
+    await server.writeStripes();
     const code = `seen = []
 h.pread_structured(${4 * MIB}, 0, lambda data, at, status, err: seen.append((at >> 20, len(data) >> 20, status)) or 0)
 print(h.get_structured_replies_negotiated(), sorted(seen))`;
@@ -170,7 +170,7 @@ print(h.get_structured_replies_negotiated(), sorted(seen))`;
     );
   },
   DF: async (server) => {
-    await server.striped();
+    await server.writeStripes();
     const code = `seen = []
 h.pread_structured(${4 * MIB}, 0, lambda data, at, status, err: seen.append(len(data)) or 0, nbd.CMD_FLAG_DF)
 print(h.can_df(), seen)`;
@@ -185,8 +185,8 @@ print(any("beyond the end" in text for text in words))`;
     expect(await nbdsh(server, server.uri(), code)).toBe('EINVAL ENOSPC\nTrue');
   },
   'base:allocation': async (server) => {
-    await server.striped();
-    expect(mapOf(await server.sh('nbdinfo', '--map', server.uri()))).toEqual([
+    await server.writeStripes();
+    expect(parseMap(await server.sh('nbdinfo', '--map', server.uri()))).toEqual([
       `0 ${MIB} 3`,
       `${MIB} ${MIB} 0`,
       `${2 * MIB} ${MIB} 3`,
@@ -195,24 +195,24 @@ print(any("beyond the end" in text for text in words))`;
     ]);
     // Of a table each target says its own.
     server.dmio('create', 'parts', '--table', '0 2048 zero\n2048 2048 error');
-    const parts = mapOf(await server.sh('nbdinfo', '--map', server.uri('parts')));
+    const parts = parseMap(await server.sh('nbdinfo', '--map', server.uri('parts')));
     server.dmio('remove', 'parts', '--force');
     expect(parts).toEqual([`0 ${MIB} 3`, `${MIB} ${MIB} 0`]);
   },
   'x-dmiod:mirror': async (server) => {
-    const lacking = async (): Promise<readonly (readonly [from: number, to: number])[]> =>
-      mapOf(await server.sh('nbdinfo', '--map=x-dmiod:mirror', server.uri()))
+    const outOfSyncRanges = async (): Promise<readonly (readonly [from: number, to: number])[]> =>
+      parseMap(await server.sh('nbdinfo', '--map=x-dmiod:mirror', server.uri()))
         .map((line) => line.split(' ').map(Number) as [number, number, number])
         .filter(([, , flags]) => (flags & 2) !== 0)
         .map(([from, length]) => [from, from + length] as const);
     await nbdsh(server, server.uri(), 'h.flush()');
     server.dmio('leg', 'fail', 'disk', '1');
     await nbdsh(server, server.uri(), `h.pwrite(b"x", ${2 * MIB})`);
-    const seen = await lacking();
+    const ranges = await outOfSyncRanges();
     server.dmio('leg', 're-add', 'disk', '1');
     server.dmio('wait', 'disk', '--in-sync', '--timeout', '60');
-    expect(seen.some(([from, to]) => from <= 2 * MIB && 2 * MIB < to)).toBe(true);
-    expect(await lacking()).toEqual([]);
+    expect(ranges.some(([from, to]) => from <= 2 * MIB && 2 * MIB < to)).toBe(true);
+    expect(await outOfSyncRanges()).toEqual([]);
   },
   'read-only': async (server) => {
     await server.sh('nbdinfo', '--is', 'readonly', server.uri('ro'));
@@ -236,28 +236,30 @@ print(h.get_size())`;
     expect(await nbdsh(server, uri, 'print(h.get_size())')).toBe(String(MIB));
   },
   'TLS is demanded': async (server) => {
-    expect(await server.said('nbdinfo', server.tcp('secret'))).toMatch(/TLS/);
-    expect(await server.said('nbdinfo', server.uri('secret'))).toMatch(/TLS/);
+    expect(await server.combinedOutput('nbdinfo', server.tcpUri('secret'))).toMatch(/TLS/);
+    expect(await server.combinedOutput('nbdinfo', server.uri('secret'))).toMatch(/TLS/);
   },
   'a grown device': async (server) => {
-    expect((await server.sh('nbdinfo', '--size', server.grown())).trim()).toBe(String(2 * MIB));
+    expect((await server.sh('nbdinfo', '--size', server.growExport())).trim()).toBe(
+      String(2 * MIB),
+    );
   },
   'stdin and stdout, socket activation': async (server) => {
-    server.blank('own', MIB);
-    const serve = [process.execPath, DMIO, 'serve', '--linear', join(server.folder, 'own')];
+    server.createFile('own', MIB);
+    const serve = [process.execPath, DMIO, 'serve', '--linear', join(server.dir, 'own')];
     const command = JSON.stringify([...serve, '--stdio']);
     const code = `h.connect_command(${command})
 h.pwrite(b"xyz" * ${MIB / 4}, 5); h.flush()
 print(h.get_size(), h.pread(${MIB / 2}, 5) == (b"xyz" * ${MIB / 4})[:${MIB / 2}])`;
     expect((await server.sh('nbdsh', '-c', code)).trim()).toBe(`${MIB} True`);
     // A daemon that is handed the socket it is to listen on.
-    server.blank('other', MIB);
+    server.createFile('other', MIB);
     const daemon = [process.execPath, DMIOD, '--config', 'act.toml', '--log-level', 'silent'];
     writeFileSync(
       server.path('act.toml'),
       'control = "act.sock"\nstate-dir = "act"\n[device.l]\nlinear = "other"\n',
     );
     const map = await server.sh('nbdinfo', '--map', '--', '[', ...daemon, ']');
-    expect(mapOf(map)).toEqual([`0 ${MIB} 3`]);
+    expect(parseMap(map)).toEqual([`0 ${MIB} 3`]);
   },
 };

@@ -3,23 +3,26 @@ import { fail, type Checker } from './checker.ts';
 
 /**
  * Two halves. A request whose last byte had not come when its connection ended never happens: the model
- * is told so (World.neverDone), and whoever shows it breaks I15 or I5. And here: a connection with
+ * is told so (World.markNeverExecuted), and whoever shows it breaks I15 or I5. And here: a connection with
  * nothing under way sends no bio.
  */
-export const afterEnd: Checker = {
+export const noIoAfterCloseChecker: Checker = {
   name: 'C2',
-  sentence: 'after the end of a connection nothing of it reaches the device',
+  description: 'after the end of a connection nothing of it reaches the device',
 };
 
-interface Parted {
-  readonly bornAfter: number;
-  readonly bornBefore: number;
+interface ClosedConnection {
+  readonly serialBefore: number;
+  readonly serialAfter: number;
 }
 
-export function checkAfterEnd(parted: readonly Parted[], bio: Bio): void {
-  const born = bio.loan?.issuer?.born ?? 0;
-  for (const { bornAfter, bornBefore } of parted) {
-    if (bornAfter < born && born < bornBefore)
-      fail(afterEnd, `op ${bio.op} ${bio.sector}+${bio.sectors} of a connection that is over`);
+export function checkNoIoAfterClose(closed: readonly ClosedConnection[], bio: Bio): void {
+  const originSerial = bio.bufferRef?.origin?.createdSerial ?? 0;
+  for (const { serialBefore, serialAfter } of closed) {
+    if (serialBefore < originSerial && originSerial < serialAfter)
+      fail(
+        noIoAfterCloseChecker,
+        `op ${bio.op} ${bio.sector}+${bio.sectors} of a connection that is over`,
+      );
   }
 }

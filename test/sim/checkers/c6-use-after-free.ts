@@ -3,18 +3,18 @@ import { GARBAGE } from '../model/content.ts';
 import { fail, type Checker } from './checker.ts';
 
 /** Released memory is filled with what no write has asked for: who sends or writes it shows. */
-export const slots: Checker = {
+export const useAfterFreeChecker: Checker = {
   name: 'C6',
-  sentence: 'memory of the arena is left alone from its release until somebody gets it again',
+  description: 'memory of the arena is left alone from its release until somebody gets it again',
 };
 
 /** The arena's own methods, between which a slot is somebody's. */
-interface Insides {
-  take(lengthBytes: number): number;
+interface ArenaInternals {
+  allocateChunk(lengthBytes: number): number;
   release(slot: number): void;
 }
 
-export class SlotWatch {
+export class ArenaPoisoner {
   private readonly arena: Arena;
   private readonly words: Uint32Array;
 
@@ -24,27 +24,28 @@ export class SlotWatch {
     this.words = new Uint32Array(bytes.buffer, bytes.byteOffset, bytes.length / 4);
   }
 
-  begin(): void {
+  install(): void {
     const { arena, words } = this;
     words.fill(GARBAGE);
-    const insides = arena as unknown as Insides;
-    const take = insides.take.bind(arena);
-    const release = insides.release.bind(arena);
-    insides.take = (lengthBytes): number => {
+    const internals = arena as unknown as ArenaInternals;
+    const take = internals.allocateChunk.bind(arena);
+    const release = internals.release.bind(arena);
+    internals.allocateChunk = (lengthBytes): number => {
       const slot = take(lengthBytes);
-      if (slot >= 0) this.check(slot);
+      if (slot >= 0) this.checkPoison(slot);
       return slot;
     };
-    insides.release = (slot): void => {
+    internals.release = (slot): void => {
       words.fill(GARBAGE, slot / 4, (slot + arena.slotBytes(slot)) / 4);
       release(slot);
     };
   }
 
-  private check(slot: number): void {
+  private checkPoison(slot: number): void {
     const end = (slot + this.arena.slotBytes(slot)) / 4;
     for (let i = slot / 4; i < end; i += 1) {
-      if (this.words[i] !== GARBAGE) fail(slots, `byte ${4 * i} was written after its release`);
+      if (this.words[i] !== GARBAGE)
+        fail(useAfterFreeChecker, `byte ${4 * i} was written after its release`);
     }
   }
 }

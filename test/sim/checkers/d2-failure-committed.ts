@@ -12,22 +12,35 @@
  */
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { entryOf } from '../../../core/mirror/format/superblock.ts';
+import { findLegEntry } from '../../../core/mirror/format/superblock.ts';
 import { at } from '../util/at.ts';
-import type { World } from '../harness/simulation.ts';
-import { fail, hasLost, isDisplaced, isQuiet, shownBy, type Checker } from './checker.ts';
+import type { Simulation } from '../harness/simulation.ts';
+import {
+  fail,
+  hasUndetectedLoss,
+  isContentSwapped,
+  hasNoWriteInFlight,
+  readVisible,
+  type Checker,
+} from './checker.ts';
 
 export const failureCommitted: Checker = {
   name: 'D2',
-  sentence: 'a request that missed a leg is acknowledged only after all in-sync legs record that',
-  opEnded(world, op) {
+  description:
+    'a request that missed a leg is acknowledged only after all in-sync legs record that',
+  onOpDone(world, op) {
     if (op.error !== ERRNO.OK) return;
     const isFlush = op.op === REQ_OP.FLUSH;
     const mustBeDurable = isFlush || (op.flags & REQ_FLAG.FUA) !== 0;
     const first = isFlush ? 0 : op.sector;
     const end = isFlush ? world.options.sectors : op.sector + op.sectors;
     for (const { disk, listedBy } of findTrustedDisks(world)) {
-      if (!at(world.present, disk) || hasLost(world, disk) || isDisplaced(world, disk)) continue;
+      if (
+        !at(world.present, disk) ||
+        hasUndetectedLoss(world, disk) ||
+        isContentSwapped(world, disk)
+      )
+        continue;
       for (let sector = first; sector < end; sector += 1) {
         if (holdsSector(world, disk, sector, mustBeDurable)) continue;
         fail(
@@ -41,15 +54,15 @@ export const failureCommitted: Checker = {
 };
 
 /** Returns the disks that an in-sync leg lists as in-sync while it lags behind the newest update. */
-function findTrustedDisks({ native, disks }: World): { disk: number; listedBy: number }[] {
+function findTrustedDisks({ native, disks }: Simulation): { disk: number; listedBy: number }[] {
   if (native === null) return [];
-  const assembly = native.decide(disks.map((_, disk) => disk));
+  const assembly = native.planAssembly(disks.map((_, disk) => disk));
   if (assembly.kind === 'refused') return [];
-  return assembly.legs.flatMap(({ entry, own, state, input: listedBy }) => {
+  return assembly.legs.flatMap(({ entry, onDisk, state, input: listedBy }) => {
     const isLagging = entry.state === 'in-sync' && state !== 'in-sync';
-    if (!isLagging || own === null || listedBy === null) return [];
+    if (!isLagging || onDisk === null || listedBy === null) return [];
     return assembly.legs.flatMap(({ entry: { uuid }, input: disk }) =>
-      disk !== null && entryOf(own.superblock, uuid)?.state === 'in-sync'
+      disk !== null && findLegEntry(onDisk.superblock, uuid)?.state === 'in-sync'
         ? [{ disk, listedBy }]
         : [],
     );
@@ -57,13 +70,19 @@ function findTrustedDisks({ native, disks }: World): { disk: number; listedBy: n
 }
 
 /** Returns true if the disk holds a value that the model allows, if required after a power cut. */
-function holdsSector(world: World, disk: number, sector: number, mustBeDurable: boolean): boolean {
+function holdsSector(
+  world: Simulation,
+  disk: number,
+  sector: number,
+  mustBeDurable: boolean,
+): boolean {
   const { model, disks, options } = world;
-  if (isQuiet(world, sector) && !model.allows(sector, shownBy(world, disk, sector))) return false;
+  if (hasNoWriteInFlight(world, sector) && !model.allows(sector, readVisible(world, disk, sector)))
+    return false;
   if (!mustBeDurable) return true;
   let isDurable = true;
-  at(disks, disk).medium.eachPossible(options.origin + sector, (value) => {
-    isDurable &&= model.allowsAfterCut(sector, value);
+  at(disks, disk).medium.forEachPossibleValue(options.dataOffset + sector, (value) => {
+    isDurable &&= model.allowsAfterPowerCut(sector, value);
   });
   return isDurable;
 }

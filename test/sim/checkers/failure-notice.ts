@@ -1,24 +1,24 @@
-import { diskOf } from '../util/disk-index.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import { fail, type Checker } from './checker.ts';
 
-export const outNotice: Checker = {
+export const failureNoticeChecker: Checker = {
   name: 'out-notice',
-  sentence: 'a leg that has left and can be written does not call itself in sync (I7)',
-  idle(world) {
-    const { native, daemon, options } = world;
+  description: 'a leg that has left and can be written does not call itself in sync (I7)',
+  onIdle(sim) {
+    const { native, daemon, options } = sim;
     // A leg whose superblock fails, or that does not answer, cannot be told.
     if (native === null || options.metaFaultEvery > 0 || options.stallEvery > 0) return;
     // A record that failed is written again when the recovery tries again.
-    if (daemon.set.commits.isBehind || daemon.set.resync.waitsToRetry) return;
-    for (const leg of daemon.set.legs) {
+    if (daemon.mirror.updateQueue.blocksWrites || daemon.mirror.resync.isRetryScheduled) return;
+    for (const leg of daemon.mirror.legs) {
       if (leg.state !== 'failed' || leg.device === null) continue;
-      if (leg.isLeaving || leg.isStranger) continue;
-      const found = native.metadata(diskOf(leg.name));
-      if (found.kind !== 'superblock') continue;
-      const { superblock } = found;
-      const itself = superblock.legs.find(({ uuid }) => uuid === superblock.legUuid);
-      if (itself?.state !== 'in-sync') continue;
-      fail(outNotice, `${leg.name} is out, and was not told`);
+      if (leg.isRemoving || leg.needsFullResync) continue;
+      const metadata = native.readMetadata(getDiskIndex(leg.name));
+      if (metadata.kind !== 'superblock') continue;
+      const { superblock } = metadata;
+      const ownEntry = superblock.legs.find(({ uuid }) => uuid === superblock.legUuid);
+      if (ownEntry?.state !== 'in-sync') continue;
+      fail(failureNoticeChecker, `${leg.name} is out, and was not told`);
     }
   },
 };

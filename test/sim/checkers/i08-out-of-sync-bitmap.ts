@@ -1,35 +1,50 @@
 import { at } from '../util/at.ts';
-import { diskOf } from '../util/disk-index.ts';
-import type { World } from '../harness/simulation.ts';
-import { fail, goodLegs, isDisplaced, isQuiet, shownBy, type Checker } from './checker.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
+import type { Simulation } from '../harness/simulation.ts';
+import {
+  fail,
+  getUpToDateLegs,
+  isContentSwapped,
+  hasNoWriteInFlight,
+  readVisible,
+  type Checker,
+} from './checker.ts';
 
-export const bitsSuperset: Checker = {
+export const outOfSyncBitmapChecker: Checker = {
   name: 'I8',
-  sentence: 'a region without a bit holds the truth on that leg; when all is healed no bit is left',
-  opEnded(world, op) {
-    check(world, op.sector, op.sector + op.sectors);
+  description:
+    'a region without a bit holds the truth on that leg; when all is healed no bit is left',
+  onOpDone(sim, op) {
+    check(sim, op.sector, op.sector + op.sectors);
   },
-  idle(world) {
-    check(world, 0, world.options.sectors);
-    checkThoseOut(world);
+  onIdle(sim) {
+    check(sim, 0, sim.options.sectors);
+    checkFailedLegs(sim);
   },
-  converged(world) {
-    for (const leg of world.daemon.set.legs) {
-      if (leg.isActive && leg.lost.count > 0) fail(bitsSuperset, `${leg.name} has losses left`);
+  onConverged(sim) {
+    for (const leg of sim.daemon.mirror.legs) {
+      if (leg.isActive && leg.lostWrites.count > 0)
+        fail(outOfSyncBitmapChecker, `${leg.name} has losses left`);
       if (!leg.isActive || leg.outOfSync.count === 0) continue;
-      fail(bitsSuperset, `${leg.name} has ${leg.outOfSync.count} bits with nothing to heal`);
+      fail(
+        outOfSyncBitmapChecker,
+        `${leg.name} has ${leg.outOfSync.count} bits with nothing to heal`,
+      );
     }
   },
 };
 
-function check(world: World, first: number, end: number): void {
+function check(sim: Simulation, first: number, end: number): void {
   for (let sector = first; sector < end; sector += 1) {
-    if (!isQuiet(world, sector)) continue;
-    for (const leg of goodLegs(world, sector)) {
-      const shown = shownBy(world, leg, sector);
-      if (world.model.allows(sector, shown)) continue;
-      const allowed = world.model.describe(sector);
-      fail(bitsSuperset, `leg ${leg} has no bit, ${shown} in sector ${sector}, of ${allowed}`);
+    if (!hasNoWriteInFlight(sim, sector)) continue;
+    for (const leg of getUpToDateLegs(sim, sector)) {
+      const visible = readVisible(sim, leg, sector);
+      if (sim.model.allows(sector, visible)) continue;
+      const allowed = sim.model.describe(sector);
+      fail(
+        outOfSyncBitmapChecker,
+        `leg ${leg} has no bit, ${visible} in sector ${sector}, of ${allowed}`,
+      );
     }
   }
 }
@@ -38,18 +53,21 @@ function check(world: World, first: number, end: number): void {
  * A leg that has left this run: what it missed since is marked, for a later delta. Nobody flushes it
  * any more, so what is not marked must be on its platter.
  */
-function checkThoseOut(world: World): void {
-  const { set } = world.daemon;
-  for (const leg of set.legs) {
-    if (leg.state !== 'failed' || !at(world.wasMember, diskOf(leg.name))) continue;
-    if (isDisplaced(world, diskOf(leg.name))) continue;
-    const { medium } = at(world.disks, diskOf(leg.name));
-    for (let sector = 0; sector < world.options.sectors; sector += 1) {
-      if (leg.outOfSync.test(set.regionOf(sector))) continue;
-      medium.eachPossible(world.options.origin + sector, (value) => {
-        if (world.model.allows(sector, value)) return;
-        const allowed = world.model.describe(sector);
-        fail(bitsSuperset, `${leg.name}, out, may show ${value} in ${sector}, of ${allowed}`);
+function checkFailedLegs(sim: Simulation): void {
+  const { mirror } = sim.daemon;
+  for (const leg of mirror.legs) {
+    if (leg.state !== 'failed' || !at(sim.wasInSync, getDiskIndex(leg.name))) continue;
+    if (isContentSwapped(sim, getDiskIndex(leg.name))) continue;
+    const { medium } = at(sim.disks, getDiskIndex(leg.name));
+    for (let sector = 0; sector < sim.options.sectors; sector += 1) {
+      if (leg.outOfSync.test(mirror.sectorToRegion(sector))) continue;
+      medium.forEachPossibleValue(sim.options.dataOffset + sector, (value) => {
+        if (sim.model.allows(sector, value)) return;
+        const allowed = sim.model.describe(sector);
+        fail(
+          outOfSyncBitmapChecker,
+          `${leg.name}, out, may show ${value} in ${sector}, of ${allowed}`,
+        );
       });
     }
   }

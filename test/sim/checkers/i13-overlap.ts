@@ -1,28 +1,28 @@
-import type { World } from '../harness/simulation.ts';
-import { fail, goodLegs, isQuiet, shownBy, type Checker } from './checker.ts';
+import type { Simulation } from '../harness/simulation.ts';
+import { fail, getUpToDateLegs, hasNoWriteInFlight, readVisible, type Checker } from './checker.ts';
 
-export const overlap: Checker = {
+export const overlapChecker: Checker = {
   name: 'I13',
-  sentence: 'overlapping writes leave all legs that are good for the region equal',
-  opEnded(world, op) {
-    if (op.isWrite) check(world, op.sector, op.sector + op.sectors);
+  description: 'overlapping writes leave all legs that are good for the region equal',
+  onOpDone(sim, op) {
+    if (op.isWrite) check(sim, op.sector, op.sector + op.sectors);
   },
-  idle(world) {
-    check(world, 0, world.options.sectors);
+  onIdle(sim) {
+    check(sim, 0, sim.options.sectors);
   },
 };
 
-function check(world: World, first: number, end: number): void {
+function check(sim: Simulation, first: number, end: number): void {
   for (let sector = first; sector < end; sector += 1) {
-    if (!isQuiet(world, sector)) continue;
-    const good = goodLegs(world, sector);
-    const one = good[0];
-    if (one === undefined) continue;
-    const shown = shownBy(world, one, sector);
-    for (const other of good) {
-      if (shownBy(world, other, sector) === shown) continue;
-      const values = `${shown} and ${shownBy(world, other, sector)}`;
-      fail(overlap, `legs ${one} and ${other} show ${values} in sector ${sector}`);
+    if (!hasNoWriteInFlight(sim, sector)) continue;
+    const upToDate = getUpToDateLegs(sim, sector);
+    const reference = upToDate[0];
+    if (reference === undefined) continue;
+    const visible = readVisible(sim, reference, sector);
+    for (const other of upToDate) {
+      if (readVisible(sim, other, sector) === visible) continue;
+      const values = `${visible} and ${readVisible(sim, other, sector)}`;
+      fail(overlapChecker, `legs ${reference} and ${other} show ${values} in sector ${sector}`);
     }
   }
 }

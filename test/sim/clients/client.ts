@@ -1,15 +1,15 @@
-import type { Front } from './frontend.ts';
-import { ClientLink, type Wish } from './link.ts';
-import type { Wants } from './negotiation.ts';
+import type { NbdFrontend } from './frontend.ts';
+import { ClientLink, type ClientRequest } from './link.ts';
+import type { NegotiationOptions } from './negotiation.ts';
 
 /** How one client connects. */
-export interface ClientMix extends Wants {
+export interface ClientConfig extends NegotiationOptions {
   readonly connections: number;
   /** Requests under way on one connection, at most. */
-  readonly depth: number;
+  readonly queueDepth: number;
 }
 
-const PAUSES_MS = [1, 1, 20, 300] as const;
+const RECONNECT_DELAYS_MS = [1, 1, 20, 300] as const;
 
 /**
  * One client: several connections, all to the same export. What it was asked to do it sees through: a
@@ -17,46 +17,46 @@ const PAUSES_MS = [1, 1, 20, 300] as const;
  * retry filter do.
  */
 export class SimClient {
-  readonly front: Front;
+  readonly frontend: NbdFrontend;
   readonly index: number;
-  readonly wants: ClientMix;
+  readonly config: ClientConfig;
   readonly links: readonly ClientLink[];
-  readonly queue: Wish[] = [];
+  readonly queue: ClientRequest[] = [];
 
-  constructor(front: Front, index: number, wants: ClientMix) {
-    this.front = front;
+  constructor(frontend: NbdFrontend, index: number, config: ClientConfig) {
+    this.frontend = frontend;
     this.index = index;
-    this.wants = wants;
-    this.links = Array.from({ length: wants.connections }, (_, i) => new ClientLink(this, i));
+    this.config = config;
+    this.links = Array.from({ length: config.connections }, (_, i) => new ClientLink(this, i));
   }
 
-  want(wish: Wish): void {
-    this.queue.push(wish);
-    this.pump();
+  enqueue(request: ClientRequest): void {
+    this.queue.push(request);
+    this.dispatch();
   }
 
   /** What was not answered, or was refused and changed nothing, is asked once more. */
-  askAgain({ op }: Wish, isSlow: boolean): void {
-    const next = this.front.world.again(op);
-    this.want({ ...next, isSlow });
+  retry({ op }: ClientRequest, avoidFastZero: boolean): void {
+    const next = this.frontend.sim.createRetry(op);
+    this.enqueue({ ...next, avoidFastZero });
   }
 
-  pump(): void {
-    const { front, wants } = this;
+  dispatch(): void {
+    const { frontend, config } = this;
     while (this.queue.length > 0) {
-      const free = this.links.filter(
-        ({ standing, load }) => standing === 'ready' && load < wants.depth,
+      const available = this.links.filter(
+        ({ state, inFlightCount }) => state === 'ready' && inFlightCount < config.queueDepth,
       );
-      if (free.length === 0 || front.isShuttingDown) return;
-      const wish = this.queue.shift();
-      if (wish !== undefined) front.prng.pick(free).ask(wish);
+      if (available.length === 0 || frontend.isShuttingDown) return;
+      const request = this.queue.shift();
+      if (request !== undefined) frontend.prng.pick(available).submit(request);
     }
   }
 
   reconnect(link: ClientLink): void {
-    const { clock, prng, host, isShuttingDown } = this.front;
+    const { clock, prng, host, isShuttingDown } = this.frontend;
     if (host === null || isShuttingDown) return;
-    const pauseMs = prng.pick(PAUSES_MS);
-    clock.in(1000 * pauseMs, () => link.connect());
+    const delayMs = prng.pick(RECONNECT_DELAYS_MS);
+    clock.schedule(1000 * delayMs, () => link.connect());
   }
 }

@@ -4,17 +4,17 @@ import type { SimClock } from '../harness/clock.ts';
 /** Who gets what comes out of a pipe. */
 export interface Receiver {
   /** Returns how many it took; with fewer than all the rest waits until `resume`. */
-  received(bytes: Uint8Array): number;
+  onData(bytes: Uint8Array): number;
   /** Behind the last byte: the other side sends no more. */
-  inputEnded(): void;
+  onEnd(): void;
 }
 
-const NOBODY: Receiver = { received: (bytes) => bytes.length, inputEnded: () => undefined };
+const NULL_RECEIVER: Receiver = { onData: (bytes) => bytes.length, onEnd: () => undefined };
 
 /** Longest way of a segment, in microseconds. */
-const WAY_US = 200;
+const MAX_LATENCY_US = 200;
 /** Pieces of about a header's length, so that headers are cut anywhere. */
-const LONGEST_SHORT = 40;
+const MAX_SHORT_SEGMENT_BYTES = 40;
 
 /**
  * One direction of a connection: so many bytes of sockets and line, which arrive in order, cut
@@ -22,9 +22,9 @@ const LONGEST_SHORT = 40;
  * is room again.
  */
 export class Pipe {
-  to: Receiver = NOBODY;
+  receiver: Receiver = NULL_RECEIVER;
   /** Told after a `write` that took less than all, when there is room. */
-  onRoom: () => void = () => undefined;
+  onWritable: () => void = () => undefined;
   /** Told when `cutAfter` bytes have come out. */
   onCut: () => void = () => undefined;
   private readonly clock: SimClock;
@@ -32,13 +32,13 @@ export class Pipe {
   private readonly ring: Uint8Array;
   private head = 0;
   private length = 0;
-  private cutIn = Infinity;
+  private bytesUntilCut = Infinity;
   private isEnding = false;
   private isStopped = false;
   private isPaused = false;
   private isArmed = false;
   private isFull = false;
-  private nowhereBeforeUs = 0;
+  private stalledUntilUs = 0;
 
   constructor(clock: SimClock, prng: Prng, capacity: number) {
     this.clock = clock;
@@ -47,7 +47,7 @@ export class Pipe {
   }
 
   /** Bytes on their way. */
-  get inside(): number {
+  get bufferedBytes(): number {
     return this.length;
   }
 
@@ -56,9 +56,9 @@ export class Pipe {
     if (this.isStopped || this.isEnding) return end - start;
     const { ring } = this;
     const count = Math.min(end - start, ring.length - this.length);
-    const to = (this.head + this.length) % ring.length;
-    const first = Math.min(count, ring.length - to);
-    ring.set(bytes.subarray(start, start + first), to);
+    const tail = (this.head + this.length) % ring.length;
+    const first = Math.min(count, ring.length - tail);
+    ring.set(bytes.subarray(start, start + first), tail);
     ring.set(bytes.subarray(start + first, start + count), 0);
     this.length += count;
     this.isFull = count < end - start;
@@ -77,7 +77,7 @@ export class Pipe {
   stop(): void {
     this.isStopped = true;
     this.length = 0;
-    if (this.isFull) this.tellOfRoom();
+    if (this.isFull) this.notifyWritable();
   }
 
   /** The receiver takes bytes again. */
@@ -88,30 +88,30 @@ export class Pipe {
 
   /** Nothing arrives for so long; then all of it. */
   stall(us: number): void {
-    this.nowhereBeforeUs = Math.max(this.nowhereBeforeUs, this.clock.nowMs() * 1000 + us);
+    this.stalledUntilUs = Math.max(this.stalledUntilUs, this.clock.nowMs() * 1000 + us);
   }
 
   cutAfter(bytes: number): void {
-    this.cutIn = bytes;
-    if (bytes === 0) this.clock.in(0, () => this.onCut());
+    this.bytesUntilCut = bytes;
+    if (bytes === 0) this.clock.schedule(0, () => this.onCut());
   }
 
   /** At once, what of it the receiver may still get: it has no more time. */
-  deliverNow(most: number): void {
-    if (!this.isStopped && !this.isPaused) this.deliver(Math.min(most, this.length));
+  deliverNow(maxBytes: number): void {
+    if (!this.isStopped && !this.isPaused) this.deliver(Math.min(maxBytes, this.length));
   }
 
-  private tellOfRoom(): void {
+  private notifyWritable(): void {
     this.isFull = false;
-    this.clock.in(0, () => this.onRoom());
+    this.clock.schedule(0, () => this.onWritable());
   }
 
   private arm(): void {
-    const hasNothing = this.length === 0 && !this.isEnding;
-    if (this.isArmed || this.isStopped || this.isPaused || hasNothing) return;
+    const isEmpty = this.length === 0 && !this.isEnding;
+    if (this.isArmed || this.isStopped || this.isPaused || isEmpty) return;
     this.isArmed = true;
-    const waitUs = this.nowhereBeforeUs - this.clock.nowMs() * 1000;
-    this.clock.in(Math.max(waitUs, 1 + this.prng.below(WAY_US)), () => {
+    const waitUs = this.stalledUntilUs - this.clock.nowMs() * 1000;
+    this.clock.schedule(Math.max(waitUs, 1 + this.prng.below(MAX_LATENCY_US)), () => {
       this.isArmed = false;
       this.fire();
     });
@@ -119,37 +119,37 @@ export class Pipe {
 
   private fire(): void {
     if (this.isStopped || this.isPaused) return;
-    if (this.nowhereBeforeUs > this.clock.nowMs() * 1000) {
+    if (this.stalledUntilUs > this.clock.nowMs() * 1000) {
       this.arm();
       return;
     }
     if (this.length > 0) {
       const isShort = this.prng.ratio(1, 4);
-      const most = isShort ? this.prng.between(1, LONGEST_SHORT) : this.length;
-      this.deliver(Math.min(most, this.length));
+      const maxBytes = isShort ? this.prng.between(1, MAX_SHORT_SEGMENT_BYTES) : this.length;
+      this.deliver(Math.min(maxBytes, this.length));
     } else if (this.isEnding) {
       this.isStopped = true;
-      this.to.inputEnded();
+      this.receiver.onEnd();
       return;
     }
     this.arm();
   }
 
   private deliver(count: number): void {
-    const bytes = new Uint8Array(Math.min(count, this.cutIn));
+    const bytes = new Uint8Array(Math.min(count, this.bytesUntilCut));
     if (bytes.length === 0) return;
     const { ring } = this;
     const first = Math.min(bytes.length, ring.length - this.head);
     bytes.set(ring.subarray(this.head, this.head + first));
     bytes.set(ring.subarray(0, bytes.length - first), first);
-    const taken = this.to.received(bytes);
+    const consumed = this.receiver.onData(bytes);
     // It may have hung up inside.
     if (this.isStopped) return;
-    this.isPaused = taken < bytes.length;
-    this.head = (this.head + taken) % ring.length;
-    this.length -= taken;
-    this.cutIn -= taken;
-    if (taken > 0 && this.isFull) this.tellOfRoom();
-    if (this.cutIn === 0) this.onCut();
+    this.isPaused = consumed < bytes.length;
+    this.head = (this.head + consumed) % ring.length;
+    this.length -= consumed;
+    this.bytesUntilCut -= consumed;
+    if (consumed > 0 && this.isFull) this.notifyWritable();
+    if (this.bytesUntilCut === 0) this.onCut();
   }
 }

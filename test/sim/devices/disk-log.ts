@@ -1,8 +1,8 @@
 import { Prng } from '../../../core/base/prng.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
-import { diskLogBytes } from '../../../core/mirror/bitmap/dm-log-format.ts';
-import { diskLogParts } from '../../../core/mirror/bitmap/dm-log-load.ts';
+import { computeDiskLogBytes } from '../../../core/mirror/bitmap/dm-log-format.ts';
+import { loadDiskLog } from '../../../core/mirror/bitmap/dm-log-load.ts';
 import type { SimClock } from '../harness/clock.ts';
 import type { DaemonStart } from '../harness/daemon.ts';
 import { SimDisk } from './disk.ts';
@@ -16,23 +16,23 @@ export class SimDiskLog {
   private readonly faultEvery: number;
   /** Nobody has written it: the set is new. */
   private isNew = true;
-  private toldStruckAt = -1;
+  private reportedFaultStep = -1;
 
   constructor(options: SimOptions, clock: SimClock) {
     this.options = options;
     this.prng = new Prng(options.seed + 2 ** 49);
-    const block = this.prng.pick([512, 512, 4096]);
-    const bytes = diskLogBytes(this.regions, block);
+    const blockBytes = this.prng.pick([512, 512, 4096]);
+    const bytes = computeDiskLogBytes(this.regions, blockBytes);
     this.faultEvery = options.atlas === 'calm' ? 0 : this.prng.pick([0, 40, 150]);
     this.disk = new SimDisk(
       {
         name: 'log',
         sectors: bytes / 512,
-        limits: { ...DEFAULT_LIMITS, logicalBlockSize: block },
-        origin: 0,
+        limits: { ...DEFAULT_LIMITS, logicalBlockSize: blockBytes },
+        dataOffset: 0,
         fill: 0,
         latencyUs: this.prng.pick([20, 100, 1000]),
-        rawFrom: 0,
+        metadataStart: 0,
       },
       clock,
       new Prng(options.seed + 2 ** 50),
@@ -44,49 +44,51 @@ export class SimDiskLog {
   }
 
   /** What the log makes of a start from the record. */
-  begin(start: DaemonStart): DaemonStart {
+  load(start: DaemonStart): DaemonStart {
     const { disk } = this;
-    const found = this.isNew ? null : disk.raw.bytesOf(disk.medium.visible, 0, disk.sectors);
+    const existingLog = this.isNew
+      ? null
+      : disk.raw.readBytes(disk.medium.visible, 0, disk.sectors);
     this.isNew = false;
-    const { legs, membersEqual } = start;
+    const { legs, isClean } = start;
     return {
       ...start,
-      ...diskLogParts({
+      ...loadDiskLog({
         device: disk,
         regions: this.regions,
-        found,
+        existingLog,
         sync: undefined,
-        isRecorded: true,
+        hasSavedState: true,
         legs,
-        membersEqual,
+        isClean,
       }),
     };
   }
 
   /** Now and then a write or a flush of the log fails, once or until it is healed. */
-  act(): string | null {
+  maybeInjectFault(): string | null {
     if (this.faultEvery === 0 || !this.prng.ratio(1, this.faultEvery)) return null;
     const { faults, sectors } = this.disk;
     if (this.prng.ratio(1, 3)) {
-      faults.heal();
+      faults.clear();
       return 'healed';
     }
     const kind = this.prng.pick(['write', 'flush'] as const);
-    const left = this.prng.pick([1, 3, Infinity]);
+    const remaining = this.prng.pick([1, 3, Infinity]);
     const errno = this.prng.pick([ERRNO.EIO, ERRNO.ENOSPC]);
-    faults.add({ kind, first: 0, last: sectors - 1, errno, left });
-    return `${kind} fails ${left}`;
+    faults.add({ kind, first: 0, last: sectors - 1, errno, remaining });
+    return `${kind} fails ${remaining}`;
   }
 
   /** True once for each time a fault has struck: clients may see errors. */
-  hasFailed(): boolean {
-    const isNews = this.disk.struckAt > this.toldStruckAt;
-    this.toldStruckAt = this.disk.struckAt;
-    return isNews;
+  consumeFailure(): boolean {
+    const isNewFailure = this.disk.lastFaultStep > this.reportedFaultStep;
+    this.reportedFaultStep = this.disk.lastFaultStep;
+    return isNewFailure;
   }
 
-  died(power: boolean): void {
-    if (power) this.disk.powerCut();
-    else this.disk.daemonDied();
+  onCrash(isPowerCut: boolean): void {
+    if (isPowerCut) this.disk.powerCut();
+    else this.disk.abortTransfers();
   }
 }

@@ -6,21 +6,21 @@ import { bioError, type BlockDevice } from '../../../core/block/device.ts';
 import type { QueueLimits } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { isWriteOp, REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { RUN, type Run, type ZeroQuery } from '../../../core/block/extent.ts';
+import { EXTENT_FLAG, type Extent, type ZeroQuery } from '../../../core/block/extent.ts';
 import { needsSync, SyncErrorLatch } from '../../../core/block/sync-error-latch.ts';
 import type { SimClock } from '../harness/clock.ts';
 import { wordAt } from '../util/at.ts';
 import {
   decodeSector,
-  eachSector,
+  forEachSector,
   encodeSector,
   GARBAGE,
   isRaw,
-  RawSectors,
+  RawSectorStore,
   ZEROS,
-  type Value,
+  type SectorValue,
 } from '../model/content.ts';
-import { checkGhost } from '../checkers/i12-fencing.ts';
+import { checkOrphanedWrite } from '../checkers/i12-fencing.ts';
 import { DiskFaults } from '../faults/disk-faults.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { Medium } from './medium.ts';
@@ -29,11 +29,11 @@ import { Medium } from './medium.ts';
 interface Transfer {
   readonly bio: Bio;
   /** When it was sent, in the medium's count: what a flush covers. */
-  readonly sentAt: number;
+  readonly submitSeq: number;
   /** Blocks of a write that have reached the cache already: the first so many. */
-  landed: number;
+  cachedBlocks: number;
   /** Of a ghost: what its memory held when its daemon died. */
-  values?: readonly Value[];
+  values?: readonly SectorValue[];
 }
 
 export interface DiskOptions {
@@ -41,19 +41,19 @@ export interface DiskOptions {
   readonly sectors: number;
   readonly limits: QueueLimits;
   /** First sector of the leg's part: sectors are labelled from there. */
-  readonly origin: number;
+  readonly dataOffset: number;
   /** What it holds before anybody has written. */
-  readonly fill: Value;
+  readonly fill: SectorValue;
   readonly latencyUs: number;
   /** From this sector on it holds real bytes: a leg's metadata. */
-  readonly rawFrom?: number;
+  readonly metadataStart?: number;
   /** How long it will be when somebody has made it longer; left out: nobody does. */
   readonly grownSectors?: number;
-  readonly tellsZeroes?: TellsZeroes;
+  readonly zeroReporting?: ZeroReporting;
 }
 
 /** Whether a disk says what reads as zeros: as a file does, as a server does, or as a liar would. */
-export type TellsZeroes = 'never' | 'at once' | 'when asked' | 'falsely';
+export type ZeroReporting = 'never' | 'at once' | 'when asked' | 'falsely';
 
 /**
  * A disk: a medium, faults, latency. It outlives the daemon; `loop` is that of the daemon which has
@@ -69,53 +69,54 @@ export class SimDisk implements BlockDevice {
   /** Told of each bio that is sent, for checkers that watch the legs. */
   onSubmit: ((bio: Bio) => void) | null = null;
   /** The world's step at which a fault last struck; -1: never. */
-  struckAt = -1;
+  lastFaultStep = -1;
   /** It has been slower than it should be, if only once. */
   hasBeenSlow = false;
   /** The world's count of steps. */
-  step = (): number => 0;
-  rawFrom: number;
+  getStep = (): number => 0;
+  metadataStart: number;
   /** How long it was when a leg's metadata was laid at its end, as the daemon's state directory knows. */
-  laidSectors: number;
+  formattedSectors: number;
   /** Metadata was laid anew, at another end: the daemon knows nothing of what is where it was before. */
   hasOldTrailer = false;
-  readonly allocationAt?: (sector: number, sectors: number, run: Run) => void;
-  readonly askZeroes?: (query: ZeroQuery) => void;
-  readonly raw = new RawSectors();
+  readonly getAllocation?: (sector: number, sectors: number, run: Extent) => void;
+  readonly queryZeroes?: (query: ZeroQuery) => void;
+  readonly raw = new RawSectorStore();
   /** Set by `latchSyncErrors`. */
   private syncError: SyncErrorLatch | null = null;
   private openLoop: Loop | null = null;
   private readonly clock: SimClock;
   private readonly prng: Prng;
   private readonly latencyUs: number;
-  private readonly origin: number;
+  private readonly dataOffset: number;
   private readonly transfers = new Set<Transfer>();
   private readonly queries = new Set<ZeroQuery>();
-  private stuckUntil = 0;
+  private stallEndMs = 0;
   /** Bytes in its cache, where `faults.bytesPerMs` says how fast that is written. */
   private cachedBytes = 0;
-  private touches = 0;
+  private changeCount = 0;
 
   constructor(options: DiskOptions, clock: SimClock, prng: Prng) {
     this.name = options.name;
     this.sectors = options.sectors;
-    this.laidSectors = options.sectors;
+    this.formattedSectors = options.sectors;
     this.limits = options.limits;
-    this.origin = options.origin;
+    this.dataOffset = options.dataOffset;
     this.latencyUs = options.latencyUs;
     const blockSectors = options.limits.logicalBlockSize / SECTOR_SIZE;
     this.medium = new Medium(options.grownSectors ?? options.sectors, blockSectors, options.fill);
     this.faults = new DiskFaults(this.medium.blockSectors);
     this.clock = clock;
     this.prng = prng;
-    this.rawFrom = options.rawFrom ?? Infinity;
-    const tells = options.tellsZeroes ?? 'never';
-    if (tells === 'when asked') this.askZeroes = (query) => this.ask(query);
-    else if (tells !== 'never') {
-      const lies = tells === 'falsely';
-      this.allocationAt = (sector, sectors, run) => this.tell(sector, sectors, run, lies);
+    this.metadataStart = options.metadataStart ?? Infinity;
+    const reporting = options.zeroReporting ?? 'never';
+    if (reporting === 'when asked') this.queryZeroes = (query) => this.runZeroQuery(query);
+    else if (reporting !== 'never') {
+      const reportsFalseZeroes = reporting === 'falsely';
+      this.getAllocation = (sector, sectors, run) =>
+        this.reportAllocation(sector, sectors, run, reportsFalseZeroes);
     }
-    if (this.rawFrom < options.sectors) this.medium.clearFrom(this.rawFrom);
+    if (this.metadataStart < options.sectors) this.medium.clearFrom(this.metadataStart);
   }
 
   get loop(): Loop {
@@ -128,16 +129,16 @@ export class SimDisk implements BlockDevice {
   }
 
   /** When all it was given while it was stuck has ended. */
-  get stuckUntilMs(): number {
-    return this.transfers.size + this.queries.size > 0 ? this.stuckUntil : 0;
+  get stalledUntilMs(): number {
+    return this.transfers.size + this.queries.size > 0 ? this.stallEndMs : 0;
   }
 
   /**
    * Grows with every change of what a crash now would leave here: the medium, the writes under way (a
    * crash may land them; their memory does not change meanwhile), a fault used up.
    */
-  get touched(): number {
-    return this.touches + this.medium.touched;
+  get stateVersion(): number {
+    return this.changeCount + this.medium.stateVersion;
   }
 
   /** It draws from here on as another disk's story. */
@@ -146,9 +147,9 @@ export class SimDisk implements BlockDevice {
   }
 
   /** Tells whether all that is under way now has ended. */
-  whenOver(): () => boolean {
-    const now = [...this.transfers];
-    return () => !now.some((transfer) => this.transfers.has(transfer));
+  trackInFlight(): () => boolean {
+    const inFlightNow = [...this.transfers];
+    return () => !inFlightNow.some((transfer) => this.transfers.has(transfer));
   }
 
   get inFlight(): number {
@@ -156,9 +157,9 @@ export class SimDisk implements BlockDevice {
   }
 
   /** `believed`: by the record the leg is in sync. */
-  open(loop: Loop, believed: boolean): void {
-    if (believed) this.medium.forgive();
-    else this.medium.evict();
+  open(loop: Loop, isTrusted: boolean): void {
+    if (isTrusted) this.medium.restoreUnrecordedLoss();
+    else this.medium.evictLostBlocks();
     this.openLoop = loop;
   }
 
@@ -168,7 +169,7 @@ export class SimDisk implements BlockDevice {
    */
   latchSyncErrors(): void {
     this.syncError = new SyncErrorLatch({
-      consumeKernelErrors: (done) => this.clock.in(this.drawLatency(), done),
+      consumeKernelErrors: (done) => this.clock.schedule(this.pickLatencyUs(), done),
       completeBio: (bio, errno) => {
         bio.error = errno;
         this.loop.defer(bio);
@@ -190,115 +191,125 @@ export class SimDisk implements BlockDevice {
       this.syncError.end(bio, ERRNO.EIO);
       return;
     }
-    const transfer: Transfer = { bio, sentAt: this.medium.now, landed: 0 };
+    const transfer: Transfer = { bio, submitSeq: this.medium.currentSeq, cachedBlocks: 0 };
     this.transfers.add(transfer);
-    if (isWriteOp(bio.op)) this.touches += 1;
-    const delayUs = this.faults.delayOf(bio);
-    const latency = this.drawLatency() + delayUs + this.writeOutUs(bio);
-    if (this.faults.stallUs > 0 || this.faults.slowness > 1 || delayUs > 0)
-      this.stuckUntil = Math.max(this.stuckUntil, this.clock.nowMs() + latency / 1000);
-    const isLong = bio.op === REQ_OP.WRITE && bio.sectors > this.medium.blockSectors;
-    if (isLong && this.prng.ratio(1, 3)) {
-      this.clock.in(this.prng.below(latency), () => {
+    if (isWriteOp(bio.op)) this.changeCount += 1;
+    const delayUs = this.faults.consumeDelayUs(bio);
+    const latencyUs = this.pickLatencyUs() + delayUs + this.computeWritebackUs(bio);
+    if (this.faults.stallUs > 0 || this.faults.latencyFactor > 1 || delayUs > 0)
+      this.stallEndMs = Math.max(this.stallEndMs, this.clock.nowMs() + latencyUs / 1000);
+    const isMultiBlock = bio.op === REQ_OP.WRITE && bio.sectors > this.medium.blockSectors;
+    if (isMultiBlock && this.prng.ratio(1, 3)) {
+      this.clock.schedule(this.prng.below(latencyUs), () => {
         if (!this.transfers.has(transfer) || bioError(this, bio) !== 0) return;
-        this.land(transfer, this.prng.below(this.blocksOf(bio)));
+        this.applyBlocks(transfer, this.prng.below(this.countBlocks(bio)));
       });
     }
-    this.clock.in(latency, () => {
+    this.clock.schedule(latencyUs, () => {
       // Who had sent it may have died, on a machine of its own.
       if (this.transfers.has(transfer)) this.finish(transfer);
     });
   }
 
   /** Transfers of a daemon that was killed which are still on their way. */
-  private ghosts: Transfer[] = [];
+  private orphanedWrites: Transfer[] = [];
 
   /** `linger`: it is killed, and the kernel has not yet torn down what it had sent. */
-  daemonKilled(linger: boolean): void {
+  onDaemonKilled(writesLinger: boolean): void {
     const writes = [...this.transfers].filter(
       ({ bio }) => isWriteOp(bio.op) && bioError(this, bio) === 0,
     );
-    if (!linger || writes.length === 0) {
-      this.daemonDied();
+    if (!writesLinger || writes.length === 0) {
+      this.abortTransfers();
       return;
     }
     // The memory of a process that is gone is still the transfer's.
-    this.ghosts = writes.map((transfer) => ({ ...transfer, values: this.valuesOf(transfer.bio) }));
+    this.orphanedWrites = writes.map((transfer) => ({
+      ...transfer,
+      values: this.decodePayload(transfer.bio),
+    }));
     this.transfers.clear();
     this.openLoop = null;
-    this.stuckUntil = 0;
+    this.stallEndMs = 0;
   }
 
   /** What lingers has landed, or not, or in part. `told`: a later daemon has acknowledged something. */
-  layGhosts(told: boolean): void {
+  resolveOrphanedWrites(successorHasAcked: boolean): void {
     const { blockSectors } = this.medium;
-    for (const ghost of this.ghosts) {
-      const first = ghost.bio.sector / blockSectors;
+    for (const orphan of this.orphanedWrites) {
+      const first = orphan.bio.sector / blockSectors;
       if (this.prng.ratio(1, 2)) {
-        checkGhost(this.name, first, told);
-        this.landSome(ghost);
+        checkOrphanedWrite(this.name, first, successorHasAcked);
+        this.applyRandomBlocks(orphan);
       }
-      this.medium.ended(first, first + this.blocksOf(ghost.bio) - 1);
+      this.medium.onWriteDone(first, first + this.countBlocks(orphan.bio) - 1);
     }
-    this.ghosts = [];
+    this.orphanedWrites = [];
   }
 
   /** The daemon is dead: each transfer has landed, or not, or in part. The cache stays. */
-  daemonDied(): void {
+  abortTransfers(): void {
     for (const transfer of this.transfers) {
       const { bio } = transfer;
       if (!isWriteOp(bio.op) || bioError(this, bio) !== 0) continue;
-      if (this.prng.ratio(1, 2)) this.landSome(transfer);
+      if (this.prng.ratio(1, 2)) this.applyRandomBlocks(transfer);
       const first = bio.sector / this.medium.blockSectors;
-      this.medium.ended(first, first + this.blocksOf(bio) - 1);
+      this.medium.onWriteDone(first, first + this.countBlocks(bio) - 1);
     }
     this.transfers.clear();
     this.queries.clear();
     this.openLoop = null;
-    this.stuckUntil = 0;
+    this.stallEndMs = 0;
   }
 
-  get isCut(): boolean {
-    return this.faults.end !== Infinity;
+  get isTruncated(): boolean {
+    return this.faults.truncatedAt !== Infinity;
   }
 
   /** Its device is as long as before, and what was behind the cut is not there any more. */
-  grow(): void {
+  restoreSize(): void {
     const { blockSectors } = this.medium;
-    this.medium.lose(Math.floor(this.faults.end / blockSectors) * blockSectors);
-    this.faults.end = Infinity;
-    this.faults.hasToldEnd = false;
+    this.medium.discardFrom(Math.floor(this.faults.truncatedAt / blockSectors) * blockSectors);
+    this.faults.truncatedAt = Infinity;
+    this.faults.hasReportedTruncation = false;
   }
 
   /** Somebody else has had it; `keepsMetadata`: and has not touched what is behind the data. */
-  overwrite(value: Value, keepsMetadata: boolean): void {
-    this.medium.overwrite(value, Math.min(this.rawFrom, this.sectors));
-    if (!keepsMetadata && this.rawFrom < this.sectors) this.medium.clearFrom(this.rawFrom);
+  overwrite(value: SectorValue, keepsMetadata: boolean): void {
+    this.medium.overwrite(value, Math.min(this.metadataStart, this.sectors));
+    if (!keepsMetadata && this.metadataStart < this.sectors)
+      this.medium.clearFrom(this.metadataStart);
   }
 
   powerCut(): void {
-    this.daemonDied();
+    this.abortTransfers();
     this.medium.powerCut(this.prng);
   }
 
   private isZeroAt(sector: number): boolean {
-    return sector < this.rawFrom && wordAt(this.medium.visible, sector) === ZEROS;
+    return sector < this.metadataStart && wordAt(this.medium.visible, sector) === ZEROS;
   }
 
-  private tell(sector: number, sectors: number, run: Run, lies: boolean): void {
+  private reportAllocation(
+    sector: number,
+    sectors: number,
+    run: Extent,
+    reportsFalseZeroes: boolean,
+  ): void {
     const isZero = this.isZeroAt(sector);
-    let alike = 1;
-    while (alike < sectors && this.isZeroAt(sector + alike) === isZero) alike += 1;
-    run.set(alike, isZero || lies ? RUN.ZERO : RUN.DATA);
+    let extentSectors = 1;
+    while (extentSectors < sectors && this.isZeroAt(sector + extentSectors) === isZero)
+      extentSectors += 1;
+    run.set(extentSectors, isZero || reportsFalseZeroes ? EXTENT_FLAG.ZERO : EXTENT_FLAG.DATA);
   }
 
   /** What it holds when it answers. */
-  private ask(query: ZeroQuery): void {
+  private runZeroQuery(query: ZeroQuery): void {
     this.queries.add(query);
-    const latency = this.drawLatency();
-    if (this.faults.stallUs > 0 || this.faults.slowness > 1)
-      this.stuckUntil = Math.max(this.stuckUntil, this.clock.nowMs() + latency / 1000);
-    this.clock.in(latency, () => {
+    const latencyUs = this.pickLatencyUs();
+    if (this.faults.stallUs > 0 || this.faults.latencyFactor > 1)
+      this.stallEndMs = Math.max(this.stallEndMs, this.clock.nowMs() + latencyUs / 1000);
+    this.clock.schedule(latencyUs, () => {
       if (!this.queries.delete(query)) return;
       query.count = 0;
       for (let i = 0; i < query.sectors; i += 1) {
@@ -310,7 +321,7 @@ export class SimDisk implements BlockDevice {
   }
 
   /** As of a page cache: metadata (REQ_FLAG.META) does not wait for the rest. */
-  private writeOutUs({ op, flags, sectors }: Bio): number {
+  private computeWritebackUs({ op, flags, sectors }: Bio): number {
     const { bytesPerMs } = this.faults;
     if (bytesPerMs === Infinity) return 0;
     const bytes = op === REQ_OP.WRITE ? sectors * SECTOR_SIZE : 0;
@@ -322,32 +333,32 @@ export class SimDisk implements BlockDevice {
     return us;
   }
 
-  private drawLatency(): number {
+  private pickLatencyUs(): number {
     const base = 1 + this.prng.below(this.latencyUs);
     const tail = this.prng.ratio(1, 50) ? 20 : 1;
-    const { stallUs, slowness } = this.faults;
-    if (slowness > 1) this.hasBeenSlow = true;
+    const { stallUs, latencyFactor } = this.faults;
+    if (latencyFactor > 1) this.hasBeenSlow = true;
     const stall = stallUs === 0 ? 0 : stallUs + this.prng.below(stallUs);
-    return base * tail * slowness + stall;
+    return base * tail * latencyFactor + stall;
   }
 
   private finish(transfer: Transfer): void {
     const { bio } = transfer;
-    const wrong = bioError(this, bio);
-    bio.error = wrong === 0 ? this.serve(transfer) : wrong;
+    const validationErrno = bioError(this, bio);
+    bio.error = validationErrno === 0 ? this.execute(transfer) : validationErrno;
     this.transfers.delete(transfer);
-    if (isWriteOp(bio.op)) this.touches += 1;
+    if (isWriteOp(bio.op)) this.changeCount += 1;
     if (bio.error === ERRNO.EIO && needsSync(bio)) this.syncError?.set();
     if (this.syncError === null) this.loop.defer(bio);
     else this.syncError.end(bio, bio.error);
   }
 
-  private serve(transfer: Transfer): number {
+  private execute(transfer: Transfer): number {
     const { bio } = transfer;
-    const errno = this.faults.strike(bio);
+    const errno = this.faults.trigger(bio);
     if (errno !== 0) {
-      this.struckAt = this.step();
-      this.touches += 1;
+      this.lastFaultStep = this.getStep();
+      this.changeCount += 1;
     }
     if (bio.op === REQ_OP.READ) this.read(bio, errno);
     else if (bio.op === REQ_OP.FLUSH) this.flush(transfer, errno);
@@ -356,17 +367,17 @@ export class SimDisk implements BlockDevice {
   }
 
   private read(bio: Bio, errno: number): void {
-    eachSector(bio, (words, from, index) => {
+    forEachSector(bio, (words, wordOffset, index) => {
       const sector = bio.sector + index;
       const value = errno === 0 ? wordAt(this.medium.visible, sector) : GARBAGE;
-      if (sector >= this.rawFrom || isRaw(value)) this.raw.put(words, from, value);
-      else encodeSector(words, from, value, sector - this.origin);
+      if (sector >= this.metadataStart || isRaw(value)) this.raw.copyTo(words, wordOffset, value);
+      else encodeSector(words, wordOffset, value, sector - this.dataOffset);
     });
   }
 
   private flush(transfer: Transfer, errno: number): void {
-    if (errno === 0) this.medium.flush(transfer.sentAt);
-    else this.medium.dropSome(this.prng);
+    if (errno === 0) this.medium.flush(transfer.submitSeq);
+    else this.medium.loseRandomBlocks(this.prng);
   }
 
   private write(transfer: Transfer, errno: number): void {
@@ -376,49 +387,51 @@ export class SimDisk implements BlockDevice {
     const last = (bio.sector + bio.sectors) / blockSectors - 1;
     const isFua = (bio.flags & REQ_FLAG.FUA) !== 0;
     // A flush that failed meanwhile may have lost the part that had landed.
-    if (isFua) transfer.landed = 0;
-    if (errno === 0) this.land(transfer, this.blocksOf(bio));
-    else if (errno === ERRNO.EIO) this.landSome(transfer);
-    this.medium.ended(first, last);
-    if (errno === 0 && isFua) this.medium.force(first, last);
+    if (isFua) transfer.cachedBlocks = 0;
+    if (errno === 0) this.applyBlocks(transfer, this.countBlocks(bio));
+    else if (errno === ERRNO.EIO) this.applyRandomBlocks(transfer);
+    this.medium.onWriteDone(first, last);
+    if (errno === 0 && isFua) this.medium.flushRange(first, last);
     // The errno of a FUA may be that of its sync: what else was in the cache went with it (D8).
-    if (errno === ERRNO.EIO && isFua) this.medium.dropSome(this.prng);
+    if (errno === ERRNO.EIO && isFua) this.medium.loseRandomBlocks(this.prng);
   }
 
-  private blocksOf(bio: Bio): number {
+  private countBlocks(bio: Bio): number {
     return bio.sectors / this.medium.blockSectors;
   }
 
   /** Blocks up to `count` of the transfer reach the cache. */
-  private land(transfer: Transfer, count: number): void {
-    if (count <= transfer.landed) return;
-    const values = this.valuesOf(transfer.bio);
-    for (let i = transfer.landed; i < count; i += 1) this.landBlock(transfer.bio, values, i);
-    transfer.landed = count;
+  private applyBlocks(transfer: Transfer, count: number): void {
+    if (count <= transfer.cachedBlocks) return;
+    const values = this.decodePayload(transfer.bio);
+    for (let i = transfer.cachedBlocks; i < count; i += 1) this.applyBlock(transfer.bio, values, i);
+    transfer.cachedBlocks = count;
   }
 
-  private landSome(transfer: Transfer): void {
-    const values = transfer.values ?? this.valuesOf(transfer.bio);
-    for (let i = transfer.landed; i < this.blocksOf(transfer.bio); i += 1) {
-      if (this.prng.ratio(1, 2)) this.landBlock(transfer.bio, values, i);
+  private applyRandomBlocks(transfer: Transfer): void {
+    const values = transfer.values ?? this.decodePayload(transfer.bio);
+    for (let i = transfer.cachedBlocks; i < this.countBlocks(transfer.bio); i += 1) {
+      if (this.prng.ratio(1, 2)) this.applyBlock(transfer.bio, values, i);
     }
   }
 
-  private landBlock(bio: Bio, values: readonly Value[], index: number): void {
+  private applyBlock(bio: Bio, values: readonly SectorValue[], index: number): void {
     const { blockSectors } = this.medium;
     const block = bio.sector / blockSectors + index;
-    this.medium.land(block, values.slice(index * blockSectors, (index + 1) * blockSectors));
-    this.faults.written(block);
+    this.medium.writeToCache(block, values.slice(index * blockSectors, (index + 1) * blockSectors));
+    this.faults.onBlockWritten(block);
   }
 
-  private valuesOf(bio: Bio): Value[] {
-    if (bio.op !== REQ_OP.WRITE) return new Array<Value>(bio.sectors).fill(ZEROS);
-    const values: Value[] = [];
-    eachSector(bio, (words, from, index) => {
+  private decodePayload(bio: Bio): SectorValue[] {
+    if (bio.op !== REQ_OP.WRITE) return new Array<SectorValue>(bio.sectors).fill(ZEROS);
+    const values: SectorValue[] = [];
+    forEachSector(bio, (words, wordOffset, index) => {
       const sector = bio.sector + index;
-      const isRaw = sector >= this.rawFrom;
+      const isRaw = sector >= this.metadataStart;
       values.push(
-        isRaw ? this.raw.number(words, from) : decodeSector(words, from, sector - this.origin),
+        isRaw
+          ? this.raw.intern(words, wordOffset)
+          : decodeSector(words, wordOffset, sector - this.dataOffset),
       );
     });
     return values;

@@ -3,60 +3,63 @@ import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import {
-  assembleNative,
+  planAssembly,
   type NativeAssembly,
 } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegMetadata } from '../../../core/mirror/format/superblock.ts';
-import { formatNative } from '../../../core/mirror/format/write.ts';
+import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
 import {
-  mapSectorOf,
-  mapShape,
+  locateBitmap,
+  computeBitmapLayout,
   SUPERBLOCK_SECTORS,
-  superblockSectors,
+  locateSuperblocks,
 } from '../../../core/mirror/format/layout.ts';
 import {
-  laterOf,
-  metadataOf,
-  readLegs,
+  chooseCopies,
+  toLegMetadata,
+  probeSuperblocks,
   type SuperblockCopies,
 } from '../../../core/mirror/format/read.ts';
-import { payloadAt, RegionMap } from '../../../core/mirror/format/bitmap-format.ts';
+import { getPayloadOffset, MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import {
-  assembleByMaps,
-  nativeParts,
-  readSet,
-  type NativeParts,
+  planAssemblyWithBitmaps,
+  buildNativeOptions,
+  loadMirrorBitmap,
+  type NativeMirrorOptions,
 } from '../../../core/mirror/assemble/load.ts';
 import {
-  hasForgotten,
-  isMemberBySelf,
-  type SuperblockRead,
+  isBeyondHistory,
+  listsSelfInSync,
+  type DecodedSuperblock,
 } from '../../../core/mirror/format/superblock.ts';
-import { EVIDENCE, slotsOut } from '../../../core/mirror/assemble/no-divergent-writes.ts';
+import {
+  BITMAP_EVIDENCE,
+  listNotInSyncSlots,
+} from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import { at } from '../util/at.ts';
-import { simLoop, type SimClock } from '../harness/clock.ts';
-import { ZEROS, type Value } from '../model/content.ts';
+import { createSimLoop, type SimClock } from '../harness/clock.ts';
+import { ZEROS, type SectorValue } from '../model/content.ts';
 import type { SimDisk } from './disk.ts';
-import { diskOf } from '../util/disk-index.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { SimOptions } from '../harness/options.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
 /** What a start found: the set's parts, or why there is none. */
-export type NativeBegin =
-  | { readonly kind: 'begun'; readonly assembly: Assembled; readonly parts: NativeParts }
+export type NativeStartResult =
+  | { readonly kind: 'begun'; readonly assembly: Assembled; readonly parts: NativeMirrorOptions }
   | { readonly kind: 'refused'; readonly reason: string };
 
 /** A disk's superblocks as they were made out when its medium had changed so often. */
-interface Known {
-  changes: number;
-  shown: LegMetadata | null;
+interface MetadataCache {
+  version: number;
+  visible: LegMetadata | null;
   durable: LegMetadata | null;
 }
 
-interface MapStates {
+interface DecodedBitmapSector {
   readonly index: number;
   readonly states: Uint8Array;
 }
@@ -64,187 +67,200 @@ interface MapStates {
 /** The metadata on the simulated legs: made, looked at from outside, and read by the core's reader. */
 export class NativeLegs {
   /** Legs that the operator wants back at the next start. */
-  readonly readded = new Set<number>();
-  readonly setUuid = uuidOf(0xf00);
+  readonly reAddRequests = new Set<number>();
+  readonly mirrorUuid = makeUuid(0xf00);
   private readonly options: SimOptions;
   private readonly disks: readonly SimDisk[];
   private readonly clock: SimClock;
   private readonly prng: Prng;
   private readonly images = new Map<number, Uint32Array>();
   /** Disks that were put back to an earlier day, once or more. */
-  private readonly putBack = new Set<number>();
-  private readonly all: readonly number[];
+  private readonly rolledBack = new Set<number>();
+  private readonly allDisks: readonly number[];
   /** What was made of the superblocks as they are: forgotten when one has changed. */
-  private readonly known: Known[];
+  private readonly metadataCaches: MetadataCache[];
   private readonly decisions = new Map<string, NativeAssembly>();
-  private members: readonly number[] | null = null;
-  private decidedAt = -1;
+  private trustedCache: readonly number[] | null = null;
+  private decisionVersion = -1;
   /** Where a flipped bit changes what a map says. */
-  private readonly aim: Prng;
+  private readonly bitFlipPrng: Prng;
   /** By disk and content: what a whole sector of the map says. */
-  private readonly states: Map<Value, MapStates>[];
+  private readonly bitmapCaches: Map<SectorValue, DecodedBitmapSector>[];
 
   constructor(options: SimOptions, disks: readonly SimDisk[], clock: SimClock, prng: Prng) {
     this.options = options;
     this.disks = disks;
     this.clock = clock;
     this.prng = prng;
-    this.aim = new Prng(options.seed + 2 ** 52 + 2 ** 22);
-    this.all = disks.map((_, i) => i);
-    this.known = disks.map(() => ({ changes: -1, shown: null, durable: null }));
-    this.states = disks.map(() => new Map<Value, MapStates>());
-    for (const { medium, sectors } of disks) medium.watchFrom = superblockSectors(sectors).b;
+    this.bitFlipPrng = new Prng(options.seed + 2 ** 52 + 2 ** 22);
+    this.allDisks = disks.map((_, i) => i);
+    this.metadataCaches = disks.map(() => ({ version: -1, visible: null, durable: null }));
+    this.bitmapCaches = disks.map(() => new Map<SectorValue, DecodedBitmapSector>());
+    for (const { medium, sectors } of disks) medium.watchFrom = locateSuperblocks(sectors).b;
     this.format();
   }
 
   private format(): void {
-    const first = this.disks.slice(0, this.options.legs);
-    const loop = this.openAll(first.map((_, i) => i));
+    const initialDisks = this.disks.slice(0, this.options.legs);
+    const loop = this.openAll(initialDisks.map((_, i) => i));
     let result = -1;
-    const run = this.drawRun();
-    formatNative(
+    const incarnation = this.genIncarnationId();
+    formatNativeLegs(
       new DmIoClient(loop),
       {
-        uuid: this.setUuid,
+        uuid: this.mirrorUuid,
         name: 'sim',
-        run,
+        run: incarnation,
         dataSectors: this.options.sectors,
         regionSectors: this.options.regionSectors,
         zeroed: this.options.zeroed,
         nowMs: 0,
-        legs: first.map((device, i) => ({
+        legs: initialDisks.map((device, i) => ({
           name: device.name,
-          uuid: uuidOf(i),
+          uuid: makeUuid(i),
           device,
-          inSync: this.options.membersAtFirst.includes(i),
+          inSync: this.options.initialInSyncLegs.includes(i),
         })),
       },
       (errno) => {
         result = errno;
       },
     );
-    this.run();
+    this.runUntilIdle();
     if (result !== 0) throw new SimFailure('exception', `format gave errno ${result}`);
-    this.clock.endLife();
+    this.clock.cancelAll();
   }
 
   /** What a start on these disks would decide, told from outside without any I/O. */
-  decide(disks: readonly number[], isDurable = false): NativeAssembly {
-    const found = this.decideAtFirst(disks, isDurable);
+  planAssembly(disks: readonly number[], isDurable = false): NativeAssembly {
+    const assembly = this.planFromSuperblocks(disks, isDurable);
     // Nobody counts the changes of maps: what they are asked for is not remembered.
-    if (found.kind === 'assembled' || found.isApart !== true) return found;
-    return assembleNative(
-      this.inputsOf(disks, isDurable).map((input, i) => {
-        return { ...input, isUnwritten: this.isUnwritten(at(disks, i), input, isDurable) };
+    if (assembly.kind === 'assembled' || assembly.isSplitBrain !== true) return assembly;
+    return planAssembly(
+      this.buildInputs(disks, isDurable).map((input, i) => {
+        return {
+          ...input,
+          hasNoMissedWrites: this.hasNoMissedWrites(at(disks, i), input, isDurable),
+        };
       }),
     );
   }
 
-  private inputsOf(disks: readonly number[], isDurable: boolean): readonly NativeLegInput[] {
+  private buildInputs(disks: readonly number[], isDurable: boolean): readonly NativeLegInput[] {
     return disks.map((i) => {
       const { sectors } = at(this.disks, i);
-      return { name: `leg${i}`, metadata: this.metadata(i, isDurable), sectors };
+      return { name: `leg${i}`, metadata: this.readMetadata(i, isDurable), sectors };
     });
   }
 
-  private isUnwritten(disk: number, { metadata }: NativeLegInput, isDurable: boolean): boolean {
+  private hasNoMissedWrites(
+    disk: number,
+    { metadata }: NativeLegInput,
+    isDurable: boolean,
+  ): boolean {
     if (metadata.kind !== 'superblock') return false;
     const { superblock } = metadata;
     const { medium, raw } = at(this.disks, disk);
     const regions = Math.ceil(superblock.dataSectors / superblock.regionSectors);
-    const map = new RegionMap(regions, this.setUuid, slotsOut(superblock));
+    const bitmap = new MergedBitmap(regions, this.mirrorUuid, listNotInSyncSlots(superblock));
     const values = isDurable ? medium.durable : medium.visible;
-    const first = mapSectorOf(superblock.deviceSectors, regions);
-    const bytes = raw.bytesOf(values, first, map.sectorsWanted);
-    for (let i = 0; i < map.sectorsWanted; i += 1) map.add(bytes, i * SECTOR_SIZE, i);
-    map.finish();
-    return EVIDENCE.isUnwritten(superblock, map);
+    const first = locateBitmap(superblock.deviceSectors, regions);
+    const bytes = raw.readBytes(values, first, bitmap.sectorsToRead);
+    for (let i = 0; i < bitmap.sectorsToRead; i += 1) bitmap.mergeSector(bytes, i * SECTOR_SIZE, i);
+    bitmap.finish();
+    return BITMAP_EVIDENCE.showsNoMissedWrites(superblock, bitmap);
   }
 
   /** Without the maps. */
-  private decideAtFirst(disks: readonly number[], isDurable: boolean): NativeAssembly {
-    this.forgetOld();
+  private planFromSuperblocks(disks: readonly number[], isDurable: boolean): NativeAssembly {
+    this.invalidateIfChanged();
     const key = `${disks.join()}${isDurable ? ' durable' : ''}`;
-    const decided = this.decisions.get(key);
-    if (decided !== undefined) return decided;
-    const assembly = assembleNative(this.inputsOf(disks, isDurable));
+    const cached = this.decisions.get(key);
+    if (cached !== undefined) return cached;
+    const assembly = planAssembly(this.buildInputs(disks, isDurable));
     this.decisions.set(key, assembly);
     return assembly;
   }
 
   /** Disks that a start on all of them would take for members. */
-  believed(): readonly number[] {
-    this.forgetOld();
-    if (this.members !== null) return this.members;
-    const { all } = this;
-    const now = membersOf(this.decide(all), all);
-    const later = membersOf(this.decide(all, true), all);
-    const members = all.filter((i) => now.includes(i) || later.includes(i));
-    const isByMaps = [false, true].some((isDurable) => {
-      const found = this.decideAtFirst(all, isDurable);
-      return found.kind === 'refused' && found.isApart === true;
+  getTrustedLegs(): readonly number[] {
+    this.invalidateIfChanged();
+    if (this.trustedCache !== null) return this.trustedCache;
+    const { allDisks } = this;
+    const visibleInSync = listInSyncDisks(this.planAssembly(allDisks), allDisks);
+    const durableInSync = listInSyncDisks(this.planAssembly(allDisks, true), allDisks);
+    const trusted = allDisks.filter((i) => visibleInSync.includes(i) || durableInSync.includes(i));
+    const dependsOnBitmaps = [false, true].some((isDurable) => {
+      const assembly = this.planFromSuperblocks(allDisks, isDurable);
+      return assembly.kind === 'refused' && assembly.isSplitBrain === true;
     });
-    if (!isByMaps) this.members = members;
-    return members;
+    if (!dependsOnBitmaps) this.trustedCache = trusted;
+    return trusted;
   }
 
   /** Each count only grows: an equal sum is that of the same superblocks. */
-  private forgetOld(): void {
+  private invalidateIfChanged(): void {
     let changes = 0;
-    for (const { medium } of this.disks) changes += medium.changes;
-    if (changes === this.decidedAt) return;
-    this.decidedAt = changes;
+    for (const { medium } of this.disks) changes += medium.metadataVersion;
+    if (changes === this.decisionVersion) return;
+    this.decisionVersion = changes;
     this.decisions.clear();
-    this.members = null;
+    this.trustedCache = null;
   }
 
   /** What a content says as sector `index` of the disk's map; null: it is no such sector. */
-  mapStates(disk: number, content: Value, index: number): Uint8Array | null {
-    const known = at(this.states, disk);
-    const found = known.get(content);
-    if (found?.index === index) return found.states;
+  decodeBitmapSector(disk: number, content: SectorValue, index: number): Uint8Array | null {
+    const cache = at(this.bitmapCaches, disk);
+    const cached = cache.get(content);
+    if (cached?.index === index) return cached.states;
     const regions = Math.ceil(this.options.sectors / this.options.regionSectors);
-    const map = new RegionMap(regions, this.setUuid, []);
-    const isWhole = map.add(at(this.disks, disk).raw.bytesOf([content], 0, 1), 0, index);
-    if (!isWhole) return null;
-    known.set(content, { index, states: map.states });
-    return map.states;
+    const bitmap = new MergedBitmap(regions, this.mirrorUuid, []);
+    const isValid = bitmap.mergeSector(
+      at(this.disks, disk).raw.readBytes([content], 0, 1),
+      0,
+      index,
+    );
+    if (!isValid) return null;
+    cache.set(content, { index, states: bitmap.states });
+    return bitmap.states;
   }
 
   /** The uuid of a leg that is added now: drawn by who adds it. */
-  drawUuid(): string {
-    return uuidOf(this.prng.u32() + 2 ** 33);
+  genUuid(): string {
+    return makeUuid(this.prng.u32() + 2 ** 33);
   }
 
-  metadata(disk: number, isDurable = false): LegMetadata {
-    const { medium, sectors, laidSectors } = at(this.disks, disk);
-    const known = at(this.known, disk);
-    if (known.changes !== medium.changes) {
-      known.changes = medium.changes;
-      known.shown = null;
-      known.durable = null;
+  readMetadata(disk: number, isDurable = false): LegMetadata {
+    const { medium, sectors, formattedSectors } = at(this.disks, disk);
+    const cache = at(this.metadataCaches, disk);
+    if (cache.version !== medium.metadataVersion) {
+      cache.version = medium.metadataVersion;
+      cache.visible = null;
+      cache.durable = null;
     }
-    const told = isDurable ? known.durable : known.shown;
-    if (told !== null) return told;
+    const cached = isDurable ? cache.durable : cache.visible;
+    if (cached !== null) return cached;
     const values = isDurable ? medium.durable : medium.visible;
-    const here = this.copiesAt(disk, values, sectors);
-    const hasGrown = laidSectors < sectors;
-    const copies = hasGrown ? laterOf(here, this.copiesAt(disk, values, laidSectors)) : here;
-    const metadata = metadataOf(copies);
-    if (isDurable) known.durable = metadata;
-    else known.shown = metadata;
+    const atCurrentEnd = this.readCopies(disk, values, sectors);
+    const hasGrown = formattedSectors < sectors;
+    const copies = hasGrown
+      ? chooseCopies(atCurrentEnd, this.readCopies(disk, values, formattedSectors))
+      : atCurrentEnd;
+    const metadata = toLegMetadata(copies);
+    if (isDurable) cache.durable = metadata;
+    else cache.visible = metadata;
     return metadata;
   }
 
   /** A leg has a newer superblock than the one that was found: that could not be read, as by a fault. */
-  hasOverlooked({ legs }: Assembled): boolean {
-    const truths = this.all.map((disk) => this.metadata(disk));
-    return legs.some(({ own }) =>
-      truths.some(
-        (truth) =>
-          truth.kind === 'superblock' &&
-          truth.superblock.legUuid === own?.superblock.legUuid &&
-          truth.superblock.sequence > own.superblock.sequence,
+  missedNewerSuperblock({ legs }: Assembled): boolean {
+    const actuals = this.allDisks.map((disk) => this.readMetadata(disk));
+    return legs.some(({ onDisk }) =>
+      actuals.some(
+        (actual) =>
+          actual.kind === 'superblock' &&
+          actual.superblock.legUuid === onDisk?.superblock.legUuid &&
+          actual.superblock.sequence > onDisk.superblock.sequence,
       ),
     );
   }
@@ -253,107 +269,118 @@ export class NativeLegs {
    * How long the leg was when what counts of its metadata was laid, by its own word: a daemon that ended while
    * the set grew has put that on no record, nor does one that starts without the leg.
    */
-  laidSectors(disk: number): number {
-    const found = this.metadata(disk);
-    return found.kind === 'superblock'
-      ? found.superblock.deviceSectors
-      : at(this.disks, disk).laidSectors;
+  getFormattedSectors(disk: number): number {
+    const metadata = this.readMetadata(disk);
+    return metadata.kind === 'superblock'
+      ? metadata.superblock.deviceSectors
+      : at(this.disks, disk).formattedSectors;
   }
 
   /** The superblocks of a leg that was so long when they were written. */
-  private copiesAt(disk: number, values: Uint32Array, sectors: number): SuperblockCopies {
-    const { a, b } = superblockSectors(sectors);
+  private readCopies(disk: number, values: Uint32Array, sectors: number): SuperblockCopies {
+    const { a, b } = locateSuperblocks(sectors);
     const { raw } = at(this.disks, disk);
-    return { a: raw.superblock(values, a, sectors), b: raw.superblock(values, b, sectors) };
+    return { a: raw.readSuperblock(values, a, sectors), b: raw.readSuperblock(values, b, sectors) };
   }
 
   /** Starts on the disks that are present, in any order, through the core's own reader. */
-  begin(present: readonly number[]): NativeBegin {
+  assemble(present: readonly number[]): NativeStartResult {
     const order = shuffled(present, this.prng);
-    let begun: NativeBegin = { kind: 'refused', reason: 'the reader never answered' };
-    this.read(this.openAll(order), order, (found) => {
-      begun = found;
+    let result: NativeStartResult = { kind: 'refused', reason: 'the reader never answered' };
+    this.probeAndAssemble(this.openAll(order), order, (outcome) => {
+      result = outcome;
     });
-    this.run();
-    this.clock.endLife();
-    return begun;
+    this.runUntilIdle();
+    this.clock.cancelAll();
+    return result;
   }
 
   /** As `begin`, on disks that a daemon has open: its set is frozen, and another is to take its place. */
-  beginAgain(loop: Loop, present: readonly number[], done: (begun: NativeBegin) => void): void {
-    this.read(loop, shuffled(present, this.prng), done);
+  reassemble(
+    loop: Loop,
+    present: readonly number[],
+    done: (result: NativeStartResult) => void,
+  ): void {
+    this.probeAndAssemble(loop, shuffled(present, this.prng), done);
   }
 
-  private read(loop: Loop, order: readonly number[], done: (begun: NativeBegin) => void): void {
+  private probeAndAssemble(
+    loop: Loop,
+    order: readonly number[],
+    done: (result: NativeStartResult) => void,
+  ): void {
     const client = new DmIoClient(loop);
     const devices = order.map((i) => at(this.disks, i));
-    const sought = devices.map((device) => ({ device, knownSectors: device.laidSectors }));
-    readLegs(client, sought, (legs) => {
+    const candidates = devices.map((device) => ({ device, knownSectors: device.formattedSectors }));
+    probeSuperblocks(client, candidates, (legs) => {
       const inputs = legs.map((copies, i) => {
         const { name, sectors } = at(devices, i);
-        return { name, metadata: metadataOf(copies), sectors };
+        return { name, metadata: toLegMetadata(copies), sectors };
       });
-      assembleByMaps(client, inputs, devices, (found) => {
-        if (found.kind === 'refused') done(found);
-        else this.readSet(client, found, devices, done);
+      planAssemblyWithBitmaps(client, inputs, devices, (planned) => {
+        if (planned.kind === 'refused') done(planned);
+        else this.loadBitmap(client, planned, devices, done);
       });
     });
   }
 
-  private readSet(
+  private loadBitmap(
     client: DmIoClient,
-    found: Assembled,
+    planned: Assembled,
     devices: readonly SimDisk[],
-    done: (begun: NativeBegin) => void,
+    done: (result: NativeStartResult) => void,
   ): void {
-    readSet(client, found, devices, (assembly, map) => {
-      const parts = nativeParts({
+    loadMirrorBitmap(client, planned, devices, (assembly, bitmap) => {
+      const parts = buildNativeOptions({
         assembly,
-        map,
+        bitmap,
         devices,
         names: devices.map(({ name }) => name),
-        run: this.drawRun(),
+        run: this.genIncarnationId(),
         wallClockMs: () => this.clock.nowMs(),
       });
-      done({ kind: 'begun', assembly, parts: this.withReadded(parts) });
+      done({ kind: 'begun', assembly, parts: this.applyReAdds(parts) });
     });
   }
 
   /** The operator's re-add: a delta where the metadata allows it, else everything. */
-  private withReadded(parts: NativeParts): NativeParts {
+  private applyReAdds(parts: NativeMirrorOptions): NativeMirrorOptions {
     const legs = parts.legs.map((leg) => {
-      const isBack = leg.state === 'stale' && this.readded.has(diskOf(leg.name));
-      return isBack ? { ...leg, state: 'resyncing' as const } : leg;
+      const isReAdded = leg.state === 'stale' && this.reAddRequests.has(getDiskIndex(leg.name));
+      return isReAdded ? { ...leg, state: 'resyncing' as const } : leg;
     });
-    this.readded.clear();
+    this.reAddRequests.clear();
     return { ...parts, legs };
   }
 
   /** One copy of a leg's superblock is damaged; never the only one that says the newest. */
-  rotSuperblock(disk: number, prng: Prng): string {
+  corruptSuperblock(disk: number, prng: Prng): string {
     const { medium, raw } = at(this.disks, disk);
-    const laidSectors = this.laidSectors(disk);
-    const places = superblockSectors(laidSectors);
-    const { a, b } = this.copiesAt(disk, medium.visible, laidSectors);
-    const newest = (read: SuperblockRead): number =>
+    const laidSectors = this.getFormattedSectors(disk);
+    const locations = locateSuperblocks(laidSectors);
+    const { a, b } = this.readCopies(disk, medium.visible, laidSectors);
+    const getSequence = (read: DecodedSuperblock): number =>
       read.kind === 'valid' ? read.superblock.sequence : 0;
-    if (newest(a) === 0 && newest(b) === 0) return 'nothing';
-    const isA = newest(a) === newest(b) ? prng.ratio(1, 2) : newest(a) < newest(b);
-    const first = isA ? places.a : places.b;
+    if (getSequence(a) === 0 && getSequence(b) === 0) return 'nothing';
+    const isA =
+      getSequence(a) === getSequence(b) ? prng.ratio(1, 2) : getSequence(a) < getSequence(b);
+    const first = isA ? locations.a : locations.b;
     // A power cut might take the other one: a kill came before its FUA had ended.
-    if (!this.isOnPlatter(disk, isA ? places.b : places.a)) return 'nothing';
+    if (!this.isCopyDurable(disk, isA ? locations.b : locations.a)) return 'nothing';
     const kind = prng.pick(['zeroed', 'torn', 'bit'] as const);
     for (let i = 0; i < SUPERBLOCK_SECTORS; i += 1) {
-      if (kind === 'zeroed') medium.damage(first + i, 0);
-      if (kind === 'torn' && prng.ratio(1, 2)) medium.damage(first + i, raw.noise(prng));
+      if (kind === 'zeroed') medium.corruptSector(first + i, 0);
+      if (kind === 'torn' && prng.ratio(1, 2))
+        medium.corruptSector(first + i, raw.createRandom(prng));
     }
-    const where = first + prng.below(SUPERBLOCK_SECTORS);
-    if (kind === 'bit') medium.damage(where, raw.flipped(at(medium.visible, where), prng));
+    const sector = first + prng.below(SUPERBLOCK_SECTORS);
+    if (kind === 'bit')
+      medium.corruptSector(sector, raw.flipRandomBit(at(medium.visible, sector), prng));
     return `${kind} superblock ${isA ? 'A' : 'B'}`;
   }
 
   /** What a copy of the superblock shows is what it will show whatever happens. */
-  private isOnPlatter(disk: number, first: number): boolean {
+  private isCopyDurable(disk: number, first: number): boolean {
     const { medium } = at(this.disks, disk);
     for (let sector = first; sector < first + SUPERBLOCK_SECTORS; sector += 1) {
       if (!medium.isCertain(sector, at(medium.visible, sector))) return false;
@@ -362,54 +389,55 @@ export class NativeLegs {
   }
 
   /** A sector of a leg's map is damaged: of the only member, or where another member says the same. */
-  rotMap(disk: number, prng: Prng): string {
-    const members = this.believed();
+  corruptBitmap(disk: number, prng: Prng): string {
+    const trusted = this.getTrustedLegs();
     const regions = Math.ceil(this.options.sectors / this.options.regionSectors);
-    const shape = mapShape(regions);
-    const index = prng.below(shape.stateSectors + this.disks.length * shape.lackSectors);
-    const bytes = (i: number): string => {
+    const layout = computeBitmapLayout(regions);
+    const index = prng.below(layout.stateSectors + this.disks.length * layout.outOfSyncSectors);
+    const readSector = (i: number): string => {
       const { medium, raw } = at(this.disks, i);
-      const sector = mapSectorOf(this.laidSectors(i), regions) + index;
-      return raw.bytesOf(medium.visible, sector, 1).join();
+      const sector = locateBitmap(this.getFormattedSectors(i), regions) + index;
+      return raw.readBytes(medium.visible, sector, 1).join();
     };
-    const others = members.filter((i) => i !== disk);
-    const isTold = others.length === 0 || others.some((i) => bytes(i) === bytes(disk));
-    if (members.includes(disk) && !isTold) return 'nothing';
+    const others = trusted.filter((i) => i !== disk);
+    const isRedundant =
+      others.length === 0 || others.some((i) => readSector(i) === readSector(disk));
+    if (trusted.includes(disk) && !isRedundant) return 'nothing';
     const { medium, raw } = at(this.disks, disk);
-    const sector = mapSectorOf(this.laidSectors(disk), regions) + index;
+    const sector = locateBitmap(this.getFormattedSectors(disk), regions) + index;
     const old = at(medium.visible, sector);
     const kind = prng.pick(['zeroed', 'noise', 'bit'] as const);
-    if (kind === 'zeroed') medium.damage(sector, 0);
-    else if (kind === 'noise') medium.damage(sector, raw.noise(prng));
-    else medium.damage(sector, this.flipOne(disk, old, raw.flipped(old, prng)));
+    if (kind === 'zeroed') medium.corruptSector(sector, 0);
+    else if (kind === 'noise') medium.corruptSector(sector, raw.createRandom(prng));
+    else medium.corruptSector(sector, this.flipBitmapBit(disk, old, raw.flipRandomBit(old, prng)));
     return `${kind} map sector ${index}`;
   }
 
   /** Any bit of a map's sector, or one that says dirty, or that a leg lacks a region. */
-  private flipOne(disk: number, old: Value, anywhere: Value): Value {
+  private flipBitmapBit(disk: number, old: SectorValue, randomFlip: SectorValue): SectorValue {
     const { raw } = at(this.disks, disk);
-    if (old === ZEROS || this.aim.ratio(1, 3)) return anywhere;
-    const bytes = raw.bytesOf([old], 0, 1);
-    const places: number[] = [];
-    for (let i = payloadAt(0); i < bytes.length; i += 1) {
+    if (old === ZEROS || this.bitFlipPrng.ratio(1, 3)) return randomFlip;
+    const bytes = raw.readBytes([old], 0, 1);
+    const setBits: number[] = [];
+    for (let i = getPayloadOffset(0); i < bytes.length; i += 1) {
       for (let bit = 0; bit < 8; bit += 1)
-        if (((at(bytes, i) >> bit) & 1) === 1) places.push(8 * i + bit);
+        if (((at(bytes, i) >> bit) & 1) === 1) setBits.push(8 * i + bit);
     }
-    return places.length === 0 ? anywhere : raw.withFlipped(old, this.aim.pick(places));
+    return setBits.length === 0 ? randomFlip : raw.flipBit(old, this.bitFlipPrng.pick(setBits));
   }
 
   /** Now and then the image of a leg is kept, as by somebody who makes backups of it. */
-  keepImages(prng: Prng): void {
+  captureImages(prng: Prng): void {
     for (const [i, { medium }] of this.disks.entries()) {
-      if (prng.ratio(1, 3)) this.images.set(i, medium.snapshot());
+      if (prng.ratio(1, 3)) this.images.set(i, medium.captureImage());
     }
   }
 
   rollBack(disk: number, prng: Prng): boolean {
     const image = this.images.get(disk);
     if (image === undefined || prng.ratio(1, 3)) return false;
-    at(this.disks, disk).medium.putBack(image);
-    this.putBack.add(disk);
+    at(this.disks, disk).medium.restoreImage(image);
+    this.rolledBack.add(disk);
     return true;
   }
 
@@ -417,53 +445,58 @@ export class NativeLegs {
    * A leg that was put back calls itself a member in a run of which the newest superblock knows nothing any more:
    * whether it was started alone since nobody can tell.
    */
-  get isPastForgotten(): boolean {
-    const found = this.all.flatMap((disk) => {
-      const metadata = this.metadata(disk);
+  get isRollbackBeyondHistory(): boolean {
+    const superblocks = this.allDisks.flatMap((disk) => {
+      const metadata = this.readMetadata(disk);
       return metadata.kind === 'superblock' ? [{ disk, superblock: metadata.superblock }] : [];
     });
-    const sequences = found.map(({ superblock }) => superblock.sequence);
-    const newest = found.find(({ superblock }) => superblock.sequence === Math.max(...sequences));
-    return found.some(
+    const sequences = superblocks.map(({ superblock }) => superblock.sequence);
+    const newest = superblocks.find(
+      ({ superblock }) => superblock.sequence === Math.max(...sequences),
+    );
+    return superblocks.some(
       ({ disk, superblock }) =>
-        this.putBack.has(disk) &&
-        isMemberBySelf(superblock) &&
+        this.rolledBack.has(disk) &&
+        listsSelfInSync(superblock) &&
         newest !== undefined &&
-        hasForgotten(newest.superblock, superblock),
+        isBeyondHistory(newest.superblock, superblock),
     );
   }
 
   private openAll(disks: readonly number[]): Loop {
-    const believed = this.believed();
-    const loop = simLoop(this.clock, this.prng);
-    for (const i of disks) at(this.disks, i).open(loop, believed.includes(i));
+    const trusted = this.getTrustedLegs();
+    const loop = createSimLoop(this.clock, this.prng);
+    for (const i of disks) at(this.disks, i).open(loop, trusted.includes(i));
     return loop;
   }
 
-  private run(): void {
-    while (this.clock.busy > 0) this.clock.step();
+  private runUntilIdle(): void {
+    while (this.clock.pendingEvents > 0) this.clock.step();
   }
 
-  private drawRun(): string {
+  private genIncarnationId(): string {
     const half = (): string => this.prng.u32().toString(16).padStart(8, '0');
     return half() + half();
   }
 }
 
-export function membersOf(assembly: NativeAssembly, disks: readonly number[]): readonly number[] {
+export function listInSyncDisks(
+  assembly: NativeAssembly,
+  disks: readonly number[],
+): readonly number[] {
   if (assembly.kind === 'refused') return [];
   return assembly.legs.flatMap(({ input, state }) =>
     state === 'in-sync' && input !== null ? [at(disks, input)] : [],
   );
 }
 
-export function uuidOf(n: number): string {
+export function makeUuid(n: number): string {
   return `00000000-0000-4000-8000-${n.toString(16).padStart(12, '0')}`;
 }
 
 function shuffled(items: readonly number[], prng: Prng): number[] {
-  const left = [...items];
-  const out: number[] = [];
-  while (left.length > 0) out.push(...left.splice(prng.below(left.length), 1));
-  return out;
+  const remaining = [...items];
+  const result: number[] = [];
+  while (remaining.length > 0) result.push(...remaining.splice(prng.below(remaining.length), 1));
+  return result;
 }

@@ -3,83 +3,92 @@ import { Prng } from '../../../core/base/prng.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import {
-  assembleFiled,
-  filedParts,
-  slotsToRead,
-  type SetParts,
+  planAssemblyFromStateFile,
+  buildStateFileOptions,
+  listOutOfSyncSlots,
+  type LoadedMirrorOptions,
 } from '../../../core/mirror/assemble/load.ts';
-import { filedSuperblock } from '../../../core/mirror/superblock/file-store.ts';
-import { superblockOfSet } from '../../../core/mirror/superblock/state-file.ts';
-import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
-import type { MirrorRecorder } from '../../../core/mirror/superblock/store.ts';
+import { buildStateFileSuperblock } from '../../../core/mirror/superblock/file-store.ts';
+import { toStateFileSuperblock } from '../../../core/mirror/superblock/state-file.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
+import type { SuperblockStore } from '../../../core/mirror/superblock/store.ts';
 import type { NativeAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
 import {
-  mapShape,
+  computeBitmapLayout,
   SUPERBLOCK_BYTES,
   SUPERBLOCK_SECTORS,
 } from '../../../core/mirror/format/layout.ts';
-import { RegionMap } from '../../../core/mirror/format/bitmap-format.ts';
+import { MergedBitmap } from '../../../core/mirror/format/bitmap-format.ts';
 import {
   encodeSuperblock,
-  newerCopy,
+  pickNewerCopy,
   type Superblock,
-  type SuperblockRead,
+  type DecodedSuperblock,
 } from '../../../core/mirror/format/superblock.ts';
 import { at } from '../util/at.ts';
 import type { SimClock } from '../harness/clock.ts';
-import { wordsOf } from '../model/content.ts';
-import { diskOf } from '../util/disk-index.ts';
+import { getWordView } from '../model/content.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import { SimDisk } from './disk.ts';
 import { SimFailure } from '../harness/failure.ts';
-import { uuidOf } from './native-legs.ts';
+import { makeUuid } from './native-legs.ts';
 import type { SimOptions } from '../harness/options.ts';
 
 /**
  * The daemon's state directory, where it alone says who is in sync: a set file on a disk with a cache, slow, and with
  * faults. Another table gets another file, and which one counts is one rename.
  */
-export class SimSetFile {
+export class SimStateFile {
   /** Legs that the operator wants back at the next start. */
-  readonly readded = new Set<number>();
+  readonly reAddRequests = new Set<number>();
   /** What is being written: a restart may find it. */
-  attempt: MirrorRecord | null = null;
+  pendingUpdate: SuperblockUpdate | null = null;
   /** Failures so far. */
   failures = 0;
   /** One attempt in so many fails; 0: none. */
-  failureRate = 0;
+  failureEvery = 0;
   private readonly options: SimOptions;
   /** With `external:DIR` the map is before the superblocks; else there is none. */
-  private readonly mapSectors: number;
+  private readonly bitmapSectors: number;
   private readonly sectors: number;
   private readonly clock: SimClock;
   private readonly prng: Prng;
   private disk: SimDisk;
   /** That of the set that runs. */
-  private live: SimDisk;
+  private liveDisk: SimDisk;
   /** Faults of the file that have struck and were not counted yet. */
-  private strikes = 0;
-  private runs = 0;
+  private uncountedFaults = 0;
+  private incarnationCount = 0;
   /** Renames so far. */
   private renames = 0;
-  private known: { readonly disk: SimDisk; readonly changes: number; readonly word: Superblock };
+  private cache: {
+    readonly disk: SimDisk;
+    readonly changes: number;
+    readonly superblock: Superblock;
+  };
 
   constructor(options: SimOptions, clock: SimClock) {
     this.options = options;
-    this.mapSectors = options.log === 'folder' ? mapShape(this.regions).mapSectors : 0;
-    this.sectors = this.mapSectors + 2 * SUPERBLOCK_SECTORS;
+    this.bitmapSectors =
+      options.log === 'folder' ? computeBitmapLayout(this.regions).totalSectors : 0;
+    this.sectors = this.bitmapSectors + 2 * SUPERBLOCK_SECTORS;
     this.clock = clock;
     this.prng = new Prng(options.seed + 2 ** 53 - 2 ** 47);
     const legs = Array.from({ length: options.legs }, (_, slot) => {
-      const hasVote = options.membersAtFirst.includes(slot);
+      const hasVote = options.initialInSyncLegs.includes(slot);
       const flags = { writeMostly: false, failedByHand: false, hasVote, replaces: null };
       const state = hasVote ? ('in-sync' as const) : ('resyncing' as const);
       const errors = { read: 0, write: 0, flush: 0, resync: 0 };
-      const place = { uuid: uuidOf(slot), path: `leg${slot}`, startSector: options.origin };
-      return { ...place, slot, state, ...flags, reason: null, errors };
+      const identity = {
+        uuid: makeUuid(slot),
+        path: `leg${slot}`,
+        startSector: options.dataOffset,
+      };
+      return { ...identity, slot, state, ...flags, reason: null, errors };
     });
-    this.disk = this.make({ generation: 0, clean: true, lost: false, legs });
-    this.live = this.disk;
-    this.known = { disk: this.disk, changes: -1, word: this.read() };
+    this.disk = this.createFile({ generation: 0, clean: true, lost: false, legs });
+    this.liveDisk = this.disk;
+    this.cache = { disk: this.disk, changes: -1, superblock: this.readSuperblock() };
   }
 
   private get regions(): number {
@@ -87,53 +96,59 @@ export class SimSetFile {
   }
 
   /** Grows with every change of what a restart would find, or may. */
-  get touched(): number {
-    return this.disk.touched + this.renames;
+  get stateVersion(): number {
+    return this.disk.stateVersion + this.renames;
   }
 
   /** A write of the map that failed is a failure, too. */
-  countStruck(): void {
-    if (this.mapSectors > 0) this.failures += this.strikes;
-    this.strikes = 0;
+  countBitmapFaults(): void {
+    if (this.bitmapSectors > 0) this.failures += this.uncountedFaults;
+    this.uncountedFaults = 0;
   }
 
   /** What a restart would find. */
-  get word(): Superblock {
-    const { disk, known } = this;
-    const { touched: changes } = disk.medium;
-    if (known.disk !== disk || known.changes !== changes) {
-      this.known = { disk, changes, word: this.read() };
+  get superblock(): Superblock {
+    const { disk, cache } = this;
+    const { stateVersion: changes } = disk.medium;
+    if (cache.disk !== disk || cache.changes !== changes) {
+      this.cache = { disk, changes, superblock: this.readSuperblock() };
     }
-    return this.known.word;
+    return this.cache.superblock;
   }
 
   /** The parts of the next life's set, on these disks; null: no leg in sync is there. */
-  begin(disks: readonly SimDisk[], present: readonly boolean[]): SetParts | null {
-    const { word } = this;
-    const there = word.legs.filter(({ name }) => present[diskOf(name)] === true);
-    const assembly = assembleFiled(word, there);
+  assemble(disks: readonly SimDisk[], present: readonly boolean[]): LoadedMirrorOptions | null {
+    const { superblock } = this;
+    const presentLegs = superblock.legs.filter(({ name }) => present[getDiskIndex(name)] === true);
+    const assembly = planAssemblyFromStateFile(superblock, presentLegs);
     if (assembly.kind === 'refused') return null;
-    const names = there.map(({ name }) => name);
-    const devices = names.map((name) => at(disks, diskOf(name)));
-    this.runs += 1;
-    this.live = this.disk;
+    const names = presentLegs.map(({ name }) => name);
+    const devices = names.map((name) => at(disks, getDiskIndex(name)));
+    this.incarnationCount += 1;
+    this.liveDisk = this.disk;
     const wallClockMs = (): number => this.clock.nowMs();
-    const options = { assembly, devices, names, run: runOf(this.runs), wallClockMs };
-    const map = this.mapSectors === 0 ? null : this.mapOf(assembly);
-    const parts = filedParts(options, this.disk, map);
+    const options = {
+      assembly,
+      devices,
+      names,
+      run: makeIncarnationId(this.incarnationCount),
+      wallClockMs,
+    };
+    const bitmap = this.bitmapSectors === 0 ? null : this.readBitmap(assembly);
+    const parts = buildStateFileOptions(options, this.disk, bitmap);
     const legs = parts.legs.map((leg) => {
-      const isBack = leg.state === 'stale' && this.readded.has(diskOf(leg.name));
-      const state = isBack ? ('resyncing' as const) : leg.state;
-      return { ...leg, state, startSector: this.options.origin };
+      const isReAdded = leg.state === 'stale' && this.reAddRequests.has(getDiskIndex(leg.name));
+      const state = isReAdded ? ('resyncing' as const) : leg.state;
+      return { ...leg, state, startSector: this.options.dataOffset };
     });
-    this.readded.clear();
-    this.watch(parts.recorder);
+    this.reAddRequests.clear();
+    this.instrument(parts.superblockStore);
     return { ...parts, legs };
   }
 
   /** Of a leg that is added now. */
-  drawUuid(): string {
-    return uuidOf(this.prng.u32() + 2 ** 33);
+  genUuid(): string {
+    return makeUuid(this.prng.u32() + 2 ** 33);
   }
 
   open(loop: Loop): void {
@@ -141,27 +156,31 @@ export class SimSetFile {
   }
 
   /** Another table has these legs: its file is made, and named. 0, or an errno: then it may be named all the same. */
-  replace(record: MirrorRecord, done: (errno: number) => void): void {
-    this.name(this.make(record), () => this.prng.ratio(1, 2), done);
+  replace(update: SuperblockUpdate, done: (errno: number) => void): void {
+    this.renameInto(this.createFile(update), () => this.prng.ratio(1, 2), done);
   }
 
   /** The live table has its file again. 0, or an errno. */
-  keep(done: (errno: number) => void): void {
-    this.name(this.live, () => false, done);
+  revertToLive(done: (errno: number) => void): void {
+    this.renameInto(this.liveDisk, () => false, done);
   }
 
-  daemonDied(power: boolean): void {
-    if (power) this.disk.powerCut();
-    else this.disk.daemonDied();
-    this.attempt = null;
+  onDaemonCrash(isPowerCut: boolean): void {
+    if (isPowerCut) this.disk.powerCut();
+    else this.disk.abortTransfers();
+    this.pendingUpdate = null;
   }
 
   /** `isDone`: though it gave an errno. */
-  private name(disk: SimDisk, isDone: () => boolean, done: (errno: number) => void): void {
-    this.clock.in(1 + this.prng.below(this.options.recorderLatencyUs), () => {
-      const fails = this.failureRate > 0 && this.prng.ratio(1, this.failureRate);
+  private renameInto(
+    disk: SimDisk,
+    appliesDespiteError: () => boolean,
+    done: (errno: number) => void,
+  ): void {
+    this.clock.schedule(1 + this.prng.below(this.options.storeLatencyUs), () => {
+      const fails = this.failureEvery > 0 && this.prng.ratio(1, this.failureEvery);
       if (fails) this.failures += 1;
-      if (!fails || isDone()) {
+      if (!fails || appliesDespiteError()) {
         this.disk = disk;
         this.renames += 1;
       }
@@ -169,76 +188,88 @@ export class SimSetFile {
     });
   }
 
-  private watch(recorder: MirrorRecorder): void {
-    const record = recorder.record.bind(recorder);
+  private instrument(store: SuperblockStore): void {
+    const commit = store.commit.bind(store);
     const { disk } = this;
-    recorder.record = (state, done) => {
-      this.attempt = state;
-      if (this.failureRate > 0 && this.prng.ratio(1, this.failureRate)) {
+    store.commit = (update, done) => {
+      this.pendingUpdate = update;
+      if (this.failureEvery > 0 && this.prng.ratio(1, this.failureEvery)) {
         disk.faults.add({
           kind: 'write',
           first: 0,
           last: this.sectors - 1,
           errno: ERRNO.EIO,
-          left: 1,
+          remaining: 1,
         });
       }
-      record(state, (errno) => {
-        this.attempt = null;
+      commit(update, (errno) => {
+        this.pendingUpdate = null;
         if (errno !== ERRNO.OK) this.failures += 1;
         done(errno);
       });
     };
   }
 
-  private make(record: MirrorRecord): SimDisk {
+  private createFile(update: SuperblockUpdate): SimDisk {
     const { options, clock } = this;
-    const latencyUs = options.recorderLatencyUs;
-    const shape = { sectors: this.sectors, limits: DEFAULT_LIMITS, origin: 0, fill: 0, rawFrom: 0 };
+    const latencyUs = options.storeLatencyUs;
+    const diskOptions = {
+      sectors: this.sectors,
+      limits: DEFAULT_LIMITS,
+      dataOffset: 0,
+      fill: 0,
+      metadataStart: 0,
+    };
     const prng = new Prng(options.seed + 2 ** 53 - 2 ** 48 + this.renames);
-    const disk = new SimDisk({ name: 'set file', ...shape, latencyUs }, clock, prng);
-    disk.step = () => (this.strikes += 1);
+    const disk = new SimDisk({ name: 'set file', ...diskOptions, latencyUs }, clock, prng);
+    disk.getStep = () => (this.uncountedFaults += 1);
     const identity = {
-      setUuid: uuidOf(0xf00 + this.renames),
-      setName: 'sim',
+      mirrorUuid: makeUuid(0xf00 + this.renames),
+      mirrorName: 'sim',
       zeroed: false,
-      run: runOf(0),
+      run: makeIncarnationId(0),
       history: [],
-      generation: record.generation,
+      generation: update.generation,
       sequence: 1,
       wallClockMs: () => 0,
     };
     const bytes = new Uint8Array(this.sectors * 512);
-    const word = superblockOfSet(filedSuperblock(identity, options, record, 2));
+    const superblock = toStateFileSuperblock(
+      buildStateFileSuperblock(identity, options, update, 2),
+    );
     for (const copy of [0, 1]) {
-      encodeSuperblock(word, bytes, this.mapSectors * 512 + copy * SUPERBLOCK_BYTES);
+      encodeSuperblock(superblock, bytes, this.bitmapSectors * 512 + copy * SUPERBLOCK_BYTES);
     }
-    const words = wordsOf(bytes);
-    disk.medium.putBack(
-      Uint32Array.from({ length: this.sectors }, (_, i) => disk.raw.number(words, i * 128)),
+    const words = getWordView(bytes);
+    disk.medium.restoreImage(
+      Uint32Array.from({ length: this.sectors }, (_, i) => disk.raw.intern(words, i * 128)),
     );
     return disk;
   }
 
-  private mapOf(assembly: Extract<NativeAssembly, { kind: 'assembled' }>): RegionMap {
+  private readBitmap(assembly: Extract<NativeAssembly, { kind: 'assembled' }>): MergedBitmap {
     const { raw, medium } = this.disk;
-    const bytes = raw.bytesOf(medium.visible, 0, this.mapSectors);
-    const map = new RegionMap(this.regions, assembly.ruler.setUuid, slotsToRead(assembly));
-    for (let i = 0; i < this.mapSectors; i += 1) map.add(bytes, i * 512, i);
-    map.finish();
-    return map;
+    const bytes = raw.readBytes(medium.visible, 0, this.bitmapSectors);
+    const bitmap = new MergedBitmap(
+      this.regions,
+      assembly.authoritative.mirrorUuid,
+      listOutOfSyncSlots(assembly),
+    );
+    for (let i = 0; i < this.bitmapSectors; i += 1) bitmap.mergeSector(bytes, i * 512, i);
+    bitmap.finish();
+    return bitmap;
   }
 
-  private read(): Superblock {
+  private readSuperblock(): Superblock {
     const { raw, medium } = this.disk;
-    const copyAt = (sector: number): SuperblockRead =>
-      raw.superblock(medium.visible, this.mapSectors + sector, 2 * SUPERBLOCK_SECTORS);
-    const found = newerCopy(copyAt(SUPERBLOCK_SECTORS), copyAt(0));
-    if (found.kind !== 'valid') throw new SimFailure('I16', 'no copy of the set file is whole');
-    return found.superblock;
+    const readCopy = (sector: number): DecodedSuperblock =>
+      raw.readSuperblock(medium.visible, this.bitmapSectors + sector, 2 * SUPERBLOCK_SECTORS);
+    const newest = pickNewerCopy(readCopy(SUPERBLOCK_SECTORS), readCopy(0));
+    if (newest.kind !== 'valid') throw new SimFailure('I16', 'no copy of the set file is whole');
+    return newest.superblock;
   }
 }
 
-function runOf(n: number): string {
+function makeIncarnationId(n: number): string {
   return n.toString(16).padStart(16, '0');
 }

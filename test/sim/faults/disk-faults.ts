@@ -10,36 +10,36 @@ export interface Fault {
   readonly first: number;
   readonly last: number;
   readonly errno: number;
-  left: number;
+  remaining: number;
 }
 
 /** Transfers that touch a range take so much longer, `left` of them. */
-interface Stuck {
+interface DelayRule {
   readonly first: number;
   readonly last: number;
   readonly delayUs: number;
-  left: number;
+  remaining: number;
 }
 
 /** What is wrong with one disk just now. */
 export class DiskFaults {
   private faults: Fault[] = [];
-  private stuck: Stuck[] = [];
+  private delays: DelayRule[] = [];
   /** Blocks that cannot be read until they are written again. */
-  private readonly latent = new Set<number>();
+  private readonly badBlocks = new Set<number>();
   private readonly blockSectors: number;
   /** Latencies are multiplied by it. */
-  slowness = 1;
+  latencyFactor = 1;
   /** Above 0 the disk is stuck: what it is given now ends so long after, more or less. */
   stallUs = 0;
   /** Its cache takes all at once, and goes to the platter so fast: a FLUSH waits for that. */
   bytesPerMs = Infinity;
   /** The disk is shorter than it was: from this sector on it answers ENXIO. */
-  end = Infinity;
+  truncatedAt = Infinity;
   /** It has done so. */
-  hasToldEnd = false;
+  hasReportedTruncation = false;
   /** Bios that a fault of each kind would have struck, wherever it was. */
-  readonly asked: Record<FaultKind, number> = { read: 0, write: 0, flush: 0, zeroes: 0 };
+  readonly ioCounts: Record<FaultKind, number> = { read: 0, write: 0, flush: 0, zeroes: 0 };
 
   constructor(blockSectors: number) {
     this.blockSectors = blockSectors;
@@ -49,90 +49,92 @@ export class DiskFaults {
     this.faults.push(fault);
   }
 
-  addStuck(stuck: Stuck): void {
-    this.stuck.push(stuck);
+  addDelay(delay: DelayRule): void {
+    this.delays.push(delay);
   }
 
   /** How much longer than others this bio takes. */
-  delayOf(bio: Bio): number {
-    const touched = this.stuck.find(
+  consumeDelayUs(bio: Bio): number {
+    const match = this.delays.find(
       ({ first, last }) => bio.sector <= last && first < bio.sector + bio.sectors,
     );
-    if (touched === undefined) return 0;
-    touched.left -= 1;
-    if (touched.left === 0) this.stuck = this.stuck.filter((each) => each !== touched);
-    return touched.delayUs;
+    if (match === undefined) return 0;
+    match.remaining -= 1;
+    if (match.remaining === 0) this.delays = this.delays.filter((other) => other !== match);
+    return match.delayUs;
   }
 
-  addLatent(first: number, last: number): void {
+  addBadBlocks(first: number, last: number): void {
     for (let sector = first; sector <= last; sector += 1) {
-      this.latent.add(Math.floor(sector / this.blockSectors));
+      this.badBlocks.add(Math.floor(sector / this.blockSectors));
     }
   }
 
   /** Transient and sticky faults end; latent sectors stay what they are. */
-  heal(): void {
+  clear(): void {
     this.faults = [];
-    this.stuck = [];
-    this.slowness = 1;
+    this.delays = [];
+    this.latencyFactor = 1;
     this.stallUs = 0;
   }
 
   /** Of all sectors, or from this one on. */
-  healLatent(from = 0): void {
-    for (const block of this.latent) {
-      if ((block + 1) * this.blockSectors > from) this.latent.delete(block);
+  clearBadBlocks(from = 0): void {
+    for (const block of this.badBlocks) {
+      if ((block + 1) * this.blockSectors > from) this.badBlocks.delete(block);
     }
   }
 
   /** True when a read of these sectors would fail. */
-  isBad(sector: number, sectors: number): boolean {
-    if (this.readsLatent(sector, sectors)) return true;
-    const end = sector + sectors;
-    if (end > this.end) return true;
-    return this.faults.some((f) => f.kind === 'read' && f.first < end && sector <= f.last);
+  isUnreadable(sector: number, sectors: number): boolean {
+    if (this.hasBadBlock(sector, sectors)) return true;
+    const truncatedAt = sector + sectors;
+    if (truncatedAt > this.truncatedAt) return true;
+    return this.faults.some(
+      (fault) => fault.kind === 'read' && fault.first < truncatedAt && sector <= fault.last,
+    );
   }
 
-  written(block: number): void {
-    this.latent.delete(block);
+  onBlockWritten(block: number): void {
+    this.badBlocks.delete(block);
   }
 
   /** The errno this bio is to end with; 0: none. Uses up a transient fault. */
-  strike(bio: Bio): number {
-    this.note(bio.op);
-    if (bio.op !== REQ_OP.FLUSH && bio.sector + bio.sectors > this.end) {
-      this.hasToldEnd = true;
+  trigger(bio: Bio): number {
+    this.countIo(bio.op);
+    if (bio.op !== REQ_OP.FLUSH && bio.sector + bio.sectors > this.truncatedAt) {
+      this.hasReportedTruncation = true;
       return ERRNO.ENXIO;
     }
-    if (bio.op === REQ_OP.READ && this.readsLatent(bio.sector, bio.sectors)) return ERRNO.EIO;
+    if (bio.op === REQ_OP.READ && this.hasBadBlock(bio.sector, bio.sectors)) return ERRNO.EIO;
     for (const fault of this.faults) {
-      if (!isAbout(fault, bio) || fault.left === 0) continue;
-      fault.left -= 1;
-      if (fault.left === 0) this.faults = this.faults.filter((each) => each !== fault);
+      if (!matchesBio(fault, bio) || fault.remaining === 0) continue;
+      fault.remaining -= 1;
+      if (fault.remaining === 0) this.faults = this.faults.filter((other) => other !== fault);
       return fault.errno;
     }
     return 0;
   }
 
-  private note(op: ReqOp): void {
-    const { asked } = this;
-    if (op === REQ_OP.READ) asked.read += 1;
-    else if (op === REQ_OP.FLUSH) asked.flush += 1;
-    else asked.write += 1;
-    if (op === REQ_OP.WRITE_ZEROES || op === REQ_OP.DISCARD) asked.zeroes += 1;
+  private countIo(op: ReqOp): void {
+    const { ioCounts } = this;
+    if (op === REQ_OP.READ) ioCounts.read += 1;
+    else if (op === REQ_OP.FLUSH) ioCounts.flush += 1;
+    else ioCounts.write += 1;
+    if (op === REQ_OP.WRITE_ZEROES || op === REQ_OP.DISCARD) ioCounts.zeroes += 1;
   }
 
-  private readsLatent(sector: number, sectors: number): boolean {
-    if (this.latent.size === 0) return false;
+  private hasBadBlock(sector: number, sectors: number): boolean {
+    if (this.badBlocks.size === 0) return false;
     const last = Math.floor((sector + sectors - 1) / this.blockSectors);
     for (let block = Math.floor(sector / this.blockSectors); block <= last; block += 1) {
-      if (this.latent.has(block)) return true;
+      if (this.badBlocks.has(block)) return true;
     }
     return false;
   }
 }
 
-function isAbout(fault: Fault, bio: Bio): boolean {
+function matchesBio(fault: Fault, bio: Bio): boolean {
   if (bio.op === REQ_OP.FLUSH) return fault.kind === 'flush';
   const overlaps = bio.sector <= fault.last && fault.first < bio.sector + bio.sectors;
   if (!overlaps) return false;

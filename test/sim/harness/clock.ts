@@ -15,11 +15,11 @@ interface SimEvent {
  */
 export class SimClock implements Clock {
   /** Events of the world that will happen: 0 when only timers are left. */
-  busy = 0;
+  pendingEvents = 0;
   /** Events of the world so far: timers that fire while all wait for a stuck leg are none. */
-  happened = 0;
+  eventCount = 0;
   /** What comes next is the last: most of what is new comes soon, too, and finds its place at once. */
-  private readonly line: SimEvent[] = [];
+  private readonly queue: SimEvent[] = [];
   private nowUs = 0;
 
   nowMs(): number {
@@ -28,40 +28,40 @@ export class SimClock implements Clock {
 
   /** Timers of the core that are armed. */
   get timers(): number {
-    return this.line.length - this.busy;
+    return this.queue.length - this.pendingEvents;
   }
 
   after(delayMs: number, fire: () => void): Timer {
     const event = this.add(delayMs * 1000, true, fire);
     return {
       cancel: () => {
-        const place = this.line.indexOf(event);
-        if (place >= 0) this.line.splice(place, 1);
+        const index = this.queue.indexOf(event);
+        if (index >= 0) this.queue.splice(index, 1);
       },
     };
   }
 
   /** An event of the simulated world. */
-  in(delayUs: number, fire: () => void): void {
-    this.busy += 1;
+  schedule(delayUs: number, fire: () => void): void {
+    this.pendingEvents += 1;
     this.add(delayUs, false, fire);
   }
 
   /** All that was under way will not happen. */
-  endLife(): void {
-    this.line.length = 0;
-    this.busy = 0;
+  cancelAll(): void {
+    this.queue.length = 0;
+    this.pendingEvents = 0;
   }
 
   /** Runs the next event. False: nothing will ever happen, or nothing before `untilMs`. */
   step(untilMs = Infinity): boolean {
-    const next = this.line.at(-1);
+    const next = this.queue.at(-1);
     if (next === undefined || next.atUs > untilMs * 1000) return false;
-    this.line.pop();
+    this.queue.pop();
     this.nowUs = Math.max(this.nowUs, next.atUs);
     if (!next.isTimer) {
-      this.busy -= 1;
-      this.happened += 1;
+      this.pendingEvents -= 1;
+      this.eventCount += 1;
     }
     next.fire();
     return true;
@@ -69,18 +69,18 @@ export class SimClock implements Clock {
 
   private add(delayUs: number, isTimer: boolean, fire: () => void): SimEvent {
     const event = { atUs: this.nowUs + delayUs, isTimer, fire };
-    const { line } = this;
-    let place = line.length;
-    while (place > 0 && (line[place - 1]?.atUs ?? Infinity) <= event.atUs) place -= 1;
-    line.splice(place, 0, event);
+    const { queue } = this;
+    let index = queue.length;
+    while (index > 0 && (queue[index - 1]?.atUs ?? Infinity) <= event.atUs) index -= 1;
+    queue.splice(index, 0, event);
     return event;
   }
 }
 
 /** A loop that runs a moment after it was woken. */
-export function simLoop(clock: SimClock, prng: Prng): Loop {
+export function createSimLoop(clock: SimClock, prng: Prng): Loop {
   const loop: Loop = new Loop({
-    wake: () => clock.in(prng.below(3), () => loop.run()),
+    wake: () => clock.schedule(prng.below(3), () => loop.run()),
     block: () => false,
   });
   return loop;

@@ -4,30 +4,36 @@ import type { Loop } from '../../../core/block/loop.ts';
 import { MappedDevice } from '../../../core/dm/mapped-device.ts';
 import { flushSuspended, resume, suspend } from '../../../core/dm/suspend.ts';
 import { Table } from '../../../core/dm/table.ts';
-import type { MirrorParts } from '../../../core/dm/target-mirror.ts';
-import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
+import type { MirrorTargetConfig } from '../../../core/dm/target-mirror.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { MirrorTarget } from '../../../daemon/runtime/mirror-target.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
-import { MirrorSet } from '../../../core/mirror/mirror.ts';
+import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
-import { simLoop, type SimClock } from './clock.ts';
-import { diskOf } from '../util/disk-index.ts';
+import { createSimLoop, type SimClock } from './clock.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import type { SimOptions } from './options.ts';
 
 /** What a start has decided, with either log. */
 export type DaemonStart = Pick<
   MirrorOptions,
-  'recorder' | 'legs' | 'generation' | 'membersEqual' | 'lost' | 'dirtyLog' | 'clearedGeneration'
+  | 'superblockStore'
+  | 'legs'
+  | 'generation'
+  | 'isClean'
+  | 'hasLostWrites'
+  | 'dirtyLog'
+  | 'clearedGeneration'
 >;
 
 /** One life of the daemon: a mirror set on a loop of its own, and the mapped device above it. */
-export class Daemon {
+export class SimDaemon {
   readonly loop: Loop;
-  set: MirrorSet;
+  mirror: MirrorDevice;
   /** What clients' requests have taken: the world notes them, as an export does. */
-  readonly clients = new IoStats();
+  readonly clientStats = new IoStats();
   /** What clients see. */
   readonly device: MappedDevice;
   private readonly options: SimOptions;
@@ -42,18 +48,18 @@ export class Daemon {
     prng: Prng,
     onEvent: (event: MirrorEvent) => void,
   ) {
-    const loop = simLoop(clock, prng);
+    const loop = createSimLoop(clock, prng);
     this.loop = loop;
     this.options = options;
     this.clock = clock;
     this.onEvent = onEvent;
-    this.set = this.makeSet(open(loop), 0);
-    this.device = new MappedDevice('sim', this.tableOf(this.set), loop);
+    this.mirror = this.createMirror(open(loop), 0);
+    this.device = new MappedDevice('sim', this.createTable(this.mirror), loop);
   }
 
   /** As long as it is suspended its bios end when it is resumed. */
   get isSuspended(): boolean {
-    return this.device.isHeld;
+    return this.device.isSuspended;
   }
 
   submit(bio: Bio): void {
@@ -69,30 +75,30 @@ export class Daemon {
   }
 
   /** The first half of a reload: the set records no more; `done` gets what it would have, or an errno. */
-  freeze(done: (record: MirrorRecord | number) => void): void {
+  freeze(done: (update: SuperblockUpdate | number) => void): void {
     flushSuspended(this.device, (errno) => {
-      if (errno === 0) this.set.lifecycle.freeze(done);
+      if (errno === 0) this.mirror.lifecycle.freeze(done);
       else done(errno);
     });
   }
 
   thaw(): void {
-    this.set.lifecycle.thaw();
+    this.mirror.lifecycle.thaw();
   }
 
   /** The second half: another set of the same legs, made of what is durable now. */
   swap(start: DaemonStart): void {
-    const next = this.makeSet(start, this.set.eventNr);
-    next.lostWrites = this.set.lostWrites;
-    this.set.lifecycle.retire();
-    this.device.swap(this.tableOf(next));
-    this.set = next;
+    const next = this.createMirror(start, this.mirror.eventNr);
+    next.writebackErrors = this.mirror.writebackErrors;
+    this.mirror.lifecycle.retire();
+    this.device.swapTable(this.createTable(next));
+    this.mirror = next;
   }
 
-  private makeSet(start: DaemonStart, eventNr: number): MirrorSet {
+  private createMirror(start: DaemonStart, eventNr: number): MirrorDevice {
     const { options, loop, clock, onEvent } = this;
     const { cleanAfterMs } = options;
-    return new MirrorSet({
+    return new MirrorDevice({
       name: 'sim',
       loop,
       clock,
@@ -102,27 +108,31 @@ export class Daemon {
       ...start,
       ...(start.dirtyLog && { dirtyLog: { ...start.dirtyLog, cleanAfterMs } }),
       readPolicy: options.readPolicy,
-      keepsChecksums: options.keepsSums,
+      keepsChecksums: options.keepsChecksums,
       verifyReads: options.verifiesReads,
       avoidsSlowLegs: options.avoidsSlowLegs,
       slowLeg: options.slowLeg,
       eventNr,
       onEvent,
-      clients: this.clients,
-      pace: options.pace,
+      clientStats: this.clientStats,
+      resyncRate: options.resyncRate,
       legTimeoutMs: (leg) => {
         const { remote } = options;
-        return remote?.legs[diskOf(leg)] === true ? remote.timeoutMs : options.legTimeoutMs;
+        return remote?.legs[getDiskIndex(leg)] === true ? remote.timeoutMs : options.legTimeoutMs;
       },
     });
   }
 
-  private tableOf(set: MirrorSet): Table {
+  private createTable(mirror: MirrorDevice): Table {
     return new Table([
-      { startSector: 0, endSector: this.options.sectors, target: new MirrorTarget(NO_LINE, set) },
+      {
+        startSector: 0,
+        endSector: this.options.sectors,
+        target: new MirrorTarget(NO_TABLE_LINE, mirror),
+      },
     ]);
   }
 }
 
 /** The line of a table, which nobody prints here. */
-const NO_LINE = {} as MirrorParts;
+const NO_TABLE_LINE = {} as MirrorTargetConfig;

@@ -1,37 +1,37 @@
 import { Prng } from '../../../core/base/prng.ts';
 import type { ReadPolicy, SlowLegRule } from '../../../core/mirror/options.ts';
-import { DEFAULT_PACE, type PaceLimits } from '../../../core/mirror/resync/throttle.ts';
-import type { ClientsMix } from '../clients/frontend.ts';
-import type { TellsZeroes } from '../devices/disk.ts';
-import type { GrowthMix } from './grow.ts';
+import { DEFAULT_RESYNC_RATE, type RateLimits } from '../../../core/mirror/resync/throttle.ts';
+import type { FrontendConfig } from '../clients/frontend.ts';
+import type { ZeroReporting } from '../devices/disk.ts';
+import type { GrowConfig } from './grow.ts';
 
 /**
  * What the fault atlas allows.
  * calm: no faults. anchor: one member never has any, the others have all kinds. latent: reads may
  * fail anywhere, but each sector can be read from some member. broken: anything, anywhere.
  */
-type Atlas = 'calm' | 'anchor' | 'latent' | 'broken';
+type AtlasMode = 'calm' | 'anchor' | 'latent' | 'broken';
 
 /** Which legs are remote, and how often a network or a server fails: one action in so many; 0: never. */
-export interface RemoteMix {
+export interface RemoteConfig {
   readonly legs: readonly boolean[];
   readonly links: number;
   readonly timeoutMs: number;
-  readonly troubleEvery: number;
+  readonly faultEvery: number;
   /** Servers come back with another content than they had. */
-  readonly swaps: boolean;
+  readonly swapsContent: boolean;
   /** Connections give way to new ones now and then, to hear how long their export is. */
-  readonly renewals: boolean;
+  readonly renewsConnections: boolean;
 }
 
 /** The mix of one seed. */
 export interface SimOptions {
   readonly seed: number;
-  readonly atlas: Atlas;
+  readonly atlas: AtlasMode;
   readonly legs: number;
   readonly anchor: number;
   /** Legs that are in sync at the beginning; the others have to be filled. */
-  readonly membersAtFirst: readonly number[];
+  readonly initialInSyncLegs: readonly number[];
   readonly regionSectors: number;
   /** Grows with the set: a story has options of its own. */
   sectors: number;
@@ -40,12 +40,12 @@ export interface SimOptions {
   readonly maxSegments: number;
   readonly noZeroes: readonly boolean[];
   readonly noDiscard: boolean;
-  readonly origin: number;
+  readonly dataOffset: number;
   readonly latencyUs: readonly number[];
-  readonly recorderLatencyUs: number;
-  readonly recorderFailureRate: number;
+  readonly storeLatencyUs: number;
+  readonly storeFailureEvery: number;
   readonly readPolicy: ReadPolicy;
-  readonly depth: number;
+  readonly queueDepth: number;
   readonly actions: number;
   readonly maxOpSectors: number;
   /** Percent of requests that aim at one hot place. */
@@ -63,16 +63,16 @@ export interface SimOptions {
   readonly crashEvery: number;
   readonly operatorEvery: number;
   readonly suspendEvery: number;
-  readonly restEvery: number;
+  readonly drainEvery: number;
   readonly powerCutPercent: number;
   readonly absentPercent: number;
-  readonly readdPercent: number;
+  readonly reAddPercent: number;
   /** Where the set keeps its record and its dirty regions. */
-  readonly log: SimLog;
+  readonly log: LogType;
   /** native, disk: how long a region is left dirty. */
   readonly cleanAfterMs: number;
   /** native: chances that metadata rots, or a leg is put back to an earlier day, while all is down. */
-  readonly rotPercent: number;
+  readonly corruptionPercent: number;
   readonly rollbackPercent: number;
   /** native: one action in so many breaks something in the metadata of a leg; 0: never. */
   readonly metaFaultEvery: number;
@@ -85,9 +85,9 @@ export interface SimOptions {
   /** Disks that are no legs at first. */
   readonly spares: number;
   /** The set and its legs become longer; absent: they do not. */
-  readonly grow?: GrowthMix;
+  readonly grow?: GrowConfig;
   /** native: checksums are kept; absent: they are not. */
-  readonly keepsSums?: boolean;
+  readonly keepsChecksums?: boolean;
   /** And clients' reads are checked by them. */
   readonly verifiesReads?: boolean;
   /** Of every leg; 0: none. */
@@ -99,27 +99,34 @@ export interface SimOptions {
   /** One action in so many makes a leg stuck for a while, or lets it go; 0: never. */
   readonly stallEvery: number;
   /** One action in so many makes a leg's device shorter, or as long again; absent: never. */
-  readonly cutEvery?: number;
-  readonly pace: PaceLimits;
+  readonly truncateEvery?: number;
+  readonly resyncRate: RateLimits;
   /** One action in so many begins, stops or resumes a scrub; 0: never. */
   readonly scrubEvery: number;
   /** Whether disks say what reads as zeros; never: as if it were not there. */
-  readonly tellsZeroes?: TellsZeroes;
+  readonly zeroReporting?: ZeroReporting;
   /** Legs that other servers serve; null: none. */
-  readonly remote: RemoteMix | null;
+  readonly remote: RemoteConfig | null;
   /** Clients on connections; absent: requests enter at the mapped device. */
-  readonly clients?: ClientsMix;
+  readonly clients?: FrontendConfig;
   /** Percent of scrubs that repair. Nobody damages legs here, so they find nothing to repair. */
   readonly repairPercent: number;
 }
 
-export const SIM_LOGS = ['core', 'native', 'disk', 'folder'] as const;
-export type SimLog = (typeof SIM_LOGS)[number];
+export const LOG_TYPES = ['core', 'native', 'disk', 'folder'] as const;
+export type LogType = (typeof LOG_TYPES)[number];
 
-const ATLASES: readonly Atlas[] = ['calm', 'anchor', 'anchor', 'anchor', 'latent', 'broken'];
+const ATLAS_MODES: readonly AtlasMode[] = [
+  'calm',
+  'anchor',
+  'anchor',
+  'anchor',
+  'latent',
+  'broken',
+];
 
 /** What only other kinds of stories have. */
-const OF_OTHERS = {
+const DISABLED_FEATURES = {
   metaFaultEvery: 0,
   metaCrashPermille: 0,
   zeroed: false,
@@ -129,44 +136,46 @@ const OF_OTHERS = {
   remote: null,
 } as const;
 
-export function drawOptions(seed: number, log: SimLog = 'core'): SimOptions {
+export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
   // Draws of its own: what the core log's seeds mean stays what it was.
-  const logs = new Prng(seed + 2 ** 45);
+  const logPrng = new Prng(seed + 2 ** 45);
   const prng = new Prng(seed);
-  const atlas = prng.pick(ATLASES);
+  const atlas = prng.pick(ATLAS_MODES);
   const legs = prng.pick([2, 2, 2, 3, 3, 4]);
-  const each = <T>(draw: () => T): T[] => Array.from({ length: legs }, draw);
-  const bigBlocks = prng.ratio(1, 4);
-  const blockSizes = each(() => (bigBlocks && prng.ratio(1, 2) ? 4096 : 512));
-  const block = Math.max(...blockSizes) / 512;
-  const regionSectors = Math.max(block, prng.pick([2, 4, 8, 16]));
+  const perLeg = <T>(generate: () => T): T[] => Array.from({ length: legs }, generate);
+  const hasLargeBlocks = prng.ratio(1, 4);
+  const blockSizes = perLeg(() => (hasLargeBlocks && prng.ratio(1, 2) ? 4096 : 512));
+  const blockSectors = Math.max(...blockSizes) / 512;
+  const regionSectors = Math.max(blockSectors, prng.pick([2, 4, 8, 16]));
   const regions = prng.between(2, 12);
-  const shorter = prng.ratio(1, 3) ? block * prng.below(regionSectors / block) : 0;
+  const lastRegionShortfall = prng.ratio(1, 3)
+    ? blockSectors * prng.below(regionSectors / blockSectors)
+    : 0;
   const anchor = prng.below(legs);
-  const fresh = prng.ratio(1, 4);
-  const stalls = drawStalls(seed, atlas);
-  const membersAtFirst = each(() => 0)
+  const needsInitialSync = prng.ratio(1, 4);
+  const stalls = genStallOptions(seed, atlas);
+  const initialInSyncLegs = perLeg(() => 0)
     .map((_, i) => i)
-    .filter((i) => i === anchor || !fresh || prng.ratio(1, 3));
+    .filter((i) => i === anchor || !needsInitialSync || prng.ratio(1, 3));
   return {
     seed,
     atlas,
     legs,
     anchor,
-    membersAtFirst,
+    initialInSyncLegs,
     regionSectors,
-    sectors: regions * regionSectors - shorter,
+    sectors: regions * regionSectors - lastRegionShortfall,
     blockSizes,
-    maxSectors: each(() => prng.pick([block, block * 2, block * 4, 65536])),
+    maxSectors: perLeg(() => prng.pick([blockSectors, blockSectors * 2, blockSectors * 4, 65536])),
     maxSegments: prng.pick([8, 9, 64]),
-    noZeroes: each(() => prng.ratio(1, 6)),
+    noZeroes: perLeg(() => prng.ratio(1, 6)),
     noDiscard: prng.ratio(1, 4),
-    origin: prng.ratio(1, 4) ? block * 8 : 0,
-    latencyUs: each(() => prng.pick([20, 100, 100, 1000])),
-    recorderLatencyUs: prng.pick([1, 50, 500, 5000]),
-    recorderFailureRate: prng.ratio(1, 6) ? prng.pick([2, 5, 10]) : 0,
-    readPolicy: drawPolicy(prng, legs),
-    depth: prng.pick([1, 2, 4, 8, 16]),
+    dataOffset: prng.ratio(1, 4) ? blockSectors * 8 : 0,
+    latencyUs: perLeg(() => prng.pick([20, 100, 100, 1000])),
+    storeLatencyUs: prng.pick([1, 50, 500, 5000]),
+    storeFailureEvery: prng.ratio(1, 6) ? prng.pick([2, 5, 10]) : 0,
+    readPolicy: genReadPolicy(prng, legs),
+    queueDepth: prng.pick([1, 2, 4, 8, 16]),
     actions: prng.pick([100, 250, 600]),
     maxOpSectors: prng.pick([regionSectors, regionSectors * 2, regionSectors * 3]),
     hotPercent: prng.pick([0, 30, 80]),
@@ -183,51 +192,51 @@ export function drawOptions(seed: number, log: SimLog = 'core'): SimOptions {
     operatorEvery: prng.pick([0, 100, 400]),
     // Of its own generator: what else a seed means stays as it was.
     suspendEvery: new Prng(seed + 2 ** 48).pick([0, 0, 40, 150]),
-    restEvery: prng.pick([0, 100, 300]),
+    drainEvery: prng.pick([0, 100, 300]),
     powerCutPercent: prng.pick([0, 50, 100]),
     absentPercent: prng.pick([0, 0, 20]),
-    readdPercent: prng.pick([0, 50, 90]),
-    ...OF_OTHERS,
+    reAddPercent: prng.pick([0, 50, 90]),
+    ...DISABLED_FEATURES,
     ...stalls,
-    ...drawBackground(seed),
+    ...genBackgroundOptions(seed),
     log,
     // A leg may be stuck for half an hour: not a million turns of the cleaner.
-    cleanAfterMs: Math.max(logs.pick([1, 10, 100, 5000]), stalls.legTimeoutMs),
-    rotPercent: logs.pick([0, 0, 20, 50]),
-    rollbackPercent: logs.pick([0, 0, 20]),
+    cleanAfterMs: Math.max(logPrng.pick([1, 10, 100, 5000]), stalls.legTimeoutMs),
+    corruptionPercent: logPrng.pick([0, 0, 20, 50]),
+    rollbackPercent: logPrng.pick([0, 0, 20]),
     // The legs carry the record.
-    ...(log === 'native' && { origin: 0, recorderFailureRate: 0 }),
+    ...(log === 'native' && { dataOffset: 0, storeFailureEvery: 0 }),
   };
 }
 
 /** A set of four regions, all legs alike and without faults. */
-export function smallSet(
+export function smallMirrorOptions(
   { seed, legs }: Pick<SimOptions, 'seed' | 'legs'>,
-  log: SimLog = 'native',
+  log: LogType = 'native',
 ): SimOptions {
-  const each = <T>(value: T): T[] => Array.from({ length: legs }, () => value);
+  const perLeg = <T>(value: T): T[] => Array.from({ length: legs }, () => value);
   return {
-    ...drawOptions(seed, log),
+    ...genOptions(seed, log),
     atlas: 'calm',
     legs,
     anchor: 0,
-    membersAtFirst: Array.from({ length: legs }, (_, i) => i),
+    initialInSyncLegs: Array.from({ length: legs }, (_, i) => i),
     regionSectors: 2,
     sectors: 8,
-    blockSizes: each(512),
-    maxSectors: each(65536),
+    blockSizes: perLeg(512),
+    maxSectors: perLeg(65536),
     maxSegments: 64,
-    noZeroes: each(false),
-    latencyUs: each(50),
+    noZeroes: perLeg(false),
+    latencyUs: perLeg(50),
     readPolicy: { kind: 'round-robin' },
     cleanAfterMs: 1,
-    rotPercent: 0,
+    corruptionPercent: 0,
     rollbackPercent: 0,
   };
 }
 
 /** The same seed with faults in the metadata of its native legs, or with legs of zeros; draws of its own. */
-export function withMetaFaults(options: SimOptions): SimOptions {
+export function withMetadataFaults(options: SimOptions): SimOptions {
   const prng = new Prng(options.seed + 2 ** 52);
   return {
     ...options,
@@ -238,7 +247,10 @@ export function withMetaFaults(options: SimOptions): SimOptions {
 }
 
 /** Legs that do not answer for minutes: of their own generator, as all that came later. */
-function drawStalls(seed: number, atlas: Atlas): Pick<SimOptions, 'legTimeoutMs' | 'stallEvery'> {
+function genStallOptions(
+  seed: number,
+  atlas: AtlasMode,
+): Pick<SimOptions, 'legTimeoutMs' | 'stallEvery'> {
   const prng = new Prng(seed + 2 ** 49);
   const mayStall = atlas === 'anchor' || atlas === 'broken';
   if (!mayStall || prng.ratio(3, 4)) return { legTimeoutMs: 0, stallEvery: 0 };
@@ -246,13 +258,13 @@ function drawStalls(seed: number, atlas: Atlas): Pick<SimOptions, 'legTimeoutMs'
 }
 
 /** The same seed with a leg that is slow, and one that does not answer for seconds, again and again. */
-export function drawSlowOptions(seed: number): SimOptions {
+export function genSlowLegOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 43);
-  const base = drawOptions(seed, prng.pick(SIM_LOGS));
+  const base = genOptions(seed, prng.pick(LOG_TYPES));
   // The one without faults is never out.
-  const slow = (base.anchor + prng.between(1, base.legs - 1)) % base.legs;
+  const slowIndex = (base.anchor + prng.between(1, base.legs - 1)) % base.legs;
   const latencyUs = base.latencyUs.map((us, i) =>
-    i === slow ? prng.pick([2000, 5000, 20_000]) : us,
+    i === slowIndex ? prng.pick([2000, 5000, 20_000]) : us,
   );
   const stalls = { legTimeoutMs: prng.pick([2000, 10_000]), stallEvery: prng.pick([20, 60]) };
   const slowLeg = prng.pick([undefined, { times: 4, ms: 100 }, { times: 10, ms: 1000 }]);
@@ -262,50 +274,55 @@ export function drawSlowOptions(seed: number): SimOptions {
 }
 
 /** Drawn apart, so that seeds keep the rest of their story. */
-function drawBackground(seed: number): Pick<SimOptions, 'pace' | 'scrubEvery' | 'repairPercent'> {
+function genBackgroundOptions(
+  seed: number,
+): Pick<SimOptions, 'resyncRate' | 'scrubEvery' | 'repairPercent'> {
   const prng = new Prng(seed + 2 ** 45);
-  const min = prng.pick([2 ** 18, DEFAULT_PACE.min, 2 ** 26]);
+  const min = prng.pick([2 ** 18, DEFAULT_RESYNC_RATE.min, 2 ** 26]);
   return {
-    pace: { min, max: prng.pick([Infinity, Infinity, min, min * 4]) },
+    resyncRate: { min, max: prng.pick([Infinity, Infinity, min, min * 4]) },
     scrubEvery: prng.pick([0, 0, 40, 150]),
     repairPercent: prng.pick([0, 50, 100]),
   };
 }
 
 /**
- * The same seed with spare disks and an operator at work on the legs. The draws of `drawOptions` stay
+ * The same seed with spare disks and an operator at work on the legs. The draws of `genOptions` stay
  * what they are: its seeds are regressions.
  */
-export function drawLegOptions(seed: number, log: SimLog = 'core'): SimOptions {
-  const base = drawOptions(seed, log);
+export function genLegChangeOptions(seed: number, log: LogType = 'core'): SimOptions {
+  const base = genOptions(seed, log);
   const prng = new Prng(seed + 2 ** 46);
   const spares = prng.between(1, 3);
-  const more = <T>(draw: () => T): T[] => Array.from({ length: spares }, draw);
-  const block = Math.max(...base.blockSizes) / 512;
+  const perSpare = <T>(generate: () => T): T[] => Array.from({ length: spares }, generate);
+  const blockSectors = Math.max(...base.blockSizes) / 512;
   return {
     ...base,
     // Where reads fail anywhere but each sector is left on some member, no leg can be spared.
     atlas: base.atlas === 'latent' ? 'anchor' : base.atlas,
     spares,
-    blockSizes: [...base.blockSizes, ...more(() => 512 * prng.pick([1, block]))],
-    maxSectors: [...base.maxSectors, ...more(() => prng.pick([block, block * 4, 65536]))],
-    noZeroes: [...base.noZeroes, ...more(() => prng.ratio(1, 6))],
-    latencyUs: [...base.latencyUs, ...more(() => prng.pick([20, 100, 1000]))],
+    blockSizes: [...base.blockSizes, ...perSpare(() => 512 * prng.pick([1, blockSectors]))],
+    maxSectors: [
+      ...base.maxSectors,
+      ...perSpare(() => prng.pick([blockSectors, blockSectors * 4, 65536])),
+    ],
+    noZeroes: [...base.noZeroes, ...perSpare(() => prng.ratio(1, 6))],
+    latencyUs: [...base.latencyUs, ...perSpare(() => prng.pick([20, 100, 1000]))],
     legChangeEvery: prng.pick([10, 30, 60]),
   };
 }
 
 /** The same seed with checksums; in half of them an operator works on the legs, in half metadata has faults. */
-export function drawSumOptions(seed: number): SimOptions {
+export function genChecksumOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 25);
-  const drawn = prng.ratio(1, 2) ? drawOptions(seed, 'native') : drawLegOptions(seed, 'native');
-  return withSums(prng.ratio(1, 2) ? drawn : withMetaFaults(drawn), prng);
+  const base = prng.ratio(1, 2) ? genOptions(seed, 'native') : genLegChangeOptions(seed, 'native');
+  return withChecksums(prng.ratio(1, 2) ? base : withMetadataFaults(base), prng);
 }
 
-export function withSums(base: SimOptions, prng: Prng): SimOptions {
+export function withChecksums(base: SimOptions, prng: Prng): SimOptions {
   return {
     ...base,
-    keepsSums: true,
+    keepsChecksums: true,
     verifiesReads: base.seed % 2 === 0,
     regionSectors: Math.max(8, base.regionSectors),
     // Sums are of 4 KiB: long requests write whole blocks.
@@ -315,13 +332,13 @@ export function withSums(base: SimOptions, prng: Prng): SimOptions {
 }
 
 /** One leg is all there is, with faults of all kinds, and every write of its clients is with FUA. */
-export function drawOnlyLegOptions(seed: number): SimOptions {
+export function genSingleLegOptions(seed: number): SimOptions {
   return {
-    ...drawOptions(seed),
+    ...genOptions(seed),
     atlas: 'broken',
     legs: 1,
     anchor: 0,
-    membersAtFirst: [0],
+    initialInSyncLegs: [0],
     latencyUs: [100],
     readPolicy: { kind: 'least-pending' },
     faultEvery: 10,
@@ -331,11 +348,11 @@ export function drawOnlyLegOptions(seed: number): SimOptions {
 }
 
 /** The same seed with legs that are served by others, behind a network. */
-export function drawRemoteOptions(
+export function genRemoteOptions(
   seed: number,
-  more: 'swaps' | 'renewals' | null = null,
+  variant: 'swaps' | 'renewals' | null = null,
 ): SimOptions {
-  const base = drawOptions(seed);
+  const base = genOptions(seed);
   const prng = new Prng(seed + 2 ** 52);
   // A network takes a whole leg away, so none can be spared where each has something only it can read.
   const atlas = base.atlas === 'latent' ? 'anchor' : base.atlas;
@@ -345,21 +362,21 @@ export function drawRemoteOptions(
     legs,
     links: prng.pick([1, 2, 2, 3]),
     timeoutMs: prng.pick([400, 2000, 10_000]),
-    troubleEvery: atlas === 'calm' ? 0 : prng.pick([10, 40, 120]),
-    swaps: more === 'swaps',
-    renewals: more === 'renewals',
+    faultEvery: atlas === 'calm' ? 0 : prng.pick([10, 40, 120]),
+    swapsContent: variant === 'swaps',
+    renewsConnections: variant === 'renewals',
   };
   return { ...base, atlas, remote };
 }
 
 /** The same seed with an operator at work on the legs, and legs whose devices become shorter, and longer again. */
-export function drawCutOptions(seed: number): SimOptions {
-  const base = drawLegOptions(seed);
+export function genTruncationOptions(seed: number): SimOptions {
+  const base = genLegChangeOptions(seed);
   const prng = new Prng(seed + 2 ** 52 + 2 ** 24);
-  return { ...base, atlas: 'anchor', cutEvery: prng.pick([10, 30, 100]) };
+  return { ...base, atlas: 'anchor', truncateEvery: prng.pick([10, 30, 100]) };
 }
 
-function drawPolicy(prng: Prng, legs: number): ReadPolicy {
+function genReadPolicy(prng: Prng, legs: number): ReadPolicy {
   const kind = prng.pick(['least-pending', 'round-robin', 'prefer'] as const);
   return kind === 'prefer' ? { kind, leg: prng.below(legs) } : { kind };
 }

@@ -1,44 +1,48 @@
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { MirrorRecord } from '../../../core/mirror/superblock/update.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { at } from '../util/at.ts';
-import { isBlindStart, watchRecords, withLog, withSites } from './startup.ts';
-import { diskOf } from '../util/disk-index.ts';
+import { trustsStaleLeg, observeCommits, withDirtyLog, withRemoteDevices } from './startup.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import { SimFailure } from './failure.ts';
-import { adoptLength, growFrozen } from './grow.ts';
-import { membersOf, type NativeBegin, type NativeLegs } from '../devices/native-legs.ts';
-import type { World } from './simulation.ts';
+import { adoptMirrorSize, growFrozenMirror } from './grow.ts';
+import {
+  listInSyncDisks,
+  type NativeStartResult,
+  type NativeLegs,
+} from '../devices/native-legs.ts';
+import type { Simulation } from './simulation.ts';
 
 /**
  * The next table of a suspended daemon has the same legs: what the record calls in sync stays so,
  * every other leg that is there joins again. 0, or an errno: nothing has changed. Clients go on
  * calling meanwhile, and a crash may come at any step: then `done` is never called.
  */
-export function reload(world: World, done: (errno: number) => void): void {
-  const { daemon, setFile, native } = world;
+export function reload(sim: Simulation, done: (errno: number) => void): void {
+  const { daemon, stateFile, native } = sim;
   if (native !== null) {
-    reloadNative(world, native, done);
+    reloadNative(sim, native, done);
     return;
   }
-  freeze(world, done, (frozen) => {
+  freeze(sim, done, (frozen) => {
     const legs = frozen.legs.map((leg) => {
-      const disk = diskOf(leg.path);
-      const isThere = world.present[disk] === true && !at(world.disks, disk).isCut;
-      const joins = leg.state !== 'in-sync' && isThere;
-      return joins ? { ...leg, state: 'resyncing' as const } : leg;
+      const disk = getDiskIndex(leg.path);
+      const isPresent = sim.present[disk] === true && !at(sim.disks, disk).isTruncated;
+      const needsResync = leg.state !== 'in-sync' && isPresent;
+      return needsResync ? { ...leg, state: 'resyncing' as const } : leg;
     });
     const next = { ...frozen, generation: frozen.generation + 1, legs };
-    setFile.replace(next, (errno) => {
+    stateFile.replace(next, (errno) => {
       if (errno !== 0) {
-        keepTable(world, () => done(errno));
+        revertToLiveTable(sim, () => done(errno));
         return;
       }
-      const parts = setFile.begin(world.disks, world.present);
+      const parts = stateFile.assemble(sim.disks, sim.present);
       if (parts === null) throw new SimFailure('I10', 'no in-sync leg is available');
-      world.say(() => `RELOAD ${parts.legs.map(({ state }) => state).join(' ')}`);
-      setFile.open(daemon.loop);
-      const start = withLog(world, parts);
-      daemon.swap(withSites(world, start));
-      world.noteMembers(start);
+      sim.log(() => `RELOAD ${parts.legs.map(({ state }) => state).join(' ')}`);
+      stateFile.open(daemon.loop);
+      const start = withDirtyLog(sim, parts);
+      daemon.swap(withRemoteDevices(sim, start));
+      sim.trackInitialLegs(start);
       done(0);
     });
   });
@@ -46,59 +50,59 @@ export function reload(world: World, done: (errno: number) => void): void {
 
 /** `frozen` gets what the set would have recorded; else `done` gets an errno, and the set goes on. */
 function freeze(
-  { daemon }: World,
+  { daemon }: Simulation,
   done: (errno: number) => void,
-  frozen: (record: MirrorRecord) => void,
+  onFrozen: (update: SuperblockUpdate) => void,
 ): void {
-  daemon.freeze((record) => {
-    if (typeof record === 'number') {
-      done(record);
-    } else if (daemon.set.hasLate()) {
+  daemon.freeze((update) => {
+    if (typeof update === 'number') {
+      done(update);
+    } else if (daemon.mirror.hasAbandonedIo()) {
       // What was given up on may still land: no other set may have the leg before.
       daemon.thaw();
       done(ERRNO.EBUSY);
-    } else frozen(record);
+    } else onFrozen(update);
   });
 }
 
 /** With the native log the legs themselves say what the next set is made of. */
-function reloadNative(world: World, native: NativeLegs, done: (errno: number) => void): void {
-  const { daemon } = world;
-  freeze(world, done, () => {
-    const here = world.disks.flatMap((_, i) => (world.present[i] === true ? [i] : []));
-    for (const disk of here) if (world.isHeads()) native.readded.add(disk);
-    const swap = (begun: NativeBegin): void => {
-      const best = membersOf(native.decide(here), here);
-      if (begun.kind === 'refused' || isBlindStart(world, begun.parts.legs, best)) {
-        if (world.options.metaFaultEvery === 0)
-          throw new SimFailure('I10', begun.kind === 'refused' ? begun.reason : 'blind');
+function reloadNative(sim: Simulation, native: NativeLegs, done: (errno: number) => void): void {
+  const { daemon } = sim;
+  freeze(sim, done, () => {
+    const present = sim.disks.flatMap((_, i) => (sim.present[i] === true ? [i] : []));
+    for (const disk of present) if (sim.flipCoin()) native.reAddRequests.add(disk);
+    const swap = (result: NativeStartResult): void => {
+      const trusted = listInSyncDisks(native.planAssembly(present), present);
+      if (result.kind === 'refused' || trustsStaleLeg(sim, result.parts.legs, trusted)) {
+        if (sim.options.metaFaultEvery === 0)
+          throw new SimFailure('I10', result.kind === 'refused' ? result.reason : 'blind');
         daemon.thaw();
         done(ERRNO.EIO);
         return;
       }
-      const states = begun.parts.legs.map(({ state }) => state);
-      world.say(() => `RELOAD ${states.join(' ')}`);
-      adoptLength(world, begun);
-      watchRecords(world, begun.parts.recorder);
-      daemon.swap(begun.parts);
-      world.noteMembers(begun.parts);
+      const states = result.parts.legs.map(({ state }) => state);
+      sim.log(() => `RELOAD ${states.join(' ')}`);
+      adoptMirrorSize(sim, result);
+      observeCommits(sim, result.parts.superblockStore);
+      daemon.swap(result.parts);
+      sim.trackInitialLegs(result.parts);
       done(0);
     };
-    native.beginAgain(daemon.loop, here, (begun) => {
-      if (world.options.grow === undefined) swap(begun);
-      else growFrozen(world, begun, () => native.beginAgain(daemon.loop, here, swap));
+    native.reassemble(daemon.loop, present, (result) => {
+      if (sim.options.grow === undefined) swap(result);
+      else growFrozenMirror(sim, result, () => native.reassemble(daemon.loop, present, swap));
     });
   });
 }
 
 /** The record may name the next table: no bio goes on before it names the live one again. */
-function keepTable(world: World, done: () => void): void {
-  world.setFile.keep((errno) => {
+function revertToLiveTable(sim: Simulation, done: () => void): void {
+  sim.stateFile.revertToLive((errno) => {
     if (errno !== 0) {
-      keepTable(world, done);
+      revertToLiveTable(sim, done);
       return;
     }
-    world.daemon.thaw();
+    sim.daemon.thaw();
     done();
   });
 }

@@ -1,6 +1,6 @@
 import { SimFailure } from './failure.ts';
 import type { SimOptions } from './options.ts';
-import { World, type Trace } from './simulation.ts';
+import { Simulation, type Trace } from './simulation.ts';
 
 /** How a seed went. `failure` is null when all is well. */
 export interface SimResult {
@@ -9,22 +9,22 @@ export interface SimResult {
 }
 
 /** Plays a story in a world of its own, up to the first law that is broken. */
-export function playStory(
+export function runScenario(
   options: SimOptions,
   trace: Trace,
-  story: (world: World) => void,
+  scenario: (sim: Simulation) => void,
 ): SimResult {
-  const world = new World(options, trace);
+  const sim = new Simulation(options, trace);
   try {
-    story(world);
+    scenario(sim);
   } catch (error) {
-    return { failure: asFailure(error), events: world.step };
+    return { failure: toSimFailure(error), events: sim.step };
   }
-  return { failure: null, events: world.step };
+  return { failure: null, events: sim.step };
 }
 
 /** A broken assertion of the core is a find too. */
-export function asFailure(error: unknown): SimFailure {
+export function toSimFailure(error: unknown): SimFailure {
   if (error instanceof SimFailure) return error;
   if (!(error instanceof Error)) return new SimFailure('exception', String(error));
   const failure = new SimFailure('exception', error.message);

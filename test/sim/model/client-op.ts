@@ -1,17 +1,17 @@
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio, type BioOwner } from '../../../core/block/bio.ts';
 import { opName, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
-import { Loan, type Issuer } from '../../../core/block/buffer-ref.ts';
+import { BufferRef, type IoOrigin } from '../../../core/block/buffer-ref.ts';
 import {
   decodeSector,
-  eachSector,
+  forEachSector,
   encodeSector,
   GARBAGE,
-  wordsOf,
+  getWordView,
   ZEROS,
-  type Value,
+  type SectorValue,
 } from './content.ts';
-import type { Entry, Verdict } from './model.ts';
+import type { WriteEntry, ReadVerdict } from './model.ts';
 
 /** Memory for requests, used again: allocation is what a simulation spends most of its time on. */
 export class PagePool {
@@ -39,55 +39,55 @@ export class ClientOp implements BioOwner {
   readonly sector: number;
   readonly sectors: number;
   /** What a WRITE writes. */
-  readonly value: Value;
+  readonly value: SectorValue;
   /** The world's step of the call. */
-  readonly from: number;
+  readonly submitStep: number;
   /** Failed attempts of the recorder at the call: one more excuses an error. */
-  readonly recorderFailures: number;
+  readonly storeFailuresAtSubmit: number;
   /** The client it is of; over connections: the one it was sent on. */
-  issuer: Issuer;
+  origin: IoOrigin;
   /** The model's entries of a write, by sector. */
-  entries: Entry[] = [];
-  calledMs = 0;
+  entries: WriteEntry[] = [];
+  submittedMs = 0;
   /** Losses of this life at the call. */
-  lossesBefore = 0;
+  errorSerialAtSubmit = 0;
   /** Something was still to be written again when it was called. */
-  metLoss = false;
+  sawLostWrites = false;
   error = 0;
-  ended = false;
+  isCompleted = false;
   /** What the model says to each sector a read has brought; set before the checkers look. */
-  verdicts: Verdict[] = [];
+  verdicts: ReadVerdict[] = [];
   /** How the memory is cut up. */
-  pieceSectors = 1;
+  vecSectors = 1;
   /** It is to be sent once more, with other memory. */
   onRetry: () => void = () => undefined;
-  private loan: Loan;
+  private bufferRef: BufferRef;
   /** At its end somebody could still use its memory: nobody has poisoned it. */
-  private isLent = false;
+  private isStillReferenced = false;
   private pages: PagePool | null = null;
   private readonly bio = new Bio();
-  private readonly onEnd: (op: ClientOp) => void;
+  private readonly onDone: (op: ClientOp) => void;
 
   constructor(
-    shape: { op: ReqOp; flags: number; sector: number; sectors: number },
+    spec: { op: ReqOp; flags: number; sector: number; sectors: number },
     id: number,
-    value: Value,
-    from: number,
-    recorderFailures: number,
-    issuer: Issuer,
-    onEnd: (op: ClientOp) => void,
+    value: SectorValue,
+    submitStep: number,
+    storeFailuresAtSubmit: number,
+    origin: IoOrigin,
+    onDone: (op: ClientOp) => void,
   ) {
-    this.op = shape.op;
-    this.flags = shape.flags;
-    this.sector = shape.sector;
-    this.sectors = shape.sectors;
+    this.op = spec.op;
+    this.flags = spec.flags;
+    this.sector = spec.sector;
+    this.sectors = spec.sectors;
     this.id = id;
     this.value = value;
-    this.from = from;
-    this.recorderFailures = recorderFailures;
-    this.issuer = issuer;
-    this.loan = new Loan(issuer);
-    this.onEnd = onEnd;
+    this.submitStep = submitStep;
+    this.storeFailuresAtSubmit = storeFailuresAtSubmit;
+    this.origin = origin;
+    this.bufferRef = new BufferRef(origin);
+    this.onDone = onDone;
   }
 
   get isWrite(): boolean {
@@ -95,12 +95,12 @@ export class ClientOp implements BioOwner {
   }
 
   /** The value each sector holds once a write has taken effect. */
-  get effect(): Value {
+  get resultValue(): SectorValue {
     return this.op === REQ_OP.WRITE ? this.value : ZEROS;
   }
 
-  makeBio(pages: PagePool): Bio {
-    const { bio, pieceSectors } = this;
+  buildBio(pages: PagePool): Bio {
+    const { bio, vecSectors } = this;
     this.pages = pages;
     bio.error = 0;
     bio.op = this.op;
@@ -108,61 +108,61 @@ export class ClientOp implements BioOwner {
     bio.sector = this.sector;
     bio.sectors = this.sectors;
     bio.owner = this;
-    bio.loan = this.loan;
+    bio.bufferRef = this.bufferRef;
     bio.vecCount = 0;
     if (this.op === REQ_OP.READ || this.op === REQ_OP.WRITE)
-      this.makeMemory(pieceSectors, pages.get());
+      this.setUpVecs(vecSectors, pages.get());
     return bio;
   }
 
   endIo(bio: Bio): void {
-    if (this.ended) throw new Error('a bio has ended twice');
-    if (bio.error !== 0 && this.op === REQ_OP.READ && this.loan.wasOut) {
+    if (this.isCompleted) throw new Error('a bio has ended twice');
+    if (bio.error !== 0 && this.op === REQ_OP.READ && this.bufferRef.wasPinned) {
       // As a session does: the memory is somebody else's until he says so; he may have by now.
-      if (this.loan.isOut) this.leaveMemory();
+      if (this.bufferRef.isPinned) this.quarantineBuffer();
       else this.pages?.put(this.bio.ownVec(0).page);
-      this.loan.renew();
+      this.bufferRef.reset();
       this.onRetry();
       return;
     }
-    this.ended = true;
+    this.isCompleted = true;
     this.error = bio.error;
-    this.onEnd(this);
+    this.onDone(this);
   }
 
-  eachRead(visit: (sector: number, value: Value) => void): void {
-    eachSector(this.bio, (words, from, index) => {
-      visit(this.sector + index, decodeSector(words, from, this.sector + index));
+  forEachReadSector(visit: (sector: number, value: SectorValue) => void): void {
+    forEachSector(this.bio, (words, wordOffset, index) => {
+      visit(this.sector + index, decodeSector(words, wordOffset, this.sector + index));
     });
   }
 
   /** Somebody was given up on who may still use its memory. */
-  get isMemoryOut(): boolean {
-    return this.loan.isOut;
+  get isBufferReferenced(): boolean {
+    return this.bufferRef.isPinned;
   }
 
-  private leaveMemory(): void {
+  private quarantineBuffer(): void {
     const { page } = this.bio.ownVec(0);
     const { pages } = this;
-    this.loan.leave(() => pages?.put(page));
-    this.loan = new Loan(this.issuer);
+    this.bufferRef.freeWhenUnpinned(() => pages?.put(page));
+    this.bufferRef = new BufferRef(this.origin);
   }
 
   /** The memory is the client's again, and it writes what it likes into it; but for what is lent. */
   poison(): void {
-    this.isLent = this.loan.isOut;
-    if (this.isLent) return;
+    this.isStillReferenced = this.bufferRef.isPinned;
+    if (this.isStillReferenced) return;
     if (this.bio.vecCount > 0) this.fill(GARBAGE);
   }
 
   /** False: somebody has written into memory that was no longer his. */
   isStillPoisoned(): boolean {
-    if (this.bio.vecCount === 0 || this.isLent) return true;
+    if (this.bio.vecCount === 0 || this.isStillReferenced) return true;
     const { page } = this.bio.ownVec(0);
-    const words = wordsOf(page);
+    const words = getWordView(page);
     const end = (page.byteOffset + this.sectors * SECTOR_SIZE) / 4;
-    for (let from = page.byteOffset / 4; from < end; from += 128) {
-      if (words[from] !== GARBAGE || words[from + 127] !== GARBAGE) return false;
+    for (let wordOffset = page.byteOffset / 4; wordOffset < end; wordOffset += 128) {
+      if (words[wordOffset] !== GARBAGE || words[wordOffset + 127] !== GARBAGE) return false;
     }
     return true;
   }
@@ -175,17 +175,17 @@ export class ClientOp implements BioOwner {
   }
 
   /** Gives the memory back: nobody looks at it any more. */
-  retire(pages: PagePool): void {
+  releaseBuffer(pages: PagePool): void {
     if (this.bio.vecCount === 0) return;
-    if (this.loan.isOut) this.leaveMemory();
+    if (this.bufferRef.isPinned) this.quarantineBuffer();
     else pages.put(this.bio.ownVec(0).page);
   }
 
-  private makeMemory(pieceSectors: number, page: Uint8Array): void {
+  private setUpVecs(vecSectors: number, page: Uint8Array): void {
     let index = 0;
     let offset = 0;
-    for (let rest = this.sectors; rest > 0; rest -= pieceSectors) {
-      const length = Math.min(rest, pieceSectors) * SECTOR_SIZE;
+    for (let remaining = this.sectors; remaining > 0; remaining -= vecSectors) {
+      const length = Math.min(remaining, vecSectors) * SECTOR_SIZE;
       const vec = this.bio.ownVec(index);
       vec.page = page;
       vec.offset = offset;
@@ -198,9 +198,9 @@ export class ClientOp implements BioOwner {
     this.fill(this.op === REQ_OP.WRITE ? this.value : GARBAGE);
   }
 
-  private fill(value: Value): void {
-    eachSector(this.bio, (words, from, index) => {
-      encodeSector(words, from, value, this.sector + index);
+  private fill(value: SectorValue): void {
+    forEachSector(this.bio, (words, wordOffset, index) => {
+      encodeSector(words, wordOffset, value, this.sector + index);
     });
   }
 }

@@ -1,8 +1,8 @@
 import { at } from '../util/at.ts';
-import { diskOf } from '../util/disk-index.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
-import { membersOf } from '../devices/native-legs.ts';
-import type { World } from '../harness/simulation.ts';
+import { listInSyncDisks } from '../devices/native-legs.ts';
+import type { Simulation } from '../harness/simulation.ts';
 
 /** A leg as a restart would find it. */
 export interface RecordedLeg {
@@ -11,62 +11,66 @@ export interface RecordedLeg {
 }
 
 /** What a restart would find of the set: by the record, or with the native log by the legs. */
-export class Durable {
-  private readonly world: World;
+export class DurableState {
+  private readonly sim: Simulation;
 
-  constructor(world: World) {
-    this.world = world;
+  constructor(sim: Simulation) {
+    this.sim = sim;
   }
 
   /** Legs that a restart would find, and how they would stand. */
-  onRecord(): readonly RecordedLeg[] {
-    if (this.world.native === null) {
-      return this.world.setFile.word.legs.map(({ name, state }) => ({ path: name, state }));
+  getRecordedLegs(): readonly RecordedLeg[] {
+    if (this.sim.native === null) {
+      return this.sim.stateFile.superblock.legs.map(({ name, state }) => ({ path: name, state }));
     }
-    const assembly = this.world.native.decide(this.world.disks.map((_, i) => i));
+    const assembly = this.sim.native.planAssembly(this.sim.disks.map((_, i) => i));
     if (assembly.kind === 'refused') return [];
     return assembly.legs.map(({ entry, input, state }) => ({
-      path: input === null ? entry.name : at(this.world.disks, input).name,
+      path: input === null ? entry.name : at(this.sim.disks, input).name,
       state: state === 'in-sync' ? 'in-sync' : entry.state,
     }));
   }
 
   /** By what is durable the set was stopped with all members equal. */
   isClean(): boolean {
-    if (this.world.native === null) return this.world.setFile.word.clean;
-    const assembly = this.world.native.decide(this.world.disks.map((_, i) => i));
-    return assembly.kind === 'assembled' && assembly.membersEqual;
+    if (this.sim.native === null) return this.sim.stateFile.superblock.clean;
+    const assembly = this.sim.native.planAssembly(this.sim.disks.map((_, i) => i));
+    return assembly.kind === 'assembled' && assembly.isClean;
   }
 
   /** Legs that a restart would believe, by what is durable now or may be in a moment. */
-  believed(): readonly number[] {
-    if (this.world.native !== null) return this.world.native.believed();
-    const { word, attempt } = this.world.setFile;
-    const may = [...word.legs, ...(attempt?.legs ?? [])].filter(({ state }) => state === 'in-sync');
-    const names = may.map((leg) => diskOf('name' in leg ? leg.name : leg.path));
-    return this.world.disks.flatMap((_, i) => (names.includes(i) ? [i] : []));
+  getTrustedLegs(): readonly number[] {
+    if (this.sim.native !== null) return this.sim.native.getTrustedLegs();
+    const { superblock, pendingUpdate } = this.sim.stateFile;
+    const inSyncEntries = [...superblock.legs, ...(pendingUpdate?.legs ?? [])].filter(
+      ({ state }) => state === 'in-sync',
+    );
+    const names = inSyncEntries.map((leg) => getDiskIndex('name' in leg ? leg.name : leg.path));
+    return this.sim.disks.flatMap((_, i) => (names.includes(i) ? [i] : []));
   }
 
   /** Legs that every restart from now on takes for members; a crash may still undo who has just joined. */
-  sure(): readonly number[] {
-    const all = this.world.disks.map((_, i) => i);
-    const { native } = this.world;
+  getSafelyInSyncLegs(): readonly number[] {
+    const all = this.sim.disks.map((_, i) => i);
+    const { native } = this.sim;
     if (native === null) return all;
-    const later = membersOf(native.decide(all, true), all);
-    return membersOf(native.decide(all), all).filter((i) => later.includes(i));
+    const afterPowerCut = listInSyncDisks(native.planAssembly(all, true), all);
+    return listInSyncDisks(native.planAssembly(all), all).filter((i) => afterPowerCut.includes(i));
   }
 
   /** An operator adds a leg again that is out: it has to be filled from the start. */
-  readd(leg: number): void {
-    (this.world.native ?? this.world.setFile).readded.add(leg);
+  requestReAdd(leg: number): void {
+    (this.sim.native ?? this.sim.stateFile).reAddRequests.add(leg);
   }
 
   /**
    * A server lost power and the daemon died before it could know: the next one believes the leg, and what
    * no flush had covered may be gone, as if all had lost power.
    */
-  hasLostUnseen(): boolean {
-    const believed = this.believed();
-    return this.world.sites.some((site, disk) => site?.hasLost === true && believed.includes(disk));
+  hasUndetectedLoss(): boolean {
+    const trusted = this.getTrustedLegs();
+    return this.sim.remoteSites.some(
+      (site, disk) => site?.hasLostCache === true && trusted.includes(disk),
+    );
   }
 }

@@ -3,48 +3,48 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import { Arena } from '../../../core/block/arena.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
-import type { RangeClaim } from '../../../core/block/range-lock.ts';
-import { RUN, type Run } from '../../../core/block/extent.ts';
+import type { RangeLockRequest } from '../../../core/block/range-lock.ts';
+import { EXTENT_FLAG, type Extent } from '../../../core/block/extent.ts';
 import { MappedDevice } from '../../../core/dm/mapped-device.ts';
 import type { Export } from '../../../core/export/export.ts';
-import type { LateMemory } from '../../../core/export/buffer-quarantine.ts';
+import type { ReplacementBuffers } from '../../../core/export/buffer-quarantine.ts';
 import { ReplyQueue } from '../../../core/export/reply-queue.ts';
-import { Request } from '../../../core/export/request.ts';
+import { ExportRequest } from '../../../core/export/request.ts';
 import { Session } from '../../../core/export/session.ts';
-import { Stretches } from '../../../core/export/read-extents.ts';
+import { ReadExtents } from '../../../core/export/read-extents.ts';
 import { COMMAND, COMMAND_FLAG } from '../../../core/nbd/proto.ts';
 import type { RequestFramer } from '../../../core/nbd/transmission.ts';
-import { drawClientOptions, drawStuckClientOptions } from '../clients/options.ts';
-import { change, plantedFor, type Mutant } from './inject.ts';
-import { runSeed } from '../scenarios/swarm.ts';
+import { genClientOptions, genStalledClientOptions } from '../clients/options.ts';
+import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
+import { runSwarm } from '../scenarios/swarm.ts';
 
-const planted = plantedFor((seed) => runSeed(drawClientOptions(seed)));
-const plantedForStuck = plantedFor((seed) => runSeed(drawStuckClientOptions(seed)));
+const clientMutant = mutantFactory((seed) => runSwarm(genClientOptions(seed)));
+const stalledClientMutant = mutantFactory((seed) => runSwarm(genStalledClientOptions(seed)));
 
 /** What the bugs reach into. */
-interface SessionInsides {
+interface SessionInternals {
   readonly abandoned: boolean;
   blocked: number;
   readonly framer: RequestFramer;
-  current: Request | null;
+  current: ExportRequest | null;
   abandon(): void;
-  run(request: Request): void;
-  answer(request: Request): void;
-  releaseSlot(request: Request): void;
-  leaveSlot(request: Request): void;
+  run(request: ExportRequest): void;
+  answer(request: ExportRequest): void;
+  releaseSlot(request: ExportRequest): void;
+  leaveSlot(request: ExportRequest): void;
   readonly arena: Arena;
-  readonly late: LateMemory;
+  readonly late: ReplacementBuffers;
   heldBytes: number;
 }
-interface RequestInsides extends Pick<Request, 'type' | 'range'> {
+interface RequestInternals extends Pick<ExportRequest, 'type' | 'range'> {
   readonly target: Export;
   readonly bio: Bio;
-  readonly claim: RangeClaim;
-  enter(step: number): void;
+  readonly rangeLock: RangeLockRequest;
+  enterStep(step: number): void;
 }
 
 /** A WRITE of a copy of the memory, that nobody waits for. */
-function writeUnwatched({ target, bio }: RequestInsides): void {
+function submitDetachedWrite({ target, bio }: RequestInternals): void {
   const copy = new Bio();
   const { page, offset, length } = bio.ownVec(0);
   copy.op = bio.op;
@@ -58,73 +58,81 @@ function writeUnwatched({ target, bio }: RequestInsides): void {
   target.device.loop.defer(bio);
 }
 
-const changesData = (type: number): boolean =>
+const isWriteCommand = (type: number): boolean =>
   type === COMMAND.WRITE || type === COMMAND.WRITE_ZEROES || type === COMMAND.TRIM;
 
-type Changed<Args> = (session: SessionInsides, call: () => unknown, args: Args) => unknown;
+type SessionPatch<Args> = (session: SessionInternals, call: () => unknown, args: Args) => unknown;
 
-function inSession<Args extends readonly unknown[] = [Request]>(
+function patchSession<Args extends readonly unknown[] = [ExportRequest]>(
   name: string,
-  changed: Changed<Args>,
+  patch: SessionPatch<Args>,
 ): void {
-  change(Session.prototype, name, changed);
+  patchMethod(Session.prototype, name, patch);
 }
 
 export const CLIENT_MUTANTS: readonly Mutant[] = [
-  planted('a reply carries the cookie of the one before it', 2, () => {
+  clientMutant('a reply carries the cookie of the one before it', 2, () => {
     const cookies = new WeakMap<ReplyQueue, number>();
-    change<ReplyQueue, [Request]>(ReplyQueue.prototype, 'push', (queue, call, [request]) => {
-      const before = queue.length > 0 ? cookies.get(queue) : undefined;
-      cookies.set(queue, request.cookieLow);
-      request.cookieLow = before ?? request.cookieLow;
-      return call();
-    });
+    patchMethod<ReplyQueue, [ExportRequest]>(
+      ReplyQueue.prototype,
+      'push',
+      (queue, call, [request]) => {
+        const previous = queue.length > 0 ? cookies.get(queue) : undefined;
+        cookies.set(queue, request.cookieLow);
+        request.cookieLow = previous ?? request.cookieLow;
+        return call();
+      },
+    );
   }),
-  planted('a WRITE is answered before the device has ended it', 1, () =>
-    change<RequestInsides, [ReqOp]>(Request.prototype, 'submit', (request, call, [op]) => {
-      const { device } = request.target;
-      const isWrite = op === REQ_OP.WRITE && request.type === COMMAND.WRITE;
-      const submit = device.submit.bind(device);
-      if (isWrite) device.submit = (): void => undefined;
-      call();
-      device.submit = submit;
-      if (isWrite) writeUnwatched(request);
-    }),
+  clientMutant('a WRITE is answered before the device has ended it', 1, () =>
+    patchMethod<RequestInternals, [ReqOp]>(
+      ExportRequest.prototype,
+      'submit',
+      (request, call, [op]) => {
+        const { device } = request.target;
+        const isWrite = op === REQ_OP.WRITE && request.type === COMMAND.WRITE;
+        const submit = device.submit.bind(device);
+        if (isWrite) device.submit = (): void => undefined;
+        call();
+        device.submit = submit;
+        if (isWrite) submitDetachedWrite(request);
+      },
+    ),
   ),
-  planted('the memory of a READ is given back when its reply is queued', 1, () =>
-    inSession('answer', (session, call, [request]) => {
+  clientMutant('the memory of a READ is given back when its reply is queued', 1, () =>
+    patchSession('answer', (session, call, [request]) => {
       call();
       if (request.type === COMMAND.READ) session.releaseSlot(request);
     }),
   ),
-  planted('the payload of a refused WRITE is taken for requests', 3, () =>
-    inSession('acceptRequest', (session, call, [request]) => {
+  clientMutant('the payload of a refused WRITE is taken for requests', 3, () =>
+    patchSession('acceptRequest', (session, call, [request]) => {
       if (request.error !== 0) session.framer.header.lengthBytes = 0;
       return call();
     }),
   ),
-  planted('a flush covers what its own connection has written, and no other', 3, () => {
-    const dirty = new WeakSet<SessionInsides>();
-    inSession('run', (session, call, [request]) => {
+  clientMutant('a flush covers what its own connection has written, and no other', 3, () => {
+    const dirty = new WeakSet<SessionInternals>();
+    patchSession('run', (session, call, [request]) => {
       const isFlush = request.type === COMMAND.FLUSH && request.error === 0;
-      if (changesData(request.type)) dirty.add(session);
+      if (isWriteCommand(request.type)) dirty.add(session);
       if (isFlush && !dirty.delete(session)) session.answer(request);
       else call();
     });
   }),
-  planted('FUA is dropped in the session', 1, () =>
-    change<Request>(Request.prototype, 'start', (request, call) => {
+  clientMutant('FUA is dropped in the session', 1, () =>
+    patchMethod<ExportRequest>(ExportRequest.prototype, 'start', (request, call) => {
       request.flags &= ~COMMAND_FLAG.FUA;
       return call();
     }),
   ),
-  planted('DF is ignored', 167, () =>
-    change<Stretches>(Stretches.prototype, 'look', (_, call, [device, offset, bytes]) =>
+  clientMutant('DF is ignored', 167, () =>
+    patchMethod<ReadExtents>(ReadExtents.prototype, 'scan', (_, call, [device, offset, bytes]) =>
       call(device, offset, bytes, false),
     ),
   ),
-  planted('the error chunk of a READ is lost', 3, () =>
-    change<{ pushRead(request: Request): void }, [Request]>(
+  clientMutant('the error chunk of a READ is lost', 3, () =>
+    patchMethod<{ pushRead(request: ExportRequest): void }, [ExportRequest]>(
       ReplyQueue.prototype,
       'pushError',
       (queue, call, [request]) => {
@@ -134,84 +142,88 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  planted('a chunk says where its block begins, not its bytes', 2, () =>
-    change<ReplyQueue, [Request]>(ReplyQueue.prototype, 'pushRead', (_, call, [request]) => {
-      const { offset } = request;
-      request.offset = request.range.coverStart;
-      call();
-      request.offset = offset;
-    }),
+  clientMutant('a chunk says where its block begins, not its bytes', 2, () =>
+    patchMethod<ReplyQueue, [ExportRequest]>(
+      ReplyQueue.prototype,
+      'pushRead',
+      (_, call, [request]) => {
+        const { offset } = request;
+        request.offset = request.range.alignedStart;
+        call();
+        request.offset = offset;
+      },
+    ),
   ),
-  planted('what is under way when a connection is reset is forgotten', 2, () =>
-    inSession('answer', (session, call) => (session.abandoned ? undefined : call())),
+  clientMutant('what is under way when a connection is reset is forgotten', 2, () =>
+    patchSession('answer', (session, call) => (session.abandoned ? undefined : call())),
   ),
-  planted('a WRITE is done though its payload never came whole', 3, () =>
-    inSession('closeInput', (session, call) => {
+  clientMutant('a WRITE is done though its payload never came whole', 3, () =>
+    patchSession('closeInput', (session, call) => {
       const { current } = session;
-      const isHere = current !== null && current.slot >= 0 && current.error === 0;
-      const isWrite = isHere && current.type === COMMAND.WRITE;
+      const hasBuffer = current !== null && current.slot >= 0 && current.error === 0;
+      const isWrite = hasBuffer && current.type === COMMAND.WRITE;
       if (isWrite) session.current = null;
       call();
       if (isWrite) session.run(current);
     }),
   ),
-  planted('read-modify-writes of one block share it', 16, () =>
-    change<RequestInsides>(Request.prototype, 'claimCover', (request) => {
-      const { claim, target, range } = request;
-      claim.start = range.coverStart / 512;
-      claim.end = claim.start + range.coverBytes / 512;
-      claim.exclusive = false;
-      if (target.writes.acquire(claim)) request.enter(0);
+  clientMutant('read-modify-writes of one block share it', 16, () =>
+    patchMethod<RequestInternals>(ExportRequest.prototype, 'lockAlignedRange', (request) => {
+      const { rangeLock, target, range } = request;
+      rangeLock.start = range.alignedStart / 512;
+      rangeLock.end = rangeLock.start + range.alignedBytes / 512;
+      rangeLock.exclusive = false;
+      if (target.writeLock.acquire(rangeLock)) request.enterStep(0);
     }),
   ),
-  planted('what was once zeros is called zeros for ever', 159, () => {
+  clientMutant('what was once zeros is called zeros for ever', 159, () => {
     const seen = new WeakMap<MappedDevice, Set<number>>();
-    change<MappedDevice, [number, number, Run]>(
+    patchMethod<MappedDevice, [number, number, Extent]>(
       MappedDevice.prototype,
-      'allocationAt',
+      'getAllocation',
       (device, call, [sector, , run]) => {
         call();
         const zeros = seen.get(device) ?? new Set<number>();
         seen.set(device, zeros);
-        const isZero = (run.flags & RUN.ZERO) !== 0;
+        const isZero = (run.flags & EXTENT_FLAG.ZERO) !== 0;
         for (let i = 0; isZero && i < run.sectors; i += 1) zeros.add(sector + i);
-        if (!isZero && zeros.has(sector)) run.set(1, RUN.ZERO);
+        if (!isZero && zeros.has(sector)) run.set(1, EXTENT_FLAG.ZERO);
       },
     );
   }),
-  plantedForStuck(
+  stalledClientMutant(
     'who waits for memory that a stuck leg has holds up all behind him in the line',
     33,
-    () => change(Arena.prototype, 'isBarred', () => false),
+    () => patchMethod(Arena.prototype, 'isBlockedByQuarantine', () => false),
   ),
-  plantedForStuck(
+  stalledClientMutant(
     'a READ keeps the memory it has lost to a stuck leg until it has other',
     343,
     () =>
-      inSession('memoryLost', (session, _, [request]) => {
-        const { loan } = request;
+      patchSession('memoryLost', (session, _, [request]) => {
+        const { bufferRef } = request;
         const lengthBytes = session.arena.slotBytes(request.slot);
-        const kept = request.copyOfKept();
-        loan.lend();
+        const kept = request.copyRetainedData();
+        bufferRef.pin();
         session.leaveSlot(request);
-        session.late.replace(lengthBytes, false, (slot) => {
+        session.late.allocate(lengthBytes, false, (slot) => {
           session.heldBytes += session.arena.slotBytes(slot);
-          request.moveTo(slot, kept);
-          loan.giveBack();
+          request.resumeInSlot(slot, kept);
+          bufferRef.unpin();
         });
       }),
   ),
-  planted('DISC ends a connection before its requests are answered', 2, () =>
-    inSession('endInput', (session) => session.abandon()),
+  clientMutant('DISC ends a connection before its requests are answered', 2, () =>
+    patchSession('endInput', (session) => session.abandon()),
   ),
-  planted('bytes behind a request that waits for memory are dropped', 1, () =>
-    inSession<[Uint8Array, number, number]>('consume', (session, call, [, start, end]) => {
+  clientMutant('bytes behind a request that waits for memory are dropped', 1, () =>
+    patchSession<[Uint8Array, number, number]>('consume', (session, call, [, start, end]) => {
       const taken = call();
       return session.blocked === 0 ? taken : end - start;
     }),
   ),
-  planted('what waited is begun, though its client has hung up meanwhile', 9, () =>
-    inSession('acceptRequest', (session, call) => {
+  clientMutant('what waited is begun, though its client has hung up meanwhile', 9, () =>
+    patchSession('acceptRequest', (session, call) => {
       session.blocked = 0;
       return call();
     }),

@@ -1,53 +1,56 @@
 // Bugs in what the disk log adds: the log device, its bits, what a start makes of them.
 import { ERRNO } from '../../../core/base/errno.ts';
-import { KernelLogMap } from '../../../core/mirror/bitmap/dm-log-store.ts';
+import { DmLogStore } from '../../../core/mirror/bitmap/dm-log-store.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
-import { MARK, RegionMarks } from '../../../core/mirror/bitmap/dirty-state.ts';
-import { forgottenLoss } from './faults.ts';
-import { nativeBug } from './native.ts';
-import { change, planted, type Mutant } from './inject.ts';
+import { DIRTY_STATE, RegionDirtyState } from '../../../core/mirror/bitmap/dirty-state.ts';
+import { forgottenLossMutant } from './faults.ts';
+import { reuseNativeMutant } from './native.ts';
+import { patchMethod, defineMutant, type Mutant } from './inject.ts';
 
 export const DISK_MUTANTS: readonly Mutant[] = [
-  nativeBug('data before the dirty mark', 4),
-  nativeBug('a mark is good when it is sent', 144),
-  nativeBug('clean before the flush', 11),
-  nativeBug('clean what is being written', 47),
-  forgottenLoss(17, 'disk'),
-  planted('no flush of the log device', 3, () =>
-    change<{ end(errno: number, health: string): void }, [DmIoRequest]>(
-      KernelLogMap.prototype,
+  reuseNativeMutant('data before the dirty mark', 4),
+  reuseNativeMutant('a mark is good when it is sent', 144),
+  reuseNativeMutant('clean before the flush', 11),
+  reuseNativeMutant('clean what is being written', 47),
+  forgottenLossMutant(17, 'disk'),
+  defineMutant('no flush of the log device', 3, () =>
+    patchMethod<{ finishWrite(errno: number, health: string): void }, [DmIoRequest]>(
+      DmLogStore.prototype,
       'dmIoDone',
-      (log, call, [request]) => (request.errorBits.isEmpty ? log.end(ERRNO.OK, 'A') : call()),
+      (log, call, [request]) =>
+        request.errorBits.isEmpty ? log.finishWrite(ERRNO.OK, 'A') : call(),
     ),
   ),
-  planted('an error of the log device is overlooked', 254, () =>
-    change(KernelLogMap.prototype, 'end', (_, call) => call(ERRNO.OK, 'A')),
+  defineMutant('an error of the log device is overlooked', 254, () =>
+    patchMethod(DmLogStore.prototype, 'finishWrite', (_, call) => call(ERRNO.OK, 'A')),
   ),
-  planted('data goes out when the mark has failed', 3, () =>
-    change(DirtyLog.prototype, 'written', (_, call) => call(ERRNO.OK)),
+  defineMutant('data goes out when the mark has failed', 3, () =>
+    patchMethod(DirtyLog.prototype, 'onWriteDone', (_, call) => call(ERRNO.OK)),
   ),
-  planted('the bits of the region beside it', 228, () =>
-    change<KernelLogMap, [number, DirtyLog, ...unknown[]]>(
-      KernelLogMap.prototype,
+  defineMutant('the bits of the region beside it', 228, () =>
+    patchMethod<DmLogStore, [number, DirtyLog, ...unknown[]]>(
+      DmLogStore.prototype,
       'encode',
       (_, call, [block, log, ...others]) => {
-        const beside = { stateOf: (region: number) => log.stateOf(Math.max(0, region - 1)) };
-        return call(block, beside, ...others);
+        const shifted = {
+          stateOf: (region: number) => log.getRegionState(Math.max(0, region - 1)),
+        };
+        return call(block, shifted, ...others);
       },
     ),
   ),
-  planted('a start puts nothing in doubt', 14, () =>
-    change(DirtyLog.prototype, 'addMarked', () => undefined),
+  defineMutant('a start puts nothing in doubt', 14, () =>
+    patchMethod(DirtyLog.prototype, 'addInitialDirtyTo', () => undefined),
   ),
-  planted('a region stays writable while it is being cleaned', 62, () =>
-    change<RegionMarks, [number, number]>(
-      RegionMarks.prototype,
-      'mayWrite',
-      ({ marks }, _, [first, last]) =>
-        marks
+  defineMutant('a region stays writable while it is being cleaned', 62, () =>
+    patchMethod<RegionDirtyState, [number, number]>(
+      RegionDirtyState.prototype,
+      'tryBeginWrite',
+      ({ states }, _, [first, last]) =>
+        states
           .subarray(first, last + 1)
-          .every((mark) => mark === MARK.DIRTY || mark === MARK.CLEANING),
+          .every((mark) => mark === DIRTY_STATE.DIRTY || mark === DIRTY_STATE.CLEARING),
     ),
   ),
 ];

@@ -1,57 +1,57 @@
 import type { SimResult } from '../harness/scenario.ts';
 
-type Play = (seed: number) => SimResult;
+type SeedRunner = (seed: number) => SimResult;
 
 /** A bug planted into core, from outside: core itself knows nothing of it. */
 export interface Mutant {
   readonly bug: string;
   /** A seed that has found it: the hunt begins there, and goes on with all others where it finds the bug no more. */
-  readonly foundBy: number;
+  readonly killingSeed: number;
   /** Puts the bug in. */
-  readonly plant: () => void;
+  readonly inject: () => void;
   /** The story that is to find it; null: the common one. */
-  readonly play: Play | null;
+  readonly run: SeedRunner | null;
 }
 
-type MakeMutant = (bug: string, foundBy: number, plant: () => void) => Mutant;
+type MutantFactory = (bug: string, killingSeed: number, inject: () => void) => Mutant;
 
 /** For bugs that a story of their own is to find. */
-export function plantedFor(play: Play | null): MakeMutant {
-  return (bug, foundBy, plant) => ({ bug, foundBy, plant, play });
+export function mutantFactory(run: SeedRunner | null): MutantFactory {
+  return (bug, killingSeed, inject) => ({ bug, killingSeed, inject, run });
 }
 
-export const planted = plantedFor(null);
+export const defineMutant = mutantFactory(null);
 
 /** What is done instead; `call` is the original, with what it was given, or with other arguments. */
-type Changed<Self, Args> = (
+type MethodPatch<Self, Args> = (
   self: Self,
-  call: (...others: readonly unknown[]) => unknown,
+  call: (...overrideArgs: readonly unknown[]) => unknown,
   args: Args,
 ) => unknown;
 type Method = (...args: readonly unknown[]) => unknown;
-const undo: (() => void)[] = [];
+const undoStack: (() => void)[] = [];
 
 /** Changes a method or a getter, until `uproot`. */
-export function change<Self, Args extends readonly unknown[] = readonly unknown[]>(
+export function patchMethod<Self, Args extends readonly unknown[] = readonly unknown[]>(
   prototype: object,
   name: string,
-  changed: Changed<Self, Args>,
+  patch: MethodPatch<Self, Args>,
 ): void {
-  const found = Object.getOwnPropertyDescriptor(prototype, name);
-  if (found === undefined) throw new Error(`no ${name} to plant a bug in`);
-  const key = found.get === undefined ? 'value' : 'get';
-  const original = Reflect.get(found, key) as Method;
-  const next = function (this: Self, ...args: Args): unknown {
-    const call = (...others: readonly unknown[]): unknown =>
-      Reflect.apply(original, this, others.length > 0 ? others : args);
-    return changed(this, call, args);
+  const descriptor = Object.getOwnPropertyDescriptor(prototype, name);
+  if (descriptor === undefined) throw new Error(`no ${name} to plant a bug in`);
+  const key = descriptor.get === undefined ? 'value' : 'get';
+  const original = Reflect.get(descriptor, key) as Method;
+  const patched = function (this: Self, ...args: Args): unknown {
+    const call = (...overrideArgs: readonly unknown[]): unknown =>
+      Reflect.apply(original, this, overrideArgs.length > 0 ? overrideArgs : args);
+    return patch(this, call, args);
   };
-  Object.defineProperty(prototype, name, { ...found, [key]: next });
-  undo.push(() => Object.defineProperty(prototype, name, found));
+  Object.defineProperty(prototype, name, { ...descriptor, [key]: patched });
+  undoStack.push(() => Object.defineProperty(prototype, name, descriptor));
 }
 
 /** Takes all planted bugs out. */
-export function uproot(): void {
+export function restorePatches(): void {
   // The last one first: a method may have been changed twice.
-  for (const back of undo.splice(0).reverse()) back();
+  for (const restore of undoStack.splice(0).reverse()) restore();
 }

@@ -1,50 +1,54 @@
 // Bugs in what the native log adds: superblocks, map, assembly, cleaning.
-import { RULES } from '../../../core/mirror/assemble/select-superblock.ts';
+import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
-import { OutNotices } from '../../../core/mirror/superblock/mark-faulty.ts';
-import { GROWTH } from '../../../core/mirror/format/grow.ts';
-import { LacksFirst } from '../../../core/mirror/superblock/bitmap-barrier.ts';
-import { LegSuperblocks } from '../../../core/mirror/superblock/leg-store.ts';
-import { AreaMap } from '../../../core/mirror/bitmap/native-store.ts';
-import { RegionBits } from '../../../core/mirror/bitmap/bitset.ts';
-import { Cleaner } from '../../../core/mirror/bitmap/lazy-clear.ts';
-import { Commits } from '../../../core/mirror/superblock/update-queue.ts';
+import { FailureNotices } from '../../../core/mirror/superblock/mark-faulty.ts';
+import { GROW_RULES } from '../../../core/mirror/format/grow.ts';
+import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
+import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
+import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
+import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
+import { BitmapCleaner } from '../../../core/mirror/bitmap/lazy-clear.ts';
+import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
-import { MAP_SUM, REGION_STATE, RegionMap } from '../../../core/mirror/format/bitmap-format.ts';
-import { MARK, RegionMarks } from '../../../core/mirror/bitmap/dirty-state.ts';
-import { MirrorSet } from '../../../core/mirror/mirror.ts';
-import { SUPERBLOCK_SUM } from '../../../core/mirror/format/superblock.ts';
-import { EVIDENCE } from '../../../core/mirror/assemble/no-divergent-writes.ts';
-import { runApart } from '../scenarios/split-brain.ts';
-import { runDepartures } from '../scenarios/double-ejection.ts';
-import { drawGrowOptions } from '../harness/grow.ts';
+import {
+  BITMAP_CHECKSUM,
+  REGION_STATE,
+  MergedBitmap,
+} from '../../../core/mirror/format/bitmap-format.ts';
+import { DIRTY_STATE, RegionDirtyState } from '../../../core/mirror/bitmap/dirty-state.ts';
+import { MirrorDevice } from '../../../core/mirror/mirror.ts';
+import { SUPERBLOCK_CHECKSUM } from '../../../core/mirror/format/superblock.ts';
+import { BITMAP_EVIDENCE } from '../../../core/mirror/assemble/no-divergent-writes.ts';
+import { runSplitBrain } from '../scenarios/split-brain.ts';
+import { runDoubleEjection } from '../scenarios/double-ejection.ts';
+import { genGrowOptions } from '../harness/grow.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
-import { forgottenLoss } from './faults.ts';
-import { drawLegOptions, drawOptions, withMetaFaults } from '../harness/options.ts';
-import { change, planted, plantedFor, type Mutant } from './inject.ts';
-import { runSeed } from '../scenarios/swarm.ts';
+import { forgottenLossMutant } from './faults.ts';
+import { genLegChangeOptions, genOptions, withMetadataFaults } from '../harness/options.ts';
+import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
+import { runSwarm } from '../scenarios/swarm.ts';
 
-type Done = (errno: number) => void;
+type ErrnoCallback = (errno: number) => void;
 
-interface CleanerInsides {
-  readonly log: DirtyLog;
-  readonly set: MirrorSet;
-  clean(...args: readonly unknown[]): void;
+interface CleanerInternals {
+  readonly dirtyLog: DirtyLog;
+  readonly mirror: MirrorDevice;
+  clearDirtyBits(...args: readonly unknown[]): void;
 }
 
 /** Legs must come and go for it. */
-const plantedForMetaLegs = plantedFor((seed) =>
-  runSeed(withMetaFaults(drawLegOptions(seed, 'native'))),
+const metadataLegMutant = mutantFactory((seed) =>
+  runSwarm(withMetadataFaults(genLegChangeOptions(seed, 'native'))),
 );
-const plantedForMetaFaults = plantedFor((seed) =>
-  runSeed(withMetaFaults(drawOptions(seed, 'native'))),
+const plantedForMetaFaults = mutantFactory((seed) =>
+  runSwarm(withMetadataFaults(genOptions(seed, 'native'))),
 );
-const plantedForParts = plantedFor(runApart);
-const plantedForGrowth = plantedFor((seed) => runSeed(drawGrowOptions(seed)));
+const splitBrainMutant = mutantFactory(runSplitBrain);
+const growMutant = mutantFactory((seed) => runSwarm(genGrowOptions(seed)));
 /** Told by a leg that was put back to the minutes before. */
-const plantedForRollbacks = plantedFor((seed) =>
-  runSeed({
-    ...withMetaFaults(drawOptions(seed, 'native')),
+const rollbackMutant = mutantFactory((seed) =>
+  runSwarm({
+    ...withMetadataFaults(genOptions(seed, 'native')),
     atlas: 'calm',
     faultEvery: 0,
     actions: 400,
@@ -56,50 +60,60 @@ const plantedForRollbacks = plantedFor((seed) =>
 
 /** Lets an update commit although a leg failed while the update was in flight. */
 function commitOutdatedUpdates(): void {
-  change<Commits>(Commits.prototype, 'isOutdated', ({ isHeld }) => isHeld);
+  patchMethod<SuperblockUpdateQueue>(
+    SuperblockUpdateQueue.prototype,
+    'isOutdated',
+    ({ isSuspended }) => isSuspended,
+  );
 }
 
 export const NATIVE_MUTANTS: readonly Mutant[] = [
-  forgottenLoss(79, 'native'),
-  plantedForParts('believe a torn or rotten superblock', 73, () =>
-    change(SUPERBLOCK_SUM, 'isRight', () => true),
+  forgottenLossMutant(79, 'native'),
+  splitBrainMutant('believe a torn or rotten superblock', 73, () =>
+    patchMethod(SUPERBLOCK_CHECKSUM, 'matches', () => true),
   ),
-  planted('believe a rotten sector of the map', 1501, () => change(MAP_SUM, 'isRight', () => true)),
-  plantedForParts('merge what was started apart', 370, () => change(RULES, 'isBehind', () => true)),
-  plantedForParts('a life apart has written nothing, whatever its map says', 370, () =>
-    change(EVIDENCE, 'isUnwritten', () => true),
+  defineMutant('believe a rotten sector of the map', 1501, () =>
+    patchMethod(BITMAP_CHECKSUM, 'matches', () => true),
   ),
-  planted('call everything a split brain that is not the same history', 4, () =>
-    change<unknown, [{ run: string }, { run: string }]>(
-      RULES,
-      'isBehind',
-      (_, __, [other, one]) => other.run === one.run,
+  splitBrainMutant('merge what was started apart', 370, () =>
+    patchMethod(SELECTION_RULES, 'isSuperseded', () => true),
+  ),
+  splitBrainMutant('a life apart has written nothing, whatever its map says', 370, () =>
+    patchMethod(BITMAP_EVIDENCE, 'showsNoMissedWrites', () => true),
+  ),
+  defineMutant('call everything a split brain that is not the same history', 4, () =>
+    patchMethod<unknown, [{ run: string }, { run: string }]>(
+      SELECTION_RULES,
+      'isSuperseded',
+      (_, __, [other, candidate]) => other.run === candidate.run,
     ),
   ),
-  plantedForParts('lose the log on re-add: a leg that was out lacks nothing', 8, () =>
-    change<{ shape: { regions: number } }>(
-      AreaMap.prototype,
-      'lacksOf',
-      ({ shape }) => new RegionBits(shape.regions),
+  splitBrainMutant('lose the log on re-add: a leg that was out lacks nothing', 8, () =>
+    patchMethod<{ layout: { regions: number } }>(
+      NativeBitmapStore.prototype,
+      'computeOutOfSync',
+      ({ layout }) => new RegionBitset(layout.regions),
     ),
   ),
-  planted('data before the dirty mark', 1, () =>
-    change(RegionMarks.prototype, 'mayWrite', () => true),
+  defineMutant('data before the dirty mark', 1, () =>
+    patchMethod(RegionDirtyState.prototype, 'tryBeginWrite', () => true),
   ),
-  planted('a mark is good when it is sent', 3, () =>
-    change<DirtyLog, [number, number]>(
+  defineMutant('a mark is good when it is sent', 3, () =>
+    patchMethod<DirtyLog, [number, number]>(
       DirtyLog.prototype,
       'markRange',
-      ({ marks }, call, [first, last]) => {
+      ({ dirtyState }, call, [first, last]) => {
         call();
-        marks.marks.fill(MARK.DIRTY, first, last + 1);
+        dirtyState.states.fill(DIRTY_STATE.DIRTY, first, last + 1);
       },
     ),
   ),
-  plantedFor(runDepartures)('data out on a mark that a leg which is leaving has not', 230, () =>
-    change(DirtyLog.prototype, 'mustHold', () => false),
+  mutantFactory(runDoubleEjection)(
+    'data out on a mark that a leg which is leaving has not',
+    230,
+    () => patchMethod(DirtyLog.prototype, 'mustAwaitCommit', () => false),
   ),
-  plantedFor(runDepartures)(
+  mutantFactory(runDoubleEjection)(
     'a mark made after a second departure counts when the first is on record',
     230,
     commitOutdatedUpdates,
@@ -109,103 +123,109 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     511,
     commitOutdatedUpdates,
   ),
-  planted('a map write that failed on a leg is taken for good', 18, () =>
-    change(AreaMap.prototype, 'settleErrors', () => 0),
+  defineMutant('a map write that failed on a leg is taken for good', 18, () =>
+    patchMethod(NativeBitmapStore.prototype, 'handleErrors', () => 0),
   ),
-  planted('a superblock that failed on a leg is taken for good', 186, () =>
-    change(LegSuperblocks.prototype, 'failLeg', () => undefined),
+  defineMutant('a superblock that failed on a leg is taken for good', 186, () =>
+    patchMethod(LegSuperblockStore.prototype, 'failLeg', () => undefined),
   ),
-  planted('what cannot be read of the map is clean', 196, () =>
-    change(RegionMap.prototype, 'finish', () => undefined),
+  defineMutant('what cannot be read of the map is clean', 196, () =>
+    patchMethod(MergedBitmap.prototype, 'finish', () => undefined),
   ),
-  planted('zeros where nobody has written, whatever the legs were made of', 10, () =>
-    change<DirtyLog, [number]>(
+  defineMutant('zeros where nobody has written, whatever the legs were made of', 10, () =>
+    patchMethod<DirtyLog, [number]>(
       DirtyLog.prototype,
       'readsZeros',
-      ({ marks }, _, [region]) => marks.marks[region] === MARK.NEVER,
+      ({ dirtyState }, _, [region]) => dirtyState.states[region] === DIRTY_STATE.NEVER_WRITTEN,
     ),
   ),
-  planted('clean before the flush', 1, () => {
-    change<CleanerInsides, [number]>(
-      Cleaner.prototype,
-      'mayClean',
-      ({ log, set }, _, [region]) =>
-        log.marks.marks[region] === MARK.DIRTY && !set.pending.isDirty(region),
+  defineMutant('clean before the flush', 1, () => {
+    patchMethod<CleanerInternals, [number]>(
+      BitmapCleaner.prototype,
+      'canClean',
+      ({ dirtyLog, mirror }, _, [region]) =>
+        dirtyLog.dirtyState.states[region] === DIRTY_STATE.DIRTY &&
+        !mirror.pendingWrites.hasWrites(region),
     );
-    change<CleanerInsides>(Cleaner.prototype, 'pass', ({ set }, call) => {
-      const flush = set.flush.bind(set);
-      set.flush = (flushed: Done): void => set.loop.defer({ complete: () => flushed(0) });
+    patchMethod<CleanerInternals>(BitmapCleaner.prototype, 'runPass', ({ mirror }, call) => {
+      const flush = mirror.flush.bind(mirror);
+      mirror.flush = (flushed: ErrnoCallback): void =>
+        mirror.loop.defer({ complete: () => flushed(0) });
       call();
-      set.flush = flush;
+      mirror.flush = flush;
     });
   }),
-  planted('clean what is being written', 3, () =>
-    change<CleanerInsides, [number]>(
-      Cleaner.prototype,
-      'mayClean',
-      ({ log }, _, [region]) => log.marks.marks[region] === MARK.DIRTY,
+  defineMutant('clean what is being written', 3, () =>
+    patchMethod<CleanerInternals, [number]>(
+      BitmapCleaner.prototype,
+      'canClean',
+      ({ dirtyLog }, _, [region]) => dirtyLog.dirtyState.states[region] === DIRTY_STATE.DIRTY,
     ),
   ),
-  plantedForRollbacks('bump no generation before bits are cleared', 158, () =>
-    change<MirrorSet, [Done]>(MirrorSet.prototype, 'raiseGeneration', ({ loop }, _, [done]) =>
-      loop.defer({ complete: () => done(0) }),
+  rollbackMutant('bump no generation before bits are cleared', 158, () =>
+    patchMethod<MirrorDevice, [ErrnoCallback]>(
+      MirrorDevice.prototype,
+      'advanceClearedGeneration',
+      ({ loop }, _, [done]) => loop.defer({ complete: () => done(0) }),
     ),
   ),
-  planted('lack bits lost: clean before those of legs that are out are written', 10, () =>
-    change<CleanerInsides>(Cleaner.prototype, 'clearLacks', (cleaner, _, args) =>
-      cleaner.clean(...args),
+  defineMutant('lack bits lost: clean before those of legs that are out are written', 10, () =>
+    patchMethod<CleanerInternals>(
+      BitmapCleaner.prototype,
+      'writeOutOfSyncChanges',
+      (cleaner, _, args) => cleaner.clearDirtyBits(...args),
     ),
   ),
-  plantedForMetaLegs('call a leg resyncing before its lack bits are written', 940, () =>
-    change(LacksFirst.prototype, 'dueOf', () => []),
+  metadataLegMutant('call a leg resyncing before its lack bits are written', 940, () =>
+    patchMethod(BitmapBarrier.prototype, 'findPendingLegs', () => []),
   ),
-  planted('no doubt about dirty regions after a crash', 3, () =>
-    change(DirtyLog.prototype, 'addMarked', () => undefined),
+  defineMutant('no doubt about dirty regions after a crash', 3, () =>
+    patchMethod(DirtyLog.prototype, 'addInitialDirtyTo', () => undefined),
   ),
-  planted('the superblock goes to one leg only', 2, () =>
-    change<LegSuperblocks, [readonly Leg[], object]>(
-      LegSuperblocks.prototype,
-      'send',
+  defineMutant('the superblock goes to one leg only', 2, () =>
+    patchMethod<LegSuperblockStore, [readonly Leg[], object]>(
+      LegSuperblockStore.prototype,
+      'writeFirstCopy',
       (_, call, [legs, common]) =>
         call(legs.filter(({ isActive }) => isActive).slice(0, 1), common),
     ),
   ),
-  planted('the newest copy of the superblock is written over', 71, () =>
-    change<{ memories: Map<string, { copy: string }> }, [Leg]>(
-      LegSuperblocks.prototype,
+  defineMutant('the newest copy of the superblock is written over', 71, () =>
+    patchMethod<{ trackedLegs: Map<string, { copy: string }> }, [Leg]>(
+      LegSuperblockStore.prototype,
       'addTarget',
-      ({ memories }, call, [leg]) => {
-        const memory = memories.get(leg.uuid ?? '');
-        if (memory !== undefined) memory.copy = memory.copy === 'a' ? 'b' : 'a';
+      ({ trackedLegs }, call, [leg]) => {
+        const tracked = trackedLegs.get(leg.uuid ?? '');
+        if (tracked !== undefined) tracked.copy = tracked.copy === 'a' ? 'b' : 'a';
         call();
-        if (memory !== undefined) memory.copy = memory.copy === 'a' ? 'b' : 'a';
+        if (tracked !== undefined) tracked.copy = tracked.copy === 'a' ? 'b' : 'a';
       },
     ),
   ),
-  planted('one copy of the superblock only', 5, () =>
-    change(LegSuperblocks.prototype, 'sendSecond', () => undefined),
+  defineMutant('one copy of the superblock only', 5, () =>
+    patchMethod(LegSuperblockStore.prototype, 'writeSecondCopy', () => undefined),
   ),
-  plantedForGrowth('what is new of a set that grew is taken for equal', 1, () =>
-    change<unknown, [number, Uint8Array]>(
-      GROWTH,
-      'stateOf',
+  growMutant('what is new of a set that grew is taken for equal', 1, () =>
+    patchMethod<unknown, [number, Uint8Array]>(
+      GROW_RULES,
+      'getRegionState',
       (_, __, [region, states]) => states[region] ?? REGION_STATE.CLEAN,
     ),
   ),
-  plantedForGrowth('a set that grew shows where its metadata was', 1, () =>
-    change(GROWTH, 'leftOver', () => null),
+  growMutant('a set that grew shows where its metadata was', 1, () =>
+    patchMethod(GROW_RULES, 'getOldMetadataRange', () => null),
   ),
-  plantedFor(runLiveCopy)('a set that is written without a pause keeps its superblock', 1, () =>
-    change(Cleaner.prototype, 'renewSuperblock', () => undefined),
+  mutantFactory(runLiveCopy)('a set that is written without a pause keeps its superblock', 1, () =>
+    patchMethod(BitmapCleaner.prototype, 'refreshSuperblock', () => undefined),
   ),
-  planted('a leg that has left is not told', 9, () =>
-    change(OutNotices.prototype, 'say', () => undefined),
+  defineMutant('a leg that has left is not told', 9, () =>
+    patchMethod(FailureNotices.prototype, 'publish', () => undefined),
   ),
 ];
 
 /** A bug of what all logs on disk share, for the hunt of another one. */
-export function nativeBug(bug: string, foundBy: number): Mutant {
-  const mutant = NATIVE_MUTANTS.find((each) => each.bug === bug);
+export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
+  const mutant = NATIVE_MUTANTS.find((candidate) => candidate.bug === bug);
   if (mutant === undefined) throw new Error(`no bug of the native log is called ${bug}`);
-  return { ...mutant, foundBy };
+  return { ...mutant, killingSeed };
 }

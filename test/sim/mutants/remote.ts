@@ -3,90 +3,94 @@ import { COMMAND } from '../../../core/nbd/proto.ts';
 import { RemoteDevice } from '../../../core/remote/device.ts';
 import type { RemoteLink } from '../../../core/remote/link.ts';
 import { RemoteRequest } from '../../../core/remote/request.ts';
-import { KnownContent } from '../../../core/remote/fingerprints.ts';
-import { drawRemoteOptions } from '../harness/options.ts';
-import { change, plantedFor, type Mutant } from './inject.ts';
-import { runSeed } from '../scenarios/swarm.ts';
+import { ContentFingerprints } from '../../../core/remote/fingerprints.ts';
+import { genRemoteOptions } from '../harness/options.ts';
+import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
+import { runSwarm } from '../scenarios/swarm.ts';
 
-const planted = plantedFor((seed) => runSeed(drawRemoteOptions(seed)));
-const plantedForSwaps = plantedFor((seed) => runSeed(drawRemoteOptions(seed, 'swaps')));
-const plantedForRenewals = plantedFor((seed) => runSeed(drawRemoteOptions(seed, 'renewals')));
+const remoteMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed)));
+const swapMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'swaps')));
+const renewalMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'renewals')));
 
 /** What the bugs reach into. */
-interface Insides {
-  readonly acknowledged: number;
-  readonly isDead: boolean;
+interface RemoteDeviceInternals {
+  readonly ackedWrites: number;
+  readonly isFailed: boolean;
   readonly queue: { push(request: RemoteRequest): void };
-  readonly options: { readonly host: { fence(link: RemoteLink): void } };
-  end(request: RemoteRequest, errno: number): void;
-  endAll(why: string): void;
-  pump(): void;
+  readonly options: { readonly connector: { fence(link: RemoteLink): void } };
+  completeRequest(request: RemoteRequest, errno: number): void;
+  abortAll(reason: string): void;
+  drainQueue(): void;
 }
 
 export const REMOTE_MUTANTS: readonly Mutant[] = [
-  plantedForSwaps('believe a server whatever it holds', 724, () =>
-    change(KnownContent.prototype, 'matches', () => true),
+  swapMutant('believe a server whatever it holds', 724, () =>
+    patchMethod(ContentFingerprints.prototype, 'matches', () => true),
   ),
-  planted('a server must show what was never flushed, and not what was durable at once', 3, () =>
-    change<KnownContent, [RemoteRequest, number, boolean]>(
-      KnownContent.prototype,
-      'ended',
-      (_, call, [request, count, isDurable]) => call(request, count, !isDurable),
-    ),
+  remoteMutant(
+    'a server must show what was never flushed, and not what was durable at once',
+    3,
+    () =>
+      patchMethod<ContentFingerprints, [RemoteRequest, number, boolean]>(
+        ContentFingerprints.prototype,
+        'onWriteCompleted',
+        (_, call, [request, count, isDurable]) => call(request, count, !isDurable),
+      ),
   ),
-  planted('send again before the lost connection is fenced', 6, () =>
-    change<Insides, [RemoteLink]>(
+  remoteMutant('send again before the lost connection is fenced', 6, () =>
+    patchMethod<RemoteDeviceInternals, [RemoteLink]>(
       RemoteDevice.prototype,
-      'linkReleased',
+      'onLinkReleased',
       (device, call, [link]) => {
-        if (device.isDead) {
+        if (device.isFailed) {
           call();
           return;
         }
-        for (let one = link.takeBack(); one !== null; one = link.takeBack()) device.queue.push(one);
-        device.options.host.fence(link);
-        device.pump();
+        for (let request = link.reclaimRequest(); request !== null; request = link.reclaimRequest())
+          device.queue.push(request);
+        device.options.connector.fence(link);
+        device.drainQueue();
       },
     ),
   ),
-  planted('forget that a server may have lost what it acknowledged', 42, () =>
-    change(RemoteDevice.prototype, 'isCached', () => false),
+  remoteMutant('forget that a server may have lost what it acknowledged', 42, () =>
+    patchMethod(RemoteDevice.prototype, 'hasUnflushedWrites', () => false),
   ),
-  planted('a flush covers what was answered after it was sent', 580, () => {
+  remoteMutant('a flush covers what was answered after it was sent', 580, () => {
     // What is read on a new connection finds the server out that lost what was taken for flushed.
-    change(KnownContent.prototype, 'matches', () => true);
-    change<Insides, [RemoteLink, RemoteRequest]>(
+    patchMethod(ContentFingerprints.prototype, 'matches', () => true);
+    patchMethod<RemoteDeviceInternals, [RemoteLink, RemoteRequest]>(
       RemoteDevice.prototype,
-      'requestEnded',
+      'onRequestCompleted',
       (device, call, [, request]) => {
-        if (request.type === COMMAND.FLUSH) request.mark = device.acknowledged;
+        if (request.type === COMMAND.FLUSH) request.coveredWrites = device.ackedWrites;
         return call();
       },
     );
   }),
-  plantedForSwaps('use a new connection before an elder one has flushed', 189, () => {
+  swapMutant('use a new connection before an elder one has flushed', 189, () => {
     // As above.
-    change(KnownContent.prototype, 'matches', () => true);
-    change(RemoteDevice.prototype, 'hasElder', () => false);
+    patchMethod(ContentFingerprints.prototype, 'matches', () => true);
+    patchMethod(RemoteDevice.prototype, 'hasEstablishedLink', () => false);
   }),
-  plantedForRenewals('give connections up for new ones while requests are under way', 168, () =>
-    change<Insides>(RemoteDevice.prototype, 'renew', (device) => {
-      if (!device.isDead) device.endAll('a planted bug');
+  renewalMutant('give connections up for new ones while requests are under way', 168, () =>
+    patchMethod<RemoteDeviceInternals>(RemoteDevice.prototype, 'tryReconnect', (device) => {
+      if (!device.isFailed) device.abortAll('a planted bug');
       return true;
     }),
   ),
-  planted('never give up a request without an answer', 7, () =>
-    change(RemoteDevice.prototype, 'giveUp', () => undefined),
+  remoteMutant('never give up a request without an answer', 7, () =>
+    patchMethod(RemoteDevice.prototype, 'abort', () => undefined),
   ),
-  planted('a request without an answer is done', 5, () =>
-    change<Insides, [RemoteRequest]>(
+  remoteMutant('a request without an answer is done', 5, () =>
+    patchMethod<RemoteDeviceInternals, [RemoteRequest]>(
       RemoteDevice.prototype,
-      'endUnanswered',
-      (device, _, [request]) => device.end(request, 0),
+      'failUnanswered',
+      (device, _, [request]) => device.completeRequest(request, 0),
     ),
   ),
-  planted('forget FUA where the server has none', 1, () =>
-    change<RemoteRequest>(RemoteRequest.prototype, 'prepare', (request, call) => {
+  remoteMutant('forget FUA where the server has none', 1, () =>
+    patchMethod<RemoteRequest>(RemoteRequest.prototype, 'prepare', (request, call) => {
       call();
       request.needsFlush = false;
     }),

@@ -1,45 +1,45 @@
 // Bugs in what keeps two hosts apart: the hold, and the rule of one writer.
-import { Commits } from '../../../core/mirror/superblock/update-queue.ts';
-import { LegSuperblocks } from '../../../core/mirror/superblock/leg-store.ts';
-import { Hold } from '../../../core/mirror/legs/fencing.ts';
+import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
+import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
+import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';
 import { LegServer } from '../net/leg-server.ts';
-import { change, plantedFor, type Mutant } from './inject.ts';
+import { patchMethod, mutantFactory, type Mutant } from './inject.ts';
 import { runTwoHosts } from '../scenarios/two-hosts.ts';
 
-const planted = plantedFor(runTwoHosts);
+const twoHostMutant = mutantFactory(runTwoHosts);
 
 export const TWO_HOST_MUTANTS: readonly Mutant[] = [
-  planted('go on alone without asking', 2, () =>
-    change(Commits.prototype, 'hold', () => undefined),
+  twoHostMutant('go on alone without asking', 2, () =>
+    patchMethod(SuperblockUpdateQueue.prototype, 'suspend', () => undefined),
   ),
-  planted('let waiters go at the end of an attempt during a hold', 13, () =>
-    change<{ version: number }, [number, unknown, number]>(
-      Commits.prototype,
-      'recorded',
-      ({ version }, call, [, record]) => call(version, record, 0),
+  twoHostMutant('let waiters go at the end of an attempt during a hold', 13, () =>
+    patchMethod<{ version: number }, [number, unknown, number]>(
+      SuperblockUpdateQueue.prototype,
+      'onCommitDone',
+      ({ version }, call, [, update]) => call(version, update, 0),
     ),
   ),
-  planted('do not wait for a leg that has been filled', 106, () =>
-    change<{ set: { hold?: Hold } }>(
-      Hold.prototype,
-      'noteMember',
-      ({ set }, call) => set.hold ?? call(),
+  twoHostMutant('do not wait for a leg that has been filled', 106, () =>
+    patchMethod<{ mirror: { hold?: PeerLossGate } }>(
+      PeerLossGate.prototype,
+      'onLegInSync',
+      ({ mirror }, call) => mirror.hold ?? call(),
     ),
   ),
-  planted('tell the members first that a leg is back', 45, () =>
-    change<unknown, [unknown, unknown, () => void]>(
-      LegSuperblocks.prototype,
-      'tellFirst',
-      (_, __, [, , goOn]) => goOn(),
+  twoHostMutant('tell the members first that a leg is back', 45, () =>
+    patchMethod<unknown, [unknown, unknown, () => void]>(
+      LegSuperblockStore.prototype,
+      'writeReturningLegsFirst',
+      (_, __, [, , proceed]) => proceed(),
     ),
   ),
-  planted('the server does not hang up on the older writer', 1, () =>
-    change(LegServer.prototype, 'hangUp', () => undefined),
+  twoHostMutant('the server does not hang up on the older writer', 1, () =>
+    patchMethod(LegServer.prototype, 'closeConnections', () => undefined),
   ),
-  planted('the server lets the older writer in again', 1, () =>
-    change(LegServer.prototype, 'refuses', () => false),
+  twoHostMutant('the server lets the older writer in again', 1, () =>
+    patchMethod(LegServer.prototype, 'isStaleWriter', () => false),
   ),
-  planted("the server does not wait for the older writer's requests", 1, () =>
-    change<unknown, [() => void]>(LegServer.prototype, 'whenIdle', (_, __, [done]) => done()),
+  twoHostMutant("the server does not wait for the older writer's requests", 1, () =>
+    patchMethod<unknown, [() => void]>(LegServer.prototype, 'whenIdle', (_, __, [done]) => done()),
   ),
 ];

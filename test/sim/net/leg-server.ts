@@ -7,13 +7,13 @@ import type { BlockDevice } from '../../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { judgeWriter, type Writer } from '../../../core/nbd/writer.ts';
+import { arbitrateWriter, type Writer } from '../../../core/nbd/writer.ts';
 import type { SimClock } from '../harness/clock.ts';
 import { SimFailure } from '../harness/failure.ts';
 
 const TIMEOUT_MS = 500;
 
-interface Connection {
+interface WriterConnection {
   readonly writer: Writer;
   isOpen: boolean;
 }
@@ -25,11 +25,11 @@ export class LegServer {
   owner: Writer | null = null;
   isUp = true;
   /** Hosts that cannot reach it, and their packets, both ways: those come when the link is healed. */
-  readonly cuts = new Map<string, (() => void)[]>();
-  private connections: Connection[] = [];
-  private readonly atDisk = new Set<symbol>();
+  readonly partitions = new Map<string, (() => void)[]>();
+  private connections: WriterConnection[] = [];
+  private readonly inFlight = new Set<symbol>();
   /** The highest number that was let in: the judge's own. */
-  private highest = 0;
+  private highestEpoch = 0;
   private readonly clock: SimClock;
   private readonly prng: Prng;
 
@@ -41,52 +41,57 @@ export class LegServer {
   }
 
   /** A packet, to it or from it. */
-  carry(host: string, arrive: () => void): void {
-    this.clock.in(this.delayUs(), () => {
-      const kept = this.cuts.get(host);
-      if (kept === undefined) arrive();
-      else kept.push(() => this.carry(host, arrive));
+  transmit(host: string, deliver: () => void): void {
+    this.clock.schedule(this.pickDelayUs(), () => {
+      const heldPackets = this.partitions.get(host);
+      if (heldPackets === undefined) deliver();
+      else heldPackets.push(() => this.transmit(host, deliver));
     });
   }
 
-  heal(host: string): void {
-    const kept = this.cuts.get(host) ?? [];
-    this.cuts.delete(host);
-    for (const send of kept) send();
+  healPartition(host: string): void {
+    const heldPackets = this.partitions.get(host) ?? [];
+    this.partitions.delete(host);
+    for (const send of heldPackets) send();
   }
 
   kill(): void {
     this.isUp = false;
-    this.hangUp();
-    this.atDisk.clear();
+    this.closeConnections();
+    this.inFlight.clear();
   }
 
   /** `answer` gets null: refused. A writer that comes again waits for the end of its last connection, too. */
-  accept(writer: Writer, answer: (connection: Connection | null) => void): void {
+  accept(writer: Writer, reply: (connection: WriterConnection | null) => void): void {
     if (!this.isUp) return;
-    if (this.refuses(writer)) {
-      answer(null);
+    if (this.isStaleWriter(writer)) {
+      reply(null);
       return;
     }
     this.owner = writer;
-    this.hangUp();
+    this.closeConnections();
     const connection = { writer, isOpen: true };
     this.connections.push(connection);
     this.whenIdle(() => {
       if (!connection.isOpen) return;
-      this.highest = Math.max(this.highest, writer.number);
-      answer(connection);
+      this.highestEpoch = Math.max(this.highestEpoch, writer.number);
+      reply(connection);
     });
   }
 
   /** `bytes`: what is written; null: nothing. */
-  serve(connection: Connection, offset: number, bytes: Uint8Array | null, done: () => void): void {
+  serve(
+    connection: WriterConnection,
+    offset: number,
+    bytes: Uint8Array | null,
+    done: () => void,
+  ): void {
     if (!connection.isOpen) return;
     const request = Symbol();
-    this.atDisk.add(request);
-    this.clock.in(this.delayUs(), () => {
-      if (!this.atDisk.delete(request)) return;
-      if (bytes !== null && connection.writer.number < this.highest) {
+    this.inFlight.add(request);
+    this.clock.schedule(this.pickDelayUs(), () => {
+      if (!this.inFlight.delete(request)) return;
+      if (bytes !== null && connection.writer.number < this.highestEpoch) {
         throw new SimFailure('one writer', `a write of an older writer has landed on ${this.name}`);
       }
       if (bytes !== null) this.bytes.set(bytes, offset);
@@ -94,32 +99,32 @@ export class LegServer {
     });
   }
 
-  private refuses(writer: Writer): boolean {
-    return judgeWriter(this.owner, writer) === 'refused';
+  private isStaleWriter(writer: Writer): boolean {
+    return arbitrateWriter(this.owner, writer) === 'refused';
   }
 
-  private hangUp(): void {
+  private closeConnections(): void {
     for (const connection of this.connections.splice(0)) connection.isOpen = false;
   }
 
   private whenIdle(done: () => void): void {
-    if (this.atDisk.size === 0) done();
-    else this.clock.in(1000, () => this.whenIdle(done));
+    if (this.inFlight.size === 0) done();
+    else this.clock.schedule(1000, () => this.whenIdle(done));
   }
 
-  private delayUs(): number {
+  private pickDelayUs(): number {
     return this.prng.below(this.prng.ratio(1, 30) ? 50_000 : 300);
   }
 }
 
 /** A host's device of it. A request without an answer in time ends the connection; what was sent may land later. */
-export class LegLink implements BlockDevice {
+export class LegClient implements BlockDevice {
   readonly name: string;
   readonly sectors: number;
   readonly limits = { ...DEFAULT_LIMITS, maxDiscardSectors: 0, maxWriteZeroesSectors: 0 };
   readonly loop: Loop;
-  connection: Connection | null = null;
-  private readonly open = new Set<Bio>();
+  connection: WriterConnection | null = null;
+  private readonly inFlightBios = new Set<Bio>();
   private readonly server: LegServer;
   private readonly writer: Writer;
   private readonly clock: SimClock;
@@ -133,65 +138,73 @@ export class LegLink implements BlockDevice {
     this.clock = clock;
   }
 
-  connect(done: (how: 'connected' | 'refused' | 'away') => void): void {
+  connect(done: (outcome: 'connected' | 'refused' | 'away') => void): void {
     const { server, writer } = this;
-    let isOver = false;
-    const end = (connection: Connection | null, how: 'refused' | 'away'): void => {
-      if (isOver) return;
-      isOver = true;
+    let isFinished = false;
+    const finish = (connection: WriterConnection | null, outcome: 'refused' | 'away'): void => {
+      if (isFinished) return;
+      isFinished = true;
       this.connection = connection;
-      this.loop.defer({ complete: () => done(connection === null ? how : 'connected') });
+      this.loop.defer({ complete: () => done(connection === null ? outcome : 'connected') });
     };
-    this.clock.after(TIMEOUT_MS, () => end(null, 'away'));
-    server.carry(writer.host, () => {
+    this.clock.after(TIMEOUT_MS, () => finish(null, 'away'));
+    server.transmit(writer.host, () => {
       // A handshake takes both sides.
-      if (!isOver)
-        server.accept(writer, (made) => server.carry(writer.host, () => end(made, 'refused')));
+      if (!isFinished)
+        server.accept(writer, (connection) =>
+          server.transmit(writer.host, () => finish(connection, 'refused')),
+        );
     });
   }
 
   submit(bio: Bio): void {
     const { server, connection } = this;
-    this.open.add(bio);
+    this.inFlightBios.add(bio);
     if (connection === null) {
-      this.end(bio, ERRNO.ENOTCONN);
+      this.completeBio(bio, ERRNO.ENOTCONN);
       return;
     }
     const offset = bio.sector * SECTOR_SIZE;
     const length = bio.sectors * SECTOR_SIZE;
     const payload = bio.op === REQ_OP.WRITE ? new Uint8Array(length) : null;
-    if (payload !== null) eachPiece(bio, (piece, at) => payload.set(piece, at));
+    if (payload !== null)
+      forEachSegment(bio, (segment, position) => payload.set(segment, position));
     const timer = this.clock.after(TIMEOUT_MS, () => {
       if (this.connection !== connection) return;
       this.connection = null;
-      for (const each of [...this.open]) this.end(each, ERRNO.ENOTCONN);
+      for (const pending of [...this.inFlightBios]) this.completeBio(pending, ERRNO.ENOTCONN);
     });
-    const answer = (): void => {
-      const read = bio.op === REQ_OP.READ ? server.bytes.slice(offset, offset + length) : null;
-      server.carry(this.writer.host, () => {
+    const reply = (): void => {
+      const readData = bio.op === REQ_OP.READ ? server.bytes.slice(offset, offset + length) : null;
+      server.transmit(this.writer.host, () => {
         if (this.connection !== connection) return;
         timer.cancel();
-        if (read !== null)
-          eachPiece(bio, (piece, at) => piece.set(read.subarray(at, at + piece.length)));
-        this.end(bio, ERRNO.OK);
+        if (readData !== null)
+          forEachSegment(bio, (segment, position) =>
+            segment.set(readData.subarray(position, position + segment.length)),
+          );
+        this.completeBio(bio, ERRNO.OK);
       });
     };
-    server.carry(this.writer.host, () => server.serve(connection, offset, payload, answer));
+    server.transmit(this.writer.host, () => server.serve(connection, offset, payload, reply));
   }
 
-  private end(bio: Bio, errno: number): void {
-    this.open.delete(bio);
+  private completeBio(bio: Bio, errno: number): void {
+    this.inFlightBios.delete(bio);
     bio.error = errno;
     this.loop.defer(bio);
   }
 }
 
-function eachPiece({ vecs, sectors }: Bio, visit: (piece: Uint8Array, at: number) => void): void {
-  let at = 0;
+function forEachSegment(
+  { vecs, sectors }: Bio,
+  visit: (segment: Uint8Array, position: number) => void,
+): void {
+  let position = 0;
   for (const { page, offset, length } of vecs) {
-    const taken = Math.min(length, sectors * SECTOR_SIZE - at);
-    if (taken === 0) return;
-    visit(page.subarray(offset, offset + taken), at);
-    at += taken;
+    const segmentBytes = Math.min(length, sectors * SECTOR_SIZE - position);
+    if (segmentBytes === 0) return;
+    visit(page.subarray(offset, offset + segmentBytes), position);
+    position += segmentBytes;
   }
 }

@@ -3,16 +3,21 @@ import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
-import type { ServerFacts } from '../../../core/nbd/client-handshake.ts';
+import type { ServerInfo } from '../../../core/nbd/client-handshake.ts';
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../../core/nbd/proto.ts';
 import type { RequestHeader } from '../../../core/nbd/wire.ts';
-import { chunk, dataPayload, errorPayload, simpleReply } from '../../fuzz/server-generator.ts';
+import {
+  encodeChunk,
+  encodeDataPayload,
+  encodeErrorPayload,
+  encodeSimpleReply,
+} from '../../fuzz/server-generator.ts';
 import { RequestReader } from '../../support/nbd/request-reader.ts';
-import { simLoop, type SimClock } from '../harness/clock.ts';
+import { createSimLoop, type SimClock } from '../harness/clock.ts';
 import type { SimDisk } from '../devices/disk.ts';
-import { Connection, type ConnectionEnd, type Endpoint } from './connection.ts';
+import { SimConnection, type ConnectionEnd, type Endpoint } from './connection.ts';
 
-const OPS: Readonly<Record<number, ReqOp>> = {
+const OP_BY_COMMAND: Readonly<Record<number, ReqOp>> = {
   [COMMAND.READ]: REQ_OP.READ,
   [COMMAND.WRITE]: REQ_OP.WRITE,
   [COMMAND.FLUSH]: REQ_OP.FLUSH,
@@ -21,14 +26,14 @@ const OPS: Readonly<Record<number, ReqOp>> = {
 };
 
 /** How a server parts with a connection. */
-export type Parting = 'waits for its requests' | 'closes before they have ended';
+export type CloseMode = 'waits for its requests' | 'closes before they have ended';
 
 export class SimServer {
-  readonly facts: ServerFacts;
+  readonly info: ServerInfo;
   isUp = true;
-  readonly connections = new Set<Service>();
+  readonly connections = new Set<ServerSession>();
   /** Parted with, but for requests that have not ended; which may be minutes, where its disk is stuck. */
-  readonly parting = new Set<Service>();
+  readonly closing = new Set<ServerSession>();
   readonly disk: SimDisk;
   private readonly clock: SimClock;
   private readonly prng: Prng;
@@ -37,18 +42,18 @@ export class SimServer {
     this.disk = disk;
     this.clock = clock;
     this.prng = prng;
-    this.facts = this.drawFacts();
+    this.info = this.genServerInfo();
   }
 
-  private drawFacts(): ServerFacts {
+  private genServerInfo(): ServerInfo {
     const { limits, sectors } = this.disk;
     const fua = this.prng.ratio(1, 2) ? 1 << 3 : 0;
     const trim = limits.maxDiscardSectors > 0 ? 1 << 5 : 0;
     const zeroes = limits.maxWriteZeroesSectors > 0 ? 1 << 6 : 0;
-    const many = 1 << 8;
+    const multiConn = 1 << 8;
     return {
       sizeBytes: sectors * 512,
-      transmissionFlags: 1 | (1 << 2) | fua | trim | zeroes | many,
+      transmissionFlags: 1 | (1 << 2) | fua | trim | zeroes | multiConn,
       canonicalName: this.disk.name,
       minimumBlockBytes: limits.logicalBlockSize,
       preferredBlockBytes: 4096,
@@ -58,128 +63,128 @@ export class SimServer {
   }
 
   /** It runs from now on; nobody is connected. */
-  start(believed: boolean): void {
+  start(isTrusted: boolean): void {
     this.isUp = true;
     this.connections.clear();
-    this.parting.clear();
-    this.disk.open(simLoop(this.clock, this.prng), believed);
+    this.closing.clear();
+    this.disk.open(createSimLoop(this.clock, this.prng), isTrusted);
   }
 
-  accept(): Connection {
-    const connection = new Connection(this.clock, this.prng);
-    this.connections.add(new Service(this, connection, this.prng));
+  accept(): SimConnection {
+    const connection = new SimConnection(this.clock, this.prng);
+    this.connections.add(new ServerSession(this, connection, this.prng));
     return connection;
   }
 
   /** Its process is killed, or its machine loses power and all that was in its caches. */
-  die(power: boolean): void {
+  crash(isPowerCut: boolean): void {
     this.isUp = false;
-    if (power) this.disk.powerCut();
-    else this.disk.daemonDied();
-    for (const service of [...this.connections, ...this.parting]) service.vanish();
+    if (isPowerCut) this.disk.powerCut();
+    else this.disk.abortTransfers();
+    for (const session of [...this.connections, ...this.closing]) session.abort();
     this.connections.clear();
-    this.parting.clear();
+    this.closing.clear();
   }
 }
 
 /** One connection of the server. */
-export class Service implements Endpoint {
-  readonly connection: Connection;
+export class ServerSession implements Endpoint {
+  readonly connection: SimConnection;
   private readonly server: SimServer;
   private readonly prng: Prng;
   private readonly reader = new RequestReader();
-  private underWay = 0;
+  private inFlight = 0;
   private isClosing = false;
-  private isGone = false;
+  private isClosed = false;
 
-  constructor(server: SimServer, connection: Connection, prng: Prng) {
+  constructor(server: SimServer, connection: SimConnection, prng: Prng) {
     this.server = server;
     this.connection = connection;
     this.prng = prng;
-    connection.toServer.to = this;
+    connection.toServer.receiver = this;
   }
 
-  received(bytes: Uint8Array): void {
+  onData(bytes: Uint8Array): void {
     if (this.isClosing) return;
-    for (const { header, payload } of this.reader.give(bytes)) {
-      if (header.type === COMMAND.DISC) this.part('waits for its requests');
+    for (const { header, payload } of this.reader.feed(bytes)) {
+      if (header.type === COMMAND.DISC) this.close('waits for its requests');
       else this.serve(header, payload);
       if (this.isClosing) return;
     }
   }
 
   /** The client has closed, or is out of sight: what was received whole is still done. */
-  ended(_how: ConnectionEnd): void {
-    this.part('waits for its requests');
+  onClose(_cause: ConnectionEnd): void {
+    this.close('waits for its requests');
   }
 
-  part(how: Parting): void {
+  close(mode: CloseMode): void {
     this.isClosing = true;
     this.server.connections.delete(this);
-    if (how === 'waits for its requests') {
-      if (!this.isGone) this.server.parting.add(this);
+    if (mode === 'waits for its requests') {
+      if (!this.isClosed) this.server.closing.add(this);
       this.closeWhenIdle();
     } else {
-      this.isGone = true;
-      this.connection.serverGone();
+      this.isClosed = true;
+      this.connection.closeServerSide();
     }
   }
 
   /** The process is gone. */
-  vanish(): void {
+  abort(): void {
     this.isClosing = true;
-    this.isGone = true;
-    this.connection.serverGone();
+    this.isClosed = true;
+    this.connection.closeServerSide();
   }
 
   private closeWhenIdle(): void {
-    if (!this.isClosing || this.underWay > 0 || this.isGone) return;
-    this.isGone = true;
-    this.server.parting.delete(this);
-    this.connection.serverGone();
+    if (!this.isClosing || this.inFlight > 0 || this.isClosed) return;
+    this.isClosed = true;
+    this.server.closing.delete(this);
+    this.connection.closeServerSide();
   }
 
-  private serve(wanted: RequestHeader, payload: Uint8Array): void {
-    const op = OPS[wanted.type];
-    if (op === undefined) throw new Error(`a server was asked for command ${wanted.type}`);
+  private serve(header: RequestHeader, payload: Uint8Array): void {
+    const op = OP_BY_COMMAND[header.type];
+    if (op === undefined) throw new Error(`a server was asked for command ${header.type}`);
     const bio = new Bio();
     bio.op = op;
-    bio.flags = (wanted.flags & COMMAND_FLAG.FUA) !== 0 ? REQ_FLAG.FUA : REQ_FLAG.NONE;
-    bio.sector = wanted.offset / 512;
-    bio.sectors = wanted.type === COMMAND.FLUSH ? 0 : wanted.lengthBytes / 512;
-    const page = wanted.type === COMMAND.READ ? new Uint8Array(wanted.lengthBytes) : payload;
+    bio.flags = (header.flags & COMMAND_FLAG.FUA) !== 0 ? REQ_FLAG.FUA : REQ_FLAG.NONE;
+    bio.sector = header.offset / 512;
+    bio.sectors = header.type === COMMAND.FLUSH ? 0 : header.lengthBytes / 512;
+    const page = header.type === COMMAND.READ ? new Uint8Array(header.lengthBytes) : payload;
     if (page.length > 0) bio.setBuffer(page, 0, page.length);
-    this.underWay += 1;
+    this.inFlight += 1;
     bio.owner = {
       endIo: () => {
-        this.underWay -= 1;
-        if (!this.isGone) this.reply(wanted, bio.error, page);
+        this.inFlight -= 1;
+        if (!this.isClosed) this.reply(header, bio.error, page);
         this.closeWhenIdle();
       },
     };
     this.server.disk.submit(bio);
   }
 
-  private reply(wanted: RequestHeader, errno: number, data: Uint8Array): void {
+  private reply(header: RequestHeader, errno: number, data: Uint8Array): void {
     const error = errno === ERRNO.EOPNOTSUPP ? NBD_ERROR.ENOTSUP : errno;
-    const isRead = wanted.type === COMMAND.READ;
-    const { isStructured } = this.server.facts;
+    const isRead = header.type === COMMAND.READ;
+    const { isStructured } = this.server.info;
     const send = (bytes: Uint8Array): void => this.connection.toClient.send(bytes);
-    if (isStructured && isRead && error === 0) this.sendChunks(wanted, data);
+    if (isStructured && isRead && error === 0) this.sendChunks(header, data);
     else if (isStructured && (isRead || this.prng.ratio(1, 2))) {
-      if (error === 0) send(chunk(wanted, CHUNK.NONE, true));
-      else send(chunk(wanted, CHUNK.ERROR, true, errorPayload(error)));
-    } else send(simpleReply(wanted, error, isRead && error === 0 ? data : undefined));
+      if (error === 0) send(encodeChunk(header, CHUNK.NONE, true));
+      else send(encodeChunk(header, CHUNK.ERROR, true, encodeErrorPayload(error)));
+    } else send(encodeSimpleReply(header, error, isRead && error === 0 ? data : undefined));
   }
 
   /** In one piece or in two, the second one first. */
-  private sendChunks(wanted: RequestHeader, data: Uint8Array): void {
-    const cut = data.length > 512 && this.prng.ratio(1, 3) ? 512 : 0;
-    const piece = (from: number, end: number, isDone: boolean): void => {
-      const payload = dataPayload(wanted.offset + from, data.subarray(from, end));
-      this.connection.toClient.send(chunk(wanted, CHUNK.OFFSET_DATA, isDone, payload));
+  private sendChunks(header: RequestHeader, data: Uint8Array): void {
+    const splitOffset = data.length > 512 && this.prng.ratio(1, 3) ? 512 : 0;
+    const sendChunk = (start: number, end: number, isDone: boolean): void => {
+      const payload = encodeDataPayload(header.offset + start, data.subarray(start, end));
+      this.connection.toClient.send(encodeChunk(header, CHUNK.OFFSET_DATA, isDone, payload));
     };
-    if (cut > 0) piece(cut, data.length, false);
-    piece(0, cut > 0 ? cut : data.length, true);
+    if (splitOffset > 0) sendChunk(splitOffset, data.length, false);
+    sendChunk(0, splitOffset > 0 ? splitOffset : data.length, true);
   }
 }

@@ -1,106 +1,117 @@
 import { Prng } from '../../../core/base/prng.ts';
-import { runApart } from '../scenarios/split-brain.ts';
-import { drawClientOptions, drawStuckClientOptions } from '../clients/options.ts';
-import { DEPARTURES, runDepartures } from '../scenarios/double-ejection.ts';
+import { runSplitBrain } from '../scenarios/split-brain.ts';
+import { genClientOptions, genStalledClientOptions } from '../clients/options.ts';
+import { DOUBLE_EJECTION_CASES, runDoubleEjection } from '../scenarios/double-ejection.ts';
 import { runFlapping } from '../scenarios/flapping.ts';
-import { drawGrowOptions } from '../harness/grow.ts';
-import { GROWTHS, runGrowth } from '../scenarios/grow.ts';
+import { genGrowOptions } from '../harness/grow.ts';
+import { GROW_CASES, runGrow } from '../scenarios/grow.ts';
 import { runLiveCopy } from '../scenarios/live-copy.ts';
 import {
-  drawCutOptions,
-  drawLegOptions,
-  drawOnlyLegOptions,
-  drawOptions,
-  drawRemoteOptions,
-  drawSlowOptions,
-  drawSumOptions,
-  withSums,
-  withMetaFaults,
+  genTruncationOptions,
+  genLegChangeOptions,
+  genSingleLegOptions,
+  genOptions,
+  genRemoteOptions,
+  genSlowLegOptions,
+  genChecksumOptions,
+  withChecksums,
+  withMetadataFaults,
   type SimOptions,
 } from '../harness/options.ts';
-import { runSeed } from '../scenarios/swarm.ts';
-import { runRot } from '../scenarios/corruption.ts';
-import { runScrubStory } from '../scenarios/scrub.ts';
-import { runSlowCopy } from '../scenarios/slow-resync.ts';
+import { runSwarm } from '../scenarios/swarm.ts';
+import { runCorruption } from '../scenarios/corruption.ts';
+import { runScrub } from '../scenarios/scrub.ts';
+import { runSlowResync } from '../scenarios/slow-resync.ts';
 import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runTwoHosts } from '../scenarios/two-hosts.ts';
 import type { Trace } from '../harness/simulation.ts';
 
 /** What a seed is drawn as. Those of the swarm have options, so that they can be shrunk. */
-export interface Kind {
+export interface ScenarioKind {
   /** Null: a story of its own. */
-  readonly draw: ((seed: number) => SimOptions) | null;
-  readonly play: (seed: number, trace?: Trace) => SimResult;
+  readonly genOptions: ((seed: number) => SimOptions) | null;
+  readonly run: (seed: number, trace?: Trace) => SimResult;
   /** Of so many seeds of a mixed run. */
-  readonly share: number;
+  readonly weight: number;
   /** CI plays the seeds from 1 to this (swarm.test.ts), `npm test` a fiftieth of them. */
   readonly seedsInCi: number;
 }
 
-function swarm(share: number, seedsInCi: number, draw: (seed: number) => SimOptions): Kind {
-  return { share, seedsInCi, draw, play: (seed, trace = null) => runSeed(draw(seed), trace) };
+function swarmKind(
+  weight: number,
+  seedsInCi: number,
+  genOptions: (seed: number) => SimOptions,
+): ScenarioKind {
+  return {
+    weight,
+    seedsInCi,
+    genOptions,
+    run: (seed, trace = null) => runSwarm(genOptions(seed), trace),
+  };
 }
 
-function story(share: number, seedsInCi: number, play: Kind['play']): Kind {
-  return { share, seedsInCi, draw: null, play };
+function scriptedKind(weight: number, seedsInCi: number, run: ScenarioKind['run']): ScenarioKind {
+  return { weight, seedsInCi, genOptions: null, run };
 }
 
-export const KINDS = {
-  core: swarm(9, 1000, (seed) => drawOptions(seed)),
-  legs: swarm(2, 250, (seed) => drawLegOptions(seed)),
-  disk: swarm(2, 250, (seed) => drawOptions(seed, 'disk')),
-  'disk-legs': swarm(1, 100, (seed) => drawLegOptions(seed, 'disk')),
-  folder: swarm(2, 50, (seed) => drawOptions(seed, 'folder')),
-  'folder-legs': swarm(1, 25, (seed) => drawLegOptions(seed, 'folder')),
-  native: swarm(3, 200, (seed) => drawOptions(seed, 'native')),
-  'native-legs': swarm(1, 150, (seed) => drawLegOptions(seed, 'native')),
-  'native-meta': swarm(2, 50, (seed) => withMetaFaults(drawOptions(seed, 'native'))),
-  'native-meta-legs': swarm(1, 15, (seed) => withMetaFaults(drawLegOptions(seed, 'native'))),
-  'native-grow': swarm(1, 40, (seed) => drawGrowOptions(seed)),
-  'native-sums': swarm(2, 25, drawSumOptions),
-  'grow-sums': swarm(1, 10, (seed) =>
-    drawGrowOptions(seed, withSums(drawOptions(seed, 'native'), new Prng(seed + 2 ** 46))),
+export const SCENARIO_KINDS = {
+  core: swarmKind(9, 1000, (seed) => genOptions(seed)),
+  legs: swarmKind(2, 250, (seed) => genLegChangeOptions(seed)),
+  disk: swarmKind(2, 250, (seed) => genOptions(seed, 'disk')),
+  'disk-legs': swarmKind(1, 100, (seed) => genLegChangeOptions(seed, 'disk')),
+  folder: swarmKind(2, 50, (seed) => genOptions(seed, 'folder')),
+  'folder-legs': swarmKind(1, 25, (seed) => genLegChangeOptions(seed, 'folder')),
+  native: swarmKind(3, 200, (seed) => genOptions(seed, 'native')),
+  'native-legs': swarmKind(1, 150, (seed) => genLegChangeOptions(seed, 'native')),
+  'native-meta': swarmKind(2, 50, (seed) => withMetadataFaults(genOptions(seed, 'native'))),
+  'native-meta-legs': swarmKind(1, 15, (seed) =>
+    withMetadataFaults(genLegChangeOptions(seed, 'native')),
   ),
-  remote: swarm(3, 250, (seed) => drawRemoteOptions(seed)),
-  'remote-swaps': swarm(1, 150, (seed) => drawRemoteOptions(seed, 'swaps')),
-  'remote-renewals': swarm(1, 150, (seed) => drawRemoteOptions(seed, 'renewals')),
-  clients: swarm(3, 200, drawClientOptions),
-  'stuck-clients': swarm(0, 10, drawStuckClientOptions),
-  slow: swarm(1, 10, drawSlowOptions),
-  cut: swarm(1, 200, drawCutOptions),
-  'only-leg': swarm(0, 10, drawOnlyLegOptions),
-  rot: story(3, 30, runRot),
-  scrub: story(2, 1000, runScrubStory),
-  'two-hosts': story(1, 300, runTwoHosts),
-  apart: story(0, 600, runApart),
-  growth: story(0, GROWTHS, runGrowth),
-  departures: story(0, DEPARTURES, runDepartures),
-  flapping: story(0, 1, runFlapping),
-  'live-copies': story(0, 300, runLiveCopy),
-  'slow-copies': story(0, 4, runSlowCopy),
-  'sync-outage': story(0, 100, runSyncOutage),
-} as const satisfies Readonly<Record<string, Kind>>;
-export type KindName = keyof typeof KINDS;
-export const KIND_NAMES = Object.keys(KINDS) as readonly KindName[];
+  'native-grow': swarmKind(1, 40, (seed) => genGrowOptions(seed)),
+  'native-sums': swarmKind(2, 25, genChecksumOptions),
+  'grow-sums': swarmKind(1, 10, (seed) =>
+    genGrowOptions(seed, withChecksums(genOptions(seed, 'native'), new Prng(seed + 2 ** 46))),
+  ),
+  remote: swarmKind(3, 250, (seed) => genRemoteOptions(seed)),
+  'remote-swaps': swarmKind(1, 150, (seed) => genRemoteOptions(seed, 'swaps')),
+  'remote-renewals': swarmKind(1, 150, (seed) => genRemoteOptions(seed, 'renewals')),
+  clients: swarmKind(3, 200, genClientOptions),
+  'stuck-clients': swarmKind(0, 10, genStalledClientOptions),
+  slow: swarmKind(1, 10, genSlowLegOptions),
+  cut: swarmKind(1, 200, genTruncationOptions),
+  'only-leg': swarmKind(0, 10, genSingleLegOptions),
+  rot: scriptedKind(3, 30, runCorruption),
+  scrub: scriptedKind(2, 1000, runScrub),
+  'two-hosts': scriptedKind(1, 300, runTwoHosts),
+  apart: scriptedKind(0, 600, runSplitBrain),
+  growth: scriptedKind(0, GROW_CASES, runGrow),
+  departures: scriptedKind(0, DOUBLE_EJECTION_CASES, runDoubleEjection),
+  flapping: scriptedKind(0, 1, runFlapping),
+  'live-copies': scriptedKind(0, 300, runLiveCopy),
+  'slow-copies': scriptedKind(0, 4, runSlowResync),
+  'sync-outage': scriptedKind(0, 100, runSyncOutage),
+} as const satisfies Readonly<Record<string, ScenarioKind>>;
+export type KindName = keyof typeof SCENARIO_KINDS;
+export const KIND_NAMES = Object.keys(SCENARIO_KINDS) as readonly KindName[];
 
 /** What is wrong with the seeds from 1 to `count`, a line each. */
-export function failuresOf(play: Kind['play'], count: number): readonly string[] {
+export function collectFailures(run: ScenarioKind['run'], count: number): readonly string[] {
   const failures: string[] = [];
   for (let seed = 1; seed <= count; seed += 1) {
-    const { failure } = play(seed);
+    const { failure } = run(seed);
     if (failure !== null) failures.push(`seed ${seed}: ${failure.message}`);
   }
   return failures;
 }
 
-const MIX: readonly KindName[] = KIND_NAMES.flatMap((name) =>
-  new Array<KindName>(KINDS[name].share).fill(name),
+const WEIGHTED_KINDS: readonly KindName[] = KIND_NAMES.flatMap((name) =>
+  new Array<KindName>(SCENARIO_KINDS[name].weight).fill(name),
 );
 
 /** Of a mixed run each seed has a kind by its number alone. */
-export function kindOf(kind: KindName | 'mix', seed: number): KindName {
+export function resolveKind(kind: KindName | 'mix', seed: number): KindName {
   if (kind !== 'mix') return kind;
   // 7 and the number of shares, 44, have no divisor in common: neighbours are of different kinds.
-  return MIX[(seed * 7) % MIX.length] ?? 'core';
+  return WEIGHTED_KINDS[(seed * 7) % WEIGHTED_KINDS.length] ?? 'core';
 }

@@ -1,15 +1,15 @@
 import type { SimFailure } from '../harness/failure.ts';
 import type { SimOptions } from '../harness/options.ts';
-import { recordSeed, replayScript } from '../scenarios/swarm.ts';
-import { Script } from './script.ts';
+import { recordSwarm, replayScript } from '../scenarios/swarm.ts';
+import { ActionScript } from './script.ts';
 import type { Trace } from '../harness/simulation.ts';
 
 /** What is left of a failing seed. */
-export interface Smallest {
+export interface MinimizedRun {
   /** Steps that have to be kept, in order. */
-  readonly keep: readonly string[];
+  readonly keptSteps: readonly string[];
   /** Steps there were. */
-  readonly steps: number;
+  readonly totalSteps: number;
   readonly failure: SimFailure;
 }
 
@@ -17,35 +17,36 @@ export interface Smallest {
  * Shrinks a failing seed: leaves steps out (calls, faults, crashes, ...), as long as the same law is broken.
  * Null: the seed does not fail.
  */
-export function minimize(options: SimOptions): Smallest | null {
-  const script = new Script();
-  let { failure } = recordSeed(options, script);
+export function minimize(options: SimOptions): MinimizedRun | null {
+  const script = new ActionScript();
+  let { failure } = recordSwarm(options, script);
   if (failure === null) return null;
   const { checker } = failure;
-  let keep = script.names;
+  let keptSteps = script.stepNames;
   // Pieces of half the list, then of a quarter, down to one step, until none can be spared.
-  let piece = Math.ceil(keep.length / 2);
+  let chunkSize = Math.ceil(keptSteps.length / 2);
   for (;;) {
-    const before = keep.length;
-    for (let from = before - piece; from > -piece; from -= piece) {
-      const rest = keep.filter((_, i) => i < from || i >= from + piece);
-      const found = replayScript(options, script.only(rest)).failure;
-      if (found?.checker !== checker) continue;
-      keep = rest;
-      failure = found;
+    const sizeBefore = keptSteps.length;
+    for (let start = sizeBefore - chunkSize; start > -chunkSize; start -= chunkSize) {
+      const candidate = keptSteps.filter((_, i) => i < start || i >= start + chunkSize);
+      const result = replayScript(options, script.filter(candidate)).failure;
+      if (result?.checker !== checker) continue;
+      keptSteps = candidate;
+      failure = result;
     }
-    if (piece <= 1 && keep.length === before) return { keep, steps: script.names.length, failure };
-    piece = Math.max(1, Math.floor(piece / 2));
+    if (chunkSize <= 1 && keptSteps.length === sizeBefore)
+      return { keptSteps, totalSteps: script.stepNames.length, failure };
+    chunkSize = Math.max(1, Math.floor(chunkSize / 2));
   }
 }
 
 /** Plays these steps of a seed only. */
-export function replaySmallest(
+export function replaySteps(
   options: SimOptions,
-  keep: readonly string[],
+  keptSteps: readonly string[],
   trace: Trace,
 ): SimFailure | null {
-  const script = new Script();
-  recordSeed(options, script);
-  return replayScript(options, script.only(keep), trace).failure;
+  const script = new ActionScript();
+  recordSwarm(options, script);
+  return replayScript(options, script.filter(keptSteps), trace).failure;
 }

@@ -2,7 +2,7 @@ import { Prng } from '../../../core/base/prng.ts';
 import { at } from '../util/at.ts';
 
 /** What an action may do besides letting time pass, in the order in which it is decided. */
-export const EFFECTS = [
+export const STEP_KINDS = [
   'fault',
   'crash',
   'operate',
@@ -16,14 +16,14 @@ export const EFFECTS = [
   'cut',
   'call',
 ] as const;
-export type Effect = (typeof EFFECTS)[number];
+export type StepKind = (typeof STEP_KINDS)[number];
 
 /** Something that was done, and what every generator was about to draw for it. */
 interface Step {
   /** `12-call` is the call of action 12. */
   readonly name: string;
-  readonly effect: Effect;
-  readonly generators: readonly Prng[];
+  readonly kind: StepKind;
+  readonly prngs: readonly Prng[];
 }
 
 interface Action {
@@ -36,13 +36,13 @@ interface Action {
  * What a seed did, decision by decision, so that it can be played again without some of it. A step
  * that is left out draws nothing: each of the others finds its generators as they were.
  */
-export class Script {
+export class ActionScript {
   readonly actions: Action[] = [];
   private steps: Step[] = [];
 
-  note(action: number, effect: Effect, generators: readonly Prng[]): void {
-    const copies = generators.map((prng) => Object.assign(new Prng(0), prng));
-    this.steps.push({ name: `${action}-${effect}`, effect, generators: copies });
+  recordStep(action: number, kind: StepKind, prngs: readonly Prng[]): void {
+    const copies = prngs.map((prng) => Object.assign(new Prng(0), prng));
+    this.steps.push({ name: `${action}-${kind}`, kind, prngs: copies });
   }
 
   endAction(events: number): void {
@@ -55,14 +55,14 @@ export class Script {
     if (this.steps.length > 0) this.endAction(0);
   }
 
-  get names(): readonly string[] {
+  get stepNames(): readonly string[] {
     return this.actions.flatMap(({ steps }) => steps.map(({ name }) => name));
   }
 
   /** The same with these steps only; time passes as it did. */
-  only(names: readonly string[]): Script {
-    const kept = new Set(names);
-    const script = new Script();
+  filter(stepNames: readonly string[]): ActionScript {
+    const kept = new Set(stepNames);
+    const script = new ActionScript();
     for (const { steps, events } of this.actions) {
       script.steps = steps.filter(({ name }) => kept.has(name));
       script.endAction(events);
@@ -72,6 +72,6 @@ export class Script {
 }
 
 /** The generators go on from where they were at that step. */
-export function restore(generators: readonly Prng[], from: readonly Prng[]): void {
-  for (const [i, prng] of generators.entries()) Object.assign(prng, at(from, i));
+export function restorePrngs(prngs: readonly Prng[], saved: readonly Prng[]): void {
+  for (const [i, prng] of prngs.entries()) Object.assign(prng, at(saved, i));
 }

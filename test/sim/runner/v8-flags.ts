@@ -3,7 +3,7 @@
  * belongs to is garbage soon after: what V8 takes for long-lived, because it lived through one emptying of the
  * nursery, would keep all that it points to alive. And the processors are busy with stories: no helper threads.
  */
-export const FAST: readonly string[] = [
+export const V8_FLAGS: readonly string[] = [
   '--no-allocation-site-pretenuring',
   '--single-threaded',
   '--min-semi-space-size=16',

@@ -3,74 +3,74 @@
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { at } from '../util/at.ts';
-import { lengthenLegs } from '../harness/grow.ts';
-import { smallSet } from '../harness/options.ts';
+import { enlargeLegs } from '../harness/grow.ts';
+import { smallMirrorOptions } from '../harness/options.ts';
 import { reload } from '../harness/reload.ts';
-import { playStory, type SimResult } from '../harness/scenario.ts';
-import type { Trace, World } from '../harness/simulation.ts';
+import { runScenario, type SimResult } from '../harness/scenario.ts';
+import type { Trace, Simulation } from '../harness/simulation.ts';
 
 const SECTORS = 32;
-const GROWN = 152;
+const GROWN_SECTORS = 152;
 /** Who is there at the next start. */
-const PRESENT = [
+const PRESENCE_CASES = [
   [true, true],
   [true, false],
   [false, true],
 ];
 /** By then the client has written to what is new. */
-const EVENTS = 140;
+const CRASH_POINTS = 140;
 /** How many stories there are: of each end, each start, one leg that was long before or none, and each event. */
-export const GROWTHS = 4 * PRESENT.length * EVENTS;
+export const GROW_CASES = 4 * PRESENCE_CASES.length * CRASH_POINTS;
 
 /** Any seed: story number `seed % GROWTHS`. */
-export function runGrowth(seed: number, trace: Trace = null): SimResult {
-  const present = at(PRESENT, Math.floor(seed / 4) % PRESENT.length);
-  const events = Math.floor(seed / 4 / PRESENT.length) % EVENTS;
-  const isLong = [false, seed % 4 < 2];
+export function runGrow(seed: number, trace: Trace = null): SimResult {
+  const present = at(PRESENCE_CASES, Math.floor(seed / 4) % PRESENCE_CASES.length);
+  const events = Math.floor(seed / 4 / PRESENCE_CASES.length) % CRASH_POINTS;
+  const startsLarge = [false, seed % 4 < 2];
   const options = {
-    ...smallSet({ seed, legs: 2 }),
+    ...smallMirrorOptions({ seed, legs: 2 }),
     regionSectors: 8,
     sectors: SECTORS,
     legTimeoutMs: 0,
     stallEvery: 0,
-    grow: { sectors: GROWN, isLong, isUsed: events % 2 === 0 },
+    grow: { sectors: GROWN_SECTORS, startsLarge, hasDirtyTail: events % 2 === 0 },
   };
-  return playStory(options, trace, (world) => {
-    world.start();
-    write(world, 0, 8, REQ_FLAG.FUA);
-    write(world, 20, 12, REQ_FLAG.NONE);
-    world.rest();
-    lengthenLegs(world, new Prng(seed), true);
-    grow(world);
-    world.advanceBy(events);
-    world.crash(seed % 2 === 0);
-    world.restart(present);
-    live(world);
+  return runScenario(options, trace, (sim) => {
+    sim.start();
+    write(sim, 0, 8, REQ_FLAG.FUA);
+    write(sim, 20, 12, REQ_FLAG.NONE);
+    sim.runUntilIdle();
+    enlargeLegs(sim, new Prng(seed), true);
+    growUnderLoad(sim);
+    sim.advanceBy(events);
+    sim.crash(seed % 2 === 0);
+    sim.restart(present);
+    exerciseAndStop(sim);
     if (!present.includes(false)) return;
-    world.restart([true, true]);
-    live(world);
+    sim.restart([true, true]);
+    exerciseAndStop(sim);
   });
 }
 
-function grow(world: World): void {
-  write(world, 4, 8, REQ_FLAG.NONE);
-  world.daemon.suspend(true, () => {
-    reload(world, () => {
-      world.daemon.resume();
-      write(world, SECTORS - 4, 40, REQ_FLAG.FUA);
+function growUnderLoad(sim: Simulation): void {
+  write(sim, 4, 8, REQ_FLAG.NONE);
+  sim.daemon.suspend(true, () => {
+    reload(sim, () => {
+      sim.daemon.resume();
+      write(sim, SECTORS - 4, 40, REQ_FLAG.FUA);
     });
     // Held until it has grown, or as long as it does not.
-    write(world, 0, 2, REQ_FLAG.FUA);
+    write(sim, 0, 2, REQ_FLAG.FUA);
   });
 }
 
-function live(world: World): void {
-  world.readAll();
-  write(world, 2, 4, REQ_FLAG.FUA);
-  world.readAll();
-  world.stopCleanly();
+function exerciseAndStop(sim: Simulation): void {
+  sim.readAll();
+  write(sim, 2, 4, REQ_FLAG.FUA);
+  sim.readAll();
+  sim.stopCleanly();
 }
 
-function write(world: World, sector: number, sectors: number, flags: number): void {
-  world.submit({ op: REQ_OP.WRITE, flags, sector, sectors });
+function write(sim: Simulation, sector: number, sectors: number, flags: number): void {
+  sim.submit({ op: REQ_OP.WRITE, flags, sector, sectors });
 }

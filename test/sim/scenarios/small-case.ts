@@ -2,110 +2,116 @@
 import { at } from '../util/at.ts';
 import type { Fault, FaultKind } from '../faults/disk-faults.ts';
 import type { SimFailure } from '../harness/failure.ts';
-import { smallSet, type SimLog, type SimOptions } from '../harness/options.ts';
-import { asFailure } from '../harness/scenario.ts';
-import type { OpShape } from '../harness/workload.ts';
-import { World } from '../harness/simulation.ts';
+import { smallMirrorOptions, type LogType, type SimOptions } from '../harness/options.ts';
+import { toSimFailure } from '../harness/scenario.ts';
+import type { OpSpec } from '../harness/workload.ts';
+import { Simulation } from '../harness/simulation.ts';
 
-/** Of `smallSet`. */
+/** Of `smallMirrorOptions`. */
 export const SECTORS = 8;
 
 /** A fault, and the leg that has it. */
-export interface Planted {
+export interface LegFault {
   readonly fault: Readonly<Fault>;
   readonly leg: number;
 }
 
 export interface SmallCase {
   readonly legs: number;
-  readonly ops: readonly OpShape[];
-  readonly faults: readonly Planted[];
-  readonly power: boolean;
+  readonly ops: readonly OpSpec[];
+  readonly faults: readonly LegFault[];
+  readonly isPowerCut: boolean;
   /** Events before the crash. */
   readonly crashAt: number;
   readonly seed: number;
 }
-export type SmallStory = Omit<SmallCase, 'crashAt'>;
+export type SmallScenario = Omit<SmallCase, 'crashAt'>;
 
 /** By leg: the bios that a fault of each kind would have struck. */
-export type Asked = readonly Readonly<Record<FaultKind, number>>[];
+export type IoCounts = readonly Readonly<Record<FaultKind, number>>[];
 
 /** How a case went: whom its disks were asked for decides which other cases are the same. */
-export interface Told {
-  readonly isOver: boolean;
-  readonly asked: Asked;
+export interface CaseOutcome {
+  readonly isFinished: boolean;
+  readonly ioCounts: IoCounts;
 }
 
 /** A story as it stands after so many events, without a crash. */
-export interface Mark {
+export interface Checkpoint {
   /** As long as this number is the same a crash leaves the same (World.touched). */
-  readonly touched: number;
-  readonly asked: Asked;
+  readonly stateVersion: number;
+  readonly ioCounts: IoCounts;
 }
 
 /**
  * Plays one case. `isOver`: all had ended before the crash, so a later crash is no other story. From the
  * crash on all draws depend on what the crash leaves, not on what was drawn before.
  */
-export function runSmall(small: SmallCase, log: SimLog): { failure: SimFailure | null } & Told {
-  let isOver = false;
-  const world = new World(optionsOf(small, log), null);
-  const asked = world.disks.map(({ faults }) => faults.asked);
+export function runSmallCase(
+  testCase: SmallCase,
+  log: LogType,
+): { failure: SimFailure | null } & CaseOutcome {
+  let isFinished = false;
+  const sim = new Simulation(buildOptions(testCase, log), null);
+  const ioCounts = sim.disks.map(({ faults }) => faults.ioCounts);
   try {
-    begin(world, small);
-    for (let i = 0; i < small.crashAt && !isOver; i += 1) isOver = !stepUnlessIdle(world);
-    world.reseed(world.touched);
-    world.crash(small.power);
-    world.restart(world.disks.map(() => true));
-    world.readAll();
-    world.readAll();
-    world.stopCleanly();
+    startScenario(sim, testCase);
+    for (let i = 0; i < testCase.crashAt && !isFinished; i += 1) isFinished = !stepUnlessIdle(sim);
+    sim.reseed(sim.stateVersion);
+    sim.crash(testCase.isPowerCut);
+    sim.restart(sim.disks.map(() => true));
+    sim.readAll();
+    sim.readAll();
+    sim.stopCleanly();
   } catch (error) {
-    return { failure: asFailure(error), isOver, asked };
+    return { failure: toSimFailure(error), isFinished, ioCounts };
   }
-  return { failure: null, isOver, asked };
+  return { failure: null, isFinished, ioCounts };
 }
 
 /** The marks of a story before each of its events, and when the last is over. Null: it fails before any crash. */
-export function marksOf(story: SmallStory, log: SimLog): readonly Mark[] | null {
-  const world = new World(optionsOf(story, log), null);
-  const marks: Mark[] = [];
+export function collectCheckpoints(
+  scenario: SmallScenario,
+  log: LogType,
+): readonly Checkpoint[] | null {
+  const sim = new Simulation(buildOptions(scenario, log), null);
+  const checkpoints: Checkpoint[] = [];
   try {
-    begin(world, story);
+    startScenario(sim, scenario);
     do {
-      const asked = world.disks.map(({ faults }) => ({ ...faults.asked }));
-      marks.push({ touched: world.touched, asked });
-    } while (stepUnlessIdle(world));
+      const ioCounts = sim.disks.map(({ faults }) => ({ ...faults.ioCounts }));
+      checkpoints.push({ stateVersion: sim.stateVersion, ioCounts });
+    } while (stepUnlessIdle(sim));
   } catch {
     return null;
   }
-  return marks;
+  return checkpoints;
 }
 
-function begin(world: World, { faults, ops }: SmallStory): void {
-  for (const { fault, leg } of faults) at(world.disks, leg).faults.add({ ...fault });
-  world.start();
-  for (const op of ops) world.submit(op);
+function startScenario(sim: Simulation, { faults, ops }: SmallScenario): void {
+  for (const { fault, leg } of faults) at(sim.disks, leg).faults.add({ ...fault });
+  sim.start();
+  for (const op of ops) sim.submit(op);
 }
 
-function stepUnlessIdle(world: World): boolean {
-  if (world.clock.busy === 0) return false;
-  world.advance();
+function stepUnlessIdle(sim: Simulation): boolean {
+  if (sim.clock.pendingEvents === 0) return false;
+  sim.advance();
   return true;
 }
 
-function optionsOf({ seed, legs, faults }: SmallStory, log: SimLog): SimOptions {
+function buildOptions({ seed, legs, faults }: SmallScenario, log: LogType): SimOptions {
   const all = Array.from({ length: legs }, (_, leg) => leg);
-  const good = all.find((leg) => faults.every((planted) => planted.leg !== leg));
+  const faultFreeLeg = all.find((leg) => faults.every((legFault) => legFault.leg !== leg));
   return {
-    ...smallSet({ seed, legs }, log),
+    ...smallMirrorOptions({ seed, legs }, log),
     // With a fault on each leg none is left that anybody could rely on.
-    atlas: good === undefined ? 'broken' : 'anchor',
-    anchor: good ?? 0,
+    atlas: faultFreeLeg === undefined ? 'broken' : 'anchor',
+    anchor: faultFreeLeg ?? 0,
     maxSectors: all.map((leg) => (leg === 0 ? 2 : 65536)),
     noDiscard: false,
-    origin: 0,
-    recorderLatencyUs: 50,
-    recorderFailureRate: 0,
+    dataOffset: 0,
+    storeLatencyUs: 50,
+    storeFailureEvery: 0,
   };
 }

@@ -1,59 +1,63 @@
 import { Prng } from '../../../core/base/prng.ts';
-import { bytesOfSectors } from '../../../core/base/units.ts';
+import { sectorsToBytes } from '../../../core/base/units.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { failLegByHand } from '../../../core/mirror/legs/membership.ts';
+import { ejectLegManually } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../util/at.ts';
 import { FaultAtlas } from '../faults/atlas.ts';
 import { CHECKERS } from '../checkers/all.ts';
-import { disturb } from '../clients/faults.ts';
-import { Cuts } from '../faults/truncation.ts';
-import { diskOf } from '../util/disk-index.ts';
+import { injectClientFault } from '../clients/faults.ts';
+import { TruncationFaults } from '../faults/truncation.ts';
+import { getDiskIndex } from '../util/disk-index.ts';
 import { SimFailure } from '../harness/failure.ts';
-import { lengthenLegs } from '../harness/grow.ts';
+import { enlargeLegs } from '../harness/grow.ts';
 import { LegOperator } from '../faults/leg-operator.ts';
-import { NetworkTrouble } from '../net/faults.ts';
-import { MetaFaults } from '../faults/metadata-faults.ts';
+import { NetworkFaults } from '../net/faults.ts';
+import { MetadataFaults } from '../faults/metadata-faults.ts';
 import type { NativeLegs } from '../devices/native-legs.ts';
 import type { SimOptions } from '../harness/options.ts';
 import { reload } from '../harness/reload.ts';
-import { EFFECTS, restore, type Effect, type Script } from '../runner/script.ts';
-import { playStory, type SimResult } from '../harness/scenario.ts';
+import { STEP_KINDS, restorePrngs, type StepKind, type ActionScript } from '../runner/script.ts';
+import { runScenario, type SimResult } from '../harness/scenario.ts';
 import { Workload } from '../harness/workload.ts';
-import type { Trace, World } from '../harness/simulation.ts';
+import type { Trace, Simulation } from '../harness/simulation.ts';
 
 /** All of I9's patience: faults have stopped, so by then everything is healed. */
-const HEAL_MS = 120_000;
-const HOT_WRITES = 80;
+const RECOVERY_MS = 120_000;
+const MIN_HOT_WRITES = 80;
 const MAX_HOT_WRITES = 5000;
 /** So often as long as it takes to write every leg once at the lowest pace. */
-const HOT_PATIENCE = 4;
+const HOT_TIMEOUT_FACTOR = 4;
 
 /** Plays one seed from the first request to a healed, cleanly stopped set. */
-export function runSeed(options: SimOptions, trace: Trace = null): SimResult {
-  return playStory({ ...options }, trace, (world) => new Play(world).run());
+export function runSwarm(options: SimOptions, trace: Trace = null): SimResult {
+  return runScenario({ ...options }, trace, (sim) => new SwarmScenario(sim).run());
 }
 
 /** The same; `script` gets all that was done. */
-export function recordSeed(options: SimOptions, script: Script): SimResult {
-  return playStory({ ...options }, null, (world) => new Play(world).record(script));
+export function recordSwarm(options: SimOptions, script: ActionScript): SimResult {
+  return runScenario({ ...options }, null, (sim) => new SwarmScenario(sim).record(script));
 }
 
 /** Plays what was recorded, or what somebody has left of it. */
-export function replayScript(options: SimOptions, script: Script, trace: Trace = null): SimResult {
-  return playStory({ ...options }, trace, (world) => new Play(world).replay(script));
+export function replayScript(
+  options: SimOptions,
+  script: ActionScript,
+  trace: Trace = null,
+): SimResult {
+  return runScenario({ ...options }, trace, (sim) => new SwarmScenario(sim).replay(script));
 }
 
-function checkScrub({ daemon }: World): void {
-  const status = daemon.set.scrub.status();
+function checkScrub({ daemon }: Simulation): void {
+  const status = daemon.mirror.scrub.status();
   if (status === null) return;
-  const [found] = status.mismatches;
-  if (found !== undefined) {
-    throw new SimFailure('scrub', `a mismatch nobody made: ${JSON.stringify(found)}`);
+  const [mismatch] = status.mismatches;
+  if (mismatch !== undefined) {
+    throw new SimFailure('scrub', `a mismatch nobody made: ${JSON.stringify(mismatch)}`);
   }
 }
 
 /** A generator for each thing that is drawn, this far from the seed: what one draws changes no other. */
-const GENERATORS = {
+const PRNG_OFFSETS = {
   actions: 2 ** 42,
   shapes: 2 ** 43,
   faults: 2 ** 44,
@@ -66,85 +70,94 @@ const GENERATORS = {
   wires: 2 ** 52 + 2 ** 23,
   lengths: 2 ** 52 + 2 ** 25,
 } as const;
-type Generators = Readonly<Record<keyof typeof GENERATORS, Prng>>;
+type PrngStreams = Readonly<Record<keyof typeof PRNG_OFFSETS, Prng>>;
 
-function generatorsOf(seed: number): Generators {
-  const each = Object.entries(GENERATORS).map(([name, apart]) => [name, new Prng(seed + apart)]);
-  return Object.fromEntries(each) as Generators;
+function createPrngStreams(seed: number): PrngStreams {
+  const entries = Object.entries(PRNG_OFFSETS).map(([name, offset]) => [
+    name,
+    new Prng(seed + offset),
+  ]);
+  return Object.fromEntries(entries) as PrngStreams;
 }
 
-interface Act {
+interface ActionHandler {
   /** Draws: the order of the questions is part of what a seed means. */
   readonly isDue: () => boolean;
-  readonly do: () => void;
+  readonly run: () => void;
 }
 
-class Play {
-  private readonly world: World;
+class SwarmScenario {
+  private readonly sim: Simulation;
   private readonly options: SimOptions;
-  private readonly draws: Generators;
+  private readonly prngs: PrngStreams;
   private readonly prng: Prng;
   private readonly workload: Workload;
   private readonly atlas: FaultAtlas;
-  private readonly cuts: Cuts;
-  private readonly legs: LegOperator;
-  private readonly meta: MetaFaults;
-  private readonly network: NetworkTrouble;
-  private readonly acts: Readonly<Record<Effect, Act>>;
-  private script: Script | null = null;
-  private actions = 0;
+  private readonly truncations: TruncationFaults;
+  private readonly operator: LegOperator;
+  private readonly metadataFaults: MetadataFaults;
+  private readonly network: NetworkFaults;
+  private readonly handlers: Readonly<Record<StepKind, ActionHandler>>;
+  private script: ActionScript | null = null;
+  private actionCount = 0;
 
-  constructor(world: World) {
-    const { options } = world;
-    this.world = world;
+  constructor(sim: Simulation) {
+    const { options } = sim;
+    this.sim = sim;
     this.options = options;
-    this.draws = generatorsOf(options.seed);
-    const { actions, shapes, faults, legs, network, lengths } = this.draws;
+    this.prngs = createPrngStreams(options.seed);
+    const { actions, shapes, faults, legs, network, lengths } = this.prngs;
     this.prng = actions;
     this.workload = new Workload(options, shapes);
-    this.atlas = new FaultAtlas(options, world.disks, faults);
-    this.legs = new LegOperator(world, this.atlas, legs);
-    this.network = new NetworkTrouble(world, this.atlas, network);
-    this.cuts = new Cuts(world, this.atlas, lengths);
-    this.meta = new MetaFaults(options, world.disks);
-    this.acts = this.makeActs();
-    world.onBio = (bio) => this.meta.sent(bio, world.rawFrom);
-    world.setFile.failureRate = options.recorderFailureRate;
+    this.atlas = new FaultAtlas(options, sim.disks, faults);
+    this.operator = new LegOperator(sim, this.atlas, legs);
+    this.network = new NetworkFaults(sim, this.atlas, network);
+    this.truncations = new TruncationFaults(sim, this.atlas, lengths);
+    this.metadataFaults = new MetadataFaults(options, sim.disks);
+    this.handlers = this.createHandlers();
+    sim.onBio = (bio) => this.metadataFaults.onBioSubmitted(bio, sim.metadataStart);
+    sim.stateFile.failureEvery = options.storeFailureEvery;
   }
 
-  private makeActs(): Readonly<Record<Effect, Act>> {
-    const { world, options, prng, draws } = this;
+  private createHandlers(): Readonly<Record<StepKind, ActionHandler>> {
+    const { sim, options, prng, prngs } = this;
     const oneIn =
-      (count = 0, from = prng) =>
+      (count = 0, source = prng) =>
       (): boolean =>
-        count > 0 && from.ratio(1, count);
-    const hasRoom = (): boolean => world.ops.size < options.depth;
+        count > 0 && source.ratio(1, count);
+    const canSubmit = (): boolean => sim.inFlightOps.size < options.queueDepth;
     return {
-      fault: { isDue: oneIn(options.faultEvery), do: () => this.plant() },
-      crash: { isDue: oneIn(options.crashEvery), do: () => this.crash() },
-      operate: { isDue: oneIn(options.operatorEvery), do: () => this.operate() },
-      legs: { isDue: oneIn(options.legChangeEvery), do: () => this.legs.act() },
-      rest: { isDue: oneIn(options.restEvery), do: () => world.rest() },
-      scrub: { isDue: oneIn(options.scrubEvery), do: () => this.scrub() },
-      suspend: { isDue: oneIn(options.suspendEvery, draws.suspends), do: () => this.suspend() },
-      network: { isDue: oneIn(options.remote?.troubleEvery), do: () => this.network.act() },
-      stall: { isDue: oneIn(options.stallEvery, draws.stalls), do: () => this.stall() },
-      wire: { isDue: oneIn(options.clients?.troubleEvery, draws.wires), do: () => this.wire() },
-      cut: { isDue: oneIn(options.cutEvery, draws.lengths), do: () => this.cuts.act() },
+      fault: { isDue: oneIn(options.faultEvery), run: () => this.injectDiskFault() },
+      crash: { isDue: oneIn(options.crashEvery), run: () => this.crash() },
+      operate: { isDue: oneIn(options.operatorEvery), run: () => this.runOperatorAction() },
+      legs: { isDue: oneIn(options.legChangeEvery), run: () => this.operator.runRandomAction() },
+      rest: { isDue: oneIn(options.drainEvery), run: () => sim.runUntilIdle() },
+      scrub: { isDue: oneIn(options.scrubEvery), run: () => this.scrub() },
+      suspend: { isDue: oneIn(options.suspendEvery, prngs.suspends), run: () => this.suspend() },
+      network: { isDue: oneIn(options.remote?.faultEvery), run: () => this.network.injectFault() },
+      stall: { isDue: oneIn(options.stallEvery, prngs.stalls), run: () => this.injectStall() },
+      wire: {
+        isDue: oneIn(options.clients?.faultEvery, prngs.wires),
+        run: () => this.injectWireFault(),
+      },
+      cut: {
+        isDue: oneIn(options.truncateEvery, prngs.lengths),
+        run: () => this.truncations.injectFault(),
+      },
       call: {
-        isDue: () => hasRoom() && prng.ratio(1, 2),
-        do: () => world.submit(this.workload.next()),
+        isDue: () => canSubmit() && prng.ratio(1, 2),
+        run: () => sim.submit(this.workload.next()),
       },
     };
   }
 
   run(): void {
-    this.world.start();
-    for (let i = 0; i < this.options.actions; i += 1) this.act();
-    this.healAndStop();
+    this.sim.start();
+    for (let i = 0; i < this.options.actions; i += 1) this.runAction();
+    this.recoverAndStop();
   }
 
-  record(script: Script): void {
+  record(script: ActionScript): void {
     this.script = script;
     try {
       this.run();
@@ -153,198 +166,203 @@ class Play {
     }
   }
 
-  replay(script: Script): void {
-    this.world.start();
+  replay(script: ActionScript): void {
+    this.sim.start();
     for (const { steps, events } of script.actions) {
-      for (const { effect, generators } of steps) {
-        restore(Object.values(this.draws), generators);
-        this.acts[effect].do();
+      for (const { kind, prngs } of steps) {
+        restorePrngs(Object.values(this.prngs), prngs);
+        this.handlers[kind].run();
       }
-      this.logsFail();
-      this.pass(events);
+      this.injectLogFaults();
+      this.advanceEvents(events);
     }
-    this.healAndStop();
+    this.recoverAndStop();
   }
 
-  private act(): void {
-    for (const effect of EFFECTS) {
-      const act = this.acts[effect];
-      if (act.isDue()) {
-        this.script?.note(this.actions, effect, Object.values(this.draws));
-        act.do();
+  private runAction(): void {
+    for (const effect of STEP_KINDS) {
+      const handler = this.handlers[effect];
+      if (handler.isDue()) {
+        this.script?.recordStep(this.actionCount, effect, Object.values(this.prngs));
+        handler.run();
       }
-      if (effect === 'fault') this.logsFail();
+      if (effect === 'fault') this.injectLogFaults();
     }
     const events = 1 + this.prng.below(8);
     this.script?.endAction(events);
-    this.actions += 1;
-    this.pass(events);
+    this.actionCount += 1;
+    this.advanceEvents(events);
   }
 
-  private pass(events: number): void {
-    const { world } = this;
+  private advanceEvents(events: number): void {
+    const { sim } = this;
     for (let i = 0; i < events; i += 1) {
-      world.advance(world.clock.nowMs() + 1000);
-      if (this.meta.isCrashDue()) this.crash();
+      sim.advance(sim.clock.nowMs() + 1000);
+      if (this.metadataFaults.tickCrashCountdown()) this.crash();
     }
   }
 
   /** And legs that have ended all they were given come back, as the daemon brings them back. */
-  private stall(): void {
-    const { world } = this;
-    const { stalls } = this.draws;
-    const what = this.atlas.stall(stalls);
-    world.say(() => `stall: ${what}`);
+  private injectStall(): void {
+    const { sim } = this;
+    const { stalls } = this.prngs;
+    const description = this.atlas.toggleStall(stalls);
+    sim.log(() => `stall: ${description}`);
     // A remote leg ends by its own time-out what its server is stuck with, also as the last one.
-    for (const [i, { faults }] of world.disks.entries()) {
-      if (world.sites[i] !== null && faults.stallUs > 0) at(world.disks, i).struckAt = world.step;
+    for (const [i, { faults }] of sim.disks.entries()) {
+      if (sim.remoteSites[i] !== null && faults.stallUs > 0)
+        at(sim.disks, i).lastFaultStep = sim.step;
     }
-    if (stalls.ratio(1, 3)) this.passTime();
-    if (stalls.ratio(1, 2)) this.legs.readd();
+    if (stalls.ratio(1, 3)) this.idleForMinutes();
+    if (stalls.ratio(1, 2)) this.operator.reAdd();
   }
 
   /** Minutes in which clients call nothing. */
-  private passTime(): void {
-    const { world } = this;
-    const until = world.clock.nowMs() + 60_000 * this.draws.stalls.between(1, 20);
-    while (world.advance(until));
+  private idleForMinutes(): void {
+    const { sim } = this;
+    const untilMs = sim.clock.nowMs() + 60_000 * this.prngs.stalls.between(1, 20);
+    while (sim.advance(untilMs));
   }
 
-  private wire(): void {
-    const { world } = this;
-    const what = world.front === null ? 'nothing' : disturb(world.front, this.draws.wires);
-    world.say(() => `nbd: ${what}`);
+  private injectWireFault(): void {
+    const { sim } = this;
+    const description =
+      sim.frontend === null ? 'nothing' : injectClientFault(sim.frontend, this.prngs.wires);
+    sim.log(() => `nbd: ${description}`);
   }
 
-  private plant(): void {
-    const { world } = this;
-    const planted = this.atlas.plant(world);
-    world.say(() => `fault: ${planted}`);
+  private injectDiskFault(): void {
+    const { sim } = this;
+    const description = this.atlas.injectFault(sim);
+    sim.log(() => `fault: ${description}`);
   }
 
-  private logsFail(): void {
-    const logFault = this.world.diskLog?.act() ?? null;
-    if (logFault !== null) this.world.say(() => `log: ${logFault}`);
-    const metaFault = this.meta.act();
-    if (metaFault !== null) this.world.say(() => `metadata: ${metaFault}`);
+  private injectLogFaults(): void {
+    const logFault = this.sim.diskLog?.maybeInjectFault() ?? null;
+    if (logFault !== null) this.sim.log(() => `log: ${logFault}`);
+    const metaFault = this.metadataFaults.maybeInjectFault();
+    if (metaFault !== null) this.sim.log(() => `metadata: ${metaFault}`);
   }
 
   /** `suspend`, perhaps `reload`, `resume`; clients call all the while, and the daemon may be killed. */
   private suspend(): void {
-    const { world } = this;
-    const { daemon } = world;
-    const { suspends } = this.draws;
+    const { sim } = this;
+    const { daemon } = sim;
+    const { suspends } = this.prngs;
     const flush = suspends.ratio(3, 4);
     if (this.options.grow !== undefined) {
-      lengthenLegs(world, suspends);
-      if (suspends.ratio(1, 2)) world.rest();
+      enlargeLegs(sim, suspends);
+      if (suspends.ratio(1, 2)) sim.runUntilIdle();
     }
-    world.say(() => `SUSPEND${flush ? '' : ' --noflush'}`);
-    const suspended = this.await((done) => daemon.suspend(flush, done));
+    sim.log(() => `SUSPEND${flush ? '' : ' --noflush'}`);
+    const suspended = this.runUntilDone((done) => daemon.suspend(flush, done));
     if (suspended !== 0) {
-      if (suspended > 0) world.say(() => `not suspended, errno ${suspended}`);
+      if (suspended > 0) sim.log(() => `not suspended, errno ${suspended}`);
       return;
     }
     if (!daemon.isSuspended) throw new SimFailure('endings', 'suspended and not held');
     // A set whose legs come and go is not replaced: the daemon does one change after the other.
     if (this.options.legChangeEvery === 0 && suspends.ratio(1, 2)) {
-      const reloaded = this.await((done) => reload(world, done));
+      const reloaded = this.runUntilDone((done) => reload(sim, done));
       if (reloaded < 0) return;
-      world.say(() => `reloaded, errno ${reloaded}`);
+      sim.log(() => `reloaded, errno ${reloaded}`);
     }
-    world.say(() => 'RESUME');
+    sim.log(() => 'RESUME');
     daemon.resume();
-    world.heldAt = world.step;
+    sim.lastBlockedStep = sim.step;
   }
 
   /** What `work` is done with; -1: the daemon was killed before. */
-  private await(work: (done: (errno: number) => void) => void): number {
-    const { world, options, workload } = this;
-    const { suspends } = this.draws;
+  private runUntilDone(work: (done: (errno: number) => void) => void): number {
+    const { sim, options, workload } = this;
+    const { suspends } = this.prngs;
     let result = -1;
     work((errno) => {
       result = errno;
     });
-    const isInCircles = world.patience();
+    const isLivelocked = sim.createLivelockDetector();
     while (result < 0) {
-      if (isInCircles()) throw new SimFailure('liveness', 'a suspend never ends');
+      if (isLivelocked()) throw new SimFailure('liveness', 'a suspend never ends');
       if (options.crashEvery > 0 && suspends.ratio(1, 200)) {
         this.crash();
         return -1;
       }
-      if (world.ops.size < options.depth && suspends.ratio(1, 8)) world.submit(workload.next());
-      world.advance();
+      if (sim.inFlightOps.size < options.queueDepth && suspends.ratio(1, 8))
+        sim.submit(workload.next());
+      sim.advance();
     }
     return result;
   }
 
   private crash(): void {
-    const { world, options, prng } = this;
-    world.crash(prng.below(100) < options.powerCutPercent, this.draws.ghosts.ratio(1, 3));
-    world.fence();
-    this.readdSome();
-    this.mischief();
-    world.restart(this.drawPresence());
+    const { sim, options, prng } = this;
+    sim.crash(prng.below(100) < options.powerCutPercent, this.prngs.ghosts.ratio(1, 3));
+    sim.fence();
+    this.requestRandomReAdds();
+    this.corruptWhileStopped();
+    sim.restart(this.pickPresentLegs());
   }
 
   /** While nobody is there metadata rots, and a leg is put back to an earlier day. */
-  private mischief(): void {
-    const { world, options, prng } = this;
-    const { native } = world;
+  private corruptWhileStopped(): void {
+    const { sim, options, prng } = this;
+    const { native } = sim;
     if (native === null) return;
-    if (prng.below(100) < options.rotPercent) {
+    if (prng.below(100) < options.corruptionPercent) {
       const leg = prng.below(options.legs);
-      const what = prng.ratio(1, 2) ? native.rotSuperblock(leg, prng) : native.rotMap(leg, prng);
-      world.say(() => `rot on leg ${leg}: ${what}`);
+      const description = prng.ratio(1, 2)
+        ? native.corruptSuperblock(leg, prng)
+        : native.corruptBitmap(leg, prng);
+      sim.log(() => `rot on leg ${leg}: ${description}`);
     }
     const isRollback = prng.below(100) < options.rollbackPercent;
     for (let leg = 0; leg < options.legs; leg += 1) {
-      if (options.atlas === 'broken' || !this.atlas.maySpare(leg)) continue;
+      if (options.atlas === 'broken' || !this.atlas.isExpendable(leg)) continue;
       // What no other leg holds nobody can have back, and what is no leg is not ours.
-      const isLeg = world.durable.onRecord().some(({ path }) => diskOf(path) === leg);
-      if (!isLeg || native.believed().every((disk) => disk === leg)) continue;
+      const isLeg = sim.durable.getRecordedLegs().some(({ path }) => getDiskIndex(path) === leg);
+      if (!isLeg || native.getTrustedLegs().every((disk) => disk === leg)) continue;
       if (isRollback && prng.ratio(1, 2) && native.rollBack(leg, prng)) {
-        world.say(() => `leg ${leg} is put back to an earlier day`);
+        sim.log(() => `leg ${leg} is put back to an earlier day`);
       }
     }
-    if (options.zeroed) this.putSparesBack(native);
-    native.keepImages(prng);
+    if (options.zeroed) this.rollBackSpares(native);
+    native.captureImages(prng);
   }
 
   /** A spare held anything before it was a leg, also in a set of zeros; and it may be put back to that day. */
-  private putSparesBack(native: NativeLegs): void {
-    const { world, options } = this;
-    const { days } = this.draws;
+  private rollBackSpares(native: NativeLegs): void {
+    const { sim, options } = this;
+    const { days } = this.prngs;
     if (options.atlas === 'broken') return;
-    for (let disk = options.legs; disk < world.disks.length; disk += 1) {
-      const isLeg = world.durable.onRecord().some(({ path }) => diskOf(path) === disk);
-      if (!isLeg || native.believed().every((other) => other === disk)) continue;
+    for (let disk = options.legs; disk < sim.disks.length; disk += 1) {
+      const isLeg = sim.durable.getRecordedLegs().some(({ path }) => getDiskIndex(path) === disk);
+      if (!isLeg || native.getTrustedLegs().every((other) => other === disk)) continue;
       if (days.below(100) < options.rollbackPercent && native.rollBack(disk, days))
-        world.say(() => `spare ${disk} is put back to an earlier day`);
+        sim.log(() => `spare ${disk} is put back to an earlier day`);
     }
   }
 
-  private operate(): void {
-    const { world, prng } = this;
+  private runOperatorAction(): void {
+    const { sim, prng } = this;
     if (prng.ratio(1, 2)) {
-      const { legs } = world.daemon.set;
+      const { legs } = sim.daemon.mirror;
       const leg = at(legs, prng.below(legs.length));
-      if (!leg.isActive || !this.atlas.maySpare(diskOf(leg.name))) return;
-      world.say(() => `${leg.name} is failed by hand`);
-      failLegByHand(world.daemon.set, leg);
+      if (!leg.isActive || !this.atlas.isExpendable(getDiskIndex(leg.name))) return;
+      sim.log(() => `${leg.name} is failed by hand`);
+      ejectLegManually(sim.daemon.mirror, leg);
       return;
     }
-    world.stopCleanly();
-    this.readdSome();
-    this.mischief();
-    world.restart(this.drawPresence());
+    sim.stopCleanly();
+    this.requestRandomReAdds();
+    this.corruptWhileStopped();
+    sim.restart(this.pickPresentLegs());
   }
 
   /** Nobody damages legs behind the daemon's back here: what a scrub finds is a lie, or ours. */
   private scrub(): void {
-    const { world, options, prng } = this;
-    const { scrub } = world.daemon.set;
-    checkScrub(world);
+    const { sim, options, prng } = this;
+    const { scrub } = sim.daemon.mirror;
+    checkScrub(sim);
     if (scrub.isRunning && prng.ratio(1, 2)) {
       scrub.stop();
       return;
@@ -352,93 +370,98 @@ class Play {
     const repairs = prng.below(100) < options.repairPercent;
     const fromLeg = prng.below(options.legs);
     const repair = prng.ratio(1, 2) ? 'majority' : { fromLeg };
-    const refusal = scrub.begin(repairs ? repair : 'none', prng.ratio(1, 2));
-    world.say(() => `scrub: ${refusal ?? 'begun'}`);
+    const refusal = scrub.start(repairs ? repair : 'none', prng.ratio(1, 2));
+    sim.log(() => `scrub: ${refusal ?? 'begun'}`);
   }
 
-  private readdSome(): void {
-    const { native, setFile, disks } = this.world;
-    const legs = native === null ? setFile.word.legs.length : disks.length;
+  private requestRandomReAdds(): void {
+    const { native, stateFile, disks } = this.sim;
+    const legs = native === null ? stateFile.superblock.legs.length : disks.length;
     for (let i = 0; i < legs; i += 1) {
-      if (this.prng.below(100) < this.options.readdPercent) this.world.durable.readd(i);
+      if (this.prng.below(100) < this.options.reAddPercent) this.sim.durable.requestReAdd(i);
     }
   }
 
-  private drawPresence(): boolean[] {
+  private pickPresentLegs(): boolean[] {
     const { absentPercent, latencyUs } = this.options;
     return latencyUs.map((_, i) => {
       const isAbsent = this.prng.below(100) < absentPercent;
       // A leg that is too short is none: the daemon refuses it.
-      return !(isAbsent && this.atlas.maySpare(i)) && !at(this.world.disks, i).isCut;
+      return !(isAbsent && this.atlas.isExpendable(i)) && !at(this.sim.disks, i).isTruncated;
     });
   }
 
   /** I9: nothing breaks any more, one region is written without end, and all must be healed. */
-  private healAndStop(): void {
-    const { world } = this;
-    world.front?.heal();
-    for (const site of world.sites) site?.heal();
-    for (const disk of world.disks) {
-      disk.faults.heal();
+  private recoverAndStop(): void {
+    const { sim } = this;
+    sim.frontend?.clearFaults();
+    for (const site of sim.remoteSites) site?.clearFaults();
+    for (const disk of sim.disks) {
+      disk.faults.clear();
       // A leg that was cut off from a superblock is no copy, so the last one may be unreadable.
-      if (this.options.atlas === 'broken' || world.native !== null) disk.faults.healLatent();
+      if (this.options.atlas === 'broken' || sim.native !== null) disk.faults.clearBadBlocks();
     }
-    world.diskLog?.disk.faults.heal();
-    world.setFile.failureRate = 0;
-    world.say(() => 'faults have stopped');
-    world.waitForStuck();
-    this.cuts.end();
-    if (this.options.remote !== null && this.options.atlas === 'broken') this.tellOfLosses();
-    this.writeHot();
-    const until = world.clock.nowMs() + HEAL_MS;
-    while (world.advance(until));
-    world.rest();
+    sim.diskLog?.disk.faults.clear();
+    sim.stateFile.failureEvery = 0;
+    sim.log(() => 'faults have stopped');
+    sim.waitForStalledIo();
+    this.truncations.finish();
+    if (this.options.remote !== null && this.options.atlas === 'broken')
+      this.flushWritebackErrors();
+    this.writeHotRegion();
+    const untilMs = sim.clock.nowMs() + RECOVERY_MS;
+    while (sim.advance(untilMs));
+    sim.runUntilIdle();
     // What was stuck has ended by now: what waited for it goes on, and the last look is over.
-    const later = world.clock.nowMs() + HEAL_MS;
-    if (this.options.stallEvery > 0) while (world.advance(later));
-    checkScrub(world);
-    for (const checker of CHECKERS) checker.converged?.(world);
-    world.stopCleanly();
-    if (!world.durable.isClean()) throw new SimFailure('I9', 'a healed set did not stop clean');
-    world.restart(world.present);
-    world.readAll();
-    world.stopCleanly();
+    const secondDeadlineMs = sim.clock.nowMs() + RECOVERY_MS;
+    if (this.options.stallEvery > 0) while (sim.advance(secondDeadlineMs));
+    checkScrub(sim);
+    for (const checker of CHECKERS) checker.onConverged?.(sim);
+    sim.stopCleanly();
+    if (!sim.durable.isClean()) throw new SimFailure('I9', 'a healed set did not stop clean');
+    sim.restart(sim.present);
+    sim.readAll();
+    sim.stopCleanly();
   }
 
   /** The last member may be a server that was away: it answers nothing until a flush has failed for it. */
-  private tellOfLosses(): void {
-    const { world } = this;
-    world.rest();
-    world.submit({ op: REQ_OP.FLUSH, flags: 0, sector: 0, sectors: 0 });
-    world.rest();
+  private flushWritebackErrors(): void {
+    const { sim } = this;
+    sim.runUntilIdle();
+    sim.submit({ op: REQ_OP.FLUSH, flags: 0, sector: 0, sectors: 0 });
+    sim.runUntilIdle();
   }
 
-  private writeHot(): void {
-    const { world, options } = this;
-    const depth = Math.min(4, options.depth);
-    const until = world.clock.nowMs() + this.patienceMs();
-    for (let writes = 0; writes < HOT_WRITES || this.isHotLeft();) {
-      if (writes > MAX_HOT_WRITES && world.clock.nowMs() > until) {
+  private writeHotRegion(): void {
+    const { sim, options } = this;
+    const depth = Math.min(4, options.queueDepth);
+    const untilMs = sim.clock.nowMs() + this.getHotTimeoutMs();
+    for (let writes = 0; writes < MIN_HOT_WRITES || this.isHotRegionOutOfSync();) {
+      if (writes > MAX_HOT_WRITES && sim.clock.nowMs() > untilMs) {
         throw new SimFailure('I9', 'the hot region is not healed under load');
       }
-      if (world.ops.size < depth) {
-        world.submit(this.workload.hotWrite());
+      if (sim.inFlightOps.size < depth) {
+        sim.submit(this.workload.hotWrite());
         writes += 1;
       }
-      if (!world.advance()) throw new SimFailure('liveness', 'requests under way never end');
+      if (!sim.advance()) throw new SimFailure('liveness', 'requests under way never end');
     }
   }
 
   /** The hot region has its turn among all others, and clients hold resync down to its lowest pace. */
-  private patienceMs(): number {
-    const { sectors, latencyUs, pace } = this.options;
-    return (HOT_PATIENCE * 1000 * bytesOfSectors(sectors) * latencyUs.length) / pace.min;
+  private getHotTimeoutMs(): number {
+    const { sectors, latencyUs, resyncRate } = this.options;
+    return (
+      (HOT_TIMEOUT_FACTOR * 1000 * sectorsToBytes(sectors) * latencyUs.length) / resyncRate.min
+    );
   }
 
   /** The hot region waits to be healed, and not for the timer of regions that nobody could read. */
-  private isHotLeft(): boolean {
-    const { set } = this.world.daemon;
-    const isLeft = set.doubt.test(0) || set.legs.some((l) => l.isActive && l.outOfSync.test(0));
-    return isLeft && !set.resync.waitsToRetry;
+  private isHotRegionOutOfSync(): boolean {
+    const { mirror } = this.sim.daemon;
+    const isOutOfSync =
+      mirror.inconsistent.test(0) ||
+      mirror.legs.some((leg) => leg.isActive && leg.outOfSync.test(0));
+    return isOutOfSync && !mirror.resync.isRetryScheduled;
   }
 }

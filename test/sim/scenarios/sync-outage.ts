@@ -3,15 +3,15 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
-import { mirrorStatus } from '../../../core/mirror/status.ts';
+import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import type { SimDisk } from '../devices/disk.ts';
 import { SimFailure } from '../harness/failure.ts';
 import type { FaultKind } from '../faults/disk-faults.ts';
-import { smallSet, type SimLog } from '../harness/options.ts';
-import { playStory, type SimResult } from '../harness/scenario.ts';
-import type { Trace, World } from '../harness/simulation.ts';
+import { smallMirrorOptions, type LogType } from '../harness/options.ts';
+import { runScenario, type SimResult } from '../harness/scenario.ts';
+import type { Trace, Simulation } from '../harness/simulation.ts';
 
-const LOGS: readonly SimLog[] = ['native', 'native', 'core', 'disk', 'folder'];
+const LOGS: readonly LogType[] = ['native', 'native', 'core', 'disk', 'folder'];
 const REGIONS = 4;
 /** One sector of checksums covers this much data, so each region has its own. */
 const REGION_SECTORS = 1024;
@@ -25,38 +25,38 @@ export function runSyncOutage(seed: number, trace: Trace = null): SimResult {
   const prng = new Prng(seed + 2 ** 45);
   const log = prng.pick(LOGS);
   const options = {
-    ...smallSet({ seed, legs: prng.pick([1, 2, 3]) }, log),
+    ...smallMirrorOptions({ seed, legs: prng.pick([1, 2, 3]) }, log),
     atlas: 'broken' as const,
     regionSectors: REGION_SECTORS,
     sectors: REGIONS * REGION_SECTORS,
-    keepsSums: log === 'native',
+    keepsChecksums: log === 'native',
     cleanAfterMs: CLEAN_AFTER_MS,
   };
-  return playStory(options, trace, (world) => {
+  return runScenario(options, trace, (world) => {
     const disks = [...world.disks, ...(world.diskLog === null ? [] : [world.diskLog.disk])];
     for (const disk of disks) disk.latchSyncErrors();
     world.start();
     for (let region = 0; region < REGIONS; region += 1) writeBlock(world, region);
-    world.pass(10 * CLEAN_AFTER_MS);
+    world.advanceTime(10 * CLEAN_AFTER_MS);
     sendRequests(world, prng);
 
     const fault = prng.pick(['flush', 'all writes', 'metadata writes'] as const);
     for (const disk of disks) inject(disk, fault);
     sendRequests(world, prng);
-    world.pass(prng.pick([1, 2 * CLEAN_AFTER_MS, 40_000]));
-    for (const disk of disks) disk.faults.heal();
+    world.advanceTime(prng.pick([1, 2 * CLEAN_AFTER_MS, 40_000]));
+    for (const disk of disks) disk.faults.clear();
 
-    world.pass(RECOVERY_MS);
+    world.advanceTime(RECOVERY_MS);
     checkRecovered(world);
     world.stopCleanly();
   });
 }
 
-function writeBlock(world: World, region: number, flags: number = REQ_FLAG.NONE): void {
+function writeBlock(world: Simulation, region: number, flags: number = REQ_FLAG.NONE): void {
   world.submit({ op: REQ_OP.WRITE, flags, sector: region * REGION_SECTORS, sectors: 8 });
 }
 
-function sendRequests(world: World, prng: Prng): void {
+function sendRequests(world: Simulation, prng: Prng): void {
   for (let left = prng.below(4); left > 0; left -= 1) {
     if (prng.ratio(1, 4)) world.submit(FLUSH);
     else writeBlock(world, prng.below(REGIONS), prng.pick([REQ_FLAG.NONE, REQ_FLAG.FUA]));
@@ -66,33 +66,33 @@ function sendRequests(world: World, prng: Prng): void {
 
 function inject(disk: SimDisk, fault: 'flush' | 'all writes' | 'metadata writes'): void {
   const add = (kind: FaultKind, first: number): void =>
-    disk.faults.add({ kind, first, last: disk.sectors - 1, errno: ERRNO.EIO, left: Infinity });
-  if (fault === 'metadata writes') add('write', disk.rawFrom);
+    disk.faults.add({ kind, first, last: disk.sectors - 1, errno: ERRNO.EIO, remaining: Infinity });
+  if (fault === 'metadata writes') add('write', disk.metadataStart);
   else add('flush', 0);
   if (fault === 'all writes') add('write', 0);
 }
 
 /** A leg that was ejected during the outage stays out, because re-adding it is the daemon's task. */
-function checkRecovered(world: World): void {
-  const { state } = mirrorStatus(world.daemon.set);
+function checkRecovered(world: Simulation): void {
+  const { state } = getMirrorStatus(world.daemon.mirror);
   if (state !== 'in-sync' && state !== 'degraded') {
     throw new SimFailure('I9', `the mirror is still ${state} after the outage`);
   }
-  const bare = world.daemon.set.legs.find((leg) => leg.isActive && !leg.hasSums);
-  if (world.options.keepsSums === true && bare !== undefined) {
+  const bare = world.daemon.mirror.legs.find((leg) => leg.isActive && !leg.hasChecksums);
+  if (world.options.keepsChecksums === true && bare !== undefined) {
     throw new SimFailure('S1', `${bare.name} keeps no checksums after the outage`);
   }
   // Eviction exposes any data or checksum that a failed sync dropped and the mirror did not write again.
-  for (const { medium } of world.disks) medium.evict();
-  world.rest();
+  for (const { medium } of world.disks) medium.evictLostBlocks();
+  world.runUntilIdle();
   // Each client receives the error for its lost writes once.
-  for (let left = world.issuers.length; left > 0; left -= 1) world.submit(FLUSH);
-  world.rest();
-  world.onEnded = (op) => {
+  for (let left = world.origins.length; left > 0; left -= 1) world.submit(FLUSH);
+  world.runUntilIdle();
+  world.onOpDone = (op) => {
     if (op.error !== ERRNO.OK) throw new SimFailure('I9', `${String(op)} failed after the outage`);
   };
   world.readAll();
   writeBlock(world, 0, REQ_FLAG.FUA);
   world.submit(FLUSH);
-  world.rest();
+  world.runUntilIdle();
 }

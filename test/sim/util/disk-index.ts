@@ -1,10 +1,10 @@
-const KNOWN = new Map<string, number>();
+const INDEX_CACHE = new Map<string, number>();
 
 /** Legs are named after their disks: the place of `leg3` in `world.disks` is 3. */
-export function diskOf(name: string): number {
-  const known = KNOWN.get(name);
-  if (known !== undefined) return known;
+export function getDiskIndex(name: string): number {
+  const cached = INDEX_CACHE.get(name);
+  if (cached !== undefined) return cached;
   const disk = Number(name.slice('leg'.length));
-  KNOWN.set(name, disk);
+  INDEX_CACHE.set(name, disk);
   return disk;
 }

@@ -5,7 +5,7 @@ import { SILENT_LOG, type Log } from '../../../core/base/ports.ts';
 import type { DeviceStatus } from '../../../core/control/status.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
-import { planOf } from '../../../daemon/config/devices.ts';
+import { resolveStartSource } from '../../../daemon/config/devices.ts';
 import type { DeviceConfig } from '../../../daemon/config/schema.ts';
 import type { Device } from '../../../daemon/devices/device.ts';
 import { DeviceManager } from '../../../daemon/devices/manager.ts';
@@ -14,38 +14,41 @@ import { NODE_CLOCK } from '../../../daemon/os/clock.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { StateStore } from '../../../daemon/state/store.ts';
-import { alignedMemory } from '../../../daemon/os/aligned-memory.ts';
-import { tempDirectory } from '../util/temp-dir.ts';
+import { allocateAligned } from '../../../daemon/os/aligned-memory.ts';
+import { createTempDir } from '../util/temp-dir.ts';
 
 /** No leg is tried again behind the back of a test, however slow the machine is. */
-const LATE_RETURN = { isAutomatic: true, delayMs: 3_600_000 };
+const DELAYED_RE_ADD = { isAutomatic: true, delayMs: 3_600_000 };
 
 /** A daemon's devices on Node's engine, without listeners. `store` null: no state directory. */
-export function managerOn(store: StateStore | null, log: Log = SILENT_LOG): DeviceManager {
+export function createDeviceManager(
+  store: StateStore | null,
+  log: Log = SILENT_LOG,
+): DeviceManager {
   const exports = new ExportTable();
   const loop = createNodeLoop();
   return new DeviceManager({
-    environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, memory: alignedMemory },
+    environment: { loop, clock: NODE_CLOCK, log: SILENT_LOG, allocate: allocateAligned },
     exports,
     store,
     engine: 'node',
-    legReturn: LATE_RETURN,
+    reAddPolicy: DELAYED_RE_ADD,
     server: new NbdServer({ exports, loop }),
     log,
     configured: () => [],
-    uriOf: () => null,
-    attachedAs: () => undefined,
-    announce: () => undefined,
+    getUri: () => null,
+    getAttachedPath: () => undefined,
+    publishEvent: () => undefined,
   });
 }
 
 /** As the config file asks for a device. */
-export function requestOf(name: string, config: DeviceConfig): DeviceRequest {
-  return planOf(name, config, undefined) as DeviceRequest;
+export function toDeviceRequest(name: string, config: DeviceConfig): DeviceRequest {
+  return resolveStartSource(name, config, undefined) as DeviceRequest;
 }
 
 /** What its clients read and write. */
-export function blocksOf({ exported }: Device): Export['device'] {
+export function getBlockDevice({ exported }: Device): Export['device'] {
   if (exported instanceof Export) return exported.device;
   throw new Error('the device lives in another thread');
 }
@@ -54,23 +57,23 @@ export function blocksOf({ exported }: Device): Export['device'] {
 export class TestHost {
   store!: StateStore;
   manager!: DeviceManager;
-  private folder = '';
+  private dir = '';
   private isRunning = false;
 
   constructor() {
     beforeEach(async () => {
-      this.folder = tempDirectory();
+      this.dir = createTempDir();
       await this.start();
     });
     afterEach(() => this.stop());
   }
 
   path(name: string): string {
-    return join(this.folder, name);
+    return join(this.dir, name);
   }
 
   /** Makes a file of zeros; its path. */
-  blank(name: string, bytes = 2 ** 20): string {
+  createZeroFile(name: string, bytes = 2 ** 20): string {
     writeFileSync(this.path(name), Buffer.alloc(bytes));
     return this.path(name);
   }
@@ -79,7 +82,7 @@ export class TestHost {
   async start(log?: Log): Promise<void> {
     await this.stop();
     this.store = StateStore.open(this.path('state'));
-    this.manager = managerOn(this.store, log);
+    this.manager = createDeviceManager(this.store, log);
     this.isRunning = true;
   }
 
@@ -103,9 +106,12 @@ export class TestHost {
   async create(
     name: string,
     config: DeviceConfig,
-    more: Partial<DeviceRequest> = {},
+    overrides: Partial<DeviceRequest> = {},
   ): Promise<Device> {
-    const { device } = await this.manager.create({ ...requestOf(name, config), ...more });
+    const { device } = await this.manager.create({
+      ...toDeviceRequest(name, config),
+      ...overrides,
+    });
     return device;
   }
 
@@ -113,12 +119,12 @@ export class TestHost {
     return this.manager.remove(name, false, () => Promise.resolve());
   }
 
-  async statusOf(name: string): Promise<DeviceStatus> {
+  async getStatus(name: string): Promise<DeviceStatus> {
     const [status] = await this.manager.status(name);
     return status as DeviceStatus;
   }
 
-  async untilInSync(name: string): Promise<void> {
+  async waitForSync(name: string): Promise<void> {
     await this.manager.wait(name, {}, new AbortController().signal);
   }
 }

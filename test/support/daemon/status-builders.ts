@@ -6,7 +6,7 @@ import {
 } from '../../../core/control/status.ts';
 
 /** A leg in sync, but for what `more` says. */
-export function leg(index: number, more: Partial<LegStatus> = {}): LegStatus {
+export function makeLegStatus(index: number, overrides: Partial<LegStatus> = {}): LegStatus {
   return {
     index,
     leg: `/srv/${'abc'.charAt(index)}.img`,
@@ -23,12 +23,12 @@ export function leg(index: number, more: Partial<LegStatus> = {}): LegStatus {
     readLatencyUs: null,
     slow: false,
     healedBlocks: 0,
-    ...more,
+    ...overrides,
   };
 }
 
 /** The status of a healthy mirror of two legs, but for what `more` says. */
-export function device(more: Partial<DeviceStatus> = {}): DeviceStatus {
+export function makeDeviceStatus(overrides: Partial<DeviceStatus> = {}): DeviceStatus {
   return {
     name: 'data',
     sizeBytes: 2 ** 30,
@@ -45,15 +45,15 @@ export function device(more: Partial<DeviceStatus> = {}): DeviceStatus {
     resync: null,
     scrub: null,
     regionMap: null,
-    legs: [leg(0), leg(1)],
+    legs: [makeLegStatus(0), makeLegStatus(1)],
     reason: null,
     cause: null,
-    ...more,
+    ...overrides,
   };
 }
 
 /** A scrub has found a MiB in which legs differ. */
-export const FOUND: ScrubStatus = {
+export const SCRUB_WITH_MISMATCH: ScrubStatus = {
   state: 'done',
   reason: null,
   cause: null,

@@ -9,11 +9,11 @@ import { MEMORY_KIND, type PageList } from '../../../core/dm-io/memory.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { DmIoServices, type DmIoRoutine, type Rw } from '../../../core/dm-io/services.ts';
 import type { DmIoSyncResult } from '../../../core/dm-io/wait.ts';
-import { makeCase, makeDisks, type Case } from './cases.ts';
-import { DiskWorld, type LogEntry } from './fake-disk.ts';
-import { checkBatch, claimEntries, copyDisks, markOwnRequest } from './model.ts';
+import { makeCase, makeDisks, type DmIoCase } from './cases.ts';
+import { DiskScheduler, type BioLogEntry } from './fake-disk.ts';
+import { checkBatch, assignLogEntries, copyDisks, markExplicitRequest } from './model.ts';
 
-const MOST_CASES = 12;
+const MAX_CASES = 12;
 
 /** One world, one reserve, up to a dozen requests. @returns how many @throws what went wrong */
 export function runBatch(seed: number): number {
@@ -23,128 +23,132 @@ export function runBatch(seed: number): number {
 }
 
 /** Over few bios. */
-class TestServices extends DmIoServices {
-  private readonly bios: readonly [reserve: number, limit: number];
+class SmallPoolServices extends DmIoServices {
+  private readonly poolSize: readonly [reserve: number, limit: number];
 
   constructor(reserve: number, limit: number) {
     super();
-    this.bios = [reserve, limit];
+    this.poolSize = [reserve, limit];
   }
 
   protected override makeClient(loop: Loop): DmIoClient {
-    return new DmIoClient(loop, ...this.bios);
+    return new DmIoClient(loop, ...this.poolSize);
   }
 }
 
 class Batch {
-  readonly cases: readonly Case[];
+  readonly cases: readonly DmIoCase[];
   private readonly prng: Prng;
-  private readonly world: DiskWorld;
+  private readonly scheduler: DiskScheduler;
   private readonly client: DmIoClient;
   private readonly services: DmIoServices;
-  private readonly owned = new Map<LogEntry, Case>();
-  private started = 0;
-  private readonly bytes;
+  private readonly entryOwners = new Map<BioLogEntry, DmIoCase>();
+  private startedCount = 0;
+  private readonly initialContents;
 
   constructor(prng: Prng) {
     this.prng = prng;
-    this.world = new DiskWorld(prng);
-    const disks = makeDisks(prng, this.world, prng.ratio(1, 4) ? 64 : prng.between(1, 8));
-    const count = prng.between(4, MOST_CASES);
+    this.scheduler = new DiskScheduler(prng);
+    const disks = makeDisks(prng, this.scheduler, prng.ratio(1, 4) ? 64 : prng.between(1, 8));
+    const count = prng.between(4, MAX_CASES);
     this.cases = Array.from({ length: count }, () => makeCase(prng, disks));
-    this.bytes = copyDisks(disks);
+    this.initialContents = copyDisks(disks);
     const reserve = prng.pick([1, 1, 2, 16]);
     const limit = reserve + prng.pick([0, 0, 1, 1024]);
-    this.client = new DmIoClient(this.world.loop, reserve, limit);
-    this.services = new TestServices(reserve, limit);
+    this.client = new DmIoClient(this.scheduler.loop, reserve, limit);
+    this.services = new SmallPoolServices(reserve, limit);
   }
 
   run(): void {
-    this.services.get(1, this.world.loop);
-    while (this.started < this.cases.length) {
-      for (let n = this.prng.between(1, MOST_CASES); n > 0; n -= 1) this.startNext(true);
-      if (this.prng.ratio(2, 3)) this.world.settle();
+    this.services.get(1, this.scheduler.loop);
+    while (this.startedCount < this.cases.length) {
+      for (let n = this.prng.between(1, MAX_CASES); n > 0; n -= 1) this.startNext(true);
+      if (this.prng.ratio(2, 3)) this.scheduler.drain();
     }
-    this.world.settle();
+    this.scheduler.drain();
     this.services.put(1);
     if (!this.services.isTornDown) throw new Error('the services are not torn down');
     if (this.client.biosInFlight + this.client.requestsWaiting > 0) throw new Error('client busy');
-    checkBatch(this.cases, this.world, this.owned, this.bytes);
+    checkBatch(this.cases, this.scheduler, this.entryOwners, this.initialContents);
   }
 
   private startNext(mayBlock: boolean): void {
-    const c = this.cases[this.started];
-    if (c === undefined || (c.isSync && !mayBlock)) return;
-    this.started += 1;
-    c.logStart = this.world.log.length;
-    if (c.api === 'services') this.startService(c);
-    else this.startRequest(c);
+    const testCase = this.cases[this.startedCount];
+    if (testCase === undefined || (testCase.isSync && !mayBlock)) return;
+    this.startedCount += 1;
+    testCase.logStart = this.scheduler.log.length;
+    if (testCase.api === 'services') this.startService(testCase);
+    else this.startRequest(testCase);
   }
 
   /** The end of any case; some start the next one from here. */
-  private ended(c: Case, request: DmIoRequest, inCall: boolean): void {
-    c.calls += 1;
-    c.insideCall ||= inCall && !c.isSync;
-    c.request = request;
-    c.errorBits = request.errorBits.toBigInt();
-    c.errnos = c.regions.map((_, i) => request.regions[i]?.error ?? NaN);
-    claimEntries(this.world, this.owned, c);
-    if (this.world.loop.isRunning && this.prng.ratio(1, 2)) this.startNext(false);
+  private onCaseComplete(testCase: DmIoCase, request: DmIoRequest, isInsideCall: boolean): void {
+    testCase.completionCount += 1;
+    testCase.completedInline ||= isInsideCall && !testCase.isSync;
+    testCase.request = request;
+    testCase.errorBits = request.errorBits.toBigInt();
+    testCase.errnos = testCase.regions.map((_, i) => request.regions[i]?.error ?? NaN);
+    assignLogEntries(this.scheduler, this.entryOwners, testCase);
+    if (this.scheduler.loop.isRunning && this.prng.ratio(1, 2)) this.startNext(false);
   }
 
-  private startService(c: Case): void {
-    const { regions, memory } = c;
+  private startService(testCase: DmIoCase): void {
+    const { regions, memory } = testCase;
     const { services } = this;
-    const rw = c.op as Rw;
-    let inCall = true;
-    const fn: DmIoRoutine<Case> = (_bits, context, request) => this.ended(context, request, inCall);
+    const rw = testCase.op as Rw;
+    let isInsideCall = true;
+    const fn: DmIoRoutine<DmIoCase> = (_bits, context, request) =>
+      this.onCaseComplete(context, request, isInsideCall);
     const list = memory.list as PageList;
-    if (c.isSync) {
+    if (testCase.isSync) {
       if (memory.shape === 'pages') {
-        this.endSync(c, services.sync(regions, rw, list, memory.offset));
+        this.recordSyncResult(testCase, services.sync(regions, rw, list, memory.offset));
       } else if (memory.shape === 'vecs') {
-        this.endSync(c, services.syncBvec(regions, rw, memory.vecs));
-      } else this.endSync(c, services.syncVm(regions, rw, memory.data));
+        this.recordSyncResult(testCase, services.syncBvec(regions, rw, memory.vecs));
+      } else this.recordSyncResult(testCase, services.syncVm(regions, rw, memory.data));
     } else if (memory.shape === 'pages') {
-      c.ret = services.async(regions, rw, list, memory.offset, fn, c);
+      testCase.ret = services.async(regions, rw, list, memory.offset, fn, testCase);
     } else if (memory.shape === 'vecs') {
-      c.ret = services.asyncBvec(regions, rw, memory.vecs, fn, c);
-    } else c.ret = services.asyncVm(regions, rw, memory.data, fn, c);
-    inCall = false;
+      testCase.ret = services.asyncBvec(regions, rw, memory.vecs, fn, testCase);
+    } else testCase.ret = services.asyncVm(regions, rw, memory.data, fn, testCase);
+    isInsideCall = false;
   }
 
-  private endSync(c: Case, result: DmIoSyncResult): void {
-    c.calls += 1;
-    c.ret = result.ret;
-    c.errorBits = result.errorBits.toBigInt();
-    c.errnos = result.errnos;
-    claimEntries(this.world, this.owned, c);
+  private recordSyncResult(testCase: DmIoCase, result: DmIoSyncResult): void {
+    testCase.completionCount += 1;
+    testCase.ret = result.ret;
+    testCase.errorBits = result.errorBits.toBigInt();
+    testCase.errnos = result.errnos;
+    assignLogEntries(this.scheduler, this.entryOwners, testCase);
   }
 
-  private startRequest(c: Case): void {
-    const request = makeRequest(c);
-    markOwnRequest(request);
+  private startRequest(testCase: DmIoCase): void {
+    const request = makeRequest(testCase);
+    markExplicitRequest(request);
     request.client = this.client;
-    let inCall = true;
-    if (!c.isSync) {
-      request.owner = { dmIoDone: (r: DmIoRequest) => this.ended(c, r, inCall) };
+    let isInsideCall = true;
+    if (!testCase.isSync) {
+      request.owner = {
+        dmIoDone: (r: DmIoRequest) => this.onCaseComplete(testCase, r, isInsideCall),
+      };
     }
-    if (c.api === 'dmIo') {
-      c.ret = dmIo(request, c.regions);
-      if (c.isSync) {
-        if (c.op === REQ_OP.READ && c.regions.length > 1) request.errorBits.clear();
-        this.ended(c, request, true);
+    if (testCase.api === 'dmIo') {
+      testCase.ret = dmIo(request, testCase.regions);
+      if (testCase.isSync) {
+        if (testCase.op === REQ_OP.READ && testCase.regions.length > 1) request.errorBits.clear();
+        this.onCaseComplete(testCase, request, true);
       }
     } else {
-      for (const r of c.regions) request.addRegion(r.device, r.sector, r.count, r.memorySector);
+      for (const r of testCase.regions)
+        request.addRegion(r.device, r.sector, r.count, r.memorySector);
       this.client.submit(request);
-      c.ret = 0;
+      testCase.ret = 0;
     }
-    inCall = false;
+    isInsideCall = false;
   }
 }
 
-function makeRequest({ op, flags, memory }: Case): DmIoCall {
+function makeRequest({ op, flags, memory }: DmIoCase): DmIoCall {
   const request = new DmIoCall();
   request.op = op;
   request.flags = flags;

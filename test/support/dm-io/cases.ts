@@ -8,19 +8,19 @@ import { hasData, REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts
 import type { PageList } from '../../../core/dm-io/memory.ts';
 import { inParts } from '../../../core/dm-io/region.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
-import type { DiskWorld } from './fake-disk.ts';
-import { Disk, type LogEntry } from './fake-disk.ts';
+import type { DiskScheduler } from './fake-disk.ts';
+import { FakeDisk, type BioLogEntry } from './fake-disk.ts';
 
 type Api = 'services' | 'dmIo' | 'submit';
 
 /** Memory of one request: all of it lies in `backing`, so that a stray byte anywhere is seen. */
-interface Memory {
+interface CaseMemory {
   readonly shape: 'none' | 'pages' | 'vecs' | 'vm';
   readonly backing: Uint8Array;
   /** What `backing` held at the start. */
-  readonly before: Uint8Array;
+  readonly initialBytes: Uint8Array;
   /** Byte in `backing` of each sector of the memory. */
-  readonly at: readonly number[];
+  readonly sectorOffsets: readonly number[];
   readonly list: PageList | null;
   readonly vecs: readonly BioVec[];
   readonly data: Uint8Array;
@@ -29,28 +29,28 @@ interface Memory {
 }
 
 export interface TestRegion {
-  readonly device: Disk;
+  readonly device: FakeDisk;
   readonly sector: number;
   readonly count: number;
   readonly memorySector?: number;
 }
 
-export interface Case {
+export interface DmIoCase {
   readonly api: Api;
   readonly isSync: boolean;
   readonly op: ReqOp;
   readonly flags: number;
   readonly regions: readonly TestRegion[];
-  readonly memory: Memory;
+  readonly memory: CaseMemory;
   // What became of it.
-  calls: number;
-  insideCall: boolean;
+  completionCount: number;
+  completedInline: boolean;
   ret: number;
   errorBits: bigint;
   errnos: readonly number[];
   request: DmIoRequest | null;
   logStart: number;
-  entries: LogEntry[];
+  entries: BioLogEntry[];
 }
 
 interface MutablePage {
@@ -59,46 +59,62 @@ interface MutablePage {
 }
 
 const DISK_SECTORS = 64;
-const NOISE = makeNoise(1 << 20);
-const disks: Disk[] = [];
+const RANDOM_POOL = makeRandomPool(1 << 20);
+const disks: FakeDisk[] = [];
 
-function makeNoise(bytes: number): Uint8Array {
+function makeRandomPool(bytes: number): Uint8Array {
   const prng = new Prng(20240607);
   const words = new Uint32Array(bytes / 4);
   for (let i = 0; i < words.length; i += 1) words[i] = prng.u32();
   return new Uint8Array(words.buffer);
 }
 
-function noise(prng: Prng, bytes: number): Uint8Array {
-  const start = prng.below(NOISE.length - bytes);
-  return NOISE.subarray(start, start + bytes);
+function randomSlice(prng: Prng, bytes: number): Uint8Array {
+  const start = prng.below(RANDOM_POOL.length - bytes);
+  return RANDOM_POOL.subarray(start, start + bytes);
 }
 
 /** `count` disks with limits, content and faults of their own; the same objects every time. */
-export function makeDisks(prng: Prng, world: DiskWorld, count: number): readonly Disk[] {
-  const onlyOneBad = prng.ratio(1, 3) ? prng.below(count) : -1;
+export function makeDisks(
+  prng: Prng,
+  scheduler: DiskScheduler,
+  count: number,
+): readonly FakeDisk[] {
+  const faultyIndex = prng.ratio(1, 3) ? prng.below(count) : -1;
   for (let i = 0; i < count; i += 1) {
-    const disk = (disks[i] ??= new Disk(world, DISK_SECTORS, {}, `disk${i}`));
-    const block = prng.ratio(1, 4) ? 8 : 1;
-    disk.world = world;
+    const disk = (disks[i] ??= new FakeDisk(scheduler, DISK_SECTORS, {}, `disk${i}`));
+    const blockSectors = prng.ratio(1, 4) ? 8 : 1;
+    disk.scheduler = scheduler;
     disk.sectors = prng.below(DISK_SECTORS / 8 + 1) * 8;
     disk.limits = {
-      logicalBlockSize: block * SECTOR_SIZE,
-      maxSectors: block * prng.pick([1, 2, 3, 8, 64, 8192]),
-      maxSegments: prng.pick([block, block + 1, 256]),
-      maxDiscardSectors: prng.pick([0, block, 3 * block, 2 * block + 1, MAX_SECTORS]),
-      maxWriteZeroesSectors: prng.pick([0, block, 3 * block, 2 * block + 1, MAX_SECTORS]),
+      logicalBlockSize: blockSectors * SECTOR_SIZE,
+      maxSectors: blockSectors * prng.pick([1, 2, 3, 8, 64, 8192]),
+      maxSegments: prng.pick([blockSectors, blockSectors + 1, 256]),
+      maxDiscardSectors: prng.pick([
+        0,
+        blockSectors,
+        3 * blockSectors,
+        2 * blockSectors + 1,
+        MAX_SECTORS,
+      ]),
+      maxWriteZeroesSectors: prng.pick([
+        0,
+        blockSectors,
+        3 * blockSectors,
+        2 * blockSectors + 1,
+        MAX_SECTORS,
+      ]),
       discardZeroes: true,
       readOnly: prng.ratio(1, 24),
     };
-    disk.bytes.set(noise(prng, DISK_SECTORS * SECTOR_SIZE));
+    disk.bytes.set(randomSlice(prng, DISK_SECTORS * SECTOR_SIZE));
     disk.faults = [];
-    if (onlyOneBad === -1 ? prng.ratio(1, 5) : onlyOneBad === i) addFaults(prng, disk);
+    if (faultyIndex === -1 ? prng.ratio(1, 5) : faultyIndex === i) addFaults(prng, disk);
   }
   return disks.slice(0, count);
 }
 
-function addFaults(prng: Prng, disk: Disk): void {
+function addFaults(prng: Prng, disk: FakeDisk): void {
   const ops = [REQ_OP.READ, REQ_OP.WRITE, REQ_OP.WRITE, REQ_OP.FLUSH, REQ_OP.DISCARD] as const;
   for (let faults = prng.between(1, 3); faults > 0; faults -= 1) {
     const start = prng.below(DISK_SECTORS);
@@ -108,12 +124,12 @@ function addFaults(prng: Prng, disk: Disk): void {
   }
 }
 
-export function makeCase(prng: Prng, among: readonly Disk[]): Case {
+export function makeCase(prng: Prng, candidates: readonly FakeDisk[]): DmIoCase {
   const api = prng.pick<Api>(['services', 'services', 'dmIo', 'submit']);
   const op = api === 'services' || prng.ratio(3, 5) ? prng.pick(DATA_OPS) : prng.pick(OTHER_OPS);
-  const regions = makeRegions(prng, among, op, api);
-  const needed = regions.reduce((most, { count, memorySector = 0 }) => {
-    return count > 0 ? Math.max(most, memorySector + count) : most;
+  const regions = makeRegions(prng, candidates, op, api);
+  const neededSectors = regions.reduce((max, { count, memorySector = 0 }) => {
+    return count > 0 ? Math.max(max, memorySector + count) : max;
   }, 0);
   return {
     api,
@@ -121,9 +137,9 @@ export function makeCase(prng: Prng, among: readonly Disk[]): Case {
     op,
     flags: api === 'services' ? 0 : makeFlags(prng),
     regions,
-    memory: hasData(op) ? makeMemory(prng, op, needed, api) : NO_MEMORY,
-    calls: 0,
-    insideCall: false,
+    memory: hasData(op) ? makeMemory(prng, op, neededSectors, api) : NO_MEMORY,
+    completionCount: 0,
+    completedInline: false,
     ret: NaN,
     errorBits: 0n,
     errnos: [],
@@ -145,7 +161,7 @@ function makeFlags(prng: Prng): number {
   return flags;
 }
 
-function regionCount(prng: Prng, op: ReqOp, api: Api): number {
+function pickRegionCount(prng: Prng, op: ReqOp, api: Api): number {
   const roll = prng.below(100);
   if (roll < 2) return 0;
   if (op === REQ_OP.READ) return api !== 'submit' && roll < 5 ? prng.between(2, 64) : 1;
@@ -157,15 +173,15 @@ function regionCount(prng: Prng, op: ReqOp, api: Api): number {
 
 function makeRegions(
   prng: Prng,
-  among: readonly Disk[],
+  candidates: readonly FakeDisk[],
   op: ReqOp,
   api: Api,
 ): readonly TestRegion[] {
-  const count = regionCount(prng, op, api);
-  const first = prng.below(among.length);
+  const count = pickRegionCount(prng, op, api);
+  const first = prng.below(candidates.length);
   const regions: TestRegion[] = [];
   for (let i = 0; i < count; i += 1) {
-    const device = among[(first + i) % among.length] as Disk;
+    const device = candidates[(first + i) % candidates.length] as FakeDisk;
     regions.push(makeRegion(prng, device, count > 16 ? 8 : DISK_SECTORS));
   }
   const style = prng.below(8);
@@ -174,40 +190,53 @@ function makeRegions(
   return regions;
 }
 
-function makeRegion(prng: Prng, device: Disk, longest: number): TestRegion {
-  const block = device.limits.logicalBlockSize / SECTOR_SIZE;
-  const blocks = device.sectors / block;
-  const sector = prng.below(blocks + 1) * block;
+function makeRegion(prng: Prng, device: FakeDisk, maxSectors: number): TestRegion {
+  const blockSectors = device.limits.logicalBlockSize / SECTOR_SIZE;
+  const blocks = device.sectors / blockSectors;
+  const sector = prng.below(blocks + 1) * blockSectors;
   // Some end behind the device (R14), some are empty (R5).
-  const room = Math.min(device.sectors - sector + (prng.ratio(1, 20) ? block : 0), longest);
-  const count = prng.ratio(1, 12) ? 0 : prng.below(Math.floor(room / block) + 1) * block;
+  const availableSectors = Math.min(
+    device.sectors - sector + (prng.ratio(1, 20) ? blockSectors : 0),
+    maxSectors,
+  );
+  const count = prng.ratio(1, 12)
+    ? 0
+    : prng.below(Math.floor(availableSectors / blockSectors) + 1) * blockSectors;
   return { device, sector, count };
 }
 
 const NO_BYTES = new Uint8Array(0);
-const NO_MEMORY: Memory = {
+const NO_MEMORY: CaseMemory = {
   shape: 'none',
   backing: NO_BYTES,
-  before: NO_BYTES,
-  at: [],
+  initialBytes: NO_BYTES,
+  sectorOffsets: [],
   list: null,
   vecs: [],
   data: NO_BYTES,
   offset: 0,
 };
 
-function makeMemory(prng: Prng, op: ReqOp, needed: number, api: Api): Memory {
+function makeMemory(prng: Prng, op: ReqOp, neededSectors: number, api: Api): CaseMemory {
   const shape = prng.pick(['pages', 'vecs', 'vm'] as const);
-  if (shape === 'pages') return makePages(prng, op, needed);
-  if (shape === 'vecs') return makeVecs(prng, needed);
+  if (shape === 'pages') return makePages(prng, op, neededSectors);
+  if (shape === 'vecs') return makeVecs(prng, neededSectors);
   const offset = api === 'services' ? 0 : prng.below(64);
-  const length = offset + needed * SECTOR_SIZE + prng.below(600);
+  const length = offset + neededSectors * SECTOR_SIZE + prng.below(600);
   const guard = prng.below(64);
-  const backing = noise(prng, guard + length + 64).slice();
+  const backing = randomSlice(prng, guard + length + 64).slice();
   const data = backing.subarray(guard, guard + length);
-  const at: number[] = [];
-  for (let i = 0; i < needed; i += 1) at.push(guard + offset + i * SECTOR_SIZE);
-  return { ...NO_MEMORY, shape, backing, before: backing.slice(), at, data, offset };
+  const sectorOffsets: number[] = [];
+  for (let i = 0; i < neededSectors; i += 1) sectorOffsets.push(guard + offset + i * SECTOR_SIZE);
+  return {
+    ...NO_MEMORY,
+    shape,
+    backing,
+    initialBytes: backing.slice(),
+    sectorOffsets,
+    data,
+    offset,
+  };
 }
 
 /** Cuts `needed` sectors or more into pieces of 1..8, each with a guard before it. */
@@ -221,41 +250,64 @@ function makeBacking(prng: Prng, sectors: number): { backing: Uint8Array; pieces
     used += guard + length;
     left -= length / SECTOR_SIZE;
   }
-  return { backing: noise(prng, used + 32).slice(), pieces };
+  return { backing: randomSlice(prng, used + 32).slice(), pieces };
 }
 
-function makePages(prng: Prng, op: ReqOp, needed: number): Memory {
+function makePages(prng: Prng, op: ReqOp, neededSectors: number): CaseMemory {
   const isCyclic = op === REQ_OP.WRITE && prng.ratio(1, 6);
   const spare = prng.between(0, 8);
-  const { backing, pieces } = makeBacking(prng, isCyclic ? prng.between(1, 16) : needed + spare);
+  const { backing, pieces } = makeBacking(
+    prng,
+    isCyclic ? prng.between(1, 16) : neededSectors + spare,
+  );
   const nodes = pieces.map(([start = 0, length = 0]): MutablePage => {
     return { page: backing.subarray(start, start + length), next: null };
   });
-  const loopTo = prng.below(nodes.length);
+  const cycleTarget = prng.below(nodes.length);
   nodes.forEach((node, i) => (node.next = nodes[i + 1] ?? null));
-  if (isCyclic) (nodes.at(-1) as MutablePage).next = nodes[loopTo] as MutablePage;
+  if (isCyclic) (nodes.at(-1) as MutablePage).next = nodes[cycleTarget] as MutablePage;
   const firstSectors = (nodes[0]?.page.length ?? 0) / SECTOR_SIZE;
   const skip = isCyclic ? prng.below(firstSectors) : Math.min(spare, firstSectors - 1);
-  const at: number[] = [];
+  const sectorOffsets: number[] = [];
   let done = skip * SECTOR_SIZE;
-  for (let node = nodes[0] ?? null; node !== null && at.length < needed; node = node.next) {
-    for (; done < node.page.length && at.length < needed; done += SECTOR_SIZE) {
-      at.push(node.page.byteOffset + done);
+  for (
+    let node = nodes[0] ?? null;
+    node !== null && sectorOffsets.length < neededSectors;
+    node = node.next
+  ) {
+    for (; done < node.page.length && sectorOffsets.length < neededSectors; done += SECTOR_SIZE) {
+      sectorOffsets.push(node.page.byteOffset + done);
     }
     done = 0;
   }
   const list = nodes[0] ?? null;
   const offset = skip * SECTOR_SIZE;
-  return { ...NO_MEMORY, shape: 'pages', backing, before: backing.slice(), at, list, offset };
+  return {
+    ...NO_MEMORY,
+    shape: 'pages',
+    backing,
+    initialBytes: backing.slice(),
+    sectorOffsets,
+    list,
+    offset,
+  };
 }
 
-function makeVecs(prng: Prng, needed: number): Memory {
-  const { backing, pieces } = makeBacking(prng, needed);
-  const at: number[] = [];
+function makeVecs(prng: Prng, neededSectors: number): CaseMemory {
+  const { backing, pieces } = makeBacking(prng, neededSectors);
+  const sectorOffsets: number[] = [];
   const vecs = pieces.map(([start = 0, length = 0]) => {
-    for (let i = 0; i < length && at.length < needed; i += SECTOR_SIZE) at.push(start + i);
-    const before = prng.below(start + 1);
-    return new BioVec(backing.subarray(start - before), before, length);
+    for (let i = 0; i < length && sectorOffsets.length < neededSectors; i += SECTOR_SIZE)
+      sectorOffsets.push(start + i);
+    const padding = prng.below(start + 1);
+    return new BioVec(backing.subarray(start - padding), padding, length);
   });
-  return { ...NO_MEMORY, shape: 'vecs', backing, before: backing.slice(), at, vecs };
+  return {
+    ...NO_MEMORY,
+    shape: 'vecs',
+    backing,
+    initialBytes: backing.slice(),
+    sectorOffsets,
+    vecs,
+  };
 }

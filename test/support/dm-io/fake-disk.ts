@@ -11,19 +11,19 @@ import { hasData, isWriteOp, REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 
 /** One bio as its device saw it, from submit to end. */
-export interface LogEntry {
-  readonly disk: Disk;
+export interface BioLogEntry {
+  readonly disk: FakeDisk;
   readonly request: DmIoRequest | null;
   readonly tag: number;
   readonly op: ReqOp;
   readonly flags: number;
   readonly sector: number;
   readonly sectors: number;
-  readonly submitted: number;
-  ended: number;
+  readonly submittedAt: number;
+  completedAt: number;
   error: number;
   /** Sectors whose data moved: all of a good bio, of a bad one those before the fault. */
-  moved: number;
+  transferredSectors: number;
 }
 
 /** Bios of `op` that touch sectors [start, end) fail with `errno`; a FLUSH has no range. */
@@ -34,32 +34,32 @@ export interface Fault {
   readonly errno: number;
 }
 
-interface Pending {
+interface PendingBio {
   readonly bio: Bio;
-  readonly entry: LogEntry;
+  readonly entry: BioLogEntry;
 }
 
 /** A loop and what is under way on it. `prng` null: bios end first in, first out. */
-export class DiskWorld {
+export class DiskScheduler {
   readonly loop: Loop;
   readonly prng: Prng | null;
-  readonly log: LogEntry[] = [];
+  readonly log: BioLogEntry[] = [];
   clock = 0;
-  private readonly pending: Pending[] = [];
+  private readonly pending: PendingBio[] = [];
 
   constructor(prng: Prng | null = null) {
     this.prng = prng;
-    this.loop = new Loop({ wake: () => undefined, block: () => this.endOne() });
+    this.loop = new Loop({ wake: () => undefined, block: () => this.completeOne() });
   }
 
-  get underWay(): number {
+  get inFlight(): number {
     return this.pending.length;
   }
 
-  take(bio: Bio, disk: Disk): void {
+  enqueue(bio: Bio, disk: FakeDisk): void {
     const { request = null } = bio as Bio & { request?: DmIoRequest | null };
     this.clock += 1;
-    const entry: LogEntry = {
+    const entry: BioLogEntry = {
       disk,
       request,
       tag: bio.tag,
@@ -67,48 +67,53 @@ export class DiskWorld {
       flags: bio.flags,
       sector: bio.sector,
       sectors: bio.sectors,
-      submitted: this.clock,
-      ended: 0,
+      submittedAt: this.clock,
+      completedAt: 0,
       error: 0,
-      moved: 0,
+      transferredSectors: 0,
     };
     this.log.push(entry);
     this.pending.push({ bio, entry });
   }
 
   /** Ends one bio; false when there is none. */
-  endOne(): boolean {
+  completeOne(): boolean {
     if (this.pending.length === 0) return false;
     const index = this.prng === null ? 0 : this.prng.below(this.pending.length);
-    const [{ bio, entry }] = this.pending.splice(index, 1) as [Pending];
+    const [{ bio, entry }] = this.pending.splice(index, 1) as [PendingBio];
     this.clock += 1;
-    entry.ended = this.clock;
-    entry.disk.perform(bio, entry);
+    entry.completedAt = this.clock;
+    entry.disk.execute(bio, entry);
     this.loop.defer(bio);
     return true;
   }
 
   /** Until nothing is under way and nothing waits to be told. */
-  settle(): void {
+  drain(): void {
     for (;;) {
       const burst = this.prng === null ? 1 : this.prng.between(1, 4);
-      let ended = false;
-      for (let i = 0; i < burst; i += 1) ended = this.endOne() || ended;
-      if (this.loop.run() === 0 && !ended) return;
+      let hasCompleted = false;
+      for (let i = 0; i < burst; i += 1) hasCompleted = this.completeOne() || hasCompleted;
+      if (this.loop.run() === 0 && !hasCompleted) return;
     }
   }
 }
 
-export class Disk implements BlockDevice {
+export class FakeDisk implements BlockDevice {
   name: string;
   sectors = 0;
   limits: QueueLimits = DEFAULT_LIMITS;
-  world: DiskWorld;
+  scheduler: DiskScheduler;
   faults: Fault[] = [];
   bytes: Uint8Array;
 
-  constructor(world: DiskWorld, sectors: number, limits: Partial<QueueLimits> = {}, name = 'disk') {
-    this.world = world;
+  constructor(
+    scheduler: DiskScheduler,
+    sectors: number,
+    limits: Partial<QueueLimits> = {},
+    name = 'disk',
+  ) {
+    this.scheduler = scheduler;
     this.name = name;
     this.sectors = sectors;
     this.limits = { ...DEFAULT_LIMITS, ...limits };
@@ -116,7 +121,7 @@ export class Disk implements BlockDevice {
   }
 
   get loop(): Loop {
-    return this.world.loop;
+    return this.scheduler.loop;
   }
 
   fail(op: ReqOp, start = 0, end = Infinity, errno: number = ERRNO.EIO): this {
@@ -126,59 +131,59 @@ export class Disk implements BlockDevice {
 
   submit(bio: Bio): void {
     this.checkLimits(bio);
-    this.world.take(bio, this);
+    this.scheduler.enqueue(bio, this);
   }
 
-  perform(bio: Bio, entry: LogEntry): void {
-    const refusal = bioError(this, bio);
-    const fault = refusal === 0 ? this.firstFault(bio) : undefined;
-    bio.error = refusal === 0 ? (fault?.errno ?? 0) : refusal;
+  execute(bio: Bio, entry: BioLogEntry): void {
+    const validationError = bioError(this, bio);
+    const fault = validationError === 0 ? this.findFirstFault(bio) : undefined;
+    bio.error = validationError === 0 ? (fault?.errno ?? 0) : validationError;
     entry.error = bio.error;
-    entry.moved = bio.sectors;
-    if (fault !== undefined) entry.moved = Math.max(fault.start - bio.sector, 0);
-    if (refusal !== 0) entry.moved = 0;
+    entry.transferredSectors = bio.sectors;
+    if (fault !== undefined) entry.transferredSectors = Math.max(fault.start - bio.sector, 0);
+    if (validationError !== 0) entry.transferredSectors = 0;
     if (bio.op === REQ_OP.READ && bio.error !== 0) {
       // A failed read may leave anything in its memory.
-      this.move(bio, bio.sectors, (memory, from, to) => memory.fill(0xee, from, to));
+      this.forEachSegment(bio, bio.sectors, (memory, from, to) => memory.fill(0xee, from, to));
     } else if (hasData(bio.op)) {
-      this.move(bio, entry.moved, (memory, from, to, at) => {
-        const piece = memory.subarray(from, to);
-        if (bio.op === REQ_OP.WRITE) this.bytes.set(piece, at);
-        else piece.set(this.bytes.subarray(at, at + piece.length));
+      this.forEachSegment(bio, entry.transferredSectors, (memory, from, to, offset) => {
+        const segment = memory.subarray(from, to);
+        if (bio.op === REQ_OP.WRITE) this.bytes.set(segment, offset);
+        else segment.set(this.bytes.subarray(offset, offset + segment.length));
       });
     } else if (bio.error === 0 && bio.op !== REQ_OP.FLUSH) {
       this.bytes.fill(0, bio.sector * SECTOR_SIZE, (bio.sector + bio.sectors) * SECTOR_SIZE);
     } else {
-      entry.moved = 0;
+      entry.transferredSectors = 0;
     }
   }
 
   /** The fault whose first sector the bio meets first. */
-  firstFault(bio: { readonly op: ReqOp; readonly sector: number; readonly sectors: number }) {
+  findFirstFault(bio: { readonly op: ReqOp; readonly sector: number; readonly sectors: number }) {
     let first: Fault | undefined;
     for (const fault of this.faults) {
       if (fault.op !== bio.op) continue;
-      const meets = bio.sector + bio.sectors > fault.start && bio.sector < fault.end;
-      if (bio.op !== REQ_OP.FLUSH && !meets) continue;
+      const overlaps = bio.sector + bio.sectors > fault.start && bio.sector < fault.end;
+      if (bio.op !== REQ_OP.FLUSH && !overlaps) continue;
       if (first === undefined || fault.start < first.start) first = fault;
     }
     return first;
   }
 
-  private move(
+  private forEachSegment(
     bio: Bio,
     sectors: number,
-    visit: (memory: Uint8Array, from: number, to: number, at: number) => void,
+    visit: (memory: Uint8Array, from: number, to: number, offset: number) => void,
   ): void {
-    let at = bio.sector * SECTOR_SIZE;
-    let left = sectors * SECTOR_SIZE;
-    for (let i = 0; left > 0; i += 1) {
+    let offset = bio.sector * SECTOR_SIZE;
+    let remaining = sectors * SECTOR_SIZE;
+    for (let i = 0; remaining > 0; i += 1) {
       const vec = bio.vecs[i];
       if (vec === undefined) throw new Error('a bio with less memory than sectors');
-      const length = Math.min(vec.length, left);
-      visit(vec.page, vec.offset, vec.offset + length, at);
-      at += length;
-      left -= length;
+      const length = Math.min(vec.length, remaining);
+      visit(vec.page, vec.offset, vec.offset + length, offset);
+      offset += length;
+      remaining -= length;
     }
   }
 
@@ -186,40 +191,44 @@ export class Disk implements BlockDevice {
   private checkLimits(bio: Bio): void {
     const { logicalBlockSize, maxSectors, maxSegments } = this.limits;
     const { maxDiscardSectors, maxWriteZeroesSectors } = this.limits;
-    const problem = (what: string): never => {
-      throw new Error(`${this.name} got a bio ${what}`);
+    const reject = (reason: string): never => {
+      throw new Error(`${this.name} got a bio ${reason}`);
     };
-    if ((bio.flags & REQ_FLAG.PREFLUSH) !== 0) problem('with PREFLUSH');
-    if (bio.error !== 0) problem('with an error');
-    if (!hasData(bio.op) && bio.vecCount !== 0) problem('with memory it has no use for');
+    if ((bio.flags & REQ_FLAG.PREFLUSH) !== 0) reject('with PREFLUSH');
+    if (bio.error !== 0) reject('with an error');
+    if (!hasData(bio.op) && bio.vecCount !== 0) reject('with memory it has no use for');
     if (bio.op === REQ_OP.FLUSH) return;
-    if (bio.sectors <= 0) problem('without sectors');
-    if ((bio.sectors * SECTOR_SIZE) % logicalBlockSize !== 0) problem('of part of a logical block');
-    if (bio.op === REQ_OP.DISCARD && bio.sectors > maxDiscardSectors) problem('over maxDiscard');
-    if (bio.op === REQ_OP.WRITE_ZEROES && bio.sectors > maxWriteZeroesSectors)
-      problem('over maxWZ');
+    if (bio.sectors <= 0) reject('without sectors');
+    if ((bio.sectors * SECTOR_SIZE) % logicalBlockSize !== 0) reject('of part of a logical block');
+    if (bio.op === REQ_OP.DISCARD && bio.sectors > maxDiscardSectors) reject('over maxDiscard');
+    if (bio.op === REQ_OP.WRITE_ZEROES && bio.sectors > maxWriteZeroesSectors) reject('over maxWZ');
     if (!hasData(bio.op)) return;
-    if (bio.sectors > maxSectors) problem('over maxSectors');
-    if (bio.vecCount > maxSegments) problem('over maxSegments');
+    if (bio.sectors > maxSectors) reject('over maxSectors');
+    if (bio.vecCount > maxSegments) reject('over maxSegments');
     let bytes = 0;
     for (let i = 0; i < bio.vecCount; i += 1) {
       const vec = bio.vecs[i];
-      if (vec === undefined || vec.length <= 0) return problem('with an empty piece');
-      if (vec.offset + vec.length > vec.page.length) problem('with a piece outside its page');
+      if (vec === undefined || vec.length <= 0) return reject('with an empty piece');
+      if (vec.offset + vec.length > vec.page.length) reject('with a piece outside its page');
       bytes += vec.length;
     }
-    if (bytes < bio.sectors * SECTOR_SIZE) problem('with too little memory');
+    if (bytes < bio.sectors * SECTOR_SIZE) reject('with too little memory');
   }
 }
 
 /** What a bio of this kind to this range may fail with on this disk, whatever it is cut into. */
-export function errnosOf(disk: Disk, op: ReqOp, sector: number, sectors: number): Set<number> {
+export function possibleErrnos(
+  disk: FakeDisk,
+  op: ReqOp,
+  sector: number,
+  sectors: number,
+): Set<number> {
   const errnos = new Set<number>();
   const { readOnly, logicalBlockSize, maxDiscardSectors, maxWriteZeroesSectors } = disk.limits;
-  const block = logicalBlockSize / SECTOR_SIZE;
+  const blockSectors = logicalBlockSize / SECTOR_SIZE;
   const unsupported =
-    (op === REQ_OP.DISCARD && maxDiscardSectors < block) ||
-    (op === REQ_OP.WRITE_ZEROES && maxWriteZeroesSectors < block);
+    (op === REQ_OP.DISCARD && maxDiscardSectors < blockSectors) ||
+    (op === REQ_OP.WRITE_ZEROES && maxWriteZeroesSectors < blockSectors);
   if (unsupported) return errnos.add(ERRNO.EOPNOTSUPP);
   if (isWriteOp(op) && readOnly) return errnos.add(ERRNO.EROFS);
   if (op !== REQ_OP.FLUSH && sector + sectors > disk.sectors) errnos.add(ERRNO.EIO);

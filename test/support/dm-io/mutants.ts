@@ -5,136 +5,144 @@ import { DmIoClient } from '../../../core/dm-io/client.ts';
 import { DmIoMemory } from '../../../core/dm-io/memory.ts';
 import type { IoRegion } from '../../../core/dm-io/region.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
-import { change } from '../../sim/mutants/inject.ts';
+import { patchMethod } from '../../sim/mutants/inject.ts';
 
-type EndedBio = Parameters<DmIoClient['bioEnded']>[0];
+type CompletedBio = Parameters<DmIoClient['onBioCompleted']>[0];
 
-interface Plant {
-  readonly plant: () => void;
+interface DmIoMutant {
+  readonly inject: () => void;
   /** What the model says about it. */
-  readonly complaint: RegExp;
+  readonly expectedError: RegExp;
 }
 
 /** At the start of each request. */
-const submitting = (bug: (request: DmIoRequest) => void) => (): void =>
-  change<DmIoClient, [DmIoRequest]>(DmIoClient.prototype, 'submit', (_, call, [request]) => {
+const beforeSubmit = (bug: (request: DmIoRequest) => void) => (): void =>
+  patchMethod<DmIoClient, [DmIoRequest]>(DmIoClient.prototype, 'submit', (_, call, [request]) => {
     bug(request);
     return call();
   });
 
 /** After it was handed to the client. */
-const submitted = (bug: (request: DmIoRequest) => void) => (): void =>
-  change<DmIoClient, [DmIoRequest]>(DmIoClient.prototype, 'submit', (_, call, [request]) => {
+const afterSubmit = (bug: (request: DmIoRequest) => void) => (): void =>
+  patchMethod<DmIoClient, [DmIoRequest]>(DmIoClient.prototype, 'submit', (_, call, [request]) => {
     call();
     bug(request);
   });
 
 /** Before the client hears of an end. */
-const ending = (bug: (bio: EndedBio, request: DmIoRequest) => void) => (): void =>
-  change<DmIoClient, [EndedBio]>(DmIoClient.prototype, 'bioEnded', (_, call, [bio]) => {
-    bug(bio, bio.request as DmIoRequest);
-    return call();
-  });
+const beforeCompletion = (bug: (bio: CompletedBio, request: DmIoRequest) => void) => (): void =>
+  patchMethod<DmIoClient, [CompletedBio]>(
+    DmIoClient.prototype,
+    'onBioCompleted',
+    (_, call, [bio]) => {
+      bug(bio, bio.request as DmIoRequest);
+      return call();
+    },
+  );
 
 type FillArgs = Parameters<DmIoMemory['fill']>;
 
-export const PLANTS: Readonly<Record<string, Plant>> = {
+export const DM_IO_MUTANTS: Readonly<Record<string, DmIoMutant>> = {
   'smears a bit onto the next region': {
-    plant: ending((bio, request) => {
+    inject: beforeCompletion((bio, request) => {
       if (bio.error !== 0) request.errorBits.set((bio.tag + 1) % 64);
     }),
-    complaint: /bits \d+, expected \d+ \(R6\)/,
+    expectedError: /bits \d+, expected \d+ \(R6\)/,
   },
   'loses region 63': {
-    plant: ending((bio) => {
+    inject: beforeCompletion((bio) => {
       if (bio.tag === 63) bio.error = 0;
     }),
-    complaint: /region 63 errno 0, expected/,
+    expectedError: /region 63 errno 0, expected/,
   },
   'forgets the errno': {
-    plant: ending((bio) => {
+    inject: beforeCompletion((bio) => {
       if (bio.error !== 0) bio.error = 99;
     }),
-    complaint: /errno 99, expected/,
+    expectedError: /errno 99, expected/,
   },
   'tells the owner twice': {
-    plant: submitting((request) => {
+    inject: beforeSubmit((request) => {
       const owner = request.owner;
       request.owner = {
-        dmIoDone(ended): void {
+        dmIoDone(completed): void {
           request.owner = owner;
-          owner.dmIoDone(ended);
-          owner.dmIoDone(ended);
+          owner.dmIoDone(completed);
+          owner.dmIoDone(completed);
         },
       };
     }),
-    complaint: /told 2 times/,
+    expectedError: /told 2 times/,
   },
   'tells the owner before the last bio': {
-    plant: submitted((request) => {
-      if (request.references > 2 && !request.flushing) request.references -= 1;
+    inject: afterSubmit((request) => {
+      if (request.references > 2 && !request.isInPreflush) request.references -= 1;
     }),
-    complaint: /told before .* had ended/,
+    expectedError: /told before .* had ended/,
   },
   'tells the owner inside the call': {
-    plant: submitted((request) => {
+    inject: afterSubmit((request) => {
       if (request.references > 0 || !request.inFlight) return;
       request.complete();
       request.complete = () => Reflect.deleteProperty(request, 'complete');
     }),
-    complaint: /told from inside the call/,
+    expectedError: /told from inside the call/,
   },
   'leaves a failed read as it is': {
-    plant: () =>
-      change<DmIoClient, [EndedBio]>(DmIoClient.prototype, 'bioEnded', (_, call, [bio]) => {
-        const vec = bio.vecs[0];
-        if (bio.op !== REQ_OP.READ || bio.error === 0 || vec === undefined) return call();
-        const { page, offset, length } = vec;
-        const left = page.slice(offset, offset + length);
-        call();
-        page.set(left, offset);
-        return undefined;
-      }),
-    complaint: /memory of .* differs/,
+    inject: () =>
+      patchMethod<DmIoClient, [CompletedBio]>(
+        DmIoClient.prototype,
+        'onBioCompleted',
+        (_, call, [bio]) => {
+          const vec = bio.vecs[0];
+          if (bio.op !== REQ_OP.READ || bio.error === 0 || vec === undefined) return call();
+          const { page, offset, length } = vec;
+          const original = page.slice(offset, offset + length);
+          call();
+          page.set(original, offset);
+          return undefined;
+        },
+      ),
+    expectedError: /memory of .* differs/,
   },
   'scribbles on memory that is written': {
-    plant: ending((bio) => {
+    inject: beforeCompletion((bio) => {
       const vec = bio.vecs[0];
       if (bio.op === REQ_OP.WRITE && vec !== undefined) vec.page[vec.offset] = 0xaa;
     }),
-    complaint: /differs/,
+    expectedError: /differs/,
   },
   'drops the last region': {
-    plant: submitting((request) => {
+    inject: beforeSubmit((request) => {
       const last = request.regions[request.regionCount - 1];
       if (last !== undefined && request.regionCount > 3) last.count = 0;
     }),
-    complaint: /region \d+ (?:ends at|errno)/,
+    expectedError: /region \d+ (?:ends at|errno)/,
   },
   'does not rewind between regions': {
-    plant: submitting(({ regions, regionCount }) => {
+    inject: beforeSubmit(({ regions, regionCount }) => {
       const [first, second] = regions;
       if (regionCount < 2 || first === undefined || second === undefined) return;
       if (first.count > second.count && second.memorySector === 0) second.memorySector = 1;
     }),
-    complaint: /disk\d+ differs at sector/,
+    expectedError: /disk\d+ differs at sector/,
   },
   'writes one sector further': {
-    plant: submitting(({ op, regions, regionCount }) => {
+    inject: beforeSubmit(({ op, regions, regionCount }) => {
       const region = regions[0];
       if (op === REQ_OP.WRITE && regionCount > 0 && region !== undefined) region.sector += 8;
     }),
-    complaint: /region 0 (?:goes on at|errno)|bits/,
+    expectedError: /region 0 (?:goes on at|errno)|bits/,
   },
   'forgets PREFLUSH': {
-    plant: submitting((request) => {
+    inject: beforeSubmit((request) => {
       request.flags &= ~REQ_FLAG.PREFLUSH;
     }),
-    complaint: /got 0 flushes|errno 0/,
+    expectedError: /got 0 flushes|errno 0/,
   },
   'sends data before the flush has ended': {
-    plant: () =>
-      change<
+    inject: () =>
+      patchMethod<
         { dispatchRegion: (request: DmIoRequest, region: IoRegion) => boolean },
         [DmIoRequest, IoRegion]
       >(DmIoClient.prototype, 'dispatchFlush', (client, call, [request, region]) => {
@@ -144,41 +152,43 @@ export const PLANTS: Readonly<Record<string, Plant>> = {
         region.count = 0;
         return true;
       }),
-    complaint: /data sent before the last flush/,
+    expectedError: /data sent before the last flush/,
   },
   'writes to a region whose flush has failed': {
-    plant: () =>
-      change<DmIoClient, [DmIoRequest]>(
+    inject: () =>
+      patchMethod<DmIoClient, [DmIoRequest]>(
         DmIoClient.prototype,
         'dispatchRegion',
-        (_, call, [{ errorBits, dispatchDone, dispatchIndex }]) => {
-          if (dispatchDone === 0 && errorBits.test(dispatchIndex)) errorBits.clear();
+        (_, call, [{ errorBits, dispatchedSectors, dispatchIndex }]) => {
+          if (dispatchedSectors === 0 && errorBits.test(dispatchIndex)) errorBits.clear();
           return call();
         },
       ),
-    complaint: /region \d+ ends at|bits/,
+    expectedError: /region \d+ ends at|bits/,
   },
   'forgets FUA': {
-    plant: submitting((request) => {
+    inject: beforeSubmit((request) => {
       request.flags &= ~REQ_FLAG.FUA;
     }),
-    complaint: /a bio with flags/,
+    expectedError: /a bio with flags/,
   },
   'cuts into single sectors': {
-    plant: () =>
-      change<DmIoMemory, FillArgs>(
+    inject: () =>
+      patchMethod<DmIoMemory, FillArgs>(
         DmIoMemory.prototype,
         'fill',
-        (_, call, [bio, most, segments, block]) =>
-          call(bio, block === 1 ? 1 : most, segments, block),
+        (_, call, [bio, maxSectors, segments, block]) =>
+          call(bio, block === 1 ? 1 : maxSectors, segments, block),
       ),
-    complaint: /would do \(R20\)/,
+    expectedError: /would do \(R20\)/,
   },
   'goes over the segments of a device': {
-    plant: () =>
-      change<DmIoMemory, FillArgs>(DmIoMemory.prototype, 'fill', (_, call, [bio, most, , block]) =>
-        call(bio, most, 256, block),
+    inject: () =>
+      patchMethod<DmIoMemory, FillArgs>(
+        DmIoMemory.prototype,
+        'fill',
+        (_, call, [bio, maxSectors, , block]) => call(bio, maxSectors, 256, block),
       ),
-    complaint: /over maxSegments/,
+    expectedError: /over maxSegments/,
   },
 };

@@ -1,6 +1,6 @@
 import type { Clock, Timer } from '../../../core/base/ports.ts';
 
-interface Alarm {
+interface PendingTimer {
   readonly atMs: number;
   fire: (() => void) | null;
 }
@@ -8,29 +8,29 @@ interface Alarm {
 /** Time that stands still until a test moves it. */
 export class ManualClock implements Clock {
   private now = 0;
-  private alarms: Alarm[] = [];
+  private pending: PendingTimer[] = [];
 
   nowMs(): number {
     return this.now;
   }
 
   /** Timers that are armed. */
-  get timers(): number {
-    return this.alarms.filter(({ fire }) => fire !== null).length;
+  get armedCount(): number {
+    return this.pending.filter(({ fire }) => fire !== null).length;
   }
 
   after(delayMs: number, fire: () => void): Timer {
-    const alarm: Alarm = { atMs: this.now + delayMs, fire };
-    this.alarms.push(alarm);
+    const timer: PendingTimer = { atMs: this.now + delayMs, fire };
+    this.pending.push(timer);
     return {
       cancel: () => {
-        alarm.fire = null;
+        timer.fire = null;
       },
     };
   }
 
   /** Nobody looks at it for so long: what is due fires at the next `advance`. */
-  jump(ms: number): void {
+  skipWithoutFiring(ms: number): void {
     this.now += ms;
   }
 
@@ -38,7 +38,7 @@ export class ManualClock implements Clock {
   advance(ms: number): void {
     const endMs = this.now + ms;
     for (;;) {
-      const due = this.alarms.filter(({ fire, atMs }) => fire !== null && atMs <= endMs);
+      const due = this.pending.filter(({ fire, atMs }) => fire !== null && atMs <= endMs);
       const next = due.sort((a, b) => a.atMs - b.atMs)[0];
       if (next === undefined) break;
       const { fire } = next;
@@ -47,6 +47,6 @@ export class ManualClock implements Clock {
       fire?.();
     }
     this.now = endMs;
-    this.alarms = this.alarms.filter(({ fire }) => fire !== null);
+    this.pending = this.pending.filter(({ fire }) => fire !== null);
   }
 }

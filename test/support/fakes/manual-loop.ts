@@ -6,9 +6,9 @@ export function createManualLoop(): Loop {
 }
 
 /** Runs the loop until nothing waits in it; throws when that takes more than `limit` runs. */
-export function runUntilIdle(loop: Loop, limit = 1_000_000): void {
-  for (let runs = 0; runs < limit; runs += 1) {
+export function runUntilIdle(loop: Loop, maxRuns = 1_000_000): void {
+  for (let runs = 0; runs < maxRuns; runs += 1) {
     if (loop.run() === 0) return;
   }
-  throw new Error(`the loop was still busy after ${String(limit)} runs`);
+  throw new Error(`the loop was still busy after ${String(maxRuns)} runs`);
 }

@@ -17,7 +17,7 @@ const STOPPED_CLOCK: Clock = {
   },
 };
 
-export interface MapOptions {
+export interface MappedDeviceOptions {
   readonly loop: Loop;
   /** What the paths of the table mean. */
   readonly devices: Readonly<Record<string, BlockDevice>>;
@@ -28,7 +28,7 @@ export interface MapOptions {
 }
 
 /** A mapped device of a table's text, its paths looked up in `devices`. */
-export function mapDevice(table: string, options: MapOptions): MappedDevice {
+export function createMappedDevice(table: string, options: MappedDeviceOptions): MappedDevice {
   const { loop, devices, types = targetTypes, pools, clock = STOPPED_CLOCK } = options;
   const spec = parseTable(table, types);
   const opened = spec.lines.map((line) =>
@@ -38,6 +38,6 @@ export function mapDevice(table: string, options: MapOptions): MappedDevice {
       return device;
     }),
   );
-  const live = buildTable(spec, opened, { loop, clock, log: SILENT_LOG });
-  return new MappedDevice('mapped', live, loop, pools);
+  const liveTable = buildTable(spec, opened, { loop, clock, log: SILENT_LOG });
+  return new MappedDevice('mapped', liveTable, loop, pools);
 }

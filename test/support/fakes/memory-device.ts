@@ -1,5 +1,5 @@
 import type { Prng } from '../../../core/base/prng.ts';
-import { bytesOfSectors } from '../../../core/base/units.ts';
+import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { bioError, type BlockDevice } from '../../../core/block/device.ts';
 import { DEFAULT_LIMITS, type QueueLimits } from '../../../core/block/limits.ts';
@@ -21,14 +21,14 @@ export interface MemoryDeviceOptions {
 }
 
 /** A bio as a test sees it later: the fields of the record, copied. */
-export interface SeenBio {
+export interface RecordedBio {
   readonly op: ReqOp;
   readonly flags: number;
   readonly sector: number;
   readonly sectors: number;
 }
 
-interface Pending {
+interface DelayedBio {
   readonly bio: Bio;
   turns: number;
 }
@@ -47,14 +47,14 @@ export class MemoryDevice implements BlockDevice {
   /** Bios submitted and not yet ended. */
   inFlight = 0;
   /** Every bio submitted, when a test sets it to an array first. */
-  seen: SeenBio[] | undefined;
+  recorded: RecordedBio[] | undefined;
   /** Decides how a bio ends: 0 is well, else an errno. Asked in submit. */
   fault: (bio: Bio) => number = () => 0;
 
   private readonly prng: Prng | undefined;
   private readonly maxDelayTurns: number;
-  private pending: Pending[] = [];
-  private held: Bio[] | undefined;
+  private pending: DelayedBio[] = [];
+  private stalled: Bio[] | undefined;
   private ticking = false;
   private readonly tick: Completion = { complete: () => this.runTurn() };
 
@@ -63,18 +63,18 @@ export class MemoryDevice implements BlockDevice {
     this.sectors = options.sectors;
     this.limits = { ...DEFAULT_LIMITS, ...options.limits };
     this.loop = options.loop;
-    this.bytes = new Uint8Array(bytesOfSectors(options.sectors));
+    this.bytes = new Uint8Array(sectorsToBytes(options.sectors));
     this.prng = options.prng;
     this.maxDelayTurns = options.maxDelayTurns ?? 0;
   }
 
   submit(bio: Bio): void {
     this.inFlight += 1;
-    this.seen?.push({ op: bio.op, flags: bio.flags, sector: bio.sector, sectors: bio.sectors });
+    this.recorded?.push({ op: bio.op, flags: bio.flags, sector: bio.sector, sectors: bio.sectors });
     bio.error = bioError(this, bio);
     if (bio.error === 0) bio.error = this.fault(bio);
-    if (this.held !== undefined) {
-      this.held.push(bio);
+    if (this.stalled !== undefined) {
+      this.stalled.push(bio);
     } else if (this.prng !== undefined && this.maxDelayTurns > 0) {
       this.pending.push({ bio, turns: this.prng.between(0, this.maxDelayTurns) });
       this.startTicking();
@@ -84,24 +84,24 @@ export class MemoryDevice implements BlockDevice {
   }
 
   /** From now on bios neither take effect nor end, until `release`. */
-  hold(): void {
-    this.held ??= [];
+  stall(): void {
+    this.stalled ??= [];
   }
 
-  get heldCount(): number {
-    return this.held?.length ?? 0;
+  get stalledCount(): number {
+    return this.stalled?.length ?? 0;
   }
 
   /** Lets `count` of the held bios go, the oldest first; all of them end the holding. */
   release(count = Infinity): void {
-    const held = this.held ?? [];
-    for (const bio of held.splice(0, Math.min(count, held.length))) this.finish(bio);
-    if (count === Infinity) this.held = undefined;
+    const stalled = this.stalled ?? [];
+    for (const bio of stalled.splice(0, Math.min(count, stalled.length))) this.finish(bio);
+    if (count === Infinity) this.stalled = undefined;
   }
 
   /** All held bios end with an error, and the holding is over. */
-  giveBack(errno: number): void {
-    for (const bio of this.held ?? []) bio.error = errno;
+  failStalled(errno: number): void {
+    for (const bio of this.stalled ?? []) bio.error = errno;
     this.release();
   }
 
@@ -112,26 +112,26 @@ export class MemoryDevice implements BlockDevice {
   }
 
   private transfer(bio: Bio): void {
-    const start = bytesOfSectors(bio.sector);
-    const end = start + bytesOfSectors(bio.sectors);
+    const start = sectorsToBytes(bio.sector);
+    const end = start + sectorsToBytes(bio.sectors);
     if (bio.op === REQ_OP.FLUSH) return;
     if (bio.op === REQ_OP.WRITE_ZEROES || bio.op === REQ_OP.DISCARD) {
       if (bio.op === REQ_OP.WRITE_ZEROES || this.limits.discardZeroes)
         this.bytes.fill(0, start, end);
       return;
     }
-    let at = start;
-    for (let i = 0; i < bio.vecCount && at < end; i += 1) {
+    let offset = start;
+    for (let i = 0; i < bio.vecCount && offset < end; i += 1) {
       const vec = bio.vecs[i];
       if (vec === undefined) throw new Error('a bio has fewer pieces than it says');
-      const length = Math.min(vec.length, end - at);
+      const length = Math.min(vec.length, end - offset);
       const memory = vec.page.subarray(vec.offset, vec.offset + length);
       if (memory.length !== length) throw new Error('a piece of a bio ends outside its page');
-      if (bio.op === REQ_OP.READ) memory.set(this.bytes.subarray(at, at + length));
-      else this.bytes.set(memory, at);
-      at += length;
+      if (bio.op === REQ_OP.READ) memory.set(this.bytes.subarray(offset, offset + length));
+      else this.bytes.set(memory, offset);
+      offset += length;
     }
-    if (at !== end) throw new Error('a bio has less memory than sectors');
+    if (offset !== end) throw new Error('a bio has less memory than sectors');
   }
 
   private startTicking(): void {

@@ -5,31 +5,35 @@ import { setTimeout as delay } from 'node:timers/promises';
 
 export interface SlowNbdClient {
   /** Fulfilled when the device is connected. */
-  connected(): Promise<void>;
+  waitForConnect(): Promise<void>;
   /** Lets it end. */
-  goOn(): void;
+  resume(): void;
   /** Away with it, and with the connection. */
   remove(): void;
 }
 
 /** The one that is found on PATH from now on; it connects /dev/nbdN of the machine planted at `root`. */
-export function slowNbdClient(root: string, index: number, pid: number): SlowNbdClient {
-  const path = process.env['PATH'];
+export function installSlowNbdClient(root: string, index: number, pid: number): SlowNbdClient {
+  const originalPath = process.env['PATH'];
   const bin = join(root, 'bin');
-  const go = join(root, 'go');
+  const resumeFile = join(root, 'go');
   const pidFile = join(root, `sys/block/nbd${index}/pid`);
   mkdirSync(bin, { recursive: true });
-  const lines = ['#!/bin/sh', `echo ${pid} >${pidFile}`, `until [ -e ${go} ]; do sleep 0.01; done`];
+  const lines = [
+    '#!/bin/sh',
+    `echo ${pid} >${pidFile}`,
+    `until [ -e ${resumeFile} ]; do sleep 0.01; done`,
+  ];
   writeFileSync(join(bin, 'nbd-client'), `${lines.join('\n')}\n`);
   chmodSync(join(bin, 'nbd-client'), 0o755);
-  process.env['PATH'] = `${bin}:${path}`;
+  process.env['PATH'] = `${bin}:${originalPath}`;
   return {
-    connected: async () => {
+    waitForConnect: async () => {
       while (!existsSync(pidFile)) await delay(5);
     },
-    goOn: () => writeFileSync(go, ''),
+    resume: () => writeFileSync(resumeFile, ''),
     remove: () => {
-      process.env['PATH'] = path;
+      process.env['PATH'] = originalPath;
       rmSync(pidFile, { force: true });
     },
   };

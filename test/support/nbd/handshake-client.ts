@@ -1,24 +1,29 @@
 // A client in the negotiation, without a socket, and exports to negotiate about.
-import { OPEN_TO_ALL } from '../../../core/nbd/directory.ts';
+import { ALLOW_ALL_POLICY } from '../../../core/nbd/directory.ts';
 import type {
-  ClientRules,
+  ClientPolicy,
   ExportDirectory,
   NegotiableExport,
 } from '../../../core/nbd/directory.ts';
-import { Handshake } from '../../../core/nbd/handshake.ts';
-import { CLIENT_FLAG, nameIn, OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
+import { ServerHandshake } from '../../../core/nbd/handshake.ts';
+import { CLIENT_FLAG, getConstantName, OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
 import {
   isOptionReply,
   readOptionReplyLength,
   readOptionReplyOption,
   readOptionReplyType,
 } from '../../../core/nbd/wire.ts';
-import { concat, toHex } from '../util/hex.ts';
-import { clientFlags } from './messages.ts';
+import { concatBytes, toHex } from '../util/hex.ts';
+import { encodeClientFlags } from './messages.ts';
 
-export const FLAGS = clientFlags(CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES);
+export const DEFAULT_CLIENT_FLAGS = encodeClientFlags(
+  CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES,
+);
 
-export function anExport(name: string, more: Partial<NegotiableExport> = {}): NegotiableExport {
+export function makeExport(
+  name: string,
+  overrides: Partial<NegotiableExport> = {},
+): NegotiableExport {
   return {
     name,
     description: '',
@@ -27,11 +32,11 @@ export function anExport(name: string, more: Partial<NegotiableExport> = {}): Ne
     preferredBlockBytes: 4096,
     isShuttingDown: false,
     contexts: ['base:allocation', 'x-dmiod:mirror'],
-    ...more,
+    ...overrides,
   };
 }
 
-export class Directory implements ExportDirectory<NegotiableExport> {
+export class FakeExportDirectory implements ExportDirectory<NegotiableExport> {
   isShuttingDown = false;
   private readonly exports: readonly NegotiableExport[];
 
@@ -41,7 +46,7 @@ export class Directory implements ExportDirectory<NegotiableExport> {
 
   find(name: string): NegotiableExport | undefined {
     if (name === '') return this.exports.length === 1 ? this.exports[0] : undefined;
-    return this.exports.find((one) => one.name === name);
+    return this.exports.find((entry) => entry.name === name);
   }
 
   list(): readonly NegotiableExport[] {
@@ -49,17 +54,17 @@ export class Directory implements ExportDirectory<NegotiableExport> {
   }
 }
 
-export class Talk {
-  readonly handshake: Handshake<NegotiableExport>;
+export class HandshakeClient {
+  readonly handshake: ServerHandshake<NegotiableExport>;
   /** All that the server has said. */
-  said: Uint8Array = new Uint8Array(0);
-  private read = SIZE.GREETING;
+  received: Uint8Array = new Uint8Array(0);
+  private readOffset = SIZE.GREETING;
 
-  constructor(exports: ExportDirectory<NegotiableExport>, rules: ClientRules = OPEN_TO_ALL) {
+  constructor(exports: ExportDirectory<NegotiableExport>, rules: ClientPolicy = ALLOW_ALL_POLICY) {
     const write = (bytes: Uint8Array): void => {
-      this.said = concat(this.said, bytes);
+      this.received = concatBytes(this.received, bytes);
     };
-    this.handshake = new Handshake(exports, { write }, rules);
+    this.handshake = new ServerHandshake(exports, { write }, rules);
   }
 
   /** The number of bytes taken. */
@@ -69,24 +74,24 @@ export class Talk {
 
   /** Option replies said since the last call, as `GO ERR_UNKNOWN text`; data not text as hex. */
   replies(): string[] {
-    const found: string[] = [];
-    const view = new DataView(this.said.buffer);
-    while (this.read < this.said.length) {
-      expect(isOptionReply(view, this.read)).toBe(true);
-      const length = readOptionReplyLength(view, this.read);
-      const type = readOptionReplyType(view, this.read);
-      const name = `${nameIn(OPTION, readOptionReplyOption(view, this.read))} ${nameIn(REPLY, type)}`;
-      const data = this.said.subarray(this.read + SIZE.OPTION_REPLY).subarray(0, length);
+    const replies: string[] = [];
+    const view = new DataView(this.received.buffer);
+    while (this.readOffset < this.received.length) {
+      expect(isOptionReply(view, this.readOffset)).toBe(true);
+      const length = readOptionReplyLength(view, this.readOffset);
+      const type = readOptionReplyType(view, this.readOffset);
+      const name = `${getConstantName(OPTION, readOptionReplyOption(view, this.readOffset))} ${getConstantName(REPLY, type)}`;
+      const data = this.received.subarray(this.readOffset + SIZE.OPTION_REPLY).subarray(0, length);
       const isText = type >= REPLY.ERR_UNSUP;
-      found.push(`${name} ${isText ? new TextDecoder().decode(data) : toHex(data)}`.trim());
-      this.read += SIZE.OPTION_REPLY + length;
+      replies.push(`${name} ${isText ? new TextDecoder().decode(data) : toHex(data)}`.trim());
+      this.readOffset += SIZE.OPTION_REPLY + length;
     }
-    return found;
+    return replies;
   }
 }
 
-export function talk(...exports: readonly NegotiableExport[]): Talk {
-  const one = new Talk(new Directory(exports));
-  one.send(FLAGS);
-  return one;
+export function startHandshake(...exports: readonly NegotiableExport[]): HandshakeClient {
+  const client = new HandshakeClient(new FakeExportDirectory(exports));
+  client.send(DEFAULT_CLIENT_FLAGS);
+  return client;
 }

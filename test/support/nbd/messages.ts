@@ -5,23 +5,23 @@ import {
   writeOption,
   writeRequest,
 } from '../../../core/nbd/wire.ts';
-import { concat } from '../util/hex.ts';
+import { concatBytes } from '../util/hex.ts';
 
 /** What a client sends, built from parts; data and payload follow the header. */
 
-export function clientFlags(flags: number): Uint8Array {
-  return words(flags);
+export function encodeClientFlags(flags: number): Uint8Array {
+  return encodeUint32s(flags);
 }
 
-export function option(type: number, data: Uint8Array | string = ''): Uint8Array {
+export function encodeOption(type: number, data: Uint8Array | string = ''): Uint8Array {
   const bytes = typeof data === 'string' ? new TextEncoder().encode(data) : data;
   const header = new Uint8Array(SIZE.OPTION);
   writeOption(new DataView(header.buffer), 0, type, bytes.length);
-  return concat(header, bytes);
+  return concatBytes(header, bytes);
 }
 
 /** The data of INFO and GO. */
-export function infoData(name: string, infos: readonly number[] = []): Uint8Array {
+export function encodeInfoData(name: string, infos: readonly number[] = []): Uint8Array {
   const nameBytes = new TextEncoder().encode(name);
   const data = new Uint8Array(6 + nameBytes.length + 2 * infos.length);
   const view = new DataView(data.buffer);
@@ -40,42 +40,46 @@ export interface RequestFields {
   readonly length?: number;
 }
 
-export function request(
+export function encodeRequest(
   fields: RequestFields,
   payload: Uint8Array = new Uint8Array(0),
 ): Uint8Array {
   const bytes = new Uint8Array(SIZE.REQUEST);
-  writeRequest(new DataView(bytes.buffer), 0, headerOf(fields, payload));
-  return concat(bytes, payload);
+  writeRequest(new DataView(bytes.buffer), 0, makeHeader(fields, payload));
+  return concatBytes(bytes, payload);
 }
 
 /** The same with extended headers; what has a payload has its flag only if `flags` has it. */
-export function extendedRequest(
+export function encodeExtendedRequest(
   fields: RequestFields,
   payload: Uint8Array = new Uint8Array(0),
 ): Uint8Array {
   const bytes = new Uint8Array(SIZE.EXTENDED_REQUEST);
-  writeExtendedRequest(new DataView(bytes.buffer), 0, headerOf(fields, payload));
-  return concat(bytes, payload);
+  writeExtendedRequest(new DataView(bytes.buffer), 0, makeHeader(fields, payload));
+  return concatBytes(bytes, payload);
 }
 
 /** The data of LIST_META_CONTEXT and SET_META_CONTEXT. */
-export function contextData(name: string, queries: readonly string[] = []): Uint8Array {
-  const text = (value: string): Uint8Array => {
+export function encodeMetaContextData(name: string, queries: readonly string[] = []): Uint8Array {
+  const encodeString = (value: string): Uint8Array => {
     const bytes = new TextEncoder().encode(value);
-    return concat(words(bytes.length), bytes);
+    return concatBytes(encodeUint32s(bytes.length), bytes);
   };
-  return concat(text(name), words(queries.length), ...queries.map(text));
+  return concatBytes(
+    encodeString(name),
+    encodeUint32s(queries.length),
+    ...queries.map(encodeString),
+  );
 }
 
 /** Of 32 bits each, in the order of the network. */
-export function words(...values: readonly number[]): Uint8Array {
+export function encodeUint32s(...values: readonly number[]): Uint8Array {
   const view = new DataView(new ArrayBuffer(4 * values.length));
   for (const [i, value] of values.entries()) view.setUint32(4 * i, value);
   return new Uint8Array(view.buffer);
 }
 
-function headerOf(fields: RequestFields, payload: Uint8Array): RequestHeader {
+function makeHeader(fields: RequestFields, payload: Uint8Array): RequestHeader {
   const header = new RequestHeader();
   header.type = fields.type;
   header.cookieLow = fields.cookie ?? 0;

@@ -3,7 +3,7 @@ import { connect, type Socket } from 'node:net';
 
 import { OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
 import type { ListenAddress } from '../../../daemon/net/address.ts';
-import { clientFlags, infoData, option } from './messages.ts';
+import { encodeClientFlags, encodeInfoData, encodeOption } from './messages.ts';
 import { readSimpleReply, SimpleReplyHeader } from './simple-reply.ts';
 
 /** A socket that reads exactly as many bytes as the test asks for. */
@@ -12,8 +12,8 @@ export class RawClient {
   /** Fulfilled when the connection is closed, by whomever. */
   readonly closed: Promise<unknown>;
   /** What nobody has read, as it came: long answers come in many pieces. */
-  private pieces: Buffer[] = [];
-  private unread = 0;
+  private chunks: Buffer[] = [];
+  private unreadBytes = 0;
   private wake: () => void = () => undefined;
 
   private constructor(socket: Socket) {
@@ -21,8 +21,8 @@ export class RawClient {
     this.closed = new Promise((resolve) => socket.once('close', resolve));
     socket.on('error', () => undefined);
     socket.on('data', (chunk: Buffer) => {
-      this.pieces.push(chunk);
-      this.unread += chunk.length;
+      this.chunks.push(chunk);
+      this.unreadBytes += chunk.length;
       this.wake();
     });
     socket.on('close', () => this.wake());
@@ -42,8 +42,8 @@ export class RawClient {
   static async open(address: ListenAddress, exportName: string): Promise<RawClient> {
     const client = await RawClient.connect(address);
     await client.read(SIZE.GREETING);
-    client.send(clientFlags(3));
-    client.send(option(OPTION.GO, infoData(exportName)));
+    client.send(encodeClientFlags(3));
+    client.send(encodeOption(OPTION.GO, encodeInfoData(exportName)));
     for (;;) {
       const header = await client.read(SIZE.OPTION_REPLY);
       const type = header.readUInt32BE(12);
@@ -61,16 +61,16 @@ export class RawClient {
 
   /** @throws when the connection closes first */
   async read(count: number): Promise<Buffer> {
-    while (this.unread < count) {
-      if (this.socket.destroyed) throw new Error(`closed with ${this.unread} bytes unread`);
+    while (this.unreadBytes < count) {
+      if (this.socket.destroyed) throw new Error(`closed with ${this.unreadBytes} bytes unread`);
       await new Promise<void>((resolve) => {
         this.wake = resolve;
       });
     }
-    const [first = Buffer.alloc(0), ...more] = this.pieces;
-    const received = more.length === 0 ? first : Buffer.concat(this.pieces);
-    this.pieces = [received.subarray(count)];
-    this.unread -= count;
+    const [first = Buffer.alloc(0), ...rest] = this.chunks;
+    const received = rest.length === 0 ? first : Buffer.concat(this.chunks);
+    this.chunks = [received.subarray(count)];
+    this.unreadBytes -= count;
     return received.subarray(0, count);
   }
 

@@ -4,16 +4,16 @@ import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import type { ReqOp } from '../../../core/block/op.ts';
 import { CHUNK, COMMAND } from '../../../core/nbd/proto.ts';
-import type { ServerFacts } from '../../../core/nbd/client-handshake.ts';
+import type { ServerInfo } from '../../../core/nbd/client-handshake.ts';
 import { readRequest, RequestHeader, writeSimpleReply } from '../../../core/nbd/wire.ts';
 import { RemoteDevice } from '../../../core/remote/device.ts';
-import { RemoteLink, type LinkTransport, type PieceSink } from '../../../core/remote/link.ts';
-import { RemoteReport } from '../../../core/remote/logger.ts';
-import { chunk, dataPayload } from '../../fuzz/server-generator.ts';
-import type { Remembered } from '../../../core/remote/fingerprints.ts';
+import { RemoteLink, type LinkTransport, type SegmentSink } from '../../../core/remote/link.ts';
+import { RemoteLegLogger } from '../../../core/remote/logger.ts';
+import { encodeChunk, encodeDataPayload } from '../../fuzz/server-generator.ts';
+import type { SavedFingerprint } from '../../../core/remote/fingerprints.ts';
 import { createManualLoop, runUntilIdle } from '../fakes/manual-loop.ts';
 
-export const FACTS: ServerFacts = {
+export const DEFAULT_SERVER_INFO: ServerInfo = {
   sizeBytes: 2 ** 20,
   // HAS_FLAGS, FLUSH, FUA, TRIM, WRITE_ZEROES, CAN_MULTI_CONN
   transmissionFlags: 0x16d,
@@ -26,7 +26,7 @@ export const FACTS: ServerFacts = {
 };
 
 /** Sends everything at once into `sent`. */
-export class Wire implements LinkTransport, PieceSink {
+export class FakeTransport implements LinkTransport, SegmentSink {
   readonly link: RemoteLink;
   sent: number[] = [];
   isAbandoned = false;
@@ -41,60 +41,60 @@ export class Wire implements LinkTransport, PieceSink {
   }
 
   sendSoon(): void {
-    this.link.sent(this.link.gather(this));
+    this.link.onSent(this.link.gather(this));
   }
 
-  piece(page: Uint8Array, offset: number, length: number): boolean {
+  addSegment(page: Uint8Array, offset: number, length: number): boolean {
     for (let i = 0; i < length; i += 1) this.sent.push(page[offset + i] ?? 0);
     return true;
   }
 
   abandon(): void {
     this.isAbandoned = true;
-    this.link.released();
+    this.link.onReleased();
   }
 
   /** Requests sent and not taken yet, without their payload; `from`: but for so many bytes, which stay. */
-  requests(from = 0): readonly RequestHeader[] {
-    const all = Uint8Array.from(this.sent.splice(from));
-    const view = new DataView(all.buffer);
-    const found: RequestHeader[] = [];
-    for (let at = 0; at < all.length;) {
+  takeRequests(from = 0): readonly RequestHeader[] {
+    const bytes = Uint8Array.from(this.sent.splice(from));
+    const view = new DataView(bytes.buffer);
+    const headers: RequestHeader[] = [];
+    for (let position = 0; position < bytes.length;) {
       const header = new RequestHeader();
-      if (!readRequest(view, at, header)) throw new Error('not a request');
-      found.push(header);
-      at += 28;
+      if (!readRequest(view, position, header)) throw new Error('not a request');
+      headers.push(header);
+      position += 28;
       if (header.type !== COMMAND.WRITE) continue;
-      this.payloads.set(header, all.slice(at, at + header.lengthBytes));
-      at += header.lengthBytes;
+      this.payloads.set(header, bytes.slice(position, position + header.lengthBytes));
+      position += header.lengthBytes;
     }
-    return found;
+    return headers;
   }
 
   /** The commands of those. */
-  types(): readonly number[] {
-    return this.requests().map(({ type }) => type);
+  takeRequestTypes(): readonly number[] {
+    return this.takeRequests().map(({ type }) => type);
   }
 
   /** The only one. */
-  oldest(): RequestHeader {
-    const [one] = this.requests();
-    if (one === undefined) throw new Error('nothing was sent');
-    return one;
+  takeRequest(): RequestHeader {
+    const [first] = this.takeRequests();
+    if (first === undefined) throw new Error('nothing was sent');
+    return first;
   }
 
-  two(): readonly [RequestHeader, RequestHeader] {
-    const [one, other] = this.requests();
-    if (one === undefined || other === undefined) throw new Error('fewer than two were sent');
-    return [one, other];
+  takeTwoRequests(): readonly [RequestHeader, RequestHeader] {
+    const [first, second] = this.takeRequests();
+    if (first === undefined || second === undefined) throw new Error('fewer than two were sent');
+    return [first, second];
   }
 
-  give(...parts: readonly Uint8Array[]): void {
+  feed(...parts: readonly Uint8Array[]): void {
     for (const part of parts) this.link.consume(part, 0, part.length);
   }
 
   /** Answers with a simple reply, and data. */
-  answer(request: RequestHeader, error = 0, data: Uint8Array = new Uint8Array(0)): void {
+  reply(request: RequestHeader, error = 0, data: Uint8Array = new Uint8Array(0)): void {
     const { offset, lengthBytes, type } = request;
     if (error === 0 && type === COMMAND.WRITE)
       this.content.set(this.payloads.get(request) ?? [], offset);
@@ -104,100 +104,101 @@ export class Wire implements LinkTransport, PieceSink {
     const view = new DataView(bytes.buffer);
     writeSimpleReply(view, 0, error, request.cookieHigh, request.cookieLow);
     bytes.set(data, 16);
-    this.give(bytes);
+    this.feed(bytes);
   }
 }
 
-export class RemoteWorld {
+export class RemoteFixture {
   /** What the server holds, and shows to who looks at it before a connection is used. */
   readonly content: Uint8Array;
   readonly loop = createManualLoop();
   readonly device: RemoteDevice;
-  readonly wires: (Wire | undefined)[] = [];
+  readonly transports: (FakeTransport | undefined)[] = [];
   /** What the host was asked for and has not done: `connect 0`, `fence 1`. */
-  asked: string[] = [];
+  hostCalls: string[] = [];
   /** Why the device was given up, each time. */
-  readonly said: string[] = [];
+  readonly loggedErrors: string[] = [];
   private timers: { readonly fire: () => void }[] = [];
-  private readonly facts: ServerFacts;
+  private readonly serverInfo: ServerInfo;
 
   /** `fill`: what the server holds before. */
   constructor(
-    facts: Partial<ServerFacts> = {},
+    serverInfo: Partial<ServerInfo> = {},
     links = 1,
-    isVouchedFor = true,
+    ackInitialFlush = true,
     fill: (content: Uint8Array) => void = () => undefined,
-    remembered: readonly Remembered[] = [],
+    savedFingerprints: readonly SavedFingerprint[] = [],
   ) {
-    this.facts = { ...FACTS, ...facts };
-    this.content = new Uint8Array(this.facts.sizeBytes);
+    this.serverInfo = { ...DEFAULT_SERVER_INFO, ...serverInfo };
+    this.content = new Uint8Array(this.serverInfo.sizeBytes);
     fill(this.content);
     this.device = new RemoteDevice({
       name: 'far',
-      facts: this.facts,
+      serverInfo: this.serverInfo,
       readOnly: false,
       timeoutMs: 8000,
       links,
-      remembered,
+      savedFingerprints,
       loop: this.loop,
       clock: { nowMs: () => 0, after: (_, fire) => this.after(fire) },
-      report: new RemoteReport('far', {
+      logger: new RemoteLegLogger('far', {
         ...SILENT_LOG,
-        error: ({ why }) => this.said.push(String(why)),
+        error: ({ why }) => this.loggedErrors.push(String(why)),
       }),
-      host: {
-        connect: (slot) => this.asked.push(`connect ${slot}`),
-        fence: ({ slot }) => this.asked.push(`fence ${slot}`),
+      connector: {
+        connect: (slot) => this.hostCalls.push(`connect ${slot}`),
+        fence: ({ slot }) => this.hostCalls.push(`fence ${slot}`),
       },
     });
     this.connect(0);
     // What was there before is kept: a test has nothing to do with the FLUSH that asks for it.
-    if (isVouchedFor) for (const flush of this.wire().requests()) this.wire().answer(flush);
+    if (ackInitialFlush)
+      for (const flush of this.transport().takeRequests()) this.transport().reply(flush);
     for (let slot = 1; slot < links; slot += 1) this.connect(slot);
   }
 
   /** `looks` false: the test answers what the device asks to see who is there, on this link and on an elder. */
-  connect(slot: number, looks = true): Wire {
-    const { isStructured, allocationId = null } = this.facts;
+  connect(slot: number, autoVerify = true): FakeTransport {
+    const { isStructured, allocationId = null } = this.serverInfo;
     const link = new RemoteLink(slot, this.device, isStructured, allocationId);
-    const wire = new Wire(link, this.content);
-    this.wires[slot] = wire;
-    this.asked = this.asked.filter((one) => one !== `connect ${slot}`);
-    const elders = this.wires.flatMap((elder) =>
-      elder === undefined || elder === wire ? [] : [{ elder, sent: elder.sent.length }],
+    const transport = new FakeTransport(link, this.content);
+    this.transports[slot] = transport;
+    this.hostCalls = this.hostCalls.filter((one) => one !== `connect ${slot}`);
+    const olderLinks = this.transports.flatMap((older) =>
+      older === undefined || older === transport ? [] : [{ elder: older, sent: older.sent.length }],
     );
-    this.device.connected(wire.link);
-    if (!looks) return wire;
-    for (const { elder, sent } of elders) {
-      for (const flush of elder.requests(sent)) elder.answer(flush);
+    this.device.onConnected(transport.link);
+    if (!autoVerify) return transport;
+    for (const { elder: older, sent } of olderLinks) {
+      for (const flush of older.takeRequests(sent)) older.reply(flush);
     }
-    while (this.device.isLooking(slot)) this.show(wire);
-    return wire;
+    while (this.device.isVerifying(slot)) this.answerVerifyRead(transport);
+    return transport;
   }
 
   /** Answers the next READ with which the device looks at a new connection. */
-  show(wire: Wire): void {
-    const request = wire.oldest();
+  answerVerifyRead(transport: FakeTransport): void {
+    const request = transport.takeRequest();
     if (request.type !== COMMAND.READ) throw new Error('a connection is not looked at by READs');
     const { offset, lengthBytes } = request;
     const data = this.content.slice(offset, offset + lengthBytes);
-    if (!this.facts.isStructured) {
-      wire.answer(request, 0, data);
+    if (!this.serverInfo.isStructured) {
+      transport.reply(request, 0, data);
       return;
     }
-    const place = dataPayload(offset, data);
-    wire.give(chunk(request, CHUNK.OFFSET_DATA, true, place));
+    const payload = encodeDataPayload(offset, data);
+    transport.feed(encodeChunk(request, CHUNK.OFFSET_DATA, true, payload));
   }
 
   fenced(slot: number): void {
-    this.asked = this.asked.filter((one) => one !== `fence ${slot}`);
-    this.device.fenced(slot);
+    this.hostCalls = this.hostCalls.filter((one) => one !== `fence ${slot}`);
+    this.device.onFenced(slot);
   }
 
-  wire(slot = 0): Wire {
-    const wire = this.wires[slot];
-    if (wire === undefined) throw new Error(`no link ${slot}`);
-    return wire;
+  transport(slot = 0): FakeTransport {
+    const transport = this.transports[slot];
+    if (transport === undefined) throw new Error(`no link ${slot}`);
+    return transport;
   }
 
   /** The errno of the bio's end; undefined while it is under way. */

@@ -6,15 +6,15 @@ import {
   readExtentFlags,
   readExtentLength,
   REPLY_STYLE,
-  statusHeadBytes,
+  statusHeaderBytes,
   type ReplyStyle,
 } from '../../../core/nbd/chunk.ts';
 import { CHUNK, CHUNK_FLAG, SIMPLE_REPLY_MAGIC } from '../../../core/nbd/proto.ts';
 import { readU64 } from '../../../core/nbd/wire.ts';
-import { concat } from '../util/hex.ts';
+import { concatBytes } from '../util/hex.ts';
 import { readSimpleReply, SimpleReplyHeader } from './simple-reply.ts';
 
-export interface SeenChunk {
+export interface ParsedChunk {
   readonly type: number;
   readonly isDone: boolean;
   readonly cookie: number;
@@ -23,13 +23,13 @@ export interface SeenChunk {
   readonly payload: Uint8Array;
 }
 
-interface SeenExtent {
+interface ParsedExtent {
   readonly length: number;
   readonly flags: number;
 }
 
 /** What a request was answered: of a simple reply `chunks` is empty. */
-export interface SeenReply {
+export interface ParsedReply {
   readonly cookie: number;
   readonly error: number;
   readonly text: string;
@@ -37,101 +37,101 @@ export interface SeenReply {
   readonly errorOffset: number;
   /** A READ's bytes, holes filled with zeros, in the order of the chunks. */
   readonly data: Uint8Array;
-  readonly chunks: readonly SeenChunk[];
+  readonly chunks: readonly ParsedChunk[];
   /** Extents by the context's id. */
-  readonly status: ReadonlyMap<number, readonly SeenExtent[]>;
+  readonly status: ReadonlyMap<number, readonly ParsedExtent[]>;
 }
 
 /** How many bytes of simple data follow, by cookie: only the client knows. */
-export type DataLength = (cookie: number) => number;
+export type DataLengthLookup = (cookie: number) => number;
 
 /** Cuts replies off a stream of bytes, of every style. Any wrong byte throws. */
 export class ReplyReader {
-  readonly replies: SeenReply[] = [];
+  readonly replies: ParsedReply[] = [];
   private readonly style: ReplyStyle;
-  private readonly dataLength: DataLength;
-  private readonly open = new Map<number, SeenChunk[]>();
-  private rest: Uint8Array = new Uint8Array(0);
+  private readonly dataLength: DataLengthLookup;
+  private readonly partialReplies = new Map<number, ParsedChunk[]>();
+  private buffer: Uint8Array = new Uint8Array(0);
   /** Bytes behind `rest`, joined when they make `needed`: large replies come in small pieces. */
-  private later: Uint8Array[] = [];
-  private laterBytes = 0;
-  private needed = 16;
+  private queued: Uint8Array[] = [];
+  private queuedBytes = 0;
+  private neededBytes = 16;
 
-  constructor(style: ReplyStyle, dataLength: DataLength) {
+  constructor(style: ReplyStyle, dataLength: DataLengthLookup) {
     this.style = style;
     this.dataLength = dataLength;
   }
 
   /** Bytes of a reply that has not ended. */
-  get unread(): number {
-    return this.rest.length + this.laterBytes;
+  get unreadBytes(): number {
+    return this.buffer.length + this.queuedBytes;
   }
 
-  give(bytes: Uint8Array): void {
-    this.later.push(bytes);
-    this.laterBytes += bytes.length;
-    if (this.unread < this.needed) return;
-    this.rest = concat(this.rest, ...this.later);
-    this.later = [];
-    this.laterBytes = 0;
-    while (this.takeOne());
+  feed(bytes: Uint8Array): void {
+    this.queued.push(bytes);
+    this.queuedBytes += bytes.length;
+    if (this.unreadBytes < this.neededBytes) return;
+    this.buffer = concatBytes(this.buffer, ...this.queued);
+    this.queued = [];
+    this.queuedBytes = 0;
+    while (this.parseNext());
   }
 
   /** Simple replies: data that comes behind what was taken for the whole reply. */
-  giveMore(data: Uint8Array): void {
+  appendData(data: Uint8Array): void {
     const last = this.replies.pop();
     if (last === undefined) throw new Error('data of no reply');
-    this.replies.push({ ...last, data: concat(last.data, data) });
+    this.replies.push({ ...last, data: concatBytes(last.data, data) });
   }
 
-  private has(bytes: number): boolean {
-    this.needed = bytes;
-    return this.rest.length >= bytes;
+  private hasBytes(bytes: number): boolean {
+    this.neededBytes = bytes;
+    return this.buffer.length >= bytes;
   }
 
-  private takeOne(): boolean {
-    const view = new DataView(this.rest.buffer, this.rest.byteOffset, this.rest.length);
-    if (!this.has(16)) return false;
+  private parseNext(): boolean {
+    const view = new DataView(this.buffer.buffer, this.buffer.byteOffset, this.buffer.length);
+    if (!this.hasBytes(16)) return false;
     const isSimple = view.getUint32(0) === SIMPLE_REPLY_MAGIC;
     if (isSimple && this.style === REPLY_STYLE.EXTENDED)
       throw new Error('a simple reply, extended');
-    return isSimple ? this.takeSimple(view) : this.takeChunk(view);
+    return isSimple ? this.parseSimpleReply(view) : this.parseChunk(view);
   }
 
-  private takeSimple(view: DataView): boolean {
+  private parseSimpleReply(view: DataView): boolean {
     const header = new SimpleReplyHeader();
     if (!readSimpleReply(view, 0, header)) throw new Error('a bad reply magic');
-    const cookie = cookieOf(header);
+    const cookie = joinCookie(header);
     const length = header.error === 0 ? this.dataLength(cookie) : 0;
     if (length > 0 && this.style !== REPLY_STYLE.SIMPLE) throw new Error('simple data, structured');
-    if (!this.has(16 + length)) return false;
-    const data = this.rest.slice(16, 16 + length);
-    this.rest = this.rest.subarray(16 + length);
+    if (!this.hasBytes(16 + length)) return false;
+    const data = this.buffer.slice(16, 16 + length);
+    this.buffer = this.buffer.subarray(16 + length);
     const { error } = header;
-    const none = { chunks: [], status: new Map<number, SeenExtent[]>() };
-    this.replies.push({ cookie, error, text: '', errorOffset: -1, data, ...none });
+    const emptyFields = { chunks: [], status: new Map<number, ParsedExtent[]>() };
+    this.replies.push({ cookie, error, text: '', errorOffset: -1, data, ...emptyFields });
     return true;
   }
 
-  private takeChunk(view: DataView): boolean {
+  private parseChunk(view: DataView): boolean {
     if (this.style === REPLY_STYLE.SIMPLE) throw new Error('a bad reply magic');
-    const headBytes = chunkHeaderBytes(this.style);
-    if (!this.has(headBytes)) return false;
+    const headerBytes = chunkHeaderBytes(this.style);
+    if (!this.hasBytes(headerBytes)) return false;
     const header = new ChunkHeader();
     if (!readChunk(view, 0, this.style, header)) throw new Error('a bad chunk magic');
-    const end = headBytes + header.lengthBytes;
-    if (!this.has(end)) return false;
-    const payload = this.rest.slice(headBytes, end);
-    this.rest = this.rest.subarray(end);
-    const cookie = cookieOf(header);
+    const end = headerBytes + header.lengthBytes;
+    if (!this.hasBytes(end)) return false;
+    const payload = this.buffer.slice(headerBytes, end);
+    this.buffer = this.buffer.subarray(end);
+    const cookie = joinCookie(header);
     const requestOffset = header.offsetHigh * 2 ** 32 + header.offsetLow;
     const isDone = (header.flags & CHUNK_FLAG.DONE) !== 0;
-    const chunks = this.open.get(cookie) ?? [];
+    const chunks = this.partialReplies.get(cookie) ?? [];
     chunks.push({ type: header.type, isDone, cookie, requestOffset, payload });
-    this.open.set(cookie, chunks);
+    this.partialReplies.set(cookie, chunks);
     if (isDone) {
-      this.open.delete(cookie);
-      this.replies.push(replyOf(cookie, chunks, this.style));
+      this.partialReplies.delete(cookie);
+      this.replies.push(assembleReply(cookie, chunks, this.style));
     }
     return true;
   }
@@ -140,13 +140,17 @@ export class ReplyReader {
 type Cookie = Readonly<Pick<ChunkHeader, 'cookieHigh' | 'cookieLow'>>;
 
 /** Whole as long as the client's has at most 53 bits. */
-export function cookieOf({ cookieHigh, cookieLow }: Cookie): number {
+export function joinCookie({ cookieHigh, cookieLow }: Cookie): number {
   return cookieHigh * 2 ** 32 + cookieLow;
 }
 
-function replyOf(cookie: number, chunks: readonly SeenChunk[], style: ReplyStyle): SeenReply {
+function assembleReply(
+  cookie: number,
+  chunks: readonly ParsedChunk[],
+  style: ReplyStyle,
+): ParsedReply {
   const data: Uint8Array[] = [];
-  const status = new Map<number, readonly SeenExtent[]>();
+  const status = new Map<number, readonly ParsedExtent[]>();
   let error = 0;
   let text = '';
   let errorOffset = -1;
@@ -160,18 +164,18 @@ function replyOf(cookie: number, chunks: readonly SeenChunk[], style: ReplyStyle
       text = new TextDecoder().decode(payload.subarray(6, end));
       if (type === CHUNK.ERROR_OFFSET) errorOffset = readU64(view, end);
     } else if (type === CHUNK.BLOCK_STATUS || type === CHUNK.BLOCK_STATUS_EXT) {
-      status.set(view.getUint32(0), extentsOf(view, style));
+      status.set(view.getUint32(0), parseExtents(view, style));
     } else if (type !== CHUNK.NONE) throw new Error(`chunk type ${type}`);
   }
-  return { cookie, error, text, errorOffset, data: concat(...data), chunks, status };
+  return { cookie, error, text, errorOffset, data: concatBytes(...data), chunks, status };
 }
 
-function extentsOf(view: DataView, style: ReplyStyle): SeenExtent[] {
-  const extents: SeenExtent[] = [];
+function parseExtents(view: DataView, style: ReplyStyle): ParsedExtent[] {
+  const extents: ParsedExtent[] = [];
   const size = extentBytes(style);
-  for (let at = statusHeadBytes(style); at < view.byteLength; at += size) {
-    const length = readExtentLength(view, at, style);
-    extents.push({ length, flags: readExtentFlags(view, at, style) });
+  for (let offset = statusHeaderBytes(style); offset < view.byteLength; offset += size) {
+    const length = readExtentLength(view, offset, style);
+    extents.push({ length, flags: readExtentFlags(view, offset, style) });
   }
   return extents;
 }

@@ -1,32 +1,33 @@
 import { COMMAND, SIZE } from '../../../core/nbd/proto.ts';
 import { readRequest, RequestHeader } from '../../../core/nbd/wire.ts';
-import { concat } from '../util/hex.ts';
+import { concatBytes } from '../util/hex.ts';
 
 /** A request with its payload, as a server has got it. */
-export interface Received {
+export interface ReceivedRequest {
   readonly header: RequestHeader;
   readonly payload: Uint8Array;
 }
 
 /** Cuts requests off a stream of bytes. */
 export class RequestReader {
-  private rest: Uint8Array = new Uint8Array(0);
+  private buffer: Uint8Array = new Uint8Array(0);
 
   /** Those that are whole with these bytes. @throws at a wrong magic */
-  give(bytes: Uint8Array): readonly Received[] {
-    const all = concat(this.rest, bytes);
-    const view = new DataView(all.buffer, all.byteOffset, all.length);
-    const whole: Received[] = [];
-    let at = 0;
-    while (all.length - at >= SIZE.REQUEST) {
+  feed(bytes: Uint8Array): readonly ReceivedRequest[] {
+    const combined = concatBytes(this.buffer, bytes);
+    const view = new DataView(combined.buffer, combined.byteOffset, combined.length);
+    const requests: ReceivedRequest[] = [];
+    let offset = 0;
+    while (combined.length - offset >= SIZE.REQUEST) {
       const header = new RequestHeader();
-      if (!readRequest(view, at, header)) throw new Error('a request without its magic was sent');
-      const end = at + SIZE.REQUEST + (header.type === COMMAND.WRITE ? header.lengthBytes : 0);
-      if (end > all.length) break;
-      whole.push({ header, payload: all.slice(at + SIZE.REQUEST, end) });
-      at = end;
+      if (!readRequest(view, offset, header))
+        throw new Error('a request without its magic was sent');
+      const end = offset + SIZE.REQUEST + (header.type === COMMAND.WRITE ? header.lengthBytes : 0);
+      if (end > combined.length) break;
+      requests.push({ header, payload: combined.slice(offset + SIZE.REQUEST, end) });
+      offset = end;
     }
-    this.rest = all.slice(at);
-    return whole;
+    this.buffer = combined.slice(offset);
+    return requests;
   }
 }

@@ -2,10 +2,10 @@ import type { Arena } from '../../../core/block/arena.ts';
 import type { Export } from '../../../core/export/export.ts';
 import { Session } from '../../../core/export/session.ts';
 import type { SessionStream } from '../../../core/export/stream.ts';
-import { PLAIN, type Agreement } from '../../../core/nbd/negotiated.ts';
+import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
-import { ReplyReader, type SeenReply } from './reply-reader.ts';
-import { concat } from '../util/hex.ts';
+import { ReplyReader, type ParsedReply } from './reply-reader.ts';
+import { concatBytes } from '../util/hex.ts';
 
 /**
  * A client and its stream in one, without a network: what `send` is given goes in as far as the
@@ -14,26 +14,26 @@ import { concat } from '../util/hex.ts';
 export class SessionClient implements SessionStream {
   readonly session: Session;
   /** Replies taken, in the order sent. */
-  readonly replies: SeenReply[];
+  readonly replies: ParsedReply[];
   /** False: a client that sends, and never reads. */
-  reading = true;
+  isReading = true;
   /** Closed both ways: seen by who looks, or reads to the end. */
-  isClientGone = false;
+  hasClientHungUp = false;
   /** What the session said last; undefined while it lives. */
-  ended: string | undefined;
+  endReason: string | undefined;
 
   private readonly arena: Arena;
   private backlog: Uint8Array[] = [];
-  private feeding = false;
+  private isFeeding = false;
   /** Simple replies say nothing of their data: it ends where the session says it does. */
-  private pieceBytes = 0;
+  private payloadBytes = 0;
   private readonly reader: ReplyReader;
 
-  constructor(target: Export, arena: Arena, agreed: Agreement = PLAIN) {
+  constructor(target: Export, arena: Arena, negotiated: NegotiatedOptions = DEFAULT_NEGOTIATED) {
     this.arena = arena;
-    this.session = new Session(target, arena, this, agreed);
-    this.reader = new ReplyReader(agreed.style, () =>
-      agreed.style === REPLY_STYLE.SIMPLE ? this.pieceBytes : 0,
+    this.session = new Session(target, arena, this, negotiated);
+    this.reader = new ReplyReader(negotiated.style, () =>
+      negotiated.style === REPLY_STYLE.SIMPLE ? this.payloadBytes : 0,
     );
     this.replies = this.reader.replies;
   }
@@ -49,51 +49,51 @@ export class SessionClient implements SessionStream {
     const count = replies.length;
     if (count === 0) return;
     for (let i = 0; i < count; i += 1) {
-      const at = replies.headAt(i);
-      const head = replies.headers.slice(at, at + replies.headBytes(i));
-      const from = replies.payloadAt(i);
-      this.pieceBytes = replies.payloadBytes(i);
-      const data = this.arena.bytes.slice(from, from + this.pieceBytes);
-      if (head.length === 0) this.reader.giveMore(data);
-      else this.reader.give(concat(head, data));
-      if (this.reader.unread > 0) throw new Error('a piece that is no whole message');
+      const headerOffset = replies.getHeaderOffset(i);
+      const header = replies.headers.slice(headerOffset, headerOffset + replies.getHeaderBytes(i));
+      const payloadOffset = replies.getPayloadOffset(i);
+      this.payloadBytes = replies.getPayloadBytes(i);
+      const data = this.arena.bytes.slice(payloadOffset, payloadOffset + this.payloadBytes);
+      if (header.length === 0) this.reader.appendData(data);
+      else this.reader.feed(concatBytes(header, data));
+      if (this.reader.unreadBytes > 0) throw new Error('a piece that is no whole message');
     }
-    this.session.repliesSent(count);
+    this.session.onRepliesSent(count);
   }
 
-  repliesReady(): void {
-    if (!this.reading) return;
+  onRepliesReady(): void {
+    if (!this.isReading) return;
     // Not from inside the call that made it ready: a stream never sends there either.
     this.session.target.device.loop.defer({ complete: () => this.takeReplies() });
   }
 
-  intakeResumed(): void {
+  onInputResumed(): void {
     this.feed();
   }
 
-  sessionEnded(failure: string): void {
-    this.ended = failure;
+  onSessionEnded(failure: string): void {
+    this.endReason = failure;
   }
 
   private feed(): void {
-    if (this.feeding) return;
-    this.feeding = true;
+    if (this.isFeeding) return;
+    this.isFeeding = true;
     for (let chunk = this.backlog.shift(); chunk !== undefined; chunk = this.backlog.shift()) {
-      const taken = this.give(chunk);
-      if (taken < chunk.length) {
-        this.backlog.unshift(chunk.subarray(taken));
-        if (taken === 0) break;
+      const consumed = this.deliver(chunk);
+      if (consumed < chunk.length) {
+        this.backlog.unshift(chunk.subarray(consumed));
+        if (consumed === 0) break;
       }
     }
-    this.feeding = false;
+    this.isFeeding = false;
   }
 
-  private give(chunk: Uint8Array): number {
+  private deliver(chunk: Uint8Array): number {
     const wanted = this.session.payloadWanted;
     if (wanted === 0) return this.session.consume(chunk, 0, chunk.length);
     const count = Math.min(wanted, chunk.length);
-    this.arena.bytes.set(chunk.subarray(0, count), this.session.payloadAt);
-    this.session.payloadReceived(count);
+    this.arena.bytes.set(chunk.subarray(0, count), this.session.payloadOffset);
+    this.session.onPayloadReceived(count);
     return count;
   }
 }

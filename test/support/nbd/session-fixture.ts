@@ -1,13 +1,13 @@
-import { Arena, SPARE_BYTES } from '../../../core/block/arena.ts';
+import { Arena, SPARE_SLOT_BYTES } from '../../../core/block/arena.ts';
 import type { Loop } from '../../../core/block/loop.ts';
 import { Export, type ExportOptions } from '../../../core/export/export.ts';
-import { PLAIN, type Agreement } from '../../../core/nbd/negotiated.ts';
-import { NBD_ERROR, nameIn } from '../../../core/nbd/proto.ts';
+import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
+import { NBD_ERROR, getConstantName } from '../../../core/nbd/proto.ts';
 import { createManualLoop, runUntilIdle } from '../fakes/manual-loop.ts';
 import { MemoryDevice, type MemoryDeviceOptions } from '../fakes/memory-device.ts';
 import { SessionClient } from './session-client.ts';
 
-export interface WorldOptions {
+export interface SessionFixtureOptions {
   readonly device?: Partial<Omit<MemoryDeviceOptions, 'loop'>>;
   readonly target?: Partial<Omit<ExportOptions, 'device'>>;
   readonly arenaBytes?: number;
@@ -16,22 +16,22 @@ export interface WorldOptions {
 }
 
 /** A memory device, an export of it, an arena, and any number of clients on one manual loop. */
-export class SessionWorld {
+export class SessionFixture {
   readonly loop: Loop = createManualLoop();
   readonly device: MemoryDevice;
   readonly target: Export;
   readonly arena: Arena;
 
-  constructor(options: WorldOptions = {}) {
+  constructor(options: SessionFixtureOptions = {}) {
     this.device = new MemoryDevice({ sectors: 2048, ...options.device, loop: this.loop });
     this.target = new Export({ name: 'disk', ...options.target, device: this.device });
     const { arenaBytes = 2 ** 22, spares = 0 } = options;
-    const bytes = new Uint8Array(arenaBytes + spares * SPARE_BYTES);
+    const bytes = new Uint8Array(arenaBytes + spares * SPARE_SLOT_BYTES);
     this.arena = new Arena(bytes, this.loop, arenaBytes, spares);
   }
 
-  client(agreed: Agreement = PLAIN): SessionClient {
-    return new SessionClient(this.target, this.arena, agreed);
+  connect(negotiated: NegotiatedOptions = DEFAULT_NEGOTIATED): SessionClient {
+    return new SessionClient(this.target, this.arena, negotiated);
   }
 
   run(): void {
@@ -39,11 +39,11 @@ export class SessionWorld {
   }
 
   /** All that can be left behind, when nothing should be. */
-  leftovers(): Readonly<Record<string, number>> {
+  resourcesInUse(): Readonly<Record<string, number>> {
     return {
       arenaBytes: this.arena.usedBytes,
       arenaWaiters: this.arena.waiters,
-      claims: this.target.writes.length,
+      claims: this.target.writeLock.length,
       biosInFlight: this.device.inFlight,
       requestsInFlight: this.target.requestsInFlight,
       connections: this.target.connections,
@@ -51,7 +51,7 @@ export class SessionWorld {
   }
 }
 
-export const NOTHING_LEFT = {
+export const NO_RESOURCES_IN_USE = {
   arenaBytes: 0,
   arenaWaiters: 0,
   claims: 0,
@@ -61,13 +61,15 @@ export const NOTHING_LEFT = {
 } as const;
 
 /** The replies so far, as `cookie ERROR`. */
-export function said(client: SessionClient): string[] {
-  return client.replies.map(({ cookie, error }) => `${cookie} ${nameIn(NBD_ERROR, error)}`);
+export function formatReplies(client: SessionClient): string[] {
+  return client.replies.map(
+    ({ cookie, error }) => `${cookie} ${getConstantName(NBD_ERROR, error)}`,
+  );
 }
 
-export function expectLeft(world: SessionWorld, but: object = {}): void {
-  expect(world.leftovers()).toEqual({ ...NOTHING_LEFT, ...but });
+export function expectResourcesInUse(fixture: SessionFixture, overrides: object = {}): void {
+  expect(fixture.resourcesInUse()).toEqual({ ...NO_RESOURCES_IN_USE, ...overrides });
 }
 
-export const filled = (length: number, byte: number): Uint8Array =>
+export const filledBytes = (length: number, byte: number): Uint8Array =>
   new Uint8Array(length).fill(byte);

@@ -9,10 +9,14 @@ export class SimpleReplyHeader {
 }
 
 /** False: the magic is wrong, and `into` is unchanged. */
-export function readSimpleReply(view: DataView, at: number, into: SimpleReplyHeader): boolean {
-  if (view.getUint32(at) !== SIMPLE_REPLY_MAGIC) return false;
-  into.error = view.getUint32(at + 4);
-  into.cookieHigh = view.getUint32(at + 8);
-  into.cookieLow = view.getUint32(at + 12);
+export function readSimpleReply(
+  view: DataView,
+  offset: number,
+  header: SimpleReplyHeader,
+): boolean {
+  if (view.getUint32(offset) !== SIMPLE_REPLY_MAGIC) return false;
+  header.error = view.getUint32(offset + 4);
+  header.cookieHigh = view.getUint32(offset + 8);
+  header.cookieLow = view.getUint32(offset + 12);
   return true;
 }

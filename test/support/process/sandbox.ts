@@ -4,13 +4,13 @@ import { resolve, join } from 'node:path';
 
 import type { DeviceStatus, StatusReport } from '../../../core/control/status.ts';
 import { dmio } from './programs.ts';
-import { tempDirectory } from '../util/temp-dir.ts';
+import { createTempDir } from '../util/temp-dir.ts';
 
 /** Against what never ends, not a measure of speed. */
-const PATIENCE_MS = 60_000;
+const RETRY_TIMEOUT_MS = 60_000;
 
 /** What a leg holds of a device so long; behind it the leg may carry metadata of its own. */
-export function dataOf(leg: string, bytes: number): Buffer {
+export function readLegData(leg: string, bytes: number): Buffer {
   const data = Buffer.alloc(bytes);
   const fd = openSync(leg, 'r');
   expect(readSync(fd, data, 0, bytes, 0)).toBe(bytes);
@@ -18,46 +18,46 @@ export function dataOf(leg: string, bytes: number): Buffer {
   return data;
 }
 
-export class Place {
+export class Sandbox {
   /** Of the test that runs now. */
-  folder = '';
-  private readonly root = tempDirectory();
-  private count = 0;
+  dir = '';
+  private readonly root = createTempDir();
+  private testCount = 0;
 
   constructor() {
     beforeEach(() => {
-      this.count += 1;
-      this.folder = join(this.root, String(this.count));
-      mkdirSync(this.folder);
+      this.testCount += 1;
+      this.dir = join(this.root, String(this.testCount));
+      mkdirSync(this.dir);
     });
   }
 
   path(name: string): string {
-    return resolve(this.folder, name);
+    return resolve(this.dir, name);
   }
 
   /** What `dmio ARGS...` prints; it must succeed without a word on stderr. Who is told to try again later does so. */
   ok(...args: readonly string[]): string {
-    const endMs = performance.now() + PATIENCE_MS;
-    let ran = dmio(this.folder, ...args);
-    while (ran.stderr.endsWith('Try again later\n') && performance.now() < endMs) {
-      ran = dmio(this.folder, ...args);
+    const deadlineMs = performance.now() + RETRY_TIMEOUT_MS;
+    let result = dmio(this.dir, ...args);
+    while (result.stderr.endsWith('Try again later\n') && performance.now() < deadlineMs) {
+      result = dmio(this.dir, ...args);
     }
-    expect([ran.stderr, ran.code]).toEqual(['', 0]);
-    return ran.stdout;
+    expect([result.stderr, result.code]).toEqual(['', 0]);
+    return result.stdout;
   }
 
-  dataOf(leg: string, bytes: number): Buffer {
-    return dataOf(this.path(leg), bytes);
+  readLegData(leg: string, bytes: number): Buffer {
+    return readLegData(this.path(leg), bytes);
   }
 
-  statusOf(name: string): DeviceStatus {
+  getStatus(name: string): DeviceStatus {
     const { devices } = JSON.parse(this.ok('status', name, '--json')) as StatusReport;
     expect(devices).toHaveLength(1);
     return devices[0] as DeviceStatus;
   }
 
-  uriOf(name: string): string {
-    return `nbd+unix:///${name}?socket=${this.folder}/nbd.sock`;
+  exportUri(name: string): string {
+    return `nbd+unix:///${name}?socket=${this.dir}/nbd.sock`;
   }
 }

@@ -5,17 +5,17 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ROOT } from '../root.ts';
-import { ENVIRONMENT } from './run.ts';
+import { CHILD_ENV } from './run.ts';
 
 export const DMIO = join(ROOT, 'dist/bin/dmio.js');
 export const DMIOD = join(ROOT, 'dist/bin/dmiod.js');
 
 /** Against what never comes, not a measure of speed: machines may have other work. */
-const START_LIMIT_MS = 60_000;
-const STOP_LIMIT_MS = 60_000;
+const START_TIMEOUT_MS = 60_000;
+const STOP_TIMEOUT_MS = 60_000;
 
 /** A Node program of ours, started with `args` in `folder`. */
-export class Running {
+export class TestProcess {
   stdout = '';
   stderr = '';
   readonly exited: Promise<number | string>;
@@ -23,16 +23,16 @@ export class Running {
 
   /** `before`: a program that becomes ours, as `ip netns exec NAME` does. `child`: it has been started. */
   constructor(
-    folder: string,
+    dir: string,
     args: readonly string[],
-    before: readonly string[] = [],
-    child: ChildProcess = spawnNode(folder, args, before),
+    wrapper: readonly string[] = [],
+    child: ChildProcess = spawnNode(dir, args, wrapper),
   ) {
     this.child = child;
     this.child.stdout?.on('data', (data: Buffer) => (this.stdout += data.toString()));
     this.child.stderr?.on('data', (data: Buffer) => (this.stderr += data.toString()));
-    this.exited = new Promise((tell) => {
-      this.child.on('close', (code, signal) => tell(code ?? signal ?? 'unknown'));
+    this.exited = new Promise((resolve) => {
+      this.child.on('close', (code, signal) => resolve(code ?? signal ?? 'unknown'));
     });
   }
 
@@ -43,8 +43,8 @@ export class Running {
   /** Sends the signal and waits for the end: its exit code, or the signal that ended it. */
   async stop(signal: NodeJS.Signals = 'SIGTERM'): Promise<number | string> {
     this.child.kill(signal);
-    const late = sleep(STOP_LIMIT_MS, 'still running', { ref: false });
-    return Promise.race([this.exited, late]);
+    const timeout = sleep(STOP_TIMEOUT_MS, 'still running', { ref: false });
+    return Promise.race([this.exited, timeout]);
   }
 
   signal(signal: NodeJS.Signals): void {
@@ -52,34 +52,30 @@ export class Running {
   }
 
   /** Waits until `isReady`; an early end or too long a wait is the caller's failure. */
-  async until(isReady: () => boolean, limitMs = START_LIMIT_MS): Promise<this> {
-    const end = Date.now() + limitMs;
+  async waitUntil(isReady: () => boolean, timeoutMs = START_TIMEOUT_MS): Promise<this> {
+    const deadlineMs = Date.now() + timeoutMs;
     let code: number | string | undefined;
     void this.exited.then((value) => (code = value));
     while (!isReady()) {
       if (code !== undefined) throw new Error(`ended with ${code}: ${this.stderr}`);
-      if (Date.now() > end) throw new Error(`not ready: ${this.stdout}${this.stderr}`);
+      if (Date.now() > deadlineMs) throw new Error(`not ready: ${this.stdout}${this.stderr}`);
       await sleep(10);
     }
     return this;
   }
 }
 
-function spawnNode(
-  folder: string,
-  args: readonly string[],
-  before: readonly string[],
-): ChildProcess {
-  const [command = '', ...all] = [...before, process.execPath, ...args];
-  return spawn(command, all, {
-    cwd: folder,
-    env: ENVIRONMENT,
+function spawnNode(dir: string, args: readonly string[], wrapper: readonly string[]): ChildProcess {
+  const [command = '', ...commandArgs] = [...wrapper, process.execPath, ...args];
+  return spawn(command, commandArgs, {
+    cwd: dir,
+    env: CHILD_ENV,
     stdio: ['ignore', 'pipe', 'pipe'],
   });
 }
 
 /** SIGSTOP, and back when all its threads stand still. */
-export function stopProcess(pid: number): void {
+export function pauseProcess(pid: number): void {
   process.kill(pid, 'SIGSTOP');
   // A thread on another CPU may still answer one request, and a "not supported" would hold for all later ones.
   while (!isStopped(pid));

@@ -1,31 +1,31 @@
 // The commands of a page of the documentation, and what it says they print: blocks that begin with ```console.
 // `$ COMMAND`, with its further lines if it ends in a backslash, then its output. "..." there stands for anything.
 
-export interface ShownCommand {
+export interface DocCommand {
   /** `FILE:LINE`, for who has to mend it. */
-  readonly at: string;
+  readonly location: string;
   readonly text: string;
   readonly output: readonly string[];
 }
 
-export function shownCommands(path: string, page: string): readonly ShownCommand[] {
-  const found: { at: string; text: string; output: string[] }[] = [];
+export function parseDocCommands(path: string, markdown: string): readonly DocCommand[] {
+  const commands: { location: string; text: string; output: string[] }[] = [];
   let inBlock = false;
-  for (const [i, line] of page.split('\n').entries()) {
-    const last = found.at(-1);
+  for (const [i, line] of markdown.split('\n').entries()) {
+    const last = commands.at(-1);
     if (line.startsWith('```')) inBlock = line === '```console';
     else if (!inBlock) continue;
     else if (line.startsWith('$ ')) {
-      found.push({ at: `${path}:${i + 1}`, text: line.slice(2), output: [] });
+      commands.push({ location: `${path}:${i + 1}`, text: line.slice(2), output: [] });
     } else if (last?.text.endsWith('\\') === true) last.text += `\n${line}`;
     else last?.output.push(line);
   }
-  return found;
+  return commands;
 }
 
 /** The blocks of a section that show no output, as a script: commands are run, TOML goes into the configuration. */
-export function scriptOfSection(page: string, title: string): string {
-  const section = page.split('\n## ').find((one) => one.startsWith(`${title}\n`));
+export function sectionToScript(markdown: string, title: string): string {
+  const section = markdown.split('\n## ').find((candidate) => candidate.startsWith(`${title}\n`));
   if (section === undefined) throw new Error(`the page has no section "${title}"`);
   const blocks = [...section.matchAll(/^```(\w*)\n([^]*?)^```$/gm)];
   return blocks
@@ -36,28 +36,28 @@ export function scriptOfSection(page: string, title: string): string {
     .join('');
 }
 
-const MARK = '\u001e';
+const SEPARATOR = '\u001e';
 
 /** One bash script that runs them all, one after the other, and ends with 0. */
-export function scriptOf(commands: readonly ShownCommand[]): string {
-  return commands.map(({ text }) => `printf '${MARK}\\n'\n${text}\n`).join('') + 'true\n';
+export function commandsToScript(commands: readonly DocCommand[]): string {
+  return commands.map(({ text }) => `printf '${SEPARATOR}\\n'\n${text}\n`).join('') + 'true\n';
 }
 
 /** What each command of the script has printed, in lines. */
-export function outputsOf(printed: string): readonly (readonly string[])[] {
-  const parts = printed.replaceAll('\r', '').split(`${MARK}\n`).slice(1);
+export function splitOutputs(actual: string): readonly (readonly string[])[] {
+  const parts = actual.replaceAll('\r', '').split(`${SEPARATOR}\n`).slice(1);
   return parts.map((part) => part.split('\n').slice(0, -1));
 }
 
 /** Null: it printed what is shown. Else what was printed, so that the page can be mended. */
-export function difference(command: ShownCommand, printed: readonly string[]): string | null {
-  const { at, text, output } = command;
-  const isAlike =
-    output.length === printed.length && output.every((line, i) => fits(line, printed[i]));
-  return isAlike ? null : [`${at}: $ ${text}`, ...printed].join('\n');
+export function diffOutput(command: DocCommand, actual: readonly string[]): string | null {
+  const { location, text, output } = command;
+  const isMatch =
+    output.length === actual.length && output.every((line, i) => matchesLine(line, actual[i]));
+  return isMatch ? null : [`${location}: $ ${text}`, ...actual].join('\n');
 }
 
-function fits(shown: string, printed = ''): boolean {
-  const parts = shown.split('...').map((part) => part.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&'));
-  return new RegExp(`^${parts.join('.*')}$`).test(printed);
+function matchesLine(expected: string, actual = ''): boolean {
+  const parts = expected.split('...').map((part) => part.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&'));
+  return new RegExp(`^${parts.join('.*')}$`).test(actual);
 }

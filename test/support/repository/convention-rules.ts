@@ -6,18 +6,18 @@ import { dirname, join } from 'node:path';
 import { ROOT } from '../root.ts';
 import type { SourceFile } from './sources.ts';
 
-export type Complaints = readonly string[];
+export type Violations = readonly string[];
 
-export function oneTitle({ path, text }: SourceFile): Complaints {
-  const titles = proseOf(text).filter((line) => /^# /.test(line)).length;
+export function checkSingleTitle({ path, text }: SourceFile): Violations {
+  const titles = stripCodeBlocks(text).filter((line) => /^# /.test(line)).length;
   return titles === 1 ? [] : [`${path}: ${titles} first-level headings, one expected`];
 }
 
 /** Reports each directory directly below core/ that has source files but no README.md. */
-export function layerReadmes(
+export function checkLayerReadmes(
   sources: readonly SourceFile[],
   pages: readonly SourceFile[],
-): Complaints {
+): Violations {
   const layers = sources.map(({ path }) => /^core\/[^/]+\//.exec(path)?.[0]);
   const wanted = [...new Set(layers.filter((layer) => layer !== undefined))];
   const missing = wanted.filter((layer) => !pages.some(({ path }) => path === `${layer}README.md`));
@@ -25,8 +25,8 @@ export function layerReadmes(
 }
 
 /** Reports each relative Markdown link whose target file or heading does not exist. */
-export function findBrokenLinks({ path, text }: SourceFile): Complaints {
-  const prose = proseOf(text).join('\n');
+export function findBrokenLinks({ path, text }: SourceFile): Violations {
+  const prose = stripCodeBlocks(text).join('\n');
   const links = prose.matchAll(/\]\((?!\w+:)([^)#\s]*)(?:#([^)\s]+))?\)/g);
   return [...links].flatMap(([link, file = '', anchor]) => {
     const target = join(ROOT, file === '' ? path : join(dirname(path), file));
@@ -39,7 +39,7 @@ export function findBrokenLinks({ path, text }: SourceFile): Complaints {
 
 /** Returns the anchors of a page's headings as GitHub derives them: "## I/O hangs" becomes "io-hangs". */
 function listAnchors(text: string): string[] {
-  return proseOf(text)
+  return stripCodeBlocks(text)
     .flatMap((line) => /^#+ (.+)/.exec(line)?.[1] ?? [])
     .map((heading) =>
       heading
@@ -49,16 +49,16 @@ function listAnchors(text: string): string[] {
     );
 }
 
-function linesOf(text: string): string[] {
+function splitLines(text: string): string[] {
   return text.replace(/\n$/, '').split('\n');
 }
 
 /** The lines of a page outside fenced code, where a `#` is a heading. */
-function proseOf(text: string): string[] {
-  let fenced = false;
-  return linesOf(text).filter((line) => {
-    if (!/^\s*(?:```|~~~)/.test(line)) return !fenced;
-    fenced = !fenced;
+function stripCodeBlocks(text: string): string[] {
+  let isInFence = false;
+  return splitLines(text).filter((line) => {
+    if (!/^\s*(?:```|~~~)/.test(line)) return !isInFence;
+    isInFence = !isInFence;
     return false;
   });
 }

@@ -10,21 +10,21 @@ export interface SourceFile {
   readonly text: string;
 }
 
-const GENERATED = new Set(['node_modules', 'dist', 'var', 'coverage']);
+const GENERATED_DIRS = new Set(['node_modules', 'dist', 'var', 'coverage']);
 
 /** Every file under the root whose name ends so, generated and hidden folders left out. */
-export function sourcesEndingIn(suffix: string): readonly SourceFile[] {
-  const found: SourceFile[] = [];
-  const walk = (folder: string): void => {
-    for (const entry of readdirSync(join(ROOT, folder), { withFileTypes: true })) {
-      const path = folder === '' ? entry.name : `${folder}/${entry.name}`;
+export function readSourceFiles(suffix: string): readonly SourceFile[] {
+  const files: SourceFile[] = [];
+  const walk = (dir: string): void => {
+    for (const entry of readdirSync(join(ROOT, dir), { withFileTypes: true })) {
+      const path = dir === '' ? entry.name : `${dir}/${entry.name}`;
       if (entry.isDirectory()) {
-        if (!GENERATED.has(entry.name) && !entry.name.startsWith('.')) walk(path);
+        if (!GENERATED_DIRS.has(entry.name) && !entry.name.startsWith('.')) walk(path);
       } else if (entry.name.endsWith(suffix)) {
-        found.push({ path, text: readFileSync(join(ROOT, path), 'utf8') });
+        files.push({ path, text: readFileSync(join(ROOT, path), 'utf8') });
       }
     }
   };
   walk('');
-  return found.sort((a, b) => (a.path < b.path ? -1 : 1));
+  return files.sort((a, b) => (a.path < b.path ? -1 : 1));
 }

@@ -4,20 +4,20 @@ import { runInNewContext } from 'node:vm';
 
 setFlagsFromString('--expose-gc');
 /** `minor`: the young generation only, which is where garbage is counted, and takes no time. */
-export const collectGarbage = runInNewContext('gc') as (what?: { type: 'minor' }) => void;
+export const collectGarbage = runInNewContext('gc') as (options?: { type: 'minor' }) => void;
 
 const ROUNDS = 7;
 const WARM_UP_STEPS = 2000;
 const WARM_UP_MS = 200;
-const SHORT = 500;
-const LONG = 2000;
+const SHORT_STEPS = 500;
+const LONG_STEPS = 2000;
 /** What a round may leave whatever its length: the measurement's own, code compiled meanwhile. */
-const ONCE_BYTES = 16384;
+const FIXED_OVERHEAD_BYTES = 16384;
 
 /** Numbers are boxed until the path is optimised: that is a thread's work, and may take long beside others. */
-const ATTEMPTS = 20;
+const MAX_ATTEMPTS = 20;
 /** No garbage, as far as this can measure. */
-export const CLEAN_BYTES = 2;
+export const NO_ALLOC_LIMIT_BYTES = 2;
 
 /**
  * Bytes per call of `step` after a warm-up: what the longer of two rounds leaves beyond the shorter.
@@ -26,22 +26,25 @@ export const CLEAN_BYTES = 2;
  * believed whatever the long one says. Others (the compiler's threads) can only add, so the lowest
  * of some attempts counts, or the first that is below `enough`.
  */
-export function garbagePerStep(step: () => void, enough = CLEAN_BYTES): number {
-  const end = Date.now() + WARM_UP_MS;
+export function measureAllocPerStep(step: () => void, targetBytes = NO_ALLOC_LIMIT_BYTES): number {
+  const deadlineMs = Date.now() + WARM_UP_MS;
   do {
     for (let i = 0; i < WARM_UP_STEPS; i += 1) step();
-  } while (Date.now() < end);
+  } while (Date.now() < deadlineMs);
   let lowest = Infinity;
-  for (let attempt = 0; attempt < ATTEMPTS && lowest >= enough; attempt += 1) {
-    const short = medianGarbage(step, SHORT);
-    const long = medianGarbage(step, LONG);
-    const perStep = Math.max((long - short) / (LONG - SHORT), (short - ONCE_BYTES) / SHORT);
+  for (let attempt = 0; attempt < MAX_ATTEMPTS && lowest >= targetBytes; attempt += 1) {
+    const short = measureMedianAlloc(step, SHORT_STEPS);
+    const long = measureMedianAlloc(step, LONG_STEPS);
+    const perStep = Math.max(
+      (long - short) / (LONG_STEPS - SHORT_STEPS),
+      (short - FIXED_OVERHEAD_BYTES) / SHORT_STEPS,
+    );
     lowest = Math.min(lowest, Math.max(perStep, 0));
   }
   return lowest;
 }
 
-function medianGarbage(step: () => void, steps: number): number {
+function measureMedianAlloc(step: () => void, steps: number): number {
   const bytes: number[] = [];
   for (let round = 0; round < ROUNDS; round += 1) {
     collectGarbage({ type: 'minor' });

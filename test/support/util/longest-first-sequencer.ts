@@ -1,7 +1,7 @@
 // The order in which Jest takes the files: those that take longest first, so that none runs alone at the end.
 
 /** By what they need of a processor, most first; all others come after them. */
-const LONG: readonly string[] = [
+const SLOWEST_TESTS: readonly string[] = [
   // npm test
   'test/repository/static-checks',
   'sim/sim',
@@ -29,15 +29,15 @@ interface TestFile {
   readonly path: string;
 }
 
-function place({ path }: TestFile): number {
-  const found = LONG.findIndex((name) => path.endsWith(`/${name}.test.js`));
-  return found < 0 ? LONG.length : found;
+function getRank({ path }: TestFile): number {
+  const index = SLOWEST_TESTS.findIndex((name) => path.endsWith(`/${name}.test.js`));
+  return index < 0 ? SLOWEST_TESTS.length : index;
 }
 
 /** What jest asks of a `testSequencer`. It knows nothing of former runs: a fresh clone has none. */
-export default class LongestFirst {
+export default class LongestFirstSequencer {
   sort<T extends TestFile>(files: readonly T[]): T[] {
-    return files.toSorted((a, b) => place(a) - place(b));
+    return files.toSorted((a, b) => getRank(a) - getRank(b));
   }
 
   shard<T extends TestFile>(files: readonly T[]): readonly T[] {

@@ -6,26 +6,26 @@ import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
 import { Attachments } from '../../../daemon/attach/attachments.ts';
-import { NbdBlocks } from '../../../daemon/attach/nbd-sysfs.ts';
-import type { Reconfigure } from '../../../daemon/attach/netlink.ts';
-import { readRecord, writeRecord } from '../../../daemon/attach/attach-state.ts';
+import { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
+import type { NbdReconfigure } from '../../../daemon/attach/netlink.ts';
+import { readAttachState, writeAttachState } from '../../../daemon/attach/attach-state.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
-import { plant, root } from './fake-sysfs.ts';
+import { writeFakeFile, root } from './fake-sysfs.ts';
 
 const SIZE_BYTES = 2 ** 20;
-const BOOT = 'boot-1';
+const BOOT_ID = 'boot-1';
 const PID = 812;
 
-const recordPath = join(root, 'attached.json');
+const statePath = join(root, 'attached.json');
 const started: { attachments: Attachments; server: NbdServer }[] = [];
 
 beforeAll(() => {
-  plant('proc/sys/kernel/random/boot_id', `${BOOT}\n`);
-  plant('sys/block/nbd0/pid', `${PID}\n`);
-  plant('sys/block/nbd1/size', '0\n');
-  plant('sys/block/nbd2/size', '0\n');
+  writeFakeFile('proc/sys/kernel/random/boot_id', `${BOOT_ID}\n`);
+  writeFakeFile('sys/block/nbd0/pid', `${PID}\n`);
+  writeFakeFile('sys/block/nbd1/size', '0\n');
+  writeFakeFile('sys/block/nbd2/size', '0\n');
 });
 
 afterEach(async () => {
@@ -36,7 +36,7 @@ afterEach(async () => {
 });
 
 /** A daemon's, with a device `data` of SIZE_BYTES; what the kernel hears goes to `heard`. */
-function attachmentsOf(heard: Reconfigure[], errors: string[] = []): Attachments {
+function createAttachments(reconfigures: NbdReconfigure[], errors: string[] = []): Attachments {
   const loop = createNodeLoop();
   const exports = new ExportTable();
   const device = new MemoryDevice({ loop, sectors: SIZE_BYTES / 512 });
@@ -45,12 +45,12 @@ function attachmentsOf(heard: Reconfigure[], errors: string[] = []): Attachments
   const attachments = new Attachments({
     server,
     exports,
-    blocks: new NbdBlocks(root),
+    sysfs: new NbdSysfs(root),
     log: { ...SILENT_LOG, error: (_, message) => errors.push(message) },
-    socketFolder: root,
-    recordPath,
+    socketDir: root,
+    statePath,
     reconfigure: (change) => {
-      heard.push(change);
+      reconfigures.push(change);
       return 0;
     },
   });
@@ -59,44 +59,45 @@ function attachmentsOf(heard: Reconfigure[], errors: string[] = []): Attachments
 }
 
 /** As a daemon before has left it: `data` is /dev/nbd0. */
-function recordSize(sizeBytes: number): void {
-  const times = { timeoutSeconds: 10, deadSeconds: 300 };
-  writeRecord(recordPath, BOOT, [
-    { index: 0, name: 'data', connections: 1, ...times, sizeBytes, pid: PID },
+function writeRecordWithSize(sizeBytes: number): void {
+  const timeouts = { timeoutSeconds: 10, deadSeconds: 300 };
+  writeAttachState(statePath, BOOT_ID, [
+    { index: 0, name: 'data', connections: 1, ...timeouts, sizeBytes, pid: PID },
   ]);
 }
 
-const recordedSize = (): number | undefined => readRecord(recordPath, BOOT)[0]?.sizeBytes;
+const readRecordedSize = (): number | undefined =>
+  readAttachState(statePath, BOOT_ID)[0]?.sizeBytes;
 
 describe('after a restart', () => {
   it('a device that has grown is connected, and then the kernel hears its size', async () => {
-    recordSize(SIZE_BYTES / 2);
-    const heard: Reconfigure[] = [];
-    const attachments = attachmentsOf(heard);
-    attachments.recall();
-    attachments.restore();
-    while (recordedSize() !== SIZE_BYTES) await delay(5);
-    const [connected, grown] = heard;
+    writeRecordWithSize(SIZE_BYTES / 2);
+    const reconfigures: NbdReconfigure[] = [];
+    const attachments = createAttachments(reconfigures);
+    attachments.loadState();
+    attachments.reconnectAll();
+    while (readRecordedSize() !== SIZE_BYTES) await delay(5);
+    const [connected, grown] = reconfigures;
     expect(connected).toMatchObject({ index: 0, deadSeconds: 300, sockets: [expect.any(Number)] });
     expect(grown).toEqual({ index: 0, sizeBytes: SIZE_BYTES });
   });
 
   it('a device that is smaller is not connected', async () => {
-    recordSize(2 * SIZE_BYTES);
-    const heard: Reconfigure[] = [];
+    writeRecordWithSize(2 * SIZE_BYTES);
+    const reconfigures: NbdReconfigure[] = [];
     const errors: string[] = [];
-    const attachments = attachmentsOf(heard, errors);
-    attachments.recall();
-    attachments.restore();
+    const attachments = createAttachments(reconfigures, errors);
+    attachments.loadState();
+    attachments.reconnectAll();
     while (errors.length === 0) await delay(5);
     expect(errors).toEqual(['cannot reconnect the nbd device, because the export has shrunk']);
-    expect(heard).toEqual([]);
-    expect(recordedSize()).toBe(2 * SIZE_BYTES);
+    expect(reconfigures).toEqual([]);
+    expect(readRecordedSize()).toBe(2 * SIZE_BYTES);
   });
 });
 
 it('of two attaches of a device at once the second is refused, whatever becomes of the first', async () => {
-  const attachments = attachmentsOf([]);
+  const attachments = createAttachments([]);
   const request = { name: 'data', connections: 1 };
   const [first, second] = await Promise.allSettled([
     attachments.attach({ ...request, device: '/dev/nbd7' }),

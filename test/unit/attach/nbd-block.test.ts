@@ -2,23 +2,30 @@
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { attachedByHand, byHandWords } from '../../../daemon/attach/attachments.ts';
-import { NbdBlocks, nbdIndexOf } from '../../../daemon/attach/nbd-sysfs.ts';
-import { connectArguments, findProgram, mayAdminister } from '../../../daemon/attach/nbd-client.ts';
-import { plant, root } from './fake-sysfs.ts';
+import {
+  findManualAttachments,
+  formatManualAttachment,
+} from '../../../daemon/attach/attachments.ts';
+import { NbdSysfs, parseNbdIndex } from '../../../daemon/attach/nbd-sysfs.ts';
+import {
+  buildConnectArgs,
+  findProgram,
+  hasCapSysAdmin,
+} from '../../../daemon/attach/nbd-client.ts';
+import { writeFakeFile, root } from './fake-sysfs.ts';
 
-const blocks = new NbdBlocks(root);
+const blocks = new NbdSysfs(root);
 
 beforeAll(() => {
-  for (const index of [0, 1, 10]) plant(`sys/block/nbd${index}/dev`, `43:${16 * index}\n`);
-  plant('sys/block/nbd0/pid', '812\n');
-  plant('sys/block/nbd0/size', '2048\n');
-  plant('sys/block/nbd0/nbd0p1/dev', '43:1\n');
-  plant('sys/block/nbd10/pid', '900\n');
-  plant('sys/block/nbd11/pid', '1000\n');
+  for (const index of [0, 1, 10]) writeFakeFile(`sys/block/nbd${index}/dev`, `43:${16 * index}\n`);
+  writeFakeFile('sys/block/nbd0/pid', '812\n');
+  writeFakeFile('sys/block/nbd0/size', '2048\n');
+  writeFakeFile('sys/block/nbd0/nbd0p1/dev', '43:1\n');
+  writeFakeFile('sys/block/nbd10/pid', '900\n');
+  writeFakeFile('sys/block/nbd11/pid', '1000\n');
   mkdirSync(join(root, 'sys/block/nbd10/holders/dm-3'), { recursive: true });
   mkdirSync(join(root, 'sys/block/sda'), { recursive: true });
-  plant(
+  writeFakeFile(
     'proc/self/mountinfo',
     [
       '22 1 254:0 / / rw - ext4 /dev/vda rw',
@@ -26,25 +33,25 @@ beforeAll(() => {
       '41 22 0:33 / /srv/btrfs rw shared:6 - btrfs /dev/nbd0 rw',
     ].join('\n'),
   );
-  plant('proc/swaps', 'Filename Type Size Used Priority\n/dev/nbd1 partition 1024 0 -2\n');
+  writeFakeFile('proc/swaps', 'Filename Type Size Used Priority\n/dev/nbd1 partition 1024 0 -2\n');
 });
 
 it('lists nbd devices in the order of their numbers, and who has connected them', () => {
-  expect(blocks.indexes()).toEqual([0, 1, 10, 11]);
-  expect([0, 1, 10].map((index) => blocks.pidOf(index))).toEqual([812, null, 900]);
-  expect(blocks.sizeBytesOf(0)).toBe(1048576);
-  expect(new NbdBlocks(join(root, 'nothing')).isLoaded).toBe(false);
+  expect(blocks.listIndexes()).toEqual([0, 1, 10, 11]);
+  expect([0, 1, 10].map((index) => blocks.readPid(index))).toEqual([812, null, 900]);
+  expect(blocks.readSizeBytes(0)).toBe(1048576);
+  expect(new NbdSysfs(join(root, 'nothing')).isLoaded).toBe(false);
 });
 
 it('finds mounts of the device and of its partitions, by number and by name', () => {
-  expect(blocks.mountsOf(0)).toEqual(['/srv/with blank', '/srv/btrfs']);
-  expect(blocks.mountsOf(1)).toEqual([]);
+  expect(blocks.listMounts(0)).toEqual(['/srv/with blank', '/srv/btrfs']);
+  expect(blocks.listMounts(1)).toEqual([]);
 });
 
 it('finds everything that would lose the device', () => {
-  expect(blocks.usersOf(0)).toEqual(['mounted on /srv/with blank', 'mounted on /srv/btrfs']);
-  expect(blocks.usersOf(1)).toEqual(['swap on /dev/nbd1']);
-  expect(blocks.usersOf(10)).toEqual(['used by dm-3']);
+  expect(blocks.listUsers(0)).toEqual(['mounted on /srv/with blank', 'mounted on /srv/btrfs']);
+  expect(blocks.listUsers(1)).toEqual(['swap on /dev/nbd1']);
+  expect(blocks.listUsers(10)).toEqual(['used by dm-3']);
 });
 
 it('finds those that somebody has connected to us, and not our own nor those of other servers', () => {
@@ -52,10 +59,10 @@ it('finds those that somebody has connected to us, and not our own nor those of 
     [812, ['ours']],
     [900, ['data', 'data']],
   ]);
-  const served = { exportsOf: (pid: number) => exports.get(pid) ?? [] };
-  const found = attachedByHand(blocks, served, (index) => index === 0);
+  const server = { listExportsForPid: (pid: number) => exports.get(pid) ?? [] };
+  const found = findManualAttachments(blocks, server, (index) => index === 0);
   expect(found).toEqual([{ index: 10, name: 'data', connections: 2 }]);
-  expect(found.map(byHandWords)).toEqual([
+  expect(found.map(formatManualAttachment)).toEqual([
     'device data was attached manually as /dev/nbd10. To detach it, run: nbd-client -d /dev/nbd10',
   ]);
 });
@@ -69,18 +76,18 @@ it.each([
   ['/dev/sda', undefined],
   ['data', undefined],
 ])('%s is number %s', (text, index) => {
-  expect(nbdIndexOf(text)).toBe(index);
+  expect(parseNbdIndex(text)).toBe(index);
 });
 
 it('reads the capability to administer, bit 21', () => {
-  expect(mayAdminister('CapEff:\t0000000000200000\n')).toBe(true);
-  expect(mayAdminister('CapPrm:\t0000000000200000\nCapEff:\t00000000ffdfffff\n')).toBe(false);
-  expect(mayAdminister('')).toBe(false);
+  expect(hasCapSysAdmin('CapEff:\t0000000000200000\n')).toBe(true);
+  expect(hasCapSysAdmin('CapPrm:\t0000000000200000\nCapEff:\t00000000ffdfffff\n')).toBe(false);
+  expect(hasCapSysAdmin('')).toBe(false);
 });
 
 it('tells nbd-client all it must know', () => {
   const plan = { index: 2, exportName: 'data', socketPath: '/run/s', connections: 3 };
-  expect(connectArguments({ ...plan, timeoutSeconds: 10, blockBytes: 4096 }).join(' ')).toBe(
+  expect(buildConnectArgs({ ...plan, timeoutSeconds: 10, blockBytes: 4096 }).join(' ')).toBe(
     '-unix /run/s -name data -connections 3 -timeout 10 -block-size 4096 /dev/nbd2',
   );
 });

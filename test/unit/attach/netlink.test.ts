@@ -1,26 +1,30 @@
 // The bytes of generic netlink, against linux/netlink.h, genetlink.h and nbd-netlink.h.
-import { familyRequest, readAnswer, reconfigureRequest } from '../../../daemon/attach/netlink.ts';
+import {
+  encodeGetFamily,
+  parseNetlinkReply,
+  encodeReconfigure,
+} from '../../../daemon/attach/netlink.ts';
 
 it.each<[string, Uint8Array, string]>([
   [
     'asks for the number of a family',
-    familyRequest('nbd'),
+    encodeGetFamily('nbd'),
     // Length 28, GENL_ID_CTRL, REQUEST|ACK, sequence 1, pid 0; GETFAMILY v1; FAMILY_NAME "nbd\0".
     '1c000000 1000 0500 01000000 00000000 03010000 08000200 6e626400',
   ],
   [
     'reconfigures: index, time-outs',
-    reconfigureRequest(0x1d, { index: 3, timeoutSeconds: 10, deadSeconds: 300 }),
+    encodeReconfigure(0x1d, { index: 3, timeoutSeconds: 10, deadSeconds: 300 }),
     '34000000 1d00 0500 01000000 00000000 03010000 08000100 03000000 0c000400 0a00000000000000 0c000800 2c01000000000000',
   ],
   [
     'gives sockets in their nest, SOCKETS { ITEM { FD 20 } ITEM { FD 21 } }',
-    reconfigureRequest(1, { index: 3, sockets: [20, 21] }),
+    encodeReconfigure(1, { index: 3, sockets: [20, 21] }),
     '38000000 0100 0500 01000000 00000000 03010000 08000100 03000000 1c000780 0c000180 08000100 14000000 0c000180 08000100 15000000',
   ],
   [
     'tells a new size, as a u64 behind the index',
-    reconfigureRequest(1, { index: 2, sizeBytes: 2 ** 33 }),
+    encodeReconfigure(1, { index: 2, sizeBytes: 2 ** 33 }),
     '28000000 0100 0500 01000000 00000000 03010000 08000100 02000000 0c000200 0000000002000000',
   ],
 ])('%s', (_, message, bytes) => {
@@ -28,16 +32,22 @@ it.each<[string, Uint8Array, string]>([
 });
 
 it('reads an answer: the errno, the family, several messages in one datagram', () => {
-  const error = (errno: number): string => {
+  const errorMessage = (errno: number): string => {
     const code = Buffer.alloc(4);
     code.writeInt32LE(-errno);
     return `24000000020000000100000000000000${code.toString('hex')}${'00'.repeat(16)}`;
   };
   const text = '20000000 1000 0000 01000000 00000000 01020000 06000100 1d000000 04000300';
   const family = text.replaceAll(' ', '');
-  expect(readAnswer(Buffer.from(error(22), 'hex'))).toEqual({ errno: 22, family: undefined });
-  expect(readAnswer(Buffer.from(family + error(0), 'hex'))).toEqual({ errno: 0, family: 0x1d });
-  expect(readAnswer(Buffer.from(family, 'hex'))).toEqual({ errno: undefined, family: 0x1d });
+  expect(parseNetlinkReply(Buffer.from(errorMessage(22), 'hex'))).toEqual({
+    errno: 22,
+    family: undefined,
+  });
+  expect(parseNetlinkReply(Buffer.from(family + errorMessage(0), 'hex'))).toEqual({
+    errno: 0,
+    family: 0x1d,
+  });
+  expect(parseNetlinkReply(Buffer.from(family, 'hex'))).toEqual({ errno: undefined, family: 0x1d });
 });
 
 it('does not read beyond a message that is cut short or lies about its length', () => {
@@ -48,6 +58,9 @@ it('does not read beyond a message that is cut short or lies about its length', 
     'ff000000' + '0200' + '00'.repeat(20),
     '00'.repeat(64),
   ]) {
-    expect(readAnswer(Buffer.from(text, 'hex'))).toEqual({ errno: undefined, family: undefined });
+    expect(parseNetlinkReply(Buffer.from(text, 'hex'))).toEqual({
+      errno: undefined,
+      family: undefined,
+    });
   }
 });

@@ -3,17 +3,17 @@ import { dirname, join } from 'node:path';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import {
-  linkRecord,
-  readRecord,
-  recordPathIn,
-  writeRecord,
+  linkAttachState,
+  readAttachState,
+  getAttachStatePath,
+  writeAttachState,
 } from '../../../daemon/attach/attach-state.ts';
 import { ROOT } from '../../support/root.ts';
-import { run } from '../../support/process/run.ts';
-import { plant, root } from './fake-sysfs.ts';
+import { runSync } from '../../support/process/run.ts';
+import { writeFakeFile, root } from './fake-sysfs.ts';
 
 const path = join(root, 'attached.json');
-const one = {
+const attachment = {
   index: 0,
   name: 'data',
   connections: 2,
@@ -24,56 +24,61 @@ const one = {
 };
 
 it('is read back in the same boot, and is past in another', () => {
-  writeRecord(path, 'boot-1', [one]);
-  expect(readRecord(path, 'boot-1')).toEqual([one]);
-  expect(readRecord(path, 'boot-2')).toEqual([]);
+  writeAttachState(path, 'boot-1', [attachment]);
+  expect(readAttachState(path, 'boot-1')).toEqual([attachment]);
+  expect(readAttachState(path, 'boot-2')).toEqual([]);
 });
 
 it('goes when nothing is attached, also twice', () => {
-  writeRecord(path, 'boot-1', [one]);
-  writeRecord(path, 'boot-1', []);
-  writeRecord(path, 'boot-1', []);
+  writeAttachState(path, 'boot-1', [attachment]);
+  writeAttachState(path, 'boot-1', []);
+  writeAttachState(path, 'boot-1', []);
   expect(existsSync(path)).toBe(false);
-  expect(readRecord(path, 'boot-1')).toEqual([]);
+  expect(readAttachState(path, 'boot-1')).toEqual([]);
 });
 
 it.each(['', '{', '[]', '{"format":2,"bootId":"boot-1","attached":[]}', '{"format":1}'])(
   'that cannot be read is none: %s',
   (text) => {
     writeFileSync(path, text);
-    expect(readRecord(path, 'boot-1')).toEqual([]);
+    expect(readAttachState(path, 'boot-1')).toEqual([]);
   },
 );
 
 const recordPath = join(root, 'var/lib/dmiod/attached.json');
 
 /** Before dmiod is uninstalled: what a stopped daemon has left attached, by its own record. */
-function leftAttached(): string {
-  const { code, stdout, stderr } = run(root, 'sh', `${ROOT}/scripts/system/left-attached`, root);
+function runLeftAttached(): string {
+  const { code, stdout, stderr } = runSync(
+    root,
+    'sh',
+    `${ROOT}/scripts/system/left-attached`,
+    root,
+  );
   expect({ code, stderr }).toEqual({ code: 0, stderr: '' });
   return stdout;
 }
 
 it('left-attached names what the kernel still has connected, in this boot only', () => {
-  expect(leftAttached()).toBe('');
-  plant('proc/sys/kernel/random/boot_id', 'boot-1\n');
-  for (const index of [2, 13]) plant(`sys/block/nbd${index}/pid`, '812\n');
-  plant('sys/block/nbd3/size', '0\n');
+  expect(runLeftAttached()).toBe('');
+  writeFakeFile('proc/sys/kernel/random/boot_id', 'boot-1\n');
+  for (const index of [2, 13]) writeFakeFile(`sys/block/nbd${index}/pid`, '812\n');
+  writeFakeFile('sys/block/nbd3/size', '0\n');
   mkdirSync(dirname(recordPath), { recursive: true });
-  const attached = [2, 3, 13].map((index) => ({ ...one, index, name: `d${index}` }));
-  writeRecord(recordPath, 'boot-1', attached);
-  expect(leftAttached()).toBe('/dev/nbd2\n/dev/nbd13\n');
-  writeRecord(recordPath, 'boot-0', attached);
-  expect(leftAttached()).toBe('');
+  const attached = [2, 3, 13].map((index) => ({ ...attachment, index, name: `d${index}` }));
+  writeAttachState(recordPath, 'boot-1', attached);
+  expect(runLeftAttached()).toBe('/dev/nbd2\n/dev/nbd13\n');
+  writeAttachState(recordPath, 'boot-0', attached);
+  expect(runLeftAttached()).toBe('');
 
   // The state directory is another; the daemon is told its runtime directory by systemd.
-  const runtimeFolder = join(root, 'run/dmiod');
-  mkdirSync(runtimeFolder, { recursive: true });
-  for (const folder of ['before', 'elsewhere']) {
-    mkdirSync(join(root, folder));
-    linkRecord(runtimeFolder, join(root, folder), SILENT_LOG);
+  const runtimeDir = join(root, 'run/dmiod');
+  mkdirSync(runtimeDir, { recursive: true });
+  for (const dir of ['before', 'elsewhere']) {
+    mkdirSync(join(root, dir));
+    linkAttachState(runtimeDir, join(root, dir), SILENT_LOG);
   }
-  expect(leftAttached()).toBe('');
-  writeRecord(recordPathIn(join(root, 'elsewhere')), 'boot-1', attached);
-  expect(leftAttached()).toBe('/dev/nbd2\n/dev/nbd13\n');
+  expect(runLeftAttached()).toBe('');
+  writeAttachState(getAttachStatePath(join(root, 'elsewhere')), 'boot-1', attached);
+  expect(runLeftAttached()).toBe('/dev/nbd2\n/dev/nbd13\n');
 });

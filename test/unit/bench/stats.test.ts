@@ -1,15 +1,21 @@
-import { marginsOf, median, percentile, ratioOf, unevennessOf } from '../../bench/stats.ts';
-import { NOTHING } from '../../bench/trial.ts';
+import {
+  confidenceInterval,
+  median,
+  percentile,
+  medianRatio,
+  computeUnevenness,
+} from '../../bench/stats.ts';
+import { EMPTY_METRICS } from '../../bench/trial.ts';
 import type { Cell } from '../../bench/types.ts';
 
 /** A cell with `requestsPerSecond` by round. */
-function cellOf(
+function makeCell(
   label: string,
   byRound: Readonly<Record<number, number>>,
   failure: string | null = null,
 ): Cell {
   const samples = Object.entries(byRound).map(([round, requestsPerSecond]) => ({
-    ...NOTHING,
+    ...EMPTY_METRICS,
     round: Number(round),
     loadAverage: 1,
     requestsPerSecond,
@@ -39,43 +45,45 @@ describe('percentile', () => {
 
 describe('unevennessOf', () => {
   it('is the most as times the least, and nothing of one connection or of idle ones', () => {
-    expect(unevennessOf([10, 40, 20])).toBe(4);
-    expect(unevennessOf([7, 7])).toBe(1);
-    expect(unevennessOf([7])).toBeNull();
-    expect(unevennessOf([0, 0])).toBeNull();
+    expect(computeUnevenness([10, 40, 20])).toBe(4);
+    expect(computeUnevenness([7, 7])).toBe(1);
+    expect(computeUnevenness([7])).toBeNull();
+    expect(computeUnevenness([0, 0])).toBeNull();
   });
 
   it('takes a connection without an answer beside others for a failure', () => {
-    expect(() => unevennessOf([5, 0])).toThrow('got no answer');
+    expect(() => computeUnevenness([5, 0])).toThrow('got no answer');
   });
 });
 
 describe('ratioOf', () => {
   it('divides within a round, so a slow minute cancels out', () => {
-    const ours = cellOf('ours', { 1: 20, 2: 2, 3: 40 });
-    const other = cellOf('other', { 1: 10, 2: 1, 3: 10 });
-    expect(ratioOf(ours, other, 'requestsPerSecond')).toBe(2);
+    const ours = makeCell('ours', { 1: 20, 2: 2, 3: 40 });
+    const other = makeCell('other', { 1: 10, 2: 1, 3: 10 });
+    expect(medianRatio(ours, other, 'requestsPerSecond')).toBe(2);
   });
 
   it('uses only rounds both have', () => {
-    const ours = cellOf('ours', { 1: 20, 3: 50 });
-    const other = cellOf('other', { 2: 1, 3: 10 });
-    expect(ratioOf(ours, other, 'requestsPerSecond')).toBe(5);
-    expect(ratioOf(ours, cellOf('other', { 2: 1 }), 'requestsPerSecond')).toBeNull();
+    const ours = makeCell('ours', { 1: 20, 3: 50 });
+    const other = makeCell('other', { 2: 1, 3: 10 });
+    expect(medianRatio(ours, other, 'requestsPerSecond')).toBe(5);
+    expect(medianRatio(ours, makeCell('other', { 2: 1 }), 'requestsPerSecond')).toBeNull();
   });
 });
 
 describe('marginsOf', () => {
   const cell = (label: string, values: readonly number[]) =>
-    cellOf(label, Object.fromEntries(values.map((value, i) => [i + 1, value])));
+    makeCell(label, Object.fromEntries(values.map((value, i) => [i + 1, value])));
   const ones = (count: number) => cell('other', new Array<number>(count).fill(1));
 
   it('leaves out what is likely to be chance: of 20 rounds the first and last five', () => {
-    const mine = Array.from({ length: 20 }, (_, i) => 20 - i);
-    expect(marginsOf(cell('mine', mine), ones(20), 'requestsPerSecond')).toEqual([6, 15]);
+    const ours = Array.from({ length: 20 }, (_, i) => 20 - i);
+    expect(confidenceInterval(cell('mine', ours), ones(20), 'requestsPerSecond')).toEqual([6, 15]);
   });
 
   it('leaves out nothing of a few', () => {
-    expect(marginsOf(cell('mine', [3, 1, 2]), ones(3), 'requestsPerSecond')).toEqual([1, 3]);
+    expect(confidenceInterval(cell('mine', [3, 1, 2]), ones(3), 'requestsPerSecond')).toEqual([
+      1, 3,
+    ]);
   });
 });

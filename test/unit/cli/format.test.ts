@@ -1,21 +1,25 @@
 import {
-  checkExit,
-  checkLines,
-  dmLines,
-  infoLines,
-  listLines,
-  statusLines,
+  getCheckExitCode,
+  formatCheck,
+  formatDmLines,
+  formatInfo,
+  formatDeviceList,
+  formatStatus,
 } from '../../../cli/format/status.ts';
-import { durationText, plainText, progressBar } from '../../../cli/format/text.ts';
-import { isSafe } from '../../../core/control/redundancy.ts';
+import { formatDuration, plainText, formatProgressBar } from '../../../cli/format/text.ts';
+import { isRedundant } from '../../../core/control/redundancy.ts';
 import type { DeviceState, DeviceStatus } from '../../../core/control/status.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
-import { device, FOUND, leg } from '../../support/daemon/status-builders.ts';
+import {
+  makeDeviceStatus,
+  SCRUB_WITH_MISMATCH,
+  makeLegStatus,
+} from '../../support/daemon/status-builders.ts';
 
 const statusText = (devices: readonly DeviceStatus[], isVerbose: boolean): string[] =>
-  statusLines(devices, isVerbose).map(plainText);
+  formatStatus(devices, isVerbose).map(plainText);
 
-const HEALTHY = device({
+const HEALTHY = makeDeviceStatus({
   uri: 'nbd+unix:///data?socket=/run/dmiod/nbd.sock',
   connections: 1,
   eventNr: 3,
@@ -46,10 +50,14 @@ describe('status for people', () => {
       etaSeconds: null,
       paused: false,
     };
-    const alike = statusText([{ ...HEALTHY, state: 'resyncing', resync }], false);
-    expect(alike.join('\n')).toMatch(/^ {2}resync .* \(all legs are active\)$/m);
-    const old = leg(0, { state: 'failed', note: 'retrying in 8 s' });
-    const legs = [old, leg(2, { state: 'resyncing', replaces: '/srv/a.img' }), leg(1)];
+    const lines = statusText([{ ...HEALTHY, state: 'resyncing', resync }], false);
+    expect(lines.join('\n')).toMatch(/^ {2}resync .* \(all legs are active\)$/m);
+    const old = makeLegStatus(0, { state: 'failed', note: 'retrying in 8 s' });
+    const legs = [
+      old,
+      makeLegStatus(2, { state: 'resyncing', replaces: '/srv/a.img' }),
+      makeLegStatus(1),
+    ];
     const replaced = statusText([{ ...HEALTHY, state: 'resyncing', legs }], false).join('\n');
     expect(replaced).toMatch(/\/srv\/a\.img .*will be removed when \/srv\/c\.img is in sync$/m);
     expect(replaced).not.toContain('retrying');
@@ -71,7 +79,7 @@ describe('status for people', () => {
         paused: false,
       },
       regionMap: '_..xx',
-      legs: [leg(0), leg(1, { state: 'resyncing', outOfSyncBytes: 2 ** 29 })],
+      legs: [makeLegStatus(0), makeLegStatus(1, { state: 'resyncing', outOfSyncBytes: 2 ** 29 })],
     };
     const errors = { ...NO_LEG_ERRORS, read: 2, write: 1 };
     const degraded: DeviceStatus = {
@@ -81,8 +89,13 @@ describe('status for people', () => {
       uri: null,
       regions: null,
       legs: [
-        leg(0),
-        leg(1, { state: 'failed', errors, outOfSyncBytes: null, reason: 'write error: ENOSPC' }),
+        makeLegStatus(0),
+        makeLegStatus(1, {
+          state: 'failed',
+          errors,
+          outOfSyncBytes: null,
+          reason: 'write error: ENOSPC',
+        }),
       ],
     };
     expect(statusText([resyncing, degraded], true)).toEqual([
@@ -124,7 +137,7 @@ describe('status for people', () => {
       '  reason  the record is not valid JSON',
     ]);
     const reason = '/srv/b.img does not exist';
-    const legs = [leg(1, { state: 'missing', reason })];
+    const legs = [makeLegStatus(1, { state: 'missing', reason })];
     expect(statusText([{ ...failed, legs }], false).at(-1)).toBe(
       '  leg 1   missing  /srv/b.img  /srv/b.img does not exist',
     );
@@ -139,7 +152,7 @@ describe('small things', () => {
     [0.999, '[===================>]'],
     [1, '[====================]'],
   ])('a bar at %d', (ratio, bar) => {
-    expect(progressBar(ratio)).toBe(bar);
+    expect(formatProgressBar(ratio)).toBe(bar);
   });
 
   it.each([
@@ -148,23 +161,23 @@ describe('small things', () => {
     [90, '1 min 30 s'],
     [7300, '2 h 1 min'],
   ])('%d seconds', (seconds, text) => {
-    expect(durationText(seconds)).toBe(text);
+    expect(formatDuration(seconds)).toBe(text);
   });
 
   it('lists, and table lines as dmsetup prints them', () => {
-    expect(listLines({ devices: [] })).toEqual(['no devices']);
-    expect(listLines({ devices: [HEALTHY] }).map(plainText)).toEqual([
+    expect(formatDeviceList({ devices: [] })).toEqual(['no devices']);
+    expect(formatDeviceList({ devices: [HEALTHY] }).map(plainText)).toEqual([
       'NAME  SIZE   TARGET  STATE    URI',
       'data  1 GiB  mirror  in-sync  nbd+unix:///data?socket=/run/dmiod/nbd.sock',
     ]);
     const report = { devices: [{ name: 'x', lines: ['0 8 zero', '8 8 error'] }] };
-    expect(dmLines(report, true)).toEqual(['0 8 zero', '8 8 error']);
-    expect(dmLines(report, false)).toEqual(['x: 0 8 zero', 'x: 8 8 error']);
+    expect(formatDmLines(report, true)).toEqual(['0 8 zero', '8 8 error']);
+    expect(formatDmLines(report, false)).toEqual(['x: 0 8 zero', 'x: 8 8 error']);
   });
 
   it('informs', () => {
     expect(
-      infoLines([
+      formatInfo([
         {
           name: 'x',
           state: 'ACTIVE',
@@ -203,15 +216,17 @@ describe('status --check', () => {
     [['resyncing', 'degraded'], 10],
     [['degraded', 'failed', 'in-sync'], 12],
   ])('%j exits %d', (states, code) => {
-    expect(checkExit(states.map((state) => ({ ...HEALTHY, state })))).toBe(code);
+    expect(getCheckExitCode(states.map((state) => ({ ...HEALTHY, state })))).toBe(code);
   });
 
   it('exits 13 while legs are known to differ and nothing is worse', () => {
-    const differing = { ...HEALTHY, scrub: FOUND };
-    expect(checkExit([HEALTHY, differing])).toBe(13);
-    expect(checkExit([{ ...HEALTHY, state: 'degraded' }, differing])).toBe(10);
-    expect(checkExit([{ ...differing, scrub: { ...FOUND, mismatchedBytes: 0 } }])).toBe(0);
-    expect(checkLines([HEALTHY, differing])).toEqual([
+    const differing = { ...HEALTHY, scrub: SCRUB_WITH_MISMATCH };
+    expect(getCheckExitCode([HEALTHY, differing])).toBe(13);
+    expect(getCheckExitCode([{ ...HEALTHY, state: 'degraded' }, differing])).toBe(10);
+    expect(
+      getCheckExitCode([{ ...differing, scrub: { ...SCRUB_WITH_MISMATCH, mismatchedBytes: 0 } }]),
+    ).toBe(0);
+    expect(formatCheck([HEALTHY, differing])).toEqual([
       'data: in-sync',
       expect.stringMatching(/^data: in-sync; the legs differ in 1 MiB, and dmiod cannot tell/),
     ]);
@@ -235,11 +250,13 @@ describe('legs that differ', () => {
       'and dmiod cannot tell which copy is correct (/srv/1, /srv/2 cannot vote until a scrub finds all legs identical). To overwrite',
     ],
   ] as const)('%d of them, %j have a vote, repair %s: %s', (count, voters, repair, advice) => {
-    const legs = Array.from({ length: count }, (_, index) => leg(index, { leg: `/srv/${index}` }));
-    const status = { ...HEALTHY, legs, scrub: { ...FOUND, voters, repair } };
+    const legs = Array.from({ length: count }, (_, index) =>
+      makeLegStatus(index, { leg: `/srv/${index}` }),
+    );
+    const status = { ...HEALTHY, legs, scrub: { ...SCRUB_WITH_MISMATCH, voters, repair } };
     const [sentence] = statusText([status], false);
     expect(sentence).toMatch(/^data is INCONSISTENT: the legs differ in 1 MiB/);
     expect(sentence).toContain(advice);
-    expect(isSafe(status)).toBe(false);
+    expect(isRedundant(status)).toBe(false);
   });
 });

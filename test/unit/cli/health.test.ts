@@ -1,18 +1,21 @@
 // The wording of the first line of `dmio status`: the health, and the next command.
-import { safetyLines, safetyOf } from '../../../cli/format/health.ts';
+import { formatHealthLines, formatHealth } from '../../../cli/format/health.ts';
 import { plainText } from '../../../cli/format/text.ts';
 import { deviceReasonFields } from '../../../core/control/device-text.ts';
-import { isSafe } from '../../../core/control/redundancy.ts';
+import { isRedundant } from '../../../core/control/redundancy.ts';
 import type { DeviceStatus, LegStatus } from '../../../core/control/status.ts';
 import { describeHealth } from '../../../daemon/service/systemd-status.ts';
-import { device, leg } from '../../support/daemon/status-builders.ts';
+import { makeDeviceStatus, makeLegStatus } from '../../support/daemon/status-builders.ts';
 
 const failed = {
   state: 'failed',
   cause: { code: 'io-error', operation: 'write', errno: 'EIO' },
 } as const;
 const degraded = (second: Partial<LegStatus>): DeviceStatus =>
-  device({ state: 'degraded', legs: [leg(0), leg(1, { state: 'missing', ...second })] });
+  makeDeviceStatus({
+    state: 'degraded',
+    legs: [makeLegStatus(0), makeLegStatus(1, { state: 'missing', ...second })],
+  });
 const DEGRADED = 'data is DEGRADED: /srv/a.img is the only in-sync leg.';
 const RE_ADD = 'dmio leg re-add data /srv/b.img';
 const REPLACE = 'To replace it, run: dmio leg replace data /srv/b.img NEW';
@@ -26,10 +29,10 @@ const PAUSED = {
 };
 
 it.each<[string, DeviceStatus, boolean]>([
-  ['data is HEALTHY: all 2 legs are in sync.', device(), true],
+  ['data is HEALTHY: all 2 legs are in sync.', makeDeviceStatus(), true],
   [
     'data is HEALTHY: all 2 legs are in sync. Warning: recent writes failed because the storage under the legs is full',
-    device(deviceReasonFields({ code: 'no-space' }, 'data')),
+    makeDeviceStatus(deviceReasonFields({ code: 'no-space' }, 'data')),
     true,
   ],
   [`${DEGRADED} /srv/b.img has I/O errors. ${REPLACE}`, degraded(failed), false],
@@ -68,43 +71,55 @@ it.each<[string, DeviceStatus, boolean]>([
   ],
   [
     `${DEGRADED} /srv/b.img is unreachable. Check its server and the network.`,
-    device({ legs: [leg(0), leg(1, { recovery: { code: 'reconnecting', detail: null } })] }),
+    makeDeviceStatus({
+      legs: [
+        makeLegStatus(0),
+        makeLegStatus(1, { recovery: { code: 'reconnecting', detail: null } }),
+      ],
+    }),
     false,
   ],
   [
     `${DEGRADED} To add a leg, run: dmio leg add data LEG`,
-    device({ state: 'degraded', legs: [leg(0)] }),
+    makeDeviceStatus({ state: 'degraded', legs: [makeLegStatus(0)] }),
     false,
   ],
   [
     `data is DEGRADED: 2 of 3 legs are in sync. /srv/b.img has I/O errors. ${REPLACE}`,
-    device({ state: 'degraded', legs: [leg(0), leg(1, failed), leg(2)] }),
+    makeDeviceStatus({
+      state: 'degraded',
+      legs: [makeLegStatus(0), makeLegStatus(1, failed), makeLegStatus(2)],
+    }),
     true,
   ],
   [
     `data is RESYNCING: /srv/a.img is the only in-sync leg. /srv/c.img is being resynced. ${WAIT}`,
-    device({
+    makeDeviceStatus({
       state: 'resyncing',
-      legs: [leg(0), leg(1, failed), leg(2, { state: 'resyncing', replaces: '/srv/b.img' })],
+      legs: [
+        makeLegStatus(0),
+        makeLegStatus(1, failed),
+        makeLegStatus(2, { state: 'resyncing', replaces: '/srv/b.img' }),
+      ],
     }),
     false,
   ],
   [
     `data is RESYNCING: no leg is both fully in sync and reachable, so a leg failure could lose data. /srv/a.img is being resynced. ${WAIT}`,
-    device({
+    makeDeviceStatus({
       state: 'resyncing',
-      legs: [leg(0, { state: 'resyncing' }), leg(1, { state: 'resyncing' })],
+      legs: [makeLegStatus(0, { state: 'resyncing' }), makeLegStatus(1, { state: 'resyncing' })],
     }),
     false,
   ],
   [
     'data is RESYNCING: regions that may differ between the legs are being copied. The resync is paused. To resume it, run: dmio resync data',
-    device({ state: 'resyncing', resync: PAUSED }),
+    makeDeviceStatus({ state: 'resyncing', resync: PAUSED }),
     true,
   ],
   [
     'data is FAILED: /srv/a.img does not exist. To retry, run: dmio resume data',
-    device({
+    makeDeviceStatus({
       state: 'failed',
       ...deviceReasonFields(
         { code: 'start-failed', error: { code: 'no-leg', message: '/srv/a.img does not exist' } },
@@ -115,43 +130,43 @@ it.each<[string, DeviceStatus, boolean]>([
   ],
   [
     'data is SUSPENDED: client I/O is on hold. To resume it, run: dmio resume data',
-    device({ state: 'suspended' }),
+    makeDeviceStatus({ state: 'suspended' }),
     false,
   ],
   [
     'data is ONLINE: it is not a mirror, so it has no redundancy.',
-    device({ target: 'linear', legs: [] }),
+    makeDeviceStatus({ target: 'linear', legs: [] }),
     false,
   ],
 ])('%s', (sentence, status, safe) => {
-  expect(safetyOf(status)).toBe(sentence);
-  expect(isSafe(status)).toBe(safe);
+  expect(formatHealth(status)).toBe(sentence);
+  expect(isRedundant(status)).toBe(safe);
 });
 
 describe('with several devices', () => {
-  const linear = device({ name: 'low', target: 'linear', legs: [] });
-  const threeWay = device({
+  const linear = makeDeviceStatus({ name: 'low', target: 'linear', legs: [] });
+  const threeWay = makeDeviceStatus({
     name: 'big',
     state: 'degraded',
-    legs: [leg(0), leg(1), leg(2, failed)],
+    legs: [makeLegStatus(0), makeLegStatus(1), makeLegStatus(2, failed)],
   });
 
   it('prints one line if all are healthy', () => {
-    expect(safetyLines([device(), linear]).map(plainText)).toEqual([
+    expect(formatHealthLines([makeDeviceStatus(), linear]).map(plainText)).toEqual([
       'All devices are HEALTHY: 1 mirror in sync, 1 device without redundancy.',
     ]);
-    expect(safetyLines([])).toEqual([]);
+    expect(formatHealthLines([])).toEqual([]);
   });
 
   it('names and colors a degraded mirror even if it can still lose a leg', () => {
     const [start, end] = ['big is '.length, 'big is DEGRADED'.length];
-    expect(safetyLines([device(), threeWay, linear])).toEqual([
-      { text: safetyOf(threeWay), start, end, color: 'yellow' },
+    expect(formatHealthLines([makeDeviceStatus(), threeWay, linear])).toEqual([
+      { text: formatHealth(threeWay), start, end, color: 'yellow' },
     ]);
   });
 
   it('names at most five devices in the service status', () => {
-    const devices = Array.from('abcdefg', (name) => device({ name, state: 'failed' }));
+    const devices = Array.from('abcdefg', (name) => makeDeviceStatus({ name, state: 'failed' }));
     expect(describeHealth(devices)).toMatch(
       /^a is FAILED; .*; e is FAILED; and 2 more\. For details/,
     );

@@ -1,44 +1,55 @@
 // What is done to lines before a terminal gets them, and what it says back.
-import { cutTo, keysOf, rampOf, sizeOf, wrapped } from '../../../cli/terminal/screen.ts';
-import { plainText, progressText, sparkline } from '../../../cli/format/text.ts';
+import {
+  clipToSize,
+  parseKeys,
+  pickSparklineRamp,
+  getTerminalSize,
+  wrapLine,
+} from '../../../cli/terminal/screen.ts';
+import { plainText, formatProgress, formatSparkline } from '../../../cli/format/text.ts';
 
 it('what does not fit is cut, and that is said', () => {
   const lines = ['one', 'two', 'three', 'four'];
-  expect(cutTo({ rows: 4, columns: 5 }, lines)).toEqual(lines);
-  expect(cutTo({ rows: 4, columns: 3 }, lines)).toEqual(['one', 'two', 'th>', 'fo>']);
-  expect(cutTo({ rows: 2, columns: 80 }, lines)).toEqual(['one', '  (3 more lines do not fit)']);
-  expect(sizeOf({ rows: 0, columns: 0 })).toEqual({ rows: 24, columns: 80 });
+  expect(clipToSize({ rows: 4, columns: 5 }, lines)).toEqual(lines);
+  expect(clipToSize({ rows: 4, columns: 3 }, lines)).toEqual(['one', 'two', 'th>', 'fo>']);
+  expect(clipToSize({ rows: 2, columns: 80 }, lines)).toEqual([
+    'one',
+    '  (3 more lines do not fit)',
+  ]);
+  expect(getTerminalSize({ rows: 0, columns: 0 })).toEqual({ rows: 24, columns: 80 });
 });
 
 it('sentences are wrapped, not cut', () => {
-  expect(wrapped(20, 'nothing to do')).toEqual(['nothing to do']);
-  expect(wrapped(20, 'Bring it back: dmio leg re-add data b.img')).toEqual([
+  expect(wrapLine(20, 'nothing to do')).toEqual(['nothing to do']);
+  expect(wrapLine(20, 'Bring it back: dmio leg re-add data b.img')).toEqual([
     'Bring it back: dmio',
     '    leg re-add data',
     '    b.img',
   ]);
-  expect(wrapped(10, 'x'.repeat(25)).map(plainText).join('').replaceAll(' ', '')).toBe(
+  expect(wrapLine(10, 'x'.repeat(25)).map(plainText).join('').replaceAll(' ', '')).toBe(
     'x'.repeat(25),
   );
   for (const columns of [1, 2, 3, 7])
-    expect(wrapped(columns, 'a word or two').length).toBeLessThan(20);
+    expect(wrapLine(columns, 'a word or two').length).toBeLessThan(20);
 });
 
 it('keys have names', () => {
-  expect(keysOf('q\u001b[A\u001bOB\r\u001b')).toEqual(['q', 'up', 'down', 'enter', 'escape']);
-  expect(keysOf('\u001b[15~\u0003')).toEqual(['\u001b[15~', 'SIGINT']);
+  expect(parseKeys('q\u001b[A\u001bOB\r\u001b')).toEqual(['q', 'up', 'down', 'enter', 'escape']);
+  expect(parseKeys('\u001b[15~\u0003')).toEqual(['\u001b[15~', 'SIGINT']);
 });
 
 it('a sparkline ends with the latest value', () => {
-  const how = { width: 5, highest: 100, ramp: rampOf({ LANG: 'de_DE.UTF-8' }) };
-  expect(sparkline([0, 1, 50, 100], how)).toBe('  ▁▄█');
-  expect(sparkline([100, 0, 0, 0, 0, 0], how)).toBe('     ');
-  expect(rampOf({ LANG: 'C' })).toBe(rampOf({ LANG: 'C.UTF-8', TERM: 'linux' }));
+  const options = { width: 5, highest: 100, ramp: pickSparklineRamp({ LANG: 'de_DE.UTF-8' }) };
+  expect(formatSparkline([0, 1, 50, 100], options)).toBe('  ▁▄█');
+  expect(formatSparkline([100, 0, 0, 0, 0, 0], options)).toBe('     ');
+  expect(pickSparklineRamp({ LANG: 'C' })).toBe(
+    pickSparklineRamp({ LANG: 'C.UTF-8', TERM: 'linux' }),
+  );
 });
 
 it('a bar gives up its bytes first', () => {
   const progress = { doneBytes: 1, totalBytes: 4, bytesPerSecond: 1, etaSeconds: 3 };
-  expect(progressText(progress, 80)).toContain('1 B of 4 B');
+  expect(formatProgress(progress, 80)).toContain('1 B of 4 B');
   const short = '[=====>..............]  25.0 %  1 B/s  about 3 s left';
-  expect(progressText(progress, 60)).toBe(short);
+  expect(formatProgress(progress, 60)).toBe(short);
 });

@@ -1,13 +1,27 @@
 // The config file makes a device; what that has become since is on record, and the file is only compared with it.
-import { differenceOf, needsRestart, planOf } from '../../../daemon/config/devices.ts';
+import {
+  describeConfigDrift,
+  needsRestart,
+  resolveStartSource,
+} from '../../../daemon/config/devices.ts';
 import type { DeviceConfig } from '../../../daemon/config/schema.ts';
 import type { DeviceRecord } from '../../../daemon/state/device-record.ts';
-import type { FoundRecord } from '../../../daemon/state/store.ts';
+import type { LoadedRecord } from '../../../daemon/state/store.ts';
 
-function foundOf(table: string, more: Partial<DeviceRecord> = {}): FoundRecord {
-  const rest = { readOnly: false, readPolicy: 'least-pending', cache: {}, setUuid: null, keys: {} };
-  const device = { format: 2, name: 'd', source: 'config', mirror: null, ...rest } as const;
-  return { name: 'd', record: { ...device, table: table.split('\n'), ...more }, damage: null };
+function makeFoundRecord(table: string, overrides: Partial<DeviceRecord> = {}): LoadedRecord {
+  const defaults = {
+    readOnly: false,
+    readPolicy: 'least-pending',
+    cache: {},
+    setUuid: null,
+    keys: {},
+  };
+  const device = { format: 2, name: 'd', source: 'config', mirror: null, ...defaults } as const;
+  return {
+    name: 'd',
+    record: { ...device, table: table.split('\n'), ...overrides },
+    loadError: null,
+  };
 }
 
 const MIRROR = '0 4096 mirror core 1 64 2 /a 0 /b 0 1 handle_errors';
@@ -47,11 +61,11 @@ describe('a device that the config file describes otherwise', () => {
       'table = "0 8 linear /a 0"',
       'table = "0 8 zero"',
     ],
-  ])('%s is started as it is, with a word', (_, table, config, said, real) => {
-    const found = foundOf(table);
-    expect(planOf('d', config, found)).toMatchObject({ table: [table] });
-    expect(differenceOf(config, found)).toBe(
-      `the config file specifies ${said}, but the device has ${real}. These settings apply only when the ` +
+  ])('%s is started as it is, with a word', (_, table, config, configured, actual) => {
+    const found = makeFoundRecord(table);
+    expect(resolveStartSource('d', config, found)).toMatchObject({ table: [table] });
+    expect(describeConfigDrift(config, found)).toBe(
+      `the config file specifies ${configured}, but the device has ${actual}. These settings apply only when the ` +
         'device is created. To change an existing device, use dmio leg, dmio resize or dmio reload',
     );
   });
@@ -65,9 +79,11 @@ describe('a device that the config file describes otherwise', () => {
       { ...leg, path: '/c', slot: 2, state: 'resyncing' as const, replaces: 0 },
     ];
     const mirror = { generation: 1, clean: true, lost: false, legs };
-    const found = foundOf('0 4096 mirror core 1 64 3 /a 0 /b 0 /c 0 1 handle_errors', { mirror });
-    expect(differenceOf({ mirror: ['/c', '/b'] }, found)).toBeUndefined();
-    expect(differenceOf(LEGS, found)).toContain('the device has mirror = ["/b","/c"]. ');
+    const found = makeFoundRecord('0 4096 mirror core 1 64 3 /a 0 /b 0 /c 0 1 handle_errors', {
+      mirror,
+    });
+    expect(describeConfigDrift({ mirror: ['/c', '/b'] }, found)).toBeUndefined();
+    expect(describeConfigDrift(LEGS, found)).toContain('the device has mirror = ["/b","/c"]. ');
   });
 });
 
@@ -86,24 +102,24 @@ describe('the same device', () => {
       { table: '0 4096 mirror native 2 64 nosync 2 /b 0 /a 0' },
     ],
   ])('%s', (_, table, config) => {
-    expect(differenceOf(config, foundOf(table))).toBeUndefined();
+    expect(describeConfigDrift(config, makeFoundRecord(table))).toBeUndefined();
   });
 });
 
 it('how a device is served is as the file says, from the next start on', () => {
   const config = { ...LEGS, 'read-only': true, 'read-policy': 'round-robin', cache: ['/a=none'] };
-  const found = foundOf(MIRROR);
+  const found = makeFoundRecord(MIRROR);
   const served = { readOnly: true, readPolicy: 'round-robin', cache: { '/a': 'none' } };
-  expect(planOf('d', config, found)).toMatchObject(served);
-  expect(differenceOf(config, found)).toBeUndefined();
+  expect(resolveStartSource('d', config, found)).toMatchObject(served);
+  expect(describeConfigDrift(config, found)).toBeUndefined();
   expect(needsRestart(config, found)).toBe(true);
   expect(needsRestart(LEGS, found)).toBe(false);
 });
 
 it('a device that dmio has made is none of the file’s', () => {
-  const found = foundOf(MIRROR, { source: 'create' });
+  const found = makeFoundRecord(MIRROR, { source: 'create' });
   const config = { linear: '/x', 'read-only': true };
-  expect(planOf('d', config, found)).toBe(found.record);
-  expect(differenceOf(config, found)).toBeUndefined();
+  expect(resolveStartSource('d', config, found)).toBe(found.record);
+  expect(describeConfigDrift(config, found)).toBeUndefined();
   expect(needsRestart(config, found)).toBe(false);
 });

@@ -2,9 +2,9 @@ import { mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { loadConfig, NO_CONFIG, parseConfig } from '../../../daemon/config/load.ts';
-import { remoteMetricsProblem } from '../../../daemon/config/network.ts';
-import { RULE_FORMAT } from '../../../daemon/net/access.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { validateMetricsHost } from '../../../daemon/config/network.ts';
+import { ACCESS_RULE_FORMAT } from '../../../daemon/net/access.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const FILE = '/etc/dmiod/dmiod.toml';
 
@@ -82,14 +82,14 @@ table = "0 8192 mirror disk 2 log 64 2 /srv/a.img 0 dm:raw 0 1 handle_errors"
   });
 });
 
-const LISTEN = 'unix:PATH or tcp:HOST:PORT';
+const LISTEN_FORMAT = 'unix:PATH or tcp:HOST:PORT';
 const KEYS =
   'control, state-dir, listen, socket-mode, metrics, allow-remote-metrics, engine, log-level, auto-re-add, re-add-delay, [hooks], allow-plain-tcp, allow, allow-read, [tls], [limits], [device.NAME]';
 const DEVICE_KEYS =
   'mirror, linear, table, size, log, region-size, metadata, read-policy, cache, leg-timeout, slow-leg, checksums, verify-reads, on-peer-loss, write-mostly, read-only, assume-clean, tls, allow, allow-read';
-const SIZES = 'a size such as 4096, 64KiB, 64K, 1GiB, 1G or 8s (sectors)';
+const SIZE_FORMAT = 'a size such as 4096, 64KiB, 64K, 1GiB, 1G or 8s (sectors)';
 
-const NO_FILE =
+const NBD_SYNTAX_ERROR =
   'invalid leg nbd:x:1: for an NBD server, use nbd://HOST:PORT/NAME or ' +
   'nbd+unix:///NAME?socket=PATH. For a file with this name, use ./nbd:x:1';
 
@@ -100,10 +100,10 @@ const BAD_VALUES: readonly BadValue[] = [
   ['control = ', 'a path must not be empty'],
   ['control = 5', 'expected a path, as a string'],
   [`control = "/${'x'.repeat(107)}"`, 'the socket path is too long: 108 bytes (maximum 107)'],
-  ['listen = "unix:/x"', `expected an array of ${LISTEN}`],
+  ['listen = "unix:/x"', `expected an array of ${LISTEN_FORMAT}`],
   ['listen = []', 'expected at least one address'],
   ['socket-mode = "rw"', 'expected an octal mode as a string, such as "0660"'],
-  ['metrics = "0.0.0.0:9100"', remoteMetricsProblem('0.0.0.0') ?? ''],
+  ['metrics = "0.0.0.0:9100"', validateMetricsHost('0.0.0.0') ?? ''],
   ['log-level = debug', 'a string must be quoted: "debug"'],
   ['log-level = "loud"', 'expected one of trace, debug, info, warn, error, fatal, silent'],
   ['re-add-delay = 0', 'expected seconds, 0.1 to 86400'],
@@ -112,8 +112,8 @@ const BAD_VALUES: readonly BadValue[] = [
 ];
 
 /** The same, of a mirror of /a and /b. */
-const BAD_VALUES_OF_A_MIRROR: readonly BadValue[] = [
-  ['size = "12Q"', `expected ${SIZES}`],
+const BAD_MIRROR_VALUES: readonly BadValue[] = [
+  ['size = "12Q"', `expected ${SIZE_FORMAT}`],
   ['size = 1000', 'expected a positive multiple of 512 bytes'],
   ['region-size = "3K"', 'expected a power of two from 1 KiB to 1 TiB'],
   ['log = "paper"', 'expected "native", "core" or "disk=PATH"'],
@@ -129,7 +129,7 @@ const BAD_VALUES_OF_A_MIRROR: readonly BadValue[] = [
 ];
 
 /** What is wrong with more than one line, or not with the first: the text, the line, the rest of the message. */
-const BAD: readonly (readonly [string, number, string])[] = [
+const BAD_CONFIGS: readonly (readonly [string, number, string])[] = [
   [
     '\nengine = # auto\n\n# more\ncontrol = "c"\n',
     2,
@@ -139,7 +139,7 @@ const BAD: readonly (readonly [string, number, string])[] = [
   ['listen = [\n  "unix:a",\n]\n= 3\n', 4, 'invalid TOML: unexpected token'],
   ['engine = "auto"\nengine = "node"', 2, 'invalid TOML: defining a key multiple times is invalid'],
   ['[device.__proto__]\nlinear = "x"', 1, 'key "__proto__": not allowed'],
-  ['listen = [\n "unix:/x",\n "udp:1"]', 3, `key "listen.1": "udp:1": expected ${LISTEN}`],
+  ['listen = [\n "unix:/x",\n "udp:1"]', 3, `key "listen.1": "udp:1": expected ${LISTEN_FORMAT}`],
   [
     '\nlisten = ["tcp:127.0.0.1:1", "tcp:0.0.0.0:2"]',
     2,
@@ -149,7 +149,7 @@ const BAD: readonly (readonly [string, number, string])[] = [
   ],
   ['[tls]\nmode = "on"', 2, 'key "tls.mode": expected one of off, selective, required'],
   ['[tls]\nmode = "required"', 1, 'key "tls": expected certificates = DIR or psk-file = FILE'],
-  ['allow = ["gid:1", "user:x"]', 1, `key "allow.1": expected ${RULE_FORMAT}`],
+  ['allow = ["gid:1", "user:x"]', 1, `key "allow.1": expected ${ACCESS_RULE_FORMAT}`],
   [
     'allow = ["uid:0", "subject:CN=x"]\n[tls]\nmode = "required"\ncertificates = "x"',
     1,
@@ -179,9 +179,9 @@ const BAD: readonly (readonly [string, number, string])[] = [
   ],
   ['[device.x]', 1, 'key "device.x": expected exactly one of mirror, linear, table; found none'],
   ['[device.a]\nlinear = "x"\nsize = 1G', 3, 'key "size": a string must be quoted: "1G"'],
-  ['[device.a]\nlinear = "x"\nsize =', 3, `key "device.a.size": expected ${SIZES}`],
+  ['[device.a]\nlinear = "x"\nsize =', 3, `key "device.a.size": expected ${SIZE_FORMAT}`],
   ['[device.a]\nlinear = "dm:a"', 2, 'key "device.a.linear": a device cannot use itself as a leg'],
-  ['[device.a]\nlinear = "nbd:x:1"', 2, `key "device.a.linear": ${NO_FILE}`],
+  ['[device.a]\nlinear = "nbd:x:1"', 2, `key "device.a.linear": ${NBD_SYNTAX_ERROR}`],
   [
     '[device.x]\nlinear = "/a"\nassume-clean = true',
     3,
@@ -201,7 +201,7 @@ const BAD: readonly (readonly [string, number, string])[] = [
     4,
     'key "device.x.metadata": external metadata requires the native log',
   ],
-  ['[device.a]\ntable = "0 8 linear nbd:x:1 0"', 2, `key "device.a.table": ${NO_FILE}`],
+  ['[device.a]\ntable = "0 8 linear nbd:x:1 0"', 2, `key "device.a.table": ${NBD_SYNTAX_ERROR}`],
   [
     '[device.x]\ntable = "0 8 zero\\n8 8 nope"',
     2,
@@ -238,11 +238,13 @@ const BAD: readonly (readonly [string, number, string])[] = [
 ];
 
 describe('a bad config file', () => {
-  const folder = tempDirectory();
+  const dir = createTempDir();
 
   function expectRefused(text: string, message: string): void {
-    const refusal = { code: 'bad-config', exit: 1, message: `x.toml:${message}` };
-    expect(() => parseConfig('x.toml', text)).toThrow(expect.objectContaining(refusal) as Error);
+    const expectedError = { code: 'bad-config', exit: 1, message: `x.toml:${message}` };
+    expect(() => parseConfig('x.toml', text)).toThrow(
+      expect.objectContaining(expectedError) as Error,
+    );
   }
 
   it.each(BAD_VALUES)('%s', (line, message) => {
@@ -250,24 +252,24 @@ describe('a bad config file', () => {
     expectRefused(line, `1: key "${key}": ${message}`);
   });
 
-  it.each(BAD_VALUES_OF_A_MIRROR)('of a mirror: %s', (line, message) => {
+  it.each(BAD_MIRROR_VALUES)('of a mirror: %s', (line, message) => {
     const [key = ''] = line.split(' ');
     const text = `[device.x]\nmirror = ["/a", "/b"]\n${line}`;
     expectRefused(text, `3: key "device.x.${key}": ${message}`);
   });
 
-  it.each(BAD)('%j', (text, line, message) => {
+  it.each(BAD_CONFIGS)('%j', (text, line, message) => {
     expectRefused(text, `${line}: ${message}`);
   });
 
   it('that is named must be there; the default need not', () => {
-    expect(() => loadConfig(join(folder, 'none.toml'))).toThrow(
-      `${folder}/none.toml: no such file or directory`,
+    expect(() => loadConfig(join(dir, 'none.toml'))).toThrow(
+      `${dir}/none.toml: no such file or directory`,
     );
-    mkdirSync(join(folder, 'd.toml'));
-    expect(() => loadConfig(join(folder, 'd.toml'))).toThrow(`${folder}/d.toml: is a directory`);
-    writeFileSync(join(folder, 'ok.toml'), 'engine = "node"\n');
-    expect(loadConfig(join(folder, 'ok.toml'))).toEqual({ engine: 'node', device: {} });
+    mkdirSync(join(dir, 'd.toml'));
+    expect(() => loadConfig(join(dir, 'd.toml'))).toThrow(`${dir}/d.toml: is a directory`);
+    writeFileSync(join(dir, 'ok.toml'), 'engine = "node"\n');
+    expect(loadConfig(join(dir, 'ok.toml'))).toEqual({ engine: 'node', device: {} });
   });
 });
 

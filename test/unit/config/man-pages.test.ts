@@ -8,18 +8,18 @@ import { makeProgram } from '../../../daemon/service/command-line.ts';
 import { ROOT } from '../../support/root.ts';
 
 /** Without roff's escapes of hyphens. */
-const pageOf = (name: string): string =>
+const readManPage = (name: string): string =>
   readFileSync(join(ROOT, 'systemd/man', name), 'utf8').replaceAll('\\-', '-');
 
 /** What stands above a text of its own. */
-const entriesOf = (page: string): readonly string[] =>
+const parseEntries = (page: string): readonly string[] =>
   [...page.matchAll(/^\.T[PQ]\n\.B (.+)$/gm)].map(([, entry = '']) => entry);
 
 describe('dmiod.toml(5)', () => {
-  const page = pageOf('dmiod.toml.5');
+  const page = readManPage('dmiod.toml.5');
 
   it('has an entry for every key, and for nothing else', () => {
-    const { tls, limits, hooks, device, ...plain } = configSchema.shape;
+    const { tls, limits, hooks, device, ...topLevel } = configSchema.shape;
     const tables = {
       '[tls]': tls.unwrap().shape,
       '[limits]': limits.unwrap().shape,
@@ -29,20 +29,20 @@ describe('dmiod.toml(5)', () => {
     const keys = Object.entries(tables).flatMap(([table, shape]) =>
       Object.keys(shape).map((key) => `${table} ${key}`),
     );
-    expect([...entriesOf(page)].sort()).toEqual([...Object.keys(plain), ...keys].sort());
+    expect([...parseEntries(page)].sort()).toEqual([...Object.keys(topLevel), ...keys].sort());
   });
 
   it('gives the defaults that the installed dmiod.toml shows', () => {
-    const shown = readFileSync(join(ROOT, 'systemd/dmiod.toml'), 'utf8');
-    const text = shown.replace(/^#(?=\[|[a-z-]+ = )/gm, '');
+    const sampleConfig = readFileSync(join(ROOT, 'systemd/dmiod.toml'), 'utf8');
+    const text = sampleConfig.replace(/^#(?=\[|[a-z-]+ = )/gm, '');
     expect(Object.keys(parseConfig('/etc/dmiod/dmiod.toml', text).device)).toEqual(['data']);
-    const settings = [...shown.matchAll(/^#([a-z-]+) = \[?"?([^\]"\n]+)/gm)];
-    const others = settings.filter(([, key = '', value = '']) => {
+    const settings = [...sampleConfig.matchAll(/^#([a-z-]+) = \[?"?([^\]"\n]+)/gm)];
+    const withoutDefault = settings.filter(([, key = '', value = '']) => {
       const roff = new RegExp(`^\\.B (?:\\[device\\.NAME\\] )?${key}\\n([^]*?)^\\.`, 'm');
       return roff.exec(page)?.[1]?.includes(`Default: ${value}`) !== true;
     });
     // What has no default, and is said to be an example.
-    expect(others.map(([, key]) => key)).toEqual(['mirror', 'run', 'events']);
+    expect(withoutDefault.map(([, key]) => key)).toEqual(['mirror', 'run', 'events']);
   });
 
   it('has an example that is read', () => {
@@ -54,7 +54,7 @@ describe('dmiod.toml(5)', () => {
 describe('dmiod(8)', () => {
   it('has an entry for every option, and for nothing else', () => {
     const options = makeProgram().options.map(({ long }) => long);
-    const entries = entriesOf(pageOf('dmiod.8')).filter((entry) => entry.startsWith('--'));
+    const entries = parseEntries(readManPage('dmiod.8')).filter((entry) => entry.startsWith('--'));
     expect([...entries].sort()).toEqual([...options].sort());
   });
 });

@@ -1,10 +1,15 @@
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { ControlError, ERROR_EXIT, oneLine } from '../../../core/control/error.ts';
-import { idOfLine, parseArgs, parseRequest } from '../../../core/control/messages.ts';
-import { nameError } from '../../../core/control/name.ts';
-import { encodeLine, errorOfReply, parseReply, replyErrorOf } from '../../../core/control/reply.ts';
+import { ControlError, ERROR_EXIT, escapeControlChars } from '../../../core/control/error.ts';
+import { extractRequestId, parseArgs, parseRequest } from '../../../core/control/messages.ts';
+import { validateDeviceName } from '../../../core/control/name.ts';
+import {
+  encodeLine,
+  fromReplyError,
+  parseReply,
+  toReplyError,
+} from '../../../core/control/reply.ts';
 import { VERSION } from '../../../core/control/version.ts';
 import { ROOT } from '../../support/root.ts';
 
@@ -38,9 +43,9 @@ describe('a request', () => {
   });
 
   it('tells its id even when it is broken otherwise', () => {
-    expect(idOfLine('{"id":3,"command":9}')).toBe(3);
-    expect(idOfLine('{"id":"3"}')).toBeNull();
-    expect(idOfLine('nonsense')).toBeNull();
+    expect(extractRequestId('{"id":3,"command":9}')).toBe(3);
+    expect(extractRequestId('{"id":"3"}')).toBeNull();
+    expect(extractRequestId('nonsense')).toBeNull();
   });
 });
 
@@ -48,8 +53,8 @@ describe('a reply', () => {
   it('goes over the wire and back', () => {
     for (const reply of [
       { id: 1, result: { devices: [] } },
-      { id: 3, error: replyErrorOf(new ControlError('no-device', 'no device x')) },
-      { id: null, error: replyErrorOf(new ControlError('bad-request', 'invalid request')) },
+      { id: 3, error: toReplyError(new ControlError('no-device', 'no device x')) },
+      { id: null, error: toReplyError(new ControlError('bad-request', 'invalid request')) },
     ]) {
       expect(parseReply(encodeLine(reply))).toEqual(reply);
     }
@@ -69,9 +74,9 @@ describe('a reply', () => {
   });
 
   it('carries an error with its exit code; an unknown code is internal', () => {
-    const error = errorOfReply({ code: 'no-leg', exit: 4, message: 'no leg' });
+    const error = fromReplyError({ code: 'no-leg', exit: 4, message: 'no leg' });
     expect([error.code, error.exit, error.message]).toEqual(['no-leg', 4, 'no leg']);
-    expect(errorOfReply({ code: 'new', exit: 9, message: 'm' }).code).toBe('internal');
+    expect(fromReplyError({ code: 'new', exit: 9, message: 'm' }).code).toBe('internal');
   });
 });
 
@@ -94,7 +99,7 @@ describe('errors', () => {
     expect(new ControlError('bad-leg', 'leg a\nb\u001b[2J').message).toBe(
       'leg a\\u000ab\\u001b[2J',
     );
-    expect(oneLine('plain "text" äöü')).toBe('plain "text" äöü');
+    expect(escapeControlChars('plain "text" äöü')).toBe('plain "text" äöü');
   });
 });
 
@@ -102,7 +107,7 @@ describe('a device name', () => {
   it.each(['data', 'Data 1', 'a.b', '.hidden', 'größe', '0', 'x'.repeat(127)])(
     '%s is one',
     (name) => {
-      expect(nameError(name)).toBeUndefined();
+      expect(validateDeviceName(name)).toBeUndefined();
     },
   );
 
@@ -117,9 +122,9 @@ describe('a device name', () => {
     ['x'.repeat(128), '128 bytes (maximum 127)'],
     ['ö'.repeat(64), '128 bytes (maximum 127)'],
     ['\ud800', 'well-formed'],
-  ])('%j is none', (name, why) => {
-    expect(nameError(name)).toContain(why);
-    expect(nameError(name)).not.toMatch(/[\n\0]/);
+  ])('%j is none', (name, message) => {
+    expect(validateDeviceName(name)).toContain(message);
+    expect(validateDeviceName(name)).not.toMatch(/[\n\0]/);
   });
 });
 

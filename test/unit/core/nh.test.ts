@@ -1,29 +1,34 @@
 import { readFileSync } from 'node:fs';
 import wabt from 'wabt';
-import { CODE, NH_BYTES, summableMemory, sumOfBlock } from '../../../core/base/nh.ts';
+import {
+  NH_WASM_HEX,
+  NH_BYTES,
+  allocateHashableMemory,
+  computeBlockChecksum,
+} from '../../../core/base/nh.ts';
 
 const SOURCE = new URL('../../../../core/base/nh.wat', import.meta.url);
 
 const MASK = (1n << 64n) - 1n;
 
 /** What core/mirror/format.md says, word by word. */
-function sumInWords(block: Uint8Array, number: number): number {
+function referenceChecksum(block: Uint8Array, blockNumber: number): number {
   const view = new DataView(block.buffer, block.byteOffset, NH_BYTES);
-  const sum = nhOf((i) => view.getUint32(4 * i, true));
-  if (sum === nhOf(() => 0)) return 1;
-  let mixed = (sum + BigInt(number >>> 0) * 0x9e3779b97f4a7c15n) & MASK;
+  const sum = computeNh((i) => view.getUint32(4 * i, true));
+  if (sum === computeNh(() => 0)) return 1;
+  let mixed = (sum + BigInt(blockNumber >>> 0) * 0x9e3779b97f4a7c15n) & MASK;
   mixed = ((mixed ^ (mixed >> 32n)) * 0xd6e8feb86659fd93n) & MASK;
   return Math.max(2, Number(mixed >> 32n));
 }
 
-function nhOf(wordAt: (i: number) => number): bigint {
-  const keyed = (i: number): bigint => BigInt((wordAt(i) + keyOf(i)) >>> 0);
+function computeNh(readWord: (i: number) => number): bigint {
+  const keyed = (i: number): bigint => BigInt((readWord(i) + computeKey(i)) >>> 0);
   let sum = 0n;
   for (let i = 0; i < NH_BYTES / 4; i += 1) if (i % 8 < 4) sum += keyed(i) * keyed(i + 4);
   return sum & MASK;
 }
 
-function keyOf(i: number): number {
+function computeKey(i: number): number {
   let key = i + 1;
   key = Math.imul(key ^ (key >>> 16), 0x85ebca6b);
   key = Math.imul(key ^ (key >>> 13), 0xc2b2ae35);
@@ -37,42 +42,50 @@ it('runs what nh.wat says', async () => {
   const text = readFileSync(SOURCE, 'utf8');
   const { buffer } = parseWat('nh.wat', text, { simd: true }).toBinary({});
   // After a change: this is the new CODE.
-  expect(CODE).toBe(Buffer.from(buffer).toString('hex'));
+  expect(NH_WASM_HEX).toBe(Buffer.from(buffer).toString('hex'));
 });
 
 describe('the sum of a block', () => {
-  it.each([0, 1, 512, 4096, 8192])('is what the format says, from byte %i', (at) => {
-    const block = bytes.subarray(at, at + NH_BYTES);
-    for (const number of [0, 1, 77, 2 ** 31, 2 ** 32 - 1, 2 ** 32 + 3]) {
-      expect(sumOfBlock(bytes, at, number)).toBe(sumInWords(block, number));
+  it.each([0, 1, 512, 4096, 8192])('is what the format says, from byte %i', (offset) => {
+    const block = bytes.subarray(offset, offset + NH_BYTES);
+    for (const blockNumber of [0, 1, 77, 2 ** 31, 2 ** 32 - 1, 2 ** 32 + 3]) {
+      expect(computeBlockChecksum(bytes, offset, blockNumber)).toBe(
+        referenceChecksum(block, blockNumber),
+      );
     }
   });
 
   it('is the same wherever the block lies', () => {
-    const summable = summableMemory(bytes.length);
-    summable.set(bytes);
-    for (const at of [0, 512, 8192]) {
-      expect(sumOfBlock(summable, at, 5)).toBe(sumOfBlock(bytes, at, 5));
-      expect(sumOfBlock(summable.subarray(at), 0, 5)).toBe(sumOfBlock(bytes, at, 5));
+    const wasmMemory = allocateHashableMemory(bytes.length);
+    wasmMemory.set(bytes);
+    for (const offset of [0, 512, 8192]) {
+      expect(computeBlockChecksum(wasmMemory, offset, 5)).toBe(
+        computeBlockChecksum(bytes, offset, 5),
+      );
+      expect(computeBlockChecksum(wasmMemory.subarray(offset), 0, 5)).toBe(
+        computeBlockChecksum(bytes, offset, 5),
+      );
     }
   });
 
   it('is 1 for zeros, anywhere', () => {
     const zeros = new Uint8Array(NH_BYTES);
-    expect([0, 9].map((number) => sumOfBlock(zeros, 0, number))).toEqual([1, 1]);
+    expect([0, 9].map((blockNumber) => computeBlockChecksum(zeros, 0, blockNumber))).toEqual([
+      1, 1,
+    ]);
   });
 
   it('is another for every bit that flips', () => {
-    const right = sumOfBlock(bytes, 0, 3);
+    const expected = computeBlockChecksum(bytes, 0, 3);
     const block = bytes.slice(0, NH_BYTES);
-    const missed: number[] = [];
-    for (const [at, byte] of bytes.subarray(0, NH_BYTES).entries()) {
+    const undetected: number[] = [];
+    for (const [offset, byte] of bytes.subarray(0, NH_BYTES).entries()) {
       for (let bit = 1; bit < 256; bit *= 2) {
-        block[at] = byte ^ bit;
-        if (sumOfBlock(block, 0, 3) === right) missed.push(8 * at + bit);
+        block[offset] = byte ^ bit;
+        if (computeBlockChecksum(block, 0, 3) === expected) undetected.push(8 * offset + bit);
       }
-      block[at] = byte;
+      block[offset] = byte;
     }
-    expect(missed).toEqual([]);
+    expect(undetected).toEqual([]);
   });
 });

@@ -11,67 +11,71 @@ import {
 } from 'node:fs';
 import { join } from 'node:path';
 
-import { removeReplaced, ReplacedFile } from '../../../daemon/state/atomic-file.ts';
-import { smallFileSystem } from '../../support/process/faulty-leg.ts';
+import { removeFileDurably, AtomicFile } from '../../../daemon/state/atomic-file.ts';
+import { mountSmallTmpfs } from '../../support/process/faulty-leg.ts';
 import { describeAsRoot } from '../../support/process/root-only.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const PAGE_BYTES = 4096;
-const folder = tempDirectory();
-const textOf = (generation: number): string => `${generation} ${'x'.repeat(6000)}\n`;
+const dir = createTempDir();
+const makeText = (generation: number): string => `${generation} ${'x'.repeat(6000)}\n`;
 
 describeAsRoot('a file on a full disk', () => {
-  let small: string;
+  let mountPoint: string;
   let path: string;
-  let file: ReplacedFile;
-  let times = 0;
-  const replaced = (): void => {
-    times += 1;
+  let file: AtomicFile;
+  let replaceCount = 0;
+  const onReplaced = (): void => {
+    replaceCount += 1;
   };
-  const fill = (): void => {
-    expect(() => writeFileSync(join(small, 'filler'), Buffer.alloc(2 ** 21))).toThrow('ENOSPC');
+  const fillDisk = (): void => {
+    expect(() => writeFileSync(join(mountPoint, 'filler'), Buffer.alloc(2 ** 21))).toThrow(
+      'ENOSPC',
+    );
   };
 
   beforeEach(async () => {
-    small = smallFileSystem(mkdtempSync(join(folder, 'test-')), 1);
-    mkdirSync(join(small, 'devices'));
-    path = join(small, 'devices/d.json');
-    file = new ReplacedFile(path);
-    await file.replace(textOf(0), replaced);
+    mountPoint = mountSmallTmpfs(mkdtempSync(join(dir, 'test-')), 1);
+    mkdirSync(join(mountPoint, 'devices'));
+    path = join(mountPoint, 'devices/d.json');
+    file = new AtomicFile(path);
+    await file.replace(makeText(0), onReplaced);
   });
 
   it('is replaced again and again, also by a daemon that has just started', async () => {
-    fill();
-    for (let i = 1; i < 20; i += 1) await file.replace(textOf(i), replaced);
-    expect(readFileSync(path, 'utf8')).toBe(textOf(19));
-    await new ReplacedFile(path).replace(textOf(20), replaced);
-    expect(readFileSync(path, 'utf8')).toBe(textOf(20));
-    expect(times).toBe(21);
+    fillDisk();
+    for (let i = 1; i < 20; i += 1) await file.replace(makeText(i), onReplaced);
+    expect(readFileSync(path, 'utf8')).toBe(makeText(19));
+    await new AtomicFile(path).replace(makeText(20), onReplaced);
+    expect(readFileSync(path, 'utf8')).toBe(makeText(20));
+    expect(replaceCount).toBe(21);
   });
 
   it('is whole where a part of it finds room', async () => {
-    fill();
-    const filler = join(small, 'filler');
+    fillDisk();
+    const filler = join(mountPoint, 'filler');
     truncateSync(filler, statSync(filler).size - PAGE_BYTES);
     for (let i = 1; i < 6; i += 1) {
-      await file.replace(textOf(i), replaced);
-      expect(readFileSync(path, 'utf8')).toBe(textOf(i));
+      await file.replace(makeText(i), onReplaced);
+      expect(readFileSync(path, 'utf8')).toBe(makeText(i));
     }
   });
 
   it('keeps what it held where even that room is taken', async () => {
-    rmSync(join(small, 'spare'), { recursive: true });
-    fill();
-    await expect(file.replace(textOf(1), replaced)).rejects.toThrow('ENOSPC');
-    expect(readFileSync(path, 'utf8')).toBe(textOf(0));
-    rmSync(join(small, 'filler'));
-    await file.replace(textOf(2), replaced);
-    expect(readFileSync(path, 'utf8')).toBe(textOf(2));
+    rmSync(join(mountPoint, 'spare'), { recursive: true });
+    fillDisk();
+    await expect(file.replace(makeText(1), onReplaced)).rejects.toThrow('ENOSPC');
+    expect(readFileSync(path, 'utf8')).toBe(makeText(0));
+    rmSync(join(mountPoint, 'filler'));
+    await file.replace(makeText(2), onReplaced);
+    expect(readFileSync(path, 'utf8')).toBe(makeText(2));
   });
 
   it('leaves no spare one when it is removed', async () => {
-    expect(existsSync(join(small, 'spare/d.json'))).toBe(true);
-    await removeReplaced(path);
-    expect([path, join(small, 'spare/d.json')].filter((each) => existsSync(each))).toEqual([]);
+    expect(existsSync(join(mountPoint, 'spare/d.json'))).toBe(true);
+    await removeFileDurably(path);
+    expect(
+      [path, join(mountPoint, 'spare/d.json')].filter((candidate) => existsSync(candidate)),
+    ).toEqual([]);
   });
 });

@@ -3,41 +3,41 @@ import { mkdirSync, writeFileSync } from 'node:fs';
 import { dirname, join } from 'node:path';
 
 import { call } from '../../../cli/client/connection.ts';
-import { NbdBlocks } from '../../../daemon/attach/nbd-sysfs.ts';
-import { readRecord, writeRecord } from '../../../daemon/attach/attach-state.ts';
-import { Daemon, type Settings } from '../../../daemon/service/daemon.ts';
-import { DEFAULT_RETURN } from '../../../daemon/devices/manage/auto-re-add.ts';
+import { NbdSysfs } from '../../../daemon/attach/nbd-sysfs.ts';
+import { readAttachState, writeAttachState } from '../../../daemon/attach/attach-state.ts';
+import { Daemon, type DaemonSettings } from '../../../daemon/service/daemon.ts';
+import { DEFAULT_RE_ADD_POLICY } from '../../../daemon/devices/manage/auto-re-add.ts';
 import { openLog } from '../../../daemon/log/log.ts';
 import { describeAsRoot } from '../../support/process/root-only.ts';
-import { slowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { installSlowNbdClient } from '../../support/fakes/slow-nbd-client.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const PID = 812;
 /** No machine has it: nothing of the kernel's is touched. */
 const INDEX = 9999;
 
-const folder = tempDirectory();
+const dir = createTempDir();
 
-function plant(path: string, text: string): void {
+function writeFakeFile(path: string, text: string): void {
   mkdirSync(dirname(path), { recursive: true });
   writeFileSync(path, text);
 }
 
 function startDaemon(
   root: string,
-  devices: Settings['devices'],
+  devices: DaemonSettings['devices'],
   control: string | null,
 ): Promise<Daemon> {
-  const settings: Settings = {
+  const settings: DaemonSettings = {
     control,
     stateDir: join(root, 'state'),
     listen: [],
     metrics: null,
     devices,
     engine: 'node',
-    legReturn: DEFAULT_RETURN,
-    first: null,
-    nbdBlocks: new NbdBlocks(root),
+    autoReAdd: DEFAULT_RE_ADD_POLICY,
+    initialDevice: null,
+    nbdBlocks: new NbdSysfs(root),
   };
   return Daemon.start(settings, openLog('silent'));
 }
@@ -45,42 +45,44 @@ function startDaemon(
 it.each([
   ['may be written to stays with who has it', '0', 'failed'],
   ['may only be read, as a device below others, is lent', '1', 'in-sync'],
-])('attached before: what %s', async (_, readOnly, wanted) => {
-  const root = join(folder, wanted);
+])('attached before: what %s', async (_, readOnly, expectedState) => {
+  const root = join(dir, expectedState);
   const stateDir = join(root, 'state');
-  plant(join(root, 'proc/sys/kernel/random/boot_id'), 'boot-1\n');
-  plant(join(root, `sys/block/nbd${INDEX}/pid`), `${PID}\n`);
-  plant(join(root, `sys/block/nbd${INDEX}/ro`), `${readOnly}\n`);
+  writeFakeFile(join(root, 'proc/sys/kernel/random/boot_id'), 'boot-1\n');
+  writeFakeFile(join(root, `sys/block/nbd${INDEX}/pid`), `${PID}\n`);
+  writeFakeFile(join(root, `sys/block/nbd${INDEX}/ro`), `${readOnly}\n`);
   mkdirSync(stateDir);
-  const times = { timeoutSeconds: 10, deadSeconds: 300 };
-  writeRecord(join(stateDir, 'attached.json'), 'boot-1', [
-    { index: INDEX, name: 'data', connections: 1, ...times, sizeBytes: 2 ** 20, pid: PID },
+  const timeouts = { timeoutSeconds: 10, deadSeconds: 300 };
+  writeAttachState(join(stateDir, 'attached.json'), 'boot-1', [
+    { index: INDEX, name: 'data', connections: 1, ...timeouts, sizeBytes: 2 ** 20, pid: PID },
   ]);
   const devices = { data: { table: '0 2048 zero' }, top: { linear: 'dm:data' } };
   const daemon = await startDaemon(root, devices, null);
   const [top] = await daemon.manager.status('top');
   await daemon.stop(0);
-  expect(top?.state).toBe(wanted);
-  if (wanted === 'failed') {
+  expect(top?.state).toBe(expectedState);
+  if (expectedState === 'failed') {
     expect(top?.reason).toContain(`leg dm:data: device data is attached as /dev/nbd${INDEX}`);
   }
 });
 
 describeAsRoot('a stop in the middle of an attach', () => {
   it('comes after it: it is told, and on record for the next daemon', async () => {
-    const root = join(folder, 'stop');
+    const root = join(dir, 'stop');
     const control = join(root, 'control');
-    plant(join(root, `sys/block/nbd${INDEX}/size`), '0\n');
+    writeFakeFile(join(root, `sys/block/nbd${INDEX}/size`), '0\n');
     const daemon = await startDaemon(root, { data: { table: '0 2048 zero' } }, control);
-    const client = slowNbdClient(root, INDEX, PID);
+    const client = installSlowNbdClient(root, INDEX, PID);
     const device = `/dev/nbd${INDEX}`;
     const attached = call(control, 'attach', { name: 'data', device, connections: 1 });
-    await client.connected();
+    await client.waitForConnect();
     const stopped = daemon.stop(0);
-    client.goOn();
+    client.resume();
     expect(await attached).toMatchObject({ device, name: 'data' });
     await stopped;
-    expect(readRecord(join(root, 'state/attached.json'), '')).toMatchObject([{ index: INDEX }]);
+    expect(readAttachState(join(root, 'state/attached.json'), '')).toMatchObject([
+      { index: INDEX },
+    ]);
     client.remove();
   });
 });

@@ -5,13 +5,22 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
-import { fdOf } from '../../../daemon/net/socket-handoff.ts';
-import { unfencedOf } from '../../../daemon/remote/fence.ts';
-import { enter, openLedger, waitedSinceMs, wasInUse } from '../../../daemon/remote/ledger.ts';
-import { sightsOf, traceOf, type Trace } from '../../../daemon/remote/socket-trace.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { getSocketFd } from '../../../daemon/net/socket-handoff.ts';
+import { countUnfenced } from '../../../daemon/remote/fence.ts';
+import {
+  recordConnection,
+  openConnectionLedger,
+  getFenceWaitStartMs,
+  wasUsedByPreviousDaemon,
+} from '../../../daemon/remote/ledger.ts';
+import {
+  readOrphanStates,
+  traceSocket,
+  type SocketTrace,
+} from '../../../daemon/remote/socket-trace.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const dir = tempDirectory();
+const dir = createTempDir();
 const accepted: Socket[] = [];
 const servers = [1, 2].map(() =>
   createServer({ allowHalfOpen: true }, (socket) => {
@@ -23,16 +32,17 @@ afterAll(() => {
   for (const server of servers) server.close();
 });
 
-const sightOf = (trace: Trace): string => sightsOf([trace])[0] ?? 'none';
+const getSocketState = (trace: SocketTrace): string => readOrphanStates([trace])[0] ?? 'none';
 
-async function until(trace: Trace, sight: string): Promise<void> {
-  while (sightOf(trace) !== sight) await sleep(5);
+async function waitForState(trace: SocketTrace, state: string): Promise<void> {
+  while (getSocketState(trace) !== state) await sleep(5);
 }
 
 /** Two ends of a connection. */
-async function connected(where: string | number): Promise<readonly [Socket, Socket]> {
+async function connectPair(address: string | number): Promise<readonly [Socket, Socket]> {
   accepted.length = 0;
-  const options = typeof where === 'string' ? { path: where } : { port: where, host: '127.0.0.1' };
+  const options =
+    typeof address === 'string' ? { path: address } : { port: address, host: '127.0.0.1' };
   const client = createConnection({ ...options, allowHalfOpen: true }).on('error', () => undefined);
   while (accepted[0] === undefined) await sleep(1);
   return [client, accepted[0]];
@@ -45,34 +55,34 @@ describe('what the kernel shows', () => {
     // A server's socket may have been moved since.
     const moved = join(dir, 'moved');
     renameSync(path, moved);
-    const [client, server] = await connected(moved);
-    const trace = traceOf(fdOf(client) ?? -1) ?? { table: 'unix', name: 'none' };
+    const [client, server] = await connectPair(moved);
+    const trace = traceSocket(getSocketFd(client) ?? -1) ?? { table: 'unix', name: 'none' };
     expect(trace).toEqual({ table: 'unix', name: path });
-    expect(sightOf(trace)).toBe('closed by the server');
+    expect(getSocketState(trace)).toBe('closed by the server');
     client.destroy();
-    await until(trace, 'under way');
+    await waitForState(trace, 'under way');
     server.destroy();
-    await until(trace, 'closed by the server');
+    await waitForState(trace, 'closed by the server');
   });
 
   it.each([
     ['its end', (server: Socket) => server.end(), 'closed by the server'],
     ['a reply, which is reset', (server: Socket) => server.write('late'), 'out of sight'],
-  ])('of TCP: under way until the server sends %s', async (_, act, sight) => {
+  ])('of TCP: under way until the server sends %s', async (_, action, state) => {
     const server = servers[1];
     if (server?.listening === false) {
       await new Promise<void>((done) => server.listen(0, '127.0.0.1', done));
     }
-    const [client, other] = await connected((server?.address() as AddressInfo).port);
-    const trace = traceOf(fdOf(client) ?? -1);
+    const [client, other] = await connectPair((server?.address() as AddressInfo).port);
+    const trace = traceSocket(getSocketFd(client) ?? -1);
     expect(trace?.table).toBe('tcp');
     if (trace === undefined) return;
     // In use by a process, and not by one that is gone.
-    expect(sightOf(trace)).toBe('out of sight');
+    expect(getSocketState(trace)).toBe('out of sight');
     client.destroy();
-    await until(trace, 'under way');
-    act(other);
-    await until(trace, sight);
+    await waitForState(trace, 'under way');
+    action(other);
+    await waitForState(trace, state);
   });
 });
 
@@ -84,8 +94,10 @@ describe('the record', () => {
   const unix = { table: 'unix', name: '/x.sock' } as const;
 
   it('has what is in use, and is no more when nothing is', () => {
-    openLedger(dir, SILENT_LOG);
-    const strikes = ['a', 'b'].map((key) => enter({ keys: [key], timeoutMs: 1000, trace }));
+    openConnectionLedger(dir, SILENT_LOG);
+    const removers = ['a', 'b'].map((key) =>
+      recordConnection({ keys: [key], timeoutMs: 1000, trace }),
+    );
     expect(JSON.parse(readFileSync(path, 'utf8'))).toEqual({
       ...{ format: 1, bootId, network },
       connections: [
@@ -93,25 +105,30 @@ describe('the record', () => {
         { keys: ['b'], timeoutMs: 1000, trace },
       ],
     });
-    for (const strike of strikes) strike();
+    for (const remove of removers) remove();
     expect(existsSync(path)).toBe(false);
   });
 
   /** A daemon starts after one that had a connection to the export `key`. */
-  function startAfter(key: string, boot: string, one: Trace, timeoutMs: number): void {
-    const connections = [{ keys: [key], timeoutMs, trace: one }];
+  function startWithRecord(
+    key: string,
+    boot: string,
+    connectionTrace: SocketTrace,
+    timeoutMs: number,
+  ): void {
+    const connections = [{ keys: [key], timeoutMs, trace: connectionTrace }];
     writeFileSync(path, JSON.stringify({ format: 1, bootId: boot, network, connections }));
-    openLedger(dir, SILENT_LOG);
+    openConnectionLedger(dir, SILENT_LOG);
   }
 
   it('counts what is out of sight as not fenced for its time-out, and then strikes it out', async () => {
     const keys = ['brief'];
     const startMs = performance.now();
-    startAfter('brief', bootId, trace, 300);
-    while (unfencedOf(keys) > 0) await sleep(5);
+    startWithRecord('brief', bootId, trace, 300);
+    while (countUnfenced(keys) > 0) await sleep(5);
     expect(performance.now() - startMs).toBeGreaterThanOrEqual(300);
-    expect(waitedSinceMs(keys)).toBeUndefined();
-    expect([existsSync(path), wasInUse(keys)]).toEqual([false, true]);
+    expect(getFenceWaitStartMs(keys)).toBeUndefined();
+    expect([existsSync(path), wasUsedByPreviousDaemon(keys)]).toEqual([false, true]);
   });
 
   it.each([
@@ -119,11 +136,11 @@ describe('the record', () => {
     ['of another boot, which was longer ago: not at all', 'other', trace, 300, 0],
     ['of another boot, which was a moment ago', 'other', trace, 1e12, 1],
     ['of a unix socket, whose server has gone with its boot', 'other', unix, 1e12, 0],
-  ])('counts as not fenced %s', async (name, boot, one, timeoutMs, count) => {
-    startAfter(name, boot, one, timeoutMs);
+  ])('counts as not fenced %s', async (name, boot, connectionTrace, timeoutMs, count) => {
+    startWithRecord(name, boot, connectionTrace, timeoutMs);
     await sleep(1);
-    expect(unfencedOf([name])).toBe(count);
-    expect(waitedSinceMs([name]) === undefined).toBe(count === 0);
-    if (count > 0) expect(wasInUse([name])).toBe(true);
+    expect(countUnfenced([name])).toBe(count);
+    expect(getFenceWaitStartMs([name]) === undefined).toBe(count === 0);
+    if (count > 0) expect(wasUsedByPreviousDaemon([name])).toBe(true);
   });
 });

@@ -11,43 +11,43 @@ import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
 import { MAX_REQUEST_BYTES } from '../../../core/control/messages.ts';
 import { ControlServer } from '../../../daemon/control/server.ts';
-import type { Handler } from '../../../daemon/control/server.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import type { CommandHandler } from '../../../daemon/control/server.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const folder = tempDirectory();
+const dir = createTempDir();
 let path = '';
 let count = 0;
 let server: ControlServer;
 
-const handler: Handler = async ({ command }, signal) => {
+const handler: CommandHandler = async ({ command }, signal) => {
   if (command === 'ls') return { devices: [] };
   if (command === 'targets') {
-    printed += 1;
+    largeReplyCount += 1;
     return 'x'.repeat(1_000_000);
   }
   if (command === 'deps') throw new ControlError('no-device', 'no device x');
   if (command === 'create') {
-    await new Promise<void>((end) => (endCreate = end));
+    await new Promise<void>((resolve) => (finishCreate = resolve));
     return { name: 'x' };
   }
   if (command === 'wait') {
     waiting += 1;
-    await new Promise((gone) => {
-      signal.addEventListener('abort', gone);
+    await new Promise((resolve) => {
+      signal.addEventListener('abort', resolve);
     });
     aborted += 1;
     return {};
   }
   throw new Error('a defect');
 };
-let printed = 0;
+let largeReplyCount = 0;
 let aborted = 0;
 let waiting = 0;
-let endCreate: (() => void) | null = null;
+let finishCreate: (() => void) | null = null;
 
 beforeEach(async () => {
   count += 1;
-  path = join(folder, `c${count}`);
+  path = join(dir, `c${count}`);
   server = await ControlServer.listen(path, SILENT_LOG, handler);
 });
 afterEach(() => {
@@ -56,21 +56,21 @@ afterEach(() => {
 });
 
 /** Sends the text, in pieces if there are several, and collects what comes until `replies` lines did or the end. */
-function talk(pieces: readonly string[], replies: number): Promise<string[]> {
-  return new Promise((tell) => {
+function exchange(chunks: readonly string[], replyCount: number): Promise<string[]> {
+  return new Promise((resolve) => {
     let text = '';
     const socket: Socket = connect(path);
     const done = (): void => {
       socket.destroy();
-      tell(text.split('\n').filter((line) => line !== ''));
+      resolve(text.split('\n').filter((line) => line !== ''));
     };
     socket.on('data', (data) => {
       text += data.toString();
-      if (text.split('\n').length > replies) done();
+      if (text.split('\n').length > replyCount) done();
     });
     socket.on('close', done);
     socket.on('error', done);
-    for (const piece of pieces) socket.write(piece);
+    for (const chunk of chunks) socket.write(chunk);
   });
 }
 
@@ -84,14 +84,14 @@ describe('the control socket', () => {
       '{"id":1,"comm',
       'and":"ls"}\n\n{"id":2,"command":"deps","args":{"name":"x"}}\n',
     ];
-    expect((await talk(lines, 2)).map((line) => JSON.parse(line) as unknown)).toEqual([
+    expect((await exchange(lines, 2)).map((line) => JSON.parse(line) as unknown)).toEqual([
       { id: 1, result: { devices: [] } },
       { id: 2, error: { code: 'no-device', exit: 4, message: 'no device x' } },
     ]);
   });
 
   it('answers nonsense with an error, and goes on', async () => {
-    const replies = await talk(
+    const replies = await exchange(
       ['nonsense\n{"id":5,"command":"fly"}\n{"id":6,"command":"ls"}\n'],
       3,
     );
@@ -101,14 +101,14 @@ describe('the control socket', () => {
   });
 
   it('tells of a defect without its stack', async () => {
-    const [reply] = await talk(['{"id":1,"command":"version"}\n'], 1);
+    const [reply] = await exchange(['{"id":1,"command":"version"}\n'], 1);
     expect(reply).toBe(
       '{"id":1,"error":{"code":"internal","exit":1,"message":"internal error: a defect; see the daemon\'s log"}}',
     );
   });
 
   it('hangs up on a line that does not end', async () => {
-    const [reply] = await talk(['x'.repeat(MAX_REQUEST_BYTES), 'y'], 100);
+    const [reply] = await exchange(['x'.repeat(MAX_REQUEST_BYTES), 'y'], 100);
     expect(reply).toContain('the request is too long (maximum 524288 bytes)');
   });
 
@@ -117,7 +117,7 @@ describe('the control socket', () => {
       { length: 33 },
       (_, id) => `{"id":${id},"command":"wait","args":{"name":"x"}}\n`,
     );
-    const [reply] = await talk(requests, 1);
+    const [reply] = await exchange(requests, 1);
     expect(reply).toBe(
       '{"id":32,"error":{"code":"busy","exit":5,"message":"too many ' +
         'concurrent requests on this connection (maximum 32)"}}',
@@ -136,7 +136,7 @@ describe('the control socket', () => {
     waiter.end('{"id":1,"command":"wait","args":{"name":"x"}}\n');
     while (waiting === before.waiting) await delay(1);
     // Who comes later is answered after all that he has caused.
-    await talk(['{"id":1,"command":"ls"}\n'], 1);
+    await exchange(['{"id":1,"command":"ls"}\n'], 1);
     expect(aborted).toBe(before.aborted);
     waiter.destroy();
     while (aborted === before.aborted) await delay(1);
@@ -156,25 +156,25 @@ describe('the control socket', () => {
     const socket = connect(path).pause();
     for (let id = 0; id < 20; id += 1) {
       socket.write(`{"id":${id},"command":"targets"}\n`);
-      await talk(['{"id":1,"command":"ls"}\n'], 1);
+      await exchange(['{"id":1,"command":"ls"}\n'], 1);
     }
-    expect(printed).toBeLessThan(5);
+    expect(largeReplyCount).toBeLessThan(5);
     // He is answered when he does.
     socket.end();
     expect((await text(socket)).match(/\n/g)).toHaveLength(20);
-    expect(printed).toBe(20);
+    expect(largeReplyCount).toBe(20);
   });
 
   it('ends when who has changed something is told, and who waits is let go', async () => {
-    const idle = talk([], 1);
+    const idle = exchange([], 1);
     const before = waiting;
-    const waiter = talk(['{"id":1,"command":"wait","args":{"name":"x"}}\n'], 1);
-    const creating = talk(['{"id":2,"command":"create","args":{"name":"x"}}\n'], 1);
-    while (endCreate === null || waiting === before) await delay(1);
+    const waiter = exchange(['{"id":1,"command":"wait","args":{"name":"x"}}\n'], 1);
+    const creating = exchange(['{"id":2,"command":"create","args":{"name":"x"}}\n'], 1);
+    while (finishCreate === null || waiting === before) await delay(1);
     const closed = server.drain();
     expect(await idle).toEqual([]);
     expect(await waiter).toEqual(['{"id":1,"result":{}}']);
-    endCreate();
+    finishCreate();
     await closed;
     expect(await creating).toEqual(['{"id":2,"result":{"name":"x"}}']);
   });

@@ -1,14 +1,14 @@
 import { mkdirSync, writeFileSync } from 'node:fs';
 
-import { pathOfNumber } from '../../../daemon/legs/device-number.ts';
-import { Place } from '../../support/process/sandbox.ts';
+import { resolveDeviceNumber } from '../../../daemon/legs/device-number.ts';
+import { Sandbox } from '../../support/process/sandbox.ts';
 import { withAbsolutePaths } from '../../../daemon/table/table.ts';
 
-const place = new Place();
+const sandbox = new Sandbox();
 
 /** What sysfs has of a disk, and of a device that device mapper has made. */
-function plantDevices(): string {
-  const sys = place.path('block');
+function createFakeSysfs(): string {
+  const sys = sandbox.path('block');
   mkdirSync(`${sys}/98:16`, { recursive: true });
   writeFileSync(`${sys}/98:16/uevent`, 'MAJOR=98\nMINOR=16\nDEVNAME=ubdb\nDEVTYPE=disk\n');
   mkdirSync(`${sys}/254:0/dm`, { recursive: true });
@@ -18,12 +18,12 @@ function plantDevices(): string {
 }
 
 it('finds the name of a device by its number, as dmsetup prints it', () => {
-  const sys = plantDevices();
-  expect(pathOfNumber('98:16', sys)).toBe('/dev/ubdb');
+  const sys = createFakeSysfs();
+  expect(resolveDeviceNumber('98:16', sys)).toBe('/dev/ubdb');
   // Numbers of device mapper are given anew at each boot, and dm-0 with them.
-  expect(pathOfNumber('254:0', sys)).toBe('/dev/mapper/vg-leg');
+  expect(resolveDeviceNumber('254:0', sys)).toBe('/dev/mapper/vg-leg');
   for (const word of ['/dev/sda', 'a:1', '8:', '8', './98:16', '98:16:0']) {
-    expect(pathOfNumber(word, sys)).toBeUndefined();
+    expect(resolveDeviceNumber(word, sys)).toBeUndefined();
   }
 });
 

@@ -1,4 +1,4 @@
-import { kernelCheck } from '../../../daemon/tools/doctor.ts';
+import { checkKernelVersion } from '../../../daemon/tools/doctor.ts';
 
 it.each([
   ['6.1.0-18-amd64', 'ok'],
@@ -7,7 +7,11 @@ it.each([
   ['5.6.19', 'warn'],
   ['4.19.0-26-amd64', 'warn'],
   ['unknown', 'warn'],
-])('Linux %s: %s', (words, verdict) => {
-  expect(kernelCheck(words)).toMatchObject({ name: 'kernel', verdict, finding: `Linux ${words}` });
-  expect(kernelCheck(words).remedy === null).toBe(verdict === 'ok');
+])('Linux %s: %s', (release, verdict) => {
+  expect(checkKernelVersion(release)).toMatchObject({
+    name: 'kernel',
+    verdict,
+    finding: `Linux ${release}`,
+  });
+  expect(checkKernelVersion(release).remedy === null).toBe(verdict === 'ok');
 });

@@ -1,9 +1,9 @@
 // What `dmio events` is told of devices that cannot say it, or have much to say.
-import { managerOn } from '../../support/daemon/device-manager.ts';
+import { createDeviceManager } from '../../support/daemon/device-manager.ts';
 import { EventLog } from '../../../daemon/monitoring/event-log.ts';
 
 it('are told of a failed device, too, when it is removed', async () => {
-  const manager = managerOn(null);
+  const manager = createDeviceManager(null);
   manager.addFailed('bad', 'create', new Error('no legs'), null, false);
   await manager.remove('bad', false, () => Promise.resolve());
   const { events } = await manager.eventsSince(0, 'bad', 0, new AbortController().signal);
@@ -17,11 +17,11 @@ it('of a device that has much to say hide none of another', () => {
   };
   add('quiet');
   for (let i = 0; i < 5000; i += 1) add('loud');
-  expect(log.since(0, 'quiet')).toMatchObject({ events: [{ seq: 1 }], lost: 0 });
+  expect(log.listSince(0, 'quiet')).toMatchObject({ events: [{ seq: 1 }], lost: 0 });
   for (const name of ['loud', undefined]) {
-    const { events, lost, lastSeq } = log.since(0, name);
+    const { events, lost, lastSeq } = log.listSince(0, name);
     expect(events.length + lost).toBe(name === undefined ? lastSeq : lastSeq - 1);
     expect(events.length).toBeGreaterThanOrEqual(1000);
   }
-  expect(log.since(4990, 'loud')).toMatchObject({ lost: 0 });
+  expect(log.listSince(4990, 'loud')).toMatchObject({ lost: 0 });
 });

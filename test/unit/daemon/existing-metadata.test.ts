@@ -13,7 +13,7 @@ const create = (name: string, mirror: string[]): Promise<unknown> =>
   host.create(name, { mirror, 'assume-clean': true });
 
 it('is refused while the mirror is a device that has failed', async () => {
-  const legs = [host.blank('p'), host.blank('q')];
+  const legs = [host.createZeroFile('p'), host.createZeroFile('q')];
   await create('data', legs);
   await host.stop();
   for (const leg of legs) renameSync(leg, `${leg}.away`);
@@ -29,37 +29,43 @@ it('is refused while the mirror is a device that has failed', async () => {
 
 describe('a mirror whose making was cut short by a crash', () => {
   /** The first superblock has come to the first leg only. */
-  async function makeHalf(): Promise<readonly [string, string]> {
+  async function createHalfFormatted(): Promise<readonly [string, string]> {
     const loop = createNodeLoop();
-    const how = { loop, readOnly: false, exclusive: true };
-    const [first, second] = [host.blank('first'), host.blank('second')];
-    const devices = await Promise.all([first, second].map((leg) => openFileDevice(leg, how)));
-    const set = { uuid: randomUUID(), name: 'other', run: '1'.repeat(16), nowMs: 0, zeroed: false };
+    const options = { loop, readOnly: false, exclusive: true };
+    const [first, second] = [host.createZeroFile('first'), host.createZeroFile('second')];
+    const devices = await Promise.all([first, second].map((leg) => openFileDevice(leg, options)));
+    const mirrorInfo = {
+      uuid: randomUUID(),
+      name: 'other',
+      run: '1'.repeat(16),
+      nowMs: 0,
+      zeroed: false,
+    };
     const legs = devices.map((device) => {
       return { name: device.name, uuid: randomUUID(), device, inSync: true };
     });
-    await formatLegs({ ...set, dataSectors: 1024, regionSectors: 128, legs });
+    await formatLegs({ ...mirrorInfo, dataSectors: 1024, regionSectors: 128, legs });
     for (const device of devices) await device.close();
-    return [first, host.blank('second')];
+    return [first, host.createZeroFile('second')];
   }
 
   it('is made anew of the same legs', async () => {
-    const [first, second] = await makeHalf();
+    const [first, second] = await createHalfFormatted();
     await create('other', [first, second]);
-    const status = await host.statusOf('other');
+    const status = await host.getStatus('other');
     expect(status.legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
   });
 
   it('is not taken for one when it has ever been started, nor with another leg', async () => {
-    const [first, second] = await makeHalf();
-    const blank = host.blank('blank');
-    const refused = {
+    const [first, second] = await createHalfFormatted();
+    const blank = host.createZeroFile('blank');
+    const expectedError = {
       code: 'bad-leg',
       message: expect.stringMatching(/: no dmiod superblock\. The other/) as string,
     };
-    await expect(create('other', [first, blank])).rejects.toMatchObject(refused);
-    await host.manager.assemble([first], 'other', { force: false, folder: null });
+    await expect(create('other', [first, blank])).rejects.toMatchObject(expectedError);
+    await host.manager.assemble([first], 'other', { force: false, metadataDir: null });
     await host.remove('other');
-    await expect(create('other', [first, second])).rejects.toMatchObject(refused);
+    await expect(create('other', [first, second])).rejects.toMatchObject(expectedError);
   });
 });

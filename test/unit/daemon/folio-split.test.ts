@@ -3,21 +3,21 @@ import { randomBytes } from 'node:crypto';
 import { join } from 'node:path';
 
 import { FolioSplitter } from '../../../daemon/uring/folio-split.ts';
-import { folioSplitterFor, keepsLargeFolios } from '../../../daemon/uring/folios.ts';
+import { createFolioSplitter, hasExt4LargeFolios } from '../../../daemon/uring/folios.ts';
 import { splitCachedFolio } from '../../../daemon/uring/syscall.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const KIB = 1024;
 const MIB = 1024 * KIB;
-const directory = tempDirectory();
+const directory = createTempDir();
 
 it('a folio is split once for each 256 KiB that small writes come to', () => {
-  const at: number[] = [];
-  const splitter = new FolioSplitter(7, 64 * MIB, (_, offset) => at.push(offset));
+  const splitOffsets: number[] = [];
+  const splitter = new FolioSplitter(7, 64 * MIB, (_, offset) => splitOffsets.push(offset));
   for (const offset of [0, 4096, 255 * KIB, 256 * KIB, 300 * KIB, 64 * MIB - 4096, 0]) {
     splitter.beforeWrite(offset);
   }
-  expect(at).toEqual([0, 256 * KIB, 64 * MIB - 4096]);
+  expect(splitOffsets).toEqual([0, 256 * KIB, 64 * MIB - 4096]);
 });
 
 describe('splitting', () => {
@@ -43,11 +43,11 @@ describe('splitting', () => {
     for (const offset of [4096, 2 * MIB, 2 ** 40]) splitCachedFolio(fd, offset);
     closeSync(fd);
     splitCachedFolio(-1, 0);
-    const again = open();
-    splitCachedFolio(again, 0);
+    const reopenedFd = open();
+    splitCachedFolio(reopenedFd, 0);
     expect(readFileSync(join(directory, 'leg')).equals(contents)).toBe(true);
     expect(readFileSync('/proc/self/maps', 'utf8')).not.toContain(directory);
-    closeSync(again);
+    closeSync(reopenedFd);
   });
 });
 
@@ -58,12 +58,12 @@ it.each([
   ['6.15.9', false],
   ['5.19.0', false],
   ['', false],
-])('kernel %s keeps ext4 in large folios: %s', (kernel, answer) => {
-  expect(keepsLargeFolios(kernel)).toBe(answer);
+])('kernel %s keeps ext4 in large folios: %s', (kernel, expected) => {
+  expect(hasExt4LargeFolios(kernel)).toBe(expected);
 });
 
 it('a file in memory needs no splitter', () => {
   const fd = openSync('/dev/shm', 'r');
-  expect(folioSplitterFor(fd, MIB)).toBeNull();
+  expect(createFolioSplitter(fd, MIB)).toBeNull();
   closeSync(fd);
 });

@@ -5,25 +5,25 @@ import { setTimeout as delay } from 'node:timers/promises';
 
 import type { LogFields } from '../../../core/base/ports.ts';
 import type { EventStatus } from '../../../core/control/status.ts';
-import { Hooks } from '../../../daemon/monitoring/hooks.ts';
-import { breakableLeg } from '../../support/process/faulty-leg.ts';
-import { run, runBeside } from '../../support/process/run.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { HookRunner } from '../../../daemon/monitoring/hooks.ts';
+import { createFaultyLeg } from '../../support/process/faulty-leg.ts';
+import { runSync, runAsync } from '../../support/process/run.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const folder = tempDirectory();
-const HOOKS = new URL('../../../daemon/monitoring/hooks.js', import.meta.url).href;
+const dir = createTempDir();
+const HOOKS_MODULE_URL = new URL('../../../daemon/monitoring/hooks.js', import.meta.url).href;
 const event = { kind: 'leg-failed', device: 'data' } as EventStatus;
 
 /** What the log says of each of `events` told to `program`. */
-async function warningsOf(program: string, events: number): Promise<readonly LogFields[]> {
+async function collectWarnings(program: string, eventCount: number): Promise<readonly LogFields[]> {
   const warnings: LogFields[] = [];
   await new Promise<void>((done) => {
     const warn = (fields: LogFields): void => {
       warnings.push(fields);
-      if (warnings.length === events) done();
+      if (warnings.length === eventCount) done();
     };
-    const hooks = new Hooks({ run: [program] }, { info: fail, error: fail, warn });
-    for (let count = 0; count < events; count += 1) hooks.fire(event);
+    const hooks = new HookRunner({ run: [program] }, { info: fail, error: fail, warn });
+    for (let count = 0; count < eventCount; count += 1) hooks.fire(event);
   });
   return warnings;
 }
@@ -37,7 +37,7 @@ it.each([
   ['/etc/passwd/hook', 'not found'],
   ['/etc/passwd', 'Permission denied'],
 ])('%s cannot be started: %s', async (program, reason) => {
-  const [first, second] = await warningsOf(program, 2);
+  const [first, second] = await collectWarnings(program, 2);
   const why = `cannot be started: ${reason}`;
   expect(first).toEqual({ program, event: 'leg-failed', why, words: '' });
   expect(second).toEqual(first);
@@ -46,43 +46,43 @@ it.each([
 it('without descriptors left there are no streams, and still only a line in the log', () => {
   const program = `
     import { openSync } from 'node:fs';
-    import { Hooks } from '${HOOKS}';
+    import { Hooks } from '${HOOKS_MODULE_URL}';
     const log = { warn: ({ why }) => process.stdout.write(why) };
     try { for (;;) openSync('/dev/null'); } catch {}
     new Hooks({ run: ['/bin/true'] }, log).fire({ kind: 'leg-failed', device: 'data' });`;
   const command = 'ulimit -n 60; exec "$0" --input-type=module --eval "$1"';
-  const ran = run(folder, '/bin/sh', '-c', command, process.execPath, program);
-  expect(ran).toEqual({ code: 0, stdout: 'spawn /bin/sh EMFILE', stderr: '' });
+  const result = runSync(dir, '/bin/sh', '-c', command, process.execPath, program);
+  expect(result).toEqual({ code: 0, stdout: 'spawn /bin/sh EMFILE', stderr: '' });
 });
 
 it('a device that has much to say delays no other', async () => {
-  const told = join(folder, 'told');
-  const command = ['/bin/sh', '-c', 'echo "$DMIOD_DEVICE" >>"$0"', told];
-  const hooks = new Hooks(
+  const outputFile = join(dir, 'told');
+  const command = ['/bin/sh', '-c', 'echo "$DMIOD_DEVICE" >>"$0"', outputFile];
+  const hooks = new HookRunner(
     { run: [...command] as [string, ...string[]] },
     { info: fail, error: fail, warn: fail },
   );
   for (let i = 0; i < 20; i += 1)
     hooks.fire({ kind: 'resync-finished', device: 'loud' } as EventStatus);
   hooks.fire(event);
-  const lines = (): readonly string[] =>
-    existsSync(told) ? readFileSync(told, 'utf8').trimEnd().split('\n') : [];
-  while (!lines().includes('data')) await delay(5);
-  expect(lines().indexOf('data')).toBeLessThanOrEqual(2);
-  hooks.set(undefined);
+  const readLines = (): readonly string[] =>
+    existsSync(outputFile) ? readFileSync(outputFile, 'utf8').trimEnd().split('\n') : [];
+  while (!readLines().includes('data')) await delay(5);
+  expect(readLines().indexOf('data')).toBeLessThanOrEqual(2);
+  hooks.setConfig(undefined);
 });
 
 it('a program on storage that hangs keeps nobody waiting', async () => {
-  const leg = await breakableLeg(folder, 'hook', 'pread', 1);
+  const leg = await createFaultyLeg(dir, 'hook', 'pread', 1);
   leg.freeze();
   // What the kernel knows of the file is good for a second.
   await delay(1500);
   const program = `
-    import { Hooks } from '${HOOKS}';
+    import { Hooks } from '${HOOKS_MODULE_URL}';
     const log = { warn: ({ why }) => console.log(why) };
     new Hooks({ run: ['${leg.path}'], timeout: 1 }, log).fire({ kind: 'leg-failed', device: 'data' });
     console.log('goes on');`;
-  const words = ['120', process.execPath, '--input-type=module', '--eval', program];
-  const ran = await runBeside(folder, 'timeout', '--signal=KILL', ...words);
-  expect(ran).toEqual({ code: 0, stdout: 'goes on\nSIGKILL\n', stderr: '' });
+  const args = ['120', process.execPath, '--input-type=module', '--eval', program];
+  const result = await runAsync(dir, 'timeout', '--signal=KILL', ...args);
+  expect(result).toEqual({ code: 0, stdout: 'goes on\nSIGKILL\n', stderr: '' });
 });

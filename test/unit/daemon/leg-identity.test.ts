@@ -5,23 +5,24 @@ import { readFileSync, renameSync, symlinkSync, utimesSync, writeFileSync } from
 import { TestHost } from '../../support/daemon/device-manager.ts';
 
 const MIB = 2 ** 20;
-const THEIRS = Buffer.alloc(2 * MIB, 'theirs');
-const ASSEMBLE = { force: false, folder: null, moved: false };
+const FOREIGN_BYTES = Buffer.alloc(2 * MIB, 'theirs');
+const ASSEMBLE_OPTIONS = { force: false, metadataDir: null, moved: false };
 const IN_SYNC = { state: 'in-sync', reason: null };
 
 const host = new TestHost();
 let legs: [string, string] = ['', ''];
 
 beforeEach(() => {
-  legs = [host.blank('a', 2 * MIB), host.blank('b', 2 * MIB)];
+  legs = [host.createZeroFile('a', 2 * MIB), host.createZeroFile('b', 2 * MIB)];
 });
 
 async function create(kind: string): Promise<void> {
-  const log = kind === 'disk' ? `disk=${host.blank('log', 2 ** 16)}` : kind;
+  const log = kind === 'disk' ? `disk=${host.createZeroFile('log', 2 ** 16)}` : kind;
   await host.create('data', { mirror: legs, log, size: MIB, 'assume-clean': true });
 }
 
-const takeInByItself = (): Promise<unknown> => host.manager.legsOf('data').readd(legs[1], 'itself');
+const autoReadd = (): Promise<unknown> =>
+  host.manager.getLegManager('data').reAdd(legs[1], 'itself');
 
 it.each(['native', 'core'])(
   'a link to another file in the place of a leg (log %s)',
@@ -29,82 +30,82 @@ it.each(['native', 'core'])(
     await create(log);
     await host.stop();
     const victim = host.path('victim');
-    writeFileSync(victim, THEIRS);
+    writeFileSync(victim, FOREIGN_BYTES);
     renameSync(legs[1], `${legs[1]}.away`);
     symlinkSync(victim, legs[1]);
     await host.restart('data');
 
     // Nor does a refusal make it the leg, or another start.
     for (let i = 0; i < 2; i += 1) {
-      await expect(takeInByItself()).rejects.toThrow(
+      await expect(autoReadd()).rejects.toThrow(
         log === 'core' ? /failed manually/ : /To overwrite it, run: dmio leg re-add .* --force/,
       );
       await host.restart('data');
     }
-    expect(readFileSync(victim).equals(THEIRS)).toBe(true);
-    await host.manager.legsOf('data').readd(legs[1], 'force');
-    await host.untilInSync('data');
+    expect(readFileSync(victim).equals(FOREIGN_BYTES)).toBe(true);
+    await host.manager.getLegManager('data').reAdd(legs[1], 'force');
+    await host.waitForSync('data');
   },
 );
 
 it('what only the metadata of an image names', async () => {
   await create('native');
   await host.remove('data');
-  writeFileSync(legs[1], THEIRS);
-  await host.manager.assemble([legs[0]], null, ASSEMBLE);
+  writeFileSync(legs[1], FOREIGN_BYTES);
+  await host.manager.assemble([legs[0]], null, ASSEMBLE_OPTIONS);
   for (let i = 0; i < 2; i += 1) {
-    const status = await host.statusOf('data');
+    const status = await host.getStatus('data');
     expect(status.legs[1]).toMatchObject({
       leg: legs[1],
       state: 'missing',
       recovery: { code: 'needs-confirmation' },
     });
-    await expect(takeInByItself()).rejects.toThrow(/has not been confirmed/);
-    expect(host.manager.legsOf('data').isOpen(legs[1])).toBe(false);
+    await expect(autoReadd()).rejects.toThrow(/has not been confirmed/);
+    expect(host.manager.getLegManager('data').isOpen(legs[1])).toBe(false);
     await host.restart('data');
   }
-  expect(readFileSync(legs[1]).equals(THEIRS)).toBe(true);
-  await host.manager.legsOf('data').readd(legs[1], 'operator');
-  await host.untilInSync('data');
+  expect(readFileSync(legs[1]).equals(FOREIGN_BYTES)).toBe(true);
+  await host.manager.getLegManager('data').reAdd(legs[1], 'operator');
+  await host.waitForSync('data');
   await host.restart('data');
-  expect((await host.statusOf('data')).state).toBe('in-sync');
+  expect((await host.getStatus('data')).state).toBe('in-sync');
 });
 
 describe.each(['native', 'core', 'disk'])(
   'legs written to while the daemon was down (log %s)',
   (log) => {
-    const dataOf = (leg: string): Buffer => readFileSync(leg).subarray(0, MIB);
+    const readData = (leg: string): Buffer => readFileSync(leg).subarray(0, MIB);
 
     /** As who puts a leg back from a backup, with its time. */
-    function write(leg: string, byte: number): void {
-      const all = readFileSync(leg);
-      writeFileSync(leg, all.fill(byte, 4096, 8192));
+    function writeExternally(leg: string, byte: number): void {
+      const contents = readFileSync(leg);
+      writeFileSync(leg, contents.fill(byte, 4096, 8192));
       utimesSync(leg, byte, byte);
     }
 
-    async function startWith(...written: readonly number[]): Promise<void> {
+    async function restartAfterWrites(...writtenLegs: readonly number[]): Promise<void> {
       await create(log);
       await host.restart('data');
-      expect((await host.statusOf('data')).state).toBe('in-sync');
+      expect((await host.getStatus('data')).state).toBe('in-sync');
       await host.stop();
-      for (const i of written) write(legs[i] ?? '', i + 1);
+      for (const i of writtenLegs) writeExternally(legs[i] ?? '', i + 1);
       await host.restart('data');
     }
 
     it.each([0, 1])('leg %d is copied from the other', async (i) => {
-      await startWith(i);
-      await host.untilInSync('data');
-      for (const leg of legs) expect(dataOf(leg).equals(Buffer.alloc(MIB))).toBe(true);
+      await restartAfterWrites(i);
+      await host.waitForSync('data');
+      for (const leg of legs) expect(readData(leg).equals(Buffer.alloc(MIB))).toBe(true);
       // What it was copied from is on record, too.
       await host.restart('data');
-      expect((await host.statusOf('data')).state).toBe('in-sync');
+      expect((await host.getStatus('data')).state).toBe('in-sync');
     });
 
     it('all: the first leg counts, everywhere', async () => {
-      await startWith(0, 1);
-      await host.untilInSync('data');
-      const wanted = Buffer.alloc(MIB).fill(1, 4096, 8192);
-      for (const leg of legs) expect(dataOf(leg).equals(wanted)).toBe(true);
+      await restartAfterWrites(0, 1);
+      await host.waitForSync('data');
+      const expected = Buffer.alloc(MIB).fill(1, 4096, 8192);
+      for (const leg of legs) expect(readData(leg).equals(expected)).toBe(true);
     });
 
     it('after a kill their times tell nothing: a copy or a repair writes to one leg only', async () => {
@@ -114,7 +115,7 @@ describe.each(['native', 'core', 'disk'])(
       await host.start();
       const record = host.store.find('data')?.record;
       await host.manager.restore({ ...record, left: {} } as never);
-      const status = await host.statusOf('data');
+      const status = await host.getStatus('data');
       expect(status).toMatchObject({ regions: { outOfSync: 0 }, legs: [IN_SYNC, IN_SYNC] });
     });
   },
@@ -126,6 +127,6 @@ it('of a mirror that is only read a leg that was written to since is not read', 
   await host.stop();
   utimesSync(legs[0], 1, 1);
   await host.restart('data');
-  const status = await host.statusOf('data');
+  const status = await host.getStatus('data');
   expect(status.legs.map(({ state }) => state)).toEqual(['stale', 'in-sync']);
 });

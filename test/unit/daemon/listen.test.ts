@@ -1,10 +1,10 @@
 import {
-  clientUri,
-  parseListen,
-  socketPathError,
+  formatClientUri,
+  parseListenAddress,
+  validateSocketPath,
   takeListenFds,
 } from '../../../daemon/net/listen.ts';
-import { addressText } from '../../../daemon/net/address.ts';
+import { formatAddress } from '../../../daemon/net/address.ts';
 
 describe('a listen address', () => {
   it.each([
@@ -14,7 +14,7 @@ describe('a listen address', () => {
     ['tcp:host.example:0', { kind: 'tcp', host: 'host.example', port: 0 }],
     ['tcp:[::1]:65535', { kind: 'tcp', host: '::1', port: 65535 }],
   ])('%s', (text, address) => {
-    expect(parseListen(text)).toEqual(address);
+    expect(parseListenAddress(text)).toEqual(address);
   });
 
   it.each([
@@ -32,27 +32,31 @@ describe('a listen address', () => {
     `unix:/${'x'.repeat(107)}`,
     'unix:/a\0b',
   ])('is not: %j', (text) => {
-    expect(parseListen(text)).toBeUndefined();
+    expect(parseListenAddress(text)).toBeUndefined();
   });
 
   it('gives clients a place to go', () => {
-    expect(clientUri({ kind: 'unix', path: '/run/x.sock' }, 'a b')).toBe(
+    expect(formatClientUri({ kind: 'unix', path: '/run/x.sock' }, 'a b')).toBe(
       'nbd+unix:///a%20b?socket=/run/x.sock',
     );
-    expect(clientUri({ kind: 'unix', path: '/run/a b;c&d?e#f' }, 'x')).toBe(
+    expect(formatClientUri({ kind: 'unix', path: '/run/a b;c&d?e#f' }, 'x')).toBe(
       'nbd+unix:///x?socket=/run/a%20b%3Bc%26d%3Fe%23f',
     );
-    expect(clientUri({ kind: 'tcp', host: '0.0.0.0', port: 7 }, 'x')).toBe('nbd://127.0.0.1:7/x');
-    expect(clientUri({ kind: 'tcp', host: '::', port: 7 }, 'x')).toBe('nbd://[::1]:7/x');
-    expect(clientUri({ kind: 'tcp', host: 'h', port: 10809 }, '')).toBe('nbd://h/');
-    expect(clientUri({ kind: 'unix', path: '/x' }, 'x/y')).toBe('nbd+unix:///x%2Fy?socket=/x');
-    expect(addressText({ kind: 'tcp', host: '::1', port: 1 })).toBe('[::1]:1');
-    expect(clientUri({ kind: 'fd', fd: 3 }, 'x')).toBeNull();
+    expect(formatClientUri({ kind: 'tcp', host: '0.0.0.0', port: 7 }, 'x')).toBe(
+      'nbd://127.0.0.1:7/x',
+    );
+    expect(formatClientUri({ kind: 'tcp', host: '::', port: 7 }, 'x')).toBe('nbd://[::1]:7/x');
+    expect(formatClientUri({ kind: 'tcp', host: 'h', port: 10809 }, '')).toBe('nbd://h/');
+    expect(formatClientUri({ kind: 'unix', path: '/x' }, 'x/y')).toBe(
+      'nbd+unix:///x%2Fy?socket=/x',
+    );
+    expect(formatAddress({ kind: 'tcp', host: '::1', port: 1 })).toBe('[::1]:1');
+    expect(formatClientUri({ kind: 'fd', fd: 3 }, 'x')).toBeNull();
   });
 
   it('fits into sun_path', () => {
-    expect(socketPathError('x'.repeat(107))).toBeUndefined();
-    expect(socketPathError('ö'.repeat(54))).toContain('108 bytes');
+    expect(validateSocketPath('x'.repeat(107))).toBeUndefined();
+    expect(validateSocketPath('ö'.repeat(54))).toContain('108 bytes');
   });
 });
 
@@ -70,9 +74,9 @@ describe('LISTEN_FDS', () => {
     [{ LISTEN_FDS: '2', LISTEN_PID: '41' }, []],
     [{ LISTEN_FDS: 'x', LISTEN_PID: '42' }, []],
     [{ LISTEN_FDS: '0', LISTEN_PID: '42' }, []],
-  ] as const)('%j is %j, and gone from the environment', (given, fds) => {
-    const environment: NodeJS.ProcessEnv = { ...given };
-    const expected = fds.map((one) => ({ kind: 'fd', ...one }));
+  ] as const)('%j is %j, and gone from the environment', (variables, fds) => {
+    const environment: NodeJS.ProcessEnv = { ...variables };
+    const expected = fds.map((entry) => ({ kind: 'fd', ...entry }));
     expect(takeListenFds(environment, 42)).toEqual(expected);
     expect(environment).toEqual({});
   });

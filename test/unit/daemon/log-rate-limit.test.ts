@@ -1,5 +1,5 @@
 import type { LogFields } from '../../../core/base/ports.ts';
-import { BurstLog } from '../../../daemon/log/rate-limit.ts';
+import { RateLimitedLog } from '../../../daemon/log/rate-limit.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 
 it('a burst of lines becomes a few, and one with a count', () => {
@@ -8,7 +8,7 @@ it('a burst of lines becomes a few, and one with a count', () => {
   const write = ({ peer, count }: LogFields, message: string): void => {
     lines.push(`${String(peer)} ${String(count)} ${message.replace(/;.*/, '')}`);
   };
-  const log = new BurstLog(
+  const log = new RateLimitedLog(
     { info: write, warn: write, error: write },
     (ms, fire) => void clock.after(ms, fire),
   );

@@ -3,16 +3,16 @@ import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { describeAsRoot } from '../../support/process/root-only.ts';
-import { run } from '../../support/process/run.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { runSync } from '../../support/process/run.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const folder = tempDirectory();
+const dir = createTempDir();
 
 /**
  * Runs the program in Python, which has pipes and datagram sockets; `node(TEXT)` there runs a module of ours. One that
  * hangs ends after a time that a busy machine does not need.
  */
-function python(text: string): string {
+function runPython(text: string): string {
   const modules = new URL('../../../daemon/', import.meta.url).href;
   const program = `
 import os, pty, socket, subprocess, termios
@@ -20,12 +20,12 @@ def node(text, **how):
     words = [${JSON.stringify(process.execPath)}, '--input-type=module', '--eval', text.replace('DAEMON/', '${modules}')]
     return subprocess.Popen(words, stdout=subprocess.PIPE, **how)
 ${text}`;
-  const { code, stdout, stderr } = run(folder, 'timeout', '90', 'python3', '-c', program);
+  const { code, stdout, stderr } = runSync(dir, 'timeout', '90', 'python3', '-c', program);
   expect({ code, stderr }).toEqual({ code: 0, stderr: '' });
   return stdout;
 }
 
-const talk = (lines: number): string => `
+const loggingScript = (lines: number): string => `
 import { openLog } from 'DAEMON/log/log.js';
 const log = openLog('info');
 for (let line = 0; line < ${lines}; line += 1) log.info({ line }, 'a line');
@@ -34,10 +34,10 @@ process.stdout.write('goes on');`;
 it.each([
   ['a pipe', 'reader, writer = os.pipe()'],
   ['a socket', 'a, b = socket.socketpair(); reader, writer = a.fileno(), b.fileno()'],
-])('%s: writing goes on, the lines are read later, and lost ones are counted', (_, open) => {
-  const said = python(`
-${open}
-child = node('''${talk(20_000)}
+])('%s: writing goes on, the lines are read later, and lost ones are counted', (_, setup) => {
+  const output = runPython(`
+${setup}
+child = node('''${loggingScript(20_000)}
 process.stdin.resume().on('end', () => log.info({}, 'last'));''', stdin=subprocess.PIPE, stderr=writer)
 os.close(writer)
 print(child.stdout.read(7).decode())
@@ -48,21 +48,21 @@ while part := os.read(reader, 65536):
 lines = text.decode().splitlines()
 print('"line":0,' in lines[0], [line[-30:] for line in lines if 'a line' not in line])
 os._exit(0)`);
-  expect(said).toMatch(/^goes on\nTrue /);
-  expect(said).toContain('written fast enough"}');
-  expect(said).toContain('"msg":"last"}');
+  expect(output).toMatch(/^goes on\nTrue /);
+  expect(output).toContain('written fast enough"}');
+  expect(output).toContain('"msg":"last"}');
 });
 
 describeAsRoot('a file on a full disk', () => {
-  const disk = join(folder, 'disk');
+  const disk = join(dir, 'disk');
   afterEach(() => {
-    run(folder, 'umount', disk);
+    runSync(dir, 'umount', disk);
   });
 
   it('has every line when there is room again', () => {
     mkdirSync(disk);
-    expect(run(folder, 'mount', '-t', 'tmpfs', '-o', 'size=64k', 'none', disk).code).toBe(0);
-    const said = python(`
+    expect(runSync(dir, 'mount', '-t', 'tmpfs', '-o', 'size=64k', 'none', disk).code).toBe(0);
+    const output = runPython(`
 disk = '${disk}'
 log = open(disk + '/log', 'w')
 child = node('''
@@ -78,22 +78,22 @@ setTimeout(() => {
 child.wait()
 lines = open(disk + '/log').read().splitlines()
 print(len(lines), all(line.startswith('{"level":') and line.endswith('"}') for line in lines), lines[-1][-13:])`);
-    expect(said).toBe('301 True "msg":"last"}\n');
+    expect(output).toBe('301 True "msg":"last"}\n');
   });
 });
 
 it('a terminal that is stopped: writing goes on', () => {
-  const said = python(`
+  const output = runPython(`
 reader, writer = pty.openpty()
 termios.tcflow(writer, termios.TCOOFF)
-child = node('''${talk(2000)} process.exit();''', stderr=writer)
+child = node('''${loggingScript(2000)} process.exit();''', stderr=writer)
 print(child.stdout.read(7).decode(), child.wait())`);
-  expect(said).toBe('goes on 0\n');
+  expect(output).toBe('goes on 0\n');
 });
 
 it('the journal: an entry that finds no room is not taken', () => {
-  const said = python(`
-path = '${folder}/journal'
+  const output = runPython(`
+path = '${dir}/journal'
 journal = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 journal.bind(path)
 child = node('''
@@ -103,5 +103,5 @@ let taken = 0;
 while (taken < 1e6 && send('MESSAGE=x')) taken += 1;
 process.stdout.write(taken > 0 && taken < 1e6 ? 'full' : 'endless');'''.replace('PATH', path))
 print(child.stdout.read().decode())`);
-  expect(said).toBe('full\n');
+  expect(output).toBe('full\n');
 });

@@ -6,9 +6,9 @@ import { hostname } from 'node:os';
 
 import type { LogFields } from '../../../core/base/ports.ts';
 import {
-  isOurName,
+  isAllowedHostHeader,
   MetricsServer,
-  MOST_CONNECTIONS,
+  MAX_METRICS_CONNECTIONS,
 } from '../../../daemon/monitoring/metrics-server.ts';
 
 const lines: LogFields[] = [];
@@ -23,9 +23,16 @@ beforeAll(async () => {
 });
 afterAll(() => server.close());
 
-async function statusFor(host: string): Promise<number | undefined> {
-  const asked = request({ host: '127.0.0.1', port, path: '/metrics', headers: { host } }).end();
-  const [response] = (await once(asked, 'response')) as [{ statusCode?: number; resume(): void }];
+async function fetchStatus(host: string): Promise<number | undefined> {
+  const httpRequest = request({
+    host: '127.0.0.1',
+    port,
+    path: '/metrics',
+    headers: { host },
+  }).end();
+  const [response] = (await once(httpRequest, 'response')) as [
+    { statusCode?: number; resume(): void },
+  ];
   response.resume();
   return response.statusCode;
 }
@@ -33,25 +40,25 @@ async function statusFor(host: string): Promise<number | undefined> {
 it('idle connections keep nobody out, and no more than a few are held', async () => {
   const idle: Socket[] = [];
   let closed = 0;
-  const more = 10;
-  for (let i = 0; i < MOST_CONNECTIONS + more; i += 1) {
+  const excess = 10;
+  for (let i = 0; i < MAX_METRICS_CONNECTIONS + excess; i += 1) {
     const socket = connect(port, '127.0.0.1').on('close', () => (closed += 1));
     await once(socket, 'connect');
     idle.push(socket.resume());
   }
-  expect(await statusFor('localhost')).toBe(200);
-  while (closed <= more) await new Promise((done) => setImmediate(done));
-  expect(closed).toBe(more + 1);
+  expect(await fetchStatus('localhost')).toBe(200);
+  while (closed <= excess) await new Promise((done) => setImmediate(done));
+  expect(closed).toBe(excess + 1);
   // Of all these refusals a few lines.
   expect(lines).toHaveLength(5);
   for (const socket of idle) socket.destroy();
 });
 
 it('is read by its own names only', async () => {
-  expect(await statusFor(`127.0.0.1:${port}`)).toBe(200);
-  expect(await statusFor(`rebound.example:${port}`)).toBe(403);
+  expect(await fetchStatus(`127.0.0.1:${port}`)).toBe(200);
+  expect(await fetchStatus(`rebound.example:${port}`)).toBe(403);
   for (const name of ['10.0.0.1', '[::1]:9100', 'LOCALHOST:9100', 'mine.lan:1', hostname()]) {
-    expect([name, isOurName(name, 'mine.lan')]).toEqual([name, true]);
+    expect([name, isAllowedHostHeader(name, 'mine.lan')]).toEqual([name, true]);
   }
   for (const name of [
     '',
@@ -59,6 +66,6 @@ it('is read by its own names only', async () => {
     'localhost.evil.example',
     '127.0.0.1.evil.example:9100',
   ]) {
-    expect([name, isOurName(name, 'mine.lan')]).toEqual([name, false]);
+    expect([name, isAllowedHostHeader(name, 'mine.lan')]).toEqual([name, false]);
   }
 });

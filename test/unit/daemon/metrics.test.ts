@@ -3,25 +3,29 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import type { DeviceCounts } from '../../../core/control/status.ts';
 import { NO_LEG_ERRORS } from '../../../core/control/status.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
-import { reportOf } from '../../../core/stats/report.ts';
-import { metricsPage, parseMetrics } from '../../../daemon/monitoring/metrics.ts';
-import { device, FOUND, leg } from '../../support/daemon/status-builders.ts';
+import { toIoReport } from '../../../core/stats/report.ts';
+import { renderMetricsPage, parseMetricsAddress } from '../../../daemon/monitoring/metrics.ts';
+import {
+  makeDeviceStatus,
+  SCRUB_WITH_MISMATCH,
+  makeLegStatus,
+} from '../../support/daemon/status-builders.ts';
 
 const LEG = '/srv/a "b"\\c';
 
-const DEVICE = device({
+const DEVICE = makeDeviceStatus({
   state: 'degraded',
   eventNr: 7,
-  legs: [leg(0, { leg: LEG, errors: { ...NO_LEG_ERRORS, write: 3 } })],
+  legs: [makeLegStatus(0, { leg: LEG, errors: { ...NO_LEG_ERRORS, write: 3 } })],
 });
 
 describe('the metrics page', () => {
   it('says state and counters in the words of Prometheus', () => {
     const stats = new IoStats();
-    stats.note(REQ_OP.READ, 8, 2, 0);
-    const io = reportOf(stats, true);
+    stats.record(REQ_OP.READ, 8, 2, 0);
+    const io = toIoReport(stats, true);
     const counts: DeviceCounts = { name: 'data', io, legs: [{ index: 0, leg: LEG, io }] };
-    const lines = metricsPage([DEVICE], [counts]).split('\n');
+    const lines = renderMetricsPage([DEVICE], [counts]).split('\n');
     const label = 'leg="/srv/a \\"b\\"\\\\c"';
     expect(lines).toContain('dmiod_device_state{device="data",state="degraded"} 1');
     expect(lines).toContain('dmiod_device_event_number{device="data"} 7');
@@ -43,19 +47,19 @@ describe('the metrics page', () => {
 
   it('has no histogram of operations that nobody has asked for', () => {
     const stats = new IoStats();
-    stats.note(REQ_OP.FLUSH, 0, 2, 0);
-    const page = metricsPage([], [{ name: 'data', io: reportOf(stats, true), legs: [] }]);
+    stats.record(REQ_OP.FLUSH, 0, 2, 0);
+    const page = renderMetricsPage([], [{ name: 'data', io: toIoReport(stats, true), legs: [] }]);
     const ops = [...page.matchAll(/latency_seconds_count\{device="data",op="(.*)"\}/g)];
     expect(ops.map(([, op]) => op)).toEqual(['flush']);
   });
 
   it('says whether a mirror can lose a leg, how long a resync takes and what legs differ in', () => {
     const resync = { doneBytes: 1, totalBytes: 4, bytesPerSecond: 1, etaSeconds: 3, paused: false };
-    const page = metricsPage(
+    const page = renderMetricsPage(
       [
-        device(),
-        device({ name: 'copied', resync, scrub: FOUND }),
-        device({ name: 'plain', legs: [] }),
+        makeDeviceStatus(),
+        makeDeviceStatus({ name: 'copied', resync, scrub: SCRUB_WITH_MISMATCH }),
+        makeDeviceStatus({ name: 'plain', legs: [] }),
       ],
       [],
     );
@@ -68,11 +72,11 @@ describe('the metrics page', () => {
   });
 
   it('has an address that can be written down', () => {
-    expect(parseMetrics('127.0.0.1:9100')).toEqual({ host: '127.0.0.1', port: 9100 });
-    expect(parseMetrics('[::1]:9100')).toEqual({ host: '::1', port: 9100 });
-    expect(parseMetrics(':9100')).toEqual({ host: '127.0.0.1', port: 9100 });
+    expect(parseMetricsAddress('127.0.0.1:9100')).toEqual({ host: '127.0.0.1', port: 9100 });
+    expect(parseMetricsAddress('[::1]:9100')).toEqual({ host: '::1', port: 9100 });
+    expect(parseMetricsAddress(':9100')).toEqual({ host: '127.0.0.1', port: 9100 });
     for (const bad of ['9100', 'host', 'host:', 'host:99999', 'a b:1', '::1:5']) {
-      expect(parseMetrics(bad)).toBeUndefined();
+      expect(parseMetricsAddress(bad)).toBeUndefined();
     }
   });
 });

@@ -4,35 +4,40 @@ import { readFileSync, renameSync } from 'node:fs';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { readSectors, submitAlone } from '../../../daemon/legs/sector-io.ts';
 import type { DeviceManager } from '../../../daemon/devices/manager.ts';
-import { blocksOf, managerOn, requestOf, TestHost } from '../../support/daemon/device-manager.ts';
+import {
+  getBlockDevice,
+  createDeviceManager,
+  toDeviceRequest,
+  TestHost,
+} from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 const [OLD, NEW] = [Buffer.alloc(4096, 1), Buffer.alloc(4096, 2)];
 
 async function write(bytes: Uint8Array): Promise<void> {
-  await host.manager.change('m', async (device) => {
-    expect(await submitAlone(blocksOf(device), REQ_OP.WRITE, 0, bytes)).toBe(0);
+  await host.manager.modify('m', async (device) => {
+    expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, bytes)).toBe(0);
   });
 }
 
 async function expectRead(
   manager: DeviceManager,
-  wanted: Uint8Array,
+  expected: Uint8Array,
   states: string[],
 ): Promise<void> {
-  await manager.change('ro', async (device) => {
+  await manager.modify('ro', async (device) => {
     expect(device.exported.readOnly).toBe(true);
     for (let i = 0; i < 4; i += 1) {
-      expect(await readSectors(blocksOf(device), 0, 8)).toEqual(wanted);
+      expect(await readSectors(getBlockDevice(device), 0, 8)).toEqual(expected);
     }
-    expect(await submitAlone(blocksOf(device), REQ_OP.FLUSH, 0, null)).toBe(0);
+    expect(await submitAlone(getBlockDevice(device), REQ_OP.FLUSH, 0, null)).toBe(0);
   });
   const [ro] = await manager.status('ro');
   expect(ro?.legs.map(({ state }) => state)).toEqual(states);
 }
 
 it('does not read a leg that its metadata calls stale, also after a restart', async () => {
-  const [a, b] = [host.blank('a'), host.blank('b')];
+  const [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
   await host.create(
     'm',
     { mirror: [a, b], log: 'native', 'assume-clean': true },
@@ -51,7 +56,7 @@ it('does not read a leg that its metadata calls stale, also after a restart', as
   const states = ['in-sync', 'stale'];
   await host.create('ro', { mirror: [a, b], 'read-only': true }, { source: 'create' });
   await expectRead(host.manager, NEW, states);
-  expect(() => host.manager.legsOf('ro')).toThrow(
+  expect(() => host.manager.getLegManager('ro')).toThrow(
     'cannot change the legs of device ro: the device is read-only',
   );
   await host.restart('ro');
@@ -66,8 +71,10 @@ it.each([
 ])(
   'reads legs without metadata as far as they are said to be equal: %s',
   async (assumeClean, states) => {
-    const manager = managerOn(null);
-    const request = requestOf('ro', { mirror: [host.blank('a'), host.blank('b')] });
+    const manager = createDeviceManager(null);
+    const request = toDeviceRequest('ro', {
+      mirror: [host.createZeroFile('a'), host.createZeroFile('b')],
+    });
     await manager.create({ ...request, readOnly: true, assumeClean, source: 'serve' });
     await expectRead(manager, Buffer.alloc(4096), states);
     await manager.stopAll(0);

@@ -1,41 +1,43 @@
 // Which leg of a record is at a place now: names of files and disks may have changed.
 import { locateLegs } from '../../../daemon/legs/relocate.ts';
 
-function* words<T>(letters: readonly T[], length: number): Generator<readonly T[]> {
+function* sequences<T>(alphabet: readonly T[], length: number): Generator<readonly T[]> {
   if (length === 0) yield [];
   else
-    for (const rest of words(letters, length - 1)) for (const one of letters) yield [...rest, one];
+    for (const rest of sequences(alphabet, length - 1))
+      for (const item of alphabet) yield [...rest, item];
 }
 
 describe('locateLegs', () => {
   /** A disk at each place, none of them twice; -1: none, the highest: a stranger. */
-  const arrangements = (legs: number): readonly (readonly number[])[] =>
-    [...words([-1, 0, 1, 2, 3].slice(0, legs + 2), legs)].filter((disks) =>
+  const listArrangements = (legs: number): readonly (readonly number[])[] =>
+    [...sequences([-1, 0, 1, 2, 3].slice(0, legs + 2), legs)].filter((disks) =>
       disks.every((disk, i) => disk === -1 || disks.indexOf(disk) === i),
     );
 
   it('never takes a disk for a leg that it is not, where both have a key', () => {
     let moves = 0;
     // Of each leg: whether the record has its key, and whether the disk has one now.
-    for (const known of words([true, false], 3)) {
-      for (const told of words([true, false], 3)) {
-        for (const disks of arrangements(3)) {
-          const recorded = known.map((isKnown, leg) => (isKnown ? `key ${leg}` : ''));
+    for (const hasRecordedKey of sequences([true, false], 3)) {
+      for (const hasDiskKey of sequences([true, false], 3)) {
+        for (const disks of listArrangements(3)) {
+          const recorded = hasRecordedKey.map((isKnown, leg) => (isKnown ? `key ${leg}` : ''));
           const found = disks.map((disk) =>
-            disk === -1 ? null : told[disk] === false ? '' : `key ${disk}`,
+            disk === -1 ? null : hasDiskKey[disk] === false ? '' : `key ${disk}`,
           );
           const located = locateLegs(recorded, found);
           expect(located.map(({ leg }) => leg).toSorted()).toEqual([0, 1, 2]);
-          for (const [place, { leg, isThere }] of located.entries()) {
-            const disk = disks[place] ?? -1;
-            const isTold = disk !== -1 && known[disk] === true && told[disk] === true;
-            if (isTold) expect([leg, isThere]).toEqual([disk, true]);
-            if (disk === -1) expect(isThere).toBe(false);
-            if (isThere && leg !== disk) {
-              expect(leg).toBe(place);
-              expect([recorded[leg], found[place]]).toContain('');
+          for (const [position, { leg, isPresent }] of located.entries()) {
+            const disk = disks[position] ?? -1;
+            const isIdentified =
+              disk !== -1 && hasRecordedKey[disk] === true && hasDiskKey[disk] === true;
+            if (isIdentified) expect([leg, isPresent]).toEqual([disk, true]);
+            if (disk === -1) expect(isPresent).toBe(false);
+            if (isPresent && leg !== disk) {
+              expect(leg).toBe(position);
+              expect([recorded[leg], found[position]]).toContain('');
             }
-            if (isThere && leg !== place) moves += 1;
+            if (isPresent && leg !== position) moves += 1;
           }
         }
       }
@@ -49,6 +51,6 @@ describe('locateLegs', () => {
     ['a disk that is seen twice', ['x', 'y'], ['x', 'x'], [0, null]],
   ])('does not guess: %s', (_, recorded, found, expected) => {
     const located = locateLegs(recorded, found);
-    expect(located.map(({ leg, isThere }) => (isThere ? leg : null))).toEqual(expected);
+    expect(located.map(({ leg, isPresent }) => (isPresent ? leg : null))).toEqual(expected);
   });
 });

@@ -11,33 +11,33 @@ import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { openRemoteLeg, type RemoteLeg } from '../../../daemon/remote/leg.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const dir = tempDirectory();
+const dir = createTempDir();
 const path = join(dir, 'nbd.sock');
 const loop = createNodeLoop();
 const exports = new ExportTable();
 exports.add(new Export({ name: 'x', device: new MemoryDevice({ loop, sectors: 64 }) }));
 const server = new NbdServer({ exports, loop });
 /** Carries bytes to the server, and keeps a connection open that its client has given up. */
-const ends: Socket[] = [];
-const wire = createServer({ allowHalfOpen: true }, (near) => {
-  const there = createConnection({ path, allowHalfOpen: true });
-  ends.push(near, there);
-  near.pipe(there);
-  there.pipe(near, { end: false });
+const sockets: Socket[] = [];
+const proxy = createServer({ allowHalfOpen: true }, (downstream) => {
+  const upstream = createConnection({ path, allowHalfOpen: true });
+  sockets.push(downstream, upstream);
+  downstream.pipe(upstream);
+  upstream.pipe(downstream, { end: false });
 });
 let port = 0;
 
 beforeAll(async () => {
   await server.listen({ kind: 'unix', path });
   symlinkSync(path, join(dir, 'link.sock'));
-  await new Promise<void>((done) => wire.listen(0, '127.0.0.1', done));
-  ({ port } = wire.address() as AddressInfo);
+  await new Promise<void>((done) => proxy.listen(0, '127.0.0.1', done));
+  ({ port } = proxy.address() as AddressInfo);
 });
 afterAll(async () => {
-  for (const socket of ends) socket.on('error', () => undefined).destroy();
-  wire.close();
+  for (const socket of sockets) socket.on('error', () => undefined).destroy();
+  proxy.close();
   await server.close();
 });
 
@@ -56,14 +56,14 @@ it('an export of a unix socket is not opened again as the default that it is', a
 
 it('an export whose connection the server has not closed is not opened by another name', async () => {
   const leg = await open(`nbd://127.0.0.1:${port}/x?connections=1`);
-  const [near] = ends;
-  const givenUp = new Promise((done) => near?.once('end', done));
-  near?.write('this is no reply of a server');
-  await givenUp;
+  const [downstream] = sockets;
+  const abandoned = new Promise((done) => downstream?.once('end', done));
+  downstream?.write('this is no reply of a server');
+  await abandoned;
   await leg.close();
   // Together: each waits for the old connection for some seconds.
   const names = [`127.0.0.1:${port}/x`, `127.0.0.1:${port}/`, `localhost:${port}/x`];
-  const refused = (name: string): Promise<void> =>
+  const expectRefused = (name: string): Promise<void> =>
     expect(open(`nbd://${name}`)).rejects.toThrow('has not closed 1 earlier connection');
-  await Promise.all(names.map(refused));
+  await Promise.all(names.map(expectRefused));
 });

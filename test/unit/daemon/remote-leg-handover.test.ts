@@ -6,81 +6,85 @@ import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises'
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
-import { fdOf } from '../../../daemon/net/socket-handoff.ts';
+import { getSocketFd } from '../../../daemon/net/socket-handoff.ts';
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
-import { openRemoteLeg, type LinkTaker, type RemoteLeg } from '../../../daemon/remote/leg.ts';
+import {
+  openRemoteLeg,
+  type LinkHandoffTarget,
+  type RemoteLeg,
+} from '../../../daemon/remote/leg.ts';
 import { dup } from '../../../daemon/uring/syscall.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const dir = tempDirectory();
+const dir = createTempDir();
 const path = join(dir, 'nbd.sock');
-const door = join(dir, 'door.sock');
+const proxyPath = join(dir, 'door.sock');
 const TIMEOUT_MS = 10_000;
 const loop = createNodeLoop();
 const memory = new MemoryDevice({ loop, sectors: 64 });
 const exports = new ExportTable();
 exports.add(new Export({ name: 'x', device: memory }));
 const server = new NbdServer({ exports, loop });
-/** In the order in which they came; the second of a leg waits for `letIn`. */
+/** In the order in which they came; the second of a leg waits for `forward`. */
 let clients: Socket[] = [];
-const wire = createServer((near) => {
-  clients.push(near);
-  near.on('error', () => undefined);
-  if (clients.length !== 2) letIn(near);
+const proxy = createServer((downstream) => {
+  clients.push(downstream);
+  downstream.on('error', () => undefined);
+  if (clients.length !== 2) forward(downstream);
 });
 
-function letIn(near: Socket | undefined): void {
-  const there = createConnection({ path }).on('error', () => undefined);
-  near?.pipe(there).pipe(near);
+function forward(downstream: Socket | undefined): void {
+  const upstream = createConnection({ path }).on('error', () => undefined);
+  downstream?.pipe(upstream).pipe(downstream);
 }
 
 beforeAll(async () => {
   await server.listen({ kind: 'unix', path });
-  await new Promise<void>((done) => wire.listen(door, done));
+  await new Promise<void>((done) => proxy.listen(proxyPath, done));
 });
 afterAll(async () => {
   for (const socket of clients) socket.destroy();
-  wire.close();
+  proxy.close();
   await server.close();
 });
 
-async function until(isSo: () => boolean): Promise<void> {
-  while (!isSo()) await sleep(1);
+async function until(condition: () => boolean): Promise<void> {
+  while (!condition()) await sleep(1);
 }
 
 /** Its second connection has come late, and waits for an answer on the first. */
-async function openLate(clock: ManualClock): Promise<RemoteLeg> {
+async function openWithPendingLink(clock: ManualClock): Promise<RemoteLeg> {
   clients = [];
-  const uri = `nbd+unix:///x?socket=${door}`;
+  const uri = `nbd+unix:///x?socket=${proxyPath}`;
   const leg = await openRemoteLeg(uri, { loop, clock, log: SILENT_LOG, readOnly: false });
   await until(() => clients.length === 2);
-  memory.hold();
-  letIn(clients[1]);
-  await until(() => memory.heldCount === 1);
+  memory.stall();
+  forward(clients[1]);
+  await until(() => memory.stalledCount === 1);
   return leg;
 }
 
 it('a connection that waits for an answer on another goes to the thread after it', async () => {
   const clock = new ManualClock();
-  const leg = await openLate(clock);
+  const leg = await openWithPendingLink(clock);
   const taken: number[] = [];
-  const taker: LinkTaker = {
+  const taker: LinkHandoffTarget = {
     take: (slot, { socket }) => {
       taken.push(slot);
-      const fd = dup(fdOf(socket) ?? -1);
+      const fd = dup(getSocketFd(socket) ?? -1);
       socket.destroy();
       return fd;
     },
-    fenced: () => undefined,
-    refused: () => undefined,
-    grown: () => undefined,
-    renew: () => undefined,
-    closed: () => undefined,
+    onFenced: () => undefined,
+    onRejected: () => undefined,
+    onGrown: () => undefined,
+    reconnectAll: () => undefined,
+    onClosed: () => undefined,
   };
-  leg.handTo(taker);
+  leg.handOffTo(taker);
   // All that need not wait for anything has happened.
   for (let i = 0; i < 100; i += 1) await turn();
   expect(taken).toEqual([]);
@@ -94,7 +98,7 @@ it('a connection that waits for an answer on another goes to the thread after it
 
 it('a leg is closed while what it asked on a lost connection waits to be asked again', async () => {
   const clock = new ManualClock();
-  const leg = await openLate(clock);
+  const leg = await openWithPendingLink(clock);
   clients[0]?.destroy();
   memory.release();
   await leg.close();

@@ -17,7 +17,11 @@ import { submitAlone } from '../../../daemon/legs/sector-io.ts';
 import { openFileDevice } from '../../../daemon/fsio/open-file.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { at } from '../../sim/util/at.ts';
-import { blocksOf, managerOn, TestHost } from '../../support/daemon/device-manager.ts';
+import {
+  getBlockDevice,
+  createDeviceManager,
+  TestHost,
+} from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 
@@ -27,7 +31,7 @@ it.each([
   ['a mirror whose set file says it', 'core'],
 ])('with no room for records there starts %s', async (_, log) => {
   const name = 'data';
-  const [a, b] = [host.blank('a'), host.blank('b')];
+  const [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
   await host.create(
     name,
     log === null ? { linear: a } : { mirror: [a, b], log, 'assume-clean': true },
@@ -36,68 +40,70 @@ it.each([
   await host.start();
   const record = host.store.find(name)?.record;
   // Whoever is root may write everywhere, but not a file where a folder is.
-  const inTheWay = host.path(`state/devices/${name}.json.tmp`);
-  mkdirSync(inTheWay);
+  const blockingDir = host.path(`state/devices/${name}.json.tmp`);
+  mkdirSync(blockingDir);
   await host.restore(name);
-  const status = await host.statusOf(name);
-  const kept = host.store.find(name)?.record;
-  rmdirSync(inTheWay);
+  const status = await host.getStatus(name);
+  const recordAfter = host.store.find(name)?.record;
+  rmdirSync(blockingDir);
   expect(status.state).toBe('in-sync');
   // The set file has room, and says what has become of it.
-  expect({ ...kept, mirror: null }).toEqual({ ...record, mirror: null });
+  expect({ ...recordAfter, mirror: null }).toEqual({ ...record, mirror: null });
 });
 
 describe('a leg that was out when its mirror was last here', () => {
   let [a, b] = ['', ''];
   const write = async (device: Device): Promise<void> => {
-    expect(await submitAlone(blocksOf(device), REQ_OP.WRITE, 0, new Uint8Array(4096))).toBe(0);
+    expect(await submitAlone(getBlockDevice(device), REQ_OP.WRITE, 0, new Uint8Array(4096))).toBe(
+      0,
+    );
   };
 
   /** The mirror `m` goes on with `a`, which nobody could tell `b`. */
-  async function leaveOut(log: string): Promise<void> {
-    [a, b] = [host.blank('a'), host.blank('b')];
+  async function writeWithoutLegB(log: string): Promise<void> {
+    [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
     await host.create('m', { mirror: [a, b], size: 2 ** 19, log, 'assume-clean': true });
     await host.stop();
     renameSync(b, `${b}.away`);
     await host.restart('m');
-    await host.manager.change('m', write);
+    await host.manager.modify('m', write);
     await host.stop();
     renameSync(`${b}.away`, b);
   }
 
-  async function startWith(reason: RegExp): Promise<void> {
+  async function expectDegradedStart(reason: RegExp): Promise<void> {
     await host.restart('m');
-    const status = await host.statusOf('m');
+    const status = await host.getStatus('m');
     expect(status).toMatchObject({ state: 'degraded', legs: [{}, { state: 'missing' }] });
     expect(status.legs[1]?.reason).toMatch(reason);
   }
 
   it('and was started alone elsewhere, does not keep it from starting', async () => {
-    await leaveOut('native');
-    const elsewhere = managerOn(null);
-    const how = { force: false, folder: null, moved: false };
-    await write((await elsewhere.assemble([b], 'rescue', how)).device);
-    await elsewhere.stopAll(0);
-    await startWith(/modified while it was out .*run: dmio leg re-add m .*b --force/);
-    await expect(host.manager.legsOf('m').readd(b, 'operator')).rejects.toThrow(
+    await writeWithoutLegB('native');
+    const otherHost = createDeviceManager(null);
+    const options = { force: false, metadataDir: null, moved: false };
+    await write((await otherHost.assemble([b], 'rescue', options)).device);
+    await otherHost.stopAll(0);
+    await expectDegradedStart(/modified while it was out .*run: dmio leg re-add m .*b --force/);
+    await expect(host.manager.getLegManager('m').reAdd(b, 'operator')).rejects.toThrow(
       'assembled separately',
     );
-    await host.manager.legsOf('m').readd(b, 'force');
-    await host.untilInSync('m');
+    await host.manager.getLegManager('m').reAdd(b, 'force');
+    await host.waitForSync('m');
   });
 
   it('and was made a copy of the other, does not either', async () => {
-    await leaveOut('native');
+    await writeWithoutLegB('native');
     copyFileSync(a, b);
-    await startWith(/modified while it was out/);
-    await host.manager.legsOf('m').readd(b, 'force');
+    await expectDegradedStart(/modified while it was out/);
+    await host.manager.getLegManager('m').reAdd(b, 'force');
   });
 
   it.each(['native', 'core'])('and is used by others, does not either: log %s', async (log) => {
-    await leaveOut(log);
+    await writeWithoutLegB(log);
     const options = { loop: createNodeLoop(), readOnly: false, exclusive: true };
-    const used = await openFileDevice(b, options);
-    await startWith(/in use/).finally(() => used.close());
+    const otherUser = await openFileDevice(b, options);
+    await expectDegradedStart(/in use/).finally(() => otherUser.close());
   });
 });
 
@@ -105,29 +111,32 @@ it.each(['native', 'core', 'disk'])(
   'legs that a scrub has found to differ are known to, with the %s log',
   async (log) => {
     const name = 'data';
-    const legs = ['a', 'b', 'c'].map((leg) => host.blank(leg));
-    const config = { mirror: legs, log: log === 'disk' ? `disk=${host.blank('log')}` : log };
+    const legs = ['a', 'b', 'c'].map((leg) => host.createZeroFile(leg));
+    const config = {
+      mirror: legs,
+      log: log === 'disk' ? `disk=${host.createZeroFile('log')}` : log,
+    };
     await host.create(name, { ...config, 'assume-clean': true });
     const file = openSync(at(legs, 1), 'r+');
     writeSync(file, 'rot', 4096);
     closeSync(file);
-    const order = { repair: 'none', from: null, anew: false } as const;
-    let { scrub } = await host.manager.scrub(name, { ...order, action: 'start' });
+    const command = { repair: 'none', from: null, anew: false } as const;
+    let { scrub } = await host.manager.scrub(name, { ...command, action: 'start' });
     while (scrub?.state === 'running') {
       await turn();
-      ({ scrub } = await host.manager.scrub(name, { ...order, action: 'show' }));
+      ({ scrub } = await host.manager.scrub(name, { ...command, action: 'show' }));
     }
     expect(scrub).toMatchObject({ state: 'done', mismatchedBytes: 512, voters: [0, 1, 2] });
 
     await host.restart(name);
-    const status = await host.statusOf(name);
+    const status = await host.getStatus(name);
     expect(status.scrub).toMatchObject({ state: 'done', mismatchedBytes: 512, voters: [0, 1, 2] });
     expect(Math.abs((status.scrub?.atMs ?? 0) - (scrub?.atMs ?? 0))).toBeLessThan(1000);
   },
 );
 
 it('tells of a leg that is out as if that had happened now, once', async () => {
-  const legs = [host.blank('here'), host.blank('gone')];
+  const legs = [host.createZeroFile('here'), host.createZeroFile('gone')];
   await host.create('less', { mirror: legs, log: 'core', 'assume-clean': true });
 
   const lines: LogFields[] = [];
@@ -137,7 +146,7 @@ it('tells of a leg that is out as if that had happened now, once', async () => {
   await host.restore('less');
   const { signal } = new AbortController();
   const { events } = await host.manager.eventsSince(0, 'less', 60_000, signal);
-  const told = events.filter(({ kind }) => kind !== 'device-created');
-  expect(told).toMatchObject([{ kind: 'leg-failed', leg: legs[1] }]);
+  const legEvents = events.filter(({ kind }) => kind !== 'device-created');
+  expect(legEvents).toMatchObject([{ kind: 'leg-failed', leg: legs[1] }]);
   expect(lines.filter(({ event }) => event === 'leg-failed')).toMatchObject([{ leg: legs[1] }]);
 });

@@ -4,12 +4,12 @@ import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-import { journalEntry, toJournalLine } from '../../../daemon/log/journal.ts';
-import { EVENT_IDS } from '../../../daemon/log/message-ids.ts';
+import { formatJournalEntry, toJournalLine } from '../../../daemon/log/journal.ts';
+import { JOURNAL_MESSAGE_IDS } from '../../../daemon/log/message-ids.ts';
 import { openNotifier } from '../../../daemon/os/sd-notify.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const folder = tempDirectory();
+const dir = createTempDir();
 
 const LISTENER = `
 import socket, sys
@@ -20,22 +20,22 @@ for i in range(int(sys.argv[2])):
 `;
 
 /** Hears \`count\` datagrams while \`speak\` speaks. */
-async function heard(count: number, speak: (path: string) => void): Promise<string[]> {
-  const path = join(folder, 'notify');
+async function captureDatagrams(count: number, send: (path: string) => void): Promise<string[]> {
+  const path = join(dir, 'notify');
   const child = spawn('python3', ['-c', LISTENER, path, String(count)], {
     stdio: ['ignore', 'pipe', 'inherit'],
   });
   let text = '';
   child.stdout.on('data', (data: Buffer) => (text += data.toString()));
-  const ended = new Promise((tell) => child.on('close', tell));
+  const exited = new Promise((resolve) => child.on('close', resolve));
   while (!existsSync(path)) await sleep(20);
-  speak(path);
-  await ended;
+  send(path);
+  await exited;
   return text.trim().split('\n');
 }
 
 it('says whose turn it is, ready, reloading, stopping, and proves that the loop turns', async () => {
-  const lines = await heard(5, (path) => {
+  const lines = await captureDatagrams(5, (path) => {
     const environment: NodeJS.ProcessEnv = { NOTIFY_SOCKET: path, WATCHDOG_USEC: '200000' };
     const notifier = openNotifier(environment, 7);
     expect(environment).toEqual({});
@@ -68,10 +68,12 @@ it('turns a JSON log line into one readable line with its priority', () => {
 
 it('makes an entry of an event only, a field a line, whatever a name holds', () => {
   const fields = { event: 'leg-failed', device: 'data', eventNr: 3, leg: '/a\nMESSAGE=forged' };
-  expect(journalEntry(4, fields, 'leg failed')).toBe(
-    `MESSAGE=data: leg failed\nMESSAGE_ID=${EVENT_IDS['leg-failed']}\nPRIORITY=4\nSYSLOG_IDENTIFIER=dmiod\n` +
+  expect(formatJournalEntry(4, fields, 'leg failed')).toBe(
+    `MESSAGE=data: leg failed\nMESSAGE_ID=${JOURNAL_MESSAGE_IDS['leg-failed']}\nPRIORITY=4\nSYSLOG_IDENTIFIER=dmiod\n` +
       'DMIOD_EVENT=leg-failed\nDMIOD_DEVICE=data\nDMIOD_EVENT_NR=3\nDMIOD_LEG=/a MESSAGE=forged\n',
   );
-  expect(journalEntry(4, { device: 'data' }, 'x')).toBeUndefined();
-  expect(new Set(Object.values(EVENT_IDS)).size).toBe(Object.keys(EVENT_IDS).length);
+  expect(formatJournalEntry(4, { device: 'data' }, 'x')).toBeUndefined();
+  expect(new Set(Object.values(JOURNAL_MESSAGE_IDS)).size).toBe(
+    Object.keys(JOURNAL_MESSAGE_IDS).length,
+  );
 });

@@ -1,62 +1,66 @@
-import { startTogether } from '../../../daemon/devices/assemble/start-order.ts';
+import { startConcurrently } from '../../../daemon/devices/assemble/start-order.ts';
 
 /** Starts that end when the test says so. */
-class Starts {
-  readonly begun: string[] = [];
+class FakeStarts {
+  readonly started: string[] = [];
   readonly waitedFor: string[] = [];
-  private readonly ends = new Map<string, () => void>();
+  private readonly resolvers = new Map<string, () => void>();
 
-  begin(legs: Readonly<Record<string, readonly string[]>>): Promise<void> {
+  startAll(legs: Readonly<Record<string, readonly string[]>>): Promise<void> {
     const start = (name: string): Promise<void> => {
-      this.begun.push(name);
-      return new Promise((end) => this.ends.set(name, end));
+      this.started.push(name);
+      return new Promise((end) => this.resolvers.set(name, end));
     };
     const waitingFor = (name: string): void => void this.waitedFor.push(name);
-    return startTogether(Object.keys(legs), (name) => legs[name] ?? [], start, waitingFor);
+    return startConcurrently(Object.keys(legs), (name) => legs[name] ?? [], start, waitingFor);
   }
 
-  async end(name: string): Promise<void> {
-    this.ends.get(name)?.();
-    await this.settled();
+  async finish(name: string): Promise<void> {
+    this.resolvers.get(name)?.();
+    await this.flush();
   }
 
-  settled(): Promise<void> {
+  flush(): Promise<void> {
     return new Promise((settled) => setImmediate(settled));
   }
 }
 
 it('a device that takes long holds up no other', async () => {
-  const starts = new Starts();
-  const all = starts.begin({ slow: ['nbd://away/a'], data: ['/a'], more: ['/b'] });
-  await starts.settled();
-  expect(starts.begun).toEqual(['slow', 'data', 'more']);
-  await starts.end('more');
-  await starts.end('data');
+  const starts = new FakeStarts();
+  const allStarted = starts.startAll({ slow: ['nbd://away/a'], data: ['/a'], more: ['/b'] });
+  await starts.flush();
+  expect(starts.started).toEqual(['slow', 'data', 'more']);
+  await starts.finish('more');
+  await starts.finish('data');
   expect(starts.waitedFor).toEqual(['slow', 'slow', 'slow']);
-  await starts.end('slow');
-  await all;
+  await starts.finish('slow');
+  await allStarted;
 });
 
 it('who names the same leg comes in turn, and a device before the one that stands on it', async () => {
-  const starts = new Starts();
-  const all = starts.begin({ upper: ['dm:lower', '/c'], lower: ['/a'], second: ['/a', '/b'] });
-  await starts.settled();
-  expect(starts.begun).toEqual(['lower']);
-  await starts.end('lower');
-  expect(starts.begun).toEqual(['lower', 'upper', 'second']);
-  await starts.end('upper');
-  await starts.end('second');
-  await all;
+  const starts = new FakeStarts();
+  const allStarted = starts.startAll({
+    upper: ['dm:lower', '/c'],
+    lower: ['/a'],
+    second: ['/a', '/b'],
+  });
+  await starts.flush();
+  expect(starts.started).toEqual(['lower']);
+  await starts.finish('lower');
+  expect(starts.started).toEqual(['lower', 'upper', 'second']);
+  await starts.finish('upper');
+  await starts.finish('second');
+  await allStarted;
 });
 
 it('of many some begin, and the others as these end', async () => {
-  const starts = new Starts();
+  const starts = new FakeStarts();
   const names = Array.from({ length: 6 }, (_, i) => `d${i}`);
-  const all = starts.begin(Object.fromEntries(names.map((name) => [name, [`/${name}`]])));
-  await starts.settled();
-  expect(starts.begun).toEqual(names.slice(0, 4));
-  await starts.end('d2');
-  expect(starts.begun).toEqual(names.slice(0, 5));
-  for (const name of names) await starts.end(name);
-  await all;
+  const allStarted = starts.startAll(Object.fromEntries(names.map((name) => [name, [`/${name}`]])));
+  await starts.flush();
+  expect(starts.started).toEqual(names.slice(0, 4));
+  await starts.finish('d2');
+  expect(starts.started).toEqual(names.slice(0, 5));
+  for (const name of names) await starts.finish(name);
+  await allStarted;
 });

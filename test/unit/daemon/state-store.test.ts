@@ -10,43 +10,48 @@ import {
 import { join } from 'node:path';
 
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { DeviceIdentity, DeviceRecorder } from '../../../daemon/state/device-record.ts';
-import { StateStore, type FoundRecord } from '../../../daemon/state/store.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import type { DeviceDefinition, DeviceRecordWriter } from '../../../daemon/state/device-record.ts';
+import { StateStore, type LoadedRecord } from '../../../daemon/state/store.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
-import { uuidOf } from '../mirror/superblock-builders.ts';
+import { makeUuid } from '../mirror/superblock-builders.ts';
 
-const IDENTITY: DeviceIdentity = {
+const IDENTITY: DeviceDefinition = {
   name: 'data',
   source: 'create',
   table: ['0 8 mirror core 1 2 2 /a 0 /b 0'],
   readOnly: false,
   readPolicy: 'least-pending',
-  setUuid: uuidOf(0xabc),
+  setUuid: makeUuid(0xabc),
   cache: { '/a': 'none' },
 };
 
-const place = { startSector: 0, deviceSectors: 0 };
-const LEGS = ['/a', '/b'].map((path, slot) => ({ uuid: uuidOf(slot), path, ...place }));
+const legExtent = { startSector: 0, deviceSectors: 0 };
+const LEGS = ['/a', '/b'].map((path, slot) => ({ uuid: makeUuid(slot), path, ...legExtent }));
 
 /** As the n-th of its records. */
-function record(recorder: DeviceRecorder, n: number, { name } = IDENTITY): Promise<void> {
-  return recorder.replace({ ...IDENTITY, name, blockBytes: n }, LEGS);
+function writeRecordVersion(
+  recorder: DeviceRecordWriter,
+  version: number,
+  { name } = IDENTITY,
+): Promise<void> {
+  return recorder.replace({ ...IDENTITY, name, blockBytes: version }, LEGS);
 }
 
-const numberOf = (found: FoundRecord | undefined): number | undefined => found?.record?.blockBytes;
+const getVersion = (found: LoadedRecord | undefined): number | undefined =>
+  found?.record?.blockBytes;
 
-const root = tempDirectory();
-let folder = '';
+const root = createTempDir();
+let dir = '';
 let file = '';
 let store: StateStore;
 let count = 0;
 
 beforeEach(() => {
   count += 1;
-  folder = join(root, String(count));
-  file = join(folder, 'devices/data.json');
-  store = StateStore.open(folder);
+  dir = join(root, String(count));
+  file = join(dir, 'devices/data.json');
+  store = StateStore.open(dir);
 });
 afterEach(() => {
   store.close();
@@ -62,22 +67,22 @@ describe('the state directory', () => {
   });
 
   it('survives a crash before the rename: the old record holds, the leftover goes', async () => {
-    await record(store.recorder(IDENTITY, []), 5);
+    await writeRecordVersion(store.createWriter(IDENTITY, []), 5);
     store.close();
     writeFileSync(`${file}.tmp`, '{"format":1,"na');
-    store = StateStore.open(folder);
-    expect(numberOf(store.load()[0])).toBe(5);
+    store = StateStore.open(dir);
+    expect(getVersion(store.loadAll()[0])).toBe(5);
     expect(existsSync(`${file}.tmp`)).toBe(false);
   });
 
   it('is read without a trace: what a recorder is writing stays', () => {
     writeFileSync(`${file}.tmp`, '{"format":1,"na');
-    expect(store.load()).toEqual([]);
+    expect(store.loadAll()).toEqual([]);
     expect(existsSync(`${file}.tmp`)).toBe(true);
   });
 
-  const replace = (old: string, by: string): void => {
-    writeFileSync(file, readFileSync(file, 'utf8').replace(old, by));
+  const replace = (search: string, replacement: string): void => {
+    writeFileSync(file, readFileSync(file, 'utf8').replace(search, replacement));
   };
 
   it.each<[string, () => void, RegExp]>([
@@ -93,13 +98,13 @@ describe('the state directory', () => {
       /: is a directory$/,
     ],
   ])('tells of a record that is %s, and reads the others', async (_, damage, message) => {
-    await record(store.recorder(IDENTITY, []), 5);
+    await writeRecordVersion(store.createWriter(IDENTITY, []), 5);
     const other = { ...IDENTITY, name: 'other' };
-    await record(store.recorder(other, []), 6, other);
+    await writeRecordVersion(store.createWriter(other, []), 6, other);
     damage();
-    const [found, second] = store.load();
+    const [found, second] = store.loadAll();
     expect(found).toMatchObject({ name: 'data', record: null });
-    expect(found?.damage).toMatch(message);
-    expect(numberOf(second)).toBe(6);
+    expect(found?.loadError).toMatch(message);
+    expect(getVersion(second)).toBe(6);
   });
 });

@@ -1,20 +1,20 @@
 // The legs of a mirror with the native log are started by two daemons, each with a state directory of its own.
 import { renameSync } from 'node:fs';
 
-import { managerOn, TestHost } from '../../support/daemon/device-manager.ts';
+import { createDeviceManager, TestHost } from '../../support/daemon/device-manager.ts';
 
 const host = new TestHost();
 
 it('refuses a leg alone that another host has written, while this one wrote the other', async () => {
-  const [a, b] = [host.blank('a'), host.blank('b')];
+  const [a, b] = [host.createZeroFile('a'), host.createZeroFile('b')];
   await host.create('data', { mirror: [a, b], 'assume-clean': true });
   await host.stop();
 
   // As many starts as it takes for its generation to be higher than any this host has seen.
-  const elsewhere = managerOn(null);
+  const otherHost = createDeviceManager(null);
   for (let i = 0; i < 3; i += 1) {
-    await elsewhere.assemble([a], 'data', { force: false, folder: null });
-    await elsewhere.remove('data', false, () => Promise.resolve());
+    await otherHost.assemble([a], 'data', { force: false, metadataDir: null });
+    await otherHost.remove('data', false, () => Promise.resolve());
   }
 
   /** A start of the daemon at home, with one leg out of reach. */
@@ -27,7 +27,7 @@ it('refuses a leg alone that another host has written, while this one wrote the 
   await startWithout(a);
   expect(host.manager.isFailed('data')).toBe(false);
   await startWithout(b);
-  const status = await host.statusOf('data');
+  const status = await host.getStatus('data');
   expect(status.state).toBe('failed');
   expect(status.reason).toContain(
     'a is missing writes that this daemon acknowledged. The current data is on ',

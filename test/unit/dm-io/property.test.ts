@@ -1,12 +1,12 @@
 // Random requests against a plain model: bits, errnos, bytes on every device, memory after reads and
 // the number of calls must all agree. DMIO_SEED=n DMIO_CASES=1 runs one batch again.
 import { runBatch } from '../../support/dm-io/batch.ts';
-import { PLANTS } from '../../support/dm-io/mutants.ts';
-import { uproot } from '../../sim/mutants/inject.ts';
+import { DM_IO_MUTANTS } from '../../support/dm-io/mutants.ts';
+import { restorePatches } from '../../sim/mutants/inject.ts';
 
 const CASES = Number(process.env['DMIO_CASES'] ?? 10_000);
 const SEED = Number(process.env['DMIO_SEED'] ?? Date.now() % 1_000_000_000);
-const PLANT_BATCHES = 2000;
+const MUTANT_BATCHES = 2000;
 
 describe('random requests', () => {
   it(`agree with the model, ${CASES} cases from DMIO_SEED=${SEED}`, () => {
@@ -25,19 +25,22 @@ describe('random requests', () => {
 });
 
 describe('the model', () => {
-  afterEach(uproot);
+  afterEach(restorePatches);
 
-  it.each(Object.entries(PLANTS))('catches a client that %s', (_name, { plant, complaint }) => {
-    plant();
-    const complaints: string[] = [];
-    for (let seed = 1; seed <= PLANT_BATCHES; seed += 1) {
-      try {
-        runBatch(seed);
-      } catch (error) {
-        complaints.push((error as Error).message);
-        if (complaint.test(complaints.at(-1) ?? '')) break;
+  it.each(Object.entries(DM_IO_MUTANTS))(
+    'catches a client that %s',
+    (_name, { inject, expectedError }) => {
+      inject();
+      const failures: string[] = [];
+      for (let seed = 1; seed <= MUTANT_BATCHES; seed += 1) {
+        try {
+          runBatch(seed);
+        } catch (error) {
+          failures.push((error as Error).message);
+          if (expectedError.test(failures.at(-1) ?? '')) break;
+        }
       }
-    }
-    expect(complaints.at(-1) ?? 'nothing').toMatch(complaint);
-  });
+      expect(failures.at(-1) ?? 'nothing').toMatch(expectedError);
+    },
+  );
 });

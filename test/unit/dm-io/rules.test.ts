@@ -9,78 +9,98 @@ import { dmIo } from '../../../core/dm-io/io.ts';
 import { IoRegion } from '../../../core/dm-io/region.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { WRITE } from '../../../core/dm-io/services.ts';
-import { Disk } from '../../support/dm-io/fake-disk.ts';
-import { Fixture, pages, pattern, SECTOR, whole } from '../../support/dm-io/fixture.ts';
+import { FakeDisk } from '../../support/dm-io/fake-disk.ts';
+import {
+  DmIoFixture,
+  makePageList,
+  makePattern,
+  SECTOR,
+  wholeDeviceRegion,
+} from '../../support/dm-io/fixture.ts';
 
-let f: Fixture;
+let fixture: DmIoFixture;
 
 beforeEach(() => {
-  f = new Fixture();
+  fixture = new DmIoFixture();
 });
 
 it('R2: the list of regions is not kept', () => {
-  const [a, b] = f.disks(2) as [Disk, Disk];
+  const [a, b] = fixture.createDisks(2) as [FakeDisk, FakeDisk];
   const regions = [new IoRegion(a, 0, 1), new IoRegion(b, 0, 1)];
-  f.services.asyncVm(regions, WRITE, pattern(1), () => undefined, null);
+  fixture.services.asyncVm(regions, WRITE, makePattern(1), () => undefined, null);
   regions.forEach((region) => (region.sector = 9));
   regions.length = 0;
-  f.world.settle();
+  fixture.scheduler.drain();
   expect([a.bytes[0], b.bytes[0], a.bytes[9 * SECTOR]]).toEqual([1, 1, 0]);
 });
 
 it('R8: a routine submits again with the smallest reserve taken, for its own place is free', () => {
-  const disk = f.disk();
-  const seen: number[] = [];
-  const routine = (): void => {
-    seen.push(f.services.underWay);
-    if (seen.length < 20) f.services.asyncVm([whole(disk)], WRITE, pattern(16), routine, null);
+  const disk = fixture.createDisk();
+  const inFlightCounts: number[] = [];
+  const callback = (): void => {
+    inFlightCounts.push(fixture.services.underWay);
+    if (inFlightCounts.length < 20)
+      fixture.services.asyncVm([wholeDeviceRegion(disk)], WRITE, makePattern(16), callback, null);
   };
   for (let i = 0; i < 4; i += 1)
-    f.services.asyncVm([whole(disk)], WRITE, pattern(16), routine, null);
-  expect(f.services.underWay).toBe(f.services.reserve);
-  f.world.settle();
-  expect(seen.length).toBeGreaterThanOrEqual(20);
-  expect(Math.max(...seen)).toBeLessThan(f.services.reserve);
+    fixture.services.asyncVm([wholeDeviceRegion(disk)], WRITE, makePattern(16), callback, null);
+  expect(fixture.services.underWay).toBe(fixture.services.reserve);
+  fixture.scheduler.drain();
+  expect(inFlightCounts.length).toBeGreaterThanOrEqual(20);
+  expect(Math.max(...inFlightCounts)).toBeLessThan(fixture.services.reserve);
 });
 
 it('R12: SYNC is on the bios, and the request is left without it', () => {
-  const made = f.request(REQ_OP.WRITE, REQ_FLAG.FUA, pattern(16));
-  dmIo(made, f.disks(1).map(whole));
-  expect(made.flags).toBe(REQ_FLAG.FUA);
+  const request = fixture.createRequest(REQ_OP.WRITE, REQ_FLAG.FUA, makePattern(16));
+  dmIo(request, fixture.createDisks(1).map(wholeDeviceRegion));
+  expect(request.flags).toBe(REQ_FLAG.FUA);
 });
 
 it('R13: the bios of all regions and requests are sent before any has ended', () => {
-  const all = f.disks(3);
+  const disks = fixture.createDisks(3);
   for (let i = 0; i < 2; i += 1) {
-    f.services.asyncVm(all.map(whole), WRITE, pattern(16), () => undefined, null);
+    fixture.services.asyncVm(
+      disks.map(wholeDeviceRegion),
+      WRITE,
+      makePattern(16),
+      () => undefined,
+      null,
+    );
   }
-  expect(f.world.underWay).toBe(6);
-  f.world.settle();
+  expect(fixture.scheduler.inFlight).toBe(6);
+  fixture.scheduler.drain();
 });
 
 describe('R17: one bio is enough', () => {
   it('for many requests of many regions in many bios, in order of arrival', () => {
-    const client = new DmIoClient(f.world.loop, 1, 1);
-    const all = Array.from({ length: 8 }, () => new Disk(f.world, 8, { maxSectors: 1 }));
-    const ended: number[] = [];
+    const client = new DmIoClient(fixture.scheduler.loop, 1, 1);
+    const disks = Array.from(
+      { length: 8 },
+      () => new FakeDisk(fixture.scheduler, 8, { maxSectors: 1 }),
+    );
+    const completed: number[] = [];
     for (let i = 0; i < 5; i += 1) {
-      const made = f.request(REQ_OP.WRITE, i === 2 ? REQ_FLAG.PREFLUSH : 0, pattern(8, 10 * i));
-      made.client = client;
-      made.owner = { dmIoDone: () => ended.push(i) };
-      dmIo(made, all.map(whole));
+      const request = fixture.createRequest(
+        REQ_OP.WRITE,
+        i === 2 ? REQ_FLAG.PREFLUSH : 0,
+        makePattern(8, 10 * i),
+      );
+      request.client = client;
+      request.owner = { dmIoDone: () => completed.push(i) };
+      dmIo(request, disks.map(wholeDeviceRegion));
     }
     expect([client.biosInFlight, client.requestsWaiting]).toEqual([1, 5]);
-    f.world.settle();
+    fixture.scheduler.drain();
     // The one that flushes first gets in line for its data when the flushes have ended.
-    expect(ended).toEqual([0, 1, 3, 4, 2]);
+    expect(completed).toEqual([0, 1, 3, 4, 2]);
   });
 });
 
 describe('R20: bios keep to the limits of their device', () => {
-  const vecsOf = (lengths: number[]): BioVec[] => {
+  const makeVecs = (lengths: number[]): BioVec[] => {
     let first = 1;
     return lengths.map((sectors) => {
-      const vec = new BioVec(pattern(sectors, first), 0, sectors * SECTOR);
+      const vec = new BioVec(makePattern(sectors, first), 0, sectors * SECTOR);
       first += sectors;
       return vec;
     });
@@ -88,72 +108,97 @@ describe('R20: bios keep to the limits of their device', () => {
 
   it('a cut by pieces lies between logical blocks, the odd sectors go to the next bio', () => {
     const limits = { logicalBlockSize: 4096, maxSegments: 8 };
-    const disk = new Disk(f.world, 24, limits);
-    f.services.syncBvec([whole(disk)], WRITE, vecsOf([3, 1, 1, 1, 1, 1, 2, 1, 3, 10]));
-    expect(f.sent()).toEqual(['disk 1 0+8', 'disk 1 8+16']);
-    expect(disk.bytes).toEqual(pattern(24));
+    const disk = new FakeDisk(fixture.scheduler, 24, limits);
+    fixture.services.syncBvec(
+      [wholeDeviceRegion(disk)],
+      WRITE,
+      makeVecs([3, 1, 1, 1, 1, 1, 2, 1, 3, 10]),
+    );
+    expect(fixture.submittedBios()).toEqual(['disk 1 0+8', 'disk 1 8+16']);
+    expect(disk.bytes).toEqual(makePattern(24));
   });
 
   it('what cannot be cut so, past the checks, is refused by the device and not thrown', () => {
-    const disk = new Disk(f.world, 24, { logicalBlockSize: 4096, maxSegments: 4 });
-    disk.submit = (bio): void => f.world.take(bio, disk);
-    const made = f.request(REQ_OP.WRITE, 0);
-    made.memory.setVecs(vecsOf([3, 8]), 2);
-    made.addRegion(disk, 0, 11);
-    made.owner = { dmIoDone: () => undefined };
-    made.client?.submit(made);
-    f.world.settle();
-    expect(made.regions[0]?.error).toBe(ERRNO.EINVAL);
+    const disk = new FakeDisk(fixture.scheduler, 24, { logicalBlockSize: 4096, maxSegments: 4 });
+    disk.submit = (bio): void => fixture.scheduler.enqueue(bio, disk);
+    const request = fixture.createRequest(REQ_OP.WRITE, 0);
+    request.memory.setVecs(makeVecs([3, 8]), 2);
+    request.addRegion(disk, 0, 11);
+    request.owner = { dmIoDone: () => undefined };
+    request.client?.submit(request);
+    fixture.scheduler.drain();
+    expect(request.regions[0]?.error).toBe(ERRNO.EINVAL);
     // A block in more pieces than a bio may have.
     const region = { device: disk, sector: 0, count: 8 };
-    const { errnos } = f.services.syncBvec([region], WRITE, vecsOf([1, 1, 1, 1, 1, 1, 1, 1]));
+    const { errnos } = fixture.services.syncBvec(
+      [region],
+      WRITE,
+      makeVecs([1, 1, 1, 1, 1, 1, 1, 1]),
+    );
     expect(errnos).toEqual([ERRNO.EINVAL]);
   });
 
   it('offsets far behind 2^32 sectors are exact', () => {
-    const far = 2 ** 44 - 1 - 8;
-    const disk = new Disk(f.world, 0, { maxSectors: 4 });
+    const highSector = 2 ** 44 - 1 - 8;
+    const disk = new FakeDisk(fixture.scheduler, 0, { maxSectors: 4 });
     disk.sectors = 2 ** 44 - 1;
-    disk.perform = (bio): void => {
+    disk.execute = (bio): void => {
       bio.error = 0;
     };
-    f.services.syncVm([{ device: disk, sector: far, count: 8 }], WRITE, pattern(8));
-    expect(f.sent()).toEqual([`disk 1 ${far}+4`, `disk 1 ${far + 4}+4`]);
+    fixture.services.syncVm(
+      [{ device: disk, sector: highSector, count: 8 }],
+      WRITE,
+      makePattern(8),
+    );
+    expect(fixture.submittedBios()).toEqual([
+      `disk 1 ${highSector}+4`,
+      `disk 1 ${highSector + 4}+4`,
+    ]);
   });
 });
 
 describe('R25: the errno of a region', () => {
   it('is the first that befell it, and lack of room only where that was all', () => {
-    const cut = [1, 2, 3].map(() => new Disk(f.world, 4, { maxSectors: 1 })) as [Disk, Disk, Disk];
-    cut[0].fail(REQ_OP.WRITE, 1, 2, ERRNO.EIO).fail(REQ_OP.WRITE, 3, 4, ERRNO.ETIMEDOUT);
-    cut[1].fail(REQ_OP.WRITE, 1, 2, ERRNO.ENOSPC).fail(REQ_OP.WRITE, 3, 4, ERRNO.EIO);
-    cut[2].fail(REQ_OP.WRITE, 1, 2, ERRNO.ENOSPC);
-    const { errnos } = f.services.syncVm(cut.map(whole), WRITE, pattern(4));
+    const disks = [1, 2, 3].map(() => new FakeDisk(fixture.scheduler, 4, { maxSectors: 1 })) as [
+      FakeDisk,
+      FakeDisk,
+      FakeDisk,
+    ];
+    disks[0].fail(REQ_OP.WRITE, 1, 2, ERRNO.EIO).fail(REQ_OP.WRITE, 3, 4, ERRNO.ETIMEDOUT);
+    disks[1].fail(REQ_OP.WRITE, 1, 2, ERRNO.ENOSPC).fail(REQ_OP.WRITE, 3, 4, ERRNO.EIO);
+    disks[2].fail(REQ_OP.WRITE, 1, 2, ERRNO.ENOSPC);
+    const { errnos } = fixture.services.syncVm(disks.map(wholeDeviceRegion), WRITE, makePattern(4));
     expect(errnos).toEqual([ERRNO.EIO, ERRNO.EIO, ERRNO.ENOSPC]);
   });
 
   it('is given to a completion routine too', () => {
-    const [a, b] = f.disks(2) as [Disk, Disk];
+    const [a, b] = fixture.createDisks(2) as [FakeDisk, FakeDisk];
     b.fail(REQ_OP.WRITE, 0, 1, ERRNO.ENOSPC);
     const errnos: unknown[] = [];
-    const routine = (_bits: unknown, _context: unknown, ended: DmIoRequest): void => {
-      errnos.push(ended.regions[0]?.error, ended.regions[1]?.error);
+    const callback = (_bits: unknown, _context: unknown, completed: DmIoRequest): void => {
+      errnos.push(completed.regions[0]?.error, completed.regions[1]?.error);
     };
-    f.services.asyncVm([whole(a), whole(b)], WRITE, pattern(16), routine, null);
-    f.world.settle();
+    fixture.services.asyncVm(
+      [wholeDeviceRegion(a), wholeDeviceRegion(b)],
+      WRITE,
+      makePattern(16),
+      callback,
+      null,
+    );
+    fixture.scheduler.drain();
     expect(errnos).toEqual([0, ERRNO.ENOSPC]);
   });
 });
 
 describe('R26: a synchronous call that would wait for ever', () => {
   it('in a completion, is refused before any I/O', () => {
-    const regions = [whole(f.disk())];
-    const made = f.request(REQ_OP.WRITE, 0, pattern(16));
+    const regions = [wholeDeviceRegion(fixture.createDisk())];
+    const request = fixture.createRequest(REQ_OP.WRITE, 0, makePattern(16));
     const calls = [
-      () => f.services.sync(regions, WRITE, pages([pattern(16)]), 0),
-      () => f.services.syncBvec(regions, WRITE, [new BioVec(pattern(16), 0, 8192)]),
-      () => f.services.syncVm(regions, WRITE, pattern(16)),
-      () => dmIo(made, regions),
+      () => fixture.services.sync(regions, WRITE, makePageList([makePattern(16)]), 0),
+      () => fixture.services.syncBvec(regions, WRITE, [new BioVec(makePattern(16), 0, 8192)]),
+      () => fixture.services.syncVm(regions, WRITE, makePattern(16)),
+      () => dmIo(request, regions),
     ];
     const errors: unknown[] = [];
     const tryAll = (): void => {
@@ -165,26 +210,30 @@ describe('R26: a synchronous call that would wait for ever', () => {
         }
       }
     };
-    f.services.asyncVm([], WRITE, pattern(1), tryAll, null);
-    f.world.settle();
-    const refused = { name: 'DmIoWaitError', errno: ERRNO.EDEADLK, inFlight: false };
-    expect(errors).toMatchObject([refused, refused, refused, refused]);
-    expect([f.world.log.length, made.inFlight, f.services.underWay]).toEqual([0, false, 0]);
+    fixture.services.asyncVm([], WRITE, makePattern(1), tryAll, null);
+    fixture.scheduler.drain();
+    const expectedError = { name: 'DmIoWaitError', errno: ERRNO.EDEADLK, inFlight: false };
+    expect(errors).toMatchObject([expectedError, expectedError, expectedError, expectedError]);
+    expect([fixture.scheduler.log.length, request.inFlight, fixture.services.underWay]).toEqual([
+      0,
+      false,
+      0,
+    ]);
   });
 
   it('on a loop that cannot end anything while blocked, says that the request is still under way', () => {
-    const disk = f.disk();
+    const disk = fixture.createDisk();
     const held: (() => void)[] = [];
-    disk.submit = (bio): void => void held.push(() => f.world.loop.defer(bio));
+    disk.submit = (bio): void => void held.push(() => fixture.scheduler.loop.defer(bio));
     let error = { inFlight: false };
     try {
-      f.services.syncVm([whole(disk)], WRITE, pattern(16));
+      fixture.services.syncVm([wholeDeviceRegion(disk)], WRITE, makePattern(16));
     } catch (caught) {
       error = caught as typeof error;
     }
     expect(error).toMatchObject({ name: 'DmIoWaitError', inFlight: true });
     held.forEach((end) => end());
-    f.world.loop.run();
-    expect([error.inFlight, f.services.underWay]).toEqual([false, 0]);
+    fixture.scheduler.loop.run();
+    expect([error.inFlight, fixture.services.underWay]).toEqual([false, 0]);
   });
 });

@@ -7,24 +7,24 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 
 const loop = createManualLoop();
 const device = new MemoryDevice({ loop, sectors: 2048 });
-const named = (name: string): Export => new Export({ name, device });
+const createExport = (name: string): Export => new Export({ name, device });
 
 describe('an export', () => {
   it('offers what is true of every device', () => {
-    const has = ({ transmissionFlags }: Export): readonly string[] =>
+    const listFlags = ({ transmissionFlags }: Export): readonly string[] =>
       Object.entries(TRANSMISSION_FLAG).flatMap(([flag, bit]) =>
         (transmissionFlags & bit) === 0 ? [] : [flag],
       );
     const flags = ['HAS_FLAGS', 'SEND_FLUSH', 'SEND_FUA', 'SEND_TRIM', 'SEND_WRITE_ZEROES'];
     flags.push('CAN_MULTI_CONN', 'SEND_CACHE', 'SEND_FAST_ZERO');
-    expect(has(named('a'))).toEqual(flags);
+    expect(listFlags(createExport('a'))).toEqual(flags);
     const readOnly = new Export({ name: 'a', device, readOnly: true });
-    expect(has(readOnly)).toContain('READ_ONLY');
+    expect(listFlags(readOnly)).toContain('READ_ONLY');
   });
 
   it('is as long as its device, in whole blocks, and prefers 4096 or more', () => {
-    expect(named('a').sizeBytes).toBe(2 ** 20);
-    expect(named('a').preferredBlockBytes).toBe(4096);
+    expect(createExport('a').sizeBytes).toBe(2 ** 20);
+    expect(createExport('a').preferredBlockBytes).toBe(4096);
     const limits = { logicalBlockSize: 65_536 };
     const odd = new MemoryDevice({ loop, sectors: 2047, limits });
     const coarse = new Export({ name: 'a', device: odd });
@@ -38,9 +38,9 @@ describe('an export', () => {
     ['\udc00', 'valid Unicode without NUL'],
     ['x'.repeat(4097), 'longer than 4096 bytes'],
     ['é'.repeat(2049), 'longer than 4096 bytes'],
-  ])('cannot be named %j', (name, why) => {
-    expect(() => named(name)).toThrow(ExportError);
-    expect(() => named(name)).toThrow(why);
+  ])('cannot be named %j', (name, message) => {
+    expect(() => createExport(name)).toThrow(ExportError);
+    expect(() => createExport(name)).toThrow(message);
   });
 
   it('cannot have a description that is no text', () => {
@@ -52,14 +52,14 @@ describe('a table of exports', () => {
   it('finds by name, and by none when there is one', () => {
     const table = new ExportTable();
     expect(table.find('')).toBeUndefined();
-    const [a, b] = [named('a'), named('b')];
+    const [a, b] = [createExport('a'), createExport('b')];
     table.add(a);
     expect(table.find('')).toBe(a);
     table.add(b);
     expect(table.find('')).toBeUndefined();
     expect(table.find('b')).toBe(b);
     expect(table.list()).toEqual([a, b]);
-    expect(() => table.add(named('b'))).toThrow('there is already an export named "b"');
+    expect(() => table.add(createExport('b'))).toThrow('there is already an export named "b"');
     expect(table.remove('a')).toBe(true);
     expect(table.remove('a')).toBe(false);
     expect(table.find('')).toBe(b);
@@ -67,20 +67,20 @@ describe('a table of exports', () => {
 
   it('shuts all of them down', async () => {
     const table = new ExportTable();
-    const [a, b] = [named('a'), named('b')];
+    const [a, b] = [createExport('a'), createExport('b')];
     table.add(a);
     table.add(b);
-    a.requestStarted();
-    let over = false;
+    a.onRequestStarted();
+    let isDone = false;
     const shutdown = table.beginShutdown().then(() => {
-      over = true;
+      isDone = true;
     });
     expect([table.isShuttingDown, a.isShuttingDown, b.isShuttingDown]).toEqual([true, true, true]);
-    expect(() => a.requestStarted()).toThrow('after the shutdown');
+    expect(() => a.onRequestStarted()).toThrow('after the shutdown');
     await b.beginShutdown();
-    expect(over).toBe(false);
-    a.requestEnded();
+    expect(isDone).toBe(false);
+    a.onRequestCompleted();
     await shutdown;
-    expect(() => a.requestEnded()).toThrow('more requests completed');
+    expect(() => a.onRequestCompleted()).toThrow('more requests completed');
   });
 });

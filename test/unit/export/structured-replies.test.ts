@@ -2,24 +2,47 @@
 // What proto.md asks of every server is in test/nbd-conformance, which net/conformance.test.ts plays.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
-import { RUN, type Run } from '../../../core/block/extent.ts';
-import { PLAIN, type Agreement } from '../../../core/nbd/negotiated.ts';
+import { EXTENT_FLAG, type Extent } from '../../../core/block/extent.ts';
+import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from '../../../core/nbd/negotiated.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
-import { CHUNK, COMMAND, COMMAND_FLAG, nameIn, NBD_ERROR } from '../../../core/nbd/proto.ts';
-import { extendedRequest, request, type RequestFields } from '../../support/nbd/messages.ts';
-import type { SeenReply } from '../../support/nbd/reply-reader.ts';
-import { expectLeft, filled, said, SessionWorld } from '../../support/nbd/session-fixture.ts';
+import {
+  CHUNK,
+  COMMAND,
+  COMMAND_FLAG,
+  getConstantName,
+  NBD_ERROR,
+} from '../../../core/nbd/proto.ts';
+import {
+  encodeExtendedRequest,
+  encodeRequest,
+  type RequestFields,
+} from '../../support/nbd/messages.ts';
+import type { ParsedReply } from '../../support/nbd/reply-reader.ts';
+import {
+  expectResourcesInUse,
+  filledBytes,
+  formatReplies,
+  SessionFixture,
+} from '../../support/nbd/session-fixture.ts';
 
 const { READ, WRITE, FLUSH, BLOCK_STATUS } = COMMAND;
 const { DF, PAYLOAD_LEN } = COMMAND_FLAG;
 const KIB = 1024;
-const STRUCTURED: Agreement = { ...PLAIN, style: REPLY_STYLE.STRUCTURED, contexts: 1 };
-const EXTENDED: Agreement = { ...PLAIN, style: REPLY_STYLE.EXTENDED, contexts: 3 };
+const STRUCTURED: NegotiatedOptions = {
+  ...DEFAULT_NEGOTIATED,
+  style: REPLY_STYLE.STRUCTURED,
+  contexts: 1,
+};
+const EXTENDED: NegotiatedOptions = {
+  ...DEFAULT_NEGOTIATED,
+  style: REPLY_STYLE.EXTENDED,
+  contexts: 3,
+};
 
 /** `[flags, KiB]` runs from the start on, for ever the last. */
 type Layout = readonly (readonly [flags: number, kib: number])[];
 
-function runOf(layout: Layout, sector: number, sectors: number, run: Run): void {
+function findRun(layout: Layout, sector: number, sectors: number, run: Extent): void {
   let start = 0;
   for (const [flags, kib] of layout) {
     const end = start + kib * 2;
@@ -29,50 +52,55 @@ function runOf(layout: Layout, sector: number, sectors: number, run: Run): void 
     }
     start = end;
   }
-  run.set(sectors, RUN.DATA);
+  run.set(sectors, EXTENT_FLAG.DATA);
 }
 
-function worldWith(layout: Layout, mirror?: Layout): SessionWorld {
-  const world = new SessionWorld();
-  const device: BlockDevice & { hasMirrorState?: boolean } = world.device;
-  device.allocationAt = (sector, sectors, run) => runOf(layout, sector, sectors, run);
-  if (mirror === undefined) return world;
+function createFixture(layout: Layout, mirror?: Layout): SessionFixture {
+  const fixture = new SessionFixture();
+  const device: BlockDevice & { hasMirrorState?: boolean } = fixture.device;
+  device.getAllocation = (sector, sectors, run) => findRun(layout, sector, sectors, run);
+  if (mirror === undefined) return fixture;
   device.hasMirrorState = true;
-  device.mirrorStateAt = (sector, sectors, run) => runOf(mirror, sector, sectors, run);
-  return world;
+  device.getMirrorState = (sector, sectors, run) => findRun(mirror, sector, sectors, run);
+  return fixture;
 }
 
 /** D: data, H: a hole, which reads as zeros, ?: a hole that may hold anything; each with its KiB. */
-function layoutOf(text: string): Layout {
-  const flags = { D: RUN.DATA, H: RUN.HOLE | RUN.ZERO, '?': RUN.HOLE };
+function parseLayout(text: string): Layout {
+  const flags = {
+    D: EXTENT_FLAG.DATA,
+    H: EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO,
+    '?': EXTENT_FLAG.HOLE,
+  };
   return text.split(' ').map((part) => [flags[part[0] as 'D'], Number(part.slice(1))]);
 }
 
 /** `DATA@0+4096`, `HOLE@...`, `NONE`, `ERROR`; a `.` marks the last. */
-function chunksOf(reply: SeenReply | undefined): string[] {
+function formatChunks(reply: ParsedReply | undefined): string[] {
   return (reply?.chunks ?? []).map(({ type, isDone, payload }) => {
     const view = new DataView(payload.buffer);
-    const place = type === CHUNK.OFFSET_DATA || type === CHUNK.OFFSET_HOLE;
-    const length = type === CHUNK.OFFSET_DATA ? payload.length - 8 : place ? view.getUint32(8) : 0;
-    const range = place ? `@${Number(view.getBigUint64(0))}+${length}` : '';
-    return `${nameIn(CHUNK, type).replace('OFFSET_', '')}${range}${isDone ? '.' : ''}`;
+    const hasOffset = type === CHUNK.OFFSET_DATA || type === CHUNK.OFFSET_HOLE;
+    const length =
+      type === CHUNK.OFFSET_DATA ? payload.length - 8 : hasOffset ? view.getUint32(8) : 0;
+    const range = hasOffset ? `@${Number(view.getBigUint64(0))}+${length}` : '';
+    return `${getConstantName(CHUNK, type).replace('OFFSET_', '')}${range}${isDone ? '.' : ''}`;
   });
 }
 
 it('an error says where the device failed', () => {
-  const world = new SessionWorld({ device: { limits: { maxSectors: 8 } } });
-  world.device.fault = (bio) => (bio.sector === 16 ? ERRNO.EIO : 0);
-  const client = world.client(STRUCTURED);
-  client.send(request({ type: READ, cookie: 1, offset: 100, length: 60_000 }));
-  client.send(request({ type: WRITE, cookie: 2, offset: 8192 + 5 }, filled(10, 1)));
-  client.send(request({ type: FLUSH, cookie: 3 }));
-  world.run();
-  const places = client.replies.map(({ cookie, error, errorOffset }) => [
+  const fixture = new SessionFixture({ device: { limits: { maxSectors: 8 } } });
+  fixture.device.fault = (bio) => (bio.sector === 16 ? ERRNO.EIO : 0);
+  const client = fixture.connect(STRUCTURED);
+  client.send(encodeRequest({ type: READ, cookie: 1, offset: 100, length: 60_000 }));
+  client.send(encodeRequest({ type: WRITE, cookie: 2, offset: 8192 + 5 }, filledBytes(10, 1)));
+  client.send(encodeRequest({ type: FLUSH, cookie: 3 }));
+  fixture.run();
+  const errors = client.replies.map(({ cookie, error, errorOffset }) => [
     cookie,
     error,
     errorOffset,
   ]);
-  expect(places.sort()).toEqual([
+  expect(errors.sort()).toEqual([
     [1, NBD_ERROR.EIO, 8192],
     [2, NBD_ERROR.EIO, 8197],
     [3, NBD_ERROR.OK, -1],
@@ -109,77 +137,82 @@ describe('a sparse READ', () => {
       'DATA@0+64512 HOLE@64512+66560 DATA@131072+917504.',
     ],
   ])('is %s', (_, layout, fields, expected) => {
-    for (const agreed of [STRUCTURED, EXTENDED]) {
-      const world = worldWith(layoutOf(layout));
-      world.device.seen = [];
-      const client = world.client(agreed);
-      const make = agreed === EXTENDED ? extendedRequest : request;
-      client.send(make({ type: READ, ...fields }));
-      world.run();
-      expect(client.replies.map((reply) => chunksOf(reply).join(' '))).toEqual([expected]);
+    for (const agreement of [STRUCTURED, EXTENDED]) {
+      const fixture = createFixture(parseLayout(layout));
+      fixture.device.recorded = [];
+      const client = fixture.connect(agreement);
+      const makeRequest = agreement === EXTENDED ? encodeExtendedRequest : encodeRequest;
+      client.send(makeRequest({ type: READ, ...fields }));
+      fixture.run();
+      expect(client.replies.map((reply) => formatChunks(reply).join(' '))).toEqual([expected]);
       const data = client.replies[0]?.data;
       expect([data?.length, data?.every((byte) => byte === 0)]).toEqual([fields.length, true]);
       // Where all is a hole, the device is not asked.
-      expect(world.device.seen).toHaveLength(expected.includes('DATA') ? 1 : 0);
+      expect(fixture.device.recorded).toHaveLength(expected.includes('DATA') ? 1 : 0);
       client.session.abandon();
-      expectLeft(world);
+      expectResourcesInUse(fixture);
     }
   });
 
   it('fits the queue when every request has as many chunks as may be', () => {
-    const world = worldWith(layoutOf('H16 D16 H16 D16 H16 D16 H16 D16'));
-    const client = world.client(STRUCTURED);
-    client.reading = false;
+    const fixture = createFixture(parseLayout('H16 D16 H16 D16 H16 D16 H16 D16'));
+    const client = fixture.connect(STRUCTURED);
+    client.isReading = false;
     for (let i = 0; i < 300; i += 1) {
-      client.send(request({ type: READ, cookie: i, length: 128 * KIB }));
+      client.send(encodeRequest({ type: READ, cookie: i, length: 128 * KIB }));
     }
-    world.run();
-    client.reading = true;
+    fixture.run();
+    client.isReading = true;
     for (let i = 0; i < 300; i += 1) {
       client.takeReplies();
-      world.run();
+      fixture.run();
     }
     expect(client.replies).toHaveLength(300);
     expect(client.replies.every(({ error, data }) => error === 0 && data.length === 131_072)).toBe(
       true,
     );
     client.session.abandon();
-    expectLeft(world);
+    expectResourcesInUse(fixture);
   });
 });
 
 describe('BLOCK_STATUS', () => {
-  const H = RUN.HOLE | RUN.ZERO;
-  const ask = (agreed: Agreement, offset: number, length: number): SeenReply | undefined => {
-    const world = worldWith(layoutOf('D4 H4 H4 ?4 D1000'), [
+  const ZERO_HOLE = EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO;
+  const queryBlockStatus = (
+    agreement: NegotiatedOptions,
+    offset: number,
+    length: number,
+  ): ParsedReply | undefined => {
+    const fixture = createFixture(parseLayout('D4 H4 H4 ?4 D1000'), [
       [0, 8],
       [2, 1008],
     ]);
-    const client = world.client(agreed);
-    const make = agreed.style === REPLY_STYLE.EXTENDED ? extendedRequest : request;
-    client.send(make({ type: BLOCK_STATUS, cookie: 1, offset, length }));
-    world.run();
+    const client = fixture.connect(agreement);
+    const makeRequest =
+      agreement.style === REPLY_STYLE.EXTENDED ? encodeExtendedRequest : encodeRequest;
+    client.send(makeRequest({ type: BLOCK_STATUS, cookie: 1, offset, length }));
+    fixture.run();
     client.session.abandon();
-    expectLeft(world);
+    expectResourcesInUse(fixture);
     return client.replies[0];
   };
 
   it('joins neighbours that are alike, and stops at the end of the range', () => {
-    expect(ask(STRUCTURED, 0, 2 ** 20)?.status.get(1)).toEqual([
+    expect(queryBlockStatus(STRUCTURED, 0, 2 ** 20)?.status.get(1)).toEqual([
       { length: 4096, flags: 0 },
-      { length: 8192, flags: H },
-      { length: 4096, flags: RUN.HOLE },
+      { length: 8192, flags: ZERO_HOLE },
+      { length: 4096, flags: EXTENT_FLAG.HOLE },
       { length: 2 ** 20 - 16_384, flags: 0 },
     ]);
-    expect(ask(STRUCTURED, 1000, 4000)?.status.get(1)).toEqual([
+    expect(queryBlockStatus(STRUCTURED, 1000, 4000)?.status.get(1)).toEqual([
       { length: 3096, flags: 0 },
-      { length: 904, flags: H },
+      { length: 904, flags: ZERO_HOLE },
     ]);
   });
 
   it('gives a chunk for every context, the last one marked', () => {
     for (const style of [REPLY_STYLE.STRUCTURED, REPLY_STYLE.EXTENDED]) {
-      const reply = ask({ ...PLAIN, style, contexts: 3 }, 0, 16_384);
+      const reply = queryBlockStatus({ ...DEFAULT_NEGOTIATED, style, contexts: 3 }, 0, 16_384);
       expect(reply?.chunks.map(({ isDone }) => isDone)).toEqual([false, true]);
       expect(reply?.status.get(2)).toEqual([
         { length: 8192, flags: 0 },
@@ -187,27 +220,29 @@ describe('BLOCK_STATUS', () => {
       ]);
       expect(reply?.status.get(1)).toHaveLength(3);
     }
-    expect(ask({ ...PLAIN, style: 1, contexts: 2 }, 0, 16_384)?.status.has(1)).toBe(false);
+    expect(
+      queryBlockStatus({ ...DEFAULT_NEGOTIATED, style: 1, contexts: 2 }, 0, 16_384)?.status.has(1),
+    ).toBe(false);
   });
 
   it('says less than was asked where much is to be looked at, be it alike or not', () => {
-    const many = (flags: (i: number) => number): Layout =>
+    const makeFragmented = (flags: (i: number) => number): Layout =>
       Array.from({ length: 2048 }, (_, i) => [flags(i), 0.5]);
-    for (const agreed of [STRUCTURED, EXTENDED]) {
-      const world = worldWith(
-        many((i) => (i % 2 === 0 ? H : 0)),
-        many(() => 2),
+    for (const agreement of [STRUCTURED, EXTENDED]) {
+      const fixture = createFixture(
+        makeFragmented((i) => (i % 2 === 0 ? ZERO_HOLE : 0)),
+        makeFragmented(() => 2),
       );
-      const client = world.client(agreed);
-      const make = agreed === EXTENDED ? extendedRequest : request;
-      client.send(make({ type: BLOCK_STATUS, cookie: 1, length: 2 ** 20 }));
-      world.run();
+      const client = fixture.connect(agreement);
+      const makeRequest = agreement === EXTENDED ? encodeExtendedRequest : encodeRequest;
+      client.send(makeRequest({ type: BLOCK_STATUS, cookie: 1, length: 2 ** 20 }));
+      fixture.run();
       const status = client.replies[0]?.status;
       expect(status?.get(1)).toHaveLength(64);
       expect(status?.get(1)?.every(({ length }) => length === 512)).toBe(true);
-      if (agreed === EXTENDED) expect(status?.get(2)).toEqual([{ length: 64 * 512, flags: 2 }]);
+      if (agreement === EXTENDED) expect(status?.get(2)).toEqual([{ length: 64 * 512, flags: 2 }]);
       client.session.abandon();
-      expectLeft(world);
+      expectResourcesInUse(fixture);
     }
   });
 });
@@ -217,16 +252,18 @@ it.each([
   ['a range past the end', [1, 0, 1], 0],
   ['a range of nothing', [0, 0, 1], 0],
   ['more ids than anyone has', Array<number>(500).fill(1), 0],
-])('a BLOCK_STATUS payload with %s is refused', (_, words, more) => {
-  const payload = new Uint8Array(4 * words.length + more);
+])('a BLOCK_STATUS payload with %s is refused', (_, words, extraBytes) => {
+  const payload = new Uint8Array(4 * words.length + extraBytes);
   words.forEach((word, i) => new DataView(payload.buffer).setUint32(4 * i, word));
-  const world = worldWith([], [[0, 9999]]);
-  const client = world.client(EXTENDED);
+  const fixture = createFixture([], [[0, 9999]]);
+  const client = fixture.connect(EXTENDED);
   const flags = PAYLOAD_LEN;
-  client.send(extendedRequest({ type: BLOCK_STATUS, cookie: 1, offset: 512, flags }, payload));
-  client.send(extendedRequest({ type: READ, cookie: 2, length: 512 }));
-  world.run();
-  expect(said(client)).toEqual(['1 EINVAL', '2 OK']);
+  client.send(
+    encodeExtendedRequest({ type: BLOCK_STATUS, cookie: 1, offset: 512, flags }, payload),
+  );
+  client.send(encodeExtendedRequest({ type: READ, cookie: 2, length: 512 }));
+  fixture.run();
+  expect(formatReplies(client)).toEqual(['1 EINVAL', '2 OK']);
   client.session.abandon();
-  expectLeft(world);
+  expectResourcesInUse(fixture);
 });

@@ -5,29 +5,32 @@ import type { MappedDevice } from '../../../core/dm/mapped-device.ts';
 import { Export } from '../../../core/export/export.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
-import { mapDevice } from '../../support/fakes/mapped-device.ts';
+import { createMappedDevice } from '../../support/fakes/mapped-device.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
-import { request } from '../../support/nbd/messages.ts';
+import { encodeRequest } from '../../support/nbd/messages.ts';
 import { SessionClient } from '../../support/nbd/session-client.ts';
-import { filled, said } from '../../support/nbd/session-fixture.ts';
+import { filledBytes, formatReplies } from '../../support/nbd/session-fixture.ts';
 
 const { READ, WRITE, WRITE_ZEROES, FLUSH, TRIM } = COMMAND;
 const ARENA_BYTES = 2 ** 16;
 const HALF = ARENA_BYTES / 2;
 
 class Disk {
-  readonly below: MemoryDevice;
+  readonly backing: MemoryDevice;
   readonly mapped: MappedDevice;
   readonly target: Export;
 
   constructor(loop: Loop, name: string) {
-    this.below = new MemoryDevice({ loop, sectors: 256 });
-    this.mapped = mapDevice('0 256 linear below 0', { loop, devices: { below: this.below } });
+    this.backing = new MemoryDevice({ loop, sectors: 256 });
+    this.mapped = createMappedDevice('0 256 linear below 0', {
+      loop,
+      devices: { below: this.backing },
+    });
     this.target = new Export({ name, device: this.mapped });
   }
 
   suspend(): void {
-    this.mapped.hold({ complete: () => undefined });
+    this.mapped.suspendIo({ complete: () => undefined });
   }
 }
 
@@ -43,133 +46,136 @@ beforeEach(() => {
 });
 
 afterEach(() => {
-  expect([arena.usedBytes, arena.waiters, a.target.writes.length]).toEqual([0, 0, 0]);
+  expect([arena.usedBytes, arena.waiters, a.target.writeLock.length]).toEqual([0, 0, 0]);
   expect(a.target.requestsInFlight).toBe(0);
 });
 
-const clientOf = ({ target }: Disk): SessionClient => new SessionClient(target, arena);
+const createClient = ({ target }: Disk): SessionClient => new SessionClient(target, arena);
 
 /** The whole arena is to be had, and after it a little. */
 function expectServed(disk: Disk): void {
-  const [large, small] = [clientOf(disk), clientOf(disk)];
-  large.send(request({ type: READ, cookie: 1, length: ARENA_BYTES }));
-  small.send(request({ type: READ, cookie: 2, length: 512 }));
+  const [large, small] = [createClient(disk), createClient(disk)];
+  large.send(encodeRequest({ type: READ, cookie: 1, length: ARENA_BYTES }));
+  small.send(encodeRequest({ type: READ, cookie: 2, length: 512 }));
   runUntilIdle(loop);
-  expect([...said(large), ...said(small)]).toEqual(['1 OK', '2 OK']);
+  expect([...formatReplies(large), ...formatReplies(small)]).toEqual(['1 OK', '2 OK']);
 }
 
 it('what is asked of a suspended device holds nobody else up, and is answered when it is resumed', () => {
   a.suspend();
-  const clients = [clientOf(a), clientOf(a), clientOf(a)];
-  for (const client of clients) client.send(request({ type: READ, cookie: 7, length: HALF }));
+  const clients = [createClient(a), createClient(a), createClient(a)];
+  for (const client of clients) client.send(encodeRequest({ type: READ, cookie: 7, length: HALF }));
   runUntilIdle(loop);
   expect(arena.usedBytes).toBe(0);
   expectServed(c);
-  a.mapped.release();
+  a.mapped.resumeIo();
   runUntilIdle(loop);
-  expect(clients.map(said)).toEqual([['7 OK'], ['7 OK'], ['7 OK']]);
+  expect(clients.map(formatReplies)).toEqual([['7 OK'], ['7 OK'], ['7 OK']]);
 });
 
 it('clients that leave and ask again leave nothing behind', () => {
   a.suspend();
   for (let round = 0; round < 100; round += 1) {
-    const client = clientOf(a);
-    for (let i = 0; i < 32; i += 1) client.send(request({ type: READ, length: 4096 }));
+    const client = createClient(a);
+    for (let i = 0; i < 32; i += 1) client.send(encodeRequest({ type: READ, length: 4096 }));
     client.session.abandon();
-    expect(client.ended).toBe('');
+    expect(client.endReason).toBe('');
   }
   expect(a.target.connections).toBe(0);
   expectServed(c);
-  a.mapped.release();
+  a.mapped.resumeIo();
   runUntilIdle(loop);
 });
 
 it('a WRITE whose payload comes while the device is suspended leaves the arena, and is done later', () => {
-  const client = clientOf(a);
-  const bytes = filled(HALF, 9);
-  const message = request({ type: WRITE, cookie: 3, offset: 512 }, bytes);
+  const client = createClient(a);
+  const bytes = filledBytes(HALF, 9);
+  const message = encodeRequest({ type: WRITE, cookie: 3, offset: 512 }, bytes);
   client.send(message.subarray(0, 1000));
   a.suspend();
   client.send(message.subarray(1000));
   runUntilIdle(loop);
   expectServed(c);
   expect(client.replies).toEqual([]);
-  a.mapped.release();
+  a.mapped.resumeIo();
   runUntilIdle(loop);
-  expect(said(client)).toEqual(['3 OK']);
-  expect(a.below.bytes.subarray(512, 512 + HALF)).toEqual(bytes);
+  expect(formatReplies(client)).toEqual(['3 OK']);
+  expect(a.backing.bytes.subarray(512, 512 + HALF)).toEqual(bytes);
 });
 
 it('who waited in the line when the device was suspended takes nothing from it', () => {
-  const [holder, waiter] = [clientOf(c), clientOf(a)];
-  c.below.hold();
-  holder.send(request({ type: READ, cookie: 1, length: ARENA_BYTES }));
-  waiter.send(request({ type: WRITE, cookie: 2 }, filled(HALF, 5)));
+  const [holder, waiter] = [createClient(c), createClient(a)];
+  c.backing.stall();
+  holder.send(encodeRequest({ type: READ, cookie: 1, length: ARENA_BYTES }));
+  waiter.send(encodeRequest({ type: WRITE, cookie: 2 }, filledBytes(HALF, 5)));
   expect(arena.waiters).toBe(1);
   a.suspend();
-  c.below.release();
+  c.backing.release();
   runUntilIdle(loop);
   expect(arena.usedBytes).toBe(0);
-  a.mapped.release();
+  a.mapped.resumeIo();
   runUntilIdle(loop);
-  expect(said(waiter)).toEqual(['2 OK']);
+  expect(formatReplies(waiter)).toEqual(['2 OK']);
 });
 
 it('who waits when the device is resumed for the shutdown of its export is answered', () => {
   a.suspend();
-  const clients = [clientOf(a), clientOf(a)];
-  const message = request({ type: WRITE, cookie: 4 }, filled(512, 9));
+  const clients = [createClient(a), createClient(a)];
+  const message = encodeRequest({ type: WRITE, cookie: 4 }, filledBytes(512, 9));
   clients[0]?.send(message);
   clients[1]?.send(message.subarray(0, 100));
-  a.mapped.release();
+  a.mapped.resumeIo();
   let isIdle = false;
   a.target.shutDown(() => (isIdle = true));
   runUntilIdle(loop);
-  expect([isIdle, clients.map(said)]).toEqual([false, [['4 OK'], []]]);
+  expect([isIdle, clients.map(formatReplies)]).toEqual([false, [['4 OK'], []]]);
   clients[1]?.session.endInput();
   expect(isIdle).toBe(true);
 });
 
 it('requests half-way give back their memory and their claims, and begin anew', () => {
-  a.below.bytes.fill(1);
-  const clients = Array.from({ length: 4 }, () => clientOf(a));
-  a.below.hold();
+  a.backing.bytes.fill(1);
+  const clients = Array.from({ length: 4 }, () => createClient(a));
+  a.backing.stall();
   // Parts of one block: the second and all behind it wait for the first one's claim.
   for (const [i, client] of clients.entries()) {
-    client.send(request({ type: WRITE, cookie: i, offset: 100 * i }, filled(100, 10 + i)));
+    client.send(
+      encodeRequest({ type: WRITE, cookie: i, offset: 100 * i }, filledBytes(100, 10 + i)),
+    );
   }
-  clients[0]?.send(request({ type: WRITE_ZEROES, cookie: 9, offset: 1000, length: 5000 }));
-  clients[1]?.send(request({ type: TRIM, cookie: 9, offset: 8192, length: 4096 }));
-  clients[2]?.send(request({ type: FLUSH, cookie: 9 }));
+  clients[0]?.send(encodeRequest({ type: WRITE_ZEROES, cookie: 9, offset: 1000, length: 5000 }));
+  clients[1]?.send(encodeRequest({ type: TRIM, cookie: 9, offset: 8192, length: 4096 }));
+  clients[2]?.send(encodeRequest({ type: FLUSH, cookie: 9 }));
   a.suspend();
-  a.below.release();
+  a.backing.release();
   runUntilIdle(loop);
   expect(arena.usedBytes).toBe(0);
   expectServed(c);
-  a.mapped.release();
+  a.mapped.resumeIo();
   runUntilIdle(loop);
-  expect(clients.map((client) => said(client).sort())).toEqual([
+  expect(clients.map((client) => formatReplies(client).sort())).toEqual([
     ['0 OK', '9 OK'],
     ['1 OK', '9 OK'],
     ['2 OK', '9 OK'],
     ['3 OK'],
   ]);
-  const disk = a.below.bytes;
-  const seen = [0, 100, 200, 300, 400, 999, 1000, 5999, 6000].map((at) => disk[at]);
+  const disk = a.backing.bytes;
+  const seen = [0, 100, 200, 300, 400, 999, 1000, 5999, 6000].map((offset) => disk[offset]);
   expect(seen).toEqual([10, 11, 12, 13, 1, 1, 0, 0, 1]);
 });
 
 it('a chain of writes to one block, however long, is put off', () => {
-  a.below.hold();
-  const clients = Array.from({ length: 16 }, () => clientOf(a));
+  a.backing.stall();
+  const clients = Array.from({ length: 16 }, () => createClient(a));
   for (const client of clients) {
-    for (let i = 0; i < 8; i += 1) client.send(request({ type: WRITE, offset: 1 }, filled(1, i)));
+    for (let i = 0; i < 8; i += 1)
+      client.send(encodeRequest({ type: WRITE, offset: 1 }, filledBytes(1, i)));
   }
   a.suspend();
-  a.below.release();
+  a.backing.release();
   runUntilIdle(loop);
   expect(arena.usedBytes).toBe(0);
-  a.mapped.release();
+  a.mapped.resumeIo();
   runUntilIdle(loop);
   expect(clients.map(({ replies }) => replies.length)).toEqual(clients.map(() => 8));
 });

@@ -1,95 +1,103 @@
 // What a start of all legs decides is held against what was acknowledged: a life whose first superblock came to all of
 // its legs may have acknowledged.
-import { RULES } from '../../../core/mirror/assemble/select-superblock.ts';
+import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
 import {
-  decide,
-  firstState,
-  goesBack,
-  lifeOf,
-  playLives,
-  stepsOf,
-  type Life,
-  type State,
+  assembleModel,
+  createInitialState,
+  hasAncestor,
+  findIncarnation,
+  exploreIncarnations,
+  listSteps,
+  type Incarnation,
+  type ModelState,
 } from './incarnation-model.ts';
 
-const THREE = [0, 1, 2] as const;
-const FOUR = [0, 1, 2, 3] as const;
+const THREE_LEGS = [0, 1, 2] as const;
+const FOUR_LEGS = [0, 1, 2, 3] as const;
 
 /** Neither goes back to the other. */
-function areBeside(one: Life, other: Life): boolean {
-  return !goesBack(one, other.run) && !goesBack(other, one.run);
+function haveDiverged(first: Incarnation, second: Incarnation): boolean {
+  return !hasAncestor(first, second.label) && !hasAncestor(second, first.label);
 }
 
 /** Both may have acknowledged; or no leg of the one was there in the other, so that nobody can know. */
-function mayBeRefused(one: Life, other: Life): boolean {
-  if (!areBeside(one, other)) return false;
-  if (one.mayAcknowledge && other.mayAcknowledge) return true;
-  return one.slots.every((slot) => !other.slots.includes(slot));
+function mayBeSplitBrain(first: Incarnation, second: Incarnation): boolean {
+  if (!haveDiverged(first, second)) return false;
+  if (first.mayAcknowledge && second.mayAcknowledge) return true;
+  return first.slots.every((slot) => !second.slots.includes(slot));
 }
 
 interface Counts {
   assembled: number;
-  apart: number;
-  noMember: number;
+  splitBrain: number;
+  noInSyncLeg: number;
 }
 
 /** What a start of all legs decides, against what was acknowledged. */
-function judge(state: State, counts: Counts): void {
-  const { legs, lives } = state;
-  const assembly = decide(legs, [...legs.keys()]);
-  const told = lives.filter(({ mayAcknowledge }) => mayAcknowledge);
+function checkAssembly(state: ModelState, counts: Counts): void {
+  const { legs, incarnations } = state;
+  const assembly = assembleModel(legs, [...legs.keys()]);
+  const acknowledging = incarnations.filter(({ mayAcknowledge }) => mayAcknowledge);
   if (assembly.kind === 'refused') {
     if (assembly.reason.startsWith('split brain')) {
-      counts.apart += 1;
-      const isTrue = lives.some((one) => lives.some((other) => mayBeRefused(one, other)));
-      if (!isTrue) throw new Error('a false split brain');
+      counts.splitBrain += 1;
+      const isRealSplitBrain = incarnations.some((first) =>
+        incarnations.some((second) => mayBeSplitBrain(first, second)),
+      );
+      if (!isRealSplitBrain) throw new Error('a false split brain');
     } else {
-      counts.noMember += 1;
+      counts.noInSyncLeg += 1;
     }
     return;
   }
   counts.assembled += 1;
   // Nothing that may have been acknowledged is left out of what rules.
-  const life = lifeOf(state, assembly.ruler);
-  const lost = told.find(({ run }) => !goesBack(life, run));
-  if (lost !== undefined) throw new Error(`life ${lost.run} is lost under ${assembly.ruler.run}`);
+  const selected = findIncarnation(state, assembly.authoritative);
+  const lost = acknowledging.find(({ label }) => !hasAncestor(selected, label));
+  if (lost !== undefined)
+    throw new Error(`life ${lost.label} is lost under ${assembly.authoritative.run}`);
   // A member has seen every change of who is in sync. And nobody has put back any leg.
-  for (const { state: now, own, isPutBack } of assembly.legs) {
-    if (isPutBack) throw new Error('a leg that was never put back');
+  for (const { state: now, onDisk, isRolledBack } of assembly.legs) {
+    if (isRolledBack) throw new Error('a leg that was never put back');
     if (now !== 'in-sync') continue;
-    if (own?.superblock.generation !== assembly.ruler.generation) throw new Error('an old member');
+    if (onDisk?.superblock.generation !== assembly.authoritative.generation)
+      throw new Error('an old member');
   }
 }
 
-function playTwo(begin: State): Counts {
-  const counts: Counts = { assembled: 0, apart: 0, noMember: 0 };
-  playLives(begin, stepsOf([...begin.legs.keys()]), 2, (state) => judge(state, counts));
+function exploreTwoIncarnations(initial: ModelState): Counts {
+  const counts: Counts = { assembled: 0, splitBrain: 0, noInSyncLeg: 0 };
+  exploreIncarnations(initial, listSteps([...initial.legs.keys()]), 2, (state) =>
+    checkAssembly(state, counts),
+  );
   return counts;
 }
 
 describe('lives of some legs, in every order and with every end', () => {
   it.each([
-    ['three legs', firstState(THREE)],
-    ['four legs', firstState(FOUR)],
-    ['three legs and one being filled', firstState(FOUR, THREE)],
+    ['three legs', createInitialState(THREE_LEGS)],
+    ['four legs', createInitialState(FOUR_LEGS)],
+    ['three legs and one being filled', createInitialState(FOUR_LEGS, THREE_LEGS)],
   ])(
     'never merges two that may both have acknowledged, nor parts two that did not: %s',
-    (_, begin) => {
-      const counts = playTwo(begin);
+    (_, initial) => {
+      const counts = exploreTwoIncarnations(initial);
       expect(counts.assembled).toBeGreaterThan(100);
-      expect(counts.apart).toBeGreaterThan(50);
+      expect(counts.splitBrain).toBeGreaterThan(50);
     },
   );
 
   it('would be caught by this if it did', () => {
-    const { isBehind } = RULES;
+    const { isSuperseded } = SELECTION_RULES;
     try {
-      RULES.isBehind = () => true;
-      expect(() => playTwo(firstState(THREE))).toThrow(/is lost under/);
-      RULES.isBehind = (other, one) => other.run === one.run;
-      expect(() => playTwo(firstState(THREE))).toThrow(/false split brain/);
+      SELECTION_RULES.isSuperseded = () => true;
+      expect(() => exploreTwoIncarnations(createInitialState(THREE_LEGS))).toThrow(/is lost under/);
+      SELECTION_RULES.isSuperseded = (second, first) => second.run === first.run;
+      expect(() => exploreTwoIncarnations(createInitialState(THREE_LEGS))).toThrow(
+        /false split brain/,
+      );
     } finally {
-      RULES.isBehind = isBehind;
+      SELECTION_RULES.isSuperseded = isSuperseded;
     }
   });
 });

@@ -2,8 +2,8 @@
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
-import { mirrorOf } from '../../support/fakes/mirror.ts';
-import { send } from '../../support/util/submit-bio.ts';
+import { createMirrorBlockDevice } from '../../support/fakes/mirror.ts';
+import { sendBio } from '../../support/util/submit-bio.ts';
 
 const SECTORS = 2 ** 17;
 /** 256 connections of 256 requests are the default, and one region may have them all. */
@@ -17,19 +17,20 @@ it.each<[string, ReqOp, number, number]>([
 ])('%s wait for their turn, and all of them end', (_, op, count, errno) => {
   const loop = createManualLoop();
   const legs = ['a', 'b'].map((name) => new MemoryDevice({ loop, name, sectors: SECTORS }));
-  const mirror = mirrorOf(legs, SECTORS);
+  const mirror = createMirrorBlockDevice(legs, SECTORS);
   runUntilIdle(loop);
   for (const leg of legs) {
-    leg.hold();
+    leg.stall();
     leg.fault = () => errno;
   }
   const bytes = new Uint8Array(512);
-  const ended = new Map<number, number>();
-  const end = (error: number): unknown => ended.set(error, (ended.get(error) ?? 0) + 1);
-  for (let sector = 0; sector < count; sector += 1) send(mirror, op, { sector, bytes }, end);
+  const countsByErrno = new Map<number, number>();
+  const onDone = (error: number): unknown =>
+    countsByErrno.set(error, (countsByErrno.get(error) ?? 0) + 1);
+  for (let sector = 0; sector < count; sector += 1) sendBio(mirror, op, { sector, bytes }, onDone);
   runUntilIdle(loop);
-  expect(ended.size).toBe(0);
+  expect(countsByErrno.size).toBe(0);
   for (const leg of legs) leg.release();
   runUntilIdle(loop);
-  expect([...ended]).toEqual([[errno, count]]);
+  expect([...countsByErrno]).toEqual([[errno, count]]);
 });

@@ -1,104 +1,109 @@
 // What the native log costs, counted: how many writes touch it, and what a leg gets that comes back.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
-import { addLeg, failLegByHand } from '../../../core/mirror/legs/membership.ts';
+import { addLeg, ejectLegManually } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
-import { uuidOf } from './superblock-builders.ts';
-import { NativeLeg, NativeWorld, REGION } from './native-fixture.ts';
+import { makeUuid } from './superblock-builders.ts';
+import { NativeLeg, NativeFixture, REGION_SECTORS } from './native-fixture.ts';
 
 /** Bios that wrote metadata of leg 0. */
-const touches = ({ sent }: NativeWorld): number =>
-  sent.filter(({ leg, op, place }) => leg === 0 && op === REQ_OP.WRITE && place !== 'data').length;
+const countMetadataWrites = ({ submitted }: NativeFixture): number =>
+  submitted.filter(({ leg, op, area }) => leg === 0 && op === REQ_OP.WRITE && area !== 'data')
+    .length;
 
-function areEqual(world: NativeWorld, one: NativeLeg, other: NativeLeg): boolean {
-  const [a, b] = [one, other].map((leg) => Buffer.from(world.image(leg, world.dataSectors)));
+function areEqual(fixture: NativeFixture, first: NativeLeg, second: NativeLeg): boolean {
+  const [a, b] = [first, second].map((leg) =>
+    Buffer.from(fixture.readImage(leg, fixture.dataSectors)),
+  );
   return a !== undefined && b !== undefined && a.equals(b);
 }
 
 describe('how many writes touch the log', () => {
   it('is less than 1 % of 10,000 random ones, with those of the cleaner', () => {
-    const world = new NativeWorld(1000);
+    const fixture = new NativeFixture(1000);
     const prng = new Prng(1);
-    world.sent = [];
+    fixture.submitted = [];
     for (let i = 1; i <= 10_000; i += 1) {
-      expect(world.write(prng.below(world.regions))).toBe(0);
-      if (i % 500 === 0) world.pass(1000);
+      expect(fixture.write(prng.below(fixture.regions))).toBe(0);
+      if (i % 500 === 0) fixture.advanceTime(1000);
     }
-    expect(touches(world)).toBeGreaterThan(0);
-    expect(touches(world)).toBeLessThan(100);
+    expect(countMetadataWrites(fixture)).toBeGreaterThan(0);
+    expect(countMetadataWrites(fixture)).toBeLessThan(100);
   });
 
   it('is a superblock every 10 s, in both copies, in the steady state of a lone writer', () => {
-    const world = new NativeWorld(1000);
-    for (let i = 0; i < 10; i += 1) world.write(7);
-    world.sent = [];
+    const fixture = new NativeFixture(1000);
+    for (let i = 0; i < 10; i += 1) fixture.write(7);
+    fixture.submitted = [];
     for (let i = 0; i < 100; i += 1) {
-      world.write(7);
-      world.pass(500);
+      fixture.write(7);
+      fixture.advanceTime(500);
     }
-    expect(touches(world)).toBe(2 * 5);
+    expect(countMetadataWrites(fixture)).toBe(2 * 5);
   });
 });
 
 describe('regions that were never written', () => {
   const WRITTEN = [0, 40, 99];
 
-  function withStranger(zeroed: boolean): NativeWorld {
-    const world = new NativeWorld(100, { zeroed });
-    for (const region of WRITTEN) world.write(region, 5);
+  function addForeignLeg(zeroed: boolean): NativeFixture {
+    const fixture = new NativeFixture(100, { zeroed });
+    for (const region of WRITTEN) fixture.write(region, 5);
     // What was marked ahead and not used is never-written again.
-    world.pass(20_000);
-    const stranger = new NativeLeg(world, 2);
-    stranger.overwrite(new Uint8Array(stranger.sectors * 512).fill(0xee));
-    world.sent = [];
-    const told: number[] = [];
+    fixture.advanceTime(20_000);
+    const foreignLeg = new NativeLeg(fixture, 2);
+    foreignLeg.overwrite(new Uint8Array(foreignLeg.sectors * 512).fill(0xee));
+    fixture.submitted = [];
+    const errnos: number[] = [];
     addLeg(
-      world.set,
+      fixture.mirror,
       {
         name: 'leg2',
         startSector: 0,
-        device: stranger,
+        device: foreignLeg,
         writeMostly: false,
         replaces: null,
-        uuid: uuidOf(7),
+        uuid: makeUuid(7),
       },
-      (errno) => told.push(errno),
+      (errno) => errnos.push(errno),
     );
-    world.settle();
-    expect(told).toEqual([0]);
-    expect(world.states()).toBe('in-sync in-sync in-sync');
-    expect(areEqual(world, at(world.legs, 0), stranger)).toBe(true);
-    return world;
+    fixture.drain();
+    expect(errnos).toEqual([0]);
+    expect(fixture.states()).toBe('in-sync in-sync in-sync');
+    expect(areEqual(fixture, at(fixture.legs, 0), foreignLeg)).toBe(true);
+    return fixture;
   }
 
-  const read = (world: NativeWorld): number =>
-    world.moved(0, REQ_OP.READ) + world.moved(1, REQ_OP.READ);
+  const countSectorsRead = (fixture: NativeFixture): number =>
+    fixture.countDataSectors(0, REQ_OP.READ) + fixture.countDataSectors(1, REQ_OP.READ);
 
   it('are asked for as zeros, and not read, in a set that was made of zeros', () => {
-    const world = withStranger(true);
-    expect(read(world)).toBe(WRITTEN.length * REGION);
-    expect(world.moved(2, REQ_OP.WRITE)).toBe(WRITTEN.length * REGION);
-    expect(world.moved(2, REQ_OP.WRITE_ZEROES)).toBe((100 - WRITTEN.length) * REGION);
+    const fixture = addForeignLeg(true);
+    expect(countSectorsRead(fixture)).toBe(WRITTEN.length * REGION_SECTORS);
+    expect(fixture.countDataSectors(2, REQ_OP.WRITE)).toBe(WRITTEN.length * REGION_SECTORS);
+    expect(fixture.countDataSectors(2, REQ_OP.WRITE_ZEROES)).toBe(
+      (100 - WRITTEN.length) * REGION_SECTORS,
+    );
   });
 
   it('are read in any other set', () => {
-    expect(read(withStranger(false))).toBe(100 * REGION);
+    expect(countSectorsRead(addForeignLeg(false))).toBe(100 * REGION_SECTORS);
   });
 });
 
 // What moments will be made of (format.md, "Room for moments").
 it('a slot whose leg is never there has the regions written since, also after a kill', () => {
-  const world = new NativeWorld(4000, { legs: 3 });
-  for (const region of [1, 2000]) world.write(region);
-  world.pass(20_000);
-  failLegByHand(world.set, at(world.set.legs, 2));
-  world.settle();
-  for (const region of [7, 900, 3999]) world.write(region);
-  world.pass(20_000);
+  const fixture = new NativeFixture(4000, { legs: 3 });
+  for (const region of [1, 2000]) fixture.write(region);
+  fixture.advanceTime(20_000);
+  ejectLegManually(fixture.mirror, at(fixture.mirror.legs, 2));
+  fixture.drain();
+  for (const region of [7, 900, 3999]) fixture.write(region);
+  fixture.advanceTime(20_000);
   // Still dirty at the kill.
-  world.write(2500);
+  fixture.write(2500);
 
-  const { outOfSync } = at(world.start([0, 1]).legs, 2);
-  const lacked = [1, 7, 900, 2000, 2500, 3999].filter((region) => outOfSync.test(region));
-  expect(lacked).toEqual([7, 900, 2500, 3999]);
+  const { outOfSync } = at(fixture.start([0, 1]).legs, 2);
+  const outOfSyncRegions = [1, 7, 900, 2000, 2500, 3999].filter((region) => outOfSync.test(region));
+  expect(outOfSyncRegions).toEqual([7, 900, 2500, 3999]);
 });

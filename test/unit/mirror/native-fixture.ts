@@ -7,66 +7,75 @@ import { MemoryDevice } from '../../../core/block/memory-device.ts';
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
 import type { NativeAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
-import { formatNative } from '../../../core/mirror/format/write.ts';
+import { formatNativeLegs } from '../../../core/mirror/format/write.ts';
 import {
-  atEnd,
-  mapSectorOf,
-  nativeLegSectors,
-  superblockSectors,
+  locateAtDeviceEnd,
+  locateBitmap,
+  computeMinLegSectors,
+  locateSuperblocks,
 } from '../../../core/mirror/format/layout.ts';
-import { metadataOf, readLegs } from '../../../core/mirror/format/read.ts';
-import type { LegSuperblocks } from '../../../core/mirror/superblock/leg-store.ts';
-import { assembleByMaps, nativeParts, readSet } from '../../../core/mirror/assemble/load.ts';
+import { toLegMetadata, probeSuperblocks } from '../../../core/mirror/format/read.ts';
+import type { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
+import {
+  planAssemblyWithBitmaps,
+  buildNativeOptions,
+  loadMirrorBitmap,
+} from '../../../core/mirror/assemble/load.ts';
 import type { MirrorOptions } from '../../../core/mirror/options.ts';
-import { MirrorSet } from '../../../core/mirror/mirror.ts';
+import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
-import { runOf, uuidOf } from './superblock-builders.ts';
+import { makeIncarnationId, makeUuid } from './superblock-builders.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
-export const REGION = 8;
-const BLOCK = 8;
+export const REGION_SECTORS = 8;
+const BLOCK_SECTORS = 8;
 
 /** What a bio is about. */
-type Place = 'data' | 'sums' | 'map' | 'superblock';
+type DiskArea = 'data' | 'sums' | 'map' | 'superblock';
 
-interface Sent {
+interface SubmittedBio {
   readonly leg: number;
   readonly op: ReqOp;
-  readonly place: Place;
+  readonly area: DiskArea;
   readonly sector: number;
   readonly sectors: number;
 }
 
 export class NativeLeg extends MemoryDevice {
   /** Bios of this kind fail; null: none. */
-  fails: {
+  failureRule: {
     readonly op: ReqOp;
-    readonly place: Place | 'anywhere';
+    readonly area: DiskArea | 'anywhere';
   } | null = null;
   /** Writes there are not carried out before `release`. */
-  holds: Place | null = null;
+  heldArea: DiskArea | null = null;
   readonly held: Bio[] = [];
   private readonly leg: number;
-  private readonly world: NativeWorld;
+  private readonly fixture: NativeFixture;
 
-  constructor(world: NativeWorld, leg: number) {
-    super(world.loop, nativeLegSectors(world.dataSectors, REGION), DEFAULT_LIMITS, `leg${leg}`);
-    this.world = world;
+  constructor(fixture: NativeFixture, leg: number) {
+    super(
+      fixture.loop,
+      computeMinLegSectors(fixture.dataSectors, REGION_SECTORS),
+      DEFAULT_LIMITS,
+      `leg${leg}`,
+    );
+    this.fixture = fixture;
     this.leg = leg;
   }
 
   override submit(bio: Bio): void {
-    const place = this.placeOf(bio);
+    const area = this.classifyArea(bio);
     const { op, sector, sectors } = bio;
-    this.world.sent.push({ leg: this.leg, op, place, sector, sectors });
-    if (this.holds === place && op === REQ_OP.WRITE) {
+    this.fixture.submitted.push({ leg: this.leg, op, area, sector, sectors });
+    if (this.heldArea === area && op === REQ_OP.WRITE) {
       this.held.push(bio);
       return;
     }
-    const { fails } = this;
-    if (fails?.op !== op || (fails.place !== place && fails.place !== 'anywhere')) {
+    const { failureRule } = this;
+    if (failureRule?.op !== op || (failureRule.area !== area && failureRule.area !== 'anywhere')) {
       super.submit(bio);
       return;
     }
@@ -74,10 +83,10 @@ export class NativeLeg extends MemoryDevice {
     this.loop.defer(bio);
   }
 
-  private placeOf({ op, sector }: Bio): Place {
-    if (op === REQ_OP.FLUSH || sector < this.world.dataSectors) return 'data';
-    const { b } = superblockSectors(this.sectors);
-    if (sector < mapSectorOf(this.sectors, this.world.regions)) return 'sums';
+  private classifyArea({ op, sector }: Bio): DiskArea {
+    if (op === REQ_OP.FLUSH || sector < this.fixture.dataSectors) return 'data';
+    const { b } = locateSuperblocks(this.sectors);
+    if (sector < locateBitmap(this.sectors, this.fixture.regions)) return 'sums';
     return sector >= b ? 'superblock' : 'map';
   }
 
@@ -88,7 +97,7 @@ export class NativeLeg extends MemoryDevice {
 
   overwriteAt(sector: number, bytes: Uint8Array): void {
     const sectors = bytes.length / 512;
-    const bio = blockWrite(sector, sectors, 0);
+    const bio = createWriteBio(sector, sectors, 0);
     bio.vecs = [new BioVec(bytes, 0, bytes.length)];
     bio.owner = { endIo: () => undefined };
     super.submit(bio);
@@ -96,107 +105,107 @@ export class NativeLeg extends MemoryDevice {
 }
 
 /** Legs with the metadata of one set, and a set on them that may be stopped, killed and started. */
-export class NativeWorld {
+export class NativeFixture {
   readonly loop = createManualLoop();
   readonly clock = new ManualClock();
   readonly regions: number;
   readonly dataSectors: number;
   readonly legs: readonly NativeLeg[];
-  sent: Sent[] = [];
-  set: MirrorSet;
+  submitted: SubmittedBio[] = [];
+  mirror: MirrorDevice;
   /** Of the set. */
-  recorder: LegSuperblocks | null = null;
+  store: LegSuperblockStore | null = null;
   /** An operator adds each leg again that a start finds to be out. */
-  takesAll = false;
+  reAddsStaleLegs = false;
   /** The next life keeps checksums. */
-  keepsSums: boolean;
+  keepsChecksums: boolean;
   /** Of the next life. */
-  rules: Partial<MirrorOptions> = {};
+  mirrorOptions: Partial<MirrorOptions> = {};
   /** The errnos of all reads and writes that have ended. */
-  readonly ended: number[] = [];
-  private runs = 1;
+  readonly completedErrnos: number[] = [];
+  private incarnationCount = 1;
 
   constructor(regions: number, { legs = 2, zeroed = false, sums = false } = {}) {
-    this.keepsSums = sums;
+    this.keepsChecksums = sums;
     this.regions = regions;
-    this.dataSectors = regions * REGION;
+    this.dataSectors = regions * REGION_SECTORS;
     this.legs = Array.from({ length: legs }, (_, i) => new NativeLeg(this, i));
-    const told: number[] = [];
-    const made = {
-      uuid: uuidOf(0xabc),
+    const errnos: number[] = [];
+    const spec = {
+      uuid: makeUuid(0xabc),
       name: 'data',
-      run: runOf(1),
+      run: makeIncarnationId(1),
       dataSectors: this.dataSectors,
-      regionSectors: REGION,
+      regionSectors: REGION_SECTORS,
       zeroed,
       nowMs: 0,
       legs: this.legs.map((device, i) => ({
         name: device.name,
-        uuid: uuidOf(i),
+        uuid: makeUuid(i),
         device,
         inSync: true,
       })),
     };
-    formatNative(new DmIoClient(this.loop), made, (errno) => told.push(errno));
+    formatNativeLegs(new DmIoClient(this.loop), spec, (errno) => errnos.push(errno));
     runUntilIdle(this.loop);
-    expect(told).toEqual([0]);
-    this.set = this.start();
+    expect(errnos).toEqual([0]);
+    this.mirror = this.start();
   }
 
   /** Another life, on these legs. */
-  start(present: readonly number[] = this.legs.map((_, i) => i)): MirrorSet {
+  start(present: readonly number[] = this.legs.map((_, i) => i)): MirrorDevice {
     const client = new DmIoClient(this.loop);
     const devices = this.legs.filter((_, i) => present.includes(i));
-    const made: MirrorSet[] = [];
-    readLegs(client, devices.map(atEnd), (found) => {
-      const inputs = found.map((each, i) => ({
+    const created: MirrorDevice[] = [];
+    probeSuperblocks(client, devices.map(locateAtDeviceEnd), (probed) => {
+      const inputs = probed.map((copies, i) => ({
         name: devices[i]?.name ?? '',
-        metadata: metadataOf(each),
+        metadata: toLegMetadata(copies),
       }));
-      assembleByMaps(client, inputs, devices, (assembly) => {
+      planAssemblyWithBitmaps(client, inputs, devices, (assembly) => {
         if (assembly.kind === 'refused') throw new Error(assembly.reason);
-        this.begin(client, assembly, devices, made);
+        this.loadMirror(client, assembly, devices, created);
       });
     });
     runUntilIdle(this.loop);
-    const [set] = made;
-    if (set === undefined) throw new Error('no set was made');
-    this.set = set;
-    set.start();
-    this.settle();
-    return set;
+    const [mirror] = created;
+    if (mirror === undefined) throw new Error('no set was made');
+    this.mirror = mirror;
+    mirror.start();
+    this.drain();
+    return mirror;
   }
 
-  private begin(
+  private loadMirror(
     client: DmIoClient,
     assembly: Assembled,
     devices: readonly NativeLeg[],
-    made: MirrorSet[],
+    created: MirrorDevice[],
   ): void {
-    readSet(client, assembly, devices, (whole, map) => {
-      this.runs += 1;
-      const parts = nativeParts({
-        assembly: whole,
-        map,
+    loadMirrorBitmap(client, assembly, devices, (loadedAssembly, bitmap) => {
+      this.incarnationCount += 1;
+      const parts = buildNativeOptions({
+        assembly: loadedAssembly,
+        bitmap,
         devices,
         names: devices.map(({ name }) => name),
-        run: runOf(this.runs),
+        run: makeIncarnationId(this.incarnationCount),
         wallClockMs: () => 0,
       });
-      this.recorder = parts.recorder;
+      this.store = parts.superblockStore;
       const legs = parts.legs.map((leg) => {
-        const isBack = this.takesAll && leg.state === 'stale';
-        return isBack ? { ...leg, state: 'resyncing' as const } : leg;
+        const isReAdded = this.reAddsStaleLegs && leg.state === 'stale';
+        return isReAdded ? { ...leg, state: 'resyncing' as const } : leg;
       });
-      made.push(
-        new MirrorSet({
+      created.push(
+        new MirrorDevice({
           name: 'data',
           loop: this.loop,
           clock: this.clock,
           log: SILENT_LOG,
           readPolicy: { kind: 'round-robin' },
-          keepsChecksums: this.keepsSums,
-          ...this.rules,
+          keepsChecksums: this.keepsChecksums,
+          ...this.mirrorOptions,
           ...parts,
           legs,
         }),
@@ -204,77 +213,77 @@ export class NativeWorld {
     });
   }
 
-  settle(): void {
+  drain(): void {
     runUntilIdle(this.loop);
   }
 
   /** As `kill -9`: what is on the legs stays, nobody goes on with the set. */
   stop(): number {
-    const told: number[] = [];
-    this.set.lifecycle.stop((errno) => told.push(errno));
-    this.settle();
-    return told[0] ?? -1;
+    const errnos: number[] = [];
+    this.mirror.lifecycle.stop((errno) => errnos.push(errno));
+    this.drain();
+    return errnos[0] ?? -1;
   }
 
   /** A write of one block; its errno when all has come to rest. -1: it has not ended. */
   write(region: number, fill = 1): number {
-    return this.run(blockWrite(region * REGION, BLOCK, fill));
+    return this.submitAndDrain(createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, fill));
   }
 
   /** A read of one block; its errno. */
   read(region: number): number {
-    const bio = blockWrite(region * REGION, BLOCK, 0);
+    const bio = createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, 0);
     bio.op = REQ_OP.READ;
-    return this.run(bio);
+    return this.submitAndDrain(bio);
   }
 
-  private run(bio: Bio): number {
+  private submitAndDrain(bio: Bio): number {
     let errno = -1;
     bio.owner = {
       endIo: ({ error }) => {
         errno = error;
-        this.ended.push(error);
+        this.completedErrnos.push(error);
       },
     };
-    this.set.map(bio);
-    this.settle();
+    this.mirror.map(bio);
+    this.drain();
     return errno;
   }
 
   /** Time passes, and what it brings comes to rest. */
-  pass(ms: number, step = 500): void {
-    for (let gone = 0; gone < ms; gone += step) {
-      this.clock.advance(step);
-      this.settle();
+  advanceTime(ms: number, stepMs = 500): void {
+    for (let elapsedMs = 0; elapsedMs < ms; elapsedMs += stepMs) {
+      this.clock.advance(stepMs);
+      this.drain();
     }
   }
 
   states(): string {
-    return this.set.legs.map(({ state }) => state).join(' ');
+    return this.mirror.legs.map(({ state }) => state).join(' ');
   }
 
   /** Everything a leg holds, or its data only. */
-  image(leg: NativeLeg, sectors = leg.sectors): Uint8Array {
+  readImage(leg: NativeLeg, sectors = leg.sectors): Uint8Array {
     const bytes = new Uint8Array(sectors * 512);
     leg.peek(bytes, 0);
     return bytes;
   }
 
   /** The leg is put back to an earlier day. */
-  putBack(leg: NativeLeg, image: Uint8Array): void {
+  restoreImage(leg: NativeLeg, image: Uint8Array): void {
     leg.overwrite(image);
-    this.settle();
-    this.sent = [];
+    this.drain();
+    this.submitted = [];
   }
 
   /** Sectors of data that went to a leg, or were read from it, since `sent` was emptied. */
-  moved(leg: number, op: ReqOp): number {
-    const bios = this.sent.filter((bio) => bio.leg === leg && bio.op === op);
-    return bios.reduce((sum, { place, sectors }) => sum + (place === 'data' ? sectors : 0), 0);
+  countDataSectors(leg: number, op: ReqOp): number {
+    const bios = this.submitted.filter((bio) => bio.leg === leg && bio.op === op);
+    return bios.reduce((sum, { area, sectors }) => sum + (area === 'data' ? sectors : 0), 0);
   }
 }
 
-function blockWrite(sector: number, sectors: number, fill: number): Bio {
+function createWriteBio(sector: number, sectors: number, fill: number): Bio {
   const bio = new Bio();
   bio.op = REQ_OP.WRITE;
   bio.sector = sector;

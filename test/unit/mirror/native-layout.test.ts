@@ -1,58 +1,75 @@
 import { isUuid } from '../../../core/mirror/format/bytes.ts';
-import { nativeSetSectors } from '../../../core/mirror/format/write.ts';
+import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
 import {
-  defaultRegionSectors,
-  lackSectorOf,
-  mapSectorOf,
-  mapShape,
-  nativeDataSectors,
-  nativeLegSectors,
-  superblockSectors,
+  chooseRegionSectors,
+  locateOutOfSyncBitmap,
+  locateBitmap,
+  computeBitmapLayout,
+  computeDataSectors,
+  computeMinLegSectors,
+  locateSuperblocks,
 } from '../../../core/mirror/format/layout.ts';
 
-const GIB = 2 ** 21;
-const TIB = 2 ** 31;
+const GIB_SECTORS = 2 ** 21;
+const TIB_SECTORS = 2 ** 31;
 
 describe('the layout of a native leg', () => {
   it('finds the superblocks from the end alone, on 4 KiB', () => {
-    expect(superblockSectors(2000)).toEqual({ a: 1984, b: 1968 });
-    expect(superblockSectors(2007)).toEqual({ a: 1984, b: 1968 });
+    expect(locateSuperblocks(2000)).toEqual({ a: 1984, b: 1968 });
+    expect(locateSuperblocks(2007)).toEqual({ a: 1984, b: 1968 });
   });
 
   it('cuts the map as format.md says', () => {
-    expect(mapShape(32)).toEqual({ regions: 32, stateSectors: 1, lackSectors: 1, mapSectors: 72 });
-    const big = mapShape(2 ** 20);
-    expect(big).toMatchObject({ stateSectors: 2115, lackSectors: 265, mapSectors: 19080 });
-    expect(lackSectorOf(big, 63) + big.lackSectors).toBeLessThanOrEqual(big.mapSectors);
+    expect(computeBitmapLayout(32)).toEqual({
+      regions: 32,
+      stateSectors: 1,
+      outOfSyncSectors: 1,
+      totalSectors: 72,
+    });
+    const big = computeBitmapLayout(2 ** 20);
+    expect(big).toMatchObject({ stateSectors: 2115, outOfSyncSectors: 265, totalSectors: 19080 });
+    expect(locateOutOfSyncBitmap(big, 63) + big.outOfSyncSectors).toBeLessThanOrEqual(
+      big.totalSectors,
+    );
   });
 
   it('takes 512 KiB for a region, and more where the map would pass 2^20 regions', () => {
-    expect(defaultRegionSectors(GIB)).toBe(1024);
-    expect(defaultRegionSectors(512 * GIB)).toBe(1024);
-    expect(defaultRegionSectors(512 * GIB + 1)).toBe(2048);
-    expect(defaultRegionSectors(16 * TIB)).toBe(32768);
+    expect(chooseRegionSectors(GIB_SECTORS)).toBe(1024);
+    expect(chooseRegionSectors(512 * GIB_SECTORS)).toBe(1024);
+    expect(chooseRegionSectors(512 * GIB_SECTORS + 1)).toBe(2048);
+    expect(chooseRegionSectors(16 * TIB_SECTORS)).toBe(32768);
   });
 
   it('never lets data and trailer meet, and gives back what was asked for', () => {
     for (const regionSectors of [2, 8, 1024, 32768]) {
-      for (const data of [8, 4096, 4104, 32 * 2048, GIB, GIB + 8, 16 * TIB]) {
-        if (data / regionSectors > 2 ** 26) continue;
-        const leg = nativeLegSectors(data, regionSectors);
-        expect(nativeDataSectors(leg, regionSectors)).toBeGreaterThanOrEqual(data);
-        for (const device of [leg, leg + 1, leg + 1000]) {
-          const held = nativeDataSectors(device, regionSectors);
-          expect(held % 8).toBe(0);
-          const regions = Math.ceil(held / regionSectors);
-          expect(mapSectorOf(device, regions)).toBeGreaterThanOrEqual(held);
+      for (const dataSectors of [
+        8,
+        4096,
+        4104,
+        32 * 2048,
+        GIB_SECTORS,
+        GIB_SECTORS + 8,
+        16 * TIB_SECTORS,
+      ]) {
+        if (dataSectors / regionSectors > 2 ** 26) continue;
+        const legSectors = computeMinLegSectors(dataSectors, regionSectors);
+        expect(computeDataSectors(legSectors, regionSectors)).toBeGreaterThanOrEqual(dataSectors);
+        for (const deviceSectors of [legSectors, legSectors + 1, legSectors + 1000]) {
+          const capacity = computeDataSectors(deviceSectors, regionSectors);
+          expect(capacity % 8).toBe(0);
+          const regions = Math.ceil(capacity / regionSectors);
+          expect(locateBitmap(deviceSectors, regions)).toBeGreaterThanOrEqual(capacity);
         }
       }
     }
   });
 
   it('gives a set what its smallest leg holds', () => {
-    const small = nativeLegSectors(4096, 8);
-    expect(nativeSetSectors([GIB, small, TIB], 8)).toBe(nativeDataSectors(small, 8));
-    expect(nativeSetSectors([GIB, 100], 1024)).toBe(0);
+    const small = computeMinLegSectors(4096, 8);
+    expect(computeMirrorSectors([GIB_SECTORS, small, TIB_SECTORS], 8)).toBe(
+      computeDataSectors(small, 8),
+    );
+    expect(computeMirrorSectors([GIB_SECTORS, 100], 1024)).toBe(0);
   });
 });
 

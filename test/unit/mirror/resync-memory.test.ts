@@ -4,16 +4,16 @@ import { REQ_OP } from '../../../core/block/op.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
-import { membersOn, setOn } from '../../support/fakes/mirror.ts';
+import { makeLegOptions, createMirror } from '../../support/fakes/mirror.ts';
 
 it.each<[string, boolean, LegState]>([
   ['a copy', true, 'resyncing'],
   ['a comparison after an unclean stop', false, 'in-sync'],
-])('%s', (_, membersEqual, state) => {
+])('%s', (_, isClean, state) => {
   const loop = createManualLoop();
-  const given = new Set<Uint8Array>();
+  const allocated = new Set<Uint8Array>();
   const used = new Set<Uint8Array>();
-  const look = (bio: Bio): number => {
+  const recordBuffers = (bio: Bio): number => {
     const hasData = bio.op === REQ_OP.READ || bio.op === REQ_OP.WRITE;
     for (let i = 0; hasData && i < bio.vecCount; i += 1)
       used.add(bio.vecs[i]?.page ?? new Uint8Array());
@@ -21,20 +21,20 @@ it.each<[string, boolean, LegState]>([
   };
   const devices = ['a', 'b'].map((name) => {
     const device = new MemoryDevice({ loop, sectors: 1024, name });
-    device.fault = look;
+    device.fault = recordBuffers;
     device.bytes.fill(name.charCodeAt(0));
     return device;
   });
-  const memory = (length: number): Uint8Array => {
+  const allocate = (length: number): Uint8Array => {
     const bytes = new Uint8Array(length);
-    given.add(bytes);
+    allocated.add(bytes);
     return bytes;
   };
-  const legs = membersOn(devices, ['in-sync', state]);
-  const set = setOn(devices, { memory, legs, membersEqual });
-  set.start();
+  const legs = makeLegOptions(devices, ['in-sync', state]);
+  const mirror = createMirror(devices, { allocate, legs, isClean });
+  mirror.start();
   runUntilIdle(loop);
   expect(devices[1]?.bytes).toEqual(devices[0]?.bytes);
   expect(used.size).toBeGreaterThan(0);
-  expect([...used].filter((page) => !given.has(page))).toEqual([]);
+  expect([...used].filter((page) => !allocated.has(page))).toEqual([]);
 });

@@ -1,98 +1,98 @@
 // How far a scrub is, and that it goes on there after a restart. (The filling of a leg: test/sim/scenarios/slow-resync.)
-import { scrubText } from '../../../cli/format/scrub-resync.ts';
+import { formatScrubSummary } from '../../../cli/format/scrub-resync.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { at } from '../../sim/util/at.ts';
-import { NativeWorld, REGION } from './native-fixture.ts';
+import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
 
 const REGIONS = 400;
-const BYTES = REGION * 512;
+const REGION_BYTES = REGION_SECTORS * 512;
 
 /** The loop turns until so many regions have been checked; some more are under way. */
-function check(world: NativeWorld, regions: number): number {
+function scrubUntil(fixture: NativeFixture, regions: number): number {
   for (let turn = 0; turn < 100_000; turn += 1) {
-    const done = (world.set.scrub.status()?.doneBytes ?? 0) / BYTES;
-    if (done >= regions) return done;
-    world.loop.run();
+    const doneRegions = (fixture.mirror.scrub.status()?.doneBytes ?? 0) / REGION_BYTES;
+    if (doneRegions >= regions) return doneRegions;
+    fixture.loop.run();
   }
   throw new Error('the scrub stands still');
 }
 
-function begin(world: NativeWorld, repair: ScrubRepair = 'none'): void {
-  world.sent = [];
-  expect(world.set.scrub.begin(repair, false)).toBeNull();
+function startScrub(fixture: NativeFixture, repair: ScrubRepair = 'none'): void {
+  fixture.submitted = [];
+  expect(fixture.mirror.scrub.start(repair, false)).toBeNull();
 }
 
 /** Regions read of leg 0 by the scrub that begins now. */
-function regionsRead(world: NativeWorld, repair: ScrubRepair = 'none'): number {
-  begin(world, repair);
-  world.settle();
-  expect(world.set.scrub.status()).toMatchObject({ state: 'done' });
-  return world.moved(0, REQ_OP.READ) / REGION;
+function scrubAndCountReads(fixture: NativeFixture, repair: ScrubRepair = 'none'): number {
+  startScrub(fixture, repair);
+  fixture.drain();
+  expect(fixture.mirror.scrub.status()).toMatchObject({ state: 'done' });
+  return fixture.countDataSectors(0, REQ_OP.READ) / REGION_SECTORS;
 }
 
 describe('a scrub', () => {
   it('goes on after a clean restart, with its counts and its kind', () => {
-    const world = new NativeWorld(REGIONS, { legs: 3 });
-    at(world.legs, 1).overwrite(new Uint8Array(512).fill(9));
-    begin(world, 'majority');
-    check(world, 150);
-    expect(world.stop()).toBe(0);
-    world.start();
-    const left = world.set.scrub.status();
-    expect(left).toMatchObject({ state: 'stopped', repair: 'majority', mismatchedRanges: 1 });
-    expect(left).toMatchObject({ mismatchedSectors: 1, repairedSectors: 1, mismatches: [] });
-    const done = (left?.doneBytes ?? 0) / BYTES;
-    expect(done).toBeGreaterThanOrEqual(150);
-    expect(done).toBeLessThan(REGIONS);
-    expect(regionsRead(world, 'majority')).toBe(REGIONS - done);
+    const fixture = new NativeFixture(REGIONS, { legs: 3 });
+    at(fixture.legs, 1).overwrite(new Uint8Array(512).fill(9));
+    startScrub(fixture, 'majority');
+    scrubUntil(fixture, 150);
+    expect(fixture.stop()).toBe(0);
+    fixture.start();
+    const resumed = fixture.mirror.scrub.status();
+    expect(resumed).toMatchObject({ state: 'stopped', repair: 'majority', mismatchedRanges: 1 });
+    expect(resumed).toMatchObject({ mismatchedSectors: 1, repairedSectors: 1, mismatches: [] });
+    const doneRegions = (resumed?.doneBytes ?? 0) / REGION_BYTES;
+    expect(doneRegions).toBeGreaterThanOrEqual(150);
+    expect(doneRegions).toBeLessThan(REGIONS);
+    expect(scrubAndCountReads(fixture, 'majority')).toBe(REGIONS - doneRegions);
     // One that is done is not gone on with.
-    expect(world.stop()).toBe(0);
-    world.start();
-    expect(world.set.scrub.status()).toMatchObject({ state: 'done', mismatchedSectors: 1 });
-    expect(regionsRead(world)).toBe(REGIONS);
+    expect(fixture.stop()).toBe(0);
+    fixture.start();
+    expect(fixture.mirror.scrub.status()).toMatchObject({ state: 'done', mismatchedSectors: 1 });
+    expect(scrubAndCountReads(fixture)).toBe(REGIONS);
   });
 
   it('goes on after a crash from where it was a minute before, never from further on', () => {
-    const world = new NativeWorld(REGIONS);
-    begin(world);
-    check(world, 100);
-    world.clock.advance(61_000);
-    const told = check(world, 110);
-    check(world, 300);
+    const fixture = new NativeFixture(REGIONS);
+    startScrub(fixture);
+    scrubUntil(fixture, 100);
+    fixture.clock.advance(61_000);
+    const checkpointRegions = scrubUntil(fixture, 110);
+    scrubUntil(fixture, 300);
     // Nobody ends it: another life on the same legs.
-    world.start();
-    const done = (world.set.scrub.status()?.doneBytes ?? 0) / BYTES;
-    expect(done).toBeGreaterThan(90);
-    expect(done).toBeLessThanOrEqual(told + 16);
-    expect(regionsRead(world)).toBe(REGIONS - done);
+    fixture.start();
+    const doneRegions = (fixture.mirror.scrub.status()?.doneBytes ?? 0) / REGION_BYTES;
+    expect(doneRegions).toBeGreaterThan(90);
+    expect(doneRegions).toBeLessThanOrEqual(checkpointRegions + 16);
+    expect(scrubAndCountReads(fixture)).toBe(REGIONS - doneRegions);
   });
 
   it('knows the leg that repairs again, and begins anew when another kind is asked for', () => {
-    const world = new NativeWorld(REGIONS, { legs: 3 });
-    begin(world, { fromLeg: 2 });
-    check(world, 50);
-    expect(world.stop()).toBe(0);
-    world.start();
-    expect(world.set.scrub.status()).toMatchObject({ state: 'stopped', fromLeg: 2 });
+    const fixture = new NativeFixture(REGIONS, { legs: 3 });
+    startScrub(fixture, { fromLeg: 2 });
+    scrubUntil(fixture, 50);
+    expect(fixture.stop()).toBe(0);
+    fixture.start();
+    expect(fixture.mirror.scrub.status()).toMatchObject({ state: 'stopped', fromLeg: 2 });
     // Another kind of scrub begins anew.
-    expect(regionsRead(world)).toBe(REGIONS);
+    expect(scrubAndCountReads(fixture)).toBe(REGIONS);
   });
 });
 
 it('regions that only one leg has are done, and not compared', () => {
-  const world = new NativeWorld(10);
-  const { set } = world;
-  at(set.legs, 0).outOfSync.setRange(3, 5);
-  expect(set.scrub.begin('none', true)).toBeNull();
-  world.settle();
-  const status = set.scrub.status();
+  const fixture = new NativeFixture(10);
+  const { mirror } = fixture;
+  at(mirror.legs, 0).outOfSync.setRange(3, 5);
+  expect(mirror.scrub.start('none', true)).toBeNull();
+  fixture.drain();
+  const status = mirror.scrub.status();
   expect(status).toMatchObject({
     state: 'done',
-    doneBytes: 10 * REGION * 512,
-    outOfSyncSectors: 3 * REGION,
+    doneBytes: 10 * REGION_SECTORS * 512,
+    outOfSyncSectors: 3 * REGION_SECTORS,
   });
-  expect(status === null ? '' : scrubText({ ...status, cause: null })).toBe(
+  expect(status === null ? '' : formatScrubSummary({ ...status, cause: null })).toBe(
     'done, no mismatches: 28 KiB compared, 12 KiB skipped (out of sync)',
   );
 });

@@ -1,15 +1,19 @@
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
-import type { LegEntry, RunMark, Superblock } from '../../../core/mirror/format/superblock.ts';
+import type { LegEntry, UpdateId, Superblock } from '../../../core/mirror/format/superblock.ts';
 
 const NO_ERRORS = { read: 0, write: 0, flush: 0, resync: 0 };
 
-export const uuidOf = (n: number): string =>
+export const makeUuid = (n: number): string =>
   `00000000-0000-4000-8000-${n.toString(16).padStart(12, '0')}`;
-export const runOf = (n: number): string => n.toString(16).padStart(16, '0');
+export const makeIncarnationId = (n: number): string => n.toString(16).padStart(16, '0');
 
-export function entry(slot: number, state: LegState, more: Partial<LegEntry> = {}): LegEntry {
+export function makeLegEntry(
+  slot: number,
+  state: LegState,
+  overrides: Partial<LegEntry> = {},
+): LegEntry {
   return {
-    uuid: uuidOf(slot),
+    uuid: makeUuid(slot),
     slot,
     state,
     writeMostly: false,
@@ -19,25 +23,25 @@ export function entry(slot: number, state: LegState, more: Partial<LegEntry> = {
     errors: NO_ERRORS,
     changedGeneration: 1,
     clearedWhenLeft: 0,
-    last: { run: runOf(0), sequence: 0 },
+    last: { run: makeIncarnationId(0), sequence: 0 },
     name: `leg${slot}`,
-    ...more,
+    ...overrides,
   };
 }
 
 /** The superblock of leg `slot` in a set of 1000 sectors, 8 to a region. */
-export function superblock(slot: number, more: Partial<Superblock> = {}): Superblock {
+export function makeSuperblock(slot: number, overrides: Partial<Superblock> = {}): Superblock {
   return {
-    setUuid: uuidOf(0xfff),
-    setName: 'data',
-    legUuid: uuidOf(slot),
+    mirrorUuid: makeUuid(0xfff),
+    mirrorName: 'data',
+    legUuid: makeUuid(slot),
     slot,
     sequence: 10,
     generation: 5,
     clearedGeneration: 3,
-    run: runOf(1),
-    runStart: 8,
-    runGeneration: 4,
+    run: makeIncarnationId(1),
+    firstSequence: 8,
+    startGeneration: 4,
     history: [],
     clean: false,
     lost: false,
@@ -47,11 +51,14 @@ export function superblock(slot: number, more: Partial<Superblock> = {}): Superb
     deviceSectors: 2000,
     regionSectors: 8,
     scrub: null,
-    leftOver: null,
-    hasSums: false,
-    legs: [entry(0, 'in-sync'), entry(1, 'in-sync')],
-    ...more,
+    oldMetadata: null,
+    hasChecksums: false,
+    legs: [makeLegEntry(0, 'in-sync'), makeLegEntry(1, 'in-sync')],
+    ...overrides,
   };
 }
 
-export const mark = (run: number, sequence: number): RunMark => ({ run: runOf(run), sequence });
+export const makeUpdateId = (incarnation: number, sequence: number): UpdateId => ({
+  run: makeIncarnationId(incarnation),
+  sequence,
+});

@@ -1,18 +1,18 @@
 import { crc32c } from '../../../core/base/crc32c.ts';
-import { getText, isoTime, putText } from '../../../core/mirror/format/bytes.ts';
+import { getText, formatIsoTime, putText } from '../../../core/mirror/format/bytes.ts';
 import { SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
 import {
   decodeSuperblock,
   encodeSuperblock,
-  newerCopy,
+  pickNewerCopy,
 } from '../../../core/mirror/format/superblock.ts';
 import { at } from '../../sim/util/at.ts';
-import { entry, mark, superblock } from './superblock-builders.ts';
+import { makeLegEntry, makeUpdateId, makeSuperblock } from './superblock-builders.ts';
 
 const STATES = ['in-sync', 'resyncing', 'failed', 'missing', 'stale'] as const;
-const bytesOf = (more = {}): Uint8Array => {
+const encode = (overrides = {}): Uint8Array => {
   const bytes = new Uint8Array(SUPERBLOCK_BYTES + 512);
-  encodeSuperblock(superblock(1, more), bytes, 512);
+  encodeSuperblock(makeSuperblock(1, overrides), bytes, 512);
   return bytes;
 };
 const decode = (bytes: Uint8Array, deviceSectors = 2000) =>
@@ -31,57 +31,64 @@ describe('crc32c', () => {
 describe('a superblock', () => {
   it('is read as it was written, with 64 legs and every field', () => {
     const legs = Array.from({ length: 64 }, (_, slot) =>
-      entry(slot, at(STATES, slot % 5), {
+      makeLegEntry(slot, at(STATES, slot % 5), {
         errors: { read: slot, write: 2, flush: 0xffffffff, resync: 4 },
         changedGeneration: 2 ** 52 + slot,
         clearedWhenLeft: 2 ** 33,
         writeMostly: slot % 2 === 1,
-        last: mark(77, 2 ** 40),
+        last: makeUpdateId(77, 2 ** 40),
         name: `/dev/disk/by-id/ünï-${slot}`,
       }),
     );
-    const history = Array.from({ length: 14 }, (_, i) => mark(i + 2, 100 - i));
-    const more = {
+    const history = Array.from({ length: 14 }, (_, i) => makeUpdateId(i + 2, 100 - i));
+    const overrides = {
       legs,
       history,
       clean: true,
       lost: true,
       zeroed: true,
-      setName: 'größe',
+      mirrorName: 'größe',
       sequence: 2 ** 53 - 1,
     };
-    expect(decode(bytesOf(more))).toEqual({ kind: 'valid', superblock: superblock(1, more) });
+    expect(decode(encode(overrides))).toEqual({
+      kind: 'valid',
+      superblock: makeSuperblock(1, overrides),
+    });
   });
 
   it('is read of a Buffer that shares its memory with others, and changes nothing there', () => {
-    const shared = Buffer.concat([Buffer.alloc(100), bytesOf()]);
+    const shared = Buffer.concat([Buffer.alloc(100), encode()]);
     const before = Buffer.from(shared);
-    expect(decode(shared.subarray(100))).toEqual({ kind: 'valid', superblock: superblock(1) });
+    expect(decode(shared.subarray(100))).toEqual({ kind: 'valid', superblock: makeSuperblock(1) });
     expect(shared.equals(before)).toBe(true);
   });
 
-  const namesIn = (names: readonly string[]): unknown => {
-    const legs = names.map((name, slot) => entry(slot, 'in-sync', { name }));
-    const read = decode(bytesOf({ legs }));
-    return read.kind === 'valid' && read.superblock.legs.map(({ name }) => name);
+  const roundTripNames = (names: readonly string[]): unknown => {
+    const legs = names.map((name, slot) => makeLegEntry(slot, 'in-sync', { name }));
+    const decoded = decode(encode({ legs }));
+    return decoded.kind === 'valid' && decoded.superblock.legs.map(({ name }) => name);
   };
 
   it('has long names whole', () => {
     const names = [`/a/${'é'.repeat(1800)}`, '/short', 'x'.repeat(48), 'x'.repeat(49)];
-    expect(namesIn(names)).toEqual(names);
+    expect(roundTripNames(names)).toEqual(names);
   });
 
   it('cuts those that find no room, between two characters, and says so', () => {
     const long = `x${'é'.repeat(40)}`;
-    const cut = `x${'é'.repeat(23)}…`;
-    expect(namesIn([long, 'y'.repeat(7400), long])).toEqual([long, `${'y'.repeat(48)}…`, long]);
-    expect(namesIn(Array.from({ length: 64 }, () => long))).toEqual(
-      Array.from({ length: 64 }, () => cut),
+    const truncated = `x${'é'.repeat(23)}…`;
+    expect(roundTripNames([long, 'y'.repeat(7400), long])).toEqual([
+      long,
+      `${'y'.repeat(48)}…`,
+      long,
+    ]);
+    expect(roundTripNames(Array.from({ length: 64 }, () => long))).toEqual(
+      Array.from({ length: 64 }, () => truncated),
     );
   });
 
   /** The length of the first leg's long name, and the sum made right again. */
-  const withNameOf = (bytes: Uint8Array, length: number): Uint8Array => {
+  const withLongNameLength = (bytes: Uint8Array, length: number): Uint8Array => {
     const view = new DataView(bytes.buffer);
     view.setUint16(512 + 512 + 38, length, true);
     view.setUint32(512 + 8, 0, true);
@@ -90,18 +97,18 @@ describe('a superblock', () => {
   };
 
   it('has a name that an older program may have cut', () => {
-    const nameFrom = (name: string): string | undefined => {
-      const legs = [entry(0, 'in-sync', { name }), entry(1, 'in-sync')];
-      const read = decode(withNameOf(bytesOf({ legs }), 0));
-      return read.kind === 'valid' ? read.superblock.legs[0]?.name : read.kind;
+    const decodeLegacyName = (name: string): string | undefined => {
+      const legs = [makeLegEntry(0, 'in-sync', { name }), makeLegEntry(1, 'in-sync')];
+      const decoded = decode(withLongNameLength(encode({ legs }), 0));
+      return decoded.kind === 'valid' ? decoded.superblock.legs[0]?.name : decoded.kind;
     };
-    expect(nameFrom('x'.repeat(44))).toBe('x'.repeat(44));
-    expect(nameFrom('x'.repeat(45))).toBe(`${'x'.repeat(45)}…`);
-    expect(nameFrom('x'.repeat(70))).toBe(`${'x'.repeat(48)}…`);
+    expect(decodeLegacyName('x'.repeat(44))).toBe('x'.repeat(44));
+    expect(decodeLegacyName('x'.repeat(45))).toBe(`${'x'.repeat(45)}…`);
+    expect(decodeLegacyName('x'.repeat(70))).toBe(`${'x'.repeat(48)}…`);
   });
 
   it('is refused when a name ends beyond it', () => {
-    expect(decode(withNameOf(bytesOf(), 0xfffe))).toEqual({
+    expect(decode(withLongNameLength(encode(), 0xfffe))).toEqual({
       kind: 'invalid',
       reason: 'the leg table in the superblock has an invalid entry',
     });
@@ -115,32 +122,36 @@ describe('a superblock', () => {
     'has the place of a scrub: %j',
     (repair) => {
       const counts = { mismatchedSectors: 2 ** 40, repairedSectors: 3, unreadableSectors: 4 };
-      const known = { holeSectors: 2 ** 41, doneAtMs: Date.UTC(2026, 11, 22), differedBefore: 6 };
+      const progress = {
+        holeSectors: 2 ** 41,
+        doneAtMs: Date.UTC(2026, 11, 22),
+        differedBefore: 6,
+      };
       const scrub = {
         isDone: repair === 'none',
         repair,
         region: 77,
         ...counts,
-        ...known,
+        ...progress,
         ranges: 5,
       };
-      const read = decode(bytesOf({ scrub }));
-      expect(read.kind === 'valid' ? read.superblock.scrub : null).toEqual(scrub);
+      const decoded = decode(encode({ scrub }));
+      expect(decoded.kind === 'valid' ? decoded.superblock.scrub : null).toEqual(scrub);
       // Behind the last region: nonsense, and no scrub.
-      const wrong = decode(bytesOf({ scrub: { ...scrub, region: 9999 } }));
-      expect(wrong.kind === 'valid' ? wrong.superblock.scrub : 'invalid').toBeNull();
+      const outOfRange = decode(encode({ scrub: { ...scrub, region: 9999 } }));
+      expect(outOfRange.kind === 'valid' ? outOfRange.superblock.scrub : 'invalid').toBeNull();
     },
   );
 
   it('is refused for any bit that has changed, and for any cut', () => {
-    const good = bytesOf();
+    const good = encode();
     for (let bit = 8 * 8; bit < SUPERBLOCK_BYTES * 8; bit += 97) {
       const bytes = good.slice();
       bytes[512 + (bit >> 3)] = at(bytes, 512 + (bit >> 3)) ^ (1 << (bit & 7));
       expect(decode(bytes).kind).toBe('invalid');
     }
     // The sectors behind the cut are those of the copy that was there before.
-    const before = bytesOf({ sequence: 8, generation: 4, legs: [entry(0, 'failed')] });
+    const before = encode({ sequence: 8, generation: 4, legs: [makeLegEntry(0, 'failed')] });
     const torn = good.slice();
     torn.set(before.subarray(1024), 1024);
     expect(JSON.stringify(decode(torn))).toMatch(
@@ -149,28 +160,28 @@ describe('a superblock', () => {
   });
 
   it('is refused with a reason by a device of another size, and by an old program', () => {
-    const reason = (bytes: Uint8Array, device?: number) => {
-      const read = decode(bytes, device);
-      return read.kind === 'invalid' ? read.reason : read.kind;
+    const getReason = (bytes: Uint8Array, device?: number) => {
+      const decoded = decode(bytes, device);
+      return decoded.kind === 'invalid' ? decoded.reason : decoded.kind;
     };
-    expect(reason(bytesOf(), 4000)).toBe(
+    expect(getReason(encode(), 4000)).toBe(
       'the superblock was written for a device of 2000 sectors, but this device has 4000',
     );
-    const later = bytesOf();
-    later[512 + 12] = 2;
-    expect(reason(later)).toBe('unsupported superblock version 2 (supported: 1)');
-    expect(reason(bytesOf({ regionSectors: 12 }))).toMatch(/power of two/);
-    expect(reason(bytesOf({ dataSectors: 1999 }))).toMatch(/invalid location/);
+    const newerVersion = encode();
+    newerVersion[512 + 12] = 2;
+    expect(getReason(newerVersion)).toBe('unsupported superblock version 2 (supported: 1)');
+    expect(getReason(encode({ regionSectors: 12 }))).toMatch(/power of two/);
+    expect(getReason(encode({ dataSectors: 1999 }))).toMatch(/invalid location/);
   });
 
   it('has a newer copy: the later sequence, or the one that is valid', () => {
-    const [a, b] = [decode(bytesOf({ sequence: 3 })), decode(bytesOf({ sequence: 4 }))];
+    const [a, b] = [decode(encode({ sequence: 3 })), decode(encode({ sequence: 4 }))];
     const bad = { kind: 'invalid', reason: 'x' } as const;
-    expect(newerCopy(a, b)).toBe(b);
-    expect(newerCopy(b, a)).toBe(b);
-    expect(newerCopy(a, bad)).toBe(a);
-    expect(newerCopy(bad, a)).toBe(a);
-    expect(newerCopy({ kind: 'none' }, bad)).toBe(bad);
+    expect(pickNewerCopy(a, b)).toBe(b);
+    expect(pickNewerCopy(b, a)).toBe(b);
+    expect(pickNewerCopy(a, bad)).toBe(a);
+    expect(pickNewerCopy(bad, a)).toBe(a);
+    expect(pickNewerCopy({ kind: 'none' }, bad)).toBe(bad);
   });
 
   it.each([
@@ -178,15 +189,15 @@ describe('a superblock', () => {
     ['größe', 'größ'],
     ['a\nb', 'a?b'],
     ['a\ud800', 'a\ufffd'],
-  ])('has of the text %j in 6 bytes %j', (text, shown) => {
+  ])('has of the text %j in 6 bytes %j', (text, expected) => {
     const bytes = new Uint8Array(8).fill(0xff);
     putText(bytes, 1, 6, text);
-    expect(getText(bytes, 1, 6)).toBe(shown);
+    expect(getText(bytes, 1, 6)).toBe(expected);
     expect([bytes[0], bytes[7]]).toEqual([0xff, 0xff]);
   });
 
   it('says when it was written, whatever a leg claims', () => {
-    expect(isoTime(1_709_164_799_000)).toBe('2024-02-28T23:59:59Z');
-    expect(isoTime(2 ** 53 - 1)).toBe('+275760-09-13T00:00:00Z');
+    expect(formatIsoTime(1_709_164_799_000)).toBe('2024-02-28T23:59:59Z');
+    expect(formatIsoTime(2 ** 53 - 1)).toBe('+275760-09-13T00:00:00Z');
   });
 });

@@ -1,67 +1,72 @@
 import { MemoryDevice } from '../../../core/block/memory-device.ts';
-import { MAX_ASKED_SECTORS, Run, RUN, type ZeroQuery } from '../../../core/block/extent.ts';
+import {
+  MAX_QUERY_SECTORS,
+  Extent,
+  EXTENT_FLAG,
+  type ZeroQuery,
+} from '../../../core/block/extent.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { ZeroMap } from '../../../core/mirror/resync/zero-map.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 
-const GIB = MAX_ASKED_SECTORS;
-const START = 8;
+const GIB_SECTORS = MAX_QUERY_SECTORS;
+const START_SECTOR = 8;
 const loop = createManualLoop();
 
 /** All of it reads as zeros but for one sector, 3 GiB behind the start of the leg. */
-class Sparse extends MemoryDevice {
-  readonly asked: (readonly [number, number])[] = [];
+class SparseDevice extends MemoryDevice {
+  readonly queries: (readonly [number, number])[] = [];
   /** Called with each question. */
-  onAsked = (): void => undefined;
+  onQuery = (): void => undefined;
 
-  askZeroes(query: ZeroQuery): void {
+  queryZeroes(query: ZeroQuery): void {
     const { sector, sectors } = query;
-    const data = START + 3 * GIB;
-    this.asked.push([sector, sectors]);
-    this.onAsked();
+    const dataSector = START_SECTOR + 3 * GIB_SECTORS;
+    this.queries.push([sector, sectors]);
+    this.onQuery();
     query.count = 0;
-    if (sector === data) query.add(data + 1, sector + sectors);
+    if (sector === dataSector) query.add(dataSector + 1, sector + sectors);
     else query.add(sector, sector + sectors);
     this.loop.defer(query);
   }
 }
 
-function askAll(onAsked: (leg: Leg) => void = () => undefined): {
-  readonly device: Sparse;
-  readonly runs: readonly (readonly [number, number])[];
+function queryAll(onQuery: (leg: Leg) => void = () => undefined): {
+  readonly device: SparseDevice;
+  readonly extents: readonly (readonly [number, number])[];
 } {
-  const device = new Sparse(loop, 16 * GIB);
-  const leg = new Leg(0, 'far', START, device, 'in-sync', 4);
-  device.onAsked = () => onAsked(leg);
+  const device = new SparseDevice(loop, 16 * GIB_SECTORS);
+  const leg = new Leg(0, 'far', START_SECTOR, device, 'in-sync', 4);
+  device.onQuery = () => onQuery(leg);
   let answers = 0;
-  const map = new ZeroMap({ zeroesAnswered: () => (answers += 1) }, 1);
-  expect(map.ask([leg], 0, 4.5 * GIB)).toBe(true);
+  const zeroMap = new ZeroMap({ onZeroMapReady: () => (answers += 1) }, 1);
+  expect(zeroMap.query([leg], 0, 4.5 * GIB_SECTORS)).toBe(true);
   runUntilIdle(loop);
   expect([answers, leg.inFlight]).toEqual([1, 0]);
-  const runs: (readonly [number, number])[] = [];
-  const run = new Run();
-  for (let at = 0; at < 4.5 * GIB; at += run.sectors) {
-    map.runAt(leg, at, 4.5 * GIB - at, run);
-    runs.push([run.sectors, run.flags]);
+  const extents: (readonly [number, number])[] = [];
+  const extent = new Extent();
+  for (let position = 0; position < 4.5 * GIB_SECTORS; position += extent.sectors) {
+    zeroMap.getExtent(leg, position, 4.5 * GIB_SECTORS - position, extent);
+    extents.push([extent.sectors, extent.flags]);
   }
-  return { device, runs };
+  return { device, extents };
 }
 
 it('asks for a long region in pieces that an NBD length can say, and knows all of it', () => {
-  const { device, runs } = askAll();
-  expect(device.asked).toEqual([
-    ...[0, 1, 2, 3].map((i) => [START + i * GIB, GIB]),
-    [START + 4 * GIB, GIB / 2],
+  const { device, extents } = queryAll();
+  expect(device.queries).toEqual([
+    ...[0, 1, 2, 3].map((i) => [START_SECTOR + i * GIB_SECTORS, GIB_SECTORS]),
+    [START_SECTOR + 4 * GIB_SECTORS, GIB_SECTORS / 2],
   ]);
-  expect(runs).toEqual([
-    [3 * GIB, RUN.ZERO],
-    [1, RUN.DATA],
-    [1.5 * GIB - 1, RUN.ZERO],
+  expect(extents).toEqual([
+    [3 * GIB_SECTORS, EXTENT_FLAG.ZERO],
+    [1, EXTENT_FLAG.DATA],
+    [1.5 * GIB_SECTORS - 1, EXTENT_FLAG.ZERO],
   ]);
 });
 
 it('asks no more of a leg that has left the set, and believes nothing of it', () => {
-  const { device, runs } = askAll((leg) => (leg.state = 'failed'));
-  expect(device.asked).toHaveLength(1);
-  expect(runs).toEqual([[4.5 * GIB, RUN.DATA]]);
+  const { device, extents } = queryAll((leg) => (leg.state = 'failed'));
+  expect(device.queries).toHaveLength(1);
+  expect(extents).toEqual([[4.5 * GIB_SECTORS, EXTENT_FLAG.DATA]]);
 });

@@ -8,46 +8,46 @@ import {
   writeOptionReply,
 } from '../../../core/nbd/wire.ts';
 
-function bytes(length: number, write: (view: DataView) => void): Uint8Array {
-  const made = new Uint8Array(length);
-  write(new DataView(made.buffer));
-  return made;
+function buildBytes(length: number, write: (view: DataView) => void): Uint8Array {
+  const result = new Uint8Array(length);
+  write(new DataView(result.buffer));
+  return result;
 }
 
-const greeting = (flags = 3): Uint8Array => bytes(18, (view) => writeGreeting(view, 0, flags));
+const greeting = (flags = 3): Uint8Array => buildBytes(18, (view) => writeGreeting(view, 0, flags));
 
 function reply(option: number, type: number, data: Uint8Array = new Uint8Array(0)): Uint8Array {
-  const made = bytes(20 + data.length, (view) =>
+  const result = buildBytes(20 + data.length, (view) =>
     writeOptionReply(view, 0, option, type, data.length),
   );
-  made.set(data, 20);
-  return made;
+  result.set(data, 20);
+  return result;
 }
 
 const exportInfo = (size: number, flags: number): Uint8Array =>
-  bytes(12, (view) => writeInfoExport(view, 0, size, flags));
+  buildBytes(12, (view) => writeInfoExport(view, 0, size, flags));
 const blockInfo = (min: number, preferred: number, max: number): Uint8Array =>
-  bytes(14, (view) => writeInfoBlockSize(view, 0, min, preferred, max));
+  buildBytes(14, (view) => writeInfoBlockSize(view, 0, min, preferred, max));
 
 const NO_STRUCTURED = reply(OPTION.STRUCTURED_REPLY, REPLY.ERR_UNSUP);
 
 /** A client that has been given these bytes, all at once or one at a time. */
-function clientOf(parts: readonly Uint8Array[], oneByOne = false): ClientHandshake {
+function feedClient(parts: readonly Uint8Array[], byteByByte = false): ClientHandshake {
   const client = new ClientHandshake('data', { write: () => undefined });
   for (const part of parts) {
-    if (!oneByOne) client.consume(part, 0, part.length);
+    if (!byteByByte) client.consume(part, 0, part.length);
     else for (let i = 0; i < part.length; i += 1) client.consume(part, i, i + 1);
   }
   return client;
 }
 
 function contextReply(id: number, name = 'base:allocation'): Uint8Array {
-  const made = bytes(4 + name.length, (view) => view.setUint32(0, id));
-  made.set(new TextEncoder().encode(name), 4);
-  return made;
+  const result = buildBytes(4 + name.length, (view) => view.setUint32(0, id));
+  result.set(new TextEncoder().encode(name), 4);
+  return result;
 }
 
-const GOOD = [
+const GOOD_HANDSHAKE = [
   greeting(),
   reply(OPTION.STRUCTURED_REPLY, REPLY.ACK),
   reply(OPTION.SET_META_CONTEXT, REPLY.META_CONTEXT, contextReply(7)),
@@ -58,10 +58,10 @@ const GOOD = [
 ];
 
 describe('ClientHandshake', () => {
-  it.each([false, true])('agrees with a good server, one byte at a time: %s', (oneByOne) => {
-    const client = clientOf(GOOD, oneByOne);
+  it.each([false, true])('agrees with a good server, one byte at a time: %s', (byteByByte) => {
+    const client = feedClient(GOOD_HANDSHAKE, byteByByte);
     expect(client.state).toBe('TRANSMISSION');
-    expect(client.facts).toEqual({
+    expect(client.serverInfo).toEqual({
       sizeBytes: 2 ** 20,
       transmissionFlags: 0x141,
       canonicalName: 'data',
@@ -74,29 +74,39 @@ describe('ClientHandshake', () => {
   });
 
   it('needs no metadata context, and takes no other than the one it asked for', () => {
-    const [hello, structured, , , ...rest] = GOOD;
+    const [hello, structured, , , ...rest] = GOOD_HANDSHAKE;
     const start = [hello ?? greeting(), structured ?? NO_STRUCTURED];
     const without = [...start, reply(OPTION.SET_META_CONTEXT, REPLY.ERR_UNSUP), ...rest];
-    expect(clientOf(without).facts).toMatchObject({ isStructured: true, allocationId: null });
+    expect(feedClient(without).serverInfo).toMatchObject({
+      isStructured: true,
+      allocationId: null,
+    });
     const none = [...start, reply(OPTION.SET_META_CONTEXT, REPLY.ACK), ...rest];
-    expect(clientOf(none).facts).toMatchObject({ allocationId: null });
+    expect(feedClient(none).serverInfo).toMatchObject({ allocationId: null });
     const other = contextReply(1, 'base:allocatioN');
     const wrong = [...start, reply(OPTION.SET_META_CONTEXT, REPLY.META_CONTEXT, other)];
-    expect(clientOf(wrong).failure).toContain('was not requested');
+    expect(feedClient(wrong).failure).toContain('was not requested');
   });
 
   it('falls back to EXPORT_NAME where there is no GO', () => {
-    const old = bytes(10, (view) => {
+    const exportNameReply = buildBytes(10, (view) => {
       view.setUint32(4, 4096);
       view.setUint16(8, 1);
     });
-    const client = clientOf([greeting(), NO_STRUCTURED, reply(OPTION.GO, REPLY.ERR_UNSUP), old]);
-    expect(client.facts).toMatchObject({ sizeBytes: 4096, isStructured: false });
+    const client = feedClient([
+      greeting(),
+      NO_STRUCTURED,
+      reply(OPTION.GO, REPLY.ERR_UNSUP),
+      exportNameReply,
+    ]);
+    expect(client.serverInfo).toMatchObject({ sizeBytes: 4096, isStructured: false });
   });
 
   it('asks for TLS before anything else, and goes on when the caller has it', () => {
-    const asked: number[] = [];
-    const sink = { write: (b: Uint8Array) => asked.push(new DataView(b.buffer).getUint32(8)) };
+    const sentOptions: number[] = [];
+    const sink = {
+      write: (b: Uint8Array) => sentOptions.push(new DataView(b.buffer).getUint32(8)),
+    };
     const client = new ClientHandshake(
       'data',
       { write: (b) => b.length > 4 && sink.write(b) },
@@ -104,17 +114,21 @@ describe('ClientHandshake', () => {
     );
     const before = [greeting(), reply(OPTION.STARTTLS, REPLY.ACK)];
     for (const part of before) expect(client.consume(part, 0, part.length)).toBe(part.length);
-    expect([client.state, asked]).toEqual(['TLS', [OPTION.STARTTLS]]);
-    client.secured();
-    for (const part of GOOD.slice(1)) client.consume(part, 0, part.length);
-    expect(client.facts).toMatchObject({ sizeBytes: 2 ** 20 });
+    expect([client.state, sentOptions]).toEqual(['TLS', [OPTION.STARTTLS]]);
+    client.onTlsEstablished();
+    for (const part of GOOD_HANDSHAKE.slice(1)) client.consume(part, 0, part.length);
+    expect(client.serverInfo).toMatchObject({ sizeBytes: 2 ** 20 });
   });
 
   it('takes nothing that comes in the clear behind the ACK of STARTTLS', () => {
     const client = new ClientHandshake('data', { write: () => undefined }, true);
-    const all = Buffer.concat([greeting(), reply(OPTION.STARTTLS, REPLY.ACK), ...GOOD.slice(1)]);
+    const all = Buffer.concat([
+      greeting(),
+      reply(OPTION.STARTTLS, REPLY.ACK),
+      ...GOOD_HANDSHAKE.slice(1),
+    ]);
     expect(client.consume(all, 0, all.length)).toBe(38);
-    expect([client.state, client.facts]).toEqual(['TLS', undefined]);
+    expect([client.state, client.serverInfo]).toEqual(['TLS', undefined]);
   });
 
   it.each([REPLY.ERR_UNSUP, REPLY.ERR_POLICY, REPLY.INFO])(
@@ -131,7 +145,7 @@ describe('ClientHandshake', () => {
     },
   );
 
-  const toGo = (type: number, data?: Uint8Array): readonly Uint8Array[] => [
+  const repliesUpToGo = (type: number, data?: Uint8Array): readonly Uint8Array[] => [
     greeting(),
     NO_STRUCTURED,
     reply(OPTION.GO, type, data),
@@ -146,16 +160,16 @@ describe('ClientHandshake', () => {
       [greeting(), reply(OPTION.STRUCTURED_REPLY, REPLY.ACK, new Uint8Array(1))],
     ],
     ['requires TLS', [greeting(), reply(OPTION.STRUCTURED_REPLY, REPLY.ERR_TLS_REQD)]],
-    ['without sending the export size', toGo(REPLY.ACK)],
-    ['INFO reply is too short', toGo(REPLY.INFO)],
-    ['invalid block sizes', toGo(REPLY.INFO, blockInfo(3, 4096, 65536))],
-    ['HAS_FLAGS', toGo(REPLY.INFO, exportInfo(4096, 0))],
-    ['invalid length', toGo(REPLY.INFO, new Uint8Array([0, INFO.EXPORT, 1]))],
-    ['ERR_UNKNOWN: gone', toGo(REPLY.ERR_UNKNOWN, new TextEncoder().encode('gone'))],
-  ])('refuses: %s', (why, parts) => {
-    const client = clientOf(parts);
+    ['without sending the export size', repliesUpToGo(REPLY.ACK)],
+    ['INFO reply is too short', repliesUpToGo(REPLY.INFO)],
+    ['invalid block sizes', repliesUpToGo(REPLY.INFO, blockInfo(3, 4096, 65536))],
+    ['HAS_FLAGS', repliesUpToGo(REPLY.INFO, exportInfo(4096, 0))],
+    ['invalid length', repliesUpToGo(REPLY.INFO, new Uint8Array([0, INFO.EXPORT, 1]))],
+    ['ERR_UNKNOWN: gone', repliesUpToGo(REPLY.ERR_UNKNOWN, new TextEncoder().encode('gone'))],
+  ])('refuses: %s', (message, parts) => {
+    const client = feedClient(parts);
     expect(client.state).toBe('CLOSED');
-    expect(client.failure).toContain(why);
+    expect(client.failure).toContain(message);
   });
 });
 
@@ -163,7 +177,7 @@ describe('an error reply to WRITER', () => {
   function answerWriterWith(type: number): ClientHandshake {
     const writer = { id: 'a'.repeat(16), number: 1, host: 'a' };
     const client = new ClientHandshake('data', { write: () => undefined }, false, writer);
-    for (const part of [greeting(), reply(OPTION.WRITER, type), ...GOOD.slice(1)]) {
+    for (const part of [greeting(), reply(OPTION.WRITER, type), ...GOOD_HANDSHAKE.slice(1)]) {
       client.consume(part, 0, part.length);
     }
     return client;
@@ -172,7 +186,7 @@ describe('an error reply to WRITER', () => {
   it('means that the server has no fencing if it is ERR_UNSUP', () => {
     const client = answerWriterWith(REPLY.ERR_UNSUP);
     expect(client.state).toBe('TRANSMISSION');
-    expect(client.facts?.owner).toBeUndefined();
+    expect(client.serverInfo?.owner).toBeUndefined();
   });
 
   it.each([

@@ -2,16 +2,22 @@
 // What proto.md asks of every server is in test/nbd-conformance, which net/conformance.test.ts plays.
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { ACCESS, TLS_MODE } from '../../../core/nbd/directory.ts';
-import type { Access, ClientRules, TlsMode } from '../../../core/nbd/directory.ts';
+import type { Access, ClientPolicy, TlsMode } from '../../../core/nbd/directory.ts';
 import { LIMIT, OPTION } from '../../../core/nbd/proto.ts';
-import { FLAGS, anExport, Directory, Talk, talk } from '../../support/nbd/handshake-client.ts';
-import { concat } from '../../support/util/hex.ts';
-import { contextData, infoData, option } from '../../support/nbd/messages.ts';
+import {
+  DEFAULT_CLIENT_FLAGS,
+  makeExport,
+  FakeExportDirectory,
+  HandshakeClient,
+  startHandshake,
+} from '../../support/nbd/handshake-client.ts';
+import { concatBytes } from '../../support/util/hex.ts';
+import { encodeMetaContextData, encodeInfoData, encodeOption } from '../../support/nbd/messages.ts';
 
 describe('metadata contexts', () => {
   const { SET_META_CONTEXT, STRUCTURED_REPLY, GO } = OPTION;
-  const names = (one: Talk): string[] =>
-    one.replies().map((line) => {
+  const listContexts = (session: HandshakeClient): string[] =>
+    session.replies().map((line) => {
       const [, type = '', data = ''] = line.split(' ');
       const text = Buffer.from(data, 'hex');
       return type === 'META_CONTEXT'
@@ -20,71 +26,78 @@ describe('metadata contexts', () => {
     });
 
   it('are refused of an unknown export, and where more is asked for than anyone would', () => {
-    const one = talk(anExport('a'));
-    one.send(option(STRUCTURED_REPLY));
-    one.send(option(SET_META_CONTEXT, contextData('b', ['base:allocation'])));
-    const tooMuch = Array<string>(17).fill('x'.repeat(LIMIT.STRING_BYTES));
-    one.send(option(SET_META_CONTEXT, contextData('a', tooMuch)));
-    expect(names(one)).toEqual(['ACK', 'ERR_UNKNOWN', 'ERR_TOO_BIG']);
+    const session = startHandshake(makeExport('a'));
+    session.send(encodeOption(STRUCTURED_REPLY));
+    session.send(encodeOption(SET_META_CONTEXT, encodeMetaContextData('b', ['base:allocation'])));
+    const tooMany = Array<string>(17).fill('x'.repeat(LIMIT.STRING_BYTES));
+    session.send(encodeOption(SET_META_CONTEXT, encodeMetaContextData('a', tooMany)));
+    expect(listContexts(session)).toEqual(['ACK', 'ERR_UNKNOWN', 'ERR_TOO_BIG']);
   });
 
   it('may be asked for among many others with names as long as names can be', () => {
-    const one = talk(anExport('a'));
-    one.send(option(STRUCTURED_REPLY));
+    const session = startHandshake(makeExport('a'));
+    session.send(encodeOption(STRUCTURED_REPLY));
     const others = Array<string>(15).fill('x'.repeat(LIMIT.STRING_BYTES));
-    one.send(option(SET_META_CONTEXT, contextData('a', [...others, 'base:allocation'])));
-    expect(names(one).slice(1)).toEqual(['1 base:allocation', 'ACK']);
+    session.send(
+      encodeOption(SET_META_CONTEXT, encodeMetaContextData('a', [...others, 'base:allocation'])),
+    );
+    expect(listContexts(session).slice(1)).toEqual(['1 base:allocation', 'ACK']);
   });
 
   it('count only for the name they were selected for', () => {
-    const one = talk(anExport('a'));
-    one.send(option(STRUCTURED_REPLY));
-    one.send(option(SET_META_CONTEXT, contextData('a', ['base:allocation'])));
-    one.send(option(GO, infoData('')));
-    expect(one.handshake.state).toBe('TRANSMISSION');
-    expect(one.handshake.agreement.contexts).toBe(0);
+    const session = startHandshake(makeExport('a'));
+    session.send(encodeOption(STRUCTURED_REPLY));
+    session.send(encodeOption(SET_META_CONTEXT, encodeMetaContextData('a', ['base:allocation'])));
+    session.send(encodeOption(GO, encodeInfoData('')));
+    expect(session.handshake.state).toBe('TRANSMISSION');
+    expect(session.handshake.negotiated.contexts).toBe(0);
   });
 });
 
 describe('TLS and access', () => {
-  const rules = (tls: TlsMode, access: Access = ACCESS.WRITE): ClientRules => ({
+  const rules = (tls: TlsMode, access: Access = ACCESS.WRITE): ClientPolicy => ({
     tls,
-    accessTo: ({ name }) => (name === 'a' ? access : ACCESS.WRITE),
+    getAccess: ({ name }) => (name === 'a' ? access : ACCESS.WRITE),
   });
-  const guarded = (tls: TlsMode, access?: Access): Talk => {
-    const one = new Talk(new Directory([anExport('a'), anExport('b')]), rules(tls, access));
-    one.send(FLAGS);
-    return one;
+  const startWithRules = (tls: TlsMode, access?: Access): HandshakeClient => {
+    const session = new HandshakeClient(
+      new FakeExportDirectory([makeExport('a'), makeExport('b')]),
+      rules(tls, access),
+    );
+    session.send(DEFAULT_CLIENT_FLAGS);
+    return session;
   };
-  const go = (name: string): Uint8Array => option(OPTION.GO, infoData(name));
-  const types = (one: Talk): (string | undefined)[] =>
-    one.replies().map((line) => line.split(' ')[1]);
+  const go = (name: string): Uint8Array => encodeOption(OPTION.GO, encodeInfoData(name));
+  const listReplyTypes = (session: HandshakeClient): (string | undefined)[] =>
+    session.replies().map((line) => line.split(' ')[1]);
 
   it('forced: nothing but STARTTLS and ABORT before it, not even what is unknown', () => {
-    const one = guarded(TLS_MODE.FORCED);
-    for (const type of [3, 4, 6, 7, 8, 9, 10, 11, 99]) one.send(option(type, 'data'));
-    expect(new Set(types(one))).toEqual(new Set(['ERR_TLS_REQD']));
-    one.send(option(OPTION.STARTTLS, 'data'));
-    expect(types(one)).toEqual(['ERR_INVALID']);
-    const old = guarded(TLS_MODE.FORCED);
-    old.send(option(OPTION.EXPORT_NAME, 'a'));
-    expect(old.handshake.failure).toContain('before STARTTLS');
-    const gone = guarded(TLS_MODE.FORCED);
-    gone.send(option(OPTION.ABORT));
-    expect(types(gone)).toEqual(['ACK']);
+    const session = startWithRules(TLS_MODE.FORCED);
+    for (const type of [3, 4, 6, 7, 8, 9, 10, 11, 99]) session.send(encodeOption(type, 'data'));
+    expect(new Set(listReplyTypes(session))).toEqual(new Set(['ERR_TLS_REQD']));
+    session.send(encodeOption(OPTION.STARTTLS, 'data'));
+    expect(listReplyTypes(session)).toEqual(['ERR_INVALID']);
+    const legacy = startWithRules(TLS_MODE.FORCED);
+    legacy.send(encodeOption(OPTION.EXPORT_NAME, 'a'));
+    expect(legacy.handshake.failure).toContain('before STARTTLS');
+    const aborting = startWithRules(TLS_MODE.FORCED);
+    aborting.send(encodeOption(OPTION.ABORT));
+    expect(listReplyTypes(aborting)).toEqual(['ACK']);
   });
 
   it('STARTTLS forgets what was agreed, and takes no byte behind itself', () => {
-    const one = guarded(TLS_MODE.SELECTIVE);
-    one.send(option(OPTION.STRUCTURED_REPLY));
-    one.send(option(OPTION.SET_META_CONTEXT, contextData('a', ['base:allocation'])));
-    const early = concat(option(OPTION.STARTTLS), option(OPTION.LIST));
-    expect(one.send(early)).toBe(16);
-    expect(one.handshake.state).toBe('TLS');
-    one.handshake.secured(rules(TLS_MODE.SECURED));
-    one.send(concat(option(OPTION.STARTTLS), go('a')));
-    expect(types(one).slice(-3)).toEqual(['ERR_INVALID', 'INFO', 'ACK']);
-    expect(one.handshake.agreement).toEqual({
+    const session = startWithRules(TLS_MODE.SELECTIVE);
+    session.send(encodeOption(OPTION.STRUCTURED_REPLY));
+    session.send(
+      encodeOption(OPTION.SET_META_CONTEXT, encodeMetaContextData('a', ['base:allocation'])),
+    );
+    const early = concatBytes(encodeOption(OPTION.STARTTLS), encodeOption(OPTION.LIST));
+    expect(session.send(early)).toBe(16);
+    expect(session.handshake.state).toBe('TLS');
+    session.handshake.onTlsEstablished(rules(TLS_MODE.SECURED));
+    session.send(concatBytes(encodeOption(OPTION.STARTTLS), go('a')));
+    expect(listReplyTypes(session).slice(-3)).toEqual(['ERR_INVALID', 'INFO', 'ACK']);
+    expect(session.handshake.negotiated).toEqual({
       style: REPLY_STYLE.SIMPLE,
       contexts: 0,
       readOnly: false,
@@ -95,41 +108,41 @@ describe('TLS and access', () => {
     ['requires TLS', ACCESS.TLS_FIRST, 'ERR_TLS_REQD'],
     ['for others', ACCESS.NONE, 'ERR_POLICY'],
   ] as const)('an export %s is not listed, and refused in words', (_, access, error) => {
-    const one = guarded(TLS_MODE.SELECTIVE, access);
-    one.send(concat(option(OPTION.LIST), go('a'), go('b')));
-    expect(types(one)).toEqual(['SERVER', 'ACK', error, 'INFO', 'ACK']);
-    const old = guarded(TLS_MODE.SELECTIVE, access);
-    old.send(option(OPTION.EXPORT_NAME, 'a'));
-    expect(old.handshake.failure).toContain('denied for this client');
+    const session = startWithRules(TLS_MODE.SELECTIVE, access);
+    session.send(concatBytes(encodeOption(OPTION.LIST), go('a'), go('b')));
+    expect(listReplyTypes(session)).toEqual(['SERVER', 'ACK', error, 'INFO', 'ACK']);
+    const legacy = startWithRules(TLS_MODE.SELECTIVE, access);
+    legacy.send(encodeOption(OPTION.EXPORT_NAME, 'a'));
+    expect(legacy.handshake.failure).toContain('denied for this client');
   });
 
   it('whoever is refused an export is told of, whatever way it was asked for', () => {
-    for (const ask of [go('a'), option(OPTION.EXPORT_NAME, 'a')]) {
-      const told: string[] = [];
-      const denied = (why: string): unknown => told.push(why);
-      const one = new Talk(new Directory([anExport('a')]), {
+    for (const request of [go('a'), encodeOption(OPTION.EXPORT_NAME, 'a')]) {
+      const denials: string[] = [];
+      const onDenied = (why: string): unknown => denials.push(why);
+      const session = new HandshakeClient(new FakeExportDirectory([makeExport('a')]), {
         ...rules(TLS_MODE.OFF, ACCESS.NONE),
-        denied,
+        onDenied,
       });
-      one.send(concat(FLAGS, ask));
-      expect(told).toEqual([
+      session.send(concatBytes(DEFAULT_CLIENT_FLAGS, request));
+      expect(denials).toEqual([
         expect.stringContaining('access to export "a" is denied for this client'),
       ]);
     }
   });
 
   it('a reader is told that it is one', () => {
-    const one = guarded(TLS_MODE.OFF, ACCESS.READ);
-    one.send(go('a'));
-    expect(one.replies()[0]).toMatch(/016f$/);
-    expect(one.handshake.agreement.readOnly).toBe(true);
+    const session = startWithRules(TLS_MODE.OFF, ACCESS.READ);
+    session.send(go('a'));
+    expect(session.replies()[0]).toMatch(/016f$/);
+    expect(session.handshake.negotiated.readOnly).toBe(true);
   });
 
   it('who was told that the export is read-only may not write later, when it is so no more', () => {
-    for (const choice of [go('a'), option(OPTION.EXPORT_NAME, 'a')]) {
-      const one = talk(anExport('a', { transmissionFlags: 0x16f }));
-      one.send(choice);
-      expect(one.handshake.agreement.readOnly).toBe(true);
+    for (const choice of [go('a'), encodeOption(OPTION.EXPORT_NAME, 'a')]) {
+      const session = startHandshake(makeExport('a', { transmissionFlags: 0x16f }));
+      session.send(choice);
+      expect(session.handshake.negotiated.readOnly).toBe(true);
     }
   });
 });

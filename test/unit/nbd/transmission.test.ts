@@ -1,8 +1,8 @@
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
-import { nbdErrorOf } from '../../../core/nbd/errno.ts';
-import { COMMAND, COMMAND_FLAG, nameIn, NBD_ERROR } from '../../../core/nbd/proto.ts';
-import { flagsOf } from '../../../core/nbd/transmission.ts';
+import { toNbdError } from '../../../core/nbd/errno.ts';
+import { COMMAND, COMMAND_FLAG, getConstantName, NBD_ERROR } from '../../../core/nbd/proto.ts';
+import { getAllowedFlags } from '../../../core/nbd/transmission.ts';
 
 const { READ, WRITE, TRIM, WRITE_ZEROES } = COMMAND;
 const { DF, FAST_ZERO } = COMMAND_FLAG;
@@ -22,15 +22,15 @@ describe('the wire code of an errno', () => {
     ['EOVERFLOW', 'EOVERFLOW', READ, DF],
     ['EOVERFLOW', 'EINVAL', READ, 0],
   ] as const)('%s is %s', (errno, expected, type, flags) => {
-    expect(nameIn(NBD_ERROR, nbdErrorOf(ERRNO[errno], type, flags))).toBe(expected);
+    expect(getConstantName(NBD_ERROR, toNbdError(ERRNO[errno], type, flags))).toBe(expected);
   });
 
   it('is one the protocol has, whatever the errno', () => {
-    const seen = Array.from({ length: 200 }, (_, errno) =>
-      nbdErrorOf(errno, WRITE_ZEROES, FAST_ZERO),
+    const codes = Array.from({ length: 200 }, (_, errno) =>
+      toNbdError(errno, WRITE_ZEROES, FAST_ZERO),
     );
     const known: readonly number[] = Object.values(NBD_ERROR);
-    expect(seen.filter((code) => !known.includes(code))).toEqual([]);
+    expect(codes.filter((code) => !known.includes(code))).toEqual([]);
   });
 });
 
@@ -44,8 +44,10 @@ it.each([
   ['WRITE_ZEROES', 'FNZ', 'FNZ', 'FNZ'],
   ['BLOCK_STATUS', 'F1', 'F1', 'F1P'],
 ] as const)('flags of %s are %s simple, %s structured, %s extended', (name, ...expected) => {
-  const letters = (bits: number): string =>
+  const formatFlags = (bits: number): string =>
     ['F', 'N', 'D', '1', 'Z', 'P'].filter((_, bit) => (bits & (1 << bit)) !== 0).join('');
   const styles = [REPLY_STYLE.SIMPLE, REPLY_STYLE.STRUCTURED, REPLY_STYLE.EXTENDED];
-  expect(styles.map((style) => letters(flagsOf(COMMAND[name], style)))).toEqual(expected);
+  expect(styles.map((style) => formatFlags(getAllowedFlags(COMMAND[name], style)))).toEqual(
+    expected,
+  );
 });

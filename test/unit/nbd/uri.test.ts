@@ -1,6 +1,6 @@
-import { exportKey, parseNbdUri, type NbdUri } from '../../../core/nbd/uri.ts';
+import { getExportKey, parseNbdUri, type NbdUri } from '../../../core/nbd/uri.ts';
 
-function parsed(text: string): NbdUri {
+function parseOrThrow(text: string): NbdUri {
   const uri = parseNbdUri(text);
   if (typeof uri === 'string') throw new Error(uri);
   return uri;
@@ -20,7 +20,7 @@ describe('parseNbdUri', () => {
   });
 
   it('reads its own parameters', () => {
-    const uri = parsed('nbd://h/n?timeout=3&connections=4');
+    const uri = parseOrThrow('nbd://h/n?timeout=3&connections=4');
     expect([uri.timeoutMs, uri.connections]).toEqual([3000, 4]);
   });
 
@@ -39,7 +39,7 @@ describe('parseNbdUri', () => {
     ['nbds://ca%40rol@h/n?tls-psk-file=/k', { serverName: 'h', psk: carol }],
     ['nbds+unix://ca%40rol@/n?socket=/s&tls-psk-file=/k', { serverName: 'localhost', psk: carol }],
   ])('reads the TLS of %s', (text, tls) => {
-    expect(parsed(text).tls).toEqual({ certificates: null, psk: null, ...tls });
+    expect(parseOrThrow(text).tls).toEqual({ certificates: null, psk: null, ...tls });
   });
 
   it.each([
@@ -73,14 +73,16 @@ describe('parseNbdUri', () => {
     ['nbd://h/n?timeout=', 'no value'],
     ['nbd://h/n?timeout=1&timeout=2', 'twice'],
     ['nbd://h/n?tls=1', 'unknown parameter "tls"'],
-  ])('refuses %s', (text, why) => {
-    expect(parseNbdUri(text)).toEqual(expect.stringContaining(why));
+  ])('refuses %s', (text, message) => {
+    expect(parseNbdUri(text)).toEqual(expect.stringContaining(message));
   });
 
   it('knows two names of one export, as far as words tell', () => {
-    expect(exportKey(parsed('nbd://Host/n?timeout=3'))).toBe(
-      exportKey(parsed('nbd://host:10809/n')),
+    expect(getExportKey(parseOrThrow('nbd://Host/n?timeout=3'))).toBe(
+      getExportKey(parseOrThrow('nbd://host:10809/n')),
     );
-    expect(exportKey(parsed('nbd://host/n'))).not.toBe(exportKey(parsed('nbd://host/m')));
+    expect(getExportKey(parseOrThrow('nbd://host/n'))).not.toBe(
+      getExportKey(parseOrThrow('nbd://host/m')),
+    );
   });
 });

@@ -1,7 +1,11 @@
 // Rules of who may what, against clients of every kind.
 import { ACCESS, TLS_MODE, type NegotiableExport } from '../../../core/nbd/directory.ts';
-import { isLoopback, policyOf, refusePlainTcp } from '../../../daemon/config/network.ts';
-import { matches, parseRule } from '../../../daemon/net/access.ts';
+import {
+  isLoopback,
+  buildAccessPolicy,
+  checkPlainTcpAllowed,
+} from '../../../daemon/config/network.ts';
+import { matchesRule, parseAccessRule } from '../../../daemon/net/access.ts';
 import { STDIO_CLIENT, type ClientIdentity } from '../../../daemon/net/client.ts';
 import type { TlsPeer } from '../../../daemon/tls/messages.ts';
 
@@ -53,8 +57,8 @@ describe('a rule', () => {
     ['psk:bob', tcp('1.2.3.4', bob), true],
     ['psk:bob', tcp('1.2.3.4', alice), false],
   ] as const)('%s for %j is %s', (text, client, expected) => {
-    const rule = parseRule(text);
-    expect(rule && matches(rule, client)).toBe(expected);
+    const rule = parseAccessRule(text);
+    expect(rule && matchesRule(rule, client)).toBe(expected);
   });
 
   it.each([
@@ -73,14 +77,14 @@ describe('a rule', () => {
     'subject:CN=alice,',
     'user:me',
     'address:1.2.3.4/8/8',
-  ])('is not %j', (text) => expect(parseRule(text)).toBeUndefined());
+  ])('is not %j', (text) => expect(parseAccessRule(text)).toBeUndefined());
 });
 
 describe('a policy', () => {
-  const access = (config: object, device: object, client: ClientIdentity): number =>
-    policyOf({ config, devices: { data: device } })
+  const checkAccess = (config: object, device: object, client: ClientIdentity): number =>
+    buildAccessPolicy({ config, devices: { data: device } })
       .rulesFor(client)
-      .accessTo(data);
+      .getAccess(data);
   const tls = { mode: 'selective', certificates: '/x' };
   const forAlice = { allow: ['subject:CN=alice'] };
 
@@ -97,34 +101,35 @@ describe('a policy', () => {
     ['TLS is there', { tls }, { tls: 'required' }, tcp('1.1.1.1', bob), ACCESS.WRITE],
     ['the daemon itself attaches it', { allow: ['uid:1'] }, {}, STDIO_CLIENT, ACCESS.WRITE],
   ] as const)('when %s', (_, config, device, client, expected) => {
-    expect(access(config, device, client)).toBe(expected);
+    expect(checkAccess(config, device, client)).toBe(expected);
   });
 
   it('leaves unix sockets in the clear when told so, and nothing else', () => {
     const required = { mode: 'required', certificates: '/x' } as const;
-    const mode = (plain: boolean, client: ClientIdentity): number =>
-      policyOf({ config: { tls: { ...required, 'plain-unix': plain } }, devices: {} }).rulesFor(
-        client,
-      ).tls;
-    expect(mode(false, unix(0))).toBe(TLS_MODE.FORCED);
-    expect(mode(true, unix(0))).toBe(TLS_MODE.SELECTIVE);
-    expect(mode(true, tcp('127.0.0.1'))).toBe(TLS_MODE.FORCED);
-    expect(mode(true, STDIO_CLIENT)).toBe(TLS_MODE.OFF);
-    expect(mode(true, tcp('1.1.1.1', alice))).toBe(TLS_MODE.SECURED);
+    const getTlsMode = (plain: boolean, client: ClientIdentity): number =>
+      buildAccessPolicy({
+        config: { tls: { ...required, 'plain-unix': plain } },
+        devices: {},
+      }).rulesFor(client).tls;
+    expect(getTlsMode(false, unix(0))).toBe(TLS_MODE.FORCED);
+    expect(getTlsMode(true, unix(0))).toBe(TLS_MODE.SELECTIVE);
+    expect(getTlsMode(true, tcp('127.0.0.1'))).toBe(TLS_MODE.FORCED);
+    expect(getTlsMode(true, STDIO_CLIENT)).toBe(TLS_MODE.OFF);
+    expect(getTlsMode(true, tcp('1.1.1.1', alice))).toBe(TLS_MODE.SECURED);
   });
 });
 
 describe('listening', () => {
   it('is on this machine, or elsewhere', () => {
-    const here = ['127.0.0.1', '127.9.9.9', '::1', 'localhost', '::ffff:127.0.0.1'];
-    const elsewhere = ['0.0.0.0', '::', '192.168.0.1', 'example.org', '::ffff:10.0.0.1'];
-    expect([...here, ...elsewhere].filter((host) => isLoopback(host))).toEqual(here);
+    const loopback = ['127.0.0.1', '127.9.9.9', '::1', 'localhost', '::ffff:127.0.0.1'];
+    const external = ['0.0.0.0', '::', '192.168.0.1', 'example.org', '::ffff:10.0.0.1'];
+    expect([...loopback, ...external].filter((host) => isLoopback(host))).toEqual(loopback);
   });
 
   it('elsewhere needs TLS or a word', () => {
     const address = { kind: 'tcp', host: '0.0.0.0', port: 1 } as const;
-    const listen = (config: Parameters<typeof refusePlainTcp>[0]['config']) => (): void =>
-      refusePlainTcp({ config, devices: {} }, address);
+    const listen = (config: Parameters<typeof checkPlainTcpAllowed>[0]['config']) => (): void =>
+      checkPlainTcpAllowed({ config, devices: {} }, address);
     expect(listen({})).toThrow('TLS is not required');
     const certificates = '/x';
     expect(listen({ tls: { mode: 'selective', certificates } })).toThrow('TLS is not required');

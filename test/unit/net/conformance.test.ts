@@ -2,15 +2,17 @@
 // (test/interop/conformance.test.ts asks the real program the same.)
 import { join } from 'node:path';
 
-import { startHonest } from '../../nbd-conformance/reference-server.ts';
+import { startReferenceServer } from '../../nbd-conformance/reference-server.ts';
 import { runChecks } from '../../nbd-conformance/run.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
 it('the server keeps every rule, and offers all that the rules are about', async () => {
-  const path = join(tempDirectory(), 'nbd.sock');
-  const server = await startHonest(path);
-  const verdicts = await runChecks(`nbd+unix:///disk?socket=${path}`);
-  const broken = verdicts.filter(({ result }) => result !== 'yes');
-  expect(broken.map(({ check, why }) => `${check.section}: ${check.text}: ${why}`)).toEqual([]);
+  const path = join(createTempDir(), 'nbd.sock');
+  const server = await startReferenceServer(path);
+  const results = await runChecks(`nbd+unix:///disk?socket=${path}`);
+  const failures = results.filter(({ result }) => result !== 'yes');
+  expect(failures.map(({ check, reason }) => `${check.section}: ${check.text}: ${reason}`)).toEqual(
+    [],
+  );
   await server.close();
 });

@@ -6,27 +6,32 @@ import { setTimeout as delay } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
-import { PLAIN } from '../../../core/nbd/negotiated.ts';
+import { DEFAULT_NEGOTIATED } from '../../../core/nbd/negotiated.ts';
 import { TLS_MODE } from '../../../core/nbd/directory.ts';
 import { COMMAND, OPTION } from '../../../core/nbd/proto.ts';
 import { AccessPolicy } from '../../../daemon/net/access.ts';
 import type { ListenAddress } from '../../../daemon/net/address.ts';
 import { NbdServer, type NbdServerOptions } from '../../../daemon/net/server.ts';
-import type { SocketTaker } from '../../../daemon/net/socket-handoff.ts';
-import { loadCredentials } from '../../../daemon/tls/credentials.ts';
+import type { HandoffTarget } from '../../../daemon/net/socket-handoff.ts';
+import { loadTlsCredentials } from '../../../daemon/tls/credentials.ts';
 import { TlsTerminator } from '../../../daemon/tls/terminator.ts';
-import type { WorkerHost } from '../../../daemon/worker/runner.ts';
+import type { WorkerRunner } from '../../../daemon/worker/runner.ts';
 import { WorkerExport } from '../../../daemon/worker/export.ts';
-import { clientFlags, infoData, option, request } from '../../support/nbd/messages.ts';
+import {
+  encodeClientFlags,
+  encodeInfoData,
+  encodeOption,
+  encodeRequest,
+} from '../../support/nbd/messages.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const dir = tempDirectory();
+const dir = createTempDir();
 const servers: NbdServer[] = [];
 const pskFile = join(dir, 'psk');
 writeFileSync(pskFile, 'carol:00112233445566778899aabbccddeeff\n');
 const KEYS = { certificates: undefined, pskFile, verifyClients: false };
-const openDescriptors = (): readonly string[] => readdirSync('/proc/self/fd');
+const listOpenFds = (): readonly string[] => readdirSync('/proc/self/fd');
 
 afterEach(async () => {
   await Promise.all(servers.splice(0).map((server) => server.close(200)));
@@ -40,7 +45,7 @@ async function listen(options: NbdServerOptions): Promise<readonly [NbdServer, L
 }
 
 /** An export that only remembers what its clients had sent when they came. */
-function remember(early: Buffer[], hasRoom = true): SocketTaker {
+function createRecordingExport(earlyData: Buffer[], hasCapacity = true): HandoffTarget {
   return {
     ...{ name: 'disk', sizeBytes: 2 ** 20, transmissionFlags: 1, contexts: [] },
     // Some of these are more than any socket takes.
@@ -49,33 +54,33 @@ function remember(early: Buffer[], hasRoom = true): SocketTaker {
     ...{ connections: 0, requestsInFlight: 0, isShuttingDown: false },
     beginShutdown: () => Promise.resolve(),
     hasOtherWriter: () => Promise.resolve(false),
-    take: (_fds, bytes, _agreed, ended) => {
-      early.push(Buffer.from(bytes));
-      if (!hasRoom) return undefined;
-      setImmediate(ended, '');
-      const nothing = (): void => undefined;
-      return { hangUp: nothing, standDown: nothing, drop: nothing, fd: -1 };
+    take: (_fds, bytes, _agreed, onClosed) => {
+      earlyData.push(Buffer.from(bytes));
+      if (!hasCapacity) return undefined;
+      setImmediate(onClosed, '');
+      const noop = (): void => undefined;
+      return { hangUp: noop, quiesce: noop, drop: noop, fd: -1 };
     },
   };
 }
 
 /** In the kernel, where the server finds them. */
-const sent = ({ socket }: RawClient, bytes: Uint8Array): Promise<unknown> =>
+const sendAndWait = ({ socket }: RawClient, bytes: Uint8Array): Promise<unknown> =>
   new Promise((resolve) => socket.write(bytes, resolve));
 
 /**
  * Reads no answers, and so keeps the last of them from leaving: asks until the kernel takes no more, but the
  * server's own buffer does, for else it would not listen to the `last` option. Returns when it has.
  */
-async function askMuch(
+async function fillSocketBuffer(
   server: NbdServer,
   address: ListenAddress,
-  last: Uint8Array,
+  lastOption: Uint8Array,
 ): Promise<RawClient> {
   const client = await RawClient.connect(address);
   await client.read(18);
   client.socket.pause();
-  client.send(clientFlags(3));
+  client.send(encodeClientFlags(3));
   const { connections } = server as unknown as {
     connections: ReadonlySet<{ output: Socket; handshake: { state: string } | undefined }>;
   };
@@ -83,34 +88,38 @@ async function askMuch(
   const output = connection?.output;
   while (output?.writableLength === 0) {
     const before = output.bytesWritten;
-    client.send(option(OPTION.INFO, infoData('', [2])));
+    client.send(encodeOption(OPTION.INFO, encodeInfoData('', [2])));
     while (output.bytesWritten === before) await delay(1);
   }
-  client.send(last);
+  client.send(lastOption);
   while (connection?.handshake?.state === 'OPTION') await delay(1);
   return client;
 }
 
 it('takes along what a client sent that reads no answers before', async () => {
-  const early: Buffer[] = [];
+  const earlyData: Buffer[] = [];
   const exports = new ExportTable();
-  const disk = remember(early);
+  const disk = createRecordingExport(earlyData);
   exports.add(disk);
   const [server, address] = await listen({ exports });
-  const client = await askMuch(server, address, option(OPTION.GO, infoData('')));
-  const first = request({ type: COMMAND.READ, length: 512 });
-  await sent(client, first);
+  const client = await fillSocketBuffer(
+    server,
+    address,
+    encodeOption(OPTION.GO, encodeInfoData('')),
+  );
+  const first = encodeRequest({ type: COMMAND.READ, length: 512 });
+  await sendAndWait(client, first);
   // Its socket is full of answers, so it cannot have gone yet.
-  expect(early).toEqual([]);
+  expect(earlyData).toEqual([]);
   client.socket.resume();
   await client.closed;
-  expect(early).toEqual([Buffer.from(first)]);
+  expect(earlyData).toEqual([Buffer.from(first)]);
 });
 
 it('a defect in a handshake ends that connection, is in the log, and disturbs no other', async () => {
   const errors: string[] = [];
   const exports = new ExportTable();
-  exports.add(remember([]));
+  exports.add(createRecordingExport([]));
   const find = exports.find.bind(exports);
   exports.find = (name) => {
     if (name === 'defect') throw new Error('a broken promise');
@@ -120,10 +129,14 @@ it('a defect in a handshake ends that connection, is in the log, and disturbs no
   const [, address] = await listen({ exports, log });
   const other = await RawClient.connect(address);
   const client = await RawClient.connect(address);
-  client.send(Buffer.concat([clientFlags(3), option(OPTION.GO, infoData('defect'))]));
+  client.send(
+    Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.GO, encodeInfoData('defect'))]),
+  );
   await client.closed;
   expect(errors).toEqual([expect.stringContaining('a broken promise')]);
-  other.send(Buffer.concat([clientFlags(3), option(OPTION.GO, infoData('disk'))]));
+  other.send(
+    Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.GO, encodeInfoData('disk'))]),
+  );
   await other.read(18 + 52);
 });
 
@@ -131,7 +144,7 @@ describe('without descriptors left', () => {
   it('a client is hung up on, and others are served', async () => {
     const log: string[] = [];
     const exports = new ExportTable();
-    exports.add(remember([], false));
+    exports.add(createRecordingExport([], false));
     const warn = (fields: object): unknown => log.push(JSON.stringify(fields));
     const [, address] = await listen({ exports, log: { ...SILENT_LOG, warn } });
     for (const _ of [1, 2]) await (await RawClient.open(address, 'disk')).closed;
@@ -139,37 +152,44 @@ describe('without descriptors left', () => {
   });
 
   it('none is kept of what could not be had whole', async () => {
-    const before = openDescriptors();
-    const nobody: unknown = undefined;
-    const offer = new WorkerExport('disk', nobody as WorkerHost);
-    const bad = { input: -1, output: -1 };
-    expect(offer.take(bad, new Uint8Array(), PLAIN, () => undefined)).toBeUndefined();
+    const before = listOpenFds();
+    const noHost: unknown = undefined;
+    const workerExport = new WorkerExport('disk', noHost as WorkerRunner);
+    const badFds = { input: -1, output: -1 };
     expect(
-      offer.take({ ...bad, input: 0 }, new Uint8Array(), PLAIN, () => undefined),
+      workerExport.take(badFds, new Uint8Array(), DEFAULT_NEGOTIATED, () => undefined),
     ).toBeUndefined();
-    const { done } = new TlsTerminator(loadCredentials(KEYS)).start(-1, new Uint8Array(), 1000);
+    expect(
+      workerExport.take(
+        { ...badFds, input: 0 },
+        new Uint8Array(),
+        DEFAULT_NEGOTIATED,
+        () => undefined,
+      ),
+    ).toBeUndefined();
+    const { done } = new TlsTerminator(loadTlsCredentials(KEYS)).start(-1, new Uint8Array(), 1000);
     await expect(done).rejects.toThrow('no file descriptors left');
     // Of clients before some may be closed only now.
-    expect(openDescriptors().filter((fd) => !before.includes(fd))).toEqual([]);
+    expect(listOpenFds().filter((fd) => !before.includes(fd))).toEqual([]);
   });
 });
 
 it('clients that send before STARTTLS is acknowledged leave no descriptor behind', async () => {
   const exports = new ExportTable();
-  exports.add(remember([]));
-  const tls = new TlsTerminator(loadCredentials(KEYS));
+  exports.add(createRecordingExport([]));
+  const tls = new TlsTerminator(loadTlsCredentials(KEYS));
   const policy = new AccessPolicy(TLS_MODE.SELECTIVE);
   const [server, address] = await listen({ exports, tls, policy });
-  const come = async (): Promise<number> => {
-    const client = await askMuch(server, address, option(OPTION.STARTTLS));
-    await sent(client, Buffer.from('no TLS at all'));
+  const connectOnce = async (): Promise<number> => {
+    const client = await fillSocketBuffer(server, address, encodeOption(OPTION.STARTTLS));
+    await sendAndWait(client, Buffer.from('no TLS at all'));
     client.socket.resume();
     await client.closed;
-    return openDescriptors().length;
+    return listOpenFds().length;
   };
   // With the first comes the TLS thread; some of his own may still be open.
-  const first = await come();
-  for (const _ of [1, 2, 3, 4]) await come();
+  const first = await connectOnce();
+  for (const _ of [1, 2, 3, 4]) await connectOnce();
   // The last ones may be on their way out; the test's own limit ends it.
-  while (openDescriptors().length > first) await delay(20);
+  while (listOpenFds().length > first) await delay(20);
 });

@@ -4,38 +4,37 @@ import { describeAsRoot, runProgram } from '../../support/process/root-only.ts';
 import { ROOT } from '../../support/root.ts';
 
 const isRoot = process.getuid?.() === 0;
-const own = process.getgroups?.() ?? [];
+const ownGroups = process.getgroups?.() ?? [];
 
 afterEach(() => {
-  if (isRoot) process.setgroups?.(own);
+  if (isRoot) process.setgroups?.(ownGroups);
 });
 
 // Only root may have others than it has.
-it.each(isRoot ? [[], [7], Array.from({ length: 100 }, (_, i) => 1000 + i), [2 ** 32 - 2]] : [own])(
-  'the groups of a peer are all it had when it connected',
-  (...groups) => {
-    const calls = systemCalls();
-    if (isRoot) process.setgroups?.(groups);
-    const pair = calls.socketPair() ?? [-1, -1];
-    if (isRoot) process.setgroups?.([]);
-    const peer = calls.peerCredentials(pair[0]);
-    for (const fd of pair) calls.close(fd);
-    expect(peer).toMatchObject({
-      pid: process.pid,
-      uid: process.getuid?.(),
-      gid: process.getgid?.(),
-    });
-    const all = new Set([...(peer?.groups ?? []), peer?.gid]);
-    expect(all).toEqual(new Set([...groups, process.getgid?.()]));
-  },
-);
+it.each(
+  isRoot ? [[], [7], Array.from({ length: 100 }, (_, i) => 1000 + i), [2 ** 32 - 2]] : [ownGroups],
+)('the groups of a peer are all it had when it connected', (...groups) => {
+  const calls = systemCalls();
+  if (isRoot) process.setgroups?.(groups);
+  const pair = calls.socketPair() ?? [-1, -1];
+  if (isRoot) process.setgroups?.([]);
+  const peer = calls.peerCredentials(pair[0]);
+  for (const fd of pair) calls.close(fd);
+  expect(peer).toMatchObject({
+    pid: process.pid,
+    uid: process.getuid?.(),
+    gid: process.getgid?.(),
+  });
+  const all = new Set([...(peer?.groups ?? []), peer?.gid]);
+  expect(all).toEqual(new Set([...groups, process.getgid?.()]));
+});
 
 describeAsRoot('a daemon in a pid namespace', () => {
   it('knows the user of a client outside of it', () => {
     // Its stdin is a unix socket that this process has made.
     const script = `import('${ROOT}/dist/daemon/os/syscalls.js').then(({ systemCalls }) =>
       console.log(JSON.stringify(systemCalls().peerCredentials(0) ?? null)))`;
-    const said = runProgram('unshare', '--pid', '--fork', process.execPath, '-e', script);
-    expect(JSON.parse(said)).toMatchObject({ pid: 0, uid: 0 });
+    const output = runProgram('unshare', '--pid', '--fork', process.execPath, '-e', script);
+    expect(JSON.parse(output)).toMatchObject({ pid: 0, uid: 0 });
   });
 });

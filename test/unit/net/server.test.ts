@@ -12,17 +12,22 @@ import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
 import { TLS_MODE } from '../../../core/nbd/directory.ts';
 import { COMMAND, NBD_ERROR, OPTION, REPLY } from '../../../core/nbd/proto.ts';
-import { AccessPolicy, parseRule } from '../../../daemon/net/access.ts';
+import { AccessPolicy, parseAccessRule } from '../../../daemon/net/access.ts';
 import type { ListenAddress } from '../../../daemon/net/address.ts';
-import { DEFAULT_LIMITS } from '../../../daemon/net/limits.ts';
+import { DEFAULT_SERVER_LIMITS } from '../../../daemon/net/limits.ts';
 import type { NodeConnection } from '../../../daemon/net/node-connection.ts';
 import { NbdServer, type NbdServerOptions } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { collectGarbage } from '../../support/util/allocations.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
-import { clientFlags, infoData, option, request } from '../../support/nbd/messages.ts';
+import {
+  encodeClientFlags,
+  encodeInfoData,
+  encodeOption,
+  encodeRequest,
+} from '../../support/nbd/messages.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
 const { READ, WRITE, FLUSH, DISC } = COMMAND;
 const LOOPBACK: ListenAddress = { kind: 'tcp', host: '127.0.0.1', port: 0 };
@@ -30,27 +35,27 @@ const LOOPBACK: ListenAddress = { kind: 'tcp', host: '127.0.0.1', port: 0 };
 /** A time-out that is not under test: no machine is too busy for it. */
 const NEVER_MS = 200_000;
 
-const dir = tempDirectory();
+const dir = createTempDir();
 const servers: NbdServer[] = [];
-let sockets = 0;
+let socketCount = 0;
 
 afterEach(async () => {
   await Promise.all(servers.splice(0).map((server) => server.close(200)));
 });
 
 function unixAddress(): ListenAddress & { kind: 'unix' } {
-  sockets += 1;
-  return { kind: 'unix', path: join(dir, `${sockets}.sock`) };
+  socketCount += 1;
+  return { kind: 'unix', path: join(dir, `${socketCount}.sock`) };
 }
 
-interface Served {
+interface TestServer {
   readonly server: NbdServer;
   readonly table: ExportTable;
   readonly device: MemoryDevice;
   readonly target: Export;
 }
 
-function serve(options: Partial<NbdServerOptions> = {}): Served {
+function serve(options: Partial<NbdServerOptions> = {}): TestServer {
   const loop = createNodeLoop();
   const table = new ExportTable();
   const device = new MemoryDevice({ loop, sectors: 2 ** 17 });
@@ -63,18 +68,22 @@ function serve(options: Partial<NbdServerOptions> = {}): Served {
 }
 
 /** Waits for what will be so in the end, on however busy a machine; the test's own limit ends it. */
-async function until(isSo: () => boolean): Promise<void> {
-  while (!isSo()) await delay(2);
+async function until(condition: () => boolean): Promise<void> {
+  while (!condition()) await delay(2);
 }
 
 /** What a client is told who is turned away. He has a second to ask: if the machine stood still, he comes again. */
-async function refusalAt(address: ListenAddress): Promise<readonly [reply: number, text: string]> {
+async function readRefusal(
+  address: ListenAddress,
+): Promise<readonly [reply: number, text: string]> {
   const client = await RawClient.connect(address);
-  client.send(Buffer.concat([clientFlags(3), option(OPTION.GO, infoData('disk'))]));
+  client.send(
+    Buffer.concat([encodeClientFlags(3), encodeOption(OPTION.GO, encodeInfoData('disk'))]),
+  );
   const answer = await client.read(18 + 20).catch(() => null);
-  if (answer === null) return refusalAt(address);
+  if (answer === null) return readRefusal(address);
   const text = await client.read(answer.readUInt32BE(18 + 16));
-  client.send(option(OPTION.ABORT));
+  client.send(encodeOption(OPTION.ABORT));
   await client.closed;
   return [answer.readUInt32BE(18 + 12), text.toString()];
 }
@@ -118,10 +127,10 @@ describe('a listener', () => {
       [{ kind: 'unix', path: join(dir, 'x'.repeat(120)) }, '(maximum 107)'],
       [{ kind: 'tcp', host: '192.0.2.1', port: 0 }, 'no such address'],
     ];
-    for (const [address, why] of cases) {
+    for (const [address, message] of cases) {
       const error: unknown = await server.listen(address).catch((caught: unknown) => caught);
       expect(error).toMatchObject({ name: 'ControlError' });
-      expect(String(error)).toContain(why);
+      expect(String(error)).toContain(message);
       expect(String(error)).not.toContain('\n');
     }
   });
@@ -133,13 +142,13 @@ describe('a client', () => {
     const address = await server.listen(unixAddress());
     // All of its handshake is there when the time begins: no machine is too busy for it.
     const [input, output] = [new PassThrough(), new PassThrough()];
-    input.write(Buffer.concat([clientFlags(3), option(7, infoData('disk'))]));
+    input.write(Buffer.concat([encodeClientFlags(3), encodeOption(7, encodeInfoData('disk'))]));
     const served = server.serve(input, output, 'pipe');
     await until(() => target.connections === 1);
     // He came later: when his time is over, the other's would have been.
     const silent = await RawClient.connect(address);
     await silent.closed;
-    input.end(request({ type: READ, length: 1 }));
+    input.end(encodeRequest({ type: READ, length: 1 }));
     const chunks: Buffer[] = [];
     for await (const chunk of output) chunks.push(chunk as Buffer);
     expect(Buffer.concat(chunks).length).toBe(18 + 52 + 17);
@@ -151,8 +160,8 @@ describe('a client', () => {
     const address = await server.listen(unixAddress());
     const [first] = [await RawClient.open(address, ''), await RawClient.open(address, '')];
     const text = 'cannot accept the connection: limit of 2 connections reached';
-    expect(await refusalAt(address)).toEqual([REPLY.ERR_POLICY, text]);
-    first.send(request({ type: DISC }));
+    expect(await readRefusal(address)).toEqual([REPLY.ERR_POLICY, text]);
+    first.send(encodeRequest({ type: DISC }));
     await first.closed;
     await RawClient.open(address, '');
   });
@@ -164,11 +173,13 @@ describe('a client', () => {
     const { server } = serve({ limits: { maxConnections: 1 }, log });
     const address = await server.listen(unixAddress());
     await RawClient.open(address, '');
-    const crowd = await Promise.all(Array.from({ length: 40 }, () => RawClient.connect(address)));
-    const { turnedAway } = server as unknown as { turnedAway: { clients: ReadonlySet<unknown> } };
-    expect(turnedAway.clients.size).toBeLessThanOrEqual(16);
-    await Promise.all(crowd.map(({ closed }) => closed));
-    expect(turnedAway.clients.size).toBe(0);
+    const clients = await Promise.all(Array.from({ length: 40 }, () => RawClient.connect(address)));
+    const { rejectedClients } = server as unknown as {
+      rejectedClients: { clients: ReadonlySet<unknown> };
+    };
+    expect(rejectedClients.clients.size).toBeLessThanOrEqual(16);
+    await Promise.all(clients.map(({ closed }) => closed));
+    expect(rejectedClients.clients.size).toBe(0);
     const refusals = lines.filter((line) => line === 'connection rejected');
     expect(refusals).toHaveLength(5);
   });
@@ -177,17 +188,17 @@ describe('a client', () => {
     const { server } = serve({ limits: { maxConnections: 1, maxConnectionsPerClient: 1 } });
     const address = await server.listen(unixAddress());
     const invited = unixAddress();
-    const listener = await server.listenFor(invited.path, '/dev/nbd0', () => undefined);
+    const listener = await server.listenInternal(invited.path, '/dev/nbd0', () => undefined);
     const before = await RawClient.open(invited, '');
     const guest = await RawClient.open(address, '');
     const after = [await RawClient.open(invited, ''), await RawClient.open(invited, '')];
-    expect(server.connectionsFrom('/dev/nbd0')).toBe(3);
+    expect(server.countConnectionsFrom('/dev/nbd0')).toBe(3);
     await (
       await RawClient.connect(address)
     ).closed;
-    for (const one of [before, guest, ...after]) {
-      one.send(request({ type: READ, length: 512 }));
-      expect((await one.readReply()).error).toBe(0);
+    for (const item of [before, guest, ...after]) {
+      item.send(encodeRequest({ type: READ, length: 512 }));
+      expect((await item.readReply()).error).toBe(0);
     }
     listener.close();
   });
@@ -195,10 +206,10 @@ describe('a client', () => {
   it('that stops sending still gets its answers', async () => {
     const { server, device } = serve();
     const client = await RawClient.open(await server.listen(unixAddress()), '');
-    device.hold();
-    client.send(request({ type: READ, cookie: 1, length: 512 }));
+    device.stall();
+    client.send(encodeRequest({ type: READ, cookie: 1, length: 512 }));
     client.socket.end();
-    await until(() => device.heldCount === 1);
+    await until(() => device.stalledCount === 1);
     device.release();
     expect((await client.readReply()).cookieLow).toBe(1);
     await client.read(512);
@@ -209,13 +220,13 @@ describe('a client', () => {
     const { server } = serve();
     const client = await RawClient.connect(await server.listen(unixAddress()));
     await client.read(18);
-    client.send(clientFlags(3));
+    client.send(encodeClientFlags(3));
     // An option that is answered: the server knows him now.
-    client.send(option(OPTION.LIST));
+    client.send(encodeOption(OPTION.LIST));
     await client.read(20 + 4 + 'disk'.length + 20);
-    const rule = parseRule('uid:4242');
+    const rule = parseAccessRule('uid:4242');
     server.setPolicy(new AccessPolicy(TLS_MODE.OFF, { allow: rule && [rule] }));
-    client.send(option(OPTION.GO, infoData('disk')));
+    client.send(encodeOption(OPTION.GO, encodeInfoData('disk')));
     expect((await client.read(20)).readUInt32BE(12)).toBe(REPLY.ERR_POLICY);
   });
 
@@ -223,14 +234,14 @@ describe('a client', () => {
     const { server, device } = serve();
     const address = await server.listen(unixAddress());
     const [greedy, modest] = [await RawClient.open(address, ''), await RawClient.open(address, '')];
-    const read = (cookie: number): Uint8Array => request({ type: READ, cookie, length: 512 });
-    device.hold();
+    const read = (cookie: number): Uint8Array => encodeRequest({ type: READ, cookie, length: 512 });
+    device.stall();
     for (let i = 0; i < 200; i += 1) greedy.send(read(i));
-    await until(() => device.heldCount >= 32);
+    await until(() => device.stalledCount >= 32);
     modest.send(read(7));
-    await until(() => device.heldCount > 32);
+    await until(() => device.stalledCount > 32);
     // All else that was asked for waits in the connection.
-    expect(device.heldCount).toBe(33);
+    expect(device.stalledCount).toBe(33);
     device.release();
     expect((await modest.readReply()).cookieLow).toBe(7);
     for (let i = 0; i < 200; i += 1) {
@@ -243,11 +254,11 @@ describe('a client', () => {
 describe('a client that never reads', () => {
   const COUNT = 20_000;
 
-  async function openSlow(address: ListenAddress, length = 2 ** 20): Promise<RawClient> {
+  async function openNonReading(address: ListenAddress, length = 2 ** 20): Promise<RawClient> {
     const slow = await RawClient.open(address, '');
     slow.socket.pause();
-    const one = request({ type: READ, length });
-    slow.send(Buffer.concat(Array.from({ length: COUNT }, () => one)));
+    const item = encodeRequest({ type: READ, length });
+    slow.send(Buffer.concat(Array.from({ length: COUNT }, () => item)));
     return slow;
   }
 
@@ -256,11 +267,11 @@ describe('a client that never reads', () => {
     const address = await server.listen(unixAddress());
     const other = await RawClient.open(address, '');
     const before = process.memoryUsage().arrayBuffers;
-    await openSlow(address);
+    await openNonReading(address);
     // 20 GB were asked for: a quarter of the arena and a little buffer are what it gets.
     await until(() => server.arenaUsedBytes === 2 ** 24);
     for (let i = 0; i < 20; i += 1) {
-      other.send(request({ type: READ, length: 2 ** 20 }));
+      other.send(encodeRequest({ type: READ, length: 2 ** 20 }));
       await other.read(16 + 2 ** 20);
     }
     expect(server.arenaUsedBytes).toBe(2 ** 24);
@@ -276,31 +287,44 @@ describe('a client that never reads', () => {
     const description = 'x'.repeat(4000);
     for (let i = 0; i < 100; i += 1) table.add(new Export({ name: `${i}`, device, description }));
     const list = table.list.bind(table);
-    let lists = 0;
+    let listCalls = 0;
     table.list = () => {
-      lists += 1;
+      listCalls += 1;
       return list();
     };
     const address = await server.listen(unixAddress());
     const reader = await RawClient.connect(address);
     await reader.read(18);
-    server.setLimits({ ...DEFAULT_LIMITS, handshakeTimeoutMs: 200 });
+    server.setLimits({ ...DEFAULT_SERVER_LIMITS, handshakeTimeoutMs: 200 });
     const { connections } = server as unknown as { connections: ReadonlySet<NodeConnection> };
     const slow: RawClient[] = [];
     // If the machine stood still, his time was over before he was heard.
-    while (lists === 0) {
+    while (listCalls === 0) {
       const client = await RawClient.connect(address);
       slow.push(client);
       await client.read(18);
       client.socket.pause();
-      client.send(Buffer.concat([clientFlags(3), ...Array<Uint8Array>(1000).fill(option(3))]));
+      client.send(
+        Buffer.concat([encodeClientFlags(3), ...Array<Uint8Array>(1000).fill(encodeOption(3))]),
+      );
       await until(() => connections.size === 1);
     }
-    expect(lists).toBe(1);
+    expect(listCalls).toBe(1);
     // Who reads gets all he has asked for, and what comes behind it is not lost.
-    const next = [option(7, infoData('disk')), request({ type: READ, cookie: 9, length: 512 })];
-    reader.send(Buffer.concat([clientFlags(3), option(3), option(3), option(3), ...next]));
-    const lengths = list().map((one) => 24 + one.name.length + one.description.length);
+    const next = [
+      encodeOption(7, encodeInfoData('disk')),
+      encodeRequest({ type: READ, cookie: 9, length: 512 }),
+    ];
+    reader.send(
+      Buffer.concat([
+        encodeClientFlags(3),
+        encodeOption(3),
+        encodeOption(3),
+        encodeOption(3),
+        ...next,
+      ]),
+    );
+    const lengths = list().map((item) => 24 + item.name.length + item.description.length);
     const listBytes = lengths.reduce((sum, length) => sum + length, 20);
     await reader.read(3 * listBytes + 52);
     expect((await reader.readReply()).cookieLow).toBe(9);
@@ -310,16 +334,16 @@ describe('a client that never reads', () => {
   it('is dropped when others lack the memory it holds', async () => {
     const { server, target } = serve({ limits: { stallTimeoutMs: 200 } });
     const address = await server.listen(unixAddress());
-    const slow = [await openSlow(address, 2 ** 25), await openSlow(address, 2 ** 25)];
+    const slow = [await openNonReading(address, 2 ** 25), await openNonReading(address, 2 ** 25)];
     await until(() => server.arenaUsedBytes === 2 ** 26);
     const other = await RawClient.open(address, '');
     // Nobody is waited for: a long request goes in parts.
-    other.send(request({ type: READ, cookie: 1, length: 512 }));
+    other.send(encodeRequest({ type: READ, cookie: 1, length: 512 }));
     expect((await other.readReply()).cookieLow).toBe(1);
     await other.read(512);
     expect(target.connections).toBe(3);
     while (target.connections === 3) {
-      other.send(request({ type: READ, cookie: 2, length: 2 ** 20 }));
+      other.send(encodeRequest({ type: READ, cookie: 2, length: 2 ** 20 }));
       expect((await other.readReply()).cookieLow).toBe(2);
       await other.read(2 ** 20);
     }
@@ -330,8 +354,8 @@ describe('a client that never reads', () => {
 
   it.each([
     // Unaligned, it has all memory there is.
-    ['its payload', 1, request({ type: WRITE, offset: 1, length: 2 ** 25 - 512 })],
-    ['requests, and reads nothing,', 2, request({ type: READ, length: 2 ** 25 })],
+    ['its payload', 1, encodeRequest({ type: WRITE, offset: 1, length: 2 ** 25 - 512 })],
+    ['requests, and reads nothing,', 2, encodeRequest({ type: READ, length: 2 ** 25 })],
   ])('is dropped when it sends %s by single bytes', async (_, clients, first) => {
     const { server } = serve({ limits: { stallTimeoutMs: 200 } });
     const address = await server.listen(unixAddress());
@@ -342,16 +366,16 @@ describe('a client that never reads', () => {
       client.send(first);
     }
     await until(() => server.arenaUsedBytes === 2 ** 26);
-    const next = request({ type: FLUSH });
-    let at = 0;
-    const drip = setInterval(() => {
-      for (const client of slow) client.send(next.subarray(at, at + 1));
-      at = (at + 1) % next.length;
+    const next = encodeRequest({ type: FLUSH });
+    let offset = 0;
+    const dripTimer = setInterval(() => {
+      for (const client of slow) client.send(next.subarray(offset, offset + 1));
+      offset = (offset + 1) % next.length;
     }, 5);
     const other = await RawClient.open(address, '');
-    other.send(request({ type: READ, cookie: 1, length: 512 }));
+    other.send(encodeRequest({ type: READ, cookie: 1, length: 512 }));
     expect((await other.readReply()).cookieLow).toBe(1);
-    clearInterval(drip);
+    clearInterval(dripTimer);
     for (const { socket } of slow) socket.destroy();
   });
 
@@ -361,7 +385,7 @@ describe('a client that never reads', () => {
     const { connections } = server as unknown as { connections: ReadonlySet<NodeConnection> };
     const [connection] = connections;
     const progress = (): number => connection?.progress ?? 0;
-    slow.send(request({ type: WRITE, length: 2 ** 23 }));
+    slow.send(encodeRequest({ type: WRITE, length: 2 ** 23 }));
     for (let sent = 0; sent < 2 ** 23; sent += 2 ** 20) {
       const before = progress();
       slow.send(new Uint8Array(2 ** 20));
@@ -369,22 +393,22 @@ describe('a client that never reads', () => {
     }
     await slow.read(16);
     slow.socket.pause();
-    slow.send(request({ type: READ, length: 2 ** 25 }));
-    await until(() => connection?.isHoldingUp === true);
+    slow.send(encodeRequest({ type: READ, length: 2 ** 25 }));
+    await until(() => connection?.isPinningMemory === true);
     const before = progress();
-    const more = setInterval(() => void slow.socket.read(2 ** 16), 1);
+    const readTimer = setInterval(() => void slow.socket.read(2 ** 16), 1);
     await until(() => progress() > before + 2);
-    clearInterval(more);
+    clearInterval(readTimer);
     // The reply is still one write that is under way.
-    expect(connection?.isHoldingUp).toBe(true);
+    expect(connection?.isPinningMemory).toBe(true);
     slow.socket.destroy();
   });
 
   it('is left alone while nobody waits', async () => {
     const { server, target } = serve();
-    await openSlow(await server.listen(unixAddress()));
+    await openNonReading(await server.listen(unixAddress()));
     await until(() => server.arenaUsedBytes === 2 ** 24);
-    for (let look = 0; look < 100; look += 1)
+    for (let check = 0; check < 100; check += 1)
       (server as unknown as { dropStalled(): void }).dropStalled();
     expect(target.connections).toBe(1);
   });
@@ -395,12 +419,12 @@ describe('the end', () => {
     const { server, device } = serve();
     const address = await server.listen(unixAddress());
     const client = await RawClient.open(address, '');
-    device.hold();
-    client.send(request({ type: WRITE, cookie: 1 }, new Uint8Array(512).fill(9)));
-    await until(() => device.heldCount === 1);
+    device.stall();
+    client.send(encodeRequest({ type: WRITE, cookie: 1 }, new Uint8Array(512).fill(9)));
+    await until(() => device.stalledCount === 1);
     const closed = server.close(NEVER_MS);
     await expect(RawClient.connect(address)).rejects.toThrow();
-    client.send(request({ type: READ, cookie: 2, length: 512 }));
+    client.send(encodeRequest({ type: READ, cookie: 2, length: 512 }));
     expect(await client.readReply()).toMatchObject({ cookieLow: 2, error: NBD_ERROR.ESHUTDOWN });
     device.release();
     expect(await client.readReply()).toMatchObject({ cookieLow: 1, error: 0 });
@@ -412,11 +436,11 @@ describe('the end', () => {
   it('of the server is bounded, whatever device and clients do', async () => {
     const { server, device } = serve();
     const client = await RawClient.open(await server.listen(unixAddress()), '');
-    device.hold();
-    client.send(request({ type: READ, length: 512 }));
-    await until(() => device.heldCount === 1);
+    device.stall();
+    client.send(encodeRequest({ type: READ, length: 512 }));
+    await until(() => device.stalledCount === 1);
     await server.close(150);
-    expect(device.heldCount).toBe(1);
+    expect(device.stalledCount).toBe(1);
     await client.closed;
     device.release();
   });
@@ -425,18 +449,18 @@ describe('the end', () => {
     const { server, table, device, target } = serve();
     table.add(new Export({ name: 'other', device }));
     const address = await server.listen(unixAddress());
-    const gone = await RawClient.open(address, 'disk');
-    const stays = await RawClient.open(address, 'other');
+    const removedClient = await RawClient.open(address, 'disk');
+    const otherClient = await RawClient.open(address, 'other');
     expect(await server.removeExport('nope')).toBe(false);
     expect(await server.removeExport('disk')).toBe(true);
-    await gone.closed;
+    await removedClient.closed;
     expect(target.connections).toBe(0);
-    stays.send(request({ type: READ, length: 1 }));
-    await stays.read(17);
+    otherClient.send(encodeRequest({ type: READ, length: 1 }));
+    await otherClient.read(17);
     const late = await RawClient.connect(address);
     await late.read(18);
-    late.send(clientFlags(3));
-    late.send(option(7, infoData('disk')));
+    late.send(encodeClientFlags(3));
+    late.send(encodeOption(7, encodeInfoData('disk')));
     expect((await late.read(20)).readUInt32BE(12)).toBe(0x80000006);
   });
 });

@@ -6,24 +6,24 @@ import { join } from 'node:path';
 import { setTimeout as delay } from 'node:timers/promises';
 import { connect as connectTls, type TLSSocket } from 'node:tls';
 
-import { loadCredentials } from '../../../daemon/tls/credentials.ts';
+import { loadTlsCredentials } from '../../../daemon/tls/credentials.ts';
 import { TlsTerminator, type TlsAttempt } from '../../../daemon/tls/terminator.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
-import { openTlsDoor } from '../../support/nbd/tls-listener.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
+import { useTlsListener } from '../../support/nbd/tls-listener.ts';
 
 const KEY = '00112233445566778899aabbccddeeff';
-const pskFile = join(tempDirectory(), 'psk');
+const pskFile = join(createTempDir(), 'psk');
 writeFileSync(pskFile, `carol:${KEY}\n`);
 const terminator = new TlsTerminator(
-  loadCredentials({ certificates: undefined, pskFile, verifyClients: false }),
+  loadTlsCredentials({ certificates: undefined, pskFile, verifyClients: false }),
 );
 const clients: TLSSocket[] = [];
 afterAll(() => {
   for (const client of clients) client.destroy();
 });
-const enter = openTlsDoor([terminator]);
+const connectClient = useTlsListener([terminator]);
 
-interface Secured {
+interface TlsSession {
   readonly plain: Socket;
   readonly client: TLSSocket;
   readonly attempt: TlsAttempt;
@@ -33,8 +33,8 @@ interface Secured {
  * The client keeps his socket open whatever is done to him. `patienceMs`: for the handshake, and again for who does
  * not read what is left for him.
  */
-async function secure(patienceMs: number): Promise<Secured> {
-  const { socket, attempt } = await enter(terminator, patienceMs);
+async function openSession(timeoutMs: number): Promise<TlsSession> {
+  const { socket, attempt } = await connectClient(terminator, timeoutMs);
   const client = connectTls({
     socket,
     ciphers: 'TLS_AES_128_GCM_SHA256',
@@ -49,35 +49,35 @@ async function secure(patienceMs: number): Promise<Secured> {
     if (!String(error).includes('in time')) throw error;
     // The machine stood still.
     client.destroy();
-    return secure(patienceMs);
+    return openSession(timeoutMs);
   }
 }
 
-function descriptors(): number {
+function countOpenFds(): number {
   return readdirSync('/proc/self/fd').length;
 }
 
 /** The least number seen until it is `wanted`, or for a minute. */
-async function descriptorsLeft(wanted: number): Promise<number> {
-  const endMs = performance.now() + 60_000;
-  while (descriptors() > wanted && performance.now() < endMs) await delay(20);
-  return descriptors();
+async function waitForFdCount(expected: number): Promise<number> {
+  const deadlineMs = performance.now() + 60_000;
+  while (countOpenFds() > expected && performance.now() < deadlineMs) await delay(20);
+  return countOpenFds();
 }
 
 it('lets go of a client that does not close, when what was said to him is with him', async () => {
-  const { client, plain } = await secure(200_000);
-  const before = descriptors();
-  const heard = once(client, 'data');
+  const { client, plain } = await openSession(200_000);
+  const before = countOpenFds();
+  const received = once(client, 'data');
   plain.end('farewell', () => plain.destroy());
   // Ours: the plain end, its other end, and the client's socket.
-  expect(await descriptorsLeft(before - 3)).toBe(before - 3);
-  expect(String(await heard)).toBe('farewell');
+  expect(await waitForFdCount(before - 3)).toBe(before - 3);
+  expect(String(await received)).toBe('farewell');
   expect(client.destroyed).toBe(false);
 });
 
 it('lets go of a client that does not read', async () => {
-  const { plain, attempt } = await secure(500);
-  const before = descriptors();
+  const { plain, attempt } = await openSession(500);
+  const before = countOpenFds();
   plain.on('error', () => undefined);
   // As much as the kernel and the thread take.
   while (plain.writableLength === 0) {
@@ -86,5 +86,5 @@ it('lets go of a client that does not read', async () => {
   }
   plain.destroy();
   attempt.abandon();
-  expect(await descriptorsLeft(before - 3)).toBe(before - 3);
+  expect(await waitForFdCount(before - 3)).toBe(before - 3);
 });

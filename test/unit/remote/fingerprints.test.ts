@@ -5,210 +5,214 @@ import { BioVec } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { COMMAND, NBD_ERROR } from '../../../core/nbd/proto.ts';
 import { Digest } from '../../../core/remote/digest.ts';
-import { RemoteWorld } from '../../support/nbd/remote-fixture.ts';
+import { RemoteFixture } from '../../support/nbd/remote-fixture.ts';
 
 describe('a digest', () => {
   it('is the same however the bytes are cut, and another one for other bytes', () => {
     const prng = new Prng(7);
     const bytes = Uint8Array.from({ length: 600 }, () => prng.below(256));
-    const of = (cuts: readonly number[], from = bytes): Digest => {
-      const ends = [...cuts, from.length];
+    const computeDigest = (cuts: readonly number[], source = bytes): Digest => {
+      const ends = [...cuts, source.length];
       const vecs = ends.map((end, i) => {
         const start = i === 0 ? 0 : (ends[i - 1] ?? 0);
-        return new BioVec(from, start, end - start);
+        return new BioVec(source, start, end - start);
       });
       const digest = new Digest();
-      digest.take(vecs, 512);
+      digest.compute(vecs, 512);
       return digest;
     };
-    const whole = of([]);
+    const whole = computeDigest([]);
     for (let i = 0; i < 200; i += 1) {
       const cuts = [prng.below(600), prng.below(600), prng.below(600)].sort((a, b) => a - b);
-      expect(of(cuts)).toEqual(whole);
+      expect(computeDigest(cuts)).toEqual(whole);
     }
-    for (let at = 0; at < 512; at += 1) {
+    for (let offset = 0; offset < 512; offset += 1) {
       const other = bytes.slice();
-      other[at] = (other[at] ?? 0) ^ 1;
-      expect(of([], other).equals(whole)).toBe(false);
+      other[offset] = (other[offset] ?? 0) ^ 1;
+      expect(computeDigest([], other).equals(whole)).toBe(false);
     }
-    const behind = bytes.slice();
-    behind[512] = (behind[512] ?? 0) ^ 1;
-    expect(of([], behind)).toEqual(whole);
+    const changedPastEnd = bytes.slice();
+    changedPastEnd[512] = (changedPastEnd[512] ?? 0) ^ 1;
+    expect(computeDigest([], changedPastEnd)).toEqual(whole);
   });
 
   it('tells zeros', () => {
     const digest = new Digest();
-    digest.take([new BioVec(new Uint8Array(512), 0, 512)], 512);
+    digest.compute([new BioVec(new Uint8Array(512), 0, 512)], 512);
     expect(digest.isZero).toBe(true);
   });
 });
 
 /** One sector is written, with FUA unless told, and answered. */
-function write(world: RemoteWorld, sector: number, flags: number = REQ_FLAG.FUA): void {
-  world.submit(REQ_OP.WRITE, sector, 1, flags);
-  world.wire().answer(world.wire().oldest());
-  world.run();
+function write(fixture: RemoteFixture, sector: number, flags: number = REQ_FLAG.FUA): void {
+  fixture.submit(REQ_OP.WRITE, sector, 1, flags);
+  fixture.transport().reply(fixture.transport().takeRequest());
+  fixture.run();
 }
 
-function flush(world: RemoteWorld): void {
-  world.submit(REQ_OP.FLUSH);
-  world.wire().answer(world.wire().oldest());
-  world.run();
+function flush(fixture: RemoteFixture): void {
+  fixture.submit(REQ_OP.FLUSH);
+  fixture.transport().reply(fixture.transport().takeRequest());
+  fixture.run();
 }
 
 /** The server goes away and another one, or the same, comes: what a READ ends with. */
-function comeBack(world: RemoteWorld): number | undefined {
-  world.wire().link.closed('gone');
-  world.fenced(0);
-  const read = world.submit(REQ_OP.READ, 100, 1);
-  world.connect(0);
-  world.run();
-  if (world.device.isDead) return read.errno;
-  world.wire().answer(world.wire().oldest(), 0, new Uint8Array(512));
-  world.run();
+function reconnectAndRead(fixture: RemoteFixture): number | undefined {
+  fixture.transport().link.onClosed('gone');
+  fixture.fenced(0);
+  const read = fixture.submit(REQ_OP.READ, 100, 1);
+  fixture.connect(0);
+  fixture.run();
+  if (fixture.device.isFailed) return read.errno;
+  fixture.transport().reply(fixture.transport().takeRequest(), 0, new Uint8Array(512));
+  fixture.run();
   return read.errno;
 }
 
 describe('a remote device whose server comes back', () => {
   it('goes on when it shows what was flushed', () => {
-    const world = new RemoteWorld();
-    write(world, 40);
-    write(world, 41, REQ_FLAG.NONE);
-    flush(world);
-    expect(comeBack(world)).toBe(0);
+    const fixture = new RemoteFixture();
+    write(fixture, 40);
+    write(fixture, 41, REQ_FLAG.NONE);
+    flush(fixture);
+    expect(reconnectAndRead(fixture)).toBe(0);
   });
 
   it.each([
     ['a write with FUA', REQ_FLAG.FUA],
     ['a write and a FLUSH', REQ_FLAG.NONE],
   ])('refuses it, for good, when it comes back empty after %s', (_, flags) => {
-    const world = new RemoteWorld();
-    write(world, 40, flags);
-    flush(world);
-    world.content.fill(0);
-    expect(comeBack(world)).toBe(ERRNO.ESTALE);
-    expect([world.device.isDead, world.device.isStale]).toEqual([true, true]);
+    const fixture = new RemoteFixture();
+    write(fixture, 40, flags);
+    flush(fixture);
+    fixture.content.fill(0);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
+    expect([fixture.device.isFailed, fixture.device.isStale]).toEqual([true, true]);
     // It is not connected again, and a failed FLUSH brings nothing back.
-    const late = world.submit(REQ_OP.FLUSH);
-    world.fenced(0);
-    world.run();
-    expect([late.errno, world.asked, world.device.isDead]).toEqual([ERRNO.ESTALE, [], true]);
+    const late = fixture.submit(REQ_OP.FLUSH);
+    fixture.fenced(0);
+    fixture.run();
+    expect([late.errno, fixture.hostCalls, fixture.device.isFailed]).toEqual([
+      ERRNO.ESTALE,
+      [],
+      true,
+    ]);
   });
 
   it('refuses one without FLUSH when it comes back empty: what it acknowledges is durable', () => {
-    const world = new RemoteWorld({ transmissionFlags: 0x1 });
-    write(world, 40, REQ_FLAG.NONE);
-    world.content.fill(0);
-    expect(comeBack(world)).toBe(ERRNO.ESTALE);
+    const fixture = new RemoteFixture({ transmissionFlags: 0x1 });
+    write(fixture, 40, REQ_FLAG.NONE);
+    fixture.content.fill(0);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
   });
 
   it('takes one back that has lost only what was not flushed, when a FLUSH has failed for it', () => {
-    const world = new RemoteWorld();
-    write(world, 40);
-    const flushed = world.content.slice();
-    write(world, 41, REQ_FLAG.NONE);
-    world.content.set(flushed);
-    expect(comeBack(world)).toBe(ERRNO.ENOTCONN);
-    const flush = world.submit(REQ_OP.FLUSH);
-    world.run();
-    expect([flush.errno, world.device.isDead]).toEqual([ERRNO.ENOTCONN, false]);
+    const fixture = new RemoteFixture();
+    write(fixture, 40);
+    const flushed = fixture.content.slice();
+    write(fixture, 41, REQ_FLAG.NONE);
+    fixture.content.set(flushed);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.ENOTCONN);
+    const flush = fixture.submit(REQ_OP.FLUSH);
+    fixture.run();
+    expect([flush.errno, fixture.device.isFailed]).toEqual([ERRNO.ENOTCONN, false]);
   });
 
   it('refuses one that has lost more than that, and says why though it was given up before', () => {
-    const world = new RemoteWorld();
-    write(world, 40);
-    write(world, 41, REQ_FLAG.NONE);
-    world.content.fill(0);
-    expect(comeBack(world)).toBe(ERRNO.ENOTCONN);
-    expect([world.device.isStale, world.said.at(-1)]).toEqual([
+    const fixture = new RemoteFixture();
+    write(fixture, 40);
+    write(fixture, 41, REQ_FLAG.NONE);
+    fixture.content.fill(0);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.ENOTCONN);
+    expect([fixture.device.isStale, fixture.loggedErrors.at(-1)]).toEqual([
       true,
       'the export no longer has data that it acknowledged as flushed (the server or its contents were replaced)',
     ]);
   });
 
   it('refuses one that lacks the last write only', () => {
-    const world = new RemoteWorld();
-    for (let sector = 0; sector < 200; sector += 1) write(world, sector);
-    const older = world.content.slice();
-    write(world, 300, REQ_FLAG.NONE);
-    flush(world);
-    world.content.set(older);
-    expect(comeBack(world)).toBe(ERRNO.ESTALE);
+    const fixture = new RemoteFixture();
+    for (let sector = 0; sector < 200; sector += 1) write(fixture, sector);
+    const older = fixture.content.slice();
+    write(fixture, 300, REQ_FLAG.NONE);
+    flush(fixture);
+    fixture.content.set(older);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
   });
 
   it('refuses one that has again what was zeroed', () => {
-    const world = new RemoteWorld();
-    write(world, 40);
-    const older = world.content.slice();
-    world.submit(REQ_OP.WRITE_ZEROES, 40, 8, REQ_FLAG.FUA);
-    world.wire().answer(world.wire().oldest());
-    world.run();
-    world.content.set(older);
-    expect(comeBack(world)).toBe(ERRNO.ESTALE);
+    const fixture = new RemoteFixture();
+    write(fixture, 40);
+    const older = fixture.content.slice();
+    fixture.submit(REQ_OP.WRITE_ZEROES, 40, 8, REQ_FLAG.FUA);
+    fixture.transport().reply(fixture.transport().takeRequest());
+    fixture.run();
+    fixture.content.set(older);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
   });
 
   it('refuses one of which it has only seen what was there at first', () => {
-    const world = new RemoteWorld({}, 1, true, (content) => content.fill(3, 0, 4096));
-    world.content.fill(0);
-    expect(comeBack(world)).toBe(ERRNO.ESTALE);
+    const fixture = new RemoteFixture({}, 1, true, (content) => content.fill(3, 0, 4096));
+    fixture.content.fill(0);
+    expect(reconnectAndRead(fixture)).toBe(ERRNO.ESTALE);
   });
 
   it('takes the old and the new of a write that is under way', () => {
     for (const hasLanded of [false, true]) {
-      const world = new RemoteWorld();
-      write(world, 40);
-      world.submit(REQ_OP.WRITE, 40, 1, REQ_FLAG.NONE, 0x77);
-      expect(world.wire().oldest().type).toBe(COMMAND.WRITE);
-      if (hasLanded) world.content.fill(0x77, 40 * 512, 41 * 512);
-      world.wire().link.closed('gone');
-      world.fenced(0);
-      world.connect(0);
-      expect(world.device.isStale).toBe(false);
+      const fixture = new RemoteFixture();
+      write(fixture, 40);
+      fixture.submit(REQ_OP.WRITE, 40, 1, REQ_FLAG.NONE, 0x77);
+      expect(fixture.transport().takeRequest().type).toBe(COMMAND.WRITE);
+      if (hasLanded) fixture.content.fill(0x77, 40 * 512, 41 * 512);
+      fixture.transport().link.onClosed('gone');
+      fixture.fenced(0);
+      fixture.connect(0);
+      expect(fixture.device.isStale).toBe(false);
     }
   });
 
   it('believes nothing that a FLUSH that failed may have lost', () => {
-    const world = new RemoteWorld();
-    write(world, 40, REQ_FLAG.NONE);
-    world.submit(REQ_OP.FLUSH);
-    world.wire().answer(world.wire().oldest(), NBD_ERROR.EIO);
-    world.run();
-    flush(world);
-    world.content.fill(0);
-    expect(comeBack(world)).toBe(0);
+    const fixture = new RemoteFixture();
+    write(fixture, 40, REQ_FLAG.NONE);
+    fixture.submit(REQ_OP.FLUSH);
+    fixture.transport().reply(fixture.transport().takeRequest(), NBD_ERROR.EIO);
+    fixture.run();
+    flush(fixture);
+    fixture.content.fill(0);
+    expect(reconnectAndRead(fixture)).toBe(0);
   });
 
   it('is not put off by a sector that cannot be read', () => {
-    const world = new RemoteWorld();
-    write(world, 40);
-    world.wire().link.closed('gone');
-    world.fenced(0);
-    const wire = world.connect(0, false);
-    for (let i = 0; world.device.isLooking(0); i += 1) {
-      if (i > 0) world.show(wire);
-      else wire.answer(wire.oldest(), NBD_ERROR.EIO);
+    const fixture = new RemoteFixture();
+    write(fixture, 40);
+    fixture.transport().link.onClosed('gone');
+    fixture.fenced(0);
+    const wire = fixture.connect(0, false);
+    for (let i = 0; fixture.device.isVerifying(0); i += 1) {
+      if (i > 0) fixture.answerVerifyRead(wire);
+      else wire.reply(wire.takeRequest(), NBD_ERROR.EIO);
     }
-    expect(world.device.isDead).toBe(false);
+    expect(fixture.device.isFailed).toBe(false);
   });
 
   it('gives up one that does not show it in time, and connects again when it is asked for something', () => {
-    const world = new RemoteWorld();
-    write(world, 40);
-    world.wire().link.closed('gone');
-    world.fenced(0);
-    world.connect(0, false);
-    world.tick(9);
-    expect([world.device.isDead, world.wire().isAbandoned]).toEqual([true, true]);
-    world.fenced(0);
-    world.connect(0, false);
-    world.tick(9);
-    world.fenced(0);
-    expect(world.asked).toEqual([]);
-    expect(world.device.inFlight).toBe(0);
-    world.submit(REQ_OP.READ, 0, 1);
-    expect(world.asked).toEqual(['connect 0']);
-    world.connect(0);
-    expect(world.device.isDead).toBe(false);
+    const fixture = new RemoteFixture();
+    write(fixture, 40);
+    fixture.transport().link.onClosed('gone');
+    fixture.fenced(0);
+    fixture.connect(0, false);
+    fixture.tick(9);
+    expect([fixture.device.isFailed, fixture.transport().isAbandoned]).toEqual([true, true]);
+    fixture.fenced(0);
+    fixture.connect(0, false);
+    fixture.tick(9);
+    fixture.fenced(0);
+    expect(fixture.hostCalls).toEqual([]);
+    expect(fixture.device.inFlight).toBe(0);
+    fixture.submit(REQ_OP.READ, 0, 1);
+    expect(fixture.hostCalls).toEqual(['connect 0']);
+    fixture.connect(0);
+    expect(fixture.device.isFailed).toBe(false);
   });
 
   it.each([
@@ -221,63 +225,65 @@ describe('a remote device whose server comes back', () => {
       [33, 8],
       [40, 8],
     ] as const) {
-      const world = new RemoteWorld({}, 2);
-      world.submit(REQ_OP.WRITE, 40, 1, flags, 0x11);
-      world.submit(REQ_OP.WRITE, sector, sectors, flags, 0x22);
+      const fixture = new RemoteFixture({}, 2);
+      fixture.submit(REQ_OP.WRITE, 40, 1, flags, 0x11);
+      fixture.submit(REQ_OP.WRITE, sector, sectors, flags, 0x22);
       const sent = [0, 1].flatMap((slot) =>
-        world
-          .wire(slot)
-          .requests()
-          .map((one) => ({ slot, one })),
+        fixture
+          .transport(slot)
+          .takeRequests()
+          .map((request) => ({ slot, one: request })),
       );
       expect(sent.length).toBe(2);
       // The server does the second one first, and answers it last.
-      for (const { slot, one } of sent) world.wire(slot).answer(one);
-      world.content.fill(0x11, 40 * 512, 41 * 512);
-      world.run();
-      const flushed = world.submit(REQ_OP.FLUSH);
+      for (const { slot, one: request } of sent) fixture.transport(slot).reply(request);
+      fixture.content.fill(0x11, 40 * 512, 41 * 512);
+      fixture.run();
+      const flushed = fixture.submit(REQ_OP.FLUSH);
       for (const slot of [0, 1]) {
-        for (const one of world.wire(slot).requests()) world.wire(slot).answer(one);
+        for (const request of fixture.transport(slot).takeRequests())
+          fixture.transport(slot).reply(request);
       }
-      world.run();
+      fixture.run();
       expect(flushed.errno).toBe(0);
-      world.wire(1).link.closed('gone');
-      for (const one of world.wire(0).requests()) world.wire(0).answer(one);
-      world.run();
-      world.fenced(1);
-      world.connect(1);
-      expect(world.device.isStale).toBe(false);
+      fixture.transport(1).link.onClosed('gone');
+      for (const request of fixture.transport(0).takeRequests())
+        fixture.transport(0).reply(request);
+      fixture.run();
+      fixture.fenced(1);
+      fixture.connect(1);
+      expect(fixture.device.isStale).toBe(false);
     }
   });
 
   it('looks at each connection of several', () => {
-    const world = new RemoteWorld({}, 3);
-    write(world, 40);
-    world.wire(2).link.closed('gone');
-    world.fenced(2);
-    world.content.fill(0);
-    world.connect(2);
-    expect(world.device.isStale).toBe(true);
+    const fixture = new RemoteFixture({}, 3);
+    write(fixture, 40);
+    fixture.transport(2).link.onClosed('gone');
+    fixture.fenced(2);
+    fixture.content.fill(0);
+    fixture.connect(2);
+    expect(fixture.device.isStale).toBe(true);
   });
 
   it('hands over what it knows', () => {
-    const first = new RemoteWorld();
+    const first = new RemoteFixture();
     write(first, 40);
-    const remembered = first.device.remember();
-    const same = new RemoteWorld({}, 1, true, (content) => content.set(first.content), remembered);
+    const samples = first.device.exportFingerprints();
+    const same = new RemoteFixture({}, 1, true, (content) => content.set(first.content), samples);
     expect(same.device.isStale).toBe(false);
-    const other = new RemoteWorld({}, 1, false, () => undefined, remembered);
+    const other = new RemoteFixture({}, 1, false, () => undefined, samples);
     expect(other.device.isStale).toBe(true);
   });
 
   it('hands over samples of large blocks to who sees a server with small ones', () => {
-    const first = new RemoteWorld({ minimumBlockBytes: 65536 });
-    const remembered = first.device.remember();
-    const same = new RemoteWorld({}, 1, true, undefined, remembered);
+    const first = new RemoteFixture({ minimumBlockBytes: 65536 });
+    const samples = first.device.exportFingerprints();
+    const same = new RemoteFixture({}, 1, true, undefined, samples);
     expect(same.device.isStale).toBe(false);
     // It differs only behind the length of a sample of its own.
     const change = (content: Uint8Array): unknown => content.fill(1, 60_000, 60_001);
-    const other = new RemoteWorld({}, 1, false, change, remembered);
+    const other = new RemoteFixture({}, 1, false, change, samples);
     expect(other.device.isStale).toBe(true);
   });
 });

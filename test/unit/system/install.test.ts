@@ -3,19 +3,19 @@ import { readdirSync, readFileSync, statSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
-import { run } from '../../support/process/run.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { runSync } from '../../support/process/run.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const folder = tempDirectory();
+const dir = createTempDir();
 
 it('install:system with umask 077', () => {
   const program = join(ROOT, 'scripts/install-system.js');
-  const root = join(folder, 'root');
+  const root = join(dir, 'root');
   const command = 'umask 077; DESTDIR="$1" exec "$0" "$2"';
-  const ran = run(folder, 'sh', '-c', command, process.execPath, root, program);
-  expect(ran).toMatchObject({ code: 0, stderr: '' });
+  const result = runSync(dir, 'sh', '-c', command, process.execPath, root, program);
+  expect(result).toMatchObject({ code: 0, stderr: '' });
   // An older one that runs goes on with the old program.
-  expect(ran.stdout).toContain('systemctl restart dmiod');
+  expect(result.stdout).toContain('systemctl restart dmiod');
   const installed = readdirSync(root, { recursive: true, encoding: 'utf8' });
   expect(installed).toContain('usr/local/bin/dmio');
   const pages = ['SECURITY.md', 'CONTRIBUTING.md', 'docs/README.md', 'docs/troubleshooting.md'];
@@ -27,11 +27,11 @@ it('install:system with umask 077', () => {
   // docs/pair.md does.
   expect(installed).toContain('usr/local/share/dmiod/pair/cluster.xml');
   expect(statSync(join(root, 'usr/lib/ocf/resource.d/dmiod/device')).mode & 0o777).toBe(0o755);
-  const isClosed = (path: string): boolean => {
-    const facts = statSync(join(root, path));
-    return (facts.mode & (facts.isDirectory() ? 0o5 : 0o4)) === 0;
+  const isUnreadableByOthers = (path: string): boolean => {
+    const stats = statSync(join(root, path));
+    return (stats.mode & (stats.isDirectory() ? 0o5 : 0o4)) === 0;
   };
-  expect(installed.filter(isClosed)).toEqual([]);
+  expect(installed.filter(isUnreadableByOthers)).toEqual([]);
 });
 
 it.each([
@@ -52,6 +52,6 @@ it.each(['systemd/README.md', 'systemd/fstab.example'])(
     const text = readFileSync(join(ROOT, page), 'utf8');
     const [, device = ''] = /\bDEVICE=(\/dev\/nbd\d+)\b/.exec(text) ?? [];
     const mounted = [...text.matchAll(/^(?:echo ')?(\S+) +\/srv\/data +ext4 /gm)];
-    expect(mounted.map(([, what]) => what)).toEqual([device]);
+    expect(mounted.map(([, source]) => source)).toEqual([device]);
   },
 );

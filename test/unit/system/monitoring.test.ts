@@ -4,31 +4,31 @@ import { join } from 'node:path';
 
 import { REQ_OP } from '../../../core/block/op.ts';
 import { IoStats } from '../../../core/stats/io-stats.ts';
-import { reportOf } from '../../../core/stats/report.ts';
-import { metricsPage } from '../../../daemon/monitoring/metrics.ts';
-import { device, FOUND } from '../../support/daemon/status-builders.ts';
+import { toIoReport } from '../../../core/stats/report.ts';
+import { renderMetricsPage } from '../../../daemon/monitoring/metrics.ts';
+import { makeDeviceStatus, SCRUB_WITH_MISMATCH } from '../../support/daemon/status-builders.ts';
 import { ROOT } from '../../support/root.ts';
-import { run } from '../../support/process/run.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { runSync } from '../../support/process/run.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const folder = tempDirectory();
+const dir = createTempDir();
 
 function promtool(command: string): string {
-  const { code, stdout, stderr } = run(folder, 'sh', '-c', `promtool ${command}`);
+  const { code, stdout, stderr } = runSync(dir, 'sh', '-c', `promtool ${command}`);
   return code === 0 ? '' : `${stdout}${stderr}`;
 }
 
 it('finds nothing to say against the metrics page', () => {
   const stats = new IoStats();
-  stats.note(REQ_OP.READ, 8, 2, 0);
-  const io = reportOf(stats);
+  stats.record(REQ_OP.READ, 8, 2, 0);
+  const io = toIoReport(stats);
   const resync = { doneBytes: 1, totalBytes: 4, bytesPerSecond: 1, etaSeconds: 3, paused: false };
   const regions = { sizeBytes: 4096, total: 9, dirty: 1, outOfSync: 1 };
-  const page = metricsPage(
-    [device({ resync, regions, scrub: FOUND })],
+  const page = renderMetricsPage(
+    [makeDeviceStatus({ resync, regions, scrub: SCRUB_WITH_MISMATCH })],
     [{ name: 'data', io, legs: [{ index: 0, leg: '/srv/a.img', io }] }],
   );
-  writeFileSync(join(folder, 'page'), page);
+  writeFileSync(join(dir, 'page'), page);
   expect(promtool('check metrics < page')).toBe('');
 });
 

@@ -2,22 +2,22 @@
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';
 
-import { ScratchPackage } from '../../support/process/dpkg-sandbox.ts';
-import { tempDirectory } from '../../support/util/temp-dir.ts';
+import { DpkgSandbox } from '../../support/process/dpkg-sandbox.ts';
+import { createTempDir } from '../../support/util/temp-dir.ts';
 
-const folder = tempDirectory();
+const dir = createTempDir();
 let count = 0;
-let machine: ScratchPackage;
+let machine: DpkgSandbox;
 
 beforeEach(() => {
-  machine = new ScratchPackage(join(folder, String((count += 1))));
+  machine = new DpkgSandbox(join(dir, String((count += 1))));
   machine.install('1');
 });
 
 it('runs when it is installed, and again when it was removed or purged in between', () => {
   expect(machine.isRunning).toBe(true);
-  for (const way of ['--remove', '--purge']) {
-    machine.dpkg(way, 'dmiod');
+  for (const action of ['--remove', '--purge']) {
+    machine.dpkg(action, 'dmiod');
     expect(machine.isRunning).toBe(false);
     machine.install('1');
     expect(machine.isRunning).toBe(true);
@@ -28,7 +28,7 @@ it('is restarted by an upgrade if it runs, and else left alone, also after a rem
   machine.dpkg('--remove', 'dmiod');
   machine.install('2');
   machine.install('3');
-  expect(machine.told).toMatch(/restart dmiod.service\n$/);
+  expect(machine.systemctlLog).toMatch(/restart dmiod.service\n$/);
   machine.systemctl('stop', 'dmiod.service');
   machine.install('4');
   expect(machine.isRunning).toBe(false);
@@ -45,14 +45,14 @@ it('says that an older dmiod in /usr/local goes before it, and leaves that alone
   const unit = 'etc/systemd/system/dmiod.service';
   machine.write(unit, '[Service]\nExecStart=/usr/local/bin/dmiod\n');
   machine.write('var/lib/dmiod/devices/data.json', '{}');
-  const before = machine.told;
-  const words =
+  const before = machine.systemctlLog;
+  const warning =
     /^dmiod: the installation in \/usr\/local overrides this package .*: npm run uninstall:system\n$/;
-  expect(machine.install('2').stderr).toMatch(words);
+  expect(machine.install('2').stderr).toMatch(warning);
   machine.dpkg('--remove', 'dmiod');
-  expect(machine.install('2').stderr).toMatch(words);
+  expect(machine.install('2').stderr).toMatch(warning);
   machine.dpkg('--purge', 'dmiod');
   expect(machine.isRunning).toBe(true);
-  expect(machine.told.slice(before.length)).not.toMatch(/start|stop/);
+  expect(machine.systemctlLog.slice(before.length)).not.toMatch(/start|stop/);
   expect(existsSync(machine.path('var/lib/dmiod/devices/data.json'))).toBe(true);
 });

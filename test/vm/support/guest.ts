@@ -19,12 +19,12 @@ import { dirname, join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ROOT } from '../../support/root.ts';
-import { copySparse, imageFolder, LOG_FOLDER, PACKAGE, PREPARED } from './image.ts';
+import { copySparse, imageDir, LOG_DIR, PACKAGE, PREPARED } from './image.ts';
 import { startKernel } from './kernel.ts';
 import type { Kernel } from './kernel.ts';
 
 /** A machine that runs the tests may have other work: a guest stands still when its console was silent for so long. */
-const SILENCE_LIMIT_MS = 1_200_000;
+const SILENCE_TIMEOUT_MS = 1_200_000;
 
 /** Of each leg. No more than is needed: to read and sum its legs is much of what a guest does. */
 export const LEG_BYTES = 96 * 2 ** 20;
@@ -42,7 +42,7 @@ interface BootOptions {
   readonly orderly?: boolean;
 }
 
-interface Boot {
+interface BootResult {
   /** The job's exit code; null: the machine ended without telling one. */
   readonly code: number | null;
   readonly console: string;
@@ -52,43 +52,43 @@ interface Boot {
 export class RunningBoot {
   console = '';
   private readonly child: ChildProcess;
-  private readonly ended: Promise<void>;
-  private readonly log: string;
-  private isEnded = false;
-  private heardAt = performance.now();
+  private readonly exited: Promise<void>;
+  private readonly logPath: string;
+  private hasExited = false;
+  private lastOutputMs = performance.now();
 
-  constructor(child: ChildProcess, log: string) {
+  constructor(child: ChildProcess, logPath: string) {
     this.child = child;
-    this.log = log;
-    const heard = (data: Buffer): void => {
+    this.logPath = logPath;
+    const onOutput = (data: Buffer): void => {
       this.console += data.toString();
-      this.heardAt = performance.now();
-      appendFileSync(log, data);
+      this.lastOutputMs = performance.now();
+      appendFileSync(logPath, data);
     };
-    child.stdout?.on('data', heard);
-    child.stderr?.on('data', heard);
-    this.ended = new Promise((tell) => {
+    child.stdout?.on('data', onOutput);
+    child.stderr?.on('data', onOutput);
+    this.exited = new Promise((resolve) => {
       child.on('close', () => {
-        this.isEnded = true;
-        tell();
+        this.hasExited = true;
+        resolve();
       });
       child.on('error', (error) => {
         this.console += `FAILED: ${error.message}\n`;
-        this.isEnded = true;
-        tell();
+        this.hasExited = true;
+        resolve();
       });
     });
   }
 
   private get isSilent(): boolean {
-    return performance.now() - this.heardAt > SILENCE_LIMIT_MS;
+    return performance.now() - this.lastOutputMs > SILENCE_TIMEOUT_MS;
   }
 
   /** Waits for words on the console; a machine that ends or stands still without them is an error. */
-  async until(words: RegExp): Promise<void> {
-    while (!words.test(this.console)) {
-      if (this.isEnded || this.isSilent) {
-        throw new Error(`no ${String(words)} on the console:\n${this.console.slice(-3000)}`);
+  async waitForConsole(pattern: RegExp): Promise<void> {
+    while (!pattern.test(this.console)) {
+      if (this.hasExited || this.isSilent) {
+        throw new Error(`no ${String(pattern)} on the console:\n${this.console.slice(-3000)}`);
       }
       await sleep(20);
     }
@@ -97,18 +97,18 @@ export class RunningBoot {
   /** Pulls the plug: nothing the machine holds in memory is written. */
   async powerOff(): Promise<void> {
     this.killAll();
-    await this.ended;
+    await this.exited;
   }
 
   /** Waits for the machine's own end; one that stands still is ended, and the console says so. */
-  async end(): Promise<void> {
-    while (!this.isEnded && !this.isSilent) {
-      await Promise.race([this.ended, sleep(1000)]);
+  async waitForExit(): Promise<void> {
+    while (!this.hasExited && !this.isSilent) {
+      await Promise.race([this.exited, sleep(1000)]);
     }
-    if (this.isEnded) return;
-    const words = `\nFAILED: silent for ${SILENCE_LIMIT_MS / 1000} s\n`;
-    this.console += words;
-    appendFileSync(this.log, words);
+    if (this.hasExited) return;
+    const message = `\nFAILED: silent for ${SILENCE_TIMEOUT_MS / 1000} s\n`;
+    this.console += message;
+    appendFileSync(this.logPath, message);
     await this.powerOff();
   }
 
@@ -124,24 +124,24 @@ export class RunningBoot {
 
 export class Guest {
   /** The host's folder that the guest sees as /host. */
-  readonly share: string;
+  readonly shareDir: string;
   /** What its own disk has beside the image. */
   readonly root: string;
-  private readonly folder: string;
-  private readonly log: string;
+  private readonly dir: string;
+  private readonly logPath: string;
   private readonly running = new Set<RunningBoot>();
   private readonly kernel: Kernel;
 
   /** `name` is of the log, too. dmiod is installed, not configured. */
   constructor(name: string, { legBytes = LEG_BYTES, kernel = 'newer' }: GuestOptions = {}) {
     this.kernel = kernel;
-    this.folder = mkdtempSync(join(process.env['DMIOD_VM_SCRATCH'] ?? tmpdir(), `${name}-`));
-    this.share = join(this.folder, 'host');
-    mkdirSync(this.share);
-    mkdirSync(LOG_FOLDER, { recursive: true });
-    this.log = join(LOG_FOLDER, `${name}.log`);
-    writeFileSync(this.log, '');
-    this.root = join(this.folder, 'root.cow');
+    this.dir = mkdtempSync(join(process.env['DMIOD_VM_SCRATCH'] ?? tmpdir(), `${name}-`));
+    this.shareDir = join(this.dir, 'host');
+    mkdirSync(this.shareDir);
+    mkdirSync(LOG_DIR, { recursive: true });
+    this.logPath = join(LOG_DIR, `${name}.log`);
+    writeFileSync(this.logPath, '');
+    this.root = join(this.dir, 'root.cow');
     if (existsSync(PREPARED)) copySparse(PREPARED, this.root);
     for (const leg of ['a', 'b']) this.makeDisk(leg, legBytes);
     this.makeDisk('log', LOG_BYTES);
@@ -155,12 +155,12 @@ export class Guest {
   }
 
   disk(name: string): string {
-    return join(this.folder, `${name}.img`);
+    return join(this.dir, `${name}.img`);
   }
 
   /** The package, as /host/dmiod.deb. */
   sharePackage(): void {
-    copySparse(PACKAGE, join(this.share, 'dmiod.deb'));
+    copySparse(PACKAGE, join(this.shareDir, 'dmiod.deb'));
   }
 
   /**
@@ -169,66 +169,66 @@ export class Guest {
    * guest minutes.
    */
   shareTree(): void {
-    const tree = join(this.share, 'tree');
+    const tree = join(this.shareDir, 'tree');
     mkdirSync(tree);
-    const left = new Set(['.git', 'var', 'node_modules', 'package.json']);
+    const excluded = new Set(['.git', 'var', 'node_modules', 'package.json']);
     for (const entry of readdirSync(ROOT)) {
-      if (!left.has(entry)) copySparse(join(ROOT, entry), join(tree, entry));
+      if (!excluded.has(entry)) copySparse(join(ROOT, entry), join(tree, entry));
     }
-    for (const folder of productionFolders()) {
-      mkdirSync(dirname(join(tree, folder)), { recursive: true });
-      copySparse(join(ROOT, folder), join(tree, folder));
+    for (const dir of listProductionPackages()) {
+      mkdirSync(dirname(join(tree, dir)), { recursive: true });
+      copySparse(join(ROOT, dir), join(tree, dir));
     }
     const manifest = readFileSync(join(ROOT, 'package.json'), 'utf8');
     const built = manifest.replace(/"build": "[^"]*"/, '"build": "true"');
     if (built === manifest) throw new Error('package.json has no script "build"');
     writeFileSync(join(tree, 'package.json'), built);
-    copySparse(process.execPath, join(this.share, 'node'));
+    copySparse(process.execPath, join(this.shareDir, 'node'));
     // npm says to what it runs where it is.
     const npm = process.env['npm_execpath'];
     if (npm === undefined) throw new Error('this is run by npm run test:vm, with npm_execpath set');
-    copySparse(dirname(dirname(realpathSync(npm))), join(this.share, 'npm'));
+    copySparse(dirname(dirname(realpathSync(npm))), join(this.shareDir, 'npm'));
   }
 
   /** Boots, runs the script as root, powers off. */
-  async boot(script: string, options: BootOptions = {}): Promise<Boot> {
+  async boot(script: string, options: BootOptions = {}): Promise<BootResult> {
     const boot = this.start(script, options);
-    await boot.end();
-    const rc = join(this.share, 'rc');
+    await boot.waitForExit();
+    const rc = join(this.shareDir, 'rc');
     const code = existsSync(rc) ? Number(readFileSync(rc, 'utf8')) : null;
     return { code, console: boot.console };
   }
 
   /** As `boot`; the caller ends it. */
   start(script: string, { memory = '768M', orderly = false }: BootOptions = {}): RunningBoot {
-    for (const name of ['rc', 'orderly']) rmSync(join(this.share, name), { force: true });
-    if (orderly) writeFileSync(join(this.share, 'orderly'), '');
-    writeFileSync(join(this.share, 'job.sh'), `${PRELUDE}\n${script}\n`);
-    appendFileSync(this.log, `\n===== boot =====\n${script}\n=====\n`);
-    const root = join(imageFolder(), 'root.img');
+    for (const name of ['rc', 'orderly']) rmSync(join(this.shareDir, name), { force: true });
+    if (orderly) writeFileSync(join(this.shareDir, 'orderly'), '');
+    writeFileSync(join(this.shareDir, 'job.sh'), `${PRELUDE}\n${script}\n`);
+    appendFileSync(this.logPath, `\n===== boot =====\n${script}\n=====\n`);
+    const root = join(imageDir(), 'root.img');
     const child = startKernel(this.kernel, [
       `ubd0=${this.root},${root}`,
       `ubdb=${this.disk('a')}`,
       `ubdc=${this.disk('b')}`,
       `ubdd=${this.disk('log')}`,
       `mem=${memory}`,
-      `uml_dir=${mkdtempSync(join(this.folder, 'uml-'))}`,
-      `guest.share=${this.share}`,
+      `uml_dir=${mkdtempSync(join(this.dir, 'uml-'))}`,
+      `guest.share=${this.shareDir}`,
     ]);
-    const boot = new RunningBoot(child, this.log);
+    const boot = new RunningBoot(child, this.logPath);
     this.running.add(boot);
     return boot;
   }
 
   /** Nothing runs any more, and nothing is left but the log. */
-  async remove(): Promise<void> {
+  async destroy(): Promise<void> {
     for (const boot of this.running) await boot.powerOff();
-    rmSync(this.folder, { recursive: true, force: true });
+    rmSync(this.dir, { recursive: true, force: true });
   }
 }
 
 /** The packages of node_modules that are not for development only. */
-function productionFolders(): readonly string[] {
+function listProductionPackages(): readonly string[] {
   const lock: unknown = JSON.parse(readFileSync(join(ROOT, 'package-lock.json'), 'utf8'));
   const { packages } = lock as { packages: Readonly<Record<string, { dev?: boolean }>> };
   return Object.entries(packages)

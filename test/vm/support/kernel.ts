@@ -5,31 +5,38 @@ import { existsSync, statfsSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 
-import { imageFolder } from './image.ts';
+import { imageDir } from './image.ts';
 
 /** `newer`: three times as fast, as long as Debian has it. */
 export type Kernel = 'newer' | 'debian 12';
 
 /** Two machines at a time, and room for others. */
-const MEMORY_FILES = 3 * 2 ** 30;
-const ALWAYS = ['root=/dev/ubda', 'rw', 'quiet', 'loglevel=4', 'con=null', 'con0=null,fd:1'];
-const SYSTEMD = [
+const MIN_SHM_BYTES = 3 * 2 ** 30;
+const KERNEL_ARGS = ['root=/dev/ubda', 'rw', 'quiet', 'loglevel=4', 'con=null', 'con0=null,fd:1'];
+const SYSTEMD_ARGS = [
   'systemd.unit=guest.target',
   'systemd.show_status=0',
   'systemd.default_timeout_start_sec=600',
 ];
 
 /** A machine that goes away with its processes: they are a group. `words`: its disks and what is its own. */
-export function startKernel(kernel: Kernel, words: readonly string[]): ChildProcess {
-  const image = imageFolder();
+export function startKernel(kernel: Kernel, args: readonly string[]): ChildProcess {
+  const image = imageDir();
   const isNewer = kernel === 'newer' && existsSync(join(image, 'newer'));
   return spawn(
     join(image, isNewer ? 'newer/linux.uml' : 'uml/usr/bin/linux.uml'),
-    [...words, ...ALWAYS, ...SYSTEMD, 'umid=u', 'panic=-1', ...(isNewer ? ['seccomp=on'] : [])],
+    [
+      ...args,
+      ...KERNEL_ARGS,
+      ...SYSTEMD_ARGS,
+      'umid=u',
+      'panic=-1',
+      ...(isNewer ? ['seccomp=on'] : []),
+    ],
     {
       // The newer one's loader and libc are named as seen from there.
       cwd: image,
-      env: { ...environment(), ...(isNewer ? { LD_LIBRARY_PATH: 'newer' } : {}) },
+      env: { ...buildEnvironment(), ...(isNewer ? { LD_LIBRARY_PATH: 'newer' } : {}) },
       stdio: ['ignore', 'pipe', 'pipe'],
       detached: true,
     },
@@ -40,14 +47,14 @@ export function startKernel(kernel: Kernel, words: readonly string[]): ChildProc
  * user-mode-linux keeps its memory in a file below TMPDIR; without one in /dev/shm, where it belongs. A container's
  * /dev/shm may be tiny, and a machine whose memory file cannot grow dies in the middle of its work.
  */
-function environment(): NodeJS.ProcessEnv {
-  const left = new Set(['TMPDIR', 'TMP', 'TEMP']);
-  const kept = Object.entries(process.env).filter(([name]) => !left.has(name));
-  return { ...Object.fromEntries(kept), ...(hasRoom('/dev/shm') ? {} : { TMPDIR: tmpdir() }) };
+function buildEnvironment(): NodeJS.ProcessEnv {
+  const excluded = new Set(['TMPDIR', 'TMP', 'TEMP']);
+  const kept = Object.entries(process.env).filter(([name]) => !excluded.has(name));
+  return { ...Object.fromEntries(kept), ...(hasFreeSpace('/dev/shm') ? {} : { TMPDIR: tmpdir() }) };
 }
 
-function hasRoom(folder: string): boolean {
-  if (!existsSync(folder)) return false;
-  const { bavail, bsize } = statfsSync(folder);
-  return bavail * bsize >= MEMORY_FILES;
+function hasFreeSpace(dir: string): boolean {
+  if (!existsSync(dir)) return false;
+  const { bavail, bsize } = statfsSync(dir);
+  return bavail * bsize >= MIN_SHM_BYTES;
 }

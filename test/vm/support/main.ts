@@ -6,40 +6,48 @@ import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 
 import { ROOT } from '../../support/root.ts';
-import { ensure } from '../../support/requirements.ts';
+import { ensureRequirements } from '../../support/requirements.ts';
 import type { Requirement } from '../../support/requirements.ts';
 
 const REQUIREMENTS: readonly Requirement[] = [
-  { command: 'mmdebstrap', debian: 'mmdebstrap', why: "makes the guest's root file system" },
-  { command: 'mke2fs', debian: 'e2fsprogs', why: 'makes its disk' },
-  { command: 'depmod', debian: 'kmod', why: "lists its kernel's modules" },
-  { command: 'gcc', debian: 'gcc', why: 'compiles ten lines for it' },
-  { command: 'dpkg-deb', debian: 'dpkg', why: 'builds the package that is installed in it' },
+  {
+    command: 'mmdebstrap',
+    debianPackage: 'mmdebstrap',
+    reason: "makes the guest's root file system",
+  },
+  { command: 'mke2fs', debianPackage: 'e2fsprogs', reason: 'makes its disk' },
+  { command: 'depmod', debianPackage: 'kmod', reason: "lists its kernel's modules" },
+  { command: 'gcc', debianPackage: 'gcc', reason: 'compiles ten lines for it' },
+  {
+    command: 'dpkg-deb',
+    debianPackage: 'dpkg',
+    reason: 'builds the package that is installed in it',
+  },
 ];
 
 mkdirSync(join(ROOT, 'var'), { recursive: true });
-const runFolder = mkdtempSync(join(ROOT, 'var/vm-run-'));
-process.env['DMIOD_VM_RUN'] = runFolder;
+const runDir = mkdtempSync(join(ROOT, 'var/vm-run-'));
+process.env['DMIOD_VM_RUN'] = runDir;
 /** Everything of this run that is temporary; what runs in it at the end was left by a test cut short. */
 const scratch = mkdtempSync(join(tmpdir(), 'dmiod-vm-'));
 process.env['DMIOD_VM_SCRATCH'] = scratch;
 process.on('exit', () => {
-  endMachines();
-  for (const folder of [runFolder, scratch]) rmSync(folder, { recursive: true, force: true });
+  killGuests();
+  for (const dir of [runDir, scratch]) rmSync(dir, { recursive: true, force: true });
 });
 /** The tests, once they run; they end their machines themselves. */
-let tests: ChildProcess | null = null;
+let jestProcess: ChildProcess | null = null;
 for (const signal of ['SIGTERM', 'SIGINT'] as const) {
   process.on(signal, () => {
-    if (tests === null) process.exit(1);
-    tests.kill(signal);
+    if (jestProcess === null) process.exit(1);
+    jestProcess.kill(signal);
   });
 }
 const { buildImage, buildPackage, copySparse, PACKAGE, PREPARED } = await import('./image.ts');
 const { Guest } = await import('./guest.ts');
 
 /** A machine is many processes, which outlive the test that was to end them. */
-function endMachines(): void {
+function killGuests(): void {
   for (const pid of readdirSync('/proc').filter((name) => /^\d+$/.test(name))) {
     try {
       const command = readFileSync(`/proc/${pid}/cmdline`, 'utf8');
@@ -51,7 +59,7 @@ function endMachines(): void {
 }
 
 /** Installs the package in the guest, as its owner would: every other guest begins with this one's disk. */
-async function prepare(): Promise<void> {
+async function prepareBaseDisk(): Promise<void> {
   const guest = new Guest('prepare');
   guest.sharePackage();
   const { code, console } = await guest.boot(
@@ -63,26 +71,26 @@ async function prepare(): Promise<void> {
   );
   if (code !== 0) throw new Error(`the package did not install:\n${console}`);
   copySparse(guest.root, PREPARED);
-  await guest.remove();
+  await guest.destroy();
 }
 
-const isReady = ensure(REQUIREMENTS, {
-  who: 'The tests on a real kernel need',
-  again: 'run npm run test:vm again',
+const isReady = ensureRequirements(REQUIREMENTS, {
+  subject: 'The tests on a real kernel need',
+  retryHint: 'run npm run test:vm again',
 });
 if (!isReady) process.exit(1);
 buildImage();
 console.log('installing the package in the guest');
 copyFileSync(buildPackage(), PACKAGE);
-await prepare();
+await prepareBaseDisk();
 
 const jest = join(ROOT, 'node_modules/jest/bin/jest.js');
 const flags = ['--experimental-vm-modules', '--disable-warning=ExperimentalWarning'];
-tests = spawn(process.execPath, [...flags, jest, ...process.argv.slice(2)], {
+jestProcess = spawn(process.execPath, [...flags, jest, ...process.argv.slice(2)], {
   cwd: ROOT,
   stdio: 'inherit',
   env: { ...process.env, DMIOD_TEST_TIER: 'vm' },
 });
-tests.on('close', (code) => {
+jestProcess.on('close', (code) => {
   process.exitCode = code ?? 1;
 });

@@ -3,14 +3,14 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../../core/base/prng.ts';
 import { Guest } from './guest.ts';
-import { acknowledged, found, INSTALL_WRITER } from './record-writer.ts';
+import { parseLastAcked, parseFoundCount, INSTALL_WRITER } from './record-writer.ts';
 
-interface Legs {
+interface PowerCutOptions {
   /** How often the plug is pulled in CI; `DMIOD_VM_CUTS` says otherwise. */
   readonly cuts: number;
   readonly log: 'core' | 'native';
   /** What the legs are, in words. */
-  readonly on: string;
+  readonly legKind: string;
   readonly a: string;
   readonly b: string;
 }
@@ -19,7 +19,7 @@ interface Legs {
  * Three times the whole device, twice as soon as it is there and once when nothing is in doubt: all alike. Legs take
  * turns in being read, and one more read in between makes the second time ask the other leg.
  */
-const NO_SECTOR_FLIPS = `
+const STABLE_READS_SCRIPT = `
   all() { dd if=/dev/nbd0 iflag=direct bs=1M status=none | sha256sum; }
   one=$(all)
   dd if=/dev/nbd0 iflag=direct bs=4096 count=1 of=/dev/null status=none
@@ -29,13 +29,13 @@ const NO_SECTOR_FLIPS = `
   [ "$one" = "$two" ] && [ "$two" = "$three" ] || { echo "FAILED: $one $two $three"; exit 1; }`;
 
 /** The scenario, as a test of the file that calls it. */
-export function itSurvivesPowerCuts({ cuts, log, on, a, b }: Legs): void {
-  const times = Number(process.env['DMIOD_VM_CUTS'] ?? cuts);
+export function itSurvivesPowerCuts({ cuts, log, legKind, a, b }: PowerCutOptions): void {
+  const cutCount = Number(process.env['DMIOD_VM_CUTS'] ?? cuts);
   let guest: Guest;
-  afterEach(() => guest.remove());
+  afterEach(() => guest.destroy());
 
-  const what = `${times} hard power-offs, ${log} log, legs in ${on}`;
-  it(`${what}: nothing fsynced is missing, no sector flips`, async () => {
+  const title = `${cutCount} hard power-offs, ${log} log, legs in ${legKind}`;
+  it(`${title}: nothing fsynced is missing, no sector flips`, async () => {
     const seed = Math.floor(Math.random() * 2 ** 31);
     process.stdout.write(`power-cut ${log} seed ${seed}\n`);
     const prng = new Prng(seed);
@@ -53,20 +53,20 @@ export function itSurvivesPowerCuts({ cuts, log, on, a, b }: Legs): void {
     expect(first.code).toBe(0);
 
     let acked = 0;
-    for (let cut = 1; cut <= times; cut += 1) {
-      const boot = guest.start(`${NO_SECTOR_FLIPS}
+    for (let cut = 1; cut <= cutCount; cut += 1) {
+      const boot = guest.start(`${STABLE_READS_SCRIPT}
         mount /dev/nbd0 /srv
         perl /root/writer.pl`);
-      await boot.until(/FOUND \d+|FAILED/);
+      await boot.waitForConsole(/FOUND \d+|FAILED/);
       expect(boot.console).not.toContain('FAILED');
-      expect([cut, found(boot.console) >= acked]).toEqual([cut, true]);
-      await boot.until(/ACK \d+/);
+      expect([cut, parseFoundCount(boot.console) >= acked]).toEqual([cut, true]);
+      await boot.waitForConsole(/ACK \d+/);
       await sleep(prng.below(1500));
       await boot.powerOff();
-      acked = Math.max(acked, acknowledged(boot.console));
+      acked = Math.max(acked, parseLastAcked(boot.console));
     }
-    process.stdout.write(`${log}: pulled the plug ${times} times, ${acked} records\n`);
-    const last = await guest.boot(`${NO_SECTOR_FLIPS}
+    process.stdout.write(`${log}: pulled the plug ${cutCount} times, ${acked} records\n`);
+    const last = await guest.boot(`${STABLE_READS_SCRIPT}
       mount /dev/nbd0 /srv
       perl /root/writer.pl check
       umount /srv
@@ -79,7 +79,7 @@ export function itSurvivesPowerCuts({ cuts, log, on, a, b }: Legs): void {
     expect(last.code).toBe(0);
     if (log === 'native')
       expect(last.console).toMatch(/: [1-9]\S* .* covered by checksums, no corruption/);
-    expect(found(last.console)).toBeGreaterThanOrEqual(acked);
-    expect(acked).toBeGreaterThan(times);
+    expect(parseFoundCount(last.console)).toBeGreaterThanOrEqual(acked);
+    expect(acked).toBeGreaterThan(cutCount);
   });
 }

@@ -24,12 +24,12 @@ ${WRITER}
 W`;
 
 /** The last record whose fsync had returned; 0: none. */
-export function acknowledged(console: string): number {
-  const told = [...console.matchAll(/^ACK (\d+)\r?$/gm)].map((match) => Number(match[1]));
-  return Math.max(0, ...told);
+export function parseLastAcked(console: string): number {
+  const acked = [...console.matchAll(/^ACK (\d+)\r?$/gm)].map((match) => Number(match[1]));
+  return Math.max(0, ...acked);
 }
 
 /** How many whole records the writer found before it wrote. */
-export function found(console: string): number {
+export function parseFoundCount(console: string): number {
   return Number(/FOUND (\d+)/.exec(console)?.[1]);
 }

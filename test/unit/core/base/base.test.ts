@@ -4,7 +4,7 @@ import { Pool } from '../../../../core/base/pool.ts';
 import { Prng } from '../../../../core/base/prng.ts';
 import { Ring } from '../../../../core/base/ring.ts';
 import {
-  bytesOfSectors,
+  sectorsToBytes,
   formatBytes,
   isPowerOfTwo,
   MAX_SECTORS,
@@ -56,16 +56,16 @@ describe(`ErrorBits (seed ${SEED})`, () => {
 
 describe('Pool', () => {
   it('makes its reserve at once, more on demand, never more than its limit', () => {
-    let made = 0;
-    const pool = new Pool(2, 4, () => ({ id: (made += 1) }));
-    expect(made).toBe(2);
+    let createdCount = 0;
+    const pool = new Pool(2, 4, () => ({ id: (createdCount += 1) }));
+    expect(createdCount).toBe(2);
     const items = [pool.get(), pool.get(), pool.get(), pool.get()];
-    expect([made, pool.inUse, pool.isEmpty, pool.get()]).toEqual([4, 4, true, undefined]);
+    expect([createdCount, pool.inUse, pool.isEmpty, pool.get()]).toEqual([4, 4, true, undefined]);
     expect(new Set(items).size).toBe(4);
     for (const item of items) if (item !== undefined) pool.put(item);
     expect([pool.inUse, pool.isEmpty]).toEqual([0, false]);
     expect(items).toContain(pool.get());
-    expect(made).toBe(4);
+    expect(createdCount).toBe(4);
   });
 });
 
@@ -166,8 +166,8 @@ describe('units', () => {
   });
 
   it('turns sectors into bytes exactly, up to the last', () => {
-    expect(bytesOfSectors(MAX_SECTORS)).toBeLessThanOrEqual(Number.MAX_SAFE_INTEGER);
-    expect(sectorsFloor(bytesOfSectors(MAX_SECTORS))).toBe(MAX_SECTORS);
+    expect(sectorsToBytes(MAX_SECTORS)).toBeLessThanOrEqual(Number.MAX_SAFE_INTEGER);
+    expect(sectorsFloor(sectorsToBytes(MAX_SECTORS))).toBe(MAX_SECTORS);
     expect([sectorsFloor(1023), sectorsCeil(1), sectorsCeil(512), sectorsCeil(0)]).toEqual([
       1, 1, 1, 0,
     ]);
@@ -175,7 +175,7 @@ describe('units', () => {
 
   it('knows powers of two', () => {
     expect([1, 2, 512, 2 ** 40, 2 ** 52].every(isPowerOfTwo)).toBe(true);
-    const others = [0, -2, 3, 1.5, 2 ** 40 + 1, 2 ** 52 - 1, 2 ** 53 - 1, NaN, Infinity];
-    expect(others.filter(isPowerOfTwo)).toEqual([]);
+    const nonPowers = [0, -2, 3, 1.5, 2 ** 40 + 1, 2 ** 52 - 1, 2 ** 53 - 1, NaN, Infinity];
+    expect(nonPowers.filter(isPowerOfTwo)).toEqual([]);
   });
 });

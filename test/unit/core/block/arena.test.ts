@@ -1,12 +1,12 @@
 // The buddy allocator and its line of waiters.
 import { Prng } from '../../../../core/base/prng.ts';
-import { Arena, NO_SLOT, SlotWait } from '../../../../core/block/arena.ts';
+import { Arena, NO_SLOT, SlotRequest } from '../../../../core/block/arena.ts';
 import { createManualLoop, runUntilIdle } from '../../../support/fakes/manual-loop.ts';
 
 const KIB = 1024;
 const MIB = 1024 * KIB;
 
-function arenaOf(bytes: number): Arena {
+function createArena(bytes: number): Arena {
   return new Arena(new Uint8Array(bytes), createManualLoop());
 }
 
@@ -17,9 +17,9 @@ describe('slots', () => {
     [4 * KIB + 1, 8 * KIB],
     [100 * KIB, 128 * KIB],
     [MIB, MIB],
-  ])('of %d bytes have %d, and are aligned to that', (asked, length) => {
-    const arena = arenaOf(MIB);
-    const slot = arena.allocate(asked);
+  ])('of %d bytes have %d, and are aligned to that', (requestedBytes, length) => {
+    const arena = createArena(MIB);
+    const slot = arena.allocate(requestedBytes);
     expect(arena.slotBytes(slot)).toBe(length);
     expect(slot % length).toBe(0);
     expect(arena.usedBytes).toBe(length);
@@ -28,7 +28,7 @@ describe('slots', () => {
   });
 
   it('are refused when they could never be, and NO_SLOT when they cannot be now', () => {
-    const arena = arenaOf(MIB);
+    const arena = createArena(MIB);
     expect(() => arena.allocate(MIB + 1)).toThrow('invalid allocation length');
     expect(() => arena.allocate(0)).toThrow('invalid allocation length');
     const small = arena.allocate(1);
@@ -38,7 +38,7 @@ describe('slots', () => {
   });
 
   it('of an empty arena begin at its start, whatever was there before', () => {
-    const arena = arenaOf(MIB);
+    const arena = createArena(MIB);
     for (const length of [4 * KIB, 4 * KIB, MIB, 8 * KIB, 8 * KIB]) {
       expect(arena.allocate(length)).toBe(0);
       expect([arena.slotBytes(0), arena.usedBytes]).toEqual([length, length]);
@@ -48,7 +48,7 @@ describe('slots', () => {
   });
 
   it('are given back once, and only by their start', () => {
-    const arena = arenaOf(MIB);
+    const arena = createArena(MIB);
     const slot = arena.allocate(8 * KIB);
     expect(() => arena.release(slot + 4 * KIB)).toThrow('not a slot');
     arena.release(slot);
@@ -58,27 +58,27 @@ describe('slots', () => {
   it('never overlap, and join again to the whole arena', () => {
     const seed = 20261122;
     const prng = new Prng(seed);
-    const arena = arenaOf(4 * MIB);
-    const held = new Map<number, number>();
+    const arena = createArena(4 * MIB);
+    const allocated = new Map<number, number>();
     for (let step = 0; step < 20_000; step += 1) {
-      if (prng.ratio(held.size, 200)) {
-        const slot = prng.pick([...held.keys()]);
+      if (prng.ratio(allocated.size, 200)) {
+        const slot = prng.pick([...allocated.keys()]);
         arena.release(slot);
-        held.delete(slot);
+        allocated.delete(slot);
         continue;
       }
       const slot = arena.allocate(2 ** prng.between(8, 19));
-      if (slot !== NO_SLOT) held.set(slot, arena.slotBytes(slot));
-      if (step % 500 === 0) expectDisjoint(held, seed);
+      if (slot !== NO_SLOT) allocated.set(slot, arena.slotBytes(slot));
+      if (step % 500 === 0) expectDisjoint(allocated, seed);
     }
-    for (const slot of held.keys()) arena.release(slot);
+    for (const slot of allocated.keys()) arena.release(slot);
     expect(arena.allocate(4 * MIB)).toBe(0);
   });
 });
 
-function expectDisjoint(held: ReadonlyMap<number, number>, seed: number): void {
+function expectDisjoint(allocated: ReadonlyMap<number, number>, seed: number): void {
   let end = 0;
-  for (const [slot, length] of [...held].sort(([a], [b]) => a - b)) {
+  for (const [slot, length] of [...allocated].sort(([a], [b]) => a - b)) {
     if (slot < end) throw new Error(`seed ${seed}: two slots overlap at ${slot}`);
     end = slot + length;
   }
@@ -87,12 +87,12 @@ function expectDisjoint(held: ReadonlyMap<number, number>, seed: number): void {
 
 describe('the line', () => {
   class Waiter {
-    readonly wait = new SlotWait();
+    readonly wait = new SlotRequest();
     slot = NO_SLOT;
 
     constructor(arena: Arena, lengthBytes: number, granted: Waiter[]) {
       this.wait.owner = {
-        slotGranted: (wait) => {
+        onSlotGranted: (wait) => {
           this.slot = wait.slot;
           granted.push(this);
         },
@@ -142,9 +142,9 @@ describe('the line', () => {
 
 describe('memory set aside', () => {
   /** A wait in the line, and where its slot is when it has one. */
-  function waitFor(arena: Arena, bytes: number): SlotWait {
-    const wait = new SlotWait();
-    wait.owner = { slotGranted: () => undefined };
+  function enqueueWait(arena: Arena, bytes: number): SlotRequest {
+    const wait = new SlotRequest();
+    wait.owner = { onSlotGranted: () => undefined };
     arena.wait(wait, bytes);
     return wait;
   }
@@ -154,17 +154,17 @@ describe('memory set aside', () => {
     const arena = new Arena(new Uint8Array(64 * KIB), loop);
     const half = arena.allocate(32 * KIB);
     const quarter = arena.allocate(16 * KIB);
-    const late = arena.allocate(4 * KIB);
+    const quarantined = arena.allocate(4 * KIB);
     // The half will come back, but not before who lost his 4 KiB has others.
-    const big = waitFor(arena, 32 * KIB);
-    arena.setAside(late);
+    const big = enqueueWait(arena, 32 * KIB);
+    arena.quarantine(quarantined);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);
-    const first = arena.allocateAhead(4 * KIB);
+    const first = arena.allocatePriority(4 * KIB);
     expect(first).not.toBe(NO_SLOT);
-    const rest = arena.allocateAhead(8 * KIB);
-    const second = new SlotWait();
-    second.isAhead = true;
-    second.owner = { slotGranted: () => undefined };
+    const rest = arena.allocatePriority(8 * KIB);
+    const second = new SlotRequest();
+    second.hasPriority = true;
+    second.owner = { onSlotGranted: () => undefined };
     arena.wait(second, 4 * KIB);
     runUntilIdle(loop);
     expect([big.queued, second.queued]).toEqual([true, true]);
@@ -179,37 +179,37 @@ describe('memory set aside', () => {
   it('bars who needs it, and nobody behind him', () => {
     const loop = createManualLoop();
     const arena = new Arena(new Uint8Array(64 * KIB), loop);
-    const late = arena.allocate(4 * KIB);
-    const whole = waitFor(arena, 64 * KIB);
-    const small = waitFor(arena, 4 * KIB);
+    const quarantined = arena.allocate(4 * KIB);
+    const wholeArena = enqueueWait(arena, 64 * KIB);
+    const small = enqueueWait(arena, 4 * KIB);
     runUntilIdle(loop);
     // What is under way ends, so the line is strict.
-    expect([whole.queued, small.queued]).toEqual([true, true]);
+    expect([wholeArena.queued, small.queued]).toEqual([true, true]);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);
-    arena.setAside(late);
+    arena.quarantine(quarantined);
     runUntilIdle(loop);
-    expect([whole.queued, small.queued]).toEqual([true, false]);
+    expect([wholeArena.queued, small.queued]).toEqual([true, false]);
     const next = arena.allocate(4 * KIB);
     expect(next).not.toBe(NO_SLOT);
-    expect(arena.asideBytes).toBe(4 * KIB);
+    expect(arena.quarantinedBytes).toBe(4 * KIB);
     // A half is free of it: that is only a matter of time.
     arena.release(small.slot);
     arena.release(next);
     const half = arena.allocate(32 * KIB);
     expect(half).not.toBe(NO_SLOT);
-    const other = waitFor(arena, 32 * KIB);
+    const other = enqueueWait(arena, 32 * KIB);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);
     arena.release(half);
     runUntilIdle(loop);
     expect(other.queued).toBe(false);
     // It is back: who kept his place is first again.
-    arena.release(late);
-    expect(arena.asideBytes).toBe(0);
+    arena.release(quarantined);
+    expect(arena.quarantinedBytes).toBe(0);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);
     arena.release(other.slot);
     runUntilIdle(loop);
-    expect(whole.queued).toBe(false);
-    arena.release(whole.slot);
+    expect(wholeArena.queued).toBe(false);
+    arena.release(wholeArena.slot);
     expect(arena.usedBytes).toBe(0);
   });
 });

@@ -12,7 +12,7 @@ describe('stackLimits', () => {
       discardZeroes: false,
       maxDiscardSectors: 0,
       slowZeroes: false,
-      syncSaysNoSpace: false,
+      flushMayReturnEnospc: false,
       readOnly: true,
     });
     expect(stackLimits([{ ...a, slowZeroes: true }, b]).slowZeroes).toBe(true);
@@ -24,13 +24,13 @@ describe('Loop', () => {
     let wakes = 0;
     const loop = new Loop({ wake: () => (wakes += 1), block: () => false });
     const order: string[] = [];
-    const again = { complete: () => order.push('again') };
+    const deferredAgain = { complete: () => order.push('again') };
     const first = {
       complete: () => {
         order.push('first');
         expect(loop.isRunning).toBe(true);
         expect(loop.run()).toBe(0);
-        loop.defer(again);
+        loop.defer(deferredAgain);
       },
     };
     loop.defer(first);

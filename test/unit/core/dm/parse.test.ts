@@ -3,7 +3,7 @@ import { escapeWord, splitWords } from '../../../../core/dm/args.ts';
 import { formatTable, parseTable } from '../../../../core/dm/parse.ts';
 import { TableError } from '../../../../core/dm/target.ts';
 import { createManualLoop } from '../../../support/fakes/manual-loop.ts';
-import { mapDevice } from '../../../support/fakes/mapped-device.ts';
+import { createMappedDevice } from '../../../support/fakes/mapped-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 import { INVALID, VALID } from './tables.ts';
 
@@ -24,9 +24,9 @@ function hugeDevices(text: string) {
 describe('parseTable', () => {
   it.each(Object.entries(VALID))('reads %s, and formatTable gives it back', (_name, texts) => {
     const [text, formatted] = texts;
-    const { table } = mapDevice(text, hugeDevices(text));
+    const { table } = createMappedDevice(text, hugeDevices(text));
     expect(formatTable(table)).toBe(formatted);
-    const again = mapDevice(formatted, hugeDevices(formatted));
+    const again = createMappedDevice(formatted, hugeDevices(formatted));
     expect(formatTable(again.table)).toBe(formatted);
   });
 
@@ -81,11 +81,11 @@ describe('buildTable', () => {
     ['0 9 zero\n9 8 linear blocks 0', 'line 1: start and length must be multiples of 8 sectors'],
     ['0 12 linear blocks 0', 'line 1: start and length must be multiples of 8 sectors'],
   ])('refuses %j', (text, message) => {
-    expect(() => mapDevice(text, { loop, devices })).toThrow(TableError);
-    expect(() => mapDevice(text, { loop, devices })).toThrow(message);
+    expect(() => createMappedDevice(text, { loop, devices })).toThrow(TableError);
+    expect(() => createMappedDevice(text, { loop, devices })).toThrow(message);
   });
 
   it('takes a device to its last sector', () => {
-    expect(mapDevice('0 60 linear disk 4', { loop, devices }).sectors).toBe(60);
+    expect(createMappedDevice('0 60 linear disk 4', { loop, devices }).sectors).toBe(60);
   });
 });

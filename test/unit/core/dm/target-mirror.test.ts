@@ -5,7 +5,7 @@ import {
   parseMirrorArgs,
   withMirrorLegs,
 } from '../../../../core/dm/target-mirror.ts';
-import type { MirrorParts } from '../../../../core/dm/target-mirror.ts';
+import type { MirrorTargetConfig } from '../../../../core/dm/target-mirror.ts';
 import { parseTable } from '../../../../core/dm/parse.ts';
 import { TableError } from '../../../../core/dm/target.ts';
 
@@ -22,7 +22,7 @@ describe('a mirror line', () => {
     expect(parse('core 2 1024 nosync 2 /dev/a 0 /dev/b 8 1 handle_errors')).toEqual({
       logType: 'core',
       logDevice: null,
-      metadataFolder: null,
+      metadataDir: null,
       regionSectors: 1024,
       sync: 'nosync',
       legs: [
@@ -99,7 +99,7 @@ describe('a mirror line', () => {
   });
 
   it('names its devices with their parts, a log last, and is built with its own part', () => {
-    const built: MirrorParts[] = [];
+    const built: MirrorTargetConfig[] = [];
     const type = createMirrorTargetType((parts) => {
       built.push(parts);
       throw new Error('built');

@@ -1,11 +1,11 @@
 import fs from 'node:fs';
 import { join } from 'node:path';
-import { deviceNumber } from '../../../../daemon/fsio/block-device-info.ts';
-import { checkDistinct, openFileDevice } from '../../../../daemon/fsio/open-file.ts';
+import { formatDeviceNumber } from '../../../../daemon/fsio/block-device-info.ts';
+import { checkDistinctFiles, openFileDevice } from '../../../../daemon/fsio/open-file.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { suite } from '../../../conformance/block-device.ts';
 import { describeAsRoot, runProgram } from '../../../support/process/root-only.ts';
-import { tempDirectory } from '../../../support/util/temp-dir.ts';
+import { createTempDir } from '../../../support/util/temp-dir.ts';
 
 describe('deviceNumber', () => {
   it.each([
@@ -15,12 +15,12 @@ describe('deviceNumber', () => {
     [0x100800n, '8:256'],
     [0x12300000n | 0x0801n, '8:74497'],
   ])('splits %i as %s', (rdev, name) => {
-    expect(deviceNumber(rdev)).toBe(name);
+    expect(formatDeviceNumber(rdev)).toBe(name);
   });
 });
 
 describeAsRoot('a loop device', () => {
-  const directory = tempDirectory();
+  const directory = createTempDir();
   const image = join(directory, 'image');
   const loop = createNodeLoop();
   const options = { loop, readOnly: false, exclusive: true };
@@ -59,7 +59,7 @@ describeAsRoot('a loop device', () => {
     const { rdev } = fs.statSync(path);
     const node = join(directory, 'node');
     runProgram('mknod', node, 'b', String(rdev >> 8), String(rdev & 0xff));
-    await expect(checkDistinct([path, node])).rejects.toMatchObject({ code: 'same-file' });
+    await expect(checkDistinctFiles([path, node])).rejects.toMatchObject({ code: 'same-file' });
     const device = await openFileDevice(path, options);
     const message = `${node} is already in use by this daemon as ${path}`;
     await expect(openFileDevice(node, options)).rejects.toMatchObject({ code: 'busy', message });
@@ -72,9 +72,9 @@ describeAsRoot('a loop device', () => {
     fs.mkdirSync(mount);
     runProgram('mount', path, mount);
     try {
-      const sentence = `${path} is in use by the system, for example as a mounted filesystem`;
-      const refusal = { code: 'busy', message: sentence };
-      await expect(openFileDevice(path, options)).rejects.toMatchObject(refusal);
+      const message = `${path} is in use by the system, for example as a mounted filesystem`;
+      const expectedError = { code: 'busy', message };
+      await expect(openFileDevice(path, options)).rejects.toMatchObject(expectedError);
     } finally {
       runProgram('umount', mount);
     }
@@ -83,8 +83,8 @@ describeAsRoot('a loop device', () => {
   it('is refused for writing when it is read-only', async () => {
     runProgram('blockdev', '--setro', path);
     try {
-      const refusal = { code: 'read-only', message: `${path} is a read-only device` };
-      await expect(openFileDevice(path, options)).rejects.toMatchObject(refusal);
+      const expectedError = { code: 'read-only', message: `${path} is a read-only device` };
+      await expect(openFileDevice(path, options)).rejects.toMatchObject(expectedError);
       const device = await openFileDevice(path, { ...options, readOnly: true });
       await device.close();
     } finally {

@@ -4,20 +4,20 @@ import { join } from 'node:path';
 
 import { DEFAULT_LIMITS } from '../../../../core/block/limits.ts';
 import { Export } from '../../../../core/export/export.ts';
-import { planOf } from '../../../../daemon/config/devices.ts';
-import { deviceNumber } from '../../../../daemon/fsio/block-device-info.ts';
-import { DiskWrites } from '../../../../daemon/fsio/disk-write-counter.ts';
+import { resolveStartSource } from '../../../../daemon/config/devices.ts';
+import { formatDeviceNumber } from '../../../../daemon/fsio/block-device-info.ts';
+import { DiskWriteCounter } from '../../../../daemon/fsio/disk-write-counter.ts';
 import { UringDevice } from '../../../../daemon/uring/engine.ts';
-import { managerOn } from '../../../support/daemon/device-manager.ts';
-import { tempDirectory } from '../../../support/util/temp-dir.ts';
-import { pollingPlane } from '../../../support/uring/data-plane.ts';
+import { createDeviceManager } from '../../../support/daemon/device-manager.ts';
+import { createTempDir } from '../../../support/util/temp-dir.ts';
+import { startPollingPlane } from '../../../support/uring/data-plane.ts';
 
 it('counts the writes, discards and flushes that the disk below a file has ended', () => {
-  const folder = tempDirectory();
+  const dir = createTempDir();
   const fd = openSync('/dev/null', 'r');
-  const sys = join(folder, deviceNumber(statSync('/dev/null', { bigint: true }).dev));
+  const sys = join(dir, formatDeviceNumber(statSync('/dev/null', { bigint: true }).dev));
   mkdirSync(sys);
-  const writes = new DiskWrites(fd, folder);
+  const writes = new DiskWriteCounter(fd, dir);
   writeFileSync(join(sys, 'stat'), '1 0 0 0 20 0 0 0 0 0 0 300 0 0 0 4000 0\n');
   const before = writes.count();
   writeFileSync(join(sys, 'stat'), '9 9 9 9 21 9 9 9 9 9 9 300 9 9 9 4001 9\n');
@@ -27,30 +27,32 @@ it('counts the writes, discards and flushes that the disk below a file has ended
 
 it('stands still where nobody counts them, as of a network or memory', () => {
   const fd = openSync('/dev/null', 'r');
-  expect(new DiskWrites(fd).count()).toBe(0);
+  expect(new DiskWriteCounter(fd).count()).toBe(0);
   closeSync(fd);
 });
 
 it('is asked through the legs of a mirror, on both engines', async () => {
-  const folder = tempDirectory();
-  const legs = ['a', 'b'].map((name) => join(folder, name));
+  const dir = createTempDir();
+  const legs = ['a', 'b'].map((name) => join(dir, name));
   for (const leg of legs) writeFileSync(leg, Buffer.alloc(2 ** 20));
-  const fd = openSync(join(folder, 'a'), 'r+');
+  const fd = openSync(join(dir, 'a'), 'r+');
   // Nobody counts them where the folder is in memory.
-  const isCounted = new DiskWrites(fd).count() > 0;
+  const isCounted = new DiskWriteCounter(fd).count() > 0;
 
-  const manager = managerOn(null);
+  const manager = createDeviceManager(null);
   const config = { mirror: legs, log: 'core', 'assume-clean': true };
-  const { device: mirror } = await manager.create(planOf('m', config, undefined) as never);
+  const { device: mirror } = await manager.create(
+    resolveStartSource('m', config, undefined) as never,
+  );
   expect(manager.progress() > 0).toBe(isCounted);
   if (!(mirror.exported instanceof Export)) throw new Error('it lives in another thread');
   // As another mirror asks that stands on this one.
   expect((mirror.exported.device.progress?.() ?? 0) > 0).toBe(isCounted);
   await manager.stopAll(0);
 
-  const { plane, stop } = pollingPlane();
-  const facts = { sectors: 2048, limits: DEFAULT_LIMITS, direct: false };
-  const device = new UringDevice(plane.engine, { name: 'a', fd, ...facts });
+  const { plane, stop } = startPollingPlane();
+  const info = { sectors: 2048, limits: DEFAULT_LIMITS, direct: false };
+  const device = new UringDevice(plane.engine, { name: 'a', fd, ...info });
   expect(device.progress() > 0).toBe(isCounted);
   await stop();
   closeSync(fd);

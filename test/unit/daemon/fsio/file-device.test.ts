@@ -2,49 +2,51 @@ import fs from 'node:fs';
 import { join } from 'node:path';
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { Prng } from '../../../../core/base/prng.ts';
-import { bytesOfSectors } from '../../../../core/base/units.ts';
+import { sectorsToBytes } from '../../../../core/base/units.ts';
 import { REQ_FLAG, REQ_OP } from '../../../../core/block/op.ts';
 import { openFileDevice } from '../../../../daemon/fsio/open-file.ts';
 import type { FileDevice } from '../../../../daemon/fsio/file-device.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
-import { FALLOC, systemCalls, type SystemCalls } from '../../../../daemon/os/syscalls.ts';
-import { Bench } from '../../../conformance/harness.ts';
-import { overlaps } from '../../../conformance/checks.ts';
-import { checksFor, runCheck, SEED } from '../../../conformance/block-device.ts';
+import { FALLOC_FL, systemCalls, type SystemCalls } from '../../../../daemon/os/syscalls.ts';
+import { DeviceHarness } from '../../../conformance/harness.ts';
+import { checkOverlappingWrites } from '../../../conformance/checks.ts';
+import { selectChecks, runCheck, SEED } from '../../../conformance/block-device.ts';
 import type { DeviceFactory } from '../../../conformance/block-device.ts';
 import { collectGarbage } from '../../../support/util/allocations.ts';
-import { tempDirectory } from '../../../support/util/temp-dir.ts';
+import { createTempDir } from '../../../support/util/temp-dir.ts';
 
 const SECTORS = 1024;
-const directory = tempDirectory();
-let files = 0;
+const directory = createTempDir();
+let fileCount = 0;
 
-const PUNCH = FALLOC.PUNCH_HOLE | FALLOC.KEEP_SIZE;
-const ZERO_RANGE = FALLOC.ZERO_RANGE | FALLOC.KEEP_SIZE;
+const PUNCH = FALLOC_FL.PUNCH_HOLE | FALLOC_FL.KEEP_SIZE;
+const ZERO_RANGE = FALLOC_FL.ZERO_RANGE | FALLOC_FL.KEEP_SIZE;
 
 async function openNew(syscalls?: SystemCalls): Promise<FileDevice> {
-  files += 1;
-  return openFileDevice(join(directory, `leg-${files}.img`), {
+  fileCount += 1;
+  return openFileDevice(join(directory, `leg-${fileCount}.img`), {
     loop: createNodeLoop(),
     readOnly: false,
     exclusive: true,
-    create: { sizeBytes: bytesOfSectors(SECTORS) },
+    create: { sizeBytes: sectorsToBytes(SECTORS) },
     ...(syscalls === undefined ? {} : { syscalls }),
   });
 }
 
 /** The real calls, but fallocate with a mode in `missing` is not supported. */
-function syscallsWithout(missing: readonly number[], asked: number[] = []): SystemCalls {
+function syscallsWithout(unsupported: readonly number[], modes: number[] = []): SystemCalls {
   const real = systemCalls();
   return {
     ...real,
     fallocate: (fd, mode, offset, length) => {
-      asked.push(mode);
-      return missing.includes(mode) ? ERRNO.EOPNOTSUPP : real.fallocate(fd, mode, offset, length);
+      modes.push(mode);
+      return unsupported.includes(mode)
+        ? ERRNO.EOPNOTSUPP
+        : real.fallocate(fd, mode, offset, length);
     },
     fallocateAsync: (fd, mode, offset, length, done) => {
-      asked.push(mode);
-      if (missing.includes(mode)) setImmediate(done, ERRNO.EOPNOTSUPP);
+      modes.push(mode);
+      if (unsupported.includes(mode)) setImmediate(done, ERRNO.EOPNOTSUPP);
       else real.fallocateAsync(fd, mode, offset, length, done);
     },
   };
@@ -53,10 +55,10 @@ function syscallsWithout(missing: readonly number[], asked: number[] = []): Syst
 type AnyCall = (...args: unknown[]) => unknown;
 
 /** The calls of node:fs that a test puts something else in the place of. */
-const REPLACED = ['read', 'write', 'readv', 'writev', 'fdatasync'] as const;
-type Calls = Record<(typeof REPLACED)[number], AnyCall>;
+const MOCKED_CALLS = ['read', 'write', 'readv', 'writev', 'fdatasync'] as const;
+type Calls = Record<(typeof MOCKED_CALLS)[number], AnyCall>;
 const calls = fs as unknown as Calls;
-const real = Object.fromEntries(REPLACED.map((name) => [name, calls[name]])) as Calls;
+const real = Object.fromEntries(MOCKED_CALLS.map((name) => [name, calls[name]])) as Calls;
 
 afterEach(() => {
   Object.assign(fs, real);
@@ -70,7 +72,7 @@ describe('transfers', () => {
   const supports = { storesData: true, startsZeroed: true, readOnly: false, sync: false };
 
   /** A kernel that moves a part of what it is asked for, or is interrupted. */
-  function moveInParts(prng: Prng): void {
+  function injectShortTransfers(prng: Prng): void {
     const interrupted = (): Error =>
       Object.assign(new Error('EINTR'), { errno: -4, code: 'EINTR' });
     for (const name of ['read', 'write'] as const) {
@@ -83,9 +85,9 @@ describe('transfers', () => {
     for (const name of ['readv', 'writev'] as const) {
       calls[name] = (fd, views, ...rest) => {
         const pieces = views as Uint8Array[];
-        const whole = prng.below(pieces.length);
-        const parts = pieces.slice(0, whole);
-        const last = pieces[whole];
+        const fullCount = prng.below(pieces.length);
+        const parts = pieces.slice(0, fullCount);
+        const last = pieces[fullCount];
         if (last !== undefined) parts.push(last.subarray(0, prng.between(1, last.length)));
         return real[name](fd, parts, ...rest);
       };
@@ -93,10 +95,10 @@ describe('transfers', () => {
   }
 
   // A write in two parts may meet another in the middle of a sector: only that check must not run.
-  const checks = checksFor(supports).filter(({ run }) => run !== overlaps);
+  const checks = selectChecks(supports).filter(({ run }) => run !== checkOverlappingWrites);
   for (const check of checks) {
     it(`${check.name}, when the kernel moves less than asked for (seed ${SEED})`, async () => {
-      moveInParts(new Prng(SEED));
+      injectShortTransfers(new Prng(SEED));
       await runCheck(check, file, supports);
     });
   }
@@ -104,11 +106,15 @@ describe('transfers', () => {
   it('ends a READ behind the end of a file that was cut with ENXIO', async () => {
     const device = await openNew();
     fs.truncateSync(device.name, 4096);
-    const bench = new Bench(device);
+    const harness = new DeviceHarness(device);
     const bytes = new Uint8Array(8192);
-    await bench.expect(ERRNO.OK, 'a READ before the cut', { op: REQ_OP.READ, sectors: 8, bytes });
+    await harness.expectErrno(ERRNO.OK, 'a READ before the cut', {
+      op: REQ_OP.READ,
+      sectors: 8,
+      bytes,
+    });
     const across = { op: REQ_OP.READ, sector: 4, sectors: 8, bytes };
-    await bench.expect(ERRNO.ENXIO, 'a READ across it', across);
+    await harness.expectErrno(ERRNO.ENXIO, 'a READ across it', across);
     await device.close();
   });
 
@@ -120,9 +126,9 @@ describe('transfers', () => {
     fs.unlinkSync(`${device.name}.twin`);
     expect(device.isDeleted()).toBe(true);
     const options = { loop: createNodeLoop(), readOnly: false, exclusive: false };
-    const nameless = await openFileDevice(`/proc/self/fd/${device.fd}`, options);
-    expect(nameless.isDeleted()).toBe(false);
-    await nameless.close();
+    const unlinked = await openFileDevice(`/proc/self/fd/${device.fd}`, options);
+    expect(unlinked.isDeleted()).toBe(false);
+    await unlinked.close();
     await device.close();
     expect(device.isDeleted()).toBe(false);
   });
@@ -135,9 +141,9 @@ describe('transfers', () => {
     calls.write = (...args) => setImmediate(args[5] as AnyCall, error);
     const device = await openNew();
     const write = { op: REQ_OP.WRITE, sectors: 1, bytes: new Uint8Array(512) };
-    const bench = new Bench(device);
-    await bench.expect(errno, 'a WRITE', write);
-    await bench.expect(errno, 'a WRITE with FUA', { ...write, flags: REQ_FLAG.FUA });
+    const harness = new DeviceHarness(device);
+    await harness.expectErrno(errno, 'a WRITE', write);
+    await harness.expectErrno(errno, 'a WRITE with FUA', { ...write, flags: REQ_FLAG.FUA });
     await device.close();
   });
 });
@@ -146,7 +152,7 @@ describe('syncs', () => {
   type SyncDone = (error: NodeJS.ErrnoException | null) => void;
 
   /** Catches the calls of fdatasync; a test ends them when it likes. */
-  function catchSyncs(): SyncDone[] {
+  function interceptSyncs(): SyncDone[] {
     const syncs: SyncDone[] = [];
     calls.fdatasync = (_fd, done) => syncs.push(done as SyncDone);
     return syncs;
@@ -154,167 +160,180 @@ describe('syncs', () => {
 
   it('are shared by all that wait when one begins, and by none that comes later', async () => {
     const device = await openNew();
-    const bench = new Bench(device);
-    const syncs = catchSyncs();
-    const first = bench.submit(bench.bio({ op: REQ_OP.FLUSH }));
-    const later = Array.from({ length: 50 }, () => bench.submit(bench.bio({ op: REQ_OP.FLUSH })));
+    const harness = new DeviceHarness(device);
+    const syncs = interceptSyncs();
+    const first = harness.submit(harness.createBio({ op: REQ_OP.FLUSH }));
+    const later = Array.from({ length: 50 }, () =>
+      harness.submit(harness.createBio({ op: REQ_OP.FLUSH })),
+    );
     expect(syncs).toHaveLength(1);
     syncs[0]?.(null);
-    await bench.turn();
-    expect([first.ends, ...later.map(({ ends }) => ends)]).toEqual([1, ...later.map(() => 0)]);
+    await harness.turn();
+    expect([first.completionCount, ...later.map(({ completionCount }) => completionCount)]).toEqual(
+      [1, ...later.map(() => 0)],
+    );
     expect(syncs).toHaveLength(2);
     syncs[1]?.(null);
-    await bench.settle();
+    await harness.drain();
     expect(syncs).toHaveLength(2);
     await device.close();
   });
 
   it('do not keep metadata waiting, which is durable by itself', async () => {
     const device = await openNew();
-    const bench = new Bench(device);
-    const syncs = catchSyncs();
-    const flush = bench.submit(bench.bio({ op: REQ_OP.FLUSH }));
+    const harness = new DeviceHarness(device);
+    const syncs = interceptSyncs();
+    const flush = harness.submit(harness.createBio({ op: REQ_OP.FLUSH }));
     const flags = REQ_FLAG.FUA | REQ_FLAG.META;
     const fields = { op: REQ_OP.WRITE, sectors: 1, bytes: new Uint8Array(512).fill(1), flags };
-    const writes = [3, 5, 7].map((sector) => bench.submit(bench.bio({ ...fields, sector })));
-    while (writes.some(({ ends }) => ends === 0)) await bench.turn();
-    expect([flush.ends, syncs.length]).toEqual([0, 1]);
-    const found = fs.readFileSync(device.name);
-    expect([3, 4, 5, 6, 7].map((sector) => found[sector * 512])).toEqual([1, 0, 1, 0, 1]);
+    const writes = [3, 5, 7].map((sector) =>
+      harness.submit(harness.createBio({ ...fields, sector })),
+    );
+    while (writes.some(({ completionCount }) => completionCount === 0)) await harness.turn();
+    expect([flush.completionCount, syncs.length]).toEqual([0, 1]);
+    const contents = fs.readFileSync(device.name);
+    expect([3, 4, 5, 6, 7].map((sector) => contents[sector * 512])).toEqual([1, 0, 1, 0, 1]);
     syncs[0]?.(null);
-    await bench.settle();
+    await harness.drain();
     await device.close();
   });
 
   it('count for a FUA write only when they began after it was written', async () => {
     const device = await openNew();
-    const bench = new Bench(device);
-    const syncs = catchSyncs();
-    bench.submit(bench.bio({ op: REQ_OP.FLUSH }));
+    const harness = new DeviceHarness(device);
+    const syncs = interceptSyncs();
+    harness.submit(harness.createBio({ op: REQ_OP.FLUSH }));
     const fields = { op: REQ_OP.WRITE, sectors: 1, bytes: new Uint8Array(512).fill(1) };
-    const write = bench.submit(bench.bio({ ...fields, flags: REQ_FLAG.FUA }));
-    while (fs.readFileSync(device.name)[0] !== 1) await bench.turn();
-    for (let i = 0; i < 10; i += 1) await bench.turn();
+    const write = harness.submit(harness.createBio({ ...fields, flags: REQ_FLAG.FUA }));
+    while (fs.readFileSync(device.name)[0] !== 1) await harness.turn();
+    for (let i = 0; i < 10; i += 1) await harness.turn();
     expect(syncs).toHaveLength(1);
     syncs[0]?.(null);
     // The thread that wrote may say so only now.
-    while (syncs.length < 2) await bench.turn();
-    for (let i = 0; i < 10; i += 1) await bench.turn();
-    expect([write.ends, syncs.length]).toEqual([0, 2]);
+    while (syncs.length < 2) await harness.turn();
+    for (let i = 0; i < 10; i += 1) await harness.turn();
+    expect([write.completionCount, syncs.length]).toEqual([0, 2]);
     syncs[1]?.(null);
-    await bench.settle();
+    await harness.drain();
     expect(write.error).toBe(0);
     await device.close();
   });
 
   it('that fail are the last ones believed', async () => {
     const device = await openNew();
-    const bench = new Bench(device);
-    const syncs = catchSyncs();
-    const bios = [1, 2, 3].map(() => bench.submit(bench.bio({ op: REQ_OP.FLUSH })));
+    const harness = new DeviceHarness(device);
+    const syncs = interceptSyncs();
+    const bios = [1, 2, 3].map(() => harness.submit(harness.createBio({ op: REQ_OP.FLUSH })));
     syncs[0]?.(Object.assign(new Error('ENOSPC'), { errno: -ERRNO.ENOSPC }));
-    await bench.settle();
+    await harness.drain();
     expect(bios.map(({ error }) => error)).toEqual([ERRNO.EIO, ERRNO.EIO, ERRNO.EIO]);
-    await bench.expect(ERRNO.EIO, 'a FLUSH', { op: REQ_OP.FLUSH });
+    await harness.expectErrno(ERRNO.EIO, 'a FLUSH', { op: REQ_OP.FLUSH });
     const bytes = new Uint8Array(512);
     const write = { op: REQ_OP.WRITE, sectors: 1, bytes };
-    await bench.expect(ERRNO.OK, 'a WRITE', write);
-    await bench.expect(ERRNO.EIO, 'a WRITE with FUA', { ...write, flags: REQ_FLAG.FUA });
+    await harness.expectErrno(ERRNO.OK, 'a WRITE', write);
+    await harness.expectErrno(ERRNO.EIO, 'a WRITE with FUA', { ...write, flags: REQ_FLAG.FUA });
     expect(syncs).toHaveLength(1);
     await device.close();
   });
 
   it('work again after a bio with CLEAR_ERROR has received the failure', async () => {
     const device = await openNew();
-    const bench = new Bench(device);
-    const syncs = catchSyncs();
-    bench.submit(bench.bio({ op: REQ_OP.FLUSH }));
+    const harness = new DeviceHarness(device);
+    const syncs = interceptSyncs();
+    harness.submit(harness.createBio({ op: REQ_OP.FLUSH }));
     syncs[0]?.(Object.assign(new Error('EIO'), { errno: -ERRNO.EIO }));
-    await bench.settle();
+    await harness.drain();
     const synced = new Set<unknown>();
     calls.fdatasync = (fd, done) => {
       synced.add(fd);
       setImmediate(done as SyncDone, null);
     };
     const flush = { op: REQ_OP.FLUSH, flags: REQ_FLAG.CLEAR_ERROR };
-    await bench.expect(ERRNO.EIO, 'the first FLUSH with CLEAR_ERROR', flush);
+    await harness.expectErrno(ERRNO.EIO, 'the first FLUSH with CLEAR_ERROR', flush);
     // Both descriptions that this engine syncs have consumed the kernel's error.
     expect(synced.size).toBe(2);
-    await bench.expect(ERRNO.OK, 'the next FLUSH', flush);
+    await harness.expectErrno(ERRNO.OK, 'the next FLUSH', flush);
     await device.close();
   });
 
   it('refuse to be interrupted by close', async () => {
     const device = await openNew();
-    const bench = new Bench(device);
-    const syncs = catchSyncs();
-    bench.submit(bench.bio({ op: REQ_OP.FLUSH }));
+    const harness = new DeviceHarness(device);
+    const syncs = interceptSyncs();
+    harness.submit(harness.createBio({ op: REQ_OP.FLUSH }));
     await expect(device.close()).rejects.toThrow('a file closed with I/O in flight');
     syncs[0]?.(null);
-    await bench.settle();
+    await harness.drain();
     await device.close();
   });
 });
 
 describe('zeros', () => {
   const zeroes = { op: REQ_OP.WRITE_ZEROES, sectors: 16 };
-  const keep = { ...zeroes, flags: REQ_FLAG.NOUNMAP };
+  const noUnmapZeroes = { ...zeroes, flags: REQ_FLAG.NOUNMAP };
 
-  async function filled(syscalls: SystemCalls): Promise<{ device: FileDevice; bench: Bench }> {
+  async function openFilled(
+    syscalls: SystemCalls,
+  ): Promise<{ device: FileDevice; harness: DeviceHarness }> {
     const device = await openNew(syscalls);
-    const bench = new Bench(device);
-    const bytes = new Uint8Array(bytesOfSectors(32)).fill(5);
-    await bench.expect(0, 'a WRITE', { op: REQ_OP.WRITE, sectors: 32, bytes });
-    return { device, bench };
+    const harness = new DeviceHarness(device);
+    const bytes = new Uint8Array(sectorsToBytes(32)).fill(5);
+    await harness.expectErrno(0, 'a WRITE', { op: REQ_OP.WRITE, sectors: 32, bytes });
+    return { device, harness };
   }
 
   /** 16 sectors of zeros, then what was there. */
   function expectZeroed(device: FileDevice): void {
-    const bytes = fs.readFileSync(device.name).subarray(0, bytesOfSectors(32));
-    expect(bytes.findIndex((byte) => byte !== 0)).toBe(bytesOfSectors(16));
-    expect(bytes.subarray(bytesOfSectors(16)).every((byte) => byte === 5)).toBe(true);
+    const bytes = fs.readFileSync(device.name).subarray(0, sectorsToBytes(32));
+    expect(bytes.findIndex((byte) => byte !== 0)).toBe(sectorsToBytes(16));
+    expect(bytes.subarray(sectorsToBytes(16)).every((byte) => byte === 5)).toBe(true);
   }
 
   it.each([
     ['a hole', zeroes, [], [PUNCH]],
     ['zeros where no hole can be', zeroes, [PUNCH], [ZERO_RANGE]],
-    ['zeros that stay allocated', keep, [], [ZERO_RANGE]],
-    ['a hole that is filled again', keep, [ZERO_RANGE], [ZERO_RANGE, PUNCH, FALLOC.ALLOCATE]],
-  ])('are %s', async (_what, fields, missing, wanted) => {
-    const asked: number[] = [];
-    const { device, bench } = await filled(syscallsWithout(missing, asked));
-    expect(asked.splice(0)).toEqual([PUNCH]);
-    await bench.expect(0, 'the bio', fields);
-    expect(asked).toEqual(wanted);
+    ['zeros that stay allocated', noUnmapZeroes, [], [ZERO_RANGE]],
+    [
+      'a hole that is filled again',
+      noUnmapZeroes,
+      [ZERO_RANGE],
+      [ZERO_RANGE, PUNCH, FALLOC_FL.ALLOCATE],
+    ],
+  ])('are %s', async (_what, fields, unsupported, expected) => {
+    const modes: number[] = [];
+    const { device, harness } = await openFilled(syscallsWithout(unsupported, modes));
+    expect(modes.splice(0)).toEqual([PUNCH]);
+    await harness.expectErrno(0, 'the bio', fields);
+    expect(modes).toEqual(expected);
     expectZeroed(device);
     await device.close();
   });
 
   it('keep their space with NOUNMAP, and give it back without', async () => {
-    const { device, bench } = await filled(syscallsWithout([]));
-    await bench.expect(0, 'WRITE_ZEROES with NOUNMAP', keep);
+    const { device, harness } = await openFilled(syscallsWithout([]));
+    await harness.expectErrno(0, 'WRITE_ZEROES with NOUNMAP', noUnmapZeroes);
     expect(fs.statSync(device.name).blocks).toBe(32);
-    await bench.expect(0, 'WRITE_ZEROES', zeroes);
+    await harness.expectErrno(0, 'WRITE_ZEROES', zeroes);
     expect(fs.statSync(device.name).blocks).toBe(16);
     await device.close();
   });
 
   it('are refused before any call where opening found no way, and the limits say so', async () => {
-    const { device, bench } = await filled(syscallsWithout([PUNCH]));
+    const { device, harness } = await openFilled(syscallsWithout([PUNCH]));
     expect(device.limits).toMatchObject({ maxDiscardSectors: 0, discardZeroes: false });
     expect(device.limits.maxWriteZeroesSectors).toBeGreaterThan(0);
-    await bench.expect(ERRNO.EOPNOTSUPP, 'a DISCARD', { op: REQ_OP.DISCARD, sectors: 16 });
+    await harness.expectErrno(ERRNO.EOPNOTSUPP, 'a DISCARD', { op: REQ_OP.DISCARD, sectors: 16 });
     await device.close();
   });
 
   it('that nothing can make are answered EOPNOTSUPP, and remembered in the limits', async () => {
-    const asked: number[] = [];
-    const { device, bench } = await filled(syscallsWithout([PUNCH, ZERO_RANGE], asked));
-    asked.length = 0;
-    await bench.expect(ERRNO.EOPNOTSUPP, 'a WRITE_ZEROES', zeroes);
+    const modes: number[] = [];
+    const { device, harness } = await openFilled(syscallsWithout([PUNCH, ZERO_RANGE], modes));
+    modes.length = 0;
+    await harness.expectErrno(ERRNO.EOPNOTSUPP, 'a WRITE_ZEROES', zeroes);
     expect(device.limits.maxWriteZeroesSectors).toBe(0);
-    await bench.expect(ERRNO.EOPNOTSUPP, 'a WRITE_ZEROES', zeroes);
-    expect(asked).toEqual([ZERO_RANGE]);
+    await harness.expectErrno(ERRNO.EOPNOTSUPP, 'a WRITE_ZEROES', zeroes);
+    expect(modes).toEqual([ZERO_RANGE]);
     await device.close();
   });
 
@@ -322,8 +341,8 @@ describe('zeros', () => {
     const fallocateAsync: SystemCalls['fallocateAsync'] = (_fd, _mode, _offset, _length, done) => {
       setImmediate(done, ERRNO.ENOSPC);
     };
-    const { device, bench } = await filled({ ...systemCalls(), fallocateAsync });
-    await bench.expect(ERRNO.ENOSPC, 'a WRITE_ZEROES', zeroes);
+    const { device, harness } = await openFilled({ ...systemCalls(), fallocateAsync });
+    await harness.expectErrno(ERRNO.ENOSPC, 'a WRITE_ZEROES', zeroes);
     expect(device.limits.maxWriteZeroesSectors).toBeGreaterThan(0);
     await device.close();
   });
@@ -345,7 +364,7 @@ describe('a device with O_DIRECT', () => {
       });
       expect(device.isDirect).toBe(true);
       const fields = { op: REQ_OP.WRITE, flags: 0, sectors: BYTES / 512, bytes };
-      await new Bench(device).expect(0, 'a WRITE', fields);
+      await new DeviceHarness(device).expectErrno(0, 'a WRITE', fields);
       await device.close();
       collectGarbage();
     }

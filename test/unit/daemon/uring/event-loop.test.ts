@@ -5,89 +5,93 @@ import { join } from 'node:path';
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import { FolioSplitter } from '../../../../daemon/uring/folio-split.ts';
-import { request } from '../../../support/nbd/messages.ts';
-import { tempDirectory } from '../../../support/util/temp-dir.ts';
-import { Message } from '../../../support/uring/socket-message.ts';
-import { connectTo, fileOn, makePlane } from '../../../support/uring/data-plane.ts';
+import { encodeRequest } from '../../../support/nbd/messages.ts';
+import { createTempDir } from '../../../support/util/temp-dir.ts';
+import { SocketMessage } from '../../../support/uring/socket-message.ts';
+import {
+  connectClient,
+  createUringFile,
+  createDataPlane,
+} from '../../../support/uring/data-plane.ts';
 
 const BLOCK = 4096;
 const BYTES = 2 ** 20;
-const REPLY = SIZE.SIMPLE_REPLY + BLOCK;
+const REPLY_BYTES = SIZE.SIMPLE_REPLY + BLOCK;
 /** Many more than a test needs; a client that is never answered must not keep it for ever. */
-const MANY_TURNS = 1_000_000;
-const path = join(tempDirectory(), 'leg');
+const MAX_TURNS = 1_000_000;
+const path = join(createTempDir(), 'leg');
 
-const FLUSH = request({ type: COMMAND.FLUSH, cookie: 99, offset: 0, length: 0 });
+const FLUSH = encodeRequest({ type: COMMAND.FLUSH, cookie: 99, offset: 0, length: 0 });
 
-function readsOf(count: number): Uint8Array[] {
+function makeReads(count: number): Uint8Array[] {
   return Array.from({ length: count }, (_, cookie) =>
-    request({ type: COMMAND.READ, cookie, offset: cookie * BLOCK, length: BLOCK }),
+    encodeRequest({ type: COMMAND.READ, cookie, offset: cookie * BLOCK, length: BLOCK }),
   );
 }
 
-class Rig {
-  readonly plane = makePlane(8);
+class Harness {
+  readonly plane = createDataPlane(8);
   readonly leg = openSync(path, 'r+');
-  readonly device = fileOn(this.plane, this.leg, BYTES);
+  readonly device = createUringFile(this.plane, this.leg, BYTES);
   private readonly target = new Export({ name: 'x', device: this.device });
-  private readonly answer = new Message(this.plane, 64 * REPLY);
+  private readonly replyBuffer = new SocketMessage(this.plane, 64 * REPLY_BYTES);
   private readonly clients: number[] = [];
 
   connect(): number {
-    const client = connectTo(this.plane, this.target);
+    const client = connectClient(this.plane, this.target);
     this.clients.push(client);
     this.plane.poll();
     return client;
   }
 
   send(client: number, bytes: Uint8Array): void {
-    const message = new Message(this.plane, bytes.length);
+    const message = new SocketMessage(this.plane, bytes.length);
     message.bytes.set(bytes);
     expect(message.send(client)).toBe(bytes.length);
   }
 
   read(client: number, count: number): void {
-    this.send(client, Buffer.concat(readsOf(count)));
+    this.send(client, Buffer.concat(makeReads(count)));
   }
 
   /** Turns until `bytes` have come to all clients together. The bytes that each found after a turn. */
-  answers(bytes: number): number[] {
-    const found: number[] = [];
-    this.turnUntil(() => {
+  receiveReplies(bytes: number): number[] {
+    const sizes: number[] = [];
+    this.pollUntil(() => {
       for (const client of this.clients) {
-        const count = this.answer.receive(client);
-        if (count > 0) found.push(count);
+        const count = this.replyBuffer.receive(client);
+        if (count > 0) sizes.push(count);
       }
-      return found.reduce((sum, one) => sum + one, 0) >= bytes;
+      return sizes.reduce((sum, size) => sum + size, 0) >= bytes;
     });
-    return found;
+    return sizes;
   }
 
-  end(): void {
+  close(): void {
     for (const client of this.clients) closeSync(client);
-    this.turnUntil(() => this.plane.streams.size === 0);
+    this.pollUntil(() => this.plane.streams.size === 0);
     closeSync(this.leg);
     this.plane.close();
   }
 
-  private turnUntil(isDone: () => boolean): void {
+  private pollUntil(isDone: () => boolean): void {
     for (let turns = 0; !isDone(); turns += 1) {
-      if (turns === MANY_TURNS) throw new Error('it does not happen');
+      if (turns === MAX_TURNS) throw new Error('it does not happen');
       this.plane.poll();
     }
   }
 }
 
-let rig: Rig;
+let harness: Harness;
 beforeEach(() => {
   writeFileSync(path, Buffer.alloc(BYTES, 7));
-  rig = new Rig();
+  harness = new Harness();
 });
-afterEach(() => rig.end());
+afterEach(() => harness.close());
 
 it('five clients with 32 reads each take turns, and yet each has its replies in one message', () => {
-  for (const client of Array.from({ length: 5 }, () => rig.connect())) rig.read(client, 32);
-  const sizes = rig.answers(5 * 32 * REPLY).map((bytes) => bytes / REPLY);
+  for (const client of Array.from({ length: 5 }, () => harness.connect())) harness.read(client, 32);
+  const sizes = harness.receiveReplies(5 * 32 * REPLY_BYTES).map((bytes) => bytes / REPLY_BYTES);
   expect(sizes).toEqual([32, 32, 32, 32, 32]);
 });
 
@@ -95,41 +99,41 @@ it.each([
   ['spins when a client has just been answered', 1, 'spin'],
   ['sleeps when nobody has', 0, 'sleep'],
 ])('while a sync runs the thread %s', (_, reads, expected) => {
-  const { plane } = rig;
-  const client = rig.connect();
-  plane.woken();
+  const { plane } = harness;
+  const client = harness.connect();
+  plane.onWake();
   const waits: string[] = [];
   const spin = { isWorthIt: true, pays: false };
   Object.assign(plane, { spin, spinOrSleep: () => waits.push('spin') });
   Object.assign(plane, { sleep: () => waits.push('sleep') });
-  rig.send(client, Buffer.concat([FLUSH, ...readsOf(reads)]));
+  harness.send(client, Buffer.concat([FLUSH, ...makeReads(reads)]));
   // This turn takes the requests, the next one begins the sync.
   plane.poll();
-  (plane as unknown as { turn(maySleep: boolean): void }).turn(true);
+  (plane as unknown as { runIteration(maySleep: boolean): void }).runIteration(true);
   expect(waits).toEqual([expected]);
-  rig.answers(SIZE.SIMPLE_REPLY + reads * REPLY);
+  harness.receiveReplies(SIZE.SIMPLE_REPLY + reads * REPLY_BYTES);
 });
 
 it('the thread spins for a client only while it has nobody else to work for', () => {
-  Object.assign(rig.plane, { spin: { pays: true } });
+  Object.assign(harness.plane, { spin: { pays: true } });
   // As `run` does: the wake-up is in the ring.
-  rig.plane.woken();
-  const first = rig.connect();
-  expect(rig.plane.maySpinForClient).toBe(true);
+  harness.plane.onWake();
+  const first = harness.connect();
+  expect(harness.plane.mayPollForClient).toBe(true);
 
-  rig.send(first, FLUSH);
+  harness.send(first, FLUSH);
   const whileSyncing: boolean[] = [];
-  const { ring } = rig.plane;
+  const { ring } = harness.plane;
   const prepare = ring.prepare.bind(ring);
   ring.prepare = (op, opcode, fd, ...rest) => {
     prepare(op, opcode, fd, ...rest);
-    if (fd === rig.leg) whileSyncing.push(rig.plane.maySpinForClient);
+    if (fd === harness.leg) whileSyncing.push(harness.plane.mayPollForClient);
   };
-  rig.answers(SIZE.SIMPLE_REPLY);
+  harness.receiveReplies(SIZE.SIMPLE_REPLY);
   expect(whileSyncing).toEqual([false]);
 
-  rig.connect();
-  expect(rig.plane.maySpinForClient).toBe(false);
+  harness.connect();
+  expect(harness.plane.mayPollForClient).toBe(false);
 });
 
 it.each([
@@ -137,11 +141,16 @@ it.each([
   ['by a helper, while the kernel makes writers wait', false],
 ])('the folio is split before a small write %s', (_, mayWrite) => {
   const split: number[] = [];
-  const folios = new FolioSplitter(rig.leg, BYTES, (_fd, offset) => split.push(offset));
-  Object.assign(rig.device, { folios });
-  rig.plane.engine.throttle.mayWrite = () => mayWrite;
-  const header = request({ type: COMMAND.WRITE, cookie: 1, offset: 3 * BLOCK, length: BLOCK });
-  rig.send(rig.connect(), Buffer.concat([header, Buffer.alloc(BLOCK)]));
-  rig.answers(SIZE.SIMPLE_REPLY);
+  const folios = new FolioSplitter(harness.leg, BYTES, (_fd, offset) => split.push(offset));
+  Object.assign(harness.device, { folios });
+  harness.plane.engine.inlineWriteGate.mayWrite = () => mayWrite;
+  const header = encodeRequest({
+    type: COMMAND.WRITE,
+    cookie: 1,
+    offset: 3 * BLOCK,
+    length: BLOCK,
+  });
+  harness.send(harness.connect(), Buffer.concat([header, Buffer.alloc(BLOCK)]));
+  harness.receiveReplies(SIZE.SIMPLE_REPLY);
   expect(split).toEqual([3 * BLOCK]);
 });

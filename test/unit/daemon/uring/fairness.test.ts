@@ -5,45 +5,49 @@ import { join } from 'node:path';
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
-import { request } from '../../../support/nbd/messages.ts';
-import { tempDirectory } from '../../../support/util/temp-dir.ts';
-import { Message } from '../../../support/uring/socket-message.ts';
-import { connectTo, fileOn, makePlane } from '../../../support/uring/data-plane.ts';
+import { encodeRequest } from '../../../support/nbd/messages.ts';
+import { createTempDir } from '../../../support/util/temp-dir.ts';
+import { SocketMessage } from '../../../support/uring/socket-message.ts';
+import {
+  connectClient,
+  createUringFile,
+  createDataPlane,
+} from '../../../support/uring/data-plane.ts';
 
 const CLIENTS = 64;
 const DEPTH = 4;
-const EACH = 100;
+const REPLIES_PER_CLIENT = 100;
 const FILE_BYTES = 2 ** 20;
 /** Hundreds are enough; a client that is never answered must not keep the test for ever. */
-const MANY_TURNS = 1_000_000;
-const path = join(tempDirectory(), 'leg');
+const MAX_TURNS = 1_000_000;
+const path = join(createTempDir(), 'leg');
 
 /** Keeps `depth` requests on their way and counts the replies. */
 class Client {
-  answered = 0;
+  replyCount = 0;
   private readonly fd: number;
-  private readonly asked: Message;
-  private readonly answer: Message;
+  private readonly requestBuffer: SocketMessage;
+  private readonly replyBuffer: SocketMessage;
   private readonly replyBytes: number;
-  private partBytes = 0;
+  private partialBytes = 0;
 
   constructor(plane: DataPlane, fd: number, length: number, depth: number) {
     this.fd = fd;
     this.replyBytes = SIZE.SIMPLE_REPLY + length;
-    this.asked = new Message(plane, SIZE.REQUEST);
-    this.asked.bytes.set(request({ type: COMMAND.READ, length }));
-    this.answer = new Message(plane, depth * this.replyBytes);
-    for (let i = 0; i < depth; i += 1) this.asked.send(fd);
+    this.requestBuffer = new SocketMessage(plane, SIZE.REQUEST);
+    this.requestBuffer.bytes.set(encodeRequest({ type: COMMAND.READ, length }));
+    this.replyBuffer = new SocketMessage(plane, depth * this.replyBytes);
+    for (let i = 0; i < depth; i += 1) this.requestBuffer.send(fd);
   }
 
-  move(): void {
-    const got = this.answer.receive(this.fd);
-    if (got <= 0) return;
-    this.partBytes += got;
-    while (this.partBytes >= this.replyBytes) {
-      this.partBytes -= this.replyBytes;
-      this.answered += 1;
-      this.asked.send(this.fd);
+  pump(): void {
+    const received = this.replyBuffer.receive(this.fd);
+    if (received <= 0) return;
+    this.partialBytes += received;
+    while (this.partialBytes >= this.replyBytes) {
+      this.partialBytes -= this.replyBytes;
+      this.replyCount += 1;
+      this.requestBuffer.send(this.fd);
     }
   }
 }
@@ -55,14 +59,14 @@ function connectClients(
 ): { readonly plane: DataPlane; readonly clients: readonly Client[]; close(): void } {
   // In the page cache: no read waits for a thread of the kernel, which may stand still while others go on.
   writeFileSync(path, new Uint8Array(FILE_BYTES));
-  const plane = makePlane(depths.length);
+  const plane = createDataPlane(depths.length);
   const fds: number[] = [];
   const clients = depths.map((depth, i) => {
     const fd = openSync(path, 'r+');
-    const device = fileOn(plane, fd, FILE_BYTES);
-    const mine = connectTo(plane, new Export({ name: `x${i}`, device }));
-    fds.push(fd, mine);
-    return new Client(plane, mine, bytes, depth);
+    const device = createUringFile(plane, fd, FILE_BYTES);
+    const clientFd = connectClient(plane, new Export({ name: `x${i}`, device }));
+    fds.push(fd, clientFd);
+    return new Client(plane, clientFd, bytes, depth);
   });
   const close = (): void => {
     for (const fd of fds) closeSync(fd);
@@ -72,32 +76,36 @@ function connectClients(
   return { plane, clients, close };
 }
 
-const answersOf = (clients: readonly Client[]): number =>
-  clients.reduce((sum, { answered }) => sum + answered, 0);
+const countReplies = (clients: readonly Client[]): number =>
+  clients.reduce((sum, { replyCount }) => sum + replyCount, 0);
 
 it.each([4096, 65536])('64 clients of 64 devices that read %d bytes are served alike', (bytes) => {
   const { plane, clients, close } = connectClients(Array<number>(CLIENTS).fill(DEPTH), bytes);
-  for (let turn = 0; answersOf(clients) < CLIENTS * EACH; turn += 1) {
-    if (turn === MANY_TURNS) throw new Error(`only ${answersOf(clients)} answers`);
+  for (let turn = 0; countReplies(clients) < CLIENTS * REPLIES_PER_CLIENT; turn += 1) {
+    if (turn === MAX_TURNS) throw new Error(`only ${countReplies(clients)} answers`);
     plane.poll();
-    for (const client of clients) client.move();
+    for (const client of clients) client.pump();
   }
-  const counts = clients.map(({ answered }) => answered);
-  expect(Math.min(...counts)).toBeGreaterThan(EACH / 2);
-  expect(Math.max(...counts)).toBeLessThan(EACH * 2);
+  const counts = clients.map(({ replyCount }) => replyCount);
+  expect(Math.min(...counts)).toBeGreaterThan(REPLIES_PER_CLIENT / 2);
+  expect(Math.max(...counts)).toBeLessThan(REPLIES_PER_CLIENT * 2);
   close();
 });
 
 it('a client that asks for one thing at a time does not wait for all that 16 others ask for', () => {
   const depths = [...Array<number>(16).fill(64), 1];
   const { plane, clients, close } = connectClients(depths, 4096);
-  const one = clients.at(-1);
-  for (let turn = 0; one !== undefined && one.answered < EACH; turn += 1) {
-    if (turn === MANY_TURNS) throw new Error(`only ${one.answered} answers`);
+  const shallowClient = clients.at(-1);
+  for (
+    let turn = 0;
+    shallowClient !== undefined && shallowClient.replyCount < REPLIES_PER_CLIENT;
+    turn += 1
+  ) {
+    if (turn === MAX_TURNS) throw new Error(`only ${shallowClient.replyCount} answers`);
     plane.poll();
-    for (const client of clients) client.move();
+    for (const client of clients) client.pump();
   }
   // They have 1024 requests under way; he waits for a few of them.
-  expect(answersOf(clients) / EACH).toBeLessThan(50);
+  expect(countReplies(clients) / REPLIES_PER_CLIENT).toBeLessThan(50);
   close();
 });

@@ -1,47 +1,47 @@
-import { Throttle } from '../../../../daemon/uring/inline-write-gate.ts';
+import { InlineWriteGate } from '../../../../daemon/uring/inline-write-gate.ts';
 
 /** A clock in the test's hands. */
-function throttle(): { readonly it: Throttle; pass(us: number): void } {
-  let now = 0;
+function createGate(): { readonly gate: InlineWriteGate; advanceUs(us: number): void } {
+  let nowUs = 0;
   return {
-    it: new Throttle(() => now),
-    pass: (us) => {
-      now += us;
+    gate: new InlineWriteGate(() => nowUs),
+    advanceUs: (us) => {
+      nowUs += us;
     },
   };
 }
 
 it('writes that only work are never put off, however many they are', () => {
-  const { it, pass } = throttle();
+  const { gate, advanceUs } = createGate();
   for (let batch = 0; batch < 100; batch += 1) {
     for (let i = 0; i < 32; i += 1) {
-      expect(it.mayWrite()).toBe(true);
-      pass(250);
+      expect(gate.mayWrite()).toBe(true);
+      advanceUs(250);
     }
-    it.judge();
+    gate.endBatch();
   }
 });
 
 it('writes that wait twice within a tenth of a second are put off for a while', () => {
-  const { it, pass } = throttle();
+  const { gate, advanceUs } = createGate();
   for (const _ of [1, 2]) {
-    expect(it.mayWrite()).toBe(true);
-    pass(10_000);
-    it.judge();
+    expect(gate.mayWrite()).toBe(true);
+    advanceUs(10_000);
+    gate.endBatch();
   }
-  expect(it.mayWrite()).toBe(false);
-  pass(49_000);
-  expect(it.mayWrite()).toBe(false);
-  pass(2000);
-  expect(it.mayWrite()).toBe(true);
+  expect(gate.mayWrite()).toBe(false);
+  advanceUs(49_000);
+  expect(gate.mayWrite()).toBe(false);
+  advanceUs(2000);
+  expect(gate.mayWrite()).toBe(true);
 });
 
 it('one wait is chance', () => {
-  const { it, pass } = throttle();
+  const { gate, advanceUs } = createGate();
   for (let i = 0; i < 5; i += 1) {
-    expect(it.mayWrite()).toBe(true);
-    pass(10_000);
-    it.judge();
-    pass(200_000);
+    expect(gate.mayWrite()).toBe(true);
+    advanceUs(10_000);
+    gate.endBatch();
+    advanceUs(200_000);
   }
 });

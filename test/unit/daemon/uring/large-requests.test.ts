@@ -7,75 +7,83 @@ import { join } from 'node:path';
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
 import type { UringStream } from '../../../../daemon/uring/stream.ts';
-import { request } from '../../../support/nbd/messages.ts';
-import { run } from '../../../support/process/run.ts';
-import { tempDirectory } from '../../../support/util/temp-dir.ts';
-import { Message } from '../../../support/uring/socket-message.ts';
+import { encodeRequest } from '../../../support/nbd/messages.ts';
+import { runSync } from '../../../support/process/run.ts';
+import { createTempDir } from '../../../support/util/temp-dir.ts';
+import { SocketMessage } from '../../../support/uring/socket-message.ts';
 import { socketPair } from '../../../support/uring/socket-pair.ts';
-import { fileOn, makePlane } from '../../../support/uring/data-plane.ts';
+import { createUringFile, createDataPlane } from '../../../support/uring/data-plane.ts';
 
 const MIB = 2 ** 20;
 /** Half of what a pipe holds. */
-const PART = 32 * 1024;
-const folder = tempDirectory();
+const CHUNK_BYTES = 32 * 1024;
+const dir = createTempDir();
 
-interface Ends {
+interface Endpoints {
   /** Of the stream. */
-  readonly theirs: { readonly input: number; readonly output: number; readonly isSocket: boolean };
+  readonly serverEnd: {
+    readonly input: number;
+    readonly output: number;
+    readonly isSocket: boolean;
+  };
   readonly input: number;
   readonly output: number;
 }
 
-function socket(): Ends {
-  const [mine, theirs] = socketPair();
-  return { theirs: { input: theirs, output: theirs, isSocket: true }, input: mine, output: mine };
+function createSocketEnds(): Endpoints {
+  const [clientFd, serverFd] = socketPair();
+  return {
+    serverEnd: { input: serverFd, output: serverFd, isSocket: true },
+    input: clientFd,
+    output: clientFd,
+  };
 }
 
-function pipes(): Ends {
+function createPipeEnds(): Endpoints {
   const [to, from] = ['to', 'from'].map((name) => {
-    const path = join(folder, name);
-    expect(run(folder, 'mkfifo', name).code).toBe(0);
-    const reading = openSync(path, constants.O_RDONLY | constants.O_NONBLOCK);
-    return { reading, writing: openSync(path, constants.O_WRONLY) };
+    const path = join(dir, name);
+    expect(runSync(dir, 'mkfifo', name).code).toBe(0);
+    const readFd = openSync(path, constants.O_RDONLY | constants.O_NONBLOCK);
+    return { readFd, writeFd: openSync(path, constants.O_WRONLY) };
   }) as unknown as readonly [Pipe, Pipe];
-  const theirs = { input: to.reading, output: from.writing, isSocket: false };
-  return { theirs, input: from.reading, output: to.writing };
+  const serverEnd = { input: to.readFd, output: from.writeFd, isSocket: false };
+  return { serverEnd, input: from.readFd, output: to.writeFd };
 }
 
 interface Pipe {
-  readonly reading: number;
-  readonly writing: number;
+  readonly readFd: number;
+  readonly writeFd: number;
 }
 
-class Rig {
-  readonly plane = makePlane();
+class Harness {
+  readonly plane = createDataPlane();
   private readonly fds: number[] = [];
 
   /** A client of a device of its own, whose file is `name`. */
-  connect(name: string, { theirs, input, output }: Ends, bytes = MIB): UringStream {
-    writeFileSync(join(folder, name), new Uint8Array(bytes));
-    const fd = openSync(join(folder, name), 'r+');
+  connect(name: string, { serverEnd, input, output }: Endpoints, bytes = MIB): UringStream {
+    writeFileSync(join(dir, name), new Uint8Array(bytes));
+    const fd = openSync(join(dir, name), 'r+');
     this.fds.push(fd, ...new Set([input, output]));
-    const device = fileOn(this.plane, fd, bytes);
+    const device = createUringFile(this.plane, fd, bytes);
     const target = new Export({ name, device });
-    const stream = this.plane.connect(theirs, target, new Uint8Array(0), () => undefined);
+    const stream = this.plane.connect(serverEnd, target, new Uint8Array(0), () => undefined);
     if (stream === null) throw new Error('no place');
     return stream;
   }
 
   /** `length` bytes of one value, as the socket takes them. */
   send(fd: number, length: number, value: string): void {
-    for (let sent = 0; sent < length; sent += PART) {
-      writeSync(fd, Buffer.alloc(PART, value));
-      this.turns();
+    for (let sent = 0; sent < length; sent += CHUNK_BYTES) {
+      writeSync(fd, Buffer.alloc(CHUNK_BYTES, value));
+      this.runTurns();
     }
   }
 
-  turns(): void {
+  runTurns(): void {
     for (let i = 0; i < 20; i += 1) this.plane.poll();
   }
 
-  end(): void {
+  close(): void {
     for (const fd of this.fds) closeSync(fd);
     while (this.plane.streams.size > 0) this.plane.poll();
     expect(this.plane.arena.usedBytes).toBe(0);
@@ -84,81 +92,81 @@ class Rig {
 }
 
 it.each([
-  ['socket', socket],
-  ['pair of pipes', pipes],
-])('what comes through a %s after the hang-up is in nobody else’s data', (_, make) => {
-  const rig = new Rig();
-  const [gone, other] = [make(), socket()];
-  const stream = rig.connect('gone', gone);
-  rig.connect('other', other);
+  ['socket', createSocketEnds],
+  ['pair of pipes', createPipeEnds],
+])('what comes through a %s after the hang-up is in nobody else’s data', (_, createEnds) => {
+  const harness = new Harness();
+  const [hungUp, other] = [createEnds(), createSocketEnds()];
+  const stream = harness.connect('gone', hungUp);
+  harness.connect('other', other);
   // A reply it does not read keeps its connection; then a payload begins.
-  writeSync(gone.output, request({ type: COMMAND.READ, length: MIB }));
-  rig.turns();
-  writeSync(gone.output, request({ type: COMMAND.WRITE, length: MIB }));
-  rig.send(gone.output, 2 * PART, 'A');
+  writeSync(hungUp.output, encodeRequest({ type: COMMAND.READ, length: MIB }));
+  harness.runTurns();
+  writeSync(hungUp.output, encodeRequest({ type: COMMAND.WRITE, length: MIB }));
+  harness.send(hungUp.output, 2 * CHUNK_BYTES, 'A');
   stream.hangUp();
-  rig.turns();
-  expect(rig.plane.arena.usedBytes).toBe(MIB);
+  harness.runTurns();
+  expect(harness.plane.arena.usedBytes).toBe(MIB);
 
-  writeSync(other.output, request({ type: COMMAND.WRITE, length: MIB }));
-  rig.send(other.output, MIB / 2, 'B');
+  writeSync(other.output, encodeRequest({ type: COMMAND.WRITE, length: MIB }));
+  harness.send(other.output, MIB / 2, 'B');
   try {
-    rig.send(gone.output, PART, 'A');
+    harness.send(hungUp.output, CHUNK_BYTES, 'A');
   } catch (error) {
     expect(error).toMatchObject({ code: 'EPIPE' });
   }
-  rig.send(other.output, MIB / 2, 'B');
+  harness.send(other.output, MIB / 2, 'B');
   // On a busy machine a thread of the kernel writes it, some turns later.
-  const answer = new Message(rig.plane, SIZE.SIMPLE_REPLY);
-  while (answer.receive(other.input) !== SIZE.SIMPLE_REPLY) rig.plane.poll();
-  expect(readFileSync(join(folder, 'other')).equals(Buffer.alloc(MIB, 'B'))).toBe(true);
-  rig.end();
+  const reply = new SocketMessage(harness.plane, SIZE.SIMPLE_REPLY);
+  while (reply.receive(other.input) !== SIZE.SIMPLE_REPLY) harness.plane.poll();
+  expect(readFileSync(join(dir, 'other')).equals(Buffer.alloc(MIB, 'B'))).toBe(true);
+  harness.close();
 });
 
 it.each([
   ['in the middle of a payload', COMMAND.WRITE, new Uint8Array(100)],
-  ['behind a reply it does not read', COMMAND.READ, request({ type: COMMAND.FLUSH })],
+  ['behind a reply it does not read', COMMAND.READ, encodeRequest({ type: COMMAND.FLUSH })],
 ] as const)('a client that sends byte after byte %s stands still', (_, type, bytes) => {
-  const rig = new Rig();
-  const ends = socket();
-  const stream = rig.connect('still', ends, 2 * MIB);
-  writeSync(ends.output, request({ type, length: MIB + 4096 }));
-  rig.turns();
-  if (type === COMMAND.WRITE) rig.send(ends.output, MIB, 'A');
+  const harness = new Harness();
+  const endpoints = createSocketEnds();
+  const stream = harness.connect('still', endpoints, 2 * MIB);
+  writeSync(endpoints.output, encodeRequest({ type, length: MIB + 4096 }));
+  harness.runTurns();
+  if (type === COMMAND.WRITE) harness.send(endpoints.output, MIB, 'A');
   const before = stream.activity;
   for (const byte of bytes) {
-    writeSync(ends.output, Uint8Array.of(byte));
-    rig.turns();
+    writeSync(endpoints.output, Uint8Array.of(byte));
+    harness.runTurns();
   }
-  expect([stream.isHoldingUp, stream.activity]).toEqual([true, before]);
-  rig.end();
+  expect([stream.isPinningMemory, stream.activity]).toEqual([true, before]);
+  harness.close();
 });
 
 it('a client that sends or reads slowly moves long before it is done', () => {
-  const rig = new Rig();
-  const ends = socket();
+  const harness = new Harness();
+  const endpoints = createSocketEnds();
   const length = 16 * MIB;
-  const stream = rig.connect('slow', ends, length);
-  writeSync(ends.output, request({ type: COMMAND.WRITE, length }));
-  rig.send(ends.output, PART, 'A');
+  const stream = harness.connect('slow', endpoints, length);
+  writeSync(endpoints.output, encodeRequest({ type: COMMAND.WRITE, length }));
+  harness.send(endpoints.output, CHUNK_BYTES, 'A');
   let before = stream.activity;
-  rig.send(ends.output, length / 2, 'A');
+  harness.send(endpoints.output, length / 2, 'A');
   expect(stream.activity - before).toBeGreaterThan(2);
-  rig.send(ends.output, length / 2 - PART, 'A');
-  const part = new Message(rig.plane, PART);
+  harness.send(endpoints.output, length / 2 - CHUNK_BYTES, 'A');
+  const chunk = new SocketMessage(harness.plane, CHUNK_BYTES);
   const read = (bytes: number): void => {
     let left = bytes;
     while (left > 0) {
-      rig.plane.poll();
-      left -= Math.max(0, part.receive(ends.input));
+      harness.plane.poll();
+      left -= Math.max(0, chunk.receive(endpoints.input));
     }
   };
   read(SIZE.SIMPLE_REPLY);
 
-  writeSync(ends.output, request({ type: COMMAND.READ, length }));
-  read(PART);
+  writeSync(endpoints.output, encodeRequest({ type: COMMAND.READ, length }));
+  read(CHUNK_BYTES);
   before = stream.activity;
   read(length / 2);
   expect(stream.activity).toBeGreaterThan(before);
-  rig.end();
+  harness.close();
 });

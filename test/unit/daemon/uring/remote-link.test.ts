@@ -18,30 +18,34 @@ import { RemoteRequest } from '../../../../core/remote/request.ts';
 import { NODE_CLOCK } from '../../../../daemon/os/clock.ts';
 import { createNodeLoop } from '../../../../daemon/os/node-loop.ts';
 import { openRemoteLeg } from '../../../../daemon/remote/leg.ts';
-import { MSG_NOSIGNAL, MSG_PEEK, OP } from '../../../../daemon/uring/abi.ts';
-import { LinkPlace, UringLink } from '../../../../daemon/uring/remote-link.ts';
-import type { Ring, RingOp } from '../../../../daemon/uring/ring.ts';
+import { MSG_NOSIGNAL, MSG_PEEK, IORING_OP } from '../../../../daemon/uring/abi.ts';
+import { LinkBuffers, UringLink } from '../../../../daemon/uring/remote-link.ts';
+import type { IoUring, RingOp } from '../../../../daemon/uring/ring.ts';
 import { at } from '../../../sim/util/at.ts';
-import { openOnPlane } from '../../../support/uring/remote-leg.ts';
-import { nbdkit } from '../../../support/process/nbd-servers.ts';
-import { FACTS } from '../../../support/nbd/remote-fixture.ts';
-import { send, submit } from '../../../support/util/submit-bio.ts';
+import { openLegOnPlane } from '../../../support/uring/remote-leg.ts';
+import { createNbdkit } from '../../../support/process/nbd-servers.ts';
+import { DEFAULT_SERVER_INFO } from '../../../support/nbd/remote-fixture.ts';
+import { sendBio, submitBio } from '../../../support/util/submit-bio.ts';
 import { socketPair } from '../../../support/uring/socket-pair.ts';
-import { tempDirectory } from '../../../support/util/temp-dir.ts';
-import { makePlane, pollingPlane, watchRing } from '../../../support/uring/data-plane.ts';
+import { createTempDir } from '../../../support/util/temp-dir.ts';
+import {
+  createDataPlane,
+  startPollingPlane,
+  interceptRing,
+} from '../../../support/uring/data-plane.ts';
 
 let socketPath = '';
-let server: ReturnType<typeof nbdkit>;
+let server: ReturnType<typeof createNbdkit>;
 
 beforeEach(async () => {
-  const folder = tempDirectory();
-  socketPath = join(folder, 'far.sock');
-  server = await nbdkit(folder, 'far', 'memory', '64M').start();
+  const dir = createTempDir();
+  socketPath = join(dir, 'far.sock');
+  server = await createNbdkit(dir, 'far', 'memory', '64M').start();
 });
 afterEach(() => server.kill());
 
 /** No machine is too busy for its time-out. */
-const uriOf = (connections: number): string =>
+const makeUri = (connections: number): string =>
   `nbd+unix:///?socket=${socketPath}&connections=${connections}&timeout=200`;
 
 function fail(): never {
@@ -55,36 +59,39 @@ describe('a request', () => {
   const BLOCKS = 128;
 
   it('loses nothing to a socket that is full', async () => {
-    const { plane, stop } = pollingPlane('remote');
-    const { device, close } = await openOnPlane(plane, uriOf(1), false);
-    const memory = plane.memory.pages(BLOCKS * BLOCK).bytes;
-    const move = (op: ReqOp, i: number): Promise<number> =>
-      submit(device, op, {
+    const { plane, stop } = startPollingPlane('remote');
+    const { device, close } = await openLegOnPlane(plane, makeUri(1), false);
+    const memory = plane.memory.allocatePages(BLOCKS * BLOCK).bytes;
+    const transfer = (op: ReqOp, i: number): Promise<number> =>
+      submitBio(device, op, {
         sector: (i * BLOCK) / SECTOR_SIZE,
         bytes: memory.subarray(i * BLOCK, (i + 1) * BLOCK),
       });
-    const all = Array.from({ length: BLOCKS }, (_, i) => i);
+    const indexes = Array.from({ length: BLOCKS }, (_, i) => i);
     const messages = { silent: 0, waiting: 0 };
-    watchRing(plane, (_op, opcode, _fd, _address, _length, _offset, flags) => {
-      if (opcode === OP.SENDMSG) messages[flags === MSG_NOSIGNAL ? 'waiting' : 'silent'] += 1;
+    interceptRing(plane, (_op, opcode, _fd, _address, _length, _offset, flags) => {
+      if (opcode === IORING_OP.SENDMSG)
+        messages[flags === MSG_NOSIGNAL ? 'waiting' : 'silent'] += 1;
       return undefined;
     });
     for (let round = 0; round < 5; round += 1) {
       server.signal('SIGSTOP');
-      for (const i of all) memory.fill(i + round, i * BLOCK, (i + 1) * BLOCK);
+      for (const i of indexes) memory.fill(i + round, i * BLOCK, (i + 1) * BLOCK);
       // One by one: each leaves in a message of its own while there is room.
       const writes: Promise<number>[] = [];
-      for (const i of all) {
-        writes.push(move(REQ_OP.WRITE, i));
+      for (const i of indexes) {
+        writes.push(transfer(REQ_OP.WRITE, i));
         plane.poll();
       }
       server.signal('SIGCONT');
       expect(new Set(await Promise.all(writes))).toEqual(new Set([0]));
       memory.fill(0);
-      expect(new Set(await Promise.all(all.map((i) => move(REQ_OP.READ, i))))).toEqual(
+      expect(new Set(await Promise.all(indexes.map((i) => transfer(REQ_OP.READ, i))))).toEqual(
         new Set([0]),
       );
-      expect(all.map((i) => memory[i * BLOCK + round])).toEqual(all.map((i) => (i + round) % 256));
+      expect(indexes.map((i) => memory[i * BLOCK + round])).toEqual(
+        indexes.map((i) => (i + round) % 256),
+      );
     }
     expect(messages.silent).toBeGreaterThan(BLOCKS);
     expect(messages.waiting).toBeGreaterThanOrEqual(5);
@@ -93,54 +100,63 @@ describe('a request', () => {
   });
 
   it('does not take for sent what found the socket full, when an older reply is told first', () => {
-    const plane = makePlane(1, 'remote');
-    const place = new LinkPlace(plane.memory);
+    const plane = createDataPlane(1, 'remote');
+    const linkBuffers = new LinkBuffers(plane.memory);
     const prepared: (readonly [op: RingOp, flags: number])[] = [];
     let isFull = false;
     // A kernel that has done all it was given, and tells it when the test says so.
     const ring = {
-      canWaitFirst: true,
+      supportsPollFirst: true,
       register: () => undefined,
-      prepare: (op: RingOp, ...words: readonly number[]) => {
+      prepare: (op: RingOp, ...args: readonly number[]) => {
         op.inFlight = true;
-        prepared.push([op, words.at(-1) ?? 0]);
+        prepared.push([op, args.at(-1) ?? 0]);
       },
-      setSilent: (op: RingOp) => void (op.isSilent = true),
-      isWithKernel: () => true,
-      hasEnded: () => isFull,
-      forget: (op: RingOp) => void Object.assign(op, { inFlight: false, isSilent: false }),
+      setSkipCqe: (op: RingOp) => void (op.skipsCqe = true),
+      isSubmitted: () => true,
+      hasCqe: () => isFull,
+      retire: (op: RingOp) => void Object.assign(op, { inFlight: false, isSilent: false }),
     };
-    const tell = ([op]: (typeof prepared)[number], result: number): void => {
-      ring.forget(op);
-      op.ended(result, 0);
+    const complete = ([op]: (typeof prepared)[number], result: number): void => {
+      ring.retire(op);
+      op.onComplete(result, 0);
     };
-    let answered = 0;
-    const owner = { linkLost: fail, linkReleased: fail, requestEnded: () => void (answered += 1) };
+    let completed = 0;
+    const owner = {
+      onLinkLost: fail,
+      onLinkReleased: fail,
+      onRequestCompleted: () => void (completed += 1),
+    };
     const link = new RemoteLink(0, owner, false);
-    const ask = (): void => {
+    const startRequest = (): void => {
       const request = new RemoteRequest();
-      request.prepare(FACTS);
+      request.prepare(DEFAULT_SERVER_INFO);
       link.start(request);
     };
-    const [near, far] = socketPair();
+    const [clientFd, serverFd] = socketPair();
     const host = {
-      ...{ ring: ring as unknown as Ring, memory: plane.memory, links: 0, linkPlaces: [place] },
-      ...{ looksBeforeSleeping: false, leavesReply: fail, sendsSilently: () => undefined },
-      wantsFlush: (one: { flushReplies(): void }) => one.flushReplies(),
+      ...{
+        ring: ring as unknown as IoUring,
+        memory: plane.memory,
+        linkCount: 0,
+        freeLinkBuffers: [linkBuffers],
+      },
+      ...{ isBusyPolling: false, deferConsume: fail, trackSkipCqeSend: () => undefined },
+      scheduleFlush: (target: { flushReplies(): void }) => target.flushReplies(),
     };
-    const transport = new UringLink(host, near, link);
-    ask();
-    transport.hasSent();
+    const transport = new UringLink(host, clientFd, link);
+    startRequest();
+    transport.confirmSend();
     isFull = true;
-    ask();
-    const reply = new DataView(place.gulp.buffer, place.gulp.byteOffset);
+    startRequest();
+    const reply = new DataView(linkBuffers.recvBuffer.buffer, linkBuffers.recvBuffer.byteOffset);
     writeSimpleReply(reply, 0, 0, 1, 0);
     // A receive, the first request, the second.
-    tell(at(prepared, 0), SIZE.SIMPLE_REPLY);
-    tell(at(prepared, 2), -ERRNO.EAGAIN);
+    complete(at(prepared, 0), SIZE.SIMPLE_REPLY);
+    complete(at(prepared, 2), -ERRNO.EAGAIN);
     // The second request is sent again, and waits until there is room.
-    expect([answered, prepared.at(-1)?.[1]]).toEqual([1, MSG_NOSIGNAL]);
-    for (const fd of [near, far]) closeSync(fd);
+    expect([completed, prepared.at(-1)?.[1]]).toEqual([1, MSG_NOSIGNAL]);
+    for (const fd of [clientFd, serverFd]) closeSync(fd);
     plane.close();
   });
 });
@@ -153,21 +169,21 @@ describe('a leg whose one reply stays in its unix socket until it is asked again
   const STEPS = 600;
 
   it('serves one request at a time and many together, in any order', async () => {
-    const { plane, stop } = pollingPlane('remote');
-    Object.defineProperty(plane, 'looksBeforeSleeping', { value: true });
-    let looks = 0;
-    watchRing(plane, (_op, opcode, _fd, _address, _length, _offset, flags) => {
-      if (opcode === OP.RECV && flags === MSG_PEEK) looks += 1;
+    const { plane, stop } = startPollingPlane('remote');
+    Object.defineProperty(plane, 'isBusyPolling', { value: true });
+    let peeks = 0;
+    interceptRing(plane, (_op, opcode, _fd, _address, _length, _offset, flags) => {
+      if (opcode === IORING_OP.RECV && flags === MSG_PEEK) peeks += 1;
       return undefined;
     });
-    const { device, close } = await openOnPlane(plane, uriOf(1), false);
+    const { device, close } = await openLegOnPlane(plane, makeUri(1), false);
     const random = new Prng(1);
-    const memory = plane.memory.pages(BLOCKS * BLOCK).bytes;
+    const memory = plane.memory.allocatePages(BLOCKS * BLOCK).bytes;
     const model = new Uint8Array(BLOCKS);
     for (let step = 0; step < STEPS; step += 1) {
       // Each request has blocks of its own; one in four is longer than what is looked at.
-      const many = random.below(10) < 7 ? 1 : 6;
-      const asked = Array.from({ length: many }, async (_, i) => {
+      const batchSize = random.below(10) < 7 ? 1 : 6;
+      const requests = Array.from({ length: batchSize }, async (_, i) => {
         const blocks = random.below(4) === 0 ? 8 : 1;
         const first = i * 8 + random.below(9 - blocks);
         const bytes = memory.subarray(first * BLOCK, (first + blocks) * BLOCK);
@@ -175,23 +191,23 @@ describe('a leg whose one reply stays in its unix socket until it is asked again
         const value = 1 + random.below(255);
         bytes.fill(value);
         const op = isWrite ? REQ_OP.WRITE : REQ_OP.READ;
-        expect(await submit(device, op, { sector: first * SECTORS, bytes })).toBe(0);
+        expect(await submitBio(device, op, { sector: first * SECTORS, bytes })).toBe(0);
         if (isWrite) model.fill(value, first, first + blocks);
         else {
           const seen = Array.from({ length: blocks }, (_, b) => bytes[b * BLOCK + BLOCK - 1]);
           expect(seen).toEqual([...model.subarray(first, first + blocks)]);
         }
       });
-      await Promise.all(asked);
+      await Promise.all(requests);
     }
-    expect(looks).toBeGreaterThan(STEPS / 2);
+    expect(peeks).toBeGreaterThan(STEPS / 2);
     await close();
     await stop();
   });
 
   it('has it taken out before the thread sleeps, which then hears of a server that goes', async () => {
-    const plane = makePlane(1, 'remote');
-    Object.defineProperty(plane, 'looksBeforeSleeping', { value: true });
+    const plane = createDataPlane(1, 'remote');
+    Object.defineProperty(plane, 'isBusyPolling', { value: true });
     let isPolling = true;
     const polling = (async () => {
       while (isPolling) {
@@ -199,25 +215,25 @@ describe('a leg whose one reply stays in its unix socket until it is asked again
         await turn();
       }
     })();
-    const { device, close } = await openOnPlane(plane, uriOf(1), false);
+    const { device, close } = await openLegOnPlane(plane, makeUri(1), false);
     isPolling = false;
     await polling;
     let writes = 0;
     const bytes = plane.memory.bytes.subarray(0, BLOCK);
-    const again = (): void =>
-      send(device, REQ_OP.WRITE, { bytes }, () => {
+    const writeNext = (): void =>
+      sendBio(device, REQ_OP.WRITE, { bytes }, () => {
         writes += 1;
-        if (writes < 8) again();
+        if (writes < 8) writeNext();
         else process.kill(Number(server.pid), 'SIGKILL');
       });
-    again();
+    writeNext();
     // The thread sleeps from here on, and ends when it has heard that the connection is gone.
-    let { links } = plane;
+    let { linkCount } = plane;
     const set = (left: number): void => {
-      links = left;
+      linkCount = left;
       if (left === 0) plane.stop();
     };
-    Object.defineProperty(plane, 'links', { get: () => links, set });
+    Object.defineProperty(plane, 'linkCount', { get: () => linkCount, set });
     plane.run();
     expect(writes).toBe(8);
     await close();
@@ -229,7 +245,7 @@ describe('a connection that the network gives up, not its server,', () => {
   const MIB = 2 ** 20;
   /** More than the sockets of both sides take. */
   const WRITES = 24;
-  const TCP = 6;
+  const IPPROTO_TCP = 6;
   const TCP_USER_TIMEOUT = 18;
   const setsockopt = koffi
     .load('libc.so.6')
@@ -237,29 +253,29 @@ describe('a connection that the network gives up, not its server,', () => {
 
   it('is not taken for closed by the server: what it was sent may still take effect', async () => {
     const clients: Socket[] = [];
-    const way = createServer((client) => {
-      const behind = connect(socketPath);
-      for (const socket of [client, behind]) socket.on('error', () => undefined);
-      client.pipe(behind).pipe(client);
+    const proxy = createServer((client) => {
+      const upstream = connect(socketPath);
+      for (const socket of [client, upstream]) socket.on('error', () => undefined);
+      client.pipe(upstream).pipe(client);
       clients.push(client);
     }).listen(0, '127.0.0.1');
-    await new Promise((done) => way.once('listening', done));
-    const { port } = way.address() as AddressInfo;
+    await new Promise((done) => proxy.once('listening', done));
+    const { port } = proxy.address() as AddressInfo;
     const uri = `nbd://127.0.0.1:${port}/?timeout=3&connections=1`;
-    const { plane, stop } = pollingPlane('remote');
+    const { plane, stop } = startPollingPlane('remote');
     const fds = new Set<number>();
-    watchRing(plane, (_op, opcode, fd) => {
-      if (opcode === OP.RECV) fds.add(fd);
+    interceptRing(plane, (_op, opcode, fd) => {
+      if (opcode === IORING_OP.RECV) fds.add(fd);
       return undefined;
     });
-    const { device, close } = await openOnPlane(plane, uri, false);
-    for (const fd of fds) setsockopt(fd, TCP, TCP_USER_TIMEOUT, Int32Array.of(500), 4);
+    const { device, close } = await openLegOnPlane(plane, uri, false);
+    for (const fd of fds) setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, Int32Array.of(500), 4);
     for (const client of clients) client.unpipe().pause();
-    const { bytes } = plane.memory.pages(MIB);
-    const ends = Array.from({ length: WRITES }, (_, i) =>
-      submit(device, REQ_OP.WRITE, { sector: (i * MIB) / 512, bytes }),
+    const { bytes } = plane.memory.allocatePages(MIB);
+    const results = Array.from({ length: WRITES }, (_, i) =>
+      submitBio(device, REQ_OP.WRITE, { sector: (i * MIB) / 512, bytes }),
     );
-    expect(await Promise.all(ends)).not.toContain(0);
+    expect(await Promise.all(results)).not.toContain(0);
     await close();
     // An opening waits for longer than the fence of a connection that its server has closed.
     const options = { loop: createNodeLoop(), clock: NODE_CLOCK, log: SILENT_LOG, readOnly: false };
@@ -268,21 +284,21 @@ describe('a connection that the network gives up, not its server,', () => {
     );
     await stop();
     for (const client of clients) client.destroy();
-    way.close();
+    proxy.close();
   });
 });
 
 it('a remote leg opened a dozen times has the memory of one opened once', async () => {
-  const { plane, stop } = pollingPlane();
-  const before = plane.ring.places;
+  const { plane, stop } = startPollingPlane();
+  const before = plane.ring.opTableSize;
   for (let i = 0; i < 12; i += 1) {
-    const { close } = await openOnPlane(plane, uriOf(2), false);
+    const { close } = await openLegOnPlane(plane, makeUri(2), false);
     await close();
     // Its receives are taken back by the ring, a turn later.
-    while (plane.standing > 1) await turn();
+    while (plane.idleOpCount > 1) await turn();
   }
   // Of two connections, with five operations each.
-  expect([1, 2]).toContain(plane.linkPlaces.length);
-  expect(plane.ring.places - before).toBeLessThanOrEqual(10);
+  expect([1, 2]).toContain(plane.freeLinkBuffers.length);
+  expect(plane.ring.opTableSize - before).toBeLessThanOrEqual(10);
   await stop();
 });

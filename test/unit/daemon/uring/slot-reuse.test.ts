@@ -4,18 +4,18 @@ import { join } from 'node:path';
 
 import { REQ_OP } from '../../../../core/block/op.ts';
 import type { DataPlane } from '../../../../daemon/uring/event-loop.ts';
-import { tempDirectory } from '../../../support/util/temp-dir.ts';
-import { pollingPlane, fileOn } from '../../../support/uring/data-plane.ts';
-import { submit } from '../../../support/util/submit-bio.ts';
+import { createTempDir } from '../../../support/util/temp-dir.ts';
+import { startPollingPlane, createUringFile } from '../../../support/uring/data-plane.ts';
+import { submitBio } from '../../../support/util/submit-bio.ts';
 
 const BYTES = 2 ** 16;
-const path = join(tempDirectory(), 'leg');
+const path = join(createTempDir(), 'leg');
 
 /** Opens the leg, flushes it, closes it. */
-async function comeAndGo(plane: DataPlane): Promise<number> {
+async function openFlushClose(plane: DataPlane): Promise<number> {
   const fds = [openSync(path, 'r+'), openSync(path, 'r+')] as const;
-  const device = fileOn(plane, fds[0], BYTES, { syncFds: [fds[1]] });
-  const errno = await submit(device, REQ_OP.FLUSH);
+  const device = createUringFile(plane, fds[0], BYTES, { syncFds: [fds[1]] });
+  const errno = await submitBio(device, REQ_OP.FLUSH);
   for (const fd of fds) closeSync(fd);
   return errno;
 }
@@ -23,10 +23,10 @@ async function comeAndGo(plane: DataPlane): Promise<number> {
 it('a leg opened a hundred times has no more places in the ring than one opened once', async () => {
   writeFileSync(path, '');
   truncateSync(path, BYTES);
-  const { plane, stop } = pollingPlane();
-  expect(await comeAndGo(plane)).toBe(0);
-  const places = plane.ring.places;
-  for (let i = 0; i < 100; i += 1) expect(await comeAndGo(plane)).toBe(0);
-  expect(plane.ring.places).toBe(places);
+  const { plane, stop } = startPollingPlane();
+  expect(await openFlushClose(plane)).toBe(0);
+  const slots = plane.ring.opTableSize;
+  for (let i = 0; i < 100; i += 1) expect(await openFlushClose(plane)).toBe(0);
+  expect(plane.ring.opTableSize).toBe(slots);
   await stop();
 });

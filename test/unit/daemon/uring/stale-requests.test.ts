@@ -4,23 +4,23 @@ import { closeSync } from 'node:fs';
 
 import { Export } from '../../../../core/export/export.ts';
 import { COMMAND, SIZE } from '../../../../core/nbd/proto.ts';
-import { GULP_BYTES } from '../../../../daemon/uring/stream-sizes.ts';
+import { RECV_BUFFER_BYTES } from '../../../../daemon/uring/stream-sizes.ts';
 import { setSendBuffer } from '../../../../daemon/uring/syscall.ts';
-import { mapDevice } from '../../../support/fakes/mapped-device.ts';
+import { createMappedDevice } from '../../../support/fakes/mapped-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
-import { request } from '../../../support/nbd/messages.ts';
-import { Message } from '../../../support/uring/socket-message.ts';
-import { connectTo, makePlane } from '../../../support/uring/data-plane.ts';
+import { encodeRequest } from '../../../support/nbd/messages.ts';
+import { SocketMessage } from '../../../support/uring/socket-message.ts';
+import { connectClient, createDataPlane } from '../../../support/uring/data-plane.ts';
 
 /** Any machine's sockets hold what a stream takes in one gulp, in pieces of this length, and more. */
 const LENGTH = 12 * 1024;
 const SEND_BYTES = 212_992;
-const AHEAD = Math.ceil(GULP_BYTES / LENGTH);
+const FILLER_WRITES = Math.ceil(RECV_BUFFER_BYTES / LENGTH);
 const HALF_SECTORS = 64;
 const [OLD, NEW] = [1, 2];
 
 it('what is still in the socket of a client that has left is not done over newer data', () => {
-  const plane = makePlane();
+  const plane = createDataPlane();
   const { loop } = plane;
   const [disk, slow] = [0, 1].map(() => new MemoryDevice({ loop, sectors: HALF_SECTORS })) as [
     MemoryDevice,
@@ -29,24 +29,27 @@ it('what is still in the socket of a client that has left is not done over newer
   const table = `0 ${HALF_SECTORS} linear disk 0\n${HALF_SECTORS} ${HALF_SECTORS} linear slow 0`;
   const target = new Export({
     name: 'x',
-    device: mapDevice(table, { loop, devices: { disk, slow } }),
+    device: createMappedDevice(table, { loop, devices: { disk, slow } }),
   });
-  const writeOf = (byte: number, offset = 0): Message => {
-    const message = new Message(plane, SIZE.REQUEST + LENGTH);
-    message.bytes.set(request({ type: COMMAND.WRITE, offset }, new Uint8Array(LENGTH).fill(byte)));
+  const makeWrite = (byte: number, offset = 0): SocketMessage => {
+    const message = new SocketMessage(plane, SIZE.REQUEST + LENGTH);
+    message.bytes.set(
+      encodeRequest({ type: COMMAND.WRITE, offset }, new Uint8Array(LENGTH).fill(byte)),
+    );
     return message;
   };
-  const [left, other] = [connectTo(plane, target), connectTo(plane, target)];
-  setSendBuffer(left, SEND_BYTES);
-  const [old, answer] = [writeOf(OLD), new Message(plane, SIZE.SIMPLE_REPLY)];
+  const [departed, other] = [connectClient(plane, target), connectClient(plane, target)];
+  setSendBuffer(departed, SEND_BYTES);
+  const [staleWrite, reply] = [makeWrite(OLD), new SocketMessage(plane, SIZE.SIMPLE_REPLY)];
   // Nothing is answered meanwhile: that would tell that nobody hears it.
-  slow.hold();
-  const ahead = writeOf(OLD, HALF_SECTORS * 512);
-  for (let i = 0; i < AHEAD; i += 1) expect(ahead.send(left)).toBe(ahead.bytes.length);
-  expect(old.send(left)).toBe(old.bytes.length);
-  closeSync(left);
-  expect(writeOf(NEW).send(other)).toBe(old.bytes.length);
-  while (answer.receive(other) !== SIZE.SIMPLE_REPLY) plane.poll();
+  slow.stall();
+  const filler = makeWrite(OLD, HALF_SECTORS * 512);
+  for (let i = 0; i < FILLER_WRITES; i += 1)
+    expect(filler.send(departed)).toBe(filler.bytes.length);
+  expect(staleWrite.send(departed)).toBe(staleWrite.bytes.length);
+  closeSync(departed);
+  expect(makeWrite(NEW).send(other)).toBe(staleWrite.bytes.length);
+  while (reply.receive(other) !== SIZE.SIMPLE_REPLY) plane.poll();
   for (let i = 0; i < 20; i += 1) plane.poll();
   slow.release();
   while (plane.streams.size > 1) plane.poll();
