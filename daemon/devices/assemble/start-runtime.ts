@@ -10,7 +10,7 @@ import {
   type BuildRequest,
   type TableDefinition,
 } from '../../runtime/build-device.ts';
-import { RemoteLeg, type LinkHandoffTarget } from '../../remote/leg.ts';
+import { RemoteLeg } from '../../remote/leg.ts';
 import type { FromWorkerLeg, WorkerTable } from '../../worker/messages.ts';
 import type { OpenLegs } from '../../legs/open-legs.ts';
 import { LocalRunner, type Runner, type SwapPlan } from '../../runtime/runner.ts';
@@ -18,9 +18,6 @@ import type { MirrorPlan } from '../../runtime/mirror-plan.ts';
 import type { DeviceContext } from '../context.ts';
 import type { DataThread } from '../../legs/stack.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
-import { getSocketFd } from '../../net/socket-handoff.ts';
-import { dup } from '../../uring/syscall.ts';
-import type { WorkerRunner } from '../../worker/runner.ts';
 
 export interface RuntimeOptions {
   readonly definition: DeviceDefinition;
@@ -97,7 +94,7 @@ export async function startWorkerRuntime(
 ): Promise<DeviceRuntime> {
   const { WorkerRunner } = await import('../../worker/runner.ts');
   const { WorkerExport } = await import('../../worker/export.ts');
-  const { createLinkHandoff } = await import('./start-runtime.ts');
+  const { createLinkHandoff } = await import('../../worker/link-handoff.ts');
   const { definition, legs } = options;
   const { name } = definition;
   const lower = [...legs.stacked.values()].map(({ lowerInfo }) => lowerInfo.placement?.thread);
@@ -143,28 +140,4 @@ function onWorkerLegMessage(legs: OpenLegs, message: FromWorkerLeg): void {
   if (leg === undefined) return;
   if (message.kind === 'leg-connect') leg.connectForWorker(message.slot);
   else leg.fenceWorkerLink(message.slot, message.end);
-}
-
-/** How a remote leg's connections reach the thread of its device. */
-
-export function createLinkHandoff(id: number, runner: WorkerRunner): LinkHandoffTarget {
-  return {
-    take: (slot, socket, facts) => {
-      const fd = getSocketFd(socket.socket);
-      if (fd === undefined) return undefined;
-      const copy = dup(fd);
-      socket.destroy();
-      // No descriptors left: the leg connects again, and again.
-      if (copy < 0) return undefined;
-      const { isStructured, allocationId = null } = facts;
-      runner.postToLeg({ kind: 'leg-link', id, slot, fd: copy, isStructured, allocationId });
-      return copy;
-    },
-    onFenced: (slot) => runner.postToLeg({ kind: 'leg-fenced', id, slot }),
-    onRejected: (reason, isTruncated) =>
-      runner.postToLeg({ kind: 'leg-refused', id, reason, isTruncated }),
-    onGrown: (sectors) => runner.postToLeg({ kind: 'leg-grown', id, sectors }),
-    reconnectAll: () => runner.postToLeg({ kind: 'leg-renew', id }),
-    onClosed: () => runner.postToLeg({ kind: 'leg-closed', id }),
-  };
 }
