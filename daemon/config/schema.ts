@@ -13,14 +13,12 @@ import { parseReadPolicy, READ_POLICY_FORMAT } from '../table/parse-read-policy.
 import { validateRegionCount } from '../table/geometry.ts';
 import { isRegionSize, validateLegs } from '../devices/create/spec.ts';
 import { METRICS_FORMAT, parseMetricsAddress } from '../monitoring/metrics.ts';
+import { LOG_LEVELS } from '../log/levels.ts';
 import { EVENT_KINDS } from '../log/message-ids.ts';
 import { LISTEN_FORMAT, parseListenAddress, validateSocketPath } from '../net/listen.ts';
 import { ACCESS_KEYS, NETWORK_KEYS, checkRulesCanMatch, validateMetricsHost } from './network.ts';
 import { ENGINES } from '../uring/select-engine.ts';
 import { tryListTablePaths, validateNotSingleLeg, findNumericLegName } from '../table/table.ts';
-
-export const LOG_LEVELS = ['trace', 'debug', 'info', 'warn', 'error', 'fatal', 'silent'] as const;
-export type LogLevel = (typeof LOG_LEVELS)[number];
 
 const path = z
   .string({ error: 'expected a path, as a string' })

@@ -4,7 +4,7 @@ import { Writable } from 'node:stream';
 import pino from 'pino';
 import type pinoPretty from 'pino-pretty';
 import type { Log, LogFields } from '../../core/base/ports.ts';
-import type { LogLevel } from '../config/schema.ts';
+import type { LogLevel } from './levels.ts';
 import { isJournalStream, formatJournalEntry, openJournal, toJournalLine } from './journal.ts';
 import { LogSink, openNonblockingStderr } from './sink.ts';
 

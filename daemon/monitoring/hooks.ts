@@ -3,7 +3,7 @@ import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 import type { Log } from '../../core/base/ports.ts';
 import type { EventStatus } from '../../core/control/status.ts';
-import type { Config } from '../config/schema.ts';
+import type { EventKind } from '../log/message-ids.ts';
 import { describeError } from '../os/system-error.ts';
 
 /** Events of a device that wait behind a slow program; more are dropped, with a word in the log. */
@@ -15,7 +15,15 @@ const STDERR_GRACE_MS = 1000;
 /** What the shell calls itself when it cannot start a program. */
 const SHELL_ARGV0 = 'dmiod';
 
-export type HooksConfig = NonNullable<Config['hooks']>;
+/** The `[hooks]` section of the configuration file. */
+export interface HooksConfig {
+  /** The absolute path of the program, followed by its arguments. */
+  readonly run: readonly string[];
+  /** The events that trigger the program. The default is all events. */
+  readonly events?: readonly EventKind[] | undefined;
+  /** The time limit for one run, in seconds. */
+  readonly timeout?: number | undefined;
+}
 
 export class HookRunner {
   private config: HooksConfig | undefined;

@@ -9,7 +9,7 @@ export async function startReferenceServer(path: string): Promise<NbdServer> {
   const loop = createNodeLoop();
   const device = new MemoryDevice({ loop, sectors: 2 ** 18 });
   // So it has the context of mirrors, too.
-  Object.assign(device, { hasMirrorState: true, mirrorStateAt: undefined });
+  Object.assign(device, { hasMirrorState: true, getMirrorState: undefined });
   const exports = new ExportTable();
   exports.add(new Export({ name: 'disk', device }));
   const server = new NbdServer({ exports, loop });

@@ -77,8 +77,8 @@ describe('a run of Jest', () => {
     const files = {
       'some.test.js': `
         import { writeFileSync } from 'node:fs';
-        import { tempDirectory } from ${JSON.stringify(join(ROOT, 'dist/test/support/util/temp-dir.js'))};
-        const path = tempDirectory();
+        import { createTempDir } from ${JSON.stringify(join(ROOT, 'dist/test/support/util/temp-dir.js'))};
+        const path = createTempDir();
         afterAll(() => writeFileSync(path + '/late', ''));
         it('a', () => writeFileSync(path + '/../path', path));
         it('b', () => void setTimeout(() => {}, 2500));`,

@@ -46,10 +46,10 @@ it.each([
 it('without descriptors left there are no streams, and still only a line in the log', () => {
   const program = `
     import { openSync } from 'node:fs';
-    import { Hooks } from '${HOOKS_MODULE_URL}';
+    import { HookRunner } from '${HOOKS_MODULE_URL}';
     const log = { warn: ({ why }) => process.stdout.write(why) };
     try { for (;;) openSync('/dev/null'); } catch {}
-    new Hooks({ run: ['/bin/true'] }, log).fire({ kind: 'leg-failed', device: 'data' });`;
+    new HookRunner({ run: ['/bin/true'] }, log).fire({ kind: 'leg-failed', device: 'data' });`;
   const command = 'ulimit -n 60; exec "$0" --input-type=module --eval "$1"';
   const result = runSync(dir, '/bin/sh', '-c', command, process.execPath, program);
   expect(result).toEqual({ code: 0, stdout: 'spawn /bin/sh EMFILE', stderr: '' });
@@ -78,9 +78,9 @@ it('a program on storage that hangs keeps nobody waiting', async () => {
   // What the kernel knows of the file is good for a second.
   await delay(1500);
   const program = `
-    import { Hooks } from '${HOOKS_MODULE_URL}';
+    import { HookRunner } from '${HOOKS_MODULE_URL}';
     const log = { warn: ({ why }) => console.log(why) };
-    new Hooks({ run: ['${leg.path}'], timeout: 1 }, log).fire({ kind: 'leg-failed', device: 'data' });
+    new HookRunner({ run: ['${leg.path}'], timeout: 1 }, log).fire({ kind: 'leg-failed', device: 'data' });
     console.log('goes on');`;
   const args = ['120', process.execPath, '--input-type=module', '--eval', program];
   const result = await runAsync(dir, 'timeout', '--signal=KILL', ...args);

@@ -169,14 +169,14 @@ describe('a request in parts', () => {
   it('goes on after a suspension, with the blocks of the next table', () => {
     const { fixture, stalled } = createStalledFixture(READ);
     const client = fixture.connect();
-    const held = fixture.device as { isHeld?: boolean };
+    const held = fixture.device as { isSuspended?: boolean };
     fixture.device.stall();
     client.send(encodeRequest({ type: WRITE, cookie: 1, offset: 512 }, pattern(LENGTH)));
-    held.isHeld = true;
+    held.isSuspended = true;
     fixture.device.release(1);
     fixture.run();
     expect(client.session.isWaitingForResume).toBe(true);
-    held.isHeld = false;
+    held.isSuspended = false;
     fixture.device.release();
     fixture.run();
     expect(formatReplies(client)).toEqual(['1 OK']);

@@ -2,8 +2,8 @@
 import { startFaultyFixture } from './faulty-fixture.ts';
 
 it('a resume that comes after the end begins nothing: the legs may be closed', () => {
-  const distant = { isWaitedFor: true, giveUp: () => undefined };
-  const prepare = (device: object): unknown => Object.assign(device, { distant });
+  const remote = { isTimeoutDeferred: true, abort: () => undefined };
+  const prepare = (device: object): unknown => Object.assign(device, { remote });
   const { a, b, mirror, advanceSeconds } = startFaultyFixture({ prepare });
   const { lifecycle, legs } = mirror;
   lifecycle.quiesce(() => undefined);

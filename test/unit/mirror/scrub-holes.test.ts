@@ -7,7 +7,7 @@ const REGIONS = 1000;
 
 /** Where the leg holds data: one region, or none. */
 function addAllocationMap(leg: NativeLeg, dataRegion: number): void {
-  const allocationAt = (sector: number, sectors: number, run: Extent): void => {
+  const getAllocation = (sector: number, sectors: number, run: Extent): void => {
     const first = dataRegion * REGION_SECTORS;
     if (sector >= first + REGION_SECTORS || dataRegion < 0)
       run.set(sectors, EXTENT_FLAG.ZERO | EXTENT_FLAG.HOLE);
@@ -15,18 +15,18 @@ function addAllocationMap(leg: NativeLeg, dataRegion: number): void {
       run.set(Math.min(sectors, first - sector), EXTENT_FLAG.ZERO | EXTENT_FLAG.HOLE);
     else run.set(Math.min(sectors, first + REGION_SECTORS - sector), EXTENT_FLAG.DATA);
   };
-  Object.assign(leg, { allocationAt });
+  Object.assign(leg, { getAllocation });
 }
 
 /** As `addAllocationMap`, of a server: it must be asked. */
 function addZeroQuery(leg: NativeLeg, dataRegion: number): void {
-  const askZeroes = (query: ZeroQuery): void => {
+  const queryZeroes = (query: ZeroQuery): void => {
     const { sector, sectors } = query;
     query.count = 0;
     if (Math.floor(sector / REGION_SECTORS) !== dataRegion) query.add(sector, sector + sectors);
     leg.loop.defer(query);
   };
-  Object.assign(leg, { askZeroes });
+  Object.assign(leg, { queryZeroes });
 }
 
 it.each([

@@ -357,7 +357,7 @@ describe('stories', () => {
       kind: 'superblock',
       superblock: withLastUpdate(8),
       copy: 'a',
-      isWhole: true,
+      isConfirmed: true,
     } as const;
     const other = { kind: 'superblock', superblock: old(5), copy: 'a' } as const;
     const legs = [confirmed, other].map((metadata, i) => ({ name: `leg${i}`, metadata }));

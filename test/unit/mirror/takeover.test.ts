@@ -40,7 +40,7 @@ it('the host that finds the other one in a superblock writes no more, and says s
 
 it('on legs of other machines it finds that before its first write after a pause', () => {
   const { fixture, first } = startTwice();
-  for (const leg of fixture.legs) Object.assign(leg, { distant: { giveUp: () => undefined } });
+  for (const leg of fixture.legs) Object.assign(leg, { remote: { abort: () => undefined } });
   fixture.mirror = first;
   fixture.submitted = [];
   expect(fixture.write(3)).toBe(ERRNO.EIO);

@@ -16,7 +16,7 @@ class FakeRemote implements RemoteControl {
 
   constructor(device: MemoryDevice) {
     this.device = device;
-    Object.assign(device, { distant: this });
+    Object.assign(device, { remote: this });
   }
 
   abort(): void {

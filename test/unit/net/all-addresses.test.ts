@@ -47,8 +47,8 @@ describeAsRoot('a name that /etc/hosts gives two addresses', () => {
     writeFileSync(join(dir, 'hosts'), ADDRESSES.map((address) => `${address} both\n`).join(''));
     const program = `
       import { createServer } from 'node:net';
-      import { listenOnAll } from '${new URL('../../../daemon/net/all-addresses.js', import.meta.url).href}';
-      for (const server of await listenOnAll('both', 0, () => createServer())) {
+      import { listenOnHost } from '${new URL('../../../daemon/net/all-addresses.js', import.meta.url).href}';
+      for (const server of await listenOnHost('both', 0, () => createServer())) {
         console.log(server.address().address);
         server.close();
       }`;

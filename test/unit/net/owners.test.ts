@@ -29,7 +29,7 @@ const makeWriter = (host: string, number: number): Writer => ({
   host,
 });
 const [A, B] = [makeWriter('a', 1), makeWriter('b', 2)];
-const TAKEN_BY_B = { refusal: REPLY.ERR_TAKEN_OVER, message: 'host b has taken it over' };
+const TAKEN_BY_B = { replyCode: REPLY.ERR_TAKEN_OVER, message: 'host b has taken it over' };
 
 const servers: NbdServer[] = [];
 afterEach(() => Promise.all(servers.splice(0).map((server) => server.close(0))));
@@ -66,7 +66,7 @@ it('hangs up on the older writer, and lets the new one in when its last write ha
   await expect(connectWriter(A)).rejects.toMatchObject(TAKEN_BY_B);
   for (const newcomer of [B, makeWriter('c', 0)]) {
     const early = connectNbd(uri, NEVER_MS, newcomer).connected;
-    await expect(early).rejects.toMatchObject({ refusal: REPLY.ERR_NOT_YET });
+    await expect(early).rejects.toMatchObject({ replyCode: REPLY.ERR_NOT_YET });
   }
   disk.release();
   expect(await takeover).toBe(7);

@@ -103,8 +103,8 @@ it.each([
   const client = harness.connect();
   plane.onWake();
   const waits: string[] = [];
-  const spin = { isWorthIt: true, pays: false };
-  Object.assign(plane, { spin, spinOrSleep: () => waits.push('spin') });
+  const busyPoll = { shouldPoll: true, isEffective: false };
+  Object.assign(plane, { busyPoll, pollOrSleep: () => waits.push('spin') });
   Object.assign(plane, { sleep: () => waits.push('sleep') });
   harness.send(client, Buffer.concat([FLUSH, ...makeReads(reads)]));
   // This turn takes the requests, the next one begins the sync.
@@ -115,7 +115,7 @@ it.each([
 });
 
 it('the thread spins for a client only while it has nobody else to work for', () => {
-  Object.assign(harness.plane, { spin: { pays: true } });
+  Object.assign(harness.plane, { busyPoll: { isEffective: true } });
   // As `run` does: the wake-up is in the ring.
   harness.plane.onWake();
   const first = harness.connect();
@@ -142,7 +142,7 @@ it.each([
 ])('the folio is split before a small write %s', (_, mayWrite) => {
   const split: number[] = [];
   const folios = new FolioSplitter(harness.leg, BYTES, (_fd, offset) => split.push(offset));
-  Object.assign(harness.device, { folios });
+  Object.assign(harness.device, { folioSplitter: folios });
   harness.plane.engine.inlineWriteGate.mayWrite = () => mayWrite;
   const header = encodeRequest({
     type: COMMAND.WRITE,

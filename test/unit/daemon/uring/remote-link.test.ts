@@ -115,7 +115,7 @@ describe('a request', () => {
       setSkipCqe: (op: RingOp) => void (op.skipsCqe = true),
       isSubmitted: () => true,
       hasCqe: () => isFull,
-      retire: (op: RingOp) => void Object.assign(op, { inFlight: false, isSilent: false }),
+      retire: (op: RingOp) => void Object.assign(op, { inFlight: false, skipsCqe: false }),
     };
     const complete = ([op]: (typeof prepared)[number], result: number): void => {
       ring.retire(op);
