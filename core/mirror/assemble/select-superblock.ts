@@ -78,17 +78,17 @@ export type NativeAssembly =
 /** How the superblock of a leg stands to the one that rules. */
 type Relation =
   /** As of the same generation: it has seen every change of who is in sync. */
-  | 'same'
+  | 'current'
   /** The ruler goes back to it. */
-  | 'older'
+  | 'outdated'
   /** The ruler goes back to it, and the leg has had a later one for certain: a copy was put in its place. */
-  | 'put-back'
+  | 'rolled-back'
   /** It goes on from the ruler, or beside it, in a superblock that was never complete on the ruler's leg. */
-  | 'ahead'
+  | 'uncommitted'
   /** Of a past too far back to be told apart from a life of its own, but older for certain. */
-  | 'ancient'
+  | 'beyond-history'
   /** Of a life apart in which nothing was written. */
-  | 'unwritten';
+  | 'diverged-unwritten';
 
 /**
  * The decision table: what becomes of a leg that is there, by what the ruling superblock calls it
@@ -137,12 +137,12 @@ type Relation =
  */
 const NEXT_STATE: Readonly<Record<LegState, Readonly<Record<Relation, LegState>>>> = {
   'in-sync': {
-    same: 'in-sync',
-    older: 'resyncing',
-    'put-back': 'resyncing',
-    ahead: 'resyncing',
-    ancient: 'resyncing',
-    unwritten: 'resyncing',
+    current: 'in-sync',
+    outdated: 'resyncing',
+    'rolled-back': 'resyncing',
+    uncommitted: 'resyncing',
+    'beyond-history': 'resyncing',
+    'diverged-unwritten': 'resyncing',
   },
   resyncing: buildStateRow('resyncing'),
   failed: buildStateRow('stale'),
@@ -152,12 +152,12 @@ const NEXT_STATE: Readonly<Record<LegState, Readonly<Record<Relation, LegState>>
 
 function buildStateRow(state: LegState): Readonly<Record<Relation, LegState>> {
   return {
-    same: state,
-    older: state,
-    'put-back': state,
-    ahead: state,
-    ancient: state,
-    unwritten: 'resyncing',
+    current: state,
+    outdated: state,
+    'rolled-back': state,
+    uncommitted: state,
+    'beyond-history': state,
+    'diverged-unwritten': 'resyncing',
   };
 }
 
@@ -407,20 +407,22 @@ function classifyLeg(
   inputs: readonly NativeLegInput[],
 ): Relation {
   const authoritative = selected.superblock;
-  if (wasDiscarded) return 'ahead';
+  if (wasDiscarded) return 'uncommitted';
   if (knowsUpdate(authoritative, onLeg)) {
     const hasLastStoredUpdate =
       isSameAttempt(onLeg, authoritative) ||
       descendsFrom(onLeg, getLastStoredUpdate(entry, selected));
-    if (isActiveState(entry.state) && !hasLastStoredUpdate) return 'put-back';
-    return onLeg.generation === authoritative.generation ? 'same' : 'older';
+    if (isActiveState(entry.state) && !hasLastStoredUpdate) return 'rolled-back';
+    return onLeg.generation === authoritative.generation ? 'current' : 'outdated';
   }
-  if (isUnwrittenBranch(onLeg, authoritative, inputs)) return 'unwritten';
+  if (isUnwrittenBranch(onLeg, authoritative, inputs)) return 'diverged-unwritten';
   // A superblock that predates the history may be an old image, whichever rule superseded it, so the
   // leg needs a full resync. The exception is a leg that was in sync and is now inactive, because
   // `planPresentLeg` detects a rollback of that leg from the last update recorded in the leg table.
   const leftWhileInSync = !isActiveState(entry.state) && listsSelfInSync(onLeg);
-  return isBeyondHistory(authoritative, onLeg) && !leftWhileInSync ? 'ancient' : 'ahead';
+  return isBeyondHistory(authoritative, onLeg) && !leftWhileInSync
+    ? 'beyond-history'
+    : 'uncommitted';
 }
 
 function buildAssembly(
@@ -506,18 +508,18 @@ function planPresentLeg(
     superblock.regionSectors === authoritative.regionSectors;
   // One that is out and was put back from a copy lacks what it had when it left, too (D1).
   const { run, sequence } = entry.last;
-  const hasDiverged = relation === 'unwritten';
-  const isOnMainBranch = relation === 'same' || relation === 'older';
+  const hasDiverged = relation === 'diverged-unwritten';
+  const isOnMainBranch = relation === 'current' || relation === 'outdated';
   const hasNotice = isOnMainBranch && hasFailureNotice(superblock, entry);
   const isUnchanged = hasDiverged
     ? superblock.clean && listsSelfInSync(superblock) && knowsUpdate(superblock, entry.last)
     : hasNotice || (superblock.run === run && superblock.sequence >= sequence);
   const isAccountedFor =
     isCompatible &&
-    relation !== 'ancient' &&
-    (isInactive ? isUnchanged : !hasDiverged && relation !== 'put-back');
+    relation !== 'beyond-history' &&
+    (isInactive ? isUnchanged : !hasDiverged && relation !== 'rolled-back');
   const canResyncFromBitmap = isAccountedFor && superblock.generation >= minGeneration;
-  const isRolledBack = relation === 'put-back';
+  const isRolledBack = relation === 'rolled-back';
   const hasKnownHistory = isCompatible && (isOnMainBranch || isRolledBack);
   const keepsRecordedUpdate =
     superblock.run === run ? superblock.sequence < sequence : state === 'stale' && !hasNotice;
