@@ -1,4 +1,11 @@
-// Why legs with native metadata make no set, in words (select-superblock.ts decides).
+/*
+ * Validates the inputs of an assembly and builds the messages that explain why assembly is refused.
+ * The decision itself is made in select-superblock.ts.
+ *
+ * An input is a device that the user named as a leg of the mirror, and is identified by its index
+ * in the list of inputs. The generation in a message is the superblock's event counter.
+ */
+
 import { sectorsToBytes } from '../../base/units.ts';
 import type { NativeLegInput } from './no-divergent-writes.ts';
 import { formatIsoTime } from '../format/bytes.ts';
@@ -9,15 +16,24 @@ import {
   type SuperblockCopy,
 } from '../format/superblock.ts';
 
-/** A superblock that was found, and where. */
+/** A valid superblock and the place where it was found. */
 export interface ProbedSuperblock {
+  /** The index of the device in the list of inputs. */
   readonly input: number;
   readonly superblock: Superblock;
+  /** Which of the leg's two superblock copies this is. */
   readonly copy: SuperblockCopy;
+  /**
+   * True if both copies hold the same update, which proves that all active legs stored the update.
+   */
   readonly isConfirmed: boolean;
 }
 
-/** What no order of superblocks can mend: nothing there, two sets, one leg twice. */
+/**
+ * Returns an error message if the inputs cannot form one mirror, and otherwise null. The inputs are
+ * rejected if none has a valid superblock, if they belong to different mirrors, or if two have the
+ * same leg UUID. `probed` holds the valid superblocks among `inputs`.
+ */
 export function validateInputs(
   inputs: readonly NativeLegInput[],
   probed: readonly ProbedSuperblock[],
@@ -49,7 +65,7 @@ export function validateInputs(
   return null;
 }
 
-/** Why there is no superblock where one was looked for. */
+/** Returns the reason why an input has no usable superblock. Call this only for such an input. */
 export function describeMissingSuperblock(metadata: LegMetadata): string {
   if (metadata.kind === 'invalid') return metadata.reason;
   return metadata.kind === 'none' ? 'no dmiod superblock' : 'metadata';
@@ -59,12 +75,16 @@ function getInputName(inputs: readonly NativeLegInput[], input: number): string 
   return inputs[input]?.name ?? '';
 }
 
-/** Of what is there no superblock has all others behind it. */
+/**
+ * Returns the message for a split brain, in which no superblock supersedes all the others because
+ * parts of the mirror ran separately.
+ */
 export function describeSplitBrain(
   inputs: readonly NativeLegInput[],
   probed: readonly ProbedSuperblock[],
 ): string {
-  // Each side is told by its latest superblock.
+  // Name each branch by its newest superblock: drop every superblock that is a strict ancestor of
+  // another one.
   const branchHeads = probed.filter(({ superblock }) =>
     probed.every(
       (other) =>
@@ -98,7 +118,10 @@ export function geometryMismatchReason(
   );
 }
 
-/** The one that rules has no member here. */
+/**
+ * Returns the message for the case that none of the legs that the authoritative superblock,
+ * `selected`, lists as in-sync is present and up to date.
+ */
 export function describeNoInSyncLeg(
   inputs: readonly NativeLegInput[],
   selected: ProbedSuperblock,

@@ -1,3 +1,14 @@
+/*
+ * Helps to decide whether a leg that returns to a running mirror has diverged, that is, whether the
+ * leg may hold writes that the mirror does not know about. Used when a failed, missing or stale leg
+ * is re-added.
+ *
+ * An incarnation is one activation of the mirror, identified by a random ID (`run`). An update is
+ * one version of the superblock, identified by incarnation and sequence number (`UpdateId`). The
+ * generation is a counter that increases whenever a leg changes state. select-superblock.ts makes
+ * the corresponding decision at assembly.
+ */
+
 import type { Leg } from '../legs/leg.ts';
 import {
   findLegEntry,
@@ -7,19 +18,25 @@ import {
   type Superblock,
 } from '../format/superblock.ts';
 
-/** What the set remembers of a leg that is out. Plain data. */
+/**
+ * What the running mirror knows about the past of an inactive leg. The object is plain data, so
+ * that it can be returned over RPC.
+ */
 export interface LegLineage {
   readonly mirrorUuid: string;
   readonly legUuid: string;
-  /** Runs the set goes back to, and that of the last superblock the leg was given for certain. */
+  /** The IDs of the incarnation of `lastUpdate`, the current incarnation and its ancestors. */
   readonly incarnations: readonly string[];
-  /** Where the set left each run that it goes back to: what is beyond that was written apart from it. */
+  /**
+   * For each ancestor incarnation, the update from which the mirror continued. A later update of
+   * that incarnation is on a separate branch.
+   */
   readonly forkPoints: readonly UpdateId[];
-  /** The newest superblock that the leg was given for certain. */
+  /** The newest update that the leg is known to have stored. */
   readonly lastUpdate: UpdateId;
-  /** The legs in sync, and since which generation. */
+  /** The legs that are in-sync now, each with the generation at which the leg became in-sync. */
   readonly inSyncLegs: readonly Pick<LegEntry, 'uuid' | 'changedGeneration'>[];
-  /** How long it was when its metadata was laid at its end; 0: nobody knows. */
+  /** The size of the leg's device when its metadata was placed at the end, or 0 if unknown. */
   readonly deviceSectors: number;
 }
 
@@ -29,7 +46,10 @@ interface IncarnationInfo {
   readonly history: readonly UpdateId[];
 }
 
-/** `getChangedGeneration`: the generation since which a leg is on record as it is. */
+/**
+ * Returns the lineage of the leg `legUuid`. `legs` holds all legs of the running mirror, and
+ * `getChangedGeneration` returns the generation of a leg's last recorded state change.
+ */
 export function buildLineage(
   legUuid: string,
   lastUpdate: UpdateId,
@@ -57,9 +77,14 @@ export function buildLineage(
 }
 
 /**
- * Of the superblock of a leg that is out: it is not older than what the leg was given, and calls a leg in sync that has
- * been so here all the time. Then nothing was written there that this member has not marked, whatever its run: it is
- * what a host leaves that was cut off, or died, in the middle of a record.
+ * Returns true if the superblock found on a returning leg proves that the leg has not diverged,
+ * even if the superblock comes from an unknown incarnation. A host leaves such a superblock behind
+ * when it crashes or loses its connection during an update.
+ *
+ * The superblock must descend from the last update that the leg is known to have stored. It must
+ * also list as in-sync some leg that has been in-sync in this mirror without interruption. Any
+ * write under that superblock would first have been marked in the write-intent bitmap of that
+ * in-sync leg, so this mirror knows about the write.
  */
 export function hasNotDiverged(superblock: Superblock, lineage: LegLineage): boolean {
   const { lastUpdate, inSyncLegs, forkPoints } = lineage;
@@ -68,7 +93,8 @@ export function hasNotDiverged(superblock: Superblock, lineage: LegLineage): boo
     const entryOnLeg = findLegEntry(superblock, uuid);
     if (entryOnLeg?.state !== 'in-sync' || entryOnLeg.changedGeneration !== changedGeneration)
       return false;
-    // Else the member was put back to a day before.
+    // The in-sync leg's last update, according to the returning leg, must be in this mirror's
+    // history. Otherwise the in-sync leg was rolled back to an older image since then.
     return forkPoints.some(
       ({ run, sequence }) => run === entryOnLeg.last.run && entryOnLeg.last.sequence <= sequence,
     );

@@ -1,3 +1,22 @@
+/*
+ * Turns an assembly plan into the options from which a running mirror is constructed.
+ *
+ * Starting a mirror whose legs have superblocks (native metadata) takes three steps:
+ *
+ * 1. `planAssemblyWithBitmaps` selects the authoritative superblock and plans each leg's state.
+ * 2. `loadMirrorBitmap` reads the write-intent bitmap from the in-sync legs.
+ * 3. `buildNativeOptions` creates the superblock store, the bitmap store and the options of each
+ *    leg.
+ *
+ * If the legs have no metadata, the only superblock is in the mirror state file, and the steps are
+ * `planAssemblyFromStateFile` and `buildStateFileOptions`.
+ *
+ * The write-intent bitmap stores one state per region (never written, clean or dirty). For each
+ * slot (a leg's permanent number), an out-of-sync bitmap also records the regions that the leg has
+ * missed. An incarnation is one activation of the mirror, and the generation is a counter that
+ * increases whenever a leg changes state. See ../format.md and select-superblock.ts.
+ */
+
 import { assert } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
@@ -28,19 +47,20 @@ import { BITMAP_EVIDENCE, listNotInSyncSlots } from './no-divergent-writes.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
-/** What the world gives when a set starts. */
+/** The assembly plan and the resources that the caller supplies to start a mirror. */
 export interface MirrorLoadOptions {
   readonly assembly: Assembled;
-  /** For each input of the assembly its device and its name. */
+  /** The open device and the name of each assembly input, indexed like the inputs. */
   readonly devices: readonly BlockDevice[];
   readonly names: readonly string[];
-  /** 16 hex digits, drawn at random for this start. */
+  /** The ID of the new incarnation: 16 random hex digits. */
   readonly run: string;
   readonly wallClockMs: () => number;
 }
 
 /**
- * What was found of it: on the members, joined (`readSet`), or in the set file.
+ * The region states and out-of-sync bitmaps, either merged from the in-sync legs
+ * (`loadMirrorBitmap`) or read from the mirror state file.
  */
 export type LoadedBitmap = Pick<MergedBitmap, 'states' | 'getOutOfSync'>;
 
@@ -48,7 +68,7 @@ export interface NativeLoadOptions extends MirrorLoadOptions {
   readonly bitmap: LoadedBitmap;
 }
 
-/** The parts of `MirrorOptions` that its superblock decides. */
+/** The fields of `MirrorOptions` that come from the stored metadata. */
 export type LoadedMirrorOptions = Pick<
   MirrorOptions,
   | 'superblockStore'
@@ -66,7 +86,10 @@ export type NativeMirrorOptions = LoadedMirrorOptions & {
   readonly superblockStore: LegSuperblockStore;
 };
 
-/** Of a set whose legs carry nothing: its set file speaks for each that is there. */
+/**
+ * Plans the assembly of a mirror whose legs have no metadata. `common` is the superblock from the
+ * mirror state file, and is treated as if every present leg held a confirmed copy.
+ */
 export function planAssemblyFromStateFile(
   common: CommonSuperblock,
   presentLegs: readonly { readonly uuid: string; readonly name: string }[],
@@ -81,8 +104,11 @@ export function planAssemblyFromStateFile(
 }
 
 /**
- * As `planAssembly`. Only where that finds parts that were started apart each leg's own map is read: it may show that
- * nothing was written there. `devices`: of the inputs, in their order.
+ * Plans an assembly like `planAssembly`, but tries to resolve a split brain. In that case only, the
+ * function reads each leg's own bitmap and plans again, because the bitmaps may prove that one
+ * branch wrote nothing (no-divergent-writes.ts).
+ *
+ * `devices` is indexed like `inputs`. If there is no split brain, `done` is called synchronously.
  */
 export function planAssemblyWithBitmaps(
   client: DmIoClient,
@@ -127,14 +153,19 @@ export function planAssemblyWithBitmaps(
   readEvidence(0);
 }
 
-/** Slots whose lack bits the assembly needs: those of all legs that are no members. */
+/**
+ * Returns the slots whose out-of-sync bitmaps must be read: those of all legs that are not in-sync.
+ */
 export function listOutOfSyncSlots(assembly: Assembled): number[] {
   return assembly.legs.filter(({ state }) => state !== 'in-sync').map(({ entry }) => entry.slot);
 }
 
 /**
- * What the members' maps say together. First it is made good what a crash has left of a set that grew: the
- * assembly comes back as it is then.
+ * Reads and merges the bitmaps of all in-sync legs.
+ *
+ * First, the function zeroes any old metadata that growing the mirror has left behind
+ * (`wipeOldMetadata`). A leg on which that fails can be demoted to resyncing, so the caller must
+ * continue with the assembly that `done` receives, not with `planned`.
  */
 export function loadMirrorBitmap(
   client: DmIoClient,
@@ -155,7 +186,10 @@ export function loadMirrorBitmap(
   });
 }
 
-/** From what was decided and read to what a MirrorDevice is made of. */
+/**
+ * Returns the options for a mirror whose superblocks and bitmaps are stored on the legs. Performs
+ * no I/O.
+ */
 export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOptions {
   const { assembly, bitmap } = options;
   const { authoritative } = assembly;
@@ -185,7 +219,11 @@ export function buildNativeOptions(options: NativeLoadOptions): NativeMirrorOpti
   };
 }
 
-/** The same, and this host remembers in a set file what the legs said last. */
+/**
+ * Wraps a superblock store so that updates are also copied to the mirror state file `file`, which
+ * lets this host detect rolled-back legs at the next assembly. `last` is the authoritative
+ * superblock of this assembly.
+ */
 export function withRollbackGuard(
   superblockStore: LegSuperblockStore,
   file: BlockDevice,
@@ -199,8 +237,10 @@ export function withRollbackGuard(
 }
 
 /**
- * Of a set whose legs carry nothing. `file` null: nobody remembers it. `map`: what the file says of regions, if it
- * does.
+ * Returns the options for a mirror whose legs have no metadata.
+ *
+ * `file` is the mirror state file, or null if the leg states are not persisted at all. `bitmap` is
+ * the bitmap read from that file (external metadata), or null if the file stores no bitmap.
  */
 export function buildStateFileOptions(
   options: MirrorLoadOptions,
@@ -223,6 +263,9 @@ export function buildStateFileOptions(
   return { ...baseOptions, superblockStore, dirtyLog: { store, states: bitmap.states } };
 }
 
+/**
+ * Returns the identity of the new incarnation, whose history starts with the authoritative update.
+ */
 function buildIdentity({ assembly, run, wallClockMs }: MirrorLoadOptions): MirrorIdentity {
   const { authoritative, highestSequence: sequence } = assembly;
   const { mirrorUuid, mirrorName, zeroed, generation } = authoritative;
@@ -247,12 +290,21 @@ function buildBaseOptions(
   return { ...size, legs, generation, clearedGeneration, scrubCheckpoint, isClean, hasLostWrites };
 }
 
-/** A leg that comes from a life apart is in sync here later than it was there: `isContinuouslyInSync` tells it by that. */
+/**
+ * Returns the generation in a resyncing leg's own superblock, or 0 for any other leg.
+ *
+ * The mirror starts from at least this generation. A leg that returns from a separate branch then
+ * becomes in-sync at a higher generation than it ever had on that branch, which
+ * `isContinuouslyInSync` relies on.
+ */
 function getResyncingGeneration({ onDisk, state }: NativeLegPlan): number {
   return state === 'resyncing' ? (onDisk?.superblock.generation ?? 0) : 0;
 }
 
-/** Those of a leg that was told that it is out are for `dmio verify` only. */
+/**
+ * Returns true if the mirror can use the data checksums stored on this leg. A leg whose own
+ * superblock does not list it as in-sync keeps its checksums only for `dmio verify`.
+ */
 function hasValidChecksums({ state, onDisk }: NativeLegPlan): boolean {
   return (
     state === 'in-sync' &&
@@ -266,8 +318,9 @@ function toInitialLegInfo({ entry, lastUpdate, onDisk }: NativeLegPlan): Initial
 }
 
 /**
- * Of a set that was made of zeros. True: the leg has been in sync, in a past that the set goes back to. Then it reads
- * zeros where nobody has ever written; one that was still being filled, or went on by itself, may hold anything.
+ * Returns true if a leg of an initially zeroed mirror is known to read zeros in never-written
+ * regions. That holds if the leg was in-sync at an update in the mirror's own history. A leg that
+ * was still resyncing, or that ran separately, may hold anything in those regions.
  */
 function isZeroWhereUnwritten({ onDisk, hasKnownHistory }: NativeLegPlan): boolean {
   return hasKnownHistory && onDisk !== null && listsSelfInSync(onDisk.superblock);
@@ -285,7 +338,15 @@ function buildLegOptions(
   return { name, startSector: 0, device, state, errors, slot, uuid, ...flags };
 }
 
-/** What a leg lacks that is no member; left out: all. */
+/**
+ * Returns the regions that must be copied to a leg that is not in-sync:
+ *
+ * - For a bitmap resync, the regions in the leg's out-of-sync bitmap and all dirty regions.
+ * - Otherwise, if the leg is known to read zeros in never-written regions, all other regions.
+ * - Otherwise the whole leg, which is expressed by omitting `outOfSync`.
+ *
+ * The field is also omitted for an in-sync leg, which needs no copy.
+ */
 function computeOutOfSync(
   plan: NativeLegPlan,
   bitmap: LoadedBitmap,

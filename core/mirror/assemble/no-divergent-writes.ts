@@ -1,3 +1,19 @@
+/*
+ * Helps select-superblock.ts to decide whether a separate branch of a mirror holds any writes.
+ *
+ * A mirror has two branches if two groups of its legs were activated separately. That is normally a
+ * split brain, but a branch that wrote nothing can be dropped without loss. The branch's bitmaps
+ * are the evidence. A region is durably marked dirty before data is written to it. The region
+ * becomes clean again only after it is durably recorded in the out-of-sync bitmap of every inactive
+ * leg, and that bit stays set until the same branch resyncs the leg. A branch with no dirty region
+ * and no out-of-sync bit has therefore written nothing that its inactive legs missed.
+ *
+ * Terms: a leg is active if it receives writes (in-sync or resyncing), and otherwise inactive. An
+ * update is one version of the superblock. A superblock knows an update if the update is among its
+ * ancestors or is recorded in its leg table (`knowsUpdate`). `candidate` is the superblock that is
+ * being considered as authoritative, and `other` is a competing superblock.
+ */
+
 import { isActiveState } from '../legs/leg.ts';
 import { REGION_STATE, type MergedBitmap } from '../format/bitmap-format.ts';
 import {
@@ -11,41 +27,48 @@ import {
   type LegMetadata,
 } from '../format/superblock.ts';
 
-/** A leg that was named, and what was found there. */
+/** A device that was named as a leg for assembly, and the metadata found on the device. */
 export interface NativeLegInput {
-  /** As the user named it. */
+  /** The path or URI as the user gave it. */
   readonly name: string;
   readonly metadata: LegMetadata;
-  /** How long it is now; left out: as long as its superblock says. */
+  /** The current size of the device. Defaults to the size recorded in the leg's superblock. */
   readonly sectors?: number;
-  /** Its map shows that no leg has missed a write (no-divergent-writes.ts); left out: nobody has looked. */
+  /**
+   * The result of `BITMAP_EVIDENCE.showsNoMissedWrites`, or undefined if the bitmap was not read.
+   */
   readonly hasNoMissedWrites?: boolean;
 }
 
-// Two parts of a set were started apart from each other. One in which nothing was written has nothing to lose, and its
-// map is the evidence: a region is dirty there, durably, before data goes to it, and is clean again only when each leg
-// that is out is durably said to lack it. That stays so until the leg has been filled, by the same part.
-
+/** Holds the rule in an object, so that tests can replace the rule with an injected bug. */
 export const BITMAP_EVIDENCE = {
-  /** By the map of this leg alone no leg that is out has missed a write. */
+  /**
+   * Returns true if one leg's superblock and bitmap prove that no other leg has missed a write. The
+   * leg must be in-sync and cleanly stopped, without a failed flush (`lost`), a dirty region or an
+   * out-of-sync bit.
+   */
   showsNoMissedWrites(
     superblock: Superblock,
     bitmap: Pick<MergedBitmap, 'states' | 'getOutOfSync'>,
   ): boolean {
     const { clean, lost } = superblock;
-    // A leg that is being filled need not have all of the map.
+    // A resyncing leg proves nothing, because its copy of the bitmap may be incomplete.
     if (!listsSelfInSync(superblock) || !clean || lost) return false;
     if (bitmap.states.includes(REGION_STATE.DIRTY)) return false;
     return listNotInSyncSlots(superblock).every((slot) => bitmap.getOutOfSync(slot).count === 0);
   },
 };
 
-/** Whose lack bits are asked for. */
+/** Returns the slots (leg numbers) whose out-of-sync bitmaps `showsNoMissedWrites` needs. */
 export function listNotInSyncSlots({ legs }: Superblock): number[] {
   return legs.flatMap(({ state, slot }) => (state === 'in-sync' ? [] : [slot]));
 }
 
-/** `other` is from a life apart in which, by the map of some leg, that of `one` has missed nothing. */
+/**
+ * Returns true if `other` is on a branch that wrote nothing that the candidate's leg has missed.
+ * The proof can come from any input whose superblock knows `other` and whose bitmap shows no missed
+ * writes.
+ */
 export function isUnwrittenBranch(
   other: Superblock,
   candidate: Superblock,
@@ -60,8 +83,13 @@ export function isUnwrittenBranch(
 }
 
 /**
- * The leg of `one` was out while `other` went on, and `one` goes back to the last that it was given there: so it has
- * all that was written until then, and nothing was since. Nor is anything undone that an operator has decided.
+ * Returns true if `candidate` can replace `other`, given that the bitmap of `other` shows no missed
+ * writes.
+ *
+ * `other` must list the candidate's leg as inactive, and `candidate` must know the last update that
+ * `other` recorded for that leg. The leg then has every write up to that update, and there were no
+ * later writes. Both superblocks must also list the same legs with the same manual-failure flags,
+ * so that dropping `other` does not undo an operator's decision.
  */
 function hasAllWritesOf(candidate: Superblock, other: Superblock): boolean {
   const entry = findLegEntry(other, candidate.legUuid);
@@ -73,9 +101,14 @@ function hasAllWritesOf(candidate: Superblock, other: Superblock): boolean {
 }
 
 /**
- * A leg that is in sync by `theirs`, and has not come there from the life apart of `one`, which has `ours`: then it
- * would be in sync there since a later generation than here. `buildNativeOptions` sees to that. Nor was it put back to an
- * earlier day since: of what `theirs` says that it was given, `one` would know nothing.
+ * Returns true if a leg that a competing superblock lists as in-sync (`entryInOther`) has stayed
+ * with the candidate's branch. `entryInCandidate` is the candidate's entry for the same leg. Two
+ * cases are ruled out:
+ *
+ * - The leg was rolled back to an older image. The candidate would then not know the last update
+ *   that `entryInOther` records for the leg.
+ * - The leg moved from the candidate's branch to the other branch. The leg would then have become
+ *   in-sync there at a higher generation than in the candidate (`buildNativeOptions` ensures this).
  */
 export function isContinuouslyInSync(
   entryInOther: LegEntry | undefined,
@@ -90,13 +123,21 @@ export function isContinuouslyInSync(
   );
 }
 
-/** `other` came to all its legs, but that of `one` knows nothing of it: it was put back, and went on from there. */
+/**
+ * Returns true if the candidate's leg was restored from an older image and continued from there:
+ * `other` lists the leg as active, but `candidate` does not know `other`. The caller must check
+ * that `other` is confirmed, which means that all of its active legs stored it.
+ */
 export function wasRolledBack(candidate: Superblock, other: Superblock): boolean {
   return (
     isActiveState(findLegEntry(other, candidate.legUuid)?.state) && !mayKnowUpdate(candidate, other)
   );
 }
 
+/**
+ * Returns true if `candidate` knows `update`, or if the update is too old to be in the candidate's
+ * history.
+ */
 function mayKnowUpdate(candidate: Superblock, update: UpdateId): boolean {
   return knowsUpdate(candidate, update) || isBeyondHistory(candidate, update);
 }

@@ -1,3 +1,143 @@
+/*
+ * Selects the authoritative superblock of a RAID 1 mirror and plans the state of each leg.
+ *
+ * PROBLEM
+ *
+ * Every leg stores a superblock that lists the state of all legs. At assembly these superblocks can
+ * disagree, because a leg failed, a crash interrupted a superblock update, a leg was restored from
+ * an old image, or two parts of the mirror were activated separately. Resyncing in the wrong
+ * direction destroys acknowledged writes.
+ *
+ * Choosing the highest counter is not enough. Two legs that ran separately both advanced their
+ * counters, and the leg with the lower counter may hold writes that exist nowhere else. Each
+ * superblock therefore records its ancestry, and this module compares ancestry before counters.
+ *
+ * TERMS (../format.md describes the on-disk fields)
+ *
+ * active leg     A leg that receives writes: its state is in-sync or resyncing (`isActiveState`). Failed,
+ *                missing and stale legs are inactive.
+ * leg table      The list of legs and their states in a superblock (`legs`, `findLegEntry`). Each entry
+ *                also records the last update that the leg is known to have received (`last`).
+ * incarnation    One activation of the mirror, identified by a random ID (`run`).
+ * history        The updates from which an incarnation and its ancestors started, newest first. A
+ *                superblock keeps at most 14 of them.
+ * update         One version of the superblock, written to all active legs and identified by
+ *                incarnation and sequence number (`UpdateId`). "R1/10" means sequence number 10 of
+ *                incarnation R1. An update that no in-sync leg accepted is retried under the same
+ *                number, so one update can have several attempts (`isSameAttempt`).
+ * committed      An update is committed once every leg that remains active has stored it.
+ * confirmed      Each leg has two copies of the superblock. An update goes to the second copy only
+ *                after all active legs have stored the first, so two identical copies on any one
+ *                leg prove that the update committed (`isConfirmed`).
+ * generation     A counter that increases at every activation, when a leg changes state, and before
+ *                bitmap bits are cleared. A periodic refresh increases only the sequence number.
+ * descends from  X descends from Y if X is Y, X follows Y in the same incarnation, or the history
+ *                of X includes Y or a later update of Y's incarnation (`descendsFrom`).
+ * knows          X knows Y if X descends from Y, or if the leg table of X records Y, or a later
+ *                update of Y's incarnation, as the last update of some leg (`knowsUpdate`).
+ * supersedes     X supersedes Y if choosing X instead of Y loses no acknowledged write.
+ * bitmap resync  A resync that copies only the regions set in the write-intent bitmap or in the
+ *                leg's out-of-sync bitmap. The alternative is a full resync.
+ *
+ * APPROACH
+ *
+ * 1. Refuse if no input has a superblock, the inputs belong to different mirrors, or two inputs
+ *    have the same leg UUID.
+ * 2. Select a superblock that supersedes all the others. If there is none, refuse: the mirror has a
+ *    split brain. X supersedes Y in four cases:
+ *      a. X knows Y, directly or through the superblock of another present leg.
+ *      b. Y is on a side branch that acknowledged no write of its own (`isHarmlessBranch`).
+ *      c. Y predates the history of X and shows no sign of divergence (`isSupersededByAge`).
+ *      d. Y diverged, but the bitmaps prove that its branch wrote nothing (`isUnwrittenBranch`).
+ * 3. Plan each leg from its entry in the selected leg table and from the relation of its own
+ *    superblock to the selected one (`NEXT_STATE`, `planPresentLeg`).
+ * 4. Refuse if an in-sync leg disagrees with the selected superblock about the data size or the
+ *    region size.
+ * 5. If the plan has an in-sync leg, return the plan. Otherwise, if the selected update never
+ *    committed, discard that update and repeat from step 2. Otherwise refuse, because the present
+ *    legs may be missing acknowledged writes.
+ *
+ * INVARIANTS (numbered as in ../invariants.md)
+ *
+ * This module relies on two guarantees of the running mirror:
+ *
+ * D2   If a write misses a leg, the mirror acknowledges the write only after an update with a new
+ *      generation is on every remaining leg. That update lists all leg failures so far, including
+ *      failures of the update itself (../superblock/update-queue.ts). No acknowledgment depends on
+ *      an uncommitted update.
+ * I5   Every acknowledged write is on every in-sync leg.
+ *
+ * This module enforces the following:
+ *
+ * I7   A leg is planned as in-sync only if the authoritative superblock lists the leg as in-sync
+ *      and the leg's own superblock has the same generation. Every plan has at least one such leg.
+ * I11  Branches that may both have acknowledged writes are never merged automatically.
+ * D1   A present leg needs a full resync if bits that the leg depends on may have been cleared.
+ * I16  An input without a valid superblock is excluded, and does not block the other legs.
+ *
+ * The module sees only the legs that are present, which has two consequences. An outdated leg that
+ * is assembled alone can look current (example 1); the rollback check (rollback-guard.ts in
+ * ../superblock) catches this only on a host that has seen the newer superblock. Also, two branches
+ * without a common leg can be refused as a split brain even though one of them never acknowledged a
+ * write, because no superblock proves that.
+ *
+ * EXAMPLE 1: A LEG MISSED WRITES
+ *
+ * Legs A and B are in sync at R1/10. A write fails on B, the mirror records the failure on A, and
+ * the host later crashes.
+ *
+ *     leg  update  generation  leg table
+ *     A    R1/11   6           A in-sync, B failed (last update R1/10)
+ *     B    R1/10   5           A in-sync, B in-sync
+ *
+ * R1/11 descends from R1/10, so A is authoritative (case a). B becomes stale. A bitmap resync is
+ * enough for B, because B still holds the last update that A recorded for it. If B had been
+ * restored from an image taken at R1/8, B would need a full resync.
+ *
+ * If only B is present, B assembles as in-sync, because nothing on B records the failure. To narrow
+ * this gap, the mirror tries to write the new superblock to a failed leg as well (a failure notice,
+ * ../superblock/mark-faulty.ts). If B holds that notice, assembly from B alone is refused.
+ *
+ * EXAMPLE 2: A CRASH DURING A SUPERBLOCK UPDATE
+ *
+ * Legs A, B and C are in sync at R1/10. C fails, and the host crashes after the update that records
+ * the failure has reached A but before it reaches B.
+ *
+ *     leg   update  generation  leg table
+ *     A     R1/11   6           A in-sync, B in-sync, C failed
+ *     B, C  R1/10   5           A in-sync, B in-sync, C in-sync
+ *
+ * If all three legs are present, A is authoritative (case a). B is one generation behind and
+ * becomes resyncing, and C becomes stale. A bitmap resync is enough for both.
+ *
+ * Suppose instead that A is absent after the crash. B and C assemble as in-sync, which is correct
+ * because R1/11 never committed, so no write that missed C was acknowledged. The mirror accepts new
+ * writes in incarnation R2, and A is present again at the next assembly.
+ *
+ *     leg   update  generation  history  leg table
+ *     A     R1/11   6                    A in-sync, B in-sync, C failed
+ *     B, C  R2/11   6           R1/10    A missing (last update R1/9), B in-sync, C in-sync
+ *
+ * The counters are equal and neither superblock knows the other, but this is not a split brain.
+ * R1/11 had to reach B in order to commit, and B went from R1/10 directly to R2 (case b). R2/11 is
+ * authoritative, and A becomes stale with a bitmap resync.
+ *
+ * EXAMPLE 3: A SPLIT BRAIN
+ *
+ * Legs A and B are in sync at R1/10. Each leg is then activated alone, on a different host.
+ *
+ *     leg  update  generation  history  leg table
+ *     A    R2/14   8           R1/10    A in-sync, B missing (last update R1/9)
+ *     B    R3/12   6           R1/10    A missing (last update R1/9), B in-sync
+ *
+ * Neither superblock knows the other, and each leg could acknowledge writes without the other leg.
+ * Assembly is refused with `isSplitBrain`, although A has the higher counters.
+ *
+ * The caller (`planAssemblyWithBitmaps` in load.ts) then reads the bitmaps of each leg and calls
+ * again. If B was stopped cleanly and its bitmaps show no writes, A is authoritative (case d) and B
+ * becomes resyncing with a bitmap resync. If both legs were written, the refusal stands.
+ */
+
 import { isActiveState, type LegState } from '../legs/leg.ts';
 import { canHoldMirror } from '../format/layout.ts';
 import {
@@ -27,113 +167,98 @@ import {
   type NativeLegInput,
 } from './no-divergent-writes.ts';
 
-/** What becomes of a leg of the set. */
+/** Describes how one leg of the authoritative leg table starts. */
 export interface NativeLegPlan {
-  /** Which of the inputs it is; null: none of them. */
+  /** The index of the leg in the inputs, or null if the leg is missing. */
   readonly input: number | null;
+  /** The state in which the leg starts. The state is never 'failed' (see `NEXT_STATE`). */
   readonly state: LegState;
   /**
-   * For a leg that is no member: it lacks no more than the regions its lack section names and those
-   * that are dirty. False: it may lack anything.
+   * True if a bitmap resync is enough, false if any region of the leg may be out of date. The value
+   * is meaningful only for a leg that is not in-sync.
    */
   readonly canResyncFromBitmap: boolean;
-  /** How long the leg is, as far as its metadata goes: that lies at this end. */
+  /**
+   * The device size, in 512-byte sectors, that locates the leg's metadata, which is stored at the
+   * end of the device. The value is 0 for a missing leg.
+   */
   readonly deviceSectors: number;
-  /** The ruling superblock goes back to its own: all it was ever given is in the ruler's map. */
+  /**
+   * True if the authoritative superblock knows the leg's superblock and their geometries are
+   * compatible. The authoritative bitmap then accounts for every region ever written on the leg.
+   */
   readonly hasKnownHistory: boolean;
-  /** A copy of another day is in its place: it shows none of the last superblocks that it was given for certain. */
+  /**
+   * True if the leg is listed as active but holds a superblock older than an update that the leg is
+   * known to have stored, as after a restore from an image. Always false for an inactive leg.
+   */
   readonly isRolledBack: boolean;
-  /** The newest superblock that it is known to have had. */
+  /** The update that the next leg table records as this leg's last update. */
   readonly lastUpdate: UpdateId;
-  /** What the ruling superblock says of it. */
+  /** The leg's entry in the authoritative leg table. */
   readonly entry: LegEntry;
-  /** Its own superblock, and which copy that is; null: it is not there. */
+  /** The leg's own superblock and the copy it was read from, or null if the leg is missing. */
   readonly onDisk: { readonly superblock: Superblock; readonly copy: SuperblockCopy } | null;
 }
 
+/** The result of `planAssembly`: a plan for starting the mirror, or the reason for a refusal. */
 export type NativeAssembly =
   | {
       readonly kind: 'assembled';
-      /** The superblock whose word counts, and which input it is from. */
+      /** The authoritative superblock, and the index of the input that holds it. */
       readonly authoritative: Superblock;
       readonly authoritativeInput: number;
-      /** In the order of the ruler's table. */
+      /** One plan per entry of the authoritative leg table, in table order. */
       readonly legs: readonly NativeLegPlan[];
-      /** True: no region is in doubt, however the map stands. */
+      /** True if the in-sync legs are identical, even in regions that the bitmap marks dirty. */
       readonly isClean: boolean;
-      /** Sequence numbers up to this one are taken. */
+      /**
+       * The highest sequence number on any input, including discarded updates and excluded inputs.
+       * The next update must use a higher number, so that the update is the newest on every leg.
+       */
       readonly highestSequence: number;
-      /** Inputs that are no legs of this set any more, or whose metadata is damaged. */
+      /** Inputs that have no valid superblock, were removed from the mirror, or are too small. */
       readonly excluded: readonly { readonly input: number; readonly reason: string }[];
     }
   | {
       readonly kind: 'refused';
       readonly reason: string;
-      /** True: what is there could be started, and acknowledged writes would be lost. */
+      /** True if starting from these legs could lose acknowledged writes. */
       readonly wouldLoseData?: boolean;
-      /** True: parts were started apart. What their maps say may help. */
+      /** True for a split brain. A second call with evidence from the bitmaps may succeed. */
       readonly isSplitBrain?: boolean;
     };
 
-/** How the superblock of a leg stands to the one that rules. */
+/** The relation of a leg's own superblock to the authoritative superblock. */
 type Relation =
-  /** As of the same generation: it has seen every change of who is in sync. */
+  /** The leg's superblock is known and has the same generation: the leg saw every state change. */
   | 'current'
-  /** The ruler goes back to it. */
+  /** The leg's superblock is known, but belongs to another (normally an earlier) generation. */
   | 'outdated'
-  /** The ruler goes back to it, and the leg has had a later one for certain: a copy was put in its place. */
+  /** The leg's superblock is known, but the leg is active and has lost an update that it stored. */
   | 'rolled-back'
-  /** It goes on from the ruler, or beside it, in a superblock that was never complete on the ruler's leg. */
+  /**
+   * The leg's superblock was discarded as uncommitted, or no other relation applies. The second
+   * case is usually an update on a side branch (see `isHarmlessBranch`).
+   */
   | 'uncommitted'
-  /** Of a past too far back to be told apart from a life of its own, but older for certain. */
+  /** The leg's superblock predates the recorded history, so its ancestry cannot be checked. */
   | 'beyond-history'
-  /** Of a life apart in which nothing was written. */
+  /** The leg was activated separately, but the bitmaps prove that its branch wrote nothing. */
   | 'diverged-unwritten';
 
 /**
- * The decision table: what becomes of a leg that is there, by what the ruling superblock calls it
- * and how its own superblock stands to the ruling one.
+ * Gives the starting state of a present leg, by the leg's state in the authoritative leg table
+ * (rows) and the relation of the leg's own superblock (columns).
  *
- * | the ruler says | same            | older           | ahead           | ancient, put-back | unwritten       |
- * |----------------|-----------------|-----------------|-----------------|-------------------|-----------------|
- * | in-sync        | in-sync         | resyncing delta | resyncing delta | resyncing         | resyncing       |
- * | resyncing      | resyncing delta | resyncing delta | resyncing delta | resyncing         | resyncing       |
- * | failed, missing, stale | stale delta | stale delta | stale delta     | stale             | resyncing delta |
- * | (not there)    | missing delta, whatever the ruler says                                                      |
+ * | recorded state         | current   | diverged-unwritten | any other relation |
+ * |------------------------|-----------|--------------------|--------------------|
+ * | in-sync                | in-sync   | resyncing          | resyncing          |
+ * | resyncing              | resyncing | resyncing          | resyncing          |
+ * | failed, missing, stale | stale     | resyncing          | stale              |
  *
- * A leg that was failed manually stays stale in every column.
- *
- * delta: it lacks what its lack section says and what is dirty, and nothing else, if its generation is
- * not below the one since which no bit was cleared: for a leg in the set the ruler's cleared generation,
- * for one that is out the one of the time when it left; and only where it shows the last superblock it was
- * given. Else, and where the table does not say delta, it may lack anything (D1: a leg that was put back). Not
- * even its own superblock tells what it lacks: who copies a leg in use reads the data first, and that last.
- *
- * Who rules: the superblock behind which all others are, by one of these rules; of several the latest.
- *
- * | rule | `other` is behind `one` because | nothing acknowledged is lost because |
- * |---|---|---|
- * | knowsUpdate | `one` is of its run and not before it, or of a run that knew it; | it is all in `one` |
- * | | or a leg that is there knew it, and `one` goes back to that | |
- * | isHarmlessBranch | it counts a leg in sync that went on without it: the leg of | its first superblock never came to |
- * | | `one`, or one that is in sync with `one` since before the two parted, | all it was for |
- * | | and `one` goes back to what it says that leg was given last; | |
- * | | or it is the first of its life, and was for the leg of `one` | |
- * | isOrphanedUpdate | it is of a leg that is no member by it, and all its members have gone on | no member ever had it |
- * | | or have been removed, and it is one superblock beyond what `one` goes back to | |
- * | isAbortedUpdate | all it was for are here, and some had the one before it, but not it | nothing ever stood on it |
- * | isSupersededByAge | `one` forgot its run (14 are kept), is later; each has the other in; | it has seen all but the last |
- * | | or it is no member by its own word, and its members are in sync in `one`, removed, or here after it | |
- * | isUnwritten | by the map of some leg, that of `one` has missed nothing in that life apart | there is nothing |
- *
- * A leg that is no member by its own superblock holds no writes that its members lack: it can only bear
- * witness to a life of theirs. Of one that an operator has removed there is nothing to be told any more.
- *
- * If there is none, two parts of the set were started apart: refused (I11). So are two parts without a
- * leg in common where one of them never came to acknowledge: no superblock that is left can tell. If
- * no member of the ruling one is there, but one that lacks just this one superblock, then that
- * superblock was never complete and nothing was acknowledged under it: the one before rules. Else
- * refused: what is there misses writes (I7).
+ * `planPresentLeg` makes one exception: a leg that was failed manually stays stale in every column.
+ * That function also decides between a bitmap resync and a full resync.
  */
 const NEXT_STATE: Readonly<Record<LegState, Readonly<Record<Relation, LegState>>>> = {
   'in-sync': {
@@ -150,6 +275,7 @@ const NEXT_STATE: Readonly<Record<LegState, Readonly<Record<Relation, LegState>>
   stale: buildStateRow('stale'),
 };
 
+/** Returns a row of `NEXT_STATE` that gives `state` for every relation but 'diverged-unwritten'. */
 function buildStateRow(state: LegState): Readonly<Record<Relation, LegState>> {
   return {
     current: state,
@@ -161,7 +287,10 @@ function buildStateRow(state: LegState): Readonly<Record<Relation, LegState>> {
   };
 }
 
-/** Decides from what was found on the legs alone. No device is touched, nothing is remembered. */
+/**
+ * Selects the authoritative superblock and returns a plan for every leg, or a refusal. The function
+ * performs no I/O and keeps no state. The design comment above describes the steps.
+ */
 export function planAssembly(inputs: readonly NativeLegInput[]): NativeAssembly {
   const probed: ProbedSuperblock[] = [];
   for (const [input, { metadata }] of inputs.entries()) {
@@ -172,7 +301,8 @@ export function planAssembly(inputs: readonly NativeLegInput[]): NativeAssembly 
   const inputError = validateInputs(inputs, probed);
   if (inputError !== null) return refuse(inputError, false);
   const present = probed.map(({ superblock }) => superblock);
-  // Superblocks that were never complete, newest first: they rule nothing, their legs are `ahead`.
+  // A discarded update can no longer be selected, but stays in `present` as evidence. The loop
+  // terminates because every pass either returns or discards at least the selected superblock.
   const discarded: ProbedSuperblock[] = [];
   for (;;) {
     const candidates = probed.filter((leg) => !discarded.includes(leg));
@@ -199,7 +329,10 @@ function hasSameGeometry(a: Superblock, b: Superblock): boolean {
   return a.dataSectors === b.dataSectors && a.regionSectors === b.regionSectors;
 }
 
-/** The candidate to which all others stand in a relation; of several the latest, then a member, then the first. */
+/**
+ * Returns the candidate that supersedes all candidates, or null if there is none (a split brain).
+ * If several qualify, `isPreferred` chooses among them, and the earliest input wins a tie.
+ */
 function selectSuperblock(
   candidates: readonly ProbedSuperblock[],
   present: readonly Superblock[],
@@ -208,6 +341,9 @@ function selectSuperblock(
   let best: ProbedSuperblock | null = null;
   for (const candidate of candidates) {
     const { superblock } = candidate;
+    // Cases a to c have one exception. If `other` is confirmed and lists the candidate's leg as
+    // active, that leg stored `other`. A candidate that does not know `other`, although its history
+    // reaches back far enough, was therefore rolled back and may be missing acknowledged writes.
     const isSupersededByCandidate = (other: ProbedSuperblock): boolean =>
       (SELECTION_RULES.isSuperseded(other.superblock, superblock, present) &&
         !(other.isConfirmed && wasRolledBack(superblock, other.superblock))) ||
@@ -219,8 +355,11 @@ function selectSuperblock(
 }
 
 /**
- * An attempt that no member took is made again under its number, and may all the same be on some leg:
- * of two superblocks of one point the later attempt has the higher generation.
+ * Returns true if `candidate` ranks strictly above `other`: by sequence number, then by generation,
+ * then by listing its own leg as in-sync.
+ *
+ * The generation matters because a failed attempt may still have reached a leg. The retry reuses
+ * the sequence number, and has a higher generation if a leg changed state in the meantime.
  */
 function isPreferred(candidate: ProbedSuperblock, other: ProbedSuperblock): boolean {
   const { sequence, generation } = other.superblock;
@@ -230,11 +369,15 @@ function isPreferred(candidate: ProbedSuperblock, other: ProbedSuperblock): bool
   return listsSelfInSync(candidate.superblock) && !listsSelfInSync(other.superblock);
 }
 
-/** What no two parts of a set that were started apart may say of each other. */
+/** Holds the split-brain rule in an object, so that tests can replace the rule with a mutant. */
 export const SELECTION_RULES = {
-  /** True: `other` need not rule where `one` and all that is `there` are. */
+  /**
+   * Returns true if `candidate` supersedes `other` by case a, b or c of the design comment.
+   * `present` holds the superblocks of all inputs, including `candidate` and `other`.
+   */
   isSuperseded(other: Superblock, candidate: Superblock, present: readonly Superblock[]): boolean {
-    // What `one` has forgotten (14 runs are kept) a leg may remember to which it goes back.
+    // The history is limited to 14 incarnations, so a third leg may know a superblock that the
+    // candidate no longer knows. The direct case is included, because `link` can be the candidate.
     const linksToOther = (link: Superblock): boolean =>
       knowsUpdate(candidate, link) && knowsUpdate(link, other);
     return (
@@ -246,18 +389,24 @@ export const SELECTION_RULES = {
 };
 
 /**
- * `other` is from a life apart from that of `one`, but nothing was acknowledged there: it counts a
- * leg in sync that never got it, the one of `one` or another that was with it ever since.
+ * Returns true if `other` is on a side branch that acknowledged no write that is missing from the
+ * candidate's branch (case b).
+ *
+ * Every test below looks for a leg that the side branch depended on but that continued on the
+ * candidate's branch instead. Without that leg, the side branch could neither commit an update (D2)
+ * nor acknowledge a write (I5) until it had recorded the leg as inactive.
  */
 function isHarmlessBranch(
   other: Superblock,
   candidate: Superblock,
   present: readonly Superblock[],
 ): boolean {
+  // A superblock that knows the candidate is a successor of the candidate, not a side branch.
   if (knowsUpdate(other, candidate)) return false;
+  // The first update of an incarnation must reach all active legs, including resyncing legs, before
+  // any write is acknowledged. The candidate's leg was a target, but continued from the parent.
   if (isOrphanedUpdate(other, candidate) || isAbortedUpdate(other, candidate, present)) return true;
   const candidateStateInOther = findLegEntry(other, candidate.legUuid)?.state;
-  // The first of a life goes to all legs of the set before anything is acknowledged, also to those being filled.
   if (
     isActiveState(candidateStateInOther) &&
     other.sequence === other.firstSequence &&
@@ -265,10 +414,15 @@ function isHarmlessBranch(
   )
     return true;
   const otherEntryInCandidate = findLegEntry(candidate, other.legUuid);
-  // Removed while it was not there to be wiped, and the one superblock it alone had was never complete.
+  // The other leg was removed from the mirror while its superblock could not be erased. If `other`
+  // lists the candidate's leg as in-sync, that leg received every write acknowledged under `other`.
   if (otherEntryInCandidate === undefined) return candidateStateInOther === 'in-sync';
-  // Each counts the other in sync: the rest of a torn superblock has made another one whole again.
+  // If each superblock lists the other's leg as in-sync, neither branch could acknowledge a write
+  // alone. If only the candidate does, `other` may have continued without the candidate's leg.
   if (otherEntryInCandidate.state === 'in-sync') return candidateStateInOther === 'in-sync';
+  // Otherwise, look for a leg that `other` lists as in-sync but that stayed with the candidate:
+  // the candidate's own leg, or a leg that has been in-sync since before the other leg last changed
+  // state. `isContinuouslyInSync` rules out a leg that was rolled back or that changed branches afterward.
   const stayedWithCandidate = ({ uuid, state, changedGeneration }: LegEntry): boolean =>
     uuid === candidate.legUuid ||
     (state === 'in-sync' && changedGeneration < otherEntryInCandidate.changedGeneration);
@@ -280,24 +434,36 @@ function isHarmlessBranch(
 }
 
 /**
- * `other` is from a leg that was being filled, and all that were to fill it have gone on without
- * that superblock, or have been removed: it was cut short by a crash, and nothing ever stood on it.
+ * Returns true if `other` lists its own leg as not in-sync, and every leg that `other` lists as
+ * in-sync has continued without `other` or has been removed.
+ *
+ * A leg that is not in-sync holds no acknowledged write that the in-sync legs do not also hold. Its
+ * superblock matters only as evidence that those legs may have diverged from the candidate.
  */
 function isOrphanedUpdate(other: Superblock, candidate: Superblock): boolean {
   if (listsSelfInSync(other)) return false;
   return listInSyncLegs(other).every(({ uuid }) => {
     if (uuid === candidate.legUuid) return true;
     const entry = findLegEntry(candidate, uuid);
+    // The candidate records nothing about a removed leg. Accept one update past the fork, which a
+    // crash can explain, but not two, because a second update shows that the branch kept running.
     if (entry === undefined) return isOneUpdatePastFork(other, candidate);
-    // In the run of `one`, which the other never heard of; or in one between.
+    // The leg continued without `other` if the candidate last saw the leg in an incarnation that is
+    // neither the incarnation of `other` nor in the history of `other`.
     const lastSeenIn = entry.state === 'in-sync' ? candidate.run : entry.last.run;
     return lastSeenIn !== other.run && other.history.every((mark) => mark.run !== lastSeenIn);
   });
 }
 
 /**
- * All legs that `other` was for are here, and none went on from it. One at least never got it, though it
- * had the superblock before it, as `one` had: it was never complete, and nothing ever stood on it.
+ * Returns true if the present legs prove that `update` never committed, so that no acknowledgment
+ * depended on it (D2). All of these conditions must hold:
+ *
+ * - `update` is one update past its fork from `reference`.
+ * - Every required leg is present. The first update of an incarnation requires all active legs, and
+ *   a later update requires the in-sync legs.
+ * - Every required leg either holds `update` or missed it, and at least one leg missed it. A leg
+ *   missed `update` if the leg stopped at the parent of `update` or forked from that parent.
  */
 function isAbortedUpdate(
   update: Superblock,
@@ -319,7 +485,13 @@ function isAbortedUpdate(
   return wasMissed;
 }
 
-/** All that `other` goes on from is in the past of `one`, up to the superblock before it. */
+/**
+ * Returns true if the parent of `update` is exactly `reference` or exactly one of the updates
+ * listed in the history of `reference`. The parent of an incarnation's first update is the newest
+ * entry of its history. The parent of any other update has the preceding sequence number.
+ *
+ * For example, if `reference` is R2/11 with history R1/10, then R1/11 qualifies and R1/12 does not.
+ */
 function isOneUpdatePastFork(update: Superblock, reference: Superblock): boolean {
   const isFirstUpdate = update.sequence === update.firstSequence;
   const parent = isFirstUpdate
@@ -334,24 +506,32 @@ function listInSyncLegs({ legs }: Superblock): readonly LegEntry[] {
   return legs.filter(({ state }) => state === 'in-sync');
 }
 
-/** `one` has forgotten the run of `other`, since so many have been; then numbers must do. */
+/**
+ * Returns true if `other` predates the candidate's history and the leg tables show no sign that
+ * `other` diverged (case c).
+ *
+ * `other` predates the history if the history is full and its oldest entry has a higher sequence
+ * number than `other`. The ancestry can then no longer be checked, so the leg states must decide.
+ */
 function isSupersededByAge(
   other: Superblock,
   candidate: Superblock,
   present: readonly Superblock[],
 ): boolean {
   if (knowsUpdate(other, candidate) || !isBeyondHistory(candidate, other)) return false;
-  // Removed long ago, while it was not there to be wiped: it is left out, whatever it says.
+  // A leg that was removed from the mirror is excluded, whatever its superblock says.
   const entry = findLegEntry(candidate, other.legUuid);
   if (entry === undefined) return true;
-  // In, it was given our superblocks: this is a copy of another day. But it may have gone on alone, without our leg.
   if (
     isActiveState(entry.state) &&
     isActiveState(findLegEntry(other, candidate.legUuid)?.state ?? 'in-sync')
   )
     return true;
-  // Out, it may have been started alone, if it is a member by its own word. A member that is here speaks for itself.
+  // A leg that lists itself as in-sync may have been activated alone and may hold unique writes.
   if (listsSelfInSync(other)) return false;
+  // Otherwise only the legs that `other` lists as in-sync can hold unique writes. Each of them must
+  // be removed, be in-sync with the candidate, or be present with a superblock that knows `other`.
+  // The last case is safe because `selectSuperblock` checks that leg's superblock separately.
   return listInSyncLegs(other).every(({ uuid }) => {
     const sourceEntry = findLegEntry(candidate, uuid);
     if (sourceEntry === undefined || sourceEntry.state === 'in-sync') return true;
@@ -360,14 +540,23 @@ function isSupersededByAge(
 }
 
 /**
- * Some leg that the ruler calls in sync is there, and lacks this very superblock alone. One that says
- * of its own leg that it is out was a notice (superblock/mark-faulty.ts), and those are of complete ones only.
+ * Returns true if there is proof that the selected update never committed, so that assembly may
+ * fall back to another superblock. The proof is a present leg that the update lists as in-sync and
+ * that is only one step behind. A leg that is further behind proves nothing, because that leg may
+ * have been rolled back.
+ *
+ * For example, A is the only in-sync leg at R1/10, generation 5, and the failed leg B is re-added.
+ * Update R1/11, generation 6, lists B as resyncing and reaches only B before a crash. R1/11 is
+ * selected first but leaves no in-sync leg, because A is a generation behind. R1/11 is therefore
+ * discarded, and R1/10 becomes authoritative. If A held R1/8, assembly would be refused.
  */
 function canDiscardUpdate(
   { superblock: selected, isConfirmed }: ProbedSuperblock,
   candidates: readonly ProbedSuperblock[],
   present: readonly Superblock[],
 ): boolean {
+  // A confirmed update has committed. So has an update that lists its own leg as inactive: that is
+  // a failure notice, which is written only after the commit (../superblock/mark-faulty.ts).
   if (isConfirmed || !isActiveState(findLegEntry(selected, selected.legUuid)?.state)) return false;
   return candidates.some(({ superblock }) => {
     if (findLegEntry(selected, superblock.legUuid)?.state !== 'in-sync') return false;
@@ -378,7 +567,8 @@ function canDiscardUpdate(
     }
     const isFirstUpdate = selected.sequence === selected.firstSequence;
     const isAtStartGeneration = isFirstUpdate && superblock.generation === selected.startGeneration;
-    // Or two attempts one after the other, each on another leg: neither came to all.
+    // Either the leg still has the generation from which the selected incarnation started, or the
+    // leg holds a different update with the same parent, as after two interrupted activations.
     return (
       (isAtStartGeneration && knowsUpdate(selected, superblock)) ||
       isAbortedUpdate(selected, superblock, present)
@@ -387,18 +577,21 @@ function canDiscardUpdate(
 }
 
 /**
- * The last superblock that the leg was given for certain. While the set is written there is a new one every few
- * seconds (bitmap/lazy-clear.ts): so a leg that was put back from a copy does not show it.
+ * Returns the newest update that a leg is known to have stored: the selected update itself if that
+ * update is confirmed and lists the leg as active, and otherwise the update in the leg's entry.
+ *
+ * A mirror refreshes its superblock about every 10 seconds while clients write
+ * (../bitmap/lazy-clear.ts), so that an image of a leg soon falls behind and a restore is detected.
  */
 function getLastStoredUpdate(
   { state, last }: LegEntry,
   { superblock, isConfirmed }: ProbedSuperblock,
 ): UpdateId {
-  // It is written a second time only when all whom it calls in the set have it.
   const { run, sequence } = isConfirmed && isActiveState(state) ? superblock : last;
   return { run, sequence };
 }
 
+/** Returns the relation of a leg's own superblock, `onLeg`, to the selected superblock. */
 function classifyLeg(
   onLeg: Superblock,
   entry: LegEntry,
@@ -416,15 +609,19 @@ function classifyLeg(
     return onLeg.generation === authoritative.generation ? 'current' : 'outdated';
   }
   if (isUnwrittenBranch(onLeg, authoritative, inputs)) return 'diverged-unwritten';
-  // A superblock that predates the history may be an old image, whichever rule superseded it, so the
-  // leg needs a full resync. The exception is a leg that was in sync and is now inactive, because
-  // `planPresentLeg` detects a rollback of that leg from the last update recorded in the leg table.
+  // A superblock that predates the history may be an old image, whichever rule superseded it, so
+  // the leg needs a full resync. The exception is a leg that was in sync and is now inactive,
+  // because `planPresentLeg` detects a rollback of that leg from the last update in the leg table.
   const leftWhileInSync = !isActiveState(entry.state) && listsSelfInSync(onLeg);
   return isBeyondHistory(authoritative, onLeg) && !leftWhileInSync
     ? 'beyond-history'
     : 'uncommitted';
 }
 
+/**
+ * Returns the plan that results if `selected` is authoritative. The plan may contain no in-sync
+ * leg, so the caller must check for one.
+ */
 function buildAssembly(
   inputs: readonly NativeLegInput[],
   probed: readonly ProbedSuperblock[],
@@ -446,6 +643,7 @@ function buildAssembly(
     if (legs.some((plan) => plan.input === input)) return [];
     if (metadata.kind !== 'superblock')
       return [{ input, reason: describeMissingSuperblock(metadata) }];
+    // A listed leg with a valid superblock is left out of the plan only if it is too small.
     const isTooSmall = findLegEntry(authoritative, metadata.superblock.legUuid) !== undefined;
     const reason = isTooSmall
       ? 'is too small, because the mirror has grown'
@@ -464,8 +662,11 @@ function buildAssembly(
 }
 
 /**
- * Where the metadata of a leg is, or is to be: the set may have grown without it, and then it goes to
- * the end that the leg has now. 0: it is too short.
+ * Returns the device size, in sectors, that locates a leg's metadata, or 0 if the leg is too small
+ * for the mirror's data and metadata.
+ *
+ * The size recorded in the leg's superblock is preferred, so that the metadata stays in place. If
+ * the mirror has outgrown that size, the metadata must move to the current end of the device.
  */
 function chooseDeviceSectors(
   input: NativeLegInput | undefined,
@@ -479,6 +680,10 @@ function chooseDeviceSectors(
   );
 }
 
+/**
+ * Returns the plan for a leg that is absent, unreadable or too small. A bitmap resync stays
+ * possible for now, because the leg's superblock is checked when the leg returns.
+ */
 function planMissingLeg(entry: LegEntry): NativeLegPlan {
   const base = { input: null, entry, lastUpdate: entry.last, onDisk: null, deviceSectors: 0 };
   const isRolledBack = false;
@@ -491,6 +696,21 @@ function planMissingLeg(entry: LegEntry): NativeLegPlan {
   };
 }
 
+/**
+ * Returns the plan for a present leg. A bitmap resync is allowed if all of these conditions hold:
+ *
+ * 1. The leg has the mirror's region size, and its data size does not exceed the mirror's.
+ * 2. The leg's content is accounted for. An active leg must not be 'rolled-back', 'beyond-history'
+ *    or 'diverged-unwritten'. An inactive leg must not be 'beyond-history', and must be unchanged
+ *    since it became inactive.
+ * 3. The leg's generation is not below the generation at which bitmap bits were last cleared (D1).
+ *    An inactive leg is compared with the value from the time when it became inactive, because its
+ *    out-of-sync bitmap records every region whose dirty bit was cleared after that time.
+ *
+ * A rolled-back leg needs a full resync even if its generation is recent, because its superblock
+ * does not date its data: an image of a running leg reads the data before the superblock, which is
+ * at the end of the device.
+ */
 function planPresentLeg(
   entry: LegEntry,
   { input, superblock, copy }: ProbedSuperblock,
@@ -499,18 +719,19 @@ function planPresentLeg(
 ): Omit<NativeLegPlan, 'deviceSectors'> {
   const authoritative = selected.superblock;
   const isInactive = !isActiveState(entry.state);
-  // Only the operator re-adds a leg that was failed manually.
   const state = isInactive && entry.failedByHand ? 'stale' : NEXT_STATE[entry.state][relation];
   const minGeneration = isInactive ? entry.clearedWhenLeft : authoritative.clearedGeneration;
-  // Of a set that has grown since it lacks what is new, which is dirty until something is cleared.
+  // A smaller data size is compatible, because growing the mirror marks the new regions dirty.
   const isCompatible =
     superblock.dataSectors <= authoritative.dataSectors &&
     superblock.regionSectors === authoritative.regionSectors;
-  // One that is out and was put back from a copy lacks what it had when it left, too (D1).
   const { run, sequence } = entry.last;
   const hasDiverged = relation === 'diverged-unwritten';
   const isOnMainBranch = relation === 'current' || relation === 'outdated';
   const hasNotice = isOnMainBranch && hasFailureNotice(superblock, entry);
+  // An inactive leg is unchanged if it holds its failure notice, its recorded last update, or a
+  // later update of the same incarnation. A leg that diverged without writing must instead be
+  // clean, list itself as in-sync, and know its recorded last update.
   const isUnchanged = hasDiverged
     ? superblock.clean && listsSelfInSync(superblock) && knowsUpdate(superblock, entry.last)
     : hasNotice || (superblock.run === run && superblock.sequence >= sequence);
@@ -521,6 +742,9 @@ function planPresentLeg(
   const canResyncFromBitmap = isAccountedFor && superblock.generation >= minGeneration;
   const isRolledBack = relation === 'rolled-back';
   const hasKnownHistory = isCompatible && (isOnMainBranch || isRolledBack);
+  // Keep the recorded last update if the leg holds an earlier update of the same incarnation, or if
+  // a stale leg holds anything but its failure notice from another incarnation. Recording what is
+  // on such a leg would make the leg look unchanged at the next assembly.
   const keepsRecordedUpdate =
     superblock.run === run ? superblock.sequence < sequence : state === 'stale' && !hasNotice;
   const updateOnLeg = { run: superblock.run, sequence: superblock.sequence };
@@ -542,7 +766,13 @@ function planPresentLeg(
   };
 }
 
-/** Its superblock is a notice that it is out since then. The next record would have said that it has that. */
+/**
+ * Returns true if a leg's superblock is the failure notice for the state change that the given
+ * authoritative entry records: both list the leg as inactive since the same generation.
+ *
+ * The entry's last update does not always reveal this, because the notice is written after the
+ * update that records the failure, and only a later update can record that the notice arrived.
+ */
 function hasFailureNotice(superblock: Superblock, { state, changedGeneration }: LegEntry): boolean {
   const ownEntry = findLegEntry(superblock, superblock.legUuid);
   const isInactiveInBoth =

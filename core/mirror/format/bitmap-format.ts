@@ -1,3 +1,12 @@
+/*
+ * Encodes, validates and merges the sectors of the on-disk write-intent bitmap (../format.md).
+ *
+ * The bitmap area has two parts. The first holds one state byte per region (`REGION_STATE`). The
+ * second holds an out-of-sync bitmap for each of the 64 slots (leg numbers), with one bit per
+ * region that the leg in that slot has missed. Every 512-byte sector starts with a 16-byte header
+ * (CRC-32C, mirror tag, sector index, sequence number), so that each sector can be validated alone.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { crc32c } from '../../base/crc32c.ts';
 import { SECTOR_SIZE } from '../../base/units.ts';
@@ -12,30 +21,45 @@ import {
 } from './layout.ts';
 import { RegionBitset } from '../bitmap/bitset.ts';
 
-/** A region as the map on the legs knows it; what a leg lacks is said beside, in its own section. */
+/**
+ * The values of a region's state byte. The numeric order matters, because merging keeps the
+ * highest.
+ */
 export const REGION_STATE = {
-  /** No client has ever written there. */
+  /** No client has ever written to the region. */
   NEVER_WRITTEN: 0,
   CLEAN: 1,
-  /** Members may differ there after a crash, and a leg that is out may lack it. */
+  /**
+   * The in-sync legs may differ in the region after a crash, and other legs may have missed writes
+   * to it.
+   */
   DIRTY: 2,
 } as const;
 
-/** What ties a sector of a map to its set. */
+/**
+ * Returns the mirror tag, a CRC-32C of the mirror's UUID that ties a bitmap sector to its mirror.
+ */
 export function computeMirrorTag(mirrorUuid: string): number {
   const bytes = new Uint8Array(16);
   putHex(bytes, 0, mirrorUuid);
   return crc32c(bytes);
 }
 
-/** The one thing that tells a torn or rotten sector of a map from a whole one. */
+/**
+ * The comparison that detects a torn or corrupt bitmap sector. It is held in an object so that
+ * tests can replace it with an injected bug.
+ */
 export const BITMAP_CHECKSUM = {
   matches(stored: number, computed: number): boolean {
     return stored === computed;
   },
 };
 
-/** Completes the sector bytes[at .. at + 512) of a map, whose payload is there already. */
+/**
+ * Writes the header of the bitmap sector that starts at `bytes[offset]`. The payload must already
+ * be in place, because the header includes the checksum. `index` is the sector's position in the
+ * bitmap area. The low 32 bits of `sequence` are stored for diagnostics only.
+ */
 export function sealBitmapSector(
   bytes: Uint8Array,
   offset: number,
@@ -50,7 +74,9 @@ export function sealBitmapSector(
   view.setUint32(0, crc32c(bytes, offset + 4, offset + SECTOR_SIZE), true);
 }
 
-/** True: it is sector `index` of this set's map, as it was written. */
+/**
+ * Returns true if the sector at `bytes[offset]` has the expected mirror tag, index and checksum.
+ */
 function isValidBitmapSector(
   bytes: Uint8Array,
   offset: number,
@@ -65,38 +91,43 @@ function isValidBitmapSector(
   );
 }
 
-/** Where the payload of a map sector begins. */
+/** Returns the byte offset of the payload of the bitmap sector that starts at byte `offset`. */
 export function getPayloadOffset(offset: number): number {
   return offset + BITMAP_HEADER_BYTES;
 }
 
-/** Counts for people. */
+/** The number of regions in each state, and related counts, for display. */
 export interface BitmapCounts {
   readonly neverWritten: number;
   readonly clean: number;
   readonly dirty: number;
-  /** Regions that the leg in this slot lacks by its section, for each slot that was read. */
+  /** The number of bits set in the out-of-sync bitmap of each slot that was read. */
   readonly outOfSyncBySlot: ReadonlyMap<number, number>;
-  /** Sectors of the map that could not be believed on any leg. */
+  /** The number of bitmap sectors for which no leg had a valid copy. */
   readonly badSectors: number;
 }
 
 /**
- * The map as found on one leg or several. What several legs say is joined: a mark of any of them
- * counts, so it is a superset of what any of them demands. A sector that none can show counts as
- * dirty and lacking throughout (I16).
+ * The union of the bitmaps read from one or more legs. Call `mergeSector` for every sector read,
+ * and then `finish`.
+ *
+ * Each region gets the highest state and every out-of-sync bit found on any leg, so the result
+ * covers every region that any leg's bitmap would resync. If no leg has a valid copy of a sector,
+ * all regions of that sector count as dirty or out of sync. Corrupt metadata is therefore never
+ * trusted and never prevents assembly (invariant I16).
  */
 export class MergedBitmap {
   readonly layout: BitmapLayout;
+  /** One `REGION_STATE` value per region. */
   readonly states: Uint8Array;
   private readonly outOfSyncBySlot = new Map<number, RegionBitset>();
   private readonly mirrorTag: number;
-  /** One flag a sector: some leg has shown it. */
+  /** One flag per bitmap sector, which is 1 if some leg supplied a valid copy. */
   private readonly validSectors: Uint8Array;
   private readonly slots: readonly number[];
   private badSectorCount = 0;
 
-  /** `slots`: whose lack bits are wanted. */
+  /** `slots` lists the slots whose out-of-sync bitmaps are loaded. All other slots are ignored. */
   constructor(regions: number, mirrorUuid: string, slots: readonly number[]) {
     this.layout = computeBitmapLayout(regions);
     this.states = new Uint8Array(regions);
@@ -106,7 +137,10 @@ export class MergedBitmap {
     for (const slot of slots) this.outOfSyncBySlot.set(slot, new RegionBitset(regions));
   }
 
-  /** How many sectors of the map, from its start, say all that is wanted. */
+  /**
+   * The number of sectors, from the start of the bitmap area, that cover the states and all
+   * requested slots.
+   */
   get sectorsToRead(): number {
     const last = Math.max(-1, ...this.slots);
     return last < 0
@@ -114,7 +148,10 @@ export class MergedBitmap {
       : locateOutOfSyncBitmap(this.layout, last) + this.layout.outOfSyncSectors;
   }
 
-  /** Regions the leg in `slot` lacks, beside those that are dirty. */
+  /**
+   * Returns the out-of-sync bitmap of `slot`, which must have been passed to the constructor. The
+   * leg also needs all dirty regions, which this bitmap need not include.
+   */
   getOutOfSync(slot: number): RegionBitset {
     const bits = this.outOfSyncBySlot.get(slot);
     assert(bits !== undefined, 'the out-of-sync bitmap of this slot was not loaded');
@@ -125,7 +162,10 @@ export class MergedBitmap {
     return this.badSectorCount;
   }
 
-  /** bytes[at ..) is sector `index` of some leg's map. False: it cannot be believed. */
+  /**
+   * Merges the sector at `bytes[offset]`, which was read from position `index` of a leg's bitmap
+   * area. Returns false and ignores the sector if the sector is invalid.
+   */
   mergeSector(bytes: Uint8Array, offset: number, index: number): boolean {
     if (!isValidBitmapSector(bytes, offset, index, this.mirrorTag)) return false;
     this.validSectors[index] = 1;
@@ -135,7 +175,10 @@ export class MergedBitmap {
     return true;
   }
 
-  /** All legs have been read: what nobody could show is taken for the worst. */
+  /**
+   * Marks the regions of every sector without a valid copy as dirty or out of sync. Call this once,
+   * after all legs have been read.
+   */
   finish(): void {
     for (let index = 0; index < this.layout.stateSectors; index += 1) {
       if (this.validSectors[index] !== 0) continue;
@@ -173,7 +216,7 @@ export class MergedBitmap {
     const first = index * STATES_PER_SECTOR;
     const end = Math.min(this.layout.regions, first + STATES_PER_SECTOR);
     for (let region = first; region < end; region += 1) {
-      // A state that a later version may know is taken for the worst.
+      // Treat an unknown state, which a later format version might write, as dirty.
       const state = Math.min(bytes[payloadOffset + region - first] ?? 0, REGION_STATE.DIRTY);
       if (state > (this.states[region] ?? 0)) this.states[region] = state;
     }

@@ -1,4 +1,8 @@
-// Numbers and texts of the native metadata: little-endian, written out, the same on every machine.
+/*
+ * Reads and writes the primitive fields of the on-disk metadata (../format.md): 64-bit integers,
+ * UUIDs and text. Integers are always little-endian, so that a leg can move between hosts. All
+ * offsets and lengths are in bytes.
+ */
 
 import { assert } from '../../base/assert.ts';
 import { decodeUtf8, encodeUtf8 } from '../../base/utf8.ts';
@@ -7,8 +11,8 @@ const HEX_DIGITS = '0123456789abcdef';
 const DASH = 0x2d;
 
 /**
- * Bytes of our own, with a buffer that begins where they do. `slice` would do, but of a Buffer of Node's it shows the
- * same bytes, which may lie anywhere in memory that many share.
+ * Returns a copy of `length` bytes in a new ArrayBuffer that starts at the first byte. `slice` is
+ * not enough, because on a Node.js Buffer it returns a view into memory that may be shared.
  */
 export function copyBytes(
   bytes: Uint8Array,
@@ -18,19 +22,25 @@ export function copyBytes(
   return new Uint8Array(bytes.subarray(from, from + length));
 }
 
-/** A whole number below 2^53 in 8 bytes. */
+/** Writes a non-negative integer below 2^53 as an unsigned 64-bit field. */
 export function putU64(view: DataView, offset: number, value: number): void {
   view.setUint32(offset, value >>> 0, true);
   view.setUint32(offset + 4, Math.floor(value / 2 ** 32), true);
 }
 
-/** null: 2^53 or more, which nothing of ours ever is. */
+/**
+ * Reads an unsigned 64-bit field. Returns null for a value of 2^53 or more, which dmiod never
+ * writes.
+ */
 export function getU64(view: DataView, offset: number): number | null {
   const value = view.getUint32(offset, true) + view.getUint32(offset + 4, true) * 2 ** 32;
   return Number.isSafeInteger(value) ? value : null;
 }
 
-/** `hex`: two digits a byte; dashes do not count. */
+/**
+ * Writes the bytes that `hex` spells with two digits per byte. Dashes are skipped, so `hex` can be
+ * a UUID.
+ */
 export function putHex(bytes: Uint8Array, offset: number, hex: string): void {
   let position = offset;
   let highNibble = -1;
@@ -48,6 +58,7 @@ export function putHex(bytes: Uint8Array, offset: number, hex: string): void {
   }
 }
 
+/** Returns `length` bytes as lowercase hex digits. */
 export function getHex(bytes: Uint8Array, offset: number, length: number): string {
   let text = '';
   for (let i = offset; i < offset + length; i += 1) {
@@ -57,7 +68,7 @@ export function getHex(bytes: Uint8Array, offset: number, length: number): strin
   return text;
 }
 
-/** As people write it: 8-4-4-4-12 digits. */
+/** Returns 16 bytes as a UUID in the usual 8-4-4-4-12 notation. */
 export function getUuid(bytes: Uint8Array, offset: number): string {
   const hex = getHex(bytes, offset, 16);
   const groupBounds = [0, 8, 12, 16, 20, 32];
@@ -67,11 +78,15 @@ export function getUuid(bytes: Uint8Array, offset: number): string {
     .join('-');
 }
 
+/** Returns true if `text` is a lowercase UUID in the 8-4-4-4-12 notation. */
 export function isUuid(text: string): boolean {
   return /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/.test(text);
 }
 
-/** UTF-8, padded with zeros; cut between two characters when it is longer than its place. */
+/**
+ * Writes `text` as UTF-8 into a field of `length` bytes, padded with zeros. Longer text is
+ * truncated at a character boundary.
+ */
 export function putText(bytes: Uint8Array, offset: number, length: number, text: string): void {
   const encoded = toUtf8(text);
   let end = Math.min(length, encoded.length);
@@ -79,12 +94,15 @@ export function putText(bytes: Uint8Array, offset: number, length: number, text:
   bytes.fill(0, offset, offset + length).set(encoded.subarray(0, end), offset);
 }
 
-/** How long it is in UTF-8. */
+/** Returns the length of `text` in UTF-8 bytes. */
 export function utf8Length(text: string): number {
   return toUtf8(text).length;
 }
 
-/** What `putText` has put; control characters, and what is no text, are shown as `?`. */
+/**
+ * Reads a field that `putText` wrote. Each control character below U+0020 becomes `?`, and a field
+ * that is not valid UTF-8 becomes a single `?`.
+ */
 export function getText(bytes: Uint8Array, offset: number, length: number): string {
   const field = bytes.subarray(offset, offset + length);
   const end = field.indexOf(0);
@@ -92,7 +110,10 @@ export function getText(bytes: Uint8Array, offset: number, length: number): stri
   return text.replace(/[^ -\u{10ffff}]/gu, '?');
 }
 
-/** Half a surrogate pair, which UTF-8 cannot say, becomes what it is in the name of a file, too. */
+/**
+ * Encodes `text` as UTF-8. An unpaired surrogate has no encoding and becomes U+FFFD, as it does in
+ * a file name.
+ */
 function toUtf8(text: string): Uint8Array {
   const encoded = encodeUtf8(text.replace(/\p{Surrogate}/gu, '\ufffd'));
   assert(encoded !== undefined, 'the text cannot be encoded as UTF-8');
@@ -101,9 +122,12 @@ function toUtf8(text: string): Uint8Array {
 
 const MAX_DATE_MS = 8.64e15;
 
-/** Milliseconds since 1970 as `2026-11-22T11:40:00Z`. Metadata may say more than a Date can hold. */
+/**
+ * Formats milliseconds since 1970 as, for example, `2026-11-22T11:40:00Z`. The value is clamped,
+ * because metadata can hold a larger number than a Date accepts.
+ */
 export function formatIsoTime(ms: number): string {
-  // eslint-disable-next-line no-restricted-globals -- writes a time it is given, and reads no clock
+  // eslint-disable-next-line no-restricted-globals -- formats the given time and does not read the clock
   const date = new Date(Math.min(ms, MAX_DATE_MS));
   return date.toISOString().replace(/\.\d+/, '');
 }

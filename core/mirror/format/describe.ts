@@ -1,3 +1,13 @@
+/*
+ * Reads all metadata of a single leg, without assembling the mirror, and converts the metadata to
+ * the plain data that `dmio examine` prints. ../format.md describes the fields.
+ *
+ * A leg stores two copies of its superblock (A and B) and a bitmap area. The bitmap area holds the
+ * state of each region and, for each slot (leg number), a bitmap of the regions that the leg has
+ * missed. Some property names are keys of the JSON output and keep an older vocabulary: `set` is
+ * the mirror, `map` is the bitmap area, and `run` is the ID of one activation of the mirror.
+ */
+
 import { sectorsToBytes } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import type { DmIoClient } from '../../dm-io/client.ts';
@@ -18,23 +28,25 @@ import {
   type DecodedSuperblock,
 } from './superblock.ts';
 
-/** A copy of the superblock, for people. */
+/** The location and validity of one superblock copy. */
 interface CopyDescription {
   readonly sector: number;
   readonly state: 'valid' | 'none' | 'invalid';
-  /** Why it is not valid; null: it is, or there is nothing of ours. */
+  /**
+   * Why the copy is invalid, or null if the copy is valid or has no dmiod magic number ('none').
+   */
   readonly reason: string | null;
   readonly sequence: number | null;
   readonly generation: number | null;
 }
 
-/** What a leg's metadata says, as plain data: `dmio examine`. */
+/** The metadata of one leg, as `dmio examine` reports it. */
 export interface LegDescription {
   readonly superblockA: CopyDescription;
   readonly superblockB: CopyDescription;
-  /** Of the copy that counts; null: neither can be believed. */
+  /** The newer valid copy, or null if neither copy is valid. */
   readonly superblock: SuperblockDescription | null;
-  /** It was taken out of its set, and is as it was then. */
+  /** True if the leg was removed from its mirror. The metadata then dates from the removal. */
   readonly removed: boolean;
   readonly map: BitmapDescription | null;
 }
@@ -52,10 +64,14 @@ interface SuperblockDescription {
   readonly deviceBytes: number;
   readonly regionBytes: number;
   readonly regions: number;
-  /** The set as this leg saw it last. */
+  /** The state of all legs when this superblock was written. */
   readonly legs: readonly LegEntry[];
 }
 
+/**
+ * The location of the bitmap area, the number of regions in each state, and the number of invalid
+ * sectors.
+ */
 interface BitmapDescription {
   readonly sector: number;
   readonly sectors: number;
@@ -63,11 +79,11 @@ interface BitmapDescription {
   readonly clean: number;
   readonly dirty: number;
   readonly badSectors: number;
-  /** Regions each leg of the table lacks by its section. */
+  /** For each leg in the superblock, the number of regions set in the leg's out-of-sync bitmap. */
   readonly lacks: readonly { readonly slot: number; readonly regions: number }[];
 }
 
-/** All metadata that one leg has; null: there is none of ours that can be believed. */
+/** All metadata read from one leg. `superblock` and `bitmap` are null if neither copy is valid. */
 export interface LegMetadataDump {
   readonly copies: SuperblockCopies;
   readonly superblock: Superblock | null;
@@ -75,7 +91,10 @@ export interface LegMetadataDump {
   readonly bitmap: MergedBitmap | null;
 }
 
-/** Also of a leg that was removed: then it says what it was. */
+/**
+ * Reads the superblock and the bitmap at the end of `device`. If there is no regular superblock,
+ * the function looks for that of a removed leg, which has a different magic number.
+ */
 export function dumpLegMetadata(
   client: DmIoClient,
   device: BlockDevice,
@@ -92,6 +111,9 @@ export function dumpLegMetadata(
   });
 }
 
+/**
+ * Picks the newer superblock copy and completes the dump with the bitmap that this copy describes.
+ */
 function readLegBitmap(
   client: DmIoClient,
   device: BlockDevice,
@@ -118,10 +140,12 @@ function readLegBitmap(
   );
 }
 
+/** Returns the number of regions in the mirror, including a partial last region. */
 export function countRegions({ dataSectors, regionSectors }: Superblock): number {
   return Math.ceil(dataSectors / regionSectors);
 }
 
+/** Converts the result of `dumpLegMetadata` for `device` to its printable form. Performs no I/O. */
 export function describeLeg(
   device: BlockDevice,
   { copies, superblock, isRemoved, bitmap }: LegMetadataDump,

@@ -1,3 +1,21 @@
+/*
+ * Grows a stopped or frozen mirror whose metadata is stored on the legs. ../growing.md explains why
+ * a crash at any step is safe.
+ *
+ * Each leg ends with a trailer: the write-intent bitmap, followed by two copies of the superblock.
+ * The optional data checksums come just before the trailer. When the underlying device has grown,
+ * all of this metadata must move to the new end. `growMirror` makes each step durable on all legs
+ * before it starts the next:
+ *
+ * 1. Erase the new superblock locations.
+ * 2. Write the new bitmap, in which all added regions are dirty.
+ * 3. Write a superblock with the new size, which also records where the old metadata is.
+ * 4. Move the checksums, and write another superblock that declares them valid.
+ *
+ * The old metadata may then lie inside the data area. The next assembly zeroes it
+ * (`wipeOldMetadata`) before any client can read it. All sizes are in 512-byte sectors.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { BlockDevice } from '../../block/device.ts';
@@ -27,18 +45,22 @@ import { getPayloadOffset, REGION_STATE } from './bitmap-format.ts';
 import type { Superblock } from './superblock.ts';
 import { readSectors } from './read.ts';
 
-// A set becomes longer while nobody uses it: growing.md says what is durable before what.
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 type Geometry = Pick<Superblock, 'dataSectors' | 'regionSectors'>;
 
-/** A leg that may have grown: how long it was when its metadata was laid, and how long it is. */
+/** The sizes of a leg whose device may have grown. */
 export interface GrownLeg {
+  /** The device size when the metadata was placed at the end of the device. */
   readonly recordedSectors: number;
+  /** The current device size. */
   readonly sectors: number;
 }
 
-/** Data that a leg has room for, its metadata at the new end or where it is. */
+/**
+ * Returns the largest data size that the leg supports, with its metadata either at the new end of
+ * the device or at the present location. The result is never below the current `dataSectors`.
+ */
 export function computeGrownCapacity(
   leg: GrownLeg,
   { dataSectors, regionSectors }: Geometry,
@@ -47,7 +69,8 @@ export function computeGrownCapacity(
   const capacities = [leg.sectors, leg.recordedSectors].map((sectors) =>
     Math.min(maxSectors, computeDataSectors(sectors, regionSectors)),
   );
-  // A leg that is not there, or was cut, has none. Nor is the room for sums one for data.
+  // A missing or truncated leg can have a capacity of 0. A capacity must also fit the location that
+  // `chooseMetadataEnd` would pick, without using the space reserved for checksums.
   const capacity = capacities.find((candidateSectors) => {
     if (candidateSectors === 0) return false;
     const end = chooseMetadataEnd(leg, dataSectors, {
@@ -60,8 +83,11 @@ export function computeGrownCapacity(
 }
 
 /**
- * The length at whose end the leg has its metadata when the set has grown: all there is, unless the
- * new would lie over the old, which counts until the new is whole. 0: there is no room.
+ * Returns the device size at whose end the leg's metadata belongs after the mirror grows from
+ * `dataSectors` to `newGeometry`, or 0 if the leg is too small.
+ *
+ * The current device size is preferred. The metadata stays at the recorded size if the new trailer
+ * would overlap the old one, because the old trailer must stay valid until the new one is complete.
  */
 export function chooseMetadataEnd(
   { recordedSectors, sectors }: GrownLeg,
@@ -84,31 +110,39 @@ export function chooseMetadataEnd(
 }
 
 export interface GrowOptions {
-  /** Of all legs, each in sync, and of a set that is recorded clean and frozen. */
+  /** The assembly plan of the frozen mirror, which must satisfy `canGrow`. */
   readonly assembly: Assembled;
-  /** As its map says. */
+  /** The current state of each region (`REGION_STATE`), from the write-intent bitmap. */
   readonly states: Uint8Array;
-  /** By input of the assembly. */
+  /** The devices, indexed like the inputs of the assembly. */
   readonly devices: readonly BlockDevice[];
+  /** The new data size, which must exceed the current size. */
   readonly dataSectors: number;
   readonly nowMs: number;
 }
 
-/** True: every leg is there, in sync, and no region is in doubt. */
+/**
+ * Returns true if every leg is present and in-sync, and the mirror is clean, so that no region
+ * needs a resync.
+ */
 export function canGrow({ legs, isClean }: Assembled): boolean {
   return isClean && legs.every(({ state }) => state === 'in-sync');
 }
 
-/** A leg of a set that grows: where its metadata is, and where it is to be. */
+/**
+ * A leg during growth. `deviceSectors` locates the new metadata, and `plan.deviceSectors` the old.
+ */
 interface GrowingLeg extends MetadataLocation {
   readonly plan: NativeLegPlan;
   readonly isMoved: boolean;
 }
 
 /**
- * Writes what makes the set longer; its next start finds it so. `done` gets 0, or the errno and the
- * device that gave it: then the set is as it was, or longer on some legs. Only a start can tell, and
- * nobody may go on with the set before.
+ * Writes the metadata for the new size to all legs. The new size takes effect at the next assembly.
+ *
+ * `done` receives 0, or an errno and the device that failed. After a failure, the new size may be
+ * recorded on some legs or on none. The caller must therefore assemble the mirror again before any
+ * further I/O, whatever the result.
  */
 export function growMirror(
   client: DmIoClient,
@@ -141,7 +175,7 @@ export function growMirror(
       relocateChecksums(client, options, legs, continueOnSuccess(legs, onGrown));
     writeGrownSuperblocks(client, options, legs, [], continueOnSuccess(legs, moveChecksumsStep));
   };
-  // Somebody else may have had the room behind the old end.
+  // The space beyond the old end may hold a superblock from an earlier use of the disk.
   eraseSuperblocks(
     client,
     moved,
@@ -156,12 +190,20 @@ export function growMirror(
   );
 }
 
+/** Holds two rules in an object, so that tests can replace them with injected bugs. */
 export const GROW_RULES = {
-  /** As it was, and what is new is dirty: legs may differ there, and one that misses this lacks it. */
+  /**
+   * Returns a region's state in the new bitmap. Existing regions keep their state. Added regions
+   * are dirty, because the legs may differ there, and so that a leg that misses the growth resyncs
+   * them.
+   */
   getRegionState(region: number, states: Uint8Array, firstNewRegion: number): number {
     return region < firstNewRegion ? (states[region] ?? REGION_STATE.DIRTY) : REGION_STATE.DIRTY;
   },
-  /** Where the metadata of a leg was there will be data; null: it stays where it is. */
+  /**
+   * Returns the range of the leg's old metadata, which must be zeroed because it can become data,
+   * or null if the metadata does not move. The geometry is that before the growth.
+   */
   getOldMetadataRange(
     { plan, isMoved }: GrowingLeg,
     { dataSectors, regionSectors }: Geometry,
@@ -180,7 +222,10 @@ export const GROW_RULES = {
   },
 };
 
-/** Null: the leg had none that count. */
+/**
+ * Returns the location of the leg's checksums before the growth, or null if the leg had no valid
+ * checksums.
+ */
 function getOldChecksumArea({ plan }: GrowingLeg, oldGeometry: Geometry): SectorRange | null {
   return plan.onDisk?.superblock.hasChecksums === true
     ? locateChecksums(plan.deviceSectors, oldGeometry)
@@ -188,8 +233,9 @@ function getOldChecksumArea({ plan }: GrowingLeg, oldGeometry: Geometry): Sector
 }
 
 /**
- * Checksums lie before the map, so they have another place now. No superblock says yet that they count: a crash here
- * costs them, and nothing else.
+ * Moves each leg's checksums to their place before the new bitmap, and then writes superblocks that
+ * declare the moved checksums valid. Until then the superblocks declare no checksums, so a crash or
+ * a failed move loses only the checksums.
  */
 function relocateChecksums(
   client: DmIoClient,
@@ -224,6 +270,10 @@ function relocateChecksums(
   moveNext(0);
 }
 
+/**
+ * Returns the new bitmap for `writeBitmaps`. The out-of-sync bitmaps are empty, because all legs
+ * are in-sync.
+ */
 function buildGrownBitmap({
   assembly,
   states,
@@ -249,8 +299,11 @@ function buildGrownBitmap({
 }
 
 /**
- * To the copy that is not the newest; where the metadata has moved there is neither. Once more for legs that have
- * their checksums with them: `brought`.
+ * Writes a superblock with the new size and the next generation to every leg.
+ *
+ * The first call passes no `relocated` legs and overwrites the older copy. (Where the metadata has
+ * moved, both copies are still empty.) The second call writes the other copy with the next sequence
+ * number, and declares the checksums of the `relocated` legs valid.
  */
 function writeGrownSuperblocks(
   client: DmIoClient,
@@ -273,7 +326,8 @@ function writeGrownSuperblocks(
       return { ...entry, last: { run, sequence } };
     }),
   };
-  // A leg may have some that do not count.
+  // If any leg has valid checksums, wipe the old checksum area of all legs, because a leg can hold
+  // checksums that its superblock does not declare valid.
   const anyHasChecksums = assembly.legs.some(
     ({ onDisk }) => onDisk?.superblock.hasChecksums === true,
   );
@@ -289,10 +343,16 @@ function writeGrownSuperblocks(
 }
 
 /**
- * The first thing of a start: where a leg had its metadata before the set grew there is data now, or may be one
- * day, and it begins as zeros. No client has written there, for the first superblock of a life says no more of
- * it: so legs that are no members are wiped, too. A member where that fails is filled like one that has missed
- * the growth.
+ * Zeroes the old metadata on every leg whose superblock still records some (`oldMetadata`), because
+ * that range is part of the data area now or may be after a later growth. This is the first write
+ * of an assembly.
+ *
+ * No client can have written to the range, because every superblock that a running mirror writes
+ * has the field cleared. Legs that are not in-sync are therefore wiped as well.
+ *
+ * `done` receives the assembly plan, in which an in-sync leg that failed the write is demoted to
+ * resyncing, like a leg that missed the growth. If there is nothing to wipe, `done` is called
+ * synchronously.
  */
 export function wipeOldMetadata(
   client: DmIoClient,
@@ -321,7 +381,10 @@ export function wipeOldMetadata(
   }
 }
 
-/** These have to be filled, if another member can do that. */
+/**
+ * Returns the assembly with the `demoted` legs resyncing, or unchanged if no in-sync leg would
+ * remain.
+ */
 function demoteLegs(assembly: Assembled, demoted: readonly NativeLegPlan[]): Assembled {
   const staysInSync = ({ state }: NativeLegPlan, plan: NativeLegPlan): boolean =>
     state === 'in-sync' && !demoted.includes(plan);
@@ -333,23 +396,26 @@ function demoteLegs(assembly: Assembled, demoted: readonly NativeLegPlan[]): Ass
   return { ...assembly, legs };
 }
 
-/** 1 MiB: the sums of 1 GiB. */
+/** Checksums are moved in chunks of 1 MiB, which covers 1 GiB of data. */
 const CHUNK_SECTORS = 2048;
 
 export interface ChecksumMove {
   readonly device: BlockDevice;
   readonly from: SectorRange;
-  /** No shorter than `from`, which it may overlap. */
+  /** The destination, which is at least as large as `from` and may overlap it. */
   readonly to: SectorRange;
 }
 
-/** Copies the checksums of a leg to their next place. `done` gets 0 or an errno: then they are good for nothing. */
+/**
+ * Copies a leg's checksums to their new location. `done` receives 0 or an errno. After an error,
+ * the checksums are unusable.
+ */
 export function moveChecksums(
   client: DmIoClient,
   { device, from, to }: ChecksumMove,
   done: (errno: number) => void,
 ): void {
-  // Nothing is written over that is still to be read.
+  // As in memmove, copy backward when moving up, so that no chunk is overwritten before it is read.
   const isMovingUp = to.firstSector > from.firstSector;
   const chunkCount = Math.ceil(from.sectors / CHUNK_SECTORS);
   const moveChunk = (index: number): void => {

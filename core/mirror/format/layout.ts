@@ -1,48 +1,71 @@
+/*
+ * Computes where data and metadata are located on a leg (../format.md). All sizes and positions are
+ * in 512-byte sectors unless the name says bytes.
+ *
+ *     0      dataSectors                          end - 32       end - 16       end
+ *     | data | unused | checksums | bitmap area   | superblock B | superblock A | 0..7 unused |
+ *
+ * `end` is the device size rounded down to a unit (4 KiB), so the superblocks can be found from the
+ * device size alone. The bitmap area and the two superblock copies together are the trailer.
+ *
+ * The data is divided into regions. The bitmap area holds one state byte per region (the
+ * write-intent bitmap), followed by one out-of-sync bitmap per slot. A slot is a leg's permanent
+ * number, and its bitmap has one bit per region that the leg has missed.
+ *
+ * A mirror state file, which the daemon keeps apart from the legs, ends with the same two
+ * superblock copies but has no data.
+ */
+
 import { assert } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
 
-// Where things lie on a leg (format.md). All numbers are sectors of 512 bytes unless a name says bytes.
-//
-//   0             dataSectors      bitmapSector                    end - 32     end - 16     end
-//   | data ...    | unused, sums   | map: states, lack bits     | copy B     | copy A     | 0..7 unused |
-//
-// `end` is the device's size rounded down to 4 KiB, so that the trailer is found from the end alone. A set file is the
-// end of a leg whose rest is not there: both copies of a superblock.
-
-/** Everything of the trailer begins and ends on this boundary: 4 KiB. */
+/** The alignment of every part of the trailer: 4 KiB. */
 export const UNIT_SECTORS = 8;
-/** A sector of checksums is for so many of data: 128 blocks of 4 KiB. New legs leave room for them before the map. */
+/** The data sectors that one sector of checksums covers: 128 blocks of 4 KiB, with 4 bytes each. */
 export const DATA_PER_CHECKSUM_SECTOR = 1024;
 export const SUPERBLOCK_BYTES = 8192;
-/** Both copies, and nothing else. */
+/** The size of a mirror state file that holds only the two superblock copies. */
 export const STATE_FILE_BYTES = 2 * SUPERBLOCK_BYTES;
 export const SUPERBLOCK_SECTORS = 16;
-/** Slots of legs, and so sections of lack bits. */
+/** The maximum number of legs, and thus the number of out-of-sync bitmaps. */
 export const MAX_SLOTS = 64;
-/** In every sector of the map, before its payload: a state byte a region, or a lack bit a region. */
+/** The size of the header that precedes the payload in every bitmap sector. */
 export const BITMAP_HEADER_BYTES = 16;
 const BITMAP_PAYLOAD_BYTES = 496;
 export const STATES_PER_SECTOR = BITMAP_PAYLOAD_BYTES;
 export const OUT_OF_SYNC_BITS_PER_SECTOR = BITMAP_PAYLOAD_BYTES * 8;
-/** More regions than this are not asked for: the region size grows instead. */
+/** The default region size is chosen so that a mirror has at most this many regions. */
 const MAX_DEFAULT_REGIONS = 2 ** 20;
-/** No new set has more, whatever its log and region size: memory is taken by the region. */
+/**
+ * The limit on regions for any new mirror, whatever its log type, because memory use grows with the
+ * region count.
+ */
 export const MAX_BITMAP_REGIONS = 2 ** 26;
 const MIN_DEFAULT_REGION_SECTORS = 1024; // 512 KiB
-/** The trailer is written in units of 4 KiB, so a device with a longer block cannot hold it. */
+/**
+ * The trailer is written in units of 4 KiB, so a device with a larger logical block cannot hold
+ * one.
+ */
 export const MAX_LOGICAL_BLOCK_BYTES = 4096;
 
-/** A leg, and how long it was when its metadata was laid at its end: it may have grown since. */
+/**
+ * A leg's device, and the size of the device when the metadata was placed at its end. The device
+ * may have grown since.
+ */
 export interface MetadataLocation {
   readonly device: BlockDevice;
   readonly deviceSectors: number;
 }
 
+/** Returns the location of metadata at the current end of `device`. */
 export function locateAtDeviceEnd(device: BlockDevice): MetadataLocation {
   return { device, deviceSectors: device.sectors };
 }
 
-/** It has room for both copies of a superblock, and blocks that they can be read and written in. */
+/**
+ * Returns true if the device is large enough for both superblock copies and its logical block size
+ * is supported.
+ */
 export function canHoldSuperblocks({ device, deviceSectors }: MetadataLocation): boolean {
   const { logicalBlockSize } = device.limits;
   return logicalBlockSize <= MAX_LOGICAL_BLOCK_BYTES && locateSuperblocks(deviceSectors).b >= 0;
@@ -53,17 +76,18 @@ export interface SectorRange {
   readonly sectors: number;
 }
 
-/** How the map of so many regions is cut up. */
+/** The sizes of the parts of the bitmap area, for a given number of regions. */
 export interface BitmapLayout {
   readonly regions: number;
-  /** Sectors of section 0: one state byte a region. */
+  /** The sectors that hold the region states, with one byte per region. */
   readonly stateSectors: number;
-  /** Sectors of each section 1 + slot: one bit a region. */
+  /** The sectors of one slot's out-of-sync bitmap, with one bit per region. */
   readonly outOfSyncSectors: number;
-  /** Of all sections, in whole units. */
+  /** The sectors of the states and all 64 out-of-sync bitmaps, rounded up to whole units. */
   readonly totalSectors: number;
 }
 
+/** Returns the layout of the bitmap area for `regions` regions, which must be at least 1. */
 export function computeBitmapLayout(regions: number): BitmapLayout {
   assert(Number.isInteger(regions) && regions >= 1, 'a bitmap needs at least one region');
   const stateSectors = Math.ceil(regions / STATES_PER_SECTOR);
@@ -76,13 +100,19 @@ export function computeBitmapLayout(regions: number): BitmapLayout {
   };
 }
 
-/** First sector of the lack bits of a slot, counted from the start of the map. */
+/**
+ * Returns the first sector of a slot's out-of-sync bitmap, relative to the start of the bitmap
+ * area.
+ */
 export function locateOutOfSyncBitmap(layout: BitmapLayout, slot: number): number {
   assert(slot >= 0 && slot < MAX_SLOTS, 'slot outside 0..63');
   return layout.stateSectors + slot * layout.outOfSyncSectors;
 }
 
-/** Where copy A and copy B of the superblock begin, on a device of this size. */
+/**
+ * Returns the first sectors of superblock copies A and B. `b` is negative if the device is too
+ * small.
+ */
 export function locateSuperblocks(deviceSectors: number): {
   readonly a: number;
   readonly b: number;
@@ -91,18 +121,21 @@ export function locateSuperblocks(deviceSectors: number): {
   return { a: end - SUPERBLOCK_SECTORS, b: end - 2 * SUPERBLOCK_SECTORS };
 }
 
-/** Where the map of so many regions begins, on a device of this size. */
+/** Returns the first sector of the bitmap area. */
 export function locateBitmap(deviceSectors: number, regions: number): number {
   return locateSuperblocks(deviceSectors).b - computeBitmapLayout(regions).totalSectors;
 }
 
-/** Map and superblocks, on a device of this size. */
+/** Returns the range that the bitmap area and both superblock copies occupy. */
 export function locateTrailer(deviceSectors: number, regions: number): SectorRange {
   const firstSector = locateBitmap(deviceSectors, regions);
   return { firstSector, sectors: getTrailerEnd(deviceSectors) - firstSector };
 }
 
-/** Where a leg has the sums of its data: before the map. Null: it was made without room for them. */
+/**
+ * Returns the range of the data checksums, or null if the leg has no space for them between data
+ * and bitmap.
+ */
 export function locateChecksums(
   deviceSectors: number,
   { dataSectors, regionSectors }: { readonly dataSectors: number; readonly regionSectors: number },
@@ -113,7 +146,10 @@ export function locateChecksums(
   return firstSector < dataSectors ? null : { firstSector, sectors };
 }
 
-/** True: a leg of this size holds so much data, and the metadata for it. */
+/**
+ * Returns true if a leg of this size can hold the data and the trailer. Space for checksums is not
+ * required.
+ */
 export function canHoldMirror(
   deviceSectors: number,
   { dataSectors, regionSectors }: { readonly dataSectors: number; readonly regionSectors: number },
@@ -121,16 +157,21 @@ export function canHoldMirror(
   return locateBitmap(deviceSectors, Math.ceil(dataSectors / regionSectors)) >= dataSectors;
 }
 
-/** Data a device of this size can hold as a new leg, in whole units of 4 KiB; 0: it is too small. */
+/**
+ * Returns the data size that a new leg of this size can hold, in whole units and with space
+ * reserved for checksums. Returns 0 if the device is too small.
+ */
 export function computeDataSectors(deviceSectors: number, regionSectors: number): number {
   const end = getTrailerEnd(deviceSectors) - 2 * SUPERBLOCK_SECTORS;
   if (end <= 0) return 0;
-  // The map as if the superblocks' neighbours were all data: never too short, at most a unit too long. So the sums.
+  // Size the bitmap as if everything before the superblocks were data, and the checksums as if
+  // everything before the bitmap were data. Both estimates can be slightly too large, but never too
+  // small.
   const availableSectors = end - computeBitmapLayout(Math.ceil(end / regionSectors)).totalSectors;
   return Math.max(0, availableSectors - roundUpToUnit(availableSectors / DATA_PER_CHECKSUM_SECTOR));
 }
 
-/** The smallest device that holds so much data as a leg. */
+/** Returns the smallest device size for which `computeDataSectors` is at least `dataSectors`. */
 export function computeMinLegSectors(dataSectors: number, regionSectors: number): number {
   let sectors = roundUpToUnit(dataSectors) + 2 * SUPERBLOCK_SECTORS + UNIT_SECTORS;
   for (;;) {
@@ -140,7 +181,10 @@ export function computeMinLegSectors(dataSectors: number, regionSectors: number)
   }
 }
 
-/** 512 KiB up to 512 GiB of data, then as much as keeps the map at 2^20 regions: 16 MiB at 16 TiB. */
+/**
+ * Returns the default region size: 512 KiB for up to 512 GiB of data, and above that the smallest
+ * power of two that gives at most 2^20 regions (16 MiB for 16 TiB).
+ */
 export function chooseRegionSectors(dataSectors: number): number {
   let regionSectors = MIN_DEFAULT_REGION_SECTORS;
   while (dataSectors / regionSectors > MAX_DEFAULT_REGIONS) regionSectors *= 2;

@@ -1,3 +1,12 @@
+/*
+ * Reads the superblocks and the write-intent bitmap from the legs of a mirror (../format.md).
+ *
+ * The metadata is at the end of each leg: the bitmap area, then superblock copy B, then copy A. If
+ * a device has grown since the metadata was written, the metadata is at an earlier end, so probing
+ * also tries the earlier sizes that the caller knows. Read errors are reported as invalid metadata,
+ * so that the other copy or another leg can be used. Sizes are in 512-byte sectors.
+ */
+
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
@@ -23,16 +32,16 @@ import {
   type DecodedSuperblock,
 } from './superblock.ts';
 
-/** Sectors read at once of a map. */
+/** The bitmap is read in chunks of 1 MiB. */
 const BITMAP_CHUNK_SECTORS = 2048;
 
-/** Both copies of a leg's superblock, as they were found. */
+/** The result of decoding each of a leg's two superblock copies. */
 export interface SuperblockCopies {
   readonly a: DecodedSuperblock;
   readonly b: DecodedSuperblock;
 }
 
-/** `bytes` are good when `errno` is 0. */
+/** Reads sectors into a new buffer. The contents of `bytes` are valid only if `errno` is 0. */
 export function readSectors(
   client: DmIoClient,
   device: BlockDevice,
@@ -55,8 +64,9 @@ export function readSectors(
 }
 
 /**
- * Reads both copies of the superblock; a copy that cannot be read does not hide the other. `decode`: `decodeRemovedSuperblock`
- * for a leg that was removed.
+ * Reads and decodes both superblock copies. If the combined read fails, each copy is read
+ * separately, so that one bad sector does not hide the other copy. For a removed leg, pass
+ * `decodeRemovedSuperblock` as `decode`.
  */
 export function readSuperblocks(
   client: DmIoClient,
@@ -102,6 +112,10 @@ function readCopy(
   });
 }
 
+/**
+ * Returns the newer valid copy, or the reason why there is none. The result is confirmed if both
+ * copies hold the same update, which proves that the update reached all active legs.
+ */
 export function toLegMetadata(copies: SuperblockCopies): LegMetadata {
   const newer = pickNewerCopy(copies.a, copies.b);
   if (newer.kind !== 'valid') return newer;
@@ -112,18 +126,20 @@ export function toLegMetadata(copies: SuperblockCopies): LegMetadata {
   return { kind: 'superblock', superblock, copy, isConfirmed };
 }
 
-/** A device that may be a leg. */
+/** A device to probe for superblocks. */
 export interface LegCandidate {
   readonly device: BlockDevice;
-  /** How long it was when somebody saw it as one. */
+  /** The size of the device when it was last known to be a leg. */
   readonly knownSectors?: number | undefined;
-  /** How long others were then: it may have changed names with one of them. */
+  /**
+   * The recorded sizes of the other legs, which are tried because two legs may have swapped paths.
+   */
   readonly otherSectors?: readonly number[];
 }
 
 /**
- * Reads the superblocks of many devices at once; `done` gets one answer a device, in their order. A
- * device that has grown since may have them where it ended then.
+ * Reads the superblocks of all devices in parallel. `done` receives one result per device, in the
+ * same order.
  */
 export function probeSuperblocks(
   client: DmIoClient,
@@ -143,6 +159,11 @@ export function probeSuperblocks(
   }
 }
 
+/**
+ * Looks for superblocks at the current end of the device and, if the device has grown, at
+ * `knownSectors`. If neither place has a valid superblock, tries each of `otherSectors` until one
+ * does.
+ */
 function probeCandidate(
   client: DmIoClient,
   { device, knownSectors = 0, otherSectors = [] }: LegCandidate,
@@ -166,7 +187,13 @@ function probeCandidate(
   });
 }
 
-/** A disk that has grown may end where another set had its metadata: what is known counts, unless it went on. */
+/**
+ * Chooses between the superblocks at the current end and at an earlier end of a grown device.
+ *
+ * A valid superblock at the earlier end wins, unless the current end holds a newer superblock of
+ * the same mirror. The reason is that a grown disk may now end where an unrelated mirror once had
+ * its metadata.
+ */
 export function chooseCopies(
   atCurrentEnd: SuperblockCopies,
   atOldEnd: SuperblockCopies,
@@ -182,8 +209,12 @@ export function chooseCopies(
 }
 
 /**
- * Reads the map of the given legs, all of one set and generation, and joins what they say. What
- * cannot be read or believed on one leg is taken from another; on all, for the worst.
+ * Reads the bitmaps of `legs` and merges them. There must be at least one leg, and all legs must
+ * have the same mirror and generation. `slots` lists the leg numbers whose out-of-sync bitmaps are
+ * needed.
+ *
+ * A sector that is unreadable or invalid on one leg is taken from another. If no leg has a valid
+ * copy, all regions of that sector count as dirty or out of sync.
  */
 export function readBitmap(
   client: DmIoClient,
@@ -200,13 +231,16 @@ export function readBitmap(
     bitmap.finish();
     done(bitmap);
   };
-  // Whole units, and no more of them than say something that is asked for.
+  // Read only as far as the last requested slot, rounded up to a whole unit of 4 KiB.
   const end = Math.ceil(bitmap.sectorsToRead / UNIT_SECTORS) * UNIT_SECTORS;
   for (const leg of legs)
     readBitmapRange(client, leg, bitmap, { first: 0, end, step: BITMAP_CHUNK_SECTORS }, onLegRead);
 }
 
-/** Sectors `first` to `end` of the map, `step` at once; where that fails, unit by unit. */
+/**
+ * Reads bitmap sectors `first` to `end` (exclusive) in chunks of `step` sectors, and merges them
+ * into `bitmap`. A chunk that fails is retried in units of 4 KiB, and a unit that fails is skipped.
+ */
 function readBitmapRange(
   client: DmIoClient,
   leg: MetadataLocation,

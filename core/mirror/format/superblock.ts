@@ -1,3 +1,20 @@
+/*
+ * Defines the superblock of a mirror leg, encodes and decodes it, and compares the ancestry of two
+ * superblocks. ../format.md gives the byte layout, and ../assemble/select-superblock.ts explains
+ * how the fields decide an assembly.
+ *
+ * Every leg stores two copies of an 8 KiB superblock at its end. The superblock identifies the
+ * mirror and the leg, and lists the state of all legs.
+ *
+ * - An incarnation is one activation of the mirror, identified by a random ID (`run`).
+ * - An update is one version of the superblock, identified by incarnation and sequence number.
+ * - A leg is active if it receives writes (in-sync or resyncing), and otherwise inactive.
+ * - A slot is a leg's permanent number, from 0 to 63.
+ * - The bitmap is the write-intent bitmap, which marks each region as never written, clean or
+ *   dirty. Each slot also has an out-of-sync bitmap of the regions that the leg has missed.
+ * - The mirror state file holds a superblock for the mirror as a whole, apart from the legs.
+ */
+
 import { crc32c } from '../../base/crc32c.ts';
 import { assert } from '../../base/assert.ts';
 import { isPowerOfTwo } from '../../base/units.ts';
@@ -23,90 +40,114 @@ import {
 } from './layout.ts';
 import type { ScrubCheckpoint } from '../scrub/scrub-report.ts';
 
-/** A point in the life of a set: the n-th superblock written, in the run that wrote it. */
+/** Identifies one superblock update. */
 export interface UpdateId {
-  /** 16 hex digits, drawn at each start of the set. */
+  /** The ID of the incarnation that wrote the update: 16 random hex digits. */
   readonly run: string;
   readonly sequence: number;
 }
 
-/** A leg as the writer of a superblock saw it. */
+/** One entry of the leg table: the state of a leg when the superblock was written. */
 export interface LegEntry {
   readonly uuid: string;
   readonly slot: number;
   readonly state: LegState;
   readonly writeMostly: boolean;
-  /** Taken out by an operator: nobody else takes it in again. */
+  /** True if the leg was failed manually. Such a leg is never re-added automatically. */
   readonly failedByHand: boolean;
-  /** It counts when a scrub repairs by the majority (`Leg.hasVote`). */
+  /** True if the leg's data counts as a vote when a scrub repairs by majority (`Leg.hasVote`). */
   readonly hasVote: boolean;
-  /** Slot of the leg that leaves when this one is in sync. */
+  /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
   readonly replaces: number | null;
   readonly errors: ErrorCounts;
-  /** The generation with which its state became this one. */
+  /** The generation at which the leg entered its current state. */
   readonly changedGeneration: number;
-  /** While it is out of the set: the set's cleared generation when it left. */
+  /**
+   * For an inactive leg, the mirror's `clearedGeneration` at the time when the leg became inactive.
+   */
   readonly clearedWhenLeft: number;
-  /** The last superblock it was given, as far as the writer knows. */
+  /** The newest update that the leg was known to have stored when this entry was written. */
   readonly last: UpdateId;
-  /** Where to look for it: its name when this was written. `CUT` ends one for which there was no room. */
+  /**
+   * The leg's path or URI at the time of writing. A name that may be truncated ends with
+   * `TRUNCATION_MARK`.
+   */
   readonly name: string;
 }
 
-/** In place of a leg's uuid, in a set file: it is the word of the whole set. */
+/** The leg UUID in a mirror state file, whose superblock belongs to no particular leg. */
 export const NO_LEG_UUID = '00000000-0000-0000-0000-000000000000';
 
-/** What a leg says of itself and of the others. format.md has it byte by byte. */
+/** A decoded superblock, which describes the mirror, the leg that stores it, and all other legs. */
 export interface Superblock {
   readonly mirrorUuid: string;
   readonly mirrorName: string;
   readonly legUuid: string;
   readonly slot: number;
-  /** Grows with every superblock written. */
+  /** Increases with every update. */
   readonly sequence: number;
-  /** Grows with every change of who is in sync, and before bits of the map are cleared. */
+  /** Increases whenever a leg changes state, and before bitmap bits are cleared. */
   readonly generation: number;
-  /** No bit of the map was cleared since this generation, but with it. */
+  /**
+   * The latest generation at which bitmap bits may have been cleared. The dirty bits alone cannot
+   * bring a leg with a lower generation up to date.
+   */
   readonly clearedGeneration: number;
+  /** The ID of the incarnation that wrote this superblock. */
   readonly run: string;
-  /** Sequence of the first superblock of the run, and the generation the run began with. */
+  /** The sequence number of this incarnation's first update. */
   readonly firstSequence: number;
+  /** The generation from which this incarnation started. */
   readonly startGeneration: number;
-  /** Ends of earlier runs this one goes back to, newest first. */
+  /** For each ancestor incarnation, the update from which its successor started, newest first. */
   readonly history: readonly UpdateId[];
+  /** True if all in-sync legs are flushed and identical, and nothing has been written since. */
   readonly clean: boolean;
-  /** Members may not keep what they show of dirty regions: no flush since has gone well. */
+  /**
+   * True if a flush failed on all in-sync legs. Data in dirty regions may then be readable but not
+   * durable, and must be rewritten before a flush can succeed.
+   */
   readonly lost: boolean;
-  /** Every leg reads zeros wherever the map says never-written. */
+  /** True if every leg reads zeros in the regions that the bitmap marks as never written. */
   readonly zeroed: boolean;
-  /** Milliseconds since 1970, for people only. */
+  /**
+   * The time of writing in milliseconds since 1970. It is only displayed, and never used for
+   * decisions.
+   */
   readonly writtenAtMs: number;
   readonly dataSectors: number;
+  /** The size of this leg's device when the metadata was placed at its end. */
   readonly deviceSectors: number;
   readonly regionSectors: number;
-  /** The last scrub, done or not; null: there was none. */
+  /** The progress or result of the last scrub, or null if there has been no scrub. */
   readonly scrub: ScrubCheckpoint | null;
-  /** Of this leg: its metadata was there before the set grew, and is still to be wiped; null: nothing. */
+  /**
+   * The range on this leg that held metadata before the mirror grew and must still be zeroed, or
+   * null.
+   */
   readonly oldMetadata: SectorRange | null;
-  /** Of this leg: the checksums before its map count wherever the map says clean, or never written. */
+  /** True if this leg's data checksums are valid for all regions that are not dirty. */
   readonly hasChecksums: boolean;
   readonly legs: readonly LegEntry[];
 }
 
-/** A superblock but for what each leg says of itself. */
+/** The fields of a superblock that are the same on every leg. */
 export type CommonSuperblock = Omit<
   Superblock,
   'legUuid' | 'slot' | 'deviceSectors' | 'oldMetadata' | 'hasChecksums'
 >;
 
-/** A leg carries its superblock twice: the one is written while the other holds. */
+/**
+ * Names one of a leg's two superblock copies. One copy stays valid while the other is being
+ * written.
+ */
 export type SuperblockCopy = 'a' | 'b';
 
 export function otherCopy(copy: SuperblockCopy): SuperblockCopy {
   return copy === 'a' ? 'b' : 'a';
 }
 
-/** What the superblock says of the leg. */
+/** Returns the entry of the leg table with this UUID, or undefined if the leg is not listed. */
 export function findLegEntry(
   { legs }: Pick<Superblock, 'legs'>,
   legUuid: string | null,
@@ -114,17 +155,25 @@ export function findLegEntry(
   return legs.find(({ uuid }) => uuid === legUuid);
 }
 
-/** The leg that carries it is in sync by it. */
+/** Returns true if the superblock lists the leg that stores it as in-sync. */
 export function listsSelfInSync(superblock: Superblock): boolean {
   return findLegEntry(superblock, superblock.legUuid)?.state === 'in-sync';
 }
 
-/** `later` is `earlier`, or knew it: also where its history has forgotten the run, and a leg was given that last. */
+/**
+ * Returns true if `later` descends from `earlier`, or if the leg table of `later` records
+ * `earlier`, or a later update of the same incarnation, as some leg's last update. The leg table
+ * can thus identify an incarnation that has dropped out of the history.
+ */
 export function knowsUpdate(later: Superblock, earlier: UpdateId): boolean {
   return descendsFrom(later, earlier) || later.legs.some(({ last }) => isAtOrAfter(last, earlier));
 }
 
-/** `later` is `earlier`, or its set was started by that one's word: it was not only found on some leg. */
+/**
+ * Returns true if `later` is `earlier`, follows `earlier` in the same incarnation, or has a history
+ * that includes `earlier` or a later update of that incarnation. Unlike in `knowsUpdate`, an update
+ * that was merely seen on some leg does not count.
+ */
 export function descendsFrom(later: Superblock, earlier: UpdateId): boolean {
   return (
     isAtOrAfter(later, earlier) || later.history.some((update) => isAtOrAfter(update, earlier))
@@ -135,15 +184,22 @@ function isAtOrAfter({ run, sequence }: UpdateId, earlier: UpdateId): boolean {
   return run === earlier.run && earlier.sequence <= sequence;
 }
 
-/** Under one number there may have been several attempts, each with more changes than the one before. */
+/**
+ * Returns true if `a` and `b` come from the same attempt to write an update. A failed update is
+ * retried under the same sequence number, and the retry has a higher generation if a leg changed
+ * state in between.
+ */
 export function isSameAttempt(a: Superblock, b: Superblock): boolean {
   return a.run === b.run && a.sequence === b.sequence && a.generation === b.generation;
 }
 
-/** Runs that a superblock remembers. */
+/** The maximum number of ancestor incarnations that a superblock records. */
 export const MAX_HISTORY = 14;
 
-/** `earlier` is of a time of which `later` knows no runs any more. */
+/**
+ * Returns true if the history is full and `earlier` predates its oldest entry, so that ancestry
+ * cannot be checked.
+ */
 export function isBeyondHistory({ history }: Superblock, earlier: UpdateId): boolean {
   const oldest = history.at(-1);
   return (
@@ -151,20 +207,28 @@ export function isBeyondHistory({ history }: Superblock, earlier: UpdateId): boo
   );
 }
 
-/** `ruler` may lack what was acknowledged under the superblock that a host has `seen`. */
+/**
+ * Returns true if `authoritative` may be missing writes that were acknowledged under `seen`, the
+ * last update that this host recorded. An update that predates the history does not count as
+ * missed.
+ */
 export function hasMissedUpdate(authoritative: Superblock, seen: UpdateId): boolean {
   return !knowsUpdate(authoritative, seen) && !isBeyondHistory(authoritative, seen);
 }
 
 const NAME_BYTES = 64;
-/** Of a name in its entry. */
+/** The size of the name field in a leg entry. */
 const LEG_NAME_BYTES = 48;
-/** A longer one is whole behind the table, as far as there is room: here it may be cut, before a character of four. */
+/**
+ * The longest name that is certain to be complete in the name field. Truncation respects character
+ * boundaries, and a character has up to 4 bytes. A longer name is also stored in full after the leg
+ * table, if there is space.
+ */
 const MAX_INLINE_NAME_BYTES = LEG_NAME_BYTES - 4;
-/** Ends a name of which only the beginning is known. */
+/** Appended to a decoded leg name of which only a prefix may have been stored. */
 export const TRUNCATION_MARK = '…';
 
-/** What a superblock calls the leg at this path: of many long names it has only the beginning. */
+/** Returns true if `name`, from a leg entry, equals `path` or is a truncated form of `path`. */
 export function matchesLegName(name: string, path: string): boolean {
   return (
     name === path ||
@@ -173,7 +237,10 @@ export function matchesLegName(name: string, path: string): boolean {
 }
 
 const MAGIC = 'DMIODMIR';
-/** In its place on a leg that was removed: it is none any more, but its checksums still tell whether it is good. */
+/**
+ * Replaces `MAGIC` on a removed leg. The device is then no longer recognized as a leg, but `dmio
+ * verify` can still check the data against the checksums.
+ */
 const REMOVED_MAGIC = 'DMIOGONE';
 const VERSION = 1;
 const CRC_OFFSET = 8;
@@ -186,18 +253,18 @@ const NAME_OFFSET = 368;
 const FIRST_SEQUENCE_OFFSET = 432;
 const START_GENERATION_OFFSET = 440;
 const SCRUB_OFFSET = 448;
-/** More of the scrub, in places that were free. */
+/** These three scrub fields were added later, in bytes that had been unused. */
 const SCRUB_DONE_SECONDS_OFFSET = 116;
 const SCRUB_PRIOR_MISMATCH_OFFSET = 140;
 const SCRUB_HOLES_OFFSET = 504;
 const OLD_METADATA_OFFSET = 488;
-/** Of the repair of a scrub; 0: there is no scrub. */
+/** The codes for a scrub's repair mode. A stored 0 means that no scrub is recorded. */
 const SCRUB_REPAIR = { CHECK: 1, MAJORITY: 2, FROM_LEG: 3 } as const;
 const HEADER_BYTES = 512;
 const ENTRY_BYTES = 120;
 const ENTRY_NAME_OFFSET = 72;
 const ENTRY_LONG_NAME_OFFSET = 38;
-/** In place of the length of a long name: it found no room. */
+/** Stored as the length of a long name that did not fit after the leg table. */
 const LONG_NAME_OMITTED = 0xffff;
 const ENTRY_WRITE_MOSTLY = 1;
 const ENTRY_FAILED_MANUALLY = 2;
@@ -217,7 +284,10 @@ const U64_FIELD_OFFSETS = [
 ];
 const MAX_U32 = 0xffffffff;
 
-/** Numbers of format.md; 0 is not a state, so an entry of zeros is seen. */
+/**
+ * The leg states, indexed by their on-disk code. Code 0 is invalid, so that an all-zero entry is
+ * rejected.
+ */
 const LEG_STATE_CODES: readonly (LegState | null)[] = [
   null,
   'in-sync',
@@ -227,14 +297,20 @@ const LEG_STATE_CODES: readonly (LegState | null)[] = [
   'stale',
 ];
 
-/** The one thing that tells a torn or rotten superblock from a whole one. */
+/**
+ * The comparison that detects a torn or corrupt superblock. It is held in an object so that tests
+ * can replace it with an injected bug.
+ */
 export const SUPERBLOCK_CHECKSUM = {
   matches(stored: number, computed: number): boolean {
     return stored === computed;
   },
 };
 
-/** Writes the superblock into bytes[at .. at + 8192). */
+/**
+ * Encodes the superblock, including its checksum, into the 8192 bytes that start at
+ * `bytes[offset]`.
+ */
 export function encodeSuperblock(superblock: Superblock, bytes: Uint8Array, offset: number): void {
   assert(superblock.legs.length <= MAX_SLOTS, 'more than 64 legs in a superblock');
   const block = bytes.subarray(offset, offset + SUPERBLOCK_BYTES).fill(0);
@@ -296,7 +372,10 @@ function encodeScrub(view: DataView, checkpoint: ScrubCheckpoint): void {
   for (const [i, value] of numbers.entries()) putU64(view, SCRUB_OFFSET + 8 + i * 8, value);
 }
 
-/** A place that lies in the metadata there is now makes no sense, and is none. */
+/**
+ * Returns the range of old metadata to zero, or null if the range is empty or reaches into the
+ * current bitmap area.
+ */
 function decodeOldMetadata(
   firstSector: number,
   sectors: number,
@@ -305,7 +384,10 @@ function decodeOldMetadata(
   return sectors === 0 || firstSector + sectors > bitmapSector ? null : { firstSector, sectors };
 }
 
-/** A place that makes no sense is none: the scrub begins anew. */
+/**
+ * Returns the scrub checkpoint, or null if there is none or it is out of range, so that the next
+ * scrub starts over.
+ */
 function decodeScrub(view: DataView, regions: number): ScrubCheckpoint | null {
   const kind = view.getUint8(SCRUB_OFFSET);
   const fromSlot = view.getUint8(SCRUB_OFFSET + 1);
@@ -353,6 +435,10 @@ function encodeLegEntry(leg: LegEntry, block: Uint8Array, view: DataView, offset
   putText(block, offset + ENTRY_NAME_OFFSET, LEG_NAME_BYTES, leg.name);
 }
 
+/**
+ * Stores the full text of long leg names after the leg table, as far as they fit, and records each
+ * length in the leg's entry.
+ */
 function encodeLongNames(legs: readonly LegEntry[], block: Uint8Array, view: DataView): void {
   let offset = HEADER_BYTES + legs.length * ENTRY_BYTES;
   for (const [i, { name }] of legs.entries()) {
@@ -367,7 +453,10 @@ function encodeLongNames(legs: readonly LegEntry[], block: Uint8Array, view: Dat
   }
 }
 
-/** The legs with their long names. Null: one is said to end beyond the superblock. */
+/**
+ * Returns the leg entries with their long names restored, or null if a name would end beyond the
+ * superblock.
+ */
 function decodeLongNames(
   legs: readonly LegEntry[],
   block: Uint8Array,
@@ -377,7 +466,8 @@ function decodeLongNames(
   const named = legs.map((leg, i) => {
     const bytes = view.getUint16(HEADER_BYTES + i * ENTRY_BYTES + ENTRY_LONG_NAME_OFFSET, true);
     if (bytes === 0 && utf8Length(leg.name) <= MAX_INLINE_NAME_BYTES) return leg;
-    // An older program has cut it, perhaps, and put 0 there.
+    // The name did not fit, or an older dmiod without support for long names wrote a length of 0.
+    // In both cases the name in the entry may be truncated.
     if (bytes === 0 || bytes === LONG_NAME_OMITTED)
       return { ...leg, name: leg.name + TRUNCATION_MARK };
     offset += bytes;
@@ -391,23 +481,29 @@ function encodeUpdateId(block: Uint8Array, view: DataView, offset: number, updat
   putU64(view, offset + 8, update.sequence);
 }
 
-/** What is in the place of a superblock. `none`: nothing of ours, ever or any more. */
+/**
+ * The result of decoding one superblock copy. The kind is 'none' if the magic number is absent, and
+ * 'invalid' if the copy is unreadable, corrupt or unsupported.
+ */
 export type DecodedSuperblock =
   | { readonly kind: 'valid'; readonly superblock: Superblock }
   | { readonly kind: 'none' }
   | {
       readonly kind: 'invalid';
       readonly reason: string;
-      /** Its device did not answer: that says nothing of what it carries. */
+      /** True if the device did not respond, so that nothing is known about the copy. */
       readonly isUnreachable?: boolean;
     };
 
-/** All else stays, the checksum too. */
+/**
+ * Replaces the magic number of the encoded superblock at `bytes[offset]` with `REMOVED_MAGIC`. All
+ * other bytes stay unchanged, including the checksum.
+ */
 export function markRemoved(bytes: Uint8Array, offset: number): void {
   putText(bytes, offset, MAGIC.length, REMOVED_MAGIC);
 }
 
-/** What a leg that was removed said of itself last. */
+/** Decodes a superblock that `markRemoved` has marked. Returns 'none' for anything else. */
 export function decodeRemovedSuperblock(
   bytes: Uint8Array,
   offset: number,
@@ -419,7 +515,10 @@ export function decodeRemovedSuperblock(
   return decodeSuperblock(block, 0, deviceSectors);
 }
 
-/** `deviceSectors`: of the device it was read from. */
+/**
+ * Decodes and validates the superblock at `bytes[offset]`. `deviceSectors` is the device size at
+ * whose end the bytes were read, and must match the recorded size, except in a mirror state file.
+ */
 export function decodeSuperblock(
   bytes: Uint8Array,
   offset: number,
@@ -442,7 +541,10 @@ export function decodeSuperblock(
   return decodeFields(block, view, deviceSectors);
 }
 
-/** The sum is right, so what is wrong from here on was written by somebody else than us. */
+/**
+ * Decodes and validates the fields. The checksum has already matched, so an invalid value here is
+ * not the result of a torn write.
+ */
 function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number): DecodedSuperblock {
   const areNumbersSafe = U64_FIELD_OFFSETS.every((offset) => getU64(view, offset) !== null);
   if (!areNumbersSafe) return invalid('a superblock field is out of range (2^53 or more)');
@@ -516,6 +618,10 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
   };
 }
 
+/**
+ * Returns an error message if the recorded sizes contradict each other or the actual
+ * `deviceSectors`, and otherwise null.
+ */
 function validateGeometry(
   dataSectors: number,
   regionSectors: number,
@@ -540,6 +646,7 @@ function validateGeometry(
   return null;
 }
 
+/** Returns the leg entry at `offset`, or null if a field is out of range. */
 function decodeLegEntry(block: Uint8Array, view: DataView, offset: number): LegEntry | null {
   const state = LEG_STATE_CODES[view.getUint8(offset + 16)] ?? null;
   const slot = view.getUint8(offset + 17);
@@ -582,7 +689,10 @@ function formatCrc(crc: number): string {
   return `0x${crc.toString(16).padStart(8, '0')}`;
 }
 
-/** The newer of two copies: a later sequence. */
+/**
+ * Returns the valid copy with the higher sequence number, or `a` in a tie. If neither copy is
+ * valid, an 'invalid' result is preferred to 'none', because it carries a reason.
+ */
 export function pickNewerCopy(a: DecodedSuperblock, b: DecodedSuperblock): DecodedSuperblock {
   if (a.kind === 'valid' && b.kind === 'valid') {
     return b.superblock.sequence > a.superblock.sequence ? b : a;
@@ -592,17 +702,23 @@ export function pickNewerCopy(a: DecodedSuperblock, b: DecodedSuperblock): Decod
   return a.kind === 'invalid' ? a : b;
 }
 
-/** What was found where a leg was looked for. */
+/** The result of probing a device for a superblock, with both copies taken into account. */
 export type LegMetadata =
   | {
       readonly kind: 'superblock';
       readonly superblock: Superblock;
-      /** Which copy it is: the next one is written over the other. */
+      /** The copy that holds `superblock`. The next update overwrites the other copy. */
       readonly copy: SuperblockCopy;
-      /** Both copies are the same: it came to all whom it calls in the set before it was written again. */
+      /**
+       * True if both copies hold the same update. This proves that all active legs stored the
+       * update, because second copies are written only after that.
+       */
       readonly isConfirmed?: boolean;
     }
-  /** There, and nothing of ours on it. */
+  /** The device has no dmiod superblock. */
   | { readonly kind: 'none' }
-  /** There, with metadata that cannot be believed; `isUnreachable`: or not there, after all. */
+  /**
+   * The superblock is corrupt or unreadable. With `isUnreachable`, the device did not respond at
+   * all.
+   */
   | { readonly kind: 'invalid'; readonly reason: string; readonly isUnreachable?: boolean };

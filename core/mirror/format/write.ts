@@ -1,3 +1,15 @@
+/*
+ * Writes the on-disk metadata of a mirror (../format.md): formats new legs, and writes or erases
+ * superblocks and bitmaps. Every write uses FUA, so the data is durable when the callback reports
+ * success.
+ *
+ * The metadata is at the end of each leg: the bitmap area, then superblock copy B, then copy A. The
+ * bitmap area holds the state of each region and one out-of-sync bitmap per slot (leg number). A
+ * "region" of a `DmIoRequest` is something else: one range of sectors on one device, as in the
+ * kernel's dm-io. Callbacks of the form `(errno, legIndex)` receive 0 and -1 on success, and
+ * otherwise the first error and the index of the leg that failed.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, SECTOR_SIZE, sectorsFloor } from '../../base/units.ts';
 import type { BlockDevice } from '../../block/device.ts';
@@ -29,37 +41,47 @@ import {
   type SuperblockCopy,
 } from './superblock.ts';
 
-/** Sectors of fresh map written at once. */
+/** Bitmaps and zeros are written in chunks of 1 MiB. */
 const CHUNK_SECTORS = 2048;
 const NO_ERRORS = { read: 0, write: 0, flush: 0, resync: 0 };
+/** The last update of a leg that has never stored a superblock. */
 export const NO_UPDATE = { run: '0'.repeat(16), sequence: 0 };
 
 interface FormatLegSpec {
   readonly name: string;
   readonly uuid: string;
   readonly device: BlockDevice;
-  /** False: it holds nothing of the set yet, and is filled from a leg that is in sync. */
+  /**
+   * False if the leg does not hold the mirror's data yet and must be resynced from an in-sync leg.
+   */
   readonly inSync: boolean;
   readonly writeMostly?: boolean;
 }
 
-/** A set that is about to be: its first superblocks, generation 1, clean, nothing ever written. */
+/**
+ * Describes a new mirror. The mirror starts clean, at generation 1, with all regions marked as
+ * never written.
+ */
 export interface FormatSpec {
   readonly uuid: string;
   readonly name: string;
+  /** The ID of the first incarnation (activation) of the mirror: 16 hex digits. */
   readonly run: string;
   readonly dataSectors: number;
   readonly regionSectors: number;
-  /** Every leg reads zeros everywhere now: what is never written need never be copied. */
+  /** True if every leg reads zeros everywhere, so that never-written regions need no copying. */
   readonly zeroed: boolean;
-  /** Checksums are to be kept. Zeros are good ones, which say that nothing is known. */
+  /**
+   * True if the mirror keeps data checksums. On zeroed legs the checksum area is valid from the
+   * start, because a checksum of 0 means "unknown".
+   */
   readonly keepsChecksums?: boolean;
   readonly nowMs: number;
-  /** Leg i gets slot i. */
+  /** The legs. The index of a leg becomes its slot. */
   readonly legs: readonly FormatLegSpec[];
 }
 
-/** The superblock of leg i of a set that is made just now. */
+/** Returns the first superblock for the leg in `slot`. */
 function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSpec): Superblock {
   const legs = spec.legs.map((legSpec, i): LegEntry => ({
     uuid: legSpec.uuid,
@@ -104,14 +126,20 @@ function buildInitialSuperblock(spec: FormatSpec, slot: number, leg: FormatLegSp
   };
 }
 
-/** One write of all legs at once, again and again; the first errno ends it. */
+/**
+ * Submits a series of FUA writes one after another, and stops at the first error. Each write can go
+ * to several legs.
+ */
 class WriteSequence implements DmIoOwner {
   readonly request = new DmIoRequest();
   private readonly client: DmIoClient;
   private readonly prepareNext: (request: DmIoRequest) => boolean;
   private readonly done: (errno: number, legIndex: number) => void;
 
-  /** `fill` makes the next request; false: there is no more to do. */
+  /**
+   * `prepareNext` sets the memory and regions of the next write, or returns false when the series
+   * is complete.
+   */
   constructor(
     client: DmIoClient,
     prepareNext: (request: DmIoRequest) => boolean,
@@ -142,9 +170,11 @@ class WriteSequence implements DmIoOwner {
 }
 
 /**
- * Writes the metadata of a new set to all its legs: first the maps, the superblocks last. A crash may leave
- * these on some legs only; who makes the set again knows them by their sequence, 1, and starts over. `done`
- * gets 0, or the errno and the leg that gave it.
+ * Writes the metadata of a new mirror to all legs: erases any old superblocks, writes the bitmaps,
+ * and writes the new superblocks last.
+ *
+ * A crash can leave superblocks on only some legs. A repeated create recognizes those by their
+ * sequence number of 1 and starts over.
  */
 export function formatNativeLegs(
   client: DmIoClient,
@@ -165,7 +195,7 @@ function writeInitialMetadata(
   done: (errno: number, legIndex: number) => void,
 ): void {
   const layout = computeBitmapLayout(Math.ceil(spec.dataSectors / spec.regionSectors));
-  // A leg that starts out of sync lacks everything.
+  // For a leg that starts out of sync, set every bit of its out-of-sync bitmap.
   const outOfSyncSlots = new Set<number>();
   for (const [slot, { inSync }] of spec.legs.entries()) if (!inSync) outOfSyncSlots.add(slot);
   const fill = (sector: Uint8Array, index: number): void => {
@@ -193,14 +223,17 @@ function writeInitialMetadata(
   );
 }
 
-/** A whole map that is written at once. */
+/** Describes the contents of a complete bitmap area. */
 interface BitmapImage {
   readonly layout: BitmapLayout;
   readonly mirrorUuid: string;
-  /** Puts the payload of the `index`-th sector into it. */
+  /**
+   * Fills in the payload of the bitmap sector at position `index`. The header is written afterward.
+   */
   readonly fill: (sector: Uint8Array, index: number) => void;
 }
 
+/** Writes the same complete bitmap area to all `legs`. */
 export function writeBitmaps(
   client: DmIoClient,
   legs: readonly MetadataLocation[],
@@ -232,20 +265,21 @@ export function writeBitmaps(
   sequence.next();
 }
 
-/** A superblock, and the copy of it on the device that is written over. */
+/** A superblock, and the device and copy to which it is written. */
 export interface SuperblockWrite {
   readonly device: BlockDevice;
   readonly copy: SuperblockCopy;
   readonly superblock: Superblock;
 }
 
-/** Writes them all at once, durably. `done` gets an errno for each. */
+/** Writes all superblocks in parallel. `done` receives one errno per write, with 0 for success. */
 export function writeSuperblocks(
   client: DmIoClient,
   writes: readonly SuperblockWrite[],
   done: (errnos: readonly number[]) => void,
 ): void {
-  // New memory each time: a device that was given up on may still write from the old.
+  // Allocate a new buffer for each call, because an earlier write that timed out may still be
+  // reading its buffer.
   const bytes = new Uint8Array(Math.max(1, writes.length) * SUPERBLOCK_BYTES);
   writeWithFua(client, bytes, done, (request) => {
     for (const [i, { device, copy, superblock }] of writes.entries()) {
@@ -256,7 +290,7 @@ export function writeSuperblocks(
   });
 }
 
-/** One write of all devices; `addRegions` says what goes where. */
+/** Submits one FUA write from `bytes` to the ranges that `addRegions` adds to the request. */
 function writeWithFua(
   client: DmIoClient,
   bytes: Uint8Array,
@@ -272,7 +306,7 @@ function writeWithFua(
   client.submit(request);
 }
 
-/** Of each region; 0: it has gone well. */
+/** Returns the errno of each region of a completed request, with 0 for success. */
 export function getRegionErrnos({
   errorBits,
   regions,
@@ -283,7 +317,9 @@ export function getRegionErrnos({
     .map(({ error }, i) => (errorBits.test(i) ? error : ERRNO.OK));
 }
 
-/** For who only wants to know the first errno, and whose it is. */
+/**
+ * Adapts a callback that takes the first error and its leg index to a list with one errno per leg.
+ */
 export function withFirstErrno(
   done: (errno: number, legIndex: number) => void,
 ): (errnos: readonly number[]) => void {
@@ -293,7 +329,9 @@ export function withFirstErrno(
   };
 }
 
-/** Wipes both copies of the superblock: then nothing says that the devices were legs of a set. */
+/**
+ * Zeroes both superblock copies on each leg, so that the devices are no longer recognized as legs.
+ */
 export function eraseSuperblocks(
   client: DmIoClient,
   legs: readonly MetadataLocation[],
@@ -303,14 +341,19 @@ export function eraseSuperblocks(
   writeWithFua(client, zeros, withFirstErrno(done), (request) => {
     for (const leg of legs) {
       const { b } = locateSuperblocks(leg.deviceSectors);
-      // Who cannot carry them has none to wipe.
+      // A device that cannot hold superblocks gets an empty region, which keeps the leg indexes
+      // aligned.
       if (canHoldSuperblocks(leg)) request.addRegion(leg.device, b, 2 * SUPERBLOCK_SECTORS);
       else request.addRegion(leg.device, 0, 0);
     }
   });
 }
 
-/** As `eraseSuperblocks`, for a leg that was removed: where it has checksums, what they need to be read stays. */
+/**
+ * Invalidates the superblocks of a leg that was removed from its mirror. A copy that declares valid
+ * data checksums gets a different magic number, so that `dmio verify` can still check the leg. Any
+ * other copy is zeroed.
+ */
 export function retireSuperblocks(
   client: DmIoClient,
   leg: MetadataLocation,
@@ -323,7 +366,7 @@ export function retireSuperblocks(
   }
   const { b } = locateSuperblocks(deviceSectors);
   readSectors(client, device, b, 2 * SUPERBLOCK_SECTORS, (errno, bytes) => {
-    // A read that was given up on may still write into its memory.
+    // Write from a separate buffer, because a read that timed out may still modify `bytes`.
     const retired = new Uint8Array(2 * SUPERBLOCK_BYTES);
     for (const offset of errno === ERRNO.OK ? [0, SUPERBLOCK_BYTES] : []) {
       const decoded = decodeSuperblock(bytes, offset, deviceSectors);
@@ -335,7 +378,7 @@ export function retireSuperblocks(
   });
 }
 
-/** Durable when `done` is called. */
+/** Writes `bytes`, a whole number of sectors, at `sector`. */
 export function writeRange(
   client: DmIoClient,
   device: BlockDevice,
@@ -348,7 +391,7 @@ export function writeRange(
   });
 }
 
-/** Writes zeros where an older trailer of the device was. */
+/** Overwrites a range of sectors with zeros. Used for the old metadata of a leg that has grown. */
 export function wipeRange(
   client: DmIoClient,
   device: BlockDevice,
@@ -372,7 +415,10 @@ export function wipeRange(
   sequence.next();
 }
 
-/** Data sectors of a set of legs of these sizes: what the smallest holds. */
+/**
+ * Returns the data size of a new mirror on legs of these sizes, which is the capacity of the
+ * smallest leg.
+ */
 export function computeMirrorSectors(
   deviceSectors: readonly number[],
   regionSectors: number,
