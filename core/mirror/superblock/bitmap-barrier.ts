@@ -1,24 +1,35 @@
+/*
+ * Orders bitmap writes before superblock writes. Each leg has an out-of-sync bitmap, which records
+ * the regions that the leg has missed. The superblock stores use this module to make that bitmap
+ * durable before they write a superblock that depends on it.
+ */
+
 import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 
-/** A leg as it stands, in one of its lives. */
+/**
+ * A leg whose out-of-sync bitmap must be written. `stateKey` combines the leg's state and re-add
+ * count, so that the bitmap is written again when either changes.
+ */
 interface PendingLeg {
   readonly leg: Leg;
   readonly stateKey: string;
 }
 
 /**
- * Before a superblock says that a leg is being filled, its lack bits must count: a start that finds it would take the
- * leg for whole where they say nothing.
+ * Writes a leg's out-of-sync bitmap before a superblock lists the leg as resyncing. Otherwise an
+ * assembly after a crash could find that superblock with an outdated bitmap, and would skip regions
+ * that the leg still needs.
  */
 export class BitmapBarrier {
-  /** How each leg stood when they were written last. */
+  /** The `stateKey` of each leg when its bitmap was last written. */
   private readonly writtenStateKeys = new Map<Leg, string>();
 
-  /** Those whose bits the next superblock depends on. */
+  /** Returns the legs whose out-of-sync bitmaps must be written before the next superblock. */
   findPendingLegs(legs: readonly Leg[]): readonly PendingLeg[] {
     return legs.flatMap((leg) => {
-      // One that is out and has lost what it was given lacks more than what is dirty.
+      // An inactive leg that needs a full resync also qualifies, because the dirty regions do not
+      // cover everything that the leg is missing.
       const needsBitmap =
         leg.state === 'resyncing' || (leg.needsFullResync && leg.state !== 'in-sync');
       const stateKey = `${leg.state} ${leg.reAddCount}`;
@@ -27,7 +38,11 @@ export class BitmapBarrier {
     });
   }
 
-  /** `done` gets 0 when they are durable. */
+  /**
+   * Writes the out-of-sync bitmaps of `pendingLegs`. `done` receives 0 once they are durable, or an
+   * errno. If there is nothing to write, or the log type stores no such bitmaps, `done` is called
+   * synchronously.
+   */
   write(
     { dirtyLog }: Mirror,
     pendingLegs: readonly PendingLeg[],

@@ -1,3 +1,9 @@
+/*
+ * Persists the leg states of a mirror whose legs have no superblocks (the `core` and `disk` logs,
+ * and external metadata). The only superblock is then in the mirror state file, a small file apart
+ * from the legs (state-file.ts).
+ */
+
 import { assert } from '../../base/assert.ts';
 import type { Mirror } from '../state.ts';
 import type { CommonSuperblock } from '../format/superblock.ts';
@@ -13,7 +19,11 @@ import {
 import type { SuperblockStore } from './store.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
-/** What a set file says of a set whose legs carry nothing. */
+/**
+ * Returns the superblock that records `update` in the mirror state file under the given sequence
+ * number. The legs store no updates of their own, so every leg entry simply names this update and
+ * its generation.
+ */
 export function buildStateFileSuperblock(
   identity: MirrorIdentity,
   size: MirrorSize,
@@ -31,7 +41,10 @@ export function buildStateFileSuperblock(
   return buildCommonSuperblock(identity, size, update, updateFields);
 }
 
-/** The set file alone says who is in sync: the legs carry nothing, so none can speak against it. */
+/**
+ * A superblock store that writes only the mirror state file. That file alone decides which legs are
+ * in sync, because the legs have no metadata that could contradict it.
+ */
 export class FileSuperblockStore implements SuperblockStore {
   private readonly identity: MirrorIdentity;
   private readonly file: MirrorStateFile;
@@ -54,6 +67,10 @@ export class FileSuperblockStore implements SuperblockStore {
     this.file.attach(mirror);
   }
 
+  /**
+   * Writes any out-of-sync bitmaps that the update depends on, and then the superblock. `done`
+   * receives 0 once the update is durable, or an errno.
+   */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void {
     const { mirror } = this;
     assert(mirror !== null, 'the recorder is not attached to a mirror');
@@ -67,6 +84,7 @@ export class FileSuperblockStore implements SuperblockStore {
     });
   }
 
+  /** Calls `done` when no superblock write is in flight. */
   drain(done: () => void): void {
     this.file.drain(done);
   }

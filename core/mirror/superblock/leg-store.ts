@@ -1,3 +1,37 @@
+/*
+ * Writes the superblock updates of a running mirror to its legs (native metadata), and checks the
+ * superblock of a leg that is re-added. update-queue.ts calls `commit` for one update at a time.
+ *
+ * TERMS
+ *
+ * - A leg is active if it receives writes (in-sync or resyncing), and otherwise inactive.
+ * - An incarnation is one activation of the mirror, identified by a random ID (`run`).
+ * - An update is one version of the superblock, identified by incarnation and sequence number. The
+ *   generation is a separate counter that increases when a leg changes state.
+ * - Each leg has two superblock copies, A and B. An update first overwrites the older copy, so that
+ *   a torn write leaves the previous update intact.
+ * - A foreign leg is a leg with unknown contents (`needsFullResync`).
+ * - A takeover means that another host has assembled the same mirror.
+ *
+ * STEPS OF A COMMIT
+ *
+ * 1. Read the legs' superblocks, and stop if there was a takeover (`checkTakeover`).
+ * 2. In the first commit only, make the superblocks found at assembly durable
+ *    (`rewriteLoadedCopies`).
+ * 3. Erase the superblocks of foreign legs (`wipeForeignLegs`).
+ * 4. Write the out-of-sync bitmaps that the update depends on (bitmap-barrier.ts).
+ * 5. Write the update to legs that return after a peer loss (`writeReturningLegsFirst`).
+ * 6. Write the update to the older copy on all active legs, with FUA (`writeFirstCopy`). If an
+ *    in-sync leg stored the update, fail every leg that did not, and report success.
+ * 7. If all legs stored the update, write the other copy in the background (`writeSecondCopy`), so
+ *    that one corrupt copy loses nothing. Two equal copies on any leg therefore prove to a later
+ *    assembly that the update reached all active legs.
+ * 8. Try to write the update to the failed legs too (mark-faulty.ts).
+ *
+ * Failing a leg in step 6 changes the leg states, so the update queue keeps its waiters blocked
+ * until another update has recorded that failure (invariant D2 in ../invariants.md).
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import type { BlockDevice } from '../../block/device.ts';
@@ -45,22 +79,29 @@ import {
   type SuperblockCopy,
 } from '../format/superblock.ts';
 
-/** A superblock that a start has found, and which copy it is. */
+/** A superblock that was read at assembly, and the copy that held it. */
 interface LoadedSuperblock {
   readonly superblock: Superblock;
   readonly copy: SuperblockCopy;
 }
 
-/** What the recorder knows of a leg beside what the set knows. */
+/** The superblock state of one leg at assembly. */
 export interface InitialLegInfo {
+  /** The leg's entry in the authoritative superblock. */
   readonly entry: LegEntry;
-  /** The last superblock that is on it for certain, and the copy it is in. */
+  /** The newest update that the leg is known to have stored. */
   readonly lastUpdate: UpdateId;
+  /** The copy that holds the leg's newest superblock. */
   readonly copy: SuperblockCopy;
-  /** Its own, as it was found; null: it was not there, or carried none. */
+  /** The leg's own superblock, or null if the leg was missing or had none. */
   readonly onDisk: LoadedSuperblock | null;
 }
 
+/**
+ * The store's view of one leg: the values for the leg's entry in the leg table (`LegEntry`), the
+ * copy that holds the leg's newest superblock, and whether that superblock declares valid data
+ * checksums.
+ */
 interface TrackedLeg {
   state: LegState;
   changedGeneration: number;
@@ -70,7 +111,10 @@ interface TrackedLeg {
   hasSums: boolean;
 }
 
-/** A leg in one of its lives. */
+/**
+ * A leg and its re-add count at some point in time, so that a later failure and re-add can be
+ * detected.
+ */
 interface LegAttachment {
   readonly leg: Leg;
   readonly reAddCount: number;
@@ -81,8 +125,11 @@ function toAttachment(leg: Leg): LegAttachment {
 }
 
 /**
- * A leg that has left since will be said to be out by the next record. One that has come back as well is
- * another to this one, which would say that it lacks what it lacked then.
+ * Returns the recipients that have stayed active since the update was prepared.
+ *
+ * A leg that has failed is skipped, and the next update records the failure. A leg that has failed
+ * and was re-added is skipped too, because this update describes what the leg was missing before
+ * the failure.
  */
 function filterStillAttached(recipients: readonly LegAttachment[]): Leg[] {
   return recipients.flatMap(({ leg, reAddCount }) =>
@@ -91,29 +138,34 @@ function filterStillAttached(recipients: readonly LegAttachment[]): Leg[] {
 }
 
 /**
- * Keeps the record in the superblocks of the legs: each attempt is one dm-io write to all legs that
- * stay, each over its older copy. It is durable when a member has it and every leg that has not is
- * out of the set; then no leg that is believed again has missed it. After that, if all have it, the other
- * copy gets the same, so that one copy that rots takes nothing with it (I16).
+ * The superblock store for a mirror with native metadata. The header comment describes the steps of
+ * a commit.
  */
 export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   private readonly identity: MirrorIdentity;
   private readonly request = new DmIoRequest();
-  /** What a start has found, until it is written once more. */
+  /**
+   * The superblocks read at assembly. The list is emptied once `rewriteLoadedCopies` has succeeded.
+   */
   private loadedCopies: readonly LoadedSuperblock[];
   private readonly trackedLegs = new Map<string, TrackedLeg>();
   private readonly failureNotices = new FailureNotices(this.trackedLegs);
   private readonly bitmapBarrier = new BitmapBarrier();
-  /** What the write under way says, or the last one said. */
+  /** The update that is being written, or else the one that was last attempted. */
   private common: CommonSuperblock | null = null;
   private mirror: Mirror | null = null;
+  /** The highest sequence number in use. The next update uses the following number. */
   private sequence: number;
   private bytes = new Uint8Array(0);
+  /** The legs that `request` writes to, in the order of its regions. */
   private targets: Leg[] = [];
-  /** Those of whom the record was made. */
+  /** The legs that the current update lists as active. */
   private recipients: readonly LegAttachment[] = [];
   private done: (errno: number) => void = () => undefined;
-  /** The write under way is that of the second copies; a record waits until they are done. */
+  /**
+   * True while the second copies are being written. A new commit waits in `queuedCommit` until
+   * then.
+   */
   private isWritingSecondCopy = false;
   private queuedCommit: (() => void) | null = null;
   private onDrained: (() => void) | null = null;
@@ -137,17 +189,23 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.failureNotices.attach(mirror);
   }
 
-  /** The last superblock that a member has taken. */
+  /** The ID of the last update that an in-sync leg stored. */
   get lastUpdate(): UpdateId {
     return { run: this.identity.run, sequence: this.sequence };
   }
 
-  /** The same as a whole, when a record has gone well; null: none has. */
+  /**
+   * The contents of the last update, or null before the first write. Valid only after a successful
+   * commit.
+   */
   get lastWritten(): CommonSuperblock | null {
     return this.common;
   }
 
-  /** What a leg that is out may come from; null: nobody knows the leg. */
+  /**
+   * Returns the data needed to decide whether an inactive leg has diverged, or null for an unknown
+   * leg.
+   */
   getLineage(legUuid: string): LegLineage | null {
     const tracked = this.trackedLegs.get(legUuid);
     if (tracked === undefined) return null;
@@ -162,6 +220,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     );
   }
 
+  /**
+   * Writes `update` to all active legs. `done` receives 0 if an in-sync leg stored the update,
+   * `UPDATE_SUPERSEDED` if the leg states changed so that a new update is needed, or an errno.
+   */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void {
     this.done = done;
     this.failureNotices.pause();
@@ -170,7 +232,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     else begin();
   }
 
-  /** Fixes what the record says; to be called when nothing is under way. */
+  /**
+   * Captures the leg states for `update` now, and returns a function that performs the commit. Call
+   * that function only when no superblock write of this store is in flight.
+   */
   private prepareCommit(update: SuperblockUpdate): () => void {
     const mirror = this.attachedMirror;
     assert(
@@ -216,14 +281,15 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * What was read at the start may have been in a volatile cache only, since the daemon before was
-   * killed; and the copy beside it is about to be written over. A cut of the power could take both.
+   * Rewrites, in place and with FUA, the superblock copy that assembly read from each active leg.
    *
-   * So it is written once more with FUA, over itself: the same bytes, so no crash can tear them. A flush
-   * would prove nothing: a write with FUA that failed before it, or beside it, may have taken the cache
-   * with it (D8), while what is shown stays.
+   * If the previous daemon was killed, that copy may exist only in a volatile cache. The first
+   * update is about to overwrite the other copy, so a power failure could destroy both. The rewrite
+   * uses identical bytes, so a crash cannot tear the copy. A flush would not be enough, because an
+   * earlier or concurrent failed write may have dropped the cached data from writeback while reads
+   * still return it (invariant D8: after a failed flush, a second flush proves nothing).
    *
-   * `done` gets 0, or an errno when no member could keep it.
+   * `done` receives 0, or an errno if no in-sync leg accepted the write.
    */
   private rewriteLoadedCopies(done: (errno: number) => void): void {
     if (this.loadedCopies.length === 0) {
@@ -233,12 +299,13 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     const mirror = this.attachedMirror;
     const rewrites = mirror.legs.flatMap((leg) => {
       const { device, uuid, deviceSectors, reAddCount } = leg;
-      // One that lies where the leg was shorter is not written over: the next goes to another place.
+      // Skip a superblock at an earlier end of a grown leg, because the next update goes to the new
+      // end and overwrites neither old copy.
       const found = this.loadedCopies.find(
         ({ superblock }) =>
           superblock.legUuid === uuid && superblock.deviceSectors === deviceSectors,
       );
-      // A leg that was added again since has nothing of the kind.
+      // The loaded copy no longer applies to a leg that has been re-added since assembly.
       const needsRewrite =
         leg.isActive && reAddCount === 0 && device !== null && found !== undefined;
       return needsRewrite ? [{ leg, write: { device, ...found } }] : [];
@@ -262,8 +329,12 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * Before the map is written, and so before the first write after a pause: has another host started the set? A leg
-   * of this machine is locked, and not asked. With none to ask `goOn` is called from inside.
+   * Checks the remote legs for a takeover. The bitmap store calls this before it writes, so the
+   * check precedes the first client write after an idle period. Local legs are skipped, because
+   * they are locked.
+   *
+   * `proceed` receives 0, or EIO after a takeover. If there is no leg to check, `proceed` is called
+   * synchronously.
    */
   checkRemoteTakeover(proceed: (errno: number) => void): void {
     const legs = this.attachedMirror.legs.filter(
@@ -273,7 +344,11 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     else this.checkTakeover(legs, proceed);
   }
 
-  /** Before it has taken one of ours a leg may show what a run before was about to write when it ended. */
+  /**
+   * Returns true if the leg is active and has stored an update of this incarnation. Only such a leg
+   * is checked for a takeover, because any other leg may still hold an update that an earlier
+   * incarnation left unfinished.
+   */
   private hasCurrentSuperblock({ isActive, needsFullResync, device, uuid }: Leg): boolean {
     const isCurrentIncarnation =
       this.trackedLegs.get(uuid ?? '')?.lastUpdate.run === this.identity.run;
@@ -281,8 +356,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * The legs may be on a server that another host has, too, and their locks hold on one host only. So each leg is
-   * read before its superblock is written over: who finds that another daemon has started the set writes no more.
+   * Reads the superblocks of `legs` and stops the mirror if another host wrote one of them. The
+   * check is needed because two hosts can share a leg's server, while locks work on one host only.
+   *
+   * `proceed` is called asynchronously with 0, or with EIO if the mirror has been taken over.
    */
   private checkTakeover(legs: readonly Leg[], proceed: (errno: number) => void): void {
     const mirror = this.attachedMirror;
@@ -305,7 +382,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     }
   }
 
-  /** Written since this run began, and neither by it nor by one that it goes back to. */
+  /**
+   * Returns true if the superblock belongs to another mirror, or if an unrelated incarnation wrote
+   * it with a higher sequence number than any that was in use when this incarnation started.
+   */
   private isFromOtherHost({ mirrorUuid, run, sequence }: Superblock): boolean {
     const { identity } = this;
     if (mirrorUuid !== identity.mirrorUuid) return true;
@@ -314,8 +394,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * A leg that is new, or may be another than it was: what it carries must not be found beside ours,
-   * and might have a higher sequence.
+   * Erases both superblock copies of each foreign leg, one leg at a time, and fails a leg on error.
+   * An old copy must not survive next to the new one, because it might have a higher sequence
+   * number and win at assembly.
    */
   private wipeForeignLegs(foreignLegs: readonly Leg[], done: () => void): void {
     const [leg, ...remainingLegs] = foreignLegs;
@@ -343,7 +424,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.wipeForeignLegs(remainingLegs, done);
   }
 
-  /** It has grown while it was out: behind the data, where its metadata was, there may be data one day. */
+  /**
+   * Zeroes the old bitmap and superblocks of a leg whose device grew while the leg was inactive,
+   * because that range can become data when the mirror grows.
+   */
   private wipeOldTrailer(
     leg: Leg,
     device: BlockDevice,
@@ -352,7 +436,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   ): void {
     const { ioClient, regions, sectors: dataSectors } = this.attachedMirror;
     const trailer = locateTrailer(leg.oldDeviceSectors, regions);
-    // What of it lies in the data by now is written over with the rest of it.
+    // Skip the part that already lies in the data area, because the resync overwrites that part.
     const firstSector = Math.max(trailer.firstSector, dataSectors);
     const sectors = Math.max(0, trailer.firstSector + trailer.sectors - firstSector);
     wipeRange(ioClient, device, { firstSector, sectors }, (errno) => {
@@ -362,8 +446,12 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * What a leg carries that is out and comes back. It is as it left if that is the last superblock it
-   * was given for certain; then it lacks what is known. null: so it is.
+   * Checks the superblock found on an inactive leg that is being re-added. Returns null if the leg
+   * is unchanged since it became inactive, so that the bitmaps cover all that the leg has missed.
+   * Otherwise returns the reason why the leg's contents cannot be trusted.
+   *
+   * On success, the method also records where the leg's metadata is and which copy the next update
+   * must overwrite. It can still set `leg.needsFullResync`, in order to have both copies erased.
    */
   checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
     const tracked = leg.uuid === null ? undefined : this.trackedLegs.get(leg.uuid);
@@ -377,8 +465,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     if (!this.hasSameGeometry(metadata.superblock))
       return 'its superblock predates a resize of the mirror';
     const { lastUpdate } = tracked;
-    // What failed on the leg, for what we know, may have come to it all the same; and the table that
-    // named its last superblock may itself have been its last.
+    // The leg may hold a newer update than `lastUpdate`, for two reasons. A write that was reported
+    // as failed may have reached the leg anyway. Also, a leg table cannot record the update that
+    // contains it, so the leg may hold the update from which this incarnation started.
     const [parent] = this.identity.history;
     const mayBeNewer =
       run === this.identity.run || (run === parent?.run && sequence <= parent.sequence);
@@ -394,14 +483,16 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
         'it: the leg was rolled back or assembled separately'
       );
     }
-    // Put back to before it was filled it would carry the same.
+    // The leg received data in this incarnation but no superblock. An image taken before those
+    // writes would have the same superblock.
     if (leg.hasBeenWritten && lastUpdate.run !== this.identity.run) {
       return 'it received writes but no superblock update, so a rollback cannot be ruled out';
     }
     if (generation < tracked.clearedWhenLeft)
       return 'the write-intent bitmap no longer covers all writes since the leg left the mirror';
-    // Beside our next superblock one that is ahead would be taken for the newer: it is the one to be written over.
-    // Of one that is further ahead the other copy may be so, too: both are wiped.
+    // If the leg holds an unexpected update with a sequence number above this mirror's, assembly
+    // could prefer that update to the next one, so the next update must overwrite that copy. If the
+    // leg is more than one update ahead, the other copy may be ahead too, so both are erased.
     const updatesAhead = isExpected ? 0 : sequence - this.sequence;
     tracked.copy = updatesAhead > 0 ? otherCopy(metadata.copy) : metadata.copy;
     if (updatesAhead > 1) leg.needsFullResync = true;
@@ -409,7 +500,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     return null;
   }
 
-  /** Else its metadata lies where there may be data now. */
+  /**
+   * Returns true if the superblock has the mirror's current data size and region size. Otherwise
+   * the leg's metadata may lie in what is now the data area.
+   */
   private hasSameGeometry({ dataSectors, regionSectors }: Superblock): boolean {
     return (
       dataSectors === this.attachedMirror.sectors &&
@@ -417,6 +511,9 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     );
   }
 
+  /**
+   * Returns the leg's entry for the next leg table, and notes any state change in `trackedLegs`.
+   */
   private buildLegEntry(leg: Leg, record: LegRecord | undefined, generation: number): LegEntry {
     assert(
       record !== undefined && leg.uuid !== null,
@@ -427,7 +524,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     if (record.state !== tracked.state) {
       tracked.changedGeneration = generation;
     }
-    // One that could not be written in this life of it has left long ago, and comes back as it left then.
+    // A leg that fails again before any write succeeded still has the contents from its earlier
+    // failure, so the leg keeps the earlier `clearedWhenLeft`.
     const becameInactive = wasActive && !isActiveState(record.state) && !leg.isUnwrittenSinceReAdd;
     if (becameInactive) tracked.clearedWhenLeft = leg.clearedWhenLeft;
     tracked.state = record.state;
@@ -458,8 +556,14 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * Legs that were waited for (legs/fencing.ts) hear that they are no members before the members do. Else another host might
-   * start from one, and find on ours a superblock that cannot be told from one of a life apart.
+   * Writes the update to the `returning` legs before any other leg. These are legs for which the
+   * mirror suspended I/O (../legs/fencing.ts), because they still list themselves as in-sync and
+   * another host could assemble the mirror from them.
+   *
+   * In the opposite order, another host could start from a returning leg after the in-sync legs had
+   * stored the update, and the two superblocks would look like a split brain.
+   *
+   * If a returning leg fails, the commit ends with `UPDATE_SUPERSEDED` and `proceed` is not called.
    */
   private writeReturningLegsFirst(
     returning: readonly LegAttachment[],
@@ -488,6 +592,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     });
   }
 
+  /**
+   * Submits one request that writes the update to the older copy on every recipient that is still
+   * active.
+   */
   private writeFirstCopy(recipients: readonly LegAttachment[], common: CommonSuperblock): void {
     const { request } = this;
     this.common = common;
@@ -510,7 +618,10 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.attachedMirror.ioClient.submit(request);
   }
 
-  /** The i-th superblock of the memory goes to the leg's copy that is not the newest. */
+  /**
+   * Adds a region to the request that writes the i-th superblock in `bytes` to the leg's older
+   * copy.
+   */
   private addTarget({ device, uuid, deviceSectors }: Leg, i: number): void {
     if (device === null || uuid === null) return;
     const { a, b } = locateSuperblocks(deviceSectors);
@@ -524,8 +635,14 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     else this.onFirstCopyDone(request);
   }
 
+  /**
+   * Completes the commit, fails the legs that missed the update, and starts the second copy if no
+   * leg missed it.
+   */
   private onFirstCopyDone(request: DmIoRequest): void {
-    // A member also by this very superblock: who became one since is none to a start that finds it.
+    // The update itself must list the leg as in-sync. A leg that was promoted after the update was
+    // prepared does not count, because an assembly that finds this update treats the leg as
+    // resyncing.
     const inSyncLegSucceeded = this.targets.some(
       (leg, i) => this.isListedInSync(leg) && !request.errorBits.test(i),
     );
@@ -537,7 +654,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       );
       return;
     }
-    // Only now is the number taken: an attempt that nobody has may be made again over itself.
+    // Consume the sequence number only now, so that a failed attempt is retried with the same
+    // number and overwrites the same copy.
     this.sequence += 1;
     const { lastUpdate } = this;
     for (const [i, leg] of this.targets.entries()) {
@@ -552,7 +670,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       if (isRecordedResyncing) leg.mayStartAlone = false;
       tracked.copy = otherCopy(tracked.copy);
     }
-    // Both copies of one leg say that all had the first: else the next record follows at once.
+    // Two equal copies must prove that all recipients stored the update. If one did not, skip the
+    // second copy: the update that records that leg's failure follows immediately.
     if (request.errorBits.isEmpty && this.targets.length === this.recipients.length)
       this.writeSecondCopy();
     else if (this.common !== null) this.failureNotices.publish(this.common);
@@ -560,8 +679,13 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   /**
-   * No member by this superblock took it. False: nothing else has changed. True: they have left, or another one has
-   * joined and took it: then nothing is lost, as he flushed all that he was filled with, and it is written anew.
+   * Handles an update that was stored by no leg that is in-sync both now and in the update. Returns
+   * true if the cause is a change of leg states, so that a new update is needed, and false if the
+   * write really failed.
+   *
+   * There are two such changes. Either all writes succeeded but the listed in-sync legs have failed
+   * since, or a newly promoted leg stored the update. In the second case the method fails the legs
+   * that returned an error. No data is lost, because the promoted leg flushed all resynced data.
    */
   private checkSuperseded({ errorBits, regions }: DmIoRequest): boolean {
     const { targets } = this;
@@ -575,13 +699,16 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     return true;
   }
 
-  /** In sync, and called so by what was written. */
+  /**
+   * Returns true if the leg is in-sync now and the update being written also lists the leg as
+   * in-sync.
+   */
   private isListedInSync({ state, uuid }: Leg): boolean {
     if (state !== 'in-sync' || this.common === null) return false;
     return findLegEntry(this.common, uuid)?.state === 'in-sync';
   }
 
-  /** The same bytes once more, to the other copy of each leg that stays. */
+  /** Writes the same bytes to the other copy on each target that is still active. */
   private writeSecondCopy(): void {
     this.isWritingSecondCopy = true;
     this.request.clearRegions();
@@ -598,7 +725,8 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   private onSecondCopyDone(request: DmIoRequest): void {
-    // A leg that is put out asks for another record: not before all have been looked at, as that takes the request.
+    // Failing a leg starts another commit, which reuses `request`. `isWritingSecondCopy` therefore
+    // stays true until all results have been examined, so that the new commit is queued.
     for (const [i, leg] of this.targets.entries()) {
       if (request.errorBits.test(i)) this.failLeg(leg, request.regions[i]?.error ?? ERRNO.EIO);
     }
@@ -611,12 +739,19 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     if (onDrained !== null) this.failureNotices.drain(onDrained);
   }
 
+  /**
+   * Calls `done` when the background writes (second copies and writes to failed legs) have
+   * finished.
+   */
   drain(done: () => void): void {
     if (this.isWritingSecondCopy) this.onDrained = done;
     else this.failureNotices.drain(done);
   }
 
-  /** `done` when the leg, which is out, has been told so, or will not be. */
+  /**
+   * Calls `done` when an inactive leg has received a superblock that lists it as inactive, or when
+   * no such write will succeed or be attempted.
+   */
   waitForFailureNotice(leg: Leg, done: () => void): void {
     this.failureNotices.waitForNotice(leg, done);
   }

@@ -1,3 +1,21 @@
+/*
+ * Writes failure notices. A failure notice is the mirror's current superblock, written to a leg
+ * that this superblock lists as failed or stale.
+ *
+ * Without a notice, a failed leg still lists itself as in-sync, so assembling that leg alone would
+ * silently serve outdated data. Notices are best effort, because a failed leg often cannot be
+ * written. Client I/O never waits for a notice.
+ *
+ * - A notice is written only after the remaining legs have durably recorded the failure, and only
+ *   while no newer superblock update is in progress. Assembly can therefore treat a notice as a
+ *   committed update (`canDiscardUpdate` in ../assemble/select-superblock.ts).
+ * - A leg has two superblock copies. The older copy is overwritten first, so that a torn write
+ *   leaves the leg as it was.
+ * - The write counts as I/O in flight on the leg (`Leg.inFlight`), so the leg cannot be re-added,
+ *   handed over or closed while a late notice could still arrive. Like any other write, a notice
+ *   thus cannot land after a later daemon has started to use the leg (invariant I12).
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import type { Completion } from '../../block/loop.ts';
@@ -14,11 +32,17 @@ import {
 } from '../format/superblock.ts';
 import { buildLegSuperblock } from './update.ts';
 
-/** Where the leg's newest superblock is, and which it is: kept by the recorder, and kept true here. */
+/**
+ * A leg's newest superblock update and the copy that holds it. `LegSuperblockStore` owns these
+ * objects, and `FailureNotices` updates them after writing a notice.
+ */
 export interface SuperblockLocation {
   lastUpdate: UpdateId;
   copy: SuperblockCopy;
-  /** What it says of the leg's checksums. They stay those of what the leg holds: `dmio verify` reads them. */
+  /**
+   * True if the leg's superblock declares valid data checksums. A notice preserves the flag,
+   * because the checksums still match the leg's data and `dmio verify` uses them.
+   */
   hasSums: boolean;
 }
 
@@ -27,28 +51,33 @@ interface NoticeWaiter {
   readonly done: () => void;
 }
 
-/** It was given up on for this: what is sent there only waits once more. */
+/**
+ * A leg that failed with one of these errors gets no notice, because the write would only time out
+ * or fail again.
+ */
 const UNREACHABLE_ERRNOS: readonly number[] = [ERRNO.ETIMEDOUT, ERRNO.ENOTCONN, ERRNO.ENXIO];
 
 /**
- * A leg that has left still calls itself in sync, and started alone it would be believed. So it is told,
- * as well as may be: the superblock that those who stay have, which says that it is out.
- *
- * Nobody waits for it, and nothing depends on it. It is said after the departure is durable on every leg
- * that stays, in both copies there, and while no newer record is on its way: whoever finds it may take
- * its word (assemble.ts, canDiscardUpdate). It goes over the older copy first, so torn it is the leg
- * as it was. The leg is busy (`inFlight`) until it has landed or failed: a leg that comes back, is given
- * away or is closed cannot meet one that is late. Afterwards it is a fence like any other (I12).
+ * Writes failure notices to one leg at a time, with one attempt per failure. `locations` is keyed
+ * by leg UUID.
  */
 export class FailureNotices implements Completion {
   private readonly locations: ReadonlyMap<string, SuperblockLocation>;
-  /** By leg: the departure of which it was told, or was to be told. */
+  /**
+   * For each leg UUID, the generation of the state change for which a notice was last attempted.
+   */
   private readonly notifiedGenerations = new Map<string, number>();
+  /** The legs whose notice is waiting for other I/O on the leg to finish. */
   private readonly drainingLegs = new Set<Leg>();
   private mirror: Mirror | null = null;
+  /** The superblock to send as a notice, or null while paused. */
   private common: CommonSuperblock | null = null;
+  /** The leg to which a notice is being written, or null. */
   private currentLeg: Leg | null = null;
-  /** The state directory hears of a departure after the legs, and takes its time. */
+  /**
+   * True while waiting for the update queue. An update can be on the legs but not yet committed,
+   * because the mirror state file is written afterward.
+   */
   private isAwaitingCommit = false;
   private onDrained: (() => void) | null = null;
   private waiters: readonly NoticeWaiter[] = [];
@@ -61,24 +90,32 @@ export class FailureNotices implements Completion {
     this.mirror = mirror;
   }
 
-  /** Those who stay have this, in both copies. */
+  /**
+   * Starts sending `common` to the inactive legs. Call this after the remaining legs have stored
+   * that superblock.
+   */
   publish(common: CommonSuperblock): void {
     this.common = common;
     this.sendNext();
   }
 
-  /** A newer record is on its way: what is said from now on is said of that. */
+  /**
+   * Starts no further notices until the next `publish`, because a newer update is being written.
+   */
   pause(): void {
     this.common = null;
   }
 
-  /** `done` when nothing of it is under way, nor will be before the next record. */
+  /** Sends the notices that can be sent now, then pauses and calls `done`. */
   drain(done: () => void): void {
     this.onDrained = done;
     if (this.currentLeg === null) this.sendNext();
   }
 
-  /** `done` when the leg has been told, or will not be. */
+  /**
+   * Calls `done`, possibly synchronously, when the leg's notice has been attempted or the leg will
+   * get none.
+   */
   waitForNotice(currentLeg: Leg, done: () => void): void {
     this.waiters = [...this.waiters, { currentLeg, done }];
     this.completeWaiters();
@@ -91,7 +128,10 @@ export class FailureNotices implements Completion {
     for (const { done } of finished) done();
   }
 
-  /** Also if only the next record can say. */
+  /**
+   * Returns true if a notice for the leg is in flight or still expected. That includes a failure
+   * that only the next update will record.
+   */
   private isNoticePending(currentLeg: Leg): boolean {
     if (this.currentLeg === currentLeg) return true;
     if (!canReceiveNotice(currentLeg)) return false;
@@ -100,11 +140,18 @@ export class FailureNotices implements Completion {
     return entry === null || isActiveState(entry.state) || !this.wasNotified(entry);
   }
 
-  /** From the loop: a leg has ended what it was given. */
+  /**
+   * Resumes sending. The event loop calls this after a leg has become idle or an update has
+   * committed.
+   */
   complete(): void {
     if (this.currentLeg === null) this.sendNext();
   }
 
+  /**
+   * Starts the next notice. If none can start, completes the waiters that are finished and any
+   * pending `drain`.
+   */
   private sendNext(): void {
     if (this.currentLeg !== null) return;
     const { common } = this;
@@ -123,6 +170,10 @@ export class FailureNotices implements Completion {
     onDrained();
   }
 
+  /**
+   * Returns the next leg to notify and marks the leg as notified, or returns null. If a notice must
+   * wait for a commit or for the leg's I/O, the method arranges a retry.
+   */
   private selectNextLeg(): Leg | null {
     const { common, attachedMirror } = this;
     if (common === null) return null;
@@ -154,7 +205,7 @@ export class FailureNotices implements Completion {
     this.isAwaitingCommit = true;
     const onCommitted = (errno: number): void => {
       this.isAwaitingCommit = false;
-      // Else the next record says it.
+      // After a failed commit, the next update publishes its own superblock.
       if (errno === ERRNO.OK) this.attachedMirror.loop.defer(this);
     };
     this.attachedMirror.updateQueue.wait({ requiredVersion: 0, onCommitted });
@@ -169,7 +220,10 @@ export class FailureNotices implements Completion {
     });
   }
 
-  /** Over its older copy first, then over the other. */
+  /**
+   * Writes the notice to the leg's older copy and then, in a second call, to the other copy. An
+   * error is only logged.
+   */
   private writeNotice(leg: Leg, common: CommonSuperblock, isSecondCopy: boolean): void {
     const { device } = leg;
     assert(device !== null, 'failure notice for a leg without a device');
@@ -182,7 +236,7 @@ export class FailureNotices implements Completion {
       ([errno = ERRNO.EIO]) => {
         if (errno === ERRNO.OK) {
           location.copy = copy;
-          // What it shows from now on, if nobody puts it back.
+          // A later re-add expects this update on the leg, and treats an older one as a rollback.
           location.lastUpdate = { run: common.run, sequence: common.sequence };
           if (!isSecondCopy) {
             this.writeNotice(leg, common, true);
@@ -219,8 +273,12 @@ export class FailureNotices implements Completion {
 }
 
 /**
- * One that was out when the set was started may not have been told in the life before. Not one that may have
- * gone on by itself: what it carries is all there is to say so.
+ * Returns true if the leg is reachable, is not being removed, and is either failed or stale with
+ * known contents.
+ *
+ * A stale leg qualifies because the previous activation of the mirror may not have written its
+ * notice. A leg that may have run separately does not qualify, because its superblock is the only
+ * evidence of that.
  */
 function canReceiveNotice(leg: Leg): boolean {
   const isKnownStale = leg.state === 'stale' && leg.canResyncFromBitmap;

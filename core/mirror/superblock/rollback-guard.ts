@@ -1,3 +1,17 @@
+/*
+ * Keeps a copy of the latest superblock in the mirror state file, a file on this host apart from
+ * the legs, so that the next assembly can detect outdated legs.
+ *
+ * The superblocks on the legs decide which legs are in sync, but they cannot reveal that all
+ * present legs are old, for example after a restore from images. The daemon therefore refuses to
+ * start a mirror whose legs have missed the update in the state file (`hasMissedUpdate`).
+ *
+ * The file is written after the legs, because in the opposite order a crash between the two writes
+ * would cause a healthy mirror to be refused. It is written before the commit completes, and thus
+ * before any acknowledgment that depends on the update. An error on the file is reported, but fails
+ * neither the commit nor a leg.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
@@ -13,25 +27,25 @@ type GuardedStore = Pick<
   'attach' | 'commit' | 'lastWritten' | 'drain' | 'checkReturningLeg'
 >;
 
-/** While nobody comes or goes the set file gets one superblock of so many: every half minute, or two. */
+/**
+ * While the leg states do not change, only every 12th update is copied to the file. On a busy
+ * mirror, that is about every 30 seconds to 2 minutes.
+ */
 const GUARD_WRITE_INTERVAL = 12;
 
 /**
- * The legs say who is in sync. The last superblock that this host has seen is in the set file, too, as a guard: legs
- * that have missed it are not started here (`hasMissedUpdate`).
- *
- * It goes there when the legs have it, and before anything is acknowledged that depends on it. The other way round a
- * crash in between would refuse a good set. A set file that cannot be written keeps nobody waiting and no leg out.
+ * A superblock store that commits to the legs through `legStore`, and then copies the update to the
+ * mirror state file.
  */
 export class RollbackGuardStore implements SuperblockStore {
   private readonly legStore: GuardedStore;
   private readonly file: MirrorStateFile;
-  /** The last that the legs have taken. */
+  /** The last superblock that the legs stored. */
   private latest: CommonSuperblock;
   private savedMembership = '';
   private savedSequence = 0;
 
-  /** `last`: what the legs said at the start. */
+  /** `latest` is the authoritative superblock that assembly found on the legs. */
   constructor(legStore: GuardedStore, file: MirrorStateFile, latest: CommonSuperblock) {
     this.legStore = legStore;
     this.file = file;
@@ -55,11 +69,16 @@ export class RollbackGuardStore implements SuperblockStore {
     this.legStore.drain(() => this.file.drain(done));
   }
 
+  /**
+   * Commits `update` to the legs, and writes the file if the membership has changed or the interval
+   * has passed. `done` always receives the result from the legs.
+   */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void {
     this.legStore.commit(update, (errno) => {
       const { lastWritten } = this.legStore;
       if (errno === ERRNO.OK && lastWritten !== null) this.latest = lastWritten;
-      // Legs that cannot flush may not take the note of it either.
+      // `lost` means that a flush failed on all in-sync legs. Such legs may also reject the
+      // superblock that records this, so save the flag in the file anyway.
       else if (update.lost) this.latest = { ...this.latest, lost: true };
       else {
         done(errno);
@@ -82,7 +101,10 @@ export class RollbackGuardStore implements SuperblockStore {
   }
 }
 
-/** What the next start must know before anybody relies on it. */
+/**
+ * Returns a string for comparing the membership: the fields that the next assembly relies on, and
+ * whose changes must therefore reach the file immediately.
+ */
 function serializeMembership({ clean, lost, legs }: CommonSuperblock): string {
   const entries = legs.map(({ uuid, name, state, writeMostly, failedByHand, replaces }) => {
     return [uuid, name, state, writeMostly, failedByHand, replaces];

@@ -1,3 +1,12 @@
+/*
+ * Writes the mirror state file, which stores a superblock for the mirror as a whole on a file or
+ * device that is not a leg (../format.md).
+ *
+ * If the legs have no metadata, this file is the only record of which legs are in sync
+ * (file-store.ts). Otherwise the file is an extra copy that detects rolled-back legs
+ * (rollback-guard.ts). Like a leg, the file ends with two copies of the superblock, A and B.
+ */
+
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -22,7 +31,10 @@ import {
 import type { Mirror } from '../state.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
-/** It speaks for the whole set, and is on none of its legs. */
+/**
+ * Returns `common` with placeholders in the per-leg fields: an all-zero leg UUID and the smallest
+ * possible leg size.
+ */
 export function toStateFileSuperblock(common: CommonSuperblock): Superblock {
   const deviceSectors = computeMinLegSectors(common.dataSectors, common.regionSectors);
   const legFields = { legUuid: NO_LEG_UUID, slot: 0, oldMetadata: null, hasChecksums: false };
@@ -30,15 +42,15 @@ export function toStateFileSuperblock(common: CommonSuperblock): Superblock {
 }
 
 /**
- * The superblock of a whole set at the end of a device that is no leg: its set file. Written in place, one copy after
- * the other, so a crash leaves one whole, and a full disk stops nothing.
+ * Writes superblocks to a mirror state file. The two copies are overwritten one after the other, so
+ * that a crash leaves at least one valid. Writing in place also means that a full filesystem does
+ * not prevent an update.
  *
- * `write` has ended well when the first copy is durable; the second gets the same, so that one that rots takes
- * nothing with it. What a life before has left is written once more over itself first: it may be in a cache only, and
- * the copy beside it is about to be written over.
+ * A write succeeds when the first copy is durable. The second copy then gets the same contents in
+ * the background, so that one corrupt copy loses nothing.
  */
 export class MirrorStateFile implements DmIoOwner {
-  /** Why it could not be written the last time, and what comes of that; null: it could. */
+  /** The error of the last write and its effect on the mirror, or null if that write succeeded. */
   errorMessage: StateFileUnwritable | null = null;
   readonly device: BlockDevice;
   private readonly effect: StateFileUnwritable['effect'];
@@ -46,7 +58,7 @@ export class MirrorStateFile implements DmIoOwner {
   private client: DmIoClient | null = null;
   private readonly request = new DmIoRequest();
   private readonly bytes = new Uint8Array(SUPERBLOCK_BYTES);
-  /** The copy that is not the newest; null: nobody has looked yet. */
+  /** The copy to overwrite next, or null if the file has not been read yet. */
   private olderCopy: SuperblockCopy | null = null;
   private isBusy = false;
   private onCopyWritten: (errno: number) => void = () => undefined;
@@ -62,12 +74,16 @@ export class MirrorStateFile implements DmIoOwner {
     this.request.flags = REQ_FLAG.FUA | REQ_FLAG.META | REQ_FLAG.CLEAR_ERROR;
   }
 
-  /** For who reads the log. */
+  /** Sets the mirror whose name and logger are used to report errors. */
   attach(mirror: Pick<Mirror, 'name' | 'log'>): void {
     this.mirror = mirror;
   }
 
-  /** One at a time. `done` is called once, never from inside. */
+  /**
+   * Writes `common` to the file. `callback` is called once, asynchronously, with 0 when the first
+   * copy is durable or with an errno. The caller must wait for the callback before it calls `write`
+   * again.
+   */
   write(common: CommonSuperblock, callback: (errno: number) => void): void {
     const done = (errno: number): void => {
       this.reportWriteResult(errno);
@@ -89,7 +105,10 @@ export class MirrorStateFile implements DmIoOwner {
     else begin();
   }
 
-  /** For people; also of what else is written to the file. */
+  /**
+   * Updates `errorMessage` and logs a message if the result differs from the previous one. Code
+   * that writes a bitmap to the same file also reports its results here.
+   */
   reportWriteResult(errno: number): void {
     const path = this.device.name;
     const name = errno === ERRNO.OK ? undefined : errnoName(errno);
@@ -104,12 +123,13 @@ export class MirrorStateFile implements DmIoOwner {
     this.mirror?.log.error({ ...fields, errno: name }, 'cannot write the mirror state file');
   }
 
-  /** `done` when nothing is under way any more. */
+  /** Calls `done` when no write is in flight, including that of the second copy. */
   drain(done: () => void): void {
     if (this.isBusy) this.onDrained = done;
     else done();
   }
 
+  /** Writes one copy, reports the result to `done`, and after a success writes the other copy. */
   private writeBothCopies(done: (errno: number) => void): void {
     this.writeOlderCopy((errno) => {
       done(errno);
@@ -118,6 +138,11 @@ export class MirrorStateFile implements DmIoOwner {
     });
   }
 
+  /**
+   * Before the first update, reads the file and rewrites the newest valid copy in place with FUA. A
+   * killed daemon may have left that copy only in a volatile cache, and the other copy is about to
+   * be overwritten.
+   */
   private rewriteExistingCopy(done: (errno: number) => void): void {
     if (this.olderCopy !== null) {
       done(ERRNO.OK);
@@ -133,7 +158,7 @@ export class MirrorStateFile implements DmIoOwner {
       }
       this.encode(metadata.superblock);
       this.writeOlderCopy((errno) => {
-        // Else it has to be tried again before anything else is written.
+        // The rewrite must succeed before anything else is written, so the next `write` repeats it.
         if (errno !== ERRNO.OK) this.olderCopy = null;
         done(errno);
       });
@@ -144,7 +169,7 @@ export class MirrorStateFile implements DmIoOwner {
     encodeSuperblock(superblock, this.bytes, 0);
   }
 
-  /** To the older copy, which is the newest then. */
+  /** Writes `bytes` to `olderCopy`. After a success, `olderCopy` names the other copy. */
   private writeOlderCopy(onCopyWritten: (errno: number) => void): void {
     const { a, b } = locateSuperblocks(this.device.sectors);
     this.onCopyWritten = onCopyWritten;

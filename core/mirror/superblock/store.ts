@@ -1,3 +1,9 @@
+/*
+ * Defines how a running mirror persists its superblock, which records the state of every leg. The
+ * implementations are in leg-store.ts (on the legs), file-store.ts (in the mirror state file on
+ * this host) and rollback-guard.ts (both).
+ */
+
 import type { Loop } from '../../block/loop.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { SuperblockUpdate } from './update.ts';
@@ -6,22 +12,39 @@ import type { LegMetadata } from '../format/superblock.ts';
 import type { StateFileUnwritable } from '../../base/reasons.ts';
 
 /**
- * Where the record is kept: the daemon's state directory, or the legs themselves. `done` is called
- * once, never from inside `record`, with 0 when this record or a newer one is durable.
+ * Persists superblock updates. The mirror calls `commit` for one update at a time
+ * (update-queue.ts).
  */
 export interface SuperblockStore {
+  /**
+   * Writes `update`. `done` is called once, asynchronously, with 0 when this update or a newer one
+   * is durable. Otherwise `done` receives an errno or `UPDATE_SUPERSEDED`.
+   */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void;
-  /** `done` when nothing of it is under way any more; left out: nothing ever is after `record` ended. */
+  /**
+   * Calls `done` when all background writes have finished. A store that writes nothing after
+   * `commit` has completed omits this method.
+   */
   drain?(done: () => void): void;
-  /** Where the record is on the legs: why a leg that comes back may hold anything; null: it is as it left. */
+  /**
+   * Checks the superblock of a leg that is being re-added. Returns null if the leg is unchanged
+   * since it left the mirror, and otherwise the reason why its contents cannot be trusted. Only
+   * stores that keep superblocks on the legs have this method.
+   */
   checkReturningLeg?(leg: Leg, metadata: LegMetadata): string | null;
-  /** What cannot be written now, and what comes of it; null, or left out: nothing. */
+  /**
+   * Set while the mirror state file cannot be written. Describes the error and its effect on the
+   * mirror.
+   */
   readonly errorMessage?: StateFileUnwritable | null;
-  /** Told once which set it keeps the record of, if it wants to know. */
+  /** Called once, before the first commit, with the mirror that the store belongs to. */
   attach?(mirror: Mirror): void;
 }
 
-/** The `core` log without a state directory: nothing survives, and nothing pretends to. */
+/**
+ * A store that persists nothing and reports success for every commit. It serves mirrors with the
+ * in-memory (`core`) log and no state directory.
+ */
 export class NullSuperblockStore implements SuperblockStore {
   private loop: Loop | null = null;
 

@@ -1,28 +1,55 @@
+/*
+ * Serializes the superblock updates of a mirror, and makes requests wait until the state changes
+ * that they depend on are durable.
+ *
+ * This enforces invariant D2 (../invariants.md): a write that missed a leg is acknowledged only
+ * after the remaining legs have recorded that leg's failure. Otherwise, after a crash, the failed
+ * leg could be taken for in-sync and the write would be lost.
+ *
+ * Every requested update increments `version`, an in-memory counter. One commit is in flight at a
+ * time and writes the newest state, so changes that arrive during a commit share the next one. The
+ * four kinds of request differ in what they block until the change is durable:
+ *
+ *     requestBarrierUpdate      reads, write acknowledgments and flushes
+ *     requestUpdate             write acknowledgments and flushes
+ *     requestLostWriteUpdate    flushes and FUA writes
+ *     requestBackgroundUpdate   nothing
+ *
+ * The I/O paths test `blocksReads`, `blocksWrites` or `blocksFlushes`, and call `wait` if
+ * necessary.
+ *
+ * Commits can be stopped in two ways. The queue is frozen while the mirror as a whole is frozen
+ * (../lifecycle.ts). It is suspended while the peer-loss policy waits for an unreachable leg from
+ * which another host could start the mirror (../legs/fencing.ts).
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { Ring } from '../../base/ring.ts';
 import type { Completion, Loop } from '../../block/loop.ts';
 import { UPDATE_SUPERSEDED, type SuperblockUpdate } from './update.ts';
 
-/** Where it is kept (store.ts). */
+/** The part of `SuperblockStore` (store.ts) that the queue uses. */
 interface UpdateSink {
   commit(update: SuperblockUpdate, done: (errno: number) => void): void;
 }
 
-/** Somebody who may go on only when the record says what he knows. */
+/** A request or task that can continue only when a version of the mirror's state is durable. */
 export interface CommitWaiter {
-  /** The version that must be durable; set by `wait`. */
+  /** The version that must be durable. The queue sets this field. */
   requiredVersion: number;
-  /** A command, not a client: it gets an errno rather than wait for the end of a hold. */
+  /**
+   * True for a management command, which fails with EIO while the queue is suspended instead of
+   * waiting.
+   */
   readonly isCommand?: boolean;
-  /** 0: it is durable. Else the errno of the attempt: it may not be. */
+  /** Receives 0 if the version is durable, or an errno if the version may not be durable. */
   onCommitted(errno: number): void;
 }
 
 /**
- * Keeps the durable record up to date, one attempt at a time, the newest state each time, and holds
- * back whoever depends on it. Law D2 in one place: an acknowledgement that depends on a change of
- * the set waits here until the change is durable.
+ * The queue of one mirror. `buildUpdate` returns the mirror's current state at the start of each
+ * commit, and `onDurable` is called after each successful commit, before the waiters.
  */
 export class SuperblockUpdateQueue implements Completion {
   private readonly loop: Loop;
@@ -32,16 +59,18 @@ export class SuperblockUpdateQueue implements Completion {
   private readonly waiters = new Ring<CommitWaiter>(64);
   private version = 0;
   private durableVersion = 0;
-  /** The last change that an acknowledgement depends on. */
+  /** The version of the last change that write acknowledgments depend on. */
   private ackVersion = 0;
-  /** The last loss of data, which no answer to a FLUSH or a FUA may outrun. */
+  /**
+   * The version of the last change that flushes and FUA writes depend on because writes were lost.
+   */
   private lostWriteVersion = 0;
-  /** The last change that not even a read may outrun. */
+  /** The version of the last change that reads depend on. */
   private readBarrierVersion = 0;
   private isCommitting = false;
   private frozen = false;
   private onFrozen: (() => void) | null = null;
-  /** A leg is waited for (legs/fencing.ts): no attempt begins. */
+  /** True while the peer-loss policy waits for a leg. No commit starts during that time. */
   private suspended = false;
   private failsWhileSuspended = false;
   private isDeferred = false;
@@ -58,22 +87,32 @@ export class SuperblockUpdateQueue implements Completion {
     this.onDurable = onDurable;
   }
 
-  /** True while a change is not durable yet: acknowledgements must wait. */
+  /**
+   * True while write acknowledgments must wait, because a change that they depend on is not
+   * durable.
+   */
   get blocksWrites(): boolean {
     return this.durableVersion < this.ackVersion;
   }
 
-  /** As `isBehind`, for who has asked for data to be durable. */
+  /**
+   * True while flushes and FUA writes must wait, either like other writes or because a loss of
+   * writes is not recorded yet.
+   */
   get blocksFlushes(): boolean {
     return this.blocksWrites || this.durableVersion < this.lostWriteVersion;
   }
 
-  /** True while a change that decides what reads return is not durable yet. */
+  /** True while reads must wait, because a change that decides what they return is not durable. */
   get blocksReads(): boolean {
     return this.durableVersion < this.readBarrierVersion;
   }
 
-  /** As `changed`, for a member that has left: after a crash it must not be believed again. */
+  /**
+   * Requests an update that blocks reads as well as writes. Used, for example, when an in-sync leg
+   * fails, because after a crash that leg must not be trusted again and return different data than
+   * a client has read.
+   */
   requestBarrierUpdate(): void {
     this.version += 1;
     this.ackVersion = this.version;
@@ -81,7 +120,9 @@ export class SuperblockUpdateQueue implements Completion {
     this.startCommit();
   }
 
-  /** The state that `snapshot` gives has changed; recording starts if it is not under way. */
+  /**
+   * Requests an update that blocks write acknowledgments. Starts a commit unless one is in flight.
+   */
   requestUpdate(): void {
     this.version += 1;
     this.ackVersion = this.version;
@@ -89,8 +130,9 @@ export class SuperblockUpdateQueue implements Completion {
   }
 
   /**
-   * As `changed`, for a loss on every member (D8). Legs that cannot flush may never take the record of
-   * it: other writes go on.
+   * Requests an update after a flush failed on all in-sync legs, which may have lost writes
+   * (invariant D8). Only flushes and FUA writes are blocked, because legs that cannot flush may
+   * never store this update.
    */
   requestLostWriteUpdate(): void {
     this.version += 1;
@@ -98,7 +140,7 @@ export class SuperblockUpdateQueue implements Completion {
     this.startCommit();
   }
 
-  /** As `changed`, where nothing a client is told depends on it. */
+  /** Requests an update that blocks no client I/O, and notifies `waiter` of the result. */
   requestBackgroundUpdate(waiter: CommitWaiter): void {
     this.version += 1;
     waiter.requiredVersion = this.version;
@@ -106,7 +148,10 @@ export class SuperblockUpdateQueue implements Completion {
     this.startCommit();
   }
 
-  /** `waiter.recorded` is called when everything up to now is durable, never from inside this call. */
+  /**
+   * Calls `waiter.onCommitted`, asynchronously, when all changes so far are durable or a commit
+   * fails. `blocksFlushes` must be true.
+   */
   wait(waiter: CommitWaiter): void {
     assert(this.blocksFlushes, 'waiting for a metadata update that is already durable');
     waiter.requiredVersion = this.version;
@@ -114,7 +159,10 @@ export class SuperblockUpdateQueue implements Completion {
     this.startCommit();
   }
 
-  /** Records no more until `thaw`; `done` when the attempt under way has ended, perhaps from inside. */
+  /**
+   * Starts no more commits until `thaw`. Calls `done` when the commit in flight has completed, or
+   * synchronously if there is none.
+   */
   freeze(done: () => void): void {
     assert(!this.frozen, 'a journal was frozen twice');
     this.frozen = true;
@@ -122,6 +170,7 @@ export class SuperblockUpdateQueue implements Completion {
     else done();
   }
 
+  /** Ends a freeze, and starts a commit if write acknowledgments are blocked. */
   thaw(): void {
     assert(this.frozen && this.onFrozen === null, 'a journal was thawed that was not frozen');
     this.frozen = false;
@@ -132,22 +181,30 @@ export class SuperblockUpdateQueue implements Completion {
     return this.suspended;
   }
 
+  /**
+   * Starts no more commits until `resume`, so that all client I/O that depends on an update waits.
+   */
   suspend(): void {
     this.suspended = true;
   }
 
-  /** The next change is recorded again. */
+  /** Ends the suspension. Commits start again with the next requested update. */
   resume(): void {
     this.suspended = false;
   }
 
-  /** True: while it is held everybody gets an errno, as commands always do. */
+  /**
+   * Sets whether all waiters, and not only commands, fail with EIO while the queue is suspended.
+   */
   setFailWhileSuspended(shouldFail: boolean): void {
     this.failsWhileSuspended = shouldFail;
     if (this.suspended) this.startCommit();
   }
 
-  /** From the loop: answers those who do not wait for the end of a hold. */
+  /**
+   * Fails the waiters that must not wait for the end of a suspension. The event loop calls this
+   * after `startCommit` has deferred the queue.
+   */
   complete(): void {
     this.isDeferred = false;
     for (let remaining = this.waiters.length; remaining > 0; remaining -= 1) {
@@ -159,6 +216,9 @@ export class SuperblockUpdateQueue implements Completion {
     }
   }
 
+  /**
+   * Commits the current state, unless a commit is in flight or the queue is frozen or suspended.
+   */
   private startCommit(): void {
     if (this.suspended && !this.isDeferred) {
       this.isDeferred = true;
@@ -181,16 +241,18 @@ export class SuperblockUpdateQueue implements Completion {
    * The reason is that the update may have missed a leg that it lists as active. Suppose that a
    * write fails on leg C, and the update that records this reaches A but fails on B. Both B and C
    * still list all three legs as in-sync, so they can be activated without A. Assembly later finds
-   * that the update on A never reached B, concludes that nothing was acknowledged under that update,
-   * and resyncs A. The write is safe only once A has also recorded the failure of B.
+   * that the update on A never reached B, concludes that nothing was acknowledged under that
+   * update, and resyncs A. The write is safe only once A has also recorded the failure of B.
    *
-   * The rule also covers a hold, because a hold always begins with such a change. Periodic
-   * refreshes (`requestBackgroundUpdate`) do not outdate an update, so they cannot starve the waiters.
+   * The rule also covers a suspension, because a suspension always begins with such a change.
+   * Periodic refreshes (`requestBackgroundUpdate`) do not outdate an update, so they cannot starve
+   * the waiters.
    */
   private isOutdated(version: number): boolean {
     return version < this.ackVersion;
   }
 
+  /** Notifies the waiters that this commit decides, and starts the next commit if one is needed. */
   private onCommitDone(version: number, update: SuperblockUpdate, errno: number): void {
     assert(this.isCommitting, 'completed a metadata update that was not in flight');
     this.isCommitting = false;
@@ -202,7 +264,8 @@ export class SuperblockUpdateQueue implements Completion {
       errno !== UPDATE_SUPERSEDED || version < this.version,
       'a metadata update is outdated, but the state has not changed',
     );
-    // A failed attempt answers all who wait: the next change, or the next who waits, tries again.
+    // A failed commit fails all waiters. The next requested update or the next waiter triggers a
+    // retry.
     const count = this.waiters.length;
     for (let i = 0; i < count; i += 1) {
       const waiter = this.waiters.shift();

@@ -1,3 +1,12 @@
+/*
+ * Defines the state that a running mirror hands to its superblock store (store.ts), and converts
+ * that state to the on-disk `Superblock` (../format/superblock.ts).
+ *
+ * A superblock combines three parts: the fields that are constant during an incarnation, which is
+ * one activation of the mirror (`MirrorIdentity`); the current leg states and flags
+ * (`SuperblockUpdate`); and a few fields that describe the leg that stores the superblock.
+ */
+
 import { assert } from '../../base/assert.ts';
 import type { ErrorCounts, Leg, LegState } from '../legs/leg.ts';
 import type { ScrubCheckpoint } from '../scrub/scrub-report.ts';
@@ -5,68 +14,87 @@ import type { CommonSuperblock, LegEntry, UpdateId, Superblock } from '../format
 import type { LegReason } from '../../base/reasons.ts';
 
 /**
- * What must survive the daemon so that no stale leg is ever believed: who is in sync, as of which
- * generation, and whether the set was stopped cleanly. It is kept as a superblock.
+ * The state that must survive a restart so that a stale leg is never trusted: which legs are in
+ * sync, as of which generation, and whether the mirror was stopped cleanly.
  */
 export interface SuperblockUpdate {
-  /** Grows with every change of who is in sync. */
+  /** Increases whenever a leg changes state, and before bitmap bits are cleared. */
   readonly generation: number;
-  /** True: no write since; all in-sync legs are flushed and equal. */
+  /** True if all in-sync legs are flushed and identical, and nothing has been written since. */
   readonly clean: boolean;
   /**
-   * True: every member has failed to flush, and shows what it may not keep until that is written once more (D8).
-   * Durable before anybody is told; so a daemon that is killed meanwhile leaves the debt to the next one.
+   * True if a flush failed on all in-sync legs, so that recent data may be readable but not durable
+   * until it is rewritten (invariant D8). The flag is stored before clients receive the error, so
+   * that the next daemon does the rewrite if this one is killed.
    */
   readonly lost: boolean;
   readonly legs: readonly LegRecord[];
-  /** Of a set whose legs carry superblocks: the last one this host has seen (rollback-guard.ts); left out: it has seen none. */
+  /**
+   * For legs with superblocks, the last update that this host recorded (rollback-guard.ts).
+   * Undefined if there is none.
+   */
   readonly seen?: UpdateId | undefined;
-  /** What the last scrub has found, or how far it is; left out: nobody knows. */
+  /** The progress or result of the last scrub, if known. */
   readonly scrub?: ScrubCheckpoint | null | undefined;
 }
 
+/** The persistent state of one leg. */
 export interface LegRecord {
-  /** Of a leg that carries metadata: who it is. */
+  /** The leg's UUID, if the mirror has persistent metadata. */
   readonly uuid?: string | undefined;
   readonly path: string;
-  /** The leg's number for life, 0..63. */
+  /** The leg's permanent number, from 0 to 63. */
   readonly slot: number;
-  /** First sector of the leg's part of its device. */
+  /** The sector of the underlying device at which the leg starts. */
   readonly startSector: number;
   readonly writeMostly: boolean;
-  /** Only an operator takes it in again: he has taken it out, or another file or disk is in its place. */
+  /**
+   * True if only an operator may re-add the leg, because the leg was failed manually or a different
+   * file or disk is at its path.
+   */
   readonly failedByHand: boolean;
-  /** `Leg.hasVote`; left out: nobody knows, so it has none. */
+  /**
+   * True if the leg's data counts as a vote when a scrub repairs by majority. Defaults to false.
+   */
   readonly hasVote?: boolean | undefined;
-  /** Slot of the leg that leaves when this one is in sync. */
+  /** The slot of the leg to remove once this leg is in-sync, or null if this leg replaces none. */
   readonly replaces: number | null;
-  /** `in-sync` of a member, even while a region of it is being repaired. */
+  /** The leg's state. A leg stays `in-sync` while individual regions of it are being repaired. */
   readonly state: LegState;
   readonly reason: LegReason | null;
   readonly errors: ErrorCounts;
-  /** Of a leg that carries metadata: how long it was when that was laid at its end; 0: nobody knows. */
+  /**
+   * For a leg with a superblock, the device size when the metadata was placed at the end. 0 or
+   * undefined if unknown.
+   */
   readonly deviceSectors?: number | undefined;
 }
 
 /**
- * What `done` gets, no errno, where a record went well and is none: all whom it calls in sync have left since, so no
- * start would believe it. The set has changed; the next record says how.
+ * A commit result that is not an errno. The leg states changed while the update was in flight, for
+ * example because every leg that the update lists as in-sync has failed. The update does not count
+ * as committed, and the next update records the new states.
  */
 export const UPDATE_SUPERSEDED = -1;
 
-/** What stays the same in all superblocks of a run. */
+/** The values that stay the same during one incarnation. */
 export interface MirrorIdentity {
   readonly mirrorUuid: string;
   readonly mirrorName: string;
+  /** True if every leg reads zeros in the regions that were never written. */
   readonly zeroed: boolean;
-  /** 16 hex digits that no run of the set had before. */
+  /** The ID of this incarnation: 16 hex digits that no earlier incarnation used. */
   readonly run: string;
-  /** Ends of the runs before, newest first. */
+  /** For each ancestor incarnation, the update from which its successor started, newest first. */
   readonly history: readonly UpdateId[];
-  /** The generation the run begins with, and the last sequence that is taken. */
+  /** The generation from which this incarnation starts. */
   readonly generation: number;
+  /** The highest sequence number that was in use when this incarnation started. */
   readonly sequence: number;
-  /** Milliseconds since 1970: core has no such clock. */
+  /**
+   * Returns milliseconds since 1970. The caller supplies this function, because code in core/ has
+   * no wall clock.
+   */
   readonly wallClockMs: () => number;
 }
 
@@ -75,7 +103,9 @@ export interface MirrorSize {
   readonly regionSectors: number;
 }
 
-/** The superblock that says what the set has to record. */
+/**
+ * Returns the superblock fields that are the same on every leg. The store supplies `updateFields`.
+ */
 export function buildCommonSuperblock(
   { mirrorUuid, mirrorName, zeroed, run, history, generation, ...identity }: MirrorIdentity,
   { sectors, regionSectors }: MirrorSize,
@@ -101,7 +131,10 @@ export function buildCommonSuperblock(
   };
 }
 
-/** What a superblock says of a leg that the set knows, too. */
+/**
+ * Returns the fields of a leg table entry that come directly from the leg's record. The store adds
+ * the others.
+ */
 export function toLegEntryFields(
   leg: LegRecord,
 ): Omit<LegEntry, 'uuid' | 'changedGeneration' | 'clearedWhenLeft' | 'last'> {
@@ -118,7 +151,11 @@ export function toLegEntryFields(
   };
 }
 
-/** What all legs say, and what this one says of itself. */
+/**
+ * Returns the superblock for one leg: `common` plus the leg's own fields. `oldMetadata` is always
+ * null, because assembly wipes the metadata left over from growing the mirror before the first
+ * update.
+ */
 export function buildLegSuperblock(common: CommonSuperblock, leg: Leg): Superblock {
   const { uuid: legUuid, slot, deviceSectors, hasChecksums } = leg;
   assert(legUuid !== null, 'a superblock for a leg without a uuid');

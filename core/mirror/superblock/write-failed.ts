@@ -1,3 +1,5 @@
+// Handles a write of mirror metadata that failed on every in-sync leg.
+
 import { ERRNO } from '../../base/errno.ts';
 import { isWriteOnlyEnospc } from '../../block/limits.ts';
 import type { Leg } from '../legs/leg.ts';
@@ -5,8 +7,14 @@ import { handleLostWrites } from '../io/writeback-errors.ts';
 import type { Mirror } from '../state.ts';
 
 /**
- * No member took what was written to these legs, so it is nobody's fault. An errno may be that of a
- * sync (D8), but for lack of room: that is about this write alone. Returns one of them.
+ * Handles a metadata write that no in-sync leg accepted, and returns the errno to report. `errnos`
+ * holds the result for each of `legs`. No leg is failed, because no better leg would remain.
+ *
+ * Metadata is written with FUA, so an error may come from a failed cache flush, which can lose
+ * earlier unflushed writes too (invariant D8 in ../invariants.md). In that case the function marks
+ * the unflushed regions as out of sync on the affected resyncing legs, and starts the recovery of
+ * lost writes. The exception is ENOSPC from a device that never returns it for a flush, because
+ * that error concerns only this write.
  */
 export function handleMetadataWriteFailure(
   mirror: Mirror,
@@ -16,7 +24,8 @@ export function handleMetadataWriteFailure(
   const mayBeFlushError = (errno: number, i: number): boolean =>
     errno !== ERRNO.OK && !isWriteOnlyEnospc(legs[i]?.device?.limits, errno);
   const errno = errnos.find(mayBeFlushError);
-  // Without any leg nothing was tried.
+  // No error can have come from a flush. If there is no error at all, as when `legs` is empty,
+  // report EIO.
   if (errno === undefined) return errnos.find((legErrno) => legErrno !== ERRNO.OK) ?? ERRNO.EIO;
   for (const [i, leg] of legs.entries()) {
     if (mayBeFlushError(errnos[i] ?? ERRNO.OK, i)) mirror.legErrors.markUnflushedOutOfSync(leg);
