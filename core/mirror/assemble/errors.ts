@@ -103,7 +103,7 @@ export function describeSplitBrain(
 }
 
 /** Explains a refusal because two in-sync legs record different mirror or region sizes. */
-export function geometryMismatchReason(
+export function describeGeometryMismatch(
   inputs: readonly NativeLegInput[],
   a: ProbedSuperblock,
   b: ProbedSuperblock,

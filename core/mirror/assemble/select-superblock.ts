@@ -153,7 +153,7 @@ import {
   type SuperblockCopy,
 } from '../format/superblock.ts';
 import {
-  geometryMismatchReason,
+  describeGeometryMismatch,
   describeNoInSyncLeg,
   validateInputs,
   describeSplitBrain,
@@ -316,7 +316,7 @@ export function planAssembly(inputs: readonly NativeLegInput[]): NativeAssembly 
       ({ superblock }) => !hasSameGeometry(superblock, selected.superblock),
     );
     if (mismatched !== undefined)
-      return refuse(geometryMismatchReason(inputs, selected, mismatched), false);
+      return refuse(describeGeometryMismatch(inputs, selected, mismatched), false);
     if (inSync.length > 0) return assembly;
     const holders = candidates.filter((leg) => isSameAttempt(leg.superblock, selected.superblock));
     if (!canDiscardUpdate(selected, candidates, present))

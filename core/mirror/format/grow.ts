@@ -45,7 +45,6 @@ import { getPayloadOffset, REGION_STATE } from './bitmap-format.ts';
 import type { Superblock } from './superblock.ts';
 import { readSectors } from './read.ts';
 
-
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 type Geometry = Pick<Superblock, 'dataSectors' | 'regionSectors'>;
 
@@ -207,12 +206,12 @@ export const GROW_RULES = {
   getOldMetadataRange(
     { plan, isMoved }: GrowingLeg,
     { dataSectors, regionSectors }: Geometry,
-    hasSums: boolean,
+    hasChecksums: boolean,
   ): SectorRange | null {
     if (!isMoved) return null;
     const { deviceSectors } = plan;
     const trailer = locateTrailer(deviceSectors, Math.ceil(dataSectors / regionSectors));
-    const checksumSectors = hasSums
+    const checksumSectors = hasChecksums
       ? (locateChecksums(deviceSectors, { dataSectors, regionSectors })?.sectors ?? 0)
       : 0;
     return {
@@ -386,10 +385,9 @@ export function wipeOldMetadata(
  * remain.
  */
 function demoteLegs(assembly: Assembled, demoted: readonly NativeLegPlan[]): Assembled {
-  const staysInSync = ({ state }: NativeLegPlan, plan: NativeLegPlan): boolean =>
-    state === 'in-sync' && !demoted.includes(plan);
-  if (demoted.length === 0 || !assembly.legs.some((plan) => staysInSync(plan, plan)))
-    return assembly;
+  const staysInSync = (plan: NativeLegPlan): boolean =>
+    plan.state === 'in-sync' && !demoted.includes(plan);
+  if (demoted.length === 0 || !assembly.legs.some(staysInSync)) return assembly;
   const legs = assembly.legs.map((plan): NativeLegPlan =>
     demoted.includes(plan) ? { ...plan, state: 'resyncing' } : plan,
   );

@@ -73,7 +73,7 @@ export class FileSuperblockStore implements SuperblockStore {
    */
   commit(update: SuperblockUpdate, done: (errno: number) => void): void {
     const { mirror } = this;
-    assert(mirror !== null, 'the recorder is not attached to a mirror');
+    assert(mirror !== null, 'the superblock store is not attached to a mirror');
     this.bitmapBarrier.write(mirror, this.bitmapBarrier.findPendingLegs(mirror.legs), (errno) => {
       if (errno !== 0) {
         done(errno);

@@ -108,7 +108,7 @@ interface TrackedLeg {
   clearedWhenLeft: number;
   lastUpdate: UpdateId;
   copy: SuperblockCopy;
-  hasSums: boolean;
+  hasChecksums: boolean;
 }
 
 /**
@@ -179,7 +179,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
     this.loadedCopies = initialLegs.flatMap(({ onDisk }) => onDisk ?? []);
     for (const { entry, lastUpdate, copy, onDisk } of initialLegs) {
       const { state, changedGeneration, clearedWhenLeft } = entry;
-      const location = { lastUpdate, copy, hasSums: onDisk?.superblock.hasChecksums === true };
+      const location = { lastUpdate, copy, hasChecksums: onDisk?.superblock.hasChecksums === true };
       this.trackedLegs.set(entry.uuid, { state, changedGeneration, clearedWhenLeft, ...location });
     }
   }
@@ -548,7 +548,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
         clearedWhenLeft: this.attachedMirror.clearedGeneration,
         lastUpdate: NO_UPDATE,
         copy: 'b',
-        hasSums: false,
+        hasChecksums: false,
       };
       this.trackedLegs.set(uuid, tracked);
     }
@@ -610,7 +610,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
       const { device, uuid, hasChecksums } = leg;
       if (device === null || uuid === null) continue;
       const tracked = this.trackedLegs.get(uuid);
-      if (tracked !== undefined) tracked.hasSums = hasChecksums;
+      if (tracked !== undefined) tracked.hasChecksums = hasChecksums;
       encodeSuperblock(buildLegSuperblock(common, leg), this.bytes, i * SUPERBLOCK_BYTES);
       this.addTarget(leg, i);
       leg.beginIo();
@@ -761,7 +761,7 @@ export class LegSuperblockStore implements SuperblockStore, DmIoOwner {
   }
 
   private get attachedMirror(): Mirror {
-    assert(this.mirror !== null, 'the superblock recorder is not attached to a mirror');
+    assert(this.mirror !== null, 'the superblock store is not attached to a mirror');
     return this.mirror;
   }
 }

@@ -43,11 +43,11 @@ export interface SuperblockLocation {
    * True if the leg's superblock declares valid data checksums. A notice preserves the flag,
    * because the checksums still match the leg's data and `dmio verify` uses them.
    */
-  hasSums: boolean;
+  hasChecksums: boolean;
 }
 
 interface NoticeWaiter {
-  readonly currentLeg: Leg;
+  readonly leg: Leg;
   readonly done: () => void;
 }
 
@@ -116,14 +116,14 @@ export class FailureNotices implements Completion {
    * Calls `done`, possibly synchronously, when the leg's notice has been attempted or the leg will
    * get none.
    */
-  waitForNotice(currentLeg: Leg, done: () => void): void {
-    this.waiters = [...this.waiters, { currentLeg, done }];
+  waitForNotice(leg: Leg, done: () => void): void {
+    this.waiters = [...this.waiters, { leg, done }];
     this.completeWaiters();
   }
 
   private completeWaiters(): void {
     if (this.waiters.length === 0) return;
-    const finished = this.waiters.filter(({ currentLeg }) => !this.isNoticePending(currentLeg));
+    const finished = this.waiters.filter(({ leg }) => !this.isNoticePending(leg));
     this.waiters = this.waiters.filter((waiter) => !finished.includes(waiter));
     for (const { done } of finished) done();
   }
@@ -132,10 +132,10 @@ export class FailureNotices implements Completion {
    * Returns true if a notice for the leg is in flight or still expected. That includes a failure
    * that only the next update will record.
    */
-  private isNoticePending(currentLeg: Leg): boolean {
-    if (this.currentLeg === currentLeg) return true;
-    if (!canReceiveNotice(currentLeg)) return false;
-    const entry = this.common === null ? null : findLegEntry(this.common, currentLeg.uuid);
+  private isNoticePending(leg: Leg): boolean {
+    if (this.currentLeg === leg) return true;
+    if (!canReceiveNotice(leg)) return false;
+    const entry = this.common === null ? null : findLegEntry(this.common, leg.uuid);
     if (entry === undefined) return false;
     return entry === null || isActiveState(entry.state) || !this.wasNotified(entry);
   }
@@ -155,11 +155,11 @@ export class FailureNotices implements Completion {
   private sendNext(): void {
     if (this.currentLeg !== null) return;
     const { common } = this;
-    const currentLeg = this.selectNextLeg();
-    if (currentLeg !== null && common !== null) {
-      this.currentLeg = currentLeg;
-      currentLeg.beginIo();
-      this.writeNotice(currentLeg, common, false);
+    const leg = this.selectNextLeg();
+    if (leg !== null && common !== null) {
+      this.currentLeg = leg;
+      leg.beginIo();
+      this.writeNotice(leg, common, false);
       return;
     }
     this.completeWaiters();
@@ -229,7 +229,7 @@ export class FailureNotices implements Completion {
     assert(device !== null, 'failure notice for a leg without a device');
     const location = this.getLocation(leg);
     const copy = otherCopy(location.copy);
-    const superblock = { ...buildLegSuperblock(common, leg), hasChecksums: location.hasSums };
+    const superblock = { ...buildLegSuperblock(common, leg), hasChecksums: location.hasChecksums };
     writeSuperblocks(
       this.attachedMirror.ioClient,
       [{ device, copy, superblock }],

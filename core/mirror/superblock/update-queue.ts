@@ -164,7 +164,7 @@ export class SuperblockUpdateQueue implements Completion {
    * synchronously if there is none.
    */
   freeze(done: () => void): void {
-    assert(!this.frozen, 'a journal was frozen twice');
+    assert(!this.frozen, 'the update queue is already frozen');
     this.frozen = true;
     if (this.isCommitting) this.onFrozen = done;
     else done();
@@ -172,7 +172,7 @@ export class SuperblockUpdateQueue implements Completion {
 
   /** Ends a freeze, and starts a commit if write acknowledgments are blocked. */
   thaw(): void {
-    assert(this.frozen && this.onFrozen === null, 'a journal was thawed that was not frozen');
+    assert(this.frozen && this.onFrozen === null, 'the update queue is not frozen');
     this.frozen = false;
     if (this.blocksWrites) this.startCommit();
   }
