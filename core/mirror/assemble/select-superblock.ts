@@ -403,10 +403,10 @@ function isHarmlessBranch(
 ): boolean {
   // A superblock that knows the candidate is a successor of the candidate, not a side branch.
   if (knowsUpdate(other, candidate)) return false;
-  // The first update of an incarnation must reach all active legs, including resyncing legs, before
-  // any write is acknowledged. The candidate's leg was a target, but continued from the parent.
   if (isOrphanedUpdate(other, candidate) || isAbortedUpdate(other, candidate, present)) return true;
   const candidateStateInOther = findLegEntry(other, candidate.legUuid)?.state;
+  // The first update of an incarnation must reach all active legs, including resyncing legs, before
+  // any write is acknowledged. The candidate's leg was a target, but continued from the parent.
   if (
     isActiveState(candidateStateInOther) &&
     other.sequence === other.firstSequence &&
@@ -522,6 +522,9 @@ function isSupersededByAge(
   // A leg that was removed from the mirror is excluded, whatever its superblock says.
   const entry = findLegEntry(candidate, other.legUuid);
   if (entry === undefined) return true;
+  // An active leg receives the candidate's updates, so a superblock this old comes from a restored
+  // image. That conclusion is unsafe if `other` lists the candidate's leg as inactive, because the
+  // other leg may then have run alone. A leg that `other` does not list counts as active.
   if (
     isActiveState(entry.state) &&
     isActiveState(findLegEntry(other, candidate.legUuid)?.state ?? 'in-sync')
@@ -719,6 +722,7 @@ function planPresentLeg(
 ): Omit<NativeLegPlan, 'deviceSectors'> {
   const authoritative = selected.superblock;
   const isInactive = !isActiveState(entry.state);
+  // Only the operator re-adds a leg that was failed manually.
   const state = isInactive && entry.failedByHand ? 'stale' : NEXT_STATE[entry.state][relation];
   const minGeneration = isInactive ? entry.clearedWhenLeft : authoritative.clearedGeneration;
   // A smaller data size is compatible, because growing the mirror marks the new regions dirty.

@@ -343,8 +343,8 @@ function writeGrownSuperblocks(
 
 /**
  * Zeroes the old metadata on every leg whose superblock still records some (`oldMetadata`), because
- * that range is part of the data area now or may be after a later growth. This is the first write
- * of an assembly.
+ * that range is part of the data area now or may be after a later growth. Assembly does this before
+ * any other write.
  *
  * No client can have written to the range, because every superblock that a running mirror writes
  * has the field cleared. Legs that are not in-sync are therefore wiped as well.
