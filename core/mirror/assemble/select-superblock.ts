@@ -14,10 +14,10 @@
  *
  * TERMS (../format.md describes the on-disk fields)
  *
- * active leg     A leg that receives writes: its state is in-sync or resyncing (`isActiveState`). Failed,
- *                missing and stale legs are inactive.
- * leg table      The list of legs and their states in a superblock (`legs`, `findLegEntry`). Each entry
- *                also records the last update that the leg is known to have received (`last`).
+ * active leg     A leg that receives writes: its state is in-sync or resyncing (`isActiveState`).
+ *                Failed, missing and stale legs are inactive.
+ * leg table      The list of legs and their states in a superblock (`legs`). Each entry also
+ *                records the last update that the leg is known to have received (`last`).
  * incarnation    One activation of the mirror, identified by a random ID (`run`).
  * history        The updates from which an incarnation and its ancestors started, newest first. A
  *                superblock keeps at most 14 of them.
