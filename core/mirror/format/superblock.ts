@@ -376,11 +376,9 @@ function encodeScrub(view: DataView, checkpoint: ScrubCheckpoint): void {
  * Returns the range of old metadata to zero, or null if the range is empty or reaches into the
  * current bitmap area.
  */
-function decodeOldMetadata(
-  firstSector: number,
-  sectors: number,
-  bitmapSector: number,
-): SectorRange | null {
+function decodeOldMetadata(view: DataView, bitmapSector: number): SectorRange | null {
+  const firstSector = getU64(view, OLD_METADATA_OFFSET) ?? 0;
+  const sectors = getU64(view, OLD_METADATA_OFFSET + 8) ?? 0;
   return sectors === 0 || firstSector + sectors > bitmapSector ? null : { firstSector, sectors };
 }
 
@@ -536,7 +534,8 @@ export function decodeSuperblock(
   const computedCrc = crc32c(block);
   if (!SUPERBLOCK_CHECKSUM.matches(storedCrc, computedCrc))
     return invalid(
-      `superblock checksum mismatch (stored ${formatCrc(storedCrc)}, computed ${formatCrc(computedCrc)}): torn write or corruption`,
+      `superblock checksum mismatch (stored ${formatCrc(storedCrc)}, ` +
+        `computed ${formatCrc(computedCrc)}): torn write or corruption`,
     );
   return decodeFields(block, view, deviceSectors);
 }
@@ -608,11 +607,7 @@ function decodeFields(block: Uint8Array, view: DataView, deviceSectors: number):
       regionSectors,
       scrub: decodeScrub(view, regions),
       hasChecksums: (flags & FLAG_CHECKSUMS) !== 0,
-      oldMetadata: decodeOldMetadata(
-        readU64(OLD_METADATA_OFFSET),
-        readU64(OLD_METADATA_OFFSET + 8),
-        readU64(96),
-      ),
+      oldMetadata: decodeOldMetadata(view, readU64(96)),
       legs: namedLegs,
     },
   };
@@ -631,7 +626,10 @@ function validateGeometry(
   deviceSectors: number,
 ): string | null {
   if (recordedSectors !== deviceSectors)
-    return `the superblock was written for a device of ${recordedSectors} sectors, but this device has ${deviceSectors}`;
+    return (
+      `the superblock was written for a device of ${recordedSectors} sectors, ` +
+      `but this device has ${deviceSectors}`
+    );
   if (dataSectors === 0 || !isPowerOfTwo(regionSectors))
     return 'the data size is 0, or the region size is not a power of two';
   if (regions !== Math.ceil(dataSectors / regionSectors) || regions > MAX_BITMAP_REGIONS) {
