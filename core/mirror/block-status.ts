@@ -1,26 +1,44 @@
+/*
+ * Answers NBD_CMD_BLOCK_STATUS for a RAID 1 mirror, in two metadata contexts: `base:allocation`,
+ * which reports holes, and `x-dmiod:mirror`, which reports the synchronization status.
+ *
+ * The mirror tracks its state per region, a fixed-size range that corresponds to one bitmap entry.
+ * Each query returns one extent that starts at the requested sector. The extent may be shorter than
+ * the requested range, and the caller then asks again for the rest.
+ */
+
 import type { Extent } from '../block/extent.ts';
 import { EXTENT_FLAG } from '../block/extent.ts';
 import type { Leg } from './legs/leg.ts';
 import { DIRTY_STATE } from './bitmap/dirty-state.ts';
 import type { MirrorDevice } from './mirror.ts';
 
-/** How a region of a mirror stands; the bits are those of NBD's context x-dmiod:mirror. */
+/** The status flags of a region, as the NBD metadata context `x-dmiod:mirror` reports them. */
 const REGION_STATUS = {
   CLEAN: 0,
-  /** A write is under way. */
+  /** A write to the region is in flight. */
   DIRTY: 1 << 0,
-  /** A leg lacks what others hold. */
+  /** At least one leg has no current copy of the region. */
   OUT_OF_SYNC: 1 << 1,
-  /** Not written through this mirror; legs may hold older data. Only a log that remembers it can say so. */
+  /**
+   * The region has never been written through this mirror, although the legs may hold older data.
+   * Only the native write-intent bitmap records this state.
+   */
   NEVER_WRITTEN: 1 << 2,
-  /** Members may differ; the region is made equal before it is read. */
+  /**
+   * The in-sync legs may differ, for example after a crash. The region is resynced before it is
+   * read.
+   */
   INCONSISTENT: 1 << 3,
 } as const;
 
-/** Regions looked at for one answer: a bounded time, however large the device is. A BLOCK_STATUS asks 64 times. */
+/**
+ * Limits the regions that one query examines, so that a query takes bounded time on a device of any
+ * size. One BLOCK_STATUS request makes up to 64 queries per context.
+ */
 const MAX_REGIONS_PER_QUERY = 64;
 
-/** The one place that knows what a region's bits are made of. */
+/** Returns the REGION_STATUS flags of a region. */
 function getRegionStatus(mirror: MirrorDevice, region: number): number {
   let state: number = REGION_STATUS.CLEAN;
   if (mirror.pendingWrites.hasWrites(region)) state |= REGION_STATUS.DIRTY;
@@ -32,7 +50,11 @@ function getRegionStatus(mirror: MirrorDevice, region: number): number {
   return state;
 }
 
-/** The log knows that no client has ever written to first..last; a set without such a log never does. */
+/**
+ * Returns true if the write-intent bitmap shows that no client has ever written to the regions
+ * `first` to `last`, inclusive. Always returns false if the bitmap format does not record this
+ * state.
+ */
 export function isNeverWritten(mirror: MirrorDevice, first: number, last: number = first): boolean {
   const { states } = mirror.dirtyLog.dirtyState;
   for (let region = first; region <= last; region += 1) {
@@ -43,7 +65,10 @@ export function isNeverWritten(mirror: MirrorDevice, first: number, last: number
   return true;
 }
 
-/** The run of regions in one state from `sector` on. */
+/**
+ * Stores in `extent` the length and the REGION_STATUS flags of the run of regions that starts at
+ * `sector` and has a uniform status. The extent is at most `sectors` long.
+ */
 export function queryMirrorStatus(
   mirror: MirrorDevice,
   sector: number,
@@ -62,8 +87,12 @@ export function queryMirrorStatus(
 }
 
 /**
- * What a leg that may be read says of its space. Where members may differ, or a write is under way
- * that may be on one leg and not yet on another, nothing is promised.
+ * Stores in `extent` the allocation status (data or hole) of the range that starts at `sector`, as
+ * reported by a leg with a current copy. The extent is at most `sectors` long.
+ *
+ * A region is reported as data if no such leg can report allocation, or if the legs may disagree
+ * because the region is inconsistent or has a write in flight. Reporting data is always safe,
+ * whereas a wrongly reported hole would make the client skip real data.
  */
 export function queryMirrorAllocation(
   mirror: MirrorDevice,
@@ -91,10 +120,12 @@ export function queryMirrorAllocation(
   leg.device?.getAllocation?.(leg.startSector + sector, end - sector, extent);
 }
 
+/** Returns true if the region neither is inconsistent nor has a write in flight. */
 function isStable(mirror: MirrorDevice, region: number): boolean {
   return !mirror.inconsistent.test(region) && !mirror.pendingWrites.hasWrites(region);
 }
 
+/** Returns the first leg that has a current copy of the region and can report holes, or null. */
 function findAllocationSource(mirror: MirrorDevice, region: number): Leg | null {
   for (const leg of mirror.legs) {
     if (leg.device?.getAllocation !== undefined && leg.canRead(region, region)) return leg;
@@ -102,7 +133,11 @@ function findAllocationSource(mirror: MirrorDevice, region: number): Leg | null 
   return null;
 }
 
-/** The sector at which regions from `first` on cease to be alike, at most `end`. */
+/**
+ * Returns the sector at which the extent that starts in region `first` ends. The extent includes
+ * the following regions while `matches` accepts them, up to the sector `end` and
+ * MAX_REGIONS_PER_QUERY regions.
+ */
 function findExtentEnd(
   mirror: MirrorDevice,
   first: number,

@@ -1,3 +1,11 @@
+/*
+ * Suspends, resumes and stops a RAID 1 mirror, and hands a mirror over to its successor when the
+ * device is reloaded with a new table.
+ *
+ * The mirror's persistent state (the leg states and a clean flag) is written through a queue of
+ * superblock updates. A mirror that is recorded as clean needs no resync at the next start.
+ */
+
 import { assert } from '../base/assert.ts';
 import type { PeerLossGate } from './legs/fencing.ts';
 import type { LegHeartbeat } from './legs/heartbeat.ts';
@@ -10,7 +18,7 @@ import type { Scrub } from './scrub/scrub.ts';
 import { drainUpdates } from './mirror-init.ts';
 import type { Mirror } from './state.ts';
 
-/** The mirror, and all whose work is to be halted. */
+/** A mirror, together with the background tasks that have to be paused or stopped. */
 interface LifecycleTarget extends Mirror {
   readonly dirtyLog: DirtyLog;
   readonly resync: Resync;
@@ -22,12 +30,12 @@ interface LifecycleTarget extends Mirror {
 }
 
 /**
- * How a set pauses, ends, and gives way to another. No request of a client may be under way, and none
- * may come: that is the caller's to see to.
+ * Sequences the lifecycle transitions of a mirror. The caller must ensure that no client request is
+ * in flight and that no new request arrives.
  *
- *   quiesce -> settle -> resume             a suspension
- *   quiesce -> settle -> freeze -> retire   another set takes its place; `thaw`: it does not after all
- *   stop                                    the end
+ *     suspend:  quiesce -> commitClean -> resume
+ *     reload:   quiesce -> commitClean -> freeze -> retire (or thaw, if the reload fails)
+ *     stop:     stop
  */
 export class MirrorLifecycle {
   private readonly mirror: LifecycleTarget;
@@ -50,8 +58,9 @@ export class MirrorLifecycle {
   }
 
   /**
-   * Stops healing, flushes, and records the set as clean if its members are equal. `done` gets 0, or
-   * the errno because of which the next start will treat the stop as unclean.
+   * Stops all background tasks, flushes the legs, and records the mirror as clean if its in-sync
+   * legs are identical. `done` receives 0, or the errno of a failure that makes the next start
+   * treat this stop as unclean.
    */
   stop(done: (errno: number) => void): void {
     const { mirror } = this;
@@ -72,7 +81,10 @@ export class MirrorLifecycle {
     });
   }
 
-  /** Suspended: nothing is copied any more until `resume`. */
+  /**
+   * Pauses the scrub, the resync, the bitmap cleaner and the heartbeat until `resume`. Calls `done`
+   * when their I/O has completed.
+   */
   quiesce(done: () => void): void {
     const { scrub, resync, dirtyLog, heartbeat } = this.mirror;
     this.mirror.peerLossGate.setDeviceSuspended(true);
@@ -83,13 +95,18 @@ export class MirrorLifecycle {
     });
   }
 
-  /** Quiet and flushed: records the set as clean, if its members are equal. */
+  /**
+   * Records the mirror as clean if its in-sync legs are identical. The mirror must be quiesced and
+   * flushed. `done` receives 0 or an errno.
+   */
   commitClean(done: (errno: number) => void): void {
     this.commitStop(0, done);
   }
 
+  /** Restarts the background tasks that `quiesce` paused. */
   resume(): void {
-    // The end has waited for a change only so long: its legs may be closed.
+    // Shutdown waits only a limited time for a reconfiguration, so this call can arrive after the
+    // legs were closed.
     if (this.stopping) return;
     this.mirror.peerLossGate.setDeviceSuspended(false);
     this.mirror.dirtyLog.resume();
@@ -99,8 +116,9 @@ export class MirrorLifecycle {
   }
 
   /**
-   * A quiet set gives way to another: from now on it records nothing, and nothing is on its way to
-   * a log on the legs. What it would have recorded.
+   * Stops all superblock updates of a quiesced mirror, so that a successor can take over the legs.
+   * Once no metadata write is in flight, `done` receives the state that the next update would have
+   * recorded.
    */
   freeze(done: (update: SuperblockUpdate) => void): void {
     const onDrained = (): void => {
@@ -112,16 +130,22 @@ export class MirrorLifecycle {
     });
   }
 
-  /** It does not give way after all. */
+  /** Undoes `freeze` when the successor could not take over. */
   thaw(): void {
     this.mirror.updateQueue.thaw();
   }
 
-  /** Frozen, and another has taken its place. */
+  /** Stops the remaining timers of a frozen mirror after its successor has taken over. */
   retire(): void {
     this.accounting.stop();
   }
 
+  /**
+   * Writes a superblock update and waits for all metadata writes. The update marks the mirror as
+   * clean only if the preceding flush succeeded (`flushErrno` is 0), no earlier flush failure still
+   * needs repair, and no region is inconsistent. `done` receives the errno of the update, or else
+   * that of the flush.
+   */
   private commitStop(flushErrno: number, done: (errno: number) => void): void {
     const { updateQueue, writebackErrors, inconsistent } = this.mirror;
     if (flushErrno === 0 && this.mirror.hasLostWrites()) flushErrno = writebackErrors.errno;

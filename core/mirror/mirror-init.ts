@@ -1,3 +1,9 @@
+/*
+ * Helpers for `MirrorDevice` (mirror.ts), the RAID 1 device. They build the legs and queue limits
+ * from the mirror's options, convert legs to their persistent form, and drain superblock updates at
+ * shutdown.
+ */
+
 import { stackLimits, type QueueLimits } from '../block/limits.ts';
 import type { SuperblockUpdateQueue } from './superblock/update-queue.ts';
 import { Leg } from './legs/leg.ts';
@@ -7,13 +13,21 @@ import type { SuperblockStore } from './superblock/store.ts';
 import type { ErrorCounts } from './legs/leg.ts';
 import type { RegionBitset } from './bitmap/bitset.ts';
 
-/** A DISCARD goes to the legs only if all of them answer it with zeros: else they would differ (I17). */
+/**
+ * Returns the combined queue limits of all legs that have a device. DISCARD is disabled unless
+ * every leg reads zeros after a discard, because the legs could otherwise differ (invariant I17:
+ * all legs hold the same data after a discard).
+ */
 export function computeMirrorLimits(legs: readonly Leg[]): QueueLimits {
   const deviceLimits = legs.flatMap((leg) => (leg.device === null ? [] : [leg.device.limits]));
   const limits = stackLimits(deviceLimits);
   return limits.discardZeroes ? limits : { ...limits, maxDiscardSectors: 0 };
 }
 
+/**
+ * Creates a leg from its options. `index`, the position in the leg list, is the default slot
+ * number. `regions` is the number of bits in each of the leg's per-region bitmaps.
+ */
 export function createLeg(
   options: MirrorOptions['legs'][number],
   index: number,
@@ -33,13 +47,20 @@ export function createLeg(
   return leg;
 }
 
-/** A leg that is no member lacks what the log says; everything, where that says nothing. */
+/**
+ * Initializes the out-of-sync bitmap of a leg that is not in sync, from the stored bitmap
+ * `outOfSync`. Without a stored bitmap, every region counts as out of sync.
+ */
 export function initOutOfSync(leg: Leg, outOfSync: RegionBitset | undefined): void {
   if (leg.state === 'in-sync') return;
   if (outOfSync === undefined) leg.outOfSync.setAll();
   else leg.outOfSync.addAll(outOfSync);
 }
 
+/**
+ * Returns the state of a leg in the form that a superblock update stores. `replaced` is the leg
+ * that will be removed once `leg` is in sync, or null.
+ */
 export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
   return {
     path: leg.name,
@@ -56,11 +77,16 @@ export function toLegRecord(leg: Leg, replaced: Leg | null): LegRecord {
   };
 }
 
+/** Returns the persistent error counters of a leg, which do not include timeouts. */
 export function getErrorCounts({ errors: { read, write, flush, resync } }: Leg): ErrorCounts {
   return { read, write, flush, resync };
 }
 
-/** Nothing may be on its way to a leg when the set is gone. */
+/**
+ * Waits until the store has no metadata write in flight and every pending change of the leg states
+ * has committed, so that the caller can close the legs. `errno` is the result so far; after an
+ * error the function waits only for the writes in flight. `done` receives the first error, or 0.
+ */
 export function drainUpdates(
   updateQueue: SuperblockUpdateQueue,
   store: SuperblockStore,

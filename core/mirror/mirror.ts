@@ -1,3 +1,25 @@
+/*
+ * The RAID 1 device: holds the state of a mirror, connects its components, and implements the state
+ * transitions of its legs. README.md gives an overview, and invariants.md defines the numbered
+ * invariants.
+ *
+ * Terms:
+ *
+ * - A leg is one copy of the data. An in-sync leg holds every acknowledged write. A resyncing leg
+ *   receives new writes while older data is copied to it, and is then promoted to in-sync. Legs in
+ *   these two states are active. Ejecting a leg marks it as failed.
+ * - A region is the fixed-size range that one bitmap entry covers. A region is out of sync on a leg
+ *   that has no current copy of it, and inconsistent if the in-sync legs may differ, as after a
+ *   crash.
+ * - Lost writes are acknowledged writes that may not be durable because a flush failed on every
+ *   in-sync leg.
+ * - A superblock update persists the leg states together with a generation number. Writes are not
+ *   acknowledged while a change of the leg states is uncommitted. A barrier update also delays the
+ *   completion of reads.
+ * - The dirty log is the write-intent bitmap. Its cleaner is the background task that clears the
+ *   bits of idle regions.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
@@ -49,15 +71,23 @@ import { MirrorWrite } from './io/write.ts';
 import type { LegReason, StateFileUnwritable, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 
-/** Bios on the legs, and reads and writes that take part; more wait. Who overlaps others is compared with each. */
+/**
+ * The maximum number of bios in flight on the legs, and separately of reads and of writes in
+ * progress. Further requests wait in a queue. The limit also bounds the cost of the range lock,
+ * which compares an overlapping request with all others.
+ */
 const MAX_IN_FLIGHT = 4096;
-/** So long people are told that a write found no room. */
+/** How long the status reports a lack of space after a write failed with ENOSPC. */
 const NO_SPACE_REPORT_MS = 600_000;
 
 /**
- * A mirror: up to 64 legs, one truth. This class is the state and its transitions; the ways of a
- * request are MirrorRead, MirrorWrite and FlushQueue, healing is Resync, what errors do to a leg is
- * LegErrors, legs come and go in legs/membership.ts, the set itself by Lifecycle. README.md states the laws.
+ * A mirror of 1 to 64 legs.
+ *
+ * Client requests enter through `map` and are handled by MirrorRead, MirrorWrite and FlushQueue.
+ * Resync copies data between legs, LegErrorHandler decides what an I/O error means for a leg,
+ * legs/membership.ts adds and removes legs, and MirrorLifecycle suspends and stops the mirror.
+ * These components use this class through the `Mirror` interface (state.ts), which documents the
+ * shared fields.
  */
 export class MirrorDevice implements Mirror {
   readonly name: string;
@@ -78,7 +108,7 @@ export class MirrorDevice implements Mirror {
   readonly peerLossGate: PeerLossGate;
   readonly throttle: ResyncThrottle;
   readonly resync: Resync;
-  /** Dirty regions that outlive a crash; of a `core` set none. */
+  /** The write-intent bitmap. With the `core` log type, the bitmap is not persistent. */
   readonly dirtyLog: DirtyLog;
   readonly checksums: Checksums | null;
   readonly readVerifier: Checksums | null;
@@ -101,22 +131,34 @@ export class MirrorDevice implements Mirror {
   private currentLimits: QueueLimits;
   private readonly options: MirrorOptions;
   private readonly flushQueue: FlushQueue;
-  /** Of clients, while legs are being filled. */
+  /**
+   * Handles client flushes while a leg is resyncing, so that clients need not wait for that leg.
+   */
   private readonly inSyncFlushQueue: FlushQueue;
-  /** Legs that are being filled are about to count: from now on clients' flushes go there, too. */
+  /**
+   * True during the last flush before resyncing legs are promoted. Client flushes then include
+   * those legs.
+   */
   private isPromoting = false;
   private readonly readCursor: RoundRobinCursor;
   clearedGeneration: number;
   private generation: number;
   private lastEventNr = 0;
-  /** False from the first write on, until the set is stopped. */
+  /**
+   * The clean flag for the next superblock update. False from the first write until the mirror is
+   * suspended or stopped.
+   */
   private clean: boolean;
   private lastCommitted: SuperblockUpdate | null = null;
-  /** The durable record says that writes may be under way. */
+  /**
+   * True if the committed superblock marks the mirror as dirty, which is required before any data
+   * is written.
+   */
   private isDirtyOnDisk = false;
-  /** The last member failed the latest write or flush. */
+  /** True if the most recent write or flush failed on every in-sync leg. */
   private broken = false;
   private lastNoSpaceMs = -Infinity;
+  /** Set once another host has taken over the legs, and null until then. */
   takeoverMessage: TakenOver | null = null;
 
   constructor(options: MirrorOptions) {
@@ -157,7 +199,8 @@ export class MirrorDevice implements Mirror {
       options.superblockStore,
       () => {
         const update = this.buildUpdate();
-        // Should the attempt fail, it may be durable all the same: from here on nobody relies on "dirty".
+        // Even a failed update may reach the disk, so writes can no longer rely on the stored dirty
+        // flag.
         if (update.clean) this.isDirtyOnDisk = false;
         return update;
       },
@@ -191,10 +234,14 @@ export class MirrorDevice implements Mirror {
     options.dirtyLog?.store.attach?.(this);
   }
 
+  /**
+   * Returns the checksum subsystem, or null if checksums are disabled or impossible. They require
+   * metadata on the legs, and regions at least as large as a checksum block.
+   */
   private createChecksums(): Checksums | null {
     const isEnabled =
       this.options.keepsChecksums ?? this.legs.some(({ hasChecksums }) => hasChecksums);
-    // Of a set that does not keep them its next superblock says so.
+    // Clear the flags, so that the next superblock update marks any stored checksums as invalid.
     if (!isEnabled || !this.dirtyLog.isOnLegs || this.regionSectors < CHECKSUM_BLOCK_SECTORS) {
       for (const leg of this.legs) leg.hasChecksums = false;
       return null;
@@ -204,12 +251,16 @@ export class MirrorDevice implements Mirror {
     return new Checksums(this, dirtyRegions);
   }
 
-  /** Records who is in sync as of now, and begins to heal who is not. */
+  /**
+   * Records the current leg states under a new generation, and starts the background tasks,
+   * including any resync.
+   */
   start(): void {
     this.generation += 1;
     this.peerLossGate.update();
     this.writebackErrors.persistLostFlag(this);
-    // A leg that is out may have been in by what it says itself: after a crash it must not be believed.
+    // The superblock of a missing leg may still list that leg as in-sync. Reads wait for this
+    // update, so that an assembly after a crash cannot trust that leg and return different data.
     const hasMissingLeg = this.legs.some((leg) => leg.state === 'missing');
     if (hasMissingLeg || this.dirtyLog.store !== null) this.updateQueue.requestBarrierUpdate();
     else this.updateQueue.requestUpdate();
@@ -218,21 +269,32 @@ export class MirrorDevice implements Mirror {
     this.resync.kick();
   }
 
-  /** DISCARD and its like follow the legs; the block size is what clients were told. */
+  /**
+   * The queue limits. They follow the current legs, except for the logical block size, which
+   * clients already know.
+   */
   get limits(): QueueLimits {
     return this.currentLimits;
   }
 
+  /** The sequence number of the most recent event. */
   get eventNr(): number {
     return this.lastEventNr;
   }
 
+  /**
+   * True if the mirror cannot serve I/O: the last write or flush failed on all in-sync legs,
+   * another host has taken over, or no in-sync leg is present and reachable.
+   */
   get isBroken(): boolean {
     if (this.broken || this.takeoverMessage !== null) return true;
     return this.findFirstInSyncLeg() === null || listLegsIfAllUnreachable(this).length > 0;
   }
 
-  /** The legs are its from now on: clients get EIO, and nothing that is still under way here is written. */
+  /**
+   * Stops using the legs because `leg` shows that another host has taken over the mirror. New
+   * client requests fail with EIO, and requests in progress issue no further writes.
+   */
   stopAfterTakeover(leg: Leg, detail: string | null = null): void {
     if (this.takeoverMessage !== null) return;
     this.takeoverMessage = { code: 'taken-over', leg: leg.name, detail };
@@ -241,6 +303,7 @@ export class MirrorDevice implements Mirror {
     this.emit({ kind: 'device-failed', leg: leg.name, cause: this.takeoverMessage });
   }
 
+  /** Accepts a client request. The bio always completes asynchronously, from the event loop. */
   map(bio: Bio): void {
     if (this.takeoverMessage !== null) {
       bio.error = ERRNO.EIO;
@@ -262,16 +325,24 @@ export class MirrorDevice implements Mirror {
     return Math.floor(sector / this.regionSectors);
   }
 
+  /** Returns the number of sectors from `sector` to the next region boundary. */
   sectorsToRegionEnd(sector: number): number {
     return this.regionSectors - (sector % this.regionSectors);
   }
 
-  /** Sectors of a region: all have `regionSectors` but the last, which may be short. */
+  /**
+   * Returns the length of a region in sectors. Only the last region can be shorter than
+   * `regionSectors`.
+   */
   getRegionSectors(region: number): number {
     return Math.min(this.regionSectors, this.sectors - region * this.regionSectors);
   }
 
-  /** Blocks that have a sum stay whole as long as that can be. */
+  /**
+   * Returns about half of `sectors`, for retrying a failed read in smaller chunks. The result is a
+   * multiple of the logical block size, and also of the checksum block size for as long as
+   * possible, so that the chunks can be verified.
+   */
   halveLength(sectors: number): number {
     const unitSectors =
       sectors > CHECKSUM_BLOCK_SECTORS
@@ -287,10 +358,19 @@ export class MirrorDevice implements Mirror {
     return null;
   }
 
+  /**
+   * Returns the leg that the read policy selects for the regions `first` to `last`, or null if no
+   * leg has a current copy. Legs whose slot is nonzero in `tried` are skipped.
+   */
   chooseReadLeg(first: number, last: number, tried: Uint8Array): Leg | null {
     return selectReadLeg(this.legs, this.options.readPolicy, this.readCursor, first, last, tried);
   }
 
+  /**
+   * Returns an in-sync leg whose slot is zero in `tried`, ignoring its out-of-sync bits, or null.
+   * On an in-sync leg such a bit records a read error, so the readable part of the region is still
+   * correct.
+   */
   chooseFallbackLeg(tried: Uint8Array): Leg | null {
     for (const leg of this.legs) {
       if (leg.state === 'in-sync' && tried[leg.slot] === 0) return leg;
@@ -298,6 +378,11 @@ export class MirrorDevice implements Mirror {
     return null;
   }
 
+  /**
+   * Returns true if the committed superblock marks the mirror as dirty, so that data may be
+   * written. Otherwise requests that update and returns false; the caller must wait on
+   * `updateQueue`.
+   */
   ensureMarkedDirty(): boolean {
     if (this.clean) {
       this.clean = false;
@@ -308,7 +393,10 @@ export class MirrorDevice implements Mirror {
     return false;
   }
 
-  /** Quiet, and the members are equal: the next record says so, until something is written. */
+  /**
+   * Sets the clean flag for the next superblock update. The mirror must be idle and its in-sync
+   * legs identical.
+   */
   markClean(): void {
     this.clean = true;
   }
@@ -317,7 +405,10 @@ export class MirrorDevice implements Mirror {
     this.broken = false;
   }
 
-  /** `isFull`: for lack of room alone. */
+  /**
+   * Records that a write or flush failed on every in-sync leg, and schedules a periodic test of the
+   * legs. `isOutOfSpace` is true if the only cause was a lack of space.
+   */
   markBroken(isOutOfSpace = false): void {
     if (isOutOfSpace) this.lastNoSpaceMs = this.clock.nowMs();
     if (!this.broken) this.log.error({ device: this.name }, 'writes are failing on all legs');
@@ -325,15 +416,24 @@ export class MirrorDevice implements Mirror {
     this.dirtyLog.scheduleProbe();
   }
 
+  /** True while the legs should be tested periodically, to detect that they accept writes again. */
   get needsProbe(): boolean {
     return this.broken && this.takeoverMessage === null;
   }
 
-  /** It may well take the next write, if that has its room already; so people are told for a while. */
+  /**
+   * True for NO_SPACE_REPORT_MS after a write failed for lack of space. A successful write does not
+   * reset the condition, because a full filesystem still accepts writes to blocks that are already
+   * allocated.
+   */
   get isOutOfSpace(): boolean {
     return this.clock.nowMs() - this.lastNoSpaceMs < NO_SPACE_REPORT_MS;
   }
 
+  /**
+   * Exchanges the two bitmaps of unflushed regions when a flush of all legs starts, so that
+   * `flushingRegions` holds the regions that this flush covers.
+   */
   swapUnflushed(): void {
     const previous = this.flushingRegions;
     this.flushingRegions = this.unflushed;
@@ -341,16 +441,19 @@ export class MirrorDevice implements Mirror {
     this.unflushedWrites = 0;
   }
 
+  /** Records that the regions `first` to `last` have completed writes that are not yet durable. */
   markUnflushed(first: number, last: number): void {
     this.unflushed.setRange(first, last);
     this.dirtyLog.onUnflushedWrite();
   }
 
+  /** Records that the whole region has been written with FUA to every active leg. */
   clearUnflushed(region: number): void {
     this.unflushed.clear(region);
     this.flushingRegions.clear(region);
   }
 
+  /** Flushes all active legs. `done` receives 0 or an errno. */
   flush(done: (errno: number) => void): void {
     this.flushQueue.flush(done);
   }
@@ -360,7 +463,11 @@ export class MirrorDevice implements Mirror {
     return false;
   }
 
-  /** Not where a leg is being filled, unless it may be the only one that has something. */
+  /**
+   * Returns true if a client flush must include this active leg. A resyncing leg is skipped unless
+   * it is about to be promoted, or an in-sync leg has out-of-sync regions, of which the resyncing
+   * leg may hold the only good copy.
+   */
   mustFlush(leg: Leg): boolean {
     if (leg.state === 'in-sync' || this.isPromoting) return true;
     for (const { state, outOfSync } of this.legs) {
@@ -369,6 +476,10 @@ export class MirrorDevice implements Mirror {
     return false;
   }
 
+  /**
+   * Writes the whole bitmap to the legs and flushes them, so that fully resynced legs can be
+   * promoted. `done` receives 0 or an errno.
+   */
   preparePromotion(done: (errno: number) => void): void {
     this.dirtyLog.rewriteAll((errno) => {
       if (errno === 0) this.flushForPromotion(done);
@@ -377,8 +488,9 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Twice: the first flush may take a slow disk minutes, and clients' flushes go on without it. What they have made
-   * durable meanwhile is so on the new legs after the second.
+   * Flushes all legs twice. The first flush can take minutes on a slow disk, so client flushes
+   * continue to skip the resyncing legs. The second flush covers what clients wrote in the
+   * meantime, and from its start client flushes include those legs.
    */
   private flushForPromotion(done: (errno: number) => void): void {
     this.flush((errno) => {
@@ -395,12 +507,14 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Bits of the log are about to be cleared: first every leg gets a new generation, then that is the
-   * cleared one. A leg without it comes from before, and may lack what was cleared (D1).
+   * Prepares for clearing bits in the write-intent bitmap, with two superblock updates: the first
+   * stores a new generation on every active leg, and the second records that generation as the
+   * cleared generation. A leg with an older generation may have missed writes whose bits are gone,
+   * and therefore needs a full resync (invariant D1). `done` receives 0 or an errno.
    */
   advanceClearedGeneration(done: (errno: number) => void): void {
     if (!this.dirtyLog.isOnLegs) {
-      // No leg comes back by what the log says, so no leg has to be told apart.
+      // The legs have no superblocks in this case, so there is no generation on them to advance.
       this.loop.defer({ complete: () => done(ERRNO.OK) });
       return;
     }
@@ -420,12 +534,18 @@ export class MirrorDevice implements Mirror {
     });
   }
 
-  /** Of a quiet set: some leg may still carry out what it was given up on for. */
+  /**
+   * Returns true if a leg may still execute a request that timed out. Call this only on a quiesced
+   * mirror, where no other request is in flight.
+   */
   hasAbandonedIo(): boolean {
     return this.legs.some(({ inFlight }) => inFlight > 0) || this.drainingLegs.length > 0;
   }
 
-  /** The end is near: also the last good leg is given up after its device's time-out. */
+  /**
+   * Prepares for shutdown by ending all unbounded waits. Requests that wait for a lost peer fail,
+   * and each remote leg applies its own timeout again, even if it is the last in-sync leg.
+   */
   stopWaitingForLegs(): void {
     this.peerLossGate.shutdown();
     for (const { device } of [...this.legs, ...this.removingLegs, ...this.drainingLegs]) {
@@ -437,12 +557,18 @@ export class MirrorDevice implements Mirror {
     return this.options.legTimeoutMs?.(legName) ?? DEFAULT_LEG_TIMEOUT_MS;
   }
 
+  /** Returns the leg that uses `device`, including a leg that is being removed, or null. */
   findLegByDevice(device: BlockDevice): Leg | null {
     for (const leg of this.legs) if (leg.device === device) return leg;
     for (const leg of this.removingLegs) if (leg.device === device) return leg;
     return this.drainingLegs.find((leg) => leg.device === device) ?? null;
   }
 
+  /**
+   * Recomputes the queue limits and requests a superblock update with a new generation. Call this
+   * after adding, re-adding or removing a leg, or after changing other persistent properties of a
+   * leg.
+   */
   onLegsChanged(): void {
     const { logicalBlockSize } = this.currentLimits;
     this.currentLimits = { ...computeMirrorLimits(this.legs), logicalBlockSize };
@@ -453,27 +579,40 @@ export class MirrorDevice implements Mirror {
     this.heartbeat.arm();
   }
 
-  /** What it remembers cannot be written, and what comes of it; null: it can. */
+  /** The reason why the mirror state file cannot be written, or null if there is no such error. */
   get storeError(): StateFileUnwritable | null {
     return this.options.superblockStore.errorMessage ?? null;
   }
 
-  /** Why a leg that is out may hold anything but what it held; null: it is as it left. */
+  /**
+   * Checks the metadata found on an inactive leg that is about to be re-added. Returns the reason
+   * why the leg's content cannot be trusted, or null if the leg is unchanged since it became
+   * inactive.
+   */
   checkReturningLeg(leg: Leg, metadata: LegMetadata): string | null {
     return this.options.superblockStore.checkReturningLeg?.(leg, metadata) ?? null;
   }
 
+  /**
+   * Returns true for a DISCARD that must be ignored because not all legs would read zeros
+   * afterward.
+   */
   isNoopDiscard(bio: Bio): boolean {
     return bio.op === REQ_OP.DISCARD && this.currentLimits.maxDiscardSectors === 0;
   }
 
-  /** A joining leg has everything now, and it is flushed. */
+  /**
+   * Changes a fully resynced and flushed leg to in-sync. The leg is reported as in-sync only after
+   * the superblock update has committed (`finishPromotions`).
+   */
   promoteToInSync(leg: Leg): void {
     assert(leg.state === 'resyncing', 'only a resyncing leg can become in sync');
     assert(leg.outOfSync.count === 0, 'a leg with out-of-sync regions cannot become in sync');
     leg.state = 'in-sync';
     this.peerLossGate.onLegInSync(leg);
-    // It can be read everywhere: so they can be repaired now, and it may be the one that has something (I10).
+    // The promoted leg may hold data that the other legs could not read. Their unreadable regions
+    // can now be repaired from it, and marking those regions out of sync protects the promoted leg
+    // as the last copy (invariant I10).
     this.badBlocks.clearAll();
     for (const { outOfSync, unreadableRegions } of this.legs) {
       outOfSync.addAll(unreadableRegions);
@@ -487,6 +626,10 @@ export class MirrorDevice implements Mirror {
     commitPromotions(this);
   }
 
+  /**
+   * Clears the error status of a leg and emits `leg-in-sync`. If the leg's promotion has not
+   * committed yet, `finishPromotions` emits the event later.
+   */
   markRecovered(leg: Leg): void {
     leg.reason = null;
     leg.worstError = null;
@@ -500,15 +643,22 @@ export class MirrorDevice implements Mirror {
       finishReplacements(this, this.lastCommitted);
   }
 
+  /** Numbers an event and passes it to the `onEvent` callback. */
   emit(event: MirrorEventData): void {
     this.lastEventNr += 1;
     this.options.onEvent?.({ eventNr: this.lastEventNr, ...event });
   }
 
+  /** Returns the leg that will be removed once `leg` is in sync, or null. */
   findReplacedLeg(leg: Leg): Leg | null {
     return this.legs.find(({ slot }) => slot === leg.replaces) ?? null;
   }
 
+  /**
+   * Marks an active leg as failed and requests a superblock update. Returns false and changes
+   * nothing if the leg is the last in-sync leg. The `leg-failed` event is emitted only if
+   * `isFailure` is true.
+   */
   ejectLeg(leg: Leg, reason: LegReason, isFailure = true): boolean {
     assert(leg.isActive, 'cannot fail a leg that is not active');
     const hasOtherInSyncLeg = this.legs.some(
@@ -517,7 +667,8 @@ export class MirrorDevice implements Mirror {
     if (leg.state === 'in-sync' && !hasOtherInSyncLeg) return false;
     leg.reason = reason;
     leg.clearedWhenLeft = this.clearedGeneration;
-    // Nobody will flush what it was given lately (D8).
+    // The leg will not be flushed again, so its unflushed writes may never become durable
+    // (invariant D8).
     leg.outOfSync.addAll(this.unflushed);
     leg.outOfSync.addAll(this.flushingRegions);
     if (leg.isTruncated) leg.requireFullResync();
@@ -528,8 +679,9 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * A member that lacks something from now on, but alone can read some region (I10): it is filled like one that has
-   * come, and a restart must not believe it.
+   * Changes an in-sync leg to resyncing instead of ejecting it. This is for a leg that has missed a
+   * write but holds the only readable copy of some region (invariant I10). The leg continues to
+   * serve that region, but a restart no longer trusts the leg as in-sync.
    */
   demoteToResyncing(leg: Leg): void {
     const logFields = { device: this.name, leg: leg.name, reason: leg.reason?.code ?? '' };
@@ -541,7 +693,11 @@ export class MirrorDevice implements Mirror {
     this.resync.kick();
   }
 
-  /** What is in doubt, or lost on it, nobody settles on a leg that is no member. */
+  /**
+   * Moves an active leg to `state` (failed or resyncing) and requests a superblock update.
+   * Inconsistent regions and lost writes are repaired only on in-sync legs, so they become
+   * out-of-sync regions of this leg.
+   */
   private downgradeLeg(leg: Leg, state: LegState): void {
     const wasInSync = leg.state === 'in-sync';
     leg.state = state;
@@ -559,6 +715,11 @@ export class MirrorDevice implements Mirror {
     this.dirtyLog.scheduleCleaner();
   }
 
+  /**
+   * Records that the legs may differ in the regions `first` to `last`. The regions become out of
+   * sync on resyncing legs, and inconsistent if there are several in-sync legs. Resync copies in
+   * progress there are invalidated.
+   */
   markInconsistent(first: number, last: number): void {
     for (const leg of this.legs) {
       if (leg.state === 'resyncing') leg.outOfSync.setRange(first, last);
@@ -567,10 +728,16 @@ export class MirrorDevice implements Mirror {
     this.resync.invalidateCopies(first, last);
   }
 
+  /** Returns true while some leg has lost writes that the resync has not rewritten yet. */
   hasLostWrites(): boolean {
     return this.legs.some(({ lostWrites }) => lostWrites.count > 0);
   }
 
+  /**
+   * Clears all inconsistent regions if only one in-sync leg remains, because a single leg cannot
+   * differ from itself. After an unclean stop the regions stay until the initial flush has made the
+   * leg's cached data durable.
+   */
   clearInconsistentIfSingleLeg(): void {
     if (!this.resync.needsInitialFlush && !this.hasMultipleInSyncLegs())
       this.inconsistent.clearAll();
@@ -582,17 +749,24 @@ export class MirrorDevice implements Mirror {
     return inSyncCount > 1;
   }
 
+  /**
+   * Initializes the out-of-sync, inconsistent and lost-write bitmaps from the state found at
+   * assembly.
+   */
   private markInitialRegions(): void {
     assert(this.findFirstInSyncLeg() !== null, 'the mirror has no in-sync leg');
     for (const [i, leg] of this.legs.entries()) initOutOfSync(leg, this.options.legs[i]?.outOfSync);
     if (this.options.isClean) return;
-    // Of one member too: what the last run wrote may not have been flushed.
+    // This applies even to a single in-sync leg, because the writes of the previous daemon may not
+    // have been flushed.
     if (this.options.dirtyLog === undefined) this.inconsistent.setAll();
     else this.dirtyLog.addInitialDirtyTo(this.inconsistent);
     if (this.options.hasLostWrites === true) markLostWrites(this, ERRNO.EIO);
   }
 
-  /** What the journal keeps: who is in sync as of now. */
+  /**
+   * Returns the current state of the mirror and its legs, as the content of a superblock update.
+   */
   buildUpdate(): SuperblockUpdate {
     return {
       generation: this.generation,

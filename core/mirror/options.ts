@@ -1,3 +1,11 @@
+/*
+ * The options from which a RAID 1 mirror (`MirrorDevice` in mirror.ts) is constructed. They combine
+ * the user's configuration with the state that assembly read from the metadata.
+ *
+ * A leg is one copy of the data, and a region is the fixed-size range that one bitmap entry covers.
+ * A sector is 512 bytes.
+ */
+
 import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
 import type { BlockDevice } from '../block/device.ts';
 import type { Loop } from '../block/loop.ts';
@@ -11,39 +19,55 @@ import type { ScrubCheckpoint } from './scrub/scrub-report.ts';
 import type { LegReason } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 
-/** Which leg answers a read that several could. */
+/**
+ * Selects the leg for a read when several legs have the data: the leg with the fewest reads in
+ * flight, each leg in turn, or the leg whose slot number is `leg`.
+ */
 export type ReadPolicy =
   | { readonly kind: 'least-pending' }
   | { readonly kind: 'round-robin' }
   | { readonly kind: 'prefer'; readonly leg: number };
 export const DEFAULT_READ_POLICY = 'least-pending';
 
+/** The configuration and initial state of one leg. */
 export interface MirrorLegOptions {
   readonly name: string;
+  /** The sector of the device at which the mirror's data starts. */
   readonly startSector: number;
-  /** null: the device is not there, and `state` is `missing`. */
+  /** Null if the device is absent, in which case `state` is `missing`. */
   readonly device: BlockDevice | null;
   readonly state: LegState;
-  /** 0..63, another for each leg; without it the leg's place. */
+  /** The leg's unique number, from 0 to 63. Defaults to the position in the leg list. */
   readonly slot?: number;
+  /** If true, the leg is read only when no other leg has the data. */
   readonly writeMostly?: boolean;
+  /** True if an operator failed the leg, which prevents an automatic re-add. */
   readonly failedByHand?: boolean;
-  /** The ruling superblock calls it in sync or resyncing, whatever it is now. */
+  /**
+   * True if the superblock that assembly selected lists the leg as in-sync or resyncing, regardless
+   * of `state`.
+   */
   readonly wasActive?: boolean;
-  /** Of a member (`Leg.hasVote`); left out: it has one. */
+  /** Whether an in-sync leg counts in a scrub's majority vote (`Leg.hasVote`). Defaults to true. */
   readonly hasVote?: boolean;
-  /** Slot of the leg that leaves when this one is in sync. */
+  /** The slot of the leg that will be removed once this leg is in sync. */
   readonly replaces?: number | null;
+  /** Why the leg is not in sync. */
   readonly reason?: LegReason;
   readonly errors?: ErrorCounts;
   readonly uuid?: string;
-  /** How long its device was when its metadata was laid; left out: as long as it is. */
+  /**
+   * The size of the device when the metadata was written at its end. Defaults to the current size.
+   */
   readonly deviceSectors?: number;
-  /** Of a member: the checksums on it count; left out: they do not. */
+  /** True if the leg is in sync and its stored checksums are valid. Defaults to false. */
   readonly hasChecksums?: boolean;
-  /** Of a leg that is no member: what it lacks; left out: everything. */
+  /** The regions that need a resync, if the leg is not in sync. Defaults to all regions. */
   readonly outOfSync?: RegionBitset;
-  /** It lacks no more than `lacks`, and so may come back by a copy of that. */
+  /**
+   * True if `outOfSync` covers everything that the leg has missed, so that a full resync is
+   * unnecessary.
+   */
   readonly canResyncFromBitmap?: boolean;
 }
 
@@ -52,63 +76,103 @@ export interface MirrorOptions {
   readonly loop: Loop;
   readonly clock: Clock;
   readonly log: Log;
-  /** Memory of copies and comparisons; left out: the engine's own. */
+  /** Allocates the buffers for resync and scrub. Defaults to `new Uint8Array`. */
   readonly allocate?: AllocateBytes;
+  /** Persists the leg states, in superblocks on the legs or in a state file. */
   readonly superblockStore: SuperblockStore;
-  /** Size of the device in sectors. */
+  /** The size of the mirror in sectors. */
   readonly sectors: number;
-  /** Power of two, 2 sectors or more. */
+  /** The region size in sectors: a power of two, at least 2. */
   readonly regionSectors: number;
-  /** 1..64: one is what is left when the other was removed. At least one is a member with a device. */
+  /** Between 1 and 64 legs, of which at least one is in sync and has a device. */
   readonly legs: readonly MirrorLegOptions[];
-  /** The generation of the record the set was assembled from; 0 for a new set. */
+  /**
+   * The generation (version counter) of the metadata from which the mirror was assembled, or 0 for
+   * a new mirror.
+   */
   readonly generation: number;
   /**
-   * False after an unclean stop: members may differ where writes were under way, so all regions are
-   * read from the first member only until they have been copied from it to the others.
+   * False after an unclean stop. The in-sync legs may then differ where writes were in flight, so
+   * each region that may be affected is resynced before it is read.
    */
   readonly isClean: boolean;
-  /** After an unclean stop: what the last run wrote was lost by a failed flush, and is still shown. */
+  /**
+   * True if, before an unclean stop, a flush failed on all in-sync legs and the affected data had
+   * not been rewritten yet. The legs may return that data from a cache although it is not durable.
+   */
   readonly hasLostWrites?: boolean;
   readonly readPolicy: ReadPolicy;
-  /** By a leg's name: after how long it is given up on, 0: never. Left out: 30 s. */
+  /**
+   * Returns the I/O timeout of the named leg, where 0 disables the timeout. The default is 30
+   * seconds.
+   */
   readonly legTimeoutMs?: ((legName: string) => number | undefined) | undefined;
-  /** False: reads wait for the leg that was asked, however slow it is. Left out: they do not. */
+  /**
+   * If true (the default), reads avoid slow legs, and an overdue read is retried on a faster leg.
+   */
   readonly avoidsSlowLegs?: boolean;
-  /** Which slow leg is put out; left out: none. */
+  /** The rule for ejecting slow legs. By default, a leg is never ejected for being slow. */
   readonly slowLeg?: SlowLegRule | undefined;
-  /** Left out: `continue`. */
+  /** Defaults to `continue`. */
   readonly onPeerLoss?: OnPeerLoss | undefined;
-  /** By a leg's name: another host could start from it. Left out: from none. */
+  /**
+   * Returns true if another host could assemble the mirror from the named leg. By default, no leg
+   * is shared.
+   */
   readonly isShared?: (legName: string) => boolean;
-  /** On legs that carry the log and have room for them. Left out: if some leg has them. */
+  /**
+   * Whether to store checksums on the legs that have native metadata and space for them. Defaults
+   * to true if any leg has valid checksums.
+   */
   readonly keepsChecksums?: boolean | undefined;
-  /** Clients' reads are checked by them. */
+  /** If true, client reads are verified against the checksums. */
   readonly verifyReads?: boolean | undefined;
-  /** Where dirty regions are kept; left out: nowhere (`core`), so all are in doubt after a crash. */
+  /**
+   * The persistent write-intent bitmap. Without one (the `core` log type), all regions need a
+   * resync after a crash.
+   */
   readonly dirtyLog?: DirtyLogOptions;
-  /** No bit of the log was cleared since this generation. */
+  /**
+   * The generation at which bits of the write-intent bitmap were last cleared. Defaults to
+   * `generation`.
+   */
   readonly clearedGeneration?: number;
-  /** Of the last scrub of an earlier run of the set; null: there was none. */
+  /** The saved state of the last scrub before this activation, or null if there was none. */
   readonly scrubCheckpoint?: ScrubCheckpoint | null;
-  /** Milliseconds since 1970; left out: nobody is told when a scrub has ended. */
+  /**
+   * Returns the milliseconds since the Unix epoch. Without this function, the end time of a scrub
+   * is not reported.
+   */
   readonly wallClockMs?: () => number;
-  /** What clients' requests take, noted by who serves them; resync yields to it. */
+  /**
+   * Statistics of client requests, maintained by the caller. The resync uses them to give way to
+   * client I/O.
+   */
   readonly clientStats?: IoStats;
   readonly resyncRate?: RateLimits;
-  /** The number of the last event of the set that this one replaces. */
+  /**
+   * The number of the last event of the mirror instance that this one replaces, so that numbering
+   * continues.
+   */
   readonly eventNr?: number;
   readonly onEvent?: (event: MirrorEvent) => void;
 }
 
-/** Without a leg that another host could start from; `wait-for-fence` and `wait` hold clients (legs/fencing.ts). */
+/**
+ * What the mirror does when it loses a leg from which another host could assemble the mirror.
+ * `continue` keeps serving I/O, whereas `wait-for-fence` and `wait` suspend client I/O
+ * (legs/fencing.ts).
+ */
 export type OnPeerLoss = 'continue' | 'wait-for-fence' | 'wait';
 
-/** A leg so many times slower than the fastest, for so long. */
+/**
+ * Ejects a leg whose latency has been at least `times` times that of the fastest leg for `ms`
+ * milliseconds.
+ */
 export interface SlowLegRule {
   readonly times: number;
   readonly ms: number;
 }
 
-/** Something an operator wants to know; numbered by `eventNr`. */
+/** An event for the operator, such as a leg failure, with its sequence number. */
 export type MirrorEvent = MirrorEventData & { readonly eventNr: number };

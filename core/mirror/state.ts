@@ -1,3 +1,23 @@
+/*
+ * The interfaces through which the components of a RAID 1 mirror use its state and call each other.
+ *
+ * `MirrorDevice` (mirror.ts) owns all components and implements `Mirror`. The components depend on
+ * this file instead of on mirror.ts or on each other, which keeps the imports free of cycles.
+ *
+ * Terms (invariants.md defines the numbered invariants):
+ *
+ * - A leg is one copy of the data. An in-sync leg holds every acknowledged write. A resyncing leg
+ *   receives new writes while older data is copied to it, and is then promoted to in-sync. Legs in
+ *   these two states are active. Ejecting a leg marks it as failed.
+ * - A region is the fixed-size range that one bitmap entry covers. The parameters `first` and
+ *   `last` are region numbers, both inclusive.
+ * - Lost writes are acknowledged writes that may not be durable because a flush failed on every
+ *   in-sync leg.
+ * - A superblock update persists the leg states together with a generation number.
+ * - The dirty log is the write-intent bitmap. Its cleaner is the background task that flushes the
+ *   legs and clears the bits of idle regions.
+ */
+
 import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
 import type { Bio, BioVec } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -18,10 +38,7 @@ import type { ResyncThrottle } from './resync/throttle.ts';
 import type { LegReason, TakenOver } from '../base/reasons.ts';
 import type { MirrorEventData } from '../base/events.ts';
 
-/**
- * What there is of a mirror: passive. Whatever works on a mirror takes it from here, and imports nothing that works
- * above it; only mirror.ts, which has all of them, fills it in.
- */
+/** The state of a mirror, and queries that have no side effects. */
 interface MirrorFields {
   readonly name: string;
   readonly loop: Loop;
@@ -31,71 +48,107 @@ interface MirrorFields {
   readonly sectors: number;
   readonly regionSectors: number;
   readonly regions: number;
-  /** Logical block of the set, in sectors: the shortest piece of a read. */
+  /**
+   * The logical block size in sectors, which is the smallest unit in which a failed read is
+   * retried.
+   */
   readonly blockSectors: number;
   readonly limits: QueueLimits;
-  /** In the order of the table. Only legs/membership.ts adds and removes, between requests. */
+  /**
+   * The legs, in table order. Only legs/membership.ts adds and removes entries, and never in the
+   * middle of a step of a request.
+   */
   readonly legs: Leg[];
-  /** Off the list, but not durably: their slots are not free yet. */
+  /**
+   * Legs that were taken off `legs`, but whose removal has not committed yet. Their slot numbers
+   * are still reserved.
+   */
   readonly removingLegs: Leg[];
-  /** Off the list durably; their devices have not ended all they were given. */
+  /** Legs whose removal has committed, but whose devices still have requests in flight. */
   readonly drainingLegs: Leg[];
   readonly ioClient: DmIoClient;
+  /** Serializes overlapping client requests and resync copies. */
   readonly rangeLock: RangeLock;
+  /** Counts the client writes in progress in each region. */
   readonly pendingWrites: PendingWrites;
+  /** Writes superblock updates, and delays the requests that depend on them. */
   readonly updateQueue: SuperblockUpdateQueue;
-  /** How fast resync and scrub may go. */
+  /** Limits the rate of resync and scrub. */
   readonly throttle: ResyncThrottle;
   /**
-   * Regions where members may differ, each holding a valid state that nobody was told of: a write
-   * was under way when an earlier run ended, or its client saw an error. Such a region is made equal
-   * before it is read. Where it is not in doubt, any member's bytes are the truth.
+   * Regions in which the in-sync legs may differ, because a write was in flight during a crash or
+   * failed with an error. No client has been promised either version, so each is valid. Such a
+   * region is resynced before it is read. In all other regions, the data of any in-sync leg is
+   * correct.
    */
   readonly inconsistent: RegionBitset;
+  /** Blocks that the resync could not read from any leg. */
   readonly badBlocks: BadBlocks;
-  /** Regions written since the flush under way, or the last one, was sent. */
+  /** Regions written since the most recent flush of all legs was submitted. */
   readonly unflushed: RegionBitset;
-  /** How many writes of clients that is. */
+  /** The number of client writes since that flush was submitted. */
   unflushedWrites: number;
-  /** Regions the flush under way covers. */
+  /** Regions that the flush in flight covers. They stay set if that flush fails. */
   readonly flushingRegions: RegionBitset;
-  /** What clients are owed: also by a set that takes the place of another. */
+  /**
+   * Tracks which clients still have to be notified of lost writes. A reloaded mirror inherits this
+   * object.
+   */
   readonly writebackErrors: WritebackErrors;
-  /** Failed flushes and writes with FUA that the set has not acted on yet. */
+  /** Failures of flushes and FUA writes that the mirror has not handled yet. */
   readonly pendingFlushErrors: PendingFlushErrors;
-  /** No bit of the region log was cleared since this generation (D1). */
+  /**
+   * The generation at which bits of the write-intent bitmap were last cleared. A leg with an older
+   * generation needs a full resync (invariant D1).
+   */
   readonly clearedGeneration: number;
-  /** Another host has started the set: nothing is read or written here any more. Null: none has. */
+  /**
+   * Set once another host has taken over the mirror, after which this host serves no more I/O.
+   * Otherwise null.
+   */
   readonly takeoverMessage: TakenOver | null;
 
   sectorToRegion(sector: number): number;
+  /** Returns the number of sectors from `sector` to the next region boundary. */
   sectorsToRegionEnd(sector: number): number;
-  /** All have `regionSectors` but the last, which may be short. */
+  /**
+   * Returns the length of a region in sectors. Only the last region can be shorter than
+   * `regionSectors`.
+   */
   getRegionSectors(region: number): number;
-  /** Half of a piece that no leg could read, in whole blocks. */
+  /**
+   * Returns about half of `sectors`, in whole blocks, for retrying a failed read in smaller chunks.
+   */
   halveLength(sectors: number): number;
-  /** Legs do not agree on what a DISCARD leaves: it is a hint, and done by doing nothing (I17). */
+  /**
+   * Returns true for a DISCARD that must be ignored because it could leave the legs different
+   * (invariant I17). Ignoring a DISCARD is allowed because the command is only a hint.
+   */
   isNoopDiscard(bio: Bio): boolean;
-  /** Some member shows what it may not keep: what clients were told of is not durable. */
+  /** Returns true while some leg has lost writes that the resync has not rewritten yet. */
   hasLostWrites(): boolean;
   getLegTimeoutMs(legName: string): number;
-  /** A client's FLUSH has to wait for this leg. */
+  /**
+   * Returns true if a client FLUSH must include this active leg. Resyncing legs are usually
+   * skipped.
+   */
   mustFlush(leg: Leg): boolean;
-  /** The leg of a device, also one that is leaving; null: it is of no leg. */
+  /** Returns the leg that uses `device`, including a leg that is being removed, or null. */
   findLegByDevice(device: BlockDevice): Leg | null;
-  /** The leg that leaves when `leg` is in sync; null when there is none. */
+  /** Returns the leg that will be removed once `leg` is in sync, or null. */
   findReplacedLeg(leg: Leg): Leg | null;
 }
 
-/** The calls that go upwards: who works on a mirror asks for them, and does not know who does them. */
+/** The operations that a component can request from the mirror and from the other components. */
 interface MirrorOps {
   readonly resync: ResyncOps;
   readonly dirtyLog: DirtyLogOps;
-  /** Null: none are kept. */
+  /** Null if the mirror stores no checksums. */
   readonly checksums: ChecksumOps | null;
-  /** The same, where clients' reads are checked. */
+  /** The same object as `checksums` if client reads are verified, and otherwise null. */
   readonly readVerifier: ChecksumOps | null;
   readonly legErrors: LegErrorOps;
+  /** Tracks which legs respond (legs/heartbeat.ts). */
   readonly heartbeat: {
     onTimeout(leg: Leg, reason: LegReason): void;
     markUnreachable(leg: Leg, reason: LegReason): void;
@@ -103,169 +156,287 @@ interface MirrorOps {
     probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean;
   };
   readonly slowLegs: { onSubmit(isRead: boolean): void; stop(): void };
+  /** `revokeVote` excludes a leg from the majority vote with which a scrub repairs differences. */
   readonly scrub: { revokeVote(leg: Leg): void };
   readonly reads: { release(read: PooledRequest): void };
   readonly writes: { release(write: PooledRequest): void };
 
+  /**
+   * Returns the leg that the read policy selects among those with a current copy of the regions, or
+   * null. Legs whose slot is nonzero in `tried` are skipped.
+   */
   chooseReadLeg(first: number, last: number, tried: Uint8Array): Leg | null;
-  /** Outside of regions in doubt every member holds the truth, where it can be read at all. */
+  /**
+   * Returns any in-sync leg whose slot is zero in `tried`, or null. Even an in-sync leg with a read
+   * error in the region is correct wherever it can still be read.
+   */
   chooseFallbackLeg(tried: Uint8Array): Leg | null;
 
-  /** True: the record says that writes may be under way, so data may go out. */
+  /**
+   * Returns true if the committed superblock marks the mirror as dirty, so that data may be
+   * written. Otherwise requests that update and returns false.
+   */
   ensureMarkedDirty(): boolean;
+  /** Records that a write or flush has succeeded. */
   clearBroken(): void;
+  /** Records that a write or flush failed on every in-sync leg. */
   markBroken(isOutOfSpace?: boolean): void;
   /** The latest write or flush failed on all legs, so the legs are tested periodically (bitmap/idle-timer.ts). */
   readonly needsProbe: boolean;
-  /** Members may differ here, and nobody has been told what they hold. */
+  /**
+   * Records that the legs may differ in these regions, and that no client has been promised either
+   * version.
+   */
   markInconsistent(first: number, last: number): void;
-  /** One member cannot differ; but what it shows must be what it keeps. */
+  /**
+   * Clears the inconsistent regions if only one in-sync leg remains. After an unclean stop, they
+   * stay until that leg has been flushed.
+   */
   clearInconsistentIfSingleLeg(): void;
 
+  /** Flushes all active legs. `done` receives 0 or an errno. */
   flush(done: (errno: number) => void): void;
+  /** Exchanges `unflushed` and `flushingRegions` at the start of a flush of all legs. */
   swapUnflushed(): void;
   markUnflushed(first: number, last: number): void;
-  /** Every leg there is has been given all of the region with FUA. */
+  /** Records that the whole region has been written with FUA to every active leg. */
   clearUnflushed(region: number): void;
 
-  /** False: it is the last member, and stays. `isFailure`: said to whoever listens. */
+  /**
+   * Marks an active leg as failed. Returns false and changes nothing if the leg is the last in-sync
+   * leg. Emits `leg-failed` unless `isFailure` is false.
+   */
   ejectLeg(leg: Leg, reason: LegReason, isFailure?: boolean): boolean;
-  /** A member lacks something from now on, but alone can read some region (I10): it is filled like a new one. */
+  /**
+   * Changes an in-sync leg that has missed a write to resyncing. The leg cannot be ejected, because
+   * it holds the only readable copy of some region (invariant I10).
+   */
   demoteToResyncing(leg: Leg): void;
-  /** A joining leg that lacks nothing gets the log too, and all of it is made durable. */
+  /**
+   * Writes the whole bitmap to the legs and flushes them, so that fully resynced legs can be
+   * promoted.
+   */
   preparePromotion(done: (errno: number) => void): void;
   promoteToInSync(leg: Leg): void;
+  /** Clears the error status of a leg and reports the leg as in sync again. */
   markRecovered(leg: Leg): void;
-  /** Legs have come, gone, or changed their place: what follows from that, and the record. */
+  /**
+   * Recomputes the queue limits and requests a superblock update after the leg list or a leg's
+   * properties have changed.
+   */
   onLegsChanged(): void;
-  /** Bits of the log are about to be cleared: every leg gets a new generation first. */
+  /**
+   * Stores a new generation on the active legs and then makes it the `clearedGeneration`. This must
+   * complete before bits of the write-intent bitmap are cleared.
+   */
   advanceClearedGeneration(done: (errno: number) => void): void;
+  /** Stops all I/O because `leg` shows that another host has taken over the mirror. */
   stopAfterTakeover(leg: Leg): void;
   emit(event: MirrorEventData): void;
 }
 
-/** A mirror, for whoever works on it. */
+/** A mirror as its components see it. */
 export interface Mirror extends MirrorFields, MirrorOps {}
 
-/** Copies of what legs lack (resync.ts). */
+/** The resync, which copies data to the legs that need it (resync/resync.ts). */
 interface ResyncOps {
   readonly isRunning: boolean;
-  /** Some member shows what it may not keep: it is written once more, the source too. */
+  /**
+   * Returns true if the region has lost writes. Such a region is rewritten on all legs, including
+   * the source.
+   */
   hasLostWritesIn(region: number): boolean;
+  /**
+   * Returns the size of one resync or scrub I/O. Comparing may use smaller chunks, because each leg
+   * needs a buffer.
+   */
   getChunkBytes(isComparing: boolean): number;
-  /** Something may need healing. */
+  /** Makes the resync look for new work. */
   kick(): void;
-  /** When no region of the waiter's is in doubt any more, or one of them cannot be settled, it is told. */
+  /**
+   * Resyncs the waiter's inconsistent regions ahead of all others, and then calls
+   * `waiter.onResynced`.
+   */
   resyncOnDemand(waiter: ResyncWaiter): void;
-  /** A flush has failed on every member: what copies have written may be lost. */
+  /**
+   * Prevents the copies in progress from marking their regions as resynced, for example because a
+   * failed flush may have dropped what they wrote.
+   */
   invalidateAllCopies(): void;
+  /** Schedules `retryNow` after a delay. */
   retryLater(): void;
+  /** Retries all resync work that has failed, including the related superblock updates. */
   retryNow(): void;
 }
 
-/** A request that needs regions settled first; it holds no claim meanwhile. */
+/**
+ * A request that waits for inconsistent regions to be resynced. The request must not hold its range
+ * lock while it waits, because the resync needs that range.
+ */
 export interface ResyncWaiter {
   readonly firstRegion: number;
   readonly lastRegion: number;
-  /** From the loop: no region is in doubt any more, or (errno) one of them cannot be settled. */
+  /**
+   * Called from the event loop with 0 when all regions are consistent, or with an errno if one
+   * cannot be resynced.
+   */
   onResynced(errno: number): void;
 }
 
-/** Which regions may differ after a crash (bitmap/write-intent.ts). */
+/**
+ * The write-intent bitmap, which records the regions that may differ after a crash
+ * (bitmap/write-intent.ts).
+ */
 interface DirtyLogOps {
   readonly dirtyState: RegionDirtyState;
-  /** It lies on the legs, with what each of them lacks and their superblocks. */
+  /**
+   * True if the bitmap is stored on the legs, together with the out-of-sync bitmaps and the
+   * superblocks.
+   */
   readonly isOnLegs: boolean;
-  /** It remembers what each leg lacks. */
+  /** True if the out-of-sync bitmap of each leg is persistent. */
   readonly storesOutOfSync: boolean;
-  /** `waiter.marked` is called when its regions are, never from inside this call. */
+  /**
+   * Durably marks the waiter's regions as dirty, and then calls `waiter.onMarkedDirty`, always
+   * asynchronously.
+   */
   markDirty(waiter: DirtyBitWaiter): void;
+  /**
+   * Returns true if the region is known to be all zeros on every in-sync leg, so that a resync need
+   * not read it.
+   */
   readsZeros(region: number): boolean;
-  /** The cleaner has something to do that no write has told it of. */
+  /** Schedules the cleaner for work that did not originate from a write. */
   scheduleCleaner(): void;
-  /** The lack bits of these legs go to disk: a superblock will say that they count. */
+  /**
+   * Writes the out-of-sync bitmaps of these legs to disk, before a superblock update declares them
+   * valid.
+   */
   writeOutOfSyncBitmaps(slots: readonly number[], done: (errno: number) => void): void;
-  /** Why a device has no place for the log, as a sentence; null: it has, or needs none. */
+  /**
+   * Returns a message that explains why the device cannot hold the metadata, or null if it can or
+   * needs none.
+   */
   validateLegDevice(device: Pick<BlockDevice, 'sectors' | 'limits'>): string | null;
 }
 
-/** Legs that were read, each into memory of its own (resync/compare.ts). */
+/** The same range as read from several legs, each into its own buffer (resync/compare.ts). */
 export interface ComparedLegs {
   readonly legs: readonly Leg[];
-  /** By place in `legs`: how its read ended. */
+  /** The result of each read (0 or an errno), in the order of `legs`. */
   readonly errors: readonly number[];
   readonly sector: number;
   readonly sectors: number;
   getBuffer(legIndex: number): Uint8Array;
+  /**
+   * Returns true if all successful reads agree between the byte offsets `from` and `end`
+   * (exclusive).
+   */
   isRangeEqual(from: number, end: number): boolean;
 }
 
-/** Who is right where legs differ (checksums/arbiter.ts). */
+/** Uses checksums to decide which leg is correct when legs differ (checksums/arbiter.ts). */
 export interface Arbiter {
-  /** Reads the sums; the caller's claim is held till it has asked for all that it wants to know. */
+  /**
+   * Loads the checksums of the compared range. The caller must hold the range lock until its last
+   * call to the arbiter.
+   */
   start(legs: ComparedLegs, done: () => void): void;
-  /** The place of the leg that is right in this block of 4 KiB; -1: nobody knows. */
+  /**
+   * Returns the index in `legs` of a leg with correct data for this 4 KiB block, or -1 if that is
+   * unknown.
+   */
   findCorrectLeg(block: number): number;
+  /**
+   * Derives missing or conflicting checksums from legs that compared equal, and returns true if any
+   * checksum is new. A missing checksum is derived only if `areIndependent` is true, which means
+   * that the legs are not resync copies of each other.
+   */
   learn(areIndependent: boolean): boolean;
 }
 
-/** Who has to know the sums on the legs. */
+/** A request that waits for checksums to be read from the legs. */
 export interface ChecksumWaiter {
-  /** From the loop. */
+  /** Called from the event loop. */
   onChecksumsLoaded(): void;
 }
 
-/** What the data's blocks should be (checksums/checksums.ts). */
+/** The checksums of the data, one per 4 KiB block (checksums/checksums.ts). */
 interface ChecksumOps {
-  /** The cleaner has something to do for sums alone. */
+  /** True if the cleaner has to run for the checksums even when no region is dirty. */
   readonly hasWork: boolean;
-  /** A write is on its way. */
+  /** Updates the checksums in memory for a write that has just been submitted. */
   onWrite(bio: Bio): void;
-  /** Blocks between these sectors that are not what their sums say; UNREAD: `load` them first. */
+  /**
+   * Returns the number of blocks in the range whose data does not match the checksum. The data
+   * starts at `byteOffset` in `vecs`. Returns CHECKSUMS_NOT_LOADED if `load` has to be called
+   * first.
+   */
   countCorruptBlocks(
     vecs: readonly BioVec[],
     byteOffset: number,
     sector: number,
     sectors: number,
   ): number;
-  /** Of these the sector of the first. */
+  /** The first sector of the first corrupt block that the last `countCorruptBlocks` call found. */
   readonly firstCorruptSector: number;
-  /** This leg has shown them. */
+  /** Attributes the corrupt blocks that the last `countCorruptBlocks` call found to this leg. */
   recordCorruptBlocks(leg: Leg): void;
-  /** The leg was given the region anew. */
+  /**
+   * Counts the leg's corrupt blocks in the region as repaired, after the region has been rewritten.
+   */
   onRegionRepaired(leg: Leg, region: number): void;
+  /** Reads the checksums of the range from the legs, and then notifies the waiter. */
   load(sector: number, sectors: number, waiter: ChecksumWaiter): void;
-  /** Nobody knows any more what should be there. */
+  /** Marks the checksums of the range as unknown, for example after a failed write. */
   invalidate(sector: number, sectors: number): void;
-  /** The region is in doubt, or lost. */
+  /**
+   * Marks the checksums of a region as unknown, because the region is inconsistent or has lost
+   * writes.
+   */
   invalidateRegion(region: number): void;
-  /** All could be read. What several legs agree on is what the mirror holds. */
+  /**
+   * Computes checksums for the blocks on which independent legs agree. All reads must have
+   * succeeded.
+   */
   learnFromComparison(legs: ComparedLegs): void;
-  /** Some leg has sums that count. */
+  /** True if at least one leg has valid checksums. */
   readonly isStoredOnAnyLeg: boolean;
-  /** Some legs were made without room for them. */
+  /** Returns false for a leg that was created without space for checksums. */
   hasChecksumArea(leg: Leg): boolean;
   createArbiter(): Arbiter;
-  /** The same of legs that are equal, where no sum is known; the judge has read the sums. */
+  /**
+   * Fills in unknown checksums from legs that compared equal. The arbiter must have been started on
+   * `legs`.
+   */
   learn(arbiter: Arbiter, legs: ComparedLegs): void;
-  /** The region must not be cleaned yet. */
+  /**
+   * Returns true if the region has checksums that exist only in memory. The region must stay dirty
+   * until they are saved.
+   */
   hasUnsaved(region: number): boolean;
-  /** The sums of idle regions go to the legs; then comes a flush, then `flushed`. */
+  /**
+   * Writes the checksums of idle regions to the legs. The caller then flushes the legs and calls
+   * `onFlushed`.
+   */
   save(isIdle: (region: number) => boolean, done: () => void): void;
   onFlushed(): void;
   /** A sync has failed on all in-sync legs, which may have dropped checksums as well as data. */
   handleFailedSync(): void;
 }
 
-/** A write that waits until its regions are marked. */
+/** A write that waits until its regions are durably marked as dirty. */
 export interface DirtyBitWaiter {
   readonly firstRegion: number;
   readonly lastRegion: number;
-  /** 0: data may go out. Else the errno of the log. */
+  /** Called with 0 when the data may be written, or with the errno of the failed bitmap write. */
   onMarkedDirty(errno: number): void;
 }
 
-/** What an error of a leg means for the leg (legs/errors.ts). */
+/**
+ * Decides whether an error ejects a leg, and which regions need a resync. legs/errors.ts documents
+ * the methods.
+ */
 interface LegErrorOps {
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean;
   handleWriteError(leg: Leg, fault: WriteFault): boolean;
@@ -277,11 +448,14 @@ interface LegErrorOps {
   markTruncated(leg: Leg): void;
 }
 
+/** Describes a write or flush that failed on one leg. */
 export interface WriteFault {
   readonly kind: LegErrorKind;
   readonly errno: number;
-  /** The error may be that of a sync: then what was not flushed before may be lost, too. */
+  /**
+   * True for a flush or a FUA write, whose failure may also have dropped earlier unflushed writes.
+   */
   readonly mayBeFlushError: boolean;
-  /** These regions may hold anything now; left out: it was a flush. */
+  /** The regions whose content is now undefined on the leg. Absent for a flush. */
   readonly regions?: { readonly first: number; readonly last: number };
 }

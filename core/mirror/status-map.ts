@@ -1,21 +1,25 @@
+/*
+ * Renders the state of a RAID 1 mirror's regions (the ranges that its bitmaps track) as one line of
+ * text.
+ */
+
 import { isNeverWritten } from './block-status.ts';
 import type { Leg } from './legs/leg.ts';
 import type { MirrorDevice } from './mirror.ts';
 
 /**
- * The region map as one line of characters, each for the same number of regions, the last for the rest:
- * the worst of them decides.
+ * Returns a map of the mirror with at most `cells` characters. Each character covers the same
+ * number of regions, except that the last covers the remainder. A cell shows the first of these
+ * symbols that applies:
  *
- * | letter | meaning                                                        |
- * |--------|----------------------------------------------------------------|
- * | `x`    | some leg lacks it, or could not read it                        |
- * | `?`    | in doubt: members may differ, it is settled before it is read  |
- * | `d`    | dirty: being written                                           |
- * | `.`    | clean: the same on every leg that is in sync                   |
- * | `_`    | not written through this mirror; only a native log knows       |
+ *     x   a region is out of sync on some leg, or a leg could not read it
+ *     ?   a region is inconsistent: the in-sync legs may differ until it is resynced
+ *     d   a region has a write in flight
+ *     _   no region has ever been written (only the native bitmap records this)
+ *     .   all regions are identical on every in-sync leg
  */
 export function formatStatusMap(mirror: MirrorDevice, cells: number): string {
-  // What a leg lacks that is being replaced is nobody's concern.
+  // Ignore legs that are being replaced, because they will be removed anyway.
   const replacedLegs = mirror.legs.map((leg) => mirror.findReplacedLeg(leg));
   const legs = mirror.legs.filter((leg) => !replacedLegs.includes(leg));
   const regionsPerCell = Math.ceil(mirror.regions / cells);
@@ -31,6 +35,7 @@ export function formatStatusMap(mirror: MirrorDevice, cells: number): string {
   return line;
 }
 
+/** Returns the symbol for the regions `first` to `last`, inclusive. */
 function getCellSymbol(
   mirror: MirrorDevice,
   legs: readonly Leg[],

@@ -1,3 +1,11 @@
+/*
+ * Reports the status of a RAID 1 mirror, both as an object for `dmio status` and as a status line
+ * in the format of the kernel's dm-raid1 target.
+ *
+ * A region is the range that one bitmap entry covers. A region is out of sync on a leg that has no
+ * current copy of it, and inconsistent if the in-sync legs may differ, as after a crash.
+ */
+
 import { sectorsToBytes } from '../base/units.ts';
 import type { Leg, LegErrorKind, LegState, ErrorCounts } from './legs/leg.ts';
 import type { ResyncProgress } from './resync/resync.ts';
@@ -7,50 +15,56 @@ import { getErrorCounts } from './mirror-init.ts';
 import type { MirrorDevice } from './mirror.ts';
 import type { LegReason, MirrorReason } from '../base/reasons.ts';
 
-/** `failed`: no member is left, or the last one failed the latest write. */
+/** The overall state. `failed` means that the mirror cannot serve I/O (`MirrorDevice.isBroken`). */
 type MirrorState = 'in-sync' | 'degraded' | 'resyncing' | 'failed';
 
-/** The mirror's part of `dmio status --json` (CONTRACT section 4). */
+/** The mirror's part of the output of `dmio status --json`. */
 export interface MirrorStatus {
   readonly state: MirrorState;
-  /** What is wrong with it, where that is no matter of its legs. */
+  /** A problem of the mirror as a whole, as opposed to a problem of one leg, or null. */
   readonly reason: MirrorReason | null;
   readonly eventNr: number;
   readonly regions: {
     readonly sizeBytes: number;
     readonly total: number;
-    /** Regions with a write under way. */
+    /** The number of regions with a write in flight. */
     readonly dirty: number;
-    /** Regions that at least one leg lacks, or that are in doubt. */
+    /** The number of regions that are inconsistent, or out of sync on at least one leg. */
     readonly outOfSync: number;
   };
   readonly resync: ResyncProgress | null;
-  /** The last scrub, or the one that runs; null: none since the set was assembled. */
+  /** The running or most recent scrub, or null if none is known. */
   readonly scrub: ScrubStatus | null;
   readonly legs: readonly LegStatus[];
 }
 
 interface LegStatus {
+  /** The leg's slot number, which does not change when other legs are removed. */
   readonly index: number;
   readonly leg: string;
   readonly state: LegState;
   readonly reason: LegReason | null;
   readonly errors: ErrorCounts;
   readonly outOfSyncBytes: number;
-  /** Read only where no other leg is good. */
+  /** If true, the leg is read only when no other leg has the data. */
   readonly writeMostly: boolean;
   readonly failedByHand: boolean;
-  /** The leg that leaves when this one is in sync. */
+  /** The name of the leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
-  /** Microseconds, lately; null: nobody knows. */
+  /** The moving average of the read latency, or null if no read has been measured. */
   readonly readLatencyUs: number | null;
   readonly slow: boolean;
+  /** The number of blocks that failed checksum verification and were rewritten. */
   readonly healedBlocks: number;
 }
 
-/** A disk loses a block now and then, and a dying one many. */
+/**
+ * The number of repaired blocks at which the status warns about a leg. A healthy disk corrupts a
+ * block only occasionally, whereas a failing disk corrupts many.
+ */
 const REPAIRED_BLOCKS_WARNING = 10;
 
+/** Returns the current status of the mirror and all its legs. */
 export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
   return {
     state: computeMirrorState(mirror),
@@ -84,19 +98,28 @@ export function getMirrorStatus(mirror: MirrorDevice): MirrorStatus {
   };
 }
 
-/** A resync has left out what no leg has right: it was lost, or written past the mirror, as by fsck. */
+/**
+ * Reports unrecoverable corruption if the resync skipped blocks that no leg could supply and an
+ * active leg has blocks with checksum errors. The data was either damaged on all legs or modified
+ * behind the mirror's back, for example by running fsck on a leg.
+ */
 function corruptionReason({ badBlocks, legs }: MirrorDevice): MirrorReason | null {
   const isUnrepairable =
     badBlocks.count > 0 && legs.some((leg) => leg.isActive && leg.corruptBlocks.size > 0);
   return isUnrepairable ? { code: 'unrecoverable-corruption' } : null;
 }
 
+/**
+ * Returns a warning if the leg needs repairs repeatedly or has no space for checksums, and
+ * otherwise null.
+ */
 function checksumReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
   if (leg.healedBlocks >= REPAIRED_BLOCKS_WARNING) return { code: 'recurring-corruption' };
   const hasChecksumArea = mirror.checksums?.hasChecksumArea(leg) ?? true;
   return hasChecksumArea ? null : { code: 'no-space-for-checksums' };
 }
 
+/** Returns a warning if the leg has been reported as slow and still is, and otherwise null. */
 function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
   const slowdown = mirror.slowLegs.getReportedSlowdown(leg);
   if (slowdown === null) return null;
@@ -109,7 +132,10 @@ function slowReason(mirror: MirrorDevice, leg: Leg): LegReason | null {
   };
 }
 
-/** Time-outs are said when there were some: scripts know the other four. */
+/**
+ * Returns the leg's error counters. The timeout counter is included only if it is nonzero, because
+ * scripts expect the other four.
+ */
 function getReportedErrors(leg: Leg): ErrorCounts {
   const { timeout } = leg.errors;
   return timeout === 0 ? getErrorCounts(leg) : { ...getErrorCounts(leg), timeout };
@@ -129,11 +155,16 @@ const HEALTH_LETTERS: Readonly<Record<LegErrorKind, string>> = {
   flush: 'F',
   resync: 'S',
   read: 'R',
-  // dm-mirror knows no time-outs; one that does not answer is dead to it.
+  // dm-raid1 has no letter for a timeout, so an unresponsive leg is shown as dead.
   timeout: 'D',
 };
 
-/** `2 /a /b 1023/1024 1 AD 1 core`: the arguments of the kernel's status line (dm-raid1), paths as words. */
+/**
+ * Returns the status arguments in the format of dm-raid1, for example `2 /a /b 1023/1024 1 AD 1
+ * core`. These are the leg count, the leg names, the in-sync and total region counts, the constant
+ * 1, one health letter per leg, and the status of the dirty log. `escapeWord` escapes a leg name so
+ * that it forms a single word.
+ */
 export function formatKernelStatus(
   mirror: MirrorDevice,
   escapeWord: (path: string) => string,
@@ -148,13 +179,19 @@ export function formatKernelStatus(
   return `${String(mirror.legs.length)} ${names} ${String(inSync)}/${String(mirror.regions)} 1 ${letters} ${logStatus}`;
 }
 
-/** A leg that is out without an error of its own (missing, stale, failed by hand) counts as D. */
+/**
+ * Returns the letter for the leg's worst error, or A (alive) for a leg that is in sync or resyncing
+ * without errors. A missing, stale or manually failed leg without errors is shown as D (dead).
+ */
 function getHealthLetter(leg: Leg): string {
   if (leg.worstError !== null) return HEALTH_LETTERS[leg.worstError];
   return leg.isActive ? 'A' : 'D';
 }
 
-/** Whole words at a time: clients wait while it is counted. */
+/**
+ * Returns the number of regions that are inconsistent or out of sync on any leg. The bitmaps are
+ * combined a word at a time, because client I/O waits while this function runs.
+ */
 function countOutOfSync({ inconsistent, legs, regions }: MirrorDevice): number {
   const [first, ...rest] = [inconsistent, ...legs.map(({ outOfSync }) => outOfSync)].filter(
     ({ count }) => count > 0,
@@ -165,7 +202,7 @@ function countOutOfSync({ inconsistent, legs, regions }: MirrorDevice): number {
   return union.count;
 }
 
-/** What the leg has to be given. */
+/** Returns the number of bytes that a resync has to copy to the leg. */
 export function countOutOfSyncBytes(mirror: MirrorDevice, leg: Leg): number {
   const { count } = leg.outOfSync;
   if (count === 0) return 0;

@@ -1,3 +1,18 @@
+/*
+ * The flush path of a RAID 1 mirror.
+ *
+ * A flush goes to the active legs, which are those that are in sync or resyncing. The flush
+ * succeeds if at least one in-sync leg succeeds, and the legs that failed are then ejected (marked
+ * as failed). If that changes the leg states, the flush completes only after a superblock update
+ * has recorded the change.
+ *
+ * A leg whose flush failed may have lost anything written since its last successful flush
+ * (invariant D8). The mirror therefore tracks unflushed regions in two bitmaps: `flushingRegions`
+ * for writes that completed before the current flush was submitted, and `unflushed` for later
+ * writes. Each flush of all legs swaps the two bitmaps when it starts, and clears `flushingRegions`
+ * only if it succeeds. After a failure, both bitmaps keep their regions.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { Ring } from '../../base/ring.ts';
@@ -10,21 +25,17 @@ import type { Leg } from '../legs/leg.ts';
 import { handleLostWrites } from './writeback-errors.ts';
 import type { Mirror } from '../state.ts';
 
-/** Told how a flush of the set went: 0, or an errno. */
+/** Receives the result of a flush: 0 or an errno. */
 export type FlushCallback = (errno: number) => void;
 
 /**
- * Flushes of the set, one at a time; those that arrive meanwhile share the next. A flush covers the
- * writes that had ended when it was sent, so a shared one covers each of its callers.
+ * Runs one flush at a time. Requests that arrive in the meantime share the next flush, which is
+ * correct because a flush covers all writes that completed before it was submitted.
  *
- * There are two queues, side by side. One flushes all legs. The other, for clients, leaves out legs that are being
- * filled (`set.mustFlush`): nobody waits until a slow disk has written a copy. It says nothing of the regions below.
- *
- * Law D8: a leg whose flush failed may have lost anything written to it since its last good flush.
- * Those regions are in `set.unflushed` (written since the flush under way was sent) and in
- * `covered` (written before). Only a flush that went well clears `covered`; after one that failed the next
- * swaps the two, and both keep their regions. A flush that went well says nothing while a failed write with
- * FUA, or a failed flush of somebody else, has still to be acted on (pending-flush-errors.ts).
+ * A mirror has two independent queues. The queue with `flushesAllLegs` flushes every active leg.
+ * The other queue serves clients during a resync and normally skips resyncing legs
+ * (`Mirror.mustFlush`), so that clients do not wait for a slow disk to write back the copied data.
+ * That second queue leaves the bitmaps of unflushed regions unchanged.
  */
 export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
   requiredVersion = 0;
@@ -47,18 +58,19 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     mirror.pendingFlushErrors.requireExplicitResolve(this.request);
   }
 
-  /** A client's flush; the bio ends like any other. */
+  /** Queues a client's FLUSH bio, which completes from the event loop. */
   add(bio: Bio): void {
     this.queuedBios.push(bio);
     if (!this.busy) this.submit();
   }
 
-  /** A flush of the set's own; `done` is called from the loop. */
+  /** Queues an internal flush. `done` is called from the event loop. */
   flush(done: FlushCallback): void {
     this.queuedCallbacks.push(done);
     if (!this.busy) this.submit();
   }
 
+  /** Starts one flush on behalf of all queued requests. */
   private submit(): void {
     assert(!this.busy, 'two flushes of a mirror at once');
     this.busy = true;
@@ -81,17 +93,24 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     this.mirror.ioClient.submit(this.request);
   }
 
+  /**
+   * Called when all legs have completed the flush. If another flush or a FUA write has failed on a
+   * leg and is still in flight elsewhere, this flush cannot be trusted yet. `PendingFlushErrors`
+   * then calls `handleErrors` and `finish` later.
+   */
   dmIoDone(): void {
     if (this.mirror.pendingFlushErrors.wait(this)) return;
     this.handleErrors();
     this.finish();
   }
 
+  /** Handles the legs that failed this flush, and determines the result. */
   handleErrors(): void {
     this.mirror.pendingFlushErrors.resolve(this.request);
     if (!this.request.errorBits.isEmpty) this.error = this.failLegsOnError(this.request);
   }
 
+  /** Completes the batch, after waiting for any superblock update on which the result depends. */
   finish(): void {
     if (this.error === 0) {
       this.mirror.clearBroken();
@@ -102,7 +121,11 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     else this.completeBatch(this.error);
   }
 
-  /** As of a write: legs are failed while a member flushed well; else the client is told. */
+  /**
+   * Handles each leg that failed the flush. Returns 0 if an in-sync leg succeeded. Otherwise all
+   * in-sync legs are kept, their unflushed regions are scheduled for rewriting, and the function
+   * returns the errno.
+   */
   private failLegsOnError(request: DmIoRequest): number {
     let inSyncLegSucceeded = false;
     let errno: number = ERRNO.EIO;
@@ -129,11 +152,16 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     return errno;
   }
 
+  /** Called when the superblock update that `finish` waited for has committed or failed. */
   onCommitted(errno: number): void {
     this.completeBatch(errno === 0 ? this.error : errno);
   }
 
-  /** A client's flush says more than that this one went well (writeback-errors.ts). */
+  /**
+   * Returns the errno for a client's FLUSH, given the result `errno` of this flush. A successful
+   * flush still fails if an earlier flush failed on all in-sync legs and either the data has not
+   * been rewritten yet or this connection has not received the error yet (writeback-errors.ts).
+   */
   private applyWritebackError(bio: Bio, errno: number): number {
     const { writebackErrors } = this.mirror;
     if (writebackErrors.errno === 0) return errno;
@@ -144,6 +172,10 @@ export class FlushQueue implements DmIoOwner, FlushErrorWaiter, CommitWaiter {
     return result;
   }
 
+  /**
+   * Completes all requests that shared this flush, and starts the next flush if requests are
+   * queued.
+   */
   private completeBatch(errno: number): void {
     this.busy = false;
     const callbacks = this.inFlightCallbacks;

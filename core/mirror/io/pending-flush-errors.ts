@@ -1,3 +1,27 @@
+/*
+ * Keeps a RAID 1 mirror from trusting a leg between the failure of a flush on that leg and the
+ * handling of the failure.
+ *
+ * A leg that fails a flush or a FUA write may have lost everything since its last successful flush,
+ * and its next flush may succeed anyway (invariant D8). The mirror handles the failure only when
+ * the request has completed on all legs, because only then is it known whether the leg is ejected
+ * (marked as failed) or has to stay as the last in-sync leg. That can take as long as a timeout. In
+ * the meantime, three rules apply:
+ *
+ * - No flush of the mirror completes until all such requests have completed and their errors have
+ *   been handled.
+ * - A successful READ from the leg is deferred, because a server that lost acknowledged writes may
+ *   have restarted and returned old data. If the leg is then ejected, the READ fails with ETIMEDOUT
+ *   and is retried on another leg. If the leg stays, the reader checks whether the data is still
+ *   valid (`Leg.getTrustLevel`).
+ * - A successful FUA write on the leg is turned into EIO, because the failed flush may have dropped
+ *   its data before the write's own flush ran.
+ *
+ * Error handling never waits for a READ, so deferring reads cannot deadlock directly. However, a
+ * deferred READ occupies a bio from a limited pool. While any request is waiting for that pool, a
+ * READ therefore fails with EIO instead of being deferred.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import type { Bio } from '../../block/bio.ts';
 import type { Completion, Loop } from '../../block/loop.ts';
@@ -5,38 +29,29 @@ import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
 import type { DmIoRequest, CompletionHook } from '../../dm-io/request.ts';
 import type { Leg } from '../legs/leg.ts';
 
-/** A flush that has ended: first it acts on its errors, then it says that all is well. */
+/**
+ * A flush that has completed on all legs. `handleErrors` is called on all waiting flushes before
+ * `finish` reports the result of any of them.
+ */
 export interface FlushErrorWaiter {
   handleErrors(): void;
   finish(): void;
 }
 
-/** A leg has failed its part of a FLUSH, or of a write with FUA. */
+/** A FLUSH or FUA write that has failed on one leg. */
 interface FlushFailure {
   readonly request: DmIoRequest;
   readonly leg: Leg;
 }
 
 /**
- * Law D8 between the moment a leg has failed to make something durable and the moment the set acts on it. The request
- * goes on at the other legs, perhaps for a time-out. Only its end says whether the leg is put out, or is the last that
- * is left (`lose`). Meanwhile the leg may have lost what it was given since its last good flush, and its next one goes
- * well. So nothing that it says is believed:
- *
- * - a FLUSH of the set is not answered before every such request has ended, and the set has acted on it.
- * - a READ that the leg answers well does not end before: a server that has lost what it had acknowledged may be back,
- *   and answer with what it held long ago. If the leg is out by then, the READ ends as those of a leg that was given up
- *   on do, and its owner asks another leg. If it stays, the owner asks how far its word still goes (`Leg.trustIn`).
- * - a write with FUA that goes well there has failed: the other flush may have lost it from under its own.
- *
- * Acting on an error waits for no READ, so this ends; but a request may wait for bios, which are the pool's: while one
- * does, no READ is held, and it fails at once.
+ * Tracks the unhandled flush failures of one mirror, and the reads and flushes that wait for them.
  */
 export class PendingFlushErrors implements CompletionHook, Completion {
   private readonly loop: Loop;
-  /** Those on which the set has not acted. */
+  /** The failures that the mirror has not handled yet. */
   private failures: FlushFailure[] = [];
-  /** FLUSHes of the set, which are settled some time after their end. */
+  /** The requests registered with `requireExplicitResolve`. */
   private readonly explicitlyResolved: DmIoRequest[] = [];
   private deferredReads: { readonly bio: Bio; readonly leg: Leg }[] = [];
   private waiters: FlushErrorWaiter[] = [];
@@ -49,22 +64,33 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     return this.failures.length === 0;
   }
 
-  /** The end of this one is not yet its settling: `settled` says when. */
+  /**
+   * Declares that the owner of `request` calls `resolve` itself. The mirror's flushes need this
+   * because they may handle their errors some time after they complete.
+   */
   requireExplicitResolve(request: DmIoRequest): void {
     this.explicitlyResolved.push(request);
   }
 
+  /** Records that `request`, a FLUSH or FUA write, has failed on `leg`. */
   add(request: DmIoRequest, leg: Leg): void {
     request.completionHook = this;
     this.failures.push({ request, leg });
     leg.pendingFlushErrors += 1;
   }
 
-  /** The request ends now: whoever sent it settles, before anything else happens, what that means. */
+  /**
+   * Called just before the completion callback of a failed request. The failure counts as resolved,
+   * because that callback handles the error before anything else runs.
+   */
   beforeComplete(request: DmIoRequest): void {
     if (!this.explicitlyResolved.includes(request)) this.resolve(request);
   }
 
+  /**
+   * Removes the failures of `request`, and schedules `complete` to resume the waiting reads and
+   * flushes.
+   */
   resolve(request: DmIoRequest): void {
     if (this.isEmpty) return;
     this.failures = this.failures.filter((failure) => {
@@ -75,7 +101,11 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     this.loop.defer(this);
   }
 
-  /** A bio has ended well at the leg. False: it ends again when the leg is settled. */
+  /**
+   * Applies the rules above to a bio that succeeded on `leg`, which may change its result to EIO.
+   * Returns true if the bio may complete now, or false if it has been deferred. `mayDefer` is false
+   * while requests wait for the bio pool.
+   */
   mayEnd(leg: Leg, bio: Bio, mayDefer: boolean): boolean {
     if (leg.pendingFlushErrors === 0) return true;
     if (bio.op === REQ_OP.READ && mayDefer) {
@@ -86,7 +116,10 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     return true;
   }
 
-  /** False: there is none. Else `waiter` is told from the loop, when the set has acted on all. */
+  /**
+   * Returns false if a completed flush may proceed immediately. Otherwise returns true, and calls
+   * the waiter from the event loop once no failed request is in flight.
+   */
   wait(waiter: FlushErrorWaiter): boolean {
     if (!this.hasRequestInFlight && this.waiters.length === 0) return false;
     this.waiters.push(waiter);
@@ -98,6 +131,11 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     return this.failures.some(({ request }) => request.inFlight);
   }
 
+  /**
+   * Runs from the event loop. Completes the deferred reads again, which defers them once more if
+   * their leg still has an unhandled failure. Then resumes the waiting flushes, unless a failed
+   * request is still in flight.
+   */
   complete(): void {
     const { deferredReads } = this;
     this.deferredReads = [];
@@ -108,7 +146,8 @@ export class PendingFlushErrors implements CompletionHook, Completion {
     if (this.hasRequestInFlight) return;
     const { waiters } = this;
     this.waiters = [];
-    // What one flush has lost another may have called durable, whoever ended first.
+    // Handle all errors first, because one flush may have lost data that another is about to report
+    // as durable.
     for (const waiter of waiters) waiter.handleErrors();
     for (const waiter of waiters) waiter.finish();
   }

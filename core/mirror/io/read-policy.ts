@@ -1,12 +1,18 @@
+// Selects the leg of a RAID 1 mirror that serves a read.
+
 import type { Leg } from '../legs/leg.ts';
 import type { ReadPolicy } from '../options.ts';
 
-/** Where round-robin stands. */
+/** The position in the leg list at which the round-robin policy starts its next search. */
 export class RoundRobinCursor {
   next = 0;
 }
 
-/** A leg that is good for the regions first..last and not in `tried`, as the policy says; or null. */
+/**
+ * Returns the best leg that has a current copy of the regions `first` to `last` (inclusive), or
+ * null if there is none. `tried` is indexed by slot number, and legs with a nonzero entry are
+ * skipped. The round-robin policy advances `cursor` past the selected leg.
+ */
 export function selectReadLeg(
   legs: readonly Leg[],
   policy: ReadPolicy,
@@ -30,8 +36,13 @@ export function selectReadLeg(
 }
 
 /**
- * An unsettled leg, whose answer would have to wait, is never better than one that is not; then, a
- * write-mostly leg; then, a slow one. Among equals the policy decides.
+ * Returns true if `leg` is preferable to `best`. The criteria, in order of priority, are:
+ *
+ * 1. A leg without an unhandled flush error wins, because reads from a leg with such an error are
+ *    deferred.
+ * 2. A leg that is not write-mostly wins.
+ * 3. A leg that is not marked as slow wins.
+ * 4. The policy decides.
  */
 function isBetter(leg: Leg, best: Leg, policy: ReadPolicy): boolean {
   if (leg.pendingFlushErrors > 0 !== best.pendingFlushErrors > 0)
@@ -42,7 +53,7 @@ function isBetter(leg: Leg, best: Leg, policy: ReadPolicy): boolean {
     case 'least-pending':
       return leg.pendingReads < best.pendingReads;
     case 'round-robin':
-      // The first in turn.
+      // Keep the first suitable leg after the cursor.
       return false;
     case 'prefer':
       if (leg.slot === policy.leg || best.slot === policy.leg) return leg.slot === policy.leg;

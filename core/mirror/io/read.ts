@@ -1,3 +1,20 @@
+/*
+ * The read path of a RAID 1 mirror.
+ *
+ * A read goes through these steps:
+ *
+ * 1. Take a shared range lock. The lock excludes writes, so that one read cannot see a new write on
+ *    one leg while a later read misses it on another leg (invariant I2: reads never go back in
+ *    time).
+ * 2. If a region (the range of one bitmap entry) is inconsistent, which means that the in-sync legs
+ *    may differ there, wait until that region has been resynced.
+ * 3. Read from a leg with a current copy, and verify the checksums if that is enabled.
+ * 4. After an error, try the next leg. When all legs have failed, continue in smaller chunks, down
+ *    to one logical block, because different legs may be able to read different parts.
+ * 5. If an in-sync leg has just been marked as failed, wait for the superblock update that records
+ *    this. Then complete the bio.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
@@ -10,16 +27,7 @@ import { MAX_LEGS, type Leg } from '../legs/leg.ts';
 import type { Mirror, ChecksumWaiter } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS, CHECKSUMS_NOT_LOADED } from '../checksums/block-checksum.ts';
 
-/**
- * One read on its way.
- *
- *   claim the range, shared -> regions in doubt are settled first -> one leg that is good for the
- *   range -> error: the next leg; none left: a shorter piece, down to a block -> the record of who
- *   is in sync is durable -> end
- *
- * The claim keeps writes to the range out meanwhile, so that a read never sees one leg with a write
- * and a later read another leg without it (I2).
- */
+/** The state of one client read. Instances are pooled and reused. */
 export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, ChecksumWaiter {
   requiredVersion = 0;
   firstRegion = 0;
@@ -29,20 +37,22 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
   private readonly mirror: Mirror;
   private bio: Bio | null = null;
   private leg: Leg | null = null;
-  /** How far the leg's word went when it was asked. */
+  /**
+   * The leg's trust level for the current chunk when the chunk was submitted (`Leg.getTrustLevel`).
+   */
   private trustAtSubmit = 0;
-  /** One flag a slot: that leg failed this piece already. */
+  /** Indexed by slot number: 1 if that leg has already failed to read the current chunk. */
   private readonly tried: Uint8Array;
   private hasTried = false;
   private doneSectors = 0;
-  /** Sectors of the piece under way. */
+  /** The length of the current chunk. */
   private chunkSectors = 0;
-  /** Longest piece to try: it shrinks where no leg can read a longer one. */
+  /** The maximum length of the next chunk, which shrinks when no leg can read a longer one. */
   private maxChunkSectors = 0;
   private error = 0;
-  /** It has shown a piece that waits for checksums. */
+  /** The leg that returned the current chunk, while that chunk waits for its checksums to load. */
   private unverifiedLeg: Leg | null = null;
-  /** Some piece was shorter than what has a checksum. */
+  /** True if some chunk was shorter than a checksum block, and therefore could not be verified. */
   private hasPartialBlocks = false;
 
   constructor(mirror: Mirror) {
@@ -54,6 +64,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.request.op = REQ_OP.READ;
   }
 
+  /** Starts the read. The bio always completes asynchronously. */
   start(bio: Bio): void {
     assert(this.bio === null, 'started a mirror read that is already in use');
     this.bio = bio;
@@ -66,6 +77,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
   }
 
+  /** Discards all progress, so that the read starts again from its first sector. */
   private rewind(bio: Bio): void {
     this.doneSectors = 0;
     this.maxChunkSectors = bio.sectors;
@@ -74,15 +86,19 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.resetTried();
   }
 
-  /** `fill` leaves compiled code, and nearly no read has anything to forget. */
+  /** Clears `tried`. The common case skips `fill`, because that call leaves JIT-compiled code. */
   private resetTried(): void {
     if (this.hasTried) this.tried.fill(0);
     this.hasTried = false;
   }
 
+  /**
+   * Continues once the range lock is held: waits for a resync if necessary, and otherwise submits
+   * the first chunk.
+   */
   onRangeGranted(): void {
     if (this.mirror.inconsistent.anyInRange(this.firstRegion, this.lastRegion)) {
-      // A settling copy needs the range for itself; `settled` comes back here.
+      // The resync needs an exclusive lock on the range. `onResynced` takes the lock again.
       this.mirror.rangeLock.release(this.lockRequest);
       this.mirror.resync.resyncOnDemand(this);
     } else if (!this.submitChunk()) {
@@ -90,14 +106,17 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     }
   }
 
-  /** From the resync: no region of the range is in doubt any more, or (errno) one cannot be settled. */
+  /**
+   * Called by the resync with 0 when the range is consistent, or with an errno if a region cannot
+   * be resynced.
+   */
   onResynced(errno: number): void {
     this.error = errno;
     if (errno !== 0) this.completeDeferred();
     else if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
   }
 
-  /** Sends the next piece. False: no leg can answer, `error` says why. */
+  /** Submits the next chunk. Returns false, with `error` set, if no leg can read it. */
   private submitChunk(): boolean {
     const bio = this.bio;
     assert(bio !== null, 'a mirror read without a bio');
@@ -125,7 +144,11 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     return true;
   }
 
-  /** Chooses the leg and the length of the next piece; null: not even a block can be read. */
+  /**
+   * Returns the leg for the next chunk and sets `chunkSectors`. If no untried leg can serve the
+   * chunk, the chunk is cut at the region boundary or halved, and all legs become eligible again.
+   * Returns null if not even one block can be read.
+   */
   private planChunk(sector: number, remainingSectors: number): Leg | null {
     const mirror = this.mirror;
     for (;;) {
@@ -133,7 +156,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
         remainingSectors < this.maxChunkSectors ? remainingSectors : this.maxChunkSectors;
       const first = mirror.sectorToRegion(sector);
       const last = mirror.sectorToRegion(sector + this.chunkSectors - 1);
-      // A member whose bit is set holds the truth too, but failed to read some of the region.
+      // An out-of-sync bit on an in-sync leg records a read error, so the rest of that region is
+      // still correct.
       const leg =
         mirror.chooseReadLeg(first, last, this.tried) ??
         (first === last ? mirror.chooseFallbackLeg(this.tried) : null);
@@ -145,6 +169,10 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     }
   }
 
+  /**
+   * Called when the leg has completed the current chunk, or when the chunk was abandoned as
+   * overdue.
+   */
   dmIoDone(request: DmIoRequest): void {
     const leg = this.leg;
     const bio = this.bio;
@@ -153,7 +181,8 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     leg.finishIo();
     this.leg = null;
     if (request.hasAbandonedIo) {
-      // The client's memory may be written any time: who owns it asks again with other memory.
+      // The leg may still write into the client's buffer, so the submitter has to retry with a
+      // different buffer.
       this.error = ERRNO.ETIMEDOUT;
       this.completeInline();
       return;
@@ -161,11 +190,17 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     this.onChunkRead(leg, request.errorBits.isEmpty ? ERRNO.OK : request.regions[0]!.error);
   }
 
+  /**
+   * Handles the result of a chunk, and then submits the next chunk or completes the read. A
+   * checksum mismatch counts as the read error EILSEQ. If the leg's trust level dropped while the
+   * chunk was in flight, the data may be stale and the chunk is read again.
+   */
   private onChunkRead(leg: Leg, errno: number): void {
     const { bio } = this;
     assert(bio !== null, 'a partial read has no bio');
     if (this.mirror.inconsistent.anyInRange(this.firstRegion, this.lastRegion)) {
-      // Since it was asked: another leg may say something else.
+      // The range became inconsistent during the read, so another leg might return different data.
+      // Start again.
       this.rewind(bio);
       this.onRangeGranted();
       return;
@@ -221,7 +256,10 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     else this.verifyPartialBlocks(bio);
   }
 
-  /** Of a block that came in parts, as no leg could read all of it, only the whole can be checked. */
+  /**
+   * Verifies the whole buffer if a checksum block was assembled from several smaller chunks, and
+   * completes the read.
+   */
   private verifyPartialBlocks(bio: Bio): void {
     const verifier =
       this.hasPartialBlocks && this.error === ERRNO.OK ? this.mirror.readVerifier : null;
@@ -242,25 +280,35 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     );
   }
 
+  /**
+   * Like `completeDeferred`, but completes the bio directly. Only for callbacks that the event loop
+   * invoked.
+   */
   private completeInline(): void {
     if (this.mirror.updateQueue.blocksReads) this.mirror.updateQueue.wait(this);
     else this.release().complete();
   }
 
   /**
-   * From any context; dmIoDone, which the loop calls, completes the bio itself. What was read depends
-   * on who is in sync, so that must be durable: a crash must find the same answer (I6).
+   * Completes the bio through the event loop, which is safe from any context. The data depends on
+   * which legs are in sync, so the read first waits until a change of those states is durable. A
+   * read after a crash then returns the same data (invariant I6).
    */
   private completeDeferred(): void {
     if (this.mirror.updateQueue.blocksReads) this.mirror.updateQueue.wait(this);
     else this.mirror.loop.defer(this.release());
   }
 
+  /** Completes the read after the superblock update for which it waited has committed or failed. */
   onCommitted(errno: number): void {
     if (errno !== 0) this.error = errno;
     this.mirror.loop.defer(this.release());
   }
 
+  /**
+   * Releases the range lock, returns this object to the pool, and returns the bio with its result
+   * set.
+   */
   private release(): Bio {
     const bio = this.bio;
     assert(bio !== null, 'a mirror read completed twice');

@@ -1,16 +1,21 @@
+// Limits the number of client reads or writes that a mirror processes at the same time.
+
 import { Pool } from '../../base/pool.ts';
 import { Ring } from '../../base/ring.ts';
 import type { Bio } from '../../block/bio.ts';
 
-/** What carries a bio of a client through the set. */
+/** A reusable object that carries one client bio through the mirror. */
 export interface PooledRequest {
   start(bio: Bio): void;
 }
 
 /**
- * Records of requests of one kind, reads or writes. With 4096 connections clients may have a million under
- * way, when a leg does not answer; those beyond `limit` wait, in order of arrival. One record is enough for
- * everything to end, for no request waits for one that has none.
+ * A pool of at most `limit` request objects of one kind. Further bios wait in arrival order. The
+ * limit matters when a leg stops responding, because 4096 connections can have a million requests
+ * outstanding.
+ *
+ * The pool cannot deadlock, even with a single object, because a started request never waits for a
+ * queued bio.
  */
 export class RequestPool<T extends PooledRequest> {
   private readonly pool: Pool<T>;
@@ -21,24 +26,29 @@ export class RequestPool<T extends PooledRequest> {
     this.pool = new Pool(16, limit, create);
   }
 
-  /** Bios that have not ended. */
+  /** The number of bios that are in progress or queued. */
   get inUse(): number {
     return this.pool.inUse + this.queuedBios.length;
   }
 
+  /** Starts the bio, or queues it if all request objects are in use. */
   submit(bio: Bio): void {
     const request = this.pool.get();
     if (request === undefined) this.queuedBios.push(bio);
     else request.start(bio);
   }
 
-  /** The record's request is over. */
+  /** Returns a finished request object to the pool, and starts queued bios. */
   release(request: T): void {
     this.pool.put(request);
     if (this.queuedBios.length > 0 && !this.isStarting) this.startQueued();
   }
 
-  /** A loop: a read that no leg can answer is over before `start` comes back. */
+  /**
+   * Starts queued bios while request objects are available. A request can call `release` from
+   * within `start`, for example a read that no leg can serve, so `isStarting` prevents unbounded
+   * recursion.
+   */
   private startQueued(): void {
     this.isStarting = true;
     while (this.queuedBios.length > 0) {

@@ -1,3 +1,12 @@
+/*
+ * Decides what happens when a write to a RAID 1 mirror fails on some or all legs.
+ *
+ * A write is one dm-io request with an entry in `request.regions` and an error bit for each leg. In
+ * contrast, `firstRegion` and `lastRegion` refer to the mirror's regions, the ranges that its
+ * bitmaps track. An inconsistent region is one in which the in-sync legs may differ; it is resynced
+ * before it is read.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import { isWriteOnlyEnospc } from '../../block/limits.ts';
 import { REQ_FLAG, REQ_OP } from '../../block/op.ts';
@@ -6,37 +15,33 @@ import type { Leg } from '../legs/leg.ts';
 import { handleLostWrites } from './writeback-errors.ts';
 import type { Mirror } from '../state.ts';
 
-/** A write that all legs have ended. */
+/** A write that has completed, successfully or not, on all legs. */
 interface CompletedWrite {
   readonly request: DmIoRequest;
-  /** Leg of each region of the request. */
+  /** The leg for each entry of `request.regions`. */
   readonly targetLegs: readonly Leg[];
   readonly firstRegion: number;
   readonly lastRegion: number;
 }
 
 /**
- * What a write's error bits mean. Returns what the client is told: 0 or an errno.
+ * Updates the leg states and bitmaps for a write with errors, and returns the result for the
+ * client: 0 or an errno.
  *
- * | on a member it   | a leg answered       | then                                                    |
- * |------------------|----------------------|---------------------------------------------------------|
- * | worked           | an error             | the leg is failed, or is filled again if only it can    |
- * |                  |                      | read some region (I10); the client sees success         |
- * | any              | EOPNOTSUPP           | the range is in doubt: some legs did it, some did not   |
- * | is not supported | EOPNOTSUPP only      | EOPNOTSUPP; no leg changed, none is marked              |
- * | is not supported | an error             | the leg is failed: the member holds all but the range   |
- * | failed on all    | errors               | no leg is failed (the last copy never is); the range is |
- * |                  |                      | in doubt, and the client sees the error                 |
- * | failed on all    | errors, one with FUA | and what was not flushed yet may be lost (writeback-errors.ts),   |
- * |                  | not for lack of room | for the error may be that of a sync                     |
- *
- * A member that does not know the operation was given nothing, so it has lost nothing either, whatever
- * the FUA of the others has come to. EOPNOTSUPP of a WRITE_ZEROES goes up even when some leg did it: the
- * caller writes zeros instead, to all legs alike. A DISCARD is a hint, there the client sees success.
+ * - If every leg returned EOPNOTSUPP, no data has changed, and the client receives EOPNOTSUPP.
+ * - If an in-sync leg is intact, the legs with real errors are marked as failed and the client sees
+ *   success. A failing leg with the only readable copy of some region is kept and resynced instead
+ *   (invariant I10). A leg that returned EOPNOTSUPP counts as intact, because it did nothing and so
+ *   cannot have lost anything.
+ * - If the write failed on every in-sync leg, no leg is marked as failed, because the last copy
+ *   must stay. The range becomes inconsistent and the client receives the error.
+ * - If only some legs returned EOPNOTSUPP, the range also becomes inconsistent, and the result
+ *   depends on the operation instead. WRITE_ZEROES returns EOPNOTSUPP, so that the caller writes
+ *   explicit zeros to all legs. DISCARD succeeds, because it is only a hint.
  */
 export function handleWriteErrors(mirror: Mirror, write: CompletedWrite): number {
   const { request } = write;
-  // Some member did it, or does not know it: it holds what it held.
+  // True if some in-sync leg either completed the write or rejected it as unsupported.
   let hasIntactInSyncLeg = false;
   let unsupportedCount = 0;
   for (let i = 0; i < request.regionCount; i += 1) {
@@ -58,6 +63,10 @@ export function handleWriteErrors(mirror: Mirror, write: CompletedWrite): number
   return hasIntactInSyncLeg ? 0 : errno;
 }
 
+/**
+ * Marks the range as out of sync on each leg with a real error, and lets the leg error handler
+ * decide whether that leg is marked as failed. At least one in-sync leg is intact.
+ */
 function handlePartialFailure(mirror: Mirror, write: CompletedWrite): void {
   const { request } = write;
   const regions = { first: write.firstRegion, last: write.lastRegion };
@@ -75,7 +84,10 @@ function handlePartialFailure(mirror: Mirror, write: CompletedWrite): void {
   }
 }
 
-/** Every member failed: the range may hold anything on any of them, and the client will be told so. */
+/**
+ * Handles a write that failed on every in-sync leg, which leaves the content of the range undefined
+ * on each of them.
+ */
 function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
   const { request } = write;
   const isOutOfSpace = failedOnlyForNoSpace(request, write.targetLegs);
@@ -85,7 +97,8 @@ function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
     write.targetLegs[i]?.recordError('write', request.regions[i]?.error ?? ERRNO.EIO);
   }
   mirror.markInconsistent(write.firstRegion, write.lastRegion);
-  // The error may be that of a sync, and then it is not only about this range (D8).
+  // The error of a FUA write may come from its flush, which puts all unflushed writes at risk
+  // (invariant D8, writeback-errors.ts). A lack of space affects only this write.
   if ((request.flags & REQ_FLAG.FUA) !== 0 && !isOutOfSpace) {
     for (let i = 0; i < request.regionCount; i += 1) {
       const leg = write.targetLegs[i];
@@ -97,7 +110,10 @@ function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
   mirror.resync.kick();
 }
 
-/** Whoever of these legs has failed its region of the request had no room for it. */
+/**
+ * Returns true if every error of the request is an ENOSPC that cannot have affected earlier writes.
+ * `legs` holds the leg for each entry of `request.regions`.
+ */
 export function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[]): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
     const errno = request.regions[i]?.error ?? ERRNO.EIO;
@@ -107,7 +123,7 @@ export function failedOnlyForNoSpace(request: DmIoRequest, legs: readonly Leg[])
   return true;
 }
 
-/** Some leg does not know the operation. */
+/** Returns true if at least one leg failed the request with EOPNOTSUPP. */
 export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
   for (let i = 0; i < request.regionCount; i += 1) {
     if (request.errorBits.test(i) && request.regions[i]?.error === ERRNO.EOPNOTSUPP) return true;
@@ -115,11 +131,15 @@ export function isUnsupportedByAnyLeg(request: DmIoRequest): boolean {
   return false;
 }
 
-/** The leg has refused a WRITE_ZEROES, and lost nothing by it: zeros as bytes may do. */
+/**
+ * Returns true if a WRITE_ZEROES that failed with `errno` lost no data on the leg, so that a plain
+ * write of zeros is worth trying.
+ */
 export function canRetryAsPlainWrite(leg: Leg, errno: number): boolean {
   return errno === ERRNO.EOPNOTSUPP || isWriteOnlyEnospc(leg.device?.limits, errno);
 }
 
+/** Returns the errno of the first in-sync leg that failed, or EIO if there is none. */
 function getInSyncLegErrno(write: CompletedWrite): number {
   for (let i = 0; i < write.request.regionCount; i += 1) {
     if (!write.request.errorBits.test(i)) continue;

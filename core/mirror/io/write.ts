@@ -1,3 +1,20 @@
+/*
+ * The write path of a RAID 1 mirror, for WRITE, WRITE_ZEROES and DISCARD.
+ *
+ * A write goes through these steps:
+ *
+ * 1. Take an exclusive range lock. The lock is held until completion, so that no other request can
+ *    observe the legs while they differ.
+ * 2. Durably mark the mirror as dirty in the superblock, and the affected regions (the ranges that
+ *    the bitmaps track) as dirty in the write-intent bitmap.
+ * 3. Submit one dm-io request to all active (in-sync or resyncing) legs. On the other legs, mark
+ *    the regions as out of sync.
+ * 4. Handle the errors of individual legs, which usually marks those legs as failed
+ *    (write-errors.ts).
+ * 5. Wait until any change of the leg states is durable, so that a leg that missed the write is not
+ *    trusted after a crash (invariant D2). Then complete the bio.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { MAX_REGIONS } from '../../base/error-bits.ts';
@@ -11,28 +28,24 @@ import type { Leg } from '../legs/leg.ts';
 import type { DirtyBitWaiter, Mirror } from '../state.ts';
 import { handleWriteErrors } from './write-errors.ts';
 
-/**
- * One write on its way: WRITE, WRITE_ZEROES or DISCARD.
- *
- *   claim the range -> the set and its regions are marked dirty, durably -> classify the legs -> one dm-io request to
- *   all active legs -> error bits: fail legs, set region bits -> their record is durable -> end
- *
- * The claim is held to the end, so no read and no other write sees the legs differ.
- */
+/** The state of one client write. Instances are pooled and reused. */
 export class MirrorWrite
   implements RangeLockOwner, DmIoOwner, CommitWaiter, DirtyBitWaiter, Completion
 {
   requiredVersion = 0;
   readonly lockRequest = new RangeLockRequest();
   readonly request = new DmIoRequest();
-  /** Leg of each region of the request. */
+  /** The leg for each entry of `request.regions`. */
   readonly targetLegs: Leg[] = new Array<Leg>(MAX_REGIONS);
   firstRegion = 0;
   lastRegion = 0;
   private readonly mirror: Mirror;
   private bio: Bio | null = null;
   private isSubmitted = false;
-  /** The last loss of the set when it was issued. */
+  /**
+   * The value of `WritebackErrors.serial` at submission. The value changes whenever a flush fails
+   * on all in-sync legs.
+   */
   private errorSerialAtSubmit = 0;
   private error = 0;
 
@@ -43,6 +56,7 @@ export class MirrorWrite
     this.request.owner = this;
   }
 
+  /** Starts the write. The bio always completes asynchronously. */
   start(bio: Bio): void {
     assert(this.bio === null, 'started a mirror write that is already in use');
     this.bio = bio;
@@ -56,6 +70,10 @@ export class MirrorWrite
     if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
   }
 
+  /**
+   * Submits the write if both the superblock and the bitmap are marked as dirty. Otherwise waits
+   * for the missing step, after which this method runs again. The range lock must be held.
+   */
   onRangeGranted(): void {
     if (!this.mirror.ensureMarkedDirty()) this.mirror.updateQueue.wait(this);
     else if (this.mirror.dirtyLog.dirtyState.tryBeginWrite(this.firstRegion, this.lastRegion))
@@ -63,12 +81,17 @@ export class MirrorWrite
     else this.mirror.dirtyLog.markDirty(this);
   }
 
-  /** From the region log: the regions are dirty in it, or (errno) nobody knows. */
+  /**
+   * Called by the write-intent bitmap with 0 when the regions are durably dirty, or with an errno.
+   */
   onMarkedDirty(errno: number): void {
     if (errno !== 0) this.completeDeferred(errno);
     else this.onRangeGranted();
   }
 
+  /**
+   * Continues after the superblock update for which the write waited, in either step 2 or step 5.
+   */
   onCommitted(errno: number): void {
     if (errno !== 0) this.completeDeferred(errno);
     else if (this.isSubmitted) this.completeDeferred(this.error);
@@ -79,7 +102,8 @@ export class MirrorWrite
     const bio = this.bio;
     assert(bio !== null && !this.isSubmitted, 'a mirror write was issued twice');
     this.isSubmitted = true;
-    // While it waited a leg may have come that does not answer what was discarded with zeros.
+    // While the write was waiting, a leg may have been added that does not read zeros after a
+    // discard.
     if (this.mirror.isNoopDiscard(bio)) {
       this.completeDeferred(ERRNO.OK);
       return;
@@ -111,6 +135,7 @@ export class MirrorWrite
     this.mirror.checksums?.onWrite(bio);
   }
 
+  /** Called when the write has completed on all legs. Performs steps 4 and 5. */
   dmIoDone(request: DmIoRequest): void {
     if (!request.errorBits.isEmpty) this.error = handleWriteErrors(this.mirror, this);
     if (this.error === 0) this.mirror.clearBroken();
@@ -122,7 +147,7 @@ export class MirrorWrite
     this.markEjectedLegsOutOfSync();
     this.finishLegIo();
     const isFua = (request.flags & REQ_FLAG.FUA) !== 0;
-    // A write that failed, with FUA or not, may have left a part of it in a cache.
+    // A failed write may have left partial data in a volatile cache, even with FUA.
     const isDurable = isFua && request.errorBits.isEmpty;
     if (!isDurable) {
       this.mirror.markUnflushed(this.firstRegion, this.lastRegion);
@@ -133,7 +158,8 @@ export class MirrorWrite
       this.error === 0 &&
       this.mirror.writebackErrors.serial !== this.errorSerialAtSubmit
     ) {
-      // The flush that failed meanwhile may have lost it from under its own, which then went well (D8).
+      // A flush failed on all in-sync legs during this write. That failure may have dropped the
+      // data before the write's own flush ran and succeeded (invariant D8).
       this.error = this.mirror.writebackErrors.errno;
     }
     const { updateQueue } = this.mirror;
@@ -142,19 +168,24 @@ export class MirrorWrite
   }
 
   /**
-   * Of a write with FUA: it is durable itself; what its client wrote before may not be. Asked when the
-   * client hears of it, and no sooner: a FLUSH that ends before is the one to say so.
+   * Returns the errno for a FUA write. The write itself may be durable, but a failed flush may have
+   * lost earlier writes, and each connection must receive that error once. Call this at completion,
+   * so that a FLUSH that completes first reports the error instead.
    */
   private applyWritebackError(bio: Bio, errno: number): number {
     const { writebackErrors } = this.mirror;
     const origin = bio.bufferRef?.origin ?? null;
     if (errno === 0) return writebackErrors.consumeError(origin);
-    // "Not supported" tells of nothing: the client writes zeros himself, and asks with his next FLUSH.
+    // EOPNOTSUPP does not tell the client about lost data. The client falls back to writing zeros,
+    // and must still receive the writeback error later.
     if (errno !== ERRNO.EOPNOTSUPP) writebackErrors.markReported(origin);
     return errno;
   }
 
-  /** A leg that left the set while we wrote may have the data, but nobody will flush it. */
+  /**
+   * Marks the range as out of sync on legs that became inactive during the write. Such a leg may
+   * have the data, but will not be flushed.
+   */
   private markEjectedLegsOutOfSync(): void {
     for (let i = 0; i < this.request.regionCount; i += 1) {
       const leg = this.targetLegs[i]!;
@@ -166,16 +197,21 @@ export class MirrorWrite
     for (let i = 0; i < this.request.regionCount; i += 1) this.targetLegs[i]!.finishIo();
   }
 
-  /** From any context; dmIoDone, which the loop calls, completes the bio itself. */
+  /** Completes the bio through the event loop, which is safe from any context. */
   private completeDeferred(errno: number): void {
     this.error = errno;
     this.mirror.loop.defer(this);
   }
 
+  /** Completes the bio immediately. Only for the event loop and the callbacks that it invokes. */
   complete(): void {
     this.release(this.error).complete();
   }
 
+  /**
+   * Releases the range lock, returns this object to the pool, and returns the bio with its result
+   * set.
+   */
   private release(errno: number): Bio {
     const bio = this.bio;
     assert(bio !== null, 'a mirror write completed twice');

@@ -1,3 +1,20 @@
+/*
+ * Handles a flush, or a FUA write, that has failed on every in-sync leg of a RAID 1 mirror.
+ *
+ * Any write that was acknowledged since the last successful flush may then be lost, and a later
+ * successful flush proves nothing (invariant D8). This holds whether a client or a background task
+ * issued the flush. No good leg is left to take over, so the mirror does two things:
+ *
+ * - The affected regions (the ranges that the bitmaps track) are recorded as lost writes. The legs
+ *   may still return this data from a cache although it is not durable. The resync reads the data
+ *   and rewrites it with FUA to all legs, including the source. Until then, every client FLUSH
+ *   fails.
+ * - Each connection that existed at the time receives the error once, from its next FLUSH or FUA
+ *   write, as with Linux's errseq_t. A later connection receives the error only if no client is
+ *   known to have received it, because that connection may belong to a client that was disconnected
+ *   before the error arrived.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import { IoOrigin, nextSerial } from '../../block/buffer-ref.ts';
 import type { Leg } from '../legs/leg.ts';
@@ -6,7 +23,7 @@ import type { SuperblockUpdateQueue } from '../superblock/update-queue.ts';
 import type { PendingWrites } from '../bitmap/pending-writes.ts';
 import type { RegionBitset } from '../bitmap/bitset.ts';
 
-/** A mirror, as far as it can lose something. */
+/** The parts of a mirror that this module uses. `Mirror` in state.ts documents them. */
 interface LostWriteContext {
   readonly legs: readonly Leg[];
   readonly inconsistent: RegionBitset;
@@ -22,33 +39,32 @@ interface LostWriteContext {
 }
 
 /**
- * Law D8 where nobody is left to take over: every member has failed a flush, or a write with FUA whose
- * errno may be that of its flush. What was acknowledged since the last good one may be gone, whoever's
- * flush it was: a client's, the cleaner's, that of a copy or of the log. Then
- *
- * - those regions are `lost` on the legs that failed: shown, but perhaps not kept. The resync writes
- *   what is shown once more, with FUA, to the source too; until then no FLUSH ends well.
- * - every client that was there is owed the errno once, by its next FLUSH or FUA (as Linux's errseq).
- *   One that came later is owed it only as long as nobody has heard of it: he may be one whose
- *   connection was cut before his errno had come.
+ * Tracks the most recent writeback error, and the connections (`IoOrigin`) to which it has been
+ * reported.
  */
 export class WritebackErrors {
   private lastErrno = 0;
   private lastSerial = 0;
-  /** One of those who were told. If he may not have heard it, nobody has. */
+  /**
+   * The connection that serves as proof of delivery. If it closes uncleanly, the error counts as
+   * undelivered again.
+   */
   private firstNotified: IoOrigin | null = null;
-  /** The record says that something is lost, or is about to. */
+  /**
+   * True if the lost-writes flag is set in the superblock, or an update that sets it has been
+   * requested.
+   */
   private isPersisted = false;
   private notified = new WeakSet<IoOrigin>();
-  /** Whoever sends bios without saying who he is. */
+  /** Stands in for the connection of bios that have none. */
   private readonly anonymousOrigin = new IoOrigin();
 
-  /** The errno of the last loss; 0: there was none. */
+  /** The errno of the most recent writeback error, or 0 if there has been none. */
   get errno(): number {
     return this.lastErrno;
   }
 
-  /** Grows with each loss. */
+  /** A number that increases with each writeback error. */
   get serial(): number {
     return this.lastSerial;
   }
@@ -57,8 +73,9 @@ export class WritebackErrors {
     return this.firstNotified !== null && !this.firstNotified.closedUncleanly;
   }
 
+  /** Records a new writeback error, which every connection has yet to receive. */
   recordError(errno: number): void {
-    // Of a write with FUA: a full leg, or a WRITE_ZEROES it does not know, is no answer to a FLUSH.
+    // A FUA write can fail with these errors, but they make no sense as the result of a FLUSH.
     const isWriteOnlyErrno = errno === ERRNO.EOPNOTSUPP || errno === ERRNO.ENOSPC;
     this.lastErrno = isWriteOnlyErrno ? ERRNO.EIO : errno;
     this.lastSerial = nextSerial();
@@ -66,14 +83,21 @@ export class WritebackErrors {
     this.notified = new WeakSet();
   }
 
-  /** Nobody is told before it is on record: the next daemon may have to see to it. */
+  /**
+   * Requests a superblock update that sets the lost-writes flag, if there are lost writes. Flushes
+   * and FUA writes wait for this update, because after a crash the next daemon has to do the
+   * rewriting.
+   */
   persistLostFlag(mirror: LostWriteContext): void {
     if (this.isPersisted || !mirror.hasLostWrites()) return;
     this.isPersisted = true;
     mirror.updateQueue.requestLostWriteUpdate();
   }
 
-  /** The resync is done. What was lost is kept: an unclean stop from now on is one like any other. */
+  /**
+   * Requests a superblock update that clears the lost-writes flag, once the resync has rewritten
+   * all lost writes. If the update fails, the resync retries it later.
+   */
   clearLostFlag(mirror: LostWriteContext): void {
     if (!this.isPersisted || mirror.hasLostWrites()) return;
     this.isPersisted = false;
@@ -85,14 +109,20 @@ export class WritebackErrors {
     mirror.updateQueue.requestBackgroundUpdate({ requiredVersion: 0, onCommitted });
   }
 
-  /** The client's FLUSH or FUA has failed, whatever the reason: it has been told. */
+  /**
+   * Records that a FLUSH or FUA write of this connection has failed. Whatever the cause, that
+   * counts as reporting the error.
+   */
   markReported(origin: IoOrigin | null): void {
     const recipient = origin ?? this.anonymousOrigin;
     if (!this.isDelivered) this.firstNotified = recipient;
     this.notified.add(recipient);
   }
 
-  /** The client's FLUSH or FUA went well. What it is to be told all the same: an errno, or 0. */
+  /**
+   * Returns the errno that an otherwise successful FLUSH or FUA write of this connection must
+   * report, or 0. Each connection receives an error at most once.
+   */
   consumeError(origin: IoOrigin | null): number {
     if (this.lastErrno === 0 || this.notified.has(origin ?? this.anonymousOrigin)) return 0;
     const connectedAfterError = origin !== null && origin.createdSerial > this.lastSerial;
@@ -102,7 +132,10 @@ export class WritebackErrors {
   }
 }
 
-/** Every member has failed to make durable what it was given. */
+/**
+ * Handles a flush or FUA write that failed on every in-sync leg: records the lost writes, persists
+ * that fact, and starts the resync that rewrites them.
+ */
 export function handleLostWrites(mirror: LostWriteContext, errno: number): void {
   markLostWrites(mirror, errno);
   mirror.checksums?.handleFailedSync();
@@ -112,9 +145,14 @@ export function handleLostWrites(mirror: LostWriteContext, errno: number): void 
 }
 
 /**
- * What may be gone, now or since an earlier run. That is also what is in doubt: nobody has flushed it
- * since. A leg that is being filled and has not failed is the better copy of what it lacks nothing of:
- * the last member is written from it.
+ * Marks all regions that may have lost writes on the in-sync legs, and records `errno` for the
+ * clients. These are the regions that are unflushed or being written, and the inconsistent regions,
+ * which may hold unflushed data from before a crash.
+ *
+ * With a single in-sync leg, a resyncing leg holds the better copy of any such region that is not
+ * out of sync there, so the in-sync leg is rewritten from the resyncing leg. With several in-sync
+ * legs, each may have lost different data, so the regions become inconsistent, and out of sync on
+ * the resyncing legs.
  */
 export function markLostWrites(mirror: LostWriteContext, errno: number): void {
   const { legs, unflushed, flushingRegions, inconsistent, pendingWrites } = mirror;
@@ -125,7 +163,8 @@ export function markLostWrites(mirror: LostWriteContext, errno: number): void {
     lostWrites.addAll(inconsistent);
     pendingWrites.addRegionsTo(lostWrites);
   }
-  // Marks may mean more from now on than what cannot be read.
+  // The bad block list asserts that out-of-sync bits stand only for unreadable blocks, which may no
+  // longer be true.
   mirror.badBlocks.clearAll();
   const [firstInSync] = inSyncLegs;
   if (inSyncLegs.length === 1 && firstInSync !== undefined) {
