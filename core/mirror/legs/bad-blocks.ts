@@ -1,11 +1,18 @@
+// The in-memory list of blocks that no leg of a RAID 1 mirror could read during a resync.
+
 /**
- * Regions that were copied but for blocks that no leg could read. Members that are marked there lack nothing that
- * another has, so no leg is the last copy of one. That stands until such a block is read after all.
+ * Tracks the regions (the ranges that the mirror's bitmaps track) that the resync copied
+ * completely, except for blocks that no leg could read.
+ *
+ * An in-sync leg keeps its out-of-sync bit for such a region, but is not missing anything that
+ * another leg could supply. No leg therefore counts as the last copy of the region (last-copy.ts).
+ * The entry is dropped if one of the blocks turns out to be readable after all.
  */
 export class BadBlocks {
-  /** By region: the first sectors of the blocks. */
+  /** Maps a region number to the first sector of each unreadable block in that region. */
   private readonly blocksByRegion = new Map<number, readonly number[]>();
 
+  /** The number of regions that contain bad blocks. */
   get count(): number {
     return this.blocksByRegion.size;
   }
@@ -14,11 +21,12 @@ export class BadBlocks {
     return this.blocksByRegion.has(region);
   }
 
+  /** Replaces the region's bad blocks, each of which is given by its first sector. */
   set(region: number, blocks: readonly number[]): void {
     this.blocksByRegion.set(region, blocks);
   }
 
-  /** Takes regions first..last out, both included. */
+  /** Removes the entries of the regions `first` to `last`, inclusive. */
   clearRange(first: number, last: number): void {
     for (const region of this.blocksByRegion.keys()) {
       if (region >= first && region <= last) this.blocksByRegion.delete(region);
@@ -29,7 +37,11 @@ export class BadBlocks {
     this.blocksByRegion.clear();
   }
 
-  /** A leg has shown these sectors of a region. True: a block was among them that none could read. */
+  /**
+   * Handles a successful read of the given sectors. If they include the start of one of the
+   * region's bad blocks, removes the whole entry and returns true, so that the caller can retry the
+   * resync.
+   */
   clearIfRead(region: number, sector: number, sectors: number): boolean {
     const blocks = this.blocksByRegion.get(region) ?? [];
     const wasBad = blocks.some((block) => block >= sector && block < sector + sectors);

@@ -1,3 +1,16 @@
+/*
+ * Decides what an I/O error means for a leg of a RAID 1 mirror: whether the leg is ejected (marked
+ * as failed), and which of its regions need a resync.
+ *
+ * A write error, a flush error or a timeout normally ejects the leg, whereas a read error is
+ * repaired by rewriting the region from another leg. The last in-sync leg is never ejected, and
+ * neither is a leg with the only readable copy of some region (invariant I10).
+ *
+ * A region is the range that one bitmap entry covers. An active leg is in sync or resyncing. A
+ * truncated leg has turned out to be too small, or to be a different NBD export than before, so
+ * none of its content can be trusted.
+ */
+
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { isWriteOnlyEnospc } from '../../block/limits.ts';
 import { ioErrorReason, isTruncatedErrno, type Leg, type LegErrorKind } from './leg.ts';
@@ -6,11 +19,11 @@ import { handleLostWrites } from '../io/writeback-errors.ts';
 import type { Mirror, WriteFault } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
-/** As md: more read errors than this within an hour fail the leg. */
+/** A leg is ejected if it has more read errors than this within an hour. md uses the same limit. */
 const MAX_READ_ERRORS_PER_HOUR = 20;
 const HOUR_MS = 3_600_000;
 
-/** What an error of a leg means for the leg: whether it stays, and what it lacks from then on. */
+/** Applies the error policy to the legs of one mirror. */
 export class LegErrorHandler {
   private readonly mirror: Mirror;
 
@@ -19,9 +32,9 @@ export class LegErrorHandler {
   }
 
   /**
-   * Counts an error and puts the leg out of the set, unless it is the last member: then it may have
-   * lost what it was given since its last good flush, as these are errors of writes with FUA. Not for
-   * lack of room: that is no error of a sync.
+   * Counts the error of a flush or FUA write and ejects the leg. Returns false if the leg stays
+   * because it is the last in-sync leg. In that case its unflushed writes are treated as lost
+   * (io/writeback-errors.ts), unless the error was only a lack of space.
    */
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
     leg.recordError(kind, errno);
@@ -31,9 +44,11 @@ export class LegErrorHandler {
   }
 
   /**
-   * The leg could not be given data. As `failLeg`, but it stays where nobody else can read some region (I10), unless it
-   * does not hold what it was given: as one that is being filled it gets every write, and is read where it lacks
-   * nothing. False: it stays.
+   * Handles a failed write or flush on an active leg. Returns true if the leg was ejected.
+   *
+   * A leg with the only readable copy of some region is kept as a resyncing leg, so that it still
+   * receives writes and serves the regions that are current on it. A truncated leg is ejected even
+   * then, if the mirror has another intact leg.
    */
   handleWriteError(leg: Leg, { kind, errno, mayBeFlushError, regions }: WriteFault): boolean {
     const { mirror } = this;
@@ -42,7 +57,8 @@ export class LegErrorHandler {
     );
     if (!hasOtherInSyncLeg) {
       if (mayBeFlushError || leg.state !== 'in-sync') return this.failLeg(leg, kind, errno);
-      // Nothing is lost with what a copy was to put there.
+      // A failed write without FUA, such as a resync copy, does not endanger earlier writes on the
+      // last in-sync leg.
       leg.recordError(kind, errno);
       return false;
     }
@@ -52,7 +68,7 @@ export class LegErrorHandler {
     if (isTruncatedAndRedundant || !holdsLastCopy(mirror, leg))
       return this.failLeg(leg, kind, errno);
     leg.recordError(kind, errno);
-    // What is being written, or copied, may have been in the cache that it has lost.
+    // Writes and resync copies in progress may also have been in the cache that the leg lost.
     if (mayBeFlushError) {
       mirror.pendingWrites.addRegionsTo(leg.outOfSync);
       mirror.resync.invalidateAllCopies();
@@ -66,7 +82,10 @@ export class LegErrorHandler {
     outOfSync.addAll(this.mirror.flushingRegions);
   }
 
-  /** It does not answer. False: it is the last member, which is waited for. */
+  /**
+   * Ejects a leg that does not respond. Returns false if it is the last in-sync leg, for which the
+   * mirror keeps waiting.
+   */
   handleTimeout(leg: Leg, reason: LegReason): boolean {
     if (!this.mirror.ejectLeg(leg, reason)) return false;
     leg.recordError('timeout', ERRNO.ETIMEDOUT);
@@ -74,22 +93,28 @@ export class LegErrorHandler {
   }
 
   /**
-   * A leg could not read. With another leg good for the range it is healed by rewriting; errors in too
-   * many regions put it out. The last copy of a range is never marked (I10).
+   * Handles a failed read of the given sectors. EILSEQ stands for a checksum mismatch.
+   *
+   * If another leg has the data, the regions are scheduled for rewriting, or the leg is ejected if
+   * it has too many errors. If no other leg has the data, the regions are only noted as unreadable.
+   * They are not marked as out of sync, because that would allow the last copy to be overwritten
+   * (invariant I10).
    */
   handleReadError(leg: Leg, sector: number, sectors: number, errno: number): void {
     const { mirror } = this;
-    // Given up on: that was counted when it was.
+    // The read was abandoned when the leg was ejected, and the timeout was counted then.
     if (errno === ERRNO.ETIMEDOUT && !leg.isActive) return;
     leg.recordError('read', errno);
-    // Out of reach (`LegHeartbeat`) it holds what it held, and whoever is asked next may be just as gone.
+    // A disconnected leg has not lost data, and the other legs may be just as unreachable.
+    // `LegHeartbeat` handles it.
     if (!leg.isActive || errno === ERRNO.ENOTCONN) return;
     const first = mirror.sectorToRegion(sector);
     const last = mirror.sectorToRegion(sector + sectors - 1);
     const hasOtherCopy = mirror.legs.some(
       (candidate) => candidate !== leg && candidate.canRead(first, last),
     );
-    // What no leg can read is tried in ever shorter pieces, and again later: that is one error.
+    // An unreadable range is retried in smaller chunks, and again later. Count all those attempts
+    // as one error.
     const isNew =
       !leg.outOfSync.anyInRange(first, last) && !leg.unreadableRegions.anyInRange(first, last);
     if (isNew) {
@@ -111,7 +136,8 @@ export class LegErrorHandler {
       }
     }
     if (isTruncatedErrno(errno)) {
-      // Never rewritten where it stands: a file would grow, and show holes for all else that it has lost.
+      // Never repair a truncated leg by rewriting. The write would extend the file, and the rest of
+      // the lost data would then read as zeros without an error.
       if (this.isRedundant(leg)) mirror.ejectLeg(leg, ioErrorReason('read', errno));
       return;
     }
@@ -126,7 +152,10 @@ export class LegErrorHandler {
     else this.scheduleRewrite(leg, first, last);
   }
 
-  /** It is healed by rewriting. */
+  /**
+   * Marks the regions `first` to `last` as out of sync on the leg, so that the resync rewrites
+   * them.
+   */
   private scheduleRewrite(leg: Leg, first: number, last: number): void {
     const { mirror } = this;
     if (!leg.outOfSync.anyInRange(first, last)) mirror.badBlocks.clearRange(first, last);
@@ -134,7 +163,11 @@ export class LegErrorHandler {
     mirror.resync.kick();
   }
 
-  /** A leg has read what others could not: whose server is out of reach is not waited for. */
+  /**
+   * Ejects the unreachable legs, now that a successful read of the given sectors has shown that
+   * another leg works. An unreachable leg that may hold a last copy stays, and the range is
+   * scheduled for rewriting on it instead.
+   */
   handleUnreachableLegs(sector: number, sectors: number): void {
     const { mirror } = this;
     const first = mirror.sectorToRegion(sector);
@@ -147,7 +180,10 @@ export class LegErrorHandler {
     }
   }
 
-  /** What no leg could read is copied at once where one can again: it may be gone the next moment. */
+  /**
+   * Restarts the resync if a successful read covered a block that no leg could read before. The
+   * block is copied immediately because it may soon become unreadable again.
+   */
   retryBadBlocks(sector: number, sectors: number): void {
     const { mirror } = this;
     const last = mirror.sectorToRegion(sector + sectors - 1);
@@ -156,13 +192,16 @@ export class LegErrorHandler {
     }
   }
 
-  /** Somebody has found that the leg ends before it should, which it has not answered yet. */
+  /** Handles a truncation that was detected outside the I/O path, as if a read had revealed it. */
   handleTruncation(leg: Leg): void {
     this.markTruncated(leg);
     if (leg.isActive) this.handleReadError(leg, 0, 1, ERRNO.ENXIO);
   }
 
-  /** The leg has answered a request with what `isTruncatedErrno` tells. */
+  /**
+   * Records that the leg is truncated. An inactive leg is marked for a full resync now, and an
+   * active leg when it is ejected.
+   */
   markTruncated(leg: Leg): void {
     if (leg.isTruncated) return;
     leg.isTruncated = true;
@@ -171,13 +210,20 @@ export class LegErrorHandler {
     if (this.mirror.legs.includes(leg)) this.mirror.onLegsChanged();
   }
 
-  /** The leg has failed to flush, and stays: what it was given lately it may not keep (D8). */
+  /**
+   * Marks all unflushed regions as out of sync on a resyncing leg that stays active after a failed
+   * flush, because the leg may have lost those writes (invariant D8). Does nothing for a leg in
+   * another state.
+   */
   markUnflushedOutOfSync(leg: Leg): void {
     if (leg.state !== 'resyncing') return;
     this.addUnflushedToOutOfSync(leg);
   }
 
-  /** With the one that has just come. */
+  /**
+   * Counts a read error, and returns the number of errors in the current one-hour window, including
+   * this one.
+   */
   private countRecentReadError(leg: Leg): number {
     const nowMs = this.mirror.clock.nowMs();
     if (nowMs - leg.errorWindowStartMs > HOUR_MS) {
@@ -188,7 +234,10 @@ export class LegErrorHandler {
     return leg.recentReadErrors;
   }
 
-  /** Another member, within reach, without a region that it could not read: `leg` holds no last copy. */
+  /**
+   * Returns true if another in-sync leg is reachable and has no out-of-sync or unreadable region,
+   * which proves that `leg` holds no last copy.
+   */
   private hasOtherCompleteLeg(leg: Leg): boolean {
     const others = this.listOtherIntactLegs(leg).filter(({ isUnreachable }) => !isUnreachable);
     return others.some(
@@ -196,12 +245,15 @@ export class LegErrorHandler {
     );
   }
 
-  /** The set has what it was given without a leg that has lost an unknown part of it. */
+  /**
+   * Returns true if the mirror can do without a truncated leg: the leg is only resyncing, or
+   * another in-sync leg is intact.
+   */
   private isRedundant(leg: Leg): boolean {
     return leg.state === 'resyncing' || this.listOtherIntactLegs(leg).length > 0;
   }
 
-  /** Other members that hold what they were given, as far as anybody knows. */
+  /** Returns the other in-sync legs that are not known to be truncated. */
   private listOtherIntactLegs(leg: Leg): readonly Leg[] {
     return this.mirror.legs.filter(
       (other) => other !== leg && other.state === 'in-sync' && !other.isTruncated,

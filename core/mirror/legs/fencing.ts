@@ -1,27 +1,37 @@
+/*
+ * Implements `--on-peer-loss wait-for-fence` and `--on-peer-loss wait`, which prevent a split brain
+ * when the legs of a RAID 1 mirror are on two hosts.
+ *
+ * If this host loses a leg on the peer, the superblock of that leg may still list the leg as
+ * in-sync, and the peer could assemble the mirror from it (`Leg.mayStartAlone`). Continuing here
+ * would make the two copies diverge. While such a leg is inactive (neither in sync nor resyncing),
+ * the mirror therefore suspends its superblock updates. Client requests wait for the update that
+ * records the loss, so no further write is acknowledged and no read is answered. The peer finds the
+ * leg as a crash of this host would have left it.
+ *
+ * I/O resumes when the leg is re-added, or when the leg is abandoned, for example because the peer
+ * has been fenced.
+ */
+
 import type { Leg } from './leg.ts';
 import type { MirrorOptions, OnPeerLoss } from '../options.ts';
 import type { Mirror } from '../state.ts';
 
-/**
- * Implements `--on-peer-loss wait-for-fence|wait`.
- * A leg that another host could start from is not left behind while it may call itself in
- * sync (`Leg.mayStartAlone`). While such a leg is out nothing is recorded, so nothing is acknowledged or read: the
- * other host finds it as a crash would have left it. The hold ends when the leg is back, or an operator gives it up.
- */
+/** Suspends a mirror's superblock updates, and with them client I/O, while a shared leg is lost. */
 export class PeerLossGate {
   readonly policy: OnPeerLoss;
-  /** Called from the loop when a hold has begun. */
+  /** Called from the event loop after each change that leaves I/O suspended. */
   onSuspend: (() => void) | null = null;
   private readonly mirror: Mirror;
   private readonly isShared: (leg: string) => boolean;
-  /** Of these was said that they are waited for. */
+  /** The legs for which `device-io-suspended` has been emitted. */
   private reportedLegs: readonly Leg[] = [];
   private isShuttingDown = false;
 
   constructor(mirror: Mirror, { onPeerLoss = 'continue', isShared, legs }: MirrorOptions) {
     this.mirror = mirror;
     this.policy = onPeerLoss;
-    // Only legs that carry the metadata can be started elsewhere.
+    // Another host can assemble the mirror only from a leg that carries the metadata.
     const applies = onPeerLoss !== 'continue' && mirror.dirtyLog.isOnLegs;
     this.isShared = (leg) => applies && isShared?.(leg) === true;
     for (const [i, leg] of mirror.legs.entries()) {
@@ -29,17 +39,20 @@ export class PeerLossGate {
     }
   }
 
-  /** Empty: clients are not held. */
+  /** The legs for which client I/O is waiting. Empty if I/O is not suspended. */
   get awaitedLegs(): readonly Leg[] {
     return this.mirror.takeoverMessage === null ? this.mirror.legs.filter(isAwaited) : [];
   }
 
-  /** A superblock that calls it in sync may reach it from now on. */
+  /** Records that the leg may from now on receive a superblock that lists it as in-sync. */
   onLegInSync(leg: Leg): void {
     leg.mayStartAlone = this.isShared(leg.name);
   }
 
-  /** A leg has left or come back; to be called before that is recorded. */
+  /**
+   * Suspends or resumes I/O after a leg has failed or returned. Call this before requesting the
+   * superblock update for that change.
+   */
   update(): void {
     const { updateQueue, legs, loop } = this.mirror;
     const mustSuspend = legs.some(isAwaited);
@@ -49,7 +62,10 @@ export class PeerLossGate {
     loop.defer({ complete: () => this.emitEvents() });
   }
 
-  /** An operator's word that no other host will start from these legs. */
+  /**
+   * Stops waiting for these legs. The caller vouches that no other host will assemble the mirror
+   * from them.
+   */
   abandonLegs(legs: readonly Leg[]): void {
     if (legs.length === 0) return;
     for (const leg of legs) leg.mayStartAlone = false;
@@ -57,17 +73,25 @@ export class PeerLossGate {
     this.mirror.updateQueue.requestUpdate();
   }
 
-  /** The set is stopped, or another host's: whoever is held, now or later, gets an error. */
+  /**
+   * Makes requests fail instead of waiting for a lost leg, permanently. Used when the mirror stops
+   * or has been taken over.
+   */
   shutdown(): void {
     this.isShuttingDown = true;
     this.mirror.updateQueue.setFailWhileSuspended(true);
   }
 
-  /** The same while it is suspended: no client waits then, and a command must not. */
+  /**
+   * Makes requests fail instead of waiting for a lost leg while the device itself is suspended, as
+   * by `dmio suspend`. No client request is in the mirror then, and a management command must not
+   * block.
+   */
   setDeviceSuspended(isSuspended: boolean): void {
     this.mirror.updateQueue.setFailWhileSuspended(isSuspended || this.isShuttingDown);
   }
 
+  /** Emits an event for each newly awaited leg, or one event when the last wait has ended. */
   private emitEvents(): void {
     const { mirror, reportedLegs, awaitedLegs } = this;
     this.reportedLegs = awaitedLegs;

@@ -1,3 +1,12 @@
+/*
+ * Tracks which legs of a RAID 1 mirror respond, by sending probe reads of one block.
+ *
+ * An unresponsive leg is ejected (marked as failed) only once another leg has responded, because
+ * otherwise the fault may affect all legs alike. While no in-sync leg responds, the mirror keeps
+ * all of them and waits, but emits `leg-failed` events to alert the operator. Remote legs are also
+ * probed periodically, because an idle mirror would not notice that a server has gone.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { listLegsIfAllUnreachable } from '../resync/copy-source.ts';
@@ -6,31 +15,30 @@ import { readSectors } from '../format/read.ts';
 import type { Mirror } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
-/** How often a leg on another machine is asked for a block if nothing else is under way there. */
+/** How often an idle remote leg is probed. */
 const HEARTBEAT_INTERVAL_MS = 5000;
 
 const NOOP = (): void => undefined;
 
-/**
- * Which legs answer. One that does not is out as soon as another does; until then all stay, are waited for, and
- * are told of as if they had failed. An idle mirror would notice nothing, so it asks legs on other machines.
- */
+/** Probes the legs of one mirror, and reports outages that affect all of them. */
 export class LegHeartbeat {
   private readonly mirror: Mirror;
   private timer: Timer | null = null;
-  /** Suspended, or over: nobody is asked. */
+  /** True while the mirror is suspended or stopped. No probes are sent then. */
   private isPaused = false;
-  /** Questions without an answer. */
   private probesInFlight = 0;
   private onDrained = NOOP;
-  /** Of these was said that they do not answer. */
+  /** The legs that have been reported as failed although the mirror kept them. */
   private readonly reportedLegs = new Set<Leg>();
 
   constructor(mirror: Mirror) {
     this.mirror = mirror;
   }
 
-  /** Legs have come or gone, or are told of: a mirror of files has no timer. */
+  /**
+   * Starts the periodic timer if the mirror has a remote leg or a reported outage. A healthy mirror
+   * of local legs needs no timer.
+   */
   arm(): void {
     const isNeeded = this.reportedLegs.size > 0 || this.mirror.legs.some(isRemote);
     if (!isNeeded || this.timer !== null || this.isPaused) return;
@@ -42,7 +50,7 @@ export class LegHeartbeat {
     });
   }
 
-  /** `done` when nothing is under way any more. */
+  /** Stops probing, and calls `done` once no probe is in flight. */
   pause(done: () => void = NOOP): void {
     this.isPaused = true;
     this.timer?.cancel();
@@ -57,13 +65,19 @@ export class LegHeartbeat {
     this.arm();
   }
 
-  /** It does not answer, and nobody knows whether another leg does. */
+  /**
+   * Handles a leg that timed out but could not be ejected, and probes the other legs to find out
+   * whether they respond.
+   */
   onTimeout(leg: Leg, reason: LegReason): void {
     this.markUnreachable(leg, reason);
     this.probeLegs();
   }
 
-  /** It is late, or its server is out of reach, and it is in the set still. */
+  /**
+   * Marks an active leg that has timed out or lost its connection as unreachable, and schedules
+   * probes. If no in-sync leg is reachable any more, reports each unreachable leg once.
+   */
   markUnreachable(leg: Leg, reason: LegReason): void {
     if (leg.isUnreachable) return;
     leg.isUnreachable = true;
@@ -79,7 +93,10 @@ export class LegHeartbeat {
     this.mirror.loop.defer({ complete: () => this.probeLegs() });
   }
 
-  /** Not at its first answer: a server that comes and goes is told of once. */
+  /**
+   * Reports the end of an outage. This runs from the timer and not at the first response, so that a
+   * flapping server does not cause a flood of events.
+   */
   private reportRecoveredLegs(): void {
     for (const leg of this.reportedLegs) {
       if (leg.isActive && leg.isUnreachable) continue;
@@ -88,7 +105,10 @@ export class LegHeartbeat {
     }
   }
 
-  /** While one is away files are asked, too: it is out when another leg answers. */
+  /**
+   * Probes the idle in-sync remote legs. While any leg is unreachable, local legs are probed too,
+   * because a response from another leg is what allows the unreachable leg to be ejected.
+   */
   private probeLegs(): void {
     if (this.isPaused) return;
     const { legErrors, legs, blockSectors } = this.mirror;
@@ -96,7 +116,7 @@ export class LegHeartbeat {
     let anySucceeded = false;
     let anyDisconnected = false;
     for (const leg of legs) {
-      // One that is being filled has requests under way.
+      // Resyncing and busy legs need no probe, because they already have requests in flight.
       if (leg.state !== 'in-sync' || leg.device === null || leg.inFlight > 0) continue;
       if (!isAnyUnreachable && !isRemote(leg)) continue;
       this.probeRead(leg, 0, (errno) => {
@@ -108,7 +128,10 @@ export class LegHeartbeat {
     }
   }
 
-  /** Reads a block of the leg that nobody wants. False: nobody is asked now. */
+  /**
+   * Reads one logical block at `sector` of the leg's data and discards it. Returns false, without
+   * calling `done`, if probing is paused or the leg has no device.
+   */
   probeRead(leg: Leg, sector: number, done: (errno: number) => void): boolean {
     const { ioClient, blockSectors } = this.mirror;
     if (this.isPaused || leg.device === null) return false;

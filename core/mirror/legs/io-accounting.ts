@@ -1,3 +1,12 @@
+/*
+ * Observes every bio that a RAID 1 mirror sends to its legs. The dm-io client, which submits those
+ * bios, calls the hooks in this file.
+ *
+ * The hooks maintain each leg's statistics and reachability, start the timers that detect timeouts
+ * and slow legs, and report failed flushes immediately, before the request has completed on the
+ * other legs.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import type { Clock } from '../../base/ports.ts';
 import type { Bio } from '../../block/bio.ts';
@@ -12,7 +21,7 @@ import type { Mirror } from '../state.ts';
 
 const UNREACHABLE = { code: 'unreachable' } as const;
 
-/** Counts each leg's bios, and has an eye on how long they take. */
+/** The `BioObserver` of one mirror. */
 export class LegIoAccounting implements BioObserver, Completion {
   private readonly clock: Clock;
   private readonly mirror: Mirror;
@@ -28,12 +37,20 @@ export class LegIoAccounting implements BioObserver, Completion {
     return this.clock.nowMs();
   }
 
+  /**
+   * Starts the monitoring timers if necessary, and returns the current time as the bio's submission
+   * time.
+   */
   onSubmit(op: ReqOp): number {
     if (!this.timeoutMonitor.isArmed) this.timeoutMonitor.arm();
     this.mirror.slowLegs.onSubmit(op === REQ_OP.READ);
     return this.clock.nowMs();
   }
 
+  /**
+   * Updates the statistics and the reachability of the leg. Any result other than a disconnect or a
+   * timeout counts as a response.
+   */
   onBioCompleted(device: BlockDevice, bio: Bio & InFlightBio, latencyMs: number): void {
     if (bio.error !== 0) this.onBioError(device, bio);
     const legs = this.mirror.legs;
@@ -53,7 +70,7 @@ export class LegIoAccounting implements BioObserver, Completion {
 
   private recordLatency(leg: Leg, { op, request }: Bio & InFlightBio, latencyMs: number): void {
     if (op === REQ_OP.READ || op === REQ_OP.WRITE) leg.recordLatency(op, latencyMs);
-    // Only those of clients are known by whose memory it is.
+    // Only client reads carry a buffer reference, which distinguishes them from internal reads.
     if (op === REQ_OP.READ && request !== null && request.bufferRef !== null)
       leg.lastClientReadMs = leg.lastResponseMs;
   }
@@ -67,11 +84,20 @@ export class LegIoAccounting implements BioObserver, Completion {
     this.mirror.loop.defer(this);
   }
 
-  /** A server answers again: what was given up for want of it is tried now. Till then no FLUSH may end well. */
+  /**
+   * Runs from the event loop after an unreachable leg has responded, and retries the resync work
+   * that failed during the outage. This is urgent because client flushes fail until any lost writes
+   * have been rewritten.
+   */
   complete(): void {
     this.mirror.resync.retryNow();
   }
 
+  /**
+   * Records errors that affect more than this bio: a truncated leg, and a failed flush or FUA
+   * write, which may have dropped earlier writes. EOPNOTSUPP and a plain lack of space drop
+   * nothing.
+   */
   private onBioError(device: BlockDevice, bio: Bio & InFlightBio): void {
     const { error, op, flags, request } = bio;
     const leg = this.mirror.findLegByDevice(device);
@@ -83,6 +109,10 @@ export class LegIoAccounting implements BioObserver, Completion {
     this.mirror.pendingFlushErrors.add(request, leg);
   }
 
+  /**
+   * Returns false if a successful bio must be deferred because its leg has an unhandled flush
+   * error. May also turn the result into an error (io/pending-flush-errors.ts).
+   */
   mayComplete(device: BlockDevice, bio: Bio): boolean {
     const { pendingFlushErrors, ioClient } = this.mirror;
     if (pendingFlushErrors.isEmpty) return true;
@@ -90,18 +120,23 @@ export class LegIoAccounting implements BioObserver, Completion {
     return leg === null || pendingFlushErrors.mayEnd(leg, bio, ioClient.requestsWaiting === 0);
   }
 
+  /**
+   * Accounts for the late completion of a bio for which the mirror had stopped waiting, and drops
+   * the in-flight count that kept the leg's device open.
+   */
   onAbandonedBioCompleted(device: BlockDevice, bio: Bio, latencyMs: number): void {
     const leg = this.mirror.findLegByDevice(device);
     if (leg === null) return;
     if (isTruncatedErrno(bio.error)) this.mirror.legErrors.markTruncated(leg);
-    // A read that another leg was quicker with is no error.
+    // A read that was abandoned only in order to retry it on a faster leg (a hedged read) does not
+    // count as a timeout.
     const wasHedged = bio.op === REQ_OP.READ && leg.isActive;
     const errno = bio.error === 0 && !wasHedged ? ERRNO.ETIMEDOUT : bio.error;
     leg.stats.record(bio.op, bio.sectors, latencyMs, errno);
     leg.finishIo();
   }
 
-  /** The set has stopped: nothing is looked at any more. */
+  /** Stops the timeout monitor, the slow-leg monitor and the heartbeat when the mirror stops. */
   stop(): void {
     this.timeoutMonitor.stop();
     this.mirror.slowLegs.stop();

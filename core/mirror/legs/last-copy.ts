@@ -1,15 +1,25 @@
+/*
+ * Determines whether a leg of a RAID 1 mirror holds the last good copy of some region, in which
+ * case the leg must not be failed or removed (invariant I10). A region is the range that one bitmap
+ * entry covers.
+ *
+ * Another in-sync leg is not always enough, because a read error sets the region's bit in the
+ * `outOfSync` bitmap of that leg until the region has been rewritten. For example, if A and B are
+ * in sync and A cannot read region 7, then B holds the last copy of region 7.
+ */
+
 import type { Leg } from './leg.ts';
 import type { BadBlocks } from './bad-blocks.ts';
 
-/** A set, as far as copies go. */
+/** The legs to consider, and the regions that contain blocks that no leg can read. */
 interface CopySet {
   readonly legs: readonly Leg[];
   readonly badBlocks: BadBlocks;
 }
 
 /**
- * Some region could not be read from any other member: `leg` is the last that has it (I10). It may be one that is being
- * filled, and has that region.
+ * Returns true if `leg` is the only in-sync leg, or has a current copy of a region that is out of
+ * sync on all other in-sync legs. A resyncing leg can hold a last copy too.
  */
 export function holdsLastCopy(mirror: CopySet, leg: Leg): boolean {
   if (!leg.isActive) return false;
@@ -19,8 +29,9 @@ export function holdsLastCopy(mirror: CopySet, leg: Leg): boolean {
 }
 
 /**
- * Another table takes the place of this one, and believes only the legs `names`: another leg that has what none of them
- * can read. Null: there is none, or the next table goes on with no leg of this one.
+ * Checks a reconfiguration that keeps only the legs in `keptNames`. Returns another in-sync or
+ * resyncing leg that has a region which none of the kept in-sync legs can supply. Returns null if
+ * there is no such leg, or if no in-sync leg is kept at all.
  */
 export function findDroppedLastCopy(
   { legs, badBlocks }: CopySet,
@@ -31,7 +42,11 @@ export function findDroppedLastCopy(
   return findLegWithUniqueRegion(others, legs.filter(isKept), badBlocks);
 }
 
-/** Who of `some` has a region that all of `others` lack; null: nobody, or there are no others. */
+/**
+ * Returns a candidate that has a current copy of a region that is out of sync on all `others`.
+ * Returns null if there is none or `others` is empty. Regions with known bad blocks are ignored,
+ * because everything readable in them has already been copied.
+ */
 function findLegWithUniqueRegion(
   candidates: readonly Leg[],
   others: readonly Leg[],

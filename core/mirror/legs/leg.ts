@@ -1,3 +1,12 @@
+/*
+ * The in-memory state of a leg, which is one copy of the data of a RAID 1 mirror.
+ *
+ * A leg that is in sync or resyncing is active and receives every write. The mirror tracks finer
+ * state per region, the fixed-size range that one bitmap entry covers; the parameters `first` and
+ * `last` are region numbers, both inclusive. The leg states are persisted by superblock updates,
+ * each of which carries a generation number. ../invariants.md defines the numbered invariants.
+ */
+
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { assert } from '../../base/assert.ts';
 import { MAX_REGIONS } from '../../base/error-bits.ts';
@@ -7,47 +16,56 @@ import { IoStats } from '../../stats/io-stats.ts';
 import { RegionBitset } from '../bitmap/bitset.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
-/** How far a leg's word goes on some regions. */
+/** How far the data that a leg returns for a range of regions can be trusted. Higher is better. */
 const TRUST = {
   NONE: 0,
-  /** It has failed to read some of them, and is right in the rest. */
+  /**
+   * The leg is in sync but has had a read error in the range. Whatever the leg can still read is
+   * correct.
+   */
   LAST_RESORT: 1,
   GOOD: 2,
 } as const;
 type TrustLevel = (typeof TRUST)[keyof typeof TRUST];
 
-/** How a leg stands in its set (CONTRACT section 4): what the durable record remembers, not the region bits. */
+/** The state of a leg as the superblock records it, independent of the per-region bitmaps. */
 export type LegState =
-  /** A member: it holds every acknowledged write, and the truth may be taken from it. */
+  /** The leg holds every acknowledged write and can be the source of a resync. */
   | 'in-sync'
-  /** It gets every write, but lacks what was there before it joined. */
+  /** The leg receives every write, but older data is still being copied to it. */
   | 'resyncing'
-  /** It gave an error, or was failed by hand; it gets nothing until it is added again. */
+  /** The leg had an error or was failed manually, and receives no writes until it is re-added. */
   | 'failed'
-  /** Its device was not there at assembly. */
+  /** The leg's device was absent at assembly. */
   | 'missing'
-  /** There, but an earlier run recorded that it missed writes. */
+  /** The leg was present at assembly, but the metadata shows that it has missed writes. */
   | 'stale';
 
-/** Of the set: it gets every write. */
+/** Returns true if a leg in this state receives every write. */
 export function isActiveState(state: LegState | undefined): boolean {
   return state === 'in-sync' || state === 'resyncing';
 }
 
-/** What a leg did wrong; the kernel's letters R, D, F and S. */
+/**
+ * The kind of a leg error. The first four correspond to the status letters R, D, F and S of
+ * dm-raid1.
+ */
 export type LegErrorKind = 'read' | 'write' | 'flush' | 'resync' | 'timeout';
 
-/** Counted, by kind. */
+/** The number of errors of a leg, by kind. */
 export interface ErrorCounts {
   readonly read: number;
   readonly write: number;
   readonly flush: number;
   readonly resync: number;
-  /** Since the daemon started: not on record. */
+  /** Counted since the daemon started. Unlike the other counters, this one is not persisted. */
   readonly timeout?: number;
 }
 
-/** As the kernel ranks its letters (facts/dm.md 3.8): F before D before S before R. */
+/**
+ * Ranks the error kinds as the kernel's dm-raid1 ranks its status letters: F above D above S above
+ * R.
+ */
 const ERROR_SEVERITY: Readonly<Record<LegErrorKind, number>> = {
   read: 1,
   resync: 2,
@@ -56,128 +74,189 @@ const ERROR_SEVERITY: Readonly<Record<LegErrorKind, number>> = {
   flush: 4,
 };
 
-/** Most legs of a set: the error bits of a dm-io request. */
+/**
+ * The maximum number of legs, which is the number of destinations and error bits in one dm-io
+ * request.
+ */
 export const MAX_LEGS = MAX_REGIONS;
 
 /**
- * As the kernel's for a command of a disk, and for a request of nbd: below it the kernel may still be
- * trying itself, and above it the clients' own time-outs strike (30 s in Linux guests).
+ * The default I/O timeout, equal to the kernel's default for a disk command and an nbd request.
+ * With a shorter timeout the kernel may still be retrying, and with a longer one the clients time
+ * out first (after 30 seconds in Linux guests).
  */
 export const DEFAULT_LEG_TIMEOUT_MS = 30_000;
 
-/** What a leg holds is not what it was given: it ends before, or is another export (core/remote). */
+/**
+ * Returns true if the errno shows that the leg no longer holds the data that was written to it: the
+ * device has become too small (ENXIO), or the server now offers a different export (ESTALE, see
+ * core/remote).
+ */
 export function isTruncatedErrno(errno: number): boolean {
   return errno === ERRNO.ENXIO || errno === ERRNO.ESTALE;
 }
 
-/** 0 says that nobody knows. */
+/** The lower bound of a latency average, which keeps 0 free to mean "not measured". */
 const MIN_LATENCY_MS = 0.001;
 
-/** Told when nothing is under way at a leg any more. */
+/** Called when a leg has no more requests in flight. */
 export type LegIdleCallback = () => void;
 
-/** A leg is one copy. */
+/** One leg of a mirror, with its device, state, bitmaps and statistics. */
 export class Leg {
-  /** Its number for life, 0..63, as people are told; free again when the leg is removed. */
+  /**
+   * The leg's number, from 0 to 63, as shown to users. The number never changes, and is reused only
+   * after the leg is removed.
+   */
   readonly slot: number;
-  /** Who the leg is, wherever its device is found; null: nothing is remembered of the set. */
+  /** Identifies the leg regardless of its path. Null if the mirror's metadata has no leg UUIDs. */
   uuid: string | null = null;
-  /** What it lacks is known exactly enough for a copy of that alone (law D1). */
+  /**
+   * True if assembly found that the bitmaps cover everything that the leg has missed (invariant
+   * D1).
+   */
   canResyncFromBitmap = false;
   /**
-   * It may hold anything: it lacks everything, durably, and when it is in the set again what it
-   * carries of metadata is wiped before it gets ours. Of no meaning where the log knows no uuids.
+   * True if the leg's content is arbitrary. The whole leg is then recorded as out of sync, and any
+   * old metadata on it is wiped before the mirror writes its own. Has no effect if the metadata has
+   * no leg UUIDs.
    */
   needsFullResync = false;
   /**
-   * It has answered some request of this life that it ends before, or is another export (core/remote): it does
-   * not hold what it was given. Out of the set, now or later, it lacks everything.
+   * True if the leg has turned out to be too small or a different export (`isTruncatedErrno`) since
+   * it was last added. Once inactive, such a leg needs a full resync.
    */
   isTruncated = false;
-  /** As the user named it; a leg with a uuid may come back under another name. */
+  /** The path or URI that the user gave. A leg with a UUID may return under a different name. */
   name: string;
-  /** First sector of the leg's part of its device. */
+  /** The sector of the device at which the mirror's data starts. */
   readonly startSector: number;
+  /** Null if the device is missing or has been closed. */
   device: BlockDevice | null;
   state: LegState;
-  /** Why the leg is not in sync; null while it is. */
+  /** Why the leg is unhealthy or not in sync, or null. */
   reason: LegReason | null = null;
-  /** Of every bio the leg was sent, also by resync and scrub. */
+  /** Statistics of all bios sent to the leg, including those of resync and scrub. */
   readonly stats = new IoStats();
   readonly errors = { read: 0, write: 0, flush: 0, resync: 0, timeout: 0 };
-  /** The worst kind of error, for the kernel's status letter; null: none since it was in sync. */
+  /**
+   * The most severe kind of error since the leg last became in sync, or null. Determines the
+   * dm-raid1 status letter.
+   */
   worstError: LegErrorKind | null = null;
-  /** The errno of the last error. */
+  /** The errno of the most recent error. */
   lastErrno = 0;
-  /** Regions that differ from the truth, or may: a superset at every instant (I8). */
+  /**
+   * The regions that may not be current on this leg. At all times this includes every region that
+   * really is outdated (invariant I8). On an in-sync leg, a bit marks a region that has to be
+   * rewritten, normally after a read error.
+   */
   readonly outOfSync: RegionBitset;
-  /** While it is out: the cleared generation when it left. What was cleared since, its section of the map says. */
+  /**
+   * The mirror's `clearedGeneration` when the leg became inactive. Regions whose dirty bits were
+   * cleared after that are recorded in the leg's persistent out-of-sync bitmap.
+   */
   clearedWhenLeft = 0;
-  /** How long its device was when its metadata was laid at the end: it may have grown since. */
+  /**
+   * The size of the device when the metadata was written at its end. The device may have grown
+   * since.
+   */
   deviceSectors: number;
-  /** It has been laid at another end before, where it is to be wiped; 0: no. */
+  /** An earlier value of `deviceSectors`, at which old metadata still has to be wiped, or 0. */
   oldDeviceSectors = 0;
-  /** Its checksums count (sums/README.md): its superblock says so, and it gets each that changes. */
+  /**
+   * True if the checksums on this leg are valid and are being kept up to date
+   * (../checksums/README.md).
+   */
   hasChecksums = false;
-  /** Blocks that were not what their checksums say, and were written anew. */
+  /** The number of blocks that failed checksum verification and have been rewritten. */
   healedBlocks = 0;
-  /** First sectors of those that are not written anew yet, however often they were read. */
+  /** The first sector of each block that failed verification and has not been rewritten yet. */
   readonly corruptBlocks = new Set<number>();
-  /** Of a member: regions that it shows and may not keep, as a flush has failed on all (io/writeback-errors.ts). */
+  /**
+   * Regions that this in-sync leg may return from a cache although they are not durable, because a
+   * flush failed on all in-sync legs (../io/writeback-errors.ts).
+   */
   readonly lostWrites: RegionBitset;
-  /** Regions of which it has shown other bytes than were written, until it is given them again. */
+  /**
+   * Regions in which the leg returned corrupt data. A bit stays set until the region is rewritten.
+   */
   readonly corruptRegions: RegionBitset;
-  /** Of a member: regions of which it could not read all when no other leg was good for them (I10). */
+  /**
+   * Regions in which this in-sync leg had a read error while no other leg had a copy. They are not
+   * marked as out of sync, because the last copy must never be overwritten (invariant I10).
+   */
   readonly unreadableRegions: RegionBitset;
   /**
-   * A member that was given no copy of another leg since all were known to be equal: its bytes are evidence of their
-   * own, so it counts when a scrub repairs by the majority.
+   * True if the leg counts when a scrub repairs by majority. The leg must be in sync and must not
+   * have received a copy from another leg since all legs were last known to be equal, because a
+   * copy is not independent evidence.
    */
   hasVote: boolean;
-  /** Read only where no other leg is good. */
+  /** If true, the leg is read only when no other leg has the data. */
   readonly writeMostly: boolean;
-  /** An operator has taken it out: only an operator takes it in again. */
+  /** True if an operator failed the leg. Such a leg is never re-added automatically. */
   failedByHand = false;
   /**
-   * It may call itself in sync, and another host could start from it: the set does not go on without it (fencing.ts).
-   * Until it has taken a superblock that says otherwise, or an operator has given it up.
+   * True if another host could assemble the mirror from this leg, because the leg's own superblock
+   * may list it as in-sync. The mirror suspends I/O if it loses such a leg (fencing.ts). Cleared
+   * when the leg stores a superblock that says otherwise, or when an operator abandons the leg.
    */
   mayStartAlone = false;
-  /** Slot of the leg that leaves when this one is in sync; -1: none. */
+  /** The slot of the leg that will be removed once this leg is in sync, or -1. */
   replaces = -1;
-  /** A request that takes longer is not waited for; 0: each is. */
+  /** How long the mirror waits for a request to this leg. 0 means forever. */
   timeoutMs = DEFAULT_LEG_TIMEOUT_MS;
-  /** Its device's word (`BlockDevice.progress`) when it was asked last, and when that was; 0: never. */
+  /** The last sample of the device's writeback progress counter (`BlockDevice.progress`). */
   progress = 0;
+  /** The time of that sample, or 0 if none has been taken. */
   progressPolledMs = 0;
-  /** When its disk was last seen to get on with what it has in its cache. */
+  /** The time at which the underlying disk was last seen to make writeback progress. */
   lastProgressMs = 0;
-  /** Of a member: the generation that made it one, until that is on record; 0: it is, or the leg is none. */
+  /**
+   * The generation at which the leg became in-sync, until that change has committed. Otherwise 0.
+   */
   promotionGeneration = 0;
-  /** How often it was added again: what was begun for it before was for an earlier life. */
+  /**
+   * The number of re-adds. Asynchronous work compares this value to detect that it started before a
+   * re-add.
+   */
   reAddCount = 0;
-  /** Bytes it had taken when it was added again; -1: it was not. */
+  /** The value of `bytesWritten` at the last re-add, or -1 if there was none. */
   private bytesWrittenAtReAdd = -1;
-  /** Under way of leaving the set for good: nobody takes it in again. */
+  /** True while the leg is being removed permanently, which rules out a re-add. */
   isRemoving = false;
-  /** It was added, and that could not be recorded: it leaves with the next record. */
+  /**
+   * True if the superblock update that added the leg failed. The leg is released after the next
+   * successful update.
+   */
   isAddAborted = false;
-  /** It was out of reach, or silent for its time-out, and has answered nothing since. */
+  /** True if the leg has lost its connection or timed out, and has not responded since. */
   isUnreachable = false;
-  /** When it last ended a request by itself; and a read of a client. */
+  /** The time of the leg's most recent response to any request. */
   lastResponseMs = -Infinity;
+  /** The time at which the leg last completed a client read. */
   lastClientReadMs = -Infinity;
-  /** Of reads and writes. An array of numbers, as each number in a field of its own would be an object anew. */
+  /**
+   * The average read and write latency, indexed by operation. A typed array avoids the heap
+   * allocation that V8 may make for each floating-point value stored in a field.
+   */
   private readonly avgLatencyMs = new Float64Array(2);
-  /** How long the oldest write there has been under way, when it was last looked. */
+  /** The age of the oldest write in flight, as of the last check by the slow-leg monitor. */
   oldestWriteAgeMs = 0;
-  /** Others answer reads sooner (slow-legs.ts). */
+  /** True if reads should avoid this leg because other legs are much faster (slow-legs.ts). */
   isSlow = false;
-  /** Parts of requests that go on elsewhere, and failed here: what it shows is not believed (io/pending-flush-errors.ts). */
+  /**
+   * The number of failed flushes and FUA writes on this leg that the mirror has not handled yet.
+   * While this is nonzero, the leg's results are not trusted (../io/pending-flush-errors.ts).
+   */
   pendingFlushErrors = 0;
-  /** Reads under way, for the read policy. */
+  /** The number of client reads in flight, for the read policy. */
   pendingReads = 0;
-  /** Read errors of the current hour; too many of them fail the leg. */
+  /**
+   * The number of read errors in the one-hour window that began at `errorWindowStartMs`. Too many
+   * fail the leg.
+   */
   recentReadErrors = 0;
   errorWindowStartMs = 0;
   private inFlightCount = 0;
@@ -208,38 +287,43 @@ export class Leg {
     this.unreadableRegions = new RegionBitset(regions);
   }
 
-  /** From now on the set decides how long it is waited for. */
+  /**
+   * Sets the leg's device. A remote device stops applying its own timeout, because the mirror
+   * decides how long to wait.
+   */
   attachDevice(device: BlockDevice): void {
     this.device = device;
     if (device.remote !== undefined) device.remote.isTimeoutDeferred = true;
   }
 
-  /** Gets every write and flush: a write it misses is a failure of the leg. */
+  /** True if the leg is in sync or resyncing, and therefore receives every write. */
   get isActive(): boolean {
     return this.state === 'in-sync' || this.state === 'resyncing';
   }
 
-  /** Joining, and it lacks nothing any more: a flush makes it a member. */
+  /** True if the resync has copied everything, so that the leg can become in-sync after a flush. */
   get isReadyForPromotion(): boolean {
     return this.state === 'resyncing' && this.outOfSync.count === 0;
   }
 
-  /** May answer reads of the regions first..last. */
+  /** Returns true if the leg is active and has a current copy of all the regions. */
   canRead(first: number, last: number): boolean {
     return this.isActive && !this.outOfSync.anyInRange(first, last);
   }
 
   /**
-   * How far its word goes on the regions first..last. An answer is used only if it goes as far then as it did when the
-   * leg was asked: meanwhile the leg may have left the set, or lost what it was given, and be back with what it held
-   * before. Whoever asked does so again, as things stand.
+   * Returns how far the leg's data for the regions can be trusted.
+   *
+   * A reader compares the level at submission and at completion, and repeats the read if the level
+   * has dropped. In between, the leg may have failed, or may have lost its cache and returned older
+   * data.
    */
   getTrustLevel(first: number, last: number): TrustLevel {
     if (this.canRead(first, last)) return TRUST.GOOD;
     return this.state === 'in-sync' ? TRUST.LAST_RESORT : TRUST.NONE;
   }
 
-  /** It is added again. */
+  /** Resets the latency history and starts tracking writes when the leg is re-added. */
   resetForReAdd(): void {
     this.reAddCount += 1;
     this.bytesWrittenAtReAdd = this.bytesWritten;
@@ -247,41 +331,50 @@ export class Leg {
     this.isSlow = false;
   }
 
-  /** No write has gone well since it was added again: it holds what it held while it was out. */
+  /**
+   * True if the leg was re-added and no write has succeeded since, so that its content is still
+   * unchanged.
+   */
   get isUnwrittenSinceReAdd(): boolean {
     return this.bytesWritten === this.bytesWrittenAtReAdd;
   }
 
-  /** Some write has gone well since the set was begun. */
+  /** True if any write to the leg has succeeded since this object was created. */
   get hasBeenWritten(): boolean {
     return this.bytesWritten > 0;
   }
 
-  /** Of writes of every kind, metadata too. */
+  /** The bytes written by all kinds of writes, including metadata. */
   private get bytesWritten(): number {
     const { ops } = this.stats;
     return ops.reduce((sum, { bytes }, op) => sum + (op === REQ_OP.READ ? 0 : bytes), 0);
   }
 
-  /** It may hold anything. */
+  /** Marks the whole leg as out of sync because its content can no longer be trusted. */
   requireFullResync(): void {
     this.outOfSync.setAll();
     this.needsFullResync = true;
   }
 
-  /** As people are told: a member is in sync only when it lacks nothing, and a restart would believe it, too. */
+  /**
+   * The state that users see. An in-sync leg is shown as resyncing while it has regions to rewrite,
+   * or until the superblock update that made it in-sync has committed.
+   */
   get reportedState(): LegState {
     if (this.state !== 'in-sync') return this.state;
     const hasAllData = this.outOfSync.count === 0 && this.lostWrites.count === 0;
     return hasAllData && this.promotionGeneration === 0 ? 'in-sync' : 'resyncing';
   }
 
-  /** Requests that have been sent to the device and have not ended: until 0 it must not be closed. */
+  /**
+   * The number of requests in flight, including those that timed out. The device must stay open
+   * until this is 0.
+   */
   get inFlight(): number {
     return this.inFlightCount;
   }
 
-  /** How long reads take there lately; 0: nobody knows. */
+  /** The moving average of the read latency, or 0 if it has not been measured. */
   get readMs(): number {
     return this.avgLatencyMs[REQ_OP.READ] ?? 0;
   }
@@ -290,6 +383,7 @@ export class Leg {
     this.avgLatencyMs[REQ_OP.READ] = ms;
   }
 
+  /** The moving average of the write latency, or 0 if it has not been measured. */
   get writeMs(): number {
     return this.avgLatencyMs[REQ_OP.WRITE] ?? 0;
   }
@@ -298,7 +392,11 @@ export class Leg {
     this.avgLatencyMs[REQ_OP.WRITE] = ms;
   }
 
-  /** Into a mean of the last sixteen or so. What takes very long for once counts as four of what was usual. */
+  /**
+   * Adds a sample to the exponential moving average for `op` (READ or WRITE), with a weight of
+   * 1/16. The sample is capped at four times the average, so that a single outlier has little
+   * effect.
+   */
   recordLatency(op: ReqOp, latencyMs: number): void {
     const averageMs = this.avgLatencyMs[op] ?? 0;
     if (averageMs === 0) this.avgLatencyMs[op] = Math.max(MIN_LATENCY_MS, latencyMs);
@@ -309,12 +407,12 @@ export class Leg {
       );
   }
 
-  /** A request goes to the device. */
+  /** Counts a request that is being submitted to the leg. */
   beginIo(): void {
     this.inFlightCount += 1;
   }
 
-  /** A request that went to the device has ended, on all the legs it went to. */
+  /** Counts a request as finished, once it has completed on all legs to which it was sent. */
   finishIo(): void {
     assert(this.inFlightCount > 0, 'the request count of a leg would become negative');
     this.inFlightCount -= 1;
@@ -322,8 +420,9 @@ export class Leg {
   }
 
   /**
-   * `idle` is called once, at once or when the last request has ended; only of a leg that is out. It
-   * comes in the middle of things: note it, act from the loop.
+   * Calls `callback` once, as soon as this inactive leg has no request in flight, which may be
+   * immediately. The callback can run in the middle of a request's completion, so it should defer
+   * further work to the event loop.
    */
   whenIdle(callback: LegIdleCallback): void {
     assert(!this.isActive, 'cannot wait for an active leg to become idle');
@@ -337,6 +436,10 @@ export class Leg {
     for (const callback of callbacks) callback();
   }
 
+  /**
+   * Counts an error, and makes it the leg's `reason` unless one is already set. Does not change the
+   * leg's state.
+   */
   recordError(kind: LegErrorKind, errno: number): void {
     this.errors[kind] += 1;
     const { worstError } = this;
@@ -347,6 +450,7 @@ export class Leg {
   }
 }
 
+/** Returns the status reason that describes an I/O error. */
 export function ioErrorReason(operation: LegErrorKind, errno: number): LegReason {
   return { code: 'io-error', operation, errno: errnoName(errno) };
 }

@@ -1,3 +1,19 @@
+/*
+ * Adds, re-adds, fails, replaces and removes the legs of a running RAID 1 mirror.
+ *
+ * Each change takes effect in memory immediately, and is then persisted by a superblock update.
+ * Until that update commits, no write is acknowledged (invariant D2). If an in-sync leg is leaving,
+ * reads wait too.
+ *
+ *     add      resyncing (all regions) -> in-sync
+ *     re-add   resyncing (the out-of-sync regions) -> in-sync
+ *     remove   failed, commit -> off the leg list, commit -> I/O drained -> `leg-removed` event
+ *     replace  add the new leg -> in-sync, commit -> remove the old leg
+ *
+ * An active leg is one that is in sync or resyncing, and ejecting a leg marks it as failed. A leg
+ * that holds the last good copy of some region is never ejected or removed (invariant I10).
+ */
+
 import { assert } from '../../base/assert.ts';
 import { errnoName } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
@@ -9,15 +25,8 @@ import type { SuperblockUpdate } from '../superblock/update.ts';
 import type { Mirror } from '../state.ts';
 
 /**
- * Legs that come and go while the set serves. Each change is made in memory at once, and `done` is
- * called from the loop when the record says so: until then no write is acknowledged (D2), and while
- * a member is leaving no read is answered. With an errno the record could not be written.
- *
- *   add      -> resyncing, lacks everything -> copied -> in-sync
- *               no record of it -> out of the list -> durable, however late, and idle: `leg-removed`
- *   re-add   -> resyncing, lacks what `outOfSync` says -> copied -> in-sync
- *   remove   -> failed, durable -> out of the list, durable -> idle: `leg-removed`, close its device
- *   replace  -> NEW is added -> in-sync, durable -> OLD is removed
+ * Called from the event loop with 0 when a change has committed, or with the errno of the
+ * superblock update.
  */
 export type LegChangeCallback = (errno: number) => void;
 
@@ -26,13 +35,19 @@ export interface AddLegOptions {
   readonly startSector: number;
   readonly device: BlockDevice;
   readonly writeMostly: boolean;
-  /** Leaves when the new one is in sync. */
+  /** The leg to remove once the new leg is in sync, or null. */
   readonly replaces: Leg | null;
-  /** With a log on the legs: drawn at random by the caller, as core has no randomness. */
+  /**
+   * A random UUID, required if the metadata is on the legs. The caller supplies it because core has
+   * no source of randomness.
+   */
   readonly uuid?: string;
 }
 
-/** Why a device cannot be a leg of the set, as a sentence; null when it can. */
+/**
+ * Returns a message that explains why the device cannot be a leg with its data at `startSector`, or
+ * null if it can.
+ */
 export function validateLegDevice(
   mirror: Mirror,
   device: Pick<BlockDevice, 'sectors' | 'limits'>,
@@ -49,7 +64,11 @@ export function validateLegDevice(
   return `its logical block size (${limits.logicalBlockSize} bytes) exceeds that of the mirror (${blockBytes} bytes)`;
 }
 
-/** A new leg. Its content is overwritten; the caller has checked that it may be. */
+/**
+ * Adds a new leg, starts its full resync, and returns the leg. The caller must have checked that a
+ * slot is free, that the device is valid, and that its content may be overwritten. If the
+ * superblock update fails, the add is rolled back.
+ */
 export function addLeg(mirror: Mirror, options: AddLegOptions, done: LegChangeCallback): Leg {
   assert(hasFreeSlot(mirror), 'a mirror of more than 64 legs');
   assert(
@@ -75,19 +94,20 @@ export function addLeg(mirror: Mirror, options: AddLegOptions, done: LegChangeCa
 }
 
 /**
- * Refused means unchanged. But the record may name the leg all the same: till one is durable that does not,
- * it is kept (`finishAbortedAdds`).
+ * Rolls back an add whose superblock update failed. The failed update may still have reached a
+ * disk, so the leg keeps its slot and device until an update without the leg commits
+ * (`finishAbortedAdds`).
  */
 function abortAdd(mirror: Mirror, leg: Leg): void {
   leg.replaces = -1;
-  // It holds what no other leg has any more: it stays.
+  // Keep the leg if it has meanwhile become the last copy of some region.
   if (leg.isActive && !ejectLegManually(mirror, leg, true)) return;
   leg.isRemoving = true;
   leg.isAddAborted = true;
   unlistLeg(mirror, leg);
 }
 
-/** `record` is durable, however late: refused legs that it does not name are given back. */
+/** Releases the legs of aborted adds that the committed `update` no longer lists. */
 export function finishAbortedAdds(mirror: Mirror, update: SuperblockUpdate): void {
   for (const leg of mirror.removingLegs.filter(({ isAddAborted }) => isAddAborted)) {
     if (update.legs.some(({ slot }) => slot === leg.slot)) continue;
@@ -97,8 +117,9 @@ export function finishAbortedAdds(mirror: Mirror, update: SuperblockUpdate): voi
 }
 
 /**
- * `record` is durable: new members that it calls in sync are called so from now on. Before, a restart would not have
- * believed them, and whoever had been told might have taken the other legs away.
+ * Reports legs as in-sync once the update that promoted them from resyncing has committed. An
+ * earlier report would be dangerous, because the operator might remove the other legs while a
+ * restart would not yet trust the new one.
  */
 export function finishPromotions(mirror: Mirror, { generation }: SuperblockUpdate): void {
   const promoted = mirror.legs.filter(
@@ -107,13 +128,16 @@ export function finishPromotions(mirror: Mirror, { generation }: SuperblockUpdat
   if (promoted.length === 0) return;
   for (const leg of promoted) leg.promotionGeneration = 0;
   for (const leg of promoted) {
-    // Else something has been repaired there since, and the end of that says so.
+    // If the leg has needed a repair since its promotion, the end of that repair emits the event.
     if (leg.reportedState === 'in-sync') mirror.emit({ kind: 'leg-in-sync', leg: leg.name });
   }
   mirror.resync.kick();
 }
 
-/** Nobody may wait in vain for a new member to be called in sync: its record is tried until it is there. */
+/**
+ * Waits for the superblock update of any uncommitted promotion to in-sync, and schedules a retry if
+ * that update fails. Without the retry, the leg could be reported as resyncing forever.
+ */
 export function commitPromotions(mirror: Mirror): void {
   if (!mirror.legs.some(({ promotionGeneration }) => promotionGeneration > 0)) return;
   waitForCommit(mirror, (errno) => {
@@ -121,20 +145,21 @@ export function commitPromotions(mirror: Mirror): void {
   });
 }
 
-/** True: one more leg may be added. */
+/** Returns true if another leg can be added. */
 export function hasFreeSlot(mirror: Mirror): boolean {
   return mirror.legs.length + mirror.removingLegs.length < MAX_LEGS;
 }
 
 /**
- * An operator's wish. False: without it data would be lost, so it stays. `isRemoval`: it is being
- * removed, which is no failure: nobody is to be woken for it.
+ * Ejects an active leg at an operator's request. Returns false and changes nothing if the leg holds
+ * a last copy. If `isRemoval` is true, the leg is being removed, and no failure alert is emitted.
  */
 export function ejectLegManually(mirror: Mirror, leg: Leg, isRemoval = false): boolean {
   if (holdsLastCopy(mirror, leg)) return false;
-  // Before the record of it begins: a crash must not make it one that comes back by itself.
+  // Set this before the superblock update starts, so that the leg is not re-added automatically
+  // after a crash.
   leg.failedByHand = true;
-  // Nor is it waited for: the operator knows.
+  // The operator asked for this, so do not suspend I/O to wait for the leg (fencing.ts).
   const { mayStartAlone } = leg;
   leg.mayStartAlone = false;
   if (mirror.ejectLeg(leg, { code: isRemoval ? 'being-removed' : 'failed-manually' }, !isRemoval))
@@ -145,8 +170,11 @@ export function ejectLegManually(mirror: Mirror, leg: Leg, isRemoval = false): b
 }
 
 /**
- * The file of a leg has lost its name, and is gone when the daemon stops; what has the name now was never given
- * anything. False: without the leg data would be lost, so it stays, says so, and is to be asked about again.
+ * Ejects a leg whose file has been deleted or replaced. The open file will vanish when the daemon
+ * stops, and any new file at that path has none of the data, so the leg needs a full resync.
+ *
+ * Returns false if the leg holds a last copy. The leg then stays active, an alert is emitted once,
+ * and the caller should try again later.
  */
 export function ejectDeletedLeg(mirror: Mirror, leg: Leg): boolean {
   if (!leg.isActive) {
@@ -154,7 +182,8 @@ export function ejectDeletedLeg(mirror: Mirror, leg: Leg): boolean {
     return true;
   }
   if (!holdsLastCopy(mirror, leg)) {
-    // Before the record of it begins, as by hand.
+    // Set this before the superblock update starts, so that the update records the need for a full
+    // resync.
     leg.isTruncated = true;
     if (mirror.ejectLeg(leg, { code: 'file-deleted' })) return true;
     leg.isTruncated = false;
@@ -166,9 +195,12 @@ export function ejectDeletedLeg(mirror: Mirror, leg: Leg): boolean {
 }
 
 /**
- * An operator takes a leg out, and nobody but an operator takes it in again. False: without it data
- * would be lost; nothing has changed then. With an errno, one that was in is out all the same, and one that was out is
- * as it was.
+ * Fails a leg at an operator's request, and prevents its automatic re-add. The leg may already be
+ * inactive.
+ *
+ * Returns false, without changing anything or calling `done`, if the leg holds a last copy. If
+ * `done` receives an errno, a leg that was active stays failed anyway, and a leg that was inactive
+ * is restored to its previous status.
  */
 export function failLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): boolean {
   if (leg.isActive || leg.failedByHand) {
@@ -182,7 +214,7 @@ export function failLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): bool
   leg.reason = manualReason;
   mirror.onLegsChanged();
   waitForCommit(mirror, (errno) => {
-    // Not if somebody has taken it in meanwhile.
+    // Do not roll back if the leg has been re-added in the meantime.
     if (errno !== 0 && leg.reason === manualReason) {
       leg.failedByHand = false;
       leg.reason = reason;
@@ -194,8 +226,10 @@ export function failLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): bool
 }
 
 /**
- * A leg that is out gets what it lacks. `device`: as it is now open; `isSame` false: it may hold
- * anything, so it lacks everything.
+ * Reactivates an inactive leg on the open `device` and starts its resync. If `isUnchanged` is true,
+ * the device has not been modified since the leg became inactive, and only the out-of-sync regions
+ * are copied. Otherwise the whole leg is copied. If the superblock update fails, the leg is ejected
+ * again.
  */
 export function reAddLeg(
   mirror: Mirror,
@@ -211,7 +245,7 @@ export function reAddLeg(
     'the device is not usable as a leg',
   );
   leg.attachDevice(device);
-  // As it left: then its metadata lies where it was found, and the leg may have grown since.
+  // An unchanged leg keeps its metadata at the old position, even if the device has grown since.
   if (!isUnchanged || !mirror.dirtyLog.isOnLegs) {
     if (leg.deviceSectors < device.sectors) leg.oldDeviceSectors ||= leg.deviceSectors;
     leg.deviceSectors = device.sectors;
@@ -224,12 +258,13 @@ export function reAddLeg(
   leg.reason = null;
   leg.recentReadErrors = 0;
   if (!isUnchanged) leg.requireFullResync();
-  // A copy that began before must not vouch for what the leg got then.
+  // A copy that started before the re-add must not mark its region as resynced on this leg.
   mirror.resync.invalidateAllCopies();
   mirror.onLegsChanged();
   mirror.emit({ kind: 'leg-re-added', leg: leg.name });
   mirror.resync.kick();
-  // Another leg is waited for still: there is no record before all are back, one after the other.
+  // Updates stay suspended until all lost shared legs are back (fencing.ts). Legs are re-added one
+  // at a time, so waiting for an update here would deadlock.
   if (mirror.updateQueue.isSuspended) {
     mirror.loop.defer({ complete: () => done(0) });
     return;
@@ -242,13 +277,16 @@ export function reAddLeg(
   });
 }
 
-/** The event says that the device may be closed: nothing is under way there, nothing will be sent. */
+/**
+ * Finishes a committed removal: waits for the leg's requests, marks its superblocks as removed, and
+ * emits `leg-removed`. That event tells the owner that the device can be closed.
+ */
 function releaseLeg(mirror: Mirror, leg: Leg): void {
   for (const other of mirror.legs) if (other.replaces === leg.slot) other.replaces = -1;
   mirror.drainingLegs.push(leg);
   leg.whenIdle(() => {
     retireMetadata(mirror, leg, () => {
-      // The wiping itself may have been given up on.
+      // The superblock write may itself have timed out and still be in flight.
       leg.whenIdle(() => {
         mirror.drainingLegs.splice(mirror.drainingLegs.indexOf(leg), 1);
         detachDevice(leg);
@@ -258,7 +296,10 @@ function releaseLeg(mirror: Mirror, leg: Leg): void {
   });
 }
 
-/** What is given back must not call itself a leg: its own superblock still says that it is in sync. */
+/**
+ * Marks the superblocks of a removed leg as removed, because they may still list the leg as
+ * in-sync. A failure is only logged.
+ */
 function retireMetadata(mirror: Mirror, leg: Leg, done: () => void): void {
   const { device, deviceSectors } = leg;
   if (!mirror.dirtyLog.isOnLegs || device === null) {
@@ -276,16 +317,21 @@ function retireMetadata(mirror: Mirror, leg: Leg, done: () => void): void {
   });
 }
 
-/** The device of a leg that is out, for the caller to close. Nothing is sent to it any more. */
+/**
+ * Drops the reference to the device of an inactive, idle leg, so that the caller can close the
+ * device.
+ */
 export function detachDevice(leg: Leg): void {
   assert(!leg.isActive && leg.inFlight === 0, 'detached the device of a leg that is in use');
   leg.device = null;
 }
 
 /**
- * Takes a leg out of the set, durably. Its device is the set's until the event `leg-removed`, which
- * may come long after `done` when the leg does not answer. False: without it data would be lost;
- * nothing has changed then.
+ * Removes a leg permanently. Returns false, without changing anything or calling `done`, if the leg
+ * holds a last copy.
+ *
+ * The mirror uses the device until the `leg-removed` event, which can come long after `done` if the
+ * leg does not respond.
  */
 export function removeLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): boolean {
   assert(!leg.isRemoving, 'a leg was removed twice');
@@ -303,8 +349,9 @@ export function removeLeg(mirror: Mirror, leg: Leg, done: LegChangeCallback): bo
 }
 
 /**
- * `record` is durable: legs that it calls in sync stand for those they replace. It was recorded
- * first that the new one is in sync, so a crash here leaves both, and the next record ends it.
+ * Starts removing a replaced leg if the committed `update` lists its replacement as in-sync.
+ * Because of this order, a crash in between leaves both legs in the mirror, and a later update
+ * finishes the replacement. Each call removes at most one leg.
  */
 export function finishReplacements(mirror: Mirror, update: SuperblockUpdate): void {
   for (const leg of mirror.legs) {
@@ -314,7 +361,7 @@ export function finishReplacements(mirror: Mirror, update: SuperblockUpdate): vo
     );
     const replaced = mirror.findReplacedLeg(leg);
     if (!isDurable || replaced === null || replaced.isRemoving) continue;
-    // When it is the last copy of something it stays, and the next record asks again.
+    // If the old leg still holds a last copy, it stays, and the next update tries again.
     removeLeg(mirror, replaced, (errno) => {
       if (errno === 0) return;
       mirror.log.warn(
@@ -326,7 +373,10 @@ export function finishReplacements(mirror: Mirror, update: SuperblockUpdate): vo
   }
 }
 
-/** `done` from the loop, when all that has changed so far is durable, or with the errno; also of a hold. */
+/**
+ * Calls `done` from the event loop once all changes of the leg states so far have committed. `done`
+ * receives an errno if the update fails, or if updates are suspended because of a lost peer.
+ */
 export function waitForCommit(mirror: Mirror, done: LegChangeCallback): void {
   if (mirror.updateQueue.blocksWrites) {
     mirror.updateQueue.wait({ requiredVersion: 0, isCommand: true, onCommitted: done });
@@ -338,6 +388,10 @@ export function waitForCommit(mirror: Mirror, done: LegChangeCallback): void {
   mirror.loop.defer({ complete });
 }
 
+/**
+ * Takes an inactive leg off the leg list and commits that change. If the update fails, the leg is
+ * put back.
+ */
 function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void {
   const index = unlistLeg(mirror, leg);
   waitForCommit(mirror, (errno) => {
@@ -345,7 +399,7 @@ function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void 
     if (errno === 0) {
       releaseLeg(mirror, leg);
     } else {
-      // Nobody has told it what it missed meanwhile.
+      // Writes were not tracked for the leg while it was off the list, so it needs a full resync.
       leg.isRemoving = false;
       leg.requireFullResync();
       mirror.legs.splice(index, 0, leg);
@@ -355,7 +409,10 @@ function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void 
   });
 }
 
-/** Off the list, not yet off the record. Its place in the list. */
+/**
+ * Moves the leg from `legs` to `removingLegs`, requests a superblock update, and returns the leg's
+ * former index.
+ */
 function unlistLeg(mirror: Mirror, leg: Leg): number {
   const index = mirror.legs.indexOf(leg);
   assert(index >= 0, 'removed a leg of another mirror');

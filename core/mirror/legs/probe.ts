@@ -1,3 +1,9 @@
+/*
+ * Verifies that the remaining legs of a RAID 1 mirror respond before an operator fails or removes a
+ * leg. An idle mirror may not have noticed that another in-sync leg has gone, so the recorded
+ * states alone could let the operator remove the only working copy.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import { holdsLastCopy } from './last-copy.ts';
 import { DEFAULT_LEG_TIMEOUT_MS, type Leg } from './leg.ts';
@@ -5,10 +11,16 @@ import { readSectors } from '../format/read.ts';
 import type { Mirror } from '../state.ts';
 
 /**
- * An idle mirror does not notice that a leg has gone. So before an operator takes `leg` out the other members are asked
- * for a block each, until those that have answered hold all that it has. `done` is told, once and from the loop, who is
- * silent and would be needed; nobody: the record speaks true. An error does to a leg what it always does; silence
- * does nothing: who is asked for may be just as gone. Nobody waits for longer than the others' time-outs.
+ * Reads one block from each other in-sync leg, until the legs that have responded hold all the data
+ * of `leg`.
+ *
+ * `done` is called once, from the event loop, at the latest after the longest timeout of those
+ * legs. It receives the unresponsive legs if they would be needed in place of `leg`, and otherwise
+ * an empty list. No probe is sent, and the list is empty, if `leg` is not in sync or is already
+ * known to hold the last copy of some data.
+ *
+ * A read error is handled like any other read error. A timeout or disconnect does not fail the
+ * probed leg here, because `leg` may be just as unreachable.
  */
 export function probeOtherLegs(
   mirror: Mirror,
@@ -57,6 +69,7 @@ function isInSyncWithDevice({ state, device }: Leg): boolean {
   return state === 'in-sync' && device !== null;
 }
 
+/** Reads and discards the first logical block of the leg's data. The leg must have a device. */
 function readProbeBlock(mirror: Mirror, leg: Leg, done: (errno: number) => void): void {
   if (leg.device === null) return;
   leg.beginIo();

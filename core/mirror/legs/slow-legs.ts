@@ -1,3 +1,21 @@
+/*
+ * Detects slow legs of a RAID 1 mirror and limits their effect on clients.
+ *
+ * A timer compares the average latencies of the legs while I/O is in flight. The monitor reacts in
+ * four ways:
+ *
+ * - Avoidance: a leg whose reads are much slower than those of the fastest leg gets `Leg.isSlow`,
+ *   and the read policy then prefers other legs. Probe reads detect when the leg has recovered. If
+ *   all legs are equally slow, none is avoided.
+ * - Hedging: a client read that has waited much longer than another leg would need is abandoned,
+ *   and the submitter retries it with a new buffer. The old buffer stays reserved until the slow
+ *   leg responds (core/block/buffer-ref.ts), and the late result is ignored.
+ * - Reporting: a leg that stays slow causes a `leg-slow` event.
+ * - Ejection: writes have to wait for every leg, so the `--slow-leg` option lets the monitor mark a
+ *   persistently slow leg as failed. This happens only while all other legs are healthy, so at most
+ *   one leg is ejected for being slow.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { REQ_OP } from '../../block/op.ts';
@@ -8,71 +26,71 @@ import { abandonLegBios } from './timeout.ts';
 import type { SlowLegRule } from '../options.ts';
 import type { Mirror } from '../state.ts';
 
-/** How often it is looked while clients read, and while they only write: nobody else is asked to write. */
+/**
+ * The check interval while clients are reading. Writes cannot be redirected, so a longer interval
+ * suffices for them.
+ */
 const READ_CHECK_INTERVAL_MS = 10;
 const WRITE_CHECK_INTERVAL_MS = 100;
-/** A leg is slow that takes so many times as long as the fastest, and so much longer. */
+/**
+ * A leg is slow if its latency exceeds that of the fastest leg both by this factor and by a minimum
+ * gap.
+ */
 const SLOW_FACTOR = 4;
 const MIN_READ_GAP_MS = 0.25;
 /**
- * Writes wait for every leg, and caches make them uneven. Nobody is told of less either, nor is a leg put out for it:
- * of a mirror that has little to do some slow reads say nothing.
+ * The minimum gap for write latencies, which caches make uneven. Reporting and ejection require
+ * this gap for reads too, because a few slow reads on a lightly loaded mirror mean little.
  */
 const MIN_REPORTED_GAP_MS = 5;
-/** No read is asked of another leg before. */
+/** A read is never hedged before it has waited this long. */
 const HEDGE_DELAY_MS = 20;
-/** Reads that may be asked twice: one of so many, and at most so many at once. */
+/** The hedge budget grows by one for this many completed reads, up to MAX_HEDGE_BUDGET. */
 const READS_PER_HEDGE = 32;
 const MAX_HEDGE_BUDGET = 256;
-/** A leg that nobody reads, or that was put out, is tried so often, by a read of our own. */
+/** How often a leg is probed if it receives no client reads or has been ejected for being slow. */
 const PROBE_INTERVAL_MS = 1000;
-/** So many good tries, one after the other, and it is slow no more. */
+/** The number of consecutive fast probes after which a leg no longer counts as slow. */
 const FAST_PROBES_TO_RECOVER = 3;
-/** Who is slow for so long is told of. */
+/** How long a leg must be slow before it is reported. */
 const REPORT_DELAY_MS = 10_000;
 
 const LATENCY_KEYS = ['readMs', 'writeMs'] as const;
 
-/** What is known of a slow leg. */
+/** The history of a leg that is currently slow. */
 interface SlowLegState {
   readonly sinceMs: number;
+  /** The number of consecutive fast probes. */
   fastProbes: number;
   isReported: boolean;
-  /** How long it has been slower than an operator puts up with. */
+  /** How long the leg has continuously exceeded the factor of the `--slow-leg` rule. */
   tooSlowMs: number;
-  /** It was put out for that, and may not come back yet. */
+  /** True if the leg was ejected for being slow and has not recovered yet. */
   readonly isEjected: boolean;
 }
 
+/** A leg's latency as a rounded multiple of the latency of the fastest leg. */
 interface Slowdown {
   readonly factor: number;
-  /** The leg that it is held against. */
   readonly fastestLeg: Leg;
 }
 
-/**
- * A slow leg costs clients nothing when they read: others are asked, and a read that waits for it longer than another
- * leg would need is given up on there, and asked again. Its memory is nobody else's until the late answer has landed
- * (block/buffer-ref.ts), so that one does not count any more.
- *
- * Two slow legs have nobody to go to, and keep their reads.
- *
- * Writers wait for every leg. If an operator has asked for it (`--slow-leg`), one that keeps them waiting is put out
- * while all the others are whole, so there are never two.
- */
+/** Monitors the leg latencies of one mirror. Without a `rule`, slow legs are never ejected. */
 export class SlowLegMonitor {
   private readonly mirror: Mirror;
   private readonly isEnabled: boolean;
   private readonly rule: SlowLegRule | undefined;
   private timer: Timer | null = null;
-  /** The next look is too late for a read. */
+  /** True if the pending check is too far away to hedge a new read in time. */
   private isOnLongInterval = false;
+  /** The time of the current or most recent check. */
   private nowMs = 0;
+  /** The time between the last two checks. */
   private elapsedMs = 0;
   private readonly slowStates = new WeakMap<Leg, SlowLegState>();
   private readonly lastProbeMs = new WeakMap<Leg, number>();
   private readonly probing = new WeakSet<Leg>();
-  /** Where a client has read: there it is tried. */
+  /** The sector of a recent client read, which probes read as well. */
   private probeSector = 0;
   private hasReads = false;
   private hasOverdueRead = false;
@@ -85,7 +103,7 @@ export class SlowLegMonitor {
     this.rule = rule;
   }
 
-  /** Something is being sent. */
+  /** Schedules a check when a bio is submitted, unless one is already due soon enough. */
   onSubmit(isRead: boolean): void {
     if (this.timer !== null && !(this.isOnLongInterval && isRead)) return;
     if (this.isEnabled && this.mirror.legs.length > 1)
@@ -97,12 +115,18 @@ export class SlowLegMonitor {
     this.timer = null;
   }
 
-  /** Also of one that was put out for that. */
+  /**
+   * Returns true if the leg is measurably slow, or was ejected for being slow and has not
+   * recovered.
+   */
   isSlow(leg: Leg): boolean {
     return this.isEjected(leg) || this.measureSlowdown(leg) !== null;
   }
 
-  /** What is told of a slow leg, with since when in the clock's time; null: nothing. */
+  /**
+   * Returns the current slowdown of a leg that has been reported as slow, and the clock time at
+   * which it began. Otherwise returns null.
+   */
   getReportedSlowdown(leg: Leg): (Slowdown & { readonly sinceMs: number }) | null {
     const slowState = this.slowStates.get(leg);
     const slowdown = this.measureSlowdown(leg);
@@ -111,11 +135,18 @@ export class SlowLegMonitor {
       : { ...slowdown, sinceMs: slowState.sinceMs };
   }
 
-  /** Until somebody has taken it in, or its device away. */
+  /**
+   * Returns true if the leg was ejected for being slow, and has not since recovered, been re-added
+   * or lost its device.
+   */
   private isEjected(leg: Leg): boolean {
     return this.slowStates.get(leg)?.isEjected === true && !leg.isActive && leg.device !== null;
   }
 
+  /**
+   * Returns the larger of the read and write slowdowns of a leg that is being tracked as slow.
+   * Returns null for other legs, for ejected legs, and if the difference is too small to report.
+   */
   private measureSlowdown(leg: Leg): Slowdown | null {
     if (this.slowStates.get(leg)?.isEjected !== false) return null;
     let worst: Slowdown | null = null;
@@ -126,7 +157,7 @@ export class SlowLegMonitor {
       const factor = Math.round(leg[latencyKey] / fastestLeg[latencyKey]);
       if (worst === null || factor > worst.factor) worst = { factor, fastestLeg };
     }
-    // It may be quick again, and not be believed yet.
+    // The leg may be fast again although the probes have not confirmed that yet.
     return worst === null || worst.factor < 2 ? null : worst;
   }
 
@@ -136,6 +167,10 @@ export class SlowLegMonitor {
     this.timer = this.mirror.clock.after(durationMs, this.check);
   }
 
+  /**
+   * The timer callback: hedges overdue reads, classifies the legs, sends probes and schedules the
+   * next check.
+   */
   private readonly check = (): void => {
     this.timer = null;
     const { ioClient, clock, legs } = this.mirror;
@@ -159,6 +194,10 @@ export class SlowLegMonitor {
     else if (legs.some((leg) => this.isEjected(leg))) this.scheduleCheck(PROBE_INTERVAL_MS);
   };
 
+  /**
+   * Collects the facts that `check` needs about one bio in flight. Only client reads have a buffer
+   * reference.
+   */
   private readonly inspectBio = (bio: InFlightBio): void => {
     const { request } = bio;
     if (request?.op === REQ_OP.WRITE) this.inspectWrite(bio);
@@ -170,7 +209,10 @@ export class SlowLegMonitor {
     if (this.nowMs - bio.submittedMs >= HEDGE_DELAY_MS) this.hasOverdueRead = true;
   };
 
-  /** A leg that stands still ends none: what it has taken so far counts. */
+  /**
+   * Records the age of a write in flight. A stalled leg completes nothing and so produces no
+   * latency samples, which is why the age of a long-running write counts as its latency.
+   */
   private inspectWrite({ request, tag, submittedMs }: InFlightBio): void {
     const device = request?.regions[tag]?.device;
     const leg = device === undefined ? null : this.mirror.findLegByDevice(device);
@@ -180,6 +222,7 @@ export class SlowLegMonitor {
       leg.writeMs = Math.max(leg.writeMs, leg.oldestWriteAgeMs);
   }
 
+  /** Refills the hedge budget, and abandons the reads that `tryHedge` selects with ETIMEDOUT. */
   private hedgeOverdueReads(): void {
     const { ioClient, legs } = this.mirror;
     const readCount = legs.reduce(
@@ -194,7 +237,11 @@ export class SlowLegMonitor {
     ioClient.abandonMatching((bio) => this.tryHedge(bio), ERRNO.ETIMEDOUT);
   }
 
-  /** A client's read, and some other leg would have answered it by now. */
+  /**
+   * Returns true if the bio is a client read that another leg would have completed long ago, and
+   * the budget allows a retry. In that case the method also marks the bio's leg as slow, so that
+   * the retry goes to the other leg.
+   */
   private tryHedge({ request, tag, submittedMs }: InFlightBio): boolean {
     if (request === null || request.op !== REQ_OP.READ || request.bufferRef === null) return false;
     const waitedMs = this.nowMs - submittedMs;
@@ -208,7 +255,8 @@ export class SlowLegMonitor {
     const isBetter = (other: Leg): boolean =>
       other !== leg &&
       isReadable(other) &&
-      // One that is slow, too, is better than one that stands still, if it does not do so itself.
+      // A slow leg is still better than a stalled one, provided that it has no requests outstanding
+      // itself.
       (!other.isSlow || other.inFlight === 0) &&
       other.pendingFlushErrors === 0 &&
       SLOW_FACTOR * other.readMs < waitedMs &&
@@ -219,7 +267,7 @@ export class SlowLegMonitor {
     this.hedgeBudget -= 1;
     leg.isSlow = true;
     leg.readMs = Math.max(leg.readMs, waitedMs);
-    // Until its device has ended it.
+    // The abandoned read keeps the leg busy until the device completes it.
     leg.beginIo();
     return true;
   }
@@ -233,6 +281,10 @@ export class SlowLegMonitor {
     return best;
   }
 
+  /**
+   * Compares each leg with the fastest one, and starts, continues or ends its tracking as a slow
+   * leg.
+   */
   private compareLatencies(): void {
     const fastestReadMs = this.findFastestLeg('readMs')?.readMs ?? 0;
     const fastestWriteMs = this.findFastestLeg('writeMs')?.writeMs ?? 0;
@@ -246,6 +298,10 @@ export class SlowLegMonitor {
     }
   }
 
+  /**
+   * Tracks how long a leg has been slow, and ejects or reports the leg once the respective time has
+   * passed.
+   */
   private handleSlowLeg(leg: Leg): void {
     const slowState = this.slowStates.get(leg);
     if (slowState === undefined) {
@@ -265,7 +321,7 @@ export class SlowLegMonitor {
       return;
     }
     const { factor, fastestLeg } = slowness;
-    // Time in which nothing was asked of it says nothing.
+    // Cap the interval, because idle time between checks says nothing about the leg.
     const elapsedMs = Math.min(this.elapsedMs, PROBE_INTERVAL_MS);
     slowState.tooSlowMs =
       factor >= (this.rule?.times ?? Infinity) ? slowState.tooSlowMs + elapsedMs : 0;
@@ -284,9 +340,11 @@ export class SlowLegMonitor {
     this.mirror.emit({ kind: 'leg-slow', leg: leg.name, ...slowdown });
   }
 
+  /** Returns true if the `--slow-leg` rule is met and the mirror can safely do without the leg. */
   private canEject(leg: Leg, tooSlowMs: number): boolean {
     if (this.rule === undefined || tooSlowMs < this.rule.ms) return false;
-    // Clients would wait for it all the more.
+    // Ejecting a leg that is shared with another host would suspend client I/O altogether
+    // (fencing.ts).
     if (leg.mayStartAlone) return false;
     const areOthersHealthy = this.mirror.legs.every(
       (other) => other === leg || (other.reportedState === 'in-sync' && !other.isUnreachable),
@@ -298,12 +356,16 @@ export class SlowLegMonitor {
     const isReported = this.slowStates.get(leg)?.isReported === true;
     this.slowStates.delete(leg);
     leg.isSlow = false;
-    // Else it is out, which was told.
+    // An inactive leg has not recovered, and its failure has already been reported.
     if (isReported && leg.isActive)
       this.mirror.emit({ kind: 'leg-latency-recovered', leg: leg.name });
   }
 
-  /** Of a leg that nobody reads nothing would be known: by a read of our own no client waits. */
+  /**
+   * Measures the leg with a probe read if it is slow or has had no recent client read. No client
+   * waits for a probe. After a fast probe, an active slow leg is probed again at the next check, so
+   * that it recovers quickly.
+   */
   private probeIfDue(leg: Leg): void {
     if (this.probing.has(leg)) return;
     const isRecovering = (this.slowStates.get(leg)?.fastProbes ?? 0) > 0 && !this.isEjected(leg);
@@ -320,12 +382,16 @@ export class SlowLegMonitor {
       this.probing.delete(leg);
       if (errno === ERRNO.OK) this.evaluateProbe(leg, clock.nowMs() - sentMs);
       else if (leg.isActive) legErrors.handleReadError(leg, sector, blockSectors, errno);
-      // One that is out and cannot be asked is no longer ours to judge.
+      // An ejected leg that fails the probe is no longer merely slow, so stop tracking it.
       else this.slowStates.delete(leg);
     });
     if (isSent) this.probing.add(leg);
   }
 
+  /**
+   * Counts consecutive fast probes of a slow leg, and clears the slow mark after
+   * FAST_PROBES_TO_RECOVER.
+   */
   private evaluateProbe(leg: Leg, latencyMs: number): void {
     const slowState = this.slowStates.get(leg);
     if (slowState === undefined || !(leg.isSlow || slowState.isEjected)) return;
@@ -341,10 +407,15 @@ export class SlowLegMonitor {
   }
 }
 
+/** Returns true if the leg is a normal candidate for client reads. */
 function isReadable({ state, isUnreachable, writeMostly, device }: Leg): boolean {
   return state === 'in-sync' && !isUnreachable && !writeMostly && device !== null;
 }
 
+/**
+ * Returns true if `durationMs` exceeds `fastestMs` by both SLOW_FACTOR and `minGapMs`. A
+ * `fastestMs` of 0 means that there is no measurement.
+ */
 function isSlower(durationMs: number, fastestMs: number, minGapMs: number): boolean {
   return fastestMs > 0 && durationMs > SLOW_FACTOR * fastestMs && durationMs > fastestMs + minGapMs;
 }

@@ -1,3 +1,32 @@
+/*
+ * Ejects (marks as failed) a leg of a RAID 1 mirror that does not respond in time, so that client
+ * requests complete without that leg (invariant I14: one stuck leg delays a request only for a
+ * bounded time).
+ *
+ * A request that timed out may still be executed later (invariant D5). Its bios are therefore only
+ * abandoned: the buffers stay reserved, and the leg cannot be re-added, until the device has
+ * completed all of them (`Leg.inFlight`).
+ *
+ * A single timer checks all bios in flight, and runs only while there are any. An overdue bio
+ * ejects its leg only with evidence that another reachable in-sync leg is doing better:
+ *
+ *     the same request on the other leg   the overdue leg is ejected
+ *     succeeded                           one timeout after that success
+ *     failed                              after EXTENDED_TIMEOUT_FACTOR timeouts
+ *     was not sent there                  once the other leg has responded to anything after the deadline
+ *     is still in flight                  not yet, because both legs are late
+ *
+ * The last in-sync leg, and a leg with the only good copy of some region, are never ejected. The
+ * overdue bios of a leg that has already been ejected are abandoned without further conditions.
+ *
+ * Two kinds of time do not count toward a timeout:
+ *
+ * - A page cache can absorb more data than its disk can write within one timeout. The timeout of
+ *   every operation except READ therefore restarts whenever the disk is seen to make progress.
+ * - After the process or its virtual machine has been paused, the clock has advanced but the
+ *   completions have not been collected yet. Such pauses are subtracted.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import { REQ_OP } from '../../block/op.ts';
@@ -8,60 +37,44 @@ import { holdsLastCopy } from './last-copy.ts';
 import type { Leg } from './leg.ts';
 import type { Mirror } from '../state.ts';
 
-/** A late bio is seen so many times within its leg's time-out, so it is late by less than one of these. */
+/**
+ * The number of checks per timeout. An overdue bio is therefore detected at most an eighth of a
+ * timeout late.
+ */
 const CHECKS_PER_TIMEOUT = 8;
 /**
- * Where the other leg has failed its part, this one is the better of the two if it answers after all, as
- * when a controller is reset: it gets as many time-outs. Not for ever, for it may be dead.
+ * Multiplies the timeout if the same request has failed on the other leg. The late leg is then the
+ * better of the two if it responds after all, as after a controller reset. The wait is still
+ * bounded because the leg may be dead.
  */
 const EXTENDED_TIMEOUT_FACTOR = 4;
 
-/** A bio under way for longer than its leg's time-out. */
+/** A bio that has been in flight for longer than the timeout of its leg. */
 interface OverdueBio {
   readonly leg: Leg;
   readonly bio: InFlightBio;
 }
 
-/**
- * Law D5 and I14: a leg that does not answer in time is taken out, and its requests go on without it.
- * They may still land. So their memory is nobody else's, and the leg does not come back, until the
- * device has ended each of them (`Leg.inFlight`).
- *
- * One timer looks at all that is under way; there is none for each request, and none without any.
- *
- * | the overdue bio is of        | the leg is taken out if                                             |
- * |------------------------------|---------------------------------------------------------------------|
- * | a leg that is out already    | its bios are given up at once                                       |
- * | a request to a member too    | that has done its part, a time-out ago: the others only wait for it |
- * |                              | that has failed its part: after PATIENCE time-outs                  |
- * | a request to no other member | another member has answered something since the time-out            |
- *
- * Never the last member, never the only copy of some region. A request that all legs are late with waits:
- * nobody could answer it. A member that is out of reach is no better than a late one, and counts as no other.
- *
- * A page cache takes more at once than a disk writes in a time-out. So while the disk is seen to get on, whoever waits
- * for it to be written waits: for all but a READ the time-out begins anew.
- *
- * Time in which nobody looked does not count: a process that was stopped, or a machine, finds what has ended
- * meanwhile only after its clock.
- */
+/** Detects and handles the timeouts of one mirror. */
 export class LegTimeoutMonitor {
   private readonly mirror: Mirror;
   private readonly pauses = new ProcessPauses();
   private nextCheckMs = 0;
   private timer: Timer | null = null;
   private isStopped = false;
-  /** Of a look. */
+  /** The time of the current check. */
   private nowMs = 0;
 
   constructor(mirror: Mirror) {
     this.mirror = mirror;
   }
 
+  /** True if `arm` must not be called, because the timer is running or the monitor has stopped. */
   get isArmed(): boolean {
     return this.timer !== null || this.isStopped;
   }
 
+  /** Schedules the next check, unless no leg has a timeout. */
   arm(): void {
     const periodMs = this.getCheckPeriodMs();
     if (periodMs === 0) return;
@@ -75,6 +88,10 @@ export class LegTimeoutMonitor {
     this.timer = null;
   }
 
+  /**
+   * The timer callback. A check that is more than one period late is taken as a pause of the
+   * process.
+   */
   private readonly checkTimeouts = (): void => {
     this.timer = null;
     const nowMs = this.mirror.clock.nowMs();
@@ -83,11 +100,12 @@ export class LegTimeoutMonitor {
     this.nowMs = nowMs;
     this.mirror.ioClient.forEachInFlight(this.pollProgress);
     this.ejectOverdueLegs();
-    // What was given up on may have been sent again, to another leg: then the timer is armed already.
+    // An abandoned request may have been resubmitted to another leg, which has already armed the
+    // timer.
     if (this.mirror.ioClient.biosInFlight > 0 && !this.isArmed) this.arm();
   };
 
-  /** 0: no leg has a time-out. */
+  /** Returns the check period for the shortest leg timeout, or 0 if no leg has a timeout. */
   private getCheckPeriodMs(): number {
     let minTimeoutMs = Infinity;
     for (const { timeoutMs } of this.mirror.legs) {
@@ -96,7 +114,10 @@ export class LegTimeoutMonitor {
     return minTimeoutMs === Infinity ? 0 : minTimeoutMs / CHECKS_PER_TIMEOUT;
   }
 
-  /** From the second look on that a bio is under way, its leg is asked whether it gets on. */
+  /**
+   * Samples the writeback progress of the bio's leg, once per check, if the bio has been in flight
+   * for at least one check period.
+   */
   private readonly pollProgress = (bio: InFlightBio): void => {
     const device = getBioDevice(bio);
     const leg = device === null ? null : this.mirror.findLegByDevice(device);
@@ -104,13 +125,17 @@ export class LegTimeoutMonitor {
     if (leg === null || leg.timeoutMs === 0 || leg.progressPolledMs === nowMs) return;
     if (nowMs - bio.submittedMs < leg.timeoutMs / CHECKS_PER_TIMEOUT) return;
     const progress = device?.progress?.() ?? 0;
-    // What it has done while nobody waited for long says nothing.
+    // A change since a very old sample does not show that the disk is making progress now.
     const isFirstSample = nowMs - leg.progressPolledMs >= leg.timeoutMs;
     if (!isFirstSample && progress !== leg.progress) leg.lastProgressMs = nowMs;
     leg.progress = progress;
     leg.progressPolledMs = nowMs;
   };
 
+  /**
+   * Ejects each leg with overdue bios and abandons its bios. A leg that cannot be ejected is
+   * reported to the heartbeat instead, which probes the other legs.
+   */
   private ejectOverdueLegs(): void {
     const overdue = this.listOverdueBios();
     if (overdue.length === 0) return;
@@ -131,7 +156,7 @@ export class LegTimeoutMonitor {
     }
   }
 
-  /** The oldest first. */
+  /** Returns the overdue bios, oldest first. */
   private listOverdueBios(): readonly OverdueBio[] {
     const overdue: OverdueBio[] = [];
     this.mirror.ioClient.forEachInFlight((bio) => {
@@ -143,6 +168,7 @@ export class LegTimeoutMonitor {
     return overdue.sort((a, b) => a.bio.submittedMs - b.bio.submittedMs);
   }
 
+  /** Returns the dm-io regions (the per-leg parts of requests) that have a bio in flight. */
   private listInFlightRegions(): ReadonlySet<IoRegion> {
     const inFlightRegions = new Set<IoRegion>();
     this.mirror.ioClient.forEachInFlight(({ request, tag }) => {
@@ -152,14 +178,20 @@ export class LegTimeoutMonitor {
     return inFlightRegions;
   }
 
-  /** The leg's time-out has passed since then, so many times. */
+  /**
+   * Returns true if `factor` times the leg's timeout has elapsed since `fromMs`, allowing for
+   * writeback progress and process pauses.
+   */
   private hasTimedOut(leg: Leg, request: DmIoRequest | null, fromMs: number, factor = 1): boolean {
     const sinceMs = request?.op === REQ_OP.READ ? fromMs : Math.max(fromMs, leg.lastProgressMs);
     if (leg.timeoutMs === 0 || this.nowMs - sinceMs < factor * leg.timeoutMs) return false;
     return this.nowMs - sinceMs - this.pauses.totalMsSince(sinceMs) >= factor * leg.timeoutMs;
   }
 
-  /** Who is out of reach is no better than a leg that is silent. */
+  /**
+   * Returns the other in-sync legs, except for unreachable ones, which are no better than the
+   * overdue leg.
+   */
   private listOtherReachableLegs(leg: Leg): readonly Leg[] {
     return this.mirror.legs.filter(
       (other) => other !== leg && other.state === 'in-sync' && !other.isUnreachable,
@@ -175,7 +207,10 @@ export class LegTimeoutMonitor {
     return overdue.some((entry) => entry.leg === leg && this.isLegAtFault(entry, inFlightRegions));
   }
 
-  /** It is the leg that the request waits for, and not all that could answer it. */
+  /**
+   * Returns true if another leg is doing better than the leg of the overdue bio, according to the
+   * table above.
+   */
   private isLegAtFault(
     { leg, bio: { request, submittedMs } }: OverdueBio,
     inFlightRegions: ReadonlySet<IoRegion>,
@@ -185,9 +220,9 @@ export class LegTimeoutMonitor {
       const status = getLegIoStatus(other, request, inFlightRegions);
       if (status === 'failed')
         return this.hasTimedOut(leg, request, submittedMs, EXTENDED_TIMEOUT_FACTOR);
-      // Both may be silent: `LegHeartbeat` asks.
+      // The other leg may be just as unresponsive. `LegHeartbeat` probes it to find out.
       if (status === 'none') return other.lastResponseMs >= submittedMs + leg.timeoutMs;
-      // Both may be slow: this one is late when the other has been waiting for it.
+      // Both legs may be slow, so measure from the time at which the other leg finished.
       return (
         status === 'done' && this.hasTimedOut(leg, request, getLegCompletionMs(other, request))
       );
@@ -195,7 +230,11 @@ export class LegTimeoutMonitor {
   }
 }
 
-/** Nobody waits any more for what is under way at the leg, which is out. */
+/**
+ * Stops waiting for all bios in flight on an ejected leg. A remote leg's connection is aborted with
+ * the message `reason`. The bios of a local leg cannot be canceled, so their requests continue with
+ * ETIMEDOUT for this leg.
+ */
 export function abandonLegBios({ ioClient }: Mirror, leg: Leg, reason: string): void {
   const { device } = leg;
   if (device === null) return;
@@ -203,14 +242,17 @@ export function abandonLegBios({ ioClient }: Mirror, leg: Leg, reason: string): 
     device.remote.abort(reason);
     return;
   }
-  // Each keeps the leg busy until it has ended.
+  // Each abandoned bio keeps the leg busy until the device completes it.
   ioClient.forEachInFlight((bio) => {
     if (getBioDevice(bio) === device) leg.beginIo();
   });
   ioClient.abandon(device, ERRNO.ETIMEDOUT);
 }
 
-/** Of what the request asks of the leg. */
+/**
+ * Returns the status of the request's part on this leg: `none` if there is no such part, and `open`
+ * if the part is still queued or in flight.
+ */
 function getLegIoStatus(
   leg: Leg,
   request: DmIoRequest,
@@ -226,7 +268,7 @@ function getLegIoStatus(
   return status;
 }
 
-/** When the leg has done what the request asks of it. */
+/** Returns the time at which the leg completed its part of the request. */
 function getLegCompletionMs(leg: Leg, { regions, regionCount }: DmIoRequest): number {
   let endMs = 0;
   for (let i = 0; i < regionCount; i += 1) {
@@ -240,20 +282,26 @@ function getBioDevice({ request, tag }: InFlightBio): Leg['device'] {
   return request?.regions[tag]?.device ?? null;
 }
 
-/** Older ones are forgotten: what is still under way since then is late by any measure. */
+/**
+ * The number of pauses to remember. A bio that has outlasted more pauses than this is overdue in
+ * any case.
+ */
 const MAX_PAUSES = 16;
 
-/** When this process did nothing: stopped, or on a machine that was. */
+/**
+ * Records the intervals in which this process did not run, because the process or its machine was
+ * paused.
+ */
 export class ProcessPauses {
   private intervals: { readonly startMs: number; readonly endMs: number }[] = [];
 
-  /** It has just ended. */
+  /** Records a pause that has just ended. */
   add(startMs: number, endMs: number): void {
     this.intervals.push({ startMs, endMs });
     if (this.intervals.length > MAX_PAUSES) this.intervals.shift();
   }
 
-  /** Milliseconds of them since then. */
+  /** Returns the total time spent in pauses after `sinceMs`. */
   totalMsSince(sinceMs: number): number {
     let totalMs = 0;
     for (const { startMs, endMs } of this.intervals) {
