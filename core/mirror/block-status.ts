@@ -26,8 +26,7 @@ const REGION_STATUS = {
    */
   NEVER_WRITTEN: 1 << 2,
   /**
-   * The in-sync legs may differ, for example after a crash. The region is resynced before it is
-   * read.
+   * The in-sync legs may differ, for example after a crash. The region is resynced before any read.
    */
   INCONSISTENT: 1 << 3,
 } as const;

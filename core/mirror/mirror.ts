@@ -6,11 +6,10 @@
  * Terms:
  *
  * - A leg is one copy of the data. An in-sync leg holds every acknowledged write. A resyncing leg
- *   receives new writes while older data is copied to it, and is then promoted to in-sync. Legs in
- *   these two states are active. Ejecting a leg marks it as failed.
+ *   receives new writes while the resync copies the older data, and is then promoted to in-sync.
+ *   Legs in these two states are active. To eject a leg is to mark the leg as failed.
  * - A region is the fixed-size range that one bitmap entry covers. A region is out of sync on a leg
- *   that has no current copy of it, and inconsistent if the in-sync legs may differ, as after a
- *   crash.
+ *   whose copy is not current, and inconsistent if the in-sync legs may differ, as after a crash.
  * - Lost writes are acknowledged writes that may not be durable because a flush failed on every
  *   in-sync leg.
  * - A superblock update persists the leg states together with a generation number. Writes are not
@@ -77,7 +76,7 @@ import type { MirrorEventData } from '../base/events.ts';
  * which compares an overlapping request with all others.
  */
 const MAX_IN_FLIGHT = 4096;
-/** How long the status reports a lack of space after a write failed with ENOSPC. */
+/** How long the status reports `no-space` after a write failed with ENOSPC. */
 const NO_SPACE_REPORT_MS = 600_000;
 
 /**
@@ -407,7 +406,7 @@ export class MirrorDevice implements Mirror {
 
   /**
    * Records that a write or flush failed on every in-sync leg, and schedules a periodic test of the
-   * legs. `isOutOfSpace` is true if the only cause was a lack of space.
+   * legs. `isOutOfSpace` is true if the only cause was ENOSPC.
    */
   markBroken(isOutOfSpace = false): void {
     if (isOutOfSpace) this.lastNoSpaceMs = this.clock.nowMs();
@@ -422,8 +421,8 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * True for NO_SPACE_REPORT_MS after a write failed for lack of space. A successful write does not
-   * reset the condition, because a full filesystem still accepts writes to blocks that are already
+   * True for NO_SPACE_REPORT_MS after a write failed with ENOSPC. A successful write does not reset
+   * the condition, because a full filesystem still accepts writes to blocks that are already
    * allocated.
    */
   get isOutOfSpace(): boolean {
@@ -679,9 +678,9 @@ export class MirrorDevice implements Mirror {
   }
 
   /**
-   * Changes an in-sync leg to resyncing instead of ejecting it. This is for a leg that has missed a
-   * write but holds the only readable copy of some region (invariant I10). The leg continues to
-   * serve that region, but a restart no longer trusts the leg as in-sync.
+   * Changes an in-sync leg to resyncing, as an alternative to ejection. This is for a leg that has
+   * missed a write but holds the only readable copy of some region (invariant I10). The leg
+   * continues to serve that region, but a restart no longer trusts the leg as in-sync.
    */
   demoteToResyncing(leg: Leg): void {
     const logFields = { device: this.name, leg: leg.name, reason: leg.reason?.code ?? '' };

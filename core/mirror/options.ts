@@ -93,12 +93,13 @@ export interface MirrorOptions {
   readonly generation: number;
   /**
    * False after an unclean stop. The in-sync legs may then differ where writes were in flight, so
-   * each region that may be affected is resynced before it is read.
+   * each region that may be affected is resynced before any read.
    */
   readonly isClean: boolean;
   /**
    * True if, before an unclean stop, a flush failed on all in-sync legs and the affected data had
-   * not been rewritten yet. The legs may return that data from a cache although it is not durable.
+   * not been rewritten yet. The legs may return that data from a cache even though the data is not
+   * durable.
    */
   readonly hasLostWrites?: boolean;
   readonly readPolicy: ReadPolicy;

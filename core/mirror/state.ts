@@ -7,8 +7,8 @@
  * Terms (invariants.md defines the numbered invariants):
  *
  * - A leg is one copy of the data. An in-sync leg holds every acknowledged write. A resyncing leg
- *   receives new writes while older data is copied to it, and is then promoted to in-sync. Legs in
- *   these two states are active. Ejecting a leg marks it as failed.
+ *   receives new writes while the resync copies the older data, and is then promoted to in-sync.
+ *   Legs in these two states are active. To eject a leg is to mark the leg as failed.
  * - A region is the fixed-size range that one bitmap entry covers. The parameters `first` and
  *   `last` are region numbers, both inclusive.
  * - Lost writes are acknowledged writes that may not be durable because a flush failed on every
@@ -78,7 +78,7 @@ interface MirrorFields {
   /**
    * Regions in which the in-sync legs may differ, because a write was in flight during a crash or
    * failed with an error. No client has been promised either version, so each is valid. Such a
-   * region is resynced before it is read. In all other regions, the data of any in-sync leg is
+   * region is resynced before any read. In all other regions, the data of any in-sync leg is
    * correct.
    */
   readonly inconsistent: RegionBitset;
@@ -168,7 +168,7 @@ interface MirrorOps {
   chooseReadLeg(first: number, last: number, tried: Uint8Array): Leg | null;
   /**
    * Returns any in-sync leg whose slot is zero in `tried`, or null. Even an in-sync leg with a read
-   * error in the region is correct wherever it can still be read.
+   * error in the region is correct wherever reads still succeed.
    */
   chooseFallbackLeg(tried: Uint8Array): Leg | null;
 
@@ -302,8 +302,8 @@ interface DirtyLogOps {
    */
   markDirty(waiter: DirtyBitWaiter): void;
   /**
-   * Returns true if the region is known to be all zeros on every in-sync leg, so that a resync need
-   * not read it.
+   * Returns true if the region is known to be all zeros on every in-sync leg, so that a resync
+   * needs no source.
    */
   readsZeros(region: number): boolean;
   /** Schedules the cleaner for work that did not originate from a write. */
@@ -314,8 +314,8 @@ interface DirtyLogOps {
    */
   writeOutOfSyncBitmaps(slots: readonly number[], done: (errno: number) => void): void;
   /**
-   * Returns a message that explains why the device cannot hold the metadata, or null if it can or
-   * needs none.
+   * Returns a message that explains why the device cannot hold the metadata, or null if the device
+   * is suitable.
    */
   validateLegDevice(device: Pick<BlockDevice, 'sectors' | 'limits'>): string | null;
 }

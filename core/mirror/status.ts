@@ -2,8 +2,8 @@
  * Reports the status of a RAID 1 mirror, both as an object for `dmio status` and as a status line
  * in the format of the kernel's dm-raid1 target.
  *
- * A region is the range that one bitmap entry covers. A region is out of sync on a leg that has no
- * current copy of it, and inconsistent if the in-sync legs may differ, as after a crash.
+ * A region is the range that one bitmap entry covers. A region is out of sync on a leg whose copy
+ * is not current, and inconsistent if the in-sync legs may differ, as after a crash.
  */
 
 import { sectorsToBytes } from '../base/units.ts';

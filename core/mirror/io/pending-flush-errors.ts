@@ -4,9 +4,9 @@
  *
  * A leg that fails a flush or a FUA write may have lost everything since its last successful flush,
  * and its next flush may succeed anyway (invariant D8). The mirror handles the failure only when
- * the request has completed on all legs, because only then is it known whether the leg is ejected
- * (marked as failed) or has to stay as the last in-sync leg. That can take as long as a timeout. In
- * the meantime, three rules apply:
+ * the request has completed on all legs, because only then does the mirror know whether the leg is
+ * ejected (marked as failed) or has to stay as the last in-sync leg. That can take as long as a
+ * timeout. In the meantime, three rules apply:
  *
  * - No flush of the mirror completes until all such requests have completed and their errors have
  *   been handled.

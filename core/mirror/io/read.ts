@@ -4,8 +4,8 @@
  * A read goes through these steps:
  *
  * 1. Take a shared range lock. The lock excludes writes, so that one read cannot see a new write on
- *    one leg while a later read misses it on another leg (invariant I2: reads never go back in
- *    time).
+ *    one leg while a later read sees the old data on another leg (invariant I2: reads never go back
+ *    in time).
  * 2. If a region (the range of one bitmap entry) is inconsistent, which means that the in-sync legs
  *    may differ there, wait until that region has been resynced.
  * 3. Read from a leg with a current copy, and verify the checksums if that is enabled.
@@ -116,7 +116,7 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     else if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
   }
 
-  /** Submits the next chunk. Returns false, with `error` set, if no leg can read it. */
+  /** Submits the next chunk. Returns false, with `error` set, if no leg can read the chunk. */
   private submitChunk(): boolean {
     const bio = this.bio;
     assert(bio !== null, 'a mirror read without a bio');
@@ -299,7 +299,10 @@ export class MirrorRead implements RangeLockOwner, DmIoOwner, CommitWaiter, Chec
     else this.mirror.loop.defer(this.release());
   }
 
-  /** Completes the read after the superblock update for which it waited has committed or failed. */
+  /**
+   * Completes the read after the superblock update for which the read waited has committed or
+   * failed.
+   */
   onCommitted(errno: number): void {
     if (errno !== 0) this.error = errno;
     this.mirror.loop.defer(this.release());

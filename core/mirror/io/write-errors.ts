@@ -3,8 +3,8 @@
  *
  * A write is one dm-io request with an entry in `request.regions` and an error bit for each leg. In
  * contrast, `firstRegion` and `lastRegion` refer to the mirror's regions, the ranges that its
- * bitmaps track. An inconsistent region is one in which the in-sync legs may differ; it is resynced
- * before it is read.
+ * bitmaps track. An inconsistent region is one in which the in-sync legs may differ, so the region
+ * is resynced before any read.
  */
 
 import { ERRNO } from '../../base/errno.ts';
@@ -98,7 +98,7 @@ function handleTotalFailure(mirror: Mirror, write: CompletedWrite): void {
   }
   mirror.markInconsistent(write.firstRegion, write.lastRegion);
   // The error of a FUA write may come from its flush, which puts all unflushed writes at risk
-  // (invariant D8, writeback-errors.ts). A lack of space affects only this write.
+  // (invariant D8, writeback-errors.ts). ENOSPC affects only this write.
   if ((request.flags & REQ_FLAG.FUA) !== 0 && !isOutOfSpace) {
     for (let i = 0; i < request.regionCount; i += 1) {
       const leg = write.targetLegs[i];

@@ -6,9 +6,9 @@
  * issued the flush. No good leg is left to take over, so the mirror does two things:
  *
  * - The affected regions (the ranges that the bitmaps track) are recorded as lost writes. The legs
- *   may still return this data from a cache although it is not durable. The resync reads the data
- *   and rewrites it with FUA to all legs, including the source. Until then, every client FLUSH
- *   fails.
+ *   may still return this data from a cache even though the data is not durable. The resync reads
+ *   the data and writes the same data back with FUA to all legs, including the source. Until then,
+ *   every client FLUSH fails.
  * - Each connection that existed at the time receives the error once, from its next FLUSH or FUA
  *   write, as with Linux's errseq_t. A later connection receives the error only if no client is
  *   known to have received it, because that connection may belong to a client that was disconnected
@@ -96,7 +96,7 @@ export class WritebackErrors {
 
   /**
    * Requests a superblock update that clears the lost-writes flag, once the resync has rewritten
-   * all lost writes. If the update fails, the resync retries it later.
+   * all lost writes. If the update fails, the resync retries later.
    */
   clearLostFlag(mirror: LostWriteContext): void {
     if (!this.isPersisted || mirror.hasLostWrites()) return;

@@ -19,7 +19,10 @@ import { handleLostWrites } from '../io/writeback-errors.ts';
 import type { Mirror, WriteFault } from '../state.ts';
 import type { LegReason } from '../../base/reasons.ts';
 
-/** A leg is ejected if it has more read errors than this within an hour. md uses the same limit. */
+/**
+ * A leg is ejected if it has more read errors than this within an hour. The default limit of md is
+ * also 20.
+ */
 const MAX_READ_ERRORS_PER_HOUR = 20;
 const HOUR_MS = 3_600_000;
 
@@ -32,9 +35,10 @@ export class LegErrorHandler {
   }
 
   /**
-   * Counts the error of a flush or FUA write and ejects the leg. Returns false if the leg stays
-   * because it is the last in-sync leg. In that case its unflushed writes are treated as lost
-   * (io/writeback-errors.ts), unless the error was only a lack of space.
+   * Counts a write or flush error and ejects the leg, without checking for last copies of single
+   * regions. Returns false if the leg is the last in-sync leg and therefore stays. In that case the
+   * leg's unflushed writes are treated as lost (io/writeback-errors.ts), unless the error was only
+   * ENOSPC.
    */
   failLeg(leg: Leg, kind: LegErrorKind, errno: number): boolean {
     leg.recordError(kind, errno);
@@ -46,9 +50,9 @@ export class LegErrorHandler {
   /**
    * Handles a failed write or flush on an active leg. Returns true if the leg was ejected.
    *
-   * A leg with the only readable copy of some region is kept as a resyncing leg, so that it still
-   * receives writes and serves the regions that are current on it. A truncated leg is ejected even
-   * then, if the mirror has another intact leg.
+   * A leg with the only readable copy of some region is kept as a resyncing leg, so that the leg
+   * still receives writes and serves its current regions. A truncated leg is ejected even then, if
+   * the mirror has another intact leg.
    */
   handleWriteError(leg: Leg, { kind, errno, mayBeFlushError, regions }: WriteFault): boolean {
     const { mirror } = this;
@@ -106,7 +110,7 @@ export class LegErrorHandler {
     if (errno === ERRNO.ETIMEDOUT && !leg.isActive) return;
     leg.recordError('read', errno);
     // A disconnected leg has not lost data, and the other legs may be just as unreachable.
-    // `LegHeartbeat` handles it.
+    // `LegHeartbeat` handles this case.
     if (!leg.isActive || errno === ERRNO.ENOTCONN) return;
     const first = mirror.sectorToRegion(sector);
     const last = mirror.sectorToRegion(sector + sectors - 1);
@@ -166,7 +170,7 @@ export class LegErrorHandler {
   /**
    * Ejects the unreachable legs, now that a successful read of the given sectors has shown that
    * another leg works. An unreachable leg that may hold a last copy stays, and the range is
-   * scheduled for rewriting on it instead.
+   * scheduled for rewriting on that leg instead.
    */
   handleUnreachableLegs(sector: number, sectors: number): void {
     const { mirror } = this;
@@ -192,7 +196,9 @@ export class LegErrorHandler {
     }
   }
 
-  /** Handles a truncation that was detected outside the I/O path, as if a read had revealed it. */
+  /**
+   * Handles a truncation that was detected outside the I/O path, in the same way as a read error.
+   */
   handleTruncation(leg: Leg): void {
     this.markTruncated(leg);
     if (leg.isActive) this.handleReadError(leg, 0, 1, ERRNO.ENXIO);

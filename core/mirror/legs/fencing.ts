@@ -3,11 +3,11 @@
  * when the legs of a RAID 1 mirror are on two hosts.
  *
  * If this host loses a leg on the peer, the superblock of that leg may still list the leg as
- * in-sync, and the peer could assemble the mirror from it (`Leg.mayStartAlone`). Continuing here
- * would make the two copies diverge. While such a leg is inactive (neither in sync nor resyncing),
- * the mirror therefore suspends its superblock updates. Client requests wait for the update that
- * records the loss, so no further write is acknowledged and no read is answered. The peer finds the
- * leg as a crash of this host would have left it.
+ * in-sync, and the peer could assemble the mirror from that leg (`Leg.mayStartAlone`). Continuing
+ * here would make the two copies diverge. While such a leg is inactive (neither in sync nor
+ * resyncing), the mirror therefore suspends its superblock updates. Client requests wait for the
+ * update that records the loss, so no further write is acknowledged and no read is answered. The
+ * peer finds the leg as a crash of this host would have left it.
  *
  * I/O resumes when the leg is re-added, or when the leg is abandoned, for example because the peer
  * has been fenced.

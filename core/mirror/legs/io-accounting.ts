@@ -95,8 +95,7 @@ export class LegIoAccounting implements BioObserver, Completion {
 
   /**
    * Records errors that affect more than this bio: a truncated leg, and a failed flush or FUA
-   * write, which may have dropped earlier writes. EOPNOTSUPP and a plain lack of space drop
-   * nothing.
+   * write, which may have dropped earlier writes. EOPNOTSUPP and a plain ENOSPC drop nothing.
    */
   private onBioError(device: BlockDevice, bio: Bio & InFlightBio): void {
     const { error, op, flags, request } = bio;

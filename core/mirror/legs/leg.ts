@@ -32,7 +32,7 @@ type TrustLevel = (typeof TRUST)[keyof typeof TRUST];
 export type LegState =
   /** The leg holds every acknowledged write and can be the source of a resync. */
   | 'in-sync'
-  /** The leg receives every write, but older data is still being copied to it. */
+  /** The leg receives every write, but the resync is still copying older data. */
   | 'resyncing'
   /** The leg had an error or was failed manually, and receives no writes until it is re-added. */
   | 'failed'
@@ -199,8 +199,8 @@ export class Leg {
   failedByHand = false;
   /**
    * True if another host could assemble the mirror from this leg, because the leg's own superblock
-   * may list it as in-sync. The mirror suspends I/O if it loses such a leg (fencing.ts). Cleared
-   * when the leg stores a superblock that says otherwise, or when an operator abandons the leg.
+   * may list the leg as in-sync. The loss of such a leg suspends I/O (fencing.ts). Cleared when the
+   * leg stores a superblock that says otherwise, or when an operator abandons the leg.
    */
   mayStartAlone = false;
   /** The slot of the leg that will be removed once this leg is in sync, or -1. */
@@ -357,8 +357,8 @@ export class Leg {
   }
 
   /**
-   * The state that users see. An in-sync leg is shown as resyncing while it has regions to rewrite,
-   * or until the superblock update that made it in-sync has committed.
+   * The state that users see. An in-sync leg is shown as resyncing while regions need rewriting, or
+   * until its promotion to in-sync has committed.
    */
   get reportedState(): LegState {
     if (this.state !== 'in-sync') return this.state;
@@ -374,7 +374,7 @@ export class Leg {
     return this.inFlightCount;
   }
 
-  /** The moving average of the read latency, or 0 if it has not been measured. */
+  /** The moving average of the read latency, or 0 before the first measurement. */
   get readMs(): number {
     return this.avgLatencyMs[REQ_OP.READ] ?? 0;
   }
@@ -383,7 +383,7 @@ export class Leg {
     this.avgLatencyMs[REQ_OP.READ] = ms;
   }
 
-  /** The moving average of the write latency, or 0 if it has not been measured. */
+  /** The moving average of the write latency, or 0 before the first measurement. */
   get writeMs(): number {
     return this.avgLatencyMs[REQ_OP.WRITE] ?? 0;
   }
@@ -412,7 +412,7 @@ export class Leg {
     this.inFlightCount += 1;
   }
 
-  /** Counts a request as finished, once it has completed on all legs to which it was sent. */
+  /** Counts a request as finished, once all of its target legs have completed. */
   finishIo(): void {
     assert(this.inFlightCount > 0, 'the request count of a leg would become negative');
     this.inFlightCount -= 1;

@@ -38,8 +38,8 @@ export interface AddLegOptions {
   /** The leg to remove once the new leg is in sync, or null. */
   readonly replaces: Leg | null;
   /**
-   * A random UUID, required if the metadata is on the legs. The caller supplies it because core has
-   * no source of randomness.
+   * A random UUID, required if the metadata is on the legs. The caller supplies the UUID because
+   * core has no source of randomness.
    */
   readonly uuid?: string;
 }
@@ -361,7 +361,7 @@ export function finishReplacements(mirror: Mirror, update: SuperblockUpdate): vo
     );
     const replaced = mirror.findReplacedLeg(leg);
     if (!isDurable || replaced === null || replaced.isRemoving) continue;
-    // If the old leg still holds a last copy, it stays, and the next update tries again.
+    // An old leg that still holds a last copy stays, and the next update tries again.
     removeLeg(mirror, replaced, (errno) => {
       if (errno === 0) return;
       mirror.log.warn(
@@ -399,7 +399,8 @@ function commitRemoval(mirror: Mirror, leg: Leg, done: LegChangeCallback): void 
     if (errno === 0) {
       releaseLeg(mirror, leg);
     } else {
-      // Writes were not tracked for the leg while it was off the list, so it needs a full resync.
+      // Missed writes are not tracked for a leg that is off the list, so the leg needs a full
+      // resync.
       leg.isRemoving = false;
       leg.requireFullResync();
       mirror.legs.splice(index, 0, leg);

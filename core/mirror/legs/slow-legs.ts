@@ -267,7 +267,7 @@ export class SlowLegMonitor {
     this.hedgeBudget -= 1;
     leg.isSlow = true;
     leg.readMs = Math.max(leg.readMs, waitedMs);
-    // The abandoned read keeps the leg busy until the device completes it.
+    // The abandoned read keeps the leg busy until the device responds.
     leg.beginIo();
     return true;
   }
@@ -382,7 +382,7 @@ export class SlowLegMonitor {
       this.probing.delete(leg);
       if (errno === ERRNO.OK) this.evaluateProbe(leg, clock.nowMs() - sentMs);
       else if (leg.isActive) legErrors.handleReadError(leg, sector, blockSectors, errno);
-      // An ejected leg that fails the probe is no longer merely slow, so stop tracking it.
+      // An ejected leg that fails the probe is no longer merely slow, so drop its history.
       else this.slowStates.delete(leg);
     });
     if (isSent) this.probing.add(leg);

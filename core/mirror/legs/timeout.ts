@@ -13,7 +13,7 @@
  *     the same request on the other leg   the overdue leg is ejected
  *     succeeded                           one timeout after that success
  *     failed                              after EXTENDED_TIMEOUT_FACTOR timeouts
- *     was not sent there                  once the other leg has responded to anything after the deadline
+ *     was not sent there                  once the other leg responds after the deadline
  *     is still in flight                  not yet, because both legs are late
  *
  * The last in-sync leg, and a leg with the only good copy of some region, are never ejected. The
@@ -220,7 +220,7 @@ export class LegTimeoutMonitor {
       const status = getLegIoStatus(other, request, inFlightRegions);
       if (status === 'failed')
         return this.hasTimedOut(leg, request, submittedMs, EXTENDED_TIMEOUT_FACTOR);
-      // The other leg may be just as unresponsive. `LegHeartbeat` probes it to find out.
+      // The other leg may be just as unresponsive. `LegHeartbeat` sends a probe to find out.
       if (status === 'none') return other.lastResponseMs >= submittedMs + leg.timeoutMs;
       // Both legs may be slow, so measure from the time at which the other leg finished.
       return (
@@ -242,7 +242,7 @@ export function abandonLegBios({ ioClient }: Mirror, leg: Leg, reason: string): 
     device.remote.abort(reason);
     return;
   }
-  // Each abandoned bio keeps the leg busy until the device completes it.
+  // Each abandoned bio keeps the leg busy until the device responds.
   ioClient.forEachInFlight((bio) => {
     if (getBioDevice(bio) === device) leg.beginIo();
   });
