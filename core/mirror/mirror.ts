@@ -163,7 +163,7 @@ export class MirrorDevice implements Mirror {
   constructor(options: MirrorOptions) {
     assert(options.legs.length >= 1 && options.legs.length <= MAX_LEGS, 'a mirror has 1..64 legs');
     assert(isPowerOfTwo(options.regionSectors), 'the region size is not a power of two');
-    assert(options.sectors > 0, 'a mirror without sectors');
+    assert(options.sectors > 0, 'the mirror size must be positive');
     this.options = options;
     this.slowLegs = new SlowLegMonitor(this, options.avoidsSlowLegs ?? true, options.slowLeg);
     this.name = options.name;

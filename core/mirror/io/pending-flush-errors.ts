@@ -106,7 +106,7 @@ export class PendingFlushErrors implements CompletionHook, Completion {
    * Returns true if the bio may complete now, or false if it has been deferred. `mayDefer` is false
    * while requests wait for the bio pool.
    */
-  mayEnd(leg: Leg, bio: Bio, mayDefer: boolean): boolean {
+  mayComplete(leg: Leg, bio: Bio, mayDefer: boolean): boolean {
     if (leg.pendingFlushErrors === 0) return true;
     if (bio.op === REQ_OP.READ && mayDefer) {
       this.deferredReads.push({ bio, leg });

@@ -116,7 +116,7 @@ export class LegIoAccounting implements BioObserver, Completion {
     const { pendingFlushErrors, ioClient } = this.mirror;
     if (pendingFlushErrors.isEmpty) return true;
     const leg = this.mirror.findLegByDevice(device);
-    return leg === null || pendingFlushErrors.mayEnd(leg, bio, ioClient.requestsWaiting === 0);
+    return leg === null || pendingFlushErrors.mayComplete(leg, bio, ioClient.requestsWaiting === 0);
   }
 
   /**

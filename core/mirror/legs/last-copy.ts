@@ -12,7 +12,7 @@ import type { Leg } from './leg.ts';
 import type { BadBlocks } from './bad-blocks.ts';
 
 /** The legs to consider, and the regions that contain blocks that no leg can read. */
-interface CopySet {
+interface LastCopyContext {
   readonly legs: readonly Leg[];
   readonly badBlocks: BadBlocks;
 }
@@ -21,7 +21,7 @@ interface CopySet {
  * Returns true if `leg` is the only in-sync leg, or has a current copy of a region that is out of
  * sync on all other in-sync legs. A resyncing leg can hold a last copy too.
  */
-export function holdsLastCopy(mirror: CopySet, leg: Leg): boolean {
+export function holdsLastCopy(mirror: LastCopyContext, leg: Leg): boolean {
   if (!leg.isActive) return false;
   const others = mirror.legs.filter((other) => other !== leg && other.state === 'in-sync');
   if (others.length === 0) return leg.state === 'in-sync';
@@ -34,7 +34,7 @@ export function holdsLastCopy(mirror: CopySet, leg: Leg): boolean {
  * there is no such leg, or if no in-sync leg is kept at all.
  */
 export function findDroppedLastCopy(
-  { legs, badBlocks }: CopySet,
+  { legs, badBlocks }: LastCopyContext,
   keptNames: readonly string[],
 ): Leg | null {
   const isKept = ({ name, state }: Leg): boolean => state === 'in-sync' && keptNames.includes(name);
@@ -50,12 +50,12 @@ export function findDroppedLastCopy(
 function findLegWithUniqueRegion(
   candidates: readonly Leg[],
   others: readonly Leg[],
-  gapped: BadBlocks,
+  badBlocks: BadBlocks,
 ): Leg | null {
   const [first] = others;
   let region = first?.outOfSync.next(0) ?? -1;
   while (first !== undefined && region >= 0) {
-    if (!gapped.test(region) && others.every(({ outOfSync }) => outOfSync.test(region))) {
+    if (!badBlocks.test(region) && others.every(({ outOfSync }) => outOfSync.test(region))) {
       const found = candidates.find(({ outOfSync }) => !outOfSync.test(region));
       if (found !== undefined) return found;
     }

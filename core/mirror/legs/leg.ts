@@ -271,7 +271,7 @@ export class Leg {
     regions: number,
     writeMostly = false,
   ) {
-    assert(slot >= 0 && slot < MAX_LEGS, 'a leg slot outside 0..63');
+    assert(slot >= 0 && slot < MAX_LEGS, 'the leg slot is outside 0..63');
     this.slot = slot;
     this.writeMostly = writeMostly;
     this.name = name;

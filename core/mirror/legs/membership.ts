@@ -70,7 +70,7 @@ export function validateLegDevice(
  * superblock update fails, the add is rolled back.
  */
 export function addLeg(mirror: Mirror, options: AddLegOptions, done: LegChangeCallback): Leg {
-  assert(hasFreeSlot(mirror), 'a mirror of more than 64 legs');
+  assert(hasFreeSlot(mirror), 'a mirror cannot have more than 64 legs');
   assert(
     validateLegDevice(mirror, options.device, options.startSector) === null,
     'the device is not usable as a leg',

@@ -187,8 +187,8 @@ export class SlowLegMonitor {
       ({ lastClientReadMs }) => this.nowMs - lastClientReadMs < PROBE_INTERVAL_MS,
     );
     for (const leg of legs) {
-      const isRead = (this.hasReads || hasRecentRead) && isReadable(leg);
-      if (isRead || this.isEjected(leg)) this.probeIfDue(leg);
+      const isReadCandidate = (this.hasReads || hasRecentRead) && isReadable(leg);
+      if (isReadCandidate || this.isEjected(leg)) this.probeIfDue(leg);
     }
     if (ioClient.biosInFlight > 0) this.onSubmit(this.hasReads || hasRecentRead);
     else if (legs.some((leg) => this.isEjected(leg))) this.scheduleCheck(PROBE_INTERVAL_MS);
@@ -315,12 +315,12 @@ export class SlowLegMonitor {
       });
       return;
     }
-    const slowness = this.measureSlowdown(leg);
-    if (slowness === null) {
+    const measured = this.measureSlowdown(leg);
+    if (measured === null) {
       slowState.tooSlowMs = 0;
       return;
     }
-    const { factor, fastestLeg } = slowness;
+    const { factor, fastestLeg } = measured;
     // Cap the interval, because idle time between checks says nothing about the leg.
     const elapsedMs = Math.min(this.elapsedMs, PROBE_INTERVAL_MS);
     slowState.tooSlowMs =

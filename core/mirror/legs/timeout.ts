@@ -250,19 +250,19 @@ export function abandonLegBios({ ioClient }: Mirror, leg: Leg, reason: string): 
 }
 
 /**
- * Returns the status of the request's part on this leg: `none` if there is no such part, and `open`
+ * Returns the status of the request's part on this leg: `none` if there is no such part, and `pending`
  * if the part is still queued or in flight.
  */
 function getLegIoStatus(
   leg: Leg,
   request: DmIoRequest,
   inFlightRegions: ReadonlySet<IoRegion>,
-): 'none' | 'done' | 'failed' | 'open' {
+): 'none' | 'done' | 'failed' | 'pending' {
   let status: 'none' | 'done' | 'failed' = 'none';
   for (let i = 0; i < request.regionCount; i += 1) {
     const region = request.regions[i];
     if (region?.device !== leg.device) continue;
-    if (i >= request.dispatchIndex || inFlightRegions.has(region)) return 'open';
+    if (i >= request.dispatchIndex || inFlightRegions.has(region)) return 'pending';
     if (status !== 'failed') status = request.errorBits.test(i) ? 'failed' : 'done';
   }
   return status;
