@@ -1,4 +1,10 @@
-/** Who may do what with which export: rules of the config file, asked at every option. */
+/**
+ * Access control for NBD exports: parses the `allow` and `allow-read` rules of the configuration
+ * and decides what a client may do with an export (nothing, read, or read and write).
+ *
+ * The handshake consults the policy for every NBD option that names an export, so a decision
+ * reflects whether the client has started TLS by then.
+ */
 import { BlockList, isIP, isIPv6 } from 'node:net';
 import { ACCESS, TLS_MODE } from '../../core/nbd/directory.ts';
 import type { Access, ClientPolicy, TlsMode } from '../../core/nbd/directory.ts';
@@ -7,14 +13,21 @@ import type { ClientIdentity } from './client.ts';
 export const ACCESS_RULE_FORMAT =
   'uid:N, gid:N, address:IP or address:IP/BITS, subject:ATTRIBUTE=VALUE[,...], psk:IDENTITY';
 
-/** One way to be somebody. */
+/**
+ * A condition on the identity of a client: the user or group of the process on a Unix socket, the
+ * IP address or subnet, attributes of a verified certificate's subject, or the name of a TLS
+ * pre-shared key (PSK).
+ */
 export type AccessRule =
   | { readonly kind: 'uid' | 'gid'; readonly id: number }
   | { readonly kind: 'address'; readonly list: BlockList }
   | { readonly kind: 'subject'; readonly attributes: readonly (readonly [string, string])[] }
   | { readonly kind: 'psk'; readonly identity: string };
 
-/** Undefined: the text is no rule. */
+/**
+ * Parses a rule in the syntax of `ACCESS_RULE_FORMAT`. Returns undefined if the text is not a valid
+ * rule.
+ */
 export function parseAccessRule(text: string): AccessRule | undefined {
   const colon = text.indexOf(':');
   const [kind, value] = [text.slice(0, colon), text.slice(colon + 1)];
@@ -33,6 +46,10 @@ export function parseAccessRule(text: string): AccessRule | undefined {
   }
 }
 
+/**
+ * Parses `IP` or `IP/BITS` into a rule for that subnet. Node's `BlockList` serves only as a subnet
+ * matcher.
+ */
 function parseAddress(text: string): AccessRule | undefined {
   const [ip = '', bits, ...extra] = text.split('/');
   const family = isIP(ip) === 6 ? 'ipv6' : 'ipv4';
@@ -45,6 +62,7 @@ function parseAddress(text: string): AccessRule | undefined {
   return { kind: 'address', list };
 }
 
+/** Parses `ATTRIBUTE=VALUE[,...]`. Returns undefined if any part is malformed. */
 function parseSubject(text: string): AccessRule | undefined {
   const parts = splitSubject(text);
   const attributes = parts.flatMap((part) => {
@@ -54,7 +72,10 @@ function parseSubject(text: string): AccessRule | undefined {
   return attributes.length === parts.length ? { kind: 'subject', attributes } : undefined;
 }
 
-/** What is between commas. `\,` is a comma within a value, as in "Acme, Inc", and `\\` a backslash. */
+/**
+ * Splits a subject at its unescaped commas. `\,` stands for a comma within a value, as in "Acme\,
+ * Inc", and `\\` stands for a backslash.
+ */
 function splitSubject(text: string): readonly string[] {
   let part = '';
   const parts: string[] = [];
@@ -68,8 +89,9 @@ function splitSubject(text: string): readonly string[] {
 }
 
 /**
- * Attributes that a rule may name in any case, as OpenSSL spells them. Not all: to OpenSSL `UID` and `uid` are two, and
- * who has the other must not be let in.
+ * The subject attributes that a rule may write in any letter case, in OpenSSL's spelling. Other
+ * attributes must match exactly, because OpenSSL treats `UID` and `uid` as different attributes,
+ * and a rule for one must not admit a certificate that has the other.
  */
 const ATTRIBUTES = [
   ...['C', 'ST', 'L', 'street', 'postalCode', 'O', 'OU', 'CN', 'GN', 'SN', 'title'],
@@ -77,6 +99,7 @@ const ATTRIBUTES = [
 ];
 const CANONICAL_ATTRIBUTES = new Map(ATTRIBUTES.map((name) => [name.toLowerCase(), name]));
 
+/** Parses `ATTRIBUTE=VALUE` into a trimmed name and value. Returns undefined if either is empty. */
 function parseAttribute(part: string): readonly [string, string] | undefined {
   const [, given = '', text = ''] = /^([^=]*)=([^]*)$/.exec(part) ?? [];
   const [name, value] = [given.trim(), text.trim()];
@@ -84,7 +107,10 @@ function parseAttribute(part: string): readonly [string, string] | undefined {
   return [CANONICAL_ATTRIBUTES.get(name.toLowerCase()) ?? name, value];
 }
 
-/** What is wrong with the text of a rule, as one clause; undefined: nothing. */
+/**
+ * Returns an error message that explains why `text` is not a valid rule, or undefined if the rule
+ * is valid.
+ */
 export function validateAccessRule(text: string): string | undefined {
   if (parseAccessRule(text) !== undefined) return undefined;
   if (!text.startsWith('subject:')) return `expected ${ACCESS_RULE_FORMAT}`;
@@ -93,6 +119,10 @@ export function validateAccessRule(text: string): string | undefined {
   return `expected ATTRIBUTE=VALUE, got ${JSON.stringify(bad.trim())} (write a comma within a value as \\,)`;
 }
 
+/**
+ * Returns true if the client satisfies the rule. A `gid` rule also matches supplementary groups,
+ * and a `subject` rule requires all of its attributes.
+ */
 export function matchesRule(rule: AccessRule, client: ClientIdentity): boolean {
   switch (rule.kind) {
     case 'uid':
@@ -115,21 +145,33 @@ export function matchesRule(rule: AccessRule, client: ClientIdentity): boolean {
   }
 }
 
-/** Rules for one export. Neither list: everybody may everything; else who is in none may nothing. */
+/**
+ * The access rules for one export. `allow` grants read and write access, and `allowRead` grants
+ * read access. If either list is present, a client that matches no rule is denied. If both are
+ * absent, the server-wide lists apply, and if those are absent too, every client may read and
+ * write. `needsTls` requires TLS for this export.
+ */
 export interface ExportAccess {
   readonly allow?: readonly AccessRule[] | undefined;
   readonly allowRead?: readonly AccessRule[] | undefined;
   readonly needsTls?: boolean | undefined;
 }
 
-/** Everything a server knows about who may what. Replaced as a whole when the config changes. */
+/**
+ * The TLS mode and all access rules of a server. A policy is immutable: reloading the configuration
+ * replaces the whole object.
+ */
 export class AccessPolicy {
   readonly tls: TlsMode;
   private readonly defaultAccess: ExportAccess;
   private readonly byExport: ReadonlyMap<string, ExportAccess>;
   private readonly allowsPlainUnix: boolean;
 
-  /** `plainUnix`: unix sockets need no TLS even where it is required: nobody can listen there. */
+  /**
+   * Creates a policy. `defaultAccess` applies to exports that have no lists of their own in
+   * `byExport`. `allowsPlainUnix` exempts Unix sockets from a server-wide TLS requirement, because
+   * their traffic does not cross a network.
+   */
   constructor(
     tls: TlsMode = TLS_MODE.OFF,
     defaultAccess: ExportAccess = {},
@@ -142,6 +184,9 @@ export class AccessPolicy {
     this.allowsPlainUnix = allowsPlainUnix;
   }
 
+  /**
+   * Returns the TLS mode and the per-export access check that the handshake applies to this client.
+   */
   rulesFor(client: ClientIdentity): ClientPolicy {
     return {
       tls: this.selectTlsMode(client),
@@ -149,9 +194,14 @@ export class AccessPolicy {
     };
   }
 
+  /**
+   * Returns whether TLS is unavailable (OFF), optional (SELECTIVE), mandatory (FORCED) or already
+   * established (SECURED) for this client.
+   */
   private selectTlsMode(client: ClientIdentity): TlsMode {
     if (client.tls !== null) return TLS_MODE.SECURED;
-    // A pair of pipes has no socket that could be given to another thread.
+    // Internal clients cannot use TLS, because stdin and stdout may be pipes, and the TLS thread
+    // needs a socket.
     if (client.kind === 'stdio') return TLS_MODE.OFF;
     if (this.tls === TLS_MODE.FORCED && this.allowsPlainUnix && client.kind === 'unix') {
       return TLS_MODE.SELECTIVE;
@@ -159,6 +209,11 @@ export class AccessPolicy {
     return this.tls;
   }
 
+  /**
+   * Returns the client's access to the export `name`. `ACCESS.TLS_FIRST` means that the client must
+   * start TLS and ask again, either because the export requires TLS or because a certificate or PSK
+   * might still match a rule.
+   */
   private accessTo(client: ClientIdentity, name: string): Access {
     const exportAccess = this.byExport.get(name);
     if (exportAccess?.needsTls === true && client.tls === null && client.kind !== 'stdio') {
@@ -167,7 +222,8 @@ export class AccessPolicy {
     const hasOwnRules = exportAccess?.allow !== undefined || exportAccess?.allowRead !== undefined;
     const { allow, allowRead } = hasOwnRules ? exportAccess : this.defaultAccess;
     if (allow === undefined && allowRead === undefined) return ACCESS.WRITE;
-    // The daemon's own /dev/nbdN: `serve --stdio` takes no rules.
+    // Rules do not apply to internal clients. In a daemon with rules these are the connections of
+    // its own /dev/nbdN devices, because `dmio serve --stdio` accepts no rules.
     if (client.kind === 'stdio') return ACCESS.WRITE;
     if (allow?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.WRITE;
     if (allowRead?.some((rule) => matchesRule(rule, client)) === true) return ACCESS.READ;

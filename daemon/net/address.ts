@@ -1,30 +1,46 @@
+/*
+ * The type of a listening address, and functions that format such an address as an NBD URI or for a
+ * message.
+ */
+
 import { isIPv6 } from 'node:net';
 
-/** Where a server listens. `fd` is a socket that listens already (LISTEN_FDS). */
+/**
+ * An address on which a server listens. `mode` holds the permission bits for the file of a Unix
+ * socket.
+ */
 export type ListenAddress =
   | { readonly kind: 'unix'; readonly path: string; readonly mode?: number }
   | { readonly kind: 'tcp'; readonly host: string; readonly port: number }
   | ListenFd;
 
+/** A socket that is already listening, inherited through systemd socket activation (LISTEN_FDS). */
 export interface ListenFd {
   readonly kind: 'fd';
   readonly fd: number;
-  /** As systemd calls it (FileDescriptorName=, else its unit). */
+  /**
+   * The socket's name in systemd: the value of FileDescriptorName=, or else the name of the socket
+   * unit.
+   */
   readonly name?: string;
-  /** Of TCP, once it is listened on. */
+  /** The local IP address if this is a TCP socket, once that address is known. */
   readonly host?: string;
 }
 
-/** IANA's port for NBD; URIs leave it out. */
+/** The port that IANA assigned to NBD. URIs omit this port. */
 const DEFAULT_PORT = 10809;
 
-/** doc/uri.md: what a client is given to reach `exportName` ("" is the default export). */
+/**
+ * Returns the URI with which a client reaches `exportName` ("" is the default export), following
+ * doc/uri.md of the NBD specification. `isSecure` selects the TLS scheme `nbds`. An inherited
+ * socket has no URI and yields `fd:N`.
+ */
 export function formatNbdUri(address: ListenAddress, exportName: string, isSecure = false): string {
   const name = encodeURIComponent(exportName);
   const scheme = isSecure ? 'nbds' : 'nbd';
   switch (address.kind) {
     case 'unix':
-      // libnbd and qemu take `;` for `&`.
+      // Escape `;` as well, because libnbd and qemu treat it as a parameter separator like `&`.
       return `${scheme}+unix:///${name}?socket=${encodeURI(address.path).replace(/[?#&;]/g, encodeURIComponent)}`;
     case 'tcp':
       return `${scheme}://${formatHostPort(address.host, address.port)}/${name}`;
@@ -33,7 +49,9 @@ export function formatNbdUri(address: ListenAddress, exportName: string, isSecur
   }
 }
 
-/** For messages: `/run/x.sock`, `127.0.0.1:10809`, `[::1]:10809`. */
+/**
+ * Formats an address for messages, for example `/run/x.sock`, `127.0.0.1:10809` or `[::1]:10809`.
+ */
 export function formatAddress(address: ListenAddress): string {
   switch (address.kind) {
     case 'unix':

@@ -1,3 +1,9 @@
+/*
+ * Listens on every IP address of a host name with the same TCP port. Node's own `listen` binds only
+ * the first address, but "localhost" can resolve to both 127.0.0.1 and ::1, and a client may use
+ * either.
+ */
+
 import { lookup } from 'node:dns/promises';
 import { once } from 'node:events';
 import type { Server } from 'node:net';
@@ -5,17 +11,21 @@ import type { Server } from 'node:net';
 import { assert } from '../../core/base/assert.ts';
 import { getErrorCode } from '../os/system-error.ts';
 
-/** What a machine without IPv6 says of ::1, which its /etc/hosts may name all the same. */
+/**
+ * Errors which mean that this machine does not have the address. Such addresses are skipped,
+ * because /etc/hosts may list ::1 even on a machine without IPv6.
+ */
 const ADDRESS_UNAVAILABLE_CODES: ReadonlySet<string | undefined> = new Set([
   'EADDRNOTAVAIL',
   'EAFNOSUPPORT',
 ]);
-/** Free ports that are tried until one is free on all addresses. */
+/** For port 0, the maximum number of attempts to find a port that is free on all addresses. */
 const MAX_PORT_TRIES = 16;
 
 /**
- * Listens on all addresses of a name, on one port: localhost is 127.0.0.1 and ::1, and clients take either. Port 0
- * takes one that is free on all of them. Fails with the system's error, which names the address.
+ * Resolves `host` and returns one listening server per available address. Port 0 selects a port
+ * that is free on all of the addresses.
+ * @throws the system error of the name lookup or of the bind. A bind error names the address.
  */
 export async function listenOnHost<S extends Server>(
   host: string,
@@ -26,6 +36,10 @@ export async function listenOnHost<S extends Server>(
   return listenOnAddresses([...new Set(resolved.map(({ address }) => address))], port, makeServer);
 }
 
+/**
+ * Returns one listening server per available address. With port 0, the kernel picks the port for
+ * the first address, and the function starts over if that port is in use on another address.
+ */
 export async function listenOnAddresses<S extends Server>(
   addresses: readonly string[],
   port: number,
@@ -41,6 +55,10 @@ export async function listenOnAddresses<S extends Server>(
   }
 }
 
+/**
+ * Makes one attempt to listen on all addresses, using the port of the first server for the others.
+ * On failure, or if no address is available, closes the servers that were opened and throws.
+ */
 async function listenOnEach<S extends Server>(
   addresses: readonly string[],
   port: number,
@@ -69,7 +87,7 @@ async function listenOnEach<S extends Server>(
   }
 }
 
-/** Of a TCP server that listens. */
+/** Returns the port of a listening TCP server. */
 export function getBoundPort(server: Server): number {
   const bound = server.address();
   assert(bound !== null && typeof bound === 'object', 'a TCP listener without a port');

@@ -1,19 +1,33 @@
-/** Who a client is, as far as its connection tells. */
+/**
+ * Identifies NBD clients from their connections. Access rules (access.ts), connection limits and
+ * log messages use this identity.
+ */
 import type { Socket } from 'node:net';
 import { systemCalls, type PeerCredentials } from '../os/syscalls.ts';
 import type { TlsPeer } from '../tls/messages.ts';
 import { getStreamFds } from './socket-handoff.ts';
 
+/**
+ * What the server knows about a client. The kind `stdio` marks every internal client (see
+ * `isInternalClient`), whatever its transport.
+ */
 export interface ClientIdentity {
   readonly kind: 'unix' | 'tcp' | 'stdio';
-  /** TCP: the address, an IPv4 one never in IPv6 dress. */
+  /**
+   * The IP address of a TCP client, or null for other clients. An IPv4 address is never in the
+   * IPv4-mapped form `::ffff:a.b.c.d`.
+   */
   readonly address: string | null;
-  /** Unix sockets: the process that connected. */
+  /**
+   * The credentials of the process that connected to a Unix socket. Null for other clients, or if
+   * the credentials cannot be read.
+   */
   readonly credentials: PeerCredentials | null;
-  /** Null: it talks in the clear. */
+  /** The identity that TLS established, or null if the connection is not encrypted. */
   readonly tls: TlsPeer | null;
 }
 
+/** The identity of all internal clients. */
 export const STDIO_CLIENT: ClientIdentity = {
   kind: 'stdio',
   address: null,
@@ -21,11 +35,16 @@ export const STDIO_CLIENT: ClientIdentity = {
   tls: null,
 };
 
-/** By the daemon itself: /dev/nbdN, or who started us. Limits are for others, and he is in nobody's way. */
+/**
+ * Returns true for a connection that the daemon arranged itself: the kernel's connection for an
+ * attached /dev/nbdN, or the parent process on stdin and stdout. Internal clients are exempt from
+ * the connection limits and do not count toward them.
+ */
 export function isInternalClient({ kind }: ClientIdentity): boolean {
   return kind === 'stdio';
 }
 
+/** Returns the identity of a newly accepted TCP or Unix socket, before any TLS handshake. */
 export function identifyClient(socket: Socket): ClientIdentity {
   const { remoteAddress } = socket;
   if (remoteAddress !== undefined) {
@@ -37,7 +56,10 @@ export function identifyClient(socket: Socket): ClientIdentity {
   return { kind: 'unix', address: null, credentials: credentials ?? null, tls: null };
 }
 
-/** For the log: what access rules know him by, besides his address. */
+/**
+ * Returns log fields with the attributes that access rules can match, except for the address, which
+ * callers log separately.
+ */
 export function toClientLogFields({ credentials, tls }: ClientIdentity): object {
   return {
     ...(credentials !== null && { uid: credentials.uid, gid: credentials.gid }),
@@ -46,7 +68,10 @@ export function toClientLogFields({ credentials, tls }: ClientIdentity): object 
   };
 }
 
-/** What connections of one client have in common, for limits. */
+/**
+ * Returns the key under which a connection counts toward the per-client limit: the IP address for
+ * TCP, and the user ID for a Unix socket.
+ */
 export function getClientLimitKey({ kind, address, credentials }: ClientIdentity): string {
   return `${kind} ${address ?? String(credentials?.uid ?? '')}`;
 }

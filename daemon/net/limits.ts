@@ -1,26 +1,48 @@
-/** What a server grants its clients at most. `[limits]` of the config file; safe without it. */
+/*
+ * Resource limits of the NBD server, and their defaults.
+ *
+ * The arena is the preallocated memory from which requests get their payload buffers. All
+ * connections of one data plane (a thread that serves I/O) share one arena.
+ */
+
+/**
+ * The limits that the `[limits]` section of the config file can set. The defaults are safe without
+ * that section.
+ */
 
 export interface ServerLimits {
-  /** Connections at one time, all listeners together. */
+  /** The maximum number of simultaneous connections on all listeners together. */
   readonly maxConnections: number;
-  /** Of one client: of an address, or of a user on unix sockets. */
+  /** The maximum number of connections from one IP address, or from one user on Unix sockets. */
   readonly maxConnectionsPerClient: number;
-  /** A client that has not reached transmission by then is dropped. */
+  /** The server drops a client that has not reached the NBD transmission phase within this time. */
   readonly handshakeTimeoutMs: number;
   /**
-   * A client that holds payload memory others wait for, and neither reads nor sends for this long,
-   * is dropped. While nobody waits, a client may stand still for ever (a suspended guest does).
+   * The server drops a client that makes no progress for this long while holding arena memory that
+   * other clients are waiting for. If no client is waiting for memory, a client may stall
+   * indefinitely, as a suspended virtual machine does.
    */
   readonly stallTimeoutMs: number;
-  /** Payload memory one connection may hold with more than one request; undefined: its fair share. */
+  /**
+   * The maximum arena memory that one connection may hold. A single request may exceed this limit.
+   * If undefined, the connection gets a fair share of the arena.
+   */
   readonly maxHeldBytes: number | undefined;
-  /** Payload memory of a data plane, for all its connections; a power of two. Fixed once it runs. */
+  /**
+   * The size of each arena, which must be a power of two. The size of an existing arena cannot
+   * change.
+   */
   readonly arenaBytes: number;
 }
 
-/** Two of the largest requests: an unaligned one needs a little more than its payload. */
+/**
+ * Twice the largest request (32 MiB), because an unaligned request needs slightly more than its
+ * payload and arena slots are powers of two.
+ */
 export const MIN_ARENA_BYTES = 64 * 2 ** 20;
-/** Places in it are small integers. */
+/**
+ * The limit keeps offsets in the arena within V8's small integers, which need no heap allocation.
+ */
 export const MAX_ARENA_BYTES = 2 ** 30;
 
 export const DEFAULT_SERVER_LIMITS: ServerLimits = {
@@ -33,9 +55,13 @@ export const DEFAULT_SERVER_LIMITS: ServerLimits = {
 };
 
 /**
- * Places for those whom the daemon itself invites, beside all the others: sixteen /dev/nbdN, as many as the
- * kernel makes by itself, with sixteen connections each.
+ * The number of connections that are reserved for internal clients, in addition to
+ * `maxConnections`. This covers 16 /dev/nbdN devices (the number that the kernel creates by
+ * default) with 16 connections each.
  */
 export const INTERNAL_CONNECTIONS = 256;
-/** More would need more memory mapped than a thread should have: a connection's buffer is 256 KiB. */
+/**
+ * The highest configurable connection limit. Each connection has a 256 KiB buffer, so more
+ * connections would make a thread map too much memory.
+ */
 export const MAX_CONNECTIONS = 4096;

@@ -1,4 +1,7 @@
-/** Where clients find us: `unix:PATH`, `tcp:HOST:PORT`, sockets that systemd opened, and the URIs they mean. */
+/**
+ * Parses listening addresses (`unix:PATH` and `tcp:HOST:PORT`), collects the sockets that systemd
+ * passes to the daemon, and derives client URIs from addresses. listener.ts opens the sockets.
+ */
 
 import { formatNbdUri } from './address.ts';
 import type { ListenAddress, ListenFd } from './address.ts';
@@ -6,10 +9,13 @@ import type { ListenAddress, ListenFd } from './address.ts';
 /** What `parseListenAddress` accepts, for error messages. */
 export const LISTEN_FORMAT = 'unix:PATH or tcp:HOST:PORT';
 
-/** sun_path holds 108 bytes with its final NUL (unix(7)). */
+/** `sun_path` holds 108 bytes, including the terminating NUL (unix(7)). */
 const MAX_SOCKET_PATH_BYTES = 107;
 
-/** `unix:/run/x.sock`, `tcp:127.0.0.1:10809`, `tcp:[::1]:10809`; undefined when it is neither. */
+/**
+ * Parses an address such as `unix:/run/x.sock`, `tcp:127.0.0.1:10809` or `tcp:[::1]:10809`. Returns
+ * undefined if the text is not a valid address.
+ */
 export function parseListenAddress(text: string): ListenAddress | undefined {
   if (text.startsWith('unix:')) {
     const path = text.slice('unix:'.length);
@@ -22,7 +28,9 @@ export function parseListenAddress(text: string): ListenAddress | undefined {
   return port <= 65535 ? { kind: 'tcp', host, port } : undefined;
 }
 
-/** What is wrong with the path of a unix socket, or undefined. */
+/**
+ * Returns an error message if `path` cannot be the path of a Unix socket, and undefined otherwise.
+ */
 export function validateSocketPath(path: string): string | undefined {
   if (path === '') return 'the path of a socket must not be empty';
   if (path.includes('\0')) return 'the path of a socket must not contain NUL';
@@ -31,7 +39,10 @@ export function validateSocketPath(path: string): string | undefined {
   return `the socket path is too long: ${bytes} bytes (maximum ${MAX_SOCKET_PATH_BYTES})`;
 }
 
-/** What a client on this machine is given to reach the export. Null: only systemd knows where. */
+/**
+ * Returns the URI with which a client on this machine reaches the export `name`. `isSecure` selects
+ * the TLS scheme. Returns null for an inherited socket, whose address is unknown.
+ */
 export function formatClientUri(
   address: ListenAddress,
   name: string,
@@ -46,18 +57,22 @@ export function formatClientUri(
   );
 }
 
-/** A URI needs somewhere to go, not everywhere to listen. */
+/**
+ * Maps wildcard addresses to loopback addresses, because a URI must name an address that a client
+ * can connect to.
+ */
 const WILDCARD_TO_LOOPBACK: ReadonlyMap<string, string> = new Map([
   ['0.0.0.0', '127.0.0.1'],
   ['::', '::1'],
 ]);
 
-/** sd_listen_fds(3): the first descriptor is always 3. */
+/** The first descriptor that systemd passes is always 3 (sd_listen_fds(3)). */
 const SD_LISTEN_FDS_START = 3;
 
 /**
- * Sockets handed over by systemd, for us alone, with the names of their units; removes the variables, so
- * that no child takes them for its own.
+ * Returns the listening sockets that systemd passed by socket activation, with their names. Returns
+ * none if LISTEN_PID names a process other than `pid`. Always removes the LISTEN_* variables from
+ * `environment`, so that child processes do not claim the sockets.
  */
 export function takeListenFds(environment: NodeJS.ProcessEnv, pid: number): readonly ListenFd[] {
   const count = Number(environment['LISTEN_FDS'] ?? '0');
@@ -69,7 +84,7 @@ export function takeListenFds(environment: NodeJS.ProcessEnv, pid: number): read
   if (!isForThisProcess || !Number.isInteger(count) || count <= 0) return [];
   return Array.from({ length: count }, (_, i) => {
     const name = names[i] ?? '';
-    // sd_listen_fds_with_names(3): of a socket without a name.
+    // A socket without a name is reported as "unknown" (sd_listen_fds_with_names(3)).
     const isNamed = name !== '' && name !== 'unknown';
     return { kind: 'fd', fd: SD_LISTEN_FDS_START + i, ...(isNamed && { name }) };
   });

@@ -1,3 +1,8 @@
+/*
+ * Opens a listening socket (Unix, TCP, or inherited from systemd) for the NBD server and passes
+ * each accepted connection to a callback.
+ */
+
 import { once } from 'node:events';
 import { chmodSync, fstatSync } from 'node:fs';
 import { createServer, type Server, type Socket } from 'node:net';
@@ -12,27 +17,40 @@ import { listenOnHost, getBoundPort } from './all-addresses.ts';
 import { getSocketFd } from './socket-handoff.ts';
 
 /**
- * A client that has vanished without a word (a cut cable, a NAT that forgot it) holds its place until the kernel has
- * asked for it in vain: from a minute on, not from two hours. It asks for eleven more by Linux's defaults, so an idle
- * client outlives a switch that starts anew; Node's own option would give it ten seconds.
+ * The idle time before TCP keepalive probes start. A client that vanishes without closing its
+ * connection (a cut cable, an expired NAT entry) counts toward the connection limit until the
+ * probes fail, and the kernel's default idle time is two hours.
+ *
+ * Only the idle time is changed. With Linux's defaults the probes continue for another eleven
+ * minutes, so an idle client survives the reboot of a network switch. Node's own keepalive delay
+ * option would shorten the probing to ten seconds.
  */
 const KEEP_IDLE_SECONDS = 60;
 
 export interface Listener {
-  /** As bound: port 0 has become the port taken. */
+  /**
+   * The address as bound. If port 0 was requested, this contains the port that the kernel chose.
+   */
   readonly address: ListenAddress;
-  /** Takes no more clients; a unix socket's file goes away. Those connected stay. */
+  /**
+   * Stops accepting clients and removes the file of a Unix socket. Existing connections stay open.
+   */
   close(): void;
 }
 
-/** @throws ControlError address-in-use, io */
+/**
+ * Listens on `address` and calls `accept` for each connection. `peer` names the client in log
+ * messages: `IP:PORT`, or "unix". A stale Unix socket file is removed first.
+ * @throws ControlError `address-in-use` if the address is taken, or `io` for any other failure.
+ */
 export async function listen(
   address: ListenAddress,
   accept: (socket: Socket, peer: string) => void,
 ): Promise<Listener> {
   if (address.kind === 'unix') await removeStaleSocket(address.path, 'NBD socket');
   const makeServer = (): Server => {
-    // Half open: a client that only stops sending still gets its answers.
+    // Allow half-open connections, so that a client that shuts down its sending side still receives
+    // its replies.
     const server = createServer({ allowHalfOpen: true, noDelay: true, keepAlive: true });
     return server.on('connection', (socket) => {
       const fd = getSocketFd(socket);
@@ -49,7 +67,7 @@ export async function listen(
     throw toListenError(address, error);
   }
   if (address.kind === 'unix' && address.mode !== undefined) chmodSync(address.path, address.mode);
-  // An accept that failed (EMFILE): the next one may do.
+  // Ignore a failed accept (for example EMFILE), because the next one may succeed.
   for (const server of servers) server.on('error', () => undefined);
   return {
     address: getBoundAddress(servers[0], address),
@@ -59,6 +77,10 @@ export async function listen(
   };
 }
 
+/**
+ * Returns the listening servers for `address`. A TCP host name gets one server for each of its IP
+ * addresses.
+ */
 async function bindServers(
   address: ListenAddress,
   makeServer: () => Server,
@@ -76,7 +98,10 @@ function getBoundAddress(server: Server, requested: ListenAddress): ListenAddres
   return { kind: 'tcp', host: requested.host, port: getBoundPort(server) };
 }
 
-/** Where a socket listens that systemd has opened; `fd` when that cannot be told. */
+/**
+ * Returns the TCP address or Unix path of a socket inherited from systemd. Returns `requested` if
+ * the socket has no known path in the filesystem.
+ */
 function getFdAddress(server: Server, requested: ListenAddress & { kind: 'fd' }): ListenAddress {
   const bound = server.address();
   if (bound !== null && typeof bound === 'object') {
@@ -87,7 +112,10 @@ function getFdAddress(server: Server, requested: ListenAddress & { kind: 'fd' })
   return path?.startsWith('/') === true ? { kind: 'unix', path } : requested;
 }
 
-/** One line for the user: where, and why not. */
+/**
+ * Converts a failure to listen into a one-line error that names the address and the cause. For a
+ * host name, the message also names the IP address that failed.
+ */
 function toListenError(address: ListenAddress, error: unknown): ControlError {
   const { address: at } = error as { address?: string };
   const which = address.kind !== 'tcp' || at === undefined || at === address.host ? '' : ` (${at})`;

@@ -1,3 +1,21 @@
+/*
+ * One NBD client connection on Node's streams, from the handshake until the connection closes.
+ *
+ * Every client starts here, in the daemon's main thread, with the NBD handshake. If the client
+ * sends NBD_OPT_STARTTLS, the socket moves to the TLS thread (daemon/tls), and the handshake
+ * continues on a local socket that carries the plaintext. Once the client has selected an export,
+ * the connection continues in one of two ways:
+ *
+ * - If the export runs in this thread, a `Session` (core/export) parses and executes the requests.
+ *   This module feeds received bytes to the session and writes the session's replies.
+ * - If the export runs in an I/O thread, the socket is handed off to that thread
+ *   (socket-handoff.ts). The `NodeConnection` remains as a handle with which the server can count
+ *   and close the connection.
+ *
+ * The arena is the memory for request payloads that all connections of this thread share. A request
+ * holds a slot of the arena until its reply has been written.
+ */
+
 import { Socket } from 'node:net';
 import type { Readable, Writable } from 'node:stream';
 
@@ -27,75 +45,108 @@ import {
   type HandedOffClient,
 } from './socket-handoff.ts';
 
-/** Who holds memory that others wait for moves so much of it, or the rest, in the stall time-out. */
+/**
+ * The unit of `NodeConnection.progress`. A client that holds memory which other clients need must
+ * transfer this many bytes, or complete a transfer, within each stall timeout.
+ */
 const PROGRESS_UNIT_BYTES = 2 ** 20;
-/** Under way at one device; from then on clients that have their part wait for an answer before they ask for more. */
+/**
+ * An export with this many requests in flight counts as busy. On a busy export with several
+ * connections, a connection that has `FAIR_SHARE_REQUESTS` unanswered requests must wait for a
+ * reply before more of its requests are read.
+ */
 const DEVICE_BUSY_REQUESTS = 32;
 const FAIR_SHARE_REQUESTS = 2;
 
-/** What a connection needs of its server. */
+/** The state and services that the server shares with its connections. */
 export interface ConnectionContext {
   readonly exports: ExportTable;
   readonly arena: Arena;
-  /** The arena's bytes as Node copies and writes them. */
+  /** The arena's memory as a `Buffer`, for Node's copy and write functions. */
   readonly arenaBuffer: Buffer;
   readonly log: Log;
-  /** About clients in the handshake: anybody can make as many of these lines as he likes. */
+  /**
+   * A rate-limited log for clients that are still in the handshake, because any unauthenticated
+   * client can cause an unlimited number of these messages.
+   */
   readonly handshakeLog: Log;
   getLimits(): ServerLimits;
+  /** Returns the TLS mode and access checks for the client's handshake. */
   rulesFor(client: ClientIdentity, peer: string): ClientPolicy;
-  /** Undefined: nobody is told that TLS could be started. */
+  /** Performs the server side of TLS. If undefined, the server does not offer TLS. */
   readonly tls: TlsTerminator | undefined;
-  /** Once, when nothing of the connection is left but requests still at the device. */
+  /**
+   * Called once, when the connection has closed. Requests of the connection may still be in flight
+   * on the device.
+   */
   onConnectionClosed(connection: NodeConnection): void;
 }
 
 /**
- * One client on a Node stream pair (a socket is both): handshake, then a session. Input is paused
- * while the session is blocked; one write is under way at a time, and slots of the arena are given
- * back when it has ended.
+ * Serves one client on a pair of Node streams, which are the same object for a socket. Input is
+ * paused while the session cannot accept more. At most one batch of replies is being written at a
+ * time, and the arena slots of the batch are released when that write completes.
  */
 export class NodeConnection implements SessionStream, ByteSink {
+  /** The client's name in log messages, such as `IP:PORT`, "unix" or "/dev/nbd0". */
   readonly peer: string;
-  /** Counts what the client takes and gives; stands still when it does neither. */
+  /**
+   * Increases with every chunk received and every batch of replies sent. `quiesce` uses this
+   * counter to detect a quiet client.
+   */
   private activity = 0;
-  /** Payloads that have come whole, and batches of replies that have left. */
+  /**
+   * The number of write payloads that were received completely, plus the number of reply batches
+   * that were sent.
+   */
   private completedTransfers = 0;
   private payloadBytes = 0;
 
-  /** Fulfilled when the client is gone. */
+  /** Resolves when the connection has closed. */
   readonly closed: Promise<void>;
 
   private resolveClosed: () => void = () => undefined;
   private input: Readable;
   private output: Writable;
   identity: ClientIdentity;
-  /** Of a mirror that has chosen its export (core/nbd/writer.ts). */
+  /**
+   * If the client is a dmiod mirror that uses the export as a leg, the ID that the mirror announced
+   * in the handshake (core/nbd/writer.ts).
+   */
   writerId: string | undefined;
-  /** Told when the client is gone, also long after the handshake. */
+  /**
+   * The connection's handle in the TLS thread. The handle is kept after the TLS handshake, so that
+   * the thread can be notified when the connection closes.
+   */
   private tlsAttempt: TlsAttempt | undefined;
   private readonly context: ConnectionContext;
   private readonly handshakeTimer: NodeJS.Timeout;
   private handshake: ServerHandshake<ServedExport> | undefined;
   private session: Session | undefined;
-  /** The client has been, or is being, given to the thread of this export. */
+  /** The export to whose thread the socket is being, or has been, handed off. */
   private handoffTarget: HandoffTarget | undefined;
+  /** Controls the connection in the export's thread, once the handoff is complete. */
   private handoff: HandedOffClient | undefined;
-  /** Bytes not taken yet, from `unconsumedOffset` on; the input is paused while there are some. */
+  /**
+   * A received chunk whose bytes from `unconsumedOffset` on have not been processed yet. Input is
+   * paused while this is set.
+   */
   private unconsumed: Buffer | undefined;
   private unconsumedOffset = 0;
-  /** Bytes the handshake has said to the chunk at hand. */
+  /** The number of reply bytes that the handshake has produced for the current input chunk. */
   private handshakeReplyBytes = 0;
   private inputEnded = false;
-  /** No more bytes are taken; what is written still goes out. */
+  /**
+   * True once the connection processes no more input. Output that is already queued is still sent.
+   */
   private isCloseRequested = false;
   private isClosed = false;
 
   private readonly batch = new ReplyBatch();
   private flushScheduled = false;
-  /** Replies wait: see `quiesce`. */
+  /** True while `quiesce` holds back replies. */
   private isCorked = false;
-  /** Replies in the write under way. */
+  /** The number of replies in the write that is in flight, or 0 if there is no such write. */
   private repliesInFlight = 0;
 
   constructor(
@@ -121,7 +172,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.attachStreams();
   }
 
-  /** Lives on `input` and `output` from now on. */
+  /**
+   * Installs the event handlers on `input` and `output`. Runs a second time when TLS replaces the
+   * streams.
+   */
   private attachStreams(): void {
     const { input, output } = this;
     output.on('error', (error) => this.drop(error.message));
@@ -141,7 +195,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     input.on('end', () => this.onInputEnd());
   }
 
-  /** The export served; undefined while the client has chosen none. */
+  /** The export that the client selected, or undefined during the handshake. */
   get target(): ServedExport | undefined {
     return this.handoffTarget ?? this.session?.target;
   }
@@ -150,24 +204,31 @@ export class NodeConnection implements SessionStream, ByteSink {
     return this.target === undefined ? this.context.handshakeLog : this.context.log;
   }
 
-  /** It has chosen no export yet. */
+  /** True if the client has not selected an export yet and the connection is not being closed. */
   get isNegotiating(): boolean {
     return this.target === undefined && !this.isCloseRequested;
   }
 
-  /** Nothing was asked that is not answered. */
+  /** True if no request is waiting for a reply in this thread. Always true after a handoff. */
   get isIdle(): boolean {
     return this.session === undefined || this.session.requestsInUse === 0;
   }
 
-  /** It holds memory, and only the client can set it free: by reading, or by finishing a payload. */
+  /**
+   * True if the connection holds arena memory whose release depends on the client, which must
+   * either read its replies or finish sending a write payload.
+   */
   get isPinningMemory(): boolean {
     const session = this.session;
     if (session === undefined || session.arenaBytes === 0) return false;
     return this.repliesInFlight > 0 || session.payloadWanted > 0;
   }
 
-  /** Changes when the client comes nearer to setting free what it holds. A byte now and then is no progress. */
+  /**
+   * A counter that changes when the client makes progress toward releasing its arena memory. Bytes
+   * count only in units of `PROGRESS_UNIT_BYTES`, so that a client cannot evade stall detection by
+   * trickling single bytes.
+   */
   get progress(): number {
     return (
       this.completedTransfers +
@@ -180,9 +241,14 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * The way to leave the kernel's nbd client, which sends again what was not taken (and only after
-   * a time-out what was taken but not answered). Replies are held until it has nothing more to
-   * ask; then its sends fail, and all replies leave at once. Nothing is refused.
+   * Closes a connection from the kernel's nbd driver without failing any request. The driver
+   * immediately retries a request whose send failed, but it retries a request that was sent and not
+   * answered only after a timeout.
+   *
+   * This method therefore holds back replies until the driver stops sending and all received
+   * requests have completed, or until `QUIESCE.MAX_POLLS` checks have passed. It then shuts down
+   * the read side of the socket, so that further sends by the driver fail, and sends all replies at
+   * once.
    */
   quiesce(): void {
     if (this.handoff !== undefined) {
@@ -209,7 +275,8 @@ export class NodeConnection implements SessionStream, ByteSink {
         setTimeout(poll, QUIESCE.POLL_MS);
         return;
       }
-      // What it has sent is still read, up to the end that this makes.
+      // Data that the client has already sent is still read, up to the end-of-file that this
+      // shutdown causes.
       systemCalls().shutdown(fd, SHUT.RD);
       this.isCorked = false;
       this.flush();
@@ -217,7 +284,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     poll();
   }
 
-  /** Hangs up when what is written has gone out. */
+  /** Closes the connection gracefully, after the queued output has been sent. */
   close(): void {
     if (this.isCloseRequested) return;
     this.isCloseRequested = true;
@@ -229,7 +296,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.output.end(() => this.drop(''));
   }
 
-  /** Hangs up now. `why` is for the log; empty: nothing worth one. */
+  /**
+   * Closes the connection immediately and logs `reason`, unless `reason` is empty. A connection
+   * that was handed off is closed gracefully instead; use `abort` to cut off such a connection.
+   */
   drop(reason: string): void {
     if (this.isClosed) return;
     if (this.handoff !== undefined) {
@@ -242,7 +312,8 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.tlsAttempt?.abandon();
     if (reason !== '') this.log.info({ peer: this.peer, why: reason }, 'client dropped');
     this.input.destroy();
-    // Written to the end, it is left to who reads it; a socket is its own input, and is closed.
+    // A finished output is left open, so that the reader can drain it. A socket is also the input,
+    // and was closed above.
     if (!this.output.writableFinished) this.output.destroy();
     this.unconsumed = undefined;
     this.session?.abandon();
@@ -250,29 +321,43 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.resolveClosed();
   }
 
-  /** Seen also while nothing is read. Of two pipes one says nothing of the other. */
+  /**
+   * True if the client has hung up. This asks the kernel, so it works even while input is paused.
+   * For a pair of pipes in this thread the result is false, because the state of one pipe says
+   * nothing about the other.
+   */
   get hasClientHungUp(): boolean {
     const fds = getStreamFds(this.input, this.output);
     const fd = this.handoff?.fd ?? (fds?.input === fds?.output ? fds?.input : undefined);
     return fd !== undefined && systemCalls().isHungUp(fd);
   }
 
-  /** A session whose device does not answer waits for ever. */
+  /**
+   * Aborts the connection if the client has hung up. Without this check, a session whose device
+   * does not respond would wait forever.
+   */
   dropIfHungUp(): void {
     if (this.hasClientHungUp) this.abort('the client disconnected while its requests were waiting');
   }
 
-  /** As `drop`, also in another thread: nothing that it has asked for is begun or answered any more. */
+  /**
+   * Like `drop`, but also takes effect immediately after a handoff: no further request of the
+   * client is started or answered.
+   */
   abort(reason: string): void {
     (this.handoff ?? this).drop(reason);
   }
 
-  /** ByteSink: the handshake's replies. A client that does not read them is not read from. */
+  /** Sends reply bytes of the handshake (`ByteSink`). */
   write(bytes: Uint8Array): void {
     this.handshakeReplyBytes += bytes.length;
     if (!this.isCloseRequested) this.output.write(bytes);
   }
 
+  /**
+   * True if the handshake must pause because too many reply bytes are queued (`ByteSink`). As a
+   * result, the server stops reading from a client that does not read its replies.
+   */
   get isFull(): boolean {
     return (
       this.output.writableNeedDrain || this.handshakeReplyBytes >= this.output.writableHighWaterMark
@@ -285,6 +370,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     else this.unconsumed = Buffer.concat([this.unconsumed, chunk]);
   }
 
+  /**
+   * Feeds `chunk`, from offset `start`, to the handshake or the session. If the receiver accepts no
+   * more bytes, keeps the rest and pauses the input.
+   */
   private consumeChunk(chunk: Buffer, start: number): void {
     let offset = start;
     this.handshakeReplyBytes = 0;
@@ -298,7 +387,8 @@ export class NodeConnection implements SessionStream, ByteSink {
         this.unconsumed = chunk;
         this.unconsumedOffset = offset;
         this.input.pause();
-        // The handshake goes on when its answers are with the kernel, and others have had their turn.
+        // Resume the handshake after its replies have reached the kernel and other connections have
+        // had a turn.
         if (session === undefined) this.output.write('', () => setImmediate(this.resumeIntake));
         return;
       }
@@ -307,11 +397,15 @@ export class NodeConnection implements SessionStream, ByteSink {
     if (this.inputEnded) this.onInputEnd();
   }
 
-  /** Bytes of a chunk into the session, payload straight into its slot. */
+  /**
+   * Passes bytes of `chunk` to the session and returns the number consumed, which is 0 if the
+   * session must wait. Write payload is copied directly into the request's arena slot.
+   */
   private feedSession(session: Session, chunk: Buffer, offset: number): number {
     const wanted = session.payloadWanted;
     if (wanted === 0) {
-      // One at a time: each may be the one that is too many.
+      // Pass one request header at a time, because any request may be the one that uses up the fair
+      // share.
       const end = Math.min(offset + SIZE.REQUEST, chunk.length);
       return exceedsFairShare(session) ? 0 : session.consume(chunk, offset, end);
     }
@@ -324,8 +418,9 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * Who has chosen no export shares nothing with others. So a defect that he finds in the handshake
-   * ends his connection and not the daemon: the log has it, with its stack.
+   * Runs `advanceHandshake` and contains its exceptions. A client that has not selected an export
+   * shares no state with other clients, so an internal error here closes only this connection
+   * instead of stopping the daemon. The error is logged with its stack trace.
    */
   private negotiate(chunk: Buffer, offset: number): number {
     try {
@@ -341,6 +436,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     }
   }
 
+  /**
+   * Feeds bytes to the handshake and acts on the resulting state: starts a session, hands off the
+   * socket, starts TLS, or closes the connection. Returns the number of bytes consumed.
+   */
   private advanceHandshake(chunk: Buffer, offset: number): number {
     const handshake = this.handshake;
     assert(handshake !== undefined, 'a connection with neither handshake nor session');
@@ -380,14 +479,17 @@ export class NodeConnection implements SessionStream, ByteSink {
     return consumed;
   }
 
+  /** Returns the negotiated options, extended by the configured per-connection memory limit. */
   private applyLimits({ negotiated }: ServerHandshake<ServedExport>): NegotiatedOptions {
     const { maxHeldBytes } = this.context.getLimits();
     return maxHeldBytes === undefined ? negotiated : { ...negotiated, maxHeldBytes };
   }
 
   /**
-   * The socket goes elsewhere when the last reply is with the kernel. What the client sends before is
-   * left to `read()`, which would give it to 'data' too; and 'drain' must not make it flow again.
+   * Stops reading, in preparation for passing the socket to another thread once the last handshake
+   * reply has reached the kernel. Bytes that arrive in the meantime are collected later with
+   * `read()`. The 'data' handler is removed because `read()` would emit those bytes there too, and
+   * the 'drain' handler because it would resume the input.
    */
   private detachInput(): void {
     this.input.pause();
@@ -395,7 +497,10 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.output.removeAllListeners('drain');
   }
 
-  /** When the handshake's last reply is with the kernel, the socket goes to the export's thread. */
+  /**
+   * Passes the socket to the export's thread once the last handshake reply has reached the kernel.
+   * `earlyData` holds the bytes that were received after the end of the handshake.
+   */
   private handOff(
     handoffTarget: HandoffTarget,
     applyLimits: NegotiatedOptions,
@@ -425,9 +530,10 @@ export class NodeConnection implements SessionStream, ByteSink {
   }
 
   /**
-   * The client's socket goes to the TLS thread, and comes back as one that speaks plain. Bytes that
-   * came behind STARTTLS, before it was acknowledged, were put there by somebody who cannot speak
-   * TLS in the client's name: an attacker on the line.
+   * Passes the socket to the TLS thread, which returns a socket that carries the plaintext.
+   * `excessBytes` is the number of bytes that followed NBD_OPT_STARTTLS in the same chunk. Any data
+   * that arrives between that option and its acknowledgment closes the connection, because a
+   * man-in-the-middle could have injected the data to have it treated as authenticated.
    */
   private startTls(handshake: ServerHandshake<ServedExport>, excessBytes: number): void {
     const socket = this.output;
@@ -464,6 +570,9 @@ export class NodeConnection implements SessionStream, ByteSink {
     });
   }
 
+  /**
+   * Continues the NBD handshake on the plaintext socket, with the identity that TLS established.
+   */
   private onTlsEstablished(
     handshake: ServerHandshake<ServedExport>,
     { plain, peer }: SecuredClient,
@@ -480,6 +589,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     if (this.isCloseRequested) this.output.end(() => this.drop(''));
   }
 
+  /** Called when the export's thread has closed the connection. */
   private onHandoffClosed(reason: string): void {
     this.isClosed = true;
     this.tlsAttempt?.abandon();
@@ -488,12 +598,17 @@ export class NodeConnection implements SessionStream, ByteSink {
     this.resolveClosed();
   }
 
+  /** Logs a warning that the client was refused, and closes the connection immediately. */
   private reject(reason: string): void {
     if (!this.isClosed) this.log.warn({ peer: this.peer, why: reason }, 'client refused');
     this.drop('');
   }
 
-  /** The client sends no more. It may still read: what it asked for is answered. A taker sees the end itself. */
+  /**
+   * Handles end-of-file from the client. The client may still be reading, so the requests that it
+   * has sent are answered. After a handoff there is nothing to do, because the export's thread sees
+   * the end-of-file itself.
+   */
   private onInputEnd(): void {
     this.inputEnded = true;
     if (this.unconsumed !== undefined || this.handoffTarget !== undefined) return;
@@ -501,6 +616,7 @@ export class NodeConnection implements SessionStream, ByteSink {
     else if (!this.session.isBlocked) this.session.endInput();
   }
 
+  /** Continues with the unprocessed input when the session or handshake can accept bytes again. */
   onInputResumed(): void {
     const unconsumed = this.unconsumed;
     this.unconsumed = undefined;
@@ -512,18 +628,29 @@ export class NodeConnection implements SessionStream, ByteSink {
     }
   }
 
+  /**
+   * Closes the connection when the session ends: gracefully if `failure` is empty, and otherwise
+   * immediately, with a warning.
+   */
   onSessionEnded(failure: string): void {
     if (failure === '') this.close();
     else this.reject(failure);
   }
 
-  /** Waits for the end of the tick: a run of the loop brings many replies, they leave together. */
+  /**
+   * Schedules a flush for the end of the current tick, so that replies that complete together are
+   * sent in one write.
+   */
   onRepliesReady(): void {
     if (this.flushScheduled || this.repliesInFlight > 0 || this.isCorked) return;
     this.flushScheduled = true;
     process.nextTick(this.flushNow);
   }
 
+  /**
+   * Writes the next batch of replies, unless a write is already in flight or `quiesce` is holding
+   * replies back.
+   */
   flush(): void {
     this.flushScheduled = false;
     const session = this.session;
@@ -541,6 +668,10 @@ export class NodeConnection implements SessionStream, ByteSink {
 
   private readonly flushNow = (): void => this.flush();
   private readonly resumeIntake = (): void => this.onInputResumed();
+  /**
+   * Completes the write of a batch: releases its replies, starts the next batch, and resumes paused
+   * input if possible.
+   */
   private readonly onSent = (error?: Error | null): void => {
     const count = this.repliesInFlight;
     this.repliesInFlight = 0;
@@ -556,7 +687,11 @@ export class NodeConnection implements SessionStream, ByteSink {
   };
 }
 
-/** It has its part, and the device enough to do: more would only stand before other clients' requests. */
+/**
+ * Returns true if the session has its fair share of requests on a busy export that other
+ * connections also use. Further requests from this session would only queue ahead of the requests
+ * of the other clients.
+ */
 function exceedsFairShare({ requestsInUse, target }: Session): boolean {
   const isShared = target.connections > 1;
   return (

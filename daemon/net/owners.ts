@@ -1,4 +1,20 @@
-/** An export that is a leg belongs to one mirror at a time. core/nbd/writer.ts has the rule; here it is carried out. */
+/**
+ * Ensures that an export which serves as a leg of a dmiod mirror is written by only one mirror at a
+ * time. core/nbd/writer.ts defines the rule, and this module enforces it on the server.
+ *
+ * A mirror identifies itself in the handshake as a writer, with a random ID and a writer epoch
+ * (`number`). The owner of an export is the writer with the highest epoch so far. Epoch 0 means
+ * that the mirror only inspects the export. Ordinary NBD clients announce no writer and are not
+ * affected.
+ *
+ * A writer with a higher epoch than the owner starts a takeover:
+ *
+ * 1. Older writers are refused from now on, and their connections are aborted.
+ * 2. The server waits until the requests of all other writers have completed.
+ * 3. The server stores the new owner durably.
+ * 4. Only then is the new owner admitted. Until then the answer is `not-yet`, and the writer
+ *    retries.
+ */
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import type { Log } from '../../core/base/ports.ts';
@@ -13,27 +29,35 @@ import {
 import { describeError } from '../os/system-error.ts';
 import type { NodeConnection } from './node-connection.ts';
 
-/** How often a takeover looks whether the requests of the older writer have ended. */
+/**
+ * The interval at which a takeover checks whether the requests of the previous writers have
+ * completed.
+ */
 const POLL_MS = 5;
 
-/** By the name of the export. */
+/** Persistent storage for the owner of each export, by export name. */
 export interface OwnerStore {
-  /** Null: it has had none. */
+  /** Returns the stored owner, or null if the export has never had one. */
   read(name: string): Writer | null;
-  /** Durably. */
+  /** Stores the owner, and resolves when the record is durable. */
   write(name: string, owner: Writer): Promise<void>;
 }
 
 interface Ownership {
   readonly writer: Writer;
-  /** Until it is `settled` older writers are refused already, and this one is not let in yet. */
+  /**
+   * The progress of the takeover. Older writers are refused in every state, but `writer` is
+   * admitted only once the state is `settled`. `failure` holds the error that prevented storing the
+   * new owner.
+   */
   state: 'taking' | 'settled' | { readonly failure: string };
-  /** Fulfilled when it is not `taking` any more. */
+  /** Resolves when the takeover has succeeded or failed. */
   takeoverDone: Promise<void>;
 }
 
 type Connections = Iterable<Pick<NodeConnection, 'target' | 'writerId' | 'abort'>>;
 
+/** Tracks the owner of each export of a server and performs takeovers. */
 export class ExportOwners {
   private readonly exports: ExportTable;
   private readonly connections: Connections;
@@ -41,7 +65,10 @@ export class ExportOwners {
   private readonly store: OwnerStore | undefined;
   private readonly byExport = new Map<string, Ownership>();
 
-  /** `connections`: those of the server, as they come and go. `store` undefined: a private daemon forgets. */
+  /**
+   * `connections` is a live view of the server's connections. Without a `store`, owners are kept
+   * only in memory.
+   */
   constructor(exports: ExportTable, connections: Connections, log: Log, store?: OwnerStore) {
     this.exports = exports;
     this.connections = connections;
@@ -49,7 +76,10 @@ export class ExportOwners {
     this.store = store;
   }
 
-  /** Null: no mirror has ever had the export. */
+  /**
+   * Returns the export's owner and whether that owner is connected, or null if no mirror has ever
+   * owned the export.
+   */
   getOwner(name: string): Owner | null {
     const writer = this.loadOwnership(name)?.writer;
     if (writer === undefined) return null;
@@ -59,7 +89,11 @@ export class ExportOwners {
     return { ...writer, isConnected };
   }
 
-  /** A mirror chooses an export. One that may not write there takes it from nobody. */
+  /**
+   * Decides whether the mirror `candidate` may use the export `name`, and starts a takeover if the
+   * candidate has a higher epoch than the owner. `mayWrite` is the result of the access rules: a
+   * client without write access never takes over an export.
+   */
   admitWriter(name: string, candidate: Writer, mayWrite: boolean): WriterDecision {
     const current = this.loadOwnership(name);
     const decision = arbitrateWriter(current?.writer ?? null, candidate);
@@ -78,12 +112,14 @@ export class ExportOwners {
       this.takeOver(name, candidate);
     }
     const state = this.loadOwnership(name)?.state ?? 'settled';
-    // Also who only looks: he could write, so the takeover would wait for him for ever.
+    // This also applies to a client with epoch 0. Such a client could write, so if it were
+    // admitted, the takeover would wait for it forever.
     if (state === 'taking' && mayWrite) {
       return { kind: 'not-yet', reason: 'the previous owner still has requests in flight' };
     }
     if (typeof state === 'object' && mayWrite && candidate.number > 0) {
-      // For who asks again: there may be room by then.
+      // Retry the takeover for the client's next attempt, because the cause (such as a full disk)
+      // may be gone by then.
       this.takeOver(name, current?.writer ?? candidate);
       return {
         kind: 'failed',
@@ -93,7 +129,10 @@ export class ExportOwners {
     return { kind: 'admitted', owner: this.getOwner(name) };
   }
 
-  /** The same for a mirror of this daemon, which waits: never `not-yet`. */
+  /**
+   * Like `admitWriter`, for a mirror in this daemon that uses the export as a leg. Waits for a
+   * takeover to finish, and therefore never returns `not-yet`.
+   */
   async claim(name: string, writer: Writer): Promise<WriterDecision> {
     for (;;) {
       const admission = this.admitWriter(name, writer, true);
@@ -102,6 +141,10 @@ export class ExportOwners {
     }
   }
 
+  /**
+   * Returns the export's ownership, loading it from the store on first use. Returns undefined if
+   * there is no owner.
+   */
   private loadOwnership(name: string): Ownership | undefined {
     const writer = this.byExport.has(name) ? null : (this.store?.read(name) ?? null);
     if (writer !== null) {
@@ -116,6 +159,10 @@ export class ExportOwners {
     );
   }
 
+  /**
+   * Makes `writer` the owner, aborts the connections of all other writers, and starts the rest of
+   * the takeover in the background.
+   */
   private takeOver(name: string, writer: Writer): void {
     const previous = this.loadOwnership(name);
     const ownership: Ownership = { writer, state: 'taking', takeoverDone: Promise.resolve() };
@@ -131,7 +178,11 @@ export class ExportOwners {
     ownership.takeoverDone = this.completeTakeover(name, ownership, previous);
   }
 
-  /** After the takeover before it: the store must end with the later one. */
+  /**
+   * Waits until no other writer has connections or requests in flight, and then stores the new
+   * owner. Runs after the previous takeover of the export has finished, so that the store ends up
+   * with the later owner.
+   */
   private async completeTakeover(
     name: string,
     ownership: Ownership,

@@ -1,23 +1,40 @@
+/*
+ * Reports to NBD clients why the server cannot accept them, for example because of a connection
+ * limit. Simply closing the socket would leave the user without an explanation.
+ */
+
 import type { Readable, Writable } from 'node:stream';
 
 import type { ServedExport } from '../../core/export/served-export.ts';
 import { ACCESS, TLS_MODE, type ExportDirectory } from '../../core/nbd/directory.ts';
 import { ServerHandshake } from '../../core/nbd/handshake.ts';
 
-/** So many are told at a time; others are hung up on. */
+/**
+ * The maximum number of rejected clients that are answered at the same time. Further clients are
+ * disconnected immediately.
+ */
 const MAX_CLIENTS = 16;
-/** Clients ask at once. */
+/**
+ * The time after which a rejected client is disconnected. A short time is enough, because clients
+ * send their options immediately.
+ */
 const TIMEOUT_MS = 1000;
 
-/** Clients for whom there is no place: each is told why, in answer to its options, and holds a descriptor till then. */
+/**
+ * Runs a handshake with each rejected client in which the client's options are answered with an
+ * error message. Each client occupies a file descriptor until then, so both their number and their
+ * time are limited.
+ */
 export class RejectedClients {
   private readonly exports: ExportDirectory<ServedExport>;
+  /** For each connected client, the function that disconnects it. */
   private readonly clients = new Set<() => void>();
 
   constructor(exports: ExportDirectory<ServedExport>) {
     this.exports = exports;
   }
 
+  /** Takes over the streams of a rejected client and answers its options with `reason`. */
   add(input: Readable, output: Writable, reason: string): void {
     const hangUp = (): void => {
       clearTimeout(timer);
@@ -42,6 +59,7 @@ export class RejectedClients {
     });
   }
 
+  /** Disconnects all rejected clients. */
   close(): void {
     for (const hangUp of this.clients) hangUp();
   }

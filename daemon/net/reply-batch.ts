@@ -1,19 +1,33 @@
+/*
+ * Combines the queued NBD replies of a connection into a few buffers, which node-connection.ts
+ * sends in one vectored write.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import type { ReplyQueue } from '../../core/export/reply-queue.ts';
 
 /**
- * Headers and small payloads are gathered here, so that a batch of 4 KiB reads leaves in one
- * write of one buffer. Copying up to 16 KiB is cheaper than one more piece in the writev.
+ * The size of the staging buffer. Reply headers and small payloads are copied there, so that a
+ * batch of 4 KiB reads is sent as a single buffer. Copying up to 16 KiB is cheaper than adding
+ * another element to the writev call.
  */
 const STAGING_BYTES = 256 * 2 ** 10;
 const MAX_COPIED_PAYLOAD_BYTES = 16 * 2 ** 10;
 
-/** The replies of one write, as pieces of memory. */
+/**
+ * The buffers for one write of replies. The staging buffer is reused, so the previous write must
+ * complete before the next `gather`.
+ */
 export class ReplyBatch {
   readonly buffers: Buffer[] = [];
   private staging: Buffer | undefined;
 
-  /** Puts replies into `pieces`, as many as the staging buffer takes; returns their number. */
+  /**
+   * Appends replies from the front of the queue to `buffers` until the staging buffer is full, and
+   * returns the number of replies added. The queue must not be empty, and is not modified. `arena`
+   * is the memory that holds the read payloads; large payloads are referenced there instead of
+   * being copied.
+   */
   gather(replies: ReplyQueue, arena: Buffer): number {
     this.staging ??= Buffer.allocUnsafeSlow(STAGING_BYTES);
     const { staging, buffers } = this;

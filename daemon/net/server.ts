@@ -1,3 +1,15 @@
+/*
+ * The NBD server: accepts clients on its listeners, enforces the connection limits, drops stalled
+ * clients, and shuts down in an orderly way. Each client is handled by a `NodeConnection`
+ * (node-connection.ts).
+ *
+ * The arena is the memory for request payloads that the connections of this thread share. It also
+ * has small spare slots, which are used when the main area is full. Internal clients are the
+ * connections that the daemon arranges itself (attached /dev/nbdN devices, and stdin and stdout);
+ * connection limits and access rules do not apply to them. A `peer` is the name of a client in log
+ * messages, such as `IP:PORT` or "/dev/nbd0".
+ */
+
 import { Socket } from 'node:net';
 import { setTimeout as delay } from 'node:timers/promises';
 import type { Readable, Writable } from 'node:stream';
@@ -32,16 +44,27 @@ import { RejectedClients } from './rejected-clients.ts';
 
 export interface NbdServerOptions {
   readonly exports: ExportTable;
-  /** Tells sessions that the memory they waited for is theirs. Default: a loop of its own. */
+  /**
+   * The event loop on which a session is notified that the arena memory it waited for is available.
+   * By default the server creates its own.
+   */
   readonly loop?: Loop;
   readonly log?: Log;
-  /** What is not given is as in DEFAULT_LIMITS. */
+  /** Limits that are omitted take their values from `DEFAULT_SERVER_LIMITS`. */
   readonly limits?: Partial<ServerLimits>;
-  /** Who may what, and whether TLS is offered. Default: everybody everything, in the clear. */
+  /**
+   * The access rules and the TLS mode. By default, TLS is off and every client may read and write
+   * every export.
+   */
   readonly policy?: AccessPolicy;
-  /** Needed by a policy with TLS. Closed with the server. */
+  /**
+   * Required if the policy enables TLS. The server closes the terminator when the server itself is
+   * closed.
+   */
   readonly tls?: TlsTerminator;
-  /** Where it is remembered which mirror has which export. Default: in memory. */
+  /**
+   * Persists which mirror owns each export (owners.ts). By default, owners are kept only in memory.
+   */
   readonly ownerStore?: OwnerStore | undefined;
 }
 
@@ -49,25 +72,33 @@ const DEFAULTS = {
   drainMs: 5000,
 } as const;
 
-/** How often a draining server looks whether everyone has got their answers. */
+/**
+ * The interval at which a draining server checks whether all clients have received their replies.
+ */
 const DRAIN_POLL_MS = 10;
-/** Long requests of clients that were hung up on end with the piece that is under way; so long it may take. */
+/**
+ * The time to wait for device I/O after the last clients were dropped. A long request of a dropped
+ * client stops after the piece that is in flight, and that piece gets this long to complete.
+ */
 const FINAL_IO_GRACE_MS = 500;
-/** Looks per stall time-out at who holds others up. */
+/** The number of checks for stalled clients per stall timeout. */
 const STALL_CHECKS = 4;
 
-/** How clients of `listenInternal` and `serve` that are the kernel's are named. */
+/** The prefix of the `peer` name that marks a connection from the kernel's nbd driver. */
 const KERNEL_PEER_PREFIX = '/dev/nbd';
 
 type Defaulted = 'loop' | 'log';
 type ServerOptions = NbdServerOptions & Required<Pick<NbdServerOptions, Defaulted>>;
 
-/** Serves the exports of a table on any number of listeners. */
+/** Serves the exports of an `ExportTable` on any number of listeners. */
 export class NbdServer {
   readonly owners: ExportOwners;
   private readonly options: ServerOptions;
   private policy: AccessPolicy;
-  /** Connections by client; those that the daemon itself invited are in neither number. */
+  /**
+   * The number of connections per client (`getClientLimitKey`). Internal clients count neither here
+   * nor in `externalConnections`.
+   */
   private readonly connectionsByClient = new Map<string, number>();
   private externalConnections = 0;
   private readonly context: ConnectionContext;
@@ -76,7 +107,10 @@ export class NbdServer {
   private readonly connections = new Set<NodeConnection>();
   private limits: ServerLimits;
   private stallTimer: NodeJS.Timeout;
-  /** What `progress` was at the last look, and for how many looks. */
+  /**
+   * For each connection, its `progress` at the last stall check and the number of consecutive
+   * checks that found it stalled.
+   */
   private readonly stallStates = new Map<NodeConnection, { progress: number; checks: number }>();
   private closed: Promise<void> | undefined;
 
@@ -124,7 +158,10 @@ export class NbdServer {
       );
   }
 
-  /** The log has it, once for each client, when an export is not for him. */
+  /**
+   * Returns the policy for one client's handshake, which combines the access rules with the check
+   * of export ownership. Only the first denial of the client is logged.
+   */
   private rulesFor(client: ClientIdentity, peer: string): ClientPolicy {
     let isLogged = false;
     const onDenied = (reason: string): void => {
@@ -136,7 +173,8 @@ export class NbdServer {
       }
       isLogged = true;
     };
-    // Those of the moment: a client may take his time with the handshake.
+    // Look up the policy on every use, because the configuration may be reloaded during a slow
+    // handshake.
     const rules = (): ClientPolicy => this.policy.rulesFor(client);
     return {
       get tls() {
@@ -154,8 +192,9 @@ export class NbdServer {
   }
 
   /**
-   * Returns the address as bound (port 0 becomes the port taken).
-   * @throws ControlError address-in-use, io
+   * Starts accepting clients on `address`. Returns the address as bound, in which port 0 is
+   * replaced by the actual port.
+   * @throws ControlError `address-in-use` or `io` if the socket cannot be opened.
    */
   async listen(address: ListenAddress): Promise<ListenAddress> {
     assert(this.closed === undefined, 'a closed server was told to listen');
@@ -170,18 +209,23 @@ export class NbdServer {
   }
 
   /**
-   * A unix socket for clients that are known beforehand: they are named `peer`, and `ended` is
-   * told of each that goes. The caller closes it.
-   * @throws ControlError address-in-use, io
+   * Opens a Unix socket for internal clients, accessible only to the daemon's user. Every
+   * connection is named `peer`, and `onClosed` is called whenever one of them closes. The caller
+   * must close the listener.
+   * @throws ControlError `address-in-use` or `io` if the socket cannot be opened.
    */
   listenInternal(path: string, peer: string, onClosed: () => void): Promise<Listener> {
-    // Whom the daemon itself invites, no access rule turns away: who may attach, the control socket says.
+    // Access rules do not apply here, because the control socket already decides which users may
+    // attach a device.
     return listen({ kind: 'unix', path, mode: 0o600 }, (socket) => {
       void this.accept(socket, socket, peer, STDIO_CLIENT)?.closed.then(onClosed);
     });
   }
 
-  /** Clients in transmission that were accepted under this name. */
+  /**
+   * Returns the number of connections named `peer` that have selected an export and are not
+   * closing.
+   */
   countConnectionsFrom(peer: string): number {
     let count = 0;
     for (const connection of this.connections) {
@@ -191,50 +235,63 @@ export class NbdServer {
     return count;
   }
 
-  /** Ends those of this name that the other end has given up, whatever the device still owes them. */
+  /**
+   * Aborts the connections named `peer` whose client has hung up, even if they still have requests
+   * in flight on the device.
+   */
   dropHungUp(peer: string): void {
     for (const connection of this.connections)
       if (connection.peer === peer) connection.dropIfHungUp();
   }
 
-  /** Of the connections in transmission that a process of this machine made by a unix socket: the exports. */
+  /**
+   * Returns the export name for each connection that the local process `pid` made through a Unix
+   * socket. Connections that are in the handshake or closing are omitted.
+   */
   listExportsForPid(pid: number): readonly string[] {
     return [...this.connections].flatMap(({ identity, target, isClosing }) =>
       target !== undefined && !isClosing && identity.credentials?.pid === pid ? [target.name] : [],
     );
   }
 
-  /** Serves one client on any pair of streams; fulfilled when it is gone. */
+  /** Serves one internal client on a pair of streams. Resolves when the connection has closed. */
   serve(input: Readable, output: Writable, peer: string): Promise<void> {
     return this.accept(input, output, peer, STDIO_CLIENT)?.closed ?? Promise.resolve();
   }
 
-  /** For options to come; what clients have chosen already they keep. */
+  /**
+   * Replaces the access policy for all future handshake options. Clients that have already selected
+   * an export keep their access.
+   */
   setPolicy(policy: AccessPolicy): void {
     this.policy = policy;
   }
 
-  /** For clients to come; nobody who is served loses his place. */
+  /**
+   * Replaces the limits. Lower connection limits do not disconnect clients that are being served,
+   * and the arena keeps its size.
+   */
   setLimits(limits: ServerLimits): void {
     this.limits = limits;
     clearInterval(this.stallTimer);
     if (this.closed === undefined) this.stallTimer = this.watchForStalls();
   }
 
-  /** Serves one client on stdin and stdout; fulfilled when it is gone. */
+  /** Serves one client on stdin and stdout. Resolves when the connection has closed. */
   serveStdio(): Promise<void> {
     const { input, output } = openStdioStreams();
     return this.serve(input, output, 'stdio');
   }
 
-  /** Payload memory in use, all connections together. */
+  /** The arena memory in use by all connections of this thread. */
   get arenaUsedBytes(): number {
     return this.context.arena.usedBytes;
   }
 
   /**
-   * Takes an export away: new clients do not find it, requests are answered ESHUTDOWN, those in
-   * flight end (waited for at most `drainMs`), its connections close. False: there was none.
+   * Removes an export. New clients no longer find the export, and new requests fail with ESHUTDOWN.
+   * Requests in flight get up to `drainMs` to complete, and then the export's connections are
+   * closed. Returns false if there is no such export.
    */
   async removeExport(name: string, drainMs: number = DEFAULTS.drainMs): Promise<boolean> {
     const exported = name === '' ? undefined : this.options.exports.find(name);
@@ -244,7 +301,12 @@ export class NbdServer {
     return true;
   }
 
-  /** Ends everything: no new clients, ESHUTDOWN, drain for at most `drainMs`, then disconnect. */
+  /**
+   * Shuts down the server. It stops accepting clients and first quiesces the kernel's connections,
+   * so that they close without I/O errors. It then fails new requests with ESHUTDOWN, waits for
+   * requests in flight, and disconnects all clients. Each of the two waits lasts at most `drainMs`.
+   * Repeated calls return the same promise.
+   */
   close(drainMs: number = DEFAULTS.drainMs): Promise<void> {
     this.closed ??= this.closeAll(drainMs);
     return this.closed;
@@ -264,7 +326,11 @@ export class NbdServer {
     await this.options.tls?.close();
   }
 
-  /** Waits until the device has ended everything and clients have their answers; then hangs up. */
+  /**
+   * Waits until the devices have completed their requests (`idle`) and the clients have received
+   * their replies, and then closes the connections. Connections that are still open after `drainMs`
+   * are dropped.
+   */
   private async drain(
     idle: Promise<void>,
     connections: () => readonly NodeConnection[],
@@ -281,6 +347,10 @@ export class NbdServer {
     await Promise.race([idle, delay(FINAL_IO_GRACE_MS, undefined, { ref: false })]);
   }
 
+  /**
+   * Creates the connection for a new client. Returns undefined if the client is rejected because of
+   * a limit or a shutdown.
+   */
   private accept(
     input: Readable,
     output: Writable,
@@ -299,14 +369,18 @@ export class NbdServer {
     return connection;
   }
 
-  /** Those of /dev/nbdN on this machine: an error there is an error of a file system. */
+  /**
+   * The connections of this machine's /dev/nbdN devices. They need special care at shutdown,
+   * because an error reply would become a filesystem error.
+   */
   private get kernelConnections(): readonly NodeConnection[] {
     return [...this.connections].filter(({ peer }) => peer.startsWith(KERNEL_PEER_PREFIX));
   }
 
   /**
-   * Undefined: there is a place. Where there is none, whoever has been choosing an export for longest
-   * gives up his: so a crowd that stands in the handshake keeps out nobody who knows what he wants.
+   * Returns the reason to reject a new client, or undefined if the client can be accepted. When a
+   * limit is reached, the oldest connection that is still in the handshake is evicted to make
+   * space, so that idle handshakes cannot lock out real clients.
    */
   private checkConnectionLimits(identity: ClientIdentity): string | undefined {
     const { maxConnections, maxConnectionsPerClient } = this.limits;
@@ -322,9 +396,12 @@ export class NbdServer {
     return `limit of ${String(maxConnections)} connections reached`;
   }
 
-  /** False: nobody (of this client) is in the handshake. */
+  /**
+   * Drops the oldest external connection that is still in the handshake. If `key` is given, only
+   * connections of that client are considered. Returns false if there is no such connection.
+   */
   private evictNegotiatingClient(key?: string): boolean {
-    // The oldest come first.
+    // A Set iterates in insertion order, so the oldest connection comes first.
     for (const connection of this.connections) {
       const { identity, isNegotiating } = connection;
       if (!isNegotiating || isInternalClient(identity)) continue;
@@ -350,7 +427,12 @@ export class NbdServer {
     return [...this.connections].filter(({ target }) => target === exported);
   }
 
-  /** One after the other, until nobody waits any more: no more victims than it takes. */
+  /**
+   * Drops connections that have held arena memory without progress for a whole stall timeout while
+   * memory was scarce. Memory is scarce if a request is waiting for it or a spare slot was needed
+   * since the last check. Scarcity is evaluated again after each drop, so that no more clients are
+   * dropped than necessary.
+   */
   private dropStalled(): void {
     const { arena } = this.context;
     let usedSpareSlot = arena.spareAllocations > 0;
@@ -371,7 +453,10 @@ export class NbdServer {
   }
 }
 
-/** stdin and stdout as streams that never block the loop: pipes or sockets, as inetd gives them. */
+/**
+ * Returns stdin and stdout as streams that never block the event loop. Both must be pipes or
+ * sockets, as provided by inetd.
+ */
 function openStdioStreams(): { readonly input: Readable; readonly output: Writable } {
   return {
     input: new Socket({ fd: 0, readable: true, writable: false }),

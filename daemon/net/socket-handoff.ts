@@ -1,29 +1,50 @@
+/*
+ * The interface through which the main thread hands a client's socket to the I/O thread of an
+ * export after the NBD handshake, and helpers that get at the file descriptors behind Node's
+ * streams.
+ */
+
 import { Socket } from 'node:net';
 import type { Readable, Writable } from 'node:stream';
 import type { ServedExport } from '../../core/export/served-export.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 
-/** A client that is served elsewhere now. */
+/** Controls a client connection that another thread now serves. */
 export interface HandedOffClient {
-  /** Take no more from it, answer what it asked for, then close. */
+  /** Stops reading requests, answers those already received, and then closes the connection. */
   hangUp(): void;
-  /** `NodeConnection.quiesce`, there. */
+  /**
+   * Closes a connection from the kernel's nbd driver without failing any request, in the same way
+   * as `NodeConnection.quiesce`.
+   */
   quiesce(): void;
-  /** Let go of it now: what it asked for ends silently. */
+  /** Closes the connection immediately. Requests in flight complete without a reply. */
   drop(reason: string): void;
-  /** Where its bytes come from. Only to look at: it is closed elsewhere. */
+  /**
+   * The descriptor from which the client's requests are read. Use it only to inspect the
+   * connection, and never close it.
+   */
   readonly fd: number;
 }
 
-/** Standing down: looks whether the client has gone quiet, so often and so many times at most. */
+/**
+ * The interval and the maximum number of the checks with which `quiesce` waits for a client to stop
+ * sending.
+ */
 export const QUIESCE = { POLL_MS: 10, MAX_POLLS: 100 } as const;
 
-/** An export that lives in another thread, and takes its clients' sockets after the handshake. */
+/**
+ * An export that runs in another thread and takes over the sockets of its clients after the
+ * handshake.
+ */
 export interface HandoffTarget extends ServedExport {
   /**
-   * Takes a client over, with what it has negotiated. Its descriptors are duplicated before this
-   * returns, and stay the caller's to close; `early`: what the client has sent already. `ended` is
-   * called once, when the client is gone. Undefined: there are no descriptors left, nothing was taken.
+   * Takes over a client with the options that it negotiated (`agreement`). The descriptors are
+   * duplicated before this method returns, so the caller must still close its own. `earlyData`
+   * holds the bytes that were already received after the handshake. `onClosed` is called once, when
+   * the connection has closed.
+   *
+   * Returns undefined, without taking over the client, if the process is out of file descriptors.
    */
   take(
     fds: ClientFds,
@@ -33,7 +54,9 @@ export interface HandoffTarget extends ServedExport {
   ): HandedOffClient | undefined;
 }
 
-/** Where a client's bytes come from and go to: one socket, or two pipes. */
+/**
+ * The descriptors for reading from and writing to a client: the same socket twice, or two pipes.
+ */
 export interface ClientFds {
   readonly input: number;
   readonly output: number;
@@ -43,7 +66,10 @@ export function isHandoffTarget(exported: ServedExport): exported is HandoffTarg
   return 'take' in exported;
 }
 
-/** The descriptors of a pair of open streams; undefined: one is closed, or has none. */
+/**
+ * Returns the descriptors of a pair of streams, or undefined if either stream is closed or has no
+ * descriptor.
+ */
 export function getStreamFds(input: Readable, output: Writable): ClientFds | undefined {
   if (!(input instanceof Socket) || !(output instanceof Socket)) return undefined;
   const fds = { input: getSocketFd(input), output: getSocketFd(output) };
@@ -52,19 +78,25 @@ export function getStreamFds(input: Readable, output: Writable): ClientFds | und
     : { input: fds.input, output: fds.output };
 }
 
-/** The descriptor of an open socket; undefined when it is closed. */
+/** Returns the descriptor of a socket, or undefined if the socket is closed. */
 export function getSocketFd(socket: Socket): number | undefined {
   const fd = getHandle(socket)?.fd;
   return fd !== undefined && fd >= 0 ? fd : undefined;
 }
 
-/** Bytes that the kernel has taken, also of a write that is still under way. */
+/**
+ * Returns the number of bytes that the kernel has accepted from `output`, including part of a write
+ * that is still in flight. Returns 0 if the stream is not a `Socket`.
+ */
 export function countFlushedBytes(output: Writable): number {
   if (!(output instanceof Socket)) return 0;
   return output.bytesWritten - (getHandle(output)?.writeQueueSize ?? 0);
 }
 
-/** Node shows this to nobody else. */
+/**
+ * Returns the socket's private libuv handle, because Node has no public API for the descriptor or
+ * the size of the write queue.
+ */
 function getHandle(
   socket: Socket,
 ): { readonly fd?: number; readonly writeQueueSize?: number } | null {

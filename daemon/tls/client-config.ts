@@ -1,4 +1,7 @@
-/** What a remote leg shows its server, and whom it believes: read from files, plain data for the thread. */
+/**
+ * Loads the TLS settings with which the daemon connects to a remote leg (an `nbds://` URI). The
+ * result is plain data, so that it can be sent to the TLS thread (tunnel-main.ts).
+ */
 import { join } from 'node:path';
 
 import type { UriTls } from '../../core/nbd/uri.ts';
@@ -10,20 +13,31 @@ import {
   readPem,
 } from './credentials.ts';
 
+/**
+ * The client's credentials and the authorities that it trusts. `cert`, `key`, `ca` and `crl` hold
+ * PEM text, or null if absent.
+ */
 export interface ClientTlsConfig {
+  /** The name for which the server's certificate must be valid. */
   readonly serverName: string;
   readonly cert: string | null;
   readonly key: string | null;
-  /** Null: the authorities Node believes; none at all where there is a key. */
+  /**
+   * The trusted certificate authorities. Null selects Node's default authorities, except that no
+   * authority is trusted when `psk` is set.
+   */
   readonly ca: string | null;
   readonly crl: string | null;
-  /** Identity and key. */
+  /**
+   * The identity and the hexadecimal value of the pre-shared key, or null if certificates are used.
+   */
   readonly psk: readonly [string, string] | null;
 }
 
 /**
- * Read for each connection, so that new files are used without a restart.
- * @throws ControlError bad-config, one line: which file, and what is wrong with it
+ * Reads and validates the key file or certificate directory that a leg's URI names. This is called
+ * for every connection, so that replaced files take effect without a restart.
+ * @throws ControlError `bad-config` with a one-line message that names the file and the problem.
  */
 export function loadClientTlsConfig({
   serverName,

@@ -1,4 +1,8 @@
-/** What a server proves itself with, and whom it believes: read from files, checked, plain data. */
+/**
+ * Loads and validates the NBD server's TLS credentials: certificates, pre-shared keys (PSK), and
+ * the authorities for client certificates. The result is plain data, so that it can be sent to the
+ * TLS thread. client-config.ts shares the helpers for reading and validating files.
+ */
 import { createPrivateKey, X509Certificate } from 'node:crypto';
 import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
@@ -6,30 +10,43 @@ import { createSecureContext } from 'node:tls';
 import { ControlError } from '../../core/control/error.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 
+/** The locations of the server's credentials, from the `[tls]` section or the command line. */
 export interface TlsFiles {
   /**
-   * A folder as nbdkit, qemu and libnbd have it: server-cert.pem, server-key.pem, and perhaps
-   * ca-cert.pem and ca-crl.pem for the certificates of clients.
+   * A directory in the layout that nbdkit, qemu and libnbd use: server-cert.pem and server-key.pem,
+   * plus ca-cert.pem and optionally ca-crl.pem for verifying client certificates.
    */
   readonly certificates: string | undefined;
-  /** Lines `IDENTITY:HEX KEY`, as psktool makes them. */
+  /** A file with lines of the form `IDENTITY:HEXKEY`, as created by GnuTLS's psktool. */
   readonly pskFile: string | undefined;
-  /** Clients must have a certificate that ca-cert.pem vouches for, or a key of `pskFile`. */
+  /**
+   * If true, a client must present a certificate that was issued under ca-cert.pem, or use a key
+   * from `pskFile`.
+   */
   readonly verifyClients: boolean;
 }
 
+/**
+ * The contents of the credential files. `cert`, `key`, `ca` and `crl` hold PEM text, or null if not
+ * used.
+ */
 export interface TlsCredentials {
   readonly cert: string | null;
   readonly key: string | null;
-  /** Null: clients need no certificate. With a key they never do. */
+  /**
+   * The authorities for client certificates, or null if clients need no certificate. A client that
+   * uses a pre-shared key never needs one.
+   */
   readonly ca: string | null;
   readonly crl: string | null;
-  /** Identity and key. */
+  /** The pre-shared keys, as pairs of identity and hexadecimal key. */
   readonly psk: readonly (readonly [string, string])[];
 }
 
 /**
- * @throws ControlError bad-config, one line: which file, and what is wrong with it
+ * Reads and validates the server's certificates and pre-shared keys. At least one of the two must
+ * be configured.
+ * @throws ControlError `bad-config` with a one-line message that names the file and the problem.
  */
 export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
   const { certificates: dir, pskFile, verifyClients } = files;
@@ -44,7 +61,11 @@ export function loadTlsCredentials(files: TlsFiles): TlsCredentials {
 
 const NO_CERTIFICATES: Pems = { cert: null, key: null, ca: null, crl: null };
 
-/** @throws ControlError bad-config */
+/**
+ * Reads and validates the server's certificate and key from `dir`. With `verifyClients`, also reads
+ * the authority and the optional revocation list.
+ * @throws ControlError `bad-config` if a file is missing or unusable.
+ */
 export function loadCertificates(dir: string, verifyClients: boolean): Pems {
   const pems = {
     cert: readPem(join(dir, 'server-cert.pem')),
@@ -58,7 +79,7 @@ export function loadCertificates(dir: string, verifyClients: boolean): Pems {
 
 type Pems = Pick<TlsCredentials, 'cert' | 'key' | 'ca' | 'crl'>;
 
-/** What OpenSSL is given: nothing where there is nothing. */
+/** Converts PEM texts to options for Node's `createSecureContext`, omitting those that are null. */
 export function toSecureContextOptions({ cert, key, ca, crl }: Pems): {
   cert?: string;
   key?: string;
@@ -74,8 +95,11 @@ export function toSecureContextOptions({ cert, key, ca, crl }: Pems): {
 }
 
 /**
- * What cannot be used is found now, not by the first connection. OpenSSL itself takes a key of another kind than its
- * certificate, and authorities that are none.
+ * Checks that the PEM texts are usable, so that a mistake is reported now instead of at the first
+ * connection. Creating a TLS context is not a sufficient check, because OpenSSL accepts a key of a
+ * different type than the certificate, and an authority file that contains no certificate. `dir`
+ * and `role` determine the file names in messages.
+ * @throws ControlError `bad-config` if a file is invalid or the key does not match the certificate.
  */
 export function validatePems(pems: Pems, dir: string, role: 'server' | 'client'): void {
   const { cert, key, ca, crl } = pems;
@@ -106,12 +130,16 @@ export function validatePems(pems: Pems, dir: string, role: 'server' | 'client')
   }
 }
 
-/** A certificate made this minute on another machine may be of the future here. */
+/**
+ * The tolerance for the start of the validity period. A certificate that was just created on a
+ * machine with a faster clock appears to be from the future.
+ */
 const CLOCK_SKEW_MS = 5 * 60_000;
 
 /**
- * Why clients that verify us refuse this certificate now; undefined: its dates are right. Only our clock says so, which
- * may be wrong at boot: that must keep nothing from starting.
+ * Returns a message if the certificate is expired or not yet valid, and undefined if it is valid or
+ * `cert` is null. The result depends on the system clock, which may be wrong at boot, so callers
+ * must not let this check prevent the daemon from starting.
  */
 export function checkCertificateDates(cert: string | null, now = Date.now()): string | undefined {
   if (cert === null) return undefined;
@@ -128,7 +156,12 @@ function formatTime(ms: number): string {
   return new Date(ms).toISOString().replace(/\.\d+/, '');
 }
 
-/** @throws ControlError bad-config */
+/**
+ * Reads a file of pre-shared keys and returns pairs of identity and hexadecimal key. Empty lines
+ * and lines that start with `#` are ignored.
+ * @throws ControlError `bad-config` if the file is unreadable, has a malformed line, or contains no
+ *   key.
+ */
 export function loadPskFile(file: string): TlsCredentials['psk'] {
   return parsePsk(file, readPem(file));
 }
@@ -139,7 +172,8 @@ function parsePsk(file: string, text: string): TlsCredentials['psk'] {
     if (line.trim() === '' || line.startsWith('#')) continue;
     const match = /^([^:]{1,128}):([0-9a-fA-F]+)$/.exec(line.trim());
     const [, identity = '', key = ''] = match ?? [];
-    // RFC 4279 wants keys of at least 16 bytes to be worth the name.
+    // Require at least 16 bytes (32 hex digits), because shorter keys are too easy to guess (see
+    // the security considerations of RFC 4279).
     if (match === null || key.length < 32 || key.length % 2 !== 0) {
       throw tlsConfigError(
         `${file}:${i + 1}: expected IDENTITY:HEX with a key of at least 16 bytes`,
@@ -151,6 +185,10 @@ function parsePsk(file: string, text: string): TlsCredentials['psk'] {
   return keys;
 }
 
+/**
+ * Returns the text of a credential file.
+ * @throws ControlError `bad-config` if the file cannot be read.
+ */
 export function readPem(file: string): string {
   try {
     return readFileSync(file, 'utf8');
@@ -160,6 +198,7 @@ export function readPem(file: string): string {
   }
 }
 
+/** Like `readPem`, but returns null if the file does not exist. */
 export function readOptionalPem(file: string): string | null {
   return existsSync(file) ? readPem(file) : null;
 }

@@ -1,10 +1,17 @@
-/** What went wrong in TLS, as one clause for people. */
+/**
+ * Translates the TLS errors of Node and OpenSSL into short explanations for log and error messages.
+ * The daemon is a TLS server for its NBD clients and a TLS client for its remote legs, so the
+ * functions cover both directions.
+ */
 
 import type { ClientTlsConfig } from './client-config.ts';
 
 type Peer = 'server' | 'client';
 
-/** By Node's and OpenSSL's codes; `PEER` stands for who is at the other end, `NAME` for the name that was wanted. */
+/**
+ * Messages by exact error code. `PEER` is replaced by "server" or "client", and `NAME` by the
+ * expected server name.
+ */
 const MESSAGES_BY_CODE: Readonly<Record<string, string>> = {
   CERT_HAS_EXPIRED: "the PEER's certificate has expired",
   CERT_NOT_YET_VALID: "the PEER's certificate is not valid yet",
@@ -15,6 +22,7 @@ const MESSAGES_BY_CODE: Readonly<Record<string, string>> = {
   ERR_TLS_CERT_ALTNAME_INVALID: "the server's certificate is not valid for NAME",
   ERR_TLS_HANDSHAKE_TIMEOUT: 'the PEER did not finish the TLS handshake in time',
 };
+/** Verification errors which mean that no trusted authority issued the peer's certificate. */
 const UNKNOWN_CA_CODES = [
   'DEPTH_ZERO_SELF_SIGNED_CERT',
   'SELF_SIGNED_CERT_IN_CHAIN',
@@ -24,7 +32,10 @@ const UNKNOWN_CA_CODES = [
   'CERT_SIGNATURE_FAILURE',
   'CERT_UNTRUSTED',
 ];
-/** What OpenSSL finds itself, and alerts that the other end has sent, as its codes end. */
+/**
+ * Messages by a part of the error code, for alerts that the peer sent (`ALERT_*`) and for errors
+ * that OpenSSL detected locally. The first match wins.
+ */
 const MESSAGES_BY_PATTERN: readonly (readonly [RegExp, string])[] = [
   [/ALERT_CERTIFICATE_REQUIRED|ALERT_NO_CERTIFICATE/, 'the PEER requires a client certificate'],
   [/ALERT_CERTIFICATE_EXPIRED/, 'the PEER rejected our certificate as expired'],
@@ -45,21 +56,29 @@ const MESSAGES_BY_PATTERN: readonly (readonly [RegExp, string])[] = [
   [/HTTP_REQUEST|WRONG_VERSION_NUMBER/, 'the PEER sent data that is not TLS'],
 ];
 
-/** Why a server is not the one we want, or does not want us. */
+/**
+ * Explains why the daemon, as a client with the settings `trust`, rejected a server or was rejected
+ * by it.
+ */
 export function describeServerTlsError(
   error: NodeJS.ErrnoException,
   trust: ClientTlsConfig,
 ): string {
   const { code = '' } = error;
-  // Libraries differ in how they say so (OpenSSL: an illegal parameter, GnuTLS: a decryption error); or it comes with a
-  // certificate instead.
+  // Servers report a wrong key with different alerts (OpenSSL: illegal parameter, GnuTLS:
+  // decryption error), or they present a certificate instead. All of these cases mean that the key
+  // was not accepted.
   if (trust.psk !== null && (code.includes('ALERT') || UNKNOWN_CA_CODES.includes(code))) {
     return 'the server rejected our pre-shared key';
   }
   return describeTlsError(error, 'server').replace('NAME', trust.serverName);
 }
 
-/** The same of an end in the handshake. GnuTLS hangs up without an alert. Null: no error was seen. */
+/**
+ * Explains why the TLS handshake with a server failed. `error` is null if the connection closed
+ * without an error. GnuTLS hangs up without sending an alert, so after a hangup the message can
+ * only suggest the likely cause.
+ */
 export function describeHandshakeError(
   error: NodeJS.ErrnoException | null,
   trust: ClientTlsConfig,
@@ -69,11 +88,16 @@ export function describeHandshakeError(
   return `the server closed the connection during the TLS handshake: it may ${guess}`;
 }
 
+/** Returns true if the error means that the peer closed or reset the connection. */
 export function isHangUp({ code }: NodeJS.ErrnoException): boolean {
   return code === 'ECONNRESET' || code === 'EPIPE';
 }
 
-/** Why a client is not served. `verdict`: what OpenSSL says of his certificate, a code; null: nothing. */
+/**
+ * Explains why the TLS handshake with a client failed. `certificateError` is OpenSSL's verification
+ * code for the client's certificate, or null if there is none. That code takes precedence over
+ * `error`.
+ */
 export function describeClientTlsError(
   error: NodeJS.ErrnoException,
   certificateError: string | null,
@@ -83,13 +107,17 @@ export function describeClientTlsError(
   if (isHangUp(error)) {
     return 'the client closed the connection during the TLS handshake: it may not trust our certificate';
   }
-  // Of TLS 1.3 and of 1.2.
+  // A wrong key causes the first error in TLS 1.3 and the second in TLS 1.2.
   if (/BINDER_DOES_NOT_VERIFY|BAD_RECORD_MAC/.test(error.code ?? '')) {
     return "the client's pre-shared key does not match";
   }
   return describeTlsError(error, 'client');
 }
 
+/**
+ * Looks up the message for an error code in the tables above, and falls back to OpenSSL's own
+ * reason.
+ */
 function describeTlsError(
   { code = '', message }: Pick<NodeJS.ErrnoException, 'code' | 'message'>,
   peer: Peer,
@@ -102,7 +130,11 @@ function describeTlsError(
   return text?.replaceAll('PEER', peer) ?? extractOpensslReason(message);
 }
 
-/** Of OpenSSL's own text, `ID:error:CODE:LIBRARY:FUNCTION:REASON:FILE:LINE:`, only the reason. */
+/**
+ * Extracts REASON from an OpenSSL message of the form
+ * `ID:error:CODE:LIBRARY:FUNCTION:REASON:FILE:LINE:`, or uses the whole text if it has another
+ * form. The result is one line of at most 200 characters.
+ */
 function extractOpensslReason(text: string): string {
   const reason = /:error:\w+:[^:]*:[^:]*:([^:]+):/.exec(text)?.[1] ?? text;
   return reason.replace(/\s+/g, ' ').trim().slice(0, 200);

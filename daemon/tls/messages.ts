@@ -1,61 +1,90 @@
-/** What the control thread and the TLS thread say to each other. Plain data, cloned. */
+/**
+ * The messages between the daemon's main thread and its two TLS threads. The terminator
+ * (terminator-main.ts) is the TLS server for NBD clients. The tunnel thread (tunnel-main.ts) is the
+ * TLS client for remote legs. Messages are plain data, because `postMessage` clones them.
+ */
 import type { TlsCredentials } from './credentials.ts';
 import type { ClientTlsConfig } from './client-config.ts';
 
-/** Who is at the other end, as far as TLS has proved it. */
+/** The identity of a client, as far as the TLS handshake authenticated it. */
 export interface TlsPeer {
-  /** TLSv1.2, TLSv1.3 */
+  /** The protocol version: "TLSv1.2" or "TLSv1.3". */
   readonly protocol: string;
-  /** Attributes of the certificate's subject, each with its values; null: it has shown none. */
+  /**
+   * The values of each attribute in the certificate's subject, or null if the client presented no
+   * verified certificate.
+   */
   readonly subject: Readonly<Record<string, readonly string[]>> | null;
-  /** The identity of its pre-shared key. */
+  /** The identity of the pre-shared key that the client used, or null if it used none. */
   readonly psk: string | null;
 }
 
-/** One connection behind TLS, for the thread. */
+/**
+ * The descriptors of one connection, which the TLS thread takes over. `id` identifies the
+ * connection in later messages.
+ */
 export interface TlsSocketFds {
   readonly id: number;
-  /** The socket that speaks TLS, STARTTLS acknowledged, and where the thread puts what that says. */
+  /** The socket that carries TLS. NBD_OPT_STARTTLS has already been acknowledged on this socket. */
   readonly fd: number;
+  /** The thread's end of the socket pair that carries the plaintext. */
   readonly plainFd: number;
 }
 
+/**
+ * Notifies the thread that the main thread no longer needs a connection. A handshake in progress is
+ * canceled.
+ */
 export interface AbandonMessage {
   readonly kind: 'abandon';
   readonly id: number;
 }
 
+/** Asks the terminator to perform the TLS handshake with a client within `timeoutMs`. */
 export interface AcceptMessage extends TlsSocketFds {
   readonly kind: 'client';
-  /** What the client has sent since STARTTLS was acknowledged. */
+  /**
+   * The bytes that the main thread has already read from the client since STARTTLS was
+   * acknowledged.
+   */
   readonly earlyData: Uint8Array;
   readonly timeoutMs: number;
 }
 
+/**
+ * A message to the terminator. `credentials` sets the certificates and keys for subsequent clients.
+ */
 export type ToTerminator =
   | { readonly kind: 'credentials'; readonly credentials: TlsCredentials }
   | AcceptMessage
   | AbandonMessage;
 
+/** Asks the tunnel thread to perform the TLS handshake with a server. */
 export interface ConnectMessage extends TlsSocketFds {
   readonly kind: 'server';
   readonly trust: ClientTlsConfig;
 }
 
-/** To the thread that is the client of remote legs' servers. */
+/** A message to the tunnel thread. */
 export type ToTunnel = ConnectMessage | AbandonMessage;
 
-/** How the socket behind a tunnel ended. */
+/** Describes how the connection between the tunnel thread and a server ended. */
 export interface TlsCloseInfo {
-  /** The server has ended it: its end, or a reset by it, was read on the very socket. */
+  /**
+   * True if the server ended the connection, which means that an end-of-file or a reset was seen on
+   * the socket to the server.
+   */
   readonly closedByServer: boolean;
-  /** One clause; empty: the server closed it without a word. */
+  /** An explanation for messages. Empty if the connection closed without an error. */
   readonly reason: string;
 }
 
-/** Of each connection `secured` or `failed`, once. `peer`: who it is, as far as the thread tells. */
+/**
+ * A message from a TLS thread. Each connection gets exactly one `secured` or `failed` message.
+ * `peer` is the client's identity from the terminator, and null from the tunnel thread.
+ */
 export type FromTlsThread<Peer> =
   | { readonly kind: 'secured'; readonly id: number; readonly peer: Peer }
   | { readonly kind: 'failed'; readonly id: number; readonly reason: string }
-  /** Of a tunnel, once, after `secured`. */
+  /** Sent only by the tunnel thread, once, when a secured connection has closed. */
   | ({ readonly kind: 'ended'; readonly id: number } & TlsCloseInfo);

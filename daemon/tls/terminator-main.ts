@@ -1,7 +1,10 @@
 /**
- * Entry of the TLS thread: all en- and decryption of the daemon. A client comes as a descriptor; its
- * plain bytes go to and come from one end of a pair of sockets, the other end is served like any
- * client. So TLS costs no other connection anything but this thread's share of the machine.
+ * The entry point of the worker thread that terminates TLS for all NBD clients.
+ *
+ * For each client, the main thread (terminator.ts) sends the descriptor of the client's socket and
+ * one end of a socket pair. This thread performs the TLS handshake and then relays data between the
+ * two, encrypting and decrypting. The daemon serves the other end of the pair like any unencrypted
+ * client. TLS therefore affects other connections only through the CPU time that this thread uses.
  */
 import { Socket } from 'node:net';
 import { createServer, DEFAULT_CIPHERS, type TLSSocket } from 'node:tls';
@@ -16,7 +19,7 @@ import { describeClientTlsError } from './error-messages.ts';
 assert(parentPort !== null, 'this file is the entry of a worker thread');
 const port = parentPort;
 let credentials: TlsCredentials | null = null;
-/** What is done with a client when the control thread has let go of him. */
+/** For each connection ID, the action to take when the main thread abandons that connection. */
 const abandonHandlers = new Map<number, () => void>();
 
 port.on('message', (message: ToTerminator) => {
@@ -37,10 +40,15 @@ function post(message: FromTlsThread<TlsPeer>): void {
   port.postMessage(message);
 }
 
+/**
+ * Performs the TLS handshake with one client and reports `secured` or `failed` to the main thread.
+ * After a success, relays data until the connection closes.
+ */
 function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
   assert(credentials !== null, 'a TLS client arrived before the credentials were loaded');
   const duplex = { readable: true, writable: true };
-  // Not half open: who leaves in the handshake is to be noticed at once.
+  // The client's socket is not half-open, so that a client that leaves during the handshake is
+  // noticed immediately.
   const raw = new Socket({ fd, ...duplex });
   const plain = new Socket({ fd: plainFd, ...duplex, allowHalfOpen: true });
   let isHandshakeDone = false;
@@ -54,8 +62,8 @@ function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
   };
   abandonHandlers.set(id, () => fail('the TLS handshake was canceled'));
   raw.on('error', (error) => fail(describeClientTlsError(error, null)));
-  // A server of its own for each client: only a tls.Server enforces that certificates are believed
-  // (a bare TLSSocket does not), and this one always has the credentials of now.
+  // Each client gets its own tls.Server. A server is needed because a bare TLSSocket does not
+  // enforce certificate verification, and a new one always has the current credentials.
   let pskIdentity: string | null = null;
   const server = createServer({
     ...toServerOptions(credentials),
@@ -69,7 +77,7 @@ function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
       },
     }),
   });
-  // Of every end in the handshake, whoever made it.
+  // This event reports every failed handshake, whichever side ended it.
   server.on('tlsClientError', (error, socket) => {
     fail(describeClientTlsError(error, getAuthorizationError(socket)));
   });
@@ -80,7 +88,8 @@ function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
       return;
     }
     isHandshakeDone = true;
-    // What was written may still be read, but not for ever.
+    // From now on, abandoning the connection gives the client a limited time to read the remaining
+    // data.
     abandonHandlers.set(id, () => setTimeout(() => socket.destroy(), timeoutMs));
     socket.on('close', () => abandonHandlers.delete(id));
     socket.allowHalfOpen = true;
@@ -91,13 +100,16 @@ function serve({ id, fd, plainFd, earlyData, timeoutMs }: AcceptMessage): void {
   server.emit('connection', raw);
 }
 
+/** Returns the options of a `tls.Server` for the given certificates and pre-shared keys. */
 function toServerOptions(tlsCredentials: TlsCredentials): object {
   const certificateCiphers = tlsCredentials.cert === null ? '' : `:${DEFAULT_CIPHERS}`;
   return {
     ...toSecureContextOptions(tlsCredentials),
     minVersion: 'TLSv1.2',
     requestCert: tlsCredentials.ca !== null,
-    // From Node.js 24 on that would reject a client with a key and no certificate, too.
+    // Since Node.js 24, this option also rejects a client that has a pre-shared key but no
+    // certificate. If such keys are configured, the 'secureConnection' handler in `serve` performs
+    // the check instead.
     rejectUnauthorized: tlsCredentials.psk.length === 0,
     ...(tlsCredentials.psk.length > 0 && {
       ciphers: `${PSK_CIPHERS}${certificateCiphers}`,
@@ -106,25 +118,32 @@ function toServerOptions(tlsCredentials: TlsCredentials): object {
   };
 }
 
-/** On the client's certificate; null: there is nothing against it. Types call it an Error, it is a code. */
+/**
+ * Returns the code with which verification of the client's certificate failed, or null if there is
+ * no such error. Node's types declare an Error here, but the value is a string.
+ */
 function getAuthorizationError({ authorizationError }: TLSSocket): string | null {
   return (authorizationError as unknown as string | null | undefined) ?? null;
 }
 
-/** Bytes both ways, with back-pressure, until either end is gone. */
+/** Relays data in both directions, with backpressure, until either socket closes. */
 function pipeBothWays(secure: TLSSocket, plain: Socket): void {
   secure.on('error', () => plain.destroy());
   plain.on('error', () => secure.destroy());
   secure.on('close', () => plain.destroy());
-  // What was written still goes out, and then the close notification.
+  // Send the remaining data and the TLS close notification before closing.
   plain.on('close', () => secure.destroySoon());
-  // It closes only when the client does, who need not.
+  // React to 'end' as well, because the half-open plaintext socket closes only after the client has
+  // closed, and the client may never do so.
   plain.on('end', () => secure.destroySoon());
   secure.pipe(plain);
   plain.pipe(secure);
 }
 
-/** `asked`: the identity whose key OpenSSL has asked for, proved or not. */
+/**
+ * Returns the identity that the handshake authenticated. `pskIdentity` names the key that OpenSSL
+ * looked up for this client, and counts only if the handshake really used that key.
+ */
 function identifyPeer(socket: TLSSocket, pskIdentity: string | null): TlsPeer {
   const protocol = socket.getProtocol() ?? '';
   const psk = isPskAuthenticated(socket) ? pskIdentity : null;
@@ -137,9 +156,13 @@ function identifyPeer(socket: TLSSocket, pskIdentity: string | null): TlsPeer {
 }
 
 /**
- * The client has shown that he holds the key. That it was asked for proves nothing: where the cipher's hash is not the
- * key's, TLS 1.3 goes on with the certificate. A key used there looks like a session resumed, and no client can resume
- * another: each has a server, with secrets for tickets, of its own.
+ * Returns true if the client proved that it has a pre-shared key. A key lookup alone proves
+ * nothing, because TLS 1.3 falls back to certificates if the hash of the cipher suite differs from
+ * the hash of the key.
+ *
+ * In TLS 1.2, the name of the cipher suite shows that a key was used. In TLS 1.3, a handshake with
+ * a key looks like a resumed session. A real resumption is impossible here, because each client has
+ * its own tls.Server with its own session ticket secrets.
  */
 function isPskAuthenticated(socket: TLSSocket): boolean {
   return socket.isSessionReused() || socket.getCipher().name.includes('PSK');

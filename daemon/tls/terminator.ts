@@ -1,4 +1,8 @@
-/** The control thread's end of the TLS thread. */
+/**
+ * The main thread's interface to the worker thread that terminates TLS for NBD clients
+ * (terminator-main.ts). The NBD server passes in a client's socket after NBD_OPT_STARTTLS and gets
+ * back a local socket that carries the plaintext.
+ */
 import { Socket } from 'node:net';
 
 import { tlsConfigError, checkCertificateDates, type TlsCredentials } from './credentials.ts';
@@ -7,13 +11,20 @@ import { TlsThread, type HandshakeAttempt, type TlsThreadOwner } from './thread.
 
 const ENTRY = new URL('./terminator-main.js', import.meta.url);
 
-/** A client behind TLS: its plain bytes, and who it is. */
+/**
+ * A client that has completed the TLS handshake: the plaintext socket and the authenticated
+ * identity.
+ */
 export interface SecuredClient {
   readonly plain: Socket;
   readonly peer: TlsPeer;
 }
 
-/** After `abandon` the plain end is closed; who does not read what is left loses it when the time is over. */
+/**
+ * The handle for one client's TLS connection. Call `abandon` when closing the connection, even
+ * after a successful handshake. The client then has the handshake timeout to read the remaining
+ * data, after which the socket is destroyed.
+ */
 export type TlsAttempt = HandshakeAttempt<SecuredClient>;
 
 function checkServerCertificate({ cert }: TlsCredentials): string | undefined {
@@ -21,7 +32,7 @@ function checkServerCertificate({ cert }: TlsCredentials): string | undefined {
   return error === undefined ? undefined : `server-cert.pem: ${error}`;
 }
 
-/** Ends the TLS of clients in a thread of its own. The thread starts with the first client. */
+/** Terminates TLS for clients in a separate thread, which starts when the first client arrives. */
 export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, SecuredClient> {
   private credentials: TlsCredentials;
   private readonly thread = new TlsThread<ToTerminator, TlsPeer, SecuredClient>(ENTRY, this);
@@ -30,17 +41,22 @@ export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, Secu
     this.credentials = credentials;
   }
 
-  /** Why clients that verify the server will not come, as one clause; undefined: nothing is known. */
+  /**
+   * A message if the server's certificate is expired or not yet valid, so that verifying clients
+   * will reject it. Otherwise undefined.
+   */
   get certificateError(): string | undefined {
     return checkServerCertificate(this.credentials);
   }
 
   /**
-   * For the clients to come; those connected keep what they have.
-   * @throws ControlError bad-config: a new certificate that is out of date
+   * Replaces the credentials for future clients. Established connections are not affected.
+   * @throws ControlError `bad-config` if the certificate has changed and the new one is expired or
+   *   not yet valid.
    */
   reload(credentials: TlsCredentials): void {
-    // The one in use may have expired: new keys, and who is revoked, count all the same.
+    // Check only a changed certificate, so that new keys and revocations take effect even if the
+    // current certificate has expired.
     const isNew = credentials.cert !== this.credentials.cert;
     const error = isNew ? checkServerCertificate(credentials) : undefined;
     if (error !== undefined) throw tlsConfigError(error);
@@ -48,7 +64,11 @@ export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, Secu
     this.thread.post({ kind: 'credentials', credentials });
   }
 
-  /** `fd` is duplicated before this returns, and stays the caller's to close. */
+  /**
+   * Starts the TLS handshake on the client socket `fd`. `earlyData` holds TLS bytes that were
+   * already read from the socket. The descriptor is duplicated before this method returns, so the
+   * caller must still close its own.
+   */
   start(fd: number, earlyData: Uint8Array, timeoutMs: number): TlsAttempt {
     return this.thread.startHandshake(fd, (ends) => ({
       kind: 'client',
@@ -58,7 +78,7 @@ export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, Secu
     }));
   }
 
-  /** Clients still behind it are cut off. */
+  /** Terminates the thread, which cuts off all remaining TLS clients. */
   async close(): Promise<void> {
     await this.thread.terminate();
   }

@@ -1,31 +1,56 @@
-/** The control thread's end of a thread for TLS: it starts when it is first needed, and anew when it has died. */
+/**
+ * Manages a TLS worker thread from the daemon's main thread. Both TLS threads use this module: the
+ * server for NBD clients (terminator.ts) and the client for remote legs (tunnel.ts).
+ *
+ * For each connection, the worker receives the network socket and one end of a new socket pair. The
+ * other end of the pair carries the plaintext and goes to the caller once the handshake succeeds.
+ * The worker starts on first use, and starts again on the next use if it has died.
+ */
 import { Worker } from 'node:worker_threads';
 
 import { assert } from '../../core/base/assert.ts';
 import { systemCalls } from '../os/syscalls.ts';
 import type { AbandonMessage, TlsCloseInfo, FromTlsThread, TlsSocketFds } from './messages.ts';
 
-/** A TLS handshake that may end well, badly, or be given up. */
+/** A TLS handshake in progress. */
 export interface HandshakeAttempt<Secured> {
-  /** Rejected with an Error whose message says why; nothing is left then. */
+  /**
+   * Resolves with the secured connection. If the handshake fails, rejects with an Error that gives
+   * the reason, and the attempt leaves no descriptors open.
+   */
   readonly done: Promise<Secured>;
+  /**
+   * Notifies the worker that the connection is no longer needed, which cancels an unfinished
+   * handshake.
+   */
   abandon(): void;
 }
 
+/**
+ * The part that differs between the two TLS threads. `To` is the type of messages to the worker,
+ * `Peer` is the identity that the worker reports, and `Secured` is the result of a successful
+ * handshake.
+ */
 export interface TlsThreadOwner<To, Peer, Secured> {
-  /** What a new thread is told before all else. */
+  /** Returns the messages that a newly started worker must receive first. */
   initialMessages(): readonly To[];
-  /** A handshake has ended well. `fd` speaks plain, and is the owner's. */
+  /**
+   * Builds the result of a successful handshake. `fd` carries the plaintext, and the owner is now
+   * responsible for closing it.
+   */
   onSecured(id: number, fd: number, peer: Peer): Secured;
 }
 
 interface PendingHandshake<Secured> {
-  /** Our end of the pair of sockets that speak plain. */
+  /** The main thread's end of the plaintext socket pair. */
   readonly plainFd: number;
   readonly resolve: (onSecured: Secured) => void;
   readonly reject: (error: Error) => void;
 }
 
+/**
+ * Runs the worker script `entry` and matches its messages to the connections that wait for them.
+ */
 export class TlsThread<To, Peer, Secured> {
   private readonly entry: URL;
   private readonly owner: TlsThreadOwner<To, Peer, Secured>;
@@ -39,7 +64,10 @@ export class TlsThread<To, Peer, Secured> {
     this.owner = owner;
   }
 
-  /** `fd` is duplicated before this returns, and stays the caller's to close. `ask`: what the thread is told. */
+  /**
+   * Starts a TLS handshake on the socket `fd`. `makeMessage` builds the request for the worker. The
+   * descriptor is duplicated before this method returns, so the caller must still close its own.
+   */
   startHandshake(fd: number, makeMessage: (fds: TlsSocketFds) => To): HandshakeAttempt<Secured> {
     const calls = systemCalls();
     const copy = calls.dup(fd);
@@ -60,12 +88,15 @@ export class TlsThread<To, Peer, Secured> {
     return { done, abandon: () => this.post({ kind: 'abandon', id }) };
   }
 
-  /** How the socket behind a secured connection will have ended. */
+  /**
+   * Resolves when the worker reports how the secured connection `id` ended, or when the worker
+   * exits. Only the tunnel thread sends such reports.
+   */
   waitForClose(id: number): Promise<TlsCloseInfo> {
     return new Promise((resolve) => this.closeWaiters.set(id, resolve));
   }
 
-  /** Of no interest to a thread that is not there. */
+  /** Sends a message to the worker. The message is discarded if no worker is running. */
   post(message: To | AbandonMessage): void {
     this.worker?.postMessage(message);
   }
@@ -79,7 +110,7 @@ export class TlsThread<To, Peer, Secured> {
     worker.on('message', (message: FromTlsThread<Peer>) => this.onMessage(message));
     worker.on('error', (error: Error) => this.onExit(worker, error.message));
     worker.on('exit', () => this.onExit(worker, 'the TLS thread has exited'));
-    // Behind `on`, which would take it back.
+    // This must come after `on`, because adding a message listener references the worker again.
     worker.unref();
     for (const message of this.owner.initialMessages()) worker.postMessage(message);
     return worker;
@@ -102,13 +133,18 @@ export class TlsThread<To, Peer, Secured> {
     else pending.resolve(this.owner.onSecured(id, pending.plainFd, message.peer));
   }
 
-  /** An error is followed by the exit, when there may be another thread already. */
+  /**
+   * Fails all pending handshakes and close waiters of a worker that has died. A crash emits 'error'
+   * and then 'exit', and a new worker may be running by the second event, so events of an old
+   * worker are ignored.
+   */
   private onExit(worker: Worker, reason: string): void {
     if (this.worker !== worker) return;
     this.worker = undefined;
     for (const pending of this.pending.values()) fail(pending, reason);
     this.pending.clear();
-    // What was under way on the others nobody has seen to its end.
+    // The worker did not see the servers close these connections, so requests on them may still be
+    // in flight.
     for (const resolve of this.closeWaiters.values()) resolve({ closedByServer: false, reason });
     this.closeWaiters.clear();
   }

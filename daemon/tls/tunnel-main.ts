@@ -1,6 +1,11 @@
 /**
- * Entry of the thread in which remote legs speak TLS with their servers: the mirror image of terminator-main.ts.
- * Plain bytes go to and come from one end of a pair of sockets; the leg uses the other like a server's.
+ * The entry point of the worker thread that acts as the TLS client for remote legs (mirror legs
+ * that are exports of another NBD server). It is the counterpart of terminator-main.ts.
+ *
+ * For each connection, the main thread (tunnel.ts) sends the descriptor of the socket to the server
+ * and one end of a socket pair. This thread performs the TLS handshake and then relays data between
+ * the two. The leg uses the other end of the pair as if it were an unencrypted connection to the
+ * server.
  */
 import { Socket, isIP } from 'node:net';
 import { checkServerIdentity, connect, DEFAULT_CIPHERS, type TLSSocket } from 'node:tls';
@@ -15,7 +20,7 @@ import { describeHandshakeError, isHangUp, describeServerTlsError } from './erro
 
 assert(parentPort !== null, 'this file is the entry of a worker thread');
 const port = parentPort;
-/** Tunnels in their handshake. */
+/** For each tunnel that is still in its handshake, the function that cancels the handshake. */
 const handshakes = new Map<number, () => void>();
 
 port.on('message', (message: ToTunnel) => {
@@ -27,6 +32,10 @@ function post(message: FromTlsThread<null>): void {
   port.postMessage(message);
 }
 
+/**
+ * Performs the TLS handshake with one server and then relays data. Reports either `failed`, or
+ * `secured` followed later by `ended`, to the main thread.
+ */
 function openTunnel({ id, fd, plainFd, trust }: ConnectMessage): void {
   const duplex = { readable: true, writable: true, allowHalfOpen: true };
   const raw = new Socket({ fd, ...duplex });
@@ -69,16 +78,23 @@ function openTunnel({ id, fd, plainFd, trust }: ConnectMessage): void {
   });
 }
 
-/** Our own verdict on what it said (a bad record, an alert) is not its end of the connection. */
+/**
+ * Returns true if the server closed or reset the connection. After any other failure, such as a bad
+ * record or an alert, this side gave up, and the server may still be processing requests.
+ */
 function isClosedByServer(failure: NodeJS.ErrnoException | null): boolean {
   return failure === null || isHangUp(failure);
 }
 
+/**
+ * Returns the options for `tls.connect`. The server must authenticate with the pre-shared key if
+ * one is configured, and otherwise with a trusted certificate for `serverName`.
+ */
 function toClientOptions(trust: ClientTlsConfig): object {
   const { serverName, psk } = trust;
   const common = { minVersion: 'TLSv1.2', rejectUnauthorized: true };
   if (psk === null) {
-    // A name for SNI may not be an address.
+    // Server Name Indication (SNI) does not allow IP addresses.
     const name = isIP(serverName) === 0 ? { servername: serverName } : {};
     return {
       ...common,
@@ -92,7 +108,8 @@ function toClientOptions(trust: ClientTlsConfig): object {
   return {
     ...common,
     ciphers: `${PSK_CIPHERS}:${DEFAULT_CIPHERS}`,
-    // No authority is believed: a server without the key may not come with a certificate instead.
+    // Trust no authority, so that a server without the key cannot authenticate with a certificate
+    // instead.
     ca: [],
     pskCallback: () => ({ identity, psk: Buffer.from(key, 'hex') }),
     checkServerIdentity: (_: string, cert: object) =>
@@ -103,11 +120,14 @@ function toClientOptions(trust: ClientTlsConfig): object {
 }
 
 /**
- * Bytes both ways, with back-pressure. When the leg has closed its end, what it wrote goes out, then
- * our half is closed, and the server is read to its own end: the fence of the leg waits for that.
+ * Relays data in both directions, with backpressure. When the leg closes its end, the remaining
+ * data is sent, the sending side of the TLS connection is shut down, and input is discarded until
+ * the server closes too. The leg waits for that close before it sends unanswered requests again
+ * (daemon/remote/fence.ts).
  */
 function pipeBothWays(secure: TLSSocket, plain: Socket): void {
-  // Not before: who leaves in the handshake is to be noticed at once.
+  // Allow a half-open connection only now, so that a server that hangs up during the handshake is
+  // noticed immediately.
   secure.allowHalfOpen = true;
   const halfClose = (): void => {
     secure.unpipe(plain);
