@@ -1,4 +1,9 @@
-/** STATE/attached.json: which /dev/nbdN are ours, for the daemon that comes after a crash. */
+/**
+ * Reads and writes attached.json in the state directory, which lists the /dev/nbdN devices that the
+ * daemon has attached. The kernel keeps these devices when the daemon stops or crashes, and the
+ * next daemon uses the file to reconnect them. The file is valid only for the boot in which it was
+ * written.
+ */
 import { rmSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
 import * as z from 'zod';
@@ -10,13 +15,16 @@ const nonNegativeInt = z.int().nonnegative();
 
 const attachedDeviceSchema = z.strictObject({
   index: nonNegativeInt,
-  /** The device's name, which is the export's. */
+  /** The name of the dmiod device, which is also the name of its export. */
   name: z.string(),
   connections: z.int().positive(),
   timeoutSeconds: z.int().positive(),
   deadSeconds: z.int().positive(),
   sizeBytes: nonNegativeInt,
-  /** What /sys/block/nbdN/pid said: whoever connected the device anew has another. */
+  /**
+   * The value of /sys/block/nbdN/pid after attaching. A different value means that another process
+   * has connected the nbd device since.
+   */
   pid: nonNegativeInt,
 });
 
@@ -26,6 +34,10 @@ const attachStateSchema = z.strictObject({
   attached: z.array(attachedDeviceSchema),
 });
 
+/**
+ * One attachment. `index` is the N of /dev/nbdN. `timeoutSeconds` is the kernel's request timeout,
+ * and `deadSeconds` is how long I/O waits for a new connection before failing.
+ */
 export type AttachedDevice = z.infer<typeof attachedDeviceSchema>;
 
 export function getAttachStatePath(dir: string): string {
@@ -33,8 +45,10 @@ export function getAttachStatePath(dir: string): string {
 }
 
 /**
- * Who uninstalls dmiod does not know where its state directory is: a link in the service's runtime directory
- * says so (scripts/system/left-attached). `runtimeDir`: as systemd names it, if it has made one.
+ * Creates a symbolic link to attached.json in the service's runtime directory, because the
+ * uninstaller (scripts/system/left-attached) does not know where the state directory is.
+ * `runtimeDir` is systemd's RUNTIME_DIRECTORY, a colon-separated list of which the first entry is
+ * used. Does nothing if `runtimeDir` is undefined, and only logs a failure.
  */
 export function linkAttachState(runtimeDir: string | undefined, stateDir: string, log: Log): void {
   const [dir] = runtimeDir?.split(':') ?? [];
@@ -51,6 +65,7 @@ export function linkAttachState(runtimeDir: string | undefined, stateDir: string
   }
 }
 
+/** Replaces the file atomically, or removes it if nothing is attached. */
 export function writeAttachState(
   path: string,
   bootId: string,
@@ -59,7 +74,10 @@ export function writeAttachState(
   writeVolatileJson(path, attached.length === 0 ? null : { format: 1, bootId, attached });
 }
 
-/** Those of this boot. */
+/**
+ * Returns the recorded attachments. The list is empty if the file is missing, invalid, or from a
+ * boot other than `bootId`.
+ */
 export function readAttachState(path: string, bootId: string): readonly AttachedDevice[] {
   const state = readVolatileJson(path, attachStateSchema);
   return state?.bootId === bootId ? state.attached : [];

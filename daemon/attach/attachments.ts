@@ -1,4 +1,15 @@
-/** Devices attached as /dev/nbdN on this machine: made, kept through restarts, taken back. */
+/**
+ * Implements `dmio attach` and `dmio detach`. An attachment connects a device of this daemon to the
+ * kernel's nbd driver, so that the device appears as /dev/nbdN. Throughout this file, `name` is the
+ * name of the dmiod device and `index` is the N of /dev/nbdN.
+ *
+ * The system's nbd-client program makes the first connection. From then on, a `Reconnector`
+ * (reconnector.ts) replaces any connection that dies. Attachments are recorded in a state file
+ * (attach-state.ts), so that the next daemon can reconnect them after a restart or crash.
+ *
+ * A manual attachment is one that a user made by running nbd-client directly. The daemon reports
+ * such attachments but does not manage them.
+ */
 import { open } from 'node:fs/promises';
 import { constants, mkdtempSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -32,9 +43,15 @@ import {
   type AttachRequest,
 } from './request.ts';
 
-/** The kernel takes no blocks above a page; unaligned requests are served all the same. */
+/**
+ * The kernel accepts no block size above the page size. An export with larger blocks still works,
+ * because the server handles unaligned requests.
+ */
 const MAX_BLOCK_BYTES = 4096;
-/** The kernel asks for partitions before nbd-client ends. */
+/**
+ * The timeout for nbd-client and modprobe. It is generous because the kernel scans the partition
+ * table before nbd-client exits.
+ */
 const CLIENT_TIMEOUT_MS = 30_000;
 const UDEV_SETTLE_TIMEOUT_MS = 10_000;
 
@@ -43,26 +60,28 @@ export interface AttachmentsOptions {
   readonly exports: ExportTable;
   readonly sysfs: NbdSysfs;
   readonly log: Log;
-  /** Where sockets for nbd-client are opened for a moment; an existing folder. */
+  /** An existing directory in which temporary sockets for nbd-client are created. */
   readonly socketDir: string;
-  /** Null: nothing is remembered. */
+  /** The path of the state file, or null if attachments are not persisted. */
   readonly statePath: string | null;
-  /** Changes a connected /dev/nbdN: 0, or an errno. */
+  /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;
 }
 
-/** Which nbd devices have a new size, and what went wrong. */
+/** The paths of the nbd devices that were resized, and a warning for each one that could not be. */
 interface ResizeResult {
   readonly attached: readonly string[];
   readonly warnings: readonly string[];
 }
 
+/** Manages all attachments of the daemon. */
 export class Attachments {
   private readonly options: AttachmentsOptions;
+  /** The managed attachments, by index. */
   private readonly reconnectors = new Map<number, Reconnector>();
-  /** Numbers that an attach or a detach is at work on. */
+  /** The indexes of the nbd devices that an attach in progress has chosen. */
   private readonly reserved = new Set<number>();
-  /** Names of devices that an attach is at work on. */
+  /** The names of the devices with an attach in progress. */
   private readonly attaching = new Set<string>();
   private isStopped = false;
 
@@ -70,7 +89,10 @@ export class Attachments {
     this.options = options;
   }
 
-  /** Before the devices start: what the kernel waits for is in use. */
+  /**
+   * Loads the attachments that the previous daemon left. Call this before starting the devices, so
+   * that a device that the kernel is waiting for counts as in use.
+   */
   loadState(): void {
     const { statePath, sysfs, log } = this.options;
     if (statePath === null) return;
@@ -83,25 +105,33 @@ export class Attachments {
     }
   }
 
-  /** After the devices have started: gives the kernel new connections for those that died. */
+  /**
+   * Schedules the replacement of all dead connections. Call this after the devices have started.
+   */
   reconnectAll(): void {
     for (const reconnector of this.reconnectors.values()) reconnector.scheduleReconnect();
   }
 
-  /** No new connections from now on; the kernel waits for the next daemon, which is told of all it has. */
+  /**
+   * Stops making new connections, at shutdown. The nbd devices stay attached and recorded in the
+   * state file, and the kernel waits for the next daemon.
+   */
   stop(): void {
     this.isStopped = true;
     for (const reconnector of this.reconnectors.values()) reconnector.stop();
   }
 
-  /** The nbd devices of a device, as long as the kernel says they are what we have connected. */
+  /** Returns the /dev/nbdN paths of the device's managed attachments that are still connected. */
   listNbdPaths(name: string): readonly string[] {
     return this.listLive()
       .filter((attached) => attached.name === name)
       .map(({ index }) => nbdPath(index));
   }
 
-  /** An nbd device by which the device may be written to. */
+  /**
+   * Returns the path of a managed nbd device through which the device can be written, or undefined
+   * if there is none.
+   */
   findWritableNbdPath(name: string): string | undefined {
     const { sysfs } = this.options;
     const found = this.listLive().find(
@@ -110,6 +140,9 @@ export class Attachments {
     return found === undefined ? undefined : nbdPath(found.index);
   }
 
+  /**
+   * Returns the nbd device and the mount point of every mount on the device's managed attachments.
+   */
   listMounts(name: string): readonly { readonly device: string; readonly path: string }[] {
     return this.listLive()
       .filter((attached) => attached.name === name)
@@ -119,8 +152,8 @@ export class Attachments {
   }
 
   /**
-   * The device has grown: so do its nbd devices, and who uses them hears of it from the kernel. A line for
-   * each that could not be told.
+   * Sets the size of the device's nbd devices after the device has grown. The kernel notifies their
+   * users of the change.
    */
   propagateSize(name: string, sizeBytes: number): ResizeResult {
     const attached: string[] = [];
@@ -139,6 +172,7 @@ export class Attachments {
     return { attached, warnings };
   }
 
+  /** Lists all managed and manual attachments, ordered by index. */
   report(): AttachedReport {
     const { sysfs, server } = this.options;
     const managed = this.listLive().map(({ index, name }) => {
@@ -161,7 +195,11 @@ export class Attachments {
     };
   }
 
-  /** @throws ControlError no-device, bad-argument, busy, unsupported, io; nothing is attached then */
+  /**
+   * Attaches a device as the requested /dev/nbdN, or as the first free one.
+   * @throws ControlError `no-device`, `bad-argument`, `exists`, `busy`, `unsupported` or `io`. No
+   *   attachment is made in that case.
+   */
   async attach(request: AttachRequest): Promise<AttachReport> {
     const { name } = request;
     const exported = this.options.exports.list().find((entry) => entry.name === name);
@@ -171,7 +209,8 @@ export class Attachments {
     validateAttachRequest(request);
     const [existing] = this.listNbdPaths(name);
     if (existing !== undefined) {
-      // Two page caches upon one device would not know of each other.
+      // Two nbd devices for one device would have separate page caches, which would not be
+      // coherent.
       throw new ControlError('exists', `device ${name} is already attached as ${existing}`);
     }
     if (this.attaching.has(name)) {
@@ -187,7 +226,10 @@ export class Attachments {
     }
   }
 
-  /** `index` is reserved, and free again afterwards. */
+  /**
+   * Connects the nbd device `index` and records the attachment. The caller has reserved `index`,
+   * and this method always releases the reservation.
+   */
   private async attachAs(
     index: number,
     exported: ServedExport,
@@ -207,7 +249,12 @@ export class Attachments {
     }
   }
 
-  /** `target`: a device's name, which detaches all it is attached as, or /dev/nbdN. */
+  /**
+   * Detaches `target`, which is either a /dev/nbdN path or a device name. A name detaches all of
+   * that device's attachments.
+   * @throws ControlError `no-device` if the target is not attached, `exists` if it was attached
+   *   manually, `busy` if it is in use, or `io`.
+   */
   async detach(target: string): Promise<DetachReport> {
     const index = target.startsWith('/') ? parseNbdIndex(target) : undefined;
     const found = this.listLive().filter((attached) =>
@@ -230,14 +277,20 @@ export class Attachments {
       : `device ${target} does not exist or is not running`;
   }
 
-  /** A device that is removed by force takes its nbd devices along: their I/O fails. */
+  /**
+   * Disconnects the device's nbd devices even if they are in use, which makes their I/O fail. Used
+   * when a device is removed by force.
+   */
   async forceDetach(name: string): Promise<void> {
     for (const attached of this.listLive().filter((entry) => entry.name === name)) {
       await this.disconnect(attached);
     }
   }
 
-  /** What the kernel has disconnected is forgotten. */
+  /**
+   * Returns the managed attachments, after forgetting those whose nbd device was disconnected or
+   * reconnected by another process.
+   */
   private listLive(): readonly AttachedDevice[] {
     const { sysfs } = this.options;
     for (const [index, reconnector] of this.reconnectors) {
@@ -255,12 +308,16 @@ export class Attachments {
     return findManualAttachments(this.options.sysfs, this.options.server, isKnown);
   }
 
-  /** @throws ControlError exists */
+  /**
+   * Refuses to act on a manual attachment.
+   * @throws ControlError `exists` if a manual attachment satisfies `predicate`.
+   */
   private rejectIfManuallyAttached(predicate: (entry: ManualAttachment) => boolean): void {
     const entry = this.byHand().find(predicate);
     if (entry !== undefined) throw new ControlError('exists', formatManualAttachment(entry));
   }
 
+  /** Creates and registers the `Reconnector` for an attachment. */
   private track(attached: AttachedDevice): Reconnector {
     const reconnector = new Reconnector(attached, {
       ...this.options,
@@ -285,7 +342,11 @@ export class Attachments {
     }
   }
 
-  /** @throws ControlError unsupported */
+  /**
+   * Checks for nbd-client, the nbd kernel module and CAP_SYS_ADMIN. Tries to load the module if
+   * necessary.
+   * @throws ControlError `unsupported` if one of them is missing.
+   */
   private async checkHostSupport(): Promise<void> {
     const { sysfs } = this.options;
     if (findProgram('nbd-client') === undefined) {
@@ -299,6 +360,11 @@ export class Attachments {
     if (!hasCapSysAdmin()) throw new ControlError('unsupported', NO_CAP_SYS_ADMIN);
   }
 
+  /**
+   * Reserves and returns the requested index, or the first free index if none was requested.
+   * @throws ControlError `no-device` if the nbd device does not exist, or `busy` if it is in use or
+   *   none is free.
+   */
   private reserve(requestedIndex: number | undefined): number {
     const { sysfs } = this.options;
     const isFree = (index: number): boolean =>
@@ -321,7 +387,10 @@ export class Attachments {
     return index;
   }
 
-  /** nbd-client on a socket of its own: who comes there is the kernel's, and known as such. */
+  /**
+   * Runs nbd-client against a temporary private socket. The server therefore knows that every
+   * connection on that socket is the kernel's, and names it after the nbd device.
+   */
   private async connect(
     index: number,
     exported: ServedExport,
@@ -366,7 +435,11 @@ export class Attachments {
     return { index, name, connections, timeoutSeconds, deadSeconds, sizeBytes, pid };
   }
 
-  /** nbd-client 3.24 cannot: without it a dead connection fails all I/O at once. Null: done. */
+  /**
+   * Sets the timeouts through netlink, because nbd-client 3.24 has no option for the
+   * dead-connection timeout. Without that timeout, all I/O fails as soon as the connections die.
+   * Returns a warning on failure, and null on success.
+   */
   private applyTimeouts({ index, timeoutSeconds, deadSeconds }: AttachedDevice): string | null {
     const errno = this.options.reconfigure({ index, timeoutSeconds, deadSeconds });
     if (errno === ERRNO.OK) return null;
@@ -383,7 +456,10 @@ export class Attachments {
     throw new ControlError('busy', `${nbdPath(index)} is in use (${users.join(', ')})`);
   }
 
-  /** Holds the device exclusively meanwhile: nobody can mount what is going away. */
+  /**
+   * Waits for udev, flushes the nbd device, and disconnects it. The nbd device is held open with
+   * O_EXCL meanwhile, so that it cannot be mounted while it is being detached.
+   */
   private async detachOne(attached: AttachedDevice): Promise<void> {
     const path = nbdPath(attached.index);
     const udevadm = findProgram('udevadm');
@@ -391,7 +467,8 @@ export class Attachments {
       await runProgram(udevadm, ['settle', '--timeout=5'], UDEV_SETTLE_TIMEOUT_MS);
     let file;
     try {
-      // Not for writing: when a writer closes a disk udev reads it again, and this one is gone by then.
+      // Open read-only, because udev rescans a disk when a writer closes it, and this disk would be
+      // gone by then.
       file = await open(path, constants.O_RDONLY | constants.O_EXCL);
     } catch (error) {
       if (getErrorCode(error) !== 'EBUSY')
@@ -412,6 +489,10 @@ export class Attachments {
     }
   }
 
+  /**
+   * Runs `nbd-client -d` and forgets the attachment. If nbd-client fails, the attachment stays
+   * managed.
+   */
   private async disconnect({ index, name }: AttachedDevice): Promise<void> {
     const reconnector = this.reconnectors.get(index);
     reconnector?.stop();
@@ -427,7 +508,7 @@ export class Attachments {
   }
 }
 
-/** Devices of this daemon that somebody has attached with nbd-client, past `dmio attach`. */
+/** A device of this daemon that a user attached by running nbd-client instead of `dmio attach`. */
 
 export interface ManualAttachment {
   readonly index: number;
@@ -435,14 +516,19 @@ export interface ManualAttachment {
   readonly connections: number;
 }
 
-/** Who connected by a unix socket, and is served: the name of an export for each connection. */
+/**
+ * Finds the connections that a local process made through a Unix socket. The result has one export
+ * name per connection.
+ */
 export interface ClientProcessLookup {
   listExportsForPid(pid: number): readonly string[];
 }
 
 /**
- * The kernel says which process connected /dev/nbdN, our sockets which one connected to us. `known`:
- * numbers that are our own. What came over TCP, or through a proxy, has no such mark and is not found.
+ * Finds manual attachments by matching the PID that connected each /dev/nbdN, according to sysfs,
+ * against the peer PIDs of the server's Unix socket connections. Indexes for which `isManaged`
+ * returns true are skipped. Attachments over TCP or through a proxy have no matching PID and are
+ * not found.
  */
 export function findManualAttachments(
   sysfs: NbdSysfs,
@@ -459,7 +545,11 @@ export function findManualAttachments(
   return found;
 }
 
-/** Ours would come between, or take away what is not ours. */
+/**
+ * Returns the error message for an attempt to attach or detach a manually attached device. A second
+ * attachment would conflict with the existing one, and the daemon does not remove attachments that
+ * it did not make.
+ */
 export function formatManualAttachment({ index, name }: ManualAttachment): string {
   const device = nbdPath(index);
   return `device ${name} was attached manually as ${device}. To detach it, run: nbd-client -d ${device}`;

@@ -1,21 +1,31 @@
-/** The kernel's nbd client, spoken to by netlink: what nbd-client has no option for. */
+/**
+ * Sends generic netlink requests to the kernel's nbd driver, for changes that nbd-client has no
+ * option for: the dead-connection timeout, replacement sockets and a new size. netlink.ts encodes
+ * the messages.
+ */
 import { ERRNO } from '../../core/base/errno.ts';
 import { AF, SOCK, systemCalls } from '../os/syscalls.ts';
 import { encodeGetFamily, parseNetlinkReply, encodeReconfigure } from './netlink.ts';
 import type { NetlinkReply, NbdReconfigure } from './netlink.ts';
 
 const NETLINK_GENERIC = 16;
-/** Far more than any answer to these requests. */
+/** Much larger than any reply to these requests. */
 const REPLY_BUFFER_BYTES = 64 * 1024;
 
-/** Changes a connected /dev/nbdN; 0, or an errno (EPERM: no CAP_SYS_ADMIN; ENOENT: no module). */
+/**
+ * Reconfigures a connected /dev/nbdN, after looking up the ID of the "nbd" netlink family. Returns
+ * 0 or a positive errno: EPERM without CAP_SYS_ADMIN, and ENOENT if the nbd module is not loaded.
+ */
 export function reconfigureNbd(change: NbdReconfigure): number {
   const { errno, family } = sendRequest(encodeGetFamily('nbd'));
   if (family === undefined) return errno === undefined || errno === 0 ? ERRNO.EIO : errno;
   return sendRequest(encodeReconfigure(family, change)).errno ?? ERRNO.EIO;
 }
 
-/** Generic netlink is answered before sendto returns. */
+/**
+ * Sends one request on a new netlink socket and returns the reply. Reading does not block, because
+ * the kernel processes a generic netlink request before sendto returns.
+ */
 function sendRequest(message: Uint8Array): NetlinkReply {
   const calls = systemCalls();
   const fd = calls.socket(AF.NETLINK, SOCK.RAW | SOCK.CLOEXEC, NETLINK_GENERIC);
@@ -29,7 +39,11 @@ function sendRequest(message: Uint8Array): NetlinkReply {
   }
 }
 
-/** A request that asks for data gets the data and the acknowledgement in two datagrams. */
+/**
+ * Reads datagrams until the acknowledgment arrives. A request for data is answered with two
+ * datagrams: the data, and then the acknowledgment. `errno` is undefined if no acknowledgment could
+ * be read.
+ */
 function receiveReply(fd: number): NetlinkReply {
   let errno: number | undefined;
   let family: number | undefined;
@@ -44,6 +58,6 @@ function receiveReply(fd: number): NetlinkReply {
   return { errno, family };
 }
 
-/** sockaddr_nl of the kernel: family, then zeros. */
+/** The kernel's `struct sockaddr_nl`: the address family, followed by zeros. */
 const KERNEL_SOCKADDR = new Uint8Array(12);
 KERNEL_SOCKADDR[0] = AF.NETLINK;

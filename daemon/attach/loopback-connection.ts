@@ -1,27 +1,41 @@
-/** Connections for the kernel's nbd client that need no listener: a pair of sockets each. */
+/**
+ * Creates replacement connections from the kernel's nbd driver to this daemon. Each one is a socket
+ * pair, so no listener is needed. The driver expects a socket that is already in the NBD
+ * transmission phase, so this module performs the client's side of the handshake.
+ */
 import { Socket } from 'node:net';
 import { CLIENT_FLAG, OPTION, OPTION_MAGIC } from '../../core/nbd/proto.ts';
 import { getStreamFds } from '../net/socket-handoff.ts';
 import { systemCalls } from '../os/syscalls.ts';
 
-/** Longest handshake with ourselves; the loop may be busy. */
+/**
+ * The timeout for the handshake with this daemon's own server. It is generous because the event
+ * loop may be busy.
+ */
 const HANDSHAKE_TIMEOUT_MS = 10_000;
-/** NBDMAGIC, IHAVEOPT, handshake flags. */
+/** The size of the server's greeting: NBDMAGIC, IHAVEOPT and the handshake flags. */
 const GREETING_BYTES = 18;
-/** The answer to EXPORT_NAME without the zeroes: size, transmission flags. */
+/**
+ * The size of the reply to NBD_OPT_EXPORT_NAME without the zero padding: the export size and the
+ * transmission flags.
+ */
 const EXPORT_REPLY_BYTES = 10;
 
-/** A connection in transmission, still in our hands. */
+/** A connection that has completed the handshake and is ready to be passed to the kernel. */
 export interface LoopbackConnection {
-  /** What the kernel is given. */
+  /** The descriptor of the client's end, which is passed to the kernel. */
   readonly fd: number;
-  /** Lets go of our copy; what the kernel has taken lives on. */
+  /**
+   * Closes this process's descriptor. If the kernel has taken the socket, the connection stays
+   * open.
+   */
   release(): void;
 }
 
 /**
- * Opens a connection to this daemon itself. `serve` gets the server's end.
- * Null: the export is not there, or no sockets can be had.
+ * Opens a connection to the export `exportName` of this daemon. `serve` receives the server's end
+ * and must start serving it. Returns null if no socket pair can be created or the handshake fails,
+ * for example because the export does not exist.
  */
 export async function openLoopbackConnection(
   exportName: string,
@@ -42,7 +56,10 @@ export async function openLoopbackConnection(
   return { fd, release: () => socket.destroy() };
 }
 
-/** False: refused, or too late. */
+/**
+ * Performs the client's side of the handshake. Resolves to false if the server closes the
+ * connection or the handshake times out.
+ */
 function handshake(socket: Socket, exportName: string): Promise<boolean> {
   return new Promise((resolve) => {
     const timer = setTimeout(() => done(false), HANDSHAKE_TIMEOUT_MS);
@@ -50,7 +67,7 @@ function handshake(socket: Socket, exportName: string): Promise<boolean> {
     let isOptionSent = false;
     const done = (isNegotiated: boolean): void => {
       clearTimeout(timer);
-      // From here on every byte is the kernel's.
+      // Stop reading, because all further bytes belong to the kernel.
       socket.pause();
       socket.removeAllListeners('data');
       resolve(isNegotiated);
@@ -69,7 +86,10 @@ function handshake(socket: Socket, exportName: string): Promise<boolean> {
   });
 }
 
-/** Client flags and NBD_OPT_EXPORT_NAME, whose answer has no header. */
+/**
+ * Encodes the client flags followed by NBD_OPT_EXPORT_NAME. The reply to this option has a fixed
+ * size and no header.
+ */
 function encodeExportNameOption(exportName: string): Buffer {
   const name = Buffer.from(exportName);
   const bytes = Buffer.alloc(20);

@@ -1,4 +1,8 @@
-/** The system's nbd-client: found, started, and its failures put into words. */
+/**
+ * Finds and runs the system's nbd-client program, which connects and disconnects /dev/nbdN, and
+ * turns its failures into error messages. The helpers for finding and running a program also serve
+ * for modprobe and udevadm.
+ */
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 import { accessSync, constants, readFileSync } from 'node:fs';
@@ -6,7 +10,10 @@ import { join } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
 import { nbdPath } from './nbd-sysfs.ts';
 
-/** sbin is not on every user's PATH. */
+/**
+ * Directories that are searched after PATH, because not every user's PATH includes the sbin
+ * directories.
+ */
 const FALLBACK_PATH = ['/usr/local/sbin', '/usr/sbin', '/sbin', '/usr/bin', '/bin'];
 
 const CAP_SYS_ADMIN = 21;
@@ -26,7 +33,10 @@ export interface ConnectOptions {
   readonly blockBytes: number;
 }
 
-/** Long options only: what they mean has not changed since 3.10. */
+/**
+ * Returns the nbd-client arguments that connect /dev/nbd`index` to an export on a Unix socket. Only
+ * long options are used, because their meaning has not changed since nbd-client 3.10.
+ */
 export function buildConnectArgs(options: ConnectOptions): readonly string[] {
   return [
     ...['-unix', options.socketPath, '-name', options.exportName],
@@ -35,20 +45,29 @@ export function buildConnectArgs(options: ConnectOptions): readonly string[] {
   ];
 }
 
+/**
+ * Returns the path of the executable `name` in `path` or in the standard directories, or undefined
+ * if there is none.
+ */
 export function findProgram(name: string, path = process.env['PATH'] ?? ''): string | undefined {
   const dirs = [...path.split(':').filter((dir) => dir !== ''), ...FALLBACK_PATH];
   return dirs.map((dir) => join(dir, name)).find(isExecutable);
 }
 
-/** True when the effective capabilities of this process have CAP_SYS_ADMIN. */
+/**
+ * Returns true if this process has CAP_SYS_ADMIN among its effective capabilities. `status` is the
+ * text of /proc/self/status.
+ */
 export function hasCapSysAdmin(status = readProcStatus()): boolean {
   const match = /^CapEff:\s*([0-9a-f]+)$/m.exec(status);
   return match !== null && ((BigInt(`0x${match[1] ?? '0'}`) >> BigInt(CAP_SYS_ADMIN)) & 1n) === 1n;
 }
 
 /**
- * Runs it to its end; it exits at once, the kernel keeps the connections.
- * @throws ControlError with its last words
+ * Runs nbd-client and waits for it to exit. The program exits as soon as it has passed the
+ * connections to the kernel.
+ * @throws ControlError `unsupported` if nbd-client is not installed, or `io` with its last error
+ *   line if it fails or times out.
  */
 export async function runNbdClient(args: readonly string[], timeoutMs: number): Promise<void> {
   const program = findProgram('nbd-client');
@@ -68,14 +87,20 @@ interface ProcessResult {
   readonly lastErrorLine: string;
 }
 
-/** The loop goes on meanwhile: what is started here may read from this very daemon. */
+/**
+ * Runs a program and resolves with its exit code and the last line of its stderr. The code is null
+ * if a signal killed the program, as happens after `timeoutMs`, and 127 if the program could not be
+ * started. The call must be asynchronous, because the program may read from a device that this
+ * daemon serves.
+ */
 export function runProgram(
   program: string,
   args: readonly string[],
   timeoutMs: number,
 ): Promise<ProcessResult> {
   return new Promise((resolve) => {
-    // Without descriptors left it has no streams.
+    // The type allows missing streams, because the child has none if the process is out of file
+    // descriptors.
     const child: ChildProcess = spawn(program, args, {
       stdio: ['ignore', 'ignore', 'pipe'],
       timeout: timeoutMs,
@@ -91,7 +116,7 @@ export function runProgram(
 
 function findLastErrorLine(text: string): string {
   const lines = text.trim().split('\n');
-  // It says so of every -unix without knowing better.
+  // Skip warnings, because nbd-client prints an irrelevant one whenever -unix is used.
   return lines.filter((line) => !line.startsWith('Warning: ')).at(-1) ?? '';
 }
 

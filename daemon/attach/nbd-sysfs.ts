@@ -1,10 +1,15 @@
-/** What /sys and /proc say about /dev/nbdN: who has connected it, how large it is, who uses it. */
+/**
+ * Reads the state of the kernel's /dev/nbdN devices from /sys and /proc: whether a device is
+ * connected, its size, and what is using it. `index` is always the N of /dev/nbdN.
+ */
 import { existsSync, readdirSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
 
 import { parseMounts, unescapeOctal } from '../os/mounts.ts';
 
-/** `/dev/nbd7` or `nbd7` -> 7; undefined: it is something else, a partition for instance. */
+/**
+ * Returns 7 for `/dev/nbd7` or `nbd7`. Returns undefined for anything else, including a partition.
+ */
 export function parseNbdIndex(text: string): number | undefined {
   const match = /^(?:\/dev\/)?nbd(0|[1-9]\d{0,4})$/.exec(text);
   return match === null ? undefined : Number(match[1]);
@@ -14,7 +19,7 @@ export function nbdPath(index: number): string {
   return `/dev/nbd${index}`;
 }
 
-/** The machine's files, below a root that a test may plant. */
+/** Provides access to the files below `root`, which tests point at a fake directory tree. */
 export class NbdSysfs {
   private readonly root: string;
 
@@ -22,12 +27,12 @@ export class NbdSysfs {
     this.root = root;
   }
 
-  /** The module is there: loaded, or part of the kernel. */
+  /** True if the nbd driver is available, either as a loaded module or built into the kernel. */
   get isLoaded(): boolean {
     return existsSync(this.path('sys/module/nbd')) || this.listIndexes().length > 0;
   }
 
-  /** N of every nbd device, ascending. */
+  /** Returns the indexes of all nbd devices in ascending order. */
   listIndexes(): readonly number[] {
     return tryReadDir(this.path('sys/block'))
       .map(parseNbdIndex)
@@ -35,7 +40,10 @@ export class NbdSysfs {
       .sort((a, b) => a - b);
   }
 
-  /** Of the process that connected it, long gone as a rule; null: it is not connected. */
+  /**
+   * Returns the PID of the process that connected the device, or null if the device is not
+   * connected. That process has usually exited long ago.
+   */
   readPid(index: number): number | null {
     const text = tryReadFile(this.path(`sys/block/nbd${index}/pid`));
     return text === undefined ? null : Number(text);
@@ -45,12 +53,17 @@ export class NbdSysfs {
     return Number(tryReadFile(this.path(`sys/block/nbd${index}/size`)) ?? '0') * 512;
   }
 
-  /** As its export was when it was connected; new connections do not change it. */
+  /**
+   * Returns true if the device is read-only. The flag comes from the export at the time of
+   * attaching, and replacement connections do not change it.
+   */
   isReadOnly(index: number): boolean {
     return tryReadFile(this.path(`sys/block/nbd${index}/ro`)) === '1';
   }
 
-  /** Where the device or a partition of it is mounted, as this process sees mounts. */
+  /**
+   * Returns the mount points of the device and its partitions in this process's mount namespace.
+   */
   listMounts(index: number): readonly string[] {
     const { numbers, names } = this.readDeviceIds(index);
     const mounts = parseMounts(tryReadFile(this.path('proc/self/mountinfo')) ?? '');
@@ -60,7 +73,10 @@ export class NbdSysfs {
     return [...new Set(matching.map(({ mountPoint }) => mountPoint))];
   }
 
-  /** Who would lose it: mounts, swap, devices stacked upon it; in words. */
+  /**
+   * Describes everything that uses the device or its partitions, for error messages: mounts, swap
+   * areas and stacked devices.
+   */
   listUsers(index: number): readonly string[] {
     const users = this.listMounts(index).map((point) => `mounted on ${point}`);
     const { names } = this.readDeviceIds(index);
@@ -74,12 +90,15 @@ export class NbdSysfs {
     return users;
   }
 
-  /** Of one boot of the kernel: what a record says of another is past. */
+  /**
+   * The kernel's ID for the current boot, or "" if it is unreadable. A recorded attachment with
+   * another boot ID is obsolete.
+   */
   get bootId(): string {
     return tryReadFile(this.path('proc/sys/kernel/random/boot_id')) ?? '';
   }
 
-  /** `major:minor` and /dev names of the device and its partitions. */
+  /** Returns the `major:minor` numbers and the /dev paths of the device and its partitions. */
   private readDeviceIds(index: number): { numbers: Set<string>; names: Set<string> } {
     const numbers = new Set<string>();
     const names = new Set<string>();
@@ -91,6 +110,7 @@ export class NbdSysfs {
     return { numbers, names };
   }
 
+  /** Returns the sysfs directories of the device and its partitions. */
   private listSysfsDirs(index: number): readonly string[] {
     const name = `nbd${index}`;
     const dir = this.path(`sys/block/${name}`);
@@ -103,7 +123,7 @@ export class NbdSysfs {
   }
 }
 
-/** The kernel writes blanks in these files as `\040`. */
+/** Returns the trimmed contents of a file, or undefined if it cannot be read. */
 function tryReadFile(path: string): string | undefined {
   try {
     return readFileSync(path, 'utf8').trim();

@@ -1,9 +1,10 @@
 /**
- * Generic netlink messages for the kernel's nbd client (linux/nbd-netlink.h), as bytes. Little
- * endian: netlink is in the machine's order, and Node runs on no big-endian machine we support.
+ * Encodes and decodes the generic netlink messages for the kernel's nbd driver
+ * (linux/nbd-netlink.h). kernel-nbd.ts sends them. Netlink uses the host's byte order, and this
+ * module assumes little-endian, because dmiod supports no big-endian machine.
  */
 
-/** netlink's own (linux/netlink.h, linux/genetlink.h). */
+/** Constants from linux/netlink.h and linux/genetlink.h. */
 const NLMSG_ERROR = 2;
 const NLM_F_REQUEST = 1;
 const NLM_F_ACK = 4;
@@ -23,26 +24,38 @@ const NBD_ATTR = { INDEX: 1, SIZE_BYTES: 2, TIMEOUT: 4, SOCKETS: 7, DEAD_CONN_TI
 const NBD_SOCK_ITEM = 1;
 const NBD_SOCK_FD = 1;
 
-/** What RECONFIGURE may change; what is not named stays. */
+/** The settings that NBD_CMD_RECONFIGURE can change. Omitted settings keep their values. */
 export interface NbdReconfigure {
-  /** N of /dev/nbdN. */
+  /** The N of /dev/nbdN. */
   readonly index: number;
-  /** A request without a reply for so long is sent again, on another connection. */
+  /**
+   * The request timeout. The kernel resends a request on another connection if it gets no reply
+   * within this time.
+   */
   readonly timeoutSeconds?: number;
-  /** Without any connection, requests wait so long for a new one; then they fail. */
+  /**
+   * The dead-connection timeout. While the device has no live connection, requests wait this long
+   * for a new one and then fail.
+   */
   readonly deadSeconds?: number;
-  /** How long the device is from now on; who has it open learns it by an event of udev. */
+  /** The new size of the device. Users of the device learn of the change through a udev event. */
   readonly sizeBytes?: number;
-  /** Connected sockets in transmission, each for one connection that is dead. */
+  /**
+   * Descriptors of sockets that have completed the NBD handshake. Each one replaces one dead
+   * connection.
+   */
   readonly sockets?: readonly number[];
 }
 
-/** Asks for the number of a family. */
+/**
+ * Encodes CTRL_CMD_GETFAMILY, which asks for the numeric ID of the generic netlink family `name`.
+ */
 export function encodeGetFamily(name: string): Uint8Array {
   const attribute = encodeAttribute(CTRL_ATTR.FAMILY_NAME, Buffer.from(`${name}\0`));
   return encodeMessage(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, 1, [attribute]);
 }
 
+/** Encodes NBD_CMD_RECONFIGURE. `family` is the ID of the "nbd" family. */
 export function encodeReconfigure(family: number, change: NbdReconfigure): Uint8Array {
   const { index, sizeBytes, timeoutSeconds, deadSeconds, sockets } = change;
   const attributes = [encodeAttribute(NBD_ATTR.INDEX, u32(index))];
@@ -63,13 +76,16 @@ export function encodeReconfigure(family: number, change: NbdReconfigure): Uint8
   return encodeMessage(family, NBD_CMD_RECONFIGURE, NBD_GENL_VERSION, attributes);
 }
 
-/** The errno of an answer (0: done), and the family's number if the answer tells one. */
+/**
+ * A decoded reply. `errno` is 0 for success, positive for an error, and undefined if the reply
+ * contains no acknowledgment. `family` is set only in a reply to CTRL_CMD_GETFAMILY.
+ */
 export interface NetlinkReply {
   readonly errno: number | undefined;
   readonly family: number | undefined;
 }
 
-/** Reads every message of a datagram from the kernel. */
+/** Decodes all messages in one datagram from the kernel. Stops at a truncated message. */
 export function parseNetlinkReply(bytes: Uint8Array): NetlinkReply {
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
   let errno: number | undefined;
@@ -85,6 +101,10 @@ export function parseNetlinkReply(bytes: Uint8Array): NetlinkReply {
   return { errno, family };
 }
 
+/**
+ * Returns the CTRL_ATTR_FAMILY_ID attribute of the message between `start` and `end`, or undefined
+ * if there is none.
+ */
 function parseFamilyId(view: DataView, start: number, end: number): number | undefined {
   for (let offset = start + NLMSG_HDRLEN + GENL_HDRLEN; offset + NLA_HDRLEN <= end;) {
     const length = view.getUint16(offset, true);
@@ -96,6 +116,10 @@ function parseFamilyId(view: DataView, start: number, end: number): number | und
   return undefined;
 }
 
+/**
+ * Encodes a request that asks for an acknowledgment: `struct nlmsghdr` with sequence number 1,
+ * `struct genlmsghdr`, and the attributes.
+ */
 function encodeMessage(
   type: number,
   command: number,
@@ -114,6 +138,7 @@ function encodeMessage(
   return message;
 }
 
+/** Encodes `struct nlattr` followed by `data`, padded to a multiple of 4 bytes. */
 function encodeAttribute(type: number, data: Uint8Array): Buffer {
   const attribute = Buffer.alloc(nlaAlign(NLA_HDRLEN + data.length));
   attribute.writeUInt16LE(NLA_HDRLEN + data.length, 0);

@@ -1,4 +1,11 @@
-/** Keeps one attached device connected: whatever kills a connection, the kernel gets a new one. */
+/**
+ * Keeps one attached /dev/nbdN connected to this daemon.
+ *
+ * When a connection dies, because a request timed out or the daemon restarted, the kernel's nbd
+ * driver holds I/O for up to the dead-connection timeout (`deadSeconds`). The driver does not
+ * reconnect by itself. This module opens replacement connections (loopback-connection.ts) and
+ * passes them to the driver through netlink.
+ */
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import type { Log } from '../../core/base/ports.ts';
 import type { ExportTable } from '../../core/export/export-table.ts';
@@ -10,12 +17,18 @@ import { nbdPath } from './nbd-sysfs.ts';
 import type { NbdSysfs } from './nbd-sysfs.ts';
 import type { AttachedDevice } from './attach-state.ts';
 
-/** A connection that is lost again and again is made anew ever more slowly. */
+/**
+ * The delay before reconnecting starts here and doubles with each attempt, so that a connection
+ * that keeps failing is remade less and less often.
+ */
 const MIN_BACKOFF_MS = 20;
 const MAX_BACKOFF_MS = 5000;
-/** A connection that has held so long was a good one. */
+/** The delay returns to its minimum if the last successful reconnect was longer ago than this. */
 const BACKOFF_RESET_MS = 30_000;
-/** Looks per dead time-out at connections that the kernel has given up: their requests are still with the device. */
+/**
+ * How often per dead-connection timeout to check for connections that the kernel has closed. The
+ * server does not end such a connection by itself while its requests are stuck in the device.
+ */
 const POLLS_PER_DEAD_TIMEOUT = 4;
 
 export interface ReconnectorOptions {
@@ -23,9 +36,9 @@ export interface ReconnectorOptions {
   readonly exports: ExportTable;
   readonly sysfs: NbdSysfs;
   readonly log: Log;
-  /** Changes a connected /dev/nbdN: 0, or an errno. */
+  /** Reconfigures a connected /dev/nbdN through netlink. Returns 0 or an errno. */
   reconfigure(change: NbdReconfigure): number;
-  /** What is attached is not as it was. */
+  /** Called when `Reconnector.attached` has changed, so that the change can be saved. */
   onChange(): void;
 }
 
@@ -47,7 +60,10 @@ export class Reconnector {
     this.pollTimer = setInterval(poll, (deadSeconds * 1000) / POLLS_PER_DEAD_TIMEOUT).unref();
   }
 
-  /** Somebody's connection has ended, or may have: looks in a moment, once for all that end now. */
+  /**
+   * Schedules a check that replaces any missing connections. Call this whenever a connection has
+   * ended or may have ended. Calls in quick succession result in one check.
+   */
   scheduleReconnect(): void {
     if (this.isStopped || this.timer !== null || this.isReconnecting) return;
     if (performance.now() - this.connectedAtMs > BACKOFF_RESET_MS) this.backoffMs = MIN_BACKOFF_MS;
@@ -58,6 +74,7 @@ export class Reconnector {
     this.backoffMs = Math.min(2 * this.backoffMs, MAX_BACKOFF_MS);
   }
 
+  /** Stops reconnecting permanently. Existing connections stay open. */
   stop(): void {
     this.isStopped = true;
     clearInterval(this.pollTimer);
@@ -65,7 +82,10 @@ export class Reconnector {
     this.timer = null;
   }
 
-  /** The device has grown: who uses its nbd device hears of it from the kernel. 0, or an errno. */
+  /**
+   * Sets the size of the nbd device after the export has grown. The kernel notifies the users of
+   * the nbd device. Returns 0 or an errno.
+   */
   setSize(sizeBytes: number): number {
     const { index, name } = this.attached;
     const errno = this.options.reconfigure({ index, sizeBytes });
@@ -84,7 +104,7 @@ export class Reconnector {
     const outcome = await this.tryReconnect();
     this.isReconnecting = false;
     if (outcome === 'over') this.stop();
-    // Another may have been lost meanwhile.
+    // Another connection may have died during the attempt.
     else if (outcome === 'again' || this.missingConnections > 0) this.scheduleReconnect();
   }
 
@@ -93,6 +113,12 @@ export class Reconnector {
     return connections - this.options.server.countConnectionsFrom(nbdPath(index));
   }
 
+  /**
+   * Makes one attempt to replace all missing connections. The result says whether the attempt
+   * succeeded, should be repeated, or must not be repeated. The last case applies if the nbd device
+   * is no longer ours, the export has shrunk, or the daemon is not permitted to reconfigure the
+   * device.
+   */
   private async tryReconnect(): Promise<'done' | 'again' | 'over'> {
     const { attached, options } = this;
     const { index, name, pid } = attached;
@@ -101,13 +127,14 @@ export class Reconnector {
     if (sysfs.readPid(index) !== pid) return 'over';
     const { missingConnections } = this;
     if (missingConnections <= 0) return 'done';
-    // A device that failed to start may yet come back; the kernel waits deadSeconds for it.
+    // A device that failed to start may still come up, and the kernel waits `deadSeconds` for it.
     const getExportSize = (): number | undefined =>
       exports.list().find((exported) => exported.name === name)?.sizeBytes;
     if (getExportSize() === undefined) return 'again';
     const opened = await this.openConnections(missingConnections);
     try {
-      // It may have grown, also while the links were opened.
+      // Read the size again, because the export may have grown while the connections were being
+      // opened.
       const sizeBytes = getExportSize();
       if (opened.length < missingConnections || this.isStopped || sizeBytes === undefined)
         return 'again';
@@ -136,11 +163,16 @@ export class Reconnector {
       if (sizeBytes > this.attached.sizeBytes) this.setSize(sizeBytes);
       return 'done';
     } finally {
-      // At once: the kernel's replies must not find a reader here.
+      // Close our descriptors immediately, so that this process cannot read replies that are meant
+      // for the kernel.
       for (const connection of opened) connection.release();
     }
   }
 
+  /**
+   * Opens up to `count` connections to the export, stopping at the first failure. Each connection
+   * schedules another reconnect when it closes.
+   */
   private async openConnections(count: number): Promise<readonly LoopbackConnection[]> {
     const { server } = this.options;
     const { index, name } = this.attached;

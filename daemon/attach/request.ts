@@ -1,23 +1,40 @@
-/** What an attach asks for, and what is allowed. */
+/**
+ * The parameters of `dmio attach`, which connects a device to the kernel's nbd driver as /dev/nbdN,
+ * with their defaults and validation.
+ */
 import { ControlError } from '../../core/control/error.ts';
 import { parseNbdIndex } from './nbd-sysfs.ts';
 
-/** A request that has no reply for so long is sent again; so long I/O may pause after a crash. */
+/**
+ * The default request timeout. The kernel resends a request that gets no reply within this time, so
+ * I/O can pause this long after a crash of the daemon.
+ */
 export const DEFAULT_TIMEOUT_SECONDS = 10;
-/** So long I/O waits for a daemon that is away; then it fails. */
+/**
+ * The default dead-connection timeout. While the daemon is down, I/O waits this long and then
+ * fails.
+ */
 export const DEFAULT_DEAD_CONN_SECONDS = 300;
 const MAX_SECONDS = 86_400;
 const MAX_CONNECTIONS = 16;
 
 export interface AttachRequest {
+  /** The name of the dmiod device. */
   readonly name: string;
+  /** The /dev/nbdN to use. If undefined, the first free one is used. */
   readonly device?: string | undefined;
+  /** The number of parallel connections between the kernel and the daemon. */
   readonly connections: number;
+  /** Overrides `DEFAULT_TIMEOUT_SECONDS`. */
   readonly timeoutSeconds?: number | undefined;
+  /** Overrides `DEFAULT_DEAD_CONN_SECONDS`. */
   readonly deadSeconds?: number | undefined;
 }
 
-/** @throws ControlError bad-argument */
+/**
+ * Returns the N of a requested /dev/nbdN, or undefined if no particular device was requested.
+ * @throws ControlError `bad-argument` if `device` does not name an nbd device.
+ */
 export function parseRequestedIndex(device: string | undefined): number | undefined {
   if (device === undefined) return undefined;
   const index = parseNbdIndex(device);
@@ -25,7 +42,10 @@ export function parseRequestedIndex(device: string | undefined): number | undefi
   throw new ControlError('bad-argument', `${device}: expected /dev/nbdN`);
 }
 
-/** @throws ControlError bad-argument */
+/**
+ * Checks the number of connections and both timeouts.
+ * @throws ControlError `bad-argument` if a value is out of range.
+ */
 export function validateAttachRequest({
   connections,
   timeoutSeconds,

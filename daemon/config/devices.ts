@@ -1,6 +1,12 @@
 /**
- * Devices of the config file. The file makes a device; from then on its record says what it is, and the file only how
- * it is served. Where the two differ the log says so.
+ * Reconciles the `[device.NAME]` sections of the config file with the device records, which are the
+ * JSON files in the state directory that describe existing devices.
+ *
+ * A section creates its device on the first start. From then on, the record defines what the device
+ * is (its legs, size, log and metadata), because commands such as `dmio leg` can change those. The
+ * config file continues to control only how the device is served: read-only mode, caching and the
+ * mirror's policies. If the file and the record disagree about the definition, the daemon logs the
+ * difference.
  */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -27,8 +33,10 @@ import type { LoadedRecord } from '../state/store.ts';
 import { DEVICE_KINDS, type DeviceConfig } from './schema.ts';
 
 /**
- * A configured device that is not on record yet. Its legs must be there: a daemon that starts before
- * a disk is mounted must not make files where the disk belongs.
+ * Returns the request that creates a configured device which has no record yet. Legs that already
+ * have metadata are assembled, and legs with other data are refused unless `assume-clean` is set.
+ * Missing legs are never created, because a daemon that starts before a disk is mounted would
+ * create the files in the empty mount point.
  */
 export function configToDeviceRequest(name: string, config: DeviceConfig): DeviceRequest {
   const assumeClean = config['assume-clean'] === true;
@@ -60,8 +68,11 @@ export function configToDeviceRequest(name: string, config: DeviceConfig): Devic
 }
 
 /**
- * What a device is started from: its record, or the config file if it has none.
- * @throws ControlError bad-config
+ * Returns what to start a device from. That is its record if there is one, with the config file's
+ * overrides if the file created the device. Otherwise it is a request to create the device from
+ * `config`.
+ * @throws ControlError `bad-config` if the record could not be loaded, or if there is neither a
+ *   record nor a section.
  */
 export function resolveStartSource(
   name: string,
@@ -93,7 +104,11 @@ function configToMirrorPolicy(config: DeviceConfig): MirrorPolicy {
   };
 }
 
-/** How a device is served the file may change from one start to the next. */
+/**
+ * Returns the record with the settings that the config file may change between starts: read-only
+ * mode, the mirror's policies and the cache modes. If the file does not mention `checksums`, the
+ * recorded value stays.
+ */
 function applyConfigOverrides(config: DeviceConfig, record: DeviceRecord): DeviceRecord {
   const legs = [...tryListTablePaths(record.table.join('\n')), ...listSpecPaths(config)];
   return {
@@ -107,13 +122,20 @@ function applyConfigOverrides(config: DeviceConfig, record: DeviceRecord): Devic
   };
 }
 
-/** The next start will serve the device in another way than this one does. */
+/**
+ * Returns true if the config file has settings for the device that differ from its record and take
+ * effect only at the next start.
+ */
 export function needsRestart(config: DeviceConfig, { record }: LoadedRecord): boolean {
   if (record?.source !== 'config') return false;
   return JSON.stringify(applyConfigOverrides(config, record)) !== JSON.stringify(record);
 }
 
-/** What the config file says of a device that is not so, in words; undefined: nothing, or the file did not make it. */
+/**
+ * Returns a message that describes where the config file's definition of a device differs from the
+ * actual device. Only keys that are present in the file are compared. Returns undefined if there is
+ * no difference, or if the config file did not create the device.
+ */
 export function describeConfigDrift(
   config: DeviceConfig | undefined,
   found: LoadedRecord | undefined,
@@ -127,7 +149,8 @@ export function describeConfigDrift(
       normalizeSetting(key, config[key]) !== normalizeSetting(key, settings[key]),
   );
   if (differingKeys.length === 0) return undefined;
-  // A device of another kind has its legs by another key.
+  // If the device is of another kind (mirror, linear or table), its legs are under a different key,
+  // so show that key too.
   const kindDiffers = DEVICE_KINDS.some((kind) => differingKeys.includes(kind));
   const actualKeys = kindDiffers
     ? [...new Set([...DEVICE_KINDS, ...differingKeys])]
@@ -150,7 +173,10 @@ function formatSettings(settings: Settings, keys: readonly ComparedKey[]): strin
     .join(', ');
 }
 
-/** A device as the config file would describe it. */
+/**
+ * Describes an existing device with the keys of the config file. With `asTable`, the result uses
+ * the `table` key even for a plain mirror or linear device.
+ */
 function recordToSettings(record: DeviceRecord, asTable: boolean): Settings {
   const table = getEffectiveTable(record);
   const spec = parseTableText(table);
@@ -174,7 +200,10 @@ function recordToSettings(record: DeviceRecord, asTable: boolean): Settings {
   return !asTable && isLinear ? { linear: legs[0], size } : { table };
 }
 
-/** Its lines, without legs whose successors are being filled: a file that is right then does not name them any more. */
+/**
+ * Returns the device's table without legs that are being replaced. A config file that is up to date
+ * during a replacement already lists the new leg instead of the old one.
+ */
 function getEffectiveTable({ table, mirror }: DeviceRecord): string {
   const text = table.join('\n');
   const line = parseMirrorLine(text);
@@ -189,19 +218,27 @@ function getEffectiveTable({ table, mirror }: DeviceRecord): string {
   });
 }
 
-/** The same for every way to write the same. */
+/**
+ * Returns a canonical form of a setting, so that equivalent spellings compare equal. The order of
+ * arrays is ignored.
+ */
 function normalizeSetting(key: ComparedKey, value: Settings[ComparedKey]): string | undefined {
   if (key === 'table' && typeof value === 'string') return normalizeTable(value);
   return JSON.stringify(Array.isArray(value) ? value.toSorted() : value);
 }
 
+/**
+ * Returns a canonical form of table text, ignoring spacing and the mirror arguments that do not
+ * define the device.
+ */
 function normalizeTable(text: string): string {
   const mirror = parseMirrorLine(text);
   if (mirror === null) return JSON.stringify(splitTableLines(text).map(splitWords));
-  // Who is in sync is on record.
+  // Ignore the sync argument, because the stored leg states determine which legs are in sync.
   const args = { ...mirror.args, sync: undefined };
   if (args.logType === 'native') {
-    // Its legs say all else themselves, and are found in any order.
+    // With the native log, the superblocks on the legs determine the features, and the order of the
+    // legs does not matter.
     args.features = { handleErrors: true, keepLog: false };
     args.legs = args.legs.toSorted((a, b) => (a.path < b.path ? -1 : 1));
   }

@@ -1,3 +1,9 @@
+/*
+ * Loads the config file (dmiod.toml): parses the TOML (toml.ts), validates the keys (schema.ts),
+ * and makes relative paths absolute. Errors name the file, the line and the key. The functions that
+ * resolve the paths of legs and tables also serve for devices that are defined on the command line.
+ */
+
 import { readFileSync } from 'node:fs';
 import { dirname, resolve } from 'node:path';
 import type * as z from 'zod';
@@ -18,9 +24,12 @@ export const DEFAULT_CONFIG_FILE = '/etc/dmiod/dmiod.toml';
 export const NO_CONFIG: Config = { device: withoutPrototype({}) };
 
 /**
- * Reads the config file. The default file may be absent; a named one may not. `allowPlainTcp`: said
- * on the command line. `tlsFiles`: whether what [tls] names is looked at, too.
- * @throws ControlError bad-config, `FILE:LINE: key "x": what is wrong`
+ * Reads and validates the config file at `explicitPath`, or the default file. Only the default file
+ * may be absent, in which case the configuration is empty. `allowPlainTcp` is true if
+ * --allow-plain-tcp was given. `tlsFiles` selects how thoroughly the files named in `[tls]` are
+ * checked.
+ * @throws ControlError `bad-config`. For a mistake in the file, the message has the form
+ *   `FILE:LINE: key "x": problem`.
  */
 export function loadConfig(
   explicitPath: string | undefined,
@@ -38,7 +47,10 @@ export function loadConfig(
   return parseConfig(file, text, allowPlainTcp, tlsFiles);
 }
 
-/** Relative paths in the file are relative to the file's folder, wherever the daemon was started. */
+/**
+ * Like `loadConfig`, for the `text` of `file`. Relative paths are resolved against the directory of
+ * `file`, so that they do not depend on the daemon's working directory.
+ */
 export function parseConfig(
   file: string,
   text: string,
@@ -83,7 +95,11 @@ function errorAt(file: string, line: number, message: string): ControlError {
   });
 }
 
-/** With quotes it may be a wrong value all the same: then what is allowed is said. */
+/**
+ * Returns the error that parsing `text` causes, or null. `parseConfig` uses this after a value
+ * without quotes: if the value would be invalid even with quotes, the message that lists the
+ * allowed values is more helpful than the syntax error.
+ */
 function findError(file: string, text: string, allowPlainTcp: boolean): ControlError | null {
   try {
     parseConfig(file, text, allowPlainTcp);
@@ -104,8 +120,9 @@ interface ConfigIssue {
 }
 
 /**
- * The problem that stands first in the file. Unknown keys come before all others: a misspelt key is also
- * missed where it belongs, and that is no help to who wrote it.
+ * Returns the error for the earliest problem in the file. Unknown keys take precedence, because a
+ * misspelled key also causes a complaint that the intended key is missing, which would not help the
+ * user.
  */
 function formatFirstIssue(file: string, document: TomlDocument, error: z.ZodError): ControlError {
   const issues = error.issues.flatMap(toConfigIssues);
@@ -117,26 +134,27 @@ function formatFirstIssue(file: string, document: TomlDocument, error: z.ZodErro
   return errorAt(file, first.line, `key "${first.path.map(String).join('.')}": ${first.message}`);
 }
 
+/** Converts a zod issue into messages, with one message for each unknown key. */
 function toConfigIssues(issue: z.core.$ZodIssue): readonly ConfigIssue[] {
   if (issue.code === 'unrecognized_keys') {
     const message = `unknown key (allowed: ${formatAllowedKeys(issue.path)})`;
     return issue.keys.map((key) => ({ path: [...issue.path, key], message, isUnknownKey: true }));
   }
-  // A device name that cannot be: the sentence is in the inner issue.
+  // For an invalid device name, the explanation is in the nested issues.
   if (issue.code === 'invalid_key') {
     return issue.issues.map(({ message }) => ({ path: issue.path, message }));
   }
   return [{ path: issue.path, message: issue.message }];
 }
 
-/** The keys of the object at `path`: the whole file, the hooks, or a device. */
+/** Lists the keys that are allowed in the TOML table at `path`. */
 function formatAllowedKeys(path: readonly PropertyKey[]): string {
   return Object.keys(getSchemaShape(path))
     .map((key) => (path.length === 0 ? (TOML_TABLE_HEADERS[key] ?? key) : key))
     .join(', ');
 }
 
-/** Keys that are written as tables. */
+/** The top-level keys that are written as TOML tables, with their headers. */
 const TOML_TABLE_HEADERS: Readonly<Record<string, string>> = {
   device: '[device.NAME]',
   hooks: '[hooks]',
@@ -144,6 +162,10 @@ const TOML_TABLE_HEADERS: Readonly<Record<string, string>> = {
   limits: '[limits]',
 };
 
+/**
+ * Returns the schema's keys for the table at a path: the top level, `[tls]`, `[limits]`, `[hooks]`
+ * or a device.
+ */
 function getSchemaShape([first]: readonly PropertyKey[]): object {
   const { shape } = configSchema;
   switch (first) {
@@ -160,6 +182,7 @@ function getSchemaShape([first]: readonly PropertyKey[]): object {
   }
 }
 
+/** Returns the configuration with its relative paths resolved against `dir`. */
 function resolveConfigPaths(dir: string, config: Config): Config {
   const absolute = (path: string): string => resolve(dir, path);
   const { control, listen, tls } = config;
@@ -191,7 +214,10 @@ function resolveConfigPaths(dir: string, config: Config): Config {
   };
 }
 
-/** A device may be called `constructor`: what every object inherits is no section of the file. */
+/**
+ * Copies the devices into an object without a prototype. A device may be named `constructor`, and
+ * looking up such a name must not find an inherited property.
+ */
 function withoutPrototype<T>(devices: Record<string, T>): Record<string, T> {
   return Object.assign(Object.create(null) as Record<string, T>, devices);
 }
@@ -218,8 +244,9 @@ function resolveDevicePaths(device: DeviceConfig, dir: string): DeviceConfig {
 type PathOptions = Pick<DeviceRequest, 'table' | 'cache' | 'legTimeout' | 'log'>;
 
 /**
- * What the options of a new device say, with absolute paths.
- * @throws ControlError bad-argument, bad-table
+ * Returns the options of a new device that can contain paths, with those paths resolved against
+ * `dir`.
+ * @throws ControlError `bad-argument` or `bad-table` if a leg name is invalid.
  */
 export function resolvePathOptions(
   options: PathOptions & { readonly metadata?: string | undefined },
@@ -235,13 +262,15 @@ export function resolvePathOptions(
   };
 }
 
+/** Resolves the leg's path in a setting that applies to a single leg. */
 function resolveLegSetting(setting: string, dir: string): string {
   return mapLegSettingName(setting, (leg) => resolveLegPath(leg, dir));
 }
 
 /**
- * URIs and `dm:NAME` are no paths.
- * @throws ControlError bad-argument
+ * Resolves the path of a leg against `dir`. NBD URIs and `dm:NAME` references are returned
+ * unchanged.
+ * @throws ControlError `bad-argument` if the leg name is invalid.
  */
 export function resolveLegPath(leg: string, dir: string): string {
   const errorText = validateLegNames([leg]);
@@ -250,8 +279,8 @@ export function resolveLegPath(leg: string, dir: string): string {
 }
 
 /**
- * The same for the legs that table lines name.
- * @throws ControlError bad-table
+ * Returns the table text with the paths of its legs resolved against `dir`.
+ * @throws ControlError `bad-table` if a leg name is invalid.
  */
 export function resolveTablePaths(text: string, dir: string): string {
   const errorText = validateLegNames(tryListTablePaths(text));

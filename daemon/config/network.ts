@@ -1,4 +1,8 @@
-/** Who may connect, how safely, and how much of it: keys of the config file, and what they mean. */
+/**
+ * The network settings of the config file: access rules, TLS and resource limits. This module
+ * defines their schemas (which schema.ts includes), checks for unsafe or ineffective combinations,
+ * and builds the NBD server's access policy from them.
+ */
 import { isIP } from 'node:net';
 import { join } from 'node:path';
 import * as z from 'zod';
@@ -44,6 +48,7 @@ const intInRange = (min: number, max: number): z.ZodNumber => {
 };
 
 const ARENA_FORMAT = 'a power of two from "64MiB" to "1GiB"';
+/** The `memory` limit: the size of the buffer pool for request payloads. Parses to bytes. */
 const arena = z
   .union([z.string(), z.int()], { error: `expected ${ARENA_FORMAT}` })
   .transform((input, context) => {
@@ -55,6 +60,7 @@ const arena = z
   });
 
 const MEMORY_FORMAT = `${SIZE_FORMAT}, at least 64KiB`;
+/** The `memory-per-connection` limit. Parses to bytes. */
 const memory = z
   .union([z.string(), z.int()], { error: `expected ${MEMORY_FORMAT}` })
   .transform((input, context) => {
@@ -64,7 +70,7 @@ const memory = z
     return z.NEVER;
   });
 
-/** Of the whole server. */
+/** The schemas of the top-level keys, which apply to the whole server. */
 export const NETWORK_KEYS = {
   'allow-plain-tcp': boolean.optional(),
   allow: ruleList.optional(),
@@ -102,7 +108,7 @@ export const NETWORK_KEYS = {
     .optional(),
 };
 
-/** Of one device. */
+/** The schemas of the access keys in a `[device.NAME]` section. */
 export const ACCESS_KEYS = {
   tls: z.literal('required', { error: 'expected "required"' }).optional(),
   allow: ruleList.optional(),
@@ -114,20 +120,26 @@ const accessSchema = z.object(ACCESS_KEYS);
 type NetworkConfig = z.infer<typeof networkSchema>;
 type AccessConfig = z.infer<typeof accessSchema>;
 
-/** The network side of a daemon's settings. */
+/** The server-wide network settings, together with the access settings of each device. */
 export interface NetworkSettings {
   readonly config: NetworkConfig;
   /** By device name. */
   readonly devices: Readonly<Record<string, AccessConfig>>;
 }
 
+/**
+ * A key of `[tls]`, with the way to set it in the config file and on the command line, for error
+ * messages.
+ */
 interface TlsRequirement {
   readonly key: 'verify-clients' | 'certificates' | 'psk-file';
   readonly configSyntax: string;
   readonly option: string;
 }
 
-/** What makes somebody known to a rule of that kind: keys of [tls], and how both ways to say each go. */
+/**
+ * The TLS settings that must be enabled before a `subject:` or `psk:` rule can match any client.
+ */
 const TLS_REQUIREMENTS: Readonly<Record<'subject' | 'psk', readonly TlsRequirement[]>> = {
   subject: [
     {
@@ -140,7 +152,10 @@ const TLS_REQUIREMENTS: Readonly<Record<'subject' | 'psk', readonly TlsRequireme
   psk: [{ key: 'psk-file', configSyntax: 'psk-file = FILE', option: '--tls-psk FILE' }],
 };
 
-/** What the rule lacks to match anybody, with this [tls]. Undefined: nothing. */
+/**
+ * Returns the first TLS setting that `rule` needs but `tls` does not enable, or undefined if
+ * nothing is missing.
+ */
 export function findMissingTlsSetting(
   rule: string,
   tls: NetworkConfig['tls'],
@@ -151,7 +166,11 @@ export function findMissingTlsSetting(
   return TLS_REQUIREMENTS[kind].find(({ key }) => isOff || !tls[key]);
 }
 
-/** Who wrote a rule that matches nobody believes that somebody is let in. */
+/**
+ * Adds a zod issue for each rule that can never match with the given TLS settings, because the user
+ * would wrongly believe that the rule admits a client. `path` is the location of the rules in the
+ * file.
+ */
 export function checkRulesCanMatch(
   rules: AccessConfig,
   tls: NetworkConfig['tls'],
@@ -182,10 +201,16 @@ export function getTlsFiles({ config: { tls } }: NetworkSettings): TlsFiles {
   };
 }
 
-/** How closely the files that [tls] names are looked at: `valid` is by the clock, too. */
+/**
+ * How thoroughly to check the files that `[tls]` names: not at all, that they can be loaded
+ * (`usable`), or also that the server's certificate is within its validity period (`valid`).
+ */
 export type TlsFileCheck = 'none' | 'usable' | 'valid';
 
-/** The first key of [tls] whose files do not pass, and why not. */
+/**
+ * Checks the files that `[tls]` names. Returns the first key whose files fail the check, with the
+ * error message, or undefined if all pass.
+ */
 export function validateTlsFiles(
   tls: NetworkConfig['tls'],
   check: TlsFileCheck,
@@ -209,6 +234,7 @@ export function validateTlsFiles(
   }
 }
 
+/** Builds the NBD server's access policy from validated settings. */
 export function buildAccessPolicy(network: NetworkSettings): AccessPolicy {
   const { config, devices } = network;
   const mode = { off: TLS_MODE.OFF, selective: TLS_MODE.SELECTIVE, required: TLS_MODE.FORCED };
@@ -236,7 +262,10 @@ function toExportAccess(
   };
 }
 
-/** A client of this export is told a secure URI. */
+/**
+ * Returns true if a client must use TLS to reach the export `name` at `address`, so that the
+ * export's URI needs the `nbds` scheme.
+ */
 export function requiresTls(
   network: NetworkSettings,
   name: string,
@@ -248,8 +277,9 @@ export function requiresTls(
 }
 
 /**
- * Anybody on the network could read and change what is served in the clear: somebody has to have
- * said that this is meant. Undefined: nobody can, or it was said.
+ * Returns an error message if listening on `address` would allow unencrypted connections from other
+ * hosts without `allow-plain-tcp`, and undefined otherwise. Explicit consent is required because
+ * anyone on the network could read and modify the data.
  */
 export function validatePlainTcp(
   { tls, 'allow-plain-tcp': isAllowed }: NetworkConfig,
@@ -265,7 +295,11 @@ export function validatePlainTcp(
   );
 }
 
-/** The metrics page has no password, and names devices and legs. Undefined: only this machine reaches it. */
+/**
+ * Returns an error message unless `host` is a loopback address. The metrics page has no
+ * authentication and reveals the names of devices and legs. The caller skips this check if
+ * `allow-remote-metrics` is set.
+ */
 export function validateMetricsHost(host: string): string | undefined {
   if (isLoopback(host)) return undefined;
   return (
@@ -274,12 +308,19 @@ export function validateMetricsHost(host: string): string | undefined {
   );
 }
 
-/** @throws ControlError bad-argument */
+/**
+ * Like `validatePlainTcp`, but throws the message.
+ * @throws ControlError `bad-argument`
+ */
 export function checkPlainTcpAllowed({ config }: NetworkSettings, address: ListenAddress): void {
   const errorText = validatePlainTcp(config, address);
   if (errorText !== undefined) throw new ControlError('bad-argument', errorText);
 }
 
+/**
+ * Returns true for 127.0.0.0/8 (also in IPv4-mapped form), `::1` and "localhost". Other names are
+ * not resolved.
+ */
 export function isLoopback(host: string): boolean {
   const address = host.replace(/^::ffff:/i, '');
   if (isIP(address) === 4) return address.startsWith('127.');

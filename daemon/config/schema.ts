@@ -1,4 +1,9 @@
-/** The keys of dmiod.toml, what each may be, and the sentence for what it may not. */
+/**
+ * The zod schema of the config file, dmiod.toml: the keys, their allowed values, and the error
+ * message for each mistake. network.ts contributes the keys for access rules, TLS and limits.
+ * load.ts applies the schema and adds the file name, line and key to each message.
+ * docs/configuration.md describes the file for users.
+ */
 import * as z from 'zod';
 import { validateDeviceName } from '../../core/control/name.ts';
 import { parseSize, SECTOR_SIZE, SIZE_FORMAT } from '../../core/base/units.ts';
@@ -45,6 +50,10 @@ const metricsAddress = z
     return z.NEVER;
   });
 
+/**
+ * A size, given as a number of bytes or as a string with a unit. Parses to bytes, and must be a
+ * whole number of sectors.
+ */
 const sizeBytes = z
   .union([z.string(), z.int()], { error: `expected ${SIZE_FORMAT}` })
   .transform((input, context) => {
@@ -73,6 +82,9 @@ const legs = z.array(path, { error: 'expected an array of legs' }).superRefine((
   if (errorText !== undefined) context.addIssue(errorText);
 });
 
+/**
+ * A device-mapper table as text. A device that is given as a bare number is rejected as ambiguous.
+ */
 const tableLines = z
   .string({ error: 'expected table lines, as a string' })
   .superRefine((text, context) => {
@@ -99,7 +111,10 @@ const readPolicy = z
     error: `expected ${READ_POLICY_FORMAT}`,
   });
 
-/** A word of control/leg-settings.ts, or an array of them. */
+/**
+ * Returns the schema for a setting that can differ between legs (core/control/leg-settings.ts). The
+ * file may give one entry or an array of entries, and the result is always an array.
+ */
 function perLegSettingSchema<T>(setting: LegSetting<T>): z.ZodType<string[]> {
   const error = `expected ${setting.format}`;
   const entry = z
@@ -118,6 +133,7 @@ const slowLeg = z
 const METADATA_FORMAT = 'expected "internal" or "external:/DIR"';
 const LOG_FORMAT = 'expected "native", "core" or "disk=PATH"';
 
+/** A `[device.NAME]` section. The refinement checks the rules that involve several keys. */
 const device = z
   .strictObject(
     {
@@ -212,6 +228,7 @@ const device = z
     }
   });
 
+/** The keys that define a device's layout. Each device must have exactly one of them. */
 export const DEVICE_KINDS = ['mirror', 'linear', 'table'] as const;
 const MIRROR_ONLY_KEYS = [
   'log',
@@ -228,6 +245,10 @@ const MIRROR_ONLY_KEYS = [
 
 const seconds = z.int({ error: 'expected seconds, as a whole number' });
 
+/**
+ * The `[hooks]` section: the program to run on events, the kinds of events to run it for, and its
+ * timeout in seconds.
+ */
 const hooks = z.strictObject(
   {
     run: z
@@ -264,6 +285,11 @@ const deviceName = z.string().superRefine((name, context) => {
 
 const SECONDS_FORMAT = 'expected seconds, 0.1 to 86400';
 
+/**
+ * The whole file. The refinements reject, in this order: a device that requires TLS while TLS is
+ * off, a remotely reachable metrics page without consent, access rules that can never match, and a
+ * device that is its own leg.
+ */
 export const configSchema = z
   .strictObject({
     control: path

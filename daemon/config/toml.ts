@@ -1,18 +1,29 @@
+/*
+ * Parses TOML and records the line of every key, so that errors in the config file can name a line.
+ * Also improves the parser's messages for common mistakes, such as a string without quotes.
+ */
+
 import { getStaticTOMLValue, ParseError, parseTOML } from 'toml-eslint-parser';
 import type { AST } from 'toml-eslint-parser';
 
-/** A TOML text: its values, and where each of them stands. */
+/** A parsed TOML document: its values and their locations. */
 export interface TomlDocument {
   readonly value: unknown;
-  /** The line (from 1) of the key or element a path names, or of its nearest ancestor. */
+  /**
+   * Returns the 1-based line of the key or array element at `path`. If that is absent, returns the
+   * line of its nearest ancestor, or 1.
+   */
   findLine(path: readonly PropertyKey[]): number;
 }
 
-/** Text that is no TOML 1.0. */
+/** An error in a TOML 1.0 text, with its 1-based line. */
 export class TomlError extends Error {
   override readonly name = 'TomlError';
   readonly line: number;
-  /** The text with quotes around the value that lacks them, if that is what is wrong. */
+  /**
+   * If the error is an unquoted or missing value, the whole document with quotes added to that
+   * value. The caller can use this text to check whether the value would then be valid.
+   */
   readonly quotedText: string | undefined;
 
   constructor(line: number, message: string, quotedText?: string) {
@@ -22,7 +33,10 @@ export class TomlError extends Error {
   }
 }
 
-/** @throws TomlError with the line */
+/**
+ * Parses a TOML 1.0 document.
+ * @throws TomlError if the syntax is invalid or a key is named `__proto__`.
+ */
 export function parseTomlText(text: string): TomlDocument {
   let program: AST.TOMLProgram;
   try {
@@ -47,6 +61,10 @@ export function parseTomlText(text: string): TomlDocument {
   return { value: getStaticTOMLValue(program), findLine: (path) => findNearestLine(lines, path) };
 }
 
+/**
+ * Creates the error for a syntax problem on `line`. If the line is an assignment with an unquoted
+ * or missing value, the message says so instead of giving the parser's `reason`.
+ */
 function createSyntaxError(text: string, line: number, reason: string): TomlError {
   const lines = text.split('\n');
   const unquoted = /^(\s*([\w.-]+)\s*=)\s*([^\s"'[{#][^"'#]*?)?\s*(#.*)?$/.exec(
@@ -59,7 +77,11 @@ function createSyntaxError(text: string, line: number, reason: string): TomlErro
   return new TomlError(line, `key "${key}": ${detail}`, quotedText);
 }
 
-/** What a line lacks is only noticed at the beginning of the next. */
+/**
+ * Returns the line to blame for a parse error. The parser notices an incomplete line only at the
+ * start of a later line. In that case the result is the last preceding line that is neither blank
+ * nor a comment.
+ */
 function findErrorLine(text: string, { lineNumber, column, index }: ParseError): number {
   const before = text.slice(0, index);
   if (column > 0 || isToml(before)) return lineNumber;
@@ -77,6 +99,10 @@ function isToml(text: string): boolean {
 
 type Path = readonly (string | number)[];
 
+/**
+ * Records in `lines` the line of an assignment's key and of everything nested in its value. `base`
+ * is the path of the enclosing table.
+ */
 function indexEntry(lines: Map<string, number>, base: Path, entry: AST.TOMLKeyValue): void {
   const keys = entry.key.keys.map((key) => (key.type === 'TOMLBare' ? key.name : key.value));
   indexKeys(lines, base, keys, entry.loc.start.line);
@@ -94,9 +120,13 @@ function indexValue(lines: Map<string, number>, path: Path, value: AST.TOMLConte
   }
 }
 
-/** `a.b.c = 1` is the place of `a`, of `a.b` and of `a.b.c`, unless an earlier line was. */
+/**
+ * Records `line` for every prefix of a dotted key. For example, `a.b.c = 1` is the location of `a`,
+ * `a.b` and `a.b.c`, except for those that an earlier line already defined.
+ */
 function indexKeys(lines: Map<string, number>, base: Path, keys: Path, line: number): void {
-  // An object cannot hold it: the line would be passed over in silence.
+  // Reject this key, because it cannot be stored in an ordinary object and the line would be
+  // silently ignored.
   if (keys.includes('__proto__')) throw new TomlError(line, 'key "__proto__": not allowed');
   keys.forEach((_, i) => {
     const id = pathToKey([...base, ...keys.slice(0, i + 1)]);

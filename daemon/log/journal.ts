@@ -1,7 +1,10 @@
 /**
- * The journal's own protocol (systemd: "Native Journal Protocol"), for the lines that have a message
- * id: `journalctl MESSAGE_ID=...` and `DMIOD_DEVICE=data` find them. All else goes to stderr, which
- * systemd reads as lines with the priority in front.
+ * Logging to the systemd journal.
+ *
+ * Messages about events, such as a failed leg, are sent with systemd's Native Journal Protocol.
+ * They carry a message ID and structured fields, so that `journalctl MESSAGE_ID=...` or `journalctl
+ * DMIOD_DEVICE=data` finds them. All other messages go to stderr as text lines with a priority
+ * prefix, which systemd forwards to the journal.
  */
 import { fstatSync } from 'node:fs';
 import type { LogFields } from '../../core/base/ports.ts';
@@ -10,10 +13,13 @@ import { AF, SOCK, systemCalls, encodeSockaddrUn } from '../os/syscalls.ts';
 import { escapeControlChars } from '../../core/control/error.ts';
 
 const JOURNAL_SOCKET = '/run/systemd/journal/socket';
-/** syslog(3): pino's level -> priority. */
+/** Maps the numeric levels of the pino logger to the priorities of syslog(3). */
 const PRIORITIES: Readonly<Record<string, number>> = { 10: 7, 20: 7, 30: 6, 40: 4, 50: 3, 60: 2 };
 
-/** True: our stderr is the journal's (systemd.exec, JOURNAL_STREAM). */
+/**
+ * Returns true if `fd` (stderr by default) is connected to the journal, according to JOURNAL_STREAM
+ * in systemd.exec(5).
+ */
 export function isJournalStream(environment: NodeJS.ProcessEnv, fd = 2): boolean {
   try {
     const { dev, ino } = fstatSync(fd);
@@ -40,7 +46,11 @@ function withDevice(device: LogFields[string] | undefined, message: string): str
   return device === undefined ? message : `${String(device)}: ${message}`;
 }
 
-/** The entry of a line that has a message id; undefined: it has none. */
+/**
+ * Formats a message as an entry in the native protocol. Each log field becomes a journal field, for
+ * example `sizeBytes` becomes DMIOD_SIZE_BYTES. Returns undefined unless `fields.event` names an
+ * event with a message ID.
+ */
 export function formatJournalEntry(
   priority: number,
   fields: LogFields,
@@ -58,7 +68,7 @@ export function formatJournalEntry(
     ['SYSLOG_IDENTIFIER', 'dmiod'],
     ...customFields,
   ] as const;
-  // A line end would begin another field.
+  // Replace newlines, because a newline would start another field.
   return entry.map(([key, value]) => `${key}=${String(value).replace(/\n/g, ' ')}\n`).join('');
 }
 
@@ -66,7 +76,10 @@ function hasMessageId(event: string): event is keyof typeof JOURNAL_MESSAGE_IDS 
   return Object.hasOwn(JOURNAL_MESSAGE_IDS, event);
 }
 
-/** Sends an entry, without waiting; false: the journal does not take it, or has no room. */
+/**
+ * Opens a socket to the journal and returns a function that sends one entry without blocking. That
+ * function returns false if the journal is unavailable or its queue is full.
+ */
 export function openJournal(path = JOURNAL_SOCKET): (entry: string) => boolean {
   const calls = systemCalls();
   const fd = calls.socket(AF.UNIX, SOCK.DGRAM | SOCK.CLOEXEC | SOCK.NONBLOCK, 0);

@@ -1,3 +1,8 @@
+/*
+ * Creates the daemon's logger. It is built on pino, and writes to stderr without blocking
+ * (sink.ts). Under systemd, messages about events go directly to the journal (journal.ts).
+ */
+
 import { createRequire } from 'node:module';
 import { Writable } from 'node:stream';
 
@@ -8,14 +13,15 @@ import type { LogLevel } from './levels.ts';
 import { isJournalStream, formatJournalEntry, openJournal, toJournalLine } from './journal.ts';
 import { LogSink, openNonblockingStderr } from './sink.ts';
 
-/** The core's Log, whose level may change while it runs. */
+/** A `Log` whose level can be changed at run time. */
 export interface DaemonLog extends Log {
   setLevel(level: LogLevel): void;
 }
 
 /**
- * JSON lines on stderr, or readable lines if stderr is a terminal or the journal. Lines are written in this thread,
- * without delay: a transport in a worker would lose the last lines, which are the ones that say why it ended.
+ * Opens the log. The output on stderr consists of readable lines for a terminal or the journal, and
+ * JSON lines otherwise. Lines are written immediately and from this thread. A pino transport in a
+ * worker thread would lose the last lines, which are the ones that explain why the daemon exited.
  */
 export function openLog(level: LogLevel): DaemonLog {
   const stderr = new LogSink(openNonblockingStderr(), (lines) => {
@@ -33,7 +39,10 @@ export function openLog(level: LogLevel): DaemonLog {
       : stderr;
   const logger = pino({ level }, stream);
   const journal = toJournal ? openJournal() : () => false;
-  /** True: the journal has it, with its message id. */
+  /**
+   * Sends a message that has a message ID directly to the journal. Returns false if it must go to
+   * stderr instead.
+   */
   const trySendToJournal = (priority: number, fields: LogFields, message: string): boolean => {
     const entry = toJournal ? formatJournalEntry(priority, fields, message) : undefined;
     return entry !== undefined && journal(entry);
@@ -60,7 +69,10 @@ export function openLog(level: LogLevel): DaemonLog {
   };
 }
 
-/** For people. A daemon at boot does not wait for the fifty files of it. */
+/**
+ * Returns a stream that formats lines for a terminal. pino-pretty is loaded only here, so that a
+ * daemon that starts at boot does not spend time loading its fifty files.
+ */
 function createPrettyStream(stderr: LogSink): pino.DestinationStream {
   const pretty = createRequire(import.meta.url)('pino-pretty') as typeof pinoPretty;
   const destination = new Writable({

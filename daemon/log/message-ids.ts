@@ -1,9 +1,15 @@
-/** The kinds of events, and what the journal knows each by. */
+/**
+ * The kinds of events that the daemon reports, with the journal message ID and the log level of
+ * each.
+ */
 import type { EventData } from '../../core/control/event-text.ts';
 
 export type EventKind = EventData['kind'];
 
-/** Message ids: `journalctl MESSAGE_ID=...`. They never change, and none is used twice. */
+/**
+ * The ID of each event, for use with `journalctl MESSAGE_ID=...`. An ID must never change or be
+ * reused.
+ */
 export const JOURNAL_MESSAGE_IDS = {
   'leg-failed': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a01',
   'leg-in-sync': '6f2f8f2d4b5d4a0d9c5d3f0c8f6b1a02',

@@ -1,23 +1,33 @@
+/*
+ * Rate limiting for log messages that untrusted clients can trigger at will, such as failed
+ * handshakes.
+ */
+
 import type { Log, LogFields } from '../../core/base/ports.ts';
 
-/** Lines of a burst that are logged as they come. */
+/** The number of messages at the start of a burst that are logged immediately. */
 const BURST_LIMIT = 5;
 const WINDOW_MS = 10_000;
 
 type ScheduleTimer = (delayMs: number, fire: () => void) => void;
 
-/** Keeps no process from ending. */
+/** Schedules a timer that does not keep the process alive. */
 const scheduleUnrefTimer: ScheduleTimer = (delayMs, fire) => void setTimeout(fire, delayMs).unref();
 
 /**
- * A log for lines that strangers can cause as often as they like. The first of a burst are logged as they come; the
- * others become one line each ten seconds, with a count. It may be a while until the last ones are told.
+ * A `Log` that passes on the first `BURST_LIMIT` messages of a burst and suppresses the rest. At
+ * the end of each ten-second window, it logs the last suppressed message together with the number
+ * suppressed, so that message can appear up to ten seconds late. The burst ends after a window in
+ * which nothing was suppressed.
  */
 export class RateLimitedLog implements Log {
   private readonly log: Log;
   private readonly schedule: ScheduleTimer;
   private linesInWindow = 0;
-  /** The last line that was not logged. */
+  /**
+   * Logs the most recently suppressed message with a count. Undefined if this window has suppressed
+   * nothing.
+   */
   private logLastSuppressed: ((suppressedCount: number) => void) | undefined;
   private suppressedCount = 0;
   private isWindowOpen = false;
@@ -55,6 +65,7 @@ export class RateLimitedLog implements Log {
     };
   }
 
+  /** Ends the current window and logs its summary, if any messages were suppressed. */
   private closeWindow(): void {
     const { logLastSuppressed, suppressedCount } = this;
     this.logLastSuppressed = undefined;
@@ -63,7 +74,8 @@ export class RateLimitedLog implements Log {
     this.linesInWindow = 0;
     if (logLastSuppressed === undefined) return;
     logLastSuppressed(suppressedCount);
-    // It may go on: then it has one line more in ten seconds.
+    // The burst may continue, so start the next window with the limit used up. That window logs
+    // only a summary.
     this.openWindow();
     this.linesInWindow = BURST_LIMIT;
   }

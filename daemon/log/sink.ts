@@ -1,13 +1,19 @@
-/** Where the lines of the log go: to who reads them, at once; while nobody does they are kept, and no one waits. */
+/**
+ * Writes log lines to stderr without blocking the daemon. A line is normally written immediately.
+ * If the reader is slow or the disk is full, lines are buffered and retried. If the buffer fills
+ * up, further lines are dropped and counted.
+ */
 import { constants, fstatSync, openSync, writeSync } from 'node:fs';
 import { getErrorCode } from '../os/system-error.ts';
 
-/** Some five thousand lines. */
+/** Enough for about 5,000 lines. */
 const MAX_BUFFERED_BYTES = 1024 * 1024;
 const RETRY_MS = 20;
-/** A second: the last lines are the ones that say why a process has ended. */
+/**
+ * Allows about one second of retries at exit, because the last lines explain why the process ended.
+ */
 const EXIT_FLUSH_TRIES = 50;
-/** For now: of a pipe, and of a file on a full disk. */
+/** Errors that may be temporary: a full pipe (EAGAIN), and a full disk or exhausted quota. */
 const RETRYABLE_CODES: ReadonlySet<unknown> = new Set(['EAGAIN', 'ENOSPC', 'EDQUOT']);
 
 export class LogSink {
@@ -18,7 +24,10 @@ export class LogSink {
   private droppedLines = 0;
   private retryTimer: NodeJS.Timeout | undefined;
 
-  /** `fd` does not block. `onLinesDropped`: how many lines found no room, when there is some again. */
+  /**
+   * `fd` must be non-blocking. `onLinesDropped` receives the number of dropped lines once the
+   * buffer has been emptied, and is expected to log that number.
+   */
   constructor(fd: number, onLinesDropped: (lines: number) => void) {
     this.fd = fd;
     this.onLinesDropped = onLinesDropped;
@@ -35,7 +44,10 @@ export class LogSink {
     if (this.retryTimer === undefined) this.flush();
   }
 
-  /** Before the process ends: who reads slowly has a second for what is kept. */
+  /**
+   * Writes the buffered lines before the process exits, blocking for up to a second if the reader
+   * is slow.
+   */
   flushSync(): void {
     clearTimeout(this.retryTimer);
     this.retryTimer = undefined;
@@ -45,13 +57,17 @@ export class LogSink {
     }
   }
 
+  /** Writes the buffered lines, and schedules a retry if some remain. */
   private flush(): void {
     this.retryTimer = undefined;
     if (this.tryWriteBuffered()) this.reportDropped();
     else this.retryTimer = setTimeout(() => this.flush(), RETRY_MS).unref();
   }
 
-  /** True: there is another line now, which says it. */
+  /**
+   * Reports the number of dropped lines, if any. Returns true if it did, because the report adds a
+   * line to the log.
+   */
   private reportDropped(): boolean {
     const { droppedLines } = this;
     this.droppedLines = 0;
@@ -59,7 +75,10 @@ export class LogSink {
     return droppedLines > 0;
   }
 
-  /** False: there is no room for the rest. */
+  /**
+   * Writes as much of the buffer as the descriptor accepts. Returns true if the buffer is now
+   * empty.
+   */
   private tryWriteBuffered(): boolean {
     let written = 0;
     try {
@@ -73,7 +92,7 @@ export class LogSink {
         written += 1;
       }
     } catch (error) {
-      // Else whoever read the log has gone.
+      // Any other error means that the reader has gone, so discard the lines.
       if (!RETRYABLE_CODES.has(getErrorCode(error))) written = this.buffered.length;
     }
     this.buffered = this.buffered.slice(written);
@@ -83,8 +102,10 @@ export class LogSink {
 }
 
 /**
- * Stderr, so that writing to it never waits. Who shares a pipe or a terminal with others shares the flag that says
- * so, and Node takes it off terminals: there we have an opening of our own. Of a socket, the journal's, there is none.
+ * Returns a descriptor for stderr on which writes do not block. O_NONBLOCK belongs to the open file
+ * description, which is shared with other processes that use the same pipe or terminal, and Node
+ * clears that flag on terminals. A pipe or terminal is therefore opened again through /proc, which
+ * gives this process its own flag. A socket, such as the journal's, cannot be opened again.
  */
 export function openNonblockingStderr(): number {
   const { O_WRONLY, O_NONBLOCK, O_NOCTTY } = constants;
@@ -93,9 +114,9 @@ export function openNonblockingStderr(): number {
     try {
       return openSync('/proc/self/fd/2', O_WRONLY | O_NONBLOCK | O_NOCTTY);
     } catch {
-      // Another user's terminal.
+      // Opening fails if the terminal belongs to another user. Fall back to the shared descriptor.
     }
   }
-  // Node sets the flag when it is first asked for the stream.
+  // Node makes the descriptor non-blocking when `process.stderr` is first accessed.
   return process.stderr.fd;
 }

@@ -1,4 +1,11 @@
-/** From a URI to a server that has agreed to serve: connect and handshake, within a time. */
+/**
+ * Establishes one connection to the NBD server of a remote leg: opens the socket, starts TLS if the
+ * URI requires it, and performs the NBD handshake, all within a timeout.
+ *
+ * A writer is the identity with which a dmiod mirror announces itself in the handshake. A dmiod
+ * server uses the writer's epoch to let only one mirror at a time write to an export
+ * (core/nbd/writer.ts).
+ */
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ClientHandshake, type ServerInfo } from '../../core/nbd/client-handshake.ts';
@@ -10,17 +17,29 @@ import { loadClientTlsConfig, type ClientTlsConfig } from '../tls/client-config.
 import { startTunnel, type TunnelAttempt } from '../tls/tunnel.ts';
 import { RemoteSocket } from './socket.ts';
 
+/**
+ * A connection that has completed the handshake, with the export's properties as the server
+ * reported them.
+ */
 export interface NbdConnection {
   readonly socket: RemoteSocket;
   readonly serverInfo: ServerInfo;
 }
 
-/** Why there is no connection: the end of a sentence. */
+/**
+ * A failure to connect. The message is a lowercase clause, which callers append to their own text.
+ */
 export class ConnectError extends Error {
   override readonly name = 'ConnectError';
-  /** Nobody is there, or not yet; else somebody is who cannot be used. */
+  /**
+   * True if the server or the export is absent or does not respond, which may be temporary. False
+   * if the server responded but cannot be used, or if the local TLS files are invalid.
+   */
   readonly isUnreachable: boolean;
-  /** The error with which the server has refused the export; 0: it did not come to that. */
+  /**
+   * The NBD_REP_ERR_* code with which the server refused the export, or 0 if there was no such
+   * reply.
+   */
   readonly replyCode: number;
 
   constructor(message: string, isUnreachable: boolean, replyCode = 0) {
@@ -35,7 +54,10 @@ export interface ConnectAttempt {
   cancel(): void;
 }
 
-/** `connected` is rejected with a ConnectError; nothing is left open then. */
+/**
+ * Starts connecting to the export that `uri` names. On failure, timeout or cancellation,
+ * `connected` rejects with a `ConnectError`, and no socket is left open.
+ */
 export function connectNbd(uri: NbdUri, timeoutMs: number, writer?: Writer): ConnectAttempt {
   let cancel = (): void => undefined;
   const connected = new Promise<NbdConnection>((resolve, reject) => {
@@ -52,10 +74,18 @@ export function connectNbd(uri: NbdUri, timeoutMs: number, writer?: Writer): Con
   return { connected, cancel: () => cancel() };
 }
 
-/** How often a server is asked whether the requests of the writer before us have ended. */
+/**
+ * The first delay between attempts while a server is completing a takeover. Each further delay is
+ * longer by this amount.
+ */
 const TAKEOVER_RETRY_MS = 25;
 
-/** As `connect`; where the export has to be taken from another writer first, that may take as long as a request. */
+/**
+ * Like `connectNbd`, but retries while the server answers ERR_NOT_YET, which means that requests of
+ * the export's previous writer are still in flight. `timeoutMs` limits each attempt, and the
+ * retries continue for up to the URI's request timeout.
+ * @throws ConnectError
+ */
 export async function connectAsWriter(
   uri: NbdUri,
   timeoutMs: number,
@@ -72,13 +102,15 @@ export async function connectAsWriter(
   }
 }
 
+/** Returns the NBD error reply behind a `ConnectError`, or 0 for any other error. */
 export function getReplyCode(error: unknown): number {
   return error instanceof ConnectError ? error.replyCode : 0;
 }
 
 /**
- * A server greets there. It is not asked for an export: one that ends with its last client (nbdkit with `exitlast`,
- * qemu-nbd) would end for that.
+ * Returns true if a server at the URI's address sends data (its greeting) within `timeoutMs`. The
+ * probe does not select an export, because a server that exits after its last client (qemu-nbd, or
+ * nbdkit with the `exitlast` filter) would then exit.
  */
 export function isServerReachable(uri: NbdUri, timeoutMs: number): Promise<boolean> {
   return new Promise((resolve) => {
@@ -100,8 +132,12 @@ interface ConnectOptions {
   readonly writer: Writer | undefined;
 }
 
+/** Drives one connection attempt and settles its promise. */
 class Connector {
-  /** Behind TLS it takes the place of the one that was connected. */
+  /**
+   * The socket to the server. After STARTTLS, this is replaced by the plaintext socket of the TLS
+   * tunnel.
+   */
   private socket: RemoteSocket;
   private readonly trust: ClientTlsConfig | null;
   private tunnel: TunnelAttempt | null = null;
@@ -137,7 +173,8 @@ class Connector {
   private attachListener(): void {
     this.socket.setListener({
       onData: (bytes, count) => this.onData(bytes, count),
-      // What TLS has to say (our certificate, say) is a server's no, not its absence.
+      // A TLS error, such as an alert about our certificate, means that the server refused us and
+      // is not unreachable.
       onEnd: (code) => {
         const why = code === '' ? this.describeHangup() : describeSocketError(code);
         this.fail(why, this.tunnel === null || code === '');
@@ -145,7 +182,11 @@ class Connector {
     });
   }
 
-  /** With TLS 1.3 a server says no to our certificate when the handshake is over, often without a word. */
+  /**
+   * Explains a connection that the server closed without an error. With TLS 1.3, a server rejects a
+   * client certificate only after the client has finished the TLS handshake, and often sends no
+   * alert.
+   */
   private describeHangup(): string {
     if (this.tunnel === null || this.trust?.psk !== null) {
       return 'the server closed the connection during the handshake';
@@ -155,6 +196,10 @@ class Connector {
     return `the server closed the connection after the TLS handshake: it may ${reason}`;
   }
 
+  /**
+   * Ends the attempt: closes the socket and any tunnel, and rejects the promise with the message
+   * `why`.
+   */
   fail(why: string, isUnreachable: boolean): void {
     clearTimeout(this.timer);
     this.isAborted = true;
@@ -163,6 +208,10 @@ class Connector {
     this.reject(new ConnectError(why, isUnreachable, this.handshake.errorReply));
   }
 
+  /**
+   * Feeds received bytes to the NBD handshake, and then fails the attempt, starts TLS, or completes
+   * the attempt.
+   */
   private onData(bytes: Uint8Array, count: number): void {
     const { handshake } = this;
     const consumed = handshake.consume(bytes, 0, count);
@@ -178,7 +227,10 @@ class Connector {
     }
   }
 
-  /** The socket goes to the TLS thread; the handshake goes on on what comes back. */
+  /**
+   * Passes the socket to the TLS thread, and continues the NBD handshake on the plaintext socket
+   * that comes back.
+   */
   private async startTls(): Promise<void> {
     const { trust, socket } = this;
     const fd = getSocketFd(socket.socket);
@@ -217,6 +269,10 @@ const SOCKET_ERROR_MESSAGES: Readonly<Record<string, string>> = {
   ETIMEDOUT: 'connection timed out',
 };
 
+/**
+ * Returns a readable description of a Node error code such as ECONNREFUSED. Other text is returned
+ * unchanged.
+ */
 export function describeSocketError(code: string): string {
   return SOCKET_ERROR_MESSAGES[code] ?? code;
 }

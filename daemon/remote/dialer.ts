@@ -1,4 +1,13 @@
-/** Keeps the connections of one leg: connects with a back-off, sees lost ones to their end. */
+/**
+ * Makes and remakes the connections of one remote leg (a mirror leg that is an export of an NBD
+ * server). The dialer retries with exponential backoff, checks that the export is still compatible,
+ * and passes each new connection to its listener.
+ *
+ * A leg can use several connections in parallel, and a slot is the index of one of them. To fence a
+ * lost connection means to wait until no request that was sent on it can still take effect
+ * (fence.ts). The ledger is a file that lists the open connections, so that the next daemon can
+ * fence them after a crash (ledger.ts).
+ */
 import type { Log } from '../../core/base/ports.ts';
 import type { ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { REPLY } from '../../core/nbd/proto.ts';
@@ -15,26 +24,39 @@ const MIN_BACKOFF_MS = 100;
 const MAX_BACKOFF_MS = 5000;
 const CONNECT_TIMEOUT_MS = 5000;
 
-/** A new connection may not take longer than a request. */
+/**
+ * Returns the timeout for one connection attempt: 5 seconds, or the leg's request timeout if that
+ * is shorter.
+ */
 export function getConnectTimeoutMs({ timeoutMs }: NbdUri): number {
   return Math.min(timeoutMs, CONNECT_TIMEOUT_MS);
 }
 
-/** Where connections are used: in this thread or in that of a device. */
+/**
+ * Receives the dialer's connections, for use either in the main thread or in the device's I/O
+ * thread.
+ */
 export interface DialerListener {
   onConnected(slot: number, socket: RemoteSocket, serverInfo: ServerInfo): void;
-  /** `isCut`: the export is shorter than it was. */
+  /**
+   * Called when the dialer gives up on a slot, because the export has changed incompatibly or
+   * another host has taken it over. `isTruncated` is true if the export has become smaller.
+   */
   onRejected(reason: string, isTruncated: boolean): void;
 }
 
 export interface DialerOptions {
   readonly uri: NbdUri;
-  /** As the user knows the leg. */
+  /** The leg's name in messages, as the user specified it. */
   readonly name: string;
-  /** What the export is known by. */
+  /** The strings that identify the export in the ledger and for fencing (see leg.ts). */
   readonly keys: readonly string[];
+  /**
+   * The export's properties from the first connection, which the caller has already made for slot
+   * 0.
+   */
   readonly serverInfo: ServerInfo;
-  /** Connections that are used side by side. */
+  /** The number of connections that the leg uses in parallel. */
   readonly links: number;
   readonly readOnly: boolean;
   readonly log: Log;
@@ -42,21 +64,35 @@ export interface DialerOptions {
 
 export class Dialer {
   listener: DialerListener;
-  /** Who new connections say that they are. */
+  /**
+   * The identity that new connections announce to the server (core/nbd/writer.ts), or undefined for
+   * none.
+   */
   writer: Writer | undefined;
-  /** The server has given the export to a later writer: it is never asked again. */
+  /**
+   * Called when the server has given the export to a writer with a higher epoch. The dialer does
+   * not retry after that.
+   */
   onTakenOver: (reason: string) => void = () => undefined;
   private readonly options: DialerOptions;
   private readonly attempts = new Map<number, ConnectAttempt>();
   private readonly timers = new Map<number, NodeJS.Timeout>();
-  /** Why the last try to connect was in vain; null: it was not, or there was none. */
+  /**
+   * The reason why the last connection attempt failed. Null if the attempt succeeded or there has
+   * been none.
+   */
   lastConnectError: string | null = null;
-  /** By slot: how long the export is, as its connection was told. */
+  /**
+   * For each connected slot, the export size in bytes that the server reported on that connection.
+   */
   private readonly sizeBySlot = new Map<number, number>();
-  /** With the size that is relied on. */
+  /**
+   * The properties that a new connection must be compatible with, including the size that the leg
+   * currently relies on.
+   */
   private serverInfo: ServerInfo;
   private isClosed = false;
-  /** By slot: strikes its connection out of the ledger. */
+  /** For each slot, the function that removes its connection from the ledger. */
   private readonly unregisterBySlot = new Map<number, () => void>();
 
   constructor(options: DialerOptions, listener: DialerListener) {
@@ -66,7 +102,11 @@ export class Dialer {
     this.listener = listener;
   }
 
-  /** As much as every connection was told: the export may have grown. */
+  /**
+   * The size that all current connections can address: the smallest size that any of them reported,
+   * but at least the size that the leg relies on. This increases once all connections have been
+   * remade after the export grew.
+   */
   get sizeBytes(): number {
     const { sizeBytes } = this.serverInfo;
     return this.sizeBySlot.size === 0
@@ -74,26 +114,38 @@ export class Dialer {
       : Math.max(sizeBytes, Math.min(...this.sizeBySlot.values()));
   }
 
-  /** From now on all of it is relied on. */
+  /**
+   * Adopts `sizeBytes` as the size that the leg relies on, and returns the updated properties. A
+   * later connection that reports a smaller size is rejected.
+   */
   refreshSize(): ServerInfo {
     this.serverInfo = { ...this.serverInfo, sizeBytes: this.sizeBytes };
     return this.serverInfo;
   }
 
-  /** One more, told what its server says now; null: there is none to be had. */
+  /**
+   * Opens an additional connection, outside of any slot, to learn the export's current properties.
+   * The caller must close the connection. Resolves to null on failure.
+   */
   connectExtra(): Promise<NbdConnection | null> {
     const { uri } = this.options;
     return connectNbd(uri, getConnectTimeoutMs(uri), this.writer).connected.catch(() => null);
   }
 
-  /** The one before it is over. */
+  /**
+   * Starts connecting `slot`, with retries. The slot's previous connection, if any, must no longer
+   * have requests in flight, because it is removed from the ledger.
+   */
   connect(slot: number): void {
     this.unregisterConnection(slot);
     this.sizeBySlot.delete(slot);
     this.scheduleAttempt(slot, 0, MIN_BACKOFF_MS);
   }
 
-  /** A connection of the slot comes into use: before anything is sent on it that could take effect late. */
+  /**
+   * Records the slot's connection in the ledger. Call this before sending any request that could
+   * take effect after a crash of the daemon. Connections of a read-only leg are not recorded.
+   */
   registerConnection(slot: number, socket: RemoteSocket): void {
     const { keys, uri, readOnly } = this.options;
     const trace = readOnly ? undefined : socket.trace();
@@ -102,13 +154,20 @@ export class Dialer {
       this.unregisterBySlot.set(slot, recordConnection({ keys, timeoutMs, trace }));
   }
 
-  /** Nothing is under way on the connection of the slot, and nothing will be. */
+  /**
+   * Removes the slot's connection from the ledger. Call this only when the connection has no
+   * requests in flight and will get none.
+   */
   unregisterConnection(slot: number): void {
     this.unregisterBySlot.get(slot)?.();
     this.unregisterBySlot.delete(slot);
   }
 
-  /** `then` is called unless the leg is closed meanwhile. */
+  /**
+   * Fences the slot's lost connection, removes it from the ledger, and then calls `onFenced`,
+   * unless the dialer has been closed in the meantime. `remnant` and `tlsClose` are as for
+   * `fenceConnection`.
+   */
   fence(
     slot: number,
     remnant: ConnectionRemnant,
@@ -121,6 +180,10 @@ export class Dialer {
     });
   }
 
+  /**
+   * Cancels all connection attempts and retries. Established connections stay open, and fencing
+   * continues.
+   */
   close(): void {
     this.isClosed = true;
     for (const timer of this.timers.values()) clearTimeout(timer);
@@ -132,6 +195,10 @@ export class Dialer {
     this.timers.set(slot, timer);
   }
 
+  /**
+   * Makes one connection attempt for `slot`. A failure schedules another attempt after `backoffMs`,
+   * except that an incompatible export or a takeover is reported to the listener instead.
+   */
   private async attempt(slot: number, backoffMs: number): Promise<void> {
     const { uri, links, readOnly, name, log } = this.options;
     const attempt = connectNbd(uri, getConnectTimeoutMs(uri), this.writer);

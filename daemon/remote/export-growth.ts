@@ -1,22 +1,39 @@
+/*
+ * Detects that the export behind a remote leg has grown, for `dmio resize`. NBD reports the size of
+ * an export only in the handshake, so finding the new size takes a new connection, and using the
+ * new space requires replacing all connections of the leg. The leg's `Dialer` (dialer.ts) makes
+ * those connections.
+ */
+
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Dialer } from './dialer.ts';
 
-/** Clients wait for new connections so long; half a second is what it takes. */
+/**
+ * The maximum time to wait for the replacement connections, during which client I/O waits too.
+ * Reconnecting normally takes half a second.
+ */
 const RECONNECT_TIMEOUT_MS = 3000;
 const POLL_MS = 5;
 
-/** An export that has grown: its server says so to who connects now, not on the connections in use. */
+/** An export that is now larger than the size that the leg's current connections reported. */
 export interface GrownExport {
+  /** The name of the leg. */
   readonly name: string;
   /**
-   * Puts new connections in their place. Nothing of the leg's owner is in flight, and what it wrote is flushed.
-   * False: the server has not answered.
+   * Replaces all connections of the leg. The caller must have no I/O in flight on the leg and must
+   * have flushed its writes. Returns false if the leg could not reconnect with the new size in
+   * time.
    */
   reconnect(): Promise<boolean>;
+  /** Closes the probe connection. Call this after `reconnect`, or instead of it. */
   close(): void;
 }
 
-/** `renew` begins to put new connections in place of all. Null: it has not grown, or cannot be asked. */
+/**
+ * Opens a probe connection and compares the export's size with the size that the leg knows. Returns
+ * null if the export has not grown or the server is unreachable. `startReconnect` must begin
+ * replacing all connections of the leg, and is called by `reconnect`.
+ */
 export async function probeExportGrowth(
   name: string,
   dialer: Dialer,
@@ -25,7 +42,8 @@ export async function probeExportGrowth(
   const probe = await dialer.connectExtra();
   if (probe === null) return null;
   const { socket, serverInfo } = probe;
-  // Until the others are there: some servers end with their last client.
+  // Keep the probe open until the new connections exist, because some servers exit when their last
+  // client leaves.
   const close = (): void => socket.destroy();
   const hasNewSize = (): boolean => dialer.sizeBytes >= serverInfo.sizeBytes;
   if (hasNewSize()) {

@@ -1,37 +1,70 @@
 /**
- * Lost connections are seen to their end here. What was sent on one may take effect as long as its
- * server has not ended it; README.md has the rule and why it is safe.
+ * Fences lost connections to remote legs (mirror legs that are exports of an NBD server).
+ *
+ * A server may still execute a request after the client has lost the connection. If the client
+ * resent that write on a new connection and then wrote newer data, the delayed original could
+ * overwrite the newer data. A connection is therefore "fenced" only when nothing that was sent on
+ * it can take effect anymore. Until then, its requests are not resent and its export is not
+ * reopened.
+ *
+ * A connection counts as fenced half a second after the server has closed it, or a minute after it
+ * failed for any other reason. core/remote/README.md explains how the device uses this rule.
+ *
+ * An export is identified by keys: strings derived from its URI and from the server's actual
+ * address (see leg.ts).
  */
 import type { Socket } from 'node:net';
 
 import { getErrorCode } from '../os/system-error.ts';
 import type { TlsCloseInfo } from '../tls/tunnel.ts';
 
-/** qemu's server closes before its last requests have ended; no disk takes this long over them. */
+/**
+ * The additional wait after the server has closed a connection. qemu's server closes the socket
+ * before its last requests have completed, and this much time is assumed to be enough for them.
+ */
 export const FENCE_GRACE_MS = 500;
-/** The network gave up, not the server: what had reached it is done long before. */
+/**
+ * The wait if the network failed and no close by the server was seen. Requests that reached the
+ * server are assumed to complete well within this time.
+ */
 const UNCONFIRMED_CLOSE_GRACE_MS = 60_000;
 
-/** Exports with connections that are not at their end, also after their leg was closed: key -> number. */
+/**
+ * The number of unfenced connections for each export key. Entries remain after their leg has been
+ * closed.
+ */
 const unfenced = new Map<string, number>();
 
-/** Of an export by any of its keys: those that are not at their end. */
+/**
+ * Returns the number of unfenced connections to the export with these keys (the highest count of
+ * any key).
+ */
 export function countUnfenced(keys: readonly string[]): number {
   return Math.max(...keys.map((key) => unfenced.get(key) ?? 0));
 }
 
-/** Of a lost connection whose socket has nothing more to say. */
+/**
+ * How a lost connection ended, when its socket can provide no further information: the server
+ * closed it, or the server's side cannot be observed.
+ */
 export type ObservedClose = 'closed by the server' | 'out of sight';
 
-/** What is left of a lost connection: nothing more is written to it. */
+/**
+ * What remains of a lost connection: either a socket that is no longer written to and must be
+ * drained, or the known outcome.
+ */
 export type ConnectionRemnant = Socket | ObservedClose;
 
-/** Of a connection behind TLS: its socket says nothing of the server, this does. */
+/**
+ * For a TLS connection, resolves with how the socket to the server ended, because the local
+ * plaintext socket does not show that. Null without TLS.
+ */
 type PendingTlsClose = Promise<TlsCloseInfo> | null;
 
 /**
- * Fulfilled when nothing that was sent on the connection can take effect any more. It counts under all `keys`: who
- * opens the export next may know it by another.
+ * Resolves when nothing that was sent on the connection can take effect anymore. Until then the
+ * connection counts as unfenced under all `keys`, because the next user of the export may know it
+ * by only one of them.
  */
 export function fenceConnection(
   keys: readonly string[],
@@ -41,7 +74,7 @@ export function fenceConnection(
   return markUnfencedUntil(keys, waitUntilFenced(remnant, tlsClose));
 }
 
-/** An export with one more connection that is not at its end before `over`. */
+/** Counts one more unfenced connection under each of `keys` until `fenced` resolves. */
 export async function markUnfencedUntil(
   keys: readonly string[],
   fenced: Promise<void>,
@@ -51,6 +84,9 @@ export async function markUnfencedUntil(
   adjustUnfenced(keys, -1);
 }
 
+/**
+ * Waits for the connection to end, and then for the grace period that applies to the way it ended.
+ */
 async function waitUntilFenced(
   remnant: ConnectionRemnant,
   tlsClose: PendingTlsClose,
@@ -74,8 +110,10 @@ function adjustUnfenced(keys: readonly string[], delta: number): void {
 }
 
 /**
- * Closes our half and reads until the server closes its own: by then it has taken all we sent. False:
- * it was the network that gave up, which says nothing about the server.
+ * Shuts down the sending side of the socket and discards input until the socket closes. Resolves to
+ * true if the server closed or reset the connection, after which it takes no more requests from it.
+ * Resolves to false after any other error, or if the socket was already destroyed, because that
+ * says nothing about the server.
  */
 export function drainUntilClosed(socket: Socket): Promise<boolean> {
   return new Promise((done) => {
@@ -93,7 +131,7 @@ export function drainUntilClosed(socket: Socket): Promise<boolean> {
     }
     socket.end();
     socket.resume();
-    // It must not keep a daemon alive that has nothing else to do.
+    // Draining must not keep an otherwise finished daemon alive.
     socket.unref();
   });
 }

@@ -1,6 +1,13 @@
 /**
- * STATE/connections.json: the connections over which something may be under way at a server, for the daemon that comes
- * after one that was killed. Its exports count as not fenced until their servers have ended them.
+ * The connection ledger: connections.json in the state directory, which lists the open connections
+ * to writable remote legs (mirror legs that are exports of an NBD server).
+ *
+ * If the daemon is killed, a server may still execute writes that the daemon had sent, and these
+ * could overwrite newer writes of the next daemon. The next daemon therefore reads the ledger and
+ * treats each listed connection as an orphan. The orphan's export counts as unfenced (fence.ts),
+ * and cannot be opened, until the server has closed the connection. The daemon watches the kernel's
+ * socket tables for that close (socket-trace.ts). If the connection is not visible there, the
+ * daemon waits for the leg's request timeout instead.
  */
 import { readFileSync, readlinkSync } from 'node:fs';
 import { uptime } from 'node:os';
@@ -16,48 +23,62 @@ import { readOrphanStates, type OrphanState } from './socket-trace.ts';
 
 const POLL_MS = 100;
 
-/** Made when it is needed: threads of the data plane have this file too, and start sooner without zod. */
+/**
+ * Builds the schema on demand, because the I/O threads also import this module and start faster
+ * without loading zod.
+ */
 function createLedgerSchema() {
   const connection = z.strictObject({
-    /** What the export is known by. */
+    /** The strings that identify the export (see leg.ts). */
     keys: z.array(z.string()).readonly(),
-    /** A request that takes longer there puts its leg out. */
+    /** The leg's request timeout. A request that takes longer than this fails the leg. */
     timeoutMs: z.number().positive(),
     trace: z.strictObject({ table: z.enum(['unix', 'tcp', 'tcp6']), name: z.string() }),
   });
   return z.strictObject({
     format: z.literal(1),
     bootId: z.string(),
-    /** Whose tables show them. */
+    /** The network namespace whose socket tables show the connections. */
     network: z.string(),
     connections: z.array(connection),
   });
 }
 
+/** One connection in the ledger. `trace` identifies its socket in the kernel's tables. */
 export type LedgerEntry = z.infer<ReturnType<typeof createLedgerSchema>>['connections'][number];
 
 let ledger: ConnectionLedger | null = null;
 
 /**
- * What the last daemon has left behind there counts as not fenced from now on. Without a call `enter` does nothing:
- * `dmio serve` keeps no file.
+ * Opens the ledger in the state directory `dir` and starts waiting for the connections that the
+ * previous daemon left behind. If this function is never called, as in `dmio serve`,
+ * `recordConnection` does nothing.
  */
 export function openConnectionLedger(dir: string, log: Log): void {
   ledger = new ConnectionLedger(join(dir, 'connections.json'), log);
   ledger.load();
 }
 
-/** Before the first request is sent on it. Returns what strikes it out: to be called when all of them have ended. */
+/**
+ * Adds a connection to the ledger. Call this before sending the first request. Returns a function
+ * that removes the entry, to be called once no request on the connection can take effect anymore.
+ */
 export function recordConnection(connection: LedgerEntry): () => void {
   return ledger?.recordConnection(connection) ?? ((): void => undefined);
 }
 
-/** The last daemon had connections to the export, whatever has become of them. */
+/**
+ * Returns true if the previous daemon left connections to the export with these keys, even if they
+ * have been fenced since.
+ */
 export function wasUsedByPreviousDaemon(keys: readonly string[]): boolean {
   return ledger?.wasUsedByPreviousDaemon(keys) ?? false;
 }
 
-/** Since when such connections are waited for, in performance.now()'s time; undefined: none is left. */
+/**
+ * Returns the time (`performance.now()`) at which this daemon began to wait for the export's
+ * orphaned connections, or undefined if the export has none left.
+ */
 export function getFenceWaitStartMs(keys: readonly string[]): number | undefined {
   return ledger?.hasOrphans(keys) === true ? ledger.openedMs : undefined;
 }
@@ -69,9 +90,9 @@ class ConnectionLedger {
   private readonly bootId = readFileSync('/proc/sys/kernel/random/boot_id', 'utf8').trim();
   private readonly network = readlinkSync('/proc/self/ns/net');
   private readonly connections = new Set<LedgerEntry>();
-  /** By which the exports are known where the last daemon had connections. */
+  /** The keys of all exports to which the previous daemon left connections. */
   private readonly previousKeys = new Set<string>();
-  /** Those of them that are not over. */
+  /** The previous daemon's connections that are not fenced yet. */
   private orphans: readonly OrphanedConnection[] = [];
 
   constructor(path: string, log: Log) {
@@ -79,12 +100,17 @@ class ConnectionLedger {
     this.log = log;
   }
 
+  /**
+   * Reads the previous daemon's ledger and starts watching its connections. They stay in the file
+   * until they are fenced, in case this daemon is killed as well.
+   */
   load(): void {
     const stored = readVolatileJson(this.path, createLedgerSchema());
     if (stored === null) return;
     const isThisBoot = stored.bootId === this.bootId;
     const isObservable = isThisBoot && stored.network === this.network;
-    // Of another boot: servers on unix sockets have gone with it, the others have been at work since then at least.
+    // After a reboot, servers on Unix sockets are gone too. Other servers have had at least the
+    // uptime to finish.
     const surviving = stored.connections.filter(
       ({ trace }) => isThisBoot || trace.table !== 'unix',
     );
@@ -125,6 +151,10 @@ class ConnectionLedger {
     if (hasChanged) this.write();
   }
 
+  /**
+   * Polls the orphans until all are fenced. `isObservable` is false if they belong to another boot
+   * or network namespace, so that only the timeout can apply.
+   */
   private async watch(isObservable: boolean): Promise<void> {
     while (this.orphans.length > 0) {
       const traces = this.orphans.map(({ connection }) => connection.trace);
@@ -138,7 +168,11 @@ class ConnectionLedger {
     }
   }
 
-  /** A machine that has lost its power is not back before its servers are done. */
+  /**
+   * Rewrites the file, or removes it if there are no connections. A failure is only logged. The
+   * file is not synced to disk, because the servers are assumed to finish their requests before
+   * this machine is back from a power loss.
+   */
   private write(): void {
     const { path, bootId, network } = this;
     const connections = [...this.connections];
@@ -156,11 +190,18 @@ class ConnectionLedger {
   }
 }
 
-/** A connection of a daemon that has ended: its export is not fenced before it is over. */
+/**
+ * A connection of the previous daemon. Its export counts as unfenced until `pollFenced` returns
+ * true.
+ */
 class OrphanedConnection {
   readonly connection: LedgerEntry;
-  /** When it was last seen, or found. */
+  /**
+   * The time at which the connection was last seen open. Initially the time at which the ledger was
+   * loaded, or the boot time after a reboot.
+   */
   private lastSeenMs: number;
+  /** The time since which the connection has been seen as closed by the server, or Infinity. */
   private closedMs = Infinity;
   private markFenced: () => void = () => undefined;
 
@@ -170,7 +211,11 @@ class OrphanedConnection {
     void markUnfencedUntil(connection.keys, new Promise<void>((done) => (this.markFenced = done)));
   }
 
-  /** The server has closed it, or has had as long as a request may take without our seeing it. */
+  /**
+   * Takes the connection's current state and returns true if the connection is now fenced. That is
+   * the case once the server has had it closed for `FENCE_GRACE_MS`, or once it has been
+   * unobservable for the leg's request timeout.
+   */
   pollFenced(state: OrphanState): boolean {
     const nowMs = performance.now();
     if (state === 'under way') this.lastSeenMs = nowMs;

@@ -1,4 +1,23 @@
-/** A leg that another server serves: opened, held, closed here; its data moves here or in a thread. */
+/**
+ * Opens, owns and closes remote legs: mirror legs that are exports of an NBD server.
+ *
+ * `RemoteLeg` lives in the daemon's main thread and manages the leg's connections. A `RemoteDevice`
+ * (core/remote) turns bios into NBD requests. That device first runs in the main thread. After
+ * `handOffTo`, an I/O thread runs its own device on the same sockets, while the main thread still
+ * makes and fences all connections.
+ *
+ * Terms:
+ *
+ * - A link is one connection to the server, and a slot is its index among the leg's connections.
+ * - A lost connection is fenced once no request that was sent on it can still take effect
+ *   (fence.ts).
+ * - A key is a string that identifies an export. Each leg has one key from its URI and usually one
+ *   from the server's actual address, so that different URIs for the same export are recognized.
+ * - A fingerprint is the digest of a few sectors. The device checks fingerprints on each new
+ *   connection to detect an export whose contents have changed (core/remote/fingerprints.ts).
+ * - A writer is the identity of a mirror. A dmiod server lets only the writer with the highest
+ *   epoch (`number`) write to an export. Epoch 0 only inspects the export (core/nbd/writer.ts).
+ */
 import { Socket } from 'node:net';
 import { setTimeout as sleep } from 'node:timers/promises';
 
@@ -42,25 +61,39 @@ export interface OpenRemoteOptions {
   readonly clock: Clock;
   readonly log: Log;
   readonly readOnly: boolean;
-  /** What an earlier opening of the export knew of it. */
+  /**
+   * The fingerprints from an earlier opening of the export, which its contents must still match.
+   */
   readonly remembered?: readonly SavedFingerprint[];
-  /** It has been shown not to hold that. */
+  /** True if the export is already known not to match its earlier fingerprints. */
   readonly hasContentChanged?: boolean;
-  /** Who we are to a server of ours. With a number the export is taken from an earlier writer at once. */
+  /**
+   * The identity to announce to a dmiod server. With an epoch above 0, opening the leg takes the
+   * export over from an older writer.
+   */
   readonly writer?: Writer | undefined;
 }
 
-/** A closed connection has this long to be acknowledged; what takes longer is seen to in the background. */
+/**
+ * The time to wait for a server to close a connection, both when closing a leg and before reopening
+ * an export. After this time, fencing continues in the background.
+ */
 const CLOSE_TIMEOUT_MS = 2000;
-/** How often a leg looks whether its own FLUSH has been answered. */
+/** The polling interval while waiting for links to become idle or for connections to be fenced. */
 const POLL_MS = 5;
 
-/** Exports that legs of this process hold: key -> the leg's name. There are no locks across NBD. */
+/**
+ * The exports that this process has open, as a map from key to leg name. NBD has no locking, so
+ * this map is what prevents opening an export twice.
+ */
 const openExports = new Map<string, string>();
 
 /**
- * Connects to the export a URI names. What is refused leaves nothing behind.
- * @throws OpenError one sentence that names the URI
+ * Connects to the export that `legUri` names and returns the leg. If the export does not match the
+ * `remembered` fingerprints, the leg is still opened, but `isContentUnchanged` is false. A failure
+ * leaves no connection open.
+ * @throws OpenError with a message that names the URI, if the URI is invalid, or the export is
+ *   unreachable, unsuitable, already open, not fenced yet, or taken over by another host.
  */
 export async function openRemoteLeg(
   legUri: string,
@@ -81,14 +114,15 @@ export async function openRemoteLeg(
       throw new OpenError(isReadOnly ? 'read-only' : 'size', `${legUri} ${reason}`);
     }
     const keys = [key, toPeerKey(connection)].filter((each) => each !== undefined);
-    // An earlier daemon may have known it by another name.
+    // Wait again with both keys, because an earlier connection may have reached the export through
+    // a different URI.
     await waitForFence(keys);
     rejectIfInUse(legUri, keys);
     for (const each of keys) openExports.set(each, legUri);
     const leg = new RemoteLeg(legUri, uri, keys, connection, options);
     await leg.waitForIdle();
     if (!leg.isStale) return leg;
-    // It is opened all the same, as one of which nothing is known.
+    // Reopen the leg without fingerprints, and mark its contents as changed.
     options.log.warn(
       { leg: legUri },
       'the contents of the remote leg changed while it was disconnected',
@@ -102,8 +136,9 @@ export async function openRemoteLeg(
 }
 
 /**
- * Refuses two URIs of one export, as far as words can tell.
- * @throws OpenError naming both
+ * Checks that no two of the leg names are URIs of the same export. Only the URIs are compared,
+ * without connecting, and names that are not NBD URIs are ignored.
+ * @throws OpenError `same-file`, naming both URIs.
  */
 export function checkDistinctExports(names: readonly string[]): void {
   const seen = new Map<string, string>();
@@ -118,40 +153,53 @@ export function checkDistinctExports(names: readonly string[]): void {
   }
 }
 
+/** Returns the key for a parsed URI, with symbolic links in the path of a Unix socket resolved. */
 function toExportKey(uri: NbdUri): string {
   const { address } = uri;
   if (address.kind !== 'unix') return getExportKey(uri);
   return getExportKey({ ...uri, address: { kind: 'unix', path: tryRealpath(address.path) } });
 }
 
-/** What tells the export that a URI names from others, as far as words can; undefined: it is no URI. */
+/**
+ * Returns the key that identifies an export by its URI alone, or undefined if `legUri` is not a
+ * valid NBD URI.
+ */
 export function parseExportKey(legUri: string): string | undefined {
   const uri = parseNbdUri(legUri);
   return typeof uri === 'string' ? undefined : toExportKey(uri);
 }
 
-/** The last daemon had connections to the export that a URI names. */
+/** Returns true if the previous daemon left connections to this export behind (ledger.ts). */
 export function wasExportInUse(legUri: string): boolean {
   const key = parseExportKey(legUri);
   return key !== undefined && wasUsedByPreviousDaemon([key]);
 }
 
-/** A server answers there now, and is done with what was sent to the export on earlier connections. */
+/**
+ * Returns true if all earlier connections to the export are fenced and a server responds at its
+ * address.
+ */
 export async function isExportAvailable(legUri: string): Promise<boolean> {
   const uri = parseNbdUri(legUri);
   if (typeof uri === 'string' || countUnfenced([toExportKey(uri)]) > 0) return false;
   return isServerReachable(uri, getConnectTimeoutMs(uri));
 }
 
-/** By what the connection says: two names of one host, an export and the default that it is. */
+/**
+ * Returns a key made of the server's actual address and the export's canonical name, or undefined
+ * if the address is unknown. This key is the same for two names of one host, and for the default
+ * export and its real name.
+ */
 function toPeerKey({ socket, serverInfo }: NbdConnection): string | undefined {
   const peer = socket.peer();
   return peer === undefined ? undefined : `peer:${peer}/${serverInfo.canonicalName}`;
 }
 
 /**
- * Waits for earlier connections, which mostly are at their end soon; `refuseInUse` speaks of the others. Those of the
- * last daemon have so long since this one began: devices start one after the other.
+ * Waits up to `CLOSE_TIMEOUT_MS` for earlier connections to the export to be fenced, which usually
+ * happens quickly. `rejectIfInUse` reports any that remain. For connections of the previous daemon,
+ * the time counts from the start of this daemon, so that the waits do not add up as devices start
+ * one after another.
  */
 async function waitForFence(keys: readonly string[]): Promise<void> {
   const sinceMs = getFenceWaitStartMs(keys) ?? performance.now();
@@ -159,7 +207,11 @@ async function waitForFence(keys: readonly string[]): Promise<void> {
   while (countUnfenced(keys) > 0 && performance.now() < deadlineMs) await sleep(POLL_MS);
 }
 
-/** By a leg, or by what was sent for one and may still take effect. */
+/**
+ * Checks that the export is free.
+ * @throws OpenError `busy` if another leg of this process has the export open, or `unfenced` if
+ *   writes on an earlier connection may still take effect.
+ */
 function rejectIfInUse(legUri: string, keys: readonly string[]): void {
   for (const key of keys) {
     const holder = openExports.get(key);
@@ -176,6 +228,10 @@ function rejectIfInUse(legUri: string, keys: readonly string[]): void {
   );
 }
 
+/**
+ * Connects to the export as `writer`, and converts a `ConnectError` into the corresponding
+ * `OpenError`.
+ */
 async function connectOrThrow(
   legUri: string,
   uri: NbdUri,
@@ -194,41 +250,52 @@ async function connectOrThrow(
   }
 }
 
-/** What a thread of its own needs to make the device there. */
+/** The parameters from which an I/O thread creates its own `RemoteDevice` for the leg. */
 export interface RemoteLegSpec {
-  /** Of this opening of the leg, in this process. */
+  /** Identifies this opening of the leg within the process. */
   readonly id: number;
   readonly serverInfo: ServerInfo;
   readonly timeoutMs: number;
+  /** The number of connections to use in parallel. */
   readonly links: number;
   readonly readOnly: boolean;
   readonly savedFingerprints: readonly SavedFingerprint[];
 }
 
-/** The thread that takes a leg's connections over. */
+/** The I/O thread that takes over a leg's connections, as seen from the main thread. */
 export interface LinkHandoffTarget {
   /**
-   * `socket` is the taker's; it answers the descriptor that the thread uses from now on, which stays
-   * ours to close. Undefined: the connection is closed already.
+   * Takes ownership of `socket` and passes the connection to the thread. Returns the descriptor
+   * that the thread uses from now on, which the leg must eventually close, or undefined if the
+   * connection is already closed.
    */
   take(slot: number, socket: RemoteSocket, facts: ServerInfo): number | undefined;
+  /** Reports that the slot's lost connection is fenced, so that its requests may be resent. */
   onFenced(slot: number): void;
+  /**
+   * Reports that the export can no longer be used. `isTruncated` is true if the export has become
+   * smaller.
+   */
   onRejected(reason: string, isTruncated: boolean): void;
-  /** The export has so many now. */
+  /** Reports the export's new size in sectors. */
   onGrown(sectors: number): void;
-  /** New connections are to take the place of all. */
+  /**
+   * Asks the thread to replace all of its connections, so that they report the export's current
+   * size.
+   */
   reconnectAll(): void;
-  /** The leg is closed: its connections are not the taker's any more. */
+  /** Reports that the leg is closed, so that the thread must no longer use the connections. */
   onClosed(): void;
 }
 
-/** A connection in use in a thread: its descriptor, which is ours to close. */
+/** A connection that an I/O thread is using. The leg is responsible for closing the descriptor. */
 interface WorkerLink {
   readonly fd: number;
-  /** Behind TLS. */
+  /** Resolves with how the TLS connection to the server ended, or is null without TLS. */
   readonly tlsClose: Promise<TlsCloseInfo> | null;
 }
 
+/** A block device that is backed by an export of an NBD server. Create one with `openRemoteLeg`. */
 export class RemoteLeg implements BlockDevice {
   readonly name: string;
   readonly loop: Loop;
@@ -238,9 +305,9 @@ export class RemoteLeg implements BlockDevice {
   private readonly keys: readonly string[];
   private readonly dialer: Dialer;
   private readonly device: RemoteDevice;
-  /** By slot, of connections in use here. */
+  /** The connections that the main thread is using, by slot. */
   private readonly localLinks = new Map<number, NodeLink>();
-  /** By slot, connections in use in a thread. */
+  /** The connections that the I/O thread is using, by slot. */
   private readonly workerLinks = new Map<number, WorkerLink>();
   private handoffTarget: LinkHandoffTarget | null = null;
   private readonly hasContentChanged: boolean;
@@ -255,7 +322,8 @@ export class RemoteLeg implements BlockDevice {
     const { serverInfo } = connection;
     const { loop, clock, log, readOnly } = options;
     const canMultiConn = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.CAN_MULTI_CONN);
-    // While another mirror writes, a second connection would not find there what the first has seen.
+    // While another mirror is writing to the export, use one connection, because a second one would
+    // fail the check against the fingerprints that the first one took.
     const isInUse = options.writer?.number === 0 && serverInfo.owner?.isConnected === true;
     const links = canMultiConn && !isInUse ? uri.connections : 1;
     this.name = name;
@@ -294,14 +362,20 @@ export class RemoteLeg implements BlockDevice {
     for (let slot = 1; slot < links; slot += 1) this.dialer.connect(slot);
   }
 
-  /** Who had the export when it was opened; null: no mirror. Undefined: its server does not know writers apart. */
+  /**
+   * The writer that owned the export when the leg was opened. Null if no mirror owned it, and
+   * undefined if the server does not support the writer extension.
+   */
   get owner(): Owner | null | undefined {
     return this.spec.serverInfo.owner;
   }
 
   /**
-   * The export is this writer's from now on, who has opened it to look. Nothing of an earlier one is under way then.
-   * @throws OpenError taken-over: a later writer has it
+   * Makes `writer` the owner of an export that was opened only for inspection (epoch 0), and uses
+   * that identity for all future connections. On a dmiod server, no request of an earlier writer is
+   * in flight once this resolves.
+   * @throws OpenError `taken-over` if a writer with a higher epoch owns the export, or another code
+   *   if connecting fails.
    */
   async claim(writer: Writer): Promise<void> {
     if (this.owner !== undefined && this.dialer.writer?.number === 0) {
@@ -310,36 +384,49 @@ export class RemoteLeg implements BlockDevice {
     this.dialer.writer = writer;
   }
 
-  /** `tell` is called if the server gives the export to a later writer. */
+  /** Sets the function to call if the server gives the export to a writer with a higher epoch. */
   onTakenOver(callback: (reason: string) => void): void {
     this.dialer.onTakenOver = callback;
   }
 
-  /** Where its export is, as `parseExportKey` has it. */
+  /** The key derived from the leg's URI, as `parseExportKey` returns it. */
   get exportKey(): string {
     return this.keys[0] ?? '';
   }
 
-  /** Equal for two openings if, as far as NBD can tell, they are of one export; it may have grown. */
+  /**
+   * A string that is equal for two openings of the same export, as far as NBD can establish that.
+   * The size is not included, because the export may have grown.
+   */
   get identity(): string {
     return `${this.exportKey}:${this.spec.serverInfo.canonicalName}`;
   }
 
-  /** Its server may turn out to take less than it seemed to. */
+  /**
+   * The current request limits. They can decrease if the server turns out to accept less than it
+   * advertised.
+   */
   get limits(): QueueLimits {
     return this.device.limits;
   }
 
-  /** As of its opening, or of the last `lookAgain`. */
+  /** The size in sectors as of opening the leg, or as of the last `refreshSize`. */
   get sectors(): number {
     return this.device.sectors;
   }
 
+  /**
+   * Returns the size that all current connections can address, which exceeds `sectors` if the leg
+   * has reconnected to a grown export.
+   */
   readCurrentSectors(): Promise<number> {
     return Promise.resolve(this.dialer.sizeBytes / SECTOR_SIZE);
   }
 
-  /** An export whose server has come back with a longer one: its device is longer, too. */
+  /**
+   * Adopts the size from `readCurrentSectors` as the size of the device, in this thread and in the
+   * I/O thread.
+   */
   refreshSize(): void {
     const serverInfo = this.dialer.refreshSize();
     this.spec = { ...this.spec, serverInfo };
@@ -347,7 +434,10 @@ export class RemoteLeg implements BlockDevice {
     this.handoffTarget?.onGrown(this.device.sectors);
   }
 
-  /** Null: it has not grown since the connections in use were made, or cannot be asked. */
+  /**
+   * Asks the server, on a new connection, whether the export has grown since the current
+   * connections were made. Returns null if it has not, or if the server is unreachable.
+   */
   probeGrowth(): Promise<GrownExport | null> {
     return probeExportGrowth(this.name, this.dialer, () => {
       if (this.handoffTarget === null) reconnectWhenIdle(this.device, this.clock);
@@ -355,22 +445,31 @@ export class RemoteLeg implements BlockDevice {
     });
   }
 
-  /** Some connection is in use, here or in a thread; without one requests wait for the next, or for their end. */
+  /**
+   * True if at least one connection is in use, in either thread. Without a connection, requests
+   * wait until the leg reconnects or until they time out.
+   */
   get isConnected(): boolean {
     return this.localLinks.size + this.workerLinks.size > 0;
   }
 
-  /** Why it cannot be connected, as far as the last try has shown; null: it is, or nobody has tried since. */
+  /**
+   * The reason why the last connection attempt failed. Null if the leg is connected or no attempt
+   * has failed since the last success.
+   */
   get lastConnectError(): string | null {
     return this.isConnected ? null : this.dialer.lastConnectError;
   }
 
-  /** It holds what it was remembered to, as far as anything was. */
+  /** True unless the export has failed a fingerprint check, now or when the leg was opened. */
   get isContentUnchanged(): boolean {
     return !this.hasContentChanged && !this.device.isStale;
   }
 
-  /** For who opens it again; nothing is in flight. */
+  /**
+   * Returns the fingerprints to pass as `remembered` when the leg is opened again. No I/O may be in
+   * flight.
+   */
   exportFingerprints(): readonly SavedFingerprint[] {
     return this.device.exportFingerprints();
   }
@@ -379,11 +478,15 @@ export class RemoteLeg implements BlockDevice {
     return this.device;
   }
 
-  /** The device that moves its data in this thread. */
+  /** The `RemoteDevice` that performs the leg's I/O in the main thread, until a handoff. */
   get localDevice(): RemoteDevice {
     return this.device;
   }
 
+  /**
+   * True if the device in this thread has found that the server serves a different export or has
+   * lost flushed data.
+   */
   get isStale(): boolean {
     return this.device.isStale;
   }
@@ -402,7 +505,10 @@ export class RemoteLeg implements BlockDevice {
     this.device.queryZeroes(query);
   }
 
-  /** From now on a thread moves the data. Nothing may be in flight. */
+  /**
+   * Hands the leg's I/O over to an I/O thread, which receives the current connections and all
+   * future ones. No bio may be in flight, and `submit` must not be called afterward.
+   */
   handOffTo(handoffTarget: LinkHandoffTarget): void {
     this.handoffTarget = handoffTarget;
     this.dialer.listener = {
@@ -417,11 +523,12 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * All connections at once: one that is idle may wait for what another is asked, and be asked itself then.
-   * One that is lost before goes its way by `fenceLocalLink`.
+   * Passes the local connections to the I/O thread once all of them are idle. They must move
+   * together, because an idle link may be waiting for a reply on another link and then get a
+   * request of its own. A link that is lost in the meantime goes through `fenceLocalLink`.
    */
   private async transferLinks(): Promise<void> {
-    // Without a wait, where there is nothing to wait for.
+    // If no link is busy, the transfer happens synchronously.
     while (this.hasBusyLink) await sleep(POLL_MS);
     for (const nodeLink of this.releaseLocalLinks()) {
       this.dialer.listener.onConnected(
@@ -432,7 +539,10 @@ export class RemoteLeg implements BlockDevice {
     }
   }
 
-  /** The device here is done with: it has no connections any more, and nothing that it could be late with. */
+  /**
+   * Closes the local device and returns its links, whose sockets stay open. Afterward the local
+   * device has no connections and no requests that could time out.
+   */
   private releaseLocalLinks(): readonly NodeLink[] {
     const nodeLinks = [...this.localLinks.values()];
     this.localLinks.clear();
@@ -440,14 +550,15 @@ export class RemoteLeg implements BlockDevice {
     return nodeLinks;
   }
 
-  /** The thread wants a connection. */
+  /** Starts connecting `slot` at the request of the I/O thread. */
   connectForWorker(slot: number): void {
     this.dialer.connect(slot);
   }
 
   /**
-   * The thread has let go of a connection; `fd` is ours again. `end`: what it has read there, which the socket does
-   * not say a second time.
+   * Takes back a connection that the I/O thread has lost, and fences it. `end` is the outcome that
+   * the thread observed on the socket, which the socket would not report a second time. If `end` is
+   * null, the socket is drained here.
    */
   fenceWorkerLink(slot: number, end: ObservedClose | null): void {
     const workerLink = this.workerLinks.get(slot);
@@ -461,8 +572,9 @@ export class RemoteLeg implements BlockDevice {
   }
 
   /**
-   * Nothing that the device asks by itself is under way: a FLUSH when it has connected, or after a loss. Its
-   * time-out ends it. With a thread the device there sees to that.
+   * Waits until no local link has a request in flight. The device sends some requests by itself,
+   * such as a FLUSH after connecting or after losing a connection, and the request timeout bounds
+   * the wait for them. After a handoff, the device in the I/O thread waits for its own requests.
    */
   async waitForIdle(): Promise<void> {
     while (this.hasBusyLink) await sleep(POLL_MS);
@@ -472,7 +584,10 @@ export class RemoteLeg implements BlockDevice {
     return [...this.localLinks.values()].some(({ isBusy }) => isBusy);
   }
 
-  /** Only while nothing of its owner is in flight. What the server holds unflushed is its owner's to flush. */
+  /**
+   * Disconnects from the server and releases the export. The caller must have no I/O in flight.
+   * This method does not flush the server's cache; that is the caller's responsibility.
+   */
   async close(): Promise<void> {
     this.dialer.close();
     await this.waitForIdle();
@@ -491,12 +606,17 @@ export class RemoteLeg implements BlockDevice {
     await Promise.all(disconnects);
   }
 
-  /** Nothing was made that could be removed. */
+  /**
+   * Same as `close`, because opening a remote leg creates nothing that would have to be removed.
+   */
   abandon(): Promise<void> {
     return this.close();
   }
 
-  /** "NBD_CMD_DISC", then the end; a server that is slow about it is waited for elsewhere. */
+  /**
+   * Sends NBD_CMD_DISC and waits for the connection to close. If that takes longer than
+   * `CLOSE_TIMEOUT_MS`, the connection is fenced in the background.
+   */
   private async disconnect(
     slot: number,
     socket: Socket,
@@ -526,6 +646,7 @@ export class RemoteLeg implements BlockDevice {
     };
   }
 
+  /** Gives a new connection to the device in this thread. */
   private attachLocalLink(slot: number, socket: RemoteSocket, facts: ServerInfo): void {
     const { isStructured, allocationId = null } = facts;
     const link = new RemoteLink(slot, this.device, isStructured, allocationId);
@@ -533,15 +654,17 @@ export class RemoteLeg implements BlockDevice {
     this.device.onConnected(link);
   }
 
+  /** Fences a connection that the local device has lost, and then notifies the device. */
   private fenceLocalLink(link: RemoteLink): void {
-    // `letGo` has taken them all.
+    // `releaseLocalLinks` has already taken all links.
     if (this.localLinks.size === 0) return;
     const nodeLink = this.localLinks.get(link.slot);
     assert(nodeLink?.link === link, 'lost an unknown connection');
     this.localLinks.delete(link.slot);
     const remnant: ConnectionRemnant = nodeLink.remnant;
     this.dialer.fence(link.slot, remnant, nodeLink.tlsClose, () => {
-      // Handed over meanwhile: the thread has never heard of this connection.
+      // If the leg was handed off in the meantime, the I/O thread never knew this connection, so
+      // just reconnect the slot.
       if (this.handoffTarget === null) this.device.onFenced(link.slot);
       else this.dialer.connect(link.slot);
     });

@@ -1,4 +1,8 @@
-/** A link on a Node socket. */
+/**
+ * Carries the traffic of one connection to a remote leg's NBD server over a Node socket.
+ * `RemoteLink` (core/remote/link.ts) encodes the requests and parses the replies, and this module
+ * only moves the bytes. daemon/uring/remote-link.ts is the equivalent for io_uring.
+ */
 import { Socket } from 'node:net';
 
 import { assert } from '../../core/base/assert.ts';
@@ -10,15 +14,25 @@ import { describeSocketError } from './connect.ts';
 import type { ConnectionRemnant } from './fence.ts';
 import type { RemoteSocket, SocketListener } from './socket.ts';
 
-/** Headers and small payloads are gathered here, so that many requests leave in one write. */
+/**
+ * The size of the staging buffer. Request headers and small payloads are copied there, so that many
+ * requests are sent in one write.
+ */
 const STAGING_BYTES = 256 * 2 ** 10;
 const MAX_COPIED_PAYLOAD_BYTES = 16 * 2 ** 10;
+/** Once a write has this many buffers, no further large payload is added to it. */
 const MAX_BUFFERS = 64;
 
-/** One write is under way at a time; the payload leaves from the bios' own memory. */
+/**
+ * The transport of a `RemoteLink` on a Node socket. At most one write is in flight at a time. Large
+ * payloads are sent directly from the memory of their bios.
+ */
 export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   readonly link: RemoteLink;
-  /** After `abandon`: for the fence. */
+  /**
+   * What remains of the connection after `abandon`. fence.ts uses this to wait until the server can
+   * no longer execute requests from the connection.
+   */
   remnant: ConnectionRemnant = 'closed by the server';
   private readonly socket: RemoteSocket;
   private readonly staging = Buffer.allocUnsafeSlow(STAGING_BYTES);
@@ -26,6 +40,9 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   private stagedTo = 0;
   private readonly buffers: Buffer[] = [];
   private isScheduled = false;
+  /**
+   * The count that `link.gather` returned for the write in flight, or 0 if there is no such write.
+   */
   private sending = 0;
 
   constructor(socket: RemoteSocket, link: RemoteLink) {
@@ -35,17 +52,25 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
     socket.setListener(this);
   }
 
-  /** Of a connection behind TLS. */
+  /** Resolves with how the TLS connection to the server ended, or is null without TLS. */
   get tlsClose(): Promise<TlsCloseInfo> | null {
     return this.socket.tlsClose;
   }
 
+  /**
+   * Schedules a write for the end of the current tick, so that requests that are submitted together
+   * are sent together.
+   */
   sendSoon(): void {
     if (this.isScheduled || this.sending > 0) return;
     this.isScheduled = true;
     process.nextTick(flushNow, this);
   }
 
+  /**
+   * Adds a range of memory to the write that is being assembled. Returns false if the write is
+   * full.
+   */
   addSegment(page: Uint8Array, offset: number, length: number): boolean {
     if (length <= MAX_COPIED_PAYLOAD_BYTES) {
       if (this.stagedTo + length > STAGING_BYTES) return false;
@@ -62,12 +87,14 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
     return true;
   }
 
+  /** Appends the bytes that were staged since the last call to `buffers`. */
   private pushStaged(): void {
     if (this.stagedTo === this.stagedFrom) return;
     this.buffers.push(this.staging.subarray(this.stagedFrom, this.stagedTo));
     this.stagedFrom = this.stagedTo;
   }
 
+  /** Writes as many unsent requests as fit into one write, unless a write is already in flight. */
   flush(): void {
     this.isScheduled = false;
     if (this.sending > 0 || !this.link.hasUnsent) return;
@@ -88,7 +115,7 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   private readonly onSent = (error?: Error | null): void => {
     const count = this.sending;
     this.sending = 0;
-    // After an error the socket ends, and says so itself.
+    // After an error, the socket closes and reports the failure through `onEnd`.
     if (error || this.link.isLost) return;
     this.link.onSent(count);
     this.flush();
@@ -106,7 +133,12 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
     );
   }
 
-  /** Node lets go of the payload of a write under way only with the socket: a copy of it goes on. */
+  /**
+   * Stops using a lost connection, sets `remnant`, and notifies the link that the memory of its
+   * bios is no longer referenced. Node releases the buffers of a write in flight only when the
+   * socket is destroyed. In that case the socket is destroyed, and a duplicate of its descriptor
+   * keeps the connection open for fencing.
+   */
   abandon(): void {
     const socket = this.socket.detach();
     if (this.link.isClosedByServer) socket.destroy();
@@ -119,11 +151,12 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
     this.link.onReleased();
   }
 
+  /** True if the connection is alive and has requests or a write in flight. */
   get isBusy(): boolean {
     return !this.link.isLost && (this.link.inFlight > 0 || this.sending > 0);
   }
 
-  /** The link is idle: its socket goes elsewhere. */
+  /** Detaches the socket and returns it, still open, for use elsewhere. The link must be idle. */
   releaseSocket(): RemoteSocket {
     assert(!this.isBusy, 'handed over a connection that is busy');
     this.socket.detach();

@@ -1,31 +1,54 @@
 /**
- * What the kernel still shows of a connection when the process that had it is dead: a server that has not closed its
- * end may be at work on what had been sent. From /proc/net, which shows the network namespace of who reads it.
+ * Finds out whether an NBD server has closed a connection whose client process has died. Until the
+ * server closes its end, it may still execute requests that the dead daemon had sent. ledger.ts
+ * stores a trace of each connection and passes the traces to this module after a restart.
+ *
+ * The information comes from the socket tables in /proc/net, which show only the network namespace
+ * of the reading process.
  */
 import { fstatSync } from 'node:fs';
 
 import { listTcpSockets, listUnixSockets, type SocketTable } from '../os/socket-tables.ts';
 import { systemCalls } from '../os/syscalls.ts';
 
-/** A connection as its table names it. */
+/** Identifies a connection in one of the socket tables (unix, tcp or tcp6). */
 export interface SocketTrace {
   readonly table: SocketTable;
-  /** Of a unix socket the path that its server has bound, else both addresses. */
+  /**
+   * For a Unix socket, the path that the server has bound. For TCP, the local and the remote
+   * address.
+   */
   readonly name: string;
 }
 
+/**
+ * The state of a dead process's connection: still open at the server, closed by the server, or not
+ * visible in the tables.
+ */
 export type OrphanState = 'under way' | 'closed by the server' | 'out of sight';
 
-/** State of a TCP socket that both ends have closed. */
+/** The state of a TCP socket that both ends have closed. */
 const TCP_TIME_WAIT = '06';
-/** States of a server's end of a unix socket: accepted, and still to be. */
+/**
+ * The states of the server's end of a Unix connection: accepted (SS_CONNECTED) and not yet accepted
+ * (SS_CONNECTING).
+ */
 const UNIX_CONNECTED_STATES = ['03', '02'];
-/** Of a unix socket that listens, which has the second of these states for some. */
+/**
+ * The flag of a listening Unix socket. The flag is needed to exclude listeners, because some
+ * systems show them in the state SS_CONNECTING.
+ */
 const SO_ACCEPTCON = '00010000';
-/** References to a connected unix socket: its other end has one of three. */
+/**
+ * The reference count of a Unix socket whose peer has closed. A connected socket has three
+ * references, one of which belongs to the peer.
+ */
 const REFCOUNT_PEER_CLOSED = '00000002';
 
-/** Undefined: it is not connected any more. */
+/**
+ * Returns the trace of the connected socket `fd`, or undefined if the socket is no longer
+ * connected.
+ */
 export function traceSocket(fd: number): SocketTrace | undefined {
   const path = systemCalls().peerPath(fd);
   if (path !== undefined) return { table: 'unix', name: path };
@@ -37,7 +60,11 @@ export function traceSocket(fd: number): SocketTrace | undefined {
   return undefined;
 }
 
-/** Of connections whose process has ended: each table is read once. */
+/**
+ * Returns the state of each connection in `traces`, whose process must have exited. Each table is
+ * read once. A Unix connection counts as open while any server-side socket with that path has a
+ * closed peer, because the table does not show which client a socket belonged to.
+ */
 export function readOrphanStates(traces: readonly SocketTrace[]): readonly OrphanState[] {
   const needsTable = (table: SocketTable): boolean => traces.some((trace) => trace.table === table);
   const unix = needsTable('unix') ? listUnixSockets() : [];
@@ -57,7 +84,8 @@ export function readOrphanStates(traces: readonly SocketTrace[]): readonly Orpha
       return openPaths.has(name) ? 'under way' : 'closed by the server';
     }
     const found = tcpByName.get(name);
-    // After a reset there is none; one with an inode is another process's.
+    // An orphaned socket has inode 0. After a reset there is no entry, and an entry with an inode
+    // belongs to another process.
     if (found?.inode !== '0') return 'out of sight';
     return found.state === TCP_TIME_WAIT ? 'closed by the server' : 'under way';
   });

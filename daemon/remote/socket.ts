@@ -1,4 +1,9 @@
-/** A socket to an NBD server, read into one buffer that is used again and again. */
+/**
+ * A wrapper for the socket to the NBD server of a remote leg. It reads into one reusable buffer
+ * instead of allocating for each read, and lets the receiver of the data change when the handshake
+ * ends. It also hides whether the connection is direct or passes through a TLS tunnel
+ * (daemon/tls/tunnel.ts).
+ */
 import { realpathSync } from 'node:fs';
 import { createConnection, Socket, type OnReadOpts, type SocketConstructorOpts } from 'node:net';
 
@@ -8,13 +13,22 @@ import type { TlsCloseInfo, Tunnel } from '../tls/tunnel.ts';
 import { traceSocket, type SocketTrace } from './socket-trace.ts';
 
 const READ_BYTES = 256 * 2 ** 10;
-/** A peer that has vanished is found out in half a minute, also by a fence that only waits. */
+/**
+ * The idle time before TCP keepalive probes start. A server that has vanished is detected within
+ * half a minute, even on a connection that is only waiting for the server to close it.
+ */
 const KEEP_ALIVE_MS = 10_000;
 
-/** Who is told what a socket has to say. Replaced when the handshake is over. */
+/**
+ * Receives the data and the end of a socket. The listener is replaced when the handshake is over.
+ */
 export interface SocketListener {
+  /** Receives the first `count` bytes of `bytes`. The buffer is reused after the call returns. */
   onData(bytes: Uint8Array, count: number): void;
-  /** Once, the last thing said. `code`: Node's name of the errno; empty: the server closed it. */
+  /**
+   * Called once, as the last notification. `code` is empty if the server closed the connection.
+   * Otherwise it is Node's error code, such as ETIMEDOUT, or the description of a TLS error.
+   */
   onEnd(code: string): void;
 }
 
@@ -22,14 +36,23 @@ const NOOP_LISTENER: SocketListener = { onData: () => undefined, onEnd: () => un
 
 export class RemoteSocket {
   readonly socket: Socket;
-  /** Where it really leads: the same for two names of one host, or of one unix socket. */
+  /**
+   * Returns the server's actual address, which is the same for two names of one host or two paths
+   * to one Unix socket. Returns undefined for a TCP socket that is not connected.
+   */
   readonly peer: () => string | undefined;
-  /** What the kernel shows of it; undefined: it is not connected. */
+  /**
+   * Returns the connection's entry in the kernel's socket tables, or undefined if the socket is not
+   * connected.
+   */
   readonly trace: () => SocketTrace | undefined;
-  /** Behind TLS: how the server's own socket will have ended, which this one cannot tell. */
+  /**
+   * With TLS, resolves with how the connection to the server ended, which the local plaintext
+   * socket does not show. Null without TLS.
+   */
   readonly tlsClose: Promise<TlsCloseInfo> | null;
   private listener: SocketListener = NOOP_LISTENER;
-  /** Undefined while it lives. */
+  /** The code that was reported through `onEnd`, or undefined while the connection is alive. */
   private endCode: string | undefined;
 
   private constructor(
@@ -54,6 +77,10 @@ export class RemoteSocket {
     this.socket.on('close', () => this.end(''));
   }
 
+  /**
+   * Starts connecting to the URI's address. `onConnect` is called on success, and a failure is
+   * reported through the listener's `onEnd`.
+   */
   static connect({ address }: NbdUri, onConnect: () => void): RemoteSocket {
     const target =
       address.kind === 'unix' ? { path: address.path } : { host: address.host, port: address.port };
@@ -74,28 +101,32 @@ export class RemoteSocket {
   }
 
   /**
-   * The plain bytes of a server behind TLS; `fd` is the socket's from now on. `peer` and `trace` are what the server's
-   * own had.
+   * Wraps the plaintext socket of a TLS tunnel and takes ownership of its descriptor. `peer` and
+   * `trace` describe the original socket to the server.
    */
   static fromTlsTunnel(
     { fd, closed: tlsClose }: Tunnel,
     peer: string | undefined,
     trace: SocketTrace | undefined,
   ): RemoteSocket {
-    // Node takes `onread` here as in `connect`; its types have it there only.
+    // Node's Socket constructor accepts `onread`, although the types declare that option only for
+    // `connect`.
     const open = (onread: OnReadOpts): Socket =>
       new Socket({ fd, readable: true, writable: true, onread } as SocketConstructorOpts);
     return new RemoteSocket(open, tlsClose, { peer: () => peer, trace: () => trace });
   }
 
-  /** From now on `user` is told; an end that nobody was there to hear is told again. */
+  /**
+   * Sends all future notifications to `listener`. If the socket has already ended, the end is
+   * reported again, asynchronously.
+   */
   setListener(listener: SocketListener): void {
     this.listener = listener;
     const code = this.endCode;
     if (code !== undefined) setImmediate(() => this.listener.onEnd(code));
   }
 
-  /** Nobody listens any more. */
+  /** Removes the listener and returns the underlying socket, without closing it. */
   detach(): Socket {
     this.listener = NOOP_LISTENER;
     return this.socket;
@@ -105,6 +136,10 @@ export class RemoteSocket {
     this.detach().destroy();
   }
 
+  /**
+   * Reports the end of the connection once. With TLS, the report waits for the tunnel's outcome and
+   * uses that instead of `code`.
+   */
   private end(code: string): void {
     if (this.endCode !== undefined) return;
     if (this.tlsClose === null) this.notifyEnd(code);
@@ -121,7 +156,10 @@ export class RemoteSocket {
   }
 }
 
-/** A unix socket's links and dots are not part of what it is. */
+/**
+ * Resolves symbolic links and `.` and `..` in a path, so that two paths to one Unix socket compare
+ * equal. Returns the path unchanged if it cannot be resolved.
+ */
 export function tryRealpath(path: string): string {
   try {
     return realpathSync(path);
