@@ -41,7 +41,7 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   private readonly buffers: Buffer[] = [];
   private isScheduled = false;
   /**
-   * The count that `link.gather` returned for the write in flight, or 0 if there is no such write.
+   * The number of bytes in the write in flight, or 0 if there is no such write.
    */
   private sending = 0;
 
