@@ -183,7 +183,7 @@ export class Attachments {
         byHand: false,
       };
     });
-    const manual = this.byHand().map((entry) => ({ ...entry, byHand: true }));
+    const manual = this.listManual().map((entry) => ({ ...entry, byHand: true }));
     const all = [...managed, ...manual].sort((a, b) => a.index - b.index);
     return {
       attached: all.map(({ index, ...entry }) => ({
@@ -302,7 +302,7 @@ export class Attachments {
     return [...this.reconnectors.values()].map(({ attached }) => attached);
   }
 
-  private byHand(): readonly ManualAttachment[] {
+  private listManual(): readonly ManualAttachment[] {
     const isKnown = (index: number): boolean =>
       this.reconnectors.has(index) || this.reserved.has(index);
     return findManualAttachments(this.options.sysfs, this.options.server, isKnown);
@@ -313,7 +313,7 @@ export class Attachments {
    * @throws ControlError `exists` if a manual attachment satisfies `predicate`.
    */
   private rejectIfManuallyAttached(predicate: (entry: ManualAttachment) => boolean): void {
-    const entry = this.byHand().find(predicate);
+    const entry = this.listManual().find(predicate);
     if (entry !== undefined) throw new ControlError('exists', formatManualAttachment(entry));
   }
 

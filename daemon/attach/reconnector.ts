@@ -103,9 +103,9 @@ export class Reconnector {
     this.isReconnecting = true;
     const outcome = await this.tryReconnect();
     this.isReconnecting = false;
-    if (outcome === 'over') this.stop();
+    if (outcome === 'stop') this.stop();
     // Another connection may have died during the attempt.
-    else if (outcome === 'again' || this.missingConnections > 0) this.scheduleReconnect();
+    else if (outcome === 'retry' || this.missingConnections > 0) this.scheduleReconnect();
   }
 
   private get missingConnections(): number {
@@ -119,31 +119,31 @@ export class Reconnector {
    * is no longer ours, the export has shrunk, or the daemon is not permitted to reconfigure the
    * device.
    */
-  private async tryReconnect(): Promise<'done' | 'again' | 'over'> {
+  private async tryReconnect(): Promise<'done' | 'retry' | 'stop'> {
     const { attached, options } = this;
     const { index, name, pid } = attached;
     const nbd = nbdPath(index);
     const { log, sysfs, exports } = options;
-    if (sysfs.readPid(index) !== pid) return 'over';
+    if (sysfs.readPid(index) !== pid) return 'stop';
     const { missingConnections } = this;
     if (missingConnections <= 0) return 'done';
     // A device that failed to start may still come up, and the kernel waits `deadSeconds` for it.
     const getExportSize = (): number | undefined =>
       exports.list().find((exported) => exported.name === name)?.sizeBytes;
-    if (getExportSize() === undefined) return 'again';
+    if (getExportSize() === undefined) return 'retry';
     const opened = await this.openConnections(missingConnections);
     try {
       // Read the size again, because the export may have grown while the connections were being
       // opened.
       const sizeBytes = getExportSize();
       if (opened.length < missingConnections || this.isStopped || sizeBytes === undefined)
-        return 'again';
+        return 'retry';
       if (sizeBytes < this.attached.sizeBytes) {
         log.error(
           { device: name, nbd, sizeBytes },
           'cannot reconnect the nbd device, because the export has shrunk',
         );
-        return 'over';
+        return 'stop';
       }
       const { timeoutSeconds, deadSeconds } = attached;
       const sockets = opened.map(({ fd }) => fd);
@@ -153,7 +153,7 @@ export class Reconnector {
           { device: name, nbd, errno: errnoName(errno) },
           'cannot reconnect the nbd device',
         );
-        return errno === ERRNO.EPERM ? 'over' : 'again';
+        return errno === ERRNO.EPERM ? 'stop' : 'retry';
       }
       this.connectedAtMs = performance.now();
       log.info(

@@ -503,7 +503,7 @@ export class NodeConnection implements SessionStream, ByteSink {
    */
   private handOff(
     handoffTarget: HandoffTarget,
-    applyLimits: NegotiatedOptions,
+    options: NegotiatedOptions,
     earlyData: Buffer,
   ): void {
     this.handoffTarget = handoffTarget;
@@ -516,7 +516,7 @@ export class NodeConnection implements SessionStream, ByteSink {
       }
       const unconsumed = this.input.read() as Buffer | null;
       const bytes = unconsumed === null ? earlyData : Buffer.concat([earlyData, unconsumed]);
-      this.handoff = handoffTarget.take(fds, new Uint8Array(bytes), applyLimits, (reason) =>
+      this.handoff = handoffTarget.take(fds, new Uint8Array(bytes), options, (reason) =>
         this.onHandoffClosed(reason),
       );
       if (this.handoff === undefined) {
@@ -690,7 +690,7 @@ export class NodeConnection implements SessionStream, ByteSink {
 /**
  * Returns true if the session has its fair share of requests on a busy export that other
  * connections also use. Further requests from this session would only queue ahead of the requests
- * of the other clients.
+ * of other connections.
  */
 function exceedsFairShare({ requestsInUse, target }: Session): boolean {
   const isShared = target.connections > 1;

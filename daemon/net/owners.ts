@@ -47,10 +47,10 @@ interface Ownership {
   readonly writer: Writer;
   /**
    * The progress of the takeover. Older writers are refused in every state, but `writer` is
-   * admitted only once the state is `settled`. `failure` holds the error that prevented storing the
+   * admitted only once the state is `complete`. `failure` holds the error that prevented storing the
    * new owner.
    */
-  state: 'taking' | 'settled' | { readonly failure: string };
+  state: 'in-progress' | 'complete' | { readonly failure: string };
   /** Resolves when the takeover has succeeded or failed. */
   takeoverDone: Promise<void>;
 }
@@ -111,10 +111,10 @@ export class ExportOwners {
       }
       this.takeOver(name, candidate);
     }
-    const state = this.loadOwnership(name)?.state ?? 'settled';
+    const state = this.loadOwnership(name)?.state ?? 'complete';
     // This also applies to a client with epoch 0. Such a client could write, so if it were
     // admitted, the takeover would wait for it forever.
-    if (state === 'taking' && mayWrite) {
+    if (state === 'in-progress' && mayWrite) {
       return { kind: 'not-yet', reason: 'the previous owner still has requests in flight' };
     }
     if (typeof state === 'object' && mayWrite && candidate.number > 0) {
@@ -135,8 +135,8 @@ export class ExportOwners {
    */
   async claim(name: string, writer: Writer): Promise<WriterDecision> {
     for (;;) {
-      const admission = this.admitWriter(name, writer, true);
-      if (admission.kind !== 'not-yet') return admission;
+      const decision = this.admitWriter(name, writer, true);
+      if (decision.kind !== 'not-yet') return decision;
       await this.loadOwnership(name)?.takeoverDone;
     }
   }
@@ -148,7 +148,7 @@ export class ExportOwners {
   private loadOwnership(name: string): Ownership | undefined {
     const writer = this.byExport.has(name) ? null : (this.store?.read(name) ?? null);
     if (writer !== null) {
-      this.byExport.set(name, { writer, state: 'settled', takeoverDone: Promise.resolve() });
+      this.byExport.set(name, { writer, state: 'complete', takeoverDone: Promise.resolve() });
     }
     return this.byExport.get(name);
   }
@@ -165,7 +165,7 @@ export class ExportOwners {
    */
   private takeOver(name: string, writer: Writer): void {
     const previous = this.loadOwnership(name);
-    const ownership: Ownership = { writer, state: 'taking', takeoverDone: Promise.resolve() };
+    const ownership: Ownership = { writer, state: 'in-progress', takeoverDone: Promise.resolve() };
     this.byExport.set(name, ownership);
     const { host, number } = writer;
     this.log.info(
@@ -195,7 +195,7 @@ export class ExportOwners {
         await sleep(POLL_MS, undefined, { ref: false });
       }
       await this.store?.write(name, writer);
-      ownership.state = 'settled';
+      ownership.state = 'complete';
     } catch (error) {
       ownership.state = { failure: describeError(error) };
       this.log.error(

@@ -197,7 +197,7 @@ export class NbdServer {
    * @throws ControlError `address-in-use` or `io` if the socket cannot be opened.
    */
   async listen(address: ListenAddress): Promise<ListenAddress> {
-    assert(this.closed === undefined, 'a closed server was told to listen');
+    assert(this.closed === undefined, 'listen() was called on a closed server');
     const listener = await listen(address, (socket, peer) => {
       this.accept(socket, socket, peer, identifyClient(socket));
     });

@@ -39,7 +39,7 @@ export const QUIESCE = { POLL_MS: 10, MAX_POLLS: 100 } as const;
  */
 export interface HandoffTarget extends ServedExport {
   /**
-   * Takes over a client with the options that it negotiated (`agreement`). The descriptors are
+   * Takes over a client with the options that it negotiated (`options`). The descriptors are
    * duplicated before this method returns, so the caller must still close its own. `earlyData`
    * holds the bytes that were already received after the handshake. `onClosed` is called once, when
    * the connection has closed.
@@ -49,7 +49,7 @@ export interface HandoffTarget extends ServedExport {
   take(
     fds: ClientFds,
     earlyData: Uint8Array,
-    agreement: NegotiatedOptions,
+    options: NegotiatedOptions,
     onClosed: (reason: string) => void,
   ): HandedOffClient | undefined;
 }

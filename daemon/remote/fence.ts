@@ -47,7 +47,7 @@ export function countUnfenced(keys: readonly string[]): number {
  * How a lost connection ended, when its socket can provide no further information: the server
  * closed it, or the server's side cannot be observed.
  */
-export type ObservedClose = 'closed by the server' | 'out of sight';
+export type ObservedClose = 'closed by the server' | 'unobservable';
 
 /**
  * What remains of a lost connection: either a socket that is no longer written to and must be

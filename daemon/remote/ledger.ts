@@ -160,7 +160,7 @@ class ConnectionLedger {
       const traces = this.orphans.map(({ connection }) => connection.trace);
       const states = isObservable ? readOrphanStates(traces) : [];
       const finished = this.orphans.filter((entry, i) =>
-        entry.pollFenced(states[i] ?? 'out of sight'),
+        entry.pollFenced(states[i] ?? 'unobservable'),
       );
       this.orphans = this.orphans.filter((entry) => !finished.includes(entry));
       this.remove(finished.map(({ connection }) => connection));
@@ -218,11 +218,11 @@ class OrphanedConnection {
    */
   pollFenced(state: OrphanState): boolean {
     const nowMs = performance.now();
-    if (state === 'under way') this.lastSeenMs = nowMs;
+    if (state === 'open') this.lastSeenMs = nowMs;
     this.closedMs = state === 'closed by the server' ? Math.min(this.closedMs, nowMs) : Infinity;
     const isClosed = nowMs - this.closedMs >= FENCE_GRACE_MS;
     const isTimedOut =
-      state === 'out of sight' && nowMs - this.lastSeenMs >= this.connection.timeoutMs;
+      state === 'unobservable' && nowMs - this.lastSeenMs >= this.connection.timeoutMs;
     if (isClosed || isTimedOut) this.markFenced();
     return isClosed || isTimedOut;
   }

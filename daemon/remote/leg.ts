@@ -269,7 +269,7 @@ export interface LinkHandoffTarget {
    * that the thread uses from now on, which the leg must eventually close, or undefined if the
    * connection is already closed.
    */
-  take(slot: number, socket: RemoteSocket, facts: ServerInfo): number | undefined;
+  take(slot: number, socket: RemoteSocket, serverInfo: ServerInfo): number | undefined;
   /** Reports that the slot's lost connection is fenced, so that its requests may be resent. */
   onFenced(slot: number): void;
   /**
@@ -512,8 +512,8 @@ export class RemoteLeg implements BlockDevice {
   handOffTo(handoffTarget: LinkHandoffTarget): void {
     this.handoffTarget = handoffTarget;
     this.dialer.listener = {
-      onConnected: (slot, socket, facts) => {
-        const fd = handoffTarget.take(slot, socket, facts);
+      onConnected: (slot, socket, serverInfo) => {
+        const fd = handoffTarget.take(slot, socket, serverInfo);
         if (fd === undefined) this.dialer.connect(slot);
         else this.workerLinks.set(slot, { fd, tlsClose: socket.tlsClose });
       },
@@ -630,10 +630,10 @@ export class RemoteLeg implements BlockDevice {
     socket.write(bytes);
     const drained = drainUntilClosed(socket);
     let timer: NodeJS.Timeout | undefined;
-    const timeout = new Promise<'late'>((done) => {
-      timer = setTimeout(() => done('late'), CLOSE_TIMEOUT_MS);
+    const timeout = new Promise<'timeout'>((done) => {
+      timer = setTimeout(() => done('timeout'), CLOSE_TIMEOUT_MS);
     });
-    if ((await Promise.race([drained, timeout])) === 'late') {
+    if ((await Promise.race([drained, timeout])) === 'timeout') {
       this.dialer.fence(slot, socket, tlsClose, () => undefined);
     } else this.dialer.unregisterConnection(slot);
     clearTimeout(timer);
@@ -641,14 +641,14 @@ export class RemoteLeg implements BlockDevice {
 
   private createLocalListener(): DialerListener {
     return {
-      onConnected: (slot, socket, facts) => this.attachLocalLink(slot, socket, facts),
+      onConnected: (slot, socket, serverInfo) => this.attachLocalLink(slot, socket, serverInfo),
       onRejected: (reason, isTruncated) => this.device.rejectServer(reason, isTruncated),
     };
   }
 
   /** Gives a new connection to the device in this thread. */
-  private attachLocalLink(slot: number, socket: RemoteSocket, facts: ServerInfo): void {
-    const { isStructured, allocationId = null } = facts;
+  private attachLocalLink(slot: number, socket: RemoteSocket, serverInfo: ServerInfo): void {
+    const { isStructured, allocationId = null } = serverInfo;
     const link = new RemoteLink(slot, this.device, isStructured, allocationId);
     this.localLinks.set(slot, new NodeLink(socket, link));
     this.device.onConnected(link);

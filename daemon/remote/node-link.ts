@@ -40,10 +40,8 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   private stagedTo = 0;
   private readonly buffers: Buffer[] = [];
   private isScheduled = false;
-  /**
-   * The number of bytes in the write in flight, or 0 if there is no such write.
-   */
-  private sending = 0;
+  /** The number of bytes in the write in flight, or 0 if there is no such write. */
+  private sendingBytes = 0;
 
   constructor(socket: RemoteSocket, link: RemoteLink) {
     this.socket = socket;
@@ -62,7 +60,7 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
    * are sent together.
    */
   sendSoon(): void {
-    if (this.isScheduled || this.sending > 0) return;
+    if (this.isScheduled || this.sendingBytes > 0) return;
     this.isScheduled = true;
     process.nextTick(flushNow, this);
   }
@@ -97,10 +95,10 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   /** Writes as many unsent requests as fit into one write, unless a write is already in flight. */
   flush(): void {
     this.isScheduled = false;
-    if (this.sending > 0 || !this.link.hasUnsent) return;
+    if (this.sendingBytes > 0 || !this.link.hasUnsent) return;
     this.stagedFrom = 0;
     this.stagedTo = 0;
-    this.sending = this.link.gather(this);
+    this.sendingBytes = this.link.gather(this);
     this.pushStaged();
     const { socket } = this.socket;
     const last = this.buffers.length - 1;
@@ -113,8 +111,8 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   }
 
   private readonly onSent = (error?: Error | null): void => {
-    const count = this.sending;
-    this.sending = 0;
+    const count = this.sendingBytes;
+    this.sendingBytes = 0;
     // After an error, the socket closes and reports the failure through `onEnd`.
     if (error || this.link.isLost) return;
     this.link.onSent(count);
@@ -142,10 +140,10 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
   abandon(): void {
     const socket = this.socket.detach();
     if (this.link.isClosedByServer) socket.destroy();
-    else if (this.sending === 0) this.remnant = socket;
+    else if (this.sendingBytes === 0) this.remnant = socket;
     else {
       const fd = getSocketFd(socket);
-      this.remnant = fd === undefined ? 'out of sight' : duplicateSocket(fd);
+      this.remnant = fd === undefined ? 'unobservable' : duplicateSocket(fd);
       socket.destroy();
     }
     this.link.onReleased();
@@ -153,7 +151,7 @@ export class NodeLink implements LinkTransport, SegmentSink, SocketListener {
 
   /** True if the connection is alive and has requests or a write in flight. */
   get isBusy(): boolean {
-    return !this.link.isLost && (this.link.inFlight > 0 || this.sending > 0);
+    return !this.link.isLost && (this.link.inFlight > 0 || this.sendingBytes > 0);
   }
 
   /** Detaches the socket and returns it, still open, for use elsewhere. The link must be idle. */
@@ -170,5 +168,5 @@ function flushNow(link: NodeLink): void {
 
 function duplicateSocket(fd: number): ConnectionRemnant {
   const copy = systemCalls().dup(fd);
-  return copy < 0 ? 'out of sight' : new Socket({ fd: copy, allowHalfOpen: true });
+  return copy < 0 ? 'unobservable' : new Socket({ fd: copy, allowHalfOpen: true });
 }

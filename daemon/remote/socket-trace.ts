@@ -4,7 +4,7 @@
  * stores a trace of each connection and passes the traces to this module after a restart.
  *
  * The information comes from the socket tables in /proc/net, which show only the network namespace
- * of the reading process.
+ * in which this process runs.
  */
 import { fstatSync } from 'node:fs';
 
@@ -25,7 +25,7 @@ export interface SocketTrace {
  * The state of a dead process's connection: still open at the server, closed by the server, or not
  * visible in the tables.
  */
-export type OrphanState = 'under way' | 'closed by the server' | 'out of sight';
+export type OrphanState = 'open' | 'closed by the server' | 'unobservable';
 
 /** The state of a TCP socket that both ends have closed. */
 const TCP_TIME_WAIT = '06';
@@ -80,13 +80,13 @@ export function readOrphanStates(traces: readonly SocketTrace[]): readonly Orpha
   const tcpByName = new Map(tcp.map(({ name, state, inode }) => [name, { state, inode }]));
   return traces.map(({ table, name }) => {
     if (table === 'unix') {
-      if (unix.length === 0) return 'out of sight';
-      return openPaths.has(name) ? 'under way' : 'closed by the server';
+      if (unix.length === 0) return 'unobservable';
+      return openPaths.has(name) ? 'open' : 'closed by the server';
     }
     const found = tcpByName.get(name);
     // An orphaned socket has inode 0. After a reset there is no entry, and an entry with an inode
     // belongs to another process.
-    if (found?.inode !== '0') return 'out of sight';
-    return found.state === TCP_TIME_WAIT ? 'closed by the server' : 'under way';
+    if (found?.inode !== '0') return 'unobservable';
+    return found.state === TCP_TIME_WAIT ? 'closed by the server' : 'open';
   });
 }

@@ -70,9 +70,9 @@ export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, Secu
    * caller must still close its own.
    */
   start(fd: number, earlyData: Uint8Array, timeoutMs: number): TlsAttempt {
-    return this.thread.startHandshake(fd, (ends) => ({
+    return this.thread.startHandshake(fd, (fds) => ({
       kind: 'client',
-      ...ends,
+      ...fds,
       earlyData,
       timeoutMs,
     }));
@@ -88,7 +88,7 @@ export class TlsTerminator implements TlsThreadOwner<ToTerminator, TlsPeer, Secu
   }
 
   onSecured(_id: number, fd: number, peer: TlsPeer): SecuredClient {
-    const ends = { readable: true, writable: true, allowHalfOpen: true };
-    return { plain: new Socket({ fd, ...ends }), peer };
+    const duplex = { readable: true, writable: true, allowHalfOpen: true };
+    return { plain: new Socket({ fd, ...duplex }), peer };
   }
 }

@@ -44,7 +44,7 @@ export interface TlsThreadOwner<To, Peer, Secured> {
 interface PendingHandshake<Secured> {
   /** The main thread's end of the plaintext socket pair. */
   readonly plainFd: number;
-  readonly resolve: (onSecured: Secured) => void;
+  readonly resolve: (secured: Secured) => void;
   readonly reject: (error: Error) => void;
 }
 
@@ -56,7 +56,7 @@ export class TlsThread<To, Peer, Secured> {
   private readonly owner: TlsThreadOwner<To, Peer, Secured>;
   private worker: Worker | undefined;
   private readonly pending = new Map<number, PendingHandshake<Secured>>();
-  private readonly closeWaiters = new Map<number, (fate: TlsCloseInfo) => void>();
+  private readonly closeWaiters = new Map<number, (info: TlsCloseInfo) => void>();
   private lastId = 0;
 
   constructor(entry: URL, owner: TlsThreadOwner<To, Peer, Secured>) {

@@ -39,7 +39,7 @@ export class WorkerRemoteLeg {
           const end = isClosedByServer
             ? 'closed by the server'
             : hasNetworkError
-              ? 'out of sight'
+              ? 'unobservable'
               : null;
           if (!this.isClosed) post({ kind: 'leg-fence', id, slot, end });
         },

@@ -60,14 +60,14 @@ describe('what the kernel shows', () => {
     expect(trace).toEqual({ table: 'unix', name: path });
     expect(getSocketState(trace)).toBe('closed by the server');
     client.destroy();
-    await waitForState(trace, 'under way');
+    await waitForState(trace, 'open');
     server.destroy();
     await waitForState(trace, 'closed by the server');
   });
 
   it.each([
     ['its end', (server: Socket) => server.end(), 'closed by the server'],
-    ['a reply, which is reset', (server: Socket) => server.write('late'), 'out of sight'],
+    ['a reply, which is reset', (server: Socket) => server.write('late'), 'unobservable'],
   ])('of TCP: under way until the server sends %s', async (_, action, state) => {
     const server = servers[1];
     if (server?.listening === false) {
@@ -78,9 +78,9 @@ describe('what the kernel shows', () => {
     expect(trace?.table).toBe('tcp');
     if (trace === undefined) return;
     // In use by a process, and not by one that is gone.
-    expect(getSocketState(trace)).toBe('out of sight');
+    expect(getSocketState(trace)).toBe('unobservable');
     client.destroy();
-    await waitForState(trace, 'under way');
+    await waitForState(trace, 'open');
     action(other);
     await waitForState(trace, state);
   });
