@@ -285,9 +285,7 @@ export function validatePlainTcp(
   { tls, 'allow-plain-tcp': isAllowed }: NetworkConfig,
   address: ListenAddress,
 ): string | undefined {
-  if (address.kind === 'unix' || address.host === undefined || isLoopback(address.host)) {
-    return undefined;
-  }
+  if (address.kind !== 'tcp' || isLoopback(address.host)) return undefined;
   if (tls?.mode === 'required' || isAllowed === true) return undefined;
   return (
     `${address.host} is reachable from other hosts, but TLS is not required. Require TLS, or allow ` +

@@ -23,8 +23,6 @@ export interface ListenFd {
    * unit.
    */
   readonly name?: string;
-  /** The local IP address if this is a TCP socket, once that address is known. */
-  readonly host?: string;
 }
 
 /** The port that IANA assigned to NBD. URIs omit this port. */
