@@ -30,6 +30,7 @@ export type AccessRule =
  */
 export function parseAccessRule(text: string): AccessRule | undefined {
   const colon = text.indexOf(':');
+  if (colon < 0) return undefined;
   const [kind, value] = [text.slice(0, colon), text.slice(colon + 1)];
   switch (kind) {
     case 'uid':

@@ -70,6 +70,7 @@ describe('a rule', () => {
     'address:1.2.3',
     'address:1.2.3.4/33',
     'psk:',
+    'psk1',
     'subject:CN',
     'subject:CN=',
     'subject:CN=alice,bob',
