@@ -37,9 +37,14 @@ export function toJournalLine(jsonLine: string): string {
   } & LogFields;
   // The journal adds the time, process and host itself.
   const { time: _time, pid: _pid, hostname: _hostname, device, ...details } = fields;
-  const pairs = Object.entries(details).map(([key, value]) => `${key}: ${String(value)}`);
+  const pairs = Object.entries(details).map(([key, value]) => `${key}: ${formatValue(value)}`);
   const suffix = pairs.length === 0 ? '' : ` (${pairs.join(', ')})`;
   return `<${PRIORITIES[level] ?? 6}>${escapeControlChars(withDevice(device, msg) + suffix)}\n`;
+}
+
+/** Formats a log field as text. An object, such as the subject of a client certificate, becomes JSON. */
+function formatValue(value: LogFields[string]): string {
+  return typeof value === 'object' ? JSON.stringify(value) : String(value);
 }
 
 function withDevice(device: LogFields[string] | undefined, message: string): string {

@@ -66,6 +66,11 @@ it('turns a JSON log line into one readable line with its priority', () => {
   ).toBe('<3>data: cannot re-add the leg (leg: /a\\u000a<2>b, tries: 2)\n');
 });
 
+it('shows the contents of an object field in a journal line', () => {
+  const line = JSON.stringify({ level: 40, subject: { CN: ['eve'] }, msg: 'client refused' });
+  expect(toJournalLine(line)).toBe('<4>client refused (subject: {"CN":["eve"]})\n');
+});
+
 it('makes an entry of an event only, a field a line, whatever a name holds', () => {
   const fields = { event: 'leg-failed', device: 'data', eventNr: 3, leg: '/a\nMESSAGE=forged' };
   expect(formatJournalEntry(4, fields, 'leg failed')).toBe(
