@@ -42,6 +42,9 @@ export interface ReconnectorOptions {
   onChange(): void;
 }
 
+/**
+ * Replaces the dead connections of one attachment, and keeps the size of the nbd device up to date.
+ */
 export class Reconnector {
   attached: AttachedDevice;
   private readonly options: ReconnectorOptions;

@@ -193,6 +193,10 @@ export function getTlsModeName({ config }: NetworkSettings): TlsModeName {
   return config.tls?.mode ?? 'off';
 }
 
+/**
+ * Returns the locations of the server's TLS credentials, in the form that `loadTlsCredentials`
+ * takes.
+ */
 export function getTlsFiles({ config: { tls } }: NetworkSettings): TlsFiles {
   return {
     certificates: tls?.certificates,

@@ -16,6 +16,7 @@ const EXIT_FLUSH_TRIES = 50;
 /** Errors that may be temporary: a full pipe (EAGAIN), and a full disk or exhausted quota. */
 const RETRYABLE_CODES: ReadonlySet<unknown> = new Set(['EAGAIN', 'ENOSPC', 'EDQUOT']);
 
+/** A bounded queue of log lines in front of a non-blocking file descriptor. */
 export class LogSink {
   private readonly fd: number;
   private readonly onLinesDropped: (lines: number) => void;

@@ -62,6 +62,7 @@ export interface DialerOptions {
   readonly log: Log;
 }
 
+/** Connects the slots of one leg, and keeps the ledger entries of their connections up to date. */
 export class Dialer {
   listener: DialerListener;
   /**

@@ -111,7 +111,7 @@ function adjustUnfenced(keys: readonly string[], delta: number): void {
 
 /**
  * Shuts down the sending side of the socket and discards input until the socket closes. Resolves to
- * true if the server closed or reset the connection, after which it takes no more requests from it.
+ * true if the server closed or reset the connection, and so reads no more requests.
  * Resolves to false after any other error, or if the socket was already destroyed, because that
  * says nothing about the server.
  */

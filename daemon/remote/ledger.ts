@@ -213,8 +213,8 @@ class OrphanedConnection {
 
   /**
    * Takes the connection's current state and returns true if the connection is now fenced. That is
-   * the case once the server has had it closed for `FENCE_GRACE_MS`, or once it has been
-   * unobservable for the leg's request timeout.
+   * the case `FENCE_GRACE_MS` after the server closed it, or once it has been unobservable for the
+   * leg's request timeout.
    */
   pollFenced(state: OrphanState): boolean {
     const nowMs = performance.now();

@@ -34,6 +34,10 @@ export interface SocketListener {
 
 const NOOP_LISTENER: SocketListener = { onData: () => undefined, onEnd: () => undefined };
 
+/**
+ * A connection to an NBD server that reports data and the end of the connection to a replaceable
+ * listener.
+ */
 export class RemoteSocket {
   readonly socket: Socket;
   /**
