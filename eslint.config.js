@@ -1,6 +1,7 @@
-// Lint, in four blocks: every file, the tests, the pure core, the hot files.
-// The last two are laws of the layout (core never touches Node; a hot function allocates nothing),
-// so their rules are exported as data and test/repository/eslint-rules.test.ts proves each of them on planted code.
+// The ESLint configuration. Besides the general rules and the rules for tests, it enforces two
+// architectural constraints: core/ must not depend on Node.js, and hot files (the code that runs
+// for every I/O request) must not allocate. The rules for both are exported, so that
+// test/repository/eslint-rules.test.ts can check them against deliberately bad code.
 import { builtinModules } from 'node:module';
 import eslintComments from '@eslint-community/eslint-plugin-eslint-comments';
 import stylistic from '@stylistic/eslint-plugin';
@@ -9,7 +10,7 @@ import jsdoc from 'eslint-plugin-jsdoc';
 import { defineConfig, globalIgnores } from 'eslint/config';
 import tseslint from 'typescript-eslint';
 
-/** Files every request passes through. A path may be listed before the file exists. */
+/** The files on the per-request I/O path, to which the `hotSyntax` rules apply. */
 export const HOT_FILES = [
   'core/block/bio.ts',
   'core/block/split.ts',
@@ -70,17 +71,21 @@ export const HOT_FILES = [
   'daemon/uring/inline-write-gate.ts',
 ];
 
-// A function body that runs per request: any function but a constructor. What a constructor does
-// happens once per record or engine; a closure made there is itself a hot body again.
+// Selects every function except constructors. A constructor may allocate, because it runs only once
+// per pooled object or engine. A closure created in a constructor is still selected.
 const HOT = ':function:not(MethodDefinition[kind="constructor"] > FunctionExpression)';
-// A throw ends the request's normal life: what it allocates is not paid by the hot path.
+// Allocations in a throw statement are allowed, because a normal request never reaches them.
 const NOT_THROWN = ':not(ThrowStatement *)';
-// `new Pool(n, () => new Bio())`: a factory handed to a constructor; the pool decides when it runs.
+// Allows a factory that is passed to a constructor, as in `new Pool(n, () => new Bio())`. The
+// factory runs only when the pool grows.
 const NOT_A_FACTORY = ':not(NewExpression > ArrowFunctionExpression > NewExpression)';
 
 const callOf = (names) => `${HOT} CallExpression[callee.property.name=/^(${names})$/]`;
 
-/** What no hot function may contain, each with the remedy. `calls` are the method names banned. */
+/**
+ * Returns the `no-restricted-syntax` entries for hot files. `calls` is a regular expression for the
+ * banned method names.
+ */
 export const hotSyntax = (calls = 'subarray|slice|map|filter|bind') => [
   { selector: `${HOT} :function`, message: 'Hot file: no nested function; make it a method.' },
   { selector: ':function[async=true]', message: 'Hot file: no async; complete by callback.' },
@@ -111,7 +116,10 @@ export const hotSyntax = (calls = 'subarray|slice|map|filter|bind') => [
   },
 ];
 
-/** The rules of core/: its only ways out are the ports (Clock, Log, BlockDevice, ByteStream). */
+/**
+ * The rules for core/, which may reach the outside world only through its port interfaces (Clock,
+ * Log, BlockDevice, ByteStream).
+ */
 export const coreRules = {
   'no-restricted-imports': [
     'error',
@@ -163,8 +171,8 @@ export default defineConfig(
       'eslint-comments/require-description': 'error',
       '@typescript-eslint/switch-exhaustiveness-check': [
         'error',
-        // A switch over plain numbers (a wire code) needs its default; over a union it needs every case,
-        // and a `default: unreachable(x)` beside them is welcome.
+        // A switch over a plain number, such as a protocol code, needs a default case. A switch
+        // over a union must list every case, and may also have a default.
         { requireDefaultForNonUnion: true, allowDefaultCaseForExhaustiveSwitch: true },
       ],
       '@typescript-eslint/no-floating-promises': 'error',
@@ -177,31 +185,32 @@ export default defineConfig(
       'max-lines-per-function': ['error', { max: 70, skipBlankLines: true, skipComments: true }],
       eqeqeq: 'error',
 
-      // Relaxations of strictTypeChecked, each with its reason.
-      // A number in a message is what a number in a message is for.
+      // The remaining entries relax strictTypeChecked.
+      //
+      // Numbers and booleans convert to sensible text in messages.
       '@typescript-eslint/restrict-template-expressions': [
         'error',
         { allowNumber: true, allowBoolean: true },
       ],
-      // `() => this.close()` says what it does; braces around it add nothing.
+      // `() => this.close()` is clear without braces.
       '@typescript-eslint/no-confusing-void-expression': ['error', { ignoreArrowShorthand: true }],
-      // It calls the assertions we want (constants related to each other, a caller's promise checked
-      // again inside) "always true". They are on in production exactly because types can be wrong.
+      // This rule reports assertions as always true if the types already imply them. Those
+      // assertions are deliberate, because types can be wrong at run time.
       '@typescript-eslint/no-unnecessary-condition': 'off',
-      // tsc reports unused names already (noUnusedLocals, noUnusedParameters); one voice is enough.
+      // tsc already reports unused names (noUnusedLocals, noUnusedParameters).
       '@typescript-eslint/no-unused-vars': 'off',
-      // An interface may promise a Promise that one implementation has at once.
+      // An interface may require a Promise even if one implementation has nothing to await.
       '@typescript-eslint/require-await': 'off',
-      // A target or a port may have nothing to do in a method: an empty class method is an answer.
+      // An implementation of a target or port interface may have nothing to do in some methods.
       '@typescript-eslint/no-empty-function': 'off',
     },
   },
   {
-    // describe() and a conformance suite are one function by construction.
+    // A describe() block or a conformance suite is necessarily one long function.
     files: ['**/*.test.ts', 'test/conformance/**/*.ts'],
     rules: {
       'max-lines-per-function': 'off',
-      // expect(device.submit) names a method, it does not call it.
+      // `expect(device.submit)` refers to a method without calling it.
       '@typescript-eslint/unbound-method': 'off',
     },
   },
@@ -247,12 +256,14 @@ export default defineConfig(
     files: HOT_FILES,
     rules: {
       'no-restricted-syntax': ['error', ...hotSyntax()],
-      // noUncheckedIndexedAccess asks for it on every typed-array read; elsewhere it stays an error.
+      // With noUncheckedIndexedAccess, every typed-array read needs `!` or a run-time check. Only
+      // hot files may use `!`.
       '@typescript-eslint/no-non-null-assertion': 'off',
     },
   },
   {
-    // A table calls target.map(bio): the kernel's verb, not Array's.
+    // These files call `target.map(bio)`, which is the device-mapper operation and not
+    // Array.prototype.map.
     files: ['core/dm/table.ts', 'core/dm/mapped-device.ts', 'core/dm/remap.ts'],
     rules: { 'no-restricted-syntax': ['error', ...hotSyntax('subarray|slice|filter|bind')] },
   },

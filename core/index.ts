@@ -1,17 +1,18 @@
 /**
- * `dmiod/core`: the kernel's dm-io as a library that knows no Node. What each name promises stands
- * beside its definition; the rules R1..R28 are in core/dm-io/README.md; examples/ shows all of it at
- * work on real files.
+ * The public entry point `dmiod/core`: the kernel's dm-io as a library with no dependency on
+ * Node.js. dm-io sends one buffer to up to 64 regions (sector ranges on block devices) and reports
+ * one error bit per region. core/dm-io/README.md lists the rules, and examples/ uses the library on
+ * real files.
  *
- * A user brings two things. A `Loop`, on which everything ends:
+ * A user supplies two things. The first is a `Loop`, the queue that delivers all completions:
  *
  *     const loop = new Loop({ wake: () => setImmediate(() => loop.run()), block: () => false });
  *
- * and devices: `MemoryDevice`, or anything that fills `BlockDevice`: examples/file-device.js does it for
- * files, those of a thread that blocks included.
+ * The second is the devices: `MemoryDevice`, or any other implementation of `BlockDevice`.
+ * examples/file-device.js implements a file-backed device that also supports synchronous calls.
  */
 
-// The services of the specification, by the kernel's names.
+// The classic interface of the kernel's dm-io.txt, with one function per memory type.
 export {
   dmIoAsync,
   dmIoAsyncBvec,
@@ -27,7 +28,7 @@ export { DmIoServices, MAX_PAGES, READ, REQUESTS_PER_PAGE, WRITE } from './dm-io
 export type { DmIoRoutine, Rw } from './dm-io/services.ts';
 export type { DmIoSyncResult } from './dm-io/wait.ts';
 
-// The new-style request, with clients.
+// The interface of current kernels: `dm_io()`, with explicit requests and clients.
 export { dmIo, DmIoCall as DmIoRequest } from './dm-io/io.ts';
 export type { DmIoReturn } from './dm-io/io.ts';
 export { DmIoClient } from './dm-io/client.ts';
@@ -38,7 +39,7 @@ export { inParts, IoRegion, MAX_REGIONS } from './dm-io/region.ts';
 export type { IoRegionSpec } from './dm-io/region.ts';
 export { DmIoArgumentError, DmIoWaitError } from './dm-io/errors.ts';
 
-// What a device is, for those who write one.
+// Types and helpers for implementing a block device.
 export { Bio, BioVec } from './block/bio.ts';
 export type { BioOwner } from './block/bio.ts';
 export { bioError } from './block/device.ts';
@@ -51,7 +52,7 @@ export { MemoryDevice } from './block/memory-device.ts';
 export { hasData, isWriteOp, opName, REQ_FLAG, REQ_OP } from './block/op.ts';
 export type { ReqOp } from './block/op.ts';
 
-// Numbers and units.
+// Errors, error bits and units.
 export { AssertionError } from './base/assert.ts';
 export { ERRNO, errnoName } from './base/errno.ts';
 export { ErrorBits } from './base/error-bits.ts';

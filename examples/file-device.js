@@ -1,16 +1,26 @@
-// How a user of dmiod/core brings files: a loop on Node's event loop, and a BlockDevice on node:fs. It
-// works in Node's thread pool, many bios at once; but what a synchronous service sends (flagged SYNC) it
-// does at once in the calling thread, since that is blocked until it ends.
+// Shows how to use dmiod/core with files. The library needs a completion loop and objects that
+// implement `BlockDevice`. This module builds the loop on the Node.js event loop and the device on
+// node:fs.
+//
+// A bio (one I/O request) normally runs in the Node.js thread pool, concurrently with other bios. A
+// bio with the SYNC flag runs immediately on the calling thread, because that thread is blocked and
+// cannot run callbacks.
 import * as fs from 'node:fs';
 import { bioError, DEFAULT_LIMITS, ERRNO, Loop, MAX_SECTORS, REQ_FLAG, REQ_OP } from 'dmiod/core';
 
-/** A loop that runs soon after something has ended. Nothing can end while the thread is blocked. */
+/**
+ * Creates a loop that delivers completions through setImmediate. `block` returns false, because
+ * thread-pool I/O cannot complete while the main thread is blocked.
+ */
 export function makeLoop() {
   const loop = new Loop({ wake: () => setImmediate(() => loop.run()), block: () => false });
   return loop;
 }
 
-/** Bytes; a character device (/dev/null, /dev/full) has no end. */
+/**
+ * Returns the size of a file or block device in bytes. A character device, such as /dev/null, has
+ * an infinite size.
+ */
 function sizeOf(stat) {
   if (stat.isCharacterDevice()) return Infinity;
   if (!stat.isBlockDevice()) return stat.size;
@@ -21,11 +31,12 @@ function sizeOf(stat) {
   return 512 * Number(fs.readFileSync(`/sys/dev/block/${major}:${minor}/size`, 'ascii'));
 }
 
+/** Converts a Node.js error, whose errno is negative, to a positive errno. Returns 0 for null. */
 const errnoOf = (error) => (error === null ? 0 : -error.errno || ERRNO.EIO);
 
 /**
- * The pieces of a READ or WRITE and their places in the file: [page, offset, length, position]. What a
- * WRITE has behind `end`, inside the last sector of a file of odd length, is left out.
+ * Yields [page, offset, length, file position] for each memory segment of a READ or WRITE. A WRITE
+ * is truncated at byte `end`, so that a file whose size is not a multiple of 512 does not grow.
  */
 function* piecesOf({ op, sector, sectors, vecs }, end) {
   let position = sector * 512;
@@ -39,8 +50,11 @@ function* piecesOf({ op, sector, sectors, vecs }, end) {
   }
 }
 
+/** A `BlockDevice` backed by a file, a block device or a character device. */
 export class FileDevice {
-  /** `growTo`: bytes to which a new or empty file may grow. Any other keeps its size. */
+  /**
+   * Opens `path`. A new or empty file may grow to `growTo` bytes. Any other file keeps its size.
+   */
   constructor(loop, path, flags, growTo = 0) {
     this.loop = loop;
     this.name = path;
@@ -49,12 +63,13 @@ export class FileDevice {
     const isNew = this.stat.isFile() && this.stat.size === 0;
     this.bytes = isNew ? growTo : sizeOf(this.stat);
     this.sectors = Math.min(Math.ceil(this.bytes / 512), MAX_SECTORS);
-    // Without DISCARD and WRITE_ZEROES: dm-io answers both with EOPNOTSUPP (R19).
+    // DISCARD and WRITE_ZEROES are not implemented. With limits of 0, dm-io fails them with
+    // EOPNOTSUPP.
     const none = { maxDiscardSectors: 0, maxWriteZeroesSectors: 0, discardZeroes: false };
     this.limits = { ...DEFAULT_LIMITS, ...none, readOnly: flags === 'r' };
   }
 
-  /** Somebody's thread waits for a bio with SYNC (R12): nothing else could end it meanwhile. */
+  /** Validates and starts a bio. */
   submit(bio) {
     const error = bioError(this, bio);
     if (error !== 0) this.end(bio, error);
@@ -62,12 +77,18 @@ export class FileDevice {
     else this.next(bio, piecesOf(bio, this.bytes));
   }
 
-  /** The one rule of ending: from the loop, never from inside submit. */
+  /**
+   * Completes a bio through the loop, because a device must never complete a bio inside `submit`.
+   */
   end(bio, error) {
     bio.error = error;
     this.loop.defer(bio);
   }
 
+  /**
+   * Transfers the next segment. After the last segment, syncs the file if necessary and completes
+   * the bio.
+   */
   next(bio, pieces) {
     const { value, done } = pieces.next();
     if (!done) this.move(bio, pieces, ...value);
@@ -75,7 +96,7 @@ export class FileDevice {
     else fs.fsync(this.fd, (error) => this.end(bio, errnoOf(error)));
   }
 
-  /** One piece, in however many steps the kernel takes it. */
+  /** Transfers one segment asynchronously, and continues after a short read or write. */
   move(bio, pieces, page, offset, length, position) {
     const step = bio.op === REQ_OP.READ ? fs.read : fs.write;
     step(this.fd, page, offset, length, position, (error, count) => {
@@ -84,13 +105,13 @@ export class FileDevice {
       else if (count > 0) {
         this.move(bio, pieces, page, offset + count, length - count, position + count);
       } else if (bio.op === REQ_OP.READ) {
-        page.fill(0, offset, offset + length); // Behind the end of a file of odd length.
+        page.fill(0, offset, offset + length); // Past the end of the file, read zeros.
         this.next(bio, pieces);
       } else this.end(bio, ERRNO.EIO);
     });
   }
 
-  /** The same on the calling thread. */
+  /** Performs the whole bio synchronously on the calling thread. */
   performNow(bio) {
     const step = bio.op === REQ_OP.READ ? fs.readSync : fs.writeSync;
     try {
@@ -110,6 +131,9 @@ export class FileDevice {
     }
   }
 
+  /**
+   * Returns true for a FLUSH or a FUA write, except on a character device, which cannot be synced.
+   */
   wantsFsync(bio) {
     const durable = bio.op === REQ_OP.FLUSH || (bio.flags & REQ_FLAG.FUA) !== 0;
     return durable && !this.stat.isCharacterDevice();
@@ -120,7 +144,10 @@ export class FileDevice {
   }
 }
 
-/** Stands for a file that cannot be opened: every bio to it fails with that errno. */
+/**
+ * A placeholder for a file that could not be opened. Every bio fails with the errno of the failed
+ * open.
+ */
 export class BrokenDevice {
   constructor(loop, path, error) {
     Object.assign(this, { loop, name: path, sectors: MAX_SECTORS, limits: DEFAULT_LIMITS });
@@ -135,7 +162,10 @@ export class BrokenDevice {
   close() {}
 }
 
-/** `mode`: 'r', or 'r+' for a file that is made when it is missing. Fails bio by bio, never here. */
+/**
+ * Opens a file as a device. `mode` is 'r', or 'r+' to allow writes and create a missing file. If
+ * the open fails, returns a `BrokenDevice` instead of throwing.
+ */
 export function openFile(loop, path, mode, growTo = 0) {
   try {
     const flags = mode === 'r' ? 'r' : fs.constants.O_RDWR | fs.constants.O_CREAT;

@@ -1,16 +1,21 @@
-// Copies a file to several destinations at once: one read, one write to all of them, a bit for each.
+// Copies a file to several destinations with the asynchronous dm-io API. Each chunk is read once
+// and then written to all destinations in a single request. That request has one region (a sector
+// range on a device) and one error bit per destination.
 //
-//   node examples/mirrored-copy.js SRC DST1 DST2 [DST3...]
+//     node examples/mirrored-copy.js SRC DST1 DST2 [DST3...]
 //
-// A destination that is missing or empty is made; an image or a device keeps its size, and what lies
-// behind SRC's end stays. One that fails is left behind, the others go on; the end says which and where.
-// Exit status: 0 every copy is whole and durable; 1 some are not; 2 usage, or SRC cannot be read.
+// A missing or empty destination grows to the size of SRC. An existing image or device keeps its
+// size and any data beyond the end of SRC. If one destination fails, the copy continues on the
+// others, and the failure and its offset are reported at the end.
+//
+// The exit status is 0 if every copy is complete and durable, 1 if a destination failed, and 2 for
+// a usage error or an unreadable SRC.
 import { dmIo, dmIoAsyncVm, DmIoClient, dmIoGet, dmIoPut, DmIoRequest } from 'dmiod/core';
 import { errnoName, READ, REQ_OP, WRITE } from 'dmiod/core';
 import { makeLoop, openFile } from './file-device.js';
 
-const CHUNK = 256; // Sectors: 128 KiB, and so exactly the place of a failure is known.
-const LANES = 4; // Chunks under way at once: what one page of reserve carries (R21).
+const CHUNK = 256; // In sectors (128 KiB). Failures are located to within one chunk.
+const LANES = 4; // Chunks in flight. One page of the dm-io reserve allows four requests.
 const [src, ...names] = process.argv.slice(2);
 if (names.length < 1 || names.length > 64) stop('usage: mirrored-copy.js SRC DST1 DST2 [DST3...]');
 
@@ -18,12 +23,16 @@ const loop = makeLoop();
 const source = openFile(loop, src, 'r');
 if (source.errno) stop(`${src}: ${errnoName(source.errno)}`);
 const targets = names.map((name) => openFile(loop, name, 'r+', source.bytes));
-const failures = new Map(); // Number of a destination -> the first byte that failed, and the errno.
+const failures = new Map(); // Maps a destination's index to its first failed byte and the errno.
 let next = 0;
 let lanes = LANES;
 dmIoGet(1, loop);
 for (let i = 0; i < LANES; i += 1) copyNext({ data: new Uint8Array(CHUNK * 512) });
 
+/**
+ * Starts reading the next chunk into this lane's buffer. The last lane to finish flushes the
+ * destinations.
+ */
 function copyNext(chunk) {
   chunk.sector = next;
   chunk.count = Math.min(CHUNK, source.sectors - next);
@@ -38,11 +47,15 @@ function chunkRead(errorBits, chunk) {
   dmIoAsyncVm(regionsOf(chunk), WRITE, chunk.data, chunkWritten, chunk);
 }
 
-/** A destination that has failed stays in the list, empty (R5): so bit i is always names[i]. */
+/**
+ * Returns one region per destination. A failed destination gets an empty region, which dm-io skips,
+ * so that error bit i always refers to names[i].
+ */
 function regionsOf({ sector, count }) {
   return targets.map((device, i) => ({ device, sector, count: failures.has(i) ? 0 : count }));
 }
 
+/** Records the destinations that failed, and reuses the buffer for the next chunk. */
 function chunkWritten(errorBits, chunk, { regions }) {
   for (let i = 0; i < targets.length; i += 1) {
     if (!errorBits.test(i)) continue;
@@ -61,6 +74,9 @@ function flushDurabilityChecker() {
   dmIo(flush, regionsOf({ sector: 0, count: 0 }));
 }
 
+/**
+ * Prints each destination that failed during the copy or the final flush, and sets the exit status.
+ */
 function report({ regions }) {
   for (const [i, name] of names.entries()) {
     const { byte = source.bytes, errno = regions[i].error } = failures.get(i) ?? {};

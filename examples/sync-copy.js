@@ -1,10 +1,13 @@
-// The synchronous services: the calling thread blocks until every region of a call has ended.
+// Copies a file to several destinations with the synchronous dm-io API. Each call blocks until all
+// of its regions (sector ranges on devices) have completed.
 //
-//   node examples/sync-copy.js SRC DST1 [DST2...]
+//     node examples/sync-copy.js SRC DST1 [DST2...]
 //
-// A chunk is sixteen bio vectors of a page each. Every destination gets all of it; then it is read back
-// in parts, each vector from the next destination that is well, into one memory (R22), and compared.
-// Exit status: 0 every copy is whole and durable; 1 some are not; 2 usage, or SRC cannot be read.
+// A chunk consists of 16 bio vectors of one page each. Each chunk is written to all destinations in
+// one call, and then read back and compared with the source.
+//
+// The exit status is 0 if every copy is complete and durable, 1 if a destination failed, and 2 for
+// a usage error or an unreadable SRC.
 import { BioVec, dmIo, DmIoClient, dmIoGet, dmIoPut, DmIoRequest, dmIoSyncBvec } from 'dmiod/core';
 import { errnoName, inParts, PAGE_SIZE, READ, REQ_OP, WRITE } from 'dmiod/core';
 import { makeLoop, openFile } from './file-device.js';
@@ -38,7 +41,10 @@ if (dmIo(flush, everything) !== 0) {
 dmIoPut(1);
 process.exitCode = targets.length === names.length ? 0 : 1;
 
-/** Takes out the destinations whose region failed; `errnos[i]` belongs to targets[i] (R25). */
+/**
+ * Reports and removes the destinations that failed at `sector`. `errnos[i]` is the result for
+ * targets[i].
+ */
 function dropFailed(errnos, sector) {
   targets = targets.filter(({ name }, i) => {
     if (errnos[i] === 0) return true;
@@ -47,6 +53,11 @@ function dropFailed(errnos, sector) {
   });
 }
 
+/**
+ * Reads a chunk back, taking each page from the next destination in turn, and removes any
+ * destination whose data differs. `inParts` gives each page a separate position in the `found`
+ * buffer. The data of a character device is not checked.
+ */
 function compare(start, count) {
   const alive = targets;
   const parts = [];
@@ -55,7 +66,7 @@ function compare(start, count) {
     parts.push({ device, sector: start + done, count: Math.min(PAGE_SECTORS, count - done) });
   }
   for (const [n, part] of inParts(parts).entries()) {
-    const { ret } = dmIoSyncBvec([part], READ, found); // A READ takes one region (R1).
+    const { ret } = dmIoSyncBvec([part], READ, found); // A READ allows only one region.
     const bytes = part.count * 512;
     const differs = Buffer.compare(sent[n].page.slice(0, bytes), found[n].page.slice(0, bytes));
     const isEndless = part.device.stat.isCharacterDevice();

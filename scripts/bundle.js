@@ -1,5 +1,7 @@
-// The programs as they are run: dist/bin, a few files instead of three hundred modules, so that a start takes half
-// the time. What is in dist/core, dist/daemon and dist/cli is the same code, for tests and for `dmiod/core`.
+// Bundles the compiled code into the executables in dist/bin and the Cockpit page in dist/cockpit.
+// Loading a few bundles instead of about three hundred modules halves the startup time. The
+// unbundled code in dist/core, dist/daemon and dist/cli remains in use for tests and for the
+// `dmiod/core` library. Nothing is rebuilt if dist/bin is up to date.
 import { build } from 'esbuild';
 import { chmodSync, copyFileSync, readFileSync, readdirSync, rmSync } from 'node:fs';
 import { statSync, symlinkSync, writeFileSync } from 'node:fs';
@@ -8,7 +10,10 @@ import { join } from 'node:path';
 const dist = join(import.meta.dirname, '../dist');
 const bin = join(dist, 'bin');
 
-/** Programs by their names; threads by their modules' names, as `new URL('./NAME.js', import.meta.url)` finds them. */
+/**
+ * Maps each bundle name to its entry point. A worker thread's bundle keeps the name of its module,
+ * so that `new URL('./NAME.js', import.meta.url)` still finds it.
+ */
 const ENTRIES = {
   dmiod: 'daemon/main.js',
   dmio: 'cli/main.js',
@@ -23,9 +28,10 @@ const FOR_NODE = {
   format: 'esm',
   platform: 'node',
   target: 'node20.19',
-  // Loaded by `require` where they are needed: machine code, and what only a terminal is shown.
+  // These are loaded on demand with `require`: koffi has native code, and pino-pretty is needed
+  // only on a terminal.
   external: ['koffi', 'pino-pretty'],
-  // For packages that are CommonJS.
+  // Bundled CommonJS packages need `require`, which ES modules do not define.
   banner: {
     js: "import{createRequire as requireFrom}from'node:module';const require=requireFrom(import.meta.url);",
   },
@@ -44,27 +50,31 @@ if (changed > newestOf(['bin'])) {
   await bundlePage();
   for (const program of ['dmiod', 'dmio']) {
     chmodSync(join(bin, `${program}.js`), 0o755);
-    // `./dmio`: what a reader of README.md types here.
+    // Create ./dmio and ./dmiod in the project root, as used in README.md.
     const link = join(dist, '..', program);
     rmSync(link, { force: true });
     symlinkSync(`dist/bin/${program}.js`, link);
   }
 }
 
-/** A thread of the data plane, by itself: of a chunk that it shared it would load all, zod too, before it starts. */
+/**
+ * Bundles the data plane (I/O) worker thread separately. With shared chunks, the thread would load
+ * unneeded code, including zod, before it could start.
+ */
 async function bundlePlane() {
   await build({
     ...FOR_NODE,
     entryPoints: ['daemon/worker/plane-main.js'],
     outdir: bin,
-    // esbuild makes a `var` of each `const`. Only inside a function does V8 see that it never changes, and fold it.
+    // esbuild turns each top-level `const` into a `var`. V8 can treat such a variable as a constant
+    // only inside a function, so wrap the bundle in one.
     format: 'iife',
     define: { 'import.meta.url': 'importMetaUrl' },
     banner: { js: `${FOR_NODE.banner.js}const importMetaUrl=import.meta.url;` },
   });
 }
 
-/** The page in Cockpit, in a folder as Cockpit wants it. */
+/** Builds the web page in the directory layout of a Cockpit package. */
 async function bundlePage() {
   const source = join(dist, '../cli/page');
   const cockpit = join(dist, 'cockpit');
@@ -89,7 +99,10 @@ async function bundlePage() {
   }
 }
 
-/** When the last of the files below these folders was written; 0 if there is none. */
+/**
+ * Returns the latest modification time, in milliseconds, of any file in these subdirectories of
+ * dist/, or 0 if there are no files.
+ */
 function newestOf(folders) {
   let newest = 0;
   for (const folder of folders) {
@@ -100,6 +113,7 @@ function newestOf(folders) {
   return newest;
 }
 
+/** Lists all files in a directory tree. A missing directory counts as empty. */
 function filesBelow(folder) {
   try {
     const entries = readdirSync(folder, { recursive: true, withFileTypes: true });

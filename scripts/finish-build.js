@@ -1,5 +1,5 @@
-// What `tsc -b` does not do: remove from dist/ what was compiled from a source that is gone (a deleted test would
-// otherwise run for ever).
+// Removes files from dist/ whose source file no longer exists, because `tsc -b` leaves them in
+// place. Without this step, a deleted test would keep running from its compiled copy.
 import { existsSync, readdirSync, rmSync } from 'node:fs';
 import { join, relative } from 'node:path';
 
@@ -8,7 +8,7 @@ const dist = join(root, 'dist');
 
 for (const entry of existsSync(dist) ? readdirSync(dist, { recursive: true }) : []) {
   const emitted = /^(.*)\.(?:d\.ts|js|js\.map)$/.exec(entry);
-  if (/^(bin|cockpit)\//.test(entry)) continue; // bundle.js
+  if (/^(bin|cockpit)\//.test(entry)) continue; // bundle.js manages these directories.
   const isThere = ['ts', 'tsx'].some((kind) => existsSync(join(root, `${emitted?.[1]}.${kind}`)));
   if (emitted !== null && !isThere) {
     const path = join(dist, entry);

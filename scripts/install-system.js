@@ -1,4 +1,6 @@
-// npm run install:system (as root): below /usr/local, units in /etc/systemd/system. Nothing is started.
+// Implements `npm run install:system`, which installs dmiod under /usr/local and the systemd units
+// in /etc/systemd/system. The script does not start any service. Run it as root, or set DESTDIR to
+// install into another directory.
 import { execFileSync } from 'node:child_process';
 import { existsSync } from 'node:fs';
 import { stage } from './system/stage.js';

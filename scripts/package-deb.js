@@ -1,4 +1,5 @@
-// npm run package:deb: dmiod_VERSION_ARCH.deb in var/, with node inside (Debian 12's own is 18).
+// Implements `npm run package:deb`, which builds var/dmiod_VERSION_ARCH.deb. The package includes a
+// Node.js binary, because version 18 in Debian 12 is too old.
 import { execFileSync } from 'node:child_process';
 import {
   chmodSync,
@@ -63,6 +64,7 @@ Description: ${description.split(':')[0]}
 `;
 }
 
+/** Returns the total size in bytes of the regular files in a directory tree. */
 function sizeOf(folder) {
   let bytes = 0;
   for (const entry of readdirSync(folder, { recursive: true, withFileTypes: true })) {

@@ -1,5 +1,6 @@
-// npm run uninstall:system (as root): takes back what install:system made. Configuration and state
-// stay, unless --purge; the legs stay in any case.
+// Implements `npm run uninstall:system`, which removes what `npm run install:system` installed. Run
+// it as root, or set DESTDIR. The configuration and state files are kept unless --purge is given.
+// The legs (the files and disks that hold mirror data) are never removed.
 import { execFileSync, spawnSync } from 'node:child_process';
 import { existsSync, readdirSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -14,7 +15,9 @@ if (root === '/' && process.getuid?.() !== 0) {
 }
 const at = layout('/usr/local');
 const isLive = root === '/' && existsSync('/run/systemd/system');
-// A package's daemon, below /usr, is not ours to stop. Where both are ours goes before it, until now.
+// The Debian package may be installed as well. Stop the daemon only if the /usr/local installation
+// exists, because the daemon otherwise belongs to the package. If both exist, the units in
+// /etc/systemd/system take precedence, so the running daemon is the one in /usr/local.
 const isInstalled = existsSync(join(root, at.units, 'dmiod.service'));
 const hasPackage = ['usr/lib', 'lib'].some((lib) =>
   existsSync(join(root, lib, 'systemd/system/dmiod.service')),
@@ -38,7 +41,7 @@ const files = [
   at.doc,
   at.share,
   at.cockpit,
-  // A package has its agent in the same place.
+  // The Debian package installs the Pacemaker resource agent at the same path.
   ...(hasPackage ? [] : [at.agents]),
 ];
 for (const file of files) {
@@ -48,7 +51,7 @@ for (const file of files) {
 if (process.argv.includes('--purge')) forget();
 if (isLive) {
   execFileSync('systemctl', ['daemon-reload']);
-  // The attach units had nothing to detach any more, and say so by failing.
+  // The attach units failed on stop, because their devices were already detached.
   if (isInstalled) execFileSync('systemctl', ['reset-failed', 'dmiod*']);
   if (isInstalled && hasPackage) {
     const enable = ['enable', '--now', ...services, ...attachments];
@@ -57,7 +60,10 @@ if (isLive) {
   }
 }
 
-/** Configuration and records, and of /var/lib/dmiod no more than that. */
+/**
+ * Removes the configuration and the daemon's state files, unless the Debian package uses them.
+ * Other files in /var/lib/dmiod are kept.
+ */
 function forget() {
   if (hasPackage) {
     console.log('kept the configuration and device records, because the Debian package uses them');
@@ -69,11 +75,15 @@ function forget() {
   console.log('removed the configuration and device records');
 }
 
-/** What is in use is not taken away from its users: nothing is uninstalled then. */
+/**
+ * Detaches every /dev/nbdN that dmiod serves. If a device stays attached, for example because it is
+ * mounted, exits before anything is uninstalled.
+ */
 function detachAll() {
   const dmio = join(root, at.bin, 'dmio');
   const asked = spawnSync(dmio, ['--json', 'attached'], { encoding: 'utf8' });
-  // 3: no daemon.
+  // The command fails (with status 3) if no daemon is running. The left-attached script covers that
+  // case.
   const attached = asked.status === 0 ? JSON.parse(asked.stdout).attached : [];
   for (const { device } of attached) {
     if (spawnSync(dmio, ['detach', device], { stdio: 'inherit' }).status !== 0) refuse(device);
@@ -91,7 +101,10 @@ function refuse(device) {
   process.exit(1);
 }
 
-/** Instances of dmiod-attach@.service, and dmiod-monitor.service, that are started at boot. */
+/**
+ * Returns the instances of dmiod-attach@.service, and dmiod-monitor.service, that are enabled at
+ * boot.
+ */
 function enabledAttachments() {
   const wants = readdirSync(join(root, at.units)).filter((name) => name.endsWith('.wants'));
   return wants

@@ -1,11 +1,16 @@
-/** A broken promise inside the program: never an input error, never an I/O error. */
+// Assertions for internal invariants, comparable to the kernel's BUG_ON.
+
+/**
+ * Reports a violated invariant, which is a bug in the program. Invalid input and I/O errors never
+ * use this class.
+ */
 export class AssertionError extends Error {
   override readonly name = 'AssertionError';
 }
 
 /**
- * States what must hold. Stays on in production. The text is constant, so that a check that holds
- * costs a comparison and nothing else; a value that helps belongs in a second check after the first.
+ * Throws an AssertionError if `condition` is false. Assertions stay enabled in production, so pass
+ * a constant `message`: a computed one would be built on every call, even when the condition holds.
  */
 export function assert(condition: boolean, message: string): asserts condition {
   if (!condition) throw new AssertionError(message);

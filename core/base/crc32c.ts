@@ -1,8 +1,17 @@
-/** CRC-32C (Castagnoli, reflected 0x82f63b78): the checksum of everything the mirror keeps on a leg. */
+/*
+ * CRC-32C (Castagnoli), which protects a mirror's on-disk metadata. The implementation uses the
+ * slicing-by-8 algorithm, which processes eight bytes per step. Data blocks use the faster hash in
+ * nh.ts.
+ */
+
+/** The Castagnoli polynomial in reflected bit order. */
 const POLYNOMIAL = 0x82f63b78;
 const SLICES = 8;
 
-/** TABLES[k * 256 + b]: what byte b does to the sum with k bytes behind it. */
+/**
+ * Eight lookup tables. `TABLES[k * 256 + b]` is the CRC contribution of byte b when k more bytes
+ * follow.
+ */
 const TABLES = makeTables();
 
 function makeTables(): Uint32Array {
@@ -19,9 +28,12 @@ function makeTables(): Uint32Array {
   return tables;
 }
 
-/** The sum of bytes[start .. end); `seed`: the sum of what came before, to go on from there. */
+/**
+ * Returns the CRC of the bytes in [start, end) as an unsigned 32-bit number. To continue an earlier
+ * computation, pass its result as `seed`.
+ */
 export function crc32c(bytes: Uint8Array, start = 0, end = bytes.length, seed = 0): number {
-  /* eslint-disable @typescript-eslint/no-non-null-assertion -- indices below 2048, and within bytes */
+  /* eslint-disable @typescript-eslint/no-non-null-assertion -- all indices are within TABLES and `bytes` */
   const t = TABLES;
   let crc = ~seed;
   let at = start;

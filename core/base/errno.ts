@@ -1,6 +1,11 @@
+/*
+ * Error numbers for the I/O path, which reports errors as positive numbers instead of throwing
+ * exceptions.
+ */
+
 /**
- * Error numbers of the data path. There an error is a number and 0 is success; nothing throws.
- * The numbers are Linux's (asm-generic/errno*.h), so that an engine may hand them on as they come.
+ * The errno values in use, with 0 for success. They match Linux (asm-generic/errno*.h), so that an
+ * I/O engine can pass on the kernel's errors without translation.
  */
 export const ERRNO = {
   OK: 0,
@@ -40,7 +45,10 @@ const NAMES: ReadonlyMap<number, string> = new Map(
   Object.entries(ERRNO).map(([name, number]) => [number, name]),
 );
 
-/** `5` -> `EIO`; a number the table lacks -> `errno 77`. For people; never on the hot path. */
+/**
+ * Returns the symbolic name of an errno, such as `EIO` for 5, or `errno 77` for an unlisted number.
+ * This is for messages, not for the hot path.
+ */
 export function errnoName(errno: number): string {
   return NAMES.get(errno) ?? `errno ${String(errno)}`;
 }

@@ -1,11 +1,20 @@
+/*
+ * The result of a dm-io request. A request addresses up to 64 regions (sector ranges on devices),
+ * and bit i is set if I/O to region i failed.
+ */
+
 import { assert } from './assert.ts';
 
-/** Regions of one write: as many as an unsigned long has bits (dm-io rule 4). */
+/**
+ * The maximum number of regions in one request. As in the kernel, this is the width of an `unsigned
+ * long`.
+ */
 export const MAX_REGIONS = 64;
 
 /**
- * A set of region numbers 0..63, as the kernel's `unsigned long error_bits`. Two u32 words, because
- * a JavaScript shift wraps at 32 and a bigint costs an allocation.
+ * A 64-bit mask of failed regions, like the kernel's `unsigned long error_bits`. The mask is stored
+ * as two 32-bit words, because JavaScript's bit operators work on 32 bits and a bigint would need
+ * an allocation.
  */
 export class ErrorBits {
   private low = 0;
@@ -37,20 +46,21 @@ export class ErrorBits {
     this.high = other.high;
   }
 
-  /** How many bits are set. */
+  /** Returns the number of failed regions. */
   count(): number {
     return popcount(this.low) + popcount(this.high);
   }
 
-  /** The kernel's unsigned long. Allocates; for callers off the hot path. */
+  /** Returns the mask as one integer. This allocates, so avoid it on the hot path. */
   toBigInt(): bigint {
     return (BigInt(this.high) << 32n) | BigInt(this.low);
   }
 }
 
-/** How many bits of a 32 bit word are set. */
+/** Returns the number of bits that are set in a 32-bit word. */
 export function popcount(word: number): number {
-  // Sums of 1, 2, 4 bits side by side; the product adds up the four bytes.
+  // Count the bits in parallel in groups of 2, 4 and 8. The multiplication then adds the four byte
+  // counts into the top byte.
   const pairs = word - ((word >>> 1) & 0x55555555);
   const fours = (pairs & 0x33333333) + ((pairs >>> 2) & 0x33333333);
   return Math.imul((fours + (fours >>> 4)) & 0x0f0f0f0f, 0x01010101) >>> 24;

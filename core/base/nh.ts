@@ -1,9 +1,19 @@
-/** The sum of a block of data: NH of RFC 4418, six times as fast as a CRC-32. In words: core/mirror/format.md. */
+/*
+ * The checksum of a 4 KiB data block. It is based on NH, the hash function inside UMAC (RFC 4418),
+ * which runs about six times as fast as CRC-32 here. core/mirror/format.md specifies the algorithm,
+ * and nh.wat implements it with WebAssembly SIMD instructions.
+ *
+ * WebAssembly code can read only its own linear memory. `allocateHashableMemory` therefore places
+ * payload buffers inside such a memory, so that their blocks can be hashed in place. A block in any
+ * other buffer is first copied to a scratch area.
+ */
 
-/** What is summed: 4 KiB. */
+/** The size of a checksummed block. */
 export const NH_BYTES = 4096;
 
-/** nh.wat, compiled. After a change test/unit/core/nh.test.ts prints it anew. */
+/**
+ * The compiled form of nh.wat. If nh.wat changes, test/unit/core/nh.test.ts prints the new value.
+ */
 export const NH_WASM_HEX =
   '0061736d0100000001070160027f7f017f020d01016d066d656d6f7279020001030201000707010373756d00000a' +
   'c70101c40103017f047b017e03402000fd0004002002fd000400fdae0121032000fd0004102002fd000410fdae01' +
@@ -12,7 +22,10 @@ export const NH_WASM_HEX =
   '010f0b20072001ad4295f8a9fa97b7de9b9e7f7e7c210720072007422088854293fbe7b286d7bff4567e21072007' +
   '422088a721004102200020004102491b0b';
 
-/** The little of WebAssembly that is used here: TypeScript has it among the types of browsers only. */
+/**
+ * The parts of the WebAssembly API used here. TypeScript declares them only in its browser
+ * libraries.
+ */
 declare const WebAssembly: {
   Memory: new (limits: { initial: number; maximum: number }) => { readonly buffer: ArrayBuffer };
   Module: new (code: Uint8Array) => object;
@@ -23,27 +36,37 @@ declare const WebAssembly: {
 };
 
 const WASM_PAGE_BYTES = 65536;
-/** In the memory of a summer: its keys, room for a block that lies elsewhere, and the memory it was made for. */
+/**
+ * A hasher's memory holds the 4 KiB key at offset 0, a scratch block at SCRATCH_OFFSET, and the
+ * caller's buffer at DATA_OFFSET.
+ */
 const SCRATCH_OFFSET = NH_BYTES;
 const DATA_OFFSET = WASM_PAGE_BYTES;
 
 type HashFunction = (at: number, block: number) => number;
 
+/** One instance of the WebAssembly module, with a view of the instance's whole memory. */
 interface Hasher {
   readonly sum: HashFunction;
   readonly memory: Uint8Array;
 }
 
-/** By what it was made for. */
+/** Maps the buffer of each WebAssembly memory to its hasher. */
 const hashers = new WeakMap<ArrayBufferLike, Hasher>();
 let module: object | null = null;
 let fallbackHasher: Hasher | null = null;
 
-/** Zeroed memory that begins at a page. Blocks in it are summed where they lie; others are copied first. */
+/**
+ * Returns a zeroed, page-aligned buffer whose blocks `computeBlockChecksum` can hash without
+ * copying.
+ */
 export function allocateHashableMemory(lengthBytes: number): Uint8Array {
   return createHasher(lengthBytes).memory.subarray(DATA_OFFSET, DATA_OFFSET + lengthBytes);
 }
 
+/**
+ * Creates a hasher whose memory has space for a buffer of `lengthBytes`, and initializes the key.
+ */
 function createHasher(lengthBytes: number): Hasher {
   const pages = Math.ceil((DATA_OFFSET + lengthBytes) / WASM_PAGE_BYTES);
   const memory = new WebAssembly.Memory({ initial: pages, maximum: pages });
@@ -59,7 +82,10 @@ function createHasher(lengthBytes: number): Hasher {
   return hasher;
 }
 
-/** As good as drawn by lot: what MurmurHash3 ends with, of 1, 2, 3... */
+/**
+ * Returns word `i` of the fixed pseudorandom key, which is the MurmurHash3 finalizer applied to i +
+ * 1.
+ */
 function deriveKey(i: number): number {
   let key = i + 1;
   key = Math.imul(key ^ (key >>> 16), 0x85ebca6b);
@@ -67,15 +93,24 @@ function deriveKey(i: number): number {
   return key ^ (key >>> 16);
 }
 
-/** The page that was asked for last: nearly always that of all payload. */
+/**
+ * The most recently hashed buffer. Caching one lookup is enough, because nearly all payloads are in
+ * the same buffer.
+ */
 let cachedBuffer: Uint8Array | null = null;
 let hasher: Hasher | null = null;
-/** Where it begins in the memory of `summer`; -1: it lies elsewhere. */
+/**
+ * The offset of `cachedBuffer` in the memory of `hasher`, or -1 if the buffer is outside that
+ * memory.
+ */
 let cachedBufferOffset = -1;
 
 /**
- * Of the 4096 bytes that begin `at` in `bytes`, as block number `block` (modulo 2^32). Each number gives another sum:
- * what went astray is seen. 1: all are zero, in any block. 0 never. Two contents have the same sum once in 2^32.
+ * Returns the 32-bit checksum of the 4096 bytes at offset `at` of `bytes`. The block number (modulo
+ * 2^32) is mixed in, so that data written to the wrong place fails verification.
+ *
+ * An all-zero block has the checksum 1 for every block number, and the result is never 0. Two
+ * different blocks have the same checksum with a probability of about 2^-32.
  */
 export function computeBlockChecksum(bytes: Uint8Array, at: number, block: number): number {
   if (bytes !== cachedBuffer || hasher === null) hasher = selectHasher(bytes);
@@ -84,6 +119,10 @@ export function computeBlockChecksum(bytes: Uint8Array, at: number, block: numbe
   return hasher.sum(SCRATCH_OFFSET, block) >>> 0;
 }
 
+/**
+ * Returns the hasher whose memory contains `bytes`, or else the shared fallback hasher, and updates
+ * the cached lookup.
+ */
 function selectHasher(bytes: Uint8Array): Hasher {
   const own = hashers.get(bytes.buffer);
   cachedBuffer = bytes;

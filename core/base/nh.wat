@@ -1,15 +1,19 @@
-;; The sum of a block of 4096 bytes: NH of RFC 4418 (UMAC), then mixed with the block's number. nh.ts has it compiled.
-;; Memory: 1024 keys of 32 bits from 0 on, laid there by nh.ts; then room for one block; then whatever else.
+;; Computes the 32-bit checksum of a 4096-byte data block. The block is hashed with NH (RFC 4418, UMAC), and the
+;; 64-bit hash is then mixed with the block number. core/mirror/format.md specifies the algorithm, and nh.ts
+;; contains the compiled form of this module.
+;;
+;; nh.ts stores the key, 1024 words of 32 bits, at address 0 of the imported memory. The function takes the
+;; address of the block ($at) and the block number ($block).
 (module
   (import "m" "memory" (memory 1))
   (func (export "sum") (param $at i32) (param $block i32) (result i32)
     (local $key i32) (local $x v128) (local $y v128) (local $low v128) (local $high v128) (local $sum i64)
     (loop $next
-      ;; x = data + key, y = the next 16 bytes + theirs: four words each.
+      ;; Take 32 bytes of data and add the matching key words. $x holds the first four sums, $y the other four.
       (local.set $x (i32x4.add (v128.load (local.get $at)) (v128.load (local.get $key))))
       (local.set $y
         (i32x4.add (v128.load offset=16 (local.get $at)) (v128.load offset=16 (local.get $key))))
-      ;; Their products have 64 bits.
+      ;; Multiply $x by $y word by word, and accumulate the four 64-bit products.
       (local.set $low
         (i64x2.add (local.get $low) (i64x2.extmul_low_i32x4_u (local.get $x) (local.get $y))))
       (local.set $high
@@ -20,9 +24,9 @@
     (local.set $low (i64x2.add (local.get $low) (local.get $high)))
     (local.set $sum
       (i64.add (i64x2.extract_lane 0 (local.get $low)) (i64x2.extract_lane 1 (local.get $low))))
-    ;; What comes out for 4096 zeros.
+    ;; This constant is the hash of an all-zero block, whose checksum is 1 for every block number.
     (if (i64.eq (local.get $sum) (i64.const 0x73750ac83bb80d81)) (then (return (i32.const 1))))
-    ;; Each number gives the same bytes another sum.
+    ;; Mix in the block number, so that data at the wrong location fails verification. Then reduce to 32 bits.
     (local.set $sum
       (i64.add
         (local.get $sum)
@@ -32,5 +36,5 @@
         (i64.xor (local.get $sum) (i64.shr_u (local.get $sum) (i64.const 32)))
         (i64.const 0xd6e8feb86659fd93)))
     (local.set $at (i32.wrap_i64 (i64.shr_u (local.get $sum) (i64.const 32))))
-    ;; 0 and 1 mean something else.
+    ;; The values 0 and 1 are reserved, so replace them with 2.
     (select (i32.const 2) (local.get $at) (i32.lt_u (local.get $at) (i32.const 2)))))

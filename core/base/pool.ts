@@ -1,8 +1,13 @@
+/*
+ * An object pool, comparable to the kernel's mempool, which keeps allocation out of the I/O path.
+ */
+
 import { assert } from './assert.ts';
 
 /**
- * Records made once and used again. `reserve` of them exist from the start; up to `limit` are made
- * when demand asks for them and kept for good, so a pool that has seen its peak allocates no more.
+ * A pool of reusable objects. The constructor creates `reserve` objects, and the pool grows on
+ * demand to `limit`. The pool never shrinks, so it stops allocating once it has reached its peak
+ * size.
  */
 export class Pool<T> {
   private readonly free: T[] = [];
@@ -21,16 +26,20 @@ export class Pool<T> {
     }
   }
 
-  /** Records handed out and not yet returned. */
+  /** The number of objects that have been taken and not yet returned. */
   get inUse(): number {
     return this.createdCount - this.free.length;
   }
 
+  /** True if no object is free and the pool may not grow, so that `get` would return undefined. */
   get isEmpty(): boolean {
     return this.free.length === 0 && this.createdCount >= this.limit;
   }
 
-  /** A record, or undefined when all `limit` are in use. Its fields are as the last user left them. */
+  /**
+   * Takes an object, or returns undefined if `limit` objects are in use. The object is not reset:
+   * its fields keep their previous values.
+   */
   get(): T | undefined {
     const item = this.free.pop();
     if (item !== undefined) return item;
@@ -39,12 +48,16 @@ export class Pool<T> {
     return this.factory();
   }
 
-  /** A record in use will never come back: another may be made in its place. */
+  /**
+   * Records that an object in use will never be returned, which allows the pool to create a
+   * replacement.
+   */
   discard(): void {
     assert(this.free.length < this.createdCount, 'pool: forgot an object that was not allocated');
     this.createdCount -= 1;
   }
 
+  /** Returns an object that was obtained from `get`. */
   put(item: T): void {
     assert(this.free.length < this.createdCount, 'pool: more objects released than allocated');
     this.free.push(item);

@@ -1,12 +1,16 @@
-/**
- * What the world must give the core, beside BlockDevice and the byte streams. Nothing here returns
- * a promise: a daemon fills these with Node, the simulator with its own clock.
+/*
+ * Interfaces ("ports") through which core/ obtains time, memory and logging, because core/ must not
+ * depend on Node.js. The daemon implements them with Node.js, and the simulator with a virtual
+ * clock. The other ports, for block devices and byte streams, are defined next to their users.
  */
 
-/** Time in milliseconds from any fixed start; never goes back. */
+/** A monotonic clock that counts milliseconds from an arbitrary origin. */
 export interface Clock {
   nowMs(): number;
-  /** Calls `fire` once, `delayMs` from now or later, never from inside `after`. */
+  /**
+   * Calls `fire` once, after at least `delayMs`. The call is never synchronous, even for a delay of
+   * 0.
+   */
   after(delayMs: number, fire: () => void): Timer;
 }
 
@@ -15,13 +19,14 @@ export interface Timer {
 }
 
 /**
- * Zeroed memory for what goes between devices. Where a transfer begins 1 to 31 bytes further into its page
- * than its source does, some processors copy fifteen times slower (core/mirror/resync), and O_DIRECT
- * wants its blocks' alignment: a daemon gives memory that begins at a page. `new Uint8Array` begins 16 bytes behind.
+ * Allocates a zeroed buffer for device I/O. The daemon's implementation returns page-aligned
+ * memory, whereas `new Uint8Array` starts 16 bytes into a page. Alignment matters for two reasons:
+ * O_DIRECT requires it, and some CPUs copy fifteen times more slowly if the destination's offset in
+ * its page is 1 to 31 bytes greater than the source's.
  */
 export type AllocateBytes = (lengthBytes: number) => Uint8Array;
 
-/** Lines for people and journals; control path only. */
+/** A structured logger. Use it only on the control path, not for each request. */
 export interface Log {
   info(fields: LogFields, message: string): void;
   warn(fields: LogFields, message: string): void;

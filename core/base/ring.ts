@@ -1,13 +1,16 @@
+// The FIFO queue used throughout the I/O path, comparable to the kernel's kfifo.
+
 import { assert } from './assert.ts';
 import { isPowerOfTwo } from './units.ts';
 
 /**
- * A first-in first-out queue over an array whose length is a power of two. It doubles when full,
- * so a queue that has seen its peak allocates no more.
+ * A ring buffer whose capacity is a power of two. The buffer doubles when full and never shrinks,
+ * so it stops allocating once it has reached its peak size. `head` and `tail` are running counters,
+ * and item n is stored at index `n & mask`.
  *
- *      head            tail
- *       v               v
- *   [ . a b c d e f g h . . . . ]     tail - head = items held; slot of n = n & mask
+ *          head            tail
+ *           v               v
+ *       [ . a b c d e f g h . . . . ]     length = tail - head
  */
 export class Ring<T> {
   private items: (T | undefined)[];
@@ -31,11 +34,12 @@ export class Ring<T> {
     this.tail += 1;
   }
 
-  /** The oldest item, left in place. */
+  /** Returns the oldest item without removing it, or undefined if the queue is empty. */
   peek(): T | undefined {
     return this.head === this.tail ? undefined : this.items[this.head & this.mask];
   }
 
+  /** Removes and returns the oldest item, or returns undefined if the queue is empty. */
   shift(): T | undefined {
     if (this.head === this.tail) return undefined;
     const slot = this.head & this.mask;
@@ -49,7 +53,7 @@ export class Ring<T> {
     return item;
   }
 
-  /** Puts all it holds behind what `other` holds. */
+  /** Moves all items to the end of `other`, preserving their order. */
   moveTo(other: Ring<T>): void {
     for (let item = this.shift(); item !== undefined; item = this.shift()) other.push(item);
   }

@@ -1,32 +1,34 @@
-/**
- * The only place where sectors become bytes and sizes become numbers.
- * A sector is 512 bytes everywhere, whatever a device's logical block size.
- */
+// Converts between sectors and bytes, and parses and formats sizes.
+
+/** A sector is always 512 bytes, regardless of a device's logical block size. */
 export const SECTOR_SIZE = 512;
 export const PAGE_SIZE = 4096;
 
-/** Offsets and lengths in bytes are exact doubles: none may pass 2^53 - 1. */
+/**
+ * The largest byte offset or length, 2^53 - 1. A JavaScript number cannot represent all larger
+ * integers exactly.
+ */
 export const MAX_BYTES = Number.MAX_SAFE_INTEGER;
 export const MAX_SECTORS = Math.floor(MAX_BYTES / SECTOR_SIZE);
 
-/** Exact: sectors are at most 2^44, so the product stays below 2^53. */
+/** Converts to bytes. The result is exact for any value up to MAX_SECTORS (2^44 - 1). */
 export function sectorsToBytes(sectors: number): number {
   return sectors * SECTOR_SIZE;
 }
 
-/** Whole sectors inside `bytes`, rounded down. */
+/** Converts bytes to sectors, rounding down. */
 export function sectorsFloor(bytes: number): number {
   return Math.floor(bytes / SECTOR_SIZE);
 }
 
-/** Sectors that cover `bytes`, rounded up. */
+/** Converts bytes to sectors, rounding up. */
 export function sectorsCeil(bytes: number): number {
   return Math.ceil(bytes / SECTOR_SIZE);
 }
 
 export function isPowerOfTwo(value: number): boolean {
   if (!Number.isInteger(value) || value < 1) return false;
-  // log2 alone rounds: it takes 2^53 - 1 for a power of two.
+  // Compare with the exact power, because log2 rounds: log2(2^53 - 1) is exactly 53.
   return 2 ** Math.round(Math.log2(value)) === value;
 }
 
@@ -46,22 +48,27 @@ const UNIT_BYTES: Readonly<Record<string, number>> = {
   pib: 2 ** 50,
 };
 
-/** What `parseSize` accepts, for error messages. */
+/** Describes the syntax that `parseSize` accepts, for error messages. */
 export const SIZE_FORMAT = 'a size such as 4096, 64KiB, 64K, 1GiB, 1G or 8s (sectors)';
 
-/** `64KiB`, `64K`, `1.25G`, `4096`, `8s` -> bytes; undefined when the text is no size or passes 2^53 - 1. */
+/**
+ * Parses a size such as `4096`, `64K`, `64KiB`, `1.25G` or `8s` (sectors), and returns the number
+ * of bytes. Units are binary and case-insensitive. Returns undefined if the text is invalid or the
+ * size exceeds 2^53 - 1.
+ */
 export function parseSize(text: string): number | undefined {
   const match = /^(\d+(?:\.\d+)?)\s*([a-z]*)$/i.exec(text.trim());
   if (match === null) return undefined;
   const unit = UNIT_BYTES[(match[2] ?? '').toLowerCase()];
   if (unit === undefined) return undefined;
   const exact = Number(match[1]) * unit;
-  // 1.1G is no whole number of anything.
+  // A size such as 1.1G is not a whole number of bytes, so round it down to whole pages. With a
+  // unit smaller than a page, such a size is rejected instead.
   const bytes = Number.isInteger(exact) || unit < PAGE_SIZE ? exact : exact - (exact % PAGE_SIZE);
   return Number.isSafeInteger(bytes) ? bytes : undefined;
 }
 
-/** 1610612736 -> `1.50 GiB`. For people: it is rounded. */
+/** Formats a size for display, with rounding. For example, 1610612736 becomes `1.50 GiB`. */
 export function formatBytes(bytes: number): string {
   const names = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
   let value = bytes;

@@ -1,9 +1,15 @@
-/**
- * UTF-8 to and from bytes. ECMAScript alone has no TextDecoder, but its URI functions are an exact
- * UTF-8 codec: they refuse overlong forms, surrogates and cut sequences. Slow: not for the data path.
+/*
+ * UTF-8 encoding and decoding for strings in the NBD protocol.
+ *
+ * core/ uses only standard ECMAScript, which has no TextDecoder or TextEncoder. The URI functions
+ * serve as a strict codec instead: they reject overlong encodings, surrogates and truncated
+ * sequences. They are too slow for the I/O path.
  */
 
-/** Undefined when the bytes are not UTF-8, or hold a NUL (proto.md "Conventions": MUST NOT). */
+/**
+ * Decodes the bytes in [start, end). Returns undefined if they are not valid UTF-8 or contain a
+ * NUL, which the NBD specification forbids in strings (proto.md, "Conventions").
+ */
 export function decodeUtf8(bytes: Uint8Array, start: number, end: number): string | undefined {
   let escaped = '';
   for (let at = start; at < end; at += 1) {
@@ -18,7 +24,10 @@ export function decodeUtf8(bytes: Uint8Array, start: number, end: number): strin
   }
 }
 
-/** Undefined when the text has half a surrogate pair, which UTF-8 cannot say. */
+/**
+ * Encodes `text`. Returns undefined if the text contains an unpaired surrogate, which UTF-8 cannot
+ * represent.
+ */
 export function encodeUtf8(text: string): Uint8Array | undefined {
   let escaped: string;
   try {

@@ -1,15 +1,48 @@
+/*
+ * The allocator for request payloads. Each data plane (an I/O thread that serves NBD clients) has
+ * one arena: a single byte array that a buddy allocator divides. Allocation creates no JavaScript
+ * objects, because the free lists are stored in typed arrays.
+ *
+ * TERMS
+ *
+ * - A chunk is a block of the buddy allocator. A chunk of order n has 2^n bytes, at least 4 KiB,
+ *   and is aligned to its size.
+ * - A slot is an allocated chunk, identified by its byte offset in `Arena.bytes`.
+ * - A quarantined slot belongs to a timed-out request. The device may still access the memory, so
+ *   the slot is released only when that I/O completes, which may never happen.
+ * - A spare slot is a fixed-size buffer outside the buddy allocator's range.
+ *
+ * WAITING
+ *
+ * A request that finds no memory joins a FIFO queue. Later requests may not overtake the queue, so
+ * small requests cannot starve a large one. The queue cannot deadlock, provided that callers never
+ * wait while holding a slot: every slot holder can then complete, and an empty arena satisfies any
+ * valid size. There are three exceptions to FIFO order:
+ *
+ * 1. If quarantined slots make a waiter's size impossible to allocate, the waiter keeps its
+ *    position but does not block the waiters behind it.
+ * 2. A request that needs to replace its quarantined slot has priority, because the request may
+ *    hold a lock for which other slot holders are waiting.
+ * 3. Stalled clients can hold memory indefinitely, so there is one spare slot per connection. A
+ *    connection that holds no memory can therefore always serve a small request, or a large request
+ *    in parts.
+ *
+ * The operating system backs a page only when the page is first written. The free lists are LIFO,
+ * so a light workload touches few pages.
+ */
+
 import { assert } from '../base/assert.ts';
 import { isPowerOfTwo, PAGE_SIZE } from '../base/units.ts';
 import type { Completion, Loop } from './loop.ts';
 import { QuarantinedSlots } from './quarantine.ts';
 
-/** Who waits for a slot. */
+/** The object that is notified when a queued allocation succeeds. */
 export interface SlotWaiter {
-  /** `wait.slot` is the waiter's now. Called from the loop. */
+  /** Called from the loop. The waiter now owns `wait.slot`. */
   onSlotGranted(wait: SlotRequest): void;
 }
 
-/** "No slot": what `allocate` answers when there is none now. */
+/** The value that the allocation methods return when no slot is available. */
 export const NO_SLOT = -1;
 
 const NO_OWNER: SlotWaiter = {
@@ -18,13 +51,16 @@ const NO_OWNER: SlotWaiter = {
   },
 };
 
-/** A place in the queue for memory, inside the record of who waits. */
+/**
+ * An entry in the arena's wait queue. Callers embed one in each request object, so that waiting
+ * allocates nothing.
+ */
 export class SlotRequest implements Completion {
   owner: SlotWaiter = NO_OWNER;
   lengthBytes = 0;
   slot = NO_SLOT;
   queued = false;
-  /** In place of a slot that was set aside: others may wait for a lock that its owner holds. */
+  /** True if the request replaces a quarantined slot and may therefore overtake the queue. */
   hasPriority = false;
   previous: SlotRequest | null = null;
   next: SlotRequest | null = null;
@@ -34,55 +70,49 @@ export class SlotRequest implements Completion {
   }
 }
 
-/** A spare slot: as much as Linux reads ahead. */
+/** The size of a spare slot, which equals the default readahead size of Linux. */
 export const SPARE_SLOT_BYTES = 128 * 1024;
 
-const MIN_ORDER = 12; // 4 KiB: a page, what O_DIRECT is content with
-const FREE_FLAG = 0x80; // in `orders`: the chunk is free
+const MIN_ORDER = 12; // 4 KiB, which satisfies the alignment that O_DIRECT requires.
+const FREE_FLAG = 0x80; // Marks a free chunk in `orders`.
 const ORDER_MASK = 0x7f;
 const NONE = -1;
 
 /**
- * All payload memory of a data plane: one byte array cut by a buddy allocator. A slot is a byte
- * offset into `bytes`, aligned to its own length, a power of two from 4 KiB up to the whole arena.
- * Nothing is allocated per request: free chunks are chained through typed arrays.
- *
- * The array is as long as it says from the start, but an operating system gives a page only when it
- * is first written; chunks are reused last-in first-out, so few pages are ever touched by few clients.
- *
- * Who finds no slot waits in line. The line is strict: while anyone waits, nobody is served out of
- * turn, so a large slot is not starved by small ones. No deadlock: a waiter holds no slot (its owner
- * must see to that), so those that hold one can always end, and an empty arena serves any length
- * it ever accepted. But memory set aside may never come back: who waits for a slot that there cannot be
- * without it keeps his place, and nobody waits behind him. And who lost his slot that way is served
- * before his turn, as soon as there is one: he is at work, and those who hold memory may wait for him.
- *
- * Those who hold memory may also be clients that stand still. So there are spare slots behind the arena, one
- * for each connection: who holds nothing never waits for a short one, and longer requests can go in parts.
+ * A buddy allocator with a wait queue. The comment at the top of this file describes the design.
  */
 export class Arena {
   readonly bytes: Uint8Array;
-  /** The longest slot there can be; asking for more is refused for ever. */
+  /** The size of the buddy allocator's range, and therefore the largest valid allocation. */
   readonly maxSlotBytes: number;
-  /** Bytes in slots handed out. */
+  /** The total size of all allocated slots, excluding spare slots. */
   usedBytes = 0;
-  /** Waits in line. */
+  /** The number of requests in the wait queue. */
   waiters = 0;
-  /** Spare slots handed out since somebody set this to 0: as many would have waited. */
+  /**
+   * The number of spare slots allocated since a caller last reset this counter. A nonzero value
+   * indicates memory pressure.
+   */
   spareAllocations = 0;
   private priorityWaiters = 0;
   /**
-   * All is free, but the slot at 0 is not joined yet. One client with one request at a time would else have the whole
-   * arena cut down to its slot, and joined again, for each of them.
+   * True if the arena is empty but the slot at offset 0 has not been coalesced yet. Without this
+   * cache, a workload at queue depth 1 would split and coalesce the whole arena for every request.
    */
   private isFirstSlotCached = false;
 
   private readonly quarantined = new QuarantinedSlots();
   private readonly loop: Loop;
   private readonly maxOrder: number;
-  /** Per page that begins a chunk: its order, and whether it is free; 0 elsewhere. */
+  /**
+   * Indexed by page number. The first page of a chunk holds the chunk's order, plus FREE_FLAG if
+   * the chunk is free. Other pages hold 0.
+   */
   private readonly orders: Uint8Array;
-  /** Free chunks of one order are a list of page numbers. */
+  /**
+   * The head of the free list for each order. `nextFree` and `previousFree` link the lists by page
+   * number.
+   */
   private readonly firstFree: Int32Array;
   private readonly nextFree: Int32Array;
   private readonly previousFree: Int32Array;
@@ -92,8 +122,9 @@ export class Arena {
   private lastWait: SlotRequest | null = null;
 
   /**
-   * Cuts the first `length` of `bytes`: a power of two, from a page to 1 GiB. Page-aligned memory
-   * makes page-aligned slots. Behind it lie `spares` times SPARE_BYTES.
+   * Manages the first `length` bytes of `bytes`. `length` must be a power of two from 4 KiB to 1
+   * GiB. `spareCount` spare slots follow that range. Slots are page-aligned if `bytes` is
+   * page-aligned.
    */
   constructor(bytes: Uint8Array, loop: Loop, length = bytes.length, spareCount = 0) {
     assert(isPowerOfTwo(length), 'arena: its length is not a power of two');
@@ -117,7 +148,7 @@ export class Arena {
     this.addToFreeList(0, this.maxOrder);
   }
 
-  /** The real length of a slot: what was asked for, rounded up to a power of two. */
+  /** Returns the actual size of an allocated slot, which may exceed the size that was requested. */
   slotBytes(slot: number): number {
     if (this.isSpare(slot)) return SPARE_SLOT_BYTES;
     const order = this.orders[slot / PAGE_SIZE]!;
@@ -126,7 +157,10 @@ export class Arena {
     return 1 << order;
   }
 
-  /** A slot of at least `lengthBytes`, or NO_SLOT: none is free, or others wait already. */
+  /**
+   * Returns a slot of at least `lengthBytes`, or NO_SLOT if no chunk is free or earlier requests
+   * are waiting.
+   */
   allocate(lengthBytes: number): number {
     assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
     return this.hasEligibleWaiter() ? NO_SLOT : this.allocateChunk(lengthBytes);
@@ -136,12 +170,15 @@ export class Arena {
     return slot >= this.maxSlotBytes;
   }
 
-  /** There is a spare slot of that length. */
+  /** Returns true if a spare slot is free and can hold `lengthBytes`. */
   hasSpareSlot(lengthBytes: number): boolean {
     return lengthBytes <= SPARE_SLOT_BYTES && this.spareCount > 0;
   }
 
-  /** For who found no slot and holds none, whoever waits. */
+  /**
+   * Returns a spare slot, or NO_SLOT, regardless of the wait queue. Use this only after a normal
+   * allocation failed, and only for a connection that holds no slot.
+   */
   allocateSpare(lengthBytes: number): number {
     if (!this.hasSpareSlot(lengthBytes)) return NO_SLOT;
     this.spareCount -= 1;
@@ -149,23 +186,32 @@ export class Arena {
     return this.freeSpares[this.spareCount]!;
   }
 
-  /** The same in place of a slot that was set aside: whoever waits. */
+  /**
+   * Allocates like `allocate`, but ahead of the wait queue. Use this only to replace a quarantined
+   * slot.
+   */
   allocatePriority(lengthBytes: number): number {
     return this.allocateChunk(lengthBytes);
   }
 
-  /** The slot comes back when who was given up on has ended, by `release`; until then nobody waits for it. */
+  /**
+   * Quarantines an allocated slot, so that the queue stops counting on that memory. The caller must
+   * still call `release` when the timed-out I/O completes.
+   */
   quarantine(slot: number): void {
     if (!this.isSpare(slot)) this.quarantined.add(slot, this.slotBytes(slot));
     this.grantWaiters();
   }
 
-  /** Bytes in slots that were set aside. */
+  /** The total size of the quarantined slots, excluding spare slots. */
   get quarantinedBytes(): number {
     return this.quarantined.bytes;
   }
 
-  /** Gets in line behind those who wait. `owner.onSlotGranted` will be called, from the loop. */
+  /**
+   * Appends a request to the wait queue. The loop calls `wait.owner.onSlotGranted` once a slot has
+   * been allocated.
+   */
   wait(wait: SlotRequest, lengthBytes: number): void {
     assert(!wait.queued && wait.slot === NO_SLOT, 'arena: this wait is in use');
     assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
@@ -181,15 +227,22 @@ export class Arena {
     this.grantWaiters();
   }
 
-  /** Leaves the line. False: too late, `onSlotGranted` will still be called. */
+  /**
+   * Removes a request from the wait queue. Returns false if the request is not queued. If a slot
+   * was already granted, `onSlotGranted` will still be called.
+   */
   cancel(wait: SlotRequest): boolean {
     if (!wait.queued) return false;
     this.unlink(wait);
-    // The one behind may be content with less.
+    // The next waiter may need less memory than the canceled one.
     this.grantWaiters();
     return true;
   }
 
+  /**
+   * Frees a normal, quarantined or spare slot. Freeing memory of the buddy allocator also serves
+   * the wait queue.
+   */
   release(slot: number): void {
     if (this.isSpare(slot)) {
       assert(
@@ -209,7 +262,11 @@ export class Arena {
     if (this.firstWait !== null) this.grantWaiters();
   }
 
-  /** Serves the line from its head, as far as memory goes; not for those whom only what is aside would serve. */
+  /**
+   * Grants slots in queue order until an allocation fails. After that failure, only priority
+   * waiters are served. A waiter that is blocked by quarantined slots is skipped and does not stop
+   * the queue.
+   */
   private grantWaiters(): void {
     let wait = this.firstWait;
     let isQueueBlocked = false;
@@ -229,13 +286,17 @@ export class Arena {
     }
   }
 
-  /** Somebody waits whose turn comes before that of who asks now. */
+  /** Returns true if the queue contains a waiter that a new allocation must not overtake. */
   private hasEligibleWaiter(): boolean {
     let wait = this.firstWait;
     while (wait !== null && this.isBlockedByQuarantine(wait)) wait = wait.next;
     return wait !== null;
   }
 
+  /**
+   * Returns true if the request could not be satisfied even if every slot outside quarantine were
+   * released.
+   */
   private isBlockedByQuarantine(wait: SlotRequest): boolean {
     if (this.quarantined.bytes === 0) return false;
     return this.quarantined.blocksAllChunks(1 << bytesToOrder(wait.lengthBytes), this.maxSlotBytes);
@@ -253,6 +314,10 @@ export class Arena {
     if (wait.hasPriority) this.priorityWaiters -= 1;
   }
 
+  /**
+   * Allocates from the free lists, ignoring the wait queue. Returns NO_SLOT if no chunk is large
+   * enough.
+   */
   private allocateChunk(lengthBytes: number): number {
     const order = bytesToOrder(lengthBytes);
     if (this.isFirstSlotCached) {
@@ -268,7 +333,7 @@ export class Arena {
     if (found > this.maxOrder) return NO_SLOT;
     const page = this.firstFree[found]!;
     this.removeFromFreeList(page, found);
-    // The upper halves of what is too long stay free.
+    // Halve the chunk until it has the required order, and free each upper half.
     while (found > order) {
       found -= 1;
       this.addToFreeList(page + orderToPages(found), found);
@@ -278,7 +343,9 @@ export class Arena {
     return page * PAGE_SIZE;
   }
 
-  /** Frees the chunk at `page` and joins it with its buddy, again and again while that is free too. */
+  /**
+   * Frees the chunk at `page`, and merges it with its buddy for as long as the buddy is free too.
+   */
   private freeAndCoalesce(page: number): void {
     let order = this.orders[page]! & ORDER_MASK;
     let start = page;
@@ -317,7 +384,7 @@ function orderToPages(order: number): number {
   return 1 << (order - MIN_ORDER);
 }
 
-/** The smallest order whose chunks hold `lengthBytes`. */
+/** Returns the smallest order whose chunks can hold `lengthBytes`. */
 function bytesToOrder(lengthBytes: number): number {
   const order = 32 - Math.clz32(lengthBytes - 1);
   return order < MIN_ORDER ? MIN_ORDER : order;

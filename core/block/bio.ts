@@ -1,8 +1,17 @@
+/*
+ * The bio, a single I/O request to a single block device, modeled on the kernel's `struct bio`.
+ * Bios are pooled and reused. Their completions are delivered by the loop (loop.ts), a queue of
+ * callbacks.
+ */
+
 import { REQ_FLAG, REQ_OP, type ReqOp } from './op.ts';
 import type { BufferRef } from './buffer-ref.ts';
 import type { Completion } from './loop.ts';
 
-/** A piece of memory: `length` bytes of `page` from `offset` on. */
+/**
+ * A memory segment of `length` bytes, starting at byte `offset` of `page`. Unlike a kernel page,
+ * `page` may be a buffer of any size.
+ */
 export class BioVec {
   page: Uint8Array;
   offset: number;
@@ -15,13 +24,19 @@ export class BioVec {
   }
 }
 
-/** Who is told when a bio has ended. Called once a submit, from the loop, never from inside submit. */
+/**
+ * The submitter of a bio, which is notified once per submission. The notification comes from the
+ * loop, never from inside `submit`.
+ */
 export interface BioOwner {
-  /** `bio.error` says how it went: 0, or an errno. */
+  /** Called when the bio completes. `bio.error` is 0 on success, or a positive errno. */
   endIo(bio: Bio): void;
 }
 
-/** Who must know when the bios it was given have ended: a mapped device, to be suspended. */
+/**
+ * Counts in-flight bios. A mapped device implements this so that a suspend can wait for I/O to
+ * drain.
+ */
 export interface BioCounter {
   onBioCompleted(): void;
 }
@@ -35,12 +50,12 @@ const NO_OWNER: BioOwner = {
 };
 
 /**
- * One request to one device. Its owner fills it, hands it to `device.submit`, and leaves it and its
- * memory alone until `endIo`.
+ * One request to one device. The owner fills in the fields and calls `device.submit`, and must not
+ * touch the bio or its memory until `endIo` is called.
  *
- * READ and WRITE move the first `sectors` * 512 bytes of vecs[0 .. vecCount); the table may hold
- * more than that (a shared one is longer than the part a region needs). Other operations have no
- * memory, and `vecCount` is 0.
+ * A READ or WRITE transfers the first `sectors` * 512 bytes of the first `vecCount` entries of
+ * `vecs`. The vectors may describe more memory than that, because several bios can share one vector
+ * array. Other operations have no memory, and their `vecCount` is 0.
  */
 export class Bio implements Completion {
   op: ReqOp = REQ_OP.READ;
@@ -49,34 +64,42 @@ export class Bio implements Completion {
   sectors = 0;
   vecs: readonly BioVec[];
   vecCount = 0;
-  /** 0 while it is well; else the first errno that befell it. */
+  /** The first errno that occurred, or 0 if there was no error. */
   error = 0;
   owner: BioOwner = NO_OWNER;
-  /** The owner's own number: dm-io keeps the region's index here. */
+  /** A value for the owner's private use. dm-io stores the index of the bio's region here. */
   tag = 0;
-  /** The mapped device the bio is under way in; cleared when it ends. */
+  /**
+   * The mapped device that counts this bio as in flight, if any. Completion resets this to null.
+   */
   counter: BioCounter | null = null;
-  /** Whose request it comes of, and the memory's fate; null: nobody's who asks. */
+  /**
+   * Identifies the connection that caused this I/O, and tracks timed-out I/O that may still access
+   * the memory. Null if the submitter needs neither.
+   */
   bufferRef: BufferRef | null = null;
-  /** A table of its own, for whoever cuts a longer one. Grows once, is kept. */
+  /**
+   * The bio's private vector array, for use when `vecs` cannot point to a shared array. It grows on
+   * demand and never shrinks.
+   */
   readonly ownVecs: BioVec[] = [];
 
   constructor() {
     this.vecs = this.ownVecs;
   }
 
-  /** The n-th piece of the bio's own table, made when it is asked for the first time. */
+  /** Returns entry `index` of the private vector array, allocating the entry on first use. */
   ownVec(index: number): BioVec {
     let vec = this.ownVecs[index];
     if (vec === undefined) {
-      // eslint-disable-next-line no-restricted-syntax -- once for each piece a bio ever has
+      // eslint-disable-next-line no-restricted-syntax -- each entry is allocated once and then reused
       vec = new BioVec(NO_BYTES, 0, 0);
       this.ownVecs[index] = vec;
     }
     return vec;
   }
 
-  /** Makes the bio's own table one piece long. */
+  /** Sets the bio's memory to a single segment. */
   setBuffer(page: Uint8Array, offset: number, length: number): void {
     const vec = this.ownVec(0);
     vec.page = page;
@@ -86,13 +109,19 @@ export class Bio implements Completion {
     this.vecCount = 1;
   }
 
-  /** How a bio ends: called by the loop, or by a target that is itself in completion context. */
+  /**
+   * Notifies the owner. Only the loop, or code that runs inside another completion callback, may
+   * call this. Other code uses `loop.defer(bio)`.
+   */
   complete(): void {
     this.releaseCounter();
     this.owner.endIo(this);
   }
 
-  /** The first step of every end: whoever overrides `complete` calls it. */
+  /**
+   * Notifies and detaches `counter`. A subclass that overrides `complete` must call this before
+   * notifying the submitter.
+   */
   protected releaseCounter(): void {
     const counter = this.counter;
     if (counter === null) return;

@@ -1,27 +1,48 @@
-/** Grows with every connection and every loss, so that it can be said which was first. */
+/*
+ * Per-request context that bios carry down a device stack: the client connection that sent the
+ * request, and whether the request's buffer is still in use by abandoned I/O.
+ *
+ * A bio is abandoned when it times out. The request then continues without the bio, but the device
+ * may read or write the buffer until the bio really completes. The buffer is "pinned" for that
+ * period.
+ */
+
 let lastSerial = 0;
 
+/**
+ * Returns the next value of an increasing counter. Connections and writeback errors each take a
+ * serial number, so that a mirror can tell which came first.
+ */
 export function nextSerial(): number {
   lastSerial += 1;
   return lastSerial;
 }
 
-/** Who sends requests and is owed the truth about them: a connection of a client. */
+/**
+ * Identifies a client connection, so that a mirror can report a writeback error to each affected
+ * connection.
+ */
 export class IoOrigin {
   readonly createdSerial = nextSerial();
-  /** It has ended, and its client has not said goodbye: he may not have heard the last that he was told. */
+  /**
+   * True if the connection closed without a disconnect request, in which case the client may not
+   * have received the last replies.
+   */
   closedUncleanly = false;
 }
 
 /**
- * What a bio carries of the request it belongs to, handed on to every bio that comes of it: who sent
- * it, and who still uses its memory. A device that does not answer in time is given up; it may read or
- * write the memory all the same, until it says so. So memory with users is nobody else's: what was
- * read into it is worth nothing, and it is free when the last user has gone. A read that failed for it
- * is asked again, also where the device has answered by the time the client would hear of the error.
+ * Tracks abandoned I/O on the buffer of one request. Every bio derived from the request carries the
+ * same reference.
+ *
+ * A pinned buffer must not be reused, and data that was read into a pinned buffer cannot be
+ * trusted. A read that failed because of an abandoned bio is retried, even if the bio has completed
+ * in the meantime (`wasPinned`).
  */
 export class BufferRef {
-  /** Null: nobody is to be told anything, only the memory counts. */
+  /**
+   * The connection that sent the request, or null if no connection needs to be notified of errors.
+   */
   readonly origin: IoOrigin | null;
   private pinCount = 0;
   private hasBeenPinned = false;
@@ -31,26 +52,31 @@ export class BufferRef {
     this.origin = origin;
   }
 
-  /** Somebody was given up on who may still use the memory. */
+  /** True while at least one abandoned bio may still access the buffer. */
   get isPinned(): boolean {
     return this.pinCount > 0;
   }
 
-  /** Somebody was given up on, whether or not he has ended since. */
+  /** True if any bio was abandoned since the last `reset`, even if that bio has since completed. */
   get wasPinned(): boolean {
     return this.hasBeenPinned;
   }
 
+  /** Records that a bio using this buffer was abandoned. */
   pin(): void {
     this.pinCount += 1;
     this.hasBeenPinned = true;
   }
 
-  /** All who were given up on have ended: the memory is used afresh. */
+  /** Clears `wasPinned` before the buffer is reused. All abandoned bios must have completed. */
   reset(): void {
     this.hasBeenPinned = false;
   }
 
+  /**
+   * Records that an abandoned bio completed. The last unpin runs the `freeWhenUnpinned` callback,
+   * if one is registered.
+   */
   unpin(): void {
     this.pinCount -= 1;
     const { onUnpinned } = this;
@@ -59,7 +85,10 @@ export class BufferRef {
     onUnpinned();
   }
 
-  /** The request is over. `free` is called when nobody uses its memory any more; there is somebody now. */
+  /**
+   * Registers `free` to be called when the last abandoned bio completes. Call this only while the
+   * buffer is pinned, because the callback would otherwise not run.
+   */
   freeWhenUnpinned(free: () => void): void {
     this.onUnpinned = free;
   }

@@ -1,3 +1,9 @@
+/*
+ * The interface that every block device implements, and the validation that all devices share. A
+ * device accepts bios (single I/O requests, see bio.ts) and completes them through a loop (a queue
+ * of completion callbacks, see loop.ts).
+ */
+
 import { ERRNO } from '../base/errno.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Bio } from './bio.ts';
@@ -7,54 +13,66 @@ import { isWriteOp, REQ_OP } from './op.ts';
 import type { ExtentSource } from './extent.ts';
 
 /**
- * Anything that takes bios: an engine's file, a target, a simulated disk.
- * test/conformance/block-device.ts is this contract as a suite; every implementation passes it.
+ * A device that accepts bios, such as a file, an NBD export, a mapped device or a simulated disk.
+ * Every implementation must pass the test suite in test/conformance/block-device.ts.
  */
 export interface BlockDevice extends ExtentSource {
-  /** As its user knows it: a path, a URI, a device name. */
+  /** The name shown to the user: a path, a URI or a device name. */
   readonly name: string;
-  /** Capacity in sectors. */
+  /** The capacity in 512-byte sectors. */
   readonly sectors: number;
   readonly limits: QueueLimits;
-  /** The loop on which the device's bios end. */
+  /** The loop that delivers the device's completions. */
   readonly loop: Loop;
 
   /**
-   * Starts the bio. It ends exactly once, by `bio.complete()` from the loop (`loop.defer(bio)`),
-   * never from inside this call, with `bio.error` 0 or an errno. Until then the bio and its memory are the
-   * device's. May not block, may not throw but for a broken promise.
+   * Starts the bio. This method must not block, and throws only if an assertion fails.
    *
-   * No order between bios. An ended WRITE is visible to every later READ; it is durable when a
-   * FLUSH submitted after it ended has ended well, or at once with FUA. A WRITE that ended with an
-   * error may have changed any part of its range; a READ that ended with an error may have changed
-   * any part of its memory. ENOSPC: a write found no room, and nothing else is lost (limits.ts has an
-   * exception). A bio outside the device, off the logical block, or against `readOnly`
-   * ends with the errno of `bioError`, and touches nothing.
+   * The device completes the bio exactly once, by setting `bio.error` to 0 or an errno and calling
+   * `loop.defer(bio)`. Completion never happens inside this call. Until then, the bio and its
+   * memory belong to the device.
+   *
+   * - Bios in flight may execute in any order.
+   * - A completed WRITE is visible to every later READ. The WRITE is durable once a FLUSH that was
+   *   submitted after the WRITE completed has succeeded, or immediately if the WRITE has FUA.
+   * - A failed WRITE may have changed any part of its range, and a failed READ may have changed any
+   *   part of its memory.
+   * - ENOSPC means that this write found no free space and that no earlier write was lost, unless
+   *   `limits.flushMayReturnEnospc` is true.
+   * - A bio that `bioError` rejects completes with that errno and has no effect.
    */
   submit(bio: Bio): void;
 
   /**
-   * Grows as the disk below gets on with what is in a cache of the machine: for who has waited long for a FLUSH, and is
-   * to know whether it will end. Left out, or always the same: nobody can tell.
+   * Returns a counter that increases as the underlying disk writes back the page cache. A caller
+   * uses it to distinguish a slow FLUSH from a hung one. If the method is absent or the value never
+   * changes, progress is unknown.
    */
   progress?(): number;
 
-  /** Left out: it is on this machine. */
+  /** Controls for a remote device. Absent for a local device. */
   readonly remote?: RemoteControl | undefined;
 }
 
-/** A device on another machine. By itself it gives up a request that is not answered within its time-out. */
+/**
+ * Timeout controls for a device on another host. By default, such a device fails any request that
+ * gets no reply within the timeout.
+ */
 export interface RemoteControl {
   /**
-   * Who uses it decides when it is given up. Until then requests wait, for another connection too, at most four
-   * time-outs.
+   * If true, the caller decides when to give up on the device. Requests then keep waiting,
+   * including for a reconnect, for at most four times the timeout.
    */
   isTimeoutDeferred: boolean;
-  /** All that is under way ends with errors, soon. */
+  /** Makes all requests in flight fail promptly. */
   abort(reason: string): void;
 }
 
-/** What is wrong with a bio before any I/O: 0, or the errno every device answers alike. */
+/**
+ * Returns 0 if the device can accept the bio, or otherwise the errno that every device must report:
+ * EROFS for a write to a read-only device, EIO for I/O beyond the end, EINVAL for misaligned I/O,
+ * and EOPNOTSUPP for an unsupported operation.
+ */
 export function bioError(device: BlockDevice, bio: Bio): number {
   const limits = device.limits;
   if (bio.op === REQ_OP.FLUSH) return 0;

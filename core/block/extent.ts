@@ -1,16 +1,25 @@
+/*
+ * Queries about the allocation state of a device, similar to SEEK_HOLE or NBD_CMD_BLOCK_STATUS. An
+ * extent is a run of consecutive sectors with the same state. The result objects are reused, so
+ * that a query allocates nothing.
+ */
+
 import type { Completion } from './loop.ts';
 
-/** What a run of sectors is known to be; the numbers are those of NBD's base:allocation. */
+/** The state of an extent. The values match NBD's `base:allocation` metadata context. */
 export const EXTENT_FLAG = {
-  /** Nothing is known: it may hold anything. */
+  /** The extent may contain any data. This answer is always safe. */
   DATA: 0,
-  /** No space is allocated for it. */
+  /** No storage is allocated for the extent. */
   HOLE: 1 << 0,
-  /** It reads as zeros. */
+  /** The extent reads as zeros. */
   ZERO: 1 << 1,
 } as const;
 
-/** Sectors from some place on that are alike. A record for answers, used again. */
+/**
+ * The result of a synchronous query: the length and flags of the extent that starts at the queried
+ * sector.
+ */
 export class Extent {
   sectors = 0;
   flags = 0;
@@ -21,23 +30,29 @@ export class Extent {
   }
 }
 
-/** Most zero runs that an answer has; what lies behind them is not known to be zero. */
+/** The maximum number of zero ranges in one result. Any further ranges are reported as data. */
 const MAX_ZERO_EXTENTS = 32;
 
-/** Most sectors of one question, 1 GiB: an NBD length has 32 bits. */
+/** The maximum length of one query (1 GiB), chosen to fit the 32-bit length of an NBD request. */
 export const MAX_QUERY_SECTORS = 2 ** 21;
 
-/** Who asked what is zero. */
+/** The object that is notified when a `ZeroQuery` completes. */
 export interface ZeroQueryOwner {
-  /** From the loop, once. */
+  /** Called from the loop, once per query. */
   onZeroQueryDone(query: ZeroQuery): void;
 }
 
-/** "Which of these sectors, MAX_QUERY_SECTORS at most, read as zeros?" A record for question and answer, used again. */
+/**
+ * An asynchronous query for the ranges that read as zeros. The caller sets `sector` and `sectors`
+ * (at most MAX_QUERY_SECTORS), and the device adds the ranges.
+ */
 export class ZeroQuery implements Completion {
   sector = 0;
   sectors = 0;
-  /** Zero runs, in order and apart, as sectors from the device's beginning. */
+  /**
+   * The number of zero ranges. Range i is [starts[i], ends[i]), in sectors from the start of the
+   * device. The ranges are sorted and do not touch.
+   */
   count = 0;
   readonly starts = new Float64Array(MAX_ZERO_EXTENTS);
   readonly ends = new Float64Array(MAX_ZERO_EXTENTS);
@@ -47,7 +62,10 @@ export class ZeroQuery implements Completion {
     this.owner = owner;
   }
 
-  /** Behind all that was added before. */
+  /**
+   * Appends the zero range [start, end), which must follow all earlier ranges. An adjacent range is
+   * merged, and a range that does not fit is dropped.
+   */
   add(start: number, end: number): void {
     if (this.count > 0 && this.ends[this.count - 1] === start) this.ends[this.count - 1] = end;
     else if (this.count < MAX_ZERO_EXTENTS) {
@@ -57,7 +75,10 @@ export class ZeroQuery implements Completion {
     }
   }
 
-  /** The sectors from `sector` on that are alike, at most `sectors`; ZERO, or DATA when nobody knows. */
+  /**
+   * Stores in `extent` the extent that starts at `sector`, limited to `sectors` sectors. The flags
+   * are ZERO inside a reported range and DATA elsewhere.
+   */
   getExtent(sector: number, sectors: number, extent: Extent): void {
     const limit = sector + sectors;
     for (let i = 0; i < this.count; i += 1) {
@@ -77,20 +98,25 @@ export class ZeroQuery implements Completion {
 }
 
 /**
- * What a device can say at once, without I/O of its own, about its sectors. Both are optional: who
- * cannot say is taken to hold data, and to have no state.
+ * Optional methods through which a device describes its sectors. If a method is absent, callers
+ * assume that all sectors contain data and have no mirror state.
  */
 export interface ExtentSource {
   /**
-   * Sets `run` to the kind of the sectors from `sector` on: 1 .. `sectors` of them, all inside the
-   * device. ZERO is a promise: a READ that began now would give zeros. It may change with the next write.
+   * Stores in `extent` the allocation state at `sector`, without doing any I/O. The extent has 1 to
+   * `sectors` sectors and lies within the device. ZERO guarantees that a READ submitted now would
+   * return zeros, but the next write may change that.
    */
   getAllocation?(sector: number, sectors: number, extent: Extent): void;
   /**
-   * The same where it takes I/O: fills the query's runs with what reads as zeros, and ends it by the
-   * loop (`loop.defer(query)`), always; no runs: nothing is known. Until then the query is the device's.
+   * Finds zero ranges on a device that needs I/O to answer. The device owns the query until it
+   * completes the query with `loop.defer(query)`, which the device must do even after an error. An
+   * empty result means that nothing is known.
    */
   queryZeroes?(query: ZeroQuery): void;
-  /** The same of a mirror's state: `flags` are REGION_STATE of mirror/block-status.ts. */
+  /**
+   * Works like `getAllocation`, but reports a mirror's state flags, which
+   * core/mirror/block-status.ts defines.
+   */
   getMirrorState?(sector: number, sectors: number, extent: Extent): void;
 }

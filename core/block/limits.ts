@@ -1,31 +1,49 @@
+/*
+ * The size limits and capabilities of a block device, and how they combine when devices are
+ * stacked.
+ */
+
 import { ERRNO } from '../base/errno.ts';
 import { MAX_SECTORS, SECTOR_SIZE } from '../base/units.ts';
 
-/** What one bio to a device may be. The kernel's queue_limits, as far as they matter here. */
+/**
+ * The constraints on a single bio. This is the relevant subset of the kernel's `struct
+ * queue_limits`.
+ */
 export interface QueueLimits {
-  /** Bytes, a power of two, 512..65536: sector and sectors of a bio are multiples of it. */
+  /**
+   * The block size in bytes, a power of two from 512 to 65536. The start and length of every bio
+   * must be aligned to this size.
+   */
   readonly logicalBlockSize: number;
-  /** Longest READ or WRITE, in sectors, a multiple of the logical block. */
+  /** The largest READ or WRITE, in sectors. This must be a whole number of logical blocks. */
   readonly maxSectors: number;
-  /** Most pieces of memory in one bio. */
+  /** The maximum number of memory segments in one bio. */
   readonly maxSegments: number;
-  /** Longest DISCARD in sectors; 0: not supported. */
+  /** The largest DISCARD, in sectors, or 0 if DISCARD is not supported. */
   readonly maxDiscardSectors: number;
-  /** Longest WRITE_ZEROES in sectors; 0: not supported, the caller writes zeros. */
+  /**
+   * The largest WRITE_ZEROES, in sectors. If this is 0, the operation is not supported and the
+   * caller must write zeros itself.
+   */
   readonly maxWriteZeroesSectors: number;
-  /** True: WRITE_ZEROES may take as long as writing the zeros does. */
+  /** True if WRITE_ZEROES may take as long as an ordinary write of zeros. */
   readonly slowZeroes?: boolean;
-  /** True when discarded sectors read back as zeros, always. */
+  /** True if discarded sectors are guaranteed to read as zeros. */
   readonly discardZeroes: boolean;
   readonly readOnly: boolean;
   /**
-   * True: ENOSPC may also be that of a sync, of a write with FUA as of a FLUSH, so that what was written
-   * earlier may be lost. Left out: it only says that a write found no room; a failed sync is EIO.
+   * True if a FLUSH or a FUA write can fail with ENOSPC during the sync, so that ENOSPC may
+   * indicate the loss of earlier writes. Otherwise ENOSPC affects only the write that reports it,
+   * and a failed sync is reported as EIO.
    */
   readonly flushMayReturnEnospc?: boolean;
 }
 
-/** A device without needs of its own: files, memory, `zero`. */
+/**
+ * The limits of a device with no special constraints, such as a file, a memory device or the `zero`
+ * target.
+ */
 export const DEFAULT_LIMITS: QueueLimits = {
   logicalBlockSize: SECTOR_SIZE,
   maxSectors: 65536,
@@ -37,8 +55,9 @@ export const DEFAULT_LIMITS: QueueLimits = {
 };
 
 /**
- * The limits of a device that stands on others and hands each bio to any of them. Lengths are not
- * stacked: dm-io cuts for the device below, so a device above may take what it likes.
+ * Returns the limits of a device that may pass a bio to any of the given lower devices. The result
+ * has the largest logical block size, and supports an operation only if every lower device does.
+ * Maximum sizes are not inherited, because dm-io splits requests to fit each lower device.
  */
 export function stackLimits(lowerLimits: readonly QueueLimits[]): QueueLimits {
   let stacked = DEFAULT_LIMITS;
@@ -58,12 +77,18 @@ export function stackLimits(lowerLimits: readonly QueueLimits[]): QueueLimits {
   return stacked;
 }
 
-/** What a device says of a sync that has failed: ENOSPC is for writes, where it loses nothing. */
+/**
+ * Returns the errno that a device reports for a failed sync. ENOSPC becomes EIO, because callers
+ * take ENOSPC to mean that no earlier write was lost.
+ */
 export function toFlushErrno(errno: number): number {
   return errno === ERRNO.ENOSPC ? ERRNO.EIO : errno;
 }
 
-/** The errno says that a write found no room, and nothing about what was written before. */
+/**
+ * Returns true if `errno` is an ENOSPC that affects only the failed write, and not any earlier
+ * writes.
+ */
 export function isWriteOnlyEnospc(limits: QueueLimits | undefined, errno: number): boolean {
   return errno === ERRNO.ENOSPC && limits?.flushMayReturnEnospc !== true;
 }

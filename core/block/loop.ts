@@ -1,26 +1,33 @@
+/*
+ * The completion queue of the block layer. Devices queue finished I/O here instead of calling the
+ * submitter directly, much as the kernel completes bios in softirq context. As a result, a
+ * completion callback never runs inside the call that started the I/O, and submitters need not be
+ * reentrant.
+ */
+
 import { assert } from '../base/assert.ts';
 import { Ring } from '../base/ring.ts';
 
-/** Something that has ended and waits for the loop to say so. */
+/** A finished operation, such as a bio, whose callback the loop will run. */
 export interface Completion {
   complete(): void;
 }
 
-/** The world's side of a loop: the daemon's event loop, the simulator's scheduler. */
+/** Connects a loop to its environment: the daemon's event loop or the simulator's scheduler. */
 export interface LoopDriver {
-  /** Completions wait: call `run` soon, not from inside this call. */
+  /**
+   * Schedules a call to `Loop.run`, because completions are queued. Must not call `run`
+   * synchronously.
+   */
   wake(): void;
   /**
-   * Blocks the thread until some I/O of this loop has ended, or returns false at once when nothing
-   * is under way that could end while the thread is blocked.
+   * Blocks the thread until some I/O on this loop finishes, and returns true. Returns false
+   * immediately if no I/O could finish while the thread is blocked.
    */
   block(): boolean;
 }
 
-/**
- * Where endings wait. The one place that keeps the promise "a completion never runs inside the call
- * that started the work": submit defers here, and only `run` calls owners. Owners may submit.
- */
+/** A FIFO queue of completions. Callbacks run only inside `run`, and may submit more I/O. */
 export class Loop {
   private readonly completions = new Ring<Completion>(256);
   private readonly driver: LoopDriver;
@@ -30,20 +37,24 @@ export class Loop {
     this.driver = driver;
   }
 
-  /** True while completions run: the context in which a target may end its caller's bio directly. */
+  /**
+   * True while callbacks are running ("completion context"). In this context, a target may complete
+   * the upper layer's bio directly instead of deferring it.
+   */
   get isRunning(): boolean {
     return this.running;
   }
 
-  /** From any context: `completion.complete()` will be called by a later run. */
+  /** Queues `completion` for a later `run`. This may be called from any context. */
   defer(completion: Completion): void {
     this.completions.push(completion);
     if (!this.running && this.completions.length === 1) this.driver.wake();
   }
 
   /**
-   * Calls what was waiting when it began; what ended meanwhile waits for the next run, so that a
-   * device that is always ready cannot keep the world out. Returns how many were called.
+   * Runs the completions that were queued when the call began, and returns their number.
+   * Completions queued during the call wait for the next run, so that a device that always
+   * completes immediately cannot starve the event loop. A nested call does nothing and returns 0.
    */
   run(): number {
     if (this.running) return 0;
@@ -63,8 +74,9 @@ export class Loop {
   }
 
   /**
-   * For callers that block (the sync services): runs what waits, or blocks until something has
-   * ended. Returns false when no progress is possible. Not to be called from a completion.
+   * Runs the queued completions, first blocking for I/O if there are none. Returns false if no
+   * progress is possible. Synchronous dm-io calls use this method, which must not be called from a
+   * completion callback.
    */
   poll(): boolean {
     assert(!this.running, 'cannot wait for I/O inside a completion callback');

@@ -1,3 +1,5 @@
+// A sparse RAM disk for examples, benchmarks and simulations.
+
 import { assert } from '../base/assert.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { bioError, type BlockDevice } from './device.ts';
@@ -9,9 +11,9 @@ import { REQ_OP } from './op.ts';
 const CHUNK_BYTES = 4096;
 
 /**
- * A device in memory: for trying the library, for benches and simulations. It starts as zeros, and
- * memory is taken in chunks of 4 KiB as they are written, so it may be far larger than the machine.
- * A bio that is a whole number of aligned, whole pages of 4 KiB is moved without any allocation.
+ * A block device that initially reads as zeros. Memory is allocated in 4 KiB chunks on first write,
+ * so the device may be much larger than the host's RAM. Once the chunks exist, a bio that consists
+ * of whole, aligned 4 KiB pages is transferred without any allocation.
  */
 export class MemoryDevice implements BlockDevice {
   readonly name: string;
@@ -28,14 +30,19 @@ export class MemoryDevice implements BlockDevice {
     this.name = name;
   }
 
-  /** The content is changed before this returns; the end waits for the loop, as all do. */
+  /**
+   * Performs the I/O immediately, but defers the completion to the loop, as `BlockDevice` requires.
+   */
   submit(bio: Bio): void {
     bio.error = bioError(this, bio);
     if (bio.error === 0) this.perform(bio);
     this.loop.defer(bio);
   }
 
-  /** Copies `into.length` bytes from byte `offset` on, past all limits and faults: for tests. */
+  /**
+   * Fills `into` with the device's contents starting at byte `offset`. This bypasses the limits and
+   * any injected faults, and is meant for tests.
+   */
   peek(into: Uint8Array, offset: number): void {
     this.transfer(into, 0, into.length, offset, false);
   }
@@ -73,7 +80,10 @@ export class MemoryDevice implements BlockDevice {
     }
   }
 
-  /** Between memory and device, chunk by chunk. */
+  /**
+   * Copies `bytes` bytes between `memory` at `offset` and the device at byte position `at`.
+   * Unallocated chunks read as zeros.
+   */
   private transfer(
     memory: Uint8Array,
     offset: number,
@@ -101,7 +111,8 @@ export class MemoryDevice implements BlockDevice {
 
   private zero(at: number, bytes: number): void {
     const end = at + bytes;
-    // Holes are zeros already: the chunks there are, not those there could be, bound the work.
+    // Iterate over the allocated chunks instead of the range, because the range may be huge and
+    // unallocated chunks already read as zeros.
     for (const [index, chunk] of this.chunks) {
       const start = index * CHUNK_BYTES;
       const from = Math.max(at - start, 0);
@@ -111,6 +122,7 @@ export class MemoryDevice implements BlockDevice {
   }
 }
 
+/** Copies `length` bytes, and avoids allocating a subarray when the whole source is copied. */
 function copy(
   target: Uint8Array,
   targetOffset: number,

@@ -1,36 +1,51 @@
-/** Operations of a bio; the kernel's REQ_OP_* numbers (blk_types.h). */
+/*
+ * The operations and flags of a bio (a block I/O request), named after the kernel's REQ_OP_* and
+ * REQ_* constants.
+ */
+
+/** The operations of a bio. The values match `enum req_op` in the kernel's blk_types.h. */
 export const REQ_OP = {
   READ: 0,
   WRITE: 1,
-  /** Makes every write that has ended durable. No data, no range. */
+  /** Makes all completed writes durable. A FLUSH has no data and no range. */
   FLUSH: 2,
-  /** The range's content is no longer needed. No data. */
+  /** Declares that the contents of the range are no longer needed. Transfers no data. */
   DISCARD: 3,
-  /** The range reads back as zeros. No data. */
+  /** Makes the range read as zeros. Transfers no data. */
   WRITE_ZEROES: 9,
 } as const;
 
 export type ReqOp = (typeof REQ_OP)[keyof typeof REQ_OP];
 
-/** Modifiers of a bio, or-ed together. */
+/** Flags that modify an operation. They are combined with bitwise OR. */
 export const REQ_FLAG = {
   NONE: 0,
-  /** WRITE, WRITE_ZEROES, DISCARD: ends only when this very range is durable. */
+  /**
+   * Force unit access: a WRITE, WRITE_ZEROES or DISCARD completes only once its own range is
+   * durable.
+   */
   FUA: 1,
-  /** A flush comes first. Seen by dm-io only: it issues the flush itself, devices get FLUSH. */
+  /**
+   * Flushes the device before the operation. dm-io implements this with a separate FLUSH bio, so
+   * devices never see the flag.
+   */
   PREFLUSH: 2,
-  /** Somebody's thread waits for this bio (dm-io rule 12). */
+  /**
+   * The submitting thread is blocked until this bio completes. A synchronous dm-io call sets this
+   * flag.
+   */
   SYNC: 4,
-  /** WRITE_ZEROES: keep the range allocated, do not punch a hole. */
+  /** For WRITE_ZEROES: keeps the range allocated instead of punching a hole. */
   NOUNMAP: 8,
   /**
-   * WRITE: nobody waits for it, but for its being durable some day. A device with a large cache may end it
-   * when it is on its way to the disk, so that the cache does not fill and the next FLUSH is short.
+   * Marks a WRITE whose latency does not matter. A device with a large cache may delay the
+   * completion until writeback has started, so that the cache does not fill up and the next FLUSH
+   * is fast.
    */
   BACKGROUND: 16,
   /**
-   * WRITE with FUA: metadata, for which writes of data wait. A device with a large cache makes this range durable by
-   * itself, and not with all that it has.
+   * Marks a FUA write as metadata that data writes are waiting for. A device with a large cache
+   * syncs only this range instead of the whole cache.
    */
   META: 32,
   /**
@@ -44,17 +59,17 @@ const OP_NAMES: ReadonlyMap<number, string> = new Map(
   Object.entries(REQ_OP).map(([name, op]) => [op, name]),
 );
 
-/** `9` -> `WRITE_ZEROES`; for logs and messages. */
+/** Returns the name of an operation for logs and messages, such as `WRITE_ZEROES` for 9. */
 export function opName(op: ReqOp): string {
   return OP_NAMES.get(op) ?? `op ${String(op)}`;
 }
 
-/** True for operations that change data, and so need a device that is not read-only. */
+/** Returns true for operations that modify data, which a read-only device rejects. */
 export function isWriteOp(op: ReqOp): boolean {
   return op === REQ_OP.WRITE || op === REQ_OP.WRITE_ZEROES || op === REQ_OP.DISCARD;
 }
 
-/** True for operations that carry bytes in memory. */
+/** Returns true for operations that transfer data to or from memory. */
 export function hasData(op: ReqOp): boolean {
   return op === REQ_OP.READ || op === REQ_OP.WRITE;
 }

@@ -1,11 +1,18 @@
+/*
+ * Bookkeeping for quarantined buffers. The arena (arena.ts) is a buddy allocator for request
+ * payloads, and a slot is one allocation, identified by its byte offset. When a request times out,
+ * the device may still access the request's slot. The slot is therefore quarantined until that I/O
+ * completes, which may never happen.
+ */
+
 /**
- * Slots of an arena that nobody may have until who was given up on with them has ended: nobody knows
- * when, perhaps never. Nothing of this happens while devices answer, so it may allocate.
+ * The quarantined slots of one arena. This class may allocate objects, because it is used only
+ * after a timeout.
  */
 export class QuarantinedSlots {
-  /** Bytes of these slots. */
+  /** The total size of the quarantined slots. */
   bytes = 0;
-  /** Their lengths, by where they begin. */
+  /** Maps the offset of each slot to its size in bytes. */
   private readonly slots = new Map<number, number>();
 
   add(slot: number, lengthBytes: number): void {
@@ -13,15 +20,16 @@ export class QuarantinedSlots {
     this.bytes += lengthBytes;
   }
 
-  /** It is back. */
+  /** Removes a slot from quarantine. Does nothing if the slot is not quarantined. */
   delete(slot: number): void {
     this.bytes -= this.slots.get(slot) ?? 0;
     this.slots.delete(slot);
   }
 
   /**
-   * No chunk of that length, a power of two, is free of them: however much of the rest of the arena's
-   * `totalBytes` comes back, there is none.
+   * Returns true if every aligned chunk of `chunkBytes` (a power of two) in an arena of
+   * `totalBytes` overlaps a quarantined slot. An allocation of that size then fails even if all
+   * other memory is free.
    */
   blocksAllChunks(chunkBytes: number, totalBytes: number): boolean {
     const blockedChunks = new Set<number>();

@@ -1,8 +1,27 @@
+/*
+ * A reader-writer lock on sector ranges, which a mirror uses to serialize overlapping requests.
+ * Reads take shared locks, while writes and resync copies take exclusive locks. Conflicting locks
+ * are granted in order of arrival.
+ *
+ * Without the lock, two overlapping writes could reach the legs in different orders and leave the
+ * legs different (invariant D7 in core/mirror/invariants.md). Reads also take the lock, because
+ * otherwise one read could return new data from one leg and a later read could return old data from
+ * another leg (invariant I2).
+ *
+ * All lock requests, granted or waiting, are in one list in order of arrival. A new request counts
+ * the earlier requests that conflict with it, and is granted when that count drops to zero.
+ *
+ * To avoid scanning the list in the common case, the device is divided into 128 KiB buckets, which
+ * are hashed into arrays of counters. If the counters for a range are zero, no conflict is
+ * possible. A nonzero counter may be a false positive, which only costs a scan. The 32-bit counters
+ * cannot overflow, because memory would run out long before 2^32 requests.
+ */
+
 import { assert } from '../base/assert.ts';
 
-/** Who waits for a claim. */
+/** The object that is notified when a waiting lock request is granted. */
 export interface RangeLockOwner {
-  /** The claim is granted now. Called from inside another claim's release. */
+  /** Called synchronously from the `release` of the last conflicting lock. */
   onRangeGranted(lock: RangeLockRequest): void;
 }
 
@@ -12,38 +31,35 @@ const NO_OWNER: RangeLockOwner = {
   },
 };
 
-/** A claim on sectors [start, end), inside the record of the request that makes it. */
+/**
+ * A request to lock sectors [start, end). Callers embed one in each I/O request, so that locking
+ * allocates nothing.
+ */
 export class RangeLockRequest {
   start = 0;
   end = 0;
   exclusive = false;
   owner: RangeLockOwner = NO_OWNER;
-  /** Earlier claims still held or waiting that stand in the way; granted at 0. */
+  /**
+   * The number of earlier conflicting requests, granted or waiting. The lock is granted when this
+   * is 0.
+   */
   blockerCount = 0;
-  /** Later claims that this one stands in the way of. */
+  /** The number of later requests that have had to wait for this one. */
   blockedCount = 0;
   isEnqueued = false;
   previous: RangeLockRequest | null = null;
   next: RangeLockRequest | null = null;
-  /** Chains the claims that one release has freed. */
+  /** Links the requests that one `release` call is about to grant. */
   grantNext: RangeLockRequest | null = null;
 }
 
 const BUCKET_SECTORS = 256; // 128 KiB
 const BUCKETS = 8192;
-const MAX_BUCKET_SPAN = 128; // a claim over more buckets than this is not counted in them
+// A lock that spans more buckets is "wide". While one exists, every acquire scans the list.
+const MAX_BUCKET_SPAN = 128;
 
-/**
- * Keeps requests that overlap apart: shared claims (reads) go together, an exclusive one (a write,
- * a copy) goes alone, and who came first goes first. This is rule D7: overlapping writes reach all
- * legs in one order, because they reach them one after the other. Reads take part so that no read
- * sees one leg before and a later read another leg after the same write (I2).
- *
- * All claims stand in one list in order of arrival. A claim counts the earlier ones in its way and
- * waits until they are gone. The buckets only answer "certainly nobody" fast: without neighbours a
- * claim costs a few counter steps, whatever the length of the list. They count to 2^32: each claim is
- * part of a request's record, and memory ends long before.
- */
+/** Grants shared and exclusive locks on sector ranges, in FIFO order among conflicting requests. */
 export class RangeLock {
   private first: RangeLockRequest | null = null;
   private last: RangeLockRequest | null = null;
@@ -52,12 +68,15 @@ export class RangeLock {
   private wideLockCount = 0;
   private lockCount = 0;
 
-  /** Claims held or waiting. */
+  /** The number of lock requests that are granted or waiting. */
   get length(): number {
     return this.lockCount;
   }
 
-  /** True: granted. False: `claim.owner.onRangeGranted` will be called. */
+  /**
+   * Requests the lock. Returns true if the lock was granted immediately. Otherwise returns false,
+   * and `lock.owner.onRangeGranted` is called later.
+   */
   acquire(lock: RangeLockRequest): boolean {
     assert(!lock.isEnqueued, 'the range lock is already held');
     assert(lock.start < lock.end, 'the range to lock is empty');
@@ -74,7 +93,7 @@ export class RangeLock {
     return lock.blockerCount === 0;
   }
 
-  /** Ends a granted claim, and grants those that waited for it alone. */
+  /** Releases a granted lock, and grants every waiting request that has no other blocker. */
   release(lock: RangeLockRequest): void {
     assert(
       lock.isEnqueued && lock.blockerCount === 0,
@@ -94,8 +113,9 @@ export class RangeLock {
   }
 
   /**
-   * The released claim's fields may be reused by an owner while this runs, and granted claims may
-   * be released again: so first every count is lowered, then the free ones are granted.
+   * Grants the requests that were waiting only for `released`, scanning the list from `after`. All
+   * counts are updated before any callback runs, because a callback may reuse `released` or release
+   * other locks.
    */
   private grantWaiters(released: RangeLockRequest, after: RangeLockRequest | null): void {
     let granted: RangeLockRequest | null = null;
@@ -117,6 +137,10 @@ export class RangeLock {
     }
   }
 
+  /**
+   * Returns the number of listed requests that conflict with `lock`, and increments the
+   * `blockedCount` of each.
+   */
   private countBlockers(lock: RangeLockRequest): number {
     let blockerCount = 0;
     for (let other = this.first; other !== null; other = other.next) {
@@ -127,6 +151,7 @@ export class RangeLock {
     return blockerCount;
   }
 
+  /** Returns false if the bucket counters prove that no listed request conflicts with `lock`. */
   private mayConflict(lock: RangeLockRequest): boolean {
     if (this.lockCount === 0) return false;
     const from = Math.floor(lock.start / BUCKET_SECTORS);

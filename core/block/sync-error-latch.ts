@@ -23,10 +23,14 @@ import { isWriteOp, REQ_FLAG, REQ_OP } from './op.ts';
 export interface LatchedDevice {
   /** Syncs each file description once and ignores the results. No other sync runs meanwhile. */
   consumeKernelErrors(done: () => void): void;
-  /** Hands the bio back to its sender. */
+  /** Completes the bio with `errno`, without consulting the latch again. */
   completeBio(bio: Bio, errno: number): void;
 }
 
+/**
+ * Holds the sync error of one device. The device passes every bio through `admit` on submission and
+ * through `end` on completion.
+ */
 export class SyncErrorLatch {
   private readonly device: LatchedDevice;
   private readonly held = new Ring<Bio>(16);

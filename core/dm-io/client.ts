@@ -1,3 +1,25 @@
+/*
+ * The dm-io client, which turns a request into bios and collects their results.
+ *
+ * A request (request.ts) applies one operation and one buffer to up to 64 regions. A region is a
+ * range of sectors on one device. The client splits each region into bios that fit the device's
+ * queue limits, and records one error bit per region. When the last bio has completed, the client
+ * notifies the request's owner. "Rule N" refers to the numbered list in README.md in this
+ * directory.
+ *
+ * A request with PREFLUSH runs in two phases: the preflush phase sends a FLUSH to the device of
+ * every region, and the data phase starts once all those flushes have completed. A FLUSH request
+ * has only the first phase, and any other request has only the second.
+ *
+ * A submitted bio cannot be canceled. If a device is hung or slow, the caller can abandon the bios
+ * instead: their regions fail, so that the requests can complete, while the device keeps the bios.
+ * Because the device may still access the memory of an abandoned bio, that memory stays pinned
+ * (`BufferRef`) until the bio really completes.
+ *
+ * Completion context means code that is called from `Loop.run`, the queue that delivers all
+ * completions.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { Pool } from '../base/pool.ts';
@@ -11,69 +33,78 @@ import type { BlockDevice } from '../block/device.ts';
 import type { IoRegion } from './region.ts';
 import type { DmIoRequest } from './request.ts';
 
-/** Who counts what devices are asked, and how long they take. */
+/** Hooks that let a mirror measure the latency of a client's bios and inspect their results. */
 export interface BioObserver {
   nowMs(): number;
-  /** A bio is being sent; the time. */
+  /** Called just before a bio is submitted. Returns the current time in milliseconds. */
   onSubmit(op: ReqOp): number;
-  /** Called once a bio, in completion context, before its request hears of it. */
+  /** Called once per bio, in completion context, before the result is recorded in the request. */
   onBioCompleted(device: BlockDevice, bio: Bio & InFlightBio, latencyMs: number): void;
-  /** The same for a bio that was given up on: it has ended after all. */
+  /** Called instead of `onBioCompleted` when an abandoned bio finally completes. */
   onAbandonedBioCompleted(device: BlockDevice, bio: Bio, latencyMs: number): void;
   /**
-   * A bio has ended well; the watch may think otherwise, and give it an error. False: it has not ended
-   * yet; the watch calls `bio.complete` again, from the loop.
+   * Called when a device completes a bio successfully. The observer may override the result by
+   * setting `bio.error`. Returns false to postpone the completion, in which case the observer must
+   * call `bio.complete` again later, in completion context.
    */
   mayComplete(device: BlockDevice, bio: Bio): boolean;
 }
 
-/** A bio under way, for who watches how long it takes. */
+/** The fields of an in-flight bio that timeout detection needs. */
 export interface InFlightBio {
   readonly request: DmIoRequest | null;
+  /** The index of the bio's region in `request.regions`. */
   readonly tag: number;
   readonly submittedMs: number;
 }
 
 /**
- * A dm-io client (struct dm_io_client): the only way by which a target reaches a device. It turns a
- * request into bios, region by region, and gathers their ends into the error bits. The numbered
- * rules are those of README.md beside this file.
+ * Submits dm-io requests to block devices, like the kernel's `struct dm_io_client`. Targets reach
+ * their underlying devices only through a client.
  *
- * Bios come from the client's own pool. When it is empty the request waits, half dispatched, at the
- * head of a queue in order of arrival, and goes on as bios come back: one bio is enough for
- * everything to end (rule 17). Two clients never wait for each other's bios, so a device that stands
- * on others has a client of its own.
+ * Each client has a private pool of bios. If the pool runs out, the partly dispatched request waits
+ * at the head of a FIFO queue and continues as bios return, so a single bio is enough for every
+ * request to complete (rule 17). Each layer of a device stack needs a separate client, because an
+ * upper layer could otherwise hold all the bios that a lower layer needs to make progress.
  */
 export class DmIoClient {
-  /** Where requests end that have nothing to send. */
+  /**
+   * The loop that completes requests with no bio in flight, such as empty or abandoned requests.
+   */
   readonly loop: Loop;
-  /** Null: nobody counts. */
+  /** Null if the client's bios are not monitored. */
   observer: BioObserver | null = null;
-  /** Not 0: nothing is written any more, and every region of a write fails with this errno. */
+  /**
+   * If nonzero, every nonempty region of a write, discard or write-zeroes request fails with this
+   * errno and is not submitted.
+   */
   writeErrno = 0;
   /** Flags that are added to every FLUSH and to every write with FUA. */
   syncFlags: number = REQ_FLAG.NONE;
   private readonly bios: Pool<DmIoBio>;
-  /** All that exist, but for those that were given up on. */
+  /** Every bio of the pool, whether free or in flight. Abandoned bios are removed. */
   private readonly allBios: DmIoBio[] = [];
   private readonly waiting = new Ring<DmIoRequest>(16);
   private resuming = false;
 
   /**
-   * `reserve`: bios that exist from the start, 1 or more; `limit`: the most that ever exist (more
-   * are made on demand and kept). Requests beyond that wait.
+   * Creates a client with `reserve` preallocated bios (at least 1). The pool grows on demand to
+   * `limit` bios and never shrinks. Requests wait while `limit` bios are in flight.
    */
   constructor(loop: Loop, reserve = 16, limit = 1024) {
     this.loop = loop;
     this.bios = new Pool<DmIoBio>(reserve, limit, () => {
-      // eslint-disable-next-line no-restricted-syntax -- once for each bio that is made, as with any pool
+      // eslint-disable-next-line no-restricted-syntax -- the pool's factory runs only when the pool grows
       const bio = new DmIoBio(this);
       this.allBios.push(bio);
       return bio;
     });
   }
 
-  /** Bios under way. 0 and no request waiting: the client is idle. */
+  /**
+   * The number of bios in flight, excluding abandoned bios. The client is idle if `requestsWaiting`
+   * is also 0.
+   */
   get biosInFlight(): number {
     return this.bios.inUse;
   }
@@ -82,7 +113,10 @@ export class DmIoClient {
     return this.waiting.length;
   }
 
-  /** Those under way; for a look now and then, as it goes through all that ever were at once. */
+  /**
+   * Calls `visit` for each bio in flight. This scans the whole pool, so it suits periodic checks
+   * but not the per-request path.
+   */
   forEachInFlight(visit: (bio: InFlightBio) => void): void {
     const { allBios } = this;
     for (let i = 0; i < allBios.length; i += 1)
@@ -90,17 +124,21 @@ export class DmIoClient {
   }
 
   /**
-   * A device does not answer: every bio that is under way there counts as failed with `errno`, and its
-   * request goes on. The bio, and what it was given of memory, stay the device's until they end all the
-   * same: `request.isLate` and the loan say so to those who own it. Regions there that are not sent yet
-   * fail too, and leave the memory of a READ as it was. Not from inside a completion.
+   * Abandons all I/O to an unresponsive device. Each bio in flight on `device` is treated as failed
+   * with `errno`, so that its request can complete. Must not be called from a completion callback.
+   *
+   * The device keeps the bios and may access their memory until they really complete. The owner of
+   * the memory can detect this through `request.hasAbandonedIo` and `BufferRef.isPinned`. Regions
+   * on `device` that are still waiting for a bio fail as well. Unlike after an ordinary read error,
+   * the memory of a READ is not zeroed.
    */
   abandon(device: BlockDevice, errno: number): void {
     for (let i = this.allBios.length - 1; i >= 0; i -= 1) {
       const { request, tag } = this.allBios[i]!;
       if (request !== null && request.regions[tag]!.device === device) this.abandonBio(i, errno);
     }
-    // Those that wait for a bio would ask it again, and wait as long once more.
+    // Fail the queued regions too, because they would otherwise go to the same device and wait for
+    // another timeout.
     for (let i = this.waiting.length; i > 0; i -= 1) {
       const request = this.waiting.shift()!;
       failUndispatched(request, device, errno);
@@ -109,7 +147,10 @@ export class DmIoClient {
     this.resumeWaiting();
   }
 
-  /** The same for some that are under way. */
+  /**
+   * Abandons the in-flight bios that `matches` selects, as `abandon` does. Queued regions are not
+   * affected.
+   */
   abandonMatching(matches: (bio: InFlightBio) => boolean, errno: number): void {
     for (let i = this.allBios.length - 1; i >= 0; i -= 1) {
       const bio = this.allBios[i]!;
@@ -117,6 +158,10 @@ export class DmIoClient {
     }
   }
 
+  /**
+   * Fails the region of `allBios[index]` and detaches the bio from the request. The bio leaves the
+   * pool permanently, and the pool may create a replacement.
+   */
   private abandonBio(index: number, errno: number): void {
     const bio = this.allBios[index]!;
     const { request, tag } = bio;
@@ -130,14 +175,19 @@ export class DmIoClient {
     if (request.references === 0 && !this.enterDataPhase(request)) this.loop.defer(request);
   }
 
-  /** A bio that was given up on has ended; called in completion context. */
+  /**
+   * Unpins the memory of an abandoned bio that has finally completed. Runs in completion context.
+   */
   onAbandonedBioCompleted(bio: DmIoBio, device: BlockDevice): void {
     if (this.observer !== null)
       this.observer.onAbandonedBioCompleted(device, bio, this.observer.nowMs() - bio.submittedMs);
     bio.bufferRef?.unpin();
   }
 
-  /** Starts the request. It ends by `request.owner.dmIoDone`, never from inside this call. */
+  /**
+   * Starts the request without validating it. The client calls `request.owner.dmIoDone` when the
+   * request completes, but never from inside this call.
+   */
   submit(request: DmIoRequest): void {
     assert(!request.inFlight, 'a dm-io request in flight was submitted again');
     assert(
@@ -145,8 +195,9 @@ export class DmIoClient {
       'a read must have at most one region',
     );
     request.inFlight = true;
-    // The owner has given it other memory since: those who are late have nothing to do with that.
-    // eslint-disable-next-line no-restricted-syntax -- once for each request whose device did not answer
+    // The owner clears `hasAbandonedIo` after giving the request new memory. Any remaining pins
+    // apply to the old memory, so the new memory needs a new reference.
+    // eslint-disable-next-line no-restricted-syntax -- allocates only after I/O was abandoned
     if (!request.hasAbandonedIo && request.ownBufferRef.isPinned)
       request.ownBufferRef = new BufferRef(null);
     request.errorBits.clear();
@@ -155,7 +206,10 @@ export class DmIoClient {
     this.beginPhase(request);
   }
 
-  /** A bio of ours has ended; called in completion context. */
+  /**
+   * Records the result of a bio, returns the bio to the pool, and completes the request if this was
+   * the last bio. Runs in completion context.
+   */
   onBioCompleted(bio: DmIoBio): void {
     const request = bio.request;
     assert(request !== null, 'a dm-io bio completed twice');
@@ -171,19 +225,26 @@ export class DmIoClient {
     this.bios.put(bio);
     request.references -= 1;
     const done = request.references === 0 && !this.enterDataPhase(request);
-    // First the others, then the owner: what it throws keeps nobody waiting (rule 24).
+    // Resume the waiting requests before calling the owner, so that an exception from the owner
+    // cannot stall them (rule 24).
     if (this.waiting.length > 0) this.resumeWaiting();
     if (done) request.complete();
   }
 
-  /** A bio has ended well. False: who watches wants it to end later. */
+  /**
+   * Passes a successful bio to the observer. Returns false if the observer postpones the
+   * completion.
+   */
   mayComplete(bio: DmIoBio): boolean {
     const { request } = bio;
     if (this.observer === null || request === null) return true;
     return this.observer.mayComplete(request.regions[bio.tag]!.device, bio);
   }
 
-  /** Behind those that wait already: nobody overtakes. */
+  /**
+   * Starts dispatching the current phase. If other requests are waiting, the request queues behind
+   * them.
+   */
   private beginPhase(request: DmIoRequest): void {
     request.references = 1;
     request.dispatchIndex = 0;
@@ -192,8 +253,9 @@ export class DmIoClient {
   }
 
   /**
-   * Gives the bios that have come back to the requests that wait. Not from inside itself: a device
-   * may end other bios of ours while it takes one, and no request is dispatched from two places.
+   * Dispatches waiting requests in order while bios are available. A nested call does nothing: a
+   * device may complete other bios of this client inside `submit`, and the request at the head of
+   * the queue must not be dispatched twice.
    */
   private resumeWaiting(): void {
     if (this.resuming) return;
@@ -204,7 +266,10 @@ export class DmIoClient {
     this.resuming = false;
   }
 
-  /** Sends what is left of the request's phase. False: the pool ran out, call again. */
+  /**
+   * Submits the remaining bios of the request's current phase. Returns false if the pool ran out,
+   * in which case a later call continues from the same position.
+   */
   private dispatch(request: DmIoRequest): boolean {
     while (request.dispatchIndex < request.regionCount) {
       const region = request.regions[request.dispatchIndex]!;
@@ -219,6 +284,10 @@ export class DmIoClient {
     return true;
   }
 
+  /**
+   * Sends a FLUSH to the region's device, unless the region has already failed. Returns false if no
+   * bio is available.
+   */
   private dispatchFlush(request: DmIoRequest, region: IoRegion): boolean {
     if (request.errorBits.test(request.dispatchIndex)) return true;
     const bio = this.bios.get();
@@ -232,8 +301,12 @@ export class DmIoClient {
     return true;
   }
 
+  /**
+   * Splits the rest of the region into bios and submits them. Returns false if the pool ran out
+   * first.
+   */
   private dispatchRegion(request: DmIoRequest, region: IoRegion): boolean {
-    // Rule 5: an empty region is skipped. Rule 18: a region whose flush has failed gets no data.
+    // Skip an empty region (rule 5). Below, also skip a region whose preflush failed (rule 18).
     if (region.count === 0) return true;
     if (this.writeErrno !== 0 && request.op !== REQ_OP.READ) {
       setRegionError(request, request.dispatchIndex, this.writeErrno);
@@ -243,7 +316,7 @@ export class DmIoClient {
       return true;
     const max = getMaxBioSectors(request, region);
     if (max === 0) {
-      // Rule 19: not supported is a set bit without any I/O.
+      // The device does not support the operation, so the region fails without any I/O (rule 19).
       request.errorBits.set(request.dispatchIndex);
       region.error = ERRNO.EOPNOTSUPP;
       return true;
@@ -283,14 +356,21 @@ export class DmIoClient {
     region.device.submit(bio);
   }
 
-  /** The submitter's own reference: nothing may end inside submit, so the loop says it (rule 7). */
+  /**
+   * Drops the reference that kept the request from completing during dispatch. If no bio is in
+   * flight, completion is deferred to the loop, because a request must never complete inside
+   * `submit` (rule 7).
+   */
   private dropDispatchReference(request: DmIoRequest): void {
     request.references -= 1;
     if (request.references > 0 || this.enterDataPhase(request)) return;
     this.loop.defer(request);
   }
 
-  /** After the flushes of a PREFLUSH request its data goes out. False: the request is done. */
+  /**
+   * Starts the data phase if the phase that just finished was a preflush. Returns false if no phase
+   * remains, which means that the request is complete.
+   */
   private enterDataPhase(request: DmIoRequest): boolean {
     if (!request.isInPreflush || request.op === REQ_OP.FLUSH) return false;
     request.isInPreflush = false;
@@ -299,11 +379,12 @@ export class DmIoClient {
   }
 }
 
+/** A pooled bio that reports its completion to a `DmIoClient`. */
 class DmIoBio extends Bio implements InFlightBio {
   request: DmIoRequest | null = null;
-  /** It was given up on while this device had it. */
+  /** The device that held the bio when the bio was abandoned, or null if it was not abandoned. */
   private abandonedOn: BlockDevice | null = null;
-  /** Set while somebody watches. */
+  /** The submission time. Valid only if the client has an observer. */
   submittedMs = 0;
   private readonly client: DmIoClient;
 
@@ -319,7 +400,10 @@ class DmIoBio extends Bio implements InFlightBio {
     else this.client.onAbandonedBioCompleted(this, this.abandonedOn);
   }
 
-  /** Its request goes on without it. The table of pieces is the request's: it gets one of its own. */
+  /**
+   * Detaches the bio from its request and pins the memory. If the bio shares the request's vector
+   * array, the bio takes a private copy, because the request's owner will reuse that array.
+   */
   markAbandoned(device: BlockDevice): void {
     this.abandonedOn = device;
     this.request = null;
@@ -336,15 +420,19 @@ class DmIoBio extends Bio implements InFlightBio {
   }
 }
 
-/** Rule 6: the bit is set by any part that fails, and stays set; the others go on. */
+/** Marks region `index` as failed. The other regions are not affected (rule 6). */
 function setRegionError(request: DmIoRequest, index: number, errno: number): void {
   const region = request.regions[index]!;
   request.errorBits.set(index);
-  // Lack of room hides no other error: those may be about more than this region.
+  // Keep the first errno, but let any other error replace ENOSPC, because another error may affect
+  // more of the device than this region.
   if (region.error === 0 || region.error === ERRNO.ENOSPC) region.error = errno;
 }
 
-/** What is still to be sent of a request to a device that was given up on. */
+/**
+ * Fails the request's regions on `device` that have not been fully dispatched, so that no more bios
+ * are sent for them.
+ */
 function failUndispatched(request: DmIoRequest, device: BlockDevice, errno: number): void {
   for (let i = request.dispatchIndex; i < request.regionCount; i += 1) {
     const region = request.regions[i]!;
@@ -357,11 +445,15 @@ function failUndispatched(request: DmIoRequest, device: BlockDevice, errno: numb
 
 function failRegion(request: DmIoRequest, bio: Bio): void {
   setRegionError(request, bio.tag, bio.error);
-  // Rule 11: the part of a failed read is zeros, never what the memory held before.
+  // Zero the range of a failed read, so that the previous contents of the buffer cannot leak (rule
+  // 11).
   if (bio.op === REQ_OP.READ) zeroVecs(bio.vecs, bio.vecCount, sectorsToBytes(bio.sectors));
 }
 
-/** The longest bio of the request's kind that the region's device takes; 0: none at all. */
+/**
+ * Returns the largest bio, in sectors, that the region's device accepts for the request's
+ * operation. Returns 0 if the device does not support the operation.
+ */
 function getMaxBioSectors(request: DmIoRequest, region: IoRegion): number {
   const limits = region.device.limits;
   switch (request.op) {
@@ -377,7 +469,10 @@ function getMaxBioSectors(request: DmIoRequest, region: IoRegion): number {
   }
 }
 
-/** Rule 20: a cut between two bios lies between two logical blocks. */
+/**
+ * Rounds `sectors` down to whole logical blocks, because bios may be split only at block boundaries
+ * (rule 20).
+ */
 function roundDownToBlocks(sectors: number, logicalBlockSize: number): number {
   return sectors - (sectors % (logicalBlockSize / SECTOR_SIZE));
 }

@@ -1,8 +1,14 @@
+/*
+ * The exceptions of the dm-io library. Both report misuse by the caller. I/O errors are never
+ * thrown: they are reported through the error bits of the request.
+ */
+
 import { ERRNO } from '../base/errno.ts';
 
 /**
- * Input that cannot be (rule 23): thrown before any I/O and before anything is counted. `argument`
- * names what is wrong as the caller wrote it: `rw`, `regions`, `regions[3].sector`, `vecs[0].length`.
+ * Reports an invalid argument. The library throws this before starting any I/O or changing any
+ * state. `argument` names the offending value from the caller's point of view, for example `rw`,
+ * `regions`, `regions[3].sector` or `vecs[0].length`.
  */
 export class DmIoArgumentError extends Error {
   override readonly name = 'DmIoArgumentError';
@@ -16,13 +22,16 @@ export class DmIoArgumentError extends Error {
 }
 
 /**
- * A synchronous call that would wait for ever (rule 26): made from a completion, or on a loop on
- * which nothing can end while the thread is blocked.
+ * Reports a synchronous call that would deadlock. Either the call was made from a completion
+ * callback, or the devices cannot complete I/O while the calling thread is blocked.
  */
 export class DmIoWaitError extends Error {
   override readonly name = 'DmIoWaitError';
   readonly errno = ERRNO.EDEADLK;
-  /** True while the request is still under way: until it is false, its memory is dm-io's. */
+  /**
+   * True while the request is still in flight. The caller must not reuse the request's memory until
+   * the library sets this to false.
+   */
   inFlight: boolean;
 
   constructor(message: string, inFlight: boolean) {

@@ -1,3 +1,13 @@
+/*
+ * `dmIo`, the equivalent of `dm_io()` in current kernels. The caller supplies a request object and
+ * a client, and can use any operation and flags. The older interface, with one function per memory
+ * type, is in kernel-api.ts.
+ *
+ * A region is a range of sectors on one device, and a request has one error bit per region. The
+ * owner of a request is the object that is notified on completion. "Rule N" refers to README.md in
+ * this directory.
+ */
+
 import { ERRNO } from '../base/errno.ts';
 import type { Loop } from '../block/loop.ts';
 import { REQ_FLAG, REQ_OP } from '../block/op.ts';
@@ -8,22 +18,31 @@ import { DmIoRequest, NO_OWNER, type DmIoOwner } from './request.ts';
 import { checkMemory, checkOp, checkRegions } from './validate.ts';
 import { blockUntilCompleted, checkCanBlock, type SyncWait } from './wait.ts';
 
-/** 0, or refused by rule 1, or (synchronous only) some error bit is set. */
+/**
+ * 0 on success, or -EIO. A call returns -EIO for a READ with more than one region (rule 1). A
+ * synchronous call also returns -EIO if any region failed.
+ */
 export type DmIoReturn = 0 | -5;
 export const EIO: DmIoReturn = -ERRNO.EIO as -5;
 
-/** A request as `dmIo` takes it (struct dm_io_request): it names the client whose bios carry it. */
+/**
+ * The request type that `dmIo` accepts. Like the kernel's `struct dm_io_request`, it names the
+ * client that supplies the bios.
+ */
 export class DmIoCall extends DmIoRequest {
   client: DmIoClient | null = null;
 }
 
 /**
- * The new-style call (dm_io): checks the request, copies the regions into it and hands it to its
- * client. With an owner it is asynchronous and ends by `owner.dmIoDone`; without one it blocks, and
- * the bits are in `request.errorBits` when it returns. `client.submit` is the same without checks.
- * @throws DmIoArgumentError request, request.client, request.op, request.flags, request.memory,
- *   regions, and the names of the memory's own arguments
- * @throws DmIoWaitError without an owner, where waiting cannot end (rule 26)
+ * Validates the request, copies `regions` into it, and submits it to `request.client`.
+ *
+ * If the request has an owner, the call is asynchronous and `owner.dmIoDone` reports completion.
+ * Without an owner, the call blocks until the request completes, and the result is in
+ * `request.errorBits`. Trusted callers can skip validation by calling `client.submit` directly.
+ *
+ * @throws DmIoArgumentError if the client, operation, flags, memory or regions are invalid, or if
+ *   the request is already in flight.
+ * @throws DmIoWaitError if a synchronous call would deadlock (rule 26).
  */
 export function dmIo(request: DmIoCall, regions: readonly IoRegionSpec[]): DmIoReturn {
   const client = request.client;
@@ -44,6 +63,7 @@ export function dmIo(request: DmIoCall, regions: readonly IoRegionSpec[]): DmIoR
   return 0;
 }
 
+/** Replaces the request's regions with copies of `regions`. */
 export function setRegions(request: DmIoRequest, regions: readonly IoRegionSpec[]): void {
   request.clearRegions();
   for (let i = 0; i < regions.length; i += 1) {
@@ -52,7 +72,10 @@ export function setRegions(request: DmIoRequest, regions: readonly IoRegionSpec[
   }
 }
 
-/** Rule 1, asynchronous: no I/O; the owner is told bit 0, from the loop as always. */
+/**
+ * Rejects an asynchronous READ with more than one region (rule 1) and returns -EIO. No I/O is
+ * started. The loop later notifies the owner as usual, with error bit 0 set.
+ */
 export function rejectMultiRegionRead(request: DmIoRequest, loop: Loop): DmIoReturn {
   request.inFlight = true;
   request.errorBits.clear();
@@ -61,6 +84,7 @@ export function rejectMultiRegionRead(request: DmIoRequest, loop: Loop): DmIoRet
   return EIO;
 }
 
+/** Submits the request with the SYNC flag and runs the loop until the request completes. */
 function submitAndWait(client: DmIoClient, request: DmIoRequest): DmIoReturn {
   const wait = new SyncOwner(request.flags);
   request.owner = wait;
@@ -70,7 +94,10 @@ function submitAndWait(client: DmIoClient, request: DmIoRequest): DmIoReturn {
   return request.errorBits.isEmpty ? 0 : EIO;
 }
 
-/** Stands in for the owner a synchronous request does not have, and leaves no trace. */
+/**
+ * The temporary owner of a synchronous request. On completion, it restores the request's original
+ * owner and flags.
+ */
 class SyncOwner implements DmIoOwner, SyncWait {
   isCompleted = false;
   error: DmIoWaitError | null = null;

@@ -6,45 +6,63 @@ import type { IoRegionSpec } from './region.ts';
 import { DmIoServices, type DmIoRoutine, type Rw } from './services.ts';
 import type { DmIoSyncResult } from './wait.ts';
 
-// The seed's eight calls by the kernel's names, on one reserve shared by the thread, as the kernel's
-// pool is one. Common to the six services:
+// The eight functions of the kernel's Documentation/device-mapper/dm-io.txt: `dm_io_get`,
+// `dm_io_put`, and a synchronous and an asynchronous I/O function for each of three memory types.
+// All callers in a thread share one reserve of request objects, just as the kernel had one mempool.
 //
-//   regions  0..64 of {device, sector, count, memorySector = 0}: 512-byte sectors within 0..2^44 - 1,
-//            whole logical blocks of the device. Read during the call, not kept (R2). A READ takes at
-//            most one (R1); a count of 0 is skipped (R5).
-//   rw       READ or WRITE.
-//   memory   borrowed until the end; every region uses it from its start (R2), or from `memorySector`
-//            sectors in (R22). At least as long as the longest region needs (R23, R28).
-//   fn       called once, from the loop, with the error bits (R6, R7, R24).
+// The six I/O functions have these parameters in common. Rule numbers refer to README.md.
 //
-//   returns  synchronous: {ret, errorBits, errnos} (R9, R25). Asynchronous: 0 started; -EIO a read of
-//            several regions, of which fn is told bit 0 (R1).
-//   throws   DmIoArgumentError naming the argument, before any I/O (R23); the synchronous three also
-//            DmIoWaitError where they would wait for ever (R26). Never for an I/O error.
+// - `regions` lists 0 to 64 ranges of the form {device, sector, count, memorySector = 0}. The unit
+//   is 512-byte sectors, up to 2^44 - 1, and each range must cover whole logical blocks of its
+//   device. The list is copied during the call. A READ allows at most one region (rule 1), and a
+//   region with a count of 0 is skipped (rule 5).
+// - `rw` is READ or WRITE.
+// - The memory belongs to dm-io until the request completes (rule 28). Each region uses the memory
+//   from the beginning (rule 2), or from an offset of `memorySector` sectors (rule 22). The memory
+//   must be large enough for every region.
+// - `fn` is the completion callback of an asynchronous call. The loop calls it exactly once, with
+//   one error bit per region and the caller's `context` (rules 6 and 7).
+//
+// A synchronous function returns {ret, errorBits, errnos}. An asynchronous function returns 0 if
+// the request was accepted. For a READ with several regions it returns -EIO, and still calls `fn`,
+// with bit 0 set.
+//
+// All six throw DmIoArgumentError for an invalid argument, before any I/O (rule 23). The
+// synchronous functions throw DmIoWaitError if waiting would deadlock (rule 26). I/O errors are
+// never thrown.
 
 const shared = new DmIoServices();
 
 /**
- * Adds `pages` to the reserve: 4 requests under way for each; 1 is enough for everything to end
- * (R17, R21). May be called any number of times, by any number of users. `loop`: where the requests
- * end; left out, the loop of the first region ever given. Does not block.
- * @throws DmIoArgumentError pages: not a whole number >= 1, or more than 16384 in all; loop: another
- *   than that of the other users
+ * Adds `pages` to the shared reserve, without blocking. Each page allows four more requests to be
+ * in flight. One page is enough to guarantee progress, because further requests are queued. Any
+ * number of users may call this function, any number of times.
+ *
+ * `loop` is the loop on which requests complete. The default is the loop of the first device that
+ * is used.
+ *
+ * @throws DmIoArgumentError if `pages` is not a positive integer, if the reserve would exceed 16384
+ *   pages, or if other users have chosen a different loop.
  */
 export function dmIoGet(pages: number, loop?: Loop): void {
   shared.get(pages, loop);
 }
 
 /**
- * Gives `pages` back. Waits for nothing: what was accepted ends all the same. With the last page the
- * services refuse new calls, and the pools go with the last request (R21).
- * @throws DmIoArgumentError pages: more than is held; nothing changes
+ * Removes `pages` from the shared reserve, without blocking. Requests that were already accepted
+ * still complete. Once the reserve is empty, new calls are rejected, and the pools are freed when
+ * the last request completes.
+ *
+ * @throws DmIoArgumentError if `pages` exceeds the reserve. The reserve is then unchanged.
  */
 export function dmIoPut(pages: number): void {
   shared.put(pages);
 }
 
-/** Blocks. Memory: a list of pages, from `offset` bytes (a multiple of 512) into the first one. */
+/**
+ * Reads or writes a page list and blocks until the I/O completes. The data starts `offset` bytes (a
+ * multiple of 512) into the first page.
+ */
 export function dmIoSync(
   regions: readonly IoRegionSpec[],
   rw: Rw,
@@ -54,7 +72,10 @@ export function dmIoSync(
   return shared.sync(regions, rw, pageList, offset);
 }
 
-/** Memory: a list of pages, from `offset` bytes (a multiple of 512) into the first one. */
+/**
+ * Starts reading or writing a page list, and calls `fn` on completion. The data starts `offset`
+ * bytes (a multiple of 512) into the first page.
+ */
 export function dmIoAsync<C>(
   regions: readonly IoRegionSpec[],
   rw: Rw,
@@ -66,7 +87,10 @@ export function dmIoAsync<C>(
   return shared.async(regions, rw, pageList, offset, fn, context);
 }
 
-/** Blocks. Memory: an array of {page, offset, length}, lengths multiples of 512 above 0. */
+/**
+ * Reads or writes an array of bio vectors and blocks until the I/O completes. Each vector's length
+ * must be a positive multiple of 512.
+ */
 export function dmIoSyncBvec(
   regions: readonly IoRegionSpec[],
   rw: Rw,
@@ -75,7 +99,10 @@ export function dmIoSyncBvec(
   return shared.syncBvec(regions, rw, vecs);
 }
 
-/** Memory: an array of {page, offset, length}, lengths multiples of 512 above 0. */
+/**
+ * Starts reading or writing an array of bio vectors, and calls `fn` on completion. Each vector's
+ * length must be a positive multiple of 512.
+ */
 export function dmIoAsyncBvec<C>(
   regions: readonly IoRegionSpec[],
   rw: Rw,
@@ -86,7 +113,7 @@ export function dmIoAsyncBvec<C>(
   return shared.asyncBvec(regions, rw, vecs, fn, context);
 }
 
-/** Blocks. Memory: one contiguous buffer, from its start. */
+/** Reads or writes one contiguous buffer and blocks until the I/O completes. */
 export function dmIoSyncVm(
   regions: readonly IoRegionSpec[],
   rw: Rw,
@@ -95,7 +122,7 @@ export function dmIoSyncVm(
   return shared.syncVm(regions, rw, data);
 }
 
-/** Memory: one contiguous buffer, from its start. */
+/** Starts reading or writing one contiguous buffer, and calls `fn` on completion. */
 export function dmIoAsyncVm<C>(
   regions: readonly IoRegionSpec[],
   rw: Rw,
@@ -106,7 +133,10 @@ export function dmIoAsyncVm<C>(
   return shared.asyncVm(regions, rw, data, fn, context);
 }
 
-/** How the shared reserve stands: for monitoring, and for tests that nothing is left behind. */
+/**
+ * Returns the capacity of the shared reserve and the numbers of in-flight and queued requests, for
+ * monitoring and leak tests. All three values count requests.
+ */
 export function dmIoReserve(): {
   readonly reserve: number;
   readonly underWay: number;

@@ -1,11 +1,18 @@
+/*
+ * The data buffer of a dm-io request. As in the kernel's dm-io, the buffer is a page list, an array
+ * of bio vectors (BVEC), or one contiguous buffer (VM). A segment is one contiguous part of the
+ * buffer: one page or one vector. The client (client.ts) uses this module to give each bio the next
+ * segments.
+ */
+
 import { assert } from '../base/assert.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Bio, BioVec } from '../block/bio.ts';
 
 /**
- * A page of a page list: any multiple of 512 bytes, as a rule 4096. The offset of the request
- * applies to the first only. A list may end in a node that points to itself: zeros of any length for
- * a WRITE (rule 28).
+ * A node in a linked list of pages. A page is usually 4096 bytes, but any multiple of 512 is
+ * allowed. The request's offset applies only to the first page. For a WRITE, the last node may
+ * point to itself, so that one zeroed page can supply any amount of zeros.
  */
 export interface PageList {
   readonly page: Uint8Array;
@@ -19,9 +26,10 @@ const NO_BYTES = new Uint8Array(0);
 const NO_VECS: readonly BioVec[] = [];
 
 /**
- * The memory of a request, of any kind, and a cursor over it. Every region consumes the same bytes
- * from the start (rule 2), or from its own part's start (rule 22), so the cursor is rewound for each.
- * Pieces are given to bios, never bytes copied.
+ * Describes the buffer of a request and keeps a cursor into that buffer. The client rewinds the
+ * cursor for each region (a sector range on one device), because every region starts either at the
+ * beginning of the buffer or at the region's own `memorySector`. Bios receive references to
+ * segments, so data is never copied.
  */
 export class DmIoMemory {
   kind: MemoryKind = MEMORY_KIND.NONE;
@@ -31,12 +39,12 @@ export class DmIoMemory {
   vecCount = 0;
   bytes: Uint8Array = NO_BYTES;
   bytesOffset = 0;
-  // The cursor: the current piece and how much of it is used.
+  // The cursor: the current segment, and the number of bytes already consumed from that segment.
   private page: PageList | null = null;
   private vecIndex = 0;
   private segmentOffset = 0;
 
-  /** No memory: FLUSH, DISCARD, WRITE_ZEROES. */
+  /** Drops the buffer. FLUSH, DISCARD and WRITE_ZEROES need none. */
   setNone(): void {
     this.kind = MEMORY_KIND.NONE;
     this.list = null;
@@ -46,7 +54,10 @@ export class DmIoMemory {
     this.bytes = NO_BYTES;
   }
 
-  /** `offset`: bytes, below the length of the first page, a multiple of 512. */
+  /**
+   * Selects a page list. The data starts `offset` bytes into the first page, and `offset` must be a
+   * multiple of 512.
+   */
   setPageList(list: PageList, offset: number): void {
     this.setNone();
     this.kind = MEMORY_KIND.PAGE_LIST;
@@ -54,7 +65,7 @@ export class DmIoMemory {
     this.listOffset = offset;
   }
 
-  /** The first `count` pieces of `vecs`; each length a multiple of 512. */
+  /** Selects the first `count` entries of `vecs`. Each length must be a multiple of 512. */
   setVecs(vecs: readonly BioVec[], count: number): void {
     this.setNone();
     this.kind = MEMORY_KIND.BVEC;
@@ -62,7 +73,7 @@ export class DmIoMemory {
     this.vecCount = count;
   }
 
-  /** One contiguous buffer from `offset` on. */
+  /** Selects a contiguous buffer whose data starts at byte `offset`. */
   setBytes(bytes: Uint8Array, offset: number): void {
     this.setNone();
     this.kind = MEMORY_KIND.VM;
@@ -70,7 +81,7 @@ export class DmIoMemory {
     this.bytesOffset = offset;
   }
 
-  /** Puts the cursor `startBytes` into the memory. */
+  /** Moves the cursor to `startBytes` bytes from the start of the data. */
   rewind(startBytes: number): void {
     this.page = this.list;
     this.vecIndex = 0;
@@ -79,9 +90,10 @@ export class DmIoMemory {
   }
 
   /**
-   * Gives the bio the next pieces: at most `maxSectors` sectors in at most `maxSegments` pieces.
-   * Returns the sectors given; the next call goes on behind them. When the segments run out inside
-   * a logical block the odd sectors are left for the next bio (rule 20).
+   * Assigns the next part of the buffer to `bio` and advances the cursor. Returns the number of
+   * sectors assigned, which is `maxSectors` unless that would take more than `maxSegments`
+   * segments. If the segment limit is reached in the middle of a logical block (`blockSectors`),
+   * the partial block is left for the next bio.
    */
   fill(bio: Bio, maxSectors: number, maxSegments: number, blockSectors: number): number {
     switch (this.kind) {
@@ -102,7 +114,7 @@ export class DmIoMemory {
     }
   }
 
-  /** True when the table, as it is, carries at least `sectors`. */
+  /** Returns true if the vectors hold at least `sectors` sectors in total. */
   private vecsCover(sectors: number): boolean {
     let bytes = 0;
     const wanted = sectors * SECTOR_SIZE;
@@ -110,7 +122,7 @@ export class DmIoMemory {
     return bytes >= wanted;
   }
 
-  /** The common case costs nothing: the bio borrows the caller's table. */
+  /** Points the bio at the caller's vector array. This common case avoids copying the vectors. */
   private shareVecs(bio: Bio, sectors: number): number {
     bio.vecs = this.vecs;
     bio.vecCount = this.vecCount;
@@ -118,7 +130,7 @@ export class DmIoMemory {
     return sectors;
   }
 
-  /** Copies pieces (not bytes) into the bio's own table. */
+  /** Implements `fill` by copying segment descriptors into the bio's private vector array. */
   private gather(bio: Bio, maxSectors: number, maxSegments: number, blockSectors: number): number {
     const startPage = this.page;
     const startIndex = this.vecIndex;
@@ -136,10 +148,13 @@ export class DmIoMemory {
       count += 1;
       this.advance(vec.length);
     }
-    // A cut lies between logical blocks: the odd sectors go to the next bio, whose pieces begin there;
-    // that this bio's table holds them too does no harm (it moves `sectors`, no more).
-    // What ends where the region ends is handed on as it is, and so is a block in more pieces than a
-    // bio may have: the device answers both with EINVAL, and the region's bit says so.
+    // A bio must end on a logical block boundary, so move the cursor back over any partial block.
+    // The extra sectors may stay in this bio's vectors, because a device transfers only
+    // `bio.sectors`.
+    //
+    // Two cases are passed on unchanged: a region that itself ends inside a block, and a single
+    // block that needs more than `maxSegments` segments. The device rejects both with EINVAL, which
+    // fails the region.
     const surplus = wanted > 0 ? taken % (blockSectors * SECTOR_SIZE) : 0;
     if (surplus > 0 && taken > surplus) {
       taken -= surplus;
@@ -153,6 +168,7 @@ export class DmIoMemory {
     return taken / SECTOR_SIZE;
   }
 
+  /** Stores the unconsumed part of the current segment in `vec`. */
   private getCurrentSegment(vec: BioVec): void {
     if (this.kind === MEMORY_KIND.BVEC) {
       assert(this.vecIndex < this.vecCount, 'bio vectors are shorter than the region');
@@ -168,7 +184,7 @@ export class DmIoMemory {
     vec.length = this.page.page.length - this.segmentOffset;
   }
 
-  /** Moves the cursor on, over any number of pieces. */
+  /** Advances the cursor by `bytes`, crossing segment boundaries as needed. */
   private advance(bytes: number): void {
     if (this.kind === MEMORY_KIND.VM) {
       this.segmentOffset += bytes;

@@ -1,11 +1,16 @@
+/*
+ * Regions of a dm-io request. A region is a range of 512-byte sectors on one device, like the
+ * kernel's `struct dm_io_region`. It is unrelated to the bitmap regions of a mirror.
+ */
+
 import { MAX_REGIONS } from '../base/error-bits.ts';
 import type { BlockDevice } from '../block/device.ts';
 
 export { MAX_REGIONS };
 
 /**
- * What a caller of the services says about a region (struct dm_io_region): a plain object will do.
- * It is read during the call and not kept (rule 2).
+ * A region as callers of the public API pass it, with the same fields as `IoRegion`. Any plain
+ * object works, because dm-io copies the fields during the call.
  */
 export interface IoRegionSpec {
   readonly device: BlockDevice;
@@ -14,21 +19,32 @@ export interface IoRegionSpec {
   readonly memorySector?: number;
 }
 
-/** Where a request goes: `count` sectors of `device` from `sector` on (struct dm_io_region). */
+/**
+ * A region stored in a request: `count` sectors of `device` starting at `sector`, and the result of
+ * the I/O.
+ */
 export class IoRegion implements IoRegionSpec {
   device: BlockDevice;
-  /** First sector, 0 .. 2^44 - 1. */
+  /** The first sector, from 0 to 2^44 - 1. */
   sector: number;
-  /** Sectors; 0: the region is skipped (rule 5), or only flushed with PREFLUSH. */
+  /**
+   * The length in sectors. An empty region transfers no data, but a FLUSH or PREFLUSH still flushes
+   * the region's device.
+   */
   count: number;
   /**
-   * Sectors of the request's memory that lie before this region's own. 0: every region uses the
-   * memory from its start (rule 2); else the memory is directed in parts (rule 22).
+   * The offset of this region's data in the request's buffer, in sectors. The default of 0 writes
+   * the same data to every region. Distinct offsets give each region a separate part of the buffer.
    */
   memorySector: number;
-  /** An extra beside the error bit: the errno of the first part that failed, 0 if none (rule 25). */
+  /**
+   * The errno of the region's first failed bio, or 0 if none failed. Any other error replaces
+   * ENOSPC. The kernel reports only an error bit.
+   */
   error = 0;
-  /** When the last of its parts has ended so far, where somebody watches. */
+  /**
+   * The completion time of the region's most recent bio. Set only if the client has an observer.
+   */
   completedMs = 0;
 
   constructor(device: BlockDevice, sector: number, count: number, memorySector = 0) {
@@ -39,14 +55,18 @@ export class IoRegion implements IoRegionSpec {
   }
 }
 
-/** Once for each region a record ever has; here, because a hot file has no `new`. */
+/**
+ * Allocates a region. This wrapper exists because the linter forbids `new` on the hot path in
+ * request.ts, which calls this only when a request's region array grows.
+ */
 export function makeRegion(device: BlockDevice, sector: number, count: number): IoRegion {
   return new IoRegion(device, sector, count);
 }
 
 /**
- * Directs one memory in consecutive parts to the given regions (rule 22): each region's part begins
- * where the one before ended, the first at `firstSector`. New regions; the given ones stay as they are.
+ * Returns copies of `regions` that use consecutive parts of one buffer. The first part starts
+ * `firstSector` sectors into the buffer. For example, regions of 8 and 16 sectors get
+ * `memorySector` values of 0 and 8.
  */
 export function inParts(regions: readonly IoRegionSpec[], firstSector = 0): IoRegion[] {
   let memorySector = firstSector;

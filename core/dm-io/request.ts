@@ -1,3 +1,13 @@
+/*
+ * The dm-io request object. A request applies one operation and one buffer to up to 64 regions,
+ * where a region is a range of sectors on one device. A `DmIoClient` (client.ts) splits the request
+ * into bios.
+ *
+ * If a device hangs, the client can abandon a bio: the request then completes with an error
+ * although the device still holds the bio. A `BufferRef` tracks whether such a bio may still access
+ * the buffer.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ErrorBits, MAX_REGIONS } from '../base/error-bits.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -7,23 +17,28 @@ import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { DmIoMemory } from './memory.ts';
 import { makeRegion, type IoRegion } from './region.ts';
 
-/** Who is told when a request has ended. */
+/** The object that is notified when a request completes. */
 export interface DmIoOwner {
   /**
-   * Called once a submit, from the loop, after the last bio of the last region. The request is the
-   * owner's again and may be submitted anew from here. `request.errorBits` has bit i set if and
-   * only if some part of region i failed; `request.regions[i].error` is the first errno,
-   * and ENOSPC only if there was no other.
+   * Called from the loop, once per submission, after the last bio of the last region has completed.
+   * The request belongs to the owner again, and may be resubmitted from this callback.
+   *
+   * Bit i of `request.errorBits` is set if and only if part of region i failed.
+   * `request.regions[i].error` holds that region's first errno, except that any other error takes
+   * precedence over ENOSPC.
    */
   dmIoDone(request: DmIoRequest): void;
 }
 
-/** Who wants to know that a request is about to end. */
+/** A callback that runs just before a request's owner is notified. */
 export interface CompletionHook {
   beforeComplete(request: DmIoRequest): void;
 }
 
-/** A request that still has this owner is a synchronous one to `dmIo`, as `notify.fn == NULL` is. */
+/**
+ * The default owner. `dmIo` treats a request with this owner as synchronous, as the kernel does for
+ * `notify.fn == NULL`.
+ */
 export const NO_OWNER: DmIoOwner = {
   dmIoDone(): void {
     throw new Error('a dm-io request without an owner completed');
@@ -31,51 +46,68 @@ export const NO_OWNER: DmIoOwner = {
 };
 
 /**
- * One request to 0..64 regions. It lives in the record of whoever makes it
- * and is filled again for each use: fill op, flags, memory and regions, then `client.submit`.
- * From then until `dmIoDone` the request, its regions and its memory are dm-io's.
+ * A reusable request for 0 to 64 regions, usually embedded in the submitter's per-request state.
+ * For each use, set the operation, flags, memory and regions, then call `client.submit`. The
+ * request, its regions and its memory belong to dm-io until `dmIoDone` is called.
  */
 export class DmIoRequest implements Completion {
   op: ReqOp = REQ_OP.READ;
-  /** REQ_FLAG, repeated on every bio of every region; PREFLUSH runs first, as a phase of its own. */
+  /**
+   * REQ_FLAG bits, which are copied to every data bio. PREFLUSH is not copied: the client sends
+   * separate FLUSH bios first.
+   */
   flags: number = REQ_FLAG.NONE;
   readonly memory = new DmIoMemory();
-  /** Handed on to every bio of the request. Null: the memory is the owner's own, and so is the loan. */
+  /**
+   * The reference for a buffer that came from an upper layer, passed on to every bio. Null if the
+   * buffer belongs to the request's owner, in which case bios carry `ownBufferRef`.
+   */
   bufferRef: BufferRef | null = null;
-  /** In place of a client's: tells of users of the memory below the devices we know. */
+  /**
+   * The reference that bios carry when `bufferRef` is null. It reveals abandoned I/O even in lower
+   * layers of a device stack.
+   */
   ownBufferRef = new BufferRef(null);
   readonly regions: IoRegion[] = [];
   regionCount = 0;
   owner: DmIoOwner = NO_OWNER;
   readonly errorBits = new ErrorBits();
   /**
-   * Some device was given up on, and may still use the memory: one of ours (`abandon`), or one that a
-   * device of ours stands on (the loan). Set by dm-io and cleared by the owner, when the request has
-   * other memory.
+   * True if an abandoned bio may still access the buffer. The bio may have been abandoned by this
+   * request's client or by a lower layer. dm-io sets the flag, and the owner clears it after giving
+   * the request a different buffer.
    */
   hasAbandonedIo = false;
   /**
-   * Told once, just before the owner hears of the end: set by who watches the client, from inside
-   * `bioEnded`, when he wants to know what the owner makes of a part that has failed.
+   * Called once, just before the owner is notified, and then reset to null. The client's observer
+   * sets the hook from `onBioCompleted` in order to follow how the owner handles a failed bio.
    */
   completionHook: CompletionHook | null = null;
 
-  // Below: dm-io's own, while the request is under way.
+  // The remaining fields are internal to dm-io.
   inFlight = false;
-  /** Bios under way, plus one while dispatch goes on: nothing ends before the last is sent. */
+  /**
+   * The number of bios in flight, plus one during dispatch so that the request cannot complete
+   * before the last bio is submitted.
+   */
   references = 0;
-  /** True in the first phase of a request with PREFLUSH. */
+  /** True while the request is sending or waiting for its FLUSH bios, before any data is sent. */
   isInPreflush = false;
+  /** The index of the region that is being dispatched. */
   dispatchIndex = 0;
+  /** The number of sectors of that region that have been submitted. */
   dispatchedSectors = 0;
 
-  /** Empties the region list, for the next use. */
+  /** Empties the region list. The region objects are kept for reuse. */
   clearRegions(): void {
     assert(!this.inFlight, 'regions of a dm-io request in flight must not change');
     this.regionCount = 0;
   }
 
-  /** `memorySector`: where in the memory the region's part begins, when it is not the start (rule 22). */
+  /**
+   * Appends a region of `count` sectors. `memorySector` is the offset of the region's data in the
+   * request's buffer, in sectors.
+   */
   addRegion(device: BlockDevice, sector: number, count: number, memorySector = 0): void {
     assert(!this.inFlight, 'regions of a dm-io request in flight must not change');
     assert(this.regionCount < MAX_REGIONS, 'more than 64 regions');
@@ -92,7 +124,9 @@ export class DmIoRequest implements Completion {
     this.regionCount += 1;
   }
 
-  /** The end, from the loop or from a completion: only now is the request its owner's again. */
+  /**
+   * Returns the request to its owner. Called only by the loop or from another completion callback.
+   */
   complete(): void {
     assert(this.inFlight, 'a dm-io request completed twice');
     this.inFlight = false;

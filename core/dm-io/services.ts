@@ -1,3 +1,16 @@
+/*
+ * Implements the classic interface of the kernel's Documentation/device-mapper/dm-io.txt: a
+ * synchronous and an asynchronous call ("service") for each of three memory types, plus `get` and
+ * `put`. kernel-api.ts wraps one shared instance in plain functions and documents the common
+ * parameters.
+ *
+ * The reserve is a preallocated pool of request objects, which callers size in pages as they do in
+ * the kernel. The reserve also limits the number of requests in flight. Further requests are
+ * accepted and wait in a FIFO queue.
+ *
+ * A region is a range of sectors on one device. "Rule N" refers to README.md in this directory.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ErrorBits } from '../base/error-bits.ts';
 import { Ring } from '../base/ring.ts';
@@ -22,27 +35,32 @@ import {
 } from './validate.ts';
 import { blockUntilCompleted, checkCanBlock, type DmIoSyncResult, type SyncWait } from './wait.ts';
 
-/** Direction of a seed call: `REQ_OP.READ` or `REQ_OP.WRITE`, the kernel's READ 0 and WRITE 1. */
+/** The direction of a transfer. As in the kernel, READ is 0 and WRITE is 1. */
 export type Rw = typeof REQ_OP.READ | typeof REQ_OP.WRITE;
 export const READ = REQ_OP.READ;
 export const WRITE = REQ_OP.WRITE;
 
 /**
- * A completion routine (rules 7, 24): called exactly once, from the loop, never from inside the call.
- * Bit i of `errorBits` is set if and only if some part of region i failed. `errorBits` and `request`
- * (`request.regions[i].error`: the region's errno) are valid during the call; `errorBits.toBigInt()`
- * keeps. The routine may call any asynchronous service.
+ * The completion callback of an asynchronous call. The loop calls it exactly once, never from
+ * inside the submitting call (rule 7). The callback may start further asynchronous requests.
+ *
+ * Bit i of `errorBits` is set if and only if part of region i failed, and
+ * `request.regions[i].error` holds the errno. `errorBits` and `request` are reused after the
+ * callback returns, so use `errorBits.toBigInt()` to keep the result.
  */
 export type DmIoRoutine<C> = (errorBits: ErrorBits, context: C, request: DmIoCall) => void;
 
-/** Seed: a page of the reserve is worth four requests (rule 21). */
+/** Each reserved page allows this many requests in flight. */
 export const REQUESTS_PER_PAGE = 4;
-/** Most pages that all users of a reserve hold together. */
+/** The maximum size of a reserve, summed over all its users. */
 export const MAX_PAGES = 16384;
 
 /**
- * The seed's services with a reserve of their own. The functions dmIoSync ... dmIoPut are one shared
- * instance of this, as the kernel's pool is one; make another for another loop in the same thread.
+ * The dm-io services with a private reserve. An instance is bound to one loop, so a thread with a
+ * second loop needs a second instance.
+ *
+ * The six I/O methods throw DmIoArgumentError for invalid arguments. The synchronous methods also
+ * throw DmIoWaitError if waiting would deadlock.
  */
 export class DmIoServices {
   private readonly waiting = new Ring<ServiceRequest>(16);
@@ -51,30 +69,35 @@ export class DmIoServices {
   private reservedRequests = 0;
   private startedCount = 0;
 
-  /** Requests that may be under way at once: 4 for each page held. */
+  /** The number of requests that may be in flight at once, which is four per reserved page. */
   get reserve(): number {
     return this.reservedRequests;
   }
 
-  /** Requests handed to devices and not ended. */
+  /** The number of requests that have been started and have not completed. */
   get underWay(): number {
     return this.startedCount;
   }
 
-  /** Requests accepted that wait for one under way to end. */
+  /** The number of accepted requests that are queued because the reserve is exhausted. */
   get waitingCount(): number {
     return this.waiting.length;
   }
 
-  /** True once the last user has left and the last request has ended; a new get starts afresh. */
+  /**
+   * True if all pages have been returned and all requests have completed. The next `get` may choose
+   * a different loop.
+   */
   get isTornDown(): boolean {
     return this.reservedRequests === 0 && this.client === null && this.freeList.length === 0;
   }
 
   /**
-   * Adds `pages` to the reserve: 4 more requests each. `loop`: where this user's requests end; left
-   * out, the first region's loop is taken. All users of one reserve share one loop.
-   * @throws DmIoArgumentError pages (1 .. what is left of MAX_PAGES), loop
+   * Adds `pages` to the reserve and starts any queued requests that now fit. `loop` is the loop on
+   * which requests complete, and defaults to the loop of the first device that is used.
+   *
+   * @throws DmIoArgumentError if `pages` is not a positive integer, if the total would exceed
+   *   MAX_PAGES, or if the instance is already bound to a different loop.
    */
   get(pages: number, loop?: Loop): void {
     checkPages(
@@ -93,9 +116,11 @@ export class DmIoServices {
   }
 
   /**
-   * Gives `pages` back; never blocks. Requests accepted before still end. The last user's put refuses
-   * new calls at once, and the pools go when the last request has ended.
-   * @throws DmIoArgumentError pages: more than is held; nothing changes
+   * Removes `pages` from the reserve, without blocking. Accepted requests still complete. Once the
+   * reserve is empty, new calls are rejected, and the pools are freed when the last request
+   * completes.
+   *
+   * @throws DmIoArgumentError if `pages` exceeds the reserve. The reserve is then unchanged.
    */
   put(pages: number): void {
     checkPages(pages, this.reservedRequests / REQUESTS_PER_PAGE, ' (the number of pages reserved)');
@@ -109,7 +134,10 @@ export class DmIoServices {
     this.tearDownIfUnused();
   }
 
-  /** Page list, from `offset` bytes into its first page. */
+  /**
+   * Transfers a page list, starting `offset` bytes into the first page, and blocks until the I/O
+   * completes.
+   */
   sync(regions: readonly IoRegionSpec[], rw: Rw, list: PageList, offset: number): DmIoSyncResult {
     const needed = this.checkCall(regions, rw);
     checkPageList(list, offset, needed, rw);
@@ -120,7 +148,10 @@ export class DmIoServices {
     return this.submitSync(entry, regions, rw);
   }
 
-  /** Page list, from `offset` bytes into its first page. */
+  /**
+   * Starts transferring a page list, starting `offset` bytes into the first page. Calls `fn` on
+   * completion.
+   */
   async<C>(
     regions: readonly IoRegionSpec[],
     rw: Rw,
@@ -137,7 +168,7 @@ export class DmIoServices {
     return this.submitAsync(entry, regions, rw, fn as DmIoRoutine<unknown>, context);
   }
 
-  /** Bio vectors: as many of `vecs` as the regions need. */
+  /** Transfers as many of `vecs` as the regions need, and blocks until the I/O completes. */
   syncBvec(regions: readonly IoRegionSpec[], rw: Rw, vecs: readonly BioVec[]): DmIoSyncResult {
     const used = checkVecs(vecs, this.checkCall(regions, rw));
     if (isMultiRegionRead(regions, rw)) return makeRejectedResult();
@@ -147,7 +178,7 @@ export class DmIoServices {
     return this.submitSync(entry, regions, rw);
   }
 
-  /** Bio vectors: as many of `vecs` as the regions need. */
+  /** Starts transferring as many of `vecs` as the regions need. Calls `fn` on completion. */
   asyncBvec<C>(
     regions: readonly IoRegionSpec[],
     rw: Rw,
@@ -162,7 +193,7 @@ export class DmIoServices {
     return this.submitAsync(entry, regions, rw, fn as DmIoRoutine<unknown>, context);
   }
 
-  /** One contiguous buffer, from its start. */
+  /** Transfers one contiguous buffer, and blocks until the I/O completes. */
   syncVm(regions: readonly IoRegionSpec[], rw: Rw, data: Uint8Array): DmIoSyncResult {
     checkBytes(data, this.checkCall(regions, rw));
     if (isMultiRegionRead(regions, rw)) return makeRejectedResult();
@@ -172,7 +203,7 @@ export class DmIoServices {
     return this.submitSync(entry, regions, rw);
   }
 
-  /** One contiguous buffer, from its start. */
+  /** Starts transferring one contiguous buffer. Calls `fn` on completion. */
   asyncVm<C>(
     regions: readonly IoRegionSpec[],
     rw: Rw,
@@ -187,14 +218,17 @@ export class DmIoServices {
     return this.submitAsync(entry, regions, rw, fn as DmIoRoutine<unknown>, context);
   }
 
-  /** A request of ours has ended: its place first, then its routine (rules 8 and 24). */
+  /**
+   * Handles a completed request. Queued requests start before the callback runs, so that the
+   * callback can submit again (rule 8) and cannot stall the queue by throwing (rule 24).
+   */
   onRequestCompleted(entry: ServiceRequest): void {
     this.startedCount -= 1;
     this.startWaiting();
     const { fn, wait, context, request } = entry;
     if (wait !== null) {
       wait.isCompleted = true;
-      if (wait.error === null) return; // submitSync takes the result and the record.
+      if (wait.error === null) return; // `submitSync` reads the result and recycles the entry.
       wait.error.inFlight = false;
     }
     try {
@@ -204,11 +238,14 @@ export class DmIoServices {
     }
   }
 
-  /** Protected for the tests that plant bugs into a client. */
+  /** Creates the client. Tests override this method to inject bugs. */
   protected makeClient(loop: Loop): DmIoClient {
     return new DmIoClient(loop);
   }
 
+  /**
+   * Validates the arguments common to all services. Returns the required buffer size in sectors.
+   */
   private checkCall(regions: readonly IoRegionSpec[], rw: Rw): number {
     if (this.reservedRequests === 0)
       throw new DmIoArgumentError('reserve', 'no pages are reserved; call dmIoGet first');
@@ -227,6 +264,10 @@ export class DmIoServices {
     return this.client ?? this.bind((regions[0] as IoRegionSpec).device.loop);
   }
 
+  /**
+   * Returns the client, creating it on `loop` if necessary. Throws if the existing client uses
+   * another loop.
+   */
   private bind(loop: Loop): DmIoClient {
     this.client ??= this.makeClient(loop);
     if (this.client.loop !== loop) {
@@ -277,7 +318,9 @@ export class DmIoServices {
     return result;
   }
 
-  /** Behind those that wait already, or at once. */
+  /**
+   * Starts the request, or queues it if the reserve is exhausted or earlier requests are waiting.
+   */
   private startOrQueue(entry: ServiceRequest): void {
     if (this.waiting.length > 0 || this.startedCount >= this.getMaxInFlight())
       this.waiting.push(entry);
@@ -296,12 +339,18 @@ export class DmIoServices {
     }
   }
 
-  /** While the last user's requests drain there is still one place, or they never would. */
+  /**
+   * Returns the in-flight limit. The limit is at least 1, so that queued requests can drain after
+   * the last `put`.
+   */
   private getMaxInFlight(): number {
     return Math.max(this.reservedRequests, 1);
   }
 
-  /** A record made beyond the reserve is kept as long as there are users. */
+  /**
+   * Returns an entry to the free list. Entries allocated beyond the reserve are also kept for
+   * reuse.
+   */
   private recycle(entry: ServiceRequest): void {
     entry.reset();
     this.freeList.push(entry);
@@ -315,12 +364,15 @@ export class DmIoServices {
   }
 }
 
-/** Rule 1. */
+/** Returns true for a READ with more than one region, which dm-io rejects (rule 1). */
 function isMultiRegionRead(regions: readonly IoRegionSpec[], rw: Rw): boolean {
   return rw === REQ_OP.READ && regions.length > 1;
 }
 
-/** Bits and errnos untouched, as the kernel leaves them: no region was tried. */
+/**
+ * Returns the result of a rejected synchronous READ. As in the kernel, no error bit is set, because
+ * no region was attempted.
+ */
 function makeRejectedResult(): DmIoSyncResult {
   return { ret: EIO, errorBits: new ErrorBits(), errnos: [] };
 }
@@ -333,7 +385,9 @@ function toSyncResult(request: DmIoCall): DmIoSyncResult {
   return { ret: errorBits.isEmpty ? 0 : EIO, errorBits, errnos };
 }
 
-/** A request of the services, under way or waiting for a place. */
+/**
+ * A pooled request together with the caller's callback (asynchronous) or wait state (synchronous).
+ */
 class ServiceRequest implements DmIoOwner {
   readonly request = new DmIoCall();
   fn: DmIoRoutine<unknown> | null = null;
@@ -350,7 +404,10 @@ class ServiceRequest implements DmIoOwner {
     this.services.onRequestCompleted(this);
   }
 
-  /** Nothing of the last caller's stays reachable. */
+  /**
+   * Clears the entry, so that the pool does not keep the previous caller's memory or callback
+   * alive.
+   */
   reset(): void {
     this.fn = null;
     this.context = null;

@@ -7,9 +7,13 @@ import { DmIoArgumentError } from './errors.ts';
 import { MEMORY_KIND, type DmIoMemory, type PageList } from './memory.ts';
 import { MAX_REGIONS, type IoRegionSpec } from './region.ts';
 
-// Rule 23, the edge of the services: every mistake of a caller is found here, before any I/O, and
-// nothing is allocated for input that is right. The types already forbid some of it; callers in
-// JavaScript have none.
+// Argument validation for the public dm-io API. Each check throws a DmIoArgumentError that names
+// the invalid argument. The checks run before any I/O and allocate nothing for valid input. Some
+// checks repeat what the TypeScript types guarantee, because callers may be plain JavaScript.
+//
+// A region is a range of 512-byte sectors on one device. The memory of a request is a page list, an
+// array of bio vectors, or one contiguous buffer. `neededSectors` is always the buffer size that
+// `checkRegions` returned.
 
 const ALL_FLAGS =
   REQ_FLAG.FUA |
@@ -25,8 +29,11 @@ function isCount(value: unknown): value is number {
 }
 
 /**
- * Every region, empty ones too (rule 5), and that all are on `loop`; null: on the first one's.
- * @returns sectors of memory the longest reach of them needs
+ * Validates every region, including empty ones. All devices must complete their I/O on `loop`, or
+ * on the first device's loop if `loop` is null.
+ *
+ * @returns the buffer size in sectors that the regions need, which is the largest `memorySector +
+ *   count` of a nonempty region.
  */
 export function checkRegions(regions: readonly IoRegionSpec[], loop: Loop | null): number {
   if (!Array.isArray(regions)) throw new DmIoArgumentError('regions', 'not an array');
@@ -72,6 +79,10 @@ function checkDevice(
   }
 }
 
+/**
+ * Checks that the region's numbers are in range and aligned to the logical block size. The device
+ * itself rejects I/O beyond its end.
+ */
 function checkRange(region: IoRegionSpec, index: number): void {
   const { sector, count, memorySector = 0 } = region;
   if (!isCount(sector) || sector > MAX_SECTORS) throwBadSectors(index, 'sector', sector);
@@ -99,7 +110,7 @@ function throwMisaligned(index: number, field: string, value: number, blockSize:
   );
 }
 
-/** The seed's direction (rule 1): a plain READ or WRITE. */
+/** Checks that the direction is READ or WRITE. */
 export function checkRw(rw: unknown): void {
   if (rw === REQ_OP.READ || rw === REQ_OP.WRITE) return;
   throw new DmIoArgumentError('rw', `${String(rw)} is neither READ (0) nor WRITE (1)`);
@@ -109,7 +120,7 @@ export function checkRoutine(fn: unknown): void {
   if (typeof fn !== 'function') throw new DmIoArgumentError('fn', 'not a completion callback');
 }
 
-/** What `dmIo` adds to the seed's calls: operation and flags. */
+/** Checks the operation and the flags of a request passed to `dmIo`. */
 export function checkOp(op: ReqOp, flags: number): void {
   if (!hasData(op) && !isDatalessOp(op)) {
     throw new DmIoArgumentError('request.op', `${String(op)} is not a valid operation`);
@@ -127,10 +138,12 @@ function isDatalessOp(op: ReqOp): boolean {
 }
 
 /**
- * `neededSectors` of the list behind `offset`. A list that runs in a circle has bytes without end:
- * good for writing (zeros of any length from one page), never for reading, where the last bytes
- * would overwrite the first (rule 28). The circle is found as Brent does, so no list is walked
- * for ever and nothing is allocated.
+ * Checks that the page list holds `neededSectors` sectors after skipping `offset` bytes of the
+ * first page.
+ *
+ * A circular list supplies unlimited data. That is allowed for a write, where one page can provide
+ * any amount of zeros, but not for a read, where later data would overwrite earlier data. Cycles
+ * are detected with Brent's algorithm, which terminates on any list and allocates nothing.
  */
 export function checkPageList(
   list: PageList,
@@ -183,12 +196,15 @@ function checkPage(node: PageList): void {
       `the page length (${page.length} bytes) is not a positive multiple of 512`,
     );
   }
-  // `undefined` would end a walk as null does; only null is the end of a list.
+  // Only null terminates a list, so reject a node that has no `next` property.
   if (node.next === undefined)
     throw new DmIoArgumentError('pageList', 'next is neither null nor a page');
 }
 
-/** @returns how many of the vectors carry `neededSectors`; what lies behind them is not looked at */
+/**
+ * Validates the leading vectors that hold `neededSectors` sectors, and returns how many vectors
+ * that takes. Later vectors are not examined.
+ */
 export function checkVecs(vecs: readonly BioVec[], neededSectors: number): number {
   if (!Array.isArray(vecs)) throw new DmIoArgumentError('vecs', 'not an array');
   const needed = neededSectors * SECTOR_SIZE;
@@ -225,6 +241,7 @@ function checkVec({ page, offset, length }: BioVec, index: number): void {
   }
 }
 
+/** Checks that `data` is a Uint8Array of at least `neededSectors` sectors. */
 export function checkBytes(data: Uint8Array, neededSectors: number): void {
   if (!((data as unknown) instanceof Uint8Array)) {
     throw new DmIoArgumentError('data', 'not a Uint8Array');
@@ -239,7 +256,10 @@ function throwTooShort(argument: string, bytes: number, neededSectors: number): 
   );
 }
 
-/** The memory of a request to `dmIo`, as its own argument would be checked (rule 15). */
+/**
+ * Checks the memory of a request passed to `dmIo`, according to its type. The memory may be absent
+ * only if no data is transferred.
+ */
 export function checkMemory(memory: DmIoMemory, neededSectors: number, op: ReqOp): void {
   switch (memory.kind) {
     case MEMORY_KIND.NONE:
@@ -269,7 +289,10 @@ export function checkLoop(loop: unknown): void {
   if (!(loop instanceof Loop)) throw new DmIoArgumentError('loop', 'not a loop');
 }
 
-/** Pages of a reserve, for get and put (rule 21). */
+/**
+ * Checks that the page count passed to `dmIoGet` or `dmIoPut` is an integer from 1 to `max`.
+ * `messageSuffix` explains the limit in the error message.
+ */
 export function checkPages(pages: number, max: number, messageSuffix: string): void {
   if (Number.isInteger(pages) && pages >= 1 && pages <= max) return;
   throw new DmIoArgumentError(

@@ -2,38 +2,59 @@ import type { ErrorBits } from '../base/error-bits.ts';
 import type { Completion, Loop } from '../block/loop.ts';
 import { DmIoWaitError } from './errors.ts';
 
-// Rule 26: what a synchronous call does with the thread it blocks.
+// Blocking for synchronous dm-io calls. JavaScript has no other thread to deliver completions, so a
+// synchronous call runs the completion loop (`Loop`) itself until the request completes. If the
+// loop cannot make progress, the call throws instead of hanging.
 
-/** A synchronous call that waits. */
+/** The state that a blocked caller shares with the completion handler of its request. */
 export interface SyncWait {
   isCompleted: boolean;
-  /** Set when the caller had to give up: who ends the request then says so here. */
+  /**
+   * The error that was thrown to the caller if the wait failed. The completion handler clears
+   * `error.inFlight` when the request eventually completes.
+   */
   error: DmIoWaitError | null;
 }
 
-/** What a synchronous service returns (rule 9). */
+/**
+ * The result of a synchronous call. A region is one of the sector ranges that the caller passed.
+ */
 export interface DmIoSyncResult {
-  /** 0: no bit is set. -EIO: some are, or rule 1 refused the call, and then none is. */
+  /**
+   * 0 on success, or -EIO if any region failed. A READ with several regions is also rejected with
+   * -EIO, but sets no error bit.
+   */
   readonly ret: 0 | -5;
-  /** The caller's own, to keep. */
+  /** One bit per failed region. This is a copy, which the caller may keep. */
   readonly errorBits: ErrorBits;
-  /** The extra of rule 25: for each region 0, or the errno of the first part that failed. */
+  /** For each region, the errno of the first failed bio, or 0 on success. */
   readonly errnos: readonly number[];
 }
 
-/** Completions that may throw in one wait before it is given up: a driver's `block` that throws. */
+/**
+ * The number of exceptions after which a wait fails. Without a limit, a `LoopDriver.block` that
+ * always throws would make the wait spin forever.
+ */
 const MAX_DEFERRED_ERRORS = 1000;
 
-/** @throws DmIoWaitError in a completion, where the endings waited for cannot come */
+/**
+ * Checks that the caller may block.
+ *
+ * @throws DmIoWaitError inside a completion callback, because the loop is not reentrant and could
+ *   not deliver the awaited completion.
+ */
 export function checkCanBlock(loop: Loop): void {
   if (loop.isRunning)
     throw new DmIoWaitError('cannot wait for I/O inside a completion callback', false);
 }
 
 /**
- * Runs the loop until the wait has ended; a request under way is never abandoned (rule 10). What
- * other requests' routines throw meanwhile is not this caller's: the loop throws it at its next run.
- * @throws DmIoWaitError when nothing can end while the thread is blocked
+ * Runs the loop until `wait.isCompleted` is true. The callbacks of other requests also run during
+ * the wait. Their exceptions do not concern this caller, so they are queued and rethrown by later
+ * runs of the loop.
+ *
+ * @throws DmIoWaitError if no I/O can complete while the thread is blocked. The request is not
+ *   canceled and remains in flight.
  */
 export function blockUntilCompleted(loop: Loop, wait: SyncWait): void {
   const deferredErrors: DeferredError[] = [];
@@ -53,7 +74,7 @@ export function blockUntilCompleted(loop: Loop, wait: SyncWait): void {
   throw wait.error;
 }
 
-/** An error on its way to whoever runs the loop. */
+/** A completion that rethrows a saved exception to the next caller of `Loop.run`. */
 class DeferredError implements Completion {
   private readonly error: unknown;
 

@@ -1,10 +1,13 @@
+// Tokenizing and number parsing for device-mapper table lines, in the syntax of dmsetup(8).
+
 import { MAX_SECTORS } from '../base/units.ts';
 import { TableError } from './target.ts';
 
 /**
- * The words of a table line: whitespace separates, a backslash makes the next character part of the
- * word whatever it is.
- * @throws TableError a backslash that stands last has nothing to escape
+ * Splits a table line at whitespace. A backslash makes the next character part of the word, even if
+ * that character is whitespace.
+ *
+ * @throws TableError if the line ends with an unescaped backslash.
  */
 export function splitWords(line: string): string[] {
   const words: string[] = [];
@@ -28,8 +31,11 @@ export function splitWords(line: string): string[] {
 }
 
 /**
- * The way back: a word as `splitWords` reads it. Whoever builds a table line from a path needs it.
- * @throws TableError an empty word and a line break cannot stand in a line
+ * Escapes whitespace and backslashes, so that `splitWords` reads the result as one word. Use this
+ * for every path that goes into a table line.
+ *
+ * @throws TableError if the word is empty or contains a line break, because a table line can
+ *   represent neither.
  */
 export function escapeWord(word: string): string {
   if (word === '') throw new TableError('a device path is empty');
@@ -42,8 +48,9 @@ export function escapeWord(word: string): string {
 }
 
 /**
- * A count or position in sectors. No sign, no trailing junk, nothing a double cannot hold in bytes.
- * @throws TableError naming `what`
+ * Parses an unsigned decimal number of sectors. `what` names the value in error messages.
+ *
+ * @throws TableError if the word contains anything but digits, or if the value exceeds MAX_SECTORS.
  */
 export function parseSectors(word: string, what: string): number {
   if (!/^\d+$/.test(word)) {
@@ -56,7 +63,12 @@ export function parseSectors(word: string, what: string): number {
   return sectors;
 }
 
-/** A small count, such as the number of legs: the same strictness, other words. */
+/**
+ * Parses an unsigned decimal number of at most nine digits, such as a number of legs. `what` names
+ * the value in error messages.
+ *
+ * @throws TableError if the word is not such a number.
+ */
 export function parseCount(word: string, what: string): number {
   if (!/^\d{1,9}$/.test(word)) {
     throw new TableError(`${what} must be a whole number, got ${JSON.stringify(word)}`);

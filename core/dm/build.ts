@@ -1,3 +1,9 @@
+/*
+ * The second step of loading a device-mapper table. parse.ts turns the text into a `TableSpec`, the
+ * caller opens the devices that the spec names, and this module checks those devices and constructs
+ * the targets.
+ */
+
 import { SECTOR_SIZE } from '../base/units.ts';
 import { assert } from '../base/assert.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -9,10 +15,12 @@ import { TableError } from './target.ts';
 import type { DeviceReference, Target, TargetEnvironment } from './target.ts';
 
 /**
- * Makes a live table. `devices[i]` are the open devices of `spec.lines[i].spec.devices`, in that
- * order. Every check comes before the first target is made, so that a refused table leaves no
- * trace.
- * @throws TableError a device too small, not writable, or off its logical block
+ * Builds a live table. `devices[i]` holds the open devices for line i, in the order of
+ * `spec.lines[i].spec.devices`. The devices of all lines are checked before the first target is
+ * constructed, so that an unsuitable device causes no side effects.
+ *
+ * @throws TableError if a device is too small or read-only, if an offset or a target boundary is
+ *   not aligned to the logical block size, or if a target rejects its devices.
  */
 export function buildTable(
   spec: TableSpec,
@@ -30,7 +38,10 @@ export function buildTable(
   return new Table(entries);
 }
 
-/** What a target can only check with its devices in hand. */
+/**
+ * Constructs the target of one line, and adds the line number to any TableError that the target
+ * throws.
+ */
 function buildLine(
   { spec, lineNumber }: TableLine,
   devices: readonly BlockDevice[],
@@ -55,7 +66,10 @@ function checkDevices(line: TableLine, devices: readonly BlockDevice[]): void {
   });
 }
 
-/** What keeps the device from serving the reference, as a sentence; undefined when nothing does. */
+/**
+ * Returns an error message if `device` cannot provide the range and access that `reference` needs,
+ * or undefined if it can.
+ */
 function validateDeviceArea(reference: DeviceReference, device: BlockDevice): string | undefined {
   const { path, startSector, sectors, writable } = reference;
   if (writable && device.limits.readOnly) return `${path} is read-only`;
@@ -72,7 +86,10 @@ function validateDeviceArea(reference: DeviceReference, device: BlockDevice): st
   return undefined;
 }
 
-/** A bio of the largest logical block must never lie across two targets. */
+/**
+ * Checks that every target boundary is aligned to the table's largest logical block size, so that
+ * no logical block spans two targets.
+ */
 function checkBlockSizes(spec: TableSpec, entries: readonly TableEntry[]): void {
   const block = stackLimits(entries.map(({ target }) => target.limits)).logicalBlockSize;
   for (const { lineNumber, startSector, sectors } of spec.lines) {

@@ -1,40 +1,58 @@
+/*
+ * Parses and formats the table line of the `flakey` fault-injection target (target-flakey.ts). The
+ * target alternates between an up interval, in which I/O works normally, and a down interval, in
+ * which the configured features inject faults. The syntax follows the kernel's
+ * Documentation/admin-guide/device-mapper/dm-flakey.rst.
+ */
+
 import { escapeWord, parseCount, parseSectors } from './args.ts';
 import { TableError } from './target.ts';
 
-/** Probabilities are in billionths. */
+/** The value that represents a probability of 100%. */
 export const PROBABILITY_BASE = 1_000_000_000;
 const FEATURES =
   'drop_writes, error_writes, error_reads, corrupt_bio_byte N r|w VALUE FLAGS, ' +
   'random_read_corrupt P, random_write_corrupt P';
 
-/** `corrupt_bio_byte N r|w VALUE FLAGS`. */
+/**
+ * The arguments of `corrupt_bio_byte N r|w VALUE FLAGS`, which replaces byte N of each read or
+ * write with VALUE.
+ */
 interface CorruptByte {
-  /** Counted from 1, from the bio's first byte. */
+  /** The position of the byte within the bio, counted from 1. */
   readonly nth: number;
   readonly direction: 'r' | 'w';
   readonly value: number;
-  /** Bits of the kernel's bi_opf that a bio must carry; bios here carry none of them. */
+  /**
+   * The kernel `bi_opf` bits that a bio must have. Bios in dmiod have none of these, so a nonzero
+   * value disables the corruption.
+   */
   readonly flags: number;
 }
 
-/** What a flakey line says. */
+/** The parsed arguments of a flakey line. */
 export interface FlakeyArgs {
   readonly path: string;
   readonly startSector: number;
   readonly upSeconds: number;
   readonly downSeconds: number;
   readonly errorReads: boolean;
+  /** If true, writes in the down interval report success without reaching the device. */
   readonly dropWrites: boolean;
   readonly errorWrites: boolean;
   readonly corruptByte: CorruptByte | null;
-  /** 0: off. */
+  /**
+   * The probability, out of PROBABILITY_BASE, that a read has one random byte corrupted. 0 disables
+   * the feature.
+   */
   readonly randomReadCorrupt: number;
   readonly randomWriteCorrupt: number;
 }
 
 /**
- * Reads `DEV OFFSET UP DOWN [#FEATURE_ARGS FEATURE_ARG...]`.
- * @throws TableError
+ * Parses `DEV OFFSET UP DOWN [#FEATURE_ARGS FEATURE_ARG...]`. UP and DOWN are in seconds.
+ *
+ * @throws TableError if an argument is missing or invalid, or if two features conflict.
  */
 export function parseFlakey(words: readonly string[]): FlakeyArgs {
   const [path, offset, up, down, countWord, ...features] = words;
@@ -66,7 +84,9 @@ export function parseFlakey(words: readonly string[]): FlakeyArgs {
   });
 }
 
-/** The way back; features in the kernel's order. */
+/**
+ * Formats the arguments for a table line, with the features in the order that the kernel prints.
+ */
 export function formatFlakey(args: FlakeyArgs): string {
   const { corruptByte } = args;
   const features = [
@@ -100,7 +120,9 @@ type Features = Pick<
   | 'randomWriteCorrupt'
 >;
 
-/** Without any feature everything fails while it is down. */
+/**
+ * Applies the default: if no feature is active, all reads and writes fail during the down interval.
+ */
 function applyDefaultFeatures(args: FlakeyArgs): FlakeyArgs {
   const { errorReads, dropWrites, errorWrites, corruptByte } = args;
   const isRandom = args.randomReadCorrupt > 0 || args.randomWriteCorrupt > 0;
@@ -143,6 +165,9 @@ function parseFeatures(words: readonly string[]): Features {
   };
 }
 
+/**
+ * Rejects contradictory write features. A write that is dropped or failed cannot also be corrupted.
+ */
 function checkFeatureConflicts(seen: ReadonlySet<string>, corruptByte: CorruptByte | null): void {
   const writeFeatures = ['drop_writes', 'error_writes'].filter((name) => seen.has(name));
   if (writeFeatures.length > 1)

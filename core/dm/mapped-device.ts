@@ -1,3 +1,21 @@
+/*
+ * The mapped device: a block device whose sectors a table assigns to targets, like the kernel's
+ * `struct mapped_device`.
+ *
+ * A bio that lies within one target is passed to that target unchanged. A bio that crosses a target
+ * boundary, or a boundary that the target sets with `maxIoSectors`, is split into child bios. A
+ * FLUSH is sent to every target. A `Split` tracks the children of one parent bio. The parent
+ * completes after the last child, with the errno of the first child that failed.
+ *
+ * Splits and children come from bounded pools. Bios that need splitting are served in FIFO order,
+ * and only the oldest can be partly dispatched. That bio continues as children return to the pool,
+ * so one child is enough to guarantee progress.
+ *
+ * Suspending a device takes three steps: `suspendIo` defers new bios and waits for those in flight,
+ * `swapTable` optionally replaces the table, and `resumeIo` submits the deferred bios. suspend.ts
+ * adds the flush and the target callbacks.
+ */
+
 import { assert } from '../base/assert.ts';
 import { Pool } from '../base/pool.ts';
 import { Ring } from '../base/ring.ts';
@@ -12,7 +30,10 @@ import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
 import type { Table, TableEntry } from './table.ts';
 import type { Target } from './target.ts';
 
-/** Bios cut at target boundaries at once, and the pieces they are cut into; more wait. */
+/**
+ * Pool limits: the number of bios that can be split at once, and the total number of child bios.
+ * Further bios wait.
+ */
 export interface MappedDevicePools {
   readonly splits: number;
   readonly children: number;
@@ -21,34 +42,27 @@ export interface MappedDevicePools {
 const DEFAULT_POOLS: MappedDevicePools = { splits: 256, children: 1024 };
 const RESERVE = 16;
 
-/**
- * A block device made of targets (the kernel's mapped_device). A bio inside one target is handed on
- * as it is. One that crosses a boundary is cut into children, one a target, and ends with the first
- * errno among them when the last has ended. A FLUSH goes to every target.
- *
- * It can be suspended: `hold` keeps new bios back, `swap` puts another table under them, `release`
- * lets them go. What is held is the memory of who sent it, so a session looks at `isHeld` first.
- *
- * Children come from a pool. Bios that must be cut are served in order of arrival; the one at the
- * head goes on, half sent, as children come back. So one child is enough for everything to end.
- */
+/** A block device that routes each bio to the targets of its table. */
 export class MappedDevice implements BlockDevice, BioCounter {
   readonly name: string;
   readonly loop: Loop;
-  /** Of the one leg that it is mostly made of. */
+  /**
+   * The controls of the underlying remote device, if this device mainly maps onto a single remote
+   * device.
+   */
   remote: RemoteControl | undefined;
-  /** Bios given to targets, whole or cut, that have not ended. */
+  /** The number of submitted bios in flight, excluding deferred bios. A split bio counts once. */
   bioCount = 0;
   private liveTable: Table;
   private suspended = false;
-  /** Bios that came while it was held, in order of arrival. */
+  /** Bios that arrived while the device was suspended, in order of arrival. */
   private readonly deferredBios = new Ring<Bio>(16);
   private drainCompletion: Completion | null = null;
   private readonly splits: Pool<Split>;
   private readonly children: Pool<ChildBio>;
-  /** Bios to be cut that have no split yet. */
+  /** Bios that need splitting and are waiting for their turn. */
   private readonly waiting = new Ring<Bio>(16);
-  /** The one split whose children are not all sent. */
+  /** The split that is partly dispatched, if any. */
   private current: Split | null = null;
 
   constructor(name: string, table: Table, loop: Loop, pools: MappedDevicePools = DEFAULT_POOLS) {
@@ -75,21 +89,25 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return this.liveTable.limits;
   }
 
+  /**
+   * True while new bios are deferred. A deferred bio ties up its buffer, so NBD sessions check this
+   * before starting a request.
+   */
   get isSuspended(): boolean {
     return this.suspended;
   }
 
-  /** Bios kept back until `release`. */
+  /** The number of bios that are deferred until `resumeIo`. */
   get deferredCount(): number {
     return this.deferredBios.length;
   }
 
-  /** Bios that were cut, or wait for it, and have not ended. Whole bios are not counted. */
+  /** The number of incomplete bios that have been split or are waiting to be split. */
   get splitsInFlight(): number {
     return this.splits.inUse + this.waiting.length;
   }
 
-  /** From now on bios are kept back; `idle` completes when none is under way any more. */
+  /** Starts deferring new bios. The loop completes `drainCompletion` once no bio is in flight. */
   suspendIo(drainCompletion: Completion): void {
     assert(!this.suspended, 'a mapped device was suspended twice');
     this.suspended = true;
@@ -97,7 +115,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     else this.drainCompletion = drainCompletion;
   }
 
-  /** Takes back a `hold` that still waits for bios under way; its `idle` is never called. False: none does. */
+  /**
+   * Cancels a `suspendIo` that is still waiting for bios in flight, and resumes I/O. The drain
+   * completion is never called. Returns false if no suspend is waiting.
+   */
   cancelSuspend(): boolean {
     if (this.drainCompletion === null) return false;
     this.drainCompletion = null;
@@ -105,19 +126,26 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return true;
   }
 
-  /** Another table; bios kept back will meet it. */
+  /**
+   * Replaces the table of a suspended, idle device. Deferred bios will be mapped with the new
+   * table.
+   */
   swapTable(table: Table): void {
     assert(this.suspended && this.bioCount === 0, 'a table was swapped with bios in flight');
     this.liveTable = table;
   }
 
+  /**
+   * Ends the suspension and submits the deferred bios in order. The device must have finished
+   * draining.
+   */
   resumeIo(): void {
     assert(
       this.suspended && this.drainCompletion === null,
       'a mapped device was resumed before it was idle',
     );
     this.suspended = false;
-    // Not those that come meanwhile: they go straight on.
+    // Process only the bios that are deferred now. Bios submitted from here on bypass the queue.
     for (let left = this.deferredBios.length; left > 0; left -= 1)
       this.mapBio(this.deferredBios.shift()!);
   }
@@ -127,12 +155,15 @@ export class MappedDevice implements BlockDevice, BioCounter {
     else this.mapBio(bio);
   }
 
-  /** For who has the device held and wants a bio done all the same. */
+  /**
+   * Submits a bio despite the suspension. The code that suspended the device uses this to flush.
+   */
   submitWhileSuspended(bio: Bio): void {
     assert(this.suspended, 'a bio bypassed suspension on a device that is not suspended');
     this.mapBio(bio);
   }
 
+  /** Returns the sum of the targets' writeback progress counters (see `BlockDevice.progress`). */
   progress(): number {
     const { entries } = this.liveTable;
     let sum = 0;
@@ -140,6 +171,9 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return sum;
   }
 
+  /**
+   * Counts a completed bio, and finishes a pending suspend if that bio was the last one in flight.
+   */
   onBioCompleted(): void {
     assert(this.bioCount > 0, 'more bios completed than were submitted');
     this.bioCount -= 1;
@@ -149,6 +183,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     this.loop.defer(drainCompletion);
   }
 
+  /**
+   * Validates the bio, then passes it to a single target or queues it for splitting. An invalid or
+   * empty bio completes without reaching a target.
+   */
   private mapBio(bio: Bio): void {
     const error = bioError(this, bio);
     if (error !== 0 || (bio.sectors === 0 && bio.op !== REQ_OP.FLUSH)) {
@@ -168,6 +206,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     this.dispatch();
   }
 
+  /**
+   * Reports the allocation state at `sector`, up to the end of that sector's target. A target that
+   * cannot tell is reported as data.
+   */
   getAllocation(sector: number, sectors: number, run: Extent): void {
     const entry = this.table.find(sector);
     const inside = Math.min(sectors, entry.endSector - sector);
@@ -175,6 +217,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     else entry.target.getAllocation(sector, inside, run);
   }
 
+  /**
+   * Reports the mirror state at `sector`, up to the end of that sector's target. The flags are 0 if
+   * the target is not a mirror.
+   */
   getMirrorState(sector: number, sectors: number, run: Extent): void {
     const entry = this.table.find(sector);
     const inside = Math.min(sectors, entry.endSector - sector);
@@ -182,7 +228,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
     else entry.target.getMirrorState(sector, inside, run);
   }
 
-  /** True: some part of it is a mirror. */
+  /** True if any target is a mirror. */
   get hasMirrorState(): boolean {
     const { entries } = this.table;
     for (let i = 0; i < entries.length; i += 1) {
@@ -191,7 +237,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return false;
   }
 
-  /** A child has ended; called in completion context. */
+  /**
+   * Records a child's result, completes the parent if this was the last child, and continues
+   * dispatching. Runs inside a completion callback.
+   */
   onChildCompleted(child: ChildBio): void {
     const split = child.split;
     assert(split !== null, 'a child bio completed twice');
@@ -202,7 +251,7 @@ export class MappedDevice implements BlockDevice, BioCounter {
     this.dispatch();
   }
 
-  /** Null when the bio concerns several targets. */
+  /** Returns the target that can take the whole bio, or null if the bio must be split. */
   private findSingleTarget(bio: Bio): Target | null {
     const isFlush = bio.op === REQ_OP.FLUSH;
     if (isFlush && this.table.entries.length > 1) return null;
@@ -212,7 +261,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
       : null;
   }
 
-  /** Sends what can be sent. What cannot waits for a child or a split to come back. */
+  /**
+   * Splits and submits waiting bios until none remain or a pool runs out. The next child completion
+   * calls this method again.
+   */
   private dispatch(): void {
     for (;;) {
       const split = this.current ?? this.startNextSplit();
@@ -220,13 +272,17 @@ export class MappedDevice implements BlockDevice, BioCounter {
       this.current = split;
       if (!this.submitRemaining(split)) return;
       this.current = null;
-      // A child just sent cannot have ended: endings wait for the loop.
+      // Targets complete bios only through the loop, so the child that was just submitted is still
+      // in flight.
       assert(split.references > 1, 'a child bio completed synchronously inside map');
       this.dropReference(split);
     }
   }
 
-  /** Null: nobody waits, or no split is free. */
+  /**
+   * Starts splitting the oldest waiting bio. Returns null if no bio is waiting or no `Split` is
+   * free.
+   */
   private startNextSplit(): Split | null {
     const bio = this.waiting.peek();
     if (bio === undefined) return null;
@@ -237,7 +293,9 @@ export class MappedDevice implements BlockDevice, BioCounter {
     return split;
   }
 
-  /** False: the pool of children ran out. */
+  /**
+   * Submits the remaining children of `split`. Returns false if the pool of children ran out first.
+   */
   private submitRemaining(split: Split): boolean {
     const bio = split.parent();
     return bio.op === REQ_OP.FLUSH
@@ -292,7 +350,10 @@ export class MappedDevice implements BlockDevice, BioCounter {
   }
 }
 
-/** The sector before which a bio must end that begins at `bio.sector`. */
+/**
+ * Returns the first sector that a bio starting at `bio.sector` must not include: the end of the
+ * target or, for a READ or WRITE, the next `maxIoSectors` boundary if that comes first.
+ */
 function getSplitBoundary(entry: TableEntry, bio: Bio): number {
   const maxIoSectors = entry.target.maxIoSectors;
   if (maxIoSectors === undefined || !hasData(bio.op)) return entry.endSector;
@@ -301,17 +362,20 @@ function getSplitBoundary(entry: TableEntry, bio: Bio): number {
   return end < entry.endSector ? end : entry.endSector;
 }
 
-/** A bio that is being cut, and how far that has come. */
+/** The state of one parent bio that is being split into children. */
 class Split {
   bio: Bio | null = null;
-  /** The first errno among the children. */
+  /** The errno of the first child that failed, or 0. */
   error = 0;
-  /** Children under way, plus one until the last is sent. */
+  /** The number of children in flight, plus one until the last child has been submitted. */
   references = 0;
-  /** Data: sectors given to children. FLUSH: targets that were told. */
+  /**
+   * The number of sectors assigned to children so far. A FLUSH counts targets in `entriesDone`
+   * instead.
+   */
   sectorsDone = 0;
   entriesDone = 0;
-  /** Where the next child's memory begins. */
+  /** The position in the parent's vectors at which the next child's memory starts. */
   private vecIndex = 0;
   private vecDoneBytes = 0;
 
@@ -331,7 +395,9 @@ class Split {
     return this.bio;
   }
 
-  /** Gives the child the next `bytes` of the memory: pieces are copied into its table, not bytes. */
+  /**
+   * Points the child's vectors at the next `bytes` bytes of the parent's memory. No data is copied.
+   */
   assignVecs(child: ChildBio, bytes: number): void {
     const bio = this.parent();
     let restBytes = bytes;
@@ -358,6 +424,7 @@ class Split {
   }
 }
 
+/** One part of a split bio, which reports its completion to the mapped device. */
 class ChildBio extends Bio {
   split: Split | null = null;
   private readonly device: MappedDevice;
@@ -367,7 +434,10 @@ class ChildBio extends Bio {
     this.device = device;
   }
 
-  /** Flags are the parent's: FUA asks the same of every piece. */
+  /**
+   * Initializes the child for a range of `parent`. The child inherits all flags, because FUA must
+   * apply to every part.
+   */
   begin(split: Split, parent: Bio, sector: number, sectors: number): void {
     assert(this.split === null, 'a child bio is in use');
     this.split = split;

@@ -1,3 +1,8 @@
+/*
+ * Parses and formats device-mapper tables in the text format of dmsetup(8). Parsing does not open
+ * any device. build.ts turns the result into a live table.
+ */
+
 import { MAX_SECTORS } from '../base/units.ts';
 import { parseSectors, splitWords } from './args.ts';
 import type { Table } from './table.ts';
@@ -5,25 +10,30 @@ import { targetTypes } from './target-types.ts';
 import { TableError } from './target.ts';
 import type { TargetSpec, TargetType } from './target.ts';
 
-/** One line of a table, read and checked; its devices are not open yet. */
+/** A parsed and validated table line, whose devices are not open yet. */
 export interface TableLine {
-  /** Counted from 1 over all lines of the text, for messages. */
+  /**
+   * The line's position in the text, for error messages. The count starts at 1 and includes
+   * comments and blank lines.
+   */
   readonly lineNumber: number;
   readonly startSector: number;
   readonly sectors: number;
   readonly spec: TargetSpec;
 }
 
-/** A whole table, gap-free from sector 0 on. */
+/** A parsed table, whose lines cover sectors 0 to `sectors` - 1 without gaps or overlaps. */
 export interface TableSpec {
   readonly lines: readonly TableLine[];
   readonly sectors: number;
 }
 
 /**
- * Reads a table in dmsetup's form: one target a line, `START LEN TARGET ARGS...`; blank lines and
- * lines that begin with `#` are skipped.
- * @throws TableError one sentence: the line, what is wrong, what is allowed
+ * Parses a table with one `START LEN TARGET ARGS...` line per target. Blank lines and lines that
+ * start with `#` are skipped. `types` lists the allowed target types.
+ *
+ * @throws TableError if the table is empty or a line is invalid. The message names the line and the
+ *   problem.
  */
 export function parseTable(text: string, types: readonly TargetType[] = targetTypes): TableSpec {
   const lines: TableLine[] = [];
@@ -42,7 +52,7 @@ export function parseTable(text: string, types: readonly TargetType[] = targetTy
   return { lines, sectors: endSector };
 }
 
-/** The lines of a live table; parseTable reads them back to the same table. */
+/** Formats a live table as text that `parseTable` reads back as the same table. */
 export function formatTable(table: Table): string {
   return table.entries
     .map(({ startSector, endSector, target }) => {
@@ -79,6 +89,10 @@ function parseLine(
   }
 }
 
+/**
+ * Checks that a target is nonempty, starts where the previous target ends, and stays within the
+ * maximum device size.
+ */
 function checkRange(startSector: number, sectors: number, expectedStart: number): void {
   if (sectors === 0) throw new TableError('the length must be at least 1 sector');
   if (startSector > expectedStart) {

@@ -1,3 +1,10 @@
+/*
+ * Forwards bios from a device-mapper target to its underlying devices. A kernel target would change
+ * the bio's address and return DM_MAPIO_REMAPPED. Here, the target supplies a `Route`, and a
+ * `Remapper` sends a dm-io request that shares the bio's memory. A dm-io request consists of
+ * regions, each of which is a sector range on one device.
+ */
+
 import { assert } from '../base/assert.ts';
 import { Pool } from '../base/pool.ts';
 import { Ring } from '../base/ring.ts';
@@ -9,42 +16,51 @@ import { DmIoClient } from '../dm-io/client.ts';
 import { DmIoRequest } from '../dm-io/request.ts';
 import type { DmIoOwner } from '../dm-io/request.ts';
 
-/** Bios a remapper carries at once; more wait, first in first out. */
+/**
+ * The initial and maximum numbers of bios that a remapper can have in flight. Further bios wait in
+ * FIFO order.
+ */
 const REMAPS_RESERVE = 16;
 const REMAPS_LIMIT = 1024;
 
-/** Where the bios of a target go. */
+/** A target's mapping from bios to ranges on the underlying devices. */
 export interface Route {
-  /** Adds a region for each device the bio goes to. All of them get the same memory. */
+  /**
+   * Adds one region to `request` for each device that the bio goes to. All regions share the bio's
+   * memory.
+   */
   addRegions(bio: Bio, request: DmIoRequest): void;
-  /** The bio has ended below, with `bio.error`; its memory is still the target's. */
+  /**
+   * Called when the underlying I/O has completed and `bio.error` is set, before the submitter is
+   * notified. The route may still access the bio's memory.
+   */
   onCompleted(bio: Bio): void;
 }
 
-/** One device, `sectorDelta` further on. */
+/** Maps every bio to one device at a constant sector offset. */
 export class LinearRoute implements Route {
   private readonly device: BlockDevice;
   private readonly sectorDelta: number;
 
-  /** `sectorDelta`: sector on the device minus sector of the bio; may be negative. */
+  /** `sectorDelta` is added to a bio's sector to get the sector on `device`. It may be negative. */
   constructor(device: BlockDevice, sectorDelta: number) {
     this.device = device;
     this.sectorDelta = sectorDelta;
   }
 
   addRegions(bio: Bio, request: DmIoRequest): void {
-    // A FLUSH has no range; dm-io flushes the device of an empty region too.
+    // For a FLUSH, this adds an empty region, and dm-io still flushes that region's device.
     request.addRegion(this.device, bio.sector + this.sectorDelta, bio.sectors);
   }
 
   onCompleted(_bio: Bio): void {
-    // What it became is what it is.
+    // The result needs no further processing.
   }
 }
 
 /**
- * Sends whole bios elsewhere through dm-io: all that a target does which changes nothing but the
- * address.
+ * Sends bios along a route through a private dm-io client. This is the whole I/O path of a target
+ * that changes only the address.
  */
 export class Remapper {
   private readonly route: Route;
@@ -59,12 +75,16 @@ export class Remapper {
     this.remaps = new Pool(reserve, limit, () => new Remap(this));
   }
 
+  /** Forwards the bio, or queues it if the maximum number of bios is in flight. */
   map(bio: Bio): void {
     if (this.remaps.isEmpty) this.waiting.push(bio);
     else this.start(bio);
   }
 
-  /** Called in completion context. */
+  /**
+   * Starts the next queued bio, then completes the original bio of `remap`. Runs inside a
+   * completion callback.
+   */
   onRemapCompleted(remap: Remap): void {
     const bio = remap.bio;
     assert(bio !== null, 'a remapped bio completed twice');
@@ -93,7 +113,7 @@ export class Remapper {
   }
 }
 
-/** The errno of the first region that has one. */
+/** Returns the errno of the lowest-numbered failed region, or 0 if all regions succeeded. */
 function firstError(request: DmIoRequest): number {
   for (let i = 0; i < request.regionCount; i += 1) {
     const region = request.regions[i]!;
@@ -103,6 +123,7 @@ function firstError(request: DmIoRequest): number {
   return 0;
 }
 
+/** A pooled dm-io request together with the bio that the request is serving. */
 class Remap implements DmIoOwner {
   readonly request = new DmIoRequest();
   bio: Bio | null = null;

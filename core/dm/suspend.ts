@@ -1,3 +1,8 @@
+/*
+ * Suspends and resumes a mapped device (a block device made of device-mapper targets), like
+ * `dmsetup suspend` and `dmsetup resume`.
+ */
+
 import { assert } from '../base/assert.ts';
 import { Bio } from '../block/bio.ts';
 import { REQ_OP } from '../block/op.ts';
@@ -5,9 +10,16 @@ import type { MappedDevice } from './mapped-device.ts';
 import type { Target } from './target.ts';
 
 /**
- * `dmsetup suspend`: new bios are kept back, those under way end, targets stop what they do by
- * themselves; then all is flushed (unless `flush` is false, `--noflush`) and targets may record that.
- * With an errno the device is as it was before: it serves.
+ * Suspends the device in these steps:
+ *
+ * 1. Defer new bios, and call each target's `presuspend` so that the target releases any bios it is
+ *    delaying.
+ * 2. Wait for the bios in flight.
+ * 3. Call each target's `quiesce` to stop background I/O, such as a resync.
+ * 4. Unless `flush` is false (`--noflush`), call `flushSuspended`.
+ *
+ * `done` receives 0 or an errno. After an error, the device has been resumed and serves I/O as
+ * before.
  */
 export function suspend(device: MappedDevice, flush: boolean, done: (errno: number) => void): void {
   const targets = listTargets(device);
@@ -27,7 +39,10 @@ export function suspend(device: MappedDevice, flush: boolean, done: (errno: numb
   for (const target of targets) target.presuspend?.();
 }
 
-/** Makes durable what a suspended device has done, and records that. */
+/**
+ * Flushes a suspended device. If the flush succeeds, calls each target's `postsuspend`, so that the
+ * target can persist its clean state. `done` receives 0 or the first errno.
+ */
 export function flushSuspended(device: MappedDevice, done: (errno: number) => void): void {
   submitFlush(device, (errno) => {
     if (errno === 0) postsuspendAll(listTargets(device), done);
@@ -35,7 +50,7 @@ export function flushSuspended(device: MappedDevice, done: (errno: number) => vo
   });
 }
 
-/** `dmsetup resume`: targets go on, then the bios that were kept back, in order of arrival. */
+/** Resumes the targets, and then submits the deferred bios in order of arrival. */
 export function resume(device: MappedDevice): void {
   for (const target of listTargets(device)) target.resume?.();
   device.resumeIo();
@@ -45,6 +60,10 @@ function listTargets(device: MappedDevice): readonly Target[] {
   return device.table.entries.map(({ target }) => target);
 }
 
+/**
+ * Quiesces all targets concurrently, then calls `done`. The count starts at 1, because a target may
+ * finish synchronously.
+ */
 function quiesceAll(targets: readonly Target[], done: () => void): void {
   let pending = 1;
   const onTargetDone = (): void => {
@@ -60,7 +79,9 @@ function quiesceAll(targets: readonly Target[], done: () => void): void {
   onTargetDone();
 }
 
-/** The first errno is told. */
+/**
+ * Runs the `postsuspend` of all targets concurrently, then calls `done` with the first errno, or 0.
+ */
 function postsuspendAll(targets: readonly Target[], done: (errno: number) => void): void {
   let pending = 1;
   let firstErrno = 0;

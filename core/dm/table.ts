@@ -1,8 +1,12 @@
+/* The live device-mapper table, which finds the target that serves a sector of a mapped device. */
+
 import { assert } from '../base/assert.ts';
 import { stackLimits, type QueueLimits } from '../block/limits.ts';
 import type { Target } from './target.ts';
 
-/** Sectors [startSector, endSector) of a mapped device and the target that has them. */
+/**
+ * A target, and the sectors [startSector, endSector) of the mapped device that the target serves.
+ */
 export interface TableEntry {
   readonly startSector: number;
   readonly endSector: number;
@@ -10,15 +14,18 @@ export interface TableEntry {
 }
 
 /**
- * A live table: targets without gap or overlap from sector 0 on. Made by buildTable (build.ts),
- * printed by formatTable (parse.ts).
+ * A sorted list of targets that covers the device from sector 0, without gaps or overlaps.
+ * `buildTable` (build.ts) creates a table, and `formatTable` (parse.ts) prints one.
  */
 export class Table {
   readonly entries: readonly TableEntry[];
-  /** End of the last target. */
+  /** The size of the device, which is the end of the last target. */
   readonly sectors: number;
   readonly limits: QueueLimits;
-  /** Most bios follow the one before into the same target. */
+  /**
+   * The result of the previous lookup, cached because consecutive bios usually go to the same
+   * target.
+   */
   private lastFound: TableEntry;
 
   constructor(entries: readonly TableEntry[]) {
@@ -36,7 +43,10 @@ export class Table {
     this.lastFound = first;
   }
 
-  /** The entry that holds `sector`, which must be inside the table. */
+  /**
+   * Returns the entry that contains `sector`, using binary search. The sector must be within the
+   * table.
+   */
   find(sector: number): TableEntry {
     const last = this.lastFound;
     if (sector >= last.startSector && sector < last.endSector) return last;

@@ -1,3 +1,13 @@
+/*
+ * The `delay` target, which simulates a slow disk, like the kernel's dm-delay:
+ *
+ *     delay DEV OFFSET MS [WDEV WOFFSET WMS [FDEV FOFFSET FMS]]
+ *
+ * There are three classes of I/O: reads, writes (including discards and write-zeroes), and flushes.
+ * Each triple of arguments gives one class a device, a sector offset and a delay in milliseconds.
+ * An omitted class uses the triple of the previous class.
+ */
+
 import { assert } from '../base/assert.ts';
 import { Ring } from '../base/ring.ts';
 import type { Clock, Timer } from '../base/ports.ts';
@@ -19,7 +29,7 @@ interface DelayArgs {
   readonly delayMs: number;
 }
 
-/** `delay`: reads, writes and flushes are held back, each kind for a time and a device of its own. */
+/** Parses a `delay` table line and builds the target. */
 export const delayTargetType: TargetType = {
   name: 'delay',
   version: [1, 4, 0],
@@ -33,7 +43,11 @@ export const delayTargetType: TargetType = {
   },
 };
 
-/** @throws TableError */
+/**
+ * Returns one entry per `DEV OFFSET MS` triple.
+ *
+ * @throws TableError if the number of arguments is wrong or a number is invalid.
+ */
 function parseDelay(sectors: number, words: readonly string[]): readonly DelayArgs[] {
   if (![3, 6, 9].includes(words.length)) {
     throw new TableError(`delay takes 3, 6 or 9 arguments (${USAGE}), got ${words.length}`);
@@ -42,7 +56,8 @@ function parseDelay(sectors: number, words: readonly string[]): readonly DelayAr
   for (let i = 0; i < words.length; i += 3) {
     const [path = '', offset = '', delay = ''] = words.slice(i, i + 3);
     const startSector = parseSectors(offset, `the offset on ${path}`);
-    // Devices for reads only need not take writes.
+    // If writes have a separate triple, the device of the first triple serves only reads and may be
+    // read-only.
     const writable = words.length === 3 || i > 0;
     classes.push({
       reference: { path, startSector, sectors, writable },
@@ -52,6 +67,10 @@ function parseDelay(sectors: number, words: readonly string[]): readonly DelayAr
   return classes;
 }
 
+/**
+ * Queues each bio in the class for its operation. Delays are disabled during a suspend, so that I/O
+ * drains quickly.
+ */
 class DelayTarget implements Target {
   readonly type = delayTargetType;
   readonly limits: QueueLimits;
@@ -70,10 +89,10 @@ class DelayTarget implements Target {
     const [forReads, ...forWrites] = devices;
     assert(forReads !== undefined, 'delay without a device');
     const all = stackLimits(devices.map((device) => device.limits));
-    // What writes may be is said by the devices they go to.
+    // The target is read-only if the device that receives the writes is read-only.
     const readOnly = (forWrites[0] ?? forReads).limits.readOnly;
     this.limits = { ...all, readOnly };
-    // A class that the line leaves out goes the way of the one before it.
+    // An omitted class uses the arguments of the last class that was given.
     const makeDelayClass = (wanted: number, route?: Route): DelayClass => {
       const i = Math.min(wanted, args.length - 1);
       const arg = args[i];
@@ -85,7 +104,8 @@ class DelayTarget implements Target {
     };
     this.read = makeDelayClass(0);
     this.write = makeDelayClass(1);
-    // What was written is to be durable where it was written, whatever device flushes are sent to.
+    // A flush goes to the write device as well as the flush device, because completed writes would
+    // otherwise not become durable.
     const writeDevices = [...new Set(devices.slice(Math.min(1, devices.length - 1)))];
     this.flush = makeDelayClass(2, new FlushRoute(writeDevices));
   }
@@ -112,11 +132,13 @@ class DelayTarget implements Target {
       .join(' ');
   }
 
+  /** Returns the numbers of reads, writes and flushes that are currently delayed. */
   status(): string {
     return `${this.read.waiting} ${this.write.waiting} ${this.flush.waiting}`;
   }
 }
 
+/** Sends a FLUSH to each of several devices. */
 class FlushRoute implements Route {
   private readonly devices: readonly BlockDevice[];
 
@@ -129,11 +151,14 @@ class FlushRoute implements Route {
   }
 
   onCompleted(): void {
-    // What it became is what it is.
+    // The result needs no further processing.
   }
 }
 
-/** Bios of one kind: all wait equally long, so the first to come is the first to go. */
+/**
+ * The delay queue of one class. All bios in a class have the same delay, so they become due in FIFO
+ * order and one timer is enough.
+ */
 class DelayClass {
   private readonly delayMs: number;
   private readonly clock: Clock;
@@ -163,7 +188,7 @@ class DelayClass {
     if (this.timer === null) this.arm(this.delayMs);
   }
 
-  /** False: what waits goes on its way now, and what comes does not wait. */
+  /** Enables or disables the delay. Disabling it forwards all queued bios immediately. */
   setDelayEnabled(isDelayEnabled: boolean): void {
     this.isDelayEnabled = isDelayEnabled;
     if (!isDelayEnabled) this.release(Infinity);
@@ -176,6 +201,7 @@ class DelayClass {
     });
   }
 
+  /** Forwards every bio that is due at `nowMs`, and sets the timer for the next bio. */
   private release(nowMs: number): void {
     let dueMs = this.dueMs.peek();
     while (dueMs !== undefined && dueMs <= nowMs) {

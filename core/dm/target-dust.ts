@@ -1,3 +1,14 @@
+/*
+ * The `dust` target, which simulates a disk with bad blocks, like the kernel's dm-dust:
+ *
+ *     dust DEV OFFSET BLOCK_BYTES
+ *
+ * The target starts as a plain linear mapping. Messages (`dmio message`) edit the list of bad
+ * blocks and enable the failures. Reading a bad block then fails with EIO. Writing a bad block
+ * removes the block from the list, just as a disk remaps a sector on write. A block can also be set
+ * to fail a number of writes first.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import type { Log } from '../base/ports.ts';
@@ -17,7 +28,7 @@ const MIN_BLOCK_BYTES = SECTOR_SIZE;
 const MAX_BLOCK_BYTES = 2 ** 30;
 const MAX_WRITE_FAIL_COUNT = 255;
 
-/** `dust DEV OFFSET BLOCK_BYTES`: a disk with bad blocks. Reading one fails, writing it heals it. */
+/** Parses a `dust` table line and builds the target. */
 export const dustTargetType: TargetType = {
   name: 'dust',
   version: [1, 0, 0],
@@ -60,7 +71,10 @@ interface DustConfig {
   readonly device: BlockDevice;
 }
 
-/** The kernel's words; `dust_query_block` and its sister are its function names, which it prints. */
+/**
+ * A live dust target. Replies and log messages use the kernel's wording, including the function
+ * names that dm-dust prints, such as `dust_query_block`.
+ */
 class DustTarget implements Target {
   readonly type = dustTargetType;
   readonly limits: QueueLimits;
@@ -69,7 +83,10 @@ class DustTarget implements Target {
   private readonly log: Log;
   private readonly remapper: Remapper;
   private readonly blockSectors: number;
-  /** Bad blocks, and how many writes of each will fail before one heals it. */
+  /**
+   * Maps each bad block to the number of writes that must still fail before a write repairs the
+   * block.
+   */
   private readonly badBlocks = new Map<number, number>();
   private enabled = false;
   private quiet = false;
@@ -99,6 +116,9 @@ class DustTarget implements Target {
     }
   }
 
+  /**
+   * Runs one of the commands in MESSAGES, whose name is case-insensitive, and returns the reply.
+   */
   message(words: readonly string[]): string {
     const [name = '', ...args] = words;
     const handler = this.findMessageHandler(name.toLowerCase());
@@ -119,7 +139,11 @@ class DustTarget implements Target {
     return `${escapeWord(this.config.reference.path)} ${mode} ${verbosity}`;
   }
 
-  /** True: the bio meets a bad block and fails. A write that does not fail heals all it covers. */
+  /**
+   * Returns true if the bio must fail, and updates the bad block list. A read fails if it touches
+   * any bad block. A write fails if it touches a block with write failures remaining, and uses up
+   * one failure of each such block. Any other write repairs all the bad blocks that it touches.
+   */
   private shouldFail(bio: Bio): boolean {
     const first = this.sectorToBlock(bio.sector);
     const last = this.sectorToBlock(bio.sector + bio.sectors - 1);
@@ -136,13 +160,19 @@ class DustTarget implements Target {
     return fails;
   }
 
-  /** Blocks are counted from the start of the device below (dm-dust.c dust_map), not of the target. */
+  /**
+   * Returns the block number for a sector of the mapped device. As in the kernel's `dust_map`,
+   * blocks are numbered from the start of the underlying device, not from the start of the target.
+   */
   private sectorToBlock(sector: number): number {
     const { startSector, reference } = this.config;
     return Math.floor((sector - startSector + reference.startSector) / this.blockSectors);
   }
 
-  /** The list or the range is walked, whichever is shorter. */
+  /**
+   * Returns the bad blocks from `first` to `last`, inclusive. Iterates over the list or the range,
+   * whichever is smaller.
+   */
   private findBadBlocks(first: number, last: number): number[] {
     if (last - first >= this.badBlocks.size) {
       return [...this.badBlocks.keys()].filter((block) => block >= first && block <= last);
@@ -230,11 +260,16 @@ class DustTarget implements Target {
     return '';
   }
 
+  /** Returns `answer`, or throws a TableError if the message `name` was given any arguments. */
   private expectNoArgs(name: string, args: readonly string[], answer: string): string {
     if (args.length > 0) throw new TableError(`${name} takes no arguments, got ${args.length}`);
     return answer;
   }
 
+  /**
+   * Parses the single argument of the message `name` as a block number, which must lie within the
+   * target.
+   */
   private parseBlockArg(name: string, [word, ...more]: readonly string[]): number {
     if (word === undefined || word === '' || more.length > 0) {
       throw new TableError(`${name} takes one block number`);

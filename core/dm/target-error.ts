@@ -1,3 +1,5 @@
+// The device-mapper `error` target, which fails all I/O to its range of sectors.
+
 import { ERRNO } from '../base/errno.ts';
 import type { Bio } from '../block/bio.ts';
 import { DEFAULT_LIMITS } from '../block/limits.ts';
@@ -7,8 +9,9 @@ import { TableError } from './target.ts';
 import type { Target, TargetType } from './target.ts';
 
 /**
- * `error`: EIO for everything that has a range. A FLUSH ends well: there is nothing that could be
- * lost, and the kernel does not ask this target either (it wants no flush bios).
+ * The `error` target takes no arguments. Every operation fails with EIO except FLUSH, which
+ * succeeds because the target holds no data that could be lost. The kernel likewise sends no
+ * flushes to this target.
  */
 export const errorTargetType: TargetType = {
   name: 'error',
@@ -27,7 +30,10 @@ export const errorTargetType: TargetType = {
 
 class ErrorTarget implements Target {
   readonly type = errorTargetType;
-  /** Takes everything, so that the answer is EIO and not "not supported". */
+  /**
+   * Advertises every operation, so that DISCARD and WRITE_ZEROES fail with EIO instead of
+   * EOPNOTSUPP.
+   */
   readonly limits = DEFAULT_LIMITS;
   private readonly loop: Loop;
 

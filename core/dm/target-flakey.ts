@@ -1,3 +1,14 @@
+/*
+ * The `flakey` target, which simulates an intermittently failing disk, like the kernel's dm-flakey:
+ *
+ *     flakey DEV OFFSET UP DOWN [#FEATURE_ARGS FEATURE_ARG...]
+ *
+ * The target acts as a linear mapping for UP seconds, injects faults for DOWN seconds, and then
+ * repeats the cycle. The features (see flakey-args.ts) select the faults: failing reads, failing or
+ * silently dropping writes, or corrupting data. The write features also apply to flushes, discards
+ * and write-zeroes.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { Prng } from '../base/prng.ts';
@@ -14,7 +25,7 @@ import { formatFlakey, parseFlakey, PROBABILITY_BASE, type FlakeyArgs } from './
 import { LinearRoute, Remapper, type Route } from './remap.ts';
 import type { Target, TargetEnvironment, TargetType } from './target.ts';
 
-/** `flakey`: `linear` for UP seconds, then for DOWN seconds a disk with the faults of its features. */
+/** Parses a `flakey` table line and builds the target. */
 export const flakeyTargetType: TargetType = {
   name: 'flakey',
   version: [1, 5, 0],
@@ -88,6 +99,7 @@ class FlakeyTarget implements Target {
     this.loop.defer(bio);
   }
 
+  /** Returns true during a down interval. The first cycle starts when the target is constructed. */
   private isDown(): boolean {
     const { upSeconds, downSeconds } = this.args;
     const seconds = Math.floor((this.clock.nowMs() - this.startMs) / 1000);
@@ -95,7 +107,10 @@ class FlakeyTarget implements Target {
   }
 }
 
-/** Changes bytes on the way: of a copy of what is written, and in place of what was read. */
+/**
+ * A linear mapping that corrupts data. A write is corrupted in a copy of the payload. A read is
+ * corrupted in place after it succeeds.
+ */
 class CorruptingRoute implements Route {
   private readonly linear: LinearRoute;
   private readonly args: FlakeyArgs;
@@ -112,7 +127,7 @@ class CorruptingRoute implements Route {
     if (bio.op !== REQ_OP.WRITE) return;
     const corruptions = this.pickCorruptions(bio, 'w', this.args.randomWriteCorrupt);
     if (corruptions.length === 0) return;
-    // The client's memory is not ours to change: another leg may be writing from it.
+    // Corrupt a copy, because another leg of a mirror may be writing from the same buffer.
     const copy = copyPayload(bio);
     for (const { at, value } of corruptions) copy[at] = value(copy[at] ?? 0);
     request.memory.setVecs([new BioVec(copy, 0, copy.length)], 1);
@@ -126,6 +141,10 @@ class CorruptingRoute implements Route {
     }
   }
 
+  /**
+   * Returns the bytes to corrupt in this bio: the byte that `corrupt_bio_byte` selects, if any, and
+   * a random byte with the given probability (out of PROBABILITY_BASE).
+   */
   private pickCorruptions(
     bio: Bio,
     direction: 'r' | 'w',
@@ -150,8 +169,9 @@ class CorruptingRoute implements Route {
   }
 }
 
+/** One byte to corrupt. `value` computes the new byte from the old one. */
 interface Corruption {
-  /** Byte of the bio. */
+  /** The byte offset within the bio's data. */
   readonly at: number;
   readonly value: (byte: number) => number;
 }
@@ -169,6 +189,10 @@ function copyPayload(bio: Bio): Uint8Array {
   return copy;
 }
 
+/**
+ * Returns the buffer and index that hold byte `at` of the bio's data, or null if `at` is beyond the
+ * bio's vectors.
+ */
 function locateByte(
   bio: Bio,
   at: number,

@@ -1,3 +1,8 @@
+/*
+ * The device-mapper `linear` target, which maps a range of the mapped device onto a contiguous
+ * range of one underlying device.
+ */
+
 import { assert } from '../base/assert.ts';
 import type { Bio } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -10,7 +15,7 @@ import { LinearRoute, Remapper } from './remap.ts';
 import { TableError } from './target.ts';
 import type { DeviceReference, Target, TargetType } from './target.ts';
 
-/** `linear DEV OFFSET`: the sectors of DEV from OFFSET on. */
+/** Parses `linear DEV OFFSET`, which maps the target's first sector to sector OFFSET of DEV. */
 export const linearTargetType: TargetType = {
   name: 'linear',
   version: [1, 4, 0],
@@ -32,12 +37,16 @@ export const linearTargetType: TargetType = {
   },
 };
 
+/** Forwards bios and allocation queries to the underlying device at a constant sector offset. */
 class LinearTarget implements Target {
   readonly type = linearTargetType;
   readonly limits: QueueLimits;
   private readonly reference: DeviceReference;
   private readonly remapper: Remapper;
   private readonly device: BlockDevice;
+  /**
+   * The value to add to a sector of the mapped device to get the sector on the underlying device.
+   */
   private readonly sectorDelta: number;
 
   constructor(startSector: number, reference: DeviceReference, device: BlockDevice, loop: Loop) {

@@ -1,3 +1,14 @@
+/*
+ * Parses and formats the table line of the `mirror` (RAID 1) target. The mirror itself is
+ * implemented in core/mirror. The syntax follows the kernel's dm-raid1:
+ *
+ *     mirror LOGTYPE #LOGARGS LOGARGS... #MIRRORS {DEV OFFSET}... [#FEATURES FEATURE...]
+ *
+ * For example, `mirror core 1 1024 2 /a.img 0 /b.img 0` has two legs and regions of 1024 sectors. A
+ * leg is one copy of the data. The log is the write-intent bitmap, which has one dirty bit per
+ * region.
+ */
+
 import { isPowerOfTwo, SECTOR_SIZE, sectorsCeil } from '../base/units.ts';
 import { computeDiskLogBytes } from '../mirror/bitmap/dm-log-format.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -5,16 +16,22 @@ import { escapeWord, parseCount, parseSectors, splitWords } from './args.ts';
 import { TableError } from './target.ts';
 import type { DeviceReference, Target, TargetEnvironment, TargetType } from './target.ts';
 
-/** The kernel wants 2; but a mirror may be down to one, and its line is to be taken back. */
+/**
+ * The kernel requires two legs. One is accepted here, because a mirror can be reduced to one leg
+ * and its printed table must still load.
+ */
 const MIN_LEGS = 1;
-/** The kernel stops at 9 (kcopyd's 8 destinations and a source); we at the bits of a dm-io write. */
+/**
+ * A dm-io write can address 64 devices. The kernel's limit is 9: one source and the 8 destinations
+ * of kcopyd.
+ */
 const MAX_LEGS = 64;
-/** The kernel's smallest region. */
+/** The smallest region size that the kernel accepts. */
 const MIN_REGION_SECTORS = 2;
-/** Metadata has 32 bits for it. */
+/** The largest power of two that fits the 32-bit field in the on-disk metadata. */
 const MAX_REGION_SECTORS = 2 ** 31;
 
-/** Whether a region may have so many sectors. */
+/** Returns true if `sectors` is a power of two from 2 to 2^31. */
 export function isValidRegionSize(sectors: number): boolean {
   return isPowerOfTwo(sectors) && sectors >= MIN_REGION_SECTORS && sectors <= MAX_REGION_SECTORS;
 }
@@ -23,10 +40,13 @@ const USAGE = 'LOGTYPE #LOGARGS LOGARGS... #MIRRORS {DEV OFFSET}... [#FEATURES F
 const LOG_USAGE =
   'core #ARGS REGION_SIZE [sync|nosync], native #ARGS REGION_SIZE [sync|nosync] [external:DIR] ' +
   'or disk #ARGS LOGDEV REGION_SIZE [sync|nosync]';
-/** Before the folder, in a table and on a command line. */
+/** The prefix of a metadata directory, both in a table line and on the command line. */
 export const EXTERNAL_PREFIX = 'external:';
 const LOG_TYPES = ['core', 'disk', 'native'] as const;
-/** Where dirty regions are remembered: nowhere, on a device of their own, on the legs (ours alone). */
+/**
+ * Where the dirty bits are stored: only in memory (`core`), on a separate device (`disk`), or in
+ * dmiod's own metadata (`native`), which is normally on the legs. The kernel has no `native` log.
+ */
 export type MirrorLogType = (typeof LOG_TYPES)[number];
 
 interface MirrorLegArgs {
@@ -34,28 +54,44 @@ interface MirrorLegArgs {
   readonly startSector: number;
 }
 
+/**
+ * The kernel's feature flags. They are validated and printed back, but do not change the mirror's
+ * behavior.
+ */
 interface MirrorFeatures {
-  /** A leg that fails is dropped and the rest goes on; without it errors reach the caller. */
+  /**
+   * `handle_errors`: in the kernel, enables the handling of leg failures. dmiod always handles
+   * them.
+   */
   readonly handleErrors: boolean;
-  /** The log outlives the failure of the default leg; only with handleErrors. */
+  /** `keep_log`: in the kernel, preserves the log when a leg fails. Requires `handle_errors`. */
   readonly keepLog: boolean;
 }
 
-/** What a mirror line says. */
+/** The parsed arguments of a mirror line. */
 export interface MirrorArgs {
   readonly logType: MirrorLogType;
-  /** The device of a `disk` log; null: another log. */
+  /** The path of the log device for a `disk` log, or null for the other log types. */
   readonly logDevice: string | null;
   readonly regionSectors: number;
-  /** `sync`: copy everything again; `nosync`: the legs are equal already; else the log decides. */
+  /**
+   * `sync` forces a full resync, and `nosync` declares the legs identical. If undefined, the log
+   * determines what to resync.
+   */
   readonly sync: 'sync' | 'nosync' | undefined;
-  /** Of the native log: the folder of the set file that has the metadata; null: it is on the legs. */
+  /**
+   * The DIR of `external:DIR`, which makes a native log keep its metadata in that directory instead
+   * of on the legs. Null if the option is absent.
+   */
   readonly metadataDir: string | null;
   readonly legs: readonly MirrorLegArgs[];
   readonly features: MirrorFeatures;
 }
 
-/** What a mirror is made of: its line, its part of the mapped device, its type for `Target.type`. */
+/**
+ * The inputs for building a mirror target: the target type, the range of the mapped device, and the
+ * parsed arguments.
+ */
 export interface MirrorTargetConfig {
   readonly type: TargetType;
   readonly startSector: number;
@@ -63,14 +99,20 @@ export interface MirrorTargetConfig {
   readonly args: MirrorArgs;
 }
 
-/** Makes the target; `devices[i]` is the open device of `parts.args.legs[i]`, that of a log comes last. */
+/**
+ * Constructs the mirror target. `devices[i]` is the open device for `config.args.legs[i]`. The
+ * device of a `disk` log follows the legs.
+ */
 export type BuildMirror = (
   config: MirrorTargetConfig,
   devices: readonly BlockDevice[],
   environment: TargetEnvironment,
 ) => Target;
 
-/** `mirror`: glue between the table line and core/mirror, which `build` calls. */
+/**
+ * Returns the `mirror` target type, which parses the table line and delegates construction to
+ * `build`.
+ */
 export function createMirrorTargetType(build: BuildMirror): TargetType {
   const type: TargetType = {
     name: 'mirror',
@@ -91,8 +133,10 @@ export function createMirrorTargetType(build: BuildMirror): TargetType {
 }
 
 /**
- * Reads `LOGTYPE #LOGARGS LOGARGS... #MIRRORS {DEV OFFSET}xN [#FEATURES FEATURE...]`.
- * @throws TableError what is wrong, in the user's words
+ * Parses the arguments of a mirror line. `sectors` is the length of the target.
+ *
+ * @throws TableError if an argument is missing or invalid, if a device appears twice, or if a leg
+ *   has a nonzero offset with the native log.
  */
 export function parseMirrorArgs(sectors: number, args: readonly string[]): MirrorArgs {
   const words = new ArgReader(args);
@@ -123,7 +167,7 @@ export function parseMirrorArgs(sectors: number, args: readonly string[]): Mirro
   return { ...log, legs, features: parseFeatures(features) };
 }
 
-/** The way back: `parseMirrorArgs` of its words gives the same again. */
+/** Formats the arguments as text that `parseMirrorArgs` reads back unchanged. */
 export function formatMirrorArgs(args: MirrorArgs): string {
   const log = [
     ...(args.logDevice === null ? [] : [escapeWord(args.logDevice)]),
@@ -141,7 +185,10 @@ export function formatMirrorArgs(args: MirrorArgs): string {
   return words.join(' ');
 }
 
-/** `DIR` of a mirror with `external:DIR`, by its line, which has been parsed; null: it is another table. */
+/**
+ * Returns the DIR of `external:DIR` in the first line of a table that is known to be valid. Returns
+ * null if that line is not a mirror with external metadata.
+ */
 export function parseMetadataDir([line = '']: readonly string[]): string | null {
   const [, , type, logType, count, ...words] = splitWords(line);
   const externalArg =
@@ -151,13 +198,16 @@ export function parseMetadataDir([line = '']: readonly string[]): string | null 
     : null;
 }
 
-/** A mirror's table line with other legs. */
+/** Returns a mirror's complete table line with the legs replaced by `legs`. */
 export function withMirrorLegs(line: string, legs: MirrorArgs['legs']): string {
   const [start = '', length = '', type = '', ...words] = splitWords(line);
   const args = parseMirrorArgs(Number(length), words);
   return `${start} ${length} ${type} ${formatMirrorArgs({ ...args, legs })}`;
 }
 
+/**
+ * Parses the log arguments, whose syntax LOG_USAGE gives. `sectors` is the length of the target.
+ */
 function parseLog(
   sectors: number,
   logType: MirrorLogType,
@@ -202,7 +252,10 @@ function parseExternalDir(externalArg: string): string {
   );
 }
 
-/** The part of the log's device that the log takes. */
+/**
+ * Returns the range of the log device that a `disk` log needs, or an empty list for the other log
+ * types.
+ */
 function logReferences(
   sectors: number,
   { logDevice, regionSectors }: MirrorArgs,
@@ -249,7 +302,9 @@ function parseFeatures(names: readonly string[]): MirrorFeatures {
   return features;
 }
 
-/** The arguments, taken one after the other. */
+/**
+ * Consumes arguments in order. The `what` parameters name the expected argument in error messages.
+ */
 class ArgReader {
   private readonly words: readonly string[];
   private position = 0;
@@ -269,7 +324,7 @@ class ArgReader {
     return word;
   }
 
-  /** `N WORD...`: a count and as many words. */
+  /** Reads a count N and returns the N words that follow. */
   nextGroup(what: string): string[] {
     const count = parseCount(this.next(what), what);
     const left = this.words.length - this.position;

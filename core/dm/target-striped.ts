@@ -1,3 +1,13 @@
+/*
+ * The `striped` target (RAID 0), like the kernel's dm-stripe:
+ *
+ *     striped #STRIPES CHUNK_SECTORS {DEV OFFSET}...
+ *
+ * The target is divided into chunks, which are assigned to the devices in round-robin order. As in
+ * the kernel, a "stripe" is one of those devices. A row is a group of consecutive chunks, one on
+ * each stripe.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { MAX_REGIONS } from '../base/error-bits.ts';
@@ -19,7 +29,7 @@ interface StripedArgs {
   readonly stripes: readonly DeviceReference[];
 }
 
-/** `striped`: chunks of sectors dealt out to the devices in turn. */
+/** Parses a `striped` table line and builds the target. */
 export const stripedTargetType: TargetType = {
   name: 'striped',
   version: [1, 6, 0],
@@ -33,7 +43,11 @@ export const stripedTargetType: TargetType = {
   },
 };
 
-/** @throws TableError */
+/**
+ * Parses the arguments for a target of `sectors` sectors.
+ *
+ * @throws TableError if an argument is invalid or the target is not a whole number of rows.
+ */
 function parseStriped(sectors: number, words: readonly string[]): StripedArgs {
   const [countWord, chunkWord, ...rest] = words;
   if (countWord === undefined || chunkWord === undefined) {
@@ -65,9 +79,14 @@ function parseStriped(sectors: number, words: readonly string[]): StripedArgs {
 }
 
 /**
- * Sector to stripe:
+ * Maps a sector, counted from the start of the target, as follows:
  *
- *   chunk n = floor(sector / chunk)   stripe = n mod stripes   chunk of the stripe = floor(n / stripes)
+ *     chunk  = floor(sector / chunkSectors)
+ *     stripe = chunk mod stripeCount
+ *     row    = floor(chunk / stripeCount)
+ *
+ * The sector is in chunk number `row` of that stripe. `maxIoSectors` is the chunk size, which makes
+ * the mapped device split reads and writes at chunk boundaries.
  */
 class StripedTarget implements Target, Route {
   readonly type = stripedTargetType;
@@ -77,7 +96,7 @@ class StripedTarget implements Target, Route {
   private readonly stripes: readonly DeviceReference[];
   private readonly devices: readonly BlockDevice[];
   private readonly remapper: Remapper;
-  /** Failed bios of each stripe; `status` says D from the first on. */
+  /** The number of failed reads and writes on each stripe. */
   private readonly errors: number[];
 
   constructor(
@@ -106,6 +125,10 @@ class StripedTarget implements Target, Route {
     this.remapper.map(bio);
   }
 
+  /**
+   * Adds the device ranges for a bio: every stripe for a FLUSH, and a single stripe for a READ or
+   * WRITE.
+   */
   addRegions(bio: Bio, request: DmIoRequest): void {
     if (bio.op === REQ_OP.FLUSH) {
       for (const device of this.devices) request.addRegion(device, 0, 0);
@@ -118,7 +141,8 @@ class StripedTarget implements Target, Route {
       request.addRegion(this.getStripeDevice(i), this.mapSector(start, i), bio.sectors);
       return;
     }
-    // A discard or zeroing is one range on each stripe, however many chunks it spans.
+    // A DISCARD or WRITE_ZEROES may span many chunks, but those chunks form one contiguous range on
+    // each stripe.
     for (let i = 0; i < this.stripes.length; i += 1) {
       const from = this.toStripeOffset(start, i);
       const to = this.toStripeOffset(start + bio.sectors, i);
@@ -127,6 +151,7 @@ class StripedTarget implements Target, Route {
     }
   }
 
+  /** Counts a failed READ or WRITE against its stripe. */
   onCompleted(bio: Bio): void {
     if (bio.error === 0 || bio.error === ERRNO.EOPNOTSUPP || !hasData(bio.op)) return;
     const chunk = Math.floor((bio.sector - this.startSector) / this.maxIoSectors);
@@ -141,6 +166,10 @@ class StripedTarget implements Target, Route {
     return `${stripes.length} ${this.maxIoSectors} ${stripes.join(' ')}`;
   }
 
+  /**
+   * Returns the kernel's status format, which ends with one letter per stripe: A (alive), or D
+   * (dead) after any error.
+   */
   status(): string {
     const paths = this.stripes.map(({ path }) => escapeWord(path)).join(' ');
     const letters = this.errors.map((count) => (count === 0 ? 'A' : 'D')).join('');
@@ -153,12 +182,18 @@ class StripedTarget implements Target, Route {
     return device;
   }
 
-  /** Sector on the device of stripe `i`, which has the target's sector `start`. */
+  /**
+   * Returns the sector on the device of stripe `i` for the target-relative sector `start`, which
+   * must belong to that stripe.
+   */
   private mapSector(start: number, i: number): number {
     return (this.stripes[i]?.startSector ?? 0) + this.toStripeOffset(start, i);
   }
 
-  /** How far into stripe `i` the first of its sectors is that lies at the target's `sector` or after. */
+  /**
+   * Returns the offset of the target-relative `sector` within stripe `i`. If the sector belongs to
+   * another stripe, returns the offset of the next chunk that belongs to stripe `i`.
+   */
   private toStripeOffset(sector: number, i: number): number {
     const chunk = Math.floor(sector / this.maxIoSectors);
     const row = Math.floor(chunk / this.stripes.length);

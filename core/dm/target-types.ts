@@ -1,3 +1,5 @@
+// The registry of device-mapper target types.
+
 import { delayTargetType } from './target-delay.ts';
 import { dustTargetType } from './target-dust.ts';
 import { errorTargetType } from './target-error.ts';
@@ -7,7 +9,10 @@ import { stripedTargetType } from './target-striped.ts';
 import type { TargetType } from './target.ts';
 import { zeroTargetType } from './target-zero.ts';
 
-/** Every kind of target a table line may name. */
+/**
+ * The target types that `parseTable` accepts by default. `mirror` is not listed, because callers
+ * create that type with `createMirrorTargetType` and supply the implementation.
+ */
 export const targetTypes: readonly TargetType[] = [
   delayTargetType,
   dustTargetType,

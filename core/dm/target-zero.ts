@@ -1,3 +1,5 @@
+// The device-mapper `zero` target, a block device equivalent of /dev/zero.
+
 import { assert } from '../base/assert.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
@@ -8,7 +10,9 @@ import { EXTENT_FLAG, type Extent } from '../block/extent.ts';
 import { TableError } from './target.ts';
 import type { Target, TargetType } from './target.ts';
 
-/** `zero`: reads give zeros, what is written is gone. */
+/**
+ * The `zero` target takes no arguments. Reads return zeros, and writes succeed but are discarded.
+ */
 export const zeroTargetType: TargetType = {
   name: 'zero',
   version: [1, 2, 0],
@@ -52,6 +56,10 @@ class ZeroTarget implements Target {
   }
 }
 
+/**
+ * Zeroes the first `bio.sectors` sectors of the bio's memory. The vectors may describe more memory
+ * than that.
+ */
 function zeroMemory(bio: Bio): void {
   let restBytes = bio.sectors * SECTOR_SIZE;
   for (let i = 0; i < bio.vecCount && restBytes > 0; i += 1) {

@@ -1,3 +1,12 @@
+/*
+ * The interfaces of device-mapper targets. As in the kernel, a mapped device is defined by a table,
+ * and each table line assigns a range of sectors to one target.
+ *
+ * A target is created in two steps. `TargetType.parse` validates the line and returns a
+ * `TargetSpec`, which lists the required devices. The caller opens those devices, and
+ * `TargetSpec.build` then returns the live `Target`.
+ */
+
 import type { AllocateBytes, Clock, Log } from '../base/ports.ts';
 import type { Bio } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -5,77 +14,111 @@ import type { QueueLimits } from '../block/limits.ts';
 import type { Loop } from '../block/loop.ts';
 import type { ExtentSource } from '../block/extent.ts';
 
-/** A table or a target argument that cannot be: one sentence for the user. */
+/**
+ * Reports an invalid table, target argument or target message. The error text is shown to the user.
+ */
 export class TableError extends Error {
   override readonly name = 'TableError';
 }
 
-/** What a target lives on. */
+/** The services that a target can use. */
 export interface TargetEnvironment {
   readonly loop: Loop;
   readonly clock: Clock;
   readonly log: Log;
-  /** Memory that a target moves data through. */
+  /** Allocates aligned buffers for a target's own I/O. */
   readonly allocate?: AllocateBytes;
 }
 
-/** A device a table line names, and the part of it the target will use. */
+/** A device that a table line names, and the range of that device that the target will use. */
 export interface DeviceReference {
-  /** As in the line: a path, a URI, `dm:NAME`. */
+  /** The device as written in the table line: a path, a URI or `dm:NAME`. */
   readonly path: string;
   readonly startSector: number;
   readonly sectors: number;
   readonly writable: boolean;
 }
 
-/** A target line, read and checked as far as it can be without its devices. */
+/** A parsed table line, validated as far as possible without opening its devices. */
 export interface TargetSpec {
   readonly type: TargetType;
-  /** Every device the target will use, in the order of `build`'s argument. */
+  /** The devices that the target needs, in the order in which `build` expects them. */
   readonly devices: readonly DeviceReference[];
-  /** Makes the target; the devices are open, and large enough for their references. */
+  /**
+   * Constructs the target. The caller has opened the devices and checked that they are large
+   * enough.
+   */
   build(devices: readonly BlockDevice[], environment: TargetEnvironment): Target;
 }
 
-/** A kind of target, as `dmio targets` lists it. */
+/**
+ * A type of target, like the kernel's `struct target_type`. `dmio targets` lists the names and
+ * versions.
+ */
 export interface TargetType {
   readonly name: string;
   readonly version: readonly [number, number, number];
   /**
-   * Reads the arguments behind the type's name.
-   * @throws TableError what is wrong, in the user's words
+   * Parses the arguments that follow the type name. `startSector` and `sectors` give the target's
+   * range in the mapped device.
+   *
+   * @throws TableError if the arguments are invalid.
    */
   parse(startSector: number, sectors: number, args: readonly string[]): TargetSpec;
 }
 
 /**
- * A device that maps: it takes the bios of its part of a mapped device and sends them on through
- * dm-io. Bios reach it whole inside its part, `bio.sector` counted from the mapped device's start.
+ * A live target, which serves one range of a mapped device and reaches its underlying devices
+ * through dm-io. Every bio that a target receives lies entirely within the target's range.
+ * `bio.sector` is relative to the start of the mapped device, not of the target.
  */
 export interface Target extends ExtentSource {
   readonly type: TargetType;
   readonly limits: QueueLimits;
-  /** READs and WRITEs are cut at its multiples, from the target's start (the kernel's max_io_len). */
+  /**
+   * If defined, READs and WRITEs are split at multiples of this size, counted from the start of the
+   * target (the kernel's `max_io_len`).
+   */
   readonly maxIoSectors?: number;
-  /** Ends the bio as BlockDevice.submit would: once, from the loop. FLUSH has no range. */
+  /**
+   * Starts the bio. As with `BlockDevice.submit`, the bio completes exactly once, through the loop
+   * and never inside this call. A FLUSH has no range.
+   */
   map(bio: Bio): void;
-  /** The line's arguments, such that a table made of them is this one again. */
+  /** Returns the arguments of a table line that would recreate this target. */
   table(): string;
-  /** The target's part of the kernel's status line; empty for targets without state. */
+  /**
+   * Returns the target-specific part of the `dmsetup status` line, or an empty string if the target
+   * has no state.
+   */
   status(): string;
   /**
-   * `dmsetup message`: what the target answers, lines without the last newline; empty: nothing.
-   * @throws TableError what is wrong with the words
+   * Handles a message, like `dmsetup message`. Returns the reply without a trailing newline, or an
+   * empty string if there is no reply.
+   *
+   * @throws TableError if the message is unknown or its arguments are invalid.
    */
   message?(words: readonly string[]): string;
-  /** No bio will come until `resume`: gives what it holds back on its way. */
+  /**
+   * Called when a suspend begins, after which no new bios arrive. The target must forward any bios
+   * that it is delaying.
+   */
   presuspend?(): void;
-  /** No bio is under way: ends work of its own, then calls `done`, perhaps from inside. */
+  /**
+   * Called once no bios are in flight. The target stops its background I/O and then calls `done`,
+   * possibly synchronously.
+   */
   quiesce?(done: () => void): void;
-  /** All is flushed: what may be remembered about that is made durable. `done` gets 0 or an errno. */
+  /**
+   * Called after the suspended device has been flushed, so that the target can persist its clean
+   * state. `done` receives 0 or an errno.
+   */
   postsuspend?(done: (errno: number) => void): void;
-  /** Bios will come again. */
+  /** Called before the device starts submitting bios again. */
   resume?(): void;
-  /** As of a device (`BlockDevice.progress`). */
+  /**
+   * Returns a counter that increases while the underlying disks make writeback progress (see
+   * `BlockDevice.progress`).
+   */
   progress?(): number;
 }

@@ -1,19 +1,26 @@
-/**
- * Latencies counted on a logarithmic scale: eight steps an octave, so a quantile is off by at most
- * one step in eight. Microseconds from 0 to 2^31. One array, made once: noting allocates nothing.
+/*
+ * A log-linear latency histogram, in the style of HdrHistogram. Each power of two is divided into
+ * eight equal buckets, so a quantile is overestimated by at most 12.5%. For example, the range from
+ * 64 to 127 microseconds has eight buckets that are each 8 microseconds wide.
  */
+
 const SUB_BITS = 3;
 const STEPS = 1 << SUB_BITS;
 const MAX_US = 0x7fffffff;
 export const BUCKETS = (32 - SUB_BITS) * STEPS;
 
+/** Counts latencies from 0 to 2^31 - 1 microseconds. Recording a value allocates nothing. */
 export class Histogram {
-  /** Doubles: at a million requests a second 32 bits are full after an hour. */
+  /**
+   * The count for each bucket. These are doubles, because 32-bit counters would overflow after
+   * about an hour at a million requests per second.
+   */
   readonly counts = new Float64Array(BUCKETS);
   total = 0;
   sumUs = 0;
   maxUs = 0;
 
+  /** Adds a latency given in milliseconds. Values outside the histogram's range are clamped. */
   record(ms: number): void {
     const exact = ms * 1000;
     const us = exact > MAX_US ? MAX_US : Math.floor(exact > 0 ? exact : 0);
@@ -23,13 +30,20 @@ export class Histogram {
     if (us > this.maxUs) this.maxUs = us;
   }
 
-  /** The latency in microseconds below which the share `ratio` lies; 0 when nothing was noted. */
+  /**
+   * Returns the latency in microseconds that the fraction `ratio` (0 to 1) of the samples did not
+   * exceed. Returns 0 if the histogram is empty.
+   */
   quantileUs(ratio: number): number {
     return Math.min(computeQuantile(this.counts, this.total, ratio), this.maxUs);
   }
 }
 
-/** Below STEPS every microsecond has a bucket; above, the highest SUB_BITS bits behind the first count. */
+/**
+ * Returns the bucket for a latency in microseconds. Values below STEPS have one bucket each. For
+ * larger values, the highest set bit selects a group of buckets, and the next SUB_BITS bits select
+ * the bucket in that group.
+ */
 export function getBucketIndex(us: number): number {
   if (us < STEPS) return us;
   const exponent = 31 - Math.clz32(us);
@@ -37,14 +51,17 @@ export function getBucketIndex(us: number): number {
   return (shift + 1) * STEPS + ((us >>> shift) & (STEPS - 1));
 }
 
-/** The first microsecond of a bucket. */
+/** Returns the smallest latency, in microseconds, that falls into `bucket`. */
 export function bucketStartUs(bucket: number): number {
   if (bucket < STEPS) return bucket;
   const shift = Math.floor(bucket / STEPS) - 1;
   return (STEPS + (bucket % STEPS)) * 2 ** shift;
 }
 
-/** As `quantileUs`, of any counts: the last microsecond of the bucket that holds it. */
+/**
+ * Returns the upper bound, in microseconds, of the bucket that contains the quantile `ratio` (0 to
+ * 1). `total` is the sum of `counts`. Returns 0 if there are no samples.
+ */
 export function computeQuantile(counts: Float64Array, total: number, ratio: number): number {
   if (total <= 0) return 0;
   let left = Math.max(1, Math.ceil(total * ratio));

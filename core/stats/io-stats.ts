@@ -1,21 +1,29 @@
+/*
+ * Cumulative I/O counters. Each exported device and each leg of a mirror has one `IoStats`, which
+ * `dmio stats`, `dmio top` and the metrics endpoint report.
+ */
+
 import { sectorsToBytes } from '../base/units.ts';
 import { REQ_OP, type ReqOp } from '../block/op.ts';
 import { Histogram } from './histogram.ts';
 
-/** Operations as reports name them, in the order of `IoStats.ops`. */
+/** The names of the operations in reports, in the same order as `IoStats.ops`. */
 export const IO_OPS = ['read', 'write', 'flush', 'discard', 'zeroes'] as const;
 export type IoOp = (typeof IO_OPS)[number];
 
 const ZEROES_INDEX = 4;
 
-/** What one operation has done to one device or leg since it was opened. */
+/**
+ * The counters for one type of operation. `bytes` counts only successful requests, whereas
+ * `latency` includes failed ones.
+ */
 export class OpStats {
   errors = 0;
   bytes = 0;
   readonly latency = new Histogram();
 }
 
-/** Counters of a device or a leg. Hot: noting is a few additions. */
+/** The counters of one device or leg since it was opened, with one entry per type of operation. */
 export class IoStats {
   readonly ops: readonly OpStats[];
 
@@ -25,8 +33,13 @@ export class IoStats {
     this.ops = ops;
   }
 
+  /**
+   * Counts a completed request. `errno` is 0 on success. This runs for every request and does not
+   * allocate.
+   */
   record(op: ReqOp, sectors: number, latencyMs: number, errno: number): void {
-    // The other operations' numbers (0..3) are their places.
+    // READ, WRITE, FLUSH and DISCARD have the values 0 to 3 and index the array directly.
+    // WRITE_ZEROES has the value 9.
     const stats = this.ops[op === REQ_OP.WRITE_ZEROES ? ZEROES_INDEX : op]!;
     stats.latency.record(latencyMs);
     if (errno === 0) stats.bytes += sectorsToBytes(sectors);

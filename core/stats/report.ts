@@ -1,24 +1,40 @@
+/*
+ * Converts live I/O counters into plain data that can be sent as JSON to `dmio stats`, `dmio top`
+ * and other consumers.
+ */
+
 import { bucketStartUs, type Histogram } from './histogram.ts';
 import { IO_OPS, type IoOp, type IoStats } from './io-stats.ts';
 
-/** One operation in a report. Latencies in microseconds; null where nothing was counted. */
+/**
+ * The statistics for one type of operation. Latencies are in microseconds, and the mean, quantiles
+ * and maximum are null if there were no requests.
+ */
 interface OpReport {
   readonly requests: number;
   readonly errors: number;
   readonly bytes: number;
-  /** Of all requests together. */
+  /** The sum of the latencies of all requests. */
   readonly totalUs: number;
   readonly meanUs: number | null;
   readonly p50Us: number | null;
   readonly p99Us: number | null;
   readonly p999Us: number | null;
   readonly maxUs: number | null;
-  /** How many took up to so many microseconds; if it was asked for. */
+  /**
+   * The nonempty histogram buckets, if requested. Each entry holds a bucket's upper bound and its
+   * own (not cumulative) count.
+   */
   readonly latencies?: readonly (readonly [us: number, count: number])[];
 }
 
 export type IoReport = Readonly<Record<IoOp, OpReport>>;
 
+/**
+ * Returns the current values of `stats`. With `withLatencies`, the report includes the histogram
+ * buckets, so that a caller can subtract two reports and compute quantiles for the interval between
+ * them.
+ */
 export function toIoReport(stats: IoStats, withLatencies = false): IoReport {
   const report: Partial<Record<IoOp, OpReport>> = {};
   for (const [i, { errors, bytes, latency }] of stats.ops.entries()) {
@@ -43,7 +59,10 @@ export function toIoReport(stats: IoStats, withLatencies = false): IoReport {
   return report as IoReport;
 }
 
-/** Where requests were noted: how many took up to so many microseconds, the quickest first. */
+/**
+ * Returns the upper bound in microseconds and the count of each nonempty bucket, in ascending order
+ * of latency.
+ */
 function listNonEmptyBuckets({
   counts,
 }: Histogram): readonly (readonly [us: number, count: number])[] {

@@ -1,4 +1,5 @@
-// Everything an installed dmiod consists of, below a root: the running machine's, or a package's.
+// Copies all files of a dmiod installation into a directory tree. install-system.js uses this
+// module for the running system, and package-deb.js for the contents of the Debian package.
 import { execFileSync } from 'node:child_process';
 import { chmodSync, copyFileSync, cpSync, existsSync, mkdirSync, readFileSync } from 'node:fs';
 import { readdirSync, rmSync, writeFileSync } from 'node:fs';
@@ -14,9 +15,9 @@ export const UNITS = [
   'dmiod-scrub.service',
   'dmiod-scrub.timer',
 ];
-/** For Prometheus and Grafana: docs/monitoring.md. */
+/** Alert rules and a dashboard, described in docs/monitoring.md. */
 const MONITORING = ['prometheus-alerts.yml', 'grafana-dashboard.json'];
-/** For two nodes with Pacemaker: docs/pair.md. */
+/** Example files for a two-node Pacemaker cluster, described in docs/pair.md. */
 const PAIR = [
   'cluster.xml',
   'corosync.conf',
@@ -26,7 +27,10 @@ const PAIR = [
 ];
 const CONFIG_FILE = 'etc/dmiod/dmiod.toml';
 
-/** Where things go: below /usr for a package, below /usr/local for who builds it on the machine. */
+/**
+ * Returns the installation paths, relative to the filesystem root. `prefix` is /usr for the Debian
+ * package and /usr/local for a local build.
+ */
 export function layout(prefix) {
   const share = `${prefix.slice(1)}/share`;
   return {
@@ -38,7 +42,7 @@ export function layout(prefix) {
     doc: `${share}/doc/dmiod`,
     share: `${share}/dmiod`,
     cockpit: `${share}/cockpit/dmiod`,
-    // Pacemaker looks nowhere else, whatever the prefix.
+    // Pacemaker searches only this location, regardless of the prefix.
     agents: 'usr/lib/ocf/resource.d/dmiod',
     completions: {
       bash: `${share}/bash-completion/completions/dmio`,
@@ -48,9 +52,12 @@ export function layout(prefix) {
   };
 }
 
-/** Puts it all below `root`. An existing configuration is left alone. Returns the paths made. */
+/**
+ * Installs all files under `root`, and returns the installed paths. An existing configuration file
+ * is not overwritten.
+ */
 export function stage(root, prefix) {
-  // Root's own may be for root only, and dmio is for everybody.
+  // Root may have a restrictive umask, but every user must be able to run dmio.
   process.umask(0o022);
   const at = layout(prefix);
   const made = [];
@@ -104,7 +111,10 @@ export function stage(root, prefix) {
   return made;
 }
 
-/** The programs, the packages they need, and the node that runs them: Debian's may be too old. */
+/**
+ * Copies the bundled programs, their npm dependencies and the running Node.js binary into `lib`.
+ * Node.js is included because the distribution's version may be too old.
+ */
 function stageProgram(lib) {
   rmSync(lib, { recursive: true, force: true });
   mkdirSync(lib, { recursive: true });
@@ -116,10 +126,14 @@ function stageProgram(lib) {
   copyFileSync(process.execPath, join(lib, 'node'));
   chmodSync(join(lib, 'node'), 0o755);
   writeFileSync(join(lib, 'dist/package.json'), '{"type":"module"}\n');
-  // Copies have the rights of what was built, which may be for its owner only.
+  // Copied files keep their permissions from the build directory, which may allow access only to
+  // the owner.
   execFileSync('chmod', ['-R', 'u=rwX,go=rX', lib]);
 }
 
+/**
+ * Returns the directories of the installed production dependencies, relative to the project root.
+ */
 function productionPackages() {
   const args = ['ls', '--omit=dev', '--all', '--parseable'];
   const listed = execFileSync('npm', args, {
@@ -131,11 +145,12 @@ function productionPackages() {
     .trim()
     .split('\n')
     .map((path) => relative(ROOT, path));
-  // The Node.js that runs this goes in by itself.
+  // Skip the node-linux-* packages, because `stageProgram` copies the Node.js binary separately.
   const isPackage = (folder) => /^node_modules\/(?!node-linux-)/.test(folder);
   return folders.filter((folder) => isPackage(folder) && existsSync(join(ROOT, folder)));
 }
 
+/** Runs the built dmio command and returns its output. */
 function dmio(...args) {
   return execFileSync(process.execPath, [join(ROOT, 'dist/bin/dmio.js'), ...args]);
 }
