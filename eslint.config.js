@@ -13,7 +13,6 @@ import tseslint from 'typescript-eslint';
 /** The files on the per-request I/O path, to which the `hotSyntax` rules apply. */
 export const HOT_FILES = [
   'core/block/bio.ts',
-  'core/block/split.ts',
   'core/block/range-lock.ts',
   'core/block/extent.ts',
   'core/block/arena.ts',
@@ -80,7 +79,7 @@ const NOT_THROWN = ':not(ThrowStatement *)';
 // factory runs only when the pool grows.
 const NOT_A_FACTORY = ':not(NewExpression > ArrowFunctionExpression > NewExpression)';
 
-const callOf = (names) => `${HOT} CallExpression[callee.property.name=/^(${names})$/]`;
+const selectCalls = (names) => `${HOT} CallExpression[callee.property.name=/^(${names})$/]`;
 
 /**
  * Returns the `no-restricted-syntax` entries for hot files. `calls` is a regular expression for the
@@ -92,7 +91,7 @@ export const hotSyntax = (calls = 'subarray|slice|map|filter|bind') => [
   { selector: `${HOT} AwaitExpression`, message: 'Hot file: no await; complete by callback.' },
   {
     selector: `${HOT} ObjectExpression${NOT_THROWN}`,
-    message: 'Hot file: no object literal; reuse a record from the slab.',
+    message: 'Hot file: no object literal; reuse a pooled object.',
   },
   {
     selector: `${HOT} ArrayExpression${NOT_THROWN}`,
@@ -100,7 +99,7 @@ export const hotSyntax = (calls = 'subarray|slice|map|filter|bind') => [
   },
   {
     selector: `${HOT} NewExpression${NOT_THROWN}${NOT_A_FACTORY}`,
-    message: 'Hot file: no `new` outside a constructor; reuse a record from the slab.',
+    message: 'Hot file: no `new` outside a constructor; reuse a pooled object.',
   },
   { selector: `${HOT} SpreadElement`, message: 'Hot file: no spread; pass arguments by name.' },
   { selector: `${HOT} RestElement`, message: 'Hot file: no rest element; it allocates an array.' },
@@ -111,7 +110,7 @@ export const hotSyntax = (calls = 'subarray|slice|map|filter|bind') => [
     message: 'Hot file: no bigint; use two u32 words or a number below 2^53.',
   },
   {
-    selector: callOf(calls),
+    selector: selectCalls(calls),
     message: 'Hot file: no subarray/slice/map/filter/bind; use offsets into the arena.',
   },
 ];
@@ -124,16 +123,19 @@ export const coreRules = {
   'no-restricted-imports': [
     'error',
     {
-      paths: builtinModules.map((name) => ({ name, message: 'core/ never touches Node.' })),
-      patterns: [{ group: ['node:*'], message: 'core/ never touches Node.' }],
+      paths: builtinModules.map((name) => ({ name, message: 'core/ must not depend on Node.js.' })),
+      patterns: [{ group: ['node:*'], message: 'core/ must not depend on Node.js.' }],
     },
   ],
   'no-restricted-globals': [
     'error',
     ...['process', 'Buffer', 'console', 'global', 'globalThis', 'fetch', 'crypto', 'require'].map(
-      (name) => ({ name, message: 'core/ never touches Node: take it through a port.' }),
+      (name) => ({
+        name,
+        message: 'core/ must not depend on Node.js; use a port (core/base/ports.ts).',
+      }),
     ),
-    ...['Date', 'performance'].map((name) => ({ name, message: 'core/ reads the Clock port.' })),
+    ...['Date', 'performance'].map((name) => ({ name, message: 'core/ must use the Clock port.' })),
     ...[
       'setTimeout',
       'setInterval',
@@ -142,11 +144,11 @@ export const coreRules = {
       'clearInterval',
       'clearImmediate',
       'queueMicrotask',
-    ].map((name) => ({ name, message: 'core/ has no timers: the owner of the loop calls it.' })),
+    ].map((name) => ({ name, message: 'core/ must use Clock.after or Loop.defer.' })),
   ],
   'no-restricted-properties': [
     'error',
-    { object: 'Math', property: 'random', message: 'core/ draws from base/prng.ts (seeded).' },
+    { object: 'Math', property: 'random', message: 'core/ must use the seeded base/prng.ts.' },
   ],
 };
 

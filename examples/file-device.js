@@ -21,7 +21,7 @@ export function makeLoop() {
  * Returns the size of a file or block device in bytes. A character device, such as /dev/null, has
  * an infinite size.
  */
-function sizeOf(stat) {
+function getSizeBytes(stat) {
   if (stat.isCharacterDevice()) return Infinity;
   if (!stat.isBlockDevice()) return stat.size;
   const [major, minor] = [
@@ -32,13 +32,13 @@ function sizeOf(stat) {
 }
 
 /** Converts a Node.js error, whose errno is negative, to a positive errno. Returns 0 for null. */
-const errnoOf = (error) => (error === null ? 0 : -error.errno || ERRNO.EIO);
+const toErrno = (error) => (error === null ? 0 : -error.errno || ERRNO.EIO);
 
 /**
  * Yields [page, offset, length, file position] for each memory segment of a READ or WRITE. A WRITE
  * is truncated at byte `end`, so that a file whose size is not a multiple of 512 does not grow.
  */
-function* piecesOf({ op, sector, sectors, vecs }, end) {
+function* iterateSegments({ op, sector, sectors, vecs }, end) {
   let position = sector * 512;
   let left = op === REQ_OP.FLUSH ? 0 : sectors * 512;
   if (op === REQ_OP.WRITE) left = Math.min(left, end - position);
@@ -61,7 +61,7 @@ export class FileDevice {
     this.fd = fs.openSync(path, flags, 0o666);
     this.stat = fs.fstatSync(this.fd);
     const isNew = this.stat.isFile() && this.stat.size === 0;
-    this.bytes = isNew ? growTo : sizeOf(this.stat);
+    this.bytes = isNew ? growTo : getSizeBytes(this.stat);
     this.sectors = Math.min(Math.ceil(this.bytes / 512), MAX_SECTORS);
     // DISCARD and WRITE_ZEROES are not implemented. With limits of 0, dm-io fails them with
     // EOPNOTSUPP.
@@ -72,15 +72,15 @@ export class FileDevice {
   /** Validates and starts a bio. */
   submit(bio) {
     const error = bioError(this, bio);
-    if (error !== 0) this.end(bio, error);
+    if (error !== 0) this.complete(bio, error);
     else if ((bio.flags & REQ_FLAG.SYNC) !== 0) this.performNow(bio);
-    else this.next(bio, piecesOf(bio, this.bytes));
+    else this.transferNext(bio, iterateSegments(bio, this.bytes));
   }
 
   /**
    * Completes a bio through the loop, because a device must never complete a bio inside `submit`.
    */
-  end(bio, error) {
+  complete(bio, error) {
     bio.error = error;
     this.loop.defer(bio);
   }
@@ -89,25 +89,25 @@ export class FileDevice {
    * Transfers the next segment. After the last segment, syncs the file if necessary and completes
    * the bio.
    */
-  next(bio, pieces) {
-    const { value, done } = pieces.next();
-    if (!done) this.move(bio, pieces, ...value);
-    else if (!this.wantsFsync(bio)) this.end(bio, 0);
-    else fs.fsync(this.fd, (error) => this.end(bio, errnoOf(error)));
+  transferNext(bio, segments) {
+    const { value, done } = segments.next();
+    if (!done) this.transferSegment(bio, segments, ...value);
+    else if (!this.needsFsync(bio)) this.complete(bio, 0);
+    else fs.fsync(this.fd, (error) => this.complete(bio, toErrno(error)));
   }
 
   /** Transfers one segment asynchronously, and continues after a short read or write. */
-  move(bio, pieces, page, offset, length, position) {
+  transferSegment(bio, segments, page, offset, length, position) {
     const step = bio.op === REQ_OP.READ ? fs.read : fs.write;
     step(this.fd, page, offset, length, position, (error, count) => {
-      if (error !== null) this.end(bio, errnoOf(error));
-      else if (count === length) this.next(bio, pieces);
+      if (error !== null) this.complete(bio, toErrno(error));
+      else if (count === length) this.transferNext(bio, segments);
       else if (count > 0) {
-        this.move(bio, pieces, page, offset + count, length - count, position + count);
+        this.transferSegment(bio, segments, page, offset + count, length - count, position + count);
       } else if (bio.op === REQ_OP.READ) {
         page.fill(0, offset, offset + length); // Past the end of the file, read zeros.
-        this.next(bio, pieces);
-      } else this.end(bio, ERRNO.EIO);
+        this.transferNext(bio, segments);
+      } else this.complete(bio, ERRNO.EIO);
     });
   }
 
@@ -115,7 +115,7 @@ export class FileDevice {
   performNow(bio) {
     const step = bio.op === REQ_OP.READ ? fs.readSync : fs.writeSync;
     try {
-      for (let [page, offset, length, position] of piecesOf(bio, this.bytes)) {
+      for (let [page, offset, length, position] of iterateSegments(bio, this.bytes)) {
         for (let count = 1; length > 0 && count > 0; length -= count) {
           count = step(this.fd, page, offset, length, position);
           offset += count;
@@ -124,17 +124,17 @@ export class FileDevice {
         if (bio.op === REQ_OP.READ) page.fill(0, offset, offset + length);
         else if (length > 0) throw Object.assign(new Error('full'), { errno: -ERRNO.EIO });
       }
-      if (this.wantsFsync(bio)) fs.fsyncSync(this.fd);
-      this.end(bio, 0);
+      if (this.needsFsync(bio)) fs.fsyncSync(this.fd);
+      this.complete(bio, 0);
     } catch (error) {
-      this.end(bio, errnoOf(error));
+      this.complete(bio, toErrno(error));
     }
   }
 
   /**
    * Returns true for a FLUSH or a FUA write, except on a character device, which cannot be synced.
    */
-  wantsFsync(bio) {
+  needsFsync(bio) {
     const durable = bio.op === REQ_OP.FLUSH || (bio.flags & REQ_FLAG.FUA) !== 0;
     return durable && !this.stat.isCharacterDevice();
   }
@@ -151,7 +151,7 @@ export class FileDevice {
 export class BrokenDevice {
   constructor(loop, path, error) {
     Object.assign(this, { loop, name: path, sectors: MAX_SECTORS, limits: DEFAULT_LIMITS });
-    this.errno = errnoOf(error);
+    this.errno = toErrno(error);
   }
 
   submit(bio) {

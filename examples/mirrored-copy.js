@@ -14,7 +14,7 @@ import { dmIo, dmIoAsyncVm, DmIoClient, dmIoGet, dmIoPut, DmIoRequest } from 'dm
 import { errnoName, READ, REQ_OP, WRITE } from 'dmiod/core';
 import { makeLoop, openFile } from './file-device.js';
 
-const CHUNK = 256; // In sectors (128 KiB). Failures are located to within one chunk.
+const CHUNK_SECTORS = 256; // In sectors (128 KiB). Failures are located to within one chunk.
 const LANES = 4; // Chunks in flight. One page of the dm-io reserve allows four requests.
 const [src, ...names] = process.argv.slice(2);
 if (names.length < 1 || names.length > 64) stop('usage: mirrored-copy.js SRC DST1 DST2 [DST3...]');
@@ -27,7 +27,7 @@ const failures = new Map(); // Maps a destination's index to its first failed by
 let next = 0;
 let lanes = LANES;
 dmIoGet(1, loop);
-for (let i = 0; i < LANES; i += 1) copyNext({ data: new Uint8Array(CHUNK * 512) });
+for (let i = 0; i < LANES; i += 1) copyNext({ data: new Uint8Array(CHUNK_SECTORS * 512) });
 
 /**
  * Starts reading the next chunk into this lane's buffer. The last lane to finish flushes the
@@ -35,28 +35,28 @@ for (let i = 0; i < LANES; i += 1) copyNext({ data: new Uint8Array(CHUNK * 512) 
  */
 function copyNext(chunk) {
   chunk.sector = next;
-  chunk.count = Math.min(CHUNK, source.sectors - next);
+  chunk.count = Math.min(CHUNK_SECTORS, source.sectors - next);
   next += chunk.count;
   if (chunk.count > 0) {
-    dmIoAsyncVm([{ device: source, ...chunk }], READ, chunk.data, chunkRead, chunk);
-  } else if (--lanes === 0) flushDurabilityChecker();
+    dmIoAsyncVm([{ device: source, ...chunk }], READ, chunk.data, onChunkRead, chunk);
+  } else if (--lanes === 0) flushDestinations();
 }
 
-function chunkRead(errorBits, chunk) {
+function onChunkRead(errorBits, chunk) {
   if (!errorBits.isEmpty) stop(`${src}: cannot be read at byte ${chunk.sector * 512}`);
-  dmIoAsyncVm(regionsOf(chunk), WRITE, chunk.data, chunkWritten, chunk);
+  dmIoAsyncVm(makeRegions(chunk), WRITE, chunk.data, onChunkWritten, chunk);
 }
 
 /**
  * Returns one region per destination. A failed destination gets an empty region, which dm-io skips,
  * so that error bit i always refers to names[i].
  */
-function regionsOf({ sector, count }) {
+function makeRegions({ sector, count }) {
   return targets.map((device, i) => ({ device, sector, count: failures.has(i) ? 0 : count }));
 }
 
 /** Records the destinations that failed, and reuses the buffer for the next chunk. */
-function chunkWritten(errorBits, chunk, { regions }) {
+function onChunkWritten(errorBits, chunk, { regions }) {
   for (let i = 0; i < targets.length; i += 1) {
     if (!errorBits.test(i)) continue;
     const byte = Math.min(chunk.sector * 512, failures.get(i)?.byte ?? Infinity);
@@ -65,13 +65,13 @@ function chunkWritten(errorBits, chunk, { regions }) {
   copyNext(chunk);
 }
 
-function flushDurabilityChecker() {
+function flushDestinations() {
   const flush = Object.assign(new DmIoRequest(), {
     op: REQ_OP.FLUSH,
     client: new DmIoClient(loop),
   });
   flush.owner = { dmIoDone: report };
-  dmIo(flush, regionsOf({ sector: 0, count: 0 }));
+  dmIo(flush, makeRegions({ sector: 0, count: 0 }));
 }
 
 /**
@@ -80,7 +80,7 @@ function flushDurabilityChecker() {
 function report({ regions }) {
   for (const [i, name] of names.entries()) {
     const { byte = source.bytes, errno = regions[i].error } = failures.get(i) ?? {};
-    const end = targets[i].bytes < source.bytes ? `, it ends at byte ${targets[i].bytes}` : '';
+    const end = targets[i].bytes < source.bytes ? ` (size: ${targets[i].bytes} bytes)` : '';
     if (errno === 0) continue;
     console.error(`${name}: failed at byte ${byte}: ${errnoName(errno)}${end}`);
     process.exitCode = 1;

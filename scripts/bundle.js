@@ -22,7 +22,7 @@ const ENTRIES = {
   'tunnel-main': 'daemon/tls/tunnel-main.js',
 };
 
-const FOR_NODE = {
+const NODE_BUILD_OPTIONS = {
   absWorkingDir: dist,
   bundle: true,
   format: 'esm',
@@ -39,14 +39,14 @@ const FOR_NODE = {
 };
 
 const changed = Math.max(
-  newestOf(['core', 'daemon', 'cli']),
+  getNewestMtimeMs(['core', 'daemon', 'cli']),
   statSync(import.meta.filename).mtimeMs,
 );
 
-if (changed > newestOf(['bin'])) {
+if (changed > getNewestMtimeMs(['bin'])) {
   rmSync(bin, { recursive: true, force: true });
-  await build({ ...FOR_NODE, entryPoints: ENTRIES, outdir: bin, splitting: true });
-  await bundlePlane();
+  await build({ ...NODE_BUILD_OPTIONS, entryPoints: ENTRIES, outdir: bin, splitting: true });
+  await bundleDataPlane();
   await bundlePage();
   for (const program of ['dmiod', 'dmio']) {
     chmodSync(join(bin, `${program}.js`), 0o755);
@@ -61,16 +61,16 @@ if (changed > newestOf(['bin'])) {
  * Bundles the data plane (I/O) worker thread separately. With shared chunks, the thread would load
  * unneeded code, including zod, before it could start.
  */
-async function bundlePlane() {
+async function bundleDataPlane() {
   await build({
-    ...FOR_NODE,
+    ...NODE_BUILD_OPTIONS,
     entryPoints: ['daemon/worker/plane-main.js'],
     outdir: bin,
     // esbuild turns each top-level `const` into a `var`. V8 can treat such a variable as a constant
     // only inside a function, so wrap the bundle in one.
     format: 'iife',
     define: { 'import.meta.url': 'importMetaUrl' },
-    banner: { js: `${FOR_NODE.banner.js}const importMetaUrl=import.meta.url;` },
+    banner: { js: `${NODE_BUILD_OPTIONS.banner.js}const importMetaUrl=import.meta.url;` },
   });
 }
 
@@ -103,10 +103,10 @@ async function bundlePage() {
  * Returns the latest modification time, in milliseconds, of any file in these subdirectories of
  * dist/, or 0 if there are no files.
  */
-function newestOf(folders) {
+function getNewestMtimeMs(dirs) {
   let newest = 0;
-  for (const folder of folders) {
-    for (const path of filesBelow(join(dist, folder))) {
+  for (const dir of dirs) {
+    for (const path of listFiles(join(dist, dir))) {
       newest = Math.max(newest, statSync(path).mtimeMs);
     }
   }
@@ -114,9 +114,9 @@ function newestOf(folders) {
 }
 
 /** Lists all files in a directory tree. A missing directory counts as empty. */
-function filesBelow(folder) {
+function listFiles(dir) {
   try {
-    const entries = readdirSync(folder, { recursive: true, withFileTypes: true });
+    const entries = readdirSync(dir, { recursive: true, withFileTypes: true });
     return entries
       .filter((entry) => entry.isFile())
       .map((entry) => join(entry.parentPath, entry.name));

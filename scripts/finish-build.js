@@ -9,8 +9,8 @@ const dist = join(root, 'dist');
 for (const entry of existsSync(dist) ? readdirSync(dist, { recursive: true }) : []) {
   const emitted = /^(.*)\.(?:d\.ts|js|js\.map)$/.exec(entry);
   if (/^(bin|cockpit)\//.test(entry)) continue; // bundle.js manages these directories.
-  const isThere = ['ts', 'tsx'].some((kind) => existsSync(join(root, `${emitted?.[1]}.${kind}`)));
-  if (emitted !== null && !isThere) {
+  const hasSource = ['ts', 'tsx'].some((kind) => existsSync(join(root, `${emitted?.[1]}.${kind}`)));
+  if (emitted !== null && !hasSource) {
     const path = join(dist, entry);
     rmSync(path);
     console.log(`removed ${relative(root, path)}: its source file no longer exists`);

@@ -28,7 +28,7 @@ try {
     writeFileSync(join(tree, 'DEBIAN', name), text);
     chmodSync(join(tree, 'DEBIAN', name), mode);
   };
-  control('control', controlFile(), 0o644);
+  control('control', formatControlFile(), 0o644);
   control('conffiles', '/etc/dmiod/dmiod.toml\n', 0o644);
   for (const script of ['preinst', 'postinst', 'prerm', 'postrm']) {
     control(script, readFileSync(join(import.meta.dirname, 'system', script)), 0o755);
@@ -43,12 +43,12 @@ try {
   rmSync(tree, { recursive: true, force: true });
 }
 
-function controlFile() {
+function formatControlFile() {
   return `Package: dmiod
 Version: ${version}
 Architecture: ${architecture}
 Maintainer: dmiod maintainers <root@localhost>
-Installed-Size: ${Math.ceil(sizeOf(tree) / 1024)}
+Installed-Size: ${Math.ceil(getTreeBytes(tree) / 1024)}
 Depends: libc6, libstdc++6, init-system-helpers (>= 1.51), jq, util-linux (>= 2.33)
 Recommends: nbd-client, kmod, systemd
 Suggests: default-mta | mail-transport-agent, cockpit, pacemaker, pacemaker-cli-utils, fence-agents
@@ -65,9 +65,9 @@ Description: ${description.split(':')[0]}
 }
 
 /** Returns the total size in bytes of the regular files in a directory tree. */
-function sizeOf(folder) {
+function getTreeBytes(dir) {
   let bytes = 0;
-  for (const entry of readdirSync(folder, { recursive: true, withFileTypes: true })) {
+  for (const entry of readdirSync(dir, { recursive: true, withFileTypes: true })) {
     if (entry.isFile()) bytes += readFileSync(join(entry.parentPath, entry.name)).length;
   }
   return bytes;

@@ -13,42 +13,42 @@ if (root === '/' && process.getuid?.() !== 0) {
   );
   process.exit(1);
 }
-const at = layout('/usr/local');
+const paths = layout('/usr/local');
 const isLive = root === '/' && existsSync('/run/systemd/system');
 // The Debian package may be installed as well. Stop the daemon only if the /usr/local installation
 // exists, because the daemon otherwise belongs to the package. If both exist, the units in
 // /etc/systemd/system take precedence, so the running daemon is the one in /usr/local.
-const isInstalled = existsSync(join(root, at.units, 'dmiod.service'));
+const isInstalled = existsSync(join(root, paths.units, 'dmiod.service'));
 const hasPackage = ['usr/lib', 'lib'].some((lib) =>
   existsSync(join(root, lib, 'systemd/system/dmiod.service')),
 );
 const services = ['dmiod.socket', 'dmiod.service'];
-const attachments = isLive && isInstalled ? enabledAttachments() : [];
+const attachments = isLive && isInstalled ? listEnabledUnits() : [];
 if (isLive && isInstalled) {
   detachAll();
   execFileSync('systemctl', ['stop', 'dmiod-*.service', ...services], { stdio: 'inherit' });
   execFileSync('systemctl', ['disable', ...services, ...attachments], { stdio: 'ignore' });
 }
 const pages = ['man1/dmio.1', 'man5/dmiod.toml.5', 'man8/dmiod.8'].map(
-  (page) => `${at.man}/${page}`,
+  (page) => `${paths.man}/${page}`,
 );
 const files = [
-  ...['dmio', 'dmiod'].map((name) => `${at.bin}/${name}`),
-  ...UNITS.map((unit) => `${at.units}/${unit}`),
-  ...Object.values(at.completions),
+  ...['dmio', 'dmiod'].map((name) => `${paths.bin}/${name}`),
+  ...UNITS.map((unit) => `${paths.units}/${unit}`),
+  ...Object.values(paths.completions),
   ...pages,
-  at.lib,
-  at.doc,
-  at.share,
-  at.cockpit,
+  paths.lib,
+  paths.doc,
+  paths.share,
+  paths.cockpit,
   // The Debian package installs the Pacemaker resource agent at the same path.
-  ...(hasPackage ? [] : [at.agents]),
+  ...(hasPackage ? [] : [paths.agents]),
 ];
 for (const file of files) {
   rmSync(join(root, file), { recursive: true, force: true });
   console.log(`removed /${file}`);
 }
-if (process.argv.includes('--purge')) forget();
+if (process.argv.includes('--purge')) purgeState();
 if (isLive) {
   execFileSync('systemctl', ['daemon-reload']);
   // The attach units failed on stop, because their devices were already detached.
@@ -64,7 +64,7 @@ if (isLive) {
  * Removes the configuration and the daemon's state files, unless the Debian package uses them.
  * Other files in /var/lib/dmiod are kept.
  */
-function forget() {
+function purgeState() {
   if (hasPackage) {
     console.log('kept the configuration and device records, because the Debian package uses them');
     return;
@@ -80,20 +80,21 @@ function forget() {
  * mounted, exits before anything is uninstalled.
  */
 function detachAll() {
-  const dmio = join(root, at.bin, 'dmio');
-  const asked = spawnSync(dmio, ['--json', 'attached'], { encoding: 'utf8' });
+  const dmio = join(root, paths.bin, 'dmio');
+  const result = spawnSync(dmio, ['--json', 'attached'], { encoding: 'utf8' });
   // The command fails (with status 3) if no daemon is running. The left-attached script covers that
   // case.
-  const attached = asked.status === 0 ? JSON.parse(asked.stdout).attached : [];
+  const attached = result.status === 0 ? JSON.parse(result.stdout).attached : [];
   for (const { device } of attached) {
-    if (spawnSync(dmio, ['detach', device], { stdio: 'inherit' }).status !== 0) refuse(device);
+    if (spawnSync(dmio, ['detach', device], { stdio: 'inherit' }).status !== 0)
+      exitStillAttached(device);
   }
   const script = join(import.meta.dirname, 'system/left-attached');
   const [left] = execFileSync('sh', [script], { encoding: 'utf8' }).split('\n');
-  if (left !== '') refuse(`${left}`);
+  if (left !== '') exitStillAttached(`${left}`);
 }
 
-function refuse(device) {
+function exitStillAttached(device) {
   console.error(
     `uninstall:system: cannot uninstall: ${device} is still attached. Nothing was removed. ` +
       `Unmount the device, make sure that dmiod is running, and run: dmio detach ${device}`,
@@ -105,9 +106,9 @@ function refuse(device) {
  * Returns the instances of dmiod-attach@.service, and dmiod-monitor.service, that are enabled at
  * boot.
  */
-function enabledAttachments() {
-  const wants = readdirSync(join(root, at.units)).filter((name) => name.endsWith('.wants'));
+function listEnabledUnits() {
+  const wants = readdirSync(join(root, paths.units)).filter((name) => name.endsWith('.wants'));
   return wants
-    .flatMap((folder) => readdirSync(join(root, at.units, folder)))
+    .flatMap((dir) => readdirSync(join(root, paths.units, dir)))
     .filter((name) => /^dmiod-(?:attach@|monitor)/.test(name));
 }

@@ -53,7 +53,10 @@ export class Pool<T> {
    * replacement.
    */
   discard(): void {
-    assert(this.free.length < this.createdCount, 'pool: forgot an object that was not allocated');
+    assert(
+      this.free.length < this.createdCount,
+      'pool: discarded an object that was not allocated',
+    );
     this.createdCount -= 1;
   }
 

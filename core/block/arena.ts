@@ -127,7 +127,7 @@ export class Arena {
    * page-aligned.
    */
   constructor(bytes: Uint8Array, loop: Loop, length = bytes.length, spareCount = 0) {
-    assert(isPowerOfTwo(length), 'arena: its length is not a power of two');
+    assert(isPowerOfTwo(length), 'arena: the length is not a power of two');
     assert(length >= PAGE_SIZE && length <= bytes.length, 'arena: smaller than a page');
     assert(length <= 2 ** 30, 'arena: lengths must be small integers');
     assert(
@@ -213,7 +213,7 @@ export class Arena {
    * been allocated.
    */
   wait(wait: SlotRequest, lengthBytes: number): void {
-    assert(!wait.queued && wait.slot === NO_SLOT, 'arena: this wait is in use');
+    assert(!wait.queued && wait.slot === NO_SLOT, 'arena: the slot request is already in use');
     assert(lengthBytes > 0 && lengthBytes <= this.maxSlotBytes, 'arena: invalid allocation length');
     wait.lengthBytes = lengthBytes;
     wait.queued = true;

@@ -210,22 +210,22 @@ export class MappedDevice implements BlockDevice, BioCounter {
    * Reports the allocation state at `sector`, up to the end of that sector's target. A target that
    * cannot tell is reported as data.
    */
-  getAllocation(sector: number, sectors: number, run: Extent): void {
+  getAllocation(sector: number, sectors: number, extent: Extent): void {
     const entry = this.table.find(sector);
     const inside = Math.min(sectors, entry.endSector - sector);
-    if (entry.target.getAllocation === undefined) run.set(inside, EXTENT_FLAG.DATA);
-    else entry.target.getAllocation(sector, inside, run);
+    if (entry.target.getAllocation === undefined) extent.set(inside, EXTENT_FLAG.DATA);
+    else entry.target.getAllocation(sector, inside, extent);
   }
 
   /**
    * Reports the mirror state at `sector`, up to the end of that sector's target. The flags are 0 if
    * the target is not a mirror.
    */
-  getMirrorState(sector: number, sectors: number, run: Extent): void {
+  getMirrorState(sector: number, sectors: number, extent: Extent): void {
     const entry = this.table.find(sector);
     const inside = Math.min(sectors, entry.endSector - sector);
-    if (entry.target.getMirrorState === undefined) run.set(inside, 0);
-    else entry.target.getMirrorState(sector, inside, run);
+    if (entry.target.getMirrorState === undefined) extent.set(inside, 0);
+    else entry.target.getMirrorState(sector, inside, extent);
   }
 
   /** True if any target is a mirror. */

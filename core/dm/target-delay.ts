@@ -86,15 +86,15 @@ class DelayTarget implements Target {
     environment: TargetEnvironment,
   ) {
     this.args = args;
-    const [forReads, ...forWrites] = devices;
-    assert(forReads !== undefined, 'delay without a device');
+    const [readDevice, ...otherDevices] = devices;
+    assert(readDevice !== undefined, 'delay without a device');
     const all = stackLimits(devices.map((device) => device.limits));
     // The target is read-only if the device that receives the writes is read-only.
-    const readOnly = (forWrites[0] ?? forReads).limits.readOnly;
+    const readOnly = (otherDevices[0] ?? readDevice).limits.readOnly;
     this.limits = { ...all, readOnly };
     // An omitted class uses the arguments of the last class that was given.
-    const makeDelayClass = (wanted: number, route?: Route): DelayClass => {
-      const i = Math.min(wanted, args.length - 1);
+    const makeDelayClass = (classIndex: number, route?: Route): DelayClass => {
+      const i = Math.min(classIndex, args.length - 1);
       const arg = args[i];
       const device = devices[i];
       assert(arg !== undefined && device !== undefined, 'delay without a device');

@@ -62,9 +62,9 @@ class LinearTarget implements Target {
     this.remapper.map(bio);
   }
 
-  getAllocation(sector: number, sectors: number, run: Extent): void {
-    if (this.device.getAllocation === undefined) run.set(sectors, EXTENT_FLAG.DATA);
-    else this.device.getAllocation(sector + this.sectorDelta, sectors, run);
+  getAllocation(sector: number, sectors: number, extent: Extent): void {
+    if (this.device.getAllocation === undefined) extent.set(sectors, EXTENT_FLAG.DATA);
+    else this.device.getAllocation(sector + this.sectorDelta, sectors, extent);
   }
 
   progress(): number {

@@ -43,8 +43,8 @@ class ZeroTarget implements Target {
     this.loop.defer(bio);
   }
 
-  getAllocation(_sector: number, sectors: number, run: Extent): void {
-    run.set(sectors, EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO);
+  getAllocation(_sector: number, sectors: number, extent: Extent): void {
+    extent.set(sectors, EXTENT_FLAG.HOLE | EXTENT_FLAG.ZERO);
   }
 
   table(): string {

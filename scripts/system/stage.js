@@ -59,56 +59,61 @@ export function layout(prefix) {
 export function stage(root, prefix) {
   // Root may have a restrictive umask, but every user must be able to run dmio.
   process.umask(0o022);
-  const at = layout(prefix);
-  const made = [];
+  const paths = layout(prefix);
+  const installed = [];
   const put = (path, text, mode = 0o644) => {
-    const whole = join(root, path);
-    mkdirSync(dirname(whole), { recursive: true });
-    writeFileSync(whole, text);
-    chmodSync(whole, mode);
-    made.push(`/${path}`);
+    const fullPath = join(root, path);
+    mkdirSync(dirname(fullPath), { recursive: true });
+    writeFileSync(fullPath, text);
+    chmodSync(fullPath, mode);
+    installed.push(`/${path}`);
   };
-  stageProgram(join(root, at.lib));
-  made.push(`/${at.lib}`);
-  put(`${at.lib}/left-attached`, readFileSync(join(import.meta.dirname, 'left-attached')), 0o755);
+  stageProgram(join(root, paths.lib));
+  installed.push(`/${paths.lib}`);
+  put(
+    `${paths.lib}/left-attached`,
+    readFileSync(join(import.meta.dirname, 'left-attached')),
+    0o755,
+  );
   for (const name of ['dmiod', 'dmio']) {
-    const node = `/${at.lib}/node`;
+    const node = `/${paths.lib}/node`;
     put(
-      `${at.bin}/${name}`,
-      `#!/bin/sh\nexec ${node} /${at.lib}/dist/bin/${name}.js "$@"\n`,
+      `${paths.bin}/${name}`,
+      `#!/bin/sh\nexec ${node} /${paths.lib}/dist/bin/${name}.js "$@"\n`,
       0o755,
     );
   }
   for (const unit of UNITS) {
     const text = readFileSync(join(ROOT, 'systemd', unit), 'utf8');
-    put(`${at.units}/${unit}`, text.replaceAll('/usr/bin/', `/${at.bin}/`));
+    put(`${paths.units}/${unit}`, text.replaceAll('/usr/bin/', `/${paths.bin}/`));
   }
   for (const page of readdirSync(join(ROOT, 'systemd/man'))) {
     const section = page.slice(-1);
-    put(`${at.man}/man${section}/${page}`, readFileSync(join(ROOT, 'systemd/man', page)));
+    put(`${paths.man}/man${section}/${page}`, readFileSync(join(ROOT, 'systemd/man', page)));
   }
-  put(`${at.man}/man1/dmio.1`, dmio('manual'));
-  for (const [shell, path] of Object.entries(at.completions)) put(path, dmio('completion', shell));
+  put(`${paths.man}/man1/dmio.1`, dmio('manual'));
+  for (const [shell, path] of Object.entries(paths.completions))
+    put(path, dmio('completion', shell));
   for (const file of readdirSync(join(ROOT, 'dist/cockpit'))) {
-    put(`${at.cockpit}/${file}`, readFileSync(join(ROOT, 'dist/cockpit', file)));
+    put(`${paths.cockpit}/${file}`, readFileSync(join(ROOT, 'dist/cockpit', file)));
   }
   for (const file of MONITORING) {
-    put(`${at.share}/${file}`, readFileSync(join(ROOT, 'systemd', file)));
+    put(`${paths.share}/${file}`, readFileSync(join(ROOT, 'systemd', file)));
   }
-  put(`${at.agents}/device`, readFileSync(join(ROOT, 'systemd/pair/device')), 0o755);
+  put(`${paths.agents}/device`, readFileSync(join(ROOT, 'systemd/pair/device')), 0o755);
   for (const file of PAIR) {
-    put(`${at.share}/pair/${file}`, readFileSync(join(ROOT, 'systemd/pair', file)));
+    put(`${paths.share}/pair/${file}`, readFileSync(join(ROOT, 'systemd/pair', file)));
   }
   // The pages keep their relative paths, so that the links between them work.
   const pages = readdirSync(join(ROOT, 'docs')).map((page) => `docs/${page}`);
   pages.push('README.md', 'ARCHITECTURE.md', 'CHANGELOG.md', 'CONTRIBUTING.md', 'SECURITY.md');
   pages.push('systemd/README.md', 'systemd/fstab.example');
-  for (const page of pages) put(`${at.doc}/${page}`, readFileSync(join(ROOT, page)));
+  for (const page of pages) put(`${paths.doc}/${page}`, readFileSync(join(ROOT, page)));
   if (!existsSync(join(root, CONFIG_FILE))) {
     put(CONFIG_FILE, readFileSync(join(ROOT, 'systemd/dmiod.toml')));
   }
   mkdirSync(join(root, 'etc/dmiod/attach'), { recursive: true });
-  return made;
+  return installed;
 }
 
 /**
@@ -119,8 +124,8 @@ function stageProgram(lib) {
   rmSync(lib, { recursive: true, force: true });
   mkdirSync(lib, { recursive: true });
   cpSync(join(ROOT, 'dist/bin'), join(lib, 'dist/bin'), { recursive: true });
-  for (const folder of productionPackages()) {
-    cpSync(join(ROOT, folder), join(lib, folder), { recursive: true });
+  for (const dir of listProductionPackages()) {
+    cpSync(join(ROOT, dir), join(lib, dir), { recursive: true });
   }
   copyFileSync(join(ROOT, 'package.json'), join(lib, 'package.json'));
   copyFileSync(process.execPath, join(lib, 'node'));
@@ -134,20 +139,20 @@ function stageProgram(lib) {
 /**
  * Returns the directories of the installed production dependencies, relative to the project root.
  */
-function productionPackages() {
+function listProductionPackages() {
   const args = ['ls', '--omit=dev', '--all', '--parseable'];
   const listed = execFileSync('npm', args, {
     cwd: ROOT,
     encoding: 'utf8',
     stdio: ['ignore', 'pipe', 'ignore'],
   });
-  const folders = listed
+  const dirs = listed
     .trim()
     .split('\n')
     .map((path) => relative(ROOT, path));
   // Skip the node-linux-* packages, because `stageProgram` copies the Node.js binary separately.
-  const isPackage = (folder) => /^node_modules\/(?!node-linux-)/.test(folder);
-  return folders.filter((folder) => isPackage(folder) && existsSync(join(ROOT, folder)));
+  const isPackage = (dir) => /^node_modules\/(?!node-linux-)/.test(dir);
+  return dirs.filter((dir) => isPackage(dir) && existsSync(join(ROOT, dir)));
 }
 
 /** Runs the built dmio command and returns its output. */
