@@ -22,7 +22,7 @@ import { Ring } from '../base/ring.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { Bio, type BioCounter } from '../block/bio.ts';
 import { bioError } from '../block/device.ts';
-import type { BlockDevice, RemoteControl } from '../block/device.ts';
+import type { BlockDevice } from '../block/device.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { Completion, Loop } from '../block/loop.ts';
 import { hasData, REQ_OP } from '../block/op.ts';
@@ -46,11 +46,6 @@ const RESERVE = 16;
 export class MappedDevice implements BlockDevice, BioCounter {
   readonly name: string;
   readonly loop: Loop;
-  /**
-   * The controls of the underlying remote device, if this device mainly maps onto a single remote
-   * device.
-   */
-  remote: RemoteControl | undefined;
   /** The number of submitted bios in flight, excluding deferred bios. A split bio counts once. */
   bioCount = 0;
   private liveTable: Table;
