@@ -51,6 +51,6 @@ export function crc32c(bytes: Uint8Array, start = 0, end = bytes.length, seed = 
       t[bytes[at + 7]!]!;
   }
   for (; at < end; at += 1) crc = (crc >>> 8) ^ t[(crc ^ bytes[at]!) & 255]!;
-  /* eslint-enable @typescript-eslint/no-non-null-assertion */
+  /* eslint-enable @typescript-eslint/no-non-null-assertion -- end of the table lookups */
   return ~crc >>> 0;
 }

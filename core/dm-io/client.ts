@@ -197,9 +197,10 @@ export class DmIoClient {
     request.inFlight = true;
     // The owner clears `hasAbandonedIo` after giving the request new memory. Any remaining pins
     // apply to the old memory, so the new memory needs a new reference.
-    // eslint-disable-next-line no-restricted-syntax -- allocates only after I/O was abandoned
-    if (!request.hasAbandonedIo && request.ownBufferRef.isPinned)
+    if (!request.hasAbandonedIo && request.ownBufferRef.isPinned) {
+      // eslint-disable-next-line no-restricted-syntax -- allocates only after I/O was abandoned
       request.ownBufferRef = new BufferRef(null);
+    }
     request.errorBits.clear();
     for (let i = 0; i < request.regionCount; i += 1) request.regions[i]!.error = 0;
     request.isInPreflush = (request.flags & REQ_FLAG.PREFLUSH) !== 0 || request.op === REQ_OP.FLUSH;

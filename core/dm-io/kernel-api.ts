@@ -1,11 +1,3 @@
-import type { BioVec } from '../block/bio.ts';
-import type { Loop } from '../block/loop.ts';
-import type { DmIoReturn } from './io.ts';
-import type { PageList } from './memory.ts';
-import type { IoRegionSpec } from './region.ts';
-import { DmIoServices, type DmIoRoutine, type Rw } from './services.ts';
-import type { DmIoSyncResult } from './wait.ts';
-
 // The eight functions of the kernel's Documentation/device-mapper/dm-io.txt: `dm_io_get`,
 // `dm_io_put`, and a synchronous and an asynchronous I/O function for each of three memory types.
 // All callers in a thread share one reserve of request objects, just as the kernel had one mempool.
@@ -30,6 +22,14 @@ import type { DmIoSyncResult } from './wait.ts';
 // All six throw DmIoArgumentError for an invalid argument, before any I/O (rule 23). The
 // synchronous functions throw DmIoWaitError if waiting would deadlock (rule 26). I/O errors are
 // never thrown.
+
+import type { BioVec } from '../block/bio.ts';
+import type { Loop } from '../block/loop.ts';
+import type { DmIoReturn } from './io.ts';
+import type { PageList } from './memory.ts';
+import type { IoRegionSpec } from './region.ts';
+import { DmIoServices, type DmIoRoutine, type Rw } from './services.ts';
+import type { DmIoSyncResult } from './wait.ts';
 
 const shared = new DmIoServices();
 

@@ -1,3 +1,11 @@
+// Argument validation for the public dm-io API. Each check throws a DmIoArgumentError that names
+// the invalid argument. The checks run before any I/O and allocate nothing for valid input. Some
+// checks repeat what the TypeScript types guarantee, because callers may be plain JavaScript.
+//
+// A region is a range of 512-byte sectors on one device. The memory of a request is a page list, an
+// array of bio vectors, or one contiguous buffer. `neededSectors` is always the buffer size that
+// `checkRegions` returned.
+
 import { MAX_SECTORS, SECTOR_SIZE } from '../base/units.ts';
 import type { BioVec } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
@@ -6,14 +14,6 @@ import { hasData, REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { DmIoArgumentError } from './errors.ts';
 import { MEMORY_KIND, type DmIoMemory, type PageList } from './memory.ts';
 import { MAX_REGIONS, type IoRegionSpec } from './region.ts';
-
-// Argument validation for the public dm-io API. Each check throws a DmIoArgumentError that names
-// the invalid argument. The checks run before any I/O and allocate nothing for valid input. Some
-// checks repeat what the TypeScript types guarantee, because callers may be plain JavaScript.
-//
-// A region is a range of 512-byte sectors on one device. The memory of a request is a page list, an
-// array of bio vectors, or one contiguous buffer. `neededSectors` is always the buffer size that
-// `checkRegions` returned.
 
 const ALL_FLAGS =
   REQ_FLAG.FUA |

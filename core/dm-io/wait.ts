@@ -1,10 +1,10 @@
-import type { ErrorBits } from '../base/error-bits.ts';
-import type { Completion, Loop } from '../block/loop.ts';
-import { DmIoWaitError } from './errors.ts';
-
 // Blocking for synchronous dm-io calls. JavaScript has no other thread to deliver completions, so a
 // synchronous call runs the completion loop (`Loop`) itself until the request completes. If the
 // loop cannot make progress, the call throws instead of hanging.
+
+import type { ErrorBits } from '../base/error-bits.ts';
+import type { Completion, Loop } from '../block/loop.ts';
+import { DmIoWaitError } from './errors.ts';
 
 /** The state that a blocked caller shares with the completion handler of its request. */
 export interface SyncWait {
