@@ -1,3 +1,13 @@
+/*
+ * Encodes and decodes the chunks of structured and extended NBD replies, for both the server and
+ * the client. Quoted names are sections of the NBD specification (doc/proto.md in
+ * NetworkBlockDevice/nbd).
+ *
+ * Every function works in place on `view` at byte offset `at`, so that the I/O path allocates
+ * nothing. All integers are big-endian. An extended chunk differs from a structured chunk only in
+ * its header and in the 64-bit extents of BLOCK_STATUS_EXT.
+ */
+
 import { assert } from '../base/assert.ts';
 import {
   CHUNK,
@@ -9,11 +19,8 @@ import {
 import { readU64, writeU64 } from './wire.ts';
 
 /**
- * The chunks of structured and extended replies, read and written in place at (view, at), both
- * directions. An extended chunk differs in its header only, and in BLOCK_STATUS_EXT.
+ * Byte offsets of the header fields in a "Structured reply chunk message". END is the header size.
  */
-
-/** "Structured reply chunk message". */
 const STRUCTURED = {
   MAGIC: 0,
   FLAGS: 4,
@@ -23,7 +30,7 @@ const STRUCTURED = {
   LENGTH: 16,
   END: 20,
 } as const;
-/** "Extended reply chunk message". */
+/** Byte offsets of the header fields in an "Extended reply chunk message". */
 const EXTENDED = {
   MAGIC: 0,
   FLAGS: 4,
@@ -38,26 +45,29 @@ const EXTENDED = {
 assert(STRUCTURED.END === SIZE.STRUCTURED_CHUNK, 'structured chunk: layout and size differ');
 assert(EXTENDED.END === SIZE.EXTENDED_CHUNK, 'extended chunk: layout and size differ');
 
-/** How a connection's replies look: what was negotiated last and furthest. */
+/** The reply format of a connection: the most capable one that the client has negotiated. */
 export const REPLY_STYLE = { SIMPLE: 0, STRUCTURED: 1, EXTENDED: 2 } as const;
 export type ReplyStyle = (typeof REPLY_STYLE)[keyof typeof REPLY_STYLE];
 
-/** A chunk's header, decoded; used again for every chunk. */
+/** A decoded chunk header. Callers reuse one instance for every chunk. */
 export class ChunkHeader {
   flags = 0;
   type = 0;
   cookieHigh = 0;
   cookieLow = 0;
-  /** The request's offset, in two words: an extended reply copies it back. */
+  /** The request's offset as two 32-bit words. Only extended replies echo this field. */
   offsetHigh = 0;
   offsetLow = 0;
+  /** Length of the payload that follows the header. */
   lengthBytes = 0;
 }
 
+/** Returns the size of a chunk header: 32 bytes with extended headers, otherwise 20. */
 export function chunkHeaderBytes(style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? EXTENDED.END : STRUCTURED.END;
 }
 
+/** Writes a chunk header. The caller writes the payload. */
 export function writeChunk(
   view: DataView,
   at: number,
@@ -79,7 +89,7 @@ export function writeChunk(
   }
 }
 
-/** False: the magic is wrong, and `into` is unchanged. */
+/** Decodes a chunk header. Returns false, and leaves `into` unchanged, if the magic is wrong. */
 export function readChunk(
   view: DataView,
   at: number,
@@ -101,20 +111,22 @@ export function readChunk(
   return true;
 }
 
-/** "OFFSET_DATA": the data follows these 8 bytes. */
+/** Size of the u64 offset that precedes the data in an OFFSET_DATA chunk. */
 export const OFFSET_DATA_BYTES = 8;
-/** "OFFSET_HOLE": u64 offset, u32 length. */
+/** Size of an OFFSET_HOLE payload: u64 offset, u32 length. */
 export const OFFSET_HOLE_BYTES = 12;
-/** "ERROR": u32 error, u16 length, message; "ERROR_OFFSET": u64 offset behind the message. */
+/** Size of the fields that precede the message in an error chunk: u32 error, u16 message length. */
 export const ERROR_BYTES = 6;
+/** Size of the u64 offset that follows the message in an ERROR_OFFSET chunk. */
 export const ERROR_OFFSET_BYTES = 8;
 
+/** Writes the payload of an OFFSET_HOLE chunk. */
 export function writeHole(view: DataView, at: number, offset: number, lengthBytes: number): void {
   writeU64(view, at, offset);
   view.setUint32(at + 8, lengthBytes);
 }
 
-/** `message` is written as it is: ASCII. Returns the bytes of the payload. */
+/** Writes the payload of an ERROR chunk and returns its length. `message` is already encoded. */
 export function writeError(
   view: DataView,
   at: number,
@@ -127,19 +139,26 @@ export function writeError(
   return ERROR_BYTES + message.length;
 }
 
-/** "BLOCK_STATUS": u32 id before the extents; "BLOCK_STATUS_EXT" has their number too. */
+/**
+ * Returns the size of the fields that precede the extents in a block status chunk: the u32 context
+ * ID and, in BLOCK_STATUS_EXT, also the u32 number of extents.
+ */
 export function statusHeaderBytes(style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? 8 : 4;
 }
 
-/** u32 length and u32 flags of an extent, or two u64. */
+/**
+ * Returns the size of one extent descriptor: length and flags as two u32, or as two u64 if
+ * extended.
+ */
 export function extentBytes(style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? 16 : 8;
 }
 
-/** The longest extent a compact descriptor can say, in whole sectors. */
+/** The largest multiple of 512 bytes that fits the length field of a compact (32-bit) extent. */
 export const MAX_COMPACT_EXTENT = 2 ** 32 - 512;
 
+/** Writes one extent descriptor of a block status chunk. */
 export function writeExtent(
   view: DataView,
   at: number,
@@ -156,14 +175,17 @@ export function writeExtent(
   }
 }
 
+/** Returns the length in bytes from the extent descriptor at `at`. */
 export function readExtentLength(view: DataView, at: number, style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? readU64(view, at) : view.getUint32(at);
 }
 
+/** Returns the status flags from the extent descriptor at `at`. */
 export function readExtentFlags(view: DataView, at: number, style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? readU64(view, at + 8) : view.getUint32(at + 4);
 }
 
+/** Returns the chunk type that answers a BLOCK_STATUS request in the given reply style. */
 export function statusChunkType(style: ReplyStyle): number {
   return style === REPLY_STYLE.EXTENDED ? CHUNK.BLOCK_STATUS_EXT : CHUNK.BLOCK_STATUS;
 }

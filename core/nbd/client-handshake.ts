@@ -1,3 +1,21 @@
+/*
+ * The client side of the NBD handshake, which dmiod uses to connect to a remote leg (a copy of a
+ * mirror's data on another NBD server). Quoted names are sections of the NBD specification
+ * (doc/proto.md in NetworkBlockDevice/nbd).
+ *
+ * The handshake is a state machine without a socket: the caller passes received bytes to `consume`,
+ * and the handshake writes its options to a `ByteSink`. The client sends these options in order:
+ *
+ * 1. STARTTLS, if the caller wants TLS.
+ * 2. WRITER, if the caller is a mirror. This dmiod extension identifies the mirror, so that the
+ *    server can keep a second host from writing to the same export (writer.ts).
+ * 3. STRUCTURED_REPLY, and if the server agrees, SET_META_CONTEXT for base:allocation.
+ * 4. GO, or EXPORT_NAME if the server is too old to support GO.
+ *
+ * An invalid reply never throws. The handshake enters the CLOSED state and describes the reason in
+ * `failure`.
+ */
+
 import { assert } from '../base/assert.ts';
 import type { ByteSink } from './handshake.ts';
 import {
@@ -25,27 +43,45 @@ import {
 } from './wire.ts';
 import { decodeWriter, encodeWriter, type Owner, type Writer } from './writer.ts';
 
-/** What server and client have settled. Plain data, for other threads too. */
+/**
+ * The result of a successful handshake. This is plain data, so that it can be sent to another
+ * thread.
+ */
 export interface ServerInfo {
   readonly sizeBytes: number;
   readonly transmissionFlags: number;
-  /** INFO_NAME: what the server calls the export; the name asked for when it does not say. */
+  /**
+   * The server's own name for the export (INFO_NAME), or the requested name if the server sent
+   * none.
+   */
   readonly canonicalName: string;
-  /** INFO_BLOCK_SIZE, or proto.md's defaults ("Size constraints"). */
+  /**
+   * This field and the next two come from INFO_BLOCK_SIZE, or are the defaults of "Size
+   * constraints".
+   */
   readonly minimumBlockBytes: number;
   readonly preferredBlockBytes: number;
   readonly maximumPayloadBytes: number;
-  /** STRUCTURED_REPLY was acknowledged: every READ is answered in chunks. */
+  /**
+   * True if the server acknowledged STRUCTURED_REPLY, and therefore answers every READ in chunks.
+   */
   readonly isStructured: boolean;
-  /** The connection's id of base:allocation; none: the server does not say what is a hole. */
+  /**
+   * The context ID of base:allocation on this connection. Null or absent if the server reports no
+   * holes.
+   */
   readonly allocationId?: number | null;
-  /** The mirror that has the export; null: none ever had. Absent: the server does not know writers apart. */
+  /**
+   * The mirror that owns the export, or null if no mirror has ever owned it. Absent if the WRITER
+   * extension is not in use on this connection.
+   */
   readonly owner?: Owner | null;
 }
 
 /**
- * The client's half of proto.md "Fixed newstyle negotiation". One option is under way at a time; its
- * answers are told apart by it.
+ * The client's states in "Fixed newstyle negotiation". `next` maps each event to the resulting
+ * state, and `transition` asserts that every step is listed here. Only one option is outstanding at
+ * a time, so the state determines which option a reply belongs to.
  */
 const CLIENT_HANDSHAKE_STATES = {
   GREETING: {
@@ -85,7 +121,10 @@ const CLIENT_HANDSHAKE_STATES = {
 } as const satisfies Record<string, { comment: string; next: Readonly<Record<string, string>> }>;
 export type ClientHandshakeState = keyof typeof CLIENT_HANDSHAKE_STATES;
 
-/** Bytes go by the handshake: it has ended, or TLS has its turn. */
+/**
+ * States in which the handshake parses no input, because it has ended or the TLS handshake is
+ * running.
+ */
 const INACTIVE_STATES: ReadonlySet<ClientHandshakeState> = new Set([
   'TRANSMISSION',
   'TLS',
@@ -99,19 +138,28 @@ const OPTION_BY_STATE: Readonly<Partial<Record<ClientHandshakeState, number>>> =
   GO: OPTION.GO,
 };
 
-/** Answers to one option, and bytes of one of them: a server that sends more is none. */
+/**
+ * Limits on the number and the size of replies to one option. Exceeding either fails the handshake.
+ */
 const MAX_REPLIES = 64;
 const MAX_REPLY_BYTES = 2 * LIMIT.STRING_BYTES;
 const DEFAULT_BLOCK_SIZES = { minimum: 1, preferred: 4096, maximum: LIMIT.PAYLOAD_BYTES };
+/**
+ * The largest minimum block size, in bytes, that "Size constraints" allows a server to advertise.
+ */
 const MAX_MINIMUM_BLOCK = 65536;
 const TLS_REQUIRED = 'the server requires TLS. Use an nbds:// URI';
 
+/** Negotiates with one server until the state is TRANSMISSION (success) or CLOSED (failure). */
 export class ClientHandshake {
-  /** Valid in TRANSMISSION. */
+  /** The negotiated parameters. Defined once the state is TRANSMISSION. */
   serverInfo: ServerInfo | undefined;
-  /** In CLOSED: one clause that says why. */
+  /** In CLOSED, the reason for the failure, as a clause for an error message. */
   failure = '';
-  /** In CLOSED: the error with which the server has answered WRITER or GO; 0: it did not come to that. */
+  /**
+   * In CLOSED, the error reply type with which the server refused WRITER or GO. 0 for any other
+   * failure.
+   */
   errorReply = 0;
 
   private currentState: ClientHandshakeState = 'GREETING';
@@ -119,12 +167,13 @@ export class ClientHandshake {
   private readonly sink: ByteSink;
   private readonly wantsTls: boolean;
   private readonly writer: Writer | undefined;
+  /** See `ServerInfo.owner`. Undefined until the server acknowledges WRITER. */
   private owner: Owner | null | undefined;
   private readonly buffer = new Uint8Array(MAX_REPLY_BYTES);
   private readonly view = new DataView(this.buffer.buffer);
   private receivedBytes = 0;
   private expectedBytes: number = SIZE.GREETING;
-  /** Bytes of an answer's data; -1 while its header is due. */
+  /** Length of the current reply's data, or -1 while the handshake waits for a reply header. */
   private replyBytes = -1;
   private replyType = 0;
   private replyCount = 0;
@@ -132,11 +181,15 @@ export class ClientHandshake {
   private isStructured = false;
   private allocationId: number | null = null;
   private canonicalName: string;
+  /** The export's size, or -1 until the server has sent it. */
   private sizeBytes = -1;
   private transmissionFlags = 0;
   private blockSizes = DEFAULT_BLOCK_SIZES;
 
-  /** `wantsTls`: nothing is said in the clear but that. `writer`: who we are, if the server wants to know. */
+  /**
+   * @param wantsTls If true, STARTTLS is the only option that is sent in plaintext.
+   * @param writer The identity to send in the WRITER option. If omitted, that option is skipped.
+   */
   constructor(exportName: string, sink: ByteSink, wantsTls = false, writer?: Writer) {
     this.exportName = exportName;
     this.canonicalName = exportName;
@@ -150,9 +203,13 @@ export class ClientHandshake {
   }
 
   /**
-   * Takes bytes as they come, split anywhere. Returns how many were taken: fewer than given only
-   * when TRANSMISSION or TLS was reached; a server has nothing to say there before it is asked. What
-   * it says behind the ACK of STARTTLS is not its own word: an attacker on the line has put it there.
+   * Parses the received bytes [start, end), which may be split at any point, and returns the number
+   * of bytes consumed.
+   *
+   * The result is less than the number given only if the state has become TRANSMISSION or TLS. A
+   * correct server sends nothing unprompted in either state. In particular, the caller must not
+   * trust plaintext bytes that follow the ACK of STARTTLS, because an attacker may have injected
+   * them.
    */
   consume(bytes: Uint8Array, start: number, end: number): number {
     let at = start;
@@ -167,7 +224,10 @@ export class ClientHandshake {
     return at - start;
   }
 
-  /** In TLS: from now on the sink's bytes are secret, and what comes was too. */
+  /**
+   * Continues the negotiation after the TLS handshake. From now on the caller encrypts the sink's
+   * output and passes only decrypted bytes to `consume`.
+   */
   onTlsEstablished(): void {
     assert(this.currentState === 'TLS', 'client handshake: TLS in the wrong state');
     this.sendFirstOption();
@@ -177,6 +237,7 @@ export class ClientHandshake {
     return !INACTIVE_STATES.has(this.currentState);
   }
 
+  /** Handles the message, reply header or reply data that is now complete in `buffer`. */
   private step(): void {
     this.receivedBytes = 0;
     if (this.currentState === 'GREETING') this.onGreeting();
@@ -201,6 +262,7 @@ export class ClientHandshake {
     this.transition('CLOSED', 0);
   }
 
+  /** Checks the server's greeting, then sends the client flags and the first option. */
   private onGreeting(): void {
     const flags = readGreeting(this.view, 0);
     if (flags === undefined) {
@@ -224,6 +286,10 @@ export class ClientHandshake {
     this.transition('STARTTLS', SIZE.OPTION_REPLY);
   }
 
+  /**
+   * Sends the first option after the greeting or TLS: WRITER for a mirror, otherwise
+   * STRUCTURED_REPLY.
+   */
   private sendFirstOption(): void {
     if (this.writer === undefined) {
       this.sendStructuredReply();
@@ -234,8 +300,9 @@ export class ClientHandshake {
   }
 
   /**
-   * Only ERR_UNSUP means that the server has no writer fencing. Any other error ends the handshake, because continuing
-   * as a plain client would bypass the fencing of a server that does have it.
+   * Handles the reply to WRITER. Only ERR_UNSUP means that the server has no writer fencing. Any
+   * other error ends the handshake, because continuing as a plain client would bypass the fencing
+   * of a server that does have it.
    */
   private onWriter(lengthBytes: number): void {
     const type = this.replyType;
@@ -251,6 +318,7 @@ export class ClientHandshake {
     this.transition('STRUCTURED', SIZE.OPTION_REPLY);
   }
 
+  /** Validates an option reply header and prepares to receive the reply's data. */
   private onReplyHeader(): void {
     const { view } = this;
     const pendingOption = OPTION_BY_STATE[this.currentState];
@@ -290,6 +358,7 @@ export class ClientHandshake {
     else this.transition('TLS', 0);
   }
 
+  /** Handles the reply to STRUCTURED_REPLY. After a refusal, the connection uses simple replies. */
   private onStructured(lengthBytes: number): void {
     if (this.replyType === REPLY.ACK) {
       if (lengthBytes > 0) {
@@ -312,7 +381,11 @@ export class ClientHandshake {
     this.transition('CONTEXT', SIZE.OPTION_REPLY);
   }
 
-  /** META_CONTEXT with the id, if there is one, then ACK. What is wrong with the answer is said by GO. */
+  /**
+   * Handles a reply to SET_META_CONTEXT: a META_CONTEXT with the context ID if the server supports
+   * base:allocation, followed by an ACK. An error reply is not fatal, because GO reports any
+   * problem with the export itself.
+   */
   private onContext(lengthBytes: number): void {
     if (this.replyType === REPLY.META_CONTEXT) {
       const name = lengthBytes < 4 ? undefined : decodeUtf8(this.buffer, 4, lengthBytes);
@@ -331,6 +404,7 @@ export class ClientHandshake {
     this.transition('GO', SIZE.OPTION_REPLY);
   }
 
+  /** Handles a reply to GO: any number of INFO replies, followed by an ACK or an error. */
   private onGo(lengthBytes: number): void {
     if (this.replyType === REPLY.INFO) this.onInfo(lengthBytes);
     else if (this.replyType === REPLY.ACK) {
@@ -339,7 +413,8 @@ export class ClientHandshake {
         this.fail('the server acknowledged GO without sending the export size');
       else this.finish();
     } else if (this.replyType === REPLY.ERR_UNSUP) {
-      // Contexts count with GO only.
+      // The server does not support GO, so fall back to EXPORT_NAME. This client uses metadata
+      // contexts only together with GO.
       this.allocationId = null;
       const name = encodeUtf8(this.exportName) ?? new Uint8Array(0);
       this.sendOption(OPTION.EXPORT_NAME, name);
@@ -349,6 +424,10 @@ export class ClientHandshake {
     else this.fail(`unexpected reply ${getConstantName(REPLY, this.replyType)} to GO`);
   }
 
+  /**
+   * Fails the handshake with the server's error reply. The server's message is shortened and
+   * stripped of control characters.
+   */
   private refuseExport(lengthBytes: number): void {
     const text = decodeUtf8(this.buffer, 0, lengthBytes) ?? '';
     const message = text.replace(/[\0-\x1f\x7f]+/g, ' ').slice(0, 200);
@@ -362,6 +441,7 @@ export class ClientHandshake {
     this.fail(`the server refused export "${this.exportName}" (${detail})`);
   }
 
+  /** Handles an INFO reply. Unknown information types are ignored. */
   private onInfo(lengthBytes: number): void {
     if (lengthBytes < 2) {
       this.fail('INFO reply is too short');
@@ -388,13 +468,14 @@ export class ClientHandshake {
     }
   }
 
+  /** Decodes the OWNER information: u16 type, u8 connected flag, then the encoded writer. */
   private onOwner(lengthBytes: number): void {
     const writer = decodeWriter(this.buffer.subarray(3, lengthBytes));
     if (writer === undefined) this.fail('INFO_OWNER reply has no valid writer');
     else this.owner = { ...writer, isConnected: this.buffer[2] === 1 };
   }
 
-  /** u64 size, u16 flags. */
+  /** Decodes the u64 export size and the u16 transmission flags at offset `at` of the buffer. */
   private onExport(at: number): void {
     this.sizeBytes = readU64(this.view, at);
     this.transmissionFlags = this.view.getUint16(at + 8);
@@ -404,7 +485,7 @@ export class ClientHandshake {
     }
   }
 
-  /** "Size constraints". */
+  /** Decodes INFO_BLOCK_SIZE and checks the three values against "Size constraints". */
   private onBlockSize(lengthBytes: number): void {
     if (lengthBytes !== SIZE.INFO_BLOCK_SIZE) {
       this.fail('INFO_BLOCK_SIZE reply has an invalid length');
@@ -450,7 +531,10 @@ export class ClientHandshake {
   }
 }
 
-/** "NBD_OPT_SET_META_CONTEXT": u32 length, name, u32 count, u32 length, query. */
+/**
+ * Returns the data of an NBD_OPT_SET_META_CONTEXT that selects base:allocation: u32 name length,
+ * export name, u32 query count, u32 query length, query.
+ */
 function encodeMetaContextRequest(exportName: string): Uint8Array {
   const name = encodeUtf8(exportName) ?? new Uint8Array(0);
   const query = encodeUtf8(CONTEXT.ALLOCATION) ?? new Uint8Array(0);
@@ -464,7 +548,10 @@ function encodeMetaContextRequest(exportName: string): Uint8Array {
   return data;
 }
 
-/** "NBD_OPT_GO": u32 length, name, u16 count, count x u16. */
+/**
+ * Returns the data of an NBD_OPT_GO that requests the block sizes and the canonical name: u32 name
+ * length, export name, u16 count, and one u16 per information type.
+ */
 function encodeGoRequest(exportName: string): Uint8Array {
   const name = encodeUtf8(exportName) ?? new Uint8Array(0);
   const infos = [INFO.BLOCK_SIZE, INFO.NAME];

@@ -1,3 +1,14 @@
+/*
+ * Splits the byte stream from an NBD server into simple replies and structured reply chunks. The
+ * NBD client (core/remote/link.ts) has one framer per connection. Quoted names are sections of the
+ * NBD specification (doc/proto.md in NetworkBlockDevice/nbd).
+ *
+ * The framer decodes only headers and fixed fields. The caller moves READ data itself, so that the
+ * data can go directly into the request's buffer. The framer also knows nothing about requests: the
+ * caller matches cookies to requests and supplies the data length of a simple reply, which has no
+ * length field.
+ */
+
 import { assert } from '../base/assert.ts';
 import {
   ChunkHeader,
@@ -23,18 +34,17 @@ import {
 import { readU64 } from './wire.ts';
 
 /**
- * Where the framer of a server's replies stands (proto.md "Transmission", S: replies).
+ * The states of a `ReplyFramer`.
  *
- *   HEADER  collects 16 bytes, 20 of a chunk   -> REPLY, DETAIL, or DEAD when they cannot be
- *   DETAIL  collects a chunk's fixed fields    -> REPLY
- *   REPLY   the fields are decoded             -> accept(n): DATA if n bytes follow, SKIP, HEADER, or
- *                                                 DETAIL when another extent follows
- *   DATA    the caller moves n bytes           -> SKIP or HEADER
- *   SKIP    throws an error's message away     -> HEADER
- *   DEAD    nobody knows where the next reply begins: the connection is over
- *
- * The framer does not know the requests: which cookie is whose, and how long a simple reply's data
- * is, its caller says.
+ *     state   activity                                next state
+ *     HEADER  collects 16 bytes, or 20 for a chunk    REPLY, DETAIL or DEAD
+ *     DETAIL  collects the fixed fields of a chunk    REPLY or DEAD
+ *     REPLY   the decoded fields are valid, and the   DATA if n > 0, DETAIL if another extent
+ *             framer waits for accept(n)              follows, otherwise SKIP or HEADER
+ *     DATA    the caller moves n bytes of data        SKIP or HEADER
+ *     SKIP    discards the rest of an error chunk     HEADER
+ *     DEAD    a protocol error has made the start of the next reply unknown, so the
+ *             caller must drop the connection
  */
 export const REPLY_FRAME = {
   HEADER: 0,
@@ -46,17 +56,19 @@ export const REPLY_FRAME = {
 } as const;
 export type ReplyFrame = (typeof REPLY_FRAME)[keyof typeof REPLY_FRAME];
 
-/** What a reply is, or a part of one. */
+/** What the framer has decoded: a simple reply, a chunk, or one extent of a chunk. */
 export const REPLY_KIND = {
   SIMPLE: 0,
-  /** The end of a reply, or nothing at all. */
+  /** An empty chunk, which only ends a structured reply. */
   NONE: 1,
-  /** `lengthBytes` of data for `offset` follow. */
+  /** An OFFSET_DATA chunk. `lengthBytes` bytes of data for `offset` follow in the stream. */
   DATA: 2,
-  /** `lengthBytes` from `offset` on are zeros. */
+  /** An OFFSET_HOLE chunk. The `lengthBytes` bytes at `offset` read as zeros. */
   HOLE: 3,
   ERROR: 4,
-  /** Of a BLOCK_STATUS: `lengthBytes` that are what `flags` says; extents follow each other. */
+  /**
+   * One extent of a BLOCK_STATUS chunk, with `lengthBytes` and `flags`. Extents are consecutive.
+   */
   EXTENT: 5,
 } as const;
 export type ReplyKind = (typeof REPLY_KIND)[keyof typeof REPLY_KIND];
@@ -64,29 +76,31 @@ export type ReplyKind = (typeof REPLY_KIND)[keyof typeof REPLY_KIND];
 const STYLE = REPLY_STYLE.STRUCTURED;
 const STATUS_HEAD_BYTES = statusHeaderBytes(STYLE);
 const EXTENT_BYTES = extentBytes(STYLE);
+/** The bit that is set in every chunk type that reports an error. */
 const ERROR_BIT = 0x8000;
-/** "NBD_REPLY_TYPE_BLOCK_STATUS": no more than 2^20 extents. */
+/** The most extents that one chunk may have ("NBD_REPLY_TYPE_BLOCK_STATUS"). */
 const MAX_EXTENTS = 2 ** 20;
 
+/** Decodes one reply or chunk at a time into its public fields, without allocating. */
 export class ReplyFramer {
   state: ReplyFrame = REPLY_FRAME.HEADER;
-  /** In DEAD: why. */
+  /** In DEAD, a description of the protocol error. */
   failure = '';
-  // Valid from REPLY until the next header has begun.
+  // The fields from `kind` to `isLast` are valid from state REPLY until the next header begins.
   kind: ReplyKind = REPLY_KIND.SIMPLE;
   cookieHigh = 0;
   cookieLow = 0;
-  /** An NBD error; 0 when it is none. Never 0 in an ERROR. */
+  /** The NBD error code, or 0 for success. Never 0 if `kind` is ERROR. */
   error = 0;
-  /** Of DATA and HOLE: bytes from the device's beginning, perhaps BEYOND. */
+  /** For DATA and HOLE, the byte offset in the export. Infinity if the offset exceeds 2^53 - 1. */
   offset = 0;
   lengthBytes = 0;
-  /** Of EXTENT: the context it speaks of, and its flags. */
+  /** For EXTENT, the ID of the metadata context that defines the meaning of `flags`. */
   contextId = 0;
   flags = 0;
-  /** The reply's last part; always so of a simple one. */
+  /** True if this is the final part of the reply. Always true for a simple reply. */
   isLast = true;
-  /** In DATA: bytes still to come. */
+  /** In DATA, the number of data bytes that the caller has yet to consume. */
   dataLeft = 0;
 
   private readonly isStructured: boolean;
@@ -102,7 +116,10 @@ export class ReplyFramer {
     this.isStructured = isStructured;
   }
 
-  /** In HEADER, DETAIL and SKIP: takes what is lacking; returns where it stopped. */
+  /**
+   * Consumes as many of the bytes [start, end) as the current state needs, and returns the index of
+   * the first unconsumed byte. Call this only in HEADER, DETAIL or SKIP.
+   */
   feed(bytes: Uint8Array, start: number, end: number): number {
     assert(start < end && end <= bytes.length, 'replies: empty or invalid range');
     if (this.state === REPLY_FRAME.SKIP) return this.skip(start, end);
@@ -123,7 +140,10 @@ export class ReplyFramer {
     return at;
   }
 
-  /** In REPLY: it has been acted upon; `dataBytes` of payload are the caller's to move. */
+  /**
+   * Leaves REPLY once the caller has handled the decoded fields. `dataBytes` is the amount of READ
+   * data that follows in the stream, which the caller must move itself.
+   */
   accept(dataBytes: number): void {
     assert(this.state === REPLY_FRAME.REPLY, 'replies: accept without a reply');
     this.dataLeft = dataBytes;
@@ -131,7 +151,7 @@ export class ReplyFramer {
     else this.endReply();
   }
 
-  /** In DATA: `count` bytes have been taken off the stream. */
+  /** Records that the caller has taken `count` bytes of READ data from the stream. */
   onDataConsumed(count: number): void {
     assert(this.state === REPLY_FRAME.DATA, 'replies: data in the wrong state');
     assert(count > 0 && count <= this.dataLeft, 'replies: more data than announced');
@@ -139,12 +159,13 @@ export class ReplyFramer {
     if (this.dataLeft === 0) this.endReply();
   }
 
-  /** The caller has found something that cannot be. */
+  /** Enters DEAD because of a protocol error. */
   kill(reason: string): void {
     this.failure = reason;
     this.state = REPLY_FRAME.DEAD;
   }
 
+  /** Advances to the next extent, to the unread part of an error chunk, or to the next header. */
   private endReply(): void {
     this.receivedBytes = 0;
     if (this.extentsLeft > 0) {
@@ -163,6 +184,10 @@ export class ReplyFramer {
     return start + count;
   }
 
+  /**
+   * Decodes the collected header. After 16 bytes, the magic shows whether this is a complete simple
+   * reply or a chunk header, which needs 4 more bytes.
+   */
   private onHeader(): void {
     const magic = this.view.getUint32(0);
     if (magic === SIMPLE_REPLY_MAGIC) {
@@ -202,6 +227,10 @@ export class ReplyFramer {
     this.state = REPLY_FRAME.DETAIL;
   }
 
+  /**
+   * Checks the chunk's type, length and flags. Returns an error message, or '' if the header is
+   * valid.
+   */
   private validateChunk(): string {
     const length = this.chunk.lengthBytes;
     switch (this.chunk.type) {
@@ -221,13 +250,15 @@ export class ReplyFramer {
         if (length < ERROR_BYTES + ERROR_OFFSET_BYTES) return 'error chunk is too short';
         return length > LIMIT.STRING_BYTES + 64 ? 'error chunk is too long' : '';
       default:
-        // "Structured reply types": an unknown error is an error, anything else unknown is none of ours.
+        // An unknown chunk type with the error bit is treated as an error chunk. Any other unknown
+        // type is a protocol error ("Structured reply types").
         if ((this.chunk.type & ERROR_BIT) === 0) return 'unexpected chunk type';
         if (length < ERROR_BYTES) return 'error chunk is too short';
         return length > LIMIT.STRING_BYTES + 64 ? 'error chunk is too long' : '';
     }
   }
 
+  /** Decodes the fixed fields that follow the chunk header. */
   private onDetail(): void {
     const { view, chunk } = this;
     switch (chunk.type) {
@@ -252,7 +283,7 @@ export class ReplyFramer {
     else this.state = REPLY_FRAME.REPLY;
   }
 
-  /** The first comes with the context it speaks of. */
+  /** Decodes one extent of a BLOCK_STATUS chunk. The context ID precedes the first extent. */
   private onExtent(): void {
     const { view } = this;
     const isFirst = this.extentsLeft === 0;
@@ -268,6 +299,7 @@ export class ReplyFramer {
     this.isLast = this.extentsLeft === 0 && (this.chunk.flags & CHUNK_FLAG.DONE) !== 0;
   }
 
+  /** Decodes the code of an error chunk, and arranges to skip the message and any offset. */
   private onError(): void {
     const { view, chunk } = this;
     this.kind = REPLY_KIND.ERROR;
@@ -285,6 +317,7 @@ export class ReplyFramer {
   }
 }
 
+/** Returns the number of bytes to collect in DETAIL directly after a chunk header of this type. */
 function detailBytes(type: number): number {
   switch (type) {
     case CHUNK.OFFSET_DATA:

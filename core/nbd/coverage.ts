@@ -1,11 +1,19 @@
+/*
+ * Lets the NBD client check that the chunks of a structured READ reply cover the requested range
+ * exactly once. Without this check, a faulty server could leave old bytes in the read buffer.
+ */
+
 import { assert } from '../base/assert.ts';
 
-/** Pieces that do not touch: servers answer in order, or nearly so. */
+/**
+ * The most disjoint ranges to track. Few are needed, because servers send chunks nearly in order.
+ */
 const MAX_RANGES = 16;
 
 /**
- * Which bytes of one READ have come: chunks arrive in any order, may not overlap, and cover all in
- * the end ("NBD_REPLY_TYPE_OFFSET_DATA"). Neighbours are joined, so in order it is always one piece.
+ * Tracks which bytes of one READ have arrived, as a sorted list of disjoint ranges. Chunks may
+ * arrive in any order but must not overlap (NBD specification, "NBD_REPLY_TYPE_OFFSET_DATA").
+ * Adjacent ranges are merged, so chunks that arrive in order always form a single range.
  */
 export class ReadCoverage {
   private readonly starts = new Float64Array(MAX_RANGES);
@@ -16,7 +24,10 @@ export class ReadCoverage {
     this.count = 0;
   }
 
-  /** False: [start, end) overlaps what is there, or lies too scattered. */
+  /**
+   * Records the bytes [start, end), relative to the start of the READ. Returns false if they
+   * overlap a recorded range, or if recording them would need more than MAX_RANGES ranges.
+   */
   add(start: number, end: number): boolean {
     assert(start < end, 'coverage: an empty piece');
     const { starts, ends } = this;
@@ -35,7 +46,7 @@ export class ReadCoverage {
     return true;
   }
 
-  /** Everything in [0, length) has come. */
+  /** Returns true if the recorded ranges cover exactly [0, length). */
   isComplete(length: number): boolean {
     return this.count === 1 && this.starts[0] === 0 && this.ends[0] === length;
   }

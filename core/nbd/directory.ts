@@ -1,53 +1,86 @@
+/*
+ * The interfaces through which the server's NBD handshake (handshake.ts) looks up exports and
+ * checks a client's permissions. They keep the protocol code independent of devices and sockets.
+ * Upper-case names such as GO and LIST are options of the NBD specification.
+ */
+
 import type { Owner, Writer } from './writer.ts';
 
-/** An export as the handshake needs to know it: what INFO, GO, LIST and EXPORT_NAME tell a client. */
+/** The properties of an export that the replies to INFO, GO, LIST and EXPORT_NAME contain. */
 export interface NegotiableExport {
   readonly name: string;
-  /** For people, shown by LIST and INFO_DESCRIPTION; empty: none. */
+  /** Human-readable text for LIST and INFO_DESCRIPTION. Empty if the export has no description. */
   readonly description: string;
   readonly sizeBytes: number;
-  /** As for a client that has negotiated nothing and may do everything. */
+  /** The flags for a client that has full access and has negotiated no extensions. */
   readonly transmissionFlags: number;
-  /** INFO_BLOCK_SIZE: a power of two, >= 512. */
+  /** The preferred size in INFO_BLOCK_SIZE. A power of two, at least 512. */
   readonly preferredBlockBytes: number;
   readonly isShuttingDown: boolean;
-  /** Metadata contexts it has, by name; the id of each is its place, counted from 1. At most 31. */
+  /** Names of the export's metadata contexts, at most 31. A context's ID is its index plus 1. */
   readonly contexts: readonly string[];
 }
 
-/** The exports a client may ask for. May change at any time; each option sees it as it is then. */
+/**
+ * The exports that clients can request. The contents may change between two options of a handshake.
+ */
 export interface ExportDirectory<E extends NegotiableExport> {
-  /** Undefined: no such export. The empty name is the default export. */
+  /**
+   * Returns the named export, or undefined if there is none. The empty name means the default
+   * export.
+   */
   find(name: string): E | undefined;
   list(): readonly E[];
-  /** The whole server ends: options are answered ERR_SHUTDOWN. */
+  /** True while the whole server is shutting down. Options are then answered with ERR_SHUTDOWN. */
   readonly isShuttingDown: boolean;
 }
 
-/** What a client may do with an export. */
+/**
+ * A client's access to an export, in ascending order. TLS_FIRST means that the client must start
+ * TLS before it can get access.
+ */
 export const ACCESS = { NONE: 0, TLS_FIRST: 1, READ: 2, WRITE: 3 } as const;
 export type Access = (typeof ACCESS)[keyof typeof ACCESS];
 
-/** "TLS": NOTLS, SELECTIVETLS, FORCEDTLS. SECURED is either of the two after STARTTLS. */
+/**
+ * The TLS state of a connection. OFF, SELECTIVE and FORCED are the specification's NOTLS,
+ * SELECTIVETLS and FORCEDTLS modes. SECURED replaces SELECTIVE or FORCED once TLS is established.
+ */
 export const TLS_MODE = { OFF: 0, SELECTIVE: 1, FORCED: 2, SECURED: 3 } as const;
 export type TlsMode = (typeof TLS_MODE)[keyof typeof TLS_MODE];
 
-/** One client in the eyes of its server: who it is decides what it may. */
+/** The permissions of one client, which the server derives from the client's identity. */
 export interface ClientPolicy {
   readonly tls: TlsMode;
   getAccess(target: NegotiableExport): Access;
-  /** Why there is no place for it: the answer to all that it asks. Absent: there is one. */
+  /**
+   * Present if the server cannot accept this client at all. The handshake then refuses the client's
+   * options with this message.
+   */
   readonly rejectionReason?: string;
-  /** It has asked for an export that it may not have; `why` for the log. Absent: nobody wants to know. */
+  /**
+   * Called when the client is denied access to an export, so that the server can log the reason.
+   */
   onDenied?(reason: string): void;
-  /** Asked when a mirror chooses an export. Absent: the server does not know writers apart. */
+  /**
+   * Decides whether a client that identified itself as a mirror (`writer`, see writer.ts) may open
+   * the export. `mayWrite` is false if the client would get read-only access. If this method is
+   * absent, the server does not support the WRITER option.
+   */
   authorizeWriter?(target: NegotiableExport, writer: Writer, mayWrite: boolean): WriterDecision;
 }
 
-/** `owner` null: no mirror has ever had the export. */
+/**
+ * The result of `authorizeWriter`.
+ *
+ * - 'admitted': the client may open the export. `owner` is null if no mirror has ever owned it.
+ * - 'not-yet': the previous owner still has requests in flight, so the client should retry.
+ * - 'taken-over': a newer writer owns the export.
+ * - 'failed': the server could not carry out the takeover.
+ */
 export type WriterDecision =
   | { readonly kind: 'admitted'; readonly owner: Owner | null }
   | { readonly kind: 'not-yet' | 'taken-over' | 'failed'; readonly reason: string };
 
-/** Everybody may everything, in the clear. */
+/** A policy that gives the client write access to every export and does not offer TLS. */
 export const ALLOW_ALL_POLICY: ClientPolicy = { tls: TLS_MODE.OFF, getAccess: () => ACCESS.WRITE };

@@ -1,9 +1,17 @@
+/*
+ * Translates the errno values that dmiod uses internally into the error codes that an NBD server
+ * may send. This is the only place where that translation happens.
+ */
+
 import { ERRNO } from '../base/errno.ts';
 import { COMMAND, COMMAND_FLAG, NBD_ERROR, type NbdError } from './proto.ts';
 
 /**
- * The only place where an errno becomes an NBD error ("Error values"). Two of them a client may see
- * only when it asked for the feature they belong to, so the answer depends on the request.
+ * Returns the NBD error for `errno` (NBD specification, "Error values").
+ *
+ * `type` and `flags` are the command and the command flags of the failed request. They matter
+ * because a client may receive EOVERFLOW or ENOTSUP only if the request used the corresponding
+ * feature.
  */
 export function toNbdError(errno: number, type: number, flags: number): NbdError {
   switch (errno) {
@@ -24,17 +32,17 @@ export function toNbdError(errno: number, type: number, flags: number): NbdError
     case ERRNO.ESHUTDOWN:
       return NBD_ERROR.ESHUTDOWN;
     case ERRNO.EOVERFLOW:
-      // "NBD_EOVERFLOW": SHOULD only be sent for a READ with DF.
+      // NBD_EOVERFLOW should be sent only for a READ with the DF (don't fragment) flag.
       return type === COMMAND.READ && (flags & COMMAND_FLAG.DF) !== 0
         ? NBD_ERROR.EOVERFLOW
         : NBD_ERROR.EINVAL;
     case ERRNO.EOPNOTSUPP:
-      // "NBD_ENOTSUP": for WRITE_ZEROES with FAST_ZERO; without the flag it MUST NOT be sent.
+      // NBD_ENOTSUP is reserved for WRITE_ZEROES with the FAST_ZERO flag.
       return type === COMMAND.WRITE_ZEROES && (flags & COMMAND_FLAG.FAST_ZERO) !== 0
         ? NBD_ERROR.ENOTSUP
         : NBD_ERROR.EINVAL;
     default:
-      // What a client cannot do anything about is an I/O error to it.
+      // A client cannot act on any other errno, so report a generic I/O error.
       return NBD_ERROR.EIO;
   }
 }

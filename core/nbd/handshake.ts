@@ -1,3 +1,21 @@
+/*
+ * The server side of the NBD handshake. Quoted names are sections of the NBD specification
+ * (doc/proto.md in NetworkBlockDevice/nbd).
+ *
+ * The handshake is a state machine without a socket: the caller passes received bytes to `consume`,
+ * and replies go to a `ByteSink`. An `ExportDirectory` supplies the exports, and a `ClientPolicy`
+ * decides what this client may do. When the state becomes TRANSMISSION, the caller starts a session
+ * (core/export/session.ts) with `selectedExport` and `negotiated`.
+ *
+ * The client is untrusted, so the cost of a handshake is bounded. At most LIMIT.OPTION_BYTES of an
+ * option are buffered, the number of options is limited, and no input is parsed while the client
+ * leaves replies unread.
+ *
+ * Besides the standard options, the server supports WRITER. With this dmiod extension, a mirror
+ * that uses the export as a leg identifies itself, so that only one host at a time can write
+ * (writer.ts).
+ */
+
 import { assert } from '../base/assert.ts';
 import { DEFAULT_NEGOTIATED, type NegotiatedOptions } from './negotiated.ts';
 import { REPLY_STYLE } from './chunk.ts';
@@ -32,17 +50,21 @@ import { decodeUtf8 } from '../base/utf8.ts';
 import { isOption, readOptionLength, readOptionType } from './wire.ts';
 import { decodeWriter, type Writer } from './writer.ts';
 
-/** Where the handshake's bytes go: a socket, a test's array. */
+/** The destination of handshake output, such as a socket. */
 export interface ByteSink {
-  /** The bytes are the sink's from now on. */
+  /** Sends the bytes and takes ownership of the array. */
   write(bytes: Uint8Array): void;
-  /** What it has is not taken by the other end: it wants no more of the server's answers now. Absent: never. */
+  /**
+   * True while the peer is not reading earlier output, which pauses the server's handshake. If the
+   * property is absent, the sink never fills.
+   */
   readonly isFull?: boolean;
 }
 
 /**
- * The server's half of proto.md "Fixed newstyle negotiation", as data: what each state waits for,
- * and where its events lead. `Handshake` has one method per state, and asserts every step by this.
+ * The server's states in "Fixed newstyle negotiation". `comment` describes each state, and `next`
+ * maps each event to the resulting state. `ServerHandshake.transition` asserts that every step is
+ * listed here.
  */
 export const HANDSHAKE_STATES = {
   CLIENT_FLAGS: {
@@ -70,23 +92,32 @@ export const HANDSHAKE_STATES = {
 } as const satisfies Record<string, { comment: string; next: Readonly<Record<string, string>> }>;
 export type HandshakeState = keyof typeof HANDSHAKE_STATES;
 
+/**
+ * The error reply to GO for each way in which `ClientPolicy.authorizeWriter` can refuse a mirror.
+ */
 const WRITER_ERROR_REPLIES = {
   'not-yet': REPLY.ERR_NOT_YET,
   'taken-over': REPLY.ERR_TAKEN_OVER,
   failed: REPLY.ERR_PLATFORM,
 } as const;
 
-/** Negotiates with one client until it has chosen an export or is refused. */
+/**
+ * Negotiates with one client until the client has selected an export or the connection must close.
+ */
 export class ServerHandshake<E extends NegotiableExport> {
-  /** Valid in TRANSMISSION. */
+  /** The export that the client selected. Defined once the state is TRANSMISSION. */
   selectedExport: E | undefined;
-  /** In CLOSED: why, for the log; empty when the client asked for it (ABORT). */
+  /** In CLOSED, the reason to log. Empty if the client ended the handshake with ABORT. */
   failure = '';
 
   private negotiatedOptions: NegotiatedOptions = DEFAULT_NEGOTIATED;
   private policy: ClientPolicy;
-  /** For which name contexts were selected; they count only for an export chosen by it. */
+  /**
+   * The export name that SET_META_CONTEXT used. The selected contexts apply only if the client then
+   * opens an export by the same name.
+   */
   private contextsExportName: string | undefined;
+  /** The identity from the WRITER option, if the client sent one. */
   private writer: Writer | undefined;
   private currentState: HandshakeState = 'CLIENT_FLAGS';
   private readonly exports: ExportDirectory<E>;
@@ -94,17 +125,23 @@ export class ServerHandshake<E extends NegotiableExport> {
   private readonly buffer = new Uint8Array(LIMIT.OPTION_BYTES);
   private readonly view = new DataView(this.buffer.buffer);
   private receivedBytes = 0;
-  /** Bytes the state waits for: to buffer, or in SKIP to throw away. */
+  /**
+   * The number of bytes that the current state needs. SKIP discards them, and other states buffer
+   * them.
+   */
   private expectedBytes: number = SIZE.CLIENT_FLAGS;
   private option = 0;
   private optionCount = 0;
   private maxOptions: number = LIMIT.OPTIONS;
   private isFixedNewstyle = false;
   private sendsZeroPadding = true;
-  /** The answer to an option that is being skipped. */
+  /**
+   * The reply type to send, with `skipText`, once the data of the current option has been skipped.
+   */
   private skipReply: ReplyType = REPLY.ERR_UNSUP;
   private skipText = '';
 
+  /** Starts the handshake by writing the server's greeting to `sink`. */
   constructor(
     exports: ExportDirectory<E>,
     sink: ByteSink,
@@ -120,14 +157,15 @@ export class ServerHandshake<E extends NegotiableExport> {
     return this.currentState;
   }
 
-  /** Valid in TRANSMISSION: what was negotiated besides the export. */
+  /** The connection's negotiated settings. They are final once the state is TRANSMISSION. */
   get negotiated(): NegotiatedOptions {
     return this.negotiatedOptions;
   }
 
   /**
-   * In TLS: the rest comes over a secure channel, from somebody known better. What was agreed in
-   * the clear is forgotten: an attacker may have said it ("NBD_OPT_STARTTLS": MUST).
+   * Resumes the negotiation after the TLS handshake, with a new policy that reflects the client's
+   * authenticated identity. Everything that was negotiated in plaintext is discarded, because an
+   * attacker may have injected it ("NBD_OPT_STARTTLS").
    */
   onTlsEstablished(policy: ClientPolicy): void {
     assert(
@@ -142,10 +180,14 @@ export class ServerHandshake<E extends NegotiableExport> {
   }
 
   /**
-   * Takes bytes as they come, split anywhere. Returns how many were taken: fewer than given only
-   * when TRANSMISSION was reached, and the rest are the client's first requests, or TLS, and the
-   * rest came too early to be trusted, or the sink is full, and the rest is for later: who asks
-   * without end and reads nothing costs one answer more than his socket takes.
+   * Parses the received bytes [start, end), which may be split at any point, and returns the number
+   * of bytes consumed. Bytes remain unconsumed in three cases:
+   *
+   * - The state has become TRANSMISSION. The remaining bytes are the client's first requests.
+   * - The state has become TLS. The remaining bytes arrived before encryption and must not be
+   *   trusted.
+   * - The sink is full. The caller passes the remaining bytes again later. A client that sends
+   *   options without reading therefore costs only one response more than its socket can buffer.
    */
   consume(bytes: Uint8Array, start: number, end: number): number {
     let at = start;
@@ -163,7 +205,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     return at - start;
   }
 
-  /** Acts when everything due is here; again at once when the next state waits for nothing. */
+  /**
+   * Runs the current state's handler once all expected bytes have arrived. This is a loop because
+   * the next state may expect no bytes, as for an option without data.
+   */
   private step(): void {
     while (this.receivedBytes === this.expectedBytes) {
       switch (this.currentState) {
@@ -212,7 +257,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.transition('OPTION', SIZE.OPTION);
   }
 
-  /** "Client flags": an unknown flag, or one not offered, MUST end the connection. */
+  /** Checks the client's flags. An unknown flag must end the connection ("Client flags"). */
   private onClientFlags(): void {
     const flags = this.view.getUint32(0);
     const known = CLIENT_FLAG.FIXED_NEWSTYLE | CLIENT_FLAG.NO_ZEROES;
@@ -225,6 +270,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.nextOption();
   }
 
+  /**
+   * Handles an option header by buffering the option's data, skipping it, or closing the
+   * connection.
+   */
   private onOption(): void {
     if (!isOption(this.view, 0)) {
       this.fail('invalid option magic');
@@ -233,7 +282,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.option = readOptionType(this.view, 0);
     this.optionCount += 1;
     if (this.option === OPTION.SET_META_CONTEXT) {
-      // It replaces the whole selection, also when it fails, for whatever reason.
+      // SET_META_CONTEXT replaces the previous selection even if the option fails.
       this.negotiatedOptions = { ...this.negotiatedOptions, contexts: 0 };
       this.contextsExportName = undefined;
     }
@@ -244,7 +293,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     } else if (lengthBytes > LIMIT.SKIPPED_OPTION_BYTES) {
       this.fail(`option ${name} is too long (${lengthBytes} bytes)`);
     } else if (!this.isFixedNewstyle && this.option !== OPTION.EXPORT_NAME) {
-      // Without the client's FIXED_NEWSTYLE it could not read an answer.
+      // A client without FIXED_NEWSTYLE could not parse an option reply.
       this.fail(`option ${name} from a client without fixed newstyle`);
     } else if (this.isTlsRequired()) {
       this.rejectWithoutTls(lengthBytes, name);
@@ -255,7 +304,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     } else if (this.option === OPTION.EXPORT_NAME) {
       this.fail(`the export name is too long (${lengthBytes} bytes)`);
     } else if (this.option === OPTION.ABORT) {
-      // "NBD_OPT_ABORT": whatever data it carries is ignored; so it is no reason to deny the ACK.
+      // The data of ABORT is ignored ("NBD_OPT_ABORT"), so even an oversized ABORT gets an ACK.
       this.skip(lengthBytes, REPLY.ACK, '');
     } else {
       this.skip(
@@ -272,7 +321,10 @@ export class ServerHandshake<E extends NegotiableExport> {
       : isStandardOption(this.option);
   }
 
-  /** "FORCEDTLS": nothing but STARTTLS and ABORT, unknown options included. */
+  /**
+   * Returns true if the current option must be refused until TLS is active. In "FORCEDTLS" mode
+   * that applies to every option except STARTTLS and ABORT, including unknown options.
+   */
   private isTlsRequired(): boolean {
     if (this.policy.tls !== TLS_MODE.FORCED) return false;
     return this.option !== OPTION.STARTTLS && this.option !== OPTION.ABORT;
@@ -283,6 +335,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     else this.skip(lengthBytes, REPLY.ERR_TLS_REQD, `${name}: TLS is required`);
   }
 
+  /** Discards the data of the current option, and afterward sends the given reply. */
   private skip(lengthBytes: number, type: ReplyType, text: string): void {
     this.skipReply = type;
     this.skipText = text;
@@ -295,13 +348,14 @@ export class ServerHandshake<E extends NegotiableExport> {
     else this.nextOption();
   }
 
+  /** Handles a supported option whose data is now complete in `buffer`. */
   private onData(): void {
     const lengthBytes = this.expectedBytes;
     if (this.option === OPTION.ABORT) {
       this.sendReply(REPLY.ACK);
       this.transition('CLOSED', 0);
     } else if (this.policy.rejectionReason !== undefined) {
-      // "NBD_OPT_EXPORT_NAME" has no answer but the end.
+      // EXPORT_NAME has no error reply, so the server can only disconnect.
       if (this.option === OPTION.EXPORT_NAME) this.fail(this.policy.rejectionReason);
       else this.replyAndContinue(REPLY.ERR_POLICY, this.policy.rejectionReason);
     } else if (this.option === OPTION.EXPORT_NAME) {
@@ -349,6 +403,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.nextOption();
   }
 
+  /** Acknowledges STARTTLS and pauses for the caller's TLS handshake, or replies with an error. */
   private onStartTls(lengthBytes: number): void {
     if (lengthBytes > 0) {
       this.replyAndContinue(REPLY.ERR_INVALID, 'STARTTLS takes no data');
@@ -362,7 +417,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
   }
 
-  /** "NBD_OPT_STRUCTURED_REPLY", "NBD_OPT_EXTENDED_HEADERS"; said twice, it is so still. */
+  /**
+   * Handles STRUCTURED_REPLY and EXTENDED_HEADERS. Repeating an option is harmless, but a client
+   * cannot go back from extended headers to structured replies.
+   */
   private onReplyStyle(lengthBytes: number): void {
     const isExtended = this.option === OPTION.EXTENDED_HEADERS;
     if (lengthBytes > 0) {
@@ -382,6 +440,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
   }
 
+  /**
+   * Handles LIST_META_CONTEXT and SET_META_CONTEXT. Both report the matching contexts, and the
+   * latter also selects them for BLOCK_STATUS requests.
+   */
   private onContexts(lengthBytes: number): void {
     const isSet = this.option === OPTION.SET_META_CONTEXT;
     const request = parseContextRequest(this.buffer, lengthBytes);
@@ -409,7 +471,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.replyAndContinue(REPLY.ACK);
   }
 
-  /** The export of that name if the client may have it; else it has got its answer. */
+  /**
+   * Returns the named export if this client may open it. Otherwise sends an error reply, moves on
+   * to the next option, and returns undefined.
+   */
   private findAccessibleExport(name: string): E | undefined {
     const found = this.exports.find(name);
     if (found === undefined) {
@@ -434,7 +499,11 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.replyAndContinue(type, reason);
   }
 
-  /** What of the export is offered to this client, after what it has negotiated. */
+  /**
+   * Returns the transmission flags for this client: the export's flags plus those that follow from
+   * the client's access and negotiated options. `name` is the name by which the client requested
+   * the export.
+   */
   private getTransmissionFlags(target: E, name: string): number {
     let flags = target.transmissionFlags;
     const { style } = this.negotiatedOptions;
@@ -446,11 +515,16 @@ export class ServerHandshake<E extends NegotiableExport> {
     return flags;
   }
 
+  /**
+   * Returns the bitmask of selected contexts, or 0 if they were selected for another export name.
+   */
   private getSelectedContexts(name: string): number {
     return this.contextsExportName === name ? this.negotiatedOptions.contexts : 0;
   }
 
-  /** "NBD_OPT_EXPORT_NAME" has no way to say no but to disconnect. */
+  /**
+   * Handles EXPORT_NAME. This option has no error reply, so every refusal closes the connection.
+   */
   private onExportName(lengthBytes: number): void {
     const isTooLong = lengthBytes > LIMIT.STRING_BYTES;
     const name = isTooLong ? undefined : decodeUtf8(this.buffer, 0, lengthBytes);
@@ -475,6 +549,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     }
   }
 
+  /**
+   * Lists the exports that this client may open, and raises the option limit so that the client can
+   * query each of them.
+   */
   private onList(lengthBytes: number): void {
     if (lengthBytes > 0) {
       this.sendReply(REPLY.ERR_INVALID, 'LIST takes no data');
@@ -490,7 +568,7 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.nextOption();
   }
 
-  /** "NBD_OPT_INFO", "NBD_OPT_GO": the same but for where a success leads. */
+  /** Handles INFO and GO. Both describe an export, and a successful GO also starts transmission. */
   private onInfoOrGo(lengthBytes: number): void {
     const request = parseInfoRequest(this.buffer, lengthBytes);
     if (typeof request === 'string') {
@@ -505,7 +583,11 @@ export class ServerHandshake<E extends NegotiableExport> {
     else this.nextOption();
   }
 
-  /** False: it is a mirror that may not have the export now, and has got its answer. */
+  /**
+   * Applies writer fencing to a GO, and reports the export's owner to an admitted mirror. Returns
+   * false, after sending an error reply, if the client is a mirror that may not open the export
+   * now. A client that did not send WRITER always passes.
+   */
   private checkWriter(found: E): boolean {
     const { writer } = this;
     if (writer === undefined || this.policy.authorizeWriter === undefined) return true;
@@ -517,13 +599,14 @@ export class ServerHandshake<E extends NegotiableExport> {
       return false;
     }
     if (decision.owner !== null) this.sink.write(reply.infoOwner(this.option, decision.owner));
-    // Who cannot write is in nobody's way.
+    // A read-only client cannot conflict with a writer, so it is not registered as one.
     if (mayWrite) this.negotiatedOptions = { ...this.negotiatedOptions, writerId: writer.id };
     return true;
   }
 
+  /** Sends the INFO replies that answer an INFO or GO option, followed by the ACK. */
   private sendExportInfo(found: E, request: InfoRequest): void {
-    // INFO_EXPORT MUST be sent before the ACK, asked for or not.
+    // The specification requires INFO_EXPORT before the ACK, even if the client did not request it.
     const flags = this.getTransmissionFlags(found, request.exportName);
     this.sink.write(reply.infoExport(this.option, found, flags));
     if (request.wantsName) this.sink.write(reply.infoName(this.option, found));
@@ -534,8 +617,10 @@ export class ServerHandshake<E extends NegotiableExport> {
     this.sendReply(REPLY.ACK);
   }
 
+  /** Finalizes the negotiated settings and enters TRANSMISSION. */
   private selectExport(found: E, name: string): void {
-    // What the client was told holds for the connection, also when the reason has gone.
+    // A connection that was announced as read-only stays read-only, even if the export becomes
+    // writable.
     const readOnly = (this.getTransmissionFlags(found, name) & TRANSMISSION_FLAG.READ_ONLY) !== 0;
     this.negotiatedOptions = {
       ...this.negotiatedOptions,
@@ -565,6 +650,10 @@ function isStandardOption(option: number): boolean {
   }
 }
 
+/**
+ * Returns the error message for a failed export lookup. `name` is undefined if it could not be
+ * decoded.
+ */
 function formatUnknownExport(name: string | undefined): string {
   if (name === undefined) return 'the export name is too long or not valid UTF-8';
   if (name === '')

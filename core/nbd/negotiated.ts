@@ -1,19 +1,37 @@
+/*
+ * The per-connection settings that the server's NBD handshake (handshake.ts) passes to the session
+ * that then serves the client's requests (core/export/session.ts).
+ */
+
 import { REPLY_STYLE, type ReplyStyle } from './chunk.ts';
 
-/** What the handshake has settled for one connection: plain data, for other threads too. */
+/** The settings of one connection. This is plain data, so that it can be sent to another thread. */
 export interface NegotiatedOptions {
+  /** Whether the connection uses simple, structured or extended replies. */
   readonly style: ReplyStyle;
-  /** Selected metadata contexts: bit i is the i-th of the export's `contexts`, whose id is i + 1. */
+  /**
+   * Bitmask of the selected metadata contexts. Bit i stands for the export's `contexts[i]`, with ID
+   * i + 1.
+   */
   readonly contexts: number;
-  /** This client was told that it may only read, whatever others may, and whatever the export becomes. */
+  /**
+   * True if the handshake announced the export as read-only to this client. The restriction lasts
+   * for the whole connection, even if the export later becomes writable.
+   */
   readonly readOnly: boolean;
-  /** Payload memory it may hold with more than one request; absent: what its share allows. */
+  /**
+   * The most payload memory that the connection may hold across several requests. A single request
+   * may exceed this limit. If absent, only the session's fair-share rule applies.
+   */
   readonly maxHeldBytes?: number;
-  /** The id that a mirror has said (writer.ts); absent: it is any client. */
+  /**
+   * The writer ID of a mirror that opened the export for writing (writer.ts). Absent for other
+   * clients.
+   */
   readonly writerId?: string;
 }
 
-/** A client that has negotiated nothing but its export. */
+/** The settings of a client that has selected an export without negotiating any other option. */
 export const DEFAULT_NEGOTIATED: NegotiatedOptions = {
   style: REPLY_STYLE.SIMPLE,
   contexts: 0,

@@ -1,3 +1,10 @@
+/*
+ * Builds the messages that the NBD server sends during the handshake (handshake.ts). Each function
+ * is named after its message and returns the encoded bytes. An `option` parameter is the number of
+ * the option that is being answered. Quoted names are sections of the NBD specification
+ * (doc/proto.md in NetworkBlockDevice/nbd).
+ */
+
 import type { NegotiableExport } from './directory.ts';
 import { INFO, LIMIT, OPTION, REPLY, SIZE, type InfoType, type ReplyType } from './proto.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
@@ -10,20 +17,21 @@ import {
 } from './wire.ts';
 import { encodeWriter, type Owner } from './writer.ts';
 
-/** The messages a server sends in the handshake, one function each. Every call makes new bytes. */
-
 const NO_DATA = new Uint8Array(0);
-/** Any length may be asked for: unaligned requests are served, at the price of reading around them. */
+/**
+ * The advertised minimum is 1 byte, because the server handles unaligned requests by
+ * read-modify-write.
+ */
 const MINIMUM_BLOCK_BYTES = 1;
 
-/** "Newstyle negotiation", S: first message. */
+/** Returns the server's first message ("Newstyle negotiation"). */
 export function greeting(handshakeFlags: number): Uint8Array {
   const bytes = new Uint8Array(SIZE.GREETING);
   writeGreeting(new DataView(bytes.buffer), 0, handshakeFlags);
   return bytes;
 }
 
-/** "Option reply types": header and data. */
+/** Returns an option reply that consists of the header and `data` ("Option reply types"). */
 export function optionReply(option: number, type: ReplyType, data: Uint8Array): Uint8Array {
   const bytes = new Uint8Array(SIZE.OPTION_REPLY + data.length);
   writeOptionReply(new DataView(bytes.buffer), 0, option, type, data.length);
@@ -31,20 +39,29 @@ export function optionReply(option: number, type: ReplyType, data: Uint8Array): 
   return bytes;
 }
 
-/** The text of an error reply: for people, optional, cut rather than refused. */
+/**
+ * Encodes `text` as a protocol string, such as the optional message of an error reply. Returns an
+ * empty array if the text is not valid Unicode or exceeds the 4096-byte limit.
+ */
 export function message(text: string): Uint8Array {
   const bytes = encodeUtf8(text);
   return bytes === undefined || bytes.length > LIMIT.STRING_BYTES ? NO_DATA : bytes;
 }
 
-/** "NBD_OPT_EXPORT_NAME": no option reply, and 124 zeroes unless both sides agreed to none. */
+/**
+ * Returns the response to NBD_OPT_EXPORT_NAME, which has no option reply header. `zeroes` appends
+ * the 124 padding bytes that are required unless both sides agreed on NO_ZEROES.
+ */
 export function exportName(entry: NegotiableExport, flags: number, zeroes: boolean): Uint8Array {
   const bytes = new Uint8Array(SIZE.EXPORT_NAME_REPLY + (zeroes ? SIZE.EXPORT_NAME_ZEROES : 0));
   writeExportNameReply(new DataView(bytes.buffer), 0, entry.sizeBytes, flags);
   return bytes;
 }
 
-/** All of LIST but its ACK, as one piece: there may be thousands. */
+/**
+ * Returns all SERVER replies to LIST, without the final ACK. They share one buffer because there
+ * may be thousands of exports.
+ */
 export function servers(exports: readonly NegotiableExport[]): Uint8Array {
   const replies = exports.map(server);
   const bytes = new Uint8Array(replies.reduce((sum, { length }) => sum + length, 0));
@@ -56,7 +73,7 @@ export function servers(exports: readonly NegotiableExport[]): Uint8Array {
   return bytes;
 }
 
-/** "NBD_REP_SERVER": u32 length of the name, name, description. */
+/** Returns an NBD_REP_SERVER reply: u32 name length, name, description. */
 function server(entry: NegotiableExport): Uint8Array {
   const name = message(entry.name);
   const description = message(entry.description);
@@ -67,24 +84,27 @@ function server(entry: NegotiableExport): Uint8Array {
   return optionReply(OPTION.LIST, REPLY.SERVER, data);
 }
 
-/** "NBD_INFO_EXPORT". */
+/** Returns an NBD_INFO_EXPORT reply with the export's size and the given transmission flags. */
 export function infoExport(option: number, entry: NegotiableExport, flags: number): Uint8Array {
   const data = new Uint8Array(SIZE.INFO_EXPORT);
   writeInfoExport(new DataView(data.buffer), 0, entry.sizeBytes, flags);
   return optionReply(option, REPLY.INFO, data);
 }
 
-/** "NBD_INFO_NAME": the canonical name, which the default export's client does not know. */
+/**
+ * Returns an NBD_INFO_NAME reply, from which a client of the default export learns the export's
+ * name.
+ */
 export function infoName(option: number, entry: NegotiableExport): Uint8Array {
   return infoText(option, INFO.NAME, entry.name);
 }
 
-/** "NBD_INFO_DESCRIPTION". */
+/** Returns an NBD_INFO_DESCRIPTION reply. */
 export function infoDescription(option: number, entry: NegotiableExport): Uint8Array {
   return infoText(option, INFO.DESCRIPTION, entry.description);
 }
 
-/** "NBD_INFO_BLOCK_SIZE". */
+/** Returns an NBD_INFO_BLOCK_SIZE reply with the minimum, preferred and maximum request sizes. */
 export function infoBlockSize(option: number, entry: NegotiableExport): Uint8Array {
   const data = new Uint8Array(SIZE.INFO_BLOCK_SIZE);
   const view = new DataView(data.buffer);
@@ -92,14 +112,20 @@ export function infoBlockSize(option: number, entry: NegotiableExport): Uint8Arr
   return optionReply(option, REPLY.INFO, data);
 }
 
-/** Ours: u8 1 if it is connected, then the writer. */
+/**
+ * Returns an INFO reply that names the mirror that owns the export (a dmiod extension, see
+ * writer.ts). The data is the u16 information type, a u8 that is 1 if the owner is connected, and
+ * the encoded writer.
+ */
 export function infoOwner(option: number, owner: Owner): Uint8Array {
   const data = Uint8Array.of(0, 0, Number(owner.isConnected), ...encodeWriter(owner));
   new DataView(data.buffer).setUint16(0, INFO.OWNER);
   return optionReply(option, REPLY.INFO, data);
 }
 
-/** "NBD_REP_META_CONTEXT": u32 id (0 in LIST), name. */
+/**
+ * Returns an NBD_REP_META_CONTEXT reply: u32 context ID (0 in a reply to LIST_META_CONTEXT), name.
+ */
 export function metaContext(option: number, id: number, name: string): Uint8Array {
   const text = message(name);
   const data = new Uint8Array(4 + text.length);
@@ -108,6 +134,7 @@ export function metaContext(option: number, id: number, name: string): Uint8Arra
   return optionReply(option, REPLY.META_CONTEXT, data);
 }
 
+/** Returns an INFO reply whose data is the u16 information type followed by a string. */
 function infoText(option: number, type: InfoType, text: string): Uint8Array {
   const bytes = message(text);
   const data = new Uint8Array(2 + bytes.length);

@@ -1,18 +1,28 @@
+/*
+ * Parses the data of the NBD handshake options that have several fields (INFO, GO,
+ * LIST_META_CONTEXT and SET_META_CONTEXT), and matches metadata context queries. The server's
+ * handshake (handshake.ts) calls these functions with untrusted bytes, and sends any returned error
+ * message to the client.
+ */
+
 import { LIMIT, INFO } from './proto.ts';
 import { decodeUtf8 } from '../base/utf8.ts';
 
-/** What the data of LIST_META_CONTEXT or SET_META_CONTEXT asks for. */
+/** The decoded data of a LIST_META_CONTEXT or SET_META_CONTEXT option. */
 export interface ContextRequest {
   readonly exportName: string;
   readonly queries: readonly string[];
 }
 
-/** u32 length before each string, u32 number of queries. */
+/** Size of a string's length prefix, and of the query count. */
 const WORD_BYTES = 4;
 
 /**
- * "NBD_OPT_LIST_META_CONTEXT": u32 length, export name, u32 count, count x (u32 length, query).
- * Bytes [0, lengthBytes) of `bytes`; a string says what is wrong with them. It MUST add up exactly.
+ * Parses the first `lengthBytes` of `bytes` as the data of LIST_META_CONTEXT or SET_META_CONTEXT.
+ * Returns the request, or an error message if the data is malformed.
+ *
+ * The layout is: u32 name length, export name, u32 query count, and a u32 length and a string for
+ * each query. The NBD specification requires the fields to fill the option data exactly.
  */
 export function parseContextRequest(
   bytes: Uint8Array,
@@ -47,23 +57,29 @@ export function parseContextRequest(
   return at === lengthBytes ? { exportName, queries } : 'unexpected data after the last query';
 }
 
-/** Places (from 0) of the contexts that LIST shows: of everything, of a namespace, of a name. */
+/**
+ * Returns the indexes in `offered` of the contexts that LIST_META_CONTEXT reports. A query matches
+ * a full name or a whole namespace, and an empty list of queries matches every context.
+ */
 export function listContexts(offered: readonly string[], queries: readonly string[]): number[] {
   const indexes = [...offered.keys()];
   if (queries.length === 0) return indexes;
   return indexes.filter((index) => {
     const name = offered[index] ?? '';
-    // "base:" alone is a wildcard in LIST.
+    // A bare namespace such as "base:" is a wildcard in LIST_META_CONTEXT.
     return queries.some((query) => query === name || query === `${name.split(':')[0] ?? ''}:`);
   });
 }
 
-/** Places that SET selects: exact names only. What is not known is ignored, as it must be. */
+/**
+ * Returns the indexes in `offered` of the contexts that SET_META_CONTEXT selects. Only exact names
+ * match. Unknown names are ignored, as the specification requires.
+ */
 export function selectContexts(offered: readonly string[], queries: readonly string[]): number[] {
   return [...offered.keys()].filter((index) => queries.includes(offered[index] ?? ''));
 }
 
-/** What the data of INFO or GO asks for; ids we do not know are ignored, as they must be. */
+/** The decoded data of an INFO or GO option. Requests for unknown information types are ignored. */
 export interface InfoRequest {
   readonly exportName: string;
   readonly wantsName: boolean;
@@ -71,12 +87,15 @@ export interface InfoRequest {
   readonly wantsBlockSize: boolean;
 }
 
-/** u32 length of the name, u16 number of ids. */
+/** Combined size of the u32 name length and the u16 count of information requests. */
 const FIXED_BYTES = 6;
 
 /**
- * "NBD_OPT_INFO": u32 length, name, u16 count, count x u16. Bytes [0, lengthBytes) of `bytes`;
- * a string says what is wrong with them.
+ * Parses the first `lengthBytes` of `bytes` as the data of INFO or GO. Returns the request, or an
+ * error message if the data is malformed.
+ *
+ * The layout is: u32 name length, export name, u16 count, and one u16 per requested information
+ * type.
  */
 export function parseInfoRequest(bytes: Uint8Array, lengthBytes: number): InfoRequest | string {
   if (lengthBytes < FIXED_BYTES)

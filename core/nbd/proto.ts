@@ -1,14 +1,18 @@
 /**
- * Every number of the NBD protocol, grouped and named as doc/proto.md groups and names them
- * (without the NBD_ prefix). Also those of what nobody here offers (RESIZE, an experiment no
- * peer has), so that a log can name what a peer sent. README.md of this folder says what is offered.
+ * The constants of the NBD protocol, and the limits that dmiod applies to its peers.
+ *
+ * Groups and names follow the specification (doc/proto.md in NetworkBlockDevice/nbd), without the
+ * NBD_ prefix. Quoted names are sections of that document. Unsupported features, such as the
+ * experimental RESIZE, are included so that log messages can name whatever a peer sends. README.md
+ * in this directory lists the supported features.
  */
 
-// "Conventions", "Newstyle negotiation", "Transmission": 64-bit magics are kept as two u32.
+// Magic numbers. The 64-bit magics are split into two u32, because a JavaScript number has only 53
+// bits.
 
-/** "NBDMAGIC" */
+/** The ASCII string "NBDMAGIC". */
 export const MAGIC = { HIGH: 0x4e42444d, LOW: 0x41474943 } as const;
-/** "IHAVEOPT" */
+/** The ASCII string "IHAVEOPT". */
 export const OPTION_MAGIC = { HIGH: 0x49484156, LOW: 0x454f5054 } as const;
 export const OPTION_REPLY_MAGIC = { HIGH: 0x0003e889, LOW: 0x045565a9 } as const;
 export const REQUEST_MAGIC = 0x25609513;
@@ -17,7 +21,7 @@ export const STRUCTURED_REPLY_MAGIC = 0x668e33ef;
 export const EXTENDED_REQUEST_MAGIC = 0x21e41c71;
 export const EXTENDED_REPLY_MAGIC = 0x6e8a278c;
 
-/** "Handshake flags" (u16, server). */
+/** "Handshake flags" (u16), which the server sends in its greeting. */
 export const HANDSHAKE_FLAG = { FIXED_NEWSTYLE: 1 << 0, NO_ZEROES: 1 << 1 } as const;
 
 /** "Client flags" (u32). */
@@ -53,7 +57,9 @@ export const OPTION = {
   LIST_META_CONTEXT: 9,
   SET_META_CONTEXT: 10,
   EXTENDED_HEADERS: 11,
-  /** Ours, "DMIO": writer.ts. */
+  /**
+   * A dmiod extension with which a mirror identifies itself (writer.ts). The value is ASCII "DMIO".
+   */
   WRITER: 0x444d494f,
 } as const;
 
@@ -75,14 +81,20 @@ export const REPLY = {
   ERR_BLOCK_SIZE_REQD: REPLY_ERROR + 8,
   ERR_TOO_BIG: REPLY_ERROR + 9,
   ERR_EXT_HEADER_REQD: REPLY_ERROR + 10,
-  /** Ours, only for who has said WRITER: a later one has the export. */
+  /** A dmiod extension, sent only after WRITER. A newer writer owns the export. */
   ERR_TAKEN_OVER: REPLY_ERROR + 0x444d01,
-  /** The same: the export is being taken from an earlier one; ask again. */
+  /**
+   * A dmiod extension, sent only after WRITER. A takeover is in progress, so the client should
+   * retry.
+   */
   ERR_NOT_YET: REPLY_ERROR + 0x444d02,
 } as const;
 export type ReplyType = (typeof REPLY)[keyof typeof REPLY];
 
-/** "NBD_REP_INFO" information types (u16). OWNER is ours, only for who has said WRITER. */
+/**
+ * "NBD_REP_INFO" information types (u16). OWNER is a dmiod extension that is sent only after
+ * WRITER.
+ */
 export const INFO = { EXPORT: 0, NAME: 1, DESCRIPTION: 2, BLOCK_SIZE: 3, OWNER: 0x444d } as const;
 export type InfoType = (typeof INFO)[keyof typeof INFO];
 
@@ -123,10 +135,13 @@ export const CHUNK = {
   ERROR_OFFSET: 0x8002,
 } as const;
 
-/** "base:allocation" metadata context (u32 flags of an extent). */
+/** The flags (u32) of an extent in the "base:allocation" metadata context. */
 export const ALLOCATION = { HOLE: 1 << 0, ZERO: 1 << 1 } as const;
 
-/** Metadata contexts a server of ours may offer. */
+/**
+ * Names of the metadata contexts that dmiod can offer. MIRROR reports the state of a mirror's
+ * regions.
+ */
 export const CONTEXT = { ALLOCATION: 'base:allocation', MIRROR: 'x-dmiod:mirror' } as const;
 
 /** "Error values" (u32). */
@@ -143,7 +158,10 @@ export const NBD_ERROR = {
 } as const;
 export type NbdError = (typeof NBD_ERROR)[keyof typeof NBD_ERROR];
 
-/** Sizes of the fixed parts of messages, in bytes. wire.ts asserts its layouts against them. */
+/**
+ * Sizes in bytes of the fixed parts of messages. wire.ts and chunk.ts assert their layouts against
+ * these.
+ */
 export const SIZE = {
   GREETING: 18,
   CLIENT_FLAGS: 4,
@@ -160,33 +178,42 @@ export const SIZE = {
   EXTENDED_CHUNK: 32,
 } as const;
 
-/** What a client may rely on, and where we stop. */
+/** Limits on what a peer may send. */
 export const LIMIT = {
-  /** "Conventions": no string is longer. */
+  /** The maximum length of any string ("Conventions"). */
   STRING_BYTES: 4096,
-  /** "Size constraints": payloads up to here are served to everyone. */
+  /**
+   * The largest READ or WRITE payload that the server accepts, which is the default of "Size
+   * constraints".
+   */
   PAYLOAD_BYTES: 32 * 2 ** 20,
   /**
-   * A WRITE too long to serve is read to its end and answered EINVAL up to this length; beyond it
-   * the connection is dropped ("Size constraints" allows that from 32 MiB on).
+   * An oversized WRITE of up to this length is read, discarded and answered with EINVAL. A longer
+   * one closes the connection, which "Size constraints" allows for anything above 32 MiB.
    */
   REFUSED_PAYLOAD_BYTES: 128 * 2 ** 20,
   /**
-   * Option data we understand fits: the name of an export and 16 queries for contexts, each a string of 4096 bytes
-   * behind its length, and the number of queries. Or some thousand shorter ones.
+   * The most option data that the server buffers. This fits an export name and 16 context queries
+   * of the maximum length, each with its length prefix, plus the query count.
    */
   OPTION_BYTES: 17 * (4 + 4096) + 4,
-  /** Option data we do not want is skipped up to this length; a longer one is an attack. */
+  /** Unwanted option data of up to this length is skipped. Longer data is treated as an attack. */
   SKIPPED_OPTION_BYTES: 32 * 2 ** 20,
-  /** Options per handshake. */
+  /** The maximum number of options in one handshake. */
   OPTIONS: 1024,
-  /** And as many more for each export that LIST has named: `qemu-nbd --list` asks about it three times. */
+  /**
+   * Additional options allowed for each export that LIST reported, because `qemu-nbd --list` sends
+   * three options per export.
+   */
   OPTIONS_PER_EXPORT: 4,
 } as const;
 
 type Table = Readonly<Record<string, number>>;
 
-/** number -> name for one table: `getConstantName(OPTION, 7)` is `GO`; a number it lacks stays a number. */
+/**
+ * Returns the name of `value` in a table of constants, or the value in hexadecimal if the table has
+ * no such entry. For example, `getConstantName(OPTION, 7)` returns "GO".
+ */
 export function getConstantName(table: Table, value: number): string {
   for (const [name, number] of Object.entries(table)) if (number === value) return name;
   return `0x${value.toString(16)}`;

@@ -1,27 +1,36 @@
+/*
+ * Splits the byte stream from an NBD client into requests, and defines the flags that each command
+ * accepts. The server's session (core/export/session.ts) has one framer per connection. Quoted
+ * names are sections of the NBD specification (doc/proto.md in NetworkBlockDevice/nbd).
+ */
+
 import { assert } from '../base/assert.ts';
 import { COMMAND, COMMAND_FLAG, SIZE } from './proto.ts';
 import { REPLY_STYLE, type ReplyStyle } from './chunk.ts';
 import { readExtendedRequest, readRequest, RequestHeader } from './wire.ts';
 
 /**
- * Where the framer of a connection stands (proto.md "Transmission", C: request).
+ * The states of a `RequestFramer`. The result does not depend on how the input is split into reads.
  *
- *   HEADER   collects 28 bytes, 32 of extended headers -> REQUEST, or DEAD when the magic is wrong
- *   REQUEST  header is decoded   -> accept(): PAYLOAD if some bytes follow it, else HEADER
- *   PAYLOAD  counts bytes down   -> HEADER at the last one
- *   DEAD     nobody knows where the next request begins: the connection must be dropped
- *
- * HEADER and PAYLOAD are "need more", REQUEST is "done". Any split of the stream gives the same.
+ *     state    activity                                 next state
+ *     HEADER   collects 28 bytes, or 32 if extended     REQUEST, or DEAD if the magic is wrong
+ *     REQUEST  the header is decoded, and the framer    PAYLOAD if a payload follows,
+ *              waits for accept()                       otherwise HEADER
+ *     PAYLOAD  counts down the payload bytes            HEADER after the last byte
+ *     DEAD     the start of the next request is unknown, so no more input can be parsed
  */
 export const FRAME = { HEADER: 0, REQUEST: 1, PAYLOAD: 2, DEAD: 3 } as const;
 export type Frame = (typeof FRAME)[keyof typeof FRAME];
 
-/** Cuts a connection's bytes into requests. It keeps no payload: it says where payload is due. */
+/**
+ * Decodes one request header at a time. The framer only counts payload bytes and never stores them,
+ * so that the caller can receive a payload directly into its final buffer.
+ */
 export class RequestFramer {
-  /** Valid from REQUEST until the next header has begun. */
+  /** The current request, valid from state REQUEST until the next header begins. */
   readonly header = new RequestHeader();
   state: Frame = FRAME.HEADER;
-  /** In state PAYLOAD: bytes still to come. */
+  /** In state PAYLOAD, the number of payload bytes that the caller has yet to consume. */
   payloadLeft = 0;
 
   private readonly bytes = new Uint8Array(SIZE.EXTENDED_REQUEST);
@@ -35,24 +44,30 @@ export class RequestFramer {
     this.headerBytes = this.isExtended ? SIZE.EXTENDED_REQUEST : SIZE.REQUEST;
   }
 
-  /** In state REQUEST: bytes that will follow its header. Of extended headers perhaps BEYOND. */
+  /**
+   * The number of payload bytes that follow the current header. With extended headers, this is
+   * Infinity if the client's length exceeds 2^53 - 1.
+   */
   get payloadBytes(): number {
     const { type, flags, lengthBytes } = this.header;
-    // "Request message": extended, a flag says that the length is that of a payload; compact, only
-    // WRITE has one ("NBD_CMD_WRITE").
+    // With extended headers, the PAYLOAD_LEN flag announces a payload ("Request message"). With
+    // compact headers, only WRITE has one.
     const hasPayload = this.isExtended
       ? (flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0
       : type === COMMAND.WRITE;
     return hasPayload ? lengthBytes : 0;
   }
 
-  /** In state HEADER: takes what the header lacks; returns where it stopped. */
+  /**
+   * Consumes as many of the bytes [start, end) as the header still needs, and returns the index of
+   * the first unconsumed byte. Call this only in state HEADER.
+   */
   feed(bytes: Uint8Array, start: number, end: number): number {
     assert(this.state === FRAME.HEADER, 'framer: header bytes in the wrong state');
     assert(start < end && end <= bytes.length, 'framer: empty or invalid range');
     const { bytes: collected, receivedBytes } = this;
     const count = Math.min(this.headerBytes - receivedBytes, end - start);
-    // Copied byte by byte: 28 of them cost less than a view of the chunk would.
+    // Copying 28 bytes in a loop is cheaper than allocating a subarray of the input.
     for (let i = 0; i < count; i += 1) collected[receivedBytes + i] = bytes[start + i]!;
     this.receivedBytes += count;
     if (this.receivedBytes === this.headerBytes) {
@@ -65,7 +80,7 @@ export class RequestFramer {
     return start + count;
   }
 
-  /** In state REQUEST: its header has been acted upon, what follows may come. */
+  /** Leaves state REQUEST once the caller has handled the header and is ready for any payload. */
   accept(): void {
     assert(this.state === FRAME.REQUEST, 'framer: accept without a request');
     this.payloadLeft = this.payloadBytes;
@@ -76,7 +91,7 @@ export class RequestFramer {
     this.state = this.payloadLeft > 0 ? FRAME.PAYLOAD : FRAME.HEADER;
   }
 
-  /** In state PAYLOAD: `count` bytes of it have been taken off the stream. */
+  /** Records that the caller has taken `count` payload bytes from the stream. */
   onPayloadConsumed(count: number): void {
     assert(this.state === FRAME.PAYLOAD, 'framer: payload in the wrong state');
     assert(count > 0 && count <= this.payloadLeft, 'framer: more payload than announced');
@@ -84,6 +99,7 @@ export class RequestFramer {
     if (this.payloadLeft === 0) this.state = FRAME.HEADER;
   }
 
+  /** Stops parsing permanently. */
   kill(): void {
     this.state = FRAME.DEAD;
   }
@@ -92,13 +108,14 @@ export class RequestFramer {
 const NOT_OFFERED = -1;
 
 /**
- * The flags a command may carry, or -1 when we do not offer the command. FUA goes with every one
- * ("Command flags": a server that sends SEND_FUA accepts it on all, also where it means nothing).
+ * Returns the bitmask of flags that are valid for a command, or -1 if the server does not support
+ * the command. FUA is always valid, because a server that advertises SEND_FUA must accept the flag
+ * even where it has no effect ("Command flags").
  */
 export function getAllowedFlags(type: number, style: ReplyStyle): number {
   switch (type) {
     case COMMAND.READ:
-      // "SEND_DF": MUST be 0 unless chunks were negotiated.
+      // DF (don't fragment) is available only with structured or extended replies.
       return style === REPLY_STYLE.SIMPLE ? COMMAND_FLAG.FUA : COMMAND_FLAG.FUA | COMMAND_FLAG.DF;
     case COMMAND.WRITE:
       return style === REPLY_STYLE.EXTENDED

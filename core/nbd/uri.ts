@@ -1,42 +1,67 @@
+/*
+ * Parses the NBD URIs that identify remote legs (copies of a mirror's data on other NBD servers):
+ *
+ *     nbd://HOST[:PORT]/NAME
+ *     nbd+unix:///NAME?socket=PATH
+ *
+ * The schemes nbds and nbds+unix add TLS. The syntax is a subset of doc/uri.md in
+ * NetworkBlockDevice/nbd, plus dmiod's own `timeout` and `connections` parameters. Instead of
+ * throwing, the parsers return a string that describes what is wrong with the input.
+ */
+
 import { LIMIT } from './proto.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
 
-/** Where an export is: doc/uri.md of NetworkBlockDevice/nbd, as far as a leg can use it. */
+/** A parsed URI: the location of an export, and how to connect to it. */
 export interface NbdUri {
   readonly address:
     | { readonly kind: 'tcp'; readonly host: string; readonly port: number }
     | { readonly kind: 'unix'; readonly path: string };
-  /** Null: in the clear. */
+  /** Null for a plaintext connection. */
   readonly tls: UriTls | null;
-  /** Empty: the server's default export. */
+  /** The empty name selects the server's default export. */
   readonly exportName: string;
-  /** `timeout=SECONDS`: a request that has no answer by then ends with an error; in a mirror: the leg's time-out. */
+  /**
+   * From `timeout=SECONDS`. A request fails if the server has not answered it within this time. In
+   * a mirror, this is the timeout of the leg.
+   */
   readonly timeoutMs: number;
-  /** `connections=N`: the most to open when the server says that it can have several. */
+  /** From `connections=N`. The most connections to open if the server advertises CAN_MULTI_CONN. */
   readonly connections: number;
 }
 
-/** How the server is to prove who it is, and we to it (doc/uri.md, "TLS"; names as libnbd has them). */
+/**
+ * How the server and the client authenticate each other. The URI parameters have libnbd's names.
+ */
 export interface UriTls {
-  /** The host that its certificate must be for. */
+  /** The host name that the server's certificate must match. */
   readonly serverName: string;
-  /** A folder: ca-cert.pem, perhaps client-cert.pem and client-key.pem. Null: the authorities all believe. */
+  /**
+   * The directory that contains ca-cert.pem, and optionally client-cert.pem and client-key.pem. If
+   * null, the default certificate authorities are trusted.
+   */
   readonly certificates: string | null;
-  /** A pre-shared key instead of certificates: whose, and the file that has it. */
+  /**
+   * A pre-shared key to use instead of certificates: the key's identity and the path of the key
+   * file.
+   */
   readonly psk: { readonly identity: string; readonly file: string } | null;
 }
 
-/** IANA's. */
+/** The port that IANA has assigned to NBD. */
 const DEFAULT_PORT = 10809;
 const DEFAULT_TIMEOUT_MS = 10_000;
-/** Two servers' threads at once; more costs memory and wake-ups. */
+/** Two connections keep two server threads busy. More would cost additional memory and wakeups. */
 const DEFAULT_CONNECTIONS = 2;
 const TIMEOUT_SECONDS = { MIN: 1, MAX: 3600 } as const;
 const MAX_CONNECTIONS = 16;
-/** sockaddr_un.sun_path, without its NUL. */
+/** The size of sockaddr_un.sun_path, excluding the terminating NUL. */
 const MAX_SOCKET_PATH_BYTES = 107;
 
-/** What certificates are for where there is no host: libnbd's choice. */
+/**
+ * The name that a certificate must match on a Unix socket, which has no host name. libnbd uses the
+ * same.
+ */
 const UNIX_SERVER_NAME = 'localhost';
 
 const NBD_URI_FORMAT =
@@ -44,7 +69,7 @@ const NBD_URI_FORMAT =
   'optional parameters: timeout=SECONDS, connections=N)';
 const SCHEMES = ['nbd', 'nbd+unix', 'nbds', 'nbds+unix'];
 
-/** The URI, or one clause that says what is wrong with it. */
+/** Returns the parsed URI, or an error message if `text` is not a valid NBD URI. */
 export function parseNbdUri(text: string): NbdUri | string {
   const match = /^([a-z+]+):\/\/([^/?#]*)(?:\/([^?#]*))?(?:\?([^#]*))?(#.*)?$/.exec(text);
   if (match === null) return `expected ${NBD_URI_FORMAT}`;
@@ -74,7 +99,11 @@ export function parseNbdUri(text: string): NbdUri | string {
   return { address, tls, exportName, timeoutMs, connections };
 }
 
-/** The same for two URIs that name one export in different words, as far as words can tell. */
+/**
+ * Returns a key that is equal for two URIs with the same address and export name, regardless of
+ * their other parameters. Host names and paths are not resolved, so two aliases of one server get
+ * different keys.
+ */
 export function getExportKey({ address, exportName }: NbdUri): string {
   const endpoint =
     address.kind === 'unix'
@@ -87,12 +116,14 @@ interface QueryOptions {
   readonly socket: string | undefined;
   readonly timeoutMs: number;
   readonly connections: number;
+  /** All query parameters, percent-decoded. */
   readonly values: ReadonlyMap<string, string>;
 }
 
 const TLS_KEYS = ['tls-certificates', 'tls-psk-file', 'tls-hostname'] as const;
 const KEYS = ['socket', 'timeout', 'connections', ...TLS_KEYS];
 
+/** Parses the part of the URI after "?". Unknown, repeated and empty parameters are errors. */
 function parseQuery(query: string | undefined): QueryOptions | string {
   const values = new Map<string, string>();
   for (const part of query === undefined || query === '' ? [] : query.split('&')) {
@@ -118,7 +149,10 @@ function parseQuery(query: string | undefined): QueryOptions | string {
   return { socket: values.get('socket'), timeoutMs: seconds * 1000, connections, values };
 }
 
-/** Null: no TLS. Paths are absolute: a daemon stands in no folder of its user's. */
+/**
+ * Returns the TLS settings, null for a plaintext URI, or an error message. Paths must be absolute,
+ * because the daemon does not run in the user's working directory.
+ */
 function parseTlsOptions(
   isSecure: boolean,
   user: string | undefined,
@@ -148,6 +182,10 @@ function parseTlsOptions(
   return { serverName: hostName ?? host, certificates: certificateDir ?? null, psk };
 }
 
+/**
+ * Returns the decimal integer in `text`, `fallback` if `text` is absent, or undefined if `text` is
+ * not an integer in [min, max].
+ */
 function parseBoundedInt(
   text: string | undefined,
   min: number,
@@ -159,6 +197,7 @@ function parseBoundedInt(
   return value >= min && value <= max ? value : undefined;
 }
 
+/** Parses HOST[:PORT], where HOST may be an IPv6 address in brackets. */
 function parseTcpAddress(authority: string, { socket }: QueryOptions): NbdUri['address'] | string {
   if (socket !== undefined) return 'socket= requires nbd+unix://';
   const match = /^(?:\[([0-9A-Fa-f:.]+)\]|([^:[\]\s%]+))(?::(\d{1,5}))?$/.exec(authority);
@@ -181,6 +220,7 @@ function parseUnixAddress(authority: string, { socket }: QueryOptions): NbdUri['
   return { kind: 'unix', path: socket };
 }
 
+/** Returns the decoded text, or undefined if `text` is not valid percent-encoded UTF-8. */
 function percentDecode(text: string): string | undefined {
   try {
     return decodeURIComponent(text);

@@ -1,3 +1,13 @@
+/*
+ * Encodes and decodes the fixed-size parts of NBD messages, for both the server and the client. The
+ * chunks of structured replies are in chunk.ts. Quoted names are sections of the NBD specification
+ * (doc/proto.md in NetworkBlockDevice/nbd).
+ *
+ * Every function works in place on `view` at byte offset `at`, so that the I/O path allocates
+ * nothing. All integers are big-endian. Each layout table below gives the byte offsets of a
+ * message's fields, and END is the message's size.
+ */
+
 import { assert } from '../base/assert.ts';
 import {
   EXTENDED_REQUEST_MAGIC,
@@ -10,24 +20,19 @@ import {
   SIZE,
 } from './proto.ts';
 
-/**
- * The fixed part of every message, read and written in place at (view, at), both directions: a
- * server needs one half, a client and the tests the other. All integers are big-endian.
- */
-
-/** proto.md "Newstyle negotiation", S: first message. */
+/** The server's first message ("Newstyle negotiation"). */
 const GREETING = { MAGIC: 0, OPTION_MAGIC: 8, FLAGS: 16, END: 18 } as const;
-/** "Newstyle negotiation", C: an option. */
+/** The header of an option from the client ("Newstyle negotiation"). */
 const OPTION = { MAGIC: 0, TYPE: 8, LENGTH: 12, END: 16 } as const;
-/** "Fixed newstyle negotiation", S: reply to an option. */
+/** The header of the server's reply to an option ("Fixed newstyle negotiation"). */
 const OPTION_REPLY = { MAGIC: 0, OPTION: 8, TYPE: 12, LENGTH: 16, END: 20 } as const;
-/** "Newstyle negotiation", S: reply to EXPORT_NAME; 124 zeroes may follow. */
+/** The server's response to EXPORT_NAME ("Newstyle negotiation"). 124 zero bytes may follow. */
 const EXPORT_NAME_REPLY = { SIZE: 0, FLAGS: 8, END: 10 } as const;
-/** "NBD_INFO_EXPORT". */
+/** The data of an "NBD_INFO_EXPORT" reply. */
 const INFO_EXPORT = { TYPE: 0, SIZE: 2, FLAGS: 10, END: 12 } as const;
-/** "NBD_INFO_BLOCK_SIZE". */
+/** The data of an "NBD_INFO_BLOCK_SIZE" reply. */
 const INFO_BLOCK_SIZE = { TYPE: 0, MINIMUM: 2, PREFERRED: 6, MAXIMUM: 10, END: 14 } as const;
-/** "Request message" (compact). */
+/** A compact "Request message". */
 const REQUEST = {
   MAGIC: 0,
   FLAGS: 4,
@@ -38,9 +43,9 @@ const REQUEST = {
   LENGTH: 24,
   END: 28,
 } as const;
-/** "Request message" (extended): as compact, with a length of 64 bits. */
+/** An extended "Request message", which has the compact layout except for a 64-bit length. */
 const EXTENDED_REQUEST = { LENGTH: 24, END: 32 } as const;
-/** "Simple reply message". */
+/** A "Simple reply message". */
 const SIMPLE_REPLY = { MAGIC: 0, ERROR: 4, COOKIE_HIGH: 8, COOKIE_LOW: 12, END: 16 } as const;
 
 assert(GREETING.END === SIZE.GREETING, 'greeting: layout and size differ');
@@ -54,16 +59,21 @@ assert(EXTENDED_REQUEST.END === SIZE.EXTENDED_REQUEST, 'extended request: layout
 assert(SIMPLE_REPLY.END === SIZE.SIMPLE_REPLY, 'simple reply: layout and size differ');
 
 const TWO_POW_32 = 2 ** 32;
-/** The high word of 2^53 - 1. */
+/** The upper 32 bits of 2^53 - 1, the largest integer that a JavaScript number holds safely. */
 const MAX_SAFE_HIGH_WORD = 0x1fffff;
-/** What a 64-bit number above 2^53 - 1 is read as: past the end of everything, and never equal. */
+/**
+ * The result of reading a u64 above 2^53 - 1. Infinity exceeds every export size and equals no
+ * valid offset, so range checks reject it without a special case.
+ */
 export const U64_OVERFLOW = Number.POSITIVE_INFINITY;
 
+/** Returns the u64 at `at`, or U64_OVERFLOW if the value exceeds 2^53 - 1. */
 export function readU64(view: DataView, at: number): number {
   const high = view.getUint32(at);
   return high > MAX_SAFE_HIGH_WORD ? U64_OVERFLOW : high * TWO_POW_32 + view.getUint32(at + 4);
 }
 
+/** Writes `value`, which must be in [0, 2^53 - 1], as a u64. */
 export function writeU64(view: DataView, at: number, value: number): void {
   assert(Number.isSafeInteger(value) && value >= 0, 'a 64-bit field outside 0 .. 2^53 - 1');
   view.setUint32(at, Math.floor(value / TWO_POW_32));
@@ -74,6 +84,7 @@ function hasMagic(view: DataView, at: number, high: number, low: number): boolea
   return view.getUint32(at) === high && view.getUint32(at + 4) === low;
 }
 
+/** Writes the server's newstyle greeting. */
 export function writeGreeting(view: DataView, at: number, handshakeFlags: number): void {
   view.setUint32(at + GREETING.MAGIC, MAGIC.HIGH);
   view.setUint32(at + GREETING.MAGIC + 4, MAGIC.LOW);
@@ -82,7 +93,9 @@ export function writeGreeting(view: DataView, at: number, handshakeFlags: number
   view.setUint16(at + GREETING.FLAGS, handshakeFlags);
 }
 
-/** The handshake flags; undefined: not a newstyle greeting. */
+/**
+ * Returns the handshake flags of a greeting, or undefined if the bytes are not a newstyle greeting.
+ */
 export function readGreeting(view: DataView, at: number): number | undefined {
   if (!hasMagic(view, at + GREETING.MAGIC, MAGIC.HIGH, MAGIC.LOW)) return undefined;
   if (!hasMagic(view, at + GREETING.OPTION_MAGIC, OPTION_MAGIC.HIGH, OPTION_MAGIC.LOW)) {
@@ -91,6 +104,7 @@ export function readGreeting(view: DataView, at: number): number | undefined {
   return view.getUint16(at + GREETING.FLAGS);
 }
 
+/** Writes the header of an option that has `lengthBytes` of data. */
 export function writeOption(view: DataView, at: number, type: number, lengthBytes: number): void {
   view.setUint32(at + OPTION.MAGIC, OPTION_MAGIC.HIGH);
   view.setUint32(at + OPTION.MAGIC + 4, OPTION_MAGIC.LOW);
@@ -98,6 +112,7 @@ export function writeOption(view: DataView, at: number, type: number, lengthByte
   view.setUint32(at + OPTION.LENGTH, lengthBytes);
 }
 
+/** Returns true if the bytes at `at` start with the option magic. */
 export function isOption(view: DataView, at: number): boolean {
   return hasMagic(view, at + OPTION.MAGIC, OPTION_MAGIC.HIGH, OPTION_MAGIC.LOW);
 }
@@ -110,6 +125,7 @@ export function readOptionLength(view: DataView, at: number): number {
   return view.getUint32(at + OPTION.LENGTH);
 }
 
+/** Writes the header of a reply to `option` that has `lengthBytes` of data. */
 export function writeOptionReply(
   view: DataView,
   at: number,
@@ -124,10 +140,12 @@ export function writeOptionReply(
   view.setUint32(at + OPTION_REPLY.LENGTH, lengthBytes);
 }
 
+/** Returns true if the bytes at `at` start with the option reply magic. */
 export function isOptionReply(view: DataView, at: number): boolean {
   return hasMagic(view, at, OPTION_REPLY_MAGIC.HIGH, OPTION_REPLY_MAGIC.LOW);
 }
 
+/** Returns the number of the option that a reply answers. */
 export function readOptionReplyOption(view: DataView, at: number): number {
   return view.getUint32(at + OPTION_REPLY.OPTION);
 }
@@ -140,6 +158,7 @@ export function readOptionReplyLength(view: DataView, at: number): number {
   return view.getUint32(at + OPTION_REPLY.LENGTH);
 }
 
+/** Writes the response to EXPORT_NAME, without the zero padding. */
 export function writeExportNameReply(
   view: DataView,
   at: number,
@@ -150,6 +169,7 @@ export function writeExportNameReply(
   view.setUint16(at + EXPORT_NAME_REPLY.FLAGS, transmissionFlags);
 }
 
+/** Writes the data of an NBD_INFO_EXPORT reply. */
 export function writeInfoExport(
   view: DataView,
   at: number,
@@ -161,6 +181,7 @@ export function writeInfoExport(
   view.setUint16(at + INFO_EXPORT.FLAGS, transmissionFlags);
 }
 
+/** Writes the data of an NBD_INFO_BLOCK_SIZE reply. */
 export function writeInfoBlockSize(
   view: DataView,
   at: number,
@@ -174,23 +195,30 @@ export function writeInfoBlockSize(
   view.setUint32(at + INFO_BLOCK_SIZE.MAXIMUM, maximumBytes);
 }
 
-/** A request's header, decoded. Used again for every request of a connection. */
+/** A decoded request header. A connection reuses one instance for all of its requests. */
 export class RequestHeader {
   flags = 0;
   type = 0;
-  /** The cookie is the client's: copied back, never looked at. */
+  /**
+   * The client's 64-bit cookie as two words. The server echoes the cookie without interpreting it.
+   */
   cookieHigh = 0;
   cookieLow = 0;
-  /** Bytes; BEYOND when the client's number is above 2^53 - 1. */
+  /** Offset in bytes, or U64_OVERFLOW if the client's value exceeds 2^53 - 1. */
   offset = 0;
-  /** BEYOND when the client's number is above 2^53 - 1, which extended requests can say. */
+  /** U64_OVERFLOW if the value exceeds 2^53 - 1, which is possible only in an extended request. */
   lengthBytes = 0;
-  /** Extended requests only: the offset as it came, for their replies. */
+  /**
+   * The exact offset as two words, for an extended reply to echo. Set only for extended requests.
+   */
   offsetHigh = 0;
   offsetLow = 0;
 }
 
-/** False: the magic is wrong, and `into` is unchanged. */
+/**
+ * Decodes a compact request header. Returns false, and leaves `into` unchanged, if the magic is
+ * wrong.
+ */
 export function readRequest(view: DataView, at: number, into: RequestHeader): boolean {
   if (view.getUint32(at + REQUEST.MAGIC) !== REQUEST_MAGIC) return false;
   into.flags = view.getUint16(at + REQUEST.FLAGS);
@@ -202,7 +230,10 @@ export function readRequest(view: DataView, at: number, into: RequestHeader): bo
   return true;
 }
 
-/** The same of an extended request. */
+/**
+ * Decodes an extended request header. Returns false, and leaves `into` unchanged, if the magic is
+ * wrong.
+ */
 export function readExtendedRequest(view: DataView, at: number, into: RequestHeader): boolean {
   if (view.getUint32(at + REQUEST.MAGIC) !== EXTENDED_REQUEST_MAGIC) return false;
   into.flags = view.getUint16(at + REQUEST.FLAGS);
@@ -216,12 +247,14 @@ export function readExtendedRequest(view: DataView, at: number, into: RequestHea
   return true;
 }
 
+/** Writes an extended request header. */
 export function writeExtendedRequest(view: DataView, at: number, header: RequestHeader): void {
   writeRequest(view, at, header);
   view.setUint32(at + REQUEST.MAGIC, EXTENDED_REQUEST_MAGIC);
   writeU64(view, at + EXTENDED_REQUEST.LENGTH, header.lengthBytes);
 }
 
+/** Writes a compact request header. The length is truncated to 32 bits. */
 export function writeRequest(view: DataView, at: number, header: RequestHeader): void {
   view.setUint32(at + REQUEST.MAGIC, REQUEST_MAGIC);
   view.setUint16(at + REQUEST.FLAGS, header.flags);
@@ -232,6 +265,7 @@ export function writeRequest(view: DataView, at: number, header: RequestHeader):
   view.setUint32(at + REQUEST.LENGTH, header.lengthBytes % TWO_POW_32);
 }
 
+/** Writes the header of a simple reply. `error` is an NBD error code, or 0 for success. */
 export function writeSimpleReply(
   view: DataView,
   at: number,

@@ -1,28 +1,50 @@
 /**
- * One writer at a time: our extension of the handshake (README.md has the bytes). A mirror says who it is before it
- * chooses an export. A server of ours lets only the one with the highest number have it; others answer ERR_UNSUP.
+ * Writer fencing: dmiod's extension of the NBD handshake that allows only one mirror at a time to
+ * write to an export. README.md in this directory describes the messages.
+ *
+ * A mirror (RAID 1 device) can use another server's export as a leg. If a second host takes the
+ * mirror over while the first host is still running, both could write to that leg. To prevent this,
+ * a mirror identifies itself with the WRITER option before it opens the export. The server
+ * remembers one writer as the export's owner, and replaces the owner only with a writer that has a
+ * higher number (the writer epoch). Servers other than dmiod answer WRITER with ERR_UNSUP and
+ * provide no fencing.
+ *
+ * For example, host A owns an export with number 1. Host B connects with number 0 to learn the
+ * owner, and then takes over with number 2. The server disconnects A, and refuses A when it
+ * reconnects with number 1.
  */
 import { decodeUtf8, encodeUtf8 } from '../base/utf8.ts';
 import { U64_OVERFLOW, readU64, writeU64 } from './wire.ts';
 
-/** A mirror on one host, from its `create` or `assemble` to its `remove`. */
+/**
+ * The identity of a mirror on one host, from `dmio create` or `dmio assemble` until `dmio remove`.
+ */
 export interface Writer {
-  /** 16 hex digits, drawn at random. */
+  /** 16 random hexadecimal digits. */
   readonly id: string;
-  /** A takeover needs a higher number, up to `computeWriterLimit`. A client with 0 only inspects the export. */
+  /**
+   * The writer epoch. A takeover needs a higher number than the owner's, up to
+   * `computeWriterLimit`. A client with number 0 only inspects the export.
+   */
   readonly number: number;
-  /** For people. */
+  /** The host name, which is used only in messages. */
   readonly host: string;
 }
 
-/** The writer that has an export. */
+/** The writer that currently owns an export. */
 export interface Owner extends Writer {
   readonly isConnected: boolean;
 }
 
 /**
- * What a server does with who comes. `takes-over`: it hangs up on all other writers, waits until their requests have
- * ended, and remembers the new owner durably; only then it lets him in.
+ * Decides how a server treats a connecting writer. `owner` is null if the export has never had one.
+ *
+ * - 'takes-over': the candidate has a higher number. Before admitting the candidate, the server
+ *   must disconnect all other writers, wait for their requests to complete, and store the new owner
+ *   durably.
+ * - 'proceeds': the candidate is the owner or only inspects the export, so the owner does not
+ *   change.
+ * - 'refused': another writer with the same or a higher number owns the export.
  */
 export function arbitrateWriter(
   owner: Writer | null,
@@ -32,7 +54,10 @@ export function arbitrateWriter(
   return candidate.number === 0 || candidate.id === owner?.id ? 'goes-on' : 'refused';
 }
 
-/** The same writer with a number that takes the export from each of `owners`. */
+/**
+ * Returns `writer` with a number that is high enough to take over from each of `owners`. Null or
+ * undefined entries, and entries for `writer` itself, are ignored.
+ */
 export function withHigherEpoch(
   writer: Writer,
   owners: readonly (Writer | null | undefined)[],
@@ -62,9 +87,13 @@ export function computeWriterLimit(owner: Writer | null, nowMs: number): number 
   return Math.max(BASE_WRITER_LIMIT + nowMs * WRITER_LIMIT_GROWTH_PER_MS, (owner?.number ?? 0) + 1);
 }
 
+/** Byte offsets of the fields in an encoded writer. */
 const FIELD_OFFSET = { NUMBER: 0, ID: 8, HOST: 24 } as const;
 const MAX_HOST_BYTES = 255;
 
+/**
+ * Returns the wire format of a writer: u64 number, 16 ASCII hex digits of the ID, UTF-8 host name.
+ */
 export function encodeWriter({ id, number, host }: Writer): Uint8Array {
   const text = encodeUtf8(id + host) ?? new Uint8Array(0);
   const bytes = new Uint8Array(FIELD_OFFSET.ID + text.length);
@@ -73,7 +102,7 @@ export function encodeWriter({ id, number, host }: Writer): Uint8Array {
   return bytes;
 }
 
-/** Undefined: these bytes are no writer. */
+/** Decodes the format of `encodeWriter`. Returns undefined if the bytes are not a valid writer. */
 export function decodeWriter(bytes: Uint8Array): Writer | undefined {
   if (bytes.length < FIELD_OFFSET.HOST || bytes.length > FIELD_OFFSET.HOST + MAX_HOST_BYTES)
     return undefined;
@@ -81,6 +110,6 @@ export function decodeWriter(bytes: Uint8Array): Writer | undefined {
   const id = decodeUtf8(bytes, FIELD_OFFSET.ID, FIELD_OFFSET.HOST) ?? '';
   const host = decodeUtf8(bytes, FIELD_OFFSET.HOST, bytes.length);
   if (number === U64_OVERFLOW || !/^[0-9a-f]{16}$/.test(id)) return undefined;
-  // It goes into logs, and onto terminals.
+  // Reject control characters, because the host name appears in logs and on terminals.
   return host === undefined || /\p{Cc}/u.test(host) ? undefined : { id, number, host };
 }
