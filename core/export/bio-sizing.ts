@@ -1,3 +1,9 @@
+/*
+ * Decides how large the bios (block I/O requests) are into which the NBD server splits a client's
+ * request (request.ts). A bio must respect the device's queue limits and the size of its buffer,
+ * and a bio that zeroes or discards must not run long enough to look like a hung device.
+ */
+
 import type { Clock } from '../base/ports.ts';
 import { sectorsFloor } from '../base/units.ts';
 import { SPARE_SLOT_BYTES } from '../block/arena.ts';
@@ -5,15 +11,22 @@ import type { QueueLimits } from '../block/limits.ts';
 import { REQ_OP, type ReqOp } from '../block/op.ts';
 import { COMMAND } from '../nbd/proto.ts';
 
-/** What zeros are written from when a device cannot zero by itself. Never written to. */
+/** A shared 256 KiB source buffer for devices that do not support WRITE_ZEROES. Never modify it. */
 export const ZEROES = new Uint8Array(2 ** 18);
 const ZEROES_SECTORS = sectorsFloor(ZEROES.length);
 
-/** CACHE reads what it warms into this much memory, again and again. No more than a spare slot: it waits for nobody. */
+/**
+ * Size of the scratch buffer into which an NBD CACHE request repeatedly reads, in order to warm the
+ * device's cache. The buffer fits in a spare slot (the memory reserved for each connection), so
+ * CACHE never has to wait for memory that other connections hold.
+ */
 export const CACHE_BYTES = SPARE_SLOT_BYTES;
 const CACHE_SECTORS = sectorsFloor(CACHE_BYTES);
 
-/** Longest bio for a command of the client's, in sectors. */
+/**
+ * Returns the largest bio, in sectors, with which the operation `op` can carry out the NBD command
+ * `type`. The two differ when, for example, WRITE_ZEROES is emulated by writing the ZEROES buffer.
+ */
 export function getMaxCommandSectors(type: number, op: ReqOp, limits: QueueLimits): number {
   const { maxSectors, maxDiscardSectors, maxWriteZeroesSectors } = limits;
   if (op === REQ_OP.DISCARD) return maxDiscardSectors;
@@ -24,37 +37,47 @@ export function getMaxCommandSectors(type: number, op: ReqOp, limits: QueueLimit
 
 const MAX_BUDGET_SECTORS = sectorsFloor(2 ** 25);
 const MIN_BUDGET_SECTORS = sectorsFloor(2 ** 22);
-/** However much others have under way. */
+/** The minimum bio size, which applies even if other requests have used up the whole budget. */
 const MIN_BIO_SECTORS = sectorsFloor(2 ** 20);
+/** A bio that completes faster than this doubles the budget. */
 const FAST_MS = 100;
+/** A bio that takes longer than this halves the budget. */
 const SLOW_MS = 1000;
 
 /**
- * How much is zeroed at once for long TRIMs and WRITE_ZEROES, of all clients together. They are of up to 4 GiB, a file
- * system sends many, and a device may have to write the zeros: a leg on a slow disk would be given up as one that
- * does not answer. So they go in pieces of what takes a second at most. Never longer ones: who answers at once may only
- * have taken note, and the next FLUSH writes them.
+ * Limits how many sectors of large TRIM and WRITE_ZEROES requests are in flight on one export,
+ * across all clients.
+ *
+ * Such a request can cover 4 GiB, a filesystem sends many of them, and the device may have to write
+ * the zeros. Without a limit, a mirror would time out a slow but healthy leg and mark it as failed.
+ * The throttle therefore adapts a budget of 4 to 32 MiB, with the aim that each bio completes
+ * within a second. The upper bound applies even to a fast device, because the device may merely
+ * have cached the zeroing and left the work to the next FLUSH.
  */
 export class ZeroingThrottle {
   private budgetSectors = MAX_BUDGET_SECTORS;
   private inFlightSectors = 0;
   private readonly clock: Clock | null;
 
-  /** Without a clock pieces stay as they are. */
+  /** If `clock` is null, the budget stays at its maximum. */
   constructor(clock: Clock | null) {
     this.clock = clock;
   }
 
+  /** The maximum size of the next bio: the unused part of the budget, but at least 1 MiB. */
   get nextBioSectors(): number {
     return Math.max(MIN_BIO_SECTORS, this.budgetSectors - this.inFlightSectors);
   }
 
-  /** The time, for `ended`. */
+  /**
+   * Counts a bio as in flight. Returns the current time, which the caller passes to `onComplete`.
+   */
   onSubmit(sectors: number): number {
     this.inFlightSectors += sectors;
     return this.clock?.nowMs() ?? 0;
   }
 
+  /** Counts a bio as completed, and adapts the budget to the bio's latency. */
   onComplete(sectors: number, startedMs: number): void {
     this.inFlightSectors -= sectors;
     const latencyMs = this.clock === null ? FAST_MS : this.clock.nowMs() - startedMs;

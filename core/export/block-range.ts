@@ -1,27 +1,37 @@
+/*
+ * Geometry and buffer helpers for serving unaligned NBD requests. A device accepts only whole
+ * logical blocks, but an NBD client may request any byte range. For an unaligned write, request.ts
+ * therefore reads the partial blocks at both ends, combines them with the client's data using the
+ * functions here, and writes whole blocks back (read-modify-write).
+ */
+
 import { assert } from '../base/assert.ts';
 
 /**
- * A byte range and the whole logical blocks around and inside it. Devices take blocks only; clients
- * may ask for any bytes (proto.md "Size constraints": a client that negotiated nothing may).
+ * A client's byte range, together with the logical blocks that cover it. X marks the client's
+ * bytes:
  *
- *            lead                                       tail
- *           |<-->|                                     |<-->|
- *   |........XXXXXXXX|XXXXXXXXXXXXXXXX|XXXXXXXXXXXXXXXX.....|        X = the client's bytes
- *   ^ alignedStart     ^ innerStart                      ^ innerEnd    | = block borders
- *   |<- head block ->|                |<-- tail block ----->|
- *   |<------------------ alignedBytes ----------------------->|
+ *     |<-- head block -->|<- inner blocks ->|<-- tail block -->|
+ *     |........XXXXXXXXXX|XXXXXXXXXXXXXXXXXX|XXXXXXXXXX........|
+ *     |<------>|         ^ innerStart                 |<------>|
+ *     headPadBytes                                  tailPadBytes
+ *     ^ alignedStart                        ^ tailBlockStart
+ *     |<-------------------- alignedBytes -------------------->|
  *
- * A range inside one block has a head block, perhaps with a lead and a tail, and no tail block.
+ * Only a partially covered block counts as a head or tail block. An unaligned range inside a single
+ * block has a head block, possibly with padding on both sides, and no tail block. All values are in
+ * bytes.
  */
 export class BlockRange {
   blockBytes = 512;
-  /** Bytes of the first block before the range. */
+  /** The number of bytes in the first block that precede the client's range. */
   headPadBytes = 0;
-  /** Bytes of the last block behind the range. */
+  /** The number of bytes in the last block that follow the client's range. */
   tailPadBytes = 0;
   alignedStart = 0;
   alignedBytes = 0;
 
+  /** Recomputes all fields for the client's range [offset, offset + lengthBytes). */
   set(offset: number, lengthBytes: number, blockBytes: number): void {
     const end = offset + lengthBytes;
     const remainder = end % blockBytes;
@@ -33,7 +43,10 @@ export class BlockRange {
     assert(this.alignedBytes % blockBytes === 0, 'the covering range is not block-aligned');
   }
 
-  /** From now on only the blocks that are wholly the client's. */
+  /**
+   * Drops the head and tail blocks, leaving only the blocks that the client's range covers
+   * completely.
+   */
   shrinkToWholeBlocks(): void {
     this.set(this.innerStart, this.innerBytes, this.blockBytes);
   }
@@ -42,19 +55,22 @@ export class BlockRange {
     return this.headPadBytes === 0 && this.tailPadBytes === 0;
   }
 
-  /** The first block is not wholly the client's. */
+  /** True if the client's range covers only part of the first block. */
   get hasHead(): boolean {
     return (
       this.headPadBytes > 0 || (this.tailPadBytes > 0 && this.alignedBytes === this.blockBytes)
     );
   }
 
-  /** The last block is another than the first, and not wholly the client's. */
+  /** True if the last block is distinct from the first and is only partially covered. */
   get hasTail(): boolean {
     return this.tailPadBytes > 0 && this.alignedBytes > this.blockBytes;
   }
 
-  /** Where the blocks begin that are wholly the client's; there may be none. */
+  /**
+   * Device offset of the first completely covered block. There is no such block if `innerBytes` is
+   * 0.
+   */
   get innerStart(): number {
     return this.hasHead ? this.alignedStart + this.blockBytes : this.alignedStart;
   }
@@ -69,7 +85,12 @@ export class BlockRange {
   }
 }
 
-/** Of the head block just read, what is not the client's goes around the payload at `slot`. */
+/**
+ * Copies the padding of the head block, which was read from the device to `bytes[readOffset]`, into
+ * the write buffer that starts at `bytes[slot]`. The write buffer spans the whole aligned range and
+ * already contains the client's data. For a range inside a single block, this also copies the
+ * padding that follows the data.
+ */
 export function mergeHead(
   bytes: Uint8Array,
   slot: number,
@@ -81,7 +102,10 @@ export function mergeHead(
   if (range.alignedBytes === range.blockBytes) mergeTail(bytes, slot, readOffset, range);
 }
 
-/** Likewise of the last block. */
+/**
+ * Copies the padding of the last block, which was read from the device to `bytes[readOffset]`, to
+ * the end of the write buffer that starts at `bytes[slot]`.
+ */
 export function mergeTail(
   bytes: Uint8Array,
   slot: number,
@@ -96,7 +120,7 @@ export function mergeTail(
   );
 }
 
-/** Zeroes the client's part of the head block at `at`. */
+/** Zeroes the client's part of the head block, which was read from the device to `bytes[at]`. */
 export function zeroHead(bytes: Uint8Array, at: number, range: BlockRange): void {
   assert(range.hasHead, 'the range has no partial head block');
   const isOnlyBlock = range.alignedBytes === range.blockBytes;
@@ -107,7 +131,7 @@ export function zeroHead(bytes: Uint8Array, at: number, range: BlockRange): void
   );
 }
 
-/** Likewise of the tail block. */
+/** Zeroes the client's part of the tail block, which was read from the device to `bytes[at]`. */
 export function zeroTail(bytes: Uint8Array, at: number, range: BlockRange): void {
   assert(range.hasTail, 'the range has no partial tail block');
   bytes.fill(0, at, at + range.blockBytes - range.tailPadBytes);

@@ -1,3 +1,12 @@
+/*
+ * Answers NBD BLOCK_STATUS requests. The server supports two metadata contexts: base:allocation
+ * reports holes and zeros, and x-dmiod:mirror reports the state of a mirror's regions.
+ *
+ * The handler queries the device synchronously, without bios. It writes the finished reply chunks
+ * into the request's slot, which is the request's buffer in the arena (the payload memory that all
+ * connections share). Quoted names are sections of the NBD specification.
+ */
+
 import { assert } from '../base/assert.ts';
 import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../base/units.ts';
 import type { Arena } from '../block/arena.ts';
@@ -24,30 +33,40 @@ import { BLOCK_STATUS_REPLY_BYTES, type ExportRequest } from './request.ts';
 import { isWithinExport } from './validate.ts';
 
 /**
- * Questions to the device for one context of a reply, each of which it answers in a bounded time. Without an end
- * to them one request would hold up the thread for the whole device. The client asks again for what is missing.
+ * The most device lookups per context in one reply. Each lookup takes a bounded time, so this limit
+ * keeps a request for the whole device from blocking the thread. The client requests the remainder
+ * again.
  */
 const MAX_LOOKUPS = 64;
 
-/** Contexts by bit; ids are the same numbers. Export.contexts has their names, in this order. */
+/**
+ * The bit of each context in a selection mask, which is also the context's ID. `Export.contexts`
+ * lists the names in the same order.
+ */
 const ALLOCATION_BIT = 1;
 const MIRROR_BIT = 2;
 
-/** u64 effect length before the ids in the payload of BLOCK_STATUS. */
+/**
+ * Size of the u64 effect length (the length of the queried range) at the start of a request
+ * payload.
+ */
 const EFFECT_BYTES = 8;
 const ID_BYTES = 4;
 
 /**
- * Answers BLOCK_STATUS for one connection ("NBD_REPLY_TYPE_BLOCK_STATUS"): a chunk for each context, each
- * of neighbouring extents that differ, from the offset asked for to at most its end.
+ * Builds the BLOCK_STATUS replies of one connection ("NBD_REPLY_TYPE_BLOCK_STATUS"). A reply has
+ * one chunk per context. Each chunk lists consecutive extents that start at the requested offset
+ * and never extend beyond the requested range.
  */
 export class BlockStatusHandler {
   private readonly style: ReplyStyle;
+  /** Bitmask of the contexts that the client selected during the handshake. */
   private readonly contexts: number;
   private readonly view: DataView;
   private readonly extent = new Extent();
   private readonly chunk = new ChunkHeader();
-  // The question, kept here so that asking allocates nothing.
+  // The parameters of the current request. They are fields so that handling a request allocates
+  // nothing.
   private offset = 0;
   private effectBytes = 0;
   private requestedContexts = 0;
@@ -59,7 +78,10 @@ export class BlockStatusHandler {
     this.view = new DataView(arena.bytes.buffer, arena.bytes.byteOffset, arena.bytes.length);
   }
 
-  /** Writes the reply into the request's slot, or refuses it. */
+  /**
+   * Writes the reply into the request's slot and sets `request.statusBytes`, or rejects the
+   * request.
+   */
   handle(request: ExportRequest, target: Export): void {
     this.offset = request.offset;
     this.effectBytes = request.lengthBytes;
@@ -76,7 +98,11 @@ export class BlockStatusHandler {
     }
   }
 
-  /** "BLOCK_STATUS_PAYLOAD": the ids of some of the selected contexts, each once. False: they are not. */
+  /**
+   * Parses the optional request payload ("BLOCK_STATUS_PAYLOAD"), which contains the effect length
+   * and a list of context IDs. Returns false if the payload is malformed, repeats an ID, or names a
+   * context that the client did not select.
+   */
   private readPayload(request: ExportRequest): boolean {
     if ((request.flags & COMMAND_FLAG.PAYLOAD_LEN) === 0) return true;
     const end = request.lengthBytes;
@@ -92,7 +118,10 @@ export class BlockStatusHandler {
     return true;
   }
 
-  /** Returns the bytes written into the request's slot. */
+  /**
+   * Writes one chunk per requested context into the request's slot. Returns the number of bytes
+   * written.
+   */
   private writeChunks(device: BlockDevice, request: ExportRequest): number {
     const at = request.slot;
     let end = at;
@@ -128,10 +157,13 @@ export class BlockStatusHandler {
     writeChunk(this.view, at, style, chunk);
   }
 
+  /**
+   * Writes the payload of the chunk for context `bit` at arena offset `at`. Returns the end offset.
+   */
   private writeContent(device: BlockDevice, bit: number, at: number): number {
     const first = at + statusHeaderBytes(this.style);
     const end = this.writeExtents(device, bit, first);
-    // The bits of the contexts are 1 and 2, and so are their ids.
+    // The two contexts have the bits 1 and 2, which equal their IDs.
     this.view.setUint32(at, bit);
     if (this.style === REPLY_STYLE.EXTENDED) {
       this.view.setUint32(at + 4, (end - first) / extentBytes(this.style));
@@ -140,8 +172,12 @@ export class BlockStatusHandler {
   }
 
   /**
-   * Returns where the last extent ends. Runs that are alike become one extent. What was not looked at is left
-   * out, which the protocol allows where looking is "too resource-intensive": the client asks again.
+   * Writes the extent descriptors for context `bit` at arena offset `first`, and returns the offset
+   * after the last descriptor. Adjacent extents with equal flags are merged.
+   *
+   * The list ends early after MAX_LOOKUPS lookups, after one extent if the client set REQ_ONE, or
+   * at an extent that is too long for a 32-bit descriptor. The protocol allows a reply to cover
+   * less than the requested range.
    */
   private writeExtents(device: BlockDevice, bit: number, first: number): number {
     const size = extentBytes(this.style);
@@ -167,7 +203,11 @@ export class BlockStatusHandler {
     }
   }
 
-  /** Where the run that begins at `from` ends, in bytes, at most `rangeEnd`; `run.flags` is its kind. */
+  /**
+   * Queries the device for the extent that starts at byte `from`. Returns the extent's end in
+   * bytes, at most `rangeEnd`, and leaves its flags in `this.extent.flags`. A device without
+   * allocation information reports everything as data.
+   */
   private lookUpExtent(device: BlockDevice, bit: number, from: number, rangeEnd: number): number {
     const sector = sectorsFloor(from);
     const sectors = sectorsCeil(rangeEnd) - sector;

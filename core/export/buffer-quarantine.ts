@@ -1,10 +1,22 @@
+/*
+ * Handles request buffers that a timed-out device may still access.
+ *
+ * Each NBD request has a slot, which is a buffer in the arena (the payload memory that all
+ * connections share). When a mirror times out an I/O on one leg, that I/O stays in flight and pins
+ * the slot, because the leg may read or write the memory at any later time. The session
+ * (session.ts) then quarantines the slot, and moves the request to a replacement slot if the
+ * request still needs one.
+ *
+ * This code runs only after a timeout, so unlike the normal I/O path it may allocate objects.
+ */
+
 import { NO_SLOT, SlotRequest, type Arena } from '../block/arena.ts';
 import type { BufferRef } from '../block/buffer-ref.ts';
 
 /**
- * Memory of a request that somebody was given up on for: he may read or write it any time. It is nobody
- * else's until he has said that he is done, which may be never; meanwhile the arena has it no more.
- * Nothing of this happens while devices answer, so it may allocate.
+ * Keeps `slot` out of use until the last timed-out I/O has unpinned `bufferRef`, and then returns
+ * the slot to the arena. That may never happen, so the arena stops counting on the slot in the
+ * meantime.
  */
 export function quarantineSlot(arena: Arena, slot: number, bufferRef: BufferRef): void {
   bufferRef.freeWhenUnpinned(() => {
@@ -13,7 +25,9 @@ export function quarantineSlot(arena: Arena, slot: number, bufferRef: BufferRef)
   arena.quarantine(slot);
 }
 
-/** The requests of one connection that lost their memory half-way, and go on in other. */
+/**
+ * Allocates new slots for the requests of one connection that had to give up their slots midway.
+ */
 export class ReplacementBuffers {
   private readonly arena: Arena;
   private readonly waits = new Set<SlotRequest>();
@@ -22,11 +36,17 @@ export class ReplacementBuffers {
     this.arena = arena;
   }
 
+  /** True if any request is still waiting for a replacement slot. */
   get isWaiting(): boolean {
     return this.waits.size > 0;
   }
 
-  /** Another slot in place of one that is lost; `granted` from the loop, or at once. `holdsNoMemory`: the connection. */
+  /**
+   * Allocates a replacement slot ahead of ordinary waiters, and passes it to `onGranted` either
+   * synchronously or later from the event loop. If `holdsNoMemory` says that the connection holds
+   * no other slot, the request may use a spare slot (a small buffer that the arena reserves for
+   * each connection).
+   */
   allocate(lengthBytes: number, holdsNoMemory: boolean, onGranted: (slot: number) => void): void {
     const { arena } = this;
     let slot = arena.allocatePriority(lengthBytes);
@@ -47,7 +67,10 @@ export class ReplacementBuffers {
     arena.wait(wait, lengthBytes);
   }
 
-  /** The connection holds nothing any more: a short one need not wait in the line. */
+  /**
+   * Gives a spare slot to the first waiting request that fits in one. The session calls this when
+   * the connection no longer holds any memory.
+   */
   grantSpareSlot(): void {
     const { arena } = this;
     for (const wait of this.waits) {

@@ -1,7 +1,12 @@
+// Maps NBD commands and command flags to the operations and flags of the block layer.
+
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../block/op.ts';
 import { COMMAND, COMMAND_FLAG } from '../nbd/proto.ts';
 
-/** What the client asked for, whatever it takes. */
+/**
+ * Returns the operation under which an NBD command is counted in the I/O statistics. The result
+ * reflects what the client requested, not the bios that carried out the request.
+ */
 export function commandToOp(type: number): ReqOp {
   switch (type) {
     case COMMAND.READ:
@@ -18,7 +23,7 @@ export function commandToOp(type: number): ReqOp {
   }
 }
 
-/** What its flags ask of the device. */
+/** Returns the bio flags for NBD command flags: FUA becomes FUA, and NO_HOLE becomes NOUNMAP. */
 export function toBioFlags(commandFlags: number): number {
   let flags: number = REQ_FLAG.NONE;
   if ((commandFlags & COMMAND_FLAG.FUA) !== 0) flags |= REQ_FLAG.FUA;

@@ -1,8 +1,13 @@
+/*
+ * The registry of the NBD server's exports. The handshake uses it to find the export that a client
+ * requests.
+ */
+
 import type { ExportDirectory } from '../nbd/directory.ts';
 import { ExportError } from './export.ts';
 import type { ServedExport } from './served-export.ts';
 
-/** The exports of a server, by name. They come and go at run time. */
+/** Maps names to exports. Exports can be added and removed while the server is running. */
 export class ExportTable implements ExportDirectory<ServedExport> {
   private readonly byName = new Map<string, ServedExport>();
   private shutdown: Promise<void> | undefined;
@@ -11,7 +16,11 @@ export class ExportTable implements ExportDirectory<ServedExport> {
     return this.shutdown !== undefined;
   }
 
-  /** @throws ExportError when the name is taken */
+  /**
+   * Makes an export available to new clients.
+   *
+   * @throws ExportError if the name is already in use.
+   */
   add(added: ServedExport): void {
     if (this.byName.has(added.name)) {
       throw new ExportError(`there is already an export named "${added.name}"`);
@@ -19,12 +28,18 @@ export class ExportTable implements ExportDirectory<ServedExport> {
     this.byName.set(added.name, added);
   }
 
-  /** New clients no longer find it; those connected stay. False: there was none. */
+  /**
+   * Hides an export from new clients, without affecting connected ones. Returns false if there is
+   * no such export.
+   */
   remove(name: string): boolean {
     return this.byName.delete(name);
   }
 
-  /** The empty name is the only export there is, if there is exactly one. */
+  /**
+   * Returns the named export, or undefined if there is none. The empty name means the default
+   * export, which exists only if the table has exactly one export.
+   */
   find(name: string): ServedExport | undefined {
     if (name !== '') return this.byName.get(name);
     return this.byName.size === 1 ? this.list()[0] : undefined;
@@ -34,7 +49,9 @@ export class ExportTable implements ExportDirectory<ServedExport> {
     return [...this.byName.values()];
   }
 
-  /** Shuts every export down; fulfilled when all are idle. */
+  /**
+   * Starts shutting down every export. The promise resolves when no export has requests in flight.
+   */
   beginShutdown(): Promise<void> {
     this.shutdown ??= Promise.all(this.list().map((entry) => entry.beginShutdown())).then(
       () => undefined,

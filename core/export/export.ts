@@ -1,3 +1,11 @@
+/*
+ * An export is a block device that the NBD server offers under a name. This module holds the state
+ * that all connections to one export share. Each connection has its own `Session` (session.ts).
+ *
+ * The clients of an export can include mirrors on other hosts that use the export as a leg. Such a
+ * client is called a writer, and identifies itself during the handshake (core/nbd/writer.ts).
+ */
+
 import { assert } from '../base/assert.ts';
 import type { Clock } from '../base/ports.ts';
 import { sectorsToBytes, MAX_BYTES, PAGE_SIZE } from '../base/units.ts';
@@ -10,7 +18,7 @@ import type { ServedExport } from './served-export.ts';
 import { ZeroingThrottle } from './bio-sizing.ts';
 import { Suspension } from './suspension.ts';
 
-/** An export that cannot be: one sentence for the user. */
+/** Reports an invalid export definition. The message is written for the user. */
 export class ExportError extends Error {
   override readonly name = 'ExportError';
 }
@@ -20,16 +28,17 @@ export interface ExportOptions {
   readonly device: BlockDevice;
   readonly readOnly?: boolean;
   readonly description?: string;
-  /** Where requests are counted; without it they are not. */
+  /** Where to record request statistics. If omitted, none are recorded. */
   readonly metrics?: RequestMetrics;
 }
 
-/** Counts what clients ask and how long it takes. */
+/** The counters for client requests, and the clock that measures request latency. */
 export interface RequestMetrics {
   readonly clock: Clock;
   readonly stats: IoStats;
 }
 
+/** The transmission flags that every export advertises, whatever its device supports natively. */
 const CAPABILITIES =
   TRANSMISSION_FLAG.HAS_FLAGS |
   TRANSMISSION_FLAG.SEND_FLUSH |
@@ -38,40 +47,61 @@ const CAPABILITIES =
   TRANSMISSION_FLAG.SEND_WRITE_ZEROES |
   TRANSMISSION_FLAG.SEND_FAST_ZERO |
   TRANSMISSION_FLAG.SEND_CACHE |
-  // True, because nothing is kept per connection: all submit to one device, whose contract is that
-  // an ended write is visible to every later read and a flush covers every ended write.
+  // Multiple connections are safe because nothing is cached per connection. All connections submit
+  // to one device, which guarantees that a completed write is visible to every later read and that
+  // a flush covers every completed write.
   TRANSMISSION_FLAG.CAN_MULTI_CONN;
 
-/** Ids are places counted from 1; BlockStatusHandler knows what each means. */
+/**
+ * Names of the metadata contexts. A context's ID is its index plus 1, which BlockStatusHandler
+ * relies on.
+ */
 const CONTEXT_NAMES = [CONTEXT.ALLOCATION, CONTEXT.MIRROR] as const;
 
-/** A device that may have a mirror's state to show. */
+/** A device that may be able to report the x-dmiod:mirror context. */
 type MirrorStateDevice = BlockDevice & { readonly hasMirrorState?: boolean };
 
 /**
- * A device under a name, shared by all its connections. What must be one for all of them lives
- * here: the lock that keeps read-modify-write apart from other writes, the counts, the shutdown.
+ * A named device, with the write lock, counters and shutdown state that its connections share. A
+ * device must have only one export, because the writes of two exports would not share a lock.
+ *
+ * @throws ExportError from the constructor if the name is empty, or if the name or description is
+ *   not a valid NBD string.
  */
 export class Export implements ServedExport {
   readonly name: string;
   readonly description: string;
   readonly device: BlockDevice;
   readonly metrics: RequestMetrics | null;
-  /** Sectors being written. Aligned writes share; read-modify-write excludes all others. */
+  /** Locks the sectors that are being modified, so that overlapping writes run one at a time. */
   readonly writeLock = new RangeLock();
+  /** Limits the size of the bios for large TRIM and WRITE_ZEROES requests. */
   readonly zeroing: ZeroingThrottle;
+  /** Lets requests wait while the device is suspended. */
   readonly suspension: Suspension;
-  /** Sessions in transmission, also those whose client is gone while its requests still run. */
+  /**
+   * The number of sessions, including those whose client has disconnected with requests still in
+   * flight.
+   */
   connections = 0;
-  /** The sessions of mirrors, until nothing is left of their requests: the id of each one's writer. */
+  /**
+   * Maps each session of a writer to the writer's ID. An entry remains until the session has closed
+   * and all of its requests have completed.
+   */
   readonly writers = new Map<object, string>();
-  /** Requests handed to the device and not yet ended. */
+  /** The number of requests that have started and not yet completed. */
   requestsInFlight = 0;
-  /** Another device stands on this one: clients may only read. */
+  /**
+   * True while another device is stacked on this one, which makes the export read-only for clients.
+   */
   isStackedOn = false;
-  /** Whoever has written here is gone. Called whenever that is looked at. */
+  /**
+   * Called each time `checkWritersGone` finds that no client or stacked device is using the export.
+   */
   onWritersGone: (() => void) | null = null;
-  /** Clients are being sent away: what they asked for has to end soon. */
+  /**
+   * Called when the shutdown begins, so that the device can stop delaying the requests in flight.
+   */
   onShutdown: (() => void) | null = null;
 
   private readonly forcedReadOnly: boolean;
@@ -91,17 +121,24 @@ export class Export implements ServedExport {
     assert(this.sizeBytes <= MAX_BYTES, 'an export larger than 2^53 - 1 bytes');
   }
 
-  /** Asked anew each time: a table may be reloaded with other limits or another length. */
+  /**
+   * True if clients may not write. Like the size, this is recomputed on every access, because a
+   * table reload can change the device.
+   */
   get readOnly(): boolean {
     return this.forcedReadOnly || this.isStackedOn || this.device.limits.readOnly;
   }
 
-  /** Whole logical blocks only: a part of a block at the end could not be read back. */
+  /**
+   * The device's size rounded down to whole logical blocks, because a partial block could not be
+   * read.
+   */
   get sizeBytes(): number {
     const bytes = sectorsToBytes(this.device.sectors);
     return bytes - (bytes % this.device.limits.logicalBlockSize);
   }
 
+  /** Names of the metadata contexts that this export offers. */
   get contexts(): readonly string[] {
     const { hasMirrorState } = this.device as MirrorStateDevice;
     return hasMirrorState === true ? CONTEXT_NAMES : CONTEXT_NAMES.slice(0, 1);
@@ -123,6 +160,10 @@ export class Export implements ServedExport {
     return this.shuttingDown;
   }
 
+  /**
+   * Starts refusing new requests. The promise resolves when no request is in flight. Repeated calls
+   * return the same promise.
+   */
   beginShutdown(): Promise<void> {
     this.shutdown ??= new Promise((resolve) => {
       this.shutDown(resolve);
@@ -130,7 +171,10 @@ export class Export implements ServedExport {
     return this.shutdown;
   }
 
-  /** The same for who cannot wait for promises; once. `idle` may be called from inside. */
+  /**
+   * The callback form of `beginShutdown`, which may be called only once. `idle` runs when no
+   * request is in flight, possibly before this method returns.
+   */
   shutDown(idle: () => void): void {
     assert(!this.shuttingDown, 'an export was shut down twice');
     this.shuttingDown = true;
@@ -139,21 +183,23 @@ export class Export implements ServedExport {
     else this.onIdle = idle;
   }
 
+  /** Resolves to the result of `hasOtherWriterSync`, as the `ServedExport` interface requires. */
   hasOtherWriter(id: string): Promise<boolean> {
     return Promise.resolve(this.hasOtherWriterSync(id));
   }
 
-  /** The same for who cannot wait for promises. */
+  /** Returns true if a writer other than `id` is connected or still has requests in flight. */
   hasOtherWriterSync(id: string): boolean {
     return [...this.writers.values()].some((other) => other !== id);
   }
 
-  /** A session begins. */
+  /** Counts a new session. If the export was unused until now, first calls `onWritersGone`. */
   onClientConnected(): void {
     this.checkWritersGone();
     this.connections += 1;
   }
 
+  /** Calls `onWritersGone` if the export has no sessions and no device is stacked on it. */
   checkWritersGone(): void {
     if (this.connections === 0 && !this.isStackedOn) this.onWritersGone?.();
   }
@@ -163,6 +209,10 @@ export class Export implements ServedExport {
     this.requestsInFlight += 1;
   }
 
+  /**
+   * Counts a request as completed, and finishes a pending shutdown if that request was the last
+   * one.
+   */
   onRequestCompleted(): void {
     assert(this.requestsInFlight > 0, 'more requests completed than were started');
     this.requestsInFlight -= 1;
@@ -170,7 +220,12 @@ export class Export implements ServedExport {
   }
 }
 
-/** proto.md "Conventions": strings are UTF-8 without NUL, of at most 4096 bytes. */
+/**
+ * Returns `text` if it is a valid NBD string: at most 4096 bytes of UTF-8 without NUL (NBD
+ * specification, "Conventions"). `what` names the field in the error message.
+ *
+ * @throws ExportError if the text is invalid.
+ */
 function checkNbdString(what: string, text: string): string {
   const bytes = encodeUtf8(text);
   if (bytes === undefined || bytes.includes(0)) {

@@ -1,28 +1,48 @@
+/*
+ * Finds the holes in the range of an NBD READ, so that a structured reply can describe them with
+ * OFFSET_HOLE chunks instead of sending zeros. This is only an optimization: reporting a hole as
+ * data is always correct, because the hole reads as zeros.
+ */
+
 import { assert } from '../base/assert.ts';
 import { sectorsToBytes, SECTOR_SIZE } from '../base/units.ts';
 import type { BlockDevice } from '../block/device.ts';
 import { Extent, EXTENT_FLAG } from '../block/extent.ts';
 
-/** Chunks of one READ's reply, at most. A power of two. */
+/**
+ * The most extents, and therefore chunks, in one READ reply. ReplyQueue needs this to be a power of
+ * two.
+ */
 export const MAX_READ_EXTENTS = 4;
-/** A shorter READ is not looked at: two system calls cost more than some pages of zeros. */
+/**
+ * A shorter READ is not scanned, because two system calls cost more than sending a few pages of
+ * zeros.
+ */
 const MIN_SPARSE_READ_BYTES = 64 * 1024;
-/** A shorter hole is sent as zeros: a chunk of its own costs more. */
+/**
+ * A shorter hole is sent as data unless it ends the range, because an extra chunk would cost more.
+ */
 const MIN_HOLE_BYTES = 16 * 1024;
 
-/** Each takes a while, and nobody else is served meanwhile (block-status.ts has as many). What lies behind is data. */
+/**
+ * The most device lookups per READ. Lookups block the thread, so the rest of the range is treated
+ * as data.
+ */
 const MAX_LOOKUPS = 64;
 
 /**
- * A READ's range as stretches of data and of holes, as the device knows them when the request
- * comes. What is not worth a chunk is data: the hole reads as zeros.
+ * Divides the range of a READ into alternating data and hole extents, according to the device's
+ * allocation when the request arrives. Each extent ends where the next one starts, and the last
+ * ends with the READ.
  */
 export class ReadExtents {
+  /** The number of extents, from 1 to MAX_READ_EXTENTS. */
   count = 1;
   private readonly starts = new Float64Array(MAX_READ_EXTENTS);
   private readonly holes = new Uint8Array(MAX_READ_EXTENTS);
   private readonly extent = new Extent();
 
+  /** Returns the device offset, in bytes, at which extent `index` starts. */
   getStart(index: number): number {
     return this.starts[index]!;
   }
@@ -31,14 +51,17 @@ export class ReadExtents {
     return this.holes[index] === 1;
   }
 
-  /** Nothing is known: one stretch of data. */
+  /** Resets the list to a single data extent that starts at byte `offset`. */
   setAllData(offset: number): void {
     this.count = 1;
     this.starts[0] = offset;
     this.holes[0] = 0;
   }
 
-  /** `isOne`: a single chunk has to answer, so only a hole from end to end counts. */
+  /**
+   * Rebuilds the list for the given byte range. If `isSingleChunk` is true (the client set the DF
+   * flag), the result is a single extent, which is a hole only if the entire range is a hole.
+   */
   scan(device: BlockDevice, offset: number, lengthBytes: number, isSingleChunk: boolean): void {
     this.setAllData(offset);
     if (lengthBytes < MIN_SPARSE_READ_BYTES || device.getAllocation === undefined) return;
@@ -59,7 +82,10 @@ export class ReadExtents {
     }
   }
 
-  /** False: there is no place for it, and the last stretch of data takes what follows. */
+  /**
+   * Starts a new extent at byte `at`, unless the last extent is of the same kind. Returns false if
+   * the list is full, in which case the last data extent grows to cover the rest of the range.
+   */
   private add(at: number, isHole: boolean): boolean {
     if (isHole === this.isHole(this.count - 1)) return true;
     if (this.count === MAX_READ_EXTENTS) {
@@ -72,6 +98,10 @@ export class ReadExtents {
     return true;
   }
 
+  /**
+   * Looks up the device's extent at byte `at` into `this.extent`. Returns true if it reads as
+   * zeros.
+   */
   private lookUpIsZero(device: BlockDevice, at: number, end: number): boolean {
     const sector = Math.floor(at / SECTOR_SIZE);
     const sectors = Math.ceil(end / SECTOR_SIZE) - sector;
@@ -83,6 +113,7 @@ export class ReadExtents {
     return (this.extent.flags & EXTENT_FLAG.ZERO) !== 0;
   }
 
+  /** Returns the byte offset at which the extent from the last lookup ends, at most `end`. */
   private getExtentEnd(at: number, end: number): number {
     const to = sectorsToBytes(Math.floor(at / SECTOR_SIZE) + this.extent.sectors);
     return to < end ? to : end;

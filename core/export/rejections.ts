@@ -1,7 +1,15 @@
+/*
+ * The reasons for which the NBD server rejects a request, and the human-readable messages that it
+ * sends in the error chunks of structured replies.
+ */
+
 import { ERRNO, errnoName } from '../base/errno.ts';
 import { encodeUtf8 } from '../base/utf8.ts';
 
-/** Why a request is refused before any I/O, by number; FAULTS has the errno and the sentence. */
+/**
+ * The reasons for rejecting a request before any I/O. REJECTIONS has the errno and message for
+ * each.
+ */
 export const REJECTION = {
   NONE: 0,
   SHUTTING_DOWN: 1,
@@ -25,7 +33,10 @@ interface RejectionInfo {
   readonly message: string;
 }
 
-/** Indexed by Fault. "Error values" says which errno each mistake should have. */
+/**
+ * The errno and message of each rejection. The errnos follow "Error values" in the NBD
+ * specification.
+ */
 export const REJECTIONS: Readonly<Record<Rejection, RejectionInfo>> = {
   [REJECTION.NONE]: { errno: ERRNO.OK, message: 'no error' },
   [REJECTION.SHUTTING_DOWN]: { errno: ERRNO.ESHUTDOWN, message: 'the export is shutting down' },
@@ -64,7 +75,7 @@ export const REJECTIONS: Readonly<Record<Rejection, RejectionInfo>> = {
   },
 };
 
-/** What went wrong at the device, for people. */
+/** Messages for the common errors of a request that passed validation. */
 const ERRNO_MESSAGES: Readonly<Record<number, string>> = {
   [ERRNO.EIO]: 'input/output error',
   [ERRNO.ENXIO]: 'input/output error: the device has shrunk',
@@ -76,7 +87,7 @@ const ERRNO_MESSAGES: Readonly<Record<number, string>> = {
   [ERRNO.ESHUTDOWN]: 'the export is shutting down',
 };
 
-/** Texts as they leave, made once. */
+/** The messages are encoded once at startup, so that sending an error reply allocates nothing. */
 const REJECTION_TEXTS = encodeMessages(
   REJECTION,
   (rejection) => REJECTIONS[rejection as Rejection].message,
@@ -87,7 +98,10 @@ const ERRNO_TEXTS = encodeMessages(
 );
 const NO_TEXT = new Uint8Array(0);
 
-/** The text of an error chunk: why it was refused, else what happened at the device. */
+/**
+ * Returns the UTF-8 message for an error chunk. The message describes `rejection`, or `errno` if
+ * the request was not rejected. The result is empty for an unknown errno.
+ */
 export function getErrorText(rejection: Rejection, errno: number): Uint8Array {
   return (
     (rejection === REJECTION.NONE ? ERRNO_TEXTS[errno] : REJECTION_TEXTS[rejection]) ?? NO_TEXT
@@ -96,6 +110,7 @@ export function getErrorText(rejection: Rejection, errno: number): Uint8Array {
 
 type Texts = Readonly<Record<number, Uint8Array>>;
 
+/** Returns a map from each value in `table` to the UTF-8 encoding of that value's message. */
 function encodeMessages(
   table: Readonly<Record<string, number>>,
   message: (n: number) => string,

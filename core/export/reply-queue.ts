@@ -1,3 +1,19 @@
+/*
+ * Encodes the NBD replies of one connection and queues them until the transport has sent them.
+ *
+ * The queue is a ring of entries in completion order. Each entry has a header, stored in `headers`,
+ * and an optional payload. The payload is not copied. It stays in the request's slot, which is the
+ * request's buffer in the arena (the payload memory that all connections share), and the transport
+ * can send it from there.
+ *
+ * A simple reply is one entry. On a connection with simple replies the 16-byte headers are
+ * contiguous, so that many can be sent as one buffer. A structured READ reply has one entry per
+ * chunk.
+ *
+ * A READ that is too large for the available memory is split into parts (session.ts), and is queued
+ * once per part.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import {
@@ -19,23 +35,20 @@ import type { ExportRequest } from './request.ts';
 import { MAX_READ_EXTENTS } from './read-extents.ts';
 import { getErrorText } from './rejections.ts';
 
-/** Room of a chunk's header, and of the longest error text behind it. */
+/** Space reserved for one entry's header: a chunk header plus the longest error message. */
 const MAX_CHUNK_HEADER_BYTES = 160;
 
 /**
- * Replies that wait for the stream, in the order in which they became ready, as pieces: a head of
- * some bytes, and perhaps payload that is still in its request's slot. A simple reply is one piece,
- * and its head of 16 bytes lies beside its neighbours', so that many leave in one go; a structured
- * one has a piece for each chunk.
- *
- * Never longer than its capacity: each piece holds a request record, a request has a bounded number
- * of pieces, and there are only so many records.
+ * The ring of pending replies. The ring cannot overflow, because the session has a fixed number of
+ * request objects and each has at most MAX_READ_EXTENTS entries at a time. In the getters, `index`
+ * counts from the oldest entry, which is 0.
  */
 export class ReplyQueue {
   readonly headers: Uint8Array;
   private readonly view: DataView;
   private readonly style: ReplyStyle;
   private readonly headerStride: number;
+  /** The request that each entry completes, or null if more entries of the same reply follow. */
   private readonly requests: (ExportRequest | null)[];
   private readonly headerLengths: Uint8Array;
   private readonly payloadStarts: Float64Array;
@@ -45,7 +58,7 @@ export class ReplyQueue {
   private head = 0;
   private tail = 0;
 
-  /** `requests`, a power of two: how many may wait. */
+  /** `requests` is the most requests that can be queued at once, and must be a power of two. */
   constructor(requests: number, style: ReplyStyle = REPLY_STYLE.SIMPLE) {
     const capacity = style === REPLY_STYLE.SIMPLE ? requests : requests * MAX_READ_EXTENTS;
     this.style = style;
@@ -60,11 +73,12 @@ export class ReplyQueue {
     assert((capacity & this.mask) === 0, 'reply queue: capacity is not a power of two');
   }
 
-  /** Pieces that wait. */
+  /** The number of queued entries. */
   get length(): number {
     return this.tail - this.head;
   }
 
+  /** Encodes and appends the reply to a completed or rejected request. */
   push(request: ExportRequest): void {
     if (this.style === REPLY_STYLE.SIMPLE) {
       this.pushSimple(request);
@@ -78,12 +92,13 @@ export class ReplyQueue {
       this.beginChunk(CHUNK.NONE, request, 0);
       this.endChunk(request, 0, 0, 0);
     } else {
-      // "Structured replies": only READ needs chunks; what went well says so in 16 bytes.
+      // With structured replies, only READ must use chunks. A 16-byte simple reply is enough for
+      // any other success.
       this.pushSimple(request);
     }
   }
 
-  /** The n-th oldest piece: where its head is in `headers`, and how long. */
+  /** Returns the offset in `headers` of an entry's header. */
   getHeaderOffset(index: number): number {
     return ((this.head + index) & this.mask) * this.headerStride;
   }
@@ -92,16 +107,20 @@ export class ReplyQueue {
     return this.headerLengths[(this.head + index) & this.mask]!;
   }
 
-  /** Where in the arena its payload is, and how long; 0: it has none. */
+  /** Returns the offset in the arena of an entry's payload. */
   getPayloadOffset(index: number): number {
     return this.payloadStarts[(this.head + index) & this.mask]!;
   }
 
+  /** Returns the length of an entry's payload, or 0 if the entry has none. */
   getPayloadBytes(index: number): number {
     return this.payloadLengths[(this.head + index) & this.mask]!;
   }
 
-  /** Copies the oldest piece to `at` of the arena's bytes. Returns how long it is. */
+  /**
+   * Copies the oldest entry's header and payload to `arena[at]`. Returns the number of bytes
+   * copied.
+   */
   copyOldest(arena: Uint8Array, at: number): number {
     const from = this.getHeaderOffset(0);
     const headerBytes = this.getHeaderBytes(0);
@@ -112,7 +131,10 @@ export class ReplyQueue {
     return headerBytes + payloadBytes;
   }
 
-  /** Takes the oldest piece out. Null: its request has more of them. */
+  /**
+   * Removes the oldest entry. Returns its request, or null if more entries of the same reply
+   * remain.
+   */
   shift(): ExportRequest | null {
     assert(this.length > 0, 'reply queue: no reply to take');
     const index = this.head & this.mask;
@@ -126,14 +148,17 @@ export class ReplyQueue {
     const error = toNbdError(request.error, request.type, request.flags);
     const at = this.nextHeaderOffset();
     const payload = getReplyPayloadBytes(request);
-    // The bytes of a READ in parts follow one another behind one head.
+    // Only the first part of a split READ has a header. The data of later parts continues the same
+    // reply.
     const headerBytes = payload > 0 && request.doneBytes > 0 ? 0 : SIZE.SIMPLE_REPLY;
     if (headerBytes > 0)
       writeSimpleReply(this.view, at, error, request.cookieHigh, request.cookieLow);
     this.commitEntry(request, headerBytes, payload === 0 ? 0 : request.payloadOffset, payload);
   }
 
-  /** "ERROR", with a text; "ERROR_OFFSET" where the place of the failure is known. */
+  /**
+   * Appends an ERROR chunk with a message, or an ERROR_OFFSET chunk if the failing offset is known.
+   */
   private pushError(request: ExportRequest): void {
     const error = toNbdError(request.error, request.type, request.flags);
     const text = getErrorText(request.rejection, request.error);
@@ -149,7 +174,10 @@ export class ReplyQueue {
     this.endChunk(request, length, 0, 0);
   }
 
-  /** A chunk for each stretch: data from the slot, or a hole. */
+  /**
+   * Appends one chunk per extent of a successful READ: OFFSET_DATA or OFFSET_HOLE. Only the last
+   * chunk of the last part has the DONE flag.
+   */
   private pushRead(request: ExportRequest): void {
     const { extents } = request;
     const count = extents.count;
@@ -173,7 +201,10 @@ export class ReplyQueue {
     }
   }
 
-  /** The chunks are in the slot as they will leave; the first one's header becomes the head. */
+  /**
+   * Appends a BLOCK_STATUS reply, whose chunks are already encoded in the request's slot. The first
+   * chunk's header becomes the entry's header, and everything after it becomes the payload.
+   */
   private pushStatus(request: ExportRequest): void {
     const length = chunkHeaderBytes(this.style);
     const at = this.nextHeaderOffset();
@@ -182,6 +213,10 @@ export class ReplyQueue {
     this.commitEntry(request, length, from + length, request.statusBytes - length);
   }
 
+  /**
+   * Writes the chunk header of the next entry. `lengthBytes` is the length of the chunk after that
+   * header.
+   */
   private beginChunk(
     type: number,
     request: ExportRequest,
@@ -199,6 +234,10 @@ export class ReplyQueue {
     writeChunk(this.view, this.nextHeaderOffset(), this.style, chunk);
   }
 
+  /**
+   * Appends the entry that `beginChunk` started. The chunk header is followed by `bytes` further
+   * bytes in `headers`, and then by `payload` bytes from the arena.
+   */
   private endChunk(
     request: ExportRequest | null,
     bytes: number,
@@ -208,7 +247,7 @@ export class ReplyQueue {
     this.commitEntry(request, chunkHeaderBytes(this.style) + bytes, payloadOffset, payload);
   }
 
-  /** Where the head of the next piece goes. */
+  /** Returns the offset in `headers` at which the next entry's header must be written. */
   private nextHeaderOffset(): number {
     assert(this.length <= this.mask, 'reply queue: more replies than requests');
     return (this.tail & this.mask) * this.headerStride;
@@ -229,7 +268,11 @@ export class ReplyQueue {
   }
 }
 
-/** Bytes of the slot that a reply still needs: a READ's or a status's, if it went well. */
+/**
+ * Returns how many bytes of the request's slot the reply needs. Only a successful READ or
+ * BLOCK_STATUS needs any, so for other requests the session can release the slot before the reply
+ * is sent.
+ */
 export function getReplyPayloadBytes(request: ExportRequest): number {
   if (request.error !== ERRNO.OK) return 0;
   if (request.type === COMMAND.READ) return request.isAllHole ? 0 : request.lengthBytes;

@@ -1,3 +1,30 @@
+/*
+ * Executes one NBD request as a sequence of bios (block I/O requests) on the export's device. The
+ * session (session.ts) parses and validates the request, provides its memory, and sends the reply.
+ *
+ * TERMS
+ *
+ *     slot        The request's buffer in the arena, the payload memory that all connections share.
+ *     edge block  A first (head) or last (tail) block that the request covers only partially.
+ *     part        A piece of a READ or WRITE that the session split because memory was short.
+ *     long        Larger than 32 MiB, which only TRIM, WRITE_ZEROES and CACHE can be.
+ *     pinned      A buffer is pinned while an I/O that timed out may still access it.
+ *
+ * APPROACH
+ *
+ * A request has at most one bio in flight, and most requests need exactly one. More are needed if
+ * the range exceeds the device's limits, or if a WRITE or WRITE_ZEROES is unaligned and needs a
+ * read-modify-write of its edge blocks (see STEP). An unaligned READ simply reads the covering
+ * blocks.
+ *
+ * A request that modifies data locks its range in the export's write lock, so that overlapping
+ * writes from all connections run one at a time. Reads take no lock.
+ *
+ * Two events interrupt a request: the device is suspended, or a read times out and leaves the
+ * buffer pinned. The session then takes the slot away, and later continues the request with
+ * `resumeInSlot`.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import {
@@ -22,32 +49,53 @@ import { ReadExtents } from './read-extents.ts';
 import { BlockRange, mergeHead, mergeTail, zeroHead, zeroTail } from './block-range.ts';
 import { REJECTION, REJECTIONS, type Rejection } from './rejections.ts';
 
-/** Memory of a BLOCK_STATUS's reply: two chunks of 64 extents of 16 bytes, and their heads. */
+/**
+ * Slot size for a BLOCK_STATUS reply: enough for two chunks, each with headers and 64 16-byte
+ * extents.
+ */
 export const BLOCK_STATUS_REPLY_BYTES = 4096;
 
-/** Who is told when a request is done: `request.error` says how. From start() or from the loop. */
+/** The callbacks through which a request reports to its session. */
 export interface RequestOwner {
+  /**
+   * Called on completion, from inside `start` or from the event loop. `request.error` is the
+   * result.
+   */
   onRequestDone(request: ExportRequest): void;
-  /** What was read into its slot is worth nothing, as somebody may still write there: `moveTo` another. */
+  /**
+   * Called when a read has failed and a timed-out I/O may still write to the slot. The owner must
+   * quarantine the slot and call `resumeInSlot` with a new one.
+   */
   onBufferQuarantined(request: ExportRequest): void;
-  /** Its device is suspended: `putOff`, and `moveTo` when it is resumed. */
+  /**
+   * Called instead of submitting a bio to a suspended device. The owner must release the request's
+   * slot and lock, and call `resumeInSlot` after the device resumes.
+   */
   onDeviceSuspended(request: ExportRequest): void;
-  /** Nobody is to be kept waiting by what is still to do of a long request. */
+  /**
+   * True if a long request should stop early, because its client is gone or it would delay a
+   * shutdown.
+   */
   readonly shouldAbort: boolean;
-  /** He hears no answer, and may have had one elsewhere: what waited meanwhile must not be done any more. */
+  /**
+   * True if the client has disconnected. An interrupted request must not continue then, because the
+   * client may have resent it on another connection and since written newer data.
+   */
   readonly isClientGone: boolean;
 }
 
 /**
- * What a request is at. Only a write or a zeroing that is not on block borders has more than DATA:
- * both edges are read before anything is written, so a failed read leaves the device untouched.
+ * The steps of a request, in order. Only an unaligned WRITE or WRITE_ZEROES does I/O outside DATA.
+ * Both edge blocks are read before anything is written, so that a failed read leaves the device
+ * unchanged.
  */
 const STEP = { READ_HEAD: 0, READ_TAIL: 1, WRITE_HEAD: 2, WRITE_TAIL: 3, DATA: 4 } as const;
 type Step = (typeof STEP)[keyof typeof STEP];
 
 /**
- * One NBD request as bios, one after the other: usually exactly one (BLOCK_STATUS: none). Pooled by its session; the
- * bio and the range claim live inside.
+ * The state of one NBD request. The session pools these objects, and each embeds its bio and its
+ * lock request, so that the I/O path allocates nothing. BLOCK_STATUS uses this object but needs no
+ * bio.
  */
 export class ExportRequest implements BioOwner, RangeLockOwner {
   type = 0;
@@ -55,27 +103,31 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   cookieHigh = 0;
   cookieLow = 0;
   offset = 0;
-  /** Extended headers: the offset as it came, for the reply. */
+  /** With extended headers, the exact offset as two 32-bit words, for the reply to echo. */
   offsetHigh = 0;
   offsetLow = 0;
   lengthBytes = 0;
-  /** Of one that goes in parts: the client's bytes before and behind this part. */
+  /**
+   * For a split request, the number of bytes before the current part, which `offset` and
+   * `lengthBytes` describe.
+   */
   doneBytes = 0;
+  /** For a split request, the number of bytes after the current part. */
   remainingBytes = 0;
-  /** An errno; `fault` says why when it was refused. */
+  /** The result as an errno, or 0. If the request was rejected, `rejection` gives the reason. */
   error = 0;
   rejection: Rejection = REJECTION.NONE;
-  /** Where on the device it failed; -1: that is not known. */
+  /** The device offset in bytes at which the request failed, or -1 if unknown. */
   errorOffset = -1;
-  /** BLOCK_STATUS: bytes of the reply in the slot. */
+  /** For BLOCK_STATUS, the length of the encoded reply in the slot. */
   statusBytes = 0;
-  /** Arena slot of the covering blocks (a READ's or WRITE's) or of two edge blocks (a zeroing's). */
+  /** Arena offset of the request's buffer, or NO_SLOT. `slotBytesNeeded` describes the contents. */
   slot = NO_SLOT;
   readonly range = new BlockRange();
-  /** A READ's: what of it is worth no bytes on the wire. */
+  /** For a READ with a structured reply, the data and hole extents of the range. */
   readonly extents = new ReadExtents();
   readonly arenaBytes: Uint8Array;
-  /** Of its memory; a new one when the memory had to be left to somebody. */
+  /** Tracks whether timed-out I/O has pinned the slot. Replaced when the slot is quarantined. */
   bufferRef: BufferRef;
 
   private readonly owner: RequestOwner;
@@ -86,13 +138,13 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   private readonly bio = new Bio();
   private readonly rangeLock = new RangeLockRequest();
   private step: Step = STEP.DATA;
-  // The work of step DATA: one range, cut to what the device takes at once.
+  // The operation and sector range of the DATA step, and the progress through that range.
   private op: ReqOp = REQ_OP.READ;
   private opFlags: number = REQ_FLAG.NONE;
   private sector = 0;
   private sectors = 0;
   private sectorsDone = 0;
-  /** Of a long zeroing: what its next piece may have, and when the last one was sent. */
+  /** The throttle's size limit for the next bio of a long TRIM or WRITE_ZEROES. */
   private maxBioSectors = MAX_SECTORS;
   private bioSubmittedMs = 0;
   private startedMs = 0;
@@ -116,7 +168,10 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.rangeLock.owner = this;
   }
 
-  /** Takes over what the client said, but for the first `doneBytes`; without a fault the range is inside the export. */
+  /**
+   * Loads a request from its header and the result of validating it. For a later part of a split
+   * request, `doneBytes` is the number of bytes that earlier parts have covered.
+   */
   init(header: RequestHeader, rejection: Rejection, doneBytes = 0): void {
     assert(
       this.slot === NO_SLOT && !this.rangeLock.isEnqueued,
@@ -127,7 +182,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.cookieHigh = header.cookieHigh;
     this.cookieLow = header.cookieLow;
     this.offset = header.offset + doneBytes;
-    // What a client says there of a FLUSH is ignored.
+    // The length field of a FLUSH is ignored.
     this.lengthBytes = header.type === COMMAND.FLUSH ? 0 : header.lengthBytes - doneBytes;
     this.doneBytes = doneBytes;
     this.remainingBytes = 0;
@@ -145,6 +200,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.range.set(this.offset, this.lengthBytes, this.target.device.limits.logicalBlockSize);
   }
 
+  /** Saves the offset for the reply to echo, and scans the range of a READ for holes. */
   private initStructuredReply(header: RequestHeader): void {
     this.offsetHigh = header.offsetHigh;
     this.offsetLow = header.offsetLow;
@@ -153,7 +209,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.extents.scan(this.target.device, this.offset, this.lengthBytes, isSingleChunk);
   }
 
-  /** It may be done in parts. "DF": not where the client wants all in one chunk. */
+  /**
+   * True for a WRITE, and for a READ unless the DF flag demands that the reply be a single chunk.
+   */
   get isSplittable(): boolean {
     if (this.type === COMMAND.WRITE) return true;
     return this.type === COMMAND.READ && (this.flags & COMMAND_FLAG.DF) === 0;
@@ -163,15 +221,21 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     return this.doneBytes > 0 || this.remainingBytes > 0;
   }
 
-  /** There are bytes to come, or of a READ some have left: no answer would be true of the whole. */
+  /**
+   * True if more parts remain, or if earlier parts of a READ have already been sent. In both cases,
+   * no single reply would correctly describe the whole request.
+   */
   get isPartiallyDone(): boolean {
     return this.remainingBytes > 0 || (this.doneBytes > 0 && this.type === COMMAND.READ);
   }
 
-  /** Only as much as `slotBytes` of memory are enough for. The part ends with a page, so none is written in two. */
+  /**
+   * Shortens the request to a part that fits in `slotBytes` of memory, and records the rest in
+   * `remainingBytes`. The part ends on a page boundary, so that no page is written in two pieces.
+   */
   splitToFit(slotBytes: number): void {
     const { range } = this;
-    // One block is for what is read of the edges.
+    // Reserve one block for reading the edge blocks.
     const end = this.offset + slotBytes - range.blockBytes - range.headPadBytes;
     const partBytes = end - (end % PAGE_SIZE) - this.offset;
     assert(partBytes > 0 && partBytes < this.lengthBytes, 'invalid length for a shortened request');
@@ -181,18 +245,25 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.extents.setAllData(this.offset);
   }
 
-  /** A READ that needs no bytes: the device said so when it came. */
+  /**
+   * True if the whole READ was a hole when it arrived, so that it needs neither a slot nor a bio.
+   */
   get isAllHole(): boolean {
     const { extents } = this;
     return this.style !== REPLY_STYLE.SIMPLE && extents.count === 1 && extents.isHole(0);
   }
 
+  /** Sets the request's error from `rejection`, without completing the request. */
   reject(rejection: Rejection): void {
     this.rejection = rejection;
     this.error = REJECTIONS[rejection].errno;
   }
 
-  /** Memory the request needs, all of it at once; it never asks for more later. */
+  /**
+   * The memory that the request needs, which the session allocates all at once. A READ or WRITE
+   * needs its covering blocks, an unaligned WRITE_ZEROES its two edge blocks, CACHE a scratch
+   * buffer, and BLOCK_STATUS space for the reply.
+   */
   get slotBytesNeeded(): number {
     if (this.lengthBytes === 0) return 0;
     switch (this.type) {
@@ -203,7 +274,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
       case COMMAND.CACHE:
         return this.range.alignedBytes < CACHE_BYTES ? this.range.alignedBytes : CACHE_BYTES;
       case COMMAND.WRITE:
-        // One block more, for what is read of the edges.
+        // An unaligned WRITE needs one more block, into which the edge blocks are read.
         return this.range.alignedBytes + (this.range.isAligned ? 0 : this.range.blockBytes);
       case COMMAND.WRITE_ZEROES:
         return this.range.isAligned ? 0 : 2 * this.range.blockBytes;
@@ -212,18 +283,26 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     }
   }
 
-  /** Where in the arena the client's bytes are: placed in the slot as they lie on the disk. */
+  /**
+   * Arena offset of the client's first byte. The slot starts at a block boundary, so padding may
+   * precede it.
+   */
   get payloadOffset(): number {
     return this.slot + this.range.headPadBytes;
   }
 
-  /** Begins; a WRITE's payload is in its slot. Ends by `onRequestDone`, perhaps from inside. */
+  /**
+   * Starts executing the request. The payload of a WRITE must already be in the slot. Completion is
+   * reported through `onRequestDone`, possibly before this method returns.
+   */
   start(): void {
     assert(this.error === 0, 'a refused request was started');
     const { metrics } = this.target;
     if (metrics !== null) this.startedMs = metrics.clock.nowMs();
     this.opFlags = toBioFlags(this.flags);
-    // Who may only read has nothing to flush, and an error of that is the device's that stands on this one.
+    // An empty range needs no I/O. Neither does a FLUSH while another device is stacked on this
+    // one: clients cannot write then, and a flush error must be left for the upper device to
+    // receive.
     if (this.lengthBytes === 0 && (this.type !== COMMAND.FLUSH || this.target.isStackedOn)) {
       this.finish();
       return;
@@ -270,9 +349,13 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * "FAST_ZERO": refused at once unless the device zeroes by itself, and without writing edges. That
-   * keeping the space is fast too, no device promises. What a device refuses in spite of its limits is
-   * written, not refused: of a mirror some legs may have done it, and ENOTSUP says nothing changed.
+   * Returns true if the device can zero the range natively and quickly. Otherwise a request with
+   * FAST_ZERO is rejected before any I/O. Edge blocks would need ordinary writes, and no device
+   * promises fast zeroing with NO_HOLE.
+   *
+   * If the device later fails the bio with EOPNOTSUPP despite its limits, `onError` writes zeros
+   * instead of returning ENOTSUP. That error promises that nothing has changed, but some legs of a
+   * mirror may already have zeroed the range.
    */
   private canZeroFast(): boolean {
     if (!this.range.isAligned || (this.flags & COMMAND_FLAG.NO_HOLE) !== 0) return false;
@@ -280,7 +363,10 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     return maxWriteZeroesSectors > 0 && slowZeroes !== true;
   }
 
-  /** "NBD_CMD_TRIM" is a hint: rounded inwards, and nothing at all where nothing can be done. */
+  /**
+   * Discards the whole blocks inside the range. TRIM is only a hint, so the request succeeds
+   * without I/O if there is no such block or the device cannot discard.
+   */
   private startTrim(): void {
     if (this.range.innerBytes === 0 || this.target.device.limits.maxDiscardSectors === 0) {
       this.finish();
@@ -292,8 +378,12 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * What changes the same blocks goes one after the other, as it came: what is sent again ends behind its
-   * first copy, and the bytes that a read-modify-write writes back are still its neighbours'.
+   * Locks the covering blocks and then starts the first step. A long aligned request instead locks
+   * one bio at a time.
+   *
+   * The lock runs overlapping writes in arrival order. A request that a client resent after
+   * reconnecting therefore completes after the original, and a read-modify-write cannot overwrite a
+   * concurrent write to the other bytes of an edge block.
    */
   private lockAlignedRange(): void {
     const { range } = this;
@@ -303,7 +393,10 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
       this.enterStep(STEP.READ_HEAD);
   }
 
-  /** Nobody waits for all of a long one: it claims what it does next. */
+  /**
+   * Releases the current lock, then locks and submits the next bio of a long request. Other writers
+   * therefore never wait for the whole request.
+   */
   private lockNextBio(): void {
     if (this.rangeLock.isEnqueued) this.target.writeLock.release(this.rangeLock);
     this.maxBioSectors = this.target.zeroing.nextBioSectors;
@@ -311,6 +404,10 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
       this.submitNextBio();
   }
 
+  /**
+   * Requests the write lock for a sector range. If this returns false, `onRangeGranted` is called
+   * later.
+   */
   private acquire(start: number, sectors: number): boolean {
     this.rangeLock.start = start;
     this.rangeLock.end = start + sectors;
@@ -318,17 +415,21 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     return this.target.writeLock.acquire(this.rangeLock);
   }
 
+  /** Continues the request after it had to wait for the write lock. */
   onRangeGranted(): void {
     if (this.step === STEP.DATA) this.submitNextBio();
     else this.enterStep(STEP.READ_HEAD);
   }
 
-  /** TRIM, WRITE_ZEROES and CACHE may be of the whole device, and take hours. */
+  /**
+   * True above 32 MiB. Such a TRIM, WRITE_ZEROES or CACHE can cover the whole device and take
+   * hours.
+   */
   private get isLong(): boolean {
     return this.lengthBytes > LIMIT.PAYLOAD_BYTES;
   }
 
-  /** Submits the step's bio, or goes on to the next step when this one has none. */
+  /** Submits the bio for `step`, or advances to the next step if this step needs no I/O. */
   private enterStep(step: Step): void {
     const range = this.range;
     this.step = step;
@@ -344,7 +445,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
         else this.enterStep(STEP.WRITE_HEAD);
         return;
       case STEP.WRITE_HEAD:
-        // A WRITE writes its edges with its middle, in one piece.
+        // A WRITE has merged the edge blocks into its buffer, so the DATA step writes them too.
         if (this.type === COMMAND.WRITE) this.enterStep(STEP.DATA);
         else if (range.hasHead)
           this.submitEdge(REQ_OP.WRITE, range.alignedStart, this.getHeadBlockOffset());
@@ -363,6 +464,10 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     }
   }
 
+  /**
+   * Handles the completion of the request's bio, and advances to the next step. A read that failed
+   * after a timeout is retried, in a new slot if the timed-out I/O still pins the old one.
+   */
   endIo(bio: Bio): void {
     assert(bio === this.bio, 'completion for a bio of another request');
     if (this.isLong && !hasData(bio.op))
@@ -398,27 +503,38 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     }
   }
 
-  /** Its memory is left to others: it has none now. */
+  /**
+   * Gives up the slot after the session has quarantined it. The old BufferRef stays with that slot.
+   */
   detachBuffer(): void {
-    // eslint-disable-next-line no-restricted-syntax -- once for each request whose device did not answer
+    // eslint-disable-next-line no-restricted-syntax -- allocates only after a device timeout
     this.bufferRef = new BufferRef(this.origin);
     this.bio.bufferRef = this.bufferRef;
     this.slot = NO_SLOT;
   }
 
-  /** What its slot has that is not to be read again: a WRITE's payload, an edge that was read; null: nothing. */
+  /**
+   * Returns a copy of the slot for `resumeInSlot` to restore, which preserves a WRITE's payload and
+   * any edge blocks. Returns null for READ and CACHE, whose data can be read again.
+   */
   copyRetainedData(): Uint8Array | null {
     if (this.type === COMMAND.READ || this.type === COMMAND.CACHE) return null;
-    // eslint-disable-next-line no-restricted-syntax -- once for each request that lost its memory half-way
+    // eslint-disable-next-line no-restricted-syntax -- allocates only when a request loses its slot
     return this.arenaBytes.slice(this.slot, this.slot + this.slotBytesNeeded);
   }
 
-  /** It will wait, and nobody for it: its memory is for others, too. */
+  /**
+   * Releases the write lock before a wait of unknown length, so that other requests are not
+   * blocked.
+   */
   releaseLock(): void {
     if (this.rangeLock.isEnqueued) this.target.writeLock.release(this.rangeLock);
   }
 
-  /** Goes on in another slot, with what was kept of the lost one; begins a READ anew. */
+  /**
+   * Continues an interrupted request in `slot`, after restoring the data from `copyRetainedData`.
+   * Aborts the request instead if the client has disconnected in the meantime.
+   */
   resumeInSlot(slot: number, retained: Uint8Array | null): void {
     this.slot = slot;
     if (retained !== null) this.arenaBytes.set(retained, slot);
@@ -426,22 +542,33 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     else this.retry();
   }
 
-  /** Ends as it is, without an answer. */
+  /**
+   * Completes the request without finishing its I/O. The session sends no reply to a closed
+   * connection.
+   */
   private abort(): void {
     this.reject(REJECTION.SHUTTING_DOWN);
     this.finish();
   }
 
-  /** A device was given up on, or suspended; by now it has ended, or the memory is another. */
+  /**
+   * Resumes after a timeout or suspension. No earlier I/O can still access the current slot. A
+   * write that gave up its lock locks again and rereads its edge blocks.
+   */
   private retry(): void {
     this.bufferRef.reset();
-    // What a READ had is gone with its memory; what others have done is done.
+    // A READ restarts, because the data in its old slot is lost. Other commands keep their
+    // progress.
     if (this.type === COMMAND.READ) this.sectorsDone = 0;
     const isRead = this.type === COMMAND.READ || this.type === COMMAND.CACHE;
     if (isRead || this.rangeLock.isEnqueued) this.enterStep(this.step);
     else this.lockAlignedRange();
   }
 
+  /**
+   * Completes the request after a failed bio. If the device does not support the operation,
+   * WRITE_ZEROES falls back to writing zeros, and TRIM succeeds.
+   */
   private onError(errno: number): void {
     if (this.step === STEP.DATA && errno === ERRNO.EOPNOTSUPP) {
       if (this.op === REQ_OP.WRITE_ZEROES) {
@@ -449,7 +576,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
         this.enterStep(STEP.DATA);
         return;
       }
-      // A hint that was not taken is no error.
+      // TRIM is a hint, so ignoring it is not an error.
       if (this.op === REQ_OP.DISCARD) errno = 0;
     }
     this.error = errno;
@@ -457,7 +584,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.finish();
   }
 
-  /** The first byte of the client's in what failed. */
+  /**
+   * Returns the device offset of the first byte of the client's range that the failed bio covered.
+   */
   private getErrorOffset(): number {
     let at = sectorsToBytes(this.sector + this.sectorsDone);
     if (this.step === STEP.READ_HEAD || this.step === STEP.WRITE_HEAD) at = this.offset;
@@ -465,6 +594,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     return at < this.offset ? this.offset : at;
   }
 
+  /** Releases the write lock, records statistics, and reports completion to the session. */
   private finish(): void {
     if (this.rangeLock.isEnqueued) this.target.writeLock.release(this.rangeLock);
     const { metrics } = this.target;
@@ -480,17 +610,23 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.owner.onRequestDone(this);
   }
 
+  /** Sets the operation and the block-aligned range for the DATA step. */
   private setDataRange(op: ReqOp, startBytes: number, lengthBytes: number): void {
     this.op = op;
     this.sector = sectorsFloor(startBytes);
     this.sectors = sectorsFloor(lengthBytes);
     this.sectorsDone = 0;
     this.maxBioSectors = MAX_SECTORS;
-    // "NBD_CMD_WRITE_ZEROES" must work whatever the device can: else zeros are written.
+    // The export always advertises WRITE_ZEROES, so emulate it with writes if the device has no
+    // support.
     const limits = this.target.device.limits;
     if (op === REQ_OP.WRITE_ZEROES && limits.maxWriteZeroesSectors === 0) this.op = REQ_OP.WRITE;
   }
 
+  /**
+   * Submits the next bio of the DATA step. Emulated zeroing writes from the shared ZEROES buffer,
+   * and CACHE reads into the start of its slot every time.
+   */
   private submitNextBio(): void {
     const sectors = this.getNextBioSectors();
     if (hasData(this.op)) {
@@ -503,7 +639,9 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.submit(this.op, this.sector + this.sectorsDone, sectors);
   }
 
-  /** What is left, or the most the device takes at once, in whole blocks. */
+  /**
+   * Returns the size of the next bio: the rest of the range, capped by the limits, in whole blocks.
+   */
   private getNextBioSectors(): number {
     const limits = this.target.device.limits;
     const left = this.sectors - this.sectorsDone;
@@ -516,14 +654,19 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     return maxSectors < blockSectors ? blockSectors : maxSectors - (maxSectors % blockSectors);
   }
 
+  /**
+   * Reads or writes the edge block at device offset `startBytes`, using the buffer at arena offset
+   * `at`.
+   */
   private submitEdge(op: ReqOp, startBytes: number, at: number): void {
     assert(this.slot !== NO_SLOT, 'a partial block has no buffer');
     this.bio.setBuffer(this.arena.bytes, at, this.range.blockBytes);
     this.submit(op, sectorsFloor(startBytes), sectorsFloor(this.range.blockBytes));
   }
 
+  /** Submits the bio, or hands the request to the session if the device is suspended. */
   private submit(op: ReqOp, sector: number, sectors: number): void {
-    // A FLUSH holds nothing: the device keeps it back.
+    // A FLUSH holds neither a slot nor a lock, so it can wait inside the suspended device.
     if (this.target.suspension.isActive && op !== REQ_OP.FLUSH) {
       this.owner.onDeviceSuspended(this);
       return;
@@ -540,7 +683,11 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.target.device.submit(bio);
   }
 
-  /** A WRITE's edges are both read behind its cover, one after the other; a zeroing has a place each. */
+  /**
+   * Returns the arena offset of the buffer for the head block. A WRITE reads both edge blocks in
+   * turn into one extra block after its data. WRITE_ZEROES has a separate buffer for each edge
+   * block.
+   */
   private getHeadBlockOffset(): number {
     return this.type === COMMAND.WRITE ? this.slot + this.range.alignedBytes : this.slot;
   }

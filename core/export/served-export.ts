@@ -1,22 +1,31 @@
+/*
+ * The interface through which the NBD server manages an export, whichever thread does the export's
+ * I/O.
+ */
+
 import type { NegotiableExport } from '../nbd/directory.ts';
 
 /**
- * An export as its server sees it, wherever its data is moved: an `Export` in this thread, or one
- * that lives in a thread of its own and takes its clients over after the handshake.
+ * An export as the server sees it. This is either an `Export` in the server's thread, or a proxy
+ * for an export in a worker thread, which takes over each connection after the handshake.
  */
 export interface ServedExport extends NegotiableExport {
   readonly readOnly: boolean;
-  /** The smallest unit its legs write without reading first. */
+  /** The smallest unit that can be written without a read-modify-write. */
   readonly logicalBlockBytes: number;
-  /** Clients in transmission. */
+  /** The number of connections that have completed the handshake. */
   readonly connections: number;
-  /** 0 only when no request is with the device. */
+  /** Greater than 0 whenever the device is executing a request. */
   readonly requestsInFlight: number;
   /**
-   * From now on new requests are answered ESHUTDOWN and new clients ERR_SHUTDOWN. Fulfilled when
-   * no request is with the device any more; replies may still be on their way to clients.
+   * Starts answering new requests with ESHUTDOWN and new clients with ERR_SHUTDOWN. The promise
+   * resolves when the device has completed all requests, although their replies may not have been
+   * sent yet.
    */
   beginShutdown(): Promise<void>;
-  /** Some mirror but this one (core/nbd/writer.ts) is connected, or has left requests that are not at their end. */
+  /**
+   * Resolves to true if a mirror with a writer ID other than `id` is connected or still has
+   * requests in flight. A takeover of the export waits until this is false (core/nbd/writer.ts).
+   */
   hasOtherWriter(id: string): Promise<boolean>;
 }

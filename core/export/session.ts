@@ -1,3 +1,36 @@
+/*
+ * Serves one NBD connection after the handshake. The session parses requests, allocates their
+ * memory, starts them (request.ts) and queues their replies. A transport, called the stream, moves
+ * the bytes.
+ *
+ * TERMS
+ *
+ *     arena       The payload memory that all connections share (core/block/arena.ts).
+ *     slot        One request's buffer in the arena.
+ *     spare slot  A 128 KiB buffer outside the shared part of the arena. There is one per connection.
+ *     part        A piece of a READ or WRITE that was split to fit in a spare slot.
+ *     quarantine  Keeping a slot out of use because an I/O that timed out may still access it.
+ *
+ * FLOW CONTROL
+ *
+ * Requests are admitted one at a time. If the next request cannot get a request object or a slot,
+ * the session stops consuming input (see BLOCKED), and the socket pushes back on the client. Three
+ * rules keep a stalled client from blocking the others:
+ *
+ * 1. A request allocates all its memory at once and holds none while waiting, which rules out
+ *    deadlock.
+ * 2. A connection that already holds memory may take only a share of the free memory
+ *    (FREE_PER_HELD).
+ * 3. A connection that holds no memory can use a spare slot, and splits a larger request into
+ *    parts.
+ *
+ * DISCONNECTS
+ *
+ * A request that had to wait is dropped if its client has hung up in the meantime. The Linux nbd
+ * driver resends such a request on another connection, so executing the old copy later could
+ * overwrite newer data.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { Pool } from '../base/pool.ts';
@@ -23,39 +56,45 @@ import type { SessionStream } from './stream.ts';
 import type { ResumeWaiter } from './suspension.ts';
 import { validateRequest } from './validate.ts';
 
-/** Requests of one connection at a time; beyond, its bytes are left unread. A power of two. */
+/**
+ * The most concurrent requests per connection. Further input stays unread. Must be a power of two.
+ */
 export const MAX_REQUESTS = 256;
 /**
- * What one connection leaves free for each byte it holds with more than one request. Alone it gets a
- * quarter of the arena, and each that comes later a part of what is left: clients that do not read
- * their replies, or do not finish their payloads, never hold all of it, on however many connections.
+ * The number of arena bytes that must remain free for each byte that a connection holds, once the
+ * connection has more than one slot.
+ *
+ * A single connection can therefore take a quarter of the arena, and each further connection a
+ * fraction of the rest. This keeps clients that do not read their replies, or do not finish their
+ * payloads, from filling the arena with pipelined requests.
  */
 const FREE_PER_HELD = 3;
 
-/** Why no bytes are taken just now. */
+/** The reason why the session is not consuming input. */
 const BLOCKED = {
   NO: 0,
-  /** All request records are in use. */
+  /** All request objects are in use. */
   REQUEST_POOL: 1,
-  /** The connection holds its share of the arena. */
+  /** The connection already holds its share of the arena. */
   MEMORY_SHARE: 2,
-  /** In the arena's line. */
+  /** The current request is in the arena's queue for a slot. */
   SLOT: 3,
-  // What this connection gives back does not end the following.
+  // `unblock` ignores the following values, because freeing resources does not end these waits.
   /** The device is suspended. */
   DEVICE: 4,
-  /** A request goes in parts, and one is at the device or on its way to the client. */
+  /** A part of a split request is at the device, or its data is being sent to the client. */
   PART: 5,
 } as const;
 type Blocked = (typeof BLOCKED)[keyof typeof BLOCKED];
 
 /**
- * One connection in transmission with one export: requests in, bios to the device, replies out.
+ * The transmission phase of one connection to one export. The stream drives the session as follows:
  *
- * The stream gives bytes to `consume`; while `payloadWanted` is above 0 it puts the next bytes
- * straight into the arena at `payloadAt` instead and says `onPayloadReceived`. It sends what waits in
- * `replies` and says `onRepliesSent`; only then is a READ's slot free again. When the stream is gone
- * it says `abandon`: requests under way still end, silently.
+ * - It passes received bytes to `consume`. While `payloadWanted` is above 0, it instead stores the
+ *   bytes directly in the arena at `payloadOffset` and calls `onPayloadReceived`.
+ * - It sends the entries of `replies` and calls `onRepliesSent`, which frees the slots of those
+ *   replies.
+ * - It calls `endInput` at the end of the input, and `abandon` if the connection is lost.
  */
 export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   readonly target: Export;
@@ -71,13 +110,19 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   private readonly origin = new IoOrigin();
   private readonly replacementBuffers: ReplacementBuffers;
   private readonly blockStatus: BlockStatusHandler;
-  /** The request whose payload is coming in, or which waits for memory. */
+  /**
+   * The request that is being admitted: waiting for a slot, receiving its payload, or running in
+   * parts.
+   */
   private current: ExportRequest | null = null;
   private blocked: Blocked = BLOCKED.NO;
   private heldBytes = 0;
-  /** The waiting request came before its device was resumed: to the export it is one that was begun. */
+  /**
+   * True if `current` has already been counted in the export's `requestsInFlight`, because it is
+   * waiting for a suspended device. A shutdown waits for such a request instead of rejecting it.
+   */
   private isCountedInFlight = false;
-  /** DISC, the end of input or a failure: no more bytes are looked at. */
+  /** True after DISC, the end of the input, or a failure. Any further input is discarded. */
   private inputClosed = false;
   private abandoned = false;
   private ended = false;
@@ -107,19 +152,22 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     if (negotiated.writerId !== undefined) target.writers.set(this, negotiated.writerId);
   }
 
-  /** Requests taken and not yet answered into the kernel. */
+  /**
+   * The number of requests that have been received and whose replies have not been sent completely.
+   */
   get requestsInUse(): number {
     return this.requestPool.inUse;
   }
 
-  /** Bytes of the arena held now. */
+  /** The number of arena bytes that this connection currently holds. */
   get arenaBytes(): number {
     return this.heldBytes;
   }
 
   /**
-   * The client is gone. Or it asks no more, which is all that can be known of one that left without a word, and
-   * the export shuts down.
+   * True if long-running requests should stop early. That is the case if the client is gone, or if
+   * the export is shutting down and the input has ended, which may be the only visible sign of a
+   * client that has left.
    */
   get shouldAbort(): boolean {
     return (this.inputClosed && this.target.isShuttingDown) || this.isClientGone;
@@ -129,22 +177,28 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     return this.abandoned || this.stream.hasClientHungUp;
   }
 
-  /** The client may ask for more. */
+  /** True while the client may send more requests. */
   get isOpen(): boolean {
     return !this.inputClosed;
   }
 
-  /** A request is taken and cannot go on: `onInputResumed` will be called. */
+  /**
+   * True while the session cannot consume input. The stream's `onInputResumed` signals the end of
+   * the wait.
+   */
   get isBlocked(): boolean {
     return this.blocked !== BLOCKED.NO;
   }
 
-  /** It is blocked until its device is resumed, and nobody knows when that is. */
+  /** True while the session is blocked by a suspended device, which can last indefinitely. */
   get isWaitingForResume(): boolean {
     return this.blocked === BLOCKED.DEVICE;
   }
 
-  /** Payload bytes due at `payloadAt`; 0: give bytes to `consume`. */
+  /**
+   * The number of payload bytes that the stream should store at `payloadOffset`. If 0, use
+   * `consume`.
+   */
   get payloadWanted(): number {
     const request = this.current;
     if (this.framer.state !== FRAME.PAYLOAD || this.blocked !== BLOCKED.NO) return 0;
@@ -153,21 +207,21 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
       : this.framer.payloadLeft - request.remainingBytes;
   }
 
-  /** Offset in the arena where the next payload byte goes. */
+  /** The arena offset for the next payload byte. */
   get payloadOffset(): number {
     const request = this.current;
     assert(request !== null && request.slot !== NO_SLOT, 'no payload is expected');
     return request.payloadOffset + request.lengthBytes - this.payloadWanted;
   }
 
-  /** The payload of a refused WRITE is read and forgotten, however long it is. */
+  /** True if the current request was rejected, so that its payload must be read and discarded. */
   private get isSkipping(): boolean {
     return this.current !== null && this.current.error !== 0;
   }
 
   /**
-   * Takes bytes [start, end); returns how many. Fewer than given: payload is wanted, or the session
-   * is blocked until `onInputResumed`.
+   * Parses the received bytes [start, end) and returns the number consumed. Bytes remain unconsumed
+   * if they are payload (see `payloadWanted`), or if the session is blocked until `onInputResumed`.
    */
   consume(bytes: Uint8Array, start: number, end: number): number {
     let at = start;
@@ -191,13 +245,16 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     return this.inputClosed ? end - start : at - start;
   }
 
-  /** `count` bytes of payload are in the arena. */
+  /** Records that the stream has stored `count` payload bytes at `payloadOffset`. */
   onPayloadReceived(count: number): void {
     assert(count <= this.payloadWanted, 'received more payload than expected');
     this.takePayload(count);
   }
 
-  /** The first `count` replies are with the kernel. */
+  /**
+   * Removes the oldest `count` entries of `replies`, which the stream has sent, and frees their
+   * resources.
+   */
   onRepliesSent(count: number): void {
     assert(count <= this.replies.length, 'more replies sent than queued');
     for (let i = 0; i < count; i += 1) this.shiftReply();
@@ -206,15 +263,19 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   /**
-   * The client will send no more: what was asked is answered, a half-sent request forgotten. `isCut`: it
-   * has not said so, and may not hear the answers.
+   * Handles the end of the client's input. Requests that have started are still answered, and a
+   * partially received request is dropped. `closedUncleanly` means that the client did not send
+   * DISC, and therefore may not receive the remaining replies.
    */
   endInput(closedUncleanly = true): void {
     this.closeInput(closedUncleanly);
     this.endIfDone();
   }
 
-  /** The client is gone. Nothing half-received is done; what was begun ends without an answer. */
+  /**
+   * Handles the loss of the connection. Queued replies and a partially received request are
+   * dropped. Requests that have started complete without a reply.
+   */
   abandon(): void {
     if (this.abandoned) return;
     this.abandoned = true;
@@ -228,7 +289,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     else if (this.framer.state === FRAME.REQUEST) this.beginRequest();
   }
 
-  /** The framer has a request: finds it a record and memory, or stays blocked. */
+  /**
+   * Handles a complete request header: validates it, and allocates a request object and a slot, or
+   * blocks.
+   */
   private beginRequest(): void {
     const header = this.framer.header;
     if (header.type === COMMAND.DISC) {
@@ -249,7 +313,11 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     if (this.allocateBuffer(request)) this.acceptRequest(request);
   }
 
-  /** False: blocked. A request waits for memory holding none itself, so waiting never locks up. */
+  /**
+   * Allocates the request's slot, splitting the request if only a spare slot is available. Returns
+   * false if the session is now blocked. Returns true if the request has its slot, needs none, or
+   * has failed.
+   */
   private allocateBuffer(request: ExportRequest): boolean {
     const lengthBytes = request.error === 0 ? request.slotBytesNeeded : 0;
     if (lengthBytes > this.arena.maxSlotBytes) request.error = ERRNO.ENOMEM;
@@ -277,8 +345,9 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   /**
-   * Who holds nothing waits for nobody: what is too long for a spare slot goes in parts. Alone, because the bytes
-   * of a simple reply must not have another reply among them.
+   * Returns true if the request may use a spare slot, which requires that the connection holds no
+   * memory. A request that needs splitting must also be the connection's only request, because no
+   * other reply may appear in the middle of the data of a simple reply.
    */
   private canUseSpareSlot(request: ExportRequest, lengthBytes: number): boolean {
     if (this.heldBytes > 0) return false;
@@ -290,7 +359,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     );
   }
 
-  /** A suspended device gives nothing back: nothing is taken for it, and the request begins when it is resumed. */
+  /**
+   * Blocks the current request until the device resumes. The request gets no slot before then,
+   * because it would hold that memory for the whole suspension.
+   */
   private waitForResume(): void {
     const { target } = this;
     this.blocked = BLOCKED.DEVICE;
@@ -301,19 +373,24 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     target.suspension.addWaiter(this);
   }
 
+  /** Retries the allocation for the request that was waiting for the suspended device. */
   onDeviceResumed(): void {
     const request = this.current;
     assert(
       this.blocked === BLOCKED.DEVICE && request !== null,
       'resumed a session that was not waiting for the device',
     );
-    // The next table may have other blocks.
+    // Initialize the request again, because a table reload may have changed the block size.
     request.init(this.framer.header, REJECTION.NONE, request.doneBytes);
     this.blocked = BLOCKED.MEMORY_SHARE;
     this.unblock();
   }
 
-  /** Only what this connection gives back makes it ask again: it holds something, so it will. */
+  /**
+   * Returns true if the connection may hold `lengthBytes` more. If not, the session retries when
+   * this connection frees a slot. That will happen, because only a connection that holds a slot is
+   * checked.
+   */
   private fitsMemoryShare(lengthBytes: number): boolean {
     const freeBytes = this.arena.maxSlotBytes - this.arena.usedBytes - lengthBytes;
     if (this.heldBytes + lengthBytes > this.maxHeldBytes) return false;
@@ -325,6 +402,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.heldBytes += this.arena.slotBytes(slot);
   }
 
+  /**
+   * Continues the current request with the slot that it was waiting for. Releases the slot instead
+   * if the input has closed or the device has been suspended in the meantime.
+   */
   onSlotGranted(wait: SlotRequest): void {
     const slot = wait.slot;
     wait.slot = NO_SLOT;
@@ -347,15 +428,20 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     if (!this.inputClosed) this.stream.onInputResumed();
   }
 
-  /** The request has all it needs but its payload. */
+  /**
+   * Admits a request that has its slot: executes it, or starts receiving its payload if it has one.
+   */
   private acceptRequest(request: ExportRequest): void {
     if (this.blocked !== BLOCKED.NO && this.stream.hasClientHungUp) {
-      // Nothing was read while it waited, nor the end seen: its client may have asked again elsewhere, and gone on.
+      // The session read nothing while it was blocked, so it has not seen the disconnect. Drop the
+      // request, because the client may have resent it on another connection and since written
+      // newer data.
       this.fail('');
       return;
     }
     if (request.isSplit && request.type === COMMAND.READ) {
-      // Its header stays in the framer, and nothing else is taken, until the last part has its reply.
+      // Keep the header in the framer and admit no other request until the last part has been
+      // answered.
       this.blocked = BLOCKED.PART;
       this.execute(request);
       return;
@@ -374,6 +460,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     return count;
   }
 
+  /**
+   * Counts received or skipped payload bytes, and executes the request or part once its payload is
+   * complete.
+   */
   private takePayload(count: number): void {
     this.framer.onPayloadConsumed(count);
     const request = this.current;
@@ -384,10 +474,11 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.execute(request);
   }
 
+  /** Starts a fully received request, or queues the error reply if the request was rejected. */
   private execute(request: ExportRequest): void {
     const { isCountedInFlight, target } = this;
     this.isCountedInFlight = false;
-    // A shutdown may have begun while the payload came in.
+    // A shutdown may have begun while the payload was arriving.
     if (request.error === 0 && target.isShuttingDown && !isCountedInFlight)
       request.reject(REJECTION.SHUTTING_DOWN);
     if (request.error !== 0) {
@@ -407,51 +498,69 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.queueReply(request);
   }
 
+  /**
+   * Quarantines the request's slot, which a timed-out read may still write to, and finds a
+   * replacement.
+   */
   onBufferQuarantined(request: ExportRequest): void {
     const lengthBytes = this.arena.slotBytes(request.slot);
-    // What it holds of the client's goes along: who waits for memory must not keep any from coming back.
+    // Copy the client's data out first, so that the request holds no slot while it waits for a new
+    // one.
     const retained = request.copyRetainedData();
     this.quarantineBuffer(request);
     this.reallocateBuffer(request, lengthBytes, retained);
   }
 
+  /**
+   * Allocates a new slot for an interrupted request, and resumes the request with the `retained`
+   * data.
+   */
   private reallocateBuffer(
     request: ExportRequest,
     lengthBytes: number,
     retained: Uint8Array | null,
   ): void {
     let wasGranted = false;
-    // eslint-disable-next-line no-restricted-syntax -- once for each request that lost its memory half-way
+    // eslint-disable-next-line no-restricted-syntax -- allocates only when a request loses its slot
     this.replacementBuffers.allocate(lengthBytes, this.heldBytes === 0, (slot) => {
       wasGranted = true;
       this.heldBytes += this.arena.slotBytes(slot);
       request.resumeInSlot(slot, retained);
     });
-    // Who holds the memory may wait for its claim.
+    // Release the write lock while waiting, because the requests that hold the memory may need that
+    // lock.
     if (!wasGranted) request.releaseLock();
   }
 
+  /** Parks a started request that has found its device suspended. */
   onDeviceSuspended(request: ExportRequest): void {
-    // Not from inside: whoever gets its claim meets the same device, and so on.
-    // eslint-disable-next-line no-restricted-syntax -- once for each request that a suspension meets half-way
+    // Defer to avoid deep recursion: releasing the write lock starts the next waiter, which finds
+    // the device suspended too.
+    // eslint-disable-next-line no-restricted-syntax -- allocates only when a suspension interrupts a request
     this.target.device.loop.defer({ complete: () => this.parkUntilResumed(request) });
   }
 
-  /** All that was under way when the device was suspended: what others wait for is given back. */
+  /**
+   * Releases the request's slot and write lock, so that other requests can use them during the
+   * suspension, and continues the request when the device resumes.
+   */
   private parkUntilResumed(request: ExportRequest): void {
     const hasSlot = request.slot !== NO_SLOT;
     const lengthBytes = hasSlot ? this.arena.slotBytes(request.slot) : 0;
     const retained = hasSlot ? request.copyRetainedData() : null;
     this.releaseSlot(request);
     request.releaseLock();
-    // eslint-disable-next-line no-restricted-syntax -- once for each request that a suspension meets half-way
+    // eslint-disable-next-line no-restricted-syntax -- allocates only when a suspension interrupts a request
     this.target.suspension.whenResumed(() => {
       if (hasSlot && !this.isClientGone) this.reallocateBuffer(request, lengthBytes, retained);
       else request.resumeInSlot(NO_SLOT, null);
     });
   }
 
-  /** Somebody may still use it: the arena gets it back from him. It is not this client's share any more. */
+  /**
+   * Takes the request's slot out of use until the timed-out I/O completes. The slot stops counting
+   * toward this connection's share.
+   */
   private quarantineBuffer(request: ExportRequest): void {
     const { slot, bufferRef } = request;
     if (slot !== NO_SLOT) {
@@ -461,8 +570,13 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     request.detachBuffer();
   }
 
+  /**
+   * Queues the reply to a completed or rejected request, or to a part of one, unless the reply must
+   * be dropped.
+   */
   private queueReply(request: ExportRequest): void {
-    // What was given up half-way is not answered: the kernel's client asks the next daemon, and sees no error.
+    // A request that was cut short on a closed connection gets no error reply. The Linux nbd driver
+    // then resends the request to the restarted daemon, and the application sees no error.
     const isAborted = request.rejection === REJECTION.SHUTTING_DOWN || request.isPartiallyDone;
     if (this.abandoned || (this.inputClosed && isAborted)) {
       this.recycle(request);
@@ -470,7 +584,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
       return;
     }
     if (this.blocked === BLOCKED.PART && !this.finishPart(request)) return;
-    // Only the reply of a READ or a BLOCK_STATUS still needs the memory.
+    // Only the reply to a READ or BLOCK_STATUS still needs the slot.
     if (getReplyPayloadBytes(request) === 0) this.releaseSlot(request);
     const wasEmpty = this.replies.length === 0;
     this.replies.push(request);
@@ -478,14 +592,23 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.unblock();
   }
 
-  /** A part is done. False: there is nothing to answer, or nobody. */
+  /**
+   * Handles a completed part of a split request, and returns true if the caller should queue a
+   * reply.
+   *
+   * Every part of a READ has a reply. A WRITE continues with its next part, and if a part fails,
+   * `takePayload` sends the error after the rest of the payload has been skipped. A READ that fails
+   * midway through a simple reply closes the connection, because the reply header has already
+   * reported success.
+   */
   private finishPart(request: ExportRequest): boolean {
     const isRead = request.type === COMMAND.READ;
     if (request.error === 0 && request.remainingBytes > 0) {
       if (!isRead) this.startNextPart(request);
       return isRead;
     }
-    // What a WRITE that failed has still to come is read and forgotten.
+    // This part is the last one. After a failed WRITE, the rest of the payload is read and
+    // discarded.
     request.remainingBytes = 0;
     this.blocked = BLOCKED.NO;
     if (
@@ -505,7 +628,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     return isRead;
   }
 
-  /** What is left of a request in parts looks for memory anew: perhaps there is enough for all of it now. */
+  /**
+   * Starts the remainder of a split request with a new allocation, which may now fit all of the
+   * remainder.
+   */
   private startNextPart(request: ExportRequest): void {
     this.releaseSlot(request);
     request.init(this.framer.header, REJECTION.NONE, request.doneBytes + request.lengthBytes);
@@ -514,7 +640,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     if (!this.isBlocked && !this.inputClosed) this.stream.onInputResumed();
   }
 
-  /** A reply of several pieces gives its record back with the last. */
+  /**
+   * Removes the oldest reply entry. After a reply's last entry, recycles the request or starts its
+   * next part.
+   */
   private shiftReply(): void {
     const request = this.replies.shift();
     if (request === null) return;
@@ -527,6 +656,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.requestPool.put(request);
   }
 
+  /**
+   * Returns the request's slot to the arena, or quarantines the slot if a timed-out I/O still pins
+   * it.
+   */
   private releaseSlot(request: ExportRequest): void {
     if (request.bufferRef.isPinned) this.quarantineBuffer(request);
     if (request.slot === NO_SLOT) return;
@@ -535,7 +668,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     request.slot = NO_SLOT;
   }
 
-  /** A record or memory of ours has come back: perhaps the waiting request can go on. */
+  /**
+   * Retries whatever is waiting for a request object or for memory, after this connection has freed
+   * some.
+   */
   private unblock(): void {
     if (this.heldBytes === 0 && this.replacementBuffers.isWaiting)
       this.replacementBuffers.grantSpareSlot();
@@ -552,7 +688,10 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     if (this.blocked === BLOCKED.NO && !this.inputClosed) this.stream.onInputResumed();
   }
 
-  /** Who holds nothing any more need not wait. */
+  /**
+   * Leaves the arena's queue if the current request can now use a spare slot. Returns true if it
+   * left.
+   */
   private tryLeaveSlotQueue(): boolean {
     const request = this.current;
     if (request === null || !this.canUseSpareSlot(request, this.slotRequest.lengthBytes))
@@ -560,11 +699,13 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     return this.arena.cancel(this.slotRequest);
   }
 
+  /** Ends the session immediately, without waiting for the requests in flight. */
   private fail(failure: string): void {
     this.closeInput(true);
     this.end(failure);
   }
 
+  /** Stops parsing input, cancels any wait, and drops the request that was being admitted. */
   private closeInput(closedUncleanly: boolean): void {
     if (this.inputClosed) return;
     this.inputClosed = true;
@@ -572,7 +713,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     this.framer.kill();
     if (this.blocked === BLOCKED.SLOT) this.arena.cancel(this.slotRequest);
     else if (this.blocked === BLOCKED.DEVICE) this.target.suspension.removeWaiter(this);
-    // A part that is under way ends first.
+    // A part that is in flight must complete before its request can be recycled.
     const request = this.blocked === BLOCKED.PART ? null : this.current;
     this.blocked = BLOCKED.NO;
     if (this.isCountedInFlight) this.target.onRequestCompleted();
@@ -581,6 +722,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
     if (request !== null) this.recycle(request);
   }
 
+  /** Ends the session once the input is closed and every request has been recycled. */
   private endIfDone(): void {
     if (!this.inputClosed || this.requestPool.inUse > 0) return;
     this.target.writers.delete(this);

@@ -1,11 +1,25 @@
-/** What a session asks of the stream it lives on. May be called from inside any session method. */
+/*
+ * The interface between an NBD session (session.ts), which handles the requests of one connection,
+ * and the transport that moves that connection's bytes over a Node.js socket or io_uring.
+ */
+
+/**
+ * The transport as the session sees it. The session may make these calls from inside any of its
+ * methods.
+ */
 export interface SessionStream {
-  /** Replies wait in `session.replies`; called when there were none before. */
+  /** Called when `session.replies` changes from empty to non-empty. */
   onRepliesReady(): void;
-  /** A session that took less than it was given will take more. */
+  /** Called when a blocked session can consume input again. */
   onInputResumed(): void;
-  /** The last word: `failure` is empty after DISC or the end of input, else one sentence. */
+  /**
+   * Called once, when the session ends. `failure` describes the error, or is empty if there is none
+   * to report, as after DISC or the end of the input.
+   */
   onSessionEnded(failure: string): void;
-  /** The client has closed both ways, whatever of its bytes is unread. One that only sends no more is still there. */
+  /**
+   * True if the client has closed both directions of the connection, even if some of its bytes are
+   * still unread. A client that has only shut down its sending side has not hung up.
+   */
   readonly hasClientHungUp: boolean;
 }

@@ -1,22 +1,31 @@
+/*
+ * Lets the requests of an NBD export wait while the export's device is suspended, for example by
+ * `dmio suspend`.
+ *
+ * A suspended device queues bios until it resumes, but a request that waited there would keep its
+ * buffer and its write lock for an unlimited time. Requests therefore release both and wait here
+ * instead. To detect the resume, this module submits one empty probe bio, which the device queues
+ * like any other.
+ *
+ * This code runs only during a suspension, so unlike the normal I/O path it may allocate objects.
+ */
+
 import { Bio, type BioOwner } from '../block/bio.ts';
 import type { BlockDevice } from '../block/device.ts';
 
-/** A mapped device keeps back all bios while it is held. */
+/** A device that may support suspension, as a device-mapper device does. */
 type SuspendableDevice = BlockDevice & { readonly isSuspended?: boolean };
 
-/** Who goes on when the device is resumed. */
+/** A session or request that is waiting for the device to resume. */
 export interface ResumeWaiter {
   onDeviceResumed(): void;
 }
 
-/**
- * The device of an export, suspended and resumed. Nobody knows for how long, so who waits for it holds
- * neither memory nor a claim. Nothing of this happens while devices serve, so it may allocate.
- */
+/** Tracks the waiters for one export's device, and wakes them when the device resumes. */
 export class Suspension implements BioOwner {
   private readonly device: SuspendableDevice;
   private readonly waiters = new Set<ResumeWaiter>();
-  /** It has no sectors: a device that is held keeps it back with the others, and then it ends at once. */
+  /** The probe. It covers no sectors, so it completes without I/O as soon as the device resumes. */
   private readonly bio = new Bio();
   private isProbeInFlight = false;
 
@@ -25,10 +34,12 @@ export class Suspension implements BioOwner {
     this.bio.owner = this;
   }
 
+  /** True while the device is suspended. */
   get isActive(): boolean {
     return this.device.isSuspended === true;
   }
 
+  /** Registers `waiter` to be called once when the device resumes. */
   addWaiter(waiter: ResumeWaiter): void {
     this.waiters.add(waiter);
     if (this.isProbeInFlight) return;
@@ -36,15 +47,17 @@ export class Suspension implements BioOwner {
     this.device.submit(this.bio);
   }
 
+  /** Calls the function once when the device resumes. */
   whenResumed(onDeviceResumed: () => void): void {
     this.addWaiter({ onDeviceResumed });
   }
 
-  /** He is gone. */
+  /** Cancels a wait, for example because the client has disconnected. */
   removeWaiter(waiter: ResumeWaiter): void {
     this.waiters.delete(waiter);
   }
 
+  /** Handles the completion of the probe by waking all waiters. */
   endIo(): void {
     this.isProbeInFlight = false;
     const woken = [...this.waiters];

@@ -1,3 +1,8 @@
+/*
+ * Validates NBD request headers against the export and the connection's negotiated options. The
+ * code that executes requests (request.ts) relies on these checks and does not repeat them.
+ */
+
 import { assert } from '../base/assert.ts';
 import type { NegotiatedOptions } from '../nbd/negotiated.ts';
 import { REPLY_STYLE } from '../nbd/chunk.ts';
@@ -7,7 +12,10 @@ import type { RequestHeader } from '../nbd/wire.ts';
 import type { Export } from './export.ts';
 import { REJECTION, type Rejection } from './rejections.ts';
 
-/** u64 length and u32 ids: more than there are contexts, so that a wrong list can be named wrong. */
+/**
+ * The largest BLOCK_STATUS payload: a u64 length and 64 u32 context IDs. That is far more IDs than
+ * there are contexts, so that a wrong list can still be parsed and reported.
+ */
 const MAX_STATUS_PAYLOAD = 8 + 4 * 64;
 
 const KNOWN_FLAGS =
@@ -19,11 +27,12 @@ const KNOWN_FLAGS =
   COMMAND_FLAG.PAYLOAD_LEN;
 
 /**
- * Every mistake a client can make in a request, first come first named. What passes here is
- * asserted further in, never checked again.
+ * Returns the first reason to reject the request, or REJECTION.NONE if the request is valid.
  *
- * Not a mistake: a range of no bytes (proto.md leaves it open; it succeeds and does nothing, as with
- * qemu), and offset or length of FLUSH (must be 0, ignored as by all servers but nbdkit).
+ * Two irregularities are accepted. A zero-length range succeeds and does nothing (except in
+ * BLOCK_STATUS), as in qemu, because the NBD specification leaves that case open. The offset and
+ * length of a FLUSH must be 0 according to the specification, but are ignored, as in most other
+ * servers (nbdkit is the exception).
  */
 export function validateRequest(
   header: RequestHeader,
@@ -42,7 +51,8 @@ export function validateRequest(
     if (negotiated.contexts === 0) return REJECTION.NO_CONTEXT;
     if (header.lengthBytes === 0) return REJECTION.NO_RANGE;
     if ((header.flags & COMMAND_FLAG.PAYLOAD_LEN) !== 0) {
-      // Its length is that of its payload; the range is judged when that is here.
+      // The header's length is the payload's length. block-status.ts checks the range once the
+      // payload arrives.
       return header.lengthBytes > MAX_STATUS_PAYLOAD ? REJECTION.BAD_CONTEXTS : REJECTION.NONE;
     }
   }
@@ -56,16 +66,20 @@ export function validateRequest(
       : REJECTION.READ_PAST_END;
 }
 
-/** The range is part of the export. */
+/** Returns true if the byte range lies entirely inside the export. */
 export function isWithinExport(target: Export, offset: number, lengthBytes: number): boolean {
   const sizeBytes = target.sizeBytes;
-  // Not offset + length: that may pass 2^53, and what is read as BEYOND is larger than any size.
+  // Avoid offset + lengthBytes, which could exceed 2^53 and lose precision. A field above 2^53 - 1
+  // is decoded as Infinity and fails this check.
   if (offset > sizeBytes || lengthBytes > sizeBytes - offset) return false;
   assert(Number.isSafeInteger(offset + lengthBytes), 'a valid range above 2^53 - 1');
   return true;
 }
 
-/** Extended headers: without the flag nobody would know how many bytes follow. */
+/**
+ * Returns true for a WRITE with extended headers that omits PAYLOAD_LEN. Only that flag tells the
+ * server that a payload follows the header.
+ */
 function isPayloadFlagMissing(header: RequestHeader, negotiated: NegotiatedOptions): boolean {
   if (header.type !== COMMAND.WRITE || negotiated.style !== REPLY_STYLE.EXTENDED) return false;
   return (header.flags & COMMAND_FLAG.PAYLOAD_LEN) === 0;
@@ -75,12 +89,15 @@ function changesData(type: number): boolean {
   return type === COMMAND.WRITE || type === COMMAND.WRITE_ZEROES || type === COMMAND.TRIM;
 }
 
-/** Commands whose bytes travel, one way or the other. */
+/** Returns true if the command transfers its range as data, in either direction. */
 function hasPayload(type: number): boolean {
   return type === COMMAND.READ || type === COMMAND.WRITE;
 }
 
-/** "NBD_ENOSPC" is for those; TRIM past the end is EINVAL as READ is. */
+/**
+ * Returns true if the command fails with ENOSPC beyond the end of the export. TRIM, like READ, gets
+ * EINVAL.
+ */
 function isWrite(type: number): boolean {
   return type === COMMAND.WRITE || type === COMMAND.WRITE_ZEROES;
 }
