@@ -1,16 +1,27 @@
+/*
+ * Chooses the connection on which a remote device (device.ts, an NBD client) sends each request.
+ *
+ * A link is one NBD connection, and its slot is its index among the device's connections. A sync
+ * request is a FLUSH, or a request with the FUA flag.
+ */
+
 import { assert } from '../base/assert.ts';
 import { COMMAND, COMMAND_FLAG } from '../nbd/proto.ts';
 import type { RemoteLink } from './link.ts';
 import type { RemoteRequest } from './request.ts';
 
 /**
- * The connections in use, by slot. A request goes where the least is under way; but all FLUSHes and all
- * with FUA go over one connection: when it is lost, it is known whether one of them has no answer (flush-round.ts).
+ * The links that have been verified and can carry requests.
+ *
+ * An ordinary request goes to the link with the fewest requests in flight. All concurrent sync
+ * requests share one link, because they succeed or fail as a group (flush-round.ts). When a link is
+ * lost, the device can then tell whether that group was interrupted.
  */
 export class ActiveLinks {
-  /** How many there are. */
+  /** The number of active links. */
   count = 0;
   private readonly links: (RemoteLink | null)[];
+  /** The link that carries the `syncsInFlight` unanswered sync requests. */
   private syncLink: RemoteLink | null = null;
   private syncsInFlight = 0;
 
@@ -18,6 +29,7 @@ export class ActiveLinks {
     this.links = new Array<RemoteLink | null>(slots).fill(null);
   }
 
+  /** Returns the active link in `slot`, or null if there is none. */
   at(slot: number): RemoteLink | null {
     return this.links[slot] ?? null;
   }
@@ -28,7 +40,7 @@ export class ActiveLinks {
     this.count += 1;
   }
 
-  /** False: it was not in use. */
+  /** Removes a lost link. Returns false if the link was not active. */
   remove(link: RemoteLink): boolean {
     if (this.links[link.slot] !== link) return false;
     this.links[link.slot] = null;
@@ -44,26 +56,29 @@ export class ActiveLinks {
     for (const link of this.links) link?.disconnect(reason, false);
   }
 
-  /** Where the request can go now; null: nowhere. */
+  /** Returns the link on which to send `request`, or null if no suitable link has free capacity. */
   selectLink(request: RemoteRequest): RemoteLink | null {
     if (!isSyncRequest(request)) return this.leastBusy();
     if (this.syncsInFlight === 0) this.syncLink = this.leastBusy();
     return this.syncLink?.isFull === false ? this.syncLink : null;
   }
 
+  /** Records that `request` is being sent on the link that `selectLink` returned. */
   onSent(request: RemoteRequest): void {
     if (isSyncRequest(request)) this.syncsInFlight += 1;
   }
 
+  /** Records that the server has answered `request` on `link`. */
   onReply(link: RemoteLink, request: RemoteRequest): void {
     if (link === this.syncLink && isSyncRequest(request)) this.syncsInFlight -= 1;
   }
 
-  /** A FLUSH, or a FUA, has no answer yet there. */
+  /** Returns true if `link` has an unanswered sync request. */
   hasSyncsOn(link: RemoteLink): boolean {
     return link === this.syncLink && this.syncsInFlight > 0;
   }
 
+  /** True if no active link has a request in flight. */
   get isIdle(): boolean {
     for (const link of this.links) if (link !== null && link.inFlight > 0) return false;
     return true;
@@ -80,6 +95,7 @@ export class ActiveLinks {
   }
 }
 
+/** Returns true for a FLUSH, and for any request that is sent with the FUA flag. */
 export function isSyncRequest({ type, flags }: RemoteRequest): boolean {
   return type === COMMAND.FLUSH || (flags & COMMAND_FLAG.FUA) !== 0;
 }

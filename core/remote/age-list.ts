@@ -1,12 +1,22 @@
+/*
+ * Keeps the outstanding requests of a remote device (device.ts, an NBD client) in submission order,
+ * so that the timeout check (deadlines.ts) needs to look at only the oldest ones.
+ */
+
 import { assert } from '../base/assert.ts';
 import type { RemoteRequest } from './request.ts';
 
-/** Requests in the order in which they came, wherever they are now. */
+/**
+ * A doubly linked list of requests, from oldest to youngest. The links are fields of the requests,
+ * so adding and removing take constant time and allocate nothing. A request stays in the list until
+ * it completes, whether it is queued, in flight, or waiting to be resent.
+ */
 export class AgeList {
   oldest: RemoteRequest | null = null;
   length = 0;
   private youngest: RemoteRequest | null = null;
 
+  /** Appends `request` as the youngest entry. */
   push(request: RemoteRequest): void {
     request.older = this.youngest;
     request.younger = null;
@@ -16,6 +26,7 @@ export class AgeList {
     this.length += 1;
   }
 
+  /** Unlinks `request`, which must be in this list. */
   remove(request: RemoteRequest): void {
     assert(this.length > 0, 'age list: removal from an empty list');
     if (request.older === null) this.oldest = request.younger;

@@ -1,11 +1,20 @@
+/*
+ * Interprets what an NBD server advertised in its handshake: whether the export can serve as a
+ * block device (device.ts), which queue limits that device has, and whether the export is still
+ * compatible after a reconnect.
+ */
+
 import { MAX_BYTES, SECTOR_SIZE } from '../base/units.ts';
 import type { QueueLimits } from '../block/limits.ts';
 import type { ServerInfo } from '../nbd/client-handshake.ts';
 import { LIMIT, TRANSMISSION_FLAG } from '../nbd/proto.ts';
 
-/** Longest READ or WRITE: long enough to be one of few, short enough that two links share it. */
+/**
+ * The largest READ or WRITE. 1 MiB keeps the number of requests low, and still lets a large
+ * transfer spread over several connections.
+ */
 const MAX_TRANSFER_BYTES = 2 ** 20;
-/** Longest request without payload: an NBD length has 32 bits, and 1 GiB of zeros may be work. */
+/** The largest TRIM or WRITE_ZEROES. An NBD length has only 32 bits, and zeroing can be slow. */
 const MAX_RANGE_BYTES = 2 ** 30;
 const MAX_SEGMENTS = 64;
 const MAX_LOGICAL_BLOCK = 65536;
@@ -14,12 +23,18 @@ export function hasTransmissionFlag(serverInfo: ServerInfo, flag: number): boole
   return (serverInfo.transmissionFlags & flag) !== 0;
 }
 
-/** Bytes: sector and sectors of a bio are multiples of it. */
+/**
+ * Returns the device's logical block size: the server's minimum block size, but at least 512 bytes.
+ */
 function logicalBlockBytes(serverInfo: ServerInfo): number {
   return Math.max(SECTOR_SIZE, serverInfo.minimumBlockBytes);
 }
 
-/** Why an export cannot be a device, as the end of a sentence; undefined: it can. */
+/**
+ * Returns undefined if the export can be used as a block device. Otherwise returns the reason,
+ * worded to follow the export's name in a sentence. `readOnly` is true if the caller will not
+ * write.
+ */
 export function validateRemoteExport(
   serverInfo: ServerInfo,
   readOnly: boolean,
@@ -39,9 +54,14 @@ export function validateRemoteExport(
 }
 
 /**
- * What a bio to the export may be. A DISCARD is sent as a WRITE_ZEROES that may punch, if there is
- * one: then discarded sectors read as zeros on every leg of a mirror, which a TRIM does not promise.
- * `takesLongRanges`: false once the server has refused a request without payload for its length.
+ * Returns the queue limits of a device that is backed by the export.
+ *
+ * If the server supports WRITE_ZEROES, a DISCARD is sent as a WRITE_ZEROES that may punch holes.
+ * Unlike TRIM, that guarantees that the discarded sectors read as zeros, so the legs of a mirror
+ * stay identical.
+ *
+ * @param takesLongRanges False once the server has refused a TRIM or WRITE_ZEROES because of its
+ *   length. These requests are then limited to the server's maximum payload size.
  */
 export function toQueueLimits(
   serverInfo: ServerInfo,
@@ -62,12 +82,14 @@ export function toQueueLimits(
     maxWriteZeroesSectors: canZero ? rangeSectors : 0,
     discardZeroes: canTrim && canZero,
     readOnly,
-    // Of a write with FUA a server does not say which half of it failed.
+    // When a FUA write fails, the server does not say whether the write or the flush failed.
     flushMayReturnEnospc: true,
   };
 }
 
-/** Features whose loss between two connections would break what was promised. */
+/**
+ * Features that a server must keep offering after a reconnect, because the device relies on them.
+ */
 const REQUIRED_FEATURES = [
   ['FLUSH', TRANSMISSION_FLAG.SEND_FLUSH],
   ['FUA', TRANSMISSION_FLAG.SEND_FUA],
@@ -76,8 +98,9 @@ const REQUIRED_FEATURES = [
 ] as const;
 
 /**
- * What makes a server that came back another one, in words; undefined: it is the same, and may have grown. `links`:
- * connections that are used side by side.
+ * Compares the handshake of a new connection with an earlier one. Returns a description of the
+ * first incompatible change, or undefined if there is none. An export that has grown is compatible.
+ * `links` is the number of connections that the device uses in parallel.
  */
 export function findIncompatibleChange(
   previous: ServerInfo,
@@ -100,7 +123,7 @@ export function findIncompatibleChange(
     return 'its minimum block size has increased';
   if (current.maximumPayloadBytes < previous.maximumPayloadBytes)
     return 'its maximum request size has decreased';
-  // Without it a FLUSH on one connection says nothing of writes on another.
+  // Without CAN_MULTI_CONN, a FLUSH on one connection need not cover the writes on another.
   if (links > 1 && !hasTransmissionFlag(current, TRANSMISSION_FLAG.CAN_MULTI_CONN)) {
     return 'it no longer offers CAN_MULTI_CONN';
   }

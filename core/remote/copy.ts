@@ -1,4 +1,9 @@
-/** Bytes from a stream's buffer to where they belong. One small view a copy, none inside one page. */
+// A byte-copy helper for the I/O path of the NBD client.
+
+/**
+ * Copies `count` bytes from `from[fromOffset]` to `to[toOffset]`. A copy between two arrays
+ * allocates one small view object, and a copy within one array allocates nothing.
+ */
 export function copyBytes(
   from: Uint8Array,
   fromOffset: number,

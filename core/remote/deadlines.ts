@@ -1,21 +1,33 @@
+/*
+ * Detects request timeouts for a remote device (device.ts, an NBD client). To avoid one timer per
+ * request, a single timer ticks while any request is outstanding, and each request records the tick
+ * count at which it was submitted.
+ */
+
 import type { Clock, Timer } from '../base/ports.ts';
 import type { AgeList } from './age-list.ts';
 import type { RemoteRequest } from './request.ts';
 
-/** A request is overdue after so many ticks, and so late by less than one. */
+/** The timer resolution. A timeout is detected at most one tick, an eighth of the timeout, late. */
 const TICKS_PER_TIMEOUT = 8;
 
-/** The clock of the requests in an age list: it ticks while there are any. */
+/**
+ * Marks the requests in an `AgeList` as overdue when they exceed the timeout. The caller removes
+ * completed requests from the list.
+ */
 export class Deadlines {
   private readonly requests: AgeList;
   private readonly clock: Clock;
   private readonly tickMs: number;
   private readonly onOverdue: () => void;
   private ticks = 0;
-  /** Null: it does not tick. */
+  /** Null while the timer is not running. */
   private timer: Timer | null = null;
 
-  /** `onOverdue`: some requests are overdue, and marked so. */
+  /**
+   * `onOverdue` is called on every tick that finds overdue requests, after setting their
+   * `isOverdue` flags.
+   */
   constructor(requests: AgeList, clock: Clock, timeoutMs: number, onOverdue: () => void) {
     this.requests = requests;
     this.clock = clock;
@@ -23,6 +35,7 @@ export class Deadlines {
     this.onOverdue = onOverdue;
   }
 
+  /** Appends `request` to the list and starts its timeout. */
   add(request: RemoteRequest): void {
     request.isOverdue = false;
     request.tick = this.ticks;
@@ -30,13 +43,15 @@ export class Deadlines {
     if (this.timer === null) this.arm();
   }
 
-  /** Some request is older than so many time-outs. */
+  /**
+   * Returns true if some request has been outstanding for more than `timeouts` times the timeout.
+   */
   isAnyOlderThan(timeouts: number): boolean {
     const { oldest } = this.requests;
     return oldest !== null && this.ticks - oldest.tick > timeouts * TICKS_PER_TIMEOUT;
   }
 
-  /** No request is left, and none will come. */
+  /** Cancels the timer when the device is closed. */
   stop(): void {
     this.timer?.cancel();
     this.timer = null;
@@ -46,6 +61,7 @@ export class Deadlines {
     this.timer = this.clock.after(this.tickMs, this.tick);
   }
 
+  /** Advances the tick count and marks overdue requests. The timer stops when the list is empty. */
   private readonly tick = (): void => {
     this.timer = null;
     this.ticks += 1;

@@ -1,3 +1,43 @@
+/*
+ * Presents an export of another NBD server as a block device, typically as a leg of a mirror. The
+ * device sends bios (block I/O requests) as NBD requests over one or more connections. It has no
+ * sockets: a `RemoteConnector` opens the connections, and a transport moves their bytes.
+ *
+ * PROBLEM
+ *
+ * Losing a connection creates three risks. An unanswered request may still take effect on the
+ * server, even after the client has reconnected. The server may have restarted and lost writes that
+ * it had acknowledged but not flushed. And a different server or a different image may now answer
+ * at the same address.
+ *
+ * TERMS
+ *
+ *     link      One NBD connection (link.ts). Its slot is its index among the device's links.
+ *     fenced    A lost link is fenced once no request that was sent on it can still take effect.
+ *     parked    The unanswered requests of a lost link are parked until that link is fenced.
+ *     sync      A sync request is a FLUSH, or a request with the FUA flag.
+ *     internal  An internal flush is a FLUSH that the device sends on its own, without a bio.
+ *     failed    A failed device completes every bio with an error, until the device recovers.
+ *
+ * RULES
+ *
+ * 1. A request is resent only after its link is fenced. Otherwise the first copy could arrive late
+ *    and overwrite a newer write.
+ * 2. If the last link is lost while there are unflushed writes, the device fails, because the
+ *    server may have lost those writes.
+ * 3. A new link is verified before use: the device reads some sectors whose contents it knows
+ *    (fingerprints.ts), and permanently rejects a server that returns different data.
+ * 4. If the server caches writes, a link that joins existing links first waits for a FLUSH on one
+ *    of those links, which shows that the server has not restarted (pending-links.ts).
+ * 5. Concurrent sync requests succeed only as a group (flush-round.ts).
+ * 6. A device that may have lost writes recovers only after it has failed a FLUSH or FUA bio, or
+ *    after its writers are gone. A writer therefore gets an error before it can read old data.
+ *
+ * For example, the server acknowledges a write and then loses power. The device fails (rule 2), and
+ * keeps failing bios even after a new link has been verified. The next FLUSH fails, which tells the
+ * caller that its unflushed writes may be lost, and only then does the device recover (rule 6).
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { Pool } from '../base/pool.ts';
@@ -24,50 +64,74 @@ import { FlushRound } from './flush-round.ts';
 import { WritebackLimiter } from './writeback-limiter.ts';
 import { ContentFingerprints, type SavedFingerprint } from './fingerprints.ts';
 
-/** Of a device that is waited for, in time-outs: a server may be started again, but clients do not hang for ever. */
+/**
+ * The hard limit, as a multiple of the timeout, on how long a request waits while
+ * `isTimeoutDeferred` is set. This leaves time for a server to restart, but keeps clients from
+ * hanging forever.
+ */
 const MAX_DEFERRED_TIMEOUTS = 4;
 
-/** An export of another server as a block device. */
+/** A block device that is backed by an NBD export and survives the loss of connections. */
 export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   readonly name: string;
   sectors: number;
   limits: QueueLimits;
   readonly loop: Loop;
+  /**
+   * Set by a mirror, which decides for itself when to give up on a slow leg and then calls `abort`.
+   * Overdue requests then keep waiting, for up to MAX_DEFERRED_TIMEOUTS timeouts.
+   */
   isTimeoutDeferred = false;
   private readonly options: RemoteDeviceOptions;
   private readonly hasFlush: boolean;
-  /** What the server acknowledges may be lost, until it is flushed. */
+  /** True if the server may hold acknowledged writes in a volatile cache until the next FLUSH. */
   private readonly mayCache: boolean;
   private readonly pool = new Pool<RemoteRequest>(64, 65536, () => new RemoteRequest());
+  /** Every outstanding request, whether it is queued, deferred, in flight or parked. */
   private readonly requests = new AgeList();
   private readonly deadlines: Deadlines;
-  /** Bios for which there was no record, and requests for which there is no room on a link. */
+  /** Bios that are waiting for a request object from the pool. */
   private readonly waitingBios = new Ring<Bio>(64);
+  /** Requests that are waiting for a link with free capacity. */
   private readonly queue = new Ring<RemoteRequest>(64);
   private readonly links: ActiveLinks;
-  /** By slot: what a lost link left, until it is fenced. */
+  /** For each slot, the unanswered requests of a lost link that has not been fenced yet. */
   private readonly parked: Ring<RemoteRequest>[] = [];
   private readonly pendingLinks: PendingLinks;
   private readonly flushRound = new FlushRound();
   private readonly writebackLimiter: WritebackLimiter;
   private readonly lazyReconnect = new LazyReconnect();
   private readonly fingerprints: ContentFingerprints;
-  /** Acknowledged and perhaps only cached by the server; and of those, flushed since. */
+  /**
+   * The number of writes that the server has acknowledged without making them durable. If the
+   * server caches writes, the count starts at 1, which stands for writes from before this device
+   * was opened.
+   */
   private ackedWrites = 0;
+  /** How many of `ackedWrites` a successful FLUSH has covered. */
   private flushedWrites = 0;
   private isInternalFlushPending = false;
-  /** Not connected yet. What an earlier daemon has written there, and we rely on, may be cached. */
+  /**
+   * True until the first link connects. That link flushes whatever a previous daemon left in the
+   * server's cache.
+   */
   private isNeverConnected = true;
-  /** Lost links of which something may still take effect. */
+  /** The number of lost links whose requests may still take effect. */
   private unfencedLinks = 0;
-  /** Given up: every bio ends with an error. */
   private failed = false;
-  /** Acknowledged writes may be lost, and no FLUSH has failed for it yet. */
+  /**
+   * True if acknowledged writes may have been lost, and no FLUSH or FUA bio has failed to report
+   * that yet.
+   */
   private hasUnreportedLoss = false;
-  /** The same, but whoever wrote them is gone: only a FLUSH fails for it, reads go on. */
+  /**
+   * True if an unreported loss has outlived its writers. Other I/O may proceed, but the next FLUSH
+   * or FUA bio fails.
+   */
   private mustFailNextFlush = false;
+  /** True once `rejectServer` has been called. The device then never reconnects or recovers. */
   private isServerRejected = false;
-  /** Of what ends because the device is dead. */
+  /** The errno with which a failed device completes bios. */
   private failureErrno: number = ERRNO.ENOTCONN;
   private failureReason = '';
 
@@ -94,24 +158,29 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     return this;
   }
 
-  /** Bios that have not ended. */
+  /**
+   * The number of outstanding requests, including internal ones and bios that wait for a request
+   * object.
+   */
   get inFlight(): number {
     return this.requests.length + this.waitingBios.length;
   }
 
-  /** Nobody has it any more, and only its own requests are in flight: they end, its links are let go of. */
+  /**
+   * Disconnects all links and aborts any internal requests. The caller must have no bios in flight.
+   */
   close(): void {
     this.failed = true;
     this.abortAll('closed');
     this.deadlines.stop();
   }
 
-  /** It answers everything with an error, until its server is back. */
+  /** True while the device completes every bio with an error. */
   get isFailed(): boolean {
     return this.failed;
   }
 
-  /** Why it cannot answer now; null: it can, as far as is known. */
+  /** The reason why the device cannot serve I/O now, or null if no problem is known. */
   get unavailableReason(): string | null {
     if (this.failed) return this.failureReason;
     return this.hasEstablishedLink || this.isNeverConnected
@@ -119,21 +188,31 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
       : 'not connected to the remote server';
   }
 
-  /** A server has shown that it is another one, or has not kept what it promised to. */
+  /**
+   * True if the export has shrunk or no longer contains data that the server acknowledged as
+   * flushed.
+   */
   get isStale(): boolean {
     return this.failureErrno === ERRNO.ESTALE;
   }
 
-  /** The slot's connection is not used yet: its server shows what it holds. */
+  /** Returns true if `slot` has a link that is connected but not yet verified. */
   isVerifying(slot: number): boolean {
     return this.pendingLinks.at(slot) !== null;
   }
 
-  /** What the export must hold, for a device that is to take this one's place. Nothing is in flight. */
+  /**
+   * Returns the known contents of the export, so that a later device for the same export can verify
+   * its server. Call this only while no request is in flight.
+   */
   exportFingerprints(): readonly SavedFingerprint[] {
     return this.fingerprints.save(this.flushedWrites);
   }
 
+  /**
+   * Starts a bio. Invalid and empty bios complete without reaching the server, as does a FLUSH if
+   * the server does not support that command.
+   */
   submit(bio: Bio): void {
     bio.error = bioError(this, bio);
     if (bio.error !== 0 || (bio.sectors === 0 && bio.op !== REQ_OP.FLUSH)) this.loop.defer(bio);
@@ -142,7 +221,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     else this.startBio(bio);
   }
 
-  /** BLOCK_STATUS. A server without it, or one that is gone, is taken to hold data. */
+  /**
+   * Asks the server with BLOCK_STATUS which sectors of a range read as zeros. If the server cannot
+   * answer, the query completes with no zero ranges, which means that the whole range is treated as
+   * data.
+   */
   queryZeroes(query: ZeroQuery): void {
     query.count = 0;
     const canAnswer = (this.options.serverInfo.allocationId ?? null) !== null && !this.failed;
@@ -170,6 +253,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.send(request);
   }
 
+  /** Prepares a new request for sending, and starts its timeout. */
   private trackRequest(request: RemoteRequest): void {
     request.prepare(this.options.serverInfo);
     request.wasSubmitted = false;
@@ -177,13 +261,20 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.deadlines.add(request);
   }
 
-  /** To the link with the least to do; into the queue when there is none. */
+  /**
+   * Sends the request on a suitable link, or queues it if there is none or other requests are
+   * already queued.
+   */
   private send(request: RemoteRequest): void {
     const link = this.queue.length === 0 ? this.links.selectLink(request) : null;
     if (link === null) this.queue.push(request);
     else this.sendOn(link, request);
   }
 
+  /**
+   * Sends the request on `link`, unless the flush round or the writeback limiter defers it. Also
+   * records what a FLUSH covers, and which fingerprints a write changes.
+   */
   private sendOn(link: RemoteLink, request: RemoteRequest): void {
     if (
       this.flushRound.tryDefer(request) ||
@@ -203,6 +294,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     link.start(request);
   }
 
+  /** Sends queued requests in order, for as long as a link can take the next one. */
   private drainQueue(): void {
     for (let request = this.queue.peek(); request !== undefined; request = this.queue.peek()) {
       const link = this.failed ? null : this.links.selectLink(request);
@@ -212,6 +304,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     }
   }
 
+  /**
+   * Handles the server's reply to a request. A successful sync request is held back while other
+   * sync requests are unanswered. If the server refused a TRIM or WRITE_ZEROES as too long, the
+   * device lowers its limits and fails the bio with EOPNOTSUPP.
+   */
   onRequestCompleted(link: RemoteLink, request: RemoteRequest, errno: number): void {
     if (request.verifySlot >= 0) {
       this.onVerifyRead(this.pendingLinks.at(link.slot)!, request, errno);
@@ -226,12 +323,17 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     const hasConcurrentSyncs = wasSync && this.links.hasSyncsOn(link);
     if (hasConcurrentSyncs && errno === 0) this.flushRound.addSucceeded(request);
     else this.onReply(request, errno);
-    // What a server has not even tried says nothing of others.
+    // The server did not attempt an unsupported request, so that error does not affect the other
+    // sync requests.
     const roundErrno = errno === ERRNO.EOPNOTSUPP ? 0 : errno;
     if (wasSync && (roundErrno !== 0 || !hasConcurrentSyncs)) this.finishFlushRound(roundErrno);
     if (this.queue.length > 0) this.drainQueue();
   }
 
+  /**
+   * Completes the held-back sync requests with `errno`, and queues the requests that waited for the
+   * round.
+   */
   private finishFlushRound(errno: number): void {
     const { flushRound } = this;
     for (
@@ -244,6 +346,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     flushRound.releaseWaiting(this.queue);
   }
 
+  /**
+   * Updates the write counters and fingerprints with a request's final result, and completes the
+   * request. If the server does not support FUA, a FUA write is first sent again as a FLUSH.
+   */
   private onReply(request: RemoteRequest, errno: number): void {
     if (errno === 0) {
       if (request.type === COMMAND.FLUSH) {
@@ -268,6 +374,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.completeRequest(request, errno);
   }
 
+  /** Frees the request and completes its bio, zero query or internal flush. */
   private completeRequest(request: RemoteRequest, errno: number): void {
     const { bio, query } = request;
     if (errno !== 0 && request.isMutation && request.wasSubmitted)
@@ -284,6 +391,9 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     if (this.waitingBios.length > 0 && !this.failed) this.startBio(this.waitingBios.shift()!);
   }
 
+  /**
+   * Fails a bio without sending it. If reconnecting was paused, this demand for I/O restarts it.
+   */
   private failBio(bio: Bio): void {
     bio.error = this.failureErrno;
     this.loop.defer(bio);
@@ -293,10 +403,13 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
       this.lazyReconnect.end(this.isServerRejected ? null : this.options.connector);
   }
 
-  /** The host has a link for the slot; its transport is attached. It is used when it has been looked at. */
+  /**
+   * Accepts a new link, whose transport is already attached. The link carries bios once it has been
+   * verified.
+   */
   onConnected(link: RemoteLink): void {
     assert(!this.isVerifying(link.slot), 'a slot was connected twice');
-    // eslint-disable-next-line no-restricted-syntax -- once a connection
+    // eslint-disable-next-line no-restricted-syntax -- allocates once per connection
     const verifier = new LinkVerifier(link, this.fingerprints, this.sectors);
     verifier.isWaitingForFlush = this.mayCache && !this.failed && this.hasEstablishedLink;
     this.pendingLinks.set(link.slot, verifier);
@@ -306,11 +419,15 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     if (!verifier.isWaitingForFlush) this.verifyNext(verifier);
   }
 
-  /** There is a link in use, or one that will be before any that is held. */
+  /** True if some link is active or is being verified. Links that wait for a FLUSH do not count. */
   private get hasEstablishedLink(): boolean {
     return this.links.count > 0 || this.pendingLinks.isAnyVerifying;
   }
 
+  /**
+   * Starts verifying the links that no longer need to wait for a FLUSH, and sends a FLUSH for the
+   * others.
+   */
   private releaseWaitingLinks(): void {
     for (;;) {
       const verifier = this.pendingLinks.release(this.hasEstablishedLink);
@@ -320,11 +437,12 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     if (this.pendingLinks.isAnyWaitingForFlush) this.sendInternalFlush();
   }
 
-  /** Asks the server of a new connection for the next thing that it must hold. */
+  /** Sends the next verification READ on a new link, or activates the link if no READ remains. */
   private verifyNext(verifier: LinkVerifier): void {
     const { link } = verifier;
     if (!verifier.prepareNextRead(this.flushedWrites)) {
-      // All that is known of a small export may be being written: then nobody can tell who this is.
+      // On a small export, unflushed writes may have touched every known range. The server cannot
+      // be identified then, so a device that is in service and has no other link must fail.
       if (!verifier.isInconclusive || this.failed || this.links.count > 0)
         this.activateLink(verifier);
       else
@@ -359,6 +477,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.pool.put(request);
   }
 
+  /** Puts a verified link into service. */
   private activateLink(verifier: LinkVerifier): void {
     const { link } = verifier;
     this.fingerprints.hasSamples = true;
@@ -368,7 +487,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.drainQueue();
   }
 
-  /** What is there is not what our server must hold. Final: nothing there is to be believed. */
+  /** Permanently rejects a server whose data does not match the fingerprints. */
   private onContentMismatch(): void {
     const what = 'data that it acknowledged as flushed (the server or its contents were replaced)';
     if (this.failed) this.options.logger.logFailed(`the export no longer has ${what}`, false);
@@ -376,15 +495,24 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.abortAll('refused');
   }
 
-  /** Another server answers where ours was. Final. `isCut`: its export is shorter, and what it lost never returns. */
+  /**
+   * Fails the device permanently, because the server that answered is not the original one or is
+   * incompatible with it. `isTruncated` means that the export has lost data, and makes bios fail
+   * with ESTALE.
+   */
   rejectServer(reason: string, isTruncated: boolean): void {
     this.isServerRejected = true;
     if (isTruncated) this.failureErrno = ERRNO.ESTALE;
     this.failDevice(reason);
   }
 
+  /**
+   * Takes a lost link out of service, and fails the device if acknowledged writes may be lost. That
+   * is possible if this was the last link or had an unanswered sync request, and there are
+   * unflushed writes or requests in flight on other links.
+   */
   onLinkLost(link: RemoteLink, reason: string): void {
-    // Its answer may have been that what the server held is gone.
+    // The lost reply to a sync request might have reported that the server dropped cached writes.
     const hasUnansweredSync = this.links.hasSyncsOn(link);
     if (!this.links.remove(link)) this.pendingLinks.set(link.slot, null);
     this.unfencedLinks += 1;
@@ -397,6 +525,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     else this.drainQueue();
   }
 
+  /**
+   * Parks the unanswered requests of a lost link, or fails them if the device has failed, and
+   * starts the fence.
+   */
   onLinkReleased(link: RemoteLink): void {
     for (let request = link.reclaimRequest(); request !== null; request = link.reclaimRequest()) {
       if (request.verifySlot >= 0) this.freeRequest(request);
@@ -406,7 +538,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.options.connector.fence(link);
   }
 
-  /** Nothing of the slot's last link can take effect any more: what it left is sent again. */
+  /**
+   * Requeues the parked requests of `slot` and reconnects it, now that its lost link has been
+   * fenced.
+   */
   onFenced(slot: number): void {
     this.unfencedLinks -= 1;
     const parked = this.parked[slot]!;
@@ -421,14 +556,19 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.drainQueue();
   }
 
-  /** Acknowledged writes that the server may hold in memory only. */
+  /** True if the server may hold acknowledged writes only in its cache. */
   private get hasUnflushedWrites(): boolean {
     return this.ackedWrites > this.flushedWrites;
   }
 
   /**
-   * By a flush: that a link which was there before still leads to a server that runs, so that a new one leads
-   * to the same; at the first connection, that what was there before us is kept; now and then, that writes are.
+   * Sends an internal flush, unless one is already pending. The device flushes for these reasons:
+   *
+   * - To show that the server behind the existing links is still running, before a new link joins
+   *   them.
+   * - On the first connection, to make the writes of a previous daemon durable.
+   * - To limit the amount of unflushed data (writeback-limiter.ts), or to prepare for
+   *   `tryReconnect`.
    */
   private sendInternalFlush(): void {
     if (this.isInternalFlushPending) return;
@@ -445,12 +585,13 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.isInternalFlushPending = false;
     this.writebackLimiter.onFlushCompleted(this.queue);
     if (this.failed) return;
-    // An answer is an answer: an elder's server runs. What else an error says is about what was written before.
+    // Even an error reply shows that the server behind the existing links is running. The error
+    // matters only if there are writes that it may have affected.
     if (errno === 0 || (!this.hasUnflushedWrites && this.links.isIdle)) this.releaseWaitingLinks();
     else this.failDevice('a flush failed, so the server may have lost cached writes');
   }
 
-  /** Ends everything, and whatever comes. */
+  /** Marks the device as failed, disconnects its links, and fails all outstanding requests. */
   private failDevice(reason: string): void {
     this.failureReason = reason;
     if (this.failed) return;
@@ -461,7 +602,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.abortAll('the remote leg was abandoned');
   }
 
-  /** Now, or as soon as its memory is free. */
+  /**
+   * Disconnects all links and fails the waiting requests. Requests in flight fail later, in
+   * `onLinkReleased`, when the transport no longer accesses their buffers.
+   */
   private abortAll(reason: string): void {
     this.links.disconnectAll(reason);
     this.pendingLinks.disconnectAll(reason);
@@ -476,7 +620,11 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     }
   }
 
-  /** New connections in place of all: they are told how long the export is now. False: not yet, it is at work. */
+  /**
+   * Drops all links so that they reconnect and learn the export's current size. Returns false if
+   * the caller must try again later, because requests are outstanding or writes must be flushed
+   * first. A failed device is left alone, and the result is true.
+   */
   tryReconnect(): boolean {
     if (this.failed || this.requests.length > 0) return this.failed;
     if (this.hasUnflushedWrites) this.sendInternalFlush();
@@ -484,19 +632,30 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     return !this.hasUnflushedWrites;
   }
 
+  /**
+   * Fails a request that will get no reply: with ETIMEDOUT if it is overdue, otherwise with
+   * `failureErrno`.
+   */
   private failUnanswered(request: RemoteRequest): void {
     if (request.bio !== null) this.markLossReported(request.bio);
     this.completeRequest(request, request.isOverdue ? ERRNO.ETIMEDOUT : this.failureErrno);
   }
 
-  /** This bio ends with an error. A failed FLUSH says that nothing since the last one is safe. */
+  /**
+   * Notes that `bio` is about to fail. A failed FLUSH or FUA bio tells the caller that its
+   * unflushed writes may be lost, which counts as reporting the loss.
+   */
   private markLossReported(bio: Bio): void {
     if (!isFlushOrFua(bio)) return;
     this.hasUnreportedLoss = false;
     this.mustFailNextFlush = false;
   }
 
-  /** Whoever wrote here is gone. Who comes now may read what is there; the next FLUSH fails all the same. */
+  /**
+   * Lets the device recover from an unreported loss, because every client that wrote to it has
+   * disconnected. New clients may read the data as it is, but the next FLUSH or FUA bio still
+   * fails.
+   */
   onWritersGone(): void {
     if (!this.hasUnreportedLoss) return;
     this.hasUnreportedLoss = false;
@@ -504,7 +663,10 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.tryRecover();
   }
 
-  /** Its server is back, nothing old can take effect, and nobody relies on what may be lost. */
+  /**
+   * Returns a failed device to service if a verified link exists, all lost links are fenced, no
+   * request is outstanding, and no loss remains to be reported.
+   */
   private tryRecover(): void {
     if (!this.failed || this.hasUnreportedLoss || this.isServerRejected) return;
     if (this.links.count === 0 || this.unfencedLinks > 0 || this.requests.length > 0) return;
@@ -514,13 +676,14 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.options.logger.logRecovered();
   }
 
+  /** Fails the device as if every outstanding request had timed out. */
   abort(reason: string): void {
     for (let request = this.requests.oldest; request !== null; request = request.younger)
       request.isOverdue = true;
     this.failDevice(reason);
   }
 
-  /** Some requests are overdue. */
+  /** Handles overdue requests by failing the device, unless a mirror has deferred the timeout. */
   private onOverdue(): void {
     const reason = `no response within ${this.options.timeoutMs} ms`;
     const isPastHardLimit = this.deadlines.isAnyOlderThan(MAX_DEFERRED_TIMEOUTS);
@@ -529,13 +692,17 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
       return;
     }
     this.pendingLinks.onTimeout();
-    // Of a dead device only a connection that is looked at can be late: the next one waits until it is asked for.
+    // On a failed device, only a verification READ can time out. Pause reconnecting until a bio
+    // arrives.
     if (this.failed) this.lazyReconnect.begin();
     else this.failDevice(reason);
     this.pendingLinks.disconnectAll(reason);
   }
 
-  /** A new connection that does not show what its server holds makes room for the next. */
+  /**
+   * Disconnects a new link whose verification READ is overdue, so that another connection can be
+   * tried.
+   */
   private dropOverdueVerifier(reason: string): void {
     for (
       let request = this.requests.oldest;

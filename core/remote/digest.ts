@@ -1,20 +1,32 @@
+/*
+ * A fast 64-bit hash of sector contents. The NBD client uses it to recognize its data on the server
+ * after a reconnect (fingerprints.ts). The hash detects accidental differences and is not
+ * cryptographic.
+ */
+
 import { getInt32View } from '../base/int32-view.ts';
 import type { BioVec } from '../block/bio.ts';
 import { copyBytes } from './copy.ts';
 
-/** For bytes that do not lie as words do. */
+/**
+ * A contiguous, aligned copy of input that is fragmented or does not start on a 4-byte boundary.
+ */
 let scratch = new Uint8Array(4096);
 
 /**
- * What some bytes were, in two numbers: not to be found by a forger, but no accident makes it. The same for
- * the same bytes, however they are cut in pieces.
+ * A hash value, stored as the two 32-bit halves `first` and `second`. The value depends only on the
+ * bytes, and not on how they are divided into segments.
  */
 export class Digest {
   first = 0;
   second = 0;
+  /** True if every hashed byte was zero. */
   isZero = true;
 
-  /** Of the first `bytes` of the pieces, a multiple of 4. */
+  /**
+   * Sets this digest to the hash of the first `bytes` bytes of the segments. `bytes` must be a
+   * multiple of 4.
+   */
   compute(vecs: readonly BioVec[], bytes: number): void {
     const { page, offset, length } = vecs[0]!;
     if (length >= bytes && ((page.byteOffset | offset) & 3) === 0)
@@ -32,7 +44,8 @@ export class Digest {
     for (let i = start; i < start + count; i += 1) {
       const word = words[i]!;
       orOfWords |= word;
-      // A word's high bits go nowhere by a product: one lane shifts the sum down, the other turns the word.
+      // Multiplication never carries high bits into low bits. To mix them in, lane `a` shifts its
+      // state down and lane `b` rotates each input word.
       a = Math.imul(a ^ word, 0x01000193);
       a ^= a >>> 15;
       b = Math.imul(b ^ ((word << 13) | (word >>> 19)), 0x85ebca6b);
@@ -53,8 +66,9 @@ export class Digest {
   }
 }
 
+/** Copies the first `bytes` bytes of the segments into `scratch`, enlarging it if necessary. */
 function gather(vecs: readonly BioVec[], bytes: number): void {
-  // eslint-disable-next-line no-restricted-syntax -- only for a payload longer than any before it
+  // eslint-disable-next-line no-restricted-syntax -- allocates only for the largest input so far
   if (scratch.length < bytes) scratch = new Uint8Array(bytes);
   let done = 0;
   for (let v = 0; done < bytes; v += 1) {

@@ -1,7 +1,15 @@
+/*
+ * Translates the error codes in a remote NBD server's replies into the errno values that dmiod
+ * uses.
+ */
+
 import { ERRNO } from '../base/errno.ts';
 import { NBD_ERROR } from '../nbd/proto.ts';
 
-/** A server's error as an errno of ours; what proto.md does not know is an I/O error. */
+/**
+ * Returns the errno for an NBD error code, or 0 for success. NBD codes equal the Linux errno values
+ * of the same names. A code that the NBD specification does not define becomes EIO.
+ */
 export function nbdErrorToErrno(error: number): number {
   switch (error) {
     case NBD_ERROR.OK:

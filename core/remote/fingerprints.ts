@@ -1,3 +1,36 @@
+/*
+ * Remembers what a few ranges of a remote NBD export must contain, so that the client (device.ts)
+ * can tell after a reconnect whether it has reached the same data.
+ *
+ * PROBLEM
+ *
+ * NBD gives an export no identity. After a reconnect, the same address may serve an empty disk, an
+ * old image, or a disk that has lost flushed writes. A mirror that kept using such a leg would
+ * return wrong data.
+ *
+ * APPROACH
+ *
+ * A fingerprint is a sector range together with a hash of its contents. Each new connection reads
+ * the fingerprinted ranges and compares them (link-verifier.ts). There are two sources of
+ * fingerprints:
+ *
+ * - The first sector of recent durable writes. These detect an old image or an empty disk.
+ * - Samples that the first connection reads from across the export. These also protect a leg that
+ *   is never written.
+ *
+ * Here, "write" includes WRITE_ZEROES and TRIM, although a TRIM only invalidates fingerprints.
+ *
+ * INVARIANT
+ *
+ * A correct server must never be rejected. A fingerprint is therefore checked only if its contents
+ * are durable, and it is dropped when its contents become uncertain.
+ *
+ * For example, a write to sector 100 completes and becomes the candidate. When a FLUSH is sent, the
+ * candidate is copied to the flushing entry, and when that FLUSH succeeds, the fingerprint becomes
+ * durable. If another write to sector 100 then starts, both the old and the new contents are
+ * accepted.
+ */
+
 import { SECTOR_SIZE } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
 import { BioVec } from '../block/bio.ts';
@@ -7,10 +40,17 @@ import type { RemoteRequest } from './request.ts';
 
 const NO_SECTOR: number = -1;
 
-// Places by what they are for. The last write that was flushed (solid, zeroed) tells an image of an earlier moment,
-// some before it (recent) an empty disk, samples of the beginning a leg that is only read.
-// Candidates become one of these with the next FLUSH; frozen ones wait for its answer. Of both the first holds data,
-// the second zeros: they prove different things.
+// The layout of the fingerprint table. Each constant is the index of the first entry of a group.
+//
+//     CANDIDATE  2  the latest unflushed write of data, and the latest of zeros
+//     FLUSHING   2  the two candidates as they were when a FLUSH was sent
+//     DURABLE    1  a durable write of data, which is kept until it is overwritten
+//     RECENT     4  a ring of the latest other durable writes of data
+//     ZEROED     2  a ring of the latest durable writes of zeros
+//     SAMPLE     8  ranges that the first connection read
+//
+// Zeros are tracked separately so that they cannot displace data, because an empty disk matches
+// zeros too. Only the entries from DURABLE onward are checked against a server.
 const CANDIDATE = 0;
 const FLUSHING = 2;
 const DURABLE = 4;
@@ -21,22 +61,33 @@ const ZEROED_COUNT = 2;
 const SAMPLE = ZEROED + ZEROED_COUNT;
 const SAMPLE_COUNT = 8;
 const FINGERPRINT_COUNT = SAMPLE + SAMPLE_COUNT;
-/** A file system's own block begins with zeros: a sample is long enough to see beyond them. */
+/**
+ * Samples are 4 KiB long, because a filesystem's first block often begins with sectors of zeros.
+ */
 const SAMPLE_SECTORS = 8;
 
-/** A range, and what a server that keeps its word holds there. */
+/**
+ * A sector range and the hash that a correct server's data must have. Unused if `sector` is
+ * NO_SECTOR.
+ */
 class Fingerprint {
   sector = NO_SECTOR;
   sectors = 0;
   readonly digest = new Digest();
-  /** A write of the whole place is under way, or is not flushed: it may hold this as well. */
+  /**
+   * The hash of a newer write to this sector that is in flight or unflushed. Either hash is
+   * acceptable.
+   */
   readonly pendingDigest = new Digest();
   hasPendingDigest = false;
-  /** Acknowledged writes, this one among them: durable when so many are flushed. */
+  /** The contents are durable once the device's `flushedWrites` counter has reached this value. */
   writeSeq = 0;
-  /** Grows whenever the place is another one, or may hold something else. */
+  /** Increases on every change, so that a verifier can ignore a READ that raced with the change. */
   version = 0;
-  /** A server did not show it in time: it is asked for only if no other place proves anything. */
+  /**
+   * True if reading this range has timed out. The range is then read only if no other fingerprint
+   * matches.
+   */
   isSlow = false;
 
   set(sector: number, sectors: number, digest: Digest, writeSeq: number): void {
@@ -60,32 +111,43 @@ class Fingerprint {
   }
 }
 
-/** For another device of the same export: what was known when its leg was let go. */
+/** A fingerprint as plain data, to pass to a later device that opens the same export. */
 export interface SavedFingerprint {
   readonly sector: number;
   readonly sectors: number;
+  /** This field and the next two are those of the `Digest`. */
   readonly first: number;
   readonly second: number;
   readonly isZero: boolean;
 }
 
 /**
- * A few places of which the device knows what its server must hold. Whoever answers a new connection with
- * something else there is another server, or has lost what it acknowledged as flushed.
+ * The fingerprint table of one remote device. The device reports its writes and flushes to the
+ * table.
+ *
+ * The parameters `ackedWrites` and `flushedWrites` are the device's counters: the number of
+ * non-durable writes that the server has acknowledged, and how many of those a successful FLUSH has
+ * covered.
  */
 export class ContentFingerprints {
-  /** The samples of the beginning were taken. */
+  /** True once the first connection is in service. No samples are taken after that. */
   hasSamples = false;
   readonly sampleSectors: number;
-  /** Of a logical block. */
+  /** The number of sectors in a logical block. */
   readonly blockSectors: number;
-  /** Of any place: a sample that was handed over may be of larger blocks than the server has now. */
+  /**
+   * The length of the largest fingerprint. A saved sample may date from a larger block size than
+   * the current one.
+   */
   readonly maxSectors: number;
   private readonly fingerprints: Fingerprint[] = [];
   private readonly zeroDigest = new Digest();
   private nextRecent = 0;
   private nextZeroed = 0;
-  /** Failed flushes: what was under way at one of them may be lost, whatever its end says. */
+  /**
+   * The number of failed flushes. A write that was in flight during one may be lost even if it
+   * succeeds.
+   */
   private epoch = 0;
 
   constructor(blockSectors: number, saved: readonly SavedFingerprint[]) {
@@ -105,7 +167,14 @@ export class ContentFingerprints {
     return FINGERPRINT_COUNT;
   }
 
-  /** A mutation is about to be sent for the first time. `oldest`: it and all others that have not ended, by age. */
+  /**
+   * Updates the table before a write is sent for the first time, and hashes the write's first
+   * sector. A durable single-sector fingerprint at the start of the write also accepts the new
+   * contents from now on. All other overlapping fingerprints are dropped.
+   *
+   * `oldest` is the head of the list of outstanding requests, which is searched for overlapping
+   * writes.
+   */
   onWriteStarted(request: RemoteRequest, oldest: RemoteRequest | null): void {
     const { bio, type, digest } = request;
     const { sector, sectors, vecs } = bio!;
@@ -134,7 +203,11 @@ export class ContentFingerprints {
     }
   }
 
-  /** It went well. `acknowledged`: so many writes have, this one among them if it is not durable. */
+  /**
+   * Records a successful write as a durable fingerprint or as a candidate. `ackedWrites` includes
+   * this write unless `isDurable` is true. If the write raced with an overlapping write or a failed
+   * flush, its contents are uncertain and it is treated as failed.
+   */
   onWriteCompleted(request: RemoteRequest, ackedWrites: number, isDurable: boolean): void {
     const { bio, type, digest } = request;
     const { sector } = bio!;
@@ -145,7 +218,7 @@ export class ContentFingerprints {
       this.fingerprints[CANDIDATE + (digest.isZero ? 1 : 0)]!.set(sector, 1, digest, ackedWrites);
   }
 
-  /** A mutation that failed, or of which nobody knows: anything may be there. */
+  /** Drops the fingerprints that overlap a write whose outcome is unknown. */
   onWriteFailed({ sector, sectors }: Bio): void {
     for (let i = 0; i < FINGERPRINT_COUNT; i += 1) {
       const fingerprint = this.fingerprints[i]!;
@@ -153,7 +226,10 @@ export class ContentFingerprints {
     }
   }
 
-  /** What it will cover: the candidate is another one by the time it has ended. */
+  /**
+   * Saves the candidates that a FLUSH covers, because newer writes may replace them before it
+   * completes.
+   */
   onFlushSent(): void {
     for (let i = 0; i < 2; i += 1) {
       const candidate = this.fingerprints[CANDIDATE + i]!;
@@ -163,6 +239,7 @@ export class ContentFingerprints {
     }
   }
 
+  /** Makes the candidate and flushing entries that a successful FLUSH has covered durable. */
   onFlushCompleted(flushedWrites: number): void {
     for (let i = DURABLE - 1; i >= CANDIDATE; i -= 1) {
       const fingerprint = this.fingerprints[i]!;
@@ -173,20 +250,28 @@ export class ContentFingerprints {
     }
   }
 
-  /** It may have lost what it was given lately, also from under a write with FUA that goes well. */
+  /**
+   * Drops every fingerprint except the flushed samples after a failed FLUSH or FUA write. The
+   * server may have lost any recent write, even one with FUA that it reported as successful.
+   */
   onFlushFailed(flushedWrites: number): void {
     this.epoch += 1;
     for (let i = 0; i < SAMPLE; i += 1) this.fingerprints[i]!.invalidate();
     this.invalidateUnflushed(flushedWrites);
   }
 
-  /** What was not flushed may be lost; what was flushed may not. */
+  /**
+   * Drops the unflushed fingerprints when the device fails, and keeps those that the server must
+   * still have. Also resets `writeSeq`, because the device's counters restart at 0 when it
+   * recovers.
+   */
   onDeviceFailed(flushedWrites: number): void {
     for (let i = CANDIDATE; i < DURABLE; i += 1) this.fingerprints[i]!.invalidate();
     this.invalidateUnflushed(flushedWrites);
     for (let i = 0; i < FINGERPRINT_COUNT; i += 1) this.fingerprints[i]!.writeSeq = 0;
   }
 
+  /** Drops the samples whose contents may have come from the server's volatile cache. */
   private invalidateUnflushed(flushedWrites: number): void {
     for (let i = SAMPLE; i < FINGERPRINT_COUNT; i += 1) {
       const fingerprint = this.fingerprints[i]!;
@@ -194,7 +279,10 @@ export class ContentFingerprints {
     }
   }
 
-  /** Durable. */
+  /**
+   * Stores the fingerprint of a sector with durable contents, replacing any fingerprint that
+   * overlaps it.
+   */
   private recordDurable(sector: number, digest: Digest): void {
     for (let i = DURABLE; i < FINGERPRINT_COUNT; i += 1) {
       const fingerprint = this.fingerprints[i]!;
@@ -214,9 +302,9 @@ export class ContentFingerprints {
     this.nextRecent = (this.nextRecent + 1) % RECENT_COUNT;
   }
 
-  // --- looking at a server
+  // The remaining methods serve LinkVerifier. `index` is a position in the table.
 
-  /** A server that keeps its word can be asked for the n-th place. */
+  /** Returns true if the entry is in use and durable, so that a correct server must match it. */
   isVerifiable(index: number, flushedWrites: number): boolean {
     const fingerprint = this.fingerprints[index]!;
     return (
@@ -224,12 +312,15 @@ export class ContentFingerprints {
     );
   }
 
-  /** The n-th place has no sample yet. */
+  /** Returns true if the entry is reserved for a sample and is empty. */
   isSampleFree(index: number): boolean {
     return index >= SAMPLE && this.fingerprints[index]!.sector === NO_SECTOR;
   }
 
-  /** The n-th place may hold one of two contents, of which an empty server may show one. */
+  /**
+   * Returns true if the entry accepts two contents. That is weak evidence, because an empty disk
+   * may match one.
+   */
   isBeingWritten(index: number): boolean {
     return this.fingerprints[index]!.hasPendingDigest;
   }
@@ -254,6 +345,10 @@ export class ContentFingerprints {
     return this.fingerprints[index]!.version;
   }
 
+  /**
+   * Returns true if `digest` equals the entry's hash, or the hash of a pending write to the same
+   * sector.
+   */
   matches(index: number, digest: Digest): boolean {
     const fingerprint = this.fingerprints[index]!;
     return (
@@ -262,26 +357,32 @@ export class ContentFingerprints {
     );
   }
 
-  /** Where the sample of the n-th place is taken: the first block, the last, and others between. */
+  /**
+   * Returns the first sector of the sample for entry `index`, on an export of `sectors` sectors.
+   * The samples are spaced evenly from the start of the export to its end.
+   */
   getSampleSector(index: number, sectors: number): number {
     const last = sectors - this.sampleSectors;
     const at = Math.floor((last * (index - SAMPLE)) / (SAMPLE_COUNT - 1));
     return at - (at % this.blockSectors);
   }
 
+  /** Stores a sample. The sample can be verified once a FLUSH has covered `ackedWrites`. */
   recordSample(index: number, sector: number, digest: Digest, ackedWrites: number): void {
     this.fingerprints[index]!.set(sector, this.sampleSectors, digest, ackedWrites);
   }
 
-  /** For who opens the export again. Nothing is under way. */
+  /**
+   * Returns the durable, unambiguous fingerprints for a later device. No request may be in flight.
+   */
   save(flushedWrites: number): readonly SavedFingerprint[] {
-    // eslint-disable-next-line no-restricted-syntax -- once in the life of a leg
+    // eslint-disable-next-line no-restricted-syntax -- allocates once in the lifetime of a leg
     const result: SavedFingerprint[] = [];
     for (let i = DURABLE; i < FINGERPRINT_COUNT; i += 1) {
       const { sector, sectors, digest, hasPendingDigest } = this.fingerprints[i]!;
       if (!this.isVerifiable(i, flushedWrites) || hasPendingDigest) continue;
       const { first, second, isZero } = digest;
-      // eslint-disable-next-line no-restricted-syntax -- with the image: once in the life of a leg
+      // eslint-disable-next-line no-restricted-syntax -- allocates once in the lifetime of a leg
       result.push({ sector, sectors, first, second, isZero });
     }
     return result;

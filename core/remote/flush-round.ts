@@ -1,20 +1,37 @@
+/*
+ * Makes the concurrent sync requests of a remote device (device.ts, an NBD client) succeed or fail
+ * as a group, called a round. A sync request is a FLUSH, or a request with the FUA flag.
+ *
+ * When writeback fails on the server, only one of several concurrent sync requests may report the
+ * error, and that reply may arrive last. For example, FLUSH A and FLUSH B both cover write W. The
+ * server fails to write W, reports the error to A, and finds nothing left to do for B. If B's reply
+ * arrives first, completing B would wrongly declare W durable.
+ *
+ * A successful sync request is therefore held until all concurrent ones are answered, and fails if
+ * one of them fails. New sync requests wait for the next round, so that the current round can end.
+ *
+ * If the round's connection is lost, an unanswered sync request may still fail on the server
+ * unnoticed, and take newer writes with it. Writes therefore wait too, until that connection is
+ * fenced, which means that none of its requests can still take effect.
+ */
+
 import { Ring } from '../base/ring.ts';
 import { isSyncRequest } from './active-links.ts';
 import type { RemoteRequest } from './request.ts';
 
 /**
- * FLUSHes and requests with FUA that are under way beside each other. One that fails may take with it what another one
- * was to make durable and calls done, and the failure may be heard last. So what went well is believed when all beside
- * it are answered, and those that come meanwhile wait for the next round. When their connection is lost, one of
- * them may still fail, unheard, and take what is written meanwhile: so writes wait as well, until it is fenced.
+ * Holds the successful requests of the current round, and the requests that wait for the next
+ * round.
  */
 export class FlushRound {
   private readonly succeeded = new Ring<RemoteRequest>(16);
   private readonly waiting = new Ring<RemoteRequest>(16);
-  /** Whose connection was lost in mid-round, and is not fenced yet; -1: none. */
+  /**
+   * The slot (index) of the connection that was lost during a round and is not yet fenced, or -1.
+   */
   private brokenSlot = -1;
 
-  /** True: it waits, the round is over. */
+  /** Holds `request` back and returns true if it must wait for the current round to end. */
   tryDefer(request: RemoteRequest): boolean {
     if (this.succeeded.length === 0 && this.brokenSlot < 0) return false;
     const waits = isSyncRequest(request) || (this.brokenSlot >= 0 && request.isMutation);
@@ -22,27 +39,31 @@ export class FlushRound {
     return waits;
   }
 
-  /** Not believed yet. */
+  /** Holds a successful sync request until the other requests of its round have been answered. */
   addSucceeded(request: RemoteRequest): void {
     this.succeeded.push(request);
   }
 
-  /** One that was kept. */
+  /** Removes and returns the oldest held success, or undefined if there is none. */
   takeSucceeded(): RemoteRequest | undefined {
     return this.succeeded.shift();
   }
 
-  /** The next round begins: those that waited for it go to `queue`. */
+  /** Moves the requests that waited for this round to the device's send queue. */
   releaseWaiting(queue: Ring<RemoteRequest>): void {
     this.waiting.moveTo(queue);
   }
 
-  /** Their connection is lost, and nobody knows how the others end: what was kept is unanswered again. */
+  /**
+   * Handles the loss of the round's connection. The round's result is now unknown, so the held
+   * successes move to `unanswered` and will be sent again.
+   */
   interrupt(slot: number, unanswered: Ring<RemoteRequest>): void {
     this.brokenSlot = slot;
     this.succeeded.moveTo(unanswered);
   }
 
+  /** Ends an interrupted round if `slot` is the connection that carried it. */
   onFenced(slot: number, queue: Ring<RemoteRequest>): void {
     if (slot !== this.brokenSlot) return;
     this.brokenSlot = -1;

@@ -1,3 +1,13 @@
+/*
+ * Checks that a new NBD connection (a link) of a remote device leads to the same data as before.
+ * The device keeps a table of fingerprints, which are hashes of a few sector ranges with known
+ * contents (fingerprints.ts). A new link reads those ranges one at a time before it carries any
+ * other request.
+ *
+ * The device's first link also fills the table with samples from across the export. Sampling is
+ * safe only then, because the device has not yet sent any write that could race with the READs.
+ */
+
 import { ERRNO } from '../base/errno.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
 import { Bio } from '../block/bio.ts';
@@ -6,32 +16,40 @@ import { Digest } from './digest.ts';
 import type { RemoteLink } from './link.ts';
 import type { ContentFingerprints } from './fingerprints.ts';
 
-/** What one answer of a server comes to. */
+/** The result of one verification READ. MISMATCH means that the server has different data. */
 export const VERIFY_RESULT = { CONTINUE: 0, MISMATCH: 1 } as const;
 export type VerifyResult = (typeof VERIFY_RESULT)[keyof typeof VERIFY_RESULT];
 
 /**
- * A new connection, before it is used: READs of the known places, one after the other. The first of a
- * device also takes the samples, when nothing of ours can be on its way.
+ * The progress of verifying one link. The device calls `prepareNextRead`, sends `bio`, and passes
+ * the result to `checkRead`, until no READ remains or one of them mismatches.
  */
 export class LinkVerifier {
   readonly link: RemoteLink;
-  /** It waits for an answer on a link that was there before it (PendingLinks). */
+  /**
+   * True while verification waits for a FLUSH on an older link to be answered (pending-links.ts).
+   */
   isWaitingForFlush = false;
-  /** The FLUSH that is to bring that answer is under way. */
+  /**
+   * True once a FLUSH has been sent since this link connected. The reply to that FLUSH ends the
+   * wait.
+   */
   isCoveredByFlush = false;
-  /** What is to be read next. */
+  /** The current READ. */
   readonly bio = new Bio();
   private readonly fingerprints: ContentFingerprints;
   private readonly sectors: number;
   private readonly digest = new Digest();
+  /** The position in the two passes over the table. `index` is the corresponding table entry. */
   private step = -1;
   private index = 0;
   private hasReadStableRange = false;
   private hasMatch = false;
   private isSample = false;
+  /** The version of the table entry when its READ was prepared. */
   private version = 0;
 
+  /** `sectors` is the size of the export. */
   constructor(link: RemoteLink, fingerprints: ContentFingerprints, sectors: number) {
     this.link = link;
     this.fingerprints = fingerprints;
@@ -41,7 +59,14 @@ export class LinkVerifier {
     this.bio.setBuffer(page, 0, page.length);
   }
 
-  /** Sets `bio` to the next READ; false: there is none. */
+  /**
+   * Sets up `bio` for the next READ, or returns false if verification is finished. The first pass
+   * skips ranges that have timed out before, and a second pass reads those only while nothing has
+   * matched.
+   *
+   * `flushedWrites` is the device's count of flushed writes, which determines the fingerprints that
+   * are durable.
+   */
   prepareNextRead(flushedWrites: number): boolean {
     const { count } = this.fingerprints;
     for (this.step += 1; this.step < 2 * count; this.step += 1) {
@@ -54,12 +79,17 @@ export class LinkVerifier {
     return false;
   }
 
+  /** Calls `selectRange`, and notes whether the selected range has only one acceptable content. */
   private setBio(flushedWrites: number): boolean {
     if (!this.selectRange(flushedWrites)) return false;
     if (!this.fingerprints.isBeingWritten(this.index)) this.hasReadStableRange = true;
     return true;
   }
 
+  /**
+   * Points `bio` at the range to sample or verify for entry `index`. Returns false if there is
+   * none.
+   */
   private selectRange(flushedWrites: number): boolean {
     const { fingerprints, bio, index } = this;
     this.isSample = !fingerprints.hasSamples && fingerprints.isSampleFree(index);
@@ -76,21 +106,31 @@ export class LinkVerifier {
     return true;
   }
 
-  /** There was nothing to ask for but what is being written, though the device has been in use. */
+  /**
+   * True if the device has been in use, but no range with a single known content was available to
+   * read.
+   */
   get isInconclusive(): boolean {
     return !this.hasReadStableRange && this.fingerprints.hasSamples;
   }
 
-  /** The READ has not ended in time: the next connection is asked for other places first. */
+  /**
+   * Marks the current range as slow after its READ timed out, so that the next link tries other
+   * ranges first.
+   */
   onTimeout(): void {
     this.fingerprints.markSlow(this.index);
   }
 
-  /** The READ has ended. */
+  /**
+   * Stores the data of the completed READ as a sample, or compares the data with its fingerprint.
+   * The READ is ignored if it failed, or if the fingerprint changed while the READ was in flight.
+   * `ackedWrites` is the device's count of acknowledged writes.
+   */
   checkRead(errno: number, ackedWrites: number): VerifyResult {
     const { fingerprints, index, bio, digest } = this;
     if (this.isSample) {
-      // Another connection is in use already: a write of ours may have come between.
+      // If another link has entered service meanwhile, a write may have raced with this READ.
       if (errno !== ERRNO.OK || fingerprints.hasSamples) return VERIFY_RESULT.CONTINUE;
       digest.compute(bio.vecs, fingerprints.sampleSectors * SECTOR_SIZE);
       if (fingerprints.isSampleFree(index)) {
@@ -99,7 +139,7 @@ export class LinkVerifier {
         return VERIFY_RESULT.CONTINUE;
       }
     } else if (this.version !== fingerprints.getVersion(index)) return VERIFY_RESULT.CONTINUE;
-    // A sector that cannot be read proves nothing: the leg is as bad as before, and no worse.
+    // A read error is no evidence that the server or its data has been replaced.
     if (errno !== ERRNO.OK) return VERIFY_RESULT.CONTINUE;
     digest.compute(bio.vecs, fingerprints.getSectorCount(index) * SECTOR_SIZE);
     if (!fingerprints.matches(index, digest)) return VERIFY_RESULT.MISMATCH;

@@ -1,3 +1,21 @@
+/*
+ * The transmission phase of one NBD client connection, called a link. A remote device (device.ts)
+ * owns one or more links. Requests are pipelined, and the server may answer them in any order.
+ *
+ * The link has no socket. To send, a transport calls `gather` and then `onSent`. To receive, the
+ * transport calls `consume`, or avoids a copy of READ data by calling `locateReadBuffer`, receiving
+ * into that memory, and calling `onDataReceived`.
+ *
+ * Each request in flight has a tag, which is its index in the link's request table. The NBD cookie
+ * consists of the tag and a generation that increases whenever the tag is reused, so that the link
+ * can detect a reply to an earlier request. Any reply that violates the protocol disconnects the
+ * link.
+ *
+ * A link ends in two steps. `disconnect` marks the link as lost, but the kernel may still be using
+ * the requests' buffers. Only after the transport has called `onReleased` may the device take the
+ * requests back.
+ */
+
 import { assert } from '../base/assert.ts';
 import { ERRNO } from '../base/errno.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
@@ -10,50 +28,56 @@ import { copyBytes } from './copy.ts';
 import { nbdErrorToErrno } from './errno.ts';
 import type { RemoteRequest } from './request.ts';
 
-/** What carries a link's bytes: a Node socket, a socket on a ring, a test's arrays. */
+/** Moves a link's bytes, for example over a Node.js socket or with io_uring. */
 export interface LinkTransport {
-  /** There is something to send: `link.gather` is to be called soon. */
+  /** Signals that the link has data to send. The transport should call `link.gather` soon. */
   sendSoon(): void;
   /**
-   * Nothing more may be sent, and nothing more is taken. When the memory of the link's requests is no
-   * longer touched it says `link.released()`: from inside this call, or later.
+   * Stops sending and receiving. The transport must call `link.onReleased()`, during this call or
+   * later, once it no longer accesses the buffers of the link's requests.
    */
   abandon(): void;
 }
 
-/** The device's side of a link. */
+/** The callbacks through which a link reports to its device. */
 export interface LinkOwner {
+  /** Called when a request has been fully sent and fully answered. `errno` is 0 on success. */
   onRequestCompleted(link: RemoteLink, request: RemoteRequest, errno: number): void;
-  /** The link is of no use any more; its requests are still its own. */
+  /** Called when the link becomes unusable. The link still owns its unanswered requests. */
   onLinkLost(link: RemoteLink, reason: string): void;
-  /** Its requests are nobody's now: `link.takeBack` gives them. */
+  /**
+   * Called when the unanswered requests of a lost link can be taken back with
+   * `link.reclaimRequest`.
+   */
   onLinkReleased(link: RemoteLink): void;
 }
 
-/** Takes pieces of memory that are to be sent one after the other. */
+/** Collects the memory segments for one vectored send. */
 export interface SegmentSink {
-  /** False: there is no room for one more. */
+  /** Appends a segment. Returns false, without appending it, if the sink is full. */
   addSegment(page: Uint8Array, offset: number, length: number): boolean;
 }
 
-/** Requests with the server at once, on one link. The cookie is slot and generation. */
+/** The most requests that one link can have in flight. */
 const LINK_DEPTH = 128;
 
-/**
- * One connection in transmission: requests go out pipelined, replies come back in any order. It knows
- * no socket: the transport asks it what to send (`gather`, `sent`) and gives it what came (`consume`,
- * or straight into memory: `locate`, `placed`).
- */
+/** Encodes requests for one connection, and matches the server's replies to them. */
 export class RemoteLink {
-  /** Which of its device's links it is. */
+  /** The index of this link among its device's links. */
   readonly slot: number;
-  /** Of a lost link: the server has ended it, and so has nothing of it left to do. */
+  /**
+   * True if the link was lost because the server closed it, so that the server has finished with
+   * its requests.
+   */
   isClosedByServer = false;
-  /** Of a lost link: the network gave up. Its socket has said so, once, and looks as if it was closed since. */
+  /**
+   * Set by the transport if the link was lost to a network error. A socket reports such an error
+   * only once, and afterward looks as if the server had closed it.
+   */
   hasNetworkError = false;
-  /** Requests in the table. */
+  /** The number of requests in the request table. */
   inFlight = 0;
-  // Set by `locate`: memory where the next bytes of a READ belong.
+  // The destination of the next READ data, as set by `locateReadBuffer`.
   page: Uint8Array;
   pageOffset = 0;
   pageBytes = 0;
@@ -71,19 +95,26 @@ export class RemoteLink {
   private readonly headers = new Uint8Array(LINK_DEPTH * SIZE.REQUEST);
   private readonly headerView = new DataView(this.headers.buffer);
   private readonly header = new RequestHeader();
-  /** Slots whose bytes are to be sent, first come first served. */
+  /** A ring of the tags whose requests have not been sent completely, in submission order. */
   private readonly sendQueue = new Int32Array(LINK_DEPTH);
   private sendHead = 0;
   private sendTail = 0;
-  /** Bytes of the first that are with the kernel. */
+  /** The number of bytes of the first request in `sendQueue` that have already been sent. */
   private headSentBytes = 0;
   private readonly framer: ReplyFramer;
-  /** The READ whose data is coming, and how far from its beginning the next byte belongs. */
+  /**
+   * The READ whose data is arriving. `dataOffset` is the position of the next byte within that
+   * READ.
+   */
   private reading: RemoteRequest | null = null;
   private readingSlot = 0;
   private dataOffset = 0;
 
-  /** `allocationId`: the connection's id of base:allocation, if it has one. */
+  /**
+   * @param isStructured Whether the handshake negotiated structured replies.
+   * @param allocationId The context ID of base:allocation on this connection, or null if not
+   *   negotiated.
+   */
   constructor(
     slot: number,
     owner: LinkOwner,
@@ -99,7 +130,7 @@ export class RemoteLink {
     for (let i = 0; i < LINK_DEPTH; i += 1) this.freeSlots[i] = LINK_DEPTH - 1 - i;
   }
 
-  /** Once, before anything else. */
+  /** Connects the link to its transport. Call this exactly once, before using the link. */
   attach(transport: LinkTransport): void {
     assert(this.transport === null, 'a link has two transports');
     this.transport = transport;
@@ -113,6 +144,9 @@ export class RemoteLink {
     return this.inFlight === LINK_DEPTH;
   }
 
+  /**
+   * Assigns a tag to `request` and queues it for sending. The link must be neither lost nor full.
+   */
   start(request: RemoteRequest): void {
     assert(!this.lost && !this.isFull, 'submitted a request to a lost or full connection');
     this.inFlight += 1;
@@ -123,6 +157,9 @@ export class RemoteLink {
     this.transport!.sendSoon();
   }
 
+  /**
+   * Encodes the request's header, resets its reply state, and appends its tag to the send queue.
+   */
   private enqueue(slot: number, request: RemoteRequest): void {
     const { type } = request;
     const { header } = this;
@@ -151,13 +188,16 @@ export class RemoteLink {
     this.sendTail += 1;
   }
 
-  // --- sending
+  // Sending
 
   get hasUnsent(): boolean {
     return !this.lost && this.sendHead < this.sendTail;
   }
 
-  /** Gives what is to be sent, piece by piece, until the sink is full. Returns the bytes given. */
+  /**
+   * Passes the unsent headers and WRITE payloads to `sink` until the sink is full, and returns
+   * their total length in bytes. The bytes stay queued until `onSent` confirms them.
+   */
   gather(sink: SegmentSink): number {
     let skip = this.headSentBytes;
     let total = 0;
@@ -189,7 +229,10 @@ export class RemoteLink {
     return total;
   }
 
-  /** The kernel has taken so many bytes of what was gathered. */
+  /**
+   * Records that `bytes` of the gathered data were sent, and completes any request whose reply came
+   * early.
+   */
   onSent(bytes: number): void {
     if (this.lost) return;
     const first = this.sendHead;
@@ -204,7 +247,8 @@ export class RemoteLink {
     }
     assert(left === 0 || this.sendHead < this.sendTail, 'more bytes sent than queued');
     this.headSentBytes = left;
-    // Only now: who hears of an end may start the next request, and send it from inside.
+    // Complete requests only after updating the queue, because a completion may start and send a
+    // new request.
     const end = this.sendHead;
     for (let i = first; i < end && !this.lost; i += 1) {
       const slot = this.sendQueue[i % LINK_DEPTH]!;
@@ -213,9 +257,9 @@ export class RemoteLink {
     }
   }
 
-  // --- receiving
+  // Receiving
 
-  /** Bytes of the server, split anywhere. */
+  /** Processes the received bytes [start, end), which may be split at any point. */
   consume(bytes: Uint8Array, start: number, end: number): void {
     const { framer } = this;
     let at = start;
@@ -234,12 +278,17 @@ export class RemoteLink {
     }
   }
 
-  /** Bytes of data that come next and belong to one READ; 0: what comes next is a header. */
+  /**
+   * The number of READ data bytes that come next in the stream, or 0 if something else comes next.
+   */
   get dataWanted(): number {
     return !this.lost && this.framer.state === REPLY_FRAME.DATA ? this.framer.dataLeft : 0;
   }
 
-  /** Sets `page`, `pageAt`, `pageBytes` to the memory of the next bytes of data. */
+  /**
+   * Points `page`, `pageOffset` and `pageBytes` at the part of the bio's buffer that receives the
+   * next data.
+   */
   locateReadBuffer(): void {
     const bio = this.reading!.bio!;
     let skip = this.dataOffset;
@@ -255,7 +304,7 @@ export class RemoteLink {
     this.pageBytes = left < vec.length - skip ? left : vec.length - skip;
   }
 
-  /** `count` bytes are where `locate` said. */
+  /** Records that `count` bytes were stored in the memory that `locateReadBuffer` selected. */
   onDataReceived(count: number): void {
     const { framer } = this;
     this.dataOffset += count;
@@ -267,12 +316,14 @@ export class RemoteLink {
     else if (framer.isLast) this.finishStructuredReply(this.readingSlot, request);
   }
 
-  /** The server has closed its end: what it was asked is not answered. */
+  /** Disconnects the link after the server has closed the connection. */
   onClosed(reason: string): void {
     this.disconnect(reason, true);
   }
 
-  /** The link cannot be used any more: bytes that cannot be, an error of the socket. */
+  /**
+   * Marks the link as lost, notifies the device, and stops the transport. Further calls do nothing.
+   */
   disconnect(reason: string, isClosedByServer: boolean): void {
     if (this.lost) return;
     this.lost = true;
@@ -282,13 +333,13 @@ export class RemoteLink {
     this.transport!.abandon();
   }
 
-  /** By the transport: nobody touches the requests' memory any more. */
+  /** Called by the transport of a lost link when it no longer accesses the requests' buffers. */
   onReleased(): void {
     assert(this.lost, 'a link was released that is in use');
     this.owner.onLinkReleased(this);
   }
 
-  /** One request of a link that is over; null: there is none left. */
+  /** Removes and returns one unanswered request of a released link, or null if none is left. */
   reclaimRequest(): RemoteRequest | null {
     for (let slot = 0; slot < LINK_DEPTH; slot += 1) {
       const request = this.requests[slot] ?? null;
@@ -299,6 +350,10 @@ export class RemoteLink {
     return null;
   }
 
+  /**
+   * Finds the request that the decoded reply or chunk belongs to, and dispatches on the kind of
+   * reply.
+   */
   private onReply(): void {
     const { framer } = this;
     const slot = framer.cookieLow;
@@ -343,7 +398,11 @@ export class RemoteLink {
     if (framer.isLast) this.finishStructuredReply(slot, request);
   }
 
-  /** "NBD_REPLY_TYPE_BLOCK_STATUS": in order from the request's offset; the last may go beyond its end. */
+  /**
+   * Adds the whole sectors of a BLOCK_STATUS extent to the request's query if they read as zeros.
+   * Extents are consecutive from the request's offset, and the last may extend beyond the requested
+   * range. Returns false if the extent was invalid and the link has been disconnected.
+   */
   private onExtent(request: RemoteRequest): boolean {
     const { framer } = this;
     const { query } = request;
@@ -367,6 +426,10 @@ export class RemoteLink {
     return true;
   }
 
+  /**
+   * Handles a data or hole chunk of a READ, after checking that the chunk is in range and overlaps
+   * no other.
+   */
   private onContent(slot: number, request: RemoteRequest): void {
     const { framer } = this;
     if (request.type !== COMMAND.READ) {
@@ -389,6 +452,7 @@ export class RemoteLink {
     }
   }
 
+  /** Prepares to receive `bytes` of data for position `at` within the READ. */
   private expectData(slot: number, request: RemoteRequest, at: number, bytes: number): void {
     this.reading = request;
     this.readingSlot = slot;
@@ -396,6 +460,9 @@ export class RemoteLink {
     this.framer.accept(bytes);
   }
 
+  /**
+   * Completes a request after its last chunk. A successful READ must have covered its whole range.
+   */
   private finishStructuredReply(slot: number, request: RemoteRequest): void {
     const isRead = request.type === COMMAND.READ && request.error === 0;
     if (isRead && !request.coverage.isComplete(request.bio!.sectors * SECTOR_SIZE)) {
@@ -403,9 +470,14 @@ export class RemoteLink {
     } else this.completeRequest(slot, request, request.error);
   }
 
+  /**
+   * Reports an answered request to the device. If the request has not been sent completely, the
+   * report waits for `onSent`, because the transport may still be reading the request's buffer.
+   */
   private completeRequest(slot: number, request: RemoteRequest, errno: number): void {
     if (errno === ERRNO.ESHUTDOWN) {
-      // It goes away: what it did not do is done when it is back, or fails with the rest.
+      // Treat the request as unanswered, so that it is resent after a reconnect or fails with the
+      // device.
       this.disconnect('the server is shutting down', false);
       return;
     }
@@ -424,11 +496,13 @@ export class RemoteLink {
   }
 }
 
+/** Returns the size of a request on the wire, including the payload of a WRITE. */
 function messageBytes(request: RemoteRequest): number {
   if (request.type !== COMMAND.WRITE) return SIZE.REQUEST;
   return SIZE.REQUEST + request.bio!.sectors * SECTOR_SIZE;
 }
 
+/** Fills the bytes [start, end) of the bio's buffer with zeros. */
 function zeroBytes(bio: Bio, start: number, end: number): void {
   let skip = start;
   let rest = end - start;

@@ -1,3 +1,8 @@
+/*
+ * The configuration of a `RemoteDevice` (device.ts), which presents an NBD export as a block
+ * device. A link is one connection of that device, and a slot is the index of a link.
+ */
+
 import type { Clock } from '../base/ports.ts';
 import type { Loop } from '../block/loop.ts';
 import type { ServerInfo } from '../nbd/client-handshake.ts';
@@ -5,30 +10,45 @@ import type { RemoteLink } from './link.ts';
 import type { RemoteLegLogger } from './logger.ts';
 import type { SavedFingerprint } from './fingerprints.ts';
 
-/** Who connects, and who sees lost connections to their end. README.md has the rules. */
+/**
+ * Opens connections for the device and waits for lost ones to end. daemon/remote implements this
+ * with sockets.
+ */
 export interface RemoteConnector {
-  /** Answered by `device.connected(slot)`, or by `refused`; tried again and again until then. */
+  /**
+   * Starts connecting `slot`, and retries until it can call `device.onConnected` with a new link or
+   * `device.rejectServer` for an incompatible server.
+   */
   connect(slot: number): void;
   /**
-   * Nothing more is sent on the link. Answered by `device.fenced(slot)` when nothing that was sent on
-   * it can take effect any more. `link.isOver`: the server has ended it; `isBlind`: the network has.
+   * Fences a lost link: calls `device.onFenced(link.slot)` once no request that was sent on the
+   * link can still take effect. `link.isClosedByServer` and `link.hasNetworkError` say how the link
+   * ended, which determines how long that takes.
    */
   fence(link: RemoteLink): void;
 }
 
 export interface RemoteDeviceOptions {
   readonly name: string;
+  /** The result of the first handshake with the server. */
   readonly serverInfo: ServerInfo;
   readonly readOnly: boolean;
+  /** How long a request may stay unanswered before it is overdue. */
   readonly timeoutMs: number;
-  /** Links to have at once. */
+  /** The number of connections to use in parallel. */
   readonly links: number;
   readonly loop: Loop;
   readonly clock: Clock;
   readonly logger: RemoteLegLogger;
   readonly connector: RemoteConnector;
-  /** What an earlier device of the same export knew, if it must hold that still. */
+  /**
+   * Hashes of data that the export must still contain, from an earlier device for it
+   * (fingerprints.ts).
+   */
   readonly savedFingerprints?: readonly SavedFingerprint[];
-  /** After so many bytes of writes the device flushes by itself, at first. For tests. */
+  /**
+   * For tests: overrides the initial amount of written data after which the device flushes on its
+   * own.
+   */
   readonly unflushedBytes?: number;
 }

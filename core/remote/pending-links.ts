@@ -1,10 +1,17 @@
+/*
+ * Tracks the NBD connections (links) of a remote device that are established but not yet in
+ * service. Each has a `LinkVerifier`, which compares some of the server's data with known contents.
+ *
+ * A link that joins existing links needs one more check if the server caches writes. The server may
+ * have restarted and lost its cache, and the old links may be dead without the client knowing yet.
+ * The new link therefore waits until an old link has answered a FLUSH that was sent after the new
+ * link connected. That reply shows that the original server is still running, so the new link must
+ * lead to it too.
+ */
+
 import type { LinkVerifier } from './link-verifier.ts';
 
-/**
- * The connections of a device that are not used yet, by slot. Where writes may be cached, one that comes
- * beside others is held, until an elder has answered a FLUSH sent since: who answers there now has kept
- * what it held, and the new one leads to the same.
- */
+/** The verifiers of the pending links, indexed by slot (the link's index within the device). */
 export class PendingLinks {
   private readonly verifiers: (LinkVerifier | null)[];
 
@@ -12,7 +19,10 @@ export class PendingLinks {
     this.verifiers = new Array<LinkVerifier | null>(slots).fill(null);
   }
 
-  /** Null: the slot has none, or one in use. */
+  /**
+   * Returns the verifier for `slot`, or null if the slot is disconnected or its link is already in
+   * service.
+   */
   at(slot: number): LinkVerifier | null {
     return this.verifiers[slot] ?? null;
   }
@@ -21,18 +31,25 @@ export class PendingLinks {
     this.verifiers[slot] = verifier;
   }
 
-  /** One is looked at, and will be in use before any that is held. */
+  /** True if some link is being verified, as opposed to waiting for a FLUSH. */
   get isAnyVerifying(): boolean {
     for (const verifier of this.verifiers) if (verifier?.isWaitingForFlush === false) return true;
     return false;
   }
 
-  /** A FLUSH goes out on an elder link: its answer is good for all that are here. */
+  /**
+   * Records that a FLUSH is being sent on an older link. Its reply will count for all currently
+   * pending links.
+   */
   markCoveredByFlush(): void {
     for (const verifier of this.verifiers) if (verifier !== null) verifier.isCoveredByFlush = true;
   }
 
-  /** Takes a held link that an answer covers or, where no elder is left, any; null: there is none. */
+  /**
+   * Ends the wait of one link and returns its verifier, or returns null if no link qualifies. While
+   * an older link exists (`hasEstablishedLink`), only a link that the answered FLUSH covered
+   * qualifies. Otherwise any waiting link does, because there is no older link to wait for.
+   */
   release(hasEstablishedLink: boolean): LinkVerifier | null {
     for (const verifier of this.verifiers) {
       if (
@@ -55,7 +72,7 @@ export class PendingLinks {
     for (const verifier of this.verifiers) verifier?.link.disconnect(reason, false);
   }
 
-  /** What they were asked for has not come in time. */
+  /** Marks the range that each verifier is reading as slow, after a timeout. */
   onTimeout(): void {
     for (const verifier of this.verifiers) verifier?.onTimeout();
   }

@@ -1,3 +1,9 @@
+/*
+ * The per-request state of a remote device (device.ts, an NBD client), and the translation of bios
+ * (block I/O requests) into NBD commands. A link is one of the device's connections. A mutation is
+ * a WRITE, WRITE_ZEROES or TRIM.
+ */
+
 import { ERRNO } from '../base/errno.ts';
 import { sectorsToBytes } from '../base/units.ts';
 import type { Bio } from '../block/bio.ts';
@@ -10,49 +16,66 @@ import { Digest } from './digest.ts';
 import { hasTransmissionFlag } from './capabilities.ts';
 
 /**
- * One bio on its way to a server. The record stays with its bio through a lost link: where the bio
- * waits is where the record is (a queue, a link's table, a slot's parking place).
+ * One request to the server. The device pools these objects. An object stays with its bio until the
+ * bio completes, even if the link is lost and the request is resent on another.
  */
 export class RemoteRequest {
-  /** Null: a question about zeros, or a FLUSH of the device's own. */
+  /**
+   * The bio to execute. Null for a zero query, and for a FLUSH that the device sends on its own.
+   */
   bio: Bio | null = null;
+  /** A query for the ranges that read as zeros, which is sent as BLOCK_STATUS. */
   query: ZeroQuery | null = null;
-  /** The device's own READ, to see who answers a new connection: the slot of that. Else -1. */
+  /**
+   * For a READ that verifies a new link (link-verifier.ts), the index of that link. Otherwise -1.
+   */
   verifySlot = -1;
-  /** Of a mutation: what its first sector holds afterwards, and the device's count of failed flushes. */
+  /** For a mutation, the hash of the new contents of its first sector (fingerprints.ts). */
   readonly digest = new Digest();
+  /** For a mutation, the device's count of failed flushes when the request was first sent. */
   epoch = 0;
-  /** Of a mutation: it was sent, once or more. */
+  /** True once a mutation has been passed to a link, and may therefore have changed the export. */
   wasSubmitted = false;
-  /** Of a mutation: another one of its sectors was under way with it; the server takes them in any order. */
+  /**
+   * True if an overlapping mutation was in flight at the same time. The server may apply them in
+   * either order.
+   */
   hadOverlap = false;
-  /** Of the query: bytes its answer has covered so far. */
+  /** For a zero query, the number of bytes that the reply's extents have covered so far. */
   reportedBytes = 0;
-  /** Of COMMAND and COMMAND_FLAG: what is sent. */
+  /** The NBD command to send (COMMAND), with its `flags` (COMMAND_FLAG). */
   type: number = COMMAND.READ;
   flags = 0;
-  /** A FLUSH follows: the server has no FUA. */
+  /**
+   * True if a FLUSH must follow this mutation, because the bio requires FUA and the server does not
+   * support it.
+   */
   needsFlush = false;
-  /** The device's clock when it came; it may wait no longer than the time-out. */
+  /** The tick of the device's timeout clock at which the request was submitted (deadlines.ts). */
   tick = 0;
   isOverdue = false;
-  /** Acknowledged writes that a FLUSH covers. */
+  /** For a FLUSH, the device's count of acknowledged writes when the FLUSH was sent. */
   coveredWrites = 0;
-  /** In its link's table: every byte of it was handed to the kernel. */
+  /** True once the current link has passed every byte of the request to the kernel. */
   isSent = false;
   /**
-   * The errno of its reply, or -1. A reply may be here before we know that the last byte of the message
-   * it came in was sent; the request ends when its memory is no longer read.
+   * The errno of a reply that arrived before `isSent` became true, or -1 if there is none. The
+   * request completes only after the send does, because until then the kernel may still read the
+   * buffer.
    */
   replyErrno = -1;
-  /** The first error chunk of its reply, as an errno. */
+  /** The errno from the first error chunk of a structured reply, or 0. */
   error = 0;
+  /** For a READ, the byte ranges that the chunks of the reply have covered so far. */
   readonly coverage = new ReadCoverage();
-  // Neighbours in the order of age.
+  // The neighbors in the device's AgeList.
   older: RemoteRequest | null = null;
   younger: RemoteRequest | null = null;
 
-  /** From its beginning: also when it is sent again. */
+  /**
+   * Derives the NBD command and flags from the bio or query. Called before the first send, and
+   * again to resend.
+   */
   prepare(serverInfo: ServerInfo): void {
     const bio = this.bio;
     this.isSent = false;
@@ -73,15 +96,16 @@ export class RemoteRequest {
     else this.needsFlush = hasTransmissionFlag(serverInfo, TRANSMISSION_FLAG.SEND_FLUSH);
   }
 
-  /** It may change what the server holds. */
+  /** True if the request can change the export's contents. */
   get isMutation(): boolean {
     const { type } = this;
     return type !== COMMAND.READ && type !== COMMAND.FLUSH && type !== COMMAND.BLOCK_STATUS;
   }
 
   /**
-   * The error may be about its length, and then nothing was done: proto.md "Size constraints" lets a server
-   * refuse what has no payload and is longer than the longest one it takes.
+   * Returns true if `errno` may mean that the server refused a TRIM or WRITE_ZEROES because of its
+   * length, and so changed nothing. The NBD specification ("Size constraints") lets a server refuse
+   * such a request if it exceeds the maximum payload size.
    */
   isTooLong({ maximumPayloadBytes }: ServerInfo, errno: number): boolean {
     if (errno !== ERRNO.EINVAL && errno !== ERRNO.EOVERFLOW) return false;
@@ -90,10 +114,15 @@ export class RemoteRequest {
   }
 }
 
+/** Returns true if the bio is a FLUSH or has the FUA flag. */
 export function isFlushOrFua({ op, flags }: Bio): boolean {
   return op === REQ_OP.FLUSH || (flags & REQ_FLAG.FUA) !== 0;
 }
 
+/**
+ * Returns the NBD command for a bio. A DISCARD becomes WRITE_ZEROES if the server supports that, so
+ * that the range reads as zeros on every leg of a mirror.
+ */
 function toNbdCommand(bio: Bio, serverInfo: ServerInfo): number {
   switch (bio.op) {
     case REQ_OP.READ:

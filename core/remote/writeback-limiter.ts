@@ -1,3 +1,14 @@
+/*
+ * Limits how much unflushed data a remote device (device.ts, an NBD client) leaves in the server's
+ * cache.
+ *
+ * A FLUSH takes as long as the server needs to write back its cache. After a long resync to a slow
+ * disk, that could exceed any timeout and make a healthy server look dead. The device therefore
+ * sends its own (internal) FLUSH whenever the acknowledged, unflushed writes reach a limit. While
+ * that FLUSH is in flight, writes continue up to the same limit again, and further writes wait. The
+ * limit adapts to the measured FLUSH latency.
+ */
+
 import type { Clock } from '../base/ports.ts';
 import { Ring } from '../base/ring.ts';
 import { SECTOR_SIZE } from '../base/units.ts';
@@ -5,27 +16,27 @@ import { isSyncRequest } from './active-links.ts';
 import type { RemoteDeviceOptions } from './options.ts';
 import type { RemoteRequest } from './request.ts';
 
-/** Between two FLUSHes: at first, at least and at most. */
+/** The initial, minimum and maximum limit on the bytes written between two flushes. */
 const INITIAL_LIMIT_BYTES = 2 ** 25;
 const MIN_LIMIT_BYTES = 2 ** 20;
 const MAX_LIMIT_BYTES = 2 ** 28;
-/** A FLUSH of so much may take this part of the time-out; one that takes a quarter of that covers too little. */
+/** An internal FLUSH should take at most the request timeout divided by this number. */
 const TIMEOUT_DIVISOR = 8;
 
 /**
- * What a server has acknowledged and may only have in memory. A FLUSH takes as long as all that takes to reach the
- * disk: after a long copy to a slow one, longer than any time-out. So the device flushes by itself each time that so
- * much has come together, and while that FLUSH is under way the server is given as much again, and no more.
+ * Counts unflushed bytes, signals when to flush, and holds back writes while the server is behind.
  */
 export class WritebackLimiter {
   private readonly clock: Clock;
   private readonly targetFlushMs: number;
   private readonly deferred = new Ring<RemoteRequest>(16);
-  /** Acknowledged since a FLUSH was sent last. */
+  /** The bytes of writes that the server has acknowledged since the last FLUSH was sent. */
   private bytes = 0;
   private limitBytes: number;
   private readonly minLimitBytes: number;
-  /** The device's own FLUSH: what it covers, and since when it is under way. */
+  /**
+   * The bytes that the current internal FLUSH covers. `sentMs` is the time at which it was sent.
+   */
   private coveredBytes = 0;
   private sentMs = 0;
 
@@ -36,12 +47,16 @@ export class WritebackLimiter {
     this.targetFlushMs = timeoutMs / TIMEOUT_DIVISOR;
   }
 
-  /** True: it is time for a FLUSH. */
+  /**
+   * Counts an acknowledged write that is not yet durable. Returns true if the device should flush
+   * now.
+   */
   add({ bio }: RemoteRequest): boolean {
     this.bytes += bio === null ? 0 : bio.sectors * SECTOR_SIZE;
     return this.bytes >= this.limitBytes;
   }
 
+  /** Restarts the count for any FLUSH, and starts timing an internal one. */
   onFlushSent(isInternal: boolean): void {
     if (isInternal) {
       this.coveredBytes = this.bytes;
@@ -50,7 +65,10 @@ export class WritebackLimiter {
     this.bytes = 0;
   }
 
-  /** True: the write waits for the device's own FLUSH, which is under way. */
+  /**
+   * Holds a write back and returns true if an internal FLUSH is pending (`isFlushing`) and the
+   * limit has been reached again. Writes with FUA are never held back.
+   */
   tryDefer(request: RemoteRequest, isFlushing: boolean): boolean {
     if (
       !isFlushing ||
@@ -63,7 +81,11 @@ export class WritebackLimiter {
     return true;
   }
 
-  /** The device's own FLUSH went well: what waited for it goes to `queue`. */
+  /**
+   * Adapts the limit after an internal FLUSH, and moves the held writes to the send queue. The
+   * limit is halved if the FLUSH missed its target latency, and doubled if the FLUSH covered the
+   * full limit in less than a quarter of the target.
+   */
   onFlushCompleted(queue: Ring<RemoteRequest>): void {
     const latencyMs = this.clock.nowMs() - this.sentMs;
     if (latencyMs > this.targetFlushMs)
@@ -74,6 +96,7 @@ export class WritebackLimiter {
     this.releaseDeferred(queue);
   }
 
+  /** Moves the held writes to the device's send queue. */
   releaseDeferred(queue: Ring<RemoteRequest>): void {
     this.deferred.moveTo(queue);
   }
