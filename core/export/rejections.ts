@@ -63,7 +63,7 @@ export const REJECTIONS: Readonly<Record<Rejection, RejectionInfo>> = {
   },
   [REJECTION.NO_PAYLOAD]: {
     errno: ERRNO.EINVAL,
-    message: 'the WRITE request lacks the payload flag',
+    message: 'the WRITE request does not have the PAYLOAD_LEN flag',
   },
   [REJECTION.BAD_CONTEXTS]: {
     errno: ERRNO.EINVAL,

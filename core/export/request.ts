@@ -296,7 +296,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
    * reported through `onRequestDone`, possibly before this method returns.
    */
   start(): void {
-    assert(this.error === 0, 'a refused request was started');
+    assert(this.error === 0, 'a rejected request was started');
     const { metrics } = this.target;
     if (metrics !== null) this.startedMs = metrics.clock.nowMs();
     this.opFlags = toBioFlags(this.flags);

@@ -85,39 +85,42 @@ export interface ServerInfo {
  */
 const CLIENT_HANDSHAKE_STATES = {
   GREETING: {
-    comment: '18 bytes of the server are due',
-    next: { mirror: 'WRITER', fixed: 'STRUCTURED', secret: 'STARTTLS', refused: 'CLOSED' },
+    comment: 'waiting for the 18-byte greeting',
+    next: { mirror: 'WRITER', plain: 'STRUCTURED', tls: 'STARTTLS', refused: 'CLOSED' },
   },
   STARTTLS: {
-    comment: 'TLS is asked for; without it there is nothing',
+    comment: 'STARTTLS was sent; a refusal fails the handshake',
     next: { acknowledged: 'TLS', refused: 'CLOSED' },
   },
   TLS: {
-    comment: 'the caller has the TLS handshake to do; until `secured` no byte is ours',
+    comment: 'the caller runs the TLS handshake and then calls onTlsEstablished',
     next: { mirror: 'WRITER', secured: 'STRUCTURED', refused: 'CLOSED' },
   },
   WRITER: {
-    comment: 'a mirror says who it is; only our own servers understand it',
+    comment: 'WRITER was sent; only dmiod servers support it',
     next: { answered: 'STRUCTURED', refused: 'CLOSED' },
   },
   STRUCTURED: {
-    comment: 'STRUCTURED_REPLY is asked for; a refusal is no harm',
+    comment: 'STRUCTURED_REPLY was sent; a refusal is not fatal',
     next: { yes: 'CONTEXT', no: 'GO', refused: 'CLOSED' },
   },
   CONTEXT: {
-    comment: 'SET_META_CONTEXT of base:allocation is asked for; a refusal is no harm',
+    comment: 'SET_META_CONTEXT for base:allocation was sent; a refusal is not fatal',
     next: { answered: 'GO', refused: 'CLOSED' },
   },
   GO: {
-    comment: 'GO with the block sizes and the name; facts come until the ACK',
+    comment: 'GO was sent; INFO replies arrive until the ACK',
     next: { acknowledged: 'TRANSMISSION', unsupported: 'EXPORT_NAME', refused: 'CLOSED' },
   },
   EXPORT_NAME: {
-    comment: 'an old server without GO: 10 bytes, or its hanging up',
-    next: { told: 'TRANSMISSION', refused: 'CLOSED' },
+    comment: 'EXPORT_NAME was sent because GO is unsupported; the server replies or disconnects',
+    next: { answered: 'TRANSMISSION', refused: 'CLOSED' },
   },
-  TRANSMISSION: { comment: 'agreed; bytes are no longer ours', next: {} },
-  CLOSED: { comment: 'no; bytes are thrown away', next: {} },
+  TRANSMISSION: {
+    comment: 'the handshake succeeded; further input belongs to the caller',
+    next: {},
+  },
+  CLOSED: { comment: 'the handshake failed; further input is discarded', next: {} },
 } as const satisfies Record<string, { comment: string; next: Readonly<Record<string, string>> }>;
 export type ClientHandshakeState = keyof typeof CLIENT_HANDSHAKE_STATES;
 
@@ -481,7 +484,7 @@ export class ClientHandshake {
     this.transmissionFlags = this.view.getUint16(at + 8);
     if (this.sizeBytes === U64_OVERFLOW) this.fail('the export is too large (2^53 bytes or more)');
     else if ((this.transmissionFlags & TRANSMISSION_FLAG.HAS_FLAGS) === 0) {
-      this.fail('the transmission flags lack HAS_FLAGS');
+      this.fail('the transmission flags do not include HAS_FLAGS');
     }
   }
 

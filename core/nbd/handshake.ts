@@ -68,27 +68,33 @@ export interface ByteSink {
  */
 export const HANDSHAKE_STATES = {
   CLIENT_FLAGS: {
-    comment: 'greeting sent; 4 bytes of client flags are due',
+    comment: 'the greeting was sent; waiting for the 4 bytes of client flags',
     next: { agreed: 'OPTION', refused: 'CLOSED' },
   },
   OPTION: {
-    comment: '16 bytes of an option header are due',
+    comment: 'waiting for a 16-byte option header',
     next: { wanted: 'DATA', unwanted: 'SKIP', refused: 'CLOSED' },
   },
   DATA: {
-    comment: 'data of an option that is understood; it is small, and buffered',
-    next: { answered: 'OPTION', chosen: 'TRANSMISSION', secure: 'TLS', left: 'CLOSED' },
+    comment: 'buffering the data of a supported option',
+    next: { answered: 'OPTION', chosen: 'TRANSMISSION', secure: 'TLS', closed: 'CLOSED' },
   },
   SKIP: {
-    comment: 'data of an option that is not; it may be long, and is thrown away as it comes',
-    next: { answered: 'OPTION', left: 'CLOSED' },
+    comment: 'discarding the data of an unsupported, refused or oversized option',
+    next: { answered: 'OPTION', closed: 'CLOSED' },
   },
   TLS: {
-    comment: 'STARTTLS is acknowledged; bytes are those of TLS until `secured`',
+    comment: 'the caller runs the TLS handshake and then calls onTlsEstablished',
     next: { secured: 'OPTION' },
   },
-  TRANSMISSION: { comment: 'the export is chosen; bytes are no longer ours', next: {} },
-  CLOSED: { comment: 'nothing more will be said; bytes are thrown away', next: {} },
+  TRANSMISSION: {
+    comment: 'an export was selected; further input belongs to the session',
+    next: {},
+  },
+  CLOSED: {
+    comment: 'the handshake ended without an export; further input is discarded',
+    next: {},
+  },
 } as const satisfies Record<string, { comment: string; next: Readonly<Record<string, string>> }>;
 export type HandshakeState = keyof typeof HANDSHAKE_STATES;
 

@@ -49,9 +49,9 @@ export interface Owner extends Writer {
 export function arbitrateWriter(
   owner: Writer | null,
   candidate: Writer,
-): 'goes-on' | 'takes-over' | 'refused' {
+): 'proceeds' | 'takes-over' | 'refused' {
   if (candidate.number > (owner?.number ?? 0)) return 'takes-over';
-  return candidate.number === 0 || candidate.id === owner?.id ? 'goes-on' : 'refused';
+  return candidate.number === 0 || candidate.id === owner?.id ? 'proceeds' : 'refused';
 }
 
 /**

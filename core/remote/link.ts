@@ -91,7 +91,7 @@ export class RemoteLink {
     LINK_DEPTH,
   ).fill(null);
   private readonly generations = new Uint32Array(LINK_DEPTH);
-  private readonly freeSlots = new Int32Array(LINK_DEPTH);
+  private readonly freeTags = new Int32Array(LINK_DEPTH);
   private readonly headers = new Uint8Array(LINK_DEPTH * SIZE.REQUEST);
   private readonly headerView = new DataView(this.headers.buffer);
   private readonly header = new RequestHeader();
@@ -107,7 +107,7 @@ export class RemoteLink {
    * READ.
    */
   private reading: RemoteRequest | null = null;
-  private readingSlot = 0;
+  private readingTag = 0;
   private dataOffset = 0;
 
   /**
@@ -127,7 +127,7 @@ export class RemoteLink {
     this.isStructured = isStructured;
     this.framer = new ReplyFramer(isStructured);
     this.page = this.headers;
-    for (let i = 0; i < LINK_DEPTH; i += 1) this.freeSlots[i] = LINK_DEPTH - 1 - i;
+    for (let i = 0; i < LINK_DEPTH; i += 1) this.freeTags[i] = LINK_DEPTH - 1 - i;
   }
 
   /** Connects the link to its transport. Call this exactly once, before using the link. */
@@ -150,28 +150,28 @@ export class RemoteLink {
   start(request: RemoteRequest): void {
     assert(!this.lost && !this.isFull, 'submitted a request to a lost or full connection');
     this.inFlight += 1;
-    const slot = this.freeSlots[LINK_DEPTH - this.inFlight]!;
-    this.generations[slot] = (this.generations[slot]! + 1) >>> 0;
-    this.requests[slot] = request;
-    this.enqueue(slot, request);
+    const tag = this.freeTags[LINK_DEPTH - this.inFlight]!;
+    this.generations[tag] = (this.generations[tag]! + 1) >>> 0;
+    this.requests[tag] = request;
+    this.enqueue(tag, request);
     this.transport!.sendSoon();
   }
 
   /**
    * Encodes the request's header, resets its reply state, and appends its tag to the send queue.
    */
-  private enqueue(slot: number, request: RemoteRequest): void {
+  private enqueue(tag: number, request: RemoteRequest): void {
     const { type } = request;
     const { header } = this;
     const range = request.query ?? request.bio;
     const hasRange = range !== null && type !== COMMAND.FLUSH;
     header.type = type;
     header.flags = request.flags;
-    header.cookieHigh = this.generations[slot]!;
-    header.cookieLow = slot;
+    header.cookieHigh = this.generations[tag]!;
+    header.cookieLow = tag;
     header.offset = hasRange ? range.sector * SECTOR_SIZE : 0;
     header.lengthBytes = hasRange ? range.sectors * SECTOR_SIZE : 0;
-    writeRequest(this.headerView, slot * SIZE.REQUEST, header);
+    writeRequest(this.headerView, tag * SIZE.REQUEST, header);
     request.isSent = false;
     request.replyErrno = -1;
     request.error = 0;
@@ -184,7 +184,7 @@ export class RemoteLink {
       );
       request.query.count = 0;
     }
-    this.sendQueue[this.sendTail % LINK_DEPTH] = slot;
+    this.sendQueue[this.sendTail % LINK_DEPTH] = tag;
     this.sendTail += 1;
   }
 
@@ -202,11 +202,11 @@ export class RemoteLink {
     let skip = this.headSentBytes;
     let total = 0;
     for (let i = this.sendHead; i < this.sendTail && !this.lost; i += 1) {
-      const slot = this.sendQueue[i % LINK_DEPTH]!;
-      const request = this.requests[slot]!;
+      const tag = this.sendQueue[i % LINK_DEPTH]!;
+      const request = this.requests[tag]!;
       if (skip < SIZE.REQUEST) {
         const length = SIZE.REQUEST - skip;
-        if (!sink.addSegment(this.headers, slot * SIZE.REQUEST + skip, length)) return total;
+        if (!sink.addSegment(this.headers, tag * SIZE.REQUEST + skip, length)) return total;
         total += length;
         skip = 0;
       } else skip -= SIZE.REQUEST;
@@ -251,9 +251,9 @@ export class RemoteLink {
     // new request.
     const end = this.sendHead;
     for (let i = first; i < end && !this.lost; i += 1) {
-      const slot = this.sendQueue[i % LINK_DEPTH]!;
-      const request = this.requests[slot]!;
-      if (request.replyErrno >= 0) this.completeRequest(slot, request, request.replyErrno);
+      const tag = this.sendQueue[i % LINK_DEPTH]!;
+      const request = this.requests[tag]!;
+      if (request.replyErrno >= 0) this.completeRequest(tag, request, request.replyErrno);
     }
   }
 
@@ -312,8 +312,8 @@ export class RemoteLink {
     if (framer.state === REPLY_FRAME.DATA) return;
     const request = this.reading!;
     this.reading = null;
-    if (framer.kind === REPLY_KIND.SIMPLE) this.completeRequest(this.readingSlot, request, 0);
-    else if (framer.isLast) this.finishStructuredReply(this.readingSlot, request);
+    if (framer.kind === REPLY_KIND.SIMPLE) this.completeRequest(this.readingTag, request, 0);
+    else if (framer.isLast) this.finishStructuredReply(this.readingTag, request);
   }
 
   /** Disconnects the link after the server has closed the connection. */
@@ -335,16 +335,16 @@ export class RemoteLink {
 
   /** Called by the transport of a lost link when it no longer accesses the requests' buffers. */
   onReleased(): void {
-    assert(this.lost, 'a link was released that is in use');
+    assert(this.lost, 'a link was released while still in use');
     this.owner.onLinkReleased(this);
   }
 
   /** Removes and returns one unanswered request of a released link, or null if none is left. */
   reclaimRequest(): RemoteRequest | null {
-    for (let slot = 0; slot < LINK_DEPTH; slot += 1) {
-      const request = this.requests[slot] ?? null;
+    for (let tag = 0; tag < LINK_DEPTH; tag += 1) {
+      const request = this.requests[tag] ?? null;
       if (request === null) continue;
-      this.freeSlot(slot);
+      this.freeTag(tag);
       return request;
     }
     return null;
@@ -356,21 +356,21 @@ export class RemoteLink {
    */
   private onReply(): void {
     const { framer } = this;
-    const slot = framer.cookieLow;
-    const request = slot < LINK_DEPTH ? this.requests[slot]! : null;
-    if (request === null || framer.cookieHigh !== this.generations[slot]) {
+    const tag = framer.cookieLow;
+    const request = tag < LINK_DEPTH ? this.requests[tag]! : null;
+    if (request === null || framer.cookieHigh !== this.generations[tag]) {
       this.disconnect('received a reply with an unknown cookie', false);
     } else if (request.replyErrno >= 0) {
       this.disconnect('received a second reply to the same request', false);
-    } else if (framer.kind === REPLY_KIND.SIMPLE) this.onSimple(slot, request);
-    else this.onChunk(slot, request);
+    } else if (framer.kind === REPLY_KIND.SIMPLE) this.onSimple(tag, request);
+    else this.onChunk(tag, request);
   }
 
-  private onSimple(slot: number, request: RemoteRequest): void {
+  private onSimple(tag: number, request: RemoteRequest): void {
     const { framer } = this;
     if (request.type !== COMMAND.READ) {
       framer.accept(0);
-      this.completeRequest(slot, request, nbdErrorToErrno(framer.error));
+      this.completeRequest(tag, request, nbdErrorToErrno(framer.error));
     } else if (this.isStructured) {
       this.disconnect(
         'received a simple reply to a READ although structured replies were negotiated',
@@ -378,24 +378,24 @@ export class RemoteLink {
       );
     } else if (framer.error !== 0) {
       framer.accept(0);
-      this.completeRequest(slot, request, nbdErrorToErrno(framer.error));
+      this.completeRequest(tag, request, nbdErrorToErrno(framer.error));
     } else {
-      this.expectData(slot, request, 0, request.bio!.sectors * SECTOR_SIZE);
+      this.expectData(tag, request, 0, request.bio!.sectors * SECTOR_SIZE);
     }
   }
 
-  private onChunk(slot: number, request: RemoteRequest): void {
+  private onChunk(tag: number, request: RemoteRequest): void {
     const { framer } = this;
     const { kind } = framer;
     if (kind === REPLY_KIND.DATA || kind === REPLY_KIND.HOLE) {
-      this.onContent(slot, request);
+      this.onContent(tag, request);
       return;
     }
     if (kind === REPLY_KIND.EXTENT && !this.onExtent(request)) return;
     if (kind === REPLY_KIND.ERROR && request.error === 0)
       request.error = nbdErrorToErrno(framer.error);
     framer.accept(0);
-    if (framer.isLast) this.finishStructuredReply(slot, request);
+    if (framer.isLast) this.finishStructuredReply(tag, request);
   }
 
   /**
@@ -430,7 +430,7 @@ export class RemoteLink {
    * Handles a data or hole chunk of a READ, after checking that the chunk is in range and overlaps
    * no other.
    */
-  private onContent(slot: number, request: RemoteRequest): void {
+  private onContent(tag: number, request: RemoteRequest): void {
     const { framer } = this;
     if (request.type !== COMMAND.READ) {
       this.disconnect('received data for a request that is not a READ', false);
@@ -444,18 +444,18 @@ export class RemoteLink {
     } else if (!request.coverage.add(start, end)) {
       this.disconnect('received overlapping or too many data chunks', false);
     } else if (framer.kind === REPLY_KIND.DATA) {
-      this.expectData(slot, request, start, framer.lengthBytes);
+      this.expectData(tag, request, start, framer.lengthBytes);
     } else {
       zeroBytes(bio, start, end);
       framer.accept(0);
-      if (framer.isLast) this.finishStructuredReply(slot, request);
+      if (framer.isLast) this.finishStructuredReply(tag, request);
     }
   }
 
   /** Prepares to receive `bytes` of data for position `at` within the READ. */
-  private expectData(slot: number, request: RemoteRequest, at: number, bytes: number): void {
+  private expectData(tag: number, request: RemoteRequest, at: number, bytes: number): void {
     this.reading = request;
-    this.readingSlot = slot;
+    this.readingTag = tag;
     this.dataOffset = at;
     this.framer.accept(bytes);
   }
@@ -463,18 +463,18 @@ export class RemoteLink {
   /**
    * Completes a request after its last chunk. A successful READ must have covered its whole range.
    */
-  private finishStructuredReply(slot: number, request: RemoteRequest): void {
+  private finishStructuredReply(tag: number, request: RemoteRequest): void {
     const isRead = request.type === COMMAND.READ && request.error === 0;
     if (isRead && !request.coverage.isComplete(request.bio!.sectors * SECTOR_SIZE)) {
       this.disconnect('a READ reply did not cover the requested range', false);
-    } else this.completeRequest(slot, request, request.error);
+    } else this.completeRequest(tag, request, request.error);
   }
 
   /**
    * Reports an answered request to the device. If the request has not been sent completely, the
    * report waits for `onSent`, because the transport may still be reading the request's buffer.
    */
-  private completeRequest(slot: number, request: RemoteRequest, errno: number): void {
+  private completeRequest(tag: number, request: RemoteRequest, errno: number): void {
     if (errno === ERRNO.ESHUTDOWN) {
       // Treat the request as unanswered, so that it is resent after a reconnect or fails with the
       // device.
@@ -485,13 +485,13 @@ export class RemoteLink {
       request.replyErrno = errno;
       return;
     }
-    this.freeSlot(slot);
+    this.freeTag(tag);
     this.owner.onRequestCompleted(this, request, errno);
   }
 
-  private freeSlot(slot: number): void {
-    this.requests[slot] = null;
-    this.freeSlots[LINK_DEPTH - this.inFlight] = slot;
+  private freeTag(tag: number): void {
+    this.requests[tag] = null;
+    this.freeTags[LINK_DEPTH - this.inFlight] = tag;
     this.inFlight -= 1;
   }
 }
