@@ -2,7 +2,7 @@
  * Answers NBD BLOCK_STATUS requests. The server supports two metadata contexts: base:allocation
  * reports holes and zeros, and x-dmiod:mirror reports the state of a mirror's regions.
  *
- * The handler queries the device synchronously, without bios. It writes the finished reply chunks
+ * The handler queries the device synchronously, without bios, and writes the finished reply chunks
  * into the request's slot, which is the request's buffer in the arena (the payload memory that all
  * connections share). Quoted names are sections of the NBD specification.
  */

@@ -7,7 +7,7 @@
  * (session.ts) then quarantines the slot, and moves the request to a replacement slot if the
  * request still needs one.
  *
- * This code runs only after a timeout, so unlike the normal I/O path it may allocate objects.
+ * This code runs only after a timeout, so unlike the normal I/O path, the code may allocate objects.
  */
 
 import { NO_SLOT, SlotRequest, type Arena } from '../block/arena.ts';

@@ -1,5 +1,5 @@
 /*
- * The registry of the NBD server's exports. The handshake uses it to find the export that a client
+ * The registry of the NBD server's exports, in which the handshake finds the export that a client
  * requests.
  */
 

@@ -99,7 +99,7 @@ export class ReadExtents {
   }
 
   /**
-   * Looks up the device's extent at byte `at` into `this.extent`. Returns true if it reads as
+   * Looks up the device's extent at byte `at` into `this.extent`. Returns true if the extent reads as
    * zeros.
    */
   private lookUpIsZero(device: BlockDevice, at: number, end: number): boolean {

@@ -2,9 +2,9 @@
  * Encodes the NBD replies of one connection and queues them until the transport has sent them.
  *
  * The queue is a ring of entries in completion order. Each entry has a header, stored in `headers`,
- * and an optional payload. The payload is not copied. It stays in the request's slot, which is the
+ * and an optional payload. The payload is not copied, but stays in the request's slot, which is the
  * request's buffer in the arena (the payload memory that all connections share), and the transport
- * can send it from there.
+ * can send the data from there.
  *
  * A simple reply is one entry. On a connection with simple replies the 16-byte headers are
  * contiguous, so that many can be sent as one buffer. A structured READ reply has one entry per

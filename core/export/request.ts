@@ -73,13 +73,13 @@ export interface RequestOwner {
    */
   onDeviceSuspended(request: ExportRequest): void;
   /**
-   * True if a long request should stop early, because its client is gone or it would delay a
+   * True if a long request should stop early, because the client is gone or the request would delay a
    * shutdown.
    */
   readonly shouldAbort: boolean;
   /**
    * True if the client has disconnected. An interrupted request must not continue then, because the
-   * client may have resent it on another connection and since written newer data.
+   * client may have resent the request on another connection and since written newer data.
    */
   readonly isClientGone: boolean;
 }
@@ -504,7 +504,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
   }
 
   /**
-   * Gives up the slot after the session has quarantined it. The old BufferRef stays with that slot.
+   * Gives up the slot after the session has quarantined the memory. The old BufferRef stays with that slot.
    */
   detachBuffer(): void {
     // eslint-disable-next-line no-restricted-syntax -- allocates only after a device timeout
@@ -576,7 +576,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
         this.enterStep(STEP.DATA);
         return;
       }
-      // TRIM is a hint, so ignoring it is not an error.
+      // TRIM is a hint, so a device without discard support is not an error.
       if (this.op === REQ_OP.DISCARD) errno = 0;
     }
     this.error = errno;
@@ -617,7 +617,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
     this.sectors = sectorsFloor(lengthBytes);
     this.sectorsDone = 0;
     this.maxBioSectors = MAX_SECTORS;
-    // The export always advertises WRITE_ZEROES, so emulate it with writes if the device has no
+    // The export always advertises WRITE_ZEROES, so emulate the command with writes if the device has no
     // support.
     const limits = this.target.device.limits;
     if (op === REQ_OP.WRITE_ZEROES && limits.maxWriteZeroesSectors === 0) this.op = REQ_OP.WRITE;
@@ -666,7 +666,7 @@ export class ExportRequest implements BioOwner, RangeLockOwner {
 
   /** Submits the bio, or hands the request to the session if the device is suspended. */
   private submit(op: ReqOp, sector: number, sectors: number): void {
-    // A FLUSH holds neither a slot nor a lock, so it can wait inside the suspended device.
+    // A FLUSH holds neither a slot nor a lock, and can therefore wait inside the suspended device.
     if (this.target.suspension.isActive && op !== REQ_OP.FLUSH) {
       this.owner.onDeviceSuspended(this);
       return;

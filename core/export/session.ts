@@ -90,11 +90,11 @@ type Blocked = (typeof BLOCKED)[keyof typeof BLOCKED];
 /**
  * The transmission phase of one connection to one export. The stream drives the session as follows:
  *
- * - It passes received bytes to `consume`. While `payloadWanted` is above 0, it instead stores the
+ * - The stream passes received bytes to `consume`. While `payloadWanted` is above 0, the stream instead stores the
  *   bytes directly in the arena at `payloadOffset` and calls `onPayloadReceived`.
- * - It sends the entries of `replies` and calls `onRepliesSent`, which frees the slots of those
+ * - The stream sends the entries of `replies` and calls `onRepliesSent`, which frees the slots of those
  *   replies.
- * - It calls `endInput` at the end of the input, and `abandon` if the connection is lost.
+ * - The stream calls `endInput` at the end of the input, and `abandon` if the connection is lost.
  */
 export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   readonly target: Export;
@@ -118,7 +118,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   private blocked: Blocked = BLOCKED.NO;
   private heldBytes = 0;
   /**
-   * True if `current` has already been counted in the export's `requestsInFlight`, because it is
+   * True if `current` has already been counted in the export's `requestsInFlight`, because the request is
    * waiting for a suspended device. A shutdown waits for such a request instead of rejecting it.
    */
   private isCountedInFlight = false;
@@ -361,7 +361,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
 
   /**
    * Blocks the current request until the device resumes. The request gets no slot before then,
-   * because it would hold that memory for the whole suspension.
+   * because that memory would be unavailable for the whole suspension.
    */
   private waitForResume(): void {
     const { target } = this;
@@ -429,7 +429,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   /**
-   * Admits a request that has its slot: executes it, or starts receiving its payload if it has one.
+   * Admits a request that has its slot: either executes the request or starts receiving the payload.
    */
   private acceptRequest(request: ExportRequest): void {
     if (this.blocked !== BLOCKED.NO && this.stream.hasClientHungUp) {
@@ -689,7 +689,7 @@ export class Session implements RequestOwner, SlotWaiter, ResumeWaiter {
   }
 
   /**
-   * Leaves the arena's queue if the current request can now use a spare slot. Returns true if it
+   * Leaves the arena's queue if the current request can now use a spare slot. Returns true if the session
    * left.
    */
   private tryLeaveSlotQueue(): boolean {

@@ -7,7 +7,7 @@
  * instead. To detect the resume, this module submits one empty probe bio, which the device queues
  * like any other.
  *
- * This code runs only during a suspension, so unlike the normal I/O path it may allocate objects.
+ * This code runs only during a suspension, so unlike the normal I/O path, the code may allocate objects.
  */
 
 import { Bio, type BioOwner } from '../block/bio.ts';
@@ -25,7 +25,7 @@ export interface ResumeWaiter {
 export class Suspension implements BioOwner {
   private readonly device: SuspendableDevice;
   private readonly waiters = new Set<ResumeWaiter>();
-  /** The probe. It covers no sectors, so it completes without I/O as soon as the device resumes. */
+  /** The probe bio, which covers no sectors and so completes without I/O as soon as the device resumes. */
   private readonly bio = new Bio();
   private isProbeInFlight = false;
 

@@ -125,7 +125,7 @@ const CLIENT_HANDSHAKE_STATES = {
 export type ClientHandshakeState = keyof typeof CLIENT_HANDSHAKE_STATES;
 
 /**
- * States in which the handshake parses no input, because it has ended or the TLS handshake is
+ * States in which the handshake parses no input, because negotiation has ended or the TLS handshake is
  * running.
  */
 const INACTIVE_STATES: ReadonlySet<ClientHandshakeState> = new Set([
@@ -184,7 +184,7 @@ export class ClientHandshake {
   private isStructured = false;
   private allocationId: number | null = null;
   private canonicalName: string;
-  /** The export's size, or -1 until the server has sent it. */
+  /** The export's size, or -1 until the server has sent one. */
   private sizeBytes = -1;
   private transmissionFlags = 0;
   private blockSizes = DEFAULT_BLOCK_SIZES;

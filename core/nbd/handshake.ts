@@ -605,14 +605,14 @@ export class ServerHandshake<E extends NegotiableExport> {
       return false;
     }
     if (decision.owner !== null) this.sink.write(reply.infoOwner(this.option, decision.owner));
-    // A read-only client cannot conflict with a writer, so it is not registered as one.
+    // A read-only client cannot conflict with a writer, and is therefore not registered as one.
     if (mayWrite) this.negotiatedOptions = { ...this.negotiatedOptions, writerId: writer.id };
     return true;
   }
 
   /** Sends the INFO replies that answer an INFO or GO option, followed by the ACK. */
   private sendExportInfo(found: E, request: InfoRequest): void {
-    // The specification requires INFO_EXPORT before the ACK, even if the client did not request it.
+    // The specification requires INFO_EXPORT before the ACK, even if the client did not ask for one.
     const flags = this.getTransmissionFlags(found, request.exportName);
     this.sink.write(reply.infoExport(this.option, found, flags));
     if (request.wantsName) this.sink.write(reply.infoName(this.option, found));
@@ -657,7 +657,7 @@ function isStandardOption(option: number): boolean {
 }
 
 /**
- * Returns the error message for a failed export lookup. `name` is undefined if it could not be
+ * Returns the error message for a failed export lookup. `name` is undefined if the name could not be
  * decoded.
  */
 function formatUnknownExport(name: string | undefined): string {

@@ -1,6 +1,6 @@
 /*
  * Presents an export of another NBD server as a block device, typically as a leg of a mirror. The
- * device sends bios (block I/O requests) as NBD requests over one or more connections. It has no
+ * device sends bios (block I/O requests) as NBD requests over one or more connections. The device has no
  * sockets: a `RemoteConnector` opens the connections, and a transport moves their bytes.
  *
  * PROBLEM
@@ -392,7 +392,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Fails a bio without sending it. If reconnecting was paused, this demand for I/O restarts it.
+   * Fails a bio without contacting the server. This demand for I/O also ends any pause in reconnecting.
    */
   private failBio(bio: Bio): void {
     bio.error = this.failureErrno;
@@ -586,7 +586,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
     this.writebackLimiter.onFlushCompleted(this.queue);
     if (this.failed) return;
     // Even an error reply shows that the server behind the existing links is running. The error
-    // matters only if there are writes that it may have affected.
+    // matters only if there are writes that the failure may have affected.
     if (errno === 0 || (!this.hasUnflushedWrites && this.links.isIdle)) this.releaseWaitingLinks();
     else this.failDevice('a flush failed, so the server may have lost cached writes');
   }
@@ -652,7 +652,7 @@ export class RemoteDevice implements BlockDevice, RemoteControl, LinkOwner {
   }
 
   /**
-   * Lets the device recover from an unreported loss, because every client that wrote to it has
+   * Lets the device recover from an unreported loss, because every client that wrote data has
    * disconnected. New clients may read the data as it is, but the next FLUSH or FUA bio still
    * fails.
    */

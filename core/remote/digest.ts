@@ -1,5 +1,5 @@
 /*
- * A fast 64-bit hash of sector contents. The NBD client uses it to recognize its data on the server
+ * A fast 64-bit hash of sector contents. The NBD client uses the hash to recognize data on the server
  * after a reconnect (fingerprints.ts). The hash detects accidental differences and is not
  * cryptographic.
  */

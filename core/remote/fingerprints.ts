@@ -206,7 +206,7 @@ export class ContentFingerprints {
   /**
    * Records a successful write as a durable fingerprint or as a candidate. `ackedWrites` includes
    * this write unless `isDurable` is true. If the write raced with an overlapping write or a failed
-   * flush, its contents are uncertain and it is treated as failed.
+   * flush, the contents are uncertain and the write is treated as failed.
    */
   onWriteCompleted(request: RemoteRequest, ackedWrites: number, isDurable: boolean): void {
     const { bio, type, digest } = request;
@@ -227,7 +227,7 @@ export class ContentFingerprints {
   }
 
   /**
-   * Saves the candidates that a FLUSH covers, because newer writes may replace them before it
+   * Saves the candidates that a FLUSH covers, because newer writes may replace them before the FLUSH
    * completes.
    */
   onFlushSent(): void {
@@ -252,7 +252,7 @@ export class ContentFingerprints {
 
   /**
    * Drops every fingerprint except the flushed samples after a failed FLUSH or FUA write. The
-   * server may have lost any recent write, even one with FUA that it reported as successful.
+   * server may have lost any recent write, even one with FUA that was reported as successful.
    */
   onFlushFailed(flushedWrites: number): void {
     this.epoch += 1;
@@ -262,7 +262,7 @@ export class ContentFingerprints {
 
   /**
    * Drops the unflushed fingerprints when the device fails, and keeps those that the server must
-   * still have. Also resets `writeSeq`, because the device's counters restart at 0 when it
+   * still have. Also resets `writeSeq`, because the device's counters restart at 0 when the device
    * recovers.
    */
   onDeviceFailed(flushedWrites: number): void {

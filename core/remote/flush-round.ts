@@ -63,7 +63,7 @@ export class FlushRound {
     this.succeeded.moveTo(unanswered);
   }
 
-  /** Ends an interrupted round if `slot` is the connection that carried it. */
+  /** Ends an interrupted round if `slot` is the connection that carried the round. */
   onFenced(slot: number, queue: Ring<RemoteRequest>): void {
     if (slot !== this.brokenSlot) return;
     this.brokenSlot = -1;

@@ -34,7 +34,7 @@ export interface LinkTransport {
   sendSoon(): void;
   /**
    * Stops sending and receiving. The transport must call `link.onReleased()`, during this call or
-   * later, once it no longer accesses the buffers of the link's requests.
+   * later, once the transport no longer accesses the buffers of the link's requests.
    */
   abandon(): void;
 }
@@ -66,13 +66,13 @@ export class RemoteLink {
   /** The index of this link among its device's links. */
   readonly slot: number;
   /**
-   * True if the link was lost because the server closed it, so that the server has finished with
+   * True if the link was lost because the server closed the connection. The server has then finished with
    * its requests.
    */
   isClosedByServer = false;
   /**
    * Set by the transport if the link was lost to a network error. A socket reports such an error
-   * only once, and afterward looks as if the server had closed it.
+   * only once, and afterward looks as if the server had closed the connection.
    */
   hasNetworkError = false;
   /** The number of requests in the request table. */
@@ -333,7 +333,7 @@ export class RemoteLink {
     this.transport!.abandon();
   }
 
-  /** Called by the transport of a lost link when it no longer accesses the requests' buffers. */
+  /** Called by the transport of a lost link when the transport no longer accesses the requests' buffers. */
   onReleased(): void {
     assert(this.lost, 'a link was released while still in use');
     this.owner.onLinkReleased(this);

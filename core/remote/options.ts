@@ -42,7 +42,7 @@ export interface RemoteDeviceOptions {
   readonly logger: RemoteLegLogger;
   readonly connector: RemoteConnector;
   /**
-   * Hashes of data that the export must still contain, from an earlier device for it
+   * Hashes of data that the export must still contain, from an earlier device for this export
    * (fingerprints.ts).
    */
   readonly savedFingerprints?: readonly SavedFingerprint[];

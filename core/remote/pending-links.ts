@@ -6,7 +6,7 @@
  * have restarted and lost its cache, and the old links may be dead without the client knowing yet.
  * The new link therefore waits until an old link has answered a FLUSH that was sent after the new
  * link connected. That reply shows that the original server is still running, so the new link must
- * lead to it too.
+ * lead to the same server.
  */
 
 import type { LinkVerifier } from './link-verifier.ts';

@@ -48,7 +48,7 @@ export class RemoteRequest {
   flags = 0;
   /**
    * True if a FLUSH must follow this mutation, because the bio requires FUA and the server does not
-   * support it.
+   * support that flag.
    */
   needsFlush = false;
   /** The tick of the device's timeout clock at which the request was submitted (deadlines.ts). */

@@ -35,7 +35,7 @@ export class WritebackLimiter {
   private limitBytes: number;
   private readonly minLimitBytes: number;
   /**
-   * The bytes that the current internal FLUSH covers. `sentMs` is the time at which it was sent.
+   * The bytes that the current internal FLUSH covers. `sentMs` is the time of sending that FLUSH.
    */
   private coveredBytes = 0;
   private sentMs = 0;
