@@ -14,7 +14,7 @@ interface EslintConfigModule {
   hotSyntax(calls?: string): readonly object[];
 }
 const eslintConfig = (await import(
-  pathToFileURL(join(ROOT, 'eslint.config.js')).href
+  pathToFileURL(join(ROOT, 'scripts/eslint-rules.js')).href
 )) as EslintConfigModule;
 
 function countLintErrors(code: string, rules: Linter.RulesRecord): number {

@@ -1,0 +1,146 @@
+// The project's own ESLint restrictions: core/ never uses Node, and hot functions never allocate.
+// They are separate from eslint.config.js so that test/repository/eslint-rules.test.ts can load
+// them without the plugins, which do not work inside Jest's module sandbox.
+import { builtinModules } from 'node:module';
+
+/** The files on the per-request I/O path, to which the `hotSyntax` rules apply. */
+export const HOT_FILES = [
+  'core/block/bio.ts',
+  'core/block/range-lock.ts',
+  'core/block/extent.ts',
+  'core/block/arena.ts',
+  'core/dm-io/memory.ts',
+  'core/dm-io/request.ts',
+  'core/dm-io/client.ts',
+  'core/dm/table.ts',
+  'core/dm/mapped-device.ts',
+  'core/dm/remap.ts',
+  'core/mirror/io/read.ts',
+  'core/mirror/io/request-pool.ts',
+  'core/mirror/io/read-policy.ts',
+  'core/mirror/bitmap/pending-writes.ts',
+  'core/mirror/bitmap/bitset.ts',
+  'core/mirror/bitmap/dirty-state.ts',
+  'core/mirror/legs/io-accounting.ts',
+  'core/mirror/resync/compare-bytes.ts',
+  'core/mirror/checksums/block-checksum.ts',
+  'core/mirror/checksums/payload.ts',
+  'core/mirror/checksums/table.ts',
+  'core/mirror/resync/throughput.ts',
+  'core/stats/window.ts',
+  'core/stats/histogram.ts',
+  'core/stats/io-stats.ts',
+  'core/mirror/io/write.ts',
+  'core/nbd/wire.ts',
+  'core/nbd/transmission.ts',
+  'core/nbd/chunk.ts',
+  'core/nbd/errno.ts',
+  'core/nbd/client-replies.ts',
+  'core/nbd/coverage.ts',
+  'core/remote/age-list.ts',
+  'core/remote/device.ts',
+  'core/remote/digest.ts',
+  'core/remote/link.ts',
+  'core/remote/request.ts',
+  'core/remote/fingerprints.ts',
+  'core/export/session.ts',
+  'core/export/request.ts',
+  'core/export/reply-queue.ts',
+  'core/export/block-status.ts',
+  'core/export/read-extents.ts',
+  'core/export/block-range.ts',
+  'core/export/validate.ts',
+  'daemon/uring/ring.ts',
+  'daemon/uring/engine.ts',
+  'daemon/uring/reply-coalescing.ts',
+  'daemon/uring/disk-op.ts',
+  'daemon/uring/folio-split.ts',
+  'daemon/uring/sync-batcher.ts',
+  'daemon/uring/stream.ts',
+  'daemon/uring/remote-link.ts',
+  'daemon/uring/message-buffers.ts',
+  'daemon/uring/stopwatch.ts',
+  'daemon/uring/inline-write-gate.ts',
+];
+
+// Selects every function except constructors. A constructor may allocate, because it runs only once
+// per pooled object or engine. A closure created in a constructor is still selected.
+const HOT = ':function:not(MethodDefinition[kind="constructor"] > FunctionExpression)';
+// Allocations in a throw statement are allowed, because a normal request never reaches them.
+const NOT_THROWN = ':not(ThrowStatement *)';
+// Allows a factory that is passed to a constructor, as in `new Pool(n, () => new Bio())`. The
+// factory runs only when the pool grows.
+const NOT_A_FACTORY = ':not(NewExpression > ArrowFunctionExpression > NewExpression)';
+
+const selectCalls = (names) => `${HOT} CallExpression[callee.property.name=/^(${names})$/]`;
+
+/**
+ * Returns the `no-restricted-syntax` entries for hot files. `calls` is a regular expression for the
+ * banned method names.
+ */
+export const hotSyntax = (calls = 'subarray|slice|map|filter|bind') => [
+  { selector: `${HOT} :function`, message: 'Hot file: no nested function; make it a method.' },
+  { selector: ':function[async=true]', message: 'Hot file: no async; complete by callback.' },
+  { selector: `${HOT} AwaitExpression`, message: 'Hot file: no await; complete by callback.' },
+  {
+    selector: `${HOT} ObjectExpression${NOT_THROWN}`,
+    message: 'Hot file: no object literal; reuse a pooled object.',
+  },
+  {
+    selector: `${HOT} ArrayExpression${NOT_THROWN}`,
+    message: 'Hot file: no array literal; allocate it in the constructor.',
+  },
+  {
+    selector: `${HOT} NewExpression${NOT_THROWN}${NOT_A_FACTORY}`,
+    message: 'Hot file: no `new` outside a constructor; reuse a pooled object.',
+  },
+  { selector: `${HOT} SpreadElement`, message: 'Hot file: no spread; pass arguments by name.' },
+  { selector: `${HOT} RestElement`, message: 'Hot file: no rest element; it allocates an array.' },
+  { selector: `${HOT} ForOfStatement`, message: 'Hot file: no for-of; count with an index.' },
+  { selector: `${HOT} ArrayPattern`, message: 'Hot file: no array pattern; read by index.' },
+  {
+    selector: `${HOT} Literal[bigint]`,
+    message: 'Hot file: no bigint; use two u32 words or a number below 2^53.',
+  },
+  {
+    selector: selectCalls(calls),
+    message: 'Hot file: no subarray/slice/map/filter/bind; use offsets into the arena.',
+  },
+];
+
+/**
+ * The rules for core/, which may reach the outside world only through its port interfaces (Clock,
+ * Log, BlockDevice, ByteStream).
+ */
+export const coreRules = {
+  'no-restricted-imports': [
+    'error',
+    {
+      paths: builtinModules.map((name) => ({ name, message: 'core/ must not depend on Node.js.' })),
+      patterns: [{ group: ['node:*'], message: 'core/ must not depend on Node.js.' }],
+    },
+  ],
+  'no-restricted-globals': [
+    'error',
+    ...['process', 'Buffer', 'console', 'global', 'globalThis', 'fetch', 'crypto', 'require'].map(
+      (name) => ({
+        name,
+        message: 'core/ must not depend on Node.js; use a port (core/base/ports.ts).',
+      }),
+    ),
+    ...['Date', 'performance'].map((name) => ({ name, message: 'core/ must use the Clock port.' })),
+    ...[
+      'setTimeout',
+      'setInterval',
+      'setImmediate',
+      'clearTimeout',
+      'clearInterval',
+      'clearImmediate',
+      'queueMicrotask',
+    ].map((name) => ({ name, message: 'core/ must use Clock.after or Loop.defer.' })),
+  ],
+  'no-restricted-properties': [
+    'error',
+    { object: 'Math', property: 'random', message: 'core/ must use the seeded base/prng.ts.' },
+  ],
+};
