@@ -1,7 +1,10 @@
 /**
- * io_uring's ABI (linux/io_uring.h) as tables of numbers: word offsets, opcodes, flags. Nothing here
- * is a koffi struct: entries are written straight into the mapped rings.
+ * Constants of the io_uring ABI (linux/io_uring.h): system call numbers, opcodes, flags and
+ * structure offsets. The structures are described by offsets instead of FFI struct types, because
+ * ring.ts writes submission queue entries (SQEs) and reads completion queue entries (CQEs) directly
+ * in the mapped rings. The layouts assume a little-endian 64-bit machine.
  */
+
 export const SYS = { io_uring_setup: 425, io_uring_enter: 426, io_uring_register: 427 } as const;
 
 export const IORING_OP = {
@@ -24,18 +27,24 @@ export const IORING_OP = {
   WRITE: 23,
   SEND: 26,
   RECV: 27,
-  /** The same with IORING_RECVSEND_POLL_FIRST: it waits before it looks. Kernel 5.19. */
+  /**
+   * RECV with IORING_RECVSEND_POLL_FIRST (Linux 5.19), which polls the socket before trying to
+   * receive.
+   */
   RECV_POLL_FIRST: 27 | (1 << 16),
-  /** SEND with IOSQE_IO_LINK: see `Ring.prepareLinked`. */
+  /** SEND with IOSQE_IO_LINK. See `IoUring.prepareLinked`. */
   SEND_IO_LINK: 26 | (1 << 10),
   SHUTDOWN: 34,
 } as const;
 export type Opcode = (typeof IORING_OP)[keyof typeof IORING_OP];
 
-/** In the first word of an entry: IOSQE_ASYNC; IOSQE_CQE_SKIP_SUCCESS, kernel 5.17. */
+/**
+ * SQE flags, shifted to their position in the first word. IOSQE_CQE_SKIP_SUCCESS needs Linux 5.17.
+ */
 export const IOSQE_ASYNC = 1 << 12;
 export const IOSQE_CQE_SKIP_SUCCESS = 1 << 14;
 
+/** The IORING_SETUP_* flags of io_uring_setup(2). */
 export const IORING_SETUP = {
   CQSIZE: 1 << 3,
   CLAMP: 1 << 4,
@@ -46,15 +55,21 @@ export const IORING_SETUP = {
   DEFER_TASKRUN: 1 << 13,
 } as const;
 
-/** IORING_REGISTER_IOWQ_MAX_WORKERS: two words, for files and for all else; 0 leaves a number as it is. Kernel 5.15. */
+/**
+ * The io_uring_register(2) opcode that limits the kernel's worker threads (Linux 5.15). The
+ * argument is two 32-bit limits, for bounded work (file I/O) and for unbounded work. A value of 0
+ * leaves that limit unchanged.
+ */
 export const IORING_REGISTER_IOWQ_MAX_WORKERS = 19;
 
 export const IORING_ENTER = { GETEVENTS: 1 << 0, EXT_ARG: 1 << 3 } as const;
 
-/** In the submission queue's flags word: completions without room, and work, wait for the next `enter`. */
+/** A bit in the submission queue's flags word: some CQEs did not fit into the completion queue. */
 export const IORING_SQ_CQ_OVERFLOW = 1 << 1;
+/** A bit in the same word: the kernel has pending task work, which will produce CQEs. */
 export const IORING_SQ_TASKRUN = 1 << 2;
 
+/** The IORING_FEAT_* bits that the kernel reports in `io_uring_params.features`. */
 export const IORING_FEAT = {
   SINGLE_MMAP: 1 << 0,
   NODROP: 1 << 1,
@@ -62,10 +77,10 @@ export const IORING_FEAT = {
   EXT_ARG: 1 << 8,
 } as const;
 
-/** File offsets at which a ring's parts are mapped. */
+/** The mmap(2) offsets of the rings and of the SQE array. */
 export const IORING_OFF = { SQ_RING: 0, SQES: 0x10000000 } as const;
 
-/** struct io_uring_params: byte offsets. */
+/** The size of struct io_uring_params and the byte offsets of its fields. */
 export const PARAMS = {
   BYTES: 120,
   sqEntries: 0,
@@ -87,10 +102,10 @@ export const PARAMS = {
   cqCqes: 100,
 } as const;
 
-/** struct io_uring_sqe: 16 words of 32 bits. */
+/** The size of struct io_uring_sqe and the offsets of its fields, in 32-bit words. */
 export const SQE = {
   WORDS: 16,
-  /** opcode | flags << 8 | ioprio << 16 */
+  /** Holds three fields: opcode | flags << 8 | ioprio << 16. */
   opcodeFlagsIoprio: 0,
   fd: 1,
   offsetLow: 2,
@@ -105,7 +120,7 @@ export const SQE = {
   fileIndex: 11,
 } as const;
 
-/** struct io_uring_cqe: 4 words. */
+/** The size of struct io_uring_cqe and the offsets of its fields, in 32-bit words. */
 export const CQE = { WORDS: 4, userDataLow: 0, userDataHigh: 1, result: 2, flags: 3 } as const;
 
 export const IORING_FSYNC_DATASYNC = 1;

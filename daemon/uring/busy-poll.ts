@@ -1,6 +1,14 @@
+/*
+ * Decides whether the io_uring event loop (event-loop.ts) busy-polls for completions before it
+ * sleeps.
+ */
+
 import { cpus } from 'node:os';
 
-/** How long to look before sleeping: waking another CPU's idle thread costs 15-20 us. */
+/**
+ * The maximum duration of one busy poll. For comparison, waking a thread on an idle CPU takes 15-20
+ * us.
+ */
 export const BUSY_POLL_US = 50;
 
 const MAX_SCORE = 32;
@@ -9,13 +17,17 @@ const MIN_BACKOFF_ITERATIONS = 64;
 const MAX_BACKOFF_ITERATIONS = 4096;
 
 /**
- * Whether to look a little longer before sleeping. It pays when the next request comes within the
- * spin, and never when the client shares our CPU: so it is judged by its own success. A loss costs
- * what several wins bring, and a loser pauses for ever longer. An idle plane sleeps: it spins only
- * after it has done something.
+ * An adaptive busy-polling policy.
  *
- * Asked is for the machine's CPUs, not for those this process may use: one for us and another for
- * the client is what spinning is for.
+ * Polling helps if the next request arrives during the poll (a hit). Polling never helps if the
+ * client runs on the same CPU, because the poll then delays the client. The policy therefore scores
+ * its own results: a hit adds one point, and a miss subtracts `MISS_PENALTY` points. When the score
+ * drops to zero, the policy skips a number of loop iterations, and that number doubles with each
+ * further miss. An idle event loop uses no CPU, because the loop polls only once after doing work
+ * and then sleeps.
+ *
+ * The policy counts the CPUs of the machine and ignores this process's affinity mask, because
+ * polling is useful precisely when the daemon is pinned to one CPU and the client runs on another.
  */
 export class BusyPollPolicy {
   private readonly hasMultipleCpus = cpus().length > 1;
@@ -23,6 +35,10 @@ export class BusyPollPolicy {
   private backoffLeft = 0;
   private nextBackoff = MIN_BACKOFF_ITERATIONS;
 
+  /**
+   * Returns true if the loop should poll now. Each read also counts down the backoff by one
+   * iteration.
+   */
   get shouldPoll(): boolean {
     if (!this.hasMultipleCpus) return false;
     if (this.backoffLeft === 0) return true;
@@ -30,16 +46,18 @@ export class BusyPollPolicy {
     return false;
   }
 
-  /** The last ones paid: the next will be tried. */
+  /** Returns true if recent polls succeeded, in which case the loop will poll again. */
   get isEffective(): boolean {
     return this.score > 0;
   }
 
+  /** Records that a completion arrived during a poll, and resets the backoff. */
   recordHit(): void {
     if (this.score < MAX_SCORE) this.score += 1;
     this.nextBackoff = MIN_BACKOFF_ITERATIONS;
   }
 
+  /** Records an unsuccessful poll, and starts a backoff if the score is used up. */
   recordMiss(): void {
     this.score -= MISS_PENALTY;
     if (this.score > 0) return;

@@ -1,18 +1,30 @@
+/*
+ * Helpers for the file descriptors of an NBD client, which are either one socket or a pair of
+ * pipes.
+ */
+
 import { MSG_DONTWAIT, MSG_NOSIGNAL, SHUT } from './abi.ts';
 import type { StreamFds } from './stream-host.ts';
 import { close, sendmsg, shutdown } from './syscall.ts';
 
-/** A struct msghdr of no bytes. */
+/** A zeroed struct msghdr, which describes an empty message. */
 const EMPTY_MSGHDR = new Uint32Array(32);
 
-/** Hangs up on a client: it is told at once, also where something else still holds the socket. */
+/**
+ * Closes a client's descriptors. The socket is shut down first, so that the client sees the
+ * disconnect immediately even if a duplicate of the descriptor is still open.
+ */
 export function closeClient({ input, output }: Omit<StreamFds, 'isSocket'>): void {
   shutdown(input, SHUT.RDWR);
   close(input);
   if (output !== input) close(output);
 }
 
-/** Who sends no more may still read; a client that has closed its socket takes nothing either. */
+/**
+ * Returns true if the client can no longer receive, which the function detects by sending an empty
+ * message. End of input alone does not prove this, because a client may shut down its sending side
+ * and still read replies. Always returns false for pipes.
+ */
 export function isPeerClosed({ output, isSocket }: StreamFds): boolean {
   return isSocket && sendmsg(output, EMPTY_MSGHDR, MSG_NOSIGNAL | MSG_DONTWAIT) < 0;
 }

@@ -1,3 +1,9 @@
+/*
+ * Executes one bio (a block I/O request) on a file or block device through io_uring. UringDevice
+ * (engine.ts) uses a DiskOp for each READ, WRITE, DISCARD or WRITE_ZEROES that it cannot complete
+ * with a direct system call. Flushes are handled by sync-batcher.ts.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
@@ -9,21 +15,21 @@ import { IOVEC_BYTES, type MappedBytes, type RingMemory } from './memory.ts';
 import { RingOp, type IoUring } from './ring.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
-/** Pieces of memory in one bio; each operation has room for as many iovecs. */
+/** The maximum number of memory segments in a bio. Each DiskOp reserves this many iovecs. */
 export const MAX_SEGMENTS = 64;
 const FALLOC_FL_KEEP_SIZE = 1;
 const FALLOC_FL_PUNCH_HOLE = 2;
 const FALLOC_FL_ZERO_RANGE = 16;
 const EINTR = 4;
 
-/** Of the engine (engine.ts) what an operation needs. */
+/** The part of UringEngine (engine.ts) that a DiskOp uses. */
 interface Engine {
   readonly ring: IoUring;
   readonly memory: RingMemory;
   releaseOp(op: DiskOp): void;
 }
 
-/** Whose bio it is. */
+/** The part of UringDevice (engine.ts) that a DiskOp uses. */
 interface Device {
   readonly fd: number;
   readonly direct: boolean;
@@ -34,16 +40,19 @@ interface Device {
   onTransferred(bio: Bio, errno: number): void;
 }
 
-/** One bio on its way through the ring; short results go on where they stopped. */
+/**
+ * A pooled io_uring operation that carries one bio at a time and resubmits the rest after a short
+ * transfer.
+ */
 export class DiskOp extends RingOp {
   private readonly engine: Engine;
-  /** Address and typed view of the record's iovecs. */
+  /** The address of this operation's iovec array. `iovecs` is a view of the same memory. */
   private readonly iovecAddress: number;
   private readonly iovecs: Uint32Array;
   private device: Device | null = null;
   private bio: Bio | null = null;
   private doneBytes = 0;
-  /** A FUA write whose sync goes with it (O_DIRECT), again without. */
+  /** True while a failed O_DIRECT FUA write is being repeated without RWF_DSYNC. See `onError`. */
   private isRetryWithoutDsync = false;
 
   constructor(engine: Engine) {
@@ -56,13 +65,17 @@ export class DiskOp extends RingOp {
   }
 
   /**
-   * Where O_DIRECT moves the data when the bio's own memory does not begin at a block: memory of a
-   * region copy, or of a log. A client's request is in the arena, whose slots do.
+   * The bounce buffer for O_DIRECT transfers whose memory is not block-aligned, such as the buffers
+   * of a resync or of the dirty log. Client requests normally need none, because they use aligned
+   * slots of the arena (the shared payload memory).
    */
   private bounce: MappedBytes | null = null;
   private isBounced = false;
 
-  /** `done`: bytes that are moved already. */
+  /**
+   * Starts the bio. `doneBytes` is the number of bytes that the caller has already transferred. The
+   * result is reported through `device.onTransferred`.
+   */
   start(device: Device, bio: Bio, doneBytes: number): void {
     assert(this.bio === null, 'started a disk operation that is already in use');
     this.device = device;
@@ -74,7 +87,10 @@ export class DiskOp extends RingOp {
     this.issue();
   }
 
-  /** All pieces begin and end at blocks of the device. */
+  /**
+   * Returns true if the address and length of every segment are multiples of the logical block
+   * size.
+   */
   private isAligned(bio: Bio): boolean {
     const block = this.device!.limits.logicalBlockSize;
     for (let i = 0; i < bio.vecCount; i += 1) {
@@ -85,6 +101,7 @@ export class DiskOp extends RingOp {
     return true;
   }
 
+  /** Enlarges the bounce buffer if necessary and, for a write, copies the data into the buffer. */
   private fillBounce(bio: Bio): void {
     const bytes = bio.sectors * SECTOR_SIZE;
     if (this.bounce === null || this.bounce.bytes.length < bytes) {
@@ -93,6 +110,11 @@ export class DiskOp extends RingOp {
     if (bio.op === REQ_OP.WRITE) copyBounceBuffer(bio, this.bounce.bytes);
   }
 
+  /**
+   * Queues an SQE for the remaining part of the bio. Reads and writes on a network or FUSE
+   * filesystem are forced onto a kernel worker thread, so that a hung server cannot block the
+   * submission.
+   */
   private issue(): void {
     const bio = this.bio!;
     const { fd } = this.device!;
@@ -103,7 +125,7 @@ export class DiskOp extends RingOp {
       return;
     }
     assert(bio.op !== REQ_OP.FLUSH, 'a flush is shared, and has no operation of its own');
-    // fallocate(2) through the ring: length in `addr`, mode in `len`.
+    // IORING_OP_FALLOCATE takes the length in the SQE's `addr` field and the mode in `len`.
     const keepAllocated = bio.op === REQ_OP.WRITE_ZEROES && (bio.flags & REQ_FLAG.NOUNMAP) !== 0;
     const mode =
       FALLOC_FL_KEEP_SIZE | (keepAllocated ? FALLOC_FL_ZERO_RANGE : FALLOC_FL_PUNCH_HOLE);
@@ -148,6 +170,7 @@ export class DiskOp extends RingOp {
     ring.prepare(this, opcode, fd, this.iovecAddress, count, offset, flags);
   }
 
+  /** Builds iovecs for the `bytes` that follow `doneBytes`, and returns the number of iovecs. */
   private fillIovecs(bio: Bio, bytes: number): number {
     const iovecs = this.iovecs;
     let skip = this.doneBytes;
@@ -174,6 +197,9 @@ export class DiskOp extends RingOp {
     return count;
   }
 
+  /**
+   * Handles a CQE: retries after EINTR or EAGAIN, continues a short transfer, or finishes the bio.
+   */
   onComplete(result: number): void {
     const bio = this.bio!;
     if (result === -EINTR || result === -ERRNO.EAGAIN) {
@@ -187,7 +213,7 @@ export class DiskOp extends RingOp {
     if (bio.op === REQ_OP.READ || bio.op === REQ_OP.WRITE) {
       this.doneBytes += result;
       if (this.doneBytes < bio.sectors * SECTOR_SIZE) {
-        // No progress is the end of a file that has shrunk.
+        // A transfer of zero bytes means end of file, so the file has been truncated.
         if (result === 0) this.finish(ERRNO.ENXIO);
         else this.issue();
         return;
@@ -203,8 +229,9 @@ export class DiskOp extends RingOp {
   }
 
   /**
-   * A write that failed together with its sync does not say which half of it did: the write is tried
-   * alone, and if that works it was the sync.
+   * Handles a failed operation. The error of an RWF_DSYNC write does not show whether the write or
+   * the sync failed, so the write is repeated without RWF_DSYNC. If the repeat succeeds, the sync
+   * was at fault, and `onComplete` latches a sync error on the device and fails the bio with EIO.
    */
   private onError(errno: number): void {
     const bio = this.bio!;

@@ -1,3 +1,13 @@
+/*
+ * Implements block devices on files and disks for the io_uring data plane (event-loop.ts). A bio is
+ * one block I/O request.
+ *
+ * A device transfers data in one of two ways. An inline transfer is a plain preadv2 or pwritev call
+ * on the event loop's thread, and is used for the page cache. All other I/O is submitted to the
+ * ring. Inline transfers occupy the thread, so each iteration of the event loop has a byte budget
+ * for them, and bios that exceed the budget are deferred to a later iteration.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { Pool } from '../../core/base/pool.ts';
@@ -25,27 +35,34 @@ import { InlineWriteGate } from './inline-write-gate.ts';
 import { preadNowait, pwriteOne } from './syscall.ts';
 import { WritebackRange, WritebackOp } from './writeback.ts';
 
-/** The longest transfer done in place. */
+/** The size of the largest bio that is transferred inline. */
 const MAX_INLINE_BYTES = 1024 * 1024;
 /**
- * Bytes moved in place before the replies that are ready leave: what was read is sent while it is
- * still in the CPU's cache, and the memory is used again for the next.
+ * The number of bytes that one iteration transfers inline before the loop sends the finished
+ * replies. The limit ensures that read data is sent while it is still in the CPU cache, and that
+ * its buffer is reused for the next request.
  */
 const INLINE_BUDGET_BYTES = 256 * 1024;
 
-/** The ring, and what its devices share: operation records, and how much is moved in place. */
+/**
+ * Holds what the devices of one thread share: the ring, the pools of operations and the inline
+ * budget.
+ */
 export class UringEngine {
   readonly loop: Loop;
   readonly ring: IoUring;
   readonly memory: RingMemory;
-  /** Bytes that may still be moved in place in this turn. */
+  /**
+   * The number of bytes that may still be transferred inline in this iteration. May become
+   * negative.
+   */
   inlineBudgetBytes = INLINE_BUDGET_BYTES;
   readonly inlineWriteGate = new InlineWriteGate();
-  /** One struct iovec, for the call just made. */
+  /** A single struct iovec, which every inline transfer reuses. */
   readonly iovec: Uint32Array;
   private readonly ops: Pool<DiskOp>;
   private readonly writebacks: Pool<WritebackOp>;
-  /** Devices with bios that wait for the next turn. */
+  /** Devices that have bios waiting for the inline budget of a later iteration. */
   private readonly deferredDevices = new Queue<UringDevice>(16);
 
   constructor(ring: IoUring, loop: Loop, memory: RingMemory) {
@@ -53,7 +70,7 @@ export class UringEngine {
     this.loop = loop;
     this.memory = memory;
     this.iovec = memory.allocateScratch(IOVEC_BYTES).words;
-    // As many as bios come: whoever sends them, dm-io's clients, has a limit of its own.
+    // The pool has no limit, because the dm-io clients that submit bios limit their own requests.
     this.ops = new Pool<DiskOp>(64, Infinity, () => new DiskOp(this));
     this.writebacks = new Pool<WritebackOp>(8, 256, () => new WritebackOp(this));
   }
@@ -68,7 +85,11 @@ export class UringEngine {
     this.ops.put(op);
   }
 
-  /** The trail begins its way to the disk, and `bio` waits for that. False: too many do; the kernel will see to it. */
+  /**
+   * Starts writeback of `writebackRange`, and holds `bio` until the kernel has submitted that range
+   * to the disk. Returns false if too many writebacks are in flight, which leaves the range to the
+   * kernel's own writeback.
+   */
   startWriteback(device: UringDevice, writebackRange: WritebackRange, bio: Bio): boolean {
     const writeback = this.writebacks.get();
     if (writeback === undefined) return false;
@@ -80,7 +101,7 @@ export class UringEngine {
     this.writebacks.put(writeback);
   }
 
-  /** A device has put bios off to the next turn. */
+  /** Queues a device that has deferred bios for `runDeferred`. */
   deferDevice(device: UringDevice): void {
     this.deferredDevices.push(device);
   }
@@ -89,7 +110,10 @@ export class UringEngine {
     return this.deferredDevices.length > 0;
   }
 
-  /** A new turn: devices go on with what they have put off, one bio each in turn. */
+  /**
+   * Resets the inline budget for a new iteration, and spends it on deferred bios, round-robin by
+   * device.
+   */
   runDeferred(): void {
     this.inlineBudgetBytes = INLINE_BUDGET_BYTES;
     while (this.inlineBudgetBytes > 0) {
@@ -100,25 +124,28 @@ export class UringEngine {
   }
 }
 
-/** How a file is opened and used. */
+/** Describes an open file or block device. The caller keeps ownership of the descriptors. */
 export interface UringDeviceOptions {
   readonly name: string;
   readonly fd: number;
-  /** More descriptions of the same file, for syncs beside each other. */
+  /**
+   * Additional open file descriptions of the same file, which allow concurrent syncs
+   * (sync-batcher.ts).
+   */
   readonly syncFds?: readonly number[];
   readonly sectors: number;
   readonly limits: QueueLimits;
-  /** Opened with O_DIRECT: io_uring never blocks on it. */
+  /** True if the file was opened with O_DIRECT, for which io_uring submits I/O asynchronously. */
   readonly direct: boolean;
 }
 
 /**
- * A file or block device on the ring.
+ * A file or block device that is driven by io_uring.
  *
- * What the page cache can take or give at once is moved in place, by a plain system call: a write
- * to it is the one thing io_uring cannot do without a helper thread, at the price of two wake-ups,
- * and a read from it is cheaper so. A read that would have to wait for the disk, a write while the
- * kernel throttles writers, and everything on O_DIRECT goes through the ring.
+ * I/O that the page cache can serve immediately is done inline. io_uring would hand a buffered
+ * write to a kernel worker thread, which costs two wakeups, and a cached read is also cheaper as a
+ * plain system call. The ring handles reads that miss the cache, writes while the kernel is
+ * throttling writers, and all O_DIRECT I/O.
  */
 export class UringDevice implements BlockDevice {
   readonly name: string;
@@ -133,15 +160,20 @@ export class UringDevice implements BlockDevice {
   private folioSplitter: FolioSplitter | null;
   private readonly deferredBios = new Queue<Bio>(64);
   /**
-   * Somebody else answers for its file system, who may have stopped: nothing is done in place. The ring's
-   * helper threads do it, and can be given up on.
+   * True for a network or FUSE filesystem, whose server may hang. Such a device does no inline I/O.
+   * Kernel worker threads do the I/O instead, so that a hung request can time out without blocking
+   * the event loop.
    */
   readonly isRemoteFs: boolean;
-  /** The file system can say that a read would wait. */
+  /**
+   * True if reads may be tried inline with RWF_NOWAIT. Cleared if the filesystem rejects the flag.
+   */
   private supportsNowait: boolean;
-  /** There is a page cache, and its file system can be told to write some of it. */
+  /**
+   * True if the device uses the page cache and sync_file_range(2) can write that cache to a disk.
+   */
   private supportsWriteback: boolean;
-  /** Of writes that nobody waits for. */
+  /** The range of recent background writes for which writeback has not been started. */
   private readonly writebackRange = new WritebackRange();
   private readonly holeMap = new HoleMap();
   private readonly diskWrites: DiskWriteCounter;
@@ -166,18 +198,22 @@ export class UringDevice implements BlockDevice {
     this.diskWrites = new DiskWriteCounter(options.fd);
   }
 
-  /** Its file is longer now; no bio is under way. */
+  /** Updates the size after the file has grown. No bio may be in flight. */
   grow(sectors: number): void {
     this.sectors = sectors;
     if (this.folioSplitter !== null)
       this.folioSplitter = createFolioSplitter(this.fd, sectors * SECTOR_SIZE);
   }
 
-  /** Operations under way. */
+  /** Returns the number of bios that have been submitted and have not completed. */
   get inFlight(): number {
     return this.pending;
   }
 
+  /**
+   * Starts a bio. The bio fails without any I/O if it is invalid, if it needs a sync while a sync
+   * error is latched, or if it would write metadata beyond the end of a truncated file.
+   */
   submit(bio: Bio): void {
     this.pending += 1;
     this.holeMap.invalidateFor(bio.op);
@@ -189,38 +225,54 @@ export class UringDevice implements BlockDevice {
     else this.transfer(bio);
   }
 
-  /** With O_DIRECT there is no cache, and a file system that is far away does not say what its server has. */
+  /**
+   * Returns a counter that increases while the underlying disk completes writes, so that a caller
+   * can tell a slow flush from a hung one. Returns 0 with O_DIRECT, which has no cache to write
+   * back, and on a remote filesystem, whose server's progress is unknown.
+   */
   progress(): number {
     return this.direct || this.isRemoteFs ? 0 : this.diskWrites.count();
   }
 
-  /** Of a block device, and where the question might wait, all is data. */
+  /**
+   * Stores in `run` the length and type (data or hole) of the extent that starts at `sector`.
+   * Reports only data for a block device, and for a remote filesystem, where lseek(2) might block.
+   */
   getAllocation(sector: number, sectors: number, run: Extent): void {
     if (this.isRemoteFs) run.set(sectors, EXTENT_FLAG.DATA);
     else this.holeMap.getAllocation(systemCalls(), this.fd, sector, sectors, run);
   }
 
-  /** The oldest bio that was put off. True: there are more. */
+  /** Transfers the oldest deferred bio inline. Returns true if more deferred bios remain. */
   runNextDeferred(): boolean {
     const bio = this.deferredBios.shift();
     if (bio !== undefined) this.transferInline(bio);
     return this.deferredBios.length > 0;
   }
 
-  /** The write and its sync are one operation: with O_DIRECT, where each write is the disk's at once. */
+  /**
+   * Returns true if the bio is written and synced in one operation, with RWF_DSYNC. This applies to
+   * FUA writes with O_DIRECT, where each write goes straight to the disk.
+   */
   usesDsync(bio: Bio): boolean {
     return this.direct && bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.FUA) !== 0;
   }
 
-  /** The bio's data is where it belongs, or `errno` says why not. */
+  /**
+   * Continues a bio whose transfer has finished with `errno`: syncs a FUA write, starts writeback
+   * for a background write, or completes the bio.
+   */
   onTransferred(bio: Bio, errno: number): void {
     if (errno === ERRNO.OK && needsSync(bio) && !this.usesDsync(bio)) this.sync.enqueue(bio);
     else if (errno !== ERRNO.OK || !this.tryStartWriteback(bio)) this.endBio(bio, errno);
   }
 
   /**
-   * Nobody waits for the bio. One in so many ends only when those before it are on their way to the disk, so
-   * that no more is written than the disk takes.
+   * Adds a background write (REQ_FLAG.BACKGROUND) to the current writeback range. If the write does
+   * not fit, this method starts writeback of the range and begins a new range with the write. The
+   * bio then waits until the old range has been submitted to the disk, which limits background
+   * writes to the speed of the disk. Returns true if the bio is waiting, and false if the caller
+   * must complete it.
    */
   private tryStartWriteback(bio: Bio): boolean {
     if ((bio.flags & REQ_FLAG.BACKGROUND) === 0 || bio.op !== REQ_OP.WRITE) return false;
@@ -230,13 +282,20 @@ export class UringDevice implements BlockDevice {
     return isStarted;
   }
 
-  /** `errno`: what the disk had to say at once. */
+  /**
+   * Completes the bio that waited for a writeback. `errno` is the result of sync_file_range(2). An
+   * interrupted or unsupported call does not fail the bio.
+   */
   onWritebackComplete(bio: Bio, errno: number): void {
     const isUnsupported = errno === ERRNO.EINVAL || errno === ERRNO.EOPNOTSUPP;
     if (isUnsupported) this.supportsWriteback = false;
     this.endBio(bio, isUnsupported || errno === ERRNO.EINTR ? ERRNO.OK : errno);
   }
 
+  /**
+   * Passes a finished bio through the sync error latch, which may change its result and calls
+   * `completeBio`.
+   */
   endBio(bio: Bio, errno: number): void {
     this.syncError.end(bio, errno);
   }
@@ -252,8 +311,10 @@ export class UringDevice implements BlockDevice {
     this.loop.defer(bio);
   }
 
+  /** Transfers a bio inline, defers it if the inline budget is spent, or submits it to the ring. */
   private transfer(bio: Bio): void {
-    // Also for a write that goes to the ring: it would leave the folio dirty, and too large for good.
+    // Writes through the ring need the split too, because the kernel cannot split a folio once it
+    // is dirty.
     const isSmallWrite = bio.op === REQ_OP.WRITE && bio.sectors * SECTOR_SIZE <= SMALL_WRITE_BYTES;
     if (isSmallWrite) this.folioSplitter?.beforeWrite(bio.sector * SECTOR_SIZE);
     if (!this.canTransferInline(bio)) this.engine.acquireOp().start(this, bio, 0);
@@ -264,7 +325,9 @@ export class UringDevice implements BlockDevice {
     }
   }
 
-  /** Small enough, in one piece, and on the page cache. */
+  /**
+   * Returns true for a small, single-segment buffered read or write that is not expected to block.
+   */
   private canTransferInline(bio: Bio): boolean {
     if (this.direct || bio.vecCount !== 1 || bio.sectors * SECTOR_SIZE > MAX_INLINE_BYTES) {
       return false;
@@ -283,11 +346,13 @@ export class UringDevice implements BlockDevice {
     const isRead = bio.op === REQ_OP.READ;
     const result = isRead ? this.readNowait(offset) : pwriteOne(this.fd, iovec, offset);
     if (result === bytes) this.onTransferred(bio, ERRNO.OK);
-    // What is left, or what went wrong, is for the ring.
+    // The ring transfers the remainder, or repeats a failed call and reports the error.
     else this.engine.acquireOp().start(this, bio, result > 0 ? result : 0);
   }
 
-  /** Bytes read without waiting for the disk, or minus the errno. */
+  /**
+   * Reads from the page cache into the engine's iovec. Returns the byte count or a negative errno.
+   */
   private readNowait(offset: number): number {
     const result = preadNowait(this.fd, this.engine.iovec, offset);
     if (result === -ERRNO.EOPNOTSUPP) this.supportsNowait = false;
@@ -295,5 +360,5 @@ export class UringDevice implements BlockDevice {
   }
 }
 
-/** tmpfs, ramfs. */
+/** The statfs(2) magic numbers of tmpfs and ramfs. */
 const IN_MEMORY_FS_MAGICS = new Set([0x01021994, 0x858458f6]);

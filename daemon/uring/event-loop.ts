@@ -1,3 +1,18 @@
+/*
+ * The event loop of an I/O thread that uses the io_uring engine. daemon/worker creates one
+ * DataPlane per thread.
+ *
+ * Terms:
+ * - A stream is the connection of one NBD client (stream.ts).
+ * - A link is a connection to a remote leg, that is, to an NBD server that stores one copy of a
+ *   mirror (remote-link.ts).
+ * - The arena is the memory that holds the payloads of client requests.
+ * - Inline I/O is done with a plain system call instead of the ring. Each iteration has a byte
+ *   budget for inline disk I/O (engine.ts).
+ * - The control thread is the daemon's main thread. It writes to an eventfd after posting a message
+ *   to this thread.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { Ring as Queue } from '../../core/base/ring.ts';
 import { Arena, SPARE_SLOT_BYTES } from '../../core/block/arena.ts';
@@ -22,32 +37,39 @@ import { yieldCpu } from './syscall.ts';
 import { DataPlaneClock } from './timers.ts';
 
 export interface DataPlaneOptions {
-  /** Payload memory, a power of two, 64 MiB or more. */
+  /** The size of the arena. Must be a power of two and at least 64 MiB. */
   readonly arenaBytes: number;
   readonly maxConnections: number;
-  /** A client that holds memory others wait for, and does not move for this long, is dropped. */
+  /**
+   * How long a client may make no progress while it holds memory that others need, before it is
+   * dropped.
+   */
   readonly stallTimeoutMs?: number;
-  /** What its ring is made for; without it, for files. */
+  /** The kind of legs that the ring is tuned for. The default is `local`. */
   readonly ringProfile?: RingProfile;
 }
 
-/** Somebody with something to send. */
+/** A stream or link that has data to send. */
 interface Flushable {
   flushReplies(): void;
-  /** It had better wait for the next turn, which comes without sleeping. */
+  /** True if sending should wait for the next iteration. The loop then does not sleep. */
   readonly awaitsMoreReplies?: boolean;
 }
 
-/** Somebody who has sent something that ends only if it fails. */
+/** A link whose send uses IOSQE_CQE_SKIP_SUCCESS, and so produces a completion only on failure. */
 interface SkipCqeSender {
   confirmSend(): void;
 }
 
-/** Somebody who has left a reply in its socket. */
+/**
+ * A link that has processed a reply with MSG_PEEK, and must still remove those bytes from its
+ * socket.
+ */
 interface PeekingReceiver {
   consumePeeked(): void;
 }
 
+/** The read of the eventfd through which the control thread wakes the loop. */
 class WakeOp extends RingOp {
   private readonly plane: DataPlane;
 
@@ -62,11 +84,11 @@ class WakeOp extends RingOp {
 }
 
 /**
- * A data plane: one thread that owns a ring, an arena, sockets and devices, and sleeps only in
- * io_uring_enter.
+ * Owns the ring, arena, sockets and devices of one thread. The thread sleeps only in
+ * io_uring_enter(2).
  *
- *   go on with what was put off -> run what has ended -> send the replies that are ready
- *     -> enter the ring -> reap -> again
+ * Each iteration resumes deferred work, runs the callbacks of completed bios, sends the replies
+ * that are ready, enters the ring to submit and wait, and reaps the completions.
  */
 export class DataPlane implements StreamHost<UringStream> {
   readonly ring: IoUring;
@@ -76,18 +98,22 @@ export class DataPlane implements StreamHost<UringStream> {
   readonly engine: UringEngine;
   readonly streams = new Set<UringStream>();
   readonly clock = new DataPlaneClock();
-  /** Connections to remote legs. */
+  /** The number of open links. */
   linkCount = 0;
   readonly freeLinkBuffers: LinkBuffers[] = [];
+  /** Called when the control thread has signaled the eventfd. */
   onMessage: () => void = () => undefined;
-  /** Where the streams' gulps begin: behind the arena and its spare slots. */
+  /**
+   * The offset in `memory` of the streams' receive buffers, which follow the arena and its spare
+   * slots.
+   */
   private readonly recvBuffersOffset: number;
   private readonly flushQueue = new Queue<Flushable>(64);
-  /** Streams that have more to take than one turn's part. */
+  /** Streams that have yielded to others and still have input to process. */
   private readonly runQueue = new Queue<UringStream>(64);
-  /** Streams that receive when they have replied. */
+  /** Streams that are holding back their next receive in order to link it to a reply. */
   private readonly deferredReceives = new Queue<UringStream>(64);
-  /** Legs whose last reply is still in its socket. */
+  /** Links whose last reply was only peeked at and is still in the socket. */
   private readonly peekedLinks = new Queue<PeekingReceiver>(64);
   private readonly skipCqeSenders = new Queue<SkipCqeSender>(64);
   private readonly stallWatch: StallWatch;
@@ -99,7 +125,10 @@ export class DataPlane implements StreamHost<UringStream> {
   private hasWork = false;
   private stopping = false;
   private readonly busyPoll = new BusyPollPolicy();
-  /** struct io_uring_getevents_arg, and behind it the struct __kernel_timespec it points to. */
+  /**
+   * A struct io_uring_getevents_arg, followed at byte 32 by the struct __kernel_timespec that it
+   * points to.
+   */
   private readonly timeoutScratch: ScratchBuffer;
 
   constructor(options: DataPlaneOptions, wakeFd: number) {
@@ -128,8 +157,10 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 
   /**
-   * Serves a client; its descriptors are the stream's to close. `ended` is called once, when they are
-   * closed. Null: no place for one more.
+   * Starts serving a client that has finished the NBD handshake. `earlyData` holds the bytes that
+   * were received after the handshake. The stream takes ownership of `fds`, and calls `onClosed`
+   * once after closing them. Returns null, and leaves `fds` open, if the connection limit has been
+   * reached.
    */
   connect(
     fds: StreamFds,
@@ -152,6 +183,10 @@ export class DataPlane implements StreamHost<UringStream> {
     this.stallWatch.setTimeout(timeoutMs);
   }
 
+  /**
+   * Queues a stream or link for sending. StreamHost (stream-host.ts) documents this and the next
+   * methods.
+   */
   scheduleFlush(stream: Flushable): void {
     this.flushQueue.push(stream);
   }
@@ -188,6 +223,7 @@ export class DataPlane implements StreamHost<UringStream> {
     this.skipCqeSenders.push(link);
   }
 
+  /** Recycles the buffers of a closed stream and calls its `onClosed` callback. */
   onStreamClosed(stream: UringStream): void {
     this.streams.delete(stream);
     this.freeRecvSlots.push((stream.recvBufferOffset - this.recvBuffersOffset) / RECV_BUFFER_BYTES);
@@ -195,36 +231,46 @@ export class DataPlane implements StreamHost<UringStream> {
     stream.onClosed(stream.failure);
   }
 
-  /** Serves until `stop`, then gives everything back. Blocks the thread. */
+  /**
+   * Runs the loop until `stop` is called, then releases the ring and its memory. Blocks the thread.
+   */
   run(): void {
     this.armWake();
-    // Clients whose device has ended are on their way out.
+    // After `stop`, keep running until the clients of the stopped devices have finished closing.
     while (!this.stopping || this.streams.size > 0) this.runIteration(true);
     const isDrained = this.ring.cancelAll(CANCEL_TIMEOUT_MS);
     this.ring.close();
-    // A leg that does not answer may still write to it.
+    // If an operation on a hung leg could not be canceled, the kernel may still write to this
+    // memory.
     if (isDrained) this.memory.unmap();
   }
 
-  /** One turn without sleeping, for a thread that has a loop of its own (tests). */
+  /**
+   * Runs one iteration without sleeping. Tests use this to drive the data plane from their own
+   * loop.
+   */
   poll(): void {
     this.runIteration(false);
   }
 
-  /** After a broken promise: ends every connection. Its memory stays, the kernel may still be using it. */
+  /**
+   * Closes all connections and the ring after an internal error. The buffers stay mapped, because
+   * the kernel may still be using them.
+   */
   abort(): void {
     for (const stream of this.streams) stream.abort();
     this.ring.close();
   }
 
-  /** Nothing is in flight but the wake-up and the receives of idle clients. */
+  /** Closes the ring. Only the eventfd read and the receives of idle clients may be in flight. */
   close(): void {
     this.ring.close();
   }
 
+  /** Makes `run` return once all streams have closed. */
   stop(): void {
     this.stopping = true;
-    // Whoever says so may do it from a completion, just before the plane would sleep.
+    // The caller may be running just before the loop sleeps, so prevent that sleep.
     this.hasWork = true;
   }
 
@@ -243,10 +289,11 @@ export class DataPlane implements StreamHost<UringStream> {
     const hasReplies = this.flushQueue.length > 0;
     this.sendReplies();
     this.armDeferredReceives();
-    // Behind the next requests, in the same system call.
+    // Discard peeked replies together with the next requests, so that both share one system call.
     if (this.ring.unsubmitted > 0) this.consumePeekedReplies();
     if (this.hasWork || this.hasDeferredWork || !maySleep) this.ring.enter(0);
-    // A disk takes longer than a spin. A client that has just been answered does not.
+    // Do not poll for a disk, which takes too long. A client that just got a reply responds in
+    // time.
     else if (this.busyPoll.shouldPoll && (this.isIdle || hasReplies)) this.pollOrSleep();
     else this.sleep();
     this.clock.tick();
@@ -256,22 +303,25 @@ export class DataPlane implements StreamHost<UringStream> {
     this.stallWatch.armIfNeeded();
   }
 
-  /** Something was put off to the next turn. */
+  /** Returns true if work is queued for the next iteration, so that the loop must not sleep. */
   private get hasDeferredWork(): boolean {
     return this.engine.hasDeferred || this.runQueue.length > 0 || this.flushQueue.length > 0;
   }
 
-  /** Receives that are nearly always in the ring: the wake-up's, each client's, each remote link's. */
+  /**
+   * Returns the number of operations that are in flight when the thread is idle: the eventfd read
+   * and one receive per stream and per link. A link with a peeked reply has no receive in flight.
+   */
   get idleOpCount(): number {
     return 1 + this.streams.size + this.linkCount - this.peekedLinks.length;
   }
 
-  /** Nothing is under way but receives. */
+  /** Returns true if no more operations are in flight than those that wait for input. */
   private get isIdle(): boolean {
     return this.ring.inFlight <= this.idleOpCount;
   }
 
-  /** Until something completes, or a timer is due. */
+  /** Submits the queued operations, and sleeps until an operation completes or a timer is due. */
   private sleep(): void {
     this.consumePeekedReplies();
     if (this.clock.isEmpty) {
@@ -288,13 +338,17 @@ export class DataPlane implements StreamHost<UringStream> {
     this.ring.enter(1, this.timeoutScratch.address);
   }
 
+  /**
+   * Submits the queued operations and busy-polls for up to `BUSY_POLL_US`, then sleeps if nothing
+   * has completed. The outcome is reported to the busy-poll policy.
+   */
   private pollOrSleep(): void {
     const { ring, busyPoll } = this;
     ring.enter(0);
     if (ring.hasCompletions) return;
     const startUs = stopwatchUs();
     do {
-      // The servers of remote legs may share our CPUs: what we wait for is their work.
+      // Yield, because the server whose reply is awaited may need this CPU.
       if (this.linkCount > 0) yieldCpu();
       if (!ring.hasTaskrunFlag) ring.enter(0);
       for (let i = 0; i < POLLS_PER_CLOCK_READ; i += 1) {
@@ -310,7 +364,10 @@ export class DataPlane implements StreamHost<UringStream> {
     this.sleep();
   }
 
-  /** One after the other, a few requests each. Whom this turn does not reach is first in the next. */
+  /**
+   * Resumes queued streams in FIFO order. Streams that this iteration does not reach go first in
+   * the next.
+   */
   private runQueuedStreams(): void {
     let count = Math.min(this.runQueue.length, STREAMS_PER_ITERATION);
     while (count > 0 && !this.isBudgetExhausted) {
@@ -319,6 +376,9 @@ export class DataPlane implements StreamHost<UringStream> {
     }
   }
 
+  /**
+   * Flushes each queued sender once. A sender that is waiting for more replies stays in the queue.
+   */
   private sendReplies(): void {
     let count = this.flushQueue.length;
     while (count > 0) {
@@ -330,11 +390,15 @@ export class DataPlane implements StreamHost<UringStream> {
     }
   }
 
-  /** From those whose reply was not ready, or left without the receive. */
+  /** Submits the deferred receives that were not linked to a reply in this iteration. */
   private armDeferredReceives(): void {
     while (this.deferredReceives.length > 0) this.deferredReceives.shift()?.armDeferredReceive();
   }
 
+  /**
+   * Dispatches all completions, then lets links confirm the sends that succeeded without a
+   * completion.
+   */
   private reap(): void {
     this.ring.reap();
     let count = this.skipCqeSenders.length;
@@ -354,11 +418,19 @@ export class DataPlane implements StreamHost<UringStream> {
   }
 }
 
-/** Looks at the ring between two looks at the clock: a fraction of a microsecond. */
+/**
+ * The number of ring checks between two clock reads. Together they take less than a microsecond.
+ */
 const POLLS_PER_CLOCK_READ = 32;
-/** Who yields to others for so long had better have slept: a sleeper is woken at once. */
+/**
+ * A poll that loses the CPU for longer than this counts as a miss, because a sleeping thread would
+ * have been woken immediately.
+ */
 const MAX_YIELD_US = 500;
 const MAX_SLEEP_MS = 3_600_000;
 const STALL_TIMEOUT_MS = 30_000;
-/** For what a thread that ends takes back: it comes at once, but from a leg that does not answer. */
+/**
+ * How long an exiting thread waits for canceled operations. Only operations on a hung leg take this
+ * long.
+ */
 const CANCEL_TIMEOUT_MS = 1000;

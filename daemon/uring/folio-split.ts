@@ -1,26 +1,43 @@
+/*
+ * Works around slow small buffered writes on ext4 by splitting large folios in the page cache.
+ * folios.ts decides which files need the workaround.
+ */
+
 import { splitCachedFolio } from './syscall.ts';
 
-/** Writes up to this long are many pages' worth of trouble in a large folio. */
+/** Writes up to this size are slowed down enough by a large folio to justify a split. */
 export const SMALL_WRITE_BYTES = 16 * 1024;
-/** One attempt for this much of the file: a folio may be longer, and is then split by the first. */
+/**
+ * The file is divided into units of this size, and each unit gets one split attempt per round. A
+ * folio that covers several units is split by the first attempt.
+ */
 const UNIT_BYTES = 256 * 1024;
-/** Small writes until all is tried again: what was dirty is clean by then, or was read anew. */
+/**
+ * The minimum number of small writes in a round. Each round tries all units again, because a folio
+ * that was dirty may have become clean, or a large folio may have been read in since.
+ */
 const MIN_WRITES_PER_ROUND = 2 ** 18;
-/** ... and per unit of the file, so that attempts stay a small part of many writes to a long file. */
+/**
+ * Lengthens the round for large files, so that split attempts remain a small fraction of the
+ * writes.
+ */
 const ROUND_WRITES_PER_UNIT = 64;
 
-/** Splits the folio that holds the page at `offset`, if there is one. */
+/** Splits the cached folio, if any, that contains byte `offset` of the file. */
 export type SplitFolio = (fd: number, offset: number) => void;
 
 /**
- * Keeps small writes to ext4 fast. Since Linux 6.16 a write of 4 KiB walks the buffer heads of a whole folio of up to
- * 2 MiB: 20-70 us instead of 1.5. MADV_COLD on one mapped page makes the kernel split the folio, and changes no byte.
- * A dirty folio is not split: so we do it before the first small write, and from time to time again.
+ * Splits the folios of one file ahead of small writes.
+ *
+ * Since Linux 6.16, a 4 KiB write to ext4 walks the buffer heads of a whole folio of up to 2 MiB,
+ * which takes 20-70 us instead of 1.5 us. MADV_COLD on a single mapped page makes the kernel split
+ * the folio without changing any data. The kernel does not split a dirty folio, so this class
+ * splits before the first small write to each unit, and repeats the attempt in each round.
  */
 export class FolioSplitter {
   private readonly fd: number;
   private readonly split: SplitFolio;
-  /** One bit a unit: it was tried in this round. */
+  /** One bit per unit, set once the unit has been tried in this round. */
   private readonly triedBitmap: Uint32Array;
   private readonly writesPerRound: number;
   private writesLeft: number;
@@ -34,7 +51,10 @@ export class FolioSplitter {
     this.writesLeft = this.writesPerRound;
   }
 
-  /** Before a small write. */
+  /**
+   * Splits the folio at byte `offset` unless its unit was tried in this round. Call before each
+   * small write.
+   */
   beforeWrite(offset: number): void {
     this.writesLeft -= 1;
     if (this.writesLeft === 0) this.beginRound();

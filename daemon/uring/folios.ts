@@ -1,21 +1,30 @@
+/*
+ * Detects files that ext4 caches in large folios, where small writes are slow (see folio-split.ts).
+ */
+
 import { release } from 'node:os';
 
 import { getFilesystemMagic } from '../os/filesystem.ts';
 import { FolioSplitter } from './folio-split.ts';
 
 const EXT4_SUPER_MAGIC = 0xef53;
-/** The first kernel whose ext4 keeps files in large folios. */
+/** Linux 6.16 is the first version in which ext4 uses large folios for regular files. */
 const LARGE_FOLIO_MAJOR = 6;
 const LARGE_FOLIO_MINOR = 16;
 
-/** Null: the file is not kept in such folios, as far as we can tell. */
+/**
+ * Returns a splitter for the file, or null if the file is not on ext4 or the kernel predates large
+ * folios.
+ */
 export function createFolioSplitter(fd: number, fileBytes: number): FolioSplitter | null {
   return hasExt4LargeFolios(release()) && getFilesystemMagic(fd) === EXT4_SUPER_MAGIC
     ? new FolioSplitter(fd, fileBytes)
     : null;
 }
 
-/** `kernel`: as uname -r tells it. */
+/**
+ * Returns true if ext4 uses large folios in the given kernel release (the output of `uname -r`).
+ */
 export function hasExt4LargeFolios(kernel: string): boolean {
   const match = /^(\d+)\.(\d+)/.exec(kernel);
   const major = Number(match?.[1] ?? 0);

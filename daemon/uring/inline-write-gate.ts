@@ -1,19 +1,29 @@
+/*
+ * Detects dirty-page throttling from the duration of inline writes. An inline write is a buffered
+ * pwritev(2) on the event loop's own thread, and a batch is the inline writes between two
+ * `endBatch` calls.
+ */
+
 import { elapsedUs, stopwatchUs } from './stopwatch.ts';
 
-/** Writes in place that take longer together have waited: for a CPU, or because the kernel throttles. */
+/**
+ * A batch is slow if it takes this much longer than its writes should. A slow batch was either
+ * preempted or throttled by the kernel.
+ */
 const SLOW_BATCH_US = 2000;
-/** What a write may cost without waiting: the kernel's walk through a large folio, or splitting one. */
+/** The time allowed for an unthrottled write, which may have to walk or split a large folio. */
 const PER_WRITE_US = 300;
-/** When it happens again this soon, it is the kernel. */
+/** Two slow batches within this time are attributed to throttling instead of preemption. */
 const REPEAT_WINDOW_US = 100_000;
 const PAUSE_US = 50_000;
 
 /**
- * Whether writes to the page cache may be done in place, in the data plane's own thread. The kernel
- * makes writers wait when too much is dirty; then its helpers wait in our place, for a while.
+ * Decides whether buffered writes may be done inline. The kernel blocks writers when too many pages
+ * are dirty, which would stall every client of the thread. After detecting this, the gate closes
+ * for `PAUSE_US`. Writes then go through the ring, where the kernel's worker threads block instead.
  */
 export class InlineWriteGate {
-  /** Writes of this batch. */
+  /** The number of writes in the current batch, or 0 if no batch is open. */
   private batchWrites = 0;
   private batchStartUs = 0;
   private lastSlowUs = -1;
@@ -25,7 +35,9 @@ export class InlineWriteGate {
     this.nowUs = nowUs;
   }
 
-  /** Before a write in place. False: not now. */
+  /**
+   * Returns true if the next write may be done inline, and counts that write in the current batch.
+   */
   mayWrite(): boolean {
     if (this.batchWrites > 0) {
       this.batchWrites += 1;
@@ -41,7 +53,10 @@ export class InlineWriteGate {
     return true;
   }
 
-  /** After a batch of them, before anything that may sleep. */
+  /**
+   * Ends the batch, and closes the gate if this is the second slow batch within `REPEAT_WINDOW_US`.
+   * Call this before sleeping, so that the sleep is not counted as write time.
+   */
   endBatch(): void {
     if (this.batchWrites === 0) return;
     const limitUs = SLOW_BATCH_US + this.batchWrites * PER_WRITE_US;

@@ -1,29 +1,40 @@
+/*
+ * Manages the memory whose addresses an I/O thread passes to the kernel. io_uring uses these
+ * addresses after the system call has returned, so the memory must be outside the V8 heap, where
+ * the garbage collector could move it.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { allocateHashableMemory } from '../../core/base/nh.ts';
 import { getBufferAddress, madviseDontFork, mapAnonymous, unmap, type Mapping } from './syscall.ts';
 
 const SCRATCH_CHUNK_BYTES = 1024 * 1024;
-/** struct iovec: address, length. */
+/** The size of struct iovec: a 64-bit address and a 64-bit length. */
 export const IOVEC_BYTES = 16;
 
-/** A small piece of mapped memory for what the kernel reads: iovecs, message headers. */
+/**
+ * A small piece of mapped memory for structures that the kernel reads, such as iovecs and message
+ * headers.
+ */
 export interface ScratchBuffer {
   readonly address: number;
   readonly words: Uint32Array;
 }
 
-/** A mapping: page-aligned, at an address that never changes. */
+/** Page-aligned memory at a fixed address. */
 export interface MappedBytes {
   readonly address: number;
   readonly bytes: Uint8Array;
 }
 
 /**
- * Memory the kernel may be told the address of. The arena is one mapping; other buffers (a region
- * copy's, the edges of an unaligned write) are ordinary typed arrays whose address is asked once.
+ * Allocates the memory of one ring and translates buffers to addresses. The arena, which holds the
+ * payloads of client requests, is one large allocation. Other buffers, such as those of a resync or
+ * of the partial blocks of an unaligned write, are ordinary typed arrays whose addresses are looked
+ * up once and cached.
  */
 export class RingMemory {
-  /** The arena's bytes: the page of nearly every bio vector. */
+  /** The memory of the arena and the receive buffers. Nearly all I/O uses this buffer. */
   readonly bytes: Uint8Array;
   private readonly address: number;
   private readonly addresses = new WeakMap<Uint8Array, number>();
@@ -37,11 +48,12 @@ export class RingMemory {
     madviseDontFork(this.address, bytes);
   }
 
+  /** Returns the address of `page`, which can be any buffer longer than 64 bytes. */
   getAddress(page: Uint8Array): number {
     if (page === this.bytes) return this.address;
     const cached = this.addresses.get(page);
     if (cached !== undefined) return cached;
-    // Below 64 bytes V8 keeps a typed array inside its heap, where it moves.
+    // V8 stores typed arrays of up to 64 bytes inside its heap, where they can move.
     assert(page.length > 64, 'a buffer for the kernel must be longer than 64 bytes');
     const address = getBufferAddress(page);
     this.addresses.set(page, address);
@@ -49,8 +61,8 @@ export class RingMemory {
   }
 
   /**
-   * Makes `iovec` point at a piece of the page. Not by way of `getAddress`: a number above 2^31 that
-   * is returned from a call may be boxed.
+   * Points `iovec` at `length` bytes of `page`, starting at `offset`. The common case avoids
+   * calling `getAddress`, because V8 may allocate a heap number for a return value above 2^31.
    */
   setIovec(iovec: Uint32Array, page: Uint8Array, offset: number, length: number): void {
     const address = (page === this.bytes ? this.address : this.getAddress(page)) + offset;
@@ -67,18 +79,21 @@ export class RingMemory {
     return mapping;
   }
 
-  /** Gives back all but the arena, which goes by itself. Whoever looks at the rest after this ends the process. */
+  /**
+   * Unmaps all memory except the arena, which is garbage-collected. Any later access crashes the
+   * process.
+   */
   unmap(): void {
     for (const mapping of this.mappings) unmap(mapping);
   }
 
-  /** Page-aligned memory of its own, for good. */
+  /** Allocates a separate page-aligned mapping, which lasts until `unmap`. */
   allocatePages(bytes: number): MappedBytes {
     const { address, buffer } = this.map(bytes);
     return { address, bytes: new Uint8Array(buffer) };
   }
 
-  /** `bytes` of mapped memory for good; a multiple of 16. */
+  /** Allocates a scratch buffer, which lasts until `unmap`. `bytes` must be a multiple of 16. */
   allocateScratch(bytes: number): ScratchBuffer {
     assert(
       bytes % 16 === 0 && bytes <= SCRATCH_CHUNK_BYTES,

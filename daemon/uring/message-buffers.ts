@@ -1,11 +1,20 @@
+/*
+ * Builds the struct msghdr and iovec arrays for the socket of one NBD client (stream.ts). The
+ * structures live in a scratch buffer with a fixed address, in this order: output msghdr, output
+ * iovecs, input msghdr, input iovecs.
+ */
+
 import type { ReplyQueue } from '../../core/export/reply-queue.ts';
 import { IOVEC_BYTES, type RingMemory, type ScratchBuffer } from './memory.ts';
 
-/** Pieces of one message; the kernel's limit is 1024. */
+/** The maximum number of iovecs in one message. The kernel's limit (IOV_MAX) is 1024. */
 const MAX_IOVECS = 256;
-/** struct msghdr has 56 bytes. */
+/** The space reserved for a struct msghdr, which needs 56 bytes. */
 const MSGHDR_BYTES = 64;
-/** A message that is as long as this is full, so that a client that reads slowly is seen to move. */
+/**
+ * A message takes no further replies once it reaches this size. Each completed send counts as
+ * client activity, so the limit keeps a slow reader from being mistaken for a stalled one.
+ */
 const MAX_MESSAGE_BYTES = 1024 * 1024;
 const INPUT_IOVECS = 2;
 const TWO32 = 4294967296;
@@ -14,24 +23,28 @@ const OUTPUT_OFFSET = 0;
 const OUTPUT_IOVECS_OFFSET = OUTPUT_OFFSET + MSGHDR_BYTES;
 const INPUT_OFFSET = OUTPUT_IOVECS_OFFSET + MAX_IOVECS * IOVEC_BYTES;
 const INPUT_IOVECS_OFFSET = INPUT_OFFSET + MSGHDR_BYTES;
-/** Mapped memory of one outbox. */
+/** The size of the scratch buffer that one MessageBuffers needs. */
 export const MESSAGE_BUFFERS_BYTES = INPUT_IOVECS_OFFSET + INPUT_IOVECS * IOVEC_BYTES;
 
 /**
- * The messages of one client, as the kernel reads them: what is sent (replies, header and payload
- * from where they are), and where a large payload and the header behind it are received.
+ * Describes a client's outgoing and incoming messages to the kernel. The output message refers to
+ * reply headers and payloads where they are, without copying. The input message receives the rest
+ * of a large payload and the request header that follows.
  */
 export class MessageBuffers {
   readonly outputAddress: number;
   readonly iovecsAddress: number;
-  /** Begin with their struct msghdr. */
+  /**
+   * The argument for sendmsg(2), starting with its struct msghdr. `input` is the same for
+   * recvmsg(2).
+   */
   readonly output: Uint32Array;
   readonly input: Uint32Array;
-  /** Of the message gathered last. */
+  /** The number of iovecs in the message that `gather` built last. */
   iovecCount = 0;
   private readonly words: Uint32Array;
   private readonly memory: RingMemory;
-  /** Bytes of the oldest reply that are already with the kernel. */
+  /** The number of bytes of the oldest reply that have already been sent. */
   private partialSentBytes = 0;
 
   constructor(scratch: ScratchBuffer, memory: RingMemory) {
@@ -45,7 +58,10 @@ export class MessageBuffers {
     this.initMsghdr(INPUT_OFFSET, scratch.address + INPUT_IOVECS_OFFSET, INPUT_IOVECS);
   }
 
-  /** Makes one message of the oldest replies, as many as it holds; returns its bytes. */
+  /**
+   * Builds the output message from as many of the oldest unsent replies as fit. Returns its size in
+   * bytes.
+   */
   gather(replies: ReplyQueue): number {
     const headers = this.memory.getAddress(replies.headers);
     const arena = this.memory.getAddress(this.memory.bytes);
@@ -64,7 +80,8 @@ export class MessageBuffers {
       if (skip < headBytes) {
         const header = headers + replies.getHeaderOffset(i);
         const length = headBytes - skip;
-        // Headers of neighbours without payload are neighbours.
+        // The headers of consecutive replies without payload can be adjacent, and then share an
+        // iovec.
         if (header === lastEnd) this.extendIovec(iovecCount - 1, length);
         else {
           this.setIovec(OUTPUT_IOVECS_OFFSET, iovecCount, header + skip, length);
@@ -89,7 +106,10 @@ export class MessageBuffers {
     return bytes;
   }
 
-  /** `bytes` of the message are with the kernel: returns how many replies that makes whole. */
+  /**
+   * Records that `bytes` more bytes were sent, and returns the number of replies that are now fully
+   * sent. The caller must remove those replies from the queue.
+   */
   advance(replies: ReplyQueue, bytes: number): number {
     let remaining = bytes + this.partialSentBytes;
     let completed = 0;
@@ -103,7 +123,10 @@ export class MessageBuffers {
     return completed;
   }
 
-  /** Where the next bytes go: `length` at `address`, then `restLength` at `restAddress`. */
+  /**
+   * Sets up the input message to receive `length` bytes at `address`, then `restLength` at
+   * `restAddress`.
+   */
   setInput(address: number, length: number, restAddress: number, restLength: number): void {
     this.setIovec(INPUT_IOVECS_OFFSET, 0, address, length);
     this.setIovec(INPUT_IOVECS_OFFSET, 1, restAddress, restLength);
@@ -122,7 +145,10 @@ export class MessageBuffers {
     this.words[OUTPUT_IOVECS_OFFSET / 4 + index * 4 + 2]! += length;
   }
 
-  /** struct msghdr: name, namelen, iov, iovlen, control, controllen, flags. */
+  /**
+   * Initializes a struct msghdr. Words 4 and 5 are msg_iov, word 6 is msg_iovlen, and the rest is
+   * zero.
+   */
   private initMsghdr(msghdrOffset: number, iovecs: number, count: number): void {
     const words = this.words;
     const at = msghdrOffset / 4;

@@ -1,17 +1,30 @@
+/*
+ * Tests whether this process can use io_uring. select-engine.ts chooses the I/O engine from the
+ * result.
+ */
+
 import { IORING_SETUP } from './abi.ts';
 import { IoUring } from './ring.ts';
 import { MissingFeatureError, SQ_ENTRIES, RingSetupError } from './setup.ts';
 
 export interface RingProbeResult {
-  /** 0: the kernel gives us a ring. Else the errno with which it does not. */
+  /** The errno of io_uring_setup(2), or 0 if the call succeeded. */
   readonly errno: number;
-  /** What the kernel's ring lacks that the data plane needs; empty: nothing. */
+  /**
+   * The name of a required IORING_FEAT_* feature that the kernel does not have, or an empty string.
+   */
   readonly missingFeature: string;
-  /** The setup flags taken, in words. */
+  /**
+   * The names of the setup flags that the kernel accepted, `plain` for none, or empty if the probe
+   * failed.
+   */
   readonly flags: string;
 }
 
-/** Sets a ring up as a data plane has it, and tears it down again: a small one may be had where that is not. */
+/**
+ * Creates and closes a ring, and reports the outcome. The ring has the size that an I/O thread
+ * uses, because a smaller ring might fit within RLIMIT_MEMLOCK when the real one does not.
+ */
 export function probeRing(): RingProbeResult {
   try {
     const ring = new IoUring(SQ_ENTRIES);

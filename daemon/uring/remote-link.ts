@@ -1,3 +1,17 @@
+/*
+ * The io_uring transport for a link, which is one NBD connection from this daemon to a remote leg
+ * (an export that stores one copy of a mirror). RemoteLink (core/remote/link.ts) implements the
+ * protocol, and this module moves the bytes.
+ *
+ * Three optimizations reduce copies and wakeups:
+ * - Direct receive: the data of a large READ reply is received straight into the request's buffer.
+ * - Sends without a completion: a small message uses IOSQE_CQE_SKIP_SUCCESS and MSG_DONTWAIT. The
+ *   send either succeeds during submission without a completion queue entry (CQE), or produces a
+ *   CQE because the socket did not accept everything.
+ * - Peeking: on a Unix socket, a lone reply is read with MSG_PEEK and removed from the socket later
+ *   (see `shouldPeek`).
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { errnoName } from '../../core/base/errno.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../core/remote/link.ts';
@@ -6,17 +20,23 @@ import type { RingMemory, ScratchBuffer } from './memory.ts';
 import { RingOp, type IoUring } from './ring.ts';
 import { isUnixSocket, setBlocking } from './syscall.ts';
 
-/** Bytes taken in one gulp: many small replies. */
+/** The size of the receive buffer, which holds many small replies. */
 const RECV_BUFFER_BYTES = 256 * 1024;
-/** From this on the data of a READ is received straight into its memory. */
+/** READ data is received directly if at least this many bytes remain. */
 const MIN_DIRECT_RECV_BYTES = 16 * 1024;
-/** After such a READ no more than the next reply's header is taken: most likely it is another. */
+/**
+ * After a direct receive, only the next reply header is received, because the next reply probably
+ * belongs to a large READ too. The size covers a structured reply chunk header and its offset.
+ */
 const HEADER_BYTES = 28;
-/** A reply to a small request, its chunk's header and all, which may stay in its socket a little longer. */
+/** The size of a peek, which fits the reply to a small request including its chunk header. */
 const PEEK_BYTES = 8 * 1024 + 64;
-/** The socket takes so much at once, as a rule: a message that ends only if it does not. */
+/**
+ * The size of the largest message that is sent without a CQE. A socket normally accepts this much
+ * at once.
+ */
 const MAX_SKIP_CQE_BYTES = 8 * 1024 + 64;
-/** Pieces of one sendmsg; the kernel's limit is 1024. */
+/** The maximum number of iovecs in one message. The kernel's limit (IOV_MAX) is 1024. */
 const MAX_IOVECS = 256;
 const MSG_ALL_OR_FAIL = MSG_NOSIGNAL | MSG_WAITALL | MSG_DONTWAIT;
 const IOVEC_BYTES = 16;
@@ -28,25 +48,34 @@ const EPIPE = 32;
 const ECONNRESET = 104;
 const ECANCELED = 125;
 
-/** What a link asks of the plane it lives on. */
+/** The services that a link needs from the event loop (event-loop.ts). */
 interface LinkHost {
   readonly ring: IoUring;
   readonly memory: RingMemory;
-  /** How many there are: each has a receive in the ring while nothing is under way. */
+  /**
+   * The number of open links. The loop needs the count because each idle link has a receive in
+   * flight.
+   */
   linkCount: number;
-  /** Of links that are over, for those to come. */
+  /** The buffers of closed links, available for reuse. */
   readonly freeLinkBuffers: LinkBuffers[];
-  /** `flushReplies()` will be called before the ring is next entered. */
+  /** Arranges for `flushReplies` to be called before the loop next enters the ring. */
   scheduleFlush(link: { flushReplies(): void }): void;
-  /** It looks for news before it sleeps, and that pays. */
+  /** True if the loop busy-polls before sleeping, because recent polls have succeeded. */
   readonly isBusyPolling: boolean;
-  /** `consumePeeked()` will be called with the next requests to legs, or before the thread sleeps. */
+  /**
+   * Arranges for `consumePeeked` to be called with the next submission, or before the thread
+   * sleeps.
+   */
   deferConsume(link: { consumePeeked(): void }): void;
-  /** `confirmSend()` will be called when all that has ended has been told. */
+  /** Arranges for `confirmSend` to be called after the next CQEs have been dispatched. */
   trackSkipCqeSend(link: { confirmSend(): void }): void;
 }
 
-/** Memory of a link; one that comes later has it again. */
+/**
+ * The receive buffer of a link, and the scratch memory for its msghdr and iovecs. Later links reuse
+ * both.
+ */
 export class LinkBuffers {
   readonly recvBuffer: Uint8Array;
   readonly recvBufferAddress: number;
@@ -74,9 +103,11 @@ class LinkOp extends RingOp {
 }
 
 /**
- * A link's socket on the ring: at most one receive and one send in flight. The descriptor is the
- * control thread's to close; a link that is over takes its operations back before it lets go of the
- * memory of its requests, and says nothing more on the connection.
+ * Drives the socket of one link, with at most one receive and one send in flight.
+ *
+ * The control thread (the daemon's main thread) owns the descriptor and closes it. When the link is
+ * lost, this class sends nothing more, cancels its operations, and waits for them before it
+ * releases the memory of the link's requests.
  */
 export class UringLink implements LinkTransport, SegmentSink {
   private readonly host: LinkHost;
@@ -96,21 +127,30 @@ export class UringLink implements LinkTransport, SegmentSink {
     ...[this.cancelRecv, this.cancelSend],
   ];
   private readonly isUnix: boolean;
-  /** Bytes of a message that ends only if the socket does not take all of them at once. */
+  /** The size of the message that is being sent without a CQE, or 0. */
   private skipCqeBytes = 0;
-  /** It did not: the next one waits until it does. */
+  /**
+   * True if the last send was meant to skip its CQE but failed. The next send then waits for space.
+   */
   private wasSocketFull = false;
   private iovecCount = 0;
+  /**
+   * The end address of the last iovec, used to merge adjacent segments. -1 if the message is empty.
+   */
   private lastEnd = -1;
   private needsFlush = false;
+  /** True if the current receive goes straight into the buffer of a READ. */
   private isDirect = false;
-  /** What is received stays in the socket. */
+  /** True if the current receive uses MSG_PEEK. */
   private isPeek = false;
-  /** Bytes that have been looked at and acted upon, and are still in the socket. */
+  /** The number of bytes that have been peeked at and processed, but are still in the socket. */
   private peekedBytes = 0;
   private wasDirect = false;
   private isReleased = false;
-  /** The network's own error, if there was one: the socket tells it once, and is at a plain end from then on. */
+  /**
+   * The first network error, or 0. The socket reports such an error once and then looks cleanly
+   * closed.
+   */
   private networkErrno = 0;
 
   constructor(host: LinkHost, fd: number, link: RemoteLink) {
@@ -129,12 +169,17 @@ export class UringLink implements LinkTransport, SegmentSink {
 
   // --- sending
 
+  /** Schedules `flushReplies`, unless it is already scheduled or a send is in flight. */
   sendSoon(): void {
     if (this.needsFlush || this.sendOp.inFlight) return;
     this.needsFlush = true;
     this.host.scheduleFlush(this);
   }
 
+  /**
+   * Queues one message with the link's unsent requests. The method has this name because the event
+   * loop flushes links and client connections through the same interface.
+   */
   flushReplies(): void {
     this.needsFlush = false;
     if (this.sendOp.inFlight || this.isReleased || !this.link.hasUnsent) return;
@@ -144,18 +189,23 @@ export class UringLink implements LinkTransport, SegmentSink {
     this.initMsghdr();
     const { ring } = this.host;
     const { address } = this.buffers.scratch;
-    // By the ring: what all legs are asked in a turn leaves in one system call, before a server has our CPU.
+    // Send through the ring, so that one system call submits this iteration's requests to all legs
+    // before any of their servers can preempt this thread.
     if (bytes > MAX_SKIP_CQE_BYTES || this.wasSocketFull || !ring.supportsPollFirst) {
       ring.prepare(this.sendOp, IORING_OP.SENDMSG, this.fd, address, 1, 0, MSG_NOSIGNAL);
       return;
     }
     ring.prepare(this.sendOp, IORING_OP.SENDMSG, this.fd, address, 1, 0, MSG_ALL_OR_FAIL);
-    // Its end would be a turn of the thread for nothing: what it waits for is the reply.
+    // A CQE would cost a useless loop iteration, because the thread is only waiting for the reply.
     ring.setSkipCqe(this.sendOp);
     this.skipCqeBytes = bytes;
     this.host.trackSkipCqeSend(this);
   }
 
+  /**
+   * Treats a send that skips its CQE as successful if the kernel has taken the send and has posted
+   * no failure. If the send has not been submitted yet, the check is scheduled again.
+   */
   confirmSend(): void {
     if (!this.sendOp.inFlight || !this.sendOp.skipsCqe) return;
     const { ring } = this.host;
@@ -163,7 +213,7 @@ export class UringLink implements LinkTransport, SegmentSink {
       this.host.trackSkipCqeSend(this);
       return;
     }
-    // A socket that was full: replies to what went before can be told first.
+    // The send has failed, and its CQE is queued behind replies to earlier requests.
     if (ring.hasCqe(this.sendOp)) return;
     ring.retire(this.sendOp);
     const bytes = this.skipCqeBytes;
@@ -177,6 +227,9 @@ export class UringLink implements LinkTransport, SegmentSink {
     this.handleSendResult(result);
   }
 
+  /**
+   * Appends a segment to the message that is being built. Returns false if all iovecs are in use.
+   */
   addSegment(page: Uint8Array, offset: number, length: number): boolean {
     const address = this.host.memory.getAddress(page) + offset;
     const words = this.iovecs;
@@ -197,7 +250,10 @@ export class UringLink implements LinkTransport, SegmentSink {
     return true;
   }
 
-  /** struct msghdr: name, namelen, iov, iovlen, control, controllen, flags. */
+  /**
+   * Initializes the struct msghdr. Words 4 and 5 are msg_iov, word 6 is msg_iovlen, and the rest is
+   * zero.
+   */
   private initMsghdr(): void {
     assert(this.iovecCount > 0, 'the message has no buffers');
     const words = this.iovecs;
@@ -209,6 +265,10 @@ export class UringLink implements LinkTransport, SegmentSink {
     words[6] = this.iovecCount;
   }
 
+  /**
+   * Accounts for the bytes sent and schedules the rest, or fails the link if `result` is a fatal
+   * errno.
+   */
   private handleSendResult(result: number): void {
     this.recordNetworkError(result);
     if (this.link.isLost) {
@@ -225,6 +285,10 @@ export class UringLink implements LinkTransport, SegmentSink {
 
   // --- receiving
 
+  /**
+   * Queues the next receive: directly into the buffer of a large READ, as a peek, or into the
+   * receive buffer.
+   */
   private receive(): void {
     if (this.recvOp.inFlight || this.peekedBytes > 0 || this.link.isLost) return;
     const { ring, memory } = this.host;
@@ -261,8 +325,10 @@ export class UringLink implements LinkTransport, SegmentSink {
   }
 
   /**
-   * Taking a reply out of a unix socket wakes the thread of the server that waits for our next request, for
-   * nothing. With that request it is awake anyway. So the only reply of a client that waits for it stays.
+   * Returns true if the next reply should be read with MSG_PEEK. Removing data from a Unix socket
+   * needlessly wakes the server thread that is waiting for the next request. With at most one
+   * request in flight, the reply therefore stays in the socket until the next request is sent,
+   * which wakes the server anyway.
    */
   private get shouldPeek(): boolean {
     const { ring, isBusyPolling } = this.host;
@@ -270,6 +336,7 @@ export class UringLink implements LinkTransport, SegmentSink {
     return this.link.inFlight <= 1 && !this.wasDirect;
   }
 
+  /** Removes the peeked bytes from the socket and queues the next receive. */
   consumePeeked(): void {
     if (this.link.isLost) return;
     const { ring } = this.host;
@@ -283,16 +350,18 @@ export class UringLink implements LinkTransport, SegmentSink {
       0,
       MSG_DONTWAIT,
     );
-    // Its end would wake the thread that is about to sleep.
+    // A CQE would wake this thread just as it goes to sleep.
     ring.setSkipCqe(this.consumeOp);
     this.peekedBytes = 0;
-    // The ring does it after that.
+    // The kernel issues this receive after the one above, so the peeked bytes are not seen twice.
     this.receive();
   }
 
+  /** Passes received bytes to the protocol layer and continues receiving, or fails the link. */
   private onReceived(result: number): void {
     if (this.consumeOp.inFlight) this.host.ring.retire(this.consumeOp);
-    // What a reply is to has left; what is not with the kernel yet it cannot be to.
+    // Confirm the send first, because this reply may answer a request in that message. A message
+    // that has not been submitted cannot have been answered.
     const { ring } = this.host;
     if (this.sendOp.skipsCqe && ring.isSubmitted(this.sendOp)) this.confirmSend();
     const wasPeek = this.isPeek;
@@ -312,9 +381,12 @@ export class UringLink implements LinkTransport, SegmentSink {
     else this.consumePeeked();
   }
 
-  // --- the end
+  // --- closing
 
-  /** Only an end, a reset, and what a send says after them, are the server's doing. */
+  /**
+   * Remembers the first error that points to a network failure. End of stream, ECONNRESET and EPIPE
+   * do not count, because they show that the server closed the connection.
+   */
   private recordNetworkError(result: number): void {
     if (result >= 0 || this.networkErrno !== 0) return;
     const errno = -result;
@@ -324,12 +396,20 @@ export class UringLink implements LinkTransport, SegmentSink {
     this.link.hasNetworkError = true;
   }
 
+  /**
+   * Reports the link as lost, either through a network error or because the server closed the
+   * connection.
+   */
   private failLink(): void {
     const errno = this.networkErrno;
     if (errno === 0) this.link.onClosed('the server has closed the connection');
     else this.link.disconnect(errnoName(errno), false);
   }
 
+  /**
+   * Cancels the operations of a lost link. `link.onReleased` is called once all of them have
+   * completed.
+   */
   abandon(): void {
     const { ring } = this.host;
     if (this.recvOp.inFlight) ring.prepareCancel(this.cancelRecv, this.recvOp);
@@ -339,6 +419,10 @@ export class UringLink implements LinkTransport, SegmentSink {
     this.tryRelease();
   }
 
+  /**
+   * Recycles the buffers and notifies the protocol layer, if the link is lost and nothing is in
+   * flight.
+   */
   private tryRelease(): void {
     if (!this.link.isLost || this.isReleased) return;
     for (let i = 0; i < this.ops.length; i += 1) if (this.ops[i]!.inFlight) return;

@@ -1,40 +1,58 @@
+/*
+ * Decides when the NBD replies for one client (stream.ts) are sent. An iteration is one pass of the
+ * event loop.
+ */
+
 import type { ReplyQueue } from '../../core/export/reply-queue.ts';
 import { elapsedUs } from './stopwatch.ts';
 
-/** As many replies leave without waiting for more. */
+/** This many replies are sent without waiting for more. */
 const BATCH_REPLIES = 8;
-/** ... and as many where more are sure to come: requests of the client wait for their turn. */
+/**
+ * Replaces `BATCH_REPLIES` while the client has unprocessed requests, because more replies are
+ * certain.
+ */
 const BACKLOG_BATCH_REPLIES = 32;
-/** A reply this long pays for a message of its own, and is sent while it is in the CPU's cache. */
+/**
+ * A reply with this much payload justifies its own message, and is sent while still in the CPU
+ * cache.
+ */
 const LARGE_REPLY_BYTES = 32 * 1024;
-/** How long a client that is busy with earlier replies may take for its next request. */
+/** The longest wait for the next request of a client that is still busy with earlier replies. */
 export const MAX_COALESCE_US = 10;
 
 /**
- * Whether the replies of one client wait a turn for others to come along. One message with eight
- * replies costs both sides less than three messages. So they wait while requests keep coming, and a
- * moment longer for a client that has other work. A client that waits for its one reply gets it at once.
+ * Delays the replies of one client so that several can share a message. One message with eight
+ * replies costs both sides less than three separate messages. Replies are held while requests keep
+ * arriving, and slightly longer if the client has other work to do. A client that is waiting for a
+ * single reply gets that reply immediately.
  */
 export class ReplyCoalescer {
   private readonly nowUs: () => number;
   private hasNewRequests = false;
   private lastRequestUs = 0;
-  /** Replies in the last message. */
+  /** The number of replies in the last message. */
   private lastBatchSize = 0;
-  /** The client's queue depth, as far as seen: the most replies ready at once, less one for each wait in vain. */
+  /**
+   * The client's estimated queue depth: the most replies ever ready at once, minus one per expired
+   * wait.
+   */
   private queueDepth = 0;
 
-  /** `nowUs`: as `stopwatchUs`. */
+  /** `nowUs` is a wrapping microsecond clock such as `stopwatchUs`. */
   constructor(nowUs: () => number) {
     this.nowUs = nowUs;
   }
 
-  /** The client waits for each reply before it asks again, as far as one can tell. */
+  /**
+   * Returns true if the last message held one reply, which suggests that the client has a queue
+   * depth of 1.
+   */
   get isClientSynchronous(): boolean {
     return this.lastBatchSize === 1;
   }
 
-  /** Requests have come in. */
+  /** Records that new requests have been received. */
   onRequests(): void {
     this.hasNewRequests = true;
   }
@@ -44,8 +62,10 @@ export class ReplyCoalescer {
   }
 
   /**
-   * Asked once a turn. True: another turn first. `maySpin`: nobody needs our CPU meanwhile.
-   * `hasBacklog`: requests have come that wait for their turn.
+   * Returns true if the replies should wait for another iteration. Call this once per iteration.
+   * @param mayPoll True if the thread may busy-wait for this client, because no other work needs
+   *   the CPU.
+   * @param hasBacklog True if the client has requests that were received but not yet started.
    */
   shouldDelay(replies: ReplyQueue, mayPoll: boolean, hasBacklog: boolean): boolean {
     const hasNewRequests = this.hasNewRequests;
@@ -59,7 +79,7 @@ export class ReplyCoalescer {
       this.lastRequestUs = this.nowUs();
       return true;
     }
-    // With half of its queue here, the client would soon have nothing to do.
+    // If half of the client's queue is held here, the client is about to run out of work.
     if (!mayPoll || 2 * count >= this.queueDepth) return false;
     if (elapsedUs(this.lastRequestUs, this.nowUs()) <= MAX_COALESCE_US) return true;
     this.queueDepth -= 1;

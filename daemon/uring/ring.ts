@@ -1,3 +1,9 @@
+/*
+ * A minimal io_uring binding, comparable to liburing, that allocates nothing per operation. Callers
+ * keep reusable RingOp objects, queue submission queue entries (SQEs) with `prepare`, submit them
+ * with `enter`, and dispatch completion queue entries (CQEs) with `reap`.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import {
   CQE,
@@ -17,31 +23,37 @@ import { setupRing, type RingProfile } from './setup.ts';
 import { close, ioUringEnter, mapRing, unmap, type Mapping } from './syscall.ts';
 
 /**
- * Keyspace contract: `user_data` is the index of the operation's record in the ring's table (low
- * word) and the record's generation (high word). A completion whose generation is not the record's
- * is a broken promise of ours, and is asserted.
+ * A reusable io_uring operation. The operation is registered with a ring, prepared, completed once
+ * through `onComplete`, and may then be prepared again.
  *
- * An operation is submitted, ends once (`ended`), and may then be submitted again.
+ * The low word of an SQE's `user_data` is the operation's index in the ring's table. The high word
+ * is the operation's generation, which increases with each use. A CQE with a different generation
+ * is an internal error and fails an assertion.
  */
 export abstract class RingOp {
   index = -1;
   generation = 0;
   inFlight = false;
-  /** Ends only if it fails. */
+  /** True if the operation uses IOSQE_CQE_SKIP_SUCCESS, and so produces a CQE only on failure. */
   skipsCqe = false;
-  /** Of a silent one: how many entries the queue had taken with it. */
+  /** If `skipsCqe` is set, the submission queue tail just after this operation's SQE. */
   sqPosition = 0;
-  /** As signed words: a number above 2^31 would be boxed on its way through a call. */
+  /**
+   * The buffer address for `prepareLinked`, as signed words, because V8 may box an argument above
+   * 2^31.
+   */
   addressLow = 0;
   addressHigh = 0;
 
-  /** Of memory it uses each time. */
+  /** Sets the buffer address that every `prepareLinked` call for this operation uses. */
   setAddress(address: number): void {
     this.addressHigh = Math.floor(address / TWO32);
     this.addressLow = (address - this.addressHigh * TWO32) | 0;
   }
 
-  /** `result`: as the system call would return it, or minus the errno. From `Ring.reap`. */
+  /**
+   * Called by `IoUring.reap`. `result` is the return value of the system call, or a negative errno.
+   */
   abstract onComplete(result: number, flags: number): void;
 }
 
@@ -52,17 +64,17 @@ const ETIME = 62;
 const TWO32 = 4294967296;
 
 function ignoreCompletion(): void {
-  // The thread is ending.
+  // The thread is exiting, so the result no longer matters.
 }
 
 class ShutdownCancelOp extends RingOp {
   readonly onComplete = ignoreCompletion;
 }
 
-/** Nothing ever wakes who waits here. */
+/** A cell that is never notified, so that `Atomics.wait` on it acts as a sleep. */
 const SLEEP_CELL = new Int32Array(new SharedArrayBuffer(4));
 
-/** One io_uring, used by one thread. Entries are written into the mapped queue; `enter` sends all. */
+/** One io_uring instance, for use by a single thread. */
 export class IoUring {
   readonly setupFlags: number;
   private readonly fd: number;
@@ -86,7 +98,12 @@ export class IoUring {
   private cqHead = 0;
   private opsInFlight = 0;
 
-  /** `entries`: a power of two. Throws RingSetupError when the kernel gives none. */
+  /**
+   * Creates and maps a ring. `entries` is the size of the submission queue and must be a power of
+   * two.
+   * @throws RingSetupError if io_uring_setup(2) fails.
+   * @throws MissingFeatureError if the kernel is too old.
+   */
   constructor(entries = 1024, profile: RingProfile = 'local') {
     const params = new Uint8Array(PARAMS.BYTES);
     const view = new DataView(params.buffer);
@@ -111,7 +128,7 @@ export class IoUring {
     this.cqTailIndex = field(PARAMS.cqTail) / 4;
     this.cqMask = field(PARAMS.cqEntries) - 1;
     this.cqesIndex = field(PARAMS.cqCqes) / 4;
-    // The indirection array maps slot i to entry i, once and for all.
+    // Fill the SQ index array once with the identity mapping.
     const sqArrayIndex = field(PARAMS.sqArray) / 4;
     for (let i = 0; i < this.sqEntries; i += 1) this.words[sqArrayIndex + i] = i;
     this.tail = this.words[this.sqTailIndex] ?? 0;
@@ -119,22 +136,28 @@ export class IoUring {
     this.cqHead = this.words[this.cqHeadIndex] ?? 0;
   }
 
-  /** Operations submitted and not ended. */
+  /**
+   * Returns the number of prepared operations that have not completed, excluding those that skip
+   * their CQE.
+   */
   get inFlight(): number {
     return this.opsInFlight;
   }
 
-  /** Places in the table of operations, in use or free. */
+  /** Returns the size of the operation table, including free slots. */
   get opTableSize(): number {
     return this.ops.length;
   }
 
-  /** Entries written and not yet given to the kernel. */
+  /** Returns the number of SQEs that have been prepared but not submitted. */
   get unsubmitted(): number {
     return (this.tail - this.submitted) >>> 0;
   }
 
-  /** Gives the record its place in the table; once in its life, before its first use. */
+  /**
+   * Assigns the operation a slot in the table. An operation must be registered before it is
+   * prepared.
+   */
   register(op: RingOp): void {
     assert(op.index === -1, 'a ring operation was registered twice');
     const index = this.freeIndexes.pop() ?? this.ops.length;
@@ -142,7 +165,7 @@ export class IoUring {
     this.ops[index] = op;
   }
 
-  /** Takes the record out again; it must not be in flight. */
+  /** Frees the operation's slot. The operation must not be in flight. */
   unregister(op: RingOp): void {
     assert(
       !op.inFlight && this.ops[op.index] === op,
@@ -152,7 +175,10 @@ export class IoUring {
     op.index = -1;
   }
 
-  /** Writes one entry. It goes to the kernel with the next `enter` (at once when the queue is full). */
+  /**
+   * Queues one SQE for the next `enter`. If the queue is full, the earlier entries are submitted
+   * first.
+   */
   prepare(
     op: RingOp,
     opcode: Opcode,
@@ -187,9 +213,12 @@ export class IoUring {
   }
 
   /**
-   * Writes an entry that the next one waits for. It ends only if it fails, and then the next one was
-   * never begun and does not end: `forget` it. When the next one ends, `forget` this one. Its memory is
-   * where `op.setAddress` said.
+   * Queues an SQE with IOSQE_IO_LINK and IOSQE_CQE_SKIP_SUCCESS, for the buffer set by
+   * `op.setAddress`. The operation that is prepared next starts only after this one has succeeded.
+   *
+   * Only one of the two operations produces a CQE, and the caller must `retire` the other. If this
+   * operation fails, the next one never starts and has no CQE. If the next one completes, this
+   * operation has succeeded.
    */
   prepareLinked(
     op: RingOp,
@@ -198,7 +227,7 @@ export class IoUring {
     length: number,
     opFlags: number,
   ): void {
-    // What waits for each other is given to the kernel in one call.
+    // Make space for both SQEs, because a link cannot span two submissions.
     if (this.unsubmitted + 2 > this.sqEntries) this.enter(0);
     this.prepare(op, opcode, fd, 0, length, 0, opFlags);
     const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
@@ -207,13 +236,20 @@ export class IoUring {
     this.setSkipCqe(op);
   }
 
-  /** What was prepared last is a helper thread's from the start: submitting it never waits for anybody. */
+  /**
+   * Sets IOSQE_ASYNC on the last SQE, so that a kernel worker runs it and the submission cannot
+   * block.
+   */
   setAsync(): void {
     const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
     this.sqes[base + SQE.opcodeFlagsIoprio]! |= IOSQE_ASYNC;
   }
 
-  /** What was prepared last ends only if it fails: `forget` it when something behind it has ended. */
+  /**
+   * Sets IOSQE_CQE_SKIP_SUCCESS on the last SQE, which must belong to `op`. A successful operation
+   * then has no CQE, so the caller must `retire` it once success is certain, for example when a
+   * later operation completes.
+   */
   setSkipCqe(op: RingOp): void {
     const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
     this.sqes[base + SQE.opcodeFlagsIoprio]! |= IOSQE_CQE_SKIP_SUCCESS;
@@ -222,13 +258,17 @@ export class IoUring {
     this.opsInFlight -= 1;
   }
 
-  /** Of a silent one: the kernel has it, and would have said by now that it failed. */
+  /**
+   * Returns true if the kernel has consumed the SQE of an operation that skips its CQE, so that an
+   * immediate failure would be visible in the completion queue. Returns false during a completion
+   * queue overflow, which could hide the failure.
+   */
   isSubmitted(op: RingOp): boolean {
     if ((this.words[this.sqFlagsIndex]! & IORING_SQ_CQ_OVERFLOW) !== 0) return false;
     return ((this.submitted - op.sqPosition) | 0) >= 0;
   }
 
-  /** Its completion is there, and will be told when its turn comes. */
+  /** Returns true if a CQE for the operation is waiting to be reaped. */
   hasCqe(op: RingOp): boolean {
     const { words } = this;
     for (let head = this.cqHead; head !== this.cqTail; head = (head + 1) >>> 0) {
@@ -243,7 +283,10 @@ export class IoUring {
     return false;
   }
 
-  /** The kernel will say nothing about it any more. */
+  /**
+   * Marks an operation as finished. Call this directly only if the kernel will post no CQE for the
+   * operation.
+   */
   retire(op: RingOp): void {
     assert(op.inFlight, 'abandoned an operation that is not in flight');
     op.inFlight = false;
@@ -251,7 +294,10 @@ export class IoUring {
     op.skipsCqe = false;
   }
 
-  /** Asks the kernel to give an operation up; it ends in any case, perhaps as ECANCELED. */
+  /**
+   * Uses `op` to request cancellation of `target`. The target still completes, possibly with
+   * ECANCELED.
+   */
   prepareCancel(op: RingOp, target: RingOp): void {
     assert(target.inFlight, 'canceled an operation that is not in flight');
     this.prepare(op, IORING_OP.ASYNC_CANCEL, -1, 0, 0, 0, 0);
@@ -261,8 +307,8 @@ export class IoUring {
   }
 
   /**
-   * Gives the kernel what was prepared and waits for at least `wait` completions (0: does not
-   * block). `timeoutArgument`: address of a struct io_uring_getevents_arg, 0 for none.
+   * Submits the prepared SQEs and waits for at least `minComplete` CQEs (0 does not block).
+   * `timeoutArgument` is the address of a struct io_uring_getevents_arg, or 0 for no timeout.
    */
   enter(minComplete: number, timeoutArgument = 0): void {
     this.words[this.sqTailIndex] = this.tail;
@@ -283,7 +329,8 @@ export class IoUring {
       this.submitted = (this.submitted + result) >>> 0;
       return;
     }
-    // A signal, the time-out, or a full completion queue: nothing is lost, the caller reaps.
+    // A signal, a timeout or a full completion queue loses nothing. The caller reaps and enters
+    // again.
     const errno = -result;
     assert(
       errno === EINTR || errno === ETIME || errno === EAGAIN || errno === EBUSY,
@@ -292,37 +339,46 @@ export class IoUring {
     this.submitted = this.words[this.sqHeadIndex]!;
   }
 
-  /** Helper threads may write completions at any moment: what lies before the tail is read behind it. */
+  /**
+   * Returns the completion queue tail. The load is atomic because kernel workers can post CQEs at
+   * any time, and the entries must be read after the tail that covers them.
+   */
   private get cqTail(): number {
     return Atomics.load(this.words, this.cqTailIndex);
   }
 
-  /** True when completions are there to be reaped. */
+  /** Returns true if CQEs are waiting to be reaped. */
   get hasCompletions(): boolean {
     return this.cqTail !== this.cqHead;
   }
 
   /**
-   * True when completions are there, or will be with the next `enter`: the kernel has put work for us
-   * aside and says so in the mapped queue. For who looks again and again without a system call; where
-   * the kernel cannot say so (`hasTaskrunFlag`), it must enter to see.
+   * Returns true if CQEs are waiting, or if the kernel has flagged task work that the next `enter`
+   * will turn into CQEs. A busy-polling caller can check this without a system call. If
+   * `hasTaskrunFlag` is false, the kernel does not flag task work and the caller must call `enter`.
    */
   get hasPendingWork(): boolean {
     if (this.hasCompletions) return true;
     return (Atomics.load(this.words, this.sqFlagsIndex) & IORING_SQ_TASKRUN) !== 0;
   }
 
-  /** `hasPendingWork` sees all there is without a system call. */
+  /**
+   * Returns true if the ring has IORING_SETUP_TASKRUN_FLAG, so that `hasPendingWork` sees task
+   * work.
+   */
   get hasTaskrunFlag(): boolean {
     return (this.setupFlags & IORING_SETUP.TASKRUN_FLAG) !== 0;
   }
 
-  /** The kernel knows OP.RECV_POLL_FIRST and `setSkipCqe`: SINGLE_ISSUER (6.0) is younger. */
+  /**
+   * Returns true if the kernel supports IORING_RECVSEND_POLL_FIRST and IOSQE_CQE_SKIP_SUCCESS.
+   * Support is inferred from IORING_SETUP_SINGLE_ISSUER (Linux 6.0), which is newer than both.
+   */
   get supportsPollFirst(): boolean {
     return (this.setupFlags & IORING_SETUP.SINGLE_ISSUER) !== 0;
   }
 
-  /** Ends every operation whose completion is there. Returns how many. */
+  /** Calls `onComplete` for every available CQE, and returns the number of CQEs. */
   reap(): number {
     const words = this.words;
     let count = 0;
@@ -335,7 +391,7 @@ export class IoUring {
       const result = this.results[base + CQE.result]!;
       const flags = words[base + CQE.flags]!;
       head = (head + 1) >>> 0;
-      // The place is the kernel's again before anybody can prepare more.
+      // Return the CQE slot to the kernel before the callback can submit more operations.
       this.cqHead = head;
       words[this.cqHeadIndex] = head;
       const op = this.ops[index]!;
@@ -352,15 +408,16 @@ export class IoUring {
   }
 
   /**
-   * Takes back whatever is in flight, and tells nobody. False: the kernel keeps some of it, and may
-   * still use its memory.
+   * Cancels all operations in flight, without calling their callbacks, and waits up to `timeoutMs`
+   * for them. Returns false if some are still in flight, in which case the kernel may still access
+   * their buffers.
    */
   cancelAll(timeoutMs: number): boolean {
     for (let i = this.ops.length - 1; i >= 0; i -= 1) {
       const op = this.ops[i]!;
       if (!op.inFlight) continue;
       op.onComplete = ignoreCompletion;
-      // eslint-disable-next-line no-restricted-syntax -- once in a ring's life
+      // eslint-disable-next-line no-restricted-syntax -- allocates only when the ring shuts down
       const cancel = new ShutdownCancelOp();
       this.register(cancel);
       this.prepareCancel(cancel, op);
@@ -373,9 +430,12 @@ export class IoUring {
     return this.opsInFlight === 0;
   }
 
-  /** The kernel takes back what is in flight. Nobody may use the ring after this: its memory is gone. */
+  /**
+   * Unmaps and closes the ring, which makes the kernel cancel all operations. The ring must not be
+   * used again.
+   */
   close(): void {
-    // Each mapping holds the ring, as the descriptor does.
+    // Each mapping holds a reference to the ring, so closing the descriptor is not enough.
     this.mappings.forEach(unmap);
     close(this.fd);
   }

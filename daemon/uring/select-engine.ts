@@ -1,4 +1,7 @@
-/** Which engine moves the data: chosen once, with the reason and the remedy for the log. */
+/**
+ * Selects the daemon's I/O engine at startup: `uring` (io_uring) or `node` (Node's own file and
+ * socket functions).
+ */
 import type { LogFields } from '../../core/base/ports.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { describeRingSetupError } from './setup-error.ts';
@@ -9,7 +12,7 @@ export type EngineOption = (typeof ENGINES)[number];
 
 export type EngineName = 'uring' | 'node';
 
-/** The engine, and the line of the log that says why it is this one. */
+/** The selected engine, with the fields and message of the log entry that explains the choice. */
 export interface SelectedEngine {
   readonly name: EngineName;
   readonly fields: LogFields;
@@ -17,9 +20,10 @@ export interface SelectedEngine {
 }
 
 /**
- * `auto` takes io_uring where the kernel gives it to us, else Node's fs and sockets: slower, and as
- * complete.
- * @throws ControlError unsupported: `uring` was asked for and cannot be had; why, and what helps
+ * Resolves the `--engine` option. `auto` selects io_uring if it is available, and otherwise the
+ * node engine, which is slower but has the same features.
+ * @throws ControlError `unsupported` if `uring` was requested but is unavailable. The message gives
+ *   the reason.
  */
 export async function selectEngine(requested: EngineOption): Promise<SelectedEngine> {
   if (requested === 'node') {
@@ -38,10 +42,17 @@ export async function selectEngine(requested: EngineOption): Promise<SelectedEng
   return { name: 'node', fields: { engine: 'node', why: error }, message };
 }
 
-/** `ring`: the flags it is set up with, best first; `problem`: why there is none, and what helps. */
+/**
+ * Either the ring's setup flags as text (`ring`), or the reason why io_uring is unavailable
+ * (`error`).
+ */
 type UringProbeResult =
   { readonly ring: string; readonly error?: undefined } | { readonly error: string };
 
+/**
+ * Tests whether io_uring is usable. The probe is imported dynamically, so that a failure to load
+ * koffi (the FFI library) is reported as a result too.
+ */
 export async function probeUring(): Promise<UringProbeResult> {
   try {
     const { probeRing } = await import('./probe.ts');

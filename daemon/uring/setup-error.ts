@@ -1,7 +1,9 @@
+// Turns a failure of io_uring_setup(2) into a message for the administrator.
+
 import { readFileSync } from 'node:fs';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 
-/** Why the kernel gives no ring, and what helps. */
+/** Returns a message with the name of the errno, the likely cause and, where known, the remedy. */
 export function describeRingSetupError(errno: number): string {
   return `io_uring_setup: ${errnoName(errno)}; ${suggestRemedy(errno)}`;
 }
@@ -23,6 +25,7 @@ function suggestRemedy(errno: number): string {
     : 'a seccomp filter or container policy blocks io_uring, or the kernel was built without it';
 }
 
+/** Returns the trimmed content of a /proc/sys file, or undefined if the file cannot be read. */
 function readSysctl(path: string): string | undefined {
   try {
     return readFileSync(path, 'utf8').trim();

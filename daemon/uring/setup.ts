@@ -1,20 +1,31 @@
+/*
+ * Creates the io_uring instance of an I/O thread with the best flags that the running kernel
+ * supports. ring.ts maps and uses the ring.
+ */
+
 import { IORING_FEAT, PARAMS, IORING_REGISTER_IOWQ_MAX_WORKERS, IORING_SETUP } from './abi.ts';
 import { close, ioUringRegister, ioUringSetup } from './syscall.ts';
 
-/** The kind of legs a ring is best for; it serves the other kind, too. */
+/**
+ * The kind of legs (copies of a mirror) that a ring is tuned for: local files and disks, or remote
+ * NBD exports. Either profile works for both kinds.
+ */
 export type RingProfile = 'local' | 'remote';
 
 const COMMON_SETUP_FLAGS =
   IORING_SETUP.SINGLE_ISSUER | IORING_SETUP.TASKRUN_FLAG | IORING_SETUP.SUBMIT_ALL;
 
-/** The ways to set a ring up, best first; a kernel that does not know a flag says EINVAL. */
+/**
+ * The setup flags to try for each profile, best first. A kernel rejects unknown flags with EINVAL.
+ */
 const SETUP_CHOICES: Readonly<Record<RingProfile, readonly number[]>> = {
   local: [
     COMMON_SETUP_FLAGS | IORING_SETUP.DEFER_TASKRUN,
     IORING_SETUP.COOP_TASKRUN | IORING_SETUP.SUBMIT_ALL,
     0,
   ],
-  // Any system call brings completions: also those that give the servers of the legs our CPU, between two looks.
+  // Without DEFER_TASKRUN, any system call delivers completions. That includes the sched_yield(2)
+  // with which the busy-poll loop lets the servers of remote legs run.
   remote: [
     COMMON_SETUP_FLAGS | IORING_SETUP.COOP_TASKRUN,
     IORING_SETUP.COOP_TASKRUN | IORING_SETUP.SUBMIT_ALL,
@@ -23,17 +34,21 @@ const SETUP_CHOICES: Readonly<Record<RingProfile, readonly number[]>> = {
 };
 
 /**
- * Helper threads for files, at most: the kernel makes them as they are needed, and ends idle ones. What a stopped
- * file system was given keeps one each, and syncs of all other files need one: the kernel's own limit is
- * four a CPU.
+ * The limit on kernel worker threads for file I/O. The kernel creates workers on demand and ends
+ * idle ones. Its default limit of four per CPU is too low, because each request to a hung
+ * filesystem occupies a worker, and syncs of healthy files need workers too.
  */
 const MAX_IOWQ_WORKERS = 1024;
 
 const EINVAL = 22;
 
-/** Of a data plane's ring. Its completions are eight times as many, all in memory that is locked. */
+/**
+ * The submission queue size of an I/O thread. The completion queue is eight times as large, and
+ * both count as locked memory.
+ */
 export const SQ_ENTRIES = 1024;
 
+/** Thrown when io_uring_setup(2) fails. */
 export class RingSetupError extends Error {
   override readonly name = 'RingSetupError';
   readonly errno: number;
@@ -44,7 +59,7 @@ export class RingSetupError extends Error {
   }
 }
 
-/** There is a ring, but too old a one. */
+/** Thrown when the kernel supports io_uring but not one of the required features. */
 export class MissingFeatureError extends Error {
   override readonly name = 'MissingFeatureError';
   readonly feature: string;
@@ -55,7 +70,7 @@ export class MissingFeatureError extends Error {
   }
 }
 
-/** What the data plane cannot do without; EXT_ARG is the youngest (5.11). */
+/** The features that an I/O thread requires. EXT_ARG is the newest (Linux 5.11). */
 const REQUIRED_FEATURES = {
   SINGLE_MMAP: IORING_FEAT.SINGLE_MMAP,
   NODROP: IORING_FEAT.NODROP,
@@ -63,7 +78,12 @@ const REQUIRED_FEATURES = {
   EXT_ARG: IORING_FEAT.EXT_ARG,
 } as const;
 
-/** Sets a ring up and fills `params`. Throws RingSetupError, MissingFeatureError. */
+/**
+ * Creates a ring, and returns its descriptor and the accepted profile flags. The kernel fills in
+ * `params`, a struct io_uring_params.
+ * @throws RingSetupError if io_uring_setup(2) fails.
+ * @throws MissingFeatureError if a required feature is missing.
+ */
 export function setupRing(
   entries: number,
   params: Uint8Array,
@@ -80,7 +100,7 @@ export function setupRing(
       const features = view.getUint32(PARAMS.features, true);
       const missing = Object.entries(REQUIRED_FEATURES).find(([, bit]) => (features & bit) === 0);
       if (missing === undefined) {
-        // An older kernel does not know it, and keeps its limit.
+        // Ignore the result. Kernels before 5.15 reject this call and keep their default limit.
         ioUringRegister(
           result,
           IORING_REGISTER_IOWQ_MAX_WORKERS,

@@ -1,8 +1,16 @@
+/*
+ * Protects the arena, the payload memory that all NBD clients of an I/O thread share, from stalled
+ * clients. A stream is the connection of one client. When the arena is full, a request either waits
+ * or uses one of a few small spare slots.
+ */
+
 import type { Clock, Timer } from '../../core/base/ports.ts';
 import type { Arena } from '../../core/block/arena.ts';
 import type { UringStream } from './stream.ts';
 
-/** Looks per time-out at who holds others up. */
+/**
+ * The number of checks per timeout. A client is dropped after this many checks without activity.
+ */
 const CHECKS_PER_TIMEOUT = 4;
 
 interface StallWatchHost {
@@ -12,15 +20,15 @@ interface StallWatchHost {
 }
 
 /**
- * Drops clients that hold memory others wait for, and neither read nor send: one after the other,
- * until nobody waits, or had to make do with a spare slot. While nobody does a client may stand still for ever,
- * and nothing is watched.
+ * Drops clients that hold arena memory and neither read nor send while memory is scarce. Each check
+ * drops at most one client, and the checks continue until the shortage ends. While memory is
+ * plentiful no timer runs, and a client may stall indefinitely.
  */
 export class StallWatch {
   private readonly plane: StallWatchHost;
   private intervalMs: number;
   private readonly stallStates = new Map<UringStream, { activity: number; checks: number }>();
-  /** While somebody waits. */
+  /** The timer of the next check, or null while no shortage is being watched. */
   private timer: Timer | null = null;
 
   constructor(plane: StallWatchHost, timeoutMs: number) {
@@ -28,18 +36,22 @@ export class StallWatch {
     this.intervalMs = timeoutMs / CHECKS_PER_TIMEOUT;
   }
 
+  /** Changes the stall timeout. The next `armIfNeeded` restarts the timer. */
   setTimeout(timeoutMs: number): void {
     this.intervalMs = timeoutMs / CHECKS_PER_TIMEOUT;
     this.timer?.cancel();
     this.timer = null;
   }
 
-  /** Once a turn: begins to watch when somebody waits for memory. */
+  /** Starts the checks if memory is scarce. The event loop calls this once per iteration. */
   armIfNeeded(): void {
     if (this.timer !== null || !this.isMemoryScarce) return;
     this.scheduleCheck();
   }
 
+  /**
+   * Returns true if a request is waiting for memory, or has used a spare slot since the last check.
+   */
   private get isMemoryScarce(): boolean {
     const { waiters, spareAllocations } = this.plane.arena;
     return waiters > 0 || spareAllocations > 0;
@@ -49,6 +61,10 @@ export class StallWatch {
     this.timer = this.plane.clock.after(this.intervalMs, () => this.dropStalled());
   }
 
+  /**
+   * Runs one check, and drops the first stream that has pinned memory without activity for a whole
+   * timeout.
+   */
   private dropStalled(): void {
     this.timer = null;
     const { arena, streams } = this.plane;
@@ -68,7 +84,7 @@ export class StallWatch {
         previous.checks += 1;
       } else {
         stream.drop('the client stalled while holding buffer memory that other clients need');
-        // Perhaps that is enough for those who wait.
+        // Dropping one client may free enough memory.
         break;
       }
     }

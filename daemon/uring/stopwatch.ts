@@ -1,24 +1,35 @@
+/*
+ * Reads CLOCK_MONOTONIC without allocating. The hot path cannot use performance.now(), because V8
+ * boxes its result in a heap number.
+ */
+
 import { clockGettime } from './syscall.ts';
 
 const CLOCK_MONOTONIC = 1;
-/** Microseconds until it begins again: 1000 s, so that every value is a small integer. */
+/** The stopwatch wraps after 1000 seconds, so that every value fits in a V8 small integer. */
 const WRAP_US = 1e9;
 
-/** struct timespec, two 64-bit words. */
+/** The buffer for a struct timespec, which is two 64-bit words. */
 const timespec = new Uint32Array(64);
 
-/** A clock for short times that allocates nothing: performance.now() returns a boxed number. */
+/**
+ * Returns the monotonic time in microseconds, modulo `WRAP_US`. Use `elapsedUs` to subtract two
+ * values.
+ */
 export function stopwatchUs(): number {
   clockGettime(CLOCK_MONOTONIC, timespec);
   return (timespec[0]! % 1000) * 1_000_000 + ((timespec[2]! / 1000) | 0);
 }
 
-/** Microseconds from one to the other; both within the last 1000 s. */
+/**
+ * Returns the microseconds between two `stopwatchUs` values, which must be less than 1000 seconds
+ * apart.
+ */
 export function elapsedUs(from: number, to: number): number {
   return to >= from ? to - from : to - from + WRAP_US;
 }
 
-/** Milliseconds of the same clock, since the machine's start, into `time[0]`. */
+/** Stores the monotonic time in `time[0]`, in milliseconds and without wrapping. */
 export function readMonotonicMs(time: Float64Array): void {
   clockGettime(CLOCK_MONOTONIC, timespec);
   time[0] = (timespec[0]! + timespec[1]! * 4294967296) * 1000 + timespec[2]! / 1_000_000;

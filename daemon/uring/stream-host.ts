@@ -1,29 +1,46 @@
+/*
+ * The interface between a stream (the connection of one NBD client, stream.ts) and the io_uring
+ * event loop that hosts the stream (event-loop.ts).
+ */
+
 import type { RingMemory } from './memory.ts';
 import type { IoUring } from './ring.ts';
 
-/** What a stream asks of the plane it lives on. */
+/** The services that a stream needs from the event loop. */
 export interface StreamHost<Stream> {
   readonly ring: IoUring;
   readonly memory: RingMemory;
-  /** `stream.flushReplies()` will be called before the ring is next entered. */
+  /** Arranges for `stream.flushReplies` to be called before the loop next enters the ring. */
   scheduleFlush(stream: Stream): void;
-  /** As much is moved in place as one turn should: requests that come now would only hold memory. */
+  /**
+   * True if this iteration has used up its byte budget for synchronous page cache I/O. A request
+   * that started now would only hold memory while it waits.
+   */
   readonly isBudgetExhausted: boolean;
-  /** Others wait for their turn. */
+  /** True if streams are waiting to be resumed. */
   readonly hasQueuedStreams: boolean;
-  /** `stream.goOn()` will be called in the next turn, before the plane sleeps. */
+  /**
+   * Queues the stream, so that `stream.resume` is called in a later iteration, before the loop
+   * sleeps.
+   */
   scheduleStream(stream: Stream): void;
-  /** It looks for news before it sleeps, because that has paid. */
+  /** True if the loop busy-polls before sleeping, because recent polls have succeeded. */
   readonly isBusyPolling: boolean;
-  /** It may spin for one client's next request: that has paid, and no other client or helper needs the CPU. */
+  /**
+   * True if the loop may busy-wait for a client's next request. This requires that recent polls
+   * have succeeded, and that no other client or kernel worker needs the CPU.
+   */
   readonly mayPollForClient: boolean;
-  /** `stream.armDeferredReceive()` will be called when the replies of this turn have left. */
+  /**
+   * Arranges for `stream.armDeferredReceive` to be called after this iteration's replies have been
+   * sent.
+   */
   deferReceive(stream: Stream): void;
-  /** The descriptors are closed and nothing of the stream is in flight. */
+  /** Reports that the stream has closed its descriptors and has no operation in flight. */
   onStreamClosed(stream: Stream): void;
 }
 
-/** A client's descriptors, the stream's to close: one socket, or two pipes. */
+/** A client's descriptors: one socket, or two pipes. The stream owns and closes them. */
 export interface StreamFds {
   readonly input: number;
   readonly output: number;

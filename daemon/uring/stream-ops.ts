@@ -1,19 +1,28 @@
+/*
+ * The io_uring operations of a stream (the connection of one NBD client, stream.ts). Each class
+ * forwards its completion to a method of the stream. A result is a byte count or a negative errno.
+ */
+
 import { RingOp } from './ring.ts';
 
-/** The client whose operations these are. */
+/** The callbacks of the stream that owns the operations. */
 export interface StreamOpOwner {
-  /** `isOld`: it may have been in the socket while others were answered. */
+  /**
+   * `mayBeStale` is true if the previous receive filled its buffer. The data may then have been
+   * waiting in the socket while other clients were served.
+   */
   onReceived(result: number, mayBeStale: boolean): void;
   onSent(result: number): void;
   onLinkedSendFailed(result: number): void;
   onCancelled(result: number): void;
 }
 
+/** Receives requests or payload from the client. */
 export class RecvOp extends RingOp {
-  /** Bytes that it has room for. */
+  /** The size of the buffer of the current receive, in bytes. */
   capacity = 0;
   private readonly owner: StreamOpOwner;
-  /** The last one took all it could: there may have been more. */
+  /** True if the previous receive filled its buffer, and so may have left data in the socket. */
   private wasFull = false;
 
   constructor(owner: StreamOpOwner) {
@@ -28,6 +37,7 @@ export class RecvOp extends RingOp {
   }
 }
 
+/** Sends replies to the client. */
 export class SendOp extends RingOp {
   private readonly owner: StreamOpOwner;
 
@@ -41,7 +51,10 @@ export class SendOp extends RingOp {
   }
 }
 
-/** A reply with a receive behind it: it ends only if it fails. */
+/**
+ * Sends a reply that is linked to the next receive (IOSQE_IO_LINK). Completes only if the send
+ * fails.
+ */
 export class LinkedSendOp extends RingOp {
   private readonly owner: StreamOpOwner;
 
@@ -55,7 +68,7 @@ export class LinkedSendOp extends RingOp {
   }
 }
 
-/** Takes an operation back that a shutdown of the socket does not end. */
+/** Cancels an operation that shutdown(2) cannot end, such as a read from a pipe. */
 export class CancelOp extends RingOp {
   private readonly owner: StreamOpOwner;
 

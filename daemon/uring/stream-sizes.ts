@@ -1,22 +1,46 @@
 import { SIZE } from '../../core/nbd/proto.ts';
 
-/** How much of a client's a stream takes, keeps and gives at a time. */
+/**
+ * Buffer sizes and fairness limits for streams. A stream (stream.ts) is the connection of one NBD
+ * client, and an iteration is one pass of the event loop that serves all streams of a thread.
+ */
 
-/** Bytes taken from a socket in one gulp: many small requests, or a large payload's beginning. */
+/**
+ * The size of a stream's receive buffer, which holds many small requests or the start of a large
+ * payload.
+ */
 export const RECV_BUFFER_BYTES = 256 * 1024;
-/** From this on the rest of a payload is received straight into its slot. */
+/**
+ * If at least this much of a payload remains, it is received directly into the request's buffer.
+ */
 export const MIN_DIRECT_RECV_BYTES = 16 * 1024;
-/** Longer payloads come in parts: a client that sends slowly is seen to move. */
+/**
+ * Larger payloads are received in parts, so that a slow sender is not mistaken for a stalled one.
+ */
 export const MAX_PAYLOAD_RECV_BYTES = 1024 * 1024;
-/** Bytes one stream takes in one turn before others have theirs. */
+/**
+ * The number of payload bytes that a stream may receive synchronously before it yields to other
+ * streams.
+ */
 export const QUANTUM_BYTES = 512 * 1024;
-/** Requests one stream begins in one turn while others wait for theirs. */
+/**
+ * The number of requests that a stream may start in one iteration while other streams are waiting.
+ */
 export const QUANTUM_REQUESTS = 8;
-/** Who sends no more than two requests at a time is served at once, however many others wait for their turn. */
+/**
+ * A client that sends at most two request headers at once is served immediately, even if others are
+ * waiting.
+ */
 export const LOW_DEPTH_BYTES = 2 * SIZE.REQUEST;
-/** Of those who wait, so many have their part of one turn. What a client with one request waits for is one turn. */
+/**
+ * The number of waiting streams that one iteration resumes. A small number keeps iterations short,
+ * which matters because a client with a single request waits for one iteration.
+ */
 export const STREAMS_PER_ITERATION = 2;
-/** A reply this short may leave together with the next receive: it is copied for that. */
+/**
+ * The largest reply payload that may be linked to the next receive. Linking requires a copy of the
+ * reply.
+ */
 export const MAX_LINKED_REPLY_BYTES = 4096;
-/** On its way to the client; the kernel counts its own part, so it doubles this. */
+/** The requested SO_SNDBUF. The kernel doubles the value to allow for its own overhead. */
 export const SEND_BUFFER_BYTES = 320 * 1024;

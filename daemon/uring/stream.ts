@@ -1,3 +1,16 @@
+/*
+ * Moves bytes between one NBD client and its Session (core/export/session.ts), which parses and
+ * executes the requests. The stream runs on an io_uring event loop (event-loop.ts), called the
+ * host.
+ *
+ * Terms:
+ * - An inline call is a nonblocking system call that is made directly instead of through the ring.
+ * - The arena is the payload memory that the thread's clients share. Each request with data has a
+ *   slot there.
+ * - A stream yields by joining the host's run queue, so that one busy client cannot starve the
+ *   others.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import type { Session } from '../../core/export/session.ts';
@@ -25,28 +38,37 @@ import { CancelOp, RecvOp, LinkedSendOp, SendOp, type StreamOpOwner } from './st
 import { recvmsg, sendmsg, setBlocking, setSendBuffer, shutdown } from './syscall.ts';
 
 /**
- * One client on the ring: at most one receive and one send in flight. Small requests arrive many at
- * a time in the gulp and are parsed in place; the rest of a large payload is received into its arena
- * slot, and with it no more than the header behind it, so that large payloads are copied once.
+ * The connection of one client, with at most one receive and one send in flight.
  *
- * All replies that are ready leave in one message, at once when the socket takes it; what it does
- * not take is the ring's to send.
+ * Small requests arrive in batches in the receive buffer and are parsed there. The rest of a large
+ * payload is received directly into its arena slot, together with at most the next request header,
+ * so that the payload is copied only once.
  *
- * Memory the kernel may still touch is never given back: a stream that ends first shuts the socket
- * down, waits for both operations, and only then lets its session go.
+ * Replies that are ready are sent inline in one message. The ring sends whatever the socket does
+ * not accept immediately.
+ *
+ * Memory must not be released while the kernel can access it. A closing stream therefore shuts down
+ * the socket, waits for its operations to complete, and only then abandons the session.
  */
 export class UringStream implements SessionStream, StreamOpOwner {
   session: Session | null = null;
   needsFlush = false;
-  /** Waits for its turn: there was more to take than one turn's part. */
+  /** True while the stream has yielded and is waiting in the host's run queue. */
   isQueued = false;
-  /** Counts what the client takes and gives; of one that holds others up only what sets memory free. */
+  /**
+   * A counter that increases when the client makes progress. While the client pins memory, only
+   * progress toward freeing that memory counts. stall-watch.ts uses the counter to find stalled
+   * clients.
+   */
   activity = 0;
-  /** In words, why it ended; empty: as it should. */
+  /** The reason why the connection failed, or an empty string after a normal close. */
   failure = '';
-  /** Called once, when the stream is closed. */
+  /** Called once, after the stream has closed. */
   readonly onClosed: (failure: string) => void;
-  /** Where in `memory.bytes` the gulp lies; [start, end) of it holds bytes not yet consumed. */
+  /**
+   * The offset of the receive buffer in `memory.bytes`. Bytes [start, end) of that buffer are
+   * unprocessed.
+   */
   readonly recvBufferOffset: number;
   readonly scratch: ScratchBuffer;
   private readonly fds: StreamFds;
@@ -60,18 +82,25 @@ export class UringStream implements SessionStream, StreamOpOwner {
   private readonly coalescer = new ReplyCoalescer(stopwatchUs);
   private start = 0;
   private end = 0;
+  /** True if the current receive goes into an arena slot instead of the receive buffer. */
   private recvIsPayload = false;
-  /** What is being received is the last. */
+  /** True if `hangUp` is waiting for the current receive, which will be the last. */
   private isHungUp = false;
-  /** The client sends no more, and waits: for a suspended device, or since it was resumed for memory or his turn. */
+  /**
+   * True if the client's input has ended while earlier requests are still unprocessed. Those
+   * requests are waiting for a suspended device, for memory, or for the stream to be resumed.
+   */
   private hasPendingEof = false;
-  /** The next receive waits for the reply, to go to the kernel together with it. */
+  /** True if the next receive is being held back in order to link it to the reply. */
   private isReceiveDeferred = false;
-  /** The last request was a large write: the next will be, so only its header is taken with this one. */
+  /**
+   * True after a large write. The next request is probably a large write too, so only its header is
+   * received into the receive buffer.
+   */
   private headersOnly = false;
   private quantumBytesLeft = QUANTUM_BYTES;
   private isInIntake = false;
-  /** Replies wait for `release`. */
+  /** True while replies are held back, between `cork` and `shutdownAndUncork`. */
   private isCorked = false;
   private isClosing = false;
   private isClosed = false;
@@ -95,7 +124,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     for (const op of this.ops()) host.ring.register(op);
   }
 
-  /** Begins, with the bytes that came in during the handshake. */
+  /**
+   * Starts serving the session. `earlyData` holds request bytes that arrived along with the
+   * handshake.
+   */
   begin(session: Session, earlyData: Uint8Array): void {
     assert(
       this.session === null && earlyData.length <= RECV_BUFFER_BYTES,
@@ -107,37 +139,44 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.intake();
   }
 
-  /** Takes no more from the client; what it asked for is answered, then the socket is closed. */
+  /** Stops accepting requests. The socket closes after the accepted requests have been answered. */
   hangUp(): void {
     if (!this.recvOp.inFlight || !this.recvIsPayload) {
       this.session?.endInput();
       return;
     }
-    // The kernel may still write to the request's slot: `received` ends the input.
+    // The kernel may still write to the request's slot, so leave it to `onReceived` to end the
+    // input.
     this.isHungUp = true;
     if (this.fds.isSocket) shutdown(this.fds.input, SHUT.RD);
     else this.cancelOp(this.recvOp, this.cancelRecv);
   }
 
-  /** Answers nothing until `release`; requests are still taken. */
+  /** Holds back all replies until `shutdownAndUncork`. The stream still accepts requests. */
   cork(): void {
     this.isCorked = true;
   }
 
-  /** The client has asked for nothing that is not done. */
+  /** Returns true if every accepted request has finished, even if its reply has not been sent. */
   get isIdle(): boolean {
     const session = this.session;
     return session === null || session.requestsInUse === session.replies.length;
   }
 
-  /** Its sends fail from now on; what it has sent is taken, and all replies leave. */
+  /**
+   * Shuts down the receiving side, so that the client's further sends fail, and releases the held
+   * replies. Requests that the client has already sent are still processed.
+   */
   shutdownAndUncork(): void {
     this.isCorked = false;
     shutdown(this.fds.input, SHUT.RD);
     this.requestFlush();
   }
 
-  /** Ends the connection: requests under way end silently. */
+  /**
+   * Closes the connection without answering requests in flight. `failure` is empty for a normal
+   * close.
+   */
   drop(failure: string): void {
     if (this.failure === '') this.failure = failure;
     this.beginClose();
@@ -147,7 +186,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     return isPeerClosed(this.fds);
   }
 
-  /** It holds memory, and only the client can set it free: by reading, or by finishing a payload. */
+  /**
+   * Returns true if the stream holds arena memory that only the client can free, by reading its
+   * replies or by sending the rest of a payload.
+   */
   get isPinningMemory(): boolean {
     const session = this.session;
     if (session === null || session.arenaBytes === 0) return false;
@@ -155,18 +197,22 @@ export class UringStream implements SessionStream, StreamOpOwner {
   }
 
   private ops(): readonly RingOp[] {
-    // eslint-disable-next-line no-restricted-syntax -- at the beginning and the end of a stream
+    // eslint-disable-next-line no-restricted-syntax -- allocates only when a stream opens or closes
     return [this.recvOp, this.sendOp, this.linkedSendOp, this.cancelRecv, this.cancelSend];
   }
 
   // --- receiving
 
+  /** Continues processing input after the session was blocked. */
   onInputResumed(): void {
-    // Called from inside session methods too: the loop in `intake` sees it by itself.
+    // The session can call this from within `intake`, which then continues by itself.
     if (!this.isInIntake) this.intake();
   }
 
-  /** A new turn. */
+  /**
+   * Continues a stream that yielded, with a new quantum. Drops the stream if the client has
+   * disconnected.
+   */
   resume(): void {
     this.isQueued = false;
     this.quantumBytesLeft = QUANTUM_BYTES;
@@ -174,6 +220,9 @@ export class UringStream implements SessionStream, StreamOpOwner {
     else if (!this.isInIntake) this.intake();
   }
 
+  /**
+   * Processes buffered input, receives available payload inline, and then queues the next receive.
+   */
   private intake(): void {
     this.isInIntake = true;
     this.consume();
@@ -183,6 +232,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     else this.receive();
   }
 
+  /**
+   * Passes the receive buffer to the session until the buffer is empty, the session blocks, or the
+   * stream has to yield.
+   */
   private consume(): void {
     const session = this.session!;
     const bytes = this.host.memory.bytes;
@@ -204,16 +257,16 @@ export class UringStream implements SessionStream, StreamOpOwner {
         this.yieldToOthers();
         return;
       }
-      // One at a time: each may fill the turn.
+      // Pass one header at a time, because any request may use up the iteration's budget.
       const end = this.end - this.start > SIZE.REQUEST ? this.start + SIZE.REQUEST : this.end;
       const consumed = session.consume(bytes, base + this.start, base + end);
       requests += 1;
       this.start += consumed;
       if (consumed === 0 && session.payloadWanted === 0) break;
-      // One header at a time while they announce much; many when they do not.
+      // A request without payload ends the run of large writes, so receive in batches again.
       if (session.payloadWanted === 0) this.headersOnly = false;
     }
-    // What is being received comes behind `end`.
+    // Do not rewind during a receive, because the kernel is writing at `end`.
     if (this.start !== this.end || this.recvOp.inFlight) return;
     this.start = 0;
     this.end = 0;
@@ -225,7 +278,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.host.scheduleStream(this);
   }
 
-  /** A large payload is wanted, and the gulp is empty: more of it is probably there. */
+  /**
+   * Returns true if a large payload is incomplete and the receive buffer is empty. More of the
+   * payload is then probably in the socket already.
+   */
   private canReceiveInline(): boolean {
     return (
       this.fds.isSocket &&
@@ -237,7 +293,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     );
   }
 
-  /** Payload into its slot and the next header into the gulp, as far as they are there. True: go on. */
+  /**
+   * Receives available payload into its arena slot, and the next header into the receive buffer.
+   * Returns true if any bytes arrived. Yields instead if the stream has used up its quantum.
+   */
   private receiveInline(): boolean {
     if (this.quantumBytesLeft <= 0) {
       this.yieldToOthers();
@@ -256,7 +315,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
       SIZE.REQUEST,
     );
     const result = recvmsg(this.fds.input, messages.input, MSG_DONTWAIT);
-    if (result <= 0) return false; // nothing yet, or the end: the ring will say which
+    // No data, end of input or an error. The next receive through the ring will show which.
+    if (result <= 0) return false;
     this.quantumBytesLeft -= result;
     const payload = result < wanted ? result : wanted;
     this.end = result - payload;
@@ -264,7 +324,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     return true;
   }
 
-  /** A client moves with each payload that is whole, and with each part of a longer one. */
+  /**
+   * Reports payload bytes to the session. Completing a payload, or one `MAX_PAYLOAD_RECV_BYTES`
+   * part of a larger payload, counts as activity.
+   */
   private onPayload(bytes: number): void {
     const session = this.session!;
     const parts = Math.ceil(session.payloadWanted / MAX_PAYLOAD_RECV_BYTES);
@@ -272,6 +335,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     if (Math.ceil(session.payloadWanted / MAX_PAYLOAD_RECV_BYTES) < parts) this.activity += 1;
   }
 
+  /**
+   * Queues the next receive if the stream can accept input. The receive goes into the arena slot
+   * for a large payload, and otherwise into the receive buffer, which is compacted when full.
+   */
   private receive(): void {
     if (
       this.recvOp.inFlight ||
@@ -282,7 +349,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     )
       return;
     const session = this.session!;
-    // Of a suspended device's client at least the end is to be seen.
+    // Keep receiving while the device is suspended, so that a disconnect is noticed.
     if (session.isBlocked && (this.hasPendingEof || !session.isWaitingForResume)) return;
     const { memory } = this.host;
     const address = memory.getAddress(memory.bytes);
@@ -313,9 +380,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
   }
 
   /**
-   * The client waits for one reply, which is probably ready in this turn. Where the thread will look
-   * for the next request before it sleeps, the reply had better leave first: the client's CPU is
-   * woken while we arm the receive.
+   * Returns true if the next receive should be held back and linked to the reply. This suits a
+   * client that is waiting for a single reply, which will probably be ready in this iteration. A
+   * busy-polling thread sends the reply inline instead, so that the client's CPU wakes up while the
+   * receive is being queued.
    */
   private get canReplyFirst(): boolean {
     const { ring, isBusyPolling } = this.host;
@@ -323,6 +391,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     return this.session!.requestsInUse === 1 && this.fds.isSocket && ring.supportsPollFirst;
   }
 
+  /** Queues the receive that was held back, if there is one. */
   armDeferredReceive(): void {
     if (!this.isReceiveDeferred) return;
     this.isReceiveDeferred = false;
@@ -344,7 +413,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.recvOp.capacity = length;
     const { isSocket, input } = this.fds;
     const { ring } = this.host;
-    // A client that waits for its reply has sent nothing yet: to look would be in vain.
+    // A client that waits for each reply has not sent anything yet, so skip the first receive
+    // attempt.
     const opcode =
       ring.supportsPollFirst && this.coalescer.isClientSynchronous
         ? IORING_OP.RECV_POLL_FIRST
@@ -353,6 +423,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     else ring.prepare(this.recvOp, IORING_OP.READ, input, address, length, 0, 0);
   }
 
+  /**
+   * Handles a completed receive. `result` is a byte count, 0 at end of input, or a negative errno.
+   * `mayBeStale` is true if the data may have been waiting in the socket for some time.
+   */
   onReceived(result: number, mayBeStale: boolean): void {
     const session = this.session!;
     if (this.linkedSendOp.inFlight) this.host.ring.retire(this.linkedSendOp);
@@ -364,7 +438,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     if (this.hasPendingEof && this.hasClientHungUp) this.drop('');
     if (this.hasPendingEof) return;
     if (result === 0 || this.isHungUp) {
-      // It may have been the rest of the payload.
+      // This last receive may have completed the payload.
       if (result > 0) session.onPayloadReceived(result);
       session.endInput();
       this.tryFinishClose();
@@ -379,7 +453,8 @@ export class UringStream implements SessionStream, StreamOpOwner {
       return;
     }
     if (mayBeStale && this.hasClientHungUp) {
-      // He may have asked again elsewhere, and gone on.
+      // Discard the requests, because the client may have repeated them on a new connection and
+      // then written newer data.
       this.drop('');
       return;
     }
@@ -404,15 +479,22 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.host.scheduleFlush(this);
   }
 
-  /** The replies that are ready had better leave with those of the next turn. */
+  /**
+   * Returns true if the finished replies should wait for those of the next iteration
+   * (reply-coalescing.ts).
+   */
   get awaitsMoreReplies(): boolean {
     const { isBudgetExhausted, mayPollForClient } = this.host;
-    // After a full turn all leave, while their data is in the CPU's cache.
+    // Ignore the backlog once the budget is spent, so that read data is sent while still in the CPU
+    // cache.
     const hasBacklog = this.isQueued && this.start < this.end && !isBudgetExhausted;
     return this.coalescer.shouldDelay(this.session!.replies, mayPollForClient, hasBacklog);
   }
 
-  /** Sends all replies that are ready, a message at a time. */
+  /**
+   * Sends the finished replies, one message at a time, until none remain or a send has to wait in
+   * the ring.
+   */
   flushReplies(): void {
     this.needsFlush = false;
     if (this.isReceiveDeferred && this.replyAndReceive()) return;
@@ -423,17 +505,21 @@ export class UringStream implements SessionStream, StreamOpOwner {
     }
   }
 
-  /** One system call for both. False: the reply is not of that kind. */
+  /**
+   * Queues a single small reply linked to the deferred receive, so that one system call submits
+   * both. Returns false, without queuing anything, if the reply does not qualify.
+   */
   private replyAndReceive(): boolean {
     const session = this.session!;
     const { replies } = session;
     if (replies.length !== 1) return false;
-    // A short request like this one comes whole; a WRITE would come in two parts, each with a wake-up.
+    // Link only replies with data. The next request is then probably another READ, which arrives in
+    // one piece, whereas a WRITE would arrive in two parts with a wakeup for each.
     const payload = replies.getPayloadBytes(0);
     if (payload === 0 || payload > MAX_LINKED_REPLY_BYTES) return false;
     if (this.isCorked || this.isClosing || !session.isOpen) return false;
     const { ring, memory } = this.host;
-    // What is received comes to the same place, but not before this has left.
+    // The receive buffer can hold the reply, because the linked receive starts only after the send.
     const bytes = replies.copyOldest(memory.bytes, this.recvBufferOffset);
     const flags = MSG_NOSIGNAL | MSG_WAITALL;
     ring.prepareLinked(this.linkedSendOp, IORING_OP.SEND_IO_LINK, this.fds.output, bytes, flags);
@@ -442,17 +528,25 @@ export class UringStream implements SessionStream, StreamOpOwner {
     return true;
   }
 
-  /** Nothing is received after it. Whether it was given to the kernel in the same call, the kernel says. */
+  /**
+   * Drops the stream after a linked send has failed. The linked receive has normally not started,
+   * but it may have if the kernel took the two entries in separate submissions. The result of
+   * canceling the receive shows which case applies (see `onCancelled`).
+   */
   onLinkedSendFailed(result: number): void {
     this.host.ring.prepareCancel(this.cancelRecv, this.recvOp);
     if (!this.isClosing) this.drop(`send failed with errno ${-result}`);
   }
 
-  /** True: the socket took all, or as much as it could, and the rest is gathered anew. */
+  /**
+   * Sends the gathered message of `bytes` bytes without blocking. Returns true if the whole message
+   * was sent or the stream is closing. Otherwise the message holds the unsent remainder, which the
+   * caller must send through the ring.
+   */
   private sendInline(bytes: number): boolean {
     const flags = MSG_NOSIGNAL | MSG_DONTWAIT;
     const result = sendmsg(this.fds.output, this.messages.output, flags);
-    // What is wrong with the socket the ring will say, too.
+    // The ring will repeat the send and report any real error.
     if (result < 0) return false;
     this.accountSent(result);
     if (result === bytes || this.isClosing) return true;
@@ -469,6 +563,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     else ring.prepare(this.sendOp, IORING_OP.WRITEV, output, iovecsAddress, iovecCount, 0, 0);
   }
 
+  /** Handles a completed send, and schedules any remaining replies. */
   onSent(result: number): void {
     if (this.isClosing) {
       this.tryFinishClose();
@@ -483,6 +578,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     else if (this.session!.replies.length > 0) this.requestFlush();
   }
 
+  /** Records sent bytes, and lets the session release the replies that are now fully sent. */
   private accountSent(bytes: number): void {
     const session = this.session!;
     this.activity += 1;
@@ -491,12 +587,15 @@ export class UringStream implements SessionStream, StreamOpOwner {
     if (completed > 0) session.onRepliesSent(completed);
   }
 
-  // --- the end
+  // --- closing
 
   onSessionEnded(failure: string): void {
     this.drop(failure);
   }
 
+  /**
+   * Forces the operations in flight to complete, by shutting down the socket or canceling pipe I/O.
+   */
   private beginClose(): void {
     if (this.isClosing || this.isClosed) return;
     this.isClosing = true;
@@ -508,17 +607,24 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.tryFinishClose();
   }
 
-  /** A pipe has no shutdown. */
+  /** Cancels `op` if it is in flight. Pipes need this because they do not support shutdown(2). */
   private cancelOp(op: RingOp, cancel: CancelOp): void {
     if (op.inFlight && !cancel.inFlight) this.host.ring.prepareCancel(cancel, op);
   }
 
+  /**
+   * Handles a completed cancellation. On a socket, ENOENT means that the linked receive never
+   * started. That receive will produce no completion, so it is retired here.
+   */
   onCancelled(result: number): void {
     const wasNeverStarted = this.fds.isSocket && result === -ERRNO.ENOENT;
     if (wasNeverStarted && this.recvOp.inFlight) this.host.ring.retire(this.recvOp);
     this.tryFinishClose();
   }
 
+  /**
+   * Releases the session and the descriptors of a closing stream, once no operation is in flight.
+   */
   private tryFinishClose(): void {
     if (
       !this.isClosing ||
@@ -537,7 +643,10 @@ export class UringStream implements SessionStream, StreamOpOwner {
     this.host.onStreamClosed(this);
   }
 
-  /** The plane is broken, and will not look at the ring again. */
+  /**
+   * Closes the connection immediately after the event loop has failed and will reap no more
+   * completions.
+   */
   abort(): void {
     closeClient(this.fds);
     this.onClosed('the I/O thread of the device has failed');

@@ -1,3 +1,8 @@
+/*
+ * Implements FLUSH and FUA for a file or disk on io_uring (engine.ts) by batching bios (block I/O
+ * requests) into fdatasync operations.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import { Ring as Queue } from '../../core/base/ring.ts';
@@ -13,7 +18,7 @@ import { RingOp, type IoUring } from './ring.ts';
 const EINTR = 4;
 const MAX_RANGE_BYTES = 2 ** 30;
 
-/** Of the device (engine.ts) what its syncs need. */
+/** The part of UringDevice (engine.ts) that the batcher uses. */
 interface Device {
   readonly loop: Loop;
   readonly engine: { readonly ring: IoUring };
@@ -22,22 +27,31 @@ interface Device {
 }
 
 /**
- * The syncs of one device. All FLUSHes and FUA writes that wait when a sync begins share it.
+ * Runs the syncs of one device. One sync serves all FLUSH and FUA bios that are waiting when the
+ * sync starts.
  *
- * Linux reports a writeback error once to each open file description, so each running sync has its own description.
- * A failed sync sets the device's `SyncErrorLatch`, which decides the result of the following ones.
+ * Linux reports a writeback error once to each open file description, so each running sync has its
+ * own description. A failed sync sets the device's `SyncErrorLatch`, which decides the result of
+ * the following ones.
  */
 export class SyncBatcher implements Completion {
   private readonly device: Device;
   private readonly syncs: readonly FsyncOp[];
   private readonly waiting = new Queue<Bio>(64);
-  /** For metadata, which does not wait for minutes until all else is written: a range of its own. Null: it does. */
+  /**
+   * Syncs only the range of metadata writes (REQ_FLAG.META), so that they need not wait minutes for
+   * the whole file. Null if there is no description for this purpose, in which case metadata uses
+   * the ordinary syncs.
+   */
   private readonly metaSync: FsyncOp | null;
   private readonly metaWaiting = new Queue<Bio>(16);
   private isScheduled = false;
   private onErrorsConsumed: (() => void) | null = null;
 
-  /** `fds`: descriptions of the device's file, each opened by itself; of three or more the last is for metadata. */
+  /**
+   * `fds` are separately opened descriptions of the file. With three or more, the last is reserved
+   * for metadata.
+   */
   constructor(device: Device, fds: readonly number[]) {
     assert(fds.length > 0, 'a device without a descriptor');
     this.device = device;
@@ -55,7 +69,7 @@ export class SyncBatcher implements Completion {
     this.metaSync?.consumeKernelError();
   }
 
-  /** One description has consumed its error. Calls `done` of `consumeKernelErrors` after the last one. */
+  /** Records that one description has consumed its error, and calls `done` after the last one. */
   errorConsumed(): void {
     if (this.metaSync?.inFlight === true) return;
     for (let i = 0; i < this.syncs.length; i += 1) if (this.syncs[i]!.inFlight) return;
@@ -64,7 +78,7 @@ export class SyncBatcher implements Completion {
     done?.();
   }
 
-  /** The bio ends when a sync that begins after now has ended. */
+  /** Queues a bio, which completes after a sync that starts later than this call. */
   enqueue(bio: Bio): void {
     const isMeta = (bio.flags & REQ_FLAG.META) !== 0 && this.metaSync !== null;
     if (isMeta) this.metaWaiting.push(bio);
@@ -72,13 +86,17 @@ export class SyncBatcher implements Completion {
     this.schedule();
   }
 
-  /** A sync has ended: those who wait may begin the next. */
+  /**
+   * Schedules `complete` if bios are waiting and a description is free. Deferring the start lets
+   * bios that are submitted together share a sync.
+   */
   schedule(): void {
     if (this.isScheduled || !(this.canStart() || this.canStartMeta())) return;
     this.isScheduled = true;
     this.device.loop.defer(this);
   }
 
+  /** Starts the scheduled syncs. The device's loop calls this method. */
   complete(): void {
     this.isScheduled = false;
     if (this.canStartMeta()) this.metaSync!.begin(this.metaWaiting);
@@ -102,12 +120,15 @@ export class SyncBatcher implements Completion {
   }
 }
 
-/** Has a place in the ring's table only while it runs: devices come and go, and are not told to. */
+/**
+ * The fdatasync operation of one file description. The operation is registered with the ring only
+ * while it runs, because a removed device has no teardown step that could unregister it.
+ */
 class FsyncOp extends RingOp {
   private readonly owner: SyncBatcher;
   private readonly device: Device;
   private readonly fd: number;
-  /** Only of what its bios have written; else of all of the file. */
+  /** True if the operation syncs only the byte range of its bios instead of the whole file. */
   private readonly isRanged: boolean;
   private readonly bios = new Queue<Bio>(64);
   private start = 0;
@@ -123,6 +144,10 @@ class FsyncOp extends RingOp {
     this.fd = fd;
   }
 
+  /**
+   * Takes all bios from `waiting` and starts their sync, or fails them with EIO if a sync error is
+   * latched.
+   */
   begin(waiting: Queue<Bio>): void {
     this.start = Infinity;
     this.end = 0;
@@ -164,7 +189,8 @@ class FsyncOp extends RingOp {
     if (this.index === -1) ring.register(this);
     const isRanged = this.isRanged || this.isConsumingError;
     const bytes = isRanged ? this.end - this.start : 0;
-    // Of no length: all of the file. More than an entry has room for is that, too.
+    // A length of 0 syncs the whole file. Use it also for ranges that are too large for the SQE's
+    // length field.
     if (bytes === 0 || bytes > MAX_RANGE_BYTES) {
       ring.prepare(this, IORING_OP.FSYNC, this.fd, 0, 0, 0, IORING_FSYNC_DATASYNC);
     } else

@@ -3,9 +3,12 @@ import { assert } from '../../core/base/assert.ts';
 import { SYS } from './abi.ts';
 
 /**
- * The system calls of the data plane, through koffi. Addresses are plain numbers: user space ends
- * below 2^47. A call costs 60-170 ns on top of the kernel's work. Those made per request are given
- * typed arrays, not addresses: a number that large would be boxed for the call.
+ * The system calls of the io_uring data plane, made through the FFI library koffi. Unless stated
+ * otherwise, a wrapper returns the result of the call or a negative errno.
+ *
+ * Addresses are plain numbers, which is exact because user space ends below 2^47. Each call adds
+ * 60-170 ns to the kernel's own time. Calls that are made for every request take typed arrays
+ * instead of addresses, because V8 would allocate a heap number for such a large argument.
  */
 const libc = koffi.load(null);
 
@@ -61,7 +64,7 @@ const MADV_POPULATE_READ = 22;
 const PAGE_BYTES = 4096;
 const EFD_CLOEXEC_NONBLOCK = 0x80800;
 
-/** The result, or minus the errno, as the kernel gives it. */
+/** Converts a libc return value to the kernel's convention: the result, or a negative errno. */
 function toResult(value: number | bigint): number {
   const number = Number(value);
   return number === -1 ? -koffi.errno() : number;
@@ -71,7 +74,7 @@ export function ioUringSetup(entries: number, params: Uint8Array): number {
   return toResult(rawSetup(SYS.io_uring_setup, entries, params) as number);
 }
 
-/** `argument`: address of a struct io_uring_getevents_arg, or 0. */
+/** Calls io_uring_enter(2). `argument` is the address of a struct io_uring_getevents_arg, or 0. */
 export function ioUringEnter(
   fd: number,
   toSubmit: number,
@@ -97,9 +100,11 @@ export function ioUringRegister(fd: number, opcode: number, words: Uint32Array):
 }
 
 /**
- * Memory outside the V8 heap, page-aligned, at an address that never changes. A process that is started (a hook,
- * nbd-client) has none of it: reads on their way into memory that both have could miss it (open(2), O_DIRECT), and
- * every page of it would have to be copied when it is written next.
+ * Page-aligned memory at a fixed address outside the V8 heap.
+ *
+ * Mappings are marked MADV_DONTFORK, so that child processes (hooks, nbd-client) do not share them.
+ * After a fork, an O_DIRECT read in flight could land in the wrong copy of a page (see open(2)),
+ * and the next write to each page would have to copy the page.
  */
 export interface Mapping {
   readonly address: number;
@@ -110,6 +115,7 @@ export function mapAnonymous(bytes: number): Mapping {
   return map(bytes, MAP_PRIVATE_ANONYMOUS_NORESERVE, -1, 0);
 }
 
+/** Maps the part of an io_uring instance that `offset` selects (IORING_OFF_*). */
 export function mapRing(fd: number, bytes: number, offset: number): Mapping {
   return map(bytes, MAP_SHARED_POPULATE, fd, offset);
 }
@@ -122,30 +128,34 @@ function map(bytes: number, flags: number, fd: number, offset: number): Mapping 
   return { address, buffer: koffi.view(pointer, bytes) };
 }
 
-/** Whole pages: see Mapping. */
+/** Excludes a page-aligned range from child processes. See `Mapping` for the reason. */
 export function madviseDontFork(address: number, bytes: number): void {
   assert(rawMadvise(address, bytes, MADV_DONTFORK) === 0, 'madvise failed');
 }
 
-/** Whoever looks at its bytes after this ends the process. */
+/** Unmaps the memory. Any later access to the buffer crashes the process. */
 export function unmap({ address, buffer }: Mapping): void {
   assert(rawMunmap(address, buffer.byteLength) === 0, 'munmap failed');
 }
 
-/** Room for one page of a file; nothing is there between two calls. */
+/**
+ * The address of a reserved page where `splitCachedFolio` temporarily maps files, or -1 if none is
+ * reserved.
+ */
 let pageWindow = -1;
 const mincoreVector = new Uint8Array(128);
 
 /**
- * Has the kernel split the folio of the page cache that holds the page at `offset`, if it is in the
- * cache, larger than a page and clean: MADV_COLD on a part of a mapped folio does that. Never reads
- * the disk, and touches nothing: a page that is not there cannot raise a signal.
+ * Makes the kernel split the page cache folio that contains byte `offset`, if that folio is cached,
+ * large and clean. The split is a side effect of MADV_COLD on part of a mapped folio. The function
+ * skips uncached pages to avoid disk reads, and never dereferences the mapping, so a missing page
+ * cannot raise SIGBUS.
  */
 export function splitCachedFolio(fd: number, offset: number): void {
   if (pageWindow < 0) pageWindow = mapAnonymous(PAGE_BYTES).address;
   const page = offset - (offset % PAGE_BYTES);
   const at = rawMmapFixed(pageWindow, PAGE_BYTES, PROT_READ, MAP_SHARED_FIXED, fd, page) as number;
-  // What became of the room nobody knows: another one next time.
+  // A failed MAP_FIXED leaves the reservation in an unknown state, so reserve a new page next time.
   if (at !== pageWindow) {
     pageWindow = -1;
     return;
@@ -157,16 +167,19 @@ export function splitCachedFolio(fd: number, offset: number): void {
   ) {
     rawMadvise(pageWindow, PAGE_BYTES, MADV_COLD);
   }
-  // A mapping left behind would keep the file system from being unmounted.
+  // Replace the file mapping, because it would prevent unmounting the filesystem.
   rawMmapFixed(pageWindow, PAGE_BYTES, PROT_NONE, MAP_PRIVATE_ANONYMOUS_FIXED, -1, 0);
 }
 
-/** Address of a typed array's memory: stable for arrays that live outside the V8 heap. */
+/**
+ * Returns the address of a typed array's data. The address is stable only for data outside the V8
+ * heap.
+ */
 export function getBufferAddress(bytes: Uint8Array): number {
   return Number(koffi.address(bytes));
 }
 
-/** `iovec`: one, in memory of the caller's. Bytes written, or minus the errno. Blocks. */
+/** Writes the buffer that a single iovec describes at byte `offset`. May block. */
 export function pwriteOne(fd: number, iovec: Uint32Array, offset: number): number {
   const value = rawPwritev(fd, iovec, 1, offset) as number;
   return value === -1 ? -koffi.errno() : value;
@@ -174,13 +187,16 @@ export function pwriteOne(fd: number, iovec: Uint32Array, offset: number): numbe
 
 const RWF_NOWAIT = 8;
 
-/** Bytes read from the page cache, or minus the errno; never waits. */
+/**
+ * Reads into a single iovec with RWF_NOWAIT, which returns only cached data and never waits for the
+ * disk.
+ */
 export function preadNowait(fd: number, iovec: Uint32Array, offset: number): number {
   const value = rawPreadv2(fd, iovec, 1, offset, RWF_NOWAIT) as number;
   return value === -1 ? -koffi.errno() : value;
 }
 
-/** `message`: begins with a struct msghdr. Bytes sent, or minus the errno. */
+/** Calls sendmsg(2). `message` starts with a struct msghdr. */
 export function sendmsg(fd: number, message: Uint32Array, flags: number): number {
   const value = rawSendmsg(fd, message, flags) as number;
   return value === -1 ? -koffi.errno() : value;
@@ -191,15 +207,17 @@ export function recvmsg(fd: number, message: Uint32Array, flags: number): number
   return value === -1 ? -koffi.errno() : value;
 }
 
-/** `time`: room for a struct timespec. */
+/** Calls clock_gettime(2), which stores a struct timespec in `time`. */
 export function clockGettime(clock: number, time: Uint32Array): void {
   rawClockGettime(clock, time);
 }
 
+/** Creates a nonblocking, close-on-exec eventfd. */
 export function eventfd(): number {
   return toResult(rawEventfd(0, EFD_CLOEXEC_NONBLOCK) as number);
 }
 
+/** Duplicates a descriptor, with close-on-exec set on the copy. */
 export function dup(fd: number): number {
   return toResult(rawFcntl(fd, F_DUPFD_CLOEXEC, 0) as number);
 }
@@ -209,15 +227,18 @@ const F_GETFL = 3;
 const F_SETFL = 4;
 const O_NONBLOCK = 0x800;
 
-/** A ring waits by itself, but answers EAGAIN at once on a descriptor that was set not to block. */
+/**
+ * Clears O_NONBLOCK, because with that flag io_uring may return EAGAIN instead of waiting for the
+ * descriptor.
+ */
 export function setBlocking(fd: number): void {
   const flags = rawFcntl(fd, F_GETFL, 0) as number;
   rawFcntl(fd, F_SETFL, flags & ~O_NONBLOCK);
 }
 
 /**
- * Ends the process and does not wait for its threads. What Node would do before is to let the next
- * program find stdin, stdout and stderr as it expects them.
+ * Exits the process without waiting for its threads. This bypasses Node's cleanup, so the function
+ * first restores blocking mode on stdin, stdout and stderr for the next program that uses them.
  */
 export function exitImmediately(code: number): void {
   for (const fd of [0, 1, 2]) setBlocking(fd);
@@ -229,7 +250,7 @@ const SO_SNDBUF = 7;
 const SO_DOMAIN = 39;
 const AF_UNIX = 1;
 
-/** Asks for room for so many bytes on their way; the kernel gives what it allows. */
+/** Sets SO_SNDBUF. The kernel silently caps the value. */
 export function setSendBuffer(fd: number, bytes: number): void {
   rawSetsockopt(fd, SOL_SOCKET, SO_SNDBUF, Int32Array.of(bytes), 4);
 }
@@ -248,7 +269,7 @@ export function shutdown(fd: number, how: number): number {
   return toResult(rawShutdown(fd, how) as number);
 }
 
-/** To whoever else wants this CPU. */
+/** Calls sched_yield(2). */
 export function yieldCpu(): void {
   rawYield();
 }

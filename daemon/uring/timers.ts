@@ -1,3 +1,8 @@
+/*
+ * The clock and timers of an io_uring I/O thread. The thread cannot use Node's timers, because it
+ * runs its own event loop (event-loop.ts) and never returns to Node's.
+ */
+
 import type { Clock, Timer } from '../../core/base/ports.ts';
 import { readMonotonicMs } from './stopwatch.ts';
 
@@ -8,17 +13,19 @@ interface TimerEntry {
 }
 
 /**
- * The time of a data plane, and its timers: few, coarse, control path only. The plane looks at them
- * when it wakes.
+ * A cached clock with a sorted list of timers. Timers are few and coarse, and are used only outside
+ * the I/O path. The event loop checks them whenever it wakes.
  *
- * The time is that of the last `tick`, twice a turn: when the kernel has answered, and before what
- * has ended is told. A request asks for it twice, a leg of a mirror twice more, and what a request
- * waits for lies between two ticks. In a typed array: a field would be a boxed number for each.
+ * `nowMs` returns the time of the last `tick`, because each request reads the clock twice, and
+ * twice more per mirror leg. The loop ticks twice per iteration: after returning from the kernel,
+ * and before running the callbacks of completed I/O. Any wait of a request therefore lies between
+ * two ticks. The time is stored in a typed array, because an ordinary field would allocate a heap
+ * number for each value.
  */
 export class DataPlaneClock implements Clock {
   private entries: TimerEntry[] = [];
   private readonly time = new Float64Array(1);
-  /** From the kernel's clock to performance.now()'s. */
+  /** The difference between performance.now() and CLOCK_MONOTONIC. */
   private readonly offsetMs = new Float64Array(1);
 
   constructor() {
@@ -27,6 +34,7 @@ export class DataPlaneClock implements Clock {
     this.tick();
   }
 
+  /** Refreshes the cached time. */
   tick(): void {
     readMonotonicMs(this.time);
     this.time[0] = (this.time[0] ?? 0) + (this.offsetMs[0] ?? 0);
@@ -36,6 +44,7 @@ export class DataPlaneClock implements Clock {
     return this.time[0] ?? 0;
   }
 
+  /** Schedules `fire` to run once, `delayMs` after the cached time. */
   after(delayMs: number, fire: () => void): Timer {
     const entry: TimerEntry = { dueMs: this.nowMs() + delayMs, fire, cancelled: false };
     this.entries.push(entry);
@@ -51,13 +60,16 @@ export class DataPlaneClock implements Clock {
     return this.entries.length === 0;
   }
 
-  /** Milliseconds until the next is due, 0 or more. */
+  /**
+   * Returns the milliseconds until the next timer is due: 0 if it is overdue, Infinity if there is
+   * none.
+   */
   untilNextMs(): number {
     const next = this.entries[0];
     return next === undefined ? Infinity : Math.max(0, next.dueMs - this.nowMs());
   }
 
-  /** Fires what is due. */
+  /** Runs all timers that are due at the cached time. */
   fireDue(): void {
     const now = this.nowMs();
     for (;;) {

@@ -1,21 +1,35 @@
+/*
+ * Starts early writeback of background writes, such as those of a mirror resync. UringDevice
+ * (engine.ts) collects these buffered writes in a WritebackRange, and passes each full range to a
+ * WritebackOp. A bio is one block I/O request.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { IORING_OP } from './abi.ts';
 import { RingOp, type IoUring } from './ring.ts';
 
-/** sync_file_range(2): begins to write what is dirty, and does not wait for its end. */
+/**
+ * The sync_file_range(2) flag that starts writeback of dirty pages without waiting for completion.
+ */
 const SYNC_FILE_RANGE_WRITE = 2;
 
-/** In writes of the size that comes. The kernel joins what goes together into requests as long as the disk takes. */
+/**
+ * The maximum size of a range, as a multiple of the size of the incoming write. The kernel merges
+ * the writes of a range into requests as large as the disk accepts.
+ */
 const MAX_WRITES_PER_RANGE = 16;
 
-/** A stretch of a device, in sectors, that has gone to the page cache and is to go on together. */
+/** The sectors [start, end) that are in the page cache and will be written back together. */
 export class WritebackRange {
   start = 0;
   end = 0;
 
-  /** False: it would be too long with the bio. */
+  /**
+   * Extends the range to cover the bio. Returns false, and changes nothing, if the range would
+   * become too large.
+   */
   tryExtend(bio: Bio): boolean {
     const isEmpty = this.start === this.end;
     const start = isEmpty ? bio.sector : Math.min(this.start, bio.sector);
@@ -32,21 +46,22 @@ export class WritebackRange {
   }
 }
 
-/** Of the engine (engine.ts) what a writeback needs. */
+/** The part of UringEngine (engine.ts) that a WritebackOp uses. */
 interface Engine {
   readonly ring: IoUring;
   releaseWriteback(writeback: WritebackOp): void;
 }
 
-/** Whose trail it is. */
+/** The part of UringDevice (engine.ts) that a WritebackOp uses. */
 interface Device {
   readonly fd: number;
   onWritebackComplete(bio: Bio, errno: number): void;
 }
 
 /**
- * Sends a trail on its way to the disk. Left to itself the kernel begins when a tenth of the memory is
- * dirty, then makes every writer wait, and the next sync has all the rest to do.
+ * Starts writeback of a range with sync_file_range(2). By default the kernel starts writeback only
+ * when a tenth of memory is dirty. It then throttles all writers, and the next sync has to write
+ * everything that remains.
  */
 export class WritebackOp extends RingOp {
   private readonly engine: Engine;
@@ -59,7 +74,10 @@ export class WritebackOp extends RingOp {
     engine.ring.register(this);
   }
 
-  /** `bio` waits for its end. */
+  /**
+   * Starts writeback of `range`. When the call returns, `bio` is passed to
+   * `device.onWritebackComplete`.
+   */
   start(device: Device, range: WritebackRange, bio: Bio): void {
     assert(this.bio === null, 'started a writeback that is already in use');
     this.device = device;
