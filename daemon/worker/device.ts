@@ -1,4 +1,9 @@
-/** One device in a data-plane thread: made of what the control thread has opened. */
+/**
+ * Runs one device inside an I/O thread. The control thread (the daemon's main thread) opens the
+ * device's legs, which are its backing files, disks and NBD exports. This module builds the
+ * device-mapper table on those legs, serves the device's clients, and handles the messages
+ * (messages.ts) of the WorkerRunner in the control thread.
+ */
 import { fstatSync } from 'node:fs';
 
 import { assert } from '../../core/base/assert.ts';
@@ -27,21 +32,25 @@ import type { StackedLegHandle } from '../legs/stack.ts';
 
 type ConnectMessage = Extract<ToWorker, { kind: 'connect' }>;
 
+/** The block device for a leg. `openId` changes when the control thread reopens the leg. */
 interface AttachedLeg {
   readonly device: BlockDevice;
   readonly openId: number;
 }
 
-/** What a device asks of its thread. */
+/** The services that a device needs from its I/O thread. */
 export interface DeviceThread {
   readonly plane: DataPlane;
   post(message: FromWorker): void;
-  /** A device of this thread that another stands on. */
+  /**
+   * Returns the device with this number in the same thread, for use underneath a stacked device.
+   */
   findDevice(number: number): BlockDevice | undefined;
-  /** Nothing of the device is left but its descriptors. */
+  /** Reports that the device has been torn down. The control thread still has to close the legs. */
   onDeviceRemoved(): void;
 }
 
+/** The I/O thread's half of a device. */
 export class WorkerDevice {
   private readonly thread: DeviceThread;
   private readonly plane: DataPlane;
@@ -49,10 +58,13 @@ export class WorkerDevice {
   private readonly legs = new Map<string, AttachedLeg>();
   private readonly assembled: BuiltDevice;
   private readonly streams = new Map<number, UringStream>();
-  /** By the plan's number; a leg that is opened again has another. */
+  /** Remote legs by `RemoteLegSpec.id`. A reopened leg gets a new ID. */
   private readonly remoteLegs = new Map<number, WorkerRemoteLeg>();
 
-  /** @throws ControlError it cannot be made of this */
+  /**
+   * Builds the device and posts `ready`.
+   * @throws ControlError if the device cannot be built from the table and its legs.
+   */
   constructor(start: WorkerTable, thread: DeviceThread) {
     this.thread = thread;
     this.plane = thread.plane;
@@ -62,7 +74,10 @@ export class WorkerDevice {
     this.post({ kind: 'ready', exportInfo: this.getExportInfo() });
   }
 
-  /** Legs by path: those of the live table, and while another is put in its place, those of both. */
+  /**
+   * Returns the block device for a leg. Reuses the existing device, updating its size, unless the
+   * leg has been reopened. During a table swap, `legs` holds the legs of both tables.
+   */
   private getOrAttachLeg(leg: LegHandle): BlockDevice {
     const existing = this.legs.get(leg.path);
     if (existing?.openId !== leg.openId) return this.attachLeg(leg);
@@ -89,6 +104,10 @@ export class WorkerDevice {
     return new UringDevice(this.plane.engine, { name: path, ...leg });
   }
 
+  /**
+   * Converts a table message to the input of `buildDevice` and `swapTable`, attaching legs as
+   * needed.
+   */
   private buildRequest(table: WorkerTable): BuildRequest {
     const { loop } = this.plane;
     const devices = new Map<string, BlockDevice>(
@@ -107,11 +126,15 @@ export class WorkerDevice {
   }
 
   private onMirrorEvent(event: MirrorEvent): void {
-    // The control thread closes it now.
+    // Forget a removed leg, because the control thread closes it on receiving this event.
     if (event.kind === 'leg-removed' && event.leg !== null) this.legs.delete(event.leg);
     this.post({ kind: 'event', event });
   }
 
+  /**
+   * Replaces the table, forgets the legs that are no longer used, and returns the export's new
+   * properties.
+   */
   private swap(next: WorkerTable): ExportInfo {
     swapTable(this.assembled, this.buildRequest(next), this.environment);
     const kept = new Set(next.legs.map(({ path }) => path));
@@ -123,7 +146,7 @@ export class WorkerDevice {
     return getExportInfo(this.assembled);
   }
 
-  /** For a device that stands on this one. */
+  /** Returns the block device that a stacked device uses as its leg. */
   get mapped(): BlockDevice {
     return this.assembled.mapped;
   }
@@ -136,6 +159,7 @@ export class WorkerDevice {
     return leg.device;
   }
 
+  /** Handles one message from the control thread. */
   handle(message: ToWorker): void {
     switch (message.kind) {
       case 'connect':
@@ -157,7 +181,8 @@ export class WorkerDevice {
       case 'leg-renew':
       case 'leg-closed': {
         const leg = this.remoteLegs.get(message.id);
-        // The set has refused it: its connections are still the control thread's to close.
+        // The mirror rejected this leg, so ignore the message. The control thread closes the
+        // connections.
         if (leg === undefined) return;
         leg.onMessage(message);
         if (message.kind === 'leg-closed') this.remoteLegs.delete(message.id);
@@ -171,7 +196,11 @@ export class WorkerDevice {
     }
   }
 
-  /** Replies are held until the client has nothing more to ask, as in `NodeConnection`. */
+  /**
+   * Disconnects a client gracefully, as `NodeConnection` does. Replies are held back until the
+   * client has gone quiet, or for at most `QUIESCE.MAX_POLLS` polls. The input is then shut down
+   * and the replies are sent.
+   */
   private quiesce(id: number): void {
     let polls = 0;
     let lastActivity = -1;
@@ -190,6 +219,7 @@ export class WorkerDevice {
     poll();
   }
 
+  /** Executes a call, and posts its `answer` or `refused` message with the same `id`. */
   private call(id: number, call: WorkerCall): void {
     const { mapped, mirror, exported } = this.assembled;
     switch (call.name) {
@@ -238,10 +268,14 @@ export class WorkerDevice {
     }
   }
 
+  /**
+   * Starts serving a client. Posts `closed` when the connection ends or if the thread has no free
+   * slot.
+   */
   private connect({ id, fds: { input, output }, earlyData, agreement }: ConnectMessage): void {
     const isSocket = [input, output].every((fd) => fstatSync(fd).isSocket());
     const fds = { input, output, isSocket };
-    // A client may be gone before it is known.
+    // The stream can close before `plane.connect` returns, and must not be added to `streams` then.
     let isClosed = false;
     const onClosed = (reason: string): void => {
       isClosed = true;
@@ -259,6 +293,7 @@ export class WorkerDevice {
     this.thread.post(message);
   }
 
+  /** Returns a logger that forwards its entries to the control thread. */
   private log(): Log {
     const forLevel =
       (level: LogLevel) =>

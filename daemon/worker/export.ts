@@ -1,4 +1,8 @@
-/** The export of a device that lives in a data-plane thread, as the control thread shows it. */
+/**
+ * Represents, in the control thread (the daemon's main thread), the NBD export of a device that
+ * runs in an I/O thread. The control thread performs the NBD handshake, and then hands the client's
+ * descriptors to the I/O thread through this module.
+ */
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
 import type { ClientFds, HandoffTarget, HandedOffClient } from '../net/socket-handoff.ts';
 import { closeClient } from '../uring/client-fds.ts';
@@ -6,15 +10,19 @@ import { close, dup } from '../uring/syscall.ts';
 import type { WorkerRunner } from './runner.ts';
 import type { ExportInfo } from '../runtime/rpc.ts';
 
-/** A client the thread has not said to be closed. */
+/** A client that the I/O thread has not yet reported as closed. */
 interface WorkerClient {
-  /** The thread's, as long as there is one. */
+  /** The duplicated descriptors. The I/O thread closes them, unless that thread dies first. */
   readonly fds: ClientFds;
   readonly onClosed: (reason: string) => void;
 }
 
 const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
 
+/**
+ * Tracks the clients of an export, and forwards operations to the I/O thread through a
+ * WorkerRunner.
+ */
 export class WorkerExport implements HandoffTarget {
   readonly name: string;
   readonly description = '';
@@ -30,7 +38,10 @@ export class WorkerExport implements HandoffTarget {
     this.host = host;
   }
 
-  /** Asked anew each time: the table may have been reloaded. */
+  /**
+   * Returns the export's current properties. They are not cached, because a table reload can change
+   * them.
+   */
   private get info(): ExportInfo {
     return this.host.offer;
   }
@@ -64,8 +75,9 @@ export class WorkerExport implements HandoffTarget {
   }
 
   /**
-   * Not counted here: 1 stands for "perhaps" until the thread has said that there is none. Clients that
-   * are gone may have left some.
+   * Returns 1, meaning "possibly some", until the I/O thread has finished the shutdown or has died,
+   * and then 0. The control thread does not count requests, and requests can outlive the clients
+   * that sent them.
    */
   get requestsInFlight(): number {
     return this.isIdle ? 0 : 1;
@@ -75,6 +87,10 @@ export class WorkerExport implements HandoffTarget {
     return this.shutdown !== undefined;
   }
 
+  /**
+   * Makes new requests fail with ESHUTDOWN. Resolves when the device has no client request in
+   * flight.
+   */
   beginShutdown(): Promise<void> {
     this.shutdown ??= this.host.shutDown().then(() => {
       this.isIdle = true;
@@ -86,6 +102,12 @@ export class WorkerExport implements HandoffTarget {
     return this.host.call('has-other-writer', { id });
   }
 
+  /**
+   * Hands a client to the I/O thread after the handshake, and returns a handle for disconnecting
+   * the client. The thread gets duplicates of `fds`, so the caller still closes the originals.
+   * `earlyData` holds request bytes that were already received. Returns undefined if the
+   * descriptors cannot be duplicated.
+   */
   take(
     fds: ClientFds,
     earlyData: Uint8Array,
@@ -98,7 +120,7 @@ export class WorkerExport implements HandoffTarget {
     const id = this.lastClientId;
     this.clients.set(id, { fds: copies, onClosed });
     this.host.connect(id, copies, earlyData, agreement);
-    // Its descriptors are closed, and no thread will say so.
+    // The runner has closed the descriptors, and the dead thread cannot report the close.
     if (this.isDead) setImmediate(() => this.onClientClosed(id, WORKER_DIED_MESSAGE));
     return {
       hangUp: () => this.host.hangUp(id),
@@ -108,14 +130,17 @@ export class WorkerExport implements HandoffTarget {
     };
   }
 
-  /** The thread has closed a client. */
+  /** Removes a closed client and calls its `onClosed` callback. */
   onClientClosed(id: number, reason: string): void {
     const client = this.clients.get(id);
     this.clients.delete(id);
     client?.onClosed(reason);
   }
 
-  /** The thread is gone. Clients it has not closed were on their way to it. */
+  /**
+   * Closes the remaining clients after the I/O thread has died. A failing thread closes and reports
+   * all clients that it knows, so the remaining ones never reached the thread.
+   */
   onWorkerDied(): void {
     this.isIdle = true;
     this.isDead = true;
@@ -126,7 +151,10 @@ export class WorkerExport implements HandoffTarget {
   }
 }
 
-/** Descriptors of the same streams, for the thread to close. */
+/**
+ * Returns duplicates of a client's descriptors for the I/O thread, or undefined if duplication
+ * fails.
+ */
 function duplicateFds(fds: ClientFds): ClientFds | undefined {
   const input = dup(fds.input);
   if (input < 0) return undefined;

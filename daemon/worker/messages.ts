@@ -1,4 +1,11 @@
-/** What the control thread and a data-plane thread say to each other. Plain data, cloned. */
+/**
+ * The messages between the control thread (the daemon's main thread) and an I/O thread. Messages
+ * are copied with the structured clone algorithm, so they contain only plain data.
+ *
+ * `ToThread` and `FromThread` are the outer messages. They wrap `ToWorker` and `FromWorker`, which
+ * concern one device. A leg is a backing file, disk or NBD export of a device. The control thread
+ * opens all legs and connections, and the I/O thread does the I/O on them.
+ */
 import type { LogFields } from '../../core/base/ports.ts';
 import type { MirrorEvent } from '../../core/mirror/options.ts';
 import type { NegotiatedOptions } from '../../core/nbd/negotiated.ts';
@@ -11,20 +18,23 @@ import type { StackedLegHandle } from '../legs/stack.ts';
 import type { TableDefinition } from '../runtime/build-device.ts';
 import type { Refusal } from '../../core/control/refusal.ts';
 
-/** A table, and what it is made of. */
+/** A device-mapper table together with its open legs. */
 export interface WorkerTable {
   readonly definition: TableDefinition;
   readonly legs: readonly LegHandle[];
+  /** The legs that are other devices in the same I/O thread. */
   readonly lower: readonly StackedLegHandle[];
-  /** See `OpenLegs.setFile`. */
+  /**
+   * The open mirror state file, which records the legs that are in sync, or null if there is none.
+   */
   readonly stateFile: LegHandle | null;
-  /** Legs that are not there: path and why. */
+  /** The legs that could not be opened, each with the reason. */
   readonly missing: readonly (readonly [path: string, reason: string])[];
 }
 
-/** `workerData` of a data-plane thread. */
+/** The `workerData` of an I/O thread. */
 export interface ThreadOptions {
-  /** An eventfd: written to when a message waits. */
+  /** An eventfd to which the control thread writes after posting a message. */
   readonly wakeFd: number;
   readonly arenaBytes: number;
   readonly maxConnections: number;
@@ -32,24 +42,32 @@ export interface ThreadOptions {
   readonly ringProfile: RingProfile;
 }
 
-/** To a thread. `device`: the number of a device there. */
+/** A message to an I/O thread. `device` is the number of a device within that thread. */
 export type ToThread =
   | { readonly kind: 'add'; readonly device: number; readonly spec: WorkerTable }
   | { readonly kind: 'device'; readonly device: number; readonly message: ToWorker }
   | { readonly kind: 'stall-timeout'; readonly stallTimeoutMs: number }
-  /** No device is left. */
+  /** Ends the thread, which must have no devices left. */
   | { readonly kind: 'end' };
 
 export type FromThread =
   | { readonly device: number; readonly message: FromWorker }
-  /** Its last word: it has broken a promise of ours, and ends. */
+  /**
+   * The thread's last message before it exits because of an internal error or a failed ring setup.
+   */
   | { readonly fatalError: string };
 
+/**
+ * A message to one device. `id` identifies the client, or the call in a `call` message. `hang-up`
+ * stops reading from a client and answers the accepted requests. `quiesce` first waits for the
+ * client to go quiet. `drop` disconnects without answering. `start-mirror` starts the mirror's
+ * background work.
+ */
 export type ToWorker =
   | {
       readonly kind: 'connect';
       readonly id: number;
-      /** The thread's to close. */
+      /** The I/O thread takes ownership of these descriptors. */
       readonly fds: ClientFds;
       readonly earlyData: Uint8Array;
       readonly agreement: NegotiatedOptions;
@@ -61,7 +79,15 @@ export type ToWorker =
   | { readonly kind: 'go' }
   | { readonly kind: 'call'; readonly id: number; readonly call: WorkerCall };
 
-/** Of a remote leg's connections. `id`: its plan's. */
+/**
+ * A message about the connections of a remote leg. `id` is the leg's `RemoteLegSpec.id`, and `slot`
+ * selects one of its connections.
+ * - `leg-link` delivers a connection that has finished the NBD handshake.
+ * - `leg-fenced` confirms that the writes of a lost connection can no longer take effect.
+ * - `leg-refused` reports that the server is no longer acceptable for this leg.
+ * - `leg-grown` reports a larger export size.
+ * - `leg-renew` asks for all connections to be replaced once the leg is idle.
+ */
 export type ToWorkerLeg =
   | {
       readonly kind: 'leg-link';
@@ -80,12 +106,16 @@ export type ToWorkerLeg =
     }
   | { readonly kind: 'leg-grown'; readonly id: number; readonly sectors: number }
   | { readonly kind: 'leg-renew'; readonly id: number }
-  /** Nothing comes about it any more. */
+  /** The last message about this leg. */
   | { readonly kind: 'leg-closed'; readonly id: number };
 
+/** A request from a remote leg to the control thread. `leg-connect` asks for a new connection. */
 export type FromWorkerLeg =
   | { readonly kind: 'leg-connect'; readonly id: number; readonly slot: number }
-  /** The thread has let go of the connection; `end`: how it has ended, null if that is still to be seen. */
+  /**
+   * Asks the control thread to fence a lost connection that the I/O thread no longer uses. `end`
+   * says how the connection ended, or is null if that is not known yet.
+   */
   | {
       readonly kind: 'leg-fence';
       readonly id: number;
@@ -93,23 +123,32 @@ export type FromWorkerLeg =
       readonly end: ObservedClose | null;
     };
 
+/** A request that the device answers with an `answer` or `refused` message. */
 export type WorkerCall =
-  /** One of daemon/runtime/rpc.ts. */
+  /** Runs one of the calls in daemon/runtime/rpc.ts. */
   | { readonly name: 'device'; readonly call: CallName; readonly args: CallArgs<CallName> }
-  /** Another table for a device that is suspended and frozen; answered with its ExportInfo. */
+  /** Replaces the table of a suspended and frozen device. The answer is the new ExportInfo. */
   | { readonly name: 'swap'; readonly next: WorkerTable }
-  /** From now on requests get ESHUTDOWN; answered when none is with the device. */
+  /**
+   * Makes new requests fail with ESHUTDOWN. Answered when the device has no client request in
+   * flight.
+   */
   | { readonly name: 'shut-down' }
-  /** Flush, mark clean. Answered with an errno. */
+  /**
+   * Flushes the device, marks a mirror clean and drops all clients. The answer is 0 or an errno.
+   */
   | { readonly name: 'settle' }
-  /** Answered when the legs may be closed; nothing may come after. */
+  /** Removes the device. Answered when the legs may be closed. No further message may follow. */
   | { readonly name: 'leave' };
 
 export type LogLevel = 'info' | 'warn' | 'error';
 
+/** A message from one device. `closed` reports the end of a client's connection. */
 export type FromWorker =
   | { readonly kind: 'ready'; readonly exportInfo: ExportInfo }
-  /** Instead of `ready`: the device cannot be made of this. */
+  /**
+   * Sent instead of `ready` if the device cannot be built. Carries the fields of a ControlError.
+   */
   | {
       readonly kind: 'unfit';
       readonly code: string;

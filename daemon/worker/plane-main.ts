@@ -1,4 +1,8 @@
-/** Entry of a data-plane thread: one plane, and the devices that live on it. */
+/**
+ * The entry point of an I/O thread. The thread runs one DataPlane (the io_uring event loop) and the
+ * devices that the control thread, the daemon's main thread, assigns to it. threads.ts starts the
+ * thread, and messages.ts defines the messages.
+ */
 import { parentPort, receiveMessageOnPort, workerData } from 'node:worker_threads';
 import type { MessagePort } from 'node:worker_threads';
 
@@ -11,6 +15,7 @@ import { closeClient } from '../uring/client-fds.ts';
 import { WorkerDevice } from './device.ts';
 import type { FromThread, FromWorker, ThreadOptions, ToThread, WorkerTable } from './messages.ts';
 
+/** Dispatches the control thread's messages to the data plane and to its devices. */
 class DataPlaneWorker {
   private readonly port: MessagePort;
   private readonly plane: DataPlane;
@@ -22,22 +27,29 @@ class DataPlaneWorker {
     this.plane.onMessage = () => this.readMessages();
   }
 
-  /** Serves until no device is left. Blocks the thread. Returns its exit code. */
+  /**
+   * Runs the event loop until the `end` message or an internal error, and returns the thread's exit
+   * code.
+   */
   run(): number {
     try {
-      // What was said before there was somebody to be woken.
+      // Handle the messages that were posted before the thread started.
       this.readMessages();
       this.plane.run();
       return 0;
     } catch (error) {
       this.plane.abort();
       const fatalError = error instanceof Error ? (error.stack ?? error.message) : String(error);
-      // Not thrown: an error may overtake what was said of the clients.
+      // Post the error instead of throwing it, because a worker's `error` event could overtake the
+      // messages about closed clients.
       this.port.postMessage({ fatalError } satisfies FromThread);
       return 1;
     }
   }
 
+  /**
+   * Handles all queued messages synchronously, because Node's event loop never runs in this thread.
+   */
   private readMessages(): void {
     for (;;) {
       const received = receiveMessageOnPort(this.port) as
@@ -55,7 +67,7 @@ class DataPlaneWorker {
       case 'device': {
         const device = this.devices.get(message.device);
         if (device !== undefined) device.handle(message.message);
-        // It has ended a moment ago.
+        // The device has just been removed, so close the new client's descriptors.
         else if (message.message.kind === 'connect') closeClient(message.message.fds);
         return;
       }
@@ -67,6 +79,7 @@ class DataPlaneWorker {
     }
   }
 
+  /** Builds a device, which then posts `ready`. Posts `build-failed` if the table is rejected. */
   private addDevice(number: number, spec: WorkerTable): void {
     const post = (message: FromWorker): void => {
       this.port.postMessage({ device: number, message } satisfies FromThread);
@@ -80,19 +93,20 @@ class DataPlaneWorker {
         new WorkerDevice(spec, { plane, post, onDeviceRemoved, findDevice }),
       );
     } catch (error) {
-      // An error's class does not survive the way to the other thread.
+      // Send the fields of a ControlError, because an error loses its class between threads.
       if (!(error instanceof ControlError)) throw error;
       post({ kind: 'unfit', code: error.code, reason: error.message, refusal: error.refusal });
     }
   }
 }
 
-/** The exit code. */
+/** Creates and runs the worker, and returns the thread's exit code. */
 function run(port: MessagePort): number {
   try {
     return new DataPlaneWorker(workerData as ThreadOptions, port).run();
   } catch (error) {
-    // No defect: the threads before this one may have had the last of the memory that may be locked.
+    // A failed ring setup is not an internal error: earlier threads may have used up the locked
+    // memory limit.
     if (!(error instanceof RingSetupError)) throw error;
     port.postMessage({ fatalError: describeRingSetupError(error.errno) } satisfies FromThread);
     return 1;

@@ -1,4 +1,9 @@
-/** A remote leg in a device's thread: the data moves here, connections come from the control thread. */
+/**
+ * The I/O thread's half of a remote leg, which is an NBD export that backs a device. The I/O thread
+ * sends requests and receives replies. The control thread (the daemon's main thread) opens and
+ * closes the connections. It also fences a lost connection, which means making sure that the
+ * connection's writes can no longer take effect.
+ */
 import type { Log } from '../../core/base/ports.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
@@ -9,6 +14,7 @@ import type { DataPlane } from '../uring/event-loop.ts';
 import { UringLink } from '../uring/remote-link.ts';
 import type { FromWorkerLeg, ToWorkerLeg } from './messages.ts';
 
+/** Connects a RemoteDevice (core/remote) to the ring and to the control thread's messages. */
 export class WorkerRemoteLeg {
   readonly device: RemoteDevice;
   private readonly plane: DataPlane;
@@ -47,6 +53,7 @@ export class WorkerRemoteLeg {
     });
   }
 
+  /** Applies a message from the control thread. messages.ts describes the message kinds. */
   onMessage(message: ToWorkerLeg): void {
     switch (message.kind) {
       case 'leg-link': {
@@ -73,7 +80,7 @@ export class WorkerRemoteLeg {
     }
   }
 
-  /** Its connections are the control thread's to end. */
+  /** Closes the device and stops requesting fences. The control thread closes the connections. */
   close(): void {
     this.isClosed = true;
     this.device.close();

@@ -1,4 +1,9 @@
-/** The control thread's end of a device that lives in a data-plane thread. */
+/**
+ * The control thread's proxy for a device that runs in an I/O thread. The control thread is the
+ * daemon's main thread. WorkerRunner turns method calls into messages (messages.ts) for the
+ * WorkerDevice (device.ts), and turns the answers into promises and callbacks. A leg is a backing
+ * file, disk or NBD export of the device.
+ */
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import type { Log } from '../../core/base/ports.ts';
@@ -18,16 +23,19 @@ import { parseTableText } from '../table/table.ts';
 
 export interface WorkerRunnerOptions {
   readonly spec: WorkerTable;
-  /** Where it has to live, because of what it stands on; null: anywhere. */
+  /**
+   * The thread that the device must share with the devices underneath it, or null if any thread
+   * will do.
+   */
   readonly thread: DataThread | null;
   toWorkerTable(plan: SwapPlan): WorkerTable;
   readonly log: Log;
   onEvent(event: MirrorEvent): void;
-  /** About the connections of a remote leg. */
+  /** Called when a remote leg needs a new connection, or needs a lost connection fenced. */
   onLegMessage(message: FromWorkerLeg): void;
-  /** A client of `connect` is gone. */
+  /** Called when a client that was passed to `connect` has been closed. */
   onClosed(id: number, reason: string): void;
-  /** The thread has ended although nobody asked it to: a broken promise of ours, in words. */
+  /** Called if the I/O thread exits unexpectedly. `reason` describes the error. */
   onDeath(reason: string): void;
 }
 
@@ -36,10 +44,11 @@ interface PendingCall {
   readonly reject: (error: unknown) => void;
 }
 
+/** Implements Runner (daemon/runtime/runner.ts) by exchanging messages with an I/O thread. */
 export class WorkerRunner implements Runner {
   private exportInfo: ExportInfo;
   private readonly thread: DataPlaneThread;
-  /** The device's number in its thread. */
+  /** The number that identifies the device within its thread. */
   private readonly device: number;
   private readonly options: WorkerRunnerOptions;
   private readonly pending = new Map<number, PendingCall>();
@@ -60,8 +69,8 @@ export class WorkerRunner implements Runner {
   }
 
   /**
-   * Makes the device in a thread of its own, or in one it shares.
-   * @throws whatever making the device throws there
+   * Builds the device in an I/O thread, and resolves when the device is ready.
+   * @throws ControlError if the device cannot be built, or if the thread fails first.
    */
   static start(options: WorkerRunnerOptions): Promise<WorkerRunner> {
     const isRemote = options.spec.legs.some(({ remote }) => remote !== null);
@@ -92,35 +101,43 @@ export class WorkerRunner implements Runner {
     });
   }
 
-  /** As of the live table. */
+  /** Returns the export's size, flags and limits for the current table. */
   get offer(): ExportInfo {
     return this.exportInfo;
   }
 
-  /** The mirror begins to heal and to record. */
+  /** Starts the background work of a mirror, such as resync and metadata updates. */
   go(): void {
     this.post({ kind: 'go' });
   }
 
-  /** Gives a client to the device; its descriptors are the thread's from now on. */
+  /**
+   * Hands a client to the device. The I/O thread takes ownership of `fds`, which are closed if it
+   * is dead.
+   */
   connect(id: number, fds: ClientFds, earlyData: Uint8Array, agreement: NegotiatedOptions): void {
     if (this.isDead) closeClient(fds);
     else this.post({ kind: 'connect', id, fds, earlyData, agreement });
   }
 
-  /** About the connections of a remote leg. */
+  /** Sends a message about the connections of a remote leg. */
   postToLeg(message: ToWorkerLeg): void {
     this.post(message);
   }
 
+  /**
+   * Stops reading from a client, and closes the connection after answering the accepted requests.
+   */
   hangUp(id: number): void {
     this.post({ kind: 'hang-up', id });
   }
 
+  /** Disconnects a client gracefully, after waiting for the client to stop sending requests. */
   quiesce(id: number): void {
     this.post({ kind: 'stand-down', id });
   }
 
+  /** Disconnects a client without answering its requests. */
   drop(id: number, reason: string): void {
     this.post({ kind: 'drop', id, reason });
   }
@@ -129,11 +146,14 @@ export class WorkerRunner implements Runner {
     return (await this.request({ name: 'device', call: name, args })) as CallValue<C>;
   }
 
+  /** Replaces the table of a suspended device. If this fails, the device keeps its old table. */
   async swap(plan: SwapPlan): Promise<void> {
     const next = this.options.toWorkerTable(plan);
     const { sizeBytes, logicalBlockBytes } = this.exportInfo;
     const nextBytes = sectorsToBytes(parseTableText(next.definition.table).sectors);
-    // Who comes from now on reaches the thread behind the swap, which cannot see that he knows the old size.
+    // Advertise the smaller of the two sizes during the swap. A client that connects now reaches
+    // the I/O thread after the swap, so the swap cannot detect that the client was given the old
+    // size.
     const advertisedBytes = Math.min(sizeBytes, nextBytes - (nextBytes % logicalBlockBytes));
     this.exportInfo = { ...this.exportInfo, sizeBytes: advertisedBytes };
     try {
@@ -144,6 +164,7 @@ export class WorkerRunner implements Runner {
     }
   }
 
+  /** Returns what another device needs in order to use this device as a leg. */
   getLowerInfo(): LowerDeviceInfo {
     const { sectors, limits } = this.exportInfo;
     return {
@@ -154,15 +175,26 @@ export class WorkerRunner implements Runner {
     };
   }
 
+  /**
+   * Sets whether this device is a leg of another device. While it is, its own clients may only
+   * read.
+   */
   async lend(isLent: boolean): Promise<void> {
     this.exportInfo = await this.call('lend', { isLent });
   }
 
-  /** Requests get ESHUTDOWN from now on; fulfilled when none is with the device. */
+  /**
+   * Makes new requests fail with ESHUTDOWN. Resolves when the device has no client request in
+   * flight.
+   */
   async shutDown(): Promise<void> {
     if (!this.isDead) await this.request({ name: 'shut-down' });
   }
 
+  /**
+   * Flushes the device and marks a mirror clean. Returns 0 or an errno, which is EIO if the thread
+   * has died.
+   */
   async drainAndStop(): Promise<number> {
     if (this.isDead) return ERRNO.EIO;
     assert(!this.isStopping, 'a device was stopped twice');
@@ -170,14 +202,21 @@ export class WorkerRunner implements Runner {
     return (await this.request({ name: 'settle' })) as number;
   }
 
+  /**
+   * Waits until the legs have no I/O in flight and may be closed, then removes the device from its
+   * thread.
+   */
   async waitUntilIdle(): Promise<void> {
     if (this.isDead) return;
-    // A thread that dies is off the legs, too.
+    // Ignore the error, because a dead thread no longer uses the legs either.
     await this.request({ name: 'leave' }).catch(() => undefined);
     this.isDead = true;
     this.thread.removeDevice(this.device);
   }
 
+  /**
+   * Posts a call and returns its answer. Rejects if the device refuses the call or the thread dies.
+   */
   private request(call: WorkerCall): Promise<WorkerCallResult> {
     if (this.isDead) {
       return Promise.reject(new ControlError('io', 'the I/O thread of the device has exited'));

@@ -1,4 +1,8 @@
-/** The data-plane threads of this process: one a device up to a number, shared by more devices. */
+/**
+ * Manages the pool of I/O threads from the control thread (the daemon's main thread). Each I/O
+ * thread runs an io_uring event loop (plane-main.ts). Every device gets its own thread until
+ * `MAX_THREADS` is reached, and further devices share threads.
+ */
 import { writeSync } from 'node:fs';
 import { availableParallelism } from 'node:os';
 import { Worker } from 'node:worker_threads';
@@ -12,31 +16,38 @@ import type { FromThread, FromWorker, ThreadOptions, ToThread, ToWorker } from '
 import type { WorkerTable } from './messages.ts';
 import type { DataThread } from '../legs/stack.ts';
 
-/** More threads than CPUs only wait for each other; below, each device has its own. */
+/**
+ * One thread per CPU, but at least 2 and at most 16. Additional threads would only compete for the
+ * CPUs.
+ */
 const MAX_THREADS = Math.min(16, Math.max(2, availableParallelism()));
 
-/** What a device's host hears of its thread. */
+/** The callbacks through which a device's WorkerRunner receives events from its thread. */
 export interface DeviceListener {
   onMessage(message: FromWorker): void;
-  /** The thread has ended although nobody asked it to; called once, nothing comes after. */
+  /** Called once if the thread exits unexpectedly. No further callbacks follow. */
   onThreadDied(reason: string): void;
 }
 
 const EVENTFD_INCREMENT = new BigUint64Array([1n]);
 
-// Node waits for its threads, and ours sleep in the kernel, or behind a disk that never answers.
+// Node would wait for the I/O threads at exit, but they sleep in the kernel, possibly on a hung
+// disk.
 process.once('exit', exitImmediately);
 
-/** Of the server's limits, what a thread has to hold itself. */
+/** The server limits that each I/O thread enforces itself. */
 export type ThreadLimits = Pick<ServerLimits, 'maxConnections' | 'stallTimeoutMs' | 'arenaBytes'>;
 
 let limits: ThreadLimits = DEFAULT_SERVER_LIMITS;
 
-/** One thread, as the control thread sees it. */
+/** The control thread's handle for one I/O thread. */
 export class DataPlaneThread {
-  /** Connections it has room for, beside those that the daemon itself invites. */
+  /**
+   * The number of client connections that the thread can hold, in addition to
+   * `INTERNAL_CONNECTIONS`.
+   */
   readonly connectionSlots = Math.max(limits.maxConnections, DEFAULT_SERVER_LIMITS.maxConnections);
-  /** What its ring is best for. */
+  /** Whether the thread's ring is tuned for local files or for remote NBD exports. */
   readonly ringProfile: RingProfile;
   private readonly limits = limits;
   private readonly worker: Worker;
@@ -47,7 +58,10 @@ export class DataPlaneThread {
   private isStopping = false;
   private isDead = false;
 
-  /** `ended`: it takes no more devices. */
+  /**
+   * Starts the thread. `onRetired` is called once, when the thread stops or dies and can take no
+   * more devices.
+   */
   constructor(ringProfile: RingProfile, onRetired: () => void) {
     this.ringProfile = ringProfile;
     this.onRetired = onRetired;
@@ -68,7 +82,7 @@ export class DataPlaneThread {
     let reason: string | undefined;
     this.worker.on('error', (error: Error) => (reason = describeWorkerError(error)));
     this.worker.on('exit', (code) => {
-      // All that it has said is heard now.
+      // Node has delivered all of the thread's messages by now.
       this.onDied(reason ?? `exit code ${String(code)}`);
       close(this.wakeFd);
     });
@@ -78,7 +92,10 @@ export class DataPlaneThread {
     return this.listeners.size;
   }
 
-  /** One more device; the number by which it is spoken to. */
+  /**
+   * Asks the thread to build a device, and returns the number that identifies the device in
+   * messages.
+   */
   addDevice(spec: WorkerTable, listener: DeviceListener): number {
     this.lastDevice += 1;
     this.worker.ref();
@@ -92,8 +109,9 @@ export class DataPlaneThread {
   }
 
   /**
-   * The device has ended. A thread without any waits for the next one: of each that ends three mappings
-   * stay with the process (koffi's), which has no more than 65530 of them (vm.max_map_count).
+   * Unregisters a stopped device. A thread without devices is kept for reuse, because each thread
+   * that exits leaks three memory mappings in koffi (the FFI library), and vm.max_map_count allows
+   * only 65530 by default.
    */
   removeDevice(device: number): void {
     this.listeners.delete(device);
@@ -102,7 +120,7 @@ export class DataPlaneThread {
     this.stopIfOutdated();
   }
 
-  /** Without a device, and made for other limits than the next one shall have. */
+  /** Stops the thread if it has no devices and was created with limits that have since changed. */
   stopIfOutdated(): void {
     const { arenaBytes, maxConnections } = this.limits;
     const isUpToDate = arenaBytes === limits.arenaBytes && maxConnections === limits.maxConnections;
@@ -116,6 +134,10 @@ export class DataPlaneThread {
     this.post({ kind: 'stall-timeout', stallTimeoutMs });
   }
 
+  /**
+   * Posts a message, and wakes the thread through its eventfd because the thread sleeps in
+   * io_uring_enter(2).
+   */
   private post(message: ToThread): void {
     if (this.isDead) return;
     this.worker.postMessage(message);
@@ -132,13 +154,16 @@ export class DataPlaneThread {
   }
 }
 
-/** The thread itself, of what others know of it. */
+/** Narrows the opaque thread handle that other modules hold to a DataPlaneThread. */
 export function asDataPlaneThread(thread: DataThread | null): DataPlaneThread | null {
   assert(thread === null || thread instanceof DataPlaneThread, 'unknown I/O thread');
   return thread;
 }
 
-/** A defect is told with its place in the code; that nothing is left of something is none. */
+/**
+ * Returns the stack trace for an internal error, and only the message for a system error or
+ * resource shortage.
+ */
 function describeWorkerError(error: Error): string {
   const code = getErrorCode(error);
   const isInternalError =
@@ -151,8 +176,9 @@ const ERR_WORKER_INIT_FAILED = 'ERR_WORKER_INIT_FAILED';
 const threads = new Set<DataPlaneThread>();
 
 /**
- * For threads to come, and the time-out for all. Returns how many connections each thread has room
- * for: one that has devices gets no more.
+ * Sets the limits for new threads, applies the stall timeout to all threads, and stops outdated
+ * idle threads. Returns the connection limit that every thread can honor. That can be less than
+ * requested, because a thread with devices keeps its original capacity.
  */
 export function setThreadLimits(next: ThreadLimits): number {
   limits = next;
@@ -166,11 +192,15 @@ export function setThreadLimits(next: ThreadLimits): number {
   );
 }
 
-/** The thread for one more device: one without any, if there is one made for its use, a new one, or the least busy. */
+/**
+ * Returns the thread for a new device. The choices, in order, are an idle thread (preferably with
+ * the same profile), a new thread, and the thread with the fewest devices.
+ */
 export function pickThread(ringProfile: RingProfile): DataPlaneThread {
   const idle = [...threads].filter(({ deviceCount }) => deviceCount === 0);
   const [first] = idle;
-  // One of the other kind serves as well, and a new one may find no locked memory.
+  // An idle thread of the other profile also works, and a new ring might exceed the locked memory
+  // limit.
   if (first !== undefined)
     return idle.find((candidate) => candidate.ringProfile === ringProfile) ?? first;
   if (threads.size < MAX_THREADS) {
