@@ -1,20 +1,26 @@
+// Reads the properties of a block device from sysfs.
+
 import { readFile } from 'node:fs/promises';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
 
-/** What sysfs says about a block device. */
+/** The properties of a block device. `logicalBlockSize` is in bytes. */
 export interface BlockDeviceInfo {
   readonly sizeBytes: number;
   readonly logicalBlockSize: number;
   readonly readOnly: boolean;
 }
 
-/** `rdev`: the device's number, as stat gives it. A partition has its disk's queue. */
+/**
+ * Returns the properties of the disk or partition whose device number is `rdev` (st_rdev from
+ * stat(2)).
+ */
 export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo> {
   const directory = `/sys/dev/block/${formatDeviceNumber(rdev)}`;
   const [sectors, readOnly, blockSize] = await Promise.all([
     readNumber(`${directory}/size`),
     readNumber(`${directory}/ro`),
-    // A disk's own queue; a partition's directory is a child of its disk's.
+    // A partition has no queue directory, so fall back to the parent directory, which is the whole
+    // disk.
     readNumber(`${directory}/queue/logical_block_size`).catch(() =>
       readNumber(`${directory}/../queue/logical_block_size`),
     ),
@@ -26,7 +32,10 @@ export async function readBlockDeviceInfo(rdev: bigint): Promise<BlockDeviceInfo
   };
 }
 
-/** 2065n -> `8:17`. Linux's split of a 64-bit dev_t, as of glibc's major and minor. */
+/**
+ * Formats a 64-bit dev_t as `major:minor`, using the bit layout of glibc. For example, 2065n is
+ * `8:17`.
+ */
 export function formatDeviceNumber(rdev: bigint): string {
   const major = ((rdev >> 8n) & 0xfffn) | ((rdev >> 32n) & 0xfffff000n);
   const minor = (rdev & 0xffn) | ((rdev >> 12n) & 0xffffff00n);

@@ -1,15 +1,20 @@
+/*
+ * Measures writeback progress. A sync can take minutes and reports nothing until it returns, so the
+ * daemon watches the statistics of the underlying disk to tell a slow sync from a hung one.
+ */
+
 import { existsSync, fstatSync, readFileSync, statSync } from 'node:fs';
 
 import { parseMounts } from '../os/mounts.ts';
 import { formatDeviceNumber } from './block-device-info.ts';
 
-/** Of /sys/dev/block/N/stat: writes, discards and flushes that have ended (Documentation/block/stat.rst). */
+/**
+ * The zero-based fields of /sys/dev/block/MAJOR:MINOR/stat that count completed writes, discards
+ * and flushes (see the kernel's Documentation/block/stat.rst).
+ */
 const COMPLETED_IO_FIELDS = [4, 11, 15];
 
-/**
- * How many writes the disk below an open file has ended: of anybody, for who waits for a sync that takes minutes, and
- * says nothing until then. Always 0 where nobody counts them, as of memory or a network.
- */
+/** Reads the I/O statistics of the disk that holds an open file, or of an open block device. */
 export class DiskWriteCounter {
   private readonly fd: number;
   private readonly sysfsDir: string;
@@ -20,6 +25,10 @@ export class DiskWriteCounter {
     this.sysfsDir = sysfsDir;
   }
 
+  /**
+   * Returns the number of writes, discards and flushes that the disk has completed for all
+   * processes. Returns 0 if there are no statistics, as on tmpfs or a network filesystem.
+   */
   count(): number {
     try {
       this.path ??= this.findStatPath();
@@ -33,7 +42,8 @@ export class DiskWriteCounter {
   private findStatPath(): string {
     const stats = fstatSync(this.fd, { bigint: true });
     const path = this.toStatPath(stats.isBlockDevice() ? stats.rdev : stats.dev);
-    // btrfs and its like have a number that is no disk's: the mount says which disk they are on.
+    // Filesystems such as btrfs report an anonymous device number, so use the source of the mount
+    // instead.
     return existsSync(path)
       ? path
       : this.toStatPath(statSync(findMountSource(this.fd), { bigint: true }).rdev);
@@ -44,7 +54,10 @@ export class DiskWriteCounter {
   }
 }
 
-/** Of the file system that an open file is on, what was mounted: `/dev/sda2`. */
+/**
+ * Returns the source of the mount that contains an open file, such as `/dev/sda2`, or '' if none is
+ * found.
+ */
 function findMountSource(fd: number): string {
   const mountId = /^mnt_id:\s*(\d+)$/m.exec(readFileSync(`/proc/self/fdinfo/${fd}`, 'ascii'))?.[1];
   const mounts = parseMounts(readFileSync('/proc/self/mountinfo', 'utf8'));

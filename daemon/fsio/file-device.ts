@@ -1,3 +1,12 @@
+/*
+ * Implements a block device on a file or disk with Node's fs functions, which run on libuv's thread
+ * pool. A bio is one block I/O request.
+ *
+ * open-file.ts creates these devices. The `node` engine submits bios here. The `uring` engine uses
+ * a FileDevice only to own the descriptors and the lock, and does the I/O itself
+ * (daemon/uring/engine.ts).
+ */
+
 import fs from 'node:fs';
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
@@ -25,34 +34,38 @@ import { Transfer } from './transfer.ts';
 import { ZERO_CONTINUE, ZeroPlan } from './zero-plan.ts';
 import type { UnsupportedFallocModes } from './zero-plan.ts';
 
-/** Longest transfer: 1 MiB, so that a long request is spread over several threads. */
+/** Limits a transfer to 1 MiB, so that a large request is spread over several threads. */
 const MAX_SECTORS_PER_BIO = 2048;
-/** Longest fallocate: 1 GiB, so that none keeps its thread for minutes. */
+/** Limits an fallocate call to 1 GiB, so that no call occupies a thread for minutes. */
 const MAX_ZERO_SECTORS_PER_BIO = 2097152;
 
-/**
- * Transfers of one device that libuv has at once. With its sync they leave a thread free: one that does
- * not answer must not keep the others, and the record of who is in sync, from being served. Never more than
- * six, so that a larger pool has room for several that do not answer.
- */
+/** The size of libuv's thread pool. */
 const THREADPOOL_SIZE = Math.max(1, Number(process.env['UV_THREADPOOL_SIZE'] ?? 4) || 4);
+/**
+ * The maximum number of concurrent operations per device. Even with a sync running, one pool thread
+ * remains free, so that a hung device cannot block other devices or the recording of a leg failure.
+ * The cap of six lets a larger pool tolerate several hung devices.
+ */
 const MAX_OPS = Math.max(1, Math.min(6, THREADPOOL_SIZE - 2));
 const PREALLOCATED_OPS = 1;
 
-/** What openFileDevice has found out about the file. */
+/** An open file or disk, as `openFileDevice` passes it to FileDevice. */
 export interface OpenedFile {
   readonly name: string;
   readonly loop: Loop;
   readonly fd: number;
   /**
-   * A second open file description, for a second sync at a time (io_uring). Linux tells a write-back
-   * error once to each description: two fdatasync on one could share one error, and the other
-   * would call lost data durable.
+   * A second open file description, with which the io_uring engine runs a concurrent sync. Linux
+   * reports a writeback error once per description. If two syncs shared a description, one could
+   * consume the error and the other would report lost data as durable.
    */
   readonly flushFd: number;
-  /** And a third one, for metadata alone: with O_DSYNC a write makes its own range durable, and not all of the file. */
+  /**
+   * A third description, for metadata. It has O_DSYNC, so a write syncs only its own range of the
+   * file.
+   */
   readonly metaFd: number;
-  /** `cache=none`: opened with O_DIRECT. */
+  /** True if `fd` has O_DIRECT (`cache=none`). */
   readonly direct: boolean;
   readonly sectors: number;
   readonly identity: string;
@@ -61,30 +74,36 @@ export interface OpenedFile {
   readonly logicalBlockSize: number;
   readonly unsupportedModes: UnsupportedFallocModes;
   readonly syscalls: SystemCalls;
-  /** Makes a regular file longer; `undo` cuts it again. */
+  /** Enlarges a regular file. `undo` restores the original size. */
   extend(sizeBytes: number): Promise<void>;
-  /** How long it is now: somebody may have made it longer. */
+  /** Returns the current size, which another process may have changed. */
   readSizeBytes(): Promise<number>;
-  /** Closes the descriptors, and so drops the lock. */
+  /** Closes the descriptors, which releases the lock. */
   release(): Promise<void>;
-  /** The same, but takes back a creation first. */
+  /**
+   * Like `release`, but first deletes a file that was created or shrinks a file that was extended.
+   */
   undo(): Promise<void>;
 }
 
 /**
- * A file or a block device through Node's fs: libuv's threads do the work, the loop tells the ends.
- * Buffered I/O.
+ * A file or block device whose I/O runs on libuv's thread pool and completes on `loop`.
  *
- * A sync covers every write that ended before it began, so FLUSH and FUA bios that come while one
- * runs share the next. A failed sync sets a `SyncErrorLatch`, which decides the result of the following ones.
+ * A sync covers all writes that completed before the sync started. FLUSH and FUA bios that arrive
+ * during a sync therefore share the next one. A failed sync sets a `SyncErrorLatch`, which decides
+ * the result of the following ones.
  *
- * Metadata (REQ_FLAG.META) does not wait for that, as it may take minutes: it has a description of its own, and one
- * write there at a time, for Linux tells an error once.
+ * Metadata writes (REQ_FLAG.META) do not wait for a sync of the whole file, which can take minutes.
+ * They use a separate O_DSYNC description, one write at a time, because Linux reports a writeback
+ * error only once per description.
  */
 export class FileDevice implements BlockDevice {
   readonly name: string;
   readonly loop: Loop;
-  /** Equal for two devices if and only if they are the same file, whatever their paths. */
+  /**
+   * A key that is equal for two devices exactly if they are the same file, regardless of their
+   * paths.
+   */
   readonly identity: string;
   readonly openId = nextOpenId();
   private readonly file: OpenedFile;
@@ -93,7 +112,7 @@ export class FileDevice implements BlockDevice {
   private readonly ops: Pool<FileOp>;
   private isMetaBusy = false;
   private readonly metaWaiting = new Ring<Bio>(16);
-  /** Bios for which there was no op. */
+  /** Bios that are waiting for a free FileOp. */
   private readonly waiting = new Ring<Bio>(64);
   private inFlightCount = 0;
   private isClosed = false;
@@ -101,16 +120,25 @@ export class FileDevice implements BlockDevice {
   private isSyncRunning = false;
   private readonly syncError: SyncErrorLatch = new SyncErrorLatch(this);
   private readonly diskWrites: DiskWriteCounter;
-  /** Bios whose end the running sync decides, and those that came after it had begun. */
+  /**
+   * The bios that the running sync covers. `nextSyncBios` holds those that arrived after the sync
+   * started.
+   */
   private readonly currentSyncBios = new Ring<Bio>(64);
   private readonly nextSyncBios = new Ring<Bio>(64);
   private readonly syncDone: (error: NodeJS.ErrnoException | null) => void;
   private readonly holeMap = new HoleMap();
-  /** Asked once: a server that has stopped answers nothing, and this thread would wait with it. */
+  /**
+   * True for a network or FUSE filesystem. Cached because statfs(2) would block this thread if the
+   * server hung.
+   */
   private readonly isRemoteFs: boolean;
-  /** Where its data is can be asked, and is answered at once. */
+  /** True for a regular file on a local filesystem, where lseek(2) and fstat(2) return promptly. */
   private readonly isLocalFile: boolean;
-  /** One that was opened through /proc/self/fd may never have had any. */
+  /**
+   * True if the file is local and had a name when opened. A file opened through /proc/self/fd may
+   * have none.
+   */
   private readonly wasLinked: boolean;
 
   constructor(file: OpenedFile) {
@@ -130,51 +158,64 @@ export class FileDevice implements BlockDevice {
     };
   }
 
-  /** As of its opening, or of the last `lookAgain`. */
+  /** Returns the size as of opening, or as of the last `refreshSize` or `extend`. */
   get sectors(): number {
     return this.currentSectors;
   }
 
+  /** Returns the present size of the file, without changing the size of the device. */
   async readCurrentSectors(): Promise<number> {
     return Math.floor((await this.file.readSizeBytes()) / SECTOR_SIZE);
   }
 
-  /** A file that has grown: its device has too. One that has shrunk stays as it was, and says EIO there. */
+  /**
+   * Enlarges the device if the file has grown. If the file has shrunk, the device keeps its size
+   * and reads of the missing range fail.
+   */
   async refreshSize(): Promise<void> {
     const sectors = await this.readCurrentSectors();
     if (sectors > this.currentSectors) this.currentSectors = sectors;
   }
 
-  /** Somebody has made the file shorter. Not asked of one that a process or a network stands behind. */
+  /**
+   * Returns true if the file has become smaller than the device. Always false for block devices and
+   * for remote filesystems, where the check could block.
+   */
   isTruncated(): boolean {
     const size = this.isLocalFile ? this.tryFstat()?.size : undefined;
     return size !== undefined && size < sectorsToBytes(this.currentSectors);
   }
 
-  /** The last name of the file is gone, and with its last descriptor the file is. Asked as `isCut` is. */
+  /**
+   * Returns true if the file has been unlinked, so that its data will be lost when it is closed.
+   * Like `isTruncated`, this checks only local regular files.
+   */
   isDeleted(): boolean {
     return this.wasLinked && this.tryFstat()?.nlink === 0;
   }
 
-  /** Answered at once: to wake a thread for it would be most of what an idle daemon does. */
+  /**
+   * Returns the file's status, or undefined if the file is closed or fstat(2) fails. The call is
+   * synchronous, because waking a pool thread for it would be most of the work of an idle daemon.
+   */
   private tryFstat(): fs.Stats | undefined {
     if (this.isClosed) return undefined;
     try {
       return fs.fstatSync(this.file.fd);
     } catch {
-      // Its file system is dead: what is read and written there says so.
+      // The filesystem has failed. Reads and writes will report the error.
       return undefined;
     }
   }
 
-  /** Block devices have the length they have. */
+  /** Returns true for a regular file. A block device cannot be extended. */
   get canExtend(): boolean {
     return !this.file.isBlockDevice;
   }
 
   /**
-   * Makes the file longer; `abandon` cuts it again.
-   * @throws OpenError
+   * Enlarges the file to `sectors`. `abandon` restores the original size.
+   * @throws OpenError if the file cannot be enlarged.
    */
   async extend(sectors: number): Promise<void> {
     assert(this.canExtend, 'a block device cannot be extended');
@@ -186,36 +227,49 @@ export class FileDevice implements BlockDevice {
     this.currentSectors = sectors;
   }
 
-  /** Shrinks when the file system turns out not to support an operation. */
+  /**
+   * Returns the queue limits, which change if the filesystem turns out not to support an operation.
+   */
   get limits(): QueueLimits {
     return this.currentLimits;
   }
 
-  /** The open descriptor, for an engine that moves the data itself; it stays ours to close. */
+  /**
+   * Returns the descriptor, for an engine that does the I/O itself. This device still owns and
+   * closes it.
+   */
   get fd(): number {
     return this.file.fd;
   }
 
-  /** Further descriptions of the file, for syncs beside each other. */
+  /** Returns additional open file descriptions of the file, for concurrent syncs. */
   get syncFds(): readonly number[] {
     return [this.file.flushFd, this.file.metaFd];
   }
 
-  /** Opened with O_DIRECT. */
+  /** Returns true if the file is accessed with O_DIRECT. */
   get isDirect(): boolean {
     return this.file.direct;
   }
 
-  /** Bios that have not ended. */
+  /** Returns the number of bios that have been submitted and have not completed. */
   get inFlight(): number {
     return this.inFlightCount;
   }
 
-  /** With O_DIRECT there is no cache, and a file system that is far away does not say what its server has. */
+  /**
+   * Returns a counter that increases while the underlying disk completes writes, so that a caller
+   * can tell a slow flush from a hung one. Returns 0 with O_DIRECT, which has no cache to write
+   * back, and on a remote filesystem, whose server's progress is unknown.
+   */
   progress(): number {
     return this.isClosed || this.isDirect || this.isRemoteFs ? 0 : this.diskWrites.count();
   }
 
+  /**
+   * Starts a bio. The bio fails without any I/O if it is invalid, if it needs a sync while a sync
+   * error is latched, or if it would write metadata beyond the end of a truncated file.
+   */
   submit(bio: Bio): void {
     assert(!this.isClosed, 'a bio for a closed file');
     this.inFlightCount += 1;
@@ -230,30 +284,40 @@ export class FileDevice implements BlockDevice {
     else this.transfer(bio);
   }
 
-  /** Of a block device, and where the question might wait, all is data. */
+  /**
+   * Stores in `run` the length and type (data or hole) of the extent that starts at `sector`.
+   * Reports only data for a block device, and for a remote filesystem, where lseek(2) might block.
+   */
   getAllocation(sector: number, sectors: number, run: Extent): void {
     const { fd, syscalls } = this.file;
     if (!this.isLocalFile) run.set(sectors, EXTENT_FLAG.DATA);
     else this.holeMap.getAllocation(syscalls, fd, sector, sectors, run);
   }
 
-  /** Sectors from..to-1 are a hole, as after the file was made longer; asked where nobody else waits. */
+  /**
+   * Returns true if the sectors [from, to) are a hole, as they are after the file has been
+   * extended. The query runs on the thread pool, so that a slow filesystem does not block this
+   * thread.
+   */
   async isHole(from: number, to: number): Promise<boolean> {
     const { fd, syscalls } = this.file;
     const data = await syscalls.lseekAsync(fd, from * SECTOR_SIZE, SEEK.DATA);
-    // No data at all behind it, or behind all of it.
+    // ENXIO means that the file has no data at or after `from`.
     return data === -ERRNO.ENXIO || data >= to * SECTOR_SIZE;
   }
 
-  /** Only while nothing is in flight. Drops the lock; flushes nothing: that is the owner's to do. */
+  /**
+   * Closes the file and releases the lock. No bio may be in flight, and the caller must flush
+   * beforehand.
+   */
   async close(): Promise<void> {
     this.markClosed();
     await this.file.release();
   }
 
   /**
-   * Closes, and takes back what was made since the opening, the file or its new end: for an owner whose
-   * next step failed, so that a refused command leaves nothing behind.
+   * Closes the file, and undoes its creation or extension. A caller uses this when a later step has
+   * failed, so that the failed command leaves nothing behind.
    */
   async abandon(): Promise<void> {
     this.markClosed();
@@ -266,7 +330,10 @@ export class FileDevice implements BlockDevice {
     this.isClosed = true;
   }
 
-  /** An op has ended with `errno`; called by libuv. */
+  /**
+   * Recycles a finished FileOp, and then completes its bio or queues the sync that a FUA write
+   * needs.
+   */
   onOpComplete(op: FileOp, bio: Bio, errno: number): void {
     this.ops.put(op);
     const next = this.waiting.shift();
@@ -277,13 +344,19 @@ export class FileDevice implements BlockDevice {
     else this.endBio(bio, errno);
   }
 
-  /** Requires FUA, because the sender of a plain write would not treat its error as a failed sync. */
+  /**
+   * Returns true if the bio is a metadata write that uses the O_DSYNC description. The bio must
+   * have FUA, because the sender of a plain write would not treat its error as a failed sync.
+   */
   private isBufferedMetaWrite(bio: Bio): boolean {
     const isMeta = bio.op === REQ_OP.WRITE && (bio.flags & REQ_FLAG.META) !== 0;
     return isMeta && needsSync(bio) && !this.file.direct;
   }
 
-  /** Durable, or not. An error may be that of other data, which is not there to be synced any more. */
+  /**
+   * Completes a metadata write, which needs no further sync, and starts the next one. EIO is
+   * latched as a sync error, because it may be the writeback error of other data that is now lost.
+   */
   private onMetaWriteComplete(bio: Bio, errno: number): void {
     if (errno === ERRNO.EIO) this.syncError.set();
     this.endBio(bio, errno);
@@ -304,10 +377,18 @@ export class FileDevice implements BlockDevice {
     op.begin(bio, this.isBufferedMetaWrite(bio) ? this.file.metaFd : this.file.fd);
   }
 
+  /**
+   * Passes a finished bio through the sync error latch, which may change its result and calls
+   * `completeBio`.
+   */
   private endBio(bio: Bio, errno: number): void {
     this.syncError.end(bio, errno);
   }
 
+  /**
+   * Syncs the descriptions that this class uses, so that neither reports an old writeback error
+   * later.
+   */
   consumeKernelErrors(done: () => void): void {
     fs.fdatasync(this.file.fd, () => fs.fdatasync(this.file.metaFd, () => done()));
   }
@@ -320,6 +401,7 @@ export class FileDevice implements BlockDevice {
     this.loop.defer(bio);
   }
 
+  /** Adds the bio to the next sync, or fails the bio with EIO if a sync error is latched. */
   private queueSync(bio: Bio): void {
     if (this.syncError.isSet) {
       this.endBio(bio, ERRNO.EIO);
@@ -338,6 +420,10 @@ export class FileDevice implements BlockDevice {
     fs.fdatasync(this.file.fd, this.syncDone);
   }
 
+  /**
+   * Completes the bios of the finished sync. Then starts the next sync, or fails its bios after an
+   * error.
+   */
   private onSyncComplete(errno: number): void {
     this.isSyncRunning = false;
     if (errno !== 0) this.syncError.set();
@@ -359,7 +445,10 @@ export class FileDevice implements BlockDevice {
   }
 }
 
-/** One READ, WRITE, DISCARD or WRITE_ZEROES with libuv. Its callbacks are made once. */
+/**
+ * Executes one READ, WRITE, DISCARD or WRITE_ZEROES at a time. Instances and their callbacks are
+ * reused.
+ */
 class FileOp {
   private bio: Bio | null = null;
   private fd = -1;
@@ -404,7 +493,7 @@ class FileOp {
         return;
       }
     } else if (bytes === 0) {
-      // The file ends here: it was cut under our feet.
+      // A transfer of zero bytes means end of file, so the file has been truncated.
       this.finish(ERRNO.ENXIO);
       return;
     } else if (!this.transfer.advance(bio, bytes)) {
@@ -414,6 +503,10 @@ class FileOp {
     this.transfer.start(this.fd, bio, this.transferDone);
   }
 
+  /**
+   * Makes the next fallocate call if `result` is ZERO_CONTINUE, and otherwise finishes with that
+   * errno.
+   */
   private continueZeroing(result: number): void {
     const { fd, syscalls } = this.file;
     const bio = this.bio;
@@ -435,9 +528,14 @@ class FileOp {
   }
 }
 
+/**
+ * Returns the queue limits of the file, based on the fallocate modes that are not known to be
+ * unsupported.
+ */
 function computeQueueLimits(file: OpenedFile): QueueLimits {
   const { canPunch, canZero } = file.unsupportedModes;
-  // A hole punched into a block device is a WRITE_ZEROES; its discard is an ioctl Node has not.
+  // On a block device, punching a hole issues WRITE_ZEROES. A real discard needs an ioctl that Node
+  // does not offer.
   const canDiscard = canPunch && !file.isBlockDevice;
   return {
     ...DEFAULT_LIMITS,
@@ -445,7 +543,7 @@ function computeQueueLimits(file: OpenedFile): QueueLimits {
     maxSectors: MAX_SECTORS_PER_BIO,
     maxDiscardSectors: canDiscard ? MAX_ZERO_SECTORS_PER_BIO : 0,
     maxWriteZeroesSectors: canZero ? MAX_ZERO_SECTORS_PER_BIO : 0,
-    // What the kernel cannot do by the device itself it writes.
+    // If the device cannot zero a range itself, the kernel falls back to writing zeros.
     slowZeroes: file.isBlockDevice && !canPunch,
     discardZeroes: canDiscard,
     readOnly: file.readOnly,

@@ -1,10 +1,21 @@
+/*
+ * Catches likely mistakes before the daemon creates a new file for a leg (one copy of a mirror's
+ * data).
+ */
+
 import { realpath } from 'node:fs/promises';
 import { basename, dirname } from 'node:path';
 
-/** What is below these is gone after a boot. A disk that is not there now would become a file in memory. */
+/**
+ * Directories whose content does not survive a reboot. Without this check, the path of a missing
+ * disk under /dev would silently become a file in memory.
+ */
 const VOLATILE_DIRS = ['/dev', '/proc', '/sys', '/run'];
 
-/** Why no leg file is made at a path where none is; undefined: it may be made. */
+/**
+ * Returns the reason why a leg file must not be created at `path`, or undefined if creating it is
+ * allowed.
+ */
 export async function validateNewLegPath(path: string): Promise<string | undefined> {
   if (/.:\d{1,5}$/.test(basename(path))) {
     return (

@@ -1,36 +1,43 @@
+/*
+ * Errors from opening a leg, which is a file, disk or NBD export that holds one copy of a mirror's
+ * data.
+ */
+
 import { getErrorCode } from '../os/system-error.ts';
 
-/** Why a file cannot be a device. */
+/** The reason why a leg cannot be opened. */
 export type OpenErrorCode =
   | 'missing'
   | 'directory'
-  /** A FIFO, a socket, a character device. */
+  /** The path is a FIFO, socket or character device, or the device or its medium is absent. */
   | 'not-a-device'
   | 'permission'
   | 'read-only'
-  /** Somebody else has it open or mounted. */
+  /** The file is locked, mounted or otherwise in use. */
   | 'busy'
-  /** An export to which writes of earlier connections may be under way. */
+  /** Writes from earlier connections to the export may still be in flight. */
   | 'unfenced'
-  /** An export that its server has given to a later writer. */
+  /** The export's server has given ownership to a newer writer. */
   | 'taken-over'
-  /** Two paths, one file. */
+  /** Two paths refer to the same file. */
   | 'same-file'
   | 'empty'
-  /** Not a whole number of sectors, or more than the file system can hold. */
+  /** The size is not a whole number of sectors, or is too large. */
   | 'size'
   | 'no-space'
-  /** The file system has no O_DIRECT. */
+  /** The filesystem does not support O_DIRECT. */
   | 'no-direct'
-  /** It is there, and answers with I/O errors. */
+  /** The leg exists, but returns I/O errors or times out. */
   | 'broken'
-  /** A metadata file that is not the leg's. */
+  /** The metadata file does not belong to this leg. */
   | 'foreign'
-  /** The words of a leg's URI. */
+  /** The leg's URI is invalid. */
   | 'uri'
   | 'failed';
 
-/** One sentence for the user, with the path in it, and a code for the program. */
+/**
+ * An error with a message for the user that names the path, and a code on which callers can decide.
+ */
 export class OpenError extends Error {
   override readonly name = 'OpenError';
   readonly code: OpenErrorCode;
@@ -41,7 +48,10 @@ export class OpenError extends Error {
   }
 }
 
-/** `why`: as its server says it. */
+/**
+ * Returns the error for an export that another host has taken over. `reason` is the server's
+ * explanation.
+ */
 export function takenOverError(leg: string, reason: string): OpenError {
   const remedy =
     'To take it back, use dmio leg re-add --force if the mirror is running, and dmio assemble ' +
@@ -70,7 +80,10 @@ const ERRORS_BY_CODE: Readonly<Record<string, readonly [OpenErrorCode, string]>>
   ENODEV: ['not-a-device', 'cannot be opened: no such device'],
 };
 
-/** Node's error -> an OpenError about `path`; an OpenError stays what it is. */
+/**
+ * Converts any thrown value to an OpenError about `path`. An existing OpenError is returned
+ * unchanged.
+ */
 export function toOpenError(path: string, error: unknown): OpenError {
   if (error instanceof OpenError) return error;
   const known = ERRORS_BY_CODE[getErrorCode(error) ?? ''];

@@ -1,3 +1,9 @@
+/*
+ * Opens a regular file or block device as a FileDevice, typically for a leg (one copy of a mirror's
+ * data). Opening validates the path, creates the file if requested, locks it, and determines its
+ * size, block size and cache mode. A failure at any step undoes the earlier steps.
+ */
+
 import { constants, type BigIntStats } from 'node:fs';
 import fs from 'node:fs';
 import { dirname } from 'node:path';
@@ -19,29 +25,42 @@ import { UnsupportedFallocModes, PROBE_MODE } from './zero-plan.ts';
 import { allocateAligned } from '../os/aligned-memory.ts';
 
 export interface OpenFileOptions {
-  /** Where the device's bios end. */
+  /** The loop on which the device completes its I/O requests. */
   readonly loop: Loop;
   readonly readOnly: boolean;
-  /** When nothing is at the path, or an empty file: make it, sparse and this long. */
+  /** If the file is missing or empty, creates it as a sparse file of this size. */
   readonly create?: { readonly sizeBytes: number };
-  /** Default: `none`, which is O_DIRECT, for a block device, where it can be; `writeback` for a file. */
+  /**
+   * The default is `none` (O_DIRECT) for a block device that supports it, and otherwise
+   * `writeback`.
+   */
   readonly cache?: CacheMode | undefined;
-  /** A disk with longer blocks takes shorter ones all the same, through the page cache. */
+  /**
+   * The largest logical block size that the caller can use. A disk with larger blocks is accessed
+   * through the page cache, which emulates this size, unless `cache` is `none`.
+   */
   readonly maxBlockBytes?: number | undefined;
-  /** Hold an exclusive lock until close; a file somebody else has locked is refused. */
+  /**
+   * If true, holds an exclusive lock until the device is closed, and rejects a file that is already
+   * locked.
+   */
   readonly exclusive: boolean;
-  /** For tests. */
+  /** Replaces the system calls in tests. */
   readonly syscalls?: SystemCalls;
 }
 
 /**
- * udev looks into a block device under a lock of its own, for a moment, when something closed it. And of a file
- * that we have closed ourselves the lock was seen to last a moment longer, on a busy machine.
+ * The number of attempts to take the lock. Retries are needed because udev briefly locks a block
+ * device to probe it after a close. On a busy machine, a lock has also been seen to outlast this
+ * daemon's own close of the file.
  */
 const LOCK_TRIES = 20;
 const LOCK_RETRY_MS = 50;
 
-/** Files this process holds exclusively: identity -> path. flock cannot tell us from others. */
+/**
+ * Maps the identity of each file that this process has locked to its path. flock(2) alone cannot
+ * show whether this process or another one holds a lock.
+ */
 const lockedFiles = new Map<string, string>();
 
 const stat = promisify(fs.stat);
@@ -53,25 +72,25 @@ const ftruncate = promisify(fs.ftruncate);
 const fsync = promisify(fs.fsync);
 
 /**
- * Opens a regular file or a block device as a BlockDevice. What is refused leaves nothing behind:
- * no lock, no descriptor, no half-made file.
- * @throws OpenError one sentence that names the path
+ * Opens a regular file or block device. A failure leaves no lock, descriptor or partly created file
+ * behind.
+ * @throws OpenError with a message that names the path.
  */
 export async function openFileDevice(path: string, options: OpenFileOptions): Promise<FileDevice> {
   const opener = new FileOpener(path, options);
   try {
     return await opener.run();
   } catch (error) {
-    // What went wrong first is what the user has to know.
+    // Ignore cleanup errors, because the user needs to see the original error.
     await opener.undo().catch(() => undefined);
     throw toOpenError(path, error);
   }
 }
 
 /**
- * Refuses two paths of one file, also through symbolic and hard links. Paths where nothing is yet, or where nobody
- * can look, are left out; openFileDevice says what is wrong with them.
- * @throws OpenError naming both paths
+ * Checks that no two paths refer to the same file, including through symbolic or hard links.
+ * Missing and inaccessible paths are skipped, because `openFileDevice` reports them.
+ * @throws OpenError `same-file`, naming both paths.
  */
 export async function checkDistinctFiles(paths: readonly string[]): Promise<void> {
   const seen = new Map<string, string>();
@@ -91,18 +110,21 @@ export async function checkDistinctFiles(paths: readonly string[]): Promise<void
   }
 }
 
-/** One attempt to open, with what must be undone should it fail. */
+/** Performs one open, and records its side effects so that they can be undone. */
 class FileOpener {
   private readonly path: string;
   private readonly options: OpenFileOptions;
   private readonly syscalls: SystemCalls;
   private readonly fds: number[] = [];
   private lockedIdentity: string | undefined;
-  /** Nothing was at the path: the file is removed again. */
+  /** True if this open created the file, which `undo` must then delete. */
   private wasCreated = false;
-  /** A file that was made longer is cut again; null: it was not. */
+  /** The size to which `undo` truncates an extended file, or null if the file was not extended. */
   private originalSizeBytes: number | null = null;
-  /** The lock, or the path, has gone to somebody else. */
+  /**
+   * True if another opener holds the lock or has replaced the file. `undo` must then leave the file
+   * alone.
+   */
   private isOwnedElsewhere = false;
 
   constructor(path: string, options: OpenFileOptions) {
@@ -111,6 +133,7 @@ class FileOpener {
     this.syscalls = options.syscalls ?? systemCalls();
   }
 
+  /** Opens the file and returns its device. If this method throws, the caller must call `undo`. */
   async run(): Promise<FileDevice> {
     const { path, options, syscalls } = this;
     const resolvedPath = await resolveTrustedPath(path);
@@ -135,7 +158,7 @@ class FileOpener {
     const direct = !emulatesSmallBlocks && this.tryEnableDirect(fd, isBlockDevice);
     const block = emulatesSmallBlocks ? maxBlockBytes : info.logicalBlockSize;
     const unsupportedModes = new UnsupportedFallocModes();
-    // Zeros by the disk itself are for whole blocks of its own.
+    // Disable fallocate, because the disk can zero only whole blocks of its own, larger size.
     if (emulatesSmallBlocks) unsupportedModes.addAll();
     else if (!options.readOnly && !isBlockDevice) {
       probeFallocateModes(unsupportedModes, syscalls, fd, info.sizeBytes);
@@ -162,17 +185,18 @@ class FileOpener {
     });
   }
 
-  /** Closes; the lock goes with the descriptor. */
+  /** Closes all descriptors, which releases the lock. */
   async release(): Promise<void> {
     if (this.lockedIdentity !== undefined) lockedFiles.delete(this.lockedIdentity);
     this.lockedIdentity = undefined;
-    // Linux lets go of a descriptor whatever close says; what had to be durable was flushed before.
+    // Ignore errors: Linux frees the descriptor regardless, and the owner has already flushed its
+    // data.
     for (const fd of this.fds.splice(0)) await close(fd).catch(() => undefined);
   }
 
   /**
-   * Takes back what the opening did to the file system, then closes. When somebody else was faster
-   * to lock the file, or to replace it, it is theirs and stays.
+   * Deletes a created file or shrinks an extended one, then closes the file. A file that another
+   * opener locked or replaced first is left unchanged.
    */
   async undo(): Promise<void> {
     const fd = this.fds[0];
@@ -198,7 +222,7 @@ class FileOpener {
     }
     const { O_RDWR, O_CREAT, O_EXCL } = constants;
     try {
-      // The owner's only: it will hold the content of a disk.
+      // Only the owner gets access, because the file will hold the content of a disk.
       const fd = await open(path, O_RDWR | O_CREAT | O_EXCL, 0o600);
       this.fds.push(fd);
       this.wasCreated = true;
@@ -212,16 +236,21 @@ class FileOpener {
   private async openExisting(existing: BigIntStats): Promise<number> {
     const { readOnly, exclusive } = this.options;
     const { O_RDONLY, O_RDWR, O_EXCL } = constants;
-    // The kernel would say that a block device is busy, and not by whom.
+    // Check this daemon's own locks first, because EBUSY from the kernel would not identify the
+    // holder.
     if (exclusive) this.rejectIfLocked(getFileIdentity(existing));
-    // For a block device O_EXCL asks the kernel whether it is mounted, or part of something.
+    // With O_EXCL, the kernel rejects a block device that is mounted or claimed, for example by md
+    // or LVM.
     const exclusiveFlag = existing.isBlockDevice() && exclusive && !readOnly ? O_EXCL : 0;
     const fd = await open(this.path, (readOnly ? O_RDONLY : O_RDWR) | exclusiveFlag);
     this.fds.push(fd);
     return fd;
   }
 
-  /** True: the descriptor goes around the page cache, as asked or because that is its kind's default. */
+  /**
+   * Enables O_DIRECT if it was requested or is the default, and returns true if it is now enabled.
+   * @throws OpenError `no-direct` if `cache=none` was requested explicitly and is not supported.
+   */
   private tryEnableDirect(fd: number, isBlockDevice: boolean): boolean {
     const { path, syscalls } = this;
     const { cache } = this.options;
@@ -235,7 +264,10 @@ class FileOpener {
     throw new OpenError('no-direct', message);
   }
 
-  /** Through /proc the same file is met, whatever the path has become meanwhile. */
+  /**
+   * Opens a new file description through /proc/self/fd, which reaches the same file even if the
+   * path changed.
+   */
   private async reopen(fd: number, extraFlags = 0): Promise<number> {
     const { O_RDONLY, O_RDWR } = constants;
     const flags = (this.options.readOnly ? O_RDONLY : O_RDWR) | extraFlags;
@@ -250,6 +282,7 @@ class FileOpener {
     }
   }
 
+  /** Throws OpenError `busy` if this process already holds the lock on the file. */
   private rejectIfLocked(identity: string): void {
     const holder = lockedFiles.get(identity);
     if (holder === undefined) return;
@@ -258,6 +291,10 @@ class FileOpener {
     throw new OpenError('busy', `${this.path} is already in use by this daemon${as}`);
   }
 
+  /**
+   * Takes an exclusive flock(2), retrying for about a second, and checks that the path still names
+   * the file.
+   */
   private async lock(fd: number, identity: string): Promise<void> {
     const { path, syscalls } = this;
     this.rejectIfLocked(identity);
@@ -277,7 +314,7 @@ class FileOpener {
     }
     lockedFiles.set(identity, path);
     this.lockedIdentity = identity;
-    // Whoever had the lock before us may have removed the file meanwhile.
+    // The previous holder of the lock may have removed or replaced the file.
     const now = await statOrUndefined(path);
     if (now === undefined || getFileIdentity(now) !== identity) {
       this.isOwnedElsewhere = true;
@@ -285,7 +322,7 @@ class FileOpener {
     }
   }
 
-  /** Gives a new or an empty file its size, and makes sure that a crash leaves it that way. */
+  /** Gives an empty regular file its requested size, and syncs the file and its directory. */
   private async initializeSize(fd: number): Promise<void> {
     const { path, options } = this;
     const stats = await fstat(fd, { bigint: true });
@@ -300,7 +337,7 @@ class FileOpener {
     await fsync(directory).finally(() => close(directory));
   }
 
-  /** Makes a file longer, by a hole; it is so after a crash, too. */
+  /** Enlarges the file with a hole, and makes the new size durable. */
   private async extend(fd: number, sizeBytes: number): Promise<void> {
     const { size } = await fstat(fd, { bigint: true });
     assert(Number(size) <= sizeBytes, 'a leg file must never be truncated');
@@ -310,15 +347,17 @@ class FileOpener {
   }
 }
 
-/** A regular file as if sysfs knew it. */
+/** Returns the properties of a regular file in the same form as those of a block device. */
 async function readFileInfo(fd: number): Promise<BlockDeviceInfo> {
   const { size } = await fstat(fd, { bigint: true });
   return { sizeBytes: Number(size), logicalBlockSize: SECTOR_SIZE, readOnly: false };
 }
 
 /**
- * Asks beyond the end, where nothing can be lost: the answer tells what the file system can do. The file's time is put
- * back, for it tells who else has written there; who may not do that does not ask, and hears of it later.
+ * Tests whether the filesystem can punch holes, by punching beyond the end of the file where no
+ * data can be lost. The modification time is restored afterward, because it is used to detect
+ * writes by other programs. If this process may not set the time, the probe is skipped and the
+ * first real request discovers the answer.
  */
 function probeFallocateModes(
   unsupported: UnsupportedFallocModes,
@@ -355,7 +394,10 @@ function checkSize(path: string, sizeBytes: number): void {
   }
 }
 
-/** A block device is its number, whichever of its nodes was named. */
+/**
+ * Returns a key for the file: the device number of a block device, or the filesystem and inode of a
+ * file.
+ */
 function getFileIdentity(stats: BigIntStats): string {
   return stats.isBlockDevice() ? `block:${stats.rdev}` : `${stats.dev}:${stats.ino}`;
 }
@@ -369,17 +411,15 @@ async function statOrUndefined(path: string): Promise<BigIntStats | undefined> {
   }
 }
 
-/** O_DIRECT: what a descriptor wants of those who use it. */
-
 const read = promisify(fs.read);
 
-/** Longest logical block there is. */
+/** The largest logical block size that Linux supports. */
 const MAX_LOGICAL_BLOCK_BYTES = 65536;
 
 /**
- * The block in which an O_DIRECT descriptor reads and writes: the shortest, from `least` on, that it
- * takes a read of. Asked is the file itself: what a file system wants is its disk's block or its
- * own, and only a young kernel says which.
+ * Returns the block size that O_DIRECT requires on `fd`: the smallest size, doubling from
+ * `minBytes`, for which a read succeeds. Probing is necessary because a filesystem may require
+ * either the disk's block size or its own, and only recent kernels report which.
  */
 export async function probeDirectBlockSize(
   fd: number,
@@ -388,7 +428,7 @@ export async function probeDirectBlockSize(
 ): Promise<number> {
   const memory = allocateAligned(MAX_LOGICAL_BLOCK_BYTES);
   for (let block = minBytes; block < MAX_LOGICAL_BLOCK_BYTES; block *= 2) {
-    // Not at 0, where any offset is aligned, if the file is that long.
+    // Avoid offset 0 if the file is large enough, because 0 satisfies every alignment.
     const offset = sizeBytes >= 2 * block ? block : 0;
     try {
       await read(fd, memory, 0, block, offset);

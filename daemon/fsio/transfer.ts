@@ -1,3 +1,8 @@
+/*
+ * Transfers the data of a READ or WRITE bio (a block I/O request) with Node's fs functions, on
+ * behalf of file-device.ts. A bio's memory is a list of segments (`vecs`).
+ */
+
 import fs from 'node:fs';
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
@@ -6,32 +11,41 @@ import type { Bio } from '../../core/block/bio.ts';
 import { REQ_OP } from '../../core/block/op.ts';
 import { allocateAligned } from '../os/aligned-memory.ts';
 
-/** preadv and pwritev take no more pieces at once (IOV_MAX); the rest goes into the next call. */
+/**
+ * The maximum number of segments for preadv(2) and pwritev(2). Further segments go into the next
+ * call.
+ */
 const IOV_MAX = 1024;
 
-/** A read may be interrupted any number of times; a bug must not become an endless loop. */
+/**
+ * Limits the retries after EINTR or EAGAIN, so that a persistent error cannot cause an endless
+ * loop.
+ */
 const MAX_INTERRUPTIONS = 100;
 
 type TransferDone = (error: NodeJS.ErrnoException | null, bytes: number) => void;
 
 /**
- * How far one READ or WRITE has come. The kernel may move less than was asked for; the transfer
- * goes on where it stopped until all is moved or an error says why not.
+ * Tracks the progress of one READ or WRITE. The kernel may transfer fewer bytes than requested, so
+ * the caller alternates `start` and `advance` until all bytes are transferred or an error occurs.
  */
 export class Transfer {
   private doneBytes = 0;
   private interruptions = 0;
-  /** The pieces of one call. Kept between calls for its storage only. */
+  /** The segments of the current call. The array is reused to avoid reallocating it. */
   private readonly views: Uint8Array[] = [];
   private readonly isDirect: boolean;
-  /** What O_DIRECT reads into and writes from: Node cannot tell where its own memory begins. */
+  /** The page-aligned buffer for O_DIRECT, needed because Node does not align ordinary buffers. */
   private bounceBuffer: Uint8Array | null = null;
 
-  /** `isDirect`: the descriptor has O_DIRECT. */
+  /** `isDirect` is true if the descriptor has O_DIRECT. */
   constructor(isDirect: boolean) {
     this.isDirect = isDirect;
   }
 
+  /**
+   * Resets the state for a new bio. For an O_DIRECT write, copies the data into the bounce buffer.
+   */
   begin(bio: Bio): void {
     this.doneBytes = 0;
     this.interruptions = 0;
@@ -42,7 +56,7 @@ export class Transfer {
     if (bio.op === REQ_OP.WRITE) copyBounceBuffer(bio, this.bounceBuffer);
   }
 
-  /** Starts the next call on a thread of libuv's. */
+  /** Starts a system call for the remaining bytes on libuv's thread pool. */
   start(fd: number, bio: Bio, done: TransferDone): void {
     const position = sectorsToBytes(bio.sector) + this.doneBytes;
     const read = bio.op === REQ_OP.READ;
@@ -66,7 +80,10 @@ export class Transfer {
     else fs.writev(fd, this.views, position, done);
   }
 
-  /** A call has moved `bytes`. True: go on. */
+  /**
+   * Records that a call transferred `bytes`, and returns true if more bytes remain. At the end of
+   * an O_DIRECT read, copies the data from the bounce buffer into the bio.
+   */
   advance(bio: Bio, bytes: number): boolean {
     this.doneBytes += bytes;
     assert(this.doneBytes <= sectorsToBytes(bio.sectors), 'more bytes transferred than requested');
@@ -76,14 +93,14 @@ export class Transfer {
     return false;
   }
 
-  /** Whether a call that failed with `errno` is to be made again. */
+  /** Returns true if a call that failed with `errno` should be repeated, and counts the retry. */
   mayRetry(errno: number): boolean {
     if (errno !== ERRNO.EINTR && errno !== ERRNO.EAGAIN) return false;
     this.interruptions += 1;
     return this.interruptions <= MAX_INTERRUPTIONS;
   }
 
-  /** The bio's pieces from `doneBytes` on, as views. */
+  /** Fills `views` with the segments that follow the first `doneBytes` bytes of the bio. */
   private collectViews(bio: Bio): void {
     let skipBytes = this.doneBytes;
     let remainingBytes = sectorsToBytes(bio.sectors) - this.doneBytes;
@@ -107,7 +124,10 @@ export class Transfer {
   }
 }
 
-/** Between a bio's pieces and memory that holds it in one: the way of its operation. */
+/**
+ * Copies a contiguous bounce buffer into the bio's segments for a READ, and the reverse for a
+ * WRITE.
+ */
 export function copyBounceBuffer(bio: Bio, bounceBuffer: Uint8Array): void {
   const isRead = bio.op === REQ_OP.READ;
   const bytes = sectorsToBytes(bio.sectors);

@@ -1,17 +1,24 @@
-/** Where a path leads: who may write to a folder on the way could lead us anywhere by a symbolic link. */
+/**
+ * Protects against symbolic link attacks. Any user with write access to a directory in a path could
+ * otherwise redirect the daemon to an arbitrary file. The caller resolves the path with
+ * `resolveTrustedPath`, opens it, and then calls `verifyOpenedPath`.
+ */
 import { constants } from 'node:fs';
 import { lstat, readlink } from 'node:fs/promises';
 import { join, resolve } from 'node:path';
 import { getErrorCode } from '../os/system-error.ts';
 import { OpenError } from './open-error.ts';
 
-/** As the kernel. */
+/** The maximum number of symbolic links in one path, as in the kernel. */
 const MAXSYMLINKS = 40;
 
 /**
- * The path without symbolic links. Only those of root (/dev/disk/by-id) and of our own user are followed: the rule of
- * fs.protected_symlinks, but in every folder. Undefined: it leads through /proc, whose links have no names.
- * @throws OpenError permission: somebody else's link
+ * Returns the absolute path with all symbolic links resolved. Only links that belong to root (such
+ * as those in /dev/disk/by-id) or to `ourUid` are followed. This resembles fs.protected_symlinks,
+ * but applies to every directory. Returns undefined for a path through /proc, whose magic links
+ * cannot be resolved by name.
+ * @throws OpenError `permission` if a link belongs to another user, or `failed` if there are too
+ *   many links.
  */
 export async function resolveTrustedPath(
   path: string,
@@ -23,7 +30,7 @@ export async function resolveTrustedPath(
   for (let name = remaining.shift(); name !== undefined; name = remaining.shift()) {
     const next = join(resolved, name);
     if (next === '/proc') return undefined;
-    // Nothing is there yet: it will be made here.
+    // A missing component is not an error here, because the caller may be about to create the file.
     const stats = await lstat(next).catch((error: unknown) => {
       if (getErrorCode(error) === 'ENOENT') return null;
       throw error;
@@ -49,17 +56,21 @@ export async function resolveTrustedPath(
 }
 
 /**
- * Holds what was opened against where the path led to before: a link may have come in between.
- * @throws OpenError busy
+ * Checks that `fd` refers to the path that was resolved earlier, because a link may have been
+ * inserted in between.
+ * @throws OpenError `busy` if the paths differ.
  */
 export async function verifyOpenedPath(path: string, resolved: string, fd: number): Promise<void> {
-  // Without /proc nothing can be opened: the engine says so.
+  // Skip the check if /proc is not mounted. The open then fails later with a clearer message.
   const actual = await readlink(`/proc/self/fd/${fd}`).catch(() => resolved);
   if (foldCase(actual) === foldCase(resolved)) return;
   throw new OpenError('busy', `${path} was replaced while it was being opened`);
 }
 
-/** FAT finds a file by other letters than its own. */
+/**
+ * Normalizes case and Unicode form, because filesystems such as FAT match names that are spelled
+ * differently.
+ */
 function foldCase(path: string): string {
   return path.normalize('NFKD').toLowerCase();
 }

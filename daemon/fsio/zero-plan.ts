@@ -1,30 +1,48 @@
+/*
+ * Chooses the fallocate(2) calls that implement a DISCARD or WRITE_ZEROES bio (block I/O request)
+ * for file-device.ts. Filesystems support different modes, so each operation has a list of
+ * alternatives, and unsupported modes are remembered per file.
+ */
+
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
 import type { Bio } from '../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../core/block/op.ts';
 import { FALLOC_FL } from '../os/syscalls.ts';
 
-/** Zeros that give the space back. */
+/** Zeroes a range and frees its space. */
 const PUNCH_HOLE = FALLOC_FL.PUNCH_HOLE | FALLOC_FL.KEEP_SIZE;
-/** Zeros that keep the space. */
+/** Zeroes a range and keeps its space allocated. */
 const ZERO_RANGE = FALLOC_FL.ZERO_RANGE | FALLOC_FL.KEEP_SIZE;
 const ALLOCATE = FALLOC_FL.ALLOCATE;
 
-/** Steps of fallocate that all must succeed. */
+/** The modes of consecutive fallocate calls, all of which must succeed. */
 type ModeSequence = readonly number[];
 
-/** What to try for each kind of bio, best first. Each ends with a range that reads back as zeros. */
+/**
+ * The alternatives for each operation, best first. Each one leaves a range that reads as zeros.
+ * UNMAP and NOUNMAP are WRITE_ZEROES with and without permission to free the space.
+ */
 const MODE_SEQUENCES = {
   DISCARD: [[PUNCH_HOLE]],
   UNMAP: [[PUNCH_HOLE], [ZERO_RANGE]],
-  /** tmpfs, for one, can punch but not zero: there the hole is filled again. */
+  /**
+   * Some filesystems, such as tmpfs, can punch holes but not zero ranges. The hole is then
+   * reallocated.
+   */
   NOUNMAP: [[ZERO_RANGE], [PUNCH_HOLE, ALLOCATE]],
 } as const satisfies Readonly<Record<string, readonly ModeSequence[]>>;
 
-/** A signal may interrupt fallocate any number of times; a bug must not become an endless loop. */
+/**
+ * Limits the retries after EINTR or EAGAIN, so that a persistent error cannot cause an endless
+ * loop.
+ */
 const MAX_INTERRUPTIONS = 100;
 
-/** The modes a file has answered "not supported" to; asked once, remembered for all. */
+/**
+ * The fallocate modes that a file has rejected as unsupported, so that later requests do not try
+ * them.
+ */
 export class UnsupportedFallocModes {
   private readonly modes = new Set<number>();
 
@@ -32,11 +50,12 @@ export class UnsupportedFallocModes {
     this.modes.add(mode);
   }
 
-  /** Nothing works at all. */
+  /** Marks every mode as unsupported. */
   addAll(): void {
     this.modes.add(PUNCH_HOLE).add(ZERO_RANGE).add(ALLOCATE);
   }
 
+  /** Returns true if no mode in the sequence is known to be unsupported. */
   allows(sequence: ModeSequence): boolean {
     return sequence.every((mode) => !this.modes.has(mode));
   }
@@ -50,12 +69,15 @@ export class UnsupportedFallocModes {
   }
 }
 
-/** `ZeroPlan.next`: call fallocate again, with the plan's `mode`. */
+/**
+ * The result of `ZeroPlan.begin` and `ZeroPlan.next` that asks for an fallocate call with the
+ * plan's `mode`.
+ */
 export const ZERO_CONTINUE = -1;
 
 /**
- * The fallocate calls by which one bio's range becomes zeros. The caller makes the call with `mode`
- * and tells `next` how it went.
+ * Steps through the fallocate calls that zero the range of one bio. The caller makes each call with
+ * `mode` and passes the result to `next`.
  */
 export class ZeroPlan {
   mode = 0;
@@ -64,14 +86,21 @@ export class ZeroPlan {
   private step = 0;
   private interruptions = 0;
 
-  /** ZERO_CONTINUE, or EOPNOTSUPP: the caller of the device writes zeros. */
+  /**
+   * Selects the first call for the bio and returns ZERO_CONTINUE. Returns EOPNOTSUPP if no
+   * alternative is supported, in which case the sender of a WRITE_ZEROES has to write the zeros
+   * itself.
+   */
   begin(bio: Bio, unsupported: UnsupportedFallocModes): number {
     this.interruptions = 0;
     this.sequences = selectSequences(bio);
     return this.selectSequence(unsupported);
   }
 
-  /** After a call of fallocate that gave `errno`: ZERO_CONTINUE, or the errno of the whole. */
+  /**
+   * Advances the plan after a call returned `errno`. Returns ZERO_CONTINUE, or the final errno (0
+   * for success).
+   */
   next(errno: number, unsupported: UnsupportedFallocModes): number {
     assert(this.step < this.sequence.length, 'the zeroing plan has no steps left');
     switch (errno) {
@@ -104,7 +133,10 @@ export class ZeroPlan {
   }
 }
 
-/** For opening: does the file system punch at all? The caller asks past the end, where nothing is. */
+/**
+ * The mode that open-file.ts tries beyond the end of a file, to learn whether the filesystem can
+ * punch holes.
+ */
 export const PROBE_MODE = PUNCH_HOLE;
 
 function selectSequences(bio: Bio): readonly ModeSequence[] {
