@@ -1,11 +1,15 @@
+// Allocates page-aligned buffers, as O_DIRECT requires.
+
 import type { AllocateBytes } from '../../core/base/ports.ts';
 import { systemCalls } from './syscalls.ts';
 
 const PAGE_BYTES = 4096;
 
-/** Zeroed memory that begins at a page and goes when nobody holds it. */
+/**
+ * Returns a zeroed, page-aligned buffer of `lengthBytes`. The buffer is garbage-collected normally.
+ */
 export const allocateAligned: AllocateBytes = (lengthBytes) => {
-  // So long a buffer is not in V8's heap: it stays where it is.
+  // V8 stores a buffer of this size outside its heap, so the address never changes.
   const bytes = new Uint8Array(lengthBytes + PAGE_BYTES);
   const begin = PAGE_BYTES - systemCalls().offsetInPage(bytes);
   return bytes.subarray(begin, begin + lengthBytes);

@@ -1,6 +1,9 @@
 import type { Clock } from '../../core/base/ports.ts';
 
-/** Node's monotonic clock and timers. */
+/**
+ * Implements the Clock interface of the platform-independent core with Node's monotonic clock and
+ * timers.
+ */
 export const NODE_CLOCK: Clock = {
   nowMs: () => performance.now(),
   after(delayMs, fire) {

@@ -1,3 +1,8 @@
+/*
+ * Finds the holes in a sparse file, in order to answer allocation queries such as
+ * NBD_CMD_BLOCK_STATUS.
+ */
+
 import { REQ_OP, type ReqOp } from '../../core/block/op.ts';
 import { EXTENT_FLAG, type Extent } from '../../core/block/extent.ts';
 import { SECTOR_SIZE, sectorsFloor } from '../../core/base/units.ts';
@@ -5,23 +10,33 @@ import { ERRNO } from '../../core/base/errno.ts';
 import { SEEK, type SystemCalls } from './syscalls.ts';
 
 /**
- * Which sectors of a file are holes, by lseek(2): one or two calls for an answer, served from the
- * file system's memory. What is not a whole sector of hole is data. A file that was cut short ends
- * in data: reading there must say what is wrong.
+ * Reports the extents of one file with SEEK_DATA and SEEK_HOLE, which normally takes one or two
+ * lseek(2) calls on cached metadata. A sector that is only partly a hole counts as data. The
+ * missing end of a truncated file also counts as data, so that the caller reads it and gets an
+ * error instead of assuming zeros.
  *
- * SEEK_HOLE looks as far as the next hole, on tmpfs page by page: from every region to the end of a
- * file without holes. So the last run of data is remembered. Data may be taken for data when it has
- * become a hole; so each operation is told of, as it begins and as it ends, and holes make us forget.
+ * SEEK_HOLE scans to the next hole, page by page on tmpfs. In a file without holes, every query
+ * would scan to the end of the file, so the last data extent is cached. A stale cache can only
+ * report a new hole as data, which is safe. To keep the answers precise, operations that can create
+ * holes clear the cache.
  */
 export class HoleMap {
+  /** The cached data extent is the byte range [start, end). */
   private start = 0;
   private end = 0;
 
-  /** An operation begins, or has ended. */
+  /**
+   * Clears the cache if `op` can create a hole. Call this when an operation starts and when it
+   * completes.
+   */
   invalidateFor(op: ReqOp): void {
     if (op === REQ_OP.DISCARD || op === REQ_OP.WRITE_ZEROES) this.end = 0;
   }
 
+  /**
+   * Stores in `run` the type (data or hole) and length of the extent at `sector`, up to `sectors`
+   * long.
+   */
   getAllocation(
     calls: SystemCalls,
     fd: number,
@@ -41,7 +56,10 @@ export class HoleMap {
   }
 }
 
-/** The answer to `run`; where the hole behind the data begins: 0, that is not known. */
+/**
+ * Queries the kernel and stores the extent in `run`. For a data extent, returns the byte offset of
+ * the next hole. Returns 0 if the range starts in a hole or the offset is unknown.
+ */
 function queryAllocation(
   calls: SystemCalls,
   fd: number,
@@ -64,7 +82,11 @@ function queryAllocation(
   return Math.max(0, hole);
 }
 
-/** Where data is next: the end of the file when only holes follow; negative when nobody knows. */
+/**
+ * Returns the byte offset of the first data at or after `start`, or the file size if only a hole
+ * follows. Returns a negative errno if lseek(2) fails or `start` is at or beyond the end of the
+ * file.
+ */
 function seekData(calls: SystemCalls, fd: number, start: number): number {
   const data = calls.lseek(fd, start, SEEK.DATA);
   if (data !== -ERRNO.ENXIO) return data;

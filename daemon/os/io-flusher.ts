@@ -1,44 +1,54 @@
 /**
- * PR_SET_IO_FLUSHER (prctl(2)): memory that this process needs while it writes is not waited for
- * behind writes that wait for this process. Without it a machine whose own page cache is written
- * through us stands still for ever when memory runs out (seen 5 times of 5 with buffered legs).
+ * Marks the daemon as an I/O flusher with PR_SET_IO_FLUSHER (prctl(2)), so that its memory
+ * allocations never wait for writeback that depends on the daemon itself. Without the flag, a
+ * machine that writes its own page cache through the daemon deadlocks when memory runs out. This
+ * happened in 5 of 5 tests with buffered backing files.
  *
- * The flag is of a thread, and V8 and libuv have threads before our first line runs. It is kept
- * over exec and given to new threads, so the program is started once more in the same process. libuv's pool
- * gets its size by the way: it too is made before our first line runs.
+ * The flag is per thread, and V8 and libuv create threads before any JavaScript runs. However, the
+ * flag survives exec and is inherited by new threads, so the daemon sets the flag and re-executes
+ * itself. The same exec also enlarges libuv's thread pool, whose size is fixed at startup too.
  */
 import { fstatSync } from 'node:fs';
 import { PR_SET_IO_FLUSHER, systemCalls } from './syscalls.ts';
 
-/** Says to the second start that it is one, and what came of it. */
+/**
+ * The variable that marks the re-executed process. The value is `1` if the flag was set, and
+ * otherwise `0`.
+ */
 const REEXEC_ENV = 'DMIOD_IO_FLUSHER';
 
 /**
- * libuv's pool for the second start; it cannot be changed later. Legs on storage that hangs keep eight threads
- * each on engine node (fsio/file-device.ts): so seven of them leave some for all others, where 4 left none with two.
+ * The size of libuv's pool after the exec. With the node engine, a file on hung storage occupies up
+ * to seven threads (fsio/file-device.ts). A pool of 64 keeps working with nine such files, whereas
+ * two exhaust the default pool of 4.
  */
 const POOL_THREADS = '64';
 
 /**
- * Never returns when it has succeeded. Without the right (CAP_SYS_RESOURCE) only the pool is made larger.
- * @throws ControlError unsupported
+ * Sets the flag and re-executes the program. Without CAP_SYS_RESOURCE, the exec only enlarges the
+ * thread pool. Returns only if the exec has already happened, would change nothing, or fails. The
+ * standard streams and systemd's activation sockets stay open across the exec.
+ * @throws ControlError `unsupported` if the FFI library cannot be loaded.
  */
 export function reexecAsIoFlusher(): void {
   if (process.env[REEXEC_ENV] !== undefined) return;
   const calls = systemCalls();
   const isFlusher = calls.prctl(PR_SET_IO_FLUSHER, 1) === 0;
   if (!isFlusher && process.env['UV_THREADPOOL_SIZE'] !== undefined) return;
-  // execv takes the C library's environment, which Node's assignments reach.
+  // execv(3) passes on the C library's environment, which assignments to process.env update.
   process.env[REEXEC_ENV] = isFlusher ? '1' : '0';
   process.env['UV_THREADPOOL_SIZE'] ??= POOL_THREADS;
   const inheritedFdCount = 3 + Math.max(0, Number(process.env['LISTEN_FDS'] ?? '0') || 0);
   for (let fd = 0; fd < inheritedFdCount; fd += 1) if (isOpen(fd)) calls.clearCloexec(fd);
   calls.execv(process.execPath, [process.execPath, ...process.execArgv, ...process.argv.slice(1)]);
-  // It has failed: the flag is at least on this thread.
+  // The exec failed, so at most this thread has the flag.
   process.env[REEXEC_ENV] = '0';
 }
 
-/** Takes the mark away, so that children start like everybody. True: every thread has the flag. */
+/**
+ * Removes the marker variable, so that child processes do not inherit it. Returns true if all
+ * threads are I/O flushers.
+ */
 export function consumeIoFlusherEnv(environment: NodeJS.ProcessEnv): boolean {
   const isSet = environment[REEXEC_ENV] === '1';
   Reflect.deleteProperty(environment, REEXEC_ENV);

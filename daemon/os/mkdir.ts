@@ -3,8 +3,11 @@ import { dirname } from 'node:path';
 import { getErrorCode } from './system-error.ts';
 
 /**
- * `mkdir -p`. Node's own `recursive` never ends where a parent exists but takes no folders (/proc).
- * Throws as Node does.
+ * Creates a directory and any missing parents, like `mkdir -p`. Node's `recursive` option is not
+ * used, because it loops forever if an existing parent rejects new directories with ENOENT, as
+ * /proc does.
+ * @throws Node's system error, or an error with code ENOTDIR if the path exists and is not a
+ *   directory.
  */
 export function makeDirectory(path: string, mode = 0o755): void {
   try {

@@ -1,25 +1,33 @@
-/** A line of /proc/self/mountinfo (proc_pid_mountinfo(5)). */
+// Parses the kernel's mount table, /proc/self/mountinfo (see proc_pid_mountinfo(5)).
+
+/** One line of the mount table. */
 export interface Mount {
   readonly id: string;
-  /** `8:17`; of btrfs and its like no disk's. */
+  /**
+   * The device number, such as `8:17`. Filesystems such as btrfs report an anonymous number instead
+   * of a disk's.
+   */
   readonly device: string;
   readonly mountPoint: string;
-  /** What was mounted: `/dev/sda2`. */
+  /** The mount source, such as `/dev/sda2`. */
   readonly source: string;
 }
 
+/**
+ * Returns the mounts that are listed in the text of a mountinfo file. Incomplete lines are skipped.
+ */
 export function parseMounts(text: string): readonly Mount[] {
   return text.split('\n').flatMap((line) => {
     const fields = line.split(' ').map(unescapeOctal);
     const [id, , device, , mountPoint] = fields;
-    // It follows the type, behind the optional fields.
+    // A `-` ends the optional fields, and is followed by the filesystem type and then the source.
     const source = fields[fields.indexOf('-') + 2] ?? '';
     if (id === undefined || device === undefined || mountPoint === undefined) return [];
     return [{ id, device, mountPoint, source }];
   });
 }
 
-/** Blanks in a name, as /proc writes them: `\040`. */
+/** Decodes the octal escapes that /proc uses in names, such as `\040` for a space. */
 export function unescapeOctal(text: string): string {
   return text.replace(/\\([0-7]{3})/g, (_, code: string) => String.fromCharCode(parseInt(code, 8)));
 }

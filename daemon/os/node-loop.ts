@@ -1,8 +1,9 @@
 import { Loop } from '../../core/block/loop.ts';
 
 /**
- * A core loop on Node's event loop: completions that wait are run by one setImmediate. Nobody can
- * block for them: nothing of Node's ends while its thread is blocked.
+ * Returns a Loop (the queue of I/O completions, core/block/loop.ts) that is driven by Node's event
+ * loop. One setImmediate callback runs all queued completions. The loop does not support blocking
+ * waits, because Node cannot complete any I/O while its thread is blocked.
  */
 export function createNodeLoop(): Loop {
   const run = (): void => {

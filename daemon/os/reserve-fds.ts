@@ -1,10 +1,19 @@
-/** Descriptors that devices leave free: with none left nobody could ask the daemon to remove one. */
+/**
+ * Reserves file descriptors while the daemon starts its devices. If the devices used up the
+ * descriptor limit, the daemon could not open its sockets or accept a command to remove a device.
+ */
 import { closeSync, openSync } from 'node:fs';
 
-/** Who gives a command, and the record that it writes. No more: a device may need them. */
+/**
+ * One descriptor for a control connection, and one for the state file that its command writes. The
+ * reserve is minimal because devices may need the rest.
+ */
 const CONTROL_FDS = 2;
 
-/** Does the work with so many descriptors less, and some for commands; they are free again when it has ended. */
+/**
+ * Runs `work` while holding `sockets` + `CONTROL_FDS` descriptors, and frees those descriptors
+ * afterward.
+ */
 export async function withReservedFds(sockets: number, work: () => Promise<void>): Promise<void> {
   const reserved = reserveFds(sockets + CONTROL_FDS);
   try {
@@ -14,13 +23,13 @@ export async function withReservedFds(sockets: number, work: () => Promise<void>
   }
 }
 
-/** As many as there are, at most `count`. */
+/** Opens /dev/null up to `count` times, and returns the descriptors that could be opened. */
 function reserveFds(count: number): readonly number[] {
   const fds: number[] = [];
   try {
     while (fds.length < count) fds.push(openSync('/dev/null', 'r'));
   } catch {
-    // The sockets will say what is wrong.
+    // Continue with fewer. If descriptors are short, opening the sockets will report the error.
   }
   return fds;
 }

@@ -1,22 +1,31 @@
-/** sd_notify(3): tells systemd how we are, by datagrams to the socket it named. */
+/**
+ * Implements the sd_notify(3) protocol, which reports the daemon's state to systemd in datagrams to
+ * NOTIFY_SOCKET.
+ */
 import { AF, SOCK, systemCalls, encodeSockaddrUn } from './syscalls.ts';
 
-/** As long as systemd waits by default for a whole start. */
+/**
+ * The time allowed for starting each device. Equals systemd's default timeout for starting a whole
+ * service.
+ */
 const DEVICE_START_TIMEOUT_US = 90_000_000;
-/** As TimeoutStopSec of dmiod.service. */
+/** Equals TimeoutStopSec in dmiod.service. */
 const STOP_TIMEOUT_US = 30_000_000;
 
 export interface SystemdNotifier {
-  /** False if no service manager listens. */
+  /** False if no service manager is listening, in which case all methods do nothing. */
   readonly isConnected: boolean;
-  /** This device is waited for: the start may take so much longer. */
+  /** Reports that a device is starting, and extends the startup timeout. */
   starting(device: string): void;
-  /** The devices serve. */
+  /** Reports that the daemon is ready and its devices are serving I/O. */
   ready(): void;
   /** Sets the line that `systemctl status` shows. */
   status(text: string): void;
   reloading(): void;
-  /** Said again while it gets on: systemd waits so much longer each time. */
+  /**
+   * Reports that the daemon is stopping. Each call extends the stop timeout, so repeat it while
+   * making progress.
+   */
   stopping(): void;
 }
 
@@ -30,8 +39,10 @@ const NOOP_NOTIFIER: SystemdNotifier = {
 };
 
 /**
- * Takes NOTIFY_SOCKET and WATCHDOG_USEC out of the environment, so that no child speaks for us.
- * With a watchdog the event loop proves that it turns, twice in its time.
+ * Returns a notifier for the service manager named in `environment`, and removes the notification
+ * variables so that child processes cannot report on the daemon's behalf. If the watchdog is
+ * enabled for `pid`, a timer pings it twice per watchdog period, which proves that the event loop
+ * is running.
  */
 export function openNotifier(environment: NodeJS.ProcessEnv, pid: number): SystemdNotifier {
   const path = environment['NOTIFY_SOCKET'];
@@ -55,7 +66,7 @@ export function openNotifier(environment: NodeJS.ProcessEnv, pid: number): Syste
       send(`EXTEND_TIMEOUT_USEC=${DEVICE_START_TIMEOUT_US}`, `STATUS=Starting device ${device}`),
     ready: () => send('READY=1'),
     status: (text) => send(`STATUS=${text}`),
-    // MONOTONIC_USEC is asked for since 253.
+    // systemd 253 and later expect MONOTONIC_USEC with RELOADING=1.
     reloading: () => send('RELOADING=1', `MONOTONIC_USEC=${process.hrtime.bigint() / 1000n}`),
     stopping: () =>
       send(

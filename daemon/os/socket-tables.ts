@@ -1,9 +1,17 @@
-/** The kernel's tables of sockets, /proc/net: those of the network namespace of who reads them. */
+/*
+ * Parses the kernel's socket tables in /proc/self/net, which list the sockets of this process's
+ * network namespace. All fields are kept as the strings that the kernel prints.
+ */
+
+/** The name of a table file. */
 import { readFileSync } from 'node:fs';
 
 export type SocketTable = 'unix' | 'tcp' | 'tcp6';
 
-/** Without its heading; a kernel without IPv6 has no table of it. */
+/**
+ * Returns the rows of a table without the heading, or no rows if the file is unreadable (tcp6
+ * without IPv6).
+ */
 function readTableLines(table: SocketTable): readonly string[] {
   try {
     return readFileSync(`/proc/self/net/${table}`, 'utf8').split('\n').slice(1, -1);
@@ -15,19 +23,19 @@ function readTableLines(table: SocketTable): readonly string[] {
 export interface UnixSocket {
   readonly refCount: string;
   readonly flags: string;
-  /** SS_ of net.h, two digits. */
+  /** An SS_* value from linux/net.h, as two hexadecimal digits. */
   readonly state: string;
   readonly inode: string;
-  /** As it was bound, so perhaps relative; empty: it has none. */
+  /** The path as it was passed to bind(2), which may be relative. Empty for an unbound socket. */
   readonly path: string;
 }
 
 export interface TcpSocket {
-  /** Both addresses, as they stand there. */
+  /** The local and remote addresses in the table's hexadecimal format, separated by a space. */
   readonly name: string;
-  /** TCP_ of tcp_states.h, two digits. */
+  /** A TCP_* value from net/tcp_states.h, as two hexadecimal digits. */
   readonly state: string;
-  /** `0`: no process has it any more. */
+  /** The inode number, or `0` if no process has the socket open any longer. */
   readonly inode: string;
 }
 
@@ -40,7 +48,7 @@ export function listTcpSockets(table: 'tcp' | 'tcp6'): readonly TcpSocket[] {
 
 export function listUnixSockets(): readonly UnixSocket[] {
   return readTableLines('unix').map((line) => {
-    // The path is all that follows: it may have spaces.
+    // The path is the whole rest of the line, because it may contain spaces.
     const match = /^\S+ (\S+) \S+ (\S+) \S+ (\S+) +(\d+) ?(.*)$/.exec(line) ?? [];
     const [, refCount = '', flags = '', state = '', inode = '', path = ''] = match;
     return { refCount, flags, state, inode, path };

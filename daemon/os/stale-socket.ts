@@ -1,3 +1,5 @@
+// Prepares the path of a Unix socket before the daemon listens on it.
+
 import { lstatSync, unlinkSync } from 'node:fs';
 import { connect } from 'node:net';
 import { dirname } from 'node:path';
@@ -8,8 +10,10 @@ import { makeDirectory } from './mkdir.ts';
 import { getErrorCode, describeError } from './system-error.ts';
 
 /**
- * Makes room for a socket at `path`: its folder, and away with what a dead daemon left there.
- * @throws ControlError address-in-use: somebody answers; io: something that is no socket is in the way
+ * Creates the parent directory of `path`, and removes a socket that a dead process left there.
+ * `label` names the socket in error messages.
+ * @throws ControlError `address-in-use` if a process may still be listening, or `io` if the path is
+ *   invalid, is not a socket, or cannot be prepared.
  */
 export async function removeStaleSocket(path: string, label: string): Promise<void> {
   const problem = validateSocketPath(path);
@@ -39,7 +43,10 @@ export async function removeStaleSocket(path: string, label: string): Promise<vo
   }
 }
 
-/** Only a refused connection proves that nobody is there. */
+/**
+ * Returns false only if connecting fails with ECONNREFUSED, because no other result proves that the
+ * socket is dead.
+ */
 function isSocketLive(path: string): Promise<boolean> {
   return new Promise((resolve) => {
     const probe = connect(path);

@@ -1,23 +1,33 @@
+/*
+ * Provides the Linux system calls that Node does not expose, through the FFI library koffi. Only
+ * this file and daemon/uring use koffi.
+ */
+
 import { constants } from 'node:fs';
 import { createRequire } from 'node:module';
 import { ERRNO } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 
 /**
- * The system calls that Node lacks, through koffi. What has nothing to say but how it went answers with an errno,
- * 0 for success; all others with the result, or with minus the errno.
- * This file and daemon/uring are the only ones that know koffi.
+ * The available system calls. `flock`, `setDirect`, `fallocate` and `setMtime` return 0 or a
+ * positive errno. The other calls that return a number return their result or a negative errno.
  */
 export interface SystemCalls {
-  /** flock(2): `operation` of LOCK. */
+  /** Calls flock(2). `operation` combines `LOCK` values. */
   flock(fd: number, operation: number): number;
-  /** Sets O_DIRECT on an open descriptor. EINVAL: its file system has none. */
+  /**
+   * Sets O_DIRECT on an open descriptor. Returns EINVAL if the filesystem does not support
+   * O_DIRECT.
+   */
   setDirect(fd: number): number;
-  /** Where the bytes are, as an offset into their page. */
+  /** Returns the address of the buffer modulo the page size. */
   readonly offsetInPage: (bytes: Uint8Array) => number;
-  /** fallocate(2): `mode` of FALLOC; blocks the thread. */
+  /** Calls fallocate(2), blocking the thread. `mode` combines `FALLOC_FL` values. */
   fallocate(fd: number, mode: number, offsetBytes: number, lengthBytes: number): number;
-  /** The same on a thread of the pool; `done` is called later, once. */
+  /**
+   * Calls fallocate(2) on the thread pool. `done` is called once, asynchronously, with 0 or an
+   * errno.
+   */
   fallocateAsync(
     fd: number,
     mode: number,
@@ -25,57 +35,68 @@ export interface SystemCalls {
     lengthBytes: number,
     done: (errno: number) => void,
   ): void;
-  /** futimens(2): when the file was last written, in nanoseconds since 1970. */
+  /** Sets the modification time, in nanoseconds since the Unix epoch, with futimens(2). */
   setMtime(fd: number, mtimeNs: bigint): number;
-  /** lseek(2): the offset. `whence` of SEEK. */
+  /** Calls lseek(2) and returns the new offset. `whence` is a `SEEK` value. */
   lseek(fd: number, offsetBytes: number, whence: number): number;
-  /** The same on a thread of the pool: a file system that is far away may take its time. */
+  /** Calls lseek(2) on the thread pool, for filesystems that may be slow to respond. */
   lseekAsync(fd: number, offsetBytes: number, whence: number): Promise<number>;
-  /** getsockopt(SO_PEERCRED, SO_PEERGROUPS) of a unix socket; undefined: it is none. */
+  /**
+   * Returns the SO_PEERCRED and SO_PEERGROUPS of a Unix socket, or undefined for any other
+   * descriptor.
+   */
   peerCredentials(fd: number): PeerCredentials | undefined;
-  /** getpeername(2) of a unix socket: the path that its server has bound; undefined: it has none. */
+  /**
+   * Returns the path to which the peer of a Unix socket is bound, or undefined if there is none.
+   */
   peerPath(fd: number): string | undefined;
-  /** TCP_KEEPIDLE: how long a peer may be silent before the kernel asks whether it is there. */
+  /** Sets TCP_KEEPIDLE, the idle time after which the kernel starts to send keepalive probes. */
   setKeepIdle(fd: number, seconds: number): void;
   socket(domain: number, type: number, protocol: number): number;
-  /** The other end's descriptor and ours, of a connected pair of unix sockets; undefined: none left. */
+  /** Returns a connected pair of Unix stream sockets, or undefined if socketpair(2) fails. */
   socketPair(): readonly [number, number] | undefined;
-  /** `address`: a sockaddr, or null for a connected or a netlink socket. */
+  /** Calls sendto(2). `address` is a struct sockaddr, or null for a connected or netlink socket. */
   sendTo(fd: number, message: Uint8Array, address: Uint8Array | null): number;
-  /** Without waiting: -EAGAIN when nothing is there. */
+  /** Calls recv(2) without blocking. Returns -EAGAIN if no data is available. */
   receive(fd: number, message: Uint8Array): number;
-  /** shutdown(2): `how` of SHUT. */
+  /** Calls shutdown(2). `how` is a `SHUT` value. */
   shutdown(fd: number, how: number): void;
-  /** The other end has closed both ways, whatever of its bytes is still unread. */
+  /**
+   * Returns true if the connection is closed in both directions (POLLHUP), even if unread data
+   * remains.
+   */
   isHungUp(fd: number): boolean;
-  /** memfd_create(2), close-on-exec: the descriptor. */
+  /** Calls memfd_create(2) and returns a close-on-exec descriptor. */
   memfdCreate(name: string): number;
-  /** dup(2), close-on-exec: the descriptor. */
+  /** Returns a close-on-exec duplicate of the descriptor. */
   dup(fd: number): number;
   close(fd: number): void;
-  /** The descriptor lives on after exec. */
+  /** Clears FD_CLOEXEC, so that the descriptor stays open across exec. */
   clearCloexec(fd: number): void;
-  /** execv(3): returns only if it failed. */
+  /** Calls execv(3), which returns only on failure. */
   execv(path: string, argv: readonly string[]): void;
-  /** prctl(2) with one argument. */
+  /** Calls prctl(2) with one argument. */
   prctl(option: number, argument: number): number;
 }
 
-/** Who was at the other end of a unix socket when it was connected. */
+/** The credentials that the peer of a Unix socket had when the connection was made. */
 export interface PeerCredentials {
-  /** 0: it is outside our pid namespace. */
+  /** The process ID, or 0 if the peer is outside this PID namespace. */
   readonly pid: number;
   readonly uid: number;
   readonly gid: number;
-  /** Its other groups. */
+  /** The supplementary group IDs. */
   readonly groups: readonly number[];
 }
 
-/** `SEEK_*` of unistd.h */
+/** The `SEEK_*` constants of unistd.h. */
 export const SEEK = { END: 2, DATA: 3, HOLE: 4 } as const;
-/** `LOCK_*` of fcntl.h */
+/** The `LOCK_*` constants of fcntl.h. */
 export const LOCK = { EX: 2, NB: 4, UN: 8 } as const;
-/** `FALLOC_FL_*` of falloc.h; ALLOCATE is the absence of all. */
+/**
+ * The `FALLOC_FL_*` constants of linux/falloc.h. ALLOCATE stands for the default mode, without
+ * flags.
+ */
 export const FALLOC_FL = { ALLOCATE: 0, KEEP_SIZE: 1, PUNCH_HOLE: 2, ZERO_RANGE: 16 } as const;
 export const AF = { UNIX: 1, NETLINK: 16 } as const;
 export const SOCK = { STREAM: 1, DGRAM: 2, RAW: 3, NONBLOCK: 0o4000, CLOEXEC: 0o2000000 } as const;
@@ -83,7 +104,7 @@ export const SHUT = { RD: 0, WR: 1 } as const;
 export const PR_SET_IO_FLUSHER = 57;
 export const PR_GET_IO_FLUSHER = 58;
 
-/** The part of koffi that is used here, stated so that no `any` gets in. */
+/** The part of koffi's API that this file uses, declared here to avoid koffi's `any` types. */
 interface Koffi {
   load(path: null): { func(prototype: string): NativeFunction };
   errno(): number;
@@ -97,14 +118,21 @@ interface NativeFunction {
   async(...args: readonly (number | AsyncDone)[]): void;
 }
 
-/** `error` is koffi's own: no thread could be had for the call. The errno of the thread comes along. */
+/**
+ * The callback of an asynchronous koffi call. `error` is set if koffi could not run the call on a
+ * thread. Otherwise `koffi.errno()` returns the errno from that thread.
+ */
 type AsyncDone = (error: Error | null, result: number) => void;
 
 const PAGE_BYTES = 4096n;
 
 let loaded: SystemCalls | undefined;
 
-/** @throws ControlError unsupported: koffi has no binary for this machine */
+/**
+ * Returns the system calls, loading koffi on first use.
+ * @throws ControlError `unsupported` if koffi cannot be loaded, for example because it has no
+ *   binary for this machine.
+ */
 export function systemCalls(): SystemCalls {
   try {
     loaded ??= bind(createRequire(import.meta.url)('koffi') as Koffi);
@@ -131,10 +159,13 @@ const TCP_KEEPIDLE = 4;
 const MSG_DONTWAIT = 0x40;
 const MSG_NOSIGNAL = 0x4000;
 const POLLHUP = 0x10;
-/** Of sys/stat.h: this time stays as it is. */
+/** The `tv_nsec` value from sys/stat.h that leaves a timestamp unchanged. */
 const UTIME_OMIT = 0x3ffffffen;
 
-/** There may be 65536: too short a place is refused (ERANGE), and told how long it must be. */
+/**
+ * Returns the peer's supplementary groups, or an empty list on failure. There can be up to 65536,
+ * so the first call passes a length of 0, which fails with ERANGE and stores the required length.
+ */
 function getPeerGroups(getsockopt: NativeFunction, fd: number): readonly number[] {
   const length = Int32Array.of(0);
   getsockopt(fd, SOL_SOCKET, SO_PEERGROUPS, new Int32Array(1), length);
@@ -149,12 +180,15 @@ function peerCredentials(getsockopt: NativeFunction, fd: number): PeerCredential
   const length = Int32Array.of(value.byteLength);
   if (getsockopt(fd, SOL_SOCKET, SO_PEERCRED, value, length) !== 0) return undefined;
   const [pid = 0, uid = -1, gid = -1] = value;
-  // A TCP socket answers too, with nobody.
+  // The call also succeeds on a TCP socket, but reports uid -1.
   if (uid === -1) return undefined;
   return { pid, uid: uid >>> 0, gid: gid >>> 0, groups: getPeerGroups(getsockopt, fd) };
 }
 
-/** struct sockaddr_un: the family in two bytes, and 108 of a path, which need not end. */
+/**
+ * Reads the peer's struct sockaddr_un: a 2-byte family and a 108-byte path that may have no
+ * terminating NUL.
+ */
 function peerPath(getpeername: NativeFunction, fd: number): string | undefined {
   const address = new Int32Array(28);
   if (getpeername(fd, address, Int32Array.of(address.byteLength)) !== 0) return undefined;
@@ -163,7 +197,9 @@ function peerPath(getpeername: NativeFunction, fd: number): string | undefined {
   return bytes.readUInt16LE(0) === AF.UNIX && path !== '' ? path : undefined;
 }
 
-/** sockaddr_un of a path; `@name` is in the abstract name space, as systemd writes it. */
+/**
+ * Returns the struct sockaddr_un for a path. As in systemd, `@name` denotes the abstract namespace.
+ */
 export function encodeSockaddrUn(path: string): Uint8Array {
   const name = Buffer.from(path.startsWith('@') ? `\0${path.slice(1)}` : `${path}\0`);
   const address = new Uint8Array(2 + name.length);
@@ -172,20 +208,26 @@ export function encodeSockaddrUn(path: string): Uint8Array {
   return address;
 }
 
-/** Two struct timespec, of access and of writing: seconds and nanoseconds each. */
+/** Returns the two struct timespec for futimens(2), leaving the access time unchanged. */
 function encodeMtime(mtimeNs: bigint): Int32Array {
   const second = 1_000_000_000n;
   const times = BigInt64Array.of(0n, UTIME_OMIT, mtimeNs / second, mtimeNs % second);
   return new Int32Array(times.buffer);
 }
 
-/** struct pollfd: the descriptor, events and, behind them, what there is. */
+/**
+ * Polls for POLLHUP. The second word of struct pollfd has `events` in its low half and `revents` in
+ * its high half.
+ */
 function isHungUp(poll: NativeFunction, fd: number): boolean {
   const pollfd = Int32Array.of(fd, 0);
   return poll(pollfd, 1, 0) > 0 && (((pollfd[1] ?? 0) >> 16) & POLLHUP) !== 0;
 }
 
-/** Prototypes name no types of their own: koffi keeps names for the whole process, also in jest. */
+/**
+ * The C prototypes. They declare no named types, because koffi's type names are global to the
+ * process and would collide when Jest loads this module again.
+ */
 const PROTOTYPES = {
   flock: 'int flock(int fd, int operation)',
   fallocate: 'int fallocate(int fd, int mode, int64_t offset, int64_t length)',
@@ -208,13 +250,13 @@ const PROTOTYPES = {
 } as const;
 
 function bind(koffi: Koffi): SystemCalls {
-  // null: this very process, whose C library has them.
+  // Loading null searches the running process, which includes the C library.
   const library = koffi.load(null);
   const entries = Object.entries(PROTOTYPES).map(
     ([name, text]) => [name, library.func(text)] as const,
   );
   const c = Object.fromEntries(entries) as Record<keyof typeof PROTOTYPES, NativeFunction>;
-  /** What C gives with every call: -1 is a failure. */
+  /** Converts a libc return value, where -1 means failure, to the result or a negative errno. */
   const result = (value: number): number => (value === -1 ? -koffi.errno() : value);
   const errno = (value: number): number => (value === -1 ? koffi.errno() : ERRNO.OK);
   return {

@@ -1,4 +1,8 @@
-/** What Node throws when a system call fails, in the words of errno(3) instead of its own. */
+/*
+ * Extracts codes and readable messages from thrown values, in particular from Node's system errors.
+ */
+
+/** Short descriptions in the style of errno(3), which replace Node's own messages. */
 import { ERRNO } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { ErrorInfo } from '../../core/control/status.ts';
@@ -27,26 +31,32 @@ const ERRNO_MESSAGES: Readonly<Record<string, string>> = {
   EROFS: 'read-only file system',
 };
 
-/** Told by its shape: a system error may come from another realm (Jest has one), where `instanceof` is false. */
+/**
+ * Returns a field of a thrown value, or undefined. The check avoids `instanceof`, which fails for
+ * errors from another JavaScript realm, as under Jest.
+ */
 function getErrorField(error: unknown, field: 'code' | 'errno' | 'message'): unknown {
   return typeof error === 'object' && error !== null && field in error
     ? (error as Record<string, unknown>)[field]
     : undefined;
 }
 
-/** `ENOENT`, or undefined for anything but a failed system call. */
+/** Returns the error's string code, such as `ENOENT`, or undefined if the error has none. */
 export function getErrorCode(error: unknown): string | undefined {
   const code = getErrorField(error, 'code');
   return typeof code === 'string' ? code : undefined;
 }
 
-/** The errno of a failed system call; EIO when it has none. Node gives it as a negative number. */
+/**
+ * Returns the positive errno of a system error (Node stores it negated), or EIO if the error has
+ * none.
+ */
 export function toErrno(error: unknown): number {
   const errno = getErrorField(error, 'errno');
   return typeof errno === 'number' ? Math.abs(errno) : ERRNO.EIO;
 }
 
-/** One clause for a message: `no such file or directory`. */
+/** Returns a short description for use within a message, such as `no such file or directory`. */
 export function describeError(error: unknown): string {
   if (error instanceof ControlError) return error.message;
   const code = getErrorCode(error);

@@ -1,10 +1,16 @@
-/** Small files about this boot of the kernel, for the daemon after this one. Not synced: they die with the boot. */
+/**
+ * Reads and writes small JSON files that pass state to the next daemon process within the same
+ * boot. The files are not synced, because their content is meaningless after a reboot.
+ */
 import { readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import type * as z from 'zod';
 
 import { parseJson } from '../../core/control/reply.ts';
 
-/** Whole, or not at all; null: there is to be none. Throws as Node does. */
+/**
+ * Replaces the file atomically, or deletes the file if `content` is null.
+ * @throws Node's system error if the file cannot be written or deleted.
+ */
 export function writeVolatileJson(path: string, content: object | null): void {
   if (content === null) {
     rmSync(path, { force: true });
@@ -14,7 +20,10 @@ export function writeVolatileJson(path: string, content: object | null): void {
   renameSync(`${path}.new`, path);
 }
 
-/** One that cannot be read is none: nothing durable hangs on it. */
+/**
+ * Returns the file's content, or null if the file is missing, unreadable or invalid. Errors are
+ * ignored because no durable state depends on these files.
+ */
 export function readVolatileJson<T>(path: string, schema: z.ZodType<T>): T | null {
   try {
     return schema.safeParse(parseJson(readFileSync(path, 'utf8'))).data ?? null;
