@@ -27,22 +27,38 @@ export const IORING_OP = {
   WRITE: 23,
   SEND: 26,
   RECV: 27,
-  /**
-   * RECV with IORING_RECVSEND_POLL_FIRST (Linux 5.19), which polls the socket before trying to
-   * receive.
-   */
-  RECV_POLL_FIRST: 27 | (1 << 16),
-  /** SEND with IOSQE_IO_LINK. See `IoUring.prepareLinked`. */
-  SEND_IO_LINK: 26 | (1 << 10),
   SHUTDOWN: 34,
 } as const;
-export type Opcode = (typeof IORING_OP)[keyof typeof IORING_OP];
 
-/**
- * SQE flags, shifted to their position in the first word. IOSQE_CQE_SKIP_SUCCESS needs Linux 5.17.
- */
-export const IOSQE_ASYNC = 1 << 12;
-export const IOSQE_CQE_SKIP_SUCCESS = 1 << 14;
+/** Values for `io_uring_sqe.flags`. IOSQE_CQE_SKIP_SUCCESS needs Linux 5.17. */
+const IOSQE_IO_LINK = 1 << 2;
+const IOSQE_ASYNC = 1 << 4;
+const IOSQE_CQE_SKIP_SUCCESS = 1 << 6;
+
+/** A value for `io_uring_sqe.ioprio`: poll the socket before trying to receive (Linux 5.19). */
+const IORING_RECVSEND_POLL_FIRST = 1 << 0;
+
+/** The bit positions of `flags` and `ioprio` in an SQE's first word (`SQE.opcodeFlagsIoprio`). */
+const SQE_FLAGS_SHIFT = 8;
+const SQE_IOPRIO_SHIFT = 16;
+
+/** SQE flags, shifted so that they can be ORed into the first word of an SQE. */
+export const SHIFTED_IOSQE_ASYNC = IOSQE_ASYNC << SQE_FLAGS_SHIFT;
+export const SHIFTED_IOSQE_CQE_SKIP_SUCCESS = IOSQE_CQE_SKIP_SUCCESS << SQE_FLAGS_SHIFT;
+const SHIFTED_IOSQE_IO_LINK = IOSQE_IO_LINK << SQE_FLAGS_SHIFT;
+const SHIFTED_RECVSEND_POLL_FIRST = IORING_RECVSEND_POLL_FIRST << SQE_IOPRIO_SHIFT;
+
+/** Complete first words of an SQE, each of which combines an opcode with a shifted flag. */
+export const OPCODE_WITH_FLAGS = {
+  RECV_POLL_FIRST: IORING_OP.RECV | SHIFTED_RECVSEND_POLL_FIRST,
+  /** See `IoUring.prepareLinked`. */
+  SEND_IO_LINK: IORING_OP.SEND | SHIFTED_IOSQE_IO_LINK,
+} as const;
+
+/** The first word of an SQE: a plain opcode, or an opcode with flags. */
+export type Opcode =
+  | (typeof IORING_OP)[keyof typeof IORING_OP]
+  | (typeof OPCODE_WITH_FLAGS)[keyof typeof OPCODE_WITH_FLAGS];
 
 /** The IORING_SETUP_* flags of io_uring_setup(2). */
 export const IORING_SETUP = {

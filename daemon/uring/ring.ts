@@ -13,8 +13,9 @@ import {
   PARAMS,
   IORING_SETUP,
   SQE,
-  IOSQE_ASYNC,
-  IOSQE_CQE_SKIP_SUCCESS,
+  type OPCODE_WITH_FLAGS,
+  SHIFTED_IOSQE_ASYNC,
+  SHIFTED_IOSQE_CQE_SKIP_SUCCESS,
   IORING_SQ_CQ_OVERFLOW,
   IORING_SQ_TASKRUN,
   type Opcode,
@@ -222,7 +223,7 @@ export class IoUring {
    */
   prepareLinked(
     op: RingOp,
-    opcode: typeof IORING_OP.SEND_IO_LINK,
+    opcode: typeof OPCODE_WITH_FLAGS.SEND_IO_LINK,
     fd: number,
     length: number,
     opFlags: number,
@@ -242,7 +243,7 @@ export class IoUring {
    */
   setAsync(): void {
     const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
-    this.sqes[base + SQE.opcodeFlagsIoprio]! |= IOSQE_ASYNC;
+    this.sqes[base + SQE.opcodeFlagsIoprio]! |= SHIFTED_IOSQE_ASYNC;
   }
 
   /**
@@ -252,7 +253,7 @@ export class IoUring {
    */
   setSkipCqe(op: RingOp): void {
     const base = ((this.tail - 1) & this.sqMask) * SQE.WORDS;
-    this.sqes[base + SQE.opcodeFlagsIoprio]! |= IOSQE_CQE_SKIP_SUCCESS;
+    this.sqes[base + SQE.opcodeFlagsIoprio]! |= SHIFTED_IOSQE_CQE_SKIP_SUCCESS;
     op.skipsCqe = true;
     op.sqPosition = this.tail;
     this.opsInFlight -= 1;

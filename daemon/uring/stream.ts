@@ -16,7 +16,14 @@ import { ERRNO } from '../../core/base/errno.ts';
 import type { Session } from '../../core/export/session.ts';
 import type { SessionStream } from '../../core/export/stream.ts';
 import { SIZE } from '../../core/nbd/proto.ts';
-import { MSG_DONTWAIT, MSG_NOSIGNAL, MSG_WAITALL, IORING_OP, SHUT } from './abi.ts';
+import {
+  MSG_DONTWAIT,
+  MSG_NOSIGNAL,
+  MSG_WAITALL,
+  IORING_OP,
+  OPCODE_WITH_FLAGS,
+  SHUT,
+} from './abi.ts';
 import { closeClient, isPeerClosed } from './client-fds.ts';
 import { ReplyCoalescer } from './reply-coalescing.ts';
 import type { ScratchBuffer } from './memory.ts';
@@ -417,7 +424,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
     // attempt.
     const opcode =
       ring.supportsPollFirst && this.coalescer.isClientSynchronous
-        ? IORING_OP.RECV_POLL_FIRST
+        ? OPCODE_WITH_FLAGS.RECV_POLL_FIRST
         : IORING_OP.RECV;
     if (isSocket) ring.prepare(this.recvOp, opcode, input, address, length, 0, flags);
     else ring.prepare(this.recvOp, IORING_OP.READ, input, address, length, 0, 0);
@@ -522,7 +529,13 @@ export class UringStream implements SessionStream, StreamOpOwner {
     // The receive buffer can hold the reply, because the linked receive starts only after the send.
     const bytes = replies.copyOldest(memory.bytes, this.recvBufferOffset);
     const flags = MSG_NOSIGNAL | MSG_WAITALL;
-    ring.prepareLinked(this.linkedSendOp, IORING_OP.SEND_IO_LINK, this.fds.output, bytes, flags);
+    ring.prepareLinked(
+      this.linkedSendOp,
+      OPCODE_WITH_FLAGS.SEND_IO_LINK,
+      this.fds.output,
+      bytes,
+      flags,
+    );
     this.armDeferredReceive();
     this.accountSent(bytes);
     return true;
