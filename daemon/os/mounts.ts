@@ -4,8 +4,8 @@
 export interface Mount {
   readonly id: string;
   /**
-   * The device number, such as `8:17`. Filesystems such as btrfs report an anonymous number instead
-   * of a disk's.
+   * The device number, such as `8:17`. Filesystems such as btrfs report an anonymous number that
+   * belongs to no disk.
    */
   readonly device: string;
   readonly mountPoint: string;

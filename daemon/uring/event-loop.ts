@@ -383,7 +383,7 @@ export class DataPlane implements StreamHost<UringStream> {
     let count = this.flushQueue.length;
     while (count > 0) {
       const sender = this.flushQueue.shift();
-      assert(sender !== undefined, 'a sender vanished');
+      assert(sender !== undefined, 'the flush queue is unexpectedly empty');
       if (sender.awaitsMoreReplies === true) this.flushQueue.push(sender);
       else sender.flushReplies();
       count -= 1;

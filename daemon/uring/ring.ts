@@ -289,7 +289,7 @@ export class IoUring {
    * operation.
    */
   retire(op: RingOp): void {
-    assert(op.inFlight, 'abandoned an operation that is not in flight');
+    assert(op.inFlight, 'retired an operation that is not in flight');
     op.inFlight = false;
     if (!op.skipsCqe) this.opsInFlight -= 1;
     op.skipsCqe = false;

@@ -60,7 +60,7 @@ export async function probeUring(): Promise<UringProbeResult> {
     if (probe.errno !== 0) return { error: describeRingSetupError(probe.errno) };
     if (probe.missingFeature !== '') {
       return {
-        error: `this kernel's io_uring lacks ${probe.missingFeature}; Linux 5.11 or later is required`,
+        error: `this kernel's io_uring does not support ${probe.missingFeature}; Linux 5.11 or later is required`,
       };
     }
     return { ring: probe.flags };

@@ -65,7 +65,7 @@ export class MissingFeatureError extends Error {
   readonly feature: string;
 
   constructor(feature: string) {
-    super(`this kernel's io_uring lacks ${feature}`);
+    super(`this kernel's io_uring does not support ${feature}`);
     this.feature = feature;
   }
 }

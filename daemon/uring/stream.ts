@@ -378,7 +378,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
       this.start = 0;
     }
     this.recvIsPayload = false;
-    if (this.end === 0 && wanted === 0 && this.canReplyFirst) {
+    if (this.end === 0 && wanted === 0 && this.shouldDeferReceive) {
       this.isReceiveDeferred = true;
       this.host.deferReceive(this);
       return;
@@ -392,7 +392,7 @@ export class UringStream implements SessionStream, StreamOpOwner {
    * busy-polling thread sends the reply inline instead, so that the client's CPU wakes up while the
    * receive is being queued.
    */
-  private get canReplyFirst(): boolean {
+  private get shouldDeferReceive(): boolean {
     const { ring, isBusyPolling } = this.host;
     if (!this.coalescer.isClientSynchronous || isBusyPolling) return false;
     return this.session!.requestsInUse === 1 && this.fds.isSocket && ring.supportsPollFirst;

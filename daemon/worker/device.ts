@@ -65,12 +65,12 @@ export class WorkerDevice {
    * Builds the device and posts `ready`.
    * @throws ControlError if the device cannot be built from the table and its legs.
    */
-  constructor(start: WorkerTable, thread: DeviceThread) {
+  constructor(table: WorkerTable, thread: DeviceThread) {
     this.thread = thread;
     this.plane = thread.plane;
     const { loop, clock } = this.plane;
     this.environment = { loop, clock, log: this.log(), allocate: allocateAligned };
-    this.assembled = buildDevice(this.buildRequest(start), this.environment);
+    this.assembled = buildDevice(this.buildRequest(table), this.environment);
     this.post({ kind: 'ready', exportInfo: this.getExportInfo() });
   }
 
@@ -88,7 +88,7 @@ export class WorkerDevice {
 
   private attachLeg(leg: LegHandle): BlockDevice {
     const { path, openId } = leg;
-    const device = this.deviceOf(leg);
+    const device = this.createLegDevice(leg);
     this.legs.set(path, { device, openId });
     return device;
   }
@@ -99,7 +99,7 @@ export class WorkerDevice {
     return device;
   }
 
-  private deviceOf({ path, remote, ...leg }: LegHandle): BlockDevice {
+  private createLegDevice({ path, remote, ...leg }: LegHandle): BlockDevice {
     if (remote !== null) return this.createRemoteDevice(path, remote);
     return new UringDevice(this.plane.engine, { name: path, ...leg });
   }
@@ -115,7 +115,7 @@ export class WorkerDevice {
     );
     for (const leg of table.lower) devices.set(leg.path, this.getLowerDevice(leg));
     const onEvent = (event: MirrorEvent): void => this.onMirrorEvent(event);
-    const stateFile = table.stateFile === null ? null : this.deviceOf(table.stateFile);
+    const stateFile = table.stateFile === null ? null : this.createLegDevice(table.stateFile);
     const legs = {
       missing: new Map(table.missing),
       getDeviceOrAbsent: (path: string) => devices.get(path) ?? new AbsentDevice(path, loop),
@@ -151,11 +151,11 @@ export class WorkerDevice {
     return this.assembled.mapped;
   }
 
-  private createRemoteDevice(path: string, plan: RemoteLegSpec): BlockDevice {
-    const leg = new WorkerRemoteLeg(path, plan, this.plane, this.log(), (message) =>
+  private createRemoteDevice(path: string, spec: RemoteLegSpec): BlockDevice {
+    const leg = new WorkerRemoteLeg(path, spec, this.plane, this.log(), (message) =>
       this.post(message),
     );
-    this.remoteLegs.set(plan.id, leg);
+    this.remoteLegs.set(spec.id, leg);
     return leg.device;
   }
 
@@ -171,7 +171,7 @@ export class WorkerDevice {
       case 'drop':
         this.streams.get(message.id)?.drop(message.reason);
         return;
-      case 'stand-down':
+      case 'quiesce':
         this.quiesce(message.id);
         return;
       case 'leg-link':
@@ -188,7 +188,7 @@ export class WorkerDevice {
         if (message.kind === 'leg-closed') this.remoteLegs.delete(message.id);
         return;
       }
-      case 'go':
+      case 'start-mirror':
         this.assembled.mirror?.start();
         return;
       case 'call':
@@ -238,13 +238,13 @@ export class WorkerDevice {
           this.post({ kind: 'answer', id, value: 0 });
         });
         return;
-      case 'settle':
+      case 'stop':
         shutDownDevice(mapped, mirror, (errno) => {
           this.post({ kind: 'answer', id, value: errno });
           for (const stream of this.streams.values()) stream.drop('the device was stopped');
         });
         return;
-      case 'leave':
+      case 'remove':
         whenLegsIdle(mirror, () => {
           for (const leg of this.remoteLegs.values()) leg.close();
           this.post({ kind: 'answer', id, value: 0 });

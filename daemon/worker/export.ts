@@ -26,16 +26,16 @@ const WORKER_DIED_MESSAGE = 'the I/O thread of the device has failed';
 export class WorkerExport implements HandoffTarget {
   readonly name: string;
   readonly description = '';
-  private readonly host: WorkerRunner;
+  private readonly runner: WorkerRunner;
   private readonly clients = new Map<number, WorkerClient>();
   private lastClientId = 0;
   private shutdown: Promise<void> | undefined;
   private isIdle = false;
   private isDead = false;
 
-  constructor(name: string, host: WorkerRunner) {
+  constructor(name: string, runner: WorkerRunner) {
     this.name = name;
-    this.host = host;
+    this.runner = runner;
   }
 
   /**
@@ -43,7 +43,7 @@ export class WorkerExport implements HandoffTarget {
    * them.
    */
   private get info(): ExportInfo {
-    return this.host.offer;
+    return this.runner.exportInfo;
   }
 
   get sizeBytes(): number {
@@ -92,14 +92,14 @@ export class WorkerExport implements HandoffTarget {
    * flight.
    */
   beginShutdown(): Promise<void> {
-    this.shutdown ??= this.host.shutDown().then(() => {
+    this.shutdown ??= this.runner.shutDown().then(() => {
       this.isIdle = true;
     });
     return this.shutdown;
   }
 
   hasOtherWriter(id: string): Promise<boolean> {
-    return this.host.call('has-other-writer', { id });
+    return this.runner.call('has-other-writer', { id });
   }
 
   /**
@@ -119,13 +119,13 @@ export class WorkerExport implements HandoffTarget {
     this.lastClientId += 1;
     const id = this.lastClientId;
     this.clients.set(id, { fds: copies, onClosed });
-    this.host.connect(id, copies, earlyData, agreement);
+    this.runner.connect(id, copies, earlyData, agreement);
     // The runner has closed the descriptors, and the dead thread cannot report the close.
     if (this.isDead) setImmediate(() => this.onClientClosed(id, WORKER_DIED_MESSAGE));
     return {
-      hangUp: () => this.host.hangUp(id),
-      quiesce: () => this.host.quiesce(id),
-      drop: (reason) => this.host.drop(id, reason),
+      hangUp: () => this.runner.hangUp(id),
+      quiesce: () => this.runner.quiesce(id),
+      drop: (reason) => this.runner.drop(id, reason),
       fd: copies.input,
     };
   }

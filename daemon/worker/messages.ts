@@ -73,10 +73,10 @@ export type ToWorker =
       readonly agreement: NegotiatedOptions;
     }
   | { readonly kind: 'hang-up'; readonly id: number }
-  | { readonly kind: 'stand-down'; readonly id: number }
+  | { readonly kind: 'quiesce'; readonly id: number }
   | { readonly kind: 'drop'; readonly id: number; readonly reason: string }
   | ToWorkerLeg
-  | { readonly kind: 'go' }
+  | { readonly kind: 'start-mirror' }
   | { readonly kind: 'call'; readonly id: number; readonly call: WorkerCall };
 
 /**
@@ -137,9 +137,9 @@ export type WorkerCall =
   /**
    * Flushes the device, marks a mirror clean and drops all clients. The answer is 0 or an errno.
    */
-  | { readonly name: 'settle' }
+  | { readonly name: 'stop' }
   /** Removes the device. Answered when the legs may be closed. No further message may follow. */
-  | { readonly name: 'leave' };
+  | { readonly name: 'remove' };
 
 export type LogLevel = 'info' | 'warn' | 'error';
 
@@ -150,7 +150,7 @@ export type FromWorker =
    * Sent instead of `ready` if the device cannot be built. Carries the fields of a ControlError.
    */
   | {
-      readonly kind: 'unfit';
+      readonly kind: 'build-failed';
       readonly code: string;
       readonly reason: string;
       readonly refusal?: Refusal | undefined;

@@ -95,7 +95,12 @@ class DataPlaneWorker {
     } catch (error) {
       // Send the fields of a ControlError, because an error loses its class between threads.
       if (!(error instanceof ControlError)) throw error;
-      post({ kind: 'unfit', code: error.code, reason: error.message, refusal: error.refusal });
+      post({
+        kind: 'build-failed',
+        code: error.code,
+        reason: error.message,
+        refusal: error.refusal,
+      });
     }
   }
 }

@@ -46,7 +46,7 @@ interface PendingCall {
 
 /** Implements Runner (daemon/runtime/runner.ts) by exchanging messages with an I/O thread. */
 export class WorkerRunner implements Runner {
-  private exportInfo: ExportInfo;
+  private currentExportInfo: ExportInfo;
   private readonly thread: DataPlaneThread;
   /** The number that identifies the device within its thread. */
   private readonly device: number;
@@ -59,12 +59,12 @@ export class WorkerRunner implements Runner {
   private constructor(
     thread: DataPlaneThread,
     device: number,
-    offer: ExportInfo,
+    exportInfo: ExportInfo,
     options: WorkerRunnerOptions,
   ) {
     this.thread = thread;
     this.device = device;
-    this.exportInfo = offer;
+    this.currentExportInfo = exportInfo;
     this.options = options;
   }
 
@@ -81,7 +81,7 @@ export class WorkerRunner implements Runner {
         onMessage: (message) => {
           if (runner !== undefined) {
             runner.onMessage(message);
-          } else if (message.kind === 'unfit') {
+          } else if (message.kind === 'build-failed') {
             thread.removeDevice(device);
             reject(new ControlError(message.code as ErrorCode, message.reason, message.refusal));
           } else if (message.kind === 'log') {
@@ -102,13 +102,13 @@ export class WorkerRunner implements Runner {
   }
 
   /** Returns the export's size, flags and limits for the current table. */
-  get offer(): ExportInfo {
-    return this.exportInfo;
+  get exportInfo(): ExportInfo {
+    return this.currentExportInfo;
   }
 
   /** Starts the background work of a mirror, such as resync and metadata updates. */
   go(): void {
-    this.post({ kind: 'go' });
+    this.post({ kind: 'start-mirror' });
   }
 
   /**
@@ -134,7 +134,7 @@ export class WorkerRunner implements Runner {
 
   /** Disconnects a client gracefully, after waiting for the client to stop sending requests. */
   quiesce(id: number): void {
-    this.post({ kind: 'stand-down', id });
+    this.post({ kind: 'quiesce', id });
   }
 
   /** Disconnects a client without answering its requests. */
@@ -149,24 +149,24 @@ export class WorkerRunner implements Runner {
   /** Replaces the table of a suspended device. If this fails, the device keeps its old table. */
   async swap(plan: SwapPlan): Promise<void> {
     const next = this.options.toWorkerTable(plan);
-    const { sizeBytes, logicalBlockBytes } = this.exportInfo;
+    const { sizeBytes, logicalBlockBytes } = this.currentExportInfo;
     const nextBytes = sectorsToBytes(parseTableText(next.definition.table).sectors);
     // Advertise the smaller of the two sizes during the swap. A client that connects now reaches
     // the I/O thread after the swap, so the swap cannot detect that the client was given the old
     // size.
     const advertisedBytes = Math.min(sizeBytes, nextBytes - (nextBytes % logicalBlockBytes));
-    this.exportInfo = { ...this.exportInfo, sizeBytes: advertisedBytes };
+    this.currentExportInfo = { ...this.currentExportInfo, sizeBytes: advertisedBytes };
     try {
-      this.exportInfo = (await this.request({ name: 'swap', next })) as ExportInfo;
+      this.currentExportInfo = (await this.request({ name: 'swap', next })) as ExportInfo;
     } catch (error) {
-      this.exportInfo = { ...this.exportInfo, sizeBytes };
+      this.currentExportInfo = { ...this.currentExportInfo, sizeBytes };
       throw error;
     }
   }
 
   /** Returns what another device needs in order to use this device as a leg. */
   getLowerInfo(): LowerDeviceInfo {
-    const { sectors, limits } = this.exportInfo;
+    const { sectors, limits } = this.currentExportInfo;
     return {
       sectors,
       limits,
@@ -180,7 +180,7 @@ export class WorkerRunner implements Runner {
    * read.
    */
   async lend(isLent: boolean): Promise<void> {
-    this.exportInfo = await this.call('lend', { isLent });
+    this.currentExportInfo = await this.call('lend', { isLent });
   }
 
   /**
@@ -199,7 +199,7 @@ export class WorkerRunner implements Runner {
     if (this.isDead) return ERRNO.EIO;
     assert(!this.isStopping, 'a device was stopped twice');
     this.isStopping = true;
-    return (await this.request({ name: 'settle' })) as number;
+    return (await this.request({ name: 'stop' })) as number;
   }
 
   /**
@@ -209,7 +209,7 @@ export class WorkerRunner implements Runner {
   async waitUntilIdle(): Promise<void> {
     if (this.isDead) return;
     // Ignore the error, because a dead thread no longer uses the legs either.
-    await this.request({ name: 'leave' }).catch(() => undefined);
+    await this.request({ name: 'remove' }).catch(() => undefined);
     this.isDead = true;
     this.thread.removeDevice(this.device);
   }
@@ -258,7 +258,7 @@ export class WorkerRunner implements Runner {
         log[message.level](message.fields, message.message);
         return;
       case 'ready':
-      case 'unfit':
+      case 'build-failed':
         assert(false, 'the I/O thread reported ready twice');
     }
   }

@@ -66,7 +66,7 @@ export class DataPlaneThread {
     this.ringProfile = ringProfile;
     this.onRetired = onRetired;
     this.wakeFd = eventfd();
-    assert(this.wakeFd >= 0, 'no eventfd');
+    assert(this.wakeFd >= 0, 'cannot create an eventfd');
     const workerData: ThreadOptions = {
       wakeFd: this.wakeFd,
       arenaBytes: limits.arenaBytes,
@@ -150,7 +150,7 @@ export class DataPlaneThread {
     if (!this.isStopping) this.onRetired();
     const listeners = [...this.listeners.values()];
     this.listeners.clear();
-    for (const candidate of listeners) candidate.onThreadDied(reason);
+    for (const listener of listeners) listener.onThreadDied(reason);
   }
 }
 
