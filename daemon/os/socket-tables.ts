@@ -39,6 +39,7 @@ export interface TcpSocket {
   readonly inode: string;
 }
 
+/** Returns the sockets in the IPv4 or IPv6 TCP table, or an empty list if it cannot be read. */
 export function listTcpSockets(table: 'tcp' | 'tcp6'): readonly TcpSocket[] {
   return readTableLines(table).map((line) => {
     const [, local = '', peer = '', state = '', , , , , , inode = ''] = line.trim().split(/\s+/);
@@ -46,6 +47,7 @@ export function listTcpSockets(table: 'tcp' | 'tcp6'): readonly TcpSocket[] {
   });
 }
 
+/** Returns the Unix domain sockets, or an empty list if the table cannot be read. */
 export function listUnixSockets(): readonly UnixSocket[] {
   return readTableLines('unix').map((line) => {
     // The path is the whole rest of the line, because it may contain spaces.
