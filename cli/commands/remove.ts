@@ -41,20 +41,29 @@ export function addRemove(program: Command): void {
 
 /** The line that makes the device again, with its data. */
 async function buildRestoreHint(name: string, context: CommandContext): Promise<readonly string[]> {
-  const [{ devices: tables }, { devices }] = await Promise.all([
+  const [{ devices: tables }, { devices }, { devices: infos }] = await Promise.all([
     context.call('table', { name }),
     context.call('status', { name }),
+    context.call('info', { name }),
   ]);
   const table = tables[0]?.lines.join('\n') ?? '';
   // Nobody can read the table of some that are failed.
   if (table === '') return [];
   const legs = devices[0]?.legs.filter(({ state }) => state === 'in-sync') ?? [];
-  const isNative = / mirror native /.test(table);
-  if (isNative && legs.length === 0) return [];
-  const metadata = /external:\S+/.exec(table)?.[0];
-  const force = / mirror /.test(table) ? ' --force' : '';
-  const line = isNative
-    ? `assemble ${legs.map(({ leg }) => shellQuote(leg)).join(' ')}${metadata === undefined ? '' : ` --metadata ${shellQuote(metadata)}`}`
-    : `create ${name} --table ${shellQuote(table)}${force}`;
-  return [`To start it again, run: dmio ${line}`];
+  const isReadOnly = infos[0]?.readOnly === true;
+  if (/ mirror native /.test(table)) {
+    if (legs.length === 0) return [];
+    const metadata = /external:\S+/.exec(table)?.[0];
+    const args = [
+      ...legs.map(({ leg }) => leg),
+      ...(metadata === undefined ? [] : ['--metadata', metadata]),
+    ];
+    // "dmio assemble" has no read-only mode.
+    const access = isReadOnly ? ' as a writable device' : '';
+    return [`To start it again${access}, run: dmio assemble ${args.map(shellQuote).join(' ')}`];
+  }
+  // A mirror needs --force because it may overwrite its legs, which a read-only mirror with the core log never does.
+  const needsForce = / mirror /.test(table) && !(isReadOnly && / mirror core /.test(table));
+  const options = `${isReadOnly ? ' --read-only' : ''}${needsForce ? ' --force' : ''}`;
+  return [`To start it again, run: dmio create ${name} --table ${shellQuote(table)}${options}`];
 }

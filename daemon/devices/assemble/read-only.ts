@@ -17,16 +17,37 @@ import { findLegsWithMetadata } from '../checks/foreign-metadata.ts';
  * may find another word.
  */
 export function isReadOnlyMirror(request: DeviceRequest): boolean {
-  const { readOnly, source, mirror, log } = request;
+  const { readOnly, source, mirror, log, table } = request;
   const hasNoExternalLog = parseLogDevice(log) === null && getSpecMetadataDir(request) === null;
-  return readOnly && source !== 'config' && mirror !== undefined && hasNoExternalLog;
+  const hasCoreLog =
+    table === undefined ? mirror !== undefined && hasNoExternalLog : isCoreLogMirror(table);
+  return readOnly && source !== 'config' && hasCoreLog;
 }
 
 /** The same of one that is on record: its table has the `core` log. */
 export function isReadOnlyMirrorRecord({ readOnly, source, table }: DeviceRecord): boolean {
-  const text = table.join('\n');
-  const isCore = parseMirrorLine(text)?.args.logType === 'core';
-  return readOnly && source !== 'config' && isCore;
+  return readOnly && source !== 'config' && isCoreLogMirror(table.join('\n'));
+}
+
+function isCoreLogMirror(table: string): boolean {
+  return parseMirrorLine(table)?.args.logType === 'core';
+}
+
+/**
+ * Checks that a table covers exactly the data that the metadata on its legs describes. The leg states in the metadata
+ * say nothing about any other range.
+ * @throws ControlError bad-table
+ */
+export function checkTableMatchesMetadata(table: string, { assembly }: MirrorPlan): void {
+  const { dataSectors } = assembly.authoritative;
+  const mirror = parseMirrorLine(table);
+  const startsAtZero = mirror?.args.legs.every(({ startSector }) => startSector === 0) === true;
+  if (startsAtZero && mirror.sectors === dataSectors) return;
+  throw new ControlError(
+    'bad-table',
+    `the table does not match the metadata on its legs, which describes ${dataSectors} sectors ` +
+      'at offset 0. Use --mirror LEG... instead of --table',
+  );
 }
 
 /** What the legs' metadata says of who may be read, by a mirror that is another set. Null: they carry none. */

@@ -39,7 +39,12 @@ import { probeOrFail, checkCopiesOrBlank, checkNoSignature } from '../../legs/co
 import { OpenLegs, type LogSizeFn } from '../../legs/open-legs.ts';
 import { refuseTruncation } from './kept-data.ts';
 import { validateSyncSource, type NewLegsInfo } from './check-source.ts';
-import { toReadOnlyPlan, isReadOnlyMirror, planReadOnlyMirror } from '../assemble/read-only.ts';
+import {
+  checkTableMatchesMetadata,
+  toReadOnlyPlan,
+  isReadOnlyMirror,
+  planReadOnlyMirror,
+} from '../assemble/read-only.ts';
 import { checkRequestNotStale } from '../checks/ownership.ts';
 import {
   parseCacheSettings,
@@ -182,17 +187,19 @@ async function createReadOnlyMirror(
   request: DeviceRequest,
   context: DeviceContext,
 ): Promise<CreateResult> {
-  const { mirror: paths = [] } = request;
+  const paths = listSpecPaths(request);
   const legs = await openRequestedLegs({ ...request, createHint: '' }, context);
   try {
     const found = await planReadOnlyMirror(paths, legs, randomUUID());
     if (found === null) checkRequestNotStale(request, legs, context.store);
     const requested = { ...request, log: 'core' };
     const table =
-      found === null
+      found === null || request.table !== undefined
         ? await buildTableText(requested, legs)
         : formatMirrorTable(requested, found.assembly.authoritative.dataSectors);
-    const unmarked = planWithoutMetadata(requested, table, request.assumeClean, null);
+    if (found !== null) checkTableMatchesMetadata(table, found);
+    const areEqual = request.mirror !== undefined && request.assumeClean;
+    const unmarked = planWithoutMetadata(requested, table, areEqual, null);
     const plan = found ?? (unmarked && toReadOnlyPlan(unmarked));
     const startOptions = { plan, log: null, thread: null, persistMode: 'new' } as const;
     const device = await activateDevice(
