@@ -85,8 +85,7 @@ function formatScrubFindings(scrub: ScrubStatus): string {
     const left = mismatchedSectors - repairedSectors;
     parts.push(left === 0 ? 'all repaired' : `${pluralize(left, 'sector')} not repaired`);
   }
-  if (unreadableSectors > 0)
-    parts.push(`${pluralize(unreadableSectors, 'unreadable sector')} rewritten`);
+  if (unreadableSectors > 0) parts.push(pluralize(unreadableSectors, 'unreadable sector'));
   return parts.join(', ');
 }
 

@@ -111,23 +111,29 @@ const COMMANDS: Commands = {
     engine,
   }),
   wait: ({ name, ...condition }, { manager }, signal) => manager.wait(name, condition, signal),
-  suspend: ({ name, flush }, context, signal) =>
-    changeTable(name, context, signal, (device) => suspendDevice(device, flush !== false)),
+  suspend: async ({ name, flush }, context, signal) => {
+    const suspend = (device: Device): Promise<void> => suspendDevice(device, flush !== false);
+    return reportTables(await context.manager.runExclusive(name, suspend, signal), context);
+  },
   resume: async ({ name }, context, signal) => {
     if (context.manager.isFailed(name)) await context.retryStart(name);
-    return changeTable(name, context, signal, async (device) => {
+    const resume = async (device: Device): Promise<void> => {
       const { sizeBytes } = device.exported;
       await resumeDevice(device);
       const after = device.exported.sizeBytes;
       if (after !== sizeBytes) context.attachments.propagateSize(name, after);
-    });
+    };
+    return reportTables(await context.manager.runExclusive(name, resume, signal), context);
   },
-  reload: ({ name, table, cwd, force }, context, signal) =>
-    changeTable(name, context, signal, async (device, build) => {
+  reload: async ({ name, table, cwd, force }, context, signal) => {
+    const load = async (device: Device, build: DeviceContext): Promise<void> => {
       await device.runner.call('check-not-held', null);
       await loadTable(device, resolveTablePaths(table, cwd ?? '/'), force === true, build);
-    }),
-  clear: ({ name }, context, signal) => changeTable(name, context, signal, clearInactiveTable),
+    };
+    return reportTables(await context.manager.modify(name, load, signal), context);
+  },
+  clear: async ({ name }, context, signal) =>
+    reportTables(await context.manager.runExclusive(name, clearInactiveTable, signal), context),
   resize: resizeDevice,
   checksums: async ({ name, keep }, { manager, getWarnings }, signal) => {
     const checksums = keep ? ('on' as const) : ('off' as const);
@@ -212,13 +218,10 @@ async function overview(
   return { devices, details };
 }
 
-async function changeTable(
-  name: string,
-  { manager, getWarnings }: CommandContext,
-  signal: AbortSignal,
-  change: (device: Device, context: DeviceContext) => Promise<void>,
-): Promise<TableChangeReport> {
-  const { isSuspended, inactive } = await manager.modify(name, change, signal);
+function reportTables(
+  { name, isSuspended, inactive }: Device,
+  { getWarnings }: CommandContext,
+): TableChangeReport {
   return {
     name,
     state: isSuspended ? 'SUSPENDED' : 'ACTIVE',

@@ -453,10 +453,21 @@ export class DeviceManager {
   }
 
   /**
-   * Changes the tables of a device, or the flow of its bios; `signal`: as for `LegManager`.
-   * @throws ControlError no-device; io: it is failed; busy; what the change refuses
+   * Runs an action that changes the table, the size or the metadata of a device.
+   * @throws ControlError unsupported if the device is read-only, and everything that `runExclusive` throws
    */
-  async modify(
+  async modify(...args: Parameters<DeviceManager['runExclusive']>): Promise<Device> {
+    const [name] = args;
+    this.checkModifiable(name);
+    return this.runExclusive(...args);
+  }
+
+  /**
+   * Runs an action while no other operation changes the device. This also works on a read-only device, so use it
+   * only for actions that modify nothing, such as a suspend. `signal` cancels the action while it is still queued.
+   * @throws ControlError no-device; io if the device has failed; busy; any error of the action
+   */
+  async runExclusive(
     name: string,
     action: (device: Device, context: DeviceContext) => Promise<void>,
     signal?: AbortSignal,
@@ -489,17 +500,28 @@ export class DeviceManager {
    * @throws ControlError no-device; io: it is failed; unsupported: they are only read
    */
   getLegManager(name: string): LegManager {
-    const { legManager, getCurrentLegs } = this.devices.getRunning(name);
-    if (!getCurrentLegs.isReadOnly) return legManager;
+    this.checkModifiable(name);
+    return this.devices.getRunning(name).legManager;
+  }
+
+  /**
+   * A device whose legs are open read-only keeps its data, legs, size and table until it is removed. Every command
+   * that would change one of these goes through this check, because the layers below skip writes to such legs.
+   * @throws ControlError no-device; io if the device has failed; unsupported if the device is read-only
+   */
+  private checkModifiable(name: string): void {
+    if (!this.devices.getRunning(name).getCurrentLegs.isReadOnly) return;
     throw new ControlError(
       'unsupported',
-      `cannot change the legs of device ${name}: the device is read-only`,
+      `cannot modify device ${name}: it is read-only. Remove the device and start it again ` +
+        'without the read-only option first',
     );
   }
 
   /** @throws ControlError no-device, no-leg, busy, would-lose-data */
   async scrub(name: string, command: CallArgs<'scrub'>): Promise<ScrubReport> {
     const { legManager } = this.devices.getRunning(name);
+    if (command.repair !== 'none') this.checkModifiable(name);
     const from = command.from === null ? null : await legManager.resolveLegName(command.from);
     const { scrub } = await this.call(name, 'scrub', { ...command, from });
     return { name, scrub };
@@ -507,6 +529,7 @@ export class DeviceManager {
 
   /** @throws ControlError no-device, no-leg, bad-argument */
   async resync(name: string, command: CallArgs<'resync'>): Promise<ResyncReport> {
+    this.checkModifiable(name);
     const { scrub: _, ...answer } = await this.call(name, 'resync', command);
     return { name, ...answer };
   }

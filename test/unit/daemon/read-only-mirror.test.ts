@@ -25,7 +25,7 @@ async function expectRead(
   expected: Uint8Array,
   states: string[],
 ): Promise<void> {
-  await manager.modify('ro', async (device) => {
+  await manager.runExclusive('ro', async (device) => {
     expect(device.exported.readOnly).toBe(true);
     for (let i = 0; i < 4; i += 1) {
       expect(await readSectors(getBlockDevice(device), 0, 8)).toEqual(expected);
@@ -57,7 +57,7 @@ it('does not read a leg that its metadata calls stale, also after a restart', as
   await host.create('ro', { mirror: [a, b], 'read-only': true }, { source: 'create' });
   await expectRead(host.manager, NEW, states);
   expect(() => host.manager.getLegManager('ro')).toThrow(
-    'cannot change the legs of device ro: the device is read-only',
+    'cannot modify device ro: it is read-only',
   );
   await host.restart('ro');
   await expectRead(host.manager, NEW, states);

@@ -1,0 +1,134 @@
+// Commands on devices that were created with --read-only.
+import { readFileSync } from 'node:fs';
+
+import {
+  create,
+  createSparseFile,
+  DEVICE_BYTES,
+  dmio,
+  expectEqualData,
+  expectPattern,
+  expectRefused,
+  legStates,
+  ok,
+  overwrite,
+  start,
+  status,
+  waitForSync,
+  write,
+} from '../support/daemon/in-process.ts';
+
+const readLegs = (): Buffer => Buffer.concat([readFileSync('a.img'), readFileSync('b.img')]);
+
+/** Leaves a.img and b.img behind as the legs of a stopped native mirror, with a mismatch in the first block. */
+async function createStoppedMirror(): Promise<void> {
+  await start();
+  await create();
+  await write(7, 0, 1);
+  await ok('remove data');
+  overwrite('b.img', 0, 'corrupt');
+}
+
+/** Removes the device "data", runs the command that `dmio remove` suggests, and returns that command. */
+async function removeAndFollowHint(): Promise<string> {
+  const hint = /^To start it again, run: dmio (.*)$/m.exec(await ok('remove data'))?.[1] ?? '';
+  const [command = '', table = '', options = ''] = hint.split("'");
+  await ok(command.trim(), table, ...options.split(' ').filter((option) => option !== ''));
+  return hint;
+}
+
+describe('a read-only mirror', () => {
+  it.each([
+    ['scrub data --repair'],
+    ['scrub data --repair --from a.img'],
+    ['resize data'],
+    ['reload data --table', '0 32776 mirror core 1 128 2 a.img 0 b.img 0'],
+    ['resync data'],
+    ['checksums data on'],
+    ['leg fail data b.img'],
+  ])('refuses "%s"', async (...command) => {
+    await createStoppedMirror();
+    const before = readLegs();
+    await ok('create data --mirror a.img b.img --read-only');
+    await expectRefused(1, 'cannot modify device data: it is read-only', ...command);
+    expect(await status()).toMatchObject({ state: 'in-sync', sizeBytes: DEVICE_BYTES });
+    expect(readLegs().equals(before)).toBe(true);
+  });
+
+  it('can be suspended, resumed and scrubbed', async () => {
+    await createStoppedMirror();
+    await ok('create data --mirror a.img b.img --read-only');
+    await ok('suspend data');
+    await ok('resume data');
+    const { code, stdout } = await dmio('scrub data');
+    expect(code).toBe(13);
+    expect(stdout).toMatch(/1 mismatch in 1 sector/);
+  });
+
+  it('does not claim that a scrub rewrote an unreadable sector', async () => {
+    await start();
+    for (const leg of ['a.img', 'b.img']) {
+      createSparseFile(leg, DEVICE_BYTES);
+      overwrite(leg, 0, 'data');
+    }
+    await ok('create bad --table', '0 32768 dust a.img 0 512');
+    await ok('create data --mirror dm:bad b.img --assume-clean --read-only');
+    await ok('message bad addbadblock 0');
+    await ok('message bad enable');
+    expect((await dmio('scrub data')).stdout).toMatch(/no mismatches, 1 unreadable sector: /);
+  });
+
+  it('refuses a table that extends over the metadata of its legs', async () => {
+    await createStoppedMirror();
+    const table = '0 32776 mirror core 1 128 2 a.img 0 b.img 0';
+    const { code, stderr } = await dmio('create data --read-only --table', table);
+    expect(stderr).toMatch(/the table does not match the metadata on its legs/);
+    expect(code).not.toBe(0);
+  });
+
+  it('can be repaired if it has external metadata, because only its export is read-only', async () => {
+    await start();
+    await create('--metadata', 'external:.', '--read-only');
+    overwrite('b.img', 0, 'corrupt');
+    await ok('scrub data --repair --from a.img');
+    expectEqualData('a.img', 'b.img');
+    expect(await ok('remove data')).toMatch(
+      /To start it again as a writable device, run: dmio assemble/,
+    );
+  });
+});
+
+describe('the restart hint of "dmio remove"', () => {
+  it('starts a read-only mirror again without writing to its legs', async () => {
+    await createStoppedMirror();
+    const before = readLegs();
+    await ok('create data --mirror a.img b.img --read-only');
+    expect(await removeAndFollowHint()).not.toContain('--force');
+    await waitForSync();
+    expect(await ok('info data')).toContain('READ-ONLY');
+    await ok('remove data');
+    expect(readLegs().equals(before)).toBe(true);
+  });
+
+  it('keeps an outdated leg of a read-only mirror out of use', async () => {
+    await start();
+    await create();
+    await ok('leg fail data a.img');
+    await write(8, 0, 1);
+    await ok('remove data');
+    await ok('create data --mirror a.img b.img --read-only');
+    const before = await legStates();
+    await removeAndFollowHint();
+    expect([...(await legStates())].sort()).toEqual([...before].sort());
+    expect((await status()).legs.find(({ leg }) => leg.endsWith('a.img'))?.state).toBe('stale');
+    await expectPattern(8, 0, 1);
+  });
+
+  it('keeps a linear device read-only', async () => {
+    await start();
+    createSparseFile('a.img', DEVICE_BYTES);
+    await ok('create data --read-only --table', '0 8 linear a.img 0');
+    await removeAndFollowHint();
+    expect(await ok('info data')).toContain('READ-ONLY');
+  });
+});
