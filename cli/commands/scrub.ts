@@ -16,6 +16,7 @@ import { ProgressLine } from '../terminal/screen.ts';
 interface ScrubOptions {
   repair?: boolean;
   from?: string;
+  force?: boolean;
   stop?: boolean;
   restart?: boolean;
   background?: boolean;
@@ -38,6 +39,8 @@ export function addScrub(program: Command): void {
         checksum is repaired by majority vote. A leg that was resynced from another leg is not an
         independent copy, so it does not count in the vote until a scrub has found all legs identical.
         If there is no majority, as in a mirror with two legs, choose the correct leg with --from.
+        Blocks whose checksums show that another leg is correct are then reported and left unchanged,
+        unless you add --force.
 
         Exit status: 0 if the legs match or were repaired, 13 if mismatches or corruption remain, 1 if
         the scrub failed.
@@ -47,8 +50,9 @@ export function addScrub(program: Command): void {
     .option('--repair', 'repair the mismatches that are found')
     .option(
       '--from <LEG>',
-      'with --repair, copy from this leg wherever the legs differ, regardless of checksums',
+      'with --repair, copy from this leg, except where the checksums show that another leg is correct',
     )
+    .option('--force', 'with --from, also overwrite copies that match their checksums')
     .option('--stop', 'stop the running scrub; the next scrub continues from the same position')
     .option('--restart', 'start from the beginning instead of continuing a stopped scrub')
     .option(
@@ -62,8 +66,9 @@ export function addScrub(program: Command): void {
     'dmio --json scrub data',
   );
   command.action(async (name: string | undefined, options: ScrubOptions) => {
-    const { repair, from, stop, restart } = options;
+    const { repair, from, force, stop, restart } = options;
     if (from !== undefined && repair !== true) command.error('error: --from requires --repair');
+    if (force === true && from === undefined) command.error('error: --force requires --from');
     if (stop === true && (repair === true || restart === true)) {
       command.error('error: --stop cannot be combined with --repair or --restart');
     }
@@ -85,7 +90,7 @@ async function listScrubbableDevices(context: CommandContext): Promise<readonly 
 /** Returns what to do about legs that differ; null: they do not. */
 async function scrubDevice(
   name: string,
-  { repair, from, stop, restart, background }: ScrubOptions,
+  { repair, from, force, stop, restart, background }: ScrubOptions,
   context: CommandContext,
 ): Promise<string | null> {
   const sourceLeg = from === undefined || /^\d+$/.test(from) ? from : resolveLegPath(from);
@@ -94,6 +99,7 @@ async function scrubDevice(
     action: stop === true ? 'stop' : 'start',
     repair: repair !== true ? 'none' : sourceLeg === undefined ? 'majority' : 'from-leg',
     from: sourceLeg,
+    force,
     anew: restart === true,
   });
   if (stop !== true && background !== true) report = await waitForScrub(context, report);

@@ -54,8 +54,18 @@ export function formatMismatchAdvice(
   if (scrub === null || scrub.mismatchedBytes === 0) return null;
   const summary = `the legs differ in ${formatBytes(scrub.mismatchedBytes)}`;
   const command = `dmio scrub ${shellQuote(name)} --repair`;
-  const hasChecksumVerdict = scrub.mismatches.some(({ right }) => right !== undefined);
-  if (hasChecksumVerdict && scrub.repair === 'none') {
+  const hasChecksumVerdict = scrub.mismatches.some(
+    ({ right, repaired }) => right !== undefined && !repaired,
+  );
+  const source = legs.find(({ index }) => index === scrub.fromLeg)?.leg;
+  if (hasChecksumVerdict && source !== undefined) {
+    return (
+      `${summary}, and the checksums show that ${source} does not have the correct copy. ` +
+      `To restore the correct copy, run: ${command}. To keep the data of ${source} anyway and overwrite ` +
+      `the other legs, run: ${command} --from ${shellQuote(source)} --force`
+    );
+  }
+  if (hasChecksumVerdict) {
     return `${summary}, and the checksums identify the correct copy. To repair the mirror, run: ${command}`;
   }
   const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
@@ -117,9 +127,13 @@ function formatMismatch(found: ScrubMismatch, getLegName: (leg: number) => strin
   const [largestGroup, secondGroup] = found.groups;
   const isTied = largestGroup?.length === secondGroup?.length;
   const guess = isTied && !found.repaired ? '; correct copy unknown' : '';
-  const verdict = found.right === undefined ? guess : `; ${getLegName(found.right)} is correct`;
+  const summary = `${formatSectorRange(found.sector, found.sectors)}: ${sides.join(' differs from ')}`;
   const end = found.repaired ? ', repaired' : '';
-  return `${formatSectorRange(found.sector, found.sectors)}: ${sides.join(' differs from ')}${verdict}${end}`;
+  if (found.right === undefined) return `${summary}${guess}${end}`;
+  const correctLeg = getLegName(found.right);
+  return found.overridden === true && found.repaired
+    ? `${summary}; ${correctLeg} matched the checksums, but was overwritten because of --force`
+    : `${summary}; ${correctLeg} is correct${end}`;
 }
 
 function formatSectorRange(sector: number, sectors: number): string {

@@ -57,6 +57,8 @@ export interface MismatchFound {
   readonly groups: readonly (readonly string[])[];
   /** The leg whose data matches its checksums, if there is one. */
   readonly correctLeg: string | null;
+  /** The repair replaced the copy that matched the checksums, because the administrator forced another source. */
+  readonly overridden?: true;
   readonly repaired: boolean;
 }
 

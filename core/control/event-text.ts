@@ -117,13 +117,17 @@ function describeMismatch({
   sectors,
   groups,
   correctLeg,
+  overridden,
   repaired,
 }: MismatchFound): string {
   const where = sectors === 1 ? `sector ${sector}` : `sectors ${sector}..${sector + sectors - 1}`;
   const sides = groups.map((legs) => legs.join(' = ')).join(' differs from ');
+  const summary = `mismatch at ${where} (byte ${sectorsToBytes(sector)}): ${sides}`;
+  if (overridden === true && repaired)
+    return `${summary}; ${correctLeg} matched its checksums, but a forced repair overwrote it`;
   const correct =
     correctLeg === null ? '' : `; ${correctLeg} is correct according to its checksums`;
-  return `mismatch at ${where} (byte ${sectorsToBytes(sector)}): ${sides}${correct}${repaired ? ' (repaired)' : ''}`;
+  return `${summary}${correct}${repaired ? ' (repaired)' : ''}`;
 }
 
 function describeScrubOutcome(scrub: ScrubOutcome): string {

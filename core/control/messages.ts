@@ -164,6 +164,8 @@ const COMMAND_ARGS = {
     /** What to do about differences: nothing, the majority's word, or that of the leg `from`. */
     repair: z.enum(['none', 'majority', 'from-leg']).optional(),
     from: z.string().optional(),
+    /** Copy from the leg `from` even where the checksums show that another leg is correct. */
+    force: z.boolean().optional(),
     /** From the start, even if an earlier scrub was stopped half-way. */
     anew: z.boolean().optional(),
   }),

@@ -153,6 +153,8 @@ export interface ScrubMismatch {
   readonly groups: readonly (readonly number[])[];
   /** The leg that is right, by the checksums; left out: nobody knows. */
   readonly right?: number;
+  /** The repair replaced the copy that matched the checksums, because the administrator forced another source. */
+  readonly overridden?: true;
   readonly repaired: boolean;
 }
 

@@ -400,8 +400,6 @@ interface ChecksumOps {
    * succeeded.
    */
   learnFromComparison(legs: ComparedLegs): void;
-  /** True if at least one leg has valid checksums. */
-  readonly isStoredOnAnyLeg: boolean;
   /** Returns false for a leg that was created without space for checksums. */
   hasChecksumArea(leg: Leg): boolean;
   createArbiter(): Arbiter;

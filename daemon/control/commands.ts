@@ -165,11 +165,12 @@ const COMMANDS: Commands = {
     const result = await legs.reAdd(leg, by, mayCreate === true, signal);
     return { name, ...result, warnings: context.getWarnings(name) };
   },
-  scrub: ({ name, action, repair, from, anew }, { manager }) =>
+  scrub: ({ name, action, repair, from, force, anew }, { manager }) =>
     manager.scrub(name, {
       action,
       repair: repair ?? 'none',
       from: from ?? null,
+      force: force === true,
       anew: anew === true,
     }),
   resync: ({ name, action, minBytesPerSecond, maxBytesPerSecond }, { manager }) =>

@@ -17,6 +17,8 @@ export interface ScrubCommand {
   readonly repair: 'none' | 'majority' | 'from-leg';
   /** With `from-leg`: name or number. */
   readonly from: string | null;
+  /** With `from-leg`: also overwrite copies that match their checksums. */
+  readonly force?: boolean;
   readonly anew: boolean;
 }
 
@@ -103,8 +105,9 @@ function toSyncResult(mirror: MirrorDevice): SyncCommandResult {
   return { state, resync, scrub: scrubStatusOf(mirror), minBytesPerSecond: min, maxBytesPerSecond };
 }
 
-function toScrubRepair(mirror: MirrorDevice, { repair, from }: ScrubCommand): ScrubRepair {
-  return repair === 'from-leg' ? { fromLeg: requireLeg(mirror, from ?? '').slot } : repair;
+function toScrubRepair(mirror: MirrorDevice, { repair, from, force }: ScrubCommand): ScrubRepair {
+  if (repair !== 'from-leg') return repair;
+  return { fromLeg: requireLeg(mirror, from ?? '').slot, overridesChecksums: force === true };
 }
 
 function scrubRefusedError(

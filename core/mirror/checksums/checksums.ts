@@ -145,10 +145,6 @@ export class Checksums {
     }
   }
 
-  get isStoredOnAnyLeg(): boolean {
-    return this.mirror.legs.some(({ hasChecksums }) => hasChecksums);
-  }
-
   hasChecksumArea(leg: Leg): boolean {
     return leg.device === null || getChecksumArea(this.mirror, leg) !== null;
   }

@@ -22,6 +22,7 @@ export type RepairSource = 'none' | 'majority' | Leg;
 /** The scrub that has regions checked. */
 interface RegionScrubberOwner {
   readonly repair: RepairSource;
+  readonly overridesChecksums: boolean;
   readonly findings: ScrubFindings;
   /** The legs that have a vote, by their numbers. */
   readonly voters: readonly number[];
@@ -74,6 +75,7 @@ export class RegionScrubber
   /** Of the scrub that has started it: by its end there may be another. */
   private findings: ScrubFindings;
   private repair: RepairSource = 'none';
+  private overridesChecksums = false;
   private chunkBytes = 0;
   /** Longest piece to read: it shrinks around sectors that some leg cannot read. */
   private maxChunkSectors = Infinity;
@@ -110,6 +112,7 @@ export class RegionScrubber
     this.region = region;
     this.findings = this.scrub.findings;
     this.repair = this.scrub.repair;
+    this.overridesChecksums = this.scrub.overridesChecksums;
     this.sector = region * this.mirror.regionSectors;
     this.maxChunkSectors = Infinity;
     this.acquire(false);
@@ -328,12 +331,13 @@ export class RegionScrubber
       position = mismatch.sector + mismatch.sectors;
       const sourceSlot = this.chooseRepairSource(mismatch);
       if (sourceSlot === null) continue;
-      if (sourceSlot !== mismatch.right)
-        this.mirror.checksums?.invalidate(mismatch.sector, mismatch.sectors);
+      const overridden = contradictsChecksums(mismatch, sourceSlot);
+      const isVerified = mismatch.right !== undefined && !overridden;
+      if (!isVerified) this.mirror.checksums?.invalidate(mismatch.sector, mismatch.sectors);
       const badLegs = legs.filter(({ slot }) =>
         mismatch.groups.some((group) => group.includes(slot) && !group.includes(sourceSlot)),
       );
-      if (sourceSlot === mismatch.right) {
+      if (isVerified) {
         for (const leg of badLegs)
           leg.healedBlocks += Math.ceil(mismatch.sectors / CHECKSUM_BLOCK_SECTORS);
       }
@@ -342,7 +346,7 @@ export class RegionScrubber
         ...badLegs,
         ...unreadable,
       ]);
-      this.mismatches[i] = { ...mismatch, repaired: true };
+      this.mismatches[i] = { ...mismatch, ...(overridden && { overridden }), repaired: true };
     }
     this.addRepairExtent(first, position, sector + sectors - position, unreadable);
   }
@@ -353,6 +357,7 @@ export class RegionScrubber
     if (repair === 'none') return null;
     if (repair === 'majority')
       return mismatch.right ?? findMajorityLeg(mismatch, this.scrub.voters);
+    if (contradictsChecksums(mismatch, repair.slot) && !this.overridesChecksums) return null;
     const { legs, errors } = this.comparison;
     return errors[legs.indexOf(repair)] === ERRNO.OK ? repair.slot : null;
   }
@@ -436,6 +441,13 @@ export class RegionScrubber
     this.isBusy = false;
     this.scrub.onRegionDone(this, this.outcome);
   }
+}
+
+/** Returns true if the checksums identify a correct copy, and the leg in `slot` holds different data. */
+function contradictsChecksums({ groups, right }: Mismatch, slot: number): boolean {
+  return (
+    right !== undefined && !groups.some((group) => group.includes(right) && group.includes(slot))
+  );
 }
 
 /** The same difference, in parts where the same leg is right. */

@@ -1,7 +1,14 @@
 import type { ScrubFailure } from '../../base/reasons.ts';
 
 /** How a mismatch is settled: not at all, by the majority of the legs that have a vote, or by one leg's word. */
-export type ScrubRepair = 'none' | 'majority' | { readonly fromLeg: number };
+export type ScrubRepair =
+  | 'none'
+  | 'majority'
+  | {
+      readonly fromLeg: number;
+      /** Copy from that leg even where the checksums show that another leg is correct. */
+      readonly overridesChecksums?: boolean;
+    };
 
 /** Sectors first..first+count-1 of the device, where legs differ from each other. */
 export interface Mismatch {
@@ -11,6 +18,8 @@ export interface Mismatch {
   readonly groups: readonly (readonly number[])[];
   /** The leg whose bytes agree with the checksums; left out: nobody knows. */
   readonly right?: number;
+  /** The repair replaced the copy that matched the checksums, because the administrator forced another source. */
+  readonly overridden?: true;
   /** Written over with what the repair said is right. */
   readonly repaired: boolean;
 }
@@ -95,6 +104,7 @@ function canMerge(last: Mismatch, next: Mismatch): boolean {
     last.sector + last.sectors === next.sector &&
     last.repaired === next.repaired &&
     last.right === next.right &&
+    last.overridden === next.overridden &&
     JSON.stringify(last.groups) === JSON.stringify(next.groups)
   );
 }

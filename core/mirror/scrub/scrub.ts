@@ -37,6 +37,8 @@ export type ScrubRefusal = 'running' | 'no-second-leg' | 'no-majority' | 'leg-no
  */
 export class Scrub {
   repair: RepairSource = 'none';
+  /** The source leg also replaces copies that match their checksums. This is not saved in the checkpoint. */
+  overridesChecksums = false;
   findings = new ScrubFindings();
   private readonly mirror: Mirror;
   private readonly throttle: ResyncThrottle;
@@ -157,7 +159,10 @@ export class Scrub {
     if (repair === undefined) return 'leg-not-in-sync';
     const refusal = this.checkCanStart(repair);
     if (refusal !== null) return refusal;
-    if (fromStart || this.state !== 'stopped' || repair !== this.repair) {
+    const overridesChecksums =
+      typeof requested !== 'string' && requested.overridesChecksums === true;
+    const isSameKind = repair === this.repair && overridesChecksums === this.overridesChecksums;
+    if (fromStart || this.state !== 'stopped' || !isSameKind) {
       this.priorMismatchSectors = this.differingSectors;
       this.findings = new ScrubFindings();
       this.cursor = 0;
@@ -166,6 +171,7 @@ export class Scrub {
       for (const leg of this.listInSyncLegs()) this.voteCandidates.add(leg);
     }
     this.repair = repair;
+    this.overridesChecksums = overridesChecksums;
     this.reason = null;
     this.state = 'running';
     this.lastCheckpointMs = this.mirror.clock.nowMs();
@@ -217,7 +223,7 @@ export class Scrub {
     if (findings !== this.findings || this.eventsLeft === 0) return;
     this.eventsLeft -= 1;
     const nameAt = (slot: number): string => this.findLegBySlot(slot)?.name ?? `leg ${slot}`;
-    const { sector, sectors, groups, right, repaired } = mismatch;
+    const { sector, sectors, groups, right, overridden, repaired } = mismatch;
     this.mirror.emit({
       kind: 'scrub-mismatch',
       leg: null,
@@ -225,6 +231,7 @@ export class Scrub {
       sectors,
       groups: groups.map((slots) => slots.map(nameAt)),
       correctLeg: right === undefined ? null : nameAt(right),
+      ...(overridden === true && { overridden }),
       repaired,
     });
   }
@@ -283,7 +290,8 @@ export class Scrub {
     const inSyncLegs = this.listInSyncLegs();
     if (inSyncLegs.length < 2) return 'no-second-leg';
     const canOutvote = inSyncLegs.length > 2 && this.voters.length > 1;
-    const canDecide = canOutvote || this.mirror.checksums?.isStoredOnAnyLeg === true;
+    // Checksums identify the correct copy even while they exist only in memory.
+    const canDecide = canOutvote || this.mirror.checksums !== null;
     if (repair === 'majority' && !canDecide) return 'no-majority';
     return typeof repair === 'string' || inSyncLegs.includes(repair) ? null : 'leg-not-in-sync';
   }

@@ -98,7 +98,9 @@ describe('a scrub of two legs with checksums', () => {
   it('forgets the sum of what an operator has decided otherwise', () => {
     const fixture = createFixture();
     corruptRegion(fixture, 0, 6, 50);
-    expect(runScrub(fixture, { fromLeg: 0 })).toEqual([{ region: 6, right: 1, repaired: true }]);
+    expect(runScrub(fixture, { fromLeg: 0, overridesChecksums: true })).toEqual([
+      { region: 6, right: 1, repaired: true },
+    ]);
     expect(readFirstBytes(fixture, 6)).toEqual([50, 50]);
     expect(runScrub(fixture)).toEqual([]);
     corruptRegion(fixture, 1, 6);

@@ -1,0 +1,90 @@
+// How "dmio scrub --repair" uses checksums to choose the source of a repair.
+import {
+  create,
+  dmio,
+  expectEqualData,
+  expectPattern,
+  expectRefused,
+  ok,
+  overwrite,
+  path,
+  readLegData,
+  start,
+  status,
+  write,
+} from '../support/daemon/in-process.ts';
+
+const stripDir = (text: string): string => text.replaceAll(path('/'), '');
+
+const readBytes = (offset: number): (number | undefined)[] =>
+  ['a.img', 'b.img'].map((leg) => readLegData(leg)[offset]);
+
+const CHANGED = 'x'.charCodeAt(0);
+
+/** Starts a mirror with checksums, in which block 0 is corrupt on a.img and block 2 is corrupt on b.img. */
+async function startCorruptMirror(): Promise<void> {
+  await start();
+  await create('--checksums', 'on');
+  await write(7, 0, 1);
+  overwrite('a.img', 0, 'x');
+  overwrite('b.img', 8192, 'x');
+}
+
+it('repairs with checksums that have not been written to the legs yet', async () => {
+  await start();
+  await create('--checksums', 'off');
+  await write(7, 0, 1);
+  await ok('checksums data on');
+  await ok('scrub data');
+  overwrite('a.img', 0, 'x');
+  expect(stripDir(await ok('scrub data --repair'))).toContain('b.img is correct, repaired');
+  expect(readBytes(0)).toEqual([7, 7]);
+});
+
+describe('--from', () => {
+  it('leaves a block unchanged if its checksum shows that another leg is correct', async () => {
+    await startCorruptMirror();
+    const { code, stdout, stderr } = await dmio('scrub data --repair --from a.img');
+    expect(readBytes(0)).toEqual([CHANGED, 7]);
+    expect(readBytes(8192)).toEqual([7, 7]);
+    expect(code).toBe(13);
+    expect(stripDir(stdout)).toMatch(
+      /1 sector not repaired.*\n.*b\.img is correct\n.*a\.img is correct, repaired\n$/,
+    );
+    expect(stripDir(stderr)).toMatch(
+      /run: dmio scrub data --repair\. .* --repair --from a\.img --force\n$/,
+    );
+
+    await ok('scrub data --repair');
+    expectEqualData('a.img', 'b.img');
+    await expectPattern(7, 0, 1);
+  });
+
+  it('overwrites the correct copy with --force, and says so', async () => {
+    await startCorruptMirror();
+    const output = stripDir(await ok('scrub data --repair --from a.img --force'));
+    expect(readBytes(0)).toEqual([CHANGED, CHANGED]);
+    expect(output).toMatch(
+      /sector 0 .*; b\.img matched the checksums, but was overwritten because of --force\n/,
+    );
+    expect(output).toMatch(/sector 16 .*; a\.img is correct, repaired\n/);
+    expect(stripDir(await ok('events data'))).toContain(
+      'b.img matched its checksums, but a forced repair overwrote it',
+    );
+  });
+
+  it('needs no --force for any leg that has the correct copy', async () => {
+    await start();
+    await ok('create data --mirror a.img b.img c.img --size 16M --checksums on');
+    await write(7, 0, 1);
+    overwrite('b.img', 0, 'x');
+    await ok('scrub data --repair --from c.img');
+    expectEqualData('a.img', 'b.img', 'c.img');
+    expect((await status()).legs.map(({ healedBlocks }) => healedBlocks)).toEqual([0, 1, 0]);
+  });
+
+  it('is required for --force', async () => {
+    await start();
+    await expectRefused(2, '--force requires --from', 'scrub data --repair --force');
+  });
+});
