@@ -1,4 +1,12 @@
-/** What every command has: the daemon, and a way to print for people or for programs. */
+/**
+ * Code shared by the subcommands of `dmio`, the command-line client of the dmiod software RAID 1
+ * daemon: access to the daemon, output, and the help texts and option parsers that several
+ * subcommands use.
+ *
+ * A leg is one copy of a mirror's data: a file, a block device, an NBD export, or another device of
+ * the same daemon (`dm:NAME`). The `parse*Option` and `collect*Option` functions are callbacks for
+ * the commander library, which reports their `InvalidArgumentError` as a usage error.
+ */
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
 import { InvalidArgumentError, Option } from 'commander';
@@ -12,28 +20,40 @@ import { call, ControlConnection } from './client/connection.ts';
 
 export const DEFAULT_CONTROL_SOCKET = '/run/dmiod/control.sock';
 
+/**
+ * Gives a subcommand access to the daemon and prints results, according to the global options
+ * `--control` and `--json`.
+ */
 export class CommandContext {
+  /** Path of the daemon's control socket: `--control`, else `$DMIO_CONTROL`, else the default. */
   readonly control: string;
   readonly isJson: boolean;
 
   constructor(command: Command) {
     const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
-    // An empty variable is none: unit files and CI clear one so.
+    // Treat an empty variable as unset, because unit files and CI jobs clear a variable that way.
     const fromEnvironment = process.env['DMIO_CONTROL'] ?? '';
     this.control = control ?? (fromEnvironment === '' ? DEFAULT_CONTROL_SOCKET : fromEnvironment);
     this.isJson = json === true;
   }
 
+  /**
+   * Sends one command to the daemon on a new connection and returns the result.
+   * @throws ControlError with the daemon's error, or `unreachable`.
+   */
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
     return call(this.control, command, args);
   }
 
-  /** For who asks again and again; to be closed. */
+  /** Returns a connection for sending many commands. The caller must close the connection. */
   connect(): ControlConnection {
     return new ControlConnection(this.control);
   }
 
-  /** `text` is for people: no lines, nothing printed. */
+  /**
+   * Prints a result to standard output: `value` as one line of JSON if `--json` was given, and
+   * otherwise the lines of `text`. An empty `text` prints nothing.
+   */
   print(value: unknown, text: readonly string[]): void {
     if (this.isJson) process.stdout.write(`${JSON.stringify(value)}\n`);
     else if (text.length > 0) process.stdout.write(`${text.join('\n')}\n`);
@@ -42,12 +62,18 @@ export class CommandContext {
 
 const examples = new WeakMap<Command, string>();
 
-/** The first one of its help. */
+/**
+ * Returns the first example that `withExample` registered for the command, or `dmio --help` if
+ * there is none.
+ */
 export function getFirstExample(command: Command): string {
   return examples.get(command) ?? 'dmio --help';
 }
 
-/** Every command's help ends so. */
+/**
+ * Appends example command lines to the command's help, and remembers the first example for use in
+ * usage errors. Returns the command.
+ */
 export function withExample(command: Command, ...lines: readonly string[]): Command {
   if (lines[0] !== undefined) examples.set(command, lines[0]);
   const label = lines.length === 1 ? 'Example' : 'Examples';
@@ -57,14 +83,14 @@ export function withExample(command: Command, ...lines: readonly string[]): Comm
   );
 }
 
-/** An option's parser: `1GiB` -> 1073741824. */
+/** Parses a size with an optional unit into bytes, for example `1GiB` into 1073741824. */
 export function parseSizeOption(text: string): number {
   const bytes = parseSize(text);
   if (bytes === undefined) throw new InvalidArgumentError(`Expected ${SIZE_FORMAT}.`);
   return bytes;
 }
 
-/** An option that may be given several times, one word each. */
+/** Appends one value of a repeatable option to the values collected so far. */
 export function collectRepeatedOption(
   text: string,
   previous: readonly string[] | undefined,
@@ -97,6 +123,7 @@ export const REGION_SIZE_HELP = reflow(`
   (default: 512KiB; larger for devices above 512GiB with the native log, or above 32TiB with other logs)
 `);
 
+/** Returns a new `--checksums on|off` option. */
 export function createChecksumsOption(): Option {
   const help = reflow(`
     store data checksums on the legs, so that a scrub can identify which leg is corrupt (default: on for
@@ -105,6 +132,10 @@ export function createChecksumsOption(): Option {
   return new Option('--checksums <MODE>', help).choices(['on', 'off']);
 }
 
+/**
+ * Returns a new `--on-peer-loss` option, which selects what a mirror does when a remote leg is
+ * lost.
+ */
 export function createOnPeerLossOption(): Option {
   const help = reflow(`
     what to do when a remote leg (an NBD export or dm:NAME) is lost, since another host could start the
@@ -116,7 +147,11 @@ export function createOnPeerLossOption(): Option {
   return new Option('--on-peer-loss <POLICY>', help).choices(ON_PEER_LOSS);
 }
 
-/** A number is never a path here: a file called 1 is ./1. */
+/**
+ * Resolves an argument that names an existing leg. A number is a leg index and is returned
+ * unchanged, so a file named `1` must be written as `./1`. Any other argument goes through
+ * `resolveLegPath`.
+ */
 export function resolveLegOrIndex(legArg: string): string {
   return /^\d+$/.test(legArg) ? legArg : resolveLegPath(legArg);
 }
@@ -131,13 +166,16 @@ export const LEG_TIMEOUT_HELP = reflow(`
   leg. May be repeated (default: 30; 10 for NBD legs; 90 for dm:NAME legs)
 `);
 
-/** An option's parser: the path of a socket. */
+/** Returns the socket path unchanged, and rejects an empty path. */
 export function parseSocketOption(text: string): string {
   if (text !== '') return text;
   throw new InvalidArgumentError('Expected a path.');
 }
 
-/** An option's parser: a leg, refused where an option was meant (`--mirror --size 1G a.img`). */
+/**
+ * Returns the leg name unchanged, and rejects a name that starts with `-`. Otherwise, in `--mirror
+ * --size 1G a.img`, the option `--size` would be taken as a leg.
+ */
 export function parseLegOption(text: string): string {
   if (!text.startsWith('-')) return text;
   throw new InvalidArgumentError(
@@ -145,19 +183,19 @@ export function parseLegOption(text: string): string {
   );
 }
 
-/** As `parseLegOption`, for an option that takes several. */
+/** Checks one leg with `parseLegOption` and appends the leg to those collected so far. */
 export function collectLegsOption(text: string, previous: readonly string[] | undefined): string[] {
   return [...(previous ?? []), parseLegOption(text)];
 }
 
-/** An option's parser: a whole number, 0 or more. */
+/** Parses a nonnegative decimal integer. */
 export function parseCountOption(text: string): number {
   const value = /^\d+$/.test(text) ? Number(text) : NaN;
   if (!Number.isSafeInteger(value)) throw new InvalidArgumentError('Expected a whole number.');
   return value;
 }
 
-/** An option's parser: seconds between two looks. */
+/** Parses a polling interval in seconds, from 0.1 to 3600. */
 export function parseIntervalOption(text: string): number {
   const value = /^\d+(?:\.\d+)?$/.test(text) ? Number(text) : NaN;
   if (!(value >= 0.1 && value <= 3600))
@@ -166,8 +204,10 @@ export function parseIntervalOption(text: string): number {
 }
 
 /**
- * The daemon stands in another folder than the user.
- * @throws ControlError bad-argument
+ * Makes a leg's path absolute, because the daemon has a different working directory. An NBD URI, a
+ * `dm:NAME` leg and an empty string are returned unchanged.
+ * @throws ControlError `bad-argument` if the name looks like a mistyped NBD address, such as
+ *   `backup:10809`.
  */
 export function resolveLegPath(leg: string): string {
   const error = validateLegNames([leg]);

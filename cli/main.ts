@@ -1,12 +1,17 @@
 #!/usr/bin/env node
-/** `dmio`: reads the command line, runs one command, ends with CONTRACT section 4's exit codes. */
+/**
+ * The entry point of `dmio`, the command-line client of the dmiod software RAID 1 daemon. This file
+ * handles errors on the output streams and then runs one command. The exit codes are defined in
+ * core/control/error.ts.
+ */
 import { EXIT, escapeControlChars } from '../core/control/error.ts';
 import { runCommandLine } from './program.ts';
 
-// Nobody reads the reason, or it finds no room: the exit code says enough.
+// Ignore errors on standard error, such as a closed pipe or a full disk. There is nowhere to report
+// them, and the exit code still carries the result.
 process.stderr.on('error', () => undefined);
 process.stdout.on('error', (error: NodeJS.ErrnoException) => {
-  // `dmio ls | head -1`: whoever closed the pipe has read enough.
+  // A closed pipe, as in `dmio ls | head -1`, is not a failure: the reader needs no more output.
   if (error.code === 'EPIPE') process.exit();
   process.stderr.write(
     `dmio: cannot write to standard output: ${escapeControlChars(error.message)}\n`,

@@ -1,4 +1,8 @@
-/** `dmio`: all commands, and CONTRACT section 4's exit codes. */
+/**
+ * Builds the command tree of `dmio`, the command-line client of the dmiod software RAID 1 daemon,
+ * and runs a command line. The commander library parses the arguments. This module turns every
+ * failure into one line on standard error and an exit code from core/control/error.ts.
+ */
 import { Command, CommanderError } from 'commander';
 import { ControlError, EXIT, escapeControlChars } from '../core/control/error.ts';
 import { VERSION } from '../core/control/version.ts';
@@ -44,7 +48,7 @@ import { addWait } from './commands/wait.ts';
 import { DEFAULT_CONTROL_SOCKET, parseSocketOption, withExample } from './context.ts';
 import { encodeLine, toReplyError, type ReplyError } from '../core/control/reply.ts';
 
-/** In the order of the help: first the ten that everybody needs. */
+/** The functions that register the subcommands, grouped and ordered as in `dmio --help`. */
 const COMMAND_GROUPS = {
   'Common commands:': [
     addCreate,
@@ -93,6 +97,10 @@ const COMMAND_GROUPS = {
   ],
 };
 
+/**
+ * Returns the root command with the global options and all subcommands. Parsing errors are thrown
+ * instead of ending the process.
+ */
 export function makeProgram(): Command {
   const program = new Command('dmio')
     .summary('manage dmiod, software RAID 1 served over NBD')
@@ -112,7 +120,7 @@ export function makeProgram(): Command {
     .option('--json', 'print machine-readable JSON')
     .exitOverride()
     .configureHelp({ showGlobalOptions: true, subcommandTerm: (command) => command.name() })
-    // `runCommandLine` says it.
+    // Suppress commander's own error output, because `runCommandLine` prints the error.
     .configureOutput({ outputError: () => undefined });
   withExample(
     program,
@@ -128,14 +136,18 @@ export function makeProgram(): Command {
   return program;
 }
 
-/** Runs one command. What went wrong is said on stderr, in one line, with what to do about it. */
+/**
+ * Runs one command line (`args` excludes the program name). On failure, sets `process.exitCode` and
+ * prints one line to standard error, with the reason and, if possible, a suggested next command.
+ */
 export async function runCommandLine(args: readonly string[]): Promise<void> {
   const program = makeProgram();
   try {
     await program.parseAsync(args, { from: 'user' });
   } catch (error) {
     process.exitCode = getExitCode(error);
-    // Help and version are no failures, and printed already.
+    // Commander also throws after printing the help or the version. Nothing more needs to be
+    // printed in that case.
     if (error instanceof CommanderError && /help|version/.test(error.code)) return;
     const [reason = '', guess = ''] = getErrorMessage(error).split('\n');
     const advice = await suggestNextStep(error, program);
@@ -148,19 +160,29 @@ export async function runCommandLine(args: readonly string[]): Promise<void> {
   }
 }
 
-/** With `--json`, a failure is one JSON line on stderr, so that stdout carries only results. */
+/**
+ * Converts an error to the JSON form used by the control protocol. With `--json`, a failure is one
+ * JSON line on standard error, so that standard output carries only results.
+ */
 function toJsonError(error: unknown, message: string): ReplyError {
   if (error instanceof ControlError) return { ...toReplyError(error), message };
   const code = error instanceof CommanderError ? 'bad-argument' : 'internal';
   return { code, exit: getExitCode(error), message };
 }
 
-/** Commander guesses in a second line. */
+/**
+ * Returns the error's message. Only a commander error can have a second line, which holds
+ * commander's "Did you mean" suggestion.
+ */
 function getErrorMessage(error: unknown): string {
   if (error instanceof CommanderError) return error.message.replace(/^error: /, '');
   return escapeControlChars(error instanceof Error ? error.message : String(error));
 }
 
+/**
+ * Returns the exit code for an error. Commander's errors are usage errors, except those that follow
+ * a requested help or version text.
+ */
 function getExitCode(error: unknown): number {
   if (error instanceof CommanderError) return error.exitCode === 0 ? EXIT.DONE : EXIT.USAGE;
   return error instanceof ControlError ? error.exit : EXIT.FAILED;

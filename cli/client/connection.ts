@@ -1,10 +1,17 @@
-/** Requests to the daemon's control socket. */
+/**
+ * The client for the daemon's control socket, the Unix socket through which `dmio` sends commands
+ * to dmiod. Requests and replies are lines of JSON (see core/control/messages.ts).
+ */
 import { connect } from 'node:net';
 import type { Socket } from 'node:net';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import { PendingCalls } from './pending-calls.ts';
 
-/** For who asks again and again. The process lives until it is closed. After a failure the next call connects anew. */
+/**
+ * A connection to the daemon that can carry many commands, including concurrent ones. The first
+ * call opens the socket, and the first call after a connection failure opens a new socket. An open
+ * socket keeps the process alive until `close` is called.
+ */
 export class ControlConnection {
   private readonly socketPath: string;
   private readonly calls = new PendingCalls();
@@ -15,18 +22,20 @@ export class ControlConnection {
   }
 
   /**
-   * Sends a command and waits for its reply.
-   * @throws ControlError the daemon's, or `unreachable`
+   * Sends a command and returns the daemon's result.
+   * @throws ControlError with the daemon's error, or `unreachable` if the connection fails.
    */
   call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
     const socket = (this.socket ??= this.openSocket());
     return this.calls.call(command, args, (line) => socket.write(line));
   }
 
+  /** Closes the socket. Calls that are still waiting for a reply fail with `unreachable`. */
   close(): void {
     this.socket?.destroy();
   }
 
+  /** Connects to the daemon and forwards received text to the pending calls. */
   private openSocket(): Socket {
     const socket = connect(this.socketPath);
     socket.setEncoding('utf8');
@@ -41,6 +50,7 @@ export class ControlConnection {
     return socket;
   }
 
+  /** Discards the socket and rejects all pending calls with `unreachable`. */
   private fail(reason: string): void {
     this.socket?.destroy();
     this.socket = null;
@@ -48,7 +58,10 @@ export class ControlConnection {
   }
 }
 
-/** One command, on a connection of its own. */
+/**
+ * Opens a connection, sends one command, closes the connection, and returns the result.
+ * @throws ControlError with the daemon's error, or `unreachable` if the connection fails.
+ */
 export async function call<C extends CommandName>(
   socketPath: string,
   command: C,
@@ -68,6 +81,7 @@ const CONNECT_ERROR_MESSAGES: Readonly<Record<string, string>> = {
   EACCES: "permission denied. Run dmio with sudo, or as a member of the socket's group",
 };
 
+/** Describes a socket error, with a suggested fix for the common causes. */
 function formatConnectError(error: NodeJS.ErrnoException): string {
   return CONNECT_ERROR_MESSAGES[error.code ?? ''] ?? error.message;
 }

@@ -1,10 +1,18 @@
-/** What the daemon was asked on one connection, and what it has answered, whoever carries the text. */
+/**
+ * Matches the daemon's replies to the requests sent on one control connection. Requests and replies
+ * are lines of JSON that carry an ID, and replies can arrive in any order. This module does no I/O,
+ * so that both `dmio` (over a Unix socket) and the Cockpit web page (over a Cockpit channel) can
+ * use it.
+ */
 import { ControlError } from '../../core/control/error.ts';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import type { Reply } from '../../core/control/reply.ts';
 import { encodeLine, fromReplyError, parseReply } from '../../core/control/reply.ts';
 
-/** No reply of ours comes near; what does is no dmiod. */
+/**
+ * Limit in characters on an incomplete reply line. Real replies are far smaller, so a peer that
+ * exceeds the limit is not dmiod.
+ */
 const MAX_REPLY_LENGTH = 64 * 1024 * 1024;
 
 interface PendingCall {
@@ -12,12 +20,17 @@ interface PendingCall {
   readonly reject: (reason: ControlError) => void;
 }
 
+/** The requests on one connection that are still waiting for a reply. */
 export class PendingCalls {
   private readonly pending = new Map<number, PendingCall>();
   private lastId = 0;
+  /** The text received after the last newline. */
   private partialLine = '';
 
-  /** `send` gets a line to be sent. */
+  /**
+   * Encodes a request with a new ID and passes the line to `send`. The returned promise resolves
+   * with the daemon's result, or rejects with a `ControlError`.
+   */
   call<C extends CommandName>(
     command: C,
     args: CommandArgs<C>,
@@ -25,7 +38,8 @@ export class PendingCalls {
   ): Promise<CommandResults[C]> {
     this.lastId += 1;
     const id = this.lastId;
-    // Parsed by the type of the command: daemon and client are one package (`version` compares).
+    // The result is cast without validation, because the daemon and the client come from one
+    // package. `dmio version` shows both versions.
     const result = new Promise<unknown>((resolve, reject) => {
       this.pending.set(id, { resolve, reject });
     }) as Promise<CommandResults[C]>;
@@ -33,9 +47,14 @@ export class PendingCalls {
     return result;
   }
 
-  /** Text has come, in any pieces. Why it is none of a daemon's; null: it is. */
+  /**
+   * Consumes a chunk of received text, which need not end at a line boundary, and completes the
+   * call for each complete reply. Returns null normally, or a description of the protocol
+   * violation, after which the caller must close the connection.
+   */
   receive(chunk: string): string | null {
-    // Only what is new is searched: the status of 200 mirrors comes in many parts.
+    // Search only the new chunk for newlines, because a large reply, such as the status of 200
+    // mirrors, arrives in many chunks.
     const lines = chunk.split('\n');
     lines[0] = this.partialLine + (lines[0] ?? '');
     this.partialLine = lines.pop() ?? '';
@@ -47,8 +66,12 @@ export class PendingCalls {
     return this.partialLine.length > MAX_REPLY_LENGTH ? 'the reply exceeds the size limit' : null;
   }
 
+  /**
+   * Resolves or rejects the call that the reply belongs to. A reply with an unknown ID is ignored.
+   */
   private dispatchReply(reply: Reply): void {
-    // A daemon that turns everybody away may not have read which request it was.
+    // An error has a null ID if the daemon refused without reading the request's ID. Attribute such
+    // an error to the latest call.
     const id = reply.id ?? this.lastId;
     const call = this.pending.get(id);
     this.pending.delete(id);
@@ -56,7 +79,10 @@ export class PendingCalls {
     else call?.resolve(reply.result);
   }
 
-  /** No answer comes any more. */
+  /**
+   * Rejects all pending calls with an `unreachable` error and discards any incomplete reply. Call
+   * this when the connection is lost.
+   */
   rejectAll(reason: string): void {
     this.partialLine = '';
     const error = new ControlError('unreachable', reason);

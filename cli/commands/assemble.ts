@@ -1,3 +1,8 @@
+/*
+ * `dmio assemble` asks the daemon to start an existing RAID 1 mirror from the metadata on its legs
+ * (the files or devices that each hold one copy of the data).
+ */
+
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { formatPeerLossMessage, type OnPeerLoss } from '../../core/control/on-peer-loss.ts';
@@ -14,10 +19,16 @@ interface AssembleOptions {
   name?: string;
   force?: boolean;
   metadata?: string;
+  /** False with `--no-restart`: the daemon does not start the mirror again after a restart. */
   restart: boolean;
   onPeerLoss?: OnPeerLoss;
 }
 
+/**
+ * Registers `dmio assemble`. The command prints the mirror's state and NBD URI, the legs that are
+ * not in sync or were skipped, and a notice if I/O is suspended while the mirror waits for a remote
+ * leg.
+ */
 export function addAssemble(program: Command): void {
   const command = program
     .command('assemble')

@@ -1,9 +1,17 @@
+/*
+ * `dmio attach` asks the daemon to connect one of its devices to the kernel's nbd driver, so that
+ * the device appears as a local block device.
+ */
+
 import { availableParallelism } from 'node:os';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../context.ts';
 
-/** More than one processor can keep busy is of no use; more than four never was in measurements. */
+/**
+ * The default is one NBD connection per CPU, up to this limit. More than four connections brought
+ * no gain in measurements.
+ */
 const MAX_DEFAULT_CONNECTIONS = 4;
 
 interface AttachOptions {
@@ -12,6 +20,10 @@ interface AttachOptions {
   deadTimeout?: number;
 }
 
+/**
+ * Registers `dmio attach`. The command prints only the /dev/nbdN path to standard output, and any
+ * warning to standard error.
+ */
 export function addAttach(program: Command): void {
   const command = program
     .command('attach')

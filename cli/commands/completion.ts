@@ -1,3 +1,8 @@
+/*
+ * The `dmio` subcommands that generate shell completions and the manual page from the command
+ * definitions.
+ */
+
 import { Argument } from 'commander';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
@@ -6,6 +11,7 @@ import type { Shell } from '../help/completion.ts';
 import { CommandContext, withExample } from '../context.ts';
 import { renderManPage } from '../help/man-page.ts';
 
+/** Registers `dmio completion`, which prints the completion script for a shell. */
 export function addCompletion(program: Command): void {
   const command = program
     .command('completion')
@@ -24,13 +30,17 @@ export function addCompletion(program: Command): void {
   });
 }
 
-/** For the scripts. Without a daemon there are no names of devices. */
+/**
+ * Registers the hidden command `dmio complete`, which the completion scripts run. The command
+ * prints one candidate per line, with a tab before the description. Device names are omitted if the
+ * daemon is unreachable.
+ */
 export function addComplete(program: Command): void {
   const command = program
     .command('complete', { hidden: true })
     .description('print completion candidates')
     .argument('[WORDS...]', 'the words typed so far, after --')
-    // Options among the words are not for this command.
+    // The typed words can include options, which belong to the command line being completed.
     .allowUnknownOption()
     .helpOption(false);
   command.action(async (typed: readonly string[]) => {
@@ -46,7 +56,7 @@ export function addComplete(program: Command): void {
   });
 }
 
-/** For who packages it: not in the help. */
+/** Registers the hidden command `dmio manual`, which prints the manual page for packaging. */
 export function addManual(program: Command): void {
   const command = program.command('manual', { hidden: true }).description('print dmio(1) as roff');
   command.action(() => {

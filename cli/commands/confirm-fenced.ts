@@ -1,7 +1,18 @@
+/*
+ * `dmio confirm-fenced` resumes I/O on a RAID 1 mirror that is waiting for a lost remote leg (a
+ * copy of the data on another host). Such a mirror suspends I/O because the other host could start
+ * the mirror from that leg, which would cause a split brain. With this command, the operator
+ * confirms that the other host has been fenced.
+ */
+
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, resolveLegOrIndex, withExample } from '../context.ts';
 
+/**
+ * Registers `dmio confirm-fenced`. The command prints the legs that the mirror has stopped waiting
+ * for, and the legs that the mirror is still waiting for.
+ */
 export function addConfirmFenced(program: Command): void {
   const command = program
     .command('confirm-fenced')

@@ -1,3 +1,8 @@
+/*
+ * `dmio create` asks the daemon to create a device: either a RAID 1 mirror of several legs (files,
+ * block devices or NBD exports that each hold one copy of the data), or any device-mapper table.
+ */
+
 import { readFileSync, statfsSync, statSync } from 'node:fs';
 import { dirname } from 'node:path';
 import type { Command } from 'commander';
@@ -45,6 +50,10 @@ interface CreateOptions {
   force?: boolean;
 }
 
+/**
+ * Registers `dmio create`. The command prints the leg files that were created, the device's size
+ * and NBD URI, and a warning if the new files could outgrow their filesystem.
+ */
 export function addCreate(program: Command): void {
   const command = program
     .command('create')
@@ -93,9 +102,11 @@ export function addCreate(program: Command): void {
     }
     const context = new CommandContext(command);
     const { size, regionSize, table, mirror: legArgs, writeMostly, ...rest } = options;
-    // A single leg is none: `a.img,b.img` are two.
+    // A mirror needs at least two legs, so treat a single argument as a comma-separated list, such
+    // as `a.img,b.img`.
     const mirror = legArgs?.length === 1 ? legArgs[0]?.split(',') : legArgs;
-    // Known without a daemon, and wrong with any.
+    // Check the number of legs here, so that this usage error is reported even if the daemon is not
+    // running.
     const countError = mirror === undefined ? undefined : validateLegCount(mirror.length);
     if (countError !== undefined) throw new ControlError('bad-argument', countError);
     const report = await context.call('create', {
@@ -156,7 +167,10 @@ function addTuningOptions(command: Command): void {
     );
 }
 
-/** New files take no room before they are written: who has made larger ones than the disk is told now. */
+/**
+ * Returns a warning for each filesystem that has too little free space for the leg files created on
+ * it. New leg files are sparse, so the shortage would otherwise show up only when writes fail.
+ */
 function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): string[] {
   const disks = new Map<number, { readonly freeBytes: number; readonly legs: string[] }>();
   for (const leg of createdLegs) {
@@ -166,7 +180,8 @@ function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): stri
       const disk = disks.get(dev) ?? { freeBytes: bavail * bsize, legs: [] };
       disks.set(dev, { ...disk, legs: [...disk.legs, leg] });
     } catch {
-      // Who may speak with the daemon may not always look there.
+      // Skip this leg. A user who can access the control socket may not have access to the leg's
+      // directory.
     }
   }
   return [...disks.values()].flatMap(({ freeBytes, legs }) => {

@@ -1,3 +1,8 @@
+/*
+ * `dmio detach` disconnects a local /dev/nbdN from a device of the daemon, and can unmount the
+ * filesystems on that /dev/nbdN first.
+ */
+
 import { spawnSync } from 'node:child_process';
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
@@ -6,7 +11,10 @@ import type { DetachReport } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../context.ts';
 
-/** At a shutdown, who uses a file system is being stopped at the same time. */
+/**
+ * Delay between attempts with `--unmount`. Retries are needed at shutdown, when the processes that
+ * use the filesystem are being stopped at the same time.
+ */
 const RETRY_MS = 250;
 const DEFAULT_TIMEOUT_SECONDS = 60;
 
@@ -16,6 +24,7 @@ interface DetachOptions {
   timeout?: number;
 }
 
+/** Registers `dmio detach`. With `--all`, the command detaches the devices concurrently. */
 export function addDetach(program: Command): void {
   const command = program
     .command('detach')
@@ -61,13 +70,22 @@ export function addDetach(program: Command): void {
   });
 }
 
-/** What somebody has connected with nbd-client is his. */
+/**
+ * Returns each /dev/nbdN that `dmio attach` set up. Devices that were connected manually with
+ * nbd-client are left alone.
+ */
 async function listManagedAttachments(context: CommandContext): Promise<readonly string[]> {
   const { attached } = await context.call('attached', {});
   return attached.filter(({ byHand }) => !byHand).map(({ device }) => device);
 }
 
-/** The daemon may live in a name space of its own, so the unmounting is ours. */
+/**
+ * Unmounts the filesystems on `target` (a device name or a /dev/nbdN) and detaches the target,
+ * retrying while the target is busy. This process runs umount itself, because the daemon may be in
+ * a different mount namespace.
+ * @throws ControlError `busy` after `timeoutSeconds`, or any other error from the daemon
+ *   immediately.
+ */
 async function unmountAndDetach(
   context: CommandContext,
   target: string,
@@ -78,7 +96,8 @@ async function unmountAndDetach(
     const { attached } = await context.call('attached', {});
     for (const { device, name, mounts } of attached) {
       if (device !== target && name !== target) continue;
-      // What was mounted last lies on top.
+      // Unmount in reverse order, because a later mount can cover an earlier one. If umount fails,
+      // the detach below reports that the device is busy.
       for (const path of [...mounts].reverse()) spawnSync('umount', [path], { stdio: 'ignore' });
     }
     try {

@@ -1,9 +1,15 @@
+// `dmio doctor` checks whether this host meets the requirements of the dmiod daemon.
+
 import type { Command } from 'commander';
 import { CommandContext, withExample } from '../context.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { formatColumns } from '../format/text.ts';
 
+/**
+ * Registers `dmio doctor`. The command prints one row per check, with a verdict, the finding and
+ * any suggested fix. The verdicts do not affect the exit code.
+ */
 export function addDoctor(program: Command): void {
   const command = program
     .command('doctor')
@@ -18,7 +24,8 @@ export function addDoctor(program: Command): void {
   withExample(command, 'dmio doctor', 'dmio doctor --json');
   command.action(async () => {
     const context = new CommandContext(command);
-    // The daemon's own eyes, in this process: it works when no daemon does.
+    // Run the daemon's host checks in this process, so that they work when no daemon is running.
+    // The import is dynamic to keep the other commands fast to start.
     const { runHostChecks } = await import('../../daemon/tools/doctor.ts');
     const checks = [...(await runHostChecks()), await checkDaemon(context)];
     const rows = checks.map(({ name, verdict, finding, remedy }) => [
@@ -32,6 +39,10 @@ export function addDoctor(program: Command): void {
 
 const VERDICT_LABELS = { ok: 'ok', warn: 'warn', bad: 'BAD' } as const;
 
+/**
+ * Returns a check result that says whether the daemon answers on the control socket. An unreachable
+ * daemon is only a warning.
+ */
 async function checkDaemon(context: CommandContext) {
   const name = 'daemon';
   try {

@@ -1,3 +1,9 @@
+/*
+ * `dmio events` prints the daemon's event log. The control protocol has no streaming, so `--follow`
+ * uses long polling: each request asks for the events after the last sequence number seen, and the
+ * daemon replies when there is a new event or the wait expires.
+ */
+
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseCountOption, withExample } from '../context.ts';
@@ -8,9 +14,13 @@ interface EventsOptions {
   after?: number;
 }
 
-/** One question waits so long; then the next is asked. */
+/** Maximum time that the daemon holds one long-polling request. */
 const WAIT_MS = 60_000;
 
+/**
+ * Registers `dmio events`. If events after the requested position have already been dropped from
+ * the log, the command prints a warning to standard error.
+ */
 export function addEvents(program: Command): void {
   const command = program
     .command('events')

@@ -1,3 +1,9 @@
+/*
+ * `dmio examine` prints the superblock of a leg (one copy of a RAID 1 mirror's data). The `dmio`
+ * process reads the leg itself, so the command works without the daemon, except for a `dm:NAME`
+ * leg, which is another device of the daemon.
+ */
+
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { parseStackedDeviceName } from '../../core/control/leg-name.ts';
@@ -5,6 +11,10 @@ import { reflow } from '../../core/control/reflow.ts';
 import { resolveLegPath, CommandContext, withExample } from '../context.ts';
 import { formatColumns } from '../format/text.ts';
 
+/**
+ * Registers `dmio examine`. If the leg has no usable superblock, the command fails with `bad-leg`,
+ * but still prints its findings with `--json`.
+ */
 export function addExamine(program: Command): void {
   const command = program
     .command('examine')
@@ -41,7 +51,11 @@ export function addExamine(program: Command): void {
   });
 }
 
-/** Another device of the daemon is read as its clients read it. @throws ControlError */
+/**
+ * Returns the path or URI at which this process can read a leg. For a `dm:NAME` leg, the result is
+ * the NBD URI under which the daemon exports that device. Any other leg is returned unchanged.
+ * @throws ControlError if the daemon is unreachable, or if the device does not exist or has no URI.
+ */
 export async function resolveLegLocation(context: CommandContext, leg: string): Promise<string> {
   const name = parseStackedDeviceName(leg);
   if (name === undefined) return leg;

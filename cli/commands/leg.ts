@@ -1,3 +1,10 @@
+/*
+ * The `dmio leg` subcommands, which change the legs of a running RAID 1 mirror. A leg is one copy
+ * of the mirror's data: a file, a block device, an NBD export, or another device of the daemon
+ * (`dm:NAME`). Each subcommand makes leg paths absolute, asks the daemon to make the change, and
+ * prints the result.
+ */
+
 import type { Command } from 'commander';
 import type { LegAddReport, LegReport } from '../../core/control/status.ts';
 import { formatBytes } from '../../core/base/units.ts';
@@ -20,6 +27,7 @@ const NEW_LEG_HELP = reflow(`
   metadata
 `);
 
+/** Registers `dmio leg` and its subcommands `add`, `fail`, `remove`, `re-add` and `replace`. */
 export function addLeg(program: Command): void {
   const leg = program
     .command('leg')
@@ -124,7 +132,10 @@ function addLegRemove(leg: Command): void {
   });
 }
 
-/** How many legs may fail now. */
+/**
+ * Returns the mirror's health summary, which shows how much redundancy remains after a leg was
+ * failed or removed.
+ */
 async function fetchHealthLines(name: string, context: CommandContext): Promise<readonly string[]> {
   const { devices } = await context.call('status', { name });
   return devices.map(formatHealth);
@@ -197,6 +208,7 @@ function addLegReplace(leg: Command): void {
   });
 }
 
+/** Adds the options that `leg add` and `leg replace` share. */
 function withNewLegOptions(command: Command): void {
   command
     .option('--write-mostly', 'read from the new leg only if no other leg can serve the read')
@@ -207,6 +219,10 @@ function withNewLegOptions(command: Command): void {
     );
 }
 
+/**
+ * Returns the output of `leg add` and `leg replace`: whether a file was created, the new leg's
+ * state, and any warnings.
+ */
 function formatLegAdded(report: LegAddReport): string[] {
   const createdLines = report.isCreated ? [`created ${report.leg}`] : [];
   const old =
@@ -223,6 +239,7 @@ function formatLegName({ name, index, leg }: LegReport): string {
   return `${name}: leg ${index} (${leg})`;
 }
 
+/** Returns a suffix such as ", 320 MiB to copy", or an empty string if the leg needed no resync. */
 function formatBytesToCopy({ outOfSyncBytes, state }: LegReport): string {
   if (outOfSyncBytes === 0) return '';
   const isDone = state === 'in-sync';

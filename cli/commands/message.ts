@@ -1,7 +1,16 @@
+/*
+ * `dmio message` sends a message to a target in a device's device-mapper table, like `dmsetup
+ * message`.
+ */
+
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
+/**
+ * Registers `dmio message`. Unlike in dmsetup, the sector is optional: the first word is taken as
+ * the sector only if that word is a number.
+ */
 export function addMessage(program: Command): void {
   const command = program
     .command('message')

@@ -1,3 +1,9 @@
+/*
+ * `dmio monitor` delivers alerts about the daemon's RAID 1 mirrors by mail, by webhook or by
+ * running a program. cli/monitor/alerts.ts decides what raises an alert, and yields the alerts in
+ * batches.
+ */
+
 import { spawnSync } from 'node:child_process';
 import { hostname } from 'node:os';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -15,12 +21,18 @@ interface MonitorOptions {
   test?: boolean;
 }
 
-/** Fulfilled with why it has not gone, or null. */
+/**
+ * Makes one attempt to send an alert to one destination. Resolves to null on success, or to
+ * "DESTINATION: reason" on failure.
+ */
 type Delivery = () => Promise<string | null>;
 
 const SENDMAIL = '/usr/sbin/sendmail';
 const SEND_TIMEOUT_MS = 30_000;
-/** The network may be what has failed: so often it is tried again, ten minutes long. */
+/**
+ * Attempts per delivery, spread over about ten minutes. Retries matter because a network outage can
+ * be the cause of the alert.
+ */
 const MAX_ATTEMPTS = 20;
 const RETRY_MS = 30_000;
 
@@ -34,6 +46,10 @@ const TEST_ALERT: Alert = {
   message: 'This is a test alert. Alerts about your mirrors will be delivered the same way.',
 };
 
+/**
+ * Registers `dmio monitor`. The command runs until it is stopped, and waits for the daemon if
+ * necessary. A delivery that fails `MAX_ATTEMPTS` times is dropped.
+ */
 export function addMonitor(program: Command): void {
   const command = program
     .command('monitor')
@@ -80,7 +96,8 @@ export function addMonitor(program: Command): void {
       process.stderr.write(`${error.message}\nWaiting for the daemon to start.\n`);
     });
     for await (const alerts of followAlerts(context)) {
-      // One after the other, as they have happened; but one mail, with the first.
+      // Deliver the alerts one at a time to preserve their order. A single mail covers the whole
+      // batch and is sent with the first alert.
       for (const [i, alert] of alerts.entries()) {
         context.print(alert, [alert.message]);
         let undelivered = await deliverAll(createDeliveries(alert, i === 0 ? alerts : [], options));
@@ -93,7 +110,10 @@ export function addMonitor(program: Command): void {
   });
 }
 
-/** Those that have not gone. */
+/**
+ * Attempts each delivery once, reports failures on standard error, and returns the deliveries that
+ * failed.
+ */
 async function deliverAll(deliveries: readonly Delivery[]): Promise<readonly Delivery[]> {
   const errors = await Promise.all(deliveries.map((message) => message()));
   for (const error of errors)
@@ -101,7 +121,10 @@ async function deliverAll(deliveries: readonly Delivery[]): Promise<readonly Del
   return deliveries.filter((_, i) => errors[i] !== null);
 }
 
-/** `mailed`: what a mail is to say; empty: none goes. */
+/**
+ * Returns one delivery for each configured destination. The webhook and the program receive
+ * `alert`. The mail contains `mailAlerts`, and no mail is sent if that list is empty.
+ */
 function createDeliveries(
   alert: Alert,
   mailAlerts: readonly Alert[],
@@ -122,6 +145,10 @@ function createDeliveries(
   return deliveries;
 }
 
+/**
+ * Runs a program synchronously with `input` on standard input. Resolves to null if the program
+ * exits with status 0, and otherwise to a description of the failure.
+ */
 function runProgram(
   program: string,
   args: readonly string[],
@@ -132,7 +159,8 @@ function runProgram(
     stdio: ['pipe', 'ignore', 'inherit'],
     timeout: SEND_TIMEOUT_MS,
   });
-  // One that does not read its stdin is welcome.
+  // Check the exit status before `result.error`, because a program that succeeds without reading
+  // its input can cause EPIPE.
   if (result.status === 0) return Promise.resolve(null);
   const isMissing = (result.error as NodeJS.ErrnoException | undefined)?.code === 'ENOENT';
   const reason = isMissing
@@ -141,7 +169,10 @@ function runProgram(
   return Promise.resolve(`${program}: ${reason}`);
 }
 
-/** `content` is what Discord calls it. */
+/**
+ * Posts the alert as JSON. Resolves to null on a 2xx response, and otherwise to a description of
+ * the failure. The text is repeated in a `content` field, because Discord expects that name.
+ */
 async function postWebhook(
   url: string,
   body: Alert & { readonly text: string },

@@ -1,3 +1,9 @@
+/*
+ * `dmio pair` shows the RAID 1 mirrors whose legs (copies of the data) are on more than one host.
+ * Such a mirror is called a pair, and each leg is a side of the pair. One host serves the mirror,
+ * and another host can take over by starting the mirror from its own leg.
+ */
+
 import type { Command } from 'commander';
 import { escapeControlChars } from '../../core/control/error.ts';
 import type { Pair, PairSide } from '../../core/control/pair.ts';
@@ -6,6 +12,7 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 import { formatColumns } from '../format/text.ts';
 
+/** Registers `dmio pair`, which prints a summary and a table of legs for each pair. */
 export function addPair(program: Command): void {
   const command = program
     .command('pair')
@@ -27,13 +34,17 @@ export function addPair(program: Command): void {
       formatPairSummary(pair),
       ...formatColumns(pair.sides.map(formatSideRow), '  '),
     ]);
-    // Names of legs come from their metadata.
+    // Escape control characters, because the names come from on-disk metadata and are untrusted.
     context.print(report, lines.length === 0 ? [NO_PAIRS_MESSAGE] : lines.map(escapeControlChars));
   });
 }
 
 const NO_PAIRS_MESSAGE = 'No mirrors that span this host and another host were found.';
 
+/**
+ * Returns a sentence that says which host serves the mirror and what the mirror is waiting for. An
+ * awaited leg on another host is identified by that host's name, if known.
+ */
 function formatPairSummary({ name, host, served, waitsFor, sides }: Pair): string {
   const getSideName = ({ leg, host: sideHost, isHere }: PairSide): string =>
     isHere || sideHost === null || (served === 'here' && sideHost === host) ? leg : sideHost;
@@ -51,6 +62,10 @@ function formatPairSummary({ name, host, served, waitsFor, sides }: Pair): strin
   return `${name} is on this host, ${host}, but I/O is suspended while waiting for ${awaited}. ${advice}`;
 }
 
+/**
+ * Returns the cells for one leg: location, host, state, whether a takeover from the leg keeps all
+ * acknowledged writes, and name.
+ */
 function formatSideRow({ leg, host, state, isHere, mayTakeOver }: PairSide): readonly string[] {
   const unknown = 'can take over unless the peer continued without this leg';
   const takeoverText = mayTakeOver === true ? 'can take over' : 'cannot take over';

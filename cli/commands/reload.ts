@@ -1,8 +1,17 @@
+/*
+ * `dmio reload` loads a new device-mapper table for a device, like `dmsetup reload`. The table
+ * takes effect at the next `dmio resume`.
+ */
+
 import { readFileSync } from 'node:fs';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, TABLE_HELP, withExample } from '../context.ts';
 
+/**
+ * Registers `dmio reload`. The request includes the working directory, so that the daemon can
+ * resolve relative paths in the table.
+ */
 export function addReload(program: Command): void {
   const command = program
     .command('reload')

@@ -1,3 +1,8 @@
+/*
+ * `dmio resize` grows a running device. A RAID 1 mirror can grow only if each of its legs (the
+ * files or devices that hold the copies) has enough space.
+ */
+
 import type { Command } from 'commander';
 import { formatBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -8,15 +13,22 @@ import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseSizeOption, withExample } from '../context.ts';
 import { showProgressUntilSynced } from '../terminal/progress.ts';
 
-/** A leg's metadata takes at most so much of its new room. */
+/**
+ * Upper estimate of the extra space that a leg needs for metadata, as a fraction of the added data
+ * size.
+ */
 const METADATA_SHARE = 0.01;
 
 interface RequestedSize {
   readonly bytes: number;
-  /** Than it has now. */
+  /** True if `bytes` is an increment to the current size, as in `+1G`. */
   readonly isRelative: boolean;
 }
 
+/**
+ * Registers `dmio resize`. After the device has grown, the command shows the progress of the resync
+ * of the new space on a terminal.
+ */
 export function addResize(program: Command): void {
   const command = program
     .command('resize')
@@ -66,12 +78,17 @@ export function addResize(program: Command): void {
   );
 }
 
+/** Parses an absolute size, such as `2G`, or an increment, such as `+1G`. */
 function parseRequestedSize(text: string): RequestedSize {
   const isRelative = text.startsWith('+');
   return { bytes: parseSizeOption(isRelative ? text.slice(1) : text), isRelative };
 }
 
-/** @throws ControlError also how the legs get the room that they lack */
+/**
+ * Asks the daemon to grow the device to the requested size, and returns the daemon's report.
+ * @throws ControlError with the daemon's error. A `bad-leg` error is taken to mean that the legs
+ *   are too small, and is replaced by a message that explains how to enlarge them.
+ */
 async function resizeTo(
   name: string,
   { bytes, isRelative }: RequestedSize,

@@ -1,3 +1,8 @@
+/*
+ * `dmio resync` pauses, resumes or throttles the resync of a RAID 1 mirror. A resync copies data
+ * from an in-sync leg (one copy of the mirror's data) to the legs that are new or out of date.
+ */
+
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, parseSizeOption, withExample } from '../context.ts';
@@ -9,6 +14,10 @@ interface ResyncOptions {
   maxRate?: number;
 }
 
+/**
+ * Registers `dmio resync`. The command prints the current progress and rate limits, and does not
+ * wait for the resync to finish.
+ */
 export function addResync(program: Command): void {
   const command = program
     .command('resync')

@@ -1,4 +1,8 @@
-/** The commands that ask the daemon one question, of all devices or of one, and print the answer. */
+/**
+ * The `dmio` subcommands that send one request to the daemon, with at most a device name as the
+ * argument, and print the reply. Each exported `add*` constant is a function that registers one
+ * subcommand.
+ */
 import type { Command } from 'commander';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import { reflow } from '../../core/control/reflow.ts';
@@ -7,13 +11,17 @@ import { CommandContext, withExample } from '../context.ts';
 import { formatAttached, formatDmLines, formatInfo, formatDeviceList } from '../format/status.ts';
 import { formatStats } from '../format/stats.ts';
 
+/** The help texts and the output format of a subcommand. */
 interface SimpleCommand<C extends CommandName> {
   readonly summary: string;
   readonly description: string;
   readonly examples: readonly string[];
-  /** Its argument, if it has one. */
+  /**
+   * Whether the device name is required (`<NAME>`) or optional (`[NAME]`). Omitted if the command
+   * takes no argument.
+   */
   readonly name?: '<NAME>' | '[NAME]';
-  /** The answer for people. */
+  /** Returns the human-readable output. `name` is the device name that the user gave, if any. */
   readonly format: (report: CommandResults[C], name: string | undefined) => readonly string[];
 }
 
@@ -22,6 +30,10 @@ const NAME_ARGUMENT_HELP = {
   '[NAME]': 'name of a device (default: all devices)',
 } as const;
 
+/**
+ * Returns a function that registers the subcommand. `commandName` is the name of both the
+ * subcommand and the request in the control protocol.
+ */
 function defineSimpleCommand<C extends CommandName>(
   commandName: C,
   spec: SimpleCommand<C>,
@@ -36,7 +48,7 @@ function defineSimpleCommand<C extends CommandName>(
     command.action(async () => {
       const [name] = command.args;
       const context = new CommandContext(command);
-      // Commander has seen to it that a name is there if and only if the command takes one.
+      // The cast is safe because commander has already checked the arguments against `spec.name`.
       const report = await context.call(commandName, { name } as CommandArgs<C>);
       context.print(report, spec.format(report, name));
     });

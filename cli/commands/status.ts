@@ -1,3 +1,8 @@
+/*
+ * `dmio status` shows the health of the daemon's devices and of their legs (the copies of a RAID 1
+ * mirror's data). cli/format/status.ts formats the output.
+ */
+
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
@@ -11,10 +16,17 @@ interface StatusOptions {
   dm?: boolean;
   check?: boolean;
   verbose?: boolean;
-  /** Seconds; or the word behind it, which is the device; or true. */
+  /**
+   * The interval in seconds, or true if `--watch` has no value. A string is a device name that the
+   * parser took for the option's value, as in `dmio status --watch data`.
+   */
   watch?: number | string | true;
 }
 
+/**
+ * Registers `dmio status`. `--dm` and `--check` print one report, and take precedence over
+ * `--watch` and `--verbose`.
+ */
 export function addStatus(program: Command): void {
   const command = program
     .command('status')
@@ -88,6 +100,11 @@ export function addStatus(program: Command): void {
   });
 }
 
+/**
+ * Polls the status every `seconds` until interrupted. On a terminal, redraws the full screen and
+ * keeps retrying if the daemon becomes unreachable. Otherwise, prints each changed status (with
+ * `--json`, every status) and fails on the first error.
+ */
 async function watch(
   context: CommandContext,
   name: string | undefined,
@@ -122,7 +139,11 @@ async function watch(
   }
 }
 
-/** Of the region map: what is left of a terminal's line beside the words in front. */
+/**
+ * Returns the number of characters to request for the region map, a one-line picture of the
+ * mirror's dirty and out-of-sync regions. The map fills the terminal line after the label. Returns
+ * undefined if no map is shown.
+ */
 function getMapWidth({ isJson }: CommandContext, isVerbose: boolean): number | undefined {
   if (!isVerbose || isJson) return undefined;
   const width = process.stdout.isTTY ? process.stdout.columns : DEFAULT_WIDTH;

@@ -1,7 +1,10 @@
+// `dmio suspend` pauses client I/O on one of the daemon's devices, like `dmsetup suspend`.
+
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
+/** Registers `dmio suspend`. The command prints nothing on success, except with `--json`. */
 export function addSuspend(program: Command): void {
   const command = program
     .command('suspend')

@@ -1,3 +1,12 @@
+/*
+ * `dmio top` shows live throughput and latency for each device and each leg (one copy of a RAID 1
+ * mirror's data). The daemon reports cumulative counters, so this command samples the counters once
+ * per interval and displays the difference. cli/format/top.ts renders the screen.
+ *
+ * In the functions below, `interval` is in seconds and `count` is the number of updates, which can
+ * be infinite.
+ */
+
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import type { StatsReport } from '../../core/control/status.ts';
@@ -17,6 +26,10 @@ interface TopOptions {
   count?: number;
 }
 
+/**
+ * Registers `dmio top`, which prints JSON, draws a full-screen display or prints plain tables,
+ * depending on `--json` and on whether standard output is a terminal.
+ */
 export function addTop(program: Command): void {
   const command = program
     .command('top')
@@ -58,6 +71,10 @@ Keys:
   });
 }
 
+/**
+ * Prints one JSON line per interval, with the cumulative counters at the start and at the end of
+ * the interval.
+ */
 async function printJson(
   context: CommandContext,
   daemon: ControlConnection,
@@ -73,6 +90,7 @@ async function printJson(
   }
 }
 
+/** Prints a timestamp and a table of rates for each interval. */
 async function printBlocks(
   context: CommandContext,
   daemon: ControlConnection,
@@ -93,6 +111,10 @@ async function printBlocks(
   }
 }
 
+/**
+ * Runs the interactive full-screen display. If the daemon becomes unreachable after the first
+ * sample, the display shows the error and keeps polling.
+ */
 async function drawScreen(
   daemon: ControlConnection,
   interval: number,
@@ -129,12 +151,16 @@ async function drawScreen(
   } finally {
     screen.close();
   }
-  // Who asked for so many wants to read the last one.
+  // Closing the screen erases the display. Print the final frame again, without the key help, so
+  // that the result of `--count` stays visible.
   const last = frame(getTerminalSize(process.stdout)).slice(0, -1);
   process.stdout.write(`${colorize(last).join('\n').trimEnd()}\n`);
 }
 
-/** Both questions go out at once. */
+/**
+ * Fetches the counters, with latency histograms, and the status of all devices. The two requests
+ * are sent concurrently.
+ */
 async function fetchSample(
   daemon: ControlConnection,
 ): Promise<{ readonly stats: StatsReport; readonly devices: TopModel['devices'] }> {
@@ -145,7 +171,10 @@ async function fetchSample(
   return { stats, devices };
 }
 
-/** A clock that was set back must not make nonsense of a frame. */
+/**
+ * Returns the seconds between two samples. The result is at least 0.001, so that rates stay finite
+ * and nonnegative if the clock is set back.
+ */
 function getElapsedSeconds(before: StatsReport, now: StatsReport): number {
   return Math.max(0.001, (now.timeMs - before.timeMs) / 1000);
 }

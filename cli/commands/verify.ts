@@ -1,3 +1,9 @@
+/*
+ * `dmio verify` checks the data on one leg (one copy of a RAID 1 mirror's data) against the
+ * checksums stored on that leg. The `dmio` process reads the leg itself, so the command works
+ * without the daemon, except for a `dm:NAME` leg, which is another device of the daemon.
+ */
+
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
 import { formatBytes } from '../../core/base/units.ts';
@@ -8,9 +14,13 @@ import { ProgressLine } from '../terminal/screen.ts';
 import { formatProgressBar } from '../format/text.ts';
 import { resolveLegLocation } from './examine.ts';
 
-/** Ranges that people are shown. */
+/** Maximum number of corrupt ranges to list in the human-readable output. */
 const MAX_RANGES_SHOWN = 20;
 
+/**
+ * Registers `dmio verify`. If the leg is corrupt, the command prints the corrupt ranges and then
+ * fails with `legs-differ` (exit code 13).
+ */
 export function addVerify(program: Command): void {
   const command = program
     .command('verify')

@@ -1,9 +1,12 @@
+// `dmio version` prints the versions of the `dmio` client and of the running dmiod daemon.
+
 import type { Command } from 'commander';
 import { VERSION } from '../../core/control/version.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
+/** Registers `dmio version`. */
 export function addVersion(program: Command): void {
   const command = program
     .command('version')
@@ -24,7 +27,8 @@ export function addVersion(program: Command): void {
       const about = `(protocol ${protocol}, engine ${engine}, Node ${node}, pid ${pid})`;
       context.print({ version: VERSION, daemon }, [dmio, `dmiod    ${version} ${about}`]);
     } catch (error) {
-      // Half an answer is one: the reason for the other half goes to stderr.
+      // Print the client's version even if the daemon is unreachable. The rethrown error then goes
+      // to standard error and sets the exit code.
       if (error instanceof ControlError && error.code === 'unreachable') {
         context.print({ version: VERSION, daemon: null }, [dmio]);
       }

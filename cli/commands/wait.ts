@@ -1,3 +1,9 @@
+/*
+ * `dmio wait` blocks until one of the daemon's devices has started, is in sync, or has had a new
+ * event. The command sends one request, which the daemon answers when the condition holds or the
+ * timeout expires.
+ */
+
 import type { Command } from 'commander';
 import { InvalidArgumentError } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
@@ -11,6 +17,7 @@ interface WaitOptions {
   timeout?: number;
 }
 
+/** Registers `dmio wait`. On a terminal, the command shows resync progress while waiting. */
 export function addWait(program: Command): void {
   const command = program
     .command('wait')
@@ -56,6 +63,7 @@ export function addWait(program: Command): void {
   });
 }
 
+/** Parses a decimal number of seconds from 0 to 1e9. */
 function parseSecondsOption(text: string): number {
   const value = /^\d+(?:\.\d+)?$/.test(text) ? Number(text) : NaN;
   if (!(value <= 1e9)) throw new InvalidArgumentError('Expected a number of seconds.');

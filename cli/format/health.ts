@@ -1,4 +1,10 @@
-/** The summary that `dmio status` begins with: the health of each device, and the next command to run. */
+/**
+ * Formats the summary that `dmio status` begins with: the health of each device, and the next
+ * command to run. Alerts and the Cockpit web page use the same sentences.
+ *
+ * Most devices are RAID 1 mirrors, and a leg is one copy of a mirror's data. `classifyHealth`
+ * (core/control/redundancy.ts) reduces a device's status to one word, such as HEALTHY or DEGRADED.
+ */
 import {
   classifyHealth,
   describeHealthyDevices,
@@ -39,11 +45,18 @@ export function summarizedDevices(devices: readonly DeviceStatus[]): readonly De
   return devices.length === 1 ? devices : devices.filter(needsAttention);
 }
 
+/**
+ * Returns a line in which the health word, which begins at index `start`, is marked for coloring.
+ */
 function markHealth(text: string, start: number, health: Health): Line {
   return { text, start, end: start + health.length, color: HEALTH_COLORS[health] };
 }
 
-/** Returns "NAME is HEALTH: explanation. Next step". A command at the end has no period, so that it can be pasted. */
+/**
+ * Returns a summary such as "data is DEGRADED: /srv/a.img is the only in-sync leg.", followed by
+ * the next step if action is needed. A command at the end has no period, so that the command can be
+ * pasted.
+ */
 export function formatHealth(device: DeviceStatus): string {
   const { name, legs, reason, scrub } = device;
   const health = classifyHealth(device);
@@ -67,6 +80,7 @@ export function formatHealth(device: DeviceStatus): string {
   }
 }
 
+/** Describes how many legs are in sync and reachable. */
 function describeRedundancy(device: DeviceStatus): string {
   const { legs, state } = device;
   const inSync = getHealthyLegs(device);
@@ -79,7 +93,11 @@ function describeRedundancy(device: DeviceStatus): string {
   return `all ${legs.length} legs are in sync`;
 }
 
-/** Advises on one leg: the first that needs an operator, or else the first that is resyncing. */
+/**
+ * Returns advice for a degraded or resyncing mirror. The advice covers one leg: the first leg that
+ * is inactive or unreachable, or else the first leg that is resyncing. A degraded mirror with
+ * neither kind of leg needs an additional leg.
+ */
 function describeNextStep(device: DeviceStatus): string {
   const { legs, resync, state } = device;
   const name = shellQuote(device.name);
@@ -98,7 +116,10 @@ function describeNextStep(device: DeviceStatus): string {
   return target === undefined ? wait : `${target.leg} is being resynced. ${wait}`;
 }
 
-/** `name` is the device name, quoted for the shell. */
+/**
+ * Returns advice on how to recover or replace an inactive or unreachable leg. `name` is the device
+ * name, quoted for the shell.
+ */
 function describeRemedy(name: string, { leg, state, cause, recovery }: LegStatus): string {
   if (state === 'in-sync') return `${leg} is unreachable. Check its server and the network.`;
   const reAdd = `dmio leg re-add ${name} ${shellQuote(leg)}`;

@@ -1,4 +1,11 @@
-/** Counters as tables for people. Pure. */
+/**
+ * Formats the daemon's I/O counters as tables for `dmio stats` and `dmio top`, and computes the
+ * difference between two samples. These functions do no I/O.
+ *
+ * The daemon counts requests by operation, both for each device (requests from clients) and for
+ * each leg (one copy of a mirror's data). Counters accumulate from the start of the device.
+ * Latencies are in microseconds.
+ */
 import { formatBytes } from '../../core/base/units.ts';
 import type {
   DeviceCounts,
@@ -23,12 +30,16 @@ const STATS_HEADER = [
   'max',
 ];
 
-/** `stats`: everything since the device was started. */
+/** Returns the output of `dmio stats`: one table of cumulative counters per device. */
 export function formatStats({ devices }: StatsReport): string[] {
   if (devices.length === 0) return ['no devices'];
   return devices.flatMap((device, i) => (i === 0 ? [] : ['']).concat(formatDeviceTable(device)));
 }
 
+/**
+ * Returns the device name, a table with rows for the clients and each leg, and the paths of the
+ * legs.
+ */
 function formatDeviceTable({ name, io, ...counts }: DeviceCounts): string[] {
   const legs = sortByIndex(counts.legs);
   const rows = [STATS_HEADER, ...formatOpRows('clients', io)];
@@ -37,6 +48,10 @@ function formatDeviceTable({ name, io, ...counts }: DeviceCounts): string[] {
   return [name, ...formatColumns(rows, '  '), ...paths];
 }
 
+/**
+ * Returns one row per operation that had requests, with `label` on the first row, or a placeholder
+ * row if there were no requests.
+ */
 function formatOpRows(label: string, io: IoCounts): string[][] {
   const used = Object.entries(io).filter(([, { requests }]) => requests > 0);
   if (used.length === 0) return [[label, '-']];
@@ -57,7 +72,9 @@ function formatCountCells({
   return [String(requests), String(errors), formatBytes(bytes), ...times];
 }
 
-/** 800 -> `800 us`, 1500 -> `1.50 ms`. */
+/**
+ * Formats microseconds with a suitable unit: 800 as `800 us`, 1500 as `1.50 ms`, and null as `-`.
+ */
 export function formatLatency(us: number | null): string {
   if (us === null) return '-';
   if (us < 1000) return `${Math.round(us)} us`;
@@ -72,7 +89,9 @@ const TOP_HEADER = [
 ];
 
 /**
- * `top` in a pipe: what was done in these seconds, a line for each device and leg. The first two times are means.
+ * Returns one report of `dmio top` for output that is not a terminal, with a row for each device
+ * and leg. `counts` is the I/O during an interval of `seconds` (see `diffStats`), and `devices`
+ * supplies the states.
  */
 export function formatTopBatch(
   counts: readonly DeviceCounts[],
@@ -92,11 +111,15 @@ export function formatTopBatch(
   return devices.length === 0 ? ['no devices'] : formatColumns(rows);
 }
 
-/** One that is slow stands out, though it has everything. */
+/**
+ * Returns the state to display for a leg. A leg that is in sync but much slower than the others is
+ * shown as `slow`, so that the leg stands out.
+ */
 export function formatLegState({ state, slow }: LegStatus): ShownState {
   return state === 'in-sync' && slow ? 'slow' : state;
 }
 
+/** Returns the per-second rates and the latencies, in the order of `TOP_HEADER`. */
 function formatRateCells({ read, write, flush }: IoCounts, seconds: number): string[] {
   const rate = (value: number): number => (seconds > 0 ? Math.round(value / seconds) : 0);
   return [
@@ -111,7 +134,10 @@ function formatRateCells({ read, write, flush }: IoCounts, seconds: number): str
   ];
 }
 
-/** What was done between two reports, with the latencies of that time. */
+/**
+ * Returns the I/O that completed between two samples, with the latency percentiles of that
+ * interval. A device or leg that is absent from `before` is counted from zero.
+ */
 export function diffStats(before: StatsReport, now: StatsReport): readonly DeviceCounts[] {
   return now.devices.map((device) => {
     const earlier = before.devices.find(({ name }) => name === device.name);
@@ -136,7 +162,10 @@ function diffIoCounts(before: IoCounts | undefined, now: IoCounts): IoCounts {
   };
 }
 
-/** A device that was restarted meanwhile counts from nothing. */
+/**
+ * Subtracts the counters and the latency histogram of one operation. If the request count went
+ * down, the device was restarted, so the earlier sample is ignored.
+ */
 function diffOpCounts(earlier: OpCounts | undefined, now: OpCounts): OpCounts {
   const before = earlier === undefined || earlier.requests > now.requests ? undefined : earlier;
   const requests = now.requests - (before?.requests ?? 0);
@@ -159,9 +188,16 @@ function diffOpCounts(earlier: OpCounts | undefined, now: OpCounts): OpCounts {
   };
 }
 
+/**
+ * A latency histogram, as pairs of a bucket's upper bound in microseconds and the bucket's request
+ * count.
+ */
 type Latencies = NonNullable<OpCounts['latencies']>;
 
-/** The latency that this share of the requests did not exceed; null: there were none. */
+/**
+ * Returns the latency that the fraction `ratio` of the requests did not exceed (0.99 gives the 99th
+ * percentile), or null if the histogram is empty.
+ */
 export function computeQuantileUs(latencies: Latencies, ratio: number): number | null {
   const sorted = latencies.toSorted(([a], [b]) => a - b);
   let left = Math.ceil(ratio * sorted.reduce((sum, [, count]) => sum + count, 0));

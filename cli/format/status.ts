@@ -1,4 +1,11 @@
-/** Reports as lines for people. Pure, so that every line is tested. */
+/**
+ * Formats the daemon's reports for `dmio ls`, `status`, `attached`, `table` and `info`. These
+ * functions do no I/O, so that unit tests can check every line.
+ *
+ * Most devices are RAID 1 mirrors. A leg is one copy of a mirror's data, and a region is the range
+ * that one bit of the write-intent bitmap covers. A `Line` is a line of text in which one word can
+ * be marked for coloring.
+ */
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
 import { EXIT } from '../../core/control/error.ts';
 import type {
@@ -26,10 +33,11 @@ import {
   type Line,
 } from './text.ts';
 
-/** What programs are told is null. */
+/** Shown in place of a value that is null in the JSON output. */
 const UNKNOWN = 'unknown';
 const INDENT = '  ';
 
+/** Returns the table that `dmio ls` prints, with each device's state marked for coloring. */
 export function formatDeviceList(report: ListReport): Line[] {
   if (report.devices.length === 0) return ['no devices'];
   const rows = [
@@ -49,7 +57,10 @@ export function formatDeviceList(report: ListReport): Line[] {
   });
 }
 
-/** `isVerbose`: also regions, their map, and the event number. */
+/**
+ * Returns the output of `dmio status`: the health summary, followed by a block for each device.
+ * `isVerbose` adds the region counts, the region map and the event number.
+ */
 export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolean): Line[] {
   if (devices.length === 0) return ['no devices'];
   return [
@@ -59,19 +70,20 @@ export function formatStatus(devices: readonly DeviceStatus[], isVerbose: boolea
 }
 
 /**
- * One device:
+ * Returns the block for one device. The last four lines of this example appear only in verbose
+ * mode:
  *
- *   data  mirror [UU_]  1 GiB  resyncing
- *     leg 0    in-sync    /srv/a.img
- *     leg 1    in-sync    /srv/b.img
- *     leg 2    resyncing  /srv/c.img  320 MiB out of sync, 1 write error
- *     resync   [=============>......]  68.8 %  704 MiB of 1 GiB  120 MiB/s  about 3 s left
- *     scrub    done, no mismatches: 1 GiB compared
- *     export   nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection
- *     regions  2048 x 512 KiB: 1 dirty, 640 out of sync
- *     map      ......................d..............................xxxxxxxxxxxxxxxxxxxxxxxxx
- *              . clean, d being written, x out of sync on at least one leg; a letter is 27 regions
- *     event    12
+ *     data  mirror [UUr]  1 GiB  resyncing
+ *       leg 0    in-sync    /srv/a.img
+ *       leg 1    in-sync    /srv/b.img
+ *       leg 2    resyncing  /srv/c.img  320 MiB out of sync, 1 write error
+ *       resync   [=============>......]  68.7 %  704 MiB of 1 GiB  120 MiB/s  about 3 s left
+ *       scrub    done, no mismatches: 1 GiB compared
+ *       export   nbd+unix:///data?socket=/run/dmiod/nbd.sock, 1 connection
+ *       regions  2048 x 512 KiB: 0 dirty, 640 out of sync
+ *       map      ............................................xxxxxxxxxxxxxxxxxxxx
+ *                . clean, x out of sync on at least one leg; each character is 32 regions
+ *       event    12
  */
 function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
   const { name, target, sizeBytes, state, regions, resync, scrub, reason } = device;
@@ -115,11 +127,15 @@ const LEG_LETTERS: Readonly<Record<LegState, string>> = {
   stale: 's',
 };
 
-/** After /proc/mdstat: `[UU_]`. */
+/** Returns one letter per leg in the style of /proc/mdstat, for example `[UU_]`. */
 function formatLegLetters(legs: readonly LegStatus[]): string {
   return `[${legs.map(({ state }) => LEG_LETTERS[state]).join('')}]`;
 }
 
+/**
+ * Returns the NBD URI, the number of client connections, and each attached /dev/nbdN with its mount
+ * points.
+ */
 function formatExport({ connections, attached, mounts }: DeviceStatus, uri: string): string {
   const clients = connections === 0 ? '' : `, ${pluralize(connections, 'connection')}`;
   const attachments = attached.map((device) => {
@@ -129,6 +145,7 @@ function formatExport({ connections, attached, mounts }: DeviceStatus, uri: stri
   return `${uri}${clients}${attachments.join('')}`;
 }
 
+/** Returns the table that `dmio attached` prints, with a row for each /dev/nbdN. */
 export function formatAttached({ attached }: AttachedReport): string[] {
   if (attached.length === 0) return ['no devices are attached'];
   return formatColumns([
@@ -143,12 +160,20 @@ export function formatAttached({ attached }: AttachedReport): string[] {
   ]);
 }
 
+/**
+ * Returns the cells for a leg: state, name and details. If another of `legs` is replacing this leg,
+ * a note about the replacement is shown instead of the leg's own recovery note.
+ */
 function formatLegRow(leg: LegStatus, legs: readonly LegStatus[]): string[] {
   const next = legs.find(({ replaces }) => replaces === leg.leg);
   const note = next === undefined ? leg.note : `will be removed when ${next.leg} is in sync`;
   return [leg.state, leg.leg, formatLegDetails({ ...leg, note })];
 }
 
+/**
+ * Returns the leg's flags and nonzero counters, the reason for the leg's state, and the recovery
+ * note.
+ */
 function formatLegDetails({ outOfSyncBytes, errors, reason, ...leg }: LegStatus): string {
   const parts = formatErrorCounts(errors);
   if (leg.healedBlocks > 0) parts.push(`${pluralize(leg.healedBlocks, 'block')} repaired`);
@@ -180,6 +205,10 @@ const MAP_LEGEND: Readonly<Record<string, string>> = {
   x: 'out of sync on at least one leg',
 };
 
+/**
+ * Returns two rows: the region map, and a legend for the characters that occur in the map.
+ * `regions` is the total number of regions.
+ */
 function formatRegionMap(map: string, regions: number): string[][] {
   const letters = Object.entries(MAP_LEGEND).filter(([letter]) => map.includes(letter));
   const legend = letters.map(([letter, meaning]) => `${letter} ${meaning}`).join(', ');
@@ -190,6 +219,10 @@ function formatRegionMap(map: string, regions: number): string[][] {
   ];
 }
 
+/**
+ * Returns the progress of a resync. If every leg is in sync, as during a resync after a crash, the
+ * text notes that no leg is being rebuilt.
+ */
 function formatResync({ paused, ...progress }: ResyncStatus, legs: readonly LegStatus[]): string {
   const parts = formatProgressParts(progress);
   if (legs.every(({ state }) => state === 'in-sync')) {
@@ -199,13 +232,17 @@ function formatResync({ paused, ...progress }: ResyncStatus, legs: readonly LegS
   return parts.join('  ');
 }
 
-/** dmsetup: bare lines for one device, `name: ` before each line of many. */
+/**
+ * Formats table or status lines as dmsetup does: without a prefix if the user named one device, and
+ * otherwise prefixed with the device name.
+ */
 export function formatDmLines(report: LinesReport, isSingleDevice: boolean): string[] {
   return report.devices.flatMap(({ name, lines }) =>
     lines.map((line) => (isSingleDevice ? line : `${name}: ${line}`)),
   );
 }
 
+/** Returns the output of `dmio info`, which is modeled on `dmsetup info`. */
 export function formatInfo(devices: readonly DeviceInfo[]): string[] {
   if (devices.length === 0) return ['no devices'];
   return devices.flatMap((device, i) => {
@@ -229,7 +266,10 @@ function formatSizeWithSectors(sizeBytes: number | null): string {
   return `${formatBytes(sizeBytes)} (${sizeBytes / sectorsToBytes(1)} sectors)`;
 }
 
-/** `status --check`, a line each. */
+/**
+ * Returns the output of `dmio status --check`: one line per device, with the state and advice on
+ * any unrepaired mismatches.
+ */
 export function formatCheck(devices: readonly DeviceStatus[]): string[] {
   return devices.map(({ name, state, scrub, legs }) => {
     const mismatchAdvice = formatMismatchAdvice(name, scrub, legs);
@@ -237,7 +277,7 @@ export function formatCheck(devices: readonly DeviceStatus[]): string[] {
   });
 }
 
-/** `status --check`: the worst device decides; the worst comes first. */
+/** The exit code of `dmio status --check` for each device state, worst state first. */
 const CHECK_EXIT_CODES: readonly (readonly [DeviceState, number])[] = [
   ['failed', 12],
   ['suspended', 10],
@@ -246,6 +286,10 @@ const CHECK_EXIT_CODES: readonly (readonly [DeviceState, number])[] = [
   ['in-sync', 0],
 ];
 
+/**
+ * Returns the exit code for the worst state among the devices. If all devices are in sync but a
+ * scrub found mismatches that remain unrepaired, returns `EXIT.DIFFER`.
+ */
 export function getCheckExitCode(devices: readonly DeviceStatus[]): number {
   const worst = CHECK_EXIT_CODES.find(([state]) =>
     devices.some((device) => device.state === state),

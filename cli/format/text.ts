@@ -1,4 +1,8 @@
-/** Pieces of lines for people. Pure. */
+/**
+ * Building blocks for the human-readable output of `dmio`: colored lines, aligned columns, progress
+ * bars, sparklines and durations. These functions do no I/O; cli/terminal/color.ts applies the
+ * colors.
+ */
 import { formatBytes } from '../../core/base/units.ts';
 import type { DeviceState, LegState } from '../../core/control/status.ts';
 
@@ -20,6 +24,9 @@ const STATE_COLORS: Readonly<Record<DeviceState | LegState | 'slow', Color>> = {
   failed: 'red',
 };
 
+/**
+ * A state of a device or leg as displayed. `slow` is an in-sync leg with unusually high latency.
+ */
 export type ShownState = keyof typeof STATE_COLORS;
 
 /** Marks the name of `state`, which begins at index `start` of `text`, for coloring. */
@@ -27,16 +34,20 @@ export function markState(text: string, start: number, state: ShownState): Line 
   return { text, start, end: start + state.length, color: STATE_COLORS[state] };
 }
 
+/** Returns the text of a line without the color mark. */
 export function plainText(line: Line): string {
   return typeof line === 'string' ? line : line.text;
 }
 
-/** Replaces the text of a line and keeps its mark. */
+/** Replaces the text of a line and keeps the position and color of the mark. */
 export function withText(line: Line, text: string): Line {
   return typeof line === 'string' ? text : { ...line, text };
 }
 
-/** Returns the index at which `columns` places the column with this number, not counting the indent. */
+/**
+ * Returns the index at which `formatColumns` places the given column (numbered from 0), not
+ * counting the indent.
+ */
 export function columnStart(rows: readonly (readonly string[])[], column: number): number {
   const widths = Array.from({ length: column }, (_, i) =>
     Math.max(...rows.map((row) => row[i]?.length ?? 0)),
@@ -44,7 +55,10 @@ export function columnStart(rows: readonly (readonly string[])[], column: number
   return widths.reduce((sum, width) => sum + width + 2, 0);
 }
 
-/** Columns as wide as their widest cell, two blanks between; the last is not padded. */
+/**
+ * Aligns rows of cells into lines. Each column is as wide as its widest cell, columns are separated
+ * by two spaces, and trailing spaces are removed.
+ */
 export function formatColumns(rows: readonly (readonly string[])[], indent = ''): string[] {
   const widths: number[] = [];
   for (const row of rows) {
@@ -56,7 +70,10 @@ export function formatColumns(rows: readonly (readonly string[])[], indent = '')
   });
 }
 
-/** Legs as people are shown them, whenever they have come. */
+/**
+ * Returns the legs of a mirror sorted by index, so that the display does not depend on the order in
+ * which legs were added.
+ */
 export function sortByIndex<T extends { readonly index: number }>(
   legs: readonly T[],
 ): readonly T[] {
@@ -65,6 +82,7 @@ export function sortByIndex<T extends { readonly index: number }>(
 
 const BAR_CELLS = 20;
 
+/** The progress of a resync or scrub. The rate and the remaining time are null while unknown. */
 interface Progress {
   readonly doneBytes: number;
   readonly totalBytes: number;
@@ -73,10 +91,14 @@ interface Progress {
   readonly paused?: boolean;
 }
 
+/**
+ * Returns the parts of a progress line: the bar, the percentage, the byte counts and, if known, the
+ * rate and the remaining time.
+ */
 export function formatProgressParts(progress: Progress): string[] {
   const { doneBytes, totalBytes, bytesPerSecond, etaSeconds } = progress;
   const ratio = totalBytes === 0 ? 1 : Math.min(1, doneBytes / totalBytes);
-  // Rounded down: 100.0 % is said when it is true.
+  // Round down, so that 100.0 % appears only when the work is complete.
   const percent = (Math.floor(ratio * 1000) / 10).toFixed(1);
   const parts = [
     formatProgressBar(ratio),
@@ -88,7 +110,10 @@ export function formatProgressParts(progress: Progress): string[] {
   return parts;
 }
 
-/** In one line; where that is longer than `columns`, without the bytes. */
+/**
+ * Returns the progress as one line. The byte counts are omitted if the line would be longer than
+ * `width`.
+ */
 export function formatProgress(progress: Progress, width: number): string {
   const parts = formatProgressParts(progress);
   if (progress.paused === true) parts.push('paused');
@@ -96,7 +121,11 @@ export function formatProgress(progress: Progress, width: number): string {
   return text.length <= width ? text : parts.filter((_, i) => i !== 2).join('  ');
 }
 
-/** The last `width` values, the latest at the right; `highest` is the highest letter of the ramp. */
+/**
+ * Returns a one-line graph of the last `width` values, right-aligned with the latest value last.
+ * `ramp` lists the characters from lowest to highest. Only zero gets the first character, and
+ * values of `highest` or more get the last.
+ */
 export function formatSparkline(
   values: readonly number[],
   { width, highest, ramp }: { width: number; highest: number; ramp: string },
@@ -111,13 +140,17 @@ export function formatSparkline(
     .padStart(width);
 }
 
+/** Returns a bar such as `[=====>..............]` for a ratio from 0 to 1. */
 export function formatProgressBar(ratio: number): string {
   const done = Math.floor(ratio * BAR_CELLS);
   if (done >= BAR_CELLS) return `[${'='.repeat(BAR_CELLS)}]`;
   return `[${'='.repeat(done)}>${'.'.repeat(BAR_CELLS - done - 1)}]`;
 }
 
-/** 5 -> `5 s`, 90 -> `1 min 30 s`, 7300 -> `2 h 1 min`. */
+/**
+ * Formats seconds, rounded up, with at most two units: 5 as `5 s`, 90 as `1 min 30 s`, and 7300 as
+ * `2 h 1 min`.
+ */
 export function formatDuration(seconds: number): string {
   const totalSeconds = Math.ceil(seconds);
   if (totalSeconds < 60) return `${totalSeconds} s`;
@@ -126,6 +159,7 @@ export function formatDuration(seconds: number): string {
   return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
 }
 
+/** Returns the count and the noun, for example `1 sector` or `2 sectors`. */
 export function pluralize(count: number, noun: string): string {
   return `${count} ${noun}${count === 1 ? '' : 's'}`;
 }

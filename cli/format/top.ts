@@ -1,4 +1,12 @@
-/** The screen of `dmio top`: what was seen, and what was pressed, as lines. Pure. */
+/**
+ * Renders the full-screen display of `dmio top`, which shows live throughput and latency for each
+ * device and each leg (one copy of a RAID 1 mirror's data).
+ *
+ * The screen is a pure function of a `TopModel` (data from the daemon), a `TopView` (the user's
+ * choices) and the terminal size. There are two views: a list of all devices, and the details of
+ * one device. cli/commands/top.ts polls the daemon and draws the lines. A sparkline is a one-line
+ * graph of recent throughput, with one character per polling interval.
+ */
 import type {
   DeviceCounts,
   DeviceState,
@@ -24,33 +32,43 @@ import {
   type ShownState,
 } from './text.ts';
 
+/** The data sampled from the daemon. */
 export interface TopModel {
   readonly devices: readonly DeviceStatus[];
-  /** Of the last interval; empty before the first one has passed. */
+  /** The I/O during the last interval. Empty until the first interval has passed. */
   readonly counts: readonly DeviceCounts[];
+  /** Length of the last interval, or 0 until the first interval has passed. */
   readonly seconds: number;
-  /** Bytes a second in each interval, the latest last, by `keyOf`. */
+  /**
+   * The throughput of each past interval in bytes per second, latest last, keyed by
+   * `makeHistoryKey`.
+   */
   readonly history: ReadonlyMap<string, readonly number[]>;
 }
 
 const SORT_KEYS = ['name', 'throughput', 'latency', 'state'] as const;
 
+/** The display settings that the user controls with the keyboard. */
 export interface TopView {
   readonly sort: (typeof SORT_KEYS)[number];
-  /** The device with the mark; null: the first. */
+  /** Name of the selected device. Null selects the first device. */
   readonly selected: string | null;
-  /** Only that one, with everything. */
+  /** True to show the details of the selected device instead of the list. */
   readonly isDetailView: boolean;
 }
 
 export const INITIAL_VIEW: TopView = { sort: 'name', selected: null, isDetailView: false };
 
-/** As many columns as the widest terminal has. */
+/** Enough samples to fill a sparkline on a very wide terminal. */
 const MAX_HISTORY_SAMPLES = 1000;
 
+/** Returns the history key of a device, or of one of the device's legs. */
 const makeHistoryKey = (device: string, leg = ''): string => `${device}\n${leg}`;
 
-/** The history with one more interval; devices and legs that are gone are forgotten. */
+/**
+ * Returns a new history with the throughput of one more interval appended. Devices and legs that
+ * are absent from `counts` are dropped.
+ */
 export function appendHistory(
   history: TopModel['history'],
   counts: readonly DeviceCounts[],
@@ -70,12 +88,19 @@ export function appendHistory(
 
 const sumTransferredBytes = ({ read, write }: IoCounts): number => read.bytes + write.bytes;
 
-/** This share of reads and writes took no longer. Flushes are left out: they take as long as what they flush. */
+/**
+ * Returns the latency that the fraction `ratio` of reads and writes did not exceed, or null if
+ * there were none. Flushes are excluded, because their duration depends on the amount of data to
+ * flush.
+ */
 function computeLatencyUs({ read, write }: IoCounts, ratio: number): number | null {
   return computeQuantileUs([...(read.latencies ?? []), ...(write.latencies ?? [])], ratio);
 }
 
-/** What a key does. */
+/**
+ * Returns the view after a key press. `key` is a character or a key name from `parseKeys`. Unknown
+ * keys leave the view unchanged.
+ */
 export function handleKey(view: TopView, key: string, model: TopModel): TopView {
   const names = sortDevices(model, view).map(({ name }) => name);
   const selectedIndex = Math.max(0, names.indexOf(view.selected ?? ''));
@@ -92,7 +117,7 @@ export function handleKey(view: TopView, key: string, model: TopModel): TopView 
   return name === undefined ? view : { ...view, selected: name, isDetailView: true };
 }
 
-/** The worst first. */
+/** Device states, worst first. */
 const STATES_BY_SEVERITY: readonly DeviceState[] = [
   'failed',
   'suspended',
@@ -101,6 +126,11 @@ const STATES_BY_SEVERITY: readonly DeviceState[] = [
   'in-sync',
 ];
 
+/**
+ * Returns the devices in display order: by name, or with the highest throughput, highest p99
+ * latency or worst state first. Among devices in the same state, those with a slow leg come first.
+ * Ties are sorted by name.
+ */
 function sortDevices({ devices, counts }: TopModel, { sort }: TopView): readonly DeviceStatus[] {
   const findIoCounts = (name: string): IoCounts | undefined =>
     counts.find((each) => each.name === name)?.io;
@@ -117,10 +147,11 @@ function sortDevices({ devices, counts }: TopModel, { sort }: TopView): readonly
 }
 
 interface Terminal extends TerminalSize {
-  /** The letters of a sparkline. */
+  /** The characters of a sparkline, from lowest to highest. */
   readonly ramp: string;
 }
 
+/** Returns the lines of the whole screen. The last line lists the available keys. */
 export function renderTopFrame(
   model: TopModel,
   view: TopView,
@@ -147,7 +178,8 @@ export function renderTopFrame(
   const blocks = devices.map((device, i) =>
     formatDeviceRows(device, i, i === selectedIndex, model, layout),
   );
-  // Devices at the top go until the chosen one is seen, with a line to spare for how many are hidden below.
+  // Scroll by hiding devices at the top until the selected device fits. Three rows are reserved:
+  // for the key help, and for the notes on what is hidden above and below.
   const available = rows - head.length - 3;
   let above = 0;
   while (above < selectedIndex && blocks.slice(above, selectedIndex + 1).flat().length > available)
@@ -158,12 +190,16 @@ export function renderTopFrame(
   return [...head, ...padFrame(rows - head.length, columns, body, keys)];
 }
 
-/** As many lines as there are rows, the last one for the keys. */
+/** Clips or pads `body` to fill all rows but the last, and appends the key help. */
 function padFrame(rows: number, columns: number, body: readonly Line[], keys: string): Line[] {
   const shown = clipToSize({ rows: Math.max(1, rows - 1), columns }, body);
   return [...shown, ...Array<string>(Math.max(0, rows - 1 - shown.length)).fill(''), keys];
 }
 
+/**
+ * Returns the first health summary, wrapped to `columns`, and a count of the other devices that
+ * need attention.
+ */
 function formatHealthSummary(devices: readonly DeviceStatus[], columns: number): readonly Line[] {
   const [first = '', ...more] = formatHealthLines(devices);
   const others =
@@ -175,10 +211,13 @@ function formatHealthSummary(devices: readonly DeviceStatus[], columns: number):
   return [...wrapLine(columns, first), ...others];
 }
 
-/** Widths, of 80 columns and more. */
+/** The layout of the list view, which is designed for terminals of 80 columns or more. */
 interface Layout {
+  /** Width of the column with the device and leg names. */
   readonly label: number;
+  /** Width of the sparkline column. */
   readonly history: number;
+  /** True if the label of a leg includes the leg's path. */
   readonly hasPaths: boolean;
   readonly terminal: Terminal;
 }
@@ -188,9 +227,10 @@ const GAP = '  ';
 const NUMBERS_WIDTH = COLUMN_HEADERS.join(GAP).length + 2 * GAP.length;
 const MIN_HISTORY = 8;
 const MAX_LABEL = 40;
-/** Here is room for the paths of legs. */
+/** Minimum terminal width at which the labels of legs include their paths. */
 const WIDE_LAYOUT_COLUMNS = 120;
 
+/** Divides the width that the numeric columns leave free between the labels and the sparklines. */
 function computeLayout(devices: readonly DeviceStatus[], terminal: Terminal): Layout {
   const hasPaths = terminal.columns >= WIDE_LAYOUT_COLUMNS;
   const labels = devices.flatMap(({ name, legs }) => [
@@ -203,12 +243,20 @@ function computeLayout(devices: readonly DeviceStatus[], terminal: Terminal): La
   return { label, history: Math.max(MIN_HISTORY, available - label), hasPaths, terminal };
 }
 
+/**
+ * Width of the prefix of a label: the selection mark and the device's number key, or a `!` for a
+ * leg with a problem.
+ */
 const MARK_WIDTH = 3;
 
 function formatLegLabel({ index, leg }: LegStatus, hasPath: boolean): string {
   return hasPath ? `leg ${index} ${leg}` : `leg ${index}`;
 }
 
+/**
+ * Returns the column titles. The time span of the sparklines is included if known and if there is
+ * space.
+ */
 function formatTableHeader({ label, history }: Layout, seconds: number): string {
   const historyTitle = seconds > 0 ? `last ${formatDuration(Math.round(history * seconds))}` : '';
   const isShort = historyTitle.length <= history;
@@ -217,7 +265,11 @@ function formatTableHeader({ label, history }: Layout, seconds: number): string 
     .trimEnd();
 }
 
-/** A device, its legs, and what runs on it. */
+/**
+ * Returns the rows of one device in the list view: the device, each leg, and the progress of a
+ * running resync or scrub. A device with a problem, or an inactive leg, shows the reason instead of
+ * rates. `position` is the device's index in the list.
+ */
 function formatDeviceRows(
   device: DeviceStatus,
   position: number,
@@ -265,7 +317,10 @@ function formatDeviceRows(
   return lines;
 }
 
-/** The ends of names and paths tell them apart. */
+/**
+ * Shortens text to `width` by replacing the middle with `~`. The end is kept because names and
+ * paths often differ only there.
+ */
 function truncateMiddle(text: string, width: number): string {
   if (text.length <= width) return text;
   const end = Math.floor((width - 1) / 2);
@@ -274,12 +329,20 @@ function truncateMiddle(text: string, width: number): string {
 
 const PROGRESS_INDENT = '   resync  ';
 
+/**
+ * Returns the reason why a leg is inactive, preceded by the leg's path unless the label already
+ * shows the path.
+ */
 function formatInactiveReason({ leg, reason, note }: LegStatus, hasPath: boolean): string {
   const why = reason ?? note ?? '';
   return hasPath ? why : `${leg}  ${why}`.trimEnd();
 }
 
-/** Of a device and its legs, so that their lines can be compared; at least 1. */
+/**
+ * Returns the highest throughput of a device or any of its legs in the last `width` intervals, and
+ * at least 1. All sparklines of the device use this value as their scale, so that they can be
+ * compared.
+ */
 function findPeakThroughput(
   { name, legs }: DeviceStatus,
   history: TopModel['history'],
@@ -289,6 +352,7 @@ function findPeakThroughput(
   return Math.max(1, ...keys.flatMap((key) => history.get(key)?.slice(-width) ?? []));
 }
 
+/** Returns the numeric cells of a row, right-aligned under `COLUMN_HEADERS`. */
 function formatRateCells(io: IoCounts, seconds: number): string[] {
   const requests = Object.values(io).reduce((sum, op) => sum + op.requests, 0);
   const cells = [
@@ -302,7 +366,10 @@ function formatRateCells(io: IoCounts, seconds: number): string[] {
   return cells.map((cell, i) => cell.padStart(COLUMN_HEADERS[i + 1]?.length ?? 0));
 }
 
-/** Everything of one device: `status`, its past, and each operation. */
+/**
+ * Returns the detail view of a device: the output of `dmio status`, full-width sparklines, and a
+ * table of rates and latencies by operation.
+ */
 function formatDeviceDetail(
   device: DeviceStatus,
   model: TopModel,
@@ -338,6 +405,10 @@ function formatDeviceDetail(
 const LABEL_WIDTH = 11;
 const OP_HEADER = ['', 'op', 'per second', 'bytes/s', 'errors', 'p50', 'p99', 'max'];
 
+/**
+ * Returns one detail row per operation that had requests, or a placeholder row if there were no
+ * requests.
+ */
 function formatOpRows(label: string, io: IoCounts, seconds: number): string[][] {
   const used = Object.entries(io).filter(([, { requests }]) => requests > 0);
   if (used.length === 0) return [[label, '-']];
@@ -351,10 +422,14 @@ function formatOpRows(label: string, io: IoCounts, seconds: number): string[][] 
   ]);
 }
 
-/** Three digits: `1.2M`. */
+/** Formats a byte count with at most three digits and a binary unit, for example `1.2M`. */
 const formatShortBytes = (value: number): string => formatScaled(value, 1024, 'BKMGTP');
 const formatShortCount = (value: number): string => formatScaled(value, 1000, ' kMG').trim();
 
+/**
+ * Divides `value` by `step` until at most three digits remain, and appends the matching character
+ * of `units`.
+ */
 function formatScaled(value: number, step: number, units: string): string {
   let unit = 0;
   let left = value;

@@ -1,12 +1,15 @@
 /**
- * Shell completion. The shells ask `dmio complete -- WORDS...` what may come next: a line each, with the word, a tab,
- * and what it is.
+ * Shell completion for `dmio`. Each shell's script runs the hidden command `dmio complete --
+ * WORDS...` with the words typed so far. That command prints one candidate per line: the word, a
+ * tab, and a description. The candidates come from the command definitions, so the scripts need no
+ * list of commands.
  */
 import type { Command } from 'commander';
 
 export const SHELLS = ['bash', 'zsh', 'fish'] as const;
 export type Shell = (typeof SHELLS)[number];
 
+/** The completion script for each shell, as printed by `dmio completion SHELL`. */
 export const SCRIPTS: Readonly<Record<Shell, string>> = {
   bash: `# bash completion for dmio
 _dmio() {
@@ -32,13 +35,19 @@ complete -c dmio -a '(dmio complete -- (commandline -opc)[2..] 2>/dev/null)'
 };
 
 interface Completions {
-  /** Subcommands and options, each with what it is. */
+  /** The subcommands and options, each with a description. */
   readonly words: readonly (readonly [word: string, about: string])[];
-  /** Its first argument is a device. */
+  /**
+   * True if the command's first argument names an existing device, so that the caller should also
+   * offer device names.
+   */
   readonly takesDevice: boolean;
 }
 
-/** What may follow these words. */
+/**
+ * Finds the deepest subcommand that the words in `typed` name, and returns the candidates that can
+ * follow that subcommand.
+ */
 export function findCompletions(program: Command, typed: readonly string[]): Completions {
   let command = program;
   for (const word of typed) {

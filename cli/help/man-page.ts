@@ -1,4 +1,8 @@
-/** dmio(1), made from the commands themselves. */
+/**
+ * Generates the dmio(1) manual page in roff format. The sections on commands and options are built
+ * from the same commander definitions as `--help`, so that the two cannot disagree. The other
+ * sections are the constants below.
+ */
 import type { Command } from 'commander';
 import { VERSION } from '../../core/control/version.ts';
 import { reflow } from '../../core/control/reflow.ts';
@@ -57,6 +61,7 @@ const FILES = [
   ['/var/lib/dmiod', 'State directory, which contains the device records and the event log.'],
 ] as const;
 
+/** Returns the complete manual page for the root command `program`. */
 export function renderManPage(program: Command): string {
   const lines = [
     `.TH DMIO 1 "" "dmiod ${VERSION}" "User Commands"`,
@@ -89,6 +94,10 @@ export function renderManPage(program: Command): string {
   return `${lines.join('\n')}\n`;
 }
 
+/**
+ * Returns a subsection for each visible subcommand, descending into groups such as `dmio leg`.
+ * `path` is the full name of `command`.
+ */
 function renderCommands(command: Command, path: string): readonly string[] {
   const help = command.createHelp();
   return help
@@ -109,6 +118,7 @@ function renderCommands(command: Command, path: string): readonly string[] {
     });
 }
 
+/** Returns an entry for each visible option except `--help`. */
 function renderOptions(command: Command): readonly string[] {
   const help = command.createHelp();
   return help
@@ -117,15 +127,20 @@ function renderOptions(command: Command): readonly string[] {
     .flatMap((option) => entry(option.flags, help.optionDescription(option)));
 }
 
+/** Returns a tagged paragraph with a bold term and an indented description. */
 function entry(term: string, text: string): readonly string[] {
   return ['.TP', `.B ${escapeRoff(term)}`, escapeRoff(text)];
 }
 
+/** Converts text with blank lines between paragraphs to roff. */
 function paragraphs(text: string): string {
   return text.split('\n\n').map(escapeRoff).join('\n.PP\n');
 }
 
-/** roff: a backslash and a hyphen are escaped, a line must not begin like a request. */
+/**
+ * Escapes backslashes, hyphens and double quotes for roff, and prevents a leading `.` or `'` from
+ * being read as a roff request.
+ */
 function escapeRoff(text: string): string {
   return text
     .replace(/\\/g, '\\e')

@@ -1,4 +1,8 @@
-/** What to type next: the end of the line that says what went wrong. Nowhere else is guessed what was meant. */
+/**
+ * Suggests what to type next after a `dmio` command has failed. The suggestion is appended to the
+ * error message. All guessing about what the user meant is kept in this module, whether the
+ * argument parser (commander) or the daemon detected the error.
+ */
 import { resolve } from 'node:path';
 import type { Command } from 'commander';
 import { CommanderError } from 'commander';
@@ -8,7 +12,11 @@ import type { DeviceStatus } from '../../core/control/status.ts';
 import { CommandContext, getFirstExample } from '../context.ts';
 import { formatHealth } from '../format/health.ts';
 
-/** Words of mdadm, zpool and lvm, and ours in another order: all that fit, one after the other. */
+/**
+ * Rules that turn a likely mistake into a valid command line. They cover the verbs of mdadm, zpool
+ * and LVM, and dmio's own words in the wrong order. Every matching rule is applied, in order. For
+ * example, `leg data fail 1` becomes `leg fail data 1`.
+ */
 const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/^--(?=[a-z])/, ''],
   [/^(leg )?(rm|delete|destroy|stop)\b/, '$1remove'],
@@ -21,7 +29,8 @@ const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/^(?!leg )(\S+) (status|scrub|resize|attach|detach|remove)\b/, '$2 $1'],
   [/^leg (\S+) (add|fail|remove|re-add|replace)\b/, 'leg $2 $1'],
   [/^(add|fail|re-add|replace|remove (?=\S+ [^\s-]))/, 'leg $1'],
-  // A path is no name of a device.
+  // A word with a dot or a slash is probably the path of a leg, and a word without either is
+  // probably a device name.
   [/^leg (\S+) (\S*[./]\S*) ([^\s./]+)$/, 'leg $1 $3 $2'],
   [/^(?:assemble|examine) ([^\s./]+)$/, 'status $1'],
   [/^verify ([^\s./]+)$/, 'scrub $1'],
@@ -30,7 +39,7 @@ const COMMAND_REWRITES: readonly (readonly [RegExp, string])[] = [
   [/( \d+) (?=[KMGT]\b)/, '$1'],
 ];
 
-/** Where an example says more than the complaint. */
+/** Commander errors for which an example of the command helps more than the message alone. */
 const ERRORS_NEEDING_EXAMPLE = new Set([
   'commander.excessArguments',
   'commander.missingArgument',
@@ -38,7 +47,10 @@ const ERRORS_NEEDING_EXAMPLE = new Set([
   'commander.unknownOption',
 ]);
 
-/** To be put behind the reason; empty: that says all. */
+/**
+ * Returns text to append to the error message, starting with ". ", or an empty string if there is
+ * no suggestion.
+ */
 export async function suggestNextStep(error: unknown, program: Command): Promise<string> {
   const isUsage = error instanceof CommanderError;
   if (!isUsage && !(error instanceof ControlError)) return '';
@@ -52,7 +64,8 @@ export async function suggestNextStep(error: unknown, program: Command): Promise
     return `. Did you mean: dmio ${corrected}`;
   }
   const refusal = isUsage ? undefined : error.refusal;
-  // Forcing would keep the data on the source leg, so the way to start empty is to erase its signature.
+  // The first leg of a new mirror is the source of the initial resync, so `--force` would keep the
+  // data on that leg. To start with an empty mirror, the user has to erase the signature.
   if (refusal?.code === 'leg-has-data' && refusal.isSource) {
     return `. To erase the existing data instead, run: wipefs -a ${shellQuote(refusal.leg)}`;
   }
@@ -62,6 +75,7 @@ export async function suggestNextStep(error: unknown, program: Command): Promise
     : '';
 }
 
+/** Returns the deepest subcommand that the command line names, or the root command. */
 function findSubcommand(program: Command): Command {
   return program.args.reduce(
     (command, word) => command.commands.find((item) => item.name() === word) ?? command,
@@ -69,7 +83,12 @@ function findSubcommand(program: Command): Command {
   );
 }
 
-/** Which devices and legs there are, and what is to be done first. */
+/**
+ * Queries the daemon's status to explain a "not found", "busy" or "would lose data" error. The
+ * result names the device that uses a given path, lists the existing devices or legs, or gives the
+ * health of a mirror whose leg could not be failed or removed. Returns an empty string if none of
+ * these applies. A failed query is treated as an empty device list.
+ */
 async function suggestFromStatus(
   { code, refusal }: ControlError,
   program: Command,
@@ -97,6 +116,7 @@ async function suggestFromStatus(
   return isLoss ? `. ${formatHealth(device)}` : '';
 }
 
+/** Returns the value of `key` in each item, as a comma-separated list. */
 function joinField<K extends string>(
   items: readonly Readonly<Record<K, string>>[],
   key: K,

@@ -1,4 +1,11 @@
-/** What somebody is to be told at once: of events, and of what `status` says between them. */
+/**
+ * Produces the alerts of `dmio monitor`, the equivalent of `mdadm --monitor` for dmiod's RAID 1
+ * mirrors. cli/commands/monitor.ts delivers the alerts.
+ *
+ * Alerts have three sources: important entries in the daemon's event log, such as the failure of a
+ * leg (one copy of a mirror's data); changes in a device's overall condition, found by comparing
+ * successive status reports; and the daemon itself becoming unreachable or returning.
+ */
 import { setTimeout as sleep } from 'node:timers/promises';
 import { isDeepStrictEqual } from 'node:util';
 import { ControlError } from '../../core/control/error.ts';
@@ -7,8 +14,12 @@ import type { DeviceReason, DeviceStatus, EventStatus } from '../../core/control
 import type { CommandContext } from '../context.ts';
 import { formatHealth } from '../format/health.ts';
 
+/** A notification for the operator. An alert that concerns no device has an empty `device`. */
 export interface Alert {
-  /** An event's, or `degraded`, `failed`, `safe`: of the device as a whole. */
+  /**
+   * The kind of the underlying event, or the new `Condition` of a device (`safe`, `degraded` or
+   * `failed`), or one of `daemon-gone`, `daemon-back` and `test`.
+   */
   readonly kind: string;
   readonly device: string;
   readonly leg: string | null;
@@ -29,10 +40,15 @@ const ALERT_EVENT_KINDS = new Set([
   'scrub-mismatch',
   'log-failed',
 ]);
-/** No event says that the state directory is full: so often `status` is asked in any case. */
+/**
+ * Maximum time to wait for an event before checking the status again. Some problems, such as a full
+ * state directory, appear in the status without raising an event.
+ */
 const WAIT_MS = 60_000;
 const RETRY_MS = 1000;
-/** So long a restart may take. */
+/**
+ * How long the daemon may be unreachable before an alert is raised. The delay allows for a restart.
+ */
 const DAEMON_DOWN_TIMEOUT_MS = 60_000;
 const DAEMON_DOWN_MESSAGE =
   'dmiod is not running, so client I/O hangs or fails. For details, run: systemctl status dmiod';
@@ -40,7 +56,10 @@ const DAEMON_DOWN_MESSAGE =
 /** Alerts of these kinds end with the health of their device, which says what to do. */
 const WITH_HEALTH = new Set(['leg-failed', 'device-io-suspended']);
 
-/** The condition of a whole device. Every change raises an alert. */
+/**
+ * The condition of a whole device. Every change raises an alert. `safe` means that the device has
+ * no known problem.
+ */
 interface Condition {
   readonly kind: 'safe' | 'degraded' | 'failed';
   readonly cause: DeviceReason | null;
@@ -51,8 +70,10 @@ const NO_TROUBLE: Condition = { kind: 'safe', cause: null };
 type DaemonClient = Pick<CommandContext, 'call'>;
 
 /**
- * What has come together is told together. Begins with what is wrong now. A daemon that restarts is waited for, and
- * has kept the events of the meantime.
+ * Yields batches of alerts forever. A batch holds the alerts found in one poll of the daemon, and
+ * the first poll reports the problems that already exist. If the daemon is unreachable, the
+ * generator keeps retrying and yields an alert after `timeoutMs`. The daemon's event log survives a
+ * restart, so the generator then continues after the last event that it has seen.
  */
 export async function* followAlerts(
   daemon: DaemonClient,
@@ -90,7 +111,10 @@ export async function* followAlerts(
   }
 }
 
-/** Who hears that a leg has failed wants to know what to do. */
+/**
+ * Converts an event to an alert. For the kinds in `WITH_HEALTH`, the message ends with the device's
+ * health summary, so that the operator learns what to do next.
+ */
 function eventToAlert(event: EventStatus, devices: readonly DeviceStatus[]): Alert {
   const { kind, device, leg, message } = event;
   const status = devices.find(({ name }) => name === device);
@@ -99,7 +123,10 @@ function eventToAlert(event: EventStatus, devices: readonly DeviceStatus[]): Ale
   return { kind, device, leg, message: subject + health, subject };
 }
 
-/** Returns undefined during a resync, because the previous condition lasts until the resync finishes. */
+/**
+ * Returns the current condition of a device. Returns undefined during a resync, because the
+ * previous condition lasts until the resync finishes.
+ */
 function conditionOf(device: DeviceStatus): Condition | undefined {
   const { state, cause, legs } = device;
   if (state === 'resyncing') return undefined;
@@ -108,7 +135,11 @@ function conditionOf(device: DeviceStatus): Condition | undefined {
   return isHealthy && cause === null ? NO_TROUBLE : { kind: 'degraded', cause };
 }
 
-/** Returns one mail for all alerts. The health of a device is left out if another alert already includes it. */
+/**
+ * Returns one mail, including headers, for a batch of alerts. `prefix` starts the subject and the
+ * body. An alert about a device's condition is left out if another alert already includes that
+ * device's health.
+ */
 export function formatMail(alerts: readonly Alert[], address: string, prefix: string): string {
   const covered = new Set(
     alerts.filter(({ kind }) => WITH_HEALTH.has(kind)).map(({ device }) => device),
@@ -122,7 +153,11 @@ export function formatMail(alerts: readonly Alert[], address: string, prefix: st
   return `To: ${address}\nSubject: ${prefix}${subject}\n\n${prefix}${lines.join('\n')}\n`;
 }
 
-/** Of a daemon that stays away somebody is told, too: nothing is served. */
+/**
+ * Repeats `request` until the daemon is reachable, and returns the result. If the daemon stays
+ * unreachable for `timeoutMs`, yields a `daemon-gone` alert, because no device is being served, and
+ * later a `daemon-back` alert. Other errors are rethrown.
+ */
 async function* retryUntilReachable<T>(
   request: () => Promise<T>,
   timeoutMs: number,

@@ -1,10 +1,18 @@
-/** What can be done about a device. Each is a command of `dmio`, which is shown before it is run. */
+/**
+ * The action buttons of dmiod's Cockpit web page, for devices and for legs (the copies of a RAID 1
+ * mirror's data). Each button opens a dialog that shows a `dmio` command line, and runs that
+ * command when the user confirms.
+ */
 import { useEffect, useRef, useState } from 'preact/hooks';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type { DeviceStatus, LegStatus } from '../../core/control/status.ts';
 import { runDmio } from './cockpit.ts';
 
-/** What is asked before: a text, or a word that may be added to the command. */
+/**
+ * An input in an action's dialog. A field with an `option` is a checkbox that adds that option to
+ * the command. Any other field is a text box, with `example` as the placeholder, whose content is
+ * added as one argument.
+ */
 interface Field {
   readonly label: string;
   readonly example?: string;
@@ -13,8 +21,9 @@ interface Field {
 
 interface Action {
   readonly title: string;
-  /** What happens then. */
+  /** Explains the effect of the action in the dialog. */
   readonly description: string;
+  /** The arguments of `dmio`, to which the values of the fields are appended. */
   readonly args: readonly string[];
   readonly fields?: readonly Field[];
 }
@@ -23,6 +32,7 @@ const CREATE = { label: 'Create the file if it does not exist', option: '--creat
 const FORCE = { label: 'Overwrite existing data on the leg', option: '--force' };
 const NEW_LEG = { label: 'File, block device or NBD URI', example: '/dev/sdc' };
 
+/** Returns the actions for a device: add a leg, scrub, grow, and either attach or detach. */
 export function getDeviceActions({ name, attached }: DeviceStatus): readonly Action[] {
   return [
     {
@@ -60,6 +70,10 @@ export function getDeviceActions({ name, attached }: DeviceStatus): readonly Act
   ];
 }
 
+/**
+ * Returns the actions for a leg of the named device: replace, and either fail an active leg or
+ * re-add an inactive leg.
+ */
 export function getLegActions(device: string, { leg, state }: LegStatus): readonly Action[] {
   const isActive = state === 'in-sync' || state === 'resyncing';
   return [
@@ -86,10 +100,14 @@ export function getLegActions(device: string, { leg, state }: LegStatus): readon
 
 interface ActionsProps {
   readonly actions: readonly Action[];
-  /** What they are done to, for who hears the page. */
+  /**
+   * The device or leg that the actions apply to. Screen readers announce this name with each
+   * button.
+   */
   readonly subject: string;
 }
 
+/** Renders a button for each action, and the dialog of the selected action. */
 export function Actions({ actions, subject }: ActionsProps) {
   const [selected, setSelected] = useState<Action | null>(null);
   return (
@@ -109,6 +127,10 @@ export function Actions({ actions, subject }: ActionsProps) {
   );
 }
 
+/**
+ * Renders a modal dialog with the action's fields and the resulting command line. The dialog closes
+ * if the command succeeds, and shows the error otherwise.
+ */
 function ActionDialog({ action, close }: { readonly action: Action; readonly close: () => void }) {
   const { title, description, fields = [] } = action;
   const dialog = useRef<HTMLDialogElement>(null);
@@ -168,6 +190,10 @@ interface FieldInputProps {
   readonly onChange: (text: string) => void;
 }
 
+/**
+ * Renders a text box or a checkbox. `onChange` receives the argument to add to the command, or an
+ * empty string for none.
+ */
 function FieldInput({ field: { label, example, option }, onChange }: FieldInputProps) {
   if (option === undefined) {
     return (

@@ -1,11 +1,18 @@
-/** The last hour of a device and its legs. */
+/**
+ * The throughput and latency charts of dmiod's Cockpit web page, drawn with the uPlot library. Each
+ * chart covers the last hour, with one line for the device's clients and one line for each leg (one
+ * copy of a RAID 1 mirror's data).
+ */
 import { useEffect, useRef } from 'preact/hooks';
 import uPlot from 'uplot';
 import { formatBytes } from '../../core/base/units.ts';
 import type { HistoryReport, IoHistory } from '../../core/control/status.ts';
 import { formatLatency } from '../format/stats.ts';
 
-/** Told apart also by who does not see colours: the order of the legend is that of the legs. */
+/**
+ * The CSS variables for the line colors. The legend lists the legs in order, so that a user who
+ * cannot distinguish the colors can still match values to legs.
+ */
 const LINE_COLORS = ['--line-0', '--line-1', '--line-2', '--line-3'];
 const HEIGHT = 160;
 const POWERS_OF_TWO = Array.from({ length: 45 }, (_, i) => 2 ** i);
@@ -15,10 +22,14 @@ interface ChartProps {
   readonly history: HistoryReport;
   readonly selectSeries: (io: IoHistory) => readonly (number | null)[];
   readonly formatValue: (value: number) => string;
-  /** Between two lines of the grid; left out: 1, 2, 5, 10... */
+  /**
+   * The allowed distances between grid lines on the y axis. If omitted, uPlot uses 1, 2, 5, 10 and
+   * so on.
+   */
   readonly steps?: number[] | undefined;
 }
 
+/** Renders the throughput chart and the latency chart of one device. */
 export function Charts({ history }: { readonly history: HistoryReport }) {
   return (
     <div class="charts">
@@ -39,6 +50,10 @@ export function Charts({ history }: { readonly history: HistoryReport }) {
   );
 }
 
+/**
+ * Renders one chart. The plot follows the width of its container, and receives new data whenever
+ * the history has a new sample.
+ */
 function Chart({ title, history, selectSeries, formatValue, steps }: ChartProps) {
   const container = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot | null>(null);
@@ -67,11 +82,12 @@ function Chart({ title, history, selectSeries, formatValue, steps }: ChartProps)
       resizeObserver.disconnect();
       instance.destroy();
     };
-    // A leg that comes or goes makes another picture.
+    // Recreate the plot when a leg is added or removed, because the list of series changes.
   }, [labels.join('\n')]);
   useEffect(() => {
     plot.current?.setData([times, ...values.map((line) => [...line])]);
-    // When it has drawn; who points at a moment goes on to see that.
+    // After uPlot has drawn, show the latest values in the legend, unless the user is pointing at
+    // another sample.
     requestAnimationFrame(() => {
       const isPointedAt = (plot.current?.cursor.left ?? -1) >= 0;
       if (!isPointedAt) plot.current?.setLegend({ idx: points - 1 });
@@ -86,13 +102,17 @@ function Chart({ title, history, selectSeries, formatValue, steps }: ChartProps)
   );
 }
 
+/**
+ * Returns the uPlot options for one line per label. The first line, for the clients, is thicker.
+ * `element` supplies the width and the theme's colors.
+ */
 function buildPlotOptions(
   labels: readonly string[],
   { formatValue, steps }: Pick<ChartProps, 'formatValue' | 'steps'>,
   element: HTMLElement,
 ): uPlot.Options {
   const resolveColor = (name: string): string => {
-    // A canvas knows no variables.
+    // A canvas cannot use CSS variables, so let the browser compute the color on the element.
     element.style.color = `var(${name})`;
     const { color } = getComputedStyle(element);
     element.style.color = '';

@@ -1,8 +1,12 @@
-/** The daemon, through the session that the user has with Cockpit. */
+/**
+ * Connects dmiod's page in Cockpit, the web console for Linux servers, to the host. The page runs
+ * in a browser, so it reaches the daemon's control socket and runs `dmio` through the user's
+ * Cockpit session, with administrative access if the user has turned that on.
+ */
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import { PendingCalls } from '../client/pending-calls.ts';
 
-/** The little of Cockpit's base1/cockpit.js that is used here. */
+/** The part of the channel API of Cockpit's base1/cockpit.js that this page uses. */
 interface Channel {
   send(text: string): void;
   close(): void;
@@ -10,6 +14,9 @@ interface Channel {
   addEventListener(type: 'close', listener: (event: unknown, closeInfo: CloseInfo) => void): void;
 }
 
+/**
+ * The reason why a channel closed or a process failed. `problem` is one of Cockpit's error codes.
+ */
 interface CloseInfo {
   readonly problem?: string;
   readonly message?: string;
@@ -29,13 +36,20 @@ const PROBLEM_MESSAGES: Readonly<Record<string, string>> = {
   disconnected: 'The connection to this host was lost.',
 };
 
-/** After a failure the next call connects anew. */
+/**
+ * A client for the daemon's control protocol over a Cockpit channel. The first call opens the
+ * channel, and the first call after a failure opens a new channel.
+ */
 export class CockpitClient {
   private readonly calls = new PendingCalls();
   private channel: Channel | null = null;
+  /** The path of the control socket, which is looked up once. */
   private control: Promise<string> | null = null;
 
-  /** @throws ControlError the daemon's, or `unreachable` */
+  /**
+   * Sends a command and returns the daemon's result.
+   * @throws ControlError with the daemon's error, or `unreachable` if the channel closes.
+   */
   async call<C extends CommandName>(command: C, args: CommandArgs<C>): Promise<CommandResults[C]> {
     this.control ??= findControlSocket();
     const path = await this.control;
@@ -43,6 +57,10 @@ export class CockpitClient {
     return this.calls.call(command, args, (line) => channel.send(line));
   }
 
+  /**
+   * Opens a stream to the Unix socket at `path`. A protocol violation closes the channel, and a
+   * closed channel rejects all pending calls.
+   */
   private openChannel(path: string): Channel {
     const channel = cockpit.channel({ payload: 'stream', unix: path, superuser: 'try' });
     channel.addEventListener('message', (_, text) => {
@@ -57,7 +75,11 @@ export class CockpitClient {
   }
 }
 
-/** A command as in a terminal, by whoever is at the page: what it prints. @throws with what it complains of */
+/**
+ * Runs `dmio` on the host with the privileges of the Cockpit session, and returns the standard
+ * output.
+ * @throws Error with the message that `dmio` or Cockpit reported.
+ */
 export async function runDmio(args: readonly string[]): Promise<string> {
   try {
     return await cockpit.spawn(['dmio', ...args], { superuser: 'try', err: 'message' });
@@ -66,11 +88,18 @@ export async function runDmio(args: readonly string[]): Promise<string> {
   }
 }
 
+/**
+ * Returns advice for a well-known Cockpit error code, and otherwise the reported message or the
+ * code itself.
+ */
 function formatCloseReason({ problem = 'disconnected', message }: CloseInfo): string {
   return PROBLEM_MESSAGES[problem] ?? message ?? problem;
 }
 
-/** As `dmio` finds it. */
+/**
+ * Returns the path of the control socket as `dmio` would choose it: `$DMIO_CONTROL` in the
+ * session's environment, or else the default.
+ */
 async function findControlSocket(): Promise<string> {
   const output = await cockpit
     .spawn(['printenv', 'DMIO_CONTROL'], { err: 'ignore' })

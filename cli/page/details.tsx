@@ -1,4 +1,7 @@
-/** What an open device shows besides: what can be done, the last hour, the map of its regions, its events. */
+/**
+ * The details that dmiod's Cockpit web page shows for the expanded device: action buttons, a map of
+ * the mirror's dirty and out-of-sync regions, I/O charts for the last hour, and recent events.
+ */
 import type { DeviceDetails, DeviceStatus, EventStatus } from '../../core/control/status.ts';
 import { Actions, getDeviceActions } from './actions.tsx';
 import { Charts } from './chart.tsx';
@@ -6,9 +9,11 @@ import { RegionMap } from './map.tsx';
 
 interface DetailsProps {
   readonly device: DeviceStatus;
+  /** Null until the daemon has sent the details. */
   readonly details: DeviceDetails | null;
 }
 
+/** Renders the action buttons and each available detail, with the newest event first. */
 export function Details({ device, details }: DetailsProps) {
   const { map = null, history = null, events = [] } = details ?? {};
   return (

@@ -1,4 +1,8 @@
-/** A device: how it is, its legs, and when it is open all there is to see and to do. */
+/**
+ * The section for one device on dmiod's Cockpit web page. The section always shows the device's
+ * state and legs (the copies of a RAID 1 mirror's data). A section that is open (expanded) also
+ * shows action buttons and details.
+ */
 import type { ComponentChildren } from 'preact';
 import { memo } from 'preact/compat';
 import { formatBytes } from '../../core/base/units.ts';
@@ -17,12 +21,19 @@ import { Details } from './details.tsx';
 interface DeviceProps {
   readonly device: DeviceStatus;
   readonly isOpen: boolean;
-  /** Null: it is not open, or they have not come yet. */
+  /** Null if the section is not open, or if the details have not arrived yet. */
   readonly details: DeviceDetails | null;
-  /** What there is to say of it stands at the top of the page already. */
+  /**
+   * True if the top of the page already shows this device's health summary, so that the section
+   * omits the summary.
+   */
   readonly isHealthShownAbove: boolean;
 }
 
+/**
+ * Renders a device's section. The component is memoized, so that only sections with changed props
+ * are rendered again.
+ */
 export const Device = memo(DeviceSection);
 
 function DeviceSection({ device, isOpen, details, isHealthShownAbove }: DeviceProps) {
@@ -58,6 +69,7 @@ interface LegProps {
   readonly children: ComponentChildren;
 }
 
+/** Renders the row of one leg. `children` holds the leg's action buttons. */
 function Leg({ leg, children }: LegProps) {
   const { index, state, readLatencyUs, outOfSyncBytes, reason, note, replaces } = leg;
   const details = [
@@ -87,8 +99,9 @@ interface ProgressProps {
   readonly of: ResyncStatus;
 }
 
+/** Renders the progress of a resync. */
 function Progress({ of }: ProgressProps) {
-  // The bar of the text is for terminals.
+  // Drop the first part, a text progress bar for terminals.
   const [, ...parts] = formatProgressParts(of);
   const label = [...parts, ...(of.paused ? ['paused'] : [])].join('  ');
   return (

@@ -1,4 +1,10 @@
-/** The page in Cockpit: all devices at a glance, and each with everything about it. */
+/**
+ * The entry point of dmiod's page in Cockpit, the web console for Linux servers. The page lists all
+ * devices of the RAID 1 daemon, and one device can be open (expanded) to show details.
+ *
+ * A `SharedPoll` fetches the data once per second on behalf of all browser tabs. Each tab
+ * subscribes to the device that it has open, so that the poll includes the details of that device.
+ */
 import { render } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import type { DeviceDetails, DeviceStatus } from '../../core/control/status.ts';
@@ -10,15 +16,20 @@ import { followTheme } from './style.ts';
 import { plainText } from '../format/text.ts';
 
 interface Overview {
+  /** The status of all devices, or null if the daemon has not answered. */
   readonly devices: readonly DeviceStatus[] | null;
   readonly details: readonly DeviceDetails[];
-  /** Why the daemon has not answered. */
+  /** The reason why the last poll failed, or null if the poll succeeded. */
   readonly connectionError: string | null;
 }
 
 const daemon = new CockpitClient();
 const poll = new SharedPoll('dmiod', fetchOverview);
 
+/**
+ * Fetches the status of all devices and the details of the devices named in `open`. A failure is
+ * returned in `connectionError` instead of being thrown.
+ */
 async function fetchOverview(open: string[]): Promise<Overview> {
   try {
     return { ...(await daemon.call('overview', { open })), connectionError: null };
@@ -28,13 +39,19 @@ async function fetchOverview(open: string[]): Promise<Overview> {
   }
 }
 
-/** The address has the name of the device that is open: it can be sent to a colleague. */
+/**
+ * Returns the device name in the URL fragment (`#/NAME`), or null. The open device is kept in the
+ * URL so that users can share a link to the device.
+ */
 function getDeviceFromUrl(): string | null {
   const name = decodeURIComponent(location.hash.replace(/^#\/?/, ''));
   return name === '' ? null : name;
 }
 
-/** What was seen last stays while there are no news of it. */
+/**
+ * Merges a poll result into the displayed data. The previous device list is kept if the poll
+ * failed, and the previous details of this tab's open device are kept if the result has none.
+ */
 function mergeOverview(
   before: Overview,
   { devices, details, connectionError }: Overview,
@@ -49,6 +66,10 @@ function mergeOverview(
   };
 }
 
+/**
+ * Renders the health summary and a section for each device. If there is only one device, that
+ * device is always open.
+ */
 function Page() {
   const [overview, setOverview] = useState<Overview>({
     devices: null,
@@ -94,7 +115,11 @@ function Page() {
 
 const deviceCache = new Map<string, { readonly text: string; readonly device: DeviceStatus }>();
 
-/** A device of which nothing has changed stays the same object: of 200 only one is drawn again. */
+/**
+ * Returns the previous status object of a device if the content is unchanged. The memoized `Device`
+ * component compares props by identity, so a change to one of 200 devices renders only that device
+ * again.
+ */
 function reuseIfUnchanged(device: DeviceStatus): DeviceStatus {
   const text = JSON.stringify(device);
   const before = deviceCache.get(device.name);

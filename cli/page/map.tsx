@@ -1,6 +1,11 @@
-/** The regions of a device as a picture: core/mirror/status-map.ts has the letters. */
+/**
+ * Draws the region map of a RAID 1 mirror on dmiod's Cockpit web page. A region is the range that
+ * one bit of the write-intent bitmap covers. The daemon sends the map as a string in which each
+ * character gives the state of a group of consecutive regions (see core/mirror/status-map.ts).
+ */
 const ROWS = 8;
 
+/** Each character of the map, with its CSS class and its text in the legend. */
 const KINDS: readonly (readonly [letter: string, kind: string, words: string])[] = [
   ['.', 'clean', 'in sync'],
   ['d', 'dirty', 'dirty (being written)'],
@@ -9,6 +14,10 @@ const KINDS: readonly (readonly [letter: string, kind: string, words: string])[]
   ['_', 'never', 'never written'],
 ];
 
+/**
+ * Renders the map as a grid with one colored cell per character, and a legend with the percentage
+ * of each state that occurs.
+ */
 export function RegionMap({ map }: { readonly map: string }) {
   const columns = Math.ceil(map.length / ROWS);
   const found = KINDS.map(([letter, kind, words]) => {
@@ -47,7 +56,10 @@ export function RegionMap({ map }: { readonly map: string }) {
   );
 }
 
-/** All cells of a letter, row by row, with a gap between them. */
+/**
+ * Returns SVG path data with a rectangle for each occurrence of `letter` in the map. Cells are laid
+ * out row by row, and are slightly smaller than the grid so that gaps separate them.
+ */
 function buildSvgPath(map: string, letter: string, columns: number): string {
   let path = '';
   for (let i = map.indexOf(letter); i >= 0; i = map.indexOf(letter, i + 1)) {
@@ -56,6 +68,7 @@ function buildSvgPath(map: string, letter: string, columns: number): string {
   return path;
 }
 
+/** Returns a rounded percentage. A nonzero share below one percent is shown as `<1 %`. */
 function formatPercent(count: number, total: number): string {
   const percent = (100 * count) / total;
   return percent > 0 && percent < 1 ? '<1 %' : `${Math.round(percent)} %`;

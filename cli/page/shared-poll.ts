@@ -1,33 +1,57 @@
+/*
+ * Shares one polling loop among all browser tabs that show dmiod's Cockpit page, so that ten tabs
+ * cost the daemon as much as one.
+ *
+ * Each visible tab requests the same Web Lock. The tab that holds the lock is the leader: it polls
+ * once per second and broadcasts each result to the other tabs. The leader releases the lock when
+ * it becomes hidden, because browsers throttle the timers of hidden tabs.
+ *
+ * A tab can have one subscription, which is a key for extra data that the leader should fetch (in
+ * practice, the name of the device whose details the tab shows).
+ */
+
 const POLL_INTERVAL_MS = 1000;
-/** A page repeats its wish whenever it hears news. One that is closed or hidden does not. */
+/**
+ * A subscription of another tab expires after this time. A visible tab renews its subscription with
+ * every update, and a closed or hidden tab does not.
+ */
 const SUBSCRIPTION_TTL_MS = 3 * POLL_INTERVAL_MS;
 
+/** A broadcast between tabs: either the leader's latest result as JSON, or a tab's subscription. */
 type Message = { readonly news: string } | { readonly wish: string };
 
-/**
- * One page of a browser asks for all of them, once a second: ten cost the daemon as much as one. It has a lock, and
- * gives it back when nobody sees it any more, as browsers let hidden pages sleep.
- */
+/** One tab's part in the shared polling loop. The result type `T` must be serializable as JSON. */
 export class SharedPoll<T> {
-  /** What this page wants asked besides. */
+  /** This tab's subscription, or null if there is none. */
   subscription: string | null = null;
   private readonly name: string;
   private readonly fetchUpdate: (subscriptions: string[]) => Promise<T>;
   private readonly channel: BroadcastChannel;
-  /** Of the other pages: when each was last heard. */
+  /** The time (`performance.now()`) at which each subscription of another tab was last renewed. */
   private readonly subscriptionSeenMs = new Map<string, number>();
   private onUpdate: (news: T) => void = () => undefined;
-  /** As text: most polls find nothing new, and then nothing is read or drawn. */
+  /**
+   * The previous result as JSON. Most polls find no change, and comparing the text avoids parsing
+   * and rendering again.
+   */
   private lastUpdateJson = '';
+  /** True while this tab holds the lock or is waiting for the lock. */
   private isCandidate = false;
 
-  /** `ask` is given the wishes of all pages, and does not throw. */
+  /**
+   * `name` identifies the lock and the broadcast channel. `fetchUpdate` performs one poll for the
+   * subscriptions of all tabs, and must not throw.
+   */
   constructor(name: string, fetchUpdate: (subscriptions: string[]) => Promise<T>) {
     this.name = name;
     this.fetchUpdate = fetchUpdate;
     this.channel = new BroadcastChannel(name);
   }
 
+  /**
+   * Starts receiving results and competing for the lock. `onUpdate` is called whenever the result
+   * changes.
+   */
   start(onUpdate: (news: T) => void): void {
     this.onUpdate = onUpdate;
     this.channel.addEventListener('message', ({ data }: MessageEvent<Message>) => {
@@ -38,23 +62,32 @@ export class SharedPoll<T> {
     void this.runForLeader();
   }
 
-  /** For the next poll, and all after it. */
+  /**
+   * Sets this tab's subscription for future polls, and announces the subscription to the leader if
+   * the tab is visible.
+   */
   subscribe(subscription: string | null): void {
     this.subscription = subscription;
     if (subscription !== null && !document.hidden)
       this.channel.postMessage({ wish: subscription } satisfies Message);
   }
 
+  /** Passes a changed result to `onUpdate`, and renews this tab's subscription. */
   private receiveUpdate(news: string): void {
     if (news !== this.lastUpdateJson) this.onUpdate(JSON.parse(news) as T);
     this.lastUpdateJson = news;
     this.subscribe(this.subscription);
   }
 
+  /**
+   * Waits for the lock and then polls until this tab is hidden. Does nothing if the tab is hidden
+   * or is already a candidate.
+   */
   private async runForLeader(): Promise<void> {
     if (document.hidden || this.isCandidate) return;
     this.isCandidate = true;
-    // Browsers have no locks for pages that came without TLS from another machine.
+    // Web Locks are unavailable to a page that was loaded from another machine without TLS. In that
+    // case, each visible tab polls for itself.
     const { locks } = navigator as { locks?: LockManager };
     await (locks?.request(this.name, () => this.pollWhileVisible()) ?? this.pollWhileVisible());
     this.isCandidate = false;
@@ -70,6 +103,10 @@ export class SharedPoll<T> {
     }
   }
 
+  /**
+   * Returns this tab's subscription and the unexpired subscriptions of the other tabs, sorted and
+   * without duplicates.
+   */
   private listSubscriptions(): string[] {
     const recent = [...this.subscriptionSeenMs].filter(
       ([, atMs]) => performance.now() - atMs < SUBSCRIPTION_TTL_MS,

@@ -1,6 +1,12 @@
+/*
+ * Adds terminal colors to the output of `dmio`. A `Line` (cli/format/text.ts) is either a plain
+ * string, or a text with one marked range and a color for that range.
+ */
+
 /**
- * Colors states on terminals that support it, and respects NO_COLOR. The code that formats a line marks the state in
- * it, so colors do not depend on wording, and a path that contains "failed" is not colored.
+ * Returns the lines with their marked ranges colored, if standard output supports color and
+ * NO_COLOR is not set. The code that formats a line marks the state word, so colors do not depend
+ * on wording, and a path that contains "failed" is not colored.
  */
 import { styleText } from 'node:util';
 import type { Line } from '../format/text.ts';

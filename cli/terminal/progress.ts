@@ -1,4 +1,7 @@
-/** How far the copies of a device are, in one line on stderr of a terminal; elsewhere not a word. */
+/**
+ * Shows the progress of a mirror's resync while a `dmio` command waits. The progress is polled from
+ * the daemon and drawn as one line on standard error, and only if standard error is a terminal.
+ */
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { CommandArgs, CommandName, CommandResults } from '../../core/control/messages.ts';
 import type { ControlConnection } from '../client/connection.ts';
@@ -8,12 +11,18 @@ import { formatProgress } from '../format/text.ts';
 
 const POLL_INTERVAL_MS = 250;
 
-/** Nobody is shown anything where a program reads, or a file is written. */
+/**
+ * Returns true if standard error is a terminal and `--json` was not given, so that progress never
+ * reaches a program or a log file.
+ */
 export function shouldShowProgress({ isJson }: CommandContext): boolean {
   return isTerminal(process.stderr) && !isJson;
 }
 
-/** A command that takes its time. */
+/**
+ * Sends a long-running command to the daemon and returns the result. While the command runs, shows
+ * the state and resync progress of the device `args.name`.
+ */
 export async function callWithProgress<C extends CommandName>(
   context: CommandContext,
   command: C,
@@ -29,7 +38,7 @@ export async function callWithProgress<C extends CommandName>(
   );
   const line = new ProgressLine();
   try {
-    // A pause first: what is over at once needs no bar.
+    // Wait before the first poll, so that a command that finishes quickly shows no progress line.
     while (!isSettled) {
       await Promise.race([
         settled,
@@ -43,7 +52,11 @@ export async function callWithProgress<C extends CommandName>(
   }
 }
 
-/** Until nothing is copied any more. What was asked is done, so Ctrl-C is no failure: `&&` goes on. */
+/**
+ * Shows the progress of a device's resync until the resync finishes or is paused. Returns
+ * immediately if progress is not to be shown. The user's request has already succeeded at this
+ * point, so Ctrl-C exits successfully and a following `&& COMMAND` still runs.
+ */
 export async function showProgressUntilSynced(
   context: CommandContext,
   name: string,
@@ -62,7 +75,10 @@ export async function showProgressUntilSynced(
 
 const waitForNextPoll = (): Promise<void> => sleep(POLL_INTERVAL_MS, undefined, { ref: false });
 
-/** False: there are none, they are paused, or nobody knows. */
+/**
+ * Polls the device's status once and updates the line. Returns true if a resync is running, and
+ * false if there is no resync, the resync is paused, or the status is unavailable.
+ */
 async function showResyncProgress(
   daemon: ControlConnection,
   name: string,
@@ -76,6 +92,6 @@ async function showResyncProgress(
   line.show((columns) =>
     resync === null ? prefix : prefix + formatProgress(resync, columns - prefix.length),
   );
-  // One that has just begun has not said yet how far it is.
+  // A resync that has just started may not have reported any progress yet.
   return resync === null ? state === 'resyncing' : !resync.paused;
 }

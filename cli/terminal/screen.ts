@@ -1,6 +1,9 @@
 /**
- * What is drawn on a terminal: a whole screen, or one line below what was printed. Both leave the terminal as it was,
- * however the command ends.
+ * Terminal drawing for `dmio`: a full-screen display (`Screen`), a single progress line
+ * (`ProgressLine`), and helpers that fit text to the terminal. Both classes restore the terminal
+ * when they are closed, when the process exits, and on SIGINT, SIGTERM or SIGHUP.
+ *
+ * A `Line` (cli/format/text.ts) is a line of text in which one range can be marked for coloring.
  */
 import type { WriteStream } from 'node:tty';
 import { ControlError, escapeControlChars } from '../../core/control/error.ts';
@@ -8,11 +11,18 @@ import { colorize } from './color.ts';
 import { plainText, withText, type Line } from '../format/text.ts';
 
 const ESC = '\u001b[';
-/** The other screen, without a cursor, and a line that is too long is cut (wide letters count as one here). */
+/**
+ * Switches to the alternate screen, hides the cursor and disables line wrapping. This module counts
+ * a double-width character as one column, so a line can be wider than computed and must then be cut
+ * off by the terminal.
+ */
 const ENTER_ALT_SCREEN = `${ESC}?1049h${ESC}?25l${ESC}?7l`;
 const LEAVE_ALT_SCREEN = `${ESC}?7h${ESC}?25h${ESC}?1049l`;
 const CLEAR_LINE = `${ESC}K`;
-/** The frame is written over the last one, so nothing flickers. */
+/**
+ * Moves the cursor to the top left. Each frame overwrites the previous one without clearing the
+ * screen first, which avoids flicker.
+ */
 const HOME = `${ESC}H`;
 const CLEAR_BELOW = `${ESC}J`;
 
@@ -21,24 +31,34 @@ export interface TerminalSize {
   readonly columns: number;
 }
 
-/** Can lines on it be drawn again? */
+/** Returns true if the stream is a terminal on which lines can be redrawn. */
 export function isTerminal(stream: { readonly isTTY: boolean }): boolean {
   return stream.isTTY && process.env['TERM'] !== 'dumb';
 }
 
-/** The letters of a sparkline, from nothing to much: the console of Linux, and other alphabets, lack the blocks. */
+/**
+ * Returns the characters for a sparkline (a one-line graph), from lowest to highest. The Linux
+ * console and locales without UTF-8 get ASCII characters, because they cannot show the Unicode
+ * block elements.
+ */
 export function pickSparklineRamp(environment: NodeJS.ProcessEnv): string {
   const { LC_ALL, LC_CTYPE, LANG, TERM } = environment;
   const locale = LC_ALL ?? LC_CTYPE ?? LANG ?? '';
   return /utf-?8/i.test(locale) && TERM !== 'linux' ? ' ▁▂▃▄▅▆▇█' : ' .:-=+*#@';
 }
 
-/** A terminal that does not know its size says 0. */
+/**
+ * Returns the terminal's size. A terminal that does not know its size reports 0, in which case 24
+ * rows and 80 columns are assumed.
+ */
 export function getTerminalSize({ rows, columns }: TerminalSize): TerminalSize {
   return { rows: rows > 0 ? rows : 24, columns: columns > 0 ? columns : 80 };
 }
 
-/** What fits. A line that was cut ends with `>`, as in less; the last one says how many are hidden. */
+/**
+ * Clips lines to the given size. A truncated line ends with `>`, as in less(1). If there are too
+ * many lines, the last row gives the number of hidden lines.
+ */
 export function clipToSize(
   { rows, columns }: TerminalSize,
   lines: readonly Line[],
@@ -52,7 +72,10 @@ export function clipToSize(
   });
 }
 
-/** Sentences go on in the next line, further in: they say what to type, so nothing is cut. */
+/**
+ * Wraps a line at spaces and indents the continuation lines. Messages are wrapped instead of
+ * clipped because they often end with a command to run. Only the first line keeps the color mark.
+ */
 export function wrapLine(columns: number, line: Line): readonly Line[] {
   let rest = plainText(line);
   const indent = ' '.repeat(Math.min(4 + rest.search(/\S|$/), columns >> 1));
@@ -79,13 +102,20 @@ const KEY_NAMES: Readonly<Record<string, string>> = {
   '\u001a': 'SIGTSTP',
 };
 
-/** What was typed: letters, and names for the other keys. */
+/**
+ * Splits raw terminal input into keys. Keys listed in `KEY_NAMES` are returned by name, and all
+ * other characters and escape sequences are returned unchanged.
+ */
 export function parseKeys(text: string): readonly string[] {
   const typed = text.match(/\u001b(?:\[[\d;]*[A-Za-z~]|O[A-Z])?|[^\u001b]/g) ?? [];
   return typed.map((key) => KEY_NAMES[key] ?? key);
 }
 
-/** The whole terminal, until it is closed or `q` is pressed, which ends the program. */
+/**
+ * A full-screen display on standard output. The constructor switches to the alternate screen and
+ * puts the terminal into raw mode. Pressing `q` exits the process, Ctrl-C and Ctrl-Z work as usual,
+ * and all other keys go to the `onKey` callback.
+ */
 export class Screen {
   private readonly stream: WriteStream = process.stdout;
   private readonly onKey: (key: string) => void;
@@ -101,23 +131,30 @@ export class Screen {
     if (process.stdin.isTTY) process.stdin.setEncoding('utf8').on('data', this.onInput);
   }
 
+  /** Draws the screen again with the most recent `frame` callback. */
   readonly redraw = (): void => this.draw(this.frame);
 
-  /** `frame` is asked again when the terminal gets another size. */
+  /**
+   * Draws the lines that `frame` returns for the current terminal size. The callback is kept and is
+   * called again when the terminal is resized.
+   */
   draw(frame: (size: TerminalSize) => readonly Line[]): void {
     this.frame = frame;
     const { rows, columns } = getTerminalSize(this.stream);
-    // The cursor stays on a letter in the last column, and CLEAR_LINE would erase it.
+    // Leave the last column empty. The cursor stays on a character written there, so CLEAR_LINE
+    // would erase that character.
     const size = { rows, columns: columns - 1 };
-    // Names come from outside: none may drive the terminal.
+    // Names and paths are untrusted, so they must not be able to send control sequences to the
+    // terminal.
     const escaped = frame(size).map((line) => withText(line, escapeControlChars(plainText(line))));
     const lines = colorize(clipToSize(size, escaped));
     this.stream.write(`${HOME}${lines.join(`${CLEAR_LINE}\r\n`)}${CLEAR_LINE}${CLEAR_BELOW}`);
   }
 
   /**
-   * A daemon that is started again comes back: until then its screen says so.
-   * @throws any other error
+   * Shows that the daemon is unreachable, so that the caller can keep polling while the daemon
+   * restarts.
+   * @throws `error` itself, unless it is a `ControlError` with the code `unreachable`.
    */
   showUnreachable(error: unknown): void {
     if (!(error instanceof ControlError) || error.code !== 'unreachable') throw error;
@@ -125,6 +162,7 @@ export class Screen {
     this.draw(({ columns }) => [...wrapLine(columns, message), '', 'Retrying. Press q to quit.']);
   }
 
+  /** Stops reading keys and restores the terminal. */
   close(): void {
     this.stream.off('resize', this.redraw);
     process.off('SIGTSTP', this.onSuspend);
@@ -145,13 +183,17 @@ export class Screen {
   private readonly onInput = (text: string): void => {
     for (const key of parseKeys(text)) {
       if (key === 'q') process.exit();
-      // A terminal that tells every key sends no signals.
+      // In raw mode, the terminal does not turn Ctrl-C and Ctrl-Z into signals, so raise the
+      // signals here.
       if (key === 'SIGINT' || key === 'SIGTSTP') process.kill(process.pid, key);
       else this.onKey(key);
     }
   };
 
-  /** Ctrl-Z, until the shell's `fg`. */
+  /**
+   * Handles Ctrl-Z: restores the terminal, stops the process, and redraws the screen when the
+   * process is continued.
+   */
   private readonly onSuspend = (): void => {
     this.leaveAltScreen();
     process.once('SIGCONT', () => {
@@ -162,13 +204,17 @@ export class Screen {
   };
 }
 
-/** One line on stderr of a terminal, written again and again, and gone at the end. */
+/**
+ * A line on standard error that each update overwrites and that `close` erases. Use this class only
+ * if standard error is a terminal.
+ */
 export class ProgressLine {
   private readonly stream: WriteStream = process.stderr;
   private readonly restoreTerminal = registerCleanup(() => this.stream.write(`\r${CLEAR_LINE}`));
 
+  /** Replaces the line with the result of `text`, which receives the available width. */
   show(text: (columns: number) => string): void {
-    // In the last column some terminals begin a new line.
+    // Leave the last column empty, because some terminals start a new line after writing there.
     const columns = getTerminalSize(this.stream).columns - 1;
     const [line = ''] = clipToSize({ rows: 1, columns }, [escapeControlChars(text(columns))]);
     this.stream.write(`\r${plainText(line)}${CLEAR_LINE}`);
@@ -181,7 +227,11 @@ export class ProgressLine {
 
 const SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const;
 
-/** Runs `restore` once: when the returned function is called, at exit, or at a signal, which then ends the program. */
+/**
+ * Arranges for `restore` to run at the first of these events: a call of the returned function,
+ * process exit, or one of `SIGNALS`. A signal is then raised again, so that the process still
+ * terminates.
+ */
 function registerCleanup(restore: () => void): () => void {
   const close = (): void => {
     for (const signal of SIGNALS) process.off(signal, onSignal);
