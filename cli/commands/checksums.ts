@@ -1,7 +1,17 @@
+/*
+ * `dmio checksums` turns data checksums on or off for a running RAID 1 mirror. Each leg (one copy
+ * of the data) stores a checksum for every 4 KiB block, so that a scrub can determine which copy is
+ * correct.
+ */
+
 import { Argument, type Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
+/**
+ * Registers `dmio checksums`. After turning checksums on, the command reminds the user that
+ * existing data gets checksums only from a scrub.
+ */
 export function addChecksums(program: Command): void {
   const command = program
     .command('checksums')

@@ -1,9 +1,18 @@
+/*
+ * `dmio remove` stops a device and deletes the daemon's record of that device. The data stays on
+ * the legs (the underlying files or devices), so the command prints how to start the device again.
+ */
+
 import type { Command } from 'commander';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import { formatNotInSyncWarning } from '../../core/control/status.ts';
 import { reflow } from '../../core/control/reflow.ts';
 import { CommandContext, withExample } from '../context.ts';
 
+/**
+ * Registers `dmio remove`. The hint for starting the device again is built first, because the hint
+ * needs the device's table and status.
+ */
 export function addRemove(program: Command): void {
   const command = program
     .command('remove')
@@ -39,7 +48,11 @@ export function addRemove(program: Command): void {
   });
 }
 
-/** The line that makes the device again, with its data. */
+/**
+ * Returns a line with the command that starts the device again with its data: `dmio assemble` with
+ * the in-sync legs for a mirror with the native log (dmiod's own metadata), and otherwise `dmio
+ * create` with the current table. Returns no line if no such command can be built.
+ */
 async function buildRestoreHint(name: string, context: CommandContext): Promise<readonly string[]> {
   const [{ devices: tables }, { devices }, { devices: infos }] = await Promise.all([
     context.call('table', { name }),
@@ -47,7 +60,7 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
     context.call('info', { name }),
   ]);
   const table = tables[0]?.lines.join('\n') ?? '';
-  // Nobody can read the table of some that are failed.
+  // The table of a failed device may be unknown.
   if (table === '') return [];
   const legs = devices[0]?.legs.filter(({ state }) => state === 'in-sync') ?? [];
   const isReadOnly = infos[0]?.readOnly === true;

@@ -1,3 +1,9 @@
+/*
+ * `dmio scrub` compares the legs of a RAID 1 mirror (the copies of its data) and optionally repairs
+ * mismatches. The scrub runs in the daemon. This command starts or stops the scrub, polls until the
+ * scrub ends, and prints the result.
+ */
+
 import { setTimeout as sleep } from 'node:timers/promises';
 import type { Command } from 'commander';
 import { ControlError } from '../../core/control/error.ts';
@@ -24,6 +30,11 @@ interface ScrubOptions {
 
 const POLL_INTERVAL_MS = 250;
 
+/**
+ * Registers `dmio scrub`. Without a name, the command scrubs all mirrors one after another. If
+ * mismatches remain on any mirror, the command fails with `legs-differ` (exit code 13) after the
+ * last scrub.
+ */
 export function addScrub(program: Command): void {
   const command = program
     .command('scrub')
@@ -82,12 +93,17 @@ export function addScrub(program: Command): void {
   });
 }
 
+/** Returns the names of the mirrors that have at least two reachable in-sync legs to compare. */
 async function listScrubbableDevices(context: CommandContext): Promise<readonly string[]> {
   const { devices } = await context.call('status', {});
   return devices.filter((device) => getHealthyLegs(device).length > 1).map(({ name }) => name);
 }
 
-/** Returns what to do about legs that differ; null: they do not. */
+/**
+ * Starts or stops the scrub of one mirror, waits for the result unless `--stop` or `--background`
+ * was given, and prints the report. Returns advice if a completed scrub left mismatches, and
+ * otherwise null. A failed scrub sets the exit code to 1.
+ */
 async function scrubDevice(
   name: string,
   { repair, from, force, stop, restart, background }: ScrubOptions,
@@ -110,7 +126,10 @@ async function scrubDevice(
   return report.scrub?.state === 'done' ? formatMismatchAdvice(name, report.scrub, legs) : null;
 }
 
-/** Until it ends; a terminal sees how far it is. */
+/**
+ * Polls until the scrub is no longer running, and returns the last report. Shows a progress line on
+ * a terminal.
+ */
 async function waitForScrub(context: CommandContext, first: ScrubReport): Promise<ScrubReport> {
   const { name } = first;
   let report = first;

@@ -1,3 +1,9 @@
+/*
+ * `dmio serve` exports a single device over NBD in the foreground, like nbdkit or qemu-nbd. Unlike
+ * most subcommands, this one does not contact a running dmiod, but runs the daemon's code in the
+ * `dmio` process. This file defines the options, and daemon/serve.ts does the work.
+ */
+
 import type { Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
 import {
@@ -17,6 +23,7 @@ import {
   collectRepeatedOption,
 } from '../context.ts';
 
+/** Registers `dmio serve`. The command exits the process with the code that `serve` returns. */
 export function addServe(program: Command): void {
   const command = program
     .command('serve')
@@ -72,11 +79,13 @@ export function addServe(program: Command): void {
   );
   command.action(async (options: object) => {
     const { control, json } = command.optsWithGlobals<{ control?: string; json?: boolean }>();
-    // The one door from cli to daemon, opened when it is needed: a daemon weighs 100 ms.
+    // Import the daemon only when needed, because loading it would add about 100 ms to every
+    // command.
     const { serve } = await import('../../daemon/serve.ts');
-    // Clients stay, whether anybody reads where the device is or not.
+    // Replace the handler from cli/main.ts, which exits on an output error. The server must keep
+    // serving clients even if standard output is closed.
     process.stdout.removeAllListeners('error').on('error', () => undefined);
-    // Threads of a daemon that was hurried may still be at work.
+    // Exit explicitly, because I/O threads can still be running after a forced shutdown.
     process.exit(await serve({ ...options, control, json }));
   });
 }

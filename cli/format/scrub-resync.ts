@@ -1,4 +1,11 @@
-/** Scrub, resync and events as lines for people. Pure. */
+/**
+ * Formats scrub results, resync progress and events for the output of `dmio`. These functions do no
+ * I/O.
+ *
+ * A leg is one copy of a RAID 1 mirror's data. A scrub compares the in-sync legs, and a mismatch is
+ * a range of 512-byte sectors in which they differ. A resync copies data to a leg that is new or
+ * out of date.
+ */
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
 import { shellQuote } from '../../core/control/shell-quote.ts';
 import type {
@@ -10,10 +17,13 @@ import type {
 } from '../../core/control/status.ts';
 import { pluralize, formatProgressParts, formatProgress } from './text.ts';
 
-/** Positions printed; `--json` has up to a thousand. */
+/**
+ * Maximum number of mismatched ranges, and of unreadable ranges, to print. `--json` lists up to
+ * 1000.
+ */
 const MAX_RANGES_SHOWN = 20;
 
-/** One line: how far, or how it ended, and what was found. */
+/** Returns one line with the progress or outcome of a scrub, and the findings. */
 export function formatScrubSummary(scrub: ScrubStatus): string {
   const { state, reason } = scrub;
   const found = formatScrubFindings(scrub);
@@ -29,13 +39,17 @@ export function formatScrubSummary(scrub: ScrubStatus): string {
   }
 }
 
-/** While it runs, in so many columns: what was found comes first, if anything was. */
+/**
+ * Returns the progress line of a running scrub, shortened for a width of `columns`. Findings, if
+ * any, come first.
+ */
 export function formatScrubProgress(scrub: ScrubStatus, columns: number): string {
   const isClean = scrub.mismatchedSectors === 0 && scrub.unreadableSectors === 0;
   const found = isClean ? '' : `${formatScrubFindings(scrub)}  `;
   return found + formatProgress(scrub, columns - found.length);
 }
 
+/** Returns how much data was compared, and how much was skipped for which reason. */
 function formatComparedBytes({ doneBytes, outOfSyncSectors, holeSectors }: ScrubStatus): string {
   const skippedBytes = sectorsToBytes(outOfSyncSectors);
   const holeBytes = sectorsToBytes(holeSectors);
@@ -45,7 +59,13 @@ function formatComparedBytes({ doneBytes, outOfSyncSectors, holeSectors }: Scrub
   return parts.join(', ');
 }
 
-/** That legs are known to differ, and what to do about it; null: they are not. */
+/**
+ * Returns a description of the unrepaired mismatches and the command that repairs them, or null if
+ * no mismatch is known. In order of preference, the advice is to repair by checksum, by majority
+ * vote (unless the last scrub already tried that), or from a leg that the user chooses. If the
+ * checksums contradict the leg that the user chose for the last scrub, the advice also shows how to
+ * force that choice.
+ */
 export function formatMismatchAdvice(
   name: string,
   scrub: ScrubStatus | null,
@@ -84,6 +104,7 @@ export function formatMismatchAdvice(
   return `${summary}, and dmiod cannot tell which copy is correct${nonVoterNote}. To overwrite the other legs from the one you trust, run: ${command} ${fromOptions}`;
 }
 
+/** Summarizes the mismatches, repairs and unreadable sectors that a scrub has counted. */
 function formatScrubFindings(scrub: ScrubStatus): string {
   const { mismatchedSectors, mismatchedRanges, repairedSectors, unreadableSectors } = scrub;
   const parts: string[] = [];
@@ -99,7 +120,10 @@ function formatScrubFindings(scrub: ScrubStatus): string {
   return parts.join(', ');
 }
 
-/** The whole result: the line of `formatScrubSummary`, then where. */
+/**
+ * Returns the output of `dmio scrub`: the summary line, followed by the mismatched and unreadable
+ * ranges. `legs` supplies the name for each leg index.
+ */
 export function formatScrubReport(
   name: string,
   scrub: ScrubStatus | null,
@@ -122,6 +146,10 @@ export function formatScrubReport(
   return lines;
 }
 
+/**
+ * Describes one mismatched range: which legs agree with each other, which leg is correct (if
+ * known), and whether the range was repaired.
+ */
 function formatMismatch(found: ScrubMismatch, getLegName: (leg: number) => string): string {
   const sides = found.groups.map((legs) => legs.map(getLegName).join(' = '));
   const [largestGroup, secondGroup] = found.groups;
@@ -141,6 +169,9 @@ function formatSectorRange(sector: number, sectors: number): string {
   return `${range} (byte ${sectorsToBytes(sector)}, ${formatBytes(sectorsToBytes(sectors))})`;
 }
 
+/**
+ * Returns the output of `dmio resync`: the progress, if a resync is running, and the rate limits.
+ */
 export function formatResyncReport(report: ResyncReport): string[] {
   const { name, state, resync, minBytesPerSecond, maxBytesPerSecond } = report;
   const maxRate = maxBytesPerSecond === null ? 'no limit' : `${formatBytes(maxBytesPerSecond)}/s`;
@@ -150,6 +181,7 @@ export function formatResyncReport(report: ResyncReport): string[] {
   return [`${name}: ${formatProgressParts(resync).join('  ')}${pause} (${limits})`];
 }
 
+/** Returns one line of `dmio events`: time, device, the device's event number, and message. */
 export function formatEvent({ time, device, eventNr, message }: EventStatus): string {
   return `${time}  ${device}  ${eventNr}  ${message}`;
 }

@@ -1,7 +1,14 @@
-/** How a leg's data goes through the page cache, in words: `none`, or `LEG=none` for one leg. */
+/**
+ * Parses the `--cache` option, which selects whether the legs of a device (the underlying files or
+ * block devices) are accessed through the page cache. An argument is `MODE` for all legs, or
+ * `LEG=MODE` for one leg.
+ */
 import { parseLegSettings, type LegSetting } from './leg-settings.ts';
 
-/** `none` is O_DIRECT: an acknowledged write is with the disk. `writeback` is the page cache. */
+/**
+ * `none` uses O_DIRECT, so a completed write has reached the disk or the disk's own cache.
+ * `writeback` uses the page cache.
+ */
 export const CACHE_MODES = ['none', 'writeback'] as const;
 export type CacheMode = (typeof CACHE_MODES)[number];
 
@@ -12,8 +19,8 @@ export const CACHE_SETTING: LegSetting<CacheMode> = {
 };
 
 /**
- * What the words say about each of `legs`; a leg of which nothing is said is left out. Or in words
- * what is wrong with them.
+ * Returns the cache mode for each of `legs`, or an error message if `args` is invalid. A mode for a
+ * specific leg overrides the mode for all legs. A leg to which no argument applies is omitted.
  */
 export function parseCacheModes(
   args: readonly string[],

@@ -1,9 +1,16 @@
-/** The catalog of texts that say why a device has failed or needs attention. */
+/**
+ * Turns the typed reasons why a device has failed or needs attention into messages for the
+ * operator. Programs decide by the reason's code and never parse these texts. Most devices are RAID
+ * 1 mirrors, and a leg is one copy of a mirror's data.
+ */
 import type { ScrubFailure } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import type { DeviceReason, DeviceStatus } from './status.ts';
 
-/** Returns the `reason` and `cause` keys of the status of the device `name`. */
+/**
+ * Returns two fields for the status of the device `name`: the typed `cause`, and its text as
+ * `reason`. Both are null if there is no problem.
+ */
 export function deviceReasonFields(
   cause: DeviceReason | null,
   name: string,
@@ -11,7 +18,10 @@ export function deviceReasonFields(
   return { reason: cause === null ? null : describeDeviceReason(cause, name), cause };
 }
 
-/** Returns the reason, followed by the next command if there is one. The text has no final period. */
+/**
+ * Returns the text for a reason, followed by the next command if there is one. The text has no
+ * final period, so that the command can be pasted.
+ */
 export function describeDeviceReason(reason: DeviceReason, name: string): string {
   const device = shellQuote(name);
   switch (reason.code) {
@@ -42,7 +52,8 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
     case 'remote-leg-unavailable':
       return `${reason.leg}: ${reason.detail}${reason.connectError === null ? '' : `: ${reason.connectError}`}`;
     case 'start-failed':
-      // Retrying after a takeover would take the legs back from the other host.
+      // Do not suggest a retry after another host has taken over the mirror, because a retry would
+      // take the legs back from that host.
       if (reason.error.code === 'taken-over') return reason.error.message;
       return `${reason.error.message}. To retry, run: dmio resume ${device}`;
     case 'data-plane-died':
@@ -50,6 +61,7 @@ export function describeDeviceReason(reason: DeviceReason, name: string): string
   }
 }
 
+/** Returns a phrase that explains why a scrub could not continue. */
 export function describeScrubFailure(failure: ScrubFailure): string {
   return failure === 'too-few-legs'
     ? 'fewer than two legs are in sync'

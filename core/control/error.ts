@@ -1,49 +1,63 @@
+/*
+ * The errors that the dmiod daemon and its command-line client `dmio` report to users. Each error
+ * has a one-line message for people and a stable code for scripts, and each code maps to one
+ * process exit code. A leg is one copy of a RAID 1 mirror's data.
+ */
+
 import type { Refusal } from './refusal.ts';
 
-/** Exit codes of `dmio` (and `dmiod`), CONTRACT section 4. */
+/**
+ * The exit codes of `dmio` and `dmiod`. Scripts depend on these values, which dmio(1) documents.
+ */
 export const EXIT = {
   DONE: 0,
-  /** It was tried and did not work. */
+  /** The operation was attempted and failed. */
   FAILED: 1,
-  /** The command line is wrong in itself, whatever the machine holds. */
+  /** The command line is invalid, regardless of the state of the host. */
   USAGE: 2,
   /** No daemon answers on the control socket. */
   UNREACHABLE: 3,
-  /** No such device or leg. */
+  /** The device or leg does not exist. */
   NOT_FOUND: 4,
-  /** Busy, or data would be lost; the message names the `--force` that would do it, if any. */
+  /**
+   * The device is busy, or data would be lost. If `--force` overrides the refusal, the message says
+   * so.
+   */
   REFUSED: 5,
-  /** Legs of a mirror do not hold the same. */
+  /** The legs of a mirror contain different data, or a leg does not match its checksums. */
   DIFFER: 13,
 } as const;
 
 export type ExitCode = (typeof EXIT)[keyof typeof EXIT];
 
-/** Stable codes for scripts; each has one exit code. */
+/** Maps each error code to its exit code. The error codes are stable, because scripts use them. */
 export const ERROR_EXIT = {
-  /** An argument that can never be right: a name with a slash, a size that is no multiple of 512. */
+  /**
+   * An argument that is never valid, such as a name with a slash or a size that is not a multiple
+   * of 512.
+   */
   'bad-argument': EXIT.USAGE,
-  /** A table line that cannot be. */
+  /** An invalid device-mapper table. */
   'bad-table': EXIT.FAILED,
-  /** A leg that is no leg: a directory, too small, the same one twice. */
+  /** An unusable leg, such as a directory, a file that is too small, or a leg given twice. */
   'bad-leg': EXIT.FAILED,
   'bad-config': EXIT.FAILED,
-  /** A line on the control socket that is no request. */
+  /** A line on the control socket that is not a valid request. */
   'bad-request': EXIT.FAILED,
-  /** It could be, but this version does not do it. */
+  /** A valid request that this version does not support. */
   unsupported: EXIT.FAILED,
   io: EXIT.FAILED,
-  /** An address that another process listens on: a port, the control socket of a live daemon. */
+  /** Another process is already listening on the TCP port or the Unix socket. */
   'address-in-use': EXIT.FAILED,
   timeout: EXIT.FAILED,
-  /** A defect of ours; the daemon's log has more. */
+  /** A bug in dmiod. The daemon's log has the details. */
   internal: EXIT.FAILED,
   unreachable: EXIT.UNREACHABLE,
   'no-device': EXIT.NOT_FOUND,
   'no-leg': EXIT.NOT_FOUND,
   exists: EXIT.REFUSED,
   busy: EXIT.REFUSED,
-  /** The server of a leg has given it to a mirror on another host. */
+  /** The server that exports a remote leg has handed the leg over to another host. */
   'taken-over': EXIT.REFUSED,
   'would-lose-data': EXIT.REFUSED,
   'legs-differ': EXIT.DIFFER,
@@ -55,14 +69,20 @@ export function isErrorCode(code: string): code is ErrorCode {
   return Object.hasOwn(ERROR_EXIT, code);
 }
 
-/** The one error of the control path: a sentence for people, a code for scripts. */
+/**
+ * The error class for all failures of commands and configuration, as opposed to client I/O, which
+ * fails with errno values.
+ */
 export class ControlError extends Error {
   override readonly name = 'ControlError';
   readonly code: ErrorCode;
-  /** Which of the errors with this code it is, where a program has to tell them apart. */
+  /** Distinguishes errors that share a code, for programs that must react to them differently. */
   readonly refusal: Refusal | undefined;
 
-  /** `message`: one line; what, where, what is allowed. */
+  /**
+   * `message` is one line that says what failed, on which object, why, and what to do next. Control
+   * characters in the message are escaped.
+   */
   constructor(code: ErrorCode, message: string, refusal?: Refusal) {
     super(escapeControlChars(message));
     this.code = code;
@@ -74,7 +94,11 @@ export class ControlError extends Error {
   }
 }
 
-/** Names and paths come from outside: no message may break into a second line or drive a terminal. */
+/**
+ * Replaces control characters and Unicode line separators with `\uXXXX` escapes. Names and paths
+ * are untrusted, and must not be able to break a message into two lines or send control sequences
+ * to a terminal.
+ */
 export function escapeControlChars(text: string): string {
   return text.replace(/[\u0000-\u001f\u007f-\u009f\u2028\u2029]/g, (char) => {
     const code = char.codePointAt(0) ?? 0;

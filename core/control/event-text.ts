@@ -1,4 +1,8 @@
-/** The catalog of event messages. */
+/**
+ * Turns typed events into the messages that `dmio events` and alerts show. Events are raised by a
+ * RAID 1 mirror (`MirrorEventData`) or by the daemon. Programs decide by an event's kind and
+ * fields, and never parse these texts. A leg is one copy of a mirror's data.
+ */
 import type {
   MirrorEventData,
   MismatchFound,
@@ -98,6 +102,7 @@ export function describeEvent(event: EventData, device: string): string {
   }
 }
 
+/** Describes a finished resync, including how many regions could not be copied and why. */
 function describeResyncOutcome(outcome: ResyncOutcome): string {
   const { skippedRegions, unreadable, hasMoreUnreadable, unreachableLegs } = outcome;
   if (skippedRegions === 0) return 'resync finished';
@@ -112,6 +117,10 @@ function describeResyncOutcome(outcome: ResyncOutcome): string {
   return `${summary}: no leg can read sectors ${ranges.join(', ')}${hasMoreUnreadable ? ' and others' : ''}. Overwriting these sectors repairs them`;
 }
 
+/**
+ * Describes a range in which a scrub found that the legs differ. Each entry of `groups` lists legs
+ * that agree with each other.
+ */
 function describeMismatch({
   sector,
   sectors,
@@ -130,6 +139,7 @@ function describeMismatch({
   return `${summary}${correct}${repaired ? ' (repaired)' : ''}`;
 }
 
+/** Describes how a scrub ended and what the scrub found. */
 function describeScrubOutcome(scrub: ScrubOutcome): string {
   const { outcome, failure, mismatchedSectors, unreadableSectors, outOfSyncSectors } = scrub;
   const isClean = mismatchedSectors === 0 && unreadableSectors === 0;

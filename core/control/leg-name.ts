@@ -1,20 +1,35 @@
+/*
+ * Classifies and validates the names of legs. A leg is one copy of a RAID 1 mirror's data, and its
+ * name has one of three forms:
+ *
+ * - A path names a local file or block device.
+ * - An NBD URI, such as `nbd://HOST/NAME` or `nbd+unix:///NAME?socket=PATH`, names a remote leg.
+ * - `dm:NAME` names a stacked leg, which is another device of the same daemon.
+ */
+
 import { MAX_REGIONS } from '../base/error-bits.ts';
 
 const MIN_LEGS = 2;
 
-/** `nbd://HOST/NAME`, `nbd+unix:///NAME?socket=PATH`, `dm:NAME`: every other leg is a path. */
+/** Returns true for a remote or stacked leg, and false for a path. */
 export function isLegUri(leg: string): boolean {
   return /^(?:nbds?(?:\+unix)?:\/\/|dm:)/.test(leg);
 }
 
-/** `backup:10809`, `[::1]:10809/disk`, `nbd:localhost:10809`, as qemu has it, and `backup:/srv/b.img`. */
+/**
+ * Matches names that look like network addresses: `backup:10809`, `[::1]:10809/disk`, qemu's
+ * `nbd:localhost:10809`, and scp's `backup:/srv/b.img`.
+ */
 const ADDRESS_PATTERN = /^nbds?(?:\+unix)?:|^[^/]+:(?:\d{1,5}(?:\/|$)|\/)/;
-/** `8:16`, as the kernel calls a disk in a table. */
+/**
+ * Matches a device number such as `8:16`, which is how a kernel device-mapper table names a disk.
+ */
 const MAJOR_MINOR_PATTERN = /^\d+:\d+$/;
 
 /**
- * What is wrong with the first of these legs that would become a file, and was meant to be another server's export.
- * Undefined: nothing.
+ * Returns an error message for the first leg that looks like a network address but is not a URI, or
+ * undefined if there is no such leg. Without this check, a mistyped address would be taken as the
+ * name of a local file.
  */
 export function validateLegNames(legs: readonly string[]): string | undefined {
   const leg = legs.find(
@@ -27,22 +42,25 @@ export function validateLegNames(legs: readonly string[]): string | undefined {
 
 const STACKED_PREFIX = 'dm:';
 
-/** The device that the leg is, of the same daemon; undefined: it is none. */
+/** Returns NAME for a leg of the form `dm:NAME`, and undefined for any other leg. */
 export function parseStackedDeviceName(leg: string): string | undefined {
   return leg.startsWith(STACKED_PREFIX) ? leg.slice(STACKED_PREFIX.length) : undefined;
 }
 
-/** Another server's. */
+/** Returns true if the leg is an export of an NBD server. */
 export function isRemoteLeg(leg: string): boolean {
   return isLegUri(leg) && parseStackedDeviceName(leg) === undefined;
 }
 
-/** What the device is called where it is a leg. */
+/** Returns the leg name, `dm:NAME`, that refers to the given device. */
 export function toStackedLegName(name: string): string {
   return STACKED_PREFIX + name;
 }
 
-/** What is wrong with the number of legs of a new mirror, or undefined. */
+/**
+ * Returns an error message if a new mirror cannot have `count` legs, and otherwise undefined. The
+ * upper limit is the number of destinations that one dm-io write can have.
+ */
 export function validateLegCount(count: number): string | undefined {
   if (count >= MIN_LEGS && count <= MAX_REGIONS) return undefined;
   return `a mirror needs ${MIN_LEGS} to ${MAX_REGIONS} legs, got ${count}`;

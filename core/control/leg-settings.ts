@@ -1,22 +1,29 @@
-/** What is said of legs, in words: `VALUE` for all of them, or `LEG=VALUE` for one. */
+/**
+ * Parses repeatable options that configure the legs of a device (the underlying files, block
+ * devices or NBD exports), such as `--cache` and `--leg-timeout`. Each argument is `VALUE` for all
+ * legs, or `LEG=VALUE` for one leg.
+ */
 
-/** What can be said so. */
+/** Describes one such option. */
 export interface LegSetting<T> {
-  /** Begins every message. */
+  /** The name of the setting, which starts each error message. */
   readonly label: string;
-  /** What each word may be. */
+  /** The accepted syntax, as shown in error messages. */
   readonly format: string;
-  /** Undefined when it is no value. */
+  /** Parses the VALUE part. Returns undefined if the value is invalid. */
   readonly parse: (value: string) => T | undefined;
 }
 
 interface LegSettingArg<T> {
-  /** Undefined: all legs that have no word of their own. */
+  /** Undefined if the argument applies to all legs that have no argument of their own. */
   readonly leg: string | undefined;
   readonly value: T;
 }
 
-/** Undefined when it is none. A leg's name may hold `=`: the last one counts. */
+/**
+ * Parses one argument, and returns undefined if the argument is invalid. The argument is split at
+ * the last `=`, because a leg's name can contain that character.
+ */
 export function parseLegSetting<T>(
   { parse }: LegSetting<T>,
   arg: string,
@@ -27,13 +34,20 @@ export function parseLegSetting<T>(
   return { leg: at < 0 ? undefined : arg.slice(0, at), value };
 }
 
-/** The word with another name of its leg: an absolute one. */
+/**
+ * Returns the argument with its LEG part replaced by the result of `mapName`, for example to make a
+ * path absolute. An argument without a LEG part is returned unchanged.
+ */
 export function mapLegSettingName(arg: string, mapName: (leg: string) => string): string {
   const at = arg.lastIndexOf('=');
   return at <= 0 ? arg : mapName(arg.slice(0, at)) + arg.slice(at);
 }
 
-/** By leg, and by undefined for all others, what the words say. Or in words what is wrong with them. */
+/**
+ * Parses all arguments into a map from leg name to value, in which the key `undefined` holds the
+ * value for all other legs. Returns an error message instead if an argument is malformed, names a
+ * leg that is not in `legs`, or repeats an earlier argument's leg.
+ */
 export function parseLegSettings<T>(
   setting: LegSetting<T>,
   args: readonly string[],

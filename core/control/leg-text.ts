@@ -1,14 +1,21 @@
-/** The catalog of texts about a leg: why it is in its state, and how it can return to the mirror. */
+/**
+ * Turns typed information about a leg (one copy of a RAID 1 mirror's data) into messages for the
+ * operator: why the leg is in its current state, and how the leg can return to the mirror. Programs
+ * decide by the codes and never parse these texts.
+ */
 import type { LegReason } from '../base/reasons.ts';
 import { shellQuote } from './shell-quote.ts';
 import type { LegRecovery, LegStatus, ReAddAttempts } from './status.ts';
 
-/** Returns the `reason` and `cause` keys of a leg's status. */
+/**
+ * Returns two fields for a leg's status: the typed `cause`, and its text as `reason`. Both are null
+ * if there is no problem.
+ */
 export function legReasonFields(cause: LegReason | null): Pick<LegStatus, 'reason' | 'cause'> {
   return { reason: cause === null ? null : describeLegReason(cause), cause };
 }
 
-/** Returns a phrase that can follow the leg's name and a colon. */
+/** Returns the reason as a phrase that can follow the leg's name and a colon. */
 export function describeLegReason(reason: LegReason): string {
   switch (reason.code) {
     case 'io-error': {
@@ -85,6 +92,10 @@ export function describeLegRecovery(recovery: LegRecovery, device: string, leg: 
   }
 }
 
+/**
+ * Returns a suffix in parentheses with the number of failed re-add attempts and the last error, or
+ * an empty string if there is neither.
+ */
 function describeAttempts({ attempts, lastError }: ReAddAttempts): string {
   const parts = [];
   if (attempts > 0) parts.push(`${attempts} ${attempts === 1 ? 'attempt' : 'attempts'} failed`);

@@ -1,20 +1,23 @@
 /**
- * After how long a leg is given up on, in words: `30`, or `LEG=120` for one leg; 0 is never.
- * `timeout=` in the URI of an export says it for that leg.
+ * Parses the `--leg-timeout` option, which sets how long a RAID 1 mirror waits for a leg (one copy
+ * of the data) to respond before failing that leg. An argument is `SECONDS` for all legs, or
+ * `LEG=SECONDS` for one leg, and 0 disables the timeout. A remote leg can also have a
+ * `timeout=SECONDS` parameter in its NBD URI.
  */
 import { isLegUri, parseStackedDeviceName } from './leg-name.ts';
 import { parseLegSetting, parseLegSettings, type LegSetting } from './leg-settings.ts';
 
 const MAX_SECONDS = 86_400;
 /**
- * Of a device of this daemon, where nothing is said: its own legs are given up on after 30 s, and that must
- * not cost the mirror above the whole of it.
+ * The default for a `dm:NAME` leg, which is another device of this daemon. That device fails its
+ * own legs after 30 s. The upper mirror waits longer, so that one hung disk below does not cause
+ * the whole lower device to be failed.
  */
 const STACKED_TIMEOUT_MS = 90_000;
-/** Of an export, where nothing is said: as `timeout=` in nbd/uri.ts. */
+/** The default for a remote leg. Matches the default of `timeout=` in core/nbd/uri.ts. */
 const REMOTE_TIMEOUT_MS = 10_000;
 
-/** In milliseconds. */
+/** The syntax of the option. Values are given in seconds and are parsed into milliseconds. */
 export const LEG_TIMEOUT_SETTING: LegSetting<number> = {
   label: 'leg timeout',
   format: 'SECONDS or LEG=SECONDS (0.1 to 86400, or 0 for no timeout)',
@@ -25,7 +28,10 @@ export const LEG_TIMEOUT_SETTING: LegSetting<number> = {
   },
 };
 
-/** What is wrong with the words for a mirror of these legs; undefined: nothing. */
+/**
+ * Returns an error message if the arguments are invalid for a mirror with these legs, and otherwise
+ * undefined.
+ */
 export function validateLegTimeouts(
   args: readonly string[],
   legs: readonly string[],
@@ -34,7 +40,12 @@ export function validateLegTimeouts(
   return typeof values === 'string' ? values : undefined;
 }
 
-/** Milliseconds of a leg, also of one that comes later; undefined: nothing is said. */
+/**
+ * Returns a leg's timeout in milliseconds. The leg may have been added after the arguments were
+ * given. The first of these that exists applies: the argument for this leg, the parameter in the
+ * leg's URI, the argument for all legs, and the default for remote or `dm:NAME` legs. Returns
+ * undefined for a local leg without an argument, so that the mirror's own default applies.
+ */
 export function resolveLegTimeoutMs(args: readonly string[], leg: string): number | undefined {
   const parsed = args.map((arg) => parseLegSetting(LEG_TIMEOUT_SETTING, arg));
   const forLeg = parsed.find((arg) => arg?.leg === leg);
@@ -42,7 +53,10 @@ export function resolveLegTimeoutMs(args: readonly string[], leg: string): numbe
   return forLeg?.value ?? parseUriTimeoutMs(leg) ?? forAllLegs?.value ?? getDefaultTimeoutMs(leg);
 }
 
-/** The URI is known to be one: it has been opened. */
+/**
+ * Returns the `timeout=` parameter of a remote leg in milliseconds, if present. A simple match is
+ * enough, because the URI was validated when the leg was opened.
+ */
 function parseUriTimeoutMs(leg: string): number | undefined {
   const seconds = isRemoteLeg(leg) ? /[?&]timeout=(\d+)/.exec(leg)?.[1] : undefined;
   return seconds === undefined ? undefined : Number(seconds) * 1000;

@@ -1,12 +1,18 @@
 /**
- * The control protocol: over a unix stream socket, one JSON value a line.
+ * The requests of the control protocol, through which `dmio` and other clients manage the dmiod
+ * software RAID 1 daemon. The protocol runs over a Unix stream socket, with one JSON value per
+ * line:
  *
- *   client  {"id": 1, "command": "status", "args": {"name": "data"}}
- *   daemon  {"id": 1, "result": {...}}
- *        or {"id": 1, "error": {"code": "no-device", "exit": 4, "message": "..."}}
+ *     client  {"id": 1, "command": "status", "args": {"name": "data"}}
+ *     daemon  {"id": 1, "result": {...}}
+ *          or {"id": 1, "error": {"code": "no-device", "exit": 4, "message": "..."}}
  *
- * Ids are the client's; replies come in any order. Unknown keys are refused: a typo is never a
- * silent default.
+ * The client chooses the IDs, and replies can arrive in any order. Unknown keys are rejected, so
+ * that a misspelled key cannot silently select a default.
+ *
+ * Most commands correspond to the `dmio` subcommand of the same name. In the arguments, `name` is
+ * the name of a device, and a leg is one copy of a mirror's data. A command accepts an existing leg
+ * by name or by index. status.ts defines the results.
  */
 import * as z from 'zod';
 import { ControlError } from './error.ts';
@@ -44,7 +50,9 @@ import type {
 } from './status.ts';
 import { ON_PEER_LOSS } from './on-peer-loss.ts';
 
-/** Longest request line: 64 legs of PATH_MAX bytes fit. */
+/**
+ * The maximum length of a request line. The limit allows for 64 legs with paths of PATH_MAX bytes.
+ */
 export const MAX_REQUEST_BYTES = 512 * 1024;
 
 const bytes = z.int().nonnegative();
@@ -54,37 +62,49 @@ const noArgs = z.strictObject({});
 const newLegArgs = {
   writeMostly: z.boolean().optional(),
   force: z.boolean().optional(),
-  /** Makes the leg file, as long as the device, when it is not there. */
+  /** Creates the leg file with the required size if the file does not exist. */
   create: z.boolean().optional(),
 };
 
-/** Arguments of each command. What they mean is checked by the daemon, which sees the machine. */
+/**
+ * The schema of each command's arguments. The schemas check only the structure. The daemon checks
+ * the values, because their validity depends on the state of the host.
+ */
 const COMMAND_ARGS = {
   create: z.strictObject({
     name: z.string(),
-    /** Legs of a new mirror; or `table`. */
+    /** The legs of a new mirror. Exactly one of `mirror` and `table` must be given. */
     mirror: z.array(z.string()).optional(),
-    /** Table lines, separated by newlines; relative paths in them are relative to `cwd`. */
+    /**
+     * The lines of a device-mapper table, separated by newlines. Relative paths are resolved
+     * against `cwd`.
+     */
     table: z.string().optional(),
     cwd: z.string().optional(),
     sizeBytes: bytes.optional(),
     log: z.string().optional(),
-    /** `internal`, or `external:DIR`: where the native log keeps its metadata. */
+    /**
+     * Where the native log (dmiod's own superblocks and bitmaps) is stored: `internal` or
+     * `external:DIR`.
+     */
     metadata: z.string().optional(),
     regionSizeBytes: bytes.optional(),
     readPolicy: z.string().optional(),
-    /** `none`, `writeback`, `LEG=none`, `LEG=writeback`; LEG as in `mirror`. */
+    /**
+     * Each entry is `none`, `writeback`, `LEG=none` or `LEG=writeback`, where LEG is one of the
+     * legs in `mirror`.
+     */
     cache: z.array(z.string()).optional(),
-    /** `SECONDS` or `LEG=SECONDS`; LEG as in `mirror`. */
+    /** Each entry is `SECONDS` or `LEG=SECONDS`, where LEG is one of the legs in `mirror`. */
     legTimeout: z.array(z.string()).optional(),
-    /** `eject=FACTOR/SECONDS`. */
+    /** The rule for failing a slow leg, as `eject=FACTOR/SECONDS`. */
     slowLeg: z.string().optional(),
-    /** Left out: on, for a new mirror with the native log on its legs. */
+    /** The default is `on` for a new mirror with the native log and internal metadata. */
     checksums: z.enum(['on', 'off']).optional(),
-    /** Checks clients' reads by them. */
+    /** Verifies every client read against the checksums. */
     verifyReads: z.boolean().optional(),
     onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
-    /** Those of `mirror` that are read only where no other leg is good. */
+    /** The legs in `mirror` that are read only if no other leg can serve the read. */
     writeMostly: z.array(z.string()).optional(),
     assumeClean: z.boolean().optional(),
     readOnly: z.boolean().optional(),
@@ -92,25 +112,28 @@ const COMMAND_ARGS = {
   }),
   assemble: z.strictObject({
     legs: z.array(z.string()),
-    /** Left out: as the set is called. */
+    /** The default is the name stored in the mirror's metadata. */
     name: z.string().optional(),
-    /** Legs that are none of the set are left out. */
+    /** Skips legs that are damaged or do not belong to the mirror, instead of failing. */
     force: z.boolean().optional(),
-    /** False: the next daemon does not start it. */
+    /** If false, the daemon does not start the mirror again after a restart. */
     restart: z.boolean().optional(),
-    /** As of `create`. */
+    /** The same as in `create`. */
     metadata: z.string().optional(),
     onPeerLoss: z.enum(ON_PEER_LOSS).optional(),
     cwd: z.string().optional(),
   }),
   remove: z.strictObject({ name: z.string(), force: z.boolean().optional() }),
   ls: noArgs,
-  /** `cells`: width of the region map for people; without it there is none. */
+  /**
+   * `cells` is the maximum length of `regionMap` in the result. Without `cells`, no map is
+   * returned.
+   */
   status: z.strictObject({
     name: z.string().optional(),
     cells: z.int().min(0).max(4096).optional(),
   }),
-  /** `status --dm`. */
+  /** Returns status lines in the format of dmsetup, for `dmio status --dm`. */
   'status-dm': optionalNameArgs,
   pair: optionalNameArgs,
   table: optionalNameArgs,
@@ -120,15 +143,21 @@ const COMMAND_ARGS = {
   version: noArgs,
   wait: z.strictObject({
     name: z.string(),
-    /** Waits until the event number has passed this; without it, until the device is in sync. */
+    /**
+     * Waits until the device's event number is greater than this value. With `isStarted`, the
+     * command instead waits until the device is running, and with neither key, until the device is
+     * in sync.
+     */
     eventNr: z.int().nonnegative().optional(),
     isStarted: z.boolean().optional(),
     timeoutMs: z.int().nonnegative().optional(),
   }),
-  /** `flush` false: what is under way ends, but is not made durable (`--noflush`). */
+  /**
+   * If `flush` is false (`--noflush`), requests in flight complete but the legs are not flushed.
+   */
   suspend: z.strictObject({ name: z.string(), flush: z.boolean().optional() }),
   resume: nameArgs,
-  /** Loads a table that the next `resume` makes the live one. */
+  /** Loads an inactive table, which the next `resume` activates. */
   reload: z.strictObject({
     name: z.string(),
     table: z.string(),
@@ -136,58 +165,67 @@ const COMMAND_ARGS = {
     force: z.boolean().optional(),
   }),
   clear: nameArgs,
-  /** To what its legs have room for, or to a size. */
+  /** Grows the device to `sizeBytes`, or by default to the largest size that the legs allow. */
   resize: z.strictObject({ name: z.string(), sizeBytes: z.int().positive().optional() }),
   checksums: z.strictObject({ name: z.string(), keep: z.boolean() }),
   message: z.strictObject({
     name: z.string(),
-    /** Which target of the table; 0 is the first. */
+    /** Selects the target that contains this sector. The default, 0, selects the first target. */
     sector: z.int().nonnegative().optional(),
     words: z.array(z.string()).min(1),
   }),
   attach: z.strictObject({
     name: z.string(),
-    /** /dev/nbdN; without it, the first that is free. */
+    /** The /dev/nbdN to use. The default is the first free one. */
     device: z.string().optional(),
     connections: z.int(),
     timeoutSeconds: z.int().optional(),
     deadSeconds: z.int().optional(),
   }),
-  /** `target`: a device's name, or /dev/nbdN. */
+  /** `target` is the name of a device or a /dev/nbdN. */
   detach: z.strictObject({ target: z.string() }),
   attached: noArgs,
   'leg-add': z.strictObject({ name: z.string(), leg: z.string(), ...newLegArgs }),
-  /** A leg that is there is named by its path or its number. */
+  /** Starts, stops or queries a scrub, which compares the in-sync legs of a mirror. */
   scrub: z.strictObject({
     name: z.string(),
     action: z.enum(['start', 'stop', 'show']),
-    /** What to do about differences: nothing, the majority's word, or that of the leg `from`. */
+    /**
+     * How to handle a mismatch: only report it, repair it by checksum or else by majority vote, or
+     * copy from the leg `from`.
+     */
     repair: z.enum(['none', 'majority', 'from-leg']).optional(),
     from: z.string().optional(),
     /** Copy from the leg `from` even where the checksums show that another leg is correct. */
     force: z.boolean().optional(),
-    /** From the start, even if an earlier scrub was stopped half-way. */
+    /** Starts from the beginning instead of continuing a stopped scrub. */
     anew: z.boolean().optional(),
   }),
   resync: z.strictObject({
     name: z.string(),
     action: z.enum(['start', 'pause']),
     minBytesPerSecond: z.int().positive().optional(),
-    /** 0: no limit. */
+    /** 0 means unlimited. */
     maxBytesPerSecond: bytes.optional(),
   }),
-  /** `latencies`: also how many requests took how long. */
+  /** With `latencies`, the result also includes the latency histograms. */
   stats: z.strictObject({ name: z.string().optional(), latencies: z.boolean().optional() }),
-  /** All that the pages in Cockpit show, in one request: every device, and more of those that are `open`. */
+  /**
+   * Returns everything that the Cockpit web page shows: the status of all devices, and details of
+   * the devices named in `open`.
+   */
   overview: z.strictObject({ open: z.array(z.string()).max(1024) }),
   events: z.strictObject({
     name: z.string().optional(),
-    /** Only events behind this one; without it, all that are remembered. */
+    /** Returns only events with a greater sequence number. The default is all retained events. */
     after: z.int().nonnegative().optional(),
-    /** Waits so long for one, if there is none. */
+    /** If there is no such event yet, waits up to this long for one. */
     waitMs: z.int().nonnegative().max(3_600_000).optional(),
   }),
-  /** Without `legs`: all that are waited for. */
+  /**
+   * Stops waiting for lost remote legs whose host has been fenced. Without `legs`, applies to all
+   * awaited legs.
+   */
   'confirm-fenced': z.strictObject({
     name: z.string(),
     legs: z.array(z.string()).optional(),
@@ -198,13 +236,13 @@ const COMMAND_ARGS = {
   'leg-re-add': z.strictObject({
     name: z.string(),
     leg: z.string(),
-    /** A leg file that is gone is made. */
+    /** Creates the leg file if the file no longer exists. */
     create: z.boolean().optional(),
     force: z.boolean().optional(),
   }),
   'leg-replace': z.strictObject({
     name: z.string(),
-    /** Leaves when `leg` is in sync. */
+    /** The leg to remove once the new leg, `leg`, is in sync. */
     old: z.string(),
     leg: z.string(),
     ...newLegArgs,
@@ -214,6 +252,7 @@ const COMMAND_ARGS = {
 export type CommandName = keyof typeof COMMAND_ARGS;
 export type CommandArgs<C extends CommandName> = z.infer<(typeof COMMAND_ARGS)[C]>;
 
+/** The type of each command's result. */
 export interface CommandResults {
   create: CreateReport;
   assemble: AssembleReport;
@@ -257,7 +296,7 @@ const envelope = z.strictObject({
   args: z.record(z.string(), z.unknown()).default({}),
 });
 
-/** A request whose command exists; its arguments are still to be read, with `parseArgs`. */
+/** A request for a known command. The arguments have not been validated yet (see `parseArgs`). */
 export interface ControlRequest {
   readonly id: number;
   readonly command: CommandName;
@@ -265,8 +304,8 @@ export interface ControlRequest {
 }
 
 /**
- * Reads a line from a client.
- * @throws ControlError bad-request
+ * Parses one line from a client, without validating the command's arguments.
+ * @throws ControlError `bad-request` if the line is malformed or the command is unknown.
  */
 export function parseRequest(line: string): ControlRequest {
   const parsed = envelope.safeParse(parseJson(line));
@@ -281,13 +320,19 @@ export function parseRequest(line: string): ControlRequest {
   return { id, command, args };
 }
 
-/** The id of a line that may be a broken request, so that its error finds its way; else null. */
+/**
+ * Returns the ID of a possibly invalid request, so that the client can match the error reply to the
+ * request. Returns null if the line has no usable ID.
+ */
 export function extractRequestId(line: string): number | null {
   const parsed = z.looseObject({ id: z.int() }).safeParse(parseJson(line));
   return parsed.success ? parsed.data.id : null;
 }
 
-/** @throws ControlError bad-request */
+/**
+ * Validates a command's arguments against the command's schema, and returns them with their type.
+ * @throws ControlError `bad-request` if a key is unknown, missing or of the wrong type.
+ */
 export function parseArgs<C extends CommandName>(
   command: C,
   args: Readonly<Record<string, unknown>>,
@@ -296,7 +341,7 @@ export function parseArgs<C extends CommandName>(
   if (!parsed.success) {
     throw new ControlError('bad-request', `${command}: ${formatZodError(parsed.error)}`);
   }
-  // The schema was picked by the same key as the type; TypeScript does not follow a union that far.
+  // The schema and the return type are selected by the same key, but TypeScript cannot infer that.
   return parsed.data as CommandArgs<C>;
 }
 
@@ -304,7 +349,7 @@ function isCommand(command: string): command is CommandName {
   return Object.hasOwn(COMMAND_ARGS, command);
 }
 
-/** The first complaint, in one line: `size: expected number`. */
+/** Returns the first validation error as one line, for example `size: expected number`. */
 export function formatZodError(error: z.ZodError): string {
   const issue = error.issues[0];
   if (issue === undefined) return 'invalid';

@@ -1,11 +1,14 @@
+// Validates the names of the block devices that the dmiod daemon serves.
+
 import { encodeUtf8 } from '../base/utf8.ts';
 
-/** DM_NAME_LEN is 128 with its final NUL (dm-ioctl.h). */
+/** The kernel's DM_NAME_LEN is 128, including the terminating NUL (dm-ioctl.h). */
 const MAX_NAME_BYTES = 127;
 
 /**
- * What is wrong with a device name, or undefined. A name is also an NBD export name, a file name in
- * the state directory and a word on a command line, so it must be harmless as each of them.
+ * Returns an error message if the device name is invalid, and otherwise undefined. The name is also
+ * used as an NBD export name, as a file name in the daemon's state directory, and as a command-line
+ * argument, so the name must be safe in all three roles.
  */
 export function validateDeviceName(name: string): string | undefined {
   if (name === '') return 'a device name must not be empty';

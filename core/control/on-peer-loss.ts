@@ -1,4 +1,13 @@
-/** What a mirror does when it loses a leg that another host could start from (core/mirror/legs/fencing.ts). */
+/**
+ * The peer-loss policies of a RAID 1 mirror, and the related messages. The policy decides what
+ * happens when the mirror loses a remote leg (a copy of the data on another host). The other host
+ * could start the mirror from that leg, and if both hosts then accept writes, the result is a split
+ * brain. core/mirror/legs/fencing.ts implements the policies:
+ *
+ * - `continue` keeps serving I/O from the remaining legs.
+ * - `wait-for-fence` suspends I/O until the leg returns or `dmio confirm-fenced` is run.
+ * - `wait` does the same, but `dmio confirm-fenced` then requires `--force`.
+ */
 import { shellQuote } from './shell-quote.ts';
 
 export const ON_PEER_LOSS = ['continue', 'wait-for-fence', 'wait'] as const;
@@ -10,10 +19,14 @@ export const PEER_LOSS_UNSUPPORTED_MESSAGE =
 interface SuspendedDevice {
   readonly name: string;
   readonly onPeerLoss: OnPeerLoss;
+  /** The names of the lost legs that the mirror is waiting for. */
   readonly waitsFor: readonly string[];
 }
 
-/** What is the matter with a device that holds its clients, and what to do. */
+/**
+ * Returns a message that explains why the mirror has suspended I/O, and gives the command that
+ * resumes I/O.
+ */
 export function formatPeerLossMessage({ name, onPeerLoss, waitsFor }: SuspendedDevice): string {
   const legs = `${waitsFor.join(' and ')} ${waitsFor.length === 1 ? 'is' : 'are'} available again`;
   const command = `dmio confirm-fenced ${shellQuote(name)}${onPeerLoss === 'wait' ? ' --force' : ''}`;

@@ -1,26 +1,42 @@
-/** What `pair` answers: mirrors whose legs are on several hosts, as this host sees them. */
+/**
+ * The result types of the `pair` command. A pair is a RAID 1 mirror whose legs (copies of the data)
+ * are on more than one host. One host serves the mirror, and another host can take over by starting
+ * the mirror from its own leg. A report describes only what the reporting host can see.
+ */
 import type { LegState } from './status.ts';
 
+/** One leg of a pair. */
 export interface PairSide {
-  /** As the host that serves, or served last, calls it. */
+  /** The name of the leg on the host that serves the mirror, or that served the mirror last. */
   readonly leg: string;
-  /** Where it is; null: its name does not tell. */
+  /** The host that stores the leg, or null if the leg's name does not identify a host. */
   readonly host: string | null;
   readonly state: LegState;
-  /** It is a disk of this host. */
+  /** True if the leg is stored on the reporting host. */
   readonly isHere: boolean;
-  /** It has all that clients were told of. Null: it had when it was last written to; nobody knows since. */
+  /**
+   * True if the leg contains every acknowledged write, so that a takeover from the leg loses no
+   * data. Null if that is unknown, for example because the leg was in sync when last written, but
+   * the mirror may since have continued without the leg.
+   */
   readonly mayTakeOver: boolean | null;
 }
 
 export interface Pair {
-  /** Of the mirror. */
+  /** The name of the mirror. */
   readonly name: string;
-  /** The host that has the legs, or had them last. */
+  /** The host that serves the mirror, or that served the mirror last. */
   readonly host: string;
-  /** `here`, `there`: on that host. `nowhere`: not as far as this one can see. */
+  /**
+   * Where the mirror is running: on the reporting host (`here`), on `host` (`there`), or, as far as
+   * the reporting host can see, on no host (`nowhere`).
+   */
   readonly served: 'here' | 'there' | 'nowhere';
-  /** Legs without which it does not go on before an operator says so, or should not be started here. */
+  /**
+   * If the mirror is served here, the lost legs for which I/O is suspended. If the mirror is served
+   * nowhere, the legs that may have newer data, without which the mirror should not be started
+   * here.
+   */
   readonly waitsFor: readonly string[];
   readonly sides: readonly PairSide[];
 }

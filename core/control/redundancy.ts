@@ -1,15 +1,25 @@
-/** Whether a device can lose a leg. Shared by the daemon, which tells programs, and `dmio`, which tells people. */
+/**
+ * Classifies the health of a device from its status report. Most devices are RAID 1 mirrors, whose
+ * legs each hold one copy of the data. A device without legs is not a mirror. The daemon (for the
+ * `safe` fields of its reports) and `dmio` (for its messages) share these rules, so that the two
+ * always agree.
+ */
 import type { DeviceStatus, LegStatus } from './status.ts';
 
-/** Legs that hold all data and, as far as is known, answer. */
+/**
+ * Returns the legs that are in sync and not known to be unreachable. An in-sync leg has a
+ * `recovery` only while its remote server is disconnected.
+ */
 export function getHealthyLegs({ legs }: Pick<DeviceStatus, 'legs'>): readonly LegStatus[] {
   return legs.filter(({ state, recovery }) => state === 'in-sync' && recovery === null);
 }
 
-/** True: any one leg may fail now, and clients notice nothing. */
+/**
+ * Returns true if the device is serving I/O and any one leg could fail without affecting clients.
+ */
 export function isRedundant(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub'>): boolean {
   const isServing = device.state !== 'failed' && device.state !== 'suspended';
-  // Where legs differ, the one that fails may be the only one that is right.
+  // If a scrub found that the legs differ, the leg that fails could hold the only correct copy.
   const hasNoMismatches = device.scrub === null || device.scrub.mismatchedBytes === 0;
   return isServing && hasNoMismatches && getHealthyLegs(device).length >= 2;
 }
@@ -21,6 +31,10 @@ export function isRedundant(device: Pick<DeviceStatus, 'state' | 'legs' | 'scrub
 export type Health =
   'HEALTHY' | 'ONLINE' | 'RESYNCING' | 'DEGRADED' | 'INCONSISTENT' | 'SUSPENDED' | 'FAILED';
 
+/**
+ * Returns the health of a device. `HEALTHY` requires at least two legs, all of which are in sync
+ * and reachable.
+ */
 export function classifyHealth(device: DeviceStatus): Health {
   const { state, legs, scrub } = device;
   if (state === 'failed') return 'FAILED';
@@ -32,13 +46,19 @@ export function classifyHealth(device: DeviceStatus): Health {
   return inSync > 1 && inSync === legs.length ? 'HEALTHY' : 'DEGRADED';
 }
 
-/** Returns true unless the device has all the redundancy that it was configured with, and no warning. */
+/**
+ * Returns true if the device has a warning, or if its health is anything other than `HEALTHY` or
+ * `ONLINE`.
+ */
 export function needsAttention(device: DeviceStatus): boolean {
   const health = classifyHealth(device);
   return device.cause !== null || (health !== 'HEALTHY' && health !== 'ONLINE');
 }
 
-/** Summarizes devices of which none needs attention, for example "2 mirrors in sync, 1 device without redundancy". */
+/**
+ * Summarizes devices that need no attention, for example "2 mirrors in sync, 1 device without
+ * redundancy".
+ */
 export function describeHealthyDevices(devices: readonly DeviceStatus[]): string {
   const mirrors = devices.filter(({ legs }) => legs.length > 0).length;
   const others = devices.length - mirrors;

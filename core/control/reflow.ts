@@ -1,3 +1,5 @@
+// A helper for writing long help texts as multi-line template literals in the source code.
+
 /**
  * Turns an indented template literal into help text with one line per paragraph, so that the text can be wrapped to
  * the width of the terminal or the manual page. An empty line separates paragraphs.

@@ -1,15 +1,22 @@
+/*
+ * Encodes and parses the daemon's replies in the control protocol, which carries one JSON value per
+ * line over a Unix socket (messages.ts defines the requests). Replies are validated manually
+ * instead of with zod, because `dmio` imports this module and loading zod would add 50 ms to every
+ * command.
+ */
+
 import { ControlError, ERROR_EXIT, isErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
 
-/**
- * The daemon's side of the conversation, JSON lines as well. Written without zod: the command line
- * reads replies, and zod alone costs it 50 ms a start.
- */
+/** The result or the error for the request with the same ID. */
 export type Reply =
   | { readonly id: number; readonly result: unknown }
-  /** Id null: the line that failed was not even a request. */
+  /** The ID is null if the daemon could not read an ID from the request. */
   | { readonly id: number | null; readonly error: ReplyError };
 
+/**
+ * The JSON form of a `ControlError`. `exit` is the process exit code that corresponds to `code`.
+ */
 export interface ReplyError {
   readonly code: string;
   readonly exit: number;
@@ -17,7 +24,10 @@ export interface ReplyError {
   readonly refusal?: Refusal;
 }
 
-/** A line from the daemon, read; undefined when it is no reply. */
+/**
+ * Parses one line from the daemon, and returns undefined if the line is not a valid reply. The
+ * content of a result is not validated.
+ */
 export function parseReply(line: string): Reply | undefined {
   const value = parseJson(line);
   if (!isRecord(value)) return undefined;
@@ -30,26 +40,35 @@ export function parseReply(line: string): Reply | undefined {
   if (typeof code !== 'string' || typeof exit !== 'number' || typeof message !== 'string') {
     return undefined;
   }
-  // Like a result, a refusal is trusted to have its shape, because both sides come from one package.
+  // Like a result, a refusal is not validated, because the daemon and the client come from one
+  // package.
   const refusal = isRecord(error['refusal']) ? (error['refusal'] as Refusal) : undefined;
   return { id, error: { code, exit, message, ...(refusal && { refusal }) } };
 }
 
-/** The error of a reply, thrown again on this side. A newer daemon's unknown code becomes `internal`. */
+/**
+ * Converts the error in a reply back into a `ControlError`. An unknown code, such as one from a
+ * newer daemon, becomes `internal`.
+ */
 export function fromReplyError(error: ReplyError): ControlError {
   const code = isErrorCode(error.code) ? error.code : 'internal';
   return new ControlError(code, error.message, error.refusal);
 }
 
+/** Converts a `ControlError` to its JSON form. */
 export function toReplyError({ code, message, refusal }: ControlError): ReplyError {
   return { code, exit: ERROR_EXIT[code], message, ...(refusal && { refusal }) };
 }
 
+/** Returns a request or reply as one line of JSON, including the newline. */
 export function encodeLine(message: unknown): string {
   return `${JSON.stringify(message)}\n`;
 }
 
-/** Undefined for text that is no JSON (JSON itself has no undefined). */
+/**
+ * Parses JSON, and returns undefined if the text is invalid. The result is unambiguous, because
+ * JSON cannot represent undefined.
+ */
 export function parseJson(text: string): unknown {
   try {
     return JSON.parse(text);

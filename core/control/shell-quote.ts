@@ -1,4 +1,12 @@
-/** A word for a command that people copy into their shell. */
+/*
+ * Quotes names and paths in the commands that messages suggest, so that users can paste those
+ * commands into a shell.
+ */
+
+/**
+ * Returns `text` as one POSIX shell word. Single quotes are added only if the text is empty or
+ * contains characters that could be special.
+ */
 export function shellQuote(text: string): string {
   return /^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'\\''`)}'`;
 }

@@ -1,6 +1,10 @@
-/** What becomes of a leg that is slow: `eject=FACTOR/SECONDS`. Without a word it stays, and is told of. */
+/**
+ * Parses the `--slow-leg eject=FACTOR/SECONDS` option, which makes a RAID 1 mirror fail a leg (one
+ * copy of the data) that is persistently slow. Without the option, a slow leg is reported but stays
+ * in the mirror.
+ */
 
-/** A leg so many times slower than the fastest, for so long, is put out. */
+/** Fail a leg that has been `times` times slower than the fastest leg for `ms` milliseconds. */
 interface SlowLegRule {
   readonly times: number;
   readonly ms: number;
@@ -10,10 +14,10 @@ const MIN_FACTOR = 4;
 const MAX_FACTOR = 10_000;
 const MAX_SECONDS = 86_400;
 
-/** For error messages. */
+/** The accepted syntax, for use in error messages. */
 export const SLOW_LEG_FORMAT = 'eject=FACTOR/SECONDS (FACTOR 4 to 10000, SECONDS 1 to 86400)';
 
-/** Undefined when it is none. */
+/** Parses a rule, and returns undefined if the syntax is wrong or a value is out of range. */
 export function parseSlowLeg(text: string): SlowLegRule | undefined {
   const [, factor, digits] = /^eject=(\d{1,5})\/(\d{1,5})$/.exec(text) ?? [];
   const [times, seconds] = [Number(factor), Number(digits)];

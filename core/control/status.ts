@@ -1,21 +1,35 @@
-/** What `status` and its sisters answer. Key names are CONTRACT section 4's; unknown is null. */
+/**
+ * The result types of the control protocol, through which clients manage the dmiod software RAID 1
+ * daemon. `dmio --json` prints these objects, so the keys are a stable interface: keys can be
+ * added, but are never renamed. An unknown value is null. Each `*Report` is the result of the
+ * command with the corresponding name (see `CommandResults` in messages.ts).
+ *
+ * A device is a block device that the daemon exports over NBD, usually a mirror. A leg is one copy
+ * of a mirror's data, and a region is the range that one bit of the write-intent bitmap covers. A
+ * resync copies data to out-of-date legs, and a scrub compares the in-sync legs. Sectors are 512
+ * bytes.
+ */
 import type { LegReason, MirrorReason, ScrubFailure } from '../base/reasons.ts';
 import { escapeControlChars, type ErrorCode } from './error.ts';
 import type { Refusal } from './refusal.ts';
 import type { OnPeerLoss } from './on-peer-loss.ts';
 
-/** `degraded`: serving with fewer good legs. */
+/** A `degraded` mirror is serving I/O, but at least one leg is failed, missing or stale. */
 export type DeviceState = 'in-sync' | 'degraded' | 'resyncing' | 'suspended' | 'failed';
 
+/**
+ * A `missing` leg cannot be opened or identified. A `stale` leg is present, but has missed writes
+ * and is not being resynced yet.
+ */
 export type LegState = 'in-sync' | 'resyncing' | 'failed' | 'missing' | 'stale';
 
-/** Failed requests of a leg, by kind. */
+/** The number of failed requests on a leg, by kind. */
 export interface LegErrors {
   readonly read: number;
   readonly write: number;
   readonly flush: number;
   readonly resync: number;
-  /** Requests it was given up on for; left out: none. */
+  /** The number of requests that timed out. Omitted if there were none. */
   readonly timeout?: number;
 }
 
@@ -36,11 +50,13 @@ export interface ReAddAttempts {
 
 /** How a leg can return to the mirror. */
 export type LegRecovery =
-  /** The leg was failed manually, so only an operator re-adds it. */
+  /** The leg was failed manually, so the daemon does not re-add the leg automatically. */
   | { readonly code: 'needs-re-add' }
   /** The leg's path is unknown. */
   | { readonly code: 'needs-path' }
-  /** No operator has given this path for this mirror, so the daemon does not open it. */
+  /**
+   * No operator has given the leg's path for this mirror, so the daemon does not open that path.
+   */
   | { readonly code: 'needs-confirmation' }
   | ({ readonly code: 'retrying'; readonly inSeconds: number } & ReAddAttempts)
   | ({ readonly code: 'gave-up' } & ReAddAttempts)
@@ -65,36 +81,40 @@ export type DeviceReason =
 
 export interface LegStatus {
   readonly index: number;
-  /** As the user named it. */
+  /** The path or URI of the leg, as the user gave it. */
   readonly leg: string;
   readonly state: LegState;
   readonly errors: LegErrors;
   readonly outOfSyncBytes: number | null;
-  /** Read only where no other leg is good. */
+  /** True if the leg is read only when no other leg can serve the read. */
   readonly writeMostly: boolean;
-  /** Taken out by an operator: it does not come back by itself. */
+  /** True if an operator failed the leg, which prevents an automatic re-add. */
   readonly failedByHand: boolean;
-  /** The leg that leaves when this one is in sync. */
+  /** The leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
   /**
-   * When it is tried again by itself, or why it is not; of one that is in, that its server cannot be reached now.
-   * Null when there is nothing to say.
+   * Says when the leg will be retried or why the leg is not retried. For an active leg, says that
+   * the remote server is currently unreachable. Null if neither applies.
    */
   readonly note: string | null;
   /** The typed form of `note`. */
   readonly recovery: LegRecovery | null;
-  /** Why it is not in sync, or slow, in words; null when there is nothing to say. */
+  /** Explains why the leg is not in sync or is slow. Null if there is no problem. */
   readonly reason: string | null;
   /** The typed form of `reason`. */
   readonly cause: LegReason | null;
-  /** What a read takes lately, in microseconds; null: nobody knows. */
+  /** The recent read latency in microseconds, or null if unknown. */
   readonly readLatencyUs: number | null;
-  /** Others take much less time: reads go to them, and writes wait for this one. */
+  /**
+   * True if other legs are much faster. Reads then go to the other legs, but writes still wait for
+   * this leg.
+   */
   readonly slow: boolean;
-  /** Blocks of 4 KiB that it had lost, and has been given again: its checksums said so. */
+  /** The number of 4 KiB blocks on this leg that failed checksum verification and were repaired. */
   readonly healedBlocks: number;
 }
 
+/** The size of one region, and the number of regions in total, dirty and out of sync. */
 export interface RegionsStatus {
   readonly sizeBytes: number;
   readonly total: number;
@@ -107,11 +127,13 @@ export interface ResyncStatus {
   readonly totalBytes: number;
   readonly bytesPerSecond: number | null;
   readonly etaSeconds: number | null;
-  /** By `resync --pause`: only what clients need at once is copied. */
+  /**
+   * True after `dmio resync --pause`. Only the regions that client I/O depends on are then copied.
+   */
   readonly paused: boolean;
 }
 
-/** The scrub that runs, or the last one since the device was started. Counts are of sectors. */
+/** The running scrub, or the last scrub since the device was started. */
 export interface ScrubStatus {
   readonly state: 'running' | 'stopped' | 'done' | 'failed';
   readonly reason: string | null;
@@ -123,20 +145,35 @@ export interface ScrubStatus {
   readonly totalBytes: number;
   readonly bytesPerSecond: number | null;
   readonly etaSeconds: number | null;
-  /** When the last whole scrub ended, milliseconds since 1970; null: none has. */
+  /**
+   * When the last complete scrub finished, in milliseconds since the Unix epoch, or null if none
+   * has finished.
+   */
   readonly atMs: number | null;
-  /** In these legs differ, for all anybody knows: found, and not repaired. */
+  /**
+   * The number of bytes in which the legs are known to differ: mismatches that were found and not
+   * repaired.
+   */
   readonly mismatchedBytes: number;
-  /** Numbers of the legs that count in a repair by the majority. */
+  /**
+   * The indexes of the legs that count in a repair by majority vote. A leg that was resynced from
+   * another leg is not an independent copy, so it does not count until all legs are found
+   * identical.
+   */
   readonly voters: readonly number[];
-  /** Of what is done: not read, for they are holes on all legs. */
+  /**
+   * The sectors within `doneBytes` that were not read, because they are unallocated on all legs.
+   */
   readonly holeSectors: number;
-  /** Of what is done: not compared, for only one leg has it. */
+  /**
+   * The sectors within `doneBytes` that were not compared, because only one leg has their current
+   * data.
+   */
   readonly outOfSyncSectors: number;
   readonly mismatchedSectors: number;
   readonly repairedSectors: number;
   readonly unreadableSectors: number;
-  /** Ranges found; `mismatches` lists the first thousand. */
+  /** The number of mismatched ranges. `mismatches` lists only the first 1000. */
   readonly mismatchedRanges: number;
   readonly mismatches: readonly ScrubMismatch[];
   readonly unreadable: readonly {
@@ -146,12 +183,13 @@ export interface ScrubStatus {
   }[];
 }
 
+/** A range of sectors in which the legs differ. */
 export interface ScrubMismatch {
   readonly sector: number;
   readonly sectors: number;
-  /** Leg numbers; those of one list hold the same. The largest list first. */
+  /** The leg indexes, grouped by identical content, with the largest group first. */
   readonly groups: readonly (readonly number[])[];
-  /** The leg that is right, by the checksums; left out: nobody knows. */
+  /** The index of the leg whose data matches the checksums. Omitted if unknown. */
   readonly right?: number;
   /** The repair replaced the copy that matched the checksums, because the administrator forced another source. */
   readonly overridden?: true;
@@ -161,57 +199,73 @@ export interface ScrubMismatch {
 export interface DeviceStatus {
   readonly name: string;
   readonly sizeBytes: number | null;
-  /** The target's name; several are joined by `+`. Null: nobody can read the table. */
+  /**
+   * The device-mapper target type, or several types joined by `+`. Null if the table is unreadable.
+   */
   readonly target: string | null;
   readonly state: DeviceState;
+  /** What the mirror does when it loses a leg that another host could start from. */
   readonly onPeerLoss: OnPeerLoss;
-  /** Clients are held, and it is `suspended`, until these legs are back or given up. */
+  /**
+   * The lost remote legs for which I/O is suspended. The device stays `suspended` until these legs
+   * return or an operator runs `dmio confirm-fenced`.
+   */
   readonly waitsFor: readonly string[];
   readonly uri: string | null;
   readonly connections: number;
-  /** /dev/nbdN that this device is attached to on this machine. */
+  /** Each /dev/nbdN on this host that is connected to the device. */
   readonly attached: readonly string[];
-  /** Where those are mounted, as the daemon sees mounts. */
+  /** The mount points of the `attached` devices, in the daemon's mount namespace. */
   readonly mounts: readonly MountPoint[];
+  /** The device's event counter, as in dmsetup. */
   readonly eventNr: number;
   /** Null for targets without regions. */
   readonly regions: RegionsStatus | null;
-  /** Null when none runs. */
+  /** Null if no resync is running. */
   readonly resync: ResyncStatus | null;
-  /** Null when none has run. */
+  /** Null if no scrub has run. */
   readonly scrub: ScrubStatus | null;
-  /** One letter for so many regions, if it was asked for: x ? d . (core/mirror/status-map.ts). */
+  /**
+   * One character for the state of each group of regions (see core/mirror/status-map.ts). Null
+   * unless requested.
+   */
   readonly regionMap: string | null;
   readonly legs: readonly LegStatus[];
-  /** Why it is `failed` or `degraded`, in words; null when there is nothing to say. */
+  /** Explains why the device has failed or needs attention. Null if there is no such problem. */
   readonly reason: string | null;
   /** The typed form of `reason`. */
   readonly cause: DeviceReason | null;
 }
 
 interface MountPoint {
-  /** /dev/nbdN */
+  /** The mounted /dev/nbdN. */
   readonly device: string;
   readonly path: string;
 }
 
 export interface StatusReport {
-  /** Of every device: any one leg may fail now, and clients notice nothing. */
+  /**
+   * True if every device is redundant, meaning that any one leg could fail without affecting
+   * clients.
+   */
   readonly safe: boolean;
   readonly devices: readonly (DeviceStatus & { readonly safe: boolean })[];
 }
 
-/** `table` and `status --dm`: the kernel's lines, one a target. */
+/**
+ * The result of `table` and `status-dm`: one line per target, in the format of the kernel's device
+ * mapper.
+ */
 export interface LinesReport {
   readonly devices: readonly { readonly name: string; readonly lines: readonly string[] }[];
 }
 
-/** `info`, after dmsetup. */
+/** The result of `info` for one device, modeled on `dmsetup info`. */
 export interface DeviceInfo {
   readonly name: string;
-  /** `FAILED`: known, but not assembled. */
+  /** `FAILED` means that the daemon knows the device but could not start it. */
   readonly state: 'ACTIVE' | 'SUSPENDED' | 'FAILED';
-  /** `inactive`: one was reloaded and waits for `resume`. */
+  /** Includes `inactive` if a table has been loaded with `reload` and is waiting for `resume`. */
   readonly tables: readonly ('live' | 'inactive')[];
   readonly readOnly: boolean;
   readonly openCount: number;
@@ -219,7 +273,10 @@ export interface DeviceInfo {
   readonly targets: number;
   readonly sizeBytes: number | null;
   readonly uri: string | null;
-  /** `create`: made by dmio, in the state directory; `config`: in the config file; `serve`: private. */
+  /**
+   * Where the device is defined: in the state directory (`create`), in the configuration file
+   * (`config`), or on the command line of `dmio serve` (`serve`).
+   */
   readonly source: DeviceSource;
 }
 
@@ -249,7 +306,7 @@ export interface TargetsReport {
 
 export interface DepsReport {
   readonly name: string;
-  /** In the order of the table. */
+  /** The underlying files, block devices and exports, in table order. */
   readonly deps: readonly string[];
 }
 
@@ -258,7 +315,7 @@ export interface VersionReport {
   readonly protocol: number;
   readonly pid: number;
   readonly node: string;
-  /** What serves files: `node` (Node's fs). */
+  /** The I/O engine: `uring` (io_uring) or `node` (the I/O functions of Node.js). */
   readonly engine: string;
 }
 
@@ -266,7 +323,7 @@ export interface CreateReport {
   readonly name: string;
   readonly sizeBytes: number;
   readonly uri: string | null;
-  /** Leg files that did not exist before. */
+  /** The leg files that the command created. */
   readonly createdLegs: readonly string[];
 }
 
@@ -278,26 +335,36 @@ export interface AssembleReport {
   readonly onPeerLoss: OnPeerLoss;
   readonly waitsFor: readonly string[];
   readonly legs: readonly LegStatus[];
-  /** Legs that were named and are none of the set. */
+  /** The given legs that were skipped because they are not usable legs of this mirror. */
   readonly leftOut: readonly string[];
 }
 
 export interface ConfirmFencedReport {
   readonly name: string;
-  /** Legs that were waited for until now, and those that still are. */
+  /**
+   * The legs that the mirror has just stopped waiting for. `waitsFor` lists the legs that are still
+   * awaited.
+   */
   readonly givenUp: readonly string[];
   readonly waitsFor: readonly string[];
 }
 
 export interface RemoveReport {
   readonly name: string;
-  /** True when the config file names it too: it comes back at the next start. */
+  /**
+   * True if the configuration file defines the device, so that the device will return at the next
+   * restart or reload.
+   */
   readonly inConfig: boolean;
-  /** Legs of a mirror that hold old data, or not all of it. */
+  /** The legs of the mirror whose data is outdated or incomplete. */
   readonly notInSync: readonly { readonly leg: string; readonly state: LegState }[];
 }
 
-/** For who may make a mirror of them again: with most logs nobody else tells him. */
+/**
+ * Returns a warning about the legs of a removed mirror that were not in sync. With most log types
+ * the legs do not record their own state, so nothing else would stop the user from creating a new
+ * mirror with an outdated leg as the source.
+ */
 export function formatNotInSyncWarning(notInSync: RemoveReport['notInSync']): string {
   const legs = notInSync.map(({ leg, state }) => `${leg} (${state})`);
   return escapeControlChars(
@@ -311,10 +378,13 @@ export interface WaitReport {
   readonly eventNr: number;
 }
 
-/** What is not as it should be, as a config file that says otherwise, a line each. */
+/**
+ * One line for each problem that did not prevent the command, such as a configuration file that no
+ * longer matches the device.
+ */
 type Warnings = readonly string[];
 
-/** `suspend`, `resume`, `reload`, `clear`. */
+/** The result of `suspend`, `resume`, `reload` and `clear`. */
 export interface TableChangeReport {
   readonly name: string;
   readonly state: 'ACTIVE' | 'SUSPENDED';
@@ -326,7 +396,7 @@ export interface ResizeReport {
   readonly name: string;
   readonly sizeBytes: number;
   readonly beforeBytes: number;
-  /** The nbd devices of this machine that have it. */
+  /** Each /dev/nbdN on this host that has the new size. */
   readonly attached: readonly string[];
   readonly warnings: Warnings;
 }
@@ -339,17 +409,17 @@ export interface ChecksumsReport {
 
 export interface MessageReport {
   readonly name: string;
-  /** What the target answers; empty: nothing. */
+  /** The target's reply, or an empty string if there is none. */
   readonly answer: string;
 }
 
-/** What has become of a leg. */
+/** The state of a leg after a command has changed the leg. */
 export interface LegReport {
   readonly name: string;
   readonly leg: string;
   readonly index: number;
   readonly state: LegState;
-  /** What it had to be given when the change was made. */
+  /** The amount of data that the leg needed to have resynced at the time of the change. */
   readonly outOfSyncBytes: number;
 }
 
@@ -358,25 +428,28 @@ export interface LegReAddReport extends LegReport {
 }
 
 export interface LegAddReport extends LegReAddReport {
-  /** The leg file did not exist before. */
+  /** True if the command created the leg file. */
   readonly isCreated: boolean;
-  /** The leg that leaves when this one is in sync. */
+  /** The leg that will be removed once this leg is in sync. */
   readonly replaces: string | null;
 }
 
 export interface LegRemoveReport {
   readonly name: string;
   readonly leg: string;
-  /** False: requests are under way there; its file is let go when they have ended. */
+  /**
+   * False if requests are still in flight on the leg. The daemon closes the leg when those requests
+   * complete.
+   */
   readonly isReleased: boolean;
   readonly warnings: Warnings;
 }
 
 export interface AttachReport {
-  /** /dev/nbdN */
+  /** The attached /dev/nbdN. */
   readonly device: string;
   readonly name: string;
-  /** What is not as it should be, although it is attached; null: all is well. */
+  /** A problem that did not prevent the attachment, or null. */
   readonly warning: string | null;
 }
 
@@ -389,17 +462,23 @@ export interface AttachedReport {
     readonly device: string;
     readonly name: string;
     readonly sizeBytes: number;
-    /** Of those wanted, how many there are now. */
+    /**
+     * The number of connections that are currently open, which can be lower than the number
+     * requested.
+     */
     readonly connections: number;
     readonly mounts: readonly string[];
-    /** Somebody ran nbd-client: it does not survive a restart of the daemon, and `detach` leaves it. */
+    /**
+     * True if the device was connected manually with nbd-client. Such an attachment does not
+     * survive a restart of the daemon, and `detach` leaves it alone.
+     */
     readonly byHand: boolean;
   }[];
 }
 
 export interface ScrubReport {
   readonly name: string;
-  /** Null: the device has never been scrubbed since it was started. */
+  /** Null if no scrub has run since the device was started. */
   readonly scrub: ScrubStatus | null;
 }
 
@@ -407,12 +486,15 @@ export interface ResyncReport {
   readonly name: string;
   readonly state: DeviceState;
   readonly resync: ResyncStatus | null;
-  /** Bytes a second; null: no limit. */
+  /** The rate limits of the resync. A null maximum means unlimited. */
   readonly minBytesPerSecond: number;
   readonly maxBytesPerSecond: number | null;
 }
 
-/** Latencies in microseconds; null where nothing was counted. */
+/**
+ * The counters for one kind of operation. Latencies are in microseconds, and are null if no request
+ * was counted.
+ */
 export interface OpCounts {
   readonly requests: number;
   readonly errors: number;
@@ -424,8 +506,9 @@ export interface OpCounts {
   readonly p999Us: number | null;
   readonly maxUs: number | null;
   /**
-   * How many took up to so many microseconds, the quickest first; if it was asked for. The difference of two reports
-   * has the percentiles of the time between them.
+   * The latency histogram, included only on request: each bucket's upper bound and request count,
+   * in ascending order. Subtracting the histograms of two reports gives the percentiles for the
+   * time between them.
    */
   readonly latencies?: readonly (readonly [us: number, count: number])[];
 }
@@ -434,32 +517,39 @@ export type IoCounts = Readonly<
   Record<'read' | 'write' | 'flush' | 'discard' | 'zeroes', OpCounts>
 >;
 
-/** Since the device was started. */
+/** The I/O counters of a device since the device was started. */
 export interface DeviceCounts {
   readonly name: string;
-  /** What clients asked. */
+  /** The requests from clients. */
   readonly io: IoCounts;
-  /** What each leg was asked, also by resync and scrub. */
+  /** The requests sent to each leg, including resync and scrub I/O. */
   readonly legs: readonly { readonly index: number; readonly leg: string; readonly io: IoCounts }[];
 }
 
 export interface StatsReport {
-  /** Milliseconds since 1970. */
+  /** The time of the sample, in milliseconds since the Unix epoch. */
   readonly timeMs: number;
   readonly devices: readonly DeviceCounts[];
 }
 
-/** The same number of values each, the latest last. */
+/** Two time series of equal length, with the latest value last. */
 export interface IoHistory {
-  /** Read and written. */
+  /** The combined read and write throughput. */
   readonly bytesPerSecond: readonly number[];
-  /** What a read or write took, on average; null: there was none. */
+  /** The mean latency of reads and writes, or null for an interval without any. */
   readonly latencyUs: readonly (number | null)[];
 }
 
+/**
+ * The recent throughput and latency of a device and its legs, for the charts on the Cockpit web
+ * page.
+ */
 export interface HistoryReport {
   readonly name: string;
-  /** When the latest values were taken, milliseconds since 1970; each is of `everyMs`. */
+  /**
+   * The time of the latest sample, in milliseconds since the Unix epoch. Each sample covers
+   * `everyMs`.
+   */
   readonly timeMs: number;
   readonly everyMs: number;
   readonly io: IoHistory;
@@ -472,27 +562,27 @@ export interface HistoryReport {
 
 export interface OverviewReport {
   readonly devices: readonly DeviceStatus[];
-  /** Of the devices that were asked for and are there. */
+  /** The details of each requested device that exists. */
   readonly details: readonly DeviceDetails[];
 }
 
 export interface DeviceDetails {
   readonly name: string;
-  /** As `regionMap` of a status. */
+  /** The same format as `DeviceStatus.regionMap`. */
   readonly map: string | null;
-  /** Null: the device does not run. */
+  /** Null if the device is not running. */
   readonly history: HistoryReport | null;
-  /** The last ones, oldest first. */
+  /** The most recent events, oldest first. */
   readonly events: readonly EventStatus[];
 }
 
 export interface EventStatus {
-  /** The daemon's own count, over all devices. */
+  /** The sequence number in the daemon's event log, which covers all devices. */
   readonly seq: number;
-  /** ISO 8601. */
+  /** The time in ISO 8601 format. */
   readonly time: string;
   readonly device: string;
-  /** The device's. */
+  /** The device's event number. */
   readonly eventNr: number;
   readonly kind: string;
   readonly leg: string | null;
@@ -503,10 +593,10 @@ export interface EventStatus {
 
 export interface EventsReport {
   readonly events: readonly EventStatus[];
-  /** The last event there is. */
+  /** The sequence number of the newest event in the log. */
   readonly lastSeq: number;
-  /** Events that were asked for, but are too long ago. */
+  /** The number of requested events that have already been dropped from the log. */
   readonly lost: number;
-  /** The one device that was asked for is there no more. */
+  /** True if the request named a device that no longer exists. */
   readonly isGone: boolean;
 }
