@@ -115,7 +115,7 @@ export function addMonitor(program: Command): void {
  * failed.
  */
 async function deliverAll(deliveries: readonly Delivery[]): Promise<readonly Delivery[]> {
-  const errors = await Promise.all(deliveries.map((message) => message()));
+  const errors = await Promise.all(deliveries.map((deliver) => deliver()));
   for (const error of errors)
     if (error !== null) process.stderr.write(`cannot deliver the alert to ${error}\n`);
   return deliveries.filter((_, i) => errors[i] !== null);

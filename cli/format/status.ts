@@ -90,25 +90,25 @@ function formatDeviceStatus(device: DeviceStatus, isVerbose: boolean): Line[] {
   const legs = sortByIndex(device.legs);
   const what = target ?? UNKNOWN;
   const targetSummary = legs.length === 0 ? what : `${what} ${formatLegLetters(legs)}`;
-  const facts: string[][] = [];
-  if (reason !== null) facts.push(['reason', reason]);
-  const firstLegRow = facts.length;
+  const fields: string[][] = [];
+  if (reason !== null) fields.push(['reason', reason]);
+  const firstLegRow = fields.length;
   for (const [i, text] of formatColumns(legs.map((leg) => formatLegRow(leg, legs))).entries()) {
-    facts.push([`leg ${legs[i]?.index ?? i}`, text]);
+    fields.push([`leg ${legs[i]?.index ?? i}`, text]);
   }
-  if (resync !== null) facts.push(['resync', formatResync(resync, legs)]);
-  if (scrub !== null) facts.push(['scrub', formatScrubSummary(scrub)]);
-  if (device.uri !== null) facts.push(['export', formatExport(device, device.uri)]);
-  else if (device.attached.length > 0) facts.push(['export', formatExport(device, 'no URI')]);
+  if (resync !== null) fields.push(['resync', formatResync(resync, legs)]);
+  if (scrub !== null) fields.push(['scrub', formatScrubSummary(scrub)]);
+  if (device.uri !== null) fields.push(['export', formatExport(device, device.uri)]);
+  else if (device.attached.length > 0) fields.push(['export', formatExport(device, 'no URI')]);
   if (isVerbose) {
-    if (regions !== null) facts.push(['regions', formatRegions(regions)]);
+    if (regions !== null) fields.push(['regions', formatRegions(regions)]);
     if (device.regionMap !== null)
-      facts.push(...formatRegionMap(device.regionMap, regions?.total ?? 0));
-    facts.push(['event', String(device.eventNr)]);
+      fields.push(...formatRegionMap(device.regionMap, regions?.total ?? 0));
+    fields.push(['event', String(device.eventNr)]);
   }
   const head = `${name}  ${targetSummary}  ${formatSize(sizeBytes)}  `;
-  const valueStart = INDENT.length + columnStart(facts, 1);
-  const rows = formatColumns(facts, INDENT).map((text, i) => {
+  const valueStart = INDENT.length + columnStart(fields, 1);
+  const rows = formatColumns(fields, INDENT).map((text, i) => {
     const leg = legs[i - firstLegRow];
     return leg === undefined ? text : markState(text, valueStart, leg.state);
   });

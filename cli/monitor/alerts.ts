@@ -65,7 +65,7 @@ interface Condition {
   readonly cause: DeviceReason | null;
 }
 
-const NO_TROUBLE: Condition = { kind: 'safe', cause: null };
+const HEALTHY_CONDITION: Condition = { kind: 'safe', cause: null };
 
 type DaemonClient = Pick<CommandContext, 'call'>;
 
@@ -79,7 +79,7 @@ export async function* followAlerts(
   daemon: DaemonClient,
   timeoutMs = DAEMON_DOWN_TIMEOUT_MS,
 ): AsyncGenerator<readonly Alert[], never> {
-  const lastHealth = new Map<string, Condition>();
+  const lastConditions = new Map<string, Condition>();
   let { lastSeq: after } = yield* retryUntilReachable(() => daemon.call('events', {}), timeoutMs);
   let newEvents: readonly EventStatus[] = [];
   for (;;) {
@@ -88,9 +88,9 @@ export async function* followAlerts(
       .filter(({ kind }) => ALERT_EVENT_KINDS.has(kind))
       .map((event) => eventToAlert(event, devices));
     for (const device of devices) {
-      const before = lastHealth.get(device.name) ?? NO_TROUBLE;
-      const now = conditionOf(device) ?? before;
-      lastHealth.set(device.name, now);
+      const before = lastConditions.get(device.name) ?? HEALTHY_CONDITION;
+      const now = getCondition(device) ?? before;
+      lastConditions.set(device.name, now);
       if (!isDeepStrictEqual(now, before)) {
         const subject = `${device.name} is ${classifyHealth(device)}`;
         alerts.push({
@@ -127,12 +127,12 @@ function eventToAlert(event: EventStatus, devices: readonly DeviceStatus[]): Ale
  * Returns the current condition of a device. Returns undefined during a resync, because the
  * previous condition lasts until the resync finishes.
  */
-function conditionOf(device: DeviceStatus): Condition | undefined {
+function getCondition(device: DeviceStatus): Condition | undefined {
   const { state, cause, legs } = device;
   if (state === 'resyncing') return undefined;
   if (state === 'failed') return { kind: 'failed', cause };
   const isHealthy = state === 'in-sync' && (legs.length === 0 || isRedundant(device));
-  return isHealthy && cause === null ? NO_TROUBLE : { kind: 'degraded', cause };
+  return isHealthy && cause === null ? HEALTHY_CONDITION : { kind: 'degraded', cause };
 }
 
 /**

@@ -171,7 +171,7 @@ function ActionDialog({ action, close }: { readonly action: Action; readonly clo
         <p>
           <code>{['dmio', ...args.map(shellQuote)].join(' ')}</code>
         </p>
-        <p role="alert" class="trouble">
+        <p role="alert" class="error">
           {errorMessage}
         </p>
         <button type="submit" class="go" disabled={isRunning}>

@@ -91,7 +91,7 @@ function Page() {
     <>
       <h1>Mirrors</h1>
       <div role="status">
-        {connectionError !== null && <p class="trouble">{connectionError}</p>}
+        {connectionError !== null && <p class="error">{connectionError}</p>}
         {healthLines.map((sentence) => (
           <p key={sentence}>{sentence}</p>
         ))}

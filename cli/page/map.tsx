@@ -6,12 +6,12 @@
 const ROWS = 8;
 
 /** Each character of the map, with its CSS class and its text in the legend. */
-const KINDS: readonly (readonly [letter: string, kind: string, words: string])[] = [
+const KINDS: readonly (readonly [letter: string, kind: string, label: string])[] = [
   ['.', 'clean', 'in sync'],
   ['d', 'dirty', 'dirty (being written)'],
-  ['?', 'doubt', 'possibly inconsistent'],
-  ['x', 'lacking', 'out of sync'],
-  ['_', 'never', 'never written'],
+  ['?', 'inconsistent', 'possibly inconsistent'],
+  ['x', 'out-of-sync', 'out of sync'],
+  ['_', 'never-written', 'never written'],
 ];
 
 /**
@@ -20,16 +20,16 @@ const KINDS: readonly (readonly [letter: string, kind: string, words: string])[]
  */
 export function RegionMap({ map }: { readonly map: string }) {
   const columns = Math.ceil(map.length / ROWS);
-  const found = KINDS.map(([letter, kind, words]) => {
+  const found = KINDS.map(([letter, kind, label]) => {
     return {
       kind,
-      words,
+      label,
       path: buildSvgPath(map, letter, columns),
       count: map.split(letter).length - 1,
     };
   }).filter(({ count }) => count > 0);
   const summary = found
-    .map(({ words, count }) => `${formatPercent(count, map.length)} ${words}`)
+    .map(({ label, count }) => `${formatPercent(count, map.length)} ${label}`)
     .join(', ');
   return (
     <figure>
@@ -46,9 +46,9 @@ export function RegionMap({ map }: { readonly map: string }) {
         ))}
       </svg>
       <figcaption>
-        {found.map(({ kind, words, count }) => (
+        {found.map(({ kind, label, count }) => (
           <span key={kind}>
-            <i class={kind} /> {formatPercent(count, map.length)} {words}
+            <i class={kind} /> {formatPercent(count, map.length)} {label}
           </span>
         ))}
       </figcaption>

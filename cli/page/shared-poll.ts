@@ -18,7 +18,7 @@ const POLL_INTERVAL_MS = 1000;
 const SUBSCRIPTION_TTL_MS = 3 * POLL_INTERVAL_MS;
 
 /** A broadcast between tabs: either the leader's latest result as JSON, or a tab's subscription. */
-type Message = { readonly news: string } | { readonly wish: string };
+type Message = { readonly updateJson: string } | { readonly subscription: string };
 
 /** One tab's part in the shared polling loop. The result type `T` must be serializable as JSON. */
 export class SharedPoll<T> {
@@ -29,7 +29,7 @@ export class SharedPoll<T> {
   private readonly channel: BroadcastChannel;
   /** The time (`performance.now()`) at which each subscription of another tab was last renewed. */
   private readonly subscriptionSeenMs = new Map<string, number>();
-  private onUpdate: (news: T) => void = () => undefined;
+  private onUpdate: (update: T) => void = () => undefined;
   /**
    * The previous result as JSON. Most polls find no change, and comparing the text avoids parsing
    * and rendering again.
@@ -52,11 +52,11 @@ export class SharedPoll<T> {
    * Starts receiving results and competing for the lock. `onUpdate` is called whenever the result
    * changes.
    */
-  start(onUpdate: (news: T) => void): void {
+  start(onUpdate: (update: T) => void): void {
     this.onUpdate = onUpdate;
     this.channel.addEventListener('message', ({ data }: MessageEvent<Message>) => {
-      if ('wish' in data) this.subscriptionSeenMs.set(data.wish, performance.now());
-      else this.receiveUpdate(data.news);
+      if ('subscription' in data) this.subscriptionSeenMs.set(data.subscription, performance.now());
+      else this.receiveUpdate(data.updateJson);
     });
     document.addEventListener('visibilitychange', () => void this.runForLeader());
     void this.runForLeader();
@@ -69,13 +69,13 @@ export class SharedPoll<T> {
   subscribe(subscription: string | null): void {
     this.subscription = subscription;
     if (subscription !== null && !document.hidden)
-      this.channel.postMessage({ wish: subscription } satisfies Message);
+      this.channel.postMessage({ subscription } satisfies Message);
   }
 
   /** Passes a changed result to `onUpdate`, and renews this tab's subscription. */
-  private receiveUpdate(news: string): void {
-    if (news !== this.lastUpdateJson) this.onUpdate(JSON.parse(news) as T);
-    this.lastUpdateJson = news;
+  private receiveUpdate(updateJson: string): void {
+    if (updateJson !== this.lastUpdateJson) this.onUpdate(JSON.parse(updateJson) as T);
+    this.lastUpdateJson = updateJson;
     this.subscribe(this.subscription);
   }
 
@@ -96,9 +96,9 @@ export class SharedPoll<T> {
 
   private async pollWhileVisible(): Promise<void> {
     while (!document.hidden) {
-      const news = JSON.stringify(await this.fetchUpdate(this.listSubscriptions()));
-      this.channel.postMessage({ news } satisfies Message);
-      this.receiveUpdate(news);
+      const updateJson = JSON.stringify(await this.fetchUpdate(this.listSubscriptions()));
+      this.channel.postMessage({ updateJson } satisfies Message);
+      this.receiveUpdate(updateJson);
       await new Promise((done) => setTimeout(done, POLL_INTERVAL_MS));
     }
   }

@@ -4,7 +4,7 @@
  * `LEG=SECONDS` for one leg, and 0 disables the timeout. A remote leg can also have a
  * `timeout=SECONDS` parameter in its NBD URI.
  */
-import { isLegUri, parseStackedDeviceName } from './leg-name.ts';
+import { isRemoteLeg, parseStackedDeviceName } from './leg-name.ts';
 import { parseLegSetting, parseLegSettings, type LegSetting } from './leg-settings.ts';
 
 const MAX_SECONDS = 86_400;
@@ -65,8 +65,4 @@ function parseUriTimeoutMs(leg: string): number | undefined {
 function getDefaultTimeoutMs(leg: string): number | undefined {
   if (isRemoteLeg(leg)) return REMOTE_TIMEOUT_MS;
   return parseStackedDeviceName(leg) === undefined ? undefined : STACKED_TIMEOUT_MS;
-}
-
-function isRemoteLeg(leg: string): boolean {
-  return isLegUri(leg) && parseStackedDeviceName(leg) === undefined;
 }
