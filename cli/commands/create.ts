@@ -180,8 +180,7 @@ function formatFreeSpaceWarnings({ createdLegs, sizeBytes }: CreateReport): stri
       const disk = disks.get(dev) ?? { freeBytes: bavail * bsize, legs: [] };
       disks.set(dev, { ...disk, legs: [...disk.legs, leg] });
     } catch {
-      // Skip this leg. A user who can access the control socket may not have access to the leg's
-      // directory.
+      // Skip this leg. Access to the control socket does not imply access to the leg's directory.
     }
   }
   return [...disks.values()].flatMap(({ freeBytes, legs }) => {

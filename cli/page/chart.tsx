@@ -10,8 +10,8 @@ import type { HistoryReport, IoHistory } from '../../core/control/status.ts';
 import { formatLatency } from '../format/stats.ts';
 
 /**
- * The CSS variables for the line colors. The legend lists the legs in order, so that a user who
- * cannot distinguish the colors can still match values to legs.
+ * The CSS variables for the line colors. The legend lists the legs in order, so that values
+ * can be matched to legs without distinguishing the colors.
  */
 const LINE_COLORS = ['--line-0', '--line-1', '--line-2', '--line-3'];
 const HEIGHT = 160;

@@ -3,14 +3,14 @@
  * string, or a text with one marked range and a color for that range.
  */
 
+import { styleText } from 'node:util';
+import type { Line } from '../format/text.ts';
+
 /**
  * Returns the lines with their marked ranges colored, if standard output supports color and
  * NO_COLOR is not set. The code that formats a line marks the state word, so colors do not depend
  * on wording, and a path that contains "failed" is not colored.
  */
-import { styleText } from 'node:util';
-import type { Line } from '../format/text.ts';
-
 export function colorize(lines: readonly Line[]): readonly string[] {
   return lines.map((line) => {
     if (typeof line === 'string') return line;
