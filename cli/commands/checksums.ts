@@ -6,6 +6,7 @@
 
 import { Argument, type Command } from 'commander';
 import { reflow } from '../../core/control/reflow.ts';
+import { shellQuote } from '../../core/control/shell-quote.ts';
 import { CommandContext, withExample } from '../context.ts';
 
 /**
@@ -34,7 +35,9 @@ export function addChecksums(program: Command): void {
     const report = await context.call('checksums', { name, keep: mode === 'on' });
     context.print(report, [
       `${name}: checksums are ${report.checksums}`,
-      ...(mode === 'on' ? [`To compute checksums for existing data, run: dmio scrub ${name}`] : []),
+      ...(mode === 'on'
+        ? [`To compute checksums for existing data, run: dmio scrub ${shellQuote(name)}`]
+        : []),
       ...report.warnings,
     ]);
   });

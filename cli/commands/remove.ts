@@ -78,5 +78,7 @@ async function buildRestoreHint(name: string, context: CommandContext): Promise<
   // A mirror needs --force because it may overwrite its legs, which a read-only mirror with the core log never does.
   const needsForce = / mirror /.test(table) && !(isReadOnly && / mirror core /.test(table));
   const options = `${isReadOnly ? ' --read-only' : ''}${needsForce ? ' --force' : ''}`;
-  return [`To start it again, run: dmio create ${name} --table ${shellQuote(table)}${options}`];
+  return [
+    `To start it again, run: dmio create ${shellQuote(name)} --table ${shellQuote(table)}${options}`,
+  ];
 }

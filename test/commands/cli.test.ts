@@ -261,3 +261,9 @@ it('the manual is roff with every command, and what man pages have', async () =>
     'NAME, SYNOPSIS, DESCRIPTION, EXAMPLES, OPTIONS, COMMANDS, EXIT STATUS, ENVIRONMENT, FILES, SEE ALSO',
   );
 });
+
+it('quotes the device name in the scrub command that "dmio checksums" suggests', async () => {
+  await start();
+  await ok('create', 'my data', '--mirror', 'a', 'b', '--size', '1M', '--assume-clean');
+  expect(await ok('checksums', 'my data', 'on')).toContain("run: dmio scrub 'my data'\n");
+});

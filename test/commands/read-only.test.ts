@@ -131,4 +131,11 @@ describe('the restart hint of "dmio remove"', () => {
     await removeAndFollowHint();
     expect(await ok('info data')).toContain('READ-ONLY');
   });
+
+  it('quotes a device name that contains a space', async () => {
+    await start();
+    createSparseFile('a.img', DEVICE_BYTES);
+    await ok('create', 'my data', '--table', '0 8 linear a.img 0');
+    expect(await ok('remove', 'my data')).toContain("run: dmio create 'my data' --table ");
+  });
 });
