@@ -13,7 +13,7 @@ import { RequestFramer } from '../../core/nbd/transmission.ts';
 import { Deadlines } from '../../core/remote/deadlines.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
-import { patchMethod, restorePatches } from '../sim/mutants/inject.ts';
+import { assertMutantIntact, patchMethod, restorePatches } from '../sim/mutants/inject.ts';
 import { runFuzzSeed, type FuzzTarget } from './targets.ts';
 import { FuzzStats } from './finding.ts';
 
@@ -41,7 +41,7 @@ interface LinkInternals {
 
 export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
   serverMutant('memory of a refused request is kept', 31, () =>
-    patchMethod<{ error: number }>(Session.prototype, 'releaseSlot', (_, call, [request]) =>
+    patchMethod(Session.prototype, 'releaseSlot', (_, call, [request]) =>
       (request as { error: number }).error === ERRNO.EIO ? undefined : call(),
     ),
   ),
@@ -78,11 +78,15 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
     ),
   ),
   serverMutant('the data of an unknown option is skipped but for a byte', 7, () =>
-    patchMethod<{ skip: unknown }>(ServerHandshake.prototype, 'skip', (self, call, args) => {
-      const [lengthBytes] = args as [number];
-      call();
-      (self as unknown as { due: number }).due = lengthBytes > 20 ? lengthBytes - 1 : lengthBytes;
-    }),
+    patchMethod<{ expectedBytes: number }>(
+      ServerHandshake.prototype,
+      'skip',
+      (self, call, args) => {
+        const [lengthBytes] = args as [number];
+        call();
+        self.expectedBytes = lengthBytes > 20 ? lengthBytes - 1 : lengthBytes;
+      },
+    ),
   ),
   serverMutant('who vanishes stays connected', 1, () =>
     patchMethod(Session.prototype, 'abandon', () => undefined),
@@ -197,11 +201,15 @@ export interface Detection {
 const MAX_SEEDS_PER_MUTANT = 600;
 
 /** The seed that finds it, and what it says; null: it has survived. `first` is tried before all others. */
-export function findKillingSeed({ target, inject }: FuzzMutant, firstSeed = 1): Detection | null {
+export function findKillingSeed(
+  { target, bug, inject }: FuzzMutant,
+  firstSeed = 1,
+): Detection | null {
   for (let seed = firstSeed, tried = 0; tried <= MAX_SEEDS_PER_MUTANT; tried += 1, seed = tried) {
     inject();
     try {
       const failure = runFuzzSeed(target, seed, new FuzzStats());
+      assertMutantIntact(bug, failure);
       if (failure !== null) return { seed, message: failure.message };
     } finally {
       restorePatches();

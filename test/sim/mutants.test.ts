@@ -1,6 +1,8 @@
 // The judge is judged: bugs are planted into core one by one, and each must be found.
 import { SIM_TIMEOUT_MS, runSimCli } from './runner/spawn.ts';
-import { MUTANT_SUITES, type MutantSuite } from './mutants/runner.ts';
+import { RangeLock } from '../../core/block/range-lock.ts';
+import { defineMutant, patchMethod } from './mutants/inject.ts';
+import { findKillingSeed, MUTANT_SUITES, type MutantSuite } from './mutants/runner.ts';
 
 const SUITES = Object.keys(MUTANT_SUITES) as MutantSuite[];
 
@@ -17,4 +19,11 @@ describe('the simulator', () => {
     },
     SIM_TIMEOUT_MS,
   );
+
+  it('does not count a TypeError as a detection', () => {
+    const mutant = defineMutant('use a member that no longer exists', 1, () =>
+      patchMethod<{ renamed(): void }>(RangeLock.prototype, 'acquire', (lock) => lock.renamed()),
+    );
+    expect(() => findKillingSeed(mutant, 'core')).toThrow('caused a TypeError');
+  });
 });

@@ -28,6 +28,7 @@ export function toSimFailure(error: unknown): SimFailure {
   if (error instanceof SimFailure) return error;
   if (!(error instanceof Error)) return new SimFailure('exception', String(error));
   const failure = new SimFailure('exception', error.message);
+  failure.cause = error;
   if (error.stack !== undefined) failure.stack = error.stack;
   return failure;
 }

@@ -28,12 +28,12 @@ interface SessionInternals {
   readonly framer: RequestFramer;
   current: ExportRequest | null;
   abandon(): void;
-  run(request: ExportRequest): void;
-  answer(request: ExportRequest): void;
+  execute(request: ExportRequest): void;
+  queueReply(request: ExportRequest): void;
   releaseSlot(request: ExportRequest): void;
-  leaveSlot(request: ExportRequest): void;
+  quarantineBuffer(request: ExportRequest): void;
   readonly arena: Arena;
-  readonly late: ReplacementBuffers;
+  readonly replacementBuffers: ReplacementBuffers;
   heldBytes: number;
 }
 interface RequestInternals extends Pick<ExportRequest, 'type' | 'range'> {
@@ -100,7 +100,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
     ),
   ),
   clientMutant('the memory of a READ is given back when its reply is queued', 1, () =>
-    patchSession('answer', (session, call, [request]) => {
+    patchSession('queueReply', (session, call, [request]) => {
       call();
       if (request.type === COMMAND.READ) session.releaseSlot(request);
     }),
@@ -113,10 +113,10 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
   ),
   clientMutant('a flush covers what its own connection has written, and no other', 3, () => {
     const dirty = new WeakSet<SessionInternals>();
-    patchSession('run', (session, call, [request]) => {
+    patchSession('execute', (session, call, [request]) => {
       const isFlush = request.type === COMMAND.FLUSH && request.error === 0;
       if (isWriteCommand(request.type)) dirty.add(session);
-      if (isFlush && !dirty.delete(session)) session.answer(request);
+      if (isFlush && !dirty.delete(session)) session.queueReply(request);
       else call();
     });
   }),
@@ -155,7 +155,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
     ),
   ),
   clientMutant('what is under way when a connection is reset is forgotten', 2, () =>
-    patchSession('answer', (session, call) => (session.abandoned ? undefined : call())),
+    patchSession('queueReply', (session, call) => (session.abandoned ? undefined : call())),
   ),
   clientMutant('a WRITE is done though its payload never came whole', 3, () =>
     patchSession('closeInput', (session, call) => {
@@ -164,7 +164,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       const isWrite = hasBuffer && current.type === COMMAND.WRITE;
       if (isWrite) session.current = null;
       call();
-      if (isWrite) session.run(current);
+      if (isWrite) session.execute(current);
     }),
   ),
   clientMutant('read-modify-writes of one block share it', 16, () =>
@@ -200,13 +200,13 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
     'a READ keeps the memory it has lost to a stuck leg until it has other',
     343,
     () =>
-      patchSession('memoryLost', (session, _, [request]) => {
+      patchSession('onBufferQuarantined', (session, _, [request]) => {
         const { bufferRef } = request;
         const lengthBytes = session.arena.slotBytes(request.slot);
         const kept = request.copyRetainedData();
         bufferRef.pin();
-        session.leaveSlot(request);
-        session.late.allocate(lengthBytes, false, (slot) => {
+        session.quarantineBuffer(request);
+        session.replacementBuffers.allocate(lengthBytes, false, (slot) => {
           session.heldBytes += session.arena.slotBytes(slot);
           request.resumeInSlot(slot, kept);
           bufferRef.unpin();

@@ -32,8 +32,11 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       SuperblockUpdateQueue.prototype,
       'wait',
       (_, call, [waiter]) => {
-        const { mirror, issued } = waiter as unknown as { mirror: MirrorDevice; issued?: boolean };
-        if (issued === true) mirror.loop.defer({ complete: () => waiter.onCommitted(0) });
+        const { mirror, isSubmitted } = waiter as unknown as {
+          mirror: MirrorDevice;
+          isSubmitted?: boolean;
+        };
+        if (isSubmitted === true) mirror.loop.defer({ complete: () => waiter.onCommitted(0) });
         else call();
       },
     ),

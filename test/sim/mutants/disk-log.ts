@@ -1,5 +1,6 @@
 // Bugs in what the disk log adds: the log device, its bits, what a start makes of them.
 import { ERRNO } from '../../../core/base/errno.ts';
+import type { RegionStateSource } from '../../../core/mirror/bitmap/store.ts';
 import { DmLogStore } from '../../../core/mirror/bitmap/dm-log-store.ts';
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { DirtyLog } from '../../../core/mirror/bitmap/write-intent.ts';
@@ -33,8 +34,8 @@ export const DISK_MUTANTS: readonly Mutant[] = [
       DmLogStore.prototype,
       'encode',
       (_, call, [block, log, ...others]) => {
-        const shifted = {
-          stateOf: (region: number) => log.getRegionState(Math.max(0, region - 1)),
+        const shifted: RegionStateSource = {
+          getRegionState: (region: number) => log.getRegionState(Math.max(0, region - 1)),
         };
         return call(block, shifted, ...others);
       },

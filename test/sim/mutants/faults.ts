@@ -10,6 +10,7 @@ import { Leg } from '../../../core/mirror/legs/leg.ts';
 import { WritebackErrors } from '../../../core/mirror/io/writeback-errors.ts';
 import { MirrorRead } from '../../../core/mirror/io/read.ts';
 import { RegionCopy } from '../../../core/mirror/resync/region-copy.ts';
+import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import {
   genTruncationOptions,
@@ -44,7 +45,7 @@ const stallMutant = mutantFactory((seed) =>
 );
 
 /** What is on record of a set says this, whatever is true. */
-export function patchSuperblockUpdate(overrides: object): void {
+export function patchSuperblockUpdate(overrides: Partial<SuperblockUpdate>): void {
   patchMethod(MirrorDevice.prototype, 'buildUpdate', (_, call) => ({
     ...(call() as object),
     ...overrides,

@@ -55,3 +55,15 @@ export function restorePatches(): void {
   // The last one first: a method may have been changed twice.
   for (const restore of undoStack.splice(0).reverse()) restore();
 }
+
+/**
+ * Throws if a run with an injected bug ended in a TypeError. Mutants reach private members by name,
+ * so a TypeError almost always means that a member was renamed. Counting that error as a detection
+ * would hide that the bug is no longer being tested.
+ */
+export function assertMutantIntact(bug: string, error: unknown): void {
+  if (!(error instanceof TypeError)) return;
+  throw new Error(`the mutant "${bug}" caused a TypeError; check the members that it uses`, {
+    cause: error,
+  });
+}

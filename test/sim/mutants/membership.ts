@@ -1,6 +1,9 @@
 import { removeLeg } from '../../../core/mirror/legs/membership.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
-import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
+import {
+  SuperblockUpdateQueue,
+  type CommitWaiter,
+} from '../../../core/mirror/superblock/update-queue.ts';
 import { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { Resync } from '../../../core/mirror/resync/resync.ts';
 import { genLegChangeOptions } from '../harness/options.ts';
@@ -45,12 +48,12 @@ export const LEG_MUTANTS: readonly Mutant[] = [
     patchMethod(MirrorDevice.prototype, 'finishReplacementsIfRunning', () => undefined),
   ),
   legMutant('a change of legs is answered before it is durable', 1, () =>
-    patchMethod<SuperblockUpdateQueue, [{ recorded(errno: number): void }]>(
+    patchMethod<SuperblockUpdateQueue, [CommitWaiter]>(
       SuperblockUpdateQueue.prototype,
       'wait',
       (_, call, [waiter]) =>
         // Requests and flushes have a set; who changes legs is a plain record.
-        Object.hasOwn(waiter, 'set') ? call() : waiter.recorded(0),
+        Object.hasOwn(waiter, 'mirror') ? call() : waiter.onCommitted(0),
     ),
   ),
   legMutant('a leg is called in sync before that is on record', 1, () =>

@@ -18,7 +18,7 @@ import {
   type LogType,
   type SimOptions,
 } from '../harness/options.ts';
-import { restorePatches, type Mutant } from './inject.ts';
+import { assertMutantIntact, restorePatches, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import type { SimResult } from '../harness/scenario.ts';
 
@@ -52,7 +52,7 @@ export function runMutants(suite: MutantSuite): number {
 }
 
 /** What has found it before comes first. */
-function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | null {
+export function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | null {
   let detection = trySeed(mutant, suite, mutant.killingSeed);
   for (let seed = 1; detection === null && seed <= MAX_SEEDS_PER_MUTANT; seed += 1) {
     detection = trySeed(mutant, suite, seed);
@@ -67,6 +67,7 @@ function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): string | nul
   mutant.inject();
   const { failure } = run(seed);
   restorePatches();
+  assertMutantIntact(mutant.bug, failure?.cause);
   if (failure === null || run(seed).failure !== null) return null;
   return `${failure.checker} | ${seed}`;
 }

@@ -20,10 +20,10 @@ export const TWO_HOST_MUTANTS: readonly Mutant[] = [
     ),
   ),
   twoHostMutant('do not wait for a leg that has been filled', 106, () =>
-    patchMethod<{ mirror: { hold?: PeerLossGate } }>(
+    patchMethod<{ mirror: { peerLossGate?: PeerLossGate } }>(
       PeerLossGate.prototype,
       'onLegInSync',
-      ({ mirror }, call) => mirror.hold ?? call(),
+      ({ mirror }, call) => mirror.peerLossGate ?? call(),
     ),
   ),
   twoHostMutant('tell the members first that a leg is back', 45, () =>
