@@ -1,4 +1,6 @@
-// Bugs planted into both ends, from outside. A fuzzer that finds none of them finds nothing.
+// Tests the NBD protocol fuzzer itself. A mutant is a deliberate bug that is injected into the NBD
+// server or client by replacing a method at run time. The fuzzer must detect every mutant, because
+// a clean fuzzing run proves little if the fuzzer misses known bugs.
 import { Session } from '../../core/export/session.ts';
 import { ReplyQueue } from '../../core/export/reply-queue.ts';
 import { ExportRequest } from '../../core/export/request.ts';
@@ -17,10 +19,13 @@ import { assertMutantIntact, patchMethod, restorePatches } from '../sim/mutants/
 import { runFuzzSeed, type FuzzTarget } from './targets.ts';
 import { FuzzStats } from './finding.ts';
 
+/** A bug in the server or the client. `bug` describes the bug, and `inject` applies the patch. */
 export interface FuzzMutant {
   readonly target: FuzzTarget;
   readonly bug: string;
-  /** A seed that found it; others do too, this one only saves the search. */
+  /**
+   * A seed that has detected the bug before. Other seeds do too; this one only saves the search.
+   */
   readonly seed: number;
   readonly inject: () => void;
 }
@@ -32,6 +37,7 @@ const clientMutant = (bug: string, seed: number, inject: () => void): FuzzMutant
   return { target: 'client', bug, seed, inject };
 };
 
+/** The private members of `RemoteLink` (one client connection) that the mutants use. */
 interface LinkInternals {
   framer: { cookieHigh: number; cookieLow: number };
   generations: Uint32Array;
@@ -192,15 +198,21 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
   ),
 ];
 
+/** The seed that detected a mutant, and the fuzzer's failure message. */
 export interface Detection {
   readonly seed: number;
   readonly message: string;
 }
 
-/** Seeds a planted bug may hide for. */
+/** Number of seeds to try before a mutant counts as having survived. */
 const MAX_SEEDS_PER_MUTANT = 600;
 
-/** The seed that finds it, and what it says; null: it has survived. `first` is tried before all others. */
+/**
+ * Returns the first seed that fails with the mutant injected, or null if the mutant survives. Tries
+ * `firstSeed`, and then counts up from 1.
+ *
+ * @throws Error if the mutant is broken (see `assertMutantIntact`).
+ */
 export function findKillingSeed(
   { target, bug, inject }: FuzzMutant,
   firstSeed = 1,
@@ -218,7 +230,9 @@ export function findKillingSeed(
   return null;
 }
 
-/** Prints the table; returns how many have survived. */
+/**
+ * Prints a Markdown table of the seed that detects each mutant. Returns the number of survivors.
+ */
 export function runFuzzMutants(targets: readonly FuzzTarget[]): number {
   let survived = 0;
   console.log('| end | planted bug | found by seed | as |\n|---|---|---|---|');

@@ -125,7 +125,10 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
   NBD: {
     'every MUST and SHOULD of the protocol': ['interop/conformance', 'dmiod has every row'],
     'the tools people use see every feature': ['interop/table', 'README.md has this very table'],
-    'FLUSH and FUA are true on every leg in sync': ['sim/swarm', 'holds with %s in %i seeds'],
+    'FLUSH and FUA are true on every leg in sync': [
+      'sim/swarm',
+      'keeps its invariants in %s scenarios with %i seeds',
+    ],
     'one bad client disturbs no other': ['integration/bad-client', 'disturb no other'],
     'clients get alike': ['unit/daemon/uring/fairness', 'are served alike'],
     'TLS, and who may connect': ['interop/tls', 'gets nothing in the clear where TLS is required'],
@@ -230,7 +233,10 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
       'unit/daemon/fsio/open',
       'which was to be a server',
     ],
-    'clients do not wait for a copy to a slow disk': ['sim/swarm', 'holds with %s in %i seeds'],
+    'clients do not wait for a copy to a slow disk': [
+      'sim/swarm',
+      'keeps its invariants in %s scenarios with %i seeds',
+    ],
     'a leg that gets on is not late': [
       'unit/mirror/leg-timeout',
       'is waited for while its disk is at work',
@@ -249,7 +255,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a copy goes on where it was when the daemon was killed': [
       'sim/swarm',
-      'holds with %s in %i seeds',
+      'keeps its invariants in %s scenarios with %i seeds',
     ],
     'while all servers are silent clients wait': [
       'unit/mirror/unresponsive-legs',
@@ -360,11 +366,17 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
 
   // Rules D1-D9, invariants I1-I18 and the sentences of clients C1-C6 are checkers, judged in each seed.
   simulator: {
-    'every law, in every kind of story': ['sim/swarm', 'holds with %s in %i seeds'],
-    'every small story': ['sim/exhaustive', 'holds: up to %i requests and %i faults'],
-    'every bug that was found once': ['sim/sim', 'which has found'],
-    'planted bugs are found': ['sim/mutants', 'finds every bug planted for %s'],
-    'clients over connections': ['sim/swarm', 'holds with %s in %i seeds'],
+    'every law, in every kind of story': [
+      'sim/swarm',
+      'keeps its invariants in %s scenarios with %i seeds',
+    ],
+    'every small story': [
+      'sim/exhaustive',
+      'keeps its invariants with up to %i requests and %i faults',
+    ],
+    'every bug that was found once': ['sim/sim', 'which once exposed'],
+    'planted bugs are found': ['sim/mutants', 'detects every injected bug of the %s suite'],
+    'clients over connections': ['sim/swarm', 'keeps its invariants in %s scenarios with %i seeds'],
     'damaged and random bytes, of clients and of servers': ['fuzz/fuzz', 'survives any bytes'],
   },
 

@@ -1,4 +1,6 @@
-// Small stories are not drawn: all of them are played. The longer ones take too long for CI: README.md has them.
+// Tests the mirror on simulated disks in every small scenario: each short sequence of requests,
+// with each choice of faults and a crash after each event (runner/exhaustive.ts). README.md lists
+// the larger configurations, which take too long for CI.
 import { SIM_TIMEOUT_MS } from './runner/spawn.ts';
 import {
   ExhaustiveRunner,
@@ -6,7 +8,11 @@ import {
   type ExhaustiveStats,
 } from './runner/exhaustive.ts';
 
-/** One in `step` of the stories of so many requests. `verifiesPruning`: also the cases that are left out as the same. */
+/**
+ * Runs every `step`-th base scenario with up to `requests` requests and `faults` faults, asserts
+ * that none fails, and returns the counters. With `verifiesPruning`, the cases that would be
+ * skipped as equivalent to another case are executed too, and compared with that case.
+ */
 function runScenarios(
   requests: number,
   faults: number,
@@ -25,19 +31,19 @@ function runScenarios(
   return stats;
 }
 
-describe('the mirror, in every small story', () => {
+describe('the mirror in exhaustive small scenarios', () => {
   it.each([
     [1, 2, 1440],
     [2, 1, 2198],
   ])(
-    'holds: up to %i requests and %i faults',
+    'keeps its invariants with up to %i requests and %i faults',
     (requests, faults, scenarios) => {
       expect(runScenarios(requests, faults)).toMatchObject({ scenarios, failed: 0 });
     },
     SIM_TIMEOUT_MS,
   );
 
-  it('leaves out only what is the same', () => {
+  it('prunes only cases whose outcome is predicted correctly', () => {
     const { scenarios, cases, executed } = runScenarios(1, 2, 10, true);
     expect(executed).toBe(cases);
     expect(scenarios).toBeGreaterThan(100);

@@ -1,10 +1,11 @@
-// Seeds played by several processes.
+// Tests jobs.ts, which distributes simulator seeds over worker processes, by killing one of two
+// workers.
 import { readFileSync } from 'node:fs';
 import { SIM_TIMEOUT_MS } from './runner/spawn.ts';
 import { runInWorkers } from './jobs.ts';
 
 it(
-  'each seed is played once, and the one at which a process dies has failed',
+  'reports each seed once, and fails the seed at which a worker dies',
   async () => {
     const completedSeeds: number[] = [];
     const failures: string[] = [];
@@ -19,7 +20,8 @@ it(
       completedSeeds.push(seed);
       if (failure !== null) failures.push(failure);
     });
-    // At once: when we hear of its first seed it may have played its last.
+    // Kill the worker immediately, because it may have run all its seeds by the time that its first
+    // result arrives.
     const { pid } = process;
     const children = readFileSync(`/proc/${pid}/task/${pid}/children`, 'utf8').trim().split(' ');
     process.kill(Number(children.at(-1)), 'SIGKILL');

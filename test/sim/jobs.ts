@@ -1,30 +1,35 @@
-// Seeds played by several processes. Every seed is a story of its own, so who plays it changes nothing.
+// Runs simulator seeds in parallel worker processes (seed-worker.ts). Seeds are independent of each
+// other, so the results do not depend on how the seeds are distributed.
 import { fork } from 'node:child_process';
 import { once } from 'node:events';
 import { fileURLToPath } from 'node:url';
 import { V8_FLAGS } from './runner/v8-flags.ts';
 import type { KindName } from './runner/kinds.ts';
 
+/** A range of consecutive seeds of one scenario kind. `count` may be Infinity. */
 export interface SeedBatch {
   readonly kind: KindName | 'mix';
   readonly firstSeed: number;
   readonly count: number;
-  /** No seed is begun later, by the clock of Date.now(). */
+  /** No seed starts after this time, which is on the clock of `Date.now()`. */
   readonly deadlineMs: number;
-  /** Processes. */
+  /** The number of worker processes that run at once. */
   readonly jobs: number;
 }
 
-/** What is wrong with a seed; null: nothing. */
+/** Receives the result of a seed: the failure message, or null if the seed passed. */
 export type SeedCallback = (seed: number, failure: string | null) => void;
 
 const WORKER_PATH = fileURLToPath(new URL('seed-worker.js', import.meta.url));
-/** A process has so many seeds, so that none can grow for ever. */
+/** A worker is replaced after this many seeds, so that its memory cannot grow without bound. */
 const SEEDS_PER_WORKER = 10_000;
-/** A seed takes milliseconds: a process that says nothing for so long hangs. */
+/**
+ * A worker that reports nothing for this long is killed as hung. A seed normally takes
+ * milliseconds.
+ */
 const HANG_TIMEOUT_SECONDS = 900;
 
-/** Each process has every `jobs`-th seed. */
+/** Runs the batch and calls `onResult` for each seed. Each worker takes every `jobs`-th seed. */
 export async function runInWorkers(batch: SeedBatch, onResult: SeedCallback): Promise<void> {
   const { firstSeed, jobs } = batch;
   await Promise.all(
@@ -32,7 +37,10 @@ export async function runInWorkers(batch: SeedBatch, onResult: SeedCallback): Pr
   );
 }
 
-/** Where a process dies or hangs, the seed that it was at has failed, and another one goes on behind it. */
+/**
+ * Runs every `jobs`-th seed from `startSeed` on, in one worker at a time. If a worker dies or
+ * hangs, its current seed is reported as failed, and a new worker continues with the next seed.
+ */
 async function runWorkerSeeds(
   batch: SeedBatch,
   startSeed: number,
@@ -54,7 +62,8 @@ async function runWorkerSeeds(
       seed = completedSeed + step;
       onResult(completedSeed, failure);
     });
-    // The last message may come behind the exit.
+    // Wait for the IPC channel to close too, because the last message can arrive after the exit
+    // event.
     await Promise.all([once(worker, 'exit'), once(worker, 'disconnect')]);
     clearInterval(watchdog);
     const { exitCode, signalCode } = worker;

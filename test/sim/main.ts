@@ -1,3 +1,8 @@
+/*
+ * The command line of the deterministic mirror simulator (`npm run test:sim`). See README.md for an
+ * overview and `USAGE` for the options.
+ */
+
 import { availableParallelism } from 'node:os';
 import { parseArgs } from 'node:util';
 import { runExhaustive } from './runner/exhaustive.ts';
@@ -32,18 +37,21 @@ const OPTIONS = {
   help: { type: 'boolean', default: false },
 } as const;
 
+/** Returns the value of the option `name` as a non-negative number, or throws. */
 function parseNumber(name: string, text: string): number {
   const value = Number(text);
   if (text === '' || !(value >= 0)) throw new Error(`--${name} ${text}: not a number`);
   return value;
 }
 
+/** Returns the value of `--kind` if the value is one of `names`, or throws. */
 function parseChoice<Name extends string>(names: readonly Name[], kind: string): Name {
   const name = names.find((candidate) => candidate === kind);
   if (name === undefined) throw new Error(`--kind ${kind}: expected one of ${names.join(', ')}`);
   return name;
 }
 
+/** Runs the selected command. Returns the number of failures or surviving mutants. */
 async function main(): Promise<number> {
   const { values } = parseArgs({ options: OPTIONS });
   const seed = parseNumber('seed', values.seed);

@@ -1,4 +1,6 @@
-// A failing seed is made small: the planted bug stands for one of ours.
+// Tests the minimization of failing simulator runs (runner/minimize.ts). An injected bug that drops
+// the FUA flag makes seed 4 violate invariant I4, which requires FUA writes to be durable on every
+// in-sync leg.
 import { minimize, replaySteps } from './runner/minimize.ts';
 import { CORE_MUTANTS } from './mutants/core.ts';
 import { genOptions } from './harness/options.ts';
@@ -11,7 +13,7 @@ const SEED = 4;
 describe('minimize', () => {
   afterEach(restorePatches);
 
-  it('leaves of a failing seed what is needed to break the same law, and it plays again', () => {
+  it('reduces a failing seed to a few steps that violate the same invariant on replay', () => {
     const options = genOptions(SEED);
     CORE_MUTANTS.find(({ bug }) => bug === BUG)?.inject();
     const { failure } = runSwarm(options);
@@ -27,7 +29,7 @@ describe('minimize', () => {
     expect(lines.filter((line) => line.includes('call ')).length).toBeLessThanOrEqual(3);
   });
 
-  it('says of a seed that does not fail that there is nothing to shrink', () => {
+  it('returns null for a seed that passes', () => {
     expect(minimize(genOptions(SEED))).toBeNull();
   });
 });

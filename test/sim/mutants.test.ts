@@ -1,4 +1,5 @@
-// The judge is judged: bugs are planted into core one by one, and each must be found.
+// Tests the simulator itself. Deliberate bugs (mutants/) are injected into the product one at a
+// time, and the simulator must detect each of them.
 import { SIM_TIMEOUT_MS, runSimCli } from './runner/spawn.ts';
 import { RangeLock } from '../../core/block/range-lock.ts';
 import { defineMutant, patchMethod } from './mutants/inject.ts';
@@ -8,12 +9,12 @@ const SUITES = Object.keys(MUTANT_SUITES) as MutantSuite[];
 
 describe('the simulator', () => {
   it.each(SUITES)(
-    'finds every bug planted for %s',
+    'detects every injected bug of the %s suite',
     (suite) => {
       const { status, stdout } = runSimCli('--mutants', '--kind', suite);
       console.log(stdout);
       expect(stdout).not.toContain('SURVIVED');
-      // A line a bug, and the head of the table.
+      // The table has one line per bug and two header lines.
       expect(stdout.trim().split('\n').length).toBe(MUTANT_SUITES[suite].length + 2);
       expect(status).toBe(0);
     },

@@ -1,4 +1,6 @@
-// A process that plays every so-many-th seed and tells its parent of each (jobs.ts).
+// The worker process of jobs.ts. Runs every `step`-th simulator seed from `firstSeed` up to but
+// excluding `end`, and sends each result to the parent. Stops early at the deadline or when the
+// parent disconnects.
 import { SCENARIO_KINDS, resolveKind, type KindName } from './runner/kinds.ts';
 
 const [kind = '', ...numbers] = process.argv.slice(2);

@@ -1,5 +1,6 @@
-// What `npm test` plays of the simulator: every seed that once found a bug, and a few of each kind. CI plays many more
-// (swarm.test.ts), all small stories and the planted bugs; see README.md.
+// The simulator tests of `npm test`. They run the mirror on simulated disks with every seed that
+// once exposed a bug, and with a few seeds of each scenario kind. CI also runs many more seeds
+// (swarm.test.ts), the exhaustive scenarios and the injected bugs; see README.md.
 import { genClientOptions } from './clients/options.ts';
 import { collectFailures, KIND_NAMES, SCENARIO_KINDS, type KindName } from './runner/kinds.ts';
 import { REGRESSIONS } from './runner/regressions.ts';
@@ -9,17 +10,17 @@ const REGRESSION_CASES = Object.entries(REGRESSIONS).flatMap(([kind, seeds]) =>
   Object.entries(seeds).map(([seed, bug]) => [kind as KindName, Number(seed), bug] as const),
 );
 
-describe('the mirror, simulated', () => {
-  it.each(REGRESSION_CASES)('holds in %s seed %i, which has found: %s', (kind, seed) => {
+describe('the simulated mirror', () => {
+  it.each(REGRESSION_CASES)('passes %s seed %i, which once exposed %s', (kind, seed) => {
     expect(SCENARIO_KINDS[kind].run(seed).failure).toBeNull();
   });
 
-  it.each(KIND_NAMES)('holds in the first seeds of %s', (kind) => {
+  it.each(KIND_NAMES)('keeps its invariants in the first seeds of %s', (kind) => {
     const { run, seedsInCi } = SCENARIO_KINDS[kind];
     expect(collectFailures(run, Math.ceil(seedsInCi / 50))).toEqual([]);
   });
 
-  it('plays a seed the same way twice', () => {
+  it('produces the same trace when a seed runs twice', () => {
     const captureTrace = (): string[] => {
       const trace: string[] = [];
       runSwarm(genClientOptions(7), (line) => trace.push(line));

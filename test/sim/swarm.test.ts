@@ -1,13 +1,14 @@
-// Thousands of seeds, of every kind. In one process: V8 takes seconds to compile the simulator well.
+// Runs the mirror in the simulator with thousands of seeds, covering every scenario kind. All seeds
+// run in one process, because V8 needs several seconds to optimize the simulator.
 import { SIM_TIMEOUT_MS } from './runner/spawn.ts';
 import type { ZeroReporting } from './devices/disk.ts';
 import { collectFailures, KIND_NAMES, SCENARIO_KINDS, type ScenarioKind } from './runner/kinds.ts';
 import { genLegChangeOptions, genOptions } from './harness/options.ts';
 import { runSwarm } from './scenarios/swarm.ts';
 
-describe('the mirror, simulated', () => {
+describe('the simulated mirror', () => {
   it.each(KIND_NAMES.map((kind) => [kind, SCENARIO_KINDS[kind].seedsInCi] as const))(
-    'holds with %s in %i seeds',
+    'keeps its invariants in %s scenarios with %i seeds',
     (kind, count) => {
       expect(collectFailures(SCENARIO_KINDS[kind].run, count)).toEqual([]);
     },
@@ -15,8 +16,9 @@ describe('the mirror, simulated', () => {
   );
 });
 
-// Copies do not read what legs say is zero: files say so at once, servers when they are asked.
-describe('the mirror, simulated on legs that say what is zero', () => {
+// A resync does not read ranges that a leg reports as zero. Files report those ranges synchronously
+// ('at once'), and NBD servers in reply to a query ('when asked').
+describe('the simulated mirror on legs that report zero ranges', () => {
   const withZeroReporting =
     (zeroReporting: ZeroReporting): ScenarioKind['run'] =>
     (seed) =>
@@ -25,11 +27,14 @@ describe('the mirror, simulated on legs that say what is zero', () => {
         zeroReporting,
       });
 
-  it.each(['at once', 'when asked'] as const)('holds: %s', (mode) => {
-    expect(collectFailures(withZeroReporting(mode), 120)).toEqual([]);
-  });
+  it.each(['at once', 'when asked'] as const)(
+    'keeps its invariants if the legs report zero ranges %s',
+    (mode) => {
+      expect(collectFailures(withZeroReporting(mode), 120)).toEqual([]);
+    },
+  );
 
-  it('would not hold if they lied', () => {
+  it('violates an invariant if the legs report data as zero', () => {
     expect(collectFailures(withZeroReporting('falsely'), 20)).not.toEqual([]);
   });
 });

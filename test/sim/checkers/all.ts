@@ -1,3 +1,8 @@
+/*
+ * Lists the checkers of the simulator. Each checker verifies one invariant of the mirror or the NBD
+ * server; checker.ts defines the interface.
+ */
+
 import { answeredOnceChecker } from './c1-answered-once.ts';
 import { noIoAfterCloseChecker } from './c2-no-io-after-close.ts';
 import { clientIsolationChecker } from './c3-client-isolation.ts';
@@ -26,7 +31,10 @@ import { resourcesChecker } from './i18-resources.ts';
 import { memoryChecker } from './memory.ts';
 import { checksumsChecker } from './s1-checksums.ts';
 
-/** What a client sees comes first, so that a failure is named after the gravest law it breaks. */
+/**
+ * All checkers, in the order in which they run. Checks of client-visible behavior come first, so
+ * that a failure is reported under the most serious invariant that it violates.
+ */
 export const CHECKERS: readonly Checker[] = [
   ...READ_CHECKERS,
   lastCopyChecker,

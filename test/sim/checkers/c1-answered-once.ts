@@ -1,6 +1,14 @@
+/*
+ * Simulator checker for invariant C1: the NBD server answers every request on a live connection
+ * exactly once, with a well-formed reply. A link is the client's end of one simulated connection.
+ */
+
 import { fail, type Checker } from './checker.ts';
 
-/** Held by who reads the replies (clients/reply-checker.ts), at each; and here when nothing is under way. */
+/**
+ * Checks that no request is unanswered when the simulation is idle. clients/reply-checker.ts checks
+ * each reply as it arrives.
+ */
 export const answeredOnceChecker: Checker = {
   name: 'C1',
   description:
@@ -14,6 +22,7 @@ export const answeredOnceChecker: Checker = {
   },
 };
 
+/** Reports a malformed or unexpected reply on the named connection as a violation of C1. */
 export function failBadReply(link: string, message: string): never {
   fail(answeredOnceChecker, `${link}: ${message}`);
 }

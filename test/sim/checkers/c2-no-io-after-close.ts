@@ -1,21 +1,34 @@
+/*
+ * Simulator checker for invariant C2: a closed NBD connection causes no further I/O on the device.
+ */
+
 import type { Bio } from '../../../core/block/bio.ts';
 import { fail, type Checker } from './checker.ts';
 
 /**
- * Two halves. A request whose last byte had not come when its connection ended never happens: the model
- * is told so (World.markNeverExecuted), and whoever shows it breaks I15 or I5. And here: a connection with
- * nothing under way sends no bio.
+ * C2 is checked in two places, so this checker has no hooks of its own.
+ *
+ * 1. A request that was not completely received when its connection ended must never execute.
+ *    `Simulation.markNeverExecuted` removes such a write from the reference model, so that its data
+ *    would violate I15 (no invented data) or I5 (every in-sync leg holds valid data).
+ * 2. Once a closed connection has no requests in flight, it must submit no bio.
+ *    `checkNoIoAfterClose` checks this.
  */
 export const noIoAfterCloseChecker: Checker = {
   name: 'C2',
   description: 'after the end of a connection nothing of it reaches the device',
 };
 
+/**
+ * Identifies a closed connection. The serial number of the connection's `IoOrigin` lies strictly
+ * between these two values.
+ */
 interface ClosedConnection {
   readonly serialBefore: number;
   readonly serialAfter: number;
 }
 
+/** Fails if `bio` originates from one of the closed connections. */
 export function checkNoIoAfterClose(closed: readonly ClosedConnection[], bio: Bio): void {
   const originSerial = bio.bufferRef?.origin?.createdSerial ?? 0;
   for (const { serialBefore, serialAfter } of closed) {

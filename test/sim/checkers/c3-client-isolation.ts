@@ -1,13 +1,22 @@
+/*
+ * Simulator checker for invariant C3: a misbehaving NBD client (clients/rogue.ts) must neither
+ * delay the other clients without bound nor cause them to be disconnected.
+ */
+
 import { fail, type Checker } from './checker.ts';
 
-/** As I14's, for each leg. */
+/** Each stalled leg may delay a request by this many leg timeouts, as in i14-bounded-wait.ts. */
 const TIMEOUT_FACTOR = 1.25;
-/** What healthy parts take all together, and one who holds memory up until the daemon drops him. */
+/**
+ * Allows for normal I/O latency, and for a misbehaving client that holds buffers until the daemon
+ * disconnects it.
+ */
 const SLACK_MS = 60_000;
 
 /**
- * Clients that misbehave come and go in the story (clients/rogue.ts). Whoever does nothing wrong is
- * answered in time whatever they do, and is not hung up on; what they damage is the model's to see.
+ * Checks the latency of each request of a well-behaved client. The check is skipped if all legs can
+ * stall, or if the request overlapped a period in which I/O was legitimately blocked. Data
+ * corruption by a misbehaving client is left to the checkers that use the reference model.
  */
 export const clientIsolationChecker: Checker = {
   name: 'C3',
@@ -23,6 +32,7 @@ export const clientIsolationChecker: Checker = {
   },
 };
 
+/** Reports that the server closed the connection of a well-behaved client. */
 export function failUnexpectedDisconnect(link: string, reason: string): never {
   fail(clientIsolationChecker, `${link} was hung up on for nothing: ${reason}`);
 }

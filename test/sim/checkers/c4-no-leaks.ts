@@ -1,5 +1,11 @@
+/*
+ * Simulator checker for invariant C4: the NBD server leaks nothing, even if connections end with
+ * requests in flight. The arena is the server's pool of request buffers.
+ */
+
 import { fail, type Checker } from './checker.ts';
 
+/** Checks that all of the server's resource counters are zero when the simulation is idle. */
 export const noLeaksChecker: Checker = {
   name: 'C4',
   description:

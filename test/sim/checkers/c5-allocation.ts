@@ -1,8 +1,14 @@
+/*
+ * Simulator checker for invariant C5: a BLOCK_STATUS reply never reports a range as zero if the
+ * range contains data. The simulated client calls `checkAllocation` for the extents that it
+ * receives.
+ */
+
 import { ZEROS } from '../model/content.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
 
-/** base:allocation's bits. */
+/** The "reads as zeros" flag of the NBD `base:allocation` metadata context. */
 const NBD_STATE_ZERO = 2;
 
 export const allocationChecker: Checker = {
@@ -10,7 +16,11 @@ export const allocationChecker: Checker = {
   description: 'BLOCK_STATUS never says of data that it reads as zeros',
 };
 
-/** A reply, asked for at `from`, gives an extent of so many bytes these flags. */
+/**
+ * Fails if the extent has the zero flag, but a read of one of its sectors could not have returned
+ * zeros. `submitStep` is the simulation step at which the BLOCK_STATUS request was submitted. The
+ * extent's offset and length are in bytes.
+ */
 export function checkAllocation(
   sim: Simulation,
   submitStep: number,

@@ -1,19 +1,30 @@
+/*
+ * Simulator checker for invariant C6: the NBD server does not use a request buffer after releasing
+ * it. The arena is the server's buffer pool, and a slot is the byte offset of one buffer in the
+ * arena.
+ */
+
 import type { Arena } from '../../../core/block/arena.ts';
 import { GARBAGE } from '../model/content.ts';
 import { fail, type Checker } from './checker.ts';
 
-/** Released memory is filled with what no write has asked for: who sends or writes it shows. */
+/** Names the invariant. `ArenaPoisoner` does the checking. */
 export const useAfterFreeChecker: Checker = {
   name: 'C6',
   description: 'memory of the arena is left alone from its release until somebody gets it again',
 };
 
-/** The arena's own methods, between which a slot is somebody's. */
+/** The two methods of `Arena` that begin and end the ownership of a slot. */
 interface ArenaInternals {
   allocateChunk(lengthBytes: number): number;
   release(slot: number): void;
 }
 
+/**
+ * Fills free slots with `GARBAGE`, a pattern that no client writes. A write after release is
+ * detected when the slot is allocated again. A read after release sends the pattern to a client or
+ * a leg, where the data checkers detect it.
+ */
 export class ArenaPoisoner {
   private readonly arena: Arena;
   private readonly words: Uint32Array;
@@ -24,6 +35,10 @@ export class ArenaPoisoner {
     this.words = new Uint32Array(bytes.buffer, bytes.byteOffset, bytes.length / 4);
   }
 
+  /**
+   * Poisons the whole arena and hooks its allocation and release. Call this while the arena is
+   * unused.
+   */
   install(): void {
     const { arena, words } = this;
     words.fill(GARBAGE);
@@ -41,6 +56,7 @@ export class ArenaPoisoner {
     };
   }
 
+  /** Fails if a newly allocated slot was modified while it was free. */
   private checkPoison(slot: number): void {
     const end = (slot + this.arena.slotBytes(slot)) / 4;
     for (let i = slot / 4; i < end; i += 1) {

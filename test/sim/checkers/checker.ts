@@ -1,3 +1,12 @@
+/*
+ * Defines the interface of the simulator's invariant checkers, and helpers with which the checkers
+ * inspect the simulated disks.
+ *
+ * A leg number in these helpers is an index into `sim.disks`. A sector's visible value is what a
+ * read from that disk would return now, which includes data in the disk's volatile cache. Sector
+ * numbers are relative to the start of the mirror's data.
+ */
+
 import { at, wordAt } from '../util/at.ts';
 import { ZEROS, type SectorValue } from '../model/content.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
@@ -5,37 +14,47 @@ import { SimFailure } from '../harness/failure.ts';
 import type { ClientOp } from '../model/client-op.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
-/** One invariant as code: what it says, and when it looks. */
+/**
+ * Checks one invariant. The simulation calls the optional hooks, which report a violation with
+ * `fail`. A checker without hooks only names an invariant that is checked elsewhere.
+ */
 export interface Checker {
-  /** As in the project's mirror facts, section 4.3. */
+  /** The name in failure messages, usually a number from core/mirror/invariants.md. */
   readonly name: string;
   readonly description: string;
-  /** A request of a client has ended; the model knows of it already. */
+  /** Called when a client request has completed and the reference model has been updated. */
   onOpDone?(sim: Simulation, op: ClientOp): void;
-  /** A daemon is about to start on what is there. */
+  /** Called just before a daemon starts on the current contents of the disks. */
   onStartup?(sim: Simulation): void;
-  /** Nothing is under way but timers. */
+  /** Called when no I/O is in flight and only timers are pending. */
   onIdle?(sim: Simulation): void;
-  /** Faults have stopped, and all has been healed that can be. */
+  /** Called when fault injection has stopped and the mirror has finished all possible repairs. */
   onConverged?(sim: Simulation): void;
 }
 
+/** Ends the simulation by throwing a `SimFailure` that names the checker. */
 export function fail(checker: Checker, message: string): never {
   throw new SimFailure(checker.name, message);
 }
 
-/** Legs that a restart would believe, by what is durable now or may be in a moment. */
+/**
+ * Returns the legs that a restart could treat as in-sync, according to metadata that is durable or
+ * is being written.
+ */
 export function getTrustedLegs(sim: Simulation): readonly number[] {
   return sim.durable.getTrustedLegs();
 }
 
-/** What leg i shows for a sector of the device. */
+/** Returns the visible value of a sector on a leg. Leftover metadata counts as zeros. */
 export function readVisible(sim: Simulation, leg: number, sector: number): SectorValue {
   if (isOldMetadata(sim, leg, sector)) return ZEROS;
   return wordAt(at(sim.disks, leg).medium.visible, sim.options.dataOffset + sector);
 }
 
-/** Its metadata was there before the set grew: whoever starts on it wipes that before anything is read. */
+/**
+ * Returns true if the sector held the leg's metadata before the mirror grew, and the superblock
+ * still lists it for wiping. A daemon that starts on the leg zeroes such sectors before any read.
+ */
 export function isOldMetadata(
   { native, options }: Simulation,
   leg: number,
@@ -48,14 +67,17 @@ export function isOldMetadata(
   return range.firstSector <= sector && sector < range.firstSector + range.sectors;
 }
 
-/** No write of a client is under way there. */
+/** Returns true if no client write to the sector is in flight. */
 export function hasNoWriteInFlight(sim: Simulation, sector: number): boolean {
   return sim.writesInFlight[sector] === 0;
 }
 
 /**
- * Legs that hold the truth of the sector's region, by their bits; none where it is in doubt. Asked
- * for every sector of every request: so one list for all, good until the next call.
+ * Returns the legs that have a current copy of the sector according to the mirror's in-memory
+ * bitmaps, except those with an undetected loss. The list is empty if the region is inconsistent.
+ *
+ * The result is valid only until the next call. The array is reused because this function runs for
+ * every sector of every request.
  */
 export function getUpToDateLegs(sim: Simulation, sector: number): readonly number[] {
   const { mirror } = sim.daemon;
@@ -71,16 +93,23 @@ export function getUpToDateLegs(sim: Simulation, sector: number): readonly numbe
 
 const UP_TO_DATE_SCRATCH: number[] = [];
 
-/** What the server of this leg shows is another content: nothing is asked of it until that is noticed. */
+/**
+ * Returns true if the NBD server of this remote leg has returned with different data. Checkers
+ * exempt the leg until the mirror has noticed.
+ */
 export function isContentSwapped(sim: Simulation, disk: number): boolean {
   return sim.remoteSites[disk]?.isContentSwapped === true;
 }
 
-/** Its server has lost what it held, which the mirror cannot know yet. */
+/**
+ * Returns true if the NBD server of this remote leg may have lost data and the mirror cannot know
+ * that yet.
+ */
 export function hasUndetectedLoss(sim: Simulation, disk: number): boolean {
   return sim.remoteSites[disk]?.mayBeStale === true;
 }
 
+/** Returns the legs that the running daemon considers in-sync. */
 export function getInSyncLegs(sim: Simulation): readonly number[] {
   const disks: number[] = [];
   for (const { state, name } of sim.daemon.mirror.legs) {

@@ -1,3 +1,9 @@
+/*
+ * Simulator checker for invariant D3: wherever the trusted legs may differ, the write-intent bitmap
+ * on each of those legs marks the region as dirty. A trusted leg is one that a restart could treat
+ * as in-sync. The check applies only to native metadata, where every leg stores a bitmap.
+ */
+
 import { locateBitmap, STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
 import { REGION_STATE } from '../../../core/mirror/format/bitmap-format.ts';
 import { at } from '../util/at.ts';
@@ -28,8 +34,12 @@ export const bitmapCoverageChecker: Checker = {
 };
 
 /**
- * Any of them may be started alone, and what it then takes for clean is never copied to the others. A
- * leg shows something now, and with `cut` perhaps something else after a power cut; so does its map.
+ * Checks the sectors in [start, end), except those with a write in flight. Every trusted leg needs
+ * the dirty bit, because any of them may be started alone, and regions that are clean in its bitmap
+ * are then never copied to the others.
+ *
+ * With `afterPowerCut`, the check also covers every value that a power cut could leave in the data
+ * and in the bitmap. Otherwise the check covers only the values that reads would return now.
  */
 function check(sim: Simulation, start: number, end: number, afterPowerCut: boolean): void {
   if (sim.native === null) return;
@@ -50,7 +60,10 @@ function check(sim: Simulation, start: number, end: number, afterPowerCut: boole
   }
 }
 
-/** They agree, and nothing else is on its way to any platter. */
+/**
+ * Returns true if all legs show the same value in the sector and, with `afterPowerCut`, a power cut
+ * could not change that value on any of them.
+ */
 function legsAgree(
   sim: Simulation,
   legs: readonly number[],
@@ -66,6 +79,7 @@ function legsAgree(
   return true;
 }
 
+/** Returns the distinct values that the legs may hold in the sector, for the failure message. */
 function listPossibleValues(
   sim: Simulation,
   legs: readonly number[],
@@ -81,6 +95,10 @@ function listPossibleValues(
   return [...values];
 }
 
+/**
+ * Returns true if the leg's on-disk bitmap marks the region as dirty. With `afterPowerCut`, this
+ * must hold for every version of the bitmap sector that a power cut could leave.
+ */
 function isMarkedDirty(
   sim: Simulation,
   leg: number,
@@ -93,7 +111,7 @@ function isMarkedDirty(
   const regions = Math.ceil(options.sectors / options.regionSectors);
   const index = Math.floor(region / STATES_PER_SECTOR);
   const sector = locateBitmap(native.getFormattedSectors(leg), regions) + index;
-  // A sector that cannot be believed is taken for the worst.
+  // Assembly treats all regions of an invalid bitmap sector as dirty.
   const decodesAsDirty = (content: SectorValue): boolean => {
     const states = native.decodeBitmapSector(leg, content, index);
     return states === null || states[region] === REGION_STATE.DIRTY;

@@ -1,5 +1,6 @@
 /*
- * Checks invariant D2 for native metadata.
+ * Simulator checker for invariant D2: a write that missed a leg is acknowledged only after all
+ * remaining legs have recorded that leg's failure. The check applies only to native metadata.
  *
  * The I4 and I5 checkers examine the legs that are in sync when all disks are assembled together.
  * That assembly follows the newest superblock, even if the superblock reached only one leg, so
@@ -69,7 +70,10 @@ function findTrustedDisks({ native, disks }: Simulation): { disk: number; listed
   });
 }
 
-/** Returns true if the disk holds a value that the model allows, if required after a power cut. */
+/**
+ * Returns true if the disk shows a value that the reference model allows in the sector. With
+ * `mustBeDurable`, every value that a power cut could leave there must be allowed too.
+ */
 function holdsSector(
   world: Simulation,
   disk: number,

@@ -1,3 +1,11 @@
+/*
+ * Simulator checker for invariant D8: after a flush has failed on every in-sync leg, each client
+ * must receive a writeback error before any of its later FLUSH or FUA requests succeeds.
+ *
+ * `sim.unreportedErrors` maps each client (origin) that has not yet received the error to the
+ * simulation step at which the error occurred.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { ClientOp } from '../model/client-op.ts';
@@ -11,12 +19,13 @@ export const writebackErrorChecker: Checker = {
     if (!isFlushOrFua(op)) return;
     const errorStep = sim.unreportedErrors.get(op.origin);
     if (errorStep === undefined) return;
-    // "Not supported" tells of nothing: he does it another way, and is owed it all the same.
+    // EOPNOTSUPP does not count as a report, because the client just falls back to another command.
     if (op.error !== ERRNO.OK && op.error !== ERRNO.EOPNOTSUPP)
       sim.unreportedErrors.delete(op.origin);
-    // A hint that was done by doing nothing has asked nobody.
+    // A DISCARD can succeed without reaching the legs, so its success says nothing about
+    // durability.
     if (op.error !== ERRNO.OK || op.op === REQ_OP.DISCARD) return;
-    // Another request of his is under way that may be the one to tell him.
+    // Another request of the same client that is still in flight may be the one to carry the error.
     const mayReportError = (other: ClientOp): boolean =>
       other.origin === op.origin && isFlushOrFua(other) && other.op !== REQ_OP.DISCARD;
     if (op.submitStep > errorStep && ![...sim.inFlightOps].some(mayReportError))
@@ -24,7 +33,7 @@ export const writebackErrorChecker: Checker = {
   },
 };
 
-/** What it ends with says whether all before it is durable. */
+/** Returns true for a FLUSH or FUA request. Only these requests report writeback errors. */
 export function isFlushOrFua({ op, flags }: ClientOp): boolean {
   return op === REQ_OP.FLUSH || (flags & REQ_FLAG.FUA) !== 0;
 }

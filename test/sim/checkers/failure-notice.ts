@@ -1,3 +1,9 @@
+/*
+ * Simulator checker for failure notices. When a leg fails, the mirror tries to record the failure
+ * in that leg's own superblock, so that the stale leg cannot later be assembled alone (invariant
+ * I7). The check applies only to native metadata.
+ */
+
 import { getDiskIndex } from '../util/disk-index.ts';
 import { fail, type Checker } from './checker.ts';
 
@@ -6,9 +12,9 @@ export const failureNoticeChecker: Checker = {
   description: 'a leg that has left and can be written does not call itself in sync (I7)',
   onIdle(sim) {
     const { native, daemon, options } = sim;
-    // A leg whose superblock fails, or that does not answer, cannot be told.
+    // The notice cannot be written to a leg that fails metadata writes or does not respond.
     if (native === null || options.metaFaultEvery > 0 || options.stallEvery > 0) return;
-    // A record that failed is written again when the recovery tries again.
+    // After a failed superblock update, the notice may be pending until the mirror's next retry.
     if (daemon.mirror.updateQueue.blocksWrites || daemon.mirror.resync.isRetryScheduled) return;
     for (const leg of daemon.mirror.legs) {
       if (leg.state !== 'failed' || leg.device === null) continue;

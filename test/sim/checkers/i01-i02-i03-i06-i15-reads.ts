@@ -1,7 +1,13 @@
+/*
+ * Simulator checkers for the five invariants on the data that reads return. The reference model
+ * (model/model.ts) gives a verdict for each sector of a completed read, and each verdict other than
+ * `allowed` violates one of these invariants.
+ */
+
 import type { ReadVerdict } from '../model/model.ts';
 import { fail, type Checker } from './checker.ts';
 
-/** The model has judged each sector of a read; each bad verdict is a law of its own. */
+/** Returns a checker that fails if any sector of a read has the verdict `badVerdict`. */
 function createReadChecker(name: string, badVerdict: ReadVerdict, description: string): Checker {
   const checker: Checker = {
     name,

@@ -1,3 +1,8 @@
+/*
+ * Simulator checker for invariant I4: when a FLUSH or FUA write is acknowledged, the data that it
+ * covers is durable on each in-sync leg individually.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';
@@ -15,7 +20,10 @@ export const flushDurabilityChecker: Checker = {
   },
 };
 
-/** Whatever a power cut may leave on a leg that would be believed, the model must allow. */
+/**
+ * Checks the sectors in [first, end) on each leg that a restart could treat as in-sync. The
+ * reference model must allow every value that a power cut could leave there.
+ */
 function check(sim: Simulation, first: number, end: number): void {
   for (const leg of getTrustedLegs(sim)) {
     if (isContentSwapped(sim, leg)) continue;

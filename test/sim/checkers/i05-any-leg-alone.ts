@@ -1,3 +1,8 @@
+/*
+ * Simulator checker for invariant I5: at every acknowledgment, the mirror could restart from any
+ * single in-sync leg without returning stale data.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { at } from '../util/at.ts';
 import type { Simulation } from '../harness/simulation.ts';
@@ -17,12 +22,19 @@ export const anyLegAloneChecker: Checker = {
     if (op.error === ERRNO.OK) check(sim, op.sector, op.sector + op.sectors);
   },
   onIdle(sim) {
-    // A leg that has lost its cache has left, and no other can take the record of it: nobody is told of success.
+    // A leg that lost its cache may have been ejected while no other leg can store that fact. The
+    // leg then still looks in-sync on disk, which is allowed because the mirror acknowledges
+    // nothing.
     if (sim.daemon.mirror.updateQueue.blocksReads) return;
     check(sim, 0, sim.options.sectors);
   },
 };
 
+/**
+ * Checks that each leg that a restart could treat as in-sync shows a value that the reference model
+ * allows in the sectors [first, end). Skips sectors with a write in flight, absent legs, and remote
+ * legs whose data loss the mirror cannot have noticed yet.
+ */
 function check(sim: Simulation, first: number, end: number): void {
   const legs = getTrustedLegs(sim);
   for (let sector = first; sector < end; sector += 1) {

@@ -1,3 +1,8 @@
+/*
+ * Simulator checker for invariant I7: the mirror never reads data from an inactive leg (one that is
+ * neither in-sync nor resyncing), or from a region that a resyncing leg has not received yet.
+ */
+
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
@@ -9,14 +14,15 @@ export const noStaleReadChecker: Checker = {
   description: 'a leg that is out, or lacks the region, is never read for a client or for a copy',
 };
 
-/** Looks at each bio as it is sent to a leg. */
+/** Checks a bio as it is submitted to the disk with this index. Ignores metadata reads. */
 export function checkLegRead(sim: Simulation, index: number, bio: Bio): void {
   if (bio.op !== REQ_OP.READ || bio.sector >= sim.metadataStart) return;
   const { mirror } = sim.daemon;
   const leg = mirror.legs.find(({ name }) => getDiskIndex(name) === index);
   const first = mirror.sectorToRegion(bio.sector - sim.options.dataOffset);
   const last = mirror.sectorToRegion(bio.sector - sim.options.dataOffset + bio.sectors - 1);
-  // A slow leg that was put out is asked how quick it is: its first block, of which nobody uses the answer.
+  // The mirror measures the latency of a leg that was ejected as slow by reading the leg's first
+  // block. That read is allowed because its data is discarded.
   const isLatencyProbe = sim.options.slowLeg !== undefined && bio.sector === sim.options.dataOffset;
   const isInactive =
     leg?.isActive !== true && !(isLatencyProbe && bio.sectors === mirror.blockSectors);

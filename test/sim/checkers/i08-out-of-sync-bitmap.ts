@@ -1,3 +1,9 @@
+/*
+ * Simulator checker for invariant I8: if a region is not marked in a leg's out-of-sync bitmap, the
+ * leg holds correct data there, unless the whole mirror has the region marked as inconsistent.
+ * After all repairs, no bit remains on an active leg. The reference model decides what is correct.
+ */
+
 import { at } from '../util/at.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import type { Simulation } from '../harness/simulation.ts';
@@ -34,6 +40,7 @@ export const outOfSyncBitmapChecker: Checker = {
   },
 };
 
+/** Checks the sectors in [first, end) on the legs that the mirror considers up to date. */
 function check(sim: Simulation, first: number, end: number): void {
   for (let sector = first; sector < end; sector += 1) {
     if (!hasNoWriteInFlight(sim, sector)) continue;
@@ -50,8 +57,9 @@ function check(sim: Simulation, first: number, end: number): void {
 }
 
 /**
- * A leg that has left this run: what it missed since is marked, for a later delta. Nobody flushes it
- * any more, so what is not marked must be on its platter.
+ * Checks the legs that were in sync under the current daemon and have since failed. Every write
+ * that such a leg missed must be marked, so that a later bitmap resync is complete. A failed leg is
+ * no longer flushed, so the unmarked regions must also be correct after a power cut.
  */
 function checkFailedLegs(sim: Simulation): void {
   const { mirror } = sim.daemon;

@@ -1,3 +1,8 @@
+/*
+ * Simulator checker for invariant I9: once faults stop, every resync finishes, every replaced leg
+ * is removed, and all in-sync legs hold identical data.
+ */
+
 import { at } from '../util/at.ts';
 import { fail, getInSyncLegs, readVisible, type Checker } from './checker.ts';
 

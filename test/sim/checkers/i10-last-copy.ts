@@ -1,3 +1,13 @@
+/*
+ * Simulator checker for invariant I10: the mirror never ejects its last copy of the data, and a
+ * client gets an error only if no usable copy is left.
+ *
+ * The fault atlas (`options.atlas`) limits the injected faults, and so determines which errors are
+ * legitimate. With `calm` there are no disk faults. With `anchor`, one leg (the anchor) has none.
+ * With `latent`, legs have unreadable sectors, but each sector is readable on some leg. With
+ * `broken`, every leg can fail.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { ClientOp } from '../model/client-op.ts';
@@ -17,9 +27,12 @@ export const lastCopyChecker: Checker = {
   },
 };
 
-/** A superblock was cut short by a crash: the leg without faults has to be filled again, and is no copy. */
+/**
+ * Returns true if a leg on which the atlas relies is not in sync, so that a good copy is no longer
+ * guaranteed. For example, the anchor needs a resync if a crash interrupted its superblock update.
+ */
 export function isAnchorOutOfSync(sim: Simulation): boolean {
-  // Asked at every event.
+  // This function runs after every event, so return early where possible.
   if (sim.native === null) return false;
   const { atlas, anchor } = sim.options;
   const inSync = getInSyncLegs(sim);
@@ -28,39 +41,48 @@ export function isAnchorOutOfSync(sim: Simulation): boolean {
   return false;
 }
 
-/** A superblock or a part of the map is stuck on the leg without faults: nobody could do without it. */
+/**
+ * Returns true if metadata fault injection has stalled the anchor. Requests may then have to wait,
+ * because the mirror cannot continue without that leg.
+ */
 export function isAnchorStalled(sim: Simulation): boolean {
   const { metaFaultEvery, anchor } = sim.options;
   return metaFaultEvery > 0 && at(sim.disks, anchor).stalledUntilMs > sim.clock.nowMs();
 }
 
+/** Returns true if the injected faults justify the error with which `op` completed. */
 function isErrorAllowed(sim: Simulation, op: ClientOp): boolean {
   if (op.error === ERRNO.EOPNOTSUPP) {
     return op.op === REQ_OP.WRITE_ZEROES || op.op === REQ_OP.DISCARD;
   }
   if (sim.stateFile.failures > op.storeFailuresAtSubmit) return true;
   if (isAnchorOutOfSync(sim)) return true;
-  // By md's rule, whatever sectors of the others nobody has found to be unreadable yet.
+  // Like md, the mirror ejects a leg after too many read errors. That leg may have had the only
+  // readable copy of sectors that the mirror did not yet know to be bad on the other legs.
   if (sim.options.atlas === 'latent' && sim.hasReadErrorEjection) return true;
-  // Of a loss before the members of today had joined (D8): he is owed it, or it is still to be written again.
+  // Writes may have been lost on all legs that were in sync at the time (invariant D8). The error
+  // is legitimate if the client has yet to receive it or the data has yet to be rewritten.
   const isBroken = sim.options.atlas === 'broken';
   if (isBroken || sim.hasLossWithoutAnchor) {
     if (isFlushOrFua(op) && isWritebackErrorPending(sim, op)) return true;
-    // All that were members while it was under way failed to keep something: its mark, perhaps.
+    // All in-sync legs lost a write while this request was in flight, possibly the request's dirty
+    // bit.
     if (op.isWrite && sim.daemon.mirror.writebackErrors.serial > op.errorSerialAtSubmit)
       return true;
   }
   if (!isBroken) return false;
-  // Every member has given an error since the call, or before it and has been given up there.
+  // Accept the error only if every in-sync leg has had a fault, before or during the request.
   return getInSyncLegs(sim).every((leg) => at(sim.disks, leg).lastFaultStep >= 0);
 }
 
+/** Returns true if an earlier loss of writes explains the error of this FLUSH or FUA request. */
 function isWritebackErrorPending(
   { unreportedErrors, daemon, frontend }: Simulation,
   { origin, sawLostWrites, error }: ClientOp,
 ): boolean {
   const { legs, writebackErrors: losses } = daemon.mirror;
-  // Who was told and lost his connection may not have heard: the next one is told again (io/writeback-errors.ts).
+  // A client that loses its connection may miss the error, so the next connection receives the
+  // error again (core/mirror/io/writeback-errors.ts).
   if (frontend !== null && error === losses.errno) return true;
   return (
     sawLostWrites ||

@@ -1,3 +1,9 @@
+/*
+ * Simulator checker for invariant I11: assembly never merges two groups of legs that ran separately
+ * and both acknowledged writes. scenarios/split-brain.ts creates the groups and calls
+ * `checkSplitBrain`.
+ */
+
 import { listInSyncDisks } from '../devices/native-legs.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
@@ -7,13 +13,19 @@ export const splitBrainChecker: Checker = {
   description: 'two parts of a set that were started apart and written apart are never merged',
 };
 
-/** A part of the set that lived alone, and the writes its client was told of; -1: it was refused. */
+/**
+ * A group of legs that ran without the others. `ackedWrites` is the number of writes that the group
+ * acknowledged, or -1 if assembly refused to start the group.
+ */
 export interface Partition {
   readonly legs: readonly number[];
   readonly ackedWrites: number;
 }
 
-/** All legs are together again: what would a start decide? */
+/**
+ * Checks what assembly would decide if all legs were present again. If both groups acknowledged
+ * writes, assembly must refuse with a split brain.
+ */
 export function checkSplitBrain(sim: Simulation, first: Partition, second: Partition): void {
   const { native } = sim;
   if (native === null) return;
@@ -26,14 +38,15 @@ export function checkSplitBrain(sim: Simulation, first: Partition, second: Parti
       fail(splitBrainChecker, `${sides} merged: leg ${assembly.authoritativeInput} rules`);
     if (!assembly.reason.startsWith('split brain'))
       fail(splitBrainChecker, `refused: ${assembly.reason}`);
-    // The way out: either side alone.
+    // The operator must be able to recover by assembling either group alone.
     for (const { legs } of [first, second]) {
       if (native.planAssembly(legs).kind === 'refused')
         fail(splitBrainChecker, `side ${legs.join()} alone is refused`);
     }
     return;
   }
-  // Nobody was told anything on one side: then the other must be there to be had.
+  // At most one group acknowledged writes. Unless assembly refuses, it must trust a leg of that
+  // group.
   const writtenSide = first.ackedWrites > 0 ? first : second;
   if (writtenSide.ackedWrites <= 0 || assembly.kind === 'refused') return;
   if (!listInSyncDisks(assembly, all).some((leg) => writtenSide.legs.includes(leg)))

@@ -1,3 +1,8 @@
+/*
+ * Simulator checker for invariant I13: overlapping writes take effect in the same order on all
+ * legs, so that the legs are identical once the writes have completed.
+ */
+
 import type { Simulation } from '../harness/simulation.ts';
 import { fail, getUpToDateLegs, hasNoWriteInFlight, readVisible, type Checker } from './checker.ts';
 
@@ -12,6 +17,10 @@ export const overlapChecker: Checker = {
   },
 };
 
+/**
+ * Checks that all up-to-date legs show the same value in each sector of [first, end) that has no
+ * write in flight.
+ */
 function check(sim: Simulation, first: number, end: number): void {
   for (let sector = first; sector < end; sector += 1) {
     if (!hasNoWriteInFlight(sim, sector)) continue;

@@ -1,8 +1,20 @@
+/*
+ * Simulator checker for invariant I14: while one leg works, each stalled leg delays a client
+ * request by at most about one leg timeout. `latencyUs` has one entry per leg, so its length is the
+ * number of legs.
+ */
+
 import { fail, type Checker } from './checker.ts';
 
-/** A look at what is under way comes an eighth of a time-out late at most; the rest is work. */
+/**
+ * The mirror detects a timeout at most an eighth of the timeout late. The rest of the margin allows
+ * for handling the timeout.
+ */
 const TIMEOUT_FACTOR = 1.25;
-/** Queues, copies, the record, what a healthy leg takes: all of it is far below how long a leg is stuck. */
+/**
+ * Allows for queueing, resync copies, superblock updates and the latency of healthy legs. All of
+ * these together take much less time than an injected stall.
+ */
 const SLACK_MS = 15_000;
 
 export const boundedWaitChecker: Checker = {
@@ -11,7 +23,8 @@ export const boundedWaitChecker: Checker = {
     'with legs stuck, every client request ends within a time-out each and the time of a record, while a good leg is left',
   onOpDone(sim, op) {
     const { legTimeoutMs, latencyUs, stallEvery, atlas, remote } = sim.options;
-    // Where the good leg is away, or all are held, nobody can answer.
+    // The bound requires the anchor, which is the leg that never has a fault. The bound does not
+    // apply if the anchor was unavailable, or I/O was suspended, during the request.
     if (stallEvery === 0 || atlas !== 'anchor' || op.submitStep <= sim.lastBlockedStep) return;
     const maxTimeoutMs = Math.max(legTimeoutMs, remote?.timeoutMs ?? 0);
     const boundMs = TIMEOUT_FACTOR * maxTimeoutMs * latencyUs.length + SLACK_MS;

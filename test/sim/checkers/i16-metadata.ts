@@ -1,3 +1,9 @@
+/*
+ * Simulator checker for invariant I16: the mirror never trusts torn or corrupt metadata. Before
+ * each daemon start, this checker verifies the checksum of every superblock that the product's
+ * decoder accepts. A corrupt bitmap that is trusted shows up in the data checkers instead.
+ */
+
 import { SUPERBLOCK_BYTES, locateSuperblocks } from '../../../core/mirror/format/layout.ts';
 import type { Superblock } from '../../../core/mirror/format/superblock.ts';
 import { at, wordAt } from '../util/at.ts';
@@ -12,7 +18,10 @@ export const metadataChecker: Checker = {
   },
 };
 
-/** The sum is made here once more, bit by bit: the core's own is what is on trial. */
+/**
+ * Fails if the decoder accepts a superblock on this leg whose CRC-32C (bytes 8 to 11) is wrong. The
+ * CRC is computed independently, because the product's implementation is under test.
+ */
 function checkLeg(sim: Simulation, leg: number): void {
   const { native } = sim;
   const decoded = native?.readMetadata(leg);
@@ -29,9 +38,13 @@ function checkLeg(sim: Simulation, leg: number): void {
   VERIFIED.add(decoded.superblock);
 }
 
-/** Of the same bytes the same object is made: they need not be summed twice. */
+/**
+ * Superblocks that have passed the check. The simulator caches decoded superblocks, so the same
+ * object always stands for the same bytes.
+ */
 const VERIFIED = new WeakSet<Superblock>();
 
+/** Lookup table for CRC-32C. 0x82f63b78 is the bit-reversed Castagnoli polynomial. */
 const CRC_TABLE = Uint32Array.from({ length: 256 }, (_, i) => {
   let crc = i;
   for (let bit = 0; bit < 8; bit += 1) crc = (crc & 1) === 1 ? (crc >>> 1) ^ 0x82f63b78 : crc >>> 1;

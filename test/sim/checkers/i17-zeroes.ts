@@ -1,3 +1,8 @@
+/*
+ * Simulator checker for invariant I17: after a successful WRITE_ZEROES, all up-to-date legs read
+ * zeros. After a successful DISCARD they may read any value, but all must read the same one.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ZEROS, type SectorValue } from '../model/content.ts';
@@ -21,7 +26,10 @@ export const zeroesChecker: Checker = {
   },
 };
 
-/** Over a connection the answer comes late: another write may have ended since. */
+/**
+ * Returns true if a later write can explain the visible value. Over an NBD connection the reply
+ * takes time to arrive, so another write may have completed in the meantime.
+ */
 function isOverwritten(sim: Simulation, sector: number, visible: SectorValue | undefined): boolean {
   return sim.frontend !== null && visible !== undefined && sim.model.allows(sector, visible);
 }

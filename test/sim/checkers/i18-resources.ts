@@ -1,3 +1,12 @@
+/*
+ * Simulator checker for invariant I18: an idle mirror holds no bios, request objects, range locks
+ * or removed legs, and has no timers without a purpose.
+ *
+ * An idle mirror may have three general timers, for retries and rate limits. It may also have one
+ * each for the bitmap cleaner, the leg timeout monitor and leg probes, and one per remote leg for
+ * connection renewal. After all repairs have finished, only the timers of leg probes may remain.
+ */
+
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import type { Simulation } from '../harness/simulation.ts';
 import { fail, type Checker } from './checker.ts';
@@ -10,7 +19,8 @@ export const resourcesChecker: Checker = {
     const { mirror } = sim.daemon;
     const allowedTimers =
       (mirror.dirtyLog.isArmed ? 1 : 0) + (sim.options.legTimeoutMs > 0 ? 1 : 0);
-    // Given back with the next record; on some disks no record is ever written.
+    // A leg whose addition was aborted is released by the next successful superblock update. With
+    // failing disks, that update may never happen.
     const abortedAdds = mirror.removingLegs.filter(
       ({ isAddAborted }) => isAddAborted && mirror.updateQueue.blocksWrites,
     ).length;
@@ -40,7 +50,8 @@ export const resourcesChecker: Checker = {
     }
   },
   onConverged(sim) {
-    // Whoever has been asked a moment ago had a deadline, of its device and of the set, which may tick once more.
+    // A recent probe leaves two timeout timers, one in the remote device and one in the mirror, and
+    // each may fire once more.
     const maxTimers = 3 * countProbeTimers(sim);
     const { timers } = sim.clock;
     if (timers < countProbeTimers(sim) || timers > maxTimers)
@@ -48,7 +59,10 @@ export const resourcesChecker: Checker = {
   },
 };
 
-/** A set asks legs on other machines now and then, and those that were put out as they were slow. */
+/**
+ * Returns 1 if the mirror needs its probe timer, and 0 otherwise. The mirror periodically probes
+ * remote legs and legs that were ejected as slow.
+ */
 function countProbeTimers({ daemon: { mirror } }: Simulation): number {
   const isProbed = (leg: Leg): boolean => {
     return leg.device?.remote !== undefined || (!leg.isActive && mirror.slowLegs.isSlow(leg));
@@ -56,7 +70,7 @@ function countProbeTimers({ daemon: { mirror } }: Simulation): number {
   return mirror.legs.some(isProbed) ? 1 : 0;
 }
 
-/** Each of these legs has its connection renewed from time to time. */
+/** Returns the number of timers that periodically replace the connections of remote legs. */
 function countRenewalTimers({ options, remoteSites }: Simulation): number {
   return options.remote?.renewsConnections === true ? remoteSites.length : 0;
 }

@@ -1,3 +1,10 @@
+/*
+ * Simulator checker for buffer ownership (invariant D5). A successful read must not return a buffer
+ * that a timed-out leg may still write to. The mirror must also not modify a buffer after
+ * completing its request. To detect that, the simulator fills (poisons) the buffers of completed
+ * requests with a pattern, and this checker verifies that the pattern is intact.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { fail, type Checker } from './checker.ts';

@@ -1,3 +1,8 @@
+/*
+ * Simulator checker for invariant S1: every stored block checksum that the mirror would trust
+ * matches the data on the same leg. A wrong checksum would make good data look corrupt.
+ */
+
 import { computeBlockChecksum } from '../../../core/base/nh.ts';
 import {
   locateBitmap,
@@ -22,7 +27,11 @@ export const checksumsChecker: Checker = {
   onIdle: check,
 };
 
-/** Where the leg's own superblock says that its sums count, and its own map that the region is clean. */
+/**
+ * Checks each leg that a restart could treat as in-sync. The mirror trusts a checksum if the leg's
+ * superblock declares the checksums valid, the leg's bitmap does not mark the region as dirty, and
+ * the stored value is not `CHECKSUM.UNKNOWN`.
+ */
 function check(sim: Simulation): void {
   const { native, options } = sim;
   if (native === null || options.keepsChecksums !== true) return;
@@ -57,7 +66,10 @@ function check(sim: Simulation): void {
   }
 }
 
-/** Null: a client writes there. */
+/**
+ * Returns the checksum of the data that the leg shows in a block, or null if a client write to the
+ * block is in flight.
+ */
 function computeVisibleChecksum(sim: Simulation, leg: number, block: number): number | null {
   const words = new Uint32Array(CHECKSUM_BLOCK_BYTES / 4);
   for (let i = 0; i < CHECKSUM_BLOCK_SECTORS; i += 1) {

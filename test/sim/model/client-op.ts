@@ -1,3 +1,11 @@
+/*
+ * Represents the requests of the simulator's clients, and manages their buffers.
+ *
+ * A buffer is pinned while a leg that timed out may still access it, and a pinned buffer must not
+ * be reused. After a request has completed, the simulator poisons the buffer by filling it with
+ * `GARBAGE`, so that the checkers notice any later access by the mirror.
+ */
+
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { Bio, type BioOwner } from '../../../core/block/bio.ts';
 import { opName, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
@@ -13,7 +21,10 @@ import {
 } from './content.ts';
 import type { WriteEntry, ReadVerdict } from './model.ts';
 
-/** Memory for requests, used again: allocation is what a simulation spends most of its time on. */
+/**
+ * A pool of equally sized request buffers. Without reuse, a simulation would spend most of its time
+ * on allocation.
+ */
 export class PagePool {
   private readonly free: Uint8Array[] = [];
   private readonly bytes: number;
@@ -31,38 +42,41 @@ export class PagePool {
   }
 }
 
-/** A request of a client, from its call to its end. */
+/** One client request, from submission to completion. */
 export class ClientOp implements BioOwner {
   readonly id: number;
   readonly op: ReqOp;
   readonly flags: number;
   readonly sector: number;
   readonly sectors: number;
-  /** What a WRITE writes. */
+  /** The value that a WRITE stores in each of its sectors (see content.ts). */
   readonly value: SectorValue;
-  /** The world's step of the call. */
+  /** The simulation step at which the request was submitted. */
   readonly submitStep: number;
-  /** Failed attempts of the recorder at the call: one more excuses an error. */
+  /**
+   * The number of failed writes to the mirror state file at submission. A further failure justifies
+   * an error for this request.
+   */
   readonly storeFailuresAtSubmit: number;
-  /** The client it is of; over connections: the one it was sent on. */
+  /** The client that submitted the request or, over NBD, the connection on which it was sent. */
   origin: IoOrigin;
-  /** The model's entries of a write, by sector. */
+  /** For a write, the reference model's entry for each sector. */
   entries: WriteEntry[] = [];
   submittedMs = 0;
-  /** Losses of this life at the call. */
+  /** The serial number of the mirror's latest writeback error at submission. */
   errorSerialAtSubmit = 0;
-  /** Something was still to be written again when it was called. */
+  /** True if, at submission, the mirror still had to rewrite data that a failed flush had lost. */
   sawLostWrites = false;
   error = 0;
   isCompleted = false;
-  /** What the model says to each sector a read has brought; set before the checkers look. */
+  /** For a read, the reference model's verdict on each sector. Set before the checkers run. */
   verdicts: ReadVerdict[] = [];
-  /** How the memory is cut up. */
+  /** The number of sectors in each segment of the bio's buffer. */
   vecSectors = 1;
-  /** It is to be sent once more, with other memory. */
+  /** Called when a read must be submitted again with a new buffer. */
   onRetry: () => void = () => undefined;
   private bufferRef: BufferRef;
-  /** At its end somebody could still use its memory: nobody has poisoned it. */
+  /** True if the buffer was still pinned at completion, and was therefore not poisoned. */
   private isStillReferenced = false;
   private pages: PagePool | null = null;
   private readonly bio = new Bio();
@@ -99,6 +113,7 @@ export class ClientOp implements BioOwner {
     return this.op === REQ_OP.WRITE ? this.value : ZEROS;
   }
 
+  /** Prepares and returns the request's bio. A READ or WRITE takes a buffer from `pages`. */
   buildBio(pages: PagePool): Bio {
     const { bio, vecSectors } = this;
     this.pages = pages;
@@ -115,10 +130,12 @@ export class ClientOp implements BioOwner {
     return bio;
   }
 
+  /** Completes the request, or retries a read that failed after a leg timed out with its buffer. */
   endIo(bio: Bio): void {
     if (this.isCompleted) throw new Error('a bio has ended twice');
     if (bio.error !== 0 && this.op === REQ_OP.READ && this.bufferRef.wasPinned) {
-      // As a session does: the memory is somebody else's until he says so; he may have by now.
+      // Retry with another buffer, as the NBD server does. The old buffer returns to the pool when
+      // the leg has unpinned it, which may have happened already.
       if (this.bufferRef.isPinned) this.quarantineBuffer();
       else this.pages?.put(this.bio.ownVec(0).page);
       this.bufferRef.reset();
@@ -130,17 +147,19 @@ export class ClientOp implements BioOwner {
     this.onDone(this);
   }
 
+  /** Calls `visit` with the number and the decoded value of each sector in the buffer. */
   forEachReadSector(visit: (sector: number, value: SectorValue) => void): void {
     forEachSector(this.bio, (words, wordOffset, index) => {
       visit(this.sector + index, decodeSector(words, wordOffset, this.sector + index));
     });
   }
 
-  /** Somebody was given up on who may still use its memory. */
+  /** True if a leg that timed out may still access the buffer. */
   get isBufferReferenced(): boolean {
     return this.bufferRef.isPinned;
   }
 
+  /** Gives up the pinned buffer, which returns to the pool when it is unpinned. */
   private quarantineBuffer(): void {
     const { page } = this.bio.ownVec(0);
     const { pages } = this;
@@ -148,14 +167,19 @@ export class ClientOp implements BioOwner {
     this.bufferRef = new BufferRef(this.origin);
   }
 
-  /** The memory is the client's again, and it writes what it likes into it; but for what is lent. */
+  /**
+   * Overwrites the buffer, as a client may do after completion. Leaves a pinned buffer unchanged.
+   */
   poison(): void {
     this.isStillReferenced = this.bufferRef.isPinned;
     if (this.isStillReferenced) return;
     if (this.bio.vecCount > 0) this.fill(GARBAGE);
   }
 
-  /** False: somebody has written into memory that was no longer his. */
+  /**
+   * Returns false if the buffer was modified after `poison`. Only the first and last word of each
+   * sector are checked.
+   */
   isStillPoisoned(): boolean {
     if (this.bio.vecCount === 0 || this.isStillReferenced) return true;
     const { page } = this.bio.ownVec(0);
@@ -174,13 +198,17 @@ export class ClientOp implements BioOwner {
     return `#${this.id} ${opName(this.op)}${fua}${range}${value}`;
   }
 
-  /** Gives the memory back: nobody looks at it any more. */
+  /** Returns the buffer to the pool, immediately or as soon as it is unpinned. */
   releaseBuffer(pages: PagePool): void {
     if (this.bio.vecCount === 0) return;
     if (this.bufferRef.isPinned) this.quarantineBuffer();
     else pages.put(this.bio.ownVec(0).page);
   }
 
+  /**
+   * Splits `page` into the bio's segments, and fills them with the data of a WRITE, or with
+   * `GARBAGE` for a READ.
+   */
   private setUpVecs(vecSectors: number, page: Uint8Array): void {
     let index = 0;
     let offset = 0;

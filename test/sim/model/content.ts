@@ -1,3 +1,11 @@
+/*
+ * Converts between the bytes of a sector and the single number that the simulator stores for it.
+ *
+ * Simulated disks and the reference model keep one 32-bit value per 512-byte sector, so that
+ * copying and comparing are cheap. Client data can be reconstructed from that value. Metadata needs
+ * its real bytes, so its value is an index into a `RawSectorStore`.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
@@ -9,26 +17,31 @@ import {
 import { at, wordAt } from '../util/at.ts';
 
 /**
- * What a sector holds, as one number: 0 is zeros, anything else is the tag of the one write that
- * wrote it. On the wire a sector is filled with (tag, sector number) pairs, so that every byte says
- * who wrote it and for where.
+ * The content of a sector. 0 means zeros, and other values of client data are the tag of the one
+ * write that stored them. In a buffer, the sector is filled with pairs of 32-bit words (tag, sector
+ * number), so that misplaced or mixed data can be recognized.
  */
 export type SectorValue = number;
 export const ZEROS: SectorValue = 0;
-/** Bytes that no write has ever asked for: a mix, a wrong place, a buffer after its end. */
+/** Bytes that no client has written, such as mixed data, misplaced data or a poisoned buffer. */
 export const GARBAGE: SectorValue = 0xffffffff;
-/** What a sector held before anybody wrote it, on leg n: FIRST_TAG + n. */
+/** A sector of leg n that has never been written holds FIRST_TAG + n. */
 export const FIRST_TAG: SectorValue = 1;
-/** What a disk holds once somebody else has had it. */
+/** The content of a disk that has been used for something else. */
 export const FOREIGN_TAG: SectorValue = 500;
 
 const WORDS_PER_SECTOR = SECTOR_SIZE / 4;
-/** Contents of metadata have numbers from here on: no write of a client has such a tag. */
+/**
+ * Values from here on, except `GARBAGE`, identify metadata sectors. Client tags are always lower.
+ */
 const FIRST_RAW: SectorValue = 2 ** 30;
-/** Contents of metadata that are kept together. */
+/** The number of metadata sectors that `RawSectorStore` allocates at once. */
 const SECTORS_PER_CHUNK = 64;
 const SUPERBLOCK_SCRATCH = new Uint32Array(SUPERBLOCK_SECTORS * WORDS_PER_SECTOR);
 
+/**
+ * Fills one sector of `words`, starting at `wordOffset`, with the pattern for `value` at `sector`.
+ */
 export function encodeSector(
   words: Uint32Array,
   wordOffset: number,
@@ -45,6 +58,10 @@ export function encodeSector(
   }
 }
 
+/**
+ * Returns the value that `encodeSector` stored, or `GARBAGE` if the words are not a valid pattern
+ * for `sector`.
+ */
 export function decodeSector(words: Uint32Array, wordOffset: number, sector: number): SectorValue {
   const value = wordAt(words, wordOffset);
   const second = value === ZEROS ? 0 : sector;
@@ -54,21 +71,29 @@ export function decodeSector(words: Uint32Array, wordOffset: number, sector: num
   return value;
 }
 
-/** True: metadata, wherever it lies. */
+/**
+ * Returns true if the value identifies a metadata sector, regardless of where the value is stored.
+ */
 export function isRaw(value: SectorValue): boolean {
   return value >= FIRST_RAW && value !== GARBAGE;
 }
 
-/** A buffer that carries its own view: a WeakMap of them costs the collector more than all else. */
+/** A buffer with a cached view. A WeakMap of views would dominate the garbage collection time. */
 type BufferWithView = ArrayBufferLike & { cachedWords?: Uint32Array };
 
-/** The whole buffer as words: made once a buffer, since a view costs more than a sector. */
+/**
+ * Returns the whole `ArrayBuffer` underlying `page` as 32-bit words. The view is cached, because
+ * creating one costs more than processing a sector.
+ */
 export function getWordView(page: Uint8Array): Uint32Array {
   const buffer: BufferWithView = page.buffer;
   return (buffer.cachedWords ??= new Uint32Array(buffer));
 }
 
-/** Visits the sectors of a bio's memory: the words, where in them, and the count from its start. */
+/**
+ * Calls `visit` for each sector of the bio's buffer, with the words of the underlying buffer, the
+ * sector's offset in those words, and the sector's index within the bio.
+ */
 export function forEachSector(
   bio: Bio,
   visit: (words: Uint32Array, wordOffset: number, index: number) => void,
@@ -92,16 +117,22 @@ export function forEachSector(
 }
 
 /**
- * Sectors that hold real bytes: the metadata of a leg. The medium keeps a number for each content,
- * as for data, so tearing, caches and power cuts treat both alike.
+ * Stores the real bytes of metadata sectors, and assigns an immutable `SectorValue` to each.
+ * Simulated disks store only that value, so torn writes, caches and power cuts affect metadata and
+ * data alike.
  */
 export class RawSectorStore {
-  /** Many to a piece: memory for each alone costs more than to fill it. */
+  /**
+   * Each chunk holds many sectors, because allocating a single sector costs more than filling it.
+   */
   private readonly chunks: Uint32Array[] = [];
   private count = 0;
   private readonly decoded = new Map<string, DecodedSuperblock>();
 
-  /** The number of what is in words[from ..): 0 for zeros. */
+  /**
+   * Stores a copy of the sector at `wordOffset` and returns a new value for it, or `ZEROS` if the
+   * sector is all zeros. Equal contents are not deduplicated.
+   */
   intern(words: Uint32Array, wordOffset: number): SectorValue {
     let i = wordOffset;
     while (i < wordOffset + WORDS_PER_SECTOR && words[i] === 0) i += 1;
@@ -131,19 +162,21 @@ export class RawSectorStore {
     return this.getChunk(value).subarray(first, first + WORDS_PER_SECTOR);
   }
 
-  /** A content that nobody has written. */
+  /** Returns a new sector with random bytes. */
   createRandom(prng: Prng): SectorValue {
     const value = this.allocate();
     this.getContent(value).set(Uint32Array.from({ length: WORDS_PER_SECTOR }, () => prng.u32()));
     return value;
   }
 
-  /** The same but for one bit. */
+  /** Returns a copy of a metadata sector with one random bit inverted. */
   flipRandomBit(value: SectorValue, prng: Prng): SectorValue {
     return this.flipBit(value, prng.below(WORDS_PER_SECTOR) * 32 + prng.below(32));
   }
 
-  /** The same but for this bit, counted from the first byte on. */
+  /**
+   * Returns a copy of a metadata sector with one bit inverted. Bit 0 is the lowest bit of byte 0.
+   */
   flipBit(value: SectorValue, bit: number): SectorValue {
     const flipped = this.allocate();
     const content = this.getContent(flipped);
@@ -153,14 +186,18 @@ export class RawSectorStore {
     return flipped;
   }
 
+  /** Writes the bytes of the sector `value` into `words` at `wordOffset`. */
   copyTo(words: Uint32Array, wordOffset: number, value: SectorValue): void {
-    // What clients have written makes no sense as metadata.
+    // Client data is never valid metadata, so the exact pattern does not matter here.
     if (value < FIRST_RAW || value === GARBAGE)
       words.fill(value, wordOffset, wordOffset + WORDS_PER_SECTOR);
     else words.set(this.getContent(value), wordOffset);
   }
 
-  /** The superblock at `first`, on a disk of so many sectors. Decoded once: a content has its number for ever. */
+  /**
+   * Decodes the superblock that starts at `values[first]`, for a disk of `sectors` sectors. Results
+   * are cached, which is safe because the bytes of a value never change.
+   */
   readSuperblock(values: Uint32Array, first: number, sectors: number): DecodedSuperblock {
     let key = String(sectors);
     for (let i = 0; i < SUPERBLOCK_SECTORS; i += 1) {
@@ -177,7 +214,7 @@ export class RawSectorStore {
     return result;
   }
 
-  /** The bytes of many sectors, one after the other. */
+  /** Returns the bytes of `count` consecutive sectors, starting at `values[first]`. */
   readBytes(values: ArrayLike<SectorValue>, first: number, count: number): Uint8Array {
     const words = new Uint32Array(count * WORDS_PER_SECTOR);
     for (let i = 0; i < count; i += 1)

@@ -1,16 +1,24 @@
+/*
+ * Tells the simulator's checkers and scenarios what a restarted daemon would find in the metadata.
+ * Legs are identified by their index in `sim.disks`.
+ */
+
 import { at } from '../util/at.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
 import { listInSyncDisks } from '../devices/native-legs.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
-/** A leg as a restart would find it. */
+/** The path and state of a leg as a restart would find them. */
 export interface RecordedLeg {
   readonly path: string;
   readonly state: LegState;
 }
 
-/** What a restart would find of the set: by the record, or with the native log by the legs. */
+/**
+ * A view of the mirror's persistent state. With native metadata (`sim.native`), the state comes
+ * from planning an assembly of the legs. Otherwise the state comes from the mirror state file.
+ */
 export class DurableState {
   private readonly sim: Simulation;
 
@@ -18,7 +26,7 @@ export class DurableState {
     this.sim = sim;
   }
 
-  /** Legs that a restart would find, and how they would stand. */
+  /** Returns the legs that a restart would find, or an empty list if assembly would be refused. */
   getRecordedLegs(): readonly RecordedLeg[] {
     if (this.sim.native === null) {
       return this.sim.stateFile.superblock.legs.map(({ name, state }) => ({ path: name, state }));
@@ -31,14 +39,17 @@ export class DurableState {
     }));
   }
 
-  /** By what is durable the set was stopped with all members equal. */
+  /** Returns true if the metadata records a clean shutdown, with all in-sync legs identical. */
   isClean(): boolean {
     if (this.sim.native === null) return this.sim.stateFile.superblock.clean;
     const assembly = this.sim.native.planAssembly(this.sim.disks.map((_, i) => i));
     return assembly.kind === 'assembled' && assembly.isClean;
   }
 
-  /** Legs that a restart would believe, by what is durable now or may be in a moment. */
+  /**
+   * Returns the legs that a restart could treat as in-sync, according to metadata that is durable
+   * or is being written.
+   */
   getTrustedLegs(): readonly number[] {
     if (this.sim.native !== null) return this.sim.native.getTrustedLegs();
     const { superblock, pendingUpdate } = this.sim.stateFile;
@@ -49,7 +60,11 @@ export class DurableState {
     return this.sim.disks.flatMap((_, i) => (names.includes(i) ? [i] : []));
   }
 
-  /** Legs that every restart from now on takes for members; a crash may still undo who has just joined. */
+  /**
+   * Returns the legs that a restart would treat as in-sync both with and without a power cut. This
+   * excludes a leg that has just become in-sync, if a power cut could undo that change. Without
+   * native metadata, returns all legs.
+   */
   getSafelyInSyncLegs(): readonly number[] {
     const all = this.sim.disks.map((_, i) => i);
     const { native } = this.sim;
@@ -58,14 +73,15 @@ export class DurableState {
     return listInSyncDisks(native.planAssembly(all), all).filter((i) => afterPowerCut.includes(i));
   }
 
-  /** An operator adds a leg again that is out: it has to be filled from the start. */
+  /** Records that the operator re-adds an inactive leg, which then needs a full resync. */
   requestReAdd(leg: number): void {
     (this.sim.native ?? this.sim.stateFile).reAddRequests.add(leg);
   }
 
   /**
-   * A server lost power and the daemon died before it could know: the next one believes the leg, and what
-   * no flush had covered may be gone, as if all had lost power.
+   * Returns true if the NBD server of a trusted leg has lost its write cache without the daemon
+   * noticing. If the daemon dies now, the next daemon trusts that leg, so unflushed writes may be
+   * lost as if all legs had lost power.
    */
   hasUndetectedLoss(): boolean {
     const trusted = this.getTrustedLegs();

@@ -1,36 +1,74 @@
+/*
+ * The simulator's reference model, which specifies the values that a block device may return.
+ *
+ * The model knows nothing about legs. It treats each sector as a linearizable register with a
+ * volatile cache, and keeps a list of the writes that the sector may hold. Times are simulation
+ * steps.
+ *
+ * 1. A write takes effect at one instant between its submission and its completion. A write that
+ *    fails or is interrupted may or may not take effect.
+ * 2. An acknowledged write or a successful read proves that the sector held a value at some instant
+ *    during that request. Every other write that was certain to precede the request is then
+ *    superseded, and later reads must not return it.
+ * 3. A power cut can bring superseded values back, unless a flush or a FUA write has superseded
+ *    them durably.
+ *
+ * Example: a sector holds A, and a write of B runs from step 10 to step 20. A read that is
+ * submitted at step 15 may return A or B, and one submitted at step 21 must return B. After a power
+ * cut, A is allowed again, unless a flush that was submitted after step 20 has succeeded.
+ */
+
 import { at } from '../util/at.ts';
 import type { SectorValue } from './content.ts';
 
-/** One write of one sector, as far as the model must remember it. */
+/** The model's record of one write to one sector. */
 export interface WriteEntry {
   readonly value: SectorValue;
-  /** If it ever took effect, it had by then; Infinity while the write goes on. */
+  /**
+   * The step by which the write took effect, if it ever did. Infinity while the write is in flight.
+   */
   effectiveBy: number;
-  /** Since then the sector certainly holds something later; Infinity: it may hold this one. */
+  /**
+   * The step since which the sector certainly holds a later value. Infinity if the sector may still
+   * hold this value.
+   */
   supersededAt: number;
   supersededBy: 'nothing' | 'acknowledgement' | 'read';
-  /** Something later is durable: not even a power cut brings this one back. */
+  /** True if a later value is durable, so that not even a power cut can bring this value back. */
   isDurablySuperseded: boolean;
-  /** Its life was decided by a crash, not by an answer: 0, or the number of the crash. */
+  /**
+   * The number of the latest crash that left the outcome of this write uncertain, or 0 if none did.
+   */
   crashNumber: number;
-  /** It was there at a power cut: what is read now is what the platter holds. */
+  /**
+   * The number of the latest power cut of all legs since this write was submitted, or 0. A read
+   * that returns this value after such a power cut has found the value on stable storage.
+   */
   powerCutNumber: number;
 }
 
+/**
+ * The model's verdict on one sector of a read:
+ *
+ * - allowed: The value is valid.
+ * - stale: An acknowledged write had superseded the value.
+ * - unseen: An earlier read had already returned a newer value.
+ * - flipped: A crash left the value uncertain, and an earlier read had already returned another
+ *   one.
+ * - lost: The value had been durably superseded, but came back after a power cut.
+ * - invented: The model has no record of a write of this value to the sector.
+ */
 export type ReadVerdict = 'allowed' | 'stale' | 'unseen' | 'flipped' | 'lost' | 'invented';
 
-/**
- * The specification. A sector is a register; each write takes effect at one moment between its call
- * and its end, or never if it ended badly or not at all. Whoever learns that the sector held x in
- * [from, to] (x was acknowledged, or read) knows that everything that was certain before `from` is
- * gone for good. A power cut brings back what no flush has sealed. That is all.
- *
- * Times are the world's count of steps.
- */
+/** Tracks the values that each sector may hold, according to the rules at the top of this file. */
 export class ReferenceModel {
   sectors: number;
   private readonly entries: WriteEntry[][] = [];
-  /** By sector: so many entries from the oldest on are removed, and dropped. Thousands are, where nobody flushes. */
+  /**
+   * For each sector, the number of leading entries that are known to be superseded, and in
+   * `durablePrefix` durably superseded. `acknowledgeWrite` skips those entries, because a workload
+   * without flushes accumulates thousands of them.
+   */
   private supersededPrefix: number[] = [];
   private durablePrefix: number[] = [];
   private crashes = 0;
@@ -40,20 +78,23 @@ export class ReferenceModel {
     for (let i = 0; i < sectors; i += 1) this.entries.push([createEntry(initial, 0)]);
   }
 
-  /** It may become so long: what is behind holds one of these, and nobody knows which. */
+  /** Grows the model to `sectors` sectors. Each new sector may hold any one of `values`. */
   extend(sectors: number, values: readonly SectorValue[]): void {
     for (; this.sectors < sectors; this.sectors += 1)
       this.entries.push(values.map((value) => createEntry(value, 0)));
   }
 
-  /** A write of the sector has been called. */
+  /** Records that a write to the sector has been submitted, and returns the write's entry. */
   beginWrite(sector: number, value: SectorValue): WriteEntry {
     const entry = createEntry(value, Infinity);
     at(this.entries, sector).push(entry);
     return entry;
   }
 
-  /** It ended well; with `durable` it survives a power cut from now on. */
+  /**
+   * Records that a write succeeded, which supersedes the writes that preceded its submission. With
+   * `durable` (FUA), a power cut cannot bring those writes back.
+   */
   acknowledgeWrite(
     sector: number,
     entry: WriteEntry,
@@ -77,12 +118,15 @@ export class ReferenceModel {
     prefixes[sector] = first;
   }
 
-  /** It ended badly, or may have changed nothing (DISCARD): it is there, or it is not. */
+  /**
+   * Records the completion of a write that may or may not have taken effect: a failed write or a
+   * DISCARD.
+   */
   markIndeterminate(entry: WriteEntry, now: number): void {
     entry.effectiveBy = Math.min(entry.effectiveBy, now);
   }
 
-  /** It is certain that it never took effect, and never will. */
+  /** Removes a write that has certainly not taken effect and never will. */
   withdrawWrite(sector: number, entry: WriteEntry): void {
     const entries = at(this.entries, sector);
     const index = entries.indexOf(entry);
@@ -92,7 +136,7 @@ export class ReferenceModel {
     this.durablePrefix[sector] = 0;
   }
 
-  /** The daemon has died with this write under way. */
+  /** Records that the daemon died with this write in flight. Call this before `onDaemonCrash`. */
   interruptWrite(entry: WriteEntry, now: number): void {
     this.markIndeterminate(entry, now);
     entry.crashNumber = this.crashes + 1;
@@ -103,8 +147,10 @@ export class ReferenceModel {
   }
 
   /**
-   * What was not sealed by a flush may be back, and nobody knows. Not `ofAll`: of the server of one leg.
-   * The caches of the others are as full as before, so what is read then need not be on every platter.
+   * Records a power cut, after which every value that is not durably superseded is possible again.
+   *
+   * `affectsAllLegs` is false if only the server of one remote leg lost power. The other legs then
+   * keep their caches, so a value that is read afterward is not necessarily durable.
    */
   onPowerCut(now: number, affectsAllLegs = true): void {
     this.crashes += 1;
@@ -124,7 +170,10 @@ export class ReferenceModel {
     }
   }
 
-  /** A flush that failed has lost what it was to seal: as a power cut, but the daemon lives. */
+  /**
+   * Records a failed flush, which may have lost all unflushed writes. As after a power cut, older
+   * values are possible again, but the daemon keeps running.
+   */
   onFlushFailed(now: number): void {
     this.supersededPrefix = [];
     for (const entries of this.entries) {
@@ -137,7 +186,11 @@ export class ReferenceModel {
     }
   }
 
-  /** A flush called at `from` has ended well. */
+  /**
+   * Records a successful flush. Values that were superseded before `submitStep` are now durably
+   * superseded. `oldestRead` is the submission step of the oldest request in flight, which limits
+   * the entries that can be discarded.
+   */
   onFlushed(submitStep: number, oldestRead: number): void {
     this.supersededPrefix = [];
     this.durablePrefix = [];
@@ -148,7 +201,10 @@ export class ReferenceModel {
     }
   }
 
-  /** May a read called at `from` return it? Then it is known that the sector held it. */
+  /**
+   * Returns the verdict on a read that was submitted at `submitStep` and returned `value`. An
+   * allowed read also supersedes the other values that preceded its submission.
+   */
   observeRead(sector: number, value: SectorValue, submitStep: number, now: number): ReadVerdict {
     const entries = at(this.entries, sector);
     const verdict = classifyRead(entries, value, submitStep);
@@ -158,10 +214,12 @@ export class ReferenceModel {
       only.effectiveBy = Math.min(only.effectiveBy, now);
       return 'allowed';
     }
-    // Zeros may have been written again since the cut: then this may be the later ones.
+    // Several entries can match, because zeros are not unique to one write. If zeros were written
+    // again after a power cut, the read may have returned those newer zeros.
     const matching = entries.filter((e) => e.value === value && e.supersededAt >= submitStep);
     const predatesPowerCut = matching.every((entry) => entry.powerCutNumber > 0);
-    // Certain before the call, so in force since then; else it may have come during the read.
+    // If the value took effect before the read was submitted, the other values have been superseded
+    // since then. Otherwise the value may have taken effect at any time during the read.
     const certainStep = Math.max(...matching.map((entry) => entry.effectiveBy));
     for (const entry of entries) {
       if (entry.value === value) {
@@ -172,19 +230,23 @@ export class ReferenceModel {
       const supersededStep =
         certainStep < submitStep ? Math.max(certainStep, entry.effectiveBy) : now;
       if (entry.effectiveBy < submitStep) supersede(entry, supersededStep, 'read');
-      // What is read after a power cut is on the platter (I6): a second cut changes nothing.
+      // A value that survived a power cut is on stable storage, so a second power cut must not
+      // change the result (invariant I6).
       if (predatesPowerCut && entry.powerCutNumber > 0 && entry.effectiveBy < submitStep)
         entry.isDurablySuperseded = true;
     }
     return 'allowed';
   }
 
-  /** Might a read called at `from` have returned it by now? Nothing is learnt. */
+  /**
+   * Returns true if a read that was submitted at `submitStep` could have returned `value` by now.
+   * Unlike `observeRead`, this does not change the model.
+   */
   mayHaveHeld(sector: number, value: SectorValue, submitStep: number): boolean {
     return classifyRead(at(this.entries, sector), value, submitStep) === 'allowed';
   }
 
-  /** The values a read called now may return. */
+  /** Returns true if a read that is submitted now may return `value`. */
   allows(sector: number, value: SectorValue): boolean {
     const entries = at(this.entries, sector);
     for (let i = entries.length - 1; i >= 0; i -= 1) {
@@ -194,14 +256,14 @@ export class ReferenceModel {
     return false;
   }
 
-  /** The values a read may return after a power cut now. */
+  /** Returns true if a read may return `value` after a power cut that happens now. */
   allowsAfterPowerCut(sector: number, value: SectorValue): boolean {
     for (const e of at(this.entries, sector))
       if (e.value === value && !e.isDurablySuperseded) return true;
     return false;
   }
 
-  /** For messages. */
+  /** Formats the sector's last six entries for a failure message. */
   describe(sector: number): string {
     const recent = at(this.entries, sector).slice(-6);
     const labels = recent.map((entry) => {
@@ -212,6 +274,7 @@ export class ReferenceModel {
   }
 }
 
+/** Returns the verdict on a read of `value` that was submitted at `submitStep`. */
 function classifyRead(
   entries: readonly WriteEntry[],
   value: SectorValue,
@@ -239,13 +302,17 @@ function createEntry(value: SectorValue, effectiveBy: number): WriteEntry {
   };
 }
 
+/** Marks the entry as superseded at step `now`, unless the entry is already superseded. */
 function supersede(entry: WriteEntry, now: number, cause: WriteEntry['supersededBy']): void {
   if (entry.supersededAt !== Infinity) return;
   entry.supersededAt = now;
   entry.supersededBy = cause;
 }
 
-/** Forgets what no read under way may return and no power cut bring back; keeps the last few for messages. */
+/**
+ * Discards entries that no read in flight may return and no power cut can bring back. Keeps a few
+ * entries for failure messages.
+ */
 function prune(entries: WriteEntry[], oldestRead: number): void {
   const MIN_KEPT = 6;
   while (entries.length > MIN_KEPT) {

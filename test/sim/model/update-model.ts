@@ -1,9 +1,18 @@
+/*
+ * Feeds the results of simulated client requests into the reference model (model.ts), which tracks
+ * the values that each sector may hold.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { ClientOp } from './client-op.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
-/** A request has ended: what the model learns of it. */
+/**
+ * Updates the model for a completed request. For a successful read, also stores the model's verdict
+ * on each sector in `op.verdicts`. A DISCARD is treated like a failed write, because a DISCARD may
+ * leave the data unchanged.
+ */
 export function updateModel(sim: Simulation, op: ClientOp): void {
   const { model, step } = sim;
   if (op.op === REQ_OP.READ) {

@@ -1,4 +1,8 @@
-// Bugs in checksums: a sum that counts and is wrong says of the good leg that it is the bad one.
+// Mutants (injected bugs, see inject.ts) for the per-block data checksums. Each entry gives the
+// bug, a seed with which the simulator detects the bug, and the patch that injects it.
+//
+// Most of these bugs leave a checksum on a leg that the mirror trusts although it no longer matches
+// the data. The mirror would then mistake a good copy for a corrupt one.
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { Checksums } from '../../../core/mirror/checksums/checksums.ts';
 import type { ChecksumTable } from '../../../core/mirror/checksums/table.ts';
@@ -12,7 +16,10 @@ import { runCorruption } from '../scenarios/corruption.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 
-/** Blocks are written again and again, and the legs' sums fail often. */
+/**
+ * Defines a mutant whose scenario rewrites the same blocks repeatedly while metadata I/O, which
+ * includes the checksum area, fails often.
+ */
 const metadataFaultMutant = mutantFactory((seed) =>
   runSwarm({
     ...genChecksumOptions(seed),
@@ -24,7 +31,10 @@ const metadataFaultMutant = mutantFactory((seed) =>
     metaCrashPermille: 0,
   }),
 );
-/** One leg is all there is, and what fails there is not settled by another. */
+/**
+ * Defines a mutant whose scenario has a single leg, so that no resync from another leg can repair
+ * the effects of a failed write.
+ */
 const singleLegMutant = mutantFactory((seed) =>
   runSwarm({ ...genSingleLegOptions(seed), ...SINGLE_LEG_CHECKSUMS, cleanAfterMs: 10 }),
 );
@@ -41,13 +51,14 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
     21,
     () => patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
   ),
-  // A sum that counts before its data is there.
+  // With checksums, this bug makes the mirror trust a checksum before the data is durable.
   reuseNativeMutant('clean before the flush', 12),
   mutantFactory(runCorruption)('a sum is taken from the leg that is checked', 1, () =>
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
   ),
   defineMutant('a region is clean before its sums are on the legs', 6, () =>
-    // Every other time: else no leg ever has a sum that could be out of date.
+    // Skip only every second write. If all writes were skipped, no leg would ever store a checksum
+    // that could become outdated.
     patchMethod<{ table: ChecksumTable; calls?: number }, [number]>(
       ChecksumWriteback.prototype,
       'saveUnit',

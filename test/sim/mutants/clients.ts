@@ -1,4 +1,10 @@
-// Bugs in core/export: what a session may do to its clients, and one client to another.
+// Mutants (injected bugs, see inject.ts) for the NBD server in core/export. Each entry gives the
+// bug, a seed with which the simulator detects the bug, and the patch that injects it. The
+// scenarios send their requests over simulated NBD connections.
+//
+// A session is the server's state for one connection. The arena is the buffer pool that all
+// sessions share, and a slot is one request's buffer in the arena. The buffer of a request that
+// timed out on a stalled leg is quarantined until the leg has completed the request.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Arena } from '../../../core/block/arena.ts';
 import { Bio } from '../../../core/block/bio.ts';
@@ -21,7 +27,7 @@ import { runSwarm } from '../scenarios/swarm.ts';
 const clientMutant = mutantFactory((seed) => runSwarm(genClientOptions(seed)));
 const stalledClientMutant = mutantFactory((seed) => runSwarm(genStalledClientOptions(seed)));
 
-/** What the bugs reach into. */
+/** The members of `Session`, mostly private, that the mutants use. */
 interface SessionInternals {
   readonly abandoned: boolean;
   blocked: number;
@@ -36,6 +42,7 @@ interface SessionInternals {
   readonly replacementBuffers: ReplacementBuffers;
   heldBytes: number;
 }
+/** The members of `ExportRequest`, mostly private, that the mutants use. */
 interface RequestInternals extends Pick<ExportRequest, 'type' | 'range'> {
   readonly target: Export;
   readonly bio: Bio;
@@ -43,7 +50,10 @@ interface RequestInternals extends Pick<ExportRequest, 'type' | 'range'> {
   enterStep(step: number): void;
 }
 
-/** A WRITE of a copy of the memory, that nobody waits for. */
+/**
+ * Submits a copy of the request's WRITE, with a private buffer, and completes the original bio
+ * successfully without waiting for the copy.
+ */
 function submitDetachedWrite({ target, bio }: RequestInternals): void {
   const copy = new Bio();
   const { page, offset, length } = bio.ownVec(0);
@@ -63,6 +73,7 @@ const isWriteCommand = (type: number): boolean =>
 
 type SessionPatch<Args> = (session: SessionInternals, call: () => unknown, args: Args) => unknown;
 
+/** Patches the method `name` of `Session`. By default the method takes one request. */
 function patchSession<Args extends readonly unknown[] = [ExportRequest]>(
   name: string,
   patch: SessionPatch<Args>,

@@ -1,3 +1,13 @@
+/*
+ * Mutants (injected bugs, see inject.ts) for the mirror's read, write, flush and resync paths and
+ * for dm-io. Each entry gives the bug, a seed with which the simulator detects the bug, and the
+ * patch that injects it.
+ *
+ * A region is inconsistent if the in-sync legs may differ there, for example after a crash. A
+ * region is out of sync on a leg if that leg has missed a write. To promote a leg is to change its
+ * state from resyncing to in-sync.
+ */
+
 import { Bio } from '../../../core/block/bio.ts';
 import { RangeLock, type RangeLockRequest } from '../../../core/block/range-lock.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -18,6 +28,7 @@ import { MirrorWrite } from '../../../core/mirror/io/write.ts';
 import { patchSuperblockUpdate } from './faults.ts';
 import { patchMethod, defineMutant, type Mutant } from './inject.ts';
 
+/** The members of `RegionCopy`, mostly private, that the mutants use. */
 interface RegionCopyInternals {
   readonly mirror: MirrorDevice;
   readonly targets: readonly Leg[];
@@ -25,7 +36,10 @@ interface RegionCopyInternals {
   finishChunk(): void;
 }
 
-/** Bugs in what both logs share, played with the core log. */
+/**
+ * Bugs in code that all log types share. They run with the core log, which has no persistent
+ * bitmap.
+ */
 export const CORE_MUTANTS: readonly Mutant[] = [
   defineMutant('acknowledge before the record of the miss is durable', 26, () =>
     patchMethod<SuperblockUpdateQueue, [CommitWaiter]>(

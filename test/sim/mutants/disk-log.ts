@@ -1,4 +1,8 @@
-// Bugs in what the disk log adds: the log device, its bits, what a start makes of them.
+// Mutants (injected bugs, see inject.ts) for the disk log, which keeps the write-intent bitmap on a
+// separate log device in the format of the kernel's dm-log. Each entry gives the bug, a seed with
+// which the simulator detects the bug, and the patch that injects it.
+//
+// In the patches, 'A' is dm-mirror's health character for a log device that is alive.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { RegionStateSource } from '../../../core/mirror/bitmap/store.ts';
 import { DmLogStore } from '../../../core/mirror/bitmap/dm-log-store.ts';

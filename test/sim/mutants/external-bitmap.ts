@@ -1,4 +1,7 @@
-// Bugs in what a set file has beside who is in sync: the map of `external:DIR`.
+// Mutants (injected bugs, see inject.ts) for the `external:DIR` metadata mode, which keeps the
+// bitmaps in the mirror state file instead of on the legs. The simulator calls this log type
+// `folder`. Each entry gives the bug, a seed with which the simulator detects the bug, and the
+// patch that injects it.
 import { NativeBitmapStore } from '../../../core/mirror/bitmap/native-store.ts';
 import { BitmapBarrier } from '../../../core/mirror/superblock/bitmap-barrier.ts';
 import { reuseNativeMutant } from './native.ts';
@@ -6,7 +9,10 @@ import { genOptions } from '../harness/options.ts';
 import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 
-/** Seldom is it the write of a mark that fails, and a crash that follows. */
+/**
+ * Defines a mutant whose scenario has frequent state file failures and crashes. With the default
+ * rates, a failed bitmap write is rarely followed by a crash.
+ */
 const bitmapFaultMutant = mutantFactory((seed) =>
   runSwarm({ ...genOptions(seed, 'folder'), storeFailureEvery: 2, crashEvery: 8 }),
 );

@@ -1,3 +1,12 @@
+/*
+ * Mutants (injected bugs, see inject.ts) for the mirror's handling of severe faults: flushes that
+ * fail on all legs, truncated legs, and legs that stop responding. Each entry gives the bug, a seed
+ * with which the simulator detects the bug, and the patch that injects it.
+ *
+ * If a flush fails on every in-sync leg, the unflushed writes count as lost. The mirror must
+ * rewrite those regions, persist a "lost" flag, and report a writeback error to each client.
+ */
+
 import type { IoOrigin } from '../../../core/block/buffer-ref.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -24,14 +33,20 @@ import type { SimResult } from '../harness/scenario.ts';
 import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { Simulation } from '../harness/simulation.ts';
 
-/** Nobody is without faults, and clients want much to be durable. */
+/**
+ * Returns options under which writes are often lost: every leg can fail, and clients send many
+ * FLUSH and FUA requests.
+ */
 function genWriteLossOptions(seed: number, log?: LogType): SimOptions {
   const options = genOptions(seed, log);
   const weights = { ...options.weights, flush: 4 };
   return { ...options, atlas: 'broken', faultEvery: 20, fuaPercent: 30, weights };
 }
 
-/** The same, and the daemon is killed time and again, mostly with the power on. */
+/**
+ * Returns a function that runs a seed with `genWriteLossOptions` and repeated crashes. Only one
+ * crash in five is also a power cut.
+ */
 const createCrashRunner =
   (log?: LogType) =>
   (seed: number): SimResult =>
@@ -39,12 +54,15 @@ const createCrashRunner =
 
 const writeLossMutant = mutantFactory((seed) => runSwarm(genWriteLossOptions(seed)));
 const truncationMutant = mutantFactory((seed) => runSwarm(genTruncationOptions(seed)));
-/** One leg never has any faults, so any wait is ours. */
+/**
+ * Defines a mutant whose scenario stalls legs. One leg (the anchor) never has a fault, so any
+ * unbounded wait is a bug in the mirror.
+ */
 const stallMutant = mutantFactory((seed) =>
   runSwarm({ ...genOptions(seed), atlas: 'anchor', legTimeoutMs: 500, stallEvery: 30 }),
 );
 
-/** What is on record of a set says this, whatever is true. */
+/** Overrides fields of every superblock update, regardless of the mirror's real state. */
 export function patchSuperblockUpdate(overrides: Partial<SuperblockUpdate>): void {
   patchMethod(MirrorDevice.prototype, 'buildUpdate', (_, call) => ({
     ...(call() as object),
@@ -52,7 +70,10 @@ export function patchSuperblockUpdate(overrides: Partial<SuperblockUpdate>): voi
   }));
 }
 
-/** A bug for each log, as each has its own place for the record. */
+/**
+ * Returns a mutant that never persists the "lost" flag. Each log type is tested separately, because
+ * each stores the flag in a different place.
+ */
 export function forgottenLossMutant(killingSeed: number, log?: LogType): Mutant {
   const bug = 'what was lost on every member is forgotten with the daemon';
   return mutantFactory(createCrashRunner(log))(bug, killingSeed, () =>
@@ -60,7 +81,7 @@ export function forgottenLossMutant(killingSeed: number, log?: LogType): Mutant 
   );
 }
 
-/** Bugs of what is done when nobody is left to take over, and when a leg does not answer. */
+/** Bugs in handling errors when no other leg can take over, and in handling unresponsive legs. */
 export const FAULT_MUTANTS: readonly Mutant[] = [
   mutantFactory(runSyncOutage)('a failed sync stays latched until the leg is reopened', 1, () =>
     patchMethod<SyncErrorLatch, [Bio, number]>(

@@ -1,28 +1,45 @@
+/*
+ * Support for mutation testing of the simulator and the fuzzer. A mutant is a deliberate bug that
+ * is injected into the product by replacing a method at run time. If no seed fails with the mutant
+ * in place, the tests have a blind spot. runner.ts runs the simulator's mutants.
+ */
+
 import type { SimResult } from '../harness/scenario.ts';
 
 type SeedRunner = (seed: number) => SimResult;
 
-/** A bug planted into core, from outside: core itself knows nothing of it. */
+/** A bug that is injected from outside, so that the product contains no code for it. */
 export interface Mutant {
+  /** Describes the bug, and identifies the mutant within its suite. */
   readonly bug: string;
-  /** A seed that has found it: the hunt begins there, and goes on with all others where it finds the bug no more. */
+  /**
+   * A seed that has detected the bug before. The runner tries this seed first, and searches for
+   * another one if the seed no longer detects the bug.
+   */
   readonly killingSeed: number;
-  /** Puts the bug in. */
+  /** Injects the bug. The bug stays in place until `restorePatches` is called. */
   readonly inject: () => void;
-  /** The story that is to find it; null: the common one. */
+  /**
+   * Runs the scenario that should detect the bug. Null selects the default scenario of the suite.
+   */
   readonly run: SeedRunner | null;
 }
 
 type MutantFactory = (bug: string, killingSeed: number, inject: () => void) => Mutant;
 
-/** For bugs that a story of their own is to find. */
+/** Returns a function that defines mutants which are tested with the scenario `run`. */
 export function mutantFactory(run: SeedRunner | null): MutantFactory {
   return (bug, killingSeed, inject) => ({ bug, killingSeed, inject, run });
 }
 
+/** Defines a mutant that is tested with the default scenario of its suite. */
 export const defineMutant = mutantFactory(null);
 
-/** What is done instead; `call` is the original, with what it was given, or with other arguments. */
+/**
+ * The replacement for a method. `self` and `args` are the receiver and the arguments of the call.
+ * `call()` invokes the original method with those arguments, and `call(a, b)` invokes it with
+ * others.
+ */
 type MethodPatch<Self, Args> = (
   self: Self,
   call: (...overrideArgs: readonly unknown[]) => unknown,
@@ -31,7 +48,12 @@ type MethodPatch<Self, Args> = (
 type Method = (...args: readonly unknown[]) => unknown;
 const undoStack: (() => void)[] = [];
 
-/** Changes a method or a getter, until `uproot`. */
+/**
+ * Replaces a method or getter, which may be private, until `restorePatches` is called. The compiler
+ * cannot check `Self` and `Args` against the real method.
+ *
+ * @throws Error if `prototype` has no own property called `name`.
+ */
 export function patchMethod<Self, Args extends readonly unknown[] = readonly unknown[]>(
   prototype: object,
   name: string,
@@ -50,9 +72,9 @@ export function patchMethod<Self, Args extends readonly unknown[] = readonly unk
   undoStack.push(() => Object.defineProperty(prototype, name, descriptor));
 }
 
-/** Takes all planted bugs out. */
+/** Removes all injected bugs. */
 export function restorePatches(): void {
-  // The last one first: a method may have been changed twice.
+  // Restore in reverse order, because a method may have been patched twice.
   for (const restore of undoStack.splice(0).reverse()) restore();
 }
 

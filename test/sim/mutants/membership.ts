@@ -1,3 +1,9 @@
+/*
+ * Mutants (injected bugs, see inject.ts) for adding, re-adding, replacing and removing legs. Each
+ * entry gives the bug, a seed with which the simulator detects the bug, and the patch that injects
+ * it. In the scenario, a simulated operator changes the legs while clients do I/O.
+ */
+
 import { removeLeg } from '../../../core/mirror/legs/membership.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
 import {
@@ -12,7 +18,10 @@ import { runSwarm } from '../scenarios/swarm.ts';
 
 const legMutant = mutantFactory((seed) => runSwarm(genLegChangeOptions(seed)));
 
-/** A change of the set runs with the leg's state as it was before it joined. */
+/**
+ * Applies `corrupt` to every resyncing leg whenever the mirror's legs change, which includes the
+ * moment at which a leg is added or re-added.
+ */
 function patchOnResyncStart(corrupt: (leg: Leg) => void): void {
   patchMethod<MirrorDevice>(MirrorDevice.prototype, 'onLegsChanged', (mirror, call) => {
     for (const leg of mirror.legs) if (isResyncing(leg)) corrupt(leg);
@@ -24,7 +33,7 @@ function isResyncing(leg: Leg): boolean {
   return leg.state === 'resyncing';
 }
 
-/** Bugs in what manage/commands.ts does. */
+/** Bugs in the commands that change a mirror's legs. */
 export const LEG_MUTANTS: readonly Mutant[] = [
   legMutant('re-add forgets what the leg lacks', 1, () =>
     patchOnResyncStart((leg) => leg.outOfSync.clearAll()),
@@ -52,7 +61,7 @@ export const LEG_MUTANTS: readonly Mutant[] = [
       SuperblockUpdateQueue.prototype,
       'wait',
       (_, call, [waiter]) =>
-        // Requests and flushes have a set; who changes legs is a plain record.
+        // Waiters that are I/O requests have a `mirror` field. A command waits with a plain object.
         Object.hasOwn(waiter, 'mirror') ? call() : waiter.onCommitted(0),
     ),
   ),

@@ -1,4 +1,7 @@
-// Bugs in what the native log adds: superblocks, map, assembly, cleaning.
+// Mutants (injected bugs, see inject.ts) for native metadata, which is stored on the legs: the
+// superblocks, the write-intent and out-of-sync bitmaps, assembly, and the cleaner that clears
+// dirty bits in the background. Each entry gives the bug, a seed with which the simulator detects
+// the bug, and the patch that injects it.
 import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
 import { FailureNotices } from '../../../core/mirror/superblock/mark-faulty.ts';
@@ -30,13 +33,14 @@ import { runSwarm } from '../scenarios/swarm.ts';
 
 type ErrnoCallback = (errno: number) => void;
 
+/** The members of `BitmapCleaner`, mostly private, that the mutants use. */
 interface CleanerInternals {
   readonly dirtyLog: DirtyLog;
   readonly mirror: MirrorDevice;
   clearDirtyBits(...args: readonly unknown[]): void;
 }
 
-/** Legs must come and go for it. */
+/** Defines a mutant whose scenario adds and removes legs while metadata I/O fails. */
 const metadataLegMutant = mutantFactory((seed) =>
   runSwarm(withMetadataFaults(genLegChangeOptions(seed, 'native'))),
 );
@@ -45,7 +49,7 @@ const plantedForMetaFaults = mutantFactory((seed) =>
 );
 const splitBrainMutant = mutantFactory(runSplitBrain);
 const growMutant = mutantFactory((seed) => runSwarm(genGrowOptions(seed)));
-/** Told by a leg that was put back to the minutes before. */
+/** Defines a mutant whose scenario crashes often and rolls a leg back to an earlier image. */
 const rollbackMutant = mutantFactory((seed) =>
   runSwarm({
     ...withMetadataFaults(genOptions(seed, 'native')),
@@ -223,7 +227,10 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
   ),
 ];
 
-/** A bug of what all logs on disk share, for the hunt of another one. */
+/**
+ * Returns the native mutant called `bug` with another seed, for use in another suite. This works
+ * for bugs in the code that all persistent bitmaps share.
+ */
 export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
   const mutant = NATIVE_MUTANTS.find((candidate) => candidate.bug === bug);
   if (mutant === undefined) throw new Error(`no bug of the native log is called ${bug}`);

@@ -1,4 +1,12 @@
-// Bugs in core/remote: what a lost connection, a late reply or a restarted server may do to a leg.
+// Mutants (injected bugs, see inject.ts) for remote legs (core/remote), in the handling of lost
+// connections, late replies and restarted NBD servers. Each entry gives the bug, a seed with which
+// the simulator detects the bug, and the patch that injects it.
+//
+// A link is one connection to the server. To fence a lost link is to wait until the server can no
+// longer execute the link's requests. Content fingerprints are samples of the leg's data, which are
+// read back after a reconnect to verify that the server still has the same data. In the `swaps`
+// scenario a server can return with different data, and in the `renewals` scenario working
+// connections are periodically replaced.
 import { COMMAND } from '../../../core/nbd/proto.ts';
 import { RemoteDevice } from '../../../core/remote/device.ts';
 import type { RemoteLink } from '../../../core/remote/link.ts';
@@ -12,7 +20,7 @@ const remoteMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed)));
 const swapMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'swaps')));
 const renewalMutant = mutantFactory((seed) => runSwarm(genRemoteOptions(seed, 'renewals')));
 
-/** What the bugs reach into. */
+/** The members of `RemoteDevice`, mostly private, that the mutants use. */
 interface RemoteDeviceInternals {
   readonly ackedWrites: number;
   readonly isFailed: boolean;
@@ -57,7 +65,8 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
     patchMethod(RemoteDevice.prototype, 'hasUnflushedWrites', () => false),
   ),
   remoteMutant('a flush covers what was answered after it was sent', 580, () => {
-    // What is read on a new connection finds the server out that lost what was taken for flushed.
+    // Disable the fingerprint check too. Otherwise the check would notice the lost data after the
+    // reconnect, and mask this bug.
     patchMethod(ContentFingerprints.prototype, 'matches', () => true);
     patchMethod<RemoteDeviceInternals, [RemoteLink, RemoteRequest]>(
       RemoteDevice.prototype,
@@ -69,7 +78,7 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
     );
   }),
   swapMutant('use a new connection before an elder one has flushed', 189, () => {
-    // As above.
+    // The fingerprint check would mask this bug too.
     patchMethod(ContentFingerprints.prototype, 'matches', () => true);
     patchMethod(RemoteDevice.prototype, 'hasEstablishedLink', () => false);
   }),

@@ -1,3 +1,12 @@
+/*
+ * Mutants (injected bugs, see inject.ts) for resync and scrub. Each entry gives the bug, a seed
+ * with which the simulator detects the bug, and the patch that injects it.
+ *
+ * A region is inconsistent if the in-sync legs may differ there, for example after a crash. A
+ * comparing resync repairs such a region by reading all legs and writing only the blocks that
+ * differ.
+ */
+
 import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import type { RangeLockRequest } from '../../../core/block/range-lock.ts';
@@ -17,20 +26,24 @@ import { runSwarm } from '../scenarios/swarm.ts';
 import { runScrub } from '../scenarios/scrub.ts';
 import { runSlowResync } from '../scenarios/slow-resync.ts';
 
-/** Daemons that are killed, or lose their power, again and again, often while they settle what the last one left. */
+/**
+ * Returns options with frequent kills and power cuts and no disk faults, so that a daemon often
+ * crashes while it is still resyncing after the previous crash.
+ */
 function genCrashOptions(seed: number): SimOptions {
   const calm = { atlas: 'calm', faultEvery: 0, drainEvery: 0, powerCutPercent: 50 } as const;
   return { ...genOptions(seed), ...calm, crashEvery: 15, actions: 600 };
 }
 
 const crashMutant = mutantFactory((seed) => runSwarm(genCrashOptions(seed)));
-/** The same, with a scrub in nearly every life. */
+/** Defines a mutant whose scenario has frequent crashes and starts a scrub between most of them. */
 const scrubCrashMutant = mutantFactory((seed) =>
   runSwarm({ ...genCrashOptions(seed), crashEvery: 25, scrubEvery: 10, actions: 500 }),
 );
 const scrubMutant = mutantFactory(runScrub);
 const slowResyncMutant = mutantFactory(runSlowResync);
 
+/** The members of `RegionScrubber`, mostly private, that the mutants use. */
 interface ScrubberInternals {
   readonly mirror: MirrorDevice;
   readonly region: number;
@@ -40,7 +53,7 @@ interface ScrubberInternals {
   readChunk(): void;
 }
 
-/** Bugs of copying, comparing and scrubbing. */
+/** Bugs in copying, comparing and scrubbing regions. */
 export const RESYNC_MUTANTS: readonly Mutant[] = [
   defineMutant('settle by comparing, but skip the last block of each piece', 11, () =>
     patchMethod<{ mirror: MirrorDevice }, [Leg, Uint8Array, number]>(
@@ -158,7 +171,10 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   ),
 ];
 
-/** The smaller side gets a voice too many. */
+/**
+ * Duplicates a voter of the first group until that group has the majority. Each group lists the
+ * legs that hold the same data.
+ */
 function padToMajority(groups: number[][]): void {
   const [first = []] = groups;
   while (first.length * 2 <= groups.flat().length) first.push(first[0] ?? 0);

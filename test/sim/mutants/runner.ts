@@ -1,4 +1,6 @@
-// The judge is judged: every planted bug must be found, by whom and how soon is the table.
+// Tests the simulator itself. Injects each mutant (a deliberate bug, see inject.ts) in turn and
+// searches for a killing seed, which is a seed that fails with the bug and passes without it. A
+// mutant without a killing seed has survived, and shows a gap in the scenarios or checkers.
 import { genClientOptions } from '../clients/options.ts';
 import { LEG_MUTANTS } from './membership.ts';
 import { CORE_MUTANTS } from './core.ts';
@@ -22,13 +24,17 @@ import { assertMutantIntact, restorePatches, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import type { SimResult } from '../harness/scenario.ts';
 
-/** Seeds a planted bug may hide for. */
+/** Number of seeds to try before a mutant counts as having survived. */
 const MAX_SEEDS_PER_MUTANT = 2500;
 
-/** Bugs of a log, and with it of what all logs share; and of what serves clients. */
+/**
+ * A group of mutants with a common default scenario. There is one suite for each log type (the
+ * place where the mirror keeps its bitmap), and one each for the NBD server, checksums and two-host
+ * operation.
+ */
 export type MutantSuite = LogType | 'clients' | 'sums' | 'two-hosts';
 
-/** Which bugs are planted. */
+/** The mutants of each suite. */
 export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
   clients: CLIENT_MUTANTS,
   core: [...CORE_MUTANTS, ...LEG_MUTANTS, ...RESYNC_MUTANTS, ...REMOTE_MUTANTS, ...FAULT_MUTANTS],
@@ -39,7 +45,10 @@ export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
   'two-hosts': TWO_HOST_MUTANTS,
 };
 
-/** Returns how many survived. */
+/**
+ * Runs a suite and prints a Markdown table of the checker and the seed that detected each mutant.
+ * Returns the number of mutants that survived.
+ */
 export function runMutants(suite: MutantSuite): number {
   let survived = 0;
   console.log('| planted bug | found by | seed |\n|---|---|---|');
@@ -51,7 +60,12 @@ export function runMutants(suite: MutantSuite): number {
   return survived;
 }
 
-/** What has found it before comes first. */
+/**
+ * Returns the table cells "CHECKER | SEED" for a seed that detects the mutant, or null if the
+ * mutant survives. The recorded seed is tried first.
+ *
+ * @throws Error if the mutant is broken (see `assertMutantIntact`).
+ */
 export function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | null {
   let detection = trySeed(mutant, suite, mutant.killingSeed);
   for (let seed = 1; detection === null && seed <= MAX_SEEDS_PER_MUTANT; seed += 1) {
@@ -60,7 +74,10 @@ export function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | nu
   return detection;
 }
 
-/** A seed that fails anyway has not found this bug. */
+/**
+ * Returns the table cells if this seed detects the mutant, and null otherwise. A seed that also
+ * fails without the mutant does not count.
+ */
 function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): string | null {
   const run =
     mutant.run ?? ((candidate: number): SimResult => runSwarm(genSuiteOptions(candidate, suite)));
@@ -72,7 +89,10 @@ function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): string | nul
   return `${failure.checker} | ${seed}`;
 }
 
-/** Bugs of the native log are hunted in every other seed with faults in the metadata. */
+/**
+ * Returns the options of the suite's default scenario. In the native suite, even seeds also inject
+ * metadata faults.
+ */
 function genSuiteOptions(seed: number, suite: MutantSuite): SimOptions {
   if (suite === 'clients') return genClientOptions(seed);
   if (suite === 'sums') return genChecksumOptions(seed);

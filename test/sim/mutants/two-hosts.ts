@@ -1,4 +1,10 @@
-// Bugs in what keeps two hosts apart: the hold, and the rule of one writer.
+// Mutants (injected bugs, see inject.ts) for the two mechanisms that prevent a split brain between
+// two hosts. Each entry gives the bug, a seed with which the simulator detects the bug, and the
+// patch that injects it.
+//
+// First, a host that loses a leg from which the other host could start suspends I/O until the
+// operator confirms that the other host is fenced. Second, the server of a leg accepts only the
+// writer with the newest epoch. The last three mutants patch the simulator's model of that server.
 import { SuperblockUpdateQueue } from '../../../core/mirror/superblock/update-queue.ts';
 import { LegSuperblockStore } from '../../../core/mirror/superblock/leg-store.ts';
 import { PeerLossGate } from '../../../core/mirror/legs/fencing.ts';

@@ -1,23 +1,28 @@
-// Seeds as the command line plays them: one, a swarm, a night; a failing one made smaller.
+// Implements the commands of the simulator's command line (../main.ts): running one seed, running
+// many seeds, and minimizing a failing seed. A kind is a family of scenarios (kinds.ts), and a seed
+// selects one reproducible run of that kind.
 import { runInWorkers, type SeedBatch } from '../jobs.ts';
 import { SCENARIO_KINDS, resolveKind, type KindName } from './kinds.ts';
 import { minimize, replaySteps } from './minimize.ts';
 import type { SimOptions } from '../harness/options.ts';
 import type { Trace } from '../harness/simulation.ts';
 
-/** How often a long run says how far it is. */
+/** Interval between the progress lines of a long run. */
 const PROGRESS_INTERVAL_MS = 60_000;
 
 const toConsole: Trace = (line) => {
   console.log(line);
 };
 
-/** The command that plays this seed again. */
+/** Returns the shell command that runs this seed again. */
 function formatReplayCommand(kind: KindName, seed: number): string {
   return `npm run test:sim -- --kind ${kind} --seed ${seed}`;
 }
 
-/** One seed, with all that it drew, and on demand all that happened. */
+/**
+ * Runs one seed and prints its options, its result and, with `trace`, every event. Returns 1 if the
+ * seed failed, and 0 otherwise.
+ */
 export function runSingleSeed(seed: number, kind: KindName, trace: boolean): number {
   const { genOptions, run } = SCENARIO_KINDS[kind];
   if (genOptions !== null) console.log(JSON.stringify(genOptions(seed)));
@@ -31,7 +36,10 @@ export function runSingleSeed(seed: number, kind: KindName, trace: boolean): num
   return 1;
 }
 
-/** Plays them all, and names at once each that fails. Returns how many did. */
+/**
+ * Runs a batch of seeds in worker processes, and prints each failure as soon as it occurs. Returns
+ * the number of failed seeds.
+ */
 export async function runSeedBatch(batch: SeedBatch): Promise<number> {
   const startedMs = performance.now();
   let completed = 0;
@@ -54,7 +62,10 @@ export async function runSeedBatch(batch: SeedBatch): Promise<number> {
   return failed;
 }
 
-/** Prints the smallest story that still breaks the same law, and how to play it. */
+/**
+ * Prints a minimized run that violates the same invariant as the seed, and the command that replays
+ * that run. Returns 1 if the seed fails, and 0 otherwise.
+ */
 export function runMinimize(seed: number, kind: KindName): number {
   const options = genKindOptions(seed, kind);
   const minimized = minimize(options);
@@ -64,7 +75,7 @@ export function runMinimize(seed: number, kind: KindName): number {
   }
   const { keptSteps, totalSteps, failure } = minimized;
   replaySteps(options, keptSteps, (line) => {
-    // What the legs were sent is for --trace.
+    // Omit the I/O on individual legs, which `--trace` shows.
     if (!line.includes('   leg ')) console.log(line);
   });
   console.log(`${failure.message}\n${keptSteps.length} of ${totalSteps} steps are left:`);
@@ -72,7 +83,10 @@ export function runMinimize(seed: number, kind: KindName): number {
   return 1;
 }
 
-/** What `--minimize` has printed. */
+/**
+ * Replays only the steps in `keep`, the comma-separated list that `--minimize` printed. Returns 1
+ * if the run failed, and 0 otherwise.
+ */
 export function runKeptSteps(seed: number, kind: KindName, keep: string, trace: boolean): number {
   const options = genKindOptions(seed, kind);
   const failure = replaySteps(options, keep.split(','), trace ? toConsole : null);
@@ -80,6 +94,7 @@ export function runKeptSteps(seed: number, kind: KindName, keep: string, trace: 
   return failure === null ? 0 : 1;
 }
 
+/** Returns the options of a seed. Throws for a scripted kind, which cannot be minimized. */
 function genKindOptions(seed: number, kind: KindName): SimOptions {
   const { genOptions } = SCENARIO_KINDS[kind];
   if (genOptions === null) throw new Error(`a seed of ${kind} is one story: nothing to leave out`);

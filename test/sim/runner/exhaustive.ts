@@ -1,3 +1,12 @@
+/*
+ * Tests the mirror in all small scenarios, as a complement to the simulator's random ones.
+ *
+ * A base scenario consists of a number of legs, a short sequence of concurrent requests, and a type
+ * of crash (a kill or a power cut). A scenario adds up to two disk faults to a base scenario. A
+ * case adds the crash point `crashAt`, which is the number of events before the crash.
+ * scenarios/small-case.ts runs a single case and applies the checkers.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';
@@ -35,10 +44,13 @@ const FAULTS: readonly LegFault['fault'][] = [
   { kind: 'zeroes', errno: ERRNO.EOPNOTSUPP, remaining: Infinity, ...WHOLE_DEVICE },
 ];
 
-/** What clients ask for, and how all ends; the faults are still to be chosen. */
+/** A scenario whose faults have not been chosen yet. */
 type BaseScenario = Omit<SmallScenario, 'faults'>;
 
-/** All sequences of up to `length` requests under way at once, of two legs and of three. */
+/**
+ * Generates every sequence of up to `length` requests, for two and three legs and for both types of
+ * crash.
+ */
 export function* generateBaseScenarios(length: number): Generator<BaseScenario> {
   let seed = 0;
   for (const legs of LEG_COUNTS) {
@@ -51,13 +63,16 @@ export function* generateBaseScenarios(length: number): Generator<BaseScenario> 
   }
 }
 
-/** Faults of one kind on one leg. */
+/** Returns every relevant combination of one fault and one leg. */
 function listLegFaults({ ops, legs }: BaseScenario): LegFault[] {
   const kinds = FAULTS.filter(({ kind }) => kind !== 'zeroes' || hasZeroes(ops));
   return Array.from({ length: legs }, (_, leg) => kinds.map((fault) => ({ fault, leg }))).flat();
 }
 
-/** Plays every story of up to `length` requests and `most` faults. Returns how many cases failed. */
+/**
+ * Runs every scenario with up to `length` requests and `maxFaults` faults, and prints the failures
+ * and a summary. Returns the number of failed cases.
+ */
 export function runExhaustive(length: number, maxFaults: number, log: LogType): number {
   const stats: ExhaustiveStats = { scenarios: 0, cases: 0, executed: 0, failed: 0 };
   for (const base of generateBaseScenarios(length)) {
@@ -70,6 +85,10 @@ export function runExhaustive(length: number, maxFaults: number, log: LogType): 
   return failed;
 }
 
+/**
+ * Counters of an exhaustive run. `cases` includes the pruned cases, and `executed` does not, unless
+ * pruning is being verified.
+ */
 export interface ExhaustiveStats {
   scenarios: number;
   cases: number;
@@ -78,18 +97,22 @@ export interface ExhaustiveStats {
 }
 
 /**
- * Every choice of up to `most` faults with a crash after every event. Counted, not played, is a case
- * - whose added fault would have struck nothing: it is the case without it, event by event. The draws
- *   are the base's, and a fault that strikes nothing changes nothing;
- * - whose last event before the crash has changed nothing that a crash leaves: it is the one before.
- * `tell` gets what failed.
+ * Runs one base scenario with every choice of faults and a crash after every event, and passes a
+ * line for each failure to `report`.
+ *
+ * A case is pruned (counted but not executed) if it is equivalent to an earlier case:
+ *
+ * - One of its faults would never trigger. The random choices depend only on the base scenario, so
+ *   the case is identical to the one without that fault.
+ * - The last event before the crash changed nothing that survives a crash. The case is then
+ *   equivalent to the one that crashes one event earlier.
  */
 export class ExhaustiveRunner {
   private readonly base: BaseScenario;
   private readonly log: LogType;
   private readonly stats: ExhaustiveStats;
   private readonly report: (line: string) => void;
-  /** What would be left out is played all the same, and held against what it is said to be. */
+  /** If true, pruned cases are executed anyway and compared with their predicted outcomes. */
   private readonly verifiesPruning: boolean;
 
   constructor(
@@ -106,6 +129,7 @@ export class ExhaustiveRunner {
     this.verifiesPruning = verifiesPruning;
   }
 
+  /** Runs all scenarios with up to `maxFaults` faults, which must be 0, 1 or 2. */
   run(maxFaults: number): void {
     const faultFree = this.runScenario([], () => undefined);
     if (maxFaults < 1) return;
@@ -118,7 +142,8 @@ export class ExhaustiveRunner {
     if (maxFaults < 2) return;
     for (const [i, fault] of legFaults.entries()) {
       const single = at(singles, i);
-      // A sticky fault twice is that fault.
+      // Only a one-time fault is worth injecting twice. Repeating a permanent fault changes
+      // nothing.
       if (fault.fault.remaining === 1) {
         this.runScenario([fault, fault], (crashAt) =>
           wouldTrigger(single[crashAt], fault, 2) ? undefined : single[crashAt],
@@ -135,7 +160,11 @@ export class ExhaustiveRunner {
     }
   }
 
-  /** One choice of faults; `same`: the case that this one is the same as, as far as is known. */
+  /**
+   * Runs one choice of faults with every crash point, and returns the outcomes indexed by crash
+   * point. Stops at the first failure. `findEquivalent` returns the outcome of an equivalent case
+   * with fewer faults, or undefined if none is known.
+   */
   private runScenario(
     faults: readonly LegFault[],
     findEquivalent: (crashAt: number) => CaseOutcome | undefined,
@@ -160,13 +189,17 @@ export class ExhaustiveRunner {
     }
   }
 
-  /** The event before this crash has changed nothing that a crash leaves: it is the crash `before`. */
+  /**
+   * Returns an outcome derived from the `previous` crash point if the event in between changed
+   * nothing that survives a crash. Returns undefined if the case must be executed.
+   */
   private reusePreviousOutcome(
     checkpoints: readonly Checkpoint[] | null,
     previous: CaseOutcome,
     crashAt: number,
   ): CaseOutcome | undefined {
-    // Legs with metadata are read and written by more than the disks' own draws.
+    // Prune only with the core log. With metadata on disk, the I/O depends on more than the random
+    // choices of the disks.
     if (checkpoints === null || this.log !== 'core') return undefined;
     const isFinished = crashAt === checkpoints.length;
     const atPrevious = at(checkpoints, crashAt - 1);
@@ -178,7 +211,7 @@ export class ExhaustiveRunner {
     };
   }
 
-  /** Null: it failed. */
+  /** Executes one case. Returns its outcome, or reports the failure and returns null. */
   private runCase(faults: readonly LegFault[], crashAt: number): CaseOutcome | null {
     this.stats.executed += 1;
     const testCase = { ...this.base, faults, crashAt };
@@ -189,6 +222,7 @@ export class ExhaustiveRunner {
     return null;
   }
 
+  /** Executes a pruned case, and reports a failure if the outcome differs from `predicted`. */
   private verifyPrediction(
     predicted: CaseOutcome,
     faults: readonly LegFault[],
@@ -203,7 +237,10 @@ export class ExhaustiveRunner {
   }
 }
 
-/** What was asked after the crash is the same; what was asked before it has become more. */
+/**
+ * Returns the I/O counts of a pruned case. The I/O after the crash is the same as in the `previous`
+ * case, so only the I/O between the two crash points is added.
+ */
 function addIoCounts(previous: IoCounts, atPrevious: IoCounts, atCurrent: IoCounts): IoCounts {
   return previous.map((all, leg) => {
     const [a, b] = [at(atPrevious, leg), at(atCurrent, leg)];
@@ -217,7 +254,11 @@ function addIoCounts(previous: IoCounts, atPrevious: IoCounts, atCurrent: IoCoun
   });
 }
 
-/** Undefined: nobody knows, as the other story was over before. */
+/**
+ * Returns true if the fault would trigger `times` times, judging by the I/O counts of a case
+ * without that fault. Also returns true if `outcome` is undefined, which means that the other
+ * scenario ended before this crash point.
+ */
 function wouldTrigger(
   outcome: CaseOutcome | undefined,
   { fault, leg }: LegFault,
@@ -226,7 +267,10 @@ function wouldTrigger(
   return outcome === undefined || at(outcome.ioCounts, leg)[fault.kind] >= times;
 }
 
-/** Only clients ask for zeroes or a discard here: without such a request this fault is none. */
+/**
+ * Returns true if a request can trigger the `zeroes` fault. In these scenarios, only clients issue
+ * WRITE_ZEROES and DISCARD.
+ */
 function hasZeroes(ops: readonly OpSpec[]): boolean {
   return ops.some(isZeroing);
 }

@@ -1,3 +1,10 @@
+/*
+ * Lists the kinds of scenarios that the simulator can run (`--kind`). ../README.md describes them.
+ *
+ * A swarm kind derives options such as the workload and the fault rates from the seed, and passes
+ * them to the generic random scenario, `runSwarm`. A scripted kind has its own scenario code.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { runSplitBrain } from '../scenarios/split-brain.ts';
 import { genClientOptions, genStalledClientOptions } from '../clients/options.ts';
@@ -27,14 +34,16 @@ import { runSyncOutage } from '../scenarios/sync-outage.ts';
 import { runTwoHosts } from '../scenarios/two-hosts.ts';
 import type { Trace } from '../harness/simulation.ts';
 
-/** What a seed is drawn as. Those of the swarm have options, so that they can be shrunk. */
+/** A family of scenarios, from which a seed selects one. Only swarm kinds can be minimized. */
 export interface ScenarioKind {
-  /** Null: a story of its own. */
+  /** Returns the options for a seed. Null for a scripted kind. */
   readonly genOptions: ((seed: number) => SimOptions) | null;
   readonly run: (seed: number, trace?: Trace) => SimResult;
-  /** Of so many seeds of a mixed run. */
+  /** The relative frequency of this kind in `--kind mix`. 0 excludes the kind. */
   readonly weight: number;
-  /** CI plays the seeds from 1 to this (swarm.test.ts), `npm test` a fiftieth of them. */
+  /**
+   * CI runs the seeds from 1 to this number (swarm.test.ts). `npm test` runs a fiftieth of them.
+   */
   readonly seedsInCi: number;
 }
 
@@ -95,7 +104,7 @@ export const SCENARIO_KINDS = {
 export type KindName = keyof typeof SCENARIO_KINDS;
 export const KIND_NAMES = Object.keys(SCENARIO_KINDS) as readonly KindName[];
 
-/** What is wrong with the seeds from 1 to `count`, a line each. */
+/** Runs the seeds from 1 to `count`, and returns one message for each seed that fails. */
 export function collectFailures(run: ScenarioKind['run'], count: number): readonly string[] {
   const failures: string[] = [];
   for (let seed = 1; seed <= count; seed += 1) {
@@ -109,9 +118,10 @@ const WEIGHTED_KINDS: readonly KindName[] = KIND_NAMES.flatMap((name) =>
   new Array<KindName>(SCENARIO_KINDS[name].weight).fill(name),
 );
 
-/** Of a mixed run each seed has a kind by its number alone. */
+/** Returns the kind with which to run a seed. For `mix`, the kind depends only on the seed. */
 export function resolveKind(kind: KindName | 'mix', seed: number): KindName {
   if (kind !== 'mix') return kind;
-  // 7 and the number of shares, 44, have no divisor in common: neighbours are of different kinds.
+  // The stride of 7 spreads consecutive seeds over different kinds. The stride must be coprime to
+  // the sum of the weights (44), or some entries would never be selected.
   return WEIGHTED_KINDS[(seed * 7) % WEIGHTED_KINDS.length] ?? 'core';
 }

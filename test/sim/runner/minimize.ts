@@ -1,21 +1,26 @@
+/*
+ * Reduces a failing simulator run to the few steps that cause the failure (delta debugging). A step
+ * is one decision of the random scenario, such as a request, a fault or a crash; see script.ts.
+ */
+
 import type { SimFailure } from '../harness/failure.ts';
 import type { SimOptions } from '../harness/options.ts';
 import { recordSwarm, replayScript } from '../scenarios/swarm.ts';
 import { ActionScript } from './script.ts';
 import type { Trace } from '../harness/simulation.ts';
 
-/** What is left of a failing seed. */
+/** The result of minimizing a failing seed. */
 export interface MinimizedRun {
-  /** Steps that have to be kept, in order. */
+  /** The names of the steps that are needed for the failure, in order. */
   readonly keptSteps: readonly string[];
-  /** Steps there were. */
+  /** The number of steps in the original run. */
   readonly totalSteps: number;
   readonly failure: SimFailure;
 }
 
 /**
- * Shrinks a failing seed: leaves steps out (calls, faults, crashes, ...), as long as the same law is broken.
- * Null: the seed does not fail.
+ * Removes steps from a failing run for as long as the same checker still fails. Returns null if the
+ * run does not fail.
  */
 export function minimize(options: SimOptions): MinimizedRun | null {
   const script = new ActionScript();
@@ -23,7 +28,8 @@ export function minimize(options: SimOptions): MinimizedRun | null {
   if (failure === null) return null;
   const { checker } = failure;
   let keptSteps = script.stepNames;
-  // Pieces of half the list, then of a quarter, down to one step, until none can be spared.
+  // Try to remove chunks of half the steps, then of a quarter, and so on, until no single step can
+  // be removed.
   let chunkSize = Math.ceil(keptSteps.length / 2);
   for (;;) {
     const sizeBefore = keptSteps.length;
@@ -40,7 +46,7 @@ export function minimize(options: SimOptions): MinimizedRun | null {
   }
 }
 
-/** Plays these steps of a seed only. */
+/** Replays only the named steps of a run. Returns the failure, or null if the replay passes. */
 export function replaySteps(
   options: SimOptions,
   keptSteps: readonly string[],

@@ -1,8 +1,13 @@
+// Lists the simulator seeds that once exposed a bug. sim.test.ts runs all of them.
+
 import type { KindName } from './kinds.ts';
 
 /**
- * Seeds that once showed a bug in core, by their kind: the law, and what was wrong. They mean what they meant only as
- * long as the draws of harness/options.ts stay what they are; a change there looks for new seeds on the commit before the fix.
+ * Maps a scenario kind and a seed to the checker that failed (see core/mirror/invariants.md) and a
+ * description of the bug, which has since been fixed.
+ *
+ * A seed reproduces its scenario only while the random choices in harness/options.ts stay the same.
+ * After changing those, find new seeds on the commit before each fix.
  */
 export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, string>>>> = {
   core: {

@@ -1,7 +1,14 @@
+/*
+ * Records the decisions of a random simulator run, so that minimize.ts can replay a subset of them.
+ *
+ * A run is a sequence of actions. Each action performs zero or more steps, such as submitting a
+ * request or injecting a fault, and then lets the simulation process some events.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { at } from '../util/at.ts';
 
-/** What an action may do besides letting time pass, in the order in which it is decided. */
+/** The kinds of steps, in the order in which an action considers them. */
 export const STEP_KINDS = [
   'fault',
   'crash',
@@ -18,9 +25,9 @@ export const STEP_KINDS = [
 ] as const;
 export type StepKind = (typeof STEP_KINDS)[number];
 
-/** Something that was done, and what every generator was about to draw for it. */
+/** One recorded step, with the state of every random number generator just before the step. */
 interface Step {
-  /** `12-call` is the call of action 12. */
+  /** The action number and the kind. For example, `12-call` is the client request of action 12. */
   readonly name: string;
   readonly kind: StepKind;
   readonly prngs: readonly Prng[];
@@ -28,29 +35,31 @@ interface Step {
 
 interface Action {
   readonly steps: readonly Step[];
-  /** Events that happened after it. */
+  /** The number of events that the simulation processed after these steps. */
   readonly events: number;
 }
 
 /**
- * What a seed did, decision by decision, so that it can be played again without some of it. A step
- * that is left out draws nothing: each of the others finds its generators as they were.
+ * The recording of one run. A replay restores the random number generators before each step, so
+ * omitting a step does not change the random numbers that the other steps receive.
  */
 export class ActionScript {
   readonly actions: Action[] = [];
   private steps: Step[] = [];
 
+  /** Adds a step to the current action, with copies of the generators. */
   recordStep(action: number, kind: StepKind, prngs: readonly Prng[]): void {
     const copies = prngs.map((prng) => Object.assign(new Prng(0), prng));
     this.steps.push({ name: `${action}-${kind}`, kind, prngs: copies });
   }
 
+  /** Ends the current action, after which the simulation processed `events` events. */
   endAction(events: number): void {
     this.actions.push({ steps: this.steps, events });
     this.steps = [];
   }
 
-  /** The action that failed has no end. */
+  /** Ends the recording. This keeps the steps of an action that a failure interrupted. */
   close(): void {
     if (this.steps.length > 0) this.endAction(0);
   }
@@ -59,7 +68,7 @@ export class ActionScript {
     return this.actions.flatMap(({ steps }) => steps.map(({ name }) => name));
   }
 
-  /** The same with these steps only; time passes as it did. */
+  /** Returns a copy with only the named steps. Every action keeps its number of events. */
   filter(stepNames: readonly string[]): ActionScript {
     const kept = new Set(stepNames);
     const script = new ActionScript();
@@ -71,7 +80,7 @@ export class ActionScript {
   }
 }
 
-/** The generators go on from where they were at that step. */
+/** Resets each generator to the state that was saved with a step. */
 export function restorePrngs(prngs: readonly Prng[], saved: readonly Prng[]): void {
   for (const [i, prng] of prngs.entries()) Object.assign(prng, at(saved, i));
 }

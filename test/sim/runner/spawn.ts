@@ -1,12 +1,16 @@
-// How the tests play the simulator: in a process of its own, run as v8-flags.ts says.
+// Lets Jest tests run the simulator's command line in a child process, with the V8 flags from
+// v8-flags.ts.
 import { spawnSync } from 'node:child_process';
 import { join } from 'node:path';
 import { ROOT } from '../../support/root.ts';
 import { V8_FLAGS } from './v8-flags.ts';
 
-/** Against what never ends, not a measure of speed. */
+/**
+ * Test timeout for simulator runs. The timeout only catches hangs, and is not a performance target.
+ */
 export const SIM_TIMEOUT_MS = 1_800_000;
 
+/** Runs ../main.ts to completion, and returns its exit status (null after a signal) and output. */
 export function runSimCli(...args: readonly string[]): { status: number | null; stdout: string } {
   const mainPath = join(ROOT, 'dist/test/sim/main.js');
   return spawnSync(process.execPath, [...V8_FLAGS, mainPath, ...args], {

@@ -1,7 +1,10 @@
 /**
- * How V8 is to run a process that plays stories. Most of what a story makes is garbage at once, and the world it
- * belongs to is garbage soon after: what V8 takes for long-lived, because it lived through one emptying of the
- * nursery, would keep all that it points to alive. And the processors are busy with stories: no helper threads.
+ * V8 flags that speed up processes which run many simulations.
+ *
+ * Most objects of a simulation become garbage immediately, and the rest do when the seed ends.
+ * Pretenuring is disabled and the young generation is large, because an object that V8 treats as
+ * long-lived keeps everything it references alive. Helper threads are disabled because the
+ * simulations already keep all CPUs busy.
  */
 export const V8_FLAGS: readonly string[] = [
   '--no-allocation-site-pretenuring',

@@ -1,6 +1,8 @@
+// Maps the name of a simulated leg to its disk.
+
 const INDEX_CACHE = new Map<string, number>();
 
-/** Legs are named after their disks: the place of `leg3` in `world.disks` is 3. */
+/** Returns the index of a leg's disk in `Simulation.disks`, for example 3 for `leg3`. */
 export function getDiskIndex(name: string): number {
   const cached = INDEX_CACHE.get(name);
   if (cached !== undefined) return cached;
