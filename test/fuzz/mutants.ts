@@ -46,33 +46,33 @@ interface LinkInternals {
 }
 
 export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
-  serverMutant('memory of a refused request is kept', 31, () =>
+  serverMutant('leak the buffer of a request that failed with EIO', 31, () =>
     patchMethod(Session.prototype, 'releaseSlot', (_, call, [request]) =>
       (request as { error: number }).error === ERRNO.EIO ? undefined : call(),
     ),
   ),
-  serverMutant('the payload of a refused WRITE is not skipped', 1, () =>
+  serverMutant('do not skip the payload of a rejected WRITE', 1, () =>
     patchMethod(Session.prototype, 'isSkipping', () => false),
   ),
-  serverMutant('the payload of BLOCK_STATUS is taken for the next request', 7, () =>
+  serverMutant('parse the payload of BLOCK_STATUS as the next request', 7, () =>
     patchMethod<RequestFramer>(RequestFramer.prototype, 'payloadBytes', (self, call) =>
       self.header.type === COMMAND.WRITE ? call() : 0,
     ),
   ),
-  serverMutant('an error is answered twice', 1, () =>
+  serverMutant('send an error reply twice', 1, () =>
     patchMethod<ReplyQueue>(ReplyQueue.prototype, 'pushError', (_, call) => {
       call();
       return call();
     }),
   ),
-  serverMutant('a failed READ is answered without a chunk', 1, () =>
+  serverMutant('send errors as simple replies instead of chunks', 1, () =>
     patchMethod<{ pushSimple: (request: unknown) => void }>(
       ReplyQueue.prototype,
       'pushError',
       (self, _, [request]) => self.pushSimple(request),
     ),
   ),
-  serverMutant('TLS keeps what was said in the clear', 20, () =>
+  serverMutant('keep the options that were negotiated before TLS', 20, () =>
     patchMethod<{ negotiatedOptions: unknown }>(
       ServerHandshake.prototype,
       'onTlsEstablished',
@@ -83,7 +83,7 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
       },
     ),
   ),
-  serverMutant('the data of an unknown option is skipped but for a byte', 7, () =>
+  serverMutant('skip one byte too few of an unknown option', 7, () =>
     patchMethod<{ expectedBytes: number }>(
       ServerHandshake.prototype,
       'skip',
@@ -94,20 +94,20 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
       },
     ),
   ),
-  serverMutant('who vanishes stays connected', 1, () =>
+  serverMutant('keep the session of a client that has vanished', 1, () =>
     patchMethod(Session.prototype, 'abandon', () => undefined),
   ),
-  serverMutant('who waits for its share is forgotten', 2, () =>
+  serverMutant('never resume a session that waits for its share of memory', 2, () =>
     patchMethod(Session.prototype, 'unblock', () => undefined),
   ),
-  serverMutant('one client that breaks the rules ends the export', 1, () =>
+  serverMutant('shut down the export when one client violates the protocol', 1, () =>
     patchMethod<Session>(Session.prototype, 'fail', (self, call) => {
       const { target } = self;
       if (!target.isShuttingDown) void target.beginShutdown();
       return call();
     }),
   ),
-  serverMutant('a failed write keeps its claim', 31, () =>
+  serverMutant('keep the range lock of a failed write', 31, () =>
     patchMethod<{ error: number; rangeLock: { isEnqueued: boolean } }>(
       ExportRequest.prototype,
       'finish',
@@ -117,59 +117,59 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
       },
     ),
   ),
-  serverMutant('a claim of many sectors is never given back', 11, () =>
-    patchMethod<RangeLock>(RangeLock.prototype, 'release', (_, call, [claim]) => {
-      const { start, end: target } = claim as { start: number; end: number };
-      return target - start > 100 ? undefined : call();
+  serverMutant('never release a range lock of more than 100 sectors', 11, () =>
+    patchMethod<RangeLock>(RangeLock.prototype, 'release', (_, call, [request]) => {
+      const { start, end } = request as { start: number; end: number };
+      return end - start > 100 ? undefined : call();
     }),
   ),
-  serverMutant('zeroing always has to be fast', 3, () =>
+  serverMutant('treat every WRITE_ZEROES as FAST_ZERO', 3, () =>
     patchMethod(ExportRequest.prototype, 'isFastZero', () => true),
   ),
-  serverMutant('DISC forgets what is in flight', 3, () =>
+  serverMutant('drop in-flight requests on DISC', 3, () =>
     patchMethod<Session>(Session.prototype, 'endInput', (self) => self.abandon()),
   ),
-  clientMutant('any cookie of a slot will do', 28, () =>
+  clientMutant('accept an outdated cookie for a request slot', 28, () =>
     patchMethod<LinkInternals>(RemoteLink.prototype, 'onReply', (self, call) => {
       const slot = self.framer.cookieLow;
       if (slot < self.generations.length) self.framer.cookieHigh = self.generations[slot] ?? 0;
       return call();
     }),
   ),
-  clientMutant('data may come twice', 59, () =>
+  clientMutant('accept overlapping READ chunks', 59, () =>
     patchMethod<ReadCoverage>(ReadCoverage.prototype, 'add', (_, call) => call() === true || true),
   ),
-  clientMutant('a READ may be answered with less', 17, () =>
+  clientMutant('accept an incomplete READ reply', 17, () =>
     patchMethod(ReadCoverage.prototype, 'isComplete', () => true),
   ),
-  clientMutant('data is put one byte too far', 1, () =>
+  clientMutant('store READ data one byte too far into the buffer', 1, () =>
     patchMethod<LinkInternals>(RemoteLink.prototype, 'locateReadBuffer', (self, call) => {
       call();
       if (self.dataOffset > 0) self.pageOffset += 1;
     }),
   ),
-  clientMutant('a bio ends while its memory is being sent', 1, () =>
+  clientMutant('complete a bio while its buffer is still being sent', 1, () =>
     patchMethod<RemoteLink>(RemoteLink.prototype, 'completeRequest', (_, call, args) => {
       const [, request] = args as [number, { isSent: boolean }];
       request.isSent = true;
       return call();
     }),
   ),
-  clientMutant('a lost link keeps its requests', 1, () =>
+  clientMutant('never reclaim the requests of a lost connection', 1, () =>
     patchMethod(RemoteLink.prototype, 'reclaimRequest', () => null),
   ),
-  clientMutant('the text of an error is taken for a reply', 5, () =>
+  clientMutant('parse the text of an error as the next reply', 5, () =>
     patchMethod<{ skipLeft: number }>(ReplyFramer.prototype, 'endReply', (self, call) => {
       self.skipLeft = 0;
       return call();
     }),
   ),
-  clientMutant('a size beyond 2^53 is believed', 4, () =>
+  clientMutant('accept an export size of 2^53 bytes or more', 4, () =>
     patchMethod<ClientHandshake>(ClientHandshake.prototype, 'fail', (_, call, [reason]) =>
       String(reason).includes('2^53') ? undefined : call(),
     ),
   ),
-  clientMutant('an answer of any length is buffered', 188, () =>
+  clientMutant('buffer an option reply of any length', 188, () =>
     patchMethod<{ replyBytes: number; expectedBytes: number }>(
       ClientHandshake.prototype,
       'fail',
@@ -182,10 +182,10 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
       },
     ),
   ),
-  clientMutant('time does not pass', 2, () =>
+  clientMutant('never time out a request', 2, () =>
     patchMethod(Deadlines.prototype, 'arm', () => undefined),
   ),
-  clientMutant('what waited is forgotten when the device dies', 2, () =>
+  clientMutant('drop queued requests when the device fails', 2, () =>
     patchMethod<{ queue: { shift: () => unknown } }>(
       RemoteDevice.prototype,
       'failDevice',
@@ -235,7 +235,7 @@ export function findKillingSeed(
  */
 export function runFuzzMutants(targets: readonly FuzzTarget[]): number {
   let survived = 0;
-  console.log('| end | planted bug | found by seed | as |\n|---|---|---|---|');
+  console.log('| target | injected bug | seed | failure |\n|---|---|---|---|');
   for (const mutant of FUZZ_MUTANTS.filter(({ target }) => targets.includes(target))) {
     const detection = findKillingSeed(mutant);
     if (detection === null) survived += 1;

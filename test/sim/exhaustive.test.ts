@@ -13,7 +13,7 @@ import {
  * that none fails, and returns the counters. With `verifiesPruning`, the cases that would be
  * skipped as equivalent to another case are executed too, and compared with that case.
  */
-function runScenarios(
+function expectScenariosPass(
   requests: number,
   faults: number,
   step = 1,
@@ -38,13 +38,13 @@ describe('the mirror in exhaustive small scenarios', () => {
   ])(
     'keeps its invariants with up to %i requests and %i faults',
     (requests, faults, scenarios) => {
-      expect(runScenarios(requests, faults)).toMatchObject({ scenarios, failed: 0 });
+      expect(expectScenariosPass(requests, faults)).toMatchObject({ scenarios, failed: 0 });
     },
     SIM_TIMEOUT_MS,
   );
 
   it('prunes only cases whose outcome is predicted correctly', () => {
-    const { scenarios, cases, executed } = runScenarios(1, 2, 10, true);
+    const { scenarios, cases, executed } = expectScenariosPass(1, 2, 10, true);
     expect(executed).toBe(cases);
     expect(scenarios).toBeGreaterThan(100);
   });

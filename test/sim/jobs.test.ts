@@ -29,7 +29,7 @@ it(
     expect(completedSeeds.sort((a, b) => a - b)).toEqual(
       Array.from({ length: 10 }, (_, i) => i + 1),
     );
-    expect(failures).toEqual(['its process died or hung (SIGKILL)']);
+    expect(failures).toEqual(['the worker process died or hung (SIGKILL)']);
   },
   SIM_TIMEOUT_MS,
 );

@@ -68,7 +68,7 @@ async function runWorkerSeeds(
     clearInterval(watchdog);
     const { exitCode, signalCode } = worker;
     if (exitCode === 0) continue;
-    onResult(seed, `its process died or hung (${signalCode ?? String(exitCode)})`);
+    onResult(seed, `the worker process died or hung (${signalCode ?? String(exitCode)})`);
     seed += step;
   }
 }

@@ -11,15 +11,16 @@ import { KIND_NAMES, resolveKind, type KindName } from './runner/kinds.ts';
 import { LOG_TYPES } from './harness/options.ts';
 import { runKeptSteps, runMinimize, runSingleSeed, runSeedBatch } from './runner/commands.ts';
 
-const USAGE = `usage: main.js [--kind K] [--seed N] [--count C] [--trace]   play seeds N .. N+C-1
-       main.js [--kind K] --hours H [--seed N]       as many as H hours hold; of all kinds if none is named
-       with either: [--jobs J]                       by J processes; as many as there are CPUs
-       main.js [--kind K] --seed N --minimize        make a failing seed small
-       main.js [--kind K] --seed N --keep STEPS      what --minimize has printed
-       main.js [--kind L] --small N [--faults 2]     every story of up to N requests
-       main.js [--kind L] --mutants                  find every planted bug; of \`clients\`: those of core/export
+const USAGE = `usage: main.js [--kind K] [--seed N] [--count C] [--trace]   run seeds N .. N+C-1
+       main.js [--kind K] --hours H [--seed N]       run seeds for H hours (default kind: mix)
+       with either: [--jobs J]                       use J processes (default: one per CPU)
+       main.js [--kind K] --seed N --minimize        reduce a failing seed to a few steps
+       main.js [--kind K] --seed N --keep STEPS      replay the steps that --minimize printed
+       main.js [--kind L] --small N [--faults 2]     run every scenario of up to N requests
+       main.js [--kind S] --mutants                  check that every injected bug is detected
 K: mix, or one of ${KIND_NAMES.join(', ')}
-L: a log: ${LOG_TYPES.join(', ')}
+L: a log type: ${LOG_TYPES.join(', ')}
+S: a mutant suite: ${Object.keys(MUTANT_SUITES).join(', ')}
 The exit code is 1 if something failed.`;
 
 const OPTIONS = {
@@ -40,7 +41,8 @@ const OPTIONS = {
 /** Returns the value of the option `name` as a non-negative number, or throws. */
 function parseNumber(name: string, text: string): number {
   const value = Number(text);
-  if (text === '' || !(value >= 0)) throw new Error(`--${name} ${text}: not a number`);
+  if (text === '' || !(value >= 0))
+    throw new Error(`--${name} ${text}: expected a non-negative number`);
   return value;
 }
 
@@ -66,7 +68,7 @@ async function main(): Promise<number> {
     return runMutants(parseChoice(Object.keys(MUTANT_SUITES) as MutantSuite[], kindArg));
   if (values.small !== undefined) {
     const maxFaults = parseNumber('faults', values.faults);
-    if (maxFaults > 2) throw new Error('--faults: 0, 1 or 2');
+    if (maxFaults > 2) throw new Error('--faults: expected 0, 1 or 2');
     return runExhaustive(
       parseNumber('small', values.small),
       maxFaults,

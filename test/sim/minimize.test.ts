@@ -7,7 +7,7 @@ import { genOptions } from './harness/options.ts';
 import { restorePatches } from './mutants/inject.ts';
 import { runSwarm } from './scenarios/swarm.ts';
 
-const BUG = 'forget FUA on the way to the legs';
+const BUG = 'drop the FUA flag in dm-io';
 const SEED = 4;
 
 describe('minimize', () => {

@@ -11,7 +11,7 @@ import { allocationChecker } from './c5-allocation.ts';
 import { useAfterFreeChecker } from './c6-use-after-free.ts';
 import type { Checker } from './checker.ts';
 import { bitmapCoverageChecker } from './d03-bitmap.ts';
-import { failureCommitted } from './d2-failure-committed.ts';
+import { failureCommittedChecker } from './d2-failure-committed.ts';
 import { failureNoticeChecker } from './failure-notice.ts';
 import { writebackErrorChecker } from './d8-writeback-error.ts';
 import { READ_CHECKERS } from './i01-i02-i03-i06-i15-reads.ts';
@@ -41,7 +41,7 @@ export const CHECKERS: readonly Checker[] = [
   writebackErrorChecker,
   flushDurabilityChecker,
   anyLegAloneChecker,
-  failureCommitted,
+  failureCommittedChecker,
   noStaleReadChecker,
   outOfSyncBitmapChecker,
   bitmapCoverageChecker,

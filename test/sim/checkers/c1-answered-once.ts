@@ -12,12 +12,12 @@ import { fail, type Checker } from './checker.ts';
 export const answeredOnceChecker: Checker = {
   name: 'C1',
   description:
-    'every request on a connection that lives is answered exactly once, by its own cookie, in the form agreed, with the bytes it asked for',
+    'every request on a live connection gets exactly one reply, with the right cookie, format and length',
   onIdle(sim) {
     for (const link of sim.frontend?.links ?? []) {
       const [request] = link.unanswered;
       if (request !== undefined)
-        fail(answeredOnceChecker, `${link.name}: ${request} is never answered`);
+        fail(answeredOnceChecker, `${link.name}: ${request} was never answered`);
     }
   },
 };

@@ -16,7 +16,7 @@ import { fail, type Checker } from './checker.ts';
  */
 export const noIoAfterCloseChecker: Checker = {
   name: 'C2',
-  description: 'after the end of a connection nothing of it reaches the device',
+  description: 'a closed connection causes no further I/O on the device',
 };
 
 /**
@@ -35,7 +35,7 @@ export function checkNoIoAfterClose(closed: readonly ClosedConnection[], bio: Bi
     if (serialBefore < originSerial && originSerial < serialAfter)
       fail(
         noIoAfterCloseChecker,
-        `op ${bio.op} ${bio.sector}+${bio.sectors} of a connection that is over`,
+        `op ${bio.op} ${bio.sector}+${bio.sectors} came from a closed connection`,
       );
   }
 }

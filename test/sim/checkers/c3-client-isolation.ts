@@ -20,7 +20,7 @@ const SLACK_MS = 60_000;
  */
 export const clientIsolationChecker: Checker = {
   name: 'C3',
-  description: 'a client that misbehaves neither delays nor ends what another does',
+  description: 'a misbehaving client neither delays nor disconnects other clients',
   onOpDone(sim, op) {
     const { frontend, options } = sim;
     const mayAllStall = options.stallEvery > 0 && options.atlas !== 'anchor';
@@ -28,11 +28,11 @@ export const clientIsolationChecker: Checker = {
     const latencyMs = sim.getLatencyMs(op);
     const boundMs = TIMEOUT_FACTOR * options.legTimeoutMs * options.latencyUs.length + SLACK_MS;
     if (latencyMs > boundMs)
-      fail(clientIsolationChecker, `${String(op)} took ${latencyMs} ms of ${boundMs}`);
+      fail(clientIsolationChecker, `${String(op)} took ${latencyMs} ms (limit: ${boundMs} ms)`);
   },
 };
 
 /** Reports that the server closed the connection of a well-behaved client. */
 export function failUnexpectedDisconnect(link: string, reason: string): never {
-  fail(clientIsolationChecker, `${link} was hung up on for nothing: ${reason}`);
+  fail(clientIsolationChecker, `${link} was disconnected although it behaved correctly: ${reason}`);
 }

@@ -8,23 +8,23 @@ import { fail, type Checker } from './checker.ts';
 /** Checks that all of the server's resource counters are zero when the simulation is idle. */
 export const noLeaksChecker: Checker = {
   name: 'C4',
-  description:
-    'what was under way when its connection ended ends too, and at idle all memory of requests is back',
+  description: 'the requests of a closed connection complete, and an idle server holds no buffers',
   onIdle(sim) {
     const host = sim.frontend?.host ?? null;
     if (host === null) return;
     const { arena, target, connections } = host;
     const inUse: Readonly<Record<string, number>> = {
-      'bytes of the arena': arena.usedBytes,
-      'waits for the arena': arena.waiters,
-      'claims of writes': target.writeLock.length,
-      'requests at the device': target.requestsInFlight,
-      'requests of connections': [...connections].reduce(
+      'allocated arena bytes': arena.usedBytes,
+      'arena waiters': arena.waiters,
+      'write range locks': target.writeLock.length,
+      'requests in flight': target.requestsInFlight,
+      'session requests in use': [...connections].reduce(
         (sum, { session }) => sum + (session?.requestsInUse ?? 0),
         0,
       ),
-      'connections that are gone': [...connections].filter(({ isClosed }) => isClosed).length,
-      'connections nobody has': target.connections - [...connections].filter(hasSession).length,
+      'closed connections': [...connections].filter(({ isClosed }) => isClosed).length,
+      'connections without a session':
+        target.connections - [...connections].filter(hasSession).length,
     };
     for (const [resource, count] of Object.entries(inUse)) {
       if (count !== 0) fail(noLeaksChecker, `${count} ${resource} at idle`);

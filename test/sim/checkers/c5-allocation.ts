@@ -13,7 +13,7 @@ const NBD_STATE_ZERO = 2;
 
 export const allocationChecker: Checker = {
   name: 'C5',
-  description: 'BLOCK_STATUS never says of data that it reads as zeros',
+  description: 'BLOCK_STATUS never reports data as zeros',
 };
 
 /**
@@ -30,6 +30,9 @@ export function checkAllocation(
   const end = Math.min((extent.offset + extent.bytes) / 512, sim.options.sectors);
   for (let sector = Math.floor(extent.offset / 512); sector < end; sector += 1) {
     if (sim.model.mayHaveHeld(sector, ZEROS, submitStep)) continue;
-    fail(allocationChecker, `sector ${sector} is called zeros, of ${sim.model.describe(sector)}`);
+    fail(
+      allocationChecker,
+      `sector ${sector} was reported as zero; model: ${sim.model.describe(sector)}`,
+    );
   }
 }

@@ -11,7 +11,7 @@ import { fail, type Checker } from './checker.ts';
 /** Names the invariant. `ArenaPoisoner` does the checking. */
 export const useAfterFreeChecker: Checker = {
   name: 'C6',
-  description: 'memory of the arena is left alone from its release until somebody gets it again',
+  description: 'an arena buffer is not used between its release and its next allocation',
 };
 
 /** The two methods of `Arena` that begin and end the ownership of a slot. */
@@ -43,10 +43,10 @@ export class ArenaPoisoner {
     const { arena, words } = this;
     words.fill(GARBAGE);
     const internals = arena as unknown as ArenaInternals;
-    const take = internals.allocateChunk.bind(arena);
+    const allocate = internals.allocateChunk.bind(arena);
     const release = internals.release.bind(arena);
     internals.allocateChunk = (lengthBytes): number => {
-      const slot = take(lengthBytes);
+      const slot = allocate(lengthBytes);
       if (slot >= 0) this.checkPoison(slot);
       return slot;
     };

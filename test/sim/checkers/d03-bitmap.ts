@@ -20,8 +20,7 @@ import {
 
 export const bitmapCoverageChecker: Checker = {
   name: 'D3',
-  description:
-    'where legs that a restart would believe may differ, each of their own maps says dirty',
+  description: 'wherever trusted legs may differ, the bitmap of each marks the region as dirty',
   onStartup(sim) {
     if (!sim.isModelDisabled) check(sim, 0, sim.options.sectors, false);
   },
@@ -54,7 +53,7 @@ function check(sim: Simulation, start: number, end: number, afterPowerCut: boole
       const values = listPossibleValues(sim, legs, sector, afterPowerCut).join(' or ');
       fail(
         bitmapCoverageChecker,
-        `legs ${legs.join()} hold ${values} in ${sector}, clean on leg ${leg}`,
+        `legs ${legs.join()} hold ${values} in sector ${sector}, but the bitmap of leg ${leg} is clean`,
       );
     }
   }

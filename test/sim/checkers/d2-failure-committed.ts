@@ -25,27 +25,23 @@ import {
   type Checker,
 } from './checker.ts';
 
-export const failureCommitted: Checker = {
+export const failureCommittedChecker: Checker = {
   name: 'D2',
   description:
     'a request that missed a leg is acknowledged only after all in-sync legs record that',
-  onOpDone(world, op) {
+  onOpDone(sim, op) {
     if (op.error !== ERRNO.OK) return;
     const isFlush = op.op === REQ_OP.FLUSH;
     const mustBeDurable = isFlush || (op.flags & REQ_FLAG.FUA) !== 0;
     const first = isFlush ? 0 : op.sector;
-    const end = isFlush ? world.options.sectors : op.sector + op.sectors;
-    for (const { disk, listedBy } of findTrustedDisks(world)) {
-      if (
-        !at(world.present, disk) ||
-        hasUndetectedLoss(world, disk) ||
-        isContentSwapped(world, disk)
-      )
+    const end = isFlush ? sim.options.sectors : op.sector + op.sectors;
+    for (const { disk, listedBy } of findTrustedDisks(sim)) {
+      if (!at(sim.present, disk) || hasUndetectedLoss(sim, disk) || isContentSwapped(sim, disk))
         continue;
       for (let sector = first; sector < end; sector += 1) {
-        if (holdsSector(world, disk, sector, mustBeDurable)) continue;
+        if (holdsSector(sim, disk, sector, mustBeDurable)) continue;
         fail(
-          failureCommitted,
+          failureCommittedChecker,
           `leg ${disk} is missing acknowledged data in sector ${sector}, ` +
             `but the superblock of leg ${listedBy} still lists the leg as in-sync`,
         );
@@ -75,13 +71,13 @@ function findTrustedDisks({ native, disks }: Simulation): { disk: number; listed
  * `mustBeDurable`, every value that a power cut could leave there must be allowed too.
  */
 function holdsSector(
-  world: Simulation,
+  sim: Simulation,
   disk: number,
   sector: number,
   mustBeDurable: boolean,
 ): boolean {
-  const { model, disks, options } = world;
-  if (hasNoWriteInFlight(world, sector) && !model.allows(sector, readVisible(world, disk, sector)))
+  const { model, disks, options } = sim;
+  if (hasNoWriteInFlight(sim, sector) && !model.allows(sector, readVisible(sim, disk, sector)))
     return false;
   if (!mustBeDurable) return true;
   let isDurable = true;

@@ -14,7 +14,7 @@ import { fail, type Checker } from './checker.ts';
 export const writebackErrorChecker: Checker = {
   name: 'D8',
   description:
-    'when a flush has failed on every member, whoever asked for it, each client there is told once at least',
+    'after a flush fails on every in-sync leg, each client receives an error at least once',
   onOpDone(sim, op) {
     if (!isFlushOrFua(op)) return;
     const errorStep = sim.unreportedErrors.get(op.origin);
@@ -29,7 +29,10 @@ export const writebackErrorChecker: Checker = {
     const mayReportError = (other: ClientOp): boolean =>
       other.origin === op.origin && isFlushOrFua(other) && other.op !== REQ_OP.DISCARD;
     if (op.submitStep > errorStep && ![...sim.inFlightOps].some(mayReportError))
-      fail(writebackErrorChecker, `${String(op)} went well, and nobody told of step ${errorStep}`);
+      fail(
+        writebackErrorChecker,
+        `${String(op)} succeeded, but the writeback error of step ${errorStep} was never reported`,
+      );
   },
 };
 

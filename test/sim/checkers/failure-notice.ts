@@ -8,8 +8,8 @@ import { getDiskIndex } from '../util/disk-index.ts';
 import { fail, type Checker } from './checker.ts';
 
 export const failureNoticeChecker: Checker = {
-  name: 'out-notice',
-  description: 'a leg that has left and can be written does not call itself in sync (I7)',
+  name: 'failure-notice',
+  description: 'a failed leg that is still writable does not list itself as in-sync (I7)',
   onIdle(sim) {
     const { native, daemon, options } = sim;
     // The notice cannot be written to a leg that fails metadata writes or does not respond.
@@ -24,7 +24,10 @@ export const failureNoticeChecker: Checker = {
       const { superblock } = metadata;
       const ownEntry = superblock.legs.find(({ uuid }) => uuid === superblock.legUuid);
       if (ownEntry?.state !== 'in-sync') continue;
-      fail(failureNoticeChecker, `${leg.name} is out, and was not told`);
+      fail(
+        failureNoticeChecker,
+        `${leg.name} has failed, but its superblock still lists it as in-sync`,
+      );
     }
   },
 };

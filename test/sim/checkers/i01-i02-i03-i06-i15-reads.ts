@@ -19,7 +19,7 @@ function createReadChecker(name: string, badVerdict: ReadVerdict, description: s
         if (sector !== op.sector + index) return;
         fail(
           checker,
-          `${String(op)}: sector ${sector} read ${value}, of ${model.describe(sector)}`,
+          `${String(op)}: sector ${sector} read ${value}; model: ${model.describe(sector)}`,
         );
       });
     },
@@ -31,22 +31,26 @@ export const READ_CHECKERS: readonly Checker[] = [
   createReadChecker(
     'I1',
     'stale',
-    'a read returns, per sector, the latest write acknowledged before it began, or one concurrent with it',
+    'a read returns the latest write that was acknowledged before it began, or a concurrent write',
   ),
   createReadChecker(
     'I2',
     'unseen',
-    'once a read has returned a value, no later read returns an older one, also across a crash of the daemon',
+    'once a read has returned a value, no later read returns an older one, even after a daemon crash',
   ),
   createReadChecker(
     'I3',
     'lost',
-    'after a power cut a flushed sector holds that value or a later one, an unflushed one the old or any newer issued',
+    'after a power cut, a sector holds its last flushed value or one that was written later',
   ),
   createReadChecker(
     'I6',
     'flipped',
-    'after an unclean stop two reads of one sector give the same value, from whatever leg',
+    'after a crash, two reads of a sector return the same value, whichever legs serve them',
   ),
-  createReadChecker('I15', 'invented', 'no read returns bytes that nobody has written there'),
+  createReadChecker(
+    'I15',
+    'invented',
+    'a read never returns data that was not written to that sector',
+  ),
 ];

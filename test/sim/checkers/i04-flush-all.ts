@@ -11,8 +11,7 @@ import { getTrustedLegs, fail, isContentSwapped, type Checker } from './checker.
 
 export const flushDurabilityChecker: Checker = {
   name: 'I4',
-  description:
-    'after a flush is acknowledged, any single leg counted in sync holds all of it alone',
+  description: 'after a flush is acknowledged, its data is durable on each in-sync leg',
   onOpDone(sim, op) {
     if (op.error !== ERRNO.OK) return;
     if (op.op === REQ_OP.FLUSH) check(sim, 0, sim.options.sectors);
@@ -34,7 +33,7 @@ function check(sim: Simulation, first: number, end: number): void {
         const allowed = sim.model.describe(sector);
         fail(
           flushDurabilityChecker,
-          `leg ${leg} may keep ${value} in sector ${sector}, of ${allowed}`,
+          `leg ${leg} may hold ${value} in sector ${sector} after a power cut; model: ${allowed}`,
         );
       });
     }

@@ -17,7 +17,7 @@ import {
 
 export const anyLegAloneChecker: Checker = {
   name: 'I5',
-  description: 'at each acknowledgement a restart with any one in-sync leg alone gives I1 and I2',
+  description: 'at every acknowledgment, a restart from any single in-sync leg preserves I1 and I2',
   onOpDone(sim, op) {
     if (op.error === ERRNO.OK) check(sim, op.sector, op.sector + op.sectors);
   },
@@ -46,7 +46,7 @@ function check(sim: Simulation, first: number, end: number): void {
       const allowed = sim.model.describe(sector);
       fail(
         anyLegAloneChecker,
-        `leg ${leg} alone shows ${visible} in sector ${sector}, of ${allowed}`,
+        `in-sync leg ${leg} shows ${visible} in sector ${sector}; model: ${allowed}`,
       );
     }
   }

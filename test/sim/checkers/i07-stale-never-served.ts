@@ -11,7 +11,7 @@ import { fail, type Checker } from './checker.ts';
 
 export const noStaleReadChecker: Checker = {
   name: 'I7',
-  description: 'a leg that is out, or lacks the region, is never read for a client or for a copy',
+  description: 'an inactive leg or an out-of-sync region is never read for a client or a resync',
 };
 
 /** Checks a bio as it is submitted to the disk with this index. Ignores metadata reads. */
@@ -28,5 +28,5 @@ export function checkLegRead(sim: Simulation, index: number, bio: Bio): void {
     leg?.isActive !== true && !(isLatencyProbe && bio.sectors === mirror.blockSectors);
   const isOutOfSync = leg?.state === 'resyncing' && leg.outOfSync.anyInRange(first, last);
   if (isInactive || isOutOfSync)
-    fail(noStaleReadChecker, `leg ${index} was read in ${first}..${last}`);
+    fail(noStaleReadChecker, `leg ${index} was read while stale in regions ${first}..${last}`);
 }

@@ -19,7 +19,7 @@ import {
 export const outOfSyncBitmapChecker: Checker = {
   name: 'I8',
   description:
-    'a region without a bit holds the truth on that leg; when all is healed no bit is left',
+    'a region without an out-of-sync bit is correct, and no bit remains after all repairs',
   onOpDone(sim, op) {
     check(sim, op.sector, op.sector + op.sectors);
   },
@@ -30,11 +30,11 @@ export const outOfSyncBitmapChecker: Checker = {
   onConverged(sim) {
     for (const leg of sim.daemon.mirror.legs) {
       if (leg.isActive && leg.lostWrites.count > 0)
-        fail(outOfSyncBitmapChecker, `${leg.name} has losses left`);
+        fail(outOfSyncBitmapChecker, `${leg.name} still has lost writes`);
       if (!leg.isActive || leg.outOfSync.count === 0) continue;
       fail(
         outOfSyncBitmapChecker,
-        `${leg.name} has ${leg.outOfSync.count} bits with nothing to heal`,
+        `${leg.name} has ${leg.outOfSync.count} out-of-sync bits after all repairs`,
       );
     }
   },
@@ -50,7 +50,7 @@ function check(sim: Simulation, first: number, end: number): void {
       const allowed = sim.model.describe(sector);
       fail(
         outOfSyncBitmapChecker,
-        `leg ${leg} has no bit, ${visible} in sector ${sector}, of ${allowed}`,
+        `leg ${leg} shows ${visible} in unmarked sector ${sector}; model: ${allowed}`,
       );
     }
   }
@@ -74,7 +74,7 @@ function checkFailedLegs(sim: Simulation): void {
         const allowed = sim.model.describe(sector);
         fail(
           outOfSyncBitmapChecker,
-          `${leg.name}, out, may show ${value} in ${sector}, of ${allowed}`,
+          `failed leg ${leg.name} may hold ${value} in unmarked sector ${sector}; model: ${allowed}`,
         );
       });
     }

@@ -8,17 +8,18 @@ import { fail, getInSyncLegs, readVisible, type Checker } from './checker.ts';
 
 export const convergenceChecker: Checker = {
   name: 'I9',
-  description: 'when faults stop, all legs of the set become byte-equal, also under a hot load',
+  description: 'once faults stop, all legs become identical, even under continuous writes',
   onConverged(sim) {
     const { mirror } = sim.daemon;
     const resyncing = mirror.legs.filter((leg) => leg.reportedState === 'resyncing');
-    if (resyncing.length > 0) fail(convergenceChecker, `${at(resyncing, 0).name} never joined`);
+    if (resyncing.length > 0)
+      fail(convergenceChecker, `${at(resyncing, 0).name} never finished its resync`);
     for (const { name, state, replaces } of mirror.legs) {
       const replaced = mirror.legs.find(({ slot }) => slot === replaces);
       if (state !== 'in-sync' || replaced === undefined) continue;
       fail(
         convergenceChecker,
-        `${name} is in sync, but ${replaced.name} that it replaces is still there`,
+        `${name} is in sync, but the replaced leg ${replaced.name} was not removed`,
       );
     }
     const [first = 0, ...others] = getInSyncLegs(sim);

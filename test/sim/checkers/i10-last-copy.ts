@@ -18,12 +18,11 @@ import { isFlushOrFua } from './d8-writeback-error.ts';
 
 export const lastCopyChecker: Checker = {
   name: 'I10',
-  description:
-    'a client sees an error only where no copy is left, and the last copy is never put out',
+  description: 'a client gets an error only if no copy is left, and the last copy is never ejected',
   onOpDone(sim, op) {
-    if (getInSyncLegs(sim).length === 0) fail(lastCopyChecker, 'no member is left');
+    if (getInSyncLegs(sim).length === 0) fail(lastCopyChecker, 'no in-sync leg is left');
     if (op.error === ERRNO.OK || isErrorAllowed(sim, op)) return;
-    fail(lastCopyChecker, `${String(op)} ended with errno ${op.error}`);
+    fail(lastCopyChecker, `${String(op)} failed with errno ${op.error} although a copy was left`);
   },
 };
 
@@ -80,10 +79,10 @@ function isWritebackErrorPending(
   { unreportedErrors, daemon, frontend }: Simulation,
   { origin, sawLostWrites, error }: ClientOp,
 ): boolean {
-  const { legs, writebackErrors: losses } = daemon.mirror;
+  const { legs, writebackErrors } = daemon.mirror;
   // A client that loses its connection may miss the error, so the next connection receives the
   // error again (core/mirror/io/writeback-errors.ts).
-  if (frontend !== null && error === losses.errno) return true;
+  if (frontend !== null && error === writebackErrors.errno) return true;
   return (
     sawLostWrites ||
     unreportedErrors.has(origin) ||

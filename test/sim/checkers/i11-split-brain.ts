@@ -10,7 +10,7 @@ import { fail, type Checker } from './checker.ts';
 
 export const splitBrainChecker: Checker = {
   name: 'I11',
-  description: 'two parts of a set that were started apart and written apart are never merged',
+  description: 'groups of legs that acknowledged writes separately are never merged',
 };
 
 /**
@@ -35,13 +35,16 @@ export function checkSplitBrain(sim: Simulation, first: Partition, second: Parti
   if (hasDiverged) {
     const sides = `sides ${first.legs.join()} and ${second.legs.join()}`;
     if (assembly.kind === 'assembled')
-      fail(splitBrainChecker, `${sides} merged: leg ${assembly.authoritativeInput} rules`);
+      fail(
+        splitBrainChecker,
+        `${sides} were merged with leg ${assembly.authoritativeInput} as authoritative`,
+      );
     if (!assembly.reason.startsWith('split brain'))
-      fail(splitBrainChecker, `refused: ${assembly.reason}`);
+      fail(splitBrainChecker, `assembly was refused for another reason: ${assembly.reason}`);
     // The operator must be able to recover by assembling either group alone.
     for (const { legs } of [first, second]) {
       if (native.planAssembly(legs).kind === 'refused')
-        fail(splitBrainChecker, `side ${legs.join()} alone is refused`);
+        fail(splitBrainChecker, `side ${legs.join()} cannot be assembled alone`);
     }
     return;
   }
@@ -52,6 +55,6 @@ export function checkSplitBrain(sim: Simulation, first: Partition, second: Parti
   if (!listInSyncDisks(assembly, all).some((leg) => writtenSide.legs.includes(leg)))
     fail(
       splitBrainChecker,
-      `the side that acknowledged, ${writtenSide.legs.join()}, is not believed`,
+      `side ${writtenSide.legs.join()} acknowledged writes, but none of its legs is in sync`,
     );
 }

@@ -11,10 +11,14 @@ import { fail, type Checker } from './checker.ts';
  */
 export const fencingChecker: Checker = {
   name: 'I12',
-  description: 'no write of an earlier daemon lands after the first acknowledgement of a later one',
+  description: 'no write of an earlier daemon lands after the first acknowledgment of a later one',
 };
 
 /** Checks a write of a dead daemon at the moment at which the write reaches the disk. */
 export function checkOrphanedWrite(disk: string, block: number, successorHasAcked: boolean): void {
-  if (successorHasAcked) fail(fencingChecker, `${disk}: a dead daemon has written block ${block}`);
+  if (successorHasAcked)
+    fail(
+      fencingChecker,
+      `${disk}: a dead daemon wrote block ${block} after its successor acknowledged a write`,
+    );
 }

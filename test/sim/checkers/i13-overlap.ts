@@ -8,7 +8,7 @@ import { fail, getUpToDateLegs, hasNoWriteInFlight, readVisible, type Checker } 
 
 export const overlapChecker: Checker = {
   name: 'I13',
-  description: 'overlapping writes leave all legs that are good for the region equal',
+  description: 'overlapping writes leave all up-to-date legs identical',
   onOpDone(sim, op) {
     if (op.isWrite) check(sim, op.sector, op.sector + op.sectors);
   },

@@ -20,7 +20,7 @@ const SLACK_MS = 15_000;
 export const boundedWaitChecker: Checker = {
   name: 'I14',
   description:
-    'with legs stuck, every client request ends within a time-out each and the time of a record, while a good leg is left',
+    'while one leg works, a request takes at most one timeout per leg plus a superblock update',
   onOpDone(sim, op) {
     const { legTimeoutMs, latencyUs, stallEvery, atlas, remote } = sim.options;
     // The bound requires the anchor, which is the leg that never has a fault. The bound does not
@@ -30,6 +30,6 @@ export const boundedWaitChecker: Checker = {
     const boundMs = TIMEOUT_FACTOR * maxTimeoutMs * latencyUs.length + SLACK_MS;
     const latencyMs = sim.getLatencyMs(op);
     if (latencyMs > boundMs)
-      fail(boundedWaitChecker, `${String(op)} took ${latencyMs} ms of ${boundMs}`);
+      fail(boundedWaitChecker, `${String(op)} took ${latencyMs} ms (limit: ${boundMs} ms)`);
   },
 };

@@ -12,7 +12,7 @@ import { fail, type Checker } from './checker.ts';
 
 export const metadataChecker: Checker = {
   name: 'I16',
-  description: 'a torn or rotten superblock or block of the map is never believed',
+  description: 'a torn or corrupt superblock or bitmap block is never trusted',
   onStartup(sim) {
     for (const [i] of sim.disks.entries()) checkLeg(sim, i);
   },
@@ -34,7 +34,7 @@ function checkLeg(sim: Simulation, leg: number): void {
   const storedCrc = new DataView(bytes.buffer).getUint32(8, true);
   bytes.fill(0, 8, 12);
   if (computeReferenceCrc(bytes) !== storedCrc)
-    fail(metadataChecker, `leg ${leg}: damaged copy ${decoded.copy} is believed`);
+    fail(metadataChecker, `leg ${leg}: damaged superblock copy ${decoded.copy} was accepted`);
   VERIFIED.add(decoded.superblock);
 }
 

@@ -14,7 +14,7 @@ import { fail, type Checker } from './checker.ts';
 export const resourcesChecker: Checker = {
   name: 'I18',
   description:
-    'at idle nothing is held: no bio, no record, no claim, and no timers but of a retry, of paces, of a last look, of legs that are asked whether they are there; no leg but one that no record took',
+    'an idle mirror holds no bios, requests, range locks, removed legs or needless timers',
   onIdle(sim) {
     const { mirror } = sim.daemon;
     const allowedTimers =
@@ -29,18 +29,17 @@ export const resourcesChecker: Checker = {
       'requests waiting': mirror.ioClient.requestsWaiting,
       reads: mirror.reads.inUse,
       writes: mirror.writes.inUse,
-      claims: mirror.rangeLock.length,
+      'range locks': mirror.rangeLock.length,
       'dirty regions': mirror.pendingWrites.regionCount,
       'pending reads': mirror.legs.reduce((sum, leg) => sum + leg.pendingReads, 0),
       'requests at legs': mirror.legs.reduce((sum, leg) => sum + leg.inFlight, 0),
-      'legs on their way out':
-        mirror.removingLegs.length + mirror.drainingLegs.length - abortedAdds,
+      'legs being removed': mirror.removingLegs.length + mirror.drainingLegs.length - abortedAdds,
       'bios at remote legs': sim.remoteSites.reduce(
         (n, site) => n + (site?.device?.inFlight ?? 0),
         0,
       ),
       transfers: sim.disks.reduce((sum, disk) => sum + disk.inFlight, 0),
-      'timers but three': Math.max(
+      'excess timers': Math.max(
         0,
         sim.clock.timers - 3 - allowedTimers - countProbeTimers(sim) - countRenewalTimers(sim),
       ),
@@ -55,7 +54,10 @@ export const resourcesChecker: Checker = {
     const maxTimers = 3 * countProbeTimers(sim);
     const { timers } = sim.clock;
     if (timers < countProbeTimers(sim) || timers > maxTimers)
-      fail(resourcesChecker, 'a timer with nothing to do');
+      fail(
+        resourcesChecker,
+        `${timers} timers after convergence, expected ${countProbeTimers(sim)} to ${maxTimers}`,
+      );
   },
 };
 

@@ -11,13 +11,14 @@ import { fail, type Checker } from './checker.ts';
 
 export const memoryChecker: Checker = {
   name: 'memory',
-  description: 'memory of a request is left alone from its end on, or it is no answer',
+  description: 'the mirror does not modify the buffer of a completed request',
   onOpDone(sim, op) {
     const isSuccessfulRead = op.op === REQ_OP.READ && op.error === ERRNO.OK;
     if (isSuccessfulRead && op.isBufferReferenced)
-      fail(memoryChecker, `${String(op)}: its answer may still change`);
+      fail(memoryChecker, `${String(op)}: the buffer is still pinned, so its data may change`);
     for (const op of sim.poisonedOps) {
-      if (!op.isStillPoisoned()) fail(memoryChecker, `${String(op)}: written to after its end`);
+      if (!op.isStillPoisoned())
+        fail(memoryChecker, `${String(op)}: the buffer was modified after completion`);
     }
   },
 };

@@ -22,7 +22,7 @@ import { getTrustedLegs, fail, hasNoWriteInFlight, readVisible, type Checker } f
 
 export const checksumsChecker: Checker = {
   name: 'S1',
-  description: 'a checksum that counts on a leg is that of what the leg holds',
+  description: 'every trusted checksum matches the data on its leg',
   onStartup: check,
   onIdle: check,
 };
@@ -42,7 +42,8 @@ function check(sim: Simulation): void {
     if (metadata.kind !== 'superblock' || !metadata.superblock.hasChecksums) continue;
     const { deviceSectors } = metadata.superblock;
     const area = locateChecksums(deviceSectors, { dataSectors, regionSectors });
-    if (area === null) fail(checksumsChecker, `leg ${leg} says it has sums, without room for them`);
+    if (area === null)
+      fail(checksumsChecker, `leg ${leg} declares checksums but has no space for them`);
     const { medium, raw } = at(sim.disks, leg);
     const checksums = raw.readBytes(medium.visible, area.firstSector, area.sectors);
     const view = new DataView(checksums.buffer, checksums.byteOffset);
@@ -60,7 +61,7 @@ function check(sim: Simulation): void {
       if (computed !== null && computed !== stored)
         fail(
           checksumsChecker,
-          `leg ${leg} has ${stored} for block ${block}, which gives ${computed}`,
+          `leg ${leg} stores checksum ${stored} for block ${block}, but the data has ${computed}`,
         );
     }
   }

@@ -132,7 +132,7 @@ export class ClientOp implements BioOwner {
 
   /** Completes the request, or retries a read that failed after a leg timed out with its buffer. */
   endIo(bio: Bio): void {
-    if (this.isCompleted) throw new Error('a bio has ended twice');
+    if (this.isCompleted) throw new Error('a bio completed twice');
     if (bio.error !== 0 && this.op === REQ_OP.READ && this.bufferRef.wasPinned) {
       // Retry with another buffer, as the NBD server does. The old buffer returns to the pool when
       // the leg has unpinned it, which may have happened already.

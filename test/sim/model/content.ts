@@ -113,7 +113,8 @@ export function forEachSector(
       index += 1;
     }
   }
-  if (index !== bio.sectors) throw new Error('simulator: a bio with less memory than sectors');
+  if (index !== bio.sectors)
+    throw new Error('simulator: the buffer of a bio is smaller than its sector count');
 }
 
 /**

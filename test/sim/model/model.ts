@@ -33,7 +33,7 @@ export interface WriteEntry {
    * hold this value.
    */
   supersededAt: number;
-  supersededBy: 'nothing' | 'acknowledgement' | 'read';
+  supersededBy: 'nothing' | 'acknowledgment' | 'read';
   /** True if a later value is durable, so that not even a power cut can bring this value back. */
   isDurablySuperseded: boolean;
   /**
@@ -109,7 +109,7 @@ export class ReferenceModel {
     for (let i = first; i < entries.length; i += 1) {
       const other = at(entries, i);
       if (other !== entry && other.effectiveBy < submitStep) {
-        supersede(other, now, 'acknowledgement');
+        supersede(other, now, 'acknowledgment');
         if (durable) other.isDurablySuperseded = true;
       }
       if (i === first && (durable ? other.isDurablySuperseded : other.supersededAt !== Infinity))
@@ -166,7 +166,7 @@ export class ReferenceModel {
         entry.crashNumber = this.crashes;
         survivors += 1;
       }
-      if (survivors === 0) throw new Error('model: a sector that can hold nothing');
+      if (survivors === 0) throw new Error('model: a sector has no possible value');
     }
   }
 
@@ -268,7 +268,7 @@ export class ReferenceModel {
     const recent = at(this.entries, sector).slice(-6);
     const labels = recent.map((entry) => {
       const suffix = entry.supersededAt === Infinity ? '' : ` until ${entry.supersededAt}`;
-      return `${entry.value}${suffix}${entry.isDurablySuperseded ? ' dropped' : ''}`;
+      return `${entry.value}${suffix}${entry.isDurablySuperseded ? ' (durably superseded)' : ''}`;
     });
     return `[${labels.join(', ')}]`;
   }

@@ -46,17 +46,15 @@ const SINGLE_LEG_CHECKSUMS = {
 } as const;
 
 export const CHECKSUM_MUTANTS: readonly Mutant[] = [
-  mutantFactory(runSyncOutage)(
-    'checksums that a failed sync dropped are not written again',
-    21,
-    () => patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
+  mutantFactory(runSyncOutage)('do not rewrite checksums that a failed sync dropped', 21, () =>
+    patchMethod(ChecksumWriteback.prototype, 'handleFailedSync', () => undefined),
   ),
   // With checksums, this bug makes the mirror trust a checksum before the data is durable.
-  reuseNativeMutant('clean before the flush', 12),
-  mutantFactory(runCorruption)('a sum is taken from the leg that is checked', 1, () =>
+  reuseNativeMutant('clear dirty bits before the flush', 12),
+  mutantFactory(runCorruption)('accept any data as matching its checksum', 1, () =>
     patchMethod(ChecksumCache.prototype, 'matches', () => true),
   ),
-  defineMutant('a region is clean before its sums are on the legs', 6, () =>
+  defineMutant('mark a region clean before its checksums are on the legs', 6, () =>
     // Skip only every second write. If all writes were skipped, no leg would ever store a checksum
     // that could become outdated.
     patchMethod<{ table: ChecksumTable; calls?: number }, [number]>(
@@ -71,27 +69,27 @@ export const CHECKSUM_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('sums are kept over a crash', 12, () =>
+  defineMutant('keep the checksums of dirty regions after a crash', 12, () =>
     patchMethod(Checksums.prototype, 'invalidateRegion', () => undefined),
   ),
-  singleLegMutant('the sum of a write that failed is kept', 59, () =>
+  singleLegMutant('keep the checksum of a failed write', 59, () =>
     patchMethod(Checksums.prototype, 'invalidate', () => undefined),
   ),
-  defineMutant('a block written in part keeps its sum', 1, () =>
+  defineMutant('keep the checksum of a partially written block', 1, () =>
     patchMethod<Checksums, [{ sector: number; sectors: number }]>(
       Checksums.prototype,
       'onWrite',
       (_, call, [bio]) => (bio.sector % 8 === 0 && bio.sectors % 8 === 0 ? call() : undefined),
     ),
   ),
-  defineMutant('a leg that comes back keeps the sums it had', 958, () =>
+  defineMutant('keep trusting the old checksums of a returning leg', 958, () =>
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'downgradeLeg', (_, call, [leg]) => {
       const { hasChecksums } = leg;
       call();
       leg.hasChecksums = hasChecksums;
     }),
   ),
-  metadataFaultMutant('a leg that took no sums says that it has them', 3, () =>
+  metadataFaultMutant('keep trusting the checksums of a leg that failed to store them', 3, () =>
     patchMethod<ChecksumWriteback, [Leg]>(
       ChecksumWriteback.prototype,
       'disableChecksums',

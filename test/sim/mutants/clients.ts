@@ -82,7 +82,7 @@ function patchSession<Args extends readonly unknown[] = [ExportRequest]>(
 }
 
 export const CLIENT_MUTANTS: readonly Mutant[] = [
-  clientMutant('a reply carries the cookie of the one before it', 2, () => {
+  clientMutant('send a reply with the cookie of the previous reply', 2, () => {
     const cookies = new WeakMap<ReplyQueue, number>();
     patchMethod<ReplyQueue, [ExportRequest]>(
       ReplyQueue.prototype,
@@ -95,7 +95,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       },
     );
   }),
-  clientMutant('a WRITE is answered before the device has ended it', 1, () =>
+  clientMutant('acknowledge a WRITE before the device completes it', 1, () =>
     patchMethod<RequestInternals, [ReqOp]>(
       ExportRequest.prototype,
       'submit',
@@ -110,19 +110,19 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  clientMutant('the memory of a READ is given back when its reply is queued', 1, () =>
+  clientMutant('release the buffer of a READ when its reply is queued', 1, () =>
     patchSession('queueReply', (session, call, [request]) => {
       call();
       if (request.type === COMMAND.READ) session.releaseSlot(request);
     }),
   ),
-  clientMutant('the payload of a refused WRITE is taken for requests', 3, () =>
+  clientMutant('parse the payload of a rejected WRITE as requests', 3, () =>
     patchSession('acceptRequest', (session, call, [request]) => {
       if (request.error !== 0) session.framer.header.lengthBytes = 0;
       return call();
     }),
   ),
-  clientMutant('a flush covers what its own connection has written, and no other', 3, () => {
+  clientMutant('skip a FLUSH if only other connections have written', 3, () => {
     const dirty = new WeakSet<SessionInternals>();
     patchSession('execute', (session, call, [request]) => {
       const isFlush = request.type === COMMAND.FLUSH && request.error === 0;
@@ -131,18 +131,18 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       else call();
     });
   }),
-  clientMutant('FUA is dropped in the session', 1, () =>
+  clientMutant('drop the FUA flag in the session', 1, () =>
     patchMethod<ExportRequest>(ExportRequest.prototype, 'start', (request, call) => {
       request.flags &= ~COMMAND_FLAG.FUA;
       return call();
     }),
   ),
-  clientMutant('DF is ignored', 167, () =>
+  clientMutant('ignore the DF (do not fragment) flag', 167, () =>
     patchMethod<ReadExtents>(ReadExtents.prototype, 'scan', (_, call, [device, offset, bytes]) =>
       call(device, offset, bytes, false),
     ),
   ),
-  clientMutant('the error chunk of a READ is lost', 3, () =>
+  clientMutant('send data instead of the error chunk of a failed READ', 3, () =>
     patchMethod<{ pushRead(request: ExportRequest): void }, [ExportRequest]>(
       ReplyQueue.prototype,
       'pushError',
@@ -153,7 +153,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  clientMutant('a chunk says where its block begins, not its bytes', 2, () =>
+  clientMutant('send the block-aligned offset in a READ chunk', 2, () =>
     patchMethod<ReplyQueue, [ExportRequest]>(
       ReplyQueue.prototype,
       'pushRead',
@@ -165,10 +165,10 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  clientMutant('what is under way when a connection is reset is forgotten', 2, () =>
+  clientMutant('leak the in-flight requests of a reset connection', 2, () =>
     patchSession('queueReply', (session, call) => (session.abandoned ? undefined : call())),
   ),
-  clientMutant('a WRITE is done though its payload never came whole', 3, () =>
+  clientMutant('execute a WRITE whose payload is incomplete', 3, () =>
     patchSession('closeInput', (session, call) => {
       const { current } = session;
       const hasBuffer = current !== null && current.slot >= 0 && current.error === 0;
@@ -178,7 +178,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       if (isWrite) session.execute(current);
     }),
   ),
-  clientMutant('read-modify-writes of one block share it', 16, () =>
+  clientMutant('take a shared lock for a read-modify-write', 16, () =>
     patchMethod<RequestInternals>(ExportRequest.prototype, 'lockAlignedRange', (request) => {
       const { rangeLock, target, range } = request;
       rangeLock.start = range.alignedStart / 512;
@@ -187,7 +187,7 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
       if (target.writeLock.acquire(rangeLock)) request.enterStep(0);
     }),
   ),
-  clientMutant('what was once zeros is called zeros for ever', 159, () => {
+  clientMutant('keep reporting a sector as zero after it is written', 159, () => {
     const seen = new WeakMap<MappedDevice, Set<number>>();
     patchMethod<MappedDevice, [number, number, Extent]>(
       MappedDevice.prototype,
@@ -203,12 +203,12 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
     );
   }),
   stalledClientMutant(
-    'who waits for memory that a stuck leg has holds up all behind him in the line',
+    'let a request that waits for quarantined memory block the allocation queue',
     33,
     () => patchMethod(Arena.prototype, 'isBlockedByQuarantine', () => false),
   ),
   stalledClientMutant(
-    'a READ keeps the memory it has lost to a stuck leg until it has other',
+    'keep a quarantined READ buffer pinned until its replacement is allocated',
     343,
     () =>
       patchSession('onBufferQuarantined', (session, _, [request]) => {
@@ -224,16 +224,16 @@ export const CLIENT_MUTANTS: readonly Mutant[] = [
         });
       }),
   ),
-  clientMutant('DISC ends a connection before its requests are answered', 2, () =>
+  clientMutant('close the connection on DISC before sending outstanding replies', 2, () =>
     patchSession('endInput', (session) => session.abandon()),
   ),
-  clientMutant('bytes behind a request that waits for memory are dropped', 1, () =>
+  clientMutant('drop the bytes that follow a request that waits for memory', 1, () =>
     patchSession<[Uint8Array, number, number]>('consume', (session, call, [, start, end]) => {
       const taken = call();
       return session.blocked === 0 ? taken : end - start;
     }),
   ),
-  clientMutant('what waited is begun, though its client has hung up meanwhile', 9, () =>
+  clientMutant('start a blocked request although its client has disconnected', 9, () =>
     patchSession('acceptRequest', (session, call) => {
       session.blocked = 0;
       return call();

@@ -41,7 +41,7 @@ interface RegionCopyInternals {
  * bitmap.
  */
 export const CORE_MUTANTS: readonly Mutant[] = [
-  defineMutant('acknowledge before the record of the miss is durable', 26, () =>
+  defineMutant('acknowledge a write before the leg failure is durable', 26, () =>
     patchMethod<SuperblockUpdateQueue, [CommitWaiter]>(
       SuperblockUpdateQueue.prototype,
       'wait',
@@ -55,10 +55,10 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('answer a read before the record of who left is durable', 337, () =>
+  defineMutant('complete a read before the leg failure is durable', 337, () =>
     patchMethod(SuperblockUpdateQueue.prototype, 'blocksReads', () => false),
   ),
-  defineMutant('clear the bit before the copy has landed', 11, () => {
+  defineMutant('clear the out-of-sync bit before the copy completes', 11, () => {
     patchMethod<RegionCopyInternals>(
       RegionCopy.prototype,
       'writeChunk',
@@ -72,7 +72,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       copy.finishChunk(),
     );
   }),
-  defineMutant('copy from a leg that lacks the region', 2, () =>
+  defineMutant('resync from a leg on which the region is out of sync', 2, () =>
     patchMethod<{ mirror: MirrorDevice; tried: Uint8Array }>(
       CopySourceSelector.prototype,
       'chooseLeg',
@@ -80,7 +80,7 @@ export const CORE_MUTANTS: readonly Mutant[] = [
         mirror.legs.find((leg) => leg.isActive && tried[leg.slot] === 0) ?? null,
     ),
   ),
-  defineMutant('read a leg that lacks the region', 2, () =>
+  defineMutant('read from a leg on which the region is out of sync', 2, () =>
     patchMethod<Leg>(Leg.prototype, 'canRead', (leg) => leg.isActive),
   ),
   defineMutant('skip the flush on the last leg', 1, () =>
@@ -89,46 +89,46 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       return call();
     }),
   ),
-  defineMutant('forget FUA on the way to the legs', 1, () =>
+  defineMutant('drop the FUA flag in dm-io', 1, () =>
     patchMethod<DmIoClient, [DmIoRequest]>(DmIoClient.prototype, 'submit', (_, call, [request]) => {
       request.flags &= ~REQ_FLAG.FUA;
       return call();
     }),
   ),
-  defineMutant('forget the overlap lock', 1, () =>
+  defineMutant('grant overlapping range locks', 1, () =>
     patchMethod(RangeLock.prototype, 'countBlockers', () => 0),
   ),
-  defineMutant('forget the lock between a copy and a write', 14, () =>
+  defineMutant('let a resync copy ignore the range locks of writes', 14, () =>
     patchMethod<RangeLock, [RangeLockRequest]>(
       RangeLock.prototype,
       'countBlockers',
-      (_, call, [claim]) => (claim.owner instanceof RegionCopy ? 0 : call()),
+      (_, call, [request]) => (request.owner instanceof RegionCopy ? 0 : call()),
     ),
   ),
-  defineMutant('forget the doubt after a write that failed, or that a leg did not support', 1, () =>
+  defineMutant('do not mark a region inconsistent after a failed or unsupported write', 1, () =>
     patchMethod(MirrorDevice.prototype, 'markInconsistent', () => undefined),
   ),
-  defineMutant('believe all members equal after a crash', 3, () =>
+  defineMutant('assume that all in-sync legs are identical after a crash', 3, () =>
     patchMethod<MirrorDevice>(MirrorDevice.prototype, 'markInitialRegions', (mirror, call) => {
       const result = call();
       mirror.inconsistent.clearAll();
       return result;
     }),
   ),
-  defineMutant('drop the last member', 17, () =>
+  defineMutant('eject the last in-sync leg', 17, () =>
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'ejectLeg', (mirror, _, [leg]) => {
       leg.state = 'failed';
       mirror.updateQueue.requestBarrierUpdate();
       return true;
     }),
   ),
-  defineMutant('ignore the error bit of one leg', 74, () =>
+  defineMutant('ignore the write errors of one leg', 74, () =>
     patchMethod<DmIoClient, [Bio]>(DmIoClient.prototype, 'onBioCompleted', (_, call, [bio]) => {
       if (bio.tag === 1 && bio.op === REQ_OP.WRITE) bio.error = 0;
       return call();
     }),
   ),
-  defineMutant('acknowledge a write when it is sent, so its memory is used again early', 1, () =>
+  defineMutant('acknowledge a write on submission, so that its buffer is reused early', 1, () =>
     patchMethod<{ mirror: MirrorDevice; bio: Bio }>(
       MirrorWrite.prototype,
       'submit',
@@ -140,26 +140,31 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('forget to mark legs that have left while a write was under way', 244, () =>
-    patchMethod(MirrorWrite.prototype, 'markEjectedLegsOutOfSync', () => undefined),
+  defineMutant(
+    'do not mark a write as missed on legs that were ejected while it was in flight',
+    244,
+    () => patchMethod(MirrorWrite.prototype, 'markEjectedLegsOutOfSync', () => undefined),
   ),
-  defineMutant('forget what was not flushed when a leg fails', 9, () =>
+  defineMutant('do not mark unflushed regions as out of sync when a leg fails', 9, () =>
     patchMethod(RegionBitset.prototype, 'addAll', () => undefined),
   ),
-  defineMutant('record clean while members are unequal', 1, () =>
+  defineMutant('record the mirror as clean while its legs differ', 1, () =>
     patchSuperblockUpdate({ clean: true }),
   ),
-  defineMutant('let writes out before the set is recorded as dirty', 3, () =>
+  defineMutant('submit writes before the mirror is recorded as dirty', 3, () =>
     patchMethod(MirrorDevice.prototype, 'ensureMarkedDirty', () => true),
   ),
-  defineMutant('admit a joining leg without what clients have flushed meanwhile', 115, () =>
-    patchMethod<MirrorDevice, [(errno: number) => void]>(
-      MirrorDevice.prototype,
-      'flushForPromotion',
-      (mirror, _, [done]) => mirror.flush(done),
-    ),
+  defineMutant(
+    'promote a resynced leg without the writes that clients flushed in the meantime',
+    115,
+    () =>
+      patchMethod<MirrorDevice, [(errno: number) => void]>(
+        MirrorDevice.prototype,
+        'flushForPromotion',
+        (mirror, _, [done]) => mirror.flush(done),
+      ),
   ),
-  defineMutant('admit a joining leg without a flush', 177, () =>
+  defineMutant('promote a resynced leg without a flush', 177, () =>
     patchMethod<{ mirror: MirrorDevice; kick(): void }>(
       Resync.prototype,
       'promoteResyncedLegs',
@@ -172,30 +177,30 @@ export const CORE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('take the data of a failed read for good', 3, () =>
+  defineMutant('treat a failed read as successful', 3, () =>
     patchMethod<DmIoClient, [Bio]>(DmIoClient.prototype, 'onBioCompleted', (_, call, [bio]) => {
       if (bio.op === REQ_OP.READ) bio.error = 0;
       return call();
     }),
   ),
-  defineMutant('start the second piece of a read at the first', 3, () =>
+  defineMutant('use the start of the buffer for every part of a split read', 3, () =>
     patchMethod<DmIoMemory, [number]>(
       DmIoMemory.prototype,
       'rewind',
       ({ kind }, call, [startBytes]) => call(kind === MEMORY_KIND.BVEC ? 0 : startBytes),
     ),
   ),
-  defineMutant('forget the short last region', 11, () =>
+  defineMutant('treat the shorter last region as a full region', 11, () =>
     patchMethod<MirrorDevice>(
       MirrorDevice.prototype,
       'getRegionSectors',
       (mirror) => mirror.regionSectors,
     ),
   ),
-  defineMutant('never try again what could not be healed', 17, () =>
+  defineMutant('never retry a failed resync', 17, () =>
     patchMethod(Resync.prototype, 'retryLater', () => undefined),
   ),
-  defineMutant('a failed write is good on the first leg', 1, () =>
+  defineMutant('trust the first in-sync leg after a failed write', 1, () =>
     patchMethod<MirrorDevice, [number, number]>(
       MirrorDevice.prototype,
       'markInconsistent',

@@ -14,12 +14,12 @@ import { reuseNativeMutant } from './native.ts';
 import { patchMethod, defineMutant, type Mutant } from './inject.ts';
 
 export const DISK_MUTANTS: readonly Mutant[] = [
-  reuseNativeMutant('data before the dirty mark', 4),
-  reuseNativeMutant('a mark is good when it is sent', 144),
-  reuseNativeMutant('clean before the flush', 11),
-  reuseNativeMutant('clean what is being written', 47),
+  reuseNativeMutant('write data before the dirty bit', 4),
+  reuseNativeMutant('treat a dirty bit as durable on submission', 144),
+  reuseNativeMutant('clear dirty bits before the flush', 11),
+  reuseNativeMutant('clear the dirty bit of a region that is being written', 47),
   forgottenLossMutant(17, 'disk'),
-  defineMutant('no flush of the log device', 3, () =>
+  defineMutant('do not flush the log device', 3, () =>
     patchMethod<{ finishWrite(errno: number, health: string): void }, [DmIoRequest]>(
       DmLogStore.prototype,
       'dmIoDone',
@@ -27,13 +27,13 @@ export const DISK_MUTANTS: readonly Mutant[] = [
         request.errorBits.isEmpty ? log.finishWrite(ERRNO.OK, 'A') : call(),
     ),
   ),
-  defineMutant('an error of the log device is overlooked', 254, () =>
+  defineMutant('ignore an error of the log device', 254, () =>
     patchMethod(DmLogStore.prototype, 'finishWrite', (_, call) => call(ERRNO.OK, 'A')),
   ),
-  defineMutant('data goes out when the mark has failed', 3, () =>
+  defineMutant('write data although setting the dirty bit failed', 3, () =>
     patchMethod(DirtyLog.prototype, 'onWriteDone', (_, call) => call(ERRNO.OK)),
   ),
-  defineMutant('the bits of the region beside it', 228, () =>
+  defineMutant('store the dirty bit of the neighboring region', 228, () =>
     patchMethod<DmLogStore, [number, DirtyLog, ...unknown[]]>(
       DmLogStore.prototype,
       'encode',
@@ -45,10 +45,10 @@ export const DISK_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('a start puts nothing in doubt', 14, () =>
+  defineMutant('do not resync dirty regions at startup', 14, () =>
     patchMethod(DirtyLog.prototype, 'addInitialDirtyTo', () => undefined),
   ),
-  defineMutant('a region stays writable while it is being cleaned', 62, () =>
+  defineMutant('allow writes to a region while its dirty bit is being cleared', 62, () =>
     patchMethod<RegionDirtyState, [number, number]>(
       RegionDirtyState.prototype,
       'tryBeginWrite',

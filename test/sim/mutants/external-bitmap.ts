@@ -18,16 +18,16 @@ const bitmapFaultMutant = mutantFactory((seed) =>
 );
 
 export const EXTERNAL_BITMAP_MUTANTS: readonly Mutant[] = [
-  reuseNativeMutant('data before the dirty mark', 3),
-  reuseNativeMutant('clean before the flush', 11),
-  defineMutant('a leg is called resyncing before it is written what it lacks', 1580, () =>
+  reuseNativeMutant('write data before the dirty bit', 3),
+  reuseNativeMutant('clear dirty bits before the flush', 11),
+  defineMutant('record a leg as resyncing before its out-of-sync bitmap is written', 1580, () =>
     patchMethod<BitmapBarrier, [unknown, unknown, (errno: number) => void]>(
       BitmapBarrier.prototype,
       'write',
       (_, __, [, , done]) => done(0),
     ),
   ),
-  bitmapFaultMutant('an error of the map in the set file is overlooked', 725, () =>
+  bitmapFaultMutant('ignore a failed bitmap write to the state file', 725, () =>
     patchMethod(NativeBitmapStore.prototype, 'getTargetErrno', () => 0),
   ),
 ];

@@ -75,7 +75,7 @@ export function patchSuperblockUpdate(overrides: Partial<SuperblockUpdate>): voi
  * each stores the flag in a different place.
  */
 export function forgottenLossMutant(killingSeed: number, log?: LogType): Mutant {
-  const bug = 'what was lost on every member is forgotten with the daemon';
+  const bug = 'do not persist that writes were lost on every in-sync leg';
   return mutantFactory(createCrashRunner(log))(bug, killingSeed, () =>
     patchSuperblockUpdate({ lost: false }),
   );
@@ -83,7 +83,7 @@ export function forgottenLossMutant(killingSeed: number, log?: LogType): Mutant 
 
 /** Bugs in handling errors when no other leg can take over, and in handling unresponsive legs. */
 export const FAULT_MUTANTS: readonly Mutant[] = [
-  mutantFactory(runSyncOutage)('a failed sync stays latched until the leg is reopened', 1, () =>
+  mutantFactory(runSyncOutage)('keep a sync error latched until the leg is reopened', 1, () =>
     patchMethod<SyncErrorLatch, [Bio, number]>(
       SyncErrorLatch.prototype,
       'end',
@@ -93,17 +93,17 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  mutantFactory(runSyncOutage)('an idle mirror stays failed after its legs work again', 9, () =>
+  mutantFactory(runSyncOutage)('leave an idle mirror failed after its legs work again', 9, () =>
     patchMethod(MirrorDevice.prototype, 'needsProbe', () => false),
   ),
-  writeLossMutant('a flush that failed on every member is nobody’s business', 5, () =>
+  writeLossMutant('do not record a flush that failed on every in-sync leg', 5, () =>
     patchMethod(WritebackErrors.prototype, 'recordError', () => undefined),
   ),
-  truncationMutant('a leg that has become shorter lacks only what it was asked for', 35, () =>
+  truncationMutant('skip the full resync of a truncated leg', 35, () =>
     patchMethod(LegErrorHandler.prototype, 'markTruncated', () => undefined),
   ),
   truncationMutant(
-    'a leg that was out when it was found to be shorter lacks what it missed',
+    'skip the full resync of a leg that was inactive when its truncation was detected',
     446,
     () =>
       patchMethod<LegErrorHandler, [Leg]>(
@@ -114,24 +114,24 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
         },
       ),
   ),
-  writeLossMutant('a flush goes well while a member shows what it has lost', 79, () =>
+  writeLossMutant('acknowledge a flush before lost writes have been rewritten', 79, () =>
     patchMethod(MirrorDevice.prototype, 'hasLostWrites', () => false),
   ),
   forgottenLossMutant(230),
-  mutantFactory(createCrashRunner())('tell of a loss before it is on record', 88, () =>
+  mutantFactory(createCrashRunner())('report a writeback error before it is persisted', 88, () =>
     patchMethod(WritebackErrors.prototype, 'persistLostFlag', () => undefined),
   ),
-  writeLossMutant('tell one client of a loss, and none of the others', 5, () =>
+  writeLossMutant('report a writeback error to only one client', 5, () =>
     patchMethod<{ isDelivered: boolean }, [IoOrigin | null]>(
       WritebackErrors.prototype,
       'consumeError',
       ({ isDelivered }, call) => (isDelivered ? 0 : call()),
     ),
   ),
-  stallMutant('wait for a leg that does not answer', 2, () =>
+  stallMutant('wait indefinitely for an unresponsive leg', 2, () =>
     patchMethod(LegTimeoutMonitor.prototype, 'ejectOverdueLegs', () => undefined),
   ),
-  stallMutant('read once more into memory that a late read may still write to', 5, () =>
+  stallMutant('retry a read into a buffer that a timed-out read may still modify', 5, () =>
     patchMethod<MirrorRead, [DmIoRequest]>(
       MirrorRead.prototype,
       'dmIoDone',
@@ -141,10 +141,10 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  stallMutant('add a leg again while old requests are under way there', 3, () =>
+  stallMutant('re-add a leg while its old requests are in flight', 3, () =>
     patchMethod(Leg.prototype, 'inFlight', () => 0),
   ),
-  stallMutant('a write that a leg was given up on for counts as done', 2, () => {
+  stallMutant('treat a write that timed out on a leg as successful', 2, () => {
     patchMethod(LegErrorHandler.prototype, 'handleTimeout', () => true);
     patchMethod<DmIoClient>(DmIoClient.prototype, 'abandon', (client, call) => {
       const requests = new Set<DmIoRequest>();
@@ -155,7 +155,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       for (const request of requests) request.errorBits.clear();
     });
   }),
-  defineMutant('start without waiting for the lock of a leg', 125, () =>
+  defineMutant('start without waiting for the lock on a leg', 125, () =>
     patchMethod<Simulation>(Simulation.prototype, 'fence', (sim) => {
       const ackedBefore = sim.acknowledgedWrites;
       for (const disk of sim.disks) {
@@ -165,7 +165,7 @@ export const FAULT_MUTANTS: readonly Mutant[] = [
       }
     }),
   ),
-  writeLossMutant('copy what was lost to all legs but its source', 16, () =>
+  writeLossMutant('rewrite lost data on all legs except the source', 16, () =>
     patchMethod<{ source: Leg | null }, [readonly Leg[]]>(
       RegionCopy.prototype,
       'writeTo',

@@ -60,7 +60,8 @@ export function patchMethod<Self, Args extends readonly unknown[] = readonly unk
   patch: MethodPatch<Self, Args>,
 ): void {
   const descriptor = Object.getOwnPropertyDescriptor(prototype, name);
-  if (descriptor === undefined) throw new Error(`no ${name} to plant a bug in`);
+  if (descriptor === undefined)
+    throw new Error(`cannot inject a bug: there is no method or getter called ${name}`);
   const key = descriptor.get === undefined ? 'value' : 'get';
   const original = Reflect.get(descriptor, key) as Method;
   const patched = function (this: Self, ...args: Args): unknown {

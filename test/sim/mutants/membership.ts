@@ -35,28 +35,28 @@ function isResyncing(leg: Leg): boolean {
 
 /** Bugs in the commands that change a mirror's legs. */
 export const LEG_MUTANTS: readonly Mutant[] = [
-  legMutant('re-add forgets what the leg lacks', 1, () =>
+  legMutant('clear the out-of-sync bitmap of a re-added leg', 1, () =>
     patchOnResyncStart((leg) => leg.outOfSync.clearAll()),
   ),
-  legMutant('a leg that was added is a member at once', 1, () =>
+  legMutant('treat an added leg as in-sync immediately', 1, () =>
     patchOnResyncStart((leg) => {
       leg.state = 'in-sync';
     }),
   ),
-  legMutant('a copy that began before a re-add vouches for the leg', 2, () =>
+  legMutant('count a copy that began before a re-add as resyncing the leg', 2, () =>
     patchMethod(Resync.prototype, 'invalidateAllCopies', () => undefined),
   ),
-  legMutant('replace drops the old leg before the new one is in sync', 1, () =>
+  legMutant('remove the replaced leg before its replacement is in sync', 1, () =>
     patchMethod<MirrorDevice>(MirrorDevice.prototype, 'finishReplacementsIfRunning', (mirror) => {
       const replacement = mirror.legs.find((leg) => isResyncing(leg) && leg.replaces >= 0);
       const replaced = replacement === undefined ? null : mirror.findReplacedLeg(replacement);
       if (replaced !== null && !replaced.isRemoving) removeLeg(mirror, replaced, () => undefined);
     }),
   ),
-  legMutant('the leg that was replaced never leaves', 18, () =>
+  legMutant('never remove the replaced leg', 18, () =>
     patchMethod(MirrorDevice.prototype, 'finishReplacementsIfRunning', () => undefined),
   ),
-  legMutant('a change of legs is answered before it is durable', 1, () =>
+  legMutant('acknowledge a leg change before it is durable', 1, () =>
     patchMethod<SuperblockUpdateQueue, [CommitWaiter]>(
       SuperblockUpdateQueue.prototype,
       'wait',
@@ -65,13 +65,13 @@ export const LEG_MUTANTS: readonly Mutant[] = [
         Object.hasOwn(waiter, 'mirror') ? call() : waiter.onCommitted(0),
     ),
   ),
-  legMutant('a leg is called in sync before that is on record', 1, () =>
+  legMutant('report a leg as in-sync before that state is durable', 1, () =>
     patchMethod<MirrorDevice, [Leg]>(MirrorDevice.prototype, 'markRecovered', (_, call, [leg]) => {
       leg.promotionGeneration = 0;
       return call();
     }),
   ),
-  legMutant('a leg is let go while requests are under way', 3, () =>
+  legMutant('release a leg while its requests are in flight', 3, () =>
     patchMethod<Leg, [() => void]>(Leg.prototype, 'whenIdle', (leg, _, [idle]) => {
       Object.defineProperty(leg, 'inFlight', { value: 0 });
       idle();

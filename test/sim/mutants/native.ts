@@ -44,7 +44,7 @@ interface CleanerInternals {
 const metadataLegMutant = mutantFactory((seed) =>
   runSwarm(withMetadataFaults(genLegChangeOptions(seed, 'native'))),
 );
-const plantedForMetaFaults = mutantFactory((seed) =>
+const metadataFaultMutant = mutantFactory((seed) =>
   runSwarm(withMetadataFaults(genOptions(seed, 'native'))),
 );
 const splitBrainMutant = mutantFactory(runSplitBrain);
@@ -73,36 +73,36 @@ function commitOutdatedUpdates(): void {
 
 export const NATIVE_MUTANTS: readonly Mutant[] = [
   forgottenLossMutant(79, 'native'),
-  splitBrainMutant('believe a torn or rotten superblock', 73, () =>
+  splitBrainMutant('trust a torn or corrupt superblock', 73, () =>
     patchMethod(SUPERBLOCK_CHECKSUM, 'matches', () => true),
   ),
-  defineMutant('believe a rotten sector of the map', 1501, () =>
+  defineMutant('trust a corrupt bitmap sector', 1501, () =>
     patchMethod(BITMAP_CHECKSUM, 'matches', () => true),
   ),
-  splitBrainMutant('merge what was started apart', 370, () =>
+  splitBrainMutant('merge the two sides of a split brain', 370, () =>
     patchMethod(SELECTION_RULES, 'isSuperseded', () => true),
   ),
-  splitBrainMutant('a life apart has written nothing, whatever its map says', 370, () =>
+  splitBrainMutant('assume that a diverged leg has no writes, regardless of the bitmaps', 370, () =>
     patchMethod(BITMAP_EVIDENCE, 'showsNoMissedWrites', () => true),
   ),
-  defineMutant('call everything a split brain that is not the same history', 4, () =>
+  defineMutant('report a split brain for any superblocks of different incarnations', 4, () =>
     patchMethod<unknown, [{ run: string }, { run: string }]>(
       SELECTION_RULES,
       'isSuperseded',
       (_, __, [other, candidate]) => other.run === candidate.run,
     ),
   ),
-  splitBrainMutant('lose the log on re-add: a leg that was out lacks nothing', 8, () =>
+  splitBrainMutant('start a returning leg with an empty out-of-sync bitmap', 8, () =>
     patchMethod<{ layout: { regions: number } }>(
       NativeBitmapStore.prototype,
       'computeOutOfSync',
       ({ layout }) => new RegionBitset(layout.regions),
     ),
   ),
-  defineMutant('data before the dirty mark', 1, () =>
+  defineMutant('write data before the dirty bit', 1, () =>
     patchMethod(RegionDirtyState.prototype, 'tryBeginWrite', () => true),
   ),
-  defineMutant('a mark is good when it is sent', 3, () =>
+  defineMutant('treat a dirty bit as durable on submission', 3, () =>
     patchMethod<DirtyLog, [number, number]>(
       DirtyLog.prototype,
       'markRange',
@@ -113,37 +113,40 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
     ),
   ),
   mutantFactory(runDoubleEjection)(
-    'data out on a mark that a leg which is leaving has not',
+    'write data although a leg that is being ejected does not have the dirty bit',
     230,
     () => patchMethod(DirtyLog.prototype, 'mustAwaitCommit', () => false),
   ),
   mutantFactory(runDoubleEjection)(
-    'a mark made after a second departure counts when the first is on record',
+    'rely on a dirty bit when only the first of two ejections is durable',
     230,
     commitOutdatedUpdates,
   ),
-  plantedForMetaFaults(
+  metadataFaultMutant(
     'acknowledge a write after a superblock update that failed on a second leg',
     511,
     commitOutdatedUpdates,
   ),
-  defineMutant('a map write that failed on a leg is taken for good', 18, () =>
+  defineMutant('ignore a bitmap write that failed on a leg', 18, () =>
     patchMethod(NativeBitmapStore.prototype, 'handleErrors', () => 0),
   ),
-  defineMutant('a superblock that failed on a leg is taken for good', 186, () =>
+  defineMutant('ignore a superblock write that failed on a leg', 186, () =>
     patchMethod(LegSuperblockStore.prototype, 'failLeg', () => undefined),
   ),
-  defineMutant('what cannot be read of the map is clean', 196, () =>
+  defineMutant('treat unreadable parts of the bitmap as clean', 196, () =>
     patchMethod(MergedBitmap.prototype, 'finish', () => undefined),
   ),
-  defineMutant('zeros where nobody has written, whatever the legs were made of', 10, () =>
-    patchMethod<DirtyLog, [number]>(
-      DirtyLog.prototype,
-      'readsZeros',
-      ({ dirtyState }, _, [region]) => dirtyState.states[region] === DIRTY_STATE.NEVER_WRITTEN,
-    ),
+  defineMutant(
+    'assume that unwritten regions are zero, regardless of the initial leg contents',
+    10,
+    () =>
+      patchMethod<DirtyLog, [number]>(
+        DirtyLog.prototype,
+        'readsZeros',
+        ({ dirtyState }, _, [region]) => dirtyState.states[region] === DIRTY_STATE.NEVER_WRITTEN,
+      ),
   ),
-  defineMutant('clean before the flush', 1, () => {
+  defineMutant('clear dirty bits before the flush', 1, () => {
     patchMethod<CleanerInternals, [number]>(
       BitmapCleaner.prototype,
       'canClean',
@@ -159,34 +162,34 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       mirror.flush = flush;
     });
   }),
-  defineMutant('clean what is being written', 3, () =>
+  defineMutant('clear the dirty bit of a region that is being written', 3, () =>
     patchMethod<CleanerInternals, [number]>(
       BitmapCleaner.prototype,
       'canClean',
       ({ dirtyLog }, _, [region]) => dirtyLog.dirtyState.states[region] === DIRTY_STATE.DIRTY,
     ),
   ),
-  rollbackMutant('bump no generation before bits are cleared', 158, () =>
+  rollbackMutant('do not advance the generation before clearing dirty bits', 158, () =>
     patchMethod<MirrorDevice, [ErrnoCallback]>(
       MirrorDevice.prototype,
       'advanceClearedGeneration',
       ({ loop }, _, [done]) => loop.defer({ complete: () => done(0) }),
     ),
   ),
-  defineMutant('lack bits lost: clean before those of legs that are out are written', 10, () =>
+  defineMutant('clear dirty bits before writing the out-of-sync bitmaps of inactive legs', 10, () =>
     patchMethod<CleanerInternals>(
       BitmapCleaner.prototype,
       'writeOutOfSyncChanges',
       (cleaner, _, args) => cleaner.clearDirtyBits(...args),
     ),
   ),
-  metadataLegMutant('call a leg resyncing before its lack bits are written', 940, () =>
+  metadataLegMutant('record a leg as resyncing before its out-of-sync bitmap is written', 940, () =>
     patchMethod(BitmapBarrier.prototype, 'findPendingLegs', () => []),
   ),
-  defineMutant('no doubt about dirty regions after a crash', 3, () =>
+  defineMutant('do not resync dirty regions after a crash', 3, () =>
     patchMethod(DirtyLog.prototype, 'addInitialDirtyTo', () => undefined),
   ),
-  defineMutant('the superblock goes to one leg only', 2, () =>
+  defineMutant('write the superblock to only one leg', 2, () =>
     patchMethod<LegSuperblockStore, [readonly Leg[], object]>(
       LegSuperblockStore.prototype,
       'writeFirstCopy',
@@ -194,7 +197,7 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
         call(legs.filter(({ isActive }) => isActive).slice(0, 1), common),
     ),
   ),
-  defineMutant('the newest copy of the superblock is written over', 71, () =>
+  defineMutant('overwrite the newest copy of the superblock', 71, () =>
     patchMethod<{ trackedLegs: Map<string, { copy: string }> }, [Leg]>(
       LegSuperblockStore.prototype,
       'addTarget',
@@ -206,23 +209,23 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  defineMutant('one copy of the superblock only', 5, () =>
+  defineMutant('write only one copy of the superblock', 5, () =>
     patchMethod(LegSuperblockStore.prototype, 'writeSecondCopy', () => undefined),
   ),
-  growMutant('what is new of a set that grew is taken for equal', 1, () =>
+  growMutant('assume that the legs are identical in the space added by a grow', 1, () =>
     patchMethod<unknown, [number, Uint8Array]>(
       GROW_RULES,
       'getRegionState',
       (_, __, [region, states]) => states[region] ?? REGION_STATE.CLEAN,
     ),
   ),
-  growMutant('a set that grew shows where its metadata was', 1, () =>
+  growMutant('expose the old metadata as data after a grow', 1, () =>
     patchMethod(GROW_RULES, 'getOldMetadataRange', () => null),
   ),
-  mutantFactory(runLiveCopy)('a set that is written without a pause keeps its superblock', 1, () =>
+  mutantFactory(runLiveCopy)('never refresh the superblock under continuous writes', 1, () =>
     patchMethod(BitmapCleaner.prototype, 'refreshSuperblock', () => undefined),
   ),
-  defineMutant('a leg that has left is not told', 9, () =>
+  defineMutant('do not write a failure notice to an ejected leg', 9, () =>
     patchMethod(FailureNotices.prototype, 'publish', () => undefined),
   ),
 ];
@@ -233,6 +236,6 @@ export const NATIVE_MUTANTS: readonly Mutant[] = [
  */
 export function reuseNativeMutant(bug: string, killingSeed: number): Mutant {
   const mutant = NATIVE_MUTANTS.find((candidate) => candidate.bug === bug);
-  if (mutant === undefined) throw new Error(`no bug of the native log is called ${bug}`);
+  if (mutant === undefined) throw new Error(`the native suite has no mutant called "${bug}"`);
   return { ...mutant, killingSeed };
 }

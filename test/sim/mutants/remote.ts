@@ -32,11 +32,11 @@ interface RemoteDeviceInternals {
 }
 
 export const REMOTE_MUTANTS: readonly Mutant[] = [
-  swapMutant('believe a server whatever it holds', 724, () =>
+  swapMutant('trust a server regardless of its content', 724, () =>
     patchMethod(ContentFingerprints.prototype, 'matches', () => true),
   ),
   remoteMutant(
-    'a server must show what was never flushed, and not what was durable at once',
+    'treat unflushed writes as durable in the fingerprints, and durable writes as unflushed',
     3,
     () =>
       patchMethod<ContentFingerprints, [RemoteRequest, number, boolean]>(
@@ -45,7 +45,7 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
         (_, call, [request, count, isDurable]) => call(request, count, !isDurable),
       ),
   ),
-  remoteMutant('send again before the lost connection is fenced', 6, () =>
+  remoteMutant('resend requests before the lost connection is fenced', 6, () =>
     patchMethod<RemoteDeviceInternals, [RemoteLink]>(
       RemoteDevice.prototype,
       'onLinkReleased',
@@ -61,44 +61,48 @@ export const REMOTE_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  remoteMutant('forget that a server may have lost what it acknowledged', 42, () =>
+  remoteMutant('ignore that a server may have lost unflushed writes', 42, () =>
     patchMethod(RemoteDevice.prototype, 'hasUnflushedWrites', () => false),
   ),
-  remoteMutant('a flush covers what was answered after it was sent', 580, () => {
-    // Disable the fingerprint check too. Otherwise the check would notice the lost data after the
-    // reconnect, and mask this bug.
-    patchMethod(ContentFingerprints.prototype, 'matches', () => true);
-    patchMethod<RemoteDeviceInternals, [RemoteLink, RemoteRequest]>(
-      RemoteDevice.prototype,
-      'onRequestCompleted',
-      (device, call, [, request]) => {
-        if (request.type === COMMAND.FLUSH) request.coveredWrites = device.ackedWrites;
-        return call();
-      },
-    );
-  }),
-  swapMutant('use a new connection before an elder one has flushed', 189, () => {
+  remoteMutant(
+    'assume that a flush covers writes that were acknowledged after it was sent',
+    580,
+    () => {
+      // Disable the fingerprint check too. Otherwise the check would notice the lost data after the
+      // reconnect, and mask this bug.
+      patchMethod(ContentFingerprints.prototype, 'matches', () => true);
+      patchMethod<RemoteDeviceInternals, [RemoteLink, RemoteRequest]>(
+        RemoteDevice.prototype,
+        'onRequestCompleted',
+        (device, call, [, request]) => {
+          if (request.type === COMMAND.FLUSH) request.coveredWrites = device.ackedWrites;
+          return call();
+        },
+      );
+    },
+  ),
+  swapMutant('use a new connection before an older one has flushed', 189, () => {
     // The fingerprint check would mask this bug too.
     patchMethod(ContentFingerprints.prototype, 'matches', () => true);
     patchMethod(RemoteDevice.prototype, 'hasEstablishedLink', () => false);
   }),
-  renewalMutant('give connections up for new ones while requests are under way', 168, () =>
+  renewalMutant('replace connections while requests are in flight', 168, () =>
     patchMethod<RemoteDeviceInternals>(RemoteDevice.prototype, 'tryReconnect', (device) => {
-      if (!device.isFailed) device.abortAll('a planted bug');
+      if (!device.isFailed) device.abortAll('injected bug');
       return true;
     }),
   ),
-  remoteMutant('never give up a request without an answer', 7, () =>
+  remoteMutant('never abort an unanswered request', 7, () =>
     patchMethod(RemoteDevice.prototype, 'abort', () => undefined),
   ),
-  remoteMutant('a request without an answer is done', 5, () =>
+  remoteMutant('treat an unanswered request as successful', 5, () =>
     patchMethod<RemoteDeviceInternals, [RemoteRequest]>(
       RemoteDevice.prototype,
       'failUnanswered',
       (device, _, [request]) => device.completeRequest(request, 0),
     ),
   ),
-  remoteMutant('forget FUA where the server has none', 1, () =>
+  remoteMutant('do not emulate FUA for a server without FUA support', 1, () =>
     patchMethod<RemoteRequest>(RemoteRequest.prototype, 'prepare', (request, call) => {
       call();
       request.needsFlush = false;

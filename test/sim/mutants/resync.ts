@@ -55,17 +55,17 @@ interface ScrubberInternals {
 
 /** Bugs in copying, comparing and scrubbing regions. */
 export const RESYNC_MUTANTS: readonly Mutant[] = [
-  defineMutant('settle by comparing, but skip the last block of each piece', 11, () =>
+  defineMutant('skip the last block of each chunk in a comparing resync', 11, () =>
     patchMethod<{ mirror: MirrorDevice }, [Leg, Uint8Array, number]>(
       RepairWriter.prototype,
       'addDifferences',
       ({ mirror }, call, [leg, found, sectors]) => call(leg, found, sectors - mirror.blockSectors),
     ),
   ),
-  defineMutant('settle by comparing, but write nothing', 11, () =>
+  defineMutant('write nothing in a comparing resync', 11, () =>
     patchMethod(RepairWriter.prototype, 'addDifferences', () => undefined),
   ),
-  defineMutant('settle by comparing, and mend without FUA', 285, () =>
+  defineMutant('repair without FUA in a comparing resync', 285, () =>
     patchMethod<{ request: DmIoRequest }>(
       RepairWriter.prototype,
       'submitBatch',
@@ -75,7 +75,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  crashMutant('tell of what an earlier run has settled before it is flushed', 428, () =>
+  crashMutant('serve data that a previous daemon resynced before flushing it', 428, () =>
     patchMethod<{ mirror: MirrorDevice; isInitialFlushDone: boolean }>(
       Resync.prototype,
       'ensureInitialFlush',
@@ -86,10 +86,10 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  scrubMutant('scrub takes legs for equal that are not', 1, () =>
+  scrubMutant('treat differing legs as identical in a scrub', 1, () =>
     patchMethod(LegComparison.prototype, 'areEqual', () => true),
   ),
-  defineMutant('copy over a newer write: the claim of a copy lets writes in', 2, () =>
+  defineMutant('allow writes during a copy, so that the copy overwrites newer data', 2, () =>
     patchMethod<{ mirror: MirrorDevice; lockRequest: RangeLockRequest }>(
       RegionCopy.prototype,
       'readChunk',
@@ -99,25 +99,25 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
           lockRequest.end = lockRequest.start + 1;
           lockRequest.exclusive = false;
           if (!mirror.rangeLock.acquire(lockRequest))
-            throw new Error('the plant does not fit here');
+            throw new Error('the mutant could not reacquire its range lock');
         }
         return call();
       },
     ),
   ),
-  defineMutant('stop at the floor: the pace never lets another region go', 4, () =>
+  defineMutant('throttle the resync forever', 4, () =>
     patchMethod(ResyncThrottle.prototype, 'reserve', () => 1000),
   ),
-  slowResyncMutant('a copy does not give way to a flush', 1, () =>
+  slowResyncMutant('do not pause a resync for a client flush', 1, () =>
     patchMethod(ResyncFlusher.prototype, 'mustWait', () => false),
   ),
-  slowResyncMutant('what a copy has done is never durable', 2, () =>
+  slowResyncMutant('never flush the progress of a resync', 2, () =>
     patchMethod(ResyncFlusher.prototype, 'flushIfDue', () => false),
   ),
-  defineMutant('forget that reads wait for regions in doubt', 79, () =>
+  defineMutant('do not prioritize the inconsistent regions for which reads are waiting', 79, () =>
     patchMethod(Resync.prototype, 'findDemandedRegion', () => -1),
   ),
-  scrubMutant('scrub without a claim', 3, () =>
+  scrubMutant('scrub without the range lock', 3, () =>
     patchMethod<ScrubberInternals, [boolean]>(
       RegionScrubber.prototype,
       'acquire',
@@ -130,12 +130,12 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  scrubCrashMutant('scrub a region in doubt without settling it', 7, () =>
+  scrubCrashMutant('scrub an inconsistent region without resyncing it first', 7, () =>
     patchMethod<ScrubberInternals>(RegionScrubber.prototype, 'onRangeGranted', (scrub) =>
       scrub.readChunk(),
     ),
   ),
-  scrubMutant('scrub repairs from the minority', 1, () =>
+  scrubMutant('repair from the minority in a scrub', 1, () =>
     patchMethod<ScrubberInternals>(
       RegionScrubber.prototype,
       'planRepairs',
@@ -148,17 +148,17 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
       },
     ),
   ),
-  scrubMutant('a copied leg votes', 5, () =>
+  scrubMutant('let a leg that was copied from another leg vote in a scrub', 5, () =>
     patchMethod<{ mirror: MirrorDevice }>(Scrub.prototype, 'voters', ({ mirror }) =>
       mirror.legs.map(({ slot }) => slot),
     ),
   ),
-  scrubMutant('scrub repairs what nobody asked to repair', 2, () =>
+  scrubMutant('repair in a scrub although no repair was requested', 2, () =>
     patchMethod<Scrub, [unknown, boolean]>(Scrub.prototype, 'start', (_, call, [, fromStart]) =>
       call({ fromLeg: 0 }, fromStart),
     ),
   ),
-  scrubMutant('scrub reports one block too little', 5, () =>
+  scrubMutant('report a scrub mismatch as one sector too short', 5, () =>
     patchMethod<Scrub, [{ sectors: number }, object]>(
       Scrub.prototype,
       'onMismatch',
@@ -166,7 +166,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
         call({ ...found, sectors: Math.max(1, found.sectors - 1) }, findings),
     ),
   ),
-  scrubMutant('scrub leaves unreadable sectors as they are', 2, () =>
+  scrubMutant('do not repair unreadable sectors in a scrub', 2, () =>
     patchMethod(RegionScrubber.prototype, 'addRepairExtent', () => undefined),
   ),
 ];

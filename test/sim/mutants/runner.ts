@@ -51,7 +51,7 @@ export const MUTANT_SUITES: Readonly<Record<MutantSuite, readonly Mutant[]>> = {
  */
 export function runMutants(suite: MutantSuite): number {
   let survived = 0;
-  console.log('| planted bug | found by | seed |\n|---|---|---|');
+  console.log('| injected bug | detected by | seed |\n|---|---|---|');
   for (const mutant of MUTANT_SUITES[suite]) {
     const detection = findKillingSeed(mutant, suite);
     if (detection === null) survived += 1;

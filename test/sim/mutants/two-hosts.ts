@@ -15,37 +15,40 @@ import { runTwoHosts } from '../scenarios/two-hosts.ts';
 const twoHostMutant = mutantFactory(runTwoHosts);
 
 export const TWO_HOST_MUTANTS: readonly Mutant[] = [
-  twoHostMutant('go on alone without asking', 2, () =>
+  twoHostMutant('continue without the peer instead of suspending I/O', 2, () =>
     patchMethod(SuperblockUpdateQueue.prototype, 'suspend', () => undefined),
   ),
-  twoHostMutant('let waiters go at the end of an attempt during a hold', 13, () =>
-    patchMethod<{ version: number }, [number, unknown, number]>(
-      SuperblockUpdateQueue.prototype,
-      'onCommitDone',
-      ({ version }, call, [, update]) => call(version, update, 0),
-    ),
+  twoHostMutant(
+    'release waiting requests when a superblock update ends during a suspension',
+    13,
+    () =>
+      patchMethod<{ version: number }, [number, unknown, number]>(
+        SuperblockUpdateQueue.prototype,
+        'onCommitDone',
+        ({ version }, call, [, update]) => call(version, update, 0),
+      ),
   ),
-  twoHostMutant('do not wait for a leg that has been filled', 106, () =>
+  twoHostMutant('do not suspend I/O for the loss of a leg that was resynced', 106, () =>
     patchMethod<{ mirror: { peerLossGate?: PeerLossGate } }>(
       PeerLossGate.prototype,
       'onLegInSync',
       ({ mirror }, call) => mirror.peerLossGate ?? call(),
     ),
   ),
-  twoHostMutant('tell the members first that a leg is back', 45, () =>
+  twoHostMutant('record a returning leg on the in-sync legs first', 45, () =>
     patchMethod<unknown, [unknown, unknown, () => void]>(
       LegSuperblockStore.prototype,
       'writeReturningLegsFirst',
       (_, __, [, , proceed]) => proceed(),
     ),
   ),
-  twoHostMutant('the server does not hang up on the older writer', 1, () =>
+  twoHostMutant('keep the connections of the previous writer open', 1, () =>
     patchMethod(LegServer.prototype, 'closeConnections', () => undefined),
   ),
-  twoHostMutant('the server lets the older writer in again', 1, () =>
+  twoHostMutant('accept new connections from the previous writer', 1, () =>
     patchMethod(LegServer.prototype, 'isStaleWriter', () => false),
   ),
-  twoHostMutant("the server does not wait for the older writer's requests", 1, () =>
+  twoHostMutant('do not wait for the requests of the previous writer', 1, () =>
     patchMethod<unknown, [() => void]>(LegServer.prototype, 'whenIdle', (_, __, [done]) => done()),
   ),
 ];

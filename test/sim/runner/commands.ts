@@ -28,7 +28,7 @@ export function runSingleSeed(seed: number, kind: KindName, trace: boolean): num
   if (genOptions !== null) console.log(JSON.stringify(genOptions(seed)));
   const { failure } = run(seed, trace ? toConsole : null);
   if (failure === null) {
-    console.log(`${kind} seed ${seed}: well`);
+    console.log(`${kind} seed ${seed}: passed`);
     return 0;
   }
   console.log(`${kind} seed ${seed} failed: ${failure.message}`);
@@ -90,13 +90,14 @@ export function runMinimize(seed: number, kind: KindName): number {
 export function runKeptSteps(seed: number, kind: KindName, keep: string, trace: boolean): number {
   const options = genKindOptions(seed, kind);
   const failure = replaySteps(options, keep.split(','), trace ? toConsole : null);
-  console.log(failure === null ? 'well' : `failed: ${failure.message}`);
+  console.log(failure === null ? 'passed' : `failed: ${failure.message}`);
   return failure === null ? 0 : 1;
 }
 
 /** Returns the options of a seed. Throws for a scripted kind, which cannot be minimized. */
 function genKindOptions(seed: number, kind: KindName): SimOptions {
   const { genOptions } = SCENARIO_KINDS[kind];
-  if (genOptions === null) throw new Error(`a seed of ${kind} is one story: nothing to leave out`);
+  if (genOptions === null)
+    throw new Error(`cannot minimize a seed of ${kind}, because its scenario is scripted`);
   return genOptions(seed);
 }

@@ -80,7 +80,7 @@ export function runExhaustive(length: number, maxFaults: number, log: LogType): 
   }
   const { scenarios, cases, executed, failed } = stats;
   console.log(
-    `${scenarios} small stories, ${cases} cases, ${executed} of them played, ${failed} failed`,
+    `${scenarios} small scenarios, ${cases} cases, ${executed} executed, ${failed} failed`,
   );
   return failed;
 }
@@ -232,7 +232,7 @@ export class ExhaustiveRunner {
     if (actual === JSON.stringify(predicted)) return;
     this.stats.failed += 1;
     this.report(
-      `not the same: ${JSON.stringify({ faults, crashAt, known: predicted })} and ${actual}`,
+      `wrong prediction: ${JSON.stringify({ faults, crashAt, predicted })}, actual: ${actual}`,
     );
   }
 }

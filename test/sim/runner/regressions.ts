@@ -11,145 +11,173 @@ import type { KindName } from './kinds.ts';
  */
 export const REGRESSIONS: Partial<Record<KindName, Readonly<Record<number, string>>>> = {
   core: {
-    '11': 'I5: after a crash a read from leg A is not what leg B alone shows',
-    '13': 'I4: every member has failed a flush and lost what it shows, and the next flush goes well',
-    '21': 'I8: two legs with bad sectors in one region are never healed',
-    '245': 'I10: EIO for a range though each sector of it can be read from a leg',
-    '258': 'I4: as 13, and legs were made equal to one that does not keep it',
-    '263': 'I5: a DISCARD that one leg did not support is read as done, then undone',
-    '504': 'I2: as 11 seen by a client: a crash, a read, A leaves, an older read',
-    '564': 'I5: WRITE_ZEROES one leg did not support is read as done, then undone',
-    '636': 'I6: as 504: two reads after one crash, two values',
-    '780': 'I4: as 13, on the only member',
-    '857': 'I4: a value read and flushed after a power cut is on one leg only',
-    '1479': 'I6: a second power cut shows what a read after the first ruled out',
-    '2364': 'I4: as 13, where the daemon was killed in between: the next one knows nothing of it',
-    '503453': 'I4: of two flushes side by side one fails, and the other forgets what that has lost',
+    '11': 'I5: after a crash, a read from leg A differs from what leg B alone would return',
+    '13': 'I4: a flush fails on every in-sync leg and loses data, but the next flush succeeds',
+    '21': 'I8: two legs with bad sectors in the same region are never repaired',
+    '245': 'I10: a read fails with EIO although each of its sectors is readable on some leg',
+    '258':
+      'I4: like seed 13, and the legs are resynced from a leg that has not stored the data durably',
+    '263':
+      'I5: a read sees a DISCARD that one leg did not support, and the DISCARD is later undone',
+    '504': 'I2: like seed 11, but visible to a client, which reads older data after leg A fails',
+    '564':
+      'I5: a read sees a WRITE_ZEROES that one leg did not support, and the zeroing is later undone',
+    '636': 'I6: like seed 504, with two reads after one crash returning different values',
+    '780': 'I4: like seed 13, with a single in-sync leg',
+    '857': 'I4: a value that was read and flushed after a power cut is on only one leg',
+    '1479':
+      'I6: a second power cut brings back a value that a read after the first one had ruled out',
+    '2364':
+      'I4: like seed 13, but the daemon is killed in between and the next one is unaware of the loss',
+    '503453':
+      'I4: one of two concurrent flushes fails, and the other clears the record of the lost regions',
     '2004323':
-      'I5: a record that says clean fails and is durable all the same; writes go out behind it',
+      'I5: an update that marks the mirror clean fails but is durable anyway, and writes continue',
     '60026999':
-      'I5: a daemon is killed while it settles a region, and a power cut brings back what it wrote over',
+      'I5: the daemon is killed during a resync, and a power cut restores the overwritten data',
     '70064256':
-      'liveness: two regions that the last member cannot keep spoil each other, and are written without end',
+      'liveness: two regions that the last in-sync leg cannot store invalidate each other and are rewritten forever',
   },
   native: {
-    '264':
-      'I4: every member has failed a flush and lost what it shows, and the next flush goes well',
-    '498': 'I9: what a write with FUA lost on the last member waits for some other reason to heal',
-    '694': 'I18: the look at late requests arms a second timer, and forgets the first',
-    '1071': 'liveness: the cleaner flushes for ever what it cannot',
-    '1211': 'I10: both superblocks of the only member lost at a power cut',
-    '1904': 'D3: as 264, where the daemon was killed in between: the next one knows nothing of it',
+    '264': 'I4: a flush fails on every in-sync leg and loses data, but the next flush succeeds',
+    '498':
+      'I9: data that a failed FUA write lost on the last in-sync leg does not trigger a resync',
+    '694': 'I18: the timeout monitor arms a second timer and leaks the first',
+    '1071': 'liveness: the bitmap cleaner retries a failing flush forever',
+    '1211': 'I10: a power cut destroys both superblock copies of the only in-sync leg',
+    '1904':
+      'D3: like seed 264, but the daemon is killed in between and the next one is unaware of the loss',
     '5000438':
-      'liveness: the cleaner flushes, and fails, while what was lost is written once more, and spoils that',
+      'liveness: a failing flush of the bitmap cleaner keeps invalidating the rewrite of lost data',
     '45000014':
-      'I10: a client is taken for told when its write has failed, and has not heard: a loss in between tells it twice',
-    '45000816':
-      'D8: a client that hears "not supported" of a WRITE_ZEROES with FUA counts as told of a loss',
+      'I10: a writeback error is consumed before the failed write completes, so a loss in between is reported twice',
+    '45000816': 'D8: EOPNOTSUPP for a WRITE_ZEROES with FUA counts as reporting a writeback error',
     '50024185':
-      'I10: the last member fails to take a superblock after another one has joined: told as a loss',
+      'I10: a failed superblock write on the formerly last in-sync leg is reported as a loss, ' +
+      'although another leg is now in sync',
     '70414146':
-      'I5: what a leg lacks is written for a life of it that has ended, and counts for the next one',
+      'I5: an out-of-sync bitmap that was written before a leg was re-added still counts afterward',
   },
   'native-meta': {
-    '5': 'I10: the second attempt at a superblock reached no member, the first did: refused',
-    '305': 'liveness: the cleaner flushes at each turn while a map write is stuck',
+    '5': 'I10: assembly is refused after only the first of two attempts at an update reached an in-sync leg',
+    '305': 'liveness: the bitmap cleaner flushes on every pass while a bitmap write is stalled',
     '511': 'D2: a request is acknowledged after a superblock update that failed on a second leg',
-    '540': 'D3: data goes out on a mark that a leg which is leaving, and may be believed, has not',
-    '7123317': 'I10: as 80007038, where the leg that knew it has been away for as long by now',
+    '540':
+      'D3: data is written although a leg that is being ejected, and may still be trusted, ' +
+      'does not have the dirty bit',
+    '7123317':
+      'I10: like seed 80007038, but the leg that knew the missing history has been absent for just as long',
     '8406094':
-      'I10: four superblocks one after the other, each on one leg only: a later one had found the leg of an earlier',
-    '30103797': 'I10: a leg that was put back, and away for 14 starts, is a split brain',
+      'I10: four consecutive updates each reach only one leg, and a later update had found the ' +
+      'leg of an earlier one',
+    '30103797':
+      'I10: a leg that was rolled back and then absent for 14 starts is mistaken for a split brain',
     '60007838':
-      'liveness: a leg that is filled cannot be admitted, and is tried again at once, without end',
+      'liveness: the promotion of a resynced leg fails and is retried immediately, forever',
     '70056565':
-      'I13: a leg that was filled, and took no superblock, is put back, and nothing on it tells',
+      'I13: the rollback of a leg that was resynced but stored no superblock goes undetected',
     '70092501':
-      'I8: two legs fail the second copy: the record that the first asks for takes the error bits of the other',
+      'I8: the second superblock copy fails on two legs, and the update for the first failure ' +
+      'takes over the error bits of the other',
     '70327061':
-      'I10: two superblocks one after the other, each on one leg only: no member is found',
+      'I10: two consecutive updates each reach only one leg, and assembly finds no in-sync leg',
     '80007038':
-      'I10: a leg that has been away for more runs than a superblock keeps is a side of a split brain',
+      'I10: a leg that was absent for longer than the superblock history reaches is mistaken for a split brain',
   },
   'native-legs': {
-    '141': 'I10: a leg whose adding was cut short is a split brain',
-    '1346': 'I10: a superblock nothing ever stood on is a split brain',
-    '1967': 'I8: a leg being removed loses its lack bits before that is durable',
-    '2164': 'I10: a leg removed while it was away is a split brain',
+    '141': 'I10: a leg whose addition was interrupted is mistaken for a split brain',
+    '1346': 'I10: a superblock on which no acknowledgment depended is mistaken for a split brain',
+    '1967': 'I8: a leg loses its out-of-sync bitmap before its removal is durable',
+    '2164': 'I10: a leg that was removed while absent is mistaken for a split brain',
     '5001251':
-      'I10: a member that does not know WRITE_ZEROES counts as one that failed to make it durable',
-    '30028737': 'legs: a superblock counts as durable on who became a member after it was written',
+      'I10: an in-sync leg that does not support WRITE_ZEROES is treated as having failed to make it durable',
+    '30028737':
+      'legs: an update counts as durable on a leg that became in-sync only after the update was written',
     '30054963':
-      'I9: an attempt that came to a removed leg alone, and names a removed member, is a split brain',
+      'I9: an update that reached only a removed leg, and lists a removed leg as in-sync, is ' +
+      'mistaken for a split brain',
     '70482471':
-      'I8: as native-meta 70056565, and a region that it was filled with is not called lacking',
+      'I8: like native-meta seed 70056565, and a resynced region is not marked as out of sync after the rollback',
   },
   'native-meta-legs': {
-    '5001140': 'I4: a flush goes well on a leg whose failed FUA the set has yet to hear of',
+    '5001140':
+      'I4: a flush succeeds on a leg whose failed FUA write the mirror has not handled yet',
     '5001738':
-      'D3: what was prepared for a leg before it was added again makes a member of it after',
+      'D3: an update that was prepared before a leg was re-added marks the leg as in-sync afterward',
     '6000087':
-      'I10: a flush beside a FUA that failed is taken for proof that what was found is durable',
-    '7000148': 'I10: as native-legs 30054963 with the first superblock of a run',
+      'I10: a flush that is concurrent with a failed FUA write is taken as proof that the data ' +
+      'found at startup is durable',
+    '7000148': 'I10: like native-legs seed 30054963, with the first update of an incarnation',
     '30028485':
-      'I9: a leg that is out by its own word, of a forgotten run of removed members, is a split brain',
-    '50025388': 'I10: as native 50024185, seen by a WRITE with FUA',
+      'I9: a leg that lists itself as inactive, from a forgotten incarnation of removed legs, ' +
+      'is mistaken for a split brain',
+    '50025388': 'I10: like native seed 50024185, but reported to a FUA write',
     '60071916':
-      'liveness: nobody can write the map, so what was lost is written again, and the map, without end',
+      'liveness: no leg can store the bitmap, so lost data and the bitmap are rewritten forever',
     '60119148':
-      'I8: a map write fails, and the next one says nothing of what a leg lacks: put back, it is not found out',
+      'I8: the bitmap write after a failed one omits the out-of-sync regions of a leg, so its ' +
+      'rollback goes undetected',
     '70286700':
-      'I5: the second copy of a superblock goes to a leg that was added again since, and says that it lacks nothing',
+      'I5: the second superblock copy goes to a leg that was re-added in between, and declares the leg up to date',
   },
   remote: {
-    '580': 'I2: a leg that has failed a FLUSH is read while the FLUSH goes on at another leg',
+    '580':
+      'I2: a leg that failed a FLUSH is read while the FLUSH is still in flight on another leg',
     '693':
-      'I10: a leg is given up on and ends before the record is durable: its READ is not asked again',
+      'I10: a READ is not retried if it times out and then completes before the leg failure is durable',
     '900018':
-      'I4: of two FLUSHes on one connection the first fails and loses what the second calls kept, and is heard last',
+      'I4: the first of two FLUSHes on a connection fails and loses data, but its reply ' +
+      'arrives after the second succeeds',
     '5000552':
-      'I2: a server loses what an earlier daemon had written, and is back as if nothing had been cached',
+      'I2: a server loses the cached writes of a previous daemon, and is trusted again as if ' +
+      'nothing had been cached',
     '5000751':
-      'D8: a client is told of a loss by a write that ends after a FLUSH of its own went well',
+      'D8: a writeback error goes to a write that completes after a FLUSH of the same client has succeeded',
     '45000729':
-      'liveness: the last member cannot keep a region that only it can read: it is copied again at once, for ever',
+      'liveness: the last in-sync leg cannot store a region that only it can read, and the copy is retried forever',
     '60037928':
-      'I4: a FLUSH fails and loses a write with FUA, of which a later one on another connection says it is kept',
+      'I4: a failed FLUSH loses a FUA write, which a later FLUSH on another connection reports as durable',
     '70032017':
-      'I4: a FLUSH of the device itself fails, and with it goes what a write with FUA had brought just then',
+      'I4: a FLUSH that the remote device issued itself fails and loses a concurrent FUA write',
   },
   'remote-swaps': {
     '50014655':
-      'I5: a server loses power unnoticed, and its next process vouches for it on a second connection',
+      'I5: a server loses power unnoticed, and a second connection to its new process is taken ' +
+      'as proof that no data was lost',
     '60052671':
-      'I5: a small server comes back empty while all is being written that it could be known by',
+      'I5: a small server returns empty while all the blocks that could identify it are being written',
   },
   cut: {
-    '84': 'I8: a leg that has become shorter, as a write has found, is filled by what it has missed alone',
+    '84': 'I8: a leg whose truncation was detected by a write gets only a bitmap resync',
     '30003106':
-      'I8: a leg that is told to be out before its write ends with ENXIO is filled by a delta',
-    '30015289': 'I8: as 30003106, and nothing was marked as lacking',
+      'I8: a truncated leg that is ejected before its write fails with ENXIO gets only a bitmap resync',
+    '30015289': 'I8: like seed 30003106, with no region marked as out of sync',
   },
   'only-leg': {
     '192':
-      'I4: a write with FUA finds no room and leaves a part in the cache; a FLUSH that fails loses it, and the next goes well',
+      'I4: a FUA write runs out of space and leaves data in the cache, a failed FLUSH loses ' +
+      'that data, and the next FLUSH succeeds',
   },
   'native-grow': {
     '91005315':
-      'I5: a leg that was being filled is put back to a day long ago, when it was the member',
-    '95000995': 'D3: (the judge) the map of a leg is looked for where it was before the set grew',
+      'I5: a resyncing leg is rolled back to a much older image, in which it was the in-sync leg',
+    '95000995':
+      'D3: the checker itself looks for the bitmap of a leg at its location before the grow',
     '98000485':
-      'I4: a leg that alone had grown is filled, the set grows after all, and shows where its metadata was',
+      'I4: a leg that had grown alone is resynced, and exposes its old metadata when the mirror grows later',
   },
   clients: {
     '30123700':
-      'I4: a leg that was put back to a day when it was being filled lacks what is dirty alone',
+      'I4: a leg that was rolled back to an image taken during its resync gets only the dirty regions resynced',
     '30137110':
-      'I10: a life whose first superblock did not come to all legs is a side of a split brain',
+      'I10: an incarnation whose first update did not reach all legs is mistaken for a split brain',
     '70226157':
-      'I14: who lost his memory to a stuck leg holds a lock, and waits behind one who waits for memory of one who waits for the lock',
+      'I14: a request that holds a lock and needs a new buffer queues behind a request whose ' +
+      'memory depends on that lock',
   },
   'stuck-clients': {
-    '25': 'liveness: a READ of more than half of the arena, given up on at a stuck leg, waits for ever for memory that it keeps from coming back itself',
+    '25':
+      'liveness: a READ of more than half the arena times out, and then waits forever for ' +
+      'memory that it keeps pinned itself',
   },
 };

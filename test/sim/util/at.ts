@@ -5,7 +5,7 @@ import { assert } from '../../../core/base/assert.ts';
 /** Returns `items[index]`. Throws if the element is undefined. */
 export function at<T>(items: ArrayLike<T>, index: number): T {
   const item = items[index];
-  assert(item !== undefined, 'simulator: index outside');
+  assert(item !== undefined, 'simulator: index out of range');
   return item;
 }
 
@@ -15,6 +15,6 @@ export function at<T>(items: ArrayLike<T>, index: number): T {
  */
 export function wordAt(words: Uint32Array, index: number): number {
   const word = words[index];
-  assert(word !== undefined, 'simulator: index outside');
+  assert(word !== undefined, 'simulator: index out of range');
   return word;
 }
