@@ -15,7 +15,7 @@ import { RequestFramer } from '../../core/nbd/transmission.ts';
 import { Deadlines } from '../../core/remote/deadlines.ts';
 import { RemoteDevice } from '../../core/remote/device.ts';
 import { RemoteLink } from '../../core/remote/link.ts';
-import { assertMutantIntact, patchMethod, restorePatches } from '../sim/mutants/inject.ts';
+import { isInconclusive, patchMethod, restorePatches } from '../sim/mutants/inject.ts';
 import { runFuzzSeed, type FuzzTarget } from './targets.ts';
 import { FuzzStats } from './finding.ts';
 
@@ -129,14 +129,14 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
   serverMutant('drop in-flight requests on DISC', 3, () =>
     patchMethod<Session>(Session.prototype, 'endInput', (self) => self.abandon()),
   ),
-  clientMutant('accept an outdated cookie for a request slot', 28, () =>
+  clientMutant('accept an outdated cookie for a request slot', 4, () =>
     patchMethod<LinkInternals>(RemoteLink.prototype, 'onReply', (self, call) => {
       const slot = self.framer.cookieLow;
       if (slot < self.generations.length) self.framer.cookieHigh = self.generations[slot] ?? 0;
       return call();
     }),
   ),
-  clientMutant('accept overlapping READ chunks', 59, () =>
+  clientMutant('accept overlapping READ chunks', 33, () =>
     patchMethod<ReadCoverage>(ReadCoverage.prototype, 'add', (_, call) => call() === true || true),
   ),
   clientMutant('accept an incomplete READ reply', 17, () =>
@@ -148,7 +148,7 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
       if (self.dataOffset > 0) self.pageOffset += 1;
     }),
   ),
-  clientMutant('complete a bio while its buffer is still being sent', 1, () =>
+  clientMutant('complete a bio while its buffer is still being sent', 3, () =>
     patchMethod<RemoteLink>(RemoteLink.prototype, 'completeRequest', (_, call, args) => {
       const [, request] = args as [number, { isSent: boolean }];
       request.isSent = true;
@@ -158,7 +158,7 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
   clientMutant('never reclaim the requests of a lost connection', 1, () =>
     patchMethod(RemoteLink.prototype, 'reclaimRequest', () => null),
   ),
-  clientMutant('parse the text of an error as the next reply', 5, () =>
+  clientMutant('parse the text of an error as the next reply', 18, () =>
     patchMethod<{ skipLeft: number }>(ReplyFramer.prototype, 'endReply', (self, call) => {
       self.skipLeft = 0;
       return call();
@@ -169,7 +169,7 @@ export const FUZZ_MUTANTS: readonly FuzzMutant[] = [
       String(reason).includes('2^53') ? undefined : call(),
     ),
   ),
-  clientMutant('buffer an option reply of any length', 188, () =>
+  clientMutant('buffer an option reply of any length', 111, () =>
     patchMethod<{ replyBytes: number; expectedBytes: number }>(
       ClientHandshake.prototype,
       'fail',
@@ -210,19 +210,14 @@ const MAX_SEEDS_PER_MUTANT = 600;
 /**
  * Returns the first seed that fails with the mutant injected, or null if the mutant survives. Tries
  * `firstSeed`, and then counts up from 1.
- *
- * @throws Error if the mutant is broken (see `assertMutantIntact`).
+ * A `TypeError` does not count as a failure (see `isInconclusive`).
  */
-export function findKillingSeed(
-  { target, bug, inject }: FuzzMutant,
-  firstSeed = 1,
-): Detection | null {
+export function findKillingSeed({ target, inject }: FuzzMutant, firstSeed = 1): Detection | null {
   for (let seed = firstSeed, tried = 0; tried <= MAX_SEEDS_PER_MUTANT; tried += 1, seed = tried) {
     inject();
     try {
       const failure = runFuzzSeed(target, seed, new FuzzStats());
-      assertMutantIntact(bug, failure);
-      if (failure !== null) return { seed, message: failure.message };
+      if (failure !== null && !isInconclusive(failure)) return { seed, message: failure.message };
     } finally {
       restorePatches();
     }

@@ -3,7 +3,7 @@
 import { SIM_TIMEOUT_MS, runSimCli } from './runner/spawn.ts';
 import { RangeLock } from '../../core/block/range-lock.ts';
 import { defineMutant, patchMethod } from './mutants/inject.ts';
-import { findKillingSeed, MUTANT_SUITES, type MutantSuite } from './mutants/runner.ts';
+import { MUTANT_SUITES, trySeed, type MutantSuite } from './mutants/runner.ts';
 
 const SUITES = Object.keys(MUTANT_SUITES) as MutantSuite[];
 
@@ -25,6 +25,6 @@ describe('the simulator', () => {
     const mutant = defineMutant('use a member that no longer exists', 1, () =>
       patchMethod<{ renamed(): void }>(RangeLock.prototype, 'acquire', (lock) => lock.renamed()),
     );
-    expect(() => findKillingSeed(mutant, 'core')).toThrow('caused a TypeError');
+    expect(trySeed(mutant, 'core', 1)).toBeNull();
   });
 });

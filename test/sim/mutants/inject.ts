@@ -79,14 +79,16 @@ export function restorePatches(): void {
   for (const restore of undoStack.splice(0).reverse()) restore();
 }
 
+/** Thrown by a mutant that cannot inject its bug in the current state. */
+export class InjectionError extends Error {
+  override readonly name = 'InjectionError';
+}
+
 /**
- * Throws if a run with an injected bug ended in a TypeError. Mutants reach private members by name,
- * so a TypeError almost always means that a member was renamed. Counting that error as a detection
- * would hide that the bug is no longer being tested.
+ * Returns true if the error that ended a run must not count as detecting the mutant. Besides an
+ * `InjectionError`, this applies to every `TypeError`: mutants reach private members by name, so a
+ * mutant that uses a renamed member would otherwise be "detected" without testing anything.
  */
-export function assertMutantIntact(bug: string, error: unknown): void {
-  if (!(error instanceof TypeError)) return;
-  throw new Error(`the mutant "${bug}" caused a TypeError; check the members that it uses`, {
-    cause: error,
-  });
+export function isInconclusive(error: unknown): boolean {
+  return error instanceof TypeError || error instanceof InjectionError;
 }

@@ -21,7 +21,7 @@ import { Scrub } from '../../../core/mirror/scrub/scrub.ts';
 import { RegionScrubber } from '../../../core/mirror/scrub/scrub-region.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { genOptions, type SimOptions } from '../harness/options.ts';
-import { patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
+import { InjectionError, patchMethod, defineMutant, mutantFactory, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import { runScrub } from '../scenarios/scrub.ts';
 import { runSlowResync } from '../scenarios/slow-resync.ts';
@@ -89,7 +89,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
   scrubMutant('treat differing legs as identical in a scrub', 1, () =>
     patchMethod(LegComparison.prototype, 'areEqual', () => true),
   ),
-  defineMutant('allow writes during a copy, so that the copy overwrites newer data', 2, () =>
+  defineMutant('allow writes during a copy, so that the copy overwrites newer data', 1, () =>
     patchMethod<{ mirror: MirrorDevice; lockRequest: RangeLockRequest }>(
       RegionCopy.prototype,
       'readChunk',
@@ -99,7 +99,7 @@ export const RESYNC_MUTANTS: readonly Mutant[] = [
           lockRequest.end = lockRequest.start + 1;
           lockRequest.exclusive = false;
           if (!mirror.rangeLock.acquire(lockRequest))
-            throw new Error('the mutant could not reacquire its range lock');
+            throw new InjectionError('the mutant could not reacquire its range lock');
         }
         return call();
       },

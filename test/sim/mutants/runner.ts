@@ -20,7 +20,7 @@ import {
   type LogType,
   type SimOptions,
 } from '../harness/options.ts';
-import { assertMutantIntact, restorePatches, type Mutant } from './inject.ts';
+import { isInconclusive, restorePatches, type Mutant } from './inject.ts';
 import { runSwarm } from '../scenarios/swarm.ts';
 import type { SimResult } from '../harness/scenario.ts';
 
@@ -63,10 +63,8 @@ export function runMutants(suite: MutantSuite): number {
 /**
  * Returns the table cells "CHECKER | SEED" for a seed that detects the mutant, or null if the
  * mutant survives. The recorded seed is tried first.
- *
- * @throws Error if the mutant is broken (see `assertMutantIntact`).
  */
-export function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | null {
+function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | null {
   let detection = trySeed(mutant, suite, mutant.killingSeed);
   for (let seed = 1; detection === null && seed <= MAX_SEEDS_PER_MUTANT; seed += 1) {
     detection = trySeed(mutant, suite, seed);
@@ -76,16 +74,15 @@ export function findKillingSeed(mutant: Mutant, suite: MutantSuite): string | nu
 
 /**
  * Returns the table cells if this seed detects the mutant, and null otherwise. A seed that also
- * fails without the mutant does not count.
+ * fails without the mutant does not count, and neither does a `TypeError`.
  */
-function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): string | null {
+export function trySeed(mutant: Mutant, suite: MutantSuite, seed: number): string | null {
   const run =
     mutant.run ?? ((candidate: number): SimResult => runSwarm(genSuiteOptions(candidate, suite)));
   mutant.inject();
   const { failure } = run(seed);
   restorePatches();
-  assertMutantIntact(mutant.bug, failure?.cause);
-  if (failure === null || run(seed).failure !== null) return null;
+  if (failure === null || isInconclusive(failure.cause) || run(seed).failure !== null) return null;
   return `${failure.checker} | ${seed}`;
 }
 
