@@ -202,7 +202,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a leg that lacks what this host has acknowledged is not started': [
       'unit/mirror/rollback-guard',
-      'starts no legs that lack what this host has acknowledged',
+      'refuses exactly the legs that are missing writes which this host acknowledged',
     ],
     'a daemon refuses a leg alone that lacks what it has acknowledged': [
       'unit/daemon/two-hosts',
@@ -210,11 +210,11 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a leg put back from a copy of the running mirror is copied whole': [
       'unit/mirror/rolled-back-leg',
-      'is copied whole, and nothing is lost',
+      'gets a full resync and loses no data',
     ],
     'two hosts do not go on writing the same legs': [
       'unit/mirror/takeover',
-      'the host that finds the other one in a superblock writes no more',
+      'stops writing and reports a takeover',
     ],
     'with --on-peer-loss wait-for-fence or wait clients are held without the other host': [
       'commands/on-peer-loss',
@@ -222,7 +222,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'copies of a bad leg do not outvote the good one': [
       'unit/mirror/scrub-votes',
-      'copies of a rotten leg do not outvote the good one',
+      'does not let a copy of a corrupt leg outvote the good leg',
     ],
     'a scrub reads no holes': ['unit/mirror/scrub-holes', 'but compares a hole with data'],
     'a missing disk does not become a file in memory': [
@@ -239,7 +239,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a leg that gets on is not late': [
       'unit/mirror/leg-timeout',
-      'is waited for while its disk is at work',
+      'is kept while its disk makes progress',
     ],
     'whether a disk gets on is asked through the legs of a mirror': [
       'unit/daemon/fsio/disk-writes',
@@ -251,7 +251,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a copy that is cut short goes on where it was': [
       'unit/mirror/resync-flush',
-      'keeps all that was copied, but for the last seconds',
+      'keeps all but the last few seconds of progress',
     ],
     'a copy goes on where it was when the daemon was killed': [
       'sim/swarm',
@@ -259,7 +259,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'while all servers are silent clients wait': [
       'unit/mirror/unresponsive-legs',
-      'when both are silent clients wait',
+      'keeps requests waiting while both legs hang',
     ],
     'a connection does not give up what its mirror waits for': [
       'unit/remote/device',
@@ -292,7 +292,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a server that is gone is told of, also when nobody asks': [
       'unit/mirror/unresponsive-legs',
-      'is out in some seconds, and told of',
+      'ejects and reports a hung or disconnected leg of an idle mirror',
     ],
     'a busy device hides no event of another': [
       'unit/daemon/hooks',
@@ -304,7 +304,7 @@ export const GUARANTEES: Readonly<Record<string, Readonly<Record<string, TestRef
     ],
     'a resync that can copy nothing is told of once': [
       'unit/mirror/unreachable-legs',
-      'a client that goes on trying causes no events while nobody answers',
+      'emits no further events for client retries while all legs are unreachable',
     ],
     'idle connections to the metrics port keep nobody out': [
       'unit/daemon/metrics-server',

@@ -1,3 +1,10 @@
+/*
+ * Tests the checksum of 4 KiB data blocks, which is based on the NH hash and implemented in
+ * WebAssembly (core/base/nh.wat). The reference is a direct bigint implementation of the definition
+ * in core/mirror/format.md. The value 0 is reserved for an unknown checksum, and 1 for a block of
+ * zeros.
+ */
+
 import { readFileSync } from 'node:fs';
 import wabt from 'wabt';
 import {
@@ -11,7 +18,7 @@ const SOURCE = new URL('../../../../core/base/nh.wat', import.meta.url);
 
 const MASK = (1n << 64n) - 1n;
 
-/** What core/mirror/format.md says, word by word. */
+/** Returns the checksum of a block as core/mirror/format.md defines it. */
 function referenceChecksum(block: Uint8Array, blockNumber: number): number {
   const view = new DataView(block.buffer, block.byteOffset, NH_BYTES);
   const sum = computeNh((i) => view.getUint32(4 * i, true));
@@ -21,6 +28,7 @@ function referenceChecksum(block: Uint8Array, blockNumber: number): number {
   return Math.max(2, Number(mixed >> 32n));
 }
 
+/** Returns the 64-bit NH hash of a block, whose 32-bit word number i is `readWord(i)`. */
 function computeNh(readWord: (i: number) => number): bigint {
   const keyed = (i: number): bigint => BigInt((readWord(i) + computeKey(i)) >>> 0);
   let sum = 0n;
@@ -28,6 +36,7 @@ function computeNh(readWord: (i: number) => number): bigint {
   return sum & MASK;
 }
 
+/** Returns the fixed key that is added to word number `i`. */
 function computeKey(i: number): number {
   let key = i + 1;
   key = Math.imul(key ^ (key >>> 16), 0x85ebca6b);
@@ -37,25 +46,28 @@ function computeKey(i: number): number {
 
 const bytes = new Uint8Array(3 * NH_BYTES).map((_, i) => (i * 31 + (i >> 7) * 17) & 255);
 
-it('runs what nh.wat says', async () => {
+it('embeds the compiled form of nh.wat', async () => {
   const { parseWat } = await wabt();
   const text = readFileSync(SOURCE, 'utf8');
   const { buffer } = parseWat('nh.wat', text, { simd: true }).toBinary({});
-  // After a change: this is the new CODE.
+  // After a change to nh.wat, copy the expected value from the failure into NH_WASM_HEX.
   expect(NH_WASM_HEX).toBe(Buffer.from(buffer).toString('hex'));
 });
 
-describe('the sum of a block', () => {
-  it.each([0, 1, 512, 4096, 8192])('is what the format says, from byte %i', (offset) => {
-    const block = bytes.subarray(offset, offset + NH_BYTES);
-    for (const blockNumber of [0, 1, 77, 2 ** 31, 2 ** 32 - 1, 2 ** 32 + 3]) {
-      expect(computeBlockChecksum(bytes, offset, blockNumber)).toBe(
-        referenceChecksum(block, blockNumber),
-      );
-    }
-  });
+describe('the checksum of a block', () => {
+  it.each([0, 1, 512, 4096, 8192])(
+    'matches the reference for a block at byte offset %i',
+    (offset) => {
+      const block = bytes.subarray(offset, offset + NH_BYTES);
+      for (const blockNumber of [0, 1, 77, 2 ** 31, 2 ** 32 - 1, 2 ** 32 + 3]) {
+        expect(computeBlockChecksum(bytes, offset, blockNumber)).toBe(
+          referenceChecksum(block, blockNumber),
+        );
+      }
+    },
+  );
 
-  it('is the same wherever the block lies', () => {
+  it('is the same in WebAssembly memory as in an ordinary buffer', () => {
     const wasmMemory = allocateHashableMemory(bytes.length);
     wasmMemory.set(bytes);
     for (const offset of [0, 512, 8192]) {
@@ -68,14 +80,14 @@ describe('the sum of a block', () => {
     }
   });
 
-  it('is 1 for zeros, anywhere', () => {
+  it('is 1 for zeros at any block number', () => {
     const zeros = new Uint8Array(NH_BYTES);
     expect([0, 9].map((blockNumber) => computeBlockChecksum(zeros, 0, blockNumber))).toEqual([
       1, 1,
     ]);
   });
 
-  it('is another for every bit that flips', () => {
+  it('changes with every single-bit flip', () => {
     const expected = computeBlockChecksum(bytes, 0, 3);
     const block = bytes.slice(0, NH_BYTES);
     const undetected: number[] = [];

@@ -1,4 +1,10 @@
-// R23: input that cannot be is refused before any I/O, with an error that names the argument.
+// Tests rule 23 of core/dm-io/README.md: an invalid argument throws `DmIoArgumentError`, which
+// names the argument, before any I/O starts.
+//
+// The six services are the synchronous and asynchronous calls for a page list, a bio vector table
+// (Bvec) and a plain buffer (Vm). They need a reserve of requests, which `dmIoGet` creates. `dmIo`
+// is the newer call that takes a request object. A region is a range of sectors on one device. All
+// devices are fake disks.
 import { BioVec } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DmIoArgumentError } from '../../../core/dm-io/errors.ts';
@@ -17,6 +23,7 @@ import {
   MAX_SECTORS,
   REQ_OP,
 } from '../../../core/index.ts';
+import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { DmIoServices, READ, WRITE, type Rw } from '../../../core/dm-io/services.ts';
 import { FakeDisk, DiskScheduler } from '../../support/dm-io/fake-disk.ts';
 import { DmIoFixture, makePageList, makePattern } from '../../support/dm-io/fixture.ts';
@@ -28,9 +35,10 @@ const otherLoopDisk = new FakeDisk(new DiskScheduler(), 64, {}, 'elsewhere');
 const region: IoRegionSpec = { device: disk, sector: 0, count: 8 };
 const data = makePattern(8);
 const failIfCalled = (): never => {
-  throw new Error('a refused call told its routine');
+  throw new Error('a rejected call invoked its callback');
 };
 
+/** Returns a circular list of `length` pages of one sector each. */
 const makeCyclicList = (length: number): PageList => {
   const nodes = Array.from({ length }, () => ({
     page: makePattern(1),
@@ -39,21 +47,23 @@ const makeCyclicList = (length: number): PageList => {
   nodes.forEach((node, i) => (node.next = nodes[(i + 1) % length] ?? null));
   return nodes[0] as PageList;
 };
+/** Returns a list of two 8-sector pages that is followed by a cycle. */
 const makeListWithCyclicTail = (): PageList => ({
   page: makePattern(8),
   next: { page: makePattern(8), next: makeCyclicList(3) },
 });
 
-/** What a caller without types may pass. */
+/** Bypasses the type checker, to pass a value that only a JavaScript caller could pass. */
 const untyped = (value: unknown): never => value as never;
-const withBadRegion = (overrides: object): IoRegionSpec[] => [
+/** Returns two regions: a valid one, and a copy with `overrides` applied. */
+const withBadRegion = (overrides: Partial<Record<keyof IoRegionSpec, unknown>>): IoRegionSpec[] => [
   region,
   untyped({ ...region, ...overrides }),
 ];
 
 const deviceLike = { submit: failIfCalled, loop: fixture.scheduler.loop, limits: disk.limits };
-/** On a device as it should be, but for this. */
-const withBadDevice = (overrides: object): IoRegionSpec[] =>
+/** Returns two regions, of which the second is on a stub device with `overrides` applied. */
+const withBadDevice = (overrides: Partial<Record<keyof BlockDevice, unknown>>): IoRegionSpec[] =>
   withBadRegion({ device: { ...deviceLike, ...overrides } });
 
 type Row = readonly [what: string, argument: string, regions: IoRegionSpec[], rw?: Rw];
@@ -63,37 +73,41 @@ const BAD_REGIONS: readonly Row[] = [
   ['65 regions', 'regions', Array<IoRegionSpec>(65).fill(region)],
   ['a null region', 'regions[1]', untyped([region, null])],
   ['a null device', 'regions[1].device', withBadRegion({ device: null })],
-  ['a device that takes no bios', 'regions[1].device', withBadRegion({ device: { name: 'x' } })],
+  ['a device without submit', 'regions[1].device', withBadRegion({ device: { name: 'x' } })],
   ['a device without limits', 'regions[1].device', withBadDevice({ limits: undefined })],
-  ['a device with a loop that is none', 'regions[1].device', withBadDevice({ loop: {} })],
+  ['a device with an invalid loop', 'regions[1].device', withBadDevice({ loop: {} })],
   ['a device on another loop', 'regions[1].device', withBadRegion({ device: otherLoopDisk })],
   ['a negative sector', 'regions[1].sector', withBadRegion({ sector: -1 })],
   ['a fractional sector', 'regions[1].sector', withBadRegion({ sector: 0.5 })],
-  [
-    'a sector whose bytes pass 2^53',
-    'regions[1].sector',
-    withBadRegion({ sector: MAX_SECTORS + 1 }),
-  ],
+  ['a sector beyond 2^53 bytes', 'regions[1].sector', withBadRegion({ sector: MAX_SECTORS + 1 })],
   ['no count', 'regions[1].count', withBadRegion({ count: undefined })],
   [
     'a region that ends past 2^53 bytes',
     'regions[1].count',
     withBadRegion({ sector: MAX_SECTORS - 7 }),
   ],
-  ['a negative part', 'regions[1].memorySector', withBadRegion({ memorySector: -1 })],
-  ['a part past 2^53', 'regions[1].memorySector', withBadRegion({ memorySector: MAX_SECTORS })],
+  ['a negative memorySector', 'regions[1].memorySector', withBadRegion({ memorySector: -1 })],
   [
-    'a sector off the 4 KiB block',
+    'a memorySector that ends past 2^53 bytes',
+    'regions[1].memorySector',
+    withBadRegion({ memorySector: MAX_SECTORS }),
+  ],
+  [
+    'a sector that is not aligned to 4 KiB',
     'regions[1].sector',
     withBadRegion({ device: disk4k, sector: 4 }),
   ],
-  ['a count off the 4 KiB block', 'regions[1].count', withBadRegion({ device: disk4k, count: 4 })],
   [
-    'an empty one off the block',
+    'a count that is not aligned to 4 KiB',
+    'regions[1].count',
+    withBadRegion({ device: disk4k, count: 4 }),
+  ],
+  [
+    'an unaligned empty region',
     'regions[1].sector',
     withBadRegion({ device: disk4k, sector: 4, count: 0 }),
   ],
-  ['rw that is a flag', 'rw', [region], untyped(2)],
+  ['an rw that is neither READ nor WRITE', 'rw', [region], untyped(2)],
 ];
 
 const list = makePageList([makePattern(8)]);
@@ -102,7 +116,7 @@ const vec = (offset: unknown, length: unknown, page: unknown = data): BioVec[] =
 ];
 const services = fixture.services;
 
-/** A call of the service that takes such memory, for a region of 8 sectors. */
+/** Calls a synchronous service on an 8-sector region in the given direction. */
 type Call = (rw: Rw) => unknown;
 const callWithPages = (pageList: unknown, offset = 0): Call => {
   return (rw) => services.sync([region], rw, untyped(pageList), offset);
@@ -114,15 +128,18 @@ const callWithBytes = (bytes: unknown, memorySector = 0): Call => {
   return (rw) => services.syncVm([{ ...region, memorySector }], rw, untyped(bytes));
 };
 
-/** Every memory that cannot be, with its own argument, in both directions. */
+/**
+ * Invalid buffers, as [description, argument named in the error, call]. Each is invalid for reads
+ * and writes, except those marked "read only", which a write accepts.
+ */
 const BAD_MEMORIES: readonly (readonly [string, string, Call, 'read only'?])[] = [
   ['no page list', 'pageList', callWithPages(null)],
   ['a short page list', 'pageList', callWithPages(makePageList([makePattern(7)]))],
-  ['a list short by its offset', 'pageList', callWithPages(list, 512)],
-  ['an offset out of the page', 'offset', callWithPages(list, 4096)],
-  ['an offset off the sector', 'offset', callWithPages(list, 100)],
+  ['a page list that is too short after the offset', 'pageList', callWithPages(list, 512)],
+  ['an offset beyond the first page', 'offset', callWithPages(list, 4096)],
+  ['an offset that is not sector-aligned', 'offset', callWithPages(list, 100)],
   ['a negative offset', 'offset', callWithPages(list, -512)],
-  ['a page that is none', 'pageList', callWithPages({ page: [1], next: null })],
+  ['a page that is not a Uint8Array', 'pageList', callWithPages({ page: [1], next: null })],
   ['an empty page', 'pageList', callWithPages(makePageList([new Uint8Array(0)]))],
   [
     'a page of 100 bytes',
@@ -130,25 +147,29 @@ const BAD_MEMORIES: readonly (readonly [string, string, Call, 'read only'?])[] =
     callWithPages(makePageList([makePattern(1), new Uint8Array(100), data])),
   ],
   ['a list that ends in undefined', 'pageList', callWithPages({ page: data })],
-  ['a page list of one, cyclic', 'pageList', callWithPages(makeCyclicList(1)), 'read only'],
+  ['a cyclic list of one page', 'pageList', callWithPages(makeCyclicList(1)), 'read only'],
   [
-    'a circle behind what is needed',
+    'a cycle after the pages that are needed',
     'pageList',
     callWithPages(makeListWithCyclicTail()),
     'read only',
   ],
   ['no vectors', 'vecs', callWithVecs(undefined)],
-  ['a short table', 'vecs', callWithVecs(vec(0, 3584))],
+  ['a short vector table', 'vecs', callWithVecs(vec(0, 3584))],
   ['a null vector', 'vecs[0]', callWithVecs([null])],
   ['a vector of 100 bytes', 'vecs[0].length', callWithVecs(vec(0, 100))],
-  ['a vector of nothing', 'vecs[0].length', callWithVecs(vec(0, 0))],
+  ['an empty vector', 'vecs[0].length', callWithVecs(vec(0, 0))],
   ['a vector past its page', 'vecs[0].offset', callWithVecs(vec(1, 4096))],
   ['a vector without a page', 'vecs[0].page', callWithVecs(vec(0, 4096, null))],
   ['no buffer', 'data', callWithBytes(null)],
   ['a buffer one byte short', 'data', callWithBytes(data.subarray(1))],
-  ['a buffer short for its part', 'data', callWithBytes(data, 1)],
+  ['a buffer that is too short for memorySector', 'data', callWithBytes(data, 1)],
 ];
 
+/**
+ * Asserts that `call` throws a `DmIoArgumentError` for `argument`, and leaves no I/O or request
+ * behind.
+ */
 function expectRefused(argument: string, call: () => unknown): void {
   let error: unknown;
   try {
@@ -160,17 +181,17 @@ function expectRefused(argument: string, call: () => unknown): void {
   expect((error as DmIoArgumentError).argument).toBe(argument);
   expect((error as Error).message.startsWith(`${argument}: `)).toBe(true);
   fixture.scheduler.drain();
-  expect([fixture.scheduler.log.length, services.underWay, services.waitingCount]).toEqual([
-    0, 0, 0,
-  ]);
+  expect(fixture.scheduler.log).toHaveLength(0);
+  expect(services.underWay).toBe(0);
+  expect(services.waitingCount).toBe(0);
 }
 
-describe('R23, before any I/O', () => {
+describe('rule 23: argument checks before any I/O', () => {
   const rows = BAD_REGIONS.map(([what, argument, regions, rw = WRITE]) => {
     return { what, argument, regions, rw };
   });
 
-  it.each(rows)('every service refuses $what, naming $argument', ({ argument, regions, rw }) => {
+  it.each(rows)('every service rejects $what, naming $argument', ({ argument, regions, rw }) => {
     const vecs = [new BioVec(data, 0, 4096)];
     expectRefused(argument, () => services.sync(regions, rw, list, 0));
     expectRefused(argument, () => services.async(regions, rw, list, 0, failIfCalled, null));
@@ -181,7 +202,7 @@ describe('R23, before any I/O', () => {
   });
 
   it.each(rows.filter(({ argument }) => argument !== 'rw'))(
-    'dmIo refuses $what, naming $argument',
+    'dmIo rejects $what, naming $argument',
     ({ argument, regions }) => {
       expectRefused(argument, () => dmIo(fixture.createRequest(REQ_OP.WRITE, 0, data), regions));
       expectRefused(argument, () => dmIo(fixture.createRequest(REQ_OP.DISCARD, 0), regions));
@@ -195,12 +216,15 @@ describe('R23, before any I/O', () => {
     only,
   }));
 
-  it.each(memories)('refuses $what, naming $argument', ({ argument, call, only }) => {
-    expectRefused(argument, () => call(READ));
-    if (only === undefined) expectRefused(argument, () => call(WRITE));
-  });
+  it.each(memories)(
+    'a synchronous service rejects $what, naming $argument',
+    ({ argument, call, only }) => {
+      expectRefused(argument, () => call(READ));
+      if (only === undefined) expectRefused(argument, () => call(WRITE));
+    },
+  );
 
-  it('the same memory is refused of the asynchronous services', () => {
+  it('the asynchronous services reject invalid buffers too', () => {
     expectRefused('pageList', () =>
       services.async([region], WRITE, makePageList([makePattern(7)]), 0, failIfCalled, null),
     );
@@ -215,7 +239,7 @@ describe('R23, before any I/O', () => {
     );
   });
 
-  it('refuses a completion routine that is none', () => {
+  it('the asynchronous services reject a callback that is not a function', () => {
     expectRefused('fn', () => services.async([region], WRITE, list, 0, untyped(undefined), null));
     expectRefused('fn', () =>
       services.asyncBvec([region], WRITE, [new BioVec(data, 0, 4096)], untyped({}), null),
@@ -223,8 +247,8 @@ describe('R23, before any I/O', () => {
     expectRefused('fn', () => services.asyncVm([region], WRITE, data, untyped('done'), null));
   });
 
-  it('refuses a request to dmIo that cannot be', () => {
-    const makeRequest = (overrides: object) =>
+  it('dmIo rejects a request with invalid fields', () => {
+    const makeRequest = (overrides: Partial<Record<keyof DmIoRequest, unknown>>) =>
       Object.assign(fixture.createRequest(REQ_OP.WRITE, 0, data), overrides);
     expectRefused('request.client', () => dmIo(makeRequest({ client: null }), [region]));
     expectRefused('request.op', () => dmIo(makeRequest({ op: 7 }), [region]));
@@ -249,7 +273,7 @@ describe('R23, before any I/O', () => {
     expectRefused('pageList', () => dmIo(cyclic, [region]));
   });
 
-  it('refuses a request under way', () => {
+  it('dmIo rejects a request that is already in flight', () => {
     const localFixture = new DmIoFixture();
     const submitted = localFixture.createRequest(REQ_OP.WRITE, 0, data);
     submitted.owner = { dmIoDone: () => undefined };
@@ -260,7 +284,7 @@ describe('R23, before any I/O', () => {
     expect(localFixture.scheduler.log.length).toBe(1);
   });
 
-  it('regions of one call on two loops, before the services know a loop', () => {
+  it('services without a loop reject regions on two different loops, and an empty region list', () => {
     const services = new DmIoServices();
     services.get(1);
     expectRefused('regions[1].device', () =>
@@ -269,7 +293,7 @@ describe('R23, before any I/O', () => {
     expectRefused('regions', () => services.asyncVm([], WRITE, data, failIfCalled, null));
   });
 
-  it('takes what is right at the edges', () => {
+  it('the services accept boundary values', () => {
     const localFixture = new DmIoFixture();
     const device: BlockDevice = localFixture.createDisk(64);
     const last = { device, sector: MAX_SECTORS - 8, count: 8 };
@@ -299,8 +323,8 @@ describe('R23, before any I/O', () => {
   });
 });
 
-describe('R23, without a reserve', () => {
-  it('the six services by the kernel names refuse', () => {
+describe('rule 23: calls without a reserve', () => {
+  it('all six module-level services are rejected', () => {
     const vecs = [new BioVec(data, 0, 4096)];
     expectRefused('reserve', () => dmIoSync([region], WRITE, list, 0));
     expectRefused('reserve', () => dmIoAsync([region], WRITE, list, 0, failIfCalled, null));
@@ -310,18 +334,21 @@ describe('R23, without a reserve', () => {
     expectRefused('reserve', () => dmIoAsyncVm([region], WRITE, data, failIfCalled, null));
   });
 
-  it.each([0, -1, 0.5, NaN, Infinity, 16385, '1', undefined])('dmIoGet(%p) is refused', (pages) => {
-    expectRefused('pages', () => dmIoGet(untyped(pages)));
-    expectRefused('reserve', () => dmIoSyncVm([region], WRITE, data));
-  });
+  it.each([0, -1, 0.5, NaN, Infinity, 16385, '1', undefined])(
+    'dmIoGet(%p) is rejected',
+    (pages) => {
+      expectRefused('pages', () => dmIoGet(untyped(pages)));
+      expectRefused('reserve', () => dmIoSyncVm([region], WRITE, data));
+    },
+  );
 
-  it('dmIoGet of a loop that is none is refused', () => {
+  it('dmIoGet rejects an invalid loop', () => {
     expectRefused('loop', () => dmIoGet(1, untyped(null)));
     expectRefused('loop', () => dmIoGet(1, untyped({ defer: failIfCalled })));
     expectRefused('reserve', () => dmIoSyncVm([region], WRITE, data));
   });
 
-  it('dmIoPut of pages nobody holds is refused', () => {
+  it('dmIoPut rejects pages that were never reserved', () => {
     expectRefused('pages', () => dmIoPut(1));
   });
 });

@@ -1,4 +1,6 @@
-// The client from below: devices that are not as kind as a disk.
+// Tests `DmIoClient` with devices that misbehave: they hang, complete a bio twice, or complete
+// other bios from inside `submit`. The clients have tiny bio pools, so that requests must wait for
+// a bio.
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
@@ -10,6 +12,7 @@ let fixture: DmIoFixture;
 
 beforeEach(() => (fixture = new DmIoFixture()));
 
+/** Submits one request that writes the first 8 sectors of each disk, and returns the request. */
 function submitWrite(
   client: DmIoClient,
   disks: readonly FakeDisk[],
@@ -22,10 +25,11 @@ function submitWrite(
   return request;
 }
 
-it('a device that was given up on is not asked again by those that waited for a bio', () => {
+it('sends no more bios to an abandoned device for requests that were waiting for the pool', () => {
   const client = new DmIoClient(fixture.scheduler.loop, 1, 2);
   const [dead, healthy] = fixture.createDisks(2, 8);
-  if (dead === undefined || healthy === undefined) throw new Error('no disks');
+  if (dead === undefined || healthy === undefined)
+    throw new Error('the fixture must create two disks');
   const deadBios: Bio[] = [];
   dead.submit = (bio) => void deadBios.push(bio);
   let completed = 0;
@@ -38,17 +42,19 @@ it('a device that was given up on is not asked again by those that waited for a 
   client.submit(flush);
   fixture.scheduler.drain();
   const before = deadBios.length;
-  expect([completed, client.requestsWaiting > 0]).toEqual([0, true]);
+  expect(completed).toBe(0);
+  expect(client.requestsWaiting > 0).toBe(true);
   client.abandon(dead, 110);
   fixture.scheduler.drain();
-  expect([completed, deadBios.length]).toEqual([5, before]);
+  expect(completed).toBe(5);
+  expect(deadBios).toHaveLength(before);
   expect([...writes, flush].map(({ regions }) => regions.map(({ error }) => error))).toEqual(
     [...writes, flush].map(() => [110, 0]),
   );
 });
 
 describe('a device', () => {
-  it('that ends a bio twice is found out', () => {
+  it('that completes a bio twice triggers an assertion', () => {
     const client = new DmIoClient(fixture.scheduler.loop);
     const disk = fixture.createDisk(8);
     let completions = 0;
@@ -61,7 +67,7 @@ describe('a device', () => {
     expect(completions).toBe(1);
   });
 
-  it('may end other bios while it takes one: a request that waits is not sent from two places', () => {
+  it('that completes other bios inside submit does not cause duplicate or reordered bios', () => {
     const fixture = new DiskScheduler();
     const client = new DmIoClient(fixture.loop, 2, 2);
     const disk = new FakeDisk(fixture, 8, { maxSectors: 1 });
@@ -70,7 +76,8 @@ describe('a device', () => {
     disk.submit = (bio): void => {
       sectors.push(bio.sector);
       bio.error = 0;
-      // In completion context another bio may be ended on the spot; this one never.
+      // While the loop is running, a device may complete an earlier bio synchronously, but never
+      // the bio being submitted.
       const other = fixture.loop.isRunning ? held.shift() : undefined;
       held.push(bio);
       other?.complete();
@@ -83,7 +90,9 @@ describe('a device', () => {
       fixture.loop.run();
     }
     const eight = [0, 1, 2, 3, 4, 5, 6, 7];
-    expect([completions, client.biosInFlight, client.requestsWaiting]).toEqual([2, 0, 0]);
+    expect(completions).toBe(2);
+    expect(client.biosInFlight).toBe(0);
+    expect(client.requestsWaiting).toBe(0);
     expect(sectors).toEqual([eight, eight, eight, eight, eight].flat());
   });
 });

@@ -1,11 +1,16 @@
-// Random requests against a plain model: bits, errnos, bytes on every device, memory after reads and
-// the number of calls must all agree. DMIO_SEED=n DMIO_CASES=1 runs one batch again.
+// Runs batches of random dm-io requests and compares the results with a simple model. The error
+// bits, the errnos, the contents of every device, the buffers after reads and the number of
+// callbacks must all agree. Injected bugs (mutants) then show that the comparison detects faulty
+// clients.
+//
+// To repeat one batch, set DMIO_SEED to its seed and DMIO_CASES to 1.
 import { runBatch } from '../../support/dm-io/batch.ts';
 import { DM_IO_MUTANTS } from '../../support/dm-io/mutants.ts';
 import { restorePatches } from '../../sim/mutants/inject.ts';
 
 const CASES = Number(process.env['DMIO_CASES'] ?? 10_000);
 const SEED = Number(process.env['DMIO_SEED'] ?? Date.now() % 1_000_000_000);
+/** The number of batches within which the model must detect each injected bug. */
 const MUTANT_BATCHES = 2000;
 
 describe('random requests', () => {
@@ -15,7 +20,7 @@ describe('random requests', () => {
       try {
         cases += runBatch(SEED + batch);
       } catch (error) {
-        throw new Error(`DMIO_SEED=${SEED + batch} DMIO_CASES=1 shows it again`, {
+        throw new Error(`reproduce with DMIO_SEED=${SEED + batch} DMIO_CASES=1`, {
           cause: error,
         });
       }

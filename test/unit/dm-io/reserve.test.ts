@@ -1,5 +1,9 @@
-// R21 and R24: the reserve guarantees progress, get and put balance, and a completion routine that
-// throws corrupts no count.
+// Tests rules 21 and 24 of core/dm-io/README.md. The reserve limits how many requests are in
+// flight, and further requests wait in a queue. Users enlarge the reserve with `get(pages)` and
+// shrink it with `put(pages)`, at four requests per page. Even the smallest reserve must guarantee
+// progress, and a callback that throws must not stall other requests.
+//
+// `DmIoFixture` provides fake disks and services that start with a reserve of one page.
 import { READ, WRITE, DmIoServices, MAX_PAGES } from '../../../core/dm-io/services.ts';
 import {
   dmIoAsync,
@@ -27,35 +31,41 @@ import {
 
 const REQUEST_COUNT = 10_000;
 
-describe('R21: the reserve', () => {
-  it.each([null, 5])('with the smallest, ten thousand at once all finish (order %p)', (seed) => {
-    const fixture = new DiskScheduler(seed === null ? null : new Prng(seed));
-    const services = new DmIoServices();
-    services.get(1, fixture.loop);
-    const disks = [new FakeDisk(fixture, 8), new FakeDisk(fixture, 8).fail(REQ_OP.WRITE, 3, 4)];
-    const calls = new Uint8Array(REQUEST_COUNT);
-    let maxInFlight = 0;
-    let failed = 0;
-    for (let i = 0; i < REQUEST_COUNT; i += 1) {
-      services.asyncVm(
-        disks.map(wholeDeviceRegion),
-        WRITE,
-        makePattern(8),
-        (bits, context: number) => {
-          calls[context] = (calls[context] ?? 0) + 1;
-          if (bits.toBigInt() === 0b10n) failed += 1;
-        },
-        i,
-      );
-      maxInFlight = Math.max(maxInFlight, services.underWay);
-    }
-    expect([maxInFlight, services.waitingCount]).toEqual([4, REQUEST_COUNT - 4]);
-    fixture.drain();
-    expect(calls.every((count) => count === 1)).toBe(true);
-    expect([failed, services.underWay, services.waitingCount]).toEqual([REQUEST_COUNT, 0, 0]);
-  });
+describe('rule 21: the reserve', () => {
+  it.each([null, 5])(
+    'completes 10,000 concurrent requests at its smallest size (completion order seed: %p)',
+    (seed) => {
+      const fixture = new DiskScheduler(seed === null ? null : new Prng(seed));
+      const services = new DmIoServices();
+      services.get(1, fixture.loop);
+      const disks = [new FakeDisk(fixture, 8), new FakeDisk(fixture, 8).fail(REQ_OP.WRITE, 3, 4)];
+      const calls = new Uint8Array(REQUEST_COUNT);
+      let maxInFlight = 0;
+      let failed = 0;
+      for (let i = 0; i < REQUEST_COUNT; i += 1) {
+        services.asyncVm(
+          disks.map(wholeDeviceRegion),
+          WRITE,
+          makePattern(8),
+          (bits, context: number) => {
+            calls[context] = (calls[context] ?? 0) + 1;
+            if (bits.toBigInt() === 0b10n) failed += 1;
+          },
+          i,
+        );
+        maxInFlight = Math.max(maxInFlight, services.underWay);
+      }
+      expect(maxInFlight).toBe(4);
+      expect(services.waitingCount).toEqual(REQUEST_COUNT - 4);
+      fixture.drain();
+      expect(calls.every((count) => count === 1)).toBe(true);
+      expect(failed).toEqual(REQUEST_COUNT);
+      expect(services.underWay).toBe(0);
+      expect(services.waitingCount).toBe(0);
+    },
+  );
 
-  it('requests beyond it go first come, first served', () => {
+  it('starts waiting requests in FIFO order', () => {
     const fixture = new DmIoFixture();
     const order: number[] = [];
     for (let i = 0; i < 20; i += 1) {
@@ -72,7 +82,7 @@ describe('R21: the reserve', () => {
     expect(order).toEqual(Array.from({ length: 20 }, (_, i) => i));
   });
 
-  it('each page is worth four requests, of all users together', () => {
+  it('allows four requests per page, summed over all users', () => {
     const fixture = new DmIoFixture();
     expect(fixture.services.reserve).toBe(4);
     fixture.services.get(3);
@@ -86,13 +96,15 @@ describe('R21: the reserve', () => {
         null,
       );
     }
-    expect([fixture.services.underWay, fixture.services.waitingCount]).toEqual([16, 4]);
+    expect(fixture.services.underWay).toBe(16);
+    expect(fixture.services.waitingCount).toBe(4);
     fixture.services.get(1);
-    expect([fixture.services.underWay, fixture.services.waitingCount]).toEqual([20, 0]);
+    expect(fixture.services.underWay).toBe(20);
+    expect(fixture.services.waitingCount).toBe(0);
     fixture.scheduler.drain();
   });
 
-  it('get and put balance or are refused, and a refusal changes nothing', () => {
+  it('is unchanged by a rejected get or put', () => {
     const fixture = new DmIoFixture();
     fixture.services.get(2);
     expect(() => fixture.services.put(4)).toThrow(/^pages: /);
@@ -102,13 +114,14 @@ describe('R21: the reserve', () => {
     expect(fixture.services.reserve).toBe(12);
     fixture.services.put(1);
     fixture.services.put(2);
-    expect([fixture.services.reserve, fixture.services.isTornDown]).toEqual([0, true]);
+    expect(fixture.services.reserve).toBe(0);
+    expect(fixture.services.isTornDown).toBe(true);
     expect(() => fixture.services.put(1)).toThrow(/^pages: /);
   });
 });
 
-describe('R21: put', () => {
-  it('of one of two users leaves the other one at work', () => {
+describe('rule 21: get and put', () => {
+  it('keep the services working for the remaining user after a put', () => {
     const fixture = new DmIoFixture();
     fixture.services.get(1);
     fixture.services.put(1);
@@ -119,7 +132,7 @@ describe('R21: put', () => {
     ).toBe(0);
   });
 
-  it('of the last waits for nothing, refuses new calls, lets accepted ones end, then tears down', () => {
+  it('reject new calls after the last put, and tear down once the accepted requests complete', () => {
     const fixture = new DmIoFixture();
     const disk = fixture.createDisk();
     let completed = 0;
@@ -133,15 +146,17 @@ describe('R21: put', () => {
       );
     }
     fixture.services.put(1);
-    expect([completed, fixture.services.isTornDown]).toEqual([0, false]);
+    expect(completed).toBe(0);
+    expect(fixture.services.isTornDown).toBe(false);
     expect(() =>
       fixture.services.syncVm([wholeDeviceRegion(disk)], WRITE, makePattern(16)),
     ).toThrow(/^reserve: /);
     fixture.scheduler.drain();
-    expect([completed, fixture.services.isTornDown]).toEqual([10, true]);
+    expect(completed).toBe(10);
+    expect(fixture.services.isTornDown).toBe(true);
   });
 
-  it('from the last routine tears down behind it; get starts afresh, on another loop too', () => {
+  it('allow the last put inside a callback, and a later get on another loop', () => {
     const fixture = new DmIoFixture();
     let tornDownInCallback: boolean | undefined;
     const callback = (): void => {
@@ -156,7 +171,8 @@ describe('R21: put', () => {
       null,
     );
     fixture.scheduler.drain();
-    expect([tornDownInCallback, fixture.services.isTornDown]).toEqual([true, true]);
+    expect(tornDownInCallback).toBe(true);
+    expect(fixture.services.isTornDown).toBe(true);
     const other = new DiskScheduler();
     fixture.services.get(1, other.loop);
     expect(
@@ -167,7 +183,7 @@ describe('R21: put', () => {
     expect(fixture.services.isTornDown).toBe(true);
   });
 
-  it('then get, while the last requests still drain, keeps the services alive', () => {
+  it('keep the services alive if a get follows the last put while requests are in flight', () => {
     const fixture = new DmIoFixture();
     let completed = 0;
     fixture.services.asyncVm(
@@ -180,14 +196,15 @@ describe('R21: put', () => {
     fixture.services.put(1);
     fixture.services.get(1);
     fixture.scheduler.drain();
-    expect([completed, fixture.services.isTornDown]).toEqual([1, false]);
+    expect(completed).toBe(1);
+    expect(fixture.services.isTornDown).toBe(false);
     expect(
       fixture.services.syncVm([wholeDeviceRegion(fixture.createDisk())], WRITE, makePattern(16))
         .ret,
     ).toBe(0);
   });
 
-  it('tears down after a read that rule 1 refused', () => {
+  it('delay the teardown until a multi-region READ, which rule 1 fails, has completed', () => {
     const fixture = new DmIoFixture();
     fixture.services.asyncVm(
       [wholeDeviceRegion(fixture.createDisk()), wholeDeviceRegion(fixture.createDisk())],
@@ -202,14 +219,17 @@ describe('R21: put', () => {
     expect(fixture.services.isTornDown).toBe(true);
   });
 
-  it('a user on another loop is refused while the first is there', () => {
+  it('reject a user on another loop while the first user holds pages', () => {
     const fixture = new DmIoFixture();
     expect(() => fixture.services.get(1, new DiskScheduler().loop)).toThrow(/^loop: /);
     expect(fixture.services.reserve).toBe(4);
   });
 });
 
-describe('R24: a routine that throws', () => {
+describe('rule 24: an exception in a callback', () => {
+  /**
+   * Runs the scheduler until it is idle, and returns the messages of all exceptions that it threw.
+   */
   function drainCollectingErrors(fixture: DiskScheduler): string[] {
     const thrown: string[] = [];
     for (;;) {
@@ -222,27 +242,27 @@ describe('R24: a routine that throws', () => {
     }
   }
 
-  it('is thrown by the loop, and every other request ends all the same', () => {
+  it('propagates from the loop, and all other requests still complete', () => {
     const fixture = new DmIoFixture();
     const disk = fixture.createDisk(8);
     let completed = 0;
     const callback = (_bits: unknown, n: number): void => {
       completed += 1;
-      if (n % 3 === 0) throw new Error(`routine ${n}`);
+      if (n % 3 === 0) throw new Error(`callback ${n}`);
     };
     for (let i = 0; i < 30; i += 1) {
       fixture.services.asyncVm([wholeDeviceRegion(disk)], WRITE, makePattern(8), callback, i);
     }
     const thrown = drainCollectingErrors(fixture.scheduler);
-    expect(thrown).toEqual(Array.from({ length: 10 }, (_, i) => `routine ${i * 3}`));
-    expect([completed, fixture.services.underWay, fixture.services.waitingCount]).toEqual([
-      30, 0, 0,
-    ]);
+    expect(thrown).toEqual(Array.from({ length: 10 }, (_, i) => `callback ${i * 3}`));
+    expect(completed).toBe(30);
+    expect(fixture.services.underWay).toBe(0);
+    expect(fixture.services.waitingCount).toBe(0);
     fixture.services.put(1);
     expect(fixture.services.isTornDown).toBe(true);
   });
 
-  it('in the owner of a client with one bio, does not strand those that wait for it', () => {
+  it('does not strand the requests that are waiting for the only bio of a client', () => {
     const fixture = new DmIoFixture();
     const client = new DmIoClient(fixture.scheduler.loop, 1, 1);
     let completed = 0;
@@ -260,29 +280,31 @@ describe('R24: a routine that throws', () => {
       client.submit(request);
     }
     expect(drainCollectingErrors(fixture.scheduler)).toHaveLength(5);
-    expect([completed, client.biosInFlight, client.requestsWaiting]).toEqual([5, 0, 0]);
+    expect(completed).toBe(5);
+    expect(client.biosInFlight).toBe(0);
+    expect(client.requestsWaiting).toBe(0);
   });
 
-  it("does not reach a synchronous caller that runs the loop; the loop's next run throws it", () => {
+  it('is thrown by the next run of the loop instead of reaching an unrelated synchronous caller', () => {
     const fixture = new DmIoFixture();
     const disk = fixture.createDisk(8);
     const callback = (): never => {
-      throw new Error("another's");
+      throw new Error('unrelated callback');
     };
     for (let i = 0; i < 3; i += 1) {
       fixture.services.asyncVm([wholeDeviceRegion(disk)], WRITE, makePattern(8), callback, null);
     }
     expect(fixture.services.syncVm([wholeDeviceRegion(disk)], WRITE, makePattern(8)).ret).toBe(0);
     expect(drainCollectingErrors(fixture.scheduler)).toEqual([
-      "another's",
-      "another's",
-      "another's",
+      'unrelated callback',
+      'unrelated callback',
+      'unrelated callback',
     ]);
   });
 });
 
-describe('the shared reserve, by the kernel names', () => {
-  it('serves all six and tears down', () => {
+describe("the module-level functions with the kernel's names", () => {
+  it('share one reserve among all six services, and tear it down after the last put', () => {
     const fixture = new DmIoFixture();
     const regions = [wholeDeviceRegion(fixture.createDisk(8))];
     const list = makePageList([makePattern(8)]);

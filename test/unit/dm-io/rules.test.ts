@@ -1,6 +1,10 @@
-// What the model of property.test.ts cannot say of the rules of core/dm-io/README.md, by number.
-// The model holds all that is seen in bits, errnos, bytes and bios: 1 to 7, 9 to 11, 14, 16, 18, 19, 22, 27 and 28.
-// 15 and 23 are in arguments.test.ts, 21 and 24 in reserve.test.ts.
+// Tests those numbered rules of core/dm-io/README.md that the randomized model in property.test.ts
+// cannot check. The model covers everything that is visible in error bits, errnos, data and bios:
+// rules 1 to 7, 9 to 11, 14, 16, 18, 19, 22, 27 and 28. Rules 15 and 23 are tested in
+// arguments.test.ts, and rules 21 and 24 in reserve.test.ts.
+//
+// A region is a range of sectors on one device. `DmIoFixture` provides fake disks whose bios
+// complete when the scheduler is drained, and services with a reserve of four requests.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { BioVec } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -24,17 +28,19 @@ beforeEach(() => {
   fixture = new DmIoFixture();
 });
 
-it('R2: the list of regions is not kept', () => {
+it('rule 2: the caller may modify the region list after submitting', () => {
   const [a, b] = fixture.createDisks(2) as [FakeDisk, FakeDisk];
   const regions = [new IoRegion(a, 0, 1), new IoRegion(b, 0, 1)];
   fixture.services.asyncVm(regions, WRITE, makePattern(1), () => undefined, null);
   regions.forEach((region) => (region.sector = 9));
   regions.length = 0;
   fixture.scheduler.drain();
-  expect([a.bytes[0], b.bytes[0], a.bytes[9 * SECTOR]]).toEqual([1, 1, 0]);
+  expect(a.bytes[0]).toBe(1);
+  expect(b.bytes[0]).toBe(1);
+  expect(a.bytes[9 * SECTOR]).toBe(0);
 });
 
-it('R8: a routine submits again with the smallest reserve taken, for its own place is free', () => {
+it('rule 8: a callback can resubmit with a full reserve, because its own request has been released', () => {
   const disk = fixture.createDisk();
   const inFlightCounts: number[] = [];
   const callback = (): void => {
@@ -50,13 +56,13 @@ it('R8: a routine submits again with the smallest reserve taken, for its own pla
   expect(Math.max(...inFlightCounts)).toBeLessThan(fixture.services.reserve);
 });
 
-it('R12: SYNC is on the bios, and the request is left without it', () => {
+it('rule 12: a synchronous call does not leave the SYNC flag on the request', () => {
   const request = fixture.createRequest(REQ_OP.WRITE, REQ_FLAG.FUA, makePattern(16));
   dmIo(request, fixture.createDisks(1).map(wholeDeviceRegion));
   expect(request.flags).toBe(REQ_FLAG.FUA);
 });
 
-it('R13: the bios of all regions and requests are sent before any has ended', () => {
+it('rule 13: the bios of all regions and requests are submitted before any completes', () => {
   const disks = fixture.createDisks(3);
   for (let i = 0; i < 2; i += 1) {
     fixture.services.asyncVm(
@@ -71,8 +77,8 @@ it('R13: the bios of all regions and requests are sent before any has ended', ()
   fixture.scheduler.drain();
 });
 
-describe('R17: one bio is enough', () => {
-  it('for many requests of many regions in many bios, in order of arrival', () => {
+describe('rule 17: a pool of one bio', () => {
+  it('completes many requests with many regions and bios, in arrival order', () => {
     const client = new DmIoClient(fixture.scheduler.loop, 1, 1);
     const disks = Array.from(
       { length: 8 },
@@ -89,14 +95,16 @@ describe('R17: one bio is enough', () => {
       request.owner = { dmIoDone: () => completed.push(i) };
       dmIo(request, disks.map(wholeDeviceRegion));
     }
-    expect([client.biosInFlight, client.requestsWaiting]).toEqual([1, 5]);
+    expect(client.biosInFlight).toBe(1);
+    expect(client.requestsWaiting).toBe(5);
     fixture.scheduler.drain();
-    // The one that flushes first gets in line for its data when the flushes have ended.
+    // Request 2 has PREFLUSH, so it queues again for its data after its flushes have completed.
     expect(completed).toEqual([0, 1, 3, 4, 2]);
   });
 });
 
-describe('R20: bios keep to the limits of their device', () => {
+describe('rule 20: bios respect the queue limits of their device', () => {
+  /** Returns one vector per length in sectors. Together they hold one continuous test pattern. */
   const makeVecs = (lengths: number[]): BioVec[] => {
     let first = 1;
     return lengths.map((sectors) => {
@@ -106,7 +114,7 @@ describe('R20: bios keep to the limits of their device', () => {
     });
   };
 
-  it('a cut by pieces lies between logical blocks, the odd sectors go to the next bio', () => {
+  it('splits at a logical block boundary when the segment limit is reached', () => {
     const limits = { logicalBlockSize: 4096, maxSegments: 8 };
     const disk = new FakeDisk(fixture.scheduler, 24, limits);
     fixture.services.syncBvec(
@@ -118,7 +126,7 @@ describe('R20: bios keep to the limits of their device', () => {
     expect(disk.bytes).toEqual(makePattern(24));
   });
 
-  it('what cannot be cut so, past the checks, is refused by the device and not thrown', () => {
+  it('reports EINVAL instead of throwing if no valid split exists', () => {
     const disk = new FakeDisk(fixture.scheduler, 24, { logicalBlockSize: 4096, maxSegments: 4 });
     disk.submit = (bio): void => fixture.scheduler.enqueue(bio, disk);
     const request = fixture.createRequest(REQ_OP.WRITE, 0);
@@ -128,7 +136,7 @@ describe('R20: bios keep to the limits of their device', () => {
     request.client?.submit(request);
     fixture.scheduler.drain();
     expect(request.regions[0]?.error).toBe(ERRNO.EINVAL);
-    // A block in more pieces than a bio may have.
+    // One logical block consists of eight segments, but a bio may have only four.
     const region = { device: disk, sector: 0, count: 8 };
     const { errnos } = fixture.services.syncBvec(
       [region],
@@ -138,7 +146,7 @@ describe('R20: bios keep to the limits of their device', () => {
     expect(errnos).toEqual([ERRNO.EINVAL]);
   });
 
-  it('offsets far behind 2^32 sectors are exact', () => {
+  it('computes exact offsets far beyond 2^32 sectors', () => {
     const highSector = 2 ** 44 - 1 - 8;
     const disk = new FakeDisk(fixture.scheduler, 0, { maxSectors: 4 });
     disk.sectors = 2 ** 44 - 1;
@@ -157,8 +165,8 @@ describe('R20: bios keep to the limits of their device', () => {
   });
 });
 
-describe('R25: the errno of a region', () => {
-  it('is the first that befell it, and lack of room only where that was all', () => {
+describe('rule 25: the errno of a region', () => {
+  it('is its first error, except that any other error takes precedence over ENOSPC', () => {
     const disks = [1, 2, 3].map(() => new FakeDisk(fixture.scheduler, 4, { maxSectors: 1 })) as [
       FakeDisk,
       FakeDisk,
@@ -171,7 +179,7 @@ describe('R25: the errno of a region', () => {
     expect(errnos).toEqual([ERRNO.EIO, ERRNO.EIO, ERRNO.ENOSPC]);
   });
 
-  it('is given to a completion routine too', () => {
+  it('is available to the completion callback', () => {
     const [a, b] = fixture.createDisks(2) as [FakeDisk, FakeDisk];
     b.fail(REQ_OP.WRITE, 0, 1, ERRNO.ENOSPC);
     const errnos: unknown[] = [];
@@ -190,8 +198,8 @@ describe('R25: the errno of a region', () => {
   });
 });
 
-describe('R26: a synchronous call that would wait for ever', () => {
-  it('in a completion, is refused before any I/O', () => {
+describe('rule 26: a synchronous call that would deadlock', () => {
+  it('is rejected before any I/O if it is made inside a completion callback', () => {
     const regions = [wholeDeviceRegion(fixture.createDisk())];
     const request = fixture.createRequest(REQ_OP.WRITE, 0, makePattern(16));
     const calls = [
@@ -214,14 +222,12 @@ describe('R26: a synchronous call that would wait for ever', () => {
     fixture.scheduler.drain();
     const expectedError = { name: 'DmIoWaitError', errno: ERRNO.EDEADLK, inFlight: false };
     expect(errors).toMatchObject([expectedError, expectedError, expectedError, expectedError]);
-    expect([fixture.scheduler.log.length, request.inFlight, fixture.services.underWay]).toEqual([
-      0,
-      false,
-      0,
-    ]);
+    expect(fixture.scheduler.log).toHaveLength(0);
+    expect(request.inFlight).toBe(false);
+    expect(fixture.services.underWay).toBe(0);
   });
 
-  it('on a loop that cannot end anything while blocked, says that the request is still under way', () => {
+  it('reports that the request is still in flight if the blocked loop cannot complete it', () => {
     const disk = fixture.createDisk();
     const held: (() => void)[] = [];
     disk.submit = (bio): void => void held.push(() => fixture.scheduler.loop.defer(bio));
@@ -234,6 +240,7 @@ describe('R26: a synchronous call that would wait for ever', () => {
     expect(error).toMatchObject({ name: 'DmIoWaitError', inFlight: true });
     held.forEach((end) => end());
     fixture.scheduler.loop.run();
-    expect([error.inFlight, fixture.services.underWay]).toEqual([false, 0]);
+    expect(error.inFlight).toBe(false);
+    expect(fixture.services.underWay).toBe(0);
   });
 });

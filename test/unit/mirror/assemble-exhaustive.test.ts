@@ -1,5 +1,10 @@
-// What a start of all legs decides is held against what was acknowledged: a life whose first superblock came to all of
-// its legs may have acknowledged.
+// Checks superblock selection at assembly against an exhaustive model of a mirror's history
+// (incarnation-model.ts). An incarnation is one activation of the mirror. An incarnation may have
+// acknowledged writes once its first superblock update has reached all its active legs.
+//
+// The tests explore every sequence of up to two incarnations and then assemble all legs. Assembly
+// must never discard an incarnation that may have acknowledged writes, and must never report a
+// split brain that cannot have happened.
 import { SELECTION_RULES } from '../../../core/mirror/assemble/select-superblock.ts';
 import {
   assembleModel,
@@ -15,12 +20,16 @@ import {
 const THREE_LEGS = [0, 1, 2] as const;
 const FOUR_LEGS = [0, 1, 2, 3] as const;
 
-/** Neither goes back to the other. */
+/** Returns true if neither incarnation descends from the other. */
 function haveDiverged(first: Incarnation, second: Incarnation): boolean {
   return !hasAncestor(first, second.label) && !hasAncestor(second, first.label);
 }
 
-/** Both may have acknowledged; or no leg of the one was there in the other, so that nobody can know. */
+/**
+ * Returns true if assembly may report a split brain for these incarnations: they have diverged, and
+ * either both may have acknowledged writes, or they have no leg in common, so that no superblock
+ * can rule that out.
+ */
 function mayBeSplitBrain(first: Incarnation, second: Incarnation): boolean {
   if (!haveDiverged(first, second)) return false;
   if (first.mayAcknowledge && second.mayAcknowledge) return true;
@@ -33,7 +42,10 @@ interface Counts {
   noInSyncLeg: number;
 }
 
-/** What a start of all legs decides, against what was acknowledged. */
+/**
+ * Assembles all legs of `state` and adds the outcome to `counts`.
+ * @throws Error if the outcome contradicts the true history in `state`.
+ */
 function checkAssembly(state: ModelState, counts: Counts): void {
   const { legs, incarnations } = state;
   const assembly = assembleModel(legs, [...legs.keys()]);
@@ -44,27 +56,32 @@ function checkAssembly(state: ModelState, counts: Counts): void {
       const isRealSplitBrain = incarnations.some((first) =>
         incarnations.some((second) => mayBeSplitBrain(first, second)),
       );
-      if (!isRealSplitBrain) throw new Error('a false split brain');
+      if (!isRealSplitBrain) throw new Error('assembly reported a false split brain');
     } else {
       counts.noInSyncLeg += 1;
     }
     return;
   }
   counts.assembled += 1;
-  // Nothing that may have been acknowledged is left out of what rules.
+  // The selected superblock must descend from every incarnation that may have acknowledged writes.
   const selected = findIncarnation(state, assembly.authoritative);
   const lost = acknowledging.find(({ label }) => !hasAncestor(selected, label));
   if (lost !== undefined)
-    throw new Error(`life ${lost.label} is lost under ${assembly.authoritative.run}`);
-  // A member has seen every change of who is in sync. And nobody has put back any leg.
+    throw new Error(
+      `assembly discarded incarnation ${lost.label} for ${assembly.authoritative.run}`,
+    );
+  // The model never restores a leg from an old image, so no leg may be reported as rolled back. An
+  // in-sync leg must have the current generation, which shows that it has seen every change of the
+  // leg states.
   for (const { state: now, onDisk, isRolledBack } of assembly.legs) {
-    if (isRolledBack) throw new Error('a leg that was never put back');
+    if (isRolledBack) throw new Error('assembly wrongly reported a rolled-back leg');
     if (now !== 'in-sync') continue;
     if (onDisk?.superblock.generation !== assembly.authoritative.generation)
-      throw new Error('an old member');
+      throw new Error('an in-sync leg has an old generation');
   }
 }
 
+/** Checks the assembly after every sequence of one or two incarnations, and counts the outcomes. */
 function exploreTwoIncarnations(initial: ModelState): Counts {
   const counts: Counts = { assembled: 0, splitBrain: 0, noInSyncLeg: 0 };
   exploreIncarnations(initial, listSteps([...initial.legs.keys()]), 2, (state) =>
@@ -73,25 +90,24 @@ function exploreTwoIncarnations(initial: ModelState): Counts {
   return counts;
 }
 
-describe('lives of some legs, in every order and with every end', () => {
+describe('assembly after every combination of present legs and crash points', () => {
   it.each([
     ['three legs', createInitialState(THREE_LEGS)],
     ['four legs', createInitialState(FOUR_LEGS)],
-    ['three legs and one being filled', createInitialState(FOUR_LEGS, THREE_LEGS)],
-  ])(
-    'never merges two that may both have acknowledged, nor parts two that did not: %s',
-    (_, initial) => {
-      const counts = exploreTwoIncarnations(initial);
-      expect(counts.assembled).toBeGreaterThan(100);
-      expect(counts.splitBrain).toBeGreaterThan(50);
-    },
-  );
+    ['three in-sync legs and one resyncing leg', createInitialState(FOUR_LEGS, THREE_LEGS)],
+  ])('never merges a split brain and never reports a false one: %s', (_, initial) => {
+    const counts = exploreTwoIncarnations(initial);
+    expect(counts.assembled).toBeGreaterThan(100);
+    expect(counts.splitBrain).toBeGreaterThan(50);
+  });
 
-  it('would be caught by this if it did', () => {
+  it('detects selection rules that are too lenient or too strict', () => {
     const { isSuperseded } = SELECTION_RULES;
     try {
       SELECTION_RULES.isSuperseded = () => true;
-      expect(() => exploreTwoIncarnations(createInitialState(THREE_LEGS))).toThrow(/is lost under/);
+      expect(() => exploreTwoIncarnations(createInitialState(THREE_LEGS))).toThrow(
+        /discarded incarnation/,
+      );
       SELECTION_RULES.isSuperseded = (second, first) => second.run === first.run;
       expect(() => exploreTwoIncarnations(createInitialState(THREE_LEGS))).toThrow(
         /false split brain/,

@@ -1,14 +1,22 @@
-// Checksums before they are on the legs: made of a write's payload, and kept in a table.
+// Tests the in-memory side of data checksums: `ChecksumTable`, which holds checksums until they
+// have been written back to the legs, and `PayloadChecksummer`, which computes them from the
+// payload of a write.
+//
+// Each 4 KiB data block has one checksum, and 0 means unknown. A sector of the checksum area holds
+// 128 checksums, so blocks 0 to 127 belong to sector 0, blocks 128 to 255 to sector 1, and so on.
+// `put` and `get` take block numbers, while `invalidate` and `isPending` take an inclusive range of
+// checksum sectors.
 import { computeBlockChecksum } from '../../../core/base/nh.ts';
 import { BioVec } from '../../../core/block/bio.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../../core/mirror/checksums/block-checksum.ts';
 import { PayloadChecksummer } from '../../../core/mirror/checksums/payload.ts';
 import { ChecksumTable } from '../../../core/mirror/checksums/table.ts';
 
+/** The value that the tests pass to `get` as the checksum stored on the legs. */
 const ON_DISK_CHECKSUM = 77;
 
-describe('sums in memory', () => {
-  it('count in place of those on the legs, block by block', () => {
+describe('ChecksumTable', () => {
+  it('overrides the on-disk checksum only for blocks that have changed', () => {
     const table = new ChecksumTable(16);
     table.put(130, 5);
     expect([129, 130, 131].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([
@@ -23,7 +31,7 @@ describe('sums in memory', () => {
     ]);
   });
 
-  it('are forgotten by sectors', () => {
+  it('reports every checksum of an invalidated sector as unknown', () => {
     const table = new ChecksumTable(16);
     table.put(130, 5);
     table.invalidate(1, 2);
@@ -37,7 +45,7 @@ describe('sums in memory', () => {
     expect([256, 257].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([9, 0]);
   });
 
-  it('leave when all legs have them, but not what has changed meanwhile', () => {
+  it('drops checksums after writeback, except in sectors that changed during the writeback', () => {
     const table = new ChecksumTable(16);
     table.put(0, 5);
     table.put(128, 6);
@@ -58,7 +66,7 @@ describe('sums in memory', () => {
     expect(table.nextPending(0)).toBe(-1);
   });
 
-  it('are forgotten while they are sent', () => {
+  it('keeps a sector unknown if it was invalidated during its writeback', () => {
     const table = new ChecksumTable(16);
     table.put(0, 5);
     table.beginWriteback(0);
@@ -67,7 +75,7 @@ describe('sums in memory', () => {
     expect([0, 1].map((block) => table.get(block, ON_DISK_CHECKSUM))).toEqual([0, 0]);
   });
 
-  it('are not known where there is no room for them, until that is on the legs', () => {
+  it('reports checksums that do not fit in the table as unknown until the next writeback', () => {
     const table = new ChecksumTable(16, 1);
     table.put(0, 5);
     table.put(128, 6);
@@ -87,15 +95,15 @@ const page = new Uint8Array(8 * CHECKSUM_BLOCK_BYTES).map((_, i) => (i * 31 + (i
 const vec = (offset: number, length: number): BioVec => new BioVec(page, offset, length);
 
 it.each([
-  ['one piece that lies on pages', [vec(4096, 12288)], 0],
-  ['one that does not', [vec(512, 12288)], 0],
-  ['a write that begins within a block', [vec(4096, 12288)], 1536],
+  ['one page-aligned segment', [vec(4096, 12288)], 0],
+  ['one unaligned segment', [vec(512, 12288)], 0],
+  ['a write that starts inside a block', [vec(4096, 12288)], 1536],
   [
-    'many short pieces',
-    [512, 1024, 5000, 2000, 100, 5000].map((block, i) => vec(i * 3000, block)),
+    'many short segments',
+    [512, 1024, 5000, 2000, 100, 5000].map((length, i) => vec(i * 3000, length)),
     512,
   ],
-])('the sums of %s are those of its bytes', (_, vecs, firstOffset) => {
+])('computes the same checksums as for a contiguous buffer: %s', (_, vecs, firstOffset) => {
   const payload = Buffer.concat(
     vecs.map(({ offset, length }) => page.subarray(offset, offset + length)),
   );

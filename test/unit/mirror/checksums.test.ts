@@ -1,3 +1,12 @@
+/*
+ * Tests when a mirror writes its per-block data checksums to the legs, and when the checksums
+ * remain valid across restarts, crashes and leg failures.
+ *
+ * The tests use `NativeFixture`, a mirror on in-memory legs with real on-disk metadata. One region
+ * is one 4 KiB block, so region and block numbers are equal. Calling `start` without `stop`
+ * simulates a crash. A stored checksum of 0 means unknown.
+ */
+
 import { computeBlockChecksum } from '../../../core/base/nh.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { locateChecksums, locateSuperblocks } from '../../../core/mirror/format/layout.ts';
@@ -6,13 +15,14 @@ import { at } from '../../sim/util/at.ts';
 import { NativeFixture, REGION_SECTORS, type NativeLeg } from './native-fixture.ts';
 
 const REGIONS = 300;
-/** Time enough for the cleaner to clean what is idle. */
+/** Long enough for the mirror to clear the write-intent bits of idle regions. */
 const BITMAP_CLEAN_MS = 12_000;
 
+/** Returns the checksum of block number `block` if all its bytes are `fill`. */
 const checksumForFill = (fill: number, block: number): number =>
   computeBlockChecksum(new Uint8Array(4096).fill(fill), 0, block);
 
-/** What the leg has for these blocks; a region of these tests is a block. */
+/** Returns the checksums that `leg` stores for the given blocks. */
 function readChecksums(
   fixture: NativeFixture,
   leg: NativeLeg,
@@ -28,7 +38,10 @@ function readChecksums(
   return blocks.map((block) => view.getUint32(block * 4, true));
 }
 
-/** Whether the superblocks of a leg say that its sums count. */
+/**
+ * Returns, for both superblock copies of `leg`, whether the copy declares the leg's checksums
+ * valid.
+ */
 function readChecksumFlags(leg: NativeLeg): boolean[] {
   const { a, b } = locateSuperblocks(leg.sectors);
   return [a, b].map((sector) => {
@@ -39,17 +52,17 @@ function readChecksumFlags(leg: NativeLeg): boolean[] {
   });
 }
 
-/** Block 5 holds threes, and its region is clean again. */
+/** Returns a mirror in which block 5 is filled with the byte 3 and its region is clean again. */
 function createWrittenFixture(): NativeFixture {
-  const fixture = new NativeFixture(REGIONS, { sums: true });
+  const fixture = new NativeFixture(REGIONS, { checksums: true });
   fixture.write(5, 3);
   fixture.advanceTime(BITMAP_CLEAN_MS);
   return fixture;
 }
 
-describe('a mirror that keeps checksums', () => {
-  it('has them on both legs when a region is clean', () => {
-    const fixture = new NativeFixture(REGIONS, { sums: true });
+describe('a mirror with checksums', () => {
+  it('has stored the checksums on both legs by the time a region is clean', () => {
+    const fixture = new NativeFixture(REGIONS, { checksums: true });
     fixture.write(5, 3);
     fixture.write(200, 4);
     fixture.advanceTime(BITMAP_CLEAN_MS);
@@ -64,18 +77,18 @@ describe('a mirror that keeps checksums', () => {
     }
   });
 
-  it('reads and writes none at a start', () => {
+  it('does no checksum I/O when it starts after a clean stop', () => {
     const fixture = createWrittenFixture();
     expect(fixture.stop()).toBe(0);
     fixture.submitted = [];
     fixture.start();
     fixture.advanceTime(BITMAP_CLEAN_MS);
-    expect(fixture.submitted.filter(({ area }) => area === 'sums')).toEqual([]);
+    expect(fixture.submitted.filter(({ area }) => area === 'checksums')).toEqual([]);
     expect(fixture.legs.map(readChecksumFlags).flat()).toEqual([true, true, true, true]);
   });
 
-  it('writes them when it is stopped', () => {
-    const fixture = new NativeFixture(REGIONS, { sums: true });
+  it('writes pending checksums when it stops', () => {
+    const fixture = new NativeFixture(REGIONS, { checksums: true });
     fixture.advanceTime(BITMAP_CLEAN_MS);
     fixture.write(5, 3);
     expect(fixture.stop()).toBe(0);
@@ -83,13 +96,13 @@ describe('a mirror that keeps checksums', () => {
       expect(readChecksums(fixture, leg, [5])).toEqual([checksumForFill(3, 5)]);
   });
 
-  it('makes those of dirty regions anew after a kill, from what the legs agree on', () => {
-    const fixture = new NativeFixture(REGIONS, { sums: true });
+  it('recomputes the checksums of dirty regions after a crash, where the legs agree', () => {
+    const fixture = new NativeFixture(REGIONS, { checksums: true });
     fixture.write(5, 3);
     fixture.write(6, 3);
     fixture.advanceTime(BITMAP_CLEAN_MS);
     fixture.write(5, 4);
-    // Another write was under way, and has come to one leg only.
+    // Simulate an interrupted write that leaves the legs with different data in block 7.
     fixture.write(7, 1);
     at(fixture.legs, 1).overwriteAt(7 * REGION_SECTORS, new Uint8Array(4096).fill(9));
     fixture.start();
@@ -104,7 +117,7 @@ describe('a mirror that keeps checksums', () => {
     }
   });
 
-  it('does not know those of regions that were dirty when only one leg is left', () => {
+  it('marks the checksums of dirty regions as unknown if only one leg is left after a crash', () => {
     const fixture = createWrittenFixture();
     fixture.write(5, 4);
     fixture.start([0]);
@@ -112,11 +125,11 @@ describe('a mirror that keeps checksums', () => {
     expect(readChecksums(fixture, at(fixture.legs, 0), [5])).toEqual([0]);
   });
 
-  it('is a mirror all the same where a leg takes no sums, and says that it has none', () => {
-    const fixture = new NativeFixture(REGIONS, { sums: true });
+  it('keeps a leg in sync if its checksum writes fail, and marks its checksums as invalid', () => {
+    const fixture = new NativeFixture(REGIONS, { checksums: true });
     fixture.advanceTime(BITMAP_CLEAN_MS);
     const [first, second] = fixture.legs;
-    at(fixture.legs, 1).failureRule = { op: REQ_OP.WRITE, area: 'sums' };
+    at(fixture.legs, 1).failureRule = { op: REQ_OP.WRITE, area: 'checksums' };
     fixture.write(5, 3);
     fixture.advanceTime(BITMAP_CLEAN_MS);
     expect(fixture.states()).toBe('in-sync in-sync');
@@ -124,7 +137,7 @@ describe('a mirror that keeps checksums', () => {
     expect([first, second].map((leg) => leg && readChecksumFlags(leg)[0])).toEqual([true, false]);
   });
 
-  it('says that they count no more when it is started without them', () => {
+  it('invalidates the stored checksums when it starts with checksums disabled', () => {
     const fixture = createWrittenFixture();
     fixture.stop();
     fixture.keepsChecksums = false;
@@ -140,7 +153,7 @@ describe('a mirror that keeps checksums', () => {
     expect(fixture.legs.map(readChecksumFlags).flat()).toEqual([true, true, true, true]);
   });
 
-  it('gives a leg that comes back what changed while it was out', () => {
+  it('gives a re-added leg the checksums that changed during its absence', () => {
     const fixture = createWrittenFixture();
     fixture.start([0]);
     fixture.write(5, 4);

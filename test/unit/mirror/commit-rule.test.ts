@@ -1,5 +1,6 @@
-// Invariant D2: nothing is acknowledged until a superblock update that lists every leg failure so
-// far has reached all the legs that remain.
+// Tests invariant D2 (core/mirror/invariants.md): after a leg fails, nothing is acknowledged until
+// a superblock update that lists every leg failure so far has reached all the remaining legs. Each
+// test makes a second leg fail while the update for the first failure is in flight.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
@@ -16,6 +17,7 @@ const PENDING = -1;
 /** Fails leg 0 and starts an operation that depends on the failure. The errno starts as `PENDING`. */
 type Start = (mirror: MirrorDevice) => { readonly errno: number };
 
+/** Returns a `Start` that fails leg 0 with a write error and then submits a client request. */
 function requestAfterFailure(op: ReqOp, flags: number = REQ_FLAG.NONE): Start {
   return (mirror) => {
     mirror.legErrors.failLeg(at(mirror.legs, 0), 'write', ERRNO.EIO);
@@ -24,12 +26,14 @@ function requestAfterFailure(op: ReqOp, flags: number = REQ_FLAG.NONE): Start {
 }
 
 const writeFua = requestAfterFailure(REQ_OP.WRITE, REQ_FLAG.FUA);
+/** Fails leg 0 as an operator command does. */
 const failFirstLeg: Start = (mirror) => {
   const result = { errno: PENDING };
   failLeg(mirror, at(mirror.legs, 0), (errno) => (result.errno = errno));
   return result;
 };
 
+/** The operations that must wait for the superblock update. */
 const WAITERS = [
   ['a write', requestAfterFailure(REQ_OP.WRITE)],
   ['a FUA write', writeFua],
@@ -39,32 +43,35 @@ const WAITERS = [
 ] as const;
 
 describe('a superblock update that records one leg failure and fails on a second leg', () => {
-  /** Fails leg 0. Leg 1 rejects the update, and leg 2 stores that update but delays the next one. */
+  /**
+   * Fails leg 0 of three. Leg 1 rejects the resulting superblock update. Leg 2, the survivor,
+   * stores that update but delays the next one until the test calls `resume`.
+   */
   function failTwoLegs(start: Start) {
-    const world = new NativeFixture(16, { legs: 3 });
-    expect(world.write(0)).toBe(ERRNO.OK);
-    const survivor = at(world.legs, 2);
-    at(world.legs, 0).failureRule = { op: REQ_OP.WRITE, area: 'anywhere' };
-    at(world.legs, 1).failureRule = { op: REQ_OP.WRITE, area: 'superblock' };
+    const fixture = new NativeFixture(16, { legs: 3 });
+    expect(fixture.write(0)).toBe(ERRNO.OK);
+    const survivor = at(fixture.legs, 2);
+    at(fixture.legs, 0).failureRule = { op: REQ_OP.WRITE, area: 'anywhere' };
+    at(fixture.legs, 1).failureRule = { op: REQ_OP.WRITE, area: 'superblock' };
     const submit = survivor.submit.bind(survivor);
     survivor.submit = (bio) => {
-      if (at(world.mirror.legs, 1).state === 'failed') survivor.heldArea = 'superblock';
+      if (at(fixture.mirror.legs, 1).state === 'failed') survivor.heldArea = 'superblock';
       submit(bio);
     };
-    const result = start(world.mirror);
-    world.drain();
+    const result = start(fixture.mirror);
+    fixture.drain();
     const resume = (): void => {
       survivor.submit = submit;
       survivor.heldArea = null;
       for (const bio of survivor.held.splice(0)) submit(bio);
-      world.drain();
+      fixture.drain();
     };
-    return { world, survivor, result, resume };
+    return { fixture, survivor, result, resume };
   }
 
   it.each(WAITERS)('delays %s until the second failure is durable', (_, start) => {
-    const { world, result, resume } = failTwoLegs(start);
-    expect(world.states()).toBe('failed failed in-sync');
+    const { fixture, result, resume } = failTwoLegs(start);
+    expect(fixture.states()).toBe('failed failed in-sync');
     expect(result.errno).toBe(PENDING);
     resume();
     expect(result.errno).toBe(ERRNO.OK);
@@ -78,13 +85,13 @@ describe('a superblock update that records one leg failure and fails on a second
   });
 
   it('leads to a split-brain refusal if the failed legs are activated after the acknowledgment', () => {
-    const { world, result, resume } = failTwoLegs(writeFua);
+    const { fixture, result, resume } = failTwoLegs(writeFua);
     if (result.errno === PENDING) resume();
     expect(result.errno).toBe(ERRNO.OK);
     const rebooted = new NativeFixture(16, { legs: 3 });
     rebooted.stop();
     for (const [i, leg] of rebooted.legs.entries()) {
-      rebooted.restoreImage(leg, world.readImage(at(world.legs, i)));
+      rebooted.restoreImage(leg, fixture.readImage(at(fixture.legs, i)));
     }
     rebooted.start([0, 1]);
     expect(rebooted.write(1)).toBe(ERRNO.OK);

@@ -1,4 +1,7 @@
-// A DISCARD is a hint, and reaches the legs only where all of them answer with zeros afterwards (I17).
+// Tests invariant I17, which requires the legs to stay identical after a DISCARD. A DISCARD is only
+// a hint, so the mirror passes it on only if all legs read zeros afterward. Here the DISCARD waits
+// behind an overlapping write while a leg without that property is added. An errno of -1 means that
+// the request is still pending.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { failLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
@@ -6,7 +9,7 @@ import { runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { REGION_SECTORS, startFaultyFixture, interceptNext } from './faulty-fixture.ts';
 
-it('is done by doing nothing where a leg that does not zero has come while it waited', () => {
+it('skips a waiting DISCARD if a leg that does not zero discarded blocks is added meanwhile', () => {
   const { a, mirror, submit } = startFaultyFixture();
   const leg = at(mirror.legs, 1);
   expect(failLeg(mirror, leg, () => undefined)).toBe(true);
@@ -14,7 +17,8 @@ it('is done by doing nothing where a leg that does not zero has come while it wa
   const release = interceptNext(a, REQ_OP.WRITE);
   const write = submit(REQ_OP.WRITE, 0, new Uint8Array(512).fill(7));
   const discard = submit(REQ_OP.DISCARD, 0, new Uint8Array(4096));
-  expect([write.errno, discard.errno]).toEqual([-1, -1]);
+  expect(write.errno).toBe(-1);
+  expect(discard.errno).toBe(-1);
   const { loop } = mirror;
   const limits = { discardZeroes: false };
   const other = new MemoryDevice({ loop, sectors: 32 * REGION_SECTORS, name: 'other', limits });
@@ -22,6 +26,7 @@ it('is done by doing nothing where a leg that does not zero has come while it wa
   runUntilIdle(loop);
   const seen = [a, other].map((device) => (device.recorded = []));
   release();
-  expect([write.errno, discard.errno]).toEqual([0, 0]);
+  expect(write.errno).toBe(0);
+  expect(discard.errno).toBe(0);
   expect(seen.flat().filter(({ op }) => op === REQ_OP.DISCARD)).toEqual([]);
 });

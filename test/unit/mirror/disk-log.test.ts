@@ -1,5 +1,7 @@
-// The kernel's dirty log, byte for byte, and a device of it that fails (core/mirror/disk-log.md). The golden bytes are
-// those of dm-log.c on an x86-64 host. What a log is good for is shown by test/commands/disk-log.
+// Tests the on-disk format of the kernel's dm-mirror dirty log (core/mirror/disk-log.md), and a
+// mirror whose log device fails. The expected bytes are those that dm-log.c writes on an x86-64
+// host: a header with the magic number, version and region count, and from byte 1024 a bitmap in
+// which a set bit means clean. End-to-end tests are in test/commands/disk-log.test.ts.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { escapeWord } from '../../../core/dm/args.ts';
@@ -17,9 +19,10 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { submitToMirror, makeLegOptions, createMirror } from '../../support/fakes/mirror.ts';
 
 const { WRITE, FLUSH } = REQ_OP;
+/** The magic number and version 2, in little-endian byte order. */
 const HEADER = '72 52 69 4d 02 00 00 00';
 
-/** A log of zeros with these bytes put in. */
+/** Returns a zeroed log of length `bytes`, with each hex string of `parts` at its byte offset. */
 function buildLog(bytes: number, parts: Readonly<Record<number, string>>): Uint8Array {
   const log = new Uint8Array(bytes);
   for (const [position, hex] of Object.entries(parts)) {
@@ -28,6 +31,7 @@ function buildLog(bytes: number, parts: Readonly<Record<number, string>>): Uint8
   return log;
 }
 
+/** Returns the dirty regions of `log`, or the error message if the log is refused. */
 function decodeDirtyRegions(
   log: Uint8Array,
   regions: number,
@@ -41,7 +45,10 @@ function decodeDirtyRegions(
   return dirty;
 }
 
-/** 2100 sectors in regions of 1024: three regions, of which 0 and 2 are clean. */
+/**
+ * The log of a mirror with three regions (2100 sectors, 1024 per region). Regions 0 and 2 are
+ * clean.
+ */
 const THREE_REGION_LOG = buildLog(1536, { 0: `${HEADER} 03 00 00 00 00 00 00 00`, 1024: '05' });
 
 describe('the disk log', () => {
@@ -52,11 +59,14 @@ describe('the disk log', () => {
     [2_097_152, 512, 263_168],
     [2_097_152, 4096, 266_240],
     [3, 4096, 4096],
-  ])('of %d regions on blocks of %d is %d bytes long', (regions, blockBytes, bytes) => {
-    expect(computeDiskLogBytes(regions, blockBytes)).toBe(bytes);
-  });
+  ])(
+    'for %d regions on a device with %d-byte blocks takes %d bytes',
+    (regions, blockBytes, bytes) => {
+      expect(computeDiskLogBytes(regions, blockBytes)).toBe(bytes);
+    },
+  );
 
-  it('is what the kernel writes', () => {
+  it('is encoded and decoded exactly as by the kernel', () => {
     const dirty = new RegionBitset(3);
     dirty.setRange(1, 1);
     const log = new Uint8Array(1536);
@@ -65,7 +75,7 @@ describe('the disk log', () => {
     expect(decodeDirtyRegions(THREE_REGION_LOG, 3)).toEqual([1]);
   });
 
-  it('is padded with zeros, whatever was there, and keeps what the kernel does not use', () => {
+  it('is padded with zeros after the bitmap, and preserves the unused part of the header', () => {
     const log = new Uint8Array(1536).fill(0xff);
     encodeDiskLog(log, new RegionBitset(70));
     expect(Buffer.from(log.subarray(1024, 1040)).toString('hex')).toBe(
@@ -76,20 +86,20 @@ describe('the disk log', () => {
   });
 
   it.each<[string, Uint8Array, number, 'sync' | 'nosync' | undefined, number[]]>([
-    ['a device of zeros', new Uint8Array(1536), 3, undefined, [0, 1, 2]],
-    ['a device of zeros and nosync', new Uint8Array(1536), 3, 'nosync', []],
-    ['a log that sync forgets', THREE_REGION_LOG, 3, 'sync', [0, 1, 2]],
-    ['a log that nosync forgets', THREE_REGION_LOG, 3, 'nosync', []],
+    ['a zeroed device', new Uint8Array(1536), 3, undefined, [0, 1, 2]],
+    ['a zeroed device with nosync', new Uint8Array(1536), 3, 'nosync', []],
+    ['an existing log that sync overrides', THREE_REGION_LOG, 3, 'sync', [0, 1, 2]],
+    ['an existing log that nosync overrides', THREE_REGION_LOG, 3, 'nosync', []],
     ['a mirror that has grown', THREE_REGION_LOG, 5, undefined, [1, 3, 4]],
     ['a mirror that has shrunk', THREE_REGION_LOG, 2, undefined, [1]],
-    ['version 1', buildLog(1536, { 0: '72 52 69 4d 01', 8: '03', 1024: '07' }), 3, undefined, []],
-    ['a log of LVM', buildLog(1536, { 0: HEADER, 8: 'ff'.repeat(8), 1024: '06' }), 3, undefined, [0]],
-    ['another magic', buildLog(1536, { 0: '4d 69 52 72 02', 8: '03', 1024: '07' }), 3, undefined, [0, 1, 2]],
-  ])('%s', (_name, log, regions, sync, dirty) => {
+    ['a version 1 log', buildLog(1536, { 0: '72 52 69 4d 01', 8: '03', 1024: '07' }), 3, undefined, []],
+    ['a log that LVM initialized', buildLog(1536, { 0: HEADER, 8: 'ff'.repeat(8), 1024: '06' }), 3, undefined, [0]],
+    ['a wrong magic number', buildLog(1536, { 0: '4d 69 52 72 02', 8: '03', 1024: '07' }), 3, undefined, [0, 1, 2]],
+  ])('yields the right dirty regions for %s', (_name, log, regions, sync, dirty) => {
     expect(decodeDirtyRegions(log, regions, sync)).toEqual(dirty);
   }); // prettier-ignore
 
-  it('of a version that nobody knows is refused', () => {
+  it('is refused if its version is unknown', () => {
     const log = buildLog(1536, { 0: '72 52 69 4d 03', 8: '03', 1024: '07' });
     expect(decodeDirtyRegions(log, 3)).toBe('unsupported dirty log version 3 (supported: 1 and 2)');
   });
@@ -99,7 +109,7 @@ it.each([
   [WRITE, 'D', 'write'],
   [FLUSH, 'F', 'flush'],
 ] as const)(
-  'a write gets the errno of a log whose op %d fails, and no leg is touched',
+  'fails a write without touching the legs if operation %d fails on the log device',
   (failingOp, letter, operation) => {
     const loop = createManualLoop();
     const legs = ['a', 'b'].map((name) => new MemoryDevice({ loop, sectors: 512, name }));

@@ -1,5 +1,7 @@
-// Legs that are started apart from each other, by the code that does it for real: each life on some of them, written or
-// not, stopped or killed. What comes together again has all that was written, on every leg, or does not start.
+// Tests assembly after subsets of a three-leg mirror were activated separately. Each activation (an
+// incarnation) uses some of the legs, may write, and ends with a clean stop or a crash. When all
+// legs are finally assembled, either every leg must end up with every write, or assembly must
+// report a split brain. The tests run the real mirror code on in-memory legs (`NativeFixture`).
 import { Prng } from '../../../core/base/prng.ts';
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
@@ -15,13 +17,17 @@ interface Incarnation {
   readonly isKilled: boolean;
 }
 
+/** Every combination of present legs, written or not, and stopped or crashed. */
 const INCARNATIONS: readonly Incarnation[] = SUBSETS.flatMap((present) =>
   [false, true].flatMap((isWritten) =>
     [false, true].map((isKilled) => ({ present, isWritten, isKilled })),
   ),
 );
 
-/** A set that was written, stopped cleanly, and then lived these lives. The n-th write is of region n. */
+/**
+ * A mirror that is written once and stopped cleanly, and then runs the given incarnations, skipping
+ * those that are refused. Write number n fills region n with the byte n.
+ */
 class Scenario {
   private readonly fixture = new NativeFixture(REGIONS, { legs: LEGS.length });
   private writes = 0;
@@ -42,7 +48,7 @@ class Scenario {
     expect(this.fixture.write(this.writes, this.writes)).toBe(0);
   }
 
-  /** False: refused, as a split brain. */
+  /** Starts the mirror on the `present` legs. Returns false if assembly reports a split brain. */
   start(present: readonly number[]): boolean {
     try {
       this.fixture.start(present);
@@ -53,7 +59,7 @@ class Scenario {
     }
   }
 
-  /** It shows all that was ever written. */
+  /** Returns true if the leg contains every write of the scenario. */
   hasAllWrites(leg: number): boolean {
     const { fixture, writes } = this;
     const image = fixture.readImage(at(fixture.legs, leg), fixture.dataSectors);
@@ -67,39 +73,46 @@ class Scenario {
   }
 }
 
-/** All legs together. True: they are refused. */
+/**
+ * Runs the incarnations and then assembles all legs. Returns true if assembly reports a split
+ * brain. Otherwise, asserts that all legs are in sync and contain every write.
+ */
 function isRefused(incarnations: readonly Incarnation[]): boolean {
   const scenario = new Scenario(incarnations);
   const anyLegHasAllWrites = LEGS.some((leg) => scenario.hasAllWrites(leg));
   const hasStarted = scenario.start(LEGS);
   const label = JSON.stringify(incarnations);
   if (hasStarted) {
-    expect([label, scenario.states]).toEqual([label, 'in-sync in-sync in-sync']);
-    expect([label, LEGS.map((leg) => scenario.hasAllWrites(leg))]).toEqual([
+    expect({ label, states: scenario.states }).toEqual({
       label,
-      [true, true, true],
-    ]);
+      states: 'in-sync in-sync in-sync',
+    });
+    const hasAllWrites = LEGS.map((leg) => scenario.hasAllWrites(leg));
+    expect({ label, hasAllWrites }).toEqual({ label, hasAllWrites: [true, true, true] });
   } else if (incarnations.length <= 2) {
-    // Later a leg may have missed what another one of its side has.
-    expect([label, anyLegHasAllWrites]).toEqual([label, false]);
+    // A refusal is justified only if no leg has all the writes. This check is limited to short
+    // histories, because in longer ones a leg may have missed what another leg of its own branch
+    // has.
+    expect({ label, anyLegHasAllWrites }).toEqual({ label, anyLegHasAllWrites: false });
   }
   return !hasStarted;
 }
 
-describe('lives of three legs', () => {
-  it('are refused after two of them only where no leg has all that was written', () => {
-    // The legs are alike: it does not matter which of them are first.
+describe('three legs that were activated separately', () => {
+  it('are refused after two incarnations only if no leg has all the writes', () => {
+    // The legs are interchangeable, so the first incarnation needs only [0], [0, 1] and [0, 1, 2].
     const firstIncarnations = INCARNATIONS.filter(({ present }) =>
       present.every((leg, i) => leg === i),
     );
     const refused = firstIncarnations.flatMap((first) =>
       INCARNATIONS.map((second) => isRefused([first, second])),
     );
-    // Four pairs of subsets have no leg in common, and each life has two ends.
+    // Four pairs of subsets have no leg in common, and each of the two incarnations can stop or
+    // crash.
     expect(refused.filter(Boolean)).toHaveLength(4 * 4);
   });
 
-  it('lose nothing after many', () => {
+  it('lose no write in random histories of three to six incarnations', () => {
     const prng = new Prng(20261220);
     let refused = 0;
     for (let i = 0; i < 100; i += 1) {
@@ -110,7 +123,7 @@ describe('lives of three legs', () => {
     expect(refused).toBeLessThan(50);
   });
 
-  it('lose nothing where a leg that has changed sides is away, and the one it left comes back', () => {
+  it('lose no write if a leg changes branches and is absent when the leg from its old branch returns', () => {
     const incarnation = (isWritten: boolean, ...present: number[]): Incarnation => {
       return { present, isWritten, isKilled: false };
     };
@@ -123,7 +136,7 @@ describe('lives of three legs', () => {
     expect(isRefused(incarnations)).toBe(false);
   });
 
-  it('do not part legs that nobody has written, whichever are started', () => {
+  it('never cause a split brain if no incarnation wrote', () => {
     const prng = new Prng(7);
     const incarnations = Array.from({ length: 12 }, (): Incarnation => {
       return { present: prng.pick(SUBSETS), isWritten: false, isKilled: prng.ratio(1, 3) };

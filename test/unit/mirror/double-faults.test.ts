@@ -1,4 +1,6 @@
-// Two legs in trouble at once: what still ends, what counts as a copy, and how soon.
+// Tests a mirror in which two problems overlap, such as an error on one leg while another hangs or
+// is resyncing. The legs are in-memory devices, and the tests drive the event loop and the clock.
+// An errno of -1 means that a request is still pending.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { escapeWord } from '../../../core/dm/args.ts';
@@ -19,6 +21,7 @@ const clock = new ManualClock();
 const createLegs = (sectors: number, ...names: readonly string[]): readonly MemoryDevice[] =>
   names.map((name) => new MemoryDevice({ loop, sectors, name }));
 
+/** Starts a mirror that prefers leg 0 for reads, and runs the loop until it is idle. */
 function startMirror(
   legs: readonly MemoryDevice[],
   options: Partial<MirrorOptions> = {},
@@ -38,7 +41,7 @@ function advanceSeconds(seconds: number): void {
 
 const formatStates = ({ legs }: MirrorDevice): string => legs.map(({ state }) => state).join(' ');
 
-/** Fails the next bio of this kind, and no other. */
+/** Makes the next bio with operation `op` fail with EIO. All other bios succeed. */
 function failOnce(device: MemoryDevice, op: ReqOp): void {
   let isArmed = true;
   device.fault = (bio) => {
@@ -50,22 +53,25 @@ function failOnce(device: MemoryDevice, op: ReqOp): void {
 
 it.each([
   ['a FLUSH', REQ_OP.FLUSH, REQ_FLAG.NONE],
-  ['a write with FUA', REQ_OP.WRITE, REQ_FLAG.FUA],
-])('%s ends that one leg fails and the other never answers', (_, op, flags) => {
+  ['a FUA write', REQ_OP.WRITE, REQ_FLAG.FUA],
+])('completes %s that fails on one leg and hangs on the other', (_, op, flags) => {
   const legs = createLegs(1024, 'a', 'b');
   const mirror = startMirror(legs);
   failOnce(at(legs, 0), op);
   at(legs, 1).stall();
   const request = submitToMirror(mirror, op, { flags });
-  // The silent one is the better of the two, if it comes back: it is given more time than usual.
+  // The hanging leg would be the better copy if it recovered, so it gets more than the usual
+  // timeout.
   advanceSeconds(60);
-  expect([request.errno, formatStates(mirror)]).toEqual([-1, 'in-sync in-sync']);
+  expect(request.errno).toBe(-1);
+  expect(formatStates(mirror)).toBe('in-sync in-sync');
   advanceSeconds(90);
-  expect([request.errno, formatStates(mirror)]).toEqual([ERRNO.EIO, 'in-sync failed']);
+  expect(request.errno).toBe(ERRNO.EIO);
+  expect(formatStates(mirror)).toBe('in-sync failed');
   expect(submitToMirror(mirror, REQ_OP.READ, { sector: 100 }).errno).toBe(0);
 });
 
-it('a leg that lacks little is a copy long before a new one is filled', () => {
+it('finishes a short bitmap resync without waiting for the full resync of another leg', () => {
   const legs = createLegs(512 * REGION_SECTORS, 'a', 'b', 'new');
   const [b, spare] = [at(legs, 1), at(legs, 2)];
   spare.stall();
@@ -74,7 +80,7 @@ it('a leg that lacks little is a copy long before a new one is filled', () => {
   });
   failOnce(b, REQ_OP.WRITE);
   submitToMirror(mirror, REQ_OP.WRITE, { sector: 300 * REGION_SECTORS });
-  // The new one takes a few requests a second from now on.
+  // From now on, the new leg completes only four requests per second.
   const step = (): void => {
     spare.release(4);
     runUntilIdle(loop);
@@ -89,7 +95,7 @@ it('a leg that lacks little is a copy long before a new one is filled', () => {
   expect(at(mirror.legs, 2).outOfSync.count).toBeGreaterThan(256);
 });
 
-it('a scrub that the end of the set cuts short goes on where it has looked at everything', () => {
+it('resumes a scrub that was interrupted by a stop without skipping a partly checked region', () => {
   const regionSectors = 8192;
   const legs = createLegs(10 * regionSectors, 'a', 'b');
   const b = at(legs, 1);
@@ -110,7 +116,7 @@ it('a scrub that the end of the set cuts short goes on where it has looked at ev
   expect(next.scrub.status()).toMatchObject({ state: 'done', mismatchedSectors: 10 });
 });
 
-it('the letter of a leg is its worst error, and its name is one word', () => {
+it('shows the worst error of a leg in the kernel status line, and escapes spaces in leg names', () => {
   const legs = createLegs(1024, '/leg 0', '/leg 1');
   const mirror = startMirror(legs);
   failOnce(at(legs, 1), REQ_OP.WRITE);

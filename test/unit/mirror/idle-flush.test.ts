@@ -1,10 +1,16 @@
-// A set without a log of regions that is left alone with writes which nobody has flushed.
+// Tests the idle flush of a mirror without a persistent write-intent bitmap. When clients stop
+// writing without a FLUSH, the mirror flushes the legs itself, so that it soon notices a leg that
+// has lost its cache. The fixture is a two-leg mirror on the in-memory devices `a` and `b`, with a
+// manual clock.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { startFaultyFixture } from './faulty-fixture.ts';
 
-/** From now on; `errno`: how they end, and writes with FUA, too. */
+/**
+ * Makes FLUSH and FUA requests on `device` complete with `errno`. Returns a function that reports
+ * the number of flushes since this call.
+ */
 function countFlushes(device: MemoryDevice, errno: number = ERRNO.OK): () => number {
   let count = 0;
   device.fault = ({ op, flags }) => {
@@ -14,18 +20,19 @@ function countFlushes(device: MemoryDevice, errno: number = ERRNO.OK): () => num
   return () => count;
 }
 
-describe('a mirror without a log of regions', () => {
-  it('finds out within 5 s that a leg has lost what nobody had flushed', () => {
+describe('a mirror without a persistent bitmap', () => {
+  it('detects within 5 seconds that a leg has lost unflushed writes', () => {
     const { b, write, advanceSeconds, states, mirror } = startFaultyFixture();
     countFlushes(b, ERRNO.ENOTCONN);
     write(0, 1);
     expect(states()).toBe('in-sync in-sync');
     advanceSeconds(5);
     expect(states()).toBe('in-sync failed');
-    expect([mirror.legs[1]?.outOfSync.count, mirror.hasLostWrites()]).toEqual([1, false]);
+    expect(mirror.legs[1]?.outOfSync.count).toBe(1);
+    expect(mirror.hasLostWrites()).toBe(false);
   });
 
-  it('flushes once, when the writes have stopped, and only what no client has flushed', () => {
+  it('flushes once after writes stop, unless a client has already flushed', () => {
     const { a, write, flush, advanceSeconds, mirror } = startFaultyFixture();
     const flushes = countFlushes(a);
     for (let i = 0; i < 20; i += 1) {
@@ -34,17 +41,19 @@ describe('a mirror without a log of regions', () => {
     }
     expect(flushes()).toBe(0);
     advanceSeconds(60);
-    expect([flushes(), mirror.dirtyLog.isArmed]).toEqual([1, false]);
+    expect(flushes()).toBe(1);
+    expect(mirror.dirtyLog.isArmed).toBe(false);
     write(0, 2);
     flush();
     advanceSeconds(60);
-    expect([flushes(), mirror.dirtyLog.isArmed]).toEqual([2, false]);
+    expect(flushes()).toBe(2);
+    expect(mirror.dirtyLog.isArmed).toBe(false);
     write(0, 3);
     advanceSeconds(5);
     expect(flushes()).toBe(3);
   });
 
-  it('has patience with legs that cannot flush, and takes no more for lost than what was written', () => {
+  it('backs off if no leg can flush, and treats only the written region as lost', () => {
     const { a, b, write, advanceSeconds, mirror } = startFaultyFixture();
     const flushes = countFlushes(a, ERRNO.EIO);
     countFlushes(b, ERRNO.EIO);
@@ -57,7 +66,7 @@ describe('a mirror without a log of regions', () => {
     expect(flushes()).toBeLessThan(15);
   });
 
-  it('leaves a suspended set alone, and one that has stopped', () => {
+  it('does no idle flush while suspended or after stopping', () => {
     const { a, write, advanceSeconds, mirror } = startFaultyFixture();
     const flushes = countFlushes(a);
     write(0, 1);
@@ -70,6 +79,7 @@ describe('a mirror without a log of regions', () => {
     write(0, 1);
     mirror.lifecycle.stop(() => undefined);
     advanceSeconds(60);
-    expect([flushes(), mirror.dirtyLog.isArmed]).toEqual([2, false]);
+    expect(flushes()).toBe(2);
+    expect(mirror.dirtyLog.isArmed).toBe(false);
   });
 });

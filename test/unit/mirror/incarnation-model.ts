@@ -1,6 +1,16 @@
-// Every way a few legs can live a few lives: each life starts on some of the legs, may lose some of them,
-// and ends with a superblock that came to some of those it was for. At home the daemon remembers the last superblock
-// it has seen (the guard); elsewhere another one starts the legs, and the one at home hears nothing of it.
+// A model that enumerates the superblocks which a mirror's legs can hold after a few activations
+// and crashes. The exhaustive tests feed those superblocks to the real assembly code
+// (`planAssembly`, `hasMissedUpdate`) and compare its decisions with the true history, which the
+// model tracks separately.
+//
+// TERMS
+//
+// - An incarnation is one activation of the mirror. Superblocks store its ID in the field `run`.
+// - An update is one version of the superblock. In the model, an incarnation starts on some of the
+//   legs and writes up to two updates. A crash can leave the last update on any subset of the legs.
+// - An active leg is in sync or resyncing. A slot is the index of a leg.
+// - The home host keeps a rollback guard: a copy of the last superblock that this host committed.
+//   The legs can also be activated on another host, which neither checks nor updates the guard.
 import {
   planAssembly,
   type NativeAssembly,
@@ -23,20 +33,27 @@ import {
 
 const FIRST_INCARNATION = makeIncarnationId(1);
 
-/** A life, or what it was from some change of its legs on, and the one it goes back to. */
+/**
+ * A node in the true history of the mirror: an incarnation, or the part of an incarnation that
+ * follows a change of its legs.
+ */
 export interface Incarnation {
-  /** Its own name. */
+  /** A unique name for this node. */
   readonly label: string;
-  /** The run of its superblocks, and the first of them. */
+  /** The `run` field of this node's superblocks. */
   readonly incarnationId: string;
+  /** The sequence number of the first update that belongs to this node. */
   readonly firstSequence: number;
   readonly parent: Incarnation | null;
-  /** It may have told a client of a write. */
+  /**
+   * True if the first update reached all active legs, so that writes may have been acknowledged.
+   */
   readonly mayAcknowledge: boolean;
-  /** The legs it was for. */
+  /** The active legs. */
   readonly slots: readonly number[];
 }
 
+/** Returns the node of the history that wrote the given superblock. */
 export function findIncarnation(
   { incarnations }: ModelState,
   { run, sequence }: Superblock,
@@ -49,22 +66,27 @@ export function findIncarnation(
 }
 
 export interface ModelState {
-  /** What is on each leg; null: nothing any more. */
+  /** The superblock on each leg, or null if the leg has been wiped. */
   readonly legs: readonly (Superblock | null)[];
-  /** In their order. */
+  /** The true history, oldest node first. */
   readonly incarnations: readonly Incarnation[];
-  /** The last superblock that the daemon at home has seen. */
+  /** The superblock in the rollback guard of the home host. */
   readonly guardSuperblock: Superblock;
 }
 
-/** `first`, `second`: which of the legs of the life got its superblocks; null: it died before. */
+/** Describes one incarnation: the legs on which it starts, and how far its updates get. */
 export interface IncarnationStep {
   readonly present: readonly number[];
+  /** The legs that store the first update. */
   readonly firstUpdateLegs: readonly number[];
+  /** The legs that store the second update, or null if the daemon crashes during the first. */
   readonly secondUpdateLegs: readonly number[] | null;
-  /** The second superblock says that the legs which do not get it have failed. */
+  /** If true, the second update marks the active legs that do not store it as failed. */
   readonly othersFail: boolean;
-  /** Which superblock of this life the daemon at home has on record, 0: none yet; null: it was elsewhere. */
+  /**
+   * The last update of this incarnation that reaches the rollback guard: 1, 2, or 0 for none. Null
+   * means that the incarnation runs on the other host.
+   */
   readonly guardedUpdate: 0 | 1 | 2 | null;
 }
 
@@ -74,7 +96,11 @@ function subsets(items: readonly number[]): number[][] {
   return subsets(rest).flatMap((each) => [each, [item, ...each]]);
 }
 
-/** Lives elsewhere. */
+/**
+ * Returns every possible incarnation on the other host. For each nonempty subset of `legs`, there
+ * are three kinds: the first update is interrupted, the second update reaches any subset of the
+ * legs, or the second update fails some of the legs.
+ */
 export function listSteps(legs: readonly number[]): readonly IncarnationStep[] {
   return subsets(legs).flatMap((present) => {
     if (present.length === 0) return [];
@@ -109,7 +135,10 @@ export function listSteps(legs: readonly number[]): readonly IncarnationStep[] {
   });
 }
 
-/** The same on two hosts: elsewhere, and at home, where the daemon may die before it has recorded the last one. */
+/**
+ * Returns the steps of `listSteps` for both hosts. On the home host, the daemon may crash before an
+ * update reaches the rollback guard, so each step appears once for each value of `guardedUpdate`.
+ */
 export function listTwoHostSteps(legs: readonly number[]): readonly IncarnationStep[] {
   return listSteps(legs).flatMap((step) => {
     const guards =
@@ -118,9 +147,10 @@ export function listTwoHostSteps(legs: readonly number[]): readonly IncarnationS
   });
 }
 
-/** All disks are long enough for a set that has grown. */
+/** The size of every disk, which is large enough for the mirror after it has grown. */
 const LARGE_DISK_SECTORS = 4000;
 
+/** Runs the real assembly code on the superblocks of the `present` legs. */
 export const assembleModel = (
   legs: ModelState['legs'],
   present: readonly number[],
@@ -136,7 +166,10 @@ export const assembleModel = (
     }),
   );
 
-/** `members`: those in sync; the others are being filled. */
+/**
+ * Returns a cleanly stopped mirror after its first update. Legs outside `inSyncSlots` are
+ * resyncing.
+ */
 export function createInitialState(slots: readonly number[], inSyncSlots = slots): ModelState {
   const legs = slots.map((slot) =>
     makeSuperblock(slot, {
@@ -164,7 +197,10 @@ export function createInitialState(slots: readonly number[], inSyncSlots = slots
   return { legs, incarnations: [incarnation], guardSuperblock: at(legs, 0) };
 }
 
-/** As start.ts and superblock/leg-store.ts have it: what the table of a new life says of a leg. */
+/**
+ * Returns the entry for a leg in the leg table of a new incarnation. This imitates assemble/load.ts
+ * and superblock/leg-store.ts in core/mirror.
+ */
 function buildEntry(
   { entry: old, lastUpdate, state: now }: NativeLegPlan,
   generation: number,
@@ -181,7 +217,11 @@ function buildEntry(
   };
 }
 
-/** null: the start is refused, so there is no such life. */
+/**
+ * Returns the state after running `step` as a new incarnation with the ID `label`. Returns null if
+ * the step cannot happen, because assembly or the rollback guard refuses to start, or because the
+ * step would fail every in-sync leg.
+ */
 export function applyStep(
   state: ModelState,
   step: IncarnationStep,
@@ -196,7 +236,7 @@ export function applyStep(
   const generation = authoritative.generation + 1;
   const active = assembly.legs.filter(({ state }) => state === 'in-sync' || state === 'resyncing');
   const slots = active.map(({ entry: { slot } }) => slot);
-  // The last member never fails.
+  // A mirror never fails its last in-sync leg.
   const survivors = active.filter(
     ({ entry: { slot } }) => step.secondUpdateLegs?.includes(slot) === true,
   );
@@ -252,7 +292,8 @@ export function applyStep(
     slots,
   };
   const incarnations = [...state.incarnations, incarnation];
-  // From which some legs have failed it goes on as another one: who went on from before does not have it.
+  // A leg failure starts a new node, because a later incarnation that descends from the first
+  // update does not have the writes that were acknowledged after the failure.
   if (isComplete && step.othersFail) {
     incarnations.push(
       forkIncarnation(
@@ -266,6 +307,7 @@ export function applyStep(
   return { legs: next, incarnations, guardSuperblock };
 }
 
+/** Returns a child node that continues the incarnation of `parent` from update `firstSequence`. */
 function forkIncarnation(
   parent: Incarnation,
   cause: string,
@@ -282,16 +324,19 @@ function forkIncarnation(
   };
 }
 
-/** What an operator does before a life ends. */
+/** A change that an operator makes to a running mirror. */
 export type LegChange =
   { readonly kind: 'remove' | 'replace'; readonly slot: number } | { readonly kind: 'grow' };
 
-/** The leg that takes the place of another is a new disk. */
+/** The slot of the new disk that replaces a leg. */
 const NEW_LEG = 3;
 
 /**
- * The last life goes on with other legs, or longer ones. Null: it has ended before all that are in had its last
- * superblock. `isSeen`: the daemon at home has that on record.
+ * Returns the state after the latest incarnation has committed `legChange`. The update also reaches
+ * the rollback guard if `updatesGuard` is true.
+ *
+ * Returns null if the change cannot happen, because the incarnation crashed before all active legs
+ * had the same update, or because no in-sync leg would remain.
  */
 export function applyLegChange(
   state: ModelState,
@@ -338,7 +383,7 @@ export function applyLegChange(
     generation,
     legs: table,
   };
-  // What is removed while it is there is wiped.
+  // Removing an active leg wipes its superblock.
   if (incarnation.slots.includes(removedSlot)) next[removedSlot] = null;
   for (const slot of keptSlots)
     next[slot] = makeSuperblock(slot, { ...common, legUuid: makeUuid(slot), slot });
@@ -350,7 +395,10 @@ export function applyLegChange(
   };
 }
 
-/** All stories of up to `depth` of these steps; `judge` sees the end of each, and throws what is wrong with it. */
+/**
+ * Calls `check` with the state after every possible sequence of 1 to `depth` steps.
+ * @throws Error if `check` throws. The message includes the steps that led to the failure.
+ */
 export function exploreIncarnations(
   initial: ModelState,
   steps: readonly IncarnationStep[],
@@ -377,32 +425,39 @@ export function exploreIncarnations(
   explore(initial, depth, []);
 }
 
+/** Returns true if `incarnation` is the node named `label` or descends from that node. */
 export function hasAncestor(incarnation: Incarnation | undefined, label: string): boolean {
   for (let each = incarnation ?? null; each !== null; each = each.parent)
     if (each.label === label) return true;
   return false;
 }
 
+/** The numbers of starts that the rollback guard allowed and refused. */
 export interface Counts {
   started: number;
   refused: number;
 }
 
-/** A start at home, of any of the legs. */
+/**
+ * Tries to start every nonempty subset of the legs on the home host, and counts the decisions of
+ * the rollback guard. The guard must refuse if and only if the legs may be missing writes that the
+ * home host acknowledged.
+ * @throws Error if the guard decides wrongly.
+ */
 export function checkRollbackGuard(state: ModelState, counts: Counts): void {
-  const guardSuperblock = findIncarnation(state, state.guardSuperblock);
+  const guarded = findIncarnation(state, state.guardSuperblock);
   for (const present of subsets([...state.legs.keys()])) {
     if (present.length === 0) continue;
     const assembly = assembleModel(state.legs, present);
     if (assembly.kind === 'refused') continue;
     const { authoritative } = assembly;
     const hasAllAckedWrites =
-      guardSuperblock?.mayAcknowledge !== true ||
-      hasAncestor(findIncarnation(state, authoritative), guardSuperblock.label);
+      guarded?.mayAcknowledge !== true ||
+      hasAncestor(findIncarnation(state, authoritative), guarded.label);
     const isRefused = hasMissedUpdate(authoritative, state.guardSuperblock);
     if (isRefused === hasAllAckedWrites) {
       throw new Error(
-        `of legs ${present.join()}: ${hasAllAckedWrites ? 'refused' : 'started'} wrongly`,
+        `the rollback guard wrongly ${hasAllAckedWrites ? 'refused' : 'accepted'} legs ${present.join()}`,
       );
     }
     if (isRefused) counts.refused += 1;

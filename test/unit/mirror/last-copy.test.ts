@@ -1,9 +1,14 @@
-// Who alone can read some region, when one leg is to go, and when a whole table is to change.
+// Tests the detection of legs that hold the last good copy of a region (invariant I10).
+// `holdsLastCopy` decides whether one leg may be removed. `findDroppedLastCopy` checks a new table
+// that keeps only some of the legs.
+//
+// Each row lists the legs, the names of those that hold a last copy, and the leg whose data would
+// be lost if only leg "a" were kept.
 import { BadBlocks } from '../../../core/mirror/legs/bad-blocks.ts';
 import { holdsLastCopy, findDroppedLastCopy } from '../../../core/mirror/legs/last-copy.ts';
 import { Leg, type LegState } from '../../../core/mirror/legs/leg.ts';
 
-/** Of four regions; `lacks`: those the leg cannot read. */
+/** Returns a leg with four regions, of which `outOfSyncRegions` have no usable copy on this leg. */
 function createLeg(name: string, state: LegState, ...outOfSyncRegions: readonly number[]): Leg {
   const created = new Leg(0, name, 0, null, state, 4);
   for (const region of outOfSyncRegions) created.outOfSync.setRange(region, region);
@@ -12,15 +17,15 @@ function createLeg(name: string, state: LegState, ...outOfSyncRegions: readonly 
 
 // prettier-ignore
 it.each<[string, readonly Leg[], readonly string[], readonly string[]]>([
-  ['all can read all', [createLeg('a', 'in-sync'), createLeg('b', 'in-sync')], [], []],
-  ['one cannot', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync')], ['b'], ['b']],
-  ['nobody can', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync', 2)], [], []],
-  ['two can: either may go, not both', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync'), createLeg('c', 'in-sync')], [], ['b']],
-  ['one can that is being filled', [createLeg('a', 'in-sync', 2), createLeg('b', 'resyncing', 1, 3)], ['a', 'b'], ['b']],
-  ['one could that is out', [createLeg('a', 'in-sync', 2), createLeg('b', 'failed')], ['a'], []],
-])('%s', (_, legs, lastCopies, droppedIfOnlyA) => {
-  const set = { legs, badBlocks: new BadBlocks() };
-  expect(legs.filter((candidate) => holdsLastCopy(set, candidate)).map(({ name }) => name)).toEqual(lastCopies);
-  expect(findDroppedLastCopy(set, ['a'])?.name).toBe(droppedIfOnlyA[0]);
-  expect(findDroppedLastCopy(set, ['other'])).toBeNull();
+  ['both legs are complete', [createLeg('a', 'in-sync'), createLeg('b', 'in-sync')], [], []],
+  ['one leg is missing a region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync')], ['b'], ['b']],
+  ['both legs are missing the same region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync', 2)], [], []],
+  ['two other legs have the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'in-sync'), createLeg('c', 'in-sync')], [], ['b']],
+  ['only a resyncing leg has the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'resyncing', 1, 3)], ['a', 'b'], ['b']],
+  ['only a failed leg has the region', [createLeg('a', 'in-sync', 2), createLeg('b', 'failed')], ['a'], []],
+])('finds the last copies when %s', (_, legs, lastCopies, droppedIfOnlyA) => {
+  const mirror = { legs, badBlocks: new BadBlocks() };
+  expect(legs.filter((candidate) => holdsLastCopy(mirror, candidate)).map(({ name }) => name)).toEqual(lastCopies);
+  expect(findDroppedLastCopy(mirror, ['a'])?.name).toBe(droppedIfOnlyA[0]);
+  expect(findDroppedLastCopy(mirror, ['other'])).toBeNull();
 });

@@ -1,4 +1,10 @@
-// A leg that alone can read some region stays in the set, and nothing old is ever read of it (I10).
+// Tests invariant I10: a leg that holds the last readable copy of a region stays in the mirror
+// despite errors, and its outdated regions are never read.
+//
+// The fixture (faulty-fixture.ts) is a mirror on the in-memory legs `a` and `b`, in which every
+// byte starts as 7. `read` returns the first byte of a sector or a negated errno. Reads alternate
+// between the legs, so the tests read twice to reach both. A read error marks the region as out of
+// sync on that leg until the resync repairs it, so the tests often pause the resync.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import {
   addLeg,
@@ -21,11 +27,14 @@ import {
   type FaultyFixture,
 } from './faulty-fixture.ts';
 
-describe('a leg that alone can read some region (I10)', () => {
+describe('a leg that holds the last readable copy of a region (I10)', () => {
   const BAD_SECTOR = 5 * REGION_SECTORS + 40;
   const OTHER_SECTOR = 2 * REGION_SECTORS;
 
-  /** `a` cannot read a sector, and nothing is repaired yet. */
+  /**
+   * Returns a mirror in which `a` cannot read BAD_SECTOR, so that `b` holds the last copy. The
+   * resync is paused.
+   */
   function startWithBadSector(): FaultyFixture {
     const fixture = startFaultyFixture();
     fixture.mirror.resync.pauseManually();
@@ -35,58 +44,63 @@ describe('a leg that alone can read some region (I10)', () => {
     return fixture;
   }
 
-  it('stays when it fails a write, is read where it lacks nothing, and is a member again when it has all', () => {
+  it('is resynced instead of ejected after a write error, and still serves its current regions', () => {
     const { a, b, read, write, states, runResync } = startWithBadSector();
     failWrites(b, 1, OTHER_SECTOR);
     expect(write(OTHER_SECTOR, 9)).toBe(0);
     expect(states()).toBe('in-sync resyncing');
-    expect([read(BAD_SECTOR), read(BAD_SECTOR), read(OTHER_SECTOR), read(OTHER_SECTOR)]).toEqual([
-      7, 7, 9, 9,
-    ]);
+    expect([read(BAD_SECTOR), read(BAD_SECTOR)]).toEqual([7, 7]);
+    expect([read(OTHER_SECTOR), read(OTHER_SECTOR)]).toEqual([9, 9]);
     runResync();
     expect(states()).toBe('in-sync in-sync');
     expect(Buffer.from(a.bytes).equals(b.bytes)).toBe(true);
   });
 
-  it('is flushed for clients while it is being filled', () => {
+  it('receives client flushes while it is resyncing', () => {
     const { b, flush, write, states } = startWithBadSector();
     failWrites(b, 1, OTHER_SECTOR);
     expect(write(OTHER_SECTOR, 9)).toBe(0);
     b.recorded = [];
-    expect([states(), flush()]).toEqual(['in-sync resyncing', 0]);
+    expect(states()).toBe('in-sync resyncing');
+    expect(flush()).toBe(0);
     expect(b.recorded.map(({ op }) => op)).toEqual([REQ_OP.FLUSH]);
   });
 
-  it('is out when it goes on failing, and the others can read all', () => {
+  it('is ejected for repeated write errors once the other leg has been repaired', () => {
     const { b, read, write, states, runResync } = startWithBadSector();
     failWrites(b, Infinity, OTHER_SECTOR);
     expect(write(OTHER_SECTOR, 9)).toBe(0);
     runResync();
     expect(states()).toBe('in-sync failed');
-    expect([read(BAD_SECTOR), read(OTHER_SECTOR)]).toEqual([7, 9]);
+    expect(read(BAD_SECTOR)).toBe(7);
+    expect(read(OTHER_SECTOR)).toBe(9);
   });
 
-  // As a remote leg, which has a time-out of its own, or has become shorter, or another export.
+  // A remote leg returns these errors when its own timeout expires, when the export has shrunk, and
+  // when a different export has taken its place.
   it.each([
-    ['stays when its device gives up a write', ERRNO.ETIMEDOUT, 'in-sync resyncing', 7],
-    ['is out when it turns out to be shorter', ERRNO.ENXIO, 'in-sync failed', -ERRNO.EIO],
-    ['is out when it turns out to be another one', ERRNO.ESTALE, 'in-sync failed', -ERRNO.EIO],
+    ['stays in the mirror if a write times out', ERRNO.ETIMEDOUT, 'in-sync resyncing', 7],
+    ['is ejected if it has been truncated', ERRNO.ENXIO, 'in-sync failed', -ERRNO.EIO],
+    [
+      'is ejected if it has been replaced by another device',
+      ERRNO.ESTALE,
+      'in-sync failed',
+      -ERRNO.EIO,
+    ],
   ])('%s', (_, errno, expected, byte) => {
     const { b, mirror, read, write, states } = startWithBadSector();
     b.fault = ({ op }) => (op === REQ_OP.WRITE ? errno : ERRNO.OK);
-    expect([write(OTHER_SECTOR, 9), states(), read(BAD_SECTOR), read(OTHER_SECTOR)]).toEqual([
-      0,
-      expected,
-      byte,
-      9,
-    ]);
+    expect(write(OTHER_SECTOR, 9)).toBe(0);
+    expect(states()).toEqual(expected);
+    expect(read(BAD_SECTOR)).toEqual(byte);
+    expect(read(OTHER_SECTOR)).toBe(9);
     expect(at(mirror.legs, 1).outOfSync.count).toBe(errno === ERRNO.ETIMEDOUT ? 1 : mirror.regions);
   });
 
-  it('stays for all its read errors, where the other one has shown that it cannot read there', () => {
+  it('stays despite many read errors, because the other leg has an unreadable region too', () => {
     const { a, b, read, states } = startWithBadSector();
     addBadSectors(b, BAD_SECTOR + 1);
-    // Only `a` can read that one now, and is marked.
+    // Only `a` can read this sector, although the region is marked as out of sync on `a`.
     expect([read(BAD_SECTOR + 1), read(BAD_SECTOR + 1)]).toEqual([7, 7]);
     const badSectors = Array.from({ length: 25 }, (_, i) => i * REGION_SECTORS + 99);
     addBadSectors(a, BAD_SECTOR, ...badSectors);
@@ -95,7 +109,7 @@ describe('a leg that alone can read some region (I10)', () => {
   });
 });
 
-it('what it was written just before it failed a sync is not believed, nor what it was being copied', () => {
+it('resyncs writes that were in flight when the last-copy leg failed a FUA write', () => {
   const { a, b, mirror, submit, read, write, flush, runResync } = createFaultyFixture();
   const [bad, synced, late] = [5 * REGION_SECTORS, 3 * REGION_SECTORS, 8 * REGION_SECTORS];
   mirror.start();
@@ -103,25 +117,29 @@ it('what it was written just before it failed a sync is not believed, nor what i
   runUntilIdle(mirror.loop);
   addBadSectors(a, bad);
   expect([read(bad), read(bad)]).toEqual([7, 7]);
-  // Both are under way at `a`, when `b` fails to sync one and loses the other with its cache.
+  // Both writes are in flight on `a` when `b` fails the FUA write and loses the other from its
+  // cache.
   failWrites(b, 1, synced);
   a.stall();
   const fuaWrite = submit(REQ_OP.WRITE, synced, new Uint8Array(512).fill(9), REQ_FLAG.FUA);
   const cachedWrite = submit(REQ_OP.WRITE, late, new Uint8Array(512).fill(9));
   a.release(1);
   runUntilIdle(mirror.loop);
-  expect([fuaWrite.errno, cachedWrite.errno]).toEqual([0, -1]);
+  expect(fuaWrite.errno).toBe(0);
+  expect(cachedWrite.errno).toBe(-1);
   b.bytes.fill(7, late * 512, (late + 1) * 512);
   a.release();
   runUntilIdle(mirror.loop);
-  expect([cachedWrite.errno, flush()]).toEqual([0, 0]);
+  expect(cachedWrite.errno).toBe(0);
+  expect(flush()).toBe(0);
   runResync();
   expect(mirror.legs.map(({ reportedState: state }) => state)).toEqual(['in-sync', 'in-sync']);
-  expect([read(late), read(late), read(synced), read(synced)]).toEqual([9, 9, 9, 9]);
+  expect([read(late), read(late)]).toEqual([9, 9]);
+  expect([read(synced), read(synced)]).toEqual([9, 9]);
   expect(write(late, 8)).toBe(0);
 });
 
-/** It can neither read nor write the sector. */
+/** Makes every read and write that covers `sector` fail with EIO. */
 function failSectorPermanently(device: MemoryDevice, sector: number): void {
   device.fault = (bio) =>
     bio.op !== REQ_OP.FLUSH && bio.sector <= sector && sector < bio.sector + bio.sectors
@@ -129,12 +147,13 @@ function failSectorPermanently(device: MemoryDevice, sector: number): void {
       : ERRNO.OK;
 }
 
-it('two ageing legs, each with a sector that the other can read, fill a third one; no FLUSH fails', () => {
+it('rebuilds a new leg from two legs with different bad sectors, without failing a FLUSH', () => {
   const { a, b, mirror, read, flush, advanceSeconds, states, createLeg } = startFaultyFixture();
   const [badOnA, badOnB] = [5 * REGION_SECTORS, 9 * REGION_SECTORS];
   failSectorPermanently(a, badOnA);
   failSectorPermanently(b, badOnB);
-  // Who is found out first, with the other one whole as far as anybody knows, would be out.
+  // Pause the repair until both bad sectors are known. Otherwise the first leg to fail its repair
+  // would be ejected, because the other leg would still seem complete.
   mirror.resync.pauseManually();
   for (const sector of [badOnA, badOnA, badOnB, badOnB]) expect(read(sector)).toBe(7);
   mirror.resync.resumeManually();
@@ -155,27 +174,33 @@ it('two ageing legs, each with a sector that the other can read, fill a third on
   for (const sector of [badOnA, badOnA, badOnB, badOnB]) expect(read(sector)).toBe(7);
 });
 
-it('one that stays and can never flush is filled again every half minute, and no sooner', () => {
+it('retries the resync of a last-copy leg that cannot flush only every 30 seconds', () => {
   const { a, b, mirror, read, write, flush, advanceSeconds, states } = startFaultyFixture();
   const [bad, other] = [5 * REGION_SECTORS, 9 * REGION_SECTORS];
   failSectorPermanently(a, bad);
   mirror.resync.pauseManually();
-  expect([read(bad), read(bad), write(other, 9)]).toEqual([7, 7, 0]);
+  expect([read(bad), read(bad)]).toEqual([7, 7]);
+  expect(write(other, 9)).toBe(0);
   b.fault = ({ op }) => (op === REQ_OP.FLUSH ? ERRNO.EIO : ERRNO.OK);
-  expect([flush(), states()]).toEqual([0, 'in-sync resyncing']);
+  expect(flush()).toBe(0);
+  expect(states()).toBe('in-sync resyncing');
   b.recorded = [];
   mirror.resync.resumeManually();
   advanceSeconds(100);
   const copies = b.recorded.filter(({ op, sector }) => op === REQ_OP.WRITE && sector === other);
   expect(copies).toHaveLength(4);
-  expect([states(), read(bad), read(other)]).toEqual(['in-sync resyncing', 7, 9]);
+  expect(states()).toBe('in-sync resyncing');
+  expect(read(bad)).toBe(7);
+  expect(read(other)).toBe(9);
   b.fault = () => ERRNO.OK;
   advanceSeconds(60);
-  // It holds all now, and the other one cannot be repaired.
-  expect([states(), read(bad), read(other)]).toEqual(['failed in-sync', 7, 9]);
+  // Leg `b` now has all the data, so `a`, which cannot be repaired, has been ejected.
+  expect(states()).toBe('failed in-sync');
+  expect(read(bad)).toBe(7);
+  expect(read(other)).toBe(9);
 });
 
-it('what the only leg could not read is repaired from one that comes back', () => {
+it('repairs a bad sector of the only in-sync leg from a re-added leg', () => {
   const { a, b, mirror, read, states } = startFaultyFixture();
   const bad = 5 * REGION_SECTORS;
   const leg = at(mirror.legs, 1);
@@ -191,35 +216,44 @@ it('what the only leg could not read is repaired from one that comes back', () =
   expect(read(bad)).toBe(7);
 });
 
-/** Of three legs the last has regions that the others cannot read, and takes no more writes of a sector in doubt. */
+/**
+ * The third leg holds the last copy of region 5, so it cannot be ejected. That leg also rejects all
+ * writes to a sector in which the legs may differ. Reads of the sector must still succeed and
+ * agree.
+ */
 it.each([
   ['after a write that failed on all legs', true],
   ['after an unclean stop', false],
-])('one that stays and cannot be written keeps no region in doubt, %s', (_, isClean) => {
-  const { a, b, mirror, start, read, write, states, createLeg } = createFaultyFixture({
-    isClean,
-    legs: 3,
-  });
-  const inconsistentSector = 9 * REGION_SECTORS;
-  mirror.resync.pauseManually();
-  start();
-  const c = at(mirror.legs, 2).device as ReturnType<typeof createLeg>;
-  for (const { outOfSync } of mirror.legs.slice(0, 2)) outOfSync.setRange(5, 5);
-  failWrites(c, Infinity, inconsistentSector);
-  if (isClean) {
-    failWrites(a, 1, inconsistentSector);
-    failWrites(b, 1, inconsistentSector);
-    expect(write(inconsistentSector, 9)).toBe(ERRNO.EIO);
-  } else c.bytes.fill(9, inconsistentSector * 512, (inconsistentSector + 1) * 512);
-  expect([read(inconsistentSector), read(inconsistentSector), read(inconsistentSector)]).toEqual([
-    7, 7, 7,
-  ]);
-  expect([states(), read(5 * REGION_SECTORS)]).toEqual(['in-sync in-sync resyncing', 7]);
-});
+])(
+  'resolves an inconsistent region although the last-copy leg cannot be written, %s',
+  (_, isClean) => {
+    const { a, b, mirror, start, read, write, states, createLeg } = createFaultyFixture({
+      isClean,
+      legs: 3,
+    });
+    const inconsistentSector = 9 * REGION_SECTORS;
+    mirror.resync.pauseManually();
+    start();
+    const c = at(mirror.legs, 2).device as ReturnType<typeof createLeg>;
+    for (const { outOfSync } of mirror.legs.slice(0, 2)) outOfSync.setRange(5, 5);
+    failWrites(c, Infinity, inconsistentSector);
+    if (isClean) {
+      failWrites(a, 1, inconsistentSector);
+      failWrites(b, 1, inconsistentSector);
+      expect(write(inconsistentSector, 9)).toBe(ERRNO.EIO);
+    } else c.bytes.fill(9, inconsistentSector * 512, (inconsistentSector + 1) * 512);
+    expect([read(inconsistentSector), read(inconsistentSector), read(inconsistentSector)]).toEqual([
+      7, 7, 7,
+    ]);
+    expect(states()).toBe('in-sync in-sync resyncing');
+    expect(read(5 * REGION_SECTORS)).toBe(7);
+  },
+);
 
 describe('a sector that no leg can read', () => {
   const bad = 5 * REGION_SECTORS + 40;
 
+  /** Returns a mirror that has discovered that neither leg can read the sector `bad`. */
   function createFixture(): FaultyFixture {
     const fixture = startFaultyFixture();
     addBadSectors(fixture.a, bad);
@@ -231,36 +265,38 @@ describe('a sector that no leg can read', () => {
     return fixture;
   }
 
-  it('makes none the last copy: each may be failed by hand', () => {
+  it('does not prevent an operator from failing a leg', () => {
     const { mirror, states } = createFixture();
     expect(ejectLegManually(mirror, at(mirror.legs, 1))).toBe(true);
     expect(states()).toBe('in-sync failed');
   });
 
-  it('keeps none in the set that does not answer, also while the region is tried again', () => {
+  it('does not prevent ejecting a hung leg, even while the region is being retried', () => {
     const { b, submit, advanceSeconds, states } = createFixture();
     b.stall();
     const write = submit(REQ_OP.WRITE, 0, new Uint8Array(512));
     expect(write.errno).toBe(-1);
     advanceSeconds(100);
-    expect([write.errno, states()]).toEqual([0, 'in-sync failed']);
+    expect(write.errno).toBe(0);
+    expect(states()).toBe('in-sync failed');
   });
 
-  it('is copied as soon as it can be read after all, before that leg goes', () => {
+  it('is copied as soon as one leg can read it again, so that it survives the failure of that leg', () => {
     const { b, read, write, advanceSeconds, states } = createFixture();
     b.fault = () => ERRNO.OK;
     expect(read(bad)).toBe(7);
     advanceSeconds(1);
     failWrites(b, 1, 9 * REGION_SECTORS);
-    expect([write(9 * REGION_SECTORS, 9), states()]).toEqual([0, 'in-sync failed']);
+    expect(write(9 * REGION_SECTORS, 9)).toBe(0);
+    expect(states()).toBe('in-sync failed');
     expect(read(bad)).toBe(7);
   });
 
-  it('may be on a leg that comes back: that is the last copy then', () => {
+  it('makes a re-added leg that can read it the holder of the last copy', () => {
     const { a, b, mirror, read } = startFaultyFixture({ legs: 3 });
     const c = at(mirror.legs, 2);
     const { device } = c;
-    if (device === null) throw new Error('a leg without a device');
+    if (device === null) throw new Error('the third leg has no device');
     expect(ejectLegManually(mirror, c)).toBe(true);
     runUntilIdle(mirror.loop);
     addBadSectors(a, bad);
@@ -269,17 +305,19 @@ describe('a sector that no leg can read', () => {
     mirror.resync.pauseManually();
     reAddLeg(mirror, c, device, true, () => undefined);
     runUntilIdle(mirror.loop);
-    expect([c.state, read(bad)]).toEqual(['in-sync', 7]);
+    expect(c.state).toBe('in-sync');
+    expect(read(bad)).toBe(7);
     expect(ejectLegManually(mirror, c)).toBe(false);
   });
 
-  it('is forgotten when it has been written: a leg may be the last one to read another of the region', () => {
+  it('is forgotten once overwritten, so that its region has last-copy protection again', () => {
     const { a, mirror, read, write, advanceSeconds } = createFixture();
     expect(write(bad, 8)).toBe(0);
     advanceSeconds(31);
     mirror.resync.pauseManually();
     addBadSectors(a, bad + 100);
-    expect([read(bad), read(bad + 100), read(bad + 100)]).toEqual([8, 7, 7]);
+    expect(read(bad)).toBe(8);
+    expect([read(bad + 100), read(bad + 100)]).toEqual([7, 7]);
     const leg = at(mirror.legs, 1);
     expect(ejectLegManually(mirror, leg)).toBe(false);
     mirror.resync.resumeManually();
@@ -289,7 +327,7 @@ describe('a sector that no leg can read', () => {
   });
 });
 
-it('of two flushes side by side one has lost what the other calls flushed: it is lost', () => {
+it('treats a write as lost if one of two concurrent flushes fails, although the other succeeds', () => {
   const { a, b, mirror, submit, write } = createFaultyFixture();
   mirror.start();
   mirror.resync.pauseManually();
@@ -299,7 +337,8 @@ it('of two flushes side by side one has lost what the other calls flushed: it is
   detachDevice(leg);
   reAddLeg(mirror, leg, b, true, () => undefined);
   runUntilIdle(mirror.loop);
-  // The latest trap is the first that is asked.
+  // The newest interceptor on a device catches the first bio, so the client's FLUSH goes to the
+  // second one.
   const [endMirrorFlush, endClientFlush, endResyncFlush] = [
     interceptNext(a, REQ_OP.FLUSH),
     interceptNext(a, REQ_OP.FLUSH),
@@ -308,9 +347,10 @@ it('of two flushes side by side one has lost what the other calls flushed: it is
   const flush = submit(REQ_OP.FLUSH, 0, new Uint8Array(0));
   mirror.flush(() => undefined);
   runUntilIdle(mirror.loop);
-  // The one that lost it ends first, and waits for the other.
+  // The client's FLUSH fails first, and its result waits for the mirror's own flush.
   endResyncFlush(ERRNO.EIO);
   endClientFlush(ERRNO.EIO);
   endMirrorFlush();
-  expect([flush.errno, at(mirror.legs, 0).lostWrites.count]).toEqual([ERRNO.EIO, 1]);
+  expect(flush.errno).toBe(ERRNO.EIO);
+  expect(at(mirror.legs, 0).lostWrites.count).toBe(1);
 });

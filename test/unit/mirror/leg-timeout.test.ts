@@ -1,4 +1,7 @@
-// Which leg is late, by whose clock.
+// Tests when the mirror ejects a leg that does not complete a request. The timeout counts from the
+// time at which the other leg completed the request, or at which the leg's disk last made progress.
+// The mirror checks timeouts periodically, so the tests allow a fraction of the timeout as slack.
+import type { BlockDevice } from '../../../core/block/device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
@@ -7,6 +10,7 @@ import { submitToMirror, createMirror } from '../../support/fakes/mirror.ts';
 
 const TIMEOUT_MS = 3000;
 
+/** A two-leg mirror with a manual clock and one FLUSH that is stalled on both legs. */
 class Fixture {
   readonly loop = createManualLoop();
   readonly clock = new ManualClock();
@@ -19,7 +23,7 @@ class Fixture {
   });
 
   constructor() {
-    Object.assign(this.b, { progress: () => this.progressOfB });
+    Object.assign(this.b, { progress: () => this.progressOfB } satisfies Partial<BlockDevice>);
     this.mirror.start();
     this.advanceTime(0);
     this.a.stall();
@@ -31,12 +35,16 @@ class Fixture {
     return this.mirror.legs.map(({ reportedState: state }) => state);
   }
 
+  /** Lets leg `a` complete the FLUSH. */
   completeOnA(): void {
     this.a.release();
     this.advanceTime(0);
   }
 
-  /** B's disk writes what is in its cache. */
+  /**
+   * Advances the clock by `ms` while the disk of leg `b` reports progress in writing back its
+   * cache.
+   */
   makeProgressOnB(ms: number): void {
     for (let elapsedMs = 0; elapsedMs < ms; elapsedMs += 100) {
       this.progressOfB += 1;
@@ -50,8 +58,8 @@ class Fixture {
   }
 }
 
-describe('a leg that does not answer', () => {
-  it('is out after its time-out when the other has answered', () => {
+describe('an unresponsive leg', () => {
+  it('is ejected one timeout after the request if the other leg responded at once', () => {
     const fixture = new Fixture();
     fixture.completeOnA();
     fixture.advanceTime(TIMEOUT_MS - 100);
@@ -60,7 +68,7 @@ describe('a leg that does not answer', () => {
     expect(fixture.states).toEqual(['in-sync', 'failed']);
   });
 
-  it('is not late for being a little slower than the other, which was slow too', () => {
+  it('gets a full timeout from the response of the other leg if that leg was slow too', () => {
     const fixture = new Fixture();
     fixture.advanceTime(4000);
     fixture.completeOnA();
@@ -70,7 +78,7 @@ describe('a leg that does not answer', () => {
     expect(fixture.states).toEqual(['in-sync', 'failed']);
   });
 
-  it('is waited for while its disk is at work, and for a time-out after that', () => {
+  it('is kept while its disk makes progress, and for one timeout afterward', () => {
     const fixture = new Fixture();
     fixture.completeOnA();
     fixture.makeProgressOnB(10 * TIMEOUT_MS);
@@ -81,7 +89,7 @@ describe('a leg that does not answer', () => {
     expect(fixture.states).toEqual(['in-sync', 'failed']);
   });
 
-  it('is not late while nobody looked: its answer may be here', () => {
+  it('is not ejected right after the daemon itself stalled, because a completion may be waiting', () => {
     const fixture = new Fixture();
     fixture.completeOnA();
     fixture.advanceTime(100);

@@ -1,9 +1,13 @@
-// A suspension and the end of a set that meet.
+// Tests a mirror that is stopped while it is suspended or being suspended (`quiesce`). The fixture
+// is a mirror on the in-memory legs `a` and `b`, whose `recorded` arrays collect the bios they
+// receive.
+import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { startFaultyFixture } from './faulty-fixture.ts';
 
-it('a resume that comes after the end begins nothing: the legs may be closed', () => {
-  const remote = { isTimeoutDeferred: true, abort: () => undefined };
-  const prepare = (device: object): unknown => Object.assign(device, { remote });
+it('starts no I/O on a resume after the stop, because the legs may already be closed', () => {
+  const remote: RemoteControl = { isTimeoutDeferred: true, abort: () => undefined };
+  const prepare = (device: object): unknown =>
+    Object.assign(device, { remote } satisfies Partial<BlockDevice>);
   const { a, b, mirror, advanceSeconds } = startFaultyFixture({ prepare });
   const { lifecycle, legs } = mirror;
   lifecycle.quiesce(() => undefined);
@@ -14,10 +18,11 @@ it('a resume that comes after the end begins nothing: the legs may be closed', (
   [a.recorded, b.recorded] = [[], []];
   lifecycle.resume();
   advanceSeconds(60);
-  expect([a.recorded, b.recorded]).toEqual([[], []]);
+  expect(a.recorded).toEqual([]);
+  expect(b.recorded).toEqual([]);
 });
 
-it('both wait for the copies under way, and copy no more', () => {
+it('completes a suspend and a stop after the resync copies in flight, and starts no more copies', () => {
   const { a, b, mirror, advanceSeconds } = startFaultyFixture();
   const completions: string[] = [];
   a.stall();

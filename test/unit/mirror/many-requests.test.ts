@@ -1,4 +1,6 @@
-// More requests at once than a mirror has records for: when its legs do not answer, clients go on asking.
+// Tests a mirror with more concurrent requests than its pools have request objects. This happens
+// when the legs stall and clients keep submitting. The mirror has two in-memory legs and a single
+// region.
 import { REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
@@ -6,15 +8,21 @@ import { createMirrorBlockDevice } from '../../support/fakes/mirror.ts';
 import { sendBio } from '../../support/util/submit-bio.ts';
 
 const SECTORS = 2 ** 17;
-/** 256 connections of 256 requests are the default, and one region may have them all. */
+/**
+ * More than the default limit of 256 connections with 256 requests each, which may all go to one
+ * region.
+ */
 const READS = 70_000;
-/** More than twice its records. Not as many as reads: each write looks at all that are under way. */
+/**
+ * More than twice the size of the pool. The number is smaller than READS because each write is
+ * compared with all writes in flight.
+ */
 const WRITES = 10_000;
 
 it.each<[string, ReqOp, number, number]>([
   ['writes', REQ_OP.WRITE_ZEROES, WRITES, 0],
-  ['reads that no leg can answer', REQ_OP.READ, READS, 5],
-])('%s wait for their turn, and all of them end', (_, op, count, errno) => {
+  ['reads that fail on every leg', REQ_OP.READ, READS, 5],
+])('queues and completes all %s', (_, op, count, errno) => {
   const loop = createManualLoop();
   const legs = ['a', 'b'].map((name) => new MemoryDevice({ loop, name, sectors: SECTORS }));
   const mirror = createMirrorBlockDevice(legs, SECTORS);

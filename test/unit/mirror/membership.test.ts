@@ -1,4 +1,5 @@
-// Legs that come and go: what is on record, and what people are told.
+// Tests what a mirror records in its superblock, and reports in events and status, when legs are
+// added, failed or removed. A fake superblock store collects the updates and can be made to fail.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import {
@@ -18,14 +19,15 @@ import { createMirror } from '../../support/fakes/mirror.ts';
 const SECTORS = 1024;
 const RETRY_MS = 30_000;
 
+/** The superblock updates that the fake store accepted, and the kinds of the mirror's events. */
 interface Recorded {
   readonly updates: SuperblockUpdate[];
   readonly events: string[];
-  /** Of each attempt to record; 0: it is durable. */
+  /** The result of each following superblock update. 0 means that the update succeeds. */
   errno: number;
 }
 
-/** A set of two members in memory, `a` and `b`, whose record is a list. */
+/** Starts a mirror on two in-sync, in-memory legs of 16 regions, with the fake superblock store. */
 function createRecordingMirror() {
   const recorded: Recorded = { updates: [], events: [], errno: 0 };
   const loop = createManualLoop();
@@ -44,19 +46,20 @@ function createRecordingMirror() {
   });
   mirror.start();
   runUntilIdle(loop);
-  return { mirror, loop, clock, kept: recorded };
+  return { mirror, loop, clock, recorded };
 }
 
-// A new member is called in sync only when that is on record: who is told so may take the other legs away. (That it is
-// never told of one that has failed meanwhile is seen by the simulator's operator.)
-it('a new member is told of when there is room for the record again, though nobody writes', () => {
-  const { mirror, loop, clock, kept: recorded } = createRecordingMirror();
+// A new leg is reported as in sync only after the superblock says so, because an operator may
+// remove the other legs on seeing the report. The simulator checks the related case of a leg that
+// fails before the report.
+it('reports a new leg as in sync once a retried superblock update succeeds, without client writes', () => {
+  const { mirror, loop, clock, recorded } = createRecordingMirror();
   mirror.resync.pauseManually();
   const device = new MemoryDevice({ loop, sectors: SECTORS });
   const options = { name: 'c', startSector: 0, device, writeMostly: false, replaces: null };
   const leg = addLeg(mirror, options, () => undefined);
   runUntilIdle(loop);
-  // It has got everything, and no record can be written any more.
+  // Let the resync finish while every superblock update fails.
   recorded.errno = ERRNO.ENOSPC;
   recorded.events.splice(0);
   mirror.resync.resumeManually();
@@ -68,7 +71,9 @@ it('a new member is told of when there is room for the record again, though nobo
   };
   for (let i = 0; i < 3; i += 1) {
     const { state, legs } = getMirrorStatus(mirror);
-    expect([recorded.events, state, legs[2]?.state]).toEqual([[], 'resyncing', 'resyncing']);
+    expect(recorded.events).toEqual([]);
+    expect(state).toBe('resyncing');
+    expect(legs[2]?.state).toBe('resyncing');
     advanceToRetry();
   }
   recorded.errno = 0;
@@ -78,19 +83,20 @@ it('a new member is told of when there is room for the record again, though nobo
   expect(recorded.updates.at(-1)?.legs.map(({ state }) => state)).toEqual(Array(3).fill('in-sync'));
 });
 
-// What an operator has taken out stays out over a crash: the very record that says that a leg is out
-// must say by whom, for the next one may never be written.
+// A leg that an operator took out must stay out after a crash. The first update that marks the leg
+// as failed must therefore also set `failedByHand`, because the next update may never be written.
 it.each([
   ['failed', failLeg, 'leg-failed'],
   ['removed', removeLeg, 'leg-removed'],
 ])(
-  'a leg that is %s by hand is out for just that reason, in each record and event',
+  'records in every update that a leg was %s manually, and emits one event',
   (_, operation, expectedEvent) => {
-    const { mirror, loop, kept: recorded } = createRecordingMirror();
+    const { mirror, loop, recorded } = createRecordingMirror();
     const errnos: number[] = [];
     expect(operation(mirror, at(mirror.legs, 1), (errno) => errnos.push(errno))).toBe(true);
     runUntilIdle(loop);
-    expect([errnos, recorded.events]).toEqual([[0], [expectedEvent]]);
+    expect(errnos).toEqual([0]);
+    expect(recorded.events).toEqual([expectedEvent]);
     const failedEntries = recorded.updates.flatMap(({ legs }) =>
       legs.filter(({ state }) => state === 'failed'),
     );
@@ -101,7 +107,7 @@ it.each([
   },
 );
 
-it('a leg that may not be failed is not marked', () => {
+it('does not mark the last in-sync leg as manually failed when the command is refused', () => {
   const { mirror, loop } = createRecordingMirror();
   expect(failLeg(mirror, at(mirror.legs, 0), () => undefined)).toBe(true);
   runUntilIdle(loop);
@@ -110,8 +116,8 @@ it('a leg that may not be failed is not marked', () => {
   expect(mirror.legs.map(({ failedByHand }) => failedByHand)).toEqual([true, false]);
 });
 
-it('a leg that was out before is as it was when nobody could record that it is to stay out', () => {
-  const { mirror, loop, kept: recorded } = createRecordingMirror();
+it('leaves an already failed leg unchanged if its manual failure cannot be recorded', () => {
+  const { mirror, loop, recorded } = createRecordingMirror();
   const leg = at(mirror.legs, 1);
   mirror.ejectLeg(leg, { code: 'unreachable' });
   runUntilIdle(loop);
@@ -122,35 +128,31 @@ it('a leg that was out before is as it was when nobody could record that it is t
     runUntilIdle(loop);
   };
   fail();
-  expect([leg.failedByHand, leg.reason]).toEqual([false, { code: 'unreachable' }]);
+  expect(leg.failedByHand).toBe(false);
+  expect(leg.reason).toEqual({ code: 'unreachable' });
   recorded.errno = 0;
   fail();
-  expect([leg.failedByHand, leg.reason]).toEqual([
-    true,
-    { code: 'kept-out-manually', previous: { code: 'unreachable' } },
-  ]);
+  expect(leg.failedByHand).toBe(true);
+  expect(leg.reason).toEqual({ code: 'kept-out-manually', previous: { code: 'unreachable' } });
   expect(errnos).toEqual([ERRNO.ENOSPC, 0]);
 });
 
-// Out, and a stranger, where others hold all; else it stays, and is told once.
+// A leg whose file was deleted is ejected and needs a full resync, unless it is the last in-sync
+// leg. That leg stays, and the deletion is reported once.
 it.each([false, true])(
-  'a leg whose file was deleted; out by hand before: %s',
+  'ejects a deleted leg unless it holds the last copy (already failed manually: %s)',
   (isAlreadyFailed) => {
-    const { mirror, loop, kept: recorded } = createRecordingMirror();
+    const { mirror, loop, recorded } = createRecordingMirror();
     const [first, last] = [at(mirror.legs, 0), at(mirror.legs, 1)];
     if (isAlreadyFailed) ejectLegManually(mirror, first);
     expect(ejectDeletedLeg(mirror, first)).toBe(true);
-    expect([first.reportedState, first.outOfSync.count, first.needsFullResync]).toEqual([
-      'failed',
-      16,
-      true,
-    ]);
+    expect(first.reportedState).toBe('failed');
+    expect(first.outOfSync.count).toBe(16);
+    expect(first.needsFullResync).toBe(true);
     for (let i = 0; i < 2; i += 1) expect(ejectDeletedLeg(mirror, last)).toBe(false);
-    expect([last.reportedState, last.outOfSync.count, last.isTruncated]).toEqual([
-      'in-sync',
-      0,
-      false,
-    ]);
+    expect(last.reportedState).toBe('in-sync');
+    expect(last.outOfSync.count).toBe(0);
+    expect(last.isTruncated).toBe(false);
     expect(last.reason).toEqual({ code: 'last-copy-deleted' });
     runUntilIdle(loop);
     expect(recorded.events).toEqual(['leg-failed', 'leg-failed']);

@@ -1,4 +1,6 @@
-// What the native log costs, counted: how many writes touch it, and what a leg gets that comes back.
+// Counts the I/O that the native write-intent bitmap (the one stored at the end of each leg) costs
+// and saves: metadata writes per client write, and the data that a resync has to copy.
+// `NativeFixture` runs a real mirror on in-memory legs and logs every bio in `submitted`.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { addLeg, ejectLegManually } from '../../../core/mirror/legs/membership.ts';
@@ -6,11 +8,12 @@ import { at } from '../../sim/util/at.ts';
 import { makeUuid } from './superblock-builders.ts';
 import { NativeLeg, NativeFixture, REGION_SECTORS } from './native-fixture.ts';
 
-/** Bios that wrote metadata of leg 0. */
+/** Returns the number of logged writes to the metadata of leg 0. */
 const countMetadataWrites = ({ submitted }: NativeFixture): number =>
   submitted.filter(({ leg, op, area }) => leg === 0 && op === REQ_OP.WRITE && area !== 'data')
     .length;
 
+/** Returns true if the two legs have identical data areas. */
 function areEqual(fixture: NativeFixture, first: NativeLeg, second: NativeLeg): boolean {
   const [a, b] = [first, second].map((leg) =>
     Buffer.from(fixture.readImage(leg, fixture.dataSectors)),
@@ -18,8 +21,8 @@ function areEqual(fixture: NativeFixture, first: NativeLeg, second: NativeLeg): 
   return a !== undefined && b !== undefined && a.equals(b);
 }
 
-describe('how many writes touch the log', () => {
-  it('is less than 1 % of 10,000 random ones, with those of the cleaner', () => {
+describe('metadata writes', () => {
+  it('number less than 1% of 10,000 random client writes, including those that clear bits', () => {
     const fixture = new NativeFixture(1000);
     const prng = new Prng(1);
     fixture.submitted = [];
@@ -31,7 +34,7 @@ describe('how many writes touch the log', () => {
     expect(countMetadataWrites(fixture)).toBeLessThan(100);
   });
 
-  it('is a superblock every 10 s, in both copies, in the steady state of a lone writer', () => {
+  it('are only both superblock copies every 10 seconds while one region is rewritten', () => {
     const fixture = new NativeFixture(1000);
     for (let i = 0; i < 10; i += 1) fixture.write(7);
     fixture.submitted = [];
@@ -46,10 +49,15 @@ describe('how many writes touch the log', () => {
 describe('regions that were never written', () => {
   const WRITTEN = [0, 40, 99];
 
+  /**
+   * Writes three of 100 regions, adds a leg that is full of garbage, and asserts that the resync
+   * succeeds. `zeroed` says whether the mirror was created on legs known to contain only zeros.
+   */
   function addForeignLeg(zeroed: boolean): NativeFixture {
     const fixture = new NativeFixture(100, { zeroed });
     for (const region of WRITTEN) fixture.write(region, 5);
-    // What was marked ahead and not used is never-written again.
+    // Wait until regions that were marked dirty in advance, but not written, count as never written
+    // again.
     fixture.advanceTime(20_000);
     const foreignLeg = new NativeLeg(fixture, 2);
     foreignLeg.overwrite(new Uint8Array(foreignLeg.sectors * 512).fill(0xee));
@@ -77,7 +85,7 @@ describe('regions that were never written', () => {
   const countSectorsRead = (fixture: NativeFixture): number =>
     fixture.countDataSectors(0, REQ_OP.READ) + fixture.countDataSectors(1, REQ_OP.READ);
 
-  it('are asked for as zeros, and not read, in a set that was made of zeros', () => {
+  it('are resynced with WRITE_ZEROES instead of being read, if the mirror was created zeroed', () => {
     const fixture = addForeignLeg(true);
     expect(countSectorsRead(fixture)).toBe(WRITTEN.length * REGION_SECTORS);
     expect(fixture.countDataSectors(2, REQ_OP.WRITE)).toBe(WRITTEN.length * REGION_SECTORS);
@@ -86,13 +94,13 @@ describe('regions that were never written', () => {
     );
   });
 
-  it('are read in any other set', () => {
+  it('are read if the mirror was not created zeroed', () => {
     expect(countSectorsRead(addForeignLeg(false))).toBe(100 * REGION_SECTORS);
   });
 });
 
-// What moments will be made of (format.md, "Room for moments").
-it('a slot whose leg is never there has the regions written since, also after a kill', () => {
+// Snapshots are meant to build on this behavior (core/mirror/format.md, "Room for snapshots").
+it('tracks exactly the regions written since a leg left, even across a crash', () => {
   const fixture = new NativeFixture(4000, { legs: 3 });
   for (const region of [1, 2000]) fixture.write(region);
   fixture.advanceTime(20_000);
@@ -100,7 +108,7 @@ it('a slot whose leg is never there has the regions written since, also after a 
   fixture.drain();
   for (const region of [7, 900, 3999]) fixture.write(region);
   fixture.advanceTime(20_000);
-  // Still dirty at the kill.
+  // This region is still dirty at the crash, which `start` without `stop` simulates.
   fixture.write(2500);
 
   const { outOfSync } = at(fixture.start([0, 1]).legs, 2);

@@ -1,4 +1,7 @@
-// A native set on memory devices that note every bio, for the tests of its parts.
+// A test fixture: a mirror with native metadata (superblocks, bitmaps and checksums at the end of
+// each leg) on in-memory devices that log every bio. The fixture uses the real code to format and
+// assemble the legs, so tests can stop, crash and restart the mirror. Each start is called an
+// incarnation. The event loop and the clock run only when the fixture drives them.
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Bio, BioVec } from '../../../core/block/bio.ts';
@@ -29,11 +32,12 @@ import { makeIncarnationId, makeUuid } from './superblock-builders.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
+/** The size of a region, the range that one bitmap entry covers: one 4 KiB block. */
 export const REGION_SECTORS = 8;
 const BLOCK_SECTORS = 8;
 
-/** What a bio is about. */
-type DiskArea = 'data' | 'sums' | 'map' | 'superblock';
+/** The part of a leg that a bio addresses. A FLUSH counts as "data". */
+type DiskArea = 'data' | 'checksums' | 'bitmap' | 'superblock';
 
 interface SubmittedBio {
   readonly leg: number;
@@ -43,13 +47,16 @@ interface SubmittedBio {
   readonly sectors: number;
 }
 
+/** An in-memory leg that logs each bio in the fixture, and can fail or hold back selected bios. */
 export class NativeLeg extends MemoryDevice {
-  /** Bios of this kind fail; null: none. */
+  /** Bios with this operation and area fail with EIO. Null means that no bio fails. */
   failureRule: {
     readonly op: ReqOp;
     readonly area: DiskArea | 'anywhere';
   } | null = null;
-  /** Writes there are not carried out before `release`. */
+  /**
+   * Writes to this area are appended to `held` instead of being executed. The test resubmits them.
+   */
   heldArea: DiskArea | null = null;
   readonly held: Bio[] = [];
   private readonly leg: number;
@@ -86,15 +93,19 @@ export class NativeLeg extends MemoryDevice {
   private classifyArea({ op, sector }: Bio): DiskArea {
     if (op === REQ_OP.FLUSH || sector < this.fixture.dataSectors) return 'data';
     const { b } = locateSuperblocks(this.sectors);
-    if (sector < locateBitmap(this.sectors, this.fixture.regions)) return 'sums';
-    return sector >= b ? 'superblock' : 'map';
+    if (sector < locateBitmap(this.sectors, this.fixture.regions)) return 'checksums';
+    return sector >= b ? 'superblock' : 'bitmap';
   }
 
-  /** Whoever has it now writes all of it, past all faults. */
+  /** Writes `bytes` at the start of the leg, like `overwriteAt`. */
   overwrite(bytes: Uint8Array): void {
     this.overwriteAt(0, bytes);
   }
 
+  /**
+   * Writes `bytes` as another program would, bypassing the mirror, the log, `failureRule` and
+   * `heldArea`.
+   */
   overwriteAt(sector: number, bytes: Uint8Array): void {
     const sectors = bytes.length / 512;
     const bio = createWriteBio(sector, sectors, 0);
@@ -104,29 +115,31 @@ export class NativeLeg extends MemoryDevice {
   }
 }
 
-/** Legs with the metadata of one set, and a set on them that may be stopped, killed and started. */
+/** Formats a set of legs and runs a mirror on them. The constructor starts the first mirror. */
 export class NativeFixture {
   readonly loop = createManualLoop();
   readonly clock = new ManualClock();
   readonly regions: number;
   readonly dataSectors: number;
   readonly legs: readonly NativeLeg[];
+  /** The bios that the legs have received. Tests reset this log before the step they measure. */
   submitted: SubmittedBio[] = [];
+  /** The mirror that the methods operate on. Each `start` replaces it. */
   mirror: MirrorDevice;
-  /** Of the set. */
+  /** The superblock store of the mirror that was started last. */
   store: LegSuperblockStore | null = null;
-  /** An operator adds each leg again that a start finds to be out. */
+  /** If true, `start` re-adds every stale leg, as an operator would. */
   reAddsStaleLegs = false;
-  /** The next life keeps checksums. */
+  /** Whether the next `start` enables data checksums. */
   keepsChecksums: boolean;
-  /** Of the next life. */
+  /** Additional options for the next `start`. */
   mirrorOptions: Partial<MirrorOptions> = {};
-  /** The errnos of all reads and writes that have ended. */
+  /** The errnos of all completed reads and writes, in order of completion. */
   readonly completedErrnos: number[] = [];
   private incarnationCount = 1;
 
-  constructor(regions: number, { legs = 2, zeroed = false, sums = false } = {}) {
-    this.keepsChecksums = sums;
+  constructor(regions: number, { legs = 2, zeroed = false, checksums = false } = {}) {
+    this.keepsChecksums = checksums;
     this.regions = regions;
     this.dataSectors = regions * REGION_SECTORS;
     this.legs = Array.from({ length: legs }, (_, i) => new NativeLeg(this, i));
@@ -152,7 +165,12 @@ export class NativeFixture {
     this.mirror = this.start();
   }
 
-  /** Another life, on these legs. */
+  /**
+   * Assembles and starts a new mirror on the legs whose indexes are in `present`. The previous
+   * mirror is not stopped, so calling this without `stop` simulates a crash, or a second host that
+   * uses the same legs.
+   * @throws Error if assembly refuses the legs.
+   */
   start(present: readonly number[] = this.legs.map((_, i) => i)): MirrorDevice {
     const client = new DmIoClient(this.loop);
     const devices = this.legs.filter((_, i) => present.includes(i));
@@ -169,13 +187,14 @@ export class NativeFixture {
     });
     runUntilIdle(this.loop);
     const [mirror] = created;
-    if (mirror === undefined) throw new Error('no set was made');
+    if (mirror === undefined) throw new Error('assembly did not create a mirror');
     this.mirror = mirror;
     mirror.start();
     this.drain();
     return mirror;
   }
 
+  /** Loads the bitmaps, creates the mirror, and appends it to `created` when the loop has run. */
   private loadMirror(
     client: DmIoClient,
     assembly: Assembled,
@@ -213,11 +232,12 @@ export class NativeFixture {
     });
   }
 
+  /** Runs the event loop until it is idle, without advancing the clock. */
   drain(): void {
     runUntilIdle(this.loop);
   }
 
-  /** As `kill -9`: what is on the legs stays, nobody goes on with the set. */
+  /** Stops the mirror cleanly. Returns the errno, or -1 if the stop has not completed. */
   stop(): number {
     const errnos: number[] = [];
     this.mirror.lifecycle.stop((errno) => errnos.push(errno));
@@ -225,12 +245,14 @@ export class NativeFixture {
     return errnos[0] ?? -1;
   }
 
-  /** A write of one block; its errno when all has come to rest. -1: it has not ended. */
+  /**
+   * Fills a region with the byte `fill`. Returns the errno, or -1 if the write is still pending.
+   */
   write(region: number, fill = 1): number {
     return this.submitAndDrain(createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, fill));
   }
 
-  /** A read of one block; its errno. */
+  /** Reads a region. Returns the errno, or -1 if the read is still pending. */
   read(region: number): number {
     const bio = createWriteBio(region * REGION_SECTORS, BLOCK_SECTORS, 0);
     bio.op = REQ_OP.READ;
@@ -250,7 +272,7 @@ export class NativeFixture {
     return errno;
   }
 
-  /** Time passes, and what it brings comes to rest. */
+  /** Advances the clock by `ms` in steps of `stepMs`, and runs the loop after each step. */
   advanceTime(ms: number, stepMs = 500): void {
     for (let elapsedMs = 0; elapsedMs < ms; elapsedMs += stepMs) {
       this.clock.advance(stepMs);
@@ -258,25 +280,26 @@ export class NativeFixture {
     }
   }
 
+  /** Returns the states of all legs, for example "in-sync failed". */
   states(): string {
     return this.mirror.legs.map(({ state }) => state).join(' ');
   }
 
-  /** Everything a leg holds, or its data only. */
+  /** Returns a copy of the first `sectors` sectors of a leg, by default all data and metadata. */
   readImage(leg: NativeLeg, sectors = leg.sectors): Uint8Array {
     const bytes = new Uint8Array(sectors * 512);
     leg.peek(bytes, 0);
     return bytes;
   }
 
-  /** The leg is put back to an earlier day. */
+  /** Rolls a leg back to an image from `readImage`, and clears the log of bios. */
   restoreImage(leg: NativeLeg, image: Uint8Array): void {
     leg.overwrite(image);
     this.drain();
     this.submitted = [];
   }
 
-  /** Sectors of data that went to a leg, or were read from it, since `sent` was emptied. */
+  /** Returns how many sectors of the leg's data area the logged bios with operation `op` cover. */
   countDataSectors(leg: number, op: ReqOp): number {
     const bios = this.submitted.filter((bio) => bio.leg === leg && bio.op === op);
     return bios.reduce((sum, { area, sectors }) => sum + (area === 'data' ? sectors : 0), 0);

@@ -1,4 +1,5 @@
-// 16 TiB is assembled in under a second because little is read: the end of each leg, in long pieces.
+// Checks that assembling a 16 TiB mirror reads only a little metadata from the end of each leg, in
+// a few large requests. This is what keeps the assembly time under a second.
 import type { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
@@ -25,7 +26,10 @@ const REGION_SECTORS = chooseRegionSectors(DATA_SECTORS);
 const loop = createManualLoop();
 const client = new DmIoClient(loop);
 
-/** A leg of which only what is behind the data has memory. */
+/**
+ * A leg that stores only the metadata after the data area, counts its reads, and throws on any
+ * access to the data.
+ */
 class MetadataOnlyLeg implements BlockDevice {
   readonly name = 'leg';
   readonly sectors = computeMinLegSectors(DATA_SECTORS, REGION_SECTORS);
@@ -37,7 +41,7 @@ class MetadataOnlyLeg implements BlockDevice {
 
   submit(bio: Bio): void {
     if (bio.op !== REQ_OP.FLUSH && bio.sector < DATA_SECTORS)
-      throw new Error('not behind the data');
+      throw new Error('unexpected I/O to the data area');
     if (bio.op === REQ_OP.READ) {
       this.bytesRead += bio.sectors * 512;
       this.reads += 1;
@@ -48,10 +52,10 @@ class MetadataOnlyLeg implements BlockDevice {
 }
 
 it.each([
-  ['in sync', true],
-  ['with a leg that is filled', false],
+  ['that is in sync', true],
+  ['with a resyncing leg', false],
 ])(
-  'a set of 16 TiB, %s, is assembled by reading under 1.5 MiB a leg in few pieces',
+  'assembles a 16 TiB mirror %s with fewer than 20 reads and under 1.5 MiB per leg',
   (_, inSync) => {
     const legs = [new MetadataOnlyLeg(), new MetadataOnlyLeg()];
     const identity = {

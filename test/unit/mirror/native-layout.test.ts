@@ -1,3 +1,8 @@
+/*
+ * Tests the arithmetic that places the data, bitmaps and superblocks on a leg with native metadata
+ * (core/mirror/format.md), and the check for UUIDs. Positions and sizes are in 512-byte sectors.
+ */
+
 import { isUuid } from '../../../core/mirror/format/bytes.ts';
 import { computeMirrorSectors } from '../../../core/mirror/format/write.ts';
 import {
@@ -14,12 +19,12 @@ const GIB_SECTORS = 2 ** 21;
 const TIB_SECTORS = 2 ** 31;
 
 describe('the layout of a native leg', () => {
-  it('finds the superblocks from the end alone, on 4 KiB', () => {
+  it('places both superblocks relative to the end of the leg, aligned to 4 KiB', () => {
     expect(locateSuperblocks(2000)).toEqual({ a: 1984, b: 1968 });
     expect(locateSuperblocks(2007)).toEqual({ a: 1984, b: 1968 });
   });
 
-  it('cuts the map as format.md says', () => {
+  it('divides the bitmap area as format.md specifies', () => {
     expect(computeBitmapLayout(32)).toEqual({
       regions: 32,
       stateSectors: 1,
@@ -33,14 +38,14 @@ describe('the layout of a native leg', () => {
     );
   });
 
-  it('takes 512 KiB for a region, and more where the map would pass 2^20 regions', () => {
+  it('uses 512 KiB regions, or larger ones if there would be more than 2^20 regions', () => {
     expect(chooseRegionSectors(GIB_SECTORS)).toBe(1024);
     expect(chooseRegionSectors(512 * GIB_SECTORS)).toBe(1024);
     expect(chooseRegionSectors(512 * GIB_SECTORS + 1)).toBe(2048);
     expect(chooseRegionSectors(16 * TIB_SECTORS)).toBe(32768);
   });
 
-  it('never lets data and trailer meet, and gives back what was asked for', () => {
+  it('provides at least the requested capacity, and never overlaps data and metadata', () => {
     for (const regionSectors of [2, 8, 1024, 32768]) {
       for (const dataSectors of [
         8,
@@ -64,7 +69,7 @@ describe('the layout of a native leg', () => {
     }
   });
 
-  it('gives a set what its smallest leg holds', () => {
+  it('sizes a mirror to the capacity of its smallest leg', () => {
     const small = computeMinLegSectors(4096, 8);
     expect(computeMirrorSectors([GIB_SECTORS, small, TIB_SECTORS], 8)).toBe(
       computeDataSectors(small, 8),
@@ -79,6 +84,6 @@ it.each([
   ['00000000-0000-4000-8000-00000000000', false],
   ['0000000000004000800000000000000a', false],
   ['', false],
-])('%j is a UUID as it is written here: %s', (text, expected) => {
+])('isUuid(%j) returns %s', (text, expected) => {
   expect(isUuid(text)).toBe(expected);
 });

@@ -1,4 +1,5 @@
-// Legs on file systems without room: a write that does not fit costs no leg, and no FLUSH.
+// Tests a mirror whose legs are sparse files on full filesystems. A write that fails with ENOSPC on
+// all legs must not eject a leg, make later flushes fail, or leave the legs different.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
@@ -9,10 +10,14 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { submitToMirror, createMirror } from '../../support/fakes/mirror.ts';
 
 const SECTORS = 256;
-/** Of the file system: what it gives out at once. */
+/** The allocation unit of the simulated filesystem. */
 const BLOCK_SECTORS = 8;
 
-/** A sparse file: a block that was never written needs room. What fits of a write that fails is written. */
+/**
+ * Makes `device` behave like a sparse file that can allocate at most `capacityBlocks` blocks. A
+ * write that runs out of space stores the blocks that fit and fails with ENOSPC. WRITE_ZEROES frees
+ * blocks.
+ */
 function makeSparse(device: MemoryDevice, capacityBlocks: number): void {
   const allocated = new Set<number>();
   device.fault = ({ op, sector, sectors, vecs }: Bio): number => {
@@ -32,7 +37,11 @@ function makeSparse(device: MemoryDevice, capacityBlocks: number): void {
   };
 }
 
-/** `rooms`: blocks that each leg's file system has to give. */
+/**
+ * Creates a mirror with one leg per entry of `capacities`, which gives the free blocks of that
+ * leg's filesystem. `isClean` false simulates a start after a crash. The returned `submit` takes a
+ * range in blocks and returns the errno.
+ */
 function createFixture(capacities: readonly number[], isClean = true) {
   const loop = createManualLoop();
   const legs = capacities.map((capacityBlocks, i) => {
@@ -49,19 +58,19 @@ function createFixture(capacities: readonly number[], isClean = true) {
   };
   const state = () => ({
     states: mirror.legs.map(({ state }) => state).join(' '),
-    doubt: mirror.inconsistent.count,
+    inconsistentRegions: mirror.inconsistent.count,
     equal: legs.every(({ bytes }) => Buffer.from(bytes).equals(at(legs, 0).bytes)),
   });
   return { time, legs, mirror, submit, state };
 }
 
-const HEALTHY = { states: 'in-sync in-sync', doubt: 0, equal: true };
+const HEALTHY = { states: 'in-sync in-sync', inconsistentRegions: 0, equal: true };
 
 describe.each([
   ['a write', REQ_FLAG.NONE],
-  ['a write with FUA', REQ_FLAG.FUA],
-])('%s that finds no room on any leg', (_, flags) => {
-  it('fails alone: no leg is out, and FLUSH goes on', () => {
+  ['a FUA write', REQ_FLAG.FUA],
+])('%s that runs out of space on all legs', (_, flags) => {
+  it('fails without ejecting a leg or making later flushes fail', () => {
     const { submit, state } = createFixture([2, 2]);
     expect(submit(REQ_OP.WRITE, 0, 2)).toBe(ERRNO.OK);
     expect(submit(REQ_OP.WRITE, 4, 1, flags)).toBe(ERRNO.ENOSPC);
@@ -73,7 +82,7 @@ describe.each([
   it.each([
     [5, 3],
     [3, 5],
-  ])('leaves legs equal that had room for %i and %i blocks of it', (...capacities) => {
+  ])('leaves the legs identical if they had space for %i and %i of its blocks', (...capacities) => {
     const { submit, state } = createFixture(capacities);
     expect(submit(REQ_OP.WRITE, 2, 8, flags)).toBe(ERRNO.ENOSPC);
     expect(submit(REQ_OP.FLUSH)).toBe(ERRNO.OK);
@@ -81,20 +90,22 @@ describe.each([
   });
 });
 
-it('people are told for ten minutes that there was no room', () => {
+it('shows the lack of space in the status for ten minutes', () => {
   const { time, mirror, submit } = createFixture([2, 2]);
-  expect([submit(REQ_OP.WRITE, 0, 2), getMirrorStatus(mirror).reason]).toEqual([0, null]);
+  expect(submit(REQ_OP.WRITE, 0, 2)).toBe(0);
+  expect(getMirrorStatus(mirror).reason).toBeNull();
   submit(REQ_OP.WRITE, 4, 1);
-  // The next write needs none.
+  // This write succeeds because its blocks are already allocated, but the warning must stay.
   expect(submit(REQ_OP.WRITE, 0, 2)).toBe(ERRNO.OK);
   const { state, reason } = getMirrorStatus(mirror);
   const expectedReason = { code: 'no-space' };
-  expect([state, reason]).toEqual(['in-sync', expectedReason]);
+  expect(state).toBe('in-sync');
+  expect(reason).toEqual(expectedReason);
   time.nowMs += 600_000;
   expect(getMirrorStatus(mirror).reason).toBeNull();
 });
 
-it('legs that differ after an unclean stop are made equal where only one has room', () => {
+it('makes the legs identical after a crash even if one leg has no free space', () => {
   const { legs, mirror, submit, state } = createFixture([2, 0], false);
   at(legs, 0).bytes.fill(9, 0, 2 * BLOCK_SECTORS * 512);
   mirror.start();
@@ -102,7 +113,7 @@ it('legs that differ after an unclean stop are made equal where only one has roo
   expect(state()).toEqual(HEALTHY);
 });
 
-it('a leg that has no room for what another holds, and cannot read its own, is out: the other answers', () => {
+it('ejects a full leg that can neither read a region nor store its repair, and reads from the other', () => {
   const { legs, mirror, submit, state } = createFixture([2, 0], false);
   at(legs, 0).bytes.fill(9, 0, 2 * BLOCK_SECTORS * 512);
   at(legs, 1).fault = ({ op, sector }) => {
@@ -111,5 +122,5 @@ it('a leg that has no room for what another holds, and cannot read its own, is o
   };
   mirror.start();
   expect(submit(REQ_OP.READ, 0, 1)).toBe(ERRNO.OK);
-  expect(state()).toMatchObject({ states: 'in-sync failed', doubt: 0 });
+  expect(state()).toMatchObject({ states: 'in-sync failed', inconsistentRegions: 0 });
 });

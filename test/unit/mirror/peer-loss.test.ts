@@ -1,11 +1,16 @@
-// --on-peer-loss wait-for-fence: clients are held while a leg is out that another host could start from.
+// Tests `--on-peer-loss wait-for-fence`. When the mirror loses a shared leg (one from which another
+// host could start the mirror), it suspends client I/O and superblock updates. I/O resumes when the
+// leg returns, or when the leg is abandoned because its host is confirmed as fenced.
+//
+// `NativeFixture` runs the mirror on in-memory legs. Its `read` and `write` return the errno, or -1
+// while the request is pending.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { failLeg, reAddLeg, waitForCommit } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
 import { NativeFixture } from './native-fixture.ts';
 
-/** Leg 0 is this host's own. */
+/** Starts a mirror in which all legs except leg 0 are shared, and completes one write. */
 function createFixture(legs = 2): NativeFixture {
   const fixture = new NativeFixture(8, { legs });
   fixture.mirrorOptions = { onPeerLoss: 'wait-for-fence', isShared: (leg) => leg !== 'leg0' };
@@ -18,7 +23,10 @@ function failLegWrites(fixture: NativeFixture, leg: number): void {
   at(fixture.legs, leg).failureRule = { op: REQ_OP.WRITE, area: 'anywhere' };
 }
 
-/** How the re-add was answered. */
+/**
+ * Re-adds a leg, by default after removing its fault. Returns the errnos passed to the callback so
+ * far.
+ */
 function reAdd(fixture: NativeFixture, leg: number, clearsFault = true): readonly number[] {
   const errnos: number[] = [];
   const device = at(fixture.legs, leg);
@@ -30,6 +38,7 @@ function reAdd(fixture: NativeFixture, leg: number, clearsFault = true): readonl
   return errnos;
 }
 
+/** Returns the comma-separated names of the lost legs for which I/O is suspended. */
 const formatAwaitedLegs = ({ mirror }: NativeFixture): string =>
   mirror.peerLossGate.awaitedLegs.map(({ name }) => name).join();
 const countSuperblockWrites = ({ submitted }: NativeFixture, legIndex: number): number =>
@@ -37,20 +46,21 @@ const countSuperblockWrites = ({ submitted }: NativeFixture, legIndex: number): 
     ({ leg, op, area }) => leg === legIndex && op === REQ_OP.WRITE && area === 'superblock',
   ).length;
 
-it('answers no client and writes no superblock until the leg is given up', () => {
+it('completes no request and writes no superblock until the lost leg is abandoned', () => {
   const fixture = createFixture();
   failLegWrites(fixture, 1);
   fixture.submitted = [];
-  expect([fixture.write(1), fixture.write(2), fixture.read(3)]).toEqual([-1, -1, -1]);
+  expect(fixture.write(1)).toBe(-1);
+  expect(fixture.write(2)).toBe(-1);
+  expect(fixture.read(3)).toBe(-1);
   fixture.advanceTime(60_000);
-  expect([
-    formatAwaitedLegs(fixture),
-    countSuperblockWrites(fixture, 0),
-    fixture.completedErrnos,
-  ]).toEqual(['leg1', 0, [0]]);
+  expect(formatAwaitedLegs(fixture)).toBe('leg1');
+  expect(countSuperblockWrites(fixture, 0)).toBe(0);
+  expect(fixture.completedErrnos).toEqual([0]);
   fixture.mirror.peerLossGate.abandonLegs(fixture.mirror.peerLossGate.awaitedLegs);
   fixture.drain();
-  expect([formatAwaitedLegs(fixture), fixture.completedErrnos]).toEqual(['', [0, 0, 0, 0]]);
+  expect(formatAwaitedLegs(fixture)).toBe('');
+  expect(fixture.completedErrnos).toEqual([0, 0, 0, 0]);
   fixture.start([0]);
   expect(fixture.write(1)).toBe(0);
 });
@@ -65,7 +75,7 @@ it('keeps I/O suspended for the second lost leg when only the first is confirmed
   fixture.mirror.peerLossGate.abandonLegs([at(fixture.mirror.legs, 1)]);
   fixture.drain();
   expect(formatAwaitedLegs(fixture)).toBe('leg2');
-  // Only the write that `pair` made has completed.
+  // Only the write from `createFixture` has completed.
   expect(fixture.completedErrnos).toEqual([0]);
   expect(countSuperblockWrites(fixture, 0)).toBe(0);
 
@@ -74,32 +84,38 @@ it('keeps I/O suspended for the second lost leg when only the first is confirmed
   expect(fixture.completedErrnos).toEqual([0, 0]);
 });
 
-it('goes on when all legs are back, one after the other; not for one that fails again', () => {
+it('resumes I/O only when every lost leg has been re-added successfully', () => {
   const fixture = createFixture(3);
   for (const leg of [1, 2]) failLegWrites(fixture, leg);
   expect(fixture.write(1, 7)).toBe(-1);
   fixture.submitted = [];
-  expect([reAdd(fixture, 1), formatAwaitedLegs(fixture)]).toEqual([[0], 'leg2']);
-  expect([reAdd(fixture, 2, false), countSuperblockWrites(fixture, 0)]).toEqual([[ERRNO.EIO], 0]);
-  expect([reAdd(fixture, 2), fixture.completedErrnos]).toEqual([[0], [0, 0]]);
+  expect(reAdd(fixture, 1)).toEqual([0]);
+  expect(formatAwaitedLegs(fixture)).toBe('leg2');
+  expect(reAdd(fixture, 2, false)).toEqual([ERRNO.EIO]);
+  expect(countSuperblockWrites(fixture, 0)).toBe(0);
+  expect(reAdd(fixture, 2)).toEqual([0]);
+  expect(fixture.completedErrnos).toEqual([0, 0]);
   fixture.advanceTime(1000);
   expect(fixture.states()).toBe('in-sync in-sync in-sync');
 });
 
-it('begins held without a leg that was in; a stop then ends all with errors, and writes no superblock', () => {
+it('starts suspended if a shared leg is missing, and on a stop fails requests without writing a superblock', () => {
   const fixture = createFixture();
   fixture.submitted = [];
   fixture.start([0]);
   const errnos: number[] = [];
   waitForCommit(fixture.mirror, (errno) => errnos.push(errno));
-  expect([fixture.write(1), errnos]).toEqual([-1, [ERRNO.EIO]]);
+  expect(fixture.write(1)).toBe(-1);
+  expect(errnos).toEqual([ERRNO.EIO]);
   fixture.mirror.stopWaitingForLegs();
   fixture.drain();
-  expect([fixture.completedErrnos, fixture.stop()]).toEqual([[0, ERRNO.EIO], ERRNO.EIO]);
+  expect(fixture.completedErrnos).toEqual([0, ERRNO.EIO]);
+  expect(fixture.stop()).toBe(ERRNO.EIO);
+  expect(fixture.completedErrnos).toHaveLength(2);
   expect(countSuperblockWrites(fixture, 0)).toBe(0);
 });
 
-it('does not count a superblock that the leg has missed', () => {
+it('does not commit a superblock update that a shared leg has missed', () => {
   const fixture = createFixture();
   const errnos: number[] = [];
   failLegWrites(fixture, 1);
@@ -108,21 +124,24 @@ it('does not count a superblock that the leg has missed', () => {
     onCommitted: (errno) => errnos.push(errno),
   });
   fixture.drain();
-  expect([formatAwaitedLegs(fixture), errnos]).toEqual(['leg1', []]);
+  expect(formatAwaitedLegs(fixture)).toBe('leg1');
+  expect(errnos).toEqual([]);
 });
 
-it('ends with errors when another host has taken over', () => {
+it('fails the suspended requests when another host takes over', () => {
   const fixture = createFixture();
   failLegWrites(fixture, 1);
   fixture.write(1);
   fixture.mirror.stopAfterTakeover(at(fixture.mirror.legs, 1));
   fixture.drain();
-  expect([formatAwaitedLegs(fixture), fixture.completedErrnos]).toEqual(['', [0, ERRNO.EIO]]);
+  expect(formatAwaitedLegs(fixture)).toBe('');
+  expect(fixture.completedErrnos).toEqual([0, ERRNO.EIO]);
 });
 
-it('waits neither for a leg of its own, nor for one that was failed by hand', () => {
+it('does not suspend I/O for a local leg or a manually failed leg', () => {
   const fixture = createFixture(3);
   failLegWrites(fixture, 0);
   failLeg(fixture.mirror, at(fixture.mirror.legs, 1), () => undefined);
-  expect([fixture.write(1), fixture.states()]).toEqual([0, 'failed failed in-sync']);
+  expect(fixture.write(1)).toBe(0);
+  expect(fixture.states()).toBe('failed failed in-sync');
 });

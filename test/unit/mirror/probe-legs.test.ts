@@ -1,4 +1,6 @@
-// Before an operator takes a leg out those who stay are asked whether they are there.
+// Tests `probeOtherLegs`, which reads from the remaining legs before an operator fails or removes a
+// leg, so that the operator cannot remove the only copy that still responds. The fixture is a
+// mirror on in-memory devices, of which `a` is leg0 and `b` is leg1. The leg timeout is 30 seconds.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { probeOtherLegs } from '../../../core/mirror/legs/probe.ts';
@@ -12,7 +14,11 @@ import {
   type FaultyFixture,
 } from './faulty-fixture.ts';
 
-/** Who is silent, as it is told; nothing yet: it is waited for. */
+/**
+ * Probes the legs other than `leg`. Returns a live array with one entry per callback, which lists
+ * the names of the unresponsive legs. So `[]` means that the probe is pending, and `[[]]` that no
+ * needed leg is unresponsive.
+ */
 function probe({ mirror }: FaultyFixture, leg: number): string[][] {
   const results: string[][] = [];
   probeOtherLegs(mirror, at(mirror.legs, leg), (unresponsive) =>
@@ -23,37 +29,36 @@ function probe({ mirror }: FaultyFixture, leg: number): string[][] {
   return results;
 }
 
-it('nobody is silent where all answer', () => {
+it('reports no leg if all respond', () => {
   expect(probe(startFaultyFixture(), 0)).toEqual([[]]);
 });
 
-it('one that does not answer in time is, and is out', () => {
+it('reports a leg that times out, which is then ejected', () => {
   const fixture = startFaultyFixture();
   fixture.b.stall();
   const results = probe(fixture, 0);
   fixture.advanceSeconds(29);
   expect(results).toEqual([]);
   fixture.advanceSeconds(6);
-  expect([results, fixture.states()]).toEqual([[['leg1']], 'in-sync failed']);
+  expect(results).toEqual([['leg1']]);
+  expect(fixture.states()).toBe('in-sync failed');
 });
 
-it('one whose server is gone is, and is out: the leg that is asked for has answered', () => {
+it('reports a disconnected leg, which is ejected because the leg to be removed still responds', () => {
   const fixture = startFaultyFixture();
   fixture.b.fault = () => ERRNO.ENOTCONN;
-  expect([probe(fixture, 0), fixture.states()]).toEqual([[['leg1']], 'in-sync failed']);
+  expect(probe(fixture, 0)).toEqual([['leg1']]);
+  expect(fixture.states()).toBe('in-sync failed');
 });
 
-it('it is not waited for where another one has all, nor where it is the one to go', () => {
+it('does not wait for a hung leg if another leg has all the data, or if the hung leg is being removed', () => {
   const fixture = startFaultyFixture({ legs: 3 });
   fixture.b.stall();
-  expect([probe(fixture, 0), probe(fixture, 1), fixture.states()]).toEqual([
-    [[]],
-    [[]],
-    'in-sync in-sync in-sync',
-  ]);
+  expect([0, 1].map((leg) => probe(fixture, leg))).toEqual([[[]], [[]]]);
+  expect(fixture.states()).toBe('in-sync in-sync in-sync');
 });
 
-it('one that has only a part does not stand for one that is silent', () => {
+it('waits for a hung leg if the only responding leg has an unreadable region', () => {
   const fixture = startFaultyFixture({ legs: 3 });
   fixture.mirror.resync.pauseManually();
   addBadSectors(fixture.a, 5 * REGION_SECTORS);
@@ -69,7 +74,7 @@ it('one that has only a part does not stand for one that is silent', () => {
   expect(results).toEqual([['leg1']]);
 });
 
-it('one that answers with an error is marked: then the leg is the last copy', () => {
+it('records a read error of the probe, which makes the leg to be removed the last copy', () => {
   const fixture = startFaultyFixture();
   fixture.mirror.resync.pauseManually();
   fixture.b.fault = ({ op }) => (op === REQ_OP.READ ? ERRNO.EIO : ERRNO.OK);
@@ -77,15 +82,12 @@ it('one that answers with an error is marked: then the leg is the last copy', ()
   expect(ejectLegManually(fixture.mirror, at(fixture.mirror.legs, 0))).toBe(false);
 });
 
-it('of a leg that is out, or the last one, nobody is asked', () => {
+it('sends no probe for a failed leg or for the last in-sync leg', () => {
   const fixture = startFaultyFixture();
   expect(ejectLegManually(fixture.mirror, at(fixture.mirror.legs, 1))).toBe(true);
   runUntilIdle(fixture.mirror.loop);
   [fixture.a.recorded, fixture.b.recorded] = [[], []];
-  expect([probe(fixture, 0), probe(fixture, 1), fixture.a.recorded, fixture.b.recorded]).toEqual([
-    [[]],
-    [[]],
-    [],
-    [],
-  ]);
+  expect([0, 1].map((leg) => probe(fixture, leg))).toEqual([[[]], [[]]]);
+  expect(fixture.a.recorded).toEqual([]);
+  expect(fixture.b.recorded).toEqual([]);
 });

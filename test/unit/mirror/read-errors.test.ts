@@ -1,4 +1,8 @@
-// What a leg that cannot read lacks from then on, and whether it stays.
+// Tests how a mirror handles read errors: which legs are ejected, and which data stays readable.
+//
+// The fixture (faulty-fixture.ts) is a mirror on the in-memory legs `a` and `b`, in which every
+// byte starts as 7. `read` returns the first byte of a sector or a negated errno. Reads alternate
+// between the legs, so the tests read twice to reach both.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
@@ -9,7 +13,10 @@ import {
   startFaultyFixture,
 } from './faulty-fixture.ts';
 
-/** A file that somebody cuts: no read reaches behind its end, and a write there makes it longer again. */
+/**
+ * Simulates a file that was truncated to `sectors`. A read beyond the end fails with ENXIO, and a
+ * write beyond the end extends the file with zeros.
+ */
 function truncate(device: MemoryDevice, sectors: number): void {
   let end = sectors;
   device.bytes.fill(0, end * 512);
@@ -20,25 +27,24 @@ function truncate(device: MemoryDevice, sectors: number): void {
   };
 }
 
-describe('a leg that has become shorter', () => {
+describe('a truncated leg', () => {
   const BAD_SECTOR = 5 * REGION_SECTORS + 500;
 
   it.each([
-    ['the sector', [BAD_SECTOR]],
-    ['the sector, and one elsewhere', [BAD_SECTOR, 3 * REGION_SECTORS]],
-  ])('is out, and given nothing, where the other cannot read %s', (_, sectors) => {
+    ['a sector', [BAD_SECTOR]],
+    ['sectors in two regions', [BAD_SECTOR, 3 * REGION_SECTORS]],
+  ])('is ejected and never extended, even if the other leg cannot read %s', (_, sectors) => {
     const { a, b, read, states } = startFaultyFixture();
     addBadSectors(a, ...sectors);
     truncate(b, REGION_SECTORS);
     for (const sector of sectors) expect(read(sector)).toBeLessThan(0);
     expect(states()).toBe('in-sync failed');
-    expect([read(2 * REGION_SECTORS), read(2 * REGION_SECTORS), read(BAD_SECTOR + 1)]).toEqual([
-      7, 7, 7,
-    ]);
+    expect([read(2 * REGION_SECTORS), read(2 * REGION_SECTORS)]).toEqual([7, 7]);
+    expect(read(BAD_SECTOR + 1)).toBe(7);
     expect(b.bytes.subarray(REGION_SECTORS * 512).every((byte) => byte === 0)).toBe(true);
   });
 
-  it('is out when it is found so by a comparison after an unclean stop', () => {
+  it('is ejected when the resync after a crash discovers the truncation', () => {
     const { b, read, start, states } = createFaultyFixture({ isClean: false });
     truncate(b, REGION_SECTORS);
     start();
@@ -47,7 +53,7 @@ describe('a leg that has become shorter', () => {
   });
 });
 
-it('a sector that no leg can read costs no leg, nor what one of them holds beside it', () => {
+it('keeps both legs if neither can read a sector, and still serves the rest of the region', () => {
   const { a, b, read, states } = startFaultyFixture();
   const [badOnBoth, badOnOne] = [5 * REGION_SECTORS + 40, 5 * REGION_SECTORS + 140];
   addBadSectors(a, badOnBoth);
@@ -57,7 +63,7 @@ it('a sector that no leg can read costs no leg, nor what one of them holds besid
   expect([read(badOnOne), read(badOnOne)]).toEqual([7, 7]);
 });
 
-it('says which sectors no leg can read; the rest of the region is copied, and a write heals it', () => {
+it('reports sectors that no leg can read, repairs the rest of the region, and recovers on a write', () => {
   const { a, b, mirror, read, write, events, runResync } = startFaultyFixture();
   const [badOnBoth, badOnOne] = [5 * REGION_SECTORS + 40, 5 * REGION_SECTORS + 140];
   addBadSectors(a, badOnBoth, badOnBoth + 1, badOnOne);
@@ -70,7 +76,7 @@ it('says which sectors no leg can read; the rest of the region is copied, and a 
       unreadable: [{ firstSector: badOnBoth, sectors: 2 }],
     }),
   );
-  // What only `b` could read is on `a`, too.
+  // The sector that only `b` could read has been copied to `a`.
   b.fault = ({ op }) => (op === REQ_OP.READ ? ERRNO.EIO : ERRNO.OK);
   expect(read(badOnOne)).toBe(7);
   b.fault = () => ERRNO.OK;

@@ -1,4 +1,5 @@
-// Which leg answers: write-mostly legs only where no other is good, whatever the policy.
+// Tests `selectReadLeg`. Under every read policy, a write-mostly leg is read only if no other leg
+// can serve the request.
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { selectReadLeg, RoundRobinCursor } from '../../../core/mirror/io/read-policy.ts';
 import { Leg, MAX_LEGS } from '../../../core/mirror/legs/leg.ts';
@@ -12,7 +13,10 @@ const POLICIES: readonly ReadPolicy[] = [
   { kind: 'prefer', leg: 0 },
 ];
 
-/** Numbers run backwards: a leg is not where its own says. */
+/**
+ * Returns one in-sync leg per flag. The slots are in reverse order, to expose code that confuses a
+ * leg's slot with its position in the array.
+ */
 function createLegs(...writeMostly: readonly boolean[]): Leg[] {
   return writeMostly.map((flag, i) => {
     const slot = writeMostly.length - 1 - i;
@@ -20,20 +24,24 @@ function createLegs(...writeMostly: readonly boolean[]): Leg[] {
   });
 }
 
+/**
+ * Returns the name of the leg selected to read regions 2 to 3, or "none". The `tried` legs have
+ * already been used for this read.
+ */
 function choose(legs: readonly Leg[], policy: ReadPolicy, tried: readonly Leg[] = []): string {
   const triedFlags = new Uint8Array(MAX_LEGS);
   for (const leg of tried) triedFlags[leg.slot] = 1;
   return selectReadLeg(legs, policy, new RoundRobinCursor(), 2, 3, triedFlags)?.name ?? 'none';
 }
 
-describe.each(POLICIES)('by the policy $kind', (policy) => {
-  it('a write-mostly leg is not read while another is good, however busy', () => {
+describe.each(POLICIES)('the read policy $kind', (policy) => {
+  it('avoids a write-mostly leg even if the other leg is very busy', () => {
     const legs = createLegs(true, false);
     at(legs, 1).pendingReads = 1000;
     expect(choose(legs, policy)).toBe('leg1');
   });
 
-  it('it is read where the others lack the region, were tried, or are out', () => {
+  it('uses a write-mostly leg if the other leg is out of sync, already tried or failed', () => {
     const outOfSyncLegs = createLegs(true, false);
     at(outOfSyncLegs, 1).outOfSync.setRange(3, 3);
     expect(choose(outOfSyncLegs, policy)).toBe('leg0');
@@ -43,7 +51,7 @@ describe.each(POLICIES)('by the policy $kind', (policy) => {
     expect(choose(legs, policy)).toBe('leg0');
   });
 
-  it('none is chosen twice for one piece', () => {
+  it('never selects a leg that was already tried', () => {
     const legs = createLegs(true, false, false);
     expect(choose(legs, policy, legs)).toBe('none');
   });

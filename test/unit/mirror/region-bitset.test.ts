@@ -1,4 +1,6 @@
-// Sets of regions: words at a time where that is faster, and beyond 2^31, where shifts go wrong.
+// Tests `RegionBitset` (one bit per mirror region) and `PendingWrites` (the writes in flight per
+// region). The risky cases are ranges that cover partial 32-bit words, and indexes from 2^31 up,
+// where JavaScript's shift operators overflow. All ranges are inclusive.
 import { Prng } from '../../../core/base/prng.ts';
 import { PendingWrites } from '../../../core/mirror/bitmap/pending-writes.ts';
 import { RegionBitset } from '../../../core/mirror/bitmap/bitset.ts';
@@ -9,12 +11,13 @@ function listSetBits(bits: RegionBitset): number[] {
   return regions;
 }
 
+/** Returns a random inclusive range of indexes below `total`. */
 function pickRange(prng: Prng, total: number): readonly [number, number] {
   const bounds = [prng.below(total), prng.below(total)].sort((a, b) => a - b);
   return [bounds[0] ?? 0, bounds[1] ?? 0];
 }
 
-it('finds, adds and takes out regions from 2^31 on', () => {
+it('finds, sets and clears regions above 2^31', () => {
   const bits = new RegionBitset(3 * 2 ** 30);
   const highRegion = 2.5 * 2 ** 30;
   bits.setRange(highRegion, highRegion + 40);
@@ -26,7 +29,7 @@ it('finds, adds and takes out regions from 2^31 on', () => {
   expect(bits.test(highRegion + 40)).toBe(true);
 });
 
-it('ranges of whole and of broken words are what they are one by one', () => {
+it('agrees with a Set for random ranges of whole and partial words', () => {
   const total = 200;
   const prng = new Prng(7);
   for (let round = 0; round < 300; round += 1) {
@@ -54,14 +57,17 @@ it('ranges of whole and of broken words are what they are one by one', () => {
   }
 });
 
-it('writes under way are found among many regions', () => {
+it('finds the regions with writes in flight among many idle regions', () => {
   const pending = new PendingWrites(10_000);
   pending.increment(4095, 4096);
   pending.increment(4096, 4096);
-  expect([pending.next(0), pending.next(4096), pending.next(4097)]).toEqual([4095, 4096, -1]);
+  expect(pending.next(0)).toBe(4095);
+  expect(pending.next(4096)).toBe(4096);
+  expect(pending.next(4097)).toBe(-1);
   expect(pending.next(0, 4094)).toBe(-1);
   pending.decrement(4095, 4096);
-  expect([pending.next(0), pending.regionCount]).toEqual([4096, 1]);
+  expect(pending.next(0)).toBe(4096);
+  expect(pending.regionCount).toBe(1);
   pending.decrement(4096, 4096);
   expect(pending.next(0)).toBe(-1);
 });

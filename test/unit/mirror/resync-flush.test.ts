@@ -1,5 +1,6 @@
-// What copies have written and nobody has flushed. (That clients do not wait for it, and that it is kept when the
-// daemon dies, is played by test/sim/scenarios/slow-resync.)
+// Tests how often a resync flushes its target leg. Copied data that has not been flushed must be
+// copied again if the leg fails, but every flush takes time. test/sim/scenarios/slow-resync.ts
+// checks that clients do not wait for this data, and that progress survives a crash of the daemon.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
@@ -16,16 +17,20 @@ const REGION_SECTORS = 1024;
 const REGIONS = 400;
 const REGION_BYTES = sectorsToBytes(REGION_SECTORS);
 
-/** Takes all at once, and writes it when it is told to flush, which takes its time. It keeps nothing. */
+/**
+ * Simulates the timing of a disk with an unlimited write cache. Reads and writes complete at once,
+ * and a flush takes as long as writing back the cache. The disk stores no data.
+ */
 class CachedDisk implements BlockDevice {
   readonly sectors = REGION_SECTORS * REGIONS;
   readonly limits = DEFAULT_LIMITS;
   readonly loop;
   readonly name;
   private readonly clock: ManualClock;
-  /** What each flush takes, and what is written meanwhile. */
+  /** The fixed cost of each flush, in addition to the writeback time. */
   flushMs = 0;
   flushes = 0;
+  /** The writeback speed. */
   bytesPerMs: number;
   private dirtyBytes = 0;
 
@@ -39,7 +44,7 @@ class CachedDisk implements BlockDevice {
   submit(bio: Bio): void {
     bio.error = ERRNO.OK;
     if (bio.op === REQ_OP.WRITE) this.dirtyBytes += sectorsToBytes(bio.sectors);
-    // Zeros would be holes.
+    // Return nonzero data, because the resync would treat zeros as a hole.
     if (bio.op === REQ_OP.READ) for (const { page, offset } of bio.vecs) page[offset] = 1;
     if (bio.op !== REQ_OP.FLUSH) {
       this.loop.defer(bio);
@@ -52,7 +57,7 @@ class CachedDisk implements BlockDevice {
   }
 }
 
-/** A leg that takes 25 MB a second is filled from a fast one. */
+/** A mirror, not yet started, that resyncs 200 MiB from a fast leg to a leg that writes 25 MB/s. */
 class Fixture {
   readonly loop = createManualLoop();
   readonly clock = new ManualClock();
@@ -73,16 +78,17 @@ class Fixture {
   }
 }
 
-it('a disk whose flushes are slow by themselves gets more between them', () => {
+it('copies more between flushes if each flush has a high fixed cost', () => {
   const fixture = new Fixture();
-  Object.assign(fixture.slow, { flushMs: 300, bytesPerMs: 1e6 });
+  fixture.slow.flushMs = 300;
+  fixture.slow.bytesPerMs = 1e6;
   fixture.mirror.start();
   while (at(fixture.mirror.legs, 1).state === 'resyncing') fixture.advanceTime(100);
   expect(fixture.clock.nowMs()).toBeLessThan(12_000);
 });
 
-it('where clients write much more often than the copy it is flushed seldom', () => {
-  const { world: fixture, mirror, pass: advanceTime } = startSlowResync();
+it('rarely flushes the target if clients write much more often than the resync', () => {
+  const { fixture, mirror, advanceTime } = startSlowResync();
   for (let i = 0; i < 1000; i += 1) {
     for (let write = 0; write < 4; write += 1) submitToMirror(mirror, REQ_OP.WRITE);
     advanceTime(10);
@@ -91,8 +97,8 @@ it('where clients write much more often than the copy it is flushed seldom', () 
   expect(fixture.slow.flushes).toBeLessThan(3);
 });
 
-it('a leg that is lost while it is filled keeps all that was copied, but for the last seconds', () => {
-  const { mirror, pass: advanceTime } = startSlowResync();
+it('keeps all but the last few seconds of progress if the target leg fails', () => {
+  const { mirror, advanceTime } = startSlowResync();
   advanceTime(10_000);
   const slow = at(mirror.legs, 1);
   const remainingRegions = slow.outOfSync.count;
@@ -101,11 +107,11 @@ it('a leg that is lost while it is filled keeps all that was copied, but for the
   expect(slow.outOfSync.count - remainingRegions).toBeLessThan(30);
 });
 
-/** Eight regions a second. */
+/** Starts a resync that is throttled to eight regions per second. */
 function startSlowResync() {
   const fixture = new Fixture();
   const bytes = 8 * REGION_BYTES;
   fixture.mirror.throttle.setLimits({ min: bytes, max: bytes });
   fixture.mirror.start();
-  return { world: fixture, mirror: fixture.mirror, pass: (ms: number) => fixture.advanceTime(ms) };
+  return { fixture, mirror: fixture.mirror, advanceTime: (ms: number) => fixture.advanceTime(ms) };
 }

@@ -1,4 +1,6 @@
-// A daemon gives memory that begins at a page: what is copied and compared goes through that and no other.
+// Checks that a resync does all its I/O through buffers from the mirror's `allocate` option,
+// because the daemon uses that option to supply page-aligned memory. The two in-memory legs start
+// with different contents, so the resync has to copy everything.
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
@@ -7,9 +9,9 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { makeLegOptions, createMirror } from '../../support/fakes/mirror.ts';
 
 it.each<[string, boolean, LegState]>([
-  ['a copy', true, 'resyncing'],
-  ['a comparison after an unclean stop', false, 'in-sync'],
-])('%s', (_, isClean, state) => {
+  ['the resync of a new leg', true, 'resyncing'],
+  ['the resync after a crash', false, 'in-sync'],
+])('uses only buffers from the allocator for %s', (_, isClean, state) => {
   const loop = createManualLoop();
   const allocated = new Set<Uint8Array>();
   const used = new Set<Uint8Array>();

@@ -1,4 +1,5 @@
-// The pace against a clock and clients that the test plays.
+// Tests `ResyncThrottle`, which adapts the resync rate to the latency of client requests, and
+// `ThroughputMeter`, which measures that rate. Time and client load are simulated.
 import type { Clock } from '../../../core/base/ports.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ResyncThrottle } from '../../../core/mirror/resync/throttle.ts';
@@ -8,7 +9,7 @@ import { IoStats } from '../../../core/stats/io-stats.ts';
 const MIB = 2 ** 20;
 const REGION_BYTES = MIB / 2;
 
-/** Copies as fast as it may for `ms`, with `requestsPerMs` requests of clients that take what `tookMs` says. */
+/** Simulates a resync that copies as fast as the throttle allows, alongside client reads. */
 class ThrottleHarness {
   nowMs = 0;
   readonly clientStats = new IoStats();
@@ -22,7 +23,12 @@ class ThrottleHarness {
     this.throttle = new ResyncThrottle(this.clock, this.clientStats, limits);
   }
 
-  /** Returns bytes a second. At most a region a millisecond is moved. */
+  /**
+   * Simulates `ms` milliseconds and returns the resync rate in bytes per second. In each
+   * millisecond, the resync copies at most one region and clients complete `requestsPerMs` reads.
+   * `getLatencyMs` returns the latency of those reads, given the number of regions copied in that
+   * millisecond.
+   */
   run(ms: number, requestsPerMs: number, getLatencyMs: (regions: number) => number): number {
     let regions = 0;
     let waitUntilMs = 0;
@@ -41,15 +47,15 @@ class ThrottleHarness {
   }
 }
 
-describe('the pace of a resync', () => {
-  it('knows no limit while nobody is there', () => {
+describe('ResyncThrottle', () => {
+  it('does not limit the rate while there is no client I/O', () => {
     expect(new ThrottleHarness().run(2000, 0, () => 0)).toBe(REGION_BYTES * 1000);
   });
 
-  it('goes down to the floor while clients suffer, never below, and up again when they are gone', () => {
+  it('slows toward the minimum rate while client latency suffers, and recovers when clients leave', () => {
     const harness = new ThrottleHarness({ min: 4 * MIB, max: Infinity });
     harness.run(1000, 2, () => 0.2);
-    // Whatever is moved makes the clients of that millisecond wait ten times as long.
+    // Copying a region makes the client requests of that millisecond ten times slower.
     const speed = harness.run(20_000, 2, (copied) => (copied > 0 ? 2 : 0.2));
     expect(speed).toBeGreaterThanOrEqual(3.9 * MIB);
     expect(speed).toBeLessThan(30 * MIB);
@@ -57,13 +63,13 @@ describe('the pace of a resync', () => {
     expect(harness.run(2000, 0, () => 0)).toBe(REGION_BYTES * 1000);
   });
 
-  it('grows while clients do not notice', () => {
+  it('raises the rate while client latency is unaffected', () => {
     const harness = new ThrottleHarness();
     harness.run(10_000, 2, () => 0.2);
     expect(harness.run(5000, 2, () => 0.2)).toBeGreaterThan(60 * MIB);
   });
 
-  it('keeps the limits it was given', () => {
+  it('respects the maximum rate, and applies new limits', () => {
     const capped = new ThrottleHarness({ min: MIB, max: 8 * MIB });
     const speed = capped.run(10_000, 0, () => 0);
     expect(speed).toBeGreaterThan(7 * MIB);
@@ -73,7 +79,7 @@ describe('the pace of a resync', () => {
     expect(capped.run(1000, 0, () => 0)).toBe(REGION_BYTES * 1000);
   });
 
-  it('moves fewer regions at once while clients are there', () => {
+  it('reduces the queue depth while clients are active', () => {
     const harness = new ThrottleHarness();
     expect(harness.throttle.queueDepth).toBe(8);
     harness.run(1000, 2, () => 0.2);
@@ -81,8 +87,8 @@ describe('the pace of a resync', () => {
   });
 });
 
-describe('the speed of a resync', () => {
-  it('is that of the last seconds, not of all its life', () => {
+describe('ThroughputMeter', () => {
+  it('reports the recent rate instead of the average since the start', () => {
     const speed = new ThroughputMeter();
     speed.reset(0, 0);
     expect(speed.bytesPerSecond(0, 0)).toBeNull();

@@ -1,4 +1,10 @@
-// As rollback-guard.test.ts, where an operator has removed a leg, replaced one, or made all longer between two lives.
+// Exhaustively tests the rollback guard when an operator removes a leg, replaces a leg or grows the
+// mirror between two incarnations (activations of the mirror).
+//
+// The guard is the last superblock that the home host committed. That host must refuse to start
+// exactly those sets of legs that may be missing writes it has acknowledged, even if another host
+// has used the legs meanwhile. incarnation-model.ts generates the histories and checks each
+// decision. The expected totals show that the test still explores all cases.
 import {
   applyLegChange,
   createInitialState,
@@ -22,7 +28,10 @@ const CHANGES: readonly LegChange[] = [
   { kind: 'grow' },
 ];
 
-/** Lives after this one, with the words of those before. */
+/**
+ * Yields each state that one more incarnation on either host can produce, together with the step
+ * that produced it. The incarnation IDs are numbered from `run`.
+ */
 function* generateNextStates(
   state: ModelState,
   run: number,
@@ -34,10 +43,10 @@ function* generateNextStates(
   }
 }
 
-it('starts no legs that lack what this host has acknowledged, and refuses no others', () => {
+it('refuses exactly the legs that are missing writes which this host acknowledged', () => {
   const counts: Counts = { started: 0, refused: 0 };
   for (const [first, step] of generateNextStates(createInitialState(LEGS), 2000, LEGS)) {
-    // Of a life at home: the daemon has heard of the change.
+    // On the home host, a change can follow only if the guard has received both earlier updates.
     if (step.guardedUpdate === 0 || step.guardedUpdate === 1) continue;
     for (const legChange of CHANGES) {
       const changed = applyLegChange(first, legChange, step.guardedUpdate === 2);

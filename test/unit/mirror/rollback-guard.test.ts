@@ -1,5 +1,9 @@
-// The legs of a set live on two hosts. The daemon at home starts what is there only if that lacks nothing it has
-// acknowledged itself: it remembers the last superblock it has seen.
+// Exhaustively tests the rollback guard for a three-leg mirror that two hosts activate in turn.
+//
+// The guard is the last superblock that the home host committed. That host must refuse to start
+// exactly those sets of legs that may be missing writes it has acknowledged. incarnation-model.ts
+// generates every history of up to two incarnations (activations of the mirror) and checks each
+// decision. The expected totals show that the test still explores all cases.
 import {
   createInitialState,
   checkRollbackGuard,
@@ -11,7 +15,7 @@ import {
 const LEGS = [0, 1, 2] as const;
 const INCARNATIONS = 2;
 
-it('starts no legs that lack what this host has acknowledged, and refuses no others', () => {
+it('refuses exactly the legs that are missing writes which this host acknowledged', () => {
   const counts: Counts = { started: 0, refused: 0 };
   exploreIncarnations(createInitialState(LEGS), listTwoHostSteps(LEGS), INCARNATIONS, (state) =>
     checkRollbackGuard(state, counts),

@@ -1,5 +1,7 @@
-// A leg that is put back to an earlier day and started alone, while the others have gone on: what they got since is on
-// them only, what it got is on it only. All together they have all that was written, on every leg, or do not start.
+// Tests assembly with a leg that was rolled back, that is, restored from an old image. If that leg
+// is then started alone, both it and the other legs may hold writes that the other side does not
+// have. Assembling all legs must either bring every write to every leg or report a split brain. The
+// tests run the real mirror code on in-memory legs (`NativeFixture`).
 import { REQ_OP } from '../../../core/block/op.ts';
 import { STATES_PER_SECTOR } from '../../../core/mirror/format/layout.ts';
 import { DIRTY_STATE } from '../../../core/mirror/bitmap/dirty-state.ts';
@@ -7,9 +9,16 @@ import { MAX_HISTORY } from '../../../core/mirror/format/superblock.ts';
 import { at } from '../../sim/util/at.ts';
 import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
 
-/** Lives of all legs after the copy: each written (w) or not, stopped (s) or killed (k). */
+/**
+ * What happens to the whole mirror after the image is taken. Each word is one activation, which may
+ * write (w), and ends with a clean stop (s) or is killed (k).
+ */
 const HISTORIES = ['ws', 'wk', 's ws', 'ws s', 'wk ws', 'wk s', 'ws k'];
 
+/**
+ * A running mirror whose first leg can be backed up and rolled back. Stale legs are re-added at
+ * each start.
+ */
 class Scenario {
   private readonly fixture: NativeFixture;
   private writes = 0;
@@ -19,7 +28,7 @@ class Scenario {
     this.fixture.reAddsStaleLegs = true;
   }
 
-  /** The n-th write is of region n. */
+  /** Makes the next write. Write number n fills region n with the byte n. */
   write(): void {
     this.writes += 1;
     expect(this.fixture.write(this.writes, this.writes)).toBe(0);
@@ -29,6 +38,7 @@ class Scenario {
     expect(this.fixture.stop()).toBe(0);
   }
 
+  /** Runs one of the HISTORIES on all legs. */
   runHistory(history: string): void {
     for (const incarnation of history.split(' ')) {
       this.fixture.start();
@@ -37,7 +47,7 @@ class Scenario {
     }
   }
 
-  /** A copy of the first leg; what comes back puts it there. */
+  /** Takes an image of the first leg, and returns a function that restores the image. */
   backUpFirstLeg(): () => void {
     const { fixture } = this;
     const leg = at(fixture.legs, 0);
@@ -45,7 +55,10 @@ class Scenario {
     return () => fixture.restoreImage(leg, image);
   }
 
-  /** The first leg is put back, and lives alone; then all are started. */
+  /**
+   * Rolls back the first leg, runs it alone with or without a write, and returns the result of
+   * `startAll`.
+   */
   restoreAndDiverge(restore: () => void, isWritten: boolean): string {
     restore();
     this.fixture.start([0]);
@@ -54,7 +67,7 @@ class Scenario {
     return this.startAll();
   }
 
-  /** So many lives without the first leg. */
+  /** Starts and stops the mirror `count` times without the first leg. */
   runWithoutFirstLeg(count: number): void {
     const others = this.fixture.legs.map((_, i) => i).slice(1);
     for (let i = 0; i < count; i += 1) {
@@ -63,7 +76,11 @@ class Scenario {
     }
   }
 
-  /** `refused`, or what the legs lack of all that was written, leg by leg. */
+  /**
+   * Starts all legs. Returns "refused" for a split brain, and otherwise the numbers of the writes
+   * that each leg is missing, with "|" between the legs. For example, "2,3|" means that leg 0 is
+   * missing writes 2 and 3.
+   */
   startAll(): string {
     const { fixture, writes } = this;
     try {
@@ -82,19 +99,22 @@ class Scenario {
   }
 }
 
-describe.each([2, 3])('a leg of %d, put back and started alone', (legs) => {
+describe.each([2, 3])('one of %d legs that is rolled back and started alone', (legs) => {
   const nothingMissing = '|'.repeat(legs - 1);
 
-  it.each(HISTORIES)('is refused where both were written since (%s)', (history) => {
-    const scenario = new Scenario(legs);
-    scenario.write();
-    scenario.stop();
-    const restore = scenario.backUpFirstLeg();
-    scenario.runHistory(history);
-    expect(scenario.restoreAndDiverge(restore, true)).toBe('refused');
-  });
+  it.each(HISTORIES)(
+    'causes a split brain if both sides were written since the image (%s)',
+    (history) => {
+      const scenario = new Scenario(legs);
+      scenario.write();
+      scenario.stop();
+      const restore = scenario.backUpFirstLeg();
+      scenario.runHistory(history);
+      expect(scenario.restoreAndDiverge(restore, true)).toBe('refused');
+    },
+  );
 
-  it.each(HISTORIES)('gets what it lacks where it was not written (%s)', (history) => {
+  it.each(HISTORIES)('is resynced if it was not written (%s)', (history) => {
     const scenario = new Scenario(legs);
     scenario.write();
     scenario.stop();
@@ -103,15 +123,18 @@ describe.each([2, 3])('a leg of %d, put back and started alone', (legs) => {
     expect(scenario.restoreAndDiverge(restore, false)).toBe(nothingMissing);
   });
 
-  it.each(HISTORIES)('is refused also where the copy is from after a kill (%s)', (history) => {
-    const scenario = new Scenario(legs);
-    scenario.write();
-    const restore = scenario.backUpFirstLeg();
-    scenario.runHistory(history);
-    expect(scenario.restoreAndDiverge(restore, true)).toBe('refused');
-  });
+  it.each(HISTORIES)(
+    'also causes a split brain if the image was taken after a crash (%s)',
+    (history) => {
+      const scenario = new Scenario(legs);
+      scenario.write();
+      const restore = scenario.backUpFirstLeg();
+      scenario.runHistory(history);
+      expect(scenario.restoreAndDiverge(restore, true)).toBe('refused');
+    },
+  );
 
-  it('is refused where the copy is of a leg in use', () => {
+  it('also causes a split brain if the image was taken while the mirror was running', () => {
     const scenario = new Scenario(legs);
     scenario.write();
     const restore = scenario.backUpFirstLeg();
@@ -120,7 +143,7 @@ describe.each([2, 3])('a leg of %d, put back and started alone', (legs) => {
     expect(scenario.restoreAndDiverge(restore, true)).toBe('refused');
   });
 
-  it('is filled where the others know nothing of its day any more', () => {
+  it('is resynced if the image is older than the history in the other superblocks', () => {
     const scenario = new Scenario(legs);
     scenario.write();
     scenario.stop();
@@ -131,7 +154,7 @@ describe.each([2, 3])('a leg of %d, put back and started alone', (legs) => {
     expect(scenario.startAll()).toBe(nothingMissing);
   });
 
-  it('brings the others along where they were not started since', () => {
+  it('becomes the resync source if the other legs have not run since the image', () => {
     const scenario = new Scenario(legs);
     scenario.write();
     scenario.stop();
@@ -139,11 +162,17 @@ describe.each([2, 3])('a leg of %d, put back and started alone', (legs) => {
   });
 });
 
-describe('a leg put back from a copy that was made while clients wrote without a pause', () => {
-  /** Far from the others, so it is clean a while after it was written. */
+describe('a leg restored from an image that was taken during continuous writes', () => {
+  /**
+   * A region in a different bitmap sector from the busy regions, so that it becomes clean soon
+   * after a write.
+   */
   const FAR_REGION = STATES_PER_SECTOR;
 
-  /** One region after the other is written, each second one: nothing is ever idle for long enough to be clean. */
+  /**
+   * Writes regions 1 to 6 in turn, one per second, so that they never stay idle long enough to
+   * become clean. `first` is the first fill byte.
+   */
   function writeFor(fixture: NativeFixture, seconds: number, first: number): void {
     for (let i = 0; i < seconds; i += 1) {
       expect(fixture.write(1 + ((first + i) % 6), first + i)).toBe(0);
@@ -151,10 +180,14 @@ describe('a leg put back from a copy that was made while clients wrote without a
     }
   }
 
-  /** Who copies a leg in use reads its data first, and its metadata last. */
+  /**
+   * Returns an image as a sequential copy of a live leg would produce it: the data is read first,
+   * and the metadata `seconds` later.
+   */
   function copyLiveLeg(fixture: NativeFixture, leg: number, seconds: number): Uint8Array {
     const copy = fixture.readImage(at(fixture.legs, leg));
-    // The map says nothing of this write when the copy gets to it.
+    // The image misses this write. After a long enough delay, the copied bitmap does not show it
+    // either.
     expect(fixture.write(FAR_REGION, 99)).toBe(0);
     if (seconds > 0) fixture.advanceTime(seconds * 1000);
     const metadata = fixture.readImage(at(fixture.legs, leg)).subarray(fixture.dataSectors * 512);
@@ -167,7 +200,7 @@ describe('a leg put back from a copy that was made while clients wrote without a
     [0, 15],
     [1, 0],
     [1, 15],
-  ])('is copied whole, and nothing is lost (leg %d, copied in %d s)', (leg, seconds) => {
+  ])('gets a full resync and loses no data (leg %d, image taken over %d s)', (leg, seconds) => {
     const fixture = new NativeFixture(FAR_REGION + 1);
     writeFor(fixture, 10, 1);
     const copy = copyLiveLeg(fixture, leg, seconds);

@@ -1,13 +1,20 @@
-// Two legs, one of them rotten: which of them is right?
+// Tests how a scrub of a two-leg mirror uses checksums to decide which leg is corrupt, since two
+// legs cannot form a majority. `NativeFixture` runs the mirror on in-memory legs, where one region
+// is one 4 KiB checksum block.
 import { locateChecksums } from '../../../core/mirror/format/layout.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
 import { at } from '../../sim/util/at.ts';
 import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
 
+/** Long enough for the mirror to write pending checksums and mark idle regions as clean. */
 const BITMAP_CLEAN_MS = 12_000;
 
+/**
+ * Returns a mirror in which regions 5, 6 and 7 are filled with their own numbers and have stored
+ * checksums.
+ */
 function createFixture(): NativeFixture {
-  const fixture = new NativeFixture(300, { sums: true });
+  const fixture = new NativeFixture(300, { checksums: true });
   for (const region of [5, 6, 7]) fixture.write(region, region);
   fixture.advanceTime(BITMAP_CLEAN_MS);
   return fixture;
@@ -18,18 +25,25 @@ function corruptRegion(fixture: NativeFixture, leg: number, region: number, fill
   fixture.drain();
 }
 
-/** All sums of a leg are other than they were. */
+/**
+ * Overwrites the whole checksum area of a leg with the byte `fill`. Zero makes every checksum
+ * unknown.
+ */
 function corruptChecksums(fixture: NativeFixture, leg: number, fill: number): void {
   const device = at(fixture.legs, leg);
   const area = locateChecksums(device.sectors, {
     dataSectors: fixture.dataSectors,
     regionSectors: REGION_SECTORS,
   });
-  if (area === null) throw new Error('no sums');
+  if (area === null) throw new Error('the leg has no checksum area');
   device.overwriteAt(area.firstSector, new Uint8Array(area.sectors * 512).fill(fill));
   fixture.drain();
 }
 
+/**
+ * Runs a complete scrub and returns its mismatches. `right` is the leg found to be correct, or null
+ * if undecided.
+ */
 function runScrub(fixture: NativeFixture, repair: ScrubRepair = 'none') {
   expect(fixture.mirror.scrub.start(repair, true)).toBeNull();
   fixture.drain();
@@ -41,13 +55,14 @@ function runScrub(fixture: NativeFixture, repair: ScrubRepair = 'none') {
   });
 }
 
+/** Returns the first byte of `region` on each leg. */
 const readFirstBytes = (fixture: NativeFixture, region: number): number[] =>
   fixture.legs.map((leg) =>
     at(fixture.readImage(leg, fixture.dataSectors), region * REGION_SECTORS * 512),
   );
 
 describe('a scrub of two legs with checksums', () => {
-  it.each([0, 1])('repairs leg %d from the other', (leg) => {
+  it.each([0, 1])('repairs leg %d from the other leg', (leg) => {
     const fixture = createFixture();
     corruptRegion(fixture, leg, 6);
     expect(runScrub(fixture, 'majority')).toEqual([{ region: 6, right: 1 - leg, repaired: true }]);
@@ -57,7 +72,7 @@ describe('a scrub of two legs with checksums', () => {
     expect(runScrub(fixture, 'majority')).toEqual([{ region: 6, right: leg, repaired: true }]);
   });
 
-  it.each([0, 1])('does so where the sums of leg %d are rotten, too', (leg) => {
+  it.each([0, 1])('repairs the data even if the checksums on leg %d are corrupt too', (leg) => {
     const fixture = createFixture();
     corruptRegion(fixture, 0, 6);
     corruptChecksums(fixture, leg, 77);
@@ -65,7 +80,7 @@ describe('a scrub of two legs with checksums', () => {
     expect(readFirstBytes(fixture, 6)).toEqual([6, 6]);
   });
 
-  it('repairs nothing where no sum is known, or both legs are wrong', () => {
+  it('repairs nothing if the checksums are unknown, whether one leg or both are corrupt', () => {
     const fixture = createFixture();
     corruptRegion(fixture, 0, 6, 1);
     corruptRegion(fixture, 1, 6, 2);
@@ -78,14 +93,14 @@ describe('a scrub of two legs with checksums', () => {
     expect(readFirstBytes(fixture, 6)).toEqual([1, 2]);
   });
 
-  it('knows it at once for what has just been written', () => {
+  it('identifies the correct leg for a block that has just been written', () => {
     const fixture = createFixture();
     fixture.write(6, 8);
     corruptRegion(fixture, 0, 6, 6);
     expect(runScrub(fixture)).toEqual([{ region: 6, right: 1, repaired: false }]);
   });
 
-  it('learns the sums of what legs agree on, and has them after a restart', () => {
+  it('stores missing checksums where the legs agree, so that they survive a crash', () => {
     const fixture = createFixture();
     for (const leg of [0, 1]) corruptChecksums(fixture, leg, 0);
     expect(runScrub(fixture)).toEqual([]);
@@ -95,7 +110,7 @@ describe('a scrub of two legs with checksums', () => {
     expect(runScrub(fixture)).toEqual([{ region: 7, right: 0, repaired: false }]);
   });
 
-  it('forgets the sum of what an operator has decided otherwise', () => {
+  it('replaces the checksum if the operator repairs from the leg that does not match it', () => {
     const fixture = createFixture();
     corruptRegion(fixture, 0, 6, 50);
     expect(runScrub(fixture, { fromLeg: 0, overridesChecksums: true })).toEqual([

@@ -1,9 +1,11 @@
-// Legs that leave before a scrub, or in the midst of one.
+// Tests scrubs of a mirror from which a leg is removed before or during the scrub. After a removal,
+// a leg's slot number no longer equals its position in the list, and a new leg can reuse the slot.
+// The fixture has three in-memory legs, of which `a` is leg0 and `b` is leg1.
 import { addLeg, removeLeg } from '../../../core/mirror/legs/membership.ts';
 import { at } from '../../sim/util/at.ts';
 import { REGION_SECTORS, startFaultyFixture } from './faulty-fixture.ts';
 
-it('an event names the legs that differ, also when one before them has left', () => {
+it('names the right legs in a mismatch event after an earlier leg was removed', () => {
   const { b, mirror, events, advanceSeconds } = startFaultyFixture({ legs: 3 });
   expect(removeLeg(mirror, at(mirror.legs, 0), () => undefined)).toBe(true);
   advanceSeconds(1);
@@ -22,9 +24,9 @@ it('an event names the legs that differ, also when one before them has left', ()
   );
 });
 
-it('a leg leaves during a scrub, which compares the others to the end', () => {
+it('finishes comparing the remaining legs if a leg is removed during the scrub', () => {
   const { a, b, mirror, advanceSeconds } = startFaultyFixture({ legs: 3 });
-  // Of the last region, long after the leg has left.
+  // Corrupt the last sector, which the scrub reaches long after the removal.
   b.bytes.fill(9, -512);
   a.stall();
   expect(mirror.scrub.start('none', true)).toBeNull();
@@ -43,7 +45,7 @@ it('a leg leaves during a scrub, which compares the others to the end', () => {
   });
 });
 
-it('a leg with the number of the one to repair from is not believed in its place', () => {
+it('does not resume a repair from a new leg that reuses the slot of the original source', () => {
   const { mirror, advanceSeconds, createLeg } = startFaultyFixture({ legs: 3 });
   mirror.throttle.setLimits({ min: REGION_SECTORS * 512, max: REGION_SECTORS * 512 });
   expect(mirror.scrub.start({ fromLeg: 0 }, true)).toBeNull();
@@ -56,8 +58,9 @@ it('a leg with the number of the one to repair from is not believed in its place
   const options = { name: 'new', startSector: 0, writeMostly: false, replaces: null };
   const leg = addLeg(mirror, { ...options, device: createLeg('new') }, () => undefined);
   advanceSeconds(5);
-  expect([leg.slot, leg.state]).toEqual([0, 'in-sync']);
-  // Another repair, so it begins anew.
+  expect(leg.slot).toBe(0);
+  expect(leg.state).toBe('in-sync');
+  // Slot 0 is now a different leg, so this is a different repair and starts from the beginning.
   expect(mirror.scrub.start({ fromLeg: 0 }, false)).toBeNull();
   expect(mirror.scrub.status()?.doneBytes).toBe(0);
 });

@@ -1,4 +1,6 @@
-// How far a scrub is, and that it goes on there after a restart. (The filling of a leg: test/sim/scenarios/slow-resync.)
+// Tests the progress that a scrub reports, and that a scrub resumes from its checkpoint after a
+// restart. `NativeFixture` runs the mirror on in-memory legs with real metadata. The progress of a
+// resync is tested in test/sim/scenarios/slow-resync.ts.
 import { formatScrubSummary } from '../../../cli/format/scrub-resync.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
@@ -8,22 +10,29 @@ import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
 const REGIONS = 400;
 const REGION_BYTES = REGION_SECTORS * 512;
 
-/** The loop turns until so many regions have been checked; some more are under way. */
+/**
+ * Runs the loop until the scrub has checked at least `regions` regions, and returns the actual
+ * number. More regions are still in flight.
+ */
 function scrubUntil(fixture: NativeFixture, regions: number): number {
   for (let turn = 0; turn < 100_000; turn += 1) {
     const doneRegions = (fixture.mirror.scrub.status()?.doneBytes ?? 0) / REGION_BYTES;
     if (doneRegions >= regions) return doneRegions;
     fixture.loop.run();
   }
-  throw new Error('the scrub stands still');
+  throw new Error('the scrub makes no progress');
 }
 
+/**
+ * Clears the log of bios and starts a scrub, which resumes from a matching checkpoint if there is
+ * one.
+ */
 function startScrub(fixture: NativeFixture, repair: ScrubRepair = 'none'): void {
   fixture.submitted = [];
   expect(fixture.mirror.scrub.start(repair, false)).toBeNull();
 }
 
-/** Regions read of leg 0 by the scrub that begins now. */
+/** Runs a scrub to the end, and returns the number of regions that it read from leg 0. */
 function scrubAndCountReads(fixture: NativeFixture, repair: ScrubRepair = 'none'): number {
   startScrub(fixture, repair);
   fixture.drain();
@@ -32,7 +41,7 @@ function scrubAndCountReads(fixture: NativeFixture, repair: ScrubRepair = 'none'
 }
 
 describe('a scrub', () => {
-  it('goes on after a clean restart, with its counts and its kind', () => {
+  it('resumes after a clean restart with its counters and repair mode', () => {
     const fixture = new NativeFixture(REGIONS, { legs: 3 });
     at(fixture.legs, 1).overwrite(new Uint8Array(512).fill(9));
     startScrub(fixture, 'majority');
@@ -46,21 +55,21 @@ describe('a scrub', () => {
     expect(doneRegions).toBeGreaterThanOrEqual(150);
     expect(doneRegions).toBeLessThan(REGIONS);
     expect(scrubAndCountReads(fixture, 'majority')).toBe(REGIONS - doneRegions);
-    // One that is done is not gone on with.
+    // After a finished scrub, the next one starts from the beginning.
     expect(fixture.stop()).toBe(0);
     fixture.start();
     expect(fixture.mirror.scrub.status()).toMatchObject({ state: 'done', mismatchedSectors: 1 });
     expect(scrubAndCountReads(fixture)).toBe(REGIONS);
   });
 
-  it('goes on after a crash from where it was a minute before, never from further on', () => {
+  it('resumes after a crash from its last periodic checkpoint, and never from a later position', () => {
     const fixture = new NativeFixture(REGIONS);
     startScrub(fixture);
     scrubUntil(fixture, 100);
     fixture.clock.advance(61_000);
     const checkpointRegions = scrubUntil(fixture, 110);
     scrubUntil(fixture, 300);
-    // Nobody ends it: another life on the same legs.
+    // Starting again without a stop simulates a crash.
     fixture.start();
     const doneRegions = (fixture.mirror.scrub.status()?.doneBytes ?? 0) / REGION_BYTES;
     expect(doneRegions).toBeGreaterThan(90);
@@ -68,19 +77,19 @@ describe('a scrub', () => {
     expect(scrubAndCountReads(fixture)).toBe(REGIONS - doneRegions);
   });
 
-  it('knows the leg that repairs again, and begins anew when another kind is asked for', () => {
+  it('remembers the source leg of a repair across a restart', () => {
     const fixture = new NativeFixture(REGIONS, { legs: 3 });
     startScrub(fixture, { fromLeg: 2 });
     scrubUntil(fixture, 50);
     expect(fixture.stop()).toBe(0);
     fixture.start();
     expect(fixture.mirror.scrub.status()).toMatchObject({ state: 'stopped', fromLeg: 2 });
-    // Another kind of scrub begins anew.
+    // A scrub with a different repair mode starts from the beginning.
     expect(scrubAndCountReads(fixture)).toBe(REGIONS);
   });
 });
 
-it('regions that only one leg has are done, and not compared', () => {
+it('counts regions that are current on only one leg as skipped', () => {
   const fixture = new NativeFixture(10);
   const { mirror } = fixture;
   at(mirror.legs, 0).outOfSync.setRange(3, 5);

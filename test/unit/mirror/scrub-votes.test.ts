@@ -1,4 +1,7 @@
-// Repairs by a scrub. Who counts in one by the majority: a copy of another leg is no second witness.
+// Tests repairs by a scrub, and especially which legs vote in a repair by majority. A leg that was
+// resynced from another leg is no independent evidence, because it may have copied corruption. Such
+// a leg has no vote until a scrub has found or made the legs identical. `NativeFixture` runs the
+// mirror on in-memory legs, and calling `start` without `stop` simulates a crash.
 import { REQ_OP } from '../../../core/block/op.ts';
 import { detachDevice, ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { ScrubRepair } from '../../../core/mirror/scrub/scrub-report.ts';
@@ -8,7 +11,10 @@ import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
 const REGIONS = 10;
 const TOTAL_SECTORS = REGIONS * REGION_SECTORS;
 
-/** A set whose legs were all written by clients, long ago: after a crash nothing is in doubt. */
+/**
+ * Returns a mirror in which every region has been written and is clean again, so that a crash
+ * causes no resync.
+ */
 function createWrittenFixture(legs: number): NativeFixture {
   const fixture = new NativeFixture(REGIONS, { legs });
   for (let region = 0; region < REGIONS; region += 1) fixture.write(region, 1);
@@ -16,12 +22,13 @@ function createWrittenFixture(legs: number): NativeFixture {
   return fixture;
 }
 
+/** Overwrites all data of a leg without the mirror's knowledge. */
 function corruptLeg(fixture: NativeFixture, leg: number): void {
   at(fixture.legs, leg).overwrite(new Uint8Array(TOTAL_SECTORS * 512).fill(9));
   fixture.drain();
 }
 
-/** The leg leaves, and is copied from the others. */
+/** Fails a leg and re-adds it with a full resync from the other legs. */
 function resyncLeg(fixture: NativeFixture, index: number): void {
   const leg = at(fixture.mirror.legs, index);
   ejectLegManually(fixture.mirror, leg);
@@ -31,12 +38,14 @@ function resyncLeg(fixture: NativeFixture, index: number): void {
   expect(fixture.states()).not.toContain('resyncing');
 }
 
+/** Runs a scrub from the beginning and returns its final status. */
 function runScrub(fixture: NativeFixture, repair: ScrubRepair): object | null {
   expect(fixture.mirror.scrub.start(repair, true)).toBeNull();
   fixture.drain();
   return fixture.mirror.scrub.status();
 }
 
+/** Returns the data of each leg as a hex string. */
 function readContents(fixture: NativeFixture): readonly string[] {
   return fixture.legs.map((leg) =>
     Buffer.from(fixture.readImage(leg, TOTAL_SECTORS)).toString('hex'),
@@ -44,15 +53,15 @@ function readContents(fixture: NativeFixture): readonly string[] {
 }
 
 it.each<[string, (fixture: NativeFixture) => void]>([
-  ['the daemon goes on', () => undefined],
-  ['it was stopped and started', (fixture) => expect(fixture.stop()).toBe(0)],
-  ['it was killed', () => undefined],
-])('copies of a rotten leg do not outvote the good one when %s', (label, stop) => {
+  ['the daemon keeps running', () => undefined],
+  ['the daemon is restarted', (fixture) => expect(fixture.stop()).toBe(0)],
+  ['the daemon is killed', () => undefined],
+])('does not let a copy of a corrupt leg outvote the good leg when %s', (label, stop) => {
   const fixture = createWrittenFixture(3);
   corruptLeg(fixture, 0);
   resyncLeg(fixture, 2);
   stop(fixture);
-  if (label !== 'the daemon goes on') fixture.start();
+  if (label !== 'the daemon keeps running') fixture.start();
   const before = readContents(fixture);
   const expectedCounts = {
     mismatchedSectors: TOTAL_SECTORS,
@@ -62,7 +71,7 @@ it.each<[string, (fixture: NativeFixture) => void]>([
   expect(runScrub(fixture, 'majority')).toMatchObject({ ...expectedCounts, voters: [0, 1] });
   expect(readContents(fixture)).toEqual(before);
 
-  // The operator says which is right; then all are equal, and each has a vote.
+  // The operator repairs from leg 1. The legs are then identical, so all of them have a vote again.
   expect(runScrub(fixture, { fromLeg: 1 })).toMatchObject({
     mismatchedBytes: 0,
     voters: [0, 1, 2],
@@ -75,7 +84,7 @@ it.each<[string, (fixture: NativeFixture) => void]>([
   expect(new Set(readContents(fixture))).toEqual(new Set([before[1]]));
 });
 
-it('two legs that agree outvote a copy that has rotted since', () => {
+it('repairs a resynced leg that became corrupt later from the two legs that agree', () => {
   const fixture = createWrittenFixture(3);
   resyncLeg(fixture, 2);
   corruptLeg(fixture, 2);
@@ -86,9 +95,9 @@ it('two legs that agree outvote a copy that has rotted since', () => {
 });
 
 it.each([
-  ['one of three has no vote after it, also after a crash', 3, [0, 1]],
-  ['one of two has: both are equal then', 2, [0, 1]],
-])('a member that could not be read gets its region from another: %s', (_, legs, voters) => {
+  ['one of three legs loses its vote, even across a crash', 3, [0, 1]],
+  ['one of two legs keeps its vote, because both are then identical', 2, [0, 1]],
+])('after a read error is repaired from another leg, %s', (_, legs, voters) => {
   const fixture = createWrittenFixture(legs);
   const faultyLeg = at(fixture.legs, legs - 1);
   faultyLeg.failureRule = { op: REQ_OP.READ, area: 'data' };
@@ -102,7 +111,7 @@ it.each([
   expect(fixture.mirror.scrub.voters).toEqual(voters);
 });
 
-it('after a crash a region in doubt gets what two legs show, not what a rotten first one does', () => {
+it('resyncs dirty regions after a crash from the majority instead of from a corrupt first leg', () => {
   const fixture = createWrittenFixture(3);
   const before = readContents(fixture);
   for (let region = 0; region < REGIONS; region += 1) fixture.write(region, 1);
@@ -111,7 +120,7 @@ it('after a crash a region in doubt gets what two legs show, not what a rotten f
   expect(readContents(fixture)).toEqual(before);
 });
 
-it('nobody repairs by a majority of which one leg is all', () => {
+it('refuses a repair by majority if only one leg has a vote', () => {
   const fixture = createWrittenFixture(3);
   resyncLeg(fixture, 1);
   resyncLeg(fixture, 2);
@@ -121,7 +130,7 @@ it('nobody repairs by a majority of which one leg is all', () => {
 it.each([
   ['stopped', (fixture: NativeFixture) => fixture.stop()],
   ['killed', () => undefined],
-])('that legs differ is known until they do no more, also when the daemon was %s', (_, stop) => {
+])('reports a mismatch until a complete scrub finds none, even if the daemon was %s', (_, stop) => {
   const fixture = createWrittenFixture(2);
   corruptLeg(fixture, 1);
   runScrub(fixture, 'none');
@@ -131,7 +140,7 @@ it.each([
     state: 'done',
     mismatchedBytes: TOTAL_SECTORS * 512,
   });
-  // Another look that is not at its end has not refuted it.
+  // The writes make the legs identical, but an unfinished scrub does not prove that.
   for (let region = 0; region < REGIONS; region += 1) fixture.write(region, 2);
   expect(fixture.mirror.scrub.start('none', true)).toBeNull();
   fixture.mirror.scrub.stop();
@@ -146,27 +155,30 @@ it.each([
   expect(fixture.mirror.scrub.status()).toMatchObject({ mismatchedBytes: 0 });
 });
 
-// A repair is a write: legs that are out lack it.
+// A repair is a write, so it must be recorded in the out-of-sync bitmaps of inactive legs.
 it.each([
-  ['the daemon goes on', false],
+  ['the daemon keeps running', false],
   ['the daemon is killed', true],
-])('a leg that was out gets what a repair has written when %s', (_, isKilled) => {
-  // The marks are taken back: nothing but the repair says that the region was written.
-  const fixture = createWrittenFixture(3);
-  expect(ejectLegManually(fixture.mirror, at(fixture.mirror.legs, 2))).toBe(true);
-  fixture.drain();
-  const corruptData = new Uint8Array(REGION_SECTORS * 512).fill(9);
-  for (const leg of fixture.legs.slice(1)) leg.overwriteAt(3 * REGION_SECTORS, corruptData);
-  fixture.drain();
-  expect(runScrub(fixture, { fromLeg: 0 })).toMatchObject({ repairedSectors: REGION_SECTORS });
-  if (isKilled) fixture.start();
+])(
+  'resyncs a repaired region to a leg that was inactive during the repair when %s',
+  (_, isKilled) => {
+    // All regions start clean, so only the repair can mark the region for the resync.
+    const fixture = createWrittenFixture(3);
+    expect(ejectLegManually(fixture.mirror, at(fixture.mirror.legs, 2))).toBe(true);
+    fixture.drain();
+    const corruptData = new Uint8Array(REGION_SECTORS * 512).fill(9);
+    for (const leg of fixture.legs.slice(1)) leg.overwriteAt(3 * REGION_SECTORS, corruptData);
+    fixture.drain();
+    expect(runScrub(fixture, { fromLeg: 0 })).toMatchObject({ repairedSectors: REGION_SECTORS });
+    if (isKilled) fixture.start();
 
-  const failedLeg = at(fixture.mirror.legs, 2);
-  if (failedLeg.device !== null) detachDevice(failedLeg);
-  fixture.submitted = [];
-  reAddLeg(fixture.mirror, failedLeg, at(fixture.legs, 2), true, () => undefined);
-  fixture.advanceTime(2000);
-  expect(fixture.states()).toBe('in-sync in-sync in-sync');
-  expect(fixture.countDataSectors(2, REQ_OP.WRITE)).toBe(REGION_SECTORS);
-  expect(new Set(readContents(fixture)).size).toBe(1);
-});
+    const failedLeg = at(fixture.mirror.legs, 2);
+    if (failedLeg.device !== null) detachDevice(failedLeg);
+    fixture.submitted = [];
+    reAddLeg(fixture.mirror, failedLeg, at(fixture.legs, 2), true, () => undefined);
+    fixture.advanceTime(2000);
+    expect(fixture.states()).toBe('in-sync in-sync in-sync');
+    expect(fixture.countDataSectors(2, REQ_OP.WRITE)).toBe(REGION_SECTORS);
+    expect(new Set(readContents(fixture)).size).toBe(1);
+  },
+);

@@ -1,5 +1,20 @@
-// The table of core/mirror/assemble/select-superblock.ts, and the stories that it was made for. That it loses
-// nothing is shown by assemble-exhaustive.test.ts.
+// Tests `planAssembly` (core/mirror/assemble/select-superblock.ts) on hand-made superblocks: its
+// decision table for the state of each leg, and the scenarios behind its special rules.
+// assemble-exhaustive.test.ts checks that the rules never lose a write.
+//
+// TERMS
+//
+// - The authoritative superblock is the one that assembly selects. Its leg table (`legs`) lists
+//   each leg's state and the last update that the leg is known to have stored (`last`).
+// - An incarnation (`run`) is one activation of the mirror. An update is one version of the
+//   superblock, identified by `makeUpdateId(incarnation, sequence)`.
+// - `history` lists the updates from which an incarnation and its ancestors started, newest first,
+//   and has at most MAX_HISTORY entries.
+// - `generation` increases at each activation and change of a leg's state. `clearedGeneration` is
+//   the generation at which bitmap bits were last cleared, so an older leg needs a full resync.
+//
+// `makeSuperblock(slot)` defaults to incarnation 1, sequence 10, generation 5 and cleared
+// generation 3, with legs 0 and 1 in sync.
 import { planAssembly } from '../../../core/mirror/assemble/select-superblock.ts';
 import type { NativeLegInput } from '../../../core/mirror/assemble/no-divergent-writes.ts';
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
@@ -22,7 +37,11 @@ const toInput = (sb: Superblock): NativeLegInput => ({
   metadata: { kind: 'superblock', superblock: sb, copy: 'a' },
 });
 const assemble = (...superblocks: Superblock[]) => planAssembly(superblocks.map(toInput));
-/** `0:in-sync 1:resyncing+`: `+` is a delta. Or `refused`, or the reason's first words. */
+/**
+ * Formats a plan as "SLOT:STATE" per leg, for example "0:in-sync+ 1:resyncing". A "+" means that
+ * the leg does not need a full resync. A refusal becomes "refused: " and the first clause of its
+ * reason.
+ */
 const summarize = (result: ReturnType<typeof planAssembly>): string =>
   result.kind === 'refused'
     ? `refused: ${result.reason.split(':')[0] ?? ''}`
@@ -30,19 +49,27 @@ const summarize = (result: ReturnType<typeof planAssembly>): string =>
         .map((leg) => `${leg.entry.slot}:${leg.state}${leg.canResyncFromBitmap ? '+' : ''}`)
         .join(' ');
 
-/** How leg 1's superblock stands to leg 0's, which is at run 1, sequence 10, generation 5, cleared 3. */
+/**
+ * Overrides for the superblock of leg 1, named by how the result relates to the default superblock
+ * on leg 0.
+ */
 const RELATIONS = {
-  'one behind': { sequence: 9 },
-  older: { sequence: 9, generation: 4 },
-  'older than what was cleared': { sequence: 5, generation: 2 },
-  'of a past run': { run: makeIncarnationId(7), sequence: 6, generation: 4, firstSequence: 6 },
-  'older than all runs known': {
+  'one update behind': { sequence: 9 },
+  'one generation behind': { sequence: 9, generation: 4 },
+  'older than the cleared bits': { sequence: 5, generation: 2 },
+  'from an earlier incarnation': {
+    run: makeIncarnationId(7),
+    sequence: 6,
+    generation: 4,
+    firstSequence: 6,
+  },
+  'older than the history': {
     run: makeIncarnationId(99),
     sequence: 1,
     generation: 1,
     firstSequence: 1,
   },
-  'gone on alone in a past run': {
+  'that diverged in an earlier incarnation': {
     run: makeIncarnationId(7),
     sequence: 9,
     generation: 6,
@@ -50,17 +77,25 @@ const RELATIONS = {
   },
 } satisfies Readonly<Record<string, Partial<Superblock>>>;
 type Relation = keyof typeof RELATIONS;
+/** The full-length history of leg 0, whose incarnation started from update 7 of incarnation 7. */
 const HISTORY = [
   makeUpdateId(7, 7),
   ...Array.from({ length: MAX_HISTORY - 1 }, (_, i) => makeUpdateId(20 + i, 5)),
 ];
 
-/** The table of assemble.ts, row by row: leg 0 rules, leg 1 is judged. */
-describe('what the ruler calls a leg, and how it stands', () => {
+/**
+ * These tests cover the decision table row by row. Leg 0 is authoritative, and leg 1 is classified.
+ */
+describe('the planned state of a leg, given its recorded state and its own superblock', () => {
+  /**
+   * Returns the plan for leg 1 if leg 0 records it as `state`. `clearedWhenLeft` is the cleared
+   * generation at the time leg 1 became inactive.
+   */
   const classify = (state: LegState, relation: Relation, clearedWhenLeft = 3): string => {
     const onLeg = makeSuperblock(1, RELATIONS[relation]);
-    // It was put aside as it left, unless it went on by itself.
-    const hasDiverged = relation === 'gone on alone in a past run';
+    // The leg table records the leg's current superblock as its last update, unless the leg
+    // continued alone.
+    const hasDiverged = relation === 'that diverged in an earlier incarnation';
     const last = hasDiverged ? {} : { last: { run: onLeg.run, sequence: onLeg.sequence } };
     const ejectionFields = { clearedWhenLeft, changedGeneration: 4, ...last };
     const legs = [makeLegEntry(0, 'in-sync'), makeLegEntry(1, state, ejectionFields)];
@@ -69,43 +104,46 @@ describe('what the ruler calls a leg, and how it stands', () => {
   };
 
   it.each([
-    ['in-sync', 'one behind', 'in-sync+'],
-    ['in-sync', 'older', 'resyncing+'],
-    ['in-sync', 'of a past run', 'resyncing+'],
-    ['in-sync', 'older than what was cleared', 'resyncing'],
-    ['in-sync', 'older than all runs known', 'resyncing'],
-    ['resyncing', 'one behind', 'resyncing+'],
-    ['resyncing', 'older', 'resyncing+'],
-    ['resyncing', 'older than what was cleared', 'resyncing'],
-    ['resyncing', 'gone on alone in a past run', 'resyncing+'],
-    ['failed', 'one behind', 'stale+'],
-    ['failed', 'older', 'stale+'],
-    ['failed', 'of a past run', 'stale+'],
-    ['failed', 'older than what was cleared', 'stale'],
-    ['missing', 'gone on alone in a past run', 'stale'],
-    ['missing', 'of a past run', 'stale+'],
-    ['stale', 'older than what was cleared', 'stale'],
-  ] as const)('%s, %s: %s', (state, relation, expected) => {
-    expect(classify(state, relation)).toBe(expected);
-  });
+    ['in-sync', 'one update behind', 'in-sync+'],
+    ['in-sync', 'one generation behind', 'resyncing+'],
+    ['in-sync', 'from an earlier incarnation', 'resyncing+'],
+    ['in-sync', 'older than the cleared bits', 'resyncing'],
+    ['in-sync', 'older than the history', 'resyncing'],
+    ['resyncing', 'one update behind', 'resyncing+'],
+    ['resyncing', 'one generation behind', 'resyncing+'],
+    ['resyncing', 'older than the cleared bits', 'resyncing'],
+    ['resyncing', 'that diverged in an earlier incarnation', 'resyncing+'],
+    ['failed', 'one update behind', 'stale+'],
+    ['failed', 'one generation behind', 'stale+'],
+    ['failed', 'from an earlier incarnation', 'stale+'],
+    ['failed', 'older than the cleared bits', 'stale'],
+    ['missing', 'that diverged in an earlier incarnation', 'stale'],
+    ['missing', 'from an earlier incarnation', 'stale+'],
+    ['stale', 'older than the cleared bits', 'stale'],
+  ] as const)(
+    'a leg recorded as %s with a superblock %s becomes %s',
+    (state, relation, expected) => {
+      expect(classify(state, relation)).toBe(expected);
+    },
+  );
 
-  it('says missing of a leg that is not there, whatever it was', () => {
+  it('marks an absent leg as missing, whatever its recorded state', () => {
     for (const state of STATES) {
       const legs = [makeLegEntry(0, 'in-sync'), makeLegEntry(1, state)];
       expect(summarize(assemble(makeSuperblock(0, { legs })))).toBe('0:in-sync+ 1:missing+');
     }
   });
 
-  it('demands everything of a leg that left before bits were cleared', () => {
-    expect(classify('failed', 'older', 5)).toBe('stale');
+  it('requires a full resync if bits were cleared between the superblock of a leg and its failure', () => {
+    expect(classify('failed', 'one generation behind', 5)).toBe('stale');
   });
 });
 
-describe('stories', () => {
+describe('assembly scenarios', () => {
   const changedEntry = (slot: number, state: LegState, changedGeneration: number) =>
     makeLegEntry(slot, state, { changedGeneration });
 
-  it('refuses two halves that were started apart, and names both', () => {
+  it('refuses two legs that were started separately, and names both', () => {
     const history = [makeUpdateId(1, 10)];
     const diverged = (slot: number, run: number) =>
       makeSuperblock(slot, {
@@ -125,9 +163,12 @@ describe('stories', () => {
     );
   });
 
-  describe('a life apart that was not written', () => {
+  describe('a diverged branch without writes', () => {
     const history = [makeUpdateId(1, 10)];
-    /** Started alone after sequence 10 of run 1, which both legs had. */
+    /**
+     * Returns the superblock of a leg that was started alone from update 10 of incarnation 1, which
+     * both legs had. `more` overrides the entry for the other leg.
+     */
     const startedAlone = (slot: number, run: number, more: Partial<LegEntry> = {}) =>
       makeSuperblock(slot, {
         run: makeIncarnationId(run),
@@ -145,7 +186,11 @@ describe('stories', () => {
         }),
       });
     const leg0 = startedAlone(0, 2);
-    const one = startedAlone(1, 3);
+    const leg1 = startedAlone(1, 3);
+    /**
+     * Summarizes the plan for superblocks that are each paired with whether the bitmaps prove that
+     * the branch wrote nothing.
+     */
     const assembleWithEvidence = (...legs: readonly (readonly [Superblock, boolean])[]) =>
       summarize(
         planAssembly(
@@ -153,23 +198,23 @@ describe('stories', () => {
         ),
       );
 
-    it('is behind the other, whichever is named first; the later of two rules', () => {
-      expect(assembleWithEvidence([leg0, true], [one, false])).toBe('0:resyncing+ 1:in-sync+');
-      expect(assembleWithEvidence([one, false], [leg0, true])).toBe('0:resyncing+ 1:in-sync+');
-      expect(assembleWithEvidence([leg0, false], [one, true])).toBe('0:in-sync+ 1:resyncing+');
-      expect(assembleWithEvidence([leg0, true], [one, true])).toBe('0:resyncing+ 1:in-sync+');
-      expect(assembleWithEvidence([leg0, false], [one, false])).toBe('refused: split brain');
+    it('is resynced from the other branch in either input order, and the later branch wins if neither wrote', () => {
+      expect(assembleWithEvidence([leg0, true], [leg1, false])).toBe('0:resyncing+ 1:in-sync+');
+      expect(assembleWithEvidence([leg1, false], [leg0, true])).toBe('0:resyncing+ 1:in-sync+');
+      expect(assembleWithEvidence([leg0, false], [leg1, true])).toBe('0:in-sync+ 1:resyncing+');
+      expect(assembleWithEvidence([leg0, true], [leg1, true])).toBe('0:resyncing+ 1:in-sync+');
+      expect(assembleWithEvidence([leg0, false], [leg1, false])).toBe('refused: split brain');
     });
 
-    it('is copied whole where the leg was put back to a day before it left', () => {
+    it('gets a full resync if it started from a rolled-back leg', () => {
       const old = makeSuperblock(0, {
         ...startedAlone(0, 2, { last: makeUpdateId(1, 7) }),
         history: [makeUpdateId(1, 8)],
       });
-      expect(assembleWithEvidence([old, true], [one, false])).toBe('0:resyncing 1:in-sync+');
+      expect(assembleWithEvidence([old, true], [leg1, false])).toBe('0:resyncing 1:in-sync+');
     });
 
-    it('is refused where the other was put back to a day before it left', () => {
+    it('is refused if the other branch started from a rolled-back leg', () => {
       const old = makeSuperblock(1, {
         ...startedAlone(1, 3, { last: makeUpdateId(1, 7) }),
         history: [makeUpdateId(1, 8)],
@@ -177,18 +222,19 @@ describe('stories', () => {
       expect(assembleWithEvidence([leg0, true], [old, false])).toBe('refused: split brain');
     });
 
-    it('is refused where an operator has failed a leg, added or removed one', () => {
+    it('is refused if an operator failed, added or removed a leg on that branch', () => {
       const failed = startedAlone(0, 2, { failedByHand: true });
-      expect(assembleWithEvidence([failed, true], [one, false])).toBe('refused: split brain');
+      expect(assembleWithEvidence([failed, true], [leg1, false])).toBe('refused: split brain');
       const more = makeSuperblock(0, { ...leg0, legs: [...leg0.legs, makeLegEntry(2, 'in-sync')] });
-      expect(assembleWithEvidence([more, true], [one, false])).toBe('refused: split brain');
+      expect(assembleWithEvidence([more, true], [leg1, false])).toBe('refused: split brain');
       const less = makeSuperblock(0, { ...leg0, legs: [makeLegEntry(0, 'in-sync')] });
-      expect(assembleWithEvidence([less, true], [one, false])).toBe('refused: split brain');
+      expect(assembleWithEvidence([less, true], [leg1, false])).toBe('refused: split brain');
     });
   });
 
-  it('knows a superblock that one leg got and the other never saw', () => {
-    // Leg 0 got a record with three changes at once, then all died; leg 1 was started alone.
+  it('supersedes an uncommitted update that reached only one leg', () => {
+    // Only leg 0 stored an update that advanced the generation from 5 to 9. After a crash, leg 1
+    // was started alone.
     const partialUpdate = makeSuperblock(0, {
       sequence: 11,
       generation: 9,
@@ -208,8 +254,8 @@ describe('stories', () => {
     expect(summarize(assemble(partialUpdate, startedAlone))).toBe('0:stale+ 1:in-sync+ 2:missing+');
   });
 
-  it('goes back to the one before when a superblock reached no member', () => {
-    // Leg 1 was behind and joined; the record that says so reached only leg 1.
+  it('falls back to the previous update if the latest one reached no in-sync leg', () => {
+    // Leg 1 was behind and started to resync, but the update that says so reached only leg 1.
     const inSyncLeg = makeSuperblock(0, { sequence: 10, generation: 5 });
     const resyncingLeg = makeSuperblock(1, {
       run: makeIncarnationId(2),
@@ -221,12 +267,12 @@ describe('stories', () => {
       legs: [makeLegEntry(0, 'in-sync'), changedEntry(1, 'resyncing', 6)],
     });
     expect(summarize(assemble(inSyncLeg, resyncingLeg))).toBe('0:in-sync+ 1:resyncing+');
-    // But a member that was rolled back further is not believed.
+    // The fallback does not accept an in-sync leg that was rolled back even further.
     const old = makeSuperblock(0, { sequence: 7, generation: 3 });
     expect(summarize(assemble(old, resyncingLeg))).toMatch(/^refused: no in-sync leg is available/);
   });
 
-  it('refuses what misses writes, and says what is wanted', () => {
+  it('refuses a leg that may be missing writes, and names the leg that is needed', () => {
     const legs = [changedEntry(0, 'in-sync', 1), changedEntry(1, 'failed', 5)];
     const result = assemble(makeSuperblock(1, { legs }));
     expect(result).toEqual({
@@ -238,7 +284,7 @@ describe('stories', () => {
     });
   });
 
-  it('refuses another set, a copy of a leg, and nothing at all', () => {
+  it('refuses legs of different mirrors, duplicate legs, and inputs without any superblock', () => {
     const other = makeSuperblock(1, { mirrorUuid: makeUuid(0xeee) });
     expect(summarize(assemble(makeSuperblock(0), other))).toMatch(/belong to different mirrors/);
     expect(summarize(assemble(makeSuperblock(0), makeSuperblock(0)))).toMatch(
@@ -253,15 +299,18 @@ describe('stories', () => {
     });
   });
 
-  it('leaves out a device whose metadata is damaged, and goes on degraded', () => {
+  it('excludes a device with damaged metadata and assembles a degraded mirror', () => {
     const bad: NativeLegInput = { name: '/y', metadata: { kind: 'invalid', reason: 'torn' } };
     const result = planAssembly([bad, toInput(makeSuperblock(0))]);
     expect(summarize(result)).toBe('0:in-sync+ 1:missing+');
     expect(result).toMatchObject({ excluded: [{ input: 0, reason: 'torn' }] });
   });
 
-  describe('a leg that is no member, where the member it names was removed', () => {
-    /** Leg 1 has gone on; leg 2, a member once, was removed, and so was leg 0 while it could not be wiped. */
+  describe('a resyncing leg whose superblock names an in-sync leg that has since been removed', () => {
+    /**
+     * Returns the superblock of leg 1, the only remaining leg. Leg 2, once in sync, was removed.
+     * Leg 0 was removed too, at a time when its superblock could not be wiped.
+     */
     const authoritative = (more: Partial<Superblock> = {}) =>
       makeSuperblock(1, {
         run: makeIncarnationId(3),
@@ -272,6 +321,10 @@ describe('stories', () => {
         legs: [makeLegEntry(1, 'in-sync')],
         ...more,
       });
+    /**
+     * Returns the superblock left on leg 0, which says that leg 0 was resyncing and leg 2 was in
+     * sync.
+     */
     const removedLeg = (more: Partial<Superblock> = {}) =>
       makeSuperblock(0, {
         run: makeIncarnationId(2),
@@ -286,16 +339,17 @@ describe('stories', () => {
       expect(summarize(assemble(one, other))).toBe('1:in-sync+');
     };
 
-    it('bears witness to nothing with a superblock that was cut short', () => {
+    it('is no evidence of a split brain if it is ahead by only one interrupted update', () => {
       expectExcluded(authoritative(), removedLeg());
-      // The first of its run; the runs between are gone, too.
+      // Here the update is the first of its incarnation, which does not appear in the history of
+      // leg 1.
       expectExcluded(
         authoritative({ history: [makeUpdateId(7, 19), makeUpdateId(1, 9)] }),
         removedLeg({ sequence: 10 }),
       );
     });
 
-    it('bears witness to a life apart with two of them', () => {
+    it('is evidence of a split brain if it is ahead by two updates or has no common history', () => {
       expect(summarize(assemble(authoritative(), removedLeg({ sequence: 21 })))).toBe(
         'refused: split brain',
       );
@@ -303,7 +357,7 @@ describe('stories', () => {
       expect(summarize(assemble(unknown, removedLeg()))).toBe('refused: split brain');
     });
 
-    it('bears witness to one of a member that is still a leg, or is there', () => {
+    it('is evidence of a split brain if the in-sync leg is still in the leg table or is present', () => {
       const ejectionFields = { ...changedEntry(2, 'missing', 19), last: makeUpdateId(2, 19) };
       const known = authoritative({ legs: [makeLegEntry(1, 'in-sync'), ejectionFields] });
       expect(summarize(assemble(known, removedLeg()))).toBe('refused: split brain');
@@ -311,23 +365,23 @@ describe('stories', () => {
       expect(summarize(assemble(authoritative(), namedLeg))).toBe('refused: split brain');
     });
 
-    it('is of a forgotten past as others are', () => {
+    it('is stale if it predates the history, unless it may have diverged', () => {
       const history = Array.from({ length: MAX_HISTORY }, (_, i) => makeUpdateId(90 - i, 60 - i));
       const legs = [changedEntry(0, 'missing', 15), makeLegEntry(1, 'in-sync')];
       const later = authoritative({ run: makeIncarnationId(91), sequence: 70, history, legs });
       expect(summarize(assemble(later, removedLeg()))).toBe('0:stale 1:in-sync+');
-      // As a member by its own word it may have been started alone.
+      // A leg that calls itself in sync may have been started alone.
       const startedAlone = removedLeg({
         legs: [makeLegEntry(0, 'in-sync'), changedEntry(2, 'failed', 12)],
       });
       expect(summarize(assemble(later, startedAlone))).toBe('refused: split brain');
-      // Or the member it names has.
+      // The in-sync leg that it names may have been started separately too.
       const named = authoritative({
         ...later,
         legs: [...legs, { ...changedEntry(2, 'missing', 15), last: makeUpdateId(1, 9) }],
       });
       expect(summarize(assemble(named, removedLeg()))).toBe('refused: split brain');
-      // The run is not forgotten where any leg was given its last in it.
+      // The incarnation is still known if the leg table records it as the last update of any leg.
       const remembered = authoritative({
         ...later,
         legs: [...legs, { ...changedEntry(3, 'stale', 15), last: makeUpdateId(2, 20) }],
@@ -336,8 +390,9 @@ describe('stories', () => {
     });
   });
 
-  it('demands everything of a leg that does not show the last superblock it was given', () => {
-    // Nothing has been cleared since, and nobody has come or gone.
+  it('requires a full resync of a leg that is older than the last update it is known to have stored', () => {
+    // No bits have been cleared and no leg has changed state, so only the update ID reveals the
+    // rollback.
     const withLastUpdate = (sequence: number) =>
       makeSuperblock(0, {
         clearedGeneration: 1,
@@ -352,7 +407,8 @@ describe('stories', () => {
     expect(summarize(assemble(withLastUpdate(8), old(4)))).toBe('0:in-sync+ 1:resyncing+');
     expect(summarize(assemble(withLastUpdate(9), old(5)))).toBe('0:in-sync+ 1:resyncing');
     expect(summarize(assemble(withLastUpdate(9), old(4)))).toBe('0:in-sync+ 1:resyncing');
-    // Both copies of leg 0 are the last: so it came to leg 1, too.
+    // Both superblock copies of leg 0 hold update 10, which proves that leg 1 stored that update
+    // too.
     const confirmed = {
       kind: 'superblock',
       superblock: withLastUpdate(8),
@@ -364,7 +420,7 @@ describe('stories', () => {
     expect(summarize(planAssembly(legs))).toBe('0:in-sync+ 1:resyncing');
   });
 
-  it('takes a leg of a forgotten day for a copy, but not one that went on without the leg that rules', () => {
+  it('resyncs a leg that predates the history, unless it ran without the authoritative leg', () => {
     const history = Array.from({ length: MAX_HISTORY }, (_, i) => makeUpdateId(90 - i, 60 - i));
     const legs = [makeLegEntry(0, 'in-sync'), makeLegEntry(1, 'resyncing')];
     const authoritative = makeSuperblock(0, {
@@ -384,7 +440,7 @@ describe('stories', () => {
     expect(summarize(assemble(authoritative, old('missing')))).toBe('refused: split brain');
   });
 
-  it('leaves out a leg that was removed', () => {
+  it('excludes a leg that was removed from the mirror', () => {
     const result = assemble(makeSuperblock(0), makeSuperblock(5, { sequence: 9, generation: 4 }));
     expect(result).toMatchObject({
       excluded: [{ input: 1, reason: 'was removed from the mirror' }],

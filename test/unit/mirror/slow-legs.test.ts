@@ -1,4 +1,6 @@
-// A leg that is slow, or stands still for a while, beside one that is not: clients that read do not notice.
+// Tests a mirror with one slow or stalled leg. Reads move to the other leg within milliseconds,
+// lasting slowness is reported, and the optional `slowLeg` policy ejects the leg. While the mirror
+// avoids a leg, it sends its own probe reads to find out when the leg has recovered.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { IoOrigin } from '../../../core/block/buffer-ref.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -13,6 +15,10 @@ import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { submitToMirror, createMirror, type RequestResult } from '../../support/fakes/mirror.ts';
 import type { MirrorEvent } from '../../../core/mirror/options.ts';
 
+/**
+ * Starts a mirror on in-memory legs with a manual clock. `read` submits a client read and returns a
+ * live result, whose errno is -1 while the read is pending.
+ */
 function createFixture(options: Partial<MirrorOptions> = {}, names = ['a', 'b']) {
   const loop = createManualLoop();
   const clock = new ManualClock();
@@ -35,12 +41,10 @@ function createFixture(options: Partial<MirrorOptions> = {}, names = ['a', 'b'])
       runUntilIdle(loop);
     }
   };
-  const reads = (): readonly number[] =>
-    mirror.legs.map(({ stats }) => at(stats.ops, REQ_OP.READ).latency.total);
-  return { mirror, a: at(devices, 0), b: at(devices, 1), read, advanceTime, reads, events };
+  return { mirror, a: at(devices, 0), b: at(devices, 1), read, advanceTime, events };
 }
 
-it('a read that waits for a leg that stands still is asked of the other, and so are those that come', () => {
+it('times out a read on a stalled leg early, and sends later reads to the other leg', () => {
   const { a, read, advanceTime, mirror } = createFixture();
   read();
   a.stall();
@@ -48,7 +52,8 @@ it('a read that waits for a leg that stands still is asked of the other, and so 
   advanceTime(10);
   expect(pending.errno).toBe(-1);
   advanceTime(20);
-  // Its memory is the device's still: who owns it asks again with other memory.
+  // The stalled device may still write to the buffer, so the client's layer must retry with another
+  // buffer.
   expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
   expect([read().errno, read().errno]).toEqual([0, 0]);
   expect(mirror.legs.map(({ state }) => state)).toEqual(['in-sync', 'in-sync']);
@@ -58,7 +63,7 @@ it('a read that waits for a leg that stands still is asked of the other, and so 
   expect(mirror.legs[0]?.inFlight).toBe(0);
 });
 
-it('it is read again when it has answered some reads of ours in time', () => {
+it('stops treating a leg as slow after it completes several probe reads quickly', () => {
   const { a, read, advanceTime, mirror } = createFixture();
   a.stall();
   read();
@@ -71,7 +76,7 @@ it('it is read again when it has answered some reads of ours in time', () => {
   expect(mirror.legs.map(({ isSlow }) => isSlow)).toEqual([false, false]);
 });
 
-it('an error of a read of ours counts like one of a client', () => {
+it('counts the failure of a probe read as a read error', () => {
   const { a, read, advanceTime, mirror } = createFixture();
   a.stall();
   read();
@@ -81,23 +86,24 @@ it('an error of a read of ours counts like one of a client', () => {
   expect(mirror.legs.map(({ errors }) => errors.read)).toEqual([1, 0]);
 });
 
-it('a slow leg is asked rather than one that stands still', () => {
+it('prefers a slow leg to a stalled leg', () => {
   const { a, read, advanceTime, mirror } = createFixture();
   read();
   a.stall();
   at(mirror.legs, 1).isSlow = true;
   const pending = read();
   advanceTime(30);
-  expect([pending.errno, read().errno]).toEqual([ERRNO.ETIMEDOUT, 0]);
+  expect(pending.errno).toBe(ERRNO.ETIMEDOUT);
+  expect(read().errno).toBe(0);
 });
 
-it('two that stand still keep their reads', () => {
+it('keeps a read waiting if both legs are stalled', () => {
   const { a, b, read, advanceTime } = createFixture();
   a.stall();
   b.stall();
   const requests = [read(), read()];
   advanceTime(500);
-  // The first had somebody to go to, for all that was known.
+  // The first read was timed out because the other leg was not yet known to be stalled.
   expect(requests.map(({ errno }) => errno)).toEqual([ERRNO.ETIMEDOUT, -1]);
   a.release();
   b.release();
@@ -105,7 +111,7 @@ it('two that stand still keep their reads', () => {
   expect(at(requests, 1).errno).toBe(0);
 });
 
-it('one that is slow for ten seconds is told of, and when it is so no more', () => {
+it('reports a leg that has been slow for ten seconds, and reports its recovery', () => {
   const { mirror, a, read, advanceTime, events } = createFixture();
   a.stall();
   read();
@@ -116,11 +122,13 @@ it('one that is slow for ten seconds is told of, and when it is so no more', () 
     }
   };
   readFor(5000);
-  expect([events, getMirrorStatus(mirror).legs[0]?.reason]).toEqual([[], null]);
+  expect(events).toEqual([]);
+  expect(getMirrorStatus(mirror).legs[0]?.reason).toBeNull();
   readFor(6000);
   expect(events).toMatchObject([{ kind: 'leg-slow', leg: 'a', fasterLeg: 'b' }]);
   const [slow] = getMirrorStatus(mirror).legs;
-  expect([slow?.state, slow?.slow]).toEqual(['in-sync', true]);
+  expect(slow?.state).toBe('in-sync');
+  expect(slow?.slow).toBe(true);
   expect(slow?.reason).toMatchObject({ code: 'slow', fasterLeg: 'b', readsAvoided: true });
   a.release();
   readFor(3000);
@@ -128,16 +136,17 @@ it('one that is slow for ten seconds is told of, and when it is so no more', () 
   expect(getMirrorStatus(mirror).legs.map((leg) => leg.slow)).toEqual([false, false]);
 });
 
-describe('with a rule for slow legs', () => {
+describe('with a policy that ejects slow legs', () => {
   const write = (mirror: MirrorDevice): RequestResult => submitToMirror(mirror, REQ_OP.WRITE);
 
-  it('one that stands still is put out in time, and is slow until it answers again', () => {
+  it('ejects a stalled leg after the configured time, and shows it as slow until it responds', () => {
     const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 3000 } });
     write(mirror);
     a.stall();
     const pending = write(mirror);
     advanceTime(3000);
-    expect([mirror.legs[0]?.state, pending.errno]).toEqual(['in-sync', -1]);
+    expect(mirror.legs[0]?.state).toBe('in-sync');
+    expect(pending.errno).toBe(-1);
     advanceTime(2000);
     expect(pending.errno).toBe(0);
     const [ejected] = getMirrorStatus(mirror).legs;
@@ -148,7 +157,7 @@ describe('with a rule for slow legs', () => {
     expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'failed', slow: false });
   });
 
-  it('one that was put out is not called slow when its device is gone: it may come back at once', () => {
+  it('clears the slow flag when the device of an ejected leg is detached, so that it can be re-added', () => {
     const { mirror, a, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 3000 } });
     write(mirror);
     a.stall();
@@ -162,7 +171,7 @@ describe('with a rule for slow legs', () => {
     expect(getMirrorStatus(mirror).legs[0]).toMatchObject({ state: 'failed', slow: false });
   });
 
-  it('it stays while another leg is out', () => {
+  it('keeps a stalled leg while another leg has failed', () => {
     const { mirror, a, b, advanceTime } = createFixture({ slowLeg: { times: 10, ms: 1000 } }, [
       'a',
       'b',
@@ -174,6 +183,7 @@ describe('with a rule for slow legs', () => {
     a.stall();
     const pending = write(mirror);
     advanceTime(9000);
-    expect([mirror.legs[0]?.state, pending.errno]).toEqual(['in-sync', -1]);
+    expect(mirror.legs[0]?.state).toBe('in-sync');
+    expect(pending.errno).toBe(-1);
   });
 });

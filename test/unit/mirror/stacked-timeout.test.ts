@@ -1,4 +1,6 @@
-// A mirror whose leg is another mirror: a disk below that one is given up on, and still has memory of the upper one.
+// Tests a mirror that has another mirror as a leg. When the lower mirror times out a read on one of
+// its disks, that disk may still write to the upper mirror's buffer at any time. The upper mirror
+// must not use the buffer until the read has completed (invariant D5).
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Bio } from '../../../core/block/bio.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
@@ -13,7 +15,11 @@ import { makeLegOptions, createMirror } from '../../support/fakes/mirror.ts';
 
 const SECTORS = 256;
 
-/** `upper` stands on `lower` and c, `lower` on x and y; x is the first to be read. */
+/**
+ * Builds the mirror `upper` on `lower` and disk c, and `lower` on disks x and y. Both mirrors
+ * prefer their first leg, so reads go to x, which is stalled. The first byte of each sector is its
+ * number. The returned `timeOutX` advances the clock until `lower` ejects x.
+ */
 function createFixture(stateOfC: LegState) {
   const loop = createManualLoop();
   const clock = new ManualClock();
@@ -26,7 +32,7 @@ function createFixture(stateOfC: LegState) {
     return createMirror(devices, { clock, legs, readPolicy: { kind: 'prefer', leg: 0 } });
   };
   const lower = mirror([x, y], 'in-sync');
-  // The upper set is not to be the first to lose patience.
+  // Shorten the timeout of the lower mirror, so that it expires before that of the upper mirror.
   for (const leg of lower.legs) leg.timeoutMs = 10_000;
   const { limits } = lower;
   const lowerDevice = {
@@ -50,14 +56,15 @@ function createFixture(stateOfC: LegState) {
   return { loop, x, y, c, upper, timeOutX };
 }
 
-it('what a copy writes is not what a late read below brings', () => {
+it('does not let a late read in the lower mirror corrupt the data that a resync writes', () => {
   const { loop, x, y, c, upper, timeOutX } = createFixture('resyncing');
   c.bytes.fill(0);
   upper.start();
   runUntilIdle(loop);
   c.stall();
   timeOutX();
-  // The first pieces have been written, and the next are on their way to c, when x answers.
+  // Complete the first resync writes, so that the next ones are in flight to c when x finally
+  // responds.
   c.release(c.stalledCount);
   runUntilIdle(loop);
   expect(c.stalledCount).toBeGreaterThan(0);
@@ -68,7 +75,7 @@ it('what a copy writes is not what a late read below brings', () => {
   expect(Buffer.from(c.bytes).equals(y.bytes)).toBe(true);
 });
 
-it('a client is not answered from memory that a late read below may still write to', () => {
+it('does not complete a client read successfully while a late read can still overwrite its buffer', () => {
   const { loop, x, upper, timeOutX } = createFixture('in-sync');
   upper.start();
   const bio = new Bio();
@@ -81,8 +88,9 @@ it('a client is not answered from memory that a late read below may still write 
   upper.map(bio);
   runUntilIdle(loop);
   timeOutX();
-  // Who owns the memory sees that it is lent, and asks again with other memory.
-  expect([errno, bio.bufferRef.isPinned]).toEqual([ERRNO.ETIMEDOUT, true]);
+  // The owner of the buffer sees that it is pinned, and is expected to retry with another buffer.
+  expect(errno).toBe(ERRNO.ETIMEDOUT);
+  expect(bio.bufferRef.isPinned).toBe(true);
   expect(upper.legs[0]?.state).toBe('in-sync');
   x.release();
   runUntilIdle(loop);

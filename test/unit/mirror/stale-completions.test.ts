@@ -1,4 +1,11 @@
-// What a leg has answered is used only where the leg is still as good as when it was asked.
+// Checks that a mirror does not trust a successful completion from a leg that failed a flush while
+// the request was in flight. A failed flush means that the leg may have lost all unflushed writes
+// (invariant D8), so the completion may carry old data.
+//
+// The fixture (faulty-fixture.ts) is a mirror on the in-memory legs `a` and `b`, in which every
+// byte starts as 7. `read` returns the first byte of a sector or a negated errno, and reads
+// alternate between the legs. `interceptNext` holds back a bio and returns a function that
+// completes it.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../../sim/util/at.ts';
@@ -11,27 +18,32 @@ import {
 } from './faulty-fixture.ts';
 
 const [ONLY_ON_B, BAD_ON_A] = [5 * REGION_SECTORS + 40, 2 * REGION_SECTORS + 40];
-/** Of the same region as MARKED. */
+/** Two sectors in the same region as BAD_ON_A. */
 const [WRITTEN, BUSY] = [2 * REGION_SECTORS + 8, 2 * REGION_SECTORS + 100];
 const EMPTY = new Uint8Array(0);
 
-/** Only leg b can read HELD, so it stays when it fails to flush. WRITTEN holds nines that nobody has flushed. */
+/**
+ * Returns a mirror with a paused resync, in which only leg `b` can read ONLY_ON_B, so that `b` is
+ * not ejected when it fails a flush. Sector WRITTEN holds an unflushed write of the byte 9.
+ */
 function createFixture() {
   const fixture = startFaultyFixture();
   const { a, b, mirror, read, write, flush } = fixture;
   mirror.resync.pauseManually();
   addBadSectors(a, ONLY_ON_B, BAD_ON_A);
-  expect([read(ONLY_ON_B), read(ONLY_ON_B), flush(), write(WRITTEN, 9)]).toEqual([7, 7, 0, 0]);
-  /** Its server has lost its cache, and is back. */
+  expect([read(ONLY_ON_B), read(ONLY_ON_B)]).toEqual([7, 7]);
+  expect(flush()).toBe(0);
+  expect(write(WRITTEN, 9)).toBe(0);
+  /** Reverts the unflushed write on `b`, as a restart of its server would. */
   const loseCache = (): void => void b.bytes.fill(7, WRITTEN * 512, (WRITTEN + 1) * 512);
   return { ...fixture, loseCache };
 }
 
-it('a copy whose source has lost its cache meanwhile writes nothing old over a good leg', () => {
+it('does not overwrite a good leg with old data from a resync source that has lost its cache', () => {
   const { a, b, mirror, submit, read, write, loseCache, runResync, states } = createFixture();
   const [endFlush, failFlush] = [interceptNext(a, REQ_OP.FLUSH), interceptNext(b, REQ_OP.FLUSH)];
   const eights = new Uint8Array(512).fill(8);
-  // Repairs wait for writes under way.
+  // Keep a write in flight in both damaged regions, so that their repairs have to wait.
   const endOther = interceptNext(a, REQ_OP.WRITE);
   const other = submit(REQ_OP.WRITE, ONLY_ON_B + 1, eights);
   const endWrite = interceptNext(a, REQ_OP.WRITE);
@@ -41,23 +53,29 @@ it('a copy whose source has lost its cache meanwhile writes nothing old over a g
   const flush = submit(REQ_OP.FLUSH, 0, EMPTY);
   loseCache();
   failFlush(ERRNO.EIO);
-  // Now the region of WRITTEN is repaired; what b says of it is held until b is settled.
+  // The region of WRITTEN can now be repaired. The data read from `b` must not be used until the
+  // flush error has been handled.
   endWrite();
   endFlush();
   expect(states()).toBe('in-sync resyncing');
   endOther();
   runResync();
-  expect([other.errno, busy.errno, flush.errno]).toEqual([0, 0, 0]);
+  expect(other.errno).toBe(0);
+  expect(busy.errno).toBe(0);
+  expect(flush.errno).toBe(0);
   expect([read(WRITTEN), read(WRITTEN)]).toEqual([9, 9]);
-  // What only b could read it may have lost, too: as on a disk that stands alone, it is to be written anew.
+  // Leg `b` may also have lost the sectors that only it could read. As on a single disk, they fail
+  // until they are rewritten.
   for (const sector of [BAD_ON_A, ONLY_ON_B]) {
-    expect([read(sector), write(sector, 6)]).toEqual([-ERRNO.EIO, 0]);
+    expect(read(sector)).toBe(-ERRNO.EIO);
+    expect(write(sector, 6)).toBe(0);
   }
   runResync();
-  expect([states(), read(WRITTEN), read(WRITTEN)]).toEqual(['in-sync in-sync', 9, 9]);
+  expect(states()).toBe('in-sync in-sync');
+  expect([read(WRITTEN), read(WRITTEN)]).toEqual([9, 9]);
 });
 
-it('a client is not told what a leg shows that has lost its cache since it was asked', () => {
+it('does not return data from a leg that lost its cache while the read was in flight', () => {
   const { b, submit, read, loseCache, states } = createFixture();
   const endRead = interceptNext(b, REQ_OP.READ);
   const buffers = [new Uint8Array(512), new Uint8Array(512)];
@@ -68,14 +86,12 @@ it('a client is not told what a leg shows that has lost its cache since it was a
   failFlush(ERRNO.EIO);
   expect(states()).toBe('in-sync resyncing');
   endRead();
-  expect([reads.map(({ errno }) => errno), buffers.map(([byte]) => byte)]).toEqual([
-    [0, 0],
-    [9, 9],
-  ]);
+  expect(reads.map(({ errno }) => errno)).toEqual([0, 0]);
+  expect(buffers.map(([byte]) => byte)).toEqual([9, 9]);
   expect([read(WRITTEN), read(WRITTEN)]).toEqual([9, 9]);
 });
 
-it('a client is not told what one of two legs shows that have both failed to flush since it was asked', () => {
+it('returns data that stays stable if both legs fail a flush while the read is in flight', () => {
   const { a, b, submit, read, write } = startFaultyFixture();
   expect(write(WRITTEN, 9)).toBe(0);
   const endRead = interceptNext(b, REQ_OP.READ);
@@ -96,8 +112,8 @@ it('a client is not told what one of two legs shows that have both failed to flu
   expect([read(WRITTEN), read(WRITTEN)]).toEqual([returned, returned]);
 });
 
-// That such a leg is not read is played by the simulator: remote seed 580.
-it('a write with FUA has failed on a leg that answers it well, but has failed a FLUSH that others are still at', () => {
+// The simulator checks that such a leg is not read either (remote profile, seed 580).
+it('treats a successful FUA write as failed on a leg that failed a FLUSH which is still pending', () => {
   const { a, b, mirror, submit, write, states } = startFaultyFixture();
   expect(write(0, 9)).toBe(0);
   a.fault = ({ op }) => (op === REQ_OP.FLUSH ? ERRNO.ENOTCONN : ERRNO.OK);
@@ -105,9 +121,12 @@ it('a write with FUA has failed on a leg that answers it well, but has failed a 
   const flush = submit(REQ_OP.FLUSH);
   a.fault = () => ERRNO.OK;
   const fuaWrite = submit(REQ_OP.WRITE, 0, new Uint8Array(512), REQ_FLAG.FUA);
-  expect([flush.errno, fuaWrite.errno, b.stalledCount]).toEqual([-1, -1, 2]);
+  expect(flush.errno).toBe(-1);
+  expect(fuaWrite.errno).toBe(-1);
+  expect(b.stalledCount).toBe(2);
   b.release();
   runUntilIdle(mirror.loop);
-  expect([fuaWrite.errno, mirror.legs[0]?.errors.write]).toEqual([0, 1]);
+  expect(fuaWrite.errno).toBe(0);
+  expect(mirror.legs[0]?.errors.write).toBe(1);
   expect(states()).toBe('failed in-sync');
 });

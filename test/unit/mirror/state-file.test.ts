@@ -1,5 +1,8 @@
-// The set file: a superblock for the whole set, written in place; and as the guard of a set whose legs have their own.
+// Tests the mirror state file, which holds two copies of a superblock for the whole mirror and is
+// overwritten in place. Also tests `RollbackGuardStore`, which copies the legs' superblock updates
+// to that file so that the next assembly can detect rolled-back legs.
 import { ERRNO } from '../../../core/base/errno.ts';
+import { REQ_OP } from '../../../core/block/op.ts';
 import { STATE_FILE_BYTES, SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
 import {
   decodeSuperblock,
@@ -15,10 +18,11 @@ import { makeSuperblock } from './superblock-builders.ts';
 
 const UPDATE: SuperblockUpdate = { generation: 1, clean: false, lost: false, legs: [] };
 
+/** Returns an in-memory state file, with helpers to write a superblock and inspect both copies. */
 function createFixture() {
   const loop = createManualLoop();
   const device = new MemoryDevice({ loop, sectors: STATE_FILE_BYTES / 512, name: 'file' });
-  /** The sequence of copy B and of copy A; 0: none. */
+  /** Returns the sequence numbers of copy B and copy A, with 0 for an invalid copy. */
   const readSequences = (): number[] =>
     [0, SUPERBLOCK_BYTES].map((position) => {
       const decoded = decodeSuperblock(device.bytes, position, device.sectors);
@@ -32,8 +36,8 @@ function createFixture() {
   return { loop, device, readSequences, write };
 }
 
-describe('a set file', () => {
-  it('has what was written in both copies, the first before anybody is told', () => {
+describe('MirrorStateFile', () => {
+  it('completes a write after the first copy, and then updates the second copy', () => {
     const { loop, device, readSequences, write } = createFixture();
     const file = new MirrorStateFile(device, 'writes-fail');
     const reported: number[][] = [];
@@ -47,21 +51,28 @@ describe('a set file', () => {
     expect(readSequences()).toEqual([9, 9]);
   });
 
-  it('keeps the last whole copy while the other is written, also of a life before', () => {
+  it('keeps the superblock from an earlier daemon intact if a write fails', () => {
     const { loop, device, readSequences, write } = createFixture();
     write(new MirrorStateFile(device, 'writes-fail'), 7);
     runUntilIdle(loop);
     for (const errno of [ERRNO.EIO, ERRNO.OK]) {
       const file = new MirrorStateFile(device, 'writes-fail');
-      device.fault = ({ op }) => (op === 0 ? 0 : errno);
+      device.fault = ({ op }) => (op === REQ_OP.READ ? ERRNO.OK : errno);
       const result = write(file, 8);
       runUntilIdle(loop);
-      expect([result.errno, readSequences()]).toEqual([errno, errno === 0 ? [8, 8] : [7, 7]]);
+      expect(result.errno).toEqual(errno);
+      expect(readSequences()).toEqual(errno === 0 ? [8, 8] : [7, 7]);
     }
   });
 });
 
-describe('the guard of a set whose legs say who is in sync', () => {
+describe('RollbackGuardStore', () => {
+  /**
+   * Returns a guard around a fake store for the legs' superblocks. That store fails with its
+   * `errno`, or writes the next sequence number with the overrides in `next`. `observedSequences`
+   * collects the sequence number in the file at each commit to the legs. `record` commits an update
+   * and returns the errno.
+   */
   function createGuardedFixture() {
     const fixture = createFixture();
     const observedSequences: number[] = [];
@@ -91,28 +102,30 @@ describe('the guard of a set whose legs say who is in sync', () => {
       runUntilIdle(fixture.loop);
       return reported;
     };
-    return { ...fixture, legs: legStore, guard, record, observedSequences };
+    return { ...fixture, legStore, guard, record, observedSequences };
   }
 
-  it('has the last superblock after the legs: at once when somebody comes or goes, else now and then', () => {
-    const { readSequences, legs: legStore, record, observedSequences } = createGuardedFixture();
+  it('writes the file after the legs: at once if the membership changes, otherwise every 12th update', () => {
+    const { readSequences, legStore, record, observedSequences } = createGuardedFixture();
     for (let i = 0; i < 30; i += 1) expect(record()).toBe(0);
     expect([...new Set(observedSequences)]).toEqual([0, 1, 13, 25]);
     legStore.next = { clean: true };
-    expect([record(), readSequences()]).toEqual([0, [31, 31]]);
+    expect(record()).toBe(0);
+    expect(readSequences()).toEqual([31, 31]);
   });
 
-  it('keeps nobody waiting when it cannot be written, and says so until it can', () => {
+  it('commits although the file is unwritable, and reports the error until a write succeeds', () => {
     const { device, guard, record } = createGuardedFixture();
     device.fault = () => ERRNO.EIO;
     expect(record()).toBe(0);
     expect(guard.errorMessage).toMatchObject({ code: 'state-file-unwritable', errno: 'EIO' });
     device.fault = () => ERRNO.OK;
-    expect([record(), guard.errorMessage]).toEqual([0, null]);
+    expect(record()).toBe(0);
+    expect(guard.errorMessage).toBeNull();
   });
 
-  it('knows of a loss that no leg could take note of', () => {
-    const { device, legs: legStore, record } = createGuardedFixture();
+  it('records lost writes in the file even if no leg can store the update', () => {
+    const { device, legStore, record } = createGuardedFixture();
     record();
     legStore.errno = ERRNO.EIO;
     expect(record({ ...UPDATE, lost: true })).toBe(ERRNO.EIO);

@@ -1,4 +1,6 @@
-// The strip of the region map: each letter stands for as many regions as `status` says.
+// Tests `formatStatusMap`, which draws a mirror's regions as a line of at most `cells` characters.
+// Every character but the last covers the same number of regions. "x" means that a region is out of
+// sync on some leg, and "." that all are in sync.
 import { formatStatusMap } from '../../../core/mirror/status-map.ts';
 import type { MirrorDevice } from '../../../core/mirror/mirror.ts';
 import { createManualLoop } from '../../support/fakes/manual-loop.ts';
@@ -7,22 +9,22 @@ import { createMirror } from '../../support/fakes/mirror.ts';
 
 const REGION_SECTORS = 8;
 
-function setOf(regions: number): MirrorDevice {
+function createThreeLegMirror(regions: number): MirrorDevice {
   const loop = createManualLoop();
   const sectors = regions * REGION_SECTORS;
   const devices = ['a', 'b', 'c'].map((name) => new MemoryDevice({ loop, sectors, name }));
   return createMirror(devices, { regionSectors: REGION_SECTORS });
 }
 
-/** The second leg lacks `lacking`. */
+/** Returns the map of a three-leg mirror in which `outOfSyncRegions` are out of sync on leg 1. */
 function renderMap(regions: number, outOfSyncRegions: readonly number[], cells: number): string {
-  const mirror = setOf(regions);
+  const mirror = createThreeLegMirror(regions);
   for (const region of outOfSyncRegions) mirror.legs[1]?.outOfSync.setRange(region, region);
   return formatStatusMap(mirror, cells);
 }
 
-it('is of the legs that stay: one that is being replaced may lack all', () => {
-  const mirror = setOf(4);
+it('ignores the out-of-sync regions of a leg that is being replaced', () => {
+  const mirror = createThreeLegMirror(4);
   const [, replaced, replacement] = mirror.legs;
   replaced?.outOfSync.setRange(0, 3);
   replacement?.outOfSync.setRange(2, 3);
@@ -32,11 +34,11 @@ it('is of the legs that stay: one that is being replaced may lack all', () => {
 });
 
 it.each([
-  ['as many as fit', 4, [1], 4, '.x..'],
-  ['fewer than fit', 3, [2], 68, '..x'],
-  ['one more than fits', 5, [4], 4, '..x'],
-  ['the last letter for less', 9, [2], 4, 'x..'],
-  ['512 regions', 512, [7, 64], 68, `x${'.'.repeat(7)}x${'.'.repeat(55)}`],
-])('%s', (_, regions, outOfSyncRegions, cells, expected) => {
+  ['one region per cell', 4, [1], 4, '.x..'],
+  ['fewer regions than cells', 3, [2], 68, '..x'],
+  ['two regions per cell if there is one region too many', 5, [4], 4, '..x'],
+  ['three regions per cell', 9, [2], 4, 'x..'],
+  ['512 regions in 64 cells', 512, [7, 64], 68, `x${'.'.repeat(7)}x${'.'.repeat(55)}`],
+])('draws %s', (_, regions, outOfSyncRegions, cells, expected) => {
   expect(renderMap(regions, outOfSyncRegions, cells)).toBe(expected);
 });

@@ -1,12 +1,21 @@
+/*
+ * Builds superblocks and their parts for tests, with predictable IDs and defaults that a test can
+ * override. core/mirror/format.md describes the fields. An incarnation is one activation of a
+ * mirror, and a superblock stores its ID in `run`.
+ */
+
 import type { LegState } from '../../../core/mirror/legs/leg.ts';
 import type { LegEntry, UpdateId, Superblock } from '../../../core/mirror/format/superblock.ts';
 
 const NO_ERRORS = { read: 0, write: 0, flush: 0, resync: 0 };
 
+/** Returns a valid UUID that ends with `n` in hexadecimal. */
 export const makeUuid = (n: number): string =>
   `00000000-0000-4000-8000-${n.toString(16).padStart(12, '0')}`;
+/** Returns `n` as an incarnation ID of 16 hexadecimal digits. */
 export const makeIncarnationId = (n: number): string => n.toString(16).padStart(16, '0');
 
+/** Returns a leg table entry without errors or flags, whose UUID and name derive from `slot`. */
 export function makeLegEntry(
   slot: number,
   state: LegState,
@@ -29,7 +38,10 @@ export function makeLegEntry(
   };
 }
 
-/** The superblock of leg `slot` in a set of 1000 sectors, 8 to a region. */
+/**
+ * Returns the superblock of leg `slot` in a running mirror with two in-sync legs, 1000 data sectors
+ * and 8 sectors per region.
+ */
 export function makeSuperblock(slot: number, overrides: Partial<Superblock> = {}): Superblock {
   return {
     mirrorUuid: makeUuid(0xfff),
@@ -58,6 +70,7 @@ export function makeSuperblock(slot: number, overrides: Partial<Superblock> = {}
   };
 }
 
+/** Returns the ID of superblock update number `sequence` in the given incarnation. */
 export const makeUpdateId = (incarnation: number, sequence: number): UpdateId => ({
   run: makeIncarnationId(incarnation),
   sequence,

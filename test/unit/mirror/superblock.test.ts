@@ -1,3 +1,9 @@
+/*
+ * Tests the encoding and decoding of a leg's superblock (core/mirror/format.md), including damaged
+ * input, and the helpers for its checksum, text and time fields. The superblock is placed at byte
+ * 512 of its buffer, so that the tests also cover a nonzero offset.
+ */
+
 import { crc32c } from '../../../core/base/crc32c.ts';
 import { getText, formatIsoTime, putText } from '../../../core/mirror/format/bytes.ts';
 import { SUPERBLOCK_BYTES } from '../../../core/mirror/format/layout.ts';
@@ -5,12 +11,16 @@ import {
   decodeSuperblock,
   encodeSuperblock,
   pickNewerCopy,
+  type Superblock,
 } from '../../../core/mirror/format/superblock.ts';
 import { at } from '../../sim/util/at.ts';
 import { makeLegEntry, makeUpdateId, makeSuperblock } from './superblock-builders.ts';
 
 const STATES = ['in-sync', 'resyncing', 'failed', 'missing', 'stale'] as const;
-const encode = (overrides = {}): Uint8Array => {
+/**
+ * Encodes the default superblock of leg 1, on a device of 2000 sectors, with `overrides` applied.
+ */
+const encode = (overrides: Partial<Superblock> = {}): Uint8Array => {
   const bytes = new Uint8Array(SUPERBLOCK_BYTES + 512);
   encodeSuperblock(makeSuperblock(1, overrides), bytes, 512);
   return bytes;
@@ -19,7 +29,7 @@ const decode = (bytes: Uint8Array, deviceSectors = 2000) =>
   decodeSuperblock(bytes, 512, deviceSectors);
 
 describe('crc32c', () => {
-  it('gives the sums of the standard', () => {
+  it('matches the standard test vectors, also when computed in two parts', () => {
     const digits = new TextEncoder().encode('123456789');
     expect(crc32c(digits)).toBe(0xe3069283);
     expect(crc32c(new Uint8Array(32))).toBe(0x8a9136aa);
@@ -29,7 +39,7 @@ describe('crc32c', () => {
 });
 
 describe('a superblock', () => {
-  it('is read as it was written, with 64 legs and every field', () => {
+  it('survives a round trip with 64 legs and a full history', () => {
     const legs = Array.from({ length: 64 }, (_, slot) =>
       makeLegEntry(slot, at(STATES, slot % 5), {
         errors: { read: slot, write: 2, flush: 0xffffffff, resync: 4 },
@@ -56,25 +66,26 @@ describe('a superblock', () => {
     });
   });
 
-  it('is read of a Buffer that shares its memory with others, and changes nothing there', () => {
+  it('is decoded from a slice of a larger Buffer without modifying that Buffer', () => {
     const shared = Buffer.concat([Buffer.alloc(100), encode()]);
     const before = Buffer.from(shared);
     expect(decode(shared.subarray(100))).toEqual({ kind: 'valid', superblock: makeSuperblock(1) });
     expect(shared.equals(before)).toBe(true);
   });
 
+  /** Returns the leg names after encoding and decoding, or false if decoding fails. */
   const roundTripNames = (names: readonly string[]): unknown => {
     const legs = names.map((name, slot) => makeLegEntry(slot, 'in-sync', { name }));
     const decoded = decode(encode({ legs }));
     return decoded.kind === 'valid' && decoded.superblock.legs.map(({ name }) => name);
   };
 
-  it('has long names whole', () => {
+  it('preserves long leg names', () => {
     const names = [`/a/${'é'.repeat(1800)}`, '/short', 'x'.repeat(48), 'x'.repeat(49)];
     expect(roundTripNames(names)).toEqual(names);
   });
 
-  it('cuts those that find no room, between two characters, and says so', () => {
+  it('truncates names that do not fit at a character boundary, and appends an ellipsis', () => {
     const long = `x${'é'.repeat(40)}`;
     const truncated = `x${'é'.repeat(23)}…`;
     expect(roundTripNames([long, 'y'.repeat(7400), long])).toEqual([
@@ -87,7 +98,7 @@ describe('a superblock', () => {
     );
   });
 
-  /** The length of the first leg's long name, and the sum made right again. */
+  /** Overwrites the length field of the first leg's long name, and recomputes the checksum. */
   const withLongNameLength = (bytes: Uint8Array, length: number): Uint8Array => {
     const view = new DataView(bytes.buffer);
     view.setUint16(512 + 512 + 38, length, true);
@@ -96,7 +107,7 @@ describe('a superblock', () => {
     return bytes;
   };
 
-  it('has a name that an older program may have cut', () => {
+  it('marks a name without a length field as truncated if an older version may have cut it', () => {
     const decodeLegacyName = (name: string): string | undefined => {
       const legs = [makeLegEntry(0, 'in-sync', { name }), makeLegEntry(1, 'in-sync')];
       const decoded = decode(withLongNameLength(encode({ legs }), 0));
@@ -107,19 +118,19 @@ describe('a superblock', () => {
     expect(decodeLegacyName('x'.repeat(70))).toBe(`${'x'.repeat(48)}…`);
   });
 
-  it('is refused when a name ends beyond it', () => {
+  it('is invalid if a leg name extends beyond its end', () => {
     expect(decode(withLongNameLength(encode(), 0xfffe))).toEqual({
       kind: 'invalid',
       reason: 'the leg table in the superblock has an invalid entry',
     });
   });
 
-  it('is none where nothing of ours is', () => {
+  it('is reported as absent in a zeroed buffer', () => {
     expect(decode(new Uint8Array(SUPERBLOCK_BYTES + 512))).toEqual({ kind: 'none' });
   });
 
   it.each(['none', 'majority', { fromSlot: 63 }] as const)(
-    'has the place of a scrub: %j',
+    'stores a scrub checkpoint with repair mode %j',
     (repair) => {
       const counts = { mismatchedSectors: 2 ** 40, repairedSectors: 3, unreadableSectors: 4 };
       const progress = {
@@ -137,20 +148,20 @@ describe('a superblock', () => {
       };
       const decoded = decode(encode({ scrub }));
       expect(decoded.kind === 'valid' ? decoded.superblock.scrub : null).toEqual(scrub);
-      // Behind the last region: nonsense, and no scrub.
+      // A checkpoint beyond the last region is ignored, but the superblock stays valid.
       const outOfRange = decode(encode({ scrub: { ...scrub, region: 9999 } }));
       expect(outOfRange.kind === 'valid' ? outOfRange.superblock.scrub : 'invalid').toBeNull();
     },
   );
 
-  it('is refused for any bit that has changed, and for any cut', () => {
+  it('is invalid after a bit flip or a torn write', () => {
     const good = encode();
     for (let bit = 8 * 8; bit < SUPERBLOCK_BYTES * 8; bit += 97) {
       const bytes = good.slice();
       bytes[512 + (bit >> 3)] = at(bytes, 512 + (bit >> 3)) ^ (1 << (bit & 7));
       expect(decode(bytes).kind).toBe('invalid');
     }
-    // The sectors behind the cut are those of the copy that was there before.
+    // In a torn write, the later sectors still hold the previous superblock.
     const before = encode({ sequence: 8, generation: 4, legs: [makeLegEntry(0, 'failed')] });
     const torn = good.slice();
     torn.set(before.subarray(1024), 1024);
@@ -159,7 +170,7 @@ describe('a superblock', () => {
     );
   });
 
-  it('is refused with a reason by a device of another size, and by an old program', () => {
+  it('is invalid, with a reason, for a wrong device size, a newer version or an impossible geometry', () => {
     const getReason = (bytes: Uint8Array, device?: number) => {
       const decoded = decode(bytes, device);
       return decoded.kind === 'invalid' ? decoded.reason : decoded.kind;
@@ -174,7 +185,7 @@ describe('a superblock', () => {
     expect(getReason(encode({ dataSectors: 1999 }))).toMatch(/invalid location/);
   });
 
-  it('has a newer copy: the later sequence, or the one that is valid', () => {
+  it('is taken from the copy with the higher sequence number, or from the only valid copy', () => {
     const [a, b] = [decode(encode({ sequence: 3 })), decode(encode({ sequence: 4 }))];
     const bad = { kind: 'invalid', reason: 'x' } as const;
     expect(pickNewerCopy(a, b)).toBe(b);
@@ -189,14 +200,15 @@ describe('a superblock', () => {
     ['größe', 'größ'],
     ['a\nb', 'a?b'],
     ['a\ud800', 'a\ufffd'],
-  ])('has of the text %j in 6 bytes %j', (text, expected) => {
+  ])('stores the text %j in a 6-byte field as %j', (text, expected) => {
     const bytes = new Uint8Array(8).fill(0xff);
     putText(bytes, 1, 6, text);
     expect(getText(bytes, 1, 6)).toBe(expected);
-    expect([bytes[0], bytes[7]]).toEqual([0xff, 0xff]);
+    expect(bytes[0]).toEqual(0xff);
+    expect(bytes[7]).toEqual(0xff);
   });
 
-  it('says when it was written, whatever a leg claims', () => {
+  it('has a timestamp that can be formatted even if it is out of range', () => {
     expect(formatIsoTime(1_709_164_799_000)).toBe('2024-02-28T23:59:59Z');
     expect(formatIsoTime(2 ** 53 - 1)).toBe('+275760-09-13T00:00:00Z');
   });

@@ -1,13 +1,18 @@
-// Two hosts have the legs of one set, and each starts it: the locks of legs hold on one host only.
+// Tests two hosts that run the same mirror at once, which file locks cannot prevent because they
+// apply to only one host. The first host must notice the second host's superblock and stop writing.
+// Both hosts are mirrors on the same in-memory legs, and assigning `fixture.mirror` selects the
+// host that receives the requests.
 import { ERRNO } from '../../../core/base/errno.ts';
+import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { getMirrorStatus } from '../../../core/mirror/status.ts';
 import { at } from '../../sim/util/at.ts';
 import { NativeFixture } from './native-fixture.ts';
 
-/** Longer than it takes to renew the superblock of a set that is written. */
+/** Longer than the interval at which a mirror that is being written refreshes its superblock. */
 const SUPERBLOCK_REFRESH_MS = 15_000;
 
+/** Starts a second mirror on the legs of a running one. `fixture.mirror` is the second mirror. */
 function startTwice(): {
   readonly fixture: NativeFixture;
   readonly first: NativeFixture['mirror'];
@@ -20,7 +25,7 @@ function startTwice(): {
   return { fixture, first };
 }
 
-it('the host that finds the other one in a superblock writes no more, and says so', () => {
+it('stops writing and reports a takeover on finding the superblock of another host', () => {
   const { fixture, first } = startTwice();
   expect(fixture.write(2)).toBe(0);
   const second = fixture.mirror;
@@ -30,17 +35,20 @@ it('the host that finds the other one in a superblock writes no more, and says s
   expect(getMirrorStatus(first).state).toBe('failed');
   expect(getMirrorStatus(first).reason).toMatchObject({ code: 'taken-over' });
   fixture.submitted = [];
-  expect([fixture.write(4), fixture.read(1)]).toEqual([ERRNO.EIO, ERRNO.EIO]);
+  expect(fixture.write(4)).toBe(ERRNO.EIO);
+  expect(fixture.read(1)).toBe(ERRNO.EIO);
   expect(fixture.stop()).not.toBe(0);
   expect(fixture.submitted.filter(({ op }) => op === REQ_OP.WRITE)).toEqual([]);
   fixture.mirror = second;
   expect(getMirrorStatus(second)).toMatchObject({ state: 'in-sync', reason: null });
-  expect([fixture.write(5), fixture.stop()]).toEqual([0, 0]);
+  expect(fixture.write(5)).toBe(0);
+  expect(fixture.stop()).toBe(0);
 });
 
-it('on legs of other machines it finds that before its first write after a pause', () => {
+it('detects a takeover of remote legs before the first write after an idle period', () => {
   const { fixture, first } = startTwice();
-  for (const leg of fixture.legs) Object.assign(leg, { remote: { abort: () => undefined } });
+  const remote: RemoteControl = { isTimeoutDeferred: false, abort: () => undefined };
+  for (const leg of fixture.legs) Object.assign(leg, { remote } satisfies Partial<BlockDevice>);
   fixture.mirror = first;
   fixture.submitted = [];
   expect(fixture.write(3)).toBe(ERRNO.EIO);
@@ -48,7 +56,7 @@ it('on legs of other machines it finds that before its first write after a pause
   expect(getMirrorStatus(first).reason).toMatchObject({ code: 'taken-over' });
 });
 
-it('is found out also where the other host has left out a leg, which this one calls in sync', () => {
+it('detects a takeover even if the other host started with only one of the legs', () => {
   const { fixture, first } = startTwice();
   fixture.start([0]);
   expect(fixture.write(2, 7)).toBe(0);
@@ -56,7 +64,7 @@ it('is found out also where the other host has left out a leg, which this one ca
   expect(fixture.write(3)).toBe(0);
   fixture.advanceTime(SUPERBLOCK_REFRESH_MS);
   expect(getMirrorStatus(first).state).toBe('failed');
-  // What the other one was told is there at the next start, on both legs.
+  // The write that the other host acknowledged is on both legs after the next start.
   fixture.reAddsStaleLegs = true;
   fixture.start();
   for (const leg of fixture.legs) expect(at([...fixture.readImage(leg)], 2 * 8 * 512)).toBe(7);

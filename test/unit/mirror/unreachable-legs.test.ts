@@ -1,4 +1,9 @@
-// Legs whose servers are out of reach: they hold what they held, and one of them comes back first.
+// Tests a mirror whose in-sync legs all become unreachable (ENOTCONN). Such legs still hold their
+// data, so the mirror keeps them and continues with whichever leg returns first.
+//
+// The fixture (faulty-fixture.ts) is a mirror of 32 regions on the in-memory legs `a` and `b`, in
+// which every byte starts as 7. `read` returns the first byte of a sector or a negated errno, and
+// `write` and `flush` return the errno.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { failLeg, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { Leg } from '../../../core/mirror/legs/leg.ts';
@@ -8,7 +13,7 @@ import { runUntilIdle } from '../../support/fakes/manual-loop.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { REGION_SECTORS, startFaultyFixture } from './faulty-fixture.ts';
 
-/** Its server is gone; how often it was asked since. */
+/** Makes every bio on `device` fail with ENOTCONN. Returns a live count of those bios. */
 function disconnect(device: MemoryDevice): { attempts: number } {
   const count = { attempts: 0 };
   device.fault = () => {
@@ -22,44 +27,40 @@ function reconnect(device: MemoryDevice): void {
   device.fault = () => ERRNO.OK;
 }
 
-describe('a leg out of reach', () => {
-  it.each([0, 1])(
-    'stays while the others are, too, and serves when leg %i is back alone',
-    (returningLeg) => {
-      const { a, b, read, write, states } = startFaultyFixture();
-      expect(write(0, 8)).toBe(0);
-      disconnect(a);
-      disconnect(b);
-      for (let i = 0; i < 5; i += 1) expect(read(i * REGION_SECTORS)).toBe(-ERRNO.ENOTCONN);
-      expect(states()).toBe('in-sync in-sync');
-      reconnect(at([a, b], returningLeg));
-      expect([read(0), read(0), read(REGION_SECTORS), read(REGION_SECTORS)]).toEqual([8, 8, 7, 7]);
-      expect(states()).toBe(returningLeg === 0 ? 'in-sync failed' : 'failed in-sync');
-    },
-  );
+describe('a mirror whose legs are all unreachable', () => {
+  it.each([0, 1])('keeps both legs, and serves reads when only leg %i returns', (returningLeg) => {
+    const { a, b, read, write, states } = startFaultyFixture();
+    expect(write(0, 8)).toBe(0);
+    disconnect(a);
+    disconnect(b);
+    for (let i = 0; i < 5; i += 1) expect(read(i * REGION_SECTORS)).toBe(-ERRNO.ENOTCONN);
+    expect(states()).toBe('in-sync in-sync');
+    reconnect(at([a, b], returningLeg));
+    expect([read(0), read(0)]).toEqual([8, 8]);
+    expect([read(REGION_SECTORS), read(REGION_SECTORS)]).toEqual([7, 7]);
+    expect(states()).toBe(returningLeg === 0 ? 'in-sync failed' : 'failed in-sync');
+  });
 
-  it('has not failed for good when all were: a FLUSH that one does ends it', () => {
+  it('is no longer broken once a FLUSH reaches one leg', () => {
     const { a, b, mirror, write, flush } = startFaultyFixture();
     disconnect(a);
     disconnect(b);
     expect(write(0, 8)).toBe(ERRNO.ENOTCONN);
     expect(mirror.isBroken).toBe(true);
     reconnect(a);
-    // It says what the write may have cost.
+    // The result is ignored, because this FLUSH may report the data loss from the failed write.
     flush();
     expect(mirror.isBroken).toBe(false);
   });
 
-  it('lets FLUSH fail no longer than it is: with its first answer the lost writes are made good', () => {
+  it('recovers from possibly lost writes as soon as the legs respond, so that FLUSH succeeds again', () => {
     const { a, b, read, write, flush, advanceSeconds } = startFaultyFixture();
     expect(write(0, 8)).toBe(0);
     disconnect(a);
     disconnect(b);
-    expect([flush(), write(REGION_SECTORS, 9), read(0)]).toEqual([
-      ERRNO.ENOTCONN,
-      ERRNO.ENOTCONN,
-      -ERRNO.EIO,
-    ]);
+    expect(flush()).toBe(ERRNO.ENOTCONN);
+    expect(write(REGION_SECTORS, 9)).toBe(ERRNO.ENOTCONN);
+    expect(read(0)).toBe(-ERRNO.EIO);
     advanceSeconds(1);
     reconnect(a);
     reconnect(b);
@@ -67,7 +68,7 @@ describe('a leg out of reach', () => {
     expect(flush()).toBe(0);
   });
 
-  it('is not scrubbed to pieces when no other one answers', () => {
+  it('finishes a scrub without retrying each block or ejecting a leg', () => {
     const { a, b, mirror, advanceSeconds, states } = startFaultyFixture();
     const [counter] = [disconnect(a), disconnect(b)];
     mirror.scrub.start('none', true);
@@ -85,7 +86,7 @@ function failSecondLeg(mirror: MirrorDevice): Leg {
   return leg;
 }
 
-it('a resync whose only source is out of reach ends at once, until the next try', () => {
+it('ends a resync at once if its only source is unreachable, and retries later', () => {
   const { a, b, mirror, advanceSeconds, events } = startFaultyFixture();
   const leg = failSecondLeg(mirror);
   const server = disconnect(a);
@@ -109,7 +110,7 @@ it('a resync whose only source is out of reach ends at once, until the next try'
   ]);
 });
 
-it('a leg that is added again while the only source is away is filled with its first answer', () => {
+it('resyncs a re-added leg as soon as the unreachable source responds again', () => {
   const { a, b, mirror, read, write } = startFaultyFixture();
   const leg = failSecondLeg(mirror);
   expect(write(0, 8)).toBe(0);
@@ -121,7 +122,7 @@ it('a leg that is added again while the only source is away is filled with its f
   expect(mirror.legs.map(({ reportedState: state }) => state)).toEqual(['in-sync', 'in-sync']);
 });
 
-it('a client that goes on trying causes no events while nobody answers', () => {
+it('emits no further events for client retries while all legs are unreachable', () => {
   const { a, b, write, read, advanceSeconds, events } = startFaultyFixture();
   advanceSeconds(1);
   disconnect(a);

@@ -1,6 +1,10 @@
-// Legs on other machines that are silent, or gone: who is waited for, who is out, who is told.
+// Tests remote legs that hang or are disconnected: when the mirror waits, when it ejects a leg, and
+// which events it emits. An idle mirror finds such legs through periodic heartbeat reads.
+//
+// The fixture is a mirror on the in-memory legs `a` and `b`, with a manual clock and a leg timeout
+// of 30 seconds. An errno of -1 means that a request is still pending.
 import { ERRNO } from '../../../core/base/errno.ts';
-import type { RemoteControl } from '../../../core/block/device.ts';
+import type { BlockDevice, RemoteControl } from '../../../core/block/device.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import type { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { startFaultyFixture } from './faulty-fixture.ts';
@@ -8,24 +12,26 @@ import { startFaultyFixture } from './faulty-fixture.ts';
 const { ENOTCONN, ETIMEDOUT } = ERRNO;
 const BUFFER = new Uint8Array(512);
 
-/** The device of a server: given up, it ends what it holds, and is out of reach. */
+/**
+ * Makes an in-memory device look like a remote leg. After `abort`, its stalled requests fail with
+ * ETIMEDOUT and new requests fail with ENOTCONN.
+ */
 class FakeRemote implements RemoteControl {
   isTimeoutDeferred = false;
-  isAbandoned = false;
   private readonly device: MemoryDevice;
 
   constructor(device: MemoryDevice) {
     this.device = device;
-    Object.assign(device, { remote: this });
+    Object.assign(device, { remote: this } satisfies Partial<BlockDevice>);
   }
 
   abort(): void {
-    this.isAbandoned = true;
     this.device.failStalled(ETIMEDOUT);
     this.device.fault = () => ENOTCONN;
   }
 }
 
+/** Starts a mirror on two fake remote legs, and discards the events from its start. */
 function createFixture() {
   const servers: FakeRemote[] = [];
   const fixture = startFaultyFixture({ prepare: (device) => servers.push(new FakeRemote(device)) });
@@ -36,18 +42,19 @@ function createFixture() {
   return { ...fixture, servers, states };
 }
 
-it('when both are silent clients wait, and go on as if nothing had been', () => {
+it('keeps requests waiting while both legs hang, and completes them when the legs recover', () => {
   const { a, b, submit, advanceSeconds, states, mirror, events, servers } = createFixture();
-  // Else their devices end requests by themselves, after a time-out.
+  // Without this flag, the remote devices would fail the requests after their own timeout.
   expect(servers.map(({ isTimeoutDeferred }) => isTimeoutDeferred)).toEqual([true, true]);
   a.stall();
   b.stall();
   const requests = [submit(REQ_OP.WRITE, 0, BUFFER), submit(REQ_OP.FLUSH, 0, new Uint8Array(0))];
-  // One of each leg.
+  // Reads alternate between the legs, so each leg gets one.
   requests.push(submit(REQ_OP.READ, 8, BUFFER), submit(REQ_OP.READ, 8, BUFFER));
   advanceSeconds(600);
   expect(requests.map(({ errno }) => errno)).toEqual([-1, -1, -1, -1]);
-  expect([mirror.isBroken, states()]).toEqual([true, ['in-sync', 'in-sync']]);
+  expect(mirror.isBroken).toBe(true);
+  expect(states()).toEqual(['in-sync', 'in-sync']);
   const failing = {
     kind: 'leg-failed',
     cause: { code: 'timeout', timeoutMs: 30_000 },
@@ -61,14 +68,15 @@ it('when both are silent clients wait, and go on as if nothing had been', () => 
   a.release();
   advanceSeconds(10);
   expect(requests.map(({ errno }) => errno)).toEqual([0, 0, 0, 0]);
-  expect([mirror.isBroken, states()]).toEqual([false, ['in-sync', 'in-sync']]);
+  expect(mirror.isBroken).toBe(false);
+  expect(states()).toEqual(['in-sync', 'in-sync']);
   expect(events.slice(2)).toMatchObject([
     { kind: 'leg-in-sync', leg: 'leg0' },
     { kind: 'leg-in-sync', leg: 'leg1' },
   ]);
 });
 
-it('a silent one is waited for when the other is out of reach', () => {
+it('waits for a hung leg if the other leg is disconnected', () => {
   const { a, b, submit, advanceSeconds, states } = createFixture();
   a.fault = () => ENOTCONN;
   b.stall();
@@ -77,13 +85,11 @@ it('a silent one is waited for when the other is out of reach', () => {
   expect(states()).toEqual(['in-sync', 'in-sync']);
   b.release();
   advanceSeconds(5);
-  expect([requests.map(({ errno }) => errno), states()]).toEqual([
-    [0, 0],
-    ['failed', 'in-sync'],
-  ]);
+  expect(requests.map(({ errno }) => errno)).toEqual([0, 0]);
+  expect(states()).toEqual(['failed', 'in-sync']);
 });
 
-it('of an idle mirror one that is silent, or gone, is out in some seconds, and told of; it has missed nothing', () => {
+it('ejects and reports a hung or disconnected leg of an idle mirror, with no region out of sync', () => {
   for (const isUnresponsive of [true, false]) {
     const { b, advanceSeconds, states, events, mirror } = createFixture();
     if (isUnresponsive) b.stall();
@@ -98,15 +104,17 @@ it('of an idle mirror one that is silent, or gone, is out in some seconds, and t
   }
 });
 
-it('of an idle mirror both are told of when both are gone', () => {
+it('reports both legs of an idle mirror if both are disconnected', () => {
   const { a, b, advanceSeconds, states, events, mirror } = createFixture();
   a.fault = () => ENOTCONN;
   b.fault = () => ENOTCONN;
   advanceSeconds(60);
-  expect([states(), mirror.isBroken, events.length]).toEqual([['in-sync', 'in-sync'], true, 2]);
+  expect(states()).toEqual(['in-sync', 'in-sync']);
+  expect(mirror.isBroken).toBe(true);
+  expect(events).toHaveLength(2);
 });
 
-it('a mirror of files asks nobody', () => {
+it('sends no heartbeats to local legs', () => {
   const { a, advanceSeconds } = startFaultyFixture();
   advanceSeconds(1);
   a.recorded = [];

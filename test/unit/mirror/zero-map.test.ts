@@ -1,8 +1,15 @@
+/*
+ * Tests `ZeroMap`, which asks remote legs which parts of a range read as zeros, so that a resync or
+ * scrub can skip them. One query covers at most 1 GiB (MAX_QUERY_SECTORS), so a larger range needs
+ * several.
+ */
+
 import { MemoryDevice } from '../../../core/block/memory-device.ts';
 import {
   MAX_QUERY_SECTORS,
   Extent,
   EXTENT_FLAG,
+  type ExtentSource,
   type ZeroQuery,
 } from '../../../core/block/extent.ts';
 import { Leg } from '../../../core/mirror/legs/leg.ts';
@@ -10,13 +17,17 @@ import { ZeroMap } from '../../../core/mirror/resync/zero-map.ts';
 import { createManualLoop, runUntilIdle } from '../../support/fakes/manual-loop.ts';
 
 const GIB_SECTORS = MAX_QUERY_SECTORS;
+/** The offset of the leg's data on the device. */
 const START_SECTOR = 8;
 const loop = createManualLoop();
 
-/** All of it reads as zeros but for one sector, 3 GiB behind the start of the leg. */
-class SparseDevice extends MemoryDevice {
+/**
+ * A device that reports zeros everywhere except for one sector, 3 GiB after the start of the leg.
+ */
+class SparseDevice extends MemoryDevice implements Required<Pick<ExtentSource, 'queryZeroes'>> {
+  /** The first sector and the length of each query so far. */
   readonly queries: (readonly [number, number])[] = [];
-  /** Called with each question. */
+  /** Called for each query, before the device answers. */
   onQuery = (): void => undefined;
 
   queryZeroes(query: ZeroQuery): void {
@@ -31,18 +42,23 @@ class SparseDevice extends MemoryDevice {
   }
 }
 
+/**
+ * Queries the first 4.5 GiB of a leg. Returns the device and the resulting extents as [sectors,
+ * flags].
+ */
 function queryAll(onQuery: (leg: Leg) => void = () => undefined): {
   readonly device: SparseDevice;
   readonly extents: readonly (readonly [number, number])[];
 } {
   const device = new SparseDevice(loop, 16 * GIB_SECTORS);
-  const leg = new Leg(0, 'far', START_SECTOR, device, 'in-sync', 4);
+  const leg = new Leg(0, 'remote', START_SECTOR, device, 'in-sync', 4);
   device.onQuery = () => onQuery(leg);
   let answers = 0;
   const zeroMap = new ZeroMap({ onZeroMapReady: () => (answers += 1) }, 1);
   expect(zeroMap.query([leg], 0, 4.5 * GIB_SECTORS)).toBe(true);
   runUntilIdle(loop);
-  expect([answers, leg.inFlight]).toEqual([1, 0]);
+  expect(answers).toBe(1);
+  expect(leg.inFlight).toBe(0);
   const extents: (readonly [number, number])[] = [];
   const extent = new Extent();
   for (let position = 0; position < 4.5 * GIB_SECTORS; position += extent.sectors) {
@@ -52,7 +68,7 @@ function queryAll(onQuery: (leg: Leg) => void = () => undefined): {
   return { device, extents };
 }
 
-it('asks for a long region in pieces that an NBD length can say, and knows all of it', () => {
+it('splits a large range into queries that fit an NBD request, and merges the results', () => {
   const { device, extents } = queryAll();
   expect(device.queries).toEqual([
     ...[0, 1, 2, 3].map((i) => [START_SECTOR + i * GIB_SECTORS, GIB_SECTORS]),
@@ -65,7 +81,7 @@ it('asks for a long region in pieces that an NBD length can say, and knows all o
   ]);
 });
 
-it('asks no more of a leg that has left the set, and believes nothing of it', () => {
+it('stops querying a leg that has failed, and reports the whole range as data', () => {
   const { device, extents } = queryAll((leg) => (leg.state = 'failed'));
   expect(device.queries).toHaveLength(1);
   expect(extents).toEqual([[4.5 * GIB_SECTORS, EXTENT_FLAG.DATA]]);

@@ -1,3 +1,9 @@
+/*
+ * Tests the latency histogram and the I/O counters of core/stats. Latencies are recorded in
+ * milliseconds and reported in microseconds. `IoStats.record` takes the operation, the number of
+ * sectors, the latency and the errno.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import {
@@ -11,7 +17,7 @@ import { toIoReport } from '../../../core/stats/report.ts';
 import { StatsWindow } from '../../../core/stats/window.ts';
 
 describe('a histogram', () => {
-  it('has a bucket for each latency, and it is the one whose bounds hold it', () => {
+  it('maps each latency to the bucket whose bounds contain it', () => {
     for (let us = 0; us < 5000; us += 1) {
       const bucket = getBucketIndex(us);
       expect(bucketStartUs(bucket)).toBeLessThanOrEqual(us);
@@ -20,7 +26,7 @@ describe('a histogram', () => {
     expect(getBucketIndex(2 ** 31 - 1)).toBeLessThan(BUCKETS);
   });
 
-  it('gives quantiles that are never below the true ones and an eighth above at most', () => {
+  it('overestimates quantiles by at most one eighth, and never underestimates them', () => {
     const prng = new Prng(1);
     const histogram = new Histogram();
     const samples: number[] = [];
@@ -38,7 +44,7 @@ describe('a histogram', () => {
     }
   });
 
-  it('takes what no clock should say, and says nothing of nothing', () => {
+  it('reports 0 when empty, and clamps negative and huge latencies', () => {
     const histogram = new Histogram();
     expect(histogram.quantileUs(0.5)).toBe(0);
     histogram.record(-1);
@@ -48,8 +54,8 @@ describe('a histogram', () => {
   });
 });
 
-describe('counters', () => {
-  it('tell operations, bytes and errors apart', () => {
+describe('I/O counters', () => {
+  it('count requests, bytes and errors separately for each operation', () => {
     const stats = new IoStats();
     stats.record(REQ_OP.READ, 8, 1, 0);
     stats.record(REQ_OP.WRITE_ZEROES, 16, 2, 0);
@@ -61,7 +67,7 @@ describe('counters', () => {
     expect(report.flush).toMatchObject({ requests: 0, meanUs: null, p50Us: null, maxUs: null });
   });
 
-  it('of a window are those since its start', () => {
+  it('in a window include only the reads and writes since the window started', () => {
     const stats = new IoStats();
     for (let i = 0; i < 100; i += 1) stats.record(REQ_OP.READ, 8, 1000, 0);
     const window = new StatsWindow(stats);

@@ -1,3 +1,9 @@
+/*
+ * Tests the small utilities in core/base: errno names, the 64-bit error mask, the object pool, the
+ * ring buffer, the random number generator and the size helpers. The randomized tests compare each
+ * structure with a simple model, and show their seed in the title.
+ */
+
 import { ERRNO, errnoName } from '../../../../core/base/errno.ts';
 import { ErrorBits } from '../../../../core/base/error-bits.ts';
 import { Pool } from '../../../../core/base/pool.ts';
@@ -15,19 +21,19 @@ import {
 import { SEED } from '../../../conformance/block-device.ts';
 
 describe('errno', () => {
-  it('has the numbers of Linux, and a name for each', async () => {
+  it('uses the Linux numbers and has a name for each', async () => {
     const { constants } = await import('node:os');
     for (const [name, number] of Object.entries(ERRNO)) {
       expect(errnoName(number)).toBe(name);
       const linux = (constants.errno as Record<string, number>)[name];
-      if (linux !== undefined) expect([name, number]).toEqual([name, linux]);
+      if (linux !== undefined) expect({ name, number }).toEqual({ name, number: linux });
     }
     expect(errnoName(4095)).toBe('errno 4095');
   });
 });
 
 describe(`ErrorBits (seed ${SEED})`, () => {
-  it('is a set of 0..63, as a bigint would be', () => {
+  it('behaves like a 64-bit mask in a bigint', () => {
     const prng = new Prng(SEED);
     for (let round = 0; round < 200; round += 1) {
       const bits = new ErrorBits();
@@ -44,53 +50,60 @@ describe(`ErrorBits (seed ${SEED})`, () => {
       const copy = new ErrorBits();
       copy.copyFrom(bits);
       bits.clear();
-      expect([copy.toBigInt(), bits.toBigInt()]).toEqual([model, 0n]);
+      expect(copy.toBigInt()).toEqual(model);
+      expect(bits.toBigInt()).toBe(0n);
     }
   });
 
-  it.each([-1, 64, 1000])('has no bit %i', (index) => {
+  it.each([-1, 64, 1000])('rejects bit %i', (index) => {
     expect(() => new ErrorBits().set(index)).toThrow('error bit outside 0..63');
     expect(() => new ErrorBits().test(index)).toThrow('error bit outside 0..63');
   });
 });
 
 describe('Pool', () => {
-  it('makes its reserve at once, more on demand, never more than its limit', () => {
+  it('preallocates its reserve and grows on demand up to its limit', () => {
     let createdCount = 0;
     const pool = new Pool(2, 4, () => ({ id: (createdCount += 1) }));
     expect(createdCount).toBe(2);
     const items = [pool.get(), pool.get(), pool.get(), pool.get()];
-    expect([createdCount, pool.inUse, pool.isEmpty, pool.get()]).toEqual([4, 4, true, undefined]);
+    expect(createdCount).toBe(4);
+    expect(pool.inUse).toBe(4);
+    expect(pool.isEmpty).toBe(true);
+    expect(pool.get()).toBeUndefined();
     expect(new Set(items).size).toBe(4);
     for (const item of items) if (item !== undefined) pool.put(item);
-    expect([pool.inUse, pool.isEmpty]).toEqual([0, false]);
+    expect(pool.inUse).toBe(0);
+    expect(pool.isEmpty).toBe(false);
     expect(items).toContain(pool.get());
     expect(createdCount).toBe(4);
   });
 });
 
 describe(`Ring (seed ${SEED})`, () => {
-  it('is a queue, whatever its capacity was', () => {
+  it('behaves as a FIFO queue for any initial capacity', () => {
     for (const capacity of [1, 2, 8, 64]) {
       const prng = new Prng(SEED + capacity);
       const ring = new Ring<number>(capacity);
       const model: number[] = [];
       for (let step = 0; step < 3000; step += 1) {
-        // Long rises and falls, so that it both grows and wraps.
+        // Alternate long phases of mostly pushes and mostly shifts, so that the ring both grows and
+        // wraps.
         if (prng.ratio(step % 600 < 300 ? 3 : 1, 4)) {
           ring.push(step);
           model.push(step);
         } else {
           expect(ring.shift()).toBe(model.shift());
         }
-        expect([ring.length, ring.peek()]).toEqual([model.length, model[0]]);
+        expect(ring.length).toEqual(model.length);
+        expect(ring.peek()).toEqual(model[0]);
       }
     }
   });
 });
 
 describe('Prng', () => {
-  it('means the same by a seed for ever', () => {
+  it('produces a fixed sequence for each seed', () => {
     const draw = (seed: number): number[] => {
       const prng = new Prng(seed);
       return [prng.u32(), prng.u32(), prng.u32()];
@@ -102,7 +115,7 @@ describe('Prng', () => {
     expect(draw(4711)).toEqual([373818564, 3425125948, 3221030044]);
   });
 
-  it('stays in its bounds and reaches all of them', () => {
+  it('covers the requested range, stays within it, and rejects invalid arguments', () => {
     const prng = new Prng(7);
     const seen = new Set<number>();
     for (let i = 0; i < 2000; i += 1) seen.add(prng.between(3, 9));
@@ -130,7 +143,7 @@ describe('units', () => {
     ['1.25G', 1.25 * 2 ** 30],
     ['0.1M', 102_400],
     ['9007199254740991', 2 ** 53 - 1],
-  ])('reads %j as %d bytes', (text, bytes) => {
+  ])('parses %j as %d bytes', (text, bytes) => {
     expect(parseSize(text)).toBe(bytes);
   });
 
@@ -147,11 +160,11 @@ describe('units', () => {
     '8P',
     '9007199254740992',
     '1GG',
-  ])('does not read %j', (text) => {
+  ])('rejects the size %j', (text) => {
     expect(parseSize(text)).toBeUndefined();
   });
 
-  it('writes sizes for people', () => {
+  it('formats sizes in binary units', () => {
     const sizes = [0, 512, 1024, 1536, 1610612736, 2 ** 40 + 1, 20.25 * 2 ** 20, 2 ** 60];
     expect(sizes.map(formatBytes)).toEqual([
       '0 B',
@@ -165,15 +178,16 @@ describe('units', () => {
     ]);
   });
 
-  it('turns sectors into bytes exactly, up to the last', () => {
+  it('converts between sectors and bytes exactly, up to the maximum device size', () => {
     expect(sectorsToBytes(MAX_SECTORS)).toBeLessThanOrEqual(Number.MAX_SAFE_INTEGER);
     expect(sectorsFloor(sectorsToBytes(MAX_SECTORS))).toBe(MAX_SECTORS);
-    expect([sectorsFloor(1023), sectorsCeil(1), sectorsCeil(512), sectorsCeil(0)]).toEqual([
-      1, 1, 1, 0,
-    ]);
+    expect(sectorsFloor(1023)).toBe(1);
+    expect(sectorsCeil(1)).toBe(1);
+    expect(sectorsCeil(512)).toBe(1);
+    expect(sectorsCeil(0)).toBe(0);
   });
 
-  it('knows powers of two', () => {
+  it('recognizes powers of two', () => {
     expect([1, 2, 512, 2 ** 40, 2 ** 52].every(isPowerOfTwo)).toBe(true);
     const nonPowers = [0, -2, 3, 1.5, 2 ** 40 + 1, 2 ** 52 - 1, 2 ** 53 - 1, NaN, Infinity];
     expect(nonPowers.filter(isPowerOfTwo)).toEqual([]);

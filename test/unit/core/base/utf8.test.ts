@@ -1,3 +1,9 @@
+/*
+ * Compares the UTF-8 codec in core/base with the platform's TextDecoder and TextEncoder on random
+ * input. Unlike TextDecoder, `decodeUtf8` also rejects NUL bytes. Both functions return undefined
+ * for invalid input.
+ */
+
 import fc from 'fast-check';
 
 import { decodeUtf8, encodeUtf8 } from '../../../../core/base/utf8.ts';
@@ -5,7 +11,7 @@ import { decodeUtf8, encodeUtf8 } from '../../../../core/base/utf8.ts';
 describe('UTF-8', () => {
   const strict = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
-  it('is decoded as the platform decodes it, or refused as it refuses', () => {
+  it('decodes like a strict TextDecoder, except that NUL is rejected', () => {
     fc.assert(
       fc.property(fc.uint8Array({ maxLength: 12 }), (bytes) => {
         let expected: string | undefined;
@@ -20,7 +26,7 @@ describe('UTF-8', () => {
     );
   });
 
-  it('is encoded as the platform encodes it; half a pair is refused', () => {
+  it('encodes like TextEncoder, except that a lone surrogate is rejected', () => {
     fc.assert(
       fc.property(fc.string({ unit: 'binary' }), (text) => {
         expect(encodeUtf8(text)).toEqual(new TextEncoder().encode(text));
@@ -29,7 +35,7 @@ describe('UTF-8', () => {
     expect(encodeUtf8('\ud800')).toBeUndefined();
   });
 
-  it('is decoded from the range given only', () => {
+  it('decodes only the given range', () => {
     expect(decodeUtf8(new TextEncoder().encode('abcdef'), 2, 4)).toBe('cd');
     expect(decodeUtf8(new Uint8Array(0), 0, 0)).toBe('');
   });

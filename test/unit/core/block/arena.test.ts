@@ -1,4 +1,7 @@
-// The buddy allocator and its line of waiters.
+// Tests `Arena`, the buddy allocator for request payloads, and its FIFO queue of waiting
+// allocations. A slot is an allocation, identified by its byte offset. A quarantined slot belongs
+// to a timed-out request whose device may still access the memory, so the slot may never be
+// released.
 import { Prng } from '../../../../core/base/prng.ts';
 import { Arena, NO_SLOT, SlotRequest } from '../../../../core/block/arena.ts';
 import { createManualLoop, runUntilIdle } from '../../../support/fakes/manual-loop.ts';
@@ -10,14 +13,14 @@ function createArena(bytes: number): Arena {
   return new Arena(new Uint8Array(bytes), createManualLoop());
 }
 
-describe('slots', () => {
+describe('allocation', () => {
   it.each([
     [1, 4 * KIB],
     [4 * KIB, 4 * KIB],
     [4 * KIB + 1, 8 * KIB],
     [100 * KIB, 128 * KIB],
     [MIB, MIB],
-  ])('of %d bytes have %d, and are aligned to that', (requestedBytes, length) => {
+  ])('rounds %d bytes up to an aligned slot of %d bytes', (requestedBytes, length) => {
     const arena = createArena(MIB);
     const slot = arena.allocate(requestedBytes);
     expect(arena.slotBytes(slot)).toBe(length);
@@ -27,7 +30,7 @@ describe('slots', () => {
     expect(arena.usedBytes).toBe(0);
   });
 
-  it('are refused when they could never be, and NO_SLOT when they cannot be now', () => {
+  it('throws for an impossible size, and returns NO_SLOT if the memory is in use', () => {
     const arena = createArena(MIB);
     expect(() => arena.allocate(MIB + 1)).toThrow('invalid allocation length');
     expect(() => arena.allocate(0)).toThrow('invalid allocation length');
@@ -37,17 +40,18 @@ describe('slots', () => {
     expect(arena.allocate(MIB)).toBe(0);
   });
 
-  it('of an empty arena begin at its start, whatever was there before', () => {
+  it('starts at offset 0 whenever the arena is empty', () => {
     const arena = createArena(MIB);
     for (const length of [4 * KIB, 4 * KIB, MIB, 8 * KIB, 8 * KIB]) {
       expect(arena.allocate(length)).toBe(0);
-      expect([arena.slotBytes(0), arena.usedBytes]).toEqual([length, length]);
+      expect(arena.slotBytes(0)).toEqual(length);
+      expect(arena.usedBytes).toEqual(length);
       arena.release(0);
     }
     expect([1, 1, 8 * KIB].map((length) => arena.allocate(length))).toEqual([0, 4 * KIB, 8 * KIB]);
   });
 
-  it('are given back once, and only by their start', () => {
+  it('rejects a double release and an offset inside a slot', () => {
     const arena = createArena(MIB);
     const slot = arena.allocate(8 * KIB);
     expect(() => arena.release(slot + 4 * KIB)).toThrow('not a slot');
@@ -55,7 +59,7 @@ describe('slots', () => {
     expect(() => arena.release(slot)).toThrow('not a slot');
   });
 
-  it('never overlap, and join again to the whole arena', () => {
+  it('never overlaps slots, and merges released slots back into the whole arena', () => {
     const seed = 20261122;
     const prng = new Prng(seed);
     const arena = createArena(4 * MIB);
@@ -76,6 +80,9 @@ describe('slots', () => {
   });
 });
 
+/**
+ * Asserts that the slots, given as offset and length, do not overlap and lie within a 4 MiB arena.
+ */
 function expectDisjoint(allocated: ReadonlyMap<number, number>, seed: number): void {
   let end = 0;
   for (const [slot, length] of [...allocated].sort(([a], [b]) => a - b)) {
@@ -85,7 +92,8 @@ function expectDisjoint(allocated: ReadonlyMap<number, number>, seed: number): v
   expect(end).toBeLessThanOrEqual(4 * MIB);
 }
 
-describe('the line', () => {
+describe('the wait queue', () => {
+  /** Queues an allocation, and appends itself to `granted` when the arena provides the slot. */
   class Waiter {
     readonly wait = new SlotRequest();
     slot = NO_SLOT;
@@ -101,7 +109,7 @@ describe('the line', () => {
     }
   }
 
-  it('is served in order, from the loop, and nobody passes it', () => {
+  it('grants slots in FIFO order from the event loop, and lets no allocation overtake', () => {
     const loop = createManualLoop();
     const arena = new Arena(new Uint8Array(MIB), loop);
     const granted: Waiter[] = [];
@@ -111,7 +119,7 @@ describe('the line', () => {
     expect(arena.waiters).toBe(2);
 
     arena.release(slots[0] ?? 0);
-    // There is room for the small one now, but the large one was first.
+    // A small slot would fit now, but the large request came first.
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);
     arena.release(slots[1] ?? 0);
     expect(granted).toEqual([]);
@@ -124,7 +132,7 @@ describe('the line', () => {
     expect(arena.waiters).toBe(0);
   });
 
-  it('may be left, which lets those behind go on', () => {
+  it('serves the next waiter when the first one cancels', () => {
     const loop = createManualLoop();
     const arena = new Arena(new Uint8Array(MIB), loop);
     const granted: Waiter[] = [];
@@ -132,7 +140,8 @@ describe('the line', () => {
     const large = new Waiter(arena, MIB, granted);
     const small = new Waiter(arena, 4 * KIB, granted);
     expect(arena.cancel(large.wait)).toBe(true);
-    // Granted but not told yet: too late.
+    // The small request already has its slot, although its callback has not run, so it cannot be
+    // canceled.
     expect(arena.cancel(small.wait)).toBe(false);
     runUntilIdle(loop);
     expect(granted).toEqual([small]);
@@ -140,8 +149,8 @@ describe('the line', () => {
   });
 });
 
-describe('memory set aside', () => {
-  /** A wait in the line, and where its slot is when it has one. */
+describe('a quarantined slot', () => {
+  /** Queues an allocation. The returned request has `queued` set until it receives its `slot`. */
   function enqueueWait(arena: Arena, bytes: number): SlotRequest {
     const wait = new SlotRequest();
     wait.owner = { onSlotGranted: () => undefined };
@@ -149,13 +158,13 @@ describe('memory set aside', () => {
     return wait;
   }
 
-  it('is replaced before all turns: who lost it may hold what others with memory wait for', () => {
+  it('is replaced ahead of the queue, because its owner may hold a lock that other slot holders need', () => {
     const loop = createManualLoop();
     const arena = new Arena(new Uint8Array(64 * KIB), loop);
     const half = arena.allocate(32 * KIB);
     const quarter = arena.allocate(16 * KIB);
     const quarantined = arena.allocate(4 * KIB);
-    // The half will come back, but not before who lost his 4 KiB has others.
+    // This waiter needs `half`, whose holder may be waiting for the owner of the quarantined slot.
     const big = enqueueWait(arena, 32 * KIB);
     arena.quarantine(quarantined);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);
@@ -167,32 +176,38 @@ describe('memory set aside', () => {
     second.owner = { onSlotGranted: () => undefined };
     arena.wait(second, 4 * KIB);
     runUntilIdle(loop);
-    expect([big.queued, second.queued]).toEqual([true, true]);
+    expect(big.queued).toBe(true);
+    expect(second.queued).toBe(true);
     arena.release(first);
     runUntilIdle(loop);
-    expect([big.queued, second.queued]).toEqual([true, false]);
+    expect(big.queued).toBe(true);
+    expect(second.queued).toBe(false);
     for (const slot of [half, quarter, rest, second.slot]) arena.release(slot);
     runUntilIdle(loop);
     expect(big.queued).toBe(false);
   });
 
-  it('bars who needs it, and nobody behind him', () => {
+  it('blocks only the waiters that need its memory, and not the waiters behind them', () => {
     const loop = createManualLoop();
     const arena = new Arena(new Uint8Array(64 * KIB), loop);
     const quarantined = arena.allocate(4 * KIB);
     const wholeArena = enqueueWait(arena, 64 * KIB);
     const small = enqueueWait(arena, 4 * KIB);
     runUntilIdle(loop);
-    // What is under way ends, so the line is strict.
-    expect([wholeArena.queued, small.queued]).toEqual([true, true]);
+    // Nothing is quarantined yet, so all slots will be released eventually and strict FIFO order
+    // applies.
+    expect(wholeArena.queued).toBe(true);
+    expect(small.queued).toBe(true);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);
     arena.quarantine(quarantined);
     runUntilIdle(loop);
-    expect([wholeArena.queued, small.queued]).toEqual([true, false]);
+    expect(wholeArena.queued).toBe(true);
+    expect(small.queued).toBe(false);
     const next = arena.allocate(4 * KIB);
     expect(next).not.toBe(NO_SLOT);
     expect(arena.quarantinedBytes).toBe(4 * KIB);
-    // A half is free of it: that is only a matter of time.
+    // One half of the arena has no quarantined slot, so a waiter for 32 KiB can succeed and does
+    // block later allocations.
     arena.release(small.slot);
     arena.release(next);
     const half = arena.allocate(32 * KIB);
@@ -202,7 +217,7 @@ describe('memory set aside', () => {
     arena.release(half);
     runUntilIdle(loop);
     expect(other.queued).toBe(false);
-    // It is back: who kept his place is first again.
+    // Once the quarantined slot is released, the waiter for the whole arena blocks the queue again.
     arena.release(quarantined);
     expect(arena.quarantinedBytes).toBe(0);
     expect(arena.allocate(4 * KIB)).toBe(NO_SLOT);

@@ -1,8 +1,13 @@
+/*
+ * Tests two basics of the block layer: `stackLimits`, which derives the queue limits of a stacked
+ * device from the devices below it, and `Loop`, which runs deferred completions in batches.
+ */
+
 import { DEFAULT_LIMITS, stackLimits } from '../../../../core/block/limits.ts';
 import { Loop } from '../../../../core/block/loop.ts';
 
 describe('stackLimits', () => {
-  it('takes the strictest of those below', () => {
+  it('combines the strictest limits of the underlying devices, but does not inherit maxSectors', () => {
     const a = { ...DEFAULT_LIMITS, logicalBlockSize: 4096, discardZeroes: false };
     const b = { ...DEFAULT_LIMITS, maxDiscardSectors: 0, readOnly: true, maxSectors: 8 };
     expect(stackLimits([])).toEqual(DEFAULT_LIMITS);
@@ -20,7 +25,7 @@ describe('stackLimits', () => {
 });
 
 describe('Loop', () => {
-  it('wakes its driver once for many endings, and runs what was there when it began', () => {
+  it('wakes its driver once per batch, and leaves completions deferred during a run for the next run', () => {
     let wakes = 0;
     const loop = new Loop({ wake: () => (wakes += 1), block: () => false });
     const order: string[] = [];
@@ -35,10 +40,14 @@ describe('Loop', () => {
     };
     loop.defer(first);
     loop.defer({ complete: () => order.push('second') });
-    expect([wakes, order]).toEqual([1, []]);
+    expect(wakes).toBe(1);
+    expect(order).toEqual([]);
     expect(loop.run()).toBe(2);
-    expect([wakes, order]).toEqual([2, ['first', 'second']]);
+    expect(wakes).toBe(2);
+    expect(order).toEqual(['first', 'second']);
     expect(loop.run()).toBe(1);
-    expect([loop.run(), wakes, order.at(-1)]).toEqual([0, 2, 'again']);
+    expect(loop.run()).toBe(0);
+    expect(wakes).toBe(2);
+    expect(order.at(-1)).toBe('again');
   });
 });

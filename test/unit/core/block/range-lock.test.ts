@@ -1,20 +1,31 @@
+/*
+ * Tests `RangeLock`, the reader-writer lock on sector ranges, by comparing it with a naive model
+ * under random workloads.
+ */
+
 import { Prng } from '../../../../core/base/prng.ts';
 import { RangeLockRequest, RangeLock } from '../../../../core/block/range-lock.ts';
 import type { RangeLockOwner } from '../../../../core/block/range-lock.ts';
 import { SEED } from '../../../conformance/block-device.ts';
 
-/** What a claim is to the model: its place in the order of arrival, and what the lock said. */
+/**
+ * The model's view of a lock request: its arrival order, and whether the real lock has granted it.
+ */
 interface Entry {
   readonly request: RangeLockRequest;
   readonly order: number;
   granted: boolean;
 }
 
+/** Returns true if the ranges overlap and at least one request is exclusive. */
 function conflicts(a: RangeLockRequest, b: RangeLockRequest): boolean {
   return (a.exclusive || b.exclusive) && a.start < b.end && b.start < a.end;
 }
 
-/** The rule, said naively: a claim is held once no earlier claim stands in its way. */
+/**
+ * Drives a real lock and checks it against the rule that a request is granted as soon as no earlier
+ * request conflicts with it.
+ */
 class Model implements RangeLockOwner {
   readonly lock = new RangeLock();
   entries: Entry[] = [];
@@ -47,7 +58,10 @@ class Model implements RangeLockOwner {
     this.check();
   }
 
-  /** Exclusion, order and no lost wake-up in one sentence: granted if and only if free. */
+  /**
+   * Throws unless exactly the unblocked requests are granted. This covers mutual exclusion, FIFO
+   * order and lost wakeups.
+   */
   check(): void {
     expect(this.lock.length).toBe(this.entries.length);
     for (const entry of this.entries) {
@@ -55,23 +69,29 @@ class Model implements RangeLockOwner {
         (other) => other.order < entry.order && conflicts(other.request, entry.request),
       );
       if (entry.granted === isBlocked) {
-        throw new Error(`claim ${entry.order} is granted: ${entry.granted}, blocked: ${isBlocked}`);
+        throw new Error(
+          `request ${entry.order} is granted: ${entry.granted}, blocked: ${isBlocked}`,
+        );
       }
     }
   }
 }
 
-/** How claims are drawn: where they begin, how long they are, how many write. */
+/**
+ * Parameters for random requests: the area they fall in, their maximum length, and the share that
+ * is exclusive.
+ */
 interface Workload {
   readonly spanSectors: number;
   readonly maxSectors: number;
   readonly writePercent: number;
 }
 
-// A bucket has 2048 sectors, a claim over more than 16 of them is wide, and 1024 buckets wrap.
+// The lock hashes requests into 1024 buckets of 2048 sectors, which wrap around. A request that
+// spans more than 16 buckets is called wide, and is tracked separately.
 const WORKLOADS: Readonly<Record<string, Workload>> = {
   'narrow, in one bucket': { spanSectors: 64, maxSectors: 16, writePercent: 50 },
-  'narrow, over bucket borders': { spanSectors: 8192, maxSectors: 4096, writePercent: 50 },
+  'narrow, across bucket boundaries': { spanSectors: 8192, maxSectors: 4096, writePercent: 50 },
   'mostly readers': { spanSectors: 256, maxSectors: 64, writePercent: 10 },
   'writers only': { spanSectors: 64, maxSectors: 32, writePercent: 100 },
   'narrow and wide': { spanSectors: 2048 * 40, maxSectors: 2048 * 30, writePercent: 40 },
@@ -80,32 +100,36 @@ const WORKLOADS: Readonly<Record<string, Workload>> = {
 };
 
 describe(`RangeLock (seed ${SEED})`, () => {
-  it.each(Object.entries(WORKLOADS))('grants as the naive model does: %s', (_name, workload) => {
-    for (let round = 0; round < 8; round += 1) {
-      const prng = new Prng(SEED + round);
-      const model = new Model();
-      for (let step = 0; step < 400; step += 1) {
-        const held = model.entries.filter(({ granted }) => granted);
-        if (held.length > 0 && prng.ratio(model.entries.length, 40)) {
-          model.release(prng.pick(held));
-          continue;
+  it.each(Object.entries(WORKLOADS))(
+    'grants the same requests as the naive model: %s',
+    (_name, workload) => {
+      for (let round = 0; round < 8; round += 1) {
+        const prng = new Prng(SEED + round);
+        const model = new Model();
+        for (let step = 0; step < 400; step += 1) {
+          const held = model.entries.filter(({ granted }) => granted);
+          if (held.length > 0 && prng.ratio(model.entries.length, 40)) {
+            model.release(prng.pick(held));
+            continue;
+          }
+          const sectors = prng.between(1, workload.maxSectors);
+          const start = Math.floor((prng.u32() / 2 ** 32) * (workload.spanSectors - sectors));
+          model.acquire(start, sectors, prng.ratio(workload.writePercent, 100));
         }
-        const sectors = prng.between(1, workload.maxSectors);
-        const start = Math.floor((prng.u32() / 2 ** 32) * (workload.spanSectors - sectors));
-        model.acquire(start, sectors, prng.ratio(workload.writePercent, 100));
+        while (model.entries.length > 0) {
+          model.release(prng.pick(model.entries.filter(({ granted }) => granted)));
+        }
       }
-      while (model.entries.length > 0) {
-        model.release(prng.pick(model.entries.filter(({ granted }) => granted)));
-      }
-    }
-  });
+    },
+  );
 
-  it('takes more claims in one place than 256 clients with 256 requests each have', () => {
+  it('supports more shared holders of one range than 256 clients with 256 requests each', () => {
     const lock = new RangeLock();
     const requests = Array.from({ length: 70_000 }, () => new RangeLockRequest());
     for (const request of requests) {
       request.end = 8;
-      if (!lock.acquire(request)) throw new Error('readers keep each other waiting');
+      if (!lock.acquire(request))
+        throw new Error('a shared request had to wait for another shared request');
     }
     expect(lock.length).toBe(requests.length);
     for (const request of requests) lock.release(request);

@@ -1,3 +1,13 @@
+/*
+ * Tests `SyncErrorLatch`, which keeps FLUSH and FUA writes failing after a sync of a file has
+ * failed, because Linux reports a writeback error only once.
+ *
+ * The latch clears only by delivering the error to a bio with CLEAR_ERROR. It holds such bios until
+ * no sync is in flight and the device has consumed the kernel's pending errors. The tests act as
+ * the device: `results` collects the completed bios, and calling an entry of `consuming` finishes
+ * consuming the errors.
+ */
+
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { Bio } from '../../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../../core/block/op.ts';
@@ -16,8 +26,12 @@ beforeEach(() => {
   });
 });
 
+/**
+ * Offers a bio to the latch. An admitted bio stays in flight until the test calls `latch.end`, and
+ * any other bio is passed to `end` at once.
+ */
 function submit(op: ReqOp, flags: number): Bio {
-  const bio = Object.assign(new Bio(), { op, flags });
+  const bio = Object.assign(new Bio(), { op, flags } satisfies Partial<Bio>);
   if (!latch.admit(bio)) latch.end(bio, ERRNO.OK);
   return bio;
 }
@@ -31,7 +45,8 @@ it('fails a FUA write that was in flight during the failure, even if its own syn
   latch.end(write, ERRNO.OK);
   expect(results.size).toBe(0);
   consuming[0]?.();
-  expect([results.get(flush), results.get(write)]).toEqual([ERRNO.EIO, ERRNO.EIO]);
+  expect(results.get(flush)).toBe(ERRNO.EIO);
+  expect(results.get(write)).toBe(ERRNO.EIO);
   expect(latch.isSet).toBe(false);
 });
 
@@ -57,6 +72,7 @@ it('stays set for a sender without CLEAR_ERROR, and lets plain writes pass', () 
   const flush = submit(REQ_OP.FLUSH, REQ_FLAG.NONE);
   const write = submit(REQ_OP.WRITE, REQ_FLAG.NONE);
   latch.end(write, ERRNO.OK);
-  expect([results.get(flush), results.get(write)]).toEqual([ERRNO.EIO, ERRNO.OK]);
+  expect(results.get(flush)).toBe(ERRNO.EIO);
+  expect(results.get(write)).toBe(ERRNO.OK);
   expect(latch.isSet).toBe(true);
 });

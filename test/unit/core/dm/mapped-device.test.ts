@@ -1,3 +1,8 @@
+/*
+ * Tests how a mapped device splits a bio that crosses target boundaries into child bios, and how it
+ * combines their results.
+ */
+
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { Prng } from '../../../../core/base/prng.ts';
 import { sectorsToBytes } from '../../../../core/base/units.ts';
@@ -9,9 +14,14 @@ import { createManualLoop } from '../../../support/fakes/manual-loop.ts';
 import { createMappedDevice } from '../../../support/fakes/mapped-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 
+/** Three linear targets of 10 sectors, on the devices a, b and c at offsets 5, 0 and 7. */
 const TABLE = '0 10 linear a 5\n10 10 linear b 0\n20 10 linear c 7';
+/** Pools that allow only one split bio and one child bio at a time. */
 const TINY_POOLS: MappedDevicePools = { splits: 1, children: 1 };
 
+/**
+ * Maps TABLE onto in-memory devices that record their bios and complete them after random delays.
+ */
 function setUp(seed = 1, pools?: MappedDevicePools) {
   const loop = createManualLoop();
   const prng = new Prng(seed);
@@ -30,7 +40,7 @@ function setUp(seed = 1, pools?: MappedDevicePools) {
 }
 
 describe(`a mapped device (seed ${SEED})`, () => {
-  it('cuts a bio into one child a target, with the flags of the whole', async () => {
+  it('splits a bio into one child per target, each with the flags of the parent', async () => {
     const { legs, harness } = setUp();
     const bytes = new Uint8Array(sectorsToBytes(14));
     const flags = REQ_FLAG.FUA;
@@ -46,14 +56,14 @@ describe(`a mapped device (seed ${SEED})`, () => {
     expect(legs.c.recorded).toEqual([{ op: REQ_OP.WRITE, flags, sector: 7, sectors: 2 }]);
   });
 
-  it('tells every target of a FLUSH, once', async () => {
+  it('sends a FLUSH to every target exactly once', async () => {
     const { legs, harness } = setUp();
     await harness.expectErrno(0, 'a FLUSH', { op: REQ_OP.FLUSH });
     for (const leg of Object.values(legs))
       expect(leg.recorded?.map(({ op }) => op)).toEqual([REQ_OP.FLUSH]);
   });
 
-  it('ends with the first errno of a child, and not before the last child', async () => {
+  it('completes with the first error of any child, after the last child has completed', async () => {
     const { legs, harness } = setUp();
     legs.b.fault = () => ERRNO.ENOSPC;
     legs.c.stall();
@@ -65,10 +75,14 @@ describe(`a mapped device (seed ${SEED})`, () => {
     legs.c.release();
     await harness.drain();
     expect(bio.error).toBe(ERRNO.ENOSPC);
-    await harness.expectErrno(0, 'a bio beside the fault', { op: REQ_OP.READ, sectors: 10, bytes });
+    await harness.expectErrno(0, 'a READ of the healthy target', {
+      op: REQ_OP.READ,
+      sectors: 10,
+      bytes,
+    });
   });
 
-  it('ends 1000 bios that cross borders with one child for all of them', async () => {
+  it('completes 1000 bios that cross target boundaries with a pool of one child', async () => {
     const { device, harness } = setUp(SEED, TINY_POOLS);
     const bytes = new Uint8Array(sectorsToBytes(30));
     for (let i = 0; i < 1000; i += 1) {
@@ -80,7 +94,7 @@ describe(`a mapped device (seed ${SEED})`, () => {
     expect(device.splitsInFlight).toBe(0);
   });
 
-  it('hands on a bio inside one target without a child, while a split waits for one', async () => {
+  it('forwards a bio within one target while a split bio waits for the child pool', async () => {
     const { legs, harness } = setUp(1, TINY_POOLS);
     legs.a.stall();
     const bytes = new Uint8Array(sectorsToBytes(30));
@@ -88,7 +102,8 @@ describe(`a mapped device (seed ${SEED})`, () => {
     const inside = { op: REQ_OP.READ, sector: 12, sectors: 4, bytes: new Uint8Array(2048) };
     const unsplit = harness.submit(harness.createBio(inside));
     for (let i = 0; i < 20; i += 1) await harness.turn();
-    expect([split.completionCount, unsplit.completionCount]).toEqual([0, 1]);
+    expect(split.completionCount).toBe(0);
+    expect(unsplit.completionCount).toBe(1);
     legs.a.release();
     await harness.drain();
   });

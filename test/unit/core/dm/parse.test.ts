@@ -1,3 +1,8 @@
+/*
+ * Tests the parsing, formatting and validation of device-mapper tables, whose lines have the form
+ * "START LENGTH TARGET ARGS..." in sectors. The valid and invalid samples are in tables.ts.
+ */
+
 import { DEFAULT_LIMITS } from '../../../../core/block/limits.ts';
 import { escapeWord, splitWords } from '../../../../core/dm/args.ts';
 import { formatTable, parseTable } from '../../../../core/dm/parse.ts';
@@ -7,7 +12,10 @@ import { createMappedDevice } from '../../../support/fakes/mapped-device.ts';
 import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 import { INVALID, VALID } from './tables.ts';
 
-/** The largest device there can be, never asked for anything. */
+/**
+ * Returns options for `createMappedDevice` that resolve every path in the table to a stub of the
+ * maximum size, which never receives I/O.
+ */
 function hugeDevices(text: string) {
   const loop = createManualLoop();
   const paths = parseTable(text).lines.flatMap(({ spec }) => spec.devices.map(({ path }) => path));
@@ -22,7 +30,7 @@ function hugeDevices(text: string) {
 }
 
 describe('parseTable', () => {
-  it.each(Object.entries(VALID))('reads %s, and formatTable gives it back', (_name, texts) => {
+  it.each(Object.entries(VALID))('accepts and formats %s', (_name, texts) => {
     const [text, formatted] = texts;
     const { table } = createMappedDevice(text, hugeDevices(text));
     expect(formatTable(table)).toBe(formatted);
@@ -30,12 +38,12 @@ describe('parseTable', () => {
     expect(formatTable(again.table)).toBe(formatted);
   });
 
-  it.each(Object.entries(INVALID))('refuses %s', (_name, [text, message]) => {
+  it.each(Object.entries(INVALID))('rejects %s', (_name, [text, message]) => {
     expect(() => parseTable(text)).toThrow(TableError);
     expect(() => parseTable(text)).toThrow(message);
   });
 
-  it('names the devices it will need, and the part of each', () => {
+  it('lists the device ranges that each target needs', () => {
     const { lines, sectors } = parseTable('0 8 linear /dev/a 100\n8 4 zero');
     expect(sectors).toBe(12);
     const reference = { path: '/dev/a', startSector: 100, sectors: 8, writable: true };
@@ -43,15 +51,15 @@ describe('parseTable', () => {
   });
 });
 
-describe('words', () => {
+describe('word escaping', () => {
   it.each(['plain', 'two words', 'tab\there', 'back\\slash', '\\', ' ', '#', 'ü 😀'])(
-    'escapeWord and splitWords agree on %j',
+    'preserves %j through escapeWord and splitWords',
     (word) => {
       expect(splitWords(`a ${escapeWord(word)} b`)).toEqual(['a', word, 'b']);
     },
   );
 
-  it('refuses what no line can hold', () => {
+  it('rejects an empty word and a line break', () => {
     expect(() => escapeWord('')).toThrow('a device path is empty');
     expect(() => escapeWord('a\nb')).toThrow('contains a line break');
   });
@@ -80,12 +88,12 @@ describe('buildTable', () => {
     ],
     ['0 9 zero\n9 8 linear blocks 0', 'line 1: start and length must be multiples of 8 sectors'],
     ['0 12 linear blocks 0', 'line 1: start and length must be multiples of 8 sectors'],
-  ])('refuses %j', (text, message) => {
+  ])('rejects %j', (text, message) => {
     expect(() => createMappedDevice(text, { loop, devices })).toThrow(TableError);
     expect(() => createMappedDevice(text, { loop, devices })).toThrow(message);
   });
 
-  it('takes a device to its last sector', () => {
+  it('accepts a target that ends at the last sector of its device', () => {
     expect(createMappedDevice('0 60 linear disk 4', { loop, devices }).sectors).toBe(60);
   });
 });

@@ -1,3 +1,10 @@
+/*
+ * Tests the parsing and formatting of the arguments of the `mirror` target. The syntax is that of
+ * the kernel's dm-mirror, with the additional log type `native`:
+ *
+ *     LOG_TYPE #LOG_ARGS LOG_ARGS... #LEGS (DEVICE OFFSET)... [#FEATURES FEATURES...]
+ */
+
 import { splitWords } from '../../../../core/dm/args.ts';
 import {
   createMirrorTargetType,
@@ -11,14 +18,15 @@ import { TableError } from '../../../../core/dm/target.ts';
 
 const SECTORS = 1048576;
 
+/** Parses the arguments of a mirror target that is SECTORS long. */
 function parse(line: string): ReturnType<typeof parseMirrorArgs> {
   return parseMirrorArgs(SECTORS, splitWords(line));
 }
 
 const legs64 = Array.from({ length: 64 }, (_, i) => `/dev/leg${i} 0`).join(' ');
 
-describe('a mirror line', () => {
-  it('is read as the kernel reads it', () => {
+describe('a mirror table line', () => {
+  it('is parsed as in the kernel', () => {
     expect(parse('core 2 1024 nosync 2 /dev/a 0 /dev/b 8 1 handle_errors')).toEqual({
       logType: 'core',
       logDevice: null,
@@ -45,7 +53,7 @@ describe('a mirror line', () => {
     'native 2 1024 external:/srv/meta 2 a 0 b 0 1 handle_errors',
     'native 3 1024 nosync external:/srv/my\\ meta 2 a 0 b 0',
     'disk 3 /srv/my\\ log 2 nosync 2 a 0 b 0 2 handle_errors keep_log',
-  ])('is given back as it was: %.60s', (line) => {
+  ])('is unchanged by parsing and formatting: %.60s', (line) => {
     expect(formatMirrorArgs(parse(line))).toBe(line);
   });
 
@@ -55,7 +63,7 @@ describe('a mirror line', () => {
       'core 1 1024 2 a 0 b 0 2 keep_log handle_errors',
       'core 1 1024 2 a 0 b 0 2 handle_errors keep_log',
     ],
-  ])('%s has a shorter form', (line, short) => {
+  ])('is formatted in canonical form: %s', (line, short) => {
     expect(formatMirrorArgs(parse(line))).toBe(short);
   });
 
@@ -93,12 +101,12 @@ describe('a mirror line', () => {
     ['core 1 1024 2 a 0 b 0 1 fast', 'unknown mirror feature "fast" (known: handle_errors'],
     ['core 1 1024 2 a 0 b 0 1 keep_log', 'the mirror feature keep_log requires handle_errors'],
     ['core 1 1024 2 a 0 b 0 1 handle_errors c 0', 'mirror has too many arguments, starting at c.'],
-  ])('is refused: %s', (line, message) => {
+  ])('is rejected: %s', (line, message) => {
     expect(() => parse(line)).toThrow(TableError);
     expect(() => parse(line)).toThrow(message);
   });
 
-  it('names its devices with their parts, a log last, and is built with its own part', () => {
+  it('lists the ranges of the legs and then the log device, and passes its own range to the builder', () => {
     const built: MirrorTargetConfig[] = [];
     const type = createMirrorTargetType((parts) => {
       built.push(parts);
@@ -116,10 +124,10 @@ describe('a mirror line', () => {
   });
 });
 
-describe('a mirror line whose legs have changed', () => {
+describe('withMirrorLegs', () => {
   const line = '0 1048576 mirror core 2 1024 nosync 2 /dev/a 0 /dev/b 8 1 handle_errors';
 
-  it('keeps everything else', () => {
+  it('replaces the legs and preserves the other arguments', () => {
     const legs = [
       { path: '/dev/b', startSector: 8 },
       { path: '/dev/c d', startSector: 0 },
@@ -130,7 +138,7 @@ describe('a mirror line whose legs have changed', () => {
     );
   });
 
-  it('may be down to one leg, and is read again as such', () => {
+  it('can produce a line with a single leg that can be parsed again', () => {
     const one = withMirrorLegs(line, [{ path: '/dev/b', startSector: 8 }]);
     expect(one).toBe('0 1048576 mirror core 2 1024 nosync 1 /dev/b 8 1 handle_errors');
     expect(withMirrorLegs(one, [{ path: '/dev/c', startSector: 0 }])).toContain(' 1 /dev/c 0 ');

@@ -1,4 +1,6 @@
-// What the test targets do with bios, beyond the contract every device keeps (test/conformance).
+// Tests the behavior that is specific to the striped, delay, flakey and dust targets, which follow
+// the kernel's targets of the same names. test/conformance covers the behavior that all block
+// devices share.
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { REQ_OP } from '../../../../core/block/op.ts';
 import { TableError } from '../../../../core/dm/target.ts';
@@ -11,6 +13,10 @@ import { MemoryDevice } from '../../../support/fakes/memory-device.ts';
 
 const SECTORS = 64;
 
+/**
+ * Maps `table` onto the in-memory devices a, b and c, with a manual clock. `target` is the table's
+ * first target, and `sendMessage` sends it a message as `dmsetup message` would.
+ */
 function setUp(table: string) {
   const loop = createManualLoop();
   const clock = new ManualClock();
@@ -30,7 +36,7 @@ function filledSectors(value: number, sectors = 1): Uint8Array {
 describe('striped', () => {
   const TABLE = '0 24 striped 3 4 a 0 b 8 c 0';
 
-  it('deals chunks out in turn', async () => {
+  it('distributes chunks over the stripes in turn', async () => {
     const { harness, legs } = setUp(TABLE);
     for (let chunk = 0; chunk < 6; chunk += 1) {
       const bytes = filledSectors(chunk + 1, 4);
@@ -42,18 +48,23 @@ describe('striped', () => {
       });
     }
     const firstByte = (leg: MemoryDevice, sector: number) => leg.bytes[sector * 512];
-    expect([firstByte(legs.a, 0), firstByte(legs.b, 8), firstByte(legs.c, 0)]).toEqual([1, 2, 3]);
-    expect([firstByte(legs.a, 4), firstByte(legs.b, 12), firstByte(legs.c, 4)]).toEqual([4, 5, 6]);
+    expect(firstByte(legs.a, 0)).toBe(1);
+    expect(firstByte(legs.b, 8)).toBe(2);
+    expect(firstByte(legs.c, 0)).toBe(3);
+    expect(firstByte(legs.a, 4)).toBe(4);
+    expect(firstByte(legs.b, 12)).toBe(5);
+    expect(firstByte(legs.c, 4)).toBe(6);
   });
 
-  it('zeroes one range on each stripe, and flushes all of them', async () => {
+  it('sends one WRITE_ZEROES and one FLUSH to each stripe', async () => {
     const { harness, legs } = setUp(TABLE);
     const bytes = filledSectors(9, 24);
     await harness.expectErrno(0, 'a WRITE', { op: REQ_OP.WRITE, sectors: 24, bytes });
     for (const leg of [legs.a, legs.b, legs.c]) leg.recorded = [];
     await harness.expectErrno(0, 'zeroing', { op: REQ_OP.WRITE_ZEROES, sector: 2, sectors: 15 });
     await harness.expectErrno(0, 'a FLUSH', { op: REQ_OP.FLUSH });
-    // Sectors 2..16 are chunk 0 from 2 on, chunks 1, 2 and 3 whole, and one sector of chunk 4.
+    // Sectors 2 to 16 are the second half of chunk 0, all of chunks 1 to 3, and one sector of chunk
+    // 4.
     const zeroes = (sector: number, sectors: number) => {
       return { op: REQ_OP.WRITE_ZEROES, flags: 0, sector, sectors };
     };
@@ -63,7 +74,7 @@ describe('striped', () => {
     expect(legs.c.recorded).toEqual([zeroes(0, 4), flush]);
   });
 
-  it('says D of a stripe that has failed', async () => {
+  it('shows a failed stripe as D in the status', async () => {
     const { harness, legs, target } = setUp(TABLE);
     expect(target.status()).toBe('3 a b c 1 AAA');
     legs.b.fault = () => ERRNO.EIO;
@@ -72,7 +83,7 @@ describe('striped', () => {
     expect(target.status()).toBe('3 a b c 1 ADA');
   });
 
-  it('refuses chunks that are no whole blocks', () => {
+  it('rejects a chunk size that is not a multiple of the logical block size', () => {
     const loop = createManualLoop();
     const limits = { logicalBlockSize: 4096 };
     const a = new MemoryDevice({ loop, sectors: SECTORS, limits });
@@ -85,7 +96,7 @@ describe('striped', () => {
 });
 
 describe('delay', () => {
-  it('holds each kind back for its own time, and counts them', async () => {
+  it('delays reads, writes and flushes by their own times, and counts the delayed bios', async () => {
     const { harness, clock, target } = setUp('0 8 delay a 0 100 a 0 50 a 0 10');
     const read = harness.submit(
       harness.createBio({ op: REQ_OP.READ, sectors: 1, bytes: filledSectors(0) }),
@@ -110,7 +121,7 @@ describe('delay', () => {
     expect(clock.armedCount).toBe(0);
   });
 
-  it('lets all go when it is suspended, and holds none back until it is resumed', async () => {
+  it('releases all delayed bios on suspend, and delays none until it is resumed', async () => {
     const { harness, target, clock } = setUp('0 8 delay a 0 1000');
     harness.submit(harness.createBio({ op: REQ_OP.WRITE, sectors: 1, bytes: filledSectors(5) }));
     target.presuspend?.();
@@ -125,7 +136,7 @@ describe('delay', () => {
     await harness.drain();
   });
 
-  it('reads from one device, writes to another, and flushes all that was written', async () => {
+  it('reads and writes on separate devices, and flushes both the write and the flush device', async () => {
     const { harness, legs } = setUp('0 8 delay a 0 0 b 8 0 c 0 0');
     legs.b.recorded = [];
     legs.c.recorded = [];
@@ -148,7 +159,7 @@ describe('flakey', () => {
   const write = { op: REQ_OP.WRITE, sectors: 2, bytes: filledSectors(5, 2) };
   const read = () => ({ op: REQ_OP.READ, sectors: 2, bytes: filledSectors(1, 2) });
 
-  it('is good for UP seconds and fails all for DOWN, again and again', async () => {
+  it('alternates between working for the up interval and failing all I/O for the down interval', async () => {
     const { harness, clock } = setUp('0 8 flakey a 0 3 2');
     for (let second = 0; second < 12; second += 1) {
       const errno = second % 5 < 3 ? 0 : ERRNO.EIO;
@@ -159,7 +170,7 @@ describe('flakey', () => {
     }
   });
 
-  it('acknowledges writes it drops, and reads on', async () => {
+  it('with drop_writes acknowledges and discards writes, and still serves reads', async () => {
     const { harness, legs } = setUp('0 8 flakey a 0 0 1 1 drop_writes');
     legs.a.recorded = [];
     await harness.expectErrno(0, 'a WRITE', write);
@@ -173,13 +184,13 @@ describe('flakey', () => {
   it.each([
     ['error_writes', ERRNO.EIO, 0],
     ['error_reads', 0, ERRNO.EIO],
-  ])('with %s fails only those', async (feature, writeErrno, readErrno) => {
+  ])('with %s fails only that direction', async (feature, writeErrno, readErrno) => {
     const { harness } = setUp(`0 8 flakey a 0 0 1 1 ${feature}`);
     await harness.expectErrno(writeErrno, 'a WRITE', write);
     await harness.expectErrno(readErrno, 'a READ', read());
   });
 
-  it('corrupts a byte of what is read, not of the disk', async () => {
+  it('corrupts a byte of a read without changing the disk', async () => {
     const { harness, legs } = setUp('0 8 flakey a 0 0 1 5 corrupt_bio_byte 514 r 7 0');
     await harness.expectErrno(0, 'a WRITE', write);
     expect(legs.a.bytes.subarray(0, 1024)).toEqual(write.bytes);
@@ -190,7 +201,7 @@ describe('flakey', () => {
     expect(fields.bytes).toEqual(expected);
   });
 
-  it("corrupts a byte of what is written, not of the client's memory", async () => {
+  it("corrupts a byte of a write without changing the client's buffer", async () => {
     const { harness, legs } = setUp('0 8 flakey a 0 0 1 5 corrupt_bio_byte 2 w 7 0');
     await harness.expectErrno(0, 'a WRITE', write);
     expect(write.bytes).toEqual(filledSectors(5, 2));
@@ -200,7 +211,7 @@ describe('flakey', () => {
   });
 
   it.each(['random_read_corrupt', 'random_write_corrupt'])(
-    '%s changes one byte',
+    'with %s changes one byte',
     async (feature) => {
       const { harness } = setUp(`0 8 flakey a 0 0 1 2 ${feature} 1000000000`);
       await harness.expectErrno(0, 'a WRITE', write);
@@ -217,18 +228,18 @@ describe('dust', () => {
     return { op: REQ_OP.READ, sector, sectors: 2, bytes: filledSectors(0, 2) };
   };
 
-  it('fails reads of bad blocks when it is enabled, and a write heals them', async () => {
+  it('fails reads of a bad block while enabled, until the block is written', async () => {
     const { harness, target, sendMessage } = setUp(TABLE);
     expect(sendMessage('addbadblock', '3')).toBe('');
-    await harness.expectErrno(0, 'a READ in bypass', read(6));
+    await harness.expectErrno(0, 'a READ in bypass mode', read(6));
     expect(target.status()).toBe('a bypass verbose');
     sendMessage('enable');
     sendMessage('quiet');
     expect(target.status()).toBe('a fail_read_on_bad_block quiet');
     await harness.expectErrno(ERRNO.EIO, 'a READ of the block', read(6));
-    await harness.expectErrno(ERRNO.EIO, 'a READ that touches it', read(7));
-    await harness.expectErrno(0, 'a READ before it', read(4));
-    await harness.expectErrno(0, 'a READ behind it', read(8));
+    await harness.expectErrno(ERRNO.EIO, 'a READ that overlaps the block', read(7));
+    await harness.expectErrno(0, 'a READ before the block', read(4));
+    await harness.expectErrno(0, 'a READ after the block', read(8));
     await harness.expectErrno(0, 'a FLUSH', { op: REQ_OP.FLUSH });
     const write = { op: REQ_OP.WRITE, sector: 6, sectors: 1, bytes: filledSectors(5) };
     await harness.expectErrno(0, 'a WRITE', write);
@@ -236,7 +247,7 @@ describe('dust', () => {
     expect(sendMessage('countbadblocks')).toBe('countbadblocks: 0 badblock(s) found');
   });
 
-  it('fails as many writes as it was told', async () => {
+  it('fails the configured number of writes to a bad block', async () => {
     const { harness, sendMessage } = setUp(TABLE);
     sendMessage('addbadblock', '0', '2');
     sendMessage('addbadblock', '1');
@@ -249,17 +260,17 @@ describe('dust', () => {
     expect(sendMessage('countbadblocks')).toBe('countbadblocks: 0 badblock(s) found');
   });
 
-  it('counts blocks from the start of the device below, as the kernel does', async () => {
+  it('numbers blocks from the start of the underlying device, as the kernel does', async () => {
     const { harness, sendMessage } = setUp('0 48 dust a 16 1024');
     expect(() => sendMessage('addbadblock', '7')).toThrow('block 7 is out of range (8 to 31)');
     sendMessage('addbadblock', '9');
     sendMessage('enable');
-    await harness.expectErrno(0, 'a READ before it', read(0));
+    await harness.expectErrno(0, 'a READ before the block', read(0));
     await harness.expectErrno(ERRNO.EIO, 'a READ of the block', read(2));
-    await harness.expectErrno(0, 'a READ behind it', read(4));
+    await harness.expectErrno(0, 'a READ after the block', read(4));
   });
 
-  it("answers messages in the kernel's words", () => {
+  it('answers messages with the same text as the kernel', () => {
     const { sendMessage } = setUp(TABLE);
     sendMessage('addbadblock', '31');
     sendMessage('addbadblock', '7');
@@ -283,7 +294,7 @@ describe('dust', () => {
     [['removebadblock', '6'], 'block 6 not found in badblocklist'],
     [['enable', 'now'], 'enable takes no arguments, got 1'],
     [['explode'], 'unknown message "explode" for dust (known: addbadblock'],
-  ])('refuses %j', (args, message) => {
+  ])('rejects the message %j', (args, message) => {
     const { sendMessage } = setUp(TABLE);
     sendMessage('addbadblock', '5');
     expect(() => sendMessage(...args)).toThrow(TableError);
