@@ -23,7 +23,6 @@ import {
   MAX_SECTORS,
   REQ_OP,
 } from '../../../core/index.ts';
-import type { DmIoRequest } from '../../../core/dm-io/request.ts';
 import { DmIoServices, READ, WRITE, type Rw } from '../../../core/dm-io/services.ts';
 import { FakeDisk, DiskScheduler } from '../../support/dm-io/fake-disk.ts';
 import { DmIoFixture, makePageList, makePattern } from '../../support/dm-io/fixture.ts';
@@ -248,8 +247,9 @@ describe('rule 23: argument checks before any I/O', () => {
   });
 
   it('dmIo rejects a request with invalid fields', () => {
-    const makeRequest = (overrides: Partial<Record<keyof DmIoRequest, unknown>>) =>
-      Object.assign(fixture.createRequest(REQ_OP.WRITE, 0, data), overrides);
+    const makeRequest = (
+      overrides: Partial<Record<keyof ReturnType<DmIoFixture['createRequest']>, unknown>>,
+    ) => Object.assign(fixture.createRequest(REQ_OP.WRITE, 0, data), overrides);
     expectRefused('request.client', () => dmIo(makeRequest({ client: null }), [region]));
     expectRefused('request.op', () => dmIo(makeRequest({ op: 7 }), [region]));
     expectRefused('request.flags', () => dmIo(makeRequest({ flags: 128 }), [region]));

@@ -29,7 +29,7 @@ describe('random requests', () => {
   });
 });
 
-describe('the model', () => {
+describe('the comparison with the model', () => {
   afterEach(restorePatches);
 
   it.each(Object.entries(DM_IO_MUTANTS))(

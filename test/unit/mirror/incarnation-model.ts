@@ -217,6 +217,22 @@ function buildEntry(
   };
 }
 
+/** Returns the fields that change in the update after `first`, which may fail some active legs. */
+function buildSecondUpdate(
+  first: Superblock,
+  activeSlots: readonly number[],
+  failedSlots: readonly number[],
+): Partial<Superblock> {
+  const last = { run: first.run, sequence: first.sequence };
+  const generation = first.generation + 1;
+  const legs = first.legs.map((entry): LegEntry => {
+    if (!activeSlots.includes(entry.slot)) return entry;
+    if (!failedSlots.includes(entry.slot)) return { ...entry, last };
+    return { ...entry, changedGeneration: generation, clearedWhenLeft: 1, state: 'failed', last };
+  });
+  return { sequence: first.sequence + 1, generation, legs };
+}
+
 /**
  * Returns the state after running `step` as a new incarnation with the ID `label`. Returns null if
  * the step cannot happen, because assembly or the rollback guard refuses to start, or because the
@@ -227,8 +243,7 @@ export function applyStep(
   step: IncarnationStep,
   label: string,
 ): ModelState | null {
-  const { legs } = state;
-  const assembly = assembleModel(legs, step.present);
+  const assembly = assembleModel(state.legs, step.present);
   if (assembly.kind === 'refused') return null;
   const { authoritative } = assembly;
   if (step.guardedUpdate !== null && hasMissedUpdate(authoritative, state.guardSuperblock))
@@ -243,7 +258,7 @@ export function applyStep(
   if (step.othersFail && survivors.every(({ state }) => state !== 'in-sync')) return null;
   const filterActive = (recipients: readonly number[]): readonly number[] =>
     slots.filter((i) => recipients.includes(i));
-  const { dataSectors, deviceSectors } = authoritative;
+  const { dataSectors, deviceSectors, run, sequence, history } = authoritative;
   const first = { run: label, sequence: assembly.highestSequence + 1 };
   const common: Partial<Superblock> = {
     ...first,
@@ -253,34 +268,23 @@ export function applyStep(
     clearedGeneration: 1,
     firstSequence: first.sequence,
     startGeneration: authoritative.generation,
-    history: [
-      { run: authoritative.run, sequence: authoritative.sequence },
-      ...authoritative.history,
-    ].slice(0, MAX_HISTORY),
+    history: [{ run, sequence }, ...history].slice(0, MAX_HISTORY),
     legs: assembly.legs.map((plan) => buildEntry(plan, generation)),
   };
-  const next = [...legs];
+  const next = [...state.legs];
   for (const i of filterActive(step.firstUpdateLegs)) next[i] = makeSuperblock(i, common);
   const isComplete = filterActive(step.firstUpdateLegs).length === slots.length;
   let { guardSuperblock } = state;
   if (isComplete && (step.guardedUpdate ?? 0) >= 1) guardSuperblock = makeSuperblock(0, common);
-  if (isComplete && step.secondUpdateLegs !== null) {
-    const { secondUpdateLegs, othersFail } = step;
-    const table = (common.legs ?? []).map((each): LegEntry => {
-      if (!slots.includes(each.slot)) return each;
-      if (!othersFail || secondUpdateLegs.includes(each.slot)) return { ...each, last: first };
-      const ejectionFields = { changedGeneration: generation + 1, clearedWhenLeft: 1 };
-      return { ...each, ...ejectionFields, state: 'failed', last: first };
-    });
-    const secondUpdate = {
-      ...common,
-      sequence: first.sequence + 1,
-      generation: generation + 1,
-      legs: table,
-    };
-    for (const i of filterActive(step.secondUpdateLegs)) next[i] = makeSuperblock(i, secondUpdate);
+  const { secondUpdateLegs, othersFail } = step;
+  if (isComplete && secondUpdateLegs !== null) {
+    const failedSlots = othersFail ? slots.filter((slot) => !secondUpdateLegs.includes(slot)) : [];
+    const secondUpdate = buildSecondUpdate(makeSuperblock(0, common), slots, failedSlots);
+    for (const i of filterActive(secondUpdateLegs))
+      next[i] = makeSuperblock(i, { ...common, ...secondUpdate });
     const isDurable = othersFail || filterActive(secondUpdateLegs).length === slots.length;
-    if (step.guardedUpdate === 2 && isDurable) guardSuperblock = makeSuperblock(0, secondUpdate);
+    if (step.guardedUpdate === 2 && isDurable)
+      guardSuperblock = makeSuperblock(0, { ...common, ...secondUpdate });
   }
   const parent = findIncarnation(state, authoritative) ?? null;
   const incarnation = {
@@ -295,14 +299,8 @@ export function applyStep(
   // A leg failure starts a new node, because a later incarnation that descends from the first
   // update does not have the writes that were acknowledged after the failure.
   if (isComplete && step.othersFail) {
-    incarnations.push(
-      forkIncarnation(
-        incarnation,
-        'a failure',
-        first.sequence + 1,
-        filterActive(step.secondUpdateLegs ?? []),
-      ),
-    );
+    const remaining = filterActive(step.secondUpdateLegs ?? []);
+    incarnations.push(forkIncarnation(incarnation, 'a failure', first.sequence + 1, remaining));
   }
   return { legs: next, incarnations, guardSuperblock };
 }

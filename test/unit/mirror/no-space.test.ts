@@ -90,7 +90,7 @@ describe.each([
   });
 });
 
-it('shows the lack of space in the status for ten minutes', () => {
+it('shows a no-space warning in the status for ten minutes', () => {
   const { time, mirror, submit } = createFixture([2, 2]);
   expect(submit(REQ_OP.WRITE, 0, 2)).toBe(0);
   expect(getMirrorStatus(mirror).reason).toBeNull();

@@ -87,8 +87,8 @@ interface Workload {
   readonly writePercent: number;
 }
 
-// The lock hashes requests into 1024 buckets of 2048 sectors, which wrap around. A request that
-// spans more than 16 buckets is called wide, and is tracked separately.
+// The lock hashes requests into 8192 buckets of 256 sectors, which wrap around. A request that
+// spans more than 128 buckets is called wide, and is tracked separately.
 const WORKLOADS: Readonly<Record<string, Workload>> = {
   'narrow, in one bucket': { spanSectors: 64, maxSectors: 16, writePercent: 50 },
   'narrow, across bucket boundaries': { spanSectors: 8192, maxSectors: 4096, writePercent: 50 },
@@ -119,6 +119,7 @@ describe(`RangeLock (seed ${SEED})`, () => {
         while (model.entries.length > 0) {
           model.release(prng.pick(model.entries.filter(({ granted }) => granted)));
         }
+        expect(model.lock.length).toBe(0);
       }
     },
   );
