@@ -1,3 +1,8 @@
+/*
+ * A placeholder block device, which lets a table be built or validated although one of its legs
+ * cannot be accessed.
+ */
+
 import { ERRNO } from '../../core/base/errno.ts';
 import { MAX_SECTORS } from '../../core/base/units.ts';
 import type { Bio } from '../../core/block/bio.ts';
@@ -5,14 +10,20 @@ import type { BlockDevice } from '../../core/block/device.ts';
 import { DEFAULT_LIMITS, type QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 
-/** Stands for a leg that is not there; nothing may be sent to it. */
+/**
+ * Represents a missing leg. Callers should send no I/O to this device, and every bio fails with
+ * ENXIO.
+ */
 export class AbsentDevice implements BlockDevice {
   readonly name: string;
   readonly sectors: number;
   readonly limits: QueueLimits;
   readonly loop: Loop;
 
-  /** With the size and limits of what lives elsewhere it stands for that, where tables are checked. */
+  /**
+   * Creates the placeholder. To validate a table against a device that runs in another thread, pass
+   * the real size and queue limits of that device.
+   */
   constructor(name: string, loop: Loop, sectors = MAX_SECTORS, limits = DEFAULT_LIMITS) {
     this.sectors = sectors;
     this.limits = limits;

@@ -1,4 +1,7 @@
-/** Whether a leg holds anything, before it is opened. */
+/**
+ * Checks whether a leg (one copy of a mirror's data) is blank, given only its path. These checks
+ * run before the daemon opens and locks the leg.
+ */
 import type { Stats } from 'node:fs';
 import { open, stat } from 'node:fs/promises';
 import { ControlError } from '../../core/control/error.ts';
@@ -8,20 +11,30 @@ import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 import { getErrorCode } from '../os/system-error.ts';
 
 /**
- * `none`: not there, or an empty file; `hole`: nothing but zeros; `data`: whatever else;
- * `unknown`: of an export, or a device of ours, that cannot be told from here.
+ * The result of sampling a leg.
+ *
+ * - `none`: the path does not exist, or is a file of length 0.
+ * - `hole`: the file has no allocated blocks, or all samples are zeros.
+ * - `data`: a sample is not all zeros or cannot be read.
+ * - `unknown`: the leg is an NBD export, another dmiod device (`dm:NAME`), or a path that cannot be
+ *   examined.
  */
 type LegContent = 'none' | 'hole' | 'data' | 'unknown';
 
+/** Returns whether the leg is missing, blank or contains data. Only samples of the leg are read. */
 export async function classifyLegContent(leg: string): Promise<LegContent> {
   const stats = await statLeg(leg);
   if (isMissingOrEmpty(stats)) return 'none';
-  // Whoever opened a pipe would wait for its other end. Opening the legs says what is wrong with it.
+  // Opening a FIFO would block until a writer appears. The later attempt to open the leg reports
+  // the wrong file type.
   if (!stats?.isFile() && !stats?.isBlockDevice()) return 'unknown';
   return stats.isFile() && stats.blocks === 0 ? 'hole' : sampleContent(leg, stats.size);
 }
 
-/** Null: nothing is there; undefined: nobody can tell. */
+/**
+ * Returns the result of stat(2) for a leg, or null if the path does not exist. Returns undefined if
+ * the leg is a URI or if stat fails for another reason.
+ */
 export async function statLeg(leg: string): Promise<Stats | null | undefined> {
   if (isLegUri(leg)) return undefined;
   return stat(leg).catch((error: unknown) => {
@@ -29,16 +42,23 @@ export async function statLeg(leg: string): Promise<Stats | null | undefined> {
   });
 }
 
+/** Returns true if a result of `statLeg` shows a nonexistent path or a file of length 0. */
 export function isMissingOrEmpty(stats: Stats | null | undefined): boolean {
   return stats === null || (stats?.isFile() === true && stats.size === 0);
 }
 
 const SAMPLE_BYTES = 2 ** 20;
-/** So much of the beginning is read, and a piece at each of so many places of the rest. */
+/**
+ * Sampling reads this many bytes at the start, and SAMPLE_COUNT evenly spaced samples of the whole
+ * leg.
+ */
 const HEAD_SCAN_BYTES = 2 ** 26;
 const SAMPLE_COUNT = 64;
 
-/** A hole is where nothing but zeros was found: a file may be written with them to have its room. */
+/**
+ * Classifies a leg by reading samples. Allocated zeros also count as a `hole`, because a file may
+ * have been filled with zeros to reserve its space.
+ */
 async function sampleContent(path: string, bytes: number): Promise<LegContent> {
   const file = await open(path, 'r').catch(() => null);
   if (file === null) return 'unknown';
@@ -66,9 +86,14 @@ async function sampleContent(path: string, bytes: number): Promise<LegContent> {
 }
 
 /**
- * What a log without a state directory says of its legs. One that holds nothing while others do is not the file
- * that was in sync: it lacks everything.
- * @throws ControlError no-leg: there is no other in sync
+ * Returns the leg states in `record`, with every blank leg changed to `resyncing`.
+ *
+ * A daemon without a state directory stores the leg states at the end of the dirty log device. If
+ * one leg is blank while another contains data, the blank leg cannot be the file that was recorded
+ * as in sync, so it needs a full resync. If no leg is known to contain data, `record` is returned
+ * unchanged.
+ * @param log the name of the log device, for the error message
+ * @throws ControlError no-leg if no in-sync leg remains
  */
 export async function demoteBlankLegs(
   record: SuperblockUpdate,

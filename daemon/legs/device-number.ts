@@ -1,3 +1,5 @@
+// Supports device-mapper table lines that identify a block device as MAJOR:MINOR.
+
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
@@ -5,9 +7,10 @@ import { ControlError } from '../../core/control/error.ts';
 const DEVICE_NUMBER_PATTERN = /^\d+:\d+$/;
 
 /**
- * The path of a block device that a table line names by its number, as `dmsetup table` does (`8:16`); undefined: the
- * word is none. The path is what is kept: a number may be another device's after a boot.
- * @throws ControlError bad-table no device has that number
+ * Returns the path of the block device with a number such as `8:16`, the form that `dmsetup table`
+ * prints. Returns undefined if `token` is not a device number. The daemon stores the path, because
+ * the number may belong to another device after a reboot.
+ * @throws ControlError bad-table if no device has that number
  */
 export function resolveDeviceNumber(token: string, sys = '/sys/dev/block'): string | undefined {
   if (!DEVICE_NUMBER_PATTERN.test(token)) return undefined;

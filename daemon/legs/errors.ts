@@ -1,4 +1,7 @@
-/** What is said of a leg that cannot be opened, and whether the others may go on without it. */
+/**
+ * Classifies the errors from opening a leg (one copy of a mirror's data). The classification
+ * determines the error code that `dmio` receives, and whether the mirror may start without the leg.
+ */
 import { ControlError } from '../../core/control/error.ts';
 import type { ErrorCode } from '../../core/control/error.ts';
 import { OpenError } from '../fsio/open-error.ts';
@@ -24,13 +27,19 @@ const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
   failed: 'io',
 };
 
-/** An OpenError in the words of the control path; anything else as it is. */
+/**
+ * Converts an OpenError to a ControlError whose message starts with `role`. Returns other errors
+ * unchanged.
+ */
 export function openErrorToControlError(error: unknown, role: 'leg' | 'log' = 'leg'): unknown {
   if (!(error instanceof OpenError)) return error;
   return new ControlError(ERROR_CODES[error.code], `${role} ${error.message}`);
 }
 
-/** Of what is there and cannot be the leg that was. Not `busy`: somebody else may be writing to it. */
+/**
+ * The errors that allow a mirror to start without the leg. `busy` is not among them, because
+ * another process may be writing to a locked leg.
+ */
 const UNAVAILABLE_CODES: readonly OpenErrorCode[] = [
   'missing',
   'directory',
@@ -42,21 +51,31 @@ const UNAVAILABLE_CODES: readonly OpenErrorCode[] = [
   'no-direct',
   'broken',
   'foreign',
-  // Its server may take for ever.
+  // The NBD server is still processing earlier connections, which can take indefinitely long.
   'unfenced',
 ];
 
-/** A disk that has died is as good as gone, whether its name is still there or not. */
+/**
+ * Returns true if the leg is missing or cannot serve as a leg. A dead disk counts as unavailable
+ * whether or not its device node still exists.
+ */
 export function isLegUnavailable(error: unknown): error is OpenError {
   if (!(error instanceof OpenError)) return false;
   return UNAVAILABLE_CODES.includes(error.code);
 }
 
-/** Of an export: its server does not answer, or is not done with earlier connections. */
+/**
+ * Returns true if the NBD server of a remote leg does not respond, or has not finished processing
+ * earlier connections.
+ */
 export function isLegUnreachable(error: unknown): error is OpenError {
   return error instanceof OpenError && (error.code === 'missing' || error.code === 'unfenced');
 }
 
+/**
+ * Returns true if the leg exists but is unavailable, for example because of its size or
+ * permissions.
+ */
 export function isLegUnusable(error: unknown): error is OpenError {
   return isLegUnavailable(error) && error.code !== 'missing';
 }

@@ -1,4 +1,11 @@
-/** Whether what is at a path is still the file, or the disk, that was there before. */
+/**
+ * Determines whether a path still refers to the same file, disk or NBD export as before, so that a
+ * replaced leg (one copy of a mirror's data) is not mistaken for the original.
+ *
+ * There are two kinds of identifier. A `LegIdentity` can also reveal writes by other programs, but
+ * for a block device it is valid only until the next reboot. A persistent key (`readPersistentKey`)
+ * survives reboots and renames, and is stored in the state directory.
+ */
 import { fstat as fstatOf, readFileSync, statSync, type BigIntStats } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { promisify } from 'node:util';
@@ -9,23 +16,37 @@ import { getFilesystemMagic } from '../os/filesystem.ts';
 
 const fstat = promisify(fstatOf);
 
+/** Identifies a leg and the version of its content. */
 export interface LegIdentity {
-  /** Of the thing itself, for as long as it lives. Null: it cannot be told from another. */
+  /**
+   * Identifies the file, disk or export for as long as it exists. Null if no identifier is
+   * available.
+   */
   readonly key: string | null;
   /**
-   * Another one when its content has been written: a file's time, a disk's count. Null: nothing tells. Always
-   * the same of an export, which shows what it holds when it is opened.
+   * A value that changes when the leg is written: the mtime of a file or the write counters of a
+   * disk. Null if no such value is available. The value is constant for an NBD export, whose
+   * content is checked when it is opened.
    */
   readonly written: string | null;
-  /** Of a part of a disk: it is that of the whole disk, so others make it another one all the time. */
+  /**
+   * True for a partition. `written` then covers the whole disk, so writes to other partitions
+   * change it too.
+   */
   readonly isShared: boolean;
-  /** Of an export: one that is shorter than it was is another. 0: the key tells. */
+  /**
+   * The size of an NBD export, because an export that has shrunk counts as a different one. 0 for
+   * other legs.
+   */
   readonly sectors: number;
 }
 
 /**
- * A file is its inode and its birth: inode numbers are used again. A block device is its number and
- * the kernel's count of disks (diskseq), which begins anew with each boot: so is the number.
+ * Returns the identity of an open leg.
+ *
+ * A file is identified by inode number and birth time, because inode numbers are reused. A block
+ * device is identified by device number, the kernel's disk sequence number (diskseq) and the boot
+ * ID, because both numbers are assigned again at each boot.
  */
 export async function readLegIdentity(device: LegDevice): Promise<LegIdentity> {
   if (device instanceof RemoteLeg) {
@@ -34,7 +55,10 @@ export async function readLegIdentity(device: LegDevice): Promise<LegIdentity> {
   return statsToIdentity(await fstat(device.fd, { bigint: true }));
 }
 
-/** Of what is not open; null: nothing is there. */
+/**
+ * Returns the identity of the file or block device at `path` without opening it, or null if stat
+ * fails.
+ */
 export async function readPathIdentity(path: string): Promise<LegIdentity | null> {
   try {
     return statsToIdentity(await stat(path, { bigint: true }));
@@ -45,13 +69,14 @@ export async function readPathIdentity(path: string): Promise<LegIdentity | null
 
 function statsToIdentity(stats: BigIntStats): LegIdentity {
   if (!stats.isBlockDevice()) {
-    // Device numbers are another matter after a boot; without a birth they are better than nothing.
+    // st_dev can change at a reboot, so it is only a fallback for filesystems without birth times.
     const birth = stats.birthtimeNs > 0n ? stats.birthtimeNs : `on ${stats.dev}`;
     const key = `file:${stats.ino}:${birth}`;
     return { key, written: String(stats.mtimeNs), isShared: false, sectors: 0 };
   }
   const number = formatDeviceNumber(stats.rdev);
-  // A partition has no sequence number of its own, but its disk has. Before Linux 5.15 there is none at all.
+  // A partition has no diskseq, so use that of the parent disk. Kernels before 5.15 have no diskseq
+  // at all.
   const sysPath = `/sys/dev/block/${number}`;
   for (const disk of [sysPath, `${sysPath}/..`]) {
     const sequence = readSysfsValue(`${disk}/diskseq`);
@@ -63,9 +88,12 @@ function statsToIdentity(stats: BigIntStats): LegIdentity {
 }
 
 /**
- * Sectors written and discarded since the disk appeared, by whomever on this machine: of a partition those of
- * its whole disk, for who writes to that is not counted at the partition. Null: the kernel was told not to
- * count, or the disk's driver never does, which shows in zeros everywhere.
+ * Returns the numbers of sectors that any program on this host has written and discarded on a disk.
+ *
+ * For a partition, the caller passes the whole disk, because writes through the whole-disk device
+ * are not counted for the partition. Returns null if I/O statistics are disabled, or if all
+ * counters are zero, which indicates a driver that does not keep statistics.
+ * @param disk the sysfs directory of the disk
  */
 function readDiskWriteCounters(disk: string): string | null {
   const isCounted = readSysfsValue(`${disk}/queue/iostats`) === '1';
@@ -75,13 +103,18 @@ function readDiskWriteCounters(disk: string): string | null {
   return `${counts[6]} ${counts[13]}`;
 }
 
-/** FAT, exFAT and FUSE number their inodes anew at each mount. */
+/**
+ * The statfs(2) magic numbers of FAT, exFAT and FUSE, which assign new inode numbers at each mount.
+ */
 const UNSTABLE_INODE_FS_TYPES: readonly number[] = [0x4d44, 0x2011bab0, 0x65735546];
 
 /**
- * What stays the same over a reboot and under another name: of a file its inode and its birth in
- * nanoseconds, where the file system keeps both; of a disk what it says of itself; of an export where it
- * is. Empty: nothing tells it from others, as of a loop device, or a disk without a serial number.
+ * Returns an identifier of the leg that survives reboots and renames.
+ *
+ * The key of a file is its inode number and birth time in nanoseconds, provided that the filesystem
+ * preserves both. The key of a disk is its WWID, serial number or device-mapper UUID, and the key
+ * of an NBD export is its address. Returns the empty string if there is no such identifier, as for
+ * a loop device or a disk without a serial number.
  */
 export async function readPersistentKey(device: LegDevice): Promise<string> {
   if (device instanceof RemoteLeg) return `export ${device.exportKey}`;
@@ -93,13 +126,17 @@ export async function readPersistentKey(device: LegDevice): Promise<string> {
 }
 
 /**
- * Where a container forbids statx, Node calls the last change of an inode its birth: also in /proc,
- * where nothing has one.
+ * Returns true if Node.js reports real birth times. If a container blocks statx(2), Node.js reports
+ * ctime as the birth time. /proc has no birth time, so a nonzero value there reveals this fallback.
  */
 function supportsBirthTime(): boolean {
   return statSync('/proc', { bigint: true, throwIfNoEntry: false })?.birthtimeNs === 0n;
 }
 
+/**
+ * Returns the persistent key of the block device MAJOR:MINOR from sysfs, or the empty string if
+ * there is none.
+ */
 function readDiskKey(number: string): string {
   const sys = `/sys/dev/block/${number}`;
   const part = readSysfsValue(`${sys}/partition`);

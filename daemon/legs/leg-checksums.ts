@@ -1,4 +1,11 @@
-/** The checksums of a leg, as it lies there: for whoever has no mirror, only the leg. */
+/**
+ * Reads and verifies the data checksums of a single leg (one copy of a mirror's data), without a
+ * running mirror.
+ *
+ * A leg can store a 4-byte checksum for each 4 KiB block of data. A "unit" is 4 KiB of checksums
+ * and covers 4 MiB of data. A stored checksum is valid only if it is not CHECKSUM.UNKNOWN and the
+ * block's region is not dirty in the write-intent bitmap.
+ */
 import { computeBlockChecksum } from '../../core/base/nh.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { LegMetadataDump } from '../../core/mirror/format/describe.ts';
@@ -14,35 +21,45 @@ import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT } from '../../core/mirror/checksum
 import { readRange } from './sector-io.ts';
 import { readLegDump } from './metadata.ts';
 
-/** Blocks of 4 KiB, by their numbers. */
+/** The result of verifying a leg. */
 interface VerifyResult {
-  /** How many have a checksum that counts. */
+  /** The number of blocks that have a valid checksum. */
   readonly checked: number;
+  /** The numbers of the blocks whose data does not match the checksum. */
   readonly mismatches: readonly number[];
 }
 
-/** The sums of 4 MiB of data, from block `first` on, and the blocks whose sums count. */
+/**
+ * One unit of checksums, which starts at block `first`, and the numbers of the blocks whose
+ * checksums are valid.
+ */
 interface ChecksumUnit {
   readonly first: number;
   readonly validBlocks: readonly number[];
   readonly checksums: Buffer;
 }
 
-/** 1 MiB: the sums of 1 GiB. */
+/** One read fetches 1 MiB of checksums, which covers 1 GiB of data. */
 const UNITS_PER_READ = 256;
 const EMPTY_UNIT = Buffer.alloc(CHECKSUMS_PER_UNIT * 4);
 
-/** 2 MiB: a partition table, and the superblock of a file system on the whole device or in the first partition. */
+/**
+ * The first 2 MiB contain the partition table, and the superblock of a filesystem on the whole
+ * device or in the first partition.
+ */
 const HEAD_BLOCKS = 512;
 
 type BlockPredicate = (block: number) => boolean;
 
+/** Provides read-only access to the checksum area of one leg. */
 export class LegChecksums {
   private readonly device: BlockDevice;
   private readonly area: SectorRange;
-  /** In a region that is being written sums do not count. */
+  /**
+   * Tests whether a block's region is not dirty. Checksums in a dirty region may be out of date.
+   */
   private readonly isClean: BlockPredicate;
-  /** Whole ones. */
+  /** The number of complete 4 KiB blocks of data. */
   private readonly blocks: number;
 
   private constructor(
@@ -57,7 +74,9 @@ export class LegChecksums {
     this.blocks = Math.floor(dataSectors / CHECKSUM_BLOCK_SECTORS);
   }
 
-  /** Null: none are kept on it. */
+  /**
+   * Returns a reader for the leg with the given metadata, or null if the leg stores no checksums.
+   */
   static open(device: BlockDevice, leg: LegMetadataDump): LegChecksums | null {
     const { superblock } = leg;
     if (superblock?.hasChecksums !== true) return null;
@@ -67,7 +86,10 @@ export class LegChecksums {
       : new LegChecksums(device, superblock, area, createCleanPredicate(leg));
   }
 
-  /** How many blocks have one that counts. @throws ControlError io */
+  /**
+   * Returns the number of blocks that have a valid checksum.
+   * @throws ControlError io
+   */
   async count(): Promise<number> {
     let count = 0;
     for await (const { validBlocks } of this.iterateUnits(() => undefined))
@@ -75,7 +97,11 @@ export class LegChecksums {
     return count;
   }
 
-  /** `progress` gets the first block of what comes next. @throws ControlError io */
+  /**
+   * Compares every block that has a valid checksum with that checksum.
+   * @param onProgress receives the number of the next block to be checked
+   * @throws ControlError io
+   */
   async verify(onProgress: (block: number) => void): Promise<VerifyResult> {
     let checked = 0;
     const mismatches: number[] = [];
@@ -101,7 +127,9 @@ export class LegChecksums {
   }
 
   /**
-   * Its beginning is not what the mirror wrote. Who mounts a file system, or checks it, leaves a mark there.
+   * Returns true if a block in the first 2 MiB does not match its valid checksum. This detects use
+   * of the leg outside the mirror, because mounting or checking a filesystem modifies its
+   * superblock.
    * @throws ControlError io
    */
   async hasModifiedHead(): Promise<boolean> {
@@ -119,7 +147,11 @@ export class LegChecksums {
     return getStoredChecksum(checksums, block) !== CHECKSUM.UNKNOWN && this.isClean(block);
   }
 
-  /** A mirror that runs may have written meanwhile: then the region is dirty now. */
+  /**
+   * Reads the given blocks and the bitmap again, and returns the blocks that still mismatch and are
+   * not dirty. This avoids false reports when a running mirror writes to the leg during
+   * verification.
+   */
   private async recheckMismatches(blocks: readonly number[]): Promise<readonly number[]> {
     const mismatches: number[] = [];
     for (const block of blocks) {
@@ -132,7 +164,7 @@ export class LegChecksums {
     return mismatches.filter(createCleanPredicate(await readLegDump(this.device)));
   }
 
-  /** Those in which some sum counts. */
+  /** Yields the units that contain at least one valid checksum. */
   private async *iterateUnits(onProgress: (block: number) => void): AsyncGenerator<ChecksumUnit> {
     const units = Math.ceil(this.blocks / CHECKSUMS_PER_UNIT);
     for (let from = 0; from < units; from += UNITS_PER_READ) {
@@ -165,6 +197,10 @@ function getStoredChecksum(unit: Buffer, block: number): number {
   return unit.readUInt32LE((block % CHECKSUMS_PER_UNIT) * 4);
 }
 
+/**
+ * Returns a test for whether a block's region is not dirty. Without a bitmap, every region counts
+ * as dirty.
+ */
 function createCleanPredicate({ superblock, bitmap }: LegMetadataDump): BlockPredicate {
   return (block) => {
     const region = Math.floor((block * CHECKSUM_BLOCK_SECTORS) / (superblock?.regionSectors ?? 1));
@@ -172,7 +208,7 @@ function createCleanPredicate({ superblock, bitmap }: LegMetadataDump): BlockPre
   };
 }
 
-/** The sum of what is there; `first`: the block that `data` begins with. */
+/** Computes the checksum of `block` from `data`, a buffer that starts at block number `first`. */
 function computeChecksum(data: Uint8Array, first: number, block: number): number {
   return computeBlockChecksum(data, (block - first) * CHECKSUM_BLOCK_BYTES, block);
 }

@@ -1,4 +1,11 @@
-/** The control path's way to the metadata on legs: core's callbacks as promises. */
+/**
+ * Promise wrappers for the callback-based functions in core/mirror that read and write mirror
+ * metadata.
+ *
+ * The metadata consists of superblocks and bitmaps, and is stored at the end of each leg or in a
+ * separate mirror state file. An "assembly" is the plan for starting a mirror: the authoritative
+ * superblock and the state of each leg.
+ */
 import { assert } from '../../core/base/assert.ts';
 import { errnoName } from '../../core/base/errno.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
@@ -34,23 +41,29 @@ import type { MergedBitmap } from '../../core/mirror/format/bitmap-format.ts';
 
 type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
-/** Bios of a reader at once; many legs wait for each other, no more. */
+/**
+ * Limits the bios in flight for one operation. With many legs, further requests wait for a free
+ * bio.
+ */
 const BIO_POOL_SIZE = { min: 16, max: 256 } as const;
 
-/** One for devices that are all on the first one's loop. */
+/** Creates a dm-io client. All devices must use the same event loop as the first. */
 function createIoClient([first]: readonly BlockDevice[]): DmIoClient {
   assert(first !== undefined, 'cannot access metadata without any legs');
   return new DmIoClient(first.loop, BIO_POOL_SIZE.min, BIO_POOL_SIZE.max);
 }
 
-/** The metadata of a device; it may have none. */
+/**
+ * Reads the superblocks and the bitmap of a device. The result also describes a device without
+ * metadata.
+ */
 export function readLegDump(device: BlockDevice): Promise<LegMetadataDump> {
   return new Promise((done) => {
     dumpLegMetadata(createIoClient([device]), device, done);
   });
 }
 
-/** The superblocks of some devices, in their order. */
+/** Reads the superblock of each device, and returns the results in the order of `legs`. */
 export function readLegsMetadata(legs: readonly LegCandidate[]): Promise<readonly LegMetadata[]> {
   if (legs.length === 0) return Promise.resolve([]);
   const client = createIoClient(legs.map(({ device }) => device));
@@ -59,7 +72,10 @@ export function readLegsMetadata(legs: readonly LegCandidate[]): Promise<readonl
   });
 }
 
-/** What is to become of the set: see core's `planAssemblyWithBitmaps`. */
+/**
+ * Selects the authoritative superblock and plans the state of each leg. See
+ * `planAssemblyWithBitmaps`.
+ */
 export function assembleLegs(
   inputs: readonly NativeLegInput[],
   devices: readonly BlockDevice[],
@@ -69,7 +85,10 @@ export function assembleLegs(
   });
 }
 
-/** What the members' maps say together, and the assembly as it is then: see core's `readSet`. */
+/**
+ * Reads and merges the bitmaps of the legs. Also returns the assembly, which may have changed as a
+ * result. See `loadMirrorBitmap`.
+ */
 export function readMirrorBitmap(
   found: MirrorAssembly,
   devices: readonly BlockDevice[],
@@ -81,7 +100,7 @@ export function readMirrorBitmap(
   });
 }
 
-/** What a set file says of regions that has the map, too. */
+/** Reads the write-intent and out-of-sync bitmaps from a mirror state file that contains them. */
 export function readStateFileBitmap(
   file: BlockDevice,
   assembly: MirrorAssembly,
@@ -99,15 +118,20 @@ export function readStateFileBitmap(
   });
 }
 
-/** What its legs say of a set. */
+/** The metadata that was read from the legs of a mirror. */
 interface LoadedMetadata {
   readonly assembly: MirrorAssembly;
   readonly bitmap: { readonly states: Uint8Array } | null;
-  /** Of the legs, in the order of the assembly's inputs. */
+  /** The paths of the legs, in the order of the assembly's inputs. */
   readonly paths: readonly string[];
 }
 
-/** Makes a set longer that nobody uses. Empty, or in words what went wrong; its legs tell what came of it. */
+/**
+ * Grows a mirror that is not in use to `dataSectors`. Returns the empty string on success, and
+ * otherwise an error message. After a failure, the metadata on the legs determines which size
+ * applies.
+ * @param blocks the open devices by leg path
+ */
 export function growLegs(
   { assembly, bitmap, paths }: LoadedMetadata,
   blocks: ReadonlyMap<string, BlockDevice>,
@@ -124,7 +148,10 @@ export function growLegs(
   });
 }
 
-/** @throws ControlError io: some legs may have their metadata, and some not */
+/**
+ * Writes the metadata of a new mirror to its legs.
+ * @throws ControlError io, in which case only some of the legs may have been formatted
+ */
 export function formatLegs(spec: FormatSpec): Promise<void> {
   const names = spec.legs.map(({ name }) => name);
   const client = createIoClient(spec.legs.map(({ device }) => device));
@@ -134,7 +161,7 @@ export function formatLegs(spec: FormatSpec): Promise<void> {
 }
 
 /**
- * Nothing says any more that the devices are legs of a set.
+ * Erases the superblocks, so that the devices are no longer recognized as legs of a mirror.
  * @throws ControlError io
  */
 export function eraseLegMetadata(legs: readonly MetadataLocation[]): Promise<void> {
@@ -150,6 +177,10 @@ export function eraseLegMetadata(legs: readonly MetadataLocation[]): Promise<voi
   });
 }
 
+/**
+ * Returns a completion callback that calls `done` on success, or `reject` with an error that names
+ * the failed leg.
+ */
 function createCompletion(
   names: readonly string[],
   action: string,

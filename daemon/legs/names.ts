@@ -1,4 +1,8 @@
-/** A leg under another of its names: a set knows each by the one that it was given by. */
+/**
+ * Handles legs that are reachable through several paths. A mirror knows each leg (one copy of its
+ * data) by the path with which the leg was added, but a user may refer to the leg through a link or
+ * another device node.
+ */
 import { readlink, realpath } from 'node:fs/promises';
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path';
 import { readPathIdentity } from './identity.ts';
@@ -8,19 +12,20 @@ import { checkDistinctFiles } from '../fsio/open-file.ts';
 import { checkDistinctExports } from '../remote/leg.ts';
 import { openErrorToControlError } from './errors.ts';
 
-/** As the kernel has it. */
+/** The kernel's limit on symbolic links in one path lookup (MAXSYMLINKS). */
 const MAX_LINKS = 40;
 
 /**
- * What the set calls the leg that is meant. `wanted` itself where that cannot be told: it may be a number, the new
- * place of a leg that was moved, or no leg.
+ * Returns the entry of `legs` that refers to the same file or disk as `name`. Returns `name`
+ * unchanged if there is no unique match, because `name` may be a leg number, the new path of a
+ * moved leg, or no leg at all.
  */
 export async function matchLegName(legs: readonly string[], name: string): Promise<string> {
   if (legs.includes(name) || !isAbsolute(name)) return name;
   const paths = legs.filter(isAbsolute);
   return (
     (await findUniqueMatch(paths, name, resolveSymlinks)) ??
-    // Also through a hard link, or another node of a disk.
+    // Comparing identities also matches hard links and other device nodes of the same disk.
     (await findUniqueMatch(
       paths,
       name,
@@ -30,6 +35,7 @@ export async function matchLegName(legs: readonly string[], name: string): Promi
   );
 }
 
+/** Returns the only path that has the same key as `name`, or undefined if none or several do. */
 async function findUniqueMatch(
   paths: readonly string[],
   name: string,
@@ -42,7 +48,7 @@ async function findUniqueMatch(
   return more.length === 0 ? found : undefined;
 }
 
-/** Where its links lead, whether anything is there or not. */
+/** Resolves symbolic links like realpath(3), but also works if the final target does not exist. */
 async function resolveSymlinks(path: string, linksLeft = MAX_LINKS): Promise<string> {
   const dir = await realpath(dirname(path)).catch(() => dirname(path));
   const resolved = join(dir, basename(path));
@@ -52,7 +58,8 @@ async function resolveSymlinks(path: string, linksLeft = MAX_LINKS): Promise<str
 }
 
 /**
- * A mirror of one file twice is no mirror, whatever links lead there.
+ * Throws if two paths refer to the same file, disk or NBD export, because such a mirror would have
+ * no redundancy.
  * @throws ControlError bad-leg
  */
 export async function checkNoDuplicateLegs(paths: readonly string[]): Promise<void> {

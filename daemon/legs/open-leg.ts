@@ -1,4 +1,10 @@
-/** What a LEG may be, and who opens each kind. */
+/**
+ * Opens one leg of a device: a file, a block device or an export of an NBD server (a remote leg).
+ *
+ * The control thread, which is the daemon's main thread, opens and closes all legs. With the
+ * io_uring engine, a worker thread performs the I/O and receives a `LegHandle`. Legs of the form
+ * `dm:NAME` are handled in stack.ts.
+ */
 import { lstatSync } from 'node:fs';
 import type { Clock, Log } from '../../core/base/ports.ts';
 import type { CacheMode } from '../../core/control/cache.ts';
@@ -12,23 +18,35 @@ import type { FileDevice } from '../fsio/file-device.ts';
 import { openRemoteLeg, type RemoteLeg, type RemoteLegSpec } from '../remote/leg.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 
-/** An open leg: a device, and how it is given back. */
+/** An open leg, which is a block device with methods for closing it. */
 export type LegDevice = FileDevice | RemoteLeg;
 
-/** An open leg, as it crosses threads. */
+/** Describes an open leg as plain data that can be sent to another thread. */
 export interface LegHandle {
   readonly path: string;
-  /** Of this opening: who has a device of it tells it by this, and not by its descriptor. */
+  /**
+   * Identifies this particular open of the leg. Receivers use this ID, not `fd`, to recognize the
+   * leg.
+   */
   readonly openId: number;
-  /** Stays the control thread's to close, and to hold the lock with; -1 for a remote leg. */
+  /**
+   * The file descriptor, or -1 for a remote leg. The control thread owns the descriptor and holds
+   * the lock through it.
+   */
   readonly fd: number;
-  /** More descriptions of the same file: see daemon/uring/sync-batcher.ts. */
+  /**
+   * Additional open file descriptions of the same file, for flushes. See
+   * daemon/uring/sync-batcher.ts.
+   */
   readonly syncFds: readonly number[];
-  /** Opened with O_DIRECT. */
+  /** True if the file was opened with O_DIRECT. */
   readonly direct: boolean;
   readonly sectors: number;
   readonly limits: QueueLimits;
-  /** Another server's export: its connections come by message. */
+  /**
+   * The description of a remote leg, or null for a local one. The connections are passed in
+   * separate messages.
+   */
   readonly remote: RemoteLegSpec | null;
 }
 
@@ -37,25 +55,35 @@ export interface OpenLegOptions {
   readonly clock: Clock;
   readonly log: Log;
   readonly readOnly: boolean;
-  /** Where nothing is: make it, this long. Only a file can be made. */
+  /** The size of the file to create if the path does not exist, or null to create nothing. */
   readonly createBytes: number | null;
-  /** Of files and block devices; undefined: their kind's default. */
+  /**
+   * The cache mode of a file or block device. Undefined selects the default for that kind of leg.
+   */
   readonly cache: CacheMode | undefined;
-  /** Of block devices: see `OpenFileOptions`. */
+  /** The largest logical block size to present for a block device. See `OpenFileOptions`. */
   readonly maxBlockBytes?: number | undefined;
-  /** Of a remote leg: what it must hold, as far as that is known. */
+  /** Fingerprints of data that a remote leg held when it was last open, and must still hold. */
   readonly remembered?: readonly SavedFingerprint[];
+  /** True if the remote leg is already known to have different content than before. */
   readonly hasContentChanged?: boolean;
+  /** The identity that the mirror presents to the server of a remote leg (core/nbd/writer.ts). */
   readonly writer?: Writer | undefined;
 }
 
-/** What is wrong with the words of a leg, whatever is there; undefined: nothing. */
+/**
+ * Returns an error message if `leg` is a malformed NBD URI, and otherwise undefined. Performs no
+ * I/O.
+ */
 export function validateLegName(leg: string): string | undefined {
   const uri = isRemoteLeg(leg) ? parseNbdUri(leg) : null;
   return typeof uri === 'string' ? uri : undefined;
 }
 
-/** A file, a disk or an export. @throws OpenError */
+/**
+ * Opens a file or block device with an exclusive lock, or connects to an NBD export.
+ * @throws OpenError
+ */
 export function openLeg(leg: string, options: OpenLegOptions): Promise<LegDevice> {
   return isRemoteLeg(leg) ? openRemoteLeg(leg, options) : openFile(leg, options);
 }
@@ -66,7 +94,7 @@ function openFile(leg: string, options: OpenLegOptions): Promise<FileDevice> {
   return openFileDevice(leg, { loop, readOnly, exclusive: true, ...create, cache, maxBlockBytes });
 }
 
-/** Where nobody can look there may be something. */
+/** Returns false only if `path` certainly does not exist. An error such as EACCES yields true. */
 export function pathMayExist(path: string): boolean {
   try {
     return lstatSync(path, { throwIfNoEntry: false }) !== undefined;

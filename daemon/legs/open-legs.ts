@@ -1,4 +1,16 @@
-/** Opening the legs of a device, all or none, and putting back what creation did. */
+/**
+ * Opens, tracks and closes all legs of one device.
+ *
+ * A leg is a backing store of the device: a file, a block device, an NBD export (remote leg), or
+ * another device of this daemon (stacked leg, `dm:NAME`). Opening is all or nothing: after an
+ * error, all locks are released and newly created files are removed. The caller can allow legs to
+ * be missing, so that a mirror can start degraded.
+ *
+ * To "claim" a leg is to register this device as the leg's only writer with the dmiod that exports
+ * the leg. That server accepts the writer with the highest writer epoch and disconnects the others,
+ * which fences a host that served the mirror earlier (core/nbd/writer.ts). Epoch 0 only inspects an
+ * export.
+ */
 import { lstatSync } from 'node:fs';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type { Clock, Log } from '../../core/base/ports.ts';
@@ -31,83 +43,123 @@ import { pathMayExist, openLeg, type LegDevice, type LegHandle } from './open-le
 import { createWriter } from './writer.ts';
 import type { LegKey } from '../state/leg-keys.ts';
 
-/** How legs are cached, by path; a leg that is not there has its kind's default. */
+/** The cache mode of each leg, by path. A leg without an entry uses the default for its kind. */
 type CacheByPath = Readonly<Record<string, CacheMode>>;
 
-/** How long a log is for these legs; those of a new mirror are open by then. */
+/**
+ * Returns the size in bytes of a new dirty log file. For a new mirror, the legs are already open at
+ * that point.
+ */
 export type LogSizeFn = (legs: OpenLegs) => number;
 
+/**
+ * The log device of a dm-mirror `disk` log. `hint` is appended to the error if the log is missing
+ * or empty.
+ */
 interface DirtyLogFile {
   readonly path: string;
-  /** Where none is, or an empty one, it is made; null: it must be there. */
+  /**
+   * Gives the size with which a missing or empty log file is created. Null means that the log must
+   * exist.
+   */
   readonly getSizeBytes: LogSizeFn | null;
   readonly hint: string;
 }
 
 export interface OpenLegsOptions {
-  /** The device that is to stand on these legs, and the others it may stand on; null: on none. */
+  /** The name of the device that will use the legs. */
   readonly upper: string;
+  /** Access to the daemon's other devices, or null if `dm:NAME` legs are not available. */
   readonly stack: DeviceStack | null;
   readonly loop: Loop;
   readonly clock: Clock;
   readonly log: Log;
   readonly readOnly: boolean;
-  /** Missing legs are made, this long. */
+  /** The size with which missing leg files are created, or null to create none. */
   readonly createBytes: number | null;
-  /** Ends the sentence about a missing leg; empty when nothing would make it. */
+  /**
+   * Advice on creating a missing leg, which is appended to the error. Empty if there is no such
+   * advice.
+   */
   readonly createHint: string;
-  /** One of the paths is that of a `disk` log. */
+  /** Marks one of the paths as a dirty log device instead of a leg. */
   readonly dirtyLog?: DirtyLogFile | undefined;
-  /** Of a remote leg that was open before: what it must hold. */
+  /** Fingerprints of data that a reopened remote leg must still hold. */
   readonly remembered?: readonly SavedFingerprint[];
   readonly hasContentChanged?: boolean;
-  /** A leg that is not there is left out, with the reason; else it is an error. */
+  /** If true, an unavailable leg is recorded in `OpenLegs.missing` instead of causing an error. */
   readonly mayBeMissing: boolean;
-  /** Legs known to be out: whatever keeps one from being opened, the others go on without it. */
+  /**
+   * Legs that are known to be failed or stale. Such a leg is recorded as missing after any error in
+   * opening it.
+   */
   readonly inactiveLegs?: readonly string[];
-  /** The same of one that is there and cannot be a leg, by `--force`; false: the error says so. Left out: neither. */
+  /**
+   * Controls legs that exist but are unusable. True (`--force`) records them as missing, false
+   * makes the error suggest `--force`, and undefined does neither.
+   */
   readonly skipUnusable?: boolean;
-  /** An export whose server cannot be reached is left out, too. */
+  /** If true, a remote leg whose server is unreachable is recorded as missing. */
   readonly mayBeUnreachable?: boolean;
-  /** Exports are claimed as they are opened. Else they are only looked at, until `claim`. */
+  /**
+   * If true, legs are claimed while they are opened. Otherwise they are only inspected until
+   * `claim` is called.
+   */
   readonly claimOnOpen?: boolean;
 }
 
-/** The open legs of one device, by the path that named them. */
+/** The open legs of one device, keyed by the paths that the table uses. */
 export class OpenLegs {
+  /** The open files, block devices and remote legs, including the dirty log device. */
   readonly devices = new Map<string, LegDevice>();
-  /** Devices of this daemon. */
+  /** The legs that are other devices of this daemon. */
   readonly stacked = new Map<string, StackedLeg>();
-  /** Where this host remembers the set: state/mirror-state-files.ts. Null: nowhere. */
+  /** The open mirror state file (state/mirror-state-files.ts), or null if there is none. */
   stateFile: FileDevice | null = null;
-  /** It was made for a device that is not there yet: removes it. */
+  /**
+   * Removes a state file that was created for a device that has not started yet. `rollBack` calls
+   * this.
+   */
   removeNewStateFile: () => Promise<void> = () => Promise.resolve();
-  /** Legs that are not there, and why. */
+  /** Maps the path of each leg that could not be opened to the reason. */
   readonly missing = new Map<string, string>();
-  /** What tells each file or disk from others after a reboot, by its path; it stays when that is closed. */
+  /**
+   * The persistent key (identity.ts) of each leg, by path. An entry remains after the leg is
+   * closed.
+   */
   readonly keys = new Map<string, LegKey>();
-  /** How the mirror has left the legs that it writes to no more: see checks/external-writes.ts. */
+  /**
+   * The identity and modification stamp of each inactive leg after the mirror's last write to it.
+   * See devices/checks/external-writes.ts.
+   */
   readonly writeStamps = new Map<string, WriteStamp>();
-  /** Legs that somebody else has written to since. */
+  /**
+   * The paths of the legs that another program has written to since their write stamp was taken.
+   */
   externallyWritten: ReadonlySet<string> = new Set();
-  /** Legs made just now: they hold zeros. */
+  /** The paths of the files that were just created, and therefore contain only zeros. */
   readonly created: string[] = [];
-  /** Where the device lives in a thread: gives a remote leg's connections to it. */
+  /**
+   * Passes the connections of a remote leg to the device's worker thread, if the device has one.
+   */
   handOver: (leg: RemoteLeg) => void = () => undefined;
-  /** What the clients of the device were told; undefined: none has been. A leg with longer blocks takes these, too. */
+  /**
+   * The logical block size advertised to the device's clients, or undefined if none has been
+   * advertised yet. A leg with larger blocks is opened so that it accepts this size too.
+   */
   blockBytes: number | undefined;
-  /** Of the control thread, which has opened them. */
+  /** The event loop of the control thread (the daemon's main thread), which opened the legs. */
   readonly loop: Loop;
-  /** Nothing is written to any of them. */
+  /** True if the legs were opened read-only. */
   readonly isReadOnly: boolean;
-  /** Who the device is to the servers of its legs. */
+  /** The ID and writer epoch that this device presents to the servers of its legs. */
   writer = createWriter();
-  /** The server of a leg has given it to another host. */
+  /** Called when the server of a remote leg reports that another host has claimed the leg. */
   onTakenOver: (path: string, reason: string) => void = () => undefined;
-  /** How the first ones were opened. */
+  /** The options that were passed to `open`. */
   private openOptions: OpenLegsOptions | undefined;
   private readonly cache: CacheByPath;
-  /** Remote legs that are being opened ahead of their turn. */
+  /** The remote opens that `startRemoteOpens` has started and `openOne` has not yet consumed. */
   private readonly pendingOpens = new Map<string, Promise<LegDevice>>();
 
   private constructor(loop: Loop, cache: CacheByPath, blockBytes?: number, isReadOnly = false) {
@@ -122,7 +174,8 @@ export class OpenLegs {
   }
 
   /**
-   * Opens every path once, under an exclusive lock. What fails leaves nothing behind.
+   * Opens each distinct path, taking an exclusive lock on local legs. On failure, closes all legs
+   * and removes the files that were created.
    * @throws ControlError
    */
   static async open(
@@ -130,7 +183,7 @@ export class OpenLegs {
     options: OpenLegsOptions & {
       readonly cache: CacheByPath;
       readonly blockBytes?: number | undefined;
-      /** Left out: a new one. */
+      /** The stored writer identity. If omitted, a new identity is generated. */
       readonly writer?: Writer;
     },
   ): Promise<OpenLegs> {
@@ -149,8 +202,9 @@ export class OpenLegs {
   }
 
   /**
-   * A server that is switched off is waited for for seconds: for all of them at once. The legs are taken
-   * one after the other all the same, and the first in the row that is refused is the one that is told.
+   * Starts connecting to all remote legs in parallel, because each unreachable server takes seconds
+   * to time out. `open` still consumes the results in order, so the reported error is that of the
+   * first failing leg.
    */
   private startRemoteOpens(paths: readonly string[], options: OpenLegsOptions): void {
     for (const path of new Set(paths.filter(isRemoteLeg))) {
@@ -168,8 +222,9 @@ export class OpenLegs {
   }
 
   /**
-   * Of a new mirror: all legs are its own from now on, by one number that is higher than any their servers know.
-   * @throws ControlError taken-over: another host has been faster
+   * Claims all legs for a new mirror, with one writer epoch that is higher than any that their
+   * servers know.
+   * @throws ControlError taken-over if another host claimed a leg in the meantime
    */
   async takeOver(): Promise<void> {
     const paths = [...this.devices.keys(), ...this.stacked.keys()];
@@ -181,8 +236,9 @@ export class OpenLegs {
   }
 
   /**
-   * The same, of a mirror that was there before. Its last host may have written until just now: so what a server of
-   * ours serves is opened anew, and all that was read from the legs has to be read again.
+   * Claims all legs of an existing mirror like `takeOver`, and then reopens the legs that a dmiod
+   * exports. The previous host may have written until the claim, so the caller must read all
+   * metadata from the legs again.
    */
   async takeOverAndReopen(): Promise<void> {
     assert(this.openOptions !== undefined, 'cannot take over legs that were not opened');
@@ -195,9 +251,12 @@ export class OpenLegs {
   }
 
   /**
-   * Before a mirror writes to a leg, or relies on what it has read there: its server hangs up on earlier writers.
-   * `force`: on a later one, too.
-   * @throws ControlError taken-over: a later writer has it
+   * Claims one leg, which makes its server disconnect writers with a lower epoch. Call this before
+   * the mirror writes to the leg or relies on data read from the leg. Does nothing for a file or
+   * block device.
+   * @param force use an epoch above that of the current owner, so that a newer writer is displaced
+   *   too
+   * @throws ControlError taken-over if a writer with a higher epoch owns the leg
    */
   async claim(path: string, force: boolean): Promise<void> {
     const writer = force ? withHigherEpoch(this.writer, [this.getOwner(path)]) : this.writer;
@@ -211,7 +270,10 @@ export class OpenLegs {
     }
   }
 
-  /** Its lock keeps out the others of this host; those of other hosts come by its export. */
+  /**
+   * Claims a stacked leg. Holding the lower device already excludes other devices of this daemon,
+   * but mirrors on other hosts can reach the lower device through its export.
+   */
   private async claimLower(path: string, lower: string, writer: Writer): Promise<void> {
     const result = await this.openOptions?.stack?.owners.claim(lower, writer);
     if (result === undefined || result.kind === 'admitted') return;
@@ -219,6 +281,10 @@ export class OpenLegs {
     throw new OpenError('failed', `${path} cannot be used: ${result.reason}`);
   }
 
+  /**
+   * Returns the writer that owns a leg, null if the leg has no owner, or undefined if the leg does
+   * not track owners.
+   */
   private getOwner(path: string): Writer | null | undefined {
     const device = this.devices.get(path);
     if (device instanceof RemoteLeg) return device.owner;
@@ -226,7 +292,10 @@ export class OpenLegs {
     return lower === undefined ? undefined : this.openOptions?.stack?.owners.getOwner(lower);
   }
 
-  /** The device of a path; an absent one where none is there. */
+  /**
+   * Returns the device for `path`. Returns an `AbsentDevice` placeholder if the leg is missing or
+   * is a device in another thread.
+   */
   getDeviceOrAbsent(path: string): BlockDevice {
     const device = this.devices.get(path);
     if (device !== undefined) return device;
@@ -240,14 +309,17 @@ export class OpenLegs {
     return this.devices.has(path) || this.stacked.has(path);
   }
 
-  /** Of all that is open but the log. */
+  /**
+   * Returns the largest logical block size, in bytes, of all open devices except the dirty log at
+   * the path `log`.
+   */
   maxBlockBytes(log: string | undefined): number {
     const open = [...this.devices].flatMap(([path, { limits }]) => (path === log ? [] : [limits]));
     const lower = [...this.stacked.values()].map(({ lowerInfo: { limits } }) => limits);
     return stackLimits([...open, ...lower]).logicalBlockSize;
   }
 
-  /** Of all that is open but the log. */
+  /** Returns the name and size of every open device except the dirty log at the path `log`. */
   listSizes(
     log: string | null = null,
   ): readonly { readonly name: string; readonly bytes: number }[] {
@@ -262,7 +334,7 @@ export class OpenLegs {
     }));
   }
 
-  /** What crosses threads of a leg that is open. */
+  /** Returns a description of an open leg that can be sent to a worker thread. */
   getHandle(path: string): LegHandle {
     const device = this.devices.get(path);
     assert(device !== undefined, 'a leg that is not open');
@@ -273,12 +345,18 @@ export class OpenLegs {
     return this.stateFile === null ? null : toLegHandle(this.stateFile.name, this.stateFile);
   }
 
-  /** The device that stands on these was not known when they were borrowed. */
+  /**
+   * Records `upper` as the holder of all stacked legs, for a device whose name was unknown when
+   * they were opened.
+   */
   setHolder(upper: string): void {
     for (const { lower } of this.stacked.values()) lower.holder = upper;
   }
 
-  /** What the path names, for who reads and writes here; undefined: it is not there. */
+  /**
+   * Returns a device through which the control thread can read and write the leg, or undefined if
+   * the leg is not open. A stacked leg in another thread is accessed through a proxy.
+   */
   getBlockDevice(path: string): BlockDevice | undefined {
     const device = this.devices.get(path);
     const lower = this.stacked.get(path);
@@ -289,7 +367,7 @@ export class OpenLegs {
     return below.device ?? new ProxyBlockDevice(path, { ...below, loop: this.loop }, send);
   }
 
-  /** The same of many, as far as they are there. */
+  /** Returns the result of `getBlockDevice` for each path, omitting the legs that are not open. */
   getBlockDevices(paths: readonly string[]): ReadonlyMap<string, BlockDevice> {
     const found = new Map<string, BlockDevice>();
     for (const path of paths) {
@@ -299,7 +377,10 @@ export class OpenLegs {
     return found;
   }
 
-  /** Those of these and of `added` that `paths` name, for who only looks. */
+  /**
+   * Returns a view of the legs in `paths`, taken from this object and from `added`. The view does
+   * not own the legs, so the caller must not close it.
+   */
   mergedView(added: OpenLegs, paths: readonly string[]): OpenLegs {
     const view = new OpenLegs(this.loop, this.cache);
     view.stateFile = this.stateFile;
@@ -312,12 +393,15 @@ export class OpenLegs {
     return view;
   }
 
-  /** Files and exports may have become longer since they were opened. */
+  /**
+   * Reads the size of each open device again, because a file or export may have grown since it was
+   * opened.
+   */
   async refreshSizes(): Promise<void> {
     for (const device of this.devices.values()) await device.refreshSize();
   }
 
-  /** Takes the legs of `added` over. */
+  /** Moves all open legs from `added` to this object. */
   adopt(added: OpenLegs): void {
     for (const [path, device] of added.devices) this.register(path, device);
     for (const [path, lower] of added.stacked) this.stacked.set(path, lower);
@@ -325,7 +409,10 @@ export class OpenLegs {
     added.stacked.clear();
   }
 
-  /** Legs that have become too short for what is on them are as good as gone. */
+  /**
+   * Closes each leg that is too small for the range that the table uses, and records the leg as
+   * missing.
+   */
   async dropUndersized(references: readonly DeviceReference[]): Promise<void> {
     for (const { path, startSector, sectors } of references) {
       const device = this.devices.get(path);
@@ -338,7 +425,7 @@ export class OpenLegs {
     }
   }
 
-  /** Closes all but those that `paths` name. */
+  /** Closes all legs that are not in `paths`, and clears the list of missing legs. */
   async closeOthers(paths: readonly string[]): Promise<void> {
     for (const path of this.missing.keys()) this.missing.delete(path);
     for (const path of [...this.devices.keys(), ...this.stacked.keys()]) {
@@ -347,7 +434,7 @@ export class OpenLegs {
   }
 
   /**
-   * One more, or one again.
+   * Opens a new leg, or reopens a leg that was closed or missing.
    * @throws ControlError
    */
   async openAdditional(path: string, options: OpenLegsOptions): Promise<LegDevice> {
@@ -364,7 +451,7 @@ export class OpenLegs {
   }
 
   /**
-   * A leg that was removed is known by its path until its last request has ended.
+   * Throws if `path` is still open. A removed leg stays open until its last request has completed.
    * @throws ControlError busy
    */
   checkNotBeingRemoved(path: string): void {
@@ -375,30 +462,39 @@ export class OpenLegs {
     );
   }
 
+  /**
+   * Returns the open device that a handle refers to. Used when the device's I/O runs in the control
+   * thread.
+   */
   attach({ path }: LegHandle | StackedLegHandle): BlockDevice {
     const device = this.devices.get(path) ?? this.stacked.get(path)?.lowerInfo.device ?? null;
     assert(device !== null, 'attached a leg that is not open');
     return device;
   }
 
-  /** A device of this daemon that was not there when the others were opened. */
+  /**
+   * Adds a stacked leg that was acquired after the other legs were opened, and returns that leg.
+   */
   addStacked(stacked: StackedLeg): StackedLeg {
     this.stacked.set(stacked.name, stacked);
     this.missing.delete(stacked.name);
     return stacked;
   }
 
-  /** Lets go of one leg: nothing may be under way there. */
+  /** Closes one leg, which must have no requests in flight. */
   async closeOne(path: string): Promise<void> {
     await (await this.release(path))?.close();
   }
 
-  /** The same of one that was not used: what opening has made is removed. */
+  /** Closes a leg that was never used, and removes its file if opening created the file. */
   async rollBackOne(path: string): Promise<void> {
     await (await this.release(path))?.abandon();
   }
 
-  /** What is to be closed of it. */
+  /**
+   * Stops tracking a leg. Releases a stacked leg, and returns any other leg for the caller to
+   * close.
+   */
   private async release(path: string): Promise<LegDevice | undefined> {
     const device = this.devices.get(path);
     const lower = this.stacked.get(path);
@@ -408,6 +504,7 @@ export class OpenLegs {
     return device;
   }
 
+  /** Closes all legs and the mirror state file. */
   async close(): Promise<void> {
     for (const device of this.devices.values()) await device.close();
     this.devices.clear();
@@ -420,7 +517,9 @@ export class OpenLegs {
     this.stateFile = null;
   }
 
-  /** Close, and remove what opening has made. */
+  /**
+   * Closes all legs, and removes the leg files and the mirror state file that were newly created.
+   */
   async rollBack(): Promise<void> {
     for (const pending of this.pendingOpens.values()) {
       await pending.then(
@@ -441,6 +540,10 @@ export class OpenLegs {
     this.stacked.clear();
   }
 
+  /**
+   * Acquires a `dm:NAME` leg. If `mayBeMissing` is set, a leg that is inactive, does not exist or
+   * is held by another device is recorded as missing.
+   */
   private async openStacked(path: string, options: OpenLegsOptions): Promise<void> {
     const { upper, stack } = options;
     assert(stack !== null, 'dm: legs are not available in this context');
@@ -456,6 +559,10 @@ export class OpenLegs {
     }
   }
 
+  /**
+   * Opens a leg of any kind or the dirty log. Records a leg as missing if `options` tolerates the
+   * error.
+   */
   private async openOne(path: string, options: OpenLegsOptions): Promise<void> {
     if (path === options.dirtyLog?.path) {
       await this.openLog(options.dirtyLog, options);
@@ -472,7 +579,8 @@ export class OpenLegs {
       const pending = this.pendingOpens.get(path);
       this.pendingOpens.delete(path);
       await this.registerWithKey(path, await (pending ?? this.openLeg(path, options)));
-      // Nothing in it: whoever may have been faster than we left no content.
+      // Another process may have created the file first, so count it as new only if it has no
+      // allocated blocks.
       if (!existed && lstatSync(path).blocks === 0) this.created.push(path);
     } catch (error) {
       const { mayBeMissing, skipUnusable = false } = options;
@@ -494,10 +602,14 @@ export class OpenLegs {
 
   private async registerWithKey(path: string, device: LegDevice): Promise<void> {
     this.register(path, device);
-    // A dead file system below it says nothing.
+    // fstat can fail if the underlying filesystem is dead. The leg then has no key.
     this.keys.set(path, await readPersistentKey(device).catch(() => ''));
   }
 
+  /**
+   * Opens or creates the dirty log device. The log is always opened for writing and is never
+   * allowed to be missing.
+   */
   private async openLog(
     { path, getSizeBytes, hint }: DirtyLogFile,
     options: OpenLegsOptions,
@@ -523,7 +635,7 @@ export class OpenLegs {
   }
 }
 
-/** What crosses threads of an open leg. */
+/** Describes an open leg as plain data that can be sent to a worker thread. */
 function toLegHandle(path: string, device: LegDevice): LegHandle {
   const { sectors, limits } = device;
   if (device instanceof RemoteLeg) {
@@ -535,6 +647,10 @@ function toLegHandle(path: string, device: LegDevice): LegHandle {
   return { path, openId, fd, syncFds, direct, sectors, limits, remote: null };
 }
 
+/**
+ * Returns `error`, extended with advice on using `--force` or on creating the leg if such advice
+ * applies.
+ */
 async function withHint(path: string, error: unknown, options: OpenLegsOptions): Promise<unknown> {
   const { createBytes, createHint, skipUnusable } = options;
   if (skipUnusable === false && isLegUnusable(error)) {

@@ -1,7 +1,9 @@
 /**
- * A device of another thread, or a leg that is in use there, as the control thread reads and writes it:
- * a bio is a call there and back, with a copy of its bytes. For metadata, where nothing is fast; data
- * goes inside one thread.
+ * Gives the control thread (the daemon's main thread) access to a device or leg whose I/O runs in
+ * another thread.
+ *
+ * Each bio becomes one call to that thread and carries a copy of its data. This is slow and is
+ * meant for metadata. Client I/O always stays within one thread.
  */
 import { assert } from '../../core/base/assert.ts';
 import { ERRNO } from '../../core/base/errno.ts';
@@ -12,13 +14,13 @@ import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Loop } from '../../core/block/loop.ts';
 import { hasData, REQ_OP, type ReqOp } from '../../core/block/op.ts';
 
-/** A bio as it crosses threads. */
+/** A bio as plain data that can be sent to another thread. */
 export interface BlockCommand {
   readonly op: ReqOp;
   readonly flags: number;
   readonly sector: number;
   readonly sectors: number;
-  /** Of a WRITE; of a READ the memory to fill, null: it gets its own. */
+  /** The data of a WRITE, or the buffer for a READ. If null, a READ allocates its own buffer. */
   readonly bytes: Uint8Array | null;
 }
 
@@ -30,14 +32,17 @@ export const FLUSH_COMMAND: BlockCommand = {
   bytes: null,
 };
 
-/** How it ended. */
+/** The result of a `BlockCommand`. */
 export interface BlockResult {
   readonly errno: number;
-  /** Of a READ. */
+  /** The data of a READ, or null for other operations. */
   readonly bytes: Uint8Array | null;
 }
 
-/** Does it where the device lives. */
+/**
+ * Submits `command` as a bio and calls `done` on completion. Must run in the thread that owns
+ * `device`.
+ */
 export function submitBlockCommand(
   device: BlockDevice,
   { op, flags, sector, sectors, bytes }: BlockCommand,
@@ -59,6 +64,7 @@ export function submitBlockCommand(
   device.submit(bio);
 }
 
+/** A block device that forwards each bio through `send` to the thread that owns the real device. */
 export class ProxyBlockDevice implements BlockDevice {
   readonly name: string;
   readonly sectors: number;
@@ -66,7 +72,7 @@ export class ProxyBlockDevice implements BlockDevice {
   readonly loop: Loop;
   private readonly send: (command: BlockCommand) => Promise<BlockResult>;
 
-  /** `name`: as a leg, `dm:NAME`. */
+  /** @param name the device's name as a leg, for example `dm:NAME` */
   constructor(
     name: string,
     { sectors, limits, loop }: Pick<BlockDevice, 'sectors' | 'limits' | 'loop'>,
@@ -94,12 +100,13 @@ export class ProxyBlockDevice implements BlockDevice {
       if (result.errno === 0 && result.bytes !== null) scatter(result.bytes, bio);
       return result.errno;
     } catch {
-      // Its thread has ended.
+      // The call fails if the device's thread has exited.
       return ERRNO.ENXIO;
     }
   }
 }
 
+/** Copies the data of a bio into one new buffer. */
 function gather(bio: Bio): Uint8Array {
   const bytes = new Uint8Array(sectorsToBytes(bio.sectors));
   forEachSegment(bio, (page, offset, length, position) => {
@@ -108,13 +115,17 @@ function gather(bio: Bio): Uint8Array {
   return bytes;
 }
 
+/** Copies `bytes` into the buffers of a bio. */
 function scatter(bytes: Uint8Array, bio: Bio): void {
   forEachSegment(bio, (page, offset, length, position) => {
     page.set(bytes.subarray(position, position + length), offset);
   });
 }
 
-/** The table of pieces may hold more than the bio moves. */
+/**
+ * Calls `visit` for each data segment of a bio. Segments are clipped to the size of the bio,
+ * because the vectors may describe more memory than the bio transfers.
+ */
 function forEachSegment(
   bio: Bio,
   visit: (page: Uint8Array, offset: number, length: number, position: number) => void,

@@ -1,6 +1,11 @@
 /**
- * A start of a mirror whose legs carry nothing: files and disks are known by path and key, and names may have changed
- * since, of disks at a boot, of files by hand.
+ * Finds the legs of a mirror after their paths have changed, for mirrors that store no superblock
+ * on the legs.
+ *
+ * Such a leg is known only by the path and the key in the device record (the device's JSON file in
+ * the state directory). A key is a persistent identifier, such as a disk's serial number
+ * (identity.ts). Paths can change between starts: sdb and sdc may swap at boot, or a user may
+ * rename files. Trusting the paths alone could then treat a stale leg as in sync.
  */
 import { assert } from '../../core/base/assert.ts';
 import type { Log } from '../../core/base/ports.ts';
@@ -11,28 +16,31 @@ import type { DeviceRecord } from '../state/device-record.ts';
 import type { OpenLegs } from './open-legs.ts';
 import { isUnconfirmedKey, type LegKey } from '../state/leg-keys.ts';
 
-/** Which leg of a record is at a place now. */
+/** Identifies the recorded leg that is assigned to one of the mirror's paths. */
 interface LegLocation {
-  /** Its number in the record. */
+  /** The index of the leg in the device record. */
   readonly leg: number;
-  /** False: nothing is there, or something else. */
+  /** False if nothing is at the path, or if the file or disk there is not this leg. */
   readonly isPresent: boolean;
 }
 
 /**
- * Names change places: of disks at a boot, of files by hand. `recorded[i]` is what told leg i from other
- * files and disks, `found[i]` what tells the one at its place now: '' where nothing does, null where
- * nothing is there.
+ * Returns the leg that is assigned to each of the mirror's paths.
  *
- * | at a place is                                              | so it is                       |
- * |------------------------------------------------------------|--------------------------------|
- * | what the record knows there                                | the leg of this place          |
- * | what it knows of one leg elsewhere, and nowhere else       | that leg: it has moved         |
- * | what cannot be told from the leg of this place, since one  | the leg of this place, unless  |
- * |   of the two has no key                                    | that was found elsewhere       |
- * | anything else                                              | no leg                         |
+ * `recorded[i]` is the stored key of leg i, and `found[i]` is the key of whatever is now at the
+ * path of leg i. The empty string means that no key is available, and null means that nothing is at
+ * the path. The first matching rule applies to path i:
  *
- * Legs that are nowhere get the places that are left, their own if they can.
+ * 1. If the found key equals `recorded[i]`, the path holds leg i.
+ * 2. If the found key belongs to exactly one other leg and was found only once, that leg has moved
+ *    here.
+ * 3. If the found key or `recorded[i]` is empty, the path is assumed to hold leg i, unless leg i
+ *    was found elsewhere.
+ * 4. Otherwise, the path holds no leg of this mirror.
+ *
+ * A leg that was not found keeps its own path if that path is free, and otherwise gets one of the
+ * remaining paths. For example, recorded keys [A, B] and found keys [B, null] assign leg 1 to path
+ * 0, and the absent leg 0 to path 1.
  */
 export function locateLegs(
   recorded: readonly string[],
@@ -71,9 +79,12 @@ function isUnique(keys: readonly (string | null)[], key: string): boolean {
 }
 
 /**
- * The mirror with each leg where it is now; those that are open are there. What is at a leg's path and is no leg is let
- * go, and stays out until an operator takes it in: it may be the good leg of another set.
- * @throws ControlError no-leg: names have changed, and no leg in sync is there
+ * Returns the leg states in `mirror` with each leg at its current path. Afterward, exactly the legs
+ * that were found remain open in `legs`.
+ *
+ * A foreign file or disk at a leg's path is closed, and the leg is marked as manually failed. This
+ * prevents an automatic re-add from overwriting what may be the good leg of another mirror.
+ * @throws ControlError no-leg if a leg has moved or been replaced and no in-sync leg is present
  */
 export async function relocateLegs(
   { name, keys }: DeviceRecord,
@@ -121,14 +132,20 @@ export async function relocateLegs(
 const TAKEN_REASON = 'has become a leg of another mirror';
 const REPLACED_REASON = 'is not the file or disk that was previously at this path';
 
-/** The table has where on its disk a leg begins: one that begins elsewhere is no leg of that place. */
+/**
+ * Combines a key with the leg's start sector. The table fixes the start sector for each path, so a
+ * leg must not be matched to a path that has a different one.
+ */
 function keyWithOffset({ startSector }: LegRecord, key: LegKey = ''): string {
-  // Every real key begins with a number here, so no file matches an unconfirmed leg.
+  // Every other result is empty or begins with a number, so no key matches an unconfirmed leg.
   if (isUnconfirmedKey(key)) return '-';
   return key === '' ? '' : `${startSector} ${key}`;
 }
 
-/** Where all names are as they were, the set file has the words. */
+/**
+ * Throws if no in-sync leg is open. This check is needed only after a path has changed, because
+ * otherwise assembly from the mirror state file reports the problem.
+ */
 function checkInSyncLegPresent(name: string, found: readonly LegRecord[], legs: OpenLegs): void {
   if (found.some(({ path, state }) => state === 'in-sync' && legs.isOpen(path))) return;
   const descriptions = found.map(

@@ -1,4 +1,4 @@
-/** Reads and writes on a leg for the control path, as promises. */
+/** Promise-based sector I/O on a leg (a backing file, disk or export), for management commands. */
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
 import { sectorsToBytes, sectorsCeil, sectorsFloor } from '../../core/base/units.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
@@ -7,6 +7,7 @@ import { ControlError } from '../../core/control/error.ts';
 import { isZero } from '../../core/mirror/resync/compare-bytes.ts';
 import { submitBlockCommand } from './proxy-device.ts';
 
+/** Data that was read from a device, starting at `sector`. */
 export interface Chunk {
   readonly sector: number;
   readonly bytes: Buffer;
@@ -15,8 +16,8 @@ export interface Chunk {
 const CHUNK_SECTORS = sectorsFloor(2 ** 20);
 
 /**
- * Reads the start and the end of the sectors `from` to `to`, in chunks of up to 1 MiB. Returns the chunks that are not
- * all zeros.
+ * Reads the first `startSectors` and the last `endSectors` of the sector range [from, to), in
+ * chunks of up to 1 MiB. Returns the chunks that are not all zeros.
  * @throws ControlError io
  */
 export async function readNonZeroChunks(
@@ -40,7 +41,11 @@ export async function readNonZeroChunks(
   return chunks;
 }
 
-/** Any sectors, also of a device that has longer blocks. @throws ControlError io */
+/**
+ * Reads the sector range [from, to), which can have any length and need not be aligned to logical
+ * blocks.
+ * @throws ControlError io
+ */
 export async function readRange(device: BlockDevice, from: number, to: number): Promise<Buffer> {
   const block = sectorsCeil(device.limits.logicalBlockSize);
   const first = from - (from % block);
@@ -53,7 +58,10 @@ export async function readRange(device: BlockDevice, from: number, to: number): 
   return bytes.subarray(sectorsToBytes(from - first), sectorsToBytes(to - first));
 }
 
-/** @throws ControlError io */
+/**
+ * Reads sectors with one request, which must satisfy the queue limits of the device.
+ * @throws ControlError io
+ */
 export async function readSectors(
   device: BlockDevice,
   sector: number,
@@ -65,7 +73,11 @@ export async function readSectors(
   throw new ControlError('io', `leg ${device.name} cannot be read: ${errnoName(errno)}`);
 }
 
-/** One request, of no more than the device takes at once; its errno. `bytes` null: it has none. */
+/**
+ * Submits one request and returns its errno, or 0 on success. The request must satisfy the queue
+ * limits of the device.
+ * @param bytes the data buffer, or null for an operation without data such as FLUSH
+ */
 export function submitAlone(
   device: BlockDevice,
   op: ReqOp,

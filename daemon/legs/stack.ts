@@ -1,11 +1,15 @@
 /**
- * Devices of this daemon as legs of others: `dm:NAME`. The upper device has the lower one to itself as
- * a writer: nobody else stacks on it, it cannot be removed, and NBD clients may only read it, for what
- * they wrote would make the legs of a mirror above differ.
+ * Device stacking: one device of this daemon (the lower device) serves as the leg `dm:NAME` of
+ * another (the upper device, or holder).
  *
- * A bio goes from one device to the next inside one thread. With the uring engine a stack therefore
- * lives in one thread: an upper device starts where its lower ones are, and lower ones that are in
- * different threads are stopped and started again in one (nobody uses them, so nobody sees it).
+ * The holder is the only writer of the lower device. While a device is held, no other device can
+ * stack on it, it cannot be removed, and its NBD clients may only read, because their writes would
+ * make the legs of an upper mirror differ.
+ *
+ * A bio passes from the upper to the lower device within one thread. With the io_uring engine, a
+ * whole stack must therefore run in one worker thread. An upper device starts in the thread of its
+ * lower devices. Lower devices in different threads are first stopped and restarted in a common
+ * thread, which is not visible to clients because these devices have none.
  */
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
@@ -21,29 +25,38 @@ import type { DeviceRecordWriter } from '../state/device-record.ts';
 import type { BlockResult, BlockCommand } from './proxy-device.ts';
 import type { LegKey } from '../state/leg-keys.ts';
 
-/** A thread that devices live in. Who it is only worker/ need know. */
+/** A worker thread that runs devices. The type is opaque outside daemon/worker. */
 export interface DataThread {
-  /** How many. */
+  /** The number of devices that the thread runs. */
   readonly deviceCount: number;
 }
 
-/** A device as whatever stands on it sees it. */
+/** The properties of a lower device that an upper device needs. */
 export interface LowerDeviceInfo {
   readonly sectors: number;
   readonly limits: QueueLimits;
-  /** Where its bios go; null: it lives in another thread. */
+  /** The device to submit bios to, or null if the device runs in another thread. */
   readonly device: BlockDevice | null;
-  /** Its thread, and its number there; null: this one. */
+  /**
+   * The device's worker thread and its number within that thread, or null if the device runs in the
+   * current thread.
+   */
   readonly placement: { readonly thread: DataThread; readonly number: number } | null;
 }
 
-/** A leg that is another device of the same thread: its number there. */
+/**
+ * Identifies a stacked leg in a message to a worker thread, by the lower device's number in that
+ * thread.
+ */
 export interface StackedLegHandle {
   readonly path: string;
   readonly number: number;
 }
 
-/** Of the calls of a device (runtime/rpc.ts) those that others make that stand on it, or may. */
+/**
+ * The subset of the device calls (runtime/rpc.ts) that is made on behalf of a current or future
+ * upper device.
+ */
 interface UpperDeviceCalls {
   readonly snapshot: {
     readonly args: null;
@@ -53,14 +66,16 @@ interface UpperDeviceCalls {
   readonly 'mirror-record': { readonly args: null; readonly value: SuperblockUpdate | null };
 }
 
-/** A device of this daemon, as far as others need to know it. */
+/** The part of a running device that stacking needs. */
 export interface StackableDevice {
   readonly name: string;
-  /** The device that stands on this one. */
+  /** The name of the device that uses this device as a leg, or null. */
   holder: string | null;
   readonly connections: number;
   readonly isSuspended: boolean;
-  /** The table that waits for `resume`. */
+  /**
+   * The inactive table, which `dmio reload` has loaded and `dmio resume` will activate, or null.
+   */
   readonly inactive: { readonly addedLegs: Pick<StackableLegs, 'stacked'> } | null;
   readonly getCurrentLegs: StackableLegs;
   readonly recordWriter: DeviceRecordWriter | null;
@@ -70,12 +85,15 @@ export interface StackableDevice {
       args: UpperDeviceCalls[C]['args'],
     ): Promise<UpperDeviceCalls[C]['value']>;
     getLowerInfo(): LowerDeviceInfo;
-    /** While it is a leg its own clients may only read. */
+    /**
+     * Marks the device as held or released. While the device is held, its own NBD clients may only
+     * read.
+     */
     lend(isLent: boolean): Promise<void>;
   };
 }
 
-/** See `OpenLegs`. */
+/** The part of `OpenLegs` (open-legs.ts) that stacking needs. */
 interface StackableLegs {
   readonly stacked: ReadonlyMap<string, StackedLeg>;
   readonly missing: ReadonlyMap<string, string>;
@@ -83,25 +101,40 @@ interface StackableLegs {
   isOpen(path: string): boolean;
 }
 
-/** The other devices, for one that is being put together. */
+/** Gives a device that is being created or changed access to the daemon's other devices. */
 export interface DeviceStack {
-  /** @throws ControlError no-leg: there is none, or it is failed; busy */
+  /**
+   * Returns the running device with this name.
+   * @throws ControlError no-leg if the device does not exist or has failed; busy
+   */
   find(name: string): StackableDevice;
   listRunning(): readonly StackableDevice[];
-  /** Brings the devices among these legs into one thread, that of the first or a given one. */
+  /**
+   * Moves the stacked legs among `legs` to `targetThread`, or to the thread of the first such leg
+   * if that is null.
+   */
   colocate(legs: readonly string[], targetThread: DataThread | null): Promise<void>;
-  /** The /dev/nbdN by which the device may be written to, connected or not. */
+  /**
+   * Returns the /dev/nbdN at which the device is attached for writing, even if currently
+   * disconnected.
+   */
   getAttachedPath(name: string): string | undefined;
-  /** @throws ControlError exists: the set with the native log is another device than `name` */
+  /**
+   * Checks that no device other than `name` uses the mirror with this UUID in its leg superblocks.
+   * @throws ControlError exists
+   */
   checkMirrorUnclaimed(setUuid: string, name: string): void;
-  /** Which mirror has which device: those of other hosts reach it as an export. */
+  /**
+   * Records which mirror may write to each device. Mirrors on other hosts compete for a device
+   * through its export.
+   */
   readonly owners: {
     getOwner(name: string): Writer | null;
     claim(name: string, writer: Writer): Promise<WriterDecision>;
   };
 }
 
-/** A lower device, held for an upper one. */
+/** A lower device that an upper device holds as a leg. */
 export class StackedLeg {
   readonly name: string;
   readonly lower: StackableDevice;
@@ -111,7 +144,10 @@ export class StackedLeg {
     this.lower = lower;
   }
 
-  /** @throws ControlError no-leg, bad-leg, busy */
+  /**
+   * Makes the device named `upper` the holder of the device that `leg` names.
+   * @throws ControlError no-leg, bad-leg, or busy if the lower device is in use or suspended
+   */
   static async acquire(
     leg: string,
     upper: string,
@@ -120,7 +156,7 @@ export class StackedLeg {
     const suspended = await findSuspended(findStackable(leg, upper, stack));
     if (suspended !== null)
       throw new ControlError('busy', `leg ${leg}: ${formatSuspendedHint(suspended)}`);
-    // Somebody else may have it by now.
+    // Check again, because another device may have become the holder during the await.
     const lower = findStackable(leg, upper, stack);
     lower.holder = upper;
     try {
@@ -133,7 +169,8 @@ export class StackedLeg {
   }
 
   /**
-   * For a device that runs: the lower one comes to its thread.
+   * Acquires a leg for a device that is already running, after moving the lower device to that
+   * device's thread.
    * @throws ControlError no-leg, bad-leg, busy
    */
   static async acquireForRunning(
@@ -154,21 +191,24 @@ export class StackedLeg {
     return this.lower.runner.getLowerInfo();
   }
 
-  /** For who makes bios for it, in its thread. */
+  /** The handle by which the upper device finds the lower device in their worker thread. */
   get handle(): StackedLegHandle {
     return { path: this.name, number: this.lowerInfo.placement?.number ?? -1 };
   }
 
+  /** Clears the holder of the lower device and allows its NBD clients to write again. */
   async release(): Promise<void> {
     this.lower.holder = null;
-    // A device that has died has nothing to give back.
+    // The call fails if the lower device's thread has exited, in which case there is nothing to
+    // release.
     await this.lower.runner.lend(false).catch(() => undefined);
   }
 }
 
 /**
- * The device that `leg` names, which `upper` may come to stand on.
- * @throws ControlError no-leg, bad-leg, busy
+ * Returns the device that `leg` names, after checking that `upper` may use it as a leg.
+ * @throws ControlError no-leg; bad-leg if the stack would contain a loop; busy if the device has a
+ *   holder or clients
  */
 export function findStackable(
   leg: string,
@@ -195,7 +235,10 @@ export function findStackable(
   return lower;
 }
 
-/** The device that `leg` names has a user: for as long as he likes. */
+/**
+ * Returns true if the device that `leg` names already has a holder, which may keep the device
+ * indefinitely.
+ */
 export function hasHolder(leg: string, stack: Pick<DeviceStack, 'listRunning'>): boolean {
   return stack
     .listRunning()
@@ -203,8 +246,8 @@ export function hasHolder(leg: string, stack: Pick<DeviceStack, 'listRunning'>):
 }
 
 /**
- * The suspended device that keeps this one from answering, itself or one below; null: there is none. A mirror
- * waits for no leg that is out.
+ * Returns the name of a suspended device that would block I/O to `device`, or null if there is
+ * none. The result is `device` itself or a device below it.
  */
 async function findSuspended(device: StackableDevice): Promise<string | null> {
   return device.isSuspended ? device.name : findSuspendedBelow(device);
@@ -215,6 +258,10 @@ interface UpperDevice {
   readonly runner: Pick<StackableDevice['runner'], 'call'>;
 }
 
+/**
+ * Returns the name of a suspended device below the given one, or null. Inactive legs are skipped,
+ * because a mirror sends them no I/O.
+ */
 async function findSuspendedBelow({
   getCurrentLegs: { stacked },
   runner,
@@ -229,7 +276,11 @@ async function findSuspendedBelow({
   return null;
 }
 
-/** For what begins with a FLUSH of it, which would wait for a `resume`. @throws ControlError busy */
+/**
+ * Throws if a lower device is suspended. Call this before an operation that starts with a FLUSH,
+ * because the FLUSH would block until `dmio resume`.
+ * @throws ControlError busy
+ */
 export async function checkNoSuspendedLower(device: UpperDevice): Promise<void> {
   const suspended = await findSuspendedBelow(device);
   if (suspended !== null) throw new ControlError('busy', formatSuspendedHint(suspended));
@@ -242,8 +293,9 @@ interface StackedUpper {
 }
 
 /**
- * Why this device cannot have the one that `leg` names now, and what to do first; null: nothing is in the way, or it
- * is not there. It may have it already.
+ * Returns a message that explains why the given device cannot use the stacked leg `leg` right now.
+ * Returns null if nothing is busy or suspended, if the lower device does not exist, or if `leg` is
+ * not a `dm:NAME` leg. The given device may already hold the leg.
  */
 export async function findLowerBlocker(
   leg: string,
@@ -266,7 +318,8 @@ function formatSuspendedHint(name: string): string {
 }
 
 /**
- * For who stops a device and starts it again, with all below it: what only its memory has would be lost.
+ * Throws if `device` or a device below it is suspended or has an inactive table. That state exists
+ * only in memory, so a restart in another thread would lose it.
  * @throws ControlError busy
  */
 export function checkRestartable(leg: string, device: StackableDevice): void {
@@ -284,7 +337,10 @@ export function checkRestartable(leg: string, device: StackableDevice): void {
   for (const { lower } of device.getCurrentLegs.stacked.values()) checkRestartable(leg, lower);
 }
 
-/** Where a mirror runs that was started without this device, which is to come back to it; null: there is none. */
+/**
+ * Returns the worker thread of a running mirror that is missing the device `name` as a leg, or null
+ * if there is none. The device should start in that thread, so that the mirror can re-add it.
+ */
 export function findUpperThread(
   name: string,
   stack: Pick<DeviceStack, 'listRunning'>,
@@ -295,7 +351,10 @@ export function findUpperThread(
   return upper?.runner.getLowerInfo().placement?.thread ?? null;
 }
 
-/** Now, or when its loaded table takes its place. */
+/**
+ * Returns true if the device `name` is anywhere below the given device, through live or inactive
+ * tables.
+ */
 function dependsOn({ getCurrentLegs, inactive }: StackableDevice, name: string): boolean {
   const stacked = [
     ...getCurrentLegs.stacked.values(),

@@ -1,4 +1,7 @@
-/** What legs held before a new device was laid on them by force: written back if that is refused after all. */
+/**
+ * Saves sectors in memory before a forced command overwrites them with the metadata of a new
+ * device, so that the old content can be restored if the command fails at a later step.
+ */
 import { ERRNO } from '../../core/base/errno.ts';
 import { REQ_OP } from '../../core/block/op.ts';
 import { sectorsToBytes, sectorsCeil } from '../../core/base/units.ts';
@@ -13,13 +16,20 @@ interface SavedExtent {
   readonly bytes: Buffer;
 }
 
-/** Of one range: the map of 2^20 regions has 10 MiB. Of a longer one its end is kept, where the superblocks are. */
+/**
+ * At most 64 MiB of one range is saved. For comparison, the bitmaps of 2^20 regions take 10 MiB. If
+ * a range is larger, only its end is saved, because the superblocks are there.
+ */
 const MAX_SAVED_SECTORS = 2 ** 17;
 
+/** An in-memory, best-effort undo log. The saved content does not survive a crash. */
 export class SectorUndoLog {
   private readonly extents: SavedExtent[] = [];
 
-  /** Sectors from..to-1, as far as the device has them; what nobody can read is nothing to keep. */
+  /**
+   * Saves the sector range [from, to), clipped to the size of the device. Unreadable parts are
+   * skipped.
+   */
   async save(device: BlockDevice, from: number, to: number): Promise<void> {
     const block = sectorsCeil(device.limits.logicalBlockSize);
     const end = Math.min(Math.ceil(to / block) * block, device.sectors);
@@ -33,7 +43,7 @@ export class SectorUndoLog {
     }
   }
 
-  /** Both copies of the superblocks. */
+  /** Saves both superblock copies of each leg. */
   async saveSuperblocks(legs: readonly MetadataLocation[]): Promise<void> {
     for (const { device, deviceSectors } of legs) {
       const { b } = locateSuperblocks(deviceSectors);
@@ -41,7 +51,11 @@ export class SectorUndoLog {
     }
   }
 
-  /** The oldest last: of what was kept twice it is what was there. No leg that fails keeps the others from it. */
+  /**
+   * Writes all saved sectors back and flushes the devices. Extents are written newest first, so
+   * that a sector that was saved twice ends up with its original content. Errors are ignored, so
+   * that one failing device does not prevent the others from being restored.
+   */
   async restore(): Promise<void> {
     const devices = new Set(this.extents.map(({ device }) => device));
     for (const { device, sector, bytes } of this.extents.reverse()) {
