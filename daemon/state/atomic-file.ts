@@ -1,37 +1,51 @@
+// Crash-safe replacement and removal of small files in the daemon's state directory.
+
 import { constants } from 'node:fs';
 import { mkdir, open, rename, unlink } from 'node:fs/promises';
 import { basename, dirname, join } from 'node:path';
 import { getErrorCode } from '../os/system-error.ts';
 
 export const TEMPORARY_SUFFIX = '.tmp';
-/** Beside the folder of the files. */
+/**
+ * The directory for spare files, which is a sibling of the directory that contains the real files.
+ */
 const SPARE_DIR = 'spare';
-/** A spare file has room for as much more than was written last. */
+/** A spare file is this much larger than the content last written, so that the content can grow. */
 const SPARE_HEADROOM_BYTES = 4096;
 
-/** Where room is kept for the next content of a file. */
+/** Returns the path of the spare file, which reserves disk space for the next version of `path`. */
 function getSparePath(path: string): string {
   return join(dirname(dirname(path)), SPARE_DIR, basename(path));
 }
 
 /**
- * A file of FOLDER that is replaced so that a crash at any step leaves the old content or the new, whole:
+ * A file that is replaced atomically, so that a crash leaves either the complete old or the
+ * complete new content.
  *
- *   write FILE.tmp -> fsync it -> rename over FILE -> fsync the folder -> keep room for the next one in ../spare/FILE
+ * 1. Write FILE.tmp and fsync it.
+ * 2. Rename FILE.tmp to FILE and fsync the directory.
+ * 3. Reserve space for the next version in ../spare/FILE.
  *
- * So a full disk keeps nothing out: the spare file has its blocks already, and what the old content had makes the next
- * spare one. Not where others take that at once, nor on a file system that writes over nothing (btrfs).
+ * If step 1 fails because the filesystem is full, the spare file becomes FILE.tmp and is
+ * overwritten in place. The blocks of the old version are then free for the next spare file. This
+ * does not help if another process takes the freed blocks first, or on a copy-on-write filesystem
+ * such as Btrfs.
  */
 export class AtomicFile {
   private readonly path: string;
-  /** Known to be there. */
+  /** The size of the spare file that this object has written, or 0 if none is known to exist. */
   private spareBytes = 0;
 
   constructor(path: string) {
     this.path = path;
   }
 
-  /** `replaced`: the old content is gone. @throws what the file system said */
+  /**
+   * Durably replaces the content of the file.
+   * @param onReplaced called right after the rename, when the old content is gone but the new may
+   *   not be durable yet
+   * @throws the error from the filesystem
+   */
   async replace(text: string, onReplaced: () => void): Promise<void> {
     const temporary = `${this.path}${TEMPORARY_SUFFIX}`;
     const bytes = Buffer.from(text);
@@ -59,30 +73,40 @@ export class AtomicFile {
       await writeAndSync(spare, Buffer.alloc(bytes));
       this.spareBytes = bytes;
     } catch {
-      // No room for it now: the next content may find some.
+      // The spare file is optional. The next `replace` tries again.
     }
   }
 }
 
-/** The same once, without room for a next time. @throws what the file system said */
+/**
+ * Replaces a file atomically and durably like `AtomicFile`, but without a spare file.
+ * @throws the error from the filesystem
+ */
 export async function writeFileAtomic(path: string, bytes: Buffer): Promise<void> {
   await writeAndSync(`${path}${TEMPORARY_SUFFIX}`, bytes);
   await rename(`${path}${TEMPORARY_SUFFIX}`, path);
   await syncDir(dirname(path));
 }
 
-/** Durably. @throws what the file system said */
+/**
+ * Removes a file and its spare file, and makes the removal durable.
+ * @throws the error from the filesystem
+ */
 export async function removeFileDurably(path: string): Promise<void> {
   await unlink(getSparePath(path)).catch(() => undefined);
   await unlink(path);
   await syncDir(dirname(path));
 }
 
-/** Over what is there: blocks that a file has it keeps until all is written. */
+/**
+ * Writes and fsyncs a file. The file is truncated only after the write, so that existing blocks are
+ * reused.
+ */
 async function writeAndSync(path: string, bytes: Buffer): Promise<void> {
   const file = await open(path, constants.O_RDWR | constants.O_CREAT, 0o600);
   try {
-    // All of it, or an error: a nearly full disk takes a part of one write.
+    // writeFile writes everything or throws, whereas a single write can be short on a nearly full
+    // disk.
     await file.writeFile(bytes);
     await file.truncate(bytes.length);
     await file.sync();
@@ -91,6 +115,10 @@ async function writeAndSync(path: string, bytes: Buffer): Promise<void> {
   }
 }
 
+/**
+ * Calls fsync on a directory, which makes the creation, renaming and removal of its entries
+ * durable.
+ */
 export async function syncDir(path: string): Promise<void> {
   const dir = await open(path, 'r');
   try {

@@ -1,6 +1,11 @@
 /**
- * One device's durable record: what is in devices/NAME.json, and how it is replaced. Of a mirror it has where the legs
- * are; who of them is in sync is in the set file (mirror-state-files.ts).
+ * Defines, parses and writes the device record: the file devices/NAME.json in the state directory,
+ * from which the daemon restarts a device.
+ *
+ * The record contains the device-mapper table, the options and, for a mirror, the location of each
+ * leg. Which legs are in sync is stored separately in the mirror state file
+ * (mirror-state-files.ts), which the stored key `setUuid` identifies. The "native log" is the
+ * metadata format that stores a superblock and bitmaps on every leg.
  */
 import * as z from 'zod';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
@@ -23,7 +28,10 @@ import { legKeySchema, type LegKey } from './leg-keys.ts';
 
 const count = z.int().nonnegative();
 
-/** Where a leg is, and how long it was when metadata was laid at its end; 0: none was, or nobody knows. */
+/**
+ * The location of a leg. `deviceSectors` is the size of the leg when metadata was written at its
+ * end, or 0 if the leg has no metadata or the size is unknown.
+ */
 const listedLegSchema = z.strictObject({
   uuid: z.string(),
   path: z.string(),
@@ -31,10 +39,13 @@ const listedLegSchema = z.strictObject({
   deviceSectors: count,
 });
 export type ListedLeg = Readonly<z.infer<typeof listedLegSchema>>;
-/** What the record has of a leg that the set knows. */
+/** The fields of a running mirror's leg that the device record stores. */
 type KnownLeg = Pick<LegRecord, 'uuid' | 'path' | 'startSector' | 'deviceSectors'>;
 
-/** What a leg was when the mirror had last written there. */
+/**
+ * The identity (`key`) and modification stamp (`written`) of a leg after the mirror's last write to
+ * it.
+ */
 const writeStampSchema = z.strictObject({ key: z.string(), written: z.string() });
 export type WriteStamp = Readonly<z.infer<typeof writeStampSchema>>;
 
@@ -60,21 +71,30 @@ const deviceRecordSchema = z.strictObject({
   left: z.record(z.string(), writeStampSchema).optional(),
 });
 
-/** How the mirror of a device behaves, in the words of who made it. */
+/** The behavioral options of a mirror, in the unparsed form in which the user specified them. */
 export interface MirrorPolicy {
   readonly readPolicy?: string | undefined;
-  /** After how long a leg is given up on. */
+  /** The `--leg-timeout` values, which set how long a request may take before its leg is failed. */
   readonly legTimeout?: readonly string[] | undefined;
-  /** What becomes of a slow leg. */
+  /** The `--slow-leg` policy for a leg that is much slower than the others. */
   readonly slowLeg?: string | undefined;
-  /** Of its data, on its legs; left out: as its legs have it. */
+  /**
+   * Whether data checksums are stored on the legs. If omitted, the legs keep their current setting.
+   */
   readonly checksums?: 'on' | 'off' | undefined;
-  /** Clients' reads are checked by them. */
+  /** Whether client reads are verified against the checksums. */
   readonly verifyReads?: boolean | undefined;
-  /** Without a leg that another host could start from; left out: it goes on. */
+  /**
+   * What the mirror does after losing a leg from which another host could start the mirror. The
+   * default is to continue.
+   */
   readonly onPeerLoss?: OnPeerLoss | undefined;
 }
 
+/**
+ * Extracts the policy fields from `input`, applies the default read policy, and enables checksums
+ * if `verifyReads` is set and `checksums` is not specified.
+ */
 export function normalizeMirrorPolicy(
   input: MirrorPolicy,
 ): MirrorPolicy & Pick<DeviceDefinition, 'readPolicy'> {
@@ -90,47 +110,72 @@ export function normalizeMirrorPolicy(
   };
 }
 
-/** What changes only with another table, by `DeviceRecordWriter.replace`, and with the legs of a mirror. */
+/**
+ * The configuration of a device. Apart from the leg list of a mirror, it changes only through
+ * `DeviceRecordWriter.replace`.
+ */
 export interface DeviceDefinition extends MirrorPolicy {
   readonly readPolicy: string;
   readonly name: string;
   readonly source: DeviceSource;
-  /** The kernel's lines, one a target. The legs of a mirror are as they were at the start. */
+  /**
+   * The table in device-mapper syntax, one line per target. A mirror line lists the legs that it
+   * had at the start.
+   */
   readonly table: readonly string[];
   readonly readOnly: boolean;
-  /** By the path of the leg; the others have their kind's default. */
+  /** The cache mode by leg path. A leg without an entry uses the default for its kind. */
   readonly cache: Readonly<Record<string, CacheMode>>;
-  /** The block that its clients were told: file systems were made for it. Left out: none has been. */
+  /**
+   * The logical block size advertised to clients, if any has been. It is stored because filesystems
+   * on the device depend on it.
+   */
   readonly blockBytes?: number | undefined;
-  /** Who it is to the servers of its legs (core/nbd/writer.ts). Left out: nobody yet. */
+  /**
+   * The ID and writer epoch presented to the servers of remote legs (core/nbd/writer.ts), if
+   * assigned yet.
+   */
   readonly writer?: Pick<Writer, 'id' | 'number'> | undefined;
-  /** False: somebody else decides where it runs, so the next daemon forgets it. */
+  /**
+   * False if a cluster manager or the user decides where the device runs. The next daemon start
+   * deletes such a record.
+   */
   readonly restart?: false | undefined;
-  /** Of a mirror: the set that its legs are of, wherever they are found. */
+  /**
+   * The UUID of the mirror, which does not depend on the paths of the legs. Null for other devices.
+   */
   readonly setUuid: string | null;
 }
 
-/** What devices/NAME.json says. */
+/** The content of devices/NAME.json. */
 export interface DeviceFile extends DeviceDefinition {
   readonly format: 2;
   readonly legs: readonly ListedLeg[];
   /**
-   * What tells the files and disks of a mirror, its log too, from others at the same path; left out are
-   * those that nothing tells. A leg of the native log proves itself by its metadata; the key counts where it has none.
+   * The persistent keys (legs/identity.ts) of a mirror's legs and log device, by path. A key
+   * detects a different file or disk at the same path. Paths without a key are omitted. With the
+   * native log, the superblock identifies a leg, and the key matters only if the leg has no
+   * superblock.
    */
   readonly keys: Readonly<Record<string, LegKey>>;
-  /** Files that are out: whether somebody else has written there is asked when they come back. */
+  /**
+   * The write stamps of inactive legs, by path. They reveal writes by other programs when a leg
+   * returns.
+   */
   readonly left?: Readonly<Record<string, WriteStamp>> | undefined;
 }
 
+/** A device record combined with the leg states from the mirror state file. */
 export interface DeviceRecord extends Omit<DeviceFile, 'legs'> {
   /**
-   * Who is in sync, by the set file; null for a table without a mirror. With the native log the legs say so
-   * themselves, and this is a guard against legs that have missed what it has `seen`.
+   * The leg states according to the mirror state file, or null if the device is not a mirror. With
+   * the native log, the superblocks on the legs are authoritative, and this copy only detects legs
+   * that were rolled back to a state older than the update in its `seen` field.
    */
   readonly mirror: SuperblockUpdate | null;
 }
 
+/** Returns the configuration part of a record, without leg states, keys and write stamps. */
 export function recordToDefinition(record: DeviceRecord): DeviceDefinition {
   const { format: _, mirror: _mirror, keys: _keys, left: _left, ...definition } = record;
   return definition;
@@ -154,7 +199,10 @@ function upgradePeerLossPolicy(record: unknown): unknown {
   return onPeerLoss === undefined ? record : { onPeerLoss, ...rest };
 }
 
-/** Reads a device file's text: what it says, or in words what is wrong with it. */
+/**
+ * Parses the record of the device `name`. If the text is invalid, returns a phrase such as "is not
+ * valid JSON".
+ */
 export function parseDeviceFile(text: string, name: string): DeviceFile | string {
   let value: unknown;
   try {
@@ -168,7 +216,7 @@ export function parseDeviceFile(text: string, name: string): DeviceFile | string
   return parsed.data;
 }
 
-/** The same with what the set file says now. */
+/** Combines a parsed device file with the current content of its mirror state file. */
 export function loadDeviceRecord(
   { legs, ...file }: DeviceFile,
   stateFiles: StateFileDir,
@@ -179,7 +227,11 @@ export function loadDeviceRecord(
   return { ...file, mirror };
 }
 
-/** What this host knows of legs: where they are, and how they stood. */
+/**
+ * Combines the leg locations from a device record with the leg states from a superblock. A leg that
+ * the superblock does not list, or every leg if `superblock` is null, is reported as resyncing with
+ * slot -1.
+ */
 export function buildMirrorState(
   listed: readonly ListedLeg[],
   superblock: Superblock | null,
@@ -191,7 +243,7 @@ export function buildMirrorState(
       path,
       ...location,
       reason: null,
-      // One that has just come is not in the set file yet.
+      // A newly added leg is in the device record before it is in the state file.
       slot: entry?.slot ?? -1,
       state: entry?.state ?? 'resyncing',
       errors: entry?.errors ?? NO_LEG_ERRORS,
@@ -206,7 +258,7 @@ export function buildMirrorState(
 }
 
 /**
- * Durably; one that is not there is removed.
+ * Durably deletes a device record. Succeeds if the file does not exist.
  * @throws ControlError io
  */
 export async function removeDeviceFile(path: string): Promise<void> {
@@ -225,13 +277,17 @@ export async function removeDeviceFile(path: string): Promise<void> {
 type RecordProblem = Extract<DeviceReason, { code: 'record-unwritable' }>;
 
 /**
- * The only writer of a device's record, which changes with its table and with the legs there are. Writes are one at a
- * time; what changes while one is under way is joined, and the newest is written for all of it.
+ * The only writer of one device's record, which changes when the table or the list of legs changes.
+ * At most one write is in flight. Changes that arrive during a write are combined into one further
+ * write of the latest content.
  */
 export class DeviceRecordWriter {
-  /** Told why it cannot be written, and, with null, that it can again. */
+  /**
+   * Called with the error when writing the record starts to fail, and with null when writing
+   * succeeds again.
+   */
   onHealthChange: (writeError: RecordProblem | null) => void = () => undefined;
-  /** Why it could not be written the last time; null: it could. */
+  /** The error of the last write, or null if that write succeeded. */
   writeError: RecordProblem | null = null;
   private readonly path: string;
   private readonly stateFiles: StateFileDir;
@@ -244,12 +300,19 @@ export class DeviceRecordWriter {
   private waiters: ((errno: number) => void)[] = [];
   private writing = false;
   private removed = false;
-  /** The file is of this recorder: what it may have replaced is gone. */
+  /**
+   * True once this writer has replaced the file, so that any earlier record with the same name is
+   * gone.
+   */
   private hasWritten = false;
 
   /**
-   * `told`: what the file says whenever that has changed; null: it is gone. `keys`: of what is open, or was last, by
-   * its path; whoever opens it keeps them, and `left`, up to date.
+   * Creates a writer without writing anything.
+   * @param onFileChange called with the new content whenever the file is replaced, and with null
+   *   when it is deleted
+   * @param keys the latest key of each leg by path. The caller keeps this map up to date, and each
+   *   write reads it.
+   * @param left the write stamps of inactive legs, which the caller also keeps up to date
    */
   constructor(
     path: string,
@@ -270,13 +333,17 @@ export class DeviceRecordWriter {
     this.left = left;
   }
 
-  /** Where the legs are from now on, durably. @throws ControlError io */
+  /**
+   * Durably stores a new list of legs.
+   * @throws ControlError io
+   */
   saveLegs(legs: readonly KnownLeg[]): Promise<void> {
     return this.replace(this.definition, legs);
   }
 
   /**
-   * Makes the record durable as it is: the first of a device, before its creation is told.
+   * Durably writes the current content. A new device must be saved before its creation is reported
+   * to the user.
    * @throws ControlError io
    */
   async save(): Promise<void> {
@@ -289,14 +356,21 @@ export class DeviceRecordWriter {
     throw new ControlError('io', `cannot write the device record of ${name}: ${errnoName(errno)}`);
   }
 
-  /** Another table, and its legs, durably, both or neither: they are one file. @throws ControlError io */
+  /**
+   * Durably stores a new definition and its legs. The change is atomic, because both are in one
+   * file.
+   * @throws ControlError io
+   */
   replace(definition: DeviceDefinition, legs: readonly KnownLeg[]): Promise<void> {
     this.definition = definition;
     this.legs = legs.map(toListedLeg);
     return this.save();
   }
 
-  /** The record as it was last given here, and what the set file says now. */
+  /**
+   * The latest content given to this writer, combined with the current content of the mirror state
+   * file.
+   */
   get current(): DeviceRecord {
     return loadDeviceRecord(this.fileContent, this.stateFiles);
   }
@@ -309,19 +383,26 @@ export class DeviceRecordWriter {
       : definition.table;
     const named = isMirror ? table.flatMap(splitWords) : [];
     const keys = [...this.keys].filter(([path, key]) => key !== '' && named.includes(path));
-    // A leg that came back under another name is in.
+    // Drop the stamps of paths that are no longer listed, such as the old path of a leg that was
+    // re-added under a new one.
     const stamps = [...this.left].filter(([path]) => legs.some((leg) => leg.path === path));
     const left = stamps.length === 0 ? undefined : Object.fromEntries(stamps);
     return { format: 2, ...definition, table, legs, keys: Object.fromEntries(keys), left };
   }
 
-  /** Of a device that has not come to be: what was on record under its name, if anything, stays where it can. */
+  /**
+   * Undoes a failed device creation. If this writer has not written yet, an earlier record with the
+   * same name is preserved.
+   */
   async rollBack(): Promise<void> {
     if (this.hasWritten) await this.remove();
     else this.removed = true;
   }
 
-  /** After what is under way, the record is gone for good. */
+  /**
+   * Waits for any write in flight, and then deletes the record and its state file. Later saves do
+   * nothing.
+   */
   async remove(): Promise<void> {
     this.removed = true;
     await this.save();
@@ -341,8 +422,9 @@ export class DeviceRecordWriter {
     this.writing = false;
   }
 
+  /** Writes the current content unless the record was removed. Returns 0 or an errno. */
   private async write(): Promise<number> {
-    // The first await keeps `done` out of `record`, whatever comes next.
+    // Yield first, so that no callback runs synchronously inside `save`.
     await Promise.resolve();
     if (this.removed) return ERRNO.OK;
     try {

@@ -1,4 +1,8 @@
-/** The identities of leg files and disks, as a device record stores them. */
+/**
+ * Defines leg keys as a device record (a device's JSON file in the state directory) stores them. A
+ * key is a persistent identifier of the file or disk that holds one leg of a mirror, such as a
+ * serial number. See legs/identity.ts.
+ */
 import * as z from 'zod';
 
 /**
@@ -14,7 +18,10 @@ export type LegKey = string | typeof UNCONFIRMED_KEY;
 /** How device records up to commit a24cd482 stored the marker. This is file format, so it must never be reworded. */
 const LEGACY_UNNAMED = 'named by metadata alone';
 
-/** Parses a stored key. Both forms of the marker become the one `UNNAMED` object, so keys compare with `===`. */
+/**
+ * Parses a stored key. Both forms of the marker become the one `UNCONFIRMED_KEY` object, so keys
+ * compare with `===`.
+ */
 export const legKeySchema = z
   .union([z.string(), z.strictObject({ unconfirmed: z.literal(true) })])
   .transform((key): LegKey =>

@@ -1,7 +1,11 @@
 /**
- * STATE/sets/UUID, or DIR/UUID with `external:DIR`: the superblock of a whole mirror. The thread that moves its data
- * writes it in place (core/mirror/superblock/state-file.ts); here it is made, read while nobody writes it or between
- * two writes, removed.
+ * Creates, reads and removes mirror state files.
+ *
+ * A mirror state file holds two copies of a superblock that records which legs of a mirror are in
+ * sync, optionally preceded by the bitmaps. The file is named after the mirror's UUID and is stored
+ * in sets/ in the state directory, or in DIR if the mirror uses `external:DIR` metadata. While the
+ * mirror runs, its I/O thread updates the file in place (core/mirror/superblock/state-file.ts).
+ * This module reads the file without locking, possibly between two such writes.
  */
 import { closeSync, existsSync, fstatSync, openSync, readdirSync, readSync, rmSync } from 'node:fs';
 import { join } from 'node:path';
@@ -24,7 +28,7 @@ import { makeDirectory } from '../os/mkdir.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
 
-/** Where such files are: the state directory, or the folder that a mirror's table names (`external:DIR`). */
+/** A directory that contains mirror state files. */
 export class StateFileDir {
   private readonly dir: string;
 
@@ -32,13 +36,19 @@ export class StateFileDir {
     this.dir = dir;
   }
 
-  /** Where the set of this table is; here, if it names no folder. */
+  /**
+   * Returns the `external:DIR` directory that the table specifies, or this directory if the table
+   * specifies none.
+   */
   forTable(table: readonly string[]): StateFileDir {
     const dir = parseMetadataDir(table);
     return dir === null ? this : new StateFileDir(dir);
   }
 
-  /** Null: there is none, or none that can be believed. */
+  /**
+   * Returns the newer valid copy of the mirror's superblock, or null if the file is missing,
+   * unreadable or invalid.
+   */
   read(mirrorUuid: string): Superblock | null {
     try {
       const bytes = readFileTail(this.getPath(mirrorUuid));
@@ -52,7 +62,10 @@ export class StateFileDir {
     }
   }
 
-  /** All that can be believed. @throws ControlError bad-argument: there is no such folder */
+  /**
+   * Returns the superblocks of all valid state files in the directory.
+   * @throws ControlError bad-argument if the directory cannot be read
+   */
   readAll(): readonly Superblock[] {
     try {
       return readdirSync(this.dir).flatMap((name) => this.read(name) ?? []);
@@ -65,8 +78,10 @@ export class StateFileDir {
   }
 
   /**
-   * A new one in the place of any other, durable, with all the blocks it will ever need. `bitmapBytes`: room for the map
-   * before the superblocks; zeros are no map that can be believed.
+   * Durably creates a state file, replacing any existing one. The whole file is written, so that
+   * later updates need no new blocks.
+   * @param bitmapBytes the space for bitmaps before the superblocks. It is filled with zeros, which
+   *   are not a valid bitmap.
    * @throws ControlError io
    */
   async create(common: CommonSuperblock, bitmapBytes = 0): Promise<void> {
@@ -91,7 +106,10 @@ export class StateFileDir {
     return openFileDevice(this.getPath(mirrorUuid), options);
   }
 
-  /** @throws ControlError io */
+  /**
+   * Durably deletes a state file. Does nothing if the UUID is null or the file does not exist.
+   * @throws ControlError io
+   */
   async remove(mirrorUuid: string | null): Promise<void> {
     if (mirrorUuid === null) return;
     const path = this.getPath(mirrorUuid);
@@ -104,7 +122,7 @@ export class StateFileDir {
     });
   }
 
-  /** Removes the others. */
+  /** Deletes every file in the directory except the state files of the given mirrors. */
   keepOnly(mirrorUuids: readonly string[]): void {
     if (!existsSync(this.dir)) return;
     for (const name of readdirSync(this.dir)) {
@@ -117,7 +135,10 @@ export class StateFileDir {
   }
 }
 
-/** Both copies of the superblock. No Buffer: a slice of that is no copy. */
+/**
+ * Reads the end of the file, which holds both superblock copies. The result is a plain Uint8Array,
+ * because `Buffer.slice` would share memory instead of copying.
+ */
 function readFileTail(path: string): Uint8Array {
   const bytes = new Uint8Array(STATE_FILE_BYTES);
   const fd = openSync(path, 'r');

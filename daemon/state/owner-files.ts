@@ -1,4 +1,10 @@
-/** STATE/owners/NAME.json: the mirror that has the export NAME as a leg. Older ones stay out after a restart. */
+/**
+ * Stores the owner of each NBD export in owners/NAME.json in the state directory.
+ *
+ * The owner is the mirror that uses the export as a leg and has the highest writer epoch (`number`;
+ * see core/nbd/writer.ts). Storing the owner lets the daemon keep rejecting the mirror's previous
+ * host after a restart.
+ */
 import { mkdir } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import * as z from 'zod';
@@ -22,12 +28,19 @@ export class OwnerFiles implements OwnerStore {
     this.dir = dir;
   }
 
-  /** One that cannot be read is none: the superblocks still stop an older writer, as on any other server. */
+  /**
+   * Returns the owner of an export, or null if the file is missing or invalid. Ignoring a damaged
+   * file is acceptable, because the mirror's superblocks still stop an older writer, as they do on
+   * NBD servers other than dmiod.
+   */
   read(name: string): Writer | null {
     return readVolatileJson(this.getPath(name), ownerSchema);
   }
 
-  /** @throws what the file system said */
+  /**
+   * Durably stores the owner of an export.
+   * @throws the error from the filesystem
+   */
   async write(name: string, writer: Writer): Promise<void> {
     const createdDir = await mkdir(this.dir, { recursive: true, mode: 0o700 });
     if (createdDir !== undefined) await syncDir(dirname(this.dir));

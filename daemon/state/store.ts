@@ -1,13 +1,14 @@
 /**
- * The state directory: what must outlive the daemon.
+ * Manages the state directory (STATE, by default /var/lib/dmiod), which holds everything that must
+ * survive a restart of the daemon.
  *
- *   STATE/lock                  held exclusively (flock) by the one daemon that uses the directory
- *   STATE/devices/NAME.json     a device: its table, and where its legs are
- *   STATE/devices/-N NAME.json  one that was removed: tombstones.ts
- *   STATE/sets/UUID             who of a mirror's legs is in sync: mirror-state-files.ts
- *   STATE/owners/NAME.json      the mirror that has this export as a leg: owner-files.ts
- *   STATE/spare/NAME.json       room for a device's next record: atomic-file.ts
- *   STATE/events                what has happened lately: daemon/monitoring/event-log.ts
+ *     STATE/lock                  locked with flock by the one daemon that uses the directory
+ *     STATE/devices/NAME.json     device record: table, options, leg paths (device-record.ts)
+ *     STATE/devices/-N NAME.json  record of a removed device (tombstones.ts)
+ *     STATE/sets/UUID             mirror state file: which legs are in sync (mirror-state-files.ts)
+ *     STATE/owners/NAME.json      the mirror that uses this export as a leg (owner-files.ts)
+ *     STATE/spare/NAME.json       space reserved for the next device record (atomic-file.ts)
+ *     STATE/events                recent events (daemon/monitoring/event-log.ts)
  */
 import { closeSync, existsSync, openSync, readdirSync, readFileSync, unlinkSync } from 'node:fs';
 import { dirname, join } from 'node:path';
@@ -32,21 +33,25 @@ import type { LegKey } from './leg-keys.ts';
 
 const SUFFIX = '.json';
 
-/** A record as found: read, or why it cannot be. */
+/** The result of reading a device record. Exactly one of `record` and `loadError` is null. */
 export interface LoadedRecord {
   readonly name: string;
   readonly record: DeviceRecord | null;
-  /** Null when the record is good. */
+  /** The reason why the record could not be read. */
   readonly loadError: string | null;
 }
 
+/** An open and locked state directory. */
 export class StateStore {
   readonly stateFiles: StateFileDir;
   readonly owners: OwnerFiles;
   readonly eventsPath: string;
   private readonly dir: string;
   private readonly lockFd: number;
-  /** By device: what its file says. Nobody else writes there, so it is read once. */
+  /**
+   * The content of each device record by name. The cache stays current because no other process
+   * writes the records.
+   */
   private readonly files = new Map<string, DeviceFile>();
 
   private constructor(dir: string, stateFiles: StateFileDir, lockFd: number) {
@@ -58,8 +63,9 @@ export class StateStore {
   }
 
   /**
-   * Makes the directory if need be and takes it for this process. `syscalls`: others for tests.
-   * @throws ControlError busy: another daemon has it; io
+   * Creates the directory if necessary, locks it, and removes files that a crash left behind.
+   * @param syscalls can be replaced in tests
+   * @throws ControlError address-in-use if another daemon holds the lock; io
    */
   static open(path: string, syscalls: SystemCalls = systemCalls()): StateStore {
     try {
@@ -76,14 +82,20 @@ export class StateStore {
     }
   }
 
-  /** Of a crash while a device was made or removed. Not where some record cannot be read: that may name one. */
+  /**
+   * Deletes the state files that no device record refers to, which a crash during creation or
+   * removal can leave. Deletes nothing if any record is unreadable, because that record may refer
+   * to one of the files.
+   */
   private removeOrphanStateFiles(): void {
     const found = this.loadAll();
     if (found.some(({ record }) => record === null)) return;
     this.stateFiles.keepOnly(found.flatMap(({ record }) => record?.setUuid ?? []));
   }
 
-  /** Every device on record. Recorders may be writing meanwhile. */
+  /**
+   * Reads all device records, including tombstones. This is safe while records are being written.
+   */
   loadAll(): readonly LoadedRecord[] {
     return readdirSync(this.dir)
       .sort()
@@ -91,17 +103,22 @@ export class StateStore {
       .map((file) => this.read(file.slice(0, -SUFFIX.length)));
   }
 
-  /** What can be read of the device files: where the legs of all devices are. */
+  /**
+   * Returns the cached content of all readable device records, which list the legs of all devices.
+   */
   listDeviceFiles(): readonly DeviceFile[] {
     return [...this.files.values()];
   }
 
-  /** A device on record, if it is. */
+  /** Reads the record of a device, or returns undefined if there is no such file. */
   find(name: string): LoadedRecord | undefined {
     return existsSync(this.getPath(name)) ? this.read(name) : undefined;
   }
 
-  /** The writer of a device's record; one at a time for each device. */
+  /**
+   * Creates the writer for a device's record. The caller must use only one writer per device at a
+   * time.
+   */
   createWriter(
     definition: DeviceDefinition,
     legs: readonly LegRecord[],
@@ -121,7 +138,7 @@ export class StateStore {
     );
   }
 
-  /** Of a device that does not run. */
+  /** Creates a writer that starts from an existing record, for a device that is not running. */
   createWriterForRecord(record: DeviceRecord): DeviceRecordWriter {
     const { mirror, keys, left = {} } = record;
     const maps = [new Map(Object.entries(keys)), new Map(Object.entries(left))] as const;
@@ -129,7 +146,8 @@ export class StateStore {
   }
 
   /**
-   * Forgets a device that no recorder writes: one that is failed.
+   * Deletes the record and the mirror state file of a device that has no writer, such as a failed
+   * device.
    * @throws ControlError io
    */
   async removeRecord(name: string): Promise<void> {
@@ -139,7 +157,7 @@ export class StateStore {
     await this.stateFiles.remove(setUuid);
   }
 
-  /** Lets another daemon have the directory. */
+  /** Releases the lock, so that another daemon can use the directory. */
   close(): void {
     closeSync(this.lockFd);
   }
@@ -172,7 +190,10 @@ export class StateStore {
   }
 }
 
-/** Of a crash in mid-write. Only while nobody writes: what a recorder has begun looks the same. */
+/**
+ * Deletes the temporary files of writes that a crash interrupted. Call this only before any record
+ * is written, because a write in flight uses the same file names.
+ */
 function removeTempFiles(dir: string): void {
   for (const file of readdirSync(dir)) {
     if (file.endsWith(`${SUFFIX}${TEMPORARY_SUFFIX}`)) unlinkSync(join(dir, file));

@@ -1,6 +1,9 @@
 /**
- * Records of devices that `remove` has taken away, and that alone know which of their legs has the data.
- * They have names that no device can have: `-7 data` is what is left of a device `data`.
+ * Keeps tombstones, which are the device records of mirrors that `dmio remove` has removed.
+ *
+ * If the legs of a mirror have no superblocks, only the daemon's state directory records which legs
+ * are stale. A tombstone preserves that information after the removal. Its name is not a valid
+ * device name: `-7 data` is tombstone number 7 and belongs to a device that was named `data`.
  */
 import { randomUUID } from 'node:crypto';
 import { splitWords } from '../../core/dm/args.ts';
@@ -10,20 +13,27 @@ import type { StateStore } from './store.ts';
 
 const TOMBSTONE_PREFIX = /^-(\d+) /;
 
-/** The latest: legs that are gone for good would keep theirs for ever. */
+/**
+ * Only the newest tombstones are kept, because those of discarded legs would otherwise accumulate
+ * forever.
+ */
 const MAX_TOMBSTONES = 100;
 
 export function isTombstoneName(name: string): boolean {
   return TOMBSTONE_PREFIX.test(name);
 }
 
-/** As the device was called. */
+/** Returns the name of the device that a tombstone belongs to. */
 export function stripTombstonePrefix(name: string): string {
   return name.replace(TOMBSTONE_PREFIX, '');
 }
 
 /**
- * Durable before the device's own record goes. The set is another from now on, whose file only says who was in sync.
+ * Durably saves a tombstone for `record`, and deletes the oldest tombstones above the limit. Call
+ * this before deleting the device's own record.
+ *
+ * The tombstone gets a new mirror UUID and its own mirror state file, which holds the leg states
+ * but no bitmap. Does nothing if the mirror has no valid state file.
  * @throws ControlError io
  */
 export async function saveTombstone(store: StateStore, record: DeviceRecord): Promise<void> {
@@ -36,13 +46,17 @@ export async function saveTombstone(store: StateStore, record: DeviceRecord): Pr
   const mirrorUuid = randomUUID();
   await store.stateFiles.create({ ...superblock, mirrorUuid });
   const table = record.table.map(withCoreLog);
-  // As if it were of the config file, it starts nothing.
+  // A record with the source 'config' is started only if the config file lists its name, which
+  // cannot happen here.
   const tombstone = { ...record, name, table, source: 'config', setUuid: mirrorUuid } as const;
   await store.createWriterForRecord(tombstone).save();
   for (const old of earlier.slice(0, 1 - MAX_TOMBSTONES)) await store.removeRecord(old);
 }
 
-/** What the folder of `external:DIR` has stays there: `dmio assemble` may want it. */
+/**
+ * Rewrites a mirror table line to use the in-memory `core` log. The tombstone then does not refer
+ * to an `external:DIR` directory, whose files must be left for a later `dmio assemble`.
+ */
 function withCoreLog(line: string): string {
   const [start = '', length = '', type = '', ...words] = splitWords(line);
   const args = parseMirrorArgs(Number(length), words);
