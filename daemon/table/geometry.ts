@@ -1,4 +1,7 @@
-/** How a mirror is cut into regions, and into how many it may be. */
+/**
+ * Computes and validates the division of a mirror into regions. A region is the range of data that
+ * one entry of the write-intent bitmap covers. A "table" is the text of a device-mapper table.
+ */
 import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -13,7 +16,10 @@ interface Geometry {
   readonly sync: MirrorArgs['sync'];
 }
 
-/** Of a mirror's table. */
+/**
+ * Returns the size, region size, region count and sync option of a table, which must describe a
+ * mirror.
+ */
 export function parseMirrorGeometry(table: string): Geometry {
   const mirror = parseMirrorLine(table);
   assert(mirror !== null, 'a device that is not a mirror has no regions');
@@ -21,14 +27,20 @@ export function parseMirrorGeometry(table: string): Geometry {
   return { sectors, regionSectors: args.regionSectors, regions, sync: args.sync };
 }
 
-/** The shortest regions that a mirror of this length may have, whatever its log. */
+/**
+ * Returns the smallest region size, a power of two, that keeps a mirror of this size within
+ * MAX_BITMAP_REGIONS. The limit applies to all log types.
+ */
 export function minRegionSectors(sectors: number): number {
   let region = 2;
   while (sectors / region > MAX_BITMAP_REGIONS) region *= 2;
   return region;
 }
 
-/** What is wrong with regions that are too short for so long a mirror, or undefined. */
+/**
+ * Returns an error message if the region size is too small for a mirror of this size, and otherwise
+ * undefined.
+ */
 export function validateRegionCount(sizeBytes: number, regionBytes: number): string | undefined {
   const minBytes = sectorsToBytes(minRegionSectors(sectorsFloor(sizeBytes)));
   if (regionBytes >= minBytes) return undefined;
@@ -36,7 +48,8 @@ export function validateRegionCount(sizeBytes: number, regionBytes: number): str
 }
 
 /**
- * Each region takes memory, and some things are done for all of them at once, while clients wait.
+ * Throws if the table describes a mirror with too many regions. The count is limited because each
+ * region uses memory, and because some operations process all regions while client I/O waits.
  * @throws ControlError bad-argument
  */
 export function checkRegionCount(table: string): void {
@@ -44,6 +57,10 @@ export function checkRegionCount(table: string): void {
   if (errorText !== undefined) throw new ControlError('bad-argument', errorText);
 }
 
+/**
+ * Returns an error message if the table describes a mirror with too many regions, and otherwise
+ * undefined.
+ */
 export function validateTableRegions(table: string): string | undefined {
   if (!isMirrorTable(parseTableText(table))) return undefined;
   const { sectors, regionSectors } = parseMirrorGeometry(table);

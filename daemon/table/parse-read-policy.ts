@@ -1,3 +1,5 @@
+// Parses a mirror's read policy, which selects the in-sync leg that serves each read.
+
 import { DEFAULT_READ_POLICY, type ReadPolicy } from '../../core/mirror/options.ts';
 import { MAX_REGIONS } from '../../core/base/error-bits.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -5,14 +7,22 @@ import { ControlError } from '../../core/control/error.ts';
 /** What `parseReadPolicy` accepts, for error messages. */
 export const READ_POLICY_FORMAT = 'least-pending, round-robin or prefer=N (leg number N)';
 
-/** Undefined when the text is no policy; that leg N exists is for the caller to check. */
+/**
+ * Returns the policy, or undefined if the text is invalid. The caller must check that the leg in
+ * `prefer=N` exists.
+ */
 export function parseReadPolicy(text: string): ReadPolicy | undefined {
   if (text === 'least-pending' || text === 'round-robin') return { kind: text };
   const match = /^prefer=(\d{1,2})$/.exec(text);
   return match === null ? undefined : { kind: 'prefer', leg: Number(match[1]) };
 }
 
-/** @throws ControlError bad-argument */
+/**
+ * Returns the policy, or the default policy if `text` is undefined.
+ * @param legCount the number of legs. The default is dm-io's limit on the destinations of one
+ *   request.
+ * @throws ControlError bad-argument if the text is invalid or the preferred leg does not exist
+ */
 export function requireReadPolicy(
   text: string | undefined,
   legCount: number = MAX_REGIONS,

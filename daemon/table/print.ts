@@ -1,21 +1,24 @@
 /**
- * A device's table as `dmio table` prints it: for whoever makes the device again of it, here or with dmsetup.
+ * Formats a device's table for `dmio table`, so that the output can safely recreate the device with
+ * dmio or dmsetup.
  *
- * A new mirror takes the first leg of its line for the truth and copies it over the others. So a leg in sync is named
- * first, and `nosync` is said only where it is true. Legs that carry metadata say themselves who is in sync.
+ * A new mirror copies the first leg of its table line over the other legs. The output therefore
+ * lists the in-sync legs first, and keeps `nosync` only if the legs really are identical. A
+ * "native" mirror needs neither change, because the superblocks on its legs record which legs are
+ * in sync.
  */
 import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
 import { formatMirrorLine, isNativeTable, parseMirrorLine } from './table.ts';
 
-/** What is known of a mirror's legs. */
+/** The current sync state of a mirror's legs. */
 export interface LegSyncInfo {
-  /** The paths of those in sync. */
+  /** The paths of the in-sync legs. */
   readonly inSync: readonly string[];
-  /** They hold the same, all of them, everywhere. */
+  /** True if all legs have identical data in every region. */
   readonly areEqual: boolean;
 }
 
-/** `lines`: a table with the legs in their places. */
+/** Returns the table lines to print, given the live table with the legs in their actual order. */
 export function formatPrintedTable(
   lines: readonly string[],
   syncInfo: LegSyncInfo,
@@ -30,7 +33,10 @@ export function formatPrintedTable(
   return [formatMirrorLine(mirror, { ...args, sync, legs })];
 }
 
-/** Null: no mirror, or one whose legs carry its metadata. */
+/**
+ * Returns the mirror arguments of a table, or null if the table describes a native mirror or no
+ * mirror.
+ */
 export function parseNonNativeMirror(lines: readonly string[]): MirrorArgs | null {
   const text = lines.join('\n');
   return isNativeTable(text) ? null : (parseMirrorLine(text)?.args ?? null);

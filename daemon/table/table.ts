@@ -1,4 +1,11 @@
-/** Table lines as text: what they name, and what is wrong with them. Touches nothing that they name. */
+/**
+ * Parses, validates and rewrites the text of device-mapper tables, without opening the devices that
+ * they name.
+ *
+ * Each line has the form `START LENGTH TARGET ARGS...`. The arguments of a mirror begin with its
+ * log type: `core` (in memory), `disk` (a separate log device) or `native` (dmiod's own metadata,
+ * stored on the legs or in the directory given as `external:DIR`).
+ */
 import { resolve } from 'node:path';
 import { escapeWord, splitWords } from '../../core/dm/args.ts';
 import { parseTable, type TableSpec } from '../../core/dm/parse.ts';
@@ -21,14 +28,17 @@ const parseOnlyBuilder: BuildMirror = () => {
   throw new Error('this target type can only parse table lines');
 };
 
-/** Every target there is, for `dmio targets` and for reading tables. */
+/**
+ * All target types, for `dmio targets` and for parsing. The mirror type in this list cannot build a
+ * device.
+ */
 export const ALL_TARGET_TYPES: readonly TargetType[] = [
   ...targetTypes,
   createMirrorTargetType(parseOnlyBuilder),
 ];
 
 /**
- * Reads a table without touching anything it names.
+ * Parses a table, and checks that a mirror is the only target and that its log device is local.
  * @throws ControlError bad-table
  */
 export function parseTableText(
@@ -51,16 +61,19 @@ export function parseTableText(
   }
 }
 
-/** The line of a mirror, which is the only one of its table. */
+/** A parsed mirror line, which is always the only line of its table. */
 export interface MirrorLine {
-  /** Its first words: where it begins, how long it is, `mirror`. */
+  /** The start of the line: `START LENGTH mirror`. */
   readonly head: string;
   readonly sectors: number;
   readonly regions: number;
   readonly args: MirrorArgs;
 }
 
-/** Null: it is another table. Of one that can be read: see `parseTableText`. */
+/**
+ * Returns the mirror line, or null if the table is not a mirror. The table must have passed
+ * `parseTableText`.
+ */
 export function parseMirrorLine(table: string): MirrorLine | null {
   const [start = '', length = '', type, ...words] = splitWords(splitTableLines(table)[0] ?? '');
   if (type !== 'mirror') return null;
@@ -70,41 +83,48 @@ export function parseMirrorLine(table: string): MirrorLine | null {
   return { head: `${start} ${length} mirror`, sectors, regions, args };
 }
 
+/** Returns the text of a mirror line with its arguments replaced by `args`. */
 export function formatMirrorLine({ head }: Pick<MirrorLine, 'head'>, args: MirrorArgs): string {
   return `${head} ${formatMirrorArgs(args)}`;
 }
 
-/** Of a line that has been parsed. */
+/**
+ * Returns the log device of a valid line, or undefined unless the line is a mirror with a `disk`
+ * log.
+ */
 function parseLineLogDevice(line: string): string | undefined {
   const [, , type, log, , device] = splitWords(line);
   return type === 'mirror' && log === 'disk' ? device : undefined;
 }
 
-/** The path of the `disk` log of a table whose lines have been parsed. */
+/** Returns the path of the `disk` log device in a valid table, or undefined if there is none. */
 export function findLogPath(text: string): string | undefined {
   return splitTableLines(text)
     .map(parseLineLogDevice)
     .find((path) => path !== undefined);
 }
 
-/** True for the lines of a mirror whose legs carry its metadata. */
+/** Returns true if the table describes a mirror that stores its metadata on the legs. */
 export function isNativeTable(text: string): boolean {
   const lines = splitTableLines(text);
   const [, , type, log] = splitWords(lines[0] ?? '');
   return type === 'mirror' && log === 'native' && parseMetadataDir(lines) === null;
 }
 
-/** The lines that are targets: no blank ones, no comments. */
+/** Splits a table into lines, omitting blank lines and comments. */
 export function splitTableLines(text: string): readonly string[] {
   return text.split(/\r?\n/).filter((line) => !/^\s*(#|$)/.test(line));
 }
 
-/** The paths a table names, each as often as it does. */
+/** Returns the device paths in a table, including duplicates. */
 export function listTablePaths(spec: TableSpec): readonly string[] {
   return spec.lines.flatMap((line) => line.spec.devices.map(({ path }) => path));
 }
 
-/** The same of its text; none of one that cannot be read, which has its own complaint. */
+/**
+ * Returns the device paths in a table, or an empty list if the table is invalid. That error is
+ * reported elsewhere.
+ */
 export function tryListTablePaths(text: string): readonly string[] {
   try {
     return listTablePaths(parseTableText(text));
@@ -113,13 +133,20 @@ export function tryListTablePaths(text: string): readonly string[] {
   }
 }
 
-/** The same without a mirror's `disk` log. */
+/**
+ * Returns the device paths in a table, except for a mirror's `disk` log.
+ * @throws ControlError bad-table
+ */
 export function listLegPaths(text: string): readonly string[] {
   const log = findLogPath(text);
   return listTablePaths(parseTableText(text)).filter((path) => path !== log);
 }
 
-/** Of a mirror that is new: one that was down to a leg is read all the same. Undefined: it has more. */
+/**
+ * Returns an error message if the table is a mirror with only one leg, and otherwise undefined.
+ * This check is for new mirrors only, because the stored table of a mirror that was reduced to one
+ * leg must remain valid.
+ */
 export function validateNotSingleLeg(text: string): string | undefined {
   if (!isMirrorTable(parseTableText(text)) || listLegPaths(text).length > 1) return undefined;
   return 'table line 1: a mirror needs 2 to 64 legs, got 1';
@@ -129,13 +156,17 @@ export function isMirrorTable(spec: TableSpec): boolean {
   return spec.lines[0]?.spec.type.name === 'mirror';
 }
 
-/** A device called `5`, which looks like an offset, or `8:16`, which may be another disk at each boot. */
+/**
+ * Returns the first device name that is numeric, or undefined. A name like `5` looks like an
+ * offset, and a device number like `8:16` may refer to a different disk after each boot.
+ */
 export function findNumericLegName(text: string): string | undefined {
   return tryListTablePaths(text).find((path) => /^\d+(?::\d+)?$/.test(path));
 }
 
 /**
- * Makes relative device paths of table lines absolute: they were written in the user's folder, or are numbers (`8:16`).
+ * Returns the table with absolute paths. Relative paths are resolved against `dir`, the user's
+ * working directory, and device numbers such as `8:16` are replaced with paths in /dev.
  * @throws ControlError bad-table
  */
 export function withAbsolutePaths(text: string, dir: string): string {
@@ -157,7 +188,10 @@ export function withAbsolutePaths(text: string, dir: string): string {
     .join('\n');
 }
 
-/** START, LEN and TARGET come first; a number is never a path here. */
+/**
+ * Resolves the paths in one line, skipping START, LENGTH and TARGET. The caller has rejected paths
+ * that are plain numbers, so a numeric argument cannot be mistaken for a path.
+ */
 function resolveLinePaths(line: string, relative: ReadonlySet<string>, dir: string): string {
   const words = splitWords(line).map((word, i) =>
     i > 2 ? resolvePathToken(word, relative, dir) : word,
@@ -171,6 +205,9 @@ function resolvePathToken(word: string, relative: ReadonlySet<string>, dir: stri
   return relative.has(word) ? (resolveDeviceNumber(word) ?? resolve(dir, word)) : word;
 }
 
+/**
+ * Converts a TableError to a ControlError with the code bad-table. Returns other errors unchanged.
+ */
 export function tableErrorToControlError(error: unknown): unknown {
   return error instanceof TableError ? new ControlError('bad-table', error.message) : error;
 }
