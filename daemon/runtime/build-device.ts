@@ -1,4 +1,11 @@
-/** From table lines to a device: open what they name, put the targets together, all or nothing. */
+/**
+ * Builds a running device from a device-mapper table and its already opened legs, and replaces the
+ * table of such a device.
+ *
+ * This code runs in the thread that performs the device's I/O: the control (main) thread with the
+ * `node` engine, or a worker thread with the `uring` engine. A table is built completely or not at
+ * all.
+ */
 import type { BlockDevice } from '../../core/block/device.ts';
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { buildTable } from '../../core/dm/build.ts';
@@ -55,39 +62,52 @@ export interface TableDefinition {
   readonly eventNr: number;
 }
 
-/** Where the devices of a table come from. */
+/** Supplies the open block devices for the paths in a table. */
 interface LegSource {
-  /** Legs that are not there, and why. */
+  /** Maps the path of each missing leg to the reason. */
   readonly missing: ReadonlyMap<string, string>;
   getDeviceOrAbsent(path: string): BlockDevice;
-  /** The device of a leg that the control thread has opened, or borrowed, just now. */
+  /**
+   * Returns the device for a leg that the control thread has just opened or, for a `dm:NAME` leg,
+   * acquired.
+   */
   attach(leg: LegHandle | StackedLegHandle): BlockDevice;
 }
 
 /** A table definition, together with the objects that exist only in the thread that runs the device. */
 export interface BuildRequest extends TableDefinition {
   readonly legs: LegSource;
-  /** See `OpenLegs.setFile`. */
+  /**
+   * The open mirror state file, which records the leg states on this host, or null if there is
+   * none.
+   */
   readonly stateFile: BlockDevice | null;
   readonly onEvent: (event: MirrorEvent) => void;
 }
 
+/**
+ * The parts of a running device. `mapped` routes bios to the table's targets, and `exported` serves
+ * NBD clients.
+ */
 export interface BuiltDevice {
   readonly mapped: MappedDevice;
   readonly exported: Export;
-  /** That of the live table. */
+  /** The mirror of the live table, or null if the table is not a mirror. */
   mirror: MirrorDevice | null;
-  /** Who knows what is on the legs of a set with the native log. */
+  /** The store that writes the superblocks on the legs, or null if the legs have no metadata. */
   legSuperblocks: LegSuperblockStore | null;
-  /** Of a table without a mirror: what its lines name. A mirror sees to its own. */
+  /**
+   * The devices that a table without a mirror uses. Empty for a mirror, which manages its own legs.
+   */
   lowerDevices: readonly BlockDevice[];
   attach(leg: LegHandle | StackedLegHandle): BlockDevice;
-  /** What clients have asked of it, and how long that took. */
+  /** Request counts and latencies of the NBD clients. */
   readonly clientStats: IoStats;
 }
 
 /**
- * Puts the device together. The legs stay the caller's to close when this fails.
+ * Builds a device and its NBD export. If this fails, the caller remains responsible for closing the
+ * legs.
  * @throws ControlError
  */
 export function buildDevice(request: BuildRequest, environment: TargetEnvironment): BuiltDevice {
@@ -120,9 +140,9 @@ export function buildDevice(request: BuildRequest, environment: TargetEnvironmen
 }
 
 /**
- * Puts another table under a device that is suspended and, if it is a mirror, frozen. Its mirror
- * begins when the device is resumed.
- * @throws ControlError the device has its table still
+ * Replaces the table of a suspended device. If the old table is a mirror, the mirror must be frozen
+ * (the `freeze` call in rpc.ts). A mirror in the new table starts when the device is resumed.
+ * @throws ControlError, in which case the device keeps its old table
  */
 export function swapTable(
   parts: BuiltDevice,
@@ -148,7 +168,10 @@ export function swapTable(
   parts.mirror = mirror;
 }
 
-/** @throws ControlError */
+/**
+ * Builds the targets of a table. A mirror is constructed but not started.
+ * @throws ControlError
+ */
 export function buildDeviceTable(
   request: BuildRequest,
   environment: TargetEnvironment,
@@ -187,10 +210,16 @@ export function buildDeviceTable(
   }
 }
 
-/** Devices that others stand on, in this thread. */
+/**
+ * Maps the `mapped` device of each device in this thread to its parts, so that stacked devices can
+ * be traversed.
+ */
 const builtDevices = new WeakMap<BlockDevice, BuiltDevice>();
 
-/** What other servers serve of the device, without a mirror between. */
+/**
+ * Returns the remote NBD exports that a device uses, directly or through stacked devices. Exports
+ * that are legs of a mirror are not included.
+ */
 export function listRemoteDevices({ lowerDevices }: BuiltDevice): readonly RemoteDevice[] {
   return lowerDevices.flatMap((device) => {
     const lower = builtDevices.get(device);
@@ -200,7 +229,7 @@ export function listRemoteDevices({ lowerDevices }: BuiltDevice): readonly Remot
   });
 }
 
-/** Without writers a reference need not be writable. */
+/** Returns a copy of `spec` that does not require writable devices, for a read-only device. */
 function toReadOnlySpec(spec: TableSpec): TableSpec {
   const lines = spec.lines.map((line) => {
     const devices = line.spec.devices.map((reference) => ({ ...reference, writable: false }));
@@ -209,7 +238,10 @@ function toReadOnlySpec(spec: TableSpec): TableSpec {
   return { ...spec, lines };
 }
 
-/** Regions are copied whole, so they are made of whole blocks of every leg. */
+/**
+ * Throws if a region is smaller than the logical block of a leg. Resync copies one region at a
+ * time, so a region must consist of whole blocks on every leg.
+ */
 function checkRegionSize(regionSectors: number, devices: readonly BlockDevice[]): void {
   for (const { name, limits } of devices) {
     if (sectorsToBytes(regionSectors) >= limits.logicalBlockSize) continue;
@@ -220,6 +252,10 @@ function checkRegionSize(regionSectors: number, devices: readonly BlockDevice[])
   }
 }
 
+/**
+ * Pairs each leg of the mirror line with its open device, or with the reason why the leg is
+ * missing.
+ */
 function toLegBindings(
   args: MirrorArgs,
   devices: readonly BlockDevice[],

@@ -1,9 +1,14 @@
 /**
- * The device of a `disk` log in the control thread: opened with the legs, looked at before a mirror is
- * made of it, begun anew where it says nothing of these legs. From then on the data plane writes it.
+ * Validates and initializes the log device of a mirror with a dm-mirror `disk` log.
  *
- * A log is begun anew before the record names it: all zeros, durably. A crash after that finds an
- * empty log, which puts every region in doubt.
+ * The log consists of a header and one bit per region, in the kernel's dm-log format, where a set
+ * bit means clean. The control (main) thread runs this code before the mirror starts. Afterward,
+ * the mirror's I/O thread writes the log.
+ *
+ * A new log is durably zeroed before the device record (the device's file in the state directory)
+ * refers to the log. After a crash at that point, the empty log marks every region as dirty. A
+ * daemon without a state directory (`dmio serve`) also stores the leg states, in the format of a
+ * mirror state file, at the end of the log device.
  */
 import { sectorsToBytes, sectorsFloor } from '../../core/base/units.ts';
 import { ERRNO, errnoName } from '../../core/base/errno.ts';
@@ -29,22 +34,24 @@ import { locateAtDeviceEnd, STATE_FILE_BYTES } from '../../core/mirror/format/la
 import { matchesLegName, NO_LEG_UUID } from '../../core/mirror/format/superblock.ts';
 import type { SuperblockUpdate } from '../../core/mirror/superblock/update.ts';
 
-/** A mirror line with a `disk` log. */
+/** A mirror table line with a `disk` log. `path` is the log device. */
 export interface DiskLogMirrorLine extends MirrorLine {
   readonly path: string;
 }
 
 /**
- * What is believed of a log that is there.
- * `recorded`: it is that of the set on record. `by-word`: the user's table line names it, as the
- * kernel would read it. `new`: the set is new, so it cannot be its log.
+ * Determines how far the existing content of a log device is trusted.
+ *
+ * - `recorded`: the device record lists the log as belonging to this mirror.
+ * - `by-word`: the user's table line names the log, which is then read as the kernel would read it.
+ * - `new`: the mirror is new, so an existing log cannot belong to it.
  */
 export type LogTrustPolicy = 'recorded' | 'by-word' | 'new';
 
 export interface LoadedDiskLog {
-  /** The log as it is; null: begun anew. */
+  /** The content of the log, or null if the log must be initialized. */
   readonly bytes: Uint8Array | null;
-  /** Who is in sync, by a daemon without a state directory. */
+  /** The leg states that a daemon without a state directory stored on the log device, or null. */
   readonly record: SuperblockUpdate | null;
   /** The size of the mirror that `record` describes. */
   readonly recordedSectors?: number;
@@ -52,20 +59,27 @@ export interface LoadedDiskLog {
 
 export const NO_LOG: LoadedDiskLog = { bytes: null, record: null };
 
-/** Undefined: no mirror, or one with the `core` log. The table has been read before. */
+/**
+ * Returns the mirror line of a valid table, or undefined unless the table is a mirror with a `disk`
+ * log.
+ */
 export function parseDiskLogMirror(table: string): DiskLogMirrorLine | undefined {
   const mirror = parseMirrorLine(table);
   const path = mirror?.args.logDevice ?? null;
   return mirror === null || path === null ? undefined : { ...mirror, path };
 }
 
-/** Length of a log file that is made: whole blocks of any disk, and a set file at its end. */
+/**
+ * Returns the size of a new log file: the log, rounded up to 4 KiB so that it suits any disk, plus
+ * space for the leg states.
+ */
 export function computeLogFileBytes(sectors: number, regionSectors: number): number {
   return computeDiskLogBytes(Math.ceil(sectors / regionSectors), 4096) + STATE_FILE_BYTES;
 }
 
 /**
- * Reads the log, or says in one line why it is none of these legs. Changes nothing.
+ * Reads the log and checks that the mirror may use it. Writes nothing.
+ * @param force accept or discard foreign content, unless the policy is `recorded`
  * @throws ControlError bad-leg, no-leg, would-lose-data, io
  */
 export async function loadDiskLog(
@@ -92,7 +106,7 @@ export async function loadDiskLog(
   }
   if (!read.isExisting) {
     await checkLogDeviceBlank(path, device, bytes, policy, force);
-    // On record: an empty log says of no region that it is clean.
+    // For an existing mirror, an empty log must mark every region as dirty.
     return policy === 'recorded' ? { bytes: new Uint8Array(length), record: null } : NO_LOG;
   }
   if (policy === 'recorded') return { bytes, record: null };
@@ -120,7 +134,9 @@ export async function loadDiskLog(
 }
 
 /**
- * Makes the device say what was found, durably, before anybody is told of the set. `kept`: gets what it said.
+ * Durably writes the result of `loadDiskLog` to the log device, unless the device already holds a
+ * log of the right size. Call this before the new mirror is recorded or reported.
+ * @param undoLog receives the previous content of the device
  * @throws ControlError io
  */
 export async function initializeDiskLog(
@@ -139,16 +155,20 @@ export async function initializeDiskLog(
   }
   const read = decodeDiskLog(found.bytes, regions, undefined);
   if (read.kind === 'refused') return;
-  // Of another length its bits were taken back: on the device, too, before the record says that they are of this one.
+  // If the region count differs, decoding has marked more regions as dirty. Those bits must be
+  // written to the device before the device record declares that the log belongs to this mirror.
   if (read.isExisting && read.storedRegionCount === regions) return;
   const image = found.bytes.slice();
-  // Where the header is not there no bit may be believed when it comes.
+  // Without a valid header the old bits are meaningless, so they must be replaced when a header is
+  // written.
   encodeDiskLog(image, read.dirty);
   await writeInOrder(device, image, read.isExisting ? 'header-last' : 'header-first');
 }
 
 /**
- * The bytes of the log of a set on record, ready to be written on; null: it has none. `isAllInDoubt`: whatever it says.
+ * Loads and initializes the log of a mirror that has a device record. Returns the content of the
+ * log, or null if the mirror has no `disk` log.
+ * @param isAllDirty mark every region as dirty, regardless of the stored bits
  * @throws ControlError bad-leg, io
  */
 export async function openRecordedLog(
@@ -161,7 +181,8 @@ export async function openRecordedLog(
   const found = await loadDiskLog(log, legs, 'recorded', false);
   const [recordedKey = '', currentKey = ''] = [keys[log.path], legs.keys.get(log.path)];
   const isOtherDevice = recordedKey !== '' && currentKey !== '' && recordedKey !== currentKey;
-  // One that has its header alone we may have begun ourselves, in a start that was refused later.
+  // A log with only a header counts as empty, because an earlier start that failed later may have
+  // written the header.
   const isEmpty = found.bytes?.subarray(DISK_LOG_HEADER_BYTES).every((byte) => byte === 0) ?? true;
   if (isOtherDevice && !isEmpty) {
     throw new ControlError(
@@ -176,8 +197,9 @@ export async function openRecordedLog(
 }
 
 /**
- * Who was in sync when a daemon without a state directory had these legs last: its set file is the end of the log. A
- * leg that it did not have lacks everything. Null: none is there, or it is of other legs.
+ * Reads the leg states that a daemon without a state directory stored at the end of the log device.
+ * A leg that is not listed there needs a full resync. Returns null if there are no leg states or
+ * they list none of these legs.
  */
 async function readLogLegStates(
   device: BlockDevice,
@@ -192,7 +214,8 @@ async function readLogLegStates(
     return { ...leg, uuid, deviceSectors: 0 };
   });
   if (listed.every(({ uuid }) => uuid === '')) return null;
-  // Of regions of another size, or of a longer mirror, nobody can tell: the log knows of none.
+  // The bits are meaningless if the size or region size has changed, so set the stored region count
+  // to 0, which makes all regions dirty.
   const hasSameGeometry =
     superblock.dataSectors === sectors && superblock.regionSectors === args.regionSectors;
   if (!hasSameGeometry) bytes.fill(0, DISK_LOG_COUNT_OFFSET, DISK_LOG_HEADER_BYTES);
@@ -201,8 +224,9 @@ async function readLogLegStates(
 }
 
 /**
- * A daemon without a state directory has its set file at the end of the log.
- * @throws ControlError bad-leg: it is too short for that
+ * Throws if the log device has no space for the leg states, which a daemon without a state
+ * directory stores there.
+ * @throws ControlError bad-leg
  */
 export function checkLogFitsState(mirror: DiskLogMirrorLine, legs: OpenLegs): void {
   const { sectors, limits } = getLogDevice(mirror, legs);
@@ -216,7 +240,10 @@ export function checkLogFitsState(mirror: DiskLogMirrorLine, legs: OpenLegs): vo
   );
 }
 
-/** The end of the log says nothing any more of who is in sync. */
+/**
+ * Erases the leg states at the end of the log device, if there are any, after saving them in
+ * `undoLog`.
+ */
 export async function eraseLogLegStates(
   mirror: DiskLogMirrorLine,
   legs: OpenLegs,
@@ -229,6 +256,10 @@ export async function eraseLogLegStates(
   await eraseLegMetadata([log]);
 }
 
+/**
+ * Throws if a device without a log header has a known signature or does not start with zeros.
+ * `force` skips the check, unless the policy is `recorded`.
+ */
 async function checkLogDeviceBlank(
   path: string,
   device: BlockDevice,
@@ -263,7 +294,10 @@ function getLogDevice({ path }: DiskLogMirrorLine, legs: OpenLegs): BlockDevice 
 
 const MAX_WRITE_SECTORS = 2048;
 
-/** `header-last`: the new length of the log counts only when all its bits are there. */
+/**
+ * Writes the header block and the rest of the log in the given order, with a flush after each part.
+ * `header-last` ensures that a new region count takes effect only after all bits are durable.
+ */
 async function writeInOrder(
   device: BlockDevice,
   bytes: Uint8Array,
@@ -285,7 +319,10 @@ async function writeInOrder(
   }
 }
 
-/** @throws ControlError io */
+/**
+ * Submits one write or flush to the log device.
+ * @throws ControlError io
+ */
 async function submit(
   device: BlockDevice,
   op: ReqOp,

@@ -1,8 +1,14 @@
+// Lets the control (main) thread read and write one leg of a running mirror.
+
 import type { BlockDevice } from '../../core/block/device.ts';
 import { ProxyBlockDevice } from '../legs/proxy-device.ts';
 import type { Runner } from './runner.ts';
 
-/** A leg that its mirror has, for the control thread: the connections of a remote one may be in another. */
+/**
+ * Returns a block device that forwards each bio to the mirror's I/O thread. The control thread
+ * cannot always access the leg directly, because that thread may own the connections of a remote
+ * leg.
+ */
 export function createLegProxy(
   runner: Runner,
   leg: string,

@@ -1,4 +1,11 @@
-/** The start of a mirror as it was decided, and the set made of it, in the thread where it lives. */
+/**
+ * Converts a mirror's start plan into the options for constructing the mirror.
+ *
+ * The control (main) thread reads the metadata and decides the state of each leg. That decision is
+ * the "assembly". The plan carries the assembly to the thread that performs the mirror's I/O, where
+ * this module combines the plan with the open devices. The metadata is either on the legs or in a
+ * mirror state file on this host.
+ */
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { MirrorArgs } from '../../core/dm/target-mirror.ts';
 import type { NativeAssembly } from '../../core/mirror/assemble/select-superblock.ts';
@@ -16,48 +23,68 @@ import { RegionBitset } from '../../core/mirror/bitmap/bitset.ts';
 
 export type MirrorAssembly = Extract<NativeAssembly, { kind: 'assembled' }>;
 
-/** What a start decided and read. Plain data: it crosses threads. */
+/**
+ * Everything that was read and decided for starting a mirror, as plain data that can be sent to a
+ * worker thread.
+ */
 export interface MirrorPlan {
   readonly assembly: MirrorAssembly;
-  /** The legs say all this themselves; false: the set file does. */
+  /** True if the superblocks are on the legs, and false if only the mirror state file has them. */
   readonly hasMetadataOnLegs: boolean;
-  /** What is known of regions; null: nothing, or a `disk` log says it. */
+  /**
+   * The state of each region, or null if no bitmap was stored or a dm-mirror `disk` log provides
+   * it.
+   */
   readonly bitmap: {
     readonly states: Uint8Array;
-    /** By slot: the regions its section of the map names. */
+    /** The numbers of the out-of-sync regions for each leg slot. */
     readonly outOfSync: readonly (readonly [slot: number, regions: Uint32Array])[];
   } | null;
-  /** For each leg of the assembly what the daemon calls it, and what it remembers of it. */
+  /** The path and other stored details of each leg, in the order of the assembly's legs. */
   readonly legs: readonly LegRecord[];
-  /** For each input of the assembly its path. */
+  /** The path of each device that was examined, in the order of the assembly's inputs. */
   readonly paths: readonly string[];
-  /** 16 hex digits, drawn for this start. */
+  /** The random ID of this activation of the mirror, as 16 hexadecimal digits. */
   readonly incarnation: string;
 }
 
-/** A leg of the table. */
+/** A leg of the table together with its open device. */
 export interface LegBinding {
   readonly path: string;
   readonly startSector: number;
-  /** Null: not there, because of `absence`. */
+  /** Null if the leg is missing, in which case `missingReason` says why. */
   readonly device: BlockDevice | null;
   readonly missingReason: string | null;
 }
 
-/** Beside its legs, what a set is made of. */
+/** The resources of a mirror other than its legs. */
 export interface MirrorResources {
   readonly args: MirrorArgs;
-  /** Where this host remembers it; null: nowhere, but for what is at the end of the log. */
+  /**
+   * The mirror state file. If null, a mirror without metadata on its legs stores the leg states at
+   * the end of the log device, if it has one.
+   */
   readonly stateFile: BlockDevice | null;
-  /** The device of a `disk` log, and what was found there; null: it is begun anew. */
+  /**
+   * The device of a `disk` log and its content. `existingLog` is null if the log was just
+   * initialized.
+   */
   readonly log: { readonly device: BlockDevice; readonly existingLog: Uint8Array | null } | null;
 }
 
-/** What a set is made of; `native`: who knows what its legs carry. */
+/**
+ * The options for constructing a mirror. `legSuperblocks` is null unless the superblocks are on the
+ * legs.
+ */
 export type LoadedMirror = LoadedMirrorOptions & {
   readonly legSuperblocks: LegSuperblockStore | null;
 };
 
+/**
+ * Returns the options for a mirror, including its superblock store and dirty log. If the
+ * superblocks are on the legs, the state file receives an extra copy that detects legs that were
+ * rolled back.
+ */
 export function loadMirrorFromPlan(
   plan: MirrorPlan,
   bindings: readonly LegBinding[],
@@ -98,7 +125,10 @@ export function loadMirrorFromPlan(
   return { ...withLegNames(parts), superblockStore, legSuperblocks };
 }
 
-/** As the daemon calls them, with what it knows of them beside. */
+/**
+ * Returns the legs with the path, start sector, size and failure details that the daemon knows for
+ * each.
+ */
 function applyLegRecords(
   plan: MirrorPlan,
   { legs }: LoadedMirrorOptions,
@@ -117,6 +147,7 @@ function applyLegRecords(
   });
 }
 
+/** Returns the device of an assembly input. The cast assumes that every input is an open leg. */
 function getBoundDevice(path: string, bindings: ReadonlyMap<string, LegBinding>): BlockDevice {
   return bindings.get(path)?.device as BlockDevice;
 }

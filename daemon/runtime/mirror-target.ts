@@ -1,4 +1,7 @@
-/** A mirror as a target of a table: MirrorDevice behind the Target contract. */
+/**
+ * Adapts a RAID 1 mirror (`MirrorDevice`) to the `Target` interface, so that a device-mapper table
+ * can contain it.
+ */
 import type { Bio } from '../../core/block/bio.ts';
 import type { QueueLimits } from '../../core/block/limits.ts';
 import type { Extent } from '../../core/block/extent.ts';
@@ -14,7 +17,10 @@ export class MirrorTarget implements Target {
   readonly type: TargetType;
   readonly mirror: MirrorDevice;
   private readonly parts: MirrorTargetConfig;
-  /** False until it is first quiet: a set of a table that was swapped in has not begun. */
+  /**
+   * False until the first `quiesce`. A mirror in a newly swapped-in table has not run yet, so
+   * `resume` must start it.
+   */
   private hasStarted = false;
 
   constructor(parts: MirrorTargetConfig, mirror: MirrorDevice) {
@@ -31,19 +37,27 @@ export class MirrorTarget implements Target {
     this.mirror.map(bio);
   }
 
+  /**
+   * Stores the allocation status of the first extent of the range in `run`, for NBD block status.
+   */
   getAllocation(sector: number, sectors: number, run: Extent): void {
     queryMirrorAllocation(this.mirror, sector, sectors, run);
   }
 
+  /** Stores the sync status of the first extent of the range in `run`, for NBD block status. */
   getMirrorState(sector: number, sectors: number, run: Extent): void {
     queryMirrorStatus(this.mirror, sector, sectors, run);
   }
 
+  /**
+   * Pauses the mirror's background I/O for a suspend, and calls `done` when that I/O has drained.
+   */
   quiesce(done: () => void): void {
     this.hasStarted = true;
     this.mirror.lifecycle.quiesce(done);
   }
 
+  /** Marks the suspended mirror as clean in its metadata. */
   postsuspend(done: (errno: number) => void): void {
     this.mirror.lifecycle.commitClean(done);
   }
@@ -53,16 +67,19 @@ export class MirrorTarget implements Target {
     else this.mirror.start();
   }
 
+  /** Returns a counter that increases while any leg makes writeback progress. */
   progress(): number {
     return this.mirror.legs.reduce((sum, { device }) => sum + (device?.progress?.() ?? 0), 0);
   }
 
+  /** Returns the arguments of the target's table line. */
   table(): string {
-    // Legs come and go.
+    // Use the current legs, because legs may have been added or removed since the table was loaded.
     const legs = this.mirror.legs.map(({ name, startSector }) => ({ path: name, startSector }));
     return formatMirrorArgs({ ...this.parts.args, legs });
   }
 
+  /** Returns the status in the format that `dmsetup status` prints for dm-mirror. */
   status(): string {
     return formatKernelStatus(this.mirror, escapeWord);
   }

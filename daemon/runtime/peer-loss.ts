@@ -1,13 +1,23 @@
-/** A mirror that holds its clients (`--on-peer-loss`): what is refused meanwhile. */
+/**
+ * Rejects management commands while a mirror's I/O is suspended by its peer-loss policy.
+ *
+ * With `--on-peer-loss wait` or `wait-for-fence`, a mirror that loses a leg from which another host
+ * could start suspends client I/O and superblock updates. The mirror continues when the leg returns
+ * or the other host is confirmed as fenced.
+ */
 import { ControlError } from '../../core/control/error.ts';
 import { formatPeerLossMessage } from '../../core/control/on-peer-loss.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 
+/**
+ * Returns the names of the lost legs that the mirror is waiting for. The list is empty if I/O is
+ * not suspended.
+ */
 export function listAwaitedLegs(mirror: MirrorDevice | null): readonly string[] {
   return mirror?.peerLossGate.awaitedLegs.map(({ name }) => name) ?? [];
 }
 
-/** Null: it does not hold them. */
+/** Returns the error that explains the suspension, or null if I/O is not suspended. */
 export function ioSuspendedError(mirror: MirrorDevice | null): ControlError | null {
   const waitsFor = listAwaitedLegs(mirror);
   if (mirror === null || waitsFor.length === 0) return null;
@@ -17,7 +27,10 @@ export function ioSuspendedError(mirror: MirrorDevice | null): ControlError | nu
   );
 }
 
-/** For what needs a record. @throws ControlError busy */
+/**
+ * Throws if I/O is suspended. Call this before an operation that needs a superblock update.
+ * @throws ControlError busy
+ */
 export function checkIoNotSuspended(mirror: MirrorDevice | null): void {
   const error = ioSuspendedError(mirror);
   if (error !== null) throw error;

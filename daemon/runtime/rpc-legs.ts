@@ -1,4 +1,12 @@
-/** Calls that change the legs of a mirror, where it lives. They answer when the record says so. */
+/**
+ * Implements the device calls (see rpc.ts) that inspect and change the legs of a running mirror.
+ *
+ * The control (main) thread makes these calls, and the handlers run in the thread that performs the
+ * mirror's I/O. A call that adds, fails or removes a leg replies only after the superblock update
+ * that records the change has committed. A leg is "active" if it receives writes, which means that
+ * it is in sync or resyncing. A `leg` argument is a leg's name or slot number, except in the
+ * `leg-is-*` notifications, which take only a name.
+ */
 import type { LegMetadata } from '../../core/mirror/format/superblock.ts';
 import { errnoName } from '../../core/base/errno.ts';
 import { ControlError } from '../../core/control/error.ts';
@@ -32,30 +40,41 @@ import type { LegHandle } from '../legs/open-leg.ts';
 import type { StackedLegHandle } from '../legs/stack.ts';
 import { describeDeviceReason } from '../../core/control/device-text.ts';
 
+/** Completes a call. A handler calls exactly one of these methods, once. */
 export interface RpcReply<V> {
   done(value: V): void;
   reject(error: ControlError): void;
 }
 
-/** Where a leg of the set stands. */
+/** The name, slot, state and out-of-sync byte count of a leg. */
 export type LegInfo = Omit<LegReport, 'name'>;
 
+/** What is known about the content of a remote leg when its device is detached. */
 export interface DetachedRemoteState {
-  /** What a remote leg must hold when it is opened again; empty: nobody can say. */
+  /**
+   * Fingerprints of data that the leg must still hold when it is reopened. Empty if none are known.
+   */
   readonly remembered: readonly SavedFingerprint[];
-  /** Its server has shown another content already. */
+  /** True if the server has already returned content that differs from what the mirror wrote. */
   readonly hasContentChanged: boolean;
 }
 
+/** The argument and result types of each call. */
 export interface LegCalls {
-  /** `leg`: as the user named it or its number, here and below. */
+  /** Returns the current state of a leg. */
   'leg-facts': { readonly args: { readonly leg: string }; readonly value: LegInfo };
-  /** Legs that are waited for are given up: these, or all if none is named. */
+  /**
+   * Confirms that the other host is fenced, so that a mirror suspended by its peer-loss policy
+   * stops waiting for the given legs. An empty list means all awaited legs.
+   */
   'confirm-fenced': {
     readonly args: { readonly legs: readonly string[]; readonly force: boolean };
     readonly value: ConfirmFencedReport;
   };
-  /** For who reads and writes the metadata of a set that is frozen. */
+  /**
+   * Submits one bio directly to a leg. Used to access the metadata of a mirror that is frozen for a
+   * table swap.
+   */
   'leg-block': {
     readonly args: { readonly leg: string; readonly order: BlockCommand };
     readonly value: BlockResult;
@@ -63,8 +82,8 @@ export interface LegCalls {
   'fail-leg': { readonly args: { readonly leg: string }; readonly value: LegInfo };
   'remove-leg': { readonly args: { readonly leg: string }; readonly value: LegInfo };
   /**
-   * Refuses what `add-leg` would refuse of a device, or `re-add-leg` of `leg`'s, and changes nothing: for who
-   * has to overwrite something first.
+   * Runs the checks of `add-leg` (if `leg` is null) or `re-add-leg` without changing anything. The
+   * caller uses this before it overwrites anything on the device.
    */
   'check-leg': {
     readonly args: {
@@ -74,16 +93,25 @@ export interface LegCalls {
     };
     readonly value: null;
   };
-  /** Its file ends before the leg does. Of a device that is no mirror nothing can be done. */
+  /**
+   * Reports that the file of a leg was truncated. Has no effect on a device that is not a mirror.
+   */
   'leg-is-cut': { readonly args: { readonly leg: string }; readonly value: null };
-  /** Its server has given it to another host's mirror. */
+  /** Reports that another host has taken over a remote leg, which stops this mirror. */
   'leg-is-taken': {
     readonly args: { readonly leg: string; readonly why: string };
     readonly value: null;
   };
-  /** Its file has no name any more. False: it stays, for want of another, and is to be asked about again. */
+  /**
+   * Reports that the file of a leg was deleted, which fails the leg. Returns false if the leg stays
+   * active because it holds the last copy of some data, in which case the caller should repeat the
+   * call later.
+   */
   'leg-is-deleted': { readonly args: { readonly leg: string }; readonly value: boolean };
-  /** Refuses that another table believes only these legs, where a part of the data is on none of them. */
+  /**
+   * Rejects a new table that would trust only the given legs, if some data is up to date on none of
+   * them.
+   */
   'check-believed': {
     readonly args: { readonly legs: readonly string[] };
     readonly value: null;
@@ -93,42 +121,62 @@ export interface LegCalls {
       readonly device: LegHandle;
       readonly writeMostly: boolean;
       readonly replaces: string | null;
-      /** Who it is from now on. */
+      /** The UUID to assign to the new leg. */
       readonly uuid: string;
     };
     readonly value: LegInfo;
   };
-  /** Answered when all that has changed so far is durable: then legs that were refused are given back. */
+  /**
+   * Replies when all changes so far have committed. The caller can then release legs that the
+   * mirror did not accept.
+   */
   'record-legs': { readonly args: null; readonly value: null };
   /**
-   * The same, where there is nothing new: metadata on the legs is another one then, and those that have gone
-   * unnoticed are out. Refused with `io`: all have gone.
+   * Forces a superblock update even if nothing has changed. The update changes the metadata on
+   * every active leg, and fails any leg that has become unavailable unnoticed. Rejects with `io` if
+   * all legs have failed.
    */
   'record-anew': { readonly args: null; readonly value: null };
-  /** What a leg must show to come back, where legs carry metadata; null where they do not. */
+  /**
+   * Returns the history that a leg's superblock must match when the leg returns, or null if the
+   * legs have no superblocks.
+   */
   'leg-history': { readonly args: { readonly leg: string }; readonly value: LegLineage | null };
-  /** The leg that says this of itself, wherever it is; null: the set has no such leg. */
+  /**
+   * Returns the leg with the given mirror UUID and leg UUID, regardless of its path, or null if
+   * there is no such leg.
+   */
   'leg-of-uuid': {
     readonly args: { readonly setUuid: string; readonly legUuid: string };
     readonly value: LegInfo | null;
   };
   /**
-   * Answered when all that a leg was given has ended, also the notice that it is out: from now on others write there.
-   * False: it is in again.
+   * Replies with true when all I/O to an inactive leg has completed, including the superblock write
+   * that marks the leg as failed. Any later write to the leg comes from another program. Replies
+   * with false if the leg is active again.
    */
   'leg-at-rest': { readonly args: { readonly leg: string }; readonly value: boolean };
-  /** Its device may be closed and opened again; refused while requests are under way there. Null: it had none. */
+  /**
+   * Detaches the device of an inactive leg, so that the caller can close and reopen it. Rejects
+   * while requests are in flight on the leg. Returns null if the leg had no device.
+   */
   'detach-leg': {
     readonly args: { readonly leg: string };
     readonly value: DetachedRemoteState | null;
   };
-  /** `isSame` false: it may hold anything. A leg that has been moved is called as its device from now on. */
+  /**
+   * Reactivates a leg with a reopened device, whose path becomes the name of the leg. If `isSame`
+   * is false, the content is unknown and the leg gets a full resync.
+   */
   're-add-leg': {
     readonly args: {
       readonly leg: string;
       readonly device: LegHandle | StackedLegHandle;
       readonly isSame: boolean;
-      /** What it carries, where legs carry metadata: that may say that it is not the same. */
+      /**
+       * The metadata found on the device, or null if the legs have none. The metadata can also
+       * force a full resync.
+       */
       readonly found: LegMetadata | null;
     };
     readonly value: LegInfo;
@@ -151,7 +199,8 @@ export const LEG_HANDLERS: LegHandlers = {
 
   'leg-is-taken': ({ mirror }, args, reply) => {
     const leg = mirror?.legs.find(({ name }) => name === args.leg);
-    // What an operator has taken out is his to give away; so is what was out from the start.
+    // Another host may legitimately take a leg that an operator has failed, or a leg that has been
+    // stale since the start.
     const belongsToMirror = leg !== undefined && !leg.failedByHand && leg.state !== 'stale';
     if (belongsToMirror) mirror?.stopAfterTakeover(leg, args.why);
     reply.done(null);
@@ -302,10 +351,12 @@ export const LEG_HANDLERS: LegHandlers = {
     const mirror = requireMirror(parts);
     const leg = requireLeg(mirror, args.leg);
     checkLegIdle(leg);
-    // Until it is on record that the leg is out, a restart would believe what it holds.
+    // Wait for the commit, because a restart would trust the leg's data until the leg is recorded
+    // as inactive.
     waitForCommit(mirror, (errno) => {
       rejectOnError(reply, () => {
-        // During a hold a restart is meant to believe it.
+        // While the peer-loss policy suspends updates, the leg deliberately remains recorded as in
+        // sync.
         if (errno !== 0 && !mirror.updateQueue.isSuspended) throw commitFailedError(mirror, errno);
         checkLegIdle(leg);
         const detached = leg.device === null ? null : captureRemoteState(leg.device);
@@ -336,7 +387,10 @@ export const LEG_HANDLERS: LegHandlers = {
 
 type Rejecter = Pick<RpcReply<never>, 'reject'>;
 
-/** What is thrown later than from the handler itself. */
+/**
+ * Runs `action` and rejects the call if it throws a ControlError. Asynchronous callbacks need this,
+ * because `callDevice` catches only errors that the handler throws synchronously.
+ */
 function rejectOnError(reply: Rejecter, action: () => void): void {
   try {
     action();
@@ -346,11 +400,14 @@ function rejectOnError(reply: Rejecter, action: () => void): void {
   }
 }
 
-/** Refuses when those that would stay do not answer; nothing has been done to the leg then. */
+/**
+ * Probes the other in-sync legs before `leg` is failed or removed, and then runs `action`. If the
+ * probe finds that they do not respond, rejects the call and leaves `leg` unchanged.
+ */
 function whenRedundant(mirror: MirrorDevice, leg: Leg, reply: Rejecter, action: () => void): void {
   probeOtherLegs(mirror, leg, (unresponsive) => {
     rejectOnError(reply, () => {
-      // One that another has replaced may have left meanwhile.
+      // A leg that was being replaced may have been removed during the probe.
       requireLeg(mirror, leg.name);
       checkIoNotSuspended(mirror);
       if (unresponsive.length > 0) throw lastCopyError(mirror, leg, unresponsive);
@@ -359,7 +416,10 @@ function whenRedundant(mirror: MirrorDevice, leg: Leg, reply: Rejecter, action: 
   });
 }
 
-/** In the thread of its device, or in this one. */
+/**
+ * Returns the content fingerprints of a remote leg. Such a leg is a RemoteDevice in a worker thread
+ * and a RemoteLeg in the control thread.
+ */
 function captureRemoteState(device: BlockDevice): DetachedRemoteState {
   const isRemote = device instanceof RemoteDevice || device instanceof RemoteLeg;
   if (!isRemote) return NO_REMOTE_STATE;
@@ -370,7 +430,10 @@ function captureRemoteState(device: BlockDevice): DetachedRemoteState {
 
 export const NO_REMOTE_STATE: DetachedRemoteState = { remembered: [], hasContentChanged: false };
 
-/** @throws ControlError unsupported */
+/**
+ * Returns the mirror of a device.
+ * @throws ControlError unsupported if the device is not a mirror
+ */
 export function requireMirror({
   mapped,
   mirror,
@@ -379,7 +442,10 @@ export function requireMirror({
   throw new ControlError('unsupported', `device ${mapped.name} is not a running mirror`);
 }
 
-/** By name or number. @throws ControlError no-leg */
+/**
+ * Returns the leg with the given name or slot number.
+ * @throws ControlError no-leg
+ */
 export function requireLeg(mirror: MirrorDevice, nameOrSlot: string): Leg {
   const leg =
     mirror.legs.find(({ name }) => name === nameOrSlot) ??
@@ -391,7 +457,10 @@ export function requireLeg(mirror: MirrorDevice, nameOrSlot: string): Leg {
   });
 }
 
-/** @throws ControlError bad-leg: the device does not fit */
+/**
+ * Returns the block device for a leg handle, after checking that the device fits the mirror.
+ * @throws ControlError bad-leg
+ */
 function attach(
   parts: BuiltDevice,
   mirror: MirrorDevice,
@@ -403,6 +472,7 @@ function attach(
   return attached;
 }
 
+/** Throws if the size or queue limits of a device make it unsuitable as a leg of this mirror. */
 function checkLegFits(
   mirror: MirrorDevice,
   device: Pick<BlockDevice, 'name' | 'sectors' | 'limits'>,
@@ -421,7 +491,10 @@ function checkLegFits(
   );
 }
 
-/** Returns the leg that is to leave when the new one is in sync. */
+/**
+ * Throws if the mirror cannot accept a new leg at `path`. Returns the leg to remove once the new
+ * leg is in sync, or null.
+ */
 function checkCanAddLeg(mirror: MirrorDevice, path: string, replaces: string | null): Leg | null {
   checkIoNotSuspended(mirror);
   const replaced = replaces === null ? null : requireLeg(mirror, replaces);
@@ -442,6 +515,7 @@ function checkNotBeingReplaced(mirror: MirrorDevice, replaced: Leg | null): void
   throw new ControlError('busy', `leg ${replaced.name} is already being replaced by ${next.name}`);
 }
 
+/** Throws unless the leg is inactive, is not being removed, and has no requests in flight. */
 function checkLegIdle(leg: Leg): void {
   if (leg.isRemoving) throw new ControlError('busy', `leg ${leg.name} is being removed`);
   if (leg.isActive)
@@ -454,7 +528,10 @@ function checkLegIdle(leg: Leg): void {
   );
 }
 
-/** What the leg lacks is told as of the change: when that is durable, some may have been copied. */
+/**
+ * Returns a commit callback that replies with the state of the leg. The out-of-sync byte count is
+ * taken now, because the resync may already have copied some data by the time the change commits.
+ */
 function createLegReplier(
   mirror: MirrorDevice,
   leg: Leg,

@@ -1,4 +1,8 @@
-/** What an operator asks of a running mirror: to compare its legs, to heal now or later; and its counters. */
+/**
+ * Implements the device calls (see rpc.ts) behind `dmio scrub`, `dmio resync` and `dmio stats`. A
+ * scrub compares the in-sync legs of a mirror, and a resync copies data to an out-of-date leg.
+ * These functions run in the thread that performs the device's I/O.
+ */
 import { assert } from '../../core/base/assert.ts';
 import { ControlError } from '../../core/control/error.ts';
 import type { DeviceState, ResyncStatus, ScrubStatus } from '../../core/control/status.ts';
@@ -15,20 +19,27 @@ import { scrubStatusOf } from './status.ts';
 export interface ScrubCommand {
   readonly action: 'start' | 'stop' | 'show';
   readonly repair: 'none' | 'majority' | 'from-leg';
-  /** With `from-leg`: name or number. */
+  /** The name or slot number of the source leg if `repair` is `from-leg`. */
   readonly from: string | null;
-  /** With `from-leg`: also overwrite copies that match their checksums. */
+  /** If true, a `from-leg` repair also overwrites copies that match their checksums. */
   readonly force?: boolean;
+  /** Start from the beginning instead of continuing an interrupted scrub. */
   readonly anew: boolean;
 }
 
+/**
+ * Pauses or resumes the resync and sets its rate limits. A null limit leaves that limit unchanged.
+ */
 export interface ResyncCommand {
   readonly action: 'start' | 'pause';
   readonly minBytesPerSecond: number | null;
-  /** 0: no limit. */
+  /** 0 means unlimited. */
   readonly maxBytesPerSecond: number | null;
 }
 
+/**
+ * The state after a command. The rates are the resync limits, and a null maximum means unlimited.
+ */
 export interface SyncCommandResult {
   readonly state: DeviceState;
   readonly resync: ResyncStatus | null;
@@ -42,7 +53,11 @@ export interface DeviceStats {
   readonly legs: readonly { readonly index: number; readonly leg: string; readonly io: IoReport }[];
 }
 
-/** @throws ControlError no-leg, busy, would-lose-data, bad-argument */
+/**
+ * Starts or stops a scrub, or only reports its state (`show`). Does not wait for the scrub to
+ * finish.
+ * @throws ControlError no-leg, busy, would-lose-data, bad-argument; io if there is no scrub to stop
+ */
 export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): SyncCommandResult {
   const mirror = requireMirror(parts);
   const { name, isSuspended } = parts.mapped;
@@ -50,14 +65,15 @@ export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): Sync
     if (!mirror.scrub.stop()) throw new ControlError('io', `no scrub of ${name} is running`);
   } else if (command.action === 'start') {
     checkIoNotSuspended(mirror);
-    // It would wait for that, and whoever waits for its findings with it.
+    // The scrub, and any client that waits for its result, would block until the device is resumed.
     if (isSuspended)
       throw new ControlError(
         'busy',
         `cannot scrub ${name}: it is suspended. To resume it, run: dmio resume ${name}`,
       );
     let refusal = mirror.scrub.start(toScrubRepair(mirror, command), command.anew);
-    // Two legs are compared, and where they differ the user is asked.
+    // Two legs have no majority, so only compare them and let the user decide about any
+    // differences.
     if (refusal === 'no-majority') refusal = mirror.scrub.start('none', command.anew);
     assert(refusal !== 'no-majority', 'a scrub without repair does not need a majority');
     if (refusal !== null) throw scrubRefusedError(name, refusal, command);
@@ -65,7 +81,10 @@ export function runScrubCommand(parts: BuiltDevice, command: ScrubCommand): Sync
   return toSyncResult(mirror);
 }
 
-/** @throws ControlError bad-argument */
+/**
+ * Applies the rate limits, and then pauses or resumes the resync.
+ * @throws ControlError bad-argument if the maximum rate is below the minimum
+ */
 export function runResyncCommand(parts: BuiltDevice, command: ResyncCommand): SyncCommandResult {
   const mirror = requireMirror(parts);
   const { limits } = mirror.throttle;
@@ -85,6 +104,9 @@ export function runResyncCommand(parts: BuiltDevice, command: ResyncCommand): Sy
   return toSyncResult(mirror);
 }
 
+/**
+ * Returns the I/O counters of the device and each leg. `withLatencies` adds the latency histograms.
+ */
 export function getDeviceStats(
   { clientStats, mirror }: BuiltDevice,
   withLatencies: boolean,

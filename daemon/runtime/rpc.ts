@@ -1,7 +1,15 @@
 /**
- * What the control plane asks of a device where it lives: in this thread, or in one of its own.
- * Arguments and answers are plain data, for they may cross threads. A handler answers once, at once
- * or later, with callbacks: a data-plane thread never returns to Node's loop, so promises end nowhere.
+ * Defines the calls that the control (main) thread makes on a running device, and dispatches them
+ * to their handlers.
+ *
+ * A handler runs in the thread that performs the device's I/O, which may be a worker thread.
+ * Arguments and results are therefore plain data. Each handler replies exactly once, either
+ * immediately or from a callback. Handlers must not use promises, because a worker thread never
+ * returns to the Node.js event loop and would never run their continuations.
+ *
+ * A table is replaced with the sequence `suspend`, `freeze`, `Runner.swap`, `resume`. Independently
+ * of `suspend`, a mirror's peer-loss policy can suspend I/O after the loss of a remote leg
+ * (peer-loss.ts).
  */
 import { ControlError } from '../../core/control/error.ts';
 import { errnoName } from '../../core/base/errno.ts';
@@ -18,43 +26,61 @@ import type { DeviceStats, ResyncCommand, ScrubCommand, SyncCommandResult } from
 import type { QueueLimits } from '../../core/block/limits.ts';
 import { getRuntimeStatus, type RuntimeStatus } from './status.ts';
 
-/** What clients negotiate about; the device itself is in the worker. */
+/** The properties of an export that the control thread needs for the NBD handshake. */
 export interface ExportInfo {
   readonly sizeBytes: number;
   readonly readOnly: boolean;
   readonly transmissionFlags: number;
   readonly preferredBlockBytes: number;
-  /** Of the device itself, for one that stands on it. */
+  /**
+   * The size of the device. An upper device that uses this device as a leg needs this and `limits`.
+   */
   readonly sectors: number;
   readonly limits: QueueLimits;
   readonly logicalBlockBytes: number;
   readonly contexts: readonly string[];
 }
 
-/** Every call: its arguments and its answer. */
+/** The argument and result types of every call. */
 interface DeviceCalls extends LegCalls {
-  /** `cells`: width of the region map; 0: none is wanted. */
+  /**
+   * Returns the current status. `cells` is the width of the region map, and 0 or null omits the
+   * map.
+   */
   snapshot: { readonly args: { readonly cells: number } | null; readonly value: RuntimeStatus };
   scrub: { readonly args: ScrubCommand; readonly value: SyncCommandResult };
   resync: { readonly args: ResyncCommand; readonly value: SyncCommandResult };
   stats: { readonly args: { readonly withLatencies: boolean }; readonly value: DeviceStats };
-  /** Refuses while the mirror holds its clients: for who has something to do before he needs a record. */
+  /**
+   * Rejects while the peer-loss policy suspends I/O. This lets a caller fail early, before doing
+   * work that must be followed by a superblock update.
+   */
   'check-not-held': { readonly args: null; readonly value: null };
-  /** Answered when nothing is under way; with `flush`, when all is durable. */
+  /**
+   * Suspends the device. Replies when no request is in flight and, with `flush`, when all writes
+   * are durable.
+   */
   suspend: { readonly args: { readonly flush: boolean }; readonly value: null };
   resume: { readonly args: null; readonly value: null };
   /**
-   * A suspended device makes ready for another table: all is durable, its mirror records no more. `mayLose`: without
-   * a mirror it does so too when its flush fails, which is the way off a path that is dead.
+   * Prepares a suspended device for a table swap: flushes the device and stops the superblock
+   * updates of its mirror. With `allowDataLoss`, a device without a mirror proceeds even if the
+   * flush fails, so that a dead backing device can be replaced.
    */
   freeze: { readonly args: { readonly allowDataLoss: boolean }; readonly value: FreezeResult };
-  /** It keeps its table after all. */
+  /** Undoes `freeze` when the table is not replaced after all. */
   thaw: { readonly args: null; readonly value: null };
-  /** Who is in sync, as it would be recorded; null for a table without a mirror. */
+  /**
+   * Returns the leg states that the next superblock update would store, or null if the device is
+   * not a mirror.
+   */
   'mirror-record': { readonly args: null; readonly value: SuperblockUpdate | null };
-  /** For a device above that lives elsewhere: legs/proxy-device.ts. */
+  /** Submits one bio to the device on behalf of another thread. See legs/proxy-device.ts. */
   block: { readonly args: BlockCommand; readonly value: BlockResult };
-  /** Lent to a device that stands on it, or not any more; what its clients are told from now on. */
+  /**
+   * Sets whether an upper device uses this device as a leg, which makes the export read-only.
+   * Returns the updated export properties.
+   */
   lend: { readonly args: { readonly isLent: boolean }; readonly value: ExportInfo };
   'has-other-writer': { readonly args: { readonly id: string }; readonly value: boolean };
   message: {
@@ -63,10 +89,11 @@ interface DeviceCalls extends LegCalls {
   };
 }
 
+/** The final leg states and event number of the old mirror, or null and 0 if there is no mirror. */
 interface FreezeResult {
   readonly record: SuperblockUpdate | null;
   readonly eventNr: number;
-  /** Of the flush. */
+  /** The result of the flush, which can be nonzero only with `allowDataLoss`. */
   readonly errno: number;
 }
 
@@ -75,7 +102,7 @@ export type CallArgs<C extends CallName> = DeviceCalls[C]['args'];
 export type CallValue<C extends CallName> = DeviceCalls[C]['value'];
 
 type Handlers = {
-  /** May also throw a ControlError: the same as `refuse`. */
+  /** A handler may throw a ControlError instead of calling `reply.reject`. */
   readonly [C in CallName]: (
     parts: BuiltDevice,
     args: CallArgs<C>,
@@ -83,7 +110,10 @@ type Handlers = {
   ) => void;
 };
 
-/** The device that stands on this one flushes what it wrote, and is the one to hear of an error. */
+/**
+ * Returns true if this device is not a mirror and is the leg of an upper device. Flushing is then
+ * left to the upper device, because the upper device must be the one that receives any flush error.
+ */
 function isFlushedByUpper({ mirror, exported }: Pick<BuiltDevice, 'mirror' | 'exported'>): boolean {
   return mirror === null && exported.isStackedOn;
 }
@@ -98,7 +128,9 @@ const HANDLERS: Handlers = {
   },
   suspend: ({ mapped, mirror, exported }, { flush }, reply) => {
     checkIoNotSuspended(mirror);
-    // Requests under way would not end, and the leg that they wait for cannot come back before this has.
+    // If the peer-loss policy suspends I/O during this call, cancel the suspend. Otherwise it would
+    // deadlock: the requests in flight wait for the lost leg, and the leg cannot be re-added until
+    // this call has completed.
     if (mirror !== null) {
       mirror.peerLossGate.onSuspend = () => {
         const error = ioSuspendedError(mirror);
@@ -121,7 +153,7 @@ const HANDLERS: Handlers = {
       return;
     }
     flushSuspended(mapped, (errno) => {
-      // One that waited for a record is gone now.
+      // A leg whose removal was only waiting for a superblock update has been removed by now.
       const [removingLeg] = mirror?.removingLegs ?? [];
       if (mirror === null && (errno === 0 || allowDataLoss)) {
         reply.done({ record: null, eventNr: 0, errno });
@@ -138,7 +170,8 @@ const HANDLERS: Handlers = {
             reply.done({ record, eventNr: mirror.eventNr, errno });
             return;
           }
-          // The next table would take the leg in while old writes may still land there.
+          // The new table would use the leg while timed-out writes of the old table could still
+          // reach it.
           mirror.lifecycle.thaw();
           const busyLegName =
             mirror.legs.find(({ inFlight }) => inFlight > 0)?.name ?? '(being removed)';
@@ -179,6 +212,7 @@ const HANDLERS: Handlers = {
   },
 };
 
+/** Returns the current properties of the device's export. */
 export function getExportInfo({ exported, mapped }: BuiltDevice): ExportInfo {
   const { sizeBytes, readOnly, transmissionFlags } = exported;
   const { logicalBlockBytes, preferredBlockBytes, contexts } = exported;
@@ -205,7 +239,11 @@ function flushFailedError(name: string, outcome: string, errno: number): Control
   return new ControlError('io', `cannot ${outcome} device ${name}: ${reason}`);
 }
 
-/** @throws ControlError bad-argument, unsupported */
+/**
+ * Sends a message to the target that maps `sector`, like `dmsetup message`, and returns the
+ * response.
+ * @throws ControlError bad-argument, unsupported
+ */
 function message(mapped: MappedDevice, sector: number, words: readonly string[]): string {
   if (sector >= mapped.sectors) {
     throw new ControlError(
@@ -229,7 +267,10 @@ function message(mapped: MappedDevice, sector: number, words: readonly string[])
   }
 }
 
-/** Runs a call on a device that lives in this thread. */
+/**
+ * Runs a call on a device in the current thread. A ControlError that the handler throws rejects the
+ * call.
+ */
 export function callDevice<C extends CallName>(
   parts: BuiltDevice,
   name: C,

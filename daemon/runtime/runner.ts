@@ -1,4 +1,10 @@
-/** What moves a device's data: here in the control thread, or in a thread of its own. */
+/**
+ * Defines `Runner`, the interface through which the control (main) thread manages a running device
+ * regardless of which thread performs the device's I/O.
+ *
+ * `LocalRunner` serves a device in the control thread itself (the `node` engine).
+ * daemon/worker/runner.ts has the implementation for worker threads.
+ */
 import { errnoName, ERRNO } from '../../core/base/errno.ts';
 import type { BlockDevice } from '../../core/block/device.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
@@ -11,35 +17,50 @@ import { callDevice, type CallArgs, type CallName, type CallValue } from './rpc.
 import type { MirrorPlan } from './mirror-plan.ts';
 
 export interface Runner {
-  /** @throws ControlError what the call refuses, or that the device's thread has ended */
+  /**
+   * Runs one of the calls defined in rpc.ts in the device's thread.
+   * @throws ControlError if the call is rejected or the device's thread has exited
+   */
   call<C extends CallName>(name: C, args: CallArgs<C>): Promise<CallValue<C>>;
   /**
-   * Puts another table under a device that is suspended and frozen.
-   * @throws ControlError it has its table still
+   * Replaces the table of a device after the `suspend` and `freeze` calls.
+   * @throws ControlError, in which case the device keeps its old table
    */
   swap(plan: SwapPlan): Promise<void>;
-  /** As a leg of another device. */
+  /** Returns what another device needs in order to use this device as a leg. */
   getLowerInfo(): LowerDeviceInfo;
-  /** While it is one, its own clients may only read. */
+  /**
+   * Sets whether another device uses this device as a leg. While that is so, NBD clients may only
+   * read.
+   */
   lend(isLent: boolean): Promise<void>;
-  /** Flushes, marks a mirror clean; no request of a client may be under way. 0, or an errno. */
+  /**
+   * Flushes the device and marks a mirror as clean. No client request may be in flight. Returns 0
+   * or an errno.
+   */
   drainAndStop(): Promise<number>;
-  /** Settled: fulfilled when nothing is under way on the legs, so that they may be closed. */
+  /**
+   * Resolves when the legs have no requests in flight and can be closed. Call this after
+   * `drainAndStop`.
+   */
   waitUntilIdle(): Promise<void>;
 }
 
-/** The next table of a device, and what its mirror starts from. */
+/** The new table of a device, with its open legs and the initial state of its mirror. */
 export interface SwapPlan {
   readonly definition: DeviceDefinition;
   readonly legs: OpenLegs;
-  /** Null: it has none. */
+  /** Null if the new table is not a mirror. */
   readonly plan: MirrorPlan | null;
-  /** The bytes of its `disk` log; null: none, or it is begun anew. */
+  /**
+   * The content of the mirror's `disk` log, or null if there is no such log or the log was just
+   * initialized.
+   */
   readonly log: Uint8Array | null;
   readonly eventNr: number;
 }
 
-/** A device in this thread. */
+/** The runner of a device whose I/O runs in the current thread. */
 export class LocalRunner implements Runner {
   private readonly parts: BuiltDevice;
   private readonly swapLocal: (plan: SwapPlan) => void;
@@ -81,6 +102,9 @@ export class LocalRunner implements Runner {
   }
 }
 
+/**
+ * Stops a mirror cleanly, or flushes any other device, and then calls `done` with 0 or an errno.
+ */
 export function shutDownDevice(
   mapped: BlockDevice,
   mirror: MirrorDevice | null,
@@ -92,13 +116,19 @@ export function shutDownDevice(
 
 const IDLE_POLL_MS = 50;
 
-/** A leg that was given up on may still carry out what it was given: then it must not be closed. */
+/**
+ * Calls `onIdle` once no timed-out request is in flight. A leg may still execute such a request, so
+ * the leg must not be closed earlier.
+ */
 export function whenLegsIdle(mirror: MirrorDevice | null, onIdle: () => void): void {
   if (mirror?.hasAbandonedIo() !== true) onIdle();
   else mirror.clock.after(IDLE_POLL_MS, () => whenLegsIdle(mirror, onIdle));
 }
 
-/** The words for the log when a device was settled with an errno; undefined: all is durable. */
+/**
+ * Returns the log message for a result of `drainAndStop`, or undefined if the device stopped
+ * cleanly.
+ */
 export function describeShutdownError(errno: number): string | undefined {
   return errno === ERRNO.OK
     ? undefined

@@ -1,4 +1,7 @@
-/** What people and programs may ask of a device, as of one moment. */
+/**
+ * Collects the status of a running device, in the thread that performs the device's I/O. The result
+ * is the basis of `dmio status`, `dmio table` and `dmio info`.
+ */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import type {
   DeviceReason,
@@ -17,15 +20,21 @@ import { legReasonFields } from '../../core/control/leg-text.ts';
 import { describeScrubFailure } from '../../core/control/device-text.ts';
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 
-/** Everything people and programs may ask of a device, as of one moment. Plain data. */
+/**
+ * The status of a device at one point in time, as plain data that can be sent to another thread.
+ */
 export interface RuntimeStatus {
   readonly sizeBytes: number;
-  /** Names of the targets, in the order of the table, each as often as it is there. */
+  /** The target type of each table line, in table order. */
   readonly targets: readonly string[];
   readonly state: DeviceState;
-  /** Why it has failed, where that is no matter of a mirror's legs. */
+  /**
+   * The reason why the device has failed, or null. Each leg of a mirror has its own reason in
+   * `legs`.
+   */
   readonly reason: DeviceReason | null;
   readonly onPeerLoss: OnPeerLoss;
+  /** The lost legs for which the peer-loss policy has suspended I/O. */
   readonly waitsFor: readonly string[];
   readonly eventNr: number;
   readonly regions: MirrorStatus['regions'] | null;
@@ -34,11 +43,15 @@ export interface RuntimeStatus {
   readonly regionMap: string | null;
   readonly legs: readonly LegStatus[];
   readonly tableLines: readonly string[];
-  /** The kernel's: `START LEN TARGET STATUS...`. */
+  /** The status in the format of `dmsetup status`: `START LEN TARGET STATUS...`. */
   readonly statusLines: readonly string[];
 }
 
-/** `cells`: width of the region map; 0: none is wanted. */
+/**
+ * Returns the current status of a device.
+ * @param cells the width of the region map, in which each character summarizes a range of regions.
+ *   0 omits the map.
+ */
 export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStatus {
   const { mapped, mirror, exported } = parts;
   const { entries } = mapped.table;
@@ -54,7 +67,8 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
   };
   const suspendedState = mapped.isSuspended || common.waitsFor.length > 0 ? 'suspended' : null;
   if (mirror === null) {
-    // Where nobody relies on what may be lost the next client is served.
+    // A remote device that may have lost writes can serve new clients once the clients that wrote
+    // them are gone. Check for that first, so that the status does not report an outdated failure.
     exported.checkWritersGone();
     const reason = findRemoteError(parts);
     return {
@@ -90,7 +104,10 @@ export function scrubStatusOf(mirror: MirrorDevice): ScrubStatus | null {
   return { ...scrub, reason: describeScrubFailure(scrub.reason), cause: { code: scrub.reason } };
 }
 
-/** Of the first that has any: without a mirror all of them are needed. */
+/**
+ * Returns the error of the first unavailable remote export, or null. Without a mirror, one such
+ * export fails the device.
+ */
 function findRemoteError(parts: BuiltDevice): DeviceReason | null {
   const remote = listRemoteDevices(parts).find(
     ({ unavailableReason }) => unavailableReason !== null,
