@@ -1,4 +1,10 @@
-/** What each command of the control protocol does. */
+/**
+ * Implements the commands that `dmio` sends over the daemon's control socket.
+ *
+ * core/control/messages.ts defines the arguments and results. Most handlers apply defaults and
+ * delegate to the device manager (daemon/devices) or to `Attachments`, which connects devices to
+ * the kernel's /dev/nbdN.
+ */
 import { resolve } from 'node:path';
 import { ControlError } from '../../core/control/error.ts';
 import { isLegUri } from '../../core/control/leg-name.ts';
@@ -28,19 +34,28 @@ import type { CommandHandler } from './server.ts';
 import { ALL_TARGET_TYPES } from '../table/table.ts';
 import type { DeviceContext } from '../devices/context.ts';
 
+/** The parts of the daemon that the commands use. */
 export interface CommandContext {
   readonly manager: DeviceManager;
   readonly history: StatsHistory;
-  /** True for a device that the config file brings back. */
+  /**
+   * Returns true if the config file defines the device, which will therefore return after a
+   * removal.
+   */
   readonly isConfigured: (name: string) => boolean;
-  /** Where the config file differs from what the device has become, a sentence each. */
+  /**
+   * Returns one sentence for each difference between the device and its entry in the config file.
+   */
   readonly getWarnings: (name: string) => readonly string[];
   readonly getUri: (name: string) => string | null;
   readonly engine: EngineName;
   readonly attachments: Attachments;
-  /** A device is no more. */
+  /** Called after a device has been removed. */
   readonly onRemoved: () => void;
-  /** Another try with a device that is failed. @throws ControlError why it is so still */
+  /**
+   * Tries again to start a failed device.
+   * @throws ControlError if the device still cannot start
+   */
   readonly retryStart: (name: string) => Promise<void>;
 }
 
@@ -56,7 +71,7 @@ const COMMANDS: Commands = {
   create,
   assemble,
   remove: async ({ name, force }, { manager, isConfigured, attachments, onRemoved }) => {
-    // It may have no connection now, and be mounted.
+    // An attached device may be mounted even if the kernel has no NBD connection at the moment.
     const [attached] = force === true ? [] : attachments.listNbdPaths(name);
     if (attached !== undefined) {
       const hint = `To remove it anyway, use --force. To detach it first, run: dmio detach ${name}`;
@@ -185,17 +200,26 @@ const COMMANDS: Commands = {
     manager.eventsSince(after ?? 0, name, waitMs ?? 0, signal),
 };
 
+/** Returns the handler that validates the arguments of a request and runs its command. */
 export function createCommandHandler(context: CommandContext): CommandHandler {
   return async ({ command, args }, signal) => {
-    // One command, its arguments and its function: the union of all three is too wide for TypeScript.
+    // TypeScript cannot correlate the command name with its argument and result types, so a cast is
+    // needed.
     const run = COMMANDS[command] as (...all: unknown[]) => unknown;
     return run(parseArgs(command, args), context, signal);
   };
 }
 
+/**
+ * The width of the region map in an overview. Each cell summarizes the state of a range of regions.
+ */
 const MAP_CELLS = 512;
 const OVERVIEW_EVENT_COUNT = 20;
 
+/**
+ * Returns the status of all devices for the dashboard. For the devices in `open`, the result also
+ * contains the region map, the I/O history and recent events.
+ */
 async function overview(
   { open }: CommandArgs<'overview'>,
   { manager, history }: CommandContext,
@@ -210,7 +234,8 @@ async function overview(
     const map = status?.regionMap ?? null;
     return { name, map, history: lastHour, events: events.slice(-OVERVIEW_EVENT_COUNT) };
   };
-  // A page may have a device open that has been removed: that takes nothing from the other pages.
+  // A dashboard page may still show a removed device, and that error must not affect the other
+  // pages.
   const [devices, results] = await Promise.all([
     manager.status(),
     Promise.allSettled(open.map(getDetails)),
@@ -231,6 +256,7 @@ function reportTables(
   };
 }
 
+/** Grows a device and reports the new size to its attached /dev/nbdN devices. */
 async function resizeDevice(
   { name, sizeBytes }: CommandArgs<'resize'>,
   { manager, attachments, getWarnings }: CommandContext,
@@ -259,6 +285,7 @@ async function create(
   return { name, sizeBytes, uri: getUri(name), createdLegs };
 }
 
+/** Starts an existing mirror from its metadata, and reports the resulting state of the legs. */
 async function assemble(
   {
     legs: paths,
@@ -295,6 +322,9 @@ async function assemble(
   };
 }
 
+/**
+ * Adds a leg to a mirror. `replaces` names a leg to remove once the new leg is in sync, or is null.
+ */
 async function addLeg(
   name: string,
   { leg, replaces }: { readonly leg: string; readonly replaces: string | null },
@@ -314,7 +344,10 @@ async function addLeg(
   return { name, ...added, warnings: getWarnings(name) };
 }
 
-/** The daemon stands elsewhere than the user. */
+/**
+ * Throws unless `leg` is a valid URI or a normalized absolute path. Relative paths are rejected
+ * because the daemon's working directory differs from the user's.
+ */
 function checkAbsolutePath(leg: string): void {
   const errorText = validateLegs([leg, leg]);
   if (errorText !== undefined) throw new ControlError('bad-argument', errorText);
@@ -322,6 +355,10 @@ function checkAbsolutePath(leg: string): void {
   throw new ControlError('bad-argument', `leg ${leg}: expected an absolute path`);
 }
 
+/**
+ * Converts the arguments of `create` to a request for the device manager. `force` permits legs that
+ * contain data.
+ */
 function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
   const { cwd, force, ...rest } = args;
   for (const leg of args.mirror ?? []) if (leg !== '') checkAbsolutePath(leg);
@@ -338,7 +375,11 @@ function argsToDeviceRequest(args: CommandArgs<'create'>): DeviceRequest {
   };
 }
 
-/** Legs that are called equal, and tables, which may call them so, are not always copied. */
+/**
+ * Returns the policy that refuses legs with existing data, including the advice for the error
+ * message. The advice says "may" instead of "would" with `--assume-clean` or a table (which can
+ * specify `nosync`), because the first leg is then not always copied.
+ */
 function buildContentPolicy({
   assumeClean,
   table,

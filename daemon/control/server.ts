@@ -1,4 +1,9 @@
-/** The control socket: JSON lines in, JSON lines out (core/control/messages.ts). */
+/**
+ * Serves the control socket, the Unix socket through which `dmio` sends commands to the daemon.
+ *
+ * Each request and each reply is one line of JSON (core/control/messages.ts). The requests of one
+ * connection run concurrently, and a reply carries the ID of its request.
+ */
 import { chmodSync } from 'node:fs';
 import { setMaxListeners } from 'node:events';
 import { createServer } from 'node:net';
@@ -14,19 +19,29 @@ import { removeStaleSocket } from '../os/stale-socket.ts';
 import { systemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
 
-/** Root and its group may speak to the daemon. */
+/** Only the daemon's user, normally root, and its group may connect. */
 const SOCKET_MODE = 0o660;
 const MAX_CONNECTIONS = 64;
-/** As many again are told that there are too many, if they ask for anything in this time. */
+/**
+ * Up to MAX_CONNECTIONS excess clients are accepted so that they can be sent an error. Such a
+ * client is disconnected if it sends no request within this time.
+ */
 const REJECT_TIMEOUT_MS = 5000;
-/** How often it is looked whether who asks no more, and waits, is still there. */
+/**
+ * The interval for checking whether a client that has half-closed its connection is still waiting
+ * for replies.
+ */
 const HANGUP_POLL_MS = 1000;
-/** Requests of one client under way at once; `wait` may keep some for long. */
+/**
+ * The limit on concurrent requests per connection. Requests such as `wait` can stay in flight for a
+ * long time.
+ */
 const MAX_REQUESTS_PER_CLIENT = 32;
 
 /**
- * Answers a request: a result, or a rejection with a ControlError. `signal`: whoever only waits for something is
- * to end that, for the client has gone or the daemon is going.
+ * Returns the result of a request, or rejects with a ControlError. `signal` is aborted when the
+ * client disconnects or the daemon shuts down, and a handler that is only waiting for something
+ * must then stop waiting.
  */
 export type CommandHandler = (request: ControlRequest, signal: AbortSignal) => Promise<unknown>;
 
@@ -35,7 +50,7 @@ export class ControlServer {
   private readonly path: string;
   private readonly log: Log;
   private readonly handle: CommandHandler;
-  /** The clients, and how each is let go. */
+  /** Maps each client to a function that disconnects the client after its last reply. */
   private readonly clients = new Map<Socket, () => void>();
   private inFlight = 0;
   private isDraining = false;
@@ -46,7 +61,7 @@ export class ControlServer {
     this.log = log;
     this.handle = handle;
     this.server = createServer({ allowHalfOpen: true }, (socket) => {
-      // A client that went away is no news.
+      // A client that disconnects abruptly is normal and is not logged.
       socket.on('error', () => undefined);
       socket.setEncoding('utf8');
       if (this.isDraining) {
@@ -61,8 +76,8 @@ export class ControlServer {
   }
 
   /**
-   * A socket on which a daemon answers is refused, one that a dead daemon left is replaced.
-   * @throws ControlError address-in-use, io
+   * Starts listening at `path`, replacing a stale socket that a dead daemon left behind.
+   * @throws ControlError address-in-use if another daemon is listening there; io
    */
   static async listen(path: string, log: Log, handle: CommandHandler): Promise<ControlServer> {
     await removeStaleSocket(path, 'control socket');
@@ -103,13 +118,17 @@ export class ControlServer {
     });
   }
 
+  /**
+   * Reads the requests of one client and sends the replies, until either side closes the
+   * connection.
+   */
   private serve(socket: Socket): void {
     const abortController = new AbortController();
     setMaxListeners(MAX_REQUESTS_PER_CLIENT, abortController.signal);
     let inFlight = 0;
     let isClosing = false;
     const send = (reply: Reply): void => {
-      // Who does not read what he asked for may ask no more until he does.
+      // Apply backpressure: stop reading requests until the client has read the pending replies.
       if (!socket.destroyed && !socket.write(encodeLine(reply))) socket.pause();
     };
     const lines = new LineReader(MAX_REQUEST_BYTES, (line) => {
@@ -148,7 +167,7 @@ export class ControlServer {
       socket.destroySoon();
     });
     socket.on('end', () => {
-      // Of the last request, if it had none.
+      // Terminate the last request, in case it had no newline.
       lines.push('\n');
       isClosing = true;
       if (inFlight === 0) socket.destroySoon();
@@ -160,7 +179,10 @@ export class ControlServer {
     });
   }
 
-  /** In reply to what it asks: who writes to a socket that is closed already does not read why. */
+  /**
+   * Replies to the client's first request with `reason` and disconnects. Closing right away would
+   * make the client's write fail, and the client would never read the reason.
+   */
   private rejectConnection(socket: Socket, reason: ControlError): void {
     const error = toReplyError(reason);
     const lines = new LineReader(MAX_REQUEST_BYTES, (line) => {
@@ -175,6 +197,7 @@ export class ControlServer {
     socket.on('close', () => clearTimeout(timer));
   }
 
+  /** Parses and runs one request. Any error is returned as an error reply. */
   private async handleLine(line: string, signal: AbortSignal): Promise<Reply> {
     try {
       const request = parseRequest(line);
@@ -185,6 +208,9 @@ export class ControlServer {
     }
   }
 
+  /**
+   * Returns a ControlError unchanged. Logs any other error and converts it to an internal error.
+   */
   private toControlError(error: unknown): ControlError {
     if (error instanceof ControlError) return error;
     const stack = error instanceof Error ? (error.stack ?? error.message) : String(error);
@@ -196,7 +222,10 @@ export class ControlServer {
   }
 }
 
-/** It has ended its side. That it has closed the other one, too, is not told: it has to be asked for. */
+/**
+ * Destroys a half-closed socket once the client has closed it completely. Node.js emits no event
+ * for the full close, so this function polls.
+ */
 function destroyOnHangup(socket: Socket): void {
   const poll = (): void => {
     const fd = getSocketFd(socket);
@@ -207,7 +236,7 @@ function destroyOnHangup(socket: Socket): void {
   poll();
 }
 
-/** Cuts a stream of text into lines, none of them longer than the limit. */
+/** Splits a stream of text into lines of limited length, and skips blank lines. */
 class LineReader {
   private readonly maxLength: number;
   private readonly onLine: (line: string) => void;
@@ -219,7 +248,10 @@ class LineReader {
     this.onLine = onLine;
   }
 
-  /** False, from then on, when a line was too long. */
+  /**
+   * Passes each completed line to `onLine`. Returns false, permanently, once a line has exceeded
+   * the limit.
+   */
   push(text: string): boolean {
     if (this.hasOverflowed) return false;
     const lines = (this.partialLine + text).split('\n');
