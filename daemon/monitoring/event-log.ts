@@ -1,15 +1,20 @@
-/** What has happened to devices lately: a bounded history, for `dmio events`, that outlives the daemon. */
+/**
+ * Keeps a bounded history of device events, such as leg failures, for `dmio events`. Each event has
+ * an increasing sequence number (`seq`). The history is also written to a file, so that it survives
+ * a restart.
+ */
 import { readFileSync } from 'node:fs';
 import { appendFile, writeFile } from 'node:fs/promises';
 import type { EventsReport, EventStatus } from '../../core/control/status.ts';
 
 /**
- * Events remembered; where there are more, the older half of the device with the most goes: it hides no other's. Who
- * follows more slowly than they come is told how many he has missed.
+ * The maximum number of events in memory. Beyond this limit, the older half of the events of the
+ * device with the most events is evicted, so that one noisy device does not displace the history of
+ * the others. A reader that falls behind receives the number of events that it missed.
  */
 const MAX_EVENTS = 2000;
 
-/** Then the file is written anew. */
+/** When the file reaches this length, it is rewritten from the events in memory. */
 const MAX_FILE_LINES = 2 * MAX_EVENTS;
 
 type NewEvent = Omit<EventStatus, 'seq' | 'time'>;
@@ -17,7 +22,7 @@ type NewEvent = Omit<EventStatus, 'seq' | 'time'>;
 export class EventLog {
   private events: EventStatus[] = [];
   private count = 0;
-  /** By device: how many are forgotten, and the number of the last. */
+  /** For each device, the number of evicted events and the sequence number of the last one. */
   private readonly evictedByDevice = new Map<
     string,
     { readonly count: number; readonly lastSeq: number }
@@ -27,16 +32,21 @@ export class EventLog {
   private linesInFile: number;
   private pendingWrite: Promise<void> = Promise.resolve();
 
-  /** `told` hears of each as it comes; `file`: where they are kept, a line of JSON each. */
+  /**
+   * Loads the stored events, if any.
+   * @param onEvent called for each new event
+   * @param file the file that stores the events as JSON lines, or null to keep them only in memory
+   */
   constructor(onEvent: (event: EventStatus) => void = () => undefined, file: string | null = null) {
     this.onEvent = onEvent;
     this.file = file;
     this.events = file === null ? [] : readEventFile(file);
     this.count = this.events.at(-1)?.seq ?? 0;
-    // Whatever else is in the file goes with the next event.
+    // Make the next event rewrite the file, which discards damaged and surplus lines.
     this.linesInFile = MAX_FILE_LINES;
   }
 
+  /** Assigns a sequence number and timestamp to an event, passes it to `onEvent`, and stores it. */
   add(event: NewEvent): void {
     this.count += 1;
     const added = { seq: this.count, time: new Date().toISOString(), ...event };
@@ -46,7 +56,10 @@ export class EventLog {
     if (this.file !== null) this.persist(this.file, added);
   }
 
-  /** Nothing depends on it: where there is no room, the next ones may find some. */
+  /**
+   * Queues a write of the event to the file. Errors such as ENOSPC are ignored, because nothing
+   * depends on the file and a later write may succeed.
+   */
   private persist(file: string, added: EventStatus): void {
     const needsRewrite = this.linesInFile >= MAX_FILE_LINES;
     this.linesInFile = needsRewrite ? this.events.length : this.linesInFile + 1;
@@ -59,7 +72,7 @@ export class EventLog {
       .catch(() => undefined);
   }
 
-  /** Fulfilled when all events are in the file. */
+  /** Resolves when all queued writes have completed. Does not call fsync. */
   flush(): Promise<void> {
     return this.pendingWrite;
   }
@@ -83,14 +96,21 @@ export class EventLog {
     return this.count;
   }
 
-  /** Something is remembered of a device of that name, there or not. */
+  /**
+   * Returns true if the history has an event for this device name, even if the device no longer
+   * exists.
+   */
   hasEventsFor(name: string): boolean {
     return this.events.some(({ device }) => device === name);
   }
 
-  /** Events behind number `after`, of one device if it is named. */
+  /**
+   * Returns the events with a sequence number above `after`, for the device `name` or for all
+   * devices. `lost` is an upper bound on the number of such events that were evicted.
+   */
   listSince(after: number, name: string | undefined): Omit<EventsReport, 'isGone'> {
-    // A number from the future is one of an earlier daemon: it has seen nothing of this one.
+    // A number above the latest one comes from an earlier daemon, so the reader has seen none of
+    // these events.
     const from = after > this.count ? 0 : after;
     const matchesDevice = (device: string): boolean => name === undefined || device === name;
     const events = this.events.filter(({ seq, device }) => seq > from && matchesDevice(device));
@@ -98,7 +118,8 @@ export class EventLog {
       ([device, { lastSeq }]) => matchesDevice(device) && lastSeq > from,
     );
     const evictedByDevice = missed.reduce((sum, [, { count }]) => sum + count, 0);
-    // Of some he may have been told before they were forgotten.
+    // The reader may have received some events before their eviction, so limit the count to the gap
+    // in sequence numbers.
     const lost = Math.min(evictedByDevice, this.count - from - events.length);
     return { events, lastSeq: this.count, lost };
   }
@@ -114,13 +135,16 @@ const RENAMED_KINDS: ReadonlyMap<string, string> = new Map([
   ['scrub-ended', 'scrub-finished'],
 ]);
 
-/** Without lines that a crash has cut off. */
+/**
+ * Returns the latest events in the file, skipping lines that are not valid JSON, such as a line
+ * truncated by a crash.
+ */
 function readEventFile(file: string): EventStatus[] {
   let text = '';
   try {
     text = readFileSync(file, 'utf8');
   } catch {
-    // There was no daemon before, or its events are lost: that is no reason not to start.
+    // A missing or unreadable file must not prevent the daemon from starting.
   }
   const events = text.split('\n').flatMap((line) => {
     try {

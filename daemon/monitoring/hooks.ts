@@ -1,4 +1,10 @@
-/** [hooks]: a program of the operator for each event, one after the other, devices in turn. The event is its stdin. */
+/**
+ * Runs the program from the `[hooks]` section of the config file for each device event, such as a
+ * leg failure.
+ *
+ * The program receives the event as JSON on stdin. One instance runs at a time. Each device has its
+ * own queue of events, and the queues are served round-robin.
+ */
 import { spawn } from 'node:child_process';
 import type { ChildProcess } from 'node:child_process';
 import type { Log } from '../../core/base/ports.ts';
@@ -6,13 +12,16 @@ import type { EventStatus } from '../../core/control/status.ts';
 import type { EventKind } from '../log/message-ids.ts';
 import { describeError } from '../os/system-error.ts';
 
-/** Events of a device that wait behind a slow program; more are dropped, with a word in the log. */
+/** The limit on queued events per device. Further events are logged and dropped. */
 const MAX_QUEUED_EVENTS = 256;
 const TIMEOUT_SECONDS = 30;
 const STDERR_TAIL_LENGTH = 500;
-/** Its last words may come behind the end of a program that has failed; who has its stderr from it keeps that open. */
+/**
+ * The time to wait for the remaining stderr output after a program has failed. The wait is limited
+ * because a child of the program may keep the pipe open.
+ */
 const STDERR_GRACE_MS = 1000;
-/** What the shell calls itself when it cannot start a program. */
+/** The shell's $0, which prefixes the error message if the shell cannot start the program. */
 const SHELL_ARGV0 = 'dmiod';
 
 /** The `[hooks]` section of the configuration file. */
@@ -28,7 +37,7 @@ export interface HooksConfig {
 export class HookRunner {
   private config: HooksConfig | undefined;
   private readonly log: Log;
-  /** By device; whose turn is next comes first. */
+  /** The pending events of each device. The first entry of the map is served next. */
   private readonly queuesByDevice = new Map<string, EventStatus[]>();
   private isRunning = false;
 
@@ -37,11 +46,18 @@ export class HookRunner {
     this.log = log;
   }
 
-  /** Another config file: for events that come from now on. */
+  /**
+   * Replaces the configuration after a reload. Events that are already queued also run the new
+   * program.
+   */
   setConfig(config: HooksConfig | undefined): void {
     this.config = config;
   }
 
+  /**
+   * Queues a run of the program if the configuration selects this kind of event. Does not wait for
+   * the run.
+   */
   fire(event: EventStatus): void {
     const { config } = this;
     if (config === undefined) return;
@@ -67,7 +83,10 @@ export class HookRunner {
     this.isRunning = false;
   }
 
-  /** Of each device in turn: one that has much to say delays no other. */
+  /**
+   * Returns the next event and moves its device to the back, so that a device with many events
+   * cannot starve the others.
+   */
   private dequeue(): EventStatus | undefined {
     const [entry] = this.queuesByDevice;
     if (entry === undefined) return undefined;
@@ -90,22 +109,29 @@ export class HookRunner {
 }
 
 interface HookResult {
-  /** Empty: it went well. */
+  /** The reason for the failure, or the empty string on success. */
   readonly failure: string;
-  /** Its last ones on stderr. */
+  /** The end of the program's stderr output. */
   readonly stderr: string;
 }
 
-/** Rejected where `spawn` throws: which errors it throws, and which it tells by an event, is its own affair. */
+/**
+ * Runs the program for one event, and kills its process group after the timeout. Node.js reports
+ * some spawn errors by throwing and others by an event, so the caller must handle both a rejection
+ * and a `failure`.
+ */
 function spawnHook(
   { run: [program = '', ...args], timeout }: HooksConfig,
   event: EventStatus,
 ): Promise<HookResult> {
   const timeoutMs = (timeout ?? TIMEOUT_SECONDS) * 1000;
   return new Promise((resolve) => {
-    // Node stands still until the program is loaded, and its storage may hang: the shell's, which is loaded, does not.
+    // spawn blocks the event loop until exec completes, and the program may be on storage that
+    // hangs. Starting the program through /bin/sh, which is normally cached, moves that wait to the
+    // child.
     const command = ['-c', 'exec "$@"', SHELL_ARGV0, program, ...args];
-    // A group of its own: what it has started ends with it. Without descriptors left it has no streams.
+    // `detached` creates a process group, so that the timeout also kills the program's children.
+    // The streams are missing if the daemon has run out of file descriptors.
     const child: ChildProcess = spawn('/bin/sh', command, {
       stdio: ['pipe', 'ignore', 'pipe'],
       detached: true,
@@ -132,13 +158,16 @@ function spawnHook(
     child.stderr?.on('data', (text: Buffer) => {
       stderrTail = (stderrTail + text.toString()).slice(-STDERR_TAIL_LENGTH);
     });
-    // A program that does not read is welcome.
+    // Ignore EPIPE, because the program does not have to read the event.
     child.stdin?.on('error', () => undefined);
     child.stdin?.end(`${JSON.stringify(event)}\n`);
   });
 }
 
-/** The shell's complaint, `dmiod: 1: exec: /no/such/hook: not found`, is why. */
+/**
+ * Builds the result of a run. A shell error such as `dmiod: 1: exec: /no/such/hook: not found`
+ * becomes the failure reason "cannot be started: not found".
+ */
 function toHookResult(failure: string, stderrTail: string, exitCode: number | null): HookResult {
   const isShellError =
     (exitCode === 126 || exitCode === 127) && stderrTail.startsWith(`${SHELL_ARGV0}: `);
@@ -152,6 +181,6 @@ function killGroup(pid: number | undefined): void {
   try {
     process.kill(-pid, 'SIGKILL');
   } catch {
-    // It has ended meanwhile.
+    // The process group has already exited.
   }
 }

@@ -1,4 +1,7 @@
-/** The metrics page on the network: who reaches it may read it, and all together hold a few connections. */
+/**
+ * Serves the Prometheus metrics page over HTTP. The endpoint has no authentication, so the number
+ * and duration of connections are limited.
+ */
 import { createServer, type Server, type ServerResponse } from 'node:http';
 import { isIP, type Socket } from 'node:net';
 import { hostname } from 'node:os';
@@ -10,11 +13,14 @@ import type { MetricsAddress } from './metrics.ts';
 import { listenOnHost, getBoundPort } from '../net/all-addresses.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 
-/** Where one more comes, the oldest goes. */
+/** When a new connection exceeds this limit, the oldest connection is closed. */
 export const MAX_METRICS_CONNECTIONS = 32;
-/** For a whole request, from the connection on. */
+/** The time limit for receiving a complete request, measured from the start of the connection. */
 const REQUEST_TIMEOUT_MS = 5000;
-/** A scraper comes back after seconds or minutes, and connects again. */
+/**
+ * Idle connections are closed early, because a scraper returns only after seconds or minutes and
+ * can reconnect.
+ */
 const KEEP_ALIVE_MS = 5000;
 
 export class MetricsServer {
@@ -24,7 +30,10 @@ export class MetricsServer {
     this.servers = servers;
   }
 
-  /** @throws ControlError address-in-use, io */
+  /**
+   * Starts serving /metrics on every address of the host. Calls `renderPage` for each request.
+   * @throws ControlError address-in-use, io
+   */
   static async listen(
     { host, port }: MetricsAddress,
     renderPage: () => Promise<string>,
@@ -41,7 +50,7 @@ export class MetricsServer {
       };
       const server = createServer(timeouts, (request, response) => {
         const { method, url, headers } = request;
-        // Node sends no body to a HEAD.
+        // Node.js omits the response body for a HEAD request.
         const isRead = method === 'GET' || method === 'HEAD';
         if (!isAllowedHostHeader(headers.host, host)) {
           rateLimitedLog.warn(
@@ -104,8 +113,12 @@ export class MetricsServer {
 }
 
 /**
- * What a browser was told to call us. A stranger's web site can have its own name point to this machine, and read what
- * it gets ("DNS rebinding"); an address, localhost and our own names it cannot have.
+ * Returns true if the Host header is absent, an IP address, `localhost`, the listen host or the
+ * name of this host.
+ *
+ * This check prevents DNS rebinding, in which a malicious website points its own domain name at
+ * this host so that a visitor's browser can read the page. The browser then sends that domain name
+ * in the Host header.
  */
 export function isAllowedHostHeader(header: string | undefined, listenHost: string): boolean {
   if (header === undefined) return true;

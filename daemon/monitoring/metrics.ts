@@ -1,4 +1,7 @@
-/** The metrics page: what `status` and `stats` say, as Prometheus reads it. One page, no other. */
+/**
+ * Renders the data of `dmio status` and `dmio stats` in the Prometheus text format, and parses the
+ * address of the metrics endpoint. metrics-server.ts serves the page.
+ */
 import { isRedundant } from '../../core/control/redundancy.ts';
 import type {
   DeviceCounts,
@@ -16,7 +19,10 @@ export interface MetricsAddress {
 
 export const METRICS_FORMAT = 'HOST:PORT, [IPV6]:PORT or :PORT (localhost only)';
 
-/** Undefined when the text is no address. */
+/**
+ * Parses an address in METRICS_FORMAT, or returns undefined if the text is invalid. An empty host
+ * means 127.0.0.1.
+ */
 export function parseMetricsAddress(text: string): MetricsAddress | undefined {
   const match = /^(?:\[([0-9a-fA-F:]+)\]|([^:\s]*)):(\d{1,5})$/.exec(text);
   const port = Number(match?.[3]);
@@ -25,7 +31,9 @@ export function parseMetricsAddress(text: string): MetricsAddress | undefined {
   return { host: host === '' ? '127.0.0.1' : host, port };
 }
 
-/** Who knows all devices. */
+/**
+ * The part of the device manager that supplies the data. An undefined `name` selects all devices.
+ */
 interface MetricsSource {
   status(): Promise<readonly DeviceStatus[]>;
   stats(
@@ -34,14 +42,17 @@ interface MetricsSource {
   ): Promise<{ readonly devices: readonly DeviceCounts[] }>;
 }
 
-/** The page as it is now. */
+/** Queries all devices and returns the current metrics page. */
 export async function collectMetricsPage(manager: MetricsSource): Promise<string> {
   const devices = await manager.status();
   const { devices: counts } = await manager.stats(undefined, true);
   return renderMetricsPage(devices, counts);
 }
 
-/** The lines of one metric. */
+/**
+ * One metric family: the HELP and TYPE header and the samples. A family without samples renders as
+ * nothing.
+ */
 class Metric {
   private readonly header: string;
   private readonly name: string;
@@ -52,7 +63,10 @@ class Metric {
     this.name = name;
   }
 
-  /** `suffix`: of a part of a summary or histogram, `_sum` and the like. */
+  /**
+   * Adds a sample. `suffix` selects a series of a summary or histogram, such as `_sum` or
+   * `_bucket`.
+   */
   add(labels: string, value: number, suffix = ''): void {
     this.lines += `${this.name}${suffix}{${labels}} ${value}\n`;
   }
@@ -62,10 +76,13 @@ class Metric {
   }
 }
 
-/** Lines of one metric stand together, under their help. */
+/**
+ * Groups samples by metric, because the text format requires all lines of a metric to be adjacent.
+ */
 class Page {
   private readonly metrics = new Map<string, Metric>();
 
+  /** Returns the metric with this name, creating it on first use. */
   metric(name: string, type: string, help: string): Metric {
     let metric = this.metrics.get(name);
     if (metric === undefined) {
@@ -80,7 +97,10 @@ class Page {
   }
 }
 
-/** Made once for all lines of an operation: a hundred devices have more than thirty thousand lines. */
+/**
+ * Formats labels as `key="value",...`. Callers reuse the result for many samples, because the page
+ * for a hundred devices has more than 30,000 lines.
+ */
 function formatLabels(labels: Readonly<Record<string, string | number>>): string {
   return Object.entries(labels)
     .map(([key, text]) => `${key}="${escapeLabel(String(text))}"`)
@@ -91,7 +111,10 @@ function escapeLabel(text: string): string {
   return text.replace(/\\/g, '\\\\').replace(/"/g, '\\"').replace(/\n/g, '\\n');
 }
 
-/** Pure, so that every line is tested. */
+/**
+ * Returns the metrics page for the given status and counters. The function is pure, so that tests
+ * can check every line.
+ */
 export function renderMetricsPage(
   devices: readonly DeviceStatus[],
   counts: readonly DeviceCounts[],
@@ -113,6 +136,7 @@ export function renderMetricsPage(
   return page.toString();
 }
 
+/** Adds the state, resync and scrub metrics of one device, and the metrics of its legs. */
 function addStatus(page: Page, device: DeviceStatus): void {
   const { name, state, sizeBytes, connections, eventNr, regions, resync, scrub, legs } = device;
   const deviceLabels = formatLabels({ device: name });
@@ -124,7 +148,7 @@ function addStatus(page: Page, device: DeviceStatus): void {
     1,
     formatLabels({ device: name, state }),
   );
-  // What is no mirror has one copy by design.
+  // Only mirrors report this metric, because other devices have no redundancy by design.
   if (legs.length > 0) {
     gauge(
       'device_safe',
@@ -185,6 +209,7 @@ function addStatus(page: Page, device: DeviceStatus): void {
   for (const legStatus of legs) addLeg(page, name, legStatus);
 }
 
+/** Adds the state, latency and error metrics of one leg of a mirror. */
 function addLeg(page: Page, device: string, status: LegStatus): void {
   const { leg, state, errors, outOfSyncBytes, readLatencyUs, slow, healedBlocks } = status;
   const legLabels = formatLabels({ device, leg });
@@ -224,15 +249,16 @@ function addLeg(page: Page, device: string, status: LegStatus): void {
 }
 
 /**
- * Where the histogram is cut, in microseconds: at each doubling in the range of disks and networks, above it, where
- * something is wrong, at every second one. Powers of two are bounds of core/stats, too, so the counts are exact.
+ * The upper bounds of the histogram buckets, in microseconds. The bounds double from 64 µs to 16
+ * ms, the normal range of disks and networks, and quadruple above that. Powers of two are also
+ * bucket bounds in core/stats, so the counts are exact.
  */
 const BUCKET_BOUNDS_US = [6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 18, 20, 22].map(
   (exponent) => 2 ** exponent,
 );
 const BUCKETS = BUCKET_BOUNDS_US.map((us) => ({ us, label: `le="${us / 1e6}"` }));
 
-/** What is counted of the requests of devices, or of legs. */
+/** The request counters and latency metrics for either devices or legs. */
 class RequestMetrics {
   private readonly requests: Metric;
   private readonly errors: Metric;
@@ -267,6 +293,10 @@ class RequestMetrics {
       this.addOp(formatLabels({ ...baseLabels, op }), counts);
   }
 
+  /**
+   * Adds the samples for one type of operation. `latencies` is a sorted list of [microseconds,
+   * count] pairs, which is converted to cumulative buckets.
+   */
   private addOp(labels: string, op: OpCounts): void {
     const { requests, errors, bytes, totalUs, p50Us, p99Us, p999Us, latencies = [] } = op;
     const seconds = totalUs / 1e6;
@@ -278,7 +308,7 @@ class RequestMetrics {
     if (p999Us !== null) this.quantiles.add(`${labels},quantile="0.999"`, p999Us / 1e6);
     this.quantiles.add(labels, seconds, '_sum');
     this.quantiles.add(labels, requests, '_count');
-    // Sixteen lines for an operation that nobody has asked for would say nothing.
+    // Omit the 16 histogram lines for an operation that has never been requested.
     if (requests === 0) return;
     let cumulative = 0;
     let next = 0;

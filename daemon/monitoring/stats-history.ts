@@ -1,4 +1,7 @@
-/** What devices and their legs have done in the last hour, for who looks only now. */
+/**
+ * Records the throughput and latency of each device and each mirror leg for the last hour, so that
+ * a newly opened dashboard can show recent history. The history is kept only in memory.
+ */
 import { assert } from '../../core/base/assert.ts';
 import type {
   DeviceCounts,
@@ -11,7 +14,11 @@ import type {
 const SAMPLE_INTERVAL_MS = 15_000;
 const SAMPLE_COUNT = 3_600_000 / SAMPLE_INTERVAL_MS;
 
-/** Two numbers of 4 bytes each quarter of a minute: 2 KB an hour. */
+/**
+ * One hour of samples, oldest first, for reads and writes combined. Two 4-byte values every 15
+ * seconds take about 2 KB. The mean latency is NaN, reported as null, for an interval without
+ * requests.
+ */
 class IoSeries {
   private readonly bytesPerSecond = new Float32Array(SAMPLE_COUNT);
   private readonly latencyUs = new Float32Array(SAMPLE_COUNT).fill(NaN);
@@ -21,13 +28,17 @@ class IoSeries {
     this.previous = io;
   }
 
+  /**
+   * Appends a sample, given the current cumulative counters and the seconds since the previous
+   * sample.
+   */
   add(io: IoCounts, seconds: number): void {
     const sumReadWrite = (
       { read, write }: IoCounts,
       key: 'bytes' | 'requests' | 'totalUs',
     ): number => read[key] + write[key];
     const delta = (key: 'bytes' | 'requests' | 'totalUs'): number =>
-      // Counters begin anew with the device.
+      // The difference can be negative, because the counters are reset when a device restarts.
       Math.max(0, sumReadWrite(io, key) - sumReadWrite(this.previous, key));
     pushSample(this.bytesPerSecond, delta('bytes') / seconds);
     pushSample(this.latencyUs, delta('totalUs') / delta('requests'));
@@ -49,13 +60,14 @@ function pushSample(values: Float32Array, value: number): void {
 
 interface DeviceSeries {
   readonly io: IoSeries;
-  /** By number and name. */
+  /** The series of each leg, keyed by slot number and name. */
   readonly legs: ReadonlyMap<
     string,
     { readonly index: number; readonly leg: string; readonly io: IoSeries }
   >;
 }
 
+/** Samples the I/O counters of all devices periodically between `start` and `stop`. */
 export class StatsHistory {
   private readonly fetchStats: (name?: string) => Promise<StatsReport>;
   private devices = new Map<string, DeviceSeries>();
@@ -63,7 +75,10 @@ export class StatsHistory {
   private timer: NodeJS.Timeout | null = null;
   private isSampling = false;
 
-  /** `ask`: for one device, or for all. */
+  /**
+   * @param fetchStats returns the counters of the named device, or of all devices if no name is
+   *   given
+   */
   constructor(fetchStats: (name?: string) => Promise<StatsReport>) {
     this.fetchStats = fetchStats;
   }
@@ -78,7 +93,8 @@ export class StatsHistory {
   }
 
   private async sample(): Promise<void> {
-    // A device that does not answer now is left out, and the others with it: an hour is long.
+    // If a device is slow to respond, skip this sample for all devices. A short gap matters little
+    // in an hour of history.
     if (this.isSampling) return;
     this.isSampling = true;
     await this.fetchStats().then(
@@ -88,7 +104,7 @@ export class StatsHistory {
     this.isSampling = false;
   }
 
-  /** Of one that was made a moment ago. */
+  /** Starts an empty series for a device that was created after the last sample. */
   private async startSeries(name: string): Promise<DeviceSeries> {
     const { devices } = await this.fetchStats(name);
     const [counts] = devices;
@@ -98,6 +114,7 @@ export class StatsHistory {
     return device;
   }
 
+  /** Appends a sample for each device in the report, and drops the history of all other devices. */
   add({ timeMs, devices }: StatsReport): void {
     const seconds = Math.max(1, timeMs - this.timeMs) / 1000;
     this.timeMs = timeMs;
@@ -109,7 +126,10 @@ export class StatsHistory {
     );
   }
 
-  /** @throws ControlError what `ask` throws */
+  /**
+   * Returns the history of a device and its legs.
+   * @throws ControlError from `fetchStats`, for example if the device does not exist
+   */
   async getReport(name: string): Promise<HistoryReport> {
     const device = this.devices.get(name) ?? (await this.startSeries(name));
     const legs = [...device.legs.values()].map((leg) => ({ ...leg, io: leg.io.history }));
@@ -117,6 +137,10 @@ export class StatsHistory {
   }
 }
 
+/**
+ * Appends a sample to the series of a device and its legs. For a new device or leg, only records
+ * the initial counters.
+ */
 function appendSample(
   previous: DeviceSeries | undefined,
   { io, legs }: DeviceCounts,
