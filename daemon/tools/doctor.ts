@@ -1,4 +1,7 @@
-/** What on this machine helps or hinders, each with its remedy. Changes nothing. */
+/**
+ * Implements `dmio doctor`, which checks whether this host meets dmiod's requirements and suggests
+ * a remedy for each problem. The checks change nothing.
+ */
 import { existsSync, readFileSync } from 'node:fs';
 import { release } from 'node:os';
 import { errnoName } from '../../core/base/errno.ts';
@@ -9,22 +12,29 @@ import { probeUring } from '../uring/select-engine.ts';
 import { PR_GET_IO_FLUSHER, systemCalls } from '../os/syscalls.ts';
 import { describeError } from '../os/system-error.ts';
 
-/** `bad`: something does not work here; `warn`: it works, but not as well. */
+/**
+ * `bad` means that a feature does not work on this host, and `warn` that dmiod works with
+ * limitations.
+ */
 type CheckStatus = 'ok' | 'warn' | 'bad';
 
 export interface HostCheck {
   readonly name: string;
   readonly verdict: CheckStatus;
   readonly finding: string;
-  /** What helps; null when nothing needs help. */
+  /** Advice on fixing the problem, or null if the check passed. */
   readonly remedy: string | null;
 }
 
-/** Descriptors: a mirror of 64 legs twice over, 256 clients, and the rest. */
+/**
+ * Enough file descriptors for a mirror of 64 legs with two descriptors each, 256 clients, and some
+ * reserve.
+ */
 const MIN_OPEN_FILES = 1024;
-/** io_uring's memory for one device. */
+/** The memory that io_uring locks for one device. */
 const MIN_LOCKED_BYTES = 8 * 2 ** 20;
 
+/** Runs all checks and returns the results in display order. */
 export async function runHostChecks(): Promise<readonly HostCheck[]> {
   const native = checkNativeCalls();
   return [
@@ -61,6 +71,7 @@ function checkNodeVersion(): HostCheck {
   return makeCheck('node', isSufficient ? 'ok' : 'bad', finding, 'install Node 20.19 or later');
 }
 
+/** Checks that koffi, the FFI library through which dmiod makes system calls, can be loaded. */
 function checkNativeCalls(): HostCheck {
   const name = 'native calls';
   try {
@@ -72,7 +83,10 @@ function checkNativeCalls(): HostCheck {
   }
 }
 
-/** `6.1.0-18-amd64`: since 5.7 the kernel sends again what was under way on the only connection of a device. */
+/**
+ * Checks a kernel release such as `6.1.0-18-amd64`. Since Linux 5.7, the nbd driver resends
+ * in-flight requests after a reconnect even if the device has only one connection.
+ */
 export function checkKernelVersion(kernelRelease: string): HostCheck {
   const [, major, minor] = /^(\d+)\.(\d+)/.exec(kernelRelease) ?? [];
   const isSufficient = Number(major) > 5 || (Number(major) === 5 && Number(minor) >= 7);
@@ -149,6 +163,10 @@ function checkPrivileges(): HostCheck {
   );
 }
 
+/**
+ * Checks whether this process may use PR_SET_IO_FLUSHER. Reading the flag needs the same capability
+ * as setting it.
+ */
 function checkIoFlusher(): HostCheck {
   const name = 'I/O flusher';
   const result = systemCalls().prctl(PR_GET_IO_FLUSHER, 0);
@@ -176,11 +194,12 @@ async function checkIoUring(): Promise<HostCheck> {
   );
 }
 
+/** Warns if the soft limit in the given row of /proc/self/limits is below `minimum`. */
 function checkRlimit(name: string, row: string, minimum: number, remedy: string): HostCheck {
   const line = (tryReadFile('/proc/self/limits') ?? '')
     .split('\n')
     .find((candidate) => candidate.startsWith(row));
-  // Soft, hard, unit.
+  // The columns are the soft limit, the hard limit and the unit.
   const [soft = 'unknown', , unit] = line?.slice(row.length).trim().split(/\s+/) ?? [];
   const isSufficient = soft === 'unlimited' || Number(soft) >= minimum;
   const isBytes = unit === 'bytes' && soft !== 'unlimited';
@@ -202,7 +221,7 @@ function checkSystemd(): HostCheck {
   );
 }
 
-/** What is well needs no remedy. */
+/** Builds a result, omitting the remedy if the check passed. */
 function makeCheck(
   name: string,
   verdict: CheckStatus,

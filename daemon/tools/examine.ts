@@ -1,4 +1,7 @@
-/** `dmio examine`: what the metadata of a leg says, daemon or not. Nothing is locked, nothing written. */
+/**
+ * Implements `dmio examine`, which shows the metadata on one leg of a mirror, like `mdadm
+ * --examine`. The command needs no daemon, takes no lock and writes nothing.
+ */
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { sectorsToBytes, formatBytes } from '../../core/base/units.ts';
 import type { Loop } from '../../core/block/loop.ts';
@@ -20,21 +23,26 @@ import { openRemoteLeg } from '../remote/leg.ts';
 
 type Rows = readonly (readonly string[])[];
 
+/** The metadata of a leg, both as structured data (`description`) and as table rows for display. */
 export interface ExamineResult {
   readonly description: LegDescription & {
-    /** Of data that has checksums; null: none are kept. */
+    /**
+     * The number of data bytes that have a valid checksum, or null if the leg stores no checksums.
+     */
     readonly checksumBytes: number | null;
   };
-  /** For people: what it says of itself and the set, and the legs as it saw them last. */
+  /** Rows of label and value that describe the leg and its mirror. */
   readonly facts: Rows;
+  /** One row for each leg of the mirror, as this leg's superblock last recorded it. */
   readonly legs: Rows;
-  /** Why it is no leg of a set; null: it is. */
+  /** The reason why the device has no valid superblock, or null if it has one. */
   readonly problem: string | null;
 }
 
 /**
- * Reads a leg as it is now; a mirror that runs may write meanwhile. `place`: where it is read, if its
- * name does not say that.
+ * Reads the current metadata of a leg. A running mirror may be writing to the leg at the same time.
+ * @param path the name to display
+ * @param resolvedPath the path or URI to open
  * @throws ControlError no-leg, bad-leg
  */
 export async function examineLeg(
@@ -66,6 +74,7 @@ export async function examineLeg(
   }
 }
 
+/** Opens a file, block device or NBD export for reading, without locking it. */
 export function openLegReadOnly(resolvedPath: string, loop: Loop): Promise<LegDevice> {
   const options = { loop, readOnly: true };
   if (!isLegUri(resolvedPath))
@@ -114,7 +123,10 @@ function formatSummaryRows(path: string, description: LegDescription): Rows {
   return [...rows, ['Bitmap:', `${counts}${damage}`]];
 }
 
-/** `count`: of blocks that have one; undefined: none are kept. */
+/**
+ * Returns the row that shows checksum coverage. `count` is the number of blocks with a valid
+ * checksum, or undefined if the leg stores no checksums.
+ */
 function formatChecksumRows({ superblock }: LegMetadataDump, count: number | undefined): Rows {
   if (superblock === null) return [];
   const data = formatBytes(sectorsToBytes(superblock.dataSectors));

@@ -1,4 +1,7 @@
-/** `dmio verify`: the blocks of a leg against its checksums, daemon or not. Nothing is locked, nothing written. */
+/**
+ * Implements `dmio verify`, which compares the data on one leg of a mirror with the checksums
+ * stored on that leg. The command needs no daemon, takes no lock and writes nothing.
+ */
 import { sectorsToBytes } from '../../core/base/units.ts';
 import { ControlError } from '../../core/control/error.ts';
 import { CHECKSUM_BLOCK_BYTES } from '../../core/mirror/checksums/block-checksum.ts';
@@ -11,15 +14,23 @@ import { createNodeLoop } from '../os/node-loop.ts';
 export interface VerifyReport {
   readonly leg: string;
   readonly dataBytes: number;
-  /** What has a checksum that counts: the rest was never written, or lately, or in parts of blocks. */
+  /**
+   * The number of bytes that have a valid checksum. The remaining 4 KiB blocks were never written,
+   * were written recently, or were only partly written.
+   */
   readonly checkedBytes: number;
-  /** Where the leg does not hold what was written, in order. */
+  /**
+   * The ranges that do not match their checksums, as offset (`byte`) and length (`bytes`), in
+   * ascending order.
+   */
   readonly wrong: readonly { readonly byte: number; readonly bytes: number }[];
 }
 
 /**
- * `place`: where it is read, if its name does not say that.
- * @throws ControlError no-leg, bad-leg, io
+ * Verifies every block of the leg that has a valid checksum.
+ * @param leg the name to display
+ * @param resolvedPath the path or URI to open
+ * @throws ControlError no-leg; io; bad-leg if the leg has no superblock or no checksums
  */
 export async function verifyLeg(
   leg: string,
@@ -53,6 +64,7 @@ function badLegError(leg: string, reason: string): ControlError {
   return new ControlError('bad-leg', `leg ${leg}: ${reason}`);
 }
 
+/** Converts ascending block numbers to byte ranges, merging adjacent blocks. */
 function toByteRanges(blocks: readonly number[]): VerifyReport['wrong'] {
   const ranges: { byte: number; bytes: number }[] = [];
   for (const block of blocks) {
