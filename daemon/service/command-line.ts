@@ -1,4 +1,7 @@
-/** `dmiod`: options over config file over defaults, then a daemon until a signal comes. */
+/**
+ * The command line of `dmiod`. Parses the options, loads the config file, and runs the daemon until
+ * a signal stops it. Options override the config file, which overrides the defaults.
+ */
 import { resolve } from 'node:path';
 import { Command, CommanderError, InvalidArgumentError, Option } from 'commander';
 import { ControlError, EXIT, escapeControlChars } from '../../core/control/error.ts';
@@ -48,6 +51,7 @@ interface Options {
   checkConfig?: boolean;
 }
 
+/** Returns the command-line parser, which throws instead of exiting the process. */
 export function makeProgram(): Command {
   return new Command('dmiod')
     .description(
@@ -125,7 +129,10 @@ function parseEngineOption(text: string): EngineOption {
   throw new InvalidArgumentError(`Expected one of ${ENGINES.join(', ')}.`);
 }
 
-/** What a daemon is started with: options before the config file before defaults. */
+/**
+ * Merges the options, the config file and the defaults into the daemon's settings. Sockets passed
+ * by systemd are always used, and replace the default listen address.
+ */
 export function resolveSettings(
   options: Options,
   config: Config,
@@ -151,10 +158,14 @@ export function resolveSettings(
   };
 }
 
-/** @throws ControlError bad-argument */
+/**
+ * Returns the address of the metrics endpoint, or null if metrics are disabled.
+ * @throws ControlError bad-argument if `--metrics` is not a loopback address and remote access is
+ *   not allowed
+ */
 function resolveMetricsAddress(options: Options, config: Config): MetricsAddress | null {
   const { metrics } = options;
-  // What the file says was judged when it was read.
+  // An address from the config file was validated when the file was loaded.
   if (metrics === undefined) return config.metrics ?? null;
   const isAllowed = options.allowRemoteMetrics === true || config['allow-remote-metrics'] === true;
   const error = isAllowed ? undefined : validateMetricsHost(metrics.host);
@@ -166,14 +177,22 @@ function resolveLogLevel(options: Options, config: Config): LogLevel {
   return options.logLevel ?? config['log-level'] ?? DEFAULTS.logLevel;
 }
 
-/** A unix socket with its whole path, and its rights where the config file says them. */
+/**
+ * Makes the path of a Unix socket absolute and applies the configured file mode. Returns other
+ * addresses unchanged.
+ */
 function resolveSocketAddress(address: ListenAddress, mode: number | undefined): ListenAddress {
   if (address.kind !== 'unix') return address;
   return { ...address, path: resolve(address.path), ...(mode !== undefined && { mode }) };
 }
 
+/**
+ * Checks the config file (`--check-config`), or runs the daemon and reports its state to systemd.
+ * Returns the exit code.
+ */
 async function run(options: Options): Promise<number> {
-  // A clock that is wrong at boot makes no certificate a reason not to start.
+  // Only `--check-config` checks the validity period of certificates, so that a wrong clock at boot
+  // cannot prevent a start.
   const tlsFiles = options.checkConfig === true ? 'valid' : 'usable';
   const config = loadConfig(options.config, options.allowPlainTcp, tlsFiles);
   if (options.checkConfig === true) {
@@ -196,7 +215,8 @@ async function run(options: Options): Promise<number> {
   const reload = async (): Promise<void> => {
     notifier.reloading();
     try {
-      // Files of [tls] that cannot be used keep nothing else from being taken over.
+      // The TLS files are not checked here, so that a bad certificate does not block the other
+      // changes.
       const newConfig = loadConfig(options.config, options.allowPlainTcp);
       log.setLevel(resolveLogLevel(options, newConfig));
       await daemon.reload(newConfig);
@@ -213,6 +233,7 @@ async function run(options: Options): Promise<number> {
   return runUntilStopped(daemon, { log, signals, reload, onStopping });
 }
 
+/** Prints the error, unless commander has already done so, and returns the exit code. */
 function reportFatalError(error: unknown): number {
   if (error instanceof CommanderError) return error.exitCode === 0 ? EXIT.DONE : EXIT.USAGE;
   const message = error instanceof Error ? error.message : String(error);
@@ -220,7 +241,7 @@ function reportFatalError(error: unknown): number {
   return error instanceof ControlError ? error.exit : EXIT.FAILED;
 }
 
-/** Runs until a signal; fulfilled with the exit code. */
+/** Runs `dmiod` with the arguments of this process, and returns the exit code. */
 export async function main(): Promise<number> {
   try {
     return await run(makeProgram().parse().opts());

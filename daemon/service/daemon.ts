@@ -1,4 +1,10 @@
-/** A running daemon: devices, NBD listeners, control socket; put together, reloaded, taken down. */
+/**
+ * Composes the daemon from its parts, and implements startup, config reload and shutdown.
+ *
+ * The parts are the device manager, the NBD server, the kernel attachments (/dev/nbdN), the control
+ * socket for `dmio`, and monitoring. A device is defined by the config file, by its device record
+ * (a JSON file in the state directory), or by both.
+ */
 import { tmpdir } from 'node:os';
 import { dirname } from 'node:path';
 import { createNodeLoop } from '../os/node-loop.ts';
@@ -55,29 +61,33 @@ import { isUnconfirmedKey } from '../state/leg-keys.ts';
 import { withChangeTimeout } from '../devices/close.ts';
 import { startConcurrently } from '../devices/assemble/start-order.ts';
 
-/** Requests under way get this long when the daemon ends. */
+/** The time that in-flight NBD requests get to complete at shutdown. */
 const DRAIN_MS = 5000;
 
 export interface DaemonSettings {
-  /** Null: nobody may command it. */
+  /** The path of the control socket, or null for none. */
   readonly control: string | null;
-  /** Null: nothing is remembered. */
+  /** The state directory, or null if the daemon stores no state. */
   readonly stateDir: string | null;
   readonly listen: readonly ListenAddress[];
-  /** Where the metrics page is; null: nowhere. */
+  /** The address of the Prometheus endpoint, or null for none. */
   readonly metrics: MetricsAddress | null;
   readonly devices: Config['device'];
   readonly engine: EngineOption;
   readonly autoReAdd: ReAddPolicy;
-  /** Absent: everybody on this machine, in the clear. */
+  /** TLS and access rules. The default allows all local clients without TLS. */
   readonly network?: NetworkSettings;
   readonly hooks?: Config['hooks'];
-  /** Absent: those of this machine. */
+  /** Access to the nbd devices in sysfs. The default is the real sysfs of this host. */
   readonly nbdBlocks?: NbdSysfs;
-  /** A device to make before anybody can connect, unless it is on record. Its failure is the start's. */
+  /**
+   * A device to create before clients can connect, unless it already exists. If creation fails,
+   * startup fails.
+   */
   readonly initialDevice: DeviceRequest | null;
 }
 
+/** A running daemon. Create one with `Daemon.start`. */
 export class Daemon {
   readonly manager: DeviceManager;
   private readonly history: StatsHistory;
@@ -91,7 +101,7 @@ export class Daemon {
   private readonly tls: TlsTerminator | undefined;
   private devices: Config['device'];
   private network: NetworkSettings;
-  /** Where clients find us, as bound. */
+  /** The NBD addresses as actually bound. */
   readonly addresses: ListenAddress[] = [];
   private control: ControlServer | null = null;
   private metrics: MetricsServer | null = null;
@@ -158,9 +168,12 @@ export class Daemon {
   }
 
   /**
-   * Starts everything. The control socket comes last: who can connect finds a daemon that serves.
-   * What fails to start takes down what has started; a device that fails is only listed as such.
-   * `starting` is told which device is waited for.
+   * Starts the devices and then the listeners. The control socket opens last, so that a successful
+   * connection proves that the daemon is serving.
+   *
+   * A device that cannot start is listed as failed. Any other error stops everything that has
+   * started.
+   * @param onDeviceStarting receives the name of the device that startup is waiting for
    * @throws ControlError
    */
   static async start(
@@ -176,7 +189,8 @@ export class Daemon {
     const daemon = new Daemon(settings, store, engine.name, log);
     try {
       daemon.attachments.loadState();
-      // A name may have two addresses.
+      // Reserve descriptors for the control socket and the listeners. A host name may resolve to
+      // two addresses.
       const sockets = 1 + 2 * (settings.listen.length + (settings.metrics === null ? 0 : 1));
       await withReservedFds(sockets, () => daemon.startDevices(onDeviceStarting));
       daemon.attachments.reconnectAll();
@@ -189,7 +203,10 @@ export class Daemon {
     }
   }
 
-  /** The first address a client can be told, for this export. */
+  /**
+   * Returns the NBD URI of a device on the first address that has a URI form, or null if no address
+   * does.
+   */
   findClientUri(name: string): string | null {
     for (const address of this.addresses) {
       const uri = formatClientUri(address, name, requiresTls(this.network, name, address));
@@ -198,7 +215,10 @@ export class Daemon {
     return null;
   }
 
-  /** Takes over a changed config file as far as that is safe; logs what has to wait for a restart. */
+  /**
+   * Applies a changed config file: starts new devices, stops removed ones, and updates hooks,
+   * access rules, certificates and limits. Logs the changes that require a restart.
+   */
   async reload(config: Config): Promise<void> {
     if (this.stopping !== undefined) return;
     const { log } = this;
@@ -232,6 +252,10 @@ export class Daemon {
     log.info({}, `config file reloaded; changes to ${restartOnlyKeys} require a restart`);
   }
 
+  /**
+   * Warns if a device differs from its config file entry, or if a change to the entry cannot take
+   * effect yet.
+   */
   private reportConfigChange(
     name: string,
     device: Config['device'][string],
@@ -251,7 +275,7 @@ export class Daemon {
         warn('the configuration of this device has changed; the change requires a restart');
       }
     } catch (error) {
-      // Its record cannot be read, perhaps; the rest of the file counts all the same.
+      // The device record may be unreadable, which must not prevent the rest of the reload.
       this.log.warn(
         { device: name },
         `cannot compare the device with the config file: ${describeError(error)}`,
@@ -259,7 +283,10 @@ export class Daemon {
     }
   }
 
-  /** It has left the config file. Where it cannot go yet the next reload tries again. */
+  /**
+   * Stops a device that is no longer in the config file, and keeps its record. If the device is in
+   * use, logs a warning, and the next reload tries again.
+   */
   private async removeUnconfigured(name: string): Promise<void> {
     let reason = 'clients are connected';
     try {
@@ -275,8 +302,9 @@ export class Daemon {
   }
 
   /**
-   * Rules and certificates count from now on, for clients to come. Where the mode of TLS is another in
-   * the file the [tls] that runs stays as a whole: who needs more than it gives is refused.
+   * Applies new access rules, certificates and limits to future connections. If the TLS mode has
+   * changed, the whole previous [tls] section stays in effect, and a client is refused if the new
+   * rules require more than that section provides.
    */
   private reloadNetwork(config: Config): void {
     const before = this.network;
@@ -307,14 +335,20 @@ export class Daemon {
     this.reloadLimits(toServerLimits(after));
   }
 
-  /** Of the config file; a device that has left it, but not its clients, keeps its own. */
+  /**
+   * Returns the per-device access rules from the config file. A device that was removed from the
+   * file but is still running keeps its previous rules.
+   */
   private collectDeviceRules(): NetworkSettings['devices'] {
     const running = new Set(this.manager.configured);
     const rules = Object.entries(this.network.devices).filter(([name]) => running.has(name));
     return { ...Object.fromEntries(rules), ...this.devices };
   }
 
-  /** Those of a device that has gone are not the next one's of that name. */
+  /**
+   * Drops the access rules of removed devices, so that a new device with the same name does not
+   * inherit them.
+   */
   private pruneDeviceRules(): void {
     this.network = { ...this.network, devices: this.collectDeviceRules() };
     this.server.setPolicy(buildAccessPolicy(this.network));
@@ -328,18 +362,19 @@ export class Daemon {
         'raising the connection limit in [limits] this far requires a restart',
       );
     }
-    // The places behind these are for /dev/nbdN.
+    // The I/O threads have a fixed number of connection slots, and those beyond this count are
+    // reserved for /dev/nbdN.
     this.server.setLimits({ ...limits, maxConnections: connectionSlots });
   }
 
-  /** Grows while some leg gets on with what it has to write. */
+  /** Returns a counter that increases while any leg makes writeback progress. */
   progress(): number {
     return this.manager.progress();
   }
 
   /**
-   * Refuses new requests, finishes and flushes those under way, marks mirrors clean. Called again
-   * it answers the same promise.
+   * Refuses new requests, completes those in flight, flushes all devices, and marks mirrors as
+   * clean. Repeated calls return the same promise.
    */
   stop(drainMs: number = DRAIN_MS): Promise<void> {
     this.stopping ??= this.shutDown(drainMs);
@@ -351,7 +386,8 @@ export class Daemon {
     this.history.stop();
     const controlClosed = this.control?.drain() ?? Promise.resolve();
     this.metrics?.close();
-    // Who has changed or attached something is told so.
+    // Wait for running control commands, so that a client whose command took effect receives its
+    // reply.
     await Promise.all([this.manager.resumeAllForShutdown(), withChangeTimeout(controlClosed)]);
     this.attachments.stop();
     await this.server.close(drainMs);
@@ -360,6 +396,10 @@ export class Daemon {
     this.control?.close();
   }
 
+  /**
+   * Starts all devices from the state directory and the config file, and then watches for legs that
+   * appear late.
+   */
   private async startDevices(onDeviceStarting: (device: string) => void): Promise<void> {
     const all = (this.store?.loadAll() ?? []).filter(({ name }) => !isTombstoneName(name));
     const restartable = all.filter(({ record }) => record?.restart !== false);
@@ -387,6 +427,11 @@ export class Daemon {
     }
   }
 
+  /**
+   * Starts one device. A record created with `dmio` takes precedence over a config file entry of
+   * the same name. A record created from the config file is started only while the file still lists
+   * the device.
+   */
   private async startDevice(name: string, stored: LoadedRecord | undefined): Promise<void> {
     const config = this.devices[name];
     if (stored === undefined) {
@@ -414,6 +459,10 @@ export class Daemon {
     }
   }
 
+  /**
+   * Creates the initial device and opens all listeners. If a listener fails, the creation is
+   * undone.
+   */
   private async startServing({
     initialDevice,
     listen,
@@ -437,6 +486,10 @@ export class Daemon {
     }
   }
 
+  /**
+   * Restores or creates a device from the config file. On error, lists the device as failed instead
+   * of throwing.
+   */
   private async startConfigured(
     name: string,
     config: Config['device'][string],
@@ -454,14 +507,17 @@ export class Daemon {
     }
   }
 
-  /** As the config file and the record are now. */
+  /** Tries again to start a failed device, using the current config and device record. */
   private restartDevice(name: string): Promise<void> {
     return this.manager.retryStart(name, () =>
       resolveStartSource(name, this.devices[name], this.store?.find(name)),
     );
   }
 
-  /** systemd may have opened it already: this path, or this port for all addresses. */
+  /**
+   * Returns true if a bound socket, such as one from systemd, already covers the address. A
+   * wildcard TCP address covers all hosts on its port.
+   */
   private isListeningOn(address: ListenAddress): boolean {
     return this.addresses.some((open) => {
       if (open.kind !== 'tcp' || address.kind !== 'tcp') {
@@ -499,14 +555,20 @@ export class Daemon {
   }
 }
 
-/** What a device is, without who may use it. */
+/**
+ * Serializes a device's config without its TLS and access settings, so that other changes can be
+ * detected.
+ */
 function serializeWithoutAccess(device: Config['device'][string] | undefined): string {
   return JSON.stringify(device, (key, value: unknown) =>
     key === 'tls' || key === 'allow' || key === 'allow-read' ? undefined : value,
   );
 }
 
-/** `allowPlainTcp`: said on the command line. */
+/**
+ * Returns the network settings of a config file. `allowPlainTcp` is the `--allow-plain-tcp`
+ * command-line option.
+ */
 export function toNetworkSettings(config: Config, allowPlainTcp: boolean): NetworkSettings {
   const plain = allowPlainTcp ? { 'allow-plain-tcp': true } : {};
   return { config: { ...config, ...plain }, devices: config.device };

@@ -1,19 +1,27 @@
-/** A daemon as a process: signals in, exit code out. */
+/**
+ * Runs the daemon as a process: handles signals, limits the time for shutdown, and determines the
+ * exit code.
+ */
 import { EXIT } from '../../core/control/error.ts';
 import type { Daemon } from './daemon.ts';
 import type { DaemonLog } from '../log/log.ts';
 
-/** Longer than any drain; a leg that never answers must not keep the process for ever. One at work is waited for. */
+/**
+ * Shutdown is abandoned after this long without progress, so that an unresponsive leg (backing
+ * device) cannot keep the process alive forever. The value exceeds the time allowed for draining
+ * requests.
+ */
 const STOP_TIMEOUT_MS = 20_000;
-/** A leg is seen so many times in that time. */
+/** The number of progress checks within one timeout period. */
 const STOP_PROGRESS_CHECKS = 10;
 
 /**
- * Signals from the first moment on: one that comes while the daemon starts is obeyed when it has started, so
- * that it too ends cleanly. A second one of a kind ends the process at once, as long as it starts.
+ * Catches signals from before the daemon starts. A signal that arrives during startup is handled
+ * after startup, so that the daemon still stops cleanly. A repeated SIGTERM or SIGINT during
+ * startup kills the process immediately.
  */
 export class SignalHandlers {
-  /** Which of them asked for the end. */
+  /** Resolves with the name of the first signal that requests a stop. */
   readonly stopRequested: Promise<string>;
   private readonly requestStop: (reason: string) => void;
   private hasPendingSighup = false;
@@ -31,17 +39,24 @@ export class SignalHandlers {
     process.on('SIGHUP', this.onEarlySighup);
   }
 
-  /** What SIGHUP does from now on, also one that has come; null: it ends the daemon. */
+  /**
+   * Sets the action for SIGHUP, and runs it if a SIGHUP arrived during startup. With null, SIGHUP
+   * stops the daemon.
+   */
   setSighupHandler(reload: (() => Promise<void>) | null): void {
     const handler = reload === null ? () => this.requestStop('SIGHUP') : coalesceCalls(reload);
-    // In this order: without any listener a SIGHUP would end the process, if only for a moment.
+    // Add the new listener first, because a SIGHUP would kill the process while there is no
+    // listener.
     process.on('SIGHUP', handler);
     process.removeListener('SIGHUP', this.onEarlySighup);
     if (this.hasPendingSighup) handler();
   }
 }
 
-/** Said at once, from before the daemon starts: who ends a process without waiting has no time for last words. */
+/**
+ * Makes the process log an uncaught exception and exit immediately, without a clean shutdown. Call
+ * this before the daemon starts, so that exceptions during startup are logged too.
+ */
 export function exitOnUncaughtException(log: DaemonLog): void {
   process.once('uncaughtException', (error) => {
     log.error({ stack: error.stack ?? error.message }, 'internal error; exiting immediately');
@@ -49,7 +64,10 @@ export function exitOnUncaughtException(log: DaemonLog): void {
   });
 }
 
-/** However often it is asked for while it is at work: it is done once more, for all of them. */
+/**
+ * Returns a function that starts `work`. Any number of calls while `work` is running cause exactly
+ * one further run.
+ */
 function coalesceCalls(work: () => Promise<void>): () => void {
   let isPending = false;
   let isRunning = false;
@@ -69,21 +87,31 @@ function coalesceCalls(work: () => Promise<void>): () => void {
 
 export interface RunOptions {
   readonly log: DaemonLog;
-  /** Made before the daemon was started. */
+  /** The handlers that were installed before the daemon started. */
   readonly signals: SignalHandlers;
-  /** On SIGHUP; without it SIGHUP ends the daemon, as it ends any program of a closed terminal. */
+  /** Called on SIGHUP. If omitted, SIGHUP stops the daemon, as is usual when a terminal closes. */
   readonly reload?: () => Promise<void>;
-  /** Called when a signal would be heard: whoever is told may send one. */
+  /**
+   * Called once the signal handlers are in place, so that a process that is notified can safely
+   * send a signal.
+   */
   readonly ready?: () => void;
-  /** Ends the run as SIGTERM would. */
+  /** Stops the daemon like SIGTERM when this promise resolves. */
   readonly ended?: Promise<void>;
-  /** Told before anything is taken down, and again while a leg gets on with what it has to write. */
+  /**
+   * Called before shutdown begins, and again whenever a leg has made writeback progress during
+   * shutdown.
+   */
   readonly onStopping?: () => void;
-  /** Left out: STOP_TIMEOUT_MS. */
+  /** Defaults to STOP_TIMEOUT_MS. */
   readonly stopTimeoutMs?: number;
 }
 
-/** Fulfilled with the exit code when the daemon has been stopped. */
+/**
+ * Waits for a stop request, stops the daemon, and returns the exit code. Returns a failure code
+ * without waiting further if a second signal arrives or shutdown makes no progress for
+ * `stopTimeoutMs`.
+ */
 export async function runUntilStopped(
   daemon: Pick<Daemon, 'stop' | 'progress'>,
   options: RunOptions,

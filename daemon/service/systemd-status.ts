@@ -33,6 +33,7 @@ export async function reportHealth(
   while (!signal.aborted) await manager.watch(update, POLL_MS, signal);
 }
 
+/** Returns a one-line summary that names up to MAX_NAMED_DEVICES devices that need attention. */
 export function describeHealth(devices: readonly DeviceStatus[]): string {
   if (devices.length === 0) return 'No devices';
   const troubled = devices.filter(needsAttention);
