@@ -1,4 +1,7 @@
-/** `npm start`: a mirror of two files under ./var, served until Ctrl-C; kept from start to start. */
+/**
+ * Implements `npm start`, a demo that serves a mirror of two files in ./var until Ctrl-C. The data
+ * persists between runs.
+ */
 import { relative, resolve } from 'node:path';
 import { ControlError, EXIT, escapeControlChars } from '../core/control/error.ts';
 import { Daemon } from './service/daemon.ts';
@@ -14,7 +17,9 @@ const DEMO_DIR = resolve('var');
 const NBD_SOCKET = resolve(DEMO_DIR, 'nbd.sock');
 const CONTROL_SOCKET = resolve(DEMO_DIR, 'control.sock');
 
-/** Made by the first start. The next one finds it in the state directory, and its data on the legs. */
+/**
+ * The device that the first run creates. Later runs restore the device from the state directory.
+ */
 const DEMO_DEVICE: DeviceRequest = {
   name: DEVICE_NAME,
   source: 'create',
@@ -24,11 +29,13 @@ const DEMO_DEVICE: DeviceRequest = {
   readOnly: false,
   mayCreate: true,
   createHint: '',
-  // The legs are enough: the data is found without the state directory, too.
+  // Use existing metadata on the legs, so that the data survives even if the state directory is
+  // deleted.
   metadata: 'start-or-new',
   content: { kind: 'refuse', hint: 'move the file away, or use it with dmio create' },
 };
 
+/** Runs the daemon until a signal arrives, and returns the exit code. */
 async function runDemo(): Promise<number> {
   makeDirectory(DEMO_DIR);
   const log = openLog('warn');

@@ -1,5 +1,8 @@
 #!/usr/bin/env node
-/** `dmiod`. The daemon's own modules are loaded when the process is as it shall be. */
+/**
+ * The entry point of `dmiod`. The process first re-executes itself with PR_SET_IO_FLUSHER if
+ * possible (os/io-flusher.ts), and only then loads the rest of the daemon.
+ */
 import { writeFileSync } from 'node:fs';
 import { reexecAsIoFlusher } from './os/io-flusher.ts';
 import { describeError } from './os/system-error.ts';
@@ -10,8 +13,10 @@ try {
   process.stderr.write(`dmiod: ${describeError(error)}\n`);
   process.exit(1);
 }
-// For `ps`, `top` and `systemctl status`: Node.js 24 calls its processes MainThread.
+// Set the name that `ps`, `top` and `systemctl status` show, because Node.js 24 names its process
+// MainThread.
 writeFileSync('/proc/self/comm', 'dmiod');
 const { main } = await import('./service/command-line.ts');
-// Timers and sockets of what was cut short must not keep the process.
+// Exit explicitly, so that timers and sockets of interrupted operations do not keep the process
+// alive.
 process.exit(await main());

@@ -1,4 +1,7 @@
-/** `dmio serve`: a private daemon for one device, in the foreground, that remembers nothing. */
+/**
+ * Implements `dmio serve`, which serves one device over NBD from a private daemon in the
+ * foreground. This daemon has no config file and no state directory.
+ */
 import { fstatSync, readFileSync } from 'node:fs';
 import { resolve } from 'node:path';
 import { ControlError } from '../core/control/error.ts';
@@ -18,6 +21,7 @@ import type { ListenAddress } from './net/address.ts';
 import { runUntilStopped, SignalHandlers, exitOnUncaughtException } from './service/process.ts';
 import { ENGINES, type EngineOption } from './uring/select-engine.ts';
 
+/** The command-line options of `dmio serve`. Sizes are in bytes. */
 export interface ServeOptions {
   readonly mirror?: readonly string[];
   readonly linear?: string;
@@ -47,15 +51,16 @@ export interface ServeOptions {
   readonly allow?: readonly string[];
   readonly allowRead?: readonly string[];
   readonly allowPlainTcp?: boolean;
-  /** The line that says where, as JSON. */
+  /** Print the startup line, which contains the name and URI of the device, as JSON. */
   readonly json?: boolean | undefined;
-  /** Also serves a control socket there. */
+  /** The path of an optional control socket for other `dmio` commands. */
   readonly control?: string | undefined;
 }
 
 /**
- * Serves until a signal, or with `stdio` until the client goes. Returns the exit code.
- * @throws ControlError nothing is left behind then
+ * Serves the device until a signal arrives or, with `stdio`, until the client disconnects. Returns
+ * the exit code.
+ * @throws ControlError if the daemon cannot start, after undoing the creation of the device
  */
 export async function serve(options: ServeOptions): Promise<number> {
   const request = toDeviceRequest(options);
@@ -71,7 +76,8 @@ export async function serve(options: ServeOptions): Promise<number> {
   const uri = daemon.findClientUri(name) ?? '';
   const line = options.json === true ? JSON.stringify({ name, uri }) : `serving ${name} at ${uri}`;
   const ready = (): void => {
-    // Who has opened the socket knows where it is, and stdout is his.
+    // Print nothing with socket activation, because the parent process knows the address and owns
+    // stdout.
     if (settings.listen[0]?.kind !== 'fd') process.stdout.write(`${line}\n`);
   };
   const runOptions = options.stdio === true ? { ended: daemon.server.serveStdio() } : { ready };
@@ -80,16 +86,22 @@ export async function serve(options: ServeOptions): Promise<number> {
   return code;
 }
 
-/** The next `serve` of these legs copies the first over the others, and nobody but the user knows better. */
+/**
+ * Warns about legs that were out of sync at shutdown. Without stored leg states, the next `dmio
+ * serve` copies the first leg over the others, so the user must know which leg is current.
+ */
 function warnAboutStaleLegs({ manager }: Daemon): void {
   const stale = [...manager.closing.finalStates.values()].flatMap(listOutOfSyncLegs);
   if (stale.length === 0) return;
-  // Nobody waits for who does not read it.
+  // Use nonblocking writes, so that the process can exit even if stderr is not being read.
   const stderr = new LogSink(openNonblockingStderr(), () => undefined);
   stderr.write(`${formatNotInSyncWarning(stale)}\n`);
   stderr.flushSync();
 }
 
+/**
+ * Converts the options to a device request with absolute paths. The table `-` is read from stdin.
+ */
 function toDeviceRequest(options: ServeOptions): DeviceRequest {
   const { mirror, linear, table, create } = options;
   const cwd = process.cwd();
@@ -109,7 +121,8 @@ function toDeviceRequest(options: ServeOptions): DeviceRequest {
     readOnly: options.readOnly === true,
     mayCreate: create === true,
     createHint: 'to create it, use --create --size SIZE',
-    // The same legs are served again and again: what they hold is then on all of them.
+    // The same legs are often served repeatedly, so existing data is acceptable if it is the same
+    // on all legs.
     content: create === true ? { kind: 'take' } : REFUSE_DIFFERENT,
     metadata: create === true ? 'start-or-new' : 'start',
   };
@@ -122,11 +135,13 @@ const REFUSE_DIFFERENT = {
     'If it is an older copy of the first leg, use --create. Otherwise, erase it with wipefs -a',
 } as const;
 
+/** Validates the endpoint options and returns the settings of the private daemon. */
 function toDaemonSettings(options: ServeOptions): Omit<DaemonSettings, 'initialDevice'> {
   const { socket, port, bind, stdio, control, engine } = options;
   const endpoints = [socket, port, stdio === true ? true : undefined];
   const endpointCount = endpoints.filter((endpoint) => endpoint !== undefined).length;
-  // As nbdkit: `nbdinfo [ dmio serve --linear a.img ]` opens the socket itself.
+  // Support socket activation as nbdkit does: in `nbdinfo [ dmio serve --linear a.img ]`, nbdinfo
+  // creates the socket.
   const inheritedFds = takeListenFds(process.env, process.pid);
   if (endpointCount > 1 || (endpointCount === 0 && inheritedFds.length === 0)) {
     throw new ControlError(
@@ -149,7 +164,9 @@ function toDaemonSettings(options: ServeOptions): Omit<DaemonSettings, 'initialD
   };
 }
 
-/** The options say what the keys of the config file would. */
+/**
+ * Validates the TLS and access options, and converts them to the equivalent config file settings.
+ */
 function toNetworkSettings(options: ServeOptions): NetworkSettings {
   const { tlsCertificates, tlsPsk, allow, allowRead } = options;
   const hasKeys = tlsCertificates !== undefined || tlsPsk !== undefined;
@@ -191,7 +208,7 @@ function toNetworkSettings(options: ServeOptions): NetworkSettings {
   };
 }
 
-/** What protects an export from strangers. */
+/** The options for authentication, encryption and access control, as pairs of property and flag. */
 const SECURITY_OPTIONS = [
   ['tls', '--tls'],
   ['tlsCertificates', '--tls-certificates'],
@@ -201,7 +218,11 @@ const SECURITY_OPTIONS = [
   ['allowRead', '--allow-read'],
 ] as const;
 
-/** Who started us may be inetd: nobody knows who the client is. A file and a terminal are no client at all. */
+/**
+ * Throws if `--stdio` cannot work as requested. Security options are rejected, because the parent
+ * process may be inetd and the client cannot be identified. stdin and stdout must be sockets or
+ * pipes, because a file or terminal cannot be an NBD client.
+ */
 function checkStdio(options: ServeOptions): void {
   const securityOption = SECURITY_OPTIONS.find(([key]) => options[key] !== undefined);
   if (securityOption !== undefined) {
