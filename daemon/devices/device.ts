@@ -115,7 +115,7 @@ export class Device {
   }
 
   async status(uri: string | null, cells: number): Promise<DeviceStatus> {
-    const runtimeStatus = await this.runner.call('snapshot', { cells });
+    const runtimeStatus = await this.runner.call('status', { cells });
     const { sizeBytes, targets, state, reason, eventNr, regions, resync, scrub, regionMap, legs } =
       runtimeStatus;
     const noLegsMessage = { code: 'all-legs-failed', canAssemble: this.isNative } as const;
@@ -187,7 +187,7 @@ export class Device {
   }
 
   async info(uri: string | null): Promise<DeviceInfo> {
-    const { sizeBytes, targets, eventNr } = await this.runner.call('snapshot', null);
+    const { sizeBytes, targets, eventNr } = await this.runner.call('status', null);
     return {
       name: this.name,
       state: this.isSuspended ? 'SUSPENDED' : 'ACTIVE',
@@ -203,12 +203,12 @@ export class Device {
   }
 
   async tableLines(): Promise<readonly string[]> {
-    return (await this.runner.call('snapshot', null)).tableLines;
+    return (await this.runner.call('status', null)).tableLines;
   }
 
   /** For whoever makes the device again of it. */
   async printedTable(): Promise<readonly string[]> {
-    const { tableLines, legs, regions } = await this.runner.call('snapshot', null);
+    const { tableLines, legs, regions } = await this.runner.call('status', null);
     const inSync = legs.filter(({ state }) => state === 'in-sync').map(({ leg }) => leg);
     const areEqual = inSync.length === legs.length && regions?.outOfSync === 0;
     return formatPrintedTable(tableLines, { inSync, areEqual });
@@ -216,7 +216,7 @@ export class Device {
 
   /** The kernel's: `START LEN TARGET STATUS...`. */
   async statusLines(): Promise<readonly string[]> {
-    return (await this.runner.call('snapshot', null)).statusLines;
+    return (await this.runner.call('status', null)).statusLines;
   }
 
   /** Every device of the table, in its order. */

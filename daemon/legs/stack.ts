@@ -58,7 +58,7 @@ export interface StackedLegHandle {
  * upper device.
  */
 interface UpperDeviceCalls {
-  readonly snapshot: {
+  readonly status: {
     readonly args: null;
     readonly value: { readonly legs: readonly Pick<LegStatus, 'leg' | 'state'>[] };
   };
@@ -267,7 +267,7 @@ async function findSuspendedBelow({
   runner,
 }: UpperDevice): Promise<string | null> {
   if (stacked.size === 0) return null;
-  const { legs } = await runner.call('snapshot', null);
+  const { legs } = await runner.call('status', null);
   const inactive = new Set(legs.filter(({ state }) => !isActiveState(state)).map(({ leg }) => leg));
   for (const [leg, { lower }] of stacked) {
     const suspended = inactive.has(leg) ? null : await findSuspended(lower);

@@ -47,7 +47,7 @@ interface DeviceCalls extends LegCalls {
    * Returns the current status. `cells` is the width of the region map, and 0 or null omits the
    * map.
    */
-  snapshot: { readonly args: { readonly cells: number } | null; readonly value: RuntimeStatus };
+  status: { readonly args: { readonly cells: number } | null; readonly value: RuntimeStatus };
   scrub: { readonly args: ScrubCommand; readonly value: SyncCommandResult };
   resync: { readonly args: ResyncCommand; readonly value: SyncCommandResult };
   stats: { readonly args: { readonly withLatencies: boolean }; readonly value: DeviceStats };
@@ -119,7 +119,7 @@ function isFlushedByUpper({ mirror, exported }: Pick<BuiltDevice, 'mirror' | 'ex
 }
 
 const HANDLERS: Handlers = {
-  snapshot: (parts, args, reply) => {
+  status: (parts, args, reply) => {
     reply.done(getRuntimeStatus(parts, args?.cells ?? 0));
   },
   'check-not-held': ({ mirror }, _, reply) => {

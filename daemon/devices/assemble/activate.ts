@@ -268,7 +268,7 @@ export async function activateDevice(
   }
   exports.add(runtime.exported);
   // Before it runs: of a leg that fails from then on the mirror tells itself.
-  const initialLegs = runtime.runner.call('snapshot', null).then(({ legs: all }) => all, noLegs);
+  const initialLegs = runtime.runner.call('status', null).then(({ legs: all }) => all, noLegs);
   runtime.start();
   const { exported, runner } = runtime;
   getCurrentLegs.onTakenOver = (leg, reason) =>

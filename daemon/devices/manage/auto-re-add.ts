@@ -78,7 +78,7 @@ export class AutoReAdd {
 
   private async poll(): Promise<void> {
     try {
-      const { legs, waitsFor } = await this.runner.call('snapshot', null);
+      const { legs, waitsFor } = await this.runner.call('status', null);
       this.backoff.keepOnly(legs);
       for (const leg of legs)
         if (!this.stopped) await this.pollLeg(leg, waitsFor.includes(leg.leg));

@@ -149,7 +149,7 @@ export class LegManager {
    * leg's own name tells.
    */
   async resolveLegName(legName: string): Promise<string> {
-    const { legs } = await this.context.runner.call('snapshot', null);
+    const { legs } = await this.context.runner.call('status', null);
     const names = legs.map(({ leg }) => leg);
     return Promise.race([
       matchLegName(names, legName),

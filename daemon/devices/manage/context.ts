@@ -26,7 +26,7 @@ export interface LegContext {
 
 /** @throws ControlError unsupported: it is no mirror */
 export async function requireMirrorStatus({ name, runner }: LegContext): Promise<RuntimeStatus> {
-  const status = await runner.call('snapshot', null);
+  const status = await runner.call('status', null);
   if (status.regions !== null) return status;
   throw new ControlError('unsupported', `device ${name} is not a mirror, so it has no legs`);
 }

@@ -80,7 +80,7 @@ export class TruncationWatcher {
 
   /** The file still has all of the leg: what was cut was behind it, where a leg with its metadata has that. */
   private async isDataIntact(path: string, sectors: number): Promise<boolean> {
-    const { tableLines, sizeBytes } = await this.runner.call('snapshot', null);
+    const { tableLines, sizeBytes } = await this.runner.call('status', null);
     const leg = parseNonNativeMirror(tableLines)?.legs.find((item) => item.path === path);
     return leg !== undefined && leg.startSector + sectorsFloor(sizeBytes) <= sectors;
   }

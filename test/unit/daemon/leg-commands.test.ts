@@ -37,7 +37,7 @@ it.each([
   }
   const call = async (name: string): Promise<unknown> => {
     if (name === 'add-leg') throw ioError;
-    return name === 'snapshot' ? RUNTIME_STATUS : null;
+    return name === 'status' ? RUNTIME_STATUS : null;
   };
   const environment = {
     loop: createNodeLoop(),
