@@ -6,7 +6,7 @@
  * for a block device it is valid only until the next reboot. A persistent key (`readPersistentKey`)
  * survives reboots and renames, and is stored in the state directory.
  */
-import { fstat as fstatOf, readFileSync, statSync, type BigIntStats } from 'node:fs';
+import { fstat as fstatCallback, readFileSync, statSync, type BigIntStats } from 'node:fs';
 import { stat } from 'node:fs/promises';
 import { promisify } from 'node:util';
 import { RemoteLeg } from '../remote/leg.ts';
@@ -14,7 +14,7 @@ import type { LegDevice } from './open-leg.ts';
 import { formatDeviceNumber } from '../fsio/block-device-info.ts';
 import { getFilesystemMagic } from '../os/filesystem.ts';
 
-const fstat = promisify(fstatOf);
+const fstat = promisify(fstatCallback);
 
 /** Identifies a leg and the version of its content. */
 export interface LegIdentity {

@@ -337,7 +337,7 @@ export class OpenLegs {
   /** Returns a description of an open leg that can be sent to a worker thread. */
   getHandle(path: string): LegHandle {
     const device = this.devices.get(path);
-    assert(device !== undefined, 'a leg that is not open');
+    assert(device !== undefined, 'cannot create a handle for a leg that is not open');
     return toLegHandle(path, device);
   }
 
@@ -421,7 +421,10 @@ export class OpenLegs {
         sectorsToBytes,
       );
       await this.closeOne(path);
-      this.missing.set(path, `${path} has ${actualBytes} bytes now, ${requiredBytes} are wanted`);
+      this.missing.set(
+        path,
+        `${path} is too small: it has ${actualBytes} bytes, but needs ${requiredBytes}`,
+      );
     }
   }
 

@@ -112,7 +112,7 @@ export async function relocateLegs(
       await legs.closeOne(path);
       legs.missing.set(
         path,
-        `${path} ${isUnconfirmedKey(keys[path]) ? TAKEN_REASON : REPLACED_REASON}`,
+        `${path} ${isUnconfirmedKey(keys[path]) ? OTHER_MIRROR_REASON : REPLACED_REASON}`,
       );
     }
     const hasMoved = isPresent && path !== recordedLeg.path;
@@ -129,7 +129,7 @@ export async function relocateLegs(
   return { ...mirror, legs: found };
 }
 
-const TAKEN_REASON = 'has become a leg of another mirror';
+const OTHER_MIRROR_REASON = 'has become a leg of another mirror';
 const REPLACED_REASON = 'is not the file or disk that was previously at this path';
 
 /**

@@ -537,9 +537,9 @@ function createLegReplier(
   leg: Leg,
   reply: RpcReply<LegInfo>,
 ): (errno: number) => void {
-  const bytesOutOfSync = countOutOfSyncBytes(mirror, leg);
+  const outOfSyncBytes = countOutOfSyncBytes(mirror, leg);
   return (errno) => {
-    if (errno === 0) reply.done({ ...getLegInfo(mirror, leg), outOfSyncBytes: bytesOutOfSync });
+    if (errno === 0) reply.done({ ...getLegInfo(mirror, leg), outOfSyncBytes });
     else reply.reject(commitFailedError(mirror, errno));
   };
 }

@@ -14,7 +14,7 @@ import { toIoReport, type IoReport } from '../../core/stats/report.ts';
 import type { BuiltDevice } from './build-device.ts';
 import { checkIoNotSuspended } from './peer-loss.ts';
 import { requireLeg, requireMirror } from './rpc-legs.ts';
-import { scrubStatusOf } from './status.ts';
+import { getScrubStatus } from './status.ts';
 
 export interface ScrubCommand {
   readonly action: 'start' | 'stop' | 'show';
@@ -124,7 +124,13 @@ function toSyncResult(mirror: MirrorDevice): SyncCommandResult {
   const { state, resync } = getMirrorStatus(mirror);
   const { min, max } = mirror.throttle.limits;
   const maxBytesPerSecond = max === Infinity ? null : max;
-  return { state, resync, scrub: scrubStatusOf(mirror), minBytesPerSecond: min, maxBytesPerSecond };
+  return {
+    state,
+    resync,
+    scrub: getScrubStatus(mirror),
+    minBytesPerSecond: min,
+    maxBytesPerSecond,
+  };
 }
 
 function toScrubRepair(mirror: MirrorDevice, { repair, from, force }: ScrubCommand): ScrubRepair {

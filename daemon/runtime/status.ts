@@ -84,7 +84,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
     };
   }
   const { state, reason, eventNr, regions, resync, legs } = getMirrorStatus(mirror);
-  const scrub = scrubStatusOf(mirror);
+  const scrub = getScrubStatus(mirror);
   const regionMap = cells > 0 ? formatStatusMap(mirror, cells) : null;
   const described = legs.map((leg) => ({
     ...leg,
@@ -97,7 +97,7 @@ export function getRuntimeStatus(parts: BuiltDevice, cells: number): RuntimeStat
 }
 
 /** Returns the running or last scrub as clients of the control socket see it. */
-export function scrubStatusOf(mirror: MirrorDevice): ScrubStatus | null {
+export function getScrubStatus(mirror: MirrorDevice): ScrubStatus | null {
   const scrub = mirror.scrub.status();
   if (scrub === null) return null;
   if (scrub.reason === null) return { ...scrub, cause: null };

@@ -36,11 +36,11 @@ export async function reportHealth(
 /** Returns a one-line summary that names up to MAX_NAMED_DEVICES devices that need attention. */
 export function describeHealth(devices: readonly DeviceStatus[]): string {
   if (devices.length === 0) return 'No devices';
-  const troubled = devices.filter(needsAttention);
-  if (troubled.length === 0) return `HEALTHY: ${describeHealthyDevices(devices)}`;
-  const parts = troubled.slice(0, MAX_NAMED_DEVICES).map(describeDevice);
-  if (troubled.length > MAX_NAMED_DEVICES)
-    parts.push(`and ${troubled.length - MAX_NAMED_DEVICES} more`);
+  const unhealthy = devices.filter(needsAttention);
+  if (unhealthy.length === 0) return `HEALTHY: ${describeHealthyDevices(devices)}`;
+  const parts = unhealthy.slice(0, MAX_NAMED_DEVICES).map(describeDevice);
+  if (unhealthy.length > MAX_NAMED_DEVICES)
+    parts.push(`and ${unhealthy.length - MAX_NAMED_DEVICES} more`);
   return `${parts.join('; ')}. For details, run: dmio status`;
 }
 
