@@ -159,10 +159,9 @@ export async function initializeDiskLog(
   // written to the device before the device record declares that the log belongs to this mirror.
   if (read.isExisting && read.storedRegionCount === regions) return;
   const image = found.bytes.slice();
-  // Without a valid header the old bits are meaningless, so they must be replaced when a header is
-  // written.
   encodeDiskLog(image, read.dirty);
-  await writeInOrder(device, image, read.isExisting ? 'header-last' : 'header-first');
+  // The header goes last, so that a crash cannot leave a valid header in front of old clean bits.
+  await writeInOrder(device, image, 'header-last');
 }
 
 /**
