@@ -45,6 +45,7 @@ const MAX_REQUESTS_PER_CLIENT = 32;
  */
 export type CommandHandler = (request: ControlRequest, signal: AbortSignal) => Promise<unknown>;
 
+/** Accepts clients on the control socket and passes their requests to a `CommandHandler`. */
 export class ControlServer {
   private readonly server: Server;
   private readonly path: string;

@@ -29,7 +29,7 @@ export interface Content {
 
 /** The last signature that libblkid seeks from the start is the secondary LUKS2 header at 4 MiB. */
 const SAMPLE_START_SECTORS = sectorsFloor(4 * 2 ** 20 + 4096);
-/** The first signature that libblkid seeks from the end is the metadata of Promise RAID, about 1.5 MiB before the end. */
+/** The farthest signature that libblkid seeks from the end is that of Promise RAID, at about 1.5 MiB. */
 const SAMPLE_END_SECTORS = sectorsFloor(2 * 2 ** 20);
 
 interface ExtraSignature {

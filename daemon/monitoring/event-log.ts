@@ -19,6 +19,7 @@ const MAX_FILE_LINES = 2 * MAX_EVENTS;
 
 type NewEvent = Omit<EventStatus, 'seq' | 'time'>;
 
+/** The event history of all devices, optionally backed by a file. */
 export class EventLog {
   private events: EventStatus[] = [];
   private count = 0;

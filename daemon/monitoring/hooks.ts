@@ -34,6 +34,9 @@ export interface HooksConfig {
   readonly timeout?: number | undefined;
 }
 
+/**
+ * Queues device events and runs the hook program for each. Does nothing without a configuration.
+ */
 export class HookRunner {
   private config: HooksConfig | undefined;
   private readonly log: Log;

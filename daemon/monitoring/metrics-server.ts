@@ -23,6 +23,7 @@ const REQUEST_TIMEOUT_MS = 5000;
  */
 const KEEP_ALIVE_MS = 5000;
 
+/** The HTTP servers of the metrics endpoint, one for each address of the configured host. */
 export class MetricsServer {
   private readonly servers: readonly Server[];
 

@@ -13,6 +13,7 @@ import { queryMirrorAllocation, queryMirrorStatus } from '../../core/mirror/bloc
 import type { MirrorDevice } from '../../core/mirror/mirror.ts';
 import { formatKernelStatus } from '../../core/mirror/status.ts';
 
+/** The `mirror` target, which forwards bios and suspend and resume requests to its mirror. */
 export class MirrorTarget implements Target {
   readonly type: TargetType;
   readonly mirror: MirrorDevice;

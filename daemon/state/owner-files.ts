@@ -21,6 +21,7 @@ const ownerSchema = z.strictObject({
   host: z.string(),
 });
 
+/** Reads and writes the owner files in one directory, by export name. */
 export class OwnerFiles implements OwnerStore {
   private readonly dir: string;
 
