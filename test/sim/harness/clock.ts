@@ -1,8 +1,14 @@
+/*
+ * Simulated time for the deterministic simulator. The clock's queue holds two kinds of entries:
+ * timers, which the code under test arms, and events, which the simulated hardware schedules (an
+ * I/O completion or a packet delivery).
+ */
+
 import type { Clock, Timer } from '../../../core/base/ports.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { Loop } from '../../../core/block/loop.ts';
 
-/** Something that will happen. */
+/** A scheduled timer or event. */
 interface SimEvent {
   readonly atUs: number;
   readonly isTimer: boolean;
@@ -10,15 +16,22 @@ interface SimEvent {
 }
 
 /**
- * Simulated time in microseconds and a line of what will happen. Latencies are drawn by the seed, so
- * the order in the line is the seed's choice. The end of a life (a crash) forgets all of it.
+ * A virtual clock with a queue of scheduled callbacks. Callers draw latencies from seeded
+ * generators, so the seed determines the order of execution. Callbacks with the same due time run
+ * in the order in which they were scheduled.
  */
 export class SimClock implements Clock {
-  /** Events of the world that will happen: 0 when only timers are left. */
+  /** The number of scheduled events. It is 0 when only timers remain. */
   pendingEvents = 0;
-  /** Events of the world so far: timers that fire while all wait for a stuck leg are none. */
+  /**
+   * The number of events so far. Timers do not count, because they keep firing while I/O waits for
+   * a stuck leg.
+   */
   eventCount = 0;
-  /** What comes next is the last: most of what is new comes soon, too, and finds its place at once. */
+  /**
+   * Sorted with the earliest entry last, because most new entries are due soon and so need only a
+   * short search.
+   */
   private readonly queue: SimEvent[] = [];
   private nowUs = 0;
 
@@ -26,11 +39,12 @@ export class SimClock implements Clock {
     return this.nowUs / 1000;
   }
 
-  /** Timers of the core that are armed. */
+  /** The number of armed timers. */
   get timers(): number {
     return this.queue.length - this.pendingEvents;
   }
 
+  /** Arms a cancelable timer for the code under test. */
   after(delayMs: number, fire: () => void): Timer {
     const event = this.add(delayMs * 1000, true, fire);
     return {
@@ -41,19 +55,22 @@ export class SimClock implements Clock {
     };
   }
 
-  /** An event of the simulated world. */
+  /** Schedules an event of the simulated hardware. */
   schedule(delayUs: number, fire: () => void): void {
     this.pendingEvents += 1;
     this.add(delayUs, false, fire);
   }
 
-  /** All that was under way will not happen. */
+  /** Discards all scheduled events and timers, as a crash does. */
   cancelAll(): void {
     this.queue.length = 0;
     this.pendingEvents = 0;
   }
 
-  /** Runs the next event. False: nothing will ever happen, or nothing before `untilMs`. */
+  /**
+   * Advances the time to the next event or timer and runs it. Returns false if none is due by
+   * `untilMs`.
+   */
   step(untilMs = Infinity): boolean {
     const next = this.queue.at(-1);
     if (next === undefined || next.atUs > untilMs * 1000) return false;
@@ -77,7 +94,7 @@ export class SimClock implements Clock {
   }
 }
 
-/** A loop that runs a moment after it was woken. */
+/** Creates a completion loop that runs 0 to 2 simulated microseconds after each wakeup. */
 export function createSimLoop(clock: SimClock, prng: Prng): Loop {
   const loop: Loop = new Loop({
     wake: () => clock.schedule(prng.below(3), () => loop.run()),

@@ -1,3 +1,8 @@
+/*
+ * The simulator's replacement for the daemon process. It builds the real mirror and mapped device
+ * on simulated disks and exposes the operations that scenarios need.
+ */
+
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import type { Loop } from '../../../core/block/loop.ts';
@@ -16,7 +21,7 @@ import { createSimLoop, type SimClock } from './clock.ts';
 import { getDiskIndex } from '../util/disk-index.ts';
 import type { SimOptions } from './options.ts';
 
-/** What a start has decided, with either log. */
+/** The mirror options that assembly produces, whichever type of dirty log the mirror uses. */
 export type DaemonStart = Pick<
   MirrorOptions,
   | 'superblockStore'
@@ -28,19 +33,25 @@ export type DaemonStart = Pick<
   | 'clearedGeneration'
 >;
 
-/** One life of the daemon: a mirror set on a loop of its own, and the mapped device above it. */
+/**
+ * One run of the daemon, from startup to stop or crash: a mirror, its completion loop, and the
+ * mapped device on top.
+ */
 export class SimDaemon {
   readonly loop: Loop;
   mirror: MirrorDevice;
-  /** What clients' requests have taken: the world notes them, as an export does. */
+  /** Client I/O statistics. The simulation records them in place of an NBD export. */
   readonly clientStats = new IoStats();
-  /** What clients see. */
+  /** The device to which clients submit I/O. */
   readonly device: MappedDevice;
   private readonly options: SimOptions;
   private readonly clock: SimClock;
   private readonly onEvent: (event: MirrorEvent) => void;
 
-  /** `open`: the legs' devices are this daemon's from now on. */
+  /**
+   * `open` must open the legs' disks on the new daemon's loop and return the assembled mirror
+   * options.
+   */
   constructor(
     options: SimOptions,
     open: (loop: Loop) => DaemonStart,
@@ -57,7 +68,7 @@ export class SimDaemon {
     this.device = new MappedDevice('sim', this.createTable(this.mirror), loop);
   }
 
-  /** As long as it is suspended its bios end when it is resumed. */
+  /** Whether the device is suspended. Bios submitted in that state complete only after `resume`. */
   get isSuspended(): boolean {
     return this.device.isSuspended;
   }
@@ -74,7 +85,11 @@ export class SimDaemon {
     resume(this.device);
   }
 
-  /** The first half of a reload: the set records no more; `done` gets what it would have, or an errno. */
+  /**
+   * Performs the first half of a table reload: flushes the suspended device and stops the mirror's
+   * superblock updates. `done` receives the update that the mirror would have written next, or an
+   * errno.
+   */
   freeze(done: (update: SuperblockUpdate | number) => void): void {
     flushSuspended(this.device, (errno) => {
       if (errno === 0) this.mirror.lifecycle.freeze(done);
@@ -82,11 +97,15 @@ export class SimDaemon {
     });
   }
 
+  /** Undoes `freeze` after a failed reload. */
   thaw(): void {
     this.mirror.lifecycle.thaw();
   }
 
-  /** The second half: another set of the same legs, made of what is durable now. */
+  /**
+   * Performs the second half of a table reload: replaces the frozen mirror with a new one that was
+   * assembled from the same legs. The event number and the unreported writeback errors carry over.
+   */
   swap(start: DaemonStart): void {
     const next = this.createMirror(start, this.mirror.eventNr);
     next.writebackErrors = this.mirror.writebackErrors;
@@ -134,5 +153,5 @@ export class SimDaemon {
   }
 }
 
-/** The line of a table, which nobody prints here. */
+/** A placeholder for the target's table line, which the simulator never prints. */
 const NO_TABLE_LINE = {} as MirrorTargetConfig;

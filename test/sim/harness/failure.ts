@@ -1,4 +1,9 @@
-/** What a checker found. Its name is that of the invariant. */
+// The error that ends a simulator run when a check fails.
+
+/**
+ * A failed check. `checker` names the check, usually by an invariant number from
+ * core/mirror/invariants.md.
+ */
 export class SimFailure extends Error {
   override readonly name = 'SimFailure';
   readonly checker: string;

@@ -1,3 +1,12 @@
+/*
+ * Simulates growing a mirror online. An operator first enlarges the leg devices, and a later table
+ * reload moves the metadata to their new ends.
+ *
+ * The "trailer" is the metadata at the end of a leg. The "tail" is the space that a device gains
+ * behind its old end. Simulated sectors hold a numeric tag that identifies their content instead of
+ * real bytes; only metadata sectors hold real ("raw") bytes.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
@@ -12,15 +21,21 @@ import type { Simulation } from './simulation.ts';
 
 type AssembledResult = Extract<NativeStartResult, { kind: 'begun' }>;
 
-/** What the set and its legs become; a leg that `isLong` has had the room from the beginning. */
+/**
+ * The final size of the mirror. `startsLarge` marks the legs that have their final size from the
+ * beginning.
+ */
 export interface GrowConfig {
   readonly sectors: number;
   readonly startsLarge: readonly boolean[];
-  /** What is behind the old end of a leg is not zeros. */
+  /** Whether the space behind a leg's old end contains data other than zeros. */
   readonly hasDirtyTail: boolean;
 }
 
-/** The same seed with legs that are made longer, and a set that follows them. */
+/**
+ * Returns the options of `base` (by default the seed's `native` options) with legs and a mirror
+ * that grow.
+ */
 export function genGrowOptions(
   seed: number,
   base: SimOptions = genOptions(seed, 'native'),
@@ -42,7 +57,10 @@ export function genGrowOptions(
   };
 }
 
-/** How long the `index`-th leg is in the end. */
+/**
+ * Returns the final size of leg `index` in sectors. Sizes differ so that each leg has its metadata
+ * at another offset.
+ */
 export function computeGrownSectors(
   { grow, sectors, regionSectors }: SimOptions,
   index: number,
@@ -50,7 +68,10 @@ export function computeGrownSectors(
   return computeMinLegSectors(grow?.sectors ?? sectors, regionSectors) + 8 * index;
 }
 
-/** What a sector may hold that nobody has written since the set grew: zeros, or what its leg came with. */
+/**
+ * Returns the values that a new sector may hold until a client writes it: zeros, or the tail tag of
+ * any leg.
+ */
 export function listTailValues({ grow, latencyUs }: SimOptions): readonly SectorValue[] {
   return grow?.hasDirtyTail === true ? [0, ...latencyUs.map((_, i) => getTailTag(i))] : [0];
 }
@@ -59,7 +80,7 @@ function getTailTag(leg: number): SectorValue {
   return FIRST_TAG + 500 + leg;
 }
 
-/** An operator makes legs longer, at any time; the daemon does not know before somebody tells it. */
+/** Enlarges a random half of the disks, or all of them, without notifying the daemon. */
 export function enlargeLegs(sim: Simulation, prng: Prng, enlargesAll = false): void {
   const { disks, options } = sim;
   for (const [i, disk] of disks.entries()) {
@@ -71,12 +92,18 @@ export function enlargeLegs(sim: Simulation, prng: Prng, enlargesAll = false): v
   }
 }
 
-/** Only what will be data: whoever looks for metadata finds none. */
+/**
+ * Fills the tail only up to `end`, the end of the future data area, so that the future metadata
+ * area stays empty.
+ */
 function fillTail({ medium, sectors }: SimDisk, end: number, value: SectorValue): void {
   for (let sector = sectors; sector < end; sector += 1) medium.corruptSector(sector, value);
 }
 
-/** What `resize` does while the set is frozen; `next` starts what is there then. */
+/**
+ * Grows the frozen mirror as `dmio resize` does, if all legs are large enough. Calls `next` in
+ * every case, so that the caller can assemble whatever is then on the legs.
+ */
 export function growFrozenMirror(
   sim: Simulation,
   result: NativeStartResult,
@@ -105,8 +132,11 @@ export function growFrozenMirror(
 }
 
 /**
- * A leg that was filled anew at a longer end shows what was at the old one. To clients that is as good as
- * anything, but metadata cannot be told apart by who has written it: so it is what the leg came with.
+ * Replaces obsolete metadata in the future data area with the leg's tail value.
+ *
+ * A leg that was fully resynced after its device grew still holds its old trailer. Any content is
+ * valid for a sector that no client has written, but the reference model cannot attribute raw
+ * metadata to a writer, so the trailer is treated as part of the tail.
  */
 function eraseOldTrailers({ disks, options }: Simulation, end: number): void {
   for (const [i, { hasOldTrailer, medium }] of disks.entries()) {
@@ -122,6 +152,7 @@ function eraseOldTrailers({ disks, options }: Simulation, end: number): void {
   }
 }
 
+/** Returns whether the mirror can grow and every leg has room for `requiredSectors` of data. */
 function hasCapacity({ assembly, parts }: AssembledResult, requiredSectors: number): boolean {
   return (
     canGrow(assembly) &&
@@ -135,7 +166,10 @@ function hasCapacity({ assembly, parts }: AssembledResult, requiredSectors: numb
   );
 }
 
-/** A set of this length begins on these legs. */
+/**
+ * Updates the simulation to the mirror size and metadata locations that assembly found. Does
+ * nothing in runs without growth.
+ */
 export function adoptMirrorSize(sim: Simulation, { assembly, parts }: AssembledResult): void {
   const { disks, options } = sim;
   if (options.grow === undefined) return;

@@ -1,3 +1,15 @@
+/*
+ * Derives the configuration of a simulator run from its seed: geometry, workload and fault rates.
+ *
+ * Recorded seeds are regression tests, so the order and number of random draws must never change.
+ * Each feature that was added later therefore draws from its own generator, seeded with the seed
+ * plus a fixed offset.
+ *
+ * A run consists of "actions": rounds in which the scenario may submit a request or inject a fault.
+ * An option named `xEvery` makes x happen in one of that many actions on average, and 0 disables x.
+ * The "anchor" is the leg that is kept free of faults.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import type { ReadPolicy, SlowLegRule } from '../../../core/mirror/options.ts';
 import { DEFAULT_RESYNC_RATE, type RateLimits } from '../../../core/mirror/resync/throttle.ts';
@@ -6,34 +18,46 @@ import type { ZeroReporting } from '../devices/disk.ts';
 import type { GrowConfig } from './grow.ts';
 
 /**
- * What the fault atlas allows.
- * calm: no faults. anchor: one member never has any, the others have all kinds. latent: reads may
- * fail anywhere, but each sector can be read from some member. broken: anything, anywhere.
+ * Limits where faults may be injected (see faults/atlas.ts).
+ *
+ * - `calm`: no faults.
+ * - `anchor`: the anchor leg has no faults, and the other legs may have any.
+ * - `latent`: reads may fail on any leg, but every sector remains readable on some in-sync leg.
+ * - `broken`: any fault on any leg.
  */
 type AtlasMode = 'calm' | 'anchor' | 'latent' | 'broken';
 
-/** Which legs are remote, and how often a network or a server fails: one action in so many; 0: never. */
+/**
+ * Which legs are remote, the connections (`links`) per leg, and the rate of network and server
+ * faults.
+ */
 export interface RemoteConfig {
   readonly legs: readonly boolean[];
   readonly links: number;
   readonly timeoutMs: number;
   readonly faultEvery: number;
-  /** Servers come back with another content than they had. */
+  /** Whether a server may restart with different export content. */
   readonly swapsContent: boolean;
-  /** Connections give way to new ones now and then, to hear how long their export is. */
+  /**
+   * Whether connections are occasionally replaced, as the daemon does to learn an export's current
+   * size.
+   */
   readonly renewsConnections: boolean;
 }
 
-/** The mix of one seed. */
+/** The complete configuration of one run. Arrays are indexed by disk. */
 export interface SimOptions {
   readonly seed: number;
   readonly atlas: AtlasMode;
   readonly legs: number;
   readonly anchor: number;
-  /** Legs that are in sync at the beginning; the others have to be filled. */
+  /** The legs that start in sync. The others need a full resync. */
   readonly initialInSyncLegs: readonly number[];
   readonly regionSectors: number;
-  /** Grows with the set: a story has options of its own. */
+  /**
+   * The mirror's size. It is mutable because the mirror can grow, so each run needs its own copy of
+   * the options.
+   */
   sectors: number;
   readonly blockSizes: readonly number[];
   readonly maxSectors: readonly number[];
@@ -43,12 +67,13 @@ export interface SimOptions {
   readonly dataOffset: number;
   readonly latencyUs: readonly number[];
   readonly storeLatencyUs: number;
+  /** One in this many updates of the mirror state file fails. 0 means none. */
   readonly storeFailureEvery: number;
   readonly readPolicy: ReadPolicy;
   readonly queueDepth: number;
   readonly actions: number;
   readonly maxOpSectors: number;
-  /** Percent of requests that aim at one hot place. */
+  /** The percentage of requests that target the first few blocks, so that they overlap. */
   readonly hotPercent: number;
   readonly weights: {
     readonly read: number;
@@ -58,61 +83,80 @@ export interface SimOptions {
     readonly flush: number;
   };
   readonly fuaPercent: number;
-  /** One action in so many; 0: never. */
+  /** How often a disk fault is injected. */
   readonly faultEvery: number;
   readonly crashEvery: number;
+  /** How often an operator fails a leg manually or restarts the daemon cleanly. */
   readonly operatorEvery: number;
   readonly suspendEvery: number;
   readonly drainEvery: number;
   readonly powerCutPercent: number;
+  /** The chance that a leg is missing when the daemon starts. */
   readonly absentPercent: number;
   readonly reAddPercent: number;
-  /** Where the set keeps its record and its dirty regions. */
+  /** Where the mirror stores its leg states and write-intent bitmap. */
   readonly log: LogType;
-  /** native, disk: how long a region is left dirty. */
+  /** How long an idle region stays dirty in a persistent bitmap. */
   readonly cleanAfterMs: number;
-  /** native: chances that metadata rots, or a leg is put back to an earlier day, while all is down. */
+  /**
+   * Native log: the chances that metadata is corrupted, and that a leg is restored from an old
+   * image, while the daemon is down.
+   */
   readonly corruptionPercent: number;
   readonly rollbackPercent: number;
-  /** native: one action in so many breaks something in the metadata of a leg; 0: never. */
+  /** Native log: how often a fault is injected into a leg's metadata area. */
   readonly metaFaultEvery: number;
-  /** native: of a thousand metadata writes so many are followed by a crash. */
+  /** Native log: the number of metadata writes per thousand that trigger a crash. */
   readonly metaCrashPermille: number;
-  /** native: every leg reads zeros at first, and the set knows. */
+  /** Native log: whether the legs initially contain zeros and the superblock says so. */
   readonly zeroed: boolean;
-  /** Legs come and go while the set serves: one action in so many; 0: never. */
+  /** How often an operator adds, fails, removes or replaces a leg of the running mirror. */
   readonly legChangeEvery: number;
-  /** Disks that are no legs at first. */
+  /** The number of extra disks that are not legs initially. */
   readonly spares: number;
-  /** The set and its legs become longer; absent: they do not. */
+  /** If present, the mirror and its legs grow during the run. */
   readonly grow?: GrowConfig;
-  /** native: checksums are kept; absent: they are not. */
+  /** Native log: whether the mirror keeps data checksums. */
   readonly keepsChecksums?: boolean;
-  /** And clients' reads are checked by them. */
+  /** Whether client reads are verified against the checksums. */
   readonly verifiesReads?: boolean;
-  /** Of every leg; 0: none. */
+  /** The I/O timeout of each local leg. 0 means no timeout. */
   readonly legTimeoutMs: number;
-  /** As `MirrorOptions` has it: looks now and then, which other stories were drawn without. */
+  /**
+   * See `MirrorOptions`. Off by default, because the periodic latency checks would change how older
+   * seeds replay.
+   */
   readonly avoidsSlowLegs: boolean;
-  /** As `MirrorOptions` has it. */
+  /** The rule for ejecting a slow leg. See `MirrorOptions`. */
   readonly slowLeg?: SlowLegRule | undefined;
-  /** One action in so many makes a leg stuck for a while, or lets it go; 0: never. */
+  /** How often a leg starts or stops hanging. */
   readonly stallEvery: number;
-  /** One action in so many makes a leg's device shorter, or as long again; absent: never. */
+  /** How often a leg's device is truncated or restored to its size. If absent, never. */
   readonly truncateEvery?: number;
   readonly resyncRate: RateLimits;
-  /** One action in so many begins, stops or resumes a scrub; 0: never. */
+  /** How often a scrub is started, stopped or resumed. */
   readonly scrubEvery: number;
-  /** Whether disks say what reads as zeros; never: as if it were not there. */
+  /** How disks report ranges that read as zeros. The default is `never`. */
   readonly zeroReporting?: ZeroReporting;
-  /** Legs that other servers serve; null: none. */
+  /** The remote legs, or null if all legs are local. */
   readonly remote: RemoteConfig | null;
-  /** Clients on connections; absent: requests enter at the mapped device. */
+  /**
+   * If present, requests arrive over simulated NBD connections. Otherwise they go directly to the
+   * mapped device.
+   */
   readonly clients?: FrontendConfig;
-  /** Percent of scrubs that repair. Nobody damages legs here, so they find nothing to repair. */
+  /**
+   * The percentage of scrubs that run in repair mode. No data is corrupted in these runs, so they
+   * must find nothing.
+   */
   readonly repairPercent: number;
 }
 
+/**
+ * The metadata modes. `native` keeps superblocks and bitmaps on the legs. The others keep leg
+ * states in the mirror state file, and the bitmap in memory (`core`), on a separate device (`disk`)
+ * or in the state file (`folder`).
+ */
 export const LOG_TYPES = ['core', 'native', 'disk', 'folder'] as const;
 export type LogType = (typeof LOG_TYPES)[number];
 
@@ -125,7 +169,7 @@ const ATLAS_MODES: readonly AtlasMode[] = [
   'broken',
 ];
 
-/** What only other kinds of stories have. */
+/** Features that only the specialized generators below enable. */
 const DISABLED_FEATURES = {
   metaFaultEvery: 0,
   metaCrashPermille: 0,
@@ -136,8 +180,9 @@ const DISABLED_FEATURES = {
   remote: null,
 } as const;
 
+/** Returns the basic options for a seed. The specialized generators build on these. */
 export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
-  // Draws of its own: what the core log's seeds mean stays what it was.
+  // The log options use a separate generator, so that they do not change the draws of older seeds.
   const logPrng = new Prng(seed + 2 ** 45);
   const prng = new Prng(seed);
   const atlas = prng.pick(ATLAS_MODES);
@@ -190,7 +235,7 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     faultEvery: atlas === 'calm' ? 0 : prng.pick([20, 60, 200]),
     crashEvery: prng.pick([0, 0, 100, 300, 600]),
     operatorEvery: prng.pick([0, 100, 400]),
-    // Of its own generator: what else a seed means stays as it was.
+    // A separate generator keeps the other draws unchanged.
     suspendEvery: new Prng(seed + 2 ** 48).pick([0, 0, 40, 150]),
     drainEvery: prng.pick([0, 100, 300]),
     powerCutPercent: prng.pick([0, 50, 100]),
@@ -200,16 +245,16 @@ export function genOptions(seed: number, log: LogType = 'core'): SimOptions {
     ...stalls,
     ...genBackgroundOptions(seed),
     log,
-    // A leg may be stuck for half an hour: not a million turns of the cleaner.
+    // A leg may hang for half an hour, which must not cause a million runs of the bitmap cleaner.
     cleanAfterMs: Math.max(logPrng.pick([1, 10, 100, 5000]), stalls.legTimeoutMs),
     corruptionPercent: logPrng.pick([0, 0, 20, 50]),
     rollbackPercent: logPrng.pick([0, 0, 20]),
-    // The legs carry the record.
+    // The native log has no state file that could fail, and its data starts at sector 0.
     ...(log === 'native' && { dataOffset: 0, storeFailureEvery: 0 }),
   };
 }
 
-/** A set of four regions, all legs alike and without faults. */
+/** Returns options for a mirror of four two-sector regions, with identical legs and no faults. */
 export function smallMirrorOptions(
   { seed, legs }: Pick<SimOptions, 'seed' | 'legs'>,
   log: LogType = 'native',
@@ -235,7 +280,9 @@ export function smallMirrorOptions(
   };
 }
 
-/** The same seed with faults in the metadata of its native legs, or with legs of zeros; draws of its own. */
+/**
+ * Returns `options` with metadata faults enabled and, for a third of the seeds, with zeroed legs.
+ */
 export function withMetadataFaults(options: SimOptions): SimOptions {
   const prng = new Prng(options.seed + 2 ** 52);
   return {
@@ -246,7 +293,7 @@ export function withMetadataFaults(options: SimOptions): SimOptions {
   };
 }
 
-/** Legs that do not answer for minutes: of their own generator, as all that came later. */
+/** Draws the leg timeout and the rate at which legs hang for minutes. Most seeds have neither. */
 function genStallOptions(
   seed: number,
   atlas: AtlasMode,
@@ -257,23 +304,23 @@ function genStallOptions(
   return { legTimeoutMs: prng.pick([500, 2000, 5000]), stallEvery: prng.pick([20, 60, 150]) };
 }
 
-/** The same seed with a leg that is slow, and one that does not answer for seconds, again and again. */
+/** Returns options in which one leg is permanently slow and legs hang repeatedly. */
 export function genSlowLegOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 43);
   const base = genOptions(seed, prng.pick(LOG_TYPES));
-  // The one without faults is never out.
+  // The slow leg is never the anchor, because the anchor must stay in sync.
   const slowIndex = (base.anchor + prng.between(1, base.legs - 1)) % base.legs;
   const latencyUs = base.latencyUs.map((us, i) =>
     i === slowIndex ? prng.pick([2000, 5000, 20_000]) : us,
   );
   const stalls = { legTimeoutMs: prng.pick([2000, 10_000]), stallEvery: prng.pick([20, 60]) };
   const slowLeg = prng.pick([undefined, { times: 4, ms: 100 }, { times: 10, ms: 1000 }]);
-  // The one without faults is not put out.
+  // Make the anchor fast, so that the slow-leg rule does not eject it.
   if (slowLeg !== undefined) latencyUs[base.anchor] = 20;
   return { ...base, atlas: 'anchor', latencyUs, ...stalls, avoidsSlowLegs: true, slowLeg };
 }
 
-/** Drawn apart, so that seeds keep the rest of their story. */
+/** Draws the resync and scrub options. */
 function genBackgroundOptions(
   seed: number,
 ): Pick<SimOptions, 'resyncRate' | 'scrubEvery' | 'repairPercent'> {
@@ -286,10 +333,7 @@ function genBackgroundOptions(
   };
 }
 
-/**
- * The same seed with spare disks and an operator at work on the legs. The draws of `genOptions` stay
- * what they are: its seeds are regressions.
- */
+/** Returns the seed's options with spare disks and an operator that changes the legs. */
 export function genLegChangeOptions(seed: number, log: LogType = 'core'): SimOptions {
   const base = genOptions(seed, log);
   const prng = new Prng(seed + 2 ** 46);
@@ -298,7 +342,8 @@ export function genLegChangeOptions(seed: number, log: LogType = 'core'): SimOpt
   const blockSectors = Math.max(...base.blockSizes) / 512;
   return {
     ...base,
-    // Where reads fail anywhere but each sector is left on some member, no leg can be spared.
+    // In `latent` mode any leg may hold the only readable copy of a sector, so no leg could be
+    // removed.
     atlas: base.atlas === 'latent' ? 'anchor' : base.atlas,
     spares,
     blockSizes: [...base.blockSizes, ...perSpare(() => 512 * prng.pick([1, blockSectors]))],
@@ -312,26 +357,30 @@ export function genLegChangeOptions(seed: number, log: LogType = 'core'): SimOpt
   };
 }
 
-/** The same seed with checksums; in half of them an operator works on the legs, in half metadata has faults. */
+/**
+ * Returns options with checksums. Half of the seeds also have leg changes, and half have metadata
+ * faults.
+ */
 export function genChecksumOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 25);
   const base = prng.ratio(1, 2) ? genOptions(seed, 'native') : genLegChangeOptions(seed, 'native');
   return withChecksums(prng.ratio(1, 2) ? base : withMetadataFaults(base), prng);
 }
 
+/** Returns `base` with checksums enabled. Even seeds also verify reads. */
 export function withChecksums(base: SimOptions, prng: Prng): SimOptions {
   return {
     ...base,
     keepsChecksums: true,
     verifiesReads: base.seed % 2 === 0,
     regionSectors: Math.max(8, base.regionSectors),
-    // Sums are of 4 KiB: long requests write whole blocks.
+    // A checksum covers 4 KiB, so requests must be long enough to write whole blocks.
     maxOpSectors: Math.max(prng.pick([8, 16, 32]), base.maxOpSectors),
     cleanAfterMs: Math.max(prng.pick([1, 10, 100]), base.legTimeoutMs),
   };
 }
 
-/** One leg is all there is, with faults of all kinds, and every write of its clients is with FUA. */
+/** Returns options for a mirror with a single leg, all kinds of faults, and only FUA writes. */
 export function genSingleLegOptions(seed: number): SimOptions {
   return {
     ...genOptions(seed),
@@ -347,14 +396,18 @@ export function genSingleLegOptions(seed: number): SimOptions {
   };
 }
 
-/** The same seed with legs that are served by others, behind a network. */
+/**
+ * Returns the seed's options with at least one remote leg. `variant` enables `swapsContent` or
+ * `renewsConnections`.
+ */
 export function genRemoteOptions(
   seed: number,
   variant: 'swaps' | 'renewals' | null = null,
 ): SimOptions {
   const base = genOptions(seed);
   const prng = new Prng(seed + 2 ** 52);
-  // A network takes a whole leg away, so none can be spared where each has something only it can read.
+  // A network fault removes a whole leg, which `latent` mode cannot afford: that leg may hold the
+  // only readable copy of a sector.
   const atlas = base.atlas === 'latent' ? 'anchor' : base.atlas;
   const legs = base.latencyUs.map((_, i) => prng.ratio(i === base.anchor ? 1 : 3, 4));
   if (!legs.includes(true)) legs[base.anchor === 0 ? 1 : 0] = true;
@@ -369,7 +422,10 @@ export function genRemoteOptions(
   return { ...base, atlas, remote };
 }
 
-/** The same seed with an operator at work on the legs, and legs whose devices become shorter, and longer again. */
+/**
+ * Returns options with leg changes and with leg devices that are truncated and later restored to
+ * their size.
+ */
 export function genTruncationOptions(seed: number): SimOptions {
   const base = genLegChangeOptions(seed);
   const prng = new Prng(seed + 2 ** 52 + 2 ** 24);

@@ -1,3 +1,9 @@
+/*
+ * Simulates a device-mapper table reload: the suspended daemon replaces its mirror with a new one
+ * on the same legs. The steps are to freeze the old mirror (stop its superblock updates), assemble
+ * the new mirror, and swap the tables.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import { at } from '../util/at.ts';
@@ -13,9 +19,11 @@ import {
 import type { Simulation } from './simulation.ts';
 
 /**
- * The next table of a suspended daemon has the same legs: what the record calls in sync stays so,
- * every other leg that is there joins again. 0, or an errno: nothing has changed. Clients go on
- * calling meanwhile, and a crash may come at any step: then `done` is never called.
+ * Reloads the table of the suspended daemon. In-sync legs stay in sync, and other legs that are
+ * present may start to resync.
+ *
+ * `done` receives 0, or an errno if the old mirror stays in place. Clients keep submitting requests
+ * during the reload. If the daemon crashes at any step, `done` is never called.
  */
 export function reload(sim: Simulation, done: (errno: number) => void): void {
   const { daemon, stateFile, native } = sim;
@@ -48,7 +56,10 @@ export function reload(sim: Simulation, done: (errno: number) => void): void {
   });
 }
 
-/** `frozen` gets what the set would have recorded; else `done` gets an errno, and the set goes on. */
+/**
+ * Freezes the mirror and passes its pending superblock update to `onFrozen`. On failure, the mirror
+ * keeps running and `done` receives an errno.
+ */
 function freeze(
   { daemon }: Simulation,
   done: (errno: number) => void,
@@ -58,14 +69,17 @@ function freeze(
     if (typeof update === 'number') {
       done(update);
     } else if (daemon.mirror.hasAbandonedIo()) {
-      // What was given up on may still land: no other set may have the leg before.
+      // A timed-out request may still reach the leg, so no other mirror may use that leg yet.
       daemon.thaw();
       done(ERRNO.EBUSY);
     } else onFrozen(update);
   });
 }
 
-/** With the native log the legs themselves say what the next set is made of. */
+/**
+ * Reloads a mirror with on-leg metadata by assembling it again from the superblocks. Grows the
+ * mirror if the run asks for that.
+ */
 function reloadNative(sim: Simulation, native: NativeLegs, done: (errno: number) => void): void {
   const { daemon } = sim;
   freeze(sim, done, () => {
@@ -95,7 +109,10 @@ function reloadNative(sim: Simulation, native: NativeLegs, done: (errno: number)
   });
 }
 
-/** The record may name the next table: no bio goes on before it names the live one again. */
+/**
+ * Restores the live table's state file, retrying until that succeeds, and then thaws the mirror.
+ * I/O must not resume earlier, because the failed rename may have installed the new table's file.
+ */
 function revertToLiveTable(sim: Simulation, done: () => void): void {
   sim.stateFile.revertToLive((errno) => {
     if (errno !== 0) {

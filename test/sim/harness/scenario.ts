@@ -1,14 +1,21 @@
+/*
+ * Runs a scenario (a function that drives a `Simulation`) and converts its outcome into a result.
+ */
+
 import { SimFailure } from './failure.ts';
 import type { SimOptions } from './options.ts';
 import { Simulation, type Trace } from './simulation.ts';
 
-/** How a seed went. `failure` is null when all is well. */
+/**
+ * The outcome of one run. `failure` is null if all checks passed, and `events` counts the
+ * simulation steps.
+ */
 export interface SimResult {
   readonly failure: SimFailure | null;
   readonly events: number;
 }
 
-/** Plays a story in a world of its own, up to the first law that is broken. */
+/** Runs `scenario` in a new simulation until it finishes or a check fails. */
 export function runScenario(
   options: SimOptions,
   trace: Trace,
@@ -23,7 +30,10 @@ export function runScenario(
   return { failure: null, events: sim.step };
 }
 
-/** A broken assertion of the core is a find too. */
+/**
+ * Converts any exception into a `SimFailure`, because a failed assertion in the product is also a
+ * bug.
+ */
 export function toSimFailure(error: unknown): SimFailure {
   if (error instanceof SimFailure) return error;
   if (!(error instanceof Error)) return new SimFailure('exception', String(error));

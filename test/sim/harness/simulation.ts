@@ -1,3 +1,21 @@
+/*
+ * The center of the deterministic simulator. A `Simulation` runs the real mirror code on simulated
+ * disks and a simulated clock, while a scenario submits requests, advances time, and crashes and
+ * restarts the daemon.
+ *
+ * Every write stores a unique tag in its sectors. The reference model tracks which tags each sector
+ * may legally hold, and checkers compare the model with the replies and the disks. Failures cite
+ * invariants from core/mirror/invariants.md.
+ *
+ * Terms:
+ *
+ * - op: one client request (`ClientOp`).
+ * - origin: the client connection from which a request came.
+ * - step: the model's logical time, which increases with each submission, completion and event.
+ * - anchor: the leg that is kept free of faults, so that the mirror has no excuse for an error.
+ * - loss: a flush failed on every in-sync leg. Each client must then receive one writeback error.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
@@ -40,93 +58,112 @@ import type { OpSpec } from './workload.ts';
 const OP_CHECKERS = CHECKERS.filter((checker) => checker.onOpDone !== undefined);
 const FIRST_WRITE_TAG = 1000;
 const MAX_POISONED_OPS = 8;
-/** Connections, in turn. */
+/** The number of origins to which requests are assigned in turn. */
 const CLIENT_COUNT = 3;
-/** More than this and nothing has come to an end: something runs in circles. */
+/** A wait that takes more events than this is reported as a livelock. */
 const MAX_EVENTS = 200_000;
-/** Whom a request is of before it is sent. */
+/** The origin of a request that has no connection yet. */
 const UNASSIGNED_ORIGIN = new IoOrigin();
-/** Timers, too: but a leg that is stuck for half an hour is looked at thousands of times. */
+/**
+ * The livelock limit when timers are counted too. It is high because a stuck leg is polled
+ * thousands of times.
+ */
 const MAX_TIMERS = 10_000_000;
-/** Somebody comes for a leg that is stuck when all have waited for so long. */
+/**
+ * After waiting this long, `runUntilIdle` ends all disk stalls, as an operator eventually would.
+ */
 const MAX_STALL_MS = 3_600_000;
 
-/** Where lines of the trace go. */
+/** Receives trace lines. Null disables tracing. */
 export type Trace = ((line: string) => void) | null;
 
 /**
- * Everything outside the core: time, disks, the record, clients; and one daemon at a time. It knows
- * what clients were told (the model), and calls the checkers at every end of a request.
+ * The environment of the code under test: clock, disks, state file, clients, and one daemon at a
+ * time. Updates the reference model and runs the checkers whenever a request completes.
  */
 export class Simulation {
   readonly options: SimOptions;
   readonly clock = new SimClock();
   readonly model: ReferenceModel;
   readonly disks: readonly SimDisk[];
-  /** Who is in sync, where the legs do not say it. */
+  /** Stores the leg states if the legs have no superblocks. */
   readonly stateFile: SimStateFile;
-  /** The metadata on the legs; null: the record is in one place, as with the core log. */
+  /** The on-leg metadata, or null if the mirror uses the state file. */
   readonly native: NativeLegs | null;
-  /** The dirty log on a device of its own; null: another log. */
+  /** The dirty log device, or null if the log type is not `disk`. */
   readonly diskLog: SimDiskLog | null;
-  /** What a restart would find. */
+  /** The leg states that a restart would find. */
   readonly durable = new DurableState(this);
-  /** By disk: the server that has it, where the leg is a remote one. */
+  /** The server of each disk, or null for a local disk. */
   readonly remoteSites: readonly (RemoteSite | null)[];
-  /** Sectors of a disk from here on are metadata. */
+  /** The first sector of each disk's metadata area. */
   metadataStart: number;
-  /** Requests of clients under way. */
   readonly inFlightOps = new Set<ClientOp>();
-  /** By sector: writes of clients under way. */
+  /** The number of client writes in flight for each sector. */
   readonly writesInFlight: Uint16Array;
-  /** The last requests that have ended: their memory is the client's. */
+  /**
+   * Recently completed requests. Their buffers hold a poison pattern, so that a late write by the
+   * mirror is detected.
+   */
   readonly poisonedOps: ClientOp[] = [];
-  /** Devices the daemon found when it started. */
+  /** For each disk, whether the daemon found it at startup. */
   present: readonly boolean[];
-  /** Legs that were members at some moment of this life. */
+  /** For each disk, whether it was in sync at some time during this run of the daemon. */
   wasInSync: readonly boolean[] = [];
   /**
-   * A leg was overwritten, or its newest superblock could not be read: what it knew of lives apart is gone, and a split
-   * brain may be refused that is none.
+   * Whether a leg was overwritten or its newest superblock was unreadable. The leg's ancestry is
+   * then lost, and assembly may report a split brain that did not happen.
    */
   hasLostLineage = false;
-  /** With the atlas `latent`: members that had a sector when another leg's was made unreadable. */
+  /**
+   * In `latent` fault mode: the in-sync legs that held a copy of a sector when another leg's copy
+   * was made unreadable.
+   */
   readonly redundantLegs = new Set<number>();
-  /** Legs whose device the set of this life has, or has had. */
+  /** The names of the legs whose devices the current mirror has opened at some time. */
   attached: Set<string> = new Set();
-  /** The clients of this life, and since when they are owed the errno of a loss. */
+  /** The current clients. */
   origins: readonly IoOrigin[] = [];
+  /** For each client that must still receive a writeback error, the step of the loss. */
   readonly unreportedErrors = new Map<IoOrigin, number>();
   daemon: SimDaemon;
-  /** Clients on connections; null: requests enter at the mapped device. */
+  /** The NBD clients, or null if requests go directly to the mapped device. */
   readonly frontend: NbdFrontend | null;
-  /** The story is not of one truth: the model knows less than the legs do, and nobody judges. */
+  /**
+   * Disables the model and the checkers, for scenarios such as a split brain that have no single
+   * correct content.
+   */
   isModelDisabled = false;
-  /** A leg was put out for its read errors: nobody knew what only it could read. */
+  /**
+   * Whether a leg was ejected for too many read errors. That leg may have held the only readable
+   * copy of some sectors.
+   */
   hasReadErrorEjection = false;
-  /** All members lost something while the leg without faults was being filled: none of it was anywhere else. */
+  /** Whether a loss occurred while the anchor was out of sync, so that no leg had the lost data. */
   hasLossWithoutAnchor = false;
-  /** Legs are damaged just now: the model goes on, but who looks at the legs is not asked. */
+  /** Pauses the checkers while a scenario corrupts legs on purpose. The model is still updated. */
   areCheckersPaused = false;
-  /** Told of each end, after the model. */
+  /** Called when a request completes, after the model has been updated. */
   onOpDone: ((op: ClientOp) => void) | null = null;
   acknowledgedWrites = 0;
-  /** Told of the mirror's events. */
+  /** Called for each mirror event. */
   onEvent: ((event: MirrorEvent) => void) | null = null;
-  /** Told of each bio that the daemon sends to a leg. */
+  /** Called for each bio that is submitted to a leg's disk. */
   onBio: ((bio: Bio) => void) | null = null;
-  /** Told of each record that becomes durable. */
+  /** Called for each superblock update that becomes durable. */
   onCommit: ((before: SuperblockUpdate, after: SuperblockUpdate) => void) | null = null;
-  /** Counts what happens; the model's time. */
+  /** The model's logical time. */
   step = 0;
   private readonly prng: Prng;
   private readonly trace: Trace;
   private readonly pages: PagePool;
-  /** Until then requests may have been held, or had no good leg to go to. */
+  /** The last step at which requests may have been suspended or had no healthy leg. */
   lastBlockedStep = 0;
   private opCount = 0;
   private lastErrorSerial = 0;
-  /** The step of the last loss that nobody need have on record yet; -1: there is none. */
+  /**
+   * The step of the last loss that the mirror need not have persisted yet, or -1 if there is none.
+   */
   private unrecordedLossStep = -1;
   private isSubmitting = false;
   private changeCount = 0;
@@ -154,15 +191,16 @@ export class Simulation {
     this.daemon = this.createDaemon();
   }
 
-  /** The first life begins. */
+  /** Starts the mirror and, if there are NBD clients, the export. */
   start(): void {
     this.daemon.mirror.start();
     this.frontend?.startServing(this.daemon);
   }
 
   /**
-   * Grows with every change of what a crash now would leave: on the disks, in the record, and of what
-   * clients were told. As long as it is the same, so is the crash (but for what is drawn then).
+   * A counter that increases whenever the outcome of a crash would change: the disks, the state
+   * file, or the replies that clients have received. Two crashes at the same version differ only in
+   * their random draws.
    */
   get stateVersion(): number {
     let sum = this.changeCount + this.stateFile.stateVersion;
@@ -170,35 +208,38 @@ export class Simulation {
     return sum;
   }
 
-  /** What is drawn from here on depends on this number alone, and not on what was drawn before. */
+  /**
+   * Resets the simulation's and the disks' generators, so that their later draws depend only on the
+   * seed and `salt`.
+   */
   reseed(salt: number): void {
     const { seed } = this.options;
     Object.assign(this.prng, new Prng(seed + 2 ** 40 + salt * 2 ** 20));
     for (const [i, disk] of this.disks.entries()) disk.reseed(seed + 2 ** 41 + i + salt * 2 ** 20);
   }
 
+  /** Writes a trace line. `line` is evaluated only if tracing is enabled. */
   log(line: () => string): void {
     this.trace?.(`${String(this.step).padStart(6)} ${this.clock.nowMs().toFixed(3)} ${line()}`);
   }
 
-  /** An even chance. */
   flipCoin(): boolean {
     return this.prng.ratio(1, 2);
   }
 
-  /** A client reads all there is. */
+  /** Reads the whole mirror and runs until idle, so that the checkers verify every sector. */
   readAll(): void {
     this.submit({ op: REQ_OP.READ, flags: 0, sector: 0, sectors: this.options.sectors });
     this.runUntilIdle();
   }
 
-  /** A client writes a whole region. */
+  /** Submits a write of one whole region. */
   writeRegion(region: number, flags = 0): void {
     const { regionSectors: sectors } = this.options;
     this.submit({ op: REQ_OP.WRITE, flags, sector: region * sectors, sectors });
   }
 
-  /** A client calls. */
+  /** Submits a client request, with its buffer split into segments of a random size. */
   submit(spec: OpSpec): void {
     this.step += 1;
     const op = this.createOp(spec);
@@ -207,7 +248,9 @@ export class Simulation {
     this.send(op);
   }
 
-  /** A request under way from now on, with a tag of its own. */
+  /**
+   * Creates a request with a unique tag and registers it as in flight, both here and in the model.
+   */
   private createOp(spec: OpSpec): ClientOp {
     this.opCount += 1;
     this.changeCount += 1;
@@ -238,25 +281,33 @@ export class Simulation {
     this.isSubmitting = false;
   }
 
-  /** A client's own memory, in one piece: what it sends, and where its answer goes. */
+  /** Builds a bio with a single buffer, which an NBD client sends from or receives into. */
   private buildContiguousBio(op: ClientOp): Bio {
     op.vecSectors = Math.max(1, op.sectors);
     return op.buildBio(this.pages);
   }
 
-  /** A client asks again for what was not answered: of a write for the model another one. */
+  /**
+   * Creates a new attempt for an unanswered request. The model treats a retried write as a separate
+   * write with a new tag.
+   */
   createRetry({ op, flags, sector, sectors }: ClientOp): { op: ClientOp; bio: Bio } {
     const next = this.createOp({ op, flags, sector, sectors });
     return { op: next, bio: this.buildContiguousBio(next) };
   }
 
-  /** An attempt without an answer, and nothing of it will happen from now on: it has, or it has not. */
+  /**
+   * Drops an unanswered attempt that may or may not have been executed, but that can no longer take
+   * effect.
+   */
   markIndeterminate(op: ClientOp): void {
     for (const entry of op.entries) this.model.markIndeterminate(entry, this.step);
     this.dropOp(op);
   }
 
-  /** An attempt that was refused, or never came to the daemon as a whole: nothing of it may show. */
+  /**
+   * Drops an attempt that was rejected or never fully received. None of its data may ever be read.
+   */
   markNeverExecuted(op: ClientOp): void {
     for (const [i, entry] of op.entries.entries()) this.model.withdrawWrite(op.sector + i, entry);
     this.dropOp(op);
@@ -267,7 +318,7 @@ export class Simulation {
     op.releaseBuffer(this.pages);
   }
 
-  /** Lets the next thing happen. False: nothing will. */
+  /** Runs the next event or timer. Returns false if none is due by `untilMs`. */
   advance(untilMs = Infinity): boolean {
     this.step += 1;
     const hasMore = this.clock.step(untilMs);
@@ -277,24 +328,27 @@ export class Simulation {
     return hasMore;
   }
 
-  /** Lets so many things happen, or all that is under way. */
+  /** Runs up to `events` events or timers, and stops early when only timers remain. */
   advanceBy(events: number): void {
     for (let i = 0; i < events && this.clock.pendingEvents > 0; i += 1) this.advance();
   }
 
-  /** Time passes, also where nothing happens by itself. */
+  /** Advances the clock by `ms`, even if nothing is scheduled in that time. */
   advanceTime(ms: number): void {
     const untilMs = this.clock.nowMs() + ms;
     this.clock.schedule(ms * 1000, () => undefined);
     while (this.clock.nowMs() < untilMs && this.advance(untilMs));
   }
 
-  /** Without what a network of clients has held it up. */
+  /**
+   * Returns the request's latency so far, excluding delays that the simulated client network
+   * caused.
+   */
   getLatencyMs(op: ClientOp): number {
     return this.clock.nowMs() - Math.max(op.submittedMs, this.frontend?.delayedUntilMs ?? 0);
   }
 
-  /** Every member has failed a flush: each client is owed an errno from now on. */
+  /** Detects a new loss and notes that every client must now receive a writeback error. */
   private trackWritebackError(): void {
     const { serial } = this.daemon.mirror.writebackErrors;
     if (serial <= this.lastErrorSerial) return;
@@ -308,15 +362,16 @@ export class Simulation {
   }
 
   /**
-   * Whoever has asked for data to be durable is answered when the loss is on record: from then on clients
-   * that come back after a kill are owed the truth about it.
+   * Marks the last loss as persisted when a FLUSH or FUA request completes, because the mirror must
+   * persist a loss before it answers such a request. From then on, a restart no longer restores the
+   * lost blocks, so the next daemon must know of the loss.
    */
   private trackLossRecorded(op: ClientOp): void {
-    // A hint may be done by doing nothing.
+    // A DISCARD is only a hint, so the mirror may complete it without any I/O.
     if (this.unrecordedLossStep < 0 || !isFlushOrFua(op) || op.op === REQ_OP.DISCARD) return;
     if (op.error === ERRNO.OK && op.submitStep <= this.unrecordedLossStep) return;
     this.unrecordedLossStep = -1;
-    // Where no member takes it, and there is no state directory, he is told all the same.
+    // If the loss could not be persisted, the mirror answers the client anyway.
     if (
       this.stateFile.failures > op.storeFailuresAtSubmit ||
       this.daemon.mirror.updateQueue.blocksFlushes
@@ -325,7 +380,10 @@ export class Simulation {
     for (const { medium } of this.disks) medium.markLossRecorded();
   }
 
-  /** Asked at each event from now on: has too much happened for what is waited for? */
+  /**
+   * Returns a function to call once per event, which returns true when the wait has exceeded the
+   * livelock limits.
+   */
   createLivelockDetector(): () => boolean {
     const { clock } = this;
     const maxEvents = clock.eventCount + MAX_EVENTS;
@@ -336,19 +394,21 @@ export class Simulation {
     };
   }
 
-  /** What was sent to legs while they were stuck has ended, one way or the other. */
+  /** Runs until all I/O that was submitted to stalled disks has completed. */
   waitForStalledIo(): void {
     for (;;) {
       const untilMs = Math.max(...this.disks.map(({ stalledUntilMs }) => stalledUntilMs));
-      // Milliseconds lose the last bits of its end.
+      // The extra microsecond covers rounding in the conversion to milliseconds.
       if (untilMs <= this.clock.nowMs() || !this.advance(untilMs + 0.001)) return;
     }
   }
 
   /**
-   * Until all requests have ended and the core has nothing to do but wait for a timer. It tries again,
-   * after a pause, what a leg could not keep; where that leg takes minutes for each try there is always
-   * one under way. So no leg is stuck for ever.
+   * Runs until only timers remain, and then runs the idle checkers.
+   *
+   * Stalls end after `MAX_STALL_MS`. The mirror retries failed writes after a pause, so a leg that
+   * takes minutes per attempt would otherwise always have one in flight.
+   * @throws SimFailure if the mirror never becomes idle or a request never completes.
    */
   runUntilIdle(): void {
     const isLivelocked = this.createLivelockDetector();
@@ -368,8 +428,9 @@ export class Simulation {
   }
 
   /**
-   * kill -9, or with `power` also the end of every volatile cache. `lingers`: after a kill the kernel
-   * still has what the daemon had sent; then `fence` comes before the next start.
+   * Kills the daemon as SIGKILL does. A power cut also drops all volatile caches. With
+   * `writesLinger`, the kernel keeps the dead daemon's writes in flight, and the caller must call
+   * `fence` before the next start.
    */
   crash(isPowerCut: boolean, writesLinger = false): void {
     this.step += 1;
@@ -385,7 +446,8 @@ export class Simulation {
     this.stateFile.onDaemonCrash(isPowerCut);
     for (const [i, disk] of this.disks.entries()) {
       if (isPowerCut) disk.powerCut();
-      // What a server still has is its own, and what is on its way to one never arrives here.
+      // Only local writes linger. A server handles its own requests, and requests still on the
+      // network are dropped.
       else disk.onDaemonKilled(writesLinger && at(this.remoteSites, i) === null);
     }
     const hasUndetectedLoss = this.durable.hasUndetectedLoss();
@@ -395,17 +457,24 @@ export class Simulation {
     this.frontend?.onCrashed();
   }
 
-  /** Who starts takes the lock of each leg, and gets it when nothing is on its way there any more (D6). */
+  /**
+   * Completes or drops the dead daemon's lingering writes. A real daemon waits for this by locking
+   * each leg (rule D6).
+   */
   fence(): void {
     for (const disk of this.disks) disk.resolveOrphanedWrites(false);
   }
 
-  /** Ends the daemon as SIGTERM would. The clients have gone before. */
+  /**
+   * Stops the daemon as SIGTERM does, after shutting down the export.
+   * @throws SimFailure if the stop hangs, leaves a timer armed, or fails although a healthy leg was
+   *   in sync.
+   */
   stopCleanly(): void {
     this.frontend?.shutDown();
     this.runUntilIdle();
-    // The last that the stop itself writes may be what lets the good leg in. And a loss from before it was in
-    // may not be written once more yet.
+    // Sample this before the stop, because the stop's own last update may promote the anchor. Data
+    // that was lost before the anchor was in sync may also not have been rewritten yet.
     const wasAnchorOutOfSync =
       isAnchorOutOfSync(this) || (this.hasLossWithoutAnchor && this.daemon.mirror.hasLostWrites());
     let result = -1;
@@ -423,14 +492,17 @@ export class Simulation {
     this.frontend?.onStopped();
   }
 
-  /** Starts the daemon on what is there. With nothing to believe the missing devices come back. */
+  /**
+   * Starts a new daemon on the disks marked in `present`. If those disks cannot be assembled, the
+   * missing ones are added.
+   */
   restart(present: readonly boolean[]): void {
     this.present = present;
     this.daemon = this.createDaemon();
     this.start();
   }
 
-  /** A life, or another set within it, begins with these legs. */
+  /** Records which legs are attached and in sync after a start or a table reload. */
   trackInitialLegs({ legs }: Pick<DaemonStart, 'legs'>): void {
     this.attached = new Set(legs.flatMap(({ name, device }) => (device === null ? [] : [name])));
     this.wasInSync = this.disks.map((disk) =>
@@ -438,7 +510,10 @@ export class Simulation {
     );
   }
 
-  /** As `restart`, for a part of the set that may be refused: then nothing runs. */
+  /**
+   * Like `restart`, but returns false and starts nothing if assembly would refuse these disks.
+   * Requires the native log.
+   */
   tryRestart(present: readonly boolean[]): boolean {
     const { native } = this;
     const presentDisks = this.disks.flatMap((_, i) => (present[i] === true ? [i] : []));
@@ -447,6 +522,7 @@ export class Simulation {
     return true;
   }
 
+  /** Assembles the mirror from the present disks, installs the observers and builds a daemon. */
   private createDaemon(): SimDaemon {
     this.step += 1;
     this.origins = Array.from({ length: CLIENT_COUNT }, () => new IoOrigin());
@@ -487,6 +563,10 @@ export class Simulation {
     });
   }
 
+  /**
+   * Handles a completed request: updates the model, runs the checkers and poisons the request's
+   * buffer.
+   */
   private completeOp(op: ClientOp): void {
     this.trackWritebackError();
     if (this.diskLog?.consumeFailure() === true) this.stateFile.failures += 1;
@@ -499,7 +579,7 @@ export class Simulation {
     this.countWritesInFlight(op, -1);
     if (this.trace !== null) this.log(() => `end  ${String(op)} errno ${op.error}`);
     this.trackLossRecorded(op);
-    // An export does that itself.
+    // With NBD clients, the export records the statistics.
     if (this.frontend === null)
       this.daemon.clientStats.record(op.op, op.sectors, this.getLatencyMs(op), op.error);
     if (op.isWrite && op.error === ERRNO.OK) this.acknowledgedWrites += 1;
@@ -520,7 +600,10 @@ export class Simulation {
       this.writesInFlight[s] = (this.writesInFlight[s] ?? 0) + delta;
   }
 
-  /** When the oldest request under way was called; now, if there is none. */
+  /**
+   * Returns the step at which the oldest in-flight request was submitted, or the current step if
+   * there is none.
+   */
   getOldestSubmitStep(): number {
     let oldest = this.step;
     for (const op of this.inFlightOps) oldest = Math.min(oldest, op.submitStep);

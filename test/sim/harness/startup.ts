@@ -1,4 +1,6 @@
-// How a life begins: what the daemon finds on the disks, and in the record, for each log.
+// Assembles the mirror when a simulated daemon starts, either from the superblocks on the legs (the
+// native log) or from the mirror state file. This module also acts as the operator who resolves a
+// refused assembly.
 import { Prng } from '../../../core/base/prng.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
 import type { SuperblockStore } from '../../../core/mirror/superblock/store.ts';
@@ -16,19 +18,27 @@ import { listInSyncDisks, type NativeLegs } from '../devices/native-legs.ts';
 import { RemoteSite } from '../net/remote-leg.ts';
 import type { Simulation } from './simulation.ts';
 
-/** What a start has found. */
+/**
+ * The result of assembly. `trustedLegs` lists the disks that the stored metadata considers in sync,
+ * and `summary` is for the trace.
+ */
 export interface StartupResult {
   readonly start: DaemonStart;
   readonly trustedLegs: readonly number[];
   readonly summary: string;
 }
 
-/** With the native log the legs themselves say what they are. */
+/**
+ * Assembles the mirror from the superblocks on the present legs. If assembly is refused, tries
+ * again with all legs, and updates `sim.present` accordingly.
+ * @throws SimFailure if the mirror cannot be assembled at all.
+ */
 export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupResult {
   for (const disk of sim.disks) disk.onSubmit = null;
   const all = sim.disks.map((_, i) => i);
   let present = all.filter((i) => at(sim.present, i));
-  // A part of the set that misses writes and cannot know it: nobody who has the rest starts that.
+  // A subset of the legs may have missed writes without being able to detect that. An operator who
+  // has the other legs would not start such a subset.
   const trustedWithAll = listInSyncDisks(native.planAssembly(all), all);
   const missesWrites = listInSyncDisks(native.planAssembly(present), present).some(
     (i) => !trustedWithAll.includes(i),
@@ -39,14 +49,14 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
   let result = native.assemble(present);
   if (result.kind === 'refused' || trustsStaleLeg(sim, result.parts.legs, trustedWithAll)) {
     sim.log(() => `refused: ${result.kind === 'refused' ? result.reason : 'it misses writes'}`);
-    // The rest of the legs is brought, and what could not be read can be.
+    // The operator supplies the remaining legs and repairs any unreadable metadata.
     present = all;
     if (sim.options.metaFaultEvery > 0) clearMetadataFaults(sim);
     result = native.assemble(present);
   }
   if (result.kind === 'refused' && (sim.hasLostLineage || native.isRollbackBeyondHistory)) {
-    // As the reason says: with the legs of one side, and later the others as new ones. The operator knows
-    // which served last.
+    // The lost ancestry makes this look like a split brain. The operator knows which legs served
+    // last, assembles those, and wipes the others, as the error message advises.
     present = all.filter((i) => at(sim.wasInSync, i));
     for (const i of all) if (!present.includes(i)) at(sim.disks, i).overwrite(FOREIGN_TAG, false);
     result = native.assemble(present);
@@ -54,7 +64,7 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
   if (result.kind === 'refused') throw new SimFailure('I10', result.reason);
   sim.present = all.map((i) => present.includes(i));
   const { parts, assembly } = result;
-  // Its leg goes on as one that was put back to the day before.
+  // A leg whose newest superblock was unreadable continues as if it had been rolled back.
   if (native.missedNewerSuperblock(assembly)) sim.hasLostLineage = true;
   const legStates = parts.legs.map(
     (leg) => leg.state + (leg.outOfSync === undefined ? '' : `-${leg.outOfSync.count}`),
@@ -66,8 +76,9 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
 }
 
 /**
- * The superblocks that could not be read were those that knew better: only the guard in the daemon's
- * state directory tells, and refuses.
+ * Returns whether assembly took a stale leg for in-sync because injected faults hid the newer
+ * superblocks. In a real daemon, only the rollback check in the state directory would detect and
+ * refuse this.
  */
 export function trustsStaleLeg(
   sim: Simulation,
@@ -87,7 +98,10 @@ function clearMetadataFaults(sim: Simulation): void {
   }
 }
 
-/** With the native log, too, each durable record of a life is held against the one before. */
+/**
+ * Wraps `store.commit` so that `sim.onCommit` sees each durable update together with its
+ * predecessor. Also notes when a leg's metadata has moved to a new device end.
+ */
 export function observeCommits(sim: Simulation, store: SuperblockStore): void {
   let previous: SuperblockUpdate | null = null;
   const commit = store.commit.bind(store);
@@ -108,7 +122,10 @@ export function observeCommits(sim: Simulation, store: SuperblockStore): void {
   };
 }
 
-/** What the set file says; with nothing to believe the missing devices come back. */
+/**
+ * Assembles the mirror from the state file. If no in-sync leg is present, makes all disks present
+ * and tries again.
+ */
 export function assembleFromStateFile(sim: Simulation): StartupResult {
   const { stateFile, disks } = sim;
   const trustedLegs = sim.durable.getTrustedLegs();
@@ -122,13 +139,19 @@ export function assembleFromStateFile(sim: Simulation): StartupResult {
   return { start: withDirtyLog(sim, parts), trustedLegs, summary };
 }
 
-/** Of a set whose legs carry nothing. */
+/**
+ * Completes the options of a state-file mirror: observes its updates and loads the `disk` dirty
+ * log, if there is one.
+ */
 export function withDirtyLog(sim: Simulation, parts: LoadedMirrorOptions): DaemonStart {
   observeCommits(sim, parts.superblockStore);
   return sim.diskLog?.load(parts) ?? parts;
 }
 
-/** A remote leg's device stands before its disk. */
+/**
+ * Returns `start` with each remote leg's disk replaced by the NBD client device through which the
+ * mirror reaches it.
+ */
 export function withRemoteDevices(sim: Simulation, start: DaemonStart): DaemonStart {
   const legs = start.legs.map((leg) => {
     const device = leg.device === null ? null : sim.remoteSites[getDiskIndex(leg.name)]?.device;
@@ -137,7 +160,7 @@ export function withRemoteDevices(sim: Simulation, start: DaemonStart): DaemonSt
   return { ...start, legs };
 }
 
-/** The server that has the disk, where the leg is a remote one. */
+/** Creates the simulated server for a disk, or returns null if the leg is local. */
 export function createRemoteSite(sim: Simulation, disk: SimDisk, index: number): RemoteSite | null {
   const { remote, seed } = sim.options;
   if (remote?.legs[index] !== true) return null;

@@ -1,7 +1,10 @@
+// Generates the random client requests of a simulator run.
+
 import type { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 import type { SimOptions } from './options.ts';
 
+/** A client request without its data. */
 export interface OpSpec {
   readonly op: ReqOp;
   readonly flags: number;
@@ -9,7 +12,10 @@ export interface OpSpec {
   readonly sectors: number;
 }
 
-/** What clients ask for: ranges that overlap on purpose, around a hot place. */
+/**
+ * A stream of block-aligned requests. A share of them targets the first four blocks, so that
+ * requests overlap.
+ */
 export class Workload {
   private readonly options: SimOptions;
   private readonly prng: Prng;
@@ -22,6 +28,7 @@ export class Workload {
     this.blockSectors = isUnaligned ? 1 : Math.max(...options.blockSizes) / 512;
   }
 
+  /** Returns a random request, with the operation chosen according to `options.weights`. */
   next(): OpSpec {
     const { weights, fuaPercent } = this.options;
     const { prng } = this;
@@ -40,7 +47,10 @@ export class Workload {
     return { op: roll < 0 ? REQ_OP.WRITE_ZEROES : REQ_OP.DISCARD, flags, ...range };
   }
 
-  /** A write into the first region: the endless load of I9. */
+  /**
+   * Returns a one-block write to the first region. Such writes test that client I/O cannot starve a
+   * resync (invariant I9).
+   */
   hotWrite(): OpSpec {
     const { regionSectors, sectors } = this.options;
     const blocks = Math.min(regionSectors, sectors) / this.blockSectors;

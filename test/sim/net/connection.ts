@@ -1,7 +1,15 @@
+/*
+ * A simulated TCP connection between the mirror host and the NBD server of a remote leg. Buffers
+ * are unlimited, latency is random, and the connection can stall, close or be partitioned.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import type { SimClock } from '../harness/clock.ts';
 
-/** How an end is learnt of: the other side closed or reset it, or the network gave up. */
+/**
+ * How an endpoint learns that the connection has ended: the peer closed or reset it, or the peer
+ * became unreachable.
+ */
 export type ConnectionEnd = 'by the other side' | 'out of sight';
 
 /** One end of a connection. */
@@ -12,10 +20,13 @@ export interface Endpoint {
 
 const NULL_ENDPOINT: Endpoint = { onData: () => undefined, onClose: () => undefined };
 
-/** Longest way of a segment, in microseconds. */
+/** The maximum latency of a segment. */
 const MAX_LATENCY_US = 200;
 
-/** One direction: bytes arrive in order, in pieces, as late as the network likes. */
+/**
+ * One direction of a connection. Bytes arrive in order, after a random delay, and sometimes split
+ * in two.
+ */
 class Channel {
   receiver: Endpoint = NULL_ENDPOINT;
   isClosed = false;
@@ -40,14 +51,14 @@ class Channel {
       this.scheduleDelivery(() => this.receiver.onData(bytes.subarray(first)));
   }
 
-  /** Behind all that was sent. */
+  /** Closes the channel. The receiver is notified after all data that was sent earlier. */
   end(cause: ConnectionEnd): void {
     if (this.isClosed) return;
     this.isClosed = true;
     this.scheduleDelivery(() => this.receiver.onClose(cause));
   }
 
-  /** Nothing arrives for so long; then all of it. */
+  /** Delays all data sent from now on until at least `us` microseconds have passed. */
   stall(us: number): void {
     this.stalledUntilUs = Math.max(this.stalledUntilUs, this.clock.nowMs() * 1000 + us);
   }
@@ -60,13 +71,14 @@ class Channel {
       this.lastDeliveryUs,
     );
     this.lastDeliveryUs = deliveryUs;
-    // In order whatever the clock rounds: each event brings what is first in line.
+    // Each event delivers the head of the queue, so that rounding of the due times cannot reorder
+    // the data.
     this.deliveries.push(deliver);
     this.clock.schedule(deliveryUs - nowUs, () => this.deliveries.shift()?.());
   }
 }
 
-/** A connection of a client with a server, and what a network can do to it. */
+/** Both directions of a connection, with the faults that a network can cause. */
 export class SimConnection {
   readonly toServer: Channel;
   readonly toClient: Channel;
@@ -80,15 +92,15 @@ export class SimConnection {
     this.toClient = new Channel(clock, prng);
   }
 
-  /** Both directions wait. */
+  /** Stalls both directions. */
   stall(us: number): void {
     this.toServer.stall(us);
     this.toClient.stall(us);
   }
 
   /**
-   * The client's machine gives the connection up; what is on its way to the server arrives all the
-   * same, and the server learns of the end long after.
+   * Simulates a network partition. The client sees the connection time out at once. Data already
+   * sent still reaches the server, which notices the end up to five seconds later.
    */
   partition(): void {
     this.toClient.isClosed = true;
@@ -99,7 +111,10 @@ export class SimConnection {
     this.toServer.end('out of sight');
   }
 
-  /** The server's side is gone: what it had sent may arrive, what is on its way to it never does. */
+  /**
+   * Closes the server's socket. Data already sent to the client still arrives, but data sent to the
+   * server is lost.
+   */
   closeServerSide(): void {
     this.toServer.receiver = NULL_ENDPOINT;
     this.toServer.isClosed = true;

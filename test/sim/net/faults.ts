@@ -1,10 +1,15 @@
+/*
+ * Injects faults into the remote legs of a simulated mirror. The fault atlas (faults/atlas.ts)
+ * decides which legs may be disturbed, so that a good copy of the data remains.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import { detachDevice, validateLegDevice, reAddLeg } from '../../../core/mirror/legs/membership.ts';
 import type { FaultAtlas } from '../faults/atlas.ts';
 import { at } from '../util/at.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
-/** Disturbs networks and servers of remote legs, and opens again those that are out. */
+/** Injects network and server faults, and re-adds remote legs that have been ejected. */
 export class NetworkFaults {
   private readonly sim: Simulation;
   private readonly atlas: FaultAtlas;
@@ -16,6 +21,10 @@ export class NetworkFaults {
     this.prng = prng;
   }
 
+  /**
+   * Picks a remote leg that the mirror can do without, and re-adds it, renews its connections or
+   * injects a fault.
+   */
   injectFault(): void {
     const { sim, atlas, prng } = this;
     const candidates = sim.remoteSites.flatMap((site, i) =>
@@ -31,14 +40,18 @@ export class NetworkFaults {
       site?.renew();
       return;
     }
-    // With no copy left to compare it with, what a server has lost is lost.
+    // A server may lose data only if a fault-free leg (the anchor) has another copy.
     const mayLoseData = sim.options.atlas === 'anchor';
     const description = site?.injectFault(prng, mayLoseData) ?? 'nothing';
     if (description !== 'nothing') disk.lastFaultStep = sim.step;
     sim.log(() => `net: ${disk.name} ${description}`);
   }
 
-  /** As the daemon does by itself: out, durably, nothing under way, its server there, all fenced. */
+  /**
+   * Re-adds a leg as the daemon's automatic re-add does, and returns whether it did. The leg must
+   * be durably recorded as not in sync and have no I/O in flight. Its server must be up, and
+   * requests on its old connections must be unable to take effect.
+   */
   private reopen(disk: number): boolean {
     const { sim } = this;
     const { mirror, loop } = sim.daemon;
@@ -50,7 +63,7 @@ export class NetworkFaults {
       .some((recorded) => recorded.path === leg.name && recorded.state !== 'in-sync');
     const isIdle = leg.inFlight === 0 && (site.device?.inFlight ?? 0) === 0;
     if (!isRecordedInactive || !isIdle || !site.canReopen) return false;
-    // Away at the start, it may have larger blocks than what is served since.
+    // A leg that was missing at startup may have a larger block size than the mirror now uses.
     if (validateLegDevice(mirror, at(sim.disks, disk), leg.startSector) !== null) return false;
     sim.log(() => `net: ${leg.name} is opened again, lacks ${leg.outOfSync.count}`);
     const isUnchanged = site.remembered.length > 0;

@@ -1,4 +1,9 @@
-// A leg behind a server that lets one writer in (core/nbd/writer.ts), and the way of a mirror host to it.
+// A simplified leg server and its client for the two-host scenario (scenarios/two-hosts.ts). They
+// exchange callbacks instead of NBD messages.
+//
+// The server admits one writer at a time, using the real arbitration in core/nbd/writer.ts. A
+// writer is one activation of the mirror on one host. Its epoch (`number`) increases at each
+// takeover, so the server can reject the previous host.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -18,17 +23,26 @@ interface WriterConnection {
   isOpen: boolean;
 }
 
-/** Its disk has no cache: power cuts are played elsewhere. */
+/**
+ * Serves one leg from memory. The disk has no write cache, because other scenarios cover power
+ * cuts.
+ */
 export class LegServer {
   readonly name: string;
   readonly bytes: Uint8Array;
   owner: Writer | null = null;
   isUp = true;
-  /** Hosts that cannot reach it, and their packets, both ways: those come when the link is healed. */
+  /**
+   * The hosts that cannot reach this server, each with its held packets. The packets are resent
+   * when the partition heals.
+   */
   readonly partitions = new Map<string, (() => void)[]>();
   private connections: WriterConnection[] = [];
   private readonly inFlight = new Set<symbol>();
-  /** The highest number that was let in: the judge's own. */
+  /**
+   * The highest epoch admitted so far. It is tracked separately from `owner` in order to check the
+   * arbitration.
+   */
   private highestEpoch = 0;
   private readonly clock: SimClock;
   private readonly prng: Prng;
@@ -40,7 +54,10 @@ export class LegServer {
     this.prng = prng;
   }
 
-  /** A packet, to it or from it. */
+  /**
+   * Sends a packet between `host` and this server, in either direction, and calls `deliver` when it
+   * arrives.
+   */
   transmit(host: string, deliver: () => void): void {
     this.clock.schedule(this.pickDelayUs(), () => {
       const heldPackets = this.partitions.get(host);
@@ -55,13 +72,18 @@ export class LegServer {
     for (const send of heldPackets) send();
   }
 
+  /** Takes the server down and drops its connections and unfinished requests. */
   kill(): void {
     this.isUp = false;
     this.closeConnections();
     this.inFlight.clear();
   }
 
-  /** `answer` gets null: refused. A writer that comes again waits for the end of its last connection, too. */
+  /**
+   * Handles a connection attempt. `reply` receives null if the writer is refused. Otherwise the
+   * server closes all earlier connections, including the same writer's, and replies once their
+   * requests have finished. A server that is down never replies.
+   */
   accept(writer: Writer, reply: (connection: WriterConnection | null) => void): void {
     if (!this.isUp) return;
     if (this.isStaleWriter(writer)) {
@@ -79,7 +101,11 @@ export class LegServer {
     });
   }
 
-  /** `bytes`: what is written; null: nothing. */
+  /**
+   * Executes a request after a random delay. `bytes` is the data to write at byte `offset`, or null
+   * for other requests. The run fails if a write lands after a writer with a higher epoch was
+   * admitted.
+   */
   serve(
     connection: WriterConnection,
     offset: number,
@@ -117,7 +143,10 @@ export class LegServer {
   }
 }
 
-/** A host's device of it. A request without an answer in time ends the connection; what was sent may land later. */
+/**
+ * The block device through which a host accesses a `LegServer`. A request that times out ends the
+ * connection and fails all in-flight bios, but writes that were already sent may still land later.
+ */
 export class LegClient implements BlockDevice {
   readonly name: string;
   readonly sectors: number;
@@ -138,6 +167,7 @@ export class LegClient implements BlockDevice {
     this.clock = clock;
   }
 
+  /** Connects to the server. The outcome is `away` if no reply arrives in time. */
   connect(done: (outcome: 'connected' | 'refused' | 'away') => void): void {
     const { server, writer } = this;
     let isFinished = false;
@@ -149,7 +179,7 @@ export class LegClient implements BlockDevice {
     };
     this.clock.after(TIMEOUT_MS, () => finish(null, 'away'));
     server.transmit(writer.host, () => {
-      // A handshake takes both sides.
+      // A handshake cannot complete after the client has timed out.
       if (!isFinished)
         server.accept(writer, (connection) =>
           server.transmit(writer.host, () => finish(connection, 'refused')),
@@ -196,6 +226,10 @@ export class LegClient implements BlockDevice {
   }
 }
 
+/**
+ * Calls `visit` with each memory segment of the bio and the segment's byte position within the
+ * request.
+ */
 function forEachSegment(
   { vecs, sectors }: Bio,
   visit: (segment: Uint8Array, position: number) => void,

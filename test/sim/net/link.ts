@@ -1,24 +1,29 @@
+/*
+ * Connects the real NBD client (`RemoteLink` in core/remote) to a simulated network connection, in
+ * place of a socket.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../../core/remote/link.ts';
 import type { SimClock } from '../harness/clock.ts';
 import type { SimConnection, ConnectionEnd, Endpoint } from './connection.ts';
 
-/** What the client's kernel takes at once. */
+/** The minimum number of bytes that the simulated kernel accepts in one send. */
 const SOCKET_BYTES = 64 * 1024;
 
-/** The client's end of a connection: carries the bytes of a core/remote link. */
+/** The client's end of a simulated connection. */
 export class SimTransport implements LinkTransport, SegmentSink, Endpoint {
   readonly link: RemoteLink;
   readonly connection: SimConnection;
-  /** After it was lost: how the connection ended; null: it has not, as far as we know. */
+  /** How the connection ended, or null if the client has not seen it end. */
   endCause: ConnectionEnd | null = null;
-  /** Told of an end that comes after the link was lost. */
+  /** Called if the connection ends after the link has already been declared lost. */
   onEnd: (() => void) | null = null;
   private readonly clock: SimClock;
   private readonly prng: Prng;
   private segments: Uint8Array[] = [];
   private freeBytes = 0;
-  /** A write is to come, or under way: one at a time. */
+  /** Whether a send is scheduled or in flight. There is at most one at a time. */
   private isScheduled = false;
 
   constructor(link: RemoteLink, connection: SimConnection, clock: SimClock, prng: Prng) {
@@ -30,13 +35,17 @@ export class SimTransport implements LinkTransport, SegmentSink, Endpoint {
     link.attach(this);
   }
 
+  /** Schedules a send of the link's queued requests, unless one is already pending. */
   sendSoon(): void {
     if (this.isScheduled) return;
     this.isScheduled = true;
     this.clock.schedule(this.prng.below(20), () => this.send());
   }
 
-  /** Memory is read now: what is sent later than this would show in the bytes. */
+  /**
+   * Copies a segment into the current send, or returns false if it does not fit. The bytes are read
+   * at this moment, so a buffer that was reused too early shows up as wrong data.
+   */
   addSegment(page: Uint8Array, offset: number, length: number): boolean {
     if (length > this.freeBytes) return false;
     this.freeBytes -= length;
@@ -44,6 +53,10 @@ export class SimTransport implements LinkTransport, SegmentSink, Endpoint {
     return true;
   }
 
+  /**
+   * Closes the client's sending side, and reports shortly afterward that the link's buffers are
+   * released.
+   */
   abandon(): void {
     this.connection.toServer.end('by the other side');
     this.clock.schedule(this.prng.below(2000), () => this.link.onReleased());
@@ -68,7 +81,7 @@ export class SimTransport implements LinkTransport, SegmentSink, Endpoint {
     const count = this.link.gather(this);
     for (const segment of this.segments) this.connection.toServer.send(segment);
     this.segments = [];
-    // The kernel says so a moment later; replies may be faster.
+    // The kernel reports the completed send a little later, so a reply can arrive first.
     this.clock.schedule(this.prng.below(300), () => {
       this.isScheduled = false;
       this.link.onSent(count);

@@ -1,5 +1,14 @@
-// A leg that another server serves: core/remote unmodified, between the mirror and a simulated disk
-// behind a simulated network. Connecting and fencing are here what daemon/remote does with sockets.
+// A simulated remote leg. The unmodified NBD client (core/remote) runs between the mirror and a
+// simulated server, network and disk. This module takes the place of daemon/remote, which connects
+// and fences with real sockets.
+//
+// Terms:
+//
+// - slot: the position of one of the leg's parallel connections.
+// - fence: to wait until no request of a lost connection can still take effect on the server.
+// - fingerprint: the client's record of the content of a few blocks, with which it recognizes the
+//   export after a reconnect.
+// - content swap: a fault in which the server restarts with an empty or older disk image.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { Prng } from '../../../core/base/prng.ts';
@@ -19,20 +28,31 @@ import type { RemoteConfig } from '../harness/options.ts';
 import { SimTransport } from './link.ts';
 import { SimServer } from './server.ts';
 
-/** As daemon/remote: after a server has ended a connection, and after the network has. */
+/**
+ * The fencing delays of daemon/remote, after the server closed a connection and after a network
+ * partition.
+ */
 const FENCE_AFTER_CLOSE_MS = 500;
 const FENCE_AFTER_PARTITION_MS = 60_000;
-/** How long a server that died is away. */
+/** The possible downtimes of a crashed server. */
 const DOWNTIMES_MS = [1, 50, 1000, 8000];
 const INITIAL_BACKOFF_MS = 100;
 const MAX_BACKOFF_MS = 5000;
-/** A request that is given up ends when its memory has been let go of. */
+/**
+ * How long an aborted request may take to complete, which it does once its buffer has been
+ * released.
+ */
 const ABANDON_GRACE_MS = 50;
-/** Legs with this time-out, a third of them, flush by themselves after so much. */
+/**
+ * Legs with this timeout (a third of them) flush automatically after `UNFLUSHED_BYTES` of writes.
+ */
 const UNFLUSHED_TIMEOUT_MS = 2000;
 const UNFLUSHED_BYTES = 8192;
 
-/** The loop a device defers its ends to: sees that every bio ends once, and in time. */
+/**
+ * Forwards completions to another loop and reports each completed bio, so that missing and double
+ * completions are detected.
+ */
 class ObservedLoop extends Loop {
   private readonly inner: Loop;
   private readonly onBioDone: (bio: Bio) => void;
@@ -53,39 +73,45 @@ class ObservedLoop extends Loop {
   }
 }
 
-/** The place of a remote leg: its server, which outlives daemons, and what one daemon has of it. */
+/**
+ * One remote leg: the server, which outlives daemon restarts, and the current daemon's client
+ * device and connections.
+ */
 export class RemoteSite {
   readonly server: SimServer;
-  /** The server has lost what its cache held, and the mirror has not put the leg out since. */
+  /** Whether the server has lost cached writes since the leg was last opened. */
   hasLostCache = false;
   device: RemoteDevice | null = null;
   /**
-   * What a failed flush has lost is shown as before also by the next process of the server: without a
-   * good copy to compare it with nobody could have it back.
+   * Whether blocks lost by a failed flush stay readable after the server restarts. Runs without a
+   * fault-free leg need this, because no mirror could recover such blocks without another copy.
    */
   keepsCache = false;
-  /** Told of each bio that the mirror sends to the leg. */
+  /** Called for each bio that the mirror submits to the leg. */
   onSubmit: ((bio: Bio) => void) | null = null;
   private readonly options: RemoteConfig;
   private readonly clock: SimClock;
   private readonly prng: Prng;
   private readonly log: (line: () => string) => void;
-  /** By slot: the connection in use. */
+  /** The current connection of each slot. */
   private readonly transports = new Map<number, SimTransport>();
   private readonly inFlight = new Set<Bio>();
   private unfencedCount = 0;
-  /** What the export held when another content took its place; null: it is in its place. */
+  /**
+   * The export's correct content at the time of a content swap, or null if the content is not
+   * swapped.
+   */
   private originalImage: Uint32Array | null = null;
   /**
-   * Since the leg was opened there was another content, or none any more of what a failed flush had lost and
-   * was still shown: its device may say so.
+   * Whether the client may legitimately find different content since the leg was opened, because of
+   * a content swap or because a restart dropped blocks that a failed flush had lost.
    */
   private hasChanged = false;
-  /** What the platter held at some time. */
+  /** Earlier images of the disk, from which content swaps choose. */
   private readonly images: Uint32Array[] = [];
-  /** The worst moment to lose power: a flush has just been answered. */
+  /** Makes the server lose power at the worst moment, just after a flush has been answered. */
   private losesPowerAtNextFlush = false;
-  /** Openings of the leg: what belongs to an earlier one is not for this one. */
+  /** Increases each time the leg is opened, so that callbacks from an earlier open are ignored. */
   private openSerial = 0;
 
   constructor(
@@ -106,7 +132,10 @@ export class RemoteSite {
     return this.server.disk.name;
   }
 
-  /** The machine of the server is there when a daemon starts. */
+  /**
+   * Starts the server and opens the leg for a new daemon. `isTrusted` says whether the metadata
+   * lists the leg as in sync.
+   */
   start(loop: Loop, isTrusted: boolean): RemoteDevice {
     this.unfencedCount = 0;
     this.losesPowerAtNextFlush = false;
@@ -117,12 +146,15 @@ export class RemoteSite {
     return this.open(loop);
   }
 
-  /** As in daemon/remote: what is known of it for who opens it again; nothing: it is copied whole. */
+  /**
+   * The fingerprints that the next open inherits, as in daemon/remote. If there are none, the leg
+   * needs a full resync.
+   */
   get remembered(): readonly SavedFingerprint[] {
     return this.device === null || this.device.isStale ? [] : this.device.exportFingerprints();
   }
 
-  /** It holds less than the mirror can know, or something else. */
+  /** Whether the server may hold older or different data without the mirror being able to know. */
   get mayBeStale(): boolean {
     return this.hasLostCache || this.isContentSwapped;
   }
@@ -131,20 +163,22 @@ export class RemoteSite {
     return this.originalImage !== null;
   }
 
-  /** As before a device grows, but at any time. */
+  /**
+   * Replaces the connections once the device is idle. The daemon does this before growing a mirror.
+   */
   renew(): void {
     if (this.device !== null) reconnectWhenIdle(this.device, this.clock);
   }
 
-  /** May it be opened afresh: reachable, and nothing of an earlier opening can take effect? */
+  /** Whether the leg may be opened again: the server is up and all lost connections are fenced. */
   get canReopen(): boolean {
     return this.server.isUp && this.unfencedCount === 0;
   }
 
-  /** A leg that is out is opened again: a new device on new connections. */
+  /** Opens the leg with a new client device and new connections, and closes the previous ones. */
   open(loop: Loop): RemoteDevice {
     const { remembered: savedFingerprints } = this;
-    // Copied whole: what it held before counts no more.
+    // The leg will be fully resynced, so its earlier content no longer matters.
     if (savedFingerprints.length === 0) this.originalImage = null;
     this.hasChanged = this.isContentSwapped;
     this.close();
@@ -161,7 +195,8 @@ export class RemoteSite {
       timeoutMs,
       links,
       loop: observedLoop,
-      // Its tick is the world's: the set has no part in it.
+      // The device's timers are scheduled as hardware events, so that they do not count as timers
+      // of the mirror.
       clock: {
         nowMs: () => this.clock.nowMs(),
         after: (ms, fire) => {
@@ -171,7 +206,7 @@ export class RemoteSite {
       },
       logger: new RemoteLegLogger(this.name, SILENT_LOG),
       savedFingerprints,
-      // Some flush by themselves all the time.
+      // A small limit makes these legs flush automatically very often.
       ...(timeoutMs === UNFLUSHED_TIMEOUT_MS && { unflushedBytes: UNFLUSHED_BYTES }),
       connector: {
         connect: (slot) => this.connect(openSerial, slot, INITIAL_BACKOFF_MS),
@@ -185,7 +220,10 @@ export class RemoteSite {
     return device;
   }
 
-  /** What it does not end when it is given up is a law broken. */
+  /**
+   * Wraps the device's `submit` to track bios, and its `abort` to check that aborted bios complete
+   * promptly.
+   */
   private instrument(device: RemoteDevice): void {
     const giveUp = device.abort.bind(device);
     device.abort = (reason): void => {
@@ -214,11 +252,12 @@ export class RemoteSite {
       this.clock.schedule(1, () => this.crashServer(true, 50));
     }
     const { disk } = this.server;
-    // A remote leg ends by its own time-out what its server is too slow for, also as the last one.
+    // A remote leg times out on a slow server even if it is the last leg, so the error counts as an
+    // injected fault.
     if (bio.error === ERRNO.ETIMEDOUT && disk.hasBeenSlow) disk.lastFaultStep = disk.getStep();
   }
 
-  /** Nothing of the daemon is under way: it closes its connections, softly. */
+  /** Closes the connections gracefully. The daemon must have no request in flight. */
   private close(): void {
     for (const { connection } of this.transports.values())
       connection.toServer.end('by the other side');
@@ -226,8 +265,12 @@ export class RemoteSite {
     this.device = null;
   }
 
-  // --- connecting
+  // --- Connecting
 
+  /**
+   * Tries to connect a slot, with exponential backoff. One in five attempts fails even if the
+   * server is up.
+   */
   private connect(openSerial: number, slot: number, backoffMs: number): void {
     const { prng } = this;
     const latencyMs = 0.1 + prng.below(1000) / 1000;
@@ -237,7 +280,7 @@ export class RemoteSite {
         this.establish(slot);
         return;
       }
-      // An attempt that the client gave up: the server may have taken it all the same.
+      // The server may have accepted an attempt that the client abandoned.
       if (this.server.isUp && prng.ratio(1, 2)) this.server.accept().partition();
       this.clock.schedule(backoffMs * 1000, () => {
         this.connect(openSerial, slot, Math.min(2 * backoffMs, MAX_BACKOFF_MS));
@@ -255,16 +298,20 @@ export class RemoteSite {
     device.onConnected(link);
   }
 
-  // --- fencing
+  // --- Fencing
 
+  /**
+   * Waits for the lost link's connection to end and for the fencing delay, and then notifies the
+   * device.
+   */
   private fence(openSerial: number, link: RemoteLink): void {
-    // Who has lost only what was not flushed comes back.
+    // A server that lost only unflushed writes must not be rejected as having different content.
     if (this.device?.isStale === true && !this.hasChanged) {
       throw new SimFailure('refusal', `${this.name}: refused as another content, which it is not`);
     }
     const transport = this.transports.get(link.slot);
     if (transport?.link !== link) {
-      // Closed with its device: nothing was under way on it.
+      // The link was closed together with its device and had no request in flight.
       return;
     }
     this.transports.delete(link.slot);
@@ -274,7 +321,8 @@ export class RemoteSite {
         cause === 'by the other side' ? FENCE_AFTER_CLOSE_MS : FENCE_AFTER_PARTITION_MS;
       const isDrained = this.server.disk.trackInFlight();
       const completeFence = (): void => {
-        // Out of sight: that a disk takes no longer is an assumption (daemon/remote), and held here.
+        // After a partition, daemon/remote assumes that the server's disk finishes within the
+        // delay. The simulator makes that assumption true by waiting longer.
         if (cause !== 'by the other side' && !isDrained()) {
           this.clock.schedule(FENCE_AFTER_CLOSE_MS * 1000, completeFence);
           return;
@@ -289,9 +337,12 @@ export class RemoteSite {
     else transport.onEnd = () => onConnectionEnd(transport.endCause ?? 'out of sight');
   }
 
-  // --- what can happen to it
+  // --- Faults
 
-  /** Returns what, for the trace. */
+  /**
+   * Injects a random network or server fault and returns a description for the trace. Power cuts
+   * and content swaps happen only if `mayLoseData` is set.
+   */
   injectFault(prng: Prng, mayLoseData: boolean): string {
     const { server } = this;
     if (!server.isUp) return 'nothing';
@@ -320,7 +371,7 @@ export class RemoteSite {
         const { connection } = prng.pick(services);
         const us = 1000 * prng.pick([1, 20, 300, 3000]);
         connection.stall(us);
-        // What is sent until then is on its way, and arrives after the client has given up.
+        // Requests sent before the partition arrive after the client has abandoned the connection.
         this.clock.schedule(us / 2, () => connection.partition());
         return 'a connection goes out of sight';
       }
@@ -343,13 +394,16 @@ export class RemoteSite {
     this.images.push(this.server.disk.medium.durable.slice());
   }
 
-  /** Its machine is set up anew, or put back to an earlier day. */
+  /**
+   * Cuts the server's power and replaces its disk content with zeros or an older image. Returns a
+   * description for the trace.
+   */
   private swapContent(prng: Prng): string {
     const { disk } = this.server;
     const fingerprints = this.remembered;
     this.crashServer(true, prng.pick(DOWNTIMES_MS));
     const { medium } = disk;
-    // Once more: the right content is what it held the first time, and what was written since.
+    // After an earlier swap, the correct content is the original image plus all writes since.
     const currentImage =
       this.originalImage === null
         ? medium.durable.slice()
@@ -357,7 +411,8 @@ export class RemoteSite {
     const isEmpty = prng.ratio(1, 3);
     const image = isEmpty ? currentImage.map(() => ZEROS) : prng.pick(this.images);
     const isSame = image.every((value, i) => value === currentImage[i]);
-    // Where all that the device knows is as it was, nobody can tell (core/remote/README.md).
+    // The client cannot detect a swap that leaves all fingerprinted blocks unchanged
+    // (core/remote/README.md), so skip such a swap.
     const matchesFingerprints = fingerprints.every(({ sector, sectors }) => {
       const end = sector + sectors;
       return image.subarray(sector, end).every((value, i) => value === currentImage[sector + i]);
@@ -370,11 +425,12 @@ export class RemoteSite {
     return isEmpty ? 'comes back empty' : 'comes back as it was long ago';
   }
 
+  /** Kills the server or cuts its power, and restarts it after `downMs`. */
   private crashServer(isPowerCut: boolean, downMs: number): void {
     if (!this.server.isUp) return;
     this.hasChanged ||= this.server.disk.medium.hasLostBlocks;
     this.server.crash(isPowerCut);
-    // The reply of the flush that failed may be on its way still.
+    // The client may not have received the reply to the failed flush yet.
     if (isPowerCut || (this.server.disk.medium.hasLostBlocks && !this.keepsCache))
       this.hasLostCache = true;
     this.clock.schedule(downMs * 1000, () => {
@@ -384,20 +440,21 @@ export class RemoteSite {
     });
   }
 
-  /** Trouble is over: whoever is down comes up. */
+  /** Cancels a pending power cut and restarts the server if it is down. */
   clearFaults(): void {
     this.losesPowerAtNextFlush = false;
     if (!this.server.isUp) this.server.start(this.keepsCache);
   }
 
-  /** The daemon has died; what it had sent and was not done has landed, or not. */
+  /** Drops all connections and client state after the daemon has crashed. */
   onDaemonCrash(): void {
     this.server.connections.clear();
     this.openSerial += 1;
     this.transports.clear();
     this.device = null;
     this.inFlight.clear();
-    // The next daemon has nothing to know it by: the right content is there again by then.
+    // The next daemon has no fingerprints with which to detect a content swap, so restore the
+    // correct content.
     const { medium } = this.server.disk;
     if (this.originalImage !== null)
       medium.restoreImage(medium.overlayTrackedWrites(this.originalImage));

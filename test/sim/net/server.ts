@@ -1,4 +1,6 @@
-// The server of a remote leg: NBD's transmission phase by proto.md, on a simulated disk.
+// The simulated NBD server of a remote leg. It implements only the transmission phase of the NBD
+// specification (proto.md), on top of a simulated disk. The client reads the handshake's results
+// directly from `SimServer.info`.
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { Bio } from '../../../core/block/bio.ts';
@@ -25,14 +27,18 @@ const OP_BY_COMMAND: Readonly<Record<number, ReqOp>> = {
   [COMMAND.WRITE_ZEROES]: REQ_OP.WRITE_ZEROES,
 };
 
-/** How a server parts with a connection. */
+/** Whether the server waits for a connection's in-flight requests before it closes the socket. */
 export type CloseMode = 'waits for its requests' | 'closes before they have ended';
 
+/** A server process that exports one disk and can crash and restart. */
 export class SimServer {
   readonly info: ServerInfo;
   isUp = true;
   readonly connections = new Set<ServerSession>();
-  /** Parted with, but for requests that have not ended; which may be minutes, where its disk is stuck. */
+  /**
+   * Sessions that are closing but still have requests in flight, which can take minutes on a stuck
+   * disk.
+   */
   readonly closing = new Set<ServerSession>();
   readonly disk: SimDisk;
   private readonly clock: SimClock;
@@ -45,6 +51,10 @@ export class SimServer {
     this.info = this.genServerInfo();
   }
 
+  /**
+   * Draws the export's capabilities. FUA and structured replies are each offered by half of the
+   * servers.
+   */
   private genServerInfo(): ServerInfo {
     const { limits, sectors } = this.disk;
     const fua = this.prng.ratio(1, 2) ? 1 << 3 : 0;
@@ -62,7 +72,7 @@ export class SimServer {
     };
   }
 
-  /** It runs from now on; nobody is connected. */
+  /** Starts the server without any connections. `isTrusted` is passed to `SimDisk.open`. */
   start(isTrusted: boolean): void {
     this.isUp = true;
     this.connections.clear();
@@ -76,7 +86,7 @@ export class SimServer {
     return connection;
   }
 
-  /** Its process is killed, or its machine loses power and all that was in its caches. */
+  /** Kills the server process. A power cut also drops the disk's volatile cache. */
   crash(isPowerCut: boolean): void {
     this.isUp = false;
     if (isPowerCut) this.disk.powerCut();
@@ -87,7 +97,7 @@ export class SimServer {
   }
 }
 
-/** One connection of the server. */
+/** The server's end of one connection. */
 export class ServerSession implements Endpoint {
   readonly connection: SimConnection;
   private readonly server: SimServer;
@@ -113,7 +123,7 @@ export class ServerSession implements Endpoint {
     }
   }
 
-  /** The client has closed, or is out of sight: what was received whole is still done. */
+  /** Handles the loss of the client. Requests that were received completely are still executed. */
   onClose(_cause: ConnectionEnd): void {
     this.close('waits for its requests');
   }
@@ -130,7 +140,7 @@ export class ServerSession implements Endpoint {
     }
   }
 
-  /** The process is gone. */
+  /** Closes the socket at once because the server process has died. */
   abort(): void {
     this.isClosing = true;
     this.isClosed = true;
@@ -165,6 +175,10 @@ export class ServerSession implements Endpoint {
     this.server.disk.submit(bio);
   }
 
+  /**
+   * Sends the reply. With structured replies, commands other than READ use either reply form at
+   * random.
+   */
   private reply(header: RequestHeader, errno: number, data: Uint8Array): void {
     const error = errno === ERRNO.EOPNOTSUPP ? NBD_ERROR.ENOTSUP : errno;
     const isRead = header.type === COMMAND.READ;
@@ -177,7 +191,7 @@ export class ServerSession implements Endpoint {
     } else send(encodeSimpleReply(header, error, isRead && error === 0 ? data : undefined));
   }
 
-  /** In one piece or in two, the second one first. */
+  /** Sends read data in one chunk, or in two chunks in reverse order. */
   private sendChunks(header: RequestHeader, data: Uint8Array): void {
     const splitOffset = data.length > 512 && this.prng.ratio(1, 3) ? 512 : 0;
     const sendChunk = (start: number, end: number, isDone: boolean): void => {
