@@ -1,3 +1,8 @@
+/*
+ * Builds the simulated disks of a run from its options. Data sectors hold a numeric tag instead of
+ * real bytes. With the `native` log, each disk also has a metadata area behind the data.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { computeMinLegSectors } from '../../../core/mirror/format/layout.ts';
@@ -8,12 +13,12 @@ import { SimDisk } from './disk.ts';
 import { computeGrownSectors } from '../harness/grow.ts';
 import type { SimOptions } from '../harness/options.ts';
 
-/** Sectors of a disk from here on are metadata. */
+/** Returns the first sector of the metadata area, or Infinity if the legs store no metadata. */
 export function getMetadataStart({ log, sectors }: SimOptions): number {
   return log === 'native' ? sectors : Infinity;
 }
 
-/** The `index`-th disk of a seed. */
+/** Creates disk number `index`, which is either a leg or a spare. */
 export function createDisk(options: SimOptions, index: number, clock: SimClock): SimDisk {
   const limits = {
     ...DEFAULT_LIMITS,
@@ -43,12 +48,15 @@ export function createDisk(options: SimOptions, index: number, clock: SimClock):
 function computeDiskSectors(options: SimOptions, index: number): number {
   if (options.log !== 'native')
     return options.dataOffset + options.sectors + Math.max(...options.blockSizes) / 512;
-  // Legs of different lengths: each has its metadata at its own end.
+  // The legs differ in size, so that each has its metadata at a different offset.
   if (options.grow?.startsLarge[index] === true) return computeGrownSectors(options, index);
   return computeMinLegSectors(options.sectors, options.regionSectors) + 8 * index;
 }
 
-/** What a disk holds at first. A spare holds anything, also in a set of zeros. */
+/**
+ * Returns the tag that initially fills a disk. In-sync legs share one tag and every other disk has
+ * its own. A spare is never zeroed, even if the legs are.
+ */
 function getInitialFill(options: SimOptions, index: number): SectorValue {
   if (options.zeroed && index < options.legs) return ZEROS;
   return options.initialInSyncLegs.includes(index) ? FIRST_TAG : FIRST_TAG + 1 + index;

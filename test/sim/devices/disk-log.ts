@@ -1,3 +1,8 @@
+/*
+ * Simulates the separate device on which a mirror with the `disk` log type stores its write-intent
+ * bitmap.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
@@ -8,13 +13,13 @@ import type { DaemonStart } from '../harness/daemon.ts';
 import { SimDisk } from './disk.ts';
 import type { SimOptions } from '../harness/options.ts';
 
-/** The device of a `disk` log: real bytes on a disk with faults and a volatile cache of its own. */
+/** The log device. It stores real bytes and has its own faults and volatile cache. */
 export class SimDiskLog {
   readonly disk: SimDisk;
   private readonly options: SimOptions;
   private readonly prng: Prng;
   private readonly faultEvery: number;
-  /** Nobody has written it: the set is new. */
+  /** True until the first `load`, because a new mirror has no log to read. */
   private isNew = true;
   private reportedFaultStep = -1;
 
@@ -43,7 +48,7 @@ export class SimDiskLog {
     return Math.ceil(this.options.sectors / this.options.regionSectors);
   }
 
-  /** What the log makes of a start from the record. */
+  /** Reads the log device and returns `start` combined with the dirty log options that result. */
   load(start: DaemonStart): DaemonStart {
     const { disk } = this;
     const existingLog = this.isNew
@@ -65,7 +70,10 @@ export class SimDiskLog {
     };
   }
 
-  /** Now and then a write or a flush of the log fails, once or until it is healed. */
+  /**
+   * Occasionally makes the log's writes or flushes fail, or clears those faults. Returns a
+   * description for the trace, or null if nothing changed.
+   */
   maybeInjectFault(): string | null {
     if (this.faultEvery === 0 || !this.prng.ratio(1, this.faultEvery)) return null;
     const { faults, sectors } = this.disk;
@@ -80,7 +88,10 @@ export class SimDiskLog {
     return `${kind} fails ${remaining}`;
   }
 
-  /** True once for each time a fault has struck: clients may see errors. */
+  /**
+   * Returns whether a fault has hit the log since the last call, in which case clients may
+   * legitimately see errors.
+   */
   consumeFailure(): boolean {
     const isNewFailure = this.disk.lastFaultStep > this.reportedFaultStep;
     this.reportedFaultStep = this.disk.lastFaultStep;

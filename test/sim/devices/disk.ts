@@ -1,3 +1,12 @@
+/*
+ * A simulated block device with random latency, a volatile write cache and injectable faults.
+ *
+ * `Medium` stores the content and `DiskFaults` decides which requests fail. A data sector is stored
+ * as one number, the tag of the write that produced it. Metadata sectors need real bytes, which
+ * `RawSectorStore` maps to such numbers. An "orphaned" write is one that the kernel still has in
+ * flight after the daemon that submitted it was killed.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -25,14 +34,17 @@ import { DiskFaults } from '../faults/disk-faults.ts';
 import { SimFailure } from '../harness/failure.ts';
 import { Medium } from './medium.ts';
 
-/** A bio at the disk. */
+/** A bio in flight on the disk. */
 interface Transfer {
   readonly bio: Bio;
-  /** When it was sent, in the medium's count: what a flush covers. */
+  /**
+   * The medium's sequence number at submission. A flush covers the writes that had completed by
+   * then.
+   */
   readonly submitSeq: number;
-  /** Blocks of a write that have reached the cache already: the first so many. */
+  /** The number of leading blocks of a write that have already reached the cache. */
   cachedBlocks: number;
-  /** Of a ghost: what its memory held when its daemon died. */
+  /** For an orphaned write, the content of its buffer when the daemon died. */
   values?: readonly SectorValue[];
 }
 
@@ -40,25 +52,34 @@ export interface DiskOptions {
   readonly name: string;
   readonly sectors: number;
   readonly limits: QueueLimits;
-  /** First sector of the leg's part: sectors are labelled from there. */
+  /**
+   * The first sector of the leg's data. Sector contents encode their position relative to this
+   * offset.
+   */
   readonly dataOffset: number;
-  /** What it holds before anybody has written. */
+  /** The initial content of every sector. */
   readonly fill: SectorValue;
   readonly latencyUs: number;
-  /** From this sector on it holds real bytes: a leg's metadata. */
+  /** The first sector of the metadata area, which stores real bytes. */
   readonly metadataStart?: number;
-  /** How long it will be when somebody has made it longer; left out: nobody does. */
+  /** The size to which the disk may be enlarged. If omitted, the disk never grows. */
   readonly grownSectors?: number;
   readonly zeroReporting?: ZeroReporting;
 }
 
-/** Whether a disk says what reads as zeros: as a file does, as a server does, or as a liar would. */
+/**
+ * How a disk reports zeroed ranges: not at all, synchronously like a file (`at once`),
+ * asynchronously like an NBD server (`when asked`), or by claiming that everything is zero
+ * (`falsely`).
+ */
 export type ZeroReporting = 'never' | 'at once' | 'when asked' | 'falsely';
 
 /**
- * A disk: a medium, faults, latency. It outlives the daemon; `loop` is that of the daemon which has
- * it open now. Bios end out of order, writes land in two steps, memory is read when a write lands,
- * not when it is sent.
+ * A disk that outlives daemon restarts. `loop` belongs to the daemon that currently has the disk
+ * open.
+ *
+ * To expose races, bios complete out of order, a write may reach the cache in two steps, and a
+ * write's buffer is read when the write lands instead of at submission.
  */
 export class SimDisk implements BlockDevice {
   readonly name: string;
@@ -66,18 +87,24 @@ export class SimDisk implements BlockDevice {
   readonly limits: QueueLimits;
   readonly medium: Medium;
   readonly faults: DiskFaults;
-  /** Told of each bio that is sent, for checkers that watch the legs. */
+  /** Called for each submitted bio, so that checkers can observe the leg. */
   onSubmit: ((bio: Bio) => void) | null = null;
-  /** The world's step at which a fault last struck; -1: never. */
+  /** The simulation step at which a fault last hit a request, or -1 if none has. */
   lastFaultStep = -1;
-  /** It has been slower than it should be, if only once. */
+  /** Whether a latency fault has ever slowed a request. */
   hasBeenSlow = false;
-  /** The world's count of steps. */
+  /** Returns the current simulation step. */
   getStep = (): number => 0;
   metadataStart: number;
-  /** How long it was when a leg's metadata was laid at its end, as the daemon's state directory knows. */
+  /**
+   * The disk's size when its metadata was placed at the end, as the daemon's state directory would
+   * record it.
+   */
   formattedSectors: number;
-  /** Metadata was laid anew, at another end: the daemon knows nothing of what is where it was before. */
+  /**
+   * Whether the metadata was rewritten at a new device end, leaving obsolete metadata at the old
+   * end.
+   */
   hasOldTrailer = false;
   readonly getAllocation?: (sector: number, sectors: number, run: Extent) => void;
   readonly queryZeroes?: (query: ZeroQuery) => void;
@@ -92,7 +119,7 @@ export class SimDisk implements BlockDevice {
   private readonly transfers = new Set<Transfer>();
   private readonly queries = new Set<ZeroQuery>();
   private stallEndMs = 0;
-  /** Bytes in its cache, where `faults.bytesPerMs` says how fast that is written. */
+  /** The bytes awaiting writeback. Used only if `faults.bytesPerMs` limits the writeback rate. */
   private cachedBytes = 0;
   private changeCount = 0;
 
@@ -128,25 +155,28 @@ export class SimDisk implements BlockDevice {
     return this.openLoop !== null;
   }
 
-  /** When all it was given while it was stuck has ended. */
+  /**
+   * The time by which all stalled or delayed requests will have completed, or 0 if nothing is in
+   * flight.
+   */
   get stalledUntilMs(): number {
     return this.transfers.size + this.queries.size > 0 ? this.stallEndMs : 0;
   }
 
   /**
-   * Grows with every change of what a crash now would leave here: the medium, the writes under way (a
-   * crash may land them; their memory does not change meanwhile), a fault used up.
+   * A counter that increases whenever the outcome of a crash would change: the medium changes, a
+   * write starts or completes, or a fault is consumed.
    */
   get stateVersion(): number {
     return this.changeCount + this.medium.stateVersion;
   }
 
-  /** It draws from here on as another disk's story. */
+  /** Restarts the disk's random generator from `seed`. */
   reseed(seed: number): void {
     Object.assign(this.prng, new Prng(seed));
   }
 
-  /** Tells whether all that is under way now has ended. */
+  /** Returns a function that reports whether all bios that are in flight now have completed. */
   trackInFlight(): () => boolean {
     const inFlightNow = [...this.transfers];
     return () => !inFlightNow.some((transfer) => this.transfers.has(transfer));
@@ -156,7 +186,11 @@ export class SimDisk implements BlockDevice {
     return this.transfers.size;
   }
 
-  /** `believed`: by the record the leg is in sync. */
+  /**
+   * Opens the disk on a daemon's loop. `isTrusted` says whether the stored metadata lists the leg
+   * as in sync. Blocks that a failed flush lost are evicted from an untrusted disk, and restored on
+   * a trusted one unless the loss was persisted.
+   */
   open(loop: Loop, isTrusted: boolean): void {
     if (isTrusted) this.medium.restoreUnrecordedLoss();
     else this.medium.evictLostBlocks();
@@ -177,13 +211,20 @@ export class SimDisk implements BlockDevice {
     });
   }
 
-  /** The daemon lets go of it: nothing may be under way, nothing may come. */
+  /**
+   * Closes the disk, after which any submission fails the run.
+   * @throws SimFailure if I/O is still in flight.
+   */
   close(): void {
     if (this.transfers.size + this.queries.size > 0)
       throw new SimFailure('I18', `${this.name} closed in mid-transfer`);
     this.openLoop = null;
   }
 
+  /**
+   * Schedules the bio's completion. A third of the multi-block writes apply some of their blocks
+   * early.
+   */
   submit(bio: Bio): void {
     if (this.openLoop === null) throw new SimFailure('I12', `${this.name} is not ours any more`);
     this.onSubmit?.(bio);
@@ -206,15 +247,18 @@ export class SimDisk implements BlockDevice {
       });
     }
     this.clock.schedule(latencyUs, () => {
-      // Who had sent it may have died, on a machine of its own.
+      // The submitter may have been a remote server that has crashed since.
       if (this.transfers.has(transfer)) this.finish(transfer);
     });
   }
 
-  /** Transfers of a daemon that was killed which are still on their way. */
+  /** The writes of a killed daemon that are still in flight. */
   private orphanedWrites: Transfer[] = [];
 
-  /** `linger`: it is killed, and the kernel has not yet torn down what it had sent. */
+  /**
+   * Handles the death of the daemon. With `writesLinger`, in-flight writes become orphans until
+   * `resolveOrphanedWrites`. Otherwise they are resolved at once.
+   */
   onDaemonKilled(writesLinger: boolean): void {
     const writes = [...this.transfers].filter(
       ({ bio }) => isWriteOp(bio.op) && bioError(this, bio) === 0,
@@ -223,7 +267,7 @@ export class SimDisk implements BlockDevice {
       this.abortTransfers();
       return;
     }
-    // The memory of a process that is gone is still the transfer's.
+    // The kernel keeps the dead process's pages pinned, so the data is still available.
     this.orphanedWrites = writes.map((transfer) => ({
       ...transfer,
       values: this.decodePayload(transfer.bio),
@@ -233,7 +277,11 @@ export class SimDisk implements BlockDevice {
     this.stallEndMs = 0;
   }
 
-  /** What lingers has landed, or not, or in part. `told`: a later daemon has acknowledged something. */
+  /**
+   * Applies each orphaned write fully, partly or not at all. `successorHasAcked` says whether a
+   * later daemon has already acknowledged a request, in which case a write that lands now fails the
+   * run.
+   */
   resolveOrphanedWrites(successorHasAcked: boolean): void {
     const { blockSectors } = this.medium;
     for (const orphan of this.orphanedWrites) {
@@ -247,7 +295,10 @@ export class SimDisk implements BlockDevice {
     this.orphanedWrites = [];
   }
 
-  /** The daemon is dead: each transfer has landed, or not, or in part. The cache stays. */
+  /**
+   * Drops all in-flight I/O and closes the disk. Each write lands fully, partly or not at all. The
+   * cache survives.
+   */
   abortTransfers(): void {
     for (const transfer of this.transfers) {
       const { bio } = transfer;
@@ -266,7 +317,7 @@ export class SimDisk implements BlockDevice {
     return this.faults.truncatedAt !== Infinity;
   }
 
-  /** Its device is as long as before, and what was behind the cut is not there any more. */
+  /** Undoes a truncation. The sectors behind the truncation point then read as zeros. */
   restoreSize(): void {
     const { blockSectors } = this.medium;
     this.medium.discardFrom(Math.floor(this.faults.truncatedAt / blockSectors) * blockSectors);
@@ -274,7 +325,10 @@ export class SimDisk implements BlockDevice {
     this.faults.hasReportedTruncation = false;
   }
 
-  /** Somebody else has had it; `keepsMetadata`: and has not touched what is behind the data. */
+  /**
+   * Fills the data area with `value`, as if another program had used the disk. Also zeroes the
+   * metadata unless `keepsMetadata` is set.
+   */
   overwrite(value: SectorValue, keepsMetadata: boolean): void {
     this.medium.overwrite(value, Math.min(this.metadataStart, this.sectors));
     if (!keepsMetadata && this.metadataStart < this.sectors)
@@ -290,6 +344,7 @@ export class SimDisk implements BlockDevice {
     return sector < this.metadataStart && wordAt(this.medium.visible, sector) === ZEROS;
   }
 
+  /** Sets `run` to the extent of zero or nonzero sectors that starts at `sector`. */
   private reportAllocation(
     sector: number,
     sectors: number,
@@ -303,7 +358,9 @@ export class SimDisk implements BlockDevice {
     run.set(extentSectors, isZero || reportsFalseZeroes ? EXTENT_FLAG.ZERO : EXTENT_FLAG.DATA);
   }
 
-  /** What it holds when it answers. */
+  /**
+   * Answers a query for zeroed ranges after a delay, from the content at the time of the answer.
+   */
   private runZeroQuery(query: ZeroQuery): void {
     this.queries.add(query);
     const latencyUs = this.pickLatencyUs();
@@ -320,7 +377,11 @@ export class SimDisk implements BlockDevice {
     });
   }
 
-  /** As of a page cache: metadata (REQ_FLAG.META) does not wait for the rest. */
+  /**
+   * Returns the extra latency of a bio under a limited writeback rate. As with a page cache, a
+   * FLUSH or FUA write waits for all cached data, whereas a metadata request waits only for its own
+   * bytes.
+   */
   private computeWritebackUs({ op, flags, sectors }: Bio): number {
     const { bytesPerMs } = this.faults;
     if (bytesPerMs === Infinity) return 0;
@@ -333,6 +394,7 @@ export class SimDisk implements BlockDevice {
     return us;
   }
 
+  /** Draws a latency, including any slowdown or stall. One request in 50 takes 20 times as long. */
   private pickLatencyUs(): number {
     const base = 1 + this.prng.below(this.latencyUs);
     const tail = this.prng.ratio(1, 50) ? 20 : 1;
@@ -353,6 +415,10 @@ export class SimDisk implements BlockDevice {
     else this.syncError.end(bio, bio.error);
   }
 
+  /**
+   * Executes a valid bio and returns its errno. A failed read returns garbage, and a failed flush
+   * loses cached blocks.
+   */
   private execute(transfer: Transfer): number {
     const { bio } = transfer;
     const errno = this.faults.trigger(bio);
@@ -386,13 +452,14 @@ export class SimDisk implements BlockDevice {
     const first = bio.sector / blockSectors;
     const last = (bio.sector + bio.sectors) / blockSectors - 1;
     const isFua = (bio.flags & REQ_FLAG.FUA) !== 0;
-    // A flush that failed meanwhile may have lost the part that had landed.
+    // A flush that failed in the meantime may have lost the blocks that landed early, so write them
+    // again.
     if (isFua) transfer.cachedBlocks = 0;
     if (errno === 0) this.applyBlocks(transfer, this.countBlocks(bio));
     else if (errno === ERRNO.EIO) this.applyRandomBlocks(transfer);
     this.medium.onWriteDone(first, last);
     if (errno === 0 && isFua) this.medium.flushRange(first, last);
-    // The errno of a FUA may be that of its sync: what else was in the cache went with it (D8).
+    // A FUA write may fail in its sync, which can also lose other cached blocks (rule D8).
     if (errno === ERRNO.EIO && isFua) this.medium.loseRandomBlocks(this.prng);
   }
 
@@ -400,7 +467,9 @@ export class SimDisk implements BlockDevice {
     return bio.sectors / this.medium.blockSectors;
   }
 
-  /** Blocks up to `count` of the transfer reach the cache. */
+  /**
+   * Writes the first `count` blocks of the transfer to the cache, skipping those already written.
+   */
   private applyBlocks(transfer: Transfer, count: number): void {
     if (count <= transfer.cachedBlocks) return;
     const values = this.decodePayload(transfer.bio);
@@ -422,6 +491,7 @@ export class SimDisk implements BlockDevice {
     this.faults.onBlockWritten(block);
   }
 
+  /** Returns the value that the bio stores in each sector. DISCARD and WRITE_ZEROES store zeros. */
   private decodePayload(bio: Bio): SectorValue[] {
     if (bio.op !== REQ_OP.WRITE) return new Array<SectorValue>(bio.sectors).fill(ZEROS);
     const values: SectorValue[] = [];

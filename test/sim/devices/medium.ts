@@ -1,38 +1,54 @@
+/*
+ * The content of a simulated disk: durable storage with a volatile write cache on top. Each sector
+ * holds one number (`SectorValue`) that identifies its content.
+ *
+ * A "lost" block is one that a failed flush dropped from writeback. As in the Linux page cache,
+ * reads still return the new data until the block is evicted, but no later flush writes it.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import { at, wordAt } from '../util/at.ts';
 import type { SectorValue } from '../model/content.ts';
 
-/** A block as somebody wrote it, not yet known to be on the platter. */
+/** One written version of a block that is not yet known to be durable. */
 interface CachedVersion {
   readonly values: readonly SectorValue[];
-  /** When the write had ended, in the medium's own count; Infinity while it goes on. */
+  /**
+   * The medium's sequence number when the write completed, or Infinity while the write is in
+   * flight.
+   */
   completedSeq: number;
 }
 
 /**
- * What a disk remembers: a platter and a volatile cache over it. A block (512 or 4096 bytes) is the
- * unit that a power cut cannot tear. The cache keeps every version since the last flush, and a power
- * cut may leave any one of them, block by block.
+ * Tracks what a disk returns now and what a power cut may leave. A block (512 or 4096 bytes) is
+ * written atomically. The cache keeps every version of a block since the last flush, and a power
+ * cut may preserve any one of them or none, independently for each block.
  */
 export class Medium {
   readonly sectors: number;
   readonly blockSectors: number;
-  /** On the platter. */
+  /** The content of stable storage. */
   readonly durable: Uint32Array;
-  /** As read now, through the cache. */
+  /** The content that a read returns now. */
   readonly visible: Uint32Array;
   private readonly versions = new Map<number, CachedVersion[]>();
-  /** Blocks a failed flush has lost: still shown, never on the platter, gone when evicted. */
   private readonly lostBlocks = new Set<number>();
-  /** Those of them that the daemon has had the time to put on record: no start finds them in the cache. */
+  /**
+   * The lost blocks whose loss the daemon has persisted. `restoreUnrecordedLoss` does not restore
+   * these.
+   */
   private readonly recordedLostBlocks = new Set<number>();
   private sequence = 0;
-  /** Blocks that were written since somebody has asked for it (`track`). */
+  /** The blocks written since `startTracking`, or null if tracking is off. */
   private trackedBlocks: Set<number> | null = null;
-  /** Changes from this sector on are counted: who reads the metadata there looks again only then. */
+  /** The first sector that `metadataVersion` covers. */
   watchFrom = Infinity;
   private watchedChanges = 0;
-  /** Grows with every change of what is shown, on the platter, or may be left by a power cut. */
+  /**
+   * A counter that increases whenever the visible content or the possible outcome of a power cut
+   * changes.
+   */
   stateVersion = 0;
 
   constructor(sectors: number, blockSectors: number, fill: SectorValue) {
@@ -42,7 +58,10 @@ export class Medium {
     this.visible = new Uint32Array(sectors).fill(fill);
   }
 
-  /** How often something from `watchFrom` on has changed, on the platter or as it is read. */
+  /**
+   * The number of durable or visible changes at or behind `watchFrom`. Callers use it to cache
+   * decoded metadata.
+   */
   get metadataVersion(): number {
     return this.watchedChanges;
   }
@@ -51,7 +70,7 @@ export class Medium {
     if (end > this.watchFrom) this.watchedChanges += 1;
   }
 
-  /** As it came from the factory: nothing but zeros from here on. */
+  /** Zeroes the durable and visible content from `sector` to the end. */
   clearFrom(sector: number): void {
     this.stateVersion += 1;
     this.countChange(Infinity);
@@ -59,7 +78,10 @@ export class Medium {
     this.visible.fill(0, sector);
   }
 
-  /** It has been shorter, and is as long as before: from here on it holds zeros. */
+  /**
+   * Drops cached blocks from `sector` on and zeroes that range, as truncating and re-extending a
+   * file does.
+   */
   discardFrom(sector: number): void {
     for (const block of [...this.versions.keys(), ...this.lostBlocks]) {
       if ((block + 1) * this.blockSectors <= sector) continue;
@@ -69,7 +91,10 @@ export class Medium {
     this.clearFrom(sector);
   }
 
-  /** Bits rot while nobody looks: the sector has this content now. */
+  /**
+   * Silently changes one sector, both durably and visibly, and drops the cached versions of its
+   * block.
+   */
   corruptSector(sector: number, value: SectorValue): void {
     this.stateVersion += 1;
     this.countChange(sector + 1);
@@ -78,11 +103,14 @@ export class Medium {
     this.versions.delete(Math.floor(sector / this.blockSectors));
   }
 
-  /** An image of the platter, for a leg that is put back to an earlier day. */
+  /**
+   * Returns a copy of the visible content, with which `restoreImage` can later roll the disk back.
+   */
   captureImage(): Uint32Array {
     return this.visible.slice();
   }
 
+  /** Replaces the whole content with `image` and empties the cache. */
   restoreImage(image: Uint32Array): void {
     this.stateVersion += 1;
     this.countChange(Infinity);
@@ -92,12 +120,14 @@ export class Medium {
     this.visible.set(image);
   }
 
-  /** From now on it is known which blocks are written. */
+  /** Starts recording which blocks are written, for `overlayTrackedWrites`. */
   startTracking(): void {
     this.trackedBlocks = new Set();
   }
 
-  /** The image, with all that was written since `track` on top. */
+  /**
+   * Returns a copy of `image` with the current content of all blocks written since `startTracking`.
+   */
   overlayTrackedWrites(image: Uint32Array): Uint32Array {
     const merged = image.slice();
     for (const block of this.trackedBlocks ?? []) {
@@ -111,7 +141,7 @@ export class Medium {
     return this.sequence;
   }
 
-  /** `values` of a whole block reach the cache. */
+  /** Adds a new version of a whole block to the cache and makes it visible. */
   writeToCache(block: number, values: readonly SectorValue[]): void {
     const versions = this.versions.get(block);
     const version: CachedVersion = { values, completedSeq: Infinity };
@@ -136,7 +166,7 @@ export class Medium {
     for (let i = 0; i < values.length; i += 1) this.durable[first + i] = at(values, i);
   }
 
-  /** The block changes behind everybody's back, on the platter and as it is read. */
+  /** Silently changes a block, both durably and visibly. */
   corruptBlock(block: number, values: readonly SectorValue[]): void {
     this.versions.delete(block);
     this.lostBlocks.delete(block);
@@ -144,12 +174,14 @@ export class Medium {
     this.setVisible(block, values);
   }
 
-  /** The write of these blocks has ended: a flush sent from now on covers it. */
+  /**
+   * Marks the write to blocks `first` through `last` as completed, so that later flushes cover it.
+   */
   onWriteDone(first: number, last: number): void {
     this.sequence += 1;
     for (let block = first; block <= last; block += 1) {
       const versions = this.versions.get(block) ?? [];
-      // The last ones: all before them have ended by an earlier call.
+      // Only the newest versions can be incomplete, because earlier calls marked the others.
       for (let i = versions.length - 1; i >= 0; i -= 1) {
         const version = at(versions, i);
         if (version.completedSeq !== Infinity) break;
@@ -158,20 +190,20 @@ export class Medium {
     }
   }
 
-  /** Puts what had ended at `submitSeq` on the platter; what came later stays in the cache. */
+  /**
+   * Makes durable all writes that had completed by sequence number `submitSeq`. Later writes stay
+   * in the cache.
+   */
   flush(submitSeq: number): void {
     for (const block of this.versions.keys()) this.flushBlock(block, submitSeq);
   }
 
-  /** FUA: whatever these blocks hold goes to the platter. */
+  /** Makes blocks `first` through `last` durable, as FUA does. */
   flushRange(first: number, last: number): void {
     for (let block = first; block <= last; block += 1) this.flushBlock(block, Infinity);
   }
 
-  /**
-   * A failed flush loses what it could not write. As with Linux's page cache nobody sees that at
-   * once: the block is shown as before until it is evicted, and no later flush writes it.
-   */
+  /** Simulates a failed flush: each cached block is lost with a probability of one half. */
   loseRandomBlocks(prng: Prng): void {
     for (const block of [...this.versions.keys()]) {
       if (prng.ratio(1, 2)) continue;
@@ -182,12 +214,15 @@ export class Medium {
     }
   }
 
-  /** A failed flush has lost something that is shown all the same. */
+  /** Whether any lost block is still visible. */
   get hasLostBlocks(): boolean {
     return this.lostBlocks.size > 0;
   }
 
-  /** What failed flushes have lost is on record: the next daemon has to know it, too. */
+  /**
+   * Notes that the daemon has persisted the current losses, so that the next daemon is expected to
+   * know of them.
+   */
   markLossRecorded(): void {
     for (const block of this.lostBlocks) {
       if (this.recordedLostBlocks.has(block)) continue;
@@ -196,7 +231,7 @@ export class Medium {
     }
   }
 
-  /** What a failed flush has lost is shown as lost now. */
+  /** Evicts the lost blocks, so that reads return the older durable content. */
   evictLostBlocks(): void {
     this.stateVersion += this.lostBlocks.size;
     for (const block of this.lostBlocks) {
@@ -207,7 +242,10 @@ export class Medium {
     this.lostBlocks.clear();
   }
 
-  /** Somebody else has had the disk, up to this sector. */
+  /**
+   * Fills the sectors before `end` with `value` and empties the cache, as if another program had
+   * used the disk.
+   */
   overwrite(value: SectorValue, end = this.sectors): void {
     this.stateVersion += 1;
     this.versions.clear();
@@ -218,8 +256,9 @@ export class Medium {
   }
 
   /**
-   * The daemon died before it could record that this leg's flush had failed, and will believe the leg
-   * again. No daemon can know better, so the medium is merciful: the blocks are in the cache again.
+   * Returns to the cache the lost blocks whose loss was not persisted. If the daemon died before it
+   * could record a failed flush, no implementation could know of the loss, so the simulator does
+   * not count it as a bug.
    */
   restoreUnrecordedLoss(): void {
     for (const block of this.lostBlocks) {
@@ -233,7 +272,7 @@ export class Medium {
     }
   }
 
-  /** The cache is gone; of each block one version, or none, had made it. */
+  /** Drops the cache. For each block, one cached version or none becomes durable. */
   powerCut(prng: Prng): void {
     this.stateVersion += 1;
     for (const [block, versions] of this.versions) {
@@ -246,7 +285,7 @@ export class Medium {
     this.visible.set(this.durable);
   }
 
-  /** A power cut can leave nothing else there. */
+  /** Returns whether the sector holds `value` after every possible power cut. */
   isCertain(sector: number, value: SectorValue): boolean {
     if (this.durable[sector] !== value) return false;
     const versions = this.versions.get(Math.floor(sector / this.blockSectors));
@@ -255,7 +294,7 @@ export class Medium {
     return versions.every((version) => version.values[offsetInBlock] === value);
   }
 
-  /** Every value that a power cut might leave in this sector. */
+  /** Calls `visit` with every value that a power cut could leave in the sector. */
   forEachPossibleValue(sector: number, visit: (value: SectorValue) => void): void {
     visit(wordAt(this.durable, sector));
     if (this.versions.size === 0) return;
@@ -265,6 +304,10 @@ export class Medium {
     for (const version of versions) visit(at(version.values, offsetInBlock));
   }
 
+  /**
+   * Persists the newest version of the block that had completed by `submitSeq`, and drops it and
+   * all older versions from the cache.
+   */
   private flushBlock(block: number, submitSeq: number): void {
     const versions = this.versions.get(block);
     if (versions === undefined) return;

@@ -1,3 +1,14 @@
+/*
+ * Manages the on-leg ("native") metadata of a simulated mirror: two superblock copies and the
+ * bitmaps at the end of each disk.
+ *
+ * This module formats and assembles the legs with the real code and simulated I/O. For the
+ * checkers, it also predicts the result of an assembly without any I/O, and for the scenarios it
+ * corrupts metadata and rolls legs back. "Visible" content is what a read returns now, and
+ * "durable" content is what has reached stable storage. A disk is "trusted" if an assembly would
+ * consider it in sync.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import { DmIoClient } from '../../../core/dm-io/client.ts';
@@ -47,12 +58,15 @@ import type { SimOptions } from '../harness/options.ts';
 
 type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
-/** What a start found: the set's parts, or why there is none. */
+/** The options for a new mirror, or the reason why assembly was refused. */
 export type NativeStartResult =
   | { readonly kind: 'begun'; readonly assembly: Assembled; readonly parts: NativeMirrorOptions }
   | { readonly kind: 'refused'; readonly reason: string };
 
-/** A disk's superblocks as they were made out when its medium had changed so often. */
+/**
+ * A disk's decoded superblocks, which are valid while the medium's `metadataVersion` equals
+ * `version`.
+ */
 interface MetadataCache {
   version: number;
   visible: LegMetadata | null;
@@ -64,9 +78,9 @@ interface DecodedBitmapSector {
   readonly states: Uint8Array;
 }
 
-/** The metadata on the simulated legs: made, looked at from outside, and read by the core's reader. */
+/** The metadata on all simulated disks. The constructor formats the initial legs. */
 export class NativeLegs {
-  /** Legs that the operator wants back at the next start. */
+  /** The disks that the operator wants to re-add at the next start. */
   readonly reAddRequests = new Set<number>();
   readonly mirrorUuid = makeUuid(0xf00);
   private readonly options: SimOptions;
@@ -74,17 +88,17 @@ export class NativeLegs {
   private readonly clock: SimClock;
   private readonly prng: Prng;
   private readonly images = new Map<number, Uint32Array>();
-  /** Disks that were put back to an earlier day, once or more. */
+  /** The disks that have been restored from an old image at least once. */
   private readonly rolledBack = new Set<number>();
   private readonly allDisks: readonly number[];
-  /** What was made of the superblocks as they are: forgotten when one has changed. */
+  /** This cache and the next two fields are invalidated whenever a superblock changes. */
   private readonly metadataCaches: MetadataCache[];
   private readonly decisions = new Map<string, NativeAssembly>();
   private trustedCache: readonly number[] | null = null;
   private decisionVersion = -1;
-  /** Where a flipped bit changes what a map says. */
+  /** Chooses which set bit of a bitmap sector to flip. */
   private readonly bitFlipPrng: Prng;
-  /** By disk and content: what a whole sector of the map says. */
+  /** For each disk, the decoded form of each bitmap sector content seen so far. */
   private readonly bitmapCaches: Map<SectorValue, DecodedBitmapSector>[];
 
   constructor(options: SimOptions, disks: readonly SimDisk[], clock: SimClock, prng: Prng) {
@@ -131,10 +145,14 @@ export class NativeLegs {
     this.clock.cancelAll();
   }
 
-  /** What a start on these disks would decide, told from outside without any I/O. */
+  /**
+   * Returns what an assembly of these disks would decide, from their visible or durable content and
+   * without any I/O.
+   */
   planAssembly(disks: readonly number[], isDurable = false): NativeAssembly {
     const assembly = this.planFromSuperblocks(disks, isDurable);
-    // Nobody counts the changes of maps: what they are asked for is not remembered.
+    // The bitmaps matter only for an apparent split brain. That result is not cached, because
+    // bitmap changes are not tracked.
     if (assembly.kind === 'assembled' || assembly.isSplitBrain !== true) return assembly;
     return planAssembly(
       this.buildInputs(disks, isDurable).map((input, i) => {
@@ -153,6 +171,10 @@ export class NativeLegs {
     });
   }
 
+  /**
+   * Returns whether the disk's bitmaps prove that no write has missed the legs that its superblock
+   * lists as not in sync.
+   */
   private hasNoMissedWrites(
     disk: number,
     { metadata }: NativeLegInput,
@@ -171,7 +193,7 @@ export class NativeLegs {
     return BITMAP_EVIDENCE.showsNoMissedWrites(superblock, bitmap);
   }
 
-  /** Without the maps. */
+  /** Plans an assembly from the superblocks alone, and caches the result. */
   private planFromSuperblocks(disks: readonly number[], isDurable: boolean): NativeAssembly {
     this.invalidateIfChanged();
     const key = `${disks.join()}${isDurable ? ' durable' : ''}`;
@@ -182,7 +204,10 @@ export class NativeLegs {
     return assembly;
   }
 
-  /** Disks that a start on all of them would take for members. */
+  /**
+   * Returns the disks that an assembly of all disks would consider in sync, from either the visible
+   * or the durable content.
+   */
   getTrustedLegs(): readonly number[] {
     this.invalidateIfChanged();
     if (this.trustedCache !== null) return this.trustedCache;
@@ -198,7 +223,10 @@ export class NativeLegs {
     return trusted;
   }
 
-  /** Each count only grows: an equal sum is that of the same superblocks. */
+  /**
+   * Clears the cached decisions if any superblock has changed. The counters only increase, so an
+   * equal sum means no change.
+   */
   private invalidateIfChanged(): void {
     let changes = 0;
     for (const { medium } of this.disks) changes += medium.metadataVersion;
@@ -208,7 +236,10 @@ export class NativeLegs {
     this.trustedCache = null;
   }
 
-  /** What a content says as sector `index` of the disk's map; null: it is no such sector. */
+  /**
+   * Decodes `content` as sector `index` of the disk's bitmap and returns the region states, or null
+   * if the sector is invalid.
+   */
   decodeBitmapSector(disk: number, content: SectorValue, index: number): Uint8Array | null {
     const cache = at(this.bitmapCaches, disk);
     const cached = cache.get(content);
@@ -225,11 +256,15 @@ export class NativeLegs {
     return bitmap.states;
   }
 
-  /** The uuid of a leg that is added now: drawn by who adds it. */
+  /** Draws the UUID for a newly added leg. */
   genUuid(): string {
     return makeUuid(this.prng.u32() + 2 ** 33);
   }
 
+  /**
+   * Returns a disk's decoded superblock without any I/O. On an enlarged disk, both the old and the
+   * new end are examined.
+   */
   readMetadata(disk: number, isDurable = false): LegMetadata {
     const { medium, sectors, formattedSectors } = at(this.disks, disk);
     const cache = at(this.metadataCaches, disk);
@@ -252,7 +287,10 @@ export class NativeLegs {
     return metadata;
   }
 
-  /** A leg has a newer superblock than the one that was found: that could not be read, as by a fault. */
+  /**
+   * Returns whether a leg holds a newer superblock than the one that assembly read, which an
+   * injected read fault can cause.
+   */
   missedNewerSuperblock({ legs }: Assembled): boolean {
     const actuals = this.allDisks.map((disk) => this.readMetadata(disk));
     return legs.some(({ onDisk }) =>
@@ -266,8 +304,9 @@ export class NativeLegs {
   }
 
   /**
-   * How long the leg was when what counts of its metadata was laid, by its own word: a daemon that ended while
-   * the set grew has put that on no record, nor does one that starts without the leg.
+   * Returns the disk's size when its current metadata was written. The superblock is preferred over
+   * `formattedSectors`, which is outdated if the daemon crashed while growing the mirror or later
+   * started without this leg.
    */
   getFormattedSectors(disk: number): number {
     const metadata = this.readMetadata(disk);
@@ -276,14 +315,17 @@ export class NativeLegs {
       : at(this.disks, disk).formattedSectors;
   }
 
-  /** The superblocks of a leg that was so long when they were written. */
+  /** Decodes both superblock copies at their locations on a device of `sectors` sectors. */
   private readCopies(disk: number, values: Uint32Array, sectors: number): SuperblockCopies {
     const { a, b } = locateSuperblocks(sectors);
     const { raw } = at(this.disks, disk);
     return { a: raw.readSuperblock(values, a, sectors), b: raw.readSuperblock(values, b, sectors) };
   }
 
-  /** Starts on the disks that are present, in any order, through the core's own reader. */
+  /**
+   * Opens the present disks in random order, assembles them with the real code, and runs the clock
+   * until that has finished.
+   */
   assemble(present: readonly number[]): NativeStartResult {
     const order = shuffled(present, this.prng);
     let result: NativeStartResult = { kind: 'refused', reason: 'the reader never answered' };
@@ -295,7 +337,10 @@ export class NativeLegs {
     return result;
   }
 
-  /** As `begin`, on disks that a daemon has open: its set is frozen, and another is to take its place. */
+  /**
+   * Like `assemble`, but asynchronous and on disks that a running daemon has open. A table reload
+   * uses this.
+   */
   reassemble(
     loop: Loop,
     present: readonly number[],
@@ -343,7 +388,7 @@ export class NativeLegs {
     });
   }
 
-  /** The operator's re-add: a delta where the metadata allows it, else everything. */
+  /** Marks the stale legs in `reAddRequests` as resyncing, and clears the requests. */
   private applyReAdds(parts: NativeMirrorOptions): NativeMirrorOptions {
     const legs = parts.legs.map((leg) => {
       const isReAdded = leg.state === 'stale' && this.reAddRequests.has(getDiskIndex(leg.name));
@@ -353,7 +398,10 @@ export class NativeLegs {
     return { ...parts, legs };
   }
 
-  /** One copy of a leg's superblock is damaged; never the only one that says the newest. */
+  /**
+   * Corrupts the older superblock copy, or either one if they are equally new, so that the newest
+   * state survives. Returns a description for the trace.
+   */
   corruptSuperblock(disk: number, prng: Prng): string {
     const { medium, raw } = at(this.disks, disk);
     const laidSectors = this.getFormattedSectors(disk);
@@ -365,7 +413,7 @@ export class NativeLegs {
     const isA =
       getSequence(a) === getSequence(b) ? prng.ratio(1, 2) : getSequence(a) < getSequence(b);
     const first = isA ? locations.a : locations.b;
-    // A power cut might take the other one: a kill came before its FUA had ended.
+    // The other copy may not be durable if the daemon was killed before its FUA write completed.
     if (!this.isCopyDurable(disk, isA ? locations.b : locations.a)) return 'nothing';
     const kind = prng.pick(['zeroed', 'torn', 'bit'] as const);
     for (let i = 0; i < SUPERBLOCK_SECTORS; i += 1) {
@@ -379,7 +427,9 @@ export class NativeLegs {
     return `${kind} superblock ${isA ? 'A' : 'B'}`;
   }
 
-  /** What a copy of the superblock shows is what it will show whatever happens. */
+  /**
+   * Returns whether the superblock copy at sector `first` would survive any power cut unchanged.
+   */
   private isCopyDurable(disk: number, first: number): boolean {
     const { medium } = at(this.disks, disk);
     for (let sector = first; sector < first + SUPERBLOCK_SECTORS; sector += 1) {
@@ -388,7 +438,10 @@ export class NativeLegs {
     return true;
   }
 
-  /** A sector of a leg's map is damaged: of the only member, or where another member says the same. */
+  /**
+   * Corrupts one bitmap sector and returns a description for the trace. A trusted disk is corrupted
+   * only if it is the only one, or if another trusted disk has an identical sector.
+   */
   corruptBitmap(disk: number, prng: Prng): string {
     const trusted = this.getTrustedLegs();
     const regions = Math.ceil(this.options.sectors / this.options.regionSectors);
@@ -413,7 +466,10 @@ export class NativeLegs {
     return `${kind} map sector ${index}`;
   }
 
-  /** Any bit of a map's sector, or one that says dirty, or that a leg lacks a region. */
+  /**
+   * Returns the sector with one bit flipped. Usually clears a set payload bit, which hides a dirty
+   * or out-of-sync region, and otherwise returns `randomFlip`.
+   */
   private flipBitmapBit(disk: number, old: SectorValue, randomFlip: SectorValue): SectorValue {
     const { raw } = at(this.disks, disk);
     if (old === ZEROS || this.bitFlipPrng.ratio(1, 3)) return randomFlip;
@@ -426,13 +482,14 @@ export class NativeLegs {
     return setBits.length === 0 ? randomFlip : raw.flipBit(old, this.bitFlipPrng.pick(setBits));
   }
 
-  /** Now and then the image of a leg is kept, as by somebody who makes backups of it. */
+  /** Saves an image of each disk with a probability of one third, as a backup would. */
   captureImages(prng: Prng): void {
     for (const [i, { medium }] of this.disks.entries()) {
       if (prng.ratio(1, 3)) this.images.set(i, medium.captureImage());
     }
   }
 
+  /** Usually restores the disk from its saved image, if it has one. Returns whether it did. */
   rollBack(disk: number, prng: Prng): boolean {
     const image = this.images.get(disk);
     if (image === undefined || prng.ratio(1, 3)) return false;
@@ -442,8 +499,9 @@ export class NativeLegs {
   }
 
   /**
-   * A leg that was put back calls itself a member in a run of which the newest superblock knows nothing any more:
-   * whether it was started alone since nobody can tell.
+   * Whether a rolled-back leg lists itself as in sync in an activation that is too old for the
+   * newest superblock's history. Assembly then cannot rule out that the leg was activated
+   * separately.
    */
   get isRollbackBeyondHistory(): boolean {
     const superblocks = this.allDisks.flatMap((disk) => {
@@ -480,6 +538,10 @@ export class NativeLegs {
   }
 }
 
+/**
+ * Returns the disks that `assembly` considers in sync. `disks` lists the disk index of each
+ * assembly input.
+ */
 export function listInSyncDisks(
   assembly: NativeAssembly,
   disks: readonly number[],
@@ -490,6 +552,7 @@ export function listInSyncDisks(
   );
 }
 
+/** Returns a well-formed UUID that ends in the number `n`. */
 export function makeUuid(n: number): string {
   return `00000000-0000-4000-8000-${n.toString(16).padStart(12, '0')}`;
 }

@@ -1,3 +1,9 @@
+/*
+ * Simulates the mirror state file, which stores the leg states of a mirror whose legs have no
+ * superblocks. The file contains two superblock copies and, with the `folder` log type, the
+ * write-intent bitmap.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
@@ -35,31 +41,33 @@ import { makeUuid } from './native-legs.ts';
 import type { SimOptions } from '../harness/options.ts';
 
 /**
- * The daemon's state directory, where it alone says who is in sync: a set file on a disk with a cache, slow, and with
- * faults. Another table gets another file, and which one counts is one rename.
+ * The state file, modeled as a small disk with latency, a volatile cache and faults. A table reload
+ * creates a new file and installs it with one atomic rename.
  */
 export class SimStateFile {
-  /** Legs that the operator wants back at the next start. */
+  /** The disks that the operator wants to re-add at the next start. */
   readonly reAddRequests = new Set<number>();
-  /** What is being written: a restart may find it. */
+  /** The update that is being written. A restart may or may not find it. */
   pendingUpdate: SuperblockUpdate | null = null;
-  /** Failures so far. */
+  /** The number of failed updates and renames so far. */
   failures = 0;
-  /** One attempt in so many fails; 0: none. */
+  /** One in this many updates and renames fails. 0 means none. */
   failureEvery = 0;
   private readonly options: SimOptions;
-  /** With `external:DIR` the map is before the superblocks; else there is none. */
+  /** The size of the bitmap that precedes the superblocks with `external:DIR`, and otherwise 0. */
   private readonly bitmapSectors: number;
   private readonly sectors: number;
   private readonly clock: SimClock;
   private readonly prng: Prng;
   private disk: SimDisk;
-  /** That of the set that runs. */
+  /**
+   * The file that the running mirror writes. It differs from `disk`, the installed file, during a
+   * reload.
+   */
   private liveDisk: SimDisk;
-  /** Faults of the file that have struck and were not counted yet. */
+  /** The I/O faults that have hit the file since the last `countBitmapFaults`. */
   private uncountedFaults = 0;
   private incarnationCount = 0;
-  /** Renames so far. */
   private renames = 0;
   private cache: {
     readonly disk: SimDisk;
@@ -95,18 +103,21 @@ export class SimStateFile {
     return Math.ceil(this.options.sectors / this.options.regionSectors);
   }
 
-  /** Grows with every change of what a restart would find, or may. */
+  /** A counter that increases whenever what a restart might find changes. */
   get stateVersion(): number {
     return this.disk.stateVersion + this.renames;
   }
 
-  /** A write of the map that failed is a failure, too. */
+  /**
+   * Adds recent I/O faults to `failures` if the file contains the bitmap, because a failed bitmap
+   * write is also a failure.
+   */
   countBitmapFaults(): void {
     if (this.bitmapSectors > 0) this.failures += this.uncountedFaults;
     this.uncountedFaults = 0;
   }
 
-  /** What a restart would find. */
+  /** The superblock that a restart would find. */
   get superblock(): Superblock {
     const { disk, cache } = this;
     const { stateVersion: changes } = disk.medium;
@@ -116,7 +127,10 @@ export class SimStateFile {
     return this.cache.superblock;
   }
 
-  /** The parts of the next life's set, on these disks; null: no leg in sync is there. */
+  /**
+   * Returns the options for a new mirror on the present disks, or null if no in-sync leg is
+   * present. Applies and clears `reAddRequests`.
+   */
   assemble(disks: readonly SimDisk[], present: readonly boolean[]): LoadedMirrorOptions | null {
     const { superblock } = this;
     const presentLegs = superblock.legs.filter(({ name }) => present[getDiskIndex(name)] === true);
@@ -146,7 +160,7 @@ export class SimStateFile {
     return { ...parts, legs };
   }
 
-  /** Of a leg that is added now. */
+  /** Draws the UUID for a newly added leg. */
   genUuid(): string {
     return makeUuid(this.prng.u32() + 2 ** 33);
   }
@@ -155,12 +169,15 @@ export class SimStateFile {
     this.disk.open(loop, false);
   }
 
-  /** Another table has these legs: its file is made, and named. 0, or an errno: then it may be named all the same. */
+  /**
+   * Creates a file for a new table and renames it into place. `done` receives 0 or an errno. The
+   * rename may have taken effect despite an error.
+   */
   replace(update: SuperblockUpdate, done: (errno: number) => void): void {
     this.renameInto(this.createFile(update), () => this.prng.ratio(1, 2), done);
   }
 
-  /** The live table has its file again. 0, or an errno. */
+  /** Renames the running mirror's file back into place. `done` receives 0 or an errno. */
   revertToLive(done: (errno: number) => void): void {
     this.renameInto(this.liveDisk, () => false, done);
   }
@@ -171,7 +188,10 @@ export class SimStateFile {
     this.pendingUpdate = null;
   }
 
-  /** `isDone`: though it gave an errno. */
+  /**
+   * Installs `disk` as the state file after a delay. `appliesDespiteError` decides whether a failed
+   * rename still takes effect.
+   */
   private renameInto(
     disk: SimDisk,
     appliesDespiteError: () => boolean,
@@ -188,6 +208,7 @@ export class SimStateFile {
     });
   }
 
+  /** Wraps `store.commit` to track the pending update, inject write faults and count failures. */
   private instrument(store: SuperblockStore): void {
     const commit = store.commit.bind(store);
     const { disk } = this;
@@ -210,6 +231,7 @@ export class SimStateFile {
     };
   }
 
+  /** Returns a new file in which both superblock copies hold `update`. */
   private createFile(update: SuperblockUpdate): SimDisk {
     const { options, clock } = this;
     const latencyUs = options.storeLatencyUs;

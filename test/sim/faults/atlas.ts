@@ -1,3 +1,13 @@
+/*
+ * The fault atlas decides where the simulator may inject disk faults, so that a correct mirror can
+ * always survive them. `SimOptions.atlas` selects one of four modes:
+ *
+ * - `calm`: no faults.
+ * - `anchor`: one leg, the anchor, has no faults, and the others may have any.
+ * - `latent`: reads may fail on any leg, but every block remains readable on some in-sync leg.
+ * - `broken`: any fault on any leg. Clients may then see errors, but never wrong data.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Prng } from '../../../core/base/prng.ts';
 import { at } from '../util/at.ts';
@@ -6,12 +16,15 @@ import type { FaultKind } from './disk-faults.ts';
 import type { SimOptions } from '../harness/options.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
-/** Read errors a leg may give in one life before the core puts it out. */
+/**
+ * The number of read faults per run in `latent` mode. It is limited because the mirror ejects a leg
+ * with too many read errors.
+ */
 const MAX_READ_ERRORS = 15;
 
 /**
- * Plants faults such that one good copy of every sector is left (but for the broken atlas). So any
- * wrong byte and any error a client sees is ours.
+ * Injects disk faults. Except in `broken` mode, a good copy of every sector remains, so any client
+ * error is a bug in the mirror.
  */
 export class FaultAtlas {
   private readonly options: SimOptions;
@@ -25,13 +38,16 @@ export class FaultAtlas {
     this.prng = prng;
   }
 
-  /** May this leg be failed by hand, or be absent at a start? */
+  /** Returns whether the leg may be failed manually, stalled, or missing at startup. */
   isExpendable(leg: number): boolean {
     const { atlas, anchor } = this.options;
     return atlas === 'broken' || ((atlas === 'anchor' || atlas === 'calm') && leg !== anchor);
   }
 
-  /** A leg does not answer any more, or does again. What it was, for the trace. */
+  /**
+   * Makes a random expendable leg hang for minutes, or ends its stall. Returns a description for
+   * the trace.
+   */
   toggleStall(prng: Prng): string {
     const leg = prng.below(this.disks.length);
     if (!this.isExpendable(leg)) return 'nothing';
@@ -40,7 +56,9 @@ export class FaultAtlas {
     return faults.stallUs > 0 ? `leg ${leg} is stuck` : `leg ${leg} answers again`;
   }
 
-  /** What was planted, for the trace. */
+  /**
+   * Injects a fault into a random leg if the mode allows it. Returns a description for the trace.
+   */
   injectFault(sim: Simulation): string {
     const leg = this.prng.below(this.disks.length);
     const disk = at(this.disks, leg);
@@ -77,11 +95,12 @@ export class FaultAtlas {
     return kind === 'write' && this.prng.ratio(1, 3) ? ERRNO.ENOSPC : ERRNO.EIO;
   }
 
-  /** A read fault, only where another member can read the sectors. */
+  /** Injects a read fault, but only if another in-sync leg can read the affected sectors. */
   private injectReadFault(sim: Simulation, leg: number): string {
     const { first, last } = this.pickRange();
     const oldestCall = sim.getOldestSubmitStep();
-    // A leg that has just failed a read may be asked no more by it: it covers nothing yet.
+    // An in-flight read may not retry a leg on which it has already failed, so that leg does not
+    // count as a copy yet.
     const isPastLastFault = this.disks.every((disk) => disk.lastFaultStep < oldestCall);
     if (!isPastLastFault || this.readFaultBudget === 0) return 'nothing';
     const others = this.listOtherInSyncLegs(sim, leg);
@@ -98,7 +117,7 @@ export class FaultAtlas {
     return `read on ${leg} ${first}..${last}`;
   }
 
-  /** Other members, which any restart from now on takes for members too. */
+  /** Returns the other legs that are in sync now and would also be after any restart. */
   private listOtherInSyncLegs(sim: Simulation, leg: number): readonly number[] {
     const { legs } = sim.daemon.mirror;
     return sim.durable
@@ -106,7 +125,10 @@ export class FaultAtlas {
       .filter((other) => other !== leg && at(legs, other).state === 'in-sync');
   }
 
-  /** Each block of the set that the range touches can be read as a whole from one of these disks. */
+  /**
+   * Returns whether every mirror block that overlaps the sector range is fully readable on at least
+   * one of `disks`.
+   */
   private isReadableOnAny(disks: readonly number[], first: number, last: number): boolean {
     const blockSectors = Math.max(...this.options.blockSizes) / 512;
     for (let start = first - (first % blockSectors); start <= last; start += blockSectors) {
@@ -116,7 +138,10 @@ export class FaultAtlas {
     return true;
   }
 
-  /** Disk sectors; long ones now and then. */
+  /**
+   * Returns a random inclusive range of disk sectors in the data area. A quarter of the ranges
+   * extend to its end.
+   */
   private pickRange(): { first: number; last: number } {
     const { dataOffset, sectors } = this.options;
     const start = this.prng.below(sectors);

@@ -1,10 +1,22 @@
+/*
+ * The faults that are currently injected into one simulated disk. All sector ranges include both
+ * `first` and `last`.
+ */
+
 import type { Bio } from '../../../core/block/bio.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import { isWriteOp, REQ_OP, type ReqOp } from '../../../core/block/op.ts';
 
+/**
+ * The requests that a fault affects. `zeroes` means WRITE_ZEROES and DISCARD, and `write` includes
+ * those two as well.
+ */
 export type FaultKind = 'read' | 'write' | 'flush' | 'zeroes';
 
-/** Fails requests of one kind that touch a range, `left` times. */
+/**
+ * Fails the next `remaining` requests of one kind that overlap a sector range. Flush faults ignore
+ * the range.
+ */
 export interface Fault {
   readonly kind: FaultKind;
   readonly first: number;
@@ -13,7 +25,7 @@ export interface Fault {
   remaining: number;
 }
 
-/** Transfers that touch a range take so much longer, `left` of them. */
+/** Delays the next `remaining` requests that overlap a sector range. */
 interface DelayRule {
   readonly first: number;
   readonly last: number;
@@ -21,24 +33,32 @@ interface DelayRule {
   remaining: number;
 }
 
-/** What is wrong with one disk just now. */
+/** Decides which requests to a disk fail or are delayed. */
 export class DiskFaults {
   private faults: Fault[] = [];
   private delays: DelayRule[] = [];
   /** Blocks that cannot be read until they are written again. */
   private readonly badBlocks = new Set<number>();
   private readonly blockSectors: number;
-  /** Latencies are multiplied by it. */
+  /** A multiplier for all latencies. */
   latencyFactor = 1;
-  /** Above 0 the disk is stuck: what it is given now ends so long after, more or less. */
+  /** If positive, the disk is stuck: each new request takes one to two times this long. */
   stallUs = 0;
-  /** Its cache takes all at once, and goes to the platter so fast: a FLUSH waits for that. */
+  /**
+   * The writeback rate of the cache. Plain writes complete without delay, and a FLUSH waits for
+   * their writeback.
+   */
   bytesPerMs = Infinity;
-  /** The disk is shorter than it was: from this sector on it answers ENXIO. */
+  /**
+   * The first sector that a truncated disk no longer has. Requests that reach it fail with ENXIO.
+   */
   truncatedAt = Infinity;
-  /** It has done so. */
+  /** Whether a request has failed because of the truncation. */
   hasReportedTruncation = false;
-  /** Bios that a fault of each kind would have struck, wherever it was. */
+  /**
+   * For each kind of fault, the number of executed bios that it could have affected, regardless of
+   * their range.
+   */
   readonly ioCounts: Record<FaultKind, number> = { read: 0, write: 0, flush: 0, zeroes: 0 };
 
   constructor(blockSectors: number) {
@@ -53,7 +73,7 @@ export class DiskFaults {
     this.delays.push(delay);
   }
 
-  /** How much longer than others this bio takes. */
+  /** Returns the extra delay for this bio, and consumes one use of the matching rule. */
   consumeDelayUs(bio: Bio): number {
     const match = this.delays.find(
       ({ first, last }) => bio.sector <= last && first < bio.sector + bio.sectors,
@@ -64,13 +84,16 @@ export class DiskFaults {
     return match.delayUs;
   }
 
+  /** Makes the blocks that contain sectors `first` through `last` unreadable. */
   addBadBlocks(first: number, last: number): void {
     for (let sector = first; sector <= last; sector += 1) {
       this.badBlocks.add(Math.floor(sector / this.blockSectors));
     }
   }
 
-  /** Transient and sticky faults end; latent sectors stay what they are. */
+  /**
+   * Removes all faults, delays and stalls. Bad blocks, a truncation and the writeback rate remain.
+   */
   clear(): void {
     this.faults = [];
     this.delays = [];
@@ -78,14 +101,14 @@ export class DiskFaults {
     this.stallUs = 0;
   }
 
-  /** Of all sectors, or from this one on. */
+  /** Makes all blocks from sector `from` on readable again. */
   clearBadBlocks(from = 0): void {
     for (const block of this.badBlocks) {
       if ((block + 1) * this.blockSectors > from) this.badBlocks.delete(block);
     }
   }
 
-  /** True when a read of these sectors would fail. */
+  /** Returns whether a read of these sectors would fail. */
   isUnreadable(sector: number, sectors: number): boolean {
     if (this.hasBadBlock(sector, sectors)) return true;
     const truncatedAt = sector + sectors;
@@ -99,7 +122,10 @@ export class DiskFaults {
     this.badBlocks.delete(block);
   }
 
-  /** The errno this bio is to end with; 0: none. Uses up a transient fault. */
+  /**
+   * Returns the errno with which the bio must fail, or 0, and consumes one use of the matching
+   * fault.
+   */
   trigger(bio: Bio): number {
     this.countIo(bio.op);
     if (bio.op !== REQ_OP.FLUSH && bio.sector + bio.sectors > this.truncatedAt) {

@@ -1,3 +1,9 @@
+/*
+ * Simulates an administrator who changes the legs of a running mirror. A leg is "recorded" if the
+ * durable metadata lists it, which means that a restart would find it. The operator touches only
+ * the legs that the fault atlas considers expendable, so a good copy of the data always remains.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import {
   addLeg,
@@ -20,19 +26,22 @@ import type { RecordedLeg } from '../model/durable-state.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
 /**
- * An operator at work on the legs of a set that serves: adds spares, fails, removes, adds again,
- * replaces. Each answer is held against what a restart would find, and a disk that was given back
- * is scribbled on at once: whoever still believes or writes it shows.
+ * Adds, fails, removes, re-adds and replaces legs at random, and checks each reported success
+ * against the durable metadata. A removed disk is overwritten at once, so that any further use of
+ * it is detected.
  */
 export class LegOperator {
   private readonly sim: Simulation;
   private readonly atlas: FaultAtlas;
   private readonly prng: Prng;
-  /** Names of legs that the operator has asked to be gone. */
+  /** The names of the legs whose removal the operator has requested. */
   private readonly removed = new Set<string>();
   private readonly adding = new Set<string>();
   private reAddCount = 0;
-  /** Legs that have been in sync on record while the leg they replace was still there. */
+  /**
+   * The replacement legs that were recorded as in sync while the leg that they replace was still
+   * listed.
+   */
   private readonly syncedReplacements = new Set<string>();
 
   constructor(sim: Simulation, atlas: FaultAtlas, prng: Prng) {
@@ -42,7 +51,8 @@ export class LegOperator {
     sim.onEvent = ({ kind, leg }) => {
       if (leg === null) return;
       if (kind === 'leg-removed') this.onLegRemoved(leg);
-      // Whoever hears it may take the other legs away.
+      // The state must be durable before this event, because an administrator may react by removing
+      // the other legs.
       if (kind === 'leg-in-sync' && this.findRecordedLeg(leg)?.state !== 'in-sync') {
         this.failCheck(`${leg} is called in sync, a restart would not believe it`);
       }
@@ -69,6 +79,7 @@ export class LegOperator {
     if (replaced !== null) this.add(replaced);
   }
 
+  /** Adds an unused spare disk, if there is one, optionally as the replacement for a leg. */
   private add(replaces: Leg | null): void {
     const { sim, prng } = this;
     const { mirror, loop } = sim.daemon;
@@ -78,7 +89,7 @@ export class LegOperator {
     if (validateLegDevice(mirror, spare, sim.options.dataOffset) !== null) return;
     spare.open(loop, false);
     const name = spare.name;
-    // Until it is answered it may be taken back.
+    // The leg may disappear from the metadata again until the add has succeeded.
     this.adding.add(name);
     sim.attached.add(name);
     this.removed.delete(name);
@@ -131,14 +142,17 @@ export class LegOperator {
     if (!isAccepted) sim.log(() => `remove ${leg.name}: refused`);
   }
 
-  /** As an operator does, or the daemon itself when the device of a leg answers. */
+  /**
+   * Re-adds a random ejected leg, as an operator or the automatic re-add would. Sometimes the disk
+   * is first overwritten or rolled back.
+   */
   reAdd(): void {
-    // A remote leg is more than its disk: NetworkFaults opens it again.
+    // `NetworkFaults` re-adds remote legs, because they need new connections.
     const leg = this.pickLeg((candidate) => this.canReopen(candidate) && !this.isRemote(candidate));
     if (leg === null) return;
     const { sim, prng } = this;
     const disk = this.getDisk(leg);
-    // Too short to be one: the daemon says so.
+    // The daemon would reject a truncated or incompatible device.
     if (disk.isTruncated || validateLegDevice(sim.daemon.mirror, disk, leg.startSector) !== null)
       return;
     detachDevice(leg);
@@ -150,7 +164,8 @@ export class LegOperator {
     }
     disk.open(sim.daemon.loop, false);
     if (sim.native !== null) {
-      // Nobody tells us: what it carries does.
+      // With on-leg metadata, the mirror must work out from the superblock whether the disk is
+      // unchanged.
       if (isUnchanged && prng.ratio(1, 8)) sim.native.rollBack(getDiskIndex(leg.name), prng);
       const reason = sim.daemon.mirror.checkReturningLeg(
         leg,
@@ -174,15 +189,18 @@ export class LegOperator {
   }
 
   /**
-   * As the daemon does: idle, and it is on record that it is out. Until then a restart would believe
-   * it, and what a failed flush has lost shows when it is opened again.
+   * Returns whether the daemon would reopen the leg: it is inactive, idle and no longer recorded as
+   * in sync. Reopening exposes blocks that a failed flush lost, so it must wait until a restart
+   * would not trust the leg.
    */
   private canReopen(leg: Leg): boolean {
     const isInactive = !leg.isActive && !leg.isRemoving && leg.inFlight === 0;
     return isInactive && this.findRecordedLeg(leg.name)?.state !== 'in-sync';
   }
 
-  /** A removal is done: the disk is somebody else's. */
+  /**
+   * Checks that a removed leg is no longer recorded and has no superblock, and overwrites its data.
+   */
   private onLegRemoved(name: string): void {
     this.sim.log(() => `${name} is given back`);
     if (this.findRecordedLeg(name) !== undefined)
@@ -190,7 +208,7 @@ export class LegOperator {
     const disk = at(this.sim.disks, getDiskIndex(name));
     if (disk.isOpen) disk.close();
     disk.overwrite(FOREIGN_TAG + getDiskIndex(name), true);
-    // A leg that was not there could not be wiped, nor one that does not take what is written there.
+    // The mirror cannot wipe the superblock of a leg that is missing or that fails metadata writes.
     const isFaulty = this.sim.options.metaFaultEvery > 0 && disk.lastFaultStep >= 0;
     const wasAttached = this.sim.attached.has(name);
     if (
@@ -202,7 +220,10 @@ export class LegOperator {
     }
   }
 
-  /** A leg that is replaced leaves when the new one is in sync for certain, not before. */
+  /**
+   * Checks that a replaced leg leaves the metadata only after its replacement has been recorded as
+   * in sync.
+   */
   private checkReplacementOrder(before: SuperblockUpdate, after: SuperblockUpdate): void {
     for (const { path, state, replaces } of after.legs) {
       if (replaces !== null && state === 'in-sync') this.syncedReplacements.add(path);
@@ -227,13 +248,17 @@ export class LegOperator {
     return this.sim.durable.getRecordedLegs().find(({ path }) => path === name);
   }
 
-  /** Neither a leg nor on its way out, by what is and by what a restart would find. */
+  /**
+   * Returns whether the disk is neither a leg nor being removed, both in the running mirror and in
+   * the durable metadata.
+   */
   private isUnused(disk: SimDisk): boolean {
     const { mirror } = this.sim.daemon;
     const isLeg = [...mirror.legs, ...mirror.removingLegs].some(({ name }) => name === disk.name);
     return !isLeg && this.findRecordedLeg(disk.name) === undefined;
   }
 
+  /** Returns a random expendable leg that satisfies `isEligible`, or null if there is none. */
   private pickLeg(isEligible: (leg: Leg) => boolean): Leg | null {
     const { mirror } = this.sim.daemon;
     const eligible = mirror.legs.filter(

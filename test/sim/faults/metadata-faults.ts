@@ -1,3 +1,5 @@
+/* Injects faults into the metadata area (superblocks, bitmaps and checksums) of simulated legs. */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { ERRNO } from '../../../core/base/errno.ts';
 import type { Bio } from '../../../core/block/bio.ts';
@@ -14,10 +16,12 @@ import type { SimDisk } from '../devices/disk.ts';
 import type { FaultKind } from './disk-faults.ts';
 import type { SimOptions } from '../harness/options.ts';
 
-/** A transfer that is held up so long, in microseconds: requests of clients take 20 to 20,000. */
+/**
+ * The delays for metadata I/O. For comparison, ordinary requests take 20 to 20,000 microseconds.
+ */
 const DELAYS_US = [50_000, 300_000, 900_000, 20_000_000] as const;
 const MAX_SHORT_DELAY_US = 900_000;
-/** A crash that was provoked by a metadata write comes so many events later, at most. */
+/** The maximum number of events between a metadata write and the crash that it triggers. */
 const MAX_EVENTS_TO_CRASH = 14;
 
 interface MetadataRange {
@@ -27,16 +31,17 @@ interface MetadataRange {
 }
 
 /**
- * Faults in the metadata of native legs: reads and writes of superblocks and of the map that fail, once
- * or for good, with a part of the write landed; sectors that cannot be read; transfers that are stuck
- * and land long after; and the end of the daemon or of the power around a metadata write. The atlas
- * stays what it is: the anchor, and a set whose every copy may be wanted, are only held up.
+ * Injects transient and permanent I/O errors, bad blocks and long delays, and schedules crashes
+ * shortly after metadata writes.
+ *
+ * Legs that must remain usable are only delayed. These are the fault-free leg (the anchor), and all
+ * legs in the `calm` and `latent` modes of faults/atlas.ts.
  */
 export class MetadataFaults {
   private readonly options: SimOptions;
   private readonly disks: readonly SimDisk[];
   private readonly prng: Prng;
-  /** Events until the crash that a metadata write has provoked; 0: none is due. */
+  /** The number of events until the scheduled crash, or 0 if none is scheduled. */
   private eventsUntilCrash = 0;
 
   constructor(options: SimOptions, disks: readonly SimDisk[]) {
@@ -45,7 +50,10 @@ export class MetadataFaults {
     this.prng = new Prng(options.seed + 2 ** 51);
   }
 
-  /** Perhaps something breaks now; what, for the trace. */
+  /**
+   * Occasionally injects a fault. Returns a description for the trace, or null if nothing was
+   * injected.
+   */
   maybeInjectFault(): string | null {
     const { metaFaultEvery, atlas, anchor } = this.options;
     if (metaFaultEvery === 0 || !this.prng.ratio(1, metaFaultEvery)) return null;
@@ -55,7 +63,10 @@ export class MetadataFaults {
     return isProtected ? this.injectDelay(leg) : this.injectFault(leg);
   }
 
-  /** Told of each bio of the daemon: around metadata writes it is most worth while to end. */
+  /**
+   * Occasionally schedules a crash if the bio writes metadata, because crashes at that point are
+   * the most revealing.
+   */
   onBioSubmitted(bio: Bio, metadataStart: number): void {
     if (this.eventsUntilCrash > 0 || bio.sector < metadataStart || !isWriteOp(bio.op)) return;
     if (this.prng.below(1000) < this.options.metaCrashPermille) {
@@ -63,7 +74,7 @@ export class MetadataFaults {
     }
   }
 
-  /** An event has passed. True: the daemon dies now. */
+  /** Counts one event, and returns true if the daemon must crash now. */
   tickCrashCountdown(): boolean {
     if (this.eventsUntilCrash === 0) return false;
     this.eventsUntilCrash -= 1;
@@ -94,7 +105,8 @@ export class MetadataFaults {
 
   private injectDelay(leg: number): string {
     const range = this.pickRange(leg, false);
-    // A cleaner that turns every third of a millisecond would make a long wait too many events.
+    // If the bitmap cleaner runs every few milliseconds or faster, a long delay would produce too
+    // many events.
     const maxDelayUs = this.options.cleanAfterMs < 10 ? MAX_SHORT_DELAY_US : Infinity;
     const delayUs = Math.min(maxDelayUs, this.prng.pick(DELAYS_US));
     const remaining = this.prng.pick([1, 1, 2]);
@@ -107,7 +119,10 @@ export class MetadataFaults {
     return `${range.name} stuck for ${delayUs / 1000} ms on leg${leg}`;
   }
 
-  /** A superblock, both, a part of the map, or all of it; `one`: never both superblocks. */
+  /**
+   * Returns a random part of a leg's metadata area. With `sparesOneSuperblock`, the range never
+   * covers both superblock copies.
+   */
   private pickRange(leg: number, sparesOneSuperblock: boolean): MetadataRange {
     const { prng } = this;
     const { sectors, formattedSectors } = at(this.disks, leg);

@@ -1,3 +1,8 @@
+/*
+ * Simulates leg devices that are truncated while the mirror uses them and are later extended to
+ * their old size.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import type { FaultAtlas } from './atlas.ts';
@@ -6,9 +11,12 @@ import { SimFailure } from '../harness/failure.ts';
 import type { Simulation } from '../harness/simulation.ts';
 
 /**
- * Devices of legs that become shorter while they serve, and as long as before later on: what was behind the cut
- * is not there any more. As long as a restart would believe the leg it stays cut, since nobody could know: the
- * first request behind the cut is answered ENXIO, and puts the leg out for good, lacking everything.
+ * Truncates and restores the legs that the fault atlas considers expendable. The data behind the
+ * truncation point is lost.
+ *
+ * The first request behind that point fails with ENXIO, and the mirror must then eject the leg and
+ * require a full resync. The size is restored only after a restart would no longer trust the leg,
+ * because the mirror could not detect the loss otherwise.
  */
 export class TruncationFaults {
   private readonly sim: Simulation;
@@ -21,6 +29,7 @@ export class TruncationFaults {
     this.prng = prng;
   }
 
+  /** Picks a random leg and truncates it, or tries to restore it if it is already truncated. */
   injectFault(): void {
     const { sim, prng } = this;
     const leg = prng.below(sim.disks.length);
@@ -30,14 +39,18 @@ export class TruncationFaults {
       this.restoreSize(leg);
       return;
     }
-    // One that is out is nobody's to watch: what it holds when it is back is not the daemon's to know.
+    // The daemon does not observe an inactive leg, so it could not notice a truncation there.
     if (!sim.durable.getTrustedLegs().includes(leg) || !disk.isOpen) return;
     const truncatedAt = sim.options.dataOffset + prng.below(sim.options.sectors);
     disk.faults.truncatedAt = truncatedAt;
     sim.log(() => `leg ${leg} is cut at ${truncatedAt}`);
   }
 
-  /** Faults have stopped: what is cut is noticed by a write that goes to all of them. */
+  /**
+   * Ends the truncations. First writes the mirror's last block, so that the mirror notices every
+   * truncated leg.
+   * @throws SimFailure if a truncated leg is still recorded as in sync afterward.
+   */
   finish(): void {
     const { sim } = this;
     if (!sim.disks.some(({ isTruncated }) => isTruncated)) return;
@@ -55,6 +68,10 @@ export class TruncationFaults {
       if (isTruncated) this.restoreSize(leg);
   }
 
+  /**
+   * Restores the leg's size if the leg has reported ENXIO, is idle, and is no longer recorded as in
+   * sync.
+   */
   private restoreSize(leg: number): void {
     const { sim } = this;
     const disk = at(sim.disks, leg);

@@ -1,3 +1,11 @@
+/*
+ * A simulator scenario for silent corruption on a mirror with checksums.
+ *
+ * Each round writes random data, corrupts one leg, and checks that verified reads return correct
+ * data, that a scrub blames the corrupt leg, and that a repair restores all legs. Simulated sectors
+ * hold a numeric tag, and the reference model (`sim.model`) knows which tags each sector may hold.
+ */
+
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -14,18 +22,15 @@ import { runScenario, type SimResult } from '../harness/scenario.ts';
 import { Workload } from '../harness/workload.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
-/** Tags of bytes nobody has written. */
+/** Tags from this value on mark corrupt data. No client write uses them. */
 const FIRST_CORRUPT_TAG = 900_000_000;
 const WRITES = 30;
 const ROUNDS = 3;
 const MAX_EVENTS = 200_000;
-/** All that is idle is clean by then. */
+/** Enough time for all dirty bits to be cleared and all repairs to finish. */
 const BITMAP_CLEAN_MS = 60_000;
 
-/**
- * Bytes of one leg change by themselves: of the data, of its checksums, of its map. Every block has a checksum, so
- * clients whose reads are checked see no wrong byte, a scrub says which leg is right, and all is mended.
- */
+/** Runs the scenario for one seed. The corruption can affect a leg's data, checksums and bitmap. */
 export function runCorruption(seed: number, trace: Trace = null): SimResult {
   return runScenario(genScenarioOptions(seed), trace, (sim) => {
     new CorruptionScenario(sim).run();
@@ -50,7 +55,7 @@ class CorruptionScenario {
   private readonly options: SimOptions;
   private readonly prng: Prng;
   private readonly workload: Workload;
-  /** Blocks of 4 KiB that have all their sectors. */
+  /** The number of complete 4 KiB checksum blocks in the mirror. */
   private readonly blocks: number;
   private corruptionCount = 0;
 
@@ -67,7 +72,8 @@ class CorruptionScenario {
     sim.start();
     for (let round = 0; round < ROUNDS; round += 1) {
       this.writeRandomly();
-      // Parts of blocks have been written: all legs agree on them, which makes sums of them.
+      // Partially written blocks have no checksum yet. The scrub creates one, because all legs
+      // agree on their content.
       if (this.scrub('none').mismatches.length > 0)
         fail('there is a difference before there is rot');
       sim.advanceTime(BITMAP_CLEAN_MS);
@@ -81,7 +87,7 @@ class CorruptionScenario {
       this.scrub('majority');
       this.checkLegs();
       if (prng.ratio(1, 3)) this.corruptAllLegs();
-      // Checksums that have rotted are mended where legs are equal.
+      // The scrub also repairs corrupt checksums where the legs have equal data.
       if (this.scrub('none').mismatches.length > 0) fail('there is a difference after a repair');
       sim.advanceTime(BITMAP_CLEAN_MS);
       sim.runUntilIdle();
@@ -104,7 +110,10 @@ class CorruptionScenario {
     sim.runUntilIdle();
   }
 
-  /** Sectors of data, and now and then a checksum of the same leg. */
+  /**
+   * Corrupts one to four data blocks of the leg, and sometimes its checksums. Returns the indexes
+   * of the affected checksum blocks.
+   */
   private corruptLeg(leg: number): ReadonlySet<number> {
     const { prng } = this;
     const corruptBlocks = new Set<number>();
@@ -140,7 +149,10 @@ class CorruptionScenario {
     medium.corruptBlock(first, values);
   }
 
-  /** Sums outlive a kill and a power cut; the map of the leg may have rotted, too. */
+  /**
+   * Crashes and restarts the daemon to check that checksums persist. Sometimes also corrupts the
+   * leg's bitmap.
+   */
   private restart(leg: number): void {
     const { sim, prng } = this;
     sim.crash(prng.ratio(1, 2));
@@ -150,7 +162,9 @@ class CorruptionScenario {
     sim.runUntilIdle();
   }
 
-  /** All there is, in pieces of any length. */
+  /**
+   * Reads the whole mirror in requests of random size, and checks that each returns correct data.
+   */
   private readAndVerify(): void {
     const { sim, options, prng } = this;
     const blockSectors = Math.max(...options.blockSizes) / 512;
@@ -166,12 +180,14 @@ class CorruptionScenario {
     }
     sim.runUntilIdle();
     sim.onOpDone = null;
-    // What was found is mended by a resync, which takes its time.
+    // Allow time for the resync that repairs the corruption that the reads found.
     sim.advanceTime(BITMAP_CLEAN_MS);
     sim.runUntilIdle();
   }
 
-  /** Nobody has the right bytes any more: an error, until somebody writes them anew. */
+  /**
+   * Corrupts one block on all legs, and checks that reading it fails until a client rewrites it.
+   */
   private corruptAllLegs(): void {
     const { sim, options } = this;
     const sector = this.prng.below(this.blocks) * CHECKSUM_BLOCK_SECTORS;
@@ -193,6 +209,7 @@ class CorruptionScenario {
     this.checkLegs(options.sectors);
   }
 
+  /** Runs a complete scrub and returns its status. */
   private scrub(repair: ScrubRepair): ScrubStatus {
     const { sim } = this;
     const { scrub } = sim.daemon.mirror;
@@ -207,7 +224,10 @@ class CorruptionScenario {
     return status;
   }
 
-  /** Each rotten block is found, and the rotten leg is never the right one. */
+  /**
+   * Checks that the scrub reported exactly the corrupt blocks, and always identified another leg
+   * than `leg` as correct.
+   */
   private checkReport(
     { mismatches }: ScrubStatus,
     corruptBlocks: ReadonlySet<number>,
@@ -227,6 +247,7 @@ class CorruptionScenario {
     for (const block of reported) if (!corruptBlocks.has(block)) fail(`block ${block} has no rot`);
   }
 
+  /** Checks that every leg holds uncorrupted data that the model allows. */
   private checkLegs(sectors = this.options.sectors): void {
     const { sim } = this;
     for (let sector = 0; sector < sectors; sector += 1) {

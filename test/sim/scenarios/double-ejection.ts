@@ -1,5 +1,7 @@
-// Two members leave one right after the other, with writes in between, and a kill after every event: what
-// is marked then must be marked on each leg that a restart would believe (D3).
+// A simulator scenario in which two of three legs are failed in quick succession, each followed by
+// a write, and the daemon is then killed. It tests rule D3: before a region is written, its dirty
+// bit must be on every leg that a restart would consider in sync. The simulation's checkers verify
+// the rule.
 import { failLeg } from '../../../core/mirror/legs/membership.ts';
 import { locateSuperblocks } from '../../../core/mirror/format/layout.ts';
 import { at } from '../util/at.ts';
@@ -7,13 +9,16 @@ import { smallMirrorOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
-/** Events between the departures, and from the second one to the kill. */
+/**
+ * The number of timings to try between the two ejections, and between the second ejection and the
+ * kill, in events.
+ */
 const GAP_STEPS = 24;
 const KILL_STEPS = 30;
-/** How many stories there are. */
+/** The number of distinct cases. */
 export const DOUBLE_EJECTION_CASES = GAP_STEPS * KILL_STEPS;
 
-/** Any seed: story number `seed % DEPARTURES`. */
+/** Runs case number `seed % DOUBLE_EJECTION_CASES`. */
 export function runDoubleEjection(seed: number, trace: Trace = null): SimResult {
   return runScenario(smallMirrorOptions({ seed, legs: 3 }), trace, (sim) => {
     sim.start();
@@ -32,7 +37,7 @@ export function runDoubleEjection(seed: number, trace: Trace = null): SimResult 
   });
 }
 
-/** A superblock takes as long as many marks. */
+/** Delays superblock I/O, so that many bitmap writes fit into one superblock update. */
 function delaySuperblockWrites({ disks }: Simulation): void {
   for (const { faults, formattedSectors } of disks) {
     const { a, b } = locateSuperblocks(formattedSectors);

@@ -1,5 +1,6 @@
-// A leg that is slow, quick and slow again. It is put out for that (--slow-leg), and the daemon's own rule brings it
-// back. No client may notice, and it must not come and go for ever.
+// A simulator scenario in which leg 1 alternates between slow and fast. The `--slow-leg` rule
+// ejects the leg, and the daemon's re-add backoff brings it back. Clients must see no error, and
+// the cycle must stop after the maximum number of re-add attempts.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { detachDevice, reAddLeg } from '../../../core/mirror/legs/membership.ts';
@@ -11,12 +12,15 @@ import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
 const DURATION_MS = 1_200_000;
-/** A client asks so often. */
+/** The time between client requests. */
 const REQUEST_INTERVAL_MS = 250;
 const SLOW_FACTOR = 2000;
-/** All tries of a leg take half of the story. */
+/**
+ * The initial re-add delay. With backoff, all attempts together take about half of `DURATION_MS`.
+ */
 const RETURN_DELAY_MS = 1000;
 
+/** Runs the scenario. The seed determines the lengths of the slow and fast phases. */
 export function runFlapping(seed: number, trace: Trace = null): SimResult {
   const options = {
     ...smallMirrorOptions({ seed, legs: 2 }),
@@ -50,7 +54,10 @@ export function runFlapping(seed: number, trace: Trace = null): SimResult {
   });
 }
 
-/** As AutoReAdd does. */
+/**
+ * Re-adds the ejected leg when its backoff has expired and it is no longer slow, as the daemon's
+ * `AutoReAdd` does.
+ */
 function reAddDueLegs(sim: Simulation, trials: ReAddBackoff): void {
   const { mirror, loop } = sim.daemon;
   const nowMs = sim.clock.nowMs();

@@ -1,5 +1,6 @@
-// A set of two legs grows under a client, and ends after any event of that: by a kill, or with the power. Then it
-// starts with all legs, or with one alone, which goes on, and the other comes back.
+// A simulator scenario that grows a two-leg mirror under load and interrupts it with a kill or a
+// power cut after each possible number of events. The mirror then restarts with both legs, or first
+// with one leg and later with both. The simulation's checkers verify every read.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { at } from '../util/at.ts';
@@ -11,18 +12,21 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
 
 const SECTORS = 32;
 const GROWN_SECTORS = 152;
-/** Who is there at the next start. */
+/** Which legs are present at the first restart. */
 const PRESENCE_CASES = [
   [true, true],
   [true, false],
   [false, true],
 ];
-/** By then the client has written to what is new. */
+/** The number of crash points. By the last one, the client has written to the new space. */
 const CRASH_POINTS = 140;
-/** How many stories there are: of each end, each start, one leg that was long before or none, and each event. */
+/**
+ * The number of distinct cases. The factor 4 combines kill or power cut with whether leg 1 was
+ * large from the start.
+ */
 export const GROW_CASES = 4 * PRESENCE_CASES.length * CRASH_POINTS;
 
-/** Any seed: story number `seed % GROWTHS`. */
+/** Runs case number `seed % GROW_CASES`. */
 export function runGrow(seed: number, trace: Trace = null): SimResult {
   const present = at(PRESENCE_CASES, Math.floor(seed / 4) % PRESENCE_CASES.length);
   const events = Math.floor(seed / 4 / PRESENCE_CASES.length) % CRASH_POINTS;
@@ -52,6 +56,10 @@ export function runGrow(seed: number, trace: Trace = null): SimResult {
   });
 }
 
+/**
+ * Starts a suspend, reload and resume, which grows the mirror. The last write crosses the mirror's
+ * old end.
+ */
 function growUnderLoad(sim: Simulation): void {
   write(sim, 4, 8, REQ_FLAG.NONE);
   sim.daemon.suspend(true, () => {
@@ -59,7 +67,7 @@ function growUnderLoad(sim: Simulation): void {
       sim.daemon.resume();
       write(sim, SECTORS - 4, 40, REQ_FLAG.FUA);
     });
-    // Held until it has grown, or as long as it does not.
+    // This write waits for the resume, whether or not the mirror grows.
     write(sim, 0, 2, REQ_FLAG.FUA);
   });
 }

@@ -1,4 +1,6 @@
-// A leg is copied while the set is written, power is lost later, and the copy is put in the place of the leg.
+// A simulator scenario in which a leg is backed up while the mirror is being written, so that the
+// copy's data is older than its metadata. After a power cut, the leg is restored from that copy.
+// Reads must still return current data, which the simulation's checkers verify.
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';
@@ -8,9 +10,10 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
 
 const LEGS = 2;
 const REGIONS = 4;
-/** In these stories the superblock is renewed every 2 ms. */
+/** Long enough for a superblock refresh, which happens every 2 ms with these options. */
 const SUPERBLOCK_REFRESH_MS = 5;
 
+/** Runs the scenario. The seed selects the copied leg and the writes. */
 export function runLiveCopy(seed: number, trace: Trace = null): SimResult {
   const prng = new Prng(seed + 2 ** 53 - 2 ** 32);
   return runScenario(smallMirrorOptions({ seed, legs: LEGS }), trace, (sim) => {
@@ -19,7 +22,8 @@ export function runLiveCopy(seed: number, trace: Trace = null): SimResult {
     sim.runUntilIdle();
     const { medium } = at(sim.disks, prng.below(LEGS));
     const copy = medium.captureImage();
-    // Data is copied first, and metadata last: what was written meanwhile may be clean by then.
+    // The backup copies the data first and the metadata last. Regions written in between may be
+    // clean again by then.
     for (let i = prng.below(4); i > 0; i -= 1) {
       sim.writeRegion(prng.below(REGIONS), REQ_FLAG.FUA);
     }
@@ -35,6 +39,7 @@ export function runLiveCopy(seed: number, trace: Trace = null): SimResult {
   });
 }
 
+/** Keeps one write to the region in flight until the superblock has been refreshed. */
 function writeContinuously(sim: Simulation, region: number): void {
   const untilMs = sim.clock.nowMs() + SUPERBLOCK_REFRESH_MS;
   while (sim.clock.nowMs() < untilMs) {

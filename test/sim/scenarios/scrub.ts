@@ -1,3 +1,15 @@
+/*
+ * A simulator scenario for scrubbing a mirror without checksums.
+ *
+ * The scenario silently corrupts some blocks, may fully resync one leg from the others, and makes
+ * other blocks unreadable. It then scrubs while clients write. The report must give the exact
+ * positions and the exact groups of agreeing legs, and a repair must follow `chooseExpectedSource`.
+ *
+ * A leg has a "vote" in majority repairs unless it was resynced from another leg, because a copy is
+ * no independent evidence. Simulated sectors hold a numeric tag, and the reference model
+ * (`sim.model`) knows which tags each sector may hold.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
 import { ejectLegManually, reAddLeg } from '../../../core/mirror/legs/membership.ts';
@@ -11,18 +23,13 @@ import { runScenario, type SimResult } from '../harness/scenario.ts';
 import { Workload } from '../harness/workload.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
-/** Tags of bytes nobody has written. */
+/** Tags from this value on mark corrupt data. No client write uses them. */
 const FIRST_CORRUPT_TAG = 900_000_000;
 const WRITES_BEFORE = 20;
 const WRITES_DURING = 30;
 const MAX_EVENTS = 100_000;
 
-/**
- * Legs are damaged behind the daemon's back, in some blocks on some legs, and one may then be copied from the
- * others; other sectors cannot be read; a scrub goes over them while clients write. What it reports and what it
- * leaves behind is judged against what was damaged: positions exact, sides exact, the majority of the legs that are
- * no copies or the named leg wins, nothing is touched that nobody can decide.
- */
+/** Runs the scenario for one seed. */
 export function runScrub(seed: number, trace: Trace = null): SimResult {
   const options = genScenarioOptions(seed);
   return runScenario(options, trace, (sim) => new ScrubScenario(sim, options).run());
@@ -47,12 +54,12 @@ class ScrubScenario {
   private readonly prng: Prng;
   private readonly workload: Workload;
   private readonly blockSectors: number;
-  /** What each leg showed of a damaged sector just after the damage. */
+  /** For each corrupted sector, the value on every leg before the scrub. */
   private readonly corrupted = new Map<number, readonly SectorValue[]>();
   private readonly unreadable: { readonly leg: number; readonly sector: number }[] = [];
-  /** A leg that was copied from others after the damage; -1: none. */
+  /** The leg that was fully resynced after the corruption, or -1 if none was. */
   private resyncedLeg = -1;
-  /** Sectors written by a client since. */
+  /** The sectors that clients have written since the corruption. */
   private readonly rewritten = new Set<number>();
   private corruptionCount = 0;
 
@@ -91,7 +98,7 @@ class ScrubScenario {
     return this.prng.pick<ScrubRepair>(['none', 'majority', 'majority', { fromLeg }]);
   }
 
-  /** One block on any legs but one, each with bytes of its own or the same on several. */
+  /** Corrupts one block on some but not all legs, with either identical or different content. */
   private corruptRandomBlock(): void {
     const { prng, options, sim } = this;
     const block = prng.below(options.sectors / this.blockSectors);
@@ -111,7 +118,7 @@ class ScrubScenario {
     }
   }
 
-  /** It leaves, and comes back as a copy of what the others hold, damage and all. */
+  /** Ejects the leg and resyncs it fully, which copies any corruption from the source legs. */
   private resyncLeg(index: number): void {
     const { sim } = this;
     const { mirror } = sim.daemon;
@@ -149,7 +156,10 @@ class ScrubScenario {
     }
   }
 
-  /** A block that one leg cannot read, where no leg is damaged and no other is unreadable. */
+  /**
+   * Makes a random block unreadable on one leg, unless that block is already corrupt or unreadable
+   * somewhere.
+   */
   private makeUnreadable(): void {
     const { prng, options, sim } = this;
     const sector = prng.below(options.sectors / this.blockSectors) * this.blockSectors;
@@ -161,7 +171,7 @@ class ScrubScenario {
     this.unreadable.push({ leg, sector });
   }
 
-  /** Clients write anywhere; they read only what nobody has damaged. */
+  /** Runs the scrub to its end while clients write anywhere and read undamaged sectors. */
   private writeDuringScrub(): void {
     const { sim, options } = this;
     const { mirror } = sim.daemon;
@@ -183,7 +193,8 @@ class ScrubScenario {
 
   private submitOne(): void {
     const spec = this.workload.next();
-    // A WRITE_ZEROES that a leg does not support writes nothing: it would leave the damage.
+    // A WRITE_ZEROES that a leg does not support writes nothing, so it would leave the corruption
+    // in place.
     const mayZero = !this.options.noZeroes.includes(true);
     const isWrite = spec.op === REQ_OP.WRITE || (mayZero && spec.op === REQ_OP.WRITE_ZEROES);
     const isHarmless =
@@ -197,7 +208,8 @@ class ScrubScenario {
 
   private overlapsCorruption(sector: number, sectors: number): boolean {
     for (let s = sector; s < sector + sectors; s += 1) {
-      // A client that hits an unreadable sector has its whole region copied anew: another story.
+      // A client read of an unreadable sector triggers a resync of the whole region, which this
+      // scenario does not model.
       if (this.corrupted.has(s) || this.isUnreadable(s)) return true;
     }
     return false;
@@ -208,6 +220,10 @@ class ScrubScenario {
     return this.unreadable.some((item) => item.sector <= sector && sector < item.sector + block);
   }
 
+  /**
+   * Checks that the scrub reported only injected damage, and every mismatch that no client has
+   * overwritten.
+   */
   private checkReport({ mismatches, unreadable }: ScrubStatus): void {
     for (const range of unreadable) {
       const wasInjected = this.unreadable.some(
@@ -230,7 +246,7 @@ class ScrubScenario {
     }
   }
 
-  /** Groups are exactly those who showed the same. */
+  /** Checks that the reported groups partition the legs exactly by their content. */
   private checkGroups(sector: number, groups: readonly (readonly number[])[]): void {
     const visible = this.corrupted.get(sector);
     if (visible === undefined) throw new SimFailure('scrub', `sector ${sector} was never damaged`);
@@ -245,7 +261,10 @@ class ScrubScenario {
     throw new SimFailure('scrub', `sector ${sector} shows ${visible.join(' ')}, reported ${sides}`);
   }
 
-  /** What each leg showed of the whole block: a scrub compares and decides by blocks. */
+  /**
+   * Returns each leg's pre-scrub content of the block that contains `sector`, because a scrub
+   * compares whole blocks.
+   */
   private getBlockContents(sector: number): readonly string[] {
     const first = sector - (sector % this.blockSectors);
     const rows = Array.from({ length: this.blockSectors }, (_, i) => this.corrupted.get(first + i));
@@ -264,7 +283,7 @@ class ScrubScenario {
     this.checkUnreadableRepaired();
   }
 
-  /** A copy has its vote back when a scrub has found, or made, all legs equal, and not before. */
+  /** Checks that the resynced leg has regained its vote exactly if the scrub left no mismatch. */
   private checkVotes({ mismatchedBytes }: ScrubStatus): void {
     const { sim } = this;
     const isEqual = [...this.corrupted.keys()].every(
@@ -287,7 +306,10 @@ class ScrubScenario {
     }
   }
 
-  /** Nobody has damaged it, or a client has written it since: all legs hold what clients wrote. */
+  /**
+   * Checks that all legs hold client data in a sector that was never corrupted or has been
+   * rewritten.
+   */
   private checkIntactSector(sector: number, current: readonly SectorValue[]): void {
     for (const [leg, value] of current.entries()) {
       if (value < FIRST_CORRUPT_TAG && this.sim.model.allows(sector, value)) continue;
@@ -296,6 +318,9 @@ class ScrubScenario {
     }
   }
 
+  /**
+   * Checks that all legs hold the expected source's value, or are unchanged if there is no source.
+   */
   private checkRepairedSector(
     sector: number,
     before: readonly SectorValue[],
@@ -312,8 +337,9 @@ class ScrubScenario {
 }
 
 /**
- * The specification: what two legs or more show that are no copies, and more than half of those; or the named leg.
- * Null: everything stays as it is.
+ * Returns the leg whose content a repair must copy, or null if nothing may change. This is the leg
+ * that the operator named or, in a majority repair, a leg whose content is on at least two and more
+ * than half of the voting legs.
  */
 function chooseExpectedSource(
   visible: readonly string[],

@@ -1,5 +1,9 @@
-// A leg is filled, and its disk is slower than its cache: then no client waits long for what the copy has written.
-// Or the daemon dies again and again before the copy has come to its end: then each life goes on where the last was.
+// Two simulator scenarios for a long full resync of leg 1:
+//
+// - The target disk accepts writes into its cache faster than it can write them back. Client
+//   flushes must not wait long behind the resync's data.
+// - The daemon crashes repeatedly, each time before a resync from the beginning could finish. The
+//   resync must resume where it stopped.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { at } from '../util/at.ts';
 import { SimFailure } from '../harness/failure.ts';
@@ -9,15 +13,18 @@ import type { Trace, Simulation } from '../harness/simulation.ts';
 
 const REGION_SECTORS = 1024;
 const REGIONS = 64;
-/** All of the leg takes two seconds. */
+/** At this writeback rate, writing the whole leg takes two seconds. */
 const SLOW_BYTES_PER_MS = 16_000;
 const MAX_LATENCY_MS = 1000;
-/** A copy takes 16 seconds at this pace. */
+/** At this rate, a full resync takes 16 seconds. */
 const RESYNC_BYTES_PER_SECOND = 2 ** 21;
 const UPTIME_MS = 4000;
 const MAX_RESTARTS = 16;
 
-/** An odd seed: a slow disk; an even one: lives that are too short, half of them ended by a power cut. */
+/**
+ * Runs the slow-disk scenario for odd seeds and the crash scenario for even seeds. Multiples of 4
+ * crash by power cut.
+ */
 export function runSlowResync(seed: number, trace: Trace = null): SimResult {
   const isSlow = seed % 2 === 1;
   const options = {
@@ -30,7 +37,7 @@ export function runSlowResync(seed: number, trace: Trace = null): SimResult {
     resyncRate: { min: RESYNC_BYTES_PER_SECOND, max: isSlow ? Infinity : RESYNC_BYTES_PER_SECOND },
   };
   return runScenario(options, trace, (sim) => {
-    // What legs hold is judged by all other stories.
+    // Only timing matters here. The other scenarios check the data.
     sim.isModelDisabled = true;
     sim.start();
     if (isSlow) resyncToSlowDisk(sim);
@@ -47,13 +54,18 @@ function resyncToSlowDisk(sim: Simulation): void {
   at(sim.disks, 1).faults.bytesPerMs = SLOW_BYTES_PER_MS;
   for (let write = 0; !isFullySynced(sim); write += 1) {
     const sector = ((write * 7) % REGIONS) * REGION_SECTORS;
-    // It is durable on the leg that is being filled, too: that has to write what copies have left in its cache.
+    // These requests also go to the resyncing leg, which must first write back the resync's cached
+    // data.
     submitAndCheckLatency(sim, REQ_OP.WRITE, sector, 8, REQ_FLAG.FUA);
     submitAndCheckLatency(sim, REQ_OP.FLUSH, 0, 0);
     sim.advanceTime(50);
   }
 }
 
+/**
+ * Submits a WRITE or FLUSH, waits for it, and fails the run if it took longer than
+ * `MAX_LATENCY_MS`.
+ */
 function submitAndCheckLatency(
   sim: Simulation,
   op: 1 | 2,

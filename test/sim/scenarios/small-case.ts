@@ -1,4 +1,6 @@
-// One small story with a crash at one of its events: how it is played, and what a crash there leaves.
+// Runs one case of the exhaustive crash test (runner/exhaustive.ts). A scenario is a few requests
+// and faults on a tiny mirror, and a case is a scenario plus the event after which the daemon
+// crashes. The checkpoints and I/O counts let the runner skip equivalent cases.
 import { at } from '../util/at.ts';
 import type { Fault, FaultKind } from '../faults/disk-faults.ts';
 import type { SimFailure } from '../harness/failure.ts';
@@ -7,10 +9,10 @@ import { toSimFailure } from '../harness/scenario.ts';
 import type { OpSpec } from '../harness/workload.ts';
 import { Simulation } from '../harness/simulation.ts';
 
-/** Of `smallMirrorOptions`. */
+/** The size of the mirror that `smallMirrorOptions` describes. */
 export const SECTORS = 8;
 
-/** A fault, and the leg that has it. */
+/** A fault and the leg into which it is injected. */
 export interface LegFault {
   readonly fault: Readonly<Fault>;
   readonly leg: number;
@@ -21,31 +23,36 @@ export interface SmallCase {
   readonly ops: readonly OpSpec[];
   readonly faults: readonly LegFault[];
   readonly isPowerCut: boolean;
-  /** Events before the crash. */
+  /** The number of events before the crash. */
   readonly crashAt: number;
   readonly seed: number;
 }
 export type SmallScenario = Omit<SmallCase, 'crashAt'>;
 
-/** By leg: the bios that a fault of each kind would have struck. */
+/** For each leg and kind of fault, the number of bios that such a fault could have affected. */
 export type IoCounts = readonly Readonly<Record<FaultKind, number>>[];
 
-/** How a case went: whom its disks were asked for decides which other cases are the same. */
+/**
+ * The outcome of a case. `isFinished` means that the mirror was idle before the crash point, so
+ * later crash points add nothing. `ioCounts` shows which further faults would have had no effect.
+ */
 export interface CaseOutcome {
   readonly isFinished: boolean;
   readonly ioCounts: IoCounts;
 }
 
-/** A story as it stands after so many events, without a crash. */
+/** The state of a scenario after some number of events, without a crash. */
 export interface Checkpoint {
-  /** As long as this number is the same a crash leaves the same (World.touched). */
+  /**
+   * Crashes at checkpoints with the same version are equivalent (see `Simulation.stateVersion`).
+   */
   readonly stateVersion: number;
   readonly ioCounts: IoCounts;
 }
 
 /**
- * Plays one case. `isOver`: all had ended before the crash, so a later crash is no other story. From the
- * crash on all draws depend on what the crash leaves, not on what was drawn before.
+ * Runs a case: crashes the daemon, restarts it, and reads everything twice. The random generators
+ * are reseeded from the state at the crash, so that equivalent crash points behave identically.
  */
 export function runSmallCase(
   testCase: SmallCase,
@@ -69,7 +76,10 @@ export function runSmallCase(
   return { failure: null, isFinished, ioCounts };
 }
 
-/** The marks of a story before each of its events, and when the last is over. Null: it fails before any crash. */
+/**
+ * Returns a checkpoint before each event of the scenario and after the last, or null if the
+ * scenario fails without a crash.
+ */
 export function collectCheckpoints(
   scenario: SmallScenario,
   log: LogType,
@@ -105,7 +115,8 @@ function buildOptions({ seed, legs, faults }: SmallScenario, log: LogType): SimO
   const faultFreeLeg = all.find((leg) => faults.every((legFault) => legFault.leg !== leg));
   return {
     ...smallMirrorOptions({ seed, legs }, log),
-    // With a fault on each leg none is left that anybody could rely on.
+    // If every leg has a fault, clients may see errors (`broken`). Otherwise the fault-free leg
+    // (`anchor`) must hide them.
     atlas: faultFreeLeg === undefined ? 'broken' : 'anchor',
     anchor: faultFreeLeg ?? 0,
     maxSectors: all.map((leg) => (leg === 0 ? 2 : 65536)),

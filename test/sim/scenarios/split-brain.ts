@@ -1,5 +1,8 @@
-// Two parts of one set, started apart from each other: what law I11 is about. The model knows one
-// truth only, so nobody judges reads here; the one question is what the next start of all decides.
+// A simulator scenario for invariant I11: a split brain is never merged automatically.
+//
+// The mirror runs once with all legs and then once with each of two disjoint groups of legs
+// (partitions). Each run submits one write. The scenario then checks what an assembly of all legs
+// decides. Reads are not checked, because the reference model cannot represent two histories.
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
 import { checkSplitBrain, type Partition } from '../checkers/i11-split-brain.ts';
 import { Prng } from '../../../core/base/prng.ts';
@@ -10,21 +13,27 @@ import { smallMirrorOptions } from '../harness/options.ts';
 import { runScenario, type SimResult } from '../harness/scenario.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
-/** How a life ends: cleanly, or by a kill after so many events. */
+/** How a run of the daemon ends: with a clean stop, or with a kill after this many events. */
 type StopMode = 'clean' | number;
 
 const STOP_MODES: readonly StopMode[] = ['clean', 0, 1, 2, 3, 5, 8, 12, 18, 26, 40, 60];
-/** Which legs are started alone, one part after the other. */
+/**
+ * The pairs of partitions, in starting order. The first entry is for a two-leg mirror and the
+ * others for three legs.
+ */
 const PARTITIONS: readonly (readonly [number[], number[]])[] = [
   [[0], [1]],
   [[0], [1]],
   [[0], [1, 2]],
   [[1, 2], [0]],
 ];
-/** Every way to end three lives, of every split of two legs and of three. */
+/** The number of combinations of a partition pair with the stop modes of the three runs. */
 const SCENARIO_COUNT = PARTITIONS.length * STOP_MODES.length ** 3;
 
-/** Any seed. Neighbours are of different splits and ends: 37 and APART have no divisor in common. */
+/**
+ * Runs one combination. The seed is multiplied by 37, which is coprime to `SCENARIO_COUNT`, so that
+ * consecutive seeds differ widely and still cover every combination.
+ */
 export function runSplitBrain(seed: number, trace: Trace = null): SimResult {
   const scenario = (37 * seed) % SCENARIO_COUNT;
   const getStopMode = (incarnation: number): StopMode =>
@@ -42,15 +51,18 @@ export function runSplitBrain(seed: number, trace: Trace = null): SimResult {
   });
 }
 
-/** Starts with these legs only. How many writes were acknowledged; -1: it was refused. */
+/**
+ * Runs the daemon on these legs only. `ackedWrites` in the result is -1 if assembly was refused.
+ */
 function runPartition(sim: Simulation, legs: readonly number[], stopMode: StopMode): Partition {
   const isStarted = sim.tryRestart(sim.disks.map((_, i) => legs.includes(i)));
   return { legs, ackedWrites: isStarted ? writeAndStop(sim, stopMode) : -1 };
 }
 
 /**
- * Only one side was told of writes. All are started together, or all but one, and die in the middle of it: then what
- * that side was told of is on every leg that the next start believes.
+ * Checks that the write survives if exactly one partition acknowledged a write. Repeatedly starts
+ * all legs or all but one and kills the daemon early. Every leg that the next assembly would
+ * consider in sync must then hold the write.
  */
 function runRejoined(sim: Simulation, first: Partition, second: Partition): void {
   const sidesWithWrites = [first, second].filter(({ ackedWrites }) => ackedWrites > 0);
@@ -67,7 +79,8 @@ function runRejoined(sim: Simulation, first: Partition, second: Partition): void
     sim.advanceBy(prng.below(60));
     sim.crash(false);
     const assembly = native.planAssembly(all);
-    // A leg may have the map of the others before it has their superblock: then nobody can tell any more.
+    // A leg may receive the other partition's bitmap before its superblock. Assembly can then no
+    // longer rule out a split brain.
     if (assembly.kind === 'refused') return;
     for (const leg of listInSyncDisks(assembly, all)) {
       if (readFirstSector(leg) !== value)
@@ -76,6 +89,9 @@ function runRejoined(sim: Simulation, first: Partition, second: Partition): void
   }
 }
 
+/**
+ * Submits one FUA write, stops the daemon, and returns the number of acknowledged writes (0 or 1).
+ */
 function writeAndStop(sim: Simulation, stopMode: StopMode): number {
   const ackedBefore = sim.acknowledgedWrites;
   sim.submit({ op: REQ_OP.WRITE, flags: REQ_FLAG.FUA, sector: 0, sectors: 2 });

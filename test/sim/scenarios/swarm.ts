@@ -1,3 +1,16 @@
+/*
+ * The simulator's main scenario: random client I/O with a mix of faults that the seed selects
+ * (swarm testing).
+ *
+ * A run is a sequence of "actions". In each action, every handler (submit a request, inject a
+ * fault, crash, suspend and so on) runs with its configured probability, and the clock then
+ * advances by a few events. Finally all faults stop, and the mirror must recover, stop cleanly and
+ * return correct data. The simulation's checkers verify each request along the way.
+ *
+ * The fault atlas (faults/atlas.ts) keeps a good copy of all data, except in its `broken` mode. The
+ * order and number of random draws must not change, because recorded seeds are regression tests.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { sectorsToBytes } from '../../../core/base/units.ts';
 import { REQ_OP } from '../../../core/block/op.ts';
@@ -21,24 +34,29 @@ import { runScenario, type SimResult } from '../harness/scenario.ts';
 import { Workload } from '../harness/workload.ts';
 import type { Trace, Simulation } from '../harness/simulation.ts';
 
-/** All of I9's patience: faults have stopped, so by then everything is healed. */
+/** The time within which the mirror must recover once faults have stopped (invariant I9). */
 const RECOVERY_MS = 120_000;
 const MIN_HOT_WRITES = 80;
 const MAX_HOT_WRITES = 5000;
-/** So often as long as it takes to write every leg once at the lowest pace. */
+/**
+ * The resync of the hot region may take this many times as long as writing every leg once at the
+ * minimum resync rate.
+ */
 const HOT_TIMEOUT_FACTOR = 4;
 
-/** Plays one seed from the first request to a healed, cleanly stopped set. */
+/** Runs one seed, from the first request to a recovered and cleanly stopped mirror. */
 export function runSwarm(options: SimOptions, trace: Trace = null): SimResult {
   return runScenario({ ...options }, trace, (sim) => new SwarmScenario(sim).run());
 }
 
-/** The same; `script` gets all that was done. */
+/**
+ * Like `runSwarm`, but also records the actions in `script`, so that a failure can be minimized.
+ */
 export function recordSwarm(options: SimOptions, script: ActionScript): SimResult {
   return runScenario({ ...options }, null, (sim) => new SwarmScenario(sim).record(script));
 }
 
-/** Plays what was recorded, or what somebody has left of it. */
+/** Replays a recorded script, from which the minimizer may have removed steps. */
 export function replayScript(
   options: SimOptions,
   script: ActionScript,
@@ -47,6 +65,7 @@ export function replayScript(
   return runScenario({ ...options }, trace, (sim) => new SwarmScenario(sim).replay(script));
 }
 
+/** Fails the run if a scrub has found a mismatch, because this scenario never corrupts data. */
 function checkScrub({ daemon }: Simulation): void {
   const status = daemon.mirror.scrub.status();
   if (status === null) return;
@@ -56,7 +75,10 @@ function checkScrub({ daemon }: Simulation): void {
   }
 }
 
-/** A generator for each thing that is drawn, this far from the seed: what one draws changes no other. */
+/**
+ * The seed offset of each random generator. Separate generators keep one feature's draws from
+ * affecting another's.
+ */
 const PRNG_OFFSETS = {
   actions: 2 ** 42,
   shapes: 2 ** 43,
@@ -81,7 +103,10 @@ function createPrngStreams(seed: number): PrngStreams {
 }
 
 interface ActionHandler {
-  /** Draws: the order of the questions is part of what a seed means. */
+  /**
+   * Draws whether the handler runs in this action. The order of these calls is part of a seed's
+   * meaning.
+   */
   readonly isDue: () => boolean;
   readonly run: () => void;
 }
@@ -194,6 +219,10 @@ class SwarmScenario {
     this.advanceEvents(events);
   }
 
+  /**
+   * Runs up to `events` events or timers, each at most one second ahead, and performs any crash
+   * that a metadata write has scheduled.
+   */
   private advanceEvents(events: number): void {
     const { sim } = this;
     for (let i = 0; i < events; i += 1) {
@@ -202,13 +231,17 @@ class SwarmScenario {
     }
   }
 
-  /** And legs that have ended all they were given come back, as the daemon brings them back. */
+  /**
+   * Starts or ends a leg stall. Sometimes also idles for minutes, or re-adds an ejected leg as the
+   * daemon would.
+   */
   private injectStall(): void {
     const { sim } = this;
     const { stalls } = this.prngs;
     const description = this.atlas.toggleStall(stalls);
     sim.log(() => `stall: ${description}`);
-    // A remote leg ends by its own time-out what its server is stuck with, also as the last one.
+    // A remote leg times out on a stuck server even if it is the last leg, so the stall counts as
+    // an injected fault.
     for (const [i, { faults }] of sim.disks.entries()) {
       if (sim.remoteSites[i] !== null && faults.stallUs > 0)
         at(sim.disks, i).lastFaultStep = sim.step;
@@ -217,7 +250,7 @@ class SwarmScenario {
     if (stalls.ratio(1, 2)) this.operator.reAdd();
   }
 
-  /** Minutes in which clients call nothing. */
+  /** Lets up to 20 minutes pass without new client requests. */
   private idleForMinutes(): void {
     const { sim } = this;
     const untilMs = sim.clock.nowMs() + 60_000 * this.prngs.stalls.between(1, 20);
@@ -244,7 +277,10 @@ class SwarmScenario {
     if (metaFault !== null) this.sim.log(() => `metadata: ${metaFault}`);
   }
 
-  /** `suspend`, perhaps `reload`, `resume`; clients call all the while, and the daemon may be killed. */
+  /**
+   * Suspends the device, sometimes reloads its table, and resumes it. Clients keep submitting, and
+   * the daemon may crash.
+   */
   private suspend(): void {
     const { sim } = this;
     const { daemon } = sim;
@@ -261,7 +297,8 @@ class SwarmScenario {
       return;
     }
     if (!daemon.isSuspended) throw new SimFailure('endings', 'suspended and not held');
-    // A set whose legs come and go is not replaced: the daemon does one change after the other.
+    // Skip the reload in runs with leg changes, because the real daemon never overlaps the two
+    // operations.
     if (this.options.legChangeEvery === 0 && suspends.ratio(1, 2)) {
       const reloaded = this.runUntilDone((done) => reload(sim, done));
       if (reloaded < 0) return;
@@ -272,7 +309,10 @@ class SwarmScenario {
     sim.lastBlockedStep = sim.step;
   }
 
-  /** What `work` is done with; -1: the daemon was killed before. */
+  /**
+   * Starts `work` and runs the simulation under client load until it completes. Returns its errno,
+   * or -1 if the daemon crashed first.
+   */
   private runUntilDone(work: (done: (errno: number) => void) => void): number {
     const { sim, options, workload } = this;
     const { suspends } = this.prngs;
@@ -303,7 +343,10 @@ class SwarmScenario {
     sim.restart(this.pickPresentLegs());
   }
 
-  /** While nobody is there metadata rots, and a leg is put back to an earlier day. */
+  /**
+   * While the daemon is down, sometimes corrupts on-leg metadata or restores a leg from an old
+   * image.
+   */
   private corruptWhileStopped(): void {
     const { sim, options, prng } = this;
     const { native } = sim;
@@ -318,7 +361,8 @@ class SwarmScenario {
     const isRollback = prng.below(100) < options.rollbackPercent;
     for (let leg = 0; leg < options.legs; leg += 1) {
       if (options.atlas === 'broken' || !this.atlas.isExpendable(leg)) continue;
-      // What no other leg holds nobody can have back, and what is no leg is not ours.
+      // Do not roll back a disk that is not a leg, or the only in-sync leg, whose data would be
+      // unrecoverable.
       const isLeg = sim.durable.getRecordedLegs().some(({ path }) => getDiskIndex(path) === leg);
       if (!isLeg || native.getTrustedLegs().every((disk) => disk === leg)) continue;
       if (isRollback && prng.ratio(1, 2) && native.rollBack(leg, prng)) {
@@ -329,7 +373,10 @@ class SwarmScenario {
     native.captureImages(prng);
   }
 
-  /** A spare held anything before it was a leg, also in a set of zeros; and it may be put back to that day. */
+  /**
+   * Sometimes rolls back a former spare. Its old image may hold arbitrary data, even though the
+   * mirror was created zeroed.
+   */
   private rollBackSpares(native: NativeLegs): void {
     const { sim, options } = this;
     const { days } = this.prngs;
@@ -342,6 +389,7 @@ class SwarmScenario {
     }
   }
 
+  /** Either fails a leg manually, or stops the daemon cleanly and restarts it. */
   private runOperatorAction(): void {
     const { sim, prng } = this;
     if (prng.ratio(1, 2)) {
@@ -358,7 +406,7 @@ class SwarmScenario {
     sim.restart(this.pickPresentLegs());
   }
 
-  /** Nobody damages legs behind the daemon's back here: what a scrub finds is a lie, or ours. */
+  /** Checks that the last scrub found no mismatch, and then starts, resumes or stops a scrub. */
   private scrub(): void {
     const { sim, options, prng } = this;
     const { scrub } = sim.daemon.mirror;
@@ -386,19 +434,23 @@ class SwarmScenario {
     const { absentPercent, latencyUs } = this.options;
     return latencyUs.map((_, i) => {
       const isAbsent = this.prng.below(100) < absentPercent;
-      // A leg that is too short is none: the daemon refuses it.
+      // A truncated leg counts as missing, because the daemon would reject it.
       return !(isAbsent && this.atlas.isExpendable(i)) && !at(this.sim.disks, i).isTruncated;
     });
   }
 
-  /** I9: nothing breaks any more, one region is written without end, and all must be healed. */
+  /**
+   * Stops all faults and checks invariant I9: the legs must converge even though region 0 (the hot
+   * region) is written continuously. Then stops, restarts and reads the mirror.
+   */
   private recoverAndStop(): void {
     const { sim } = this;
     sim.frontend?.clearFaults();
     for (const site of sim.remoteSites) site?.clearFaults();
     for (const disk of sim.disks) {
       disk.faults.clear();
-      // A leg that was cut off from a superblock is no copy, so the last one may be unreadable.
+      // A leg that failed a superblock write has been ejected, so the last remaining copy may have
+      // bad blocks.
       if (this.options.atlas === 'broken' || sim.native !== null) disk.faults.clearBadBlocks();
     }
     sim.diskLog?.disk.faults.clear();
@@ -412,7 +464,8 @@ class SwarmScenario {
     const untilMs = sim.clock.nowMs() + RECOVERY_MS;
     while (sim.advance(untilMs));
     sim.runUntilIdle();
-    // What was stuck has ended by now: what waited for it goes on, and the last look is over.
+    // Stalled I/O has completed by now. Allow time for the work that waited for it and for the last
+    // timeout check.
     const secondDeadlineMs = sim.clock.nowMs() + RECOVERY_MS;
     if (this.options.stallEvery > 0) while (sim.advance(secondDeadlineMs));
     checkScrub(sim);
@@ -424,7 +477,10 @@ class SwarmScenario {
     sim.stopCleanly();
   }
 
-  /** The last member may be a server that was away: it answers nothing until a flush has failed for it. */
+  /**
+   * Submits a flush. The last in-sync leg may be on a server that was down, and such a leg serves
+   * nothing until a flush has reported the possible loss.
+   */
   private flushWritebackErrors(): void {
     const { sim } = this;
     sim.runUntilIdle();
@@ -432,6 +488,7 @@ class SwarmScenario {
     sim.runUntilIdle();
   }
 
+  /** Writes region 0 continuously until it is in sync, and fails the run if that takes too long. */
   private writeHotRegion(): void {
     const { sim, options } = this;
     const depth = Math.min(4, options.queueDepth);
@@ -448,7 +505,10 @@ class SwarmScenario {
     }
   }
 
-  /** The hot region has its turn among all others, and clients hold resync down to its lowest pace. */
+  /**
+   * Returns the time allowed for resyncing the hot region. The region may come last, and client
+   * load keeps the resync at its minimum rate.
+   */
   private getHotTimeoutMs(): number {
     const { sectors, latencyUs, resyncRate } = this.options;
     return (
@@ -456,7 +516,10 @@ class SwarmScenario {
     );
   }
 
-  /** The hot region waits to be healed, and not for the timer of regions that nobody could read. */
+  /**
+   * Returns whether the hot region still needs a resync, unless the resync is waiting to retry
+   * unreadable regions.
+   */
   private isHotRegionOutOfSync(): boolean {
     const { mirror } = this.sim.daemon;
     const isOutOfSync =

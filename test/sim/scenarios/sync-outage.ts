@@ -1,5 +1,6 @@
-// The storage below all legs fails for a while, as a full thin pool does, and then works again. The disks latch sync
-// errors as the real engines do. The mirror must recover without a restart, a command or a client request.
+// A simulator scenario in which the storage below all legs fails for a while, as a full thin pool
+// does, and then works again. The disks latch sync errors as the real engines do. The mirror must
+// recover without a restart, a command or a client request.
 import { ERRNO } from '../../../core/base/errno.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -72,7 +73,10 @@ function inject(disk: SimDisk, fault: 'flush' | 'all writes' | 'metadata writes'
   if (fault === 'all writes') add('write', 0);
 }
 
-/** A leg that was ejected during the outage stays out, because re-adding it is the daemon's task. */
+/**
+ * Checks that the mirror serves I/O and keeps checksums again. A leg that was ejected during the
+ * outage may stay ejected, because re-adding it is the daemon's task.
+ */
 function checkRecovered(world: Simulation): void {
   const { state } = getMirrorStatus(world.daemon.mirror);
   if (state !== 'in-sync' && state !== 'degraded') {

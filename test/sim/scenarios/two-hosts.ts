@@ -1,6 +1,14 @@
-// Two hosts on one set of legs, each leg behind a server. Links are cut, packets come late, hosts are killed, and
-// either may take over at any moment. The cluster is as Pacemaker's: it fences the other host before
-// `dmio confirm-fenced`, and never says that for legs that were given up before.
+// A simulator scenario in which two hosts share one mirror, with each leg behind its own server.
+// Links are cut, packets arrive late, hosts are killed, and either host may take over at any
+// moment. No acknowledged write may be lost, and no split brain may arise.
+//
+// The cluster manager behaves like Pacemaker. Under the `wait-for-fence` policy, a mirror that
+// loses a leg suspends I/O until `dmio confirm-fenced` lets it abandon that leg. The manager kills
+// the other host before confirming, and never confirms for a mirror whose in-sync legs have all
+// been abandoned earlier.
+//
+// This scenario does not use `Simulation`. Its disks have no caches, and each write stores an
+// increasing number in its region.
 import { SILENT_LOG, type Clock } from '../../../core/base/ports.ts';
 import { Prng } from '../../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
@@ -36,12 +44,16 @@ import { describeEvent } from '../../../core/control/event-text.ts';
 const REGIONS = 8;
 const REGION_SECTORS = 8;
 const SECTORS = REGIONS * REGION_SECTORS;
-/** Host A has leg 0, B leg 1; a third is on a machine of its own. */
+/**
+ * Host A also runs the server of leg 0, and host B that of leg 1. A third leg is on a separate
+ * machine.
+ */
 const HOSTS = ['A', 'B'];
 const TURNS = 30;
 
 const makeIncarnationId = (n: number): string => n.toString(16).padStart(16, '0');
 
+/** Runs the scenario for one seed. */
 export function runTwoHosts(seed: number, trace: Trace = null): SimResult {
   const cluster = new Cluster(seed, trace);
   try {
@@ -52,17 +64,24 @@ export function runTwoHosts(seed: number, trace: Trace = null): SimResult {
   return { failure: null, events: cluster.clock.eventCount };
 }
 
+/** The leg servers, the cluster manager and the fault injection. */
 class Cluster {
   readonly clock = new SimClock();
   readonly prng: Prng;
   readonly servers: readonly LegServer[];
-  /** With `continue` nobody starts without all legs: nothing would keep two hosts apart. */
+  /**
+   * With `continue`, a takeover requires all legs, because nothing else would prevent a split
+   * brain.
+   */
   readonly peerLossPolicy: 'continue' | 'wait-for-fence';
-  /** What the cluster remembers: legs that were given up, until they are in sync again. */
+  /** The legs that a host has abandoned and that are not in sync again yet. */
   readonly abandonedLegs = new Set<string>();
-  /** Legs that a start or a re-add has taken in, until they are in sync on record. */
+  /** The legs that a start or a re-add has activated and that are not yet durably in sync. */
   readonly resyncingLegs = new Set<string>();
-  /** Writes are numbered. By region: the latest that a client was told of. */
+  /**
+   * For each region, the number of the latest write that a client has seen acknowledged or has
+   * read.
+   */
   readonly ackedWrites = new Array<number>(REGIONS).fill(0);
   writeCount = 0;
   private readonly instances = new Map<string, MirrorInstance>();
@@ -96,6 +115,7 @@ class Cluster {
     this.recoverAndVerify();
   }
 
+  /** Boots `host` if it is down. Otherwise applies a random fault or cluster action to it. */
   private injectFault(host: string): void {
     const { prng, servers } = this;
     const localServer = at(servers, HOSTS.indexOf(host));
@@ -140,6 +160,10 @@ class Cluster {
     at(this.servers, HOSTS.indexOf(host)).kill();
   }
 
+  /**
+   * Replaces the host's mirror instance with a new one, whose writer epoch exceeds that of every
+   * reachable server's owner.
+   */
   private startInstance(host: string): MirrorInstance {
     this.instances.get(host)?.terminate('started anew');
     this.startCount += 1;
@@ -153,7 +177,10 @@ class Cluster {
     return instance;
   }
 
-  /** Faults stop. Who serves must get all legs in sync; then the other takes over, and finds all that was told. */
+  /**
+   * Ends all faults and waits for the serving host to resync all legs. The other host then takes
+   * over, and all legs must be identical and contain every acknowledged write.
+   */
   private recoverAndVerify(): void {
     this.log('all is healed');
     for (const server of this.servers) {
@@ -189,7 +216,10 @@ class Cluster {
   }
 }
 
-/** The number of the write that was read. */
+/**
+ * Returns the write number stored in `bytes`.
+ * @throws SimFailure if that write is older than the acknowledged write `acked`.
+ */
 function checkRead(bytes: Uint8Array, region: number, acked: number): number {
   const actual = new DataView(bytes.buffer, bytes.byteOffset).getUint32(0);
   if (actual >= acked) return actual;
@@ -199,7 +229,7 @@ function checkRead(bytes: Uint8Array, region: number, acked: number): number {
   );
 }
 
-/** A mirror on one host, from its `assemble` on, with its client. */
+/** One activation of the mirror on one host, together with its client workload. */
 class MirrorInstance {
   readonly host: string;
   mirror: MirrorDevice | null = null;
@@ -213,7 +243,7 @@ class MirrorInstance {
   private readonly clock: Clock;
   private readonly client: DmIoClient;
   private readonly links: readonly LegClient[];
-  /** Regions with a request under way, and legs that are being looked at. */
+  /** The regions with a request in flight, and the legs that are being reconnected or probed. */
   private readonly busy = new Set<number | Leg>();
 
   constructor(cluster: Cluster, writer: Writer) {
@@ -251,18 +281,23 @@ class MirrorInstance {
     return !this.isStopped && this.mirror?.updateQueue.isSuspended === true && !this.isOutdated;
   }
 
-  /** Others may have gone on without all its members. */
+  /**
+   * Whether all in-sync legs of this instance were abandoned, so that another host may have newer
+   * data.
+   */
   private get isOutdated(): boolean {
     const inSyncLegs = this.mirror?.legs.filter(({ state }) => state === 'in-sync') ?? [];
     return inSyncLegs.every(({ name }) => this.cluster.abandonedLegs.has(name));
   }
 
+  /** Kills the instance. Its loop and timers never run again. */
   terminate(reason: string): void {
     if (!this.isStopped) this.log(`ends: ${reason}`);
     this.isStopped = true;
     this.isDead = true;
   }
 
+  /** Abandons the legs for which the mirror is waiting, as `dmio confirm-fenced` does. */
   confirmFenced(): void {
     const legs = this.mirror?.peerLossGate.awaitedLegs ?? [];
     this.log(`gives up ${legs.map(({ name }) => name).join()}`);
@@ -270,6 +305,7 @@ class MirrorInstance {
     this.mirror?.peerLossGate.abandonLegs(legs);
   }
 
+  /** Formats the legs and starts the new mirror. */
   create(): void {
     this.acquireLegs((links) => {
       const legs = links.map((device, i) => ({
@@ -291,6 +327,7 @@ class MirrorInstance {
     });
   }
 
+  /** Takes over the mirror, or terminates if too few legs are reachable. */
   assemble(): void {
     this.log('takes over');
     this.acquireLegs((links) => {
@@ -300,7 +337,10 @@ class MirrorInstance {
     });
   }
 
-  /** First all legs that can be reached are its own; only then it reads what they say. */
+  /**
+   * Connects to all reachable legs and passes them to `done`. Connecting locks out the previous
+   * writer, so it must precede reading the superblocks.
+   */
   private acquireLegs(done: (links: readonly LegClient[]) => void): void {
     let remaining = this.links.length;
     for (const link of this.links) {
@@ -312,6 +352,10 @@ class MirrorInstance {
     }
   }
 
+  /**
+   * Assembles the mirror from `devices` and starts the workload. A refusal fails the run if it
+   * reports a split brain or if all legs are present.
+   */
   private start(devices: readonly LegClient[]): void {
     const { client, loop, clock, cluster } = this;
     const names = devices.map(({ name }) => name);
@@ -364,6 +408,10 @@ class MirrorInstance {
     });
   }
 
+  /**
+   * Submits up to two requests, updates the cluster's view of the legs, tries to recover lost legs,
+   * and reschedules itself.
+   */
   private runWorkload(mirror: MirrorDevice): void {
     const { prng, abandonedLegs, resyncingLegs } = this.cluster;
     for (let remaining = prng.below(3); remaining > 0; remaining -= 1)
@@ -399,7 +447,7 @@ class MirrorInstance {
     mirror.map(Object.assign(new Bio(), range, memory, { op, owner: { endIo } }));
   }
 
-  /** As the daemon does: connects again, and takes a leg in again that is out. */
+  /** Reconnects a disconnected leg or re-adds an ejected one, as the daemon does. */
   private recoverLeg(mirror: MirrorDevice, leg: Leg): void {
     const link = at(this.links, leg.slot);
     if (link.connection === null) {
@@ -407,7 +455,8 @@ class MirrorInstance {
       link.connect((outcome) => {
         this.busy.delete(leg);
         if (outcome !== 'refused') return;
-        // Its client goes on asking.
+        // Another host has taken over. The instance stays alive, so that its client keeps sending
+        // requests.
         this.isStopped = true;
         mirror.stopAfterTakeover(leg);
       });
@@ -422,6 +471,10 @@ class MirrorInstance {
     }
   }
 
+  /**
+   * Re-adds a leg, and fails the run if the leg has diverged or needs a full resync without a valid
+   * reason.
+   */
   private reAdd(mirror: MirrorDevice, leg: Leg, metadata: LegMetadata): void {
     const { resyncingLegs } = this.cluster;
     const lineage = this.store?.getLineage(leg.uuid ?? '') ?? null;
@@ -433,7 +486,8 @@ class MirrorInstance {
         this.terminate('the others have gone on');
         return;
       }
-      // Of three legs the one that could vouch for it may be away. Then an operator says --force.
+      // With three legs, the leg that could rule out divergence may be unreachable. An operator
+      // then uses `--force`.
       const listsOtherInSync = onLeg?.legs.some(
         ({ uuid, state }) => uuid !== leg.uuid && state === 'in-sync',
       );
@@ -442,7 +496,8 @@ class MirrorInstance {
       resyncingLegs.add(leg.name);
     }
     const fullResyncReason = mirror.checkReturningLeg(leg, metadata);
-    // One that was lost again while it joined may have been put back, for all the set knows.
+    // A leg that was lost again during its resync may look rolled back, so it may need a full
+    // resync.
     if (fullResyncReason !== null && !resyncingLegs.has(leg.name))
       throw new SimFailure('delta', `${leg.name}: ${fullResyncReason}`);
     this.log(fullResyncReason === null ? 'by a delta' : `whole: ${fullResyncReason}`);
