@@ -1,4 +1,5 @@
-// What clients send, by the rules or nearly so: a handshake, and requests in a style.
+// Generates the byte streams that the fuzzer sends to the NBD server: handshakes and requests that
+// follow the NBD specification (proto.md) exactly or nearly.
 import type { Prng } from '../../core/base/prng.ts';
 import { REPLY_STYLE, type ReplyStyle } from '../../core/nbd/chunk.ts';
 import { COMMAND, COMMAND_FLAG, CONTEXT, OPTION } from '../../core/nbd/proto.ts';
@@ -18,10 +19,15 @@ const { READ, WRITE, DISC, FLUSH, TRIM, CACHE, WRITE_ZEROES, BLOCK_STATUS } = CO
 const { FUA, NO_HOLE, DF, REQ_ONE, FAST_ZERO, PAYLOAD_LEN } = COMMAND_FLAG;
 const EMPTY = new Uint8Array(0);
 
-/** Exports of the world; the last two are none. */
+/**
+ * The export names to request. `ServerFixture` has the first two, and the last two do not exist.
+ */
 const EXPORT_NAMES = ['disk', 'ro/é', '', 'nope', 'x'.repeat(4097)] as const;
 
-/** A client that does all as proto.md says: it must be served. */
+/**
+ * Returns a valid client handshake for the export `disk`, with a random reply style and optional
+ * extra options.
+ */
 export function genValidHandshake(prng: Prng): Uint8Array {
   const parts = [encodeClientFlags(3)];
   if (prng.ratio(1, 4)) parts.push(encodeOption(OPTION.LIST));
@@ -42,7 +48,10 @@ export function genValidHandshake(prng: Prng): Uint8Array {
   return concatBytes(...parts);
 }
 
-/** Options in any order, and perhaps a way into transmission. */
+/**
+ * Returns a handshake of random, sometimes corrupted options. It usually ends with a valid sequence
+ * that enters the transmission phase.
+ */
 export function genFuzzedHandshake(prng: Prng): Uint8Array {
   if (prng.ratio(1, 20)) return randomBytes(prng, prng.between(1, 200));
   const parts = [
@@ -92,7 +101,8 @@ function genOption(prng: Prng): Uint8Array {
     case 10:
       return encodeOption(prng.ratio(1, 6) ? OPTION.ABORT : OPTION.PEEK_EXPORT, noise);
     default: {
-      // Longer than what is buffered: skipped as it comes.
+      // 17,000 bytes exceed the server's option buffer, so the server must skip them as they
+      // arrive.
       const bytes = new Uint8Array(prng.ratio(1, 10) ? 17_000 : prng.between(1, 300));
       return encodeOption(prng.pick([OPTION.INFO, OPTION.SET_META_CONTEXT, 12, 0xffffffff]), bytes);
     }
@@ -114,12 +124,15 @@ function genContextQueries(prng: Prng): readonly string[] {
   return Array.from({ length: prng.below(5) }, () => prng.pick(candidates));
 }
 
-/** A request as it was meant, and its bytes. */
+/** A request's fields and its encoding. */
 export interface GeneratedRequest extends Required<RequestFields> {
   readonly bytes: Uint8Array;
 }
 
-/** Requests that are framed right, whatever they ask for. */
+/**
+ * Returns 1 to 24 requests, whose commands, flags and ranges may be invalid. With `isWellBehaved`,
+ * they are correctly framed and include no DISC.
+ */
 export function genRequests(
   prng: Prng,
   style: ReplyStyle,
@@ -159,7 +172,8 @@ function genRequest(
   const offset = genOffset(prng, sizeBytes);
   const payload = genPayload(prng, type, style, isWellBehaved);
   if (style === REPLY_STYLE.EXTENDED && payload.length > 0) flags |= PAYLOAD_LEN;
-  // A wild WRITE may announce more than it brings: what follows is taken for data.
+  // A misbehaving WRITE may announce more data than it sends, so that the following requests are
+  // read as payload.
   const isPayloadTruncated = type === WRITE && !isWellBehaved && prng.ratio(1, 30);
   const length = isPayloadTruncated
     ? prng.pick([2 ** 16, 2 ** 20, 2 ** 25 + 1, 2 ** 27 + 1])
@@ -203,7 +217,10 @@ function genPayload(
   return EMPTY;
 }
 
-/** u64 effect length, u32 ids. */
+/**
+ * Returns a possibly malformed BLOCK_STATUS payload: a 64-bit effect length followed by 32-bit
+ * context IDs.
+ */
 function genBlockStatusPayload(prng: Prng): Uint8Array {
   const count = prng.below(4);
   const bytes = new Uint8Array(8 + 4 * count + (prng.ratio(1, 6) ? 3 : 0));

@@ -1,4 +1,6 @@
-// One story of the client's end: a handshake with a server of any kind, then bios to it, beside another.
+// Fuzzes the NBD client (core/nbd and core/remote). One run negotiates with several valid or
+// malformed servers and then sends bios to each usable one. A control device with a conforming
+// server shares their completion loop and must be unaffected.
 import { Prng } from '../../core/base/prng.ts';
 import { ClientHandshake, type ServerInfo } from '../../core/nbd/client-handshake.ts';
 import { OPTION, REPLY, SIZE } from '../../core/nbd/proto.ts';
@@ -15,7 +17,9 @@ import {
   type ExportOffer,
 } from './server-generator.ts';
 
-/** Handshakes of a story: most end early. */
+/**
+ * The maximum number of fuzzed handshakes in one run. There are several because many fail early.
+ */
 const MAX_HANDSHAKES = 6;
 const CONFORMING_EXPORT: ExportOffer = {
   sizeBytes: 2 ** 24,
@@ -25,7 +29,7 @@ const CONFORMING_EXPORT: ExportOffer = {
   isOversized: false,
 };
 
-/** Plays the story of a seed. Throws what it finds. */
+/** Runs one seed, and throws if the client misbehaves. */
 export function fuzzClient(seed: number, stats: FuzzStats): void {
   const prng = new Prng(seed);
   const loop = createManualLoop();
@@ -73,13 +77,18 @@ function isFinished({ state }: ClientHandshake): boolean {
   return state === 'TRANSMISSION' || state === 'CLOSED';
 }
 
-/** The same server behind an ACK of STARTTLS. */
+/**
+ * Returns the server's handshake with an acknowledgment of STARTTLS inserted after the greeting.
+ */
 function withTls(bytes: Uint8Array): Uint8Array {
   const ack = encodeOptionReply(OPTION.STARTTLS, REPLY.ACK);
   return concatBytes(bytes.subarray(0, SIZE.GREETING), ack, bytes.subarray(SIZE.GREETING));
 }
 
-/** Undefined: it came to nothing. */
+/**
+ * Feeds `serverBytes` to a client handshake in random pieces. Returns the export's properties, or
+ * undefined if the handshake did not succeed.
+ */
 function negotiate(prng: Prng, stats: FuzzStats, serverBytes: Uint8Array): ServerInfo | undefined {
   const wantsTls = prng.ratio(1, 5);
   const bytes = wantsTls ? withTls(serverBytes) : serverBytes;
@@ -95,7 +104,7 @@ function negotiate(prng: Prng, stats: FuzzStats, serverBytes: Uint8Array): Serve
       ['TRANSMISSION', 'TLS'].includes(state) || consumed === end - position,
       `bytes were left in ${state}`,
     );
-    // The rest of the piece is taken for what comes over TLS.
+    // No real TLS is involved. The remaining bytes stand for the decrypted stream.
     position += consumed;
     if (state === 'TLS') {
       stats.count('TLS');

@@ -1,4 +1,6 @@
-// A connection of a remote device without a network: what the kernel holds, and what has arrived.
+// An in-memory replacement for the socket of one NBD client connection (`RemoteLink`). The fuzzer
+// decides when sends start and complete and how replies are split. The transport checks that the
+// link never touches the memory of a completed bio.
 import type { Prng } from '../../core/base/prng.ts';
 import type { LinkTransport, SegmentSink, RemoteLink } from '../../core/remote/link.ts';
 import { concatBytes } from '../support/util/hex.ts';
@@ -7,20 +9,23 @@ import { assertThat, type FuzzStats } from './finding.ts';
 
 export class FakeTransport implements LinkTransport, SegmentSink {
   readonly link: RemoteLink;
-  /** Arrived whole, in order; the server has not looked at them yet. */
+  /** The complete requests that the fake server has not handled yet, oldest first. */
   receivedRequests: ReceivedRequest[] = [];
   isAbandoned = false;
   isReleased = false;
-  /** Something damaged was sent: where the next reply begins nobody knows. */
+  /**
+   * Whether a corrupted reply was delivered, so that the client may have lost the message
+   * boundaries.
+   */
   isDesynced = false;
   private readonly prng: Prng;
   private readonly isCompletedPage: (page: Uint8Array) => boolean;
-  /** What the kernel still reads of: it was gathered, and `sent` was not said. */
+  /** The segments of the current send, which the kernel may read until `completeSend`. */
   private gathered: { readonly page: Uint8Array; readonly bytes: Uint8Array }[] = [];
   private acceptedBytes = 0;
   private readonly reader = new RequestReader();
 
-  /** `isEnded`: memory of a bio that has ended, which nobody may touch. */
+  /** `isCompletedPage` returns whether a buffer belongs to a bio that has already completed. */
   constructor(link: RemoteLink, prng: Prng, isCompletedPage: (page: Uint8Array) => boolean) {
     this.link = link;
     this.prng = prng;
@@ -32,7 +37,10 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     if (this.prng.ratio(1, 2)) this.startSend();
   }
 
-  /** Asks for what is to be sent; the kernel takes some of it, and has read it only with `settle`. */
+  /**
+   * Starts a send of the link's queued data, unless one is in flight. The server receives all of it
+   * or a random prefix.
+   */
   startSend(): void {
     const { link, prng } = this;
     if (this.acceptedBytes > 0 || this.isAbandoned || !link.hasUnsent) return;
@@ -53,7 +61,7 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     return true;
   }
 
-  /** The kernel has read what it took. */
+  /** Completes the send in flight and notifies the link. */
   completeSend(): void {
     if (this.acceptedBytes === 0) return;
     for (const { page } of this.gathered) {
@@ -71,13 +79,17 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     if (this.acceptedBytes === 0 && this.prng.ratio(1, 2)) this.release();
   }
 
+  /** Notifies an abandoned link that its buffers are free, once no send is in flight. */
   release(): void {
     if (this.isReleased || this.acceptedBytes > 0) return;
     this.isReleased = true;
     this.link.onReleased();
   }
 
-  /** Bytes of the server, in pieces; data perhaps straight to where it belongs. */
+  /**
+   * Delivers server bytes in random pieces. Read data sometimes goes directly into the bio's
+   * buffer.
+   */
   deliver(bytes: Uint8Array, stats: FuzzStats): void {
     const { link, prng } = this;
     stats.bytes += bytes.length;

@@ -1,17 +1,23 @@
-/** Something that no stream of bytes may bring about. */
+// The assertion helper and the coverage statistics of the NBD fuzzer.
+
+/** A violation of a property that must hold for every input. */
 class FuzzFailure extends Error {
   override readonly name = 'Finding';
 }
 
+/** Throws a `FuzzFailure` with `message` unless `condition` holds. */
 export function assertThat(condition: boolean, message: string): asserts condition {
   if (!condition) throw new FuzzFailure(message);
 }
 
-/** How often a story came by which place: a fuzzer that never gets anywhere finds nothing either. */
+/**
+ * Counts how often the fuzzer reached each labeled situation, so that tests can verify its
+ * coverage.
+ */
 export class FuzzStats {
-  /** Bytes given to the end under test. */
+  /** The number of bytes fed to the server or client under test. */
   bytes = 0;
-  /** Connections. */
+  /** The number of connections. */
   streams = 0;
   readonly coverage = new Map<string, number>();
 

@@ -1,4 +1,8 @@
-/** `npm run test:fuzz -- [--end server|client|both] [--seed N] [--bytes B] [--mutants]`: README.md says what is judged. */
+/*
+ * The command line of the NBD fuzzer (`npm run test:fuzz`). README.md lists the properties that it
+ * checks.
+ */
+
 import { parseArgs } from 'node:util';
 
 import { parseSize } from '../../core/base/units.ts';
@@ -10,14 +14,18 @@ const USAGE = `usage: npm run test:fuzz -- [--end server|client|both] [--seed N]
        npm run test:fuzz -- --mutants                                              planted bugs, and the seed that finds each
 example: npm run test:fuzz -- --seed 1 --bytes 24M`;
 
-/** How many stories have found something. */
+/**
+ * Runs seeds from `firstSeed` on until the target has received `bytes` bytes, and prints the
+ * coverage. Returns the number of failed seeds.
+ */
 function runFuzzer(target: FuzzTarget, firstSeed: number, bytes: number): number {
   const stats = new FuzzStats();
   const startedMs = performance.now();
   let failed = 0;
   let seed = firstSeed;
   for (let lastProgressMs = 0; stats.bytes < bytes; seed += 1) {
-    // A story takes milliseconds: where nothing more is said, one after this seed never ends.
+    // Print progress every second. A seed takes milliseconds, so if the output stops, this seed or
+    // one shortly after it hangs.
     if (performance.now() - lastProgressMs > 1000) {
       lastProgressMs = performance.now();
       console.error(`${target} seed ${seed}`);

@@ -1,8 +1,10 @@
+// Random corruption of byte streams for the NBD fuzzer.
+
 import type { Prng } from '../../core/base/prng.ts';
 import { concatBytes } from '../support/util/hex.ts';
 
 const EDGE_BYTES = [0, 1, 2, 3, 7, 8, 0x7f, 0x80, 0xff] as const;
-/** What a length, an offset or a count is worst at. */
+/** Boundary values for length, offset and count fields. */
 const EDGE_U32_VALUES = [
   0,
   1,
@@ -20,7 +22,11 @@ export function randomBytes(prng: Prng, length: number): Uint8Array {
   return bytes;
 }
 
-/** A few bytes changed, a field at an edge, a range left out, said twice or put in: it still looks like NBD. */
+/**
+ * Returns a copy of `bytes` with one to three small mutations, so that most of the stream remains
+ * valid. A mutation changes a byte or a 32-bit field, deletes, duplicates or inserts a range, or
+ * truncates the stream.
+ */
 export function mutateBytes(prng: Prng, bytes: Uint8Array): Uint8Array {
   let mutated: Uint8Array = bytes.slice();
   for (let i = prng.between(1, 3); i > 0; i -= 1) mutated = mutateOnce(prng, mutated);

@@ -1,4 +1,11 @@
-// A remote device, what is asked of it, and its server: honest, failing, lying, or gone.
+// Fuzzes the transmission phase of the NBD client (`RemoteDevice` in core/remote). The harness
+// plays both neighbors: the caller that submits bios, and the server. A conforming server always
+// replies correctly. Any other server also returns errors, violates the protocol, times out and
+// disconnects.
+//
+// A "slot" is the position of one of the device's parallel connections. After losing a connection,
+// the device asks for it to be "fenced", which confirms that its requests can no longer take
+// effect.
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import type { Prng } from '../../core/base/prng.ts';
 import { SECTOR_SIZE } from '../../core/base/units.ts';
@@ -18,9 +25,12 @@ import { assertThat, type FuzzStats } from './finding.ts';
 import { genErrorReply, genValidReply, INVALID_REPLIES } from './reply-generator.ts';
 
 const TIMEOUT_MS = 8000;
-/** Places of the device that bios are about: one bio a place at a time, so each has one right content. */
+/**
+ * The number of extents that bios address. An extent has at most one bio in flight, so its expected
+ * content is unambiguous.
+ */
 const EXTENT_COUNT = 24;
-/** Around a bio's memory, to see that nothing is put beside it. */
+/** The size of the guard zones around each bio's buffer, which detect out-of-bounds writes. */
 const GUARD_BYTES = 64;
 const GUARD_PATTERN = 0xc5;
 const OPS = [
@@ -39,10 +49,11 @@ interface TrackedBio {
   readonly extent: number;
   readonly pattern: number;
   completions: number;
-  /** The page when the bio ended: nobody changes it afterwards. */
+  /** A copy of the buffer at completion. The buffer must not change afterward. */
   pageAtCompletion: Uint8Array | undefined;
 }
 
+/** One remote device with its fake server. */
 export class RemoteHarness {
   readonly device: RemoteDevice;
   readonly transports: (FakeTransport | null)[] = [];
@@ -53,7 +64,7 @@ export class RemoteHarness {
   private readonly isConforming: boolean;
   private readonly clock = new ManualClock();
   private readonly extentBytes: number;
-  /** What the server holds, by place; what a client may rely on, if anything. */
+  /** The data that the server stores. */
   private readonly content: Uint8Array;
   private readonly expectedPatterns = new Map<number, number>();
   private readonly trackedBios: TrackedBio[] = [];
@@ -99,10 +110,13 @@ export class RemoteHarness {
     while (this.pendingConnects.length > 0) this.connect();
   }
 
-  /** Places there are in an export of so many bytes, with the longest block. */
+  /** The smallest export that holds all extents at the largest block size. */
   static readonly MIN_EXPORT_BYTES = EXTENT_COUNT * 65_536;
 
-  /** Something happens. */
+  /**
+   * Performs one random action: submits a bio, advances a send, replies to a request or injects a
+   * fault.
+   */
   step(): void {
     const { prng } = this;
     switch (prng.below(8)) {
@@ -143,7 +157,11 @@ export class RemoteHarness {
     if (this.prng.ratio(15, 16)) this.serveIdentityCheck(slot);
   }
 
-  /** Most servers show what they hold at once: those that lie then are refused, and see no more of the client. */
+  /**
+   * Correctly answers the reads with which the device verifies the export's content on a new
+   * connection. Without this, the device would reject most fuzzed servers before sending them any
+   * bio.
+   */
   private serveIdentityCheck(slot: number): void {
     const transport = this.transports[slot] ?? null;
     for (let i = 0; transport !== null && i < 1000 && this.device.isVerifying(slot); i += 1) {
@@ -205,7 +223,7 @@ export class RemoteHarness {
     transport.release();
   }
 
-  // --- the client
+  // --- The caller's side
 
   private submit(): void {
     const { prng, extentBytes, device } = this;
@@ -235,7 +253,7 @@ export class RemoteHarness {
     device.submit(bio);
   }
 
-  /** In one piece or two. */
+  /** Fills the buffer with `pattern` and attaches it to the bio as one or two segments. */
   private setBioVecs(bio: Bio, page: Uint8Array, pattern: number): void {
     const { extentBytes, prng } = this;
     page.fill(pattern, GUARD_BYTES, GUARD_BYTES + extentBytes);
@@ -287,8 +305,12 @@ export class RemoteHarness {
     }
   }
 
-  // --- the server
+  // --- The server's side
 
+  /**
+   * Answers a random received request with a valid reply, an error, a corrupted reply or a protocol
+   * violation.
+   */
   private replyToOne(): void {
     const { prng, stats } = this;
     const transport = this.pickTransport();
@@ -321,15 +343,17 @@ export class RemoteHarness {
     else this.sendValidReply(transport, validReply);
   }
 
-  /** By the rules: the link must be content. */
+  /** Delivers a valid reply and checks that the client keeps the connection. */
   private sendValidReply(transport: FakeTransport, bytes: Uint8Array): void {
     const wasLost = transport.link.isLost;
     transport.deliver(bytes, this.stats);
-    // A device that dies of it (its FLUSH failed after a connection was lost) gives its links up.
+    // The device may also fail as a whole and drop its links, if a FLUSH fails after a lost
+    // connection.
     const isExcused = wasLost || transport.isDesynced || this.device.isFailed;
     assertThat(isExcused || !transport.link.isLost, 'a reply by the rules ends the link');
   }
 
+  /** Delivers a protocol violation and checks that the client drops the connection. */
   private sendInvalidReply(
     transport: FakeTransport,
     header: ReceivedRequest['header'],
@@ -337,7 +361,8 @@ export class RemoteHarness {
   ): void {
     const { prng, stats } = this;
     const { isStructured } = this.serverInfo;
-    // A reply that overtakes the end of its own request is kept: here it must not be.
+    // Complete the send first, because the client defers a reply that arrives while its request is
+    // still being sent.
     transport.completeSend();
     const candidates = Object.entries(INVALID_REPLIES).flatMap(([name, build]) => {
       const bytes = build(header, isRead, isStructured);
@@ -350,11 +375,11 @@ export class RemoteHarness {
     assertThat(transport.link.isLost, `a link goes on after ${name}`);
   }
 
-  /** What the request does to the server; of a READ, the content. */
+  /** Applies the request to the server's data. For a READ, returns the data. */
   private executeRequest({ header, payload }: ReceivedRequest): Uint8Array {
     const { offset, lengthBytes, type } = header;
     if (type === COMMAND.READ) {
-      // Behind the places there is nothing: the device looks there too.
+      // The device also reads beyond the extents, where the export contains zeros.
       const data = new Uint8Array(lengthBytes);
       data.set(this.content.subarray(offset, offset + lengthBytes));
       return data;
@@ -364,9 +389,12 @@ export class RemoteHarness {
     return payload;
   }
 
-  // --- the end
+  // --- Final checks
 
-  /** An honest server has answered everything: so has the device. */
+  /**
+   * Answers all outstanding requests of a conforming server, and checks that every bio completed
+   * once. Only DISCARD and WRITE_ZEROES may have failed.
+   */
   checkAllServed(): void {
     for (let rounds = 0; this.device.inFlight > 0; rounds += 1) {
       assertThat(rounds < 10_000, `${this.device.inFlight} bios wait, and nothing happens`);
@@ -377,7 +405,7 @@ export class RemoteHarness {
       }
       this.loop.run();
     }
-    // What was answered in the last step may still wait for its turn.
+    // Completions from the last step may still be queued on the loop.
     while (this.loop.run() > 0);
     for (const { bio, completions } of this.trackedBios) {
       const succeeded =
@@ -390,7 +418,10 @@ export class RemoteHarness {
     }
   }
 
-  /** The server is gone for good: every bio ends, once, and nothing is touched afterwards. */
+  /**
+   * Disconnects the server permanently. Checks that every bio completes exactly once, that no
+   * buffer changes afterward, and that no timer remains.
+   */
   checkTeardown(): void {
     for (const transport of this.transports) {
       if (transport === null) continue;

@@ -1,4 +1,5 @@
-// How servers answer requests: by the rules, and by lies that a client must not believe.
+// Generates NBD replies for fuzzing the client: valid ones, and protocol violations that the client
+// must reject.
 import type { Prng } from '../../core/base/prng.ts';
 import { CHUNK, NBD_ERROR, SIMPLE_REPLY_MAGIC } from '../../core/nbd/proto.ts';
 import { concatBytes } from '../support/util/hex.ts';
@@ -13,7 +14,10 @@ import {
 
 const EMPTY = new Uint8Array(0);
 
-/** By the rules, in chunks of any order where chunks were agreed on; `content` is the range's. */
+/**
+ * Returns a valid success reply. `content` is the data of a READ, which a structured reply splits
+ * into data and hole chunks in random order.
+ */
 export function genValidReply(
   prng: Prng,
   request: PendingRequest,
@@ -55,7 +59,7 @@ export function genValidReply(
   return concatBytes(...chunks);
 }
 
-/** By the rules too: it did not work. */
+/** Returns a valid error reply, sometimes with an unknown error code. */
 export function genErrorReply(
   prng: Prng,
   request: PendingRequest,
@@ -74,7 +78,10 @@ export function genErrorReply(
       );
 }
 
-/** A lie in so many words: a client that believes it, or only goes on, is wrong. Undefined: not here. */
+/**
+ * Builds one kind of invalid reply, or returns undefined if that kind does not apply to the request
+ * or the reply style.
+ */
 type InvalidReplyBuilder = (
   request: PendingRequest,
   isRead: boolean,
@@ -91,6 +98,7 @@ const forStructured =
     isStructured ? build(request) : undefined;
 const FILLER_BLOCK = new Uint8Array(512).fill(7);
 
+/** The replies after which the client must drop the connection, keyed by a description. */
 export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
   'a cookie of nobody': (request) =>
     encodeSimpleReply({ ...request, cookieLow: 4_000_000_000 }, NBD_ERROR.EIO),

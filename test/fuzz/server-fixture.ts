@@ -1,4 +1,5 @@
-// The server's half without a network: exports on memory, one arena, and clients of every kind.
+// The NBD server that the fuzzer attacks, without a network: exports on memory devices and one
+// shared pool of request buffers (the arena).
 import { ERRNO } from '../../core/base/errno.ts';
 import type { Prng } from '../../core/base/prng.ts';
 import { Arena } from '../../core/block/arena.ts';
@@ -11,7 +12,10 @@ import { createManualLoop } from '../support/fakes/manual-loop.ts';
 import { MemoryDevice } from '../support/fakes/memory-device.ts';
 import { assertThat } from './finding.ts';
 
-/** A disk that has holes and a mirror's state, so that there is something to say. */
+/**
+ * A memory disk that reports a fixed pattern of holes and mirror states, so that BLOCK_STATUS has
+ * several extents to return.
+ */
 class SparseDisk extends MemoryDevice {
   readonly hasMirrorState = true;
 
@@ -29,7 +33,11 @@ class SparseDisk extends MemoryDevice {
   }
 }
 
-/** What the story's wild clients may ask for, and beside it an export that none of them knows. */
+/**
+ * A server with random limits, faults, and TLS and access rules. The fuzzed clients can select
+ * `exports`. They cannot reach `controlExport`, which a separate client uses to show that it is not
+ * disturbed.
+ */
 export class ServerFixture {
   readonly loop = createManualLoop();
   readonly table = new ExportTable();
@@ -39,9 +47,9 @@ export class ServerFixture {
   readonly controlExport: Export;
   readonly plaintextRules: ClientPolicy;
   readonly tlsRules: ClientPolicy;
-  /** No bio fails that the device's limits allow. */
+  /** Whether the disk completes every valid bio successfully. */
   readonly isFaultFree: boolean;
-  /** The story has shut an export down: nobody else may. */
+  /** Whether the scenario has shut down the first export. No client input may cause a shutdown. */
   isShutDown = false;
   private readonly devices: readonly MemoryDevice[];
 
@@ -95,7 +103,7 @@ export class ServerFixture {
     this.tlsRules = { tls: TLS_MODE.SECURED, getAccess: () => tlsAccess };
   }
 
-  /** A client that only does what proto.md says must be served in this world. */
+  /** Whether a conforming client can use the server without TLS. */
   get allowsPlaintext(): boolean {
     return (
       this.plaintextRules.tls !== TLS_MODE.FORCED &&
@@ -114,7 +122,10 @@ export class ServerFixture {
     return this.devices.every(({ inFlight }) => inFlight === 0);
   }
 
-  /** The arena, claims, bios, requests and connections that are left when nobody is. */
+  /**
+   * Checks that no arena memory, range lock, bio, request or connection remains after all clients
+   * have disconnected.
+   */
   checkNoLeaks(): void {
     const { arena } = this;
     assertThat(arena.usedBytes === 0, `${arena.usedBytes} bytes of the arena are left`);

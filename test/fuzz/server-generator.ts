@@ -1,4 +1,5 @@
-// What servers send, in parts: a handshake by the rules or against them, replies and chunks.
+// Generates what an NBD server sends, for fuzzing the client: valid and malformed handshakes, and
+// the building blocks of replies.
 import type { Prng } from '../../core/base/prng.ts';
 import {
   CHUNK_FLAG,
@@ -56,16 +57,19 @@ function encodeInfoText(type: number, text: Uint8Array): Uint8Array {
   return concatBytes(Uint8Array.of(0, type), text);
 }
 
+/** The export that a generated handshake advertises. `flags` holds the NBD transmission flags. */
 export interface ExportOffer {
   readonly sizeBytes: number;
   readonly flags: number;
   readonly isStructured: boolean;
   readonly minBlockBytes: number;
-  /** Its size is larger than any number of ours. */
+  /** Whether to advertise a size of 2^64 - 1 bytes, which a JavaScript number cannot represent. */
   readonly isOversized: boolean;
 }
 
-/** To SET_META_CONTEXT of base:allocation: its id, or that there is none. */
+/**
+ * Returns the replies to SET_META_CONTEXT for `base:allocation`: either a context ID or ERR_UNSUP.
+ */
 function genContextReplies(prng: Prng): readonly Uint8Array[] {
   const option = OPTION.SET_META_CONTEXT;
   if (prng.ratio(1, 3)) return [encodeOptionReply(option, REPLY.ERR_UNSUP)];
@@ -77,7 +81,10 @@ function genContextReplies(prng: Prng): readonly Uint8Array[] {
   ];
 }
 
-/** All a server says before transmission, as one that knows what will be asked. */
+/**
+ * Returns the server's entire side of a valid handshake. The replies anticipate the options that
+ * our client sends.
+ */
 export function genValidServerHandshake(prng: Prng, offer: ExportOffer): Uint8Array {
   const { isStructured, minBlockBytes } = offer;
   const info = encodeInfoExport(offer.sizeBytes, offer.flags);
@@ -110,7 +117,10 @@ export function genValidServerHandshake(prng: Prng, offer: ExportOffer): Uint8Ar
   return concatBytes(...parts);
 }
 
-/** Answers that a client must not believe, or that no one has asked for. */
+/**
+ * Returns a handshake with malformed or unsolicited option replies, sometimes followed by a valid
+ * ending.
+ */
 export function genFuzzedServerHandshake(prng: Prng, offer: ExportOffer): Uint8Array {
   const replies = Array.from({ length: prng.between(1, 8) }, () =>
     genFuzzedOptionReply(prng, offer),
@@ -156,7 +166,7 @@ function genFuzzedOptionReply(prng: Prng, offer: ExportOffer): Uint8Array {
     case 5:
       return encodeOptionReply(option, prng.below(6), randomBytes(prng, prng.below(3)));
     case 6:
-      // EXPORT_NAME's answer, to a client that fell back to it.
+      // The reply to NBD_OPT_EXPORT_NAME, for a client that has fallen back to that option.
       return concatBytes(
         encodeInfoExport(offer.sizeBytes, offer.flags).subarray(2),
         new Uint8Array(124),
@@ -177,7 +187,7 @@ function genFuzzedOptionReply(prng: Prng, offer: ExportOffer): Uint8Array {
 const EDGE_EXPORT_SIZES = [0, 1, 511, 512, 2 ** 20, 2 ** 53 - 1, 2 ** 53 - 512] as const;
 const EDGE_BLOCK_SIZES = [0, 1, 3, 512, 4096, 65_536, 2 ** 17, 2 ** 25, 2 ** 32 - 1] as const;
 
-/** A request as the server has got it. */
+/** The header of a request that the server has received. */
 export interface PendingRequest {
   readonly type: number;
   readonly cookieHigh: number;
@@ -196,6 +206,7 @@ export function encodeSimpleReply(
   return concatBytes(header, data);
 }
 
+/** Encodes one chunk of a structured reply. `isDone` marks the final chunk. */
 export function encodeChunk(
   request: PendingRequest,
   type: number,
@@ -222,6 +233,9 @@ export function encodeHolePayload(offset: number, lengthBytes: number): Uint8Arr
   return encodeDataPayload(offset, encodeUint32s(lengthBytes));
 }
 
+/**
+ * Encodes the payload of an ERROR chunk or, if `offset` is not negative, of an ERROR_OFFSET chunk.
+ */
 export function encodeErrorPayload(error: number, text = '', offset = -1): Uint8Array {
   const message = new TextEncoder().encode(text);
   const bytes = new Uint8Array(6 + message.length + (offset < 0 ? 0 : 8));

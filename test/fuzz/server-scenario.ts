@@ -1,4 +1,6 @@
-// One story of the server's end: some clients that talk nonsense, some that do not, and a witness.
+// Fuzzes the NBD server (core/nbd and core/export). One run interleaves up to six clients, some
+// conforming and some malformed, with a control client that verifies its own data. At the end, all
+// conforming clients must have their replies and the server must hold no resources.
 import { Prng } from '../../core/base/prng.ts';
 import { COMMAND } from '../../core/nbd/proto.ts';
 import { runUntilIdle } from '../support/fakes/manual-loop.ts';
@@ -8,7 +10,7 @@ import { assertThat, type FuzzStats } from './finding.ts';
 import { FuzzClient } from './fuzz-client.ts';
 import { ServerFixture } from './server-fixture.ts';
 
-/** Plays the story of a seed. Throws what it finds. */
+/** Runs one seed, and throws if the server misbehaves. */
 export function fuzzServer(seed: number, stats: FuzzStats): void {
   const prng = new Prng(seed);
   const fixture = new ServerFixture(prng);
@@ -27,7 +29,8 @@ export function fuzzServer(seed: number, stats: FuzzStats): void {
     if (shutsDown && prng.ratio(1, 60)) fixture.shutDown();
   }
   if (prng.ratio(1, 2)) runUntilIdle(fixture.loop);
-  // Who stands in the way is dropped in the end, as the server does with its time-outs.
+  // Drop the misbehaving clients, which may be blocking others, as the real server's timeouts
+  // would.
   for (const client of clients) if (!client.isConforming) client.disconnect();
   runUntilIdle(fixture.loop);
   control.checkAllServed();
@@ -40,7 +43,10 @@ export function fuzzServer(seed: number, stats: FuzzStats): void {
 
 const BLOCK_BYTES = 512;
 
-/** Somebody else on the same server, with a disk of its own: what it wrote is what it reads. */
+/**
+ * A well-behaved client with its own export on the same server. It must always read back what it
+ * wrote.
+ */
 class ControlClient {
   private readonly client: SessionClient;
   private readonly prng: Prng;
@@ -53,7 +59,10 @@ class ControlClient {
     this.prng = prng;
   }
 
-  /** A write, and a read of it when that is answered: both wait for nobody else. */
+  /**
+   * Writes a random block or reads one that it wrote earlier. Does nothing while the previous
+   * request is unanswered.
+   */
   sendRequest(): void {
     if (this.client.replies.length < this.cookie) return;
     const { prng } = this;

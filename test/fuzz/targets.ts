@@ -1,3 +1,8 @@
+/*
+ * The two targets of the NBD fuzzer, the server and the client, and the entry point that runs one
+ * seed against either.
+ */
+
 import type { FuzzStats } from './finding.ts';
 import { fuzzClient } from './client-scenario.ts';
 import { fuzzServer } from './server-scenario.ts';
@@ -10,7 +15,10 @@ const FUZZERS: Readonly<Record<FuzzTarget, (seed: number, stats: FuzzStats) => v
   client: fuzzClient,
 };
 
-/** What a seed's story found; null: nothing. Any exception is a finding. */
+/**
+ * Runs one seed and returns the exception that it threw, or null if it passed. Every exception
+ * counts as a bug.
+ */
 export function runFuzzSeed(target: FuzzTarget, seed: number, stats: FuzzStats): Error | null {
   try {
     FUZZERS[target](seed, stats);

@@ -1,20 +1,24 @@
+/*
+ * A simulated NBD client. It queues the simulator's requests and distributes them over its
+ * connections (`ClientLink`).
+ */
+
 import type { NbdFrontend } from './frontend.ts';
 import { ClientLink, type ClientRequest } from './link.ts';
 import type { NegotiationOptions } from './negotiation.ts';
 
-/** How one client connects. */
+/** The connection and negotiation settings of one client. */
 export interface ClientConfig extends NegotiationOptions {
   readonly connections: number;
-  /** Requests under way on one connection, at most. */
+  /** The maximum number of requests in flight on one connection. */
   readonly queueDepth: number;
 }
 
 const RECONNECT_DELAYS_MS = [1, 1, 20, 300] as const;
 
 /**
- * One client: several connections, all to the same export. What it was asked to do it sees through: a
- * request without an answer is sent again, on any of its connections, as Linux's nbd and nbdkit's
- * retry filter do.
+ * A client with several connections to the same export. It resends an unanswered request on any of
+ * its connections, as the Linux nbd driver and nbdkit's retry filter do.
  */
 export class SimClient {
   readonly frontend: NbdFrontend;
@@ -35,12 +39,13 @@ export class SimClient {
     this.dispatch();
   }
 
-  /** What was not answered, or was refused and changed nothing, is asked once more. */
+  /** Queues a new attempt for a request that was unanswered, or rejected without any effect. */
   retry({ op }: ClientRequest, avoidFastZero: boolean): void {
     const next = this.frontend.sim.createRetry(op);
     this.enqueue({ ...next, avoidFastZero });
   }
 
+  /** Sends queued requests on random connections that are ready and below their queue depth. */
   dispatch(): void {
     const { frontend, config } = this;
     while (this.queue.length > 0) {
@@ -53,6 +58,10 @@ export class SimClient {
     }
   }
 
+  /**
+   * Schedules a connection attempt after a random delay, unless the daemon is down or shutting
+   * down.
+   */
   reconnect(link: ClientLink): void {
     const { clock, prng, host, isShuttingDown } = this.frontend;
     if (host === null || isShuttingDown) return;

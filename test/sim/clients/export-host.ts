@@ -1,3 +1,10 @@
+/*
+ * The NBD server side of a simulated daemon. It runs the real core/export and core/nbd code, and
+ * takes the place of daemon/net for accepting connections, dropping stalled clients and shutting
+ * down. The "arena" is the fixed pool of memory from which all connections allocate request
+ * buffers.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import { Arena } from '../../../core/block/arena.ts';
 import type { Bio } from '../../../core/block/bio.ts';
@@ -11,16 +18,15 @@ import { SimServerConnection } from './server-connection.ts';
 import type { SimWire } from './wire.ts';
 
 const EXPORT_NAME = 'sim';
-/** As the daemon: looks at who holds memory that others wait for. */
+/** How often to look for clients that pin arena memory while other requests wait for it. */
 const STALL_CHECK_INTERVAL_MS = 1000;
 const MAX_STALL_CHECKS = 3;
-/** Connections that are over and still known, for bios that should not be. */
+/**
+ * The number of closed connections to remember, so that a late bio from one of them is detected.
+ */
 const MAX_CLOSED_KEPT = 32;
 
-/**
- * What one life of the daemon has above its device: an export, an arena, connections. core/export and
- * core/nbd as they are; the rest is what daemon/net does.
- */
+/** The export, arena and connections of one run of the daemon. */
 export class ExportHost {
   readonly table = new ExportTable();
   readonly target: Export;
@@ -58,7 +64,10 @@ export class ExportHost {
     return connection;
   }
 
-  /** After each event. */
+  /**
+   * Runs after each simulation event. Retires drained connections, completes a shutdown, and
+   * schedules a stall check while requests wait for memory.
+   */
   tick(): void {
     for (const connection of this.connections) {
       if (!connection.isDrained) continue;
@@ -76,7 +85,10 @@ export class ExportHost {
     });
   }
 
-  /** SIGTERM: what was begun ends, nothing new begins, and when all is done everybody is hung up on. */
+  /**
+   * Starts a shutdown as on SIGTERM. New requests are rejected, and all connections close once the
+   * in-flight requests have completed.
+   */
   shutDown(): void {
     this.target.shutDown(() => {
       this.isShuttingDown = true;
@@ -88,7 +100,10 @@ export class ExportHost {
     for (const connection of this.connections) connection.close();
   }
 
-  /** daemon/net `dropStalled`, daemon/uring `StallWatch`. */
+  /**
+   * Drops each connection that has pinned memory without any progress for `MAX_STALL_CHECKS` checks
+   * while other requests wait. This imitates the stall detection in daemon/net and daemon/uring.
+   */
   private dropStalled(): void {
     for (const connection of this.connections) {
       const previous = this.stallChecks.get(connection);

@@ -1,3 +1,8 @@
+/*
+ * Disturbs the simulated NBD clients. A disturbance is a connection fault, a misbehaving ("rogue")
+ * client, or a probe request that changes no data. proto.md is the NBD protocol specification.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { COMMAND, COMMAND_FLAG, CONTEXT, NBD_ERROR } from '../../../core/nbd/proto.ts';
@@ -10,10 +15,10 @@ import type { ClientLink } from './link.ts';
 import { createRoguePayload, RogueClient } from './rogue.ts';
 
 const { EINVAL, EIO, ENOSPC, ESHUTDOWN } = NBD_ERROR;
-/** x-dmiod:mirror has four bits. */
+/** The mask of the four status bits that the `x-dmiod:mirror` metadata context defines. */
 const MIRROR_BITS = 15;
 
-/** Something happens to a connection, or a client asks what changes nothing. Returns what, for the trace. */
+/** Applies one random disturbance and returns a description for the trace. */
 export function injectClientFault(frontend: NbdFrontend, prng: Prng): string {
   if (frontend.host === null || frontend.isShuttingDown) return 'nothing';
   if (prng.ratio(1, 8)) {
@@ -30,6 +35,7 @@ export function injectClientFault(frontend: NbdFrontend, prng: Prng): string {
   return `${link.name}: ${description}`;
 }
 
+/** Resets, stalls or closes the link's connection, and returns a description for the trace. */
 function injectConnectionFault(link: ClientLink, prng: Prng): string {
   const { wire } = link;
   if (wire === null) return 'nothing';
@@ -78,7 +84,10 @@ function injectConnectionFault(link: ClientLink, prng: Prng): string {
   }
 }
 
-/** A request that no model has to know: what it is answered with is judged here. */
+/**
+ * Sends a request that changes no data, so the reference model need not track it, and checks the
+ * reply.
+ */
 class ProbeRequest {
   private readonly link: ClientLink;
   private readonly frontend: NbdFrontend;
@@ -90,7 +99,7 @@ class ProbeRequest {
     this.prng = prng;
   }
 
-  /** Returns what, for the trace. */
+  /** Sends a random probe and returns a description for the trace. */
   sendRandom(): string {
     const status = (): string => this.sendBlockStatus();
     const choices = [
@@ -109,7 +118,10 @@ class ProbeRequest {
     return this.link.style === REPLY_STYLE.EXTENDED;
   }
 
-  /** `wanted`: errors of which one is right; 0 among them: it may go well. */
+  /**
+   * Sends a request and fails the run unless the reply's error is in `allowedErrors`, where 0 means
+   * success. ESHUTDOWN is also accepted during a shutdown.
+   */
   private send(
     type: number,
     flags: number,
@@ -140,7 +152,7 @@ class ProbeRequest {
     return [offset, bytes];
   }
 
-  /** It may fail where legs fail, or the record of who has left. */
+  /** Sends NBD_CMD_CACHE, which may fail only in runs with leg faults or state file faults. */
   private sendCache(): string {
     const { atlas, storeFailureEvery } = this.frontend.sim.options;
     const isCalm = atlas === 'calm' && storeFailureEvery === 0;
@@ -148,7 +160,10 @@ class ProbeRequest {
     return 'CACHE';
   }
 
-  /** proto.md: SHOULD EINVAL, and the connection lives. */
+  /**
+   * Sends an invalid flag or an unknown command. According to proto.md, the server should reply
+   * EINVAL and keep the connection.
+   */
   private sendInvalid(): string {
     const { prng } = this;
     const flag = prng.pick([COMMAND_FLAG.NO_HOLE, COMMAND_FLAG.REQ_ONE, 1 << 9]);
@@ -163,7 +178,10 @@ class ProbeRequest {
     return 'of no bytes';
   }
 
-  /** A WRITE that is refused has a payload all the same: here it looks like requests. */
+  /**
+   * Sends a READ or WRITE beyond the end of the export. The WRITE's payload consists of valid
+   * requests, which the server would execute if it failed to skip the payload.
+   */
   private sendOutOfRange(): string {
     const { prng, frontend } = this;
     const description = 'past the end';
@@ -179,7 +197,10 @@ class ProbeRequest {
     return description;
   }
 
-  /** base:allocation and x-dmiod:mirror, of all contexts or, by payload, of one. */
+  /**
+   * Sends NBD_CMD_BLOCK_STATUS and checks the extents. With extended headers, a payload sometimes
+   * selects a single metadata context.
+   */
   private sendBlockStatus(): string {
     const { link, prng, frontend, isExtended } = this;
     const { sim } = frontend;

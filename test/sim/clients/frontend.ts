@@ -1,4 +1,9 @@
-// Clients on simulated connections: NBD between the model's requests and the mirror.
+// Routes the simulator's requests through simulated NBD connections and the real NBD server code,
+// instead of submitting them directly to the mirror.
+//
+// Each write stores a unique tag, and the simulator's reference model tracks which tags a sector
+// may hold. The "arena" is the server's pool of request buffers. A buffer is "quarantined" while a
+// timed-out request on a stuck leg may still access it.
 import { Prng } from '../../../core/base/prng.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import type { SimClock } from '../harness/clock.ts';
@@ -11,33 +16,43 @@ import type { SimServerConnection } from './server-connection.ts';
 import type { ClientLink } from './link.ts';
 import type { RogueClient } from './rogue.ts';
 
-/** What a seed has of clients. */
+/** The client settings of one run. */
 export interface FrontendConfig {
   readonly clients: readonly ClientConfig[];
   readonly arenaBytes: number;
-  /** Ranges are of sectors where blocks are larger. */
+  /** Whether requests are aligned only to sectors, although the mirror's blocks are larger. */
   readonly isUnaligned: boolean;
-  /** READs of any bytes. */
+  /** Whether READs may start and end at any byte. */
   readonly hasByteReads: boolean;
-  /** One action in so many does something to a connection, or asks what is no model's; 0: never. */
+  /**
+   * The scenario injects a connection fault or a probe request in one of this many rounds. 0 means
+   * never.
+   */
   readonly faultEvery: number;
 }
 
-/** An attempt whose connection its client has lost: it may still happen, until the daemon is done with it. */
+/**
+ * An attempt whose connection the client has lost. It may still be executed until the server has
+ * drained that connection. `streamEndOffset` is where the request ends in the client's byte stream.
+ */
 interface OrphanedOp {
   readonly op: ClientOp;
   readonly connection: SimServerConnection;
   readonly streamEndOffset: number;
 }
 
-/** Of an arena where some is set aside, so much is not to be had in time. */
+/**
+ * While buffers are quarantined, a request for at least 1/16 of the arena may have to wait for
+ * memory.
+ */
 const LARGE_REQUEST_DIVISOR = 16;
 
 /**
- * All clients, and the daemon's end of their connections. Every request of the model is an attempt on
- * one connection; a lost attempt stays in the model as a write under way until its connection is over at
- * the daemon, and the client's next attempt is another write, with a tag of its own: so it shows which
- * of the two has happened, and when.
+ * All clients, and the server's end of their connections.
+ *
+ * Each request in the model is one attempt on one connection. A lost attempt stays in flight in the
+ * model until the server has drained its connection. The retry is a separate write with its own
+ * tag, so that reads reveal which attempt took effect.
  */
 export class NbdFrontend {
   readonly sim: Simulation;
@@ -47,12 +62,12 @@ export class NbdFrontend {
   readonly sizeBytes: number;
   readonly clients: readonly SimClient[];
   readonly links: readonly ClientLink[];
-  /** What the running daemon has; null: none runs. */
+  /** The server side of the running daemon, or null if no daemon runs. */
   host: ExportHost | null = null;
   isShuttingDown = false;
-  /** Until then some connection that does nothing wrong was held up by the network. */
+  /** The time until which an injected network fault delays some well-behaved connection. */
   faultUntilMs = 0;
-  /** On which an answer has just come. */
+  /** The link that received the latest reply. */
   replyingLink: ClientLink | null = null;
   readonly rogues = new Set<RogueClient>();
   private readonly arena: Uint8Array;
@@ -74,14 +89,14 @@ export class NbdFrontend {
     this.sim.log(() => `nbd: ${line()}`);
   }
 
-  // --- what the world does
+  // --- Called by the simulation
 
-  /** A client calls: it sends as soon as it can. */
+  /** Queues a request on a random client. */
   submit(op: ClientOp, bio: Bio): void {
     this.prng.pick(this.clients).enqueue({ op, bio, avoidFastZero: false });
   }
 
-  /** A daemon runs from now on. */
+  /** Creates the export for a newly started daemon and makes all clients connect. */
   startServing(daemon: SimDaemon): void {
     this.host = new ExportHost(daemon, this.arena, this.clock, this.prng);
     this.isShuttingDown = false;
@@ -89,7 +104,10 @@ export class NbdFrontend {
     for (const { client, link } of this.allLinks()) client.reconnect(link);
   }
 
-  /** After each event. */
+  /**
+   * Runs after each simulation event, and resolves the orphaned attempts of drained connections. An
+   * attempt that the server did not receive completely must have had no effect.
+   */
   tick(): void {
     this.host?.tick();
     this.trackMemoryStalls();
@@ -103,12 +121,18 @@ export class NbdFrontend {
     }
   }
 
-  /** Whatever held up the answer that has just come, beside the daemon. */
+  /**
+   * The time until which the latest reply may have been delayed by a network fault or by
+   * quarantined memory.
+   */
   get delayedUntilMs(): number {
     return Math.max(this.faultUntilMs, this.replyingLink?.memoryStallUntilMs ?? 0);
   }
 
-  /** Who asks for much waits where a stuck leg may still use some of the memory; only his connection does. */
+  /**
+   * Marks the links that may be waiting for quarantined memory: those with a large request, or all
+   * if half of the arena is quarantined.
+   */
   private trackMemoryStalls(): void {
     const { host } = this;
     if (host === null || host.arena.quarantinedBytes === 0) return;
@@ -121,7 +145,7 @@ export class NbdFrontend {
         link.memoryStallUntilMs = this.clock.nowMs();
   }
 
-  /** The daemon is about to be killed: some of what it has sent arrives before. */
+  /** Delivers a random part of the replies in transit, just before the daemon is killed. */
   onBeforeCrash(): void {
     for (const { wire } of this.links) {
       const bufferedBytes = wire?.toClient.bufferedBytes ?? 0;
@@ -130,7 +154,9 @@ export class NbdFrontend {
     }
   }
 
-  /** It is dead, and so are all connections. Clients ask again when there is another. */
+  /**
+   * Drops all connections after a crash, and queues every unanswered request for the next daemon.
+   */
   onCrashed(): void {
     this.reset();
     const requests = this.clients.map((client) => [
@@ -142,37 +168,40 @@ export class NbdFrontend {
       for (const request of requests[i] ?? []) client.retry(request, request.avoidFastZero);
   }
 
-  /** SIGTERM. */
+  /** Starts a graceful shutdown, as SIGTERM does. */
   shutDown(): void {
     this.isShuttingDown = true;
     this.host?.shutDown();
   }
 
-  /** It has stopped: whoever was answered nothing, or ESHUTDOWN, asks the next one. */
+  /**
+   * Drops all connections after a clean stop. Queued requests, including those rejected with
+   * ESHUTDOWN, go to the next daemon.
+   */
   onStopped(): void {
     this.reset();
     for (const { link } of this.allLinks()) link.reset();
   }
 
-  /** Nobody misbehaves any more. */
+  /** Disconnects all misbehaving clients. */
   clearFaults(): void {
     for (const rogue of this.rogues) rogue.disconnect();
     this.rogues.clear();
   }
 
-  /** No daemon runs that could answer it. */
+  /** Returns whether the request is queued while no daemon accepts requests. */
   isAwaitingRestart(op: ClientOp): boolean {
     if (this.host !== null && !this.isShuttingDown) return false;
     return this.clients.some(({ queue }) => queue.some((request) => request.op === op));
   }
 
-  // --- what clients do
+  // --- Called by the clients
 
   onConnected({ origin }: SimServerConnection): void {
     this.sim.origins = [...this.sim.origins, origin];
   }
 
-  /** What it was owed nobody can be told any more. */
+  /** Forgets the connection and any writeback error that it had yet to receive. */
   onDisconnected({ origin }: SimServerConnection): void {
     this.sim.origins = this.sim.origins.filter((other) => other !== origin);
     this.sim.unreportedErrors.delete(origin);

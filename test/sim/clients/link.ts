@@ -1,3 +1,9 @@
+/*
+ * One connection of a simulated NBD client. It translates the simulator's requests (`ClientOp`)
+ * into NBD commands, and fails the run if the server closes the connection without a reason.
+ * `ReplyChecker` validates the replies against proto.md, the NBD specification.
+ */
+
 import { SECTOR_SIZE } from '../../../core/base/units.ts';
 import type { Bio } from '../../../core/block/bio.ts';
 import { REQ_FLAG, REQ_OP } from '../../../core/block/op.ts';
@@ -14,41 +20,48 @@ import { ReplyChecker, type PendingCommand } from './reply-checker.ts';
 import { ClientNegotiation } from './negotiation.ts';
 import { SimWire, type Peer } from './wire.ts';
 
-/** A request of the model that a client has to see through, on whatever connection. */
+/** A request that the client must complete, retrying on any connection if necessary. */
 export interface ClientRequest {
   op: ClientOp;
   bio: Bio;
-  /** FAST_ZERO was refused: it is asked for without. */
+  /** Set after the server has rejected FAST_ZERO, so that the retry omits that flag. */
   avoidFastZero: boolean;
 }
 
 type LinkState = 'down' | 'talking' | 'ready' | 'leaving';
 
-/** So long after the last trouble it may still be hung up on for holding memory. */
+/**
+ * For this long after a network fault, the server may still drop the connection for pinning memory.
+ */
 const GRACE_MS = 10_000;
 
-/** One connection of a client, again and again: handshake, requests, replies, its end. */
+/**
+ * A connection slot that repeatedly connects, negotiates, exchanges requests and replies, and
+ * reconnects.
+ */
 export class ClientLink implements Peer {
   readonly name: string;
   state: LinkState = 'down';
   wire: SimWire | null = null;
   connection: SimServerConnection | null = null;
-  /** Something was done to it: no wonder if it is lost. */
+  /** Whether an injected fault or an orderly close explains the loss of this connection. */
   isLossExpected = false;
-  /** Names of the contexts agreed, by id. */
+  /** The names of the negotiated metadata contexts, by ID. */
   contexts: ReadonlyMap<number, string> = new Map();
   private readonly client: SimClient;
   private negotiation: ClientNegotiation | null = null;
   private replies: ReplyChecker | null = null;
   private readonly requests = new Map<PendingCommand, ClientRequest>();
   private output: { readonly bytes: Uint8Array; at: number }[] = [];
-  /** Bytes of requests so far. */
+  /** The number of request bytes queued on this connection so far, excluding the handshake. */
   private sentBytes = 0;
   private requestCount = 0;
   private isReadPaused = false;
   private isClosing = false;
   private faultUntilMs = 0;
-  /** Until then a request of it may have waited for memory that a stuck leg has: for so much that there is no other. */
+  /**
+   * The time until which a request may have waited for buffer memory that a stuck leg still holds.
+   */
   memoryStallUntilMs = 0;
 
   constructor(client: SimClient, index: number) {
@@ -72,7 +85,7 @@ export class ClientLink implements Peer {
     return [...this.requests.values()];
   }
 
-  // --- its life
+  // --- Connection lifecycle
 
   connect(): void {
     const { frontend } = this.client;
@@ -108,7 +121,10 @@ export class ClientLink implements Peer {
     return bytes.length;
   }
 
-  /** The server has closed. That is right only behind the last answer. */
+  /**
+   * Handles end of file from the server. After the client's own disconnect, the server must first
+   * have answered every request.
+   */
   onEnd(): void {
     const { frontend } = this.client;
     const isFullyAnswered = this.replies?.hasPartialReply !== true && this.inFlightCount === 0;
@@ -123,7 +139,7 @@ export class ClientLink implements Peer {
     this.onClosed();
   }
 
-  /** All of it is gone with the daemon. */
+  /** Clears all connection state without retrying any request. */
   reset(): void {
     this.state = 'down';
     this.wire = null;
@@ -147,6 +163,10 @@ export class ClientLink implements Peer {
     this.client.dispatch();
   }
 
+  /**
+   * Checks that the close was expected, retries the unanswered requests and schedules a reconnect.
+   * The old attempts become orphans, which the server may still execute.
+   */
   private onClosed(): void {
     const { frontend } = this.client;
     if (this.state === 'down') return;
@@ -166,16 +186,22 @@ export class ClientLink implements Peer {
     this.client.reconnect(this);
   }
 
-  /** Has it asked for so many bytes at once? A status takes more than that. */
+  /**
+   * Returns whether a request of at least `bytes` is in flight. BLOCK_STATUS always counts, because
+   * its reply needs a large buffer.
+   */
   hasLargeRequest(bytes: number): boolean {
     for (const { head } of this.replies?.pending.values() ?? [])
       if (head.lengthBytes >= bytes || head.type === COMMAND.BLOCK_STATUS) return true;
     return false;
   }
 
-  // --- trouble it is given, or makes
+  // --- Faults
 
-  /** Until then whatever happens to it is the network's doing. */
+  /**
+   * Attributes delays and disconnects during the next `ms` milliseconds to an injected network
+   * fault.
+   */
   markFaulty(ms: number): void {
     const { frontend } = this.client;
     const untilMs = frontend.clock.nowMs() + ms;
@@ -183,7 +209,7 @@ export class ClientLink implements Peer {
     frontend.faultUntilMs = Math.max(frontend.faultUntilMs, untilMs);
   }
 
-  /** Takes nothing for a while. */
+  /** Stops reading replies for `ms` milliseconds. */
   pauseReading(ms: number): void {
     const { wire, client } = this;
     if (wire === null) return;
@@ -196,7 +222,10 @@ export class ClientLink implements Peer {
     });
   }
 
-  /** Says goodbye, or only closes its half: all that it has asked is still to be answered. */
+  /**
+   * Sends NBD_CMD_DISC or half-closes the socket. In both cases the server must still answer all
+   * earlier requests.
+   */
   disconnect(sendsDisc: boolean): void {
     if (this.state !== 'ready') return;
     this.state = 'leaving';
@@ -207,14 +236,14 @@ export class ClientLink implements Peer {
     }
   }
 
-  // --- asking
+  // --- Sending requests
 
   send(bytes: Uint8Array): void {
     this.output.push({ bytes, at: 0 });
     this.writeOutput();
   }
 
-  /** Asks for what the model knows of. */
+  /** Sends a request that the reference model tracks. */
   submit(request: ClientRequest): void {
     const { op, bio } = request;
     const { frontend } = this.client;
@@ -225,7 +254,7 @@ export class ClientLink implements Peer {
     const [headSkip, tailSkip] = isRead ? this.pickUnalignedEdges(bytes) : [0, 0];
     const length = bytes - headSkip - tailSkip;
     if (this.connection !== null) op.origin = this.connection.origin;
-    // What it had to wait for before is nobody's fault but its connections'.
+    // Time spent in the client's queue does not count as latency of the daemon.
     op.submittedMs = frontend.clock.nowMs();
     const pending = this.sendRequest(
       { type, flags, offset: op.sector * SECTOR_SIZE + headSkip, lengthBytes: length },
@@ -245,7 +274,7 @@ export class ClientLink implements Peer {
     frontend.log(() => `${this.name} asks ${String(op)}, flags ${flags}`);
   }
 
-  /** The daemon refused it, or has done it, well or not. */
+  /** Completes the request, or retries it if the server rejected it without executing it. */
   private onReply(request: ClientRequest, error: number): void {
     const { frontend } = this.client;
     frontend.replyingLink = this;
@@ -253,7 +282,7 @@ export class ClientLink implements Peer {
       frontend.sim.markNeverExecuted(request.op);
       this.client.retry(request, request.avoidFastZero);
     } else if (error === NBD_ERROR.ENOTSUP) {
-      // proto.md "NBD_CMD_FLAG_FAST_ZERO": then nothing has changed.
+      // proto.md, NBD_CMD_FLAG_FAST_ZERO: after ENOTSUP, the data is unchanged.
       frontend.sim.markNeverExecuted(request.op);
       this.client.retry(request, true);
     } else {
@@ -262,12 +291,13 @@ export class ClientLink implements Peer {
     }
   }
 
+  /** Returns the NBD command for a request, with random optional flags. */
   private toCommand({ op, avoidFastZero }: ClientRequest): { type: number; flags: number } {
     const { style } = this;
     const { prng } = this.client.frontend;
     let flags = 0;
     if ((op.flags & REQ_FLAG.FUA) !== 0) flags |= COMMAND_FLAG.FUA;
-    // "FUA" is taken with every command, also where it means nothing.
+    // The server must accept FUA on every command, even where the flag has no effect.
     if (!op.isWrite && prng.ratio(1, 10)) flags |= COMMAND_FLAG.FUA;
     switch (op.op) {
       case REQ_OP.READ:
@@ -287,7 +317,10 @@ export class ClientLink implements Peer {
     }
   }
 
-  /** Bytes of the first and last sector that are not asked for: of each the pair that tells it is left. */
+  /**
+   * Returns how many bytes an unaligned READ skips at the start and at the end. At least
+   * `PAIR_BYTES` of each sector remain, so that its content can be identified.
+   */
   private pickUnalignedEdges(bytes: number): readonly [number, number] {
     const { frontend } = this.client;
     const { prng } = frontend;
@@ -298,7 +331,7 @@ export class ClientLink implements Peer {
     return [headSkip, prng.below(maxSkip - headSkip + 1)];
   }
 
-  /** Sends a request; of DISC nothing is awaited. */
+  /** Encodes and sends a request and, unless it is DISC, registers it as awaiting a reply. */
   sendRequest(
     fields: Pick<RequestHeader, 'type' | 'flags' | 'offset' | 'lengthBytes'>,
     overrides: Partial<Omit<PendingCommand, 'head' | 'streamEndOffset'>> = {},
@@ -306,7 +339,7 @@ export class ClientLink implements Peer {
   ): PendingCommand {
     const { prng } = this.client.frontend;
     this.requestCount += 1;
-    // Of 53 bits, so that it is a number.
+    // The cookie has 53 bits, so that a JavaScript number represents it exactly.
     const cookie = { cookieHigh: prng.u32() % 2 ** 21, cookieLow: this.requestCount };
     const head = Object.assign(new RequestHeader(), fields, cookie);
     const isExtended = this.style === REPLY_STYLE.EXTENDED;
@@ -328,7 +361,7 @@ export class ClientLink implements Peer {
     const onReply = pending.onDone.bind(pending);
     pending.onDone = (error: number): void => {
       onReply(error);
-      // There is room for another.
+      // The reply has freed a place in the queue.
       this.client.dispatch();
     };
     if (head.type !== COMMAND.DISC) this.replies?.add(pending);
@@ -348,10 +381,16 @@ export class ClientLink implements Peer {
   }
 }
 
-/** (tag, sector), again and again: model/content.ts. */
+/**
+ * A simulated sector repeats an 8-byte pair of its write's tag and its sector number
+ * (model/content.ts).
+ */
 const PAIR_BYTES = 8;
 
-/** Sectors are judged whole: what was not asked for of the first and the last is as the rest of them. */
+/**
+ * Fills the bytes that an unaligned READ skipped by repeating the adjacent pair, because the
+ * checkers verify whole sectors.
+ */
 function fillSkippedEdges(
   memory: Uint8Array,
   headSkip: number,
@@ -363,7 +402,8 @@ function fillSkippedEdges(
     memory[offset] = memory[first < from ? first + PAIR_BYTES : first] ?? 0;
   };
   for (let i = 0; i < headSkip; i += 1) copyPatternByte(i, headSkip);
-  // All sectors begin with a pair, so the last pair of what was asked for fits everywhere behind it.
+  // Pairs are aligned within a sector, so the last eight bytes read determine all bytes behind
+  // them.
   for (let i = bytes - tailSkip; i < bytes; i += 1)
     copyPatternByte(i, bytes - tailSkip - PAIR_BYTES);
 }

@@ -1,3 +1,5 @@
+// The NBD handshake of a simulated client.
+
 import { REPLY_STYLE, type ReplyStyle } from '../../../core/nbd/chunk.ts';
 import { INFO, OPTION, REPLY, SIZE } from '../../../core/nbd/proto.ts';
 import { readOptionReplyLength, readOptionReplyType } from '../../../core/nbd/wire.ts';
@@ -9,24 +11,30 @@ import {
   encodeOption,
 } from '../../support/nbd/messages.ts';
 
-/** What a client wants of a server. */
+/** The reply style, metadata contexts and options that a client negotiates. */
 export interface NegotiationOptions {
   readonly style: ReplyStyle;
   readonly contexts: readonly string[];
-  /** By the old option, which has no answer but the export. */
+  /**
+   * Whether to select the export with the old NBD_OPT_EXPORT_NAME, which has no option reply,
+   * instead of NBD_OPT_GO.
+   */
   readonly usesExportName: boolean;
-  /** Asks for an option nobody has, first. */
+  /** Whether to send an unknown option first. */
   readonly sendsUnknownOption: boolean;
 }
 
 const EXPORT_NAME = 'sim';
 const UNKNOWN_OPTION = 77;
 
-/** A client's half of the negotiation, one option after the other. What it is told test/nbd-conformance judges. */
+/**
+ * Sends the client's options one at a time, each after the final reply to the previous one. The
+ * replies are not validated here, because the NBD conformance tests do that.
+ */
 export class ClientNegotiation {
-  /** Names of the selected contexts, by id. */
+  /** The names of the selected metadata contexts, by ID. */
   readonly contexts = new Map<number, string>();
-  /** What the handshake has come to. */
+  /** The state of the handshake. It is `refused` if the server is shutting down. */
   outcome: 'goes on' | 'ready' | 'refused' = 'goes on';
   private readonly send: (bytes: Uint8Array) => void;
   private readonly usesExportName: boolean;
@@ -53,6 +61,7 @@ export class ClientNegotiation {
     ];
   }
 
+  /** Processes bytes from the server and updates `outcome`. */
   read(bytes: Uint8Array): void {
     this.buffered = concatBytes(this.buffered, bytes);
     while (this.outcome === 'goes on') {
@@ -62,7 +71,7 @@ export class ClientNegotiation {
     }
   }
 
-  /** Bytes of the message that comes first; 0: it is not whole yet. */
+  /** Handles the first buffered message and returns its length, or 0 if it is incomplete. */
   private parseMessage(): number {
     const { buffered } = this;
     const isLast = this.options.length === 0;

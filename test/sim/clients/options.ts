@@ -1,3 +1,9 @@
+/*
+ * Derives the options of simulator runs in which requests arrive over NBD connections. The "arena"
+ * is the server's pool of request buffers. The order and number of random draws must not change,
+ * because recorded seeds are regression tests.
+ */
+
 import { Prng } from '../../../core/base/prng.ts';
 import { REPLY_STYLE } from '../../../core/nbd/chunk.ts';
 import { CONTEXT } from '../../../core/nbd/proto.ts';
@@ -7,28 +13,32 @@ import type { FrontendConfig } from './frontend.ts';
 
 const CONTEXTS = [CONTEXT.ALLOCATION, CONTEXT.MIRROR];
 const { SIMPLE, STRUCTURED, EXTENDED } = REPLY_STYLE;
-/** What an arena has beside room for the whole device, with the edges of a range. */
+/** The extra arena space for the partial blocks at both ends of an unaligned request. */
 const EDGES_BYTES = 2 * 4096;
-/** More than a reply to BLOCK_STATUS takes; recorded seeds were drawn with it. */
+/** More than a BLOCK_STATUS reply needs. Recorded seeds depend on this value. */
 const STATUS_BYTES = 2 ** 15;
-/** What stuck legs may still use is nobody else's (D5): with less everybody would wait for them. */
+/**
+ * The minimum arena size if legs can hang. Buffers of timed-out requests stay reserved (rule D5),
+ * so a smaller arena would block all clients.
+ */
 const STALL_ARENA_BYTES = 2 ** 18;
 
 /**
- * The same seed as of the core log, or for a third of them of the native log, with its clients on connections.
- * Draws of their own: what other kinds mean stays what it was.
+ * Returns the seed's basic options with NBD clients added. A third of the seeds use the native log,
+ * and the rest the core log.
  */
 export function genClientOptions(seed: number): SimOptions {
   const prng = new Prng(seed + 2 ** 52 + 2 ** 21);
   const base = genOptions(seed, prng.ratio(1, 3) ? 'native' : 'core');
-  // READs long enough to have holes, on devices long enough for them.
+  // Some seeds use a larger device, so that READs are long enough to contain holes.
   const isLarge = prng.ratio(1, 4);
   const scale = isLarge ? prng.pick([2, 4]) : 1;
   const regionSectors = base.regionSectors * scale;
   const sectors = base.sectors * scale;
   const hasLargeBlocks = base.blockSizes.includes(4096);
   const isUnaligned = hasLargeBlocks && prng.ratio(2, 3);
-  // A TRIM beside a read-modify-write leaves any of what was there: which, no model says (core/export).
+  // Unaligned runs omit TRIM, because the model cannot predict the result of a TRIM next to a
+  // read-modify-write (core/export).
   const { discard, zeroes, ...others } = base.weights;
   const weights = {
     ...others,
@@ -47,8 +57,8 @@ export function genClientOptions(seed: number): SimOptions {
 }
 
 /**
- * The same with a leg that is stuck again and again, a good one beside it, and an arena that one request
- * of the whole device may need all of: memory that a stuck leg has is missed at once.
+ * Returns client options with one fault-free leg, other legs that hang repeatedly, and the smallest
+ * possible arena. Memory that a stuck leg holds then affects other requests at once.
  */
 export function genStalledClientOptions(seed: number): SimOptions {
   const base = genClientOptions(seed);
@@ -67,6 +77,10 @@ export function genStalledClientOptions(seed: number): SimOptions {
   };
 }
 
+/**
+ * Returns the smallest power of two that holds a request for the whole device or a BLOCK_STATUS
+ * reply.
+ */
 function computeMinArenaBytes(sectors: number): number {
   return 2 ** Math.ceil(Math.log2(Math.max(STATUS_BYTES, sectors * 512 + EDGES_BYTES)));
 }

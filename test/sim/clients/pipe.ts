@@ -1,31 +1,39 @@
+/*
+ * One direction of a simulated socket connection between an NBD client and the daemon, with a
+ * limited buffer and flow control.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import type { SimClock } from '../harness/clock.ts';
 
-/** Who gets what comes out of a pipe. */
+/** The reading end of a pipe. */
 export interface Receiver {
-  /** Returns how many it took; with fewer than all the rest waits until `resume`. */
+  /**
+   * Returns the number of bytes consumed. Consuming fewer than all pauses the pipe until `resume`.
+   */
   onData(bytes: Uint8Array): number;
-  /** Behind the last byte: the other side sends no more. */
+  /** Called after the last byte, when the writer has closed the pipe. */
   onEnd(): void;
 }
 
 const NULL_RECEIVER: Receiver = { onData: (bytes) => bytes.length, onEnd: () => undefined };
 
-/** Longest way of a segment, in microseconds. */
+/** The maximum latency of a segment. */
 const MAX_LATENCY_US = 200;
-/** Pieces of about a header's length, so that headers are cut anywhere. */
+/**
+ * Short segments are about as long as an NBD header, so that headers get split at every position.
+ */
 const MAX_SHORT_SEGMENT_BYTES = 40;
 
 /**
- * One direction of a connection: so many bytes of sockets and line, which arrive in order, cut
- * anywhere, and only as fast as the receiver takes them. Who writes more than fits is told when there
- * is room again.
+ * A ring buffer that delivers bytes in order, in segments of random size, and only as fast as the
+ * receiver consumes them.
  */
 export class Pipe {
   receiver: Receiver = NULL_RECEIVER;
-  /** Told after a `write` that took less than all, when there is room. */
+  /** Called when space becomes available after a short `write`. */
   onWritable: () => void = () => undefined;
-  /** Told when `cutAfter` bytes have come out. */
+  /** Called when the number of bytes given to `cutAfter` has been delivered. */
   onCut: () => void = () => undefined;
   private readonly clock: SimClock;
   private readonly prng: Prng;
@@ -46,12 +54,15 @@ export class Pipe {
     this.ring = new Uint8Array(capacity);
   }
 
-  /** Bytes on their way. */
+  /** The number of bytes written but not yet consumed. */
   get bufferedBytes(): number {
     return this.length;
   }
 
-  /** Returns how many bytes fit; what is gone nowhere fits always. */
+  /**
+   * Buffers as much of the range as fits and returns that count. A stopped or ended pipe discards
+   * the data and reports it all as written.
+   */
   write(bytes: Uint8Array, start: number, end: number): number {
     if (this.isStopped || this.isEnding) return end - start;
     const { ring } = this;
@@ -66,37 +77,38 @@ export class Pipe {
     return count;
   }
 
-  /** Nothing is sent any more; what was sent still arrives, and then the end of it. */
+  /** Closes the writing end. The receiver gets the buffered bytes and then `onEnd`. */
   end(): void {
     if (this.isEnding) return;
     this.isEnding = true;
     this.arm();
   }
 
-  /** Nothing arrives any more. Who writes does not notice. */
+  /** Discards all buffered and future bytes without notifying the writer of an error. */
   stop(): void {
     this.isStopped = true;
     this.length = 0;
     if (this.isFull) this.notifyWritable();
   }
 
-  /** The receiver takes bytes again. */
+  /** Resumes delivery to a receiver that had stopped consuming. */
   resume(): void {
     this.isPaused = false;
     this.arm();
   }
 
-  /** Nothing arrives for so long; then all of it. */
+  /** Suspends delivery for `us` microseconds. */
   stall(us: number): void {
     this.stalledUntilUs = Math.max(this.stalledUntilUs, this.clock.nowMs() * 1000 + us);
   }
 
+  /** Delivers only `bytes` more bytes and then calls `onCut`. */
   cutAfter(bytes: number): void {
     this.bytesUntilCut = bytes;
     if (bytes === 0) this.clock.schedule(0, () => this.onCut());
   }
 
-  /** At once, what of it the receiver may still get: it has no more time. */
+  /** Delivers up to `maxBytes` immediately, unless the pipe is stopped or paused. */
   deliverNow(maxBytes: number): void {
     if (!this.isStopped && !this.isPaused) this.deliver(Math.min(maxBytes, this.length));
   }
@@ -106,6 +118,7 @@ export class Pipe {
     this.clock.schedule(0, () => this.onWritable());
   }
 
+  /** Schedules the next delivery if there is something to deliver and none is scheduled. */
   private arm(): void {
     const isEmpty = this.length === 0 && !this.isEnding;
     if (this.isArmed || this.isStopped || this.isPaused || isEmpty) return;
@@ -143,7 +156,7 @@ export class Pipe {
     bytes.set(ring.subarray(this.head, this.head + first));
     bytes.set(ring.subarray(0, bytes.length - first), first);
     const consumed = this.receiver.onData(bytes);
-    // It may have hung up inside.
+    // The receiver may have reset the connection inside `onData`.
     if (this.isStopped) return;
     this.isPaused = consumed < bytes.length;
     this.head = (this.head + consumed) % ring.length;

@@ -1,3 +1,8 @@
+/*
+ * Validates the replies that a simulated NBD client receives against proto.md, the NBD
+ * specification.
+ */
+
 import { REPLY_STYLE, type ReplyStyle } from '../../../core/nbd/chunk.ts';
 import { CHUNK, COMMAND, COMMAND_FLAG, NBD_ERROR } from '../../../core/nbd/proto.ts';
 import { readU64, type RequestHeader } from '../../../core/nbd/wire.ts';
@@ -9,26 +14,33 @@ import {
 } from '../../support/nbd/reply-reader.ts';
 import { failBadReply } from '../checkers/c1-answered-once.ts';
 
-/** A request under way on a connection. */
+/** A request that awaits its reply. */
 export interface PendingCommand {
   readonly head: Readonly<RequestHeader>;
-  /** For messages. */
+  /** Describes the request in failure messages. */
   readonly label: string;
-  /** BLOCK_STATUS: ids of the contexts that have to answer. */
+  /** For BLOCK_STATUS, the IDs of the metadata contexts that the reply must cover. */
   readonly contexts: readonly number[];
-  /** BLOCK_STATUS: the bytes asked about, where `head.lengthBytes` is that of a payload. */
+  /**
+   * For BLOCK_STATUS, the length of the queried range. It differs from `head.lengthBytes` if the
+   * request has a payload.
+   */
   readonly effectBytes: number;
-  /** Where the client's stream has the request's last byte. */
+  /** The offset in the client's byte stream at which the request ends. */
   streamEndOffset: number;
+  /** The destination for the data of a READ, or null. */
   readonly data: Uint8Array | null;
-  /** An error as NBD numbers them; 0: it is done. */
+  /** Called with the reply's NBD error code, which is 0 on success. */
   onDone(error: number): void;
   onExtent(context: number, offset: number, bytes: number, flags: number): void;
 }
 
 const NBD_ERRORS: readonly number[] = Object.values(NBD_ERROR);
 
-/** Holds each reply against what proto.md allows as an answer to what was asked (C1). */
+/**
+ * Matches each reply on one connection to its request, and fails the run if the protocol does not
+ * allow that reply (checker C1).
+ */
 export class ReplyChecker {
   readonly pending = new Map<number, PendingCommand>();
   private readonly name: string;
@@ -53,7 +65,7 @@ export class ReplyChecker {
     for (const reply of this.reader.replies.splice(0)) this.checkReply(reply);
   }
 
-  /** At the end of a stream: bytes of a reply that is not whole. */
+  /** Whether an incomplete reply has been received. */
   get hasPartialReply(): boolean {
     return this.reader.unreadBytes > 0;
   }
@@ -100,7 +112,10 @@ export class ReplyChecker {
     command.onDone(error);
   }
 
-  /** They follow each other from the first byte asked about; only the last one may go beyond the last. */
+  /**
+   * Checks that the extents are nonempty and lie within the queried range. Only the last one may
+   * extend beyond it, and not with REQ_ONE.
+   */
   private checkExtents(
     command: PendingCommand,
     id: number,
@@ -121,7 +136,10 @@ export class ReplyChecker {
   }
 }
 
-/** Puts what was read where it belongs. The bytes of each piece that follows the one before it. */
+/**
+ * Copies the data and hole chunks into the request's buffer. Returns the lengths of the chunks that
+ * cover the range contiguously from its start, so that a gap makes their sum too small.
+ */
 function assembleReadChunks(
   { head, data }: PendingCommand,
   chunks: readonly ParsedChunk[],

@@ -1,3 +1,8 @@
+/*
+ * Simulated NBD clients that violate the protocol or try to exhaust the server. They must neither
+ * change any data nor disturb the well-behaved clients.
+ */
+
 import { COMMAND, OPTION } from '../../../core/nbd/proto.ts';
 import { concatBytes } from '../../support/util/hex.ts';
 import {
@@ -9,13 +14,16 @@ import {
 import type { NbdFrontend } from './frontend.ts';
 import { SimWire, type Peer } from './wire.ts';
 
-/** What a rogue writes, if anybody lets him: the tag of no write. */
+/**
+ * The content of rogue write payloads. No legitimate write uses this value, so the checkers detect
+ * it on a disk.
+ */
 const ROGUE_TAG = 0x7badbad7;
 const LIFETIMES_MS = [1, 100, 5000, 90_000] as const;
 const FLOOD_REQUESTS = 300;
 const HANDSHAKE = concatBytes(encodeClientFlags(3), encodeOption(OPTION.GO, encodeInfoData('sim')));
 
-/** All that a client sends who misbehaves, or has died in the middle of it. */
+/** For each kind of misbehavior, a generator of the client's entire byte stream. */
 const MISBEHAVIORS: Readonly<Record<string, (frontend: NbdFrontend) => Uint8Array>> = {
   garbage: genGarbage,
   'half an option': (frontend) => truncateRandomly(frontend, HANDSHAKE),
@@ -54,7 +62,10 @@ const MISBEHAVIORS: Readonly<Record<string, (frontend: NbdFrontend) => Uint8Arra
     ),
 };
 
-/** A client that misbehaves. Nobody judges what it is answered. */
+/**
+ * A client that sends one random misbehavior and disconnects after a random time. Its replies are
+ * not checked.
+ */
 export class RogueClient implements Peer {
   readonly misbehavior: string;
   private readonly frontend: NbdFrontend;
@@ -110,7 +121,7 @@ function ask({ prng }: NbdFrontend, type: number, offset: number, length: number
   return encodeRequest({ type, cookie: prng.u32(), offset, length });
 }
 
-/** Sectors of a WRITE that must not happen. */
+/** Returns the payload for a WRITE that the server must never execute. */
 export function createRoguePayload(bytes: number): Uint8Array {
   return new Uint8Array(new Uint32Array(bytes / 4).fill(ROGUE_TAG).buffer);
 }

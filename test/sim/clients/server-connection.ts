@@ -1,3 +1,9 @@
+/*
+ * The daemon's end of a simulated NBD connection. It drives the real handshake (core/nbd) and
+ * session (core/export) from a simulated socket, as daemon/net and daemon/uring do from a real one.
+ * The "arena" is the server's pool of request buffers.
+ */
+
 import { IoOrigin, nextSerial } from '../../../core/block/buffer-ref.ts';
 import { Export } from '../../../core/export/export.ts';
 import type { ServedExport } from '../../../core/export/served-export.ts';
@@ -9,37 +15,53 @@ import { fail } from '../checkers/checker.ts';
 import type { ExportHost } from './export-host.ts';
 import type { Peer, SimWire } from './wire.ts';
 
-/** Bytes that wait for the socket: of a handshake, or lent by the session until they are with the kernel. */
+/**
+ * Bytes that wait for the socket. Reply chunks refer to the session's memory, which must stay valid
+ * until the send completes.
+ */
 interface OutputChunk {
   readonly bytes: Uint8Array;
   offset: number;
   readonly end: number;
 }
 
-/** The kernel takes its time to say that bytes are sent, in microseconds. */
+/** The maximum delay before the simulated kernel reports a completed send. */
 const MAX_SEND_LATENCY_US = 60;
-/** Replies in one write, at most. */
 const MAX_REPLIES_PER_WRITE = 64;
 
 /**
- * The daemon's end of a connection: core's handshake and session, moved by a simulated socket as
- * daemon/net and daemon/uring move them. Bytes of replies are read when the socket takes them, not
- * when they are given; payload goes straight into the arena.
+ * One server-side connection. Write payloads go directly into the arena. Reply bytes are read only
+ * when the socket accepts them, so that a buffer that is reused too early corrupts the reply.
  */
 export class SimServerConnection implements SessionStream, ByteSink, Peer {
-  /** Whom the model thinks of where the core has an Issuer of its own. */
+  /**
+   * Identifies this connection in the reference model. The session has a separate `IoOrigin` of its
+   * own.
+   */
   readonly origin = new IoOrigin();
   session: Session | null = null;
-  /** Bytes of the client's that the session has had: requests that end behind them were never here. */
+  /**
+   * The number of transmission-phase bytes that the session has consumed. A request that ends later
+   * in the stream was never fully received.
+   */
   consumedBytes = 0;
-  /** Counts what the client takes and gives; stands still when it does neither. */
+  /**
+   * A counter that increases whenever the client sends data or accepts replies. Stall detection
+   * compares it.
+   */
   activity = 0;
-  /** The serials between which that Issuer was born. */
+  /**
+   * The serial number of the session's own `IoOrigin` lies between these two, which lets a checker
+   * attribute bios to this connection.
+   */
   serialBefore = 0;
   serialAfter = 0;
-  /** Closed, dropped or lost: nothing more is taken from it. */
+  /** Whether the connection is closed, so that further input is discarded. */
   isClosed = false;
-  /** Why the core hung up; null: it has not. */
+  /**
+   * The reason why the server ended the connection: empty for an orderly end, and null if it has
+   * not.
+   */
   failure: string | null = null;
   private readonly host: ExportHost;
   private readonly wire: SimWire;
@@ -49,7 +71,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
   private isSendCompletionPending = false;
   private isFlushScheduled = false;
   private isInputEnded = false;
-  /** Its client has hung up, seen or not. */
+  /** Whether the client has hung up, even if the server has not noticed yet. */
   private isHungUp = false;
   private isClosing = false;
 
@@ -61,12 +83,15 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     this.handshake = new ServerHandshake<ServedExport>(host.table, this);
   }
 
-  /** Nothing of it is left: no request of it is under way, and none will ever begin. */
+  /** Whether the connection is closed and has no request in flight. */
   get isDrained(): boolean {
     return this.isClosed && (this.session === null || this.session.requestsInUse === 0);
   }
 
-  /** As in the daemon: it holds memory that only its client can set free. */
+  /**
+   * Whether the session holds arena memory that only the client can release, by reading replies or
+   * sending a payload.
+   */
   get isPinningMemory(): boolean {
     const { session } = this;
     if (session === null || session.arenaBytes === 0) return false;
@@ -77,7 +102,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     return this.isClosed || this.isHungUp;
   }
 
-  // --- bytes from the client
+  // --- Input from the client
 
   onData(bytes: Uint8Array): number {
     this.activity += 1;
@@ -99,22 +124,25 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     else if (!session.isBlocked) session.endInput();
   }
 
-  /** The daemon does not see it while it takes nothing. */
+  /**
+   * Handles a reset. Like the real daemon, this code does not notice a reset while the session is
+   * blocked and not reading, except while the device is suspended.
+   */
   onLost(): void {
     const { session } = this;
     this.isHungUp = true;
     if (session?.isBlocked !== true || session.isWaitingForResume) this.drop();
   }
 
-  // --- bytes to the client
+  // --- Output to the client
 
-  /** ByteSink: the handshake's. */
+  /** Queues handshake output (`ByteSink`). */
   write(bytes: Uint8Array): void {
     this.output.push({ bytes, offset: 0, end: bytes.length });
     this.writeOutput();
   }
 
-  // --- what a session says
+  // --- Session callbacks (`SessionStream`)
 
   onRepliesReady(): void {
     if (this.isFlushScheduled || this.repliesInFlight > 0) return;
@@ -142,7 +170,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     else this.host.clock.schedule(0, () => this.drop());
   }
 
-  /** Hangs up when all that waits has gone out. */
+  /** Closes the connection after all pending output has been sent. */
   close(): void {
     this.isClosing = true;
     this.host.clock.schedule(0, () => this.closeIfSent());
@@ -153,7 +181,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     if (this.isClosing && !isWaiting) this.endOutput();
   }
 
-  /** Hangs up now. */
+  /** Resets the connection at once and discards pending output. */
   drop(): void {
     if (this.isClosed) return;
     this.isClosed = true;
@@ -169,6 +197,10 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     this.session?.abandon();
   }
 
+  /**
+   * Feeds the handshake, creates the session when it completes, and returns the number of bytes
+   * consumed.
+   */
   private negotiate(bytes: Uint8Array, position: number): number {
     const { handshake } = this;
     const consumed = handshake.consume(bytes, position, bytes.length);
@@ -186,6 +218,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     return consumed;
   }
 
+  /** Feeds the session or its pending write payload, and returns the number of bytes consumed. */
   private feed(bytes: Uint8Array, position: number): number {
     const { session } = this;
     if (session === null) return 0;
@@ -202,7 +235,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     return count;
   }
 
-  /** Some of the replies that wait become one write. */
+  /** Combines a random number of the ready replies into one send, unless a send is in flight. */
   private flush(): void {
     const { session, host } = this;
     if (session === null || this.isClosed || this.repliesInFlight > 0) return;
@@ -228,7 +261,10 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     this.writeOutput();
   }
 
-  /** As much as the socket takes. */
+  /**
+   * Writes as much output as the socket accepts, and schedules the send completion when all of it
+   * is written.
+   */
   private writeOutput(): void {
     if (this.isClosed) return;
     for (let chunk = this.output[0]; chunk !== undefined; chunk = this.output[0]) {

@@ -1,10 +1,15 @@
+/*
+ * A simulated socket connection between an NBD client and the daemon. It consists of two pipes with
+ * limited buffers.
+ */
+
 import type { Prng } from '../../../core/base/prng.ts';
 import type { SimClock } from '../harness/clock.ts';
 import { Pipe, type Receiver } from './pipe.ts';
 
 /** One end of a connection. */
 export interface Peer extends Receiver {
-  /** The connection is no more: reset, or given up by the network. */
+  /** Called when the connection has been reset or has timed out. */
   onLost(): void;
 }
 
@@ -14,12 +19,12 @@ const NULL_PEER: Peer = {
   onLost: () => undefined,
 };
 
-/** Bytes that sockets and line hold, for each direction. */
+/** The possible buffer sizes of each direction, in bytes. */
 const CAPACITIES = [600, 5000, 70_000] as const;
-/** How much later than one side the other learns that it talks to nobody. */
+/** The possible delays until one side notices that its peer is gone. */
 const DETECTION_DELAYS_MS = [1, 50, 1000, 8000] as const;
 
-/** A connection of a client with the daemon, and what a network can do to it. */
+/** Both directions of a connection, with the faults that a network can cause. */
 export class SimWire {
   readonly toServer: Pipe;
   readonly toClient: Pipe;
@@ -36,7 +41,8 @@ export class SimWire {
     this.toClient = new Pipe(clock, prng, prng.pick(CAPACITIES));
     for (const pipe of [this.toServer, this.toClient]) {
       pipe.onCut = (): void => {
-        // One side may have given it up before.
+        // Stop the pipe explicitly, because `reset` does nothing if one side has already dropped
+        // the connection.
         pipe.stop();
         this.reset();
       };
@@ -53,7 +59,10 @@ export class SimWire {
     this.toServer.receiver = peer;
   }
 
-  /** Both sides learn of it a moment later; what was on its way is gone. */
+  /**
+   * Resets the connection. Bytes in transit are lost, and both sides are notified shortly
+   * afterward.
+   */
   reset(): void {
     if (this.isLost) return;
     this.isLost = true;
@@ -64,14 +73,18 @@ export class SimWire {
     clock.schedule(prng.below(50), () => client.onLost());
   }
 
-  /** Reset as soon as so many more bytes have come out: in a header, in a payload, between. */
+  /**
+   * Resets the connection after `bytes` more bytes have been delivered in the given direction,
+   * possibly in the middle of a message.
+   */
   resetAfter(direction: 'to the server' | 'to the client', bytes: number): void {
     (direction === 'to the server' ? this.toServer : this.toClient).cutAfter(bytes);
   }
 
   /**
-   * The client has given it up and nobody tells the server: what was sent arrives all the same, some
-   * of it late, and replies go nowhere, until the server's socket runs full or its kernel gives up.
+   * Makes the client abandon the connection without notifying the server. Requests already sent may
+   * still arrive, late, and replies fill the server's socket. Returns the milliseconds until the
+   * server notices.
    */
   dropClientSide(): number {
     if (this.isLost) return 0;
@@ -90,7 +103,10 @@ export class SimWire {
     return ms;
   }
 
-  /** The other way round: the server's side is gone at once, and its client waits in vain for a while. */
+  /**
+   * Drops the server's end at once while the client keeps waiting. Returns the milliseconds until
+   * the client notices.
+   */
   dropServerSide(): number {
     if (this.isLost) return 0;
     this.isLost = true;
