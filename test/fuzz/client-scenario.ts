@@ -34,7 +34,7 @@ export function fuzzClient(seed: number, stats: FuzzStats): void {
   const prng = new Prng(seed);
   const loop = createManualLoop();
   const conformingInfo = negotiate(prng, stats, genValidServerHandshake(prng, CONFORMING_EXPORT));
-  assertThat(conformingInfo !== undefined, 'a server that keeps the rules was refused');
+  assertThat(conformingInfo !== undefined, 'a conforming server was rejected');
   const control = new RemoteHarness(loop, prng, stats, conformingInfo, true);
   const harnesses: RemoteHarness[] = [];
   for (let i = prng.between(1, MAX_HANDSHAKES); i > 0; i -= 1) {
@@ -42,7 +42,7 @@ export function fuzzClient(seed: number, stats: FuzzStats): void {
     if (serverInfo === undefined) continue;
     assertThat(
       Number.isSafeInteger(serverInfo.sizeBytes),
-      `a size of ${serverInfo.sizeBytes} was believed`,
+      `a size of ${serverInfo.sizeBytes} was accepted`,
     );
     if (
       validateRemoteExport(serverInfo, false) !== undefined ||

@@ -47,7 +47,7 @@ export class FakeTransport implements LinkTransport, SegmentSink {
     const total = link.gather(this);
     assertThat(
       total === this.gathered.reduce((sum, { bytes }) => sum + bytes.length, 0),
-      'gather counts wrong',
+      'gather returned a wrong byte count',
     );
     this.acceptedBytes = prng.ratio(1, 2) ? total : prng.between(1, total);
     const bytes = concatBytes(...this.gathered.map(({ bytes }) => bytes));
@@ -56,7 +56,7 @@ export class FakeTransport implements LinkTransport, SegmentSink {
 
   addSegment(page: Uint8Array, offset: number, length: number): boolean {
     if (this.gathered.length === 9) return false;
-    assertThat(!this.isCompletedPage(page), 'memory of an ended bio was sent');
+    assertThat(!this.isCompletedPage(page), 'the buffer of a completed bio was sent');
     this.gathered.push({ page, bytes: page.slice(offset, offset + length) });
     return true;
   }
@@ -65,7 +65,7 @@ export class FakeTransport implements LinkTransport, SegmentSink {
   completeSend(): void {
     if (this.acceptedBytes === 0) return;
     for (const { page } of this.gathered) {
-      assertThat(!this.isCompletedPage(page), 'a bio ended while its memory was being sent');
+      assertThat(!this.isCompletedPage(page), 'a bio completed while its buffer was being sent');
     }
     const bytes = this.acceptedBytes;
     this.gathered = [];
@@ -98,7 +98,7 @@ export class FakeTransport implements LinkTransport, SegmentSink {
       const end = Math.min(bytes.length, position + prng.between(1, maxChunkBytes));
       if (link.dataWanted > 0 && prng.ratio(1, 2)) {
         link.locateReadBuffer();
-        assertThat(!this.isCompletedPage(link.page), 'data for memory of an ended bio');
+        assertThat(!this.isCompletedPage(link.page), 'read data targets a completed bio');
         const count = Math.min(link.pageBytes, end - position);
         link.page.set(bytes.subarray(position, position + count), link.pageOffset);
         link.onDataReceived(count);

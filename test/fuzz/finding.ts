@@ -2,7 +2,7 @@
 
 /** A violation of a property that must hold for every input. */
 class FuzzFailure extends Error {
-  override readonly name = 'Finding';
+  override readonly name = 'FuzzFailure';
 }
 
 /** Throws a `FuzzFailure` with `message` unless `condition` holds. */

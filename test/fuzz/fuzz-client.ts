@@ -118,7 +118,7 @@ export class FuzzClient {
       if (state === 'CLOSED') {
         stats.count(handshake.failure === '' ? 'ABORT' : 'refused in the handshake');
         const mayRefuse = !this.isConforming || this.fixture.isShutDown;
-        assertThat(mayRefuse, `a straight client was refused: ${handshake.failure}`);
+        assertThat(mayRefuse, `a conforming client was refused: ${handshake.failure}`);
         this.disconnect();
       }
     }
@@ -129,7 +129,7 @@ export class FuzzClient {
     handshake.onTlsEstablished(fixture.tlsRules);
     const { style, contexts } = handshake.negotiated;
     const isReset = style === DEFAULT_NEGOTIATED.style && contexts === 0;
-    assertThat(isReset, 'what was agreed in the clear holds behind TLS');
+    assertThat(isReset, 'options negotiated in plaintext survived STARTTLS');
   }
 
   /**
@@ -190,13 +190,16 @@ export class FuzzClient {
     if (endReason !== undefined && endReason !== '') stats.count(endReason);
     for (const { error, chunks } of replies) {
       stats.count(`reply ${getConstantName(NBD_ERROR, error)}`);
-      assertThat(Object.values<number>(NBD_ERROR).includes(error), `error ${error} is none of NBD`);
+      assertThat(
+        Object.values<number>(NBD_ERROR).includes(error),
+        `error ${error} is not an NBD error code`,
+      );
       for (const { type } of chunks) stats.count(`chunk ${getConstantName(CHUNK, type)}`);
     }
     if (!this.isFramed) return;
     for (const { cookie, error, data, chunks } of replies) {
       const sent = this.requests.find((candidate) => candidate.cookie === cookie);
-      assertThat(sent !== undefined, `a reply to ${cookie}, which was not asked`);
+      assertThat(sent !== undefined, `a reply to ${cookie}, which was never requested`);
       this.checkErrorCode(sent, error);
       const length = sent.type === COMMAND.READ && error === 0 ? sent.length : 0;
       const isSimpleRead = sent.type === COMMAND.READ && chunks.length === 0;
@@ -248,12 +251,12 @@ export class FuzzClient {
     const { session, fixture } = this;
     if (!this.isConforming || this.isDisconnected) return;
     if (session === undefined && fixture.isShutDown) return;
-    assertThat(session !== undefined, `a straight client is still in ${this.handshake.state}`);
+    assertThat(session !== undefined, `a conforming client is still in ${this.handshake.state}`);
     const expectedEnd = this.sendsDisc ? '' : undefined;
-    const closeReason = session.endReason === '' ? 'in silence' : session.endReason;
+    const closeReason = session.endReason === '' ? 'without a reason' : session.endReason;
     assertThat(
       session.endReason === expectedEnd,
-      `a straight client was dropped: ${closeReason ?? 'not at all'}`,
+      `a conforming client was dropped: ${closeReason ?? 'not at all'}`,
     );
     const { replies } = session;
     const cookies = new Set(replies.map(({ cookie }) => cookie));
@@ -291,5 +294,5 @@ function checkOptionReplies(bytes: Uint8Array): void {
     assertThat(readOptionReplyType(view, position) !== 0, 'an option reply of no type');
     position += SIZE.OPTION_REPLY + length;
   }
-  assertThat(position === bytes.length, 'an option reply shorter than it says');
+  assertThat(position === bytes.length, 'a truncated option reply');
 }

@@ -32,9 +32,9 @@ const REQUIRED_COVERAGE: Readonly<Record<FuzzTarget, readonly string[]>> = {
     'transmission, structured',
     'closed',
     'refused',
-    ...Object.keys(INVALID_REPLIES).map((name) => `lie: ${name}`),
+    ...Object.keys(INVALID_REPLIES).map((name) => `invalid reply: ${name}`),
     ...['READ', 'WRITE', 'FLUSH', 'DISCARD', 'WRITE_ZEROES'].flatMap((op) => [
-      `${op} well`,
+      `${op} succeeded`,
       `${op} failed`,
     ]),
   ],

@@ -10,8 +10,8 @@ import { FUZZ_TARGETS, runFuzzSeed, type FuzzTarget } from './targets.ts';
 import { FuzzStats } from './finding.ts';
 import { runFuzzMutants } from './mutants.ts';
 
-const USAGE = `usage: npm run test:fuzz -- [--end server|client|both] [--seed N] [--bytes B]   seeds from N on, until an end was given B bytes
-       npm run test:fuzz -- --mutants                                              planted bugs, and the seed that finds each
+const USAGE = `usage: npm run test:fuzz -- [--end server|client|both] [--seed N] [--bytes B]   seeds from N on, until each target has received B bytes
+       npm run test:fuzz -- --mutants                                              list the injected bugs and the seed that detects each
 example: npm run test:fuzz -- --seed 1 --bytes 24M`;
 
 /**

@@ -1,5 +1,5 @@
 // Fuzzes the transmission phase of the NBD client (`RemoteDevice` in core/remote). The harness
-// plays both neighbors: the caller that submits bios, and the server. A conforming server always
+// acts as both neighbors: the caller that submits bios, and the server. A conforming server always
 // replies correctly. Any other server also returns errors, violates the protocol, times out and
 // disconnects.
 //
@@ -271,11 +271,11 @@ export class RemoteHarness {
   private onBioDone(tracked: TrackedBio): void {
     const { bio, page, extent, pattern } = tracked;
     tracked.completions += 1;
-    assertThat(tracked.completions === 1, 'a bio has ended twice');
+    assertThat(tracked.completions === 1, 'a bio completed twice');
     tracked.pageAtCompletion = page.slice();
     this.completedPages.add(page);
     this.busyExtents.delete(extent);
-    this.stats.count(`${opName(bio.op)} ${bio.error === 0 ? 'well' : 'failed'}`);
+    this.stats.count(`${opName(bio.op)} ${bio.error === 0 ? 'succeeded' : 'failed'}`);
     this.checkGuardBytes(tracked);
     const isWrite =
       bio.op === REQ_OP.WRITE || bio.op === REQ_OP.WRITE_ZEROES || bio.op === REQ_OP.DISCARD;
@@ -291,7 +291,7 @@ export class RemoteHarness {
     const actual = page.subarray(GUARD_BYTES, GUARD_BYTES + this.extentBytes);
     assertThat(
       actual.every((value) => value === pattern),
-      'a READ gave other bytes than were written',
+      'a READ returned other data than was written',
     );
   }
 
@@ -300,7 +300,7 @@ export class RemoteHarness {
     for (let i = 0; i < GUARD_BYTES; i += 1) {
       assertThat(
         page[i] === GUARD_PATTERN && page[end + i] === GUARD_PATTERN,
-        'bytes beside the memory of a bio',
+        'bytes outside the buffer of a bio were overwritten',
       );
     }
   }
@@ -350,7 +350,7 @@ export class RemoteHarness {
     // The device may also fail as a whole and drop its links, if a FLUSH fails after a lost
     // connection.
     const isExcused = wasLost || transport.isDesynced || this.device.isFailed;
-    assertThat(isExcused || !transport.link.isLost, 'a reply by the rules ends the link');
+    assertThat(isExcused || !transport.link.isLost, 'a valid reply closed the link');
   }
 
   /** Delivers a protocol violation and checks that the client drops the connection. */
@@ -370,9 +370,9 @@ export class RemoteHarness {
     });
     const { name, bytes } = prng.pick(candidates);
     if (transport.isAbandoned || transport.isDesynced) return;
-    stats.count(`lie: ${name}`);
+    stats.count(`invalid reply: ${name}`);
     transport.deliver(bytes, stats);
-    assertThat(transport.link.isLost, `a link goes on after ${name}`);
+    assertThat(transport.link.isLost, `the link stayed open after ${name}`);
   }
 
   /** Applies the request to the server's data. For a READ, returns the data. */
@@ -397,7 +397,7 @@ export class RemoteHarness {
    */
   checkAllServed(): void {
     for (let rounds = 0; this.device.inFlight > 0; rounds += 1) {
-      assertThat(rounds < 10_000, `${this.device.inFlight} bios wait, and nothing happens`);
+      assertThat(rounds < 10_000, `${this.device.inFlight} bios make no progress`);
       for (const transport of this.transports) {
         transport?.startSend();
         transport?.completeSend();
@@ -413,7 +413,7 @@ export class RemoteHarness {
         (bio.error === 0 || bio.op === REQ_OP.DISCARD || bio.op === REQ_OP.WRITE_ZEROES);
       assertThat(
         succeeded,
-        `${opName(bio.op)} of an honest server: ${completions} ends, errno ${bio.error}`,
+        `${opName(bio.op)} to a conforming server: ${completions} completions, errno ${bio.error}`,
       );
     }
   }
@@ -435,14 +435,14 @@ export class RemoteHarness {
     }
     while (this.loop.run() > 0);
     const { inFlight } = this.device;
-    assertThat(inFlight === 0, `${inFlight} bios never end`);
+    assertThat(inFlight === 0, `${inFlight} bios never complete`);
     for (const tracked of this.trackedBios) {
-      assertThat(tracked.completions === 1, `a bio has ended ${tracked.completions} times`);
+      assertThat(tracked.completions === 1, `a bio completed ${tracked.completions} times`);
       const isUnchanged =
         tracked.pageAtCompletion !== undefined &&
         Buffer.compare(tracked.pageAtCompletion, tracked.page) === 0;
-      assertThat(isUnchanged, 'memory was written after its bio had ended');
+      assertThat(isUnchanged, 'a buffer was written after its bio had completed');
     }
-    assertThat(this.clock.armedCount === 0, 'a timer is left');
+    assertThat(this.clock.armedCount === 0, 'a timer is still armed');
   }
 }

@@ -100,21 +100,21 @@ const FILLER_BLOCK = new Uint8Array(512).fill(7);
 
 /** The replies after which the client must drop the connection, keyed by a description. */
 export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
-  'a cookie of nobody': (request) =>
+  'an unknown cookie': (request) =>
     encodeSimpleReply({ ...request, cookieLow: 4_000_000_000 }, NBD_ERROR.EIO),
-  'a cookie of a former request': (request) =>
+  'an outdated cookie': (request) =>
     encodeSimpleReply({ ...request, cookieHigh: request.cookieHigh + 1 }, NBD_ERROR.EIO),
-  'a magic of nobody': (request) => {
+  'an unknown magic number': (request) => {
     const bytes = encodeSimpleReply(request);
     new DataView(bytes.buffer, bytes.byteOffset).setUint32(0, SIMPLE_REPLY_MAGIC + 1);
     return bytes;
   },
-  'that the server is shutting down': (request) => encodeSimpleReply(request, NBD_ERROR.ESHUTDOWN),
+  'an ESHUTDOWN reply': (request) => encodeSimpleReply(request, NBD_ERROR.ESHUTDOWN),
   'a second reply': (request, isRead, isStructured) =>
     isRead || isStructured
       ? undefined
       : concatBytes(encodeSimpleReply(request), encodeSimpleReply(request)),
-  'chunks that were not agreed on': (request, _, isStructured) =>
+  'a chunk without structured replies': (request, _, isStructured) =>
     isStructured ? undefined : encodeChunk(request, CHUNK.NONE, true),
   'a simple reply to READ': forStructuredRead((request) =>
     encodeSimpleReply(request, NBD_ERROR.EIO),
@@ -128,7 +128,7 @@ export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
           encodeDataPayload(request.offset - 1, FILLER_BLOCK),
         )
       : undefined,
-  'data behind the range': forStructuredRead((request) =>
+  'data beyond the range': forStructuredRead((request) =>
     encodeChunk(
       request,
       CHUNK.OFFSET_DATA,
@@ -136,7 +136,7 @@ export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
       encodeDataPayload(request.offset + request.lengthBytes - 1, FILLER_BLOCK),
     ),
   ),
-  'a hole behind the range': forStructuredRead((request) =>
+  'a hole beyond the range': forStructuredRead((request) =>
     encodeChunk(
       request,
       CHUNK.OFFSET_HOLE,
@@ -144,7 +144,7 @@ export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
       encodeHolePayload(request.offset, request.lengthBytes + 1),
     ),
   ),
-  'data twice': forStructuredRead((request) =>
+  'overlapping chunks': forStructuredRead((request) =>
     concatBytes(
       encodeChunk(
         request,
@@ -160,7 +160,7 @@ export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
       ),
     ),
   ),
-  'less than was asked for': forStructuredRead((request) =>
+  'incomplete read data': forStructuredRead((request) =>
     concatBytes(
       encodeChunk(
         request,
@@ -171,8 +171,10 @@ export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
       encodeChunk(request, CHUNK.NONE, true),
     ),
   ),
-  'nothing, and DONE': forStructuredRead((request) => encodeChunk(request, CHUNK.NONE, true)),
-  'more pieces than anyone sends': (request, isRead, isStructured) =>
+  'DONE without any read data': forStructuredRead((request) =>
+    encodeChunk(request, CHUNK.NONE, true),
+  ),
+  'too many disjoint chunks': (request, isRead, isStructured) =>
     isRead && isStructured && request.lengthBytes >= 64
       ? concatBytes(
           ...Array.from({ length: 32 }, (_, i) =>
@@ -189,13 +191,13 @@ export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
   'NONE with data': forStructured((request) =>
     encodeChunk(request, CHUNK.NONE, true, FILLER_BLOCK),
   ),
-  'data of no bytes': forStructured((request) =>
+  'an empty data chunk': forStructured((request) =>
     encodeChunk(request, CHUNK.OFFSET_DATA, true, encodeDataPayload(request.offset, EMPTY)),
   ),
-  'a hole of no bytes': forStructured((request) =>
+  'an empty hole': forStructured((request) =>
     encodeChunk(request, CHUNK.OFFSET_HOLE, true, encodeHolePayload(request.offset, 0)),
   ),
-  'a hole of another length': forStructured((request) =>
+  'a hole chunk with a wrong payload length': forStructured((request) =>
     encodeChunk(
       request,
       CHUNK.OFFSET_HOLE,
@@ -206,10 +208,10 @@ export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
   'error 0': forStructured((request) =>
     encodeChunk(request, CHUNK.ERROR, true, encodeErrorPayload(0, 'well')),
   ),
-  'an error cut short': forStructured((request) =>
+  'a truncated error chunk': forStructured((request) =>
     encodeChunk(request, CHUNK.ERROR, true, FILLER_BLOCK.subarray(0, 5)),
   ),
-  'an error without its place': forStructured((request) =>
+  'ERROR_OFFSET without an offset': forStructured((request) =>
     encodeChunk(request, CHUNK.ERROR_OFFSET, true, encodeErrorPayload(NBD_ERROR.EIO, '')),
   ),
   'an error whose text does not fit': forStructured((request) => {
@@ -223,7 +225,7 @@ export const INVALID_REPLIES: Readonly<Record<string, InvalidReplyBuilder>> = {
   'a chunk of an unknown type': forStructured((request) =>
     encodeChunk(request, 99, true, FILLER_BLOCK),
   ),
-  'data for what is no READ': (request, isRead, isStructured) =>
+  'data for a command other than READ': (request, isRead, isStructured) =>
     isStructured && !isRead
       ? encodeChunk(
           request,

@@ -83,7 +83,7 @@ export class ServerFixture {
       new Export({ name: 'ro/é', device: readOnlyDisk }),
     ];
     for (const exported of this.exports) this.table.add(exported);
-    this.controlExport = new Export({ name: 'witness', device: controlDisk });
+    this.controlExport = new Export({ name: 'control', device: controlDisk });
     const tls = prng.pick([
       TLS_MODE.OFF,
       TLS_MODE.OFF,
@@ -129,18 +129,18 @@ export class ServerFixture {
   checkNoLeaks(): void {
     const { arena } = this;
     assertThat(arena.usedBytes === 0, `${arena.usedBytes} bytes of the arena are left`);
-    assertThat(arena.waiters === 0, `${arena.waiters} wait for the arena`);
+    assertThat(arena.waiters === 0, `${arena.waiters} requests still wait for the arena`);
     assertThat(this.isIdle, 'bios are left');
     for (const exported of [...this.exports, this.controlExport]) {
       const { name } = exported;
       assertThat(this.isShutDown || !exported.isShuttingDown, `a client has shut ${name} down`);
       assertThat(
         exported.writeLock.length === 0,
-        `${exported.writeLock.length} claims of ${name} are left`,
+        `${exported.writeLock.length} range locks of ${name} are left`,
       );
       assertThat(
         exported.requestsInFlight === 0,
-        `${exported.requestsInFlight} requests of ${name}`,
+        `${exported.requestsInFlight} requests of ${name} are left`,
       );
       assertThat(
         exported.connections === 0,

@@ -87,13 +87,13 @@ class ControlClient {
 
   checkAllServed(): void {
     const { replies, endReason } = this.client;
-    assertThat(endReason === undefined, `the witness was dropped: ${endReason ?? ''}`);
-    assertThat(replies.length === this.cookie, 'the witness waits for an answer');
+    assertThat(endReason === undefined, `the control client was dropped: ${endReason ?? ''}`);
+    assertThat(replies.length === this.cookie, 'the control client has an unanswered request');
     for (const { cookie, error, data } of replies) {
-      assertThat(error === 0, `the witness got error ${error}`);
+      assertThat(error === 0, `the control client got error ${error}`);
       const pattern = this.expected.get(cookie);
       const matches = pattern === undefined || data.every((other) => other === pattern);
-      assertThat(matches, 'the witness read other bytes than it had written');
+      assertThat(matches, 'the control client read other data than it wrote');
     }
   }
 

@@ -24,7 +24,7 @@ export function injectClientFault(frontend: NbdFrontend, prng: Prng): string {
   if (prng.ratio(1, 8)) {
     const rogue = new RogueClient(frontend);
     frontend.rogues.add(rogue);
-    return `a rogue: ${rogue.misbehavior}`;
+    return `rogue client: ${rogue.misbehavior}`;
   }
   const ready = frontend.links.filter(({ state }) => state === 'ready');
   if (ready.length === 0) return 'nothing';
@@ -44,13 +44,13 @@ function injectConnectionFault(link: ClientLink, prng: Prng): string {
     'cut to the server',
     'cut to the client',
     'stall',
-    'deaf',
+    'stop reading',
     'lose the client',
     'lose the server',
     'DISC',
     'close',
   ] as const);
-  if (fault !== 'stall' && fault !== 'deaf' && fault !== 'DISC' && fault !== 'close')
+  if (fault !== 'stall' && fault !== 'stop reading' && fault !== 'DISC' && fault !== 'close')
     link.isLossExpected = true;
   switch (fault) {
     case 'reset':
@@ -63,10 +63,10 @@ function injectConnectionFault(link: ClientLink, prng: Prng): string {
       wire.resetAfter('to the client', prng.pick([0, prng.below(60), prng.below(5000)]));
       return fault;
     case 'stall':
-    case 'deaf': {
+    case 'stop reading': {
       const ms = prng.pick([1, 20, 300, 3000, 20_000]);
       link.markFaulty(ms);
-      if (fault === 'deaf') link.pauseReading(ms);
+      if (fault === 'stop reading') link.pauseReading(ms);
       else wire.stall(1000 * ms);
       return `${fault} for ${ms} ms`;
     }
@@ -169,13 +169,13 @@ class ProbeRequest {
     const flag = prng.pick([COMMAND_FLAG.NO_HOLE, COMMAND_FLAG.REQ_ONE, 1 << 9]);
     if (prng.ratio(1, 2)) this.send(COMMAND.READ, flag, [0, 512], [EINVAL]);
     else this.send(prng.pick([8, 9, 77]), 0, this.pickRange(), [EINVAL]);
-    return 'mistake';
+    return 'invalid request';
   }
 
   private sendZeroLength(): string {
     const type = this.prng.pick([COMMAND.READ, COMMAND.WRITE_ZEROES, COMMAND.TRIM, COMMAND.CACHE]);
     this.send(type, 0, [0, 0], [0]);
-    return 'of no bytes';
+    return 'zero-length request';
   }
 
   /**
@@ -230,7 +230,7 @@ class ProbeRequest {
         onExtent: (context, position, length, bits) => {
           if (contexts.get(context) === CONTEXT.ALLOCATION)
             checkAllocation(sim, submitStep, { offset: position, bytes: length, flags: bits });
-          else if (bits > MIRROR_BITS) failBadReply(link.name, `a mirror's state of ${bits}`);
+          else if (bits > MIRROR_BITS) failBadReply(link.name, `invalid mirror state ${bits}`);
         },
       },
       body,

@@ -28,7 +28,7 @@ export interface ClientRequest {
   avoidFastZero: boolean;
 }
 
-type LinkState = 'down' | 'talking' | 'ready' | 'leaving';
+type LinkState = 'down' | 'negotiating' | 'ready' | 'disconnecting';
 
 /**
  * For this long after a network fault, the server may still drop the connection for pinning memory.
@@ -92,7 +92,7 @@ export class ClientLink implements Peer {
     const { host, clock, prng } = frontend;
     if (host === null || this.state !== 'down') return;
     const wire = new SimWire(clock, prng);
-    this.state = 'talking';
+    this.state = 'negotiating';
     this.wire = wire;
     this.isLossExpected = false;
     this.sentBytes = 0;
@@ -129,9 +129,9 @@ export class ClientLink implements Peer {
     const { frontend } = this.client;
     const isFullyAnswered = this.replies?.hasPartialReply !== true && this.inFlightCount === 0;
     if (frontend.isShuttingDown) this.isLossExpected = true;
-    if (this.state === 'leaving' && !isFullyAnswered && !this.isLossExpected)
+    if (this.state === 'disconnecting' && !isFullyAnswered && !this.isLossExpected)
       failBadReply(this.name, `closed without an answer to ${this.unanswered.join(', ')}`);
-    if (this.state === 'leaving') this.isLossExpected = true;
+    if (this.state === 'disconnecting') this.isLossExpected = true;
     this.onClosed();
   }
 
@@ -170,10 +170,10 @@ export class ClientLink implements Peer {
   private onClosed(): void {
     const { frontend } = this.client;
     if (this.state === 'down') return;
-    frontend.log(() => `${this.name} is over, ${this.inFlightCount} unanswered`);
+    frontend.log(() => `${this.name} is closed, ${this.inFlightCount} unanswered`);
     const nowMs = frontend.clock.nowMs();
     if (!this.isLossExpected && !frontend.isShuttingDown && nowMs > this.faultUntilMs + GRACE_MS)
-      failUnexpectedDisconnect(this.name, this.connection?.failure ?? 'nobody knows why');
+      failUnexpectedDisconnect(this.name, this.connection?.failure ?? 'unknown reason');
     const { connection, wire } = this;
     const unanswered = [...this.requests];
     this.reset();
@@ -228,7 +228,7 @@ export class ClientLink implements Peer {
    */
   disconnect(sendsDisc: boolean): void {
     if (this.state !== 'ready') return;
-    this.state = 'leaving';
+    this.state = 'disconnecting';
     if (sendsDisc) this.sendRequest({ type: COMMAND.DISC, flags: 0, offset: 0, lengthBytes: 0 });
     else {
       this.isClosing = true;
@@ -271,7 +271,7 @@ export class ClientLink implements Peer {
       type === COMMAND.WRITE && memory !== null ? memory.slice(0, bytes) : undefined,
     );
     this.requests.set(pending, request);
-    frontend.log(() => `${this.name} asks ${String(op)}, flags ${flags}`);
+    frontend.log(() => `${this.name} sends ${String(op)}, flags ${flags}`);
   }
 
   /** Completes the request, or retries it if the server rejected it without executing it. */

@@ -35,7 +35,7 @@ export class ClientNegotiation {
   /** The names of the selected metadata contexts, by ID. */
   readonly contexts = new Map<number, string>();
   /** The state of the handshake. It is `refused` if the server is shutting down. */
-  outcome: 'goes on' | 'ready' | 'refused' = 'goes on';
+  outcome: 'pending' | 'ready' | 'refused' = 'pending';
   private readonly send: (bytes: Uint8Array) => void;
   private readonly usesExportName: boolean;
   private readonly options: Uint8Array[];
@@ -64,7 +64,7 @@ export class ClientNegotiation {
   /** Processes bytes from the server and updates `outcome`. */
   read(bytes: Uint8Array): void {
     this.buffered = concatBytes(this.buffered, bytes);
-    while (this.outcome === 'goes on') {
+    while (this.outcome === 'pending') {
       const consumed = this.parseMessage();
       if (consumed === 0) return;
       this.buffered = this.buffered.subarray(consumed);

@@ -63,7 +63,7 @@ export function genClientOptions(seed: number): SimOptions {
 export function genStalledClientOptions(seed: number): SimOptions {
   const base = genClientOptions(seed);
   const { clients } = base;
-  if (clients === undefined) throw new Error('clients without connections');
+  if (clients === undefined) throw new Error('the options have no client configuration');
   return {
     ...base,
     atlas: 'anchor',

@@ -74,7 +74,7 @@ export class ReplyChecker {
     const { cookie, error, chunks } = reply;
     const command = this.pending.get(cookie);
     if (command === undefined)
-      failBadReply(this.name, `a reply to ${cookie}, which is not under way`);
+      failBadReply(this.name, `a reply to ${cookie}, which is not in flight`);
     const { type, flags, offset } = command.head;
     const check = (condition: boolean, message: string): void => {
       if (!condition) failBadReply(this.name, `${message} for ${command.label}`);
@@ -84,7 +84,7 @@ export class ReplyChecker {
     const isStatus = type === COMMAND.BLOCK_STATUS;
     check(chunks.length > 0 || !hasChunks || !(isRead || isStatus), 'a simple reply');
     const isExtended = this.style === REPLY_STYLE.EXTENDED;
-    check(!isExtended || chunks.every((chunk) => chunk.requestOffset === offset), 'another offset');
+    check(!isExtended || chunks.every((chunk) => chunk.requestOffset === offset), 'a wrong offset');
     const isFastZero = type === COMMAND.WRITE_ZEROES && (flags & COMMAND_FLAG.FAST_ZERO) !== 0;
     const isDf = (flags & COMMAND_FLAG.DF) !== 0;
     const isKnown = NBD_ERRORS.includes(error);
@@ -100,8 +100,8 @@ export class ReplyChecker {
         isRead && hasChunks ? assembleReadChunks(command, chunks) : [reply.data.length];
       if (isRead && !hasChunks) command.data?.set(reply.data);
       const bytes = pieces.reduce((sum, piece) => sum + piece, 0);
-      check(bytes === (isRead ? command.head.lengthBytes : 0), `${bytes} bytes in their places`);
-      check(!isDf || pieces.length <= 1, 'more than one piece');
+      check(bytes === (isRead ? command.head.lengthBytes : 0), `${bytes} bytes of contiguous data`);
+      check(!isDf || pieces.length <= 1, 'more than one chunk despite DF');
       check(reply.status.size === command.contexts.length, `${reply.status.size} contexts`);
       for (const [id, extents] of reply.status) {
         check(command.contexts.includes(id), `a status of context ${id}`);

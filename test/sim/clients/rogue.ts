@@ -30,34 +30,43 @@ const MISBEHAVIORS: Readonly<Record<string, (frontend: NbdFrontend) => Uint8Arra
   'garbage for a request': (frontend) =>
     concatBytes(HANDSHAKE, Uint8Array.of(1, 2, 3, 4), genGarbage(frontend)),
   'half a request': (frontend) =>
-    concatBytes(HANDSHAKE, truncateRandomly(frontend, ask(frontend, COMMAND.WRITE, 0, 512))),
+    concatBytes(
+      HANDSHAKE,
+      truncateRandomly(frontend, buildRequest(frontend, COMMAND.WRITE, 0, 512)),
+    ),
   'half a payload': (frontend) => {
     const bytes = 512 * frontend.prng.between(1, frontend.sizeBytes / 512);
     return concatBytes(
       HANDSHAKE,
-      ask(frontend, COMMAND.WRITE, 0, bytes),
+      buildRequest(frontend, COMMAND.WRITE, 0, bytes),
       truncateRandomly(frontend, createRoguePayload(bytes)),
     );
   },
-  'takes no replies': (frontend) => {
+  'never reads replies': (frontend) => {
     const { prng, sizeBytes } = frontend;
     const reads = Array.from({ length: FLOOD_REQUESTS }, () => {
       const bytes = prng.ratio(1, 4) ? sizeBytes : 512 * prng.between(1, 8);
-      return ask(frontend, COMMAND.READ, 0, Math.min(bytes, sizeBytes));
+      return buildRequest(frontend, COMMAND.READ, 0, Math.min(bytes, sizeBytes));
     });
     return concatBytes(HANDSHAKE, ...reads);
   },
-  'asks small things without end': (frontend) =>
+  'a flood of small reads': (frontend) =>
     concatBytes(
       HANDSHAKE,
-      ...Array.from({ length: 2 * FLOOD_REQUESTS }, () => ask(frontend, COMMAND.READ, 0, 1)),
+      ...Array.from({ length: 2 * FLOOD_REQUESTS }, () =>
+        buildRequest(frontend, COMMAND.READ, 0, 1),
+      ),
     ),
-  'a WRITE nobody would read': (frontend) =>
-    concatBytes(HANDSHAKE, ask(frontend, COMMAND.WRITE, 0, 2 ** 28), createRoguePayload(4096)),
-  'a refused WRITE, in part': (frontend) =>
+  'an oversized WRITE': (frontend) =>
     concatBytes(
       HANDSHAKE,
-      ask(frontend, COMMAND.WRITE, frontend.sizeBytes, 8192),
+      buildRequest(frontend, COMMAND.WRITE, 0, 2 ** 28),
+      createRoguePayload(4096),
+    ),
+  'half an out-of-range WRITE': (frontend) =>
+    concatBytes(
+      HANDSHAKE,
+      buildRequest(frontend, COMMAND.WRITE, frontend.sizeBytes, 8192),
       truncateRandomly(frontend, createRoguePayload(8192)),
     ),
 };
@@ -93,7 +102,7 @@ export class RogueClient implements Peer {
   }
 
   onData(bytes: Uint8Array): number {
-    return this.misbehavior === 'takes no replies' ? 0 : bytes.length;
+    return this.misbehavior === 'never reads replies' ? 0 : bytes.length;
   }
 
   onEnd(): void {
@@ -117,7 +126,12 @@ function truncateRandomly({ prng }: NbdFrontend, bytes: Uint8Array): Uint8Array 
   return bytes.subarray(0, prng.below(bytes.length));
 }
 
-function ask({ prng }: NbdFrontend, type: number, offset: number, length: number): Uint8Array {
+function buildRequest(
+  { prng }: NbdFrontend,
+  type: number,
+  offset: number,
+  length: number,
+): Uint8Array {
   return encodeRequest({ type, cookie: prng.u32(), offset, length });
 }
 

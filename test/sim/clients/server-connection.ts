@@ -156,7 +156,7 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
 
   onInputResumed(): void {
     if (this.isHungUp && !this.isClosed)
-      fail(noIoAfterCloseChecker, 'what waited goes on, its client has hung up');
+      fail(noIoAfterCloseChecker, 'a blocked request resumed after its client hung up');
     this.wire.toServer.resume();
     if (!this.isInputEnded) return;
     this.host.clock.schedule(0, () => {
@@ -211,7 +211,8 @@ export class SimServerConnection implements SessionStream, ByteSink, Peer {
     }
     const { selectedExport } = handshake;
     if (handshake.state !== 'TRANSMISSION') return consumed;
-    if (!(selectedExport instanceof Export)) throw new Error('an export that does not serve');
+    if (!(selectedExport instanceof Export))
+      throw new Error('the handshake selected an object that is not an Export');
     this.serialBefore = nextSerial();
     this.session = new Session(selectedExport, this.host.arena, this, handshake.negotiated);
     this.serialAfter = nextSerial();

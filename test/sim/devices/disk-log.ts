@@ -79,7 +79,7 @@ export class SimDiskLog {
     const { faults, sectors } = this.disk;
     if (this.prng.ratio(1, 3)) {
       faults.clear();
-      return 'healed';
+      return 'faults cleared';
     }
     const kind = this.prng.pick(['write', 'flush'] as const);
     const remaining = this.prng.pick([1, 3, Infinity]);

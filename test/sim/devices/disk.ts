@@ -147,7 +147,7 @@ export class SimDisk implements BlockDevice {
   }
 
   get loop(): Loop {
-    if (this.openLoop === null) throw new Error('simulator: a disk nobody has open');
+    if (this.openLoop === null) throw new Error('simulator: the disk is not open');
     return this.openLoop;
   }
 
@@ -217,7 +217,7 @@ export class SimDisk implements BlockDevice {
    */
   close(): void {
     if (this.transfers.size + this.queries.size > 0)
-      throw new SimFailure('I18', `${this.name} closed in mid-transfer`);
+      throw new SimFailure('I18', `${this.name} was closed with I/O in flight`);
     this.openLoop = null;
   }
 
@@ -226,7 +226,8 @@ export class SimDisk implements BlockDevice {
    * early.
    */
   submit(bio: Bio): void {
-    if (this.openLoop === null) throw new SimFailure('I12', `${this.name} is not ours any more`);
+    if (this.openLoop === null)
+      throw new SimFailure('I12', `${this.name} received a bio after it was closed`);
     this.onSubmit?.(bio);
     if (this.syncError?.admit(bio) === false) {
       this.syncError.end(bio, ERRNO.EIO);

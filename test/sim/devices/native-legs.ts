@@ -60,7 +60,11 @@ type Assembled = Extract<NativeAssembly, { kind: 'assembled' }>;
 
 /** The options for a new mirror, or the reason why assembly was refused. */
 export type NativeStartResult =
-  | { readonly kind: 'begun'; readonly assembly: Assembled; readonly parts: NativeMirrorOptions }
+  | {
+      readonly kind: 'assembled';
+      readonly assembly: Assembled;
+      readonly parts: NativeMirrorOptions;
+    }
   | { readonly kind: 'refused'; readonly reason: string };
 
 /**
@@ -141,7 +145,7 @@ export class NativeLegs {
       },
     );
     this.runUntilIdle();
-    if (result !== 0) throw new SimFailure('exception', `format gave errno ${result}`);
+    if (result !== 0) throw new SimFailure('exception', `format failed with errno ${result}`);
     this.clock.cancelAll();
   }
 
@@ -328,7 +332,7 @@ export class NativeLegs {
    */
   assemble(present: readonly number[]): NativeStartResult {
     const order = shuffled(present, this.prng);
-    let result: NativeStartResult = { kind: 'refused', reason: 'the reader never answered' };
+    let result: NativeStartResult = { kind: 'refused', reason: 'assembly never completed' };
     this.probeAndAssemble(this.openAll(order), order, (outcome) => {
       result = outcome;
     });
@@ -384,7 +388,7 @@ export class NativeLegs {
         run: this.genIncarnationId(),
         wallClockMs: () => this.clock.nowMs(),
       });
-      done({ kind: 'begun', assembly, parts: this.applyReAdds(parts) });
+      done({ kind: 'assembled', assembly, parts: this.applyReAdds(parts) });
     });
   }
 
@@ -404,9 +408,9 @@ export class NativeLegs {
    */
   corruptSuperblock(disk: number, prng: Prng): string {
     const { medium, raw } = at(this.disks, disk);
-    const laidSectors = this.getFormattedSectors(disk);
-    const locations = locateSuperblocks(laidSectors);
-    const { a, b } = this.readCopies(disk, medium.visible, laidSectors);
+    const formattedSectors = this.getFormattedSectors(disk);
+    const locations = locateSuperblocks(formattedSectors);
+    const { a, b } = this.readCopies(disk, medium.visible, formattedSectors);
     const getSequence = (read: DecodedSuperblock): number =>
       read.kind === 'valid' ? read.superblock.sequence : 0;
     if (getSequence(a) === 0 && getSequence(b) === 0) return 'nothing';
@@ -463,7 +467,7 @@ export class NativeLegs {
     if (kind === 'zeroed') medium.corruptSector(sector, 0);
     else if (kind === 'noise') medium.corruptSector(sector, raw.createRandom(prng));
     else medium.corruptSector(sector, this.flipBitmapBit(disk, old, raw.flipRandomBit(old, prng)));
-    return `${kind} map sector ${index}`;
+    return `${kind} bitmap sector ${index}`;
   }
 
   /**

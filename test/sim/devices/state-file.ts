@@ -243,7 +243,7 @@ export class SimStateFile {
       metadataStart: 0,
     };
     const prng = new Prng(options.seed + 2 ** 53 - 2 ** 48 + this.renames);
-    const disk = new SimDisk({ name: 'set file', ...diskOptions, latencyUs }, clock, prng);
+    const disk = new SimDisk({ name: 'state file', ...diskOptions, latencyUs }, clock, prng);
     disk.getStep = () => (this.uncountedFaults += 1);
     const identity = {
       mirrorUuid: makeUuid(0xf00 + this.renames),
@@ -287,7 +287,7 @@ export class SimStateFile {
     const readCopy = (sector: number): DecodedSuperblock =>
       raw.readSuperblock(medium.visible, this.bitmapSectors + sector, 2 * SUPERBLOCK_SECTORS);
     const newest = pickNewerCopy(readCopy(SUPERBLOCK_SECTORS), readCopy(0));
-    if (newest.kind !== 'valid') throw new SimFailure('I16', 'no copy of the set file is whole');
+    if (newest.kind !== 'valid') throw new SimFailure('I16', 'the state file has no valid copy');
     return newest.superblock;
   }
 }

@@ -53,7 +53,7 @@ export class FaultAtlas {
     if (!this.isExpendable(leg)) return 'nothing';
     const { faults } = at(this.disks, leg);
     faults.stallUs = faults.stallUs > 0 ? 0 : prng.pick([100, 300, 1000]) * 1_000_000;
-    return faults.stallUs > 0 ? `leg ${leg} is stuck` : `leg ${leg} answers again`;
+    return faults.stallUs > 0 ? `leg ${leg} is stuck` : `leg ${leg} responds again`;
   }
 
   /**
@@ -98,10 +98,10 @@ export class FaultAtlas {
   /** Injects a read fault, but only if another in-sync leg can read the affected sectors. */
   private injectReadFault(sim: Simulation, leg: number): string {
     const { first, last } = this.pickRange();
-    const oldestCall = sim.getOldestSubmitStep();
+    const oldestSubmitStep = sim.getOldestSubmitStep();
     // An in-flight read may not retry a leg on which it has already failed, so that leg does not
     // count as a copy yet.
-    const isPastLastFault = this.disks.every((disk) => disk.lastFaultStep < oldestCall);
+    const isPastLastFault = this.disks.every((disk) => disk.lastFaultStep < oldestSubmitStep);
     if (!isPastLastFault || this.readFaultBudget === 0) return 'nothing';
     const others = this.listOtherInSyncLegs(sim, leg);
     if (!this.isReadableOnAny(others, first, last)) return 'nothing';

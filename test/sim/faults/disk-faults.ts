@@ -111,10 +111,10 @@ export class DiskFaults {
   /** Returns whether a read of these sectors would fail. */
   isUnreadable(sector: number, sectors: number): boolean {
     if (this.hasBadBlock(sector, sectors)) return true;
-    const truncatedAt = sector + sectors;
-    if (truncatedAt > this.truncatedAt) return true;
+    const end = sector + sectors;
+    if (end > this.truncatedAt) return true;
     return this.faults.some(
-      (fault) => fault.kind === 'read' && fault.first < truncatedAt && sector <= fault.last,
+      (fault) => fault.kind === 'read' && fault.first < end && sector <= fault.last,
     );
   }
 

@@ -1,5 +1,5 @@
 /*
- * Simulates an administrator who changes the legs of a running mirror. A leg is "recorded" if the
+ * Simulates an administrator changing the legs of a running mirror. A leg is "recorded" if the
  * durable metadata lists it, which means that a restart would find it. The operator touches only
  * the legs that the fault atlas considers expendable, so a good copy of the data always remains.
  */
@@ -54,7 +54,7 @@ export class LegOperator {
       // The state must be durable before this event, because an administrator may react by removing
       // the other legs.
       if (kind === 'leg-in-sync' && this.findRecordedLeg(leg)?.state !== 'in-sync') {
-        this.failCheck(`${leg} is called in sync, a restart would not believe it`);
+        this.failCheck(`${leg} is reported as in sync, but not recorded as in sync`);
       }
     };
     sim.onCommit = (before, after) => this.checkReplacementOrder(before, after);
@@ -110,7 +110,7 @@ export class LegOperator {
       const isLeaving = mirror.removingLegs.some((leg) => leg.name === name);
       this.adding.delete(name);
       if (this.findRecordedLeg(name) === undefined && !isLeaving && !this.removed.has(name)) {
-        this.failCheck(`${name} was added, not on record`);
+        this.failCheck(`${name} was added, but is not recorded`);
       }
     });
   }
@@ -123,7 +123,7 @@ export class LegOperator {
     const isAccepted = failLeg(sim.daemon.mirror, leg, (errno) => {
       if (errno !== 0 || leg.isActive) return;
       const state = this.findRecordedLeg(leg.name)?.state;
-      if (state === 'in-sync') this.failCheck(`${leg.name} was failed, a restart would believe it`);
+      if (state === 'in-sync') this.failCheck(`${leg.name} was failed, but is recorded as in sync`);
     });
     if (!isAccepted) sim.log(() => `fail ${leg.name}: refused`);
   }
@@ -137,7 +137,7 @@ export class LegOperator {
     const isAccepted = removeLeg(sim.daemon.mirror, leg, (errno) => {
       sim.log(() => `remove ${leg.name}: errno ${errno}`);
       if (errno !== 0 || this.findRecordedLeg(leg.name) === undefined) return;
-      this.failCheck(`${leg.name} was removed, a restart would find it`);
+      this.failCheck(`${leg.name} was removed, but is still recorded`);
     });
     if (!isAccepted) sim.log(() => `remove ${leg.name}: refused`);
   }
@@ -172,19 +172,22 @@ export class LegOperator {
         sim.native.readMetadata(getDiskIndex(leg.name)),
       );
       if (reason === null && !isUnchanged)
-        this.failCheck(`${leg.name} was overwritten, and passes for the same`);
-      if (reason !== null) sim.log(() => `${leg.name} may hold anything: ${reason}`);
+        this.failCheck(`${leg.name} was overwritten, but is accepted as unchanged`);
+      if (reason !== null) sim.log(() => `${leg.name} needs a full resync: ${reason}`);
       isUnchanged = reason === null;
     }
     sim.present = sim.present.map((isPresent, i) => isPresent || i === getDiskIndex(leg.name));
-    sim.log(() => `re-add ${leg.name}, lacks ${leg.outOfSync.count}, same ${String(isUnchanged)}`);
+    sim.log(
+      () =>
+        `re-add ${leg.name}, ${leg.outOfSync.count} out of sync, unchanged ${String(isUnchanged)}`,
+    );
     sim.attached.add(leg.name);
     this.reAddCount += 1;
     const reAddSerial = this.reAddCount;
     reAddLeg(sim.daemon.mirror, leg, disk, isUnchanged, (errno) => {
       if (errno !== 0 || !leg.isActive || reAddSerial !== this.reAddCount) return;
       const state = this.findRecordedLeg(leg.name)?.state;
-      if (state === 'failed') this.failCheck(`${leg.name} was added again, not on record`);
+      if (state === 'failed') this.failCheck(`${leg.name} was re-added, but is recorded as failed`);
     });
   }
 
@@ -202,9 +205,9 @@ export class LegOperator {
    * Checks that a removed leg is no longer recorded and has no superblock, and overwrites its data.
    */
   private onLegRemoved(name: string): void {
-    this.sim.log(() => `${name} is given back`);
+    this.sim.log(() => `${name} is released`);
     if (this.findRecordedLeg(name) !== undefined)
-      this.failCheck(`${name} was given back, but is on record`);
+      this.failCheck(`${name} was released, but is still recorded`);
     const disk = at(this.sim.disks, getDiskIndex(name));
     if (disk.isOpen) disk.close();
     disk.overwrite(FOREIGN_TAG + getDiskIndex(name), true);
@@ -216,7 +219,7 @@ export class LegOperator {
       !isFaulty &&
       this.sim.native?.readMetadata(getDiskIndex(name)).kind === 'superblock'
     ) {
-      this.failCheck(`${name} was given back, and calls itself a leg`);
+      this.failCheck(`${name} was released, but still has a superblock`);
     }
   }
 
@@ -236,7 +239,7 @@ export class LegOperator {
       const wasInSync =
         replacement.state === 'in-sync' || this.syncedReplacements.has(replacement.path);
       if (!wasInSync)
-        this.failCheck(`${replaced.path} left before ${replacement.path} was in sync`);
+        this.failCheck(`${replaced.path} was removed before ${replacement.path} was in sync`);
     }
   }
 

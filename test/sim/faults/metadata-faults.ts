@@ -139,12 +139,12 @@ export class MetadataFaults {
     const ranges: MetadataRange[] = [
       { name: 'superblock A', first: a, last: lastA },
       { name: 'superblock B', first: b, last: lastB },
-      { name: `map sector ${sector - bitmapStart}`, first: sector, last: sector },
-      { name: 'the map', first: bitmapStart, last: end },
+      { name: `bitmap sector ${sector - bitmapStart}`, first: sector, last: sector },
+      { name: 'the bitmap', first: bitmapStart, last: end },
     ];
     if (this.options.keepsChecksums === true) {
       const checksums = {
-        name: 'the sums',
+        name: 'the checksums',
         first: bitmapStart - UNIT_SECTORS,
         last: bitmapStart - 1,
       };

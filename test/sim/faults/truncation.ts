@@ -43,7 +43,7 @@ export class TruncationFaults {
     if (!sim.durable.getTrustedLegs().includes(leg) || !disk.isOpen) return;
     const truncatedAt = sim.options.dataOffset + prng.below(sim.options.sectors);
     disk.faults.truncatedAt = truncatedAt;
-    sim.log(() => `leg ${leg} is cut at ${truncatedAt}`);
+    sim.log(() => `leg ${leg} is truncated at sector ${truncatedAt}`);
   }
 
   /**
@@ -63,7 +63,7 @@ export class TruncationFaults {
       ({ isTruncated }, leg) => isTruncated && sim.durable.getTrustedLegs().includes(leg),
     );
     if (truncatedLeg >= 0)
-      throw new SimFailure('legs', `leg ${truncatedLeg} is too short, and called in sync`);
+      throw new SimFailure('legs', `leg ${truncatedLeg} is truncated, but recorded as in sync`);
     for (const [leg, { isTruncated }] of sim.disks.entries())
       if (isTruncated) this.restoreSize(leg);
   }
@@ -81,7 +81,7 @@ export class TruncationFaults {
       disk.inFlight > 0
     )
       return;
-    sim.log(() => `leg ${leg} is as long as before`);
+    sim.log(() => `leg ${leg} has its original size again`);
     disk.restoreSize();
   }
 }

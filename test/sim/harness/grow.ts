@@ -19,7 +19,7 @@ import type { NativeStartResult } from '../devices/native-legs.ts';
 import { genOptions, type SimOptions } from './options.ts';
 import type { Simulation } from './simulation.ts';
 
-type AssembledResult = Extract<NativeStartResult, { kind: 'begun' }>;
+type AssembledResult = Extract<NativeStartResult, { kind: 'assembled' }>;
 
 /**
  * The final size of the mirror. `startsLarge` marks the legs that have their final size from the
@@ -88,7 +88,7 @@ export function enlargeLegs(sim: Simulation, prng: Prng, enlargesAll = false): v
     if (disk.sectors === sectors || (!enlargesAll && prng.ratio(1, 2))) continue;
     if (options.grow?.hasDirtyTail === true) fillTail(disk, options.grow.sectors, getTailTag(i));
     disk.sectors = sectors;
-    sim.log(() => `leg ${i} is longer`);
+    sim.log(() => `leg ${i} is enlarged`);
   }
 }
 

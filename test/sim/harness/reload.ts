@@ -89,7 +89,10 @@ function reloadNative(sim: Simulation, native: NativeLegs, done: (errno: number)
       const trusted = listInSyncDisks(native.planAssembly(present), present);
       if (result.kind === 'refused' || trustsStaleLeg(sim, result.parts.legs, trusted)) {
         if (sim.options.metaFaultEvery === 0)
-          throw new SimFailure('I10', result.kind === 'refused' ? result.reason : 'blind');
+          throw new SimFailure(
+            'I10',
+            result.kind === 'refused' ? result.reason : 'assembly trusts a stale leg',
+          );
         daemon.thaw();
         done(ERRNO.EIO);
         return;

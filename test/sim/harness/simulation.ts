@@ -357,7 +357,7 @@ export class Simulation {
     this.changeCount += 1;
     if (isAnchorOutOfSync(this) || this.lastBlockedStep >= this.step - 1)
       this.hasLossWithoutAnchor = true;
-    this.log(() => 'LOSS: no member could make durable what it holds');
+    this.log(() => 'LOSS: a flush failed on every in-sync leg');
     for (const origin of this.origins) this.unreportedErrors.set(origin, this.step);
   }
 
@@ -414,14 +414,14 @@ export class Simulation {
     const isLivelocked = this.createLivelockDetector();
     const untilMs = this.clock.nowMs() + MAX_STALL_MS;
     while (this.clock.pendingEvents > 0) {
-      if (isLivelocked()) throw new SimFailure('liveness', 'the core does not come to rest');
+      if (isLivelocked()) throw new SimFailure('liveness', 'the mirror never becomes idle');
       if (this.clock.nowMs() > untilMs) for (const { faults } of this.disks) faults.stallUs = 0;
       this.advance();
     }
     const op = [...this.inFlightOps].find(
       (pending) => this.frontend?.isAwaitingRestart(pending) !== true,
     );
-    if (op !== undefined) throw new SimFailure('liveness', `${String(op)} never ends`);
+    if (op !== undefined) throw new SimFailure('liveness', `${String(op)} never completes`);
     this.log(() => 'idle');
     if (this.isModelDisabled || this.areCheckersPaused) return;
     for (const checker of CHECKERS) checker.onIdle?.(this);
@@ -482,12 +482,12 @@ export class Simulation {
       result = errno;
     });
     this.runUntilIdle();
-    if (result < 0) throw new SimFailure('liveness', 'stop never ends');
-    if (this.clock.timers > 0) throw new SimFailure('I18', 'a timer outlives the set');
+    if (result < 0) throw new SimFailure('liveness', 'the stop never completes');
+    if (this.clock.timers > 0) throw new SimFailure('I18', 'a timer is still armed after the stop');
     this.log(() => `stopped, errno ${result}, clean ${String(this.durable.isClean())}`);
     const isErrorAllowed = this.options.atlas === 'broken' || this.options.storeFailureEvery > 0;
     if (result !== 0 && !isErrorAllowed && !wasAnchorOutOfSync && !isAnchorOutOfSync(this))
-      throw new SimFailure('I10', `a clean stop gave errno ${result}`);
+      throw new SimFailure('I10', `a clean stop failed with errno ${result}`);
     this.clock.cancelAll();
     this.frontend?.onStopped();
   }
@@ -571,9 +571,10 @@ export class Simulation {
     this.trackWritebackError();
     if (this.diskLog?.consumeFailure() === true) this.stateFile.failures += 1;
     this.stateFile.countBitmapFaults();
-    if (this.isSubmitting) throw new SimFailure('endings', `${String(op)} ended inside submit`);
+    if (this.isSubmitting)
+      throw new SimFailure('endings', `${String(op)} completed synchronously inside submit`);
     if (!this.inFlightOps.delete(op))
-      throw new SimFailure('endings', `${String(op)} ended after a crash`);
+      throw new SimFailure('endings', `${String(op)} completed after a crash`);
     this.step += 1;
     this.changeCount += 1;
     this.countWritesInFlight(op, -1);

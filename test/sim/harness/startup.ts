@@ -1,5 +1,5 @@
 // Assembles the mirror when a simulated daemon starts, either from the superblocks on the legs (the
-// native log) or from the mirror state file. This module also acts as the operator who resolves a
+// native log) or from the mirror state file. This module also simulates an operator resolving a
 // refused assembly.
 import { Prng } from '../../../core/base/prng.ts';
 import type { SuperblockUpdate } from '../../../core/mirror/superblock/update.ts';
@@ -37,7 +37,7 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
   for (const disk of sim.disks) disk.onSubmit = null;
   const all = sim.disks.map((_, i) => i);
   let present = all.filter((i) => at(sim.present, i));
-  // A subset of the legs may have missed writes without being able to detect that. An operator who
+  // A subset of the legs may have missed writes without being able to detect that. An operator that
   // has the other legs would not start such a subset.
   const trustedWithAll = listInSyncDisks(native.planAssembly(all), all);
   const missesWrites = listInSyncDisks(native.planAssembly(present), present).some(
@@ -48,7 +48,9 @@ export function assembleNativeLog(sim: Simulation, native: NativeLegs): StartupR
   if (!sim.areCheckersPaused) for (const checker of CHECKERS) checker.onStartup?.(sim);
   let result = native.assemble(present);
   if (result.kind === 'refused' || trustsStaleLeg(sim, result.parts.legs, trustedWithAll)) {
-    sim.log(() => `refused: ${result.kind === 'refused' ? result.reason : 'it misses writes'}`);
+    sim.log(
+      () => `refused: ${result.kind === 'refused' ? result.reason : 'a stale leg is trusted'}`,
+    );
     // The operator supplies the remaining legs and repairs any unreadable metadata.
     present = all;
     if (sim.options.metaFaultEvery > 0) clearMetadataFaults(sim);

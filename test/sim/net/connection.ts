@@ -10,7 +10,7 @@ import type { SimClock } from '../harness/clock.ts';
  * How an endpoint learns that the connection has ended: the peer closed or reset it, or the peer
  * became unreachable.
  */
-export type ConnectionEnd = 'by the other side' | 'out of sight';
+export type ConnectionEnd = 'closed by peer' | 'timed out';
 
 /** One end of a connection. */
 export interface Endpoint {
@@ -106,9 +106,9 @@ export class SimConnection {
     this.toClient.isClosed = true;
     const { receiver } = this.toClient;
     this.toClient.receiver = NULL_ENDPOINT;
-    this.clock.schedule(1, () => receiver.onClose('out of sight'));
+    this.clock.schedule(1, () => receiver.onClose('timed out'));
     this.toServer.stall(this.prng.below(5_000_000));
-    this.toServer.end('out of sight');
+    this.toServer.end('timed out');
   }
 
   /**
@@ -118,6 +118,6 @@ export class SimConnection {
   closeServerSide(): void {
     this.toServer.receiver = NULL_ENDPOINT;
     this.toServer.isClosed = true;
-    this.toClient.end('by the other side');
+    this.toClient.end('closed by peer');
   }
 }

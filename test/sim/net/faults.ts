@@ -36,7 +36,7 @@ export class NetworkFaults {
     const disk = at(sim.disks, leg);
     const site = sim.remoteSites[leg];
     if (sim.options.remote?.renewsConnections === true && prng.ratio(1, 2)) {
-      sim.log(() => `net: ${disk.name} is to get new connections`);
+      sim.log(() => `net: ${disk.name} renews its connections`);
       site?.renew();
       return;
     }
@@ -65,7 +65,7 @@ export class NetworkFaults {
     if (!isRecordedInactive || !isIdle || !site.canReopen) return false;
     // A leg that was missing at startup may have a larger block size than the mirror now uses.
     if (validateLegDevice(mirror, at(sim.disks, disk), leg.startSector) !== null) return false;
-    sim.log(() => `net: ${leg.name} is opened again, lacks ${leg.outOfSync.count}`);
+    sim.log(() => `net: ${leg.name} is re-added, ${leg.outOfSync.count} regions out of sync`);
     const isUnchanged = site.remembered.length > 0;
     if (leg.device !== null) detachDevice(leg);
     sim.present = sim.present.map((isPresent, i) => isPresent || i === disk);

@@ -167,17 +167,20 @@ export class LegClient implements BlockDevice {
     this.clock = clock;
   }
 
-  /** Connects to the server. The outcome is `away` if no reply arrives in time. */
-  connect(done: (outcome: 'connected' | 'refused' | 'away') => void): void {
+  /** Connects to the server. The outcome is `unreachable` if no reply arrives in time. */
+  connect(done: (outcome: 'connected' | 'refused' | 'unreachable') => void): void {
     const { server, writer } = this;
     let isFinished = false;
-    const finish = (connection: WriterConnection | null, outcome: 'refused' | 'away'): void => {
+    const finish = (
+      connection: WriterConnection | null,
+      outcome: 'refused' | 'unreachable',
+    ): void => {
       if (isFinished) return;
       isFinished = true;
       this.connection = connection;
       this.loop.defer({ complete: () => done(connection === null ? outcome : 'connected') });
     };
-    this.clock.after(TIMEOUT_MS, () => finish(null, 'away'));
+    this.clock.after(TIMEOUT_MS, () => finish(null, 'unreachable'));
     server.transmit(writer.host, () => {
       // A handshake cannot complete after the client has timed out.
       if (!isFinished)

@@ -58,7 +58,7 @@ export class SimTransport implements LinkTransport, SegmentSink, Endpoint {
    * released.
    */
   abandon(): void {
-    this.connection.toServer.end('by the other side');
+    this.connection.toServer.end('closed by peer');
     this.clock.schedule(this.prng.below(2000), () => this.link.onReleased());
   }
 
@@ -69,7 +69,7 @@ export class SimTransport implements LinkTransport, SegmentSink, Endpoint {
   onClose(cause: ConnectionEnd): void {
     this.endCause = cause;
     if (this.link.isLost) this.onEnd?.();
-    else this.link.disconnect('the connection has ended', cause === 'by the other side');
+    else this.link.disconnect('the connection has ended', cause === 'closed by peer');
   }
 
   private send(): void {

@@ -225,14 +225,14 @@ export class RemoteSite {
    * promptly.
    */
   private instrument(device: RemoteDevice): void {
-    const giveUp = device.abort.bind(device);
+    const abort = device.abort.bind(device);
     device.abort = (reason): void => {
-      giveUp(reason);
+      abort(reason);
       const abandoned = [...this.inFlight];
       this.clock.schedule(ABANDON_GRACE_MS * 1000, () => {
         const remaining = abandoned.filter((bio) => this.inFlight.has(bio)).length;
         if (remaining === 0) return;
-        throw new SimFailure('I14', `${this.name}: given up, and ${remaining} requests go on`);
+        throw new SimFailure('I14', `${this.name}: ${remaining} requests outlive the abort`);
       });
     };
     const submit = device.submit.bind(device);
@@ -245,7 +245,7 @@ export class RemoteSite {
 
   private onBioDone(bio: Bio): void {
     if (!this.inFlight.delete(bio)) {
-      throw new SimFailure('endings', `${this.name}: a bio ended twice`);
+      throw new SimFailure('endings', `${this.name}: a bio completed twice`);
     }
     if (this.losesPowerAtNextFlush && bio.op === REQ_OP.FLUSH && this.server.isUp) {
       this.losesPowerAtNextFlush = false;
@@ -260,7 +260,7 @@ export class RemoteSite {
   /** Closes the connections gracefully. The daemon must have no request in flight. */
   private close(): void {
     for (const { connection } of this.transports.values())
-      connection.toServer.end('by the other side');
+      connection.toServer.end('closed by peer');
     this.transports.clear();
     this.device = null;
   }
@@ -307,7 +307,7 @@ export class RemoteSite {
   private fence(openSerial: number, link: RemoteLink): void {
     // A server that lost only unflushed writes must not be rejected as having different content.
     if (this.device?.isStale === true && !this.hasChanged) {
-      throw new SimFailure('refusal', `${this.name}: refused as another content, which it is not`);
+      throw new SimFailure('refusal', `${this.name}: rejected although its content is unchanged`);
     }
     const transport = this.transports.get(link.slot);
     if (transport?.link !== link) {
@@ -317,13 +317,12 @@ export class RemoteSite {
     this.transports.delete(link.slot);
     this.unfencedCount += 1;
     const onConnectionEnd = (cause: string): void => {
-      const waitMs =
-        cause === 'by the other side' ? FENCE_AFTER_CLOSE_MS : FENCE_AFTER_PARTITION_MS;
+      const waitMs = cause === 'closed by peer' ? FENCE_AFTER_CLOSE_MS : FENCE_AFTER_PARTITION_MS;
       const isDrained = this.server.disk.trackInFlight();
       const completeFence = (): void => {
         // After a partition, daemon/remote assumes that the server's disk finishes within the
         // delay. The simulator makes that assumption true by waiting longer.
-        if (cause !== 'by the other side' && !isDrained()) {
+        if (cause !== 'closed by peer' && !isDrained()) {
           this.clock.schedule(FENCE_AFTER_CLOSE_MS * 1000, completeFence);
           return;
         }
@@ -334,7 +333,7 @@ export class RemoteSite {
       this.clock.schedule(waitMs * 1000, completeFence);
     };
     if (transport.endCause !== null) onConnectionEnd(transport.endCause);
-    else transport.onEnd = () => onConnectionEnd(transport.endCause ?? 'out of sight');
+    else transport.onEnd = () => onConnectionEnd(transport.endCause ?? 'timed out');
   }
 
   // --- Faults
@@ -349,7 +348,7 @@ export class RemoteSite {
     if (this.options.swapsContent) this.captureImage();
     const isSwap = mayLoseData && this.options.swapsContent && prng.ratio(1, 2);
     const worstFault = isSwap ? 'swap' : mayLoseData ? 'power' : 'die';
-    const fault = prng.pick(['stall', 'stall', 'close', 'blind', 'die', worstFault] as const);
+    const fault = prng.pick(['stall', 'stall', 'close', 'partition', 'die', worstFault] as const);
     switch (fault) {
       case 'stall': {
         const ms = prng.pick([1, 20, 300, 3000, 20_000]);
@@ -357,23 +356,23 @@ export class RemoteSite {
         return `stalls ${ms} ms`;
       }
       case 'close': {
-        const services = [...server.connections];
-        if (services.length === 0) return 'nothing';
+        const sessions = [...server.connections];
+        if (sessions.length === 0) return 'nothing';
         const { latencyFactor, stallUs } = server.disk.faults;
         const closesEarly = latencyFactor === 1 && prng.ratio(1, 2) && stallUs === 0;
-        const closeMode = closesEarly ? 'closes before they have ended' : 'waits for its requests';
-        prng.pick(services).close(closeMode);
-        return `a connection closes, ${closeMode}`;
+        const closeMode = closesEarly ? 'without draining' : 'after draining';
+        prng.pick(sessions).close(closeMode);
+        return `a connection closes ${closeMode}`;
       }
-      case 'blind': {
-        const services = [...server.connections];
-        if (services.length === 0) return 'nothing';
-        const { connection } = prng.pick(services);
+      case 'partition': {
+        const sessions = [...server.connections];
+        if (sessions.length === 0) return 'nothing';
+        const { connection } = prng.pick(sessions);
         const us = 1000 * prng.pick([1, 20, 300, 3000]);
         connection.stall(us);
         // Requests sent before the partition arrive after the client has abandoned the connection.
         this.clock.schedule(us / 2, () => connection.partition());
-        return 'a connection goes out of sight';
+        return 'a connection is partitioned';
       }
       case 'power':
         if (prng.ratio(1, 2)) {
@@ -422,7 +421,7 @@ export class RemoteSite {
     this.hasChanged ||= !isSame;
     medium.startTracking();
     medium.restoreImage(image);
-    return isEmpty ? 'comes back empty' : 'comes back as it was long ago';
+    return isEmpty ? 'restarts with an empty disk' : 'restarts with an old image';
   }
 
   /** Kills the server or cuts its power, and restarts it after `downMs`. */

@@ -28,7 +28,7 @@ const OP_BY_COMMAND: Readonly<Record<number, ReqOp>> = {
 };
 
 /** Whether the server waits for a connection's in-flight requests before it closes the socket. */
-export type CloseMode = 'waits for its requests' | 'closes before they have ended';
+export type CloseMode = 'after draining' | 'without draining';
 
 /** A server process that exports one disk and can crash and restart. */
 export class SimServer {
@@ -117,7 +117,7 @@ export class ServerSession implements Endpoint {
   onData(bytes: Uint8Array): void {
     if (this.isClosing) return;
     for (const { header, payload } of this.reader.feed(bytes)) {
-      if (header.type === COMMAND.DISC) this.close('waits for its requests');
+      if (header.type === COMMAND.DISC) this.close('after draining');
       else this.serve(header, payload);
       if (this.isClosing) return;
     }
@@ -125,13 +125,13 @@ export class ServerSession implements Endpoint {
 
   /** Handles the loss of the client. Requests that were received completely are still executed. */
   onClose(_cause: ConnectionEnd): void {
-    this.close('waits for its requests');
+    this.close('after draining');
   }
 
   close(mode: CloseMode): void {
     this.isClosing = true;
     this.server.connections.delete(this);
-    if (mode === 'waits for its requests') {
+    if (mode === 'after draining') {
       if (!this.isClosed) this.server.closing.add(this);
       this.closeWhenIdle();
     } else {
@@ -156,7 +156,8 @@ export class ServerSession implements Endpoint {
 
   private serve(header: RequestHeader, payload: Uint8Array): void {
     const op = OP_BY_COMMAND[header.type];
-    if (op === undefined) throw new Error(`a server was asked for command ${header.type}`);
+    if (op === undefined)
+      throw new Error(`the server received the unsupported command ${header.type}`);
     const bio = new Bio();
     bio.op = op;
     bio.flags = (header.flags & COMMAND_FLAG.FUA) !== 0 ? REQ_FLAG.FUA : REQ_FLAG.NONE;

@@ -75,7 +75,7 @@ class CorruptionScenario {
       // Partially written blocks have no checksum yet. The scrub creates one, because all legs
       // agree on their content.
       if (this.scrub('none').mismatches.length > 0)
-        fail('there is a difference before there is rot');
+        fail('the scrub found a mismatch before any corruption');
       sim.advanceTime(BITMAP_CLEAN_MS);
       sim.runUntilIdle();
       sim.areCheckersPaused = true;
@@ -88,7 +88,7 @@ class CorruptionScenario {
       this.checkLegs();
       if (prng.ratio(1, 3)) this.corruptAllLegs();
       // The scrub also repairs corrupt checksums where the legs have equal data.
-      if (this.scrub('none').mismatches.length > 0) fail('there is a difference after a repair');
+      if (this.scrub('none').mismatches.length > 0) fail('a mismatch remains after the repair');
       sim.advanceTime(BITMAP_CLEAN_MS);
       sim.runUntilIdle();
       sim.areCheckersPaused = false;
@@ -141,7 +141,7 @@ class CorruptionScenario {
     const { medium, raw } = at(disks, leg);
     const { sectors: dataSectors, regionSectors } = this.options;
     const area = locateChecksums(medium.visible.length, { dataSectors, regionSectors });
-    if (area === null) fail('a leg without room for sums');
+    if (area === null) fail('the leg has no checksum area');
     const first = Math.floor(area.firstSector / medium.blockSectors);
     const values = Array.from({ length: medium.blockSectors }, (_, i) =>
       raw.flipRandomBit(at(medium.visible, first * medium.blockSectors + i), this.prng),
@@ -199,7 +199,8 @@ class CorruptionScenario {
     };
     sim.submit({ op: REQ_OP.READ, flags: 0, ...range });
     sim.runUntilIdle();
-    if (errno === ERRNO.OK) fail(`block at ${sector} is wrong on all legs, and was read`);
+    if (errno === ERRNO.OK)
+      fail(`block at ${sector} is corrupt on all legs, but the read succeeded`);
     sim.submit({ op: REQ_OP.WRITE, flags: 0, ...range });
     sim.runUntilIdle();
     sim.onOpDone = (op): void => checkRead(op);
@@ -237,14 +238,17 @@ class CorruptionScenario {
     for (const { sector, sectors, right, groups } of mismatches) {
       const blamesCorruptLeg = right !== undefined && right !== leg;
       if (!blamesCorruptLeg)
-        fail(`sector ${sector}: ${right ?? 'nobody'} is right, and ${leg} has rotted`);
+        fail(
+          `sector ${sector}: the scrub trusts leg ${right ?? 'none'}, but leg ${leg} is corrupt`,
+        );
       if (groups.length !== 2) fail(`sector ${sector}: ${JSON.stringify(groups)}`);
       for (let s = sector; s < sector + sectors; s += 1)
         reported.add(Math.floor(s / CHECKSUM_BLOCK_SECTORS));
     }
     for (const block of corruptBlocks)
-      if (!reported.has(block)) fail(`rot in block ${block} is not found`);
-    for (const block of reported) if (!corruptBlocks.has(block)) fail(`block ${block} has no rot`);
+      if (!reported.has(block)) fail(`the corruption in block ${block} was not reported`);
+    for (const block of reported)
+      if (!corruptBlocks.has(block)) fail(`intact block ${block} was reported`);
   }
 
   /** Checks that every leg holds uncorrupted data that the model allows. */
@@ -254,7 +258,9 @@ class CorruptionScenario {
       for (const [leg] of sim.disks.entries()) {
         const value = readVisible(sim, leg, sector);
         if (value < FIRST_CORRUPT_TAG && sim.model.allows(sector, value)) continue;
-        fail(`leg ${leg} shows ${value} in sector ${sector}, of ${sim.model.describe(sector)}`);
+        fail(
+          `leg ${leg} holds ${value} in sector ${sector}, expected ${sim.model.describe(sector)}`,
+        );
       }
     }
   }
@@ -262,9 +268,9 @@ class CorruptionScenario {
 
 function checkRead(op: ClientOp): void {
   if (op.op !== REQ_OP.READ) return;
-  if (op.error !== ERRNO.OK) fail(`${String(op)} ended with errno ${op.error}`);
+  if (op.error !== ERRNO.OK) fail(`${String(op)} failed with errno ${op.error}`);
   const badIndex = op.verdicts.findIndex((verdict) => verdict !== 'allowed');
-  if (badIndex >= 0) fail(`${String(op)} brought a wrong sector ${op.sector + badIndex}`);
+  if (badIndex >= 0) fail(`${String(op)} returned wrong data for sector ${op.sector + badIndex}`);
 }
 
 function fail(message: string): never {

@@ -30,7 +30,7 @@ export function runFlapping(seed: number, trace: Trace = null): SimResult {
   const prng = new Prng(seed);
   const [slowMs, fastMs] = [prng.between(1500, 30_000), prng.between(1500, 30_000)];
   return runScenario(options, trace, (sim) => {
-    const trials = new ReAddBackoff(RETURN_DELAY_MS);
+    const backoff = new ReAddBackoff(RETURN_DELAY_MS);
     let ejections = 0;
     sim.onEvent = ({ kind }) => {
       if (kind === 'leg-failed') ejections += 1;
@@ -43,10 +43,10 @@ export function runFlapping(seed: number, trace: Trace = null): SimResult {
       const sector = (turn * 7) % options.sectors;
       sim.submit({ op, flags: REQ_FLAG.NONE, sector, sectors: 1 });
       sim.advanceTime(REQUEST_INTERVAL_MS);
-      reAddDueLegs(sim, trials);
+      reAddDueLegs(sim, backoff);
     }
     if (ejections !== 1 + MAX_RE_ADD_ATTEMPTS) {
-      throw new SimFailure('liveness', `a slow leg was put out ${ejections} times`);
+      throw new SimFailure('liveness', `the slow leg was ejected ${ejections} times`);
     }
     at(sim.disks, 1).faults.latencyFactor = 1;
     sim.runUntilIdle();
@@ -58,14 +58,14 @@ export function runFlapping(seed: number, trace: Trace = null): SimResult {
  * Re-adds the ejected leg when its backoff has expired and it is no longer slow, as the daemon's
  * `AutoReAdd` does.
  */
-function reAddDueLegs(sim: Simulation, trials: ReAddBackoff): void {
+function reAddDueLegs(sim: Simulation, backoff: ReAddBackoff): void {
   const { mirror, loop } = sim.daemon;
   const nowMs = sim.clock.nowMs();
   for (const leg of mirror.legs) {
     const { name } = leg;
-    if (!trials.isDue({ leg: name, state: leg.reportedState }, nowMs)) continue;
+    if (!backoff.isDue({ leg: name, state: leg.reportedState }, nowMs)) continue;
     if (mirror.slowLegs.isSlow(leg) || leg.inFlight > 0) {
-      trials.postpone(name, nowMs);
+      backoff.postpone(name, nowMs);
       continue;
     }
     const disk = at(sim.disks, 1);
@@ -74,6 +74,6 @@ function reAddDueLegs(sim: Simulation, trials: ReAddBackoff): void {
     disk.open(loop, false);
     sim.attached.add(name);
     reAddLeg(mirror, leg, disk, true, () => undefined);
-    trials.recordAttempt(name, nowMs, null);
+    backoff.recordAttempt(name, nowMs, null);
   }
 }

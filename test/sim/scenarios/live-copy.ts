@@ -32,7 +32,7 @@ export function runLiveCopy(seed: number, trace: Trace = null): SimResult {
     writeContinuously(sim, prng.below(REGIONS));
     sim.crash(true);
     medium.restoreImage(copy);
-    sim.log(() => 'a leg is put back from the copy');
+    sim.log(() => 'a leg is restored from the copy');
     sim.restart(sim.present);
     for (let i = 0; i < LEGS; i += 1) sim.readAll();
     sim.stopCleanly();

@@ -87,7 +87,7 @@ class ScrubScenario {
     this.writeDuringScrub();
     const status = sim.daemon.mirror.scrub.status();
     if (status?.state !== 'done')
-      throw new SimFailure('scrub', `it ends as ${status?.state ?? ''}`);
+      throw new SimFailure('scrub', `the scrub ended as ${status?.state ?? ''}`);
     this.checkReport(status);
     this.checkLegs(repair);
     this.checkVotes(status);
@@ -124,13 +124,13 @@ class ScrubScenario {
     const { mirror } = sim.daemon;
     const leg = at(mirror.legs, index);
     const { device } = leg;
-    if (device === null) throw new SimFailure('scrub', 'a leg without a disk');
+    if (device === null) throw new SimFailure('scrub', 'the leg has no device');
     sim.areCheckersPaused = true;
     ejectLegManually(mirror, leg);
     sim.runUntilIdle();
     reAddLeg(mirror, leg, device, false, () => undefined);
     for (let events = 0; leg.reportedState !== 'in-sync'; events += 1) {
-      if (events > MAX_EVENTS) throw new SimFailure('liveness', 'a leg is never copied');
+      if (events > MAX_EVENTS) throw new SimFailure('liveness', 'the resync never completes');
       sim.advance();
     }
     sim.runUntilIdle();
@@ -188,7 +188,7 @@ class ScrubScenario {
       }
       sim.advance();
     }
-    if (sim.inFlightOps.size > 0) throw new SimFailure('liveness', 'a request never ends');
+    if (sim.inFlightOps.size > 0) throw new SimFailure('liveness', 'a request never completes');
   }
 
   private submitOne(): void {
@@ -230,7 +230,7 @@ class ScrubScenario {
         (injected) => injected.leg === range.leg && injected.sector === range.sector,
       );
       if (wasInjected && range.sectors === this.blockSectors) continue;
-      throw new SimFailure('scrub', `unreadable, as it says: ${JSON.stringify(range)}`);
+      throw new SimFailure('scrub', `wrongly reported as unreadable: ${JSON.stringify(range)}`);
     }
     const reported = new Set<number>();
     for (const { sector, sectors, groups } of mismatches) {
@@ -290,7 +290,7 @@ class ScrubScenario {
       (sector) => new Set(sim.disks.map((_, leg) => readVisible(sim, leg, sector))).size === 1,
     );
     if (mismatchedBytes === 0 && !isEqual)
-      throw new SimFailure('scrub', 'legs that differ are equal');
+      throw new SimFailure('scrub', 'the legs differ, but no mismatch is reported');
     for (const { slot, hasVote } of sim.daemon.mirror.legs) {
       if (hasVote === (mismatchedBytes === 0 || slot !== this.resyncedLeg)) continue;
       throw new SimFailure('scrub', `leg ${slot} has ${hasVote ? 'a' : 'no'} vote`);
@@ -314,7 +314,10 @@ class ScrubScenario {
     for (const [leg, value] of current.entries()) {
       if (value < FIRST_CORRUPT_TAG && this.sim.model.allows(sector, value)) continue;
       const allowed = this.sim.model.describe(sector);
-      throw new SimFailure('scrub', `leg ${leg} shows ${value} in sector ${sector}, of ${allowed}`);
+      throw new SimFailure(
+        'scrub',
+        `leg ${leg} holds ${value} in sector ${sector}, expected ${allowed}`,
+      );
     }
   }
 

@@ -78,7 +78,7 @@ function submitAndCheckLatency(
   while (sim.inFlightOps.size > 0) sim.advance();
   const latencyMs = sim.clock.nowMs() - submittedMs;
   if (latencyMs > MAX_LATENCY_MS)
-    throw new SimFailure('liveness', `a client has waited ${latencyMs.toFixed(0)} ms for a copy`);
+    throw new SimFailure('liveness', `a request waited ${latencyMs.toFixed(0)} ms for the resync`);
 }
 
 function resyncAcrossCrashes(sim: Simulation, isPowerCut: boolean): void {
@@ -88,5 +88,5 @@ function resyncAcrossCrashes(sim: Simulation, isPowerCut: boolean): void {
     sim.crash(isPowerCut);
     sim.restart(sim.present);
   }
-  throw new SimFailure('liveness', `a copy has not come to its end in ${MAX_RESTARTS} lives`);
+  throw new SimFailure('liveness', `the resync is unfinished after ${MAX_RESTARTS} restarts`);
 }

@@ -84,7 +84,7 @@ function runRejoined(sim: Simulation, first: Partition, second: Partition): void
     if (assembly.kind === 'refused') return;
     for (const leg of listInSyncDisks(assembly, all)) {
       if (readFirstSector(leg) !== value)
-        throw new SimFailure('I11', `leg ${leg} has lost what was told`);
+        throw new SimFailure('I11', `leg ${leg} has lost an acknowledged write`);
     }
   }
 }

@@ -71,7 +71,7 @@ function checkScrub({ daemon }: Simulation): void {
   if (status === null) return;
   const [mismatch] = status.mismatches;
   if (mismatch !== undefined) {
-    throw new SimFailure('scrub', `a mismatch nobody made: ${JSON.stringify(mismatch)}`);
+    throw new SimFailure('scrub', `unexpected mismatch: ${JSON.stringify(mismatch)}`);
   }
 }
 
@@ -81,16 +81,16 @@ function checkScrub({ daemon }: Simulation): void {
  */
 const PRNG_OFFSETS = {
   actions: 2 ** 42,
-  shapes: 2 ** 43,
+  requests: 2 ** 43,
   faults: 2 ** 44,
   legs: 2 ** 46,
   suspends: 2 ** 47,
   stalls: 2 ** 50,
-  ghosts: 2 ** 51,
+  orphanedWrites: 2 ** 51,
   network: 2 ** 51 + 2 ** 20,
-  days: 2 ** 52 + 2 ** 21,
+  spareRollbacks: 2 ** 52 + 2 ** 21,
   wires: 2 ** 52 + 2 ** 23,
-  lengths: 2 ** 52 + 2 ** 25,
+  truncations: 2 ** 52 + 2 ** 25,
 } as const;
 type PrngStreams = Readonly<Record<keyof typeof PRNG_OFFSETS, Prng>>;
 
@@ -131,13 +131,13 @@ class SwarmScenario {
     this.sim = sim;
     this.options = options;
     this.prngs = createPrngStreams(options.seed);
-    const { actions, shapes, faults, legs, network, lengths } = this.prngs;
+    const { actions, requests, faults, legs, network, truncations } = this.prngs;
     this.prng = actions;
-    this.workload = new Workload(options, shapes);
+    this.workload = new Workload(options, requests);
     this.atlas = new FaultAtlas(options, sim.disks, faults);
     this.operator = new LegOperator(sim, this.atlas, legs);
     this.network = new NetworkFaults(sim, this.atlas, network);
-    this.truncations = new TruncationFaults(sim, this.atlas, lengths);
+    this.truncations = new TruncationFaults(sim, this.atlas, truncations);
     this.metadataFaults = new MetadataFaults(options, sim.disks);
     this.handlers = this.createHandlers();
     sim.onBio = (bio) => this.metadataFaults.onBioSubmitted(bio, sim.metadataStart);
@@ -166,7 +166,7 @@ class SwarmScenario {
         run: () => this.injectWireFault(),
       },
       cut: {
-        isDue: oneIn(options.truncateEvery, prngs.lengths),
+        isDue: oneIn(options.truncateEvery, prngs.truncations),
         run: () => this.truncations.injectFault(),
       },
       call: {
@@ -296,7 +296,8 @@ class SwarmScenario {
       if (suspended > 0) sim.log(() => `not suspended, errno ${suspended}`);
       return;
     }
-    if (!daemon.isSuspended) throw new SimFailure('endings', 'suspended and not held');
+    if (!daemon.isSuspended)
+      throw new SimFailure('endings', 'the suspend succeeded, but I/O is not suspended');
     // Skip the reload in runs with leg changes, because the real daemon never overlaps the two
     // operations.
     if (this.options.legChangeEvery === 0 && suspends.ratio(1, 2)) {
@@ -322,7 +323,7 @@ class SwarmScenario {
     });
     const isLivelocked = sim.createLivelockDetector();
     while (result < 0) {
-      if (isLivelocked()) throw new SimFailure('liveness', 'a suspend never ends');
+      if (isLivelocked()) throw new SimFailure('liveness', 'a suspend or reload never completes');
       if (options.crashEvery > 0 && suspends.ratio(1, 200)) {
         this.crash();
         return -1;
@@ -336,7 +337,7 @@ class SwarmScenario {
 
   private crash(): void {
     const { sim, options, prng } = this;
-    sim.crash(prng.below(100) < options.powerCutPercent, this.prngs.ghosts.ratio(1, 3));
+    sim.crash(prng.below(100) < options.powerCutPercent, this.prngs.orphanedWrites.ratio(1, 3));
     sim.fence();
     this.requestRandomReAdds();
     this.corruptWhileStopped();
@@ -356,7 +357,7 @@ class SwarmScenario {
       const description = prng.ratio(1, 2)
         ? native.corruptSuperblock(leg, prng)
         : native.corruptBitmap(leg, prng);
-      sim.log(() => `rot on leg ${leg}: ${description}`);
+      sim.log(() => `corruption on leg ${leg}: ${description}`);
     }
     const isRollback = prng.below(100) < options.rollbackPercent;
     for (let leg = 0; leg < options.legs; leg += 1) {
@@ -366,7 +367,7 @@ class SwarmScenario {
       const isLeg = sim.durable.getRecordedLegs().some(({ path }) => getDiskIndex(path) === leg);
       if (!isLeg || native.getTrustedLegs().every((disk) => disk === leg)) continue;
       if (isRollback && prng.ratio(1, 2) && native.rollBack(leg, prng)) {
-        sim.log(() => `leg ${leg} is put back to an earlier day`);
+        sim.log(() => `leg ${leg} is rolled back`);
       }
     }
     if (options.zeroed) this.rollBackSpares(native);
@@ -379,13 +380,16 @@ class SwarmScenario {
    */
   private rollBackSpares(native: NativeLegs): void {
     const { sim, options } = this;
-    const { days } = this.prngs;
+    const { spareRollbacks } = this.prngs;
     if (options.atlas === 'broken') return;
     for (let disk = options.legs; disk < sim.disks.length; disk += 1) {
       const isLeg = sim.durable.getRecordedLegs().some(({ path }) => getDiskIndex(path) === disk);
       if (!isLeg || native.getTrustedLegs().every((other) => other === disk)) continue;
-      if (days.below(100) < options.rollbackPercent && native.rollBack(disk, days))
-        sim.log(() => `spare ${disk} is put back to an earlier day`);
+      if (
+        spareRollbacks.below(100) < options.rollbackPercent &&
+        native.rollBack(disk, spareRollbacks)
+      )
+        sim.log(() => `spare ${disk} is rolled back`);
     }
   }
 
@@ -396,7 +400,7 @@ class SwarmScenario {
       const { legs } = sim.daemon.mirror;
       const leg = at(legs, prng.below(legs.length));
       if (!leg.isActive || !this.atlas.isExpendable(getDiskIndex(leg.name))) return;
-      sim.log(() => `${leg.name} is failed by hand`);
+      sim.log(() => `${leg.name} is failed manually`);
       ejectLegManually(sim.daemon.mirror, leg);
       return;
     }
@@ -419,7 +423,7 @@ class SwarmScenario {
     const fromLeg = prng.below(options.legs);
     const repair = prng.ratio(1, 2) ? 'majority' : { fromLeg };
     const refusal = scrub.start(repairs ? repair : 'none', prng.ratio(1, 2));
-    sim.log(() => `scrub: ${refusal ?? 'begun'}`);
+    sim.log(() => `scrub: ${refusal ?? 'started'}`);
   }
 
   private requestRandomReAdds(): void {
@@ -471,7 +475,8 @@ class SwarmScenario {
     checkScrub(sim);
     for (const checker of CHECKERS) checker.onConverged?.(sim);
     sim.stopCleanly();
-    if (!sim.durable.isClean()) throw new SimFailure('I9', 'a healed set did not stop clean');
+    if (!sim.durable.isClean())
+      throw new SimFailure('I9', 'the recovered mirror did not stop cleanly');
     sim.restart(sim.present);
     sim.readAll();
     sim.stopCleanly();
@@ -495,13 +500,13 @@ class SwarmScenario {
     const untilMs = sim.clock.nowMs() + this.getHotTimeoutMs();
     for (let writes = 0; writes < MIN_HOT_WRITES || this.isHotRegionOutOfSync();) {
       if (writes > MAX_HOT_WRITES && sim.clock.nowMs() > untilMs) {
-        throw new SimFailure('I9', 'the hot region is not healed under load');
+        throw new SimFailure('I9', 'the hot region is not resynced under load');
       }
       if (sim.inFlightOps.size < depth) {
         sim.submit(this.workload.hotWrite());
         writes += 1;
       }
-      if (!sim.advance()) throw new SimFailure('liveness', 'requests under way never end');
+      if (!sim.advance()) throw new SimFailure('liveness', 'in-flight requests never complete');
     }
   }
 

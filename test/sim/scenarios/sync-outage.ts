@@ -33,35 +33,35 @@ export function runSyncOutage(seed: number, trace: Trace = null): SimResult {
     keepsChecksums: log === 'native',
     cleanAfterMs: CLEAN_AFTER_MS,
   };
-  return runScenario(options, trace, (world) => {
-    const disks = [...world.disks, ...(world.diskLog === null ? [] : [world.diskLog.disk])];
+  return runScenario(options, trace, (sim) => {
+    const disks = [...sim.disks, ...(sim.diskLog === null ? [] : [sim.diskLog.disk])];
     for (const disk of disks) disk.latchSyncErrors();
-    world.start();
-    for (let region = 0; region < REGIONS; region += 1) writeBlock(world, region);
-    world.advanceTime(10 * CLEAN_AFTER_MS);
-    sendRequests(world, prng);
+    sim.start();
+    for (let region = 0; region < REGIONS; region += 1) writeBlock(sim, region);
+    sim.advanceTime(10 * CLEAN_AFTER_MS);
+    sendRequests(sim, prng);
 
     const fault = prng.pick(['flush', 'all writes', 'metadata writes'] as const);
     for (const disk of disks) inject(disk, fault);
-    sendRequests(world, prng);
-    world.advanceTime(prng.pick([1, 2 * CLEAN_AFTER_MS, 40_000]));
+    sendRequests(sim, prng);
+    sim.advanceTime(prng.pick([1, 2 * CLEAN_AFTER_MS, 40_000]));
     for (const disk of disks) disk.faults.clear();
 
-    world.advanceTime(RECOVERY_MS);
-    checkRecovered(world);
-    world.stopCleanly();
+    sim.advanceTime(RECOVERY_MS);
+    checkRecovered(sim);
+    sim.stopCleanly();
   });
 }
 
-function writeBlock(world: Simulation, region: number, flags: number = REQ_FLAG.NONE): void {
-  world.submit({ op: REQ_OP.WRITE, flags, sector: region * REGION_SECTORS, sectors: 8 });
+function writeBlock(sim: Simulation, region: number, flags: number = REQ_FLAG.NONE): void {
+  sim.submit({ op: REQ_OP.WRITE, flags, sector: region * REGION_SECTORS, sectors: 8 });
 }
 
-function sendRequests(world: Simulation, prng: Prng): void {
+function sendRequests(sim: Simulation, prng: Prng): void {
   for (let left = prng.below(4); left > 0; left -= 1) {
-    if (prng.ratio(1, 4)) world.submit(FLUSH);
-    else writeBlock(world, prng.below(REGIONS), prng.pick([REQ_FLAG.NONE, REQ_FLAG.FUA]));
-    world.advanceBy(prng.below(20));
+    if (prng.ratio(1, 4)) sim.submit(FLUSH);
+    else writeBlock(sim, prng.below(REGIONS), prng.pick([REQ_FLAG.NONE, REQ_FLAG.FUA]));
+    sim.advanceBy(prng.below(20));
   }
 }
 
@@ -77,26 +77,26 @@ function inject(disk: SimDisk, fault: 'flush' | 'all writes' | 'metadata writes'
  * Checks that the mirror serves I/O and keeps checksums again. A leg that was ejected during the
  * outage may stay ejected, because re-adding it is the daemon's task.
  */
-function checkRecovered(world: Simulation): void {
-  const { state } = getMirrorStatus(world.daemon.mirror);
+function checkRecovered(sim: Simulation): void {
+  const { state } = getMirrorStatus(sim.daemon.mirror);
   if (state !== 'in-sync' && state !== 'degraded') {
     throw new SimFailure('I9', `the mirror is still ${state} after the outage`);
   }
-  const bare = world.daemon.mirror.legs.find((leg) => leg.isActive && !leg.hasChecksums);
-  if (world.options.keepsChecksums === true && bare !== undefined) {
-    throw new SimFailure('S1', `${bare.name} keeps no checksums after the outage`);
+  const unprotectedLeg = sim.daemon.mirror.legs.find((leg) => leg.isActive && !leg.hasChecksums);
+  if (sim.options.keepsChecksums === true && unprotectedLeg !== undefined) {
+    throw new SimFailure('S1', `${unprotectedLeg.name} keeps no checksums after the outage`);
   }
   // Eviction exposes any data or checksum that a failed sync dropped and the mirror did not write again.
-  for (const { medium } of world.disks) medium.evictLostBlocks();
-  world.runUntilIdle();
+  for (const { medium } of sim.disks) medium.evictLostBlocks();
+  sim.runUntilIdle();
   // Each client receives the error for its lost writes once.
-  for (let left = world.origins.length; left > 0; left -= 1) world.submit(FLUSH);
-  world.runUntilIdle();
-  world.onOpDone = (op) => {
+  for (let left = sim.origins.length; left > 0; left -= 1) sim.submit(FLUSH);
+  sim.runUntilIdle();
+  sim.onOpDone = (op) => {
     if (op.error !== ERRNO.OK) throw new SimFailure('I9', `${String(op)} failed after the outage`);
   };
-  world.readAll();
-  writeBlock(world, 0, REQ_FLAG.FUA);
-  world.submit(FLUSH);
-  world.runUntilIdle();
+  sim.readAll();
+  writeBlock(sim, 0, REQ_FLAG.FUA);
+  sim.submit(FLUSH);
+  sim.runUntilIdle();
 }

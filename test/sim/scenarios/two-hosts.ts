@@ -165,7 +165,7 @@ class Cluster {
    * reachable server's owner.
    */
   private startInstance(host: string): MirrorInstance {
-    this.instances.get(host)?.terminate('started anew');
+    this.instances.get(host)?.terminate('restarted');
     this.startCount += 1;
     const reachable = this.servers.filter(({ isUp, partitions }) => isUp && !partitions.has(host));
     const writer = withHigherEpoch(
@@ -182,13 +182,13 @@ class Cluster {
    * over, and all legs must be identical and contain every acknowledged write.
    */
   private recoverAndVerify(): void {
-    this.log('all is healed');
+    this.log('faults have stopped');
     for (const server of this.servers) {
       server.isUp = true;
       for (const host of HOSTS) server.healPartition(host);
     }
     const instances = [...this.instances.values()];
-    this.runUntil('healing', () =>
+    this.runUntil('the recovery', () =>
       instances.every((instance) => instance.isStopped || instance.isInSync),
     );
     const last = this.startInstance(
@@ -201,7 +201,7 @@ class Cluster {
       bytes.subarray(0, SECTORS * SECTOR_SIZE),
     );
     if (first === undefined || others.some((other) => Buffer.compare(first, other) !== 0)) {
-      throw new SimFailure('equal legs', 'they are in sync, and differ');
+      throw new SimFailure('equal legs', 'the legs are in sync, but their data differs');
     }
     for (const [region, acked] of this.ackedWrites.entries()) {
       checkRead(first.subarray(region * REGION_SECTORS * SECTOR_SIZE), region, acked);
@@ -225,7 +225,7 @@ function checkRead(bytes: Uint8Array, region: number, acked: number): number {
   if (actual >= acked) return actual;
   throw new SimFailure(
     'acknowledged',
-    `region ${region} has write ${actual}; a client was told of ${acked}`,
+    `region ${region} has write ${actual}, but write ${acked} was acknowledged`,
   );
 }
 
@@ -300,7 +300,7 @@ class MirrorInstance {
   /** Abandons the legs for which the mirror is waiting, as `dmio confirm-fenced` does. */
   confirmFenced(): void {
     const legs = this.mirror?.peerLossGate.awaitedLegs ?? [];
-    this.log(`gives up ${legs.map(({ name }) => name).join()}`);
+    this.log(`abandons ${legs.map(({ name }) => name).join()}`);
     for (const { name } of legs) this.cluster.abandonedLegs.add(name);
     this.mirror?.peerLossGate.abandonLegs(legs);
   }
@@ -483,7 +483,7 @@ class MirrorInstance {
       if (onLeg !== null && lineage !== null) checkNotDiverged(leg.name, onLeg, lineage);
     } catch (error) {
       if (this.isOutdated) {
-        this.terminate('the others have gone on');
+        this.terminate('another host has newer data');
         return;
       }
       // With three legs, the leg that could rule out divergence may be unreachable. An operator
@@ -499,8 +499,8 @@ class MirrorInstance {
     // A leg that was lost again during its resync may look rolled back, so it may need a full
     // resync.
     if (fullResyncReason !== null && !resyncingLegs.has(leg.name))
-      throw new SimFailure('delta', `${leg.name}: ${fullResyncReason}`);
-    this.log(fullResyncReason === null ? 'by a delta' : `whole: ${fullResyncReason}`);
+      throw new SimFailure('bitmap resync', `${leg.name}: ${fullResyncReason}`);
+    this.log(fullResyncReason === null ? 'bitmap resync' : `full resync: ${fullResyncReason}`);
     resyncingLegs.add(leg.name);
     reAddLeg(mirror, leg, at(this.links, leg.slot), fullResyncReason === null, () => undefined);
   }
