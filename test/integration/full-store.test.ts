@@ -9,7 +9,7 @@ import { runSync, type RunResult } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
 
 const MIB = 2 ** 20;
-const place = new Sandbox();
+const sandbox = new Sandbox();
 let daemon: TestProcess;
 let disks: string[] = [];
 
@@ -17,70 +17,83 @@ let disks: string[] = [];
 function qemuIo(...commands: readonly string[]): RunResult {
   const args = commands.flatMap((command) => ['-c', command]);
   return runSync(
-    place.dir,
+    sandbox.dir,
     'qemu-io',
     '-f',
     'raw',
     '-t',
     'writeback',
     ...args,
-    place.exportUri('data'),
+    sandbox.exportUri('data'),
   );
 }
 
+function hasChecksums(disk: string): boolean {
+  const examined = JSON.parse(sandbox.ok('--json', 'examine', disk)) as {
+    checksumBytes: number | null;
+  };
+  return examined.checksumBytes !== null;
+}
+
 function fillStore(): void {
-  const fill = (): void => writeFileSync(place.path('store/fill'), Buffer.alloc(17 * MIB, 1));
+  const fill = (): void => writeFileSync(sandbox.path('store/fill'), Buffer.alloc(17 * MIB, 1));
   expect(fill).toThrow('ENOSPC');
 }
 
 describeAsRoot('after a sync has failed on a full store', () => {
   beforeEach(async () => {
-    mkdirSync(place.path('store'));
-    runProgram('mount', '-t', 'tmpfs', '-o', 'size=16m', 'none', place.path('store'));
+    mkdirSync(sandbox.path('store'));
+    runProgram('mount', '-t', 'tmpfs', '-o', 'size=16m', 'none', sandbox.path('store'));
     for (const name of ['a', 'b']) {
-      const image = place.path(`store/${name}`);
+      const image = sandbox.path(`store/${name}`);
       writeFileSync(image, '');
       truncateSync(image, 16 * MIB);
       disks.push(runProgram('losetup', '-f', '--show', image));
     }
-    daemon = await startDaemon(place.dir);
+    daemon = await startDaemon(sandbox.dir);
   });
 
   afterEach(async () => {
     await daemon.stop('SIGKILL');
     for (const disk of disks) runProgram('losetup', '-d', disk);
     disks = [];
-    runProgram('umount', '-l', place.path('store'));
+    runProgram('umount', '-l', sandbox.path('store'));
   });
 
   it('a mirror reports the lost write and recovers by itself', async () => {
-    place.ok('create', 'data', '--mirror', ...disks, '--cache', 'writeback', '--assume-clean');
+    sandbox.ok('create', 'data', '--mirror', ...disks, '--cache', 'writeback', '--assume-clean');
     expect(qemuIo('write -P 1 0 1M', 'flush').code).toBe(0);
     fillStore();
     const lost = qemuIo('write -P 2 4M 64k', 'flush');
-    expect([lost.stdout, lost.code]).toEqual([expect.stringContaining('wrote 65536'), 1]);
+    expect(lost).toMatchObject({
+      stdout: expect.stringContaining('wrote 65536') as string,
+      code: 1,
+    });
     expect(qemuIo('read -P 1 0 1M').code).toBe(0);
 
-    rmSync(place.path('store/fill'));
-    await daemon.waitUntil(() => place.getStatus('data').state === 'in-sync', 100_000);
+    rmSync(sandbox.path('store/fill'));
+    await daemon.waitUntil(() => sandbox.getStatus('data').state === 'in-sync', 100_000);
     expect(qemuIo('read -P 1 0 1M', 'write -P 3 8M 64k', 'flush').code).toBe(0);
     // Concurrent syncs use the other file descriptions, which must not report the old error again.
-    const before = place.getStatus('data').legs.map(({ errors }) => errors);
+    const before = sandbox.getStatus('data').legs.map(({ errors }) => errors);
     const writes = Array.from({ length: 32 }, (_, i) => `aio_write -f -P 4 ${9216 + 4 * i}k 4k`);
     expect(qemuIo(...writes, 'aio_flush').stdout).not.toContain('failed');
-    const { legs, sizeBytes } = place.getStatus('data');
+    const { legs, sizeBytes } = sandbox.getStatus('data');
     expect(legs.map(({ errors }) => errors)).toEqual(before);
+
+    // A leg that was failed and re-added receives its checksums in the background.
+    await daemon.waitUntil(() => disks.every(hasChecksums), 100_000);
 
     // Closing the loop devices drops their page cache, so what follows sees the stored bytes.
     expect(await daemon.stop()).toBe(0);
-    const stored = place.readLegData('store/a', sizeBytes ?? 0);
-    expect(stored.equals(place.readLegData('store/b', sizeBytes ?? 0))).toBe(true);
+    const stored = sandbox.readLegData('store/a', sizeBytes ?? 0);
+    expect(stored.equals(sandbox.readLegData('store/b', sizeBytes ?? 0))).toBe(true);
     expect(stored.subarray(8 * MIB, 8 * MIB + 65536).every((byte) => byte === 3)).toBe(true);
-    for (const disk of disks) place.ok('verify', disk);
-  }, 150_000);
+    for (const disk of disks) sandbox.ok('verify', disk);
+  }, 250_000);
 
   it('a linear device keeps failing FLUSH, because it cannot rewrite what was lost', () => {
-    place.ok(
+    sandbox.ok(
       'create',
       'data',
       '--table',
@@ -90,7 +103,7 @@ describeAsRoot('after a sync has failed on a full store', () => {
     );
     fillStore();
     expect(qemuIo('write -P 2 4M 64k', 'flush').code).toBe(1);
-    rmSync(place.path('store/fill'));
+    rmSync(sandbox.path('store/fill'));
     expect(qemuIo('write -P 2 8M 64k', 'flush').code).toBe(1);
   });
 });
