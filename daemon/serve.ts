@@ -13,6 +13,7 @@ import type { DaemonSettings } from './service/daemon.ts';
 import { listOutOfSyncLegs } from './devices/close.ts';
 import { DEFAULT_RE_ADD_POLICY } from './devices/manage/auto-re-add.ts';
 import type { DeviceRequest } from './devices/create/spec.ts';
+import { DIFFERENT_LEG_REMEDY } from './legs/content.ts';
 import { validateSocketPath, takeListenFds } from './net/listen.ts';
 import { openLog } from './log/log.ts';
 import { LogSink, openNonblockingStderr } from './log/sink.ts';
@@ -128,12 +129,7 @@ function toDeviceRequest(options: ServeOptions): DeviceRequest {
   };
 }
 
-const REFUSE_DIFFERENT = {
-  kind: 'refuse-different',
-  hint:
-    'the first leg would be copied over it. ' +
-    'If it is an older copy of the first leg, use --create. Otherwise, erase it with wipefs -a',
-} as const;
+const REFUSE_DIFFERENT = { kind: 'refuse-different', hint: DIFFERENT_LEG_REMEDY } as const;
 
 /** Validates the endpoint options and returns the settings of the private daemon. */
 function toDaemonSettings(options: ServeOptions): Omit<DaemonSettings, 'initialDevice'> {

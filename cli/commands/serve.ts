@@ -54,7 +54,8 @@ export function addServe(program: Command): void {
       '--create',
       reflow(`
         create missing leg files of --size, and write new metadata if the log needs it and the legs have
-        none; the data on the first leg is kept and copied to the other legs
+        none; the data on the first leg is kept and copied to the other legs, unless they contain a different
+        filesystem or a different version of the same one
       `),
     )
     .option(

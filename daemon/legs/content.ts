@@ -11,6 +11,11 @@ import { readRange } from './sector-io.ts';
 /** Two legs that agree in this many sectors at the start have the same superblock of any common filesystem. */
 const HEAD_SECTORS = sectorsFloor(68 * 1024);
 
+/** The advice of `dmio serve`, which has no `--force`, for a leg that `checkCopiesOrBlank` refuses. */
+export const DIFFERENT_LEG_REMEDY =
+  'it differs from the first leg, which would be copied over it. ' +
+  'List the leg with the data to keep first, and erase the other leg with wipefs -a';
+
 /**
  * Throws if any of the legs has a known signature.
  * @throws ControlError would-lose-data, io
@@ -33,14 +38,14 @@ export async function checkNoSignature(
 }
 
 /**
- * Throws if a leg has a known signature and is not a copy of the first leg.
- * @param allowsStale also accept a leg that has the same UUID as the first leg, but has diverged from it
+ * Throws if a leg has a known signature and is not a copy of the first leg. An equal UUID is not enough, because it
+ * does not show which of two diverged copies is newer.
  * @throws ControlError would-lose-data, io
  */
 export async function checkCopiesOrBlank(
   legs: OpenLegs,
   paths: readonly string[],
-  { allowsStale, remedy }: { readonly allowsStale: boolean; readonly remedy: string },
+  remedy: string,
 ): Promise<void> {
   const [first, ...others] = paths;
   if (first === undefined) return;
@@ -48,10 +53,8 @@ export async function checkCopiesOrBlank(
   for (const path of others) {
     const found = await probeLeg(legs, path);
     if (found === undefined) continue;
-    if (isSameContent(found, await probeOrFail(source))) {
-      if (allowsStale && found.id !== undefined) continue;
-      if (await haveEqualHeads(getDevice(legs, path), source)) continue;
-    }
+    const hasSameSignature = isSameContent(found, await probeOrFail(source));
+    if (hasSameSignature && (await haveEqualHeads(getDevice(legs, path), source))) continue;
     throw new ControlError(
       'would-lose-data',
       `leg ${path} contains ${found.description}; ${remedy}`,

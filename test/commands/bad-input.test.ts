@@ -212,7 +212,7 @@ describe('dmio serve', () => {
     makeBadLegs();
     copyFileSync('fs.img', 'copy.img');
     createSparseFile('zero.img', 4 * MIB);
-    const message = `${EXT4_MESSAGE.replace('F/', path('/'))}; the first leg would be copied over it. If it is an older copy of the first leg, use --create. Otherwise, erase it with wipefs -a`;
+    const message = `${EXT4_MESSAGE.replace('F/', path('/'))}; it differs from the first leg, which would be copied over it. List the leg with the data to keep first, and erase the other leg with wipefs -a`;
     await expectRefused(5, message, 'serve --socket nbd.sock --mirror zero.img fs.img');
     await serve('--mirror fs.img copy.img');
   });

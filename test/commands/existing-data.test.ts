@@ -216,12 +216,30 @@ describe('probing a leg', () => {
   });
 });
 
-it('lets serve --create overwrite an older copy of the first leg', async () => {
-  makeImage('a.img', 'mkfs.ext4 -q @; cp @ b.img; e2label @ newer');
-  await expectRefused(5, /b\.img contains a filesystem/, `${SERVE} --mirror a.img b.img`);
-  await serve('--mirror a.img b.img --create --name data');
-  await waitForSync();
-  expect(shell('e2label b.img')).toBe('newer');
+describe('a diverged copy of the filesystem on the first leg', () => {
+  it.each(['', '--create', '--create --log native', '--create --metadata external:.'])(
+    'is overwritten only after wipefs by serve %s',
+    async (options) => {
+      makeImage('old.img', 'mkfs.ext4 -q @; cp @ new.img; e2label new.img newer');
+      const before = [hashFile('old.img'), hashFile('new.img')];
+      const refusal = /new\.img contains a filesystem .*data to keep first, .*wipefs -a/;
+      await expectRefused(5, refusal, `${SERVE} --mirror old.img new.img ${options}`);
+      expect([hashFile('old.img'), hashFile('new.img')]).toEqual(before);
+      shell('wipefs -a old.img');
+      await serve(`--mirror new.img old.img ${options}`);
+      await waitForSync();
+      expect(shell('e2label old.img')).toBe('newer');
+    },
+  );
+
+  it('is not overwritten by serve as a new leg of a mirror with a disk log', async () => {
+    makeImage('a.img', 'mkfs.ext4 -q @; cp @ new.img; e2label new.img newer');
+    await serve('--mirror a.img b.img --log disk=log --create --size 16M');
+    await stop();
+    const command = `${SERVE} --mirror a.img new.img --log disk=log`;
+    await expectRefused(5, /new\.img contains a filesystem .*wipefs -a/, command);
+    expect(shell('e2label new.img')).toBe('newer');
+  });
 });
 
 describe('the size of a mirror that keeps the data of a leg', () => {

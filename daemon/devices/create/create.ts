@@ -35,7 +35,12 @@ import {
 import { checkRegionCount } from '../../table/geometry.ts';
 import { getRecordedLegSizes } from '../checks/grown-legs.ts';
 import { SectorUndoLog } from '../../legs/undo-log.ts';
-import { probeOrFail, checkCopiesOrBlank, checkNoSignature } from '../../legs/content.ts';
+import {
+  DIFFERENT_LEG_REMEDY,
+  probeOrFail,
+  checkCopiesOrBlank,
+  checkNoSignature,
+} from '../../legs/content.ts';
 import { OpenLegs, type LogSizeFn } from '../../legs/open-legs.ts';
 import { refuseTruncation } from './kept-data.ts';
 import { validateSyncSource, type NewLegsInfo } from './check-source.ts';
@@ -386,7 +391,7 @@ async function checkLegContent(
 ): Promise<void> {
   const { content } = request;
   if (content.kind === 'take') {
-    if (request.source === 'serve') await refuseUnrelatedContent(request, legs, paths);
+    if (request.source === 'serve') await refuseDifferentContent(request, legs, paths);
     return;
   }
   const [first = '', ...others] = paths;
@@ -399,13 +404,13 @@ async function checkLegContent(
       await checkNoSignature(legs, [first], firstLegHint, true);
       return;
     case 'refuse-different':
-      await checkCopiesOrBlank(legs, paths, { allowsStale: false, remedy: hint });
+      await checkCopiesOrBlank(legs, paths, hint);
   }
 }
 
 const WIPE_REMEDY = 'the mirror would overwrite it; if it is not needed, erase it with wipefs -a';
 
-/** A leg that the record in a disk log does not list gets a full resync, so that leg must not hold unrelated data. */
+/** A leg that the record in a disk log does not list gets a full resync, so that leg must not hold different data. */
 async function refuseContentOfAddedLegs(
   { content, source }: DeviceRequest,
   legs: OpenLegs,
@@ -415,25 +420,27 @@ async function refuseContentOfAddedLegs(
   const inSync = record.legs.filter(({ state }) => state === 'in-sync').slice(0, 1);
   const added = record.legs.filter(({ uuid }) => uuid === '');
   const paths = [...inSync, ...added].map(({ path }) => path);
-  await checkCopiesOrBlank(legs, paths, { allowsStale: true, remedy: WIPE_REMEDY });
+  await checkCopiesOrBlank(legs, paths, WIPE_REMEDY);
 }
 
 /**
- * `serve --create` keeps the data of the first leg and overwrites older copies of that data. It is not `--force`, so it
- * does not overwrite unrelated data on another leg or on the log device.
+ * `serve --create` keeps the data of the first leg. It is not `--force`, so it does not overwrite different data on
+ * another leg or on the log device.
  */
-async function refuseUnrelatedContent(
+async function refuseDifferentContent(
   request: DeviceRequest,
   legs: OpenLegs,
   paths: readonly string[],
 ): Promise<void> {
-  const remedy = WIPE_REMEDY;
-  await checkCopiesOrBlank(legs, paths, { allowsStale: true, remedy });
+  await checkCopiesOrBlank(legs, paths, DIFFERENT_LEG_REMEDY);
   const log = parseLogDevice(request.log) ?? findLogPath(request.table ?? '') ?? '';
   const device = legs.devices.get(log);
   const found = device && (await probeOrFail(device, `log ${log}`));
   if (found === undefined) return;
-  throw new ControlError('would-lose-data', `log ${log} contains ${found.description}; ${remedy}`);
+  throw new ControlError(
+    'would-lose-data',
+    `log ${log} contains ${found.description}; ${WIPE_REMEDY}`,
+  );
 }
 
 /** The lines of the device, whose size is now known. */
