@@ -23,6 +23,8 @@ export type Refusal =
    * source of the initial resync, so that `--force` would keep that data.
    */
   | { readonly code: 'leg-has-data'; readonly leg: string; readonly isSource: boolean }
+  /** The leg still has I/O in flight or is not responding, so the same command may succeed later without any change. */
+  | { readonly code: 'leg-not-ready' }
   /** The device exists, but has no such leg. */
   | { readonly code: 'unknown-leg'; readonly leg: string }
   /** The configuration file has an error at this line. */

@@ -31,9 +31,13 @@ const ERROR_CODES: Readonly<Record<OpenErrorCode, ErrorCode>> = {
  * Converts an OpenError to a ControlError whose message starts with `role`. Returns other errors
  * unchanged.
  */
-export function openErrorToControlError(error: unknown, role: 'leg' | 'log' = 'leg'): unknown {
+export function openErrorToControlError(
+  error: unknown,
+  role: 'leg' | 'log' | 'mirror state file' = 'leg',
+): unknown {
   if (!(error instanceof OpenError)) return error;
-  return new ControlError(ERROR_CODES[error.code], `${role} ${error.message}`);
+  const refusal = error.code === 'unfenced' ? ({ code: 'leg-not-ready' } as const) : undefined;
+  return new ControlError(ERROR_CODES[error.code], `${role} ${error.message}`, refusal);
 }
 
 /**

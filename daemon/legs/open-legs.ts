@@ -515,7 +515,8 @@ export class OpenLegs {
     await this.releaseStacked();
   }
 
-  private async closeStateFile(): Promise<void> {
+  /** Closes the mirror state file, if it is open, and thereby releases its lock. */
+  async closeStateFile(): Promise<void> {
     await this.stateFile?.close();
     this.stateFile = null;
   }

@@ -24,6 +24,7 @@ import {
 } from '../../core/mirror/format/superblock.ts';
 import { openFileDevice } from '../fsio/open-file.ts';
 import type { FileDevice } from '../fsio/file-device.ts';
+import { openErrorToControlError } from '../legs/errors.ts';
 import { makeDirectory } from '../os/mkdir.ts';
 import { getErrorCode, describeError } from '../os/system-error.ts';
 import { removeFileDurably, writeFileAtomic } from './atomic-file.ts';
@@ -100,10 +101,17 @@ export class StateFileDir {
     }
   }
 
-  /** For whoever moves the data of the mirror. @throws OpenError */
-  open(mirrorUuid: string, loop: Loop): Promise<FileDevice> {
+  /**
+   * Opens and locks the state file of a mirror that is about to start.
+   * @throws ControlError busy: another mirror is using the file; any other reason why a file cannot be opened
+   */
+  async open(mirrorUuid: string, loop: Loop): Promise<FileDevice> {
     const options = { loop, readOnly: false, exclusive: true, cache: 'writeback' } as const;
-    return openFileDevice(this.getPath(mirrorUuid), options);
+    try {
+      return await openFileDevice(this.getPath(mirrorUuid), options);
+    } catch (error) {
+      throw openErrorToControlError(error, 'mirror state file');
+    }
   }
 
   /**

@@ -1,6 +1,6 @@
 // Two hosts, each with a disk that its dmiod serves: a leg belongs to one mirror host at a time.
 // The rule itself is unit/net/owners'; test/cluster has Pacemaker decide.
-import { mkdirSync, writeFileSync } from 'node:fs';
+import { cpSync, mkdirSync, writeFileSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as turn } from 'node:timers/promises';
@@ -125,6 +125,44 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   await a.ok(`assemble ${a.leg} ${b.leg}`);
   await a.write(oracle);
   expect(await a.ok('scrub data')).toContain('no mismatches');
+});
+
+describe('a mirror of remote legs with external metadata', () => {
+  async function createWithExternalMetadata() {
+    const [a, b] = await startTwoHosts();
+    const metadataDir = createTempDir();
+    await create(a, a.leg, b.leg, `--metadata external:${metadataDir}`);
+    const oracle = new WriteOracle(MIB);
+    await a.write(oracle);
+    const assemble = (dir: string): string =>
+      `assemble ${a.leg} ${b.leg} --metadata external:${dir}`;
+    return { a, b, metadataDir, oracle, assemble };
+  }
+
+  it('is refused while its state file is in use, and is assembled after it has stopped', async () => {
+    const { a, b, metadataDir, oracle, assemble } = await createWithExternalMetadata();
+    const refused = await b.dmio(assemble(metadataDir));
+    expect(refused.stderr).toMatch(/^dmio: mirror state file \S+ is in use/);
+    expect(refused.code).toBe(5);
+    // The refusal has not fenced the first host.
+    await a.write(oracle);
+    await a.ok('remove data');
+    await b.ok(assemble(metadataDir));
+    await b.write(oracle);
+    expect([oracle.findViolations(a.data), oracle.findViolations(b.data)]).toEqual([[], []]);
+  });
+
+  it('is taken over by a host that has a copy of the metadata', async () => {
+    const { a, b, metadataDir, oracle, assemble } = await createWithExternalMetadata();
+    // A suspended mirror does not change its metadata, so the copy is current.
+    await a.ok('suspend data');
+    const copy = createTempDir();
+    cpSync(metadataDir, copy, { recursive: true });
+    await b.ok(assemble(copy));
+    await b.write(oracle);
+    await b.ok('wait data --in-sync');
+    expect([oracle.findViolations(a.data), oracle.findViolations(b.data)]).toEqual([[], []]);
+  });
 });
 
 it('a leg that is a device of the taker itself is taken over, too', async () => {

@@ -48,7 +48,6 @@ import { countRegions } from '../../../core/mirror/format/describe.ts';
 import { computeBitmapLayout } from '../../../core/mirror/format/layout.ts';
 import { StateFileDir } from '../../state/mirror-state-files.ts';
 import { withStoredBitmap } from './external-metadata.ts';
-import { openErrorToControlError } from '../../legs/errors.ts';
 import { checkNoDuplicateLegs } from '../../legs/names.ts';
 import type { FileDevice } from '../../fsio/file-device.ts';
 import { describeError } from '../../os/system-error.ts';
@@ -343,7 +342,7 @@ export async function openStateFile(
     if (!isKnown) await stateFiles?.create(authoritative, bitmapBytes);
     return (await stateFiles?.open(authoritative.mirrorUuid, loop)) ?? null;
   } catch (error) {
-    if (isNew || !hasMetadataOnLegs) throw openErrorToControlError(error);
+    if (isNew || !hasMetadataOnLegs) throw error;
     log.warn(
       { set: authoritative.mirrorName, why: describeError(error) },
       'cannot open the mirror state file; starting without it',

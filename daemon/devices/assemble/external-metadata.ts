@@ -56,6 +56,8 @@ export async function planExternalMirror(
     record.legs.some((leg) => leg.path === path && leg.state !== state);
   const blankLegs = new Set(currentLegs.filter(isBlank).map(({ path }) => path));
   const plan = planFromStateFile(superblock, record, (path) => legs.isOpen(path), blankLegs);
+  // A takeover plans a second time after fencing, and the lock from the first plan would block this open.
+  await legs.closeStateFile();
   legs.stateFile = await new StateFileDir(dir).open(superblock.mirrorUuid, legs.loop);
   return withStoredBitmap(plan, legs.stateFile, false);
 }
