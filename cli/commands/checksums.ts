@@ -21,7 +21,7 @@ export function addChecksums(program: Command): void {
       reflow(`
         Turn data checksums on or off for a running mirror. With checksums, a scrub can identify which
         leg is corrupt and repair it, even in a mirror with two legs. Client I/O pauses briefly during
-        the change, but does not fail.
+        the change, but does not fail. The device must not be suspended.
 
         After you turn checksums on, run "dmio scrub" to compute them for existing data. Turning
         checksums off also turns off --verify-reads.

@@ -161,8 +161,11 @@ export function swapTable(
   );
   parts.legSuperblocks = legSuperblocks;
   parts.lowerDevices = lowerDevices;
-  if (mirror !== null && parts.mirror !== null)
+  if (mirror !== null && parts.mirror !== null) {
+    // This state belongs to the device and is not stored anywhere, so the new mirror inherits it.
     mirror.writebackErrors = parts.mirror.writebackErrors;
+    mirror.resync.inheritSettings(parts.mirror.resync);
+  }
   parts.mirror?.lifecycle.retire();
   parts.mapped.swapTable(table);
   parts.mirror = mirror;

@@ -122,6 +122,12 @@ export class Resync {
     this.isPausedManually = true;
   }
 
+  /** Takes over the operator's rate limits and pause from the resync of the mirror that this one replaces. */
+  inheritSettings(previous: Resync): void {
+    this.throttle.setLimits(previous.throttle.limits);
+    this.isPausedManually = previous.isPausedManually;
+  }
+
   /** When no region of the waiter's is in doubt any more, or one of them cannot be settled, it is told. */
   resyncOnDemand(waiter: ResyncWaiter): void {
     this.waiters.push(waiter);

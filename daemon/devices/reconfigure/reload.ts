@@ -146,6 +146,19 @@ export async function clearInactiveTable(device: Device): Promise<void> {
   await inactive?.addedLegs.close();
 }
 
+/**
+ * Refuses a command that suspends and resumes the device internally, because that would end the operator's suspension.
+ * @param action completes "cannot ... NAME", for example "resize"
+ * @throws ControlError busy
+ */
+export function checkNotSuspended({ name, isSuspended }: Device, action: string): void {
+  if (!isSuspended) return;
+  throw new ControlError(
+    'busy',
+    `cannot ${action} ${name}: it is suspended. To resume it, run: dmio resume ${name}`,
+  );
+}
+
 /** @throws ControlError busy: a device below it is suspended */
 export async function suspendDevice(device: Device, flush: boolean): Promise<void> {
   if (device.isSuspended) return;

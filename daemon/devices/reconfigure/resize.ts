@@ -15,7 +15,14 @@ import { FileDevice } from '../../fsio/file-device.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import type { Device } from '../device.ts';
 import { validateTableRegions } from '../../table/geometry.ts';
-import { clearInactiveTable, resumeIo, loadTable, resumeDevice, suspendDevice } from './reload.ts';
+import {
+  checkNotSuspended,
+  clearInactiveTable,
+  resumeIo,
+  loadTable,
+  resumeDevice,
+  suspendDevice,
+} from './reload.ts';
 import { getDataCapacityFn, growNativeMirror } from './resize-native.ts';
 import { chooseRegionSectors } from '../create/spec.ts';
 import { shellQuote } from '../../../core/control/shell-quote.ts';
@@ -86,7 +93,9 @@ async function reconnectGrownExports(device: Device): Promise<void> {
     const unresponsive = grown[renewed.indexOf(false)];
     if (unresponsive !== undefined) {
       const reason = `leg ${unresponsive.name} has grown, but its server is not responding. Try again later`;
-      throw new ControlError('busy', `cannot resize ${device.name}: ${reason}`);
+      throw new ControlError('busy', `cannot resize ${device.name}: ${reason}`, {
+        code: 'leg-not-ready',
+      });
     }
   } finally {
     for (const grownLeg of grown) grownLeg.close();
@@ -103,7 +112,7 @@ function getGrowableLegs(
   spec: TableSpec,
   text: string,
 ): readonly DeviceReference[] {
-  const { name, inactive, isSuspended } = device;
+  const { name, inactive } = device;
   const unsupported = (reason: string): ControlError =>
     new ControlError('unsupported', `cannot resize ${name}: ${reason}`);
   const [line, ...more] = spec.lines;
@@ -121,11 +130,7 @@ function getGrowableLegs(
         'dmio resume, or discard it with dmio clear',
     );
   }
-  if (isSuspended)
-    throw new ControlError(
-      'busy',
-      `cannot resize ${name}: it is suspended. To resume it, run: dmio resume ${name}`,
-    );
+  checkNotSuspended(device, 'resize');
   const log = findLogPath(text);
   return line.spec.devices.filter(({ path }) => path !== log);
 }

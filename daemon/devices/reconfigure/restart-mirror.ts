@@ -9,7 +9,7 @@ import { createLegProxy } from '../../runtime/leg-proxy.ts';
 import { RemoteLeg } from '../../remote/leg.ts';
 import { normalizeMirrorPolicy, type MirrorPolicy } from '../../state/device-record.ts';
 import type { Device } from '../device.ts';
-import { resumeIo, suspendDevice } from './reload.ts';
+import { checkNotSuspended, resumeIo, suspendDevice } from './reload.ts';
 import { applyPlanToLegs, planNativeMirror, formatPlanTable } from '../assemble/plan.ts';
 
 /** Clients wait meanwhile, and see no error. @throws ControlError the device is as it was */
@@ -20,6 +20,7 @@ export async function changeMirrorPolicy(device: Device, policy: MirrorPolicy): 
       `${device.name}: checksums require a mirror with the native log and internal metadata`,
     );
   }
+  checkNotSuspended(device, 'change the settings of');
   await suspendDevice(device, true);
   try {
     const { record, eventNr } = await device.runner.call('freeze', { allowDataLoss: false });

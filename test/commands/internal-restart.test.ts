@@ -1,0 +1,69 @@
+// Some commands replace the running mirror with a new one. That must not undo what the operator has set on the device.
+import { truncateSync } from 'node:fs';
+
+import type { ResyncReport } from '../../core/control/status.ts';
+import {
+  MIB,
+  create,
+  expectEqualData,
+  expectRefused,
+  ok,
+  start,
+  status,
+  waitForSync,
+  write,
+} from '../support/daemon/in-process.ts';
+
+async function reloadSameTable(): Promise<void> {
+  await ok('reload data --table', (await ok('table data')).trim());
+  await ok('resume data');
+}
+
+async function growLegsAndResize(): Promise<void> {
+  for (const leg of ['a.img', 'b.img']) truncateSync(leg, 32 * MIB);
+  await ok('resize data');
+}
+
+describe.each(['node', 'auto'])('on the engine %s', (engine) => {
+  beforeEach(() => start(`engine = "${engine}"\n`));
+
+  it.each(['checksums data off', 'checksums data on', 'resize data'])(
+    '%s leaves a suspended device suspended',
+    async (command) => {
+      await create();
+      await ok('suspend data');
+      await expectRefused(5, /it is suspended\. .*dmio resume data/, command);
+      expect((await status()).state).toBe('suspended');
+    },
+  );
+
+  it.each([
+    ['checksums', 'native', () => ok('checksums data off')],
+    ['resize', 'native', growLegsAndResize],
+    ['resize', 'core', growLegsAndResize],
+    ['reload', 'core', reloadSameTable],
+  ])('%s keeps the resync rates and the pause with the %s log', async (_, log, restartMirror) => {
+    await create('--log', log);
+    await write(7, 0, 1);
+    await ok('resync data --pause --min-rate 8MiB --max-rate 64MiB');
+    await restartMirror();
+    await ok('leg add data c.img --create');
+    expect((await status()).resync).toMatchObject({ paused: true, doneBytes: 0 });
+    const report = JSON.parse(await ok('--json resync data')) as ResyncReport;
+    expect(report).toMatchObject({ minBytesPerSecond: 8 * MIB, maxBytesPerSecond: 64 * MIB });
+    await waitForSync();
+    expectEqualData('a.img', 'c.img');
+  });
+
+  it('checksums does not continue a resync that is paused midway', async () => {
+    await create();
+    await write(7, 0, 1);
+    await ok('resync data --pause');
+    await ok('leg add data c.img --create');
+    await ok('checksums data off');
+    expect((await status()).resync).toMatchObject({ paused: true, doneBytes: 0 });
+    await ok('resync data');
+    await waitForSync();
+    expectEqualData('a.img', 'c.img');
+  });
+});
