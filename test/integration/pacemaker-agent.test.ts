@@ -1,6 +1,8 @@
 // The Pacemaker agent against a real daemon, without a cluster. Pacemaker starts the mirror on the peer as soon as the
 // agent reports it as stopped, so that report must never be a guess. test/cluster covers the agent in a real cluster.
+import { once } from 'node:events';
 import { existsSync, mkdirSync, rmSync, symlinkSync, writeFileSync } from 'node:fs';
+import { connect } from 'node:net';
 import { join } from 'node:path';
 
 import { Sandbox } from '../support/process/sandbox.ts';
@@ -65,6 +67,26 @@ it('fails while the control socket of a running daemon is deleted, under any spe
   expectUnknownState(place.path('alias/control.sock'));
   await daemon.stop();
   expectStopped();
+});
+
+it('fails while a second daemon answers on the control path of the first one', async () => {
+  rmSync(place.path('control.sock'));
+  mkdirSync(place.path('second'));
+  const second = await startDaemon(place.path('second'), '--control', place.path('control.sock'));
+  expectUnknownState();
+  // Removing a device of the same name from the second daemon does not stop the mirror either.
+  place.ok('create', 'data', '--table', '0 8 zero');
+  expect(runAgent('stop').code).toBe(OCF.ERR_GENERIC);
+  await second.stop();
+  await daemon.stop();
+  expectStopped();
+});
+
+it('does not count a connected client as a second daemon', async () => {
+  const client = connect(place.path('control.sock'));
+  await once(client, 'connect');
+  expect(runAgent('stop').code).toBe(OCF.SUCCESS);
+  client.destroy();
 });
 
 it('fails while the daemon is running and dmio is not usable', () => {
