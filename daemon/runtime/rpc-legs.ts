@@ -525,6 +525,7 @@ function checkLegIdle(leg: Leg): void {
   throw new ControlError(
     'busy',
     `leg ${leg.name} still has ${detail} in flight from before it failed. Try again later`,
+    { code: 'leg-not-ready' },
   );
 }
 

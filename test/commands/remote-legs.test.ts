@@ -3,7 +3,8 @@
 import { copyFileSync, existsSync, readFileSync, renameSync, truncateSync } from 'node:fs';
 
 import { Prng } from '../../core/base/prng.ts';
-import type { StatsReport } from '../../core/control/status.ts';
+import type { LegReport, StatsReport } from '../../core/control/status.ts';
+import { isLegNotReady } from '../support/process/leg-not-ready.ts';
 import { createNbdkit, ServerProcess } from '../support/process/nbd-servers.ts';
 import type { RunResult } from '../support/process/run.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
@@ -61,16 +62,15 @@ async function create(...extra: readonly string[]): Promise<void> {
 /** As soon as its server has closed what there was, and all requests there have ended. */
 async function retryReadd(...args: readonly string[]): Promise<RunResult> {
   for (;;) {
-    const result = await dmio('leg re-add data', ...args);
-    if (!/has not closed|Try again later/.test(result.stderr)) return result;
+    const result = await dmio('--json leg re-add data', ...args);
+    if (!isLegNotReady(result)) return result;
   }
 }
 
-/** What it says. */
-async function readd(...extra: readonly string[]): Promise<string> {
+async function readd(...extra: readonly string[]): Promise<LegReport> {
   const result = await retryReadd('1', ...extra);
   expect([result.stderr, result.code]).toEqual(['', 0]);
-  return result.stdout;
+  return JSON.parse(result.stdout) as LegReport;
 }
 
 /** A mirror hears of a server when somebody asks for something. */
@@ -99,7 +99,7 @@ describe('a mirror of a file and an export', () => {
       await server.start();
       await client.stop();
       expect(client.errors).toEqual(new Map());
-      expect(await readd()).toMatch(/, [\d.]+ (KiB|MiB) to copy/);
+      expect((await readd()).outOfSyncBytes).toBeGreaterThan(0);
       const { devices } = JSON.parse(await ok('stats data --json')) as StatsReport;
       expect(devices[0]?.legs[0]?.io.read.bytes).toBeLessThan(SIZE / 2);
       await expectLegsEqual();
@@ -139,7 +139,7 @@ describe('a mirror of a file and an export', () => {
       await server.start();
       for (let i = 0; i < 4; i += 1) await expectPattern(1, 0, 8);
       await waitForLegFailure();
-      expect(await readd()).toContain('8 MiB to copy');
+      expect((await readd()).outOfSyncBytes).toBe(8 * MIB);
       await expectLegsEqual();
     },
   );
@@ -156,7 +156,7 @@ describe('a mirror of a file and an export', () => {
     await server.start();
     await waitForLegFailure();
     const result = await retryReadd('1');
-    expect(result.stderr).toMatch(/belongs to mirror other .*use --force$/m);
+    expect(result.stderr).toMatch(/belongs to mirror other .*use --force"/);
     await readd('--force');
     await expectLegsEqual();
   });
@@ -173,7 +173,7 @@ describe('a mirror of a file and an export', () => {
     await server.kill();
     truncateSync('far.img', 2 * SIZE);
     await server.start();
-    expect(await readd()).toContain('8 MiB to copy');
+    expect((await readd()).outOfSyncBytes).toBe(8 * MIB);
     await expectLegsEqual();
     truncateSync('a.img', 2 * SIZE);
     // It learns of that by new connections.
@@ -203,7 +203,7 @@ describe('an export', () => {
     await server.kill();
     renameSync('far.img', 'new.img');
     await startServer('new');
-    const moved = await retryReadd(uri('new'), '--json');
+    const moved = await retryReadd(uri('new'));
     expect([moved.stderr, moved.code]).toEqual(['', 0]);
     expect(JSON.parse(moved.stdout)).toMatchObject({ leg: uri('new') });
     await expectLegsEqual();

@@ -18,6 +18,7 @@ import {
   expectIo,
   readLegData,
 } from '../support/daemon/in-process.ts';
+import { isLegNotReady } from '../support/process/leg-not-ready.ts';
 
 /** Each device has one, but for those that stand on each other. */
 const THREADED_CONFIG = 'engine = "auto"\n';
@@ -135,6 +136,9 @@ describe('a leg whose device stands still', () => {
         'u',
       );
       await expectRefused(5, expectedError, 'leg re-add u dm:x');
+      // Only the timeout can go away by itself.
+      const refused = await dmio('--json leg re-add u dm:x');
+      expect(isLegNotReady(refused)).toBe(expectedError === timeoutError);
 
       await ok('leg add u c');
       await waitUntil(async () => (await status('u')).legs[2]?.state === 'in-sync', 'u');

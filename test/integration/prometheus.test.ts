@@ -104,7 +104,7 @@ it('has an answer to every query of the dashboard, and for every alert', async (
   sandbox.ok('leg', 'fail', 'filled', 'd.img');
   io('filled', 'write 0 256M');
   sandbox.ok('resync', 'filled', '--min-rate', '1M', '--max-rate', '1M');
-  sandbox.ok('leg', 're-add', 'filled', 'd.img');
+  sandbox.reAddLeg('filled', 'd.img');
 
   let emptyQueries = queries();
   expect(emptyQueries.length).toBeGreaterThan(15);

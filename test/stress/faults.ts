@@ -98,5 +98,6 @@ function failAndRestore(injectFault: (leg: StressLeg) => Promise<void> | void): 
 
 /** By the daemon itself, or else by hand; one that is in is left alone. */
 async function ensureReAdded(stress: StressTest, leg: StressLeg): Promise<void> {
-  if (!(await stress.isLegActive(leg))) await stress.dmio('leg', 're-add', DEVICE_NAME, leg.path);
+  if (!(await stress.isLegActive(leg)))
+    await stress.dmio('--json', 'leg', 're-add', DEVICE_NAME, leg.path);
 }

@@ -7,6 +7,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
 import { call } from '../../cli/client/connection.ts';
+import { isLegNotReady } from '../support/process/leg-not-ready.ts';
 import { runAsync, runOrThrow } from '../support/process/run.ts';
 import { DMIO, DMIOD, TestProcess } from '../support/process/test-process.ts';
 import { StressClients, DEVICE_MIB } from './clients.ts';
@@ -113,14 +114,14 @@ export class StressTest {
     return this.prng.pick(this.faultNames);
   }
 
-  /** `dmio ARGS...`: what it printed. Who is told to try again later does so. @throws when it fails */
+  /** Runs `dmio ARGS...` and returns its output. With `--json`, retries while a leg is not ready. @throws on failure */
   async dmio(...args: readonly string[]): Promise<string> {
     const argv = [DMIO, '--control', 'control.sock', ...args];
     const deadlineMs = performance.now() + TIMEOUT_SECONDS * 1000;
     for (;;) {
       const result = await runAsync(this.options.dir, process.execPath, ...argv);
       if (result.code === 0) return result.stdout;
-      if (result.stderr.endsWith('Try again later\n') && performance.now() < deadlineMs) continue;
+      if (isLegNotReady(result) && performance.now() < deadlineMs) continue;
       throw new Error(
         `dmio ${args.join(' ')}: exit ${String(result.code)}: ${result.stderr.trim()}`,
       );

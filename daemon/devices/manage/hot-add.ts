@@ -282,7 +282,7 @@ async function withProbeTimeout(
   ]);
   if (validated !== null) return validated;
   const message = `leg ${path} has not responded for ${LEG_DRAIN_TIMEOUT_MS / 1000} s`;
-  throw new ControlError('busy', `${message}. Try again later`);
+  throw new ControlError('busy', `${message}. Try again later`, { code: 'leg-not-ready' });
 }
 
 /** What has a leg's name now may be somebody's whose marks nobody here knows. */

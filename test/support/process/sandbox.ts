@@ -3,6 +3,7 @@ import { closeSync, mkdirSync, openSync, readSync } from 'node:fs';
 import { resolve, join } from 'node:path';
 
 import type { DeviceStatus, StatusReport } from '../../../core/control/status.ts';
+import { isLegNotReady } from './leg-not-ready.ts';
 import { dmio } from './programs.ts';
 import { createTempDir } from '../util/temp-dir.ts';
 
@@ -36,15 +37,20 @@ export class Sandbox {
     return resolve(this.dir, name);
   }
 
-  /** What `dmio ARGS...` prints; it must succeed without a word on stderr. Who is told to try again later does so. */
+  /** Runs `dmio ARGS...`, which must succeed with nothing on stderr, and returns its output. */
   ok(...args: readonly string[]): string {
-    const deadlineMs = performance.now() + RETRY_TIMEOUT_MS;
-    let result = dmio(this.dir, ...args);
-    while (result.stderr.endsWith('Try again later\n') && performance.now() < deadlineMs) {
-      result = dmio(this.dir, ...args);
-    }
+    const result = dmio(this.dir, ...args);
     expect([result.stderr, result.code]).toEqual(['', 0]);
     return result.stdout;
+  }
+
+  /** Re-adds a leg as soon as the I/O from before its failure has completed. */
+  reAddLeg(name: string, leg: string): void {
+    const deadlineMs = performance.now() + RETRY_TIMEOUT_MS;
+    let result;
+    do result = dmio(this.dir, '--json', 'leg', 're-add', name, leg);
+    while (isLegNotReady(result) && performance.now() < deadlineMs);
+    expect([result.stderr, result.code]).toEqual(['', 0]);
   }
 
   readLegData(leg: string, bytes: number): Buffer {
