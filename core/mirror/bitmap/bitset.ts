@@ -1,16 +1,26 @@
+/*
+ * An in-memory bitmap with one bit per region of a RAID 1 mirror. A region is the fixed-size range
+ * of the device that one bit covers. In all methods, the range `first` to `last` includes both
+ * ends.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { popcount } from '../../base/error-bits.ts';
 
 const ALL_BITS = 0xffffffff;
 
-/** Not by a shift: there may be 2^31 regions and more, and a shift makes negative numbers of these. */
+/**
+ * Returns the index of the 32-bit word that holds a region's bit. This divides instead of shifting,
+ * because a JavaScript shift turns region numbers of 2^31 and above into negative numbers.
+ */
 function toWordIndex(region: number): number {
   return (region - (region & 31)) / 32;
 }
 
 /**
- * A set of region numbers, one bit each: "this leg lacks these regions". 1 TiB in regions of
- * 512 KiB is 256 KiB of memory.
+ * A set of region numbers from 0 to `total - 1`, such as the regions that one leg of the mirror has
+ * missed. A device of 1 TiB with regions of 512 KiB needs 256 KiB of memory per set. The class also
+ * serves for other small integers, such as the block numbers of the on-disk bitmap.
  */
 export class RegionBitset {
   readonly total: number;
@@ -23,7 +33,7 @@ export class RegionBitset {
     this.words = new Uint32Array(Math.ceil(total / 32));
   }
 
-  /** How many regions are in the set. */
+  /** The number of bits that are set. */
   get count(): number {
     return this.bitCount;
   }
@@ -32,7 +42,7 @@ export class RegionBitset {
     return ((this.words[toWordIndex(region)]! >>> (region & 31)) & 1) === 1;
   }
 
-  /** Adds regions first..last, both included. */
+  /** Sets the bits from `first` to `last`. */
   setRange(first: number, last: number): void {
     assert(first >= 0 && first <= last && last < this.total, 'region outside the bitmap');
     const end = toWordIndex(last);
@@ -60,7 +70,7 @@ export class RegionBitset {
     this.bitCount -= 1;
   }
 
-  /** Takes regions first..last out, both included. */
+  /** Clears the bits from `first` to `last`. */
   clearRange(first: number, last: number): void {
     for (let region = this.next(first); region >= 0 && region <= last;) {
       this.clear(region);
@@ -68,11 +78,11 @@ export class RegionBitset {
     }
   }
 
-  /** True: some region of first..last is in one of the two only. */
+  /** Returns true if this bitmap and `other` differ in any bit from `first` to `last`. */
   differsInRange(other: RegionBitset, first: number, last: number): boolean {
     for (let region = first; region <= last;) {
       const wordIndex = toWordIndex(region);
-      // Words that are alike are so throughout, and most are.
+      // Most words are equal, so skip them without testing each bit.
       if (this.words[wordIndex] === other.words[wordIndex]) region = (wordIndex + 1) * 32;
       else if (this.test(region) !== other.test(region)) return true;
       else region += 1;
@@ -90,6 +100,7 @@ export class RegionBitset {
     this.bitCount = 0;
   }
 
+  /** Sets every bit that is set in `other`, which must have the same size. */
   addAll(other: RegionBitset): void {
     assert(other.total === this.total, 'the bitmaps have different region counts');
     if (other.bitCount === 0) return;
@@ -102,7 +113,7 @@ export class RegionBitset {
     this.bitCount = bitCount;
   }
 
-  /** Adds what `other` has of first..last, both included. */
+  /** Sets every bit from `first` to `last` that is set in `other`. */
   addRangeFrom(other: RegionBitset, first: number, last: number): void {
     for (let region = other.next(first); region >= 0 && region <= last;) {
       this.setRange(region, region);
@@ -110,25 +121,28 @@ export class RegionBitset {
     }
   }
 
-  /** Adds what is in `these` and not in `but`. */
+  /** Sets every bit that is set in `included` but not in `excluded`. */
   addDifference(included: RegionBitset, excluded: RegionBitset): void {
     for (let region = included.next(0); region >= 0; region = included.next(region + 1)) {
       if (!excluded.test(region)) this.setRange(region, region);
     }
   }
 
-  /** True when any of first..last is in the set. */
+  /** Returns true if any bit from `first` to `last` is set. */
   anyInRange(first: number, last: number): boolean {
     const found = this.findFirstSet(first, toWordIndex(last));
     return found >= 0 && found <= last;
   }
 
-  /** The first member at `from` or above; -1 when there is none. */
+  /** Returns the lowest set bit at or above `from`, or -1 if there is none. */
   next(from: number): number {
     return this.findFirstSet(from, this.words.length - 1);
   }
 
-  /** The same, but looked for up to this word only. */
+  /**
+   * Returns the lowest set bit at or above `from`, or -1. The search ends after the word with index
+   * `lastWord`.
+   */
   private findFirstSet(from: number, lastWord: number): number {
     if (this.bitCount === 0) return -1;
     for (

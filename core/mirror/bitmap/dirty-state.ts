@@ -1,33 +1,65 @@
-/** A region in memory: where its mark is on its way to the log, and what it says there. */
+/*
+ * The in-memory state of each region in the write-intent bitmap of a RAID 1 mirror.
+ *
+ * A region is the fixed-size range that one bitmap entry covers. A region must be marked as dirty
+ * on disk before data is written to it, so that a resync after a crash knows where the legs (the
+ * copies) may differ. write-intent.ts changes the states. The cleaner (lazy-clear.ts) is a periodic
+ * task that marks regions as clean again once they have been idle for a few of its timer ticks.
+ */
+
+/**
+ * The state of a region, including changes that have not reached the disk yet. The first three
+ * values equal those of the on-disk format. The order matters: a region in state DIRTY or above may
+ * be dirty on disk.
+ */
 export const DIRTY_STATE = {
-  /** Never written; in the log too. */
+  /** The region has never been written, and the on-disk bitmap says so. */
   NEVER_WRITTEN: 0,
-  /** Not written since it was cleaned; in the log too. */
+  /** The region is clean on disk and has not been written since. */
   CLEAN: 1,
-  /** Dirty in the log, on all active legs: data may go out. */
+  /**
+   * The region is dirty on disk, on every leg that receives writes. Only this state allows data to
+   * be written.
+   */
   DIRTY: 2,
-  /** To be dirty in the log; it may be already. */
+  /**
+   * The region needs a bitmap write before data may be written. The region may or may not be dirty
+   * on disk already.
+   */
   SET_PENDING: 3,
-  /** The write that makes it dirty in the log is under way. */
+  /**
+   * The bitmap write that marks the region as dirty is in flight, or waits for a superblock update.
+   */
   SETTING: 4,
-  /** The write that makes it clean in the log is under way. */
+  /** The bitmap write that marks the region as clean is queued or in flight. */
   CLEARING: 5,
-  /** As CLEANING, for a region that was marked ahead and then never written. */
+  /**
+   * Like CLEARING, for a region that was marked in anticipation of a write that never came. The
+   * region returns to NEVER_WRITTEN.
+   */
   CLEARING_UNWRITTEN: 6,
 } as const;
 
-/** Written since it was marked, and not yet idle for as many turns of the cleaner. */
+/**
+ * The flag in a region's activity byte that is set by a write, and cleared when the region becomes
+ * clean.
+ */
 const WRITTEN_FLAG = 0x80;
+/** The number of cleaner ticks without a write after which a region counts as idle. */
 const IDLE_TICKS = 3;
 
 /**
- * The one question a write asks of the log. For a set without a log it is always yes; for one with
- * a log it is one byte a region, and a byte stored: when it was written last.
+ * Tells the write path whether a range is already dirty, and tracks how recently each region was
+ * written. This takes two bytes per region. A mirror without a persistent bitmap passes 0 for
+ * `regions`, and all writes may then proceed at once.
  */
 export class RegionDirtyState {
   readonly isEnabled: boolean;
+  /** The DIRTY_STATE of each region. */
   readonly states: Uint8Array;
-  /** For each region WRITTEN, and the turns left until it counts as idle. */
+  /**
+   * For each region, WRITTEN_FLAG combined with the number of ticks left until the region is idle.
+   */
   private readonly activity: Uint8Array;
 
   constructor(regions: number) {
@@ -36,7 +68,11 @@ export class RegionDirtyState {
     this.activity = new Uint8Array(regions);
   }
 
-  /** True: data may go to first..last now. */
+  /**
+   * Returns true if the regions `first` to `last` (inclusive) are all dirty on disk, and restarts
+   * their idle countdown. If the result is false, the caller must have the regions marked before
+   * writing.
+   */
   tryBeginWrite(first: number, last: number): boolean {
     if (!this.isEnabled) return true;
     for (let region = first; region <= last; region += 1) {
@@ -47,12 +83,12 @@ export class RegionDirtyState {
     return true;
   }
 
-  /** Written since the last turn of the cleaner. */
+  /** Returns true if the region has been written since the last `advanceIdle`. */
   wasWrittenThisTick(region: number): boolean {
     return this.activity[region] === (WRITTEN_FLAG | IDLE_TICKS);
   }
 
-  /** A turn of the cleaner has come for the region. True: it has been idle for long enough. */
+  /** Counts one cleaner tick for the region, and returns true if the region is now idle. */
   advanceIdle(region: number): boolean {
     const ticksLeft = this.activity[region]! & ~WRITTEN_FLAG;
     if (ticksLeft === 0) return true;
@@ -64,10 +100,12 @@ export class RegionDirtyState {
     return (this.activity[region]! & ~WRITTEN_FLAG) === 0;
   }
 
+  /** Returns true if the region has been written since the last `resetActivity`. */
   wasWritten(region: number): boolean {
     return (this.activity[region]! & WRITTEN_FLAG) !== 0;
   }
 
+  /** Forgets the region's writes, after the region has become clean on disk. */
   resetActivity(region: number): void {
     this.activity[region] = 0;
   }

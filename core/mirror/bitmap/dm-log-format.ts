@@ -1,14 +1,18 @@
 /**
- * The kernel's dirty log on a device of its own (dm-log.c, `disk`), format version 2, byte for byte:
+ * Encodes and decodes the on-disk dirty log of the kernel's dm-mirror target (the `disk` log type
+ * of dm-log.c, format version 2). The log is a write-intent bitmap on a separate device, with one
+ * bit for each fixed-size region of the mirror. All integers are little-endian.
  *
- *   0     magic 0x4d695272, LE32 ("rRiM" on the disk)
- *   4     version 2, LE32; 1 is read as 2
- *   8     number of regions, LE64; 2^64 - 1: "whatever there are", as LVM initialises a log
- *   16    not used, kept as found
- *   1024  a bit a region, LE: region r is mask 1 << (r & 7) of byte 1024 + (r >> 3); 1 is clean
+ *     offset  contents
+ *     0       magic number 0x4d695272 (32 bits, "rRiM" on disk)
+ *     4       version 2 (32 bits); version 1 is read in the same way
+ *     8       number of regions (64 bits); LVM initializes a log with 2^64 - 1, meaning all regions
+ *     16      unused, and preserved as found
+ *     1024    bitmap: region r is bit (r & 7) of byte 1024 + (r >> 3), and a SET bit means CLEAN
  *
- * The bits are padded with zeros to 8 bytes, the whole to the log device's logical block. Nothing says
- * which leg is good: the kernel copies leg 0 over the others wherever a bit is 0.
+ * The bitmap is padded with zeros to a multiple of 8 bytes, and the whole log to the logical block
+ * size of its device. The log does not say which leg (copy) of the mirror is current: the kernel
+ * copies leg 0 to the other legs wherever a bit is 0.
  */
 import { assert } from '../../base/assert.ts';
 import { SECTOR_SIZE } from '../../base/units.ts';
@@ -16,44 +20,57 @@ import { RegionBitset } from './bitset.ts';
 
 const MAGIC = 0x4d695272;
 const VERSION = 2;
-/** Magic, version, and for how many regions: nothing of what is clean. */
+/** The size of the header, which holds the magic number, the version and the number of regions. */
 export const DISK_LOG_HEADER_BYTES = 16;
-/** Where it says for how many. */
+/** The byte offset of the number of regions. */
 export const DISK_LOG_COUNT_OFFSET = 8;
-/** Where the bits begin. */
+/** The byte offset of the bitmap. */
 export const DISK_LOG_BITS_OFFSET = 1024;
 const BITS_OFFSET = DISK_LOG_BITS_OFFSET;
 const REGIONS_PER_WORD = 64;
 
-/** Where in the log the region's bit is. Not by a shift: there may be 2^31 regions and more. */
+/**
+ * Returns the offset in the log of the byte that holds a region's bit. This divides instead of
+ * shifting, because a JavaScript shift overflows for region numbers of 2^31 and above.
+ */
 export function regionToByteOffset(region: number): number {
   return BITS_OFFSET + Math.floor(region / 8);
 }
 
-/** What the table line says after the region size. */
+/**
+ * The optional argument that follows the region size in a dm-mirror table line. `sync` forces a
+ * resync of all regions, and `nosync` declares the legs identical.
+ */
 export type DiskLogSyncMode = 'sync' | 'nosync' | undefined;
 
 export type DecodedDiskLog =
   | {
       readonly kind: 'read';
-      /** Regions where the legs may differ. */
+      /** The regions in which the legs may differ. */
       readonly dirty: RegionBitset;
-      /** False: no log was there, or the line says to forget it. */
+      /**
+       * True if the stored bits were used. False if the device had no log, or if `sync` or `nosync`
+       * overrides the log.
+       */
       readonly isExisting: boolean;
-      /** As many regions as its header says; 0 where no log was there. */
+      /** The number of regions according to the header, or 0 if the device had no log. */
       readonly storedRegionCount: number;
     }
   | { readonly kind: 'refused'; readonly reason: string };
 
-/** Bytes of the log of so many regions, on a device of such blocks. */
+/**
+ * Returns the size in bytes of a log for `regions` regions, rounded up to the logical block size
+ * `blockBytes`.
+ */
 export function computeDiskLogBytes(regions: number, blockBytes: number): number {
   const bitBytes = (Math.ceil(regions / REGIONS_PER_WORD) * REGIONS_PER_WORD) / 8;
   return Math.ceil((BITS_OFFSET + bitBytes) / blockBytes) * blockBytes;
 }
 
 /**
- * What the log says of a mirror of `regions` regions. Regions it does not know are dirty, or with
- * `nosync` clean; `sync` and `nosync` forget what it knows, at every start.
+ * Decodes the log for a mirror with `regions` regions, or refuses a log with an unknown version.
+ * Regions that the log does not cover are dirty. As in the kernel, `sync` and `nosync` override the
+ * stored bits on every call: `sync` makes all regions dirty, and `nosync` makes all regions clean.
  */
 export function decodeDiskLog(
   bytes: Uint8Array,
@@ -89,7 +106,7 @@ export function decodeDiskLog(
   };
 }
 
-/** Writes header and bits; bytes 16 to 1023 stay what they were. */
+/** Writes the header and the bitmap into `bytes`, leaving bytes 16 to 1023 unchanged. */
 export function encodeDiskLog(bytes: Uint8Array, dirty: RegionBitset): void {
   const regions = dirty.total;
   assert(
@@ -109,7 +126,10 @@ export function encodeDiskLog(bytes: Uint8Array, dirty: RegionBitset): void {
   }
 }
 
-/** 2^64 - 1 and everything else above is all there are. */
+/**
+ * Returns how many of the mirror's regions the log covers. Any larger stored count, such as LVM's
+ * 2^64 - 1, covers all of them.
+ */
 function countValidRegions(view: DataView, regions: number): number {
   return Math.min(readRegionCount(view), regions);
 }

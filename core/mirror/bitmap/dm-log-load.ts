@@ -1,3 +1,13 @@
+/*
+ * Computes the initial state of a RAID 1 mirror that uses the disk log, which is a write-intent
+ * bitmap on a separate device in the format of the kernel's dm-mirror (../disk-log.md).
+ *
+ * There are two sources of information. The mirror state file, if one was saved, says which legs
+ * (copies) are in sync and therefore hold every acknowledged write. The log has one bit per
+ * fixed-size region, and says only where the legs may differ. Where the two disagree, the state
+ * file takes precedence.
+ */
+
 import { assert } from '../../base/assert.ts';
 import type { BlockDevice } from '../../block/device.ts';
 import { decodeDiskLog, type DiskLogSyncMode } from './dm-log-format.ts';
@@ -6,46 +16,55 @@ import type { MirrorLegOptions, MirrorOptions } from '../options.ts';
 import { RegionBitset } from './bitset.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
 
-/** What is known before the log is looked at. */
+/**
+ * The log device and its content, and what the caller knows about the mirror from other sources.
+ */
 export interface DiskLogLoadOptions {
   readonly device: BlockDevice;
   readonly regions: number;
-  /** The log as it was read; null: it is begun anew, and its device holds zeros. */
+  /** The content of the log device, or null for a new log on a device that holds zeros. */
   readonly existingLog: Uint8Array | null;
   readonly sync: DiskLogSyncMode;
-  /** The legs stand as a record says. False: the set is new, to us. */
+  /**
+   * True if the states in `legs` come from a mirror state file. False if dmiod has not run this
+   * mirror before.
+   */
   readonly hasSavedState: boolean;
   readonly legs: readonly MirrorLegOptions[];
-  /** By the record, or by the user's word for a new set. */
+  /**
+   * True if the state file records a clean stop, or if the user has declared the legs of a new
+   * mirror identical.
+   */
   readonly isClean: boolean;
 }
 
 export type DiskLogMirrorOptions = Pick<MirrorOptions, 'legs' | 'isClean' | 'dirtyLog'>;
 
 /**
- * The decision table. The record says who holds every acknowledged write, the log only where legs may
- * differ; where both speak the record goes first.
+ * Returns the initial leg states and bitmap of the mirror, and the store that writes the log.
  *
- * | the set        | the log  | legs                                  | in doubt                         |
- * |----------------|----------|---------------------------------------|----------------------------------|
- * | on record      | read     | as on record; one that is not in sync | regions that are not clean; with |
- * |                |          | lacks everything, whatever is clean   | `sync` all. `nosync` was said of |
- * |                |          |                                       | the first start only             |
- * | on record      | new      | as on record                          | none after a clean stop, or all  |
- * | new, `nosync`, | any      | all in sync                           | none                             |
- * |   equal        |          |                                       |                                  |
- * | new            | read     | the kernel's word: the first is the   | none                             |
- * |                |          | truth, the others lack what is not    |                                  |
- * |                |          | clean                                 |                                  |
- * | new, or `sync` | new      | the first is the truth, the others    | none                             |
- * |                |          | lack everything                       |                                  |
+ * If there is a state file, the legs keep their saved states. A leg that is not in sync needs a
+ * full resync whatever the log says. The following regions start as dirty, and are resynced between
+ * the in-sync legs:
+ *
+ * - With an existing log, the regions that are not clean in the log. `sync` makes all regions
+ *   dirty. `nosync` is ignored, because it applies only to the first start.
+ * - With a new log, no region after a clean stop without `sync`, and otherwise all regions.
+ *
+ * If there is no state file, no region starts as dirty, and the legs start as follows:
+ *
+ * - If the legs were declared identical, as with `nosync`, all legs are in sync.
+ * - With an existing log and without `sync`, the kernel's rule applies: the first leg is the
+ *   source, and the other legs resync the regions that are not clean in the log.
+ * - Otherwise the first leg is the source, and the other legs need a full resync.
  */
 export function loadDiskLog(options: DiskLogLoadOptions): DiskLogMirrorOptions {
   const { device, regions, existingLog, hasSavedState, sync, isClean } = options;
   const needsDirtyBits = hasSavedState || !isClean;
   const dirty = needsDirtyBits ? loadDirtyRegions(options) : new RegionBitset(regions);
   const states = new Uint8Array(regions).fill(REGION_STATE.CLEAN);
-  // Of a new set: what a leg lacks is not clean in the log for as long as it does.
+  // A new mirror needs no dirty regions, because DmLogStore keeps a region from being clean in the
+  // log for as long as the region is out of sync on some leg.
   for (
     let region = hasSavedState ? dirty.next(0) : -1;
     region >= 0;
@@ -61,6 +80,10 @@ export function loadDiskLog(options: DiskLogLoadOptions): DiskLogMirrorOptions {
   };
 }
 
+/**
+ * Returns the regions that are not clean according to the log, or that must be assumed so if the
+ * log is new.
+ */
 function loadDirtyRegions({
   existingLog,
   regions,
@@ -78,6 +101,7 @@ function loadDirtyRegions({
   return dirty;
 }
 
+/** Returns the leg's options, with the resync of a resyncing leg limited to the `dirty` regions. */
 function withOutOfSync(leg: MirrorLegOptions, dirty: RegionBitset): MirrorLegOptions {
   if (leg.state !== 'resyncing') return leg;
   const outOfSync = new RegionBitset(dirty.total);

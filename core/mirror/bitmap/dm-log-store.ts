@@ -1,3 +1,13 @@
+/*
+ * Stores the write-intent bitmap of a RAID 1 mirror on a separate device, in the format of the
+ * kernel's dm-mirror (dm-log-format.ts, ../disk-log.md). The `BitmapStore` interface in store.ts
+ * documents the public methods.
+ *
+ * The log has one bit for each region (a fixed-size range of the mirror), and a set bit means
+ * clean. A leg is one copy of the data. In this file, a region is out of sync if some leg may not
+ * have its current content. A block is 4 KiB of the log.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
@@ -17,44 +27,58 @@ import { getRegionErrnos } from '../format/write.ts';
 import { REGION_STATE } from '../format/bitmap-format.ts';
 import type { Mirror } from '../state.ts';
 
-/** What is written at once, but for the last block of a log, which may be shorter. */
+/** The size of a block, which is the unit of log writes. The last block of a log may be shorter. */
 const LOG_BLOCK_BYTES = 4096;
 const BLOCK_SECTORS = sectorsFloor(LOG_BLOCK_BYTES);
 
-/** The kernel's letters: alive, a write failed, a flush failed. */
+/**
+ * The log's status letter in dm-mirror: A for alive, D after a failed write, and F after a failed
+ * flush.
+ */
 type LogHealth = 'A' | 'D' | 'F';
 
 /**
- * The region log on a device of its own, in the kernel's format. A bit is clean only where nobody
- * writes, nothing waits for a flush, members are equal, and no leg of the table lacks the region: the
- * kernel believes all legs of a clean region.
+ * Keeps an image of the log in memory and writes changed blocks to the log device.
  *
- * Each write is flushed before it is told of. Its sectors may land in any order, or some of them only:
- * nothing in one depends on another.
+ * Because dm-mirror trusts every leg in a clean region, a region is stored as clean only if it has
+ * no write in flight or unflushed, is identical on the in-sync legs, and is current on all other
+ * legs of the table.
+ *
+ * Each log write is flushed before it is reported as complete. A crash may persist any subset of
+ * its sectors, which is safe because no sector depends on another.
  */
 export class DmLogStore implements BitmapStore, DmIoOwner {
-  /** One bit does not say which leg: a leg that is out by the record is filled from the start. */
+  /**
+   * One bit per region cannot say which leg is outdated, so a leg that was not in sync needs a full
+   * resync after a restart.
+   */
   readonly keepsLacks = false;
   readonly isOnLegs = false;
   readonly blockCount: number;
   private readonly device: BlockDevice;
   private readonly regions: number;
-  /** The whole log, as it was written last. */
+  /** The whole log, as last submitted to the device. */
   private readonly image: Uint8Array;
-  /** Regions that are 0 in the log as it was written last, because a leg lacks them. */
+  /**
+   * The regions that were out of sync when their block was last written, and are therefore not
+   * clean in `image`.
+   */
   private readonly writtenOutOfSync: RegionBitset;
-  /** Blocks of which nobody knows what is on the device. */
+  /** The blocks whose last write failed, so that their content on the device is unknown. */
   private readonly unknownBlocks: RegionBitset;
   private client: DmIoClient | null = null;
   private readonly request = new DmIoRequest();
   private health: LogHealth = 'A';
   private mirror: Mirror | null = null;
-  /** Blocks of the write under way; none: there is none. */
+  /** The blocks of the write in flight. Empty if no write is in flight. */
   private inFlightBlocks: readonly number[] = [];
   private isFlushing = false;
   private done: (errno: number) => void = () => undefined;
 
-  /** `found`: the log as it was read; null: there is none, the device holds zeros. */
+  /**
+   * Builds the image, in which all regions except `dirty` are clean. `existingLog` is the content
+   * of the device, or null if the device holds zeros.
+   */
   constructor(device: BlockDevice, dirty: RegionBitset, existingLog: Uint8Array | null) {
     const length = computeDiskLogBytes(dirty.total, device.limits.logicalBlockSize);
     assert(sectorsToBytes(device.sectors) >= length, 'the dirty log is larger than its device');
@@ -72,7 +96,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     this.request.flags = REQ_FLAG.CLEAR_ERROR;
   }
 
-  /** The log's part of the kernel's status line. */
+  /** The log's fields in the status line of dm-mirror. */
   get kernelStatusArgs(): string {
     return `3 disk ${this.device.name} ${this.health}`;
   }
@@ -98,6 +122,10 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     used.setRange(0, this.blockCount - 1);
   }
 
+  /**
+   * Adds the blocks whose out-of-sync regions have changed since their last write, and the blocks
+   * whose last write failed.
+   */
   addChangedOutOfSyncBlocks(result: RegionBitset): void {
     result.addAll(this.unknownBlocks);
     const outOfSync = this.computeOutOfSync();
@@ -113,6 +141,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     }
   }
 
+  /** Adds all blocks, because the legs share one bitmap. */
   addOutOfSyncBlocks(_slot: number, result: RegionBitset): void {
     this.addUsedBlocks(result);
   }
@@ -140,6 +169,10 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     this.client?.submit(request);
   }
 
+  /**
+   * Handles the completion of a log write by submitting a flush, and the completion of that flush
+   * by reporting the result.
+   */
   dmIoDone(request: DmIoRequest): void {
     if (!request.errorBits.isEmpty) {
       const errno =
@@ -168,6 +201,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     this.done(errno);
   }
 
+  /** Records a new status letter. Emits `log-failed` for a failure, and logs a recovery. */
   private reportHealth(errno: number, health: LogHealth): void {
     const { device, attachedMirror } = this;
     this.health = health;
@@ -187,7 +221,10 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
     });
   }
 
-  /** The regions of the block, and which of them are 0 only because a leg lacks them. */
+  /**
+   * Updates one block of `image`. A region is clean if it is neither dirty nor out of sync. Unless
+   * `mayClear` is true, a region that was last written as out of sync still counts as such.
+   */
   private encode(
     block: number,
     source: RegionStateSource,
@@ -210,8 +247,9 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
   }
 
   /**
-   * Regions that some leg of the table lacks. A leg that is being filled may lose what has not been
-   * flushed since it was copied.
+   * Returns the regions in which the in-sync legs may differ, or that another leg has missed. While
+   * a leg is resyncing, all unflushed regions are included, because a crash could lose what was
+   * copied to that leg.
    */
   private computeOutOfSync(): RegionBitset {
     const mirror = this.attachedMirror;

@@ -1,11 +1,19 @@
+/*
+ * Flushes an idle RAID 1 mirror that has no persistent write-intent bitmap. With such a bitmap, the
+ * task that clears its bits (lazy-clear.ts) does the flush instead.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import type { Mirror } from '../state.ts';
 import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 
 /**
- * Of a set without a log of regions, whose cleaner would see to it: it is flushed once, when nothing has been written
- * for a while and not all of it is flushed. A leg that has lost some of that, as a server that was killed and is back,
- * says so to a FLUSH only; its clients may send none for days, and until then it would count as in sync.
+ * Flushes all legs (the copies of the data) once when writes have stopped and some are still
+ * unflushed. `IdleTimer` (idle-timer.ts) drives this task.
+ *
+ * A leg can lose unflushed writes, for example when its NBD server is killed and restarted, and
+ * only a FLUSH reveals the loss. Clients may not send a FLUSH for days, during which the leg would
+ * wrongly count as in sync.
  */
 export class IdleFlush implements IdleTask {
   private readonly mirror: Mirror;
@@ -15,19 +23,28 @@ export class IdleFlush implements IdleTask {
     this.mirror = mirror;
   }
 
+  /** Restarts the idle period. */
   onWrite(): void {
     this.idleTicks = 0;
   }
 
+  /** True if some write is not covered by a successful flush yet. */
   get hasWork(): boolean {
     return this.mirror.unflushed.count > 0 || this.mirror.flushingRegions.count > 0;
   }
 
+  /**
+   * Counts one timer tick, and returns true if the mirror has been idle for long enough and needs a
+   * flush.
+   */
   tick(): boolean {
     this.idleTicks += 1;
     return this.idleTicks >= IDLE_TICKS && this.hasWork;
   }
 
+  /**
+   * Flushes the legs. The final pass does nothing, because a mirror that stops is flushed anyway.
+   */
   runPass(isFinal: boolean, done: (errno: number) => void): void {
     if (isFinal) done(ERRNO.OK);
     else this.mirror.flush(done);

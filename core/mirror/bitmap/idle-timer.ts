@@ -1,24 +1,43 @@
+/*
+ * Schedules the background task that a RAID 1 mirror runs after writes have stopped: either
+ * clearing the write-intent bitmap (lazy-clear.ts) or, without a bitmap, a plain flush
+ * (idle-flush.ts).
+ *
+ * The timer ticks only while there is work. On each tick, the task decides whether a pass is due. A
+ * pass is one execution of the task's I/O. The same timer also probes the legs (the copies of the
+ * data) after a write or flush has failed on all of them.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import type { Timer } from '../../base/ports.ts';
 import type { Mirror } from '../state.ts';
 
 const DEFAULT_IDLE_MS = 5000;
-/** Who is left alone for so many turns is quiet. */
+/** The number of ticks without a write after which a region or a mirror counts as idle. */
 export const IDLE_TICKS = 3;
-/** A pass that failed is tried again later and later: legs that cannot flush are not to be hammered. */
+/**
+ * The longest delay between ticks. The delay doubles after each failed pass, so that legs that
+ * cannot flush are not retried constantly.
+ */
 const MAX_BACKOFF_MS = 30_000;
 
-/** What is done for a set when its clients leave it alone. */
+/** Background work that runs once clients have stopped writing. */
 export interface IdleTask {
-  /** There is something to do, now or in some turns. */
+  /** True if the task has work, either now or after further ticks. */
   readonly hasWork: boolean;
-  /** One more turn has passed. True: it is time for a pass. */
+  /** Counts one tick, and returns true if a pass is due. */
   tick(): boolean;
-  /** `isLast`: nobody writes any more, and the set is flushed when it is done. */
+  /**
+   * Runs one pass and calls `done` with 0 or an errno. `isFinal` is true when the mirror is
+   * stopping: no more writes will arrive, and the mirror is flushed after the pass.
+   */
   runPass(isFinal: boolean, done: (errno: number) => void): void;
 }
 
-/** When a chore has its turns, and when it has none. Nothing a client waits for stands behind it. */
+/**
+ * Delivers the ticks of one `IdleTask` and runs its passes, one at a time. Client requests never
+ * wait for a pass.
+ */
 export class IdleTimer {
   private readonly mirror: Mirror;
   private readonly task: IdleTask;
@@ -27,7 +46,7 @@ export class IdleTimer {
   private isBusy = false;
   private isStopped = false;
   private isPaused = false;
-  /** Passes that failed, one after the other. */
+  /** The number of passes and probes that have failed since the last success. */
   private consecutiveFailures = 0;
   private onPassDone: (() => void) | null = null;
 
@@ -41,6 +60,10 @@ export class IdleTimer {
     return this.timer !== null;
   }
 
+  /**
+   * Schedules the next tick, unless a tick is already scheduled, a pass is running, or the timer is
+   * paused or stopped.
+   */
   arm(): void {
     if (this.timer !== null || this.isBusy || this.isStopped || this.isPaused) return;
     this.timer = this.mirror.clock.after(this.computeDelayMs(), () => {
@@ -54,7 +77,7 @@ export class IdleTimer {
     return Math.max(this.tickMs, backoffMs);
   }
 
-  /** `done` when the pass under way has ended; no other begins until `resume`. */
+  /** Stops the ticks until `resume`, and calls `done` as soon as no pass is running. */
   pause(done: () => void): void {
     this.isPaused = true;
     this.timer?.cancel();
@@ -68,7 +91,10 @@ export class IdleTimer {
     this.armIfNeeded();
   }
 
-  /** A last pass over all there is: nobody writes any more. */
+  /**
+   * Stops the ticks permanently, waits for a running pass, runs the final pass, and then calls
+   * `done`. Clients must have stopped writing.
+   */
   stop(done: () => void): void {
     this.isStopped = true;
     this.timer?.cancel();
@@ -82,9 +108,14 @@ export class IdleTimer {
     else runFinalPass();
   }
 
+  /**
+   * Runs a pass if one is due, or else a probe if the mirror needs one, and then schedules the next
+   * tick.
+   */
   private tick(): void {
     const isPassDue = this.task.tick();
-    // One more flush that fails would spoil what is being written once more, and that without end.
+    // Do not flush while the resync is rewriting writes that a failed flush may have lost. Each
+    // further failure would invalidate that rewrite, which might then never finish.
     if (!(isPassDue || this.mirror.needsProbe) || this.mirror.hasLostWrites()) {
       this.armIfNeeded();
       return;

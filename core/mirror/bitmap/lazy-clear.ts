@@ -1,3 +1,36 @@
+/*
+ * The cleaner of the write-intent bitmap: the background task that marks regions of a RAID 1 mirror
+ * as clean again, several seconds after their last write. The delay saves a bitmap write whenever a
+ * region is written again soon.
+ *
+ * Terms:
+ *
+ * - A leg is one copy of the data, and a region is the fixed-size range that one bitmap entry
+ *   covers.
+ * - A group is the 496 regions whose states share one sector of the native bitmap. A block is the
+ *   unit in which the bitmap is written.
+ * - Each leg also has an out-of-sync bitmap, which records the regions that the leg has missed.
+ * - A region is inconsistent if the in-sync legs may differ there. Lost writes are acknowledged
+ *   writes that may not be durable because a flush failed on all in-sync legs.
+ * - A tick is one period of `IdleTimer`, by default a third of 5 seconds.
+ *
+ * One pass of the cleaner has these steps:
+ *
+ * 1. Write the pending data checksums of idle regions to the legs.
+ * 2. Flush all legs.
+ * 3. Select the dirty regions that are idle, flushed and consistent.
+ * 4. Store a new generation in the superblocks, and then store that number as the cleared
+ *    generation.
+ * 5. Write the changed out-of-sync bitmaps, which take over from the dirty bits for legs that are
+ *    absent.
+ * 6. Write the selected regions as clean.
+ *
+ * A leg whose generation is older than the bits on which it depends needs a full resync (invariant
+ * D1). Step 4 uses two superblock updates so that a leg that misses the first one still has a
+ * generation at which nothing was cleared, and needs only the marked regions resynced. Client
+ * requests do not wait for these updates.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import { STATES_PER_SECTOR } from '../format/layout.ts';
 import { RegionBitset } from './bitset.ts';
@@ -6,32 +39,27 @@ import { DIRTY_STATE, type RegionDirtyState } from './dirty-state.ts';
 import type { Mirror } from '../state.ts';
 import { IDLE_TICKS, type IdleTask } from './idle-timer.ts';
 
-/** The region log, for its cleaner. */
+/** The part of `DirtyLog` (write-intent.ts) that the cleaner uses. */
 interface CleanableLog {
   readonly store: BitmapStore | null;
   readonly dirtyState: RegionDirtyState;
   readonly isOnLegs: boolean;
-  /** Regions that would be in doubt after a crash now. */
+  /** The number of regions that would need a resync if the daemon crashed now. */
   readonly dirtyCount: number;
+  /** Makes the next write of the region's block store the region as clean. */
   beginClean(region: number): void;
-  /** Blocks are written, with lack bits that are gone cleared. */
+  /** Writes the given blocks, and allows that write to clear out-of-sync bits on disk. */
   clear(blocks: RegionBitset, done: (errno: number) => void): void;
 }
 
-/** While clients write there is a new superblock every so many turns: 10 s. */
+/**
+ * The number of ticks between superblock refreshes while clients write, which is 10 seconds by
+ * default.
+ */
 const REFRESH_TICKS = 2 * IDLE_TICKS;
 
 /**
- * Takes marks back, long after: regions in whose neighbourhood nothing has been written for a while.
- *
- *   save checksums -> flush the set -> choose what is quiet, flushed, not in doubt -> raise the generation, durably ->
- *   it is the cleared generation, durably -> lack bits of legs that are out -> clean
- *
- * Two superblocks, not one: a leg that missed the first still has a generation at which nothing had
- * been cleared, so it comes back by a delta (D1). Nothing a client waits for stands behind them.
- *
- * A client that never pauses would keep one superblock for hours, and a leg put back from a copy made
- * meanwhile would look like the others. So its superblock is renewed.
+ * Clears the dirty bits of idle regions, and refreshes the superblock while clients keep writing.
  */
 export class BitmapCleaner implements IdleTask {
   private readonly mirror: Mirror;
@@ -51,6 +79,10 @@ export class BitmapCleaner implements IdleTask {
     return this.mirror.checksums?.hasWork === true;
   }
 
+  /**
+   * Ages the dirty regions and refreshes the superblock if necessary. Returns true if a pass has
+   * regions to clean, or out-of-sync bits or checksums to write.
+   */
   tick(): boolean {
     const hasCleanableGroup = this.ageDirtyRegions();
     this.ticksSinceRefresh += 1;
@@ -62,7 +94,12 @@ export class BitmapCleaner implements IdleTask {
     );
   }
 
-  /** The same with a higher sequence, on every leg: one without it was put back (assemble.ts). */
+  /**
+   * Writes the superblock to all legs with a higher sequence number. Under continuous writes
+   * nothing is cleaned, so the superblock would otherwise stay the same for hours. Assembly
+   * (../assemble/select-superblock.ts) could then not recognize a leg that was restored from an
+   * image taken during that time.
+   */
   refreshSuperblock(): void {
     this.ticksSinceRefresh = 0;
     this.hasRecentWrites = false;
@@ -74,8 +111,9 @@ export class BitmapCleaner implements IdleTask {
   }
 
   /**
-   * Every dirty region is one turn closer to idle. True: there is a group where all are, and one of them
-   * can be cleaned when it is flushed. Else a region that nobody can settle would be flushed for ever.
+   * Moves every dirty region one tick closer to idle. Returns true if some group has only idle
+   * regions, at least one of which a flush would make cleanable. Without the second condition, a
+   * region that cannot be resynced would cause endless flushes.
    */
   private ageDirtyRegions(): boolean {
     const { states } = this.dirtyLog.dirtyState;
@@ -97,6 +135,10 @@ export class BitmapCleaner implements IdleTask {
     return hasCleanableGroup;
   }
 
+  /**
+   * Runs the steps that the file header lists, and calls `done` with 0 or an errno. The final pass,
+   * when the mirror stops, treats all regions as idle.
+   */
   runPass(isFinal: boolean, done: (errno: number) => void): void {
     const { checksums } = this.mirror;
     const isIdle = (region: number): boolean => isFinal || this.dirtyLog.dirtyState.isIdle(region);
@@ -104,6 +146,7 @@ export class BitmapCleaner implements IdleTask {
     else checksums.save(isIdle, () => this.flushAndClean(isFinal, done));
   }
 
+  /** Performs steps 2 to 4, and continues with the other steps if there is anything to write. */
   private flushAndClean(isFinal: boolean, done: (errno: number) => void): void {
     this.mirror.flush((errno) => {
       if (errno !== ERRNO.OK) {
@@ -123,6 +166,7 @@ export class BitmapCleaner implements IdleTask {
     });
   }
 
+  /** Performs step 5, and then continues with step 6. */
   private writeOutOfSyncChanges(
     selected: RegionBitset,
     isFinal: boolean,
@@ -134,6 +178,10 @@ export class BitmapCleaner implements IdleTask {
     });
   }
 
+  /**
+   * Performs step 6. Each region is checked again, because a client may have written to it since
+   * its selection.
+   */
   private clearDirtyBits(
     selected: RegionBitset,
     isFinal: boolean,
@@ -150,7 +198,10 @@ export class BitmapCleaner implements IdleTask {
     this.dirtyLog.clear(blocks, done);
   }
 
-  /** Whole groups only: where one region is busy its neighbours will be. */
+  /**
+   * Returns the cleanable regions of all groups that are entirely idle. A group with a busy region
+   * is skipped, because the neighbors of that region are likely to be written soon.
+   */
   private selectCleanableRegions(isFinal: boolean): RegionBitset {
     const selected = new RegionBitset(this.mirror.regions);
     const { states } = this.dirtyLog.dirtyState;
@@ -163,7 +214,8 @@ export class BitmapCleaner implements IdleTask {
         hasDirty = true;
         isGroupIdle = isFinal || this.dirtyLog.dirtyState.isIdle(region);
       }
-      // Of a million regions few are dirty, and clients wait.
+      // Skip groups without dirty regions, because scanning a million regions would delay client
+      // requests.
       for (let region = first; region < end && isGroupIdle && hasDirty; region += 1) {
         if (this.canClean(region, isFinal)) selected.setRange(region, region);
       }
@@ -171,7 +223,10 @@ export class BitmapCleaner implements IdleTask {
     return selected;
   }
 
-  /** On every active leg it holds the same, durably, and nobody is writing there. */
+  /**
+   * Returns true if the region is idle, and its data and checksums are durable and identical on all
+   * in-sync legs.
+   */
   private canClean(region: number, isFinal: boolean): boolean {
     const { mirror } = this;
     if (!isFinal && !this.dirtyLog.dirtyState.isIdle(region)) return false;
@@ -180,7 +235,10 @@ export class BitmapCleaner implements IdleTask {
     return !mirror.unflushed.test(region) && !mirror.flushingRegions.test(region);
   }
 
-  /** But for a flush there is nothing that keeps the region from being clean. */
+  /**
+   * Returns true if the region is dirty, and has no write in flight, no lost writes and no
+   * inconsistency.
+   */
   private isCleanableAfterFlush(region: number): boolean {
     const { mirror } = this;
     const state = this.dirtyLog.dirtyState.states[region];
@@ -189,6 +247,7 @@ export class BitmapCleaner implements IdleTask {
     return !mirror.pendingWrites.hasWrites(region) && !mirror.inconsistent.test(region);
   }
 
+  /** Returns the blocks whose out-of-sync bits on disk differ from those in memory. */
   private findChangedOutOfSyncBlocks(): RegionBitset {
     const blocks = new RegionBitset(this.dirtyLog.store?.blockCount ?? 1);
     this.dirtyLog.store?.addChangedOutOfSyncBlocks(blocks);

@@ -1,3 +1,22 @@
+/*
+ * Writes the bitmaps of a RAID 1 mirror in dmiod's native format (../format.md), either to every
+ * active leg or to the mirror state file. The `BitmapStore` interface in store.ts documents the
+ * public methods.
+ *
+ * Terms:
+ *
+ * - A leg is one copy of the data, and its slot is its permanent number. An active leg receives
+ *   writes: the leg is either in sync or resyncing.
+ * - A region is the fixed-size range of data that one bitmap entry covers.
+ * - The bitmap area starts with the write-intent bitmap, which has one state byte per region. One
+ *   out-of-sync bitmap per slot follows, with a bit for each region that the leg has missed.
+ * - A block, or unit, is 4 KiB of the bitmap area. Blocks are written whole, with FUA.
+ *
+ * Any write may set out-of-sync bits, but only a write with `mayClear` may clear them, because the
+ * superblock generation has to advance first (invariant D1). Other writes repeat every bit that may
+ * be on disk.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { MAX_REGIONS } from '../../base/error-bits.ts';
@@ -29,14 +48,17 @@ import type { Mirror } from '../state.ts';
 const UNIT_BYTES = sectorsToBytes(UNIT_SECTORS);
 const STATES_PER_UNIT = UNIT_SECTORS * STATES_PER_SECTOR;
 
-/** Where a map is kept: on the legs, unless `file` is given. */
+/** The bitmaps are stored in `file` if that is given, and otherwise on the legs. */
 interface NativeStoreOptions {
   readonly file?: MirrorStateFile;
-  /** Asked before each write: an errno, and there is none. `goOn` may be called from inside with 0 only. */
+  /**
+   * Called before each write. The write starts on `proceed(0)` and fails on `proceed(errno)`. Only
+   * `proceed(0)` may be called synchronously.
+   */
   readonly beforeWrite?: (proceed: (errno: number) => void) => void;
 }
 
-/** The map of format.md, written in units of 4 KiB: on the legs themselves, or in the set file. */
+/** Encodes blocks of the bitmap area from the mirror's current state and writes them. */
 export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   readonly keepsLacks = true;
   readonly isOnLegs: boolean;
@@ -47,11 +69,17 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   private readonly layout: BitmapLayout;
   private readonly mirrorTag: number;
   private readonly request = new DmIoRequest();
-  /** Lack bits as they were sent last, by slot; none: nobody knows what is on disk. */
+  /**
+   * The out-of-sync bits that were last submitted, by slot. A missing entry means that the bits on
+   * disk are unknown.
+   */
   private readonly lastWrittenBits = new Map<number, RegionBitset>();
-  /** Lack bits that some leg's map may have, by slot: more than was sent last, where a write has failed. */
+  /**
+   * The out-of-sync bits that may be set on some leg, by slot. After a failed write, these can be
+   * more than `lastWrittenBits`.
+   */
   private readonly possiblyOnDiskBits = new Map<number, RegionBitset>();
-  /** Lack bits that are gone are being cleared here. */
+  /** The ranges of regions in which the write in flight may clear out-of-sync bits. */
   private pendingClears: {
     readonly slot: number;
     readonly first: number;
@@ -59,7 +87,9 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
   }[] = [];
   private mirror: Mirror | null = null;
   private bytes = new Uint8Array(0);
-  /** Legs of the write under way, and how many runs of blocks each gets. */
+  /**
+   * The legs to which the write in flight goes. Each leg receives the same `extentCount` extents.
+   */
   private targets: Leg[] = [];
   private extentCount = 0;
   private remainingBlocks: readonly number[] = [];
@@ -82,10 +112,14 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
 
   attach(mirror: Mirror): void {
     this.mirror = mirror;
-    // An error of the file is never one of a leg.
+    // The state file gets a separate client, so that its errors are never attributed to a leg.
     this.client = this.file === null ? mirror.ioClient : new DmIoClient(this.file.device.loop);
   }
 
+  /**
+   * Returns why the device cannot be a leg, because it is too small or its logical blocks are too
+   * large, or null if the device is suitable.
+   */
   legProblem(device: Pick<BlockDevice, 'sectors' | 'limits'>, dataSectors: number): string | null {
     if (!this.isOnLegs) return null;
     const { sectors, limits } = device;
@@ -158,7 +192,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     this.beforeWrite((errno) => (errno === ERRNO.OK ? this.submitBatch() : done(errno)));
   }
 
-  /** As many runs of neighbours as one request may have regions; the rest goes in the next. */
+  /**
+   * Writes as many extents of `remainingBlocks` to all targets as fit into one dm-io request. The
+   * other blocks follow in the next batch.
+   */
   private submitBatch(): void {
     const { request, file } = this;
     const isTarget = (leg: Leg): boolean => leg.isActive && leg.device !== null;
@@ -187,11 +224,12 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     this.client?.submit(request);
   }
 
+  /** Handles the completion of a batch by submitting the next batch or reporting the result. */
   dmIoDone(request: DmIoRequest): void {
     for (const leg of this.targets) leg.finishIo();
     const errno = this.handleErrors(request);
     if (errno !== 0) {
-      // What is on disk is not known any more.
+      // After a failed write, the content of the bitmap on disk is unknown.
       this.lastWrittenBits.clear();
       this.pendingClears = [];
       this.done(errno);
@@ -205,7 +243,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     }
   }
 
-  /** All legs have what was sent, and no more. */
+  /**
+   * Removes the cleared bits from `possiblyOnDiskBits`, now that all active legs have stored the
+   * batch.
+   */
   private applyPendingClears(): void {
     for (const { slot, first, last } of this.pendingClears) {
       const possiblyOnDisk = getOrCreateBitset(this.possiblyOnDiskBits, slot, this.layout.regions);
@@ -219,7 +260,11 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     this.pendingClears = [];
   }
 
-  /** A leg that did not take it is out, if a member did; else it is nobody's fault, and an errno. */
+  /**
+   * Returns 0 or an errno for the completed batch. If at least one in-sync leg stored the batch,
+   * the write succeeds and the legs with errors are failed. Otherwise the write fails and the
+   * mirror is marked as broken.
+   */
   private handleErrors(request: DmIoRequest): number {
     if (this.file !== null) {
       const errno = this.getTargetErrno(request, 0);
@@ -241,7 +286,9 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     return ERRNO.OK;
   }
 
-  /** Of a leg's runs; lack of room hides no other error. */
+  /**
+   * Returns the errno of one target's extents, or 0. Any other error takes precedence over ENOSPC.
+   */
   private getTargetErrno(request: DmIoRequest, target: number): number {
     let errno = 0;
     for (let extentIndex = 0; extentIndex < this.extentCount; extentIndex += 1) {
@@ -253,6 +300,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     return errno;
   }
 
+  /**
+   * Encodes the blocks one after the other into `bytes`. The buffer is replaced if a write that
+   * timed out may still read from it.
+   */
   private encode(blocks: readonly number[]): void {
     const length = blocks.length * UNIT_BYTES;
     if (this.bytes.length < length || this.request.hasAbandonedIo)
@@ -271,6 +322,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     }
   }
 
+  /**
+   * Encodes sector `index` of the bitmap area, which holds region states, at byte `offset` of the
+   * buffer.
+   */
   private encodeStateSector(offset: number, index: number): void {
     const first = index * STATES_PER_SECTOR;
     const end = Math.min(this.layout.regions, first + STATES_PER_SECTOR);
@@ -280,6 +335,11 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     }
   }
 
+  /**
+   * Encodes sector `index` of the bitmap area, which holds out-of-sync bits, at byte `offset` of
+   * the buffer, and records which bits were written. `outOfSyncBySlot` caches each leg's bitmap for
+   * the current batch.
+   */
   private encodeOutOfSyncSector(
     offset: number,
     index: number,
@@ -315,14 +375,18 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
     }
   }
 
-  /** Until its removal is durable a leg may be found again, and must not have lost its bits. */
+  /**
+   * Returns the legs whose out-of-sync bitmaps must be maintained. This includes legs whose removal
+   * has not committed, because such a leg is still part of the mirror after a crash.
+   */
   private listRecordedLegs(): readonly Leg[] {
     return [...this.attachedMirror.legs, ...this.attachedMirror.removingLegs];
   }
 
   /**
-   * What is to be said of a leg: of a member nothing. A leg that is being filled may lose what has
-   * not been flushed since it was copied.
+   * Returns the out-of-sync bits to store for a leg, which are none for an in-sync leg. For a
+   * resyncing leg, all unflushed regions are included, because a crash could lose what was copied
+   * there.
    */
   private computeOutOfSync(leg: Leg): RegionBitset {
     const bits = new RegionBitset(this.layout.regions);
@@ -353,7 +417,10 @@ function getOrCreateBitset(
   return bits;
 }
 
-/** Neighbours among sorted blocks, the first `most` runs of them. */
+/**
+ * Merges adjacent numbers of the sorted `blocks` into extents, and returns at most the first
+ * `maxExtents` extents.
+ */
 function coalesceBlocks(
   blocks: readonly number[],
   maxExtents: number,

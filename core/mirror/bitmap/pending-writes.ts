@@ -1,13 +1,22 @@
+/*
+ * Counts the writes in progress in each region of a RAID 1 mirror. A region is the fixed-size range
+ * that one entry of the write-intent bitmap covers, and must not be marked as clean while it is
+ * busy, which means that its count is above 0. Ranges from `first` to `last` include both ends.
+ */
+
 import { assert } from '../../base/assert.ts';
 import type { RegionBitset } from './bitset.ts';
 
-/** Regions that are looked at together, when dirty ones are looked for. */
+/** The number of regions that a search for busy regions can skip at once. */
 const REGIONS_PER_GROUP = 4096;
 
-/** Writes under way by region: how many regions are dirty right now. */
+/** The number of writes in progress, by region. */
 export class PendingWrites {
   private readonly counts: Int32Array;
-  /** Dirty regions of each group: of a million regions few are. */
+  /**
+   * The number of busy regions in each group. This speeds up searches, because typically only a few
+   * of a million regions are busy.
+   */
   private readonly busyPerGroup: Int32Array;
   private busyRegions = 0;
 
@@ -16,19 +25,19 @@ export class PendingWrites {
     this.busyPerGroup = new Int32Array(Math.ceil(regions / REGIONS_PER_GROUP));
   }
 
-  /** Regions with at least one write under way. */
+  /** The number of busy regions. */
   get regionCount(): number {
     return this.busyRegions;
   }
 
-  /** Regions with a write under way. */
+  /** Adds all busy regions to `regions`. */
   addRegionsTo(regions: RegionBitset): void {
     for (let region = this.next(0); region >= 0; region = this.next(region + 1)) {
       regions.setRange(region, region);
     }
   }
 
-  /** The first dirty region at `from` or above, up to `last`; -1 when there is none. */
+  /** Returns the first busy region from `from` to `last`, or -1 if there is none. */
   next(from: number, last: number = this.counts.length - 1): number {
     if (this.busyRegions === 0) return -1;
     for (let region = from; region <= last;) {
@@ -44,6 +53,7 @@ export class PendingWrites {
     return this.counts[region]! > 0;
   }
 
+  /** Records the start of a write to the regions `first` to `last`. */
   increment(first: number, last: number): void {
     for (let region = first; region <= last; region += 1) {
       const count = this.counts[region]!;
@@ -52,6 +62,7 @@ export class PendingWrites {
     }
   }
 
+  /** Records the end of a write to the regions `first` to `last`. */
   decrement(first: number, last: number): void {
     for (let region = first; region <= last; region += 1) {
       const count = this.counts[region]!;
@@ -61,7 +72,7 @@ export class PendingWrites {
     }
   }
 
-  /** 1: dirty; -1: not any more. */
+  /** Updates the totals when a region becomes busy (`delta` is 1) or idle (`delta` is -1). */
   private adjustBusyCount(region: number, delta: number): void {
     this.busyRegions += delta;
     this.busyPerGroup[(region - (region % REGIONS_PER_GROUP)) / REGIONS_PER_GROUP]! += delta;

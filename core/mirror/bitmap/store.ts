@@ -1,37 +1,65 @@
+/*
+ * The interface between the write-intent bitmap of a RAID 1 mirror (`DirtyLog` in write-intent.ts)
+ * and its persistent storage. native-store.ts implements dmiod's own format, and dm-log-store.ts
+ * implements that of the kernel's dm-mirror.
+ *
+ * A leg is one copy of the data, and its slot is its permanent number. A region is the fixed-size
+ * range of data that one bitmap entry covers. The write-intent bitmap marks a region as dirty
+ * before data is written there (invariant D3), and a leg's out-of-sync bits mark the regions that
+ * the leg has missed. A block is the unit in which a store writes these bitmaps.
+ */
+
 import type { BlockDevice } from '../../block/device.ts';
 import type { RegionBitset } from './bitset.ts';
 import type { Mirror } from '../state.ts';
 
-/** What the log says of each region now. */
+/** Supplies the region states that a store writes. */
 export interface RegionStateSource {
-  /** One of REGION_STATE. */
+  /** Returns the REGION_STATE to store for the region: never written, clean or dirty. */
   getRegionState(region: number): number;
 }
 
-/** Where dirty marks and lack bits are kept: law D3. */
+/** Persistent storage for the region states and the out-of-sync bits. */
 export interface BitmapStore {
-  /** Blocks of the log: what is written at once. */
+  /** The total number of blocks. */
   readonly blockCount: number;
-  /** True: it keeps lack bits too, so a leg that is out comes back by a delta after a restart. */
+  /**
+   * True if the store has a separate out-of-sync bitmap for each leg, so that an absent leg needs
+   * only its missed regions resynced, even after a restart.
+   */
   readonly keepsLacks: boolean;
-  /** True: it is on each leg, and a restart may believe any of them. */
+  /**
+   * True if every leg holds a copy of the bitmaps. The next assembly may then rely on any one of
+   * these copies.
+   */
   readonly isOnLegs: boolean;
-  /** The log's part of the kernel's status line; left out: that of a `core` log. */
+  /**
+   * The log's fields in the status line of dm-mirror. If absent, the fields of a `core` log are
+   * reported.
+   */
   readonly kernelStatusArgs?: string;
-  /** The block that holds the region's mark. */
+  /** Returns the block that holds the region's state. */
   regionToBlock(region: number): number;
-  /** Regions first..last whose marks the block holds; null: it holds none. */
+  /**
+   * Returns the inclusive range of regions whose states the block holds, or null if the block holds
+   * none.
+   */
   getBlockRegions(block: number): { readonly first: number; readonly last: number } | null;
-  /** Blocks that say something: marks, and lack bits of the legs there are. */
+  /**
+   * Adds all blocks that are in use to `used`: those with region states, and those with the
+   * out-of-sync bits of existing legs.
+   */
   addUsedBlocks(used: RegionBitset): void;
-  /** Blocks whose lack bits on disk are not those of memory. */
+  /** Adds the blocks whose out-of-sync bits on disk may differ from those in memory to `result`. */
   addChangedOutOfSyncBlocks(result: RegionBitset): void;
-  /** Blocks with the lack bits of the leg in this slot. */
+  /** Adds the blocks that hold the out-of-sync bits of the leg in `slot` to `result`. */
   addOutOfSyncBlocks(slot: number, result: RegionBitset): void;
   /**
-   * Writes the blocks as `log` has them now, durably. `done` is called once, never from inside:
-   * 0: all legs that stay have them; else nobody does for certain. `mayClear`: lack bits that are
-   * gone in memory go on disk too.
+   * Durably writes the given blocks, with the current states from `source`. Out-of-sync bits that
+   * are set on disk are cleared only if `mayClear` is true.
+   *
+   * `done` is called once, asynchronously. It receives 0 if the blocks are stored (for a store on
+   * the legs, on every leg that remains active), or an errno if their content on disk is unknown.
    */
   write(
     blocks: readonly number[],
@@ -39,19 +67,28 @@ export interface BitmapStore {
     mayClear: boolean,
     done: (errno: number) => void,
   ): void;
-  /** Why a device has no place for the log, as a sentence; left out: the log is elsewhere. */
+  /**
+   * Returns a message that explains why the device cannot hold both `dataSectors` of data and the
+   * bitmaps, or null if it can. A store that is never on the legs omits this method.
+   */
   legProblem?(device: Pick<BlockDevice, 'sectors' | 'limits'>, dataSectors: number): string | null;
-  /** Told once whose log it keeps, if it wants to know. */
+  /** Called once, before the first write, with the mirror that the store belongs to. */
   attach?(mirror: Mirror): void;
 }
 
-/** How the log of an existing set begins. */
+/** The store and the initial content of a mirror's write-intent bitmap. */
 export interface DirtyLogOptions {
   readonly store: BitmapStore;
-  /** REGION_STATE of each region, as found. */
+  /** The REGION_STATE of each region, as read at startup. */
   readonly states: Uint8Array;
-  /** Every leg that is, or was, in sync reads zeros in a region that was never written. */
+  /**
+   * True if regions that are marked as never written read as zeros on every leg that is or was in
+   * sync.
+   */
   readonly zeroed?: boolean;
-  /** A region is cleaned when it has not been written for so long; left out: 5 s. */
+  /**
+   * How long a region must go without writes before it is marked as clean. The default is 5
+   * seconds.
+   */
   readonly cleanAfterMs?: number;
 }

@@ -1,3 +1,29 @@
+/*
+ * The write-intent bitmap of a RAID 1 mirror, also called the dirty log.
+ *
+ * A crash during a write can leave the legs (the copies of the data) different. To avoid a full
+ * resync, a region is durably marked as dirty before data is written to it on any leg (invariant
+ * D3), and only dirty regions are resynced after a crash. The cleaner (lazy-clear.ts) marks regions
+ * as clean again once they are idle.
+ *
+ * Terms:
+ *
+ * - A region is the fixed-size range that one bitmap entry covers. dirty-state.ts lists its states.
+ * - A block is the unit in which the `BitmapStore` writes the bitmap. The store also holds each
+ *   leg's out-of-sync bits, which mark the regions that the leg has missed.
+ * - A group is the 496 regions whose states share one sector of the native format.
+ * - An active leg receives writes. To eject a leg is to mark the leg as failed.
+ *
+ * A bitmap write delays the client, so two techniques reduce their number. First, only one bitmap
+ * write is in flight at a time, and the marks that arrive meanwhile share the next write. Second,
+ * repeated marks in one group also mark neighboring regions in advance (premarking).
+ *
+ * A mark counts only once every leg that a restart could trust has stored it. Suppose that leg B
+ * fails and the mark reaches only leg A. Until the superblock records that failure, B could be
+ * assembled alone after a crash, and its bitmap would show the region as clean. The data write
+ * therefore also waits for the superblock update.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { Ring } from '../../base/ring.ts';
@@ -12,48 +38,58 @@ import { BitmapCleaner } from './lazy-clear.ts';
 import type { Mirror, DirtyBitWaiter } from '../state.ts';
 import { IdleTimer } from './idle-timer.ts';
 
-/** Somebody who waits until certain blocks have been written. */
+/** A caller that waits until certain blocks have been written. */
 interface Barrier {
   readonly remainingBlocks: RegionBitset;
-  /** The number of the write under way when it came: that one does not count. */
+  /**
+   * The value of `writeCount` when the wait began. A write that was already in flight does not
+   * count, because it has older content.
+   */
   readonly afterWriteCount: number;
   readonly done: (errno: number) => void;
 }
 
-/** Most blocks of one write. */
+/** The maximum number of blocks in one bitmap write. */
 const MAX_BATCH_BLOCKS = 32;
-/** From the n-th mark of a group within a burst on, so many of its regions are marked with it. */
+/**
+ * The size in regions of the aligned span that is marked, indexed by the group's burst level. The
+ * first mark in a group covers 1 region, the second 4, and the sixth the whole group.
+ */
 const PREMARK_SPANS = [1, 1, 4, 16, 64, 256, STATES_PER_SECTOR] as const;
-/** A burst from here on marks what was never written, too. */
+/** The burst level from which premarking also includes regions that have never been written. */
 const PREMARK_UNWRITTEN_LEVEL = 3;
 
 /**
- * Which regions may differ between members after a crash: a region is marked in the log, on all
- * active legs, before data goes to it, and cleaned long after. One write of the log is under way at
- * a time; marks that come meanwhile go together in the next.
+ * Tracks the state of each region and schedules the bitmap writes. A mirror without a persistent
+ * bitmap also has a DirtyLog, which has no store and only flushes the mirror when it is idle.
  */
 export class DirtyLog {
   readonly dirtyState: RegionDirtyState;
   readonly store: BitmapStore | null;
-  /** Writes of the log so far: for the one who counts what it costs. */
+  /** The number of bitmap writes started so far. */
   writeCount = 0;
   private readonly mirror: Mirror;
   private readonly zeroed: boolean;
   private readonly idleTimer: IdleTimer;
-  /** Of a set without a log. */
+  /**
+   * The task that replaces the cleaner in a mirror without a persistent bitmap, and otherwise null.
+   */
   private readonly idleFlush: IdleFlush | null;
   private readonly waiters = new Ring<DirtyBitWaiter>(64);
-  /** Blocks to be written. */
+  /** The blocks that are queued for writing. */
   private readonly pendingBlocks: RegionBitset;
   /**
-   * Marked on all active legs, while it is not durable that some member has left: that one may be
-   * believed again and started alone, and its map says nothing of them. They stay WRITING till then.
+   * The regions whose mark is stored on all active legs, but which stay in state SETTING until the
+   * superblock has recorded the ejection of an in-sync leg. The file header gives the reason.
    */
   private readonly awaitingCommit: RegionBitset;
   private isAwaitingCommit = false;
-  /** Regions marked ahead of any write, which were never written before. */
+  /** The regions that had never been written when they were premarked. */
   private readonly premarked: RegionBitset;
-  /** Marks a group of regions has asked for since it was last clean. */
+  /**
+   * The burst level of each group: the number of `markDirty` calls since a region of the group was
+   * last cleaned, up to the last index of PREMARK_SPANS.
+   */
   private readonly burstLevels: Uint8Array;
   private barriers: Barrier[] = [];
   private inFlightBlocks: readonly number[] = [];
@@ -82,7 +118,8 @@ export class DirtyLog {
     );
     for (let region = 0; region < regions; region += 1) {
       const state = initial.states[region];
-      // What is dirty on some leg need not be so on all: it is marked anew.
+      // A region that is dirty on one leg may be clean on another, so the mark must be written
+      // again.
       this.dirtyState.states[region] =
         state === REGION_STATE.DIRTY
           ? DIRTY_STATE.SET_PENDING
@@ -98,16 +135,19 @@ export class DirtyLog {
     return this.store?.keepsLacks === true;
   }
 
-  /** Regions that would be in doubt after a crash now. */
+  /** The number of regions that would need a resync if the daemon crashed now. */
   get dirtyCount(): number {
     let count = 0;
     for (const state of this.dirtyState.states) if (state >= DIRTY_STATE.DIRTY) count += 1;
     return count;
   }
 
-  /** Only there can a write have been under way when the last run ended: the set has just begun. */
+  /**
+   * Adds the regions that were dirty at assembly to `bits`. Only these regions can have had a write
+   * in flight when the mirror last stopped. Call this before `start`.
+   */
   addInitialDirtyTo(bits: RegionBitset): void {
-    // By indexOf: an iterator takes 70 ms for the million regions of 1 TiB.
+    // Search with indexOf, because an iterator takes 70 ms for a million regions.
     const next = (from: number): number =>
       this.dirtyState.states.indexOf(DIRTY_STATE.SET_PENDING, from);
     for (let region = next(0); region >= 0; region = next(region + 1)) {
@@ -115,17 +155,20 @@ export class DirtyLog {
     }
   }
 
-  /** Nothing is on its way to the log. */
+  /** True if no bitmap write is in flight and no caller waits for one. */
   get isIdle(): boolean {
     return !this.isWriting && this.barriers.length === 0 && this.waiters.length === 0;
   }
 
-  /** The cleaner, or the flush of an idle set, will come by itself. */
+  /** True if a tick of the cleaner or of the idle flush is scheduled. */
   get isArmed(): boolean {
     return this.idleTimer.isArmed;
   }
 
-  /** The set begins its life: all legs get the whole log as it is now. */
+  /**
+   * Starts writing the whole bitmap to all active legs, and starts the cleaner. Called once, when
+   * the mirror starts.
+   */
   start(): void {
     if (this.store === null) return;
     this.store.addUsedBlocks(this.pendingBlocks);
@@ -133,12 +176,12 @@ export class DirtyLog {
     this.writeNext();
   }
 
-  /** Cleans what can be, and no more for good. */
+  /** Runs a final pass of the cleaner, stops the cleaner permanently, and calls `done`. */
   stop(done: () => void): void {
     this.idleTimer.stop(done);
   }
 
-  /** Suspended: nothing is cleaned any more. `done` when nothing is on its way to the log. */
+  /** Pauses the cleaner until `resume`, and calls `done` once no bitmap write is outstanding. */
   pause(done: () => void): void {
     this.idleTimer.pause(() => {
       if (this.isIdle) done();
@@ -150,14 +193,20 @@ export class DirtyLog {
     this.idleTimer.resume();
   }
 
-  /** Something is on the legs that nobody has flushed yet. */
+  /**
+   * Restarts the countdown to the idle flush after a write. Does nothing if the mirror has a
+   * persistent bitmap.
+   */
   onUnflushedWrite(): void {
     if (this.idleFlush === null) return;
     this.idleFlush.onWrite();
     this.idleTimer.arm();
   }
 
-  /** The cleaner may have something to do: a leg has come, left, or been filled, or a scrub has found new sums. */
+  /**
+   * Schedules the cleaner for work that no write has caused, such as a change of a leg's state or
+   * new checksums from a scrub.
+   */
   scheduleCleaner(): void {
     if (this.store !== null) this.idleTimer.arm();
   }
@@ -167,7 +216,10 @@ export class DirtyLog {
     this.idleTimer.arm();
   }
 
-  /** `waiter.marked` is called when its regions are, never from inside this call. */
+  /**
+   * Marks the waiter's regions as dirty, and calls `waiter.onMarkedDirty` asynchronously once the
+   * marks are durable or a bitmap write has failed.
+   */
   markDirty(waiter: DirtyBitWaiter): void {
     this.markRange(waiter.firstRegion, waiter.lastRegion, false);
     this.premarkNeighbors(waiter.firstRegion);
@@ -176,7 +228,7 @@ export class DirtyLog {
     this.writeNext();
   }
 
-  /** The whole log goes to all active legs; `done` when they have it. */
+  /** Writes the whole bitmap to all active legs, and calls `done` with 0 or an errno. */
   rewriteAll(done: (errno: number) => void): void {
     if (this.store === null) {
       done(ERRNO.OK);
@@ -188,7 +240,10 @@ export class DirtyLog {
     this.waitForBlocks(used, done);
   }
 
-  /** The lack bits of these legs go to disk: a superblock will say that they count. */
+  /**
+   * Writes the out-of-sync bitmaps of the legs in `slots`, and calls `done` with 0 or an errno.
+   * This must precede a superblock update that declares those bitmaps valid.
+   */
   writeOutOfSyncBitmaps(slots: readonly number[], done: (errno: number) => void): void {
     const blocks = new RegionBitset(this.pendingBlocks.total);
     for (const slot of slots) this.store?.addOutOfSyncBlocks(slot, blocks);
@@ -196,7 +251,10 @@ export class DirtyLog {
     this.waitForBlocks(blocks, done);
   }
 
-  /** The cleaner's: blocks are written, with lack bits that are gone cleared. */
+  /**
+   * Writes the given blocks, allows the store to clear out-of-sync bits in them, and calls `done`
+   * with 0 or an errno. Only the cleaner calls this.
+   */
   clear(blocks: RegionBitset, done: (errno: number) => void): void {
     this.pendingBlocks.addAll(blocks);
     this.mayClear = true;
@@ -206,24 +264,33 @@ export class DirtyLog {
     });
   }
 
-  /** The cleaner's: the region goes clean in the log with the next `clear` of its block. */
+  /**
+   * Makes the next write of the region's block store the region as clean, or as never written if
+   * the region was only premarked. Only the cleaner calls this, followed by `clear`.
+   */
   beginClean(region: number): void {
     const { states } = this.dirtyState;
     const isPremarkedOnly = this.premarked.test(region) && !this.dirtyState.wasWritten(region);
     states[region] = isPremarkedOnly ? DIRTY_STATE.CLEARING_UNWRITTEN : DIRTY_STATE.CLEARING;
   }
 
-  /** Every member is known to read zeros all over the region: a leg that lacks it needs no source. */
+  /**
+   * Returns true if the whole region is known to read as zeros on every in-sync leg, so that a
+   * resync need not read it.
+   */
   readsZeros(region: number): boolean {
     return this.zeroed && this.dirtyState.states[region] === DIRTY_STATE.NEVER_WRITTEN;
   }
 
-  /** Why a device has no place for the log, as a sentence; null: it has, or needs none. */
+  /**
+   * Returns a message that explains why the device cannot hold the bitmap, or null if the device is
+   * suitable or the bitmap is stored elsewhere.
+   */
   validateLegDevice(device: Pick<BlockDevice, 'sectors' | 'limits'>): string | null {
     return this.store?.legProblem?.(device, this.mirror.sectors) ?? null;
   }
 
-  /** What the log says of a region when it is written now. */
+  /** Returns the REGION_STATE that a bitmap write starting now must store for the region. */
   getRegionState(region: number): number {
     const state = this.dirtyState.states[region];
     if (state === DIRTY_STATE.NEVER_WRITTEN || state === DIRTY_STATE.CLEARING_UNWRITTEN)
@@ -232,6 +299,10 @@ export class DirtyLog {
     return isClean ? REGION_STATE.CLEAN : REGION_STATE.DIRTY;
   }
 
+  /**
+   * Queues a bitmap write for each region from `first` to `last` (inclusive) that is neither dirty
+   * nor being marked.
+   */
   private markRange(first: number, last: number, isPremark: boolean): void {
     const { states } = this.dirtyState;
     for (let region = first; region <= last; region += 1) {
@@ -245,7 +316,10 @@ export class DirtyLog {
     }
   }
 
-  /** One region today is many tomorrow: a burst marks its surroundings, the more the longer it lasts. */
+  /**
+   * Raises the burst level of the region's group and marks the surrounding span, because nearby
+   * regions are likely to be written next.
+   */
   private premarkNeighbors(region: number): void {
     const group = Math.floor(region / STATES_PER_SECTOR);
     const level = Math.min((this.burstLevels[group] ?? 0) + 1, PREMARK_SPANS.length - 1);
@@ -270,6 +344,10 @@ export class DirtyLog {
     this.pendingBlocks.setRange(block, block);
   }
 
+  /**
+   * Calls `done` asynchronously once all the blocks, which the caller has queued, have been written
+   * or a write of one of them has failed.
+   */
   private waitForBlocks(blocks: RegionBitset, done: (errno: number) => void): void {
     const remainingBlocks = new RegionBitset(blocks.total);
     remainingBlocks.addAll(blocks);
@@ -281,7 +359,10 @@ export class DirtyLog {
     this.writeNext();
   }
 
-  /** Takes the next blocks that are due, round and round, so that each has its turn. */
+  /**
+   * Starts the next bitmap write, unless one is in flight. Queued blocks are taken in round-robin
+   * order, so that none is starved.
+   */
   private writeNext(): void {
     if (this.isWriting || this.store === null || this.pendingBlocks.count === 0) return;
     const blocks: number[] = [];
@@ -305,6 +386,10 @@ export class DirtyLog {
     });
   }
 
+  /**
+   * Updates the region states after a bitmap write, notifies the waiting callers, and starts the
+   * next write.
+   */
   private onWriteDone(errno: number): void {
     const blocks = this.inFlightBlocks;
     this.isWriting = false;
@@ -322,6 +407,7 @@ export class DirtyLog {
     onIdle?.();
   }
 
+  /** Advances the state of a region whose block has just been written, with result `errno`. */
   private applyWriteResult(region: number, errno: number): void {
     const { states } = this.dirtyState;
     const state = states[region];
@@ -331,7 +417,8 @@ export class DirtyLog {
       else if (this.mustAwaitCommit()) this.awaitingCommit.setRange(region, region);
       else states[region] = DIRTY_STATE.DIRTY;
     } else if (state === DIRTY_STATE.CLEARING || state === DIRTY_STATE.CLEARING_UNWRITTEN) {
-      // Not known how it is in the log after an error: it must be marked again before it is written.
+      // After an error the state on disk is unknown, so the region must be marked again before data
+      // is written.
       const isClean = errno === 0;
       if (!isClean) states[region] = DIRTY_STATE.SET_PENDING;
       else
@@ -344,11 +431,18 @@ export class DirtyLog {
     }
   }
 
-  /** D3: a mark counts when every leg that a restart would believe has it. */
+  /**
+   * Returns true if a leg that a restart could still trust may have missed the bitmap write,
+   * because the leg's ejection has not committed.
+   */
   private mustAwaitCommit(): boolean {
     return this.isOnLegs && this.mirror.updateQueue.blocksReads;
   }
 
+  /**
+   * Waits for the pending superblock update, and then makes the regions in `awaitingCommit` dirty.
+   * If the update fails, the waiting writes fail too.
+   */
   private awaitEjectionCommit(): void {
     if (this.isAwaitingCommit) return;
     this.isAwaitingCommit = true;
@@ -368,6 +462,10 @@ export class DirtyLog {
     this.mirror.updateQueue.wait({ requiredVersion: 0, onCommitted });
   }
 
+  /**
+   * Completes the barriers for which these were the last blocks. After an error, fails every
+   * barrier that needed one of the blocks.
+   */
   private completeBarriers(blocks: readonly number[], errno: number): void {
     if (this.barriers.length === 0) return;
     const barriers = this.barriers;
@@ -387,6 +485,7 @@ export class DirtyLog {
     for (const { done } of completed) done(errno);
   }
 
+  /** Notifies the waiters whose regions are all dirty now. After an error, fails all waiters. */
   private completeWaiters(errno: number): void {
     const count = this.waiters.length;
     for (let i = 0; i < count; i += 1) {
@@ -405,6 +504,7 @@ export class DirtyLog {
     return true;
   }
 
+  /** Calls `visit` for each region whose state is stored in one of the blocks. */
   private forEachRegion(blocks: readonly number[], visit: (region: number) => void): void {
     for (const block of blocks) {
       const range = this.store?.getBlockRegions(block) ?? null;
