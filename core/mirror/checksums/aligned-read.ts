@@ -1,3 +1,9 @@
+/*
+ * Supports verified reads that are not aligned to the 4 KiB blocks for which a RAID 1 mirror stores
+ * checksums. Only a whole block can be verified, so such a read is widened. This is rare, because
+ * filesystems read whole pages.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { Bio } from '../../block/bio.ts';
@@ -5,13 +11,14 @@ import { BufferRef } from '../../block/buffer-ref.ts';
 import type { Mirror } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from './block-checksum.ts';
 
+/** Returns true if the request starts and ends on a boundary of the checksum blocks. */
 export function isBlockAligned({ sector, sectors }: Bio): boolean {
   return (sector | sectors) % CHECKSUM_BLOCK_SECTORS === 0;
 }
 
 /**
- * Reads that begin or end inside a block, which cannot be checked in part: the whole blocks are read into memory of
- * their own, and the client gets what it asked for. Rare: file systems read whole pages.
+ * Reads the enclosing whole blocks into a bounce buffer through `submitRead`, which verifies them,
+ * and copies out the part that the client requested.
  */
 export class AlignedReader {
   private readonly mirror: Mirror;
@@ -22,6 +29,7 @@ export class AlignedReader {
     this.submitRead = submitRead;
   }
 
+  /** Serves the unaligned read `original`, and completes it with the result of the widened read. */
   submit(original: Bio): void {
     const first = Math.floor(original.sector / CHECKSUM_BLOCK_SECTORS) * CHECKSUM_BLOCK_SECTORS;
     const end =
@@ -37,7 +45,8 @@ export class AlignedReader {
     aligned.bufferRef = bufferRef;
     aligned.owner = {
       endIo: ({ error }) => {
-        // Somebody may still write into this memory: other memory is read into.
+        // A leg that timed out may still write into this buffer, so repeat the read with a new
+        // buffer.
         if (error !== ERRNO.OK && bufferRef.wasPinned) {
           this.submit(original);
           return;
@@ -51,6 +60,7 @@ export class AlignedReader {
   }
 }
 
+/** Fills the bio's buffers with the data that starts at `byteOffset` in `bytes`. */
 function copyToBio({ vecs, sectors }: Bio, bytes: Uint8Array, byteOffset: number): void {
   const end = byteOffset + sectorsToBytes(sectors);
   let position = byteOffset;

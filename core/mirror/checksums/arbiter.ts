@@ -1,3 +1,13 @@
+/*
+ * Uses the stored checksums to decide which leg (copy) of a RAID 1 mirror holds correct data, for
+ * the scrub.
+ *
+ * Each 4 KiB block of data has a checksum. Every leg stores its own copy of the checksums, and
+ * those copies can be corrupt or unknown too. `ChecksumCache` gives access to all of them, and
+ * `ChecksumTable` holds new checksums until they are written to the legs. A `legIndex` is an index
+ * into the legs of the comparison.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { computeBlockChecksum } from '../../base/nh.ts';
@@ -7,7 +17,10 @@ import { CHECKSUM_BLOCK_BYTES, CHECKSUM_BLOCK_SECTORS, CHECKSUM } from './block-
 import type { ChecksumCache } from './cache.ts';
 import type { ChecksumTable } from './table.ts';
 
-/** Says which of several legs is right. Whoever asks holds a claim on the range. */
+/**
+ * Checks the data of one comparison of legs against the checksums. The caller must hold a range
+ * lock from the comparison's reads until its last call.
+ */
 export class ChecksumArbiter {
   private readonly cache: ChecksumCache;
   private readonly table: ChecksumTable;
@@ -18,7 +31,10 @@ export class ChecksumArbiter {
     this.table = table;
   }
 
-  /** Reads the sums of what was compared. `done` is called from the loop. */
+  /**
+   * Reads the checksums of the compared range from the legs again, and calls `done` from the event
+   * loop.
+   */
   start(comparison: ComparedLegs, done: () => void): void {
     this.comparison = comparison;
     const { sector, sectors } = comparison;
@@ -27,8 +43,8 @@ export class ChecksumArbiter {
   }
 
   /**
-   * The place of a leg whose bytes agree with a sum; -1: there is none, or another leg with other bytes has one
-   * that agrees, too.
+   * Returns the index of a leg whose data for the block matches a stored checksum. Returns -1 if no
+   * leg matches, or if legs with different data each match some checksum.
    */
   findCorrectLeg(block: number): number {
     const comparison = this.activeComparison;
@@ -51,8 +67,12 @@ export class ChecksumArbiter {
   }
 
   /**
-   * All legs hold the same. Where nobody knew a sum that is one, if `areWitnesses`; where legs have different ones, the
-   * one that agrees is given to all. True: some sum is new.
+   * Fills in checksums for a range in which all legs hold the same data, and returns true if any
+   * checksum was recorded.
+   *
+   * If a block has no known checksum, one is computed from the data, but only if `areIndependent`
+   * is true, which means that the legs are not resync copies of each other. If the legs store
+   * different checksums for a block, the one that matches the data is recorded for all legs.
    */
   learn(areIndependent: boolean): boolean {
     const { sector, sectors } = this.activeComparison;
@@ -72,7 +92,10 @@ export class ChecksumArbiter {
     return hasLearned;
   }
 
-  /** Of what the leg holds; 0: it could not be read, or not all of the block. */
+  /**
+   * Returns the checksum of the data that a leg returned for the block, or CHECKSUM.UNKNOWN if the
+   * read failed or did not cover the whole block.
+   */
   private computeLegChecksum(legIndex: number, block: number): number {
     const comparison = this.activeComparison;
     const byteOffset = sectorsToBytes(block * CHECKSUM_BLOCK_SECTORS - comparison.sector);

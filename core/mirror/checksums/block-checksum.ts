@@ -1,16 +1,28 @@
+/*
+ * The block size and the special values of the data checksums of a RAID 1 mirror. Each block of
+ * data has a 32-bit checksum, which ../format.md specifies and core/base/nh.ts computes.
+ */
+
 import { NH_BYTES } from '../../base/nh.ts';
 import { sectorsFloor } from '../../base/units.ts';
 
-/** What a sum is for: 4 KiB of data that begin on such a boundary. */
+/** The size and alignment of the data that one checksum covers: 4 KiB. */
 export const CHECKSUM_BLOCK_BYTES = NH_BYTES;
 export const CHECKSUM_BLOCK_SECTORS = sectorsFloor(CHECKSUM_BLOCK_BYTES);
 
+/** Reserved checksum values, which the hash of other data never produces. */
 export const CHECKSUM = {
-  /** Nobody knows it: it proves nothing, and neither does any block against it. */
+  /** The checksum is not known, so the block cannot be verified. */
   UNKNOWN: 0,
-  /** All zeros, whatever the block's number: so an area of holes needs no sums computed. */
+  /**
+   * The block is all zeros. This value does not depend on the block number, so zeroing a range
+   * needs no hashing.
+   */
   ZEROS: 1,
 } as const;
 
-/** Of `Checksums.wrongIn`: the sums have to be loaded first. */
+/**
+ * The result of `Checksums.countCorruptBlocks` if the checksums have to be read from the legs
+ * first.
+ */
 export const CHECKSUMS_NOT_LOADED = -1;

@@ -1,3 +1,12 @@
+/*
+ * Looks up the data checksums of a RAID 1 mirror, which has one checksum for each 4 KiB block.
+ *
+ * Every leg (copy of the data) stores its own copy of the checksums. They are read on demand and
+ * cached in units of 4 KiB, each of which holds the checksums of 1024 blocks. A newer checksum that
+ * is not on the legs yet is in the `ChecksumTable`, and takes precedence. The parameters `first`
+ * and `last` are block numbers, both inclusive.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import { REQ_OP } from '../../block/op.ts';
 import type { Mirror } from '../state.ts';
@@ -5,24 +14,28 @@ import { CHECKSUM } from './block-checksum.ts';
 import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './table.ts';
 import { ChecksumIo } from './io.ts';
 
-/** 16 MiB of sums, for 16 GiB of data. */
+/** The cache holds at most 16 MiB of distinct units, which cover 16 GiB of data. */
 const MAX_CACHED_UNITS = 4096;
 
-/** What the legs have for one unit: once where they have the same, so there is more than one only where a sum rots. */
+/**
+ * The distinct contents that the legs store for one unit. There is normally one version, and more
+ * only if the legs' checksums disagree.
+ */
 type UnitVersions = readonly Uint32Array[];
 
 const NO_VERSIONS: UnitVersions = [];
-/** No sum is that: what the legs have counts. */
+/** A value that no checksum can have, used to detect that the table has no entry for a block. */
 const NOT_IN_TABLE = -1;
 
 /**
- * The sums that are known of the data: those in memory, and for the rest those on the legs, which are read when
- * somebody asks. Whoever asks holds a claim on the data, so neither it nor its sums change meanwhile.
+ * Combines the table with the checksums on the legs. The caller must hold a range lock on the data,
+ * so that neither the data nor its checksums change, and must load the range before looking up its
+ * blocks.
  */
 export class ChecksumCache {
   private readonly mirror: Mirror;
   private readonly table: ChecksumTable;
-  /** The oldest first. */
+  /** The cached units, in the order of loading. The oldest is evicted first. */
   private readonly units = new Map<number, UnitVersions>();
   private readonly loadWaiters = new Map<number, (() => void)[]>();
 
@@ -31,7 +44,10 @@ export class ChecksumCache {
     this.table = table;
   }
 
-  /** One that memory, or else some leg, has for the block; UNKNOWN: there is none. */
+  /**
+   * Returns the block's checksum from the table, or else the first known checksum on any leg.
+   * Returns CHECKSUM.UNKNOWN if there is none.
+   */
   get(block: number): number {
     const checksum = this.table.get(block, NOT_IN_TABLE);
     if (checksum !== NOT_IN_TABLE) return checksum;
@@ -42,7 +58,10 @@ export class ChecksumCache {
     return CHECKSUM.UNKNOWN;
   }
 
-  /** Memory has one for the block, or all legs have the same. */
+  /**
+   * Returns true if the block has exactly one known checksum: either the table has it, or all legs
+   * store the same one.
+   */
   isUnambiguous(block: number): boolean {
     if (this.table.get(block, NOT_IN_TABLE) !== NOT_IN_TABLE)
       return this.get(block) !== CHECKSUM.UNKNOWN;
@@ -52,7 +71,10 @@ export class ChecksumCache {
     return first !== CHECKSUM.UNKNOWN && unit.every((checksums) => checksums[index] === first);
   }
 
-  /** The block has this sum, or some leg says so. */
+  /**
+   * Returns true if `expected` is the block's checksum in the table or, if the table has no entry,
+   * on at least one leg.
+   */
   matches(block: number, expected: number): boolean {
     const checksum = this.table.get(block, NOT_IN_TABLE);
     if (checksum !== NOT_IN_TABLE) return checksum === expected;
@@ -62,7 +84,7 @@ export class ChecksumCache {
     return false;
   }
 
-  /** What the legs have for blocks first..last is in memory. */
+  /** Returns true if the units for all the blocks are cached. */
   isLoaded(first: number, last: number): boolean {
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
       if (!this.units.has(unit)) return false;
@@ -70,14 +92,20 @@ export class ChecksumCache {
     return true;
   }
 
-  /** As `load`, but what was read before does not count: sums rot, too. */
+  /**
+   * Like `load`, but discards the cached units first, so that corruption of the stored checksums is
+   * noticed.
+   */
   reload(first: number, last: number, done: () => void): void {
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1)
       this.units.delete(unit);
     this.load(first, last, done);
   }
 
-  /** Reads what is missing for blocks first..last. `done` is called when all is here: at once, or from the loop. */
+  /**
+   * Reads the missing units for the blocks, and then calls `done`. The call is synchronous if all
+   * units are cached already.
+   */
   load(first: number, last: number, done: () => void): void {
     for (let unit = blockToUnit(first); unit <= blockToUnit(last); unit += 1) {
       if (this.units.has(unit)) continue;
@@ -87,16 +115,17 @@ export class ChecksumCache {
     done();
   }
 
-  /** The legs have been given other sums there. */
+  /** Drops a unit whose content on the legs has changed. */
   evict(unit: number): void {
     this.units.delete(unit);
   }
 
-  /** Sums of one more leg count, or of one less. */
+  /** Drops all units, because the checksums of some leg have become valid or invalid. */
   evictAll(): void {
     this.units.clear();
   }
 
+  /** Reads a unit and calls `done`. Concurrent callers share one read. */
   private loadUnit(unit: number, done: () => void): void {
     const loadWaiters = this.loadWaiters.get(unit);
     if (loadWaiters !== undefined) {
@@ -107,6 +136,10 @@ export class ChecksumCache {
     this.readUnit(unit);
   }
 
+  /**
+   * Reads a unit from all legs with valid checksums and caches the distinct versions. A leg whose
+   * read fails is ignored.
+   */
   private readUnit(unit: number): void {
     const legs = this.mirror.legs.filter(({ hasChecksums }) => hasChecksums);
     const { writebackCount } = this.table;
@@ -115,7 +148,8 @@ export class ChecksumCache {
     const onLegRead = (): void => {
       remaining -= 1;
       if (remaining > 0) return;
-      // What has left memory meanwhile may have come to the legs after they were read.
+      // If checksums have moved from the table to the legs in the meantime, the reads may have
+      // missed them.
       if (this.table.writebackCount === writebackCount) this.insert(unit, versions);
       else this.readUnit(unit);
     };
@@ -133,6 +167,10 @@ export class ChecksumCache {
     if (remaining === 0) this.mirror.loop.defer({ complete: () => this.insert(unit, versions) });
   }
 
+  /**
+   * Caches a unit, evicting the oldest if the cache is full, and notifies the callers that wait for
+   * the unit.
+   */
   private insert(unit: number, versions: UnitVersions): void {
     if (this.units.size >= MAX_CACHED_UNITS) {
       const [oldest] = this.units.keys();

@@ -1,3 +1,17 @@
+/*
+ * The data checksums of a RAID 1 mirror, as the rest of the mirror uses them. README.md explains
+ * the design.
+ *
+ * Each 4 KiB block of data has a 32-bit checksum, which shows whether the data on a leg (one copy)
+ * is correct. A write puts its checksums into a table in memory. The cleaner, which is the
+ * background task that clears the write-intent bitmap, later saves them to the legs and flushes
+ * before it marks a region as clean. A region is the range that one bitmap entry covers. The
+ * checksums on the legs are therefore valid only for clean regions.
+ *
+ * A checksum sector is 512 bytes of the checksum area on a leg, and covers 512 KiB of data. A
+ * checksum can be unknown, in which case its block is not verified.
+ */
+
 import { computeBlockChecksum } from '../../base/nh.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import type { Bio, BioVec } from '../../block/bio.ts';
@@ -19,22 +33,33 @@ import { ChecksumTable } from './table.ts';
 import { getChecksumArea } from './io.ts';
 import { ChecksumWriteback } from './writeback.ts';
 
-/** Of a leg, until they are healed: more are not counted. */
+/**
+ * The maximum number of corrupt blocks that are tracked per leg until their repair. Further blocks
+ * are not counted.
+ */
 const MAX_CORRUPT_BLOCKS = 4096;
 
-/** What a mirror knows of its data beside the data: README.md has the rules. */
+/** Computes, verifies and saves the checksums of one mirror. */
 export class Checksums {
   private readonly mirror: Mirror;
   private readonly table: ChecksumTable;
   private readonly cache: ChecksumCache;
   private readonly payload = new PayloadChecksummer();
-  /** Where the blocks begin that `wrongIn` has counted last. */
+  /**
+   * The first sector of each corrupt block from the last `countCorruptBlocks` call that found any.
+   */
   private readonly corruptSectors: number[] = [];
   private readonly writeback: ChecksumWriteback;
-  /** Of regions that are clean there are sums that are in memory only. */
+  /**
+   * True if a scrub has added checksums that are not saved yet. Their regions may be clean, so the
+   * cleaner would not run otherwise.
+   */
   private hasLearnedChecksums = false;
 
-  /** `marked`: regions where a write may have been under way when the last run ended. */
+  /**
+   * `dirtyRegions` are the regions that were dirty at assembly. Their checksums start as unknown,
+   * because a crash may have left them outdated.
+   */
   constructor(mirror: Mirror, dirtyRegions: RegionBitset) {
     this.mirror = mirror;
     const sectors = Math.ceil(mirror.sectors / DATA_PER_CHECKSUM_SECTOR);
@@ -46,7 +71,10 @@ export class Checksums {
     }
   }
 
-  /** A write is on its way. Its claim is held: until it has ended nobody asks for these sums. */
+  /**
+   * Updates the checksums for a write, WRITE_ZEROES or DISCARD that has just been submitted. The
+   * request's range lock keeps readers from using the new checksums before the data is written.
+   */
   onWrite(bio: Bio): void {
     const end = bio.sector + bio.sectors;
     const first = Math.ceil(bio.sector / CHECKSUM_BLOCK_SECTORS);
@@ -55,11 +83,15 @@ export class Checksums {
     for (let block = first; block < last; block += 1) {
       this.table.put(block, this.computeWriteChecksum(bio, block));
     }
-    // Of a block that is written in part nobody has all bytes.
+    // The checksum of a partially written block cannot be computed without the rest of its data.
     if (bio.sector % CHECKSUM_BLOCK_SECTORS !== 0) this.table.put(first - 1, CHECKSUM.UNKNOWN);
     if (end % CHECKSUM_BLOCK_SECTORS !== 0) this.table.put(last, CHECKSUM.UNKNOWN);
   }
 
+  /**
+   * Returns the checksum that a block will have after the request, which is unknown after a
+   * DISCARD.
+   */
   private computeWriteChecksum({ op, sector }: Bio, block: number): number {
     if (op === REQ_OP.WRITE_ZEROES) return CHECKSUM.ZEROS;
     if (op !== REQ_OP.WRITE) return CHECKSUM.UNKNOWN;
@@ -68,8 +100,9 @@ export class Checksums {
   }
 
   /**
-   * How many blocks that a leg has shown are not what their sums say, between these sectors: they are in `vecs`, from
-   * byte `from` on. UNREAD: the sums have to be loaded first. Of a block that is there in part nothing is said.
+   * Returns the number of blocks in the range whose data does not match their checksum, or
+   * CHECKSUMS_NOT_LOADED if `load` has to be called first. The data starts at `byteOffset` in
+   * `vecs`. Partial blocks and blocks with an unknown checksum are not verified.
    */
   countCorruptBlocks(
     vecs: readonly BioVec[],
@@ -98,12 +131,17 @@ export class Checksums {
     return this.corruptSectors[0] ?? 0;
   }
 
+  /** Attributes the corrupt blocks that `countCorruptBlocks` has just found to the leg. */
   recordCorruptBlocks({ corruptBlocks }: Leg): void {
     for (const sector of this.corruptSectors) {
       if (corruptBlocks.size < MAX_CORRUPT_BLOCKS) corruptBlocks.add(sector);
     }
   }
 
+  /**
+   * Counts the leg's corrupt blocks in a region as repaired, after the resync has rewritten that
+   * region.
+   */
   onRegionRepaired(leg: Leg, region: number): void {
     for (const sector of leg.corruptBlocks) {
       if (this.mirror.sectorToRegion(sector) !== region) continue;
@@ -112,6 +150,10 @@ export class Checksums {
     }
   }
 
+  /**
+   * Reads the checksums of the range from the legs unless they are cached, and then notifies the
+   * waiter.
+   */
   load(sector: number, sectors: number, waiter: ChecksumWaiter): void {
     const last = Math.floor((sector + sectors - 1) / CHECKSUM_BLOCK_SECTORS);
     this.cache.load(Math.floor(sector / CHECKSUM_BLOCK_SECTORS), last, () =>
@@ -119,7 +161,10 @@ export class Checksums {
     );
   }
 
-  /** As after a write that failed: the legs may hold it, or not, or in part. */
+  /**
+   * Marks the checksums of all blocks that overlap the range as unknown, for example because a
+   * failed write may have changed any part of them.
+   */
   invalidate(sector: number, sectors: number): void {
     const end = Math.ceil((sector + sectors) / CHECKSUM_BLOCK_SECTORS);
     for (let block = Math.floor(sector / CHECKSUM_BLOCK_SECTORS); block < end; block += 1) {
@@ -127,12 +172,19 @@ export class Checksums {
     }
   }
 
-  /** What the region holds is not what clients wrote, for all that is known. */
+  /**
+   * Marks the checksums of all checksum sectors that overlap the region as unknown, because the
+   * region may not hold what clients last wrote.
+   */
   invalidateRegion(region: number): void {
     this.table.invalidate(this.getFirstChecksumSector(region), this.getLastChecksumSector(region));
   }
 
-  /** Not where legs differed, though they are made equal now. */
+  /**
+   * Computes checksums for the blocks on which independent legs agreed in a resync comparison.
+   * Blocks that differed get no checksum, even though the resync has made them equal, because the
+   * chosen version may be corrupt.
+   */
   learnFromComparison(comparison: ComparedLegs): void {
     const { legs, sector, sectors } = comparison;
     if (!hasIndependentCopies(legs)) return;
@@ -145,6 +197,10 @@ export class Checksums {
     }
   }
 
+  /**
+   * Returns false if the leg has no space for checksums. A leg without a device is assumed to have
+   * the space.
+   */
   hasChecksumArea(leg: Leg): boolean {
     return leg.device === null || getChecksumArea(this.mirror, leg) !== null;
   }
@@ -153,13 +209,20 @@ export class Checksums {
     return new ChecksumArbiter(this.cache, this.table);
   }
 
+  /**
+   * Fills in missing checksums from legs that a scrub found equal, and schedules the cleaner to
+   * save them. The arbiter must have been started on the same comparison.
+   */
   learn(arbiter: Arbiter, { legs }: ComparedLegs): void {
     if (!arbiter.learn(hasIndependentCopies(legs))) return;
     this.hasLearnedChecksums = true;
     this.mirror.dirtyLog.scheduleCleaner();
   }
 
-  /** The region must not be cleaned: what the legs have of its sums is older than its data. */
+  /**
+   * Returns true if some checksums of the region exist only in memory. The region must then stay
+   * dirty, because the checksums on the legs are outdated.
+   */
   hasUnsaved(region: number): boolean {
     return this.table.isPending(
       this.getFirstChecksumSector(region),
@@ -167,12 +230,16 @@ export class Checksums {
     );
   }
 
-  /** The cleaner has something to do for sums alone. */
+  /** True if the cleaner has to run for the checksums even when no region is dirty. */
   get hasWork(): boolean {
     return this.hasLearnedChecksums || this.writeback.needsBackfill || this.writeback.hasToRewrite;
   }
 
-  /** Before the cleaner flushes: the sums of regions that are idle go to the legs. */
+  /**
+   * Writes the pending checksums of idle regions to the legs, and continues to copy the checksum
+   * area to a leg that has no valid checksums (backfill). After `done`, the cleaner flushes the
+   * legs and calls `onFlushed`.
+   */
   save(isIdle: (region: number) => boolean, done: () => void): void {
     this.hasLearnedChecksums = false;
     const shouldSave = (sector: number): boolean => {
@@ -183,13 +250,16 @@ export class Checksums {
       }
       return true;
     };
-    // First: so a leg that is new misses nothing.
+    // Backfill first, so that the backfilled leg also receives the checksums that are saved next.
     this.writeback.backfill(() => {
       this.writeback.save(shouldSave, done);
     });
   }
 
-  /** All that was saved is durable. */
+  /**
+   * Records that the saved checksums are durable. If a backfill is thereby complete, requests a
+   * superblock update that declares the leg's checksums valid.
+   */
   onFlushed(): void {
     if (this.writeback.onFlushed())
       this.mirror.updateQueue.requestBackgroundUpdate({
@@ -198,6 +268,10 @@ export class Checksums {
       });
   }
 
+  /**
+   * Invalidates the saved but unflushed checksums after a flush or FUA write has failed on all
+   * in-sync legs, and schedules the cleaner to overwrite them.
+   */
   handleFailedSync(): void {
     this.writeback.handleFailedSync();
     this.mirror.dirtyLog.scheduleCleaner();
@@ -213,7 +287,10 @@ export class Checksums {
   }
 }
 
-/** Two at least, and none of them a copy of another: else a rotten leg would be the witness for itself. */
+/**
+ * Returns true if at least two legs have a vote, which means that they are not resync copies of
+ * another leg. Otherwise a corrupt leg could be confirmed by its own copy.
+ */
 function hasIndependentCopies(legs: readonly Leg[]): boolean {
   return legs.filter(({ hasVote }) => hasVote).length > 1;
 }

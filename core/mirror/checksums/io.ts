@@ -1,3 +1,9 @@
+/*
+ * Reads and writes the checksum area of a leg, which is one copy of the data of a RAID 1 mirror.
+ * The area lies between the data and the bitmaps, and holds a checksum for each 4 KiB block
+ * (../format.md).
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
@@ -9,7 +15,10 @@ import type { Mirror } from '../state.ts';
 
 const NO_BYTES = new Uint8Array(0);
 
-/** Where the leg has its sums; null: it has no room for them, or is not there. */
+/**
+ * Returns the location of the checksum area on the leg's device, or null if the leg has no device
+ * or no space for checksums.
+ */
 export function getChecksumArea(
   mirror: Mirror,
   { device, deviceSectors }: Leg,
@@ -18,7 +27,7 @@ export function getChecksumArea(
   return device === null ? null : locateChecksums(deviceSectors, { dataSectors, regionSectors });
 }
 
-/** Moves sums between one leg and memory of its own, one piece at a time. */
+/** Transfers checksums between a leg and the buffer `bytes`, one request at a time. */
 export class ChecksumIo implements DmIoOwner {
   bytes: Uint8Array = NO_BYTES;
   private readonly mirror: Mirror;
@@ -32,7 +41,11 @@ export class ChecksumIo implements DmIoOwner {
     this.request.flags = REQ_FLAG.META;
   }
 
-  /** `sector`, of `sectors`: counted from where the leg's sums begin. `done` gets 0 or an errno, from the loop. */
+  /**
+   * Starts a READ, WRITE or WRITE_ZEROES of a range that is relative to the start of the leg's
+   * checksum area. For a WRITE, `bytes` must already hold the data. `done` is called from the event
+   * loop with 0 or an errno, which is ENXIO if the leg is inactive or has no checksum area.
+   */
   start(
     leg: Leg,
     op: ReqOp,
@@ -58,7 +71,10 @@ export class ChecksumIo implements DmIoOwner {
     this.mirror.ioClient.submit(request);
   }
 
-  /** Memory for so much: it has what it had, if it was long enough. */
+  /**
+   * Returns a buffer of at least `bytes` bytes. The current buffer and its content are kept if the
+   * buffer is large enough.
+   */
   reserve(bytes: number): Uint8Array {
     if (this.bytes.length < bytes) this.bytes = this.mirror.allocate(bytes);
     return this.bytes;
@@ -69,7 +85,8 @@ export class ChecksumIo implements DmIoOwner {
     assert(leg !== null, 'a checksum transfer has no leg');
     this.leg = null;
     leg.finishIo();
-    // Memory that a device may still use which was given up on is left to it.
+    // The device may still access the buffer of a request that timed out, so the buffer must not be
+    // reused.
     if (request.hasAbandonedIo) this.bytes = NO_BYTES;
     request.hasAbandonedIo = false;
     this.done(request.errorBits.isEmpty ? ERRNO.OK : (request.regions[0]?.error ?? ERRNO.EIO));

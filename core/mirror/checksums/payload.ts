@@ -1,25 +1,38 @@
+/*
+ * Computes the checksum of each 4 KiB block in the payload of a block request. The payload is a
+ * scatter-gather list of `BioVec` segments, and is hashed in place wherever a block lies within one
+ * segment.
+ */
+
 import { computeBlockChecksum } from '../../base/nh.ts';
 import type { BioVec } from '../../block/bio.ts';
 import { CHECKSUM_BLOCK_BYTES } from './block-checksum.ts';
 
 const NO_VECS: readonly BioVec[] = [];
 
-/** The sums of what a request carries, block by block. */
+/**
+ * A forward-only cursor over a payload. The object is reused, so that requests need no allocation.
+ */
 export class PayloadChecksummer {
   private vecs = NO_VECS;
   private vecIndex = 0;
-  /** Bytes before vecs[index]. */
+  /** The offset of `vecs[vecIndex]` within the payload, in bytes. */
   private vecStartOffset = 0;
-  /** For a block that lies in pieces. */
+  /** The buffer in which a block that spans several segments is assembled. */
   private readonly scratch = new Uint8Array(CHECKSUM_BLOCK_BYTES);
 
+  /** Moves the cursor to the start of a new payload. */
   begin(vecs: readonly BioVec[]): void {
     this.vecs = vecs;
     this.vecIndex = 0;
     this.vecStartOffset = 0;
   }
 
-  /** Of the block that begins `from` bytes into the payload; calls go upwards. */
+  /**
+   * Returns the checksum of the block that starts at `byteOffset` in the payload. `block` is the
+   * block's number on the device, which is an input of the checksum. Successive calls must use
+   * increasing offsets.
+   */
   computeAt(byteOffset: number, block: number): number {
     while (byteOffset - this.vecStartOffset >= this.vecs[this.vecIndex]!.length) this.nextVec();
     const vec = this.vecs[this.vecIndex]!;
@@ -35,7 +48,10 @@ export class PayloadChecksummer {
     this.vecIndex += 1;
   }
 
-  /** Rare: a client's payload lies in one piece. */
+  /**
+   * Copies a block that spans several segments into `scratch`. This is rare, because a client's
+   * payload is normally contiguous.
+   */
   private gatherBlock(offsetInVec: number): void {
     let offset = offsetInVec;
     for (let copied = 0; copied < CHECKSUM_BLOCK_BYTES;) {

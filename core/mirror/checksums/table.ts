@@ -1,46 +1,65 @@
+/*
+ * Holds the data checksums of a RAID 1 mirror that have changed but have not been written to the
+ * legs (the copies of the data) yet. They take precedence over the checksums on the legs.
+ *
+ * Each 4 KiB block of data has a 32-bit checksum. In this file, a sector always means 512 bytes of
+ * checksums, which cover 128 blocks. A unit is 8 such sectors, and is written at once
+ * (writeback.ts). Each sector is in one of three states:
+ *
+ * - Not pending: the checksums on the legs apply.
+ * - Pending with an entry: the entry holds the changed checksums, and the legs hold the others.
+ * - Pending without an entry: all checksums of the sector are unknown. This is the state after an
+ *   invalidation, or after a change for which the table had no memory left. It is always safe,
+ *   because a block with an unknown checksum is not verified.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { RegionBitset } from '../bitmap/bitset.ts';
 import { CHECKSUM } from './block-checksum.ts';
 
-/** Blocks whose sums share a sector: 512 KiB of data. */
+/** The number of checksums in one sector, which covers 512 KiB of data. */
 const CHECKSUMS_PER_SECTOR = 128;
-/** Sectors of sums that are written at once: 4 KiB, for 4 MiB of data. */
+/** The number of sectors in a unit, which has 4 KiB and covers 4 MiB of data. */
 export const SECTORS_PER_UNIT = 8;
 export const CHECKSUMS_PER_UNIT = CHECKSUMS_PER_SECTOR * SECTORS_PER_UNIT;
 
-/** Sectors of sums in memory: 64 MiB, what changes in 64 GiB of data. */
+/** The maximum number of entries: about 64 MiB of memory, for changes in 64 GiB of data. */
 const MAX_ENTRIES = 2 ** 17;
 const ENTRIES_PER_CHUNK = 256;
 
-// A record: the sums, a bit for each that counts, and whether one has changed since the record was last sent.
+// An entry consists of 32-bit words: 128 checksums, then one valid bit for each checksum that
+// overrides the one on the legs, and then a word that is 1 if the entry has changed since its last
+// writeback began.
 const VALID_BITS_OFFSET = CHECKSUMS_PER_SECTOR;
 const CHANGED_OFFSET = VALID_BITS_OFFSET + CHECKSUMS_PER_SECTOR / 32;
 const ENTRY_WORDS = CHANGED_OFFSET + 1;
 const ALL_BITS = 0xffffffff;
 const NO_ENTRY = -1;
 
-/**
- * Sums that are not on the legs yet. They count in place of those there.
- *
- * A sector of sums is in one of three states: what the legs have counts; or it is pending with a record, which has
- * the sums that have changed; or it is pending without one: then none of its sums is known.
- */
+/** The pending checksums, stored in entries that are allocated in chunks and recycled. */
 export class ChecksumTable {
-  /** Grows when a sector has come to the legs and is forgotten here. */
+  /**
+   * Increases whenever a sector has been written to the legs and leaves the table. Readers of the
+   * legs use this to detect a concurrent writeback.
+   */
   writebackCount = 0;
   private readonly pending: RegionBitset;
+  /** Maps a sector to the number of its entry. */
   private readonly entries = new Map<number, number>();
   private readonly chunks: Uint32Array[] = [];
   private readonly freeEntries: number[] = [];
   private readonly maxEntries: number;
 
-  /** `sectors`: of sums, for all the data there is. */
+  /** `sectors` is the number of checksum sectors for the whole mirror. */
   constructor(sectors: number, maxEntries = MAX_ENTRIES) {
     this.pending = new RegionBitset(sectors);
     this.maxEntries = maxEntries;
   }
 
-  /** From now on this is the block's sum. */
+  /**
+   * Sets the checksum of a block. If the table is full, all checksums of the block's sector become
+   * unknown instead.
+   */
   put(block: number, checksum: number): void {
     const sector = Math.floor(block / CHECKSUMS_PER_SECTOR);
     const entry = this.entries.get(sector) ?? this.allocateEntry(sector, this.maxEntries);
@@ -53,7 +72,7 @@ export class ChecksumTable {
     words[base + CHANGED_OFFSET] = 1;
   }
 
-  /** None of the sums in these sectors is known any more. */
+  /** Marks all checksums in the sectors `first` to `last` (inclusive) as unknown. */
   invalidate(first: number, last: number): void {
     for (let sector = first; sector <= last; sector += 1) {
       const entry = this.entries.get(sector);
@@ -62,7 +81,10 @@ export class ChecksumTable {
     this.pending.setRange(first, last);
   }
 
-  /** The sum of a block; `onLeg`: what a leg has for it. */
+  /**
+   * Returns the pending checksum of a block, which may be CHECKSUM.UNKNOWN. Returns `onLeg`, the
+   * value stored on a leg, if the table does not override that value.
+   */
   get(block: number, onLeg: number): number {
     const sector = Math.floor(block / CHECKSUMS_PER_SECTOR);
     if (!this.pending.test(sector)) return onLeg;
@@ -75,28 +97,34 @@ export class ChecksumTable {
     return isValid ? words[base + index]! : onLeg;
   }
 
-  /** Some sum of these sectors is not on the legs yet. */
+  /** Returns true if any sector from `first` to `last` (inclusive) is pending. */
   isPending(first: number, last: number): boolean {
     return this.pending.anyInRange(first, last);
   }
 
-  /** The next sector from `from` on of which that is true; -1: there is none. */
+  /** Returns the first pending sector at or above `from`, or -1 if there is none. */
   nextPending(from: number): number {
     return from < this.pending.total ? this.pending.next(from) : -1;
   }
 
-  /** The unit is about to be written; what changes from here on will be written again. */
+  /**
+   * Records that a unit is about to be written. A sector that changes after this call stays pending
+   * after `finishWriteback`.
+   */
   beginWriteback(unit: number): void {
     const end = this.getUnitEnd(unit);
     for (let sector = unit * SECTORS_PER_UNIT; sector < end; sector += 1) {
       if (!this.pending.test(sector)) continue;
-      // Beyond the limit, but only until it has been written.
+      // Change tracking needs an entry, so exceed the limit until the unit has been written.
       const entry = this.entries.get(sector) ?? this.allocateEntry(sector, Infinity);
       this.getChunk(entry)[(entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS + CHANGED_OFFSET] = 0;
     }
   }
 
-  /** Every leg that keeps sums has the unit. */
+  /**
+   * Records that all legs with valid checksums have received the unit, and removes those of its
+   * sectors that have not changed since `beginWriteback`.
+   */
   finishWriteback(unit: number): void {
     const end = this.getUnitEnd(unit);
     for (let sector = unit * SECTORS_PER_UNIT; sector < end; sector += 1) {
@@ -115,6 +143,10 @@ export class ChecksumTable {
     return Math.min((unit + 1) * SECTORS_PER_UNIT, this.pending.total);
   }
 
+  /**
+   * Makes a sector pending and returns a new entry for it, or NO_ENTRY if `maxEntries` are in use.
+   * If the sector was already pending, its checksums remain unknown.
+   */
   private allocateEntry(sector: number, maxEntries: number): number {
     assert(sector < this.pending.total, 'checksum index beyond the end of the data');
     const isUnknown = this.pending.test(sector);
@@ -129,12 +161,15 @@ export class ChecksumTable {
 
   private addChunk(): void {
     const first = this.chunks.length * ENTRIES_PER_CHUNK;
-    // eslint-disable-next-line no-restricted-syntax -- once for 128 MiB of data that change at a time
+    // eslint-disable-next-line no-restricted-syntax -- allocates only once per 128 MiB of changed data
     this.chunks.push(new Uint32Array(ENTRIES_PER_CHUNK * ENTRY_WORDS));
     for (let i = ENTRIES_PER_CHUNK - 1; i >= 0; i -= 1) this.freeEntries.push(first + i);
   }
 
-  /** No sum is known; `counts`: of which blocks that counts, and not what the legs have. */
+  /**
+   * Fills an entry with unknown checksums. With `validBits` set to ALL_BITS they override the
+   * checksums on the legs, and with 0 they do not.
+   */
   private resetEntry(entry: number, validBits: number): void {
     const base = (entry % ENTRIES_PER_CHUNK) * ENTRY_WORDS;
     const words = this.getChunk(entry);

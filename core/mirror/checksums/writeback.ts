@@ -1,3 +1,21 @@
+/*
+ * Writes the data checksums of a RAID 1 mirror to its legs (the copies of the data). The caller is
+ * the cleaner, the background task that afterward flushes the legs and marks regions as clean in
+ * the write-intent bitmap. There are two jobs:
+ *
+ * - Saving writes the pending checksums from the `ChecksumTable` to every leg that stores
+ *   checksums.
+ * - Backfilling copies the whole checksum area to an in-sync leg that has no valid checksums, such
+ *   as a leg that was just resynced. This may take several passes of the cleaner.
+ *
+ * In this file, sectors are counted within the checksum area. A unit is 8 sectors, or 1024
+ * checksums.
+ *
+ * An I/O error here disables the leg's checksums, but never fails the leg. The next superblock
+ * update records that those checksums are invalid, and the cleaner always writes such an update
+ * before it marks a region as clean.
+ */
+
 import { ERRNO, errnoName } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
 import { REQ_OP } from '../../block/op.ts';
@@ -10,22 +28,25 @@ import { SECTORS_PER_UNIT, CHECKSUMS_PER_UNIT, type ChecksumTable } from './tabl
 import type { ChecksumCache } from './cache.ts';
 import { getChecksumArea, ChecksumIo } from './io.ts';
 
-/** What a leg without sums is given at once: 1 MiB, the sums of 1 GiB; and so many times between two flushes. */
+/**
+ * The size of one backfill request: 1 MiB, which covers 1 GiB of data. Each pass of the cleaner
+ * copies at most BACKFILL_CHUNKS_PER_PASS such chunks.
+ */
 const BACKFILL_CHUNK_SECTORS = 2048;
 const BACKFILL_CHUNKS_PER_PASS = 16;
 
-/** A leg that is given its sums. It gets what changes before `next`, too. */
+/**
+ * The progress of a backfill. `reAddCount` reveals if the leg has failed and been re-added in the
+ * meantime.
+ */
 interface Backfill {
   readonly leg: Leg;
   readonly reAddCount: number;
-  /** Sectors of sums that it has. */
+  /** The first sector that has not been copied yet. Saving keeps the earlier sectors up to date. */
   nextSector: number;
 }
 
-/**
- * Brings sums to the legs, for the cleaner, which flushes after it. An error costs a leg its sums and never its
- * place: its next superblock says that they do not count, and no region is cleaned before that.
- */
+/** Saves and backfills the checksums of one mirror. */
 export class ChecksumWriteback {
   private readonly mirror: Mirror;
   private readonly table: ChecksumTable;
@@ -33,14 +54,17 @@ export class ChecksumWriteback {
   private readonly sectors: number;
   private readonly ioPool: ChecksumIo[] = [];
   private currentBackfill: Backfill | null = null;
-  /** Legs that have failed to take them, and in which life. */
+  /**
+   * The legs on which checksum I/O has failed, with their `reAddCount` at that time. Such a leg is
+   * not backfilled until it has been re-added.
+   */
   private readonly failedLegs = new Map<Leg, number>();
   /** Checksum sectors that were written to the legs since the cleaner's last successful flush. */
   private readonly unflushed: RegionBitset;
   /** A failed sync may have dropped some of the `unflushed` sectors. */
   private mayHaveDropped = false;
 
-  /** `sectors`: of sums, for all the data. */
+  /** `sectors` is the number of checksum sectors for the whole mirror. */
   constructor(mirror: Mirror, table: ChecksumTable, cache: ChecksumCache, sectors: number) {
     this.mirror = mirror;
     this.table = table;
@@ -70,12 +94,15 @@ export class ChecksumWriteback {
     this.failedLegs.clear();
   }
 
-  /** Some member is to be given sums. */
+  /** True if some in-sync leg needs a backfill. */
   get needsBackfill(): boolean {
     return this.mirror.legs.some((leg) => this.legNeedsBackfill(leg));
   }
 
-  /** Writes what has changed in sectors of sums that are `due`. */
+  /**
+   * Writes each unit that has a pending sector for which `shouldSave` returns true, one unit after
+   * the other, and then calls `done`.
+   */
   save(shouldSave: (sector: number) => boolean, done: () => void): void {
     const { table } = this;
     let sector = table.nextPending(0);
@@ -91,7 +118,10 @@ export class ChecksumWriteback {
     next();
   }
 
-  /** False: no leg keeps sums there, and `done` is not called. */
+  /**
+   * Writes one unit to all legs that store it. Returns true if `done` will be called, or false if
+   * there is no such leg and the unit is finished already.
+   */
   private saveUnit(unit: number, done: () => void): boolean {
     const first = unit * SECTORS_PER_UNIT;
     const legs = this.mirror.legs.filter((leg) => this.storesSector(leg, first));
@@ -117,6 +147,10 @@ export class ChecksumWriteback {
     this.cache.evict(unit);
   }
 
+  /**
+   * Returns true if the leg must receive changes to the sector, because its checksums are valid or
+   * its backfill has passed the sector.
+   */
   private storesSector(leg: Leg, sector: number): boolean {
     if (!leg.isActive || leg.device === null) return false;
     return (
@@ -125,7 +159,10 @@ export class ChecksumWriteback {
     );
   }
 
-  /** What the leg has of the unit stays, but for what memory knows better. */
+  /**
+   * Reads a unit from one leg, replaces the checksums that are pending in the table, and writes the
+   * unit back.
+   */
   private mergeUnit(io: ChecksumIo, leg: Leg, unit: number, done: () => void): void {
     const range = { firstSector: unit * SECTORS_PER_UNIT, sectors: SECTORS_PER_UNIT };
     const onDone = (errno: number): void => {
@@ -147,7 +184,10 @@ export class ChecksumWriteback {
     });
   }
 
-  /** Gives sums to a member that has none: what another one has, else zeros, which say that nothing is known. */
+  /**
+   * Continues the backfill of one leg by a limited number of chunks, and then calls `done`. Does
+   * nothing if no leg needs a backfill.
+   */
   backfill(done: () => void): void {
     let steps = 0;
     const next = (): void => {
@@ -164,6 +204,10 @@ export class ChecksumWriteback {
     next();
   }
 
+  /**
+   * Returns the backfill in progress if it is still valid, and otherwise starts one for the next
+   * leg in need. Returns null if there is no such leg.
+   */
   private selectBackfill(): Backfill | null {
     const { currentBackfill } = this;
     const isSameAttachment =
@@ -181,6 +225,10 @@ export class ChecksumWriteback {
     return getChecksumArea(this.mirror, leg) !== null;
   }
 
+  /**
+   * Copies the next chunk from a leg with valid checksums. If there is no such leg, writes zeros,
+   * which mean that the checksums are unknown.
+   */
   private backfillChunk(currentBackfill: Backfill, done: () => void): void {
     const sectors = Math.min(BACKFILL_CHUNK_SECTORS, this.sectors - currentBackfill.nextSector);
     const range = { firstSector: currentBackfill.nextSector, sectors };
@@ -201,7 +249,10 @@ export class ChecksumWriteback {
     });
   }
 
-  /** Holes stay holes, where the leg can make them. */
+  /**
+   * Writes the buffered chunk to the backfilled leg. A chunk of zeros uses WRITE_ZEROES if the leg
+   * supports that, so that a sparse file stays sparse.
+   */
   private writeBackfillChunk(
     currentBackfill: Backfill,
     range: SectorRange,
@@ -225,7 +276,10 @@ export class ChecksumWriteback {
     });
   }
 
-  /** All legs have been flushed since the last `fill`. True: sums of one more count, which is to be recorded. */
+  /**
+   * Records a successful flush of all legs. Returns true if that flush has completed a backfill, in
+   * which case the caller must record in the superblock that the leg's checksums are valid.
+   */
   onFlushed(): boolean {
     this.unflushed.clearAll();
     this.mayHaveDropped = false;
@@ -239,6 +293,7 @@ export class ChecksumWriteback {
     return true;
   }
 
+  /** Stops using the checksums on a leg after an I/O error in its checksum area. */
   private disableChecksums(leg: Leg, errno: number): void {
     leg.hasChecksums = false;
     this.cache.evictAll();

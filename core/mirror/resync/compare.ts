@@ -1,3 +1,9 @@
+/*
+ * Reads the same range from several legs (copies) of a RAID 1 mirror and compares the data. The
+ * scrub uses this to find corruption, and the resync uses it to avoid rewriting identical data
+ * after a crash. A `legIndex` in this file is an index into `LegComparison.legs`.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes } from '../../base/units.ts';
@@ -7,27 +13,31 @@ import { isEqual } from './compare-bytes.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 
-/** Who compares legs. */
+/** The caller of a comparison. */
 export interface LegComparisonOwner {
-  /** Every leg has answered. Called from the loop. */
+  /** Called from the event loop when the reads of all legs have completed, successfully or not. */
   onLegsRead(): void;
 }
 
 /**
- * Reads one range from several legs at once, each into a buffer of its own, so that what they hold
- * can be compared. The caller holds a claim that keeps writes out until it has drawn its conclusions.
+ * Reads one range from several legs in parallel, each into a separate buffer. The caller must hold
+ * a range lock that excludes writes until it has finished using the result. The object can be
+ * reused for further ranges.
  */
 export class LegComparison {
-  /** As given to `start`. */
+  /** The legs and the range that were passed to `start`. */
   legs: readonly Leg[] = [];
   sector = 0;
   sectors = 0;
-  /** By place in `legs`: how its read ended. */
+  /** The result of each leg's read, 0 or an errno, in the order of `legs`. */
   readonly errors: number[] = [];
   private readonly mirror: Mirror;
   private readonly owner: LegComparisonOwner;
   private readonly reads: LegRead[] = [];
-  /** By place in `legs`: how far their word went when they were asked. */
+  /**
+   * The trust level (`Leg.getTrustLevel`) of each leg when its read was submitted, in the order of
+   * `legs`.
+   */
   private readonly trustAtSubmit: number[] = [];
   private pendingReads = 0;
 
@@ -36,6 +46,10 @@ export class LegComparison {
     this.owner = owner;
   }
 
+  /**
+   * Submits the reads, and calls `onLegsRead` when all have completed. The range must lie within
+   * one region of the mirror's bitmap, and fit into `bufferBytes`, the size of each leg's buffer.
+   */
   start(legs: readonly Leg[], sector: number, sectors: number, bufferBytes: number): void {
     assert(
       this.pendingReads === 0 && legs.length > 0,
@@ -54,19 +68,24 @@ export class LegComparison {
     }
   }
 
+  /** Returns the buffer with the data of one leg. The range starts at offset 0. */
   getBuffer(legIndex: number): Uint8Array {
     const read = this.reads[legIndex];
     assert(read !== undefined, 'requested the data of a leg that was not read');
     return read.buffer;
   }
 
+  /** Records the result of one leg's read. Only `LegRead` calls this. */
   onReadDone(legIndex: number, errno: number): void {
     this.errors[legIndex] = errno;
     this.pendingReads -= 1;
     if (this.pendingReads === 0) this.owner.onLegsRead();
   }
 
-  /** Some leg is not as good as when it was asked: nothing follows from what it says. */
+  /**
+   * True if some leg has become less trustworthy since its read was submitted, for example because
+   * the leg has failed. The caller must then discard the result.
+   */
   get isOutdated(): boolean {
     const region = this.mirror.sectorToRegion(this.sector);
     return this.legs.some(
@@ -74,22 +93,25 @@ export class LegComparison {
     );
   }
 
-  /** Every leg could be read. */
+  /** True if every read succeeded. */
   get allSucceeded(): boolean {
     return this.legs.every((_, i) => this.errors[i] === ERRNO.OK);
   }
 
-  /** The servers of all of them are out of reach. */
+  /** True if every read failed because the leg's NBD server is unreachable. */
   get allUnreachable(): boolean {
     return this.legs.every((_, i) => this.errors[i] === ERRNO.ENOTCONN);
   }
 
-  /** True when all legs that could be read hold the same. */
+  /** True if all successful reads returned the same data. */
   get areEqual(): boolean {
     return this.isRangeEqual(0, sectorsToBytes(this.sectors));
   }
 
-  /** The same for a part of it: multiples of 512 bytes. */
+  /**
+   * Returns true if all successful reads agree between the byte offsets `from` and `end`
+   * (exclusive), which must be multiples of 512.
+   */
   isRangeEqual(from: number, end: number): boolean {
     const first = this.errors.indexOf(ERRNO.OK);
     if (first < 0) return true;
@@ -102,8 +124,12 @@ export class LegComparison {
   }
 
   /**
-   * Place of a leg whose bytes may be taken where each leg's may: one that another agrees with, neither being a copy,
-   * so that one rotten leg does not become the truth of all; else the first. All have been read.
+   * Returns the index of the leg to copy from when any leg's data would be valid, as after a crash.
+   * All reads must have succeeded.
+   *
+   * With three or more legs, this prefers a leg that agrees with another leg, so that one corrupt
+   * leg does not overwrite the rest. Both legs must have a vote (`Leg.hasVote`), which means that
+   * neither is merely a resync copy of another leg. Otherwise the result is 0.
    */
   chooseSourceIndex(): number {
     if (this.legs.length < 3) return 0;
@@ -120,7 +146,10 @@ export class LegComparison {
     return Math.max(0, legIndex);
   }
 
-  /** Lets the memory go; also when somebody may still write from it. */
+  /**
+   * Drops the buffers, so that the next comparison allocates new ones. This is also necessary when
+   * a write that timed out may still use one of them.
+   */
   freeBuffers(): void {
     assert(this.pendingReads === 0, 'released the buffer of a read in flight');
     this.reads.length = 0;
@@ -129,6 +158,9 @@ export class LegComparison {
 
 const NO_BYTES = new Uint8Array(0);
 
+/**
+ * The read of one leg, with a buffer that is reused unless a read that timed out may still fill it.
+ */
 class LegRead implements DmIoOwner {
   buffer: Uint8Array = NO_BYTES;
   private readonly comparison: LegComparison;

@@ -1,44 +1,70 @@
+/*
+ * Chooses the source leg and the chunk size while the resync of a RAID 1 mirror copies one region
+ * (region-copy.ts).
+ *
+ * A leg is one copy of the data, and an in-sync leg holds every acknowledged write. A region is the
+ * range that one bitmap entry covers, and a chunk is the part of a region that is copied with one
+ * read. A region is inconsistent if the in-sync legs may differ there, as after a crash, in which
+ * case the data of each of them is valid. A bad block is a block that no leg can read.
+ */
+
 import { ERRNO } from '../../base/errno.ts';
 import { MAX_LEGS, type Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 
-/** A region with so many blocks that nobody can read is left as it is: a dead disk has no others. */
+/**
+ * The number of bad blocks at which the copy of a region is given up, because the disk is then
+ * probably unreadable throughout.
+ */
 const MAX_BAD_BLOCKS = 64;
 
-/** All members, if the servers of all are out of reach: nobody can be copied from. */
+/**
+ * Returns the in-sync legs if all of them are unreachable, so that the resync has no source.
+ * Otherwise returns an empty list.
+ */
 export function listLegsIfAllUnreachable({ legs }: Mirror): readonly Leg[] {
   const inSyncLegs = legs.filter(({ state }) => state === 'in-sync');
   return inSyncLegs.every(({ isUnreachable }) => isUnreachable) ? inSyncLegs : [];
 }
 
 /**
- * Chooses from whom a piece of a region is copied, and its length: each leg is tried once at each length. Where no
- * leg can read a piece a shorter one is tried, down to a block; behind it pieces grow again.
+ * Tries each leg once for a chunk. If no leg can read the chunk, its size is halved and all legs
+ * are tried again, down to a single block. The size doubles again after each completed chunk.
  */
 export class CopySourceSelector {
-  /** Sectors of the piece that `aim` has chosen. */
+  /** The length of the chunk that `planChunk` last chose. */
   chunkSectors = 0;
-  /** First sectors of the region's blocks that nobody could read. */
+  /** The first sector of each bad block found in the region. */
   badBlocks: number[] = [];
-  /** The server of one was out of reach. */
+  /** True if a read in this region has failed because a leg's server was unreachable. */
   sawDisconnect = false;
   private readonly mirror: Mirror;
   private maxSectors = 0;
   private limitSectors = 0;
-  /** One was ruled out for another reason: it may be good for a shorter piece. */
+  /**
+   * True if a leg was excluded from this chunk for a reason other than a lost connection. A smaller
+   * chunk may then succeed.
+   */
   private sawIoError = false;
-  /** It showed what its checksum does not say. A part of a block has none, so there is no shorter piece. */
+  /**
+   * True if a leg's data for this chunk failed checksum verification. The chunk must then not
+   * shrink below one checksum block, because a partial block cannot be verified.
+   */
   private sawCorruption = false;
+  /** Nonzero for the slot (leg number) of each leg that is excluded from this chunk. */
   private readonly tried = new Uint8Array(MAX_LEGS);
-  /** They had no room for what another leg holds, so one of them was to be the source instead. */
+  /**
+   * The legs that returned ENOSPC when this chunk was written to them. The copy tries to use one of
+   * them as the source instead.
+   */
   private noSpaceLegs: readonly Leg[] = [];
 
   constructor(mirror: Mirror) {
     this.mirror = mirror;
   }
 
-  /** Another region, in pieces of at most so many sectors. */
+  /** Starts a new region, with chunks of at most `maxSectors`. */
   begin(maxSectors: number): void {
     this.maxSectors = maxSectors;
     this.limitSectors = maxSectors;
@@ -47,13 +73,13 @@ export class CopySourceSelector {
     this.resetAttempts();
   }
 
-  /** The piece is done. */
+  /** Moves on to the next chunk, and doubles the chunk size up to the maximum. */
   nextChunk(): void {
     this.limitSectors = Math.min(this.maxSectors, 2 * this.limitSectors);
     this.resetAttempts();
   }
 
-  /** A piece of so many sectors was too long. */
+  /** Restarts the current chunk with about half of `sectors`, and makes all legs eligible again. */
   halveChunk(sectors: number): void {
     this.limitSectors = this.mirror.halveLength(sectors);
     this.resetAttempts();
@@ -66,17 +92,24 @@ export class CopySourceSelector {
     this.noSpaceLegs = [];
   }
 
-  /** Of a piece that begins so many sectors before the region's end. */
+  /** Returns the length of a chunk that starts `remainingSectors` before the end of the region. */
   getChunkSectors(remainingSectors: number): number {
     return Math.min(this.limitSectors, remainingSectors);
   }
 
-  /** Nobody is left but those whose servers are out of reach. */
+  /**
+   * True if a lost connection is the only kind of error that has occurred, so that a smaller chunk
+   * would not help.
+   */
   get areAllUnreachable(): boolean {
     return this.sawDisconnect && !this.sawIoError;
   }
 
-  /** The source of the next piece; null: nobody can read even its first block. */
+  /**
+   * Returns the source for the next read and sets `chunkSectors`, halving the chunk if all legs
+   * have been tried. Returns null if no leg can read even the first block, or if the legs are
+   * unreachable.
+   */
   planChunk(region: number, isInconsistent: boolean, remainingSectors: number): Leg | null {
     for (;;) {
       this.chunkSectors = this.getChunkSectors(remainingSectors);
@@ -87,14 +120,21 @@ export class CopySourceSelector {
     }
   }
 
-  /** In doubt any member will do; else a good leg, or a member that failed to read some of it. */
+  /**
+   * Returns a leg that has not been excluded from this chunk, or null. Any in-sync leg will do for
+   * an inconsistent region. Otherwise this prefers a leg with a current copy, and falls back to an
+   * in-sync leg that has had a read error in the region.
+   */
   chooseLeg(region: number, isInconsistent: boolean): Leg | null {
     if (isInconsistent) return this.mirror.chooseFallbackLeg(this.tried);
     const good = this.mirror.chooseReadLeg(region, region, this.tried);
     return good ?? this.mirror.chooseFallbackLeg(this.tried);
   }
 
-  /** It cannot be the source. */
+  /**
+   * Excludes a leg as the source of this chunk because of `errno`. EILSEQ stands for a checksum
+   * mismatch.
+   */
   exclude(leg: Leg, errno: number): void {
     this.tried[leg.slot] = 1;
     if (errno === ERRNO.ENOTCONN) this.sawDisconnect = true;
@@ -102,19 +142,24 @@ export class CopySourceSelector {
     if (errno === ERRNO.EILSEQ) this.sawCorruption = true;
   }
 
-  /** Nobody can read the block that begins there. False: nor, most likely, what lies behind it. */
+  /**
+   * Records the bad block at `sector`. Returns false if the rest of the region is not worth trying,
+   * because there are too many bad blocks or a leg was unreachable.
+   */
   skipBadBlock(sector: number): boolean {
     this.badBlocks.push(sector);
     return this.badBlocks.length < MAX_BAD_BLOCKS && !this.sawDisconnect;
   }
 
+  /** Remembers legs that returned ENOSPC for this chunk, for `failNoSpaceLegs`. */
   addNoSpaceLegs(legs: readonly Leg[]): void {
     this.noSpaceLegs = [...this.noSpaceLegs, ...legs];
   }
 
   /**
-   * Nobody is left to be the source. Those who had no room can be neither source nor copy: they go, and
-   * whom it was read from is the source after all. True: try again.
+   * Fails the legs that returned ENOSPC. Called when no source is left, which means that those legs
+   * can neither store the chunk nor supply it. Returns true if a leg was ejected, in which case the
+   * caller retries the chunk from the original source.
    */
   failNoSpaceLegs(): boolean {
     const legs = new Set(this.noSpaceLegs);

@@ -1,38 +1,52 @@
+/*
+ * Decides when a RAID 1 mirror flushes its legs (the copies of the data) during a resync. The
+ * resync copies one region at a time, normally without FUA.
+ *
+ * Without regular flushes, the page cache or the disk's cache would absorb a large amount of copied
+ * data. The next client FLUSH, FUA write or bitmap write would then stall until the disk had
+ * written all of it. Unflushed regions also have to be copied again after a crash or a lost
+ * connection.
+ *
+ * A flush starts when the copied data reaches a limit, or after 2 seconds. Copying continues during
+ * the flush, and waits only if the limit is reached again. The limit adapts to the measured
+ * duration of the flushes.
+ *
+ * If clients write much more often than the resync does, a flush happens only every 30 seconds.
+ * Each flush also forces out the clients' scattered blocks, which can take a disk ten times as long
+ * as writing them later in order.
+ */
+
 import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 
-/** A flush of what copies have written is to take no longer: a client that writes with FUA waits for it. */
+/** The time that the copied data may add to a flush, and therefore to a client's FUA write. */
 const TARGET_FLUSH_MS = 150;
-/** Where flushes are quick: what has been copied is kept, and is not copied again after a crash or a lost link. */
+/** The age of the oldest unflushed copy at which a flush is due, even below the byte limit. */
 const MAX_INTERVAL_MS = 2000;
-/** Beside many writes of clients. By then a page cache writes what is dirty, by itself. */
+/**
+ * The corresponding age while clients write heavily. After this time, the page cache writes dirty
+ * data back anyway.
+ */
 const MAX_BUSY_INTERVAL_MS = 30_000;
-/** Of clients, for each region that was copied. */
+/** Clients count as writing heavily above this number of unflushed writes per copied region. */
 const BUSY_WRITES_PER_REGION = 16;
 const MIN_LIMIT_BYTES = 2 ** 21;
 const MAX_LIMIT_BYTES = 2 ** 26;
-/** Slowly, for a disk may become slow from one moment to the next, when a cache of its own is full. */
+/**
+ * The limit grows slowly, because a disk can become much slower at once when its own cache is full.
+ */
 const LIMIT_GROWTH_FACTOR = 1.25;
 
-/**
- * Bounds what copies have written and nobody has flushed. Else a page cache, or a disk's own, takes a copy at once,
- * and the next flush, or the next mark in the log, waits until the disk has written all of it.
- *
- * When so much is written the set is flushed, and copies go on meanwhile; when as much again is written, they wait for
- * the flush. How much that is follows from what flushes take.
- *
- * Where clients write much more often than copies, that is twice a minute: a disk that has to write scattered blocks
- * early takes ten times as long as for all of them in order.
- */
+/** Limits the amount of data that the resync has written but not flushed. */
 export class ResyncFlusher {
   private readonly mirror: Mirror;
-  /** Since the last flush was sent. */
+  /** The bytes copied since the last flush was submitted. */
   private unflushedBytes = 0;
   private unflushedRegions = 0;
-  /** When the first region was copied since then; -1: none was. */
+  /** The time of the first copy since the last flush was submitted, or -1 if there was none. */
   private firstCopyMs = -1;
   private limitBytes = MIN_LIMIT_BYTES;
-  /** What a flush takes however little was copied. */
+  /** The shortest flush so far, as an estimate of the fixed cost of a flush. */
   private minFlushMs = Infinity;
   private flushing = false;
 
@@ -40,19 +54,24 @@ export class ResyncFlusher {
     this.mirror = mirror;
   }
 
-  /** Nothing more is copied until the flush under way has ended. */
+  /** True if the resync must not start more copies until the flush in flight has completed. */
   get mustWait(): boolean {
     return this.flushing && this.unflushedBytes >= this.limitBytes;
   }
 
-  /** A region was copied, and so many bytes were written for it; none for a hole. */
+  /**
+   * Records that a region was copied by writing `unflushedBytes` of data, which is 0 for a hole.
+   */
   onRegionCopied(unflushedBytes: number): void {
     this.unflushedBytes += unflushedBytes;
     this.unflushedRegions += 1;
     if (this.firstCopyMs < 0) this.firstCopyMs = this.mirror.clock.nowMs();
   }
 
-  /** Flushes if it is time. True: `done` is called once, with legs that have failed it and are being filled still. */
+  /**
+   * Starts a flush of all legs and returns true if one is due. `done` is then called once, with the
+   * legs that failed the flush but are still resyncing.
+   */
   flushIfDue(done: (failed: readonly Leg[]) => void): boolean {
     const sentMs = this.mirror.clock.nowMs();
     if (this.flushing || !this.isDue(sentMs)) return false;
@@ -80,6 +99,10 @@ export class ResyncFlusher {
     return ageMs >= MAX_INTERVAL_MS || this.unflushedBytes >= this.limitBytes;
   }
 
+  /**
+   * Adapts the limit after a flush of `bytes` took `durationMs`. The limit shrinks in proportion if
+   * the flush exceeded the target, and grows if a full batch took less than half of the target.
+   */
   private adjustLimit(bytes: number, durationMs: number): void {
     this.minFlushMs = Math.min(this.minFlushMs, durationMs);
     const extraMs = durationMs - this.minFlushMs;

@@ -1,3 +1,33 @@
+/*
+ * Resyncs one region of a RAID 1 mirror. resync.ts decides which regions to copy.
+ *
+ * TERMS
+ *
+ * - A leg is one copy of the data. Active legs receive writes, and are either in sync or resyncing.
+ *   To eject a leg is to mark the leg as failed.
+ * - A region is the range that one bitmap entry covers. A chunk is the part that is copied at once.
+ * - A region is out of sync on a leg that has missed a write there or has failed to read it.
+ * - A region is inconsistent if the in-sync legs may differ, after a crash or a failed write. The
+ *   data of any in-sync leg is then valid.
+ * - A leg has lost writes in a region if a flush failed on all in-sync legs. The leg may return the
+ *   data from its cache although the data is not durable.
+ *
+ * APPROACH
+ *
+ * The targets are the active legs that need the region, or all active legs if the region is
+ * inconsistent. The copy holds an exclusive range lock on the whole region from the first read
+ * until the bits are cleared, so that no client write can race with it (invariant D4).
+ *
+ * Each chunk is read from a source leg, verified against its checksums, and written to the targets.
+ * If the source cannot read a chunk, another leg takes over and the first leg becomes a target. If
+ * no leg can read the chunk, smaller chunks are tried (copy-source.ts). A block that no leg can
+ * read is skipped: the region stays marked, but the data around that block regains its redundancy.
+ *
+ * After an unclean stop, an inconsistent region is almost always identical on the in-sync legs.
+ * Such a region is therefore compared, and only the blocks that differ are written. After a failed
+ * write or flush everything is written, because the data that a leg returns may not be durable.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
@@ -24,39 +54,39 @@ import {
 import { ZeroMap, type ZeroMapOwner } from './zero-map.ts';
 
 const NO_BYTES = new Uint8Array(0);
-/** Zeros between data are not worth a piece of their own below this. */
+/**
+ * The minimum length of a data chunk that ends at a hole. A hole that starts sooner is read like
+ * data, to avoid many tiny requests.
+ */
 const MIN_DATA_CHUNK_SECTORS = 128;
 
-/** `again`: while the copy went on the region became doubtful anew. */
+/**
+ * The result of a copy:
+ *
+ * - `healed`: the region is now current on all targets.
+ * - `failed`: the region still needs a resync, but an immediate retry would probably fail too.
+ * - `again`: the copy was invalidated while it ran, and can be repeated at once.
+ */
 export type CopyOutcome = 'healed' | 'failed' | 'again';
 
-/** Who has regions copied. */
+/** The part of `Resync` that a copy uses. */
 interface RegionCopyOwner {
-  /** What nobody could read. */
+  /** Collects the ranges that no leg could read. */
   readonly unreadable: UnreadableRangeReport;
   hasLostWritesIn(region: number): boolean;
-  /** In doubt for nothing worse than an unclean stop: where members show the same, they are the same. */
+  /**
+   * Returns true if the region is inconsistent only because of an unclean stop, so that legs that
+   * return equal data need no write.
+   */
   canCompare(region: number): boolean;
   getChunkBytes(isComparing: boolean): number;
-  /** A region has been written, so many bytes of data, and is not flushed. */
+  /** Reports that a region was written with `bytes` of data and still needs a flush. */
   onRegionWritten(bytes: number): void;
-  /** A copy has ended. */
+  /** Called from the event loop when a copy has finished and can be reused. */
   onCopyDone(copy: RegionCopy, outcome: CopyOutcome): void;
 }
 
-/**
- * Makes one region equal on all active legs that lack it; on all legs if it is in doubt. The claim is
- * exclusive and covers the whole region to the end, so a bit is cleared only for a copy that no write
- * could race with (D4, I8).
- *
- * It goes piece by piece. Where the source cannot read a piece, another leg is the source of that
- * piece and the first one gets it written; where none can, a shorter piece is tried, down to a block. One that nobody
- * can read is left out: the region stays marked, but no leg is the only copy of what lies beside it.
- *
- * A region in doubt because of an unclean stop is nearly always the same on all members: it is read
- * from all of them, and only blocks that differ from one member's are written. After a failed
- * write or flush that would not do: what a leg shows may not be what it will keep. There all is written.
- */
+/** The state machine that copies one region. The object is reused for one region after another. */
 export class RegionCopy
   implements
     RangeLockOwner,
@@ -70,8 +100,12 @@ export class RegionCopy
 {
   region = 0;
   isBusy = false;
+  /** Set by the superblock update queue while the copy waits for an update. */
   requiredVersion = 0;
-  /** What it has written so far may not be what is wanted any more. */
+  /**
+   * Set by `Resync` if a failed write or flush may have undone the copy's work. The region then
+   * stays marked.
+   */
   isInvalidated = false;
   private readonly mirror: Mirror;
   private readonly resync: RegionCopyOwner;
@@ -81,36 +115,49 @@ export class RegionCopy
   private readonly repairWriter: RepairWriter;
   private readonly zeroMap: ZeroMap;
   private readonly sourceSelector: CopySourceSelector;
-  /** Legs whose region will be good: each piece is written to them, but for its source. */
+  /** The legs on which the region will be current after the copy. */
   private targets: Leg[] = [];
-  /** The targets of the piece under way. */
+  /**
+   * The legs to which the current chunk is written. These are normally the targets without the
+   * source.
+   */
   private chunkTargets: Leg[] = [];
   private buffer: Uint8Array = NO_BYTES;
-  /** The bytes of the piece: the buffer, or one member's in a comparison. */
+  /** The data of the current chunk: either `buffer`, or the source leg's buffer in a comparison. */
   private payload: Uint8Array = NO_BYTES;
   private source: Leg | null = null;
-  /** How far the source's word went when it was asked. */
+  /** The source's trust level (`Leg.getTrustLevel`) when the read was submitted. */
   private trustAtSubmit = 0;
   private sector = 0;
   private sectors = 0;
   private chunkBytes = 0;
-  /** Of data, to each leg that lacks the region; zeros cost nothing. */
+  /** The bytes of data written to each target, excluding WRITE_ZEROES requests. */
   private writtenBytes = 0;
   private isInconsistent = false;
-  /** Some member may not keep what it shows of the region. */
+  /** True if some leg has lost writes in the region. */
   private hasLostWrites = false;
-  /** All that was written so far went to every leg there is, with FUA. */
+  /**
+   * True if every chunk so far went to all active legs with FUA, so that the region needs no flush.
+   */
   private isDurableOnAll = false;
-  /** They stay, but could not be written: others have the region now. */
+  /**
+   * Former targets that failed a write but could not be ejected. The copy continues without them.
+   */
   private unwritableLegs: readonly Leg[] = [];
-  /** Pieces are compared before they are written. */
+  /**
+   * True if each chunk is compared across the in-sync legs instead of being written
+   * unconditionally.
+   */
   private isComparing = false;
   private isWriting = false;
   private useWriteZeroes = false;
-  /** Nobody has ever written there, and every member reads zeros: there is nothing to read. */
+  /**
+   * True if the region has never been written and is known to be all zeros, so that no read is
+   * needed.
+   */
   private isNeverWritten = false;
   private hasFailed = false;
-  /** A member had none for what it was to be given in a comparison. */
+  /** True if writing the differences of a comparison failed with ENOSPC on some leg. */
   private repairHitNoSpace = false;
   private outcome: CopyOutcome = 'healed';
 
@@ -126,6 +173,10 @@ export class RegionCopy
     this.request.owner = this;
   }
 
+  /**
+   * Starts copying the region, beginning with the range lock. The owner's `onCopyDone` receives the
+   * result.
+   */
   start(region: number): void {
     assert(!this.isBusy, 'started a region copy that is already in use');
     this.isBusy = true;
@@ -135,7 +186,7 @@ export class RegionCopy
     if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
   }
 
-  /** Lets the memory go. */
+  /** Releases the buffers of an idle copy. They are allocated again on demand. */
   freeBuffers(): void {
     assert(!this.isBusy, 'released the buffer of a copy in flight');
     this.buffer = NO_BYTES;
@@ -143,6 +194,10 @@ export class RegionCopy
     this.comparison.freeBuffers();
   }
 
+  /**
+   * Determines the targets and the method of the copy once the lock is held, and asks the legs for
+   * their holes.
+   */
   onRangeGranted(): void {
     this.sector = this.lockRequest.start;
     this.writtenBytes = 0;
@@ -157,7 +212,8 @@ export class RegionCopy
     this.isNeverWritten = !this.isInconsistent && this.mirror.dirtyLog.readsZeros(this.region);
     this.isComparing = this.isInconsistent && this.resync.canCompare(this.region);
     this.isDurableOnAll = (this.isInconsistent || this.hasLostWrites) && !this.isComparing;
-    // Fixed for the whole copy: a leg that is marked meanwhile lacks the pieces before.
+    // A leg that goes out of sync later must not become a target, because it would have missed the
+    // earlier chunks.
     this.targets = this.mirror.legs.filter(
       (leg) => leg.isActive && (this.isInconsistent || this.needsRegion(leg)),
     );
@@ -167,7 +223,10 @@ export class RegionCopy
     if (!this.zeroMap.query(this.listZeroQueryLegs(), start, end - start)) this.nextChunk();
   }
 
-  /** Whose zeros are of interest: the likely source's, or all that are to be compared. */
+  /**
+   * Returns the legs whose holes matter: all in-sync legs for a comparison, and otherwise the
+   * likely source.
+   */
   private listZeroQueryLegs(): readonly Leg[] {
     const noneSupportsQuery = this.mirror.legs.every(
       ({ device }) => device?.queryZeroes === undefined,
@@ -191,6 +250,7 @@ export class RegionCopy
     else this.readChunk();
   }
 
+  /** Reads the next chunk from all in-sync legs. The copy continues in `onLegsRead`. */
   private compareChunk(): void {
     const inSyncLegs = this.listInSyncLegs();
     if (this.skipCommonZeroes(inSyncLegs)) return;
@@ -199,7 +259,10 @@ export class RegionCopy
     this.comparison.start(inSyncLegs, this.sector, this.sectors, this.chunkBytes);
   }
 
-  /** Where all members show zeros they are equal unread. True: so is all the rest of the region. */
+  /**
+   * Skips the sectors that are holes on all in-sync legs, unless a resyncing leg needs them
+   * written. Returns true if that has finished the region.
+   */
   private skipCommonZeroes(inSyncLegs: readonly Leg[]): boolean {
     if (this.targets.some((leg) => leg.state === 'resyncing')) return false;
     const remainingSectors = this.lockRequest.end - this.sector;
@@ -210,7 +273,10 @@ export class RegionCopy
     return true;
   }
 
-  /** All members have been read: the bytes of one are the truth from now on. */
+  /**
+   * Chooses one of the compared legs as the source, and writes the blocks that differ to the other
+   * in-sync legs. The copy continues in `onRepairDone`.
+   */
   onLegsRead(): void {
     const { legs, errors, sector, sectors } = this.comparison;
     for (const [i, leg] of legs.entries()) {
@@ -219,7 +285,7 @@ export class RegionCopy
         this.mirror.legErrors.handleReadError(leg, sector, sectors, errno);
     }
     if (this.comparison.isOutdated || !this.comparison.allSucceeded) {
-      // Somebody cannot be compared here: it is read from one, and written to all others.
+      // The comparison is unusable, so copy this chunk from one leg to all the others.
       this.readChunk();
       return;
     }
@@ -234,6 +300,10 @@ export class RegionCopy
     if (!this.repairWriter.start()) this.onRepairDone();
   }
 
+  /**
+   * Handles a failed write of differing blocks. A plain ENOSPC is left to `onRepairDone`, which
+   * retries the chunk as an ordinary copy.
+   */
   onRepairError(leg: Leg, errno: number): void {
     if (!this.hasLostWrites && isWriteOnlyEnospc(leg.device?.limits, errno)) {
       this.repairHitNoSpace = true;
@@ -242,7 +312,12 @@ export class RegionCopy
     if (leg.isActive && !this.handleTargetError(leg, errno, true)) this.hasFailed = true;
   }
 
-  /** False: it stays a member, so the region cannot be made equal. */
+  /**
+   * Handles a failed write to a target, normally by ejecting the leg. A leg that cannot be ejected
+   * is dropped from the targets. Returns false if the copy must fail instead, because the leg is
+   * still in sync and is either the only target or would remain different in an inconsistent
+   * region.
+   */
   private handleTargetError(leg: Leg, errno: number, mayBeFlushError: boolean): boolean {
     const wasInvalidated = this.isInvalidated;
     const regions = { first: this.region, last: this.region };
@@ -258,7 +333,8 @@ export class RegionCopy
     const isRequiredTarget =
       this.chunkTargets.length === 1 || (this.isInconsistent && leg !== this.source);
     if (isRequiredTarget && leg.state === 'in-sync') return false;
-    // Its region stays marked; what the others got is good all the same.
+    // The region stays marked on this leg, but the data written to the other targets is still
+    // valid.
     this.isInvalidated = wasInvalidated;
     this.targets = this.targets.filter((target) => target !== leg);
     this.unwritableLegs = [...this.unwritableLegs, leg];
@@ -266,7 +342,10 @@ export class RegionCopy
     return true;
   }
 
-  /** What is left of the piece: legs that join, which get all of it. */
+  /**
+   * Continues after the in-sync legs have been made equal, by writing the whole chunk to the
+   * resyncing legs.
+   */
   onRepairDone(): void {
     if (this.hasFailed) {
       this.finish('failed');
@@ -281,6 +360,10 @@ export class RegionCopy
     this.writeTo(this.targets.filter((leg) => leg.state === 'resyncing'));
   }
 
+  /**
+   * Chooses a source and reads the chunk at `sector`, or goes straight to the write if the chunk is
+   * known to be zeros. Also called to retry a chunk.
+   */
   private readChunk(): void {
     this.targets = this.targets.filter((leg) => leg.isActive);
     if (this.targets.length === 0) {
@@ -333,7 +416,10 @@ export class RegionCopy
     this.payload = this.buffer;
   }
 
-  /** Memory that a device may still use which was given up on is left to it. */
+  /**
+   * Drops the buffers if a request that timed out may still access them, so that new ones are
+   * allocated (invariant D5).
+   */
   private dropAbandonedBuffers(): void {
     const isAbandoned = this.repairWriter.consumeAbandonedFlag() || this.request.hasAbandonedIo;
     if (!isAbandoned) return;
@@ -342,7 +428,10 @@ export class RegionCopy
     this.request.hasAbandonedIo = false;
   }
 
-  /** Zeros begin before the piece ends, as the zero map has just said: they are the next piece. */
+  /**
+   * Shortens the chunk to end where the next hole starts, according to the preceding
+   * `zeroMap.countZeroes` call.
+   */
   private trimChunkAtZeroes(): void {
     const { blockSectors } = this.mirror;
     const dataSectors = Math.max(this.zeroMap.extent.sectors, MIN_DATA_CHUNK_SECTORS);
@@ -350,7 +439,10 @@ export class RegionCopy
     if (alignedSectors < this.sectors) this.sectors = alignedSectors;
   }
 
-  /** As a hole was read. A leg that was never in sync may hold anything there, so it is told. */
+  /**
+   * Zeroes the next chunk of a never-written region on the targets. This write is needed because a
+   * leg that was never in sync may hold arbitrary data.
+   */
   private writeZeroChunk(): void {
     this.sectors = this.sourceSelector.getChunkSectors(this.lockRequest.end - this.sector);
     this.ensureBuffer();
@@ -359,7 +451,10 @@ export class RegionCopy
     this.writeTo([...this.targets]);
   }
 
-  /** Nobody can read this block. */
+  /**
+   * Reports the current block, which no leg can read, and continues after it unless the selector
+   * gives up on the region.
+   */
   private skipBadBlock(): void {
     if (this.sourceSelector.badBlocks.length === 0)
       for (const leg of this.targets) leg.recordError('resync', ERRNO.EIO);
@@ -369,6 +464,7 @@ export class RegionCopy
     else this.finish('failed');
   }
 
+  /** Handles the completion of a chunk's read or write. */
   dmIoDone(request: DmIoRequest): void {
     if (this.isWriting) {
       for (const leg of this.chunkTargets) leg.finishIo();
@@ -380,7 +476,10 @@ export class RegionCopy
     }
   }
 
-  /** What disagrees with its checksum is not copied: it would take the place of what is right. */
+  /**
+   * Verifies the chunk against its checksums, loading them first if necessary. A mismatch counts as
+   * a read error (EILSEQ), so that corrupt data never overwrites a good copy.
+   */
   private verifyChunk(): void {
     const { sector, sectors, payload } = this;
     const isTrusted = !this.isInconsistent && !this.hasLostWrites && !this.isSourceOutdated;
@@ -399,6 +498,10 @@ export class RegionCopy
     this.verifyChunk();
   }
 
+  /**
+   * Writes the chunk to the targets after a good read. After an error, makes the source a target
+   * and retries from another leg.
+   */
   private onChunkRead(errno: number): void {
     const source = this.source;
     assert(source !== null, 'a region copy without a source');
@@ -418,12 +521,18 @@ export class RegionCopy
     this.writeTo(this.listChunkTargets(source));
   }
 
-  /** The source is not as good as when it was asked. */
+  /**
+   * True if the source has become less trustworthy since the read was submitted, for example
+   * because the leg has failed.
+   */
   private get isSourceOutdated(): boolean {
     return (this.source?.getTrustLevel(this.region, this.region) ?? 0) < this.trustAtSubmit;
   }
 
-  /** Who is given a piece of the source: the source too, where it may not keep what it shows. */
+  /**
+   * Returns the active targets for a chunk read from `source`. The source itself is rewritten only
+   * if it has lost writes in the region.
+   */
   private listChunkTargets(source: Leg): Leg[] {
     const isDurableOnSource = !source.lostWrites.test(this.region);
     return this.targets.filter((leg) => leg.isActive && !(isDurableOnSource && leg === source));
@@ -433,6 +542,10 @@ export class RegionCopy
     return outOfSync.test(this.region) || lostWrites.test(this.region);
   }
 
+  /**
+   * Writes the current chunk to `legs`, with WRITE_ZEROES if the chunk is all zeros and all the
+   * legs support that.
+   */
   private writeTo(legs: Leg[]): void {
     this.chunkTargets = legs;
     if (this.mirror.legs.some((leg) => leg.isActive && !legs.includes(leg)))
@@ -447,8 +560,11 @@ export class RegionCopy
   }
 
   /**
-   * Where some member keeps what it has, those that are written to are no witnesses any more: a scrub must not take
-   * them for a majority, nor after a crash. False: that is being recorded.
+   * Revokes the scrub votes of the chunk's targets if some other in-sync leg keeps its own data.
+   * Otherwise the source and its copies could outvote that leg in a repair by majority. The
+   * revocation must be in the superblock before the write, so that it survives a crash.
+   *
+   * Returns true if the write may proceed, or false if the copy now waits for `onCommitted`.
    */
   private ensureVotesRevoked(): boolean {
     const { mirror, source, chunkTargets } = this;
@@ -464,7 +580,9 @@ export class RegionCopy
     return false;
   }
 
-  /** Legs may have left meanwhile: the piece begins anew. */
+  /**
+   * Restarts the chunk after the superblock update, because legs may have failed in the meantime.
+   */
   onCommitted(errno: number): void {
     if (errno === ERRNO.OK) this.readChunk();
     else this.finish('failed');
@@ -472,9 +590,10 @@ export class RegionCopy
 
   private writeChunk(): void {
     this.isWriting = true;
-    // A hole stays a hole: zeros are not written where they can be asked for.
+    // WRITE_ZEROES lets the target keep a hole instead of allocating space.
     this.request.op = this.useWriteZeroes ? REQ_OP.WRITE_ZEROES : REQ_OP.WRITE;
-    // What is read once must be what a power cut leaves on every member (I6), also on one that had other bytes.
+    // Use FUA where a leg may hold different data on disk. Otherwise a power failure could bring
+    // that data back after a client has read the new version (invariant I6).
     const hadCorruption = this.chunkTargets.some(({ corruptRegions }) =>
       corruptRegions.test(this.region),
     );
@@ -499,6 +618,10 @@ export class RegionCopy
     if (request.errorBits.isEmpty || this.handleWriteErrors(request)) this.finishChunk();
   }
 
+  /**
+   * Advances to the next chunk. After the last chunk, clears the region's bits, unless the copy was
+   * invalidated or skipped bad blocks.
+   */
   private finishChunk(): void {
     this.sector += this.sectors;
     if (this.sector < this.lockRequest.end) {
@@ -511,7 +634,8 @@ export class RegionCopy
       this.resync.onRegionWritten(this.writtenBytes);
     }
     if (this.isInvalidated) {
-      // Two that the last member cannot keep would spoil each other for ever.
+      // Do not retry at once after a write error. Two regions that the last in-sync leg cannot
+      // store would invalidate each other's copies forever.
       this.finish(this.unwritableLegs.length === 0 ? 'again' : 'failed');
       return;
     }
@@ -522,7 +646,7 @@ export class RegionCopy
       return;
     }
     this.mirror.badBlocks.clearRange(this.region, this.region);
-    // The next flush that fails loses nothing of it.
+    // The region is durable on all active legs, so a later failed flush cannot lose any of it.
     if (this.isDurableOnAll) this.mirror.clearUnflushed(this.region);
     for (const leg of this.targets) {
       if (!leg.isActive) continue;
@@ -533,14 +657,19 @@ export class RegionCopy
     }
     if (this.isInconsistent) this.mirror.inconsistent.clear(this.region);
     for (const { outOfSync } of this.unwritableLegs) outOfSync.setRange(this.region, this.region);
-    // Not at once again: where the others cannot read it, such a leg is the source, and would fail for ever.
+    // Report a failure if a leg was unwritable, so that the retry is delayed. That leg may be the
+    // only readable source, and immediate retries would then fail forever.
     this.finish(this.unwritableLegs.length === 0 ? 'healed' : 'failed');
   }
 
-  /** True: go on with the legs that are left. */
+  /**
+   * Handles the errors of a chunk's write, and repeats an unsupported WRITE_ZEROES as a plain
+   * write. Returns true if the chunk is complete on the remaining targets, or false if the chunk is
+   * being retried or the copy has failed.
+   */
   private handleWriteErrors(request: DmIoRequest): boolean {
     if (this.useWriteZeroes && isUnsupportedByAnyLeg(request)) {
-      // An error may be that of a sync, and those do not come twice.
+      // Handle real errors before the retry, because a device reports a failed sync only once.
       if (!this.handleTargetErrors(request, canRetryAsPlainWrite)) return false;
       this.useWriteZeroes = false;
       this.chunkTargets = this.chunkTargets.filter(
@@ -555,7 +684,10 @@ export class RegionCopy
       : this.handleTargetErrors(request, () => false);
   }
 
-  /** Puts out who has failed, but for those whose error is excused. True: go on with the legs that are left. */
+  /**
+   * Calls `handleTargetError` for each failed target whose error is not `isIgnored`. Returns true
+   * if the copy can continue, and otherwise finishes the copy as failed.
+   */
   private handleTargetErrors(
     request: DmIoRequest,
     isIgnored: (leg: Leg, errno: number) => boolean,
@@ -572,8 +704,10 @@ export class RegionCopy
   }
 
   /**
-   * In doubt what any member holds is right, so where one has no room for what the source holds, it is
-   * the source instead: block by block, if it must be. True: the piece begins anew.
+   * Handles ENOSPC on in-sync legs in an inconsistent region by choosing another source. The data
+   * of any in-sync leg is valid there, so a leg that has no space for the source's data can supply
+   * its own instead. If all legs have been tried, the chunk is halved, down to one block. Returns
+   * true if the chunk has been restarted.
    */
   private tryReverseDirection(request: DmIoRequest): boolean {
     if (!this.isInconsistent || this.hasLostWrites || this.source === null) return false;
@@ -590,6 +724,7 @@ export class RegionCopy
     return true;
   }
 
+  /** Releases the range lock and schedules `complete`. */
   private finish(outcome: CopyOutcome): void {
     this.outcome = outcome;
     this.source = null;
@@ -597,7 +732,10 @@ export class RegionCopy
     this.mirror.loop.defer(this);
   }
 
-  /** From the loop, so that regions nobody can read do not pile up on the stack. */
+  /**
+   * Reports the outcome. This runs from the event loop, so that a series of copies that fail
+   * without I/O cannot overflow the stack.
+   */
   complete(): void {
     this.isBusy = false;
     this.resync.onCopyDone(this, this.outcome);

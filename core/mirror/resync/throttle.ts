@@ -1,66 +1,95 @@
+/*
+ * Limits the rate of resync and scrub in a RAID 1 mirror, so that they use the available bandwidth
+ * without slowing down the clients much.
+ *
+ * The throttle measures the 99th percentile (p99) of the latency of client reads and writes, in
+ * windows of 0.1 to 1 second. A probe is a window in which background work runs at the minimum
+ * rate, and its p99 becomes the baseline. The rate then follows additive increase and
+ * multiplicative decrease:
+ *
+ *     condition                                     rate for the next window
+ *     almost no client requests                     the maximum
+ *     clients have appeared, or 24 windows passed   the minimum (a probe)
+ *     p99 above 1.5 times the baseline              half of the current rate
+ *     otherwise                                     one eighth more, and at least 4 MiB/s more
+ *
+ * The rate never falls below the minimum, so a resync always finishes (invariant I9). A token
+ * bucket enforces the rate. The throttle has no timer: it evaluates the window when `reserve` is
+ * called, before each region (the unit that is resynced or scrubbed).
+ */
+
 import type { Clock } from '../../base/ports.ts';
 import type { IoStats } from '../../stats/io-stats.ts';
 import { StatsWindow } from '../../stats/window.ts';
 
-/** Bytes a second; `max` may be Infinity. */
+/** The bounds of the rate, in bytes per second. `max` may be Infinity. */
 export interface RateLimits {
   readonly min: number;
   readonly max: number;
 }
 
-/** The floor: a copy always ends, 1 TiB in three days at worst; few enough to cost clients little. */
+/**
+ * The default minimum of 4 MiB/s costs clients little, and still resyncs 1 TiB in about three days.
+ */
 export const DEFAULT_RESYNC_RATE: RateLimits = { min: 4 * 2 ** 20, max: Infinity };
 
-/** A window is judged when it has so many requests of clients, or is so old. */
+/**
+ * A window ends once it has WINDOW_REQUESTS client requests and has lasted WINDOW_MIN_MS, or at the
+ * latest after WINDOW_MAX_MS.
+ */
 const WINDOW_REQUESTS = 64;
 const WINDOW_MIN_MS = 100;
 const WINDOW_MAX_MS = 1000;
-/** Fewer requests than this in an old window: nobody is there to be disturbed. */
+/** Clients count as idle if a whole window has fewer requests than this. */
 const IDLE_REQUESTS = 4;
-/** Clients may wait this much longer than without us, with a little on top for what clocks resolve. */
+/**
+ * The factor by which client latency may exceed the baseline. SLACK_US is added to allow for the
+ * resolution of the clock.
+ */
 const LATENCY_TOLERANCE = 1.5;
 const SLACK_US = 50;
 const QUANTILE = 0.99;
-/** Every so many windows one without us is looked at: what clients' requests take has its own tides. */
+/**
+ * The number of windows between probes. The baseline is measured repeatedly because client latency
+ * also varies by itself.
+ */
 const WINDOWS_PER_PROBE = 24;
 const MIN_RATE_STEP = 4 * 2 ** 20;
-/** What may be used at once after a pause: this many milliseconds' worth. */
+/** The capacity of the token bucket, in milliseconds at the current rate. */
 const BURST_MS = 20;
 /** A long pause is taken in steps of this length, so that a higher limit takes effect promptly. */
 const MAX_PAUSE_MS = 1000;
-/** Regions under way at once, while clients are there and while not. */
+/**
+ * The number of regions in progress at once while clients are active. IDLE_QUEUE_DEPTH applies
+ * otherwise.
+ */
 const BUSY_QUEUE_DEPTH = 2;
 export const IDLE_QUEUE_DEPTH = 8;
 
 /**
- * How fast background work may go: as fast as it can while clients are away, and while they are
- * there as fast as their requests bear. Additive increase, multiplicative decrease, on the 99th
- * percentile of what clients' reads and writes take, against what they take while we are (nearly)
- * quiet. Never below the floor, so that the work always ends.
- *
- * | clients' p99 in the window        | then                                                 |
- * |-----------------------------------|------------------------------------------------------|
- * | (hardly any requests)             | no limit but the highest                             |
- * | not known without us, or long ago | the floor for a window: that is the base             |
- * | above base x 1.5                  | half the rate                                        |
- * | else                              | the rate grows by an eighth, 4 MiB/s at least        |
- *
- * It is asked before each region and evaluates itself then; it has no timer.
+ * The rate limiter that the resync and the scrub of one mirror share. Without client statistics,
+ * only the maximum rate applies.
  */
 export class ResyncThrottle {
   private readonly clock: Clock;
   private readonly window: StatsWindow | null;
   private rateLimits: RateLimits;
-  /** Bytes a second just now. */
+  /**
+   * The current rate in bytes per second, before `rateLimits` is applied. 0 therefore selects the
+   * minimum.
+   */
   private rate = Infinity;
-  /** Where the rate goes on when a probe is over. */
+  /** The rate to restore when the probe ends. */
   private rateAfterProbe: number;
   private areClientsActive = false;
   private isProbing = false;
   private baselineUs = 0;
   private windowsToProbe = 0;
   private windowStartMs: number;
-  /** Bytes that may go out; negative: debts of a large region. */
+  /**
+   * The bytes in the token bucket. The value is negative after a reservation that exceeded the
+   * credit.
+   */
   private creditBytes = 0;
   private creditUpdatedMs: number;
 
@@ -77,12 +106,12 @@ export class ResyncThrottle {
     return this.rateLimits;
   }
 
-  /** Bytes a second; Infinity: no limit. */
+  /** The current rate, or Infinity if there is no limit. */
   get bytesPerSecond(): number {
     return this.clamp(this.rate);
   }
 
-  /** Regions that may be under way at once. */
+  /** The number of regions that may be in progress at once. */
   get queueDepth(): number {
     return this.areClientsActive ? BUSY_QUEUE_DEPTH : IDLE_QUEUE_DEPTH;
   }
@@ -91,7 +120,10 @@ export class ResyncThrottle {
     this.rateLimits = limits;
   }
 
-  /** After a rest: what clients' requests took meanwhile says nothing about us. */
+  /**
+   * Starts a new window and empties the token bucket. Call this when background work starts,
+   * because earlier latencies do not show the effect of that work.
+   */
   reset(): void {
     this.window?.restart();
     this.windowStartMs = this.clock.nowMs();
@@ -99,7 +131,10 @@ export class ResyncThrottle {
     this.creditBytes = 0;
   }
 
-  /** 0: go, the bytes are booked. Else: ask again after so many milliseconds. */
+  /**
+   * Deducts `bytes` from the credit and returns 0 if the work may start now. Otherwise deducts
+   * nothing and returns the number of milliseconds after which to call again.
+   */
   reserve(bytes: number): number {
     const nowMs = this.clock.nowMs();
     this.evaluateWindow(nowMs);
@@ -118,18 +153,22 @@ export class ResyncThrottle {
     return 0;
   }
 
-  /** Bytes that are moved only now: `book` was asked before anybody knew how many. */
+  /**
+   * Deducts `bytes` without waiting, for a caller that did not know the amount when it called
+   * `reserve`.
+   */
   charge(bytes: number): void {
     if (this.bytesPerSecond !== Infinity) this.creditBytes -= bytes;
   }
 
+  /** Adjusts the rate and starts a new window if the current window has ended. */
   private evaluateWindow(nowMs: number): void {
     const { window } = this;
     if (window === null) return;
     const ageMs = nowMs - this.windowStartMs;
     const isFull = ageMs >= WINDOW_MIN_MS && window.requests >= WINDOW_REQUESTS;
     if (!isFull && ageMs < WINDOW_MAX_MS) {
-      // Nobody was there, now somebody is: hold back at once, not after a second.
+      // Clients have just become active, so slow down now instead of at the end of the window.
       if (!this.areClientsActive && window.requests >= IDLE_REQUESTS) this.startProbe(nowMs);
       return;
     }
@@ -142,7 +181,7 @@ export class ResyncThrottle {
     this.windowStartMs = nowMs;
   }
 
-  /** The first requests after a quiet time: a window at the floor says what they take without us. */
+  /** Starts a window at the minimum rate, to measure the baseline latency after an idle period. */
   private startProbe(nowMs: number): void {
     this.areClientsActive = true;
     this.isProbing = true;
@@ -151,6 +190,10 @@ export class ResyncThrottle {
     this.windowStartMs = nowMs;
   }
 
+  /**
+   * Sets the rate for the next window from the p99 of the window that has ended, as the table in
+   * the file header shows.
+   */
   private adjustRate(p99Us: number): void {
     this.areClientsActive = true;
     if (this.isProbing) {

@@ -1,14 +1,27 @@
+/*
+ * Collects the ranges that no leg (copy) of a RAID 1 mirror could read during one run of the
+ * resync. The `resync-finished` event lists them, so that the administrator knows which data has to
+ * be restored.
+ */
+
 import type { Leg } from '../legs/leg.ts';
 import type { SectorRange } from '../format/layout.ts';
 import type { ResyncOutcome } from '../../base/events.ts';
 
-/** So many ranges are named. */
+/**
+ * The maximum number of ranges in the event. One more range is stored, to show that the list is
+ * incomplete.
+ */
 const MAX_LISTED_RANGES = 4;
 
-/** Blocks that no leg could read in a run of the resync, for whoever is to write them anew. */
+/** The first few unreadable ranges of a resync. */
 export class UnreadableRangeReport {
   private ranges: SectorRange[] = [];
 
+  /**
+   * Records a range, by extending a stored range that ends at `firstSector` or by adding a new one
+   * if the list is not full.
+   */
   add(firstSector: number, sectors: number): void {
     const adjacentIndex = this.ranges.findIndex(
       (existing) => existing.firstSector + existing.sectors === firstSector,
@@ -23,7 +36,11 @@ export class UnreadableRangeReport {
     this.ranges = [];
   }
 
-  /** Returns the fields of the `resync-finished` event. `away` lists the in-sync legs if none can be reached. */
+  /**
+   * Returns the fields of the `resync-finished` event. `skippedRegions` counts the regions that
+   * could not be resynced. `unreachableLegs` lists the in-sync legs if none of them can be reached,
+   * and is otherwise empty.
+   */
   outcome(skippedRegions: number, unreachableLegs: readonly Leg[]): ResyncOutcome {
     return {
       skippedRegions,

@@ -1,3 +1,13 @@
+/*
+ * Finds the holes (ranges that are known to read as zeros) on the legs of a RAID 1 mirror, so that
+ * resync and scrub need not read them. A leg is one copy of the data.
+ *
+ * A local file reports its holes synchronously (`getAllocation`). An NBD server needs an
+ * asynchronous query (`queryZeroes`), so the caller first runs `ZeroMap.query` for the whole range
+ * and then looks up parts of it. The sector numbers that ZeroMap takes are relative to the start of
+ * the mirror's data.
+ */
+
 import { assert } from '../../base/assert.ts';
 import {
   MAX_QUERY_SECTORS,
@@ -8,18 +18,18 @@ import {
 } from '../../block/extent.ts';
 import type { Leg } from '../legs/leg.ts';
 
-/** Who copies or compares a range, and wants to know what of it need not be read. */
+/** The resync or scrub that uses a ZeroMap. */
 export interface ZeroMapOwner {
-  /** All legs that were asked have answered. From the loop. */
+  /** Called from the event loop when all queried legs have replied. */
   onZeroMapReady(): void;
 }
 
 /**
- * What reads as zeros in a range of some legs: files say so at once, servers must be asked. The owner
- * holds a claim on the range that keeps writes out for as long as it believes the answers.
+ * The holes of several legs within one range. The owner must hold a range lock that excludes writes
+ * for as long as it uses the results.
  */
 export class ZeroMap {
-  /** The last answer of `countZeroes`. */
+  /** The extent that the last `countZeroes` call found, whether hole or data. */
   readonly extent = new Extent();
   private readonly owner: ZeroMapOwner;
   private readonly blockSectors: number;
@@ -32,7 +42,10 @@ export class ZeroMap {
     this.blockSectors = blockSectors;
   }
 
-  /** False: nobody had to be asked, and nobody is told. Answers to earlier questions are forgotten. */
+  /**
+   * Discards the previous results and queries those legs that need an asynchronous query. Returns
+   * true if `onZeroMapReady` will be called, or false if no leg needed a query.
+   */
   query(legs: readonly Leg[], sector: number, sectors: number): boolean {
     assert(this.pending === 0, 'a zero-extent query is already running');
     this.queryCount = 0;
@@ -46,7 +59,10 @@ export class ZeroMap {
     return this.pending > 0;
   }
 
-  /** How many of the sectors all the legs show as zeros, from `sector` on, in whole blocks. */
+  /**
+   * Returns how many consecutive sectors from `sector` on are holes on all the legs. The result is
+   * at most `sectors`, and a multiple of the logical block size.
+   */
   countCommonZeroes(legs: readonly Leg[], sector: number, sectors: number): number {
     let zeroSectors = 0;
     while (zeroSectors < sectors) {
@@ -62,16 +78,24 @@ export class ZeroMap {
     return zeroSectors;
   }
 
-  /** The same of one leg. 0: it may hold data there; `run` says for how long. */
+  /**
+   * Returns how many consecutive sectors from `sector` on are a hole on one leg, in whole logical
+   * blocks and at most `sectors`. If the result is 0, the leg may hold data there, and `extent`
+   * gives the length of that extent.
+   */
   countZeroes(leg: Leg, sector: number, sectors: number): number {
     const { extent } = this;
     this.getExtent(leg, sector, sectors, extent);
-    // What an unsettled leg says is not believed: it is read, and the READ waits.
+    // A leg with an unhandled flush error may have lost data, so its holes are not trusted. The
+    // caller reads instead, and that read waits until the error has been handled.
     if (leg.pendingFlushErrors > 0 || (extent.flags & EXTENT_FLAG.ZERO) === 0) return 0;
     return extent.sectors - (extent.sectors % this.blockSectors);
   }
 
-  /** What is known of the sectors from `sector` on: ZERO, or not; 1 .. `sectors` of them. */
+  /**
+   * Sets `extent` to the leg's extent that starts at `sector`, with a length from 1 to `sectors`. A
+   * device that cannot report holes counts as all data.
+   */
   getExtent(leg: Leg, sector: number, sectors: number, extent: Extent): void {
     for (let i = 0; i < this.queryCount; i += 1) {
       const legQuery = this.legQueries[i];
@@ -85,20 +109,23 @@ export class ZeroMap {
     else device.getAllocation(leg.startSector + sector, sectors, extent);
   }
 
+  /** Records that one leg has replied. Only `LegZeroQuery` calls this. */
   onQueryDone(): void {
     this.pending -= 1;
     if (this.pending === 0) this.owner.onZeroMapReady();
   }
 }
 
-/** A long range takes several questions, one after the other. */
+/**
+ * Queries the holes of one leg. A range above MAX_QUERY_SECTORS takes several consecutive queries.
+ */
 class LegZeroQuery implements ZeroQueryOwner {
   leg: Leg | null = null;
-  /** What all answers say together. */
+  /** The holes from all replies so far. */
   readonly merged: ZeroQuery;
   private readonly query: ZeroQuery;
   private readonly zeroMap: ZeroMap;
-  /** Where the range ends on the leg's device. */
+  /** The end of the range (exclusive), as a sector of the leg's device. */
   private endSector = 0;
 
   constructor(zeroMap: ZeroMap) {
@@ -122,6 +149,9 @@ class LegZeroQuery implements ZeroQueryOwner {
     device.queryZeroes(this.query);
   }
 
+  /**
+   * Adds the holes of one reply to `merged`, and then sends the next query or reports completion.
+   */
   onZeroQueryDone({ sector, sectors, count: queryCount, starts, ends }: ZeroQuery): void {
     const { leg, merged } = this;
     assert(leg !== null, 'a zero-extent reply has no leg');
@@ -131,7 +161,7 @@ class LegZeroQuery implements ZeroQueryOwner {
       return;
     }
     leg.finishIo();
-    // What left the set meanwhile may not be believed.
+    // Discard the replies of a leg that has failed in the meantime, because its data may be stale.
     if (!leg.isActive) merged.count = 0;
     this.zeroMap.onQueryDone();
   }

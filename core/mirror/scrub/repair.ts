@@ -1,3 +1,11 @@
+/*
+ * Writes correct data over the wrong or unreadable blocks of the legs (copies) of a RAID 1 mirror.
+ * Both the scrub and the resync after a crash use this once they have compared the legs.
+ *
+ * The caller passes the correct data to `begin`, queues extents with `add` or `addDifferences`, and
+ * then calls `start`.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { MAX_REGIONS } from '../../base/error-bits.ts';
@@ -8,27 +16,28 @@ import { isEqual } from '../resync/compare-bytes.ts';
 import type { Leg } from '../legs/leg.ts';
 import type { Mirror } from '../state.ts';
 
-/** Who has legs mended. */
+/** The caller of a repair. */
 export interface RepairWriterOwner {
-  /** Some write to this leg failed; the others go on. */
+  /** Called for each extent whose write has failed. The other writes continue. */
   onRepairError(leg: Leg, errno: number): void;
-  /** All writes have ended. Called from the loop. */
+  /** Called from the event loop when all writes have completed, successfully or not. */
   onRepairDone(): void;
 }
 
 interface RepairExtent {
   readonly leg: Leg;
-  /** Sectors from the start of the buffer. */
+  /** The start of the extent, in sectors from the start of the buffer. */
   readonly offsetSectors: number;
   readonly sectors: number;
 }
 
 /**
- * Writes parts of one buffer to legs where they differ from it, each part with FUA: what has been
- * compared once must be what a power cut leaves (I6). The caller holds an exclusive claim.
+ * Writes extents of one buffer to individual legs. The writes use FUA, so that a power failure
+ * cannot bring back a difference after clients have read the repaired data (invariant I6). The
+ * caller must hold an exclusive range lock.
  */
 export class RepairWriter implements DmIoOwner {
-  /** Sectors written since the last `begin`, over all legs. */
+  /** The number of sectors queued since the last `begin`, summed over all legs. */
   sectors = 0;
   private readonly mirror: Mirror;
   private readonly owner: RepairWriterOwner;
@@ -46,7 +55,7 @@ export class RepairWriter implements DmIoOwner {
     this.request.flags = REQ_FLAG.FUA;
   }
 
-  /** `truth` holds what the legs should hold from `sector` on. */
+  /** Begins a new repair. `goodData` holds the correct content of the mirror from `sector` on. */
   begin(goodData: Uint8Array, sector: number): void {
     assert(this.queuedExtents.length === 0, 'a repair is already running');
     this.buffer = goodData;
@@ -54,20 +63,27 @@ export class RepairWriter implements DmIoOwner {
     this.sectors = 0;
   }
 
-  /** A leg was given up on that may still write from a buffer since this was asked last. */
+  /**
+   * Returns true if a write has timed out since the last call. The device may still read from that
+   * write's buffer, so the caller must not reuse it.
+   */
   consumeAbandonedFlag(): boolean {
     const { hasAbandonedIo } = this.request;
     this.request.hasAbandonedIo = false;
     return hasAbandonedIo;
   }
 
+  /** Queues a write of one extent of the buffer to a leg. Does nothing if the leg is read-only. */
   add(leg: Leg, offsetSectors: number, sectors: number): void {
     if (leg.device?.limits.readOnly === true) return;
     this.queuedExtents.push({ leg, offsetSectors, sectors });
     this.sectors += sectors;
   }
 
-  /** Adds what of `found`, the leg's own bytes, differs from the truth, block by block. */
+  /**
+   * Queues writes for the logical blocks, among the first `sectors` sectors, in which `legData`
+   * differs from the correct data.
+   */
   addDifferences(leg: Leg, legData: Uint8Array, sectors: number): void {
     const step = this.mirror.blockSectors;
     let start = -1;
@@ -87,15 +103,19 @@ export class RepairWriter implements DmIoOwner {
     if (start >= 0) this.add(leg, start, sectors - start);
   }
 
-  /** False: there is nothing to write, and `mended` is not called. */
+  /**
+   * Submits the queued writes. Returns false if there is nothing to write, in which case
+   * `onRepairDone` is not called.
+   */
   start(): boolean {
-    // A leg that has left takes no writes.
+    // A leg that has failed since its extents were queued must not be written.
     this.queuedExtents = this.queuedExtents.filter(({ leg }) => leg.isActive);
     if (this.queuedExtents.length === 0) return false;
     this.submitBatch();
     return true;
   }
 
+  /** Submits as many queued extents as fit into one dm-io request. */
   private submitBatch(): void {
     const { request } = this;
     this.inFlightExtents = this.queuedExtents.slice(0, MAX_REGIONS);
@@ -115,13 +135,14 @@ export class RepairWriter implements DmIoOwner {
     this.mirror.ioClient.submit(request);
   }
 
+  /** Reports the errors of a batch, and then submits the next batch or reports completion. */
   dmIoDone(request: DmIoRequest): void {
     for (const { leg } of this.inFlightExtents) leg.finishIo();
     for (const [i, { leg }] of this.inFlightExtents.entries()) {
       if (!request.errorBits.test(i)) continue;
       this.owner.onRepairError(leg, request.regions[i]?.error ?? ERRNO.EIO);
     }
-    // A leg that has left takes no more writes.
+    // Drop the remaining extents of legs that have failed.
     this.queuedExtents = this.queuedExtents.filter(({ leg }) => leg.isActive);
     if (this.queuedExtents.length > 0) this.submitBatch();
     else this.owner.onRepairDone();

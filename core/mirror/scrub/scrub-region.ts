@@ -1,3 +1,28 @@
+/*
+ * Scrubs one region of a RAID 1 mirror: compares the legs, and repairs them if requested. scrub.ts
+ * schedules the regions.
+ *
+ * A leg is one copy of the data. Its slot is its permanent number, whereas a `legIndex` is a
+ * position in the current comparison. A region is the range that one bitmap entry covers, and a
+ * chunk is the part that is read at once. A region is inconsistent if the in-sync legs may
+ * legitimately differ, as after a crash. A region is out of sync on a leg whose copy is known to
+ * need a resync.
+ *
+ * 1. Take a shared range lock, which excludes writes. If the region is inconsistent, have it
+ *    resynced first. Any remaining difference means that some leg is corrupt.
+ * 2. Skip ranges that are holes on all legs, and read each other chunk from all in-sync legs.
+ * 3. If the legs are equal, fill in missing checksums and continue with the next chunk.
+ * 4. If a read failed, or the legs differ and a repair was requested, exchange the lock for an
+ *    exclusive one. Mark the region as dirty and read the chunk again, because a client may have
+ *    written in between.
+ * 5. Choose the source for each mismatch from the checksums, by majority, or as the administrator
+ *    specified. Write its data to the other legs, and report the mismatch.
+ *
+ * An unreadable block is always rewritten if the readable legs agree, even when no repair was
+ * requested. If they disagree and no source can be chosen, the block is left alone, because copying
+ * one version would give that version a false majority.
+ */
+
 import { assert } from '../../base/assert.ts';
 import { ERRNO } from '../../base/errno.ts';
 import { sectorsToBytes, sectorsFloor } from '../../base/units.ts';
@@ -13,20 +38,31 @@ import { findMajorityLeg, type Mismatch, type ScrubFindings } from './scrub-repo
 import { CHECKSUM_BLOCK_SECTORS } from '../checksums/block-checksum.ts';
 import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
 
-/** `unsettled`: the region is in doubt and cannot be settled, so there is nothing to compare. */
+/**
+ * The result of scrubbing a region:
+ *
+ * - `checked`: the whole region was compared.
+ * - `unsettled`: no comparison was possible, because the region is inconsistent and its resync
+ *   failed, or because all legs are unreachable.
+ * - `left`: the region was not finished, because the mirror is stopping, fewer than two legs have a
+ *   current copy, or the region could not be marked as dirty.
+ */
 export type ScrubOutcome = 'checked' | 'unsettled' | 'left';
 
-/** What to do about a difference; a leg: what it holds is right. */
+/**
+ * How to repair a mismatch: not at all, by checksums and then by majority, or from one specific
+ * leg.
+ */
 export type RepairSource = 'none' | 'majority' | Leg;
 
-/** The scrub that has regions checked. */
+/** The part of `Scrub` that a RegionScrubber uses. */
 interface RegionScrubberOwner {
   readonly repair: RepairSource;
   readonly overridesChecksums: boolean;
   readonly findings: ScrubFindings;
-  /** The legs that have a vote, by their numbers. */
+  /** The slots of the legs that count toward a majority. */
   readonly voters: readonly number[];
-  /** The set ends: regions under way end as soon as they can. */
+  /** True if the mirror is stopping, so that regions in progress should end as soon as possible. */
   readonly isShuttingDown: boolean;
   onMismatch(mismatch: Mismatch, findings: ScrubFindings): void;
   onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void;
@@ -38,18 +74,7 @@ interface RepairExtent {
   readonly sectors: number;
 }
 
-/**
- * Compares one region on all members.
- *
- *   settled first, if it is in doubt -> claim, shared: no write is under way -> what all members show as holes
- *   is equal unread -> each piece is read from every member -> all the same: next piece
- *   -> one cannot read it, or they differ and a repair is wanted: the claim is let go and taken again,
- *      exclusive, and the piece is read again; what differs is decided (majority, or one leg's word) and
- *      written with FUA; a leg that cannot read gets what the others agree on
- *
- * Under a claim members are equal, to the byte, or one of them is wrong. Where the others differ and nobody
- * decides, a leg that cannot read is left as it is: copying one of them would make it a majority.
- */
+/** The state machine that scrubs one region. The object is reused for one region after another. */
 export class RegionScrubber
   implements
     RangeLockOwner,
@@ -70,19 +95,27 @@ export class RegionScrubber
   private readonly comparison: LegComparison;
   private readonly repairWriter: RepairWriter;
   private readonly zeroMap: ZeroMap;
-  /** Null: the mirror keeps no checksums. */
+  /** Identifies the correct leg from the checksums. Null if the mirror stores no checksums. */
   private readonly arbiter: Arbiter | null;
-  /** Of the scrub that has started it: by its end there may be another. */
+  /**
+   * The findings of the scrub that started this region. A new scrub may begin before the region is
+   * finished.
+   */
   private findings: ScrubFindings;
   private repair: RepairSource = 'none';
   private overridesChecksums = false;
   private chunkBytes = 0;
-  /** Longest piece to read: it shrinks around sectors that some leg cannot read. */
+  /**
+   * The limit on the chunk size, which is halved after a read error and doubles again after each
+   * completed chunk.
+   */
   private maxChunkSectors = Infinity;
   private sector = 0;
   private hasPendingWrite = false;
   private mismatches: Mismatch[] = [];
-  /** What is still to be written of the piece, by whose bytes (a place in `reads`) are the truth of it. */
+  /**
+   * The repair writes that remain for the current chunk, keyed by the `legIndex` of their source.
+   */
   private readonly repairsBySource = new Map<number, RepairExtent[]>();
   private failedLegs = 0;
   private outcome: ScrubOutcome = 'checked';
@@ -106,6 +139,10 @@ export class RegionScrubber
     return this.region;
   }
 
+  /**
+   * Starts scrubbing the region with the scrub's current settings. The owner's `onRegionDone`
+   * receives the result.
+   */
   start(region: number): void {
     assert(!this.isBusy, 'a region is being scrubbed already');
     this.isBusy = true;
@@ -129,6 +166,11 @@ export class RegionScrubber
     if (this.mirror.rangeLock.acquire(this.lockRequest)) this.onRangeGranted();
   }
 
+  /**
+   * Continues once the lock is held. An inconsistent region is unlocked and resynced first.
+   * Otherwise an exclusive lock leads to a repair, and a shared lock to a query for holes and then
+   * to the comparison.
+   */
   onRangeGranted(): void {
     if (this.mirror.inconsistent.test(this.region)) {
       this.unlock();
@@ -149,20 +191,26 @@ export class RegionScrubber
     this.readChunk();
   }
 
+  /** Returns the in-sync legs that have a current copy of the region. */
   private listComparableLegs(): readonly Leg[] {
     return this.mirror.legs.filter(
       (leg) => leg.state === 'in-sync' && !leg.outOfSync.test(this.region),
     );
   }
 
+  /**
+   * Takes the lock again after the resync of an inconsistent region, or gives up if that resync
+   * failed.
+   */
   onResynced(errno: number): void {
     if (errno === 0) this.acquire(this.lockRequest.exclusive);
     else this.finish('unsettled');
   }
 
   /**
-   * A repair is a write: the set and the region are dirty, durably, while one is under way, so that legs
-   * that are out lack the region after a crash too.
+   * Registers the repair as a write in progress. As for a client write, the superblock and the
+   * region must be durably marked as dirty first, so that absent legs get the region resynced even
+   * after a crash.
    */
   private prepareRepair(): void {
     this.hasPendingWrite = true;
@@ -170,6 +218,10 @@ export class RegionScrubber
     this.markDirtyAndRead();
   }
 
+  /**
+   * Reads the chunk once both the superblock and the region are marked as dirty. Otherwise requests
+   * the missing mark, whose callback calls this method again.
+   */
   private markDirtyAndRead(): void {
     const { mirror, region } = this;
     if (!mirror.ensureMarkedDirty()) mirror.updateQueue.wait(this);
@@ -186,6 +238,10 @@ export class RegionScrubber
     this.onCommitted(errno);
   }
 
+  /**
+   * Reads the chunk at `sector` from all comparable legs, or finishes the region if there is
+   * nothing more to compare.
+   */
   private readChunk(): void {
     const { mirror } = this;
     if (this.scrub.isShuttingDown) {
@@ -211,7 +267,10 @@ export class RegionScrubber
     this.comparison.start(legs, this.sector, sectors, this.chunkBytes);
   }
 
-  /** Answers of servers are of this claim: under the next one all is read. */
+  /**
+   * Advances past the sectors that are holes on all legs. The hole information is valid only under
+   * the shared lock with which it was queried, so nothing is skipped under the exclusive lock.
+   */
   private skipHoles(legs: readonly Leg[]): void {
     const sectors = this.zeroMap.countCommonZeroes(
       legs,
@@ -223,9 +282,11 @@ export class RegionScrubber
     this.findings.holeSectors += sectors;
   }
 
+  /** Evaluates the comparison of a chunk, as in steps 3 to 5 of the file header. */
   onLegsRead(): void {
     if (this.mirror.inconsistent.test(this.region)) {
-      // Since they were asked: they may differ, and none is wrong.
+      // The region became inconsistent during the reads, so a difference would not indicate
+      // corruption.
       this.onRangeGranted();
       return;
     }
@@ -243,13 +304,14 @@ export class RegionScrubber
       return;
     }
     if (!this.lockRequest.exclusive && (!allSucceeded || this.repair !== 'none')) {
-      // Something may have to be written: alone, and after another look.
+      // A write may be needed, so take the exclusive lock and read the chunk again.
       this.unlock();
       this.acquire(true);
       return;
     }
     if (!allSucceeded && this.comparison.sectors > this.mirror.blockSectors) {
-      // Down to the very block: the rest of the piece is compared like any other.
+      // Narrow the read error down to a single block, so that the rest of the chunk is compared
+      // normally.
       this.maxChunkSectors = this.mirror.halveLength(this.comparison.sectors);
       this.readChunk();
       return;
@@ -260,7 +322,10 @@ export class RegionScrubber
     else this.arbiter.start(this.comparison, () => this.onArbiterReady());
   }
 
-  /** Who is right, block by block, as far as there are checksums. */
+  /**
+   * Uses the checksums, which are now loaded, to identify the correct leg for each block of the
+   * mismatches, and then repairs them.
+   */
   private onArbiterReady(): void {
     const { arbiter, comparison } = this;
     if (this.restartIfOutdated() || arbiter === null) return;
@@ -270,7 +335,9 @@ export class RegionScrubber
     this.planAndRepair();
   }
 
-  /** Legs that are equal may have no checksums there yet. */
+  /**
+   * Fills in missing checksums for a chunk on which all legs agree, and then finishes the chunk.
+   */
   private learnChecksums(): void {
     const { arbiter, comparison, mirror } = this;
     if (arbiter === null) {
@@ -284,7 +351,10 @@ export class RegionScrubber
     });
   }
 
-  /** While sums were read the legs have become other than they were: they are compared again. */
+  /**
+   * Restarts the chunk and returns true if, while the checksums were loading, the region became
+   * inconsistent or a compared leg became less trustworthy.
+   */
   private restartIfOutdated(): boolean {
     const isInconsistent = this.mirror.inconsistent.test(this.region);
     if (isInconsistent) this.onRangeGranted();
@@ -299,13 +369,15 @@ export class RegionScrubber
     this.startNextRepair();
   }
 
+  /** Adds the failed reads of the chunk to the findings and to the legs' error counts. */
   private handleReadErrors(): void {
     const { legs, errors, sector, sectors } = this.comparison;
     for (const [legIndex, leg] of legs.entries()) {
       const errno = errors[legIndex] ?? ERRNO.OK;
       if (errno === ERRNO.OK || !leg.isActive) continue;
       this.findings.addUnreadable({ sector, sectors, leg: leg.slot });
-      // A leg that has become shorter or is gone leaves; what others cannot read is written anew below.
+      // The mirror's error handler deals with a truncated or disconnected leg. For other errors,
+      // the repair rewrites the block.
       if (errno === ERRNO.ENXIO || errno === ERRNO.ENOTCONN)
         this.mirror.legErrors.handleReadError(leg, sector, sectors, errno);
       else leg.recordError('read', errno);
@@ -315,7 +387,12 @@ export class RegionScrubber
     }
   }
 
-  /** What is to be written where, by the leg whose bytes are right; nothing where nobody can say. */
+  /**
+   * Fills `repairsBySource` for the current chunk. Where the readable legs agree, their data goes
+   * to the unreadable legs. A mismatch with a known source goes to all legs that differ from the
+   * source or are unreadable. The checksums of such a range are invalidated unless they confirm the
+   * source.
+   */
   private planRepairs(): void {
     const { legs, errors, sector, sectors } = this.comparison;
     this.repairsBySource.clear();
@@ -351,7 +428,11 @@ export class RegionScrubber
     this.addRepairExtent(first, position, sector + sectors - position, unreadable);
   }
 
-  /** The leg whose bytes are right; null: nobody can say, and nobody guesses. */
+  /**
+   * Returns the slot of the leg from which to repair a mismatch, or null to leave the mismatch
+   * alone. A leg that the administrator specified is used only if it was readable, and against the
+   * checksums only with `overridesChecksums`.
+   */
   private chooseRepairSource(mismatch: Mismatch): number | null {
     const { repair } = this;
     if (repair === 'none') return null;
@@ -362,6 +443,7 @@ export class RegionScrubber
     return errors[legs.indexOf(repair)] === ERRNO.OK ? repair.slot : null;
   }
 
+  /** Queues a write of the range to each of `legs`, with the data that was read from `legIndex`. */
   private addRepairExtent(
     legIndex: number,
     sector: number,
@@ -374,6 +456,10 @@ export class RegionScrubber
     this.repairsBySource.set(legIndex, extents);
   }
 
+  /**
+   * Submits the writes for the next source leg. When none remain, reports the mismatches and
+   * finishes the chunk.
+   */
   private startNextRepair(): void {
     const [plan] = this.repairsBySource;
     if (plan === undefined) {
@@ -400,6 +486,10 @@ export class RegionScrubber
     if (leg.isActive) this.mirror.legErrors.handleWriteError(leg, fault);
   }
 
+  /**
+   * Continues after the writes for one source leg. If any write has failed, all mismatches of the
+   * chunk are reported as not repaired.
+   */
   onRepairDone(): void {
     const { mirror, region } = this;
     mirror.markUnflushed(region, region);
@@ -410,7 +500,10 @@ export class RegionScrubber
     this.startNextRepair();
   }
 
-  /** Legs that are being filled, or are out, may hold what is being written over: they lack it now. */
+  /**
+   * Marks the region as out of sync on all resyncing and inactive legs, because they may hold the
+   * data that the repair replaces.
+   */
   private markOtherLegsOutOfSync(): void {
     for (const leg of this.mirror.legs) {
       if (leg.state !== 'in-sync') leg.outOfSync.setRange(this.region, this.region);
@@ -437,6 +530,7 @@ export class RegionScrubber
     this.mirror.loop.defer(this);
   }
 
+  /** Reports the outcome to the scrub. Called from the event loop after `finish`. */
   complete(): void {
     this.isBusy = false;
     this.scrub.onRegionDone(this, this.outcome);
@@ -450,7 +544,10 @@ function contradictsChecksums({ groups, right }: Mismatch, slot: number): boolea
   );
 }
 
-/** The same difference, in parts where the same leg is right. */
+/**
+ * Splits a mismatch into consecutive parts in which the checksums identify the same correct leg,
+ * and sets `right` to that leg's slot. Parts without such a leg have no `right`.
+ */
 function splitByCorrectLeg(mismatch: Mismatch, arbiter: Arbiter, legs: readonly Leg[]): Mismatch[] {
   const parts: Mismatch[] = [];
   const end = mismatch.sector + mismatch.sectors;
@@ -474,7 +571,10 @@ function splitByCorrectLeg(mismatch: Mismatch, arbiter: Arbiter, legs: readonly 
   return parts;
 }
 
-/** Block by block which legs agree; neighbours with the same answer are one range. */
+/**
+ * Returns the ranges in which the readable legs differ, comparing `blockSectors` at a time.
+ * Adjacent blocks form one range if the same legs agree with each other.
+ */
 function findMismatches(comparison: LegComparison, blockSectors: number): Mismatch[] {
   const mismatches: Mismatch[] = [];
   let lastKey = '';
@@ -505,6 +605,10 @@ function findMismatches(comparison: LegComparison, blockSectors: number): Mismat
   return mismatches;
 }
 
+/**
+ * Groups the slots of the readable legs by their data between the byte offsets `from` and `end`
+ * (exclusive). The largest group comes first.
+ */
 function groupLegsByContent(comparison: LegComparison, from: number, end: number): number[][] {
   const groups: { readonly legIndex: number; readonly legs: number[] }[] = [];
   for (const [legIndex, leg] of comparison.legs.entries()) {

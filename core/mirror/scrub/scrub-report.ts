@@ -1,6 +1,18 @@
+/*
+ * The options, findings, checkpoint and status of a scrub, which compares the legs (copies) of a
+ * RAID 1 mirror to find corruption.
+ *
+ * Legs are identified by slot, which is a leg's permanent number. A region is the range that one
+ * bitmap entry covers, and the unit in which a scrub advances. A voter is a leg that counts in a
+ * repair by majority, because its data is not merely a resync copy of another leg.
+ */
+
 import type { ScrubFailure } from '../../base/reasons.ts';
 
-/** How a mismatch is settled: not at all, by the majority of the legs that have a vote, or by one leg's word. */
+/**
+ * How a scrub repairs a mismatch: not at all, by checksums and then by a majority of the voters, or
+ * from the leg in slot `fromLeg`.
+ */
 export type ScrubRepair =
   | 'none'
   | 'majority'
@@ -10,51 +22,67 @@ export type ScrubRepair =
       readonly overridesChecksums?: boolean;
     };
 
-/** Sectors first..first+count-1 of the device, where legs differ from each other. */
+/** A range of the mirror in which the legs differ. */
 export interface Mismatch {
   readonly sector: number;
   readonly sectors: number;
-  /** Legs by what they hold: those of one list agree. The largest list first. */
+  /** The slots of the readable legs, grouped by identical data. The largest group comes first. */
   readonly groups: readonly (readonly number[])[];
-  /** The leg whose bytes agree with the checksums; left out: nobody knows. */
+  /**
+   * The slot of a leg whose data matches the checksums. Absent if the checksums identify no such
+   * leg.
+   */
   readonly right?: number;
   /** The repair replaced the copy that matched the checksums, because the administrator forced another source. */
   readonly overridden?: true;
-  /** Written over with what the repair said is right. */
+  /** True if the differing legs were overwritten with the data of the chosen source. */
   readonly repaired: boolean;
 }
 
-/** Sectors in which a leg could not be read; they are rewritten from another leg. */
+/**
+ * A range that the leg in slot `leg` could not read. The scrub rewrites the range from another leg
+ * if possible.
+ */
 export interface UnreadableRange {
   readonly sector: number;
   readonly sectors: number;
   readonly leg: number;
 }
 
-/** Positions kept; what is beyond them is counted only. */
+/** The maximum length of each list of ranges. Further ranges are only counted. */
 const MAX_LISTED_RANGES = 1000;
 
-/** What a scrub has found so far: counts are of sectors of the device, not of legs. */
+/**
+ * What a scrub has found so far. The counts are in sectors of the mirror, except that
+ * `unreadableSectors` counts a sector once for each leg that could not read it.
+ */
 export class ScrubFindings {
-  /** Compared, holes on all legs, or out of sync. */
+  /**
+   * The sectors processed so far, including `holeSectors` and `outOfSyncSectors`, which were not
+   * read.
+   */
   checkedSectors = 0;
   holeSectors = 0;
   outOfSyncSectors = 0;
-  /** Some of them could be compared on no two legs. */
+  /** True if some range could not be compared on at least two legs. */
   isPartial = false;
   mismatchedSectors = 0;
   repairedSectors = 0;
   unreadableSectors = 0;
   readonly mismatches: Mismatch[] = [];
   readonly unreadable: UnreadableRange[] = [];
-  /** Ranges found, also those beyond the kept ones. */
+  /** The number of mismatched ranges, including those that did not fit into `mismatches`. */
   ranges = 0;
 
-  /** Sectors that differ still. */
+  /** The number of mismatched sectors that were not repaired. */
   get differingSectors(): number {
     return this.mismatchedSectors - this.repairedSectors;
   }
 
+  /**
+   * Counts a mismatch, and merges it with the last listed one if the two are adjacent and otherwise
+   * alike.
+   */
   addMismatch(mismatch: Mismatch): void {
     this.mismatchedSectors += mismatch.sectors;
     if (mismatch.repaired) this.repairedSectors += mismatch.sectors;
@@ -75,14 +103,17 @@ export class ScrubFindings {
     if (this.unreadable.length < MAX_LISTED_RANGES) this.unreadable.push(range);
   }
 
-  /** One leg is left that can be read: recovery writes it over the others. */
+  /**
+   * Counts sectors that were skipped because fewer than two legs have a current copy. The resync
+   * repairs those.
+   */
   addOutOfSync(sectors: number): void {
     this.checkedSectors += sectors;
     this.outOfSyncSectors += sectors;
     this.isPartial = true;
   }
 
-  /** Of an earlier run: the counts; the positions were told by events. */
+  /** Restores the counts from a checkpoint. The lists of ranges are not saved, and stay empty. */
   restore(checkpoint: ScrubCheckpoint, checkedSectors: number): void {
     this.checkedSectors = checkedSectors;
     this.holeSectors = checkpoint.holeSectors;
@@ -92,7 +123,9 @@ export class ScrubFindings {
     this.ranges = checkpoint.ranges;
   }
 
-  /** Regions end in any order. */
+  /**
+   * Sorts the lists by sector, because regions are scrubbed in parallel and finish in any order.
+   */
   sort(): void {
     this.mismatches.sort((a, b) => a.sector - b.sector);
     this.unreadable.sort((a, b) => a.sector - b.sector);
@@ -109,31 +142,39 @@ function canMerge(last: Mismatch, next: Mismatch): boolean {
   );
 }
 
-/** What the last scrub has found, and where it has come to, as it is remembered over a restart. Plain data. */
+/**
+ * The progress and the counts of the latest scrub, as stored in the superblock so that the scrub
+ * can continue after a restart.
+ */
 export interface ScrubCheckpoint {
   readonly isDone: boolean;
-  /** Slot of the leg that repairs, which outlives the leg's number. */
+  /**
+   * The repair mode. A source leg is identified by its slot, which stays the same across restarts.
+   */
   readonly repair: 'none' | 'majority' | { readonly fromSlot: number };
-  /** All regions before it have been checked. */
+  /** The region at which to continue. All earlier regions have been processed. */
   readonly region: number;
-  /** Counts, without the positions. */
+  /** This and the next four fields are the counts of `ScrubFindings`. */
   readonly mismatchedSectors: number;
   readonly repairedSectors: number;
   readonly unreadableSectors: number;
   readonly holeSectors: number;
   readonly ranges: number;
-  /** When the last one was done, milliseconds since 1970; 0: none was. */
+  /** The end time of the last complete scrub in milliseconds since 1970, or 0 if there was none. */
   readonly doneAtMs: number;
-  /** Sectors that differed still when the one before was done. */
+  /**
+   * The number of sectors that earlier scrubs left mismatched. This applies until the current scrub
+   * is complete.
+   */
   readonly differedBefore: number;
 }
 
 export type ScrubState = 'running' | 'stopped' | 'done' | 'failed';
 
-/** For `status`. Plain data. */
+/** The state of the current or latest scrub, as `dmio status` reports it. */
 export interface ScrubStatus {
   readonly state: ScrubState;
-  /** Why it `failed`. */
+  /** The reason for the state `failed`, and otherwise null. */
   readonly reason: ScrubFailure | null;
   readonly repair: 'none' | 'majority' | 'from-leg';
   readonly fromLeg: number | null;
@@ -141,28 +182,39 @@ export interface ScrubStatus {
   readonly totalBytes: number;
   readonly bytesPerSecond: number | null;
   readonly etaSeconds: number | null;
-  /** When the last whole scrub ended, milliseconds since 1970; null: none has. */
+  /**
+   * The end time of the last complete scrub in milliseconds since 1970, or null if there was none.
+   */
   readonly atMs: number | null;
-  /** In these legs differ, for all anybody knows: found, and not repaired. */
+  /**
+   * The amount of data that is known to differ between the legs: found by this scrub or an earlier
+   * one, and not repaired.
+   */
   readonly mismatchedBytes: number;
-  /** Legs that count in a repair by the majority. */
+  /** The slots of the legs that count in a repair by majority. */
   readonly voters: readonly number[];
-  /** Of what is done: not read, for they are holes on all legs. */
+  /** The part of `doneBytes`, in sectors, that was not read because it is a hole on all legs. */
   readonly holeSectors: number;
-  /** Of what is done: not compared, for only one leg has it. */
+  /**
+   * The part of `doneBytes`, in sectors, that was not compared because fewer than two legs have a
+   * current copy.
+   */
   readonly outOfSyncSectors: number;
   readonly mismatchedSectors: number;
   readonly repairedSectors: number;
   readonly unreadableSectors: number;
-  /** Sector ranges that differ: all that were found, and the first of them. */
+  /**
+   * The total number of mismatched ranges. `mismatches` lists at most MAX_LISTED_RANGES of them.
+   */
   readonly mismatchedRanges: number;
   readonly mismatches: readonly Mismatch[];
   readonly unreadable: readonly UnreadableRange[];
 }
 
 /**
- * A leg of the majority; null: there is none. That is more than half of the `voters` that were read, and two at
- * least: one leg's word proves nothing, nor does that of its copies.
+ * Returns the slot of a leg in the majority, or null if there is no majority. A majority is a group
+ * with more than half of the `voters` that could be read, and with at least two of them, because a
+ * single leg or its copies prove nothing.
  */
 export function findMajorityLeg({ groups }: Mismatch, voters: readonly number[]): number | null {
   const votes = groups.map((legs) => legs.filter((leg) => voters.includes(leg)));

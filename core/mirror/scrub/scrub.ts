@@ -1,3 +1,21 @@
+/*
+ * The scrub of a RAID 1 mirror, which compares the in-sync legs (the copies of the data) while
+ * clients continue their I/O. This file schedules the regions, which are the ranges that one bitmap
+ * entry covers, and scrub-region.ts compares and repairs each of them.
+ *
+ * A scrub never guesses which leg is correct. A mismatch is repaired only on request, and only from
+ * a leg that the checksums, a majority of votes or the administrator has identified. Other
+ * mismatches are only reported.
+ *
+ * A copy is not independent evidence. If leg A is corrupt and a new leg C is resynced from A, then
+ * A and C must not outvote the good leg B. A leg therefore loses its vote when it receives such a
+ * copy, and regains the vote when a scrub finds all legs equal from the first region to the last.
+ *
+ * Every superblock update includes a checkpoint with the scrub's position and counts, and a running
+ * scrub requests an update every minute. A stopped scrub can continue from that position, even
+ * after a restart.
+ */
+
 import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { sectorsToBytes } from '../../base/units.ts';
@@ -16,25 +34,22 @@ import { RegionScrubber, type ScrubOutcome, type RepairSource } from './scrub-re
 import type { Mirror } from '../state.ts';
 import type { ScrubFailure } from '../../base/reasons.ts';
 
-/** Mismatches of one scrub that become events of their own; the rest is in the last one's count. */
+/**
+ * The number of `scrub-mismatch` events per scrub. Further mismatches appear only in the counts of
+ * the `scrub-finished` event.
+ */
 const MAX_MISMATCH_EVENTS = 16;
-/** A crash costs no more of a scrub than this. */
+/** The time between checkpoints, which bounds the work that a crash can lose. */
 const CHECKPOINT_INTERVAL_MS = 60_000;
 
-/** Why a scrub cannot begin. */
+/**
+ * Why a scrub cannot start: one is already running, fewer than two legs are in sync, neither
+ * checksums nor votes could decide a repair by majority, or the specified source leg is not in
+ * sync.
+ */
 export type ScrubRefusal = 'running' | 'no-second-leg' | 'no-majority' | 'leg-not-in-sync';
 
-/**
- * Compares what the members hold, region by region, while clients go on. Law: it never guesses. A
- * difference is settled by the majority of the legs that have a vote, or by the leg the operator
- * named; else it is reported and left.
- *
- * A copy is no second witness: a leg has no vote from the moment it is given what another leg held, till a scrub
- * has found all legs equal, from the first region to the last.
- *
- * Every record has the place and the findings, and one is written each minute while a scrub runs: one that was
- * stopped goes on from there, also after a restart.
- */
+/** Runs the scrubs of one mirror, one at a time, and keeps the findings of the latest. */
 export class Scrub {
   repair: RepairSource = 'none';
   /** The source leg also replaces copies that match their checksums. This is not saved in the checkpoint. */
@@ -47,23 +62,26 @@ export class Scrub {
   private readonly speed = new ThroughputMeter();
   private state: ScrubState | null = null;
   private reason: ScrubFailure | null = null;
-  /** The next region; all before it are checked or under way. */
+  /** The next region to start. All earlier regions are finished or in progress. */
   private cursor = 0;
   private inFlight = 0;
   private throttleTimer: Timer | null = null;
   private eventsLeft = 0;
   private onShutdown: (() => void) | null = null;
-  /** The set is suspended. */
+  /** True while the mirror is suspended. */
   private paused = false;
   private onPaused: (() => void) | null = null;
   private lastCheckpointMs = 0;
   private doneAtMs = 0;
-  /** Sectors that differed still when the scrub before was done. */
+  /** The number of sectors that earlier scrubs left mismatched. */
   private priorMismatchSectors = 0;
-  /** Members since this one has begun that were given no copy: if it finds all equal, they have a vote. */
+  /**
+   * The legs that have been in sync, without receiving a copy, since this scrub started at region
+   * 0. They get a vote if the scrub ends with all legs equal.
+   */
   private readonly voteCandidates = new Set<Leg>();
 
-  /** `before`: where an earlier run of the set has left one. */
+  /** `checkpoint` is the scrub state from the superblock, or null if there is none. */
   constructor(
     mirror: Mirror,
     throttle: ResyncThrottle,
@@ -76,12 +94,16 @@ export class Scrub {
     if (checkpoint !== null) this.restore(checkpoint);
   }
 
+  /**
+   * Restores a finished or stopped scrub from a checkpoint. The position and the findings are
+   * ignored if the position is beyond the end of the mirror.
+   */
   private restore(checkpoint: ScrubCheckpoint): void {
     const { repair } = checkpoint;
     this.doneAtMs = checkpoint.doneAtMs;
     this.priorMismatchSectors = checkpoint.differedBefore;
     if (checkpoint.region > this.mirror.regions) return;
-    // The leg that was to repair has left: another must be named.
+    // If the source leg has been removed, the administrator has to specify another one.
     this.repair =
       typeof repair === 'string' ? repair : (this.findLegBySlot(repair.fromSlot) ?? 'none');
     this.cursor = checkpoint.region;
@@ -93,7 +115,10 @@ export class Scrub {
     this.state = checkpoint.isDone ? 'done' : 'stopped';
   }
 
-  /** What is to be remembered; null: there was none. */
+  /**
+   * Returns the state to store in the superblock, or null if no scrub has run. Its position is the
+   * lowest region that is not finished.
+   */
   getCheckpoint(): ScrubCheckpoint | null {
     if (this.state === null) return null;
     const { repair, findings } = this;
@@ -119,6 +144,7 @@ export class Scrub {
     return this.mirror.legs.find((leg) => leg.slot === slot);
   }
 
+  /** Requests a superblock update, which includes the result of `getCheckpoint`. */
   private saveCheckpoint(): void {
     this.lastCheckpointMs = this.mirror.clock.nowMs();
     this.mirror.updateQueue.requestBackgroundUpdate({
@@ -127,17 +153,23 @@ export class Scrub {
     });
   }
 
-  /** Sectors in which legs differ, for all anybody knows: what was found before counts till all is compared again. */
+  /**
+   * The number of sectors that are known to differ. The count from earlier scrubs remains the lower
+   * bound until the current scrub is complete.
+   */
   private get differingSectors(): number {
     return Math.max(this.priorMismatchSectors, this.findings.differingSectors);
   }
 
-  /** The legs that have a vote, by their numbers. */
+  /** The slots (permanent numbers) of the legs that have a vote. */
   get voters(): readonly number[] {
     return this.mirror.legs.flatMap(({ hasVote, slot }) => (hasVote ? [slot] : []));
   }
 
-  /** The leg is given a copy of what another one holds, or has left. */
+  /**
+   * Takes away the vote of a leg that receives a copy from another leg or is no longer in sync. The
+   * current scrub will not restore that vote.
+   */
   revokeVote(leg: Leg): void {
     leg.hasVote = false;
     this.voteCandidates.delete(leg);
@@ -147,12 +179,18 @@ export class Scrub {
     return this.state === 'running';
   }
 
-  /** The set ends: regions under way end as soon as they can. */
+  /**
+   * True while `shutdown` waits for the regions in progress, which should then end as soon as
+   * possible.
+   */
   get isShuttingDown(): boolean {
     return this.onShutdown !== null;
   }
 
-  /** null: it has begun. Goes on from where the same kind of scrub was stopped, unless `anew`. */
+  /**
+   * Starts a scrub and returns null, or returns the reason why it cannot start. A stopped scrub
+   * with the same repair options continues from its position, unless `fromStart` is true.
+   */
   start(requested: ScrubRepair, fromStart: boolean): ScrubRefusal | null {
     const repair =
       typeof requested === 'string' ? requested : this.findLegBySlot(requested.fromLeg);
@@ -187,14 +225,20 @@ export class Scrub {
     return null;
   }
 
-  /** Keeps the place; regions under way are checked to their end. False: none runs. */
+  /**
+   * Stops the scrub and keeps its position. Regions in progress are still finished. Returns false
+   * if no scrub is running.
+   */
   stop(): boolean {
     if (this.state !== 'running') return false;
     this.finish('stopped', null);
     return true;
   }
 
-  /** Nothing new is begun until `resume`; `done` when the regions under way have ended. */
+  /**
+   * Starts no more regions until `resume`, and calls `done` once the regions in progress have
+   * finished.
+   */
   pause(done: () => void): void {
     assert(!this.paused, 'a scrub was paused twice');
     this.paused = true;
@@ -210,7 +254,10 @@ export class Scrub {
     this.startRegions();
   }
 
-  /** The set ends: no more regions; `done` when those under way have ended. For good. */
+  /**
+   * Stops the scrub because the mirror is stopping, and calls `done` once the regions in progress
+   * have ended.
+   */
   shutdown(done: () => void): void {
     assert(this.onShutdown === null, 'a scrub was stopped twice');
     this.onShutdown = done;
@@ -218,6 +265,10 @@ export class Scrub {
     this.notifyIfDrained();
   }
 
+  /**
+   * Adds a mismatch to `findings`. Also emits an event, unless the findings belong to an earlier
+   * scrub or the limit of events has been reached.
+   */
   onMismatch(mismatch: Mismatch, findings: ScrubFindings): void {
     findings.addMismatch(mismatch);
     if (findings !== this.findings || this.eventsLeft === 0) return;
@@ -236,10 +287,13 @@ export class Scrub {
     });
   }
 
+  /**
+   * Records the outcome of a region, saves a checkpoint if one is due, and starts further regions.
+   */
   onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void {
     this.inFlight -= 1;
     if (outcome === 'unsettled') this.recordSkippedRegion(scrubber.region);
-    // What the end of the set cut short is checked again when the scrub goes on.
+    // A region that the shutdown interrupted must be scrubbed again when the scrub continues.
     if (outcome === 'left' && this.isShuttingDown && scrubber.region < this.cursor)
       this.cursor = scrubber.region;
     this.speed.record(this.mirror.clock.nowMs(), sectorsToBytes(this.findings.checkedSectors));
@@ -250,7 +304,7 @@ export class Scrub {
     this.notifyIfDrained();
   }
 
-  /** null: none has run in the life of this set. */
+  /** Returns the status of the current or latest scrub, or null if there has been none. */
   status(): ScrubStatus | null {
     if (this.state === null) return null;
     const { findings, repair } = this;
@@ -300,6 +354,10 @@ export class Scrub {
     return this.mirror.legs.filter((leg) => leg.state === 'in-sync');
   }
 
+  /**
+   * Starts as many regions as the throttle allows, and ends the scrub when it is complete or cannot
+   * continue.
+   */
   private startRegions(): void {
     while (this.canStartRegion()) {
       const error = this.checkCanContinue();
@@ -312,7 +370,8 @@ export class Scrub {
         return;
       }
       const region = this.cursor;
-      // What is read is booked when it is: holes cost nothing.
+      // Reserve nothing here. Each read is charged when it is submitted, so that holes cost
+      // nothing.
       const waitMs = this.throttle.reserve(0);
       if (waitMs > 0) {
         this.throttleTimer = this.mirror.clock.after(waitMs, () => {
@@ -332,7 +391,7 @@ export class Scrub {
     return this.inFlight < this.throttle.queueDepth;
   }
 
-  /** What has changed such that going on makes no sense; null: nothing. */
+  /** Returns the reason why the current leg states prevent the scrub from continuing, or null. */
   private checkCanContinue(): ScrubFailure | null {
     const { repair } = this;
     const inSyncLegs = this.listInSyncLegs();
@@ -354,6 +413,10 @@ export class Scrub {
     return idle;
   }
 
+  /**
+   * Ends a scrub that has reached the last region. Grants the votes if everything was compared and
+   * no difference remains.
+   */
   private onPassComplete(): void {
     const { findings, differingSectors } = this;
     this.doneAtMs = this.wallClockMs();
@@ -362,7 +425,8 @@ export class Scrub {
       for (const leg of this.voteCandidates) leg.hasVote = true;
     }
     this.finish('done', null);
-    // A restart must not forget that legs differ, nor go on to say so when they do no more.
+    // Save the result now, so that a restart neither forgets mismatches nor reports ones that are
+    // gone.
     if (differingSectors > 0) this.saveCheckpoint();
   }
 
@@ -387,7 +451,10 @@ export class Scrub {
     this.freeBuffersIfIdle();
   }
 
-  /** Nobody could settle it: recovery goes on trying, there is nothing to compare. */
+  /**
+   * Reports a region that could not be compared as unreadable on all in-sync legs. If the region
+   * needs a resync, the resync keeps retrying by itself.
+   */
   private recordSkippedRegion(region: number): void {
     this.findings.isPartial = true;
     const sector = region * this.mirror.regionSectors;
@@ -402,6 +469,7 @@ export class Scrub {
     for (const scrubber of this.scrubbers) scrubber.freeBuffers();
   }
 
+  /** Calls the callbacks of `shutdown` and `pause` if no region is in progress. */
   private notifyIfDrained(): void {
     if (this.inFlight > 0) return;
     const { onShutdown, onPaused } = this;
