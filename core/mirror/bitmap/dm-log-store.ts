@@ -52,7 +52,7 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
    * One bit per region cannot say which leg is outdated, so a leg that was not in sync needs a full
    * resync after a restart.
    */
-  readonly keepsLacks = false;
+  readonly storesOutOfSync = false;
   readonly isOnLegs = false;
   readonly blockCount: number;
   private readonly device: BlockDevice;

@@ -60,7 +60,7 @@ interface NativeStoreOptions {
 
 /** Encodes blocks of the bitmap area from the mirror's current state and writes them. */
 export class NativeBitmapStore implements BitmapStore, DmIoOwner {
-  readonly keepsLacks = true;
+  readonly storesOutOfSync = true;
   readonly isOnLegs: boolean;
   readonly blockCount: number;
   private readonly file: MirrorStateFile | null;
@@ -120,7 +120,10 @@ export class NativeBitmapStore implements BitmapStore, DmIoOwner {
    * Returns why the device cannot be a leg, because it is too small or its logical blocks are too
    * large, or null if the device is suitable.
    */
-  legProblem(device: Pick<BlockDevice, 'sectors' | 'limits'>, dataSectors: number): string | null {
+  validateLegDevice(
+    device: Pick<BlockDevice, 'sectors' | 'limits'>,
+    dataSectors: number,
+  ): string | null {
     if (!this.isOnLegs) return null;
     const { sectors, limits } = device;
     const { regions } = this.layout;

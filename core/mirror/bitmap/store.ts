@@ -27,7 +27,7 @@ export interface BitmapStore {
    * True if the store has a separate out-of-sync bitmap for each leg, so that an absent leg needs
    * only its missed regions resynced, even after a restart.
    */
-  readonly keepsLacks: boolean;
+  readonly storesOutOfSync: boolean;
   /**
    * True if every leg holds a copy of the bitmaps. The next assembly may then rely on any one of
    * these copies.
@@ -71,7 +71,10 @@ export interface BitmapStore {
    * Returns a message that explains why the device cannot hold both `dataSectors` of data and the
    * bitmaps, or null if it can. A store that is never on the legs omits this method.
    */
-  legProblem?(device: Pick<BlockDevice, 'sectors' | 'limits'>, dataSectors: number): string | null;
+  validateLegDevice?(
+    device: Pick<BlockDevice, 'sectors' | 'limits'>,
+    dataSectors: number,
+  ): string | null;
   /** Called once, before the first write, with the mirror that the store belongs to. */
   attach?(mirror: Mirror): void;
 }

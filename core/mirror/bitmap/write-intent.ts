@@ -132,7 +132,7 @@ export class DirtyLog {
   }
 
   get storesOutOfSync(): boolean {
-    return this.store?.keepsLacks === true;
+    return this.store?.storesOutOfSync === true;
   }
 
   /** The number of regions that would need a resync if the daemon crashed now. */
@@ -287,7 +287,7 @@ export class DirtyLog {
    * suitable or the bitmap is stored elsewhere.
    */
   validateLegDevice(device: Pick<BlockDevice, 'sectors' | 'limits'>): string | null {
-    return this.store?.legProblem?.(device, this.mirror.sectors) ?? null;
+    return this.store?.validateLegDevice?.(device, this.mirror.sectors) ?? null;
   }
 
   /** Returns the REGION_STATE that a bitmap write starting now must store for the region. */

@@ -232,7 +232,7 @@ export class Checksums {
 
   /** True if the cleaner has to run for the checksums even when no region is dirty. */
   get hasWork(): boolean {
-    return this.hasLearnedChecksums || this.writeback.needsBackfill || this.writeback.hasToRewrite;
+    return this.hasLearnedChecksums || this.writeback.needsBackfill || this.writeback.needsRewrite;
   }
 
   /**

@@ -74,7 +74,7 @@ export class ChecksumWriteback {
   }
 
   /** Returns true if the cleaner has to replace checksums that a failed sync may have dropped. */
-  get hasToRewrite(): boolean {
+  get needsRewrite(): boolean {
     return this.mayHaveDropped;
   }
 

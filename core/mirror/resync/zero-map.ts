@@ -152,10 +152,10 @@ class LegZeroQuery implements ZeroQueryOwner {
   /**
    * Adds the holes of one reply to `merged`, and then sends the next query or reports completion.
    */
-  onZeroQueryDone({ sector, sectors, count: queryCount, starts, ends }: ZeroQuery): void {
+  onZeroQueryDone({ sector, sectors, count, starts, ends }: ZeroQuery): void {
     const { leg, merged } = this;
     assert(leg !== null, 'a zero-extent reply has no leg');
-    for (let i = 0; i < queryCount; i += 1) merged.add(starts[i] ?? 0, ends[i] ?? 0);
+    for (let i = 0; i < count; i += 1) merged.add(starts[i] ?? 0, ends[i] ?? 0);
     if (leg.isActive && sector + sectors < this.endSector) {
       this.queryFrom(leg, sector + sectors);
       return;

@@ -42,12 +42,12 @@ import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
  * The result of scrubbing a region:
  *
  * - `checked`: the whole region was compared.
- * - `unsettled`: no comparison was possible, because the region is inconsistent and its resync
+ * - `unreadable`: no comparison was possible, because the region is inconsistent and its resync
  *   failed, or because all legs are unreachable.
- * - `left`: the region was not finished, because the mirror is stopping, fewer than two legs have a
+ * - `interrupted`: the region was not finished, because the mirror is stopping, fewer than two legs have a
  *   current copy, or the region could not be marked as dirty.
  */
-export type ScrubOutcome = 'checked' | 'unsettled' | 'left';
+export type ScrubOutcome = 'checked' | 'unreadable' | 'interrupted';
 
 /**
  * How to repair a mismatch: not at all, by checksums and then by majority, or from one specific
@@ -204,7 +204,7 @@ export class RegionScrubber
    */
   onResynced(errno: number): void {
     if (errno === 0) this.acquire(this.lockRequest.exclusive);
-    else this.finish('unsettled');
+    else this.finish('unreadable');
   }
 
   /**
@@ -231,7 +231,7 @@ export class RegionScrubber
 
   onCommitted(errno: number): void {
     if (errno === 0) this.markDirtyAndRead();
-    else this.finish('left');
+    else this.finish('interrupted');
   }
 
   onMarkedDirty(errno: number): void {
@@ -245,13 +245,13 @@ export class RegionScrubber
   private readChunk(): void {
     const { mirror } = this;
     if (this.scrub.isShuttingDown) {
-      this.finish('left');
+      this.finish('interrupted');
       return;
     }
     const legs = this.listComparableLegs();
     if (legs.length < 2) {
       this.findings.addOutOfSync(this.lockRequest.end - this.sector);
-      this.finish('left');
+      this.finish('interrupted');
       return;
     }
     if (!this.lockRequest.exclusive) this.skipHoles(legs);
@@ -300,7 +300,7 @@ export class RegionScrubber
       return;
     }
     if (this.comparison.allUnreachable) {
-      this.finish('unsettled');
+      this.finish('unreadable');
       return;
     }
     if (!this.lockRequest.exclusive && (!allSucceeded || this.repair !== 'none')) {

@@ -292,9 +292,9 @@ export class Scrub {
    */
   onRegionDone(scrubber: RegionScrubber, outcome: ScrubOutcome): void {
     this.inFlight -= 1;
-    if (outcome === 'unsettled') this.recordSkippedRegion(scrubber.region);
+    if (outcome === 'unreadable') this.recordSkippedRegion(scrubber.region);
     // A region that the shutdown interrupted must be scrubbed again when the scrub continues.
-    if (outcome === 'left' && this.isShuttingDown && scrubber.region < this.cursor)
+    if (outcome === 'interrupted' && this.isShuttingDown && scrubber.region < this.cursor)
       this.cursor = scrubber.region;
     this.speed.record(this.mirror.clock.nowMs(), sectorsToBytes(this.findings.checkedSectors));
     const isDue = this.mirror.clock.nowMs() - this.lastCheckpointMs >= CHECKPOINT_INTERVAL_MS;
