@@ -44,8 +44,8 @@ import { ZeroMap, type ZeroMapOwner } from '../resync/zero-map.ts';
  * - `checked`: the whole region was compared.
  * - `unreadable`: no comparison was possible, because the region is inconsistent and its resync
  *   failed, or because all legs are unreachable.
- * - `interrupted`: the region was not finished, because the mirror is stopping, fewer than two legs have a
- *   current copy, or the region could not be marked as dirty.
+ * - `interrupted`: the region was not finished, because the mirror is stopping or fewer than two
+ *   legs have a current copy.
  */
 export type ScrubOutcome = 'checked' | 'unreadable' | 'interrupted';
 
@@ -112,6 +112,8 @@ export class RegionScrubber
   private maxChunkSectors = Infinity;
   private sector = 0;
   private hasPendingWrite = false;
+  /** False if the region could not be marked as dirty, which rules out a repair. */
+  private canWrite = true;
   private mismatches: Mismatch[] = [];
   /**
    * The repair writes that remain for the current chunk, keyed by the `legIndex` of their source.
@@ -152,6 +154,7 @@ export class RegionScrubber
     this.overridesChecksums = this.scrub.overridesChecksums;
     this.sector = region * this.mirror.regionSectors;
     this.maxChunkSectors = Infinity;
+    this.canWrite = true;
     this.acquire(false);
   }
 
@@ -208,30 +211,36 @@ export class RegionScrubber
   }
 
   /**
-   * Registers the repair as a write in progress. As for a client write, the superblock and the
-   * region must be durably marked as dirty first, so that absent legs get the region resynced even
-   * after a crash.
+   * Reads the chunk for a repair once both the superblock and the region are durably marked as
+   * dirty. Otherwise requests the missing mark, whose callback calls this method again. As for a
+   * client write, the marks ensure that absent legs get the region resynced even after a crash.
+   *
+   * The repair counts as a write in progress only from then on. If a metadata write fails on all
+   * legs, the mirror resyncs the regions with writes in progress from the first leg, which may be
+   * the corrupt one.
    */
   private prepareRepair(): void {
-    this.hasPendingWrite = true;
-    this.mirror.pendingWrites.increment(this.region, this.region);
-    this.markDirtyAndRead();
-  }
-
-  /**
-   * Reads the chunk once both the superblock and the region are marked as dirty. Otherwise requests
-   * the missing mark, whose callback calls this method again.
-   */
-  private markDirtyAndRead(): void {
     const { mirror, region } = this;
     if (!mirror.ensureMarkedDirty()) mirror.updateQueue.wait(this);
-    else if (mirror.dirtyLog.dirtyState.tryBeginWrite(region, region)) this.readChunk();
-    else mirror.dirtyLog.markDirty(this);
+    else if (!mirror.dirtyLog.dirtyState.tryBeginWrite(region, region))
+      mirror.dirtyLog.markDirty(this);
+    else {
+      mirror.pendingWrites.increment(region, region);
+      this.hasPendingWrite = true;
+      this.readChunk();
+    }
   }
 
   onCommitted(errno: number): void {
-    if (errno === 0) this.markDirtyAndRead();
-    else this.finish('interrupted');
+    if (errno === 0) this.prepareRepair();
+    else this.continueWithoutRepair();
+  }
+
+  /** Compares the rest of the region without writing, so that its mismatches are still reported. */
+  private continueWithoutRepair(): void {
+    this.canWrite = false;
+    this.findings.isPartial = true;
+    this.readChunk();
   }
 
   onMarkedDirty(errno: number): void {
@@ -401,6 +410,7 @@ export class RegionScrubber
       this.findings.isPartial = true;
       return;
     }
+    if (!this.canWrite) return;
     const unreadable = legs.filter((_, legIndex) => errors[legIndex] !== ERRNO.OK);
     let position = sector;
     for (const [i, mismatch] of this.mismatches.entries()) {

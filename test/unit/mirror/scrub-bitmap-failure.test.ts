@@ -1,0 +1,34 @@
+// Tests a repairing scrub while the write-intent bitmap cannot be written. NativeFixture provides a
+// mirror on in-memory legs with a simulated clock.
+import { REQ_OP } from '../../../core/block/op.ts';
+import { at } from '../../sim/util/at.ts';
+import { NativeFixture, REGION_SECTORS } from './native-fixture.ts';
+
+/** Corrupts a clean region on leg 0, and scrubs from leg 1 while bitmap writes fail on both legs. */
+function scrubWithUnwritableBitmap(): NativeFixture {
+  const fixture = new NativeFixture(10, { legs: 2 });
+  fixture.write(3, 1);
+  // Let the region become clean, so that a repair needs a bitmap write.
+  fixture.advanceTime(20_000);
+  at(fixture.legs, 0).overwriteAt(3 * REGION_SECTORS, new Uint8Array(REGION_SECTORS * 512).fill(9));
+  fixture.drain();
+  for (const leg of fixture.legs) leg.failureRule = { op: REQ_OP.WRITE, area: 'bitmap' };
+  fixture.submitted = [];
+  expect(fixture.mirror.scrub.start({ fromLeg: 1 }, true)).toBeNull();
+  fixture.drain();
+  return fixture;
+}
+
+describe('a repair whose region cannot be marked as dirty', () => {
+  it('reports the mismatch as unrepaired', () => {
+    expect(scrubWithUnwritableBitmap().mirror.scrub.status()).toMatchObject({
+      state: 'done',
+      mismatchedSectors: REGION_SECTORS,
+      repairedSectors: 0,
+    });
+  });
+
+  it('does not overwrite the good leg', () => {
+    expect(scrubWithUnwritableBitmap().countDataSectors(1, REQ_OP.WRITE)).toBe(0);
+  });
+});
