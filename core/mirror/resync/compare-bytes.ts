@@ -1,6 +1,6 @@
 /*
  * Fast comparisons of data buffers, for the resync and scrub of a RAID 1 mirror. The buffers are
- * read as 32-bit words, so each must be a whole allocation whose length is a multiple of 512 bytes.
+ * read as 32-bit words, so each must start at a multiple of 4 bytes.
  */
 
 import { getInt32View } from '../../base/int32-view.ts';

@@ -63,11 +63,11 @@ const MIN_DATA_CHUNK_SECTORS = 128;
 /**
  * The result of a copy:
  *
- * - `healed`: the region is now current on all targets.
+ * - `resynced`: the region is now current on all targets.
  * - `failed`: the region still needs a resync, but an immediate retry would probably fail too.
  * - `again`: the copy was invalidated while it ran, and can be repeated at once.
  */
-export type CopyOutcome = 'healed' | 'failed' | 'again';
+export type CopyOutcome = 'resynced' | 'failed' | 'again';
 
 /** The part of `Resync` that a copy uses. */
 interface RegionCopyOwner {
@@ -159,7 +159,7 @@ export class RegionCopy
   private hasFailed = false;
   /** True if writing the differences of a comparison failed with ENOSPC on some leg. */
   private repairHitNoSpace = false;
-  private outcome: CopyOutcome = 'healed';
+  private outcome: CopyOutcome = 'resynced';
 
   constructor(mirror: Mirror, resync: RegionCopyOwner) {
     this.mirror = mirror;
@@ -367,7 +367,7 @@ export class RegionCopy
   private readChunk(): void {
     this.targets = this.targets.filter((leg) => leg.isActive);
     if (this.targets.length === 0) {
-      this.finish(this.unwritableLegs.length === 0 ? 'healed' : 'failed');
+      this.finish(this.unwritableLegs.length === 0 ? 'resynced' : 'failed');
       return;
     }
     if (this.isNeverWritten) {
@@ -659,7 +659,7 @@ export class RegionCopy
     for (const { outOfSync } of this.unwritableLegs) outOfSync.setRange(this.region, this.region);
     // Report a failure if a leg was unwritable, so that the retry is delayed. That leg may be the
     // only readable source, and immediate retries would then fail forever.
-    this.finish(this.unwritableLegs.length === 0 ? 'healed' : 'failed');
+    this.finish(this.unwritableLegs.length === 0 ? 'resynced' : 'failed');
   }
 
   /**

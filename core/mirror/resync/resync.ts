@@ -1,3 +1,22 @@
+/*
+ * The resync of a RAID 1 mirror: decides which regions to copy and when, and promotes legs that
+ * have caught up. region-copy.ts copies a single region, and README.md lists the rules.
+ *
+ * Terms:
+ *
+ * - A leg is one copy of the data. An active leg receives writes, and is either in sync or
+ *   resyncing. To promote a leg is to change its state from resyncing to in-sync.
+ * - A region is the range that one bitmap entry covers. A chunk is the part that is copied at once.
+ * - A region is out of sync on a leg that has missed a write there or has failed to read it.
+ * - A region is inconsistent if the in-sync legs may differ, after a crash or a failed write. A
+ *   read of such a region waits for its resync (invariant I6).
+ * - A leg has lost writes in a region if a flush failed on all in-sync legs. The leg may return the
+ *   data from its cache although the data is not durable.
+ * - A run lasts from the discovery of work until every region has been copied or has failed. It is
+ *   reported with the events `resync-started` and `resync-finished`. Failed regions are retried in
+ *   a later run.
+ */
+
 import { assert } from '../../base/assert.ts';
 import type { Timer } from '../../base/ports.ts';
 import { ERRNO } from '../../base/errno.ts';
@@ -13,64 +32,89 @@ import { ThroughputMeter } from './throughput.ts';
 import type { Mirror, ResyncWaiter } from '../state.ts';
 import { UnreadableRangeReport } from './unreadable-report.ts';
 
-/** Longest piece of a region that is copied at once, without clients and with them. */
+/**
+ * The maximum chunk size while clients are idle. BUSY_CHUNK_BYTES applies while they are active.
+ */
 const CHUNK_BYTES = 2 ** 20;
 const BUSY_CHUNK_BYTES = 2 ** 17;
-/** Memory of all comparisons together, as far as pieces of 64 KiB allow. */
+/**
+ * The memory budget for the buffers of all concurrent comparisons. Chunks shrink as the number of
+ * legs grows, but not below MIN_CHUNK_BYTES.
+ */
 const COMPARE_MEMORY_BYTES = 2 ** 25;
 const MIN_CHUNK_BYTES = 2 ** 16;
-/** Regions that nobody could read are tried again after this. */
+/** The delay before failed regions and failed promotions are retried. */
 const RETRY_MS = 30_000;
 
 export interface ResyncProgress {
   readonly doneBytes: number;
   readonly totalBytes: number;
-  /** Of the last seconds; null before the first region, and while it is told to wait. */
+  /**
+   * The speed over the last few seconds. Null until there is a measurement, and while the resync is
+   * paused.
+   */
   readonly bytesPerSecond: number | null;
   readonly etaSeconds: number | null;
-  /** Told to wait; only what a read waits for is copied. */
+  /**
+   * True if the administrator has paused the resync. Regions that a request waits for are still
+   * copied.
+   */
   readonly paused: boolean;
 }
 
 /**
- * Heals: copies every region that an active leg lacks from a leg that is good for it, under an
- * exclusive claim on the region, and makes members of joining legs that lack nothing any more.
+ * Schedules the region copies of one mirror, with up to IDLE_QUEUE_DEPTH of them in progress at
+ * once.
  */
 export class Resync {
   private readonly mirror: Mirror;
   private readonly copies: RegionCopy[] = [];
-  /** What nobody could read in this run. */
+  /** The ranges that no leg could read in this run. */
   readonly unreadable = new UnreadableRangeReport();
-  /** Regions given up in this run: no good leg could read them, or a last member not write them. */
+  /**
+   * The regions that are skipped until the next retry, because no leg could read them or a leg that
+   * cannot be failed could not store them.
+   */
   private readonly failedRegions: RegionBitset;
-  /** In doubt since a write or flush failed: what legs show there proves nothing about their platters. */
+  /**
+   * The regions that became inconsistent through a failed write or flush. Comparing the legs is not
+   * enough there, because the data that a leg returns may not be durable.
+   */
   private readonly needsRewrite: RegionBitset;
   private readonly throttle: ResyncThrottle;
   private readonly flusher: ResyncFlusher;
   private readonly speed = new ThroughputMeter();
-  /** Reads that wait for regions in doubt: these come first. */
+  /** The reads and scrubs that wait for inconsistent regions. Their regions are copied first. */
   private waiters: ResyncWaiter[] = [];
   private cursor = 0;
+  /** The number of copies, flushes and promotions in progress. */
   private inFlight = 0;
   private running = false;
-  /** Nobody has been told of this run: the one before it copied nothing, and perhaps this one does not either. */
+  /**
+   * True if `resync-started` has not been emitted for this run. After a run that copied nothing,
+   * the event is delayed until something changes, so that futile retries do not flood the event
+   * log.
+   */
   private isStartUnreported = false;
   private madeNoProgress = false;
-  /** The blocks of which was said last that no leg can read them. */
+  /** The fingerprint of the unreadable ranges in the last `resync-finished` event. */
   private reportedUnreadable = '';
   private isPromoting = false;
-  /** It has failed: legs that lack nothing wait for the next try. */
+  /** True if the last promotion failed, so that the next attempt waits for the retry timer. */
   private isPromotionDeferred = false;
-  /** Between `pause` and `resume`: nothing new is begun. */
+  /** True between `pause` and `resume`, when no new work is started. */
   private paused = false;
   private readonly pauseCallbacks: (() => void)[] = [];
-  /** What members show where an earlier run may have written last has been flushed. */
+  /** True once `ensureInitialFlush` has flushed the legs or has found that unnecessary. */
   private isInitialFlushDone = false;
   private isInitialFlushRunning = false;
   private retryTimer: Timer | null = null;
-  /** The pace has told us to come back. */
+  /** Set while the throttle delays the next copy. */
   private throttleTimer: Timer | null = null;
-  /** The operator's word: nothing is copied but what a read waits for. */
+  /**
+   * True if the administrator has paused the resync. Only regions that a waiter needs are then
+   * copied.
+   */
   private isPausedManually = false;
   private doneBytes = 0;
 
@@ -83,12 +127,15 @@ export class Resync {
     for (let i = 0; i < IDLE_QUEUE_DEPTH; i += 1) this.copies.push(new RegionCopy(mirror, this));
   }
 
-  /** Something was left out, and is tried again when its time has come. */
+  /** True if some work has failed and the retry timer is running. */
   get isRetryScheduled(): boolean {
     return this.retryTimer !== null;
   }
 
-  /** Regions are in doubt for the sake of what a lone member may not keep. */
+  /**
+   * True until the initial flush is done. Until then, regions must stay inconsistent even with a
+   * single in-sync leg, because that leg's data may not be durable.
+   */
   get needsInitialFlush(): boolean {
     return !this.isInitialFlushDone;
   }
@@ -97,7 +144,10 @@ export class Resync {
     return this.running;
   }
 
-  /** Something may need healing. */
+  /**
+   * Looks for work and starts it. Call this after any change that may require a copy or a
+   * promotion, or that may release a waiter.
+   */
   kick(): void {
     this.wakeWaiters();
     if (
@@ -112,7 +162,7 @@ export class Resync {
     this.finishIfDone();
   }
 
-  /** The operator's word: what was given up is tried now, and a hold is over. */
+  /** Ends a manual pause, and retries all failed work immediately. */
   resumeManually(): void {
     this.isPausedManually = false;
     this.retryNow();
@@ -128,7 +178,10 @@ export class Resync {
     this.isPausedManually = previous.isPausedManually;
   }
 
-  /** When no region of the waiter's is in doubt any more, or one of them cannot be settled, it is told. */
+  /**
+   * Copies the waiter's inconsistent regions ahead of all others. Calls `waiter.onResynced` with 0
+   * when none of them is inconsistent any more, or with EIO if one of them fails.
+   */
   resyncOnDemand(waiter: ResyncWaiter): void {
     this.waiters.push(waiter);
     if (!this.ensureInitialFlush()) return;
@@ -136,17 +189,26 @@ export class Resync {
     this.startCopies();
   }
 
-  /** In doubt for nothing worse than an unclean stop: where members show the same, they are the same. */
+  /**
+   * Returns true if comparing the legs is enough for this inconsistent region, because no write or
+   * flush has failed there.
+   */
   canCompare(region: number): boolean {
     return !this.needsRewrite.test(region) && !this.hasLostWritesIn(region);
   }
 
-  /** Some member shows what it may not keep: it is written once more, the source too. */
+  /**
+   * Returns true if some leg has lost writes in the region. The region must then be rewritten on
+   * that leg even if the leg is the source.
+   */
   hasLostWritesIn(region: number): boolean {
     return this.mirror.legs.some(({ lostWrites }) => lostWrites.test(region));
   }
 
-  /** How much of a region is moved at once: memory, and how long clients wait for a device, are bounded. */
+  /**
+   * Returns the chunk size for a copy or a comparison. The limit bounds both the memory use and the
+   * time for which a client request can queue behind a chunk on the device.
+   */
   getChunkBytes(isComparing: boolean): number {
     const regionBytes = sectorsToBytes(this.mirror.regionSectors);
     const preferredBytes =
@@ -159,7 +221,10 @@ export class Resync {
     return Math.min(chunkBytes, Math.max(maxBytes, MIN_CHUNK_BYTES));
   }
 
-  /** These regions have become doubtful just now: a copy of them under way settles nothing. */
+  /**
+   * Records that a write to the regions `first` to `last` (inclusive) has failed. They must be
+   * rewritten instead of compared, and copies in progress there must not clear their bits.
+   */
   invalidateCopies(first: number, last: number): void {
     this.needsRewrite.setRange(first, last);
     for (const copy of this.copies) {
@@ -167,14 +232,18 @@ export class Resync {
     }
   }
 
-  /** A flush has failed on every member: what copies have written may be lost. */
+  /**
+   * Prevents all copies in progress from clearing their bits, because a failed flush may have lost
+   * what they wrote.
+   */
   invalidateAllCopies(): void {
     for (const copy of this.copies) copy.isInvalidated = true;
   }
 
   /**
-   * Nothing new is begun until `resume`, which never comes if the set ends; `done` when what is under way has ended. No
-   * read of a client may be under way: it might need a copy.
+   * Starts no new work until `resume`, and calls `done` once the work in progress has finished. A
+   * mirror that stops never calls `resume`. No client read may be in progress, because the read
+   * might wait for a copy forever.
    */
   pause(done: () => void): void {
     this.paused = true;
@@ -186,6 +255,7 @@ export class Resync {
     this.continueOrPause();
   }
 
+  /** Continues after `pause` has completed, and retries all failed work. */
   resume(): void {
     assert(
       this.paused && this.pauseCallbacks.length === 0,
@@ -195,7 +265,7 @@ export class Resync {
     this.retryNow();
   }
 
-  /** null: nothing is being copied. */
+  /** Returns the progress of the current run, or null if there is none. */
   progress(): ResyncProgress | null {
     if (!this.running) return null;
     const remainingBytes = sectorsToBytes(this.countRemainingSectors());
@@ -212,7 +282,10 @@ export class Resync {
     };
   }
 
-  /** A region has been written, so many bytes of data, and is not flushed. */
+  /**
+   * Records that a copy wrote `bytes` of data that are not durable yet, and starts a flush if one
+   * is due.
+   */
   onRegionWritten(bytes: number): void {
     this.flusher.onRegionCopied(bytes);
     if (this.flusher.flushIfDue(this.onFlushed)) this.inFlight += 1;
@@ -224,20 +297,21 @@ export class Resync {
     this.continueOrPause();
   };
 
-  /** A copy has ended. */
+  /** Records the outcome of a copy, notifies the waiters, and starts further copies. */
   onCopyDone(copy: RegionCopy, outcome: CopyOutcome): void {
     this.inFlight -= 1;
-    // What some leg can read of the region the others have by now.
+    // The targets have now received everything that any leg can read of this region.
     if (outcome !== 'again')
       for (const { unreadableRegions } of this.mirror.legs) unreadableRegions.clear(copy.region);
-    if (outcome === 'healed') {
+    if (outcome === 'resynced') {
       if (!this.mirror.inconsistent.test(copy.region)) this.needsRewrite.clear(copy.region);
       this.doneBytes += sectorsToBytes(this.mirror.getRegionSectors(copy.region));
       this.speed.record(this.mirror.clock.nowMs(), this.doneBytes);
       this.reportStart();
     } else if (outcome === 'failed') {
       this.failedRegions.setRange(copy.region, copy.region);
-      // So it is with all that is left, until the next try.
+      // Without a reachable source all remaining regions would fail too, so skip them until the
+      // next retry.
       if (listLegsIfAllUnreachable(this.mirror).length > 0) {
         for (const bits of this.listWorkByPriority()) this.failedRegions.addAll(bits);
       }
@@ -253,9 +327,12 @@ export class Resync {
   }
 
   /**
-   * True: what members show in regions in doubt is what a power cut leaves. A run that was killed while it
-   * settled one may have left the result in a cache, over another that a client must not be told of after
-   * this one. So a run that begins with regions in doubt flushes before it copies, compares or tells anything.
+   * Returns true if copying may start. If the mirror started with inconsistent regions, the first
+   * call starts a flush of all legs, and the result is false until that flush has completed.
+   *
+   * The previous daemon may have been killed while it resynced such a region, leaving new data in a
+   * leg's cache and old data on its disk. The legs would compare equal, and a power failure could
+   * later bring back the old data after a client has read the new (invariant I6).
    */
   private ensureInitialFlush(): boolean {
     if (this.isInitialFlushDone || this.mirror.inconsistent.count === 0)
@@ -268,7 +345,10 @@ export class Resync {
     return this.isInitialFlushDone;
   }
 
-  /** However it went: what a member has not kept is lost on it, or the member is out. */
+  /**
+   * Continues after the initial flush. The result is ignored, because the flush path has already
+   * failed the affected legs or recorded their lost writes.
+   */
   private onInitialFlushDone(): void {
     this.isInitialFlushDone = true;
     this.isInitialFlushRunning = false;
@@ -278,6 +358,7 @@ export class Resync {
     this.continueOrPause();
   }
 
+  /** Starts a new run. */
   private begin(): void {
     this.running = true;
     this.throttle.reset();
@@ -295,6 +376,10 @@ export class Resync {
     this.mirror.emit({ kind: 'resync-started', leg: null });
   }
 
+  /**
+   * Emits `resync-finished`. A run whose start was never reported stays silent, unless the
+   * unreadable ranges have changed.
+   */
   private reportEnd(failedCount: number): void {
     const { unreadable, mirror } = this;
     if (unreadable.fingerprint !== this.reportedUnreadable) this.reportStart();
@@ -307,11 +392,12 @@ export class Resync {
     });
   }
 
+  /** Gives each idle copy a region, until no region is left or the throttle intervenes. */
   private startCopies(): void {
     if (!this.running || this.paused) return;
     for (const copy of this.copies) {
       if (copy.isBusy) continue;
-      // What a read waits for is foreground: no pace holds it.
+      // A region that a request waits for is foreground work, so the throttle does not apply.
       const region = this.pickDemandedRegion() ?? this.pickThrottledRegion();
       if (region === null) return;
       this.inFlight += 1;
@@ -319,13 +405,16 @@ export class Resync {
     }
   }
 
-  /** A region in doubt for which a read waits; null: none. */
+  /** Returns an inconsistent region that a waiter needs, or null. */
   private pickDemandedRegion(): number | null {
     const region = this.findDemandedRegion();
     return region < 0 ? null : region;
   }
 
-  /** The next region to heal, if it is time; null: none, or not now. */
+  /**
+   * Returns the next region for background copying, or null if there is none or the copy has to
+   * wait. If the throttle requires a delay, this starts a timer that tries again.
+   */
   private pickThrottledRegion(): number | null {
     if (
       this.isPausedManually ||
@@ -334,7 +423,8 @@ export class Resync {
     )
       return null;
     if (this.flusher.mustWait) return null;
-    // A leg that lacks nothing any more counts first: the others may take hours.
+    // Let the copies drain so that a finished leg is promoted first, because the other legs may
+    // take hours.
     if (this.canPromote()) return null;
     const region = this.findNextToCopy();
     if (region < 0) return null;
@@ -351,7 +441,11 @@ export class Resync {
     return region;
   }
 
-  /** A hole that is only asked for costs next to nothing: a set of many is filled at once. */
+  /**
+   * Returns the bytes to charge to the throttle for a region. A never-written region that all
+   * targets can fill with WRITE_ZEROES is almost free, so that a mostly empty mirror resyncs
+   * quickly.
+   */
   private estimateCostBytes(region: number): number {
     const isHole =
       this.mirror.dirtyLog.readsZeros(region) &&
@@ -362,7 +456,7 @@ export class Resync {
     return isHole ? 1 : sectorsToBytes(this.mirror.getRegionSectors(region));
   }
 
-  /** Reads whose regions are settled go on. */
+  /** Notifies the waiters that have no inconsistent regions left. */
   private wakeWaiters(): void {
     if (this.waiters.length === 0) return;
     const waiting = this.waiters;
@@ -374,7 +468,10 @@ export class Resync {
     }
   }
 
-  /** The region cannot be settled: no member can read all of it, so nobody is told what it holds. */
+  /**
+   * Fails with EIO the waiters that need this region, if the region is still inconsistent after a
+   * failed copy. Its data must not be returned, because two reads could then differ.
+   */
   private failWaiters(region: number): void {
     const waiting = this.waiters;
     this.waiters = [];
@@ -385,7 +482,10 @@ export class Resync {
     }
   }
 
-  /** A region in doubt for which a read waits, even one that was given up; -1: none. */
+  /**
+   * Returns an inconsistent region that a waiter needs and that is not being copied, or -1. Unlike
+   * background copying, this includes regions that have failed before.
+   */
   private findDemandedRegion(): number {
     for (const { firstRegion, lastRegion } of this.waiters) {
       let region = this.mirror.inconsistent.next(firstRegion);
@@ -401,7 +501,10 @@ export class Resync {
     return this.copies.some((copy) => copy.isBusy && copy.region === region);
   }
 
-  /** From the cursor on, then from the start; not what is being copied or was given up. */
+  /**
+   * Returns the region of the highest priority that is neither being copied nor marked as failed,
+   * or -1. Within each priority, the search starts at the cursor and wraps around.
+   */
   private findNextToCopy(): number {
     for (const bits of this.listWorkByPriority()) {
       if (bits.count === 0) continue;
@@ -415,8 +518,13 @@ export class Resync {
   }
 
   /**
-   * First what a member could not read: one more failure would lose it. Then what is in doubt; then what
-   * the leg lacks that lacks the least, so that it is a copy soon.
+   * Returns the bitmaps of regions to copy, the most urgent first:
+   *
+   * 1. Regions that an in-sync leg failed to read, because one more failure could lose their data.
+   * 2. Inconsistent regions.
+   * 3. Regions with lost writes.
+   * 4. The out-of-sync regions of resyncing legs. The leg with the fewest comes first, so that
+   *    redundancy returns as early as possible.
    */
   private listWorkByPriority(): readonly RegionBitset[] {
     const activeLegs = this.mirror.legs.filter(({ isActive }) => isActive);
@@ -431,7 +539,7 @@ export class Resync {
     ];
   }
 
-  /** The first region at `from` or above that is in doubt or lacking somewhere; -1: none. */
+  /** Returns the first region at or above `from` that needs a copy for any reason, or -1. */
   private findNextOutOfSync(from: number): number {
     let best = this.mirror.inconsistent.next(from);
     for (const leg of this.mirror.legs) {
@@ -446,6 +554,10 @@ export class Resync {
     return !this.isPromotionDeferred && this.mirror.legs.some((leg) => leg.isReadyForPromotion);
   }
 
+  /**
+   * Once nothing is in progress, promotes the legs that are ready, or else ends the run and
+   * schedules a retry of its failed regions.
+   */
   private finishIfDone(): void {
     if (this.inFlight > 0 || this.throttleTimer !== null) return;
     if (this.canPromote()) {
@@ -469,22 +581,26 @@ export class Resync {
     if (failedCount > 0) this.retryLater();
   }
 
-  /** Regions that are only waiting for the end of a hold. */
+  /** Returns true if a manual pause is holding back regions of the current run. */
   private hasPausedWork(): boolean {
     return this.running && this.isPausedManually && this.findNextToCopy() >= 0;
   }
 
-  /** Durable before believed: the joining legs are flushed first. */
+  /**
+   * Writes the bitmaps to the fully resynced legs, flushes them, and then promotes them. The flush
+   * comes first because an in-sync leg must hold all flushed data durably (invariant I4).
+   */
   private promoteResyncedLegs(): void {
     this.isPromoting = true;
     this.inFlight += 1;
-    // Not a leg that joins while this is under way: neither the log nor the flush was sent to it.
+    // Exclude legs that are re-added or become ready in the meantime, because they may have missed
+    // the bitmap write or the flush.
     const readyLegs = this.mirror.legs.filter((leg) => leg.isReadyForPromotion);
-    const prepared = readyLegs.map((leg) => ({ leg, joins: leg.reAddCount }));
+    const prepared = readyLegs.map((leg) => ({ leg, reAddCount: leg.reAddCount }));
     this.mirror.preparePromotion((errno) => {
       this.isPromoting = false;
       this.inFlight -= 1;
-      for (const { leg, joins: reAddCount } of prepared) {
+      for (const { leg, reAddCount } of prepared) {
         if (leg.reAddCount !== reAddCount || leg.state !== 'resyncing') continue;
         if (leg.outOfSync.count > 0) {
           this.deferLegResync(leg);
@@ -496,13 +612,20 @@ export class Resync {
     });
   }
 
-  /** It has failed to flush, and stays (I10): filled at once it would fail again, and for ever. */
+  /**
+   * Postpones the resync of a leg that failed a flush but was kept because it holds the last copy
+   * of some data (invariant I10). An immediate resync would probably fail again, in an endless
+   * loop.
+   */
   private deferLegResync({ outOfSync }: Leg): void {
     this.failedRegions.addAll(outOfSync);
     this.retryLater();
   }
 
-  /** What has failed now will most likely fail at once again. */
+  /**
+   * Schedules `retryNow` after RETRY_MS, unless a retry is already scheduled or the resync is
+   * paused.
+   */
   retryLater(): void {
     if (this.paused) return;
     this.retryTimer ??= this.mirror.clock.after(RETRY_MS, () => {
@@ -510,7 +633,10 @@ export class Resync {
     });
   }
 
-  /** Also what has failed a moment ago. */
+  /**
+   * Retries all failed work immediately: regions, promotions, and the superblock updates that
+   * record promotions.
+   */
   retryNow(): void {
     this.retryTimer?.cancel();
     this.retryTimer = null;
@@ -521,7 +647,10 @@ export class Resync {
     if (!this.running && !this.paused) this.mirror.writebackErrors.clearLostFlag(this.mirror);
   }
 
-  /** Something has ended. */
+  /**
+   * Continues after an operation has finished. While paused, completes the pause instead once
+   * nothing is in progress.
+   */
   private continueOrPause(): void {
     if (!this.paused) this.kick();
     else if (this.inFlight === 0) for (const done of this.pauseCallbacks.splice(0)) done();
@@ -540,7 +669,7 @@ export class Resync {
   }
 }
 
-/** The smaller of two regions; -1 is none. */
+/** Returns the lower of two region numbers, where -1 means no region. */
 function minRegion(a: number, b: number): number {
   if (a < 0 || b < 0) return Math.max(a, b);
   return Math.min(a, b);
