@@ -1,7 +1,6 @@
 /*
  * An in-memory bitmap with one bit per region of a RAID 1 mirror. A region is the fixed-size range
- * of the device that one bit covers. In all methods, the range `first` to `last` includes both
- * ends.
+ * that one bit covers. In all methods, the range `first` to `last` includes both ends.
  */
 
 import { assert } from '../../base/assert.ts';

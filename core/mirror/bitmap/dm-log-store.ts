@@ -76,8 +76,8 @@ export class DmLogStore implements BitmapStore, DmIoOwner {
   private done: (errno: number) => void = () => undefined;
 
   /**
-   * Builds the image, in which all regions except `dirty` are clean. `existingLog` is the content
-   * of the device, or null if the device holds zeros.
+   * Builds the image, in which all regions except `dirty` are clean. `existingLog` is what the
+   * device contains, or null if the device holds zeros.
    */
   constructor(device: BlockDevice, dirty: RegionBitset, existingLog: Uint8Array | null) {
     const length = computeDiskLogBytes(dirty.total, device.limits.logicalBlockSize);

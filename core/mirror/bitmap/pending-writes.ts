@@ -14,8 +14,8 @@ const REGIONS_PER_GROUP = 4096;
 export class PendingWrites {
   private readonly counts: Int32Array;
   /**
-   * The number of busy regions in each group. This speeds up searches, because typically only a few
-   * of a million regions are busy.
+   * The number of busy regions in each group. This speeds up searches, because a mirror can have a
+   * million regions and typically only a few are busy.
    */
   private readonly busyPerGroup: Int32Array;
   private busyRegions = 0;

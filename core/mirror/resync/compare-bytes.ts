@@ -6,7 +6,6 @@
 import { getInt32View } from '../../base/int32-view.ts';
 
 /** Returns true if the first `length` bytes are all zero. `length` must be a multiple of 512. */
-
 export function isZero(bytes: Uint8Array, length: number): boolean {
   const words = getInt32View(bytes);
   const end = length / 4;
