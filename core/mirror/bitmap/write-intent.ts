@@ -493,7 +493,12 @@ export class DirtyLog {
       assert(waiter !== undefined, 'the bitmap waiter queue is unexpectedly empty');
       if (errno !== 0) waiter.onMarkedDirty(errno);
       else if (this.isRangeDirty(waiter)) waiter.onMarkedDirty(ERRNO.OK);
-      else this.waiters.push(waiter);
+      else {
+        // A scrub does not count as a write while it waits, so the cleaner may have canceled its
+        // mark.
+        this.markRange(waiter.firstRegion, waiter.lastRegion, false);
+        this.waiters.push(waiter);
+      }
     }
   }
 
