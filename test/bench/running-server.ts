@@ -2,9 +2,9 @@
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { connect } from 'node:net';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { findFreePort } from '../support/process/nbd-servers.ts';
+import { pollUntil } from '../support/util/poll.ts';
 import type { BenchProcess, ProcessGroup } from './child-processes.ts';
 import { isAlive } from './proc.ts';
 import type { Address, BenchServer } from './servers.ts';
@@ -14,6 +14,7 @@ import type { Transport } from './types.ts';
 const TIMEOUT_MS = 60_000;
 /** Short against every start-up time, long enough not to take the CPU the server starts on. */
 const PROBE_INTERVAL_MS = 2;
+const POLLING = { timeoutMs: TIMEOUT_MS, intervalMs: PROBE_INTERVAL_MS };
 
 interface ServerOptions {
   readonly processes: ProcessGroup;
@@ -49,7 +50,10 @@ export async function startServer(options: ServerOptions): Promise<RunningServer
   const shutDown = async (): Promise<void> => {
     const pid = daemonPid();
     if (pid !== null) process.kill(pid, 'SIGTERM');
-    await waitUntil(() => daemonPid() === null, 'the server does not end on SIGTERM');
+    await pollUntil(() => daemonPid() === null, {
+      ...POLLING,
+      description: 'the server exits on SIGTERM',
+    });
     await child.stop();
     rmSync(dir, { recursive: true, force: true });
   };
@@ -58,7 +62,10 @@ export async function startServer(options: ServerOptions): Promise<RunningServer
     const startMs = performance.now() - startedAt;
     // It may greet a moment before it has written its pid.
     if (pidFile !== undefined)
-      await waitUntil(() => daemonPid() !== null, 'the server wrote no pid file');
+      await pollUntil(() => daemonPid() !== null, {
+        ...POLLING,
+        description: 'the server writes its PID file',
+      });
     const pid = daemonPid() ?? child.pid;
     const stop = async (): Promise<void> => {
       const wasAlive = isAlive(pid);
@@ -85,14 +92,6 @@ function readDaemonPid(pidFile: string, dir: string): number | null {
   }
 }
 
-async function waitUntil(condition: () => boolean, message: string): Promise<void> {
-  const deadlineMs = performance.now() + TIMEOUT_MS;
-  while (!condition()) {
-    if (performance.now() > deadlineMs) throw new Error(message);
-    await sleep(PROBE_INTERVAL_MS);
-  }
-}
-
 export function tasksetArgv(cpu: number | null): readonly string[] {
   return cpu === null ? [] : ['taskset', '--cpu-list', String(cpu)];
 }
@@ -102,14 +101,15 @@ async function waitForGreeting(
   child: BenchProcess,
   mayDaemonize: boolean,
 ): Promise<void> {
-  const deadlineMs = performance.now() + TIMEOUT_MS;
-  while (!(await probeGreeting(address))) {
+  const hasGreeted = async (): Promise<boolean> => {
+    if (await probeGreeting(address)) return true;
     if (child.exitStatus !== null && !(mayDaemonize && child.exitStatus === 'exit 0')) {
       throw new Error(`did not start: ${child.exitStatus}: ${child.lastErrorLine()}`);
     }
-    if (performance.now() > deadlineMs) throw new Error(`did not greet: ${child.lastErrorLine()}`);
-    await sleep(PROBE_INTERVAL_MS);
-  }
+    return false;
+  };
+  const description = (): string => `the server sends its greeting: ${child.lastErrorLine()}`;
+  await pollUntil(hasGreeted, { ...POLLING, description });
 }
 
 /** Connects and waits for the first bytes, which are the server's. */

@@ -6,25 +6,20 @@ import { chmodSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:
 import { writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import { createInterface } from 'node:readline';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ROOT } from '../support/root.ts';
 import { CHILD_ENV, runAsync, runOrThrow, type RunResult } from '../support/process/run.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 /** Against what never comes, not a measure of speed. */
 const TIMEOUT_MS = 120_000;
 
-export async function waitUntil(
-  what: string,
+export function waitUntil(
+  description: string,
   condition: () => boolean | Promise<boolean>,
   intervalMs = 100,
 ): Promise<void> {
-  const deadlineMs = Date.now() + TIMEOUT_MS;
-  while (!(await condition())) {
-    if (Date.now() > deadlineMs)
-      throw new Error(`waited ${TIMEOUT_MS / 1000} s in vain until ${what}`);
-    await sleep(intervalMs);
-  }
+  return pollUntil(condition, { description, timeoutMs: TIMEOUT_MS, intervalMs });
 }
 
 /** `unshare ARGS...`, and what it has printed before the line `booted`. */

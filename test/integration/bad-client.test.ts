@@ -9,6 +9,7 @@ import { startDaemon } from '../support/process/programs.ts';
 import { RawClient } from '../support/nbd/raw-client.ts';
 import { runAsync } from '../support/process/run.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 /** The good client's half of the device; the bad ones write to the other. */
 const HALF_MIB = 16;
@@ -99,7 +100,7 @@ it('clients that vanish, stall, send garbage, or take no reply disturb no other'
   expect(await fioResult).toEqual([0, '']);
   for (const client of (await Promise.all(badClients)).flat()) client.socket.destroy();
   // A connection that its client has left is closed; nothing of it stays.
-  while (status().connections > 0) await sleep(50);
+  await pollUntil(() => status().connections === 0, { intervalMs: 50 });
   expect(status()).toMatchObject({ state: 'in-sync' });
   expect(await daemon.stop()).toBe(0);
 });

@@ -2,7 +2,6 @@
 // know for each place what they were told is written: that is there afterwards. Other kills are test/stress's.
 import { readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Prng } from '../../core/base/prng.ts';
 import type { DeviceStatus } from '../../core/control/status.ts';
@@ -13,6 +12,7 @@ import { describeAsRoot } from '../support/process/root-only.ts';
 import { runSync } from '../support/process/run.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import { Sandbox } from '../support/process/sandbox.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const SIZE_MIB = 16;
 const prng = new Prng(Date.now() % 2 ** 32);
@@ -39,7 +39,7 @@ function startWriter(): Promise<TaggedWriter> {
 }
 
 async function waitForWrites(writer: TaggedWriter): Promise<void> {
-  while (writer.acknowledged < 15) await sleep(5);
+  await pollUntil(() => writer.acknowledged >= 15);
 }
 
 /** What is read is what was acknowledged, and stays so. */

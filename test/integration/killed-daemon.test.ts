@@ -1,13 +1,13 @@
 // A daemon is killed while the server of a leg is at work on a write. The server carries it out later, when the next
 // daemon has been started, and asked for a newer one.
 import { existsSync, rmSync, writeFileSync } from 'node:fs';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { Sandbox } from '../support/process/sandbox.ts';
 import { startDaemon } from '../support/process/programs.ts';
 import { findFreePort, ServerProcess } from '../support/process/nbd-servers.ts';
 import { runAsync, type RunResult } from '../support/process/run.ts';
 import type { TestProcess } from '../support/process/test-process.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const BLOCK = 4096;
 const LENGTH = 2 * 2 ** 20;
@@ -39,12 +39,12 @@ async function startServer(endpoint: string | number): Promise<void> {
 }
 
 async function waitForStalledWrite(): Promise<void> {
-  while (!existsSync(sandbox.path('held'))) await sleep(10);
+  await pollUntil(() => existsSync(sandbox.path('held')));
 }
 
 async function releaseStalledWrite(): Promise<void> {
   rmSync(sandbox.path('held'));
-  while (!existsSync(sandbox.path('landed'))) await sleep(10);
+  await pollUntil(() => existsSync(sandbox.path('landed')));
 }
 
 const write = (letter: string): Promise<RunResult> =>
@@ -85,7 +85,7 @@ it.each([
   const daemon = await start();
   // Where no other leg serves meanwhile it begins when the server is done.
   if (!isMirror) await releaseStalledWrite();
-  while (sandbox.getStatus('data').state === 'failed') await sleep(100);
+  await pollUntil(() => sandbox.getStatus('data').state !== 'failed', { intervalMs: 100 });
   expect(await write('B')).toMatchObject({ code: 0, stderr: '' });
   if (isMirror) await releaseStalledWrite();
   waitForSync();

@@ -3,7 +3,6 @@
 import { cpSync, mkdirSync, writeFileSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { join } from 'node:path';
-import { setTimeout as turn } from 'node:timers/promises';
 
 import { call } from '../../cli/client/connection.ts';
 import { Prng } from '../../core/base/prng.ts';
@@ -15,6 +14,7 @@ import { runAsync, type RunResult } from '../support/process/run.ts';
 import { DMIO, type TestProcess } from '../support/process/test-process.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const MIB = 2 ** 20;
 
@@ -67,7 +67,7 @@ class Host {
       oracle,
       new Prng(oracle.nextTag()),
     );
-    while (startWriter.acknowledged < 100) await turn(1);
+    await pollUntil(() => startWriter.acknowledged >= 100);
     return startWriter;
   }
 
@@ -110,7 +110,9 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   expect(await b.ok('pair')).toContain(`data is served by ${hostname()}.\n  remote`);
 
   await b.ok(`assemble ${b.leg} ${a.leg}`);
-  while ((await a.status()).reason?.includes('has taken it over') !== true) await turn(20);
+  await pollUntil(async () => (await a.status()).reason?.includes('has taken it over') === true, {
+    intervalMs: 20,
+  });
   await oldWriter.stop();
   expect((await a.status()).state).toBe('failed');
   await b.write(oracle);
@@ -121,7 +123,10 @@ it('who assembles takes over under traffic; the host before stops, and stays out
   await b.ok('remove data');
   await a.kill();
   await a.start();
-  while ((await a.status()).reason?.includes('is owned by another host') !== true) await turn(20);
+  await pollUntil(
+    async () => (await a.status()).reason?.includes('is owned by another host') === true,
+    { intervalMs: 20 },
+  );
   await a.ok(`assemble ${a.leg} ${b.leg}`);
   await a.write(oracle);
   expect(await a.ok('scrub data')).toContain('no mismatches');

@@ -3,7 +3,6 @@
 import { copyFileSync, rmSync, writeFileSync } from 'node:fs';
 import { createServer, connect as connectTo, type AddressInfo, type Socket } from 'node:net';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../core/base/ports.ts';
 import { Export } from '../../core/export/export.ts';
@@ -22,6 +21,7 @@ import { TestCa } from '../support/nbd/certificates.ts';
 import { MemoryDevice } from '../support/fakes/memory-device.ts';
 import { createNbdkit } from '../support/process/nbd-servers.ts';
 import { createTempDir } from '../support/util/temp-dir.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const SIZE = 2 ** 20;
 const dir = createTempDir();
@@ -209,5 +209,5 @@ it('a server behind TLS is fenced when its own socket has ended, not before', as
   for (const socket of sockets) socket.on('error', () => undefined).destroy();
   proxy.close();
   // Half a second after its end; the test's own limit ends this.
-  while (!(await tryOpen()).includes('connection refused')) await sleep(50);
+  await pollUntil(async () => (await tryOpen()).includes('connection refused'), { intervalMs: 50 });
 });

@@ -2,7 +2,6 @@
 import { spawn } from 'node:child_process';
 import { mkdirSync, symlinkSync } from 'node:fs';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 import puppeteer from 'puppeteer-core';
 import type { Browser, Page } from 'puppeteer-core';
 
@@ -10,6 +9,7 @@ import { findFreePort } from '../support/process/nbd-servers.ts';
 import { ROOT } from '../support/root.ts';
 import { CHILD_ENV } from '../support/process/run.ts';
 import { TestProcess } from '../support/process/test-process.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 export class Cockpit {
   readonly browser: Browser;
@@ -47,7 +47,7 @@ export class Cockpit {
         () => true,
         () => false,
       );
-    while (!(await isServing())) await sleep(20);
+    await pollUntil(isServing, { intervalMs: 20 });
     const browser = await puppeteer.launch({
       executablePath: '/usr/bin/chromium',
       timeout: 0,

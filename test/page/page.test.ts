@@ -10,6 +10,7 @@ import { Sandbox } from '../support/process/sandbox.ts';
 import { DAEMON_ARGS, isReady, startProgram, startDaemon } from '../support/process/programs.ts';
 import { runSync } from '../support/process/run.ts';
 import { startFioTraffic } from '../support/process/fio-traffic.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 const sandbox = new Sandbox();
 let cockpit: Cockpit | null = null;
@@ -236,7 +237,9 @@ it('200 devices are shown quickly and cost little; ten pages ask no more than on
   const daemon = startProgram(sandbox.dir, ...DAEMON_ARGS, '--config', config);
   // On a busy machine so many take more than the usual minute.
   await daemon.waitUntil(() => isReady(daemon), 300_000);
-  while (!sandbox.ok('status').startsWith('All devices are HEALTHY: 200 mirrors')) await sleep(100);
+  await pollUntil(() => sandbox.ok('status').startsWith('All devices are HEALTHY: 200 mirrors'), {
+    intervalMs: 100,
+  });
   const page = await open();
   await expectLessThan(1, async () => {
     const renderCpu = await startCpuTimer(page, PAGE_CPU_METRICS);

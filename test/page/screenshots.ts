@@ -6,6 +6,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ROOT } from '../support/root.ts';
 import { DMIO, DMIOD } from '../support/process/test-process.ts';
+import { pollUntil } from '../support/util/poll.ts';
 import { Cockpit } from './cockpit.ts';
 
 /** A name that is good to look at. */
@@ -24,7 +25,7 @@ const dmio = (line: string): string =>
     encoding: 'utf8',
   });
 try {
-  while (!existsSync(control)) await sleep(50);
+  await pollUntil(() => existsSync(control), { intervalMs: 50 });
   dmio('create data --mirror a.img b.img --size 2G');
   dmio('create mail --mirror c.img d.img --size 1G');
   const uri = `--uri=nbd+unix:///data?socket=${DEMO_DIR}/nbd.sock`;

@@ -8,6 +8,7 @@ import { NBD_ERROR } from '../../core/nbd/proto.ts';
 import { createNbdkit, type ServerProcess } from '../support/process/nbd-servers.ts';
 import { runAsync } from '../support/process/run.ts';
 import { WriteOracle, TaggedWriter } from '../support/nbd/tagged-writer.ts';
+import { pollUntil } from '../support/util/poll.ts';
 import { TIMEOUT_SECONDS } from './legs.ts';
 
 /** The device: the tagged writers have the first part, fio's verified job the next one, and its trims the last. */
@@ -75,7 +76,7 @@ export class StressClients {
         await sleep(50);
         continue;
       }
-      while (!isDone() && !writer.isFinished) await sleep(20);
+      await pollUntil(() => isDone() || writer.isFinished, { timeoutMs: Infinity, intervalMs: 20 });
       await writer.stop();
       this.acknowledged += writer.acknowledged;
       for (const [error, count] of writer.errors) {

@@ -61,7 +61,7 @@ export const STRESS_FAULTS: Readonly<Record<string, FaultScenario>> = {
     // It leaves when the new one is in sync.
     const isGone = async (): Promise<boolean> =>
       (await stress.status()).legs.every(({ leg }) => leg !== old.path);
-    await waitUntil(isGone, `the mirror without ${old.path}`);
+    await waitUntil(isGone, `the mirror has dropped ${old.path}`);
   },
   scrub: async (stress) => {
     await stress.dmio('wait', DEVICE_NAME, '--in-sync', ...TIMEOUT_ARGS);

@@ -4,7 +4,6 @@ import { spawn, spawnSync, type ChildProcess } from 'node:child_process';
 import { once } from 'node:events';
 import { existsSync, mkdirSync, renameSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import {
   createSparseFile,
@@ -12,6 +11,7 @@ import {
   type ServerProcess,
 } from '../support/process/nbd-servers.ts';
 import { CHILD_ENV } from '../support/process/run.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 /** Against what never comes: a machine with much other work takes minutes to start a program. */
 export const TIMEOUT_SECONDS = 600;
@@ -60,7 +60,7 @@ export class StressLeg {
     await this.server.start();
     const args = [this.path, '--unix', this.filePath('leg.sock')];
     this.fuse = spawn('nbdfuse', args, { env: CHILD_ENV, stdio: 'ignore' });
-    await waitUntil(() => existsSync(this.path), 'nbdfuse');
+    await waitUntil(() => existsSync(this.path), 'nbdfuse has mounted the leg');
   }
 
   /** Its machine vanishes: the open file gives errors for ever, and the path is gone. */
@@ -104,13 +104,9 @@ export class StressLeg {
   }
 }
 
-export async function waitUntil(
-  isReady: () => boolean | Promise<boolean>,
-  what: string,
+export function waitUntil(
+  condition: () => boolean | Promise<boolean>,
+  description: string,
 ): Promise<void> {
-  const deadlineMs = Date.now() + TIMEOUT_SECONDS * 1000;
-  while (!(await isReady())) {
-    if (Date.now() > deadlineMs) throw new Error(`${what} is not ready after ${TIMEOUT_SECONDS} s`);
-    await sleep(20);
-  }
+  return pollUntil(condition, { description, timeoutMs: TIMEOUT_SECONDS * 1000, intervalMs: 20 });
 }

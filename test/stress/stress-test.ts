@@ -99,7 +99,7 @@ export class StressTest {
       // The retry filter asks again for requests, not for a connection that was never there.
       const hasStarted = async (): Promise<boolean> =>
         isTrafficDone || (await this.status()).connections >= EXPECTED_CONNECTIONS;
-      await waitUntil(hasStarted, 'the traffic');
+      await waitUntil(hasStarted, 'the traffic has started');
       await sleep(this.prng.below(300));
       await fault(this);
     } catch (error) {
@@ -146,7 +146,7 @@ export class StressTest {
   /** Only a write shows that a leg is bad, and on a busy machine the round's traffic may be over by now. */
   writeUntilFailed(leg: StressLeg): Promise<void> {
     const isInactive = async (): Promise<boolean> => !(await this.isLegActive(leg));
-    return this.clients.writeDuring(waitUntil(isInactive, `the mirror without ${leg.path}`));
+    return this.clients.writeDuring(waitUntil(isInactive, `${leg.path} is inactive`));
   }
 
   async killDaemon(signal: 'SIGKILL' | 'SIGTERM'): Promise<void> {

@@ -4,6 +4,7 @@ import { readFileSync } from 'node:fs';
 
 import { Guest, LEG_BYTES, type RunningBoot } from './support/guest.ts';
 import { parseLastAcked, parseFoundCount, INSTALL_WRITER } from './support/record-writer.ts';
+import { pollUntil } from '../support/util/poll.ts';
 
 let guest: Guest;
 afterEach(() => guest.destroy());
@@ -177,7 +178,7 @@ function countDirtyRegions(): number {
 /** Pulls the plug under the writer while the log says that something is being written; the records it has told of. */
 async function cutPowerDuringWrite(boot: RunningBoot): Promise<number> {
   await boot.waitForConsole(/ACK [1-9]\d+/);
-  while (countDirtyRegions() === 0) await new Promise((resolve) => setTimeout(resolve, 5));
+  await pollUntil(() => countDirtyRegions() > 0, { timeoutMs: Infinity });
   await boot.powerOff();
   return parseLastAcked(boot.console);
 }

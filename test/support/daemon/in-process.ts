@@ -15,7 +15,6 @@ import {
 } from 'node:fs';
 import { EventEmitter } from 'node:events';
 import { join } from 'node:path';
-import { setTimeout as turn } from 'node:timers/promises';
 
 import { runCommandLine } from '../../../cli/program.ts';
 import { parseSize } from '../../../core/base/units.ts';
@@ -30,6 +29,7 @@ import { encodeRequest, type RequestFields } from '../nbd/messages.ts';
 import { readLegData as startOf } from '../process/sandbox.ts';
 import { RawClient } from '../nbd/raw-client.ts';
 import type { RunResult } from '../process/run.ts';
+import { pollUntil } from '../util/poll.ts';
 import { createTempDir } from '../util/temp-dir.ts';
 
 export { createSparseFile } from '../process/nbd-servers.ts';
@@ -111,7 +111,7 @@ export async function serve(...[line = '', ...extraArgs]: readonly string[]): Pr
   let failure: RunResult | undefined;
   serving = dmio(command, ...extraArgs).then((result) => (failure = result));
   // It is there when all else is.
-  while (!existsSync('control.sock') && failure === undefined) await turn(1);
+  await pollUntil(() => existsSync('control.sock') || failure !== undefined, { intervalMs: 1 });
   expect(failure).toBeUndefined();
 }
 
@@ -244,11 +244,16 @@ export async function examine(
 }
 
 /** Until it is so: asked again after each event of the device. */
-export async function waitUntil(
+export function waitUntil(
   condition: () => boolean | Promise<boolean>,
   name = 'data',
 ): Promise<void> {
-  while (!(await condition())) await dmio(`wait ${name} --event 1000000 --timeout 0.02`);
+  const check = async (): Promise<boolean> => {
+    if (await condition()) return true;
+    await dmio(`wait ${name} --event 1000000 --timeout 0.02`);
+    return false;
+  };
+  return pollUntil(check, { description: String(condition), intervalMs: 1 });
 }
 
 /** What a client does, in the words of qemu-io: `write -P 7 1M 64k`, `read -P 7 0 512`, `flush`. */
@@ -271,7 +276,9 @@ export async function runIo(
   client.send(encodeRequest({ type: COMMAND.DISC }));
   await client.closed;
   // A device is in use until the daemon has seen that its client has gone.
-  while ((await countConnections(name)) > otherConnections) await turn(1);
+  await pollUntil(async () => (await countConnections(name)) <= otherConnections, {
+    intervalMs: 1,
+  });
   return errors;
 }
 
@@ -337,7 +344,10 @@ export function expectEqualData(...legs: readonly string[]): void {
 export async function blockRecordWrites(name: string): Promise<string> {
   const blockerPath = `state/devices/${name}.json.tmp`;
   // The daemon may be writing one just now.
-  while (existsSync(blockerPath)) await turn(1);
-  mkdirSync(blockerPath);
+  await pollUntil(() => {
+    if (existsSync(blockerPath)) return false;
+    mkdirSync(blockerPath);
+    return true;
+  });
   return blockerPath;
 }

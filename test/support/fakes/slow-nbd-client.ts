@@ -1,7 +1,8 @@
 // An nbd-client that has connected its device and is not done yet: the kernel reads the partitions meanwhile.
 import { chmodSync, existsSync, mkdirSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { setTimeout as delay } from 'node:timers/promises';
+
+import { pollUntil } from '../util/poll.ts';
 
 export interface SlowNbdClient {
   /** Fulfilled when the device is connected. */
@@ -29,7 +30,7 @@ export function installSlowNbdClient(root: string, index: number, pid: number): 
   process.env['PATH'] = `${bin}:${originalPath}`;
   return {
     waitForConnect: async () => {
-      while (!existsSync(pidFile)) await delay(5);
+      await pollUntil(() => existsSync(pidFile));
     },
     resume: () => writeFileSync(resumeFile, ''),
     remove: () => {

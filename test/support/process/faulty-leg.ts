@@ -2,10 +2,10 @@
 import { spawnSync } from 'node:child_process';
 import { existsSync, mkdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { runSync } from './run.ts';
 import { pauseProcess } from './test-process.ts';
+import { pollUntil } from '../util/poll.ts';
 
 /** A file whose writes (or reads, or flushes) fail once `break` was called. */
 export interface FaultyLeg {
@@ -25,14 +25,6 @@ const cleanups: (() => void)[] = [];
 afterEach(() => {
   for (const cleanup of cleanups.splice(0).reverse()) cleanup();
 });
-
-async function waitUntil(isReady: () => boolean, what: string): Promise<void> {
-  for (let i = 0; i < 2000; i += 1) {
-    if (isReady()) return;
-    await sleep(20);
-  }
-  throw new Error(`${what}: not ready`);
-}
 
 /** The error filter of Debian 12 knows no flush: nbdkit's eval plugin over a file is a leg of shell. */
 function buildNbdkitArgs(
@@ -83,7 +75,11 @@ export async function createFaultyLeg(
   // nbdfuse stays in the foreground; the shell puts it behind, and the unmount ends it.
   spawnSync('sh', ['-c', `nbdfuse -P ${fusePid} ${fuse} --unix ${socket} >/dev/null 2>&1 &`]);
   cleanups.push(() => spawnSync('fusermount3', ['-uz', mount]));
-  await waitUntil(() => existsSync(fuse) && isNonEmpty(fusePid), 'nbdfuse');
+  await pollUntil(() => existsSync(fuse) && isNonEmpty(fusePid), {
+    description: 'nbdfuse has mounted the leg',
+    timeoutMs: 60_000,
+    intervalMs: 20,
+  });
   // It has ended where the test has unmounted it.
   cleanups.push(() => spawnSync('sh', ['-c', `kill -CONT $(cat ${fusePid})`]));
   return {

@@ -3,9 +3,9 @@ import { spawn, type ChildProcess } from 'node:child_process';
 import { existsSync, readFileSync, rmSync, truncateSync, writeFileSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { TestCa } from '../nbd/certificates.ts';
+import { pollUntil } from '../util/poll.ts';
 import { CHILD_ENV, runSync, runOrThrow } from './run.ts';
 import { DMIO, pauseProcess } from './test-process.ts';
 
@@ -32,14 +32,14 @@ export class ServerProcess {
     this.child = spawn(this.command, this.args, options);
     const { child } = this;
     // qemu's socket is there a moment before it listens.
-    const deadlineMs = Date.now() + START_TIMEOUT_MS;
-    while (!(await isListening(this.socket))) {
-      const isTimedOut = Date.now() > deadlineMs;
-      if (child.exitCode !== null || isTimedOut) {
-        throw new Error(`${this.command} does not serve: ${this.args.join(' ')}`);
-      }
-      await sleep(10);
-    }
+    const description = `${this.command} ${this.args.join(' ')} accepts connections`;
+    const isServing = async (): Promise<boolean> => {
+      if (await isListening(this.socket)) return true;
+      if (child.exitCode !== null)
+        throw new Error(`${this.command} exited before serving: ${this.args.join(' ')}`);
+      return false;
+    };
+    await pollUntil(isServing, { description, timeoutMs: START_TIMEOUT_MS, intervalMs: 10 });
     return this;
   }
 
@@ -168,15 +168,24 @@ async function startNbdServer(
   ];
   writeFileSync(config, [...generic, ...device, ''].join('\n'));
   runSync(dir, 'nbd-server', '-C', config, '-p', pid);
-  await waitUntil(() => existsSync(pid) && readFileSync(pid, 'utf8').trim() !== '', 'nbd-server');
+  await pollUntil(() => existsSync(pid) && readFileSync(pid, 'utf8').trim() !== '', {
+    description: 'nbd-server writes its PID file',
+    timeoutMs: START_TIMEOUT_MS,
+  });
   // It writes that file before it listens.
-  await waitUntil(() => isListening(port), 'the port of nbd-server');
+  await pollUntil(() => isListening(port), {
+    description: 'nbd-server listens',
+    timeoutMs: START_TIMEOUT_MS,
+  });
   const id = Number(readFileSync(pid, 'utf8'));
   return {
     uri: `nbd://127.0.0.1:${port}/data`,
     stop: async () => {
       process.kill(id, 'SIGTERM');
-      await waitUntil(() => !existsSync(`/proc/${id}`), 'the end of nbd-server');
+      await pollUntil(() => !existsSync(`/proc/${id}`), {
+        description: 'nbd-server exits',
+        timeoutMs: START_TIMEOUT_MS,
+      });
     },
   };
 }
@@ -208,12 +217,4 @@ export function findFreePort(): Promise<number> {
       server.close(() => done(port));
     });
   });
-}
-
-async function waitUntil(isReady: () => boolean | Promise<boolean>, what: string): Promise<void> {
-  const deadlineMs = Date.now() + START_TIMEOUT_MS;
-  while (!(await isReady())) {
-    if (Date.now() > deadlineMs) throw new Error(`${what}: not ready`);
-    await sleep(10);
-  }
 }

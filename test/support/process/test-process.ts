@@ -5,6 +5,7 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ROOT } from '../root.ts';
+import { pollUntil } from '../util/poll.ts';
 import { CHILD_ENV } from './run.ts';
 
 export const DMIO = join(ROOT, 'dist/bin/dmio.js');
@@ -53,14 +54,15 @@ export class TestProcess {
 
   /** Waits until `isReady`; an early end or too long a wait is the caller's failure. */
   async waitUntil(isReady: () => boolean, timeoutMs = START_TIMEOUT_MS): Promise<this> {
-    const deadlineMs = Date.now() + timeoutMs;
     let code: number | string | undefined;
     void this.exited.then((value) => (code = value));
-    while (!isReady()) {
-      if (code !== undefined) throw new Error(`ended with ${code}: ${this.stderr}`);
-      if (Date.now() > deadlineMs) throw new Error(`not ready: ${this.stdout}${this.stderr}`);
-      await sleep(10);
-    }
+    const check = (): boolean => {
+      if (isReady()) return true;
+      if (code !== undefined) throw new Error(`the process exited with ${code}: ${this.stderr}`);
+      return false;
+    };
+    const description = (): string => `the process is ready: ${this.stdout}${this.stderr}`;
+    await pollUntil(check, { description, timeoutMs, intervalMs: 10 });
     return this;
   }
 }

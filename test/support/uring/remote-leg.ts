@@ -1,5 +1,3 @@
-import { setTimeout as sleep } from 'node:timers/promises';
-
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import type { BlockDevice } from '../../../core/block/device.ts';
 import { NODE_CLOCK } from '../../../daemon/os/clock.ts';
@@ -9,6 +7,7 @@ import { openRemoteLeg } from '../../../daemon/remote/leg.ts';
 import type { DataPlane } from '../../../daemon/uring/event-loop.ts';
 import { dup } from '../../../daemon/uring/syscall.ts';
 import { WorkerRemoteLeg } from '../../../daemon/worker/remote-leg.ts';
+import { pollUntil } from '../util/poll.ts';
 import { startPollingPlane } from './data-plane.ts';
 
 const DRAIN_TIMEOUT_MS = 5000;
@@ -60,12 +59,15 @@ export async function openLegOnPlane(
     onClosed: () => workerLeg.onMessage({ kind: 'leg-closed', id }),
   });
   // Its own FLUSH, when it has connected: what is in flight at the end is somebody else's.
-  while (workerLeg.device.inFlight > 0) await sleep(1);
+  await pollUntil(() => workerLeg.device.inFlight === 0);
   return {
     device: workerLeg.device,
     close: async () => {
       // Its second connection may be looked at only now.
-      for (let i = 0; workerLeg.device.inFlight > 0 && i < DRAIN_TIMEOUT_MS; i += 1) await sleep(1);
+      const deadlineMs = performance.now() + DRAIN_TIMEOUT_MS;
+      await pollUntil(() => workerLeg.device.inFlight === 0 || performance.now() > deadlineMs, {
+        intervalMs: 1,
+      });
       expect(workerLeg.device.inFlight).toBe(0);
       await leg.close();
     },

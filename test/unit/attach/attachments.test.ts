@@ -1,6 +1,5 @@
 // What is attached, with planted /sys and a kernel that only listens.
 import { join } from 'node:path';
-import { setTimeout as delay } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
@@ -12,6 +11,7 @@ import { readAttachState, writeAttachState } from '../../../daemon/attach/attach
 import { NbdServer } from '../../../daemon/net/server.ts';
 import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 import { writeFakeFile, root } from './fake-sysfs.ts';
 
 const SIZE_BYTES = 2 ** 20;
@@ -76,7 +76,7 @@ describe('after a restart', () => {
     const attachments = createAttachments(reconfigures);
     attachments.loadState();
     attachments.reconnectAll();
-    while (readRecordedSize() !== SIZE_BYTES) await delay(5);
+    await pollUntil(() => readRecordedSize() === SIZE_BYTES);
     const [connected, grown] = reconfigures;
     expect(connected).toMatchObject({ index: 0, deadSeconds: 300, sockets: [expect.any(Number)] });
     expect(grown).toEqual({ index: 0, sizeBytes: SIZE_BYTES });
@@ -89,7 +89,7 @@ describe('after a restart', () => {
     const attachments = createAttachments(reconfigures, errors);
     attachments.loadState();
     attachments.reconnectAll();
-    while (errors.length === 0) await delay(5);
+    await pollUntil(() => errors.length !== 0);
     expect(errors).toEqual(['cannot reconnect the nbd device, because the export has shrunk']);
     expect(reconfigures).toEqual([]);
     expect(readRecordedSize()).toBe(2 * SIZE_BYTES);

@@ -1,6 +1,5 @@
 import { once } from 'node:events';
 import { Socket } from 'node:net';
-import { setTimeout as delay } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
@@ -13,6 +12,7 @@ import { createNodeLoop } from '../../../daemon/os/node-loop.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import { systemCalls } from '../../../daemon/os/syscalls.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const ATTACHED = { index: 0, name: 'data', sizeBytes: 4096, pid: 812 };
 
@@ -57,7 +57,7 @@ it('a connection that is lost while another is replaced is replaced, too', async
     },
   );
   keeper.scheduleReconnect();
-  while (socketCounts.length < 2) await delay(5);
+  await pollUntil(() => socketCounts.length >= 2);
   keeper.stop();
   await realServer.close(0);
   expect(socketCounts).toEqual([1, 1]);
@@ -82,13 +82,13 @@ it('a connection that the kernel gave up on is replaced while its requests are s
   device.stall();
   keeper.scheduleReconnect();
   for (let round = 0; round < 3; round += 1) {
-    while (kernelSockets.length === round) await delay(5);
+    await pollUntil(() => kernelSockets.length !== round);
     kernelSockets[round]?.write(encodeRequest({ type: COMMAND.READ, length: 512 }));
-    while (device.stalledCount === round) await delay(5);
+    await pollUntil(() => device.stalledCount !== round);
     // Its time-out.
     kernelSockets[round]?.destroy();
   }
-  while (kernelSockets.length === 3) await delay(5);
+  await pollUntil(() => kernelSockets.length !== 3);
   expect(server.countConnectionsFrom('/dev/nbd0')).toBe(1);
   device.release();
   kernelSockets[3]?.write(encodeRequest({ type: COMMAND.READ, length: 512 }));

@@ -1,5 +1,4 @@
 // When a leg that is out is tried again, and when no more.
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ControlError } from '../../../core/control/error.ts';
@@ -7,6 +6,7 @@ import type { LegRecovery, LegStatus } from '../../../core/control/status.ts';
 import type { LegManager } from '../../../daemon/devices/manage/commands.ts';
 import { AutoReAdd } from '../../../daemon/devices/manage/auto-re-add.ts';
 import type { Runner } from '../../../daemon/runtime/runner.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const FAILED_LEG: LegStatus = {
   index: 1,
@@ -66,11 +66,12 @@ async function runUntil(
   const autoReadd = new AutoReAdd('data', runner, changes, policy, SILENT_LOG);
   const getState = (): RetryState => ({ attempts, recovery: autoReadd.recoveryOf(leg) });
   autoReadd.schedule();
-  while (!isDone(getState())) await sleep(5);
+  await pollUntil(() => isDone(getState()));
   const stateAtDone = getState();
   // Where nobody looks any more nothing will happen.
   const isPolling = (): boolean => (autoReadd as unknown as { timer: unknown }).timer !== null;
-  for (const end = polls + EXTRA_POLLS; polls < end && isPolling();) await sleep(5);
+  const end = polls + EXTRA_POLLS;
+  await pollUntil(() => polls >= end || !isPolling());
   autoReadd.stop();
   return { ...getState(), recovery: stateAtDone.recovery };
 }

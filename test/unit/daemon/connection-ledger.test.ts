@@ -19,6 +19,7 @@ import {
   type SocketTrace,
 } from '../../../daemon/remote/socket-trace.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const dir = createTempDir();
 const accepted: Socket[] = [];
@@ -35,7 +36,7 @@ afterAll(() => {
 const getSocketState = (trace: SocketTrace): string => readOrphanStates([trace])[0] ?? 'none';
 
 async function waitForState(trace: SocketTrace, state: string): Promise<void> {
-  while (getSocketState(trace) !== state) await sleep(5);
+  await pollUntil(() => getSocketState(trace) === state);
 }
 
 /** Two ends of a connection. */
@@ -44,8 +45,8 @@ async function connectPair(address: string | number): Promise<readonly [Socket, 
   const options =
     typeof address === 'string' ? { path: address } : { port: address, host: '127.0.0.1' };
   const client = createConnection({ ...options, allowHalfOpen: true }).on('error', () => undefined);
-  while (accepted[0] === undefined) await sleep(1);
-  return [client, accepted[0]];
+  await pollUntil(() => accepted[0] !== undefined);
+  return [client, accepted[0] as Socket];
 }
 
 describe('what the kernel shows', () => {
@@ -125,7 +126,7 @@ describe('the record', () => {
     const keys = ['brief'];
     const startMs = performance.now();
     startWithRecord('brief', bootId, trace, 300);
-    while (countUnfenced(keys) > 0) await sleep(5);
+    await pollUntil(() => countUnfenced(keys) === 0);
     expect(performance.now() - startMs).toBeGreaterThanOrEqual(300);
     expect(getFenceWaitStartMs(keys)).toBeUndefined();
     expect([existsSync(path), wasUsedByPreviousDaemon(keys)]).toEqual([false, true]);

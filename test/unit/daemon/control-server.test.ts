@@ -4,7 +4,6 @@ import type { Socket } from 'node:net';
 import { join } from 'node:path';
 import { once } from 'node:events';
 import { text } from 'node:stream/consumers';
-import { setTimeout as delay } from 'node:timers/promises';
 
 import { call } from '../../../cli/client/connection.ts';
 import { SILENT_LOG } from '../../../core/base/ports.ts';
@@ -13,6 +12,7 @@ import { MAX_REQUEST_BYTES } from '../../../core/control/messages.ts';
 import { ControlServer } from '../../../daemon/control/server.ts';
 import type { CommandHandler } from '../../../daemon/control/server.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const dir = createTempDir();
 let path = '';
@@ -122,7 +122,7 @@ describe('the control socket', () => {
       '{"id":32,"error":{"code":"busy","exit":5,"message":"too many ' +
         'concurrent requests on this connection (maximum 32)"}}',
     );
-    while (aborted < 32) await delay(1);
+    await pollUntil(() => aborted >= 32);
   });
 
   it('answers who asks no more, whole line or not, and lets go of him when he has left', async () => {
@@ -134,12 +134,12 @@ describe('the control socket', () => {
     const before = { aborted, waiting };
     const waiter = connect({ path, allowHalfOpen: true });
     waiter.end('{"id":1,"command":"wait","args":{"name":"x"}}\n');
-    while (waiting === before.waiting) await delay(1);
+    await pollUntil(() => waiting !== before.waiting);
     // Who comes later is answered after all that he has caused.
     await exchange(['{"id":1,"command":"ls"}\n'], 1);
     expect(aborted).toBe(before.aborted);
     waiter.destroy();
-    while (aborted === before.aborted) await delay(1);
+    await pollUntil(() => aborted !== before.aborted);
   });
 
   it('tells the 65th client that it is busy', async () => {
@@ -148,7 +148,7 @@ describe('the control socket', () => {
     const busy = `the daemon is busy: 64 clients are connected to ${path}`;
     await expect(call(path, 'ls', {})).rejects.toEqual(new ControlError('busy', busy));
     others[0]?.destroy();
-    while (!(await call(path, 'ls', {}).catch(() => undefined))) await delay(10);
+    await pollUntil(async () => (await call(path, 'ls', {}).catch(() => undefined)) !== undefined);
     for (const socket of others) socket.destroy();
   });
 
@@ -170,11 +170,11 @@ describe('the control socket', () => {
     const before = waiting;
     const waiter = exchange(['{"id":1,"command":"wait","args":{"name":"x"}}\n'], 1);
     const creating = exchange(['{"id":2,"command":"create","args":{"name":"x"}}\n'], 1);
-    while (finishCreate === null || waiting === before) await delay(1);
+    await pollUntil(() => finishCreate !== null && waiting !== before);
     const closed = server.drain();
     expect(await idle).toEqual([]);
     expect(await waiter).toEqual(['{"id":1,"result":{}}']);
-    finishCreate();
+    finishCreate?.();
     await closed;
     expect(await creating).toEqual(['{"id":2,"result":{"name":"x"}}']);
   });

@@ -10,7 +10,6 @@ import {
 import { once } from 'node:events';
 import { Socket } from 'node:net';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { DEFAULT_LIMITS } from '../../../core/block/limits.ts';
 import { COMMAND } from '../../../core/nbd/proto.ts';
@@ -26,6 +25,7 @@ import { asDataPlaneThread, setThreadLimits } from '../../../daemon/worker/threa
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { socketPair } from '../../support/uring/socket-pair.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const LEG_BYTES = 2 ** 20;
 const path = join(createTempDir(), 'leg');
@@ -174,7 +174,7 @@ it('a thread whose last device has ended takes the next one, and gives ring and 
   expect(countArenas()).toBeGreaterThan(before.payloads);
   retireIdleThreads();
   // Less is left where a thread of earlier tests has ended meanwhile.
-  while (countRings() > before.rings || countArenas() > before.payloads) await sleep(10);
+  await pollUntil(() => countRings() <= before.rings && countArenas() <= before.payloads);
 });
 
 it('a thread that breaks a promise hangs up on its clients, also on one that was on its way', async () => {
@@ -199,7 +199,7 @@ it('a thread that breaks a promise hangs up on its clients, also on one that was
   expect(harness.failures).toEqual([
     expect.stringContaining('the underlying device runs in another thread'),
   ]);
-  while (countRings() > before) await sleep(10);
+  await pollUntil(() => countRings() <= before);
   harness.close();
 });
 
@@ -234,7 +234,7 @@ it('a client that has given up on a suspended device is seen, and can be dropped
   await harness.waitTurns(5);
   expect(calls.isHungUp(fd)).toBe(false);
   socket.destroy();
-  while (!calls.isHungUp(fd)) await sleep(10);
+  await pollUntil(() => calls.isHungUp(fd));
   taken?.drop('over');
   expect(await closeReason).toBe('over');
   await harness.host.call('resume', null);

@@ -9,6 +9,7 @@ import { HookRunner } from '../../../daemon/monitoring/hooks.ts';
 import { createFaultyLeg } from '../../support/process/faulty-leg.ts';
 import { runSync, runAsync } from '../../support/process/run.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const dir = createTempDir();
 const HOOKS_MODULE_URL = new URL('../../../daemon/monitoring/hooks.js', import.meta.url).href;
@@ -67,7 +68,7 @@ it('a device that has much to say delays no other', async () => {
   hooks.fire(event);
   const readLines = (): readonly string[] =>
     existsSync(outputFile) ? readFileSync(outputFile, 'utf8').trimEnd().split('\n') : [];
-  while (!readLines().includes('data')) await delay(5);
+  await pollUntil(() => readLines().includes('data'));
   expect(readLines().indexOf('data')).toBeLessThanOrEqual(2);
   hooks.setConfig(undefined);
 });

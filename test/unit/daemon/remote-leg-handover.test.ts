@@ -1,7 +1,7 @@
 // A leg's connections go to a device's thread, or away, when nothing that the leg asks by itself is left.
 import { createConnection, createServer, type Socket } from 'node:net';
 import { join } from 'node:path';
-import { setImmediate as turn, setTimeout as sleep } from 'node:timers/promises';
+import { setImmediate as turn } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
@@ -18,6 +18,7 @@ import { dup } from '../../../daemon/uring/syscall.ts';
 import { ManualClock } from '../../support/fakes/manual-clock.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const dir = createTempDir();
 const path = join(dir, 'nbd.sock');
@@ -51,19 +52,15 @@ afterAll(async () => {
   await server.close();
 });
 
-async function until(condition: () => boolean): Promise<void> {
-  while (!condition()) await sleep(1);
-}
-
 /** Its second connection has come late, and waits for an answer on the first. */
 async function openWithPendingLink(clock: ManualClock): Promise<RemoteLeg> {
   clients = [];
   const uri = `nbd+unix:///x?socket=${proxyPath}`;
   const leg = await openRemoteLeg(uri, { loop, clock, log: SILENT_LOG, readOnly: false });
-  await until(() => clients.length === 2);
+  await pollUntil(() => clients.length === 2);
   memory.stall();
   forward(clients[1]);
-  await until(() => memory.stalledCount === 1);
+  await pollUntil(() => memory.stalledCount === 1);
   return leg;
 }
 
@@ -89,7 +86,7 @@ it('a connection that waits for an answer on another goes to the thread after it
   for (let i = 0; i < 100; i += 1) await turn();
   expect(taken).toEqual([]);
   memory.release();
-  await until(() => taken.length === 2);
+  await pollUntil(() => taken.length === 2);
   // Nothing that was asked here is left to be late.
   clock.advance(2 * TIMEOUT_MS);
   expect(taken).toEqual([0, 1]);

@@ -2,12 +2,12 @@
 import { spawn } from 'node:child_process';
 import { existsSync } from 'node:fs';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { formatJournalEntry, toJournalLine } from '../../../daemon/log/journal.ts';
 import { JOURNAL_MESSAGE_IDS } from '../../../daemon/log/message-ids.ts';
 import { openNotifier } from '../../../daemon/os/sd-notify.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const dir = createTempDir();
 
@@ -28,7 +28,7 @@ async function captureDatagrams(count: number, send: (path: string) => void): Pr
   let text = '';
   child.stdout.on('data', (data: Buffer) => (text += data.toString()));
   const exited = new Promise((resolve) => child.on('close', resolve));
-  while (!existsSync(path)) await sleep(20);
+  await pollUntil(() => existsSync(path), { intervalMs: 20 });
   send(path);
   await exited;
   return text.trim().split('\n');

@@ -2,7 +2,6 @@
 import { readdirSync, writeFileSync } from 'node:fs';
 import type { Socket } from 'node:net';
 import { join } from 'node:path';
-import { setTimeout as delay } from 'node:timers/promises';
 
 import { SILENT_LOG } from '../../../core/base/ports.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
@@ -25,6 +24,7 @@ import {
 } from '../../support/nbd/messages.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const dir = createTempDir();
 const servers: NbdServer[] = [];
@@ -89,10 +89,10 @@ async function fillSocketBuffer(
   while (output?.writableLength === 0) {
     const before = output.bytesWritten;
     client.send(encodeOption(OPTION.INFO, encodeInfoData('', [2])));
-    while (output.bytesWritten === before) await delay(1);
+    await pollUntil(() => output.bytesWritten !== before);
   }
   client.send(lastOption);
-  while (connection?.handshake?.state === 'OPTION') await delay(1);
+  await pollUntil(() => connection?.handshake?.state !== 'OPTION');
   return client;
 }
 
@@ -191,5 +191,5 @@ it('clients that send before STARTTLS is acknowledged leave no descriptor behind
   const first = await connectOnce();
   for (const _ of [1, 2, 3, 4]) await connectOnce();
   // The last ones may be on their way out; the test's own limit ends it.
-  while (listOpenFds().length > first) await delay(20);
+  await pollUntil(() => listOpenFds().length <= first, { intervalMs: 20 });
 });

@@ -1,6 +1,5 @@
 // An export belongs to one mirror at a time: our client against our server, on a disk that the test can stop.
 import { join } from 'node:path';
-import { setTimeout as turn } from 'node:timers/promises';
 
 import { Export } from '../../../core/export/export.ts';
 import { ExportTable } from '../../../core/export/export-table.ts';
@@ -21,6 +20,7 @@ import { OwnerFiles } from '../../../daemon/state/owner-files.ts';
 import { MemoryDevice } from '../../support/fakes/memory-device.ts';
 import { encodeRequest } from '../../support/nbd/messages.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const NEVER_MS = 200_000;
 const makeWriter = (host: string, number: number): Writer => ({
@@ -60,7 +60,7 @@ it('hangs up on the older writer, and lets the new one in when its last write ha
   old.socket.socket.write(
     encodeRequest({ type: COMMAND.WRITE, length: 512 }, Buffer.alloc(512, 7)),
   );
-  while (disk.stalledCount === 0) await turn(1);
+  await pollUntil(() => disk.stalledCount > 0);
   const takeover = connectWriter(B).then(() => disk.bytes[0]);
   await waitForHangUp(old);
   await expect(connectWriter(A)).rejects.toMatchObject(TAKEN_BY_B);

@@ -5,7 +5,6 @@ import { readFileSync, statSync, writeFileSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { join } from 'node:path';
 import { PassThrough } from 'node:stream';
-import { setTimeout as delay } from 'node:timers/promises';
 
 import type { LogFields } from '../../../core/base/ports.ts';
 import { Export } from '../../../core/export/export.ts';
@@ -28,6 +27,7 @@ import {
 } from '../../support/nbd/messages.ts';
 import { RawClient } from '../../support/nbd/raw-client.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const { READ, WRITE, FLUSH, DISC } = COMMAND;
 const LOOPBACK: ListenAddress = { kind: 'tcp', host: '127.0.0.1', port: 0 };
@@ -65,11 +65,6 @@ function serve(options: Partial<NbdServerOptions> = {}): TestServer {
   const server = new NbdServer({ exports: table, loop, ...options, limits });
   servers.push(server);
   return { server, table, device, target };
-}
-
-/** Waits for what will be so in the end, on however busy a machine; the test's own limit ends it. */
-async function until(condition: () => boolean): Promise<void> {
-  while (!condition()) await delay(2);
 }
 
 /** What a client is told who is turned away. He has a second to ask: if the machine stood still, he comes again. */
@@ -144,7 +139,7 @@ describe('a client', () => {
     const [input, output] = [new PassThrough(), new PassThrough()];
     input.write(Buffer.concat([encodeClientFlags(3), encodeOption(7, encodeInfoData('disk'))]));
     const served = server.serve(input, output, 'pipe');
-    await until(() => target.connections === 1);
+    await pollUntil(() => target.connections === 1);
     // He came later: when his time is over, the other's would have been.
     const silent = await RawClient.connect(address);
     await silent.closed;
@@ -209,7 +204,7 @@ describe('a client', () => {
     device.stall();
     client.send(encodeRequest({ type: READ, cookie: 1, length: 512 }));
     client.socket.end();
-    await until(() => device.stalledCount === 1);
+    await pollUntil(() => device.stalledCount === 1);
     device.release();
     expect((await client.readReply()).cookieLow).toBe(1);
     await client.read(512);
@@ -237,9 +232,9 @@ describe('a client', () => {
     const read = (cookie: number): Uint8Array => encodeRequest({ type: READ, cookie, length: 512 });
     device.stall();
     for (let i = 0; i < 200; i += 1) greedy.send(read(i));
-    await until(() => device.stalledCount >= 32);
+    await pollUntil(() => device.stalledCount >= 32);
     modest.send(read(7));
-    await until(() => device.stalledCount > 32);
+    await pollUntil(() => device.stalledCount > 32);
     // All else that was asked for waits in the connection.
     expect(device.stalledCount).toBe(33);
     device.release();
@@ -269,14 +264,14 @@ describe('a client that never reads', () => {
     const before = process.memoryUsage().arrayBuffers;
     await openNonReading(address);
     // 20 GB were asked for: a quarter of the arena and a little buffer are what it gets.
-    await until(() => server.arenaUsedBytes === 2 ** 24);
+    await pollUntil(() => server.arenaUsedBytes === 2 ** 24);
     for (let i = 0; i < 20; i += 1) {
       other.send(encodeRequest({ type: READ, length: 2 ** 20 }));
       await other.read(16 + 2 ** 20);
     }
     expect(server.arenaUsedBytes).toBe(2 ** 24);
     // What the other client has read is nobody's any more: V8 lets go of it in a thread of its own.
-    await until(() => {
+    await pollUntil(() => {
       collectGarbage();
       return process.memoryUsage().arrayBuffers - before < 2 ** 23;
     });
@@ -307,7 +302,7 @@ describe('a client that never reads', () => {
       client.send(
         Buffer.concat([encodeClientFlags(3), ...Array<Uint8Array>(1000).fill(encodeOption(3))]),
       );
-      await until(() => connections.size === 1);
+      await pollUntil(() => connections.size === 1);
     }
     expect(listCalls).toBe(1);
     // Who reads gets all he has asked for, and what comes behind it is not lost.
@@ -335,7 +330,7 @@ describe('a client that never reads', () => {
     const { server, target } = serve({ limits: { stallTimeoutMs: 200 } });
     const address = await server.listen(unixAddress());
     const slow = [await openNonReading(address, 2 ** 25), await openNonReading(address, 2 ** 25)];
-    await until(() => server.arenaUsedBytes === 2 ** 26);
+    await pollUntil(() => server.arenaUsedBytes === 2 ** 26);
     const other = await RawClient.open(address, '');
     // Nobody is waited for: a long request goes in parts.
     other.send(encodeRequest({ type: READ, cookie: 1, length: 512 }));
@@ -365,7 +360,7 @@ describe('a client that never reads', () => {
       client.socket.pause();
       client.send(first);
     }
-    await until(() => server.arenaUsedBytes === 2 ** 26);
+    await pollUntil(() => server.arenaUsedBytes === 2 ** 26);
     const next = encodeRequest({ type: FLUSH });
     let offset = 0;
     const dripTimer = setInterval(() => {
@@ -389,15 +384,15 @@ describe('a client that never reads', () => {
     for (let sent = 0; sent < 2 ** 23; sent += 2 ** 20) {
       const before = progress();
       slow.send(new Uint8Array(2 ** 20));
-      await until(() => progress() > before);
+      await pollUntil(() => progress() > before);
     }
     await slow.read(16);
     slow.socket.pause();
     slow.send(encodeRequest({ type: READ, length: 2 ** 25 }));
-    await until(() => connection?.isPinningMemory === true);
+    await pollUntil(() => connection?.isPinningMemory === true);
     const before = progress();
     const readTimer = setInterval(() => void slow.socket.read(2 ** 16), 1);
-    await until(() => progress() > before + 2);
+    await pollUntil(() => progress() > before + 2);
     clearInterval(readTimer);
     // The reply is still one write that is under way.
     expect(connection?.isPinningMemory).toBe(true);
@@ -407,7 +402,7 @@ describe('a client that never reads', () => {
   it('is left alone while nobody waits', async () => {
     const { server, target } = serve();
     await openNonReading(await server.listen(unixAddress()));
-    await until(() => server.arenaUsedBytes === 2 ** 24);
+    await pollUntil(() => server.arenaUsedBytes === 2 ** 24);
     for (let check = 0; check < 100; check += 1)
       (server as unknown as { dropStalled(): void }).dropStalled();
     expect(target.connections).toBe(1);
@@ -421,7 +416,7 @@ describe('the end', () => {
     const client = await RawClient.open(address, '');
     device.stall();
     client.send(encodeRequest({ type: WRITE, cookie: 1 }, new Uint8Array(512).fill(9)));
-    await until(() => device.stalledCount === 1);
+    await pollUntil(() => device.stalledCount === 1);
     const closed = server.close(NEVER_MS);
     await expect(RawClient.connect(address)).rejects.toThrow();
     client.send(encodeRequest({ type: READ, cookie: 2, length: 512 }));
@@ -438,7 +433,7 @@ describe('the end', () => {
     const client = await RawClient.open(await server.listen(unixAddress()), '');
     device.stall();
     client.send(encodeRequest({ type: READ, length: 512 }));
-    await until(() => device.stalledCount === 1);
+    await pollUntil(() => device.stalledCount === 1);
     await server.close(150);
     expect(device.stalledCount).toBe(1);
     await client.closed;

@@ -10,6 +10,7 @@ import { loadTlsCredentials } from '../../../daemon/tls/credentials.ts';
 import { TlsTerminator, type TlsAttempt } from '../../../daemon/tls/terminator.ts';
 import { createTempDir } from '../../support/util/temp-dir.ts';
 import { useTlsListener } from '../../support/nbd/tls-listener.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 
 const KEY = '00112233445566778899aabbccddeeff';
 const pskFile = join(createTempDir(), 'psk');
@@ -57,10 +58,13 @@ function countOpenFds(): number {
   return readdirSync('/proc/self/fd').length;
 }
 
-/** The least number seen until it is `wanted`, or for a minute. */
+/** Waits until at most `expected` file descriptors are open, and returns their number. */
 async function waitForFdCount(expected: number): Promise<number> {
-  const deadlineMs = performance.now() + 60_000;
-  while (countOpenFds() > expected && performance.now() < deadlineMs) await delay(20);
+  await pollUntil(() => countOpenFds() <= expected, {
+    description: () => `at most ${expected} file descriptors are open (now ${countOpenFds()})`,
+    timeoutMs: 60_000,
+    intervalMs: 20,
+  });
   return countOpenFds();
 }
 

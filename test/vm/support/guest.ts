@@ -19,6 +19,7 @@ import { dirname, join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ROOT } from '../../support/root.ts';
+import { pollUntil } from '../../support/util/poll.ts';
 import { copySparse, imageDir, LOG_DIR, PACKAGE, PREPARED } from './image.ts';
 import { startKernel } from './kernel.ts';
 import type { Kernel } from './kernel.ts';
@@ -86,12 +87,14 @@ export class RunningBoot {
 
   /** Waits for words on the console; a machine that ends or stands still without them is an error. */
   async waitForConsole(pattern: RegExp): Promise<void> {
-    while (!pattern.test(this.console)) {
+    const hasAppeared = (): boolean => {
+      if (pattern.test(this.console)) return true;
       if (this.hasExited || this.isSilent) {
         throw new Error(`no ${String(pattern)} on the console:\n${this.console.slice(-3000)}`);
       }
-      await sleep(20);
-    }
+      return false;
+    };
+    await pollUntil(hasAppeared, { timeoutMs: Infinity, intervalMs: 20 });
   }
 
   /** Pulls the plug: nothing the machine holds in memory is written. */

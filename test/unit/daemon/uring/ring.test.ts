@@ -1,13 +1,13 @@
 // The ring itself.
 import { closeSync, openSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { setTimeout as sleep } from 'node:timers/promises';
 
 import { ERRNO } from '../../../../core/base/errno.ts';
 import { IORING_OP } from '../../../../daemon/uring/abi.ts';
 import { IoUring, RingOp } from '../../../../daemon/uring/ring.ts';
 import { createFaultyLeg } from '../../../support/process/faulty-leg.ts';
 import { createTempDir } from '../../../support/util/temp-dir.ts';
+import { pollUntil } from '../../../support/util/poll.ts';
 
 /** More than four for each CPU of any machine that runs tests, and less than the ring's limit. */
 const STUCK_OPS = 300;
@@ -62,21 +62,22 @@ it('a sync ends beside many operations that do not', async () => {
     ring.prepare(op, opcode, fd, opcode === IORING_OP.FALLOCATE ? 4096 : 0, 0, 0, 0);
     return op;
   };
-  const pollUntil = async (isDone: () => boolean): Promise<void> => {
-    const deadline = Date.now() + LIMIT_MS;
-    while (!isDone() && Date.now() < deadline) {
-      ring.enter(0);
-      ring.reap();
-      await sleep(1);
-    }
-  };
+  const reapUntil = (isDone: () => boolean): Promise<void> =>
+    pollUntil(
+      () => {
+        ring.enter(0);
+        ring.reap();
+        return isDone();
+      },
+      { description: String(isDone), timeoutMs: LIMIT_MS, intervalMs: 1 },
+    );
   leg.freeze();
   const stuck = Array.from({ length: STUCK_OPS }, () => submitOp(IORING_OP.FALLOCATE, frozenFd));
   const sync = submitOp(IORING_OP.FSYNC, healthyFd);
-  await pollUntil(() => sync.result !== null);
+  await reapUntil(() => sync.result !== null);
   const results = [sync.result, ...new Set(stuck.map(({ result }) => result))];
   leg.thaw();
-  await pollUntil(() => ring.inFlight === 0);
+  await reapUntil(() => ring.inFlight === 0);
   ring.close();
   closeSync(frozenFd);
   closeSync(healthyFd);
